@@ -91,16 +91,16 @@ def write_how_it_works(folder: Path, file: Path) -> None:
     figure = Figure(figsize=(7, 3.6), layout="constrained")
     axes = figure.subplots()
     axes.scatter(*honest.T, 50, HONEST, label="8 honest updates")
-    axes.scatter(*attackers.T, 70, ATTACKER, marker="X", label="2 updates of attackers")
+    axes.scatter(*attackers.T, 70, ATTACKER, marker="X", label="2 malicious updates")
     for name, result, colour, side in (
-        ("the mean  ", byzflow.aggregate("mean", updates), INK, "right"),
-        ("  a robust result", byzflow.aggregate("arc | caf", updates, f=2), ROBUST, "left"),
+        ("mean  ", byzflow.aggregate("mean", updates), INK, "right"),
+        ("  robust aggregate", byzflow.aggregate("arc | caf", updates, f=2), ROBUST, "left"),
     ):
         axes.annotate("", result.tolist(), (0, 0), arrowprops={"arrowstyle": "-|>", "color": colour, "lw": 2.2})
         axes.text(*(0.4 * result).tolist(), name, color=colour, weight="bold", ha=side, va="top")
     axes.scatter(0, 0, 30, INK, marker="s")
-    axes.annotate("the model before the round", (0, 0), (-8, -3), textcoords="offset points", ha="right")
-    axes.set(xlabel="change of the first parameter", ylabel="change of the second parameter")
+    axes.annotate("current model", (0, 0), (-8, -3), textcoords="offset points", ha="right")
+    axes.set(xlabel="update to parameter 1", ylabel="update to parameter 2")
     axes.set_xlim(right=1.6)
     axes.legend(loc="upper center")
     axes.spines[["top", "right"]].set_visible(False)

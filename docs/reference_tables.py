@@ -29,7 +29,7 @@ from byzflow.registry.plugins import GROUP, load_registry
 DOCS = Path(__file__).parent
 PAGES = ("operators", "configuration", "cli", "api", "api_extend")
 PART = re.compile(
-    r"^(<!-- (operators|keys|commands|names|arguments)\b(.*?)-->\n).*?^(<!-- end -->)$", re.MULTILINE | re.DOTALL
+    r"^(<!-- (operators|keys|commands|names|arguments|run-config)\b(.*?)-->\n).*?^(<!-- end -->)$", re.MULTILINE | re.DOTALL
 )
 PARAMETERS = re.compile(r"^Parameters\n-+\n((?:.+\n?)+)", re.MULTILINE)
 PARAMETER = re.compile(r"^(\w[\w, ]*) : (.*(?:\n .*)*)", re.MULTILINE)
@@ -271,11 +271,19 @@ def format_arguments(names: str, linked: bool) -> Iterator[str]:
     yield "\n".join(f"* `{name}`: {_make_sentence(texts[name])}" for name in arguments)
 
 
+def format_run_config(names: str, linked: bool) -> Iterator[str]:
+    """Yield the keys of a Flower run-config."""
+    from byzflow_flower.robust.run_config import describe_keys
+
+    yield from describe_keys()
+
+
 def fill_parts(page: str, linked: bool = False) -> str:
     """Return the text of a page with all its parts written anew."""
     formats = {
         "operators": format_operators,
         "keys": format_keys,
+        "run-config": format_run_config,
         "commands": format_commands,
         "names": format_names,
         "arguments": format_arguments,

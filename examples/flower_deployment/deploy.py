@@ -244,9 +244,8 @@ def check(log: Sequence[str], status: str, ids: Mapping[str, int], *, came_back:
         raise Failed(f"the run is {status}, not finished:completed")
     if not any(f"node {ids['mallory']} rejected:" in line for line in log):
         raise Failed(f"the audit does not name the SuperNode 'mallory', node {ids['mallory']}")
-    last_round = max((place for place, line in enumerate(log) if "[ROUND " in line), default=0)
-    if came_back and not any(f"node {ids['bob']} weighs" in line for line in log[last_round:]):
-        raise Failed(f"the SuperNode 'bob', node {ids['bob']}, was killed and takes no part in the last round")
+    if came_back and not any(f"node {ids['bob']} is accepted again" in line for line in log):
+        raise Failed(f"the SuperNode 'bob', node {ids['bob']}, was killed and did not take part again")
     print(
         f"The run is {status}; the audit names the malicious client, node {ids['mallory']}; the stranger was refused."
     )

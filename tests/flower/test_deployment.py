@@ -18,7 +18,7 @@ from tests.flower_home import CAN_END, end, started_with
 SCRIPT = Path(deploy.__file__)
 FLWR = tuple(map(int, version("flwr").split(".")[:2]))
 IDS = {"mallory": 1, "ann": 2, "bob": 3}
-LOG = ["[ROUND 1/2]", "node 1 rejected: other keys", "node 3 weighs 0.5", "[ROUND 2/2]", "node 2 weighs 1.0"]
+LOG = ["round 1: node 1 rejected: other keys", "round 1: node 3 rejected: no reply"]
 # Flower notices a lost SuperNode after two of its intervals, of 30 s. The one that is killed gets the shortest allowed.
 SHORT_HEARTBEATS = """
 import os, sys

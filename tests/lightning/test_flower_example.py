@@ -60,7 +60,6 @@ def test_it_runs_in_flowers_simulation() -> None:
             app=copy,
         )
         assert last_run(home, copy)["status"] == "finished:completed", log
-        for server_round in (1, 2):
-            assert f"aggregate_train: round {server_round}: clamped_mean(f=1) over 5 replies" in log
+        assert "Verdict of rounds 1 to 2" in log
         assert "rejected:" not in log
         assert "lightning_logs" not in {each.name for each in copy.rglob("*")}

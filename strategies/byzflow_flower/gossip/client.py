@@ -34,13 +34,13 @@ NEEDS_START = "needs-round-start"
 
 @accept_old_arguments(spec="aggregator")
 def gossip_client(app: ClientApp, aggregator: str | byzflow.Operator | None = None, f: int | None = None) -> None:
-    """Let an app take part in `GossipStrategy`: answer its messages with `mix`. The app's `train` stays as it is.
+    """Add gossip mixing to a `ClientApp`, for use with `GossipStrategy`. Its train function is unchanged.
 
     Parameters
     ----------
     app : the `ClientApp`. It is changed in place, and nothing is returned.
-    aggregator : "auto" for the advised one, a name, a chain or an operator. Default: "ios", or the mean for f = 0.
-    f : the number of malicious neighbours to withstand, among all neighbours of a node.
+    aggregator : "auto" (recommended), a name, a chain or an operator. Default: "ios", or the mean for f = 0.
+    f : the number of Byzantine neighbours that each node tolerates.
 
     Raises
     ------
@@ -64,7 +64,7 @@ def mix(
     f: int | None = None,
     buffer_names: Sequence[str] = BATCH_NORM,
 ) -> Message:
-    """Return the reply to a message with a client's own model and its neighbours' models: the mixed model.
+    """Mix a client's model with its neighbours' models from a message, and return the reply.
 
     The aggregator gets n = 1 + neighbours vectors, each a model minus the client's own. So the own vector is zero, and
     norms are distances from the own model. `clamped_gossip` gets whole models. It asks the server for the own model

@@ -50,13 +50,13 @@ _DEFAULT_PATIENCE = _DefaultPatience(60)
 
 
 class GossipStrategy:
-    """Training of one model per node: a local step on each, then mixing with the neighbours' models.
+    """Gossip learning relayed by a Flower server: each node trains locally, then mixes with its neighbours.
 
         GossipStrategy("k_regular:4", nodes=8).start(grid, initial_arrays, num_rounds=10)
 
     A round has two exchanges. First, `train` sends each node its own model, as other strategies do. Then `query.mix`
     sends it the trained model and those of its neighbours, as `peer/<node id>`. The app answers this message after
-    `byzflow_flower.gossip_client(app, f=1)`, which also sets the aggregator and f for each neighbourhood. This class is
+    `byzflow_flower.gossip_client(app, "auto", f=1)`, which sets each node's aggregator and f. This class is
     no `Strategy`, because there is no global model, but `start` has the same arguments and result.
 
     The server does not judge models for the nodes. It relays replies with one ArrayRecord that is no larger than the
