@@ -29,7 +29,8 @@ from byzflow.registry.plugins import GROUP, load_registry
 DOCS = Path(__file__).parent
 PAGES = ("operators", "configuration", "cli", "api", "api_extend")
 PART = re.compile(
-    r"^(<!-- (operators|keys|commands|names|arguments|run-config)\b(.*?)-->\n).*?^(<!-- end -->)$", re.MULTILINE | re.DOTALL
+    r"^(<!-- (operators|keys|commands|names|arguments|run-config)\b(.*?)-->\n).*?^(<!-- end -->)$",
+    re.MULTILINE | re.DOTALL,
 )
 PARAMETERS = re.compile(r"^Parameters\n-+\n((?:.+\n?)+)", re.MULTILINE)
 PARAMETER = re.compile(r"^(\w[\w, ]*) : (.*(?:\n .*)*)", re.MULTILINE)

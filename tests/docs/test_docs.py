@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -63,6 +64,9 @@ def test_build(tmp_path: Path) -> None:
     assert "El Mahdi" in (tmp_path / "html" / "operators" / "krum.html").read_text()
     assert "--again" in (tmp_path / "html" / "commands" / "sweep.html").read_text()
     assert "byzflow.aggregate" in (tmp_path / "html" / "api" / "byzflow.aggregate.html").read_text()
+    if node := shutil.which("node"):  # Sphinx's own ranking puts other pages first
+        search = [node, Path(__file__).with_name("search.js"), tmp_path / "html", "custom aggregator"]
+        assert subprocess.check_output(search, text=True, timeout=60).strip() == "plugins"
 
 
 @pytest.mark.slow
