@@ -30,7 +30,7 @@ html_show_copyright = False
 html_show_sourcelink = False
 html_static_path = ["_static"]
 html_css_files = ["wide.css"]
-html_search_scorer = "search_scorer.js"
+html_search_scorer = str(Path(__file__).with_name("search_scorer.js"))
 copybutton_prompt_text = r">>> |\.\.\. |[a-z]*\$ "
 copybutton_prompt_is_regexp = True
 

@@ -2,10 +2,11 @@
 // Sphinx gives full marks if any heading has any one word of the query, and breaks the many ties alphabetically.
 {
   const TITLE_BONUS = 0.9; // below 1, so that an exact API name still ranks first
+  const STOP_WORDS = new Set(stopwords); // an array in older versions of Sphinx
 
   const listStems = (text) => {
     const stemmer = new Stemmer();
-    const words = splitQuery(text.toLowerCase()).filter((word) => !stopwords.has(word));
+    const words = splitQuery(text.toLowerCase()).filter((word) => !STOP_WORDS.has(word));
     return words.map((word) => stemmer.stemWord(word));
   };
 
