@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from byzflow.engine.extras import PerRow
+from byzflow.engine.screening import keeps_evidence
 from byzflow.operators import Operator
 
 Layers = Mapping[str, Sequence[int]]
@@ -18,7 +19,9 @@ Layers = Mapping[str, Sequence[int]]
 
 
 def needs_layers(operator: Operator) -> bool:
-    """Return whether an operator must get its rows as named arrays: it declares `needs_matrices` or `by_leaf`."""
+    """Return whether an operator must get its rows as named arrays: it works by array, or on matrices."""
+    if keeps_evidence(operator):
+        return True
     return any(stage.needs_matrices or getattr(stage, "by_leaf", False) for stage in operator.parts)
 
 

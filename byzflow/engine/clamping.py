@@ -143,7 +143,7 @@ def _choose_library(rows: AnyRows) -> kernels.Library | None:
     return kernels.load_library()
 
 
-def _iter_tables(rows: AnyRows) -> Iterator[RowTable]:
+def iter_shifted_tables(rows: AnyRows) -> Iterator[RowTable]:
     """Yield the tables of the rows. That of shifted rows ends with their origin."""
     parts = [rows.rows, rows.origin] if isinstance(rows, Shifted) else [rows]
     return iter_row_tables(parts, rows.layout, kernels.get_sum_order())
@@ -162,7 +162,7 @@ def _measure_compiled(lib: kernels.Library, rows: AnyRows) -> list[Tensor]:
         return inner[: n + 1, : n + 1], powers, bad  # the origin of shifted rows takes the place of zero
 
     totals = np.zeros((n + 1, n + 1)), np.zeros((n, 2)), np.zeros(n, np.bool_)
-    for table in _iter_tables(rows):
+    for table in iter_shifted_tables(rows):
         for part in kernels.run_gram_parts(partial(measure_part, table), table):
             for total, sums in zip(totals, part, strict=True):
                 total += sums
@@ -201,7 +201,7 @@ def _sum_compiled(lib: kernels.Library, rows: AnyRows, rule: ClampedSum, audit: 
         table_sums: Floats = np.add.reduce(kernels.run_in_parts(sum_part, table.d, kernels.TILE_WIDTH, n, fixed_parts))
         return table_sums
 
-    for table in _iter_tables(rows):
+    for table in iter_shifted_tables(rows):
         sums += fill_spans(answers, table, partial(sum_table, table))
     return answers[0], torch.from_numpy(sums)
 

@@ -4,6 +4,7 @@
 - ... | column rule: Gram pass, weights, mix a tile and rank it.
 - column rule: rank, one pass; again without the rows that turned out to hold NaN or Inf.
 - clamped mixing: Gram pass with the sums of two powers, weights, cut a tile to its fences and combine it.
+- screened mixing: the norms of each array, weights from a sample of the coordinates, clip and combine.
 - pivots, column rules whose result is one more point: computed a tile at a time, within the Gram pass.
 """
 
@@ -20,7 +21,9 @@ import torch
 from torch import Tensor
 
 from byzflow.common.flat_arrays import read_plain_rows
-from byzflow.engine.clamping import measure_rows, sum_clamped_rows
+from byzflow.engine.array_passes import ArrayPasses
+from byzflow.engine.screening import ScreenedMixing, screen_chain_output, screen_updates
+from byzflow.engine.clamping import ClampedResult, measure_rows, sum_clamped_rows
 from byzflow.engine.extras import check_stage_extras, convert_state_to_per_row, expand_state, select_extras
 from byzflow.engine.host_copies import copy_rows_to_host, move_tensors, needs_host_copy
 from byzflow.engine.passes import (
@@ -154,6 +157,8 @@ def _run_on_rows(
     first = operator.stages[0] if isinstance(operator, Chain) else operator
     if isinstance(first, CoordinateWise) and not isinstance(first, Mixing):
         return _run_coordinate_wise(first, rows, nonfinite, extras, audit)
+    if isinstance(operator, ScreenedMixing) and not operator.starts_from_own:
+        return _run_screened_mixing(operator, rows, nonfinite, extras, audit)
     if isinstance(operator, ClampedMixing) and not operator.starts_from_own:
         return _run_clamped_mixing(operator, rows, nonfinite, extras, audit)
     if isinstance(operator, Mixing) and operator.measures == "nothing" and _can_detect_nonfinite_in_result(rows):
@@ -181,7 +186,7 @@ def check_shardable(operator: Operator, has_named_leaves: bool = False) -> None:
     With `has_named_leaves`, each shard has a part of every leaf, which may be empty.
     """
     for stage in operator.parts:
-        if isinstance(stage, ClampedMixing):
+        if isinstance(stage, ClampedMixing) and not isinstance(stage, ScreenedMixing):
             continue
         runs_by_leaf = has_named_leaves and isinstance(stage, RowsOperator) and stage.by_leaf
         needs_whole_rows = isinstance(stage, RowsOperator) and not runs_by_leaf
@@ -244,6 +249,25 @@ def _run_clamped_mixing(
     state: Mapping[str, Any] = {}
     if has_state(call.operator):
         state = call.compute_state(call.operator, value, _StageInput(call.rows, None), call.rows)
+    return _report_clamped_result(call, rows, value, result, state, extras)
+
+
+def _run_screened_mixing(
+    operator: ScreenedMixing, rows: AnyRows, nonfinite: Nonfinite, extras: Mapping[str, Any], audit: bool | None
+) -> Aggregation:
+    """Run the operator in two passes. The first is repeated if it finds rows to reject."""
+    passes = ArrayPasses(rows)
+    call = _apply_nonfinite_policy(operator, rows, torch.from_numpy(~passes.is_finite), nonfinite, extras)
+    assert isinstance(call.operator, ScreenedMixing)
+    if call.rows is not rows:
+        passes = ArrayPasses(call.rows)
+    result, state = screen_updates(call.operator, passes, call.extras, bool(audit))
+    return _report_clamped_result(call, rows, rows.layout.restore(result.answer), result, state, extras)
+
+
+def _report_clamped_result(
+    call: Call, rows: AnyRows, value: Any, result: ClampedResult, state: Mapping[str, Any], extras: Mapping[str, Any]
+) -> Aggregation:
     if result.weights is None or result.distances is None:
         return _build_aggregation(call, rows, value, None, state, extras)
     distances = torch.full((rows.n,), torch.inf, dtype=torch.float64)
@@ -284,9 +308,10 @@ def _run_with_gram(
     if not isinstance(last, Mixing):
         check_stage_extras(last, call.extras, mixer.rows.n, call.rows.n)
         inputs.append(_StageInput(mixer.rows, None))
+    state: dict[str, Any] = {}
     if isinstance(last, RowsOperator):
         vectors = {name: call.vectors[name] for name in last.vectors if name in call.vectors}
-        answers, influence = _run_rows_operator(last, mixer, call.get_extras(last) | vectors, audit)
+        answers, influence, state = _run_rows_operator(last, mixer, call.get_extras(last) | vectors, audit)
     elif isinstance(last, CoordinateWise):
         columns = call.bind_columns(last)
         rule = call.get_kernel_rule(last, mixer.rows.n)
@@ -305,7 +330,6 @@ def _run_with_gram(
     value = _restore_result(last, rows, answers)
     if audit is None:
         return Aggregation(value, "", call.rows.n)
-    state: dict[str, Any] = {}
     if any(map(has_state, stages)):
         outputs = [*(stage_input.rows for stage_input in inputs[1:]), mixer.rows]
         for stage, stage_input, out in zip(stages, inputs, outputs, strict=True):
@@ -338,22 +362,28 @@ def _compute_result_distances(call: Call, n: int, gram: Gram | None, mixing: Flo
 
 def _run_rows_operator(
     operator: RowsOperator, mixer: RowsChainMixer, extras: Mapping[str, Any], audit: bool | None
-) -> tuple[list[Flat], Floats | None]:
+) -> tuple[list[Flat], Floats | None, dict[str, Any]]:
     """Return the operator's output rows, flat, and the weight of each input row of the chain in them.
 
-    The weights are None without an audit, or if the operator reports none.
+    The weights are None without an audit, or if the operator reports none. Last comes a screened mixing's state.
     """
-    method: Callable[..., Any] = operator.explained if audit else operator.produce
-    output = call_on_rows(mixer.rows.layout.device, method, mixer.rows, **extras)
-    answers, weights = output if audit else (output, None)
+    state: dict[str, Any] = {}
+    if isinstance(operator, ScreenedMixing):
+        result, state = screen_chain_output(operator, mixer.rows, mixer.parts[0].n, extras, bool(audit))
+        answers = [result.answer]
+        weights = result.weights
+    else:
+        method: Callable[..., Any] = operator.explained if audit else operator.produce
+        output = call_on_rows(mixer.rows.layout.device, method, mixer.rows, **extras)
+        answers, weights = output if audit else (output, None)
     sizes = [leaf.numel for leaf in mixer.rows.layout.leaves]
     if not _has_leaf_sizes(answers, sizes):
         expected = f"a list of rows, each a list of flat tensors with {' and '.join(map(str, sizes))} numbers"
         raise ContractError(f"{operator.name}: produce(rows) must return {expected}")
     if weights is None:
-        return answers, None
+        return answers, None, state
     shares = weights.numpy()[None]
-    return answers, shares if mixer.mixing is None else shares @ mixer.mixing
+    return answers, shares if mixer.mixing is None else shares @ mixer.mixing, state
 
 
 def _has_leaf_sizes(answers: Any, sizes: list[int]) -> bool:

@@ -10,6 +10,7 @@
  *   byzflow_norms     their squares alone
  *   byzflow_combine   weighted sums of the rows
  *   byzflow_clamp     one weighted sum, with each value cut to the fences of its column
+ *   byzflow_array_norms, byzflow_pick, byzflow_clipped_sum   measure, sample and clip each array (array_passes.h)
  *   byzflow_grams, byzflow_squares, byzflow_combines   the same for many problems of n rows each
  *
  * `rows` is a table (arrays, n) of addresses, `lengths` has the length of each array, and `kinds` says how each row is
@@ -937,6 +938,7 @@ int NAME(byzflow_combines)(const char *const *rows, const uint8_t *kinds, ptrdif
 }
 
 #include "clamping.h"
+#include "array_passes.h"
 
 #undef IS_16_BITS
 #undef BYTES

@@ -67,6 +67,9 @@ class Library(NamedTuple):
     weiszfeld: Callable[..., int]
     measure: dict[torch.dtype, Callable[..., int]]
     clamp: dict[torch.dtype, Callable[..., int]]
+    array_norms: dict[torch.dtype, Callable[..., int]]
+    pick: dict[torch.dtype, Callable[..., int]]
+    clipped_sum: dict[torch.dtype, Callable[..., int]]
 
 
 class _Program(ctypes.Structure):
@@ -141,6 +144,9 @@ def _load_kernel_library(family: str) -> Library:
         weiszfeld,
         bind_kernel("measure", *table, i, p, p, p),
         bind_kernel("clamp", *table, i, p, p, p, i, p),
+        bind_kernel("array_norms", *table, i, p),
+        bind_kernel("pick", p, p, i, i, p, p, z, p),
+        bind_kernel("clipped_sum", *table, i, p, p, i, p),
     )
 
 

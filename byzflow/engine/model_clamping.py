@@ -27,7 +27,7 @@ from byzflow.engine.clamping import (
 from byzflow.engine.passes import compute_gram_diagonal, materialize_rows
 from byzflow.engine.row_table import KINDS, get_kernel_dtype
 from byzflow.gram import Floats, Gram, dot, matvec
-from byzflow.layout import create_on_cpu
+from byzflow.layout import Flat, create_on_cpu
 from byzflow.ranks import RankMean
 from byzflow.rows import AnyRows, Mixed, Rows, Shifted
 
@@ -37,19 +37,37 @@ WeighRows = Callable[[Gram, Floats], ClampedSum]
 @create_on_cpu
 def mix_clamped_models(rows: AnyRows, start: Rows | None, own: int, weigh_rows: WeighRows, f: int) -> ClampedResult:
     """Return the mixed model, and the weight that each row kept. Without a start, the own row takes its place."""
+    updates = subtract_start(rows, start, own)
+    result = sum_clamped_rows(updates, weigh_rows, measure_rows(updates), audit=True)
+    return ClampedResult(add_start(result.answer, updates, own, f), result.weights)
+
+
+def subtract_start(rows: AnyRows, start: Rows | None, own: int) -> Shifted:
     if not isinstance(rows, Rows):
         rows = Rows(tuple(materialize_rows(rows)), rows.layout)
     if start is None:
         start = rows.take([own])
-    updates = Shifted(rows, start)
-    result = sum_clamped_rows(updates, weigh_rows, measure_rows(updates), audit=True)
-    parts = [Rows((result.answer,), rows.layout), start]
+    return Shifted(rows, start)
+
+
+def add_start(step: Flat, updates: Shifted, own: int, f: int) -> Flat:
+    """Return the start plus a step, within the limit on its norm."""
+    parts = [Rows((step,), updates.layout), updates.origin]
     (model,) = materialize_rows(Mixed(parts, np.ones((1, 2))))
-    squares = _measure_squares(Rows((*rows.sources, model), rows.layout))
+    squares = _measure_squares(Rows((*updates.rows.sources, model), updates.layout))
     factor = _compute_norm_factors(squares[-1], squares[:-1], own, f)
     if factor < 1:
         (model,) = materialize_rows(Mixed(parts, np.full((1, 2), factor)))
-    return ClampedResult(model, result.weights)
+    return model
+
+
+def add_starts(steps: Tensor, starts: Tensor, row_squares: Floats, own: int, f: int) -> None:
+    """Do the same in place for a stack of steps. `row_squares` are the squared norms of the models, (problems, n)."""
+    steps += starts
+    squares = torch.linalg.vector_norm(steps, dim=1, dtype=torch.float64).square().numpy()
+    factors = _compute_norm_factors(squares, row_squares, own, f)
+    for problem in np.flatnonzero(factors < 1):
+        steps[problem] *= factors[problem]
 
 
 def mix_clamped_stack(
@@ -60,8 +78,8 @@ def mix_clamped_stack(
     `addresses`, (problems, n), point to finite rows of the dtype of `starts`, which is finite and (problems, d).
     """
     n = addresses.shape[1]
-    table = np.column_stack([addresses.numpy(), _list_addresses(starts)])
-    inner, powers = _measure_stack(lib, table, starts)
+    table = np.column_stack([addresses.numpy(), list_addresses(starts)])
+    inner, powers = measure_stack(lib, table, starts)
     gram = Gram(inner[:, :-1, :-1], n)  # the start takes the place of zero
     rule = weigh_rows(gram, powers)
     row_squares = Gram(inner, n).squared_norms.numpy()
@@ -76,11 +94,7 @@ def mix_clamped_stack(
         )
         return models, torch.from_numpy(weights)
     models, products = _sum_stack(lib, table, starts, rule)
-    models += starts
-    squares = torch.linalg.vector_norm(models, dim=1, dtype=torch.float64).square().numpy()
-    factors = _compute_norm_factors(squares, row_squares, own, rule.f)
-    for problem in np.flatnonzero(factors < 1):
-        models[problem] *= factors[problem]
+    add_starts(models, starts, row_squares, own, rule.f)
     return models, compute_kept_weights(rule, gram, products)
 
 
@@ -111,7 +125,7 @@ def _measure_squares(rows: Rows) -> Floats:
     return diagonal.diagonal()[:-1].numpy()
 
 
-def _list_addresses(stack: Tensor) -> np.ndarray:
+def list_addresses(stack: Tensor) -> np.ndarray:
     """Return the address of each entry of the first axis."""
     return stack.data_ptr() + stack.stride(0) * stack.itemsize * np.arange(len(stack))
 
@@ -134,14 +148,14 @@ def _call_for_each(kernel: Callable[..., int], size: int, *arguments: object) ->
     kernels.run_in_parts(call_part, problems, 1, size)
 
 
-def _measure_stack(lib: kernels.Library, table: np.ndarray, starts: Tensor) -> tuple[Tensor, Floats]:
+def measure_stack(lib: kernels.Library, table: np.ndarray, starts: Tensor) -> tuple[Tensor, Floats]:
     """Return the inner products of the rows, the start and zero, and the powers of the rows minus the start."""
     problems, count = table.shape
     inner = torch.empty((problems, count + 1, count + 1), dtype=torch.float64)
     bad = torch.zeros((problems, count), dtype=torch.bool)
     powers = torch.from_numpy(np.zeros((problems, count - 1, 2)))
-    rows = _list_addresses(torch.from_numpy(table)), *_describe_rows(table, starts)
-    results = map(_list_addresses, (inner, bad, powers))
+    rows = list_addresses(torch.from_numpy(table)), *_describe_rows(table, starts)
+    results = map(list_addresses, (inner, bad, powers))
     _call_for_each(lib.measure[get_kernel_dtype(starts.dtype)], count * starts.shape[1], *rows, *results)
     return inner, np.minimum(powers.numpy(), MAX_POWER_SUM)
 
@@ -152,15 +166,15 @@ def _sum_stack(lib: kernels.Library, table: np.ndarray, starts: Tensor, rule: Cl
     program, _network = kernels.compile_rule(RankMean(rule.f, n - rule.f), n, True)
     factors = torch.from_numpy(np.array([rule.scales, rule.weights], np.float64))
     clampings = np.empty(problems, np.dtype(Clamping))
-    clampings["scales"] = _list_addresses(factors[0])
-    clampings["weights"] = _list_addresses(factors[1])
+    clampings["scales"] = list_addresses(factors[0])
+    clampings["weights"] = list_addresses(factors[1])
     clampings["margin"] = rule.margin
     clampings["slack"] = rule.slack
     sums = torch.empty_like(starts)
-    targets = torch.from_numpy(_list_addresses(sums))
+    targets = torch.from_numpy(list_addresses(sums))
     audits = torch.from_numpy(np.zeros((problems, n, 2)))
-    rows = _list_addresses(torch.from_numpy(table)), *_describe_rows(table, starts)
+    rows = list_addresses(torch.from_numpy(table)), *_describe_rows(table, starts)
     work = ctypes.byref(program), clampings.ctypes.data + clampings.itemsize * np.arange(problems)
-    results = _list_addresses(targets), KINDS[starts.dtype], _list_addresses(audits)
+    results = list_addresses(targets), KINDS[starts.dtype], list_addresses(audits)
     _call_for_each(lib.clamp[get_kernel_dtype(starts.dtype)], n * starts.shape[1], *rows, *work, *results)
     return sums, audits[..., 0]

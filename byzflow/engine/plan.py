@@ -11,6 +11,7 @@ import torch
 
 from byzflow.engine.passes import compute_inner_products, materialize_rows, reduce_columns
 from byzflow.layout import create_on_cpu
+from byzflow.engine.screening import ScreenedMixing
 from byzflow.operators import ClampedMixing, CoordinateWise, Mixing, Operator, PreAggregator
 from byzflow.ranks import RankMean, build_sorting_network
 from byzflow.rows import Mixed, Rows
@@ -101,6 +102,9 @@ def estimate_plan(operator: Operator, n: int, d: int, dtype: torch.dtype = torch
         has_kernel = last.rule(rows) is not None
         compared = _count_comparators(last, rows) * d if has_kernel else speeds.compared * _time_columns(last, rows, d)
         add_pass(label, n, 1, 0, 2.0 * n * rows * d if mixing else 0, compared)
+    elif isinstance(last, ScreenedMixing):
+        add_pass(f"norms of each array of {rows} rows", n, 0, 0, 4.0 * rows * d)
+        add_pass("clip and combine into 1", n, 1, 0, 4.0 * rows * d)
     elif isinstance(last, ClampedMixing):
         add_pass(f"Gram and powers of {rows} rows", n, 0, (rows + 1) * (rows + 2) * float(d))
         comparators = len(build_sorting_network(rows, last.declared, rows - last.declared))

@@ -11,6 +11,8 @@ from byzflow_aggregators.caf import CAF
 from byzflow_aggregators.centered_clipping import CenteredClipping
 from byzflow_aggregators.cge import CGE
 from byzflow_aggregators.clamped_mean import ClampedMean
+from byzflow_aggregators.screened_mean import ScreenedMean
+from byzflow_aggregators.validated_mean import ValidatedMean
 from byzflow_aggregators.clipped_clustering import ClippedClustering
 from byzflow_aggregators.dnc import DnC
 from byzflow_aggregators.faba import FABA
@@ -82,6 +84,8 @@ def byzflow_aggregators() -> list[type[Operator]]:
         Accidents,
         BoundedMean,
         ClampedMean,
+        ScreenedMean,
+        ValidatedMean,
         LossSelection,
         MonitoredMean,
     ]

@@ -12,7 +12,7 @@ from torch import Tensor
 from byzflow.bounds import Bounds
 from byzflow.errors import ExtraError, SpecError
 from byzflow.gram import Floats, Gram
-from byzflow.operators import ClampedMixing, ClampedSum, faults, param
+from byzflow.operators import ClampedMixing, ClampedSum, Operator, faults, param
 from byzflow_aggregators.bounded_mean import MAX_NORM_RATIO, TINY, compute_usual_norm, limit_groups, measure_products
 from byzflow_aggregators.claims import cap_at_twice_median, check_heaviest_weights
 
@@ -150,10 +150,9 @@ class ClampedMean(ClampedRule):
         `declared_sizes` are facts of the server's owner; 0 marks a vote for no change. `absent_size` is in their unit.
         It votes for no change, so that a large site's absence makes no attacker stronger.
         """
-        if not 0 <= absent_size < math.inf or (absent_size and declared_sizes is None):
-            raise ExtraError(f"absent_size must be finite and >= 0, and needs declared_sizes, got {absent_size!r}")
         products, squares = measure_products(gram)
-        shares, min_total = self._compute_shares(gram.n, sample_weights, declared_sizes)
+        shares, min_total = compute_shares(self, gram.n, sample_weights, declared_sizes)
+        absent_share = compute_absent_share(absent_size, declared_sizes)
         is_finite = np.isfinite(squares).astype(np.float64)
         if not self.f:
             weights = shares * is_finite
@@ -161,26 +160,34 @@ class ClampedMean(ClampedRule):
         if is_finite.sum() < gram.n - self.f:  # only with nonfinite="keep": there is no honest norm
             return ClampedSum(np.zeros(gram.n), np.zeros(gram.n), self.f, self.margin, math.inf)
 
-        work = np.ones(gram.n) if declared_sizes is None else _estimate_work(shares, squares)
+        work = np.ones(gram.n) if declared_sizes is None else estimate_work(shares, squares)
         limits = self.limit_updates(products, squares, powers, work)
         weights = shares * limits.fadings * limits.group_factors
-        absent_share = 0.0 if declared_sizes is None else absent_size / float(declared_sizes.max())
         weights /= max(weights.sum(), min_total) + absent_share
         return ClampedSum(limits.scales, weights * work, self.f, self.margin, float(limits.slack))
 
-    def _compute_shares(self, n: int, claims: Tensor | None, sizes: Tensor | None) -> tuple[Floats, float]:
-        """Return each row's weight before any limit, and the least number by which the weights are divided."""
-        if claims is not None and sizes is not None:
-            raise ExtraError(f"{self} takes declared_sizes or the claimed sample_weights, got both: drop one")
-        if claims is not None:
-            check_heaviest_weights(self, self.f, claims)
-            shares = cap_at_twice_median(claims).numpy() if self.f else claims.numpy()
-        elif sizes is not None:
-            shares = _normalize_sizes(sizes.double().numpy())
-            return shares, float(shares.sum() - self.f * shares.min())
-        else:
-            shares = np.ones(n)
-        return shares, float(np.sort(shares)[: n - self.f].sum())
+
+def compute_shares(operator: Operator, n: int, claims: Tensor | None, sizes: Tensor | None) -> tuple[Floats, float]:
+    """Return each row's weight before any limit, and the least number by which the weights are divided."""
+    f = operator.declared
+    if claims is not None and sizes is not None:
+        raise ExtraError(f"{operator} takes declared_sizes or the claimed sample_weights, got both: drop one")
+    if claims is not None:
+        check_heaviest_weights(operator, f, claims)
+        shares = cap_at_twice_median(claims).numpy() if f else claims.numpy()
+    elif sizes is not None:
+        shares = _normalize_sizes(sizes.double().numpy())
+        return shares, float(shares.sum() - f * shares.min())
+    else:
+        shares = np.ones(n)
+    return shares, float(np.sort(shares)[: n - f].sum())
+
+
+def compute_absent_share(absent_size: float, declared_sizes: Tensor | None) -> float:
+    """Return the size of the missing sites in the unit of `compute_shares`."""
+    if not 0 <= absent_size < math.inf or (absent_size and declared_sizes is None):
+        raise ExtraError(f"absent_size must be finite and >= 0, and needs declared_sizes, got {absent_size!r}")
+    return 0.0 if declared_sizes is None else absent_size / float(declared_sizes.max())
 
 
 class _Shapes(NamedTuple):
@@ -212,7 +219,7 @@ def _normalize_sizes(sizes: Floats) -> Floats:
     return np.maximum(shares, math.sqrt(TINY))
 
 
-def _estimate_work(sizes: Floats, squares: Floats) -> Floats:
+def estimate_work(sizes: Floats, squares: Floats) -> Floats:
     """Return how many times longer than that of a median site each update may be, (n,): 1 to the ratio of their sizes.
 
     Norms grow with the size if sites train for an epoch, and do not if they take equally many steps. So the exponent is

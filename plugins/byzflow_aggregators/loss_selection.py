@@ -72,9 +72,7 @@ class LossSelection(RowsOperator):
 
     def explained(self, rows: AnyRows, **extras: Any) -> tuple[list[Flat], Tensor | None]:
         """Return also the weights. Without `progress`, those of the k selected rows are their clipping factors / k."""
-        if not callable(server_loss := extras.get("server_loss")):
-            actual = "" if server_loss is None else f", got {type(server_loss).__name__}"
-            raise ExtraError(f"{self} needs a function that returns the server's loss{actual}: pass server_loss=...")
+        server_loss = require_server_loss(self, extras.get("server_loss"))
         if not self.progress:
             _warn_of_plateaus()
         factors = _compute_clip_factors(rows, self.clip)
@@ -189,10 +187,23 @@ class _Search:
         if members and self.step is not None and (shortfall := self.step.compute_shortfall(members)):
             for leaf, step_leaf in zip(mean, self.step.vector, strict=True):
                 leaf.add_(step_leaf, alpha=shortfall)
-        with fork_global_rngs():
-            result = self.server_loss(layout.restore(mean))
-        loss = _convert_loss(result)
-        return loss if math.isfinite(loss) else math.inf
+        return call_server_loss(self.server_loss, layout.restore(mean))
+
+
+def require_server_loss(operator: object, server_loss: ServerLoss | None) -> ServerLoss:
+    """Return the extra `server_loss`. Raises ExtraError unless it is a function."""
+    if not callable(server_loss):
+        actual = "" if server_loss is None else f", got {type(server_loss).__name__}"
+        raise ExtraError(f"{operator} needs a function that returns the server's loss{actual}: pass server_loss=...")
+    return server_loss
+
+
+def call_server_loss(server_loss: ServerLoss, update: Any) -> float:
+    """Return the loss after an update, or inf if it is not finite. The global random generators keep their state."""
+    with fork_global_rngs():
+        result = server_loss(update)
+    loss = _convert_loss(result)
+    return loss if math.isfinite(loss) else math.inf
 
 
 def _convert_loss(result: Any) -> float:

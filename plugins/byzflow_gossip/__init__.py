@@ -6,6 +6,7 @@ from byzflow.operators import Operator
 from byzflow_gossip.balance import Balance
 from byzflow_gossip.bridge import Bridge
 from byzflow_gossip.clamped_gossip import ClampedGossip
+from byzflow_gossip.screened_gossip import ScreenedGossip
 from byzflow_gossip.clipped_gossip import ClippedGossip
 from byzflow_gossip.cs_plus import CSPlus
 from byzflow_gossip.gossip import Gossip
@@ -18,4 +19,4 @@ from byzflow_gossip.ubar import UBAR
 
 @hookimpl
 def byzflow_aggregators() -> list[type[Operator]]:
-    return [Gossip, ClippedGossip, CSPlus, GTS, RTC, IOS, Balance, SketchGuard, UBAR, Bridge, ClampedGossip]
+    return [Gossip, ClippedGossip, CSPlus, GTS, RTC, IOS, Balance, SketchGuard, UBAR, Bridge, ClampedGossip, ScreenedGossip]

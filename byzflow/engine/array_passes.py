@@ -1,0 +1,226 @@
+"""The passes of a sum in which each array of each row is clipped at its own scale. Their time is linear in the rows.
+
+The first pass measures three norms of each array, and the second one clips and sums. On the CPU, array_passes.h does
+both in place.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from byzflow.engine import kernels
+from byzflow.engine.clamping import ClampedResult, iter_shifted_tables
+from byzflow.engine.passes import fill_spans
+from byzflow.engine.row_table import RowTable
+from byzflow.engine.tile_math import choose_tile_width
+from byzflow.gram import Floats
+from byzflow.layout import CPU, Flat, Span, send_to_device
+from byzflow.rows import MAX_MAGNITUDE, TILE_ELEMENTS, AnyRows, Rows, Shifted, clamp_to_float64
+
+Indices = NDArray[np.int64]
+TINY = 1e-300
+
+
+class ArrayNorms(NamedTuple):
+    """The L1, L2 and maximum norm of each array of each row, (..., arrays, n) each."""
+
+    l1: Floats
+    l2: Floats
+    peaks: Floats
+
+    @classmethod
+    def from_sums(cls, sums: Floats) -> ArrayNorms:
+        """Return the norms from the result of the kernel, (..., arrays, n, 3)."""
+        return cls(sums[..., 0], np.sqrt(sums[..., 1]), np.minimum(sums[..., 2], MAX_MAGNITUDE))
+
+    @property
+    def row_squares(self) -> Floats:
+        """The squared L2 norm of each whole row, (..., n)."""
+        squares: Floats = np.square(self.l2).sum(-2)
+        return squares
+
+
+class ClippedSum(NamedTuple):
+    """In array a, the sum of `weights[i] * clip(scales[a, i] * row i, -limits[a, i], limits[a, i])`.
+
+    A row with NaN or Inf must have the weight 0. For a stack of problems, each has one more axis in front.
+    """
+
+    scales: Floats
+    limits: Floats
+    weights: Floats
+
+    def pack(self) -> Floats:
+        """Return the limit of each unscaled array, and its factor after the clipping: (..., arrays, n, 2)."""
+        table = np.empty((*self.scales.shape, 2))
+        with np.errstate(over="ignore"):
+            table[..., 0] = self.limits / np.maximum(self.scales, TINY)
+        table[..., 1] = self.scales * self.weights[..., None, :]
+        return table
+
+
+class ArrayPasses:
+    """Rows with the result of the first pass. `norms` are 0 for the rows that `is_finite`, (n,), does not mark."""
+
+    def __init__(self, rows: AnyRows) -> None:
+        self.rows = rows
+        self.sizes = np.array([leaf.numel for leaf in rows.layout.leaves], np.int64)
+        self._library = kernels.load_library() if rows.layout.device == CPU else None
+        self._tables = _list_tables_in_place(rows) if self._library else None
+        sums = self._measure_compiled(self._library) if self._library else self._measure_tiles()
+        self.is_finite: NDArray[np.bool_] = np.isfinite(sums[..., 2].max(0))
+        sums[:, ~self.is_finite] = 0
+        self.norms = ArrayNorms.from_sums(sums)
+
+    def pick_values(self, arrays: Indices, positions: Indices) -> Floats:
+        """Return the coordinates at these positions of these arrays, (n, k); zeros for a row with NaN or Inf."""
+        if self._library and self._tables:
+            values = np.empty((self.rows.n, len(arrays)))
+            for table in self._tables:
+                self._pick_from_table(self._library, table, arrays, positions, values)
+        else:
+            starts = np.cumsum(self.sizes) - self.sizes
+            values = self.rows.pick(torch.from_numpy(starts[arrays] + positions)).cpu().double().numpy()
+        values[~self.is_finite] = 0
+        return values.clip(-MAX_MAGNITUDE, MAX_MAGNITUDE, out=values)
+
+    def sum_rows(self, rule: ClippedSum, audit: bool = False) -> ClampedResult:
+        """Run the second pass. In the audit, a row's weight is lower by the share of the row that was clipped."""
+        if self._library:
+            answer, sums = self._sum_compiled(self._library, rule.pack(), audit)
+        else:
+            answer, sums = self._sum_tiles(rule.pack(), audit)
+        if not audit:
+            return ClampedResult(answer)
+        squares = self.norms.row_squares
+        weights = np.divide(sums[:, 0], squares, out=rule.weights.copy(), where=squares > 0)
+        distances = np.sqrt(np.where(self.is_finite, sums[:, 1], np.inf))
+        return ClampedResult(answer, torch.from_numpy(weights), torch.from_numpy(distances))
+
+    def _iter_tables(self) -> Iterable[RowTable]:
+        return self._tables or iter_shifted_tables(self.rows)
+
+    def _measure_compiled(self, library: kernels.Library) -> Floats:
+        n = self.rows.n
+
+        def measure_part(table: RowTable, start: int, stop: int) -> Floats:
+            part = np.zeros((len(table.spans), n, 3))
+            source = table.addresses, table.lengths, table.kinds, len(table.kinds)
+            library.array_norms[table.dtype](*source, start, stop, n, part.ctypes.data)
+            return part
+
+        sums = np.zeros((len(self.sizes), n, 3))
+        for table in self._iter_tables():
+            arrays = [span.leaf for span in table.spans]
+            measure = partial(measure_part, table)
+            for part in kernels.run_in_parts(measure, table.d, kernels.TILE_WIDTH, n, kernels.MAX_SUM_PARTS):
+                sums[arrays, :, :2] += part[..., :2]
+                sums[arrays, :, 2] = np.maximum(sums[arrays, :, 2], part[..., 2])
+        return sums
+
+    def _pick_from_table(
+        self, library: kernels.Library, table: RowTable, arrays: Indices, positions: Indices, out: Floats
+    ) -> None:
+        lines = np.full(len(self.sizes), -1, np.int64)
+        lines[[span.leaf for span in table.spans]] = range(len(table.spans))
+        columns = np.flatnonzero(lines[arrays] >= 0)
+        places = np.array([lines[arrays[columns]], positions[columns]], np.int64)
+        is_whole = len(columns) == len(arrays)
+        values = out if is_whole else np.empty((self.rows.n, len(columns)))
+        source = table.addresses, table.kinds, len(table.kinds), self.rows.n
+        wanted = places[0].ctypes.data, places[1].ctypes.data, len(columns)
+        library.pick[table.dtype](*source, *wanted, values.ctypes.data)
+        if not is_whole:
+            out[:, columns] = values
+
+    def _sum_compiled(self, library: kernels.Library, rule: Floats, audit: bool) -> tuple[Flat, Floats]:
+        """Return the sum, and (n, 2): each row's product with its term of the sum, and its squared distance."""
+        n = self.rows.n
+
+        def sum_table(table: RowTable, out: bytes, out_kind: int) -> Floats:
+            source = table.addresses, table.lengths, table.kinds, len(table.kinds)
+            table_rule = rule.take([span.leaf for span in table.spans], 0)
+
+            def sum_part(start: int, stop: int) -> Floats:
+                part = np.zeros((n, 2))
+                results = out, out_kind, part.ctypes.data if audit else None
+                library.clipped_sum[table.dtype](*source, start, stop, n, table_rule.ctypes.data, *results)
+                return part
+
+            parts = kernels.run_in_parts(sum_part, table.d, kernels.TILE_WIDTH, n, kernels.MAX_SUM_PARTS)
+            table_sums: Floats = np.add.reduce(parts)
+            return table_sums
+
+        answers = self.rows.layout.empty(1)
+        sums = np.zeros((n, 2))
+        for table in self._iter_tables():
+            sums += fill_spans(answers, table, partial(sum_table, table))
+        return answers[0], sums
+
+    def _iter_blocks(self) -> Iterator[tuple[Span, list[slice]]]:
+        """Yield spans, each with the groups of rows to read together. Each piece of a row costs microseconds."""
+        rows = self.rows
+        is_stored = isinstance(rows, Rows | Shifted) and rows.layout.device == CPU
+        for span in rows.layout.spans(TILE_ELEMENTS if is_stored else choose_tile_width(rows)):
+            height = TILE_ELEMENTS // (span.stop - span.start) if is_stored else rows.n
+            yield span, [slice(first, first + height) for first in range(0, rows.n, height)]
+
+    def _read_block(self, span: Span, group: slice) -> Tensor:
+        return self.rows.take(range(self.rows.n)[group]).tile(span)
+
+    def _measure_tiles(self) -> Floats:
+        sums = torch.zeros((len(self.sizes), self.rows.n, 3), dtype=torch.float64, device=self.rows.layout.device)
+        for span, groups in self._iter_blocks():
+            for group in groups:
+                l1, squares, peaks = sums[span.leaf, group].unbind(1)
+                tile = self._read_block(span, group).abs_()
+                peaks.copy_(torch.maximum(peaks, tile.amax(1).double()))
+                tile = clamp_to_float64(tile)
+                l1 += tile.sum(1)
+                squares += tile.square_().sum(1)
+        return sums.cpu().numpy()
+
+    def _sum_tiles(self, rule: Floats, audit: bool) -> tuple[Flat, Floats]:
+        """Return the same as `_sum_compiled`, with torch."""
+        layout = self.rows.layout
+        table = send_to_device(torch.from_numpy(rule), layout.device)
+        (answer,) = layout.empty(1)
+        sums = table.new_zeros((self.rows.n, 2))
+        for span, groups in self._iter_blocks():
+            total = table.new_zeros(span.stop - span.start)
+            for group in groups:
+                if not rule[span.leaf, group, 1].any():
+                    continue
+                limits, weights = table[span.leaf, group].unbind(1)
+                tile = clamp_to_float64(self._read_block(span, group))
+                if not self.is_finite[group].all():
+                    tile.nan_to_num_(0, 0, 0)
+                clipped = tile.clamp(-limits[:, None], limits[:, None])
+                total += weights @ clipped
+                if audit:
+                    sums[group, 0] += weights * clipped.mul_(tile).sum(1)
+            answer[span.leaf][span.start : span.stop] = total
+            if audit:
+                for group in groups:
+                    sums[group, 1] += clamp_to_float64(self._read_block(span, group)).sub_(total).square_().sum(1)
+        return answer, sums.cpu().numpy() if audit else np.empty(0)
+
+
+def _list_tables_in_place(rows: AnyRows) -> Sequence[RowTable] | None:
+    """Return the tables of whole arrays, which all passes can share; None if they would hold large copies."""
+    if not isinstance(rows, Rows | Shifted):
+        return None
+    tables = []
+    for table in iter_shifted_tables(rows):
+        has_copies = any(tensor.ndim == 2 for tensor in table.tensors)
+        if has_copies:
+            return None
+        tables.append(table)
+    return tables

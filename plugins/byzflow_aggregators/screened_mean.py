@@ -1,0 +1,188 @@
+"""The mean for federated learning, which clips each array and excludes clients that keep opposing the others."""
+
+from __future__ import annotations
+
+import math
+import zlib
+from dataclasses import dataclass
+from typing import ClassVar, NamedTuple, Self
+
+import numpy as np
+from torch import Tensor
+
+from byzflow.aggregation import exclusion
+from byzflow.aggregation.exclusion import BLOCKED_ROUNDS, COLUMNS, find_reference
+from byzflow.bounds import Bounds
+from byzflow.engine.array_passes import TINY, ArrayNorms, ArrayPasses, ClippedSum, Indices
+from byzflow.engine.screening import Decision, ScreenedMixing
+from byzflow.errors import ExtraError, SpecError
+from byzflow.gram import Floats, matmul
+from byzflow.operators import faults
+from byzflow_aggregators.array_limits import MAX_NORM_RATIO, compute_array_limits, find_abnormal_shapes, limit_ratios
+from byzflow_aggregators.clamped_mean import FADING_NORM_RATIO, compute_absent_share, compute_shares, estimate_work
+
+SAMPLE_COORDINATES = 1024
+MAX_PARTNERS = 101  # with whom each sender is compared, so that the time is linear in n
+DIRECTION_DECAY = 0.7  # of a sender's recent direction, in which the noise of single rounds cancels
+MAX_OPPOSITION = 0.5  # the part of an update against the majority's mean, in (f + 1)-th largest norms
+MAX_DISTANCE_RATIO = 1.3  # from that mean, to the (f + 1)-th largest distance
+MIN_DISTANCE = 0.3  # in the same norms; a nearer update is never an outlier
+BLOCKED_SCALE = 0.1
+SEED_STEPS_PER_OCTAVE = 64  # coarse, so that rounding errors rarely change the seed
+
+
+class Shares(NamedTuple):
+    """The vote of each update, (n,), and the least total. `work` undoes the division of larger sites' updates."""
+
+    votes: Floats
+    min_total: float
+    absent: float
+    work: Floats | float
+
+    def compute_total(self, factors: Floats) -> float:
+        return max(float((self.votes * factors).sum()), self.min_total, TINY) + self.absent
+
+    def compute_weights(self, factors: Floats) -> Floats:
+        """Return the weights of the mean in which each vote is multiplied by a factor from 0 to 1."""
+        weights: Floats = self.votes * factors * self.work / self.compute_total(factors)
+        return weights
+
+
+@dataclass(frozen=True)
+class ScreenedMean(ScreenedMixing):
+    """Take the mean, but clip each array and exclude up to f clients that keep opposing the others. Needs n >= 2f + 1.
+
+    It is byzflow's own rule for the updates of federated learning. Pass its state to the next call: a single call
+    excludes nobody. Pass updates as named arrays, since a flat vector counts as one array.
+
+    1. Each array of an update is limited to 1.5 times the (f + 1)-th largest L1, L2 and maximum norm of that array.
+    2. An update loses weight if it points against the majority's mean, or lies much farther from it than the others.
+       It also fades beyond 20 times the (f + 1)-th largest norm.
+    3. A client is excluded while its recent updates have a clearly negative median cosine with those of the others.
+       The same holds while they are concentrated on a few coordinates, or so large that they fade. It is still scored,
+       and returns when the evidence has faded.
+    4. The weights are divided by their sum, but at least by n - f.
+
+    In each array and each of the three norms, let B be the largest honest value. The result is at most 1.5 B, of which
+    f attackers contribute at most 1.5 B f / (n - f). Proof: an (f + 1)-th largest value is at most B. This also holds
+    if all excluded clients are honest, because their norms still count in step 1.
+
+    Directions are compared on 1,024 coordinates, which `sample_seed` chooses. It follows from all updates of the first
+    round, so that no client knows it. An attacker that learns it can evade the comparison, but not the bound.
+
+    `sample_weights` and `declared_sizes` work as in clamped_mean. The bound is stated without them.
+    """
+
+    name: ClassVar[str] = "screened_mean"
+    per_row: ClassVar[tuple[str, ...]] = ("declared_sizes",)
+    f: int = faults()
+
+    def bounds(self, n: int, f: int, d: int | None) -> Bounds:
+        note = f"no kappa; in each array, the result's norm is at most {MAX_NORM_RATIO:g} times the largest honest one"
+        return Bounds(breakdown=0.5, note=note)
+
+    def starting_from(self, row: int) -> Self:
+        """Raise SpecError: the norm of a model would allow attackers far too much."""
+        raise SpecError(f"{self} needs updates, and peers mix whole models: use a server, or 'auto'")
+
+    def weights(  # type: ignore[override]
+        self,
+        passes: ArrayPasses,
+        *,
+        sender_evidence: Floats | None = None,
+        sample_seed: int | None = None,
+        sample_weights: Tensor | None = None,
+        declared_sizes: Tensor | None = None,
+        absent_size: float = 0.0,
+    ) -> Decision:
+        """Return the sum and the next state."""
+        shares = self._compute_shares(passes, sample_weights, declared_sizes, absent_size)
+        return self._screen_updates(passes, shares, sender_evidence, sample_seed)
+
+    def _compute_shares(
+        self, passes: ArrayPasses, claims: Tensor | None, sizes: Tensor | None, absent_size: float
+    ) -> Shares:
+        votes, min_total = compute_shares(self, passes.rows.n, claims, sizes)
+        absent = compute_absent_share(absent_size, sizes)
+        if not self.f:
+            return Shares(votes * passes.is_finite, 0.0, 0.0, 1.0)
+        squares = np.maximum(passes.norms.row_squares, TINY)
+        work = 1.0 if sizes is None else estimate_work(votes, squares)
+        fadings = limit_ratios(squares / work**2, FADING_NORM_RATIO**2, self.f)
+        return Shares(votes * fadings * passes.is_finite, min_total, absent, work)
+
+    def _screen_updates(self, passes: ArrayPasses, shares: Shares, before: Floats | None, seed: int | None) -> Decision:
+        norms = ArrayNorms(*(values / shares.work for values in passes.norms))
+        if seed is None:
+            seed = _derive_seed(norms)
+        elif not isinstance(seed, int) or seed < 0:
+            raise ExtraError(f"{self}: sample_seed must be an int >= 0, got {seed!r:.80}")
+        generator = np.random.default_rng(seed)
+        scales, limits = compute_array_limits(norms, self.f)
+        is_blocked = scales.min(0) < BLOCKED_SCALE
+        scales /= shares.work
+
+        arrays, positions = _choose_sample(passes.sizes * (limits[:, 0] > 0), generator)
+        sample = passes.pick_values(arrays, positions)
+        sample *= scales.T[:, arrays]
+        sample.clip(-limits[arrays, 0], limits[arrays, 0], out=sample)
+        sample /= max(float(limits.max()), TINY)
+
+        evidence = exclusion.resize_table(before, (len(sample),), COLUMNS + len(arrays))
+        evidence[:, BLOCKED_ROUNDS] = np.where(is_blocked, evidence[:, BLOCKED_ROUNDS] + 1, 0)
+        agreements, coordinates = _compare_directions(evidence[:, COLUMNS:], sample, generator)
+        causes = find_abnormal_shapes(norms, self.f)
+        is_excluded = exclusion.add_round(evidence, agreements, causes, coordinates, self.f)
+        factors = np.where(is_excluded, 0.0, _limit_outliers(sample, agreements, self.f))
+        return Decision(ClippedSum(scales, limits, shares.compute_weights(factors)), evidence, {"sample_seed": seed})
+
+
+def _derive_seed(norms: ArrayNorms) -> int:
+    levels = np.round(SEED_STEPS_PER_OCTAVE * np.log2(np.maximum(norms.l2[:8], TINY)))
+    return zlib.crc32(np.sort(levels).astype("<i8").tobytes())
+
+
+def _choose_sample(sizes: Indices, generator: np.random.Generator) -> tuple[Indices, Indices]:
+    """Return the array and the position of each sampled coordinate: one from each of many equal stretches."""
+    ends = np.cumsum(sizes)
+    count = min(int(ends[-1]), SAMPLE_COORDINATES)
+    borders = np.arange(count + 1) * ends[-1] // max(count, 1)
+    coordinates = borders[:-1] + (generator.random(count) * np.diff(borders)).astype(np.int64)
+    arrays = ends.searchsorted(coordinates, "right")
+    return arrays, coordinates - (ends - sizes)[arrays]
+
+
+def _compare_directions(directions: Floats, sample: Floats, generator: np.random.Generator) -> tuple[Floats, int]:
+    """Add a sample to the senders' recent directions. Return their agreements, and the number of used coordinates.
+
+    Each coordinate is divided by its spread first. Otherwise a few large ones decide, such as the class biases.
+    """
+    directions *= DIRECTION_DECAY
+    directions += sample / np.maximum(_compute_norms(sample.T), TINY)
+    units = directions / np.maximum(_compute_norms(directions), TINY)[:, None]
+    partners = units
+    if len(units) > MAX_PARTNERS:
+        partners = units[generator.choice(len(units), MAX_PARTNERS, replace=False)]
+    return exclusion.compute_agreements(matmul(units, partners.T)), int(partners.any(0).sum())
+
+
+def _limit_outliers(sample: Floats, agreements: Floats, f: int) -> Floats:
+    """Return the factor of each weight, (n,). It limits attackers that stay below the threshold of the exclusion."""
+    is_majority = -agreements <= find_reference(-agreements, f) + 1e-9  # ties must not depend on rounding
+    lengths = _compute_norms(sample)
+    unit = float(find_reference(lengths, f)[0])
+    if not f or unit < math.sqrt(TINY):
+        return np.ones(len(sample))
+    means = sample[is_majority].sum(0) - sample * is_majority[:, None]  # each without the sender itself
+    means /= (is_majority.sum() - is_majority)[:, None]
+    oppositions = -np.einsum("ij,ij->i", sample, means) / np.maximum(_compute_norms(means), 1e-6 * unit)
+    means -= sample
+    distances = np.maximum(_compute_norms(means), MIN_DISTANCE * unit)
+    opposition_factors = limit_ratios(np.maximum(oppositions, MAX_OPPOSITION * unit), 1.0, f)
+    factors: Floats = opposition_factors * limit_ratios(distances, MAX_DISTANCE_RATIO, f) ** 4
+    return factors
+
+
+def _compute_norms(rows: Floats) -> Floats:
+    norms: Floats = np.sqrt(np.einsum("ij,ij->i", rows, rows))
+    return norms

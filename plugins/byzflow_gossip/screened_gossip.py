@@ -1,0 +1,84 @@
+"""Plain gossip, with the clipping and the exclusion of screened_mean."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import ClassVar, Self
+
+import numpy as np
+from torch import Tensor
+
+from byzflow.aggregation import exclusion
+from byzflow.bounds import Bounds
+from byzflow.engine.array_passes import ClippedSum
+from byzflow.engine.screening import Decision, Neighbourhood, ScreenedMixing
+from byzflow.gram import Floats
+from byzflow.operators import faults, param
+from byzflow_aggregators.array_limits import compute_array_limits, find_abnormal_shapes
+from byzflow_aggregators.bounded_mean import measure_products
+from byzflow_gossip.clamped_gossip import ClampedGossip
+
+
+@dataclass(frozen=True)
+class ScreenedGossip(ScreenedMixing):
+    """Mix all models, but clip each array and exclude up to f neighbours that oppose the others. Needs n >= 2f + 1.
+
+    The rule is byzflow's own. It has the weights, the extras and the proven bound of clamped_gossip. The neighbours'
+    models minus `round_start` are clipped by array and scored as in screened_mean, on all their coordinates. An
+    excluded neighbour counts as missing, so the own model gets its weight. It is still scored, and returns by itself.
+
+    Pass the state to the next call. It has six numbers for each neighbour against which there is evidence.
+    """
+
+    name: ClassVar[str] = "screened_gossip"
+    vectors: ClassVar[tuple[str, ...]] = ("round_start",)
+    permutation_equivariant: ClassVar[bool] = False
+    starts_from_own: ClassVar[bool] = True
+    f: int = faults("number of neighbours that may be Byzantine")
+    reference_index: int = param("index of the node's own model", 0, ge=0, kw_only=True)
+
+    @property
+    def _weighting(self) -> ClampedGossip:
+        return _make_weighting(self.f, self.reference_index)
+
+    @property
+    def min_senders(self) -> int:
+        """2f + 1, and reference_index + 1."""
+        return self._weighting.min_senders
+
+    def bounds(self, n: int, f: int, d: int | None) -> Bounds:
+        return self._weighting.bounds(n, f, d)
+
+    def without(self, rejected: tuple[int, ...], n: int) -> Self:
+        """Return the aggregator with the index of the own row among the rows left."""
+        return self.starting_from(self._weighting.without(rejected, n).reference_index)
+
+    def weights(  # type: ignore[override]
+        self, models: Neighbourhood, *, weights: Tensor | None = None, sender_evidence: Floats | None = None
+    ) -> Decision:
+        """Return the sum of the models minus `round_start`, and the next state. The weights sum to 1."""
+        own = self.reference_index
+        mixing = self._weighting.weights(models.gram, models.powers, weights=weights).weights
+        scales, limits = compute_array_limits(models.norms, self.f)
+        scales[..., own] = 1
+        limits[..., own] = np.inf
+
+        products, squares = measure_products(models.gram)
+        inverse_norms = np.where(models.norms.row_squares > 0, squares**-0.5, 0)
+        products *= inverse_norms[..., None]
+        products *= inverse_norms[..., None, :]
+        agreements = exclusion.compute_agreements(products).clip(-1, 1)
+        agreements[..., own] = 1
+        causes = find_abnormal_shapes(models.norms, self.f)
+        causes[..., own] = exclusion.OPPOSED
+
+        evidence = exclusion.resize_table(sender_evidence, mixing.shape, exclusion.COLUMNS)
+        mixing[exclusion.add_round(evidence, agreements, causes, models.d, self.f)] = 0
+        mixing[..., own] += 1 - mixing.sum(-1)
+        return Decision(ClippedSum(scales, limits, mixing), evidence)
+
+
+@lru_cache(maxsize=64)
+def _make_weighting(f: int, own: int) -> ClampedGossip:
+    return ClampedGossip(f, reference_index=own)
