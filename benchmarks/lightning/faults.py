@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.nn.functional import normalize
 
 from byzflow import Aggregation, Operator
-from byzflow_aggregators.sender_history import HISTORY, History, stack_entries
+from byzflow.aggregation.sender_history import HISTORY, History, stack_entries
 
 GradientFault = Callable[[Tensor, torch.Generator], Tensor]
 ATTACK_NORMS = (0.5, 0.8, 1.2, 1.9, 3.5, 8.0, 25.0)  # as multiples of the median honest norm

@@ -22,7 +22,6 @@ from torch import Tensor
 
 from byzflow.common.flat_arrays import read_plain_rows
 from byzflow.engine.array_passes import ArrayPasses
-from byzflow.engine.screening import ScreenedMixing, screen_chain_output, screen_updates
 from byzflow.engine.clamping import ClampedResult, measure_rows, sum_clamped_rows
 from byzflow.engine.extras import check_stage_extras, convert_state_to_per_row, expand_state, select_extras
 from byzflow.engine.host_copies import copy_rows_to_host, move_tensors, needs_host_copy
@@ -35,6 +34,7 @@ from byzflow.engine.passes import (
 )
 from byzflow.engine.result import Aggregation
 from byzflow.engine.row_audit import compute_row_weights
+from byzflow.engine.screening import ScreenedMixing, screen_chain_output, screen_updates
 from byzflow.engine.short_call import run_small_call
 from byzflow.engine.walk import RowsChainMixer, compute_stage_weights, has_state, needs_norms_at_most
 from byzflow.errors import ByzflowError, ContractError, ExtraError, LoweredF, NonFiniteRows, RowsError, warn_caller

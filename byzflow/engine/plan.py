@@ -10,8 +10,8 @@ from functools import cache
 import torch
 
 from byzflow.engine.passes import compute_inner_products, materialize_rows, reduce_columns
-from byzflow.layout import create_on_cpu
 from byzflow.engine.screening import ScreenedMixing
+from byzflow.layout import create_on_cpu
 from byzflow.operators import ClampedMixing, CoordinateWise, Mixing, Operator, PreAggregator
 from byzflow.ranks import RankMean, build_sorting_network
 from byzflow.rows import Mixed, Rows

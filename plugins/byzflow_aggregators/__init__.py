@@ -11,8 +11,6 @@ from byzflow_aggregators.caf import CAF
 from byzflow_aggregators.centered_clipping import CenteredClipping
 from byzflow_aggregators.cge import CGE
 from byzflow_aggregators.clamped_mean import ClampedMean
-from byzflow_aggregators.screened_mean import ScreenedMean
-from byzflow_aggregators.validated_mean import ValidatedMean
 from byzflow_aggregators.clipped_clustering import ClippedClustering
 from byzflow_aggregators.dnc import DnC
 from byzflow_aggregators.faba import FABA
@@ -37,10 +35,12 @@ from byzflow_aggregators.monna import MoNNA
 from byzflow_aggregators.mva import MVA
 from byzflow_aggregators.phocas import Phocas
 from byzflow_aggregators.rlr import RLR
+from byzflow_aggregators.screened_mean import ScreenedMean
 from byzflow_aggregators.sign_guard import SignGuard
 from byzflow_aggregators.sign_majority import SignMajority
 from byzflow_aggregators.smea import SMEA
 from byzflow_aggregators.trimmed_mean import TrimmedMean
+from byzflow_aggregators.validated_mean import ValidatedMean
 from byzflow_aggregators.winsorized_mean import WinsorizedMean
 
 

@@ -11,12 +11,12 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from byzflow.aggregation.sender_history import HISTORY, History, find_reference, stack_entries
 from byzflow.bounds import Bounds
 from byzflow.errors import ExtraError
 from byzflow.gram import Floats, Gram
 from byzflow.operators import Mixing, Step, faults
 from byzflow.passes import PerRow
-from byzflow_aggregators.sender_history import HISTORY, History, find_reference, stack_entries
 
 MAX_PEAK_RATIO = 3.0  # of a norm to the largest one that more than f senders have had
 PEAK_DECAY = 0.999

@@ -6,13 +6,13 @@ from byzflow.operators import Operator
 from byzflow_gossip.balance import Balance
 from byzflow_gossip.bridge import Bridge
 from byzflow_gossip.clamped_gossip import ClampedGossip
-from byzflow_gossip.screened_gossip import ScreenedGossip
 from byzflow_gossip.clipped_gossip import ClippedGossip
 from byzflow_gossip.cs_plus import CSPlus
 from byzflow_gossip.gossip import Gossip
 from byzflow_gossip.gts import GTS
 from byzflow_gossip.ios import IOS
 from byzflow_gossip.rtc import RTC
+from byzflow_gossip.screened_gossip import ScreenedGossip
 from byzflow_gossip.sketchguard import SketchGuard
 from byzflow_gossip.ubar import UBAR
 

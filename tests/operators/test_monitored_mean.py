@@ -7,9 +7,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from byzflow.aggregation.participation import aggregate_round
+from byzflow.aggregation.sender_history import HISTORY, History, stack_entries
 from byzflow.errors import ExtraError
 from byzflow_aggregators.monitored_mean import MonitoredMean
-from byzflow_aggregators.sender_history import HISTORY, History, stack_entries
 
 
 def draw_steps(steps, n=4, d=400):

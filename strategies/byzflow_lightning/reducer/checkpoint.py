@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from byzflow import Aggregation, Operator
+from byzflow.aggregation.sender_history import History
 from byzflow.common import formats
 from byzflow.errors import SpecError
-from byzflow_aggregators.sender_history import History
 from byzflow_lightning.reducer.gradient_buffer import GradientBuffer
 from byzflow_lightning.reducer.rank_history import STORED_HISTORY, BackwardAggregation, keeps_rank_history, pack_history
 

@@ -13,15 +13,15 @@ import torch
 import torch.distributed as dist
 
 from byzflow import Aggregation, Operator
+from byzflow.aggregation.sender_history import HISTORY, stack_entries
 from byzflow.engine.extras import PerRow
-from byzflow_aggregators.monitored_mean import MonitoredMean
-from byzflow_aggregators.sender_history import HISTORY, stack_entries
 
 STORED_HISTORY = "byzflow.history"  # no extra of a plugin can have this name
 
 
 def keeps_rank_history(aggregator: Operator) -> bool:
-    return isinstance(aggregator.parts[-1], MonitoredMean)
+    last = aggregator.parts[-1]
+    return last.name == "monitored_mean" and HISTORY in last.accepts
 
 
 def list_other_state_keys(aggregator: Operator, state: Mapping[str, Any]) -> frozenset[str]:

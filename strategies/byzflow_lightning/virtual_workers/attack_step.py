@@ -12,13 +12,13 @@ from torch import Tensor
 
 from byzflow.aggregation.attack_extras import AttackInputs, advance_attack_state, build_attack_extras
 from byzflow.aggregation.participation import aggregate_round
+from byzflow.aggregation.sender_history import HISTORY
 from byzflow.common.numerics import is_finite
 from byzflow.engine.extras import PerRow
 from byzflow.engine.result import Aggregation
 from byzflow.errors import ByzflowError, NonFiniteRows, NotEnoughSenders, SpecError
 from byzflow.operators import Attack, Operator
 from byzflow.poisoning import LocalAttack
-from byzflow_aggregators.sender_history import HISTORY
 from byzflow_lightning.reducer.rank_history import keeps_rank_history
 from byzflow_lightning.virtual_workers.step_loss import StepLoss
 

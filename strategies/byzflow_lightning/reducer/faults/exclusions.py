@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 
 from byzflow import Aggregation
+from byzflow.aggregation.sender_history import HISTORY, History, stack_entries
 from byzflow.common.fault_file import EXCLUDED, RETURNED
-from byzflow_aggregators.sender_history import HISTORY, History, stack_entries
 from byzflow_lightning.reducer.faults.fault_log import FaultLog, keep_suspect
 
 CHECK_EXCLUDED = (
