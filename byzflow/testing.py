@@ -23,6 +23,7 @@ from torch import Tensor
 from byzflow.actors.conformance import check_backend as check_backend
 from byzflow.engine.extras import COMMON_EXTRAS, RowNumbers, get_declared_extras, get_per_row_extras
 from byzflow.engine.passes import compute_inner_products
+from byzflow.engine.screening import keeps_evidence
 from byzflow.errors import NotEnoughSenders, RowsError
 from byzflow.gram import Gram
 from byzflow.layout import create_on_cpu
@@ -153,7 +154,8 @@ def _check_row_types(operator: Operator) -> None:
     }
     for kind, (inputs, input_extras) in kinds.items():
         actual = flatten_result(operator(inputs, **input_extras))
-        if operator.needs_matrices and kind == "a list of mappings":  # it has other matrices, and so another result
+        depends_on_arrays = operator.needs_matrices or keeps_evidence(operator)
+        if depends_on_arrays and kind == "a list of mappings":  # it has other arrays, and so another result
             assert actual.numel() == expected.numel(), f"{operator} on {kind} gave shape {tuple(actual.shape)}"
             continue
         _assert_close(actual, expected, f"{operator} on {kind} differs from the same rows as one tensor")

@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from byzflow.aggregation.state import ByNode, State
 from byzflow.engine.screening import EVIDENCE
 from byzflow.gram import Floats
+from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS
 
 Mask = NDArray[np.bool_]
 SCORE, EXCLUDED_ROUNDS, IS_SUSPECT, CAUSE, AGREEMENT, BLOCKED_ROUNDS, COLUMNS = range(7)
@@ -28,6 +29,7 @@ MAX_EVIDENCE = 0.39  # of one round, which so never excludes by itself
 EXCLUSION_SCORE = 0.12
 RETURN_SCORE = 0.06
 SUSPECT_SCORE = 0.24  # a round without a client costs little, and an accusation much
+LASTING_ROUNDS = 8  # of an exclusion, after which a peer reports its neighbour at any score
 MIN_SCORE = 1e-3  # a lower one is forgotten
 USUAL_AGREEMENT = 0.08  # of many clients with non-IID data
 OPTIMUM_SHARE = 0.3  # at the optimum, n honest updates cancel, and so have cosines of -1 / (n - 1)
@@ -88,6 +90,19 @@ def list_excluded(state: State, nodes: Collection[Any], *, suspects_only: bool =
     """Return the evidence against each of these nodes that the aggregator with this state excludes."""
     column = IS_SUSPECT if suspects_only else EXCLUDED_ROUNDS
     return {node: describe_evidence(entry) for node, entry in _iter_entries(state, nodes) if entry[column]}
+
+
+def judge_neighbours(state: State, nodes: Collection[Any]) -> tuple[dict[Any, str], dict[Any, str]]:
+    """Return the evidence against the suspect neighbours of a peer, and a note on each other one that it excludes."""
+    suspects = {}
+    notes = {}
+    for node, entry in _iter_entries(state, nodes):
+        rounds = entry[EXCLUDED_ROUNDS]
+        if rounds >= (MIN_COMPARED_ROUNDS if entry[IS_SUSPECT] else LASTING_ROUNDS):
+            suspects[node] = describe_evidence(entry)
+        elif rounds:
+            notes[node] = f"a neighbour excludes it, because {describe_evidence(entry)}"
+    return suspects, notes
 
 
 def count_blocked(state: State, nodes: Collection[Any], rounds: int) -> int:

@@ -17,7 +17,7 @@ def check_server_loss(operator: Operator, server_loss: Any, example: str = "loss
         if operator.needs_server_loss:
             raise SpecError(f"{operator} needs the loss of a model on the server's data: pass server_loss={example}")
     elif not operator.needs_server_loss:
-        fix = "remove server_loss, or take 'loss_selection(progress=true)'"
+        fix = "remove server_loss, or use 'auto' with f > 0, or 'loss_selection(progress=true)'"
         raise SpecError(f"{operator} does not use a loss of the server: {fix}")
     elif not callable(server_loss):
         raise ArgumentError(f"server_loss must be a function from a model to a loss, got {type(server_loss).__name__}")

@@ -5,7 +5,7 @@ updates are compared on a sample of their coordinates, which takes the same time
 
 Each update gives evidence of some strength, and a sender's score is the mean of its recent rounds. A high score makes
 it *suspect*. A lower score, or a fact that often has an innocent cause, makes it *unusual*.
-`python -m benchmarks.verdicts` measures the limits.
+`byzflow benchmark --tasks all` measures the limits.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from byzflow.aggregation.comparison import Comparison, compare_updates
-from byzflow.aggregation.state import ByNode, index_state_by_node
+from byzflow.aggregation.exclusion import list_excluded
+from byzflow.aggregation.state import ByNode, State, index_state_by_node
 from byzflow.engine.extras import PerRow
 from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS
 
@@ -30,11 +31,13 @@ MIN_SENDERS = 3  # of two, either may be the one that differs
 
 EXPECTED_COSINE_SHARE = 0.75  # of the median cosine with the progress; a lower cosine is evidence
 NOISE_DEVIATIONS = 1.0  # the cosine of a random update is about 1 / sqrt(coordinates)
+DEVIATIONS_WITHOUT_PROGRESS = 3.0  # at the optimum, the sum of the rounds is itself random
 MAX_LENGTH_FACTOR = 4.0  # the direction of a long update counts up to so many times
 MAX_LENGTH = 3.5  # times the median length, for the same work
 MAX_GROWTH = 2.0  # times the sender's usual norm; a shorter update only looks long, because the others have converged
 MAX_WORK = 6.0  # times the median work: no number of examples explains more
 MIN_EXTREME_LENGTH = 10.0  # times the median length, for the same work
+WEAK_STRENGTH = 0.3  # it makes a sender unusual, but never suspect
 EXTREME_STRENGTH = 1.9  # so one extreme update makes no suspect, but one in five rounds does
 
 SCORE_DECAY = 0.8  # in each round
@@ -79,6 +82,10 @@ class _Update(NamedTuple):
     min_cosine: float
     """A lower cosine is evidence."""
     is_copy: bool
+    max_direction_strength: float = 1.0
+    exclusion: str = ""
+    """The evidence by which the aggregator excludes the sender, and its strength."""
+    exclusion_strength: float = -math.inf
 
     @property
     def work(self) -> float:
@@ -111,12 +118,16 @@ def judge_updates(
     members: Collection[Hashable] | None,
     sizes: Sequence[float] = (),
     losses: Sequence[float] = (),
+    aggregator_state: State | None = None,
 ) -> ByNode:
     """Return the state of each sender after one more round.
 
     `sample` has coordinates of finite updates, (n, k). `sizes` are the senders' numbers of examples, and `losses` the
     losses that they report, with NaN for none. Both are claims: a size explains a length within a limit, and a loss
     only counts against its sender.
+
+    Pass `aggregator_state` if the aggregator excludes senders. Its evidence then counts, and only a sender that it
+    excludes becomes suspect by its direction.
 
     `before` is the result of the last call, and is not changed. A copy of it is returned for fewer than three senders,
     or if most updates are zero.
@@ -132,6 +143,8 @@ def judge_updates(
     peak_norm = max(common.get("peak norm", 0.0), comparison.median_norm)
     first_loss = common.get("first loss") or _find_median(losses)
     updates = _list_updates(comparison, sizes, _compare_losses(losses, first_loss))
+    if aggregator_state is not None:
+        updates = _add_exclusions(updates, senders, aggregator_state)
     entries = [_judge_sender(state, update, peak_norm) for state, update in zip(states, updates, strict=True)]
     after = ByNode(index_state_by_node({STATE_KEY: PerRow(entries)}, senders, {STATE_KEY: earlier}, members)[STATE_KEY])
     after[ALL_SENDERS] = {"progress": comparison.progress, "peak norm": peak_norm, "first loss": first_loss}
@@ -196,7 +209,8 @@ def _compare_losses(losses: Sequence[float], first_loss: float) -> list[float]:
 def _list_updates(comparison: Comparison, sizes: Sequence[float], losses: Sequence[float]) -> list[_Update]:
     median_size = _find_median(sizes)
     median_cosine = median(comparison.cosines)
-    min_cosine = EXPECTED_COSINE_SHARE * median_cosine - NOISE_DEVIATIONS / math.sqrt(comparison.coordinates)
+    deviations = max(NOISE_DEVIATIONS, DEVIATIONS_WITHOUT_PROGRESS * (1 - median_cosine))
+    min_cosine = EXPECTED_COSINE_SHARE * median_cosine - deviations / math.sqrt(comparison.coordinates)
     updates = []
     for k, length in enumerate(comparison.lengths):
         norm = length * comparison.median_norm
@@ -205,6 +219,19 @@ def _list_updates(comparison: Comparison, sizes: Sequence[float], losses: Sequen
         cosine = comparison.cosines[k]
         updates.append(_Update(norm, length, size, loss, cosine, median_cosine, min_cosine, comparison.copies[k]))
     return updates
+
+
+def _add_exclusions(updates: Sequence[_Update], senders: Sequence[Hashable], state: State) -> list[_Update]:
+    excluded = list_excluded(state, senders)
+    suspects = list_excluded(state, excluded, suspects_only=True)
+    completed = []
+    for update, node in zip(updates, senders, strict=True):
+        if node in excluded:
+            strength = 1.0 if node in suspects else WEAK_STRENGTH
+            completed.append(update._replace(exclusion=excluded[node], exclusion_strength=strength))
+        else:
+            completed.append(update._replace(max_direction_strength=WEAK_STRENGTH))
+    return completed
 
 
 def _weigh_evidence(update: _Update, is_long: bool) -> tuple[float, str]:
@@ -218,12 +245,15 @@ def _weigh_evidence(update: _Update, is_long: bool) -> tuple[float, str]:
     if not length_per_work:
         return 1.0, "its updates are zero"
     strength = (update.min_cosine - update.cosine) * min(max(length_per_work, 1.0), MAX_LENGTH_FACTOR)
+    strength = min(strength, update.max_direction_strength)
     if strength >= 1:
         return 1.0, _describe_direction(update)
     if is_long:
         return 1.0, _describe_length(update.length, update.size)
     if update.is_copy:
         return 1.0, "its updates equal those of another participant"
+    if update.exclusion_strength > strength:
+        return update.exclusion_strength, update.exclusion
     if strength > 0:
         return strength, _describe_direction(update)
     return strength, ""
@@ -270,7 +300,12 @@ def _judge_sender(before: Mapping[str, Any], update: _Update, peak_norm: float) 
     state["size"] = update.size
     min_score = MIN_UNUSUAL_SCORE if before["is_suspect"] else MIN_SUSPECT_SCORE
     state["is_suspect"] = state["rounds"] >= MIN_COMPARED_ROUNDS and state["score"] >= min_score
-    state["note"] = "" if state["is_suspect"] else _describe_unusual(state)
+    if state["is_suspect"]:
+        state["note"] = ""
+    elif update.exclusion:
+        state["note"] = f"it is excluded, because {update.exclusion}"
+    else:
+        state["note"] = _describe_unusual(state)
     return state
 
 

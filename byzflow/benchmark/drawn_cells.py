@@ -68,7 +68,7 @@ def plan_aggregator(rule: str, tasks: Sequence[Task], attacks: Sequence[str], va
     for task in _select_tasks(rule, tasks, validation):
         operator = make_operator(rule, task, validation)
         if count_required_participants(operator, task.f) <= _count_senders(task):
-            name = expand_rule(rule, task) + (WITH_VALIDATION if validation else "")
+            name = expand_rule(rule, task, validation) + (WITH_VALIDATION if validation else "")
             cells += [DrawnCell(name, task.name, case) for case in _list_cases(task, attacks)]
     if not cells:
         raise SpecError(f"{rule} needs more clients than these tasks have: choose others by --tasks")

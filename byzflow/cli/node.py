@@ -76,6 +76,7 @@ async def _run_until_sigterm(process: NodeProcess, work: Coroutine[Any, Any, Res
 def run_node(
     file: str | Path, id: str, overrides: Sequence[str], keys: Path | None, plain: bool, as_json: bool, log: Logger
 ) -> None:
+    from byzflow.aggregation.participation import describe_default_aggregator
     from byzflow.common.last_evaluations import average_last_evaluations, format_last_evaluations
     from byzflow.config import config, schemas
     from byzflow.config.deployment import deploy
@@ -87,6 +88,7 @@ def run_node(
     from byzflow.federation.processes.process_roles import Server, make_process
     from byzflow.federation.round_report import RoundFile, has_failed_with_all_vectors
     from byzflow.federation.rounds.aggregation import SOLVER_STATE
+    from byzflow.federation.setup import is_default_weaker
     from byzflow.learning.coefficients import format_coefficients
     from byzflow.registry import auto
     from byzflow.verdicts.files import make_verdict
@@ -96,8 +98,11 @@ def run_node(
         deployment = deploy(run_config, schemas.resolve_topology(run_config))
     if choice := describe_choice(run_config):
         log.info("%s", choice)
-    if deployment.run.auto_rule and deployment.run.centre in (None, id):  # a worker does not aggregate
-        log.info("%s", auto.describe_choice(deployment.operator, deployment.run.auto_rule))
+    if deployment.run.centre in (None, id):  # a worker does not aggregate
+        if deployment.run.auto_rule:
+            log.info("%s", auto.describe_choice(deployment.operator, deployment.run.auto_rule))
+        elif run_config.aggregation.aggregator is None and is_default_weaker(deployment.run):
+            log.warning("%s", describe_default_aggregator(deployment.operator))
     round_filter = RoundLogFilter(deployment.total)
 
     def judge_run() -> Verdict | None:

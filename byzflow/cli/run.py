@@ -110,6 +110,7 @@ async def _train_and_show(
 
     from rich.live import Live
 
+    from byzflow.aggregation.participation import describe_default_aggregator
     from byzflow.cli.run_view import list_statuses, render_live_view
     from byzflow.config.build import run_rounds
     from byzflow.config.config import collect_non_defaults, flatten_keys
@@ -117,6 +118,7 @@ async def _train_and_show(
     from byzflow.federation.federation import has_converged
     from byzflow.federation.monitors import Monitors
     from byzflow.federation.round_report import RoundFile
+    from byzflow.federation.setup import is_default_weaker
     from byzflow.registry.auto import describe_choice
     from byzflow.verdicts.rounds import RoundLog, convert_report
 
@@ -126,6 +128,8 @@ async def _train_and_show(
         rounds_done = len(federation.history)
         if federation.state.run.auto_rule:
             click.echo(f"byzflow: {describe_choice(federation.aggregator, federation.state.run.auto_rule)}", err=True)
+        elif config.aggregation.aggregator is None and is_default_weaker(federation.state.run):
+            click.echo(f"byzflow: WARNING: {describe_default_aggregator(federation.aggregator)}", err=True)
         if rounds_done:
             click.echo(f"byzflow: resumed from {config.federation.checkpoint}: {rounds_done} rounds are done", err=True)
         with ExitStack() as stack:

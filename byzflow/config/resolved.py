@@ -132,7 +132,14 @@ class Resolved:
     def auto_rule(self) -> str:
         """The rule for which the aggregator "auto" stands; "" if the file has another name."""
         with prefix_errors("aggregation"):
-            return choose_rule(self.config.aggregation.aggregator, self.kind, self.stored_rule)
+            return choose_rule(
+                self.config.aggregation.aggregator, self.kind, self.stored_rule, has_validation=self._can_validate
+            )
+
+    @property
+    def _can_validate(self) -> bool:
+        """Whether "auto" uses the server's share of the data. A ledger could not repeat such a round."""
+        return self.config.data.server_share is not None and self.config.federation.ledger is None
 
     @property
     def f(self) -> int:

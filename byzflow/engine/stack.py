@@ -24,10 +24,11 @@ from byzflow.engine.host_copies import move_tensors, needs_host_copy
 from byzflow.engine.model_clamping import mix_clamped_stack
 from byzflow.engine.passes import compute_columns
 from byzflow.engine.row_table import KINDS, make_vector_table, pack_addresses
+from byzflow.engine.screening import EVIDENCE, ScreenedMixing, screen_model_stack
 from byzflow.engine.tile_math import find_nonfinite_rows
 from byzflow.engine.walk import ChainMixer, compute_stage_weights, has_state, needs_norms_at_most
 from byzflow.errors import ByzflowError, RowsError, SpecError
-from byzflow.gram import Gram
+from byzflow.gram import Floats, Gram
 from byzflow.layout import CPU, create_on_cpu, send_to_device
 from byzflow.operators import (
     ROUND_START,
@@ -185,6 +186,36 @@ def _run_clamped_stack(
         return StackResult(*parts[0])
     values, weights = zip(*parts, strict=True)
     return StackResult(torch.cat(values), torch.cat(weights))
+
+
+@create_on_cpu
+@torch.no_grad()
+def run_screened_stack(
+    operator: Operator, rows: Vectors, indices: Tensor, sizes: Sequence[int], extras: Mapping[str, Any]
+) -> tuple[StackResult, Floats] | None:
+    """Return the results of a `ScreenedMixing` of finite models, and the evidence; None if problems must run alone.
+
+    `sizes` are those of the arrays in a vector. `extras` has the starts, the weights, and the evidence as one table.
+    """
+    library = _get_cpu_kernels(rows)
+    problems, n = indices.shape
+    if library is None or not isinstance(operator, ScreenedMixing) or sum(sizes) != len(rows[0]):
+        return None
+    batch_size = max(1, MAX_INNER_PRODUCTS // (n + 2) ** 2)
+    parts = []
+    try:
+        operator.check(n)
+        starts = _stack_starts(rows, indices[:, get_own_index(operator)], extras[ROUND_START])
+        weights = get_per_row_extras(operator)["weights"].to_tensor(extras["weights"], problems, n)
+        for first in range(0, problems, batch_size):
+            cut = slice(first, first + batch_size)
+            addresses = rows.addresses[indices[cut]]
+            arguments = {"weights": weights[cut], EVIDENCE: extras[EVIDENCE][cut]}
+            parts.append(screen_model_stack(library, operator, addresses, starts[cut], sizes, arguments))
+    except (ByzflowError, RuntimeError, TypeError):  # each problem gets its own error if it runs alone
+        return None
+    models, shares, evidence = zip(*parts, strict=True)
+    return StackResult(torch.cat(models), torch.cat(shares)), np.concatenate(evidence)
 
 
 def _stack_starts(rows: Vectors, own_indices: Tensor, starts: Any) -> Tensor:

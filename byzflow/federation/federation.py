@@ -10,7 +10,7 @@ from typing import Any, Literal, Self
 
 from torch import Tensor
 
-from byzflow.aggregation.participation import resolve_aggregator
+from byzflow.aggregation.participation import describe_default_aggregator, resolve_aggregator
 from byzflow.aggregation.state import as_checkpoint_error, save_state
 from byzflow.common.blocking import run_blocking
 from byzflow.errors import FederationError, NotWritten, Stopped, format_error
@@ -149,10 +149,14 @@ class Federation(deprecated.Federation):
             raise FederationError(f"weights are set for nodes that are not there: {', '.join(unknown)}")
         if exchange not in ("gradients", "updates", None):
             raise FederationError(f"exchange must be 'gradients' or 'updates', got {exchange!r}")
-        auto_rule = choose_run_rule(aggregator, "server" if self.centre else "gossip", checkpoint)
+        auto_rule = choose_run_rule(
+            aggregator, "server" if self.centre else "gossip", checkpoint, server_loss is not None
+        )
         operator = resolve_aggregator(replace_auto(aggregator, auto_rule, f), f, own=self.centre is None)
         if auto_rule:
             log.info("%s", describe_choice(operator, auto_rule))
+        elif aggregator is None and f:
+            log.warning("%s", describe_default_aggregator(operator))
         f = operator.declared if f is None else f
         honest = [member for member in members.values() if not member.byzantine]
         can_update = all(m.virtual is None and has_method(m.node, "local_update") for m in honest if m.is_trainer())

@@ -121,6 +121,8 @@ class RoundReport:
         if len(outcomes) == 1:
             more |= {"suspects": outcomes[0].suspects, "sizes": dict(outcomes[0].sizes), "solver": outcomes[0].solver}
             more["unusual"] = dict(outcomes[0].unusual)
+        else:
+            more |= _merge_findings(outcomes)
         return cls(
             number,
             seconds,
@@ -190,6 +192,18 @@ class RoundReport:
         return " | ".join(parts)
 
     __setstate__ = make_setstate()
+
+
+def _merge_findings(outcomes: Sequence[Outcome]) -> dict[str, Any]:
+    """Return the nodes that any peer reports, as fields of a report; none if no peer compares its neighbours."""
+    if all(outcome.suspects is None for outcome in outcomes):
+        return {}
+    suspects: dict[NodeId, str] = {}
+    unusual: dict[NodeId, str] = {}
+    for outcome in outcomes:
+        suspects.update(outcome.suspects or {})
+        unusual.update(outcome.unusual)
+    return {"suspects": suspects, "unusual": {node: note for node, note in unusual.items() if node not in suspects}}
 
 
 def _average_weights(outcomes: Iterable[Outcome]) -> dict[NodeId, float]:

@@ -41,6 +41,11 @@ def make_aggregator(operator: Operator, run: Run) -> NodeAggregator:
     return aggregator
 
 
+def is_default_weaker(run: Run) -> bool:
+    """Return whether "auto" differs from the default aggregator. They are equal for f = 0 and for the linear model."""
+    return bool(run.f) and run.solver is None
+
+
 def check_run(
     operator: Operator, run: Run, honest: Iterable[NodeId], names: Mapping[NodeId, str], *, strict: bool = True
 ) -> list[str]:

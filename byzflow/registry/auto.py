@@ -16,12 +16,14 @@ from byzflow.parameters import get_union_members, list_parameters
 from byzflow.registry.plugins import AUTO, GROUP, Registry, installed, normalize_name
 
 Spec = TypeVar("Spec")
-RunKind = Literal["server", "ddp", "ddp chain", "gossip", "linear"]
+RunKind = Literal["server", "validated", "single call", "ddp", "ddp chain", "gossip", "linear"]
 ADVISED: dict[RunKind, str] = {
-    "server": "clamped_mean",
+    "server": "screened_mean",
+    "validated": "validated_mean",
+    "single call": "clamped_mean",  # it needs neither a history nor whole arrays, so it runs on the tiles of a pool
     "ddp": "monitored_mean",
     "ddp chain": "arc | caf",  # other stages mix or smooth the gradients, so no rank has a history of its own
-    "gossip": "clamped_gossip",
+    "gossip": "screened_gossip",
     "linear": "arc | bounded_mean",
 }
 """The rule for f > 0, by the kind of run. With f = 0, it is the mean."""
@@ -36,15 +38,18 @@ def names_auto(spec: object, registry: Registry | None = None) -> bool:
     return isinstance(spec, str) and any(_find_auto_stages(spec, registry))
 
 
-def choose_rule(spec: object, kind: RunKind, stored: str = "") -> str:
+def choose_rule(spec: object, kind: RunKind, stored: str = "", *, has_validation: bool = False) -> str:
     """Return the rule of "auto" in a spec: the `stored` one of a resumed run, or the advised one; "" without "auto".
 
+    A server that `has_validation` data uses them. Its two rules share their state, so a resumed run may switch.
     Raises SpecError if a plugin has taken a name of the advised rule.
     """
     if not names_auto(spec):
         return ""
-    if stored:
+    if stored and stored not in (ADVISED["server"], ADVISED["validated"]):
         return stored
+    if kind == "server" and has_validation:
+        kind = "validated"
     if kind == "ddp" and normalize_name(OWN_F.sub("", str(spec)).strip()) != AUTO:
         kind = "ddp chain"
     for name in WORD.findall(ADVISED[kind]):
@@ -89,7 +94,7 @@ def replace_auto(aggregator: Spec, rule: str, f: int | None) -> Spec | str:
 
 def describe_choice(operator: object, rule: str, is_outdated: bool = False) -> str:
     """Return the line for the log that names the aggregator of a run with "auto"."""
-    if rule in ADVISED.values() and not is_outdated:
+    if rule in ADVISED.values() and rule != ADVISED["single call"] and not is_outdated:
         return f'the aggregator "auto" takes {operator}'
     return f'the aggregator "auto" takes {operator}, as when this run began'
 
@@ -97,11 +102,12 @@ def describe_choice(operator: object, rule: str, is_outdated: bool = False) -> s
 def describe_auto() -> str:
     """Return the text of `byzflow show auto`."""
     return (
-        "The advised aggregator for the kind of run. It needs f, and f = 0 is the mean.\n\n"
-        f"With a server, it is {ADVISED['server']}, and {ADVISED['linear']} for the model linear. In Lightning, it is "
-        f"{ADVISED['ddp']}, or {ADVISED['ddp chain']} as a part of a longer spec. In gossip, it is "
-        f"{ADVISED['gossip']}. With Flower's noise and accountant at the server, it is clipping | mean.\n\n"
-        "A later release may advise another rule. The log names the rule, and a resumed run or sweep keeps it."
+        "The recommended aggregator for the kind of run. It needs f, and f = 0 is the mean.\n\n"
+        f"With a server, it is {ADVISED['server']}, or {ADVISED['validated']} with validation data, and "
+        f"{ADVISED['linear']} for the model linear. In Lightning, it is {ADVISED['ddp']}, or {ADVISED['ddp chain']} as "
+        f"a part of a longer spec. In gossip, it is {ADVISED['gossip']}. With Flower's noise and accountant at the "
+        f"server, it is clipping | mean. In a single call, such as byzflow.aggregate, it is {ADVISED['single call']}."
+        "\n\nA later release may recommend another rule. The log reports the rule, and a resumed run or sweep keeps it."
     )
 
 

@@ -80,7 +80,7 @@ def parse(
         raise SpecError(f"a spec has at most {MAX_SPEC_CHARS} characters, got {len(spec)}")
     is_stored = preset == STORED  # a file has the rule itself, so its "auto" is the operator of a plugin
     if not is_stored and kind != "attack" and names_auto(spec, registry):
-        spec = expand_auto(spec, choose_rule(spec, "server"), f, registry)
+        spec = expand_auto(spec, choose_rule(spec, "single call"), f, registry)
     return _parse_cached(spec, f, preset, registry or installed(), kind)
 
 

@@ -19,4 +19,17 @@ from byzflow_gossip.ubar import UBAR
 
 @hookimpl
 def byzflow_aggregators() -> list[type[Operator]]:
-    return [Gossip, ClippedGossip, CSPlus, GTS, RTC, IOS, Balance, SketchGuard, UBAR, Bridge, ClampedGossip, ScreenedGossip]
+    return [
+        Gossip,
+        ClippedGossip,
+        CSPlus,
+        GTS,
+        RTC,
+        IOS,
+        Balance,
+        SketchGuard,
+        UBAR,
+        Bridge,
+        ClampedGossip,
+        ScreenedGossip,
+    ]

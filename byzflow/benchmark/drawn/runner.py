@@ -44,14 +44,15 @@ class Figures(NamedTuple):
     """The number of honest clients that it reports."""
 
 
-def expand_rule(rule: str, task: Task) -> str:
+def expand_rule(rule: str, task: Task, validation: bool = False) -> str:
     """Return a spec with the aggregator that "auto" stands for in this task."""
-    return replace_auto(rule, choose_rule(rule, "gossip" if task.topology else "server"), task.f)
+    auto_rule = choose_rule(rule, "gossip" if task.topology else "server", has_validation=validation)
+    return replace_auto(rule, auto_rule, task.f)
 
 
 def make_operator(rule: str | Operator, task: Task, validation: bool) -> Operator:
     """Return the aggregator. Raises SpecError if it needs an input that the task lacks, or ignores validation data."""
-    operator = parse_aggregator(expand_rule(rule, task) if isinstance(rule, str) else rule, task.f)
+    operator = parse_aggregator(expand_rule(rule, task, validation) if isinstance(rule, str) else rule, task.f)
     if operator.needs_server_update or operator.mixes_first:
         raise SpecError(f"{operator} needs another kind of round than the benchmark has: use byzflow sweep")
     if operator.needs_server_loss and not validation:

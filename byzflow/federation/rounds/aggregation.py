@@ -17,8 +17,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from byzflow.actors.subtask import Pool, SubTask
+from byzflow.aggregation import exclusion, suspects
 from byzflow.aggregation import state as memory
-from byzflow.aggregation import suspects
+from byzflow.aggregation.clipping_warnings import ClippingWarnings
 from byzflow.aggregation.concentration import ConcentrationMonitor
 from byzflow.aggregation.layers import Layers, count_coordinates, join_layers, needs_layers, split_extras, split_layers
 from byzflow.aggregation.participation import (
@@ -32,6 +33,7 @@ from byzflow.aggregation.server_loss import SERVER_LOSS
 from byzflow.common.numerics import compute_norm, is_finite
 from byzflow.engine.extras import select_extras_with_votes
 from byzflow.engine.result import Aggregation
+from byzflow.engine.screening import EVIDENCE, keeps_evidence, stack_evidence
 from byzflow.errors import FederationError, NotEnoughSenders, RowsError, SpecError
 from byzflow.federation.attack_inputs import Target
 from byzflow.federation.network.messages import SERVER, Heard, NodeId
@@ -101,6 +103,8 @@ class NodeAggregator:
     """
 
     _concentration: ConcentrationMonitor | None = None
+    _clipping = ClippingWarnings()
+    _is_preview = False
     _examples: Mapping[NodeId, float] | None = None  # as in `Rounds`
 
     def __init__(self, operator: Operator, f: int = 0, neutral: Neutral = "zero", audit: bool = True) -> None:
@@ -178,6 +182,7 @@ class NodeAggregator:
         trial = copy(self)
         trial.audit, trial.recorded, trial._disagreement = True, False, DisagreementMonitor()
         trial._concentration = None
+        trial._is_preview = True
         return trial.aggregate(heard, server=server)
 
     def describe_target(self, honest: Sequence[NodeId], attackers: Sequence[NodeId]) -> Target:
@@ -255,7 +260,7 @@ class NodeAggregator:
     def _finish_call(self, call: _Call, result: Aggregation) -> Outcome:
         record = self._make_ledger_record(call) | {"output": result.value} if self.recorded else None
         solver_state, evidence = self.state.get(SOLVER_STATE, {}), self.state.get(suspects.STATE_KEY, {})
-        self.state = memory.index_state_by_node(result.state, call.senders, self.state, self.members)
+        self._store_state(result.state, call.senders)
         rejected = call.rejected | {call.senders[index]: NOT_FINITE for index in result.rejected}
         shares = {} if result.weights is None else dict(zip(call.senders, result.weights.tolist(), strict=True))
         self._last_result = value = join_layers(result.value)
@@ -264,7 +269,9 @@ class NodeAggregator:
             sample = _sample_vectors(list(usable.values()))
             known_sizes = self._examples or self.sizes or self.sample_weights
             sizes = [known_sizes.get(node, 1.0) for node in usable]
-            evidence = suspects.judge_updates(sample, list(usable), evidence, self.members, sizes)
+            screening = self.state if self._has_evidence else None
+            evidence = suspects.judge_updates(sample, list(usable), evidence, self.members, sizes, (), screening)
+            self._warn_of_clipping(usable, sample)
             if text := self._disagreement.warning(result, self.f, float(compute_norm(value)), sample):
                 log.warning(text)
             self._warn_of_concentration(usable)
@@ -278,6 +285,31 @@ class NodeAggregator:
             if FIT in self.state[SOLVER_STATE]:  # the step no longer comes from the aggregate
                 shares = {}
         return self._make_outcome(value, result.operator, call, rejected, shares, votes=result.votes, record=record)
+
+    @property
+    def _has_evidence(self) -> bool:
+        return keeps_evidence(self.operator) and EVIDENCE in self.state
+
+    def _store_state(self, state: Mapping[str, Any], senders: Sequence[NodeId]) -> None:
+        """Store the state after a call with the vectors of these senders, and log its exclusions and returns."""
+        before = self.state
+        self.state = memory.index_state_by_node(state, senders, before, self.members)
+        if not self._has_evidence or self._is_preview:
+            return
+        changes = exclusion.describe_changes(before, self.state, senders)
+        if self.operator.starts_from_own:
+            self.state[EVIDENCE] = exclusion.limit_neighbours(self.state[EVIDENCE])
+            for line in changes:  # no warning, since each neighbour would repeat it
+                log.info("round %d: at node %s, %s", self.round_index + 1, senders[0], line)
+        else:
+            for line in changes:
+                log.warning("round %d: %s", self.round_index + 1, line)
+
+    def _warn_of_clipping(self, senders: Collection[NodeId], sample: NDArray[Any]) -> None:
+        if self._has_evidence and not self._is_preview:
+            self._clipping, lines = self._clipping.add_round(self.operator, self.state, senders, sample)
+            for line in lines:
+                log.warning("%s", line)
 
     def _warn_of_concentration(self, updates: Mapping[NodeId, Tensor]) -> None:
         if self._concentration is None:
@@ -294,6 +326,8 @@ class NodeAggregator:
         evidence = self.state.get(suspects.STATE_KEY, {})
         more["suspects"] = suspects.list_suspects(evidence, self.members)
         more["unusual"] = suspects.list_unusual(evidence, self.members)
+        if self._has_evidence and self.operator.starts_from_own:
+            more["suspects"], more["unusual"] = exclusion.judge_neighbours(self.state, [*call.senders, *call.missing])
         more["sizes"] = self.sizes or (self.sample_weights if "sample_weights" in self.operator.accepts else {})
         return Outcome(value, name, weights, rejected, call.missing, **more)
 
@@ -301,6 +335,8 @@ class NodeAggregator:
         operator, rows, missing = call.args
         names = [f"{index:05d} {sender}" for index, sender in enumerate(call.senders)]  # sorted, in the order of rows
         extras = select_extras_with_votes(operator, call.options["extras"], range(len(rows)), len(rows))  # as arrays
+        if keeps_evidence(operator) and EVIDENCE in extras:
+            extras[EVIDENCE] = stack_evidence(extras[EVIDENCE]).astype(np.float32)
         options = {"neutral": call.options["neutral"], "f": call.options["f"], "extras": extras}
         options["sizes"] = call.options.get("sizes")
         return {"operator": operator, "inputs": dict(zip(names, rows, strict=True)), "missing": missing, **options}

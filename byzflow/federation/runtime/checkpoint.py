@@ -151,12 +151,12 @@ def describe_run(run: Run, operator: Operator, done: int) -> dict[str, Any]:
     return settings
 
 
-def choose_run_rule(aggregator: object, kind: RunKind, checkpoint: Checkpoint) -> str:
+def choose_run_rule(aggregator: object, kind: RunKind, checkpoint: Checkpoint, has_validation: bool = False) -> str:
     """Return the rule for which "auto" stands, in a resumed run that of its checkpoint; "" for another aggregator."""
     if not names_auto(aggregator):
         return ""
     saved = describe_checkpoint(checkpoint.file if checkpoint.resume else None)
-    return choose_rule(aggregator, kind, "" if saved is None else saved.auto_rule)
+    return choose_rule(aggregator, kind, "" if saved is None else saved.auto_rule, has_validation=has_validation)
 
 
 def check_same_run(run: Run, operator: Operator, saved: Mapping[str, Any]) -> None:

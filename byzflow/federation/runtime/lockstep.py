@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
 from byzflow.aggregation.layers import needs_layers
+from byzflow.engine.screening import keeps_evidence
 from byzflow.engine.walk import has_state
 from byzflow.errors import FederationError, QuorumLost, format_error
 from byzflow.federation.network.messages import Heard, NodeId
@@ -196,8 +197,9 @@ class Lockstep(Lifecycle):
         aggregator, exchange = contexts[0].aggregator, contexts[0].exchange
         weighted = aggregator is not None and aggregator.sample_weights
         can_batch = not operator.accepts & ({"losses", "sample_weights"} if weighted else {"losses"})
-        can_batch = can_batch and not needs_layers(operator)
-        if can_batch and not stage and not any(map(has_state, operator.parts)) and exchange is not None:
+        if needs_layers(operator) or any(map(has_state, operator.parts)):
+            can_batch = keeps_evidence(operator) and len(operator.parts) == 1
+        if can_batch and not stage and exchange is not None:
             results = aggregate_in_batches(operator, exchange, contexts, t)
         for k, context in enumerate(contexts):
             if k not in results:

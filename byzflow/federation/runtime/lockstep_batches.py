@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import chain, compress
 from operator import attrgetter
 from typing import Any
@@ -14,8 +15,10 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from byzflow.aggregation import exclusion
 from byzflow.aggregation.participation import count_neutral_votes
-from byzflow.engine.stack import Vectors, run_stack
+from byzflow.engine.screening import EVIDENCE, keeps_evidence, split_evidence
+from byzflow.engine.stack import StackResult, Vectors, run_screened_stack, run_stack
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.nodes import AttackNode
 from byzflow.federation.rounds.adversary import AttackVectors, Audience, Audiences
@@ -41,6 +44,8 @@ class WeightTotals:
     receivers: NDArray[np.float64]
     missing: dict[NodeId, None] = field(default_factory=dict)
     votes: int = 0
+    suspects: dict[NodeId, str] | None = None
+    unusual: dict[NodeId, str] = field(default_factory=dict)
 
     def to_outcome(self, graph: Topology) -> Outcome:
         counts = np.where(self.receivers > 0, self.receivers, np.nan)
@@ -49,7 +54,9 @@ class WeightTotals:
         missing = tuple(self.missing)
         if len(graph) <= MAX_NODES_IN_DICT:
             means, receivers = dict(means), dict(receivers)
-        return Outcome(None, self.operator, means, missing=missing, votes=self.votes, receivers=receivers)
+        outcome = Outcome(None, self.operator, means, missing=missing, votes=self.votes, receivers=receivers)
+        unusual = {node: note for node, note in self.unusual.items() if node not in (self.suspects or ())}
+        return replace(outcome, suspects=self.suspects, unusual=unusual)
 
 
 @dataclass(frozen=True, eq=False)
@@ -154,7 +161,12 @@ def aggregate_in_batches(
         if "weights" in operator.accepts:
             weights = _stack_rows([contexts[k].weights for k in group], np.float64)
             extras["weights"] = torch.cat([weights, weights.new_zeros(len(group), votes)], 1)
-        batch = run_stack(operator.starting_from(0), vectors, table, **extras)
+        if keeps_evidence(operator):
+            batch = _screen_batch(operator, vectors, table, extras, [contexts[k] for k in group], totals)
+        else:
+            batch = run_stack(operator.starting_from(0), vectors, table, **extras)
+        if batch is None:
+            continue
         values = batch.values.unbind()
         results |= zip(group, values, strict=True)
         for i in batch.errors:  # such a node aggregates alone, and reports its error
@@ -169,6 +181,43 @@ def aggregate_in_batches(
         for k in group if missing else ():
             totals.missing |= dict.fromkeys(contexts[k].heard.failed)
     return results
+
+
+def _screen_batch(
+    operator: Operator,
+    vectors: Vectors,
+    table: Tensor,
+    extras: Mapping[str, Any],
+    contexts: Sequence[SteppedContext],
+    totals: WeightTotals,
+) -> StackResult | None:
+    """Run an aggregator that excludes neighbours, and store each node's evidence; None if nodes must run alone."""
+    before = np.zeros((*table.shape, exclusion.COLUMNS))
+    for k, context in enumerate(contexts):
+        assert context.aggregator is not None
+        if entries := context.aggregator.state.get(EVIDENCE):  # most nodes have none
+            for row, sender in enumerate(context.heard.values, 1):
+                if sender in entries:
+                    before[k, row] = entries[sender].numpy()
+    layers = contexts[0].run.layers or {"": vectors[0].shape}
+    sizes = [math.prod(shape) for shape in layers.values()]
+    result = run_screened_stack(operator.starting_from(0), vectors, table, sizes, {**extras, EVIDENCE: before})
+    if result is None:
+        return None
+    batch, after = result
+    if totals.suspects is None:
+        totals.suspects = {}
+    for k in np.flatnonzero((before != after).any((1, 2))).tolist():
+        context = contexts[k]
+        aggregator = context.aggregator
+        assert aggregator is not None
+        senders = [context.id, *context.heard.values]
+        aggregator.round_index = context.round
+        aggregator._store_state({EVIDENCE: split_evidence(after[k, : len(senders)])}, senders)
+        suspects, notes = exclusion.judge_neighbours(aggregator.state, [*senders, *context.heard.failed])
+        totals.suspects |= suspects
+        totals.unusual |= notes
+    return batch
 
 
 def _stack_rows(rows: Sequence[Sequence[float]], dtype: type[np.number[Any]]) -> Tensor:

@@ -5,16 +5,26 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from logging import getLogger
 from typing import Any
 
 import numpy as np
+import torch
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 import byzflow
+from byzflow.aggregation import exclusion
 from byzflow.aggregation.model_arrays import BATCH_NORM
-from byzflow.aggregation.participation import aggregate_round, resolve_aggregator
+from byzflow.aggregation.participation import (
+    DEFAULT_IN_GOSSIP,
+    aggregate_round,
+    describe_default_aggregator,
+    resolve_aggregator,
+)
+from byzflow.aggregation.state import ByNode, State, index_state_by_node, state_to_extras
 from byzflow.common.deprecation import accept_old_arguments
+from byzflow.engine.screening import EVIDENCE, keeps_evidence
 from byzflow.errors import NotEnoughSenders, RowsError, SpecError
 from byzflow.operators import ROUND_START, takes_round_start
 from byzflow_flower.arrays.buffers import compute_median_buffers
@@ -29,6 +39,7 @@ CONFIG = "config"
 NEIGHBOURS = "neighbours"  # the number of neighbours, with or without a model
 REPORT = "gossip"  # the record with dropped neighbours and reasons
 DROPPED, KEPT_MODEL = "dropped", "kept-model"
+STORED_EVIDENCE = "byzflow.gossip-evidence"  # in the state of a node
 NEEDS_START = "needs-round-start"
 
 
@@ -51,10 +62,12 @@ def gossip_client(app: ClientApp, aggregator: str | byzflow.Operator | None = No
     >>> app = ClientApp()
     >>> gossip_client(app, f=1)
     """
+    if aggregator is None and f:
+        getLogger("flwr").warning("%s", describe_default_aggregator(DEFAULT_IN_GOSSIP))
 
     @app.query("mix")
     def mix_neighbours(message: Message, context: Context) -> Message:
-        return mix(message, aggregator, f)  # parsed only here: importing an app must not load every plugin
+        return mix(message, aggregator, f, context=context)  # parsed only here, so that an app imports fast
 
 
 @accept_old_arguments(operator="aggregator")
@@ -63,16 +76,18 @@ def mix(
     aggregator: str | byzflow.Operator | None = None,
     f: int | None = None,
     buffer_names: Sequence[str] = BATCH_NORM,
+    *,
+    context: Context | None = None,
 ) -> Message:
     """Mix a client's model with its neighbours' models from a message, and return the reply.
 
     The aggregator gets n = 1 + neighbours vectors, each a model minus the client's own. So the own vector is zero, and
-    norms are distances from the own model. `clamped_gossip` gets whole models. It asks the server for the own model
+    norms are distances from the own model. "auto" gets whole models. It asks the server for the own model
     before the training, too, and has it from the node's second round on.
 
     A neighbour's model is dropped and reported if it is unreadable, holds NaN or Inf, or has other keys, shapes or
     kinds of number. If too few models are left for the aggregator, copies of the own one replace the missing ones. If
-    nothing can be mixed, the own model stays, and the reply says why. Aggregators with a state start anew at each call.
+    nothing can be mixed, the own model stays, and the reply says why. Only "auto" keeps a state, in `context`.
 
     Raises SpecError for settings that are not valid, and NotEnoughSenders if the node has too few neighbours. Raises
     RowsError if the own model holds NaN or Inf. The server logs these as error replies.
@@ -82,6 +97,7 @@ def mix(
     message : a `query.mix` of `GossipStrategy`.
     aggregator, f : as in `gossip_client`.
     buffer_names : shell patterns of floating-point arrays that are buffers, and get their median.
+    context : the node's `Context`, where "auto" keeps its evidence on the neighbours. Without it, none is excluded.
 
     Returns
     -------
@@ -92,7 +108,7 @@ def mix(
     >>> app = ClientApp()
     >>> @app.query("mix")  # in place of gossip_client, to take f from the run-config
     ... def mix_neighbours(message, context):
-    ...     return mix(message, f=context.run_config["f"])
+    ...     return mix(message, f=context.run_config["f"], context=context)
     """
     operator = resolve_aggregator(aggregator, f, own=True)
     if operator.needs_server_loss:
@@ -113,8 +129,16 @@ def mix(
     own_model = PeerModel(arrays, {name: np.zeros_like(arrays[name]) for name in own.weights})
     models = [own_model, *peers.values()]
     kept_model = ""
+    senders = [None, *peers]
+    before = _load_evidence(context) if keeps_evidence(operator) else {}
     try:
-        update = _aggregate_models(operator, f, own, models, 1 + neighbours - len(models), message)
+        missing = 1 + neighbours - len(models)
+        update, state = _aggregate_models(operator, f, own, models, missing, message, state_to_extras(before, senders))
+        if context is not None and keeps_evidence(operator) and EVIDENCE in state:
+            after = index_state_by_node(state, senders, before)
+            _store_evidence(context, after)
+            for node, evidence in exclusion.list_excluded(after, peers).items():
+                dropped.append(Rejection(node, f"excluded, because {evidence}"))
     except (NotEnoughSenders, RowsError) as error:
         models, update, kept_model = [own_model], own_model.update, str(error)
     report = ConfigRecord({DROPPED: [f"{entry.node_id} {entry.reason}" for entry in dropped], KEPT_MODEL: kept_model})
@@ -131,18 +155,31 @@ def _aggregate_models(
     models: Sequence[PeerModel],
     missing: int,
     message: Message,
-) -> Arrays:
-    """Return the mixed weights minus the own ones. The own model is the first."""
+    state: State,
+) -> tuple[Arrays, State]:
+    """Return the mixed weights minus the own ones, and the next state. The own model is the first."""
     aggregate = partial(aggregate_round, operator, missing=missing, f=f, neutral="own", audit=False)
     if not takes_round_start(operator):
-        update: Arrays = aggregate([model.update for model in models]).value
-        return update
+        return aggregate([model.update for model in models]).value, {}
     records = message.content.array_records
-    extras = {}
+    extras = dict(state)
     if START in records:
         extras[ROUND_START] = _select_weights(own, own.read_arrays(records[START]))
     rows = [_select_weights(own, model.arrays) for model in models]
-    return own.compute_update(aggregate(rows, extras=extras).value)
+    result = aggregate(rows, extras=extras)
+    return own.compute_update(result.value), result.state
+
+
+def _load_evidence(context: Context | None) -> State:
+    if context is None or STORED_EVIDENCE not in context.state:
+        return {}
+    record = context.state.config_records[STORED_EVIDENCE]
+    return {EVIDENCE: ByNode({int(node): torch.tensor(entry, device="cpu") for node, entry in record.items()})}
+
+
+def _store_evidence(context: Context, state: State) -> None:
+    entries = exclusion.limit_neighbours(state[EVIDENCE])
+    context.state[STORED_EVIDENCE] = ConfigRecord({str(node): entry.tolist() for node, entry in entries.items()})
 
 
 def _select_weights(own: SentModel, arrays: Arrays) -> Arrays:

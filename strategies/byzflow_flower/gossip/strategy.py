@@ -62,7 +62,7 @@ class GossipStrategy:
     The server does not judge models for the nodes. It relays replies with one ArrayRecord that is no larger than the
     initial model, and reports all others. If a node fails, is silent or sends an unreadable model, it continues from
     its last good model. Its neighbours mix without it. So a round is bounded: 2 n messages, each of at most 1 + degree
-    models, and two timeouts. A client with `clamped_gossip` also gets its model from before the training.
+    models, and two timeouts. A client with "auto" also gets its model from before the training.
 
     A node keeps its place in the graph by its node id. A SuperNode that restarts keeps its id only with a registered
     key. Under a new id it is not used, and a warning says so.

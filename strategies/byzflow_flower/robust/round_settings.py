@@ -36,10 +36,12 @@ class RoundSettings:
     per_layer: bool = False
     auto_rule: str = ""
     """The rule for which the aggregator "auto" stands. By default, it is the advised one."""
+    has_validation: bool = False
 
     def __post_init__(self) -> None:
         """Check all settings, so that mistakes are reported before the first round."""
-        object.__setattr__(self, "auto_rule", choose_rule(self.aggregator, "server", self.auto_rule))
+        auto_rule = choose_rule(self.aggregator, "server", self.auto_rule, has_validation=self.has_validation)
+        object.__setattr__(self, "auto_rule", auto_rule)
         if self.f is None and self.fraction is not None:
             object.__setattr__(self, "f", "auto")
         if self.f == "auto" and self.fraction is None:

@@ -23,14 +23,20 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 import byzflow
+from byzflow.aggregation import exclusion, suspects
 from byzflow.aggregation import state as memory
-from byzflow.aggregation import suspects
+from byzflow.aggregation.clipping_warnings import ClippingWarnings
 from byzflow.aggregation.concentration import ConcentrationMonitor
-from byzflow.aggregation.participation import DisagreementMonitor, aggregate_round, find_common_rejection
+from byzflow.aggregation.participation import (
+    DisagreementMonitor,
+    aggregate_round,
+    find_common_rejection,
+)
 from byzflow.aggregation.server_loss import SERVER_LOSS
-from byzflow.engine.extras import select_extras_with_votes
+from byzflow.engine.extras import expand_state, select_extras_with_votes
 from byzflow.engine.result import Aggregation
 from byzflow.engine.row_audit import measure_distances
+from byzflow.engine.screening import EVIDENCE, keeps_evidence
 from byzflow.errors import FederationError, NotEnoughSenders, RowsError
 from byzflow.layout import Span
 from byzflow.rows import Rows, Shifted
@@ -50,6 +56,10 @@ logger = getLogger("flwr")  # Flower's own
 SERVER = "server"
 """The argument of aggregators for the server's own update."""
 LOSS_METRICS = ("train_loss", "train-loss", "loss")  # as Flower's examples name it
+UNKNOWN_STEP = (
+    "server_loss adds updates to the model, and the replies look like gradients or differences: for differences, pass "
+    "differences='*'; for gradients, remove server_loss"
+)
 MIN_CHANGED_SHARE = 0.05  # of a sample; with less, too few coordinates are left to compare
 SAMPLED_SPANS = 64  # the distances in a large model are estimated from so many spans
 SPAN_WIDTH = 1 << 11  # coordinates
@@ -95,6 +105,7 @@ class RoundAggregator:
     check_missing_votes: Callable[[Sequence[Reply]], None]
     server_loss: ServerLoss | None = None
     reader: ReplyReader = field(default_factory=lambda: ReplyReader(None))
+    _clipping = ClippingWarnings()
 
     def __post_init__(self) -> None:
         self._disagreement = DisagreementMonitor()
@@ -129,6 +140,10 @@ class RoundAggregator:
             reason = str(error) if self.noise is None else ""  # a model without noise would reveal that all failed
             return RoundResult([], {}, settings.state, RoundAudit(number, operator, {}, (*rejected, *faults), reason))
         state = memory.index_state_by_node(step.state, nodes, settings.state, self.participants.connected)
+        screening = state if keeps_evidence(settings.operator) and EVIDENCE in state else None
+        if screening is not None:
+            for line in exclusion.describe_changes(settings.state, state, nodes):
+                logger.info("aggregate_train: round %d: %s", number, insert_names(line, self.participants.names))
         if state:  # it may hold the result, whose arrays become the next model
             step = replace(step, value={name: values.copy() for name, values in step.value.items()})
         faults = [Rejection(nodes[index], self._describe_fault(replies[index].arrays)) for index in step.rejected]
@@ -153,7 +168,11 @@ class RoundAggregator:
             sizes = [reply.examples for reply in compared]
         losses = [_read_loss(reply) for reply in compared]
         members = self.participants.connected
-        evidence = suspects.judge_updates(sample, senders, evidence, members, sizes[: len(senders)], losses)
+        evidence = suspects.judge_updates(sample, senders, evidence, members, sizes[: len(senders)], losses, screening)
+        if screening is not None:
+            self._clipping, lines = self._clipping.add_round(settings.operator, state, senders, sample)
+            for line in lines:
+                logger.warning("aggregate_train: %s", line)
         warning = self._disagreement.warning(step, settings.f, compute_norm(step.value), sample)
         audit = replace(audit, sizes=self._find_sizes(accepted, settings.examples_cap))
         audit = _add_claims(audit, accepted)
@@ -202,6 +221,8 @@ class RoundAggregator:
         if self.server_update is not None:
             extras[SERVER] = _compute_server_update(self.server_update, self.model.record, sent)
         if self.server_loss is not None and replies:
+            if reading == "differences" and keeps_evidence(settings.operator):
+                raise FederationError(UNKNOWN_STEP)
             keeps_buffers = settings.buffers == "server"
             extras[SERVER_LOSS] = make_update_loss(self.server_loss, self.model, replies, array_f, keeps_buffers)
         step = self._aggregate_parts(replies, extras, settings.operator, settings.f)
@@ -292,7 +313,11 @@ class RoundAggregator:
         faulty = set()
         if failures:
             faulty = {index for index, reply in enumerate(replies) if origin.describe_non_finite_update(reply.arrays)}
-        return _join_parts(results, len(replies), faulty)
+        joined = _join_parts(results, len(replies), faulty)
+        if not keeps_evidence(operator):
+            return joined
+        most = max(results, key=len)  # the part with the most senders gives the evidence
+        return replace(joined, state=expand_state(operator, results[most].state, most, len(replies), extras))
 
     def _raise_if_all_failed(self, num_accepted: int, rejected: Sequence[Rejection], f: int) -> None:
         """Raise FederationError if all clients but f fail for one reason: the app is wrong.

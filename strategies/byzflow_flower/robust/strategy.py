@@ -149,11 +149,12 @@ class Robust(Strategy):
     fraction : the malicious share of all connected nodes, 0 to below 0.5, by default 0.2; implies f="auto". Attackers
         may connect first, so set the strategy's `min_available_nodes` to the expected number of honest nodes.
     per_layer : aggregate each array separately, so that each layer has its own aggregation weights.
-    server_loss : for "loss_selection", which needs no f: a function that returns the loss of a model, an `ArrayRecord`,
-        on clean samples of the server. That model is the sent one plus a mean of updates, before a step such as
-        FedAdam's. Arrays that a client does not return count as unchanged. The function is called up to three times for
-        each client and round, and must always use the same samples. The global random generators are restored after
-        each call, but not one of your own. A checkpoint does not hold the function.
+    server_loss : for "auto" or "loss_selection": a function that returns the loss of a model, an `ArrayRecord`, on
+        validation data of the server. About 200 clean samples suffice; never use the test data. The model is the sent
+        one plus a mean of updates, before a step such as FedAdam's. Arrays that a client does not return count as
+        unchanged. "auto" calls it about once for each client and round, and "loss_selection" up to three times. It must
+        always use the same samples. The global random generators are restored after each call, but not one of your
+        own. A checkpoint does not hold the function.
     server_update : for aggregators such as "fltrust", which compare the clients with the server. It is a function that
         trains the sent `ArrayRecord` on the server's data, and returns it. A client's part of the model is compared
         with the same part of the server's update.
@@ -269,7 +270,9 @@ class Robust(Strategy):
         if any(isinstance(layer, Robust) for layer in list_nested_strategies(strategy)):
             raise SpecError("this strategy is in a Robust already: one is enough")
         aggregator = self._choose_private_aggregator(strategy, aggregator, has_f=bool(f or fraction))
-        self._set_rule(round_settings.RoundSettings(aggregator, f, fraction, per_layer))
+        self._set_rule(
+            round_settings.RoundSettings(aggregator, f, fraction, per_layer, has_validation=server_loss is not None)
+        )
         conflicts = list_noise_conflicts(per_layer, examples_cap, sizes, differences, buffers)
         self._noise = self._find_server_noise(strategy, conflicts)
         check_options(self.operator, self.f, examples_cap, sizes, buffers, exclude_after, server_update)
@@ -548,6 +551,7 @@ class Robust(Strategy):
         state = {name: value for name, value in saved.items() if name not in keys_of_robust}
         if self.rule.auto_rule and saved.get(AUTO_KEY, self.rule.auto_rule) != self.rule.auto_rule:
             self._set_rule(replace(self.rule, auto_rule=str(saved[AUTO_KEY])))
+            check_server_loss(self.operator, self._round_aggregator.server_loss)
         unknown = state.keys() - self.operator.accepts
         if unknown:
             raise ByzflowError(f"{file} holds {', '.join(sorted(unknown))}, which {self.operator} does not remember")
