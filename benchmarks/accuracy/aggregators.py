@@ -11,6 +11,7 @@ import json
 import subprocess
 import sys
 from collections.abc import Iterable, Sequence
+from statistics import fmean
 from typing import Any
 
 from benchmarks.accuracy.presets import BEGIN, ROOT, written
@@ -26,6 +27,7 @@ from byzflow.registry.auto import ADVISED
 
 RESULTS = ROOT / "benchmarks" / "results"
 PAGES = ROOT / "docs" / "aggregators_compared.md", RESULTS / "tasks.md", RESULTS / "federations.md"
+README = ROOT / "README.md"
 PICTURE = ROOT / "docs" / "three_cases.png"
 TASKS = draw_tasks("all", drawn.KNOWN_SEED)
 EXAMINED = list(dict.fromkeys([ADVISED["server"], ADVISED["gossip"], "clamped_mean", "clamped_gossip"]))
@@ -69,6 +71,25 @@ def format_tables() -> dict[str, str]:
     return tables
 
 
+def format_headline() -> str:
+    """Return the README's table, over all tasks with a server. Exits without the runs of "auto"."""
+    results = drawn.read_known_results()
+    tasks = [task for group in drawn.group_tasks(results, TASKS).values() for task in group if not task.topology]
+    if not all(drawn.has_runs(results, ADVISED["server"], task) for task in tasks):
+        sys.exit('the README needs the runs of "auto": repeat the command with auto --tasks all')
+    rules = {
+        "FedAvg (unprotected)": "mean",
+        "trimmed mean": "trimmed_mean",
+        '`"auto"`': ADVISED["server"],
+        "oracle": drawn.ORACLE_ROW,
+    }
+    rows = []
+    for title, rule in rules.items():
+        scores = [fmean(drawn.compute_score(results, rule, task, kind) for task in tasks) for kind in drawn.KINDS]
+        rows.append([title, *(f"{score:.1f}" for score in scores)])
+    return fixed_tables.format_table([f"{len(tasks)} tasks", *drawn.KINDS], rows)
+
+
 def format_page(page: str, tables: dict[str, str]) -> str:
     for mark, table in tables.items():
         if BEGIN.format(mark) in page:
@@ -90,6 +111,7 @@ def main(arguments: Sequence[str]) -> None:
     for page in PAGES:
         page.write_text(format_page(page.read_text(encoding="utf-8"), tables), encoding="utf-8")
     draw_picture(drawn.read_known_results(), TASKS, PICTURE)
+    README.write_text(written(README.read_text(encoding="utf-8"), "accuracy", format_headline()), encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -38,7 +38,7 @@ class Clients:
         self.sizes = [len(indices) for indices in self.data.indices]
         self.steps = np.full(task.clients, task.steps)
         if task.is_unequal:
-            ratios = np.minimum(self.sizes / np.median(self.sizes), MAX_STEPS_RATIO)
+            ratios = np.minimum(np.array(self.sizes) / np.median(self.sizes), MAX_STEPS_RATIO)
             self.steps = np.ceil(task.steps * ratios).astype(int)
         num_faulty = task.f * task.clients // (task.sampled or task.clients)
         self.faulty: list[int] = sorted(random.permutation(task.clients)[:num_faulty].tolist())

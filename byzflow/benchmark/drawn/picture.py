@@ -39,6 +39,8 @@ def draw_picture(results: Results, tasks: Sequence[Task], file: Path) -> None:
         row[0].annotate(group, (0, 1), (0, 4), "axes fraction", "offset points", style="italic")
     for axes, kind in zip(panels[0], KINDS, strict=True):
         axes.set_title(kind.capitalize(), weight="bold", pad=20)
+        left, right = axes.get_xlim()
+        axes.set_xlim(left, right + 0.18 * (right - left))  # room for the numbers
     figure.supxlabel("Points behind the oracle (lower is better). Bars and numbers: mean. Dots: tasks.", size="medium")
     figure.savefig(file, dpi=100)
 
@@ -47,8 +49,8 @@ def _draw_panel(axes: Axes, gaps_by_rule: Sequence[Sequence[float]]) -> None:
     for place, gaps in enumerate(gaps_by_rule):
         axes.barh(place, fmean(gaps), 0.75, color=ROBUST_COLOUR if place else UNPROTECTED_COLOUR)
         axes.plot(gaps, [place] * len(gaps), ".", color="black", alpha=0.45, markersize=4)
-        axes.text(1.14, place, f"{fmean(gaps):z.1f}", transform=axes.get_yaxis_transform(), ha="right", va="center")
+        axes.text(0.98, place, f"{fmean(gaps):z.1f}", transform=axes.get_yaxis_transform(), ha="right", va="center")
     axes.axvline(0, color="black", linewidth=0.6)
-    axes.spines[["top", "right", "left"]].set_visible(False)
+    axes.spines[:].set_color("#bbbbbb")
     axes.tick_params(axis="y", length=0)
     axes.grid(axis="x", alpha=0.2)

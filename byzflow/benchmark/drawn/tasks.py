@@ -187,7 +187,7 @@ def draw_task(seed: int, index: int) -> Task:
         if isinstance(values, list):
             settings[axis] = random.choice(values)
     settings["lr"] = settings.get("lr", LEARNING_RATES[settings["optimizer"]]) * random.choice(LR_FACTORS)
-    settings.setdefault("f", max(1, settings.get("sampled", settings["clients"]) // 5))
+    settings.setdefault("f", max(1, (settings.get("sampled") or settings["clients"]) // 5))
     return Task(seed, index, scenario, **settings)
 
 

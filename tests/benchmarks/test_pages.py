@@ -1,0 +1,38 @@
+"""The manual shows the known results, and the code reproduces them."""
+
+import json
+
+import pytest
+from click.testing import CliRunner
+
+from benchmarks.accuracy import aggregators
+from benchmarks.accuracy.aggregators import PAGES, TASKS, drawn, fixed
+from byzflow.benchmark.drawn.runner import run_cell
+from byzflow.cli.benchmark import command
+
+
+def test_the_pages_have_the_known_results():
+    pages, tables = [page.read_text(encoding="utf-8") for page in PAGES], aggregators.format_tables()
+    assert [aggregators.format_page(page, tables) for page in pages] == pages
+    assert ["".join(pages).count(f"<!-- {mark} -->") for mark in tables] == [1] * len(tables)
+
+
+def test_the_known_results_are_those_of_the_code():
+    results, task = drawn.read_known_results(), TASKS[12]  # a linear model, which rounding hardly changes
+    for rule in drawn.list_measured(results, [task]):
+        spec = rule.removesuffix(drawn.WITH_VALIDATION)
+        score = run_cell(task, spec, "flipped sign", validation=spec != rule).score
+        assert score == pytest.approx(drawn.get_figures(results, rule, task, "flipped sign").score, abs=1), rule
+
+
+@pytest.mark.parametrize(("module", "arguments"), [(fixed, []), (drawn, ["--tasks", "all"])])
+def test_known_results_need_no_training_and_survive_publishing(module, arguments, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("byzflow.benchmark.cells.run_cells", None)
+    monkeypatch.setattr("byzflow.benchmark.cells.find_missing_data", None)
+    lines = CliRunner().invoke(command, [*arguments, "--json"], catch_exceptions=False).stdout.splitlines()
+    before = module.KNOWN_FILE.read_text().splitlines()
+    monkeypatch.setattr(fixed, "KNOWN_FILE", tmp_path / "fixed")
+    monkeypatch.setattr(drawn, "KNOWN_FILE", tmp_path / "drawn")
+    aggregators.add_known_runs(map(json.loads, lines))
+    assert sorted(module.KNOWN_FILE.read_text().splitlines()) == sorted(before)
