@@ -1,6 +1,6 @@
 """The evidence by which "auto" excludes a client or a neighbour, and its report.
 
-A sender's *agreement* is the median cosine between its updates and those of the others. Different data lower it to
+A sender's *agreement* is the mean cosine between its updates and those of the others. Different data lower it to
 about 0. Wrong labels and reversed updates make it negative: the others keep undoing what this sender does. So the
 evidence of a round is how far the agreement lies below both chance and the (f + 1)-th lowest one. The score is a moving
 average of that. `byzflow benchmark` measures the thresholds.
@@ -24,15 +24,14 @@ SCORE, EXCLUDED_ROUNDS, IS_SUSPECT, CAUSE, AGREEMENT, BLOCKED_ROUNDS, COLUMNS = 
 """The first numbers of a sender's entry. A server's aggregator stores the sender's recent direction behind them."""
 OPPOSED, CONCENTRATED, OVERSIZED = range(3)
 
-SCORE_DECAY = 0.7
-MAX_EVIDENCE = 0.39  # of one round, which so never excludes by itself
-EXCLUSION_SCORE = 0.12
-RETURN_SCORE = 0.06
-SUSPECT_SCORE = 0.24  # a round without a client costs little, and an accusation much
+SCORE_DECAY = 0.6
+MAX_EVIDENCE = 0.27  # of one round, which so never excludes by itself
+EXCLUSION_SCORE = 0.11
+RETURN_SCORE = 0.05
+SUSPECT_SCORE = 0.21  # a round without a client costs little, and an accusation much
 LASTING_ROUNDS = 8  # of an exclusion, after which a peer reports its neighbour at any score
 MIN_SCORE = 1e-3  # a lower one is forgotten
 USUAL_AGREEMENT = 0.08  # of many clients with non-IID data
-OPTIMUM_SHARE = 0.3  # at the optimum, n honest updates cancel, and so have cosines of -1 / (n - 1)
 MAX_REMEMBERED_NEIGHBOURS = 1000
 
 
@@ -50,12 +49,14 @@ def resize_table(table: Floats | None, shape: tuple[int, ...], columns: int) -> 
     return resized
 
 
-def compute_agreements(cosines: Floats) -> Floats:
-    """Return the median of each line of (..., n, m) cosines, without the largest, which is with the sender itself."""
-    others = max(cosines.shape[-1] - 1, 1)
-    ordered = np.sort(cosines)
-    medians: Floats = (ordered[..., (others - 1) // 2] + ordered[..., others // 2]) / 2
-    return medians
+def compute_agreements(cosines: Floats, f: int) -> Floats:
+    """Return the mean of each sender's cosines with m of the n senders, (..., n, m), without the f largest of n.
+
+    Those may be with the sender itself and with its accomplices.
+    """
+    n, partners = cosines.shape[-2:]
+    agreements: Floats = np.sort(cosines)[..., : max(1, partners * (n - f) // n)].mean(-1)
+    return agreements
 
 
 def add_round(table: Floats, agreements: Floats, causes: Floats, coordinates: int, f: int) -> Mask:
@@ -63,8 +64,7 @@ def add_round(table: Floats, agreements: Floats, causes: Floats, coordinates: in
 
     `causes` marks updates that are CONCENTRATED or OVERSIZED. The cosines were measured on `coordinates` numbers.
     """
-    others = max(agreements.shape[-1] - 1, 1)
-    chance = USUAL_AGREEMENT - OPTIMUM_SHARE / others - max(coordinates, 1) ** -0.5
+    chance = USUAL_AGREEMENT - max(coordinates, 1) ** -0.5
     shortfalls = np.minimum(-find_reference(-agreements, f), chance) - agreements
     evidence = np.where(causes == OPPOSED, shortfalls.clip(-MAX_EVIDENCE, MAX_EVIDENCE), MAX_EVIDENCE)
     scores = SCORE_DECAY * table[..., SCORE] + (1 - SCORE_DECAY) * evidence
@@ -123,7 +123,7 @@ def describe_evidence(entry: NDArray[Any]) -> str:
         return "its updates are concentrated on a few parameters"
     if entry[CAUSE] == OVERSIZED:
         return "its updates have a far larger norm than the others"
-    return f"its updates disagree with the others (median cosine {entry[AGREEMENT]:z.2f})"
+    return f"its updates disagree with the others (mean cosine {entry[AGREEMENT]:z.2f})"
 
 
 def _iter_entries(state: State, nodes: Collection[Any]) -> Iterator[tuple[Any, NDArray[Any]]]:

@@ -58,7 +58,7 @@ class ScreenedMean(ScreenedMixing):
     1. Each array of an update is limited to 1.5 times the (f + 1)-th largest L1, L2 and maximum norm of that array.
     2. An update loses weight if it points against the majority's mean, or lies much farther from it than the others.
        It also fades beyond 20 times the (f + 1)-th largest norm.
-    3. A client is excluded while its recent updates have a clearly negative median cosine with those of the others.
+    3. A client is excluded while its recent updates have a clearly negative mean cosine with those of the others.
        The same holds while they are concentrated on a few coordinates, or so large that they fade. It is still scored,
        and returns when the evidence has faded.
     4. The weights are divided by their sum, but at least by n - f.
@@ -130,7 +130,7 @@ class ScreenedMean(ScreenedMixing):
 
         evidence = exclusion.resize_table(before, (len(sample),), COLUMNS + len(arrays))
         evidence[:, BLOCKED_ROUNDS] = np.where(is_blocked, evidence[:, BLOCKED_ROUNDS] + 1, 0)
-        agreements, coordinates = _compare_directions(evidence[:, COLUMNS:], sample, generator)
+        agreements, coordinates = _compare_directions(evidence[:, COLUMNS:], sample, self.f, generator)
         causes = find_abnormal_shapes(norms, self.f)
         is_excluded = exclusion.add_round(evidence, agreements, causes, coordinates, self.f)
         factors = np.where(is_excluded, 0.0, _limit_outliers(sample, agreements, self.f))
@@ -152,7 +152,7 @@ def _choose_sample(sizes: Indices, generator: np.random.Generator) -> tuple[Indi
     return arrays, coordinates - (ends - sizes)[arrays]
 
 
-def _compare_directions(directions: Floats, sample: Floats, generator: np.random.Generator) -> tuple[Floats, int]:
+def _compare_directions(directions: Floats, sample: Floats, f: int, generator: np.random.Generator) -> tuple[Floats, int]:
     """Add a sample to the senders' recent directions. Return their agreements, and the number of used coordinates.
 
     Each coordinate is divided by its spread first. Otherwise a few large ones decide, such as the class biases.
@@ -163,7 +163,7 @@ def _compare_directions(directions: Floats, sample: Floats, generator: np.random
     partners = units
     if len(units) > MAX_PARTNERS:
         partners = units[generator.choice(len(units), MAX_PARTNERS, replace=False)]
-    return exclusion.compute_agreements(matmul(units, partners.T)), int(partners.any(0).sum())
+    return exclusion.compute_agreements(matmul(units, partners.T), f), int(partners.any(0).sum())
 
 
 def _limit_outliers(sample: Floats, agreements: Floats, f: int) -> Floats:

@@ -68,7 +68,7 @@ class ScreenedGossip(ScreenedMixing):
         inverse_norms = np.where(models.norms.row_squares > 0, squares**-0.5, 0)
         products *= inverse_norms[..., None]
         products *= inverse_norms[..., None, :]
-        agreements = exclusion.compute_agreements(products).clip(-1, 1)
+        agreements = exclusion.compute_agreements(products, self.f).clip(-1, 1)
         agreements[..., own] = 1
         causes = find_abnormal_shapes(models.norms, self.f)
         causes[..., own] = exclusion.OPPOSED
