@@ -12,8 +12,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from statistics import median, median_low
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -66,7 +67,8 @@ NEW_SENDER = {
 }
 
 
-class _Update(NamedTuple):
+@dataclass(slots=True)
+class _Update:
     """One update. `norm` is absolute. `length` is that norm relative to the median of the round.
 
     `size`, the sender's number of examples, and `loss` are relative to their medians too. `cosine` is with the
@@ -144,7 +146,7 @@ def judge_updates(
     first_loss = common.get("first loss") or _find_median(losses)
     updates = _list_updates(comparison, sizes, _compare_losses(losses, first_loss))
     if aggregator_state is not None:
-        updates = _add_exclusions(updates, senders, aggregator_state)
+        _add_exclusions(updates, senders, aggregator_state)
     entries = [_judge_sender(state, update, peak_norm) for state, update in zip(states, updates, strict=True)]
     after = ByNode(index_state_by_node({STATE_KEY: PerRow(entries)}, senders, {STATE_KEY: earlier}, members)[STATE_KEY])
     after[ALL_SENDERS] = {"progress": comparison.progress, "peak norm": peak_norm, "first loss": first_loss}
@@ -221,17 +223,15 @@ def _list_updates(comparison: Comparison, sizes: Sequence[float], losses: Sequen
     return updates
 
 
-def _add_exclusions(updates: Sequence[_Update], senders: Sequence[Hashable], state: State) -> list[_Update]:
+def _add_exclusions(updates: Sequence[_Update], senders: Sequence[Hashable], state: State) -> None:
     excluded = list_excluded(state, senders)
     suspects = list_excluded(state, excluded, suspects_only=True)
-    completed = []
     for update, node in zip(updates, senders, strict=True):
         if node in excluded:
-            strength = 1.0 if node in suspects else WEAK_STRENGTH
-            completed.append(update._replace(exclusion=excluded[node], exclusion_strength=strength))
+            update.exclusion = excluded[node]
+            update.exclusion_strength = 1.0 if node in suspects else WEAK_STRENGTH
         else:
-            completed.append(update._replace(max_direction_strength=WEAK_STRENGTH))
-    return completed
+            update.max_direction_strength = WEAK_STRENGTH
 
 
 def _weigh_evidence(update: _Update, is_long: bool) -> tuple[float, str]:

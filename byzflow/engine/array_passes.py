@@ -57,6 +57,9 @@ class ClippedSum(NamedTuple):
     limits: Floats
     weights: Floats
 
+    def reweight(self, weights: Floats) -> ClippedSum:
+        return ClippedSum(self.scales, self.limits, weights)
+
     def pack(self) -> Floats:
         """Return the limit of each unscaled array, and its factor after the clipping: (..., arrays, n, 2)."""
         table = np.empty((*self.scales.shape, 2))

@@ -152,7 +152,9 @@ def _choose_sample(sizes: Indices, generator: np.random.Generator) -> tuple[Indi
     return arrays, coordinates - (ends - sizes)[arrays]
 
 
-def _compare_directions(directions: Floats, sample: Floats, f: int, generator: np.random.Generator) -> tuple[Floats, int]:
+def _compare_directions(
+    directions: Floats, sample: Floats, f: int, generator: np.random.Generator
+) -> tuple[Floats, int]:
     """Add a sample to the senders' recent directions. Return their agreements, and the number of used coordinates.
 
     Each coordinate is divided by its spread first. Otherwise a few large ones decide, such as the class biases.

@@ -58,7 +58,7 @@ class ValidatedMean(ScreenedMean):
         if not self.f:
             return decision
         weights = _Validation(passes, decision.rule, shares, server_loss).choose_weights(self.f)
-        return decision._replace(rule=decision.rule._replace(weights=weights))
+        return Decision(decision.rule.reweight(weights), decision.evidence, decision.state)
 
 
 @dataclass(frozen=True)
@@ -103,7 +103,7 @@ class _Validation:
         return losses
 
     def _sum_rows(self, weights: Floats) -> Flat:
-        return self.passes.sum_rows(self.rule._replace(weights=weights)).answer
+        return self.passes.sum_rows(self.rule.reweight(weights)).answer
 
     def _compute_loss(self, update: Flat) -> float:
         return call_server_loss(self.server_loss, self.passes.rows.layout.restore(update))

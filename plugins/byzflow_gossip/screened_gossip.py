@@ -15,9 +15,11 @@ from byzflow.engine.array_passes import ClippedSum
 from byzflow.engine.screening import Decision, Neighbourhood, ScreenedMixing
 from byzflow.gram import Floats
 from byzflow.operators import faults, param
-from byzflow_aggregators.array_limits import compute_array_limits, find_abnormal_shapes
+from byzflow_aggregators.array_limits import compute_array_limits, find_abnormal_shapes, limit_ratios
 from byzflow_aggregators.bounded_mean import measure_products
 from byzflow_gossip.clamped_gossip import ClampedGossip
+
+BRIDGE_ALLOWANCE = 0.25  # added to the agreement of a neighbour from another cluster
 
 
 @dataclass(frozen=True)
@@ -28,11 +30,15 @@ class ScreenedGossip(ScreenedMixing):
     models minus `round_start` are clipped by array and scored as in screened_mean, on all their coordinates. An
     excluded neighbour counts as missing, so the own model gets its weight. It is still scored, and returns by itself.
 
+    `bridges` marks the neighbours that link the node to another cluster; a federation finds them in its graph. They
+    need stronger evidence, and are clipped without fading. Otherwise clusters with non-IID data would drift apart.
+
     Pass the state to the next call. It has six numbers for each neighbour against which there is evidence.
     """
 
     name: ClassVar[str] = "screened_gossip"
     vectors: ClassVar[tuple[str, ...]] = ("round_start",)
+    per_row: ClassVar[tuple[str, ...]] = ("bridges",)
     permutation_equivariant: ClassVar[bool] = False
     starts_from_own: ClassVar[bool] = True
     f: int = faults("number of neighbours that may be Byzantine")
@@ -55,7 +61,12 @@ class ScreenedGossip(ScreenedMixing):
         return self.starting_from(self._weighting.without(rejected, n).reference_index)
 
     def weights(  # type: ignore[override]
-        self, models: Neighbourhood, *, weights: Tensor | None = None, sender_evidence: Floats | None = None
+        self,
+        models: Neighbourhood,
+        *,
+        weights: Tensor | None = None,
+        bridges: Tensor | None = None,
+        sender_evidence: Floats | None = None,
     ) -> Decision:
         """Return the sum of the models minus `round_start`, and the next state. The weights sum to 1."""
         own = self.reference_index
@@ -72,6 +83,12 @@ class ScreenedGossip(ScreenedMixing):
         agreements[..., own] = 1
         causes = find_abnormal_shapes(models.norms, self.f)
         causes[..., own] = exclusion.OPPOSED
+        if bridges is not None:
+            is_bridge = (bridges.numpy() > 0) & (causes == exclusion.OPPOSED) & np.isfinite(squares)
+            agreements += BRIDGE_ALLOWANCE * is_bridge
+            fadings = limit_ratios(squares, ClampedGossip.fading_norm_ratio**2, self.f)
+            np.divide(mixing, fadings, out=mixing, where=is_bridge & (fadings > 0))
+            mixing /= mixing.sum(-1, keepdims=True)
 
         evidence = exclusion.resize_table(sender_evidence, mixing.shape, exclusion.COLUMNS)
         mixing[exclusion.add_round(evidence, agreements, causes, models.d, self.f)] = 0

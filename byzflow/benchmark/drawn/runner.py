@@ -19,11 +19,14 @@ from byzflow.benchmark.drawn.clients import prepare_clients
 from byzflow.benchmark.drawn.faults import LocalTraining, Replies
 from byzflow.benchmark.drawn.receivers import Receiver, make_aggregator
 from byzflow.benchmark.drawn.tasks import Task
+from byzflow.engine.screening import keeps_evidence
 from byzflow.errors import SpecError
 from byzflow.federation.rounds.aggregation import Outcome
 from byzflow.operators import Operator
 from byzflow.registry.auto import choose_rule, replace_auto
 from byzflow.registry.spec import parse_aggregator
+from byzflow.topology.bridges import find_bridges
+from byzflow.topology.graph import Topology
 from byzflow.topology.mixing_weights import Weights, mixing
 from byzflow.topology.topology import topology
 from byzflow.topology.varying import Varying
@@ -62,10 +65,14 @@ def make_operator(rule: str | Operator, task: Task, validation: bool) -> Operato
     return operator
 
 
+def _make_graph(task: Task) -> Topology | Varying:
+    return topology(task.topology, task.clients, task.seed + task.index)
+
+
 @lru_cache(maxsize=16)
 def list_mixing_weights(task: Task) -> list[Weights]:
     """Return the weights of each round of gossip."""
-    graph = topology(task.topology, task.clients, task.seed + task.index)
+    graph = _make_graph(task)
     if isinstance(graph, Varying):
         return [mixing(graph.at(round)) for round in range(task.rounds)]
     return [mixing(graph)] * task.rounds
@@ -86,6 +93,9 @@ class Run:
         receivers: list[int | None] = [*range(task.clients)] if task.topology else [None]
         self.models = dict.fromkeys(receivers, self.clients.first_model)
         self.aggregators = {node: make_aggregator(self.clients, operator) for node in receivers}
+        if task.topology and keeps_evidence(operator):
+            for node, bridges in find_bridges(_make_graph(task)).items():
+                self.aggregators[int(node)].bridges = bridges
         self.attackers = {node: Attacker(self.case) for node in receivers}
         self.suspects: set[Any] = set()
         self.server_optimizer = _FedAdam(task.server_lr)

@@ -105,6 +105,8 @@ class NodeAggregator:
     _concentration: ConcentrationMonitor | None = None
     _clipping = ClippingWarnings()
     _is_preview = False
+    bridges: Collection[NodeId] = ()
+    """The neighbours that link this peer to another cluster, for `screened_gossip`."""
     _examples: Mapping[NodeId, float] | None = None  # as in `Rounds`
 
     def __init__(self, operator: Operator, f: int = 0, neutral: Neutral = "zero", audit: bool = True) -> None:
@@ -190,6 +192,8 @@ class NodeAggregator:
         state = memory.state_to_extras(self.state, [*honest, *attackers])
         state.pop(SOLVER_STATE, None)
         state.pop(suspects.STATE_KEY, None)
+        if self.bridges:
+            state["bridges"] = [node in self.bridges for node in (*honest, *attackers)]
         center = self._last_result
         if center is None and "center" in self.operator.vector_names:  # a checkpoint holds only the state
             center = join_layers(state.get("center"))
@@ -232,6 +236,8 @@ class NodeAggregator:
         if weights is not None and "weights" in self.operator.accepts:
             shares = [weights.get(node, 0.0) for node in rows]
             extras["weights"] = torch.tensor(shares, dtype=torch.float64, device="cpu")
+        if self.bridges:
+            extras["bridges"] = [node in self.bridges for node in rows]
         if losses is not None:
             extras["losses"] = [losses.get(node, math.inf) for node in rows]
         if server is not None:
@@ -260,7 +266,7 @@ class NodeAggregator:
     def _finish_call(self, call: _Call, result: Aggregation) -> Outcome:
         record = self._make_ledger_record(call) | {"output": result.value} if self.recorded else None
         solver_state, evidence = self.state.get(SOLVER_STATE, {}), self.state.get(suspects.STATE_KEY, {})
-        self._store_state(result.state, call.senders)
+        self.store_state(result.state, call.senders)
         rejected = call.rejected | {call.senders[index]: NOT_FINITE for index in result.rejected}
         shares = {} if result.weights is None else dict(zip(call.senders, result.weights.tolist(), strict=True))
         self._last_result = value = join_layers(result.value)
@@ -290,7 +296,7 @@ class NodeAggregator:
     def _has_evidence(self) -> bool:
         return keeps_evidence(self.operator) and EVIDENCE in self.state
 
-    def _store_state(self, state: Mapping[str, Any], senders: Sequence[NodeId]) -> None:
+    def store_state(self, state: Mapping[str, Any], senders: Sequence[NodeId]) -> None:
         """Store the state after a call with the vectors of these senders, and log its exclusions and returns."""
         before = self.state
         self.state = memory.index_state_by_node(state, senders, before, self.members)

@@ -13,6 +13,7 @@ from torch import Tensor
 from byzflow.actors.mailbox import Message
 from byzflow.actors.subtask import Pool
 from byzflow.aggregation.participation import resolve_aggregator
+from byzflow.engine.screening import keeps_evidence
 from byzflow.errors import FederationError, Stopped, WorkerDied, format_error
 from byzflow.federation.network.local import LocalNetwork
 from byzflow.federation.network.messages import Heard, NodeId
@@ -286,6 +287,8 @@ class NodeContext:
             aggregator.layers = (await self._call_node("describe_layers") if has_layers else None) or self.run.layers
         own_row = None if own is None else (self.id, own)
         weights = self.run.mixing(t).around(self.id) if self.run.centre is None else None
+        if weights is not None and keeps_evidence(aggregator.operator):
+            aggregator.bridges = self.run.find_bridges().get(self.id, ())
         if weights is not None and heard.ages:
             weights = {node: weight / (1 + heard.ages.get(node, 0)) for node, weight in weights.items()}
         losses = await self._compute_losses(heard, own) if "losses" in aggregator.operator.accepts else None

@@ -16,6 +16,7 @@ from byzflow.federation.network.quantized import quantize
 from byzflow.federation.rounds.virtual_time import Clocks
 from byzflow.learning.description.schema import Description
 from byzflow.learning.linear_solver import LinearSolver
+from byzflow.topology.bridges import find_bridges
 from byzflow.topology.mixing_weights import Weights, mixing
 from byzflow.topology.topology import Topology
 from byzflow.topology.varying import Varying
@@ -170,6 +171,7 @@ class Run:
     set_aside: frozenset[NodeId] = field(default=frozenset(), kw_only=True, repr=False)
     """The workers whose vectors the server never takes. They count as missing."""
     _mixing: tuple[Topology | Varying, int, Weights] | None = field(default=None, init=False, repr=False)
+    _bridges: tuple[object, Mapping[NodeId, frozenset[NodeId]]] | None = field(default=None, init=False, repr=False)
 
     def __post_init__(self) -> None:
         self.clocks = Clocks(self)
@@ -188,6 +190,12 @@ class Run:
         if self._mixing is None or self._mixing[0] is not source or self._mixing[1] != graph.version:
             self._mixing = source, graph.version, mixing(graph)
         return self._mixing[2]
+
+    def find_bridges(self) -> Mapping[NodeId, frozenset[NodeId]]:
+        source = self.graph()
+        if self._bridges is None or self._bridges[0] is not source:
+            self._bridges = source, find_bridges(source)
+        return self._bridges[1]
 
     def receivers(self, node: NodeId, round: int) -> tuple[NodeId, ...]:
         return self.at(round).neighbours(node)

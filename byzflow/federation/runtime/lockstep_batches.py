@@ -137,7 +137,10 @@ def aggregate_in_batches(
     vectors, invalid, senders = exchange.stacked
     groups: dict[tuple[int, int, bool], list[int]] = defaultdict(list)
     starts = [context.get_round_start(t) for context in contexts] if takes_round_start(operator) else []
+    bridges = contexts[0].run.find_bridges() if keeps_evidence(operator) else {}
     for k, context in enumerate(contexts):
+        if context.id in bridges:
+            continue
         (heard, own), slots, byzantine = context.arguments, context.slots, context.participant.byzantine
         is_unchanged = heard is context.heard and context.exchange is exchange
         is_batchable = is_unchanged and (byzantine or own is exchange.vectors[slots[0]])
@@ -213,7 +216,7 @@ def _screen_batch(
         assert aggregator is not None
         senders = [context.id, *context.heard.values]
         aggregator.round_index = context.round
-        aggregator._store_state({EVIDENCE: split_evidence(after[k, : len(senders)])}, senders)
+        aggregator.store_state({EVIDENCE: split_evidence(after[k, : len(senders)])}, senders)
         suspects, notes = exclusion.judge_neighbours(aggregator.state, [*senders, *context.heard.failed])
         totals.suspects |= suspects
         totals.unusual |= notes

@@ -39,6 +39,7 @@ CONFIG = "config"
 NEIGHBOURS = "neighbours"  # the number of neighbours, with or without a model
 REPORT = "gossip"  # the record with dropped neighbours and reasons
 DROPPED, KEPT_MODEL = "dropped", "kept-model"
+BRIDGES = "bridges"  # the ids of neighbours in another cluster, as texts
 STORED_EVIDENCE = "byzflow.gossip-evidence"  # in the state of a node
 NEEDS_START = "needs-round-start"
 
@@ -131,9 +132,13 @@ def mix(
     kept_model = ""
     senders = [None, *peers]
     before = _load_evidence(context) if keeps_evidence(operator) else {}
+    extras = state_to_extras(before, senders)
+    bridges = message.content.config_records[CONFIG].get(BRIDGES)
+    if keeps_evidence(operator) and isinstance(bridges, list):
+        extras[BRIDGES] = [str(node) in bridges for node in senders]
     try:
         missing = 1 + neighbours - len(models)
-        update, state = _aggregate_models(operator, f, own, models, missing, message, state_to_extras(before, senders))
+        update, state = _aggregate_models(operator, f, own, models, missing, message, extras)
         if context is not None and keeps_evidence(operator) and EVIDENCE in state:
             after = index_state_by_node(state, senders, before)
             _store_evidence(context, after)
@@ -155,14 +160,14 @@ def _aggregate_models(
     models: Sequence[PeerModel],
     missing: int,
     message: Message,
-    state: State,
+    extras: State,
 ) -> tuple[Arrays, State]:
     """Return the mixed weights minus the own ones, and the next state. The own model is the first."""
     aggregate = partial(aggregate_round, operator, missing=missing, f=f, neutral="own", audit=False)
     if not takes_round_start(operator):
         return aggregate([model.update for model in models]).value, {}
     records = message.content.array_records
-    extras = dict(state)
+    extras = dict(extras)
     if START in records:
         extras[ROUND_START] = _select_weights(own, own.read_arrays(records[START]))
     rows = [_select_weights(own, model.arrays) for model in models]

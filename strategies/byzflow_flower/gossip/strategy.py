@@ -17,10 +17,12 @@ from flwr.serverapp.strategy import Result
 
 from byzflow.aggregation.model_arrays import BATCH_NORM
 from byzflow.errors import ByzflowError, SpecError
+from byzflow.topology.bridges import find_bridges
 from byzflow.topology.topology import Topology, topology
 from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.audit.round_audit import Rejection
 from byzflow_flower.gossip.client import (
+    BRIDGES,
     CONFIG,
     NEIGHBOURS,
     OWN,
@@ -148,6 +150,7 @@ class GossipStrategy:
         """
         initial = SentModel.from_record(initial_arrays, self.buffer_names)
         neighbours = self._map_neighbours(self._wait_for_nodes(grid))
+        bridges = find_bridges(self.graph.renamed(list(neighbours)))
         self.models = dict.fromkeys(neighbours, initial_arrays)
         result = Result(arrays=initial_arrays)
         asking: set[int] = set()  # the nodes that need their model from before the training
@@ -165,6 +168,9 @@ class GossipStrategy:
                 known = self._warn_of_new_ids(grid, known)
             starts = {node: self.models[node] for node in asking}
             messages = [_build_mix_message(node, neighbours[node], trained, starts.get(node)) for node in trained]
+            for node, message in zip(trained, messages, strict=True):
+                if node in bridges:
+                    message.content.config_records[CONFIG][BRIDGES] = sorted(map(str, bridges[node]))
             mixed, unmixed = self._exchange_models(grid, messages, timeout, initial)
             self._raise_if_all_failed(mixed, unmixed, "no node could mix its neighbours' models")
             asking.update(node for node, (_, reply) in mixed.items() if needs_round_start(reply))
