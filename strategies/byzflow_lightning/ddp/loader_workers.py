@@ -36,6 +36,7 @@ class WorkerWatch:
         self._requeue_signal = requeue_signal
         # Process -> torch's message of its death. A worker of a closed loader drops out, however it has ended.
         self._deaths: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
+        self._death_at_stop = ""
         self._is_fetching = False
 
     def register_handlers(self, register_lightning_handlers: Callable[[], None]) -> None:
@@ -56,7 +57,7 @@ class WorkerWatch:
             except RuntimeError as error:
                 if not is_worker_death(error):
                     raise
-                can_wait = self._record_death(str(error)) or self.is_stopping()
+                can_wait = self._record_death(str(error))
                 if self._is_fetching or not can_wait:  # a fetch could wait for the rest of a batch for ever
                     urgent_message = str(error)
         if urgent_message:
@@ -64,6 +65,9 @@ class WorkerWatch:
 
     def _record_death(self, message: str) -> bool:
         """Return whether the next fetch reports this death. It does not for a loader that a hook runs by itself."""
+        if self.is_stopping():
+            self._death_at_stop = message
+            return True
         for worker in list(self._deaths):
             with suppress(ValueError):  # the program has closed this process
                 if f"(pid {worker.pid})" in message:
@@ -71,11 +75,19 @@ class WorkerWatch:
                     return True
         return False
 
-    def fetch(self, read: Callable[[Any], Any], source: Any) -> Any:
-        """Return `read(source)`, or raise torch's error if a worker has died before or meanwhile."""
+    def start_loader(self, loader: Any) -> Any:
+        """Return `iter(loader)`. An error raised amid a fork would be lost, and leave Python's locks held."""
+        with self.watch_new_workers():
+            return self._read(iter, loader, waits_for_workers=bool(getattr(loader, "persistent_workers", False)))
+
+    def fetch_batch(self, iterator: Iterator[Any]) -> Any:
+        """Return the next batch, or raise torch's error if a worker has died before or meanwhile."""
+        return self._read(next, iterator, waits_for_workers=True)
+
+    def _read(self, read: Callable[[Any], Any], source: Any, *, waits_for_workers: bool) -> Any:
         try:
-            self._is_fetching = True
-            for message in list(self._deaths.values()):
+            self._is_fetching = waits_for_workers
+            for message in [self._death_at_stop, *self._deaths.values()]:
                 if message:
                     raise RuntimeError(message)
             return read(source)

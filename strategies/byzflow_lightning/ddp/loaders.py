@@ -71,8 +71,7 @@ class BatchSource:
 
     def __iter__(self) -> Iterator[Any]:
         try:
-            with self.workers.watch_new_workers():
-                batches = self._read_batches(self.workers.fetch(iter, self.loader))  # at once: it draws random numbers
+            batches = self._read_batches(self.workers.start_loader(self.loader))  # at once: it draws random numbers
         except Exception as error:
             if not self.workers.is_caused_by_stop(error):
                 self.end_run(error)
@@ -87,9 +86,9 @@ class BatchSource:
             try:
                 if index == 0:  # a generator starts its workers only now
                     with self.workers.watch_new_workers():
-                        batch = self.workers.fetch(next, iterator)
+                        batch = self.workers.fetch_batch(iterator)
                 else:
-                    batch = self.workers.fetch(next, iterator)
+                    batch = self.workers.fetch_batch(iterator)
             except StopIteration:
                 return
             except Exception as error:
