@@ -9,6 +9,7 @@ a test that looks at imports, memory or the process id, or whose libraries must 
 from __future__ import annotations
 
 import atexit
+import os
 import shutil
 import socket
 import subprocess
@@ -25,7 +26,7 @@ LIGHTNING = (*TORCH, "torch._dynamo", "torch.distributed.fsdp", "lightning.pytor
 @cache
 def preloaded_python(modules: tuple[str, ...] = TORCH) -> str:
     """Return the path of the command. Its folder also has the command `byzflow`, for the start of PATH."""
-    if sys.platform != "linux":
+    if not hasattr(os, "pidfd_open"):  # only on Linux, and not in conda's Python
         return sys.executable
     folder = Path(tempfile.mkdtemp(prefix="python"))
     atexit.register(shutil.rmtree, folder, ignore_errors=True)
