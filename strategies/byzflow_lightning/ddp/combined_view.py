@@ -9,7 +9,8 @@ from typing import Any
 
 def make_view(combined: Any, reader: Any) -> Any:
     """Return a CombinedLoader that shares all attributes with the given one, and iterates by a `BatchReader`."""
-    view: Any = object.__new__(_define_view_class(type(combined)))
+    base: Any = type(combined)
+    view: Any = object.__new__(_define_view_class(base))
     view.__dict__ = vars(combined)
     view.byzflow_reader = reader
     return view
