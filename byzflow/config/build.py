@@ -18,9 +18,11 @@ from byzflow.config.linear_model import check_linear_model
 from byzflow.config.own_code import import_attribute
 from byzflow.config.resolved import Resolved, make_lr_schedule
 from byzflow.config.resume import (
+    SPLIT,
     adapt_simulation_to_checkpoint,
     adapt_to_checkpoint,
     check_checkpoint_without_description,
+    make_split_metadata,
 )
 from byzflow.config.typed_file import prefix_errors
 from byzflow.errors import InvalidRun, SpecError
@@ -110,6 +112,8 @@ def make_plan(config: Config, graph: str, description: Description | None = None
         data, stored = config.data, storage.stored_metadata()  # a resumed run keeps its metadata, and its best round
         mark = stored.get(DECIMAL) if stored else data.decimal or detect_decimal(encoding, Path(data.name), data.header)
         metadata = {} if encoding is None else make_metadata(build_model(config, learners.split), encoding, mark)
+        if not stored or SPLIT in stored:
+            metadata |= make_split_metadata(resolved.config)
         if learners.split.description is not None:
             check_checkpoint_without_description(config, lambda: len(ModelVector(build_model(config, learners.split))))
         storage = replace(storage, best=_choose_best_metric(resolved, learners), metadata=metadata)

@@ -255,6 +255,23 @@ class DataSection(Section, frozen=True):
         ]
         | None
     ) = None
+    split: (
+        Annotated[
+            Literal["person", "rows"],
+            Meta(description="Whether whole people or single rows are held out. Needs data.person. Default: person."),
+        ]
+        | None
+    ) = None
+    screening: (
+        Annotated[
+            Literal["sites"],
+            Meta(
+                description="Set to sites to use exactly the values that deployed sites would share, as byzflow 0.4 "
+                "did. Needs a column partition."
+            ),
+        ]
+        | None
+    ) = None
 
     def __post_init__(self) -> None:
         _unset_default(self, "standardize", False)

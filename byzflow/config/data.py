@@ -25,7 +25,8 @@ from byzflow.learning.description.schema import Array, Description, Label, fold_
 from byzflow.learning.description.screening import DOUBT_REASON, Screen, format_warnings
 from byzflow.learning.linear_solver import LINEAR
 from byzflow.learning.partitions import COLUMN, OWN
-from byzflow.learning.readers.columns import PERSON_REASON
+from byzflow.learning.person_split import split_by_person
+from byzflow.learning.readers.columns import PERSON_REASON, SPLIT_PERSON_REASON
 from byzflow.learning.readers.personal_columns import PERSONAL_KINDS
 from byzflow.learning.samples import MIN_ROWS, Kind, ReadOptions, Words
 from byzflow.operators import seeded
@@ -33,7 +34,19 @@ from byzflow.operators import seeded
 log = logging.getLogger("byzflow.data")
 Pair = tuple[Tensor, Tensor]
 VALIDATION, SERVER = "validation", "server"
-FILE_KEYS = ("label", "header", "exclude", "missing", "decimal", "description", "min_rows", "person", "inputs")
+FILE_KEYS = (
+    "label",
+    "header",
+    "exclude",
+    "missing",
+    "decimal",
+    "description",
+    "min_rows",
+    "person",
+    "inputs",
+    "split",
+    "screening",
+)
 """The keys of `[data]` that only files have."""
 CLASS_PARTITIONS = ("gamma", "dirichlet", "label_skew")
 LEGACY_KINDS: dict[str, Kind] = {"it holds ids": "number", "nearly each row has another word": "word", **PERSONAL_KINDS}
@@ -51,10 +64,18 @@ def load_with_holdouts(
         order = torch.randperm(len(split.train_y), generator=seeded(config.federation.seed, name, 0))
         count = round(share * len(order))
         held_rows, train_rows = order[:count], order[count:]
+        people = datasets.get_people(split)
+        if name == VALIDATION and people is not None and count:
+            sites = None if split.groups is None else split.groups.numpy()
+            by_person = split_by_person(people, sites, order.numpy(), share)
+            if by_person is not None:
+                train_rows, held_rows = map(torch.from_numpy, by_person)
+        people = None if people is None else people[train_rows.numpy()]
         x, y = split.train_x, split.train_y
         groups = None if split.groups is None else split.groups[train_rows]
         holdouts[name] = x[held_rows], y[held_rows]
         split = replace(split, train_x=x[train_rows], train_y=y[train_rows], groups=groups)
+        split = datasets.attach_people(split, people)
     if data.partition == OWN:
         holdouts[SERVER] = split.train_x, split.train_y  # the server owns all data that its process loads
     return split, holdouts
@@ -129,7 +150,18 @@ def make_claim(config: Config, file: str, edited: Description | None = None, wit
             claim = describe_site(samples, test, config.data.task, edited, missing, options.min_rows, screen)
             for line in format_warnings(screen.list_warned()):
                 log.warning("%s: %s", path, line)
+            if options.person and not options.splits_rows:
+                claim = _note_split_by_person(claim)
             return add_code_values(claim, samples, options.min_rows, screen) if with_codes else claim
+
+
+def _note_split_by_person(claim: Description) -> Description:
+    columns = []
+    for column in claim.columns:
+        if column.reason == PERSON_REASON:
+            column = msgspec.structs.replace(column, reason=SPLIT_PERSON_REASON)
+        columns.append(column)
+    return msgspec.structs.replace(claim, columns=tuple(columns))
 
 
 def describe_data(config: Config, files: Sequence[str], edited: Description | None = None) -> Description:
@@ -154,7 +186,7 @@ def describe_legacy_data(config: Config) -> Description:
         kinds = [(name, LEGACY_KINDS[reason]) for name, reason in samples.unused.items() if reason in LEGACY_KINDS]
         for name, column in samples.columns.items():  # a column with a kind is used, whatever it holds
             kinds.append((name, "word" if isinstance(column, Words) else "number"))
-        options = replace(options, kinds=(*options.kinds, *kinds), min_rows=1)
+        options = replace(options, kinds=(*options.kinds, *kinds), min_rows=1, splits_rows=True)
         split = data_files.load_file(
             data.name, seed=config.federation.seed, options=options, task="classification", **share
         )
@@ -216,6 +248,13 @@ def _make_read_options(config: Config, left_out: Sequence[str] = ()) -> ReadOpti
     inputs = None if data.inputs is None else tuple(map(str, data.inputs))
     if both := {*map(fold_name, excluded)} & {*map(fold_name, inputs or ())}:
         raise SpecError(f"data.inputs: data.exclude also names the column {min(both)}: remove it from one of them")
+    if data.split is not None and not person:
+        raise SpecError("data.split: has no effect without a person: set data.person, or leave it out")
+    if data.screening is not None and not group:
+        raise SpecError(f"data.screening: needs data.partition = column:NAME, got {data.partition}: leave it out")
+    if data.screening is not None and data.description is not None:
+        raise SpecError("data.screening: has no effect with data.description, which lists the values: leave it out")
+    options = replace(options, splits_rows=data.split == "rows", screens_as_sites=data.screening == "sites")
     return replace(options, min_rows=data.min_rows or MIN_ROWS, person=person, inputs=inputs)
 
 

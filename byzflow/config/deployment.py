@@ -16,7 +16,7 @@ from byzflow.config.data import has_data_files, load_configured_description, mak
 from byzflow.config.device import choose_configured_device
 from byzflow.config.learners import build_model
 from byzflow.config.resolved import Resolved, make_lr_schedule
-from byzflow.config.resume import make_description_recovery
+from byzflow.config.resume import agrees_on_description, make_description_recovery
 from byzflow.errors import FederationError, SpecError
 from byzflow.federation.federation import build_graph
 from byzflow.federation.network.description_frames import TERM, make_pending_contract
@@ -42,6 +42,8 @@ from byzflow.topology.topology import Topology, fingerprint_graph_spec
 from byzflow.topology.varying import Varying
 
 log = logging.getLogger("byzflow.data")
+LOCAL_KEYS = ("root", "file", "keep", "description", "device", "split", "screening")
+"""Keys that may differ between processes. The terms of the data show whether all read them alike."""
 
 
 def deploy(config: Config, graph: str, description: Description | None = None) -> Deployment:
@@ -60,6 +62,8 @@ def deploy(config: Config, graph: str, description: Description | None = None) -
             return _deploy_pending(resolved)
     run_plan = make_plan(config, graph, description)
     section, resolved, split = config.federation, run_plan.resolved, run_plan.learners.split
+    if resolved.config.data.split != config.data.split and not agrees_on_description(config):
+        log.warning('this run began with a split by rows: if people have several, workers need data.split = "rows"')
     operator, has_samples = resolved.aggregator, bool(len(split.train_y))
     run = _make_run(resolved, _make_graph(resolved), run_plan.rounds)
     run.server_trains = resolved.trains_server and (has_samples or operator.needs_server_update)
@@ -260,7 +264,7 @@ def _collect_terms(resolved: Resolved) -> dict[str, Term]:
         f"{section}.{key}": value if isinstance(value, Term) else str(value)
         for section in ("training", "model", *([] if is_own else ["data"]))
         for key, value in settings[section].items()
-        if key not in ("root", "file", "keep", "description", "device") and not isinstance(value, dict)
+        if key not in LOCAL_KEYS and not isinstance(value, dict)
     }
     if isinstance(config.training.class_weights, dict):
         terms["training.class_weights"] = str(sorted(config.training.class_weights.items()))

@@ -30,9 +30,10 @@ from byzflow.federation.poisoning_node import PoisoningNode
 from byzflow.federation.runtime.members import INLINE
 from byzflow.federation.runtime.validation import check_gossip_attack
 from byzflow.layout import create_on_cpu
-from byzflow.learning.datasets import Split
+from byzflow.learning.datasets import Split, get_people
 from byzflow.learning.models import draw_normal_parameters, make_model
-from byzflow.learning.partitions import OPTIONS, OWN, hold_out, partition, partition_by_groups
+from byzflow.learning.partitions import OPTIONS, OWN, partition, partition_by_groups
+from byzflow.learning.person_split import hold_out_people
 from byzflow.learning.placement import get_module_device, move_batch
 from byzflow.learning.randomness import derive_seed, seed_global_rngs
 from byzflow.learning.samples import MIN_ROWS
@@ -404,7 +405,7 @@ def _partition_samples(config: Config, split: Split, data_nodes: list[int]) -> d
             parts = partition(data.partition, split.train_y, len(data_nodes), seed=seed, **options)
         test_parts: list[Any] = [None] * len(parts)
         if data.own_test is not None and len(split.train_y):
-            parts, test_parts = hold_out(parts, data.own_test, seed=seed)
+            parts, test_parts = hold_out_people(get_people(split), parts, data.own_test, seed)
     count = config.nodes.count
     for node, shard in data.shards.items():
         if not (0 <= node < count and 0 <= shard < len(parts)):

@@ -17,11 +17,13 @@ from byzflow.config.typed_file import prefix_errors
 from byzflow.errors import SpecError
 from byzflow.federation.runtime.checkpoint import Checkpoint
 from byzflow.federation.runtime.saved_run import SavedRun, describe_checkpoint
-from byzflow.learning.description.schema import Description
+from byzflow.learning.description.schema import Description, fold_name
 from byzflow.learning.partitions import OWN
+from byzflow.learning.readers.columns import PERSON_REASON
 from byzflow.learning.trained_model import DESCRIPTION
 
 log = logging.getLogger("byzflow")
+SPLIT = "split"
 
 
 def find_saved_run(config: Config) -> SavedRun | None:
@@ -31,15 +33,50 @@ def find_saved_run(config: Config) -> SavedRun | None:
 
 
 def adapt_to_checkpoint(config: Config, graph: str, description: Description | None) -> Resolved:
-    """Return the meaning of a configuration, with the description, rule and exchange of the run that resumes."""
+    """Return the meaning of a configuration, with the description, split, rule and exchange of a resumed run."""
     if (saved := find_saved_run(config)) is None:
-        return Resolved(config, graph, description)
-    resolved = Resolved(config, graph, description or _load_stored_description(config, saved), saved.auto_rule)
+        return Resolved(_keep_split(config, None, description), graph, description)
+    description = description or _load_stored_description(config, saved)
+    config = _keep_split(config, saved, description)
+    resolved = Resolved(config, graph, description, saved.auto_rule)
     has_new_default = not config.federation.exchange and resolved.exchange == "updates" and not resolved.needs_updates
     if has_new_default and saved.exchange == "gradients":
         section = msgspec.structs.replace(config.federation, exchange="gradients")
         return replace(resolved, config=msgspec.structs.replace(config, federation=section))
     return resolved
+
+
+def make_split_metadata(config: Config) -> dict[str, str]:
+    """Return the entry of a checkpoint that shows a split by person. Before version 0.5, all runs split rows."""
+    if config.data.person is None or config.data.split == "rows":
+        return {}
+    return {SPLIT: "person"}
+
+
+def agrees_on_description(config: Config) -> bool:
+    return config.data.partition == OWN and config.data.description is None
+
+
+def _keep_split(config: Config, saved: SavedRun | None, description: Description | None) -> Config:
+    """Return the configuration with the train/test split with which its run began."""
+    data = config.data
+    if data.person is None:
+        return config
+    if agrees_on_description(config):  # workers have no checkpoint, but the server sends them its description
+        if description is None or data.split is not None:
+            return config
+        reasons = {fold_name(column.name): column.reason for column in description.columns}
+        splits_rows = reasons.get(fold_name(str(data.person))) == PERSON_REASON
+    elif saved is None:
+        return config
+    else:
+        stored = saved.metadata.get(SPLIT, "rows")
+        if data.split not in (None, stored):
+            raise SpecError(f"data.split: the checkpoint has {stored}, got {data.split}: leave it out, or start anew")
+        splits_rows = stored == "rows"
+    if not splits_rows:
+        return config
+    return msgspec.structs.replace(config, data=msgspec.structs.replace(data, split="rows"))
 
 
 def _load_stored_description(config: Config, saved: SavedRun) -> Description | None:

@@ -9,6 +9,7 @@ import time
 import warnings
 from collections.abc import Callable, Coroutine, Hashable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from math import ceil
 from pathlib import Path
 from threading import Lock
@@ -245,6 +246,9 @@ def _train_alone(config: Config) -> PlainResult:
     async def run_federation() -> list[MetricValue]:
         federation = schemas.find_schema(config)(config)
         assert isinstance(federation, Federation)
+        run = federation.state.run
+        if run.solver is not None:  # a sweep stores no coefficients, and probes would disturb its curves
+            run.solver = replace(run.solver, probes_plain_fit=False)
         async with federation:
             return await record_rounds(federation, config)
 

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from byzflow.errors import DataError, SpecError, suggest_names
 from byzflow.layout import create_on_cpu
-from byzflow.learning.datasets import Split
+from byzflow.learning.datasets import Split, attach_people
 from byzflow.learning.description.encoding import (
     Findings,
     as_numbers,
@@ -31,6 +31,7 @@ from byzflow.learning.description.odd_sites import list_odd_classes, list_odd_un
 from byzflow.learning.description.schema import Description, Input, Label, fold_name, join_words
 from byzflow.learning.description.screening import Screen, format_warnings
 from byzflow.learning.description.site_tables import describe_sites, has_sites, name_groups
+from byzflow.learning.person_split import Indices, number_people, split_by_person
 from byzflow.learning.readers.dispatch import read_samples
 from byzflow.learning.samples import Numbers, ReadOptions, Samples, Words
 
@@ -133,11 +134,10 @@ def _read_cached(
     with prefix_errors_with_path(path):
         if description is not None and not len(samples) and test is None:
             return make_empty_split(description)
+        people = None if options.splits_rows else number_people(samples, options.person)
         if test is None:
             is_tiny_site = description is not None and not round(len(samples) * test_share)
-            rows, test_rows = _split_train_test(len(samples), seed, 0 if is_tiny_site else test_share)
-            if samples.groups is not None and test_share < 1:
-                rows, test_rows = _keep_training_rows_of_sites(samples.groups, rows, test_rows)
+            rows, test_rows = _split_samples(samples, people, seed, 0 if is_tiny_site else test_share)
         else:
             rows, test_rows = np.arange(len(samples)), np.arange(len(test))
         if description is None:
@@ -150,6 +150,8 @@ def _read_cached(
         test_samples = samples if test is None else test
         test_x, test_y, test_rows, test_findings = _encode_rows(path, description, test_samples, test_rows, screen)
         _check_columns(path, description, samples, findings, test_findings, screen)
+    if test is None:
+        _warn_of_people_in_both_sets(path, samples, rows, test_rows, options, screen)
     for name, count in test_findings.missing.items():
         findings.missing[name] += count
     labels = torch.cat([y, test_y])
@@ -161,7 +163,41 @@ def _read_cached(
         sites = Words(groups["groups"].numpy(), tuple(f"site {name}" for name in groups["group_names"]))
         for line in _list_odd_sites(description, samples, rows, y.numpy(), sites, options.min_rows):
             _warn_once(f"{path}: {line}")
-    return _make_split(description, (x, y), (test_x, test_y), told="\n".join(lines), **groups)
+    split = _make_split(description, (x, y), (test_x, test_y), told="\n".join(lines), **groups)
+    return split if people is None else attach_people(split, people[rows])
+
+
+def _split_samples(samples: Samples, people: Indices | None, seed: int, share: float) -> tuple[Indices, Indices]:
+    """Return the training rows and the test rows. With `people`, nobody is in both, unless the sites are too small."""
+    rows, test_rows = _split_train_test(len(samples), seed, share)
+    if people is not None and 0 < share < 1:
+        by_person = split_by_person(people, samples.groups, np.concatenate([test_rows, rows]), share)
+        if by_person is not None:
+            return by_person
+    if samples.groups is not None and share < 1:
+        return _keep_training_rows_of_sites(samples.groups, rows, test_rows)
+    return rows, test_rows
+
+
+def _warn_of_people_in_both_sets(
+    path: Path, samples: Samples, rows: Indices, test_rows: Indices, options: ReadOptions, screen: Screen
+) -> None:
+    name = screen.get_person_column()
+    people = number_people(samples, name)
+    if people is None:
+        return
+    if not options.person:
+        if fold_name(name) == fold_name(options.group):  # each simulated client is tested on its own rows
+            return
+        step = f'set data.person = "{name:.80}" to test on other people'
+        if samples.groups is not None:  # each site may number its people from 1
+            people = people * len(samples) + np.unique(samples.groups, return_inverse=True)[1]
+    elif options.splits_rows:
+        step = 'start a new run with data.split = "person" to test on other people'
+    else:
+        step = "a site needs two people to test on one of them"
+    if np.isin(people[test_rows], people[rows]).any():
+        _warn_once(f"{path}: the same people are in the training and test sets, so metrics may be too good: {step}")
 
 
 def _infer_description(
@@ -175,17 +211,17 @@ def _infer_description(
 ) -> Description:
     """Return the description of a file, and warn of the categories that it may lack."""
     if has_sites(samples, options):
-        description, warned = describe_sites(samples, test, rows, task, options, sorts_words=not scales_words)
+        description, warnings = describe_sites(samples, test, rows, task, options, sorts_words=not scales_words)
     else:
         screen = Screen(samples, options, is_site=False)
         description = describe_file(samples, test, rows, task, options.missing_everywhere, options.min_rows, screen)
-        warned = screen.list_warned()
+        warnings = [*format_warnings(screen.list_warned())]
         if screen.doubted:
             _warn_once(
                 f"{path}: the model will hold the words of column {', '.join(screen.doubted)}, which may belong to "
                 "single people, so a site would withhold them: list the columns to use in data.inputs"
             )
-    for line in format_warnings(warned):
+    for line in warnings:
         _warn_once(f"{path}: {line}")
     if not scales_words:
         columns = tuple(structs.replace(column, shares=()) for column in description.columns)

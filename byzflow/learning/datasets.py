@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from byzflow.errors import DataError, SpecError, suggest_names
@@ -54,6 +55,7 @@ class Split:
     """The same as `groups`, for each test sample; -1 for a part that has no training samples."""
     description: Description | None = None
     """The description by which the samples of a file were encoded."""
+    _people: NDArray[np.int64] | None = field(default=None, kw_only=True, repr=False)
 
     @classmethod
     def of(
@@ -100,6 +102,15 @@ class Split:
     def shape(self) -> tuple[int, ...]:
         """The shape of one sample."""
         return tuple(self.train_x.shape[1:])
+
+
+def get_people(split: Split) -> NDArray[np.int64] | None:
+    """Return the person of each training sample; None unless whole people are held out."""
+    return split._people
+
+
+def attach_people(split: Split, people: NDArray[np.int64] | None) -> Split:
+    return replace(split, _people=people)
 
 
 def _to_float_tensor(name: str, values: Any) -> Tensor:

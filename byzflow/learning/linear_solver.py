@@ -39,6 +39,8 @@ class LinearSolver:
     """The most rounds of the run."""
     prefers_fit: bool = True
     """Whether the model's file takes a settled fit, also if an earlier round tested better."""
+    probes_plain_fit: bool = True
+    """Whether further rounds measure the curvature at the fit of the plain mean, to mark its coefficients."""
 
     def compute_step(self, gradient: Tensor, senders: str, state: State) -> tuple[Tensor, State]:
         """Return the step (d,) and the next state. Other `senders` than before have another optimum."""

@@ -8,6 +8,7 @@ has moved it even if all sites are honest. So the server goes on:
    This sum lacks the f sites that gain most. So it is at least the sum of n - f honest sites.
 3. After a refusal these f sites count less, and the search starts again. At last the protected model stays.
 4. It moves each parameter a little, to measure the curvature. `byzflow.learning.coefficient_marks` needs it.
+   With f = 0, only this step follows the converged fit.
 
 A site's change of loss follows from its gradients at both models, by the trapezoid rule. This is exact for a
 regression, and an estimate for classes. All points are offsets from the protected model.
@@ -141,6 +142,25 @@ class RobustFit:
         else:
             self._add_probe(gradients.sum(0), shape)
 
+    def add_plain_gradients(self, gradients: Tensor, senders: str, shape: Shape) -> None:
+        """Choose the next probe at the fit of the plain mean. If a site stays away, the probes end unfinished."""
+        if senders != self.senders:
+            self.waiting_rounds += 1
+            if self.waiting_rounds > MAX_WAITING_ROUNDS:
+                self.cancel_probes()
+            return
+        self.waiting_rounds = 0
+        if self.phase == START:
+            self.first_gradients = gradients
+            self._start_probes(gradients, shape)
+        else:
+            self._add_probe(gradients.sum(0), shape)
+
+    def cancel_probes(self) -> None:
+        self.phase = DONE
+        self.target = self.result
+        self.curvature = _make_empty()
+
     def _wait_or_restart(self, count: int) -> None:
         if count <= len(self.first_gradients) and self.waiting_rounds < MAX_WAITING_ROUNDS:
             self.waiting_rounds += 1
@@ -212,8 +232,27 @@ def _make_probe(point: Tensor, index: int) -> Tensor:
 
 
 def read_fit(state: State) -> RobustFit | None:
-    """Return the fit in the state of a solver; None during the short steps, and for the plain mean."""
+    """Return the fit in the state of a solver; None during the short steps, or until the plain mean converges."""
     return RobustFit(**state[FIT]) if FIT in state else None
+
+
+def start_plain_probes(length: int, senders: str) -> State:
+    """Return the state in which the converged fit of the plain mean waits for its curvature."""
+    origin = torch.zeros(length, dtype=torch.float64, device="cpu")
+    return {FIT: vars(RobustFit(origin, origin, origin, senders=senders, is_pooled=True))}
+
+
+def take_probe_step(gradients: Tensor, senders: str, state: State, shape: Shape, is_last: bool) -> tuple[Tensor, State]:
+    """Return the step (d,) and the next state after `start_plain_probes`. The last step returns to the fit."""
+    fit = RobustFit(**state[FIT])
+    fit.add_plain_gradients(gradients, senders, shape)
+    if is_last and fit.phase != DONE:
+        fit.cancel_probes()
+    step = fit.position - fit.target
+    fit.position = fit.target
+    if fit.phase == DONE:
+        return step, {FIT: vars(fit), CONVERGED: True, "senders": fit.senders}
+    return step, {FIT: vars(fit)}
 
 
 def take_fit_step(

@@ -127,3 +127,7 @@ class ReadOptions:
     """The only columns to learn from. Default: all but those that may be ids, names or free text."""
     trained_moments: tuple[tuple[str, float, float], ...] = ()
     """For prediction: name, centre and scale of each column of numbers. They stand in for an unknown decimal mark."""
+    splits_rows: bool = False
+    """Whether single rows are held out for the test, although `person` is set."""
+    screens_as_sites: bool = False
+    """Whether a simulation has exactly the columns, categories and classes on which deployed sites would agree."""

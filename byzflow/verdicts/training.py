@@ -19,6 +19,7 @@ MIN_GAIN_OVER_CHANCE = 0.02  # of the balanced accuracy
 MIN_AUC_ERRORS = 3.0  # below 0.5, at a site that is served badly
 MIN_RANKING_AUC = 0.6  # above it, a model that predicts one class has still learned
 MIN_SITE_SAMPLES = 20
+MIN_RANKING_SAMPLES = 100  # with fewer, a site often passes MIN_RANKING_AUC by chance
 MAX_SHARE_OF_CHANCE = 0.8  # of the balanced accuracy, at a site that is served badly: clearly below a constant
 MAX_SITE_R2 = -0.5  # the same for a regression, where a constant has 0
 
@@ -61,7 +62,7 @@ def judge_training(rounds: Sequence[Round], has_suspects: bool, kept_round: int 
         is_early = len(rounds) < MIN_TREND_ROUNDS and losses[-1] <= losses[0]
     constant_evidence = _describe_constant_model(model_metrics)
     recalls = _select_recalls(model_metrics)
-    if constant_evidence and not _serves_other_sites(kept_rounds):
+    if constant_evidence and not _serves_other_sites(kept_rounds) and not _ranks_at_most_sites(kept_rounds):
         may_need_rounds = decline or is_early
         if may_need_rounds and not has_suspects:
             remedy = "raise federation.rounds"
@@ -127,6 +128,14 @@ def _serves_other_sites(rounds: Sequence[Round]) -> bool:
     return 2 * num_served > len(others)
 
 
+def _ranks_at_most_sites(rounds: Sequence[Round]) -> bool:
+    """Return whether the model is useful at most sites. One site with other class frequencies lowers the pooled AUC."""
+    sites = _get_last_sites(rounds).values()
+    large = [metrics for metrics in sites if metrics.get("samples", 0) >= MIN_RANKING_SAMPLES]
+    ranked = [metrics for metrics in large if metrics.get("auc", 0.0) > MIN_RANKING_AUC]
+    return 2 * sum(not _describe_constant_model(metrics) for metrics in ranked) > len(sites)
+
+
 def _describe_worse_model(metrics: Mapping[str, float]) -> str:
     """Return the evidence that the model is clearly worse than one fixed prediction, or ""."""
     classes = len(_select_recalls(metrics))
@@ -135,6 +144,11 @@ def _describe_worse_model(metrics: Mapping[str, float]) -> str:
         return _describe_constant_model(metrics)
     if classes == 2 and metrics.get("auc", 1.0) < 0.5 - MIN_AUC_ERRORS * _estimate_auc_error(metrics):
         return f"its AUC is {metrics['auc']:.2f}, and a constant has 0.5"
+    # More classes give no standard error of the AUC. A low accuracy alone may only show other class frequencies.
+    accuracy = metrics.get("accuracy", 1.0)
+    auc = metrics.get("auc", 1.0)
+    if classes > 2 and accuracy * classes < MAX_SHARE_OF_CHANCE and auc < 0.5:
+        return f"its accuracy is {accuracy:.2f} and its AUC {auc:.2f}, and guessing has {1 / classes:.2f} and 0.5"
     return ""
 
 

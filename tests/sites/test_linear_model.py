@@ -188,3 +188,33 @@ def test_sites_with_their_own_files_get_the_pooled_fit(tmp_path, kind):
     site_tables.train_by_nodes(table, sites, tmp_path, f=0)
     pooled = site_tables.score_pooled(table, [row for site in sites for row in site], test)
     assert site_tables.score_model(table, test, tmp_path) == pytest.approx(pooled, abs=0.003)
+
+
+@pytest.mark.parametrize(("oddity", "reported"), [("swapped", ["c"]), ("other frequencies", [])])
+def test_a_site_that_swaps_two_of_three_classes_is_reported(tmp_path, oddity, reported):
+    random, rows = np.random.default_rng(0), []
+    for site in "abcde" * 800:
+        debt = random.normal()
+        scores = np.array([0, -1.9 + 0.55 * debt, -2.7 + 0.8 * debt])
+        if site == "c":
+            scores = scores[::-1] if oddity == "swapped" else scores + np.array([0, 2, 4.5])
+        rows.append({"site": site, "debt": f"{debt:.3f}", "y": "xyz"[np.argmax(scores + random.gumbel(size=3))]})
+    write_run(tmp_path, "three classes", nodes={"count": 5}, aggregation={"f": 1}, federation={"rounds": 40})
+    site_tables.write_rows(tmp_path / "all.csv", rows)
+    verdict = json.loads(run_command(tmp_path, "--json").stdout)["verdict"]
+    assert [finding["participant"] for finding in verdict["findings"]] == reported
+    assert "constant" not in verdict["training"]
+
+
+def test_a_sweep_spends_no_round_on_standard_errors(tmp_path, monkeypatch):
+    monkeypatch.setattr("byzflow.learning.linear_rounds.start_plain_probes", None)
+    write_run(
+        tmp_path,
+        "regression",
+        model={"name": "linear"},
+        federation={"rounds": 60},
+        sweep={"mean": {"federation.seed": [0]}},
+    )
+    words = str(tmp_path / "run.json"), "--on", "thread:", "--jobs", "1"
+    done = CliRunner().invoke(group, ["sweep", *words])
+    assert done.exit_code == 0, done.output

@@ -235,7 +235,7 @@ def test_run_takes_the_words_and_the_reference_of_the_nodes(tmp_path: Path) -> N
         return write_site(tmp_path / f"{site}.csv", len(arms), **columns)
 
     agreed = get_words(merge_claims([claim(write("a", 0)), claim(write("b", 25))], 0))
-    assert get_words(describe_run(tmp_path, *SITES_BY_FILE)) == agreed
+    assert get_words(describe_run(tmp_path, *SITES_BY_FILE, "data.screening=sites")) == agreed
     assert (agreed["arm"], len(agreed["town"])) == (("drug", "placebo"), 50)
 
 
@@ -364,7 +364,9 @@ def test_sites_of_one_patient_each_are_simulated_together(tmp_path: Path) -> Non
 def test_a_warning_tells_of_a_class_that_is_rare_at_each_site(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     for site in range(3):
         write_site(tmp_path / f"{site}.csv", 40, outcome=lambda row: "fraud" if row < 4 else "usual")
-    assert describe_run(tmp_path, "data.partition=column:file").label.classes == ("usual", "(rare)")
+    assert describe_run(tmp_path, *SITES_BY_FILE).label.classes == ("fraud", "usual")
+    assert "column outcome that deployed sites would withhold" in caplog.text
+    assert describe_run(tmp_path, *SITES_BY_FILE, "data.screening=sites").label.classes == ("usual", "(rare)")
     assert "column outcome is withheld" in caplog.text
 
 
@@ -379,3 +381,34 @@ def test_a_warning_tells_of_a_class_that_is_rare_at_each_site(tmp_path: Path, ca
 )
 def test_one_client_names_the_classes_between_which_it_changes(tmp_path: Path, outcome: Any, classes: Any) -> None:
     assert claim(write_site(tmp_path / "a.csv", 200, client_id=lambda row: 3, outcome=outcome)).label.classes == classes
+
+
+def test_run_uses_what_sites_withhold_for_few_rows_alone(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    for site in "abcd":
+        columns = {"month": lambda row: MONTHS[row % 12], "dose": lambda row: row + 0.5 if row < 4 else ""}
+        write_site(tmp_path / f"{site}.csv", 120, **columns)
+    assert describe_run(tmp_path, *SITES_BY_FILE).shape == (16,)
+    assert "column month, dose that deployed sites would withhold" in caplog.text
+    assert "is withheld" not in caplog.text
+    assert describe_run(tmp_path, *SITES_BY_FILE, "data.screening=sites").shape == (3,)
+
+
+def test_a_long_list_of_names_is_dropped_and_not_cut(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    for site in "abcd":
+        write_site(tmp_path / f"{site}.csv", 600, Resident=lambda row, site=site: f"Zqzq{site} M{spell(row // 30)}")
+    assert find_markers(describe_run(tmp_path, *SITES_BY_FILE).to_json(), caplog.text) == []
+    assert "deployed sites would share them" in caplog.text
+    assert "Resident" in get_words(describe_run(tmp_path, *SITES_BY_FILE, 'data.inputs=["age", "Resident"]'))
+
+
+def test_a_changed_reference_warns_and_a_schema_chooses_it(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    folder, schema = tmp_path / "data", tmp_path / "schema.toml"
+    for site in "ab":
+        write_site(folder / f"{site}.csv", 60, arm=lambda row: ("placebo", "drug")[row // 30])
+    assert get_words(describe_run(folder, *SITES_BY_FILE))["arm"] == ("drug", "placebo")
+    (warning,) = caplog.messages
+    assert "order: arm = drug (was placebo);" in warning
+    assert invoke("describe", "-o", str(schema), settings=[f"data.name={folder}", *SITES_BY_FILE]).exit_code == 0
+    schema.write_text(schema.read_text().replace('"drug", "placebo"', '"placebo", "drug"'))
+    assert get_words(describe_run(folder, *SITES_BY_FILE, f"data.description={schema}"))["arm"] == ("placebo", "drug")
+    assert caplog.messages == [warning]

@@ -58,7 +58,8 @@ class Sites:
         while self.round < self.solver.rounds and CONVERGED not in self.state:
             gradients = torch.einsum("sri,sr->si", self.x, self.x @ self.model - self.y) + RIDGE * self.model / 4
             sent = send(dict(zip("0123", gradients, strict=True)), self.round)
-            step, self.state = take_server_step(self.solver, self.model, sent, self.state, f, self.round, REGRESSION)
+            mean = sum(sent.values()) / len(sent)
+            step, self.state = take_server_step(self.solver, mean, sent, self.state, f, self.round, REGRESSION)
             self.model = self.model - step
             self.round += 1
         return self
@@ -93,6 +94,21 @@ def test_coefficients_that_the_ridge_term_moved_are_marked(test_loss):
     sites.y /= sites.y.std()
     sites.model = sites.solve([1, 2, 3])
     assert sites.train().mark(test_loss) == {"a": "shrunk", "b": "shrunk"}
+
+
+def test_the_plain_mean_gets_the_same_marks_and_always_ends_at_its_fit():
+    def train(rounds=500, probes=True, absent=()):
+        sites = Sites(likeness=0.97, noise=0.08)
+        sites.solver = LinearSolver(False, 4, rounds, probes_plain_fit=probes)
+        return sites.train(lambda sent, round: {"0": sent["0"]} if round in absent else sent, f=0)
+
+    fit = train(probes=False)
+    end = fit.round
+    marked = [train(), train(rounds=end + 5), train(absent=[end + 2])]
+    unmarked = [train(rounds=end + 4), train(absent=range(end + 2, 500)), train(rounds=end + 5, absent=[end + 2])]
+    for sites in (*marked, *unmarked):
+        torch.testing.assert_close(sites.model, fit.model)
+        assert sites.mark(0.003) == ({"a": "shrunk", "b": "shrunk"} if sites in marked else {})
 
 
 ATTACKS = {

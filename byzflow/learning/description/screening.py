@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 from functools import cached_property
+from itertools import compress
 from typing import Any
 
 import numpy as np
@@ -78,6 +79,26 @@ class Screen:
         """By column, why all or some of its values are withheld. The methods add to it."""
         self.doubted: list[str] = []
         """The columns that are used, although a site would withhold their words."""
+        self.tied_words: dict[str, set[str]] = {}
+        """By column, the words that other columns tie to a few people. That doubt rests on more than counts of rows."""
+
+    @property
+    def has_ids(self) -> bool:
+        """Whether the settings or the name of a column declare the person."""
+        return bool(self._ids)
+
+    @property
+    def shows_person(self) -> bool:
+        return bool(self._ids or self._guessed_ids)
+
+    def get_person_column(self) -> str:
+        """Return the column that is known to be the person, or ""."""
+        if not self._ids or not self.is_person_known:
+            return ""
+        return max(self._ids, key=lambda key: key.count).name
+
+    def is_listed(self, name: str) -> bool:
+        return fold_name(name) in self._listed
 
     def explain_if_unused(self, name: str) -> str:
         """Return why an input column holds ids, names or free text; else ""."""
@@ -90,7 +111,11 @@ class Screen:
         rows = _count_rows(column)
         has_rows = rows >= self._min_rows
         is_shared = has_rows & self._has_people(column)
-        is_certain = is_shared & ~self._find_doubts(name, column, rows)
+        doubts, counts_rows = self._find_tied_words(name, column, rows)
+        self.tied_words[name] = set(compress(column.words, doubts))
+        if counts_rows:
+            doubts |= self._find_doubts_by_rows(name, column, rows)
+        is_certain = is_shared & ~doubts
         if (is_certain != is_shared).any():
             self.reasons[name] = DOUBT_REASON
         elif (is_shared != has_rows).any():
@@ -263,8 +288,8 @@ class Screen:
             people += [person for person in self._guessed_ids if isinstance(person.column, Words)]
         return any(person.is_twin(key) for person in people)
 
-    def _find_doubts(self, name: str, column: Words, rows: NDArray[np.int64]) -> NDArray[np.bool_]:
-        """Return for each word whether too few people may have it, although no known id shows that."""
+    def _find_tied_words(self, name: str, column: Words, rows: NDArray[np.int64]) -> tuple[NDArray[np.bool_], bool]:
+        """Return for each word whether other columns suggest too few people, and whether rows must be counted too."""
         is_listed = fold_name(name) in self._listed
         doubts = np.zeros(len(rows), bool)
         is_spread_over_people = False
@@ -276,16 +301,14 @@ class Screen:
             if is_usual and _holds_codes(key) and key.count >= max(MIN_PEOPLE, 2 * len(rows)):
                 is_spread_over_people = True
         if self.is_person_known:
-            return doubts
+            return doubts, False
         if is_spread_over_people and not any(map(is_person_name, self._keys)):  # that name would refute the guess
-            return doubts
+            return doubts, False
         if self._is_site:
             is_tied = self._find_words_of_few_values(name, column, rows)
             if not is_listed or _holds_most_rows(~is_tied, rows):
                 doubts |= is_tied
-        if is_listed:
-            return doubts
-        return doubts | self._find_doubts_by_rows(name, column, rows)
+        return doubts, not is_listed
 
     def _find_words_of_few_people(self, key: Key, people: NDArray[np.int64]) -> NDArray[np.bool_]:
         """Return for each word whether too few people have it, if this guessed id is the person."""

@@ -1,9 +1,12 @@
-"""A table with the rows of several sites. Each site's rows are judged as its own node would judge them."""
+"""A table with the rows of several sites. Each site's rows are judged as its own node would judge them.
+
+If the table shows no person, a simulation also uses the values that sites withhold only for their few rows.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 
 import numpy as np
 from msgspec import structs
@@ -11,10 +14,17 @@ from numpy.typing import NDArray
 
 from byzflow.learning.description.claims import CONSTANT_REASON, merge_columns
 from byzflow.learning.description.encoding import Rows, as_numbers, as_words
-from byzflow.learning.description.inference import Task, describe_file, describe_numbers, describe_site, describe_words
+from byzflow.learning.description.inference import (
+    Task,
+    describe_file,
+    describe_numbers,
+    describe_site,
+    describe_words,
+    list_common_words,
+)
 from byzflow.learning.description.people import MAX_PERSON_ROWS
-from byzflow.learning.description.schema import RARE, Description, Label, fold_name, sort_words
-from byzflow.learning.description.screening import FEW_PEOPLE_REASON, POOLED_LABEL_REASON, Screen
+from byzflow.learning.description.schema import RARE, Description, Input, Label, fold_name, sort_words
+from byzflow.learning.description.screening import FEW_PEOPLE_REASON, POOLED_LABEL_REASON, Screen, format_warnings
 from byzflow.learning.readers.columns import FILE_GROUP, MANY_WORDS_REASON, as_input, select_rows
 from byzflow.learning.readers.personal_columns import (
     explain_by_name,
@@ -24,7 +34,7 @@ from byzflow.learning.readers.personal_columns import (
     is_id_name,
     is_person_name,
 )
-from byzflow.learning.samples import MAX_CLASSES, ReadOptions, Samples, Words
+from byzflow.learning.samples import MAX_CLASSES, MAX_WORDS, ReadOptions, Samples, Words
 
 MAX_SITES = 100
 MIN_SITE_ROWS = 15  # smaller parts are simulated clients, which could not describe their data
@@ -43,52 +53,165 @@ def has_sites(samples: Samples, options: ReadOptions) -> bool:
     return bool(np.median(sizes) >= 2 * MIN_SITE_ROWS)
 
 
+@dataclass(frozen=True)
+class _Site:
+    samples: Samples
+    screen: Screen
+    claim: Description
+
+
 def describe_sites(
     samples: Samples, test: Samples | None, rows: Rows, task: Task | None, options: ReadOptions, sorts_words: bool
-) -> tuple[Description, dict[str, str]]:
-    """Return a description with the columns, words and classes on which honest sites agree, and `Screen.list_warned`.
+) -> tuple[Description, list[str]]:
+    """Return the description of a table with several sites, and the warnings about it.
 
     Centres and scales are those of all `rows`. With `sorts_words`, the words have the order that nodes give them.
     """
     missing = options.missing_everywhere
     label = describe_file(replace(samples, columns={}, hidden=()), test, rows, task, missing, options.min_rows).label
-    site_task: Task = "classification" if label.classes else "regression"
-    claims = []
+    sites = [_screen_site(site, label, options) for site in _split_sites(samples)]
+    pooled = Screen(samples, options, is_site=False)
     warned: dict[str, str] = {}
-    for site in _split_sites(samples):
-        screen = Screen(site, options, is_site=True)
-        claims.append(describe_site(site, None, site_task, None, missing, options.min_rows, screen, MAX_CLASSES))
-        warned = screen.list_warned() | warned
-    agreed = {column.name: column for column in merge_columns(claims, 0)}
+    for site in sites:
+        warned = site.screen.list_warned() | warned
+    columns = _agree_on_columns(samples, rows, sites, options, warned)
+    for name, reason in pooled.list_warned().items():
+        if not columns[name].width:
+            warned.setdefault(name, reason)
+    used_label = _agree_on_label(samples, label, sites, options, warned)
+    warnings: list[str] = []
+    if not options.screens_as_sites:
+        for name in _list_long_columns(samples, columns, pooled):
+            columns[name] = Input(name=name, kind="unused", reason=MANY_WORDS_REASON)
+            warned.pop(name, None)
+            warnings.append(
+                f"column {name:.80} is not used, as it has over {MAX_WORDS} categories, but deployed sites would share "
+                "them: if they identify people, set data.person to it; else list the columns to use in data.inputs"
+            )
+        if not pooled.shows_person and not any(site.screen.has_ids for site in sites):
+            wider_columns = _pool_columns(samples, rows, columns, sites, options)
+            columns |= wider_columns
+            names = [*wider_columns]
+            wider_label = _pool_classes(label, used_label, sites)
+            if wider_label != used_label:
+                used_label = wider_label
+                names.append(label.name)
+            if names:
+                warned = {name: reason for name, reason in warned.items() if name not in names}
+                warnings.append(
+                    f"this run uses values of column {', '.join(names)} that deployed sites would withhold for their "
+                    'few rows: list them in data.description to deploy this model, or set data.screening = "sites"'
+                )
+    specs = [*columns.values()]
+    if sorts_words:
+        warnings += _describe_new_references(specs)
+        specs = [structs.replace(spec, words=sort_words(spec.words), shares=()) for spec in specs]
+    return Description(label=used_label, columns=tuple(specs)), [*format_warnings(warned), *warnings]
+
+
+def _screen_site(samples: Samples, label: Label, options: ReadOptions) -> _Site:
+    task: Task = "classification" if label.classes else "regression"
+    screen = Screen(samples, options, is_site=True)
+    claim = describe_site(samples, None, task, None, options.missing_everywhere, options.min_rows, screen, MAX_CLASSES)
+    return _Site(samples, screen, claim)
+
+
+def _agree_on_columns(
+    samples: Samples, rows: Rows, sites: Sequence[_Site], options: ReadOptions, warned: dict[str, str]
+) -> dict[str, Input]:
+    """Return the columns on which honest sites agree, and remove the complete ones from `warned`."""
+    missing = options.missing_everywhere
+    agreed = {column.name: column for column in merge_columns([site.claim for site in sites], 0)}
     tables = {**samples.columns, **dict(samples.hidden)}
-    columns = []
+    columns = {}
     for name in (*samples.columns, *samples.unused):
         spec = agreed[name]
         if spec.kind == "word":
             column = as_words(tables[name], missing)
             words = tuple(word for word in column.words if word in spec.words)
-            spec = describe_words(name, column, sort_words(words) if sorts_words else words, rows, missing, "")
-            if all(word in words for word, count in column.count_rows().items() if count >= options.min_rows):
+            spec = describe_words(name, column, words, rows, missing, "")
+            if all(word in words for word in list_common_words(column, options.min_rows)):
                 warned.pop(name, None)  # other sites name the words that one withholds
         elif spec.kind == "number" or spec.reason == CONSTANT_REASON:
             spec = describe_numbers(name, as_numbers(name, tables[name], missing)[rows], missing, options.min_rows)
             warned.pop(name, None)
-        columns.append(spec)
-    pooled_warned = Screen(samples, options, is_site=False).list_warned()
-    for spec in columns:
-        if not spec.width and spec.name in pooled_warned:
-            warned.setdefault(spec.name, pooled_warned[spec.name])
-    site_labels = [claim.label for claim in claims]
+        columns[name] = spec
+    return columns
+
+
+def _agree_on_label(
+    samples: Samples, label: Label, sites: Sequence[_Site], options: ReadOptions, warned: dict[str, str]
+) -> Label:
+    """Return the label on which honest sites agree, and add it to `warned` if they withhold a part of it."""
+    site_labels = [site.claim.label for site in sites]
     if all(map(_is_withheld, site_labels)):  # no nodes could train, so only a simulation has such sites
-        screen = Screen(samples, options, is_site=True)
-        pooled = describe_site(samples, None, site_task, None, missing, options.min_rows, screen, MAX_CLASSES)
-        site_labels = [pooled.label]
-        if not _is_withheld(pooled.label):
+        pooled = _screen_site(samples, label, options).claim.label
+        site_labels = [pooled]
+        if not _is_withheld(pooled):
             warned[label.name] = POOLED_LABEL_REASON
-    agreed_label = _withhold_classes(label, site_labels)
-    if set(label.classes) - set(agreed_label.classes):
+    agreed = _withhold_classes(label, site_labels)
+    if set(label.classes) - set(agreed.classes):
         warned.setdefault(label.name, FEW_PEOPLE_REASON)
-    return Description(label=agreed_label, columns=tuple(columns)), warned
+    return agreed
+
+
+def _list_long_columns(samples: Samples, agreed: Mapping[str, Input], pooled: Screen) -> list[str]:
+    """Return the agreed columns that have too many words in the whole table, and may be the names of its people."""
+    if pooled.is_person_known:
+        return []
+    names = [name for name, reason in samples.unused.items() if reason == MANY_WORDS_REASON]
+    return [name for name in names if agreed[name].width and not pooled.is_listed(name)]
+
+
+def _pool_columns(
+    samples: Samples, rows: Rows, agreed: Mapping[str, Input], sites: Sequence[_Site], options: ReadOptions
+) -> dict[str, Input]:
+    """Return the columns that gain inputs if the rows of all sites are counted together."""
+    missing = options.missing_everywhere
+    wider = {}
+    for name, column in samples.columns.items():
+        if not isinstance(column, Words) and agreed[name].width:
+            continue
+        if explain_if_personal(name, column) or any(site.screen.explain_if_unused(name) for site in sites):
+            continue
+        if isinstance(column, Words):
+            column = as_words(column, missing)
+            common = set(list_common_words(column, options.min_rows))
+            for site in sites:
+                common -= site.screen.tied_words.get(name, set())
+            words = tuple(word for word in column.words if word in common or word in agreed[name].words)
+            spec = describe_words(name, column, words, rows, missing, "")
+        else:
+            spec = describe_numbers(name, as_numbers(name, column, missing)[rows], missing, options.min_rows)
+        if spec.width > agreed[name].width:
+            wider[name] = spec
+    return wider
+
+
+def _pool_classes(label: Label, agreed: Label, sites: Sequence[_Site]) -> Label:
+    """Return the agreed label, with the classes of `label` that the sites withhold only for their few rows."""
+    if label == agreed or not label.classes:
+        return agreed
+    common = set(label.classes)
+    for site in sites:
+        assert site.samples.labels is not None
+        common -= site.screen.list_rare_classes(as_words(site.samples.labels))
+    return _withhold_classes(label, [agreed, Label(classes=tuple(common))])
+
+
+def _describe_new_references(columns: Sequence[Input]) -> list[str]:
+    """Return a warning if sorting changes the first word of any column, with which its coefficients are compared."""
+    changes = []
+    for column in columns:
+        ordered = sort_words(column.words)
+        if ordered[:1] != column.words[:1]:
+            changes.append(f"{column.name:.80} = {ordered[0]:.40} (was {column.words[0]:.40})")
+    if not changes:
+        return []
+    return [
+        f"since byzflow 0.4, the reference category is the first in sorted order: {', '.join(changes)}; to choose it, "
+        "put it first in `words` of a schema file from `byzflow describe`, and set data.description"
+    ]
 
 
 def name_groups(cells: Sequence[str], samples: Samples, options: ReadOptions) -> tuple[str, ...]:

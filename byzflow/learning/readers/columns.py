@@ -26,6 +26,8 @@ IDS_REASON, EXCLUDED_REASON = "it holds ids", "the settings leave it out"
 DATES_REASON = "it holds dates or times"
 MANY_WORDS_REASON = f"it has more than {MAX_WORDS} different words"
 PERSON_REASON = "it tells the person"
+SPLIT_PERSON_REASON = "it identifies the person for the train/test split"
+"""Replaces PERSON_REASON in the claim of a site that holds out whole people. So a run's description shows its split."""
 INDEX_NAME = re.compile(r"|Unnamed: 0(\.\d+)?|__index_level_\d+__")  # as pandas saves its index
 ID_NAME = re.compile(
     r"(?i:(^|[\W_])(id|idx|uid|uuid|mrn|key)([\W_]|$)|(patient|subject|record|row|user)id$)|[a-z]I[dD]$"

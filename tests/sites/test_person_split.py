@@ -1,0 +1,105 @@
+"""With `data.person`, nobody is in both the training data and held-out data."""
+
+import json
+
+import pytest
+import torch
+
+from byzflow.config.build import resolve_config
+from byzflow.config.data import load_split, load_with_holdouts, make_claim
+from byzflow.config.learners import Learners
+from byzflow.errors import SpecError
+from byzflow.learning.description.claims import merge_claims
+from tests.sites.test_private_cells import configure, invoke, write_site
+
+PERSON = "data.person=patient_id"
+BY_FILE = "data.partition=column:file"
+OVERLAP = "same people are in the training and test sets"
+
+
+def write_patients(folder, ids_by_site, visits=6):
+    """Each patient has another age, which therefore shows the person in the encoded data."""
+    for site, ids in enumerate(ids_by_site):
+        people = [person for person in ids for _ in range(visits)]
+        columns = {"age": [20.5 + person for person in people], "patient_id": [f"P{person}" for person in people]}
+        write_site(folder / f"{site}.csv", len(people), **{name: cells.__getitem__ for name, cells in columns.items()})
+
+
+def find_people(x):
+    return set(x[:, 0].tolist())
+
+
+@pytest.mark.parametrize("partition", ["iid", "column:file"])
+@pytest.mark.parametrize("seed", range(3))
+def test_each_person_is_in_one_set(tmp_path, caplog, partition, seed):
+    write_patients(tmp_path, [range(40), range(30, 79), [79]])  # ten people visit two sites
+    settings = f"data.partition={partition}", f"federation.seed={seed}", "data.validation=0.2"
+    split, held = load_with_holdouts(configure(tmp_path, PERSON, *settings))
+    train, validation, test = map(find_people, (split.train_x, held["validation"][0], split.test_x))
+    assert (len(train), len(validation), len(test), len(train | validation | test)) == (48, 12, 20, 80)
+    assert split.groups is None or set(split.groups.tolist()) == {0, 1, 2}
+    assert OVERLAP not in caplog.text
+
+
+def test_no_node_trains_on_the_local_test_people_of_another(tmp_path):
+    write_patients(tmp_path, [range(60)])
+    config = configure(tmp_path, PERSON, "data.partition=iid", "data.own_test=0.2")
+    nodes = [make.keywords for make in Learners.load(resolve_config(config, "star")).makers.values()]
+    trained = find_people(torch.cat([node["data"][0] for node in nodes]))
+    for node in nodes:
+        assert len(node["test"][0])
+        assert not trained & find_people(node["test"][0])
+
+
+def test_a_deployed_site_splits_by_person(tmp_path):
+    write_patients(tmp_path, [range(20)])
+    config = configure(tmp_path / "0.csv", PERSON)
+    agreed = merge_claims([make_claim(config, config.data.name)], 0)
+    split = Learners.load(resolve_config(config, "star", agreed)).split
+    assert (len(find_people(split.train_x)), len(find_people(split.test_x))) == (15, 5)
+
+
+def test_people_with_one_row_keep_the_split_of_rows(tmp_path, caplog):
+    write_patients(tmp_path, [range(40), range(40, 80)], visits=1)
+    by_person, by_rows = (load_split(configure(tmp_path, BY_FILE, *keys)) for keys in ([PERSON], []))
+    assert by_person.train_x.equal(by_rows.train_x)
+    assert not caplog.text
+
+
+@pytest.mark.parametrize(
+    ("settings", "step"),
+    [
+        ([BY_FILE], 'set data.person = "patient_id"'),
+        ([BY_FILE, PERSON, "data.split=rows"], 'data.split = "person"'),
+        (["data.partition=column:patient_id", PERSON], "needs two people"),
+    ],
+)
+def test_a_split_of_rows_warns_of_people_in_both_sets(tmp_path, caplog, settings, step):
+    write_patients(tmp_path, [range(20), range(20, 40)])
+    split = load_split(configure(tmp_path, *settings))
+    assert find_people(split.train_x) & find_people(split.test_x)
+    assert any(OVERLAP in line and step in line for line in caplog.messages)
+
+
+@pytest.mark.parametrize(("split", "other"), [("person", "rows"), ("rows", "person")])
+def test_a_run_keeps_its_split_over_two_restarts(tmp_path, split, other):
+    write_patients(tmp_path / "data", [range(20), range(20, 40)])
+    common = [f"data.name={tmp_path / 'data'}", BY_FILE, PERSON, "nodes.count=2", "model.name=softmax"]
+    common.append(f"model.file={tmp_path / 'model.safetensors'}")
+    saved = f"federation.checkpoint={tmp_path / 'saved'}", "federation.resume=true"
+
+    def train(rounds, *settings):
+        result = invoke("run", "--json", settings=[*common, f"federation.rounds={rounds}", *settings])
+        return json.loads(result.stdout)["metrics"]
+
+    train(1, *saved, f"data.split={split}")
+    train(2, *saved)
+    assert train(3, *saved) == pytest.approx(train(3, f"data.split={split}"))
+    with pytest.raises(SpecError, match=f"the checkpoint has {split}"):
+        resolve_config(configure(tmp_path, *common, *saved, f"data.split={other}"), "star")
+
+
+@pytest.mark.parametrize("setting", ["data.split=rows", "data.screening=sites"])
+def test_a_key_without_an_effect_is_refused(tmp_path, setting):
+    with pytest.raises(SpecError, match=setting.partition("=")[0]):
+        load_split(configure(write_site(tmp_path / "a.csv", 40), "data.partition=iid", setting))
