@@ -74,6 +74,9 @@ ACCEPTED = {
         "byzflow.config.config.Config(data): its default was DataSection(*": "shows data.person and data.inputs too",
         "byzflow.config.config.Config(federation): its default was FederationSection(*": "shows two more keys",
     },
+    "0.4.0": {
+        "byzflow.config.config.Config(data): its default was DataSection(*": "shows the new keys split and screening",
+    },
 }
 
 

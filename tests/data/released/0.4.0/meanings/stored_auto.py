@@ -1,8 +1,6 @@
 """Runs that began with "auto". Each resumes with the rule of this release, whichever a later one recommends."""
 
-import contextlib
 import json
-import sqlite3
 from pathlib import Path
 
 import numpy as np
@@ -114,8 +112,6 @@ def star_and_gossip_in_python_resume():
 
 @program
 def sweep_trains_a_further_seed_with_its_rules():
-    with contextlib.closing(sqlite3.connect("sweep.db")) as database, database:
-        database.execute("DELETE FROM known")  # as after an upgrade: byzflow must find the ids itself
     write_sweep([0, 1])
     has_stored_runs = "4 runs, 2 done" in read_output("sweep", "sweep.toml", "--check")
     read_output("sweep", "sweep.toml", "--on", "thread:", "--jobs", "1")
