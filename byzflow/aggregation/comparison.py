@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 Floats = NDArray[np.float64]
 MAX_MAGNITUDE = 1e100  # of a coordinate, so that sums of squares are finite
+MAX_BALANCED_SUM = 0.75  # times the median norm
 TINY = 1e-150  # in place of a divisor of zero
 
 
@@ -35,6 +36,8 @@ class Comparison(NamedTuple):
     """The number of coordinates that any update changes."""
     progress: Floats
     """The sum of all rounds, with this one."""
+    is_balanced: bool = False
+    """Whether the updates cancel each other, as at the optimum."""
 
 
 def compare_updates(
@@ -49,6 +52,7 @@ def compare_updates(
         return None
     lengths = (norms / median_norm).tolist()
     copies = _find_copies(rows, lengths)
+    is_balanced = float(_compute_norms(rows.sum(0, keepdims=True))[0]) < MAX_BALANCED_SUM * median_norm
     rows *= 1 / np.maximum(norms, median_norm)[:, None]  # so a long update counts like the others
     spreads = _compute_norms(rows.T)
     rows *= 1 / np.maximum(spreads, TINY)
@@ -57,7 +61,8 @@ def compare_updates(
         step += progress
     direction = step / max(float(np.sqrt(step @ step)), TINY)
     cosines = np.einsum("ij,j->i", rows, direction) / np.maximum(_compute_norms(rows), TINY)
-    return Comparison(median_norm, lengths, cosines.tolist(), copies, max(1, int(np.count_nonzero(spreads))), step)
+    coordinates = max(1, int(np.count_nonzero(spreads)))
+    return Comparison(median_norm, lengths, cosines.tolist(), copies, coordinates, step, is_balanced)
 
 
 def _compute_norms(rows: Floats) -> Floats:

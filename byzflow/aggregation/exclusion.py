@@ -29,7 +29,7 @@ MAX_EVIDENCE = 0.27  # of one round, which so never excludes by itself
 EXCLUSION_SCORE = 0.11
 RETURN_SCORE = 0.05
 SUSPECT_SCORE = 0.21  # a round without a client costs little, and an accusation much
-LASTING_ROUNDS = 8  # of an exclusion, after which a peer reports its neighbour at any score
+LASTING_ROUNDS = 8  # of an exclusion, after which a sender is suspect at any score
 MIN_SCORE = 1e-3  # a lower one is forgotten
 USUAL_AGREEMENT = 0.08  # of many clients with non-IID data
 MAX_REMEMBERED_NEIGHBOURS = 1000
@@ -73,7 +73,8 @@ def add_round(table: Floats, agreements: Floats, causes: Floats, coordinates: in
     is_telling = evidence > table[..., SCORE] / 2  # so a weak round does not replace the reason
     table[..., SCORE] = scores
     table[..., EXCLUDED_ROUNDS] = np.where(is_excluded, table[..., EXCLUDED_ROUNDS] + 1, 0)
-    table[..., IS_SUSPECT] = is_excluded & ((table[..., IS_SUSPECT] > 0) | (scores > SUSPECT_SCORE))
+    is_strong = (scores > SUSPECT_SCORE) | (table[..., EXCLUDED_ROUNDS] >= LASTING_ROUNDS)
+    table[..., IS_SUSPECT] = is_excluded & (is_strong | (table[..., IS_SUSPECT] > 0))
     table[is_telling, CAUSE] = causes[is_telling]
     table[is_telling, AGREEMENT] = agreements[is_telling]
     table[scores < MIN_SCORE, :BLOCKED_ROUNDS] = 0
@@ -98,7 +99,7 @@ def judge_neighbours(state: State, nodes: Collection[Any]) -> tuple[dict[Any, st
     notes = {}
     for node, entry in _iter_entries(state, nodes):
         rounds = entry[EXCLUDED_ROUNDS]
-        if rounds >= (MIN_COMPARED_ROUNDS if entry[IS_SUSPECT] else LASTING_ROUNDS):
+        if entry[IS_SUSPECT] and rounds >= MIN_COMPARED_ROUNDS:
             suspects[node] = describe_evidence(entry)
         elif rounds:
             notes[node] = f"a neighbour excludes it, because {describe_evidence(entry)}"

@@ -32,7 +32,8 @@ MIN_SENDERS = 3  # of two, either may be the one that differs
 
 EXPECTED_COSINE_SHARE = 0.75  # of the median cosine with the progress; a lower cosine is evidence
 NOISE_DEVIATIONS = 1.0  # the cosine of a random update is about 1 / sqrt(coordinates)
-DEVIATIONS_WITHOUT_PROGRESS = 3.0  # at the optimum, the sum of the rounds is itself random
+MIN_PROGRESS_COSINE = 0.5  # of the median update, if the updates cancel: then an attacker stalls the training
+MAX_OPPOSED_COSINE = -0.1
 MAX_LENGTH_FACTOR = 4.0  # the direction of a long update counts up to so many times
 MAX_LENGTH = 3.5  # times the median length, for the same work
 MAX_GROWTH = 2.0  # times the sender's usual norm; a shorter update only looks long, because the others have converged
@@ -49,6 +50,9 @@ MIN_UNUSUAL_LENGTH = 2.5  # times the median length, in the recent rounds
 MIN_LARGE_SIZE = 1.5  # times the median number of examples; it is told as the cause of a length
 MIN_UNUSUAL_LOSS = 2.5  # times the median of the reported losses
 MIN_SHARE_OF_FIRST_LOSS = 0.6  # a lower loss shows that the model has learned the sender's data
+MIN_LOSS_JUMP = 2.5  # times a sender's usual loss, both absolute and relative to the median
+MIN_LASTING_LOSS_JUMP = 2.0  # the same after a jump, relative to the median: the model adapts to the new data
+LOSS_DECAY = 0.6  # of a sender's usual loss, which falls quickly
 MAX_CLAIM = 1e6  # times the median claim
 MAX_RATIO = 10.0  # of a length or loss in its mean, so that one round does not decide
 
@@ -145,11 +149,20 @@ def judge_updates(
     peak_norm = max(common.get("peak norm", 0.0), comparison.median_norm)
     first_loss = common.get("first loss") or _find_median(losses)
     updates = _list_updates(comparison, sizes, _compare_losses(losses, first_loss))
+    is_moving = not comparison.is_balanced or median(comparison.cosines) > MIN_PROGRESS_COSINE
+    has_progress = is_moving or common.get("has progress", bool(common))
+    if not has_progress:  # the run began at its optimum, so the sum of its rounds has no meaning
+        for update in updates:
+            update.max_direction_strength = 0.0
+    if median_loss := _find_median(losses):
+        for state, loss in zip(states, losses, strict=True):
+            _track_loss(state, loss, median_loss, first_loss)
     if aggregator_state is not None:
         _add_exclusions(updates, senders, aggregator_state)
     entries = [_judge_sender(state, update, peak_norm) for state, update in zip(states, updates, strict=True)]
     after = ByNode(index_state_by_node({STATE_KEY: PerRow(entries)}, senders, {STATE_KEY: earlier}, members)[STATE_KEY])
     after[ALL_SENDERS] = {"progress": comparison.progress, "peak norm": peak_norm, "first loss": first_loss}
+    after[ALL_SENDERS]["has progress"] = has_progress
     return after
 
 
@@ -211,8 +224,7 @@ def _compare_losses(losses: Sequence[float], first_loss: float) -> list[float]:
 def _list_updates(comparison: Comparison, sizes: Sequence[float], losses: Sequence[float]) -> list[_Update]:
     median_size = _find_median(sizes)
     median_cosine = median(comparison.cosines)
-    deviations = max(NOISE_DEVIATIONS, DEVIATIONS_WITHOUT_PROGRESS * (1 - median_cosine))
-    min_cosine = EXPECTED_COSINE_SHARE * median_cosine - deviations / math.sqrt(comparison.coordinates)
+    min_cosine = EXPECTED_COSINE_SHARE * median_cosine - NOISE_DEVIATIONS / math.sqrt(comparison.coordinates)
     updates = []
     for k, length in enumerate(comparison.lengths):
         norm = length * comparison.median_norm
@@ -231,7 +243,7 @@ def _add_exclusions(updates: Sequence[_Update], senders: Sequence[Hashable], sta
             update.exclusion = excluded[node]
             update.exclusion_strength = 1.0 if node in suspects else WEAK_STRENGTH
         else:
-            update.max_direction_strength = WEAK_STRENGTH
+            update.max_direction_strength = min(update.max_direction_strength, WEAK_STRENGTH)
 
 
 def _weigh_evidence(update: _Update, is_long: bool) -> tuple[float, str]:
@@ -261,7 +273,7 @@ def _weigh_evidence(update: _Update, is_long: bool) -> tuple[float, str]:
 
 def _describe_direction(update: _Update) -> str:
     cosines = f"cosine {update.cosine:.2f}, median {update.median_cosine:.2f}"
-    if update.cosine < 0:
+    if update.cosine <= MAX_OPPOSED_COSINE:
         return f"its updates point against the others' progress ({cosines})"
     return f"its updates hardly follow the others' progress ({cosines})"
 
@@ -271,6 +283,24 @@ def _describe_length(length: float, size: float) -> str:
     if size >= MIN_LARGE_SIZE:
         return f"{text}, and it has {size:.3g} times the examples"
     return text
+
+
+def _track_loss(state: dict[str, Any], loss: float, median_loss: float, first_loss: float) -> None:
+    """Update a sender's usual loss, and whether its reported one has jumped to that of an untrained model."""
+    if not 0 < loss < math.inf:
+        return
+    ratio = _compare_claim(loss, median_loss)
+    usual = state.setdefault("usual loss", loss)
+    usual_ratio = state.setdefault("usual loss ratio", ratio)
+    growth = ratio / max(usual_ratio, 1.0)
+    if state.get("has loss jump"):
+        state["has loss jump"] = growth > MIN_LASTING_LOSS_JUMP and loss > usual
+    else:
+        min_loss = max(MIN_LOSS_JUMP * usual, MIN_SHARE_OF_FIRST_LOSS * first_loss)
+        state["has loss jump"] = growth > MIN_LOSS_JUMP and loss > min_loss
+    if not state["has loss jump"]:
+        state["usual loss"] = _add_to_mean(usual, loss, LOSS_DECAY)
+        state["usual loss ratio"] = _add_to_mean(usual_ratio, ratio, SCORE_DECAY)
 
 
 def _judge_sender(before: Mapping[str, Any], update: _Update, peak_norm: float) -> dict[str, Any]:
@@ -290,6 +320,9 @@ def _judge_sender(before: Mapping[str, Any], update: _Update, peak_norm: float) 
     else:
         state["norm"] = _add_to_mean(usual_norm, norm, USUAL_DECAY)
     strength, evidence = _weigh_evidence(update, state["is_long"])
+    if state.get("has loss jump") and strength < 1:
+        strength = 1.0
+        evidence = "its reported loss has jumped, as after a change of its labels or units"
     if state["longest"] > MIN_EXTREME_LENGTH:  # good rounds in between must not hide extreme ones
         strength = max(strength, 0.0)
     state["score"] = min(max(_add_to_mean(before["score"], strength, SCORE_DECAY), 0.0), 1.0)
@@ -305,7 +338,7 @@ def _judge_sender(before: Mapping[str, Any], update: _Update, peak_norm: float) 
     elif update.exclusion:
         state["note"] = f"it is excluded, because {update.exclusion}"
     else:
-        state["note"] = _describe_unusual(state)
+        state["note"] = _describe_unusual(state, update)
     return state
 
 
@@ -313,17 +346,22 @@ def _add_to_mean(mean: float, value: float, decay: float) -> float:
     return decay * mean + (1 - decay) * value
 
 
-def _describe_unusual(state: Mapping[str, Any]) -> str:
+def _choose_shown_ratio(capped_mean: float, latest: float) -> float:
+    """Return the mean of recent ratios, or the latest one if the cap has falsified that mean."""
+    return round(latest) if latest > MAX_RATIO else round(capped_mean, 1)
+
+
+def _describe_unusual(state: Mapping[str, Any], update: _Update) -> str:
     """Return the most telling fact about a sender that is not suspect, with its likely cause; or ""."""
     if state["longest"] > MIN_EXTREME_LENGTH:
         return f"an update was {state['longest']:.3g} times as long as the median, as after a bad batch"
     if state["rounds"] < MIN_COMPARED_ROUNDS:
         return ""
     if state["loss"] > MIN_UNUSUAL_LOSS:
-        return f"it reports {state['loss']:.2g} times the median loss, as with wrong labels or harder data"
+        return f"it reports {_choose_shown_ratio(state['loss'], update.loss):,g} times the median loss, as with wrong labels or harder data"
     if state["score"] > MIN_UNUSUAL_SCORE:
         return f"{state['evidence']}, as with other data or wrong labels"
     if state["length"] <= MIN_UNUSUAL_LENGTH:
         return ""
-    text = _describe_length(round(state["length"], 1), state["size"])
+    text = _describe_length(_choose_shown_ratio(state["length"], update.length), state["size"])
     return text if state["size"] >= MIN_LARGE_SIZE else f"{text}, as with more steps or harder data"
