@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, fields, replace
 from functools import cached_property
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
@@ -27,7 +27,8 @@ QUANTILE_COORDINATES = 4000
 TIE_TOLERANCE = 1e-5  # in median honest norms; rounding errors must not steer the search
 
 
-class _Shape(NamedTuple):
+@dataclass(frozen=True)
+class _Shape:
     """One update to try."""
 
     flatness: int
@@ -40,12 +41,12 @@ class _Shape(NamedTuple):
 
     def list_neighbours(self) -> list[_Shape]:
         return [
-            self._replace(level=min(self.level + 1, MAX_LEVEL)),
-            self._replace(flatness=max(self.flatness - 1, 0)),
-            self._replace(adds_mean=not self.adds_mean),
-            self._replace(level=max(self.level - 1, MIN_LEVEL)),
-            self._replace(flatness=min(self.flatness + 1, SIGNS)),
-            self._replace(is_clipped=not self.is_clipped),
+            replace(self, level=min(self.level + 1, MAX_LEVEL)),
+            replace(self, flatness=max(self.flatness - 1, 0)),
+            replace(self, adds_mean=not self.adds_mean),
+            replace(self, level=max(self.level - 1, MIN_LEVEL)),
+            replace(self, flatness=min(self.flatness + 1, SIGNS)),
+            replace(self, is_clipped=not self.is_clipped),
         ]
 
 
@@ -127,7 +128,7 @@ class ShapeSearch(CourseAttack, RowsOperator):
         """Try the neighbours of the best shape in turn, and update `search`. A successful move is repeated."""
         budget = self.evaluations
         if "level" in search:
-            trials.try_shape(_Shape(*(search[name] for name in _Shape._fields)))
+            trials.try_shape(_Shape(*(search[field.name] for field in fields(_Shape))))
         else:
             budget *= FIRST_ROUND_FACTOR
             for shape in FIRST_SHAPES:
@@ -142,7 +143,7 @@ class ShapeSearch(CourseAttack, RowsOperator):
             move = untried[0]
             if not trials.try_shape(neighbours[move]):
                 move += 1
-        search.update(trials.best._asdict(), move=move)
+        search.update(asdict(trials.best), move=move)
 
 
 class _Updates:

@@ -26,6 +26,7 @@ NOT_OF_LIBRARIES = {
     "byzflow.graph.scheduler": {"_get_pool_advice", "_may_use_pool"},  # of byzflow's steps
     "byzflow_flower.grids.attacked": {"_client_pool"},  # of byzflow's LocalGrid
     "byzflow.learning.image_files": {"_reconstruct"},  # stands in CIFAR-10's files
+    "byzflow.benchmark.drawn.receivers": {"_examples"},
     "byzflow.config.build": {"_examples"},
     "byzflow.federation.processes.process_roles": {"_examples"},
     "byzflow.federation.setup": {"_examples"},
