@@ -115,9 +115,8 @@ def write_verdict(folder: Path, file: Path) -> None:
     photograph_page(run_byzflow(folder, "report", record_attacked_run(folder)), folder, file, 760)
 
 
-def write_price_and_protection(folder: Path, file: Path) -> None:
-    command = [sys.executable, "-m", "benchmarks.federations", "--picture", str(file)]
-    subprocess.run(command, cwd=ROOT, stdout=subprocess.DEVNULL, check=True)
+def write_three_cases(folder: Path, file: Path) -> None:
+    run_byzflow(folder, "benchmark", "--tasks", "all", "--picture", str(file))
 
 
 def write_paper_figure(folder: Path, file: Path) -> None:
@@ -137,7 +136,7 @@ WRITERS: dict[str, Callable[[Path, Path], None]] = {
     "how_it_works": write_how_it_works,
     "weights": write_weights,
     "verdict": write_verdict,
-    "price_and_protection": write_price_and_protection,
+    "three_cases": write_three_cases,
     "paper_figure": write_paper_figure,
     "demo": write_demo,
 }

@@ -13,7 +13,16 @@ import torch
 import byzflow
 from byzflow.engine import kernels
 
-AGGREGATORS = ("mean", "median", "geometric_median", "nnm(f=2) | trimmed_mean(f=2)", "arc(f=2) | caf(f=2)")
+AGGREGATORS = (
+    "mean",
+    "median",
+    "geometric_median",
+    "nnm(f=2) | trimmed_mean(f=2)",
+    "arc(f=2) | caf(f=2)",
+    "clamped_mean(f=2)",
+    "screened_mean(f=2)",
+    "screened_gossip(f=2)",
+)
 TOLERANCES = {torch.float64: 1e-6, torch.float32: 1e-4, torch.float16: 1e-2, torch.bfloat16: 5e-2}
 
 
@@ -23,6 +32,7 @@ def aggregate_with(family: str) -> list[torch.Tensor]:
     kernels.load_library.cache_clear()
     assert kernels.get_kernel_family() == family
     rows = torch.randn(11, 1001, generator=torch.Generator().manual_seed(0))
+    rows[-1, :3] = 8  # so that values are clipped
     return [byzflow.aggregate(spec, rows.to(dtype)) for spec in AGGREGATORS for dtype in TOLERANCES]
 
 

@@ -7,9 +7,14 @@ from dataclasses import dataclass, replace
 from logging import INFO, WARNING, getLogger, lastResort
 from typing import Any, Self
 
+from byzflow.aggregation.participation import describe_default_aggregator
 from byzflow.registry.auto import STORED_KEY, choose_rule, describe_choice, expand_auto
 
 log = getLogger("byzflow_lightning.auto")
+
+
+def warn_of_default(aggregator: object) -> None:
+    log.warning("%s", describe_default_aggregator(aggregator))
 
 
 @dataclass(frozen=True)

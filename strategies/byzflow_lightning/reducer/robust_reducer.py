@@ -25,7 +25,7 @@ from byzflow.errors import ByzflowError, SpecError
 from byzflow.verdicts.verdict import Verdict
 from byzflow_lightning import deprecated
 from byzflow_lightning.internals import unwrap_fabric_module
-from byzflow_lightning.reducer.auto_choice import AutoChoice
+from byzflow_lightning.reducer.auto_choice import AutoChoice, warn_of_default
 from byzflow_lightning.reducer.buffers import BufferAgreement, BufferRule
 from byzflow_lightning.reducer.checks import (
     check_aggregator,
@@ -127,6 +127,7 @@ class RobustReducer(deprecated.RobustReducer):
     _buffer_rule: BufferRule = None
     _changes: ChangeWatch | None = None
     _auto: AutoChoice | None = None
+    _uses_default = False
     _sync_settings: SyncSettings | None = None
 
     @accept_old_arguments(operator="aggregator", overlap="")
@@ -144,6 +145,7 @@ class RobustReducer(deprecated.RobustReducer):
         buffers: BufferRule = None,
     ) -> None:
         self._auto = AutoChoice.of(aggregator, f)
+        self._uses_default = aggregator is None and bool(f)
         self._set_aggregator(resolve_aggregator(aggregator if self._auto is None else self._auto.expand(), f))
         check_reducer_options(aggregate_in, buffers, trust, compare_every)
         self._aggregate_in = aggregate_in
@@ -232,6 +234,9 @@ class RobustReducer(deprecated.RobustReducer):
             check_layers(module)
         if self._auto is not None and dist.get_rank() == 0:
             self._auto.log_choice(self.aggregator)
+        elif self._uses_default and dist.get_rank() == 0:
+            warn_of_default(self.aggregator)
+            self._uses_default = False
         self._forget_models(set(map(id, model.parameters())))
         self._changes = ChangeWatch() if self._aggregate_in is None else None
         self._scalers = ScalerWatch(self._changes)

@@ -4,7 +4,7 @@ from flwr.app import ArrayRecord, Context, MetricRecord
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg
 
-from byzflow_app.task import Net, load_held_out, test, with_trigger
+from byzflow_app.task import Net, load_held_out, load_validation, test, with_trigger
 from byzflow_flower import Robust
 
 app = ServerApp()
@@ -14,13 +14,23 @@ app = ServerApp()
 def main(grid: Grid, context: Context) -> None:
     """Train with a strategy that withstands up to f malicious clients per round."""
     config = context.run_config
-    strategy = Robust(FedAvg(fraction_evaluate=config["fraction-evaluate"]), "auto", f=config["f"])
+    server_loss = compute_validation_loss if config["validate"] else None
+    strategy = Robust(
+        FedAvg(fraction_evaluate=config["fraction-evaluate"]), "auto", f=config["f"], server_loss=server_loss
+    )
     strategy.start(
         grid=grid,
         initial_arrays=ArrayRecord(Net().state_dict()),
         num_rounds=config["num-server-rounds"],
         evaluate_fn=evaluate_held_out,
     )
+
+
+def compute_validation_loss(arrays: ArrayRecord) -> float:
+    """Return the loss by which "auto" recognizes harmful updates. It must not use the test data."""
+    model = Net()
+    model.load_state_dict(arrays.to_torch_state_dict())
+    return test(model, load_validation())[0]
 
 
 def evaluate_held_out(server_round: int, arrays: ArrayRecord) -> MetricRecord:

@@ -9,6 +9,8 @@ from sklearn.datasets import load_digits
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
+VALIDATION_SAMPLES = 150
+
 
 class Net(nn.Module):
     """A small network for 8 x 8 images of the ten digits."""
@@ -42,9 +44,16 @@ def load_data(partition_id: int, num_partitions: int, batch_size: int) -> tuple[
 
 
 def load_held_out() -> DataLoader:
-    """Return the digits that no client has, for the server."""
+    """Return the digits that no client has, to test the model at the server."""
     x, y = load_all()
-    return DataLoader(TensorDataset(x[len(y) * 4 // 5 :], y[len(y) * 4 // 5 :]), 256)
+    test = slice(len(y) * 4 // 5, -VALIDATION_SAMPLES)
+    return DataLoader(TensorDataset(x[test], y[test]), 256)
+
+
+def load_validation() -> DataLoader:
+    """Return the server's validation data, which are neither training nor test data."""
+    x, y = load_all()
+    return DataLoader(TensorDataset(x[-VALIDATION_SAMPLES:], y[-VALIDATION_SAMPLES:]), 256)
 
 
 def with_trigger(loader: DataLoader, share: float = 1.0) -> DataLoader:
