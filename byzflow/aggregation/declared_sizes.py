@@ -52,7 +52,7 @@ def check_sizes(sizes: Mapping[Any, float], operator: Operator, f: int) -> None:
         keeps_scale = stage.shift_invariant or stage.name in BOUNDED_RULES
         last_gives_rows = stage is operator.parts[-1] and isinstance(stage, PreAggregator)
         if not keeps_scale or stage.vector_names or stage.starts_from_own or last_gives_rows:
-            raise SpecError(f"declared sizes cannot be combined with {stage.name}: take 'arc | caf', or drop the sizes")
+            raise SpecError(f"declared sizes cannot be combined with {stage.name}: use 'auto', or drop the sizes")
         if not (f or operator.declared) and stage.name not in ("mean", "caf", *BOUNDED_RULES):
             raise SpecError(f"with declared sizes and f=0, {stage.name} protects nothing: give f >= 1, or take 'mean'")
 

@@ -32,7 +32,8 @@ def train(graph, count=8, **options):
 @pytest.mark.parametrize("graph", ["star", "k_regular:4"])
 def test_the_node_is_excluded_and_reported_and_the_ledger_repeats_that(graph, tmp_path):
     history, _ = train(graph, reports=Reports(ledger=tmp_path))
-    assert history[-1].weights[5] == 0 or graph != "star"
+    weights = history[-1].weights if graph == "star" else history[-1].moved[0]
+    assert weights[5] == 0
     assert byzflow.make_verdict(history).suspects == ["node 5"]
     faults = [check(file, tmp_path / "inputs") for file in tmp_path.glob("*.jsonl")]
     assert faults and not any(faults)
@@ -74,7 +75,7 @@ def test_only_links_between_clusters_are_bridges():
 
 @pytest.mark.parametrize("lockstep", [False, True])
 def test_two_clusters_with_different_data_stay_linked(lockstep):
-    class Drifting(byzflow.federation.nodes.HonestNode):
+    class Drifting:
         def __init__(self, step):
             self.step = step
             self.model = torch.zeros_like(step)

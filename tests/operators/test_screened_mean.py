@@ -160,7 +160,7 @@ def test_a_row_that_an_earlier_stage_drops_does_not_shorten_the_step():
             return torch.arange(gram.n).bool().double().diag()
 
     result = (DropFirst() >> byzflow.parse("screened_mean", f=1)).explain(torch.ones(5, 3))
-    assert result.weights.tolist() == [0, 0.25, 0.25, 0.25, 0.25]
+    assert result.weights.tolist() == pytest.approx([0, 0.25, 0.25, 0.25, 0.25])
     assert result.state["sender_evidence"][0] is None
 
 

@@ -44,7 +44,6 @@ class Receiver:
     """The receiver's model at the start of the round."""
     vectors: Vectors
     missing: tuple[int, ...]
-    reported_losses: Mapping[Any, float]
     has_validation: bool = False
     node: int | None = None
     """The peer, whose own model is the first vector; None for the server."""
@@ -96,11 +95,9 @@ class Receiver:
         return aggregator.aggregate(Heard(vectors, self.missing), own, self.weights, losses, start=start)
 
     def _collect_losses(self, vectors: Vectors) -> Mapping[Any, float] | None:
-        """Return the losses that the clients report, or those of the received models on a peer's own batch."""
-        if "losses" not in self.aggregator.operator.accepts:
+        """Return the losses of the received models on a peer's own batch."""
+        if self.node is None or "losses" not in self.aggregator.operator.accepts:
             return None
-        if self.node is None:
-            return self.reported_losses
         x, y = self.clients.read_batches(self.round, [self.node])
         return {node: self.clients.compute_loss(model, (x[0, 0], y[0, 0])) for node, model in vectors.items()}
 

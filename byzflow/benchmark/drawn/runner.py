@@ -115,7 +115,7 @@ class Run:
 
     def _step_server(self, round: int, replies: Replies, faulty: list[int]) -> None:
         model, missing = self.models[None], tuple(self.clients.plans[round].missing)
-        inputs = self.clients, self.aggregators[None], round, model, replies.sent, missing, replies.losses
+        inputs = self.clients, self.aggregators[None], round, model, replies.sent, missing
         step = self._aggregate(Receiver(*inputs, self.has_validation, gains=self.server_optimizer.gains), faulty)
         if step is None:
             return
@@ -131,7 +131,7 @@ class Run:
             vectors = {sender: sent[sender] for sender in weights if sender in sent}
             vectors[node] = start + replies.trained[node]
             missing = tuple(sender for sender in weights if sender not in sent)
-            inputs = self.clients, self.aggregators[node], round, start, vectors, missing, replies.losses
+            inputs = self.clients, self.aggregators[node], round, start, vectors, missing
             mixed = self._aggregate(Receiver(*inputs, node=node, weights=weights), faulty)
             if mixed is not None:
                 self.models[node] = mixed

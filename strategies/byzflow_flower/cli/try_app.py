@@ -33,6 +33,7 @@ from flwr.serverapp.strategy import Result, Strategy
 from byzflow.actors.pool import ActorPoolConfig
 from byzflow.aggregation.participation import count_required_participants, resolve_aggregator
 from byzflow.errors import ByzflowError, NoPrivacy, SpecError, format_error, suggest_names
+from byzflow.registry.auto import names_auto
 from byzflow.registry.spec import parse_attack
 from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.cli.run_graph import RoundCallback, Run, start_runs
@@ -242,7 +243,8 @@ def _run_trial(app: App, plan: Plan, attack: str, aggregator: str, scratch: str,
         call.apply_defaults()
         arguments, loss = {**kwargs, **call.arguments}, None
         if aggregator != PLAIN:
-            if resolve_aggregator(aggregator, plan.f).needs_server_loss:
+            can_validate = names_auto(aggregator) and plan.f > 0 and get_server_loss(own) is not None
+            if can_validate or resolve_aggregator(aggregator, plan.f).needs_server_loss:
                 loss = AppLoss(aggregator, get_server_loss(own), arguments.get("evaluate_fn"))
             strategy = _TrialRobust(strategy, aggregator, f=plan.f, server_loss=loss, function_metrics="raw")
             if isinstance(grid, AttackedGrid):
