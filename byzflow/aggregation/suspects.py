@@ -358,7 +358,8 @@ def _describe_unusual(state: Mapping[str, Any], update: _Update) -> str:
     if state["rounds"] < MIN_COMPARED_ROUNDS:
         return ""
     if state["loss"] > MIN_UNUSUAL_LOSS:
-        return f"it reports {_choose_shown_ratio(state['loss'], update.loss):,g} times the median loss, as with wrong labels or harder data"
+        ratio = _choose_shown_ratio(state["loss"], update.loss)
+        return f"it reports {ratio:,g} times the median loss, as with wrong labels or harder data"
     if state["score"] > MIN_UNUSUAL_SCORE:
         return f"{state['evidence']}, as with other data or wrong labels"
     if state["length"] <= MIN_UNUSUAL_LENGTH:

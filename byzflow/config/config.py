@@ -212,7 +212,8 @@ class DataSection(Section, frozen=True):
     )
     validation: Annotated[float, Meta(gt=0, lt=1, description="Fraction held out for validation.")] | None = None
     server_share: (
-        Annotated[float, Meta(gt=0, lt=1, description="Server's share of data, for fltrust and loss_selection.")] | None
+        Annotated[float, Meta(gt=0, lt=1, description="Server's share of data, for auto, fltrust and loss_selection.")]
+        | None
     ) = None
     own_test: Annotated[float, Meta(gt=0, lt=1, description="Fraction held out for local testing.")] | None = None
     test_share: (

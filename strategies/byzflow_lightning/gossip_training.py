@@ -145,7 +145,7 @@ class GossipTraining(Federation):
             )
 
     def train(self, rounds: int) -> History:
-        """Start, run this many rounds and stop. Call it once, outside of an event loop; inside, use `run`."""
+        """Start, run this many rounds and stop. Call it once. It blocks, also in a notebook; `run` is async."""
         if self._plan is not None:
             file = self._checkpoint.file
             resumes = self._checkpoint.resume and file is not None and has_checkpoint(file)

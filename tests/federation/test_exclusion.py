@@ -36,7 +36,8 @@ def test_the_node_is_excluded_and_reported_and_the_ledger_repeats_that(graph, tm
     assert weights[5] == 0
     assert byzflow.make_verdict(history).suspects == ["node 5"]
     faults = [check(file, tmp_path / "inputs") for file in tmp_path.glob("*.jsonl")]
-    assert faults and not any(faults)
+    assert faults
+    assert not any(faults)
 
 
 @pytest.mark.parametrize("graph", ["k_regular:4", "random_regular_each:4"])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping
 from logging import getLogger
 from pathlib import Path
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, Protocol, cast, runtime_checkable
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
@@ -137,10 +137,11 @@ class ResumableRun(Strategy):
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        if self._attacking_grid is None and isinstance(grid, AttackingGrid):
-            self._attacking_grid = grid
+        is_attacking = hasattr(grid, "_get_attack_state")  # from Python 3.12 on, isinstance misses a proxy
+        if self._attacking_grid is None and is_attacking:
+            self._attacking_grid = cast(AttackingGrid, grid)
             if self._attack_state:
-                grid._set_attack_state(self._attack_state)
+                self._attacking_grid._set_attack_state(self._attack_state)
         if server_round > self.finished:
             self.model = arrays
             if self._get_notes is not None and not self._has_checkpoint:
