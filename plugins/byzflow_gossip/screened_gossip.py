@@ -20,6 +20,7 @@ from byzflow_aggregators.bounded_mean import measure_products
 from byzflow_gossip.clamped_gossip import ClampedGossip
 
 BRIDGE_ALLOWANCE = 0.25  # added to the agreement of a neighbour from another cluster
+MAX_RING_NEIGHBOURS = 2
 
 
 @dataclass(frozen=True)
@@ -32,6 +33,7 @@ class ScreenedGossip(ScreenedMixing):
 
     `bridges` marks the neighbours that link the node to another cluster; a federation finds them in its graph. They
     need stronger evidence, and are clipped without fading. Otherwise clusters with non-IID data would drift apart.
+    A node with only two neighbours needs that stronger evidence too, since two exclusions split a ring.
 
     Pass the state to the next call. It has six numbers for each neighbour against which there is evidence.
     """
@@ -83,6 +85,8 @@ class ScreenedGossip(ScreenedMixing):
         agreements[..., own] = 1
         causes = find_abnormal_shapes(models.norms, self.f)
         causes[..., own] = exclusion.OPPOSED
+        if models.gram.n - 1 <= MAX_RING_NEIGHBOURS:
+            agreements += BRIDGE_ALLOWANCE
         if bridges is not None:
             is_bridge = (bridges.numpy() > 0) & (causes == exclusion.OPPOSED) & np.isfinite(squares)
             agreements += BRIDGE_ALLOWANCE * is_bridge
