@@ -81,6 +81,7 @@ def format_headline() -> str:
         "FedAvg (unprotected)": "mean",
         "trimmed mean": "trimmed_mean",
         '`"auto"`': ADVISED["server"],
+        '`"auto"` with 200 validation samples': ADVISED["validated"] + drawn.WITH_VALIDATION,
         "oracle": drawn.ORACLE_ROW,
     }
     rows = []

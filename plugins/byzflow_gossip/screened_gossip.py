@@ -33,7 +33,7 @@ class ScreenedGossip(ScreenedMixing):
 
     `bridges` marks the neighbours that link the node to another cluster; a federation finds them in its graph. They
     need stronger evidence, and are clipped without fading. Otherwise clusters with non-IID data would drift apart.
-    A node with only two neighbours needs that stronger evidence too, since two exclusions split a ring.
+    A node with only two neighbours excludes neither for its direction, since two exclusions split a ring.
 
     Pass the state to the next call. It has six numbers for each neighbour against which there is evidence.
     """
@@ -86,7 +86,7 @@ class ScreenedGossip(ScreenedMixing):
         causes = find_abnormal_shapes(models.norms, self.f)
         causes[..., own] = exclusion.OPPOSED
         if models.gram.n - 1 <= MAX_RING_NEIGHBOURS:
-            agreements += BRIDGE_ALLOWANCE
+            agreements[:] = 1
         if bridges is not None:
             is_bridge = (bridges.numpy() > 0) & (causes == exclusion.OPPOSED) & np.isfinite(squares)
             agreements += BRIDGE_ALLOWANCE * is_bridge

@@ -17,21 +17,21 @@ from byzflow.registry.auto import ADVISED, names_auto
 from byzflow.registry.spec import parse_stored
 from tests.packaging.test_broken_plugins import install, rule, site  # noqa: F401 (a fixture)
 
-SERVER = ADVISED["server"]
+SINGLE_CALL = ADVISED["single call"]
 
 
 @pytest.mark.parametrize(
     ("spec", "f", "expected"),
     [
-        ("auto", 2, f"{SERVER}(f=2)"),
-        (" AUTO() ", 1, f"{SERVER}(f=1)"),
-        ("auto(f=3)", None, f"{SERVER}(f=3)"),
+        ("auto", 2, f"{SINGLE_CALL}(f=2)"),
+        (" AUTO() ", 1, f"{SINGLE_CALL}(f=1)"),
+        ("auto(f=3)", None, f"{SINGLE_CALL}(f=3)"),
         ("auto", 0, "mean"),
         ("auto(f=0)", 2, "mean"),
-        ("direction_filter | auto", 2, f"direction_filter | {SERVER}(f=2)"),
+        ("direction_filter | auto", 2, f"direction_filter | {SINGLE_CALL}(f=2)"),
         ("clipping(c=2.0)|auto", 0, "clipping(c=2.0) | mean"),
-        ("layerwise(rule=auto)", 1, f"layerwise(rule={SERVER}(f=1))"),
-        ("layerwise(rule=nnm | auto)", 1, f"layerwise(rule=nnm(f=1) | {SERVER}(f=1))"),
+        ("layerwise(rule=auto)", 1, f"layerwise(rule={SINGLE_CALL}(f=1))"),
+        ("layerwise(rule=nnm | auto)", 1, f"layerwise(rule=nnm(f=1) | {SINGLE_CALL}(f=1))"),
     ],
 )
 def test_auto_is_parsed_as_its_rule(spec: str, f: int | None, expected: str) -> None:
@@ -60,10 +60,10 @@ def test_other_words_are_left_alone() -> None:
         byzflow.attack("auto", torch.ones(3, 2), f=1)
 
 
-def test_plain_calls_take_the_rule_of_a_server(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plain_calls_take_a_rule_without_history(monkeypatch: pytest.MonkeyPatch) -> None:
     updates = torch.randn(7, 30, generator=torch.Generator().manual_seed(0))
-    for advised in (SERVER, "median"):  # the parser's cache does not keep an earlier rule
-        monkeypatch.setitem(ADVISED, "server", advised)
+    for advised in (SINGLE_CALL, "median"):  # the parser's cache does not keep an earlier rule
+        monkeypatch.setitem(ADVISED, "single call", advised)
         assert torch.equal(byzflow.aggregate("auto", updates, f=2), byzflow.aggregate(advised, updates, f=2))
         assert byzflow.theory("auto", 7, 2) == byzflow.theory(advised, 7, 2)
         sent = [byzflow.attack("opt_ipm(evaluations=20)", updates, f=2, against=name) for name in ("auto", advised)]
@@ -71,13 +71,13 @@ def test_plain_calls_take_the_rule_of_a_server(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_gossip_has_its_own_rule() -> None:
-    assert str(resolve_aggregator("auto", 1, own=True)) == "clamped_gossip(f=1)"
+    assert str(resolve_aggregator("auto", 1, own=True)) == "screened_gossip(f=1)"
     assert str(resolve_aggregator(None, 1, own=True)) == "ios(f=1)"
     assert resolve_aggregator("auto(f=1)", own=True) == resolve_aggregator("auto", 1, own=True)
 
 
 def test_files_hold_the_rule_and_never_the_name() -> None:
-    assert _format_operator("auto(f=1)") == f"{SERVER}(f=1)"
+    assert _format_operator("auto(f=1)") == f"{SINGLE_CALL}(f=1)"
     with pytest.raises(UnknownOperator):
         parse_stored("auto(f=1)")
 
@@ -90,7 +90,7 @@ def test_a_plugin_keeps_the_name(site) -> None:  # noqa: F811
 
 
 def test_auto_never_takes_a_plugin_that_hides_its_rule(site) -> None:  # noqa: F811
-    install(site, "acme-rules", rule(SERVER))
+    install(site, "acme-rules", rule(SINGLE_CALL))
     with pytest.warns(BrokenPlugin), pytest.raises(SpecError, match="acme-rules hides it"):
         byzflow.parse("auto", 1)
 
@@ -103,6 +103,6 @@ def test_commands_tell_of_auto() -> None:
 
     assert "byzflow show auto" in invoke("list")
     assert all(advised in json.loads(invoke("show", "auto", "--json"))["text"] for advised in ADVISED.values())
-    assert SERVER in invoke("show", "auto")
-    assert SERVER in invoke("theory", "auto", "--n", "10", "--f", "2")
-    assert "clamped_gossip" in invoke("advise", "k_regular:4", "--nodes", "10", "--aggregator", "auto")
+    assert SINGLE_CALL in invoke("show", "auto")
+    assert ADVISED["server"] in invoke("theory", "auto", "--n", "10", "--f", "2")
+    assert "screened_gossip" in invoke("advise", "k_regular:4", "--nodes", "10", "--aggregator", "auto")

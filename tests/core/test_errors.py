@@ -19,7 +19,10 @@ INTERNAL = {
     "byzflow/graph/session.py:_serialize_for_hash",
     "byzflow/aggregation/state.py:read_state_file",
     "byzflow/transport/wire.py:_to_msgpack",
+    "byzflow/verdicts/suspect_history.py:from_json",
     "strategies/byzflow_flower/mods/absent.py:crash",
+    "strategies/byzflow_lightning/ddp/loader_workers.py:_handle_child_exit",  # torch's own error, raised later
+    "strategies/byzflow_lightning/ddp/loaders.py:__len__",  # Lightning catches it
 }
 
 

@@ -41,6 +41,7 @@ def imports(code: str) -> Iterator[str]:
 
 OWN_CHILDREN = CORE / "transport" / "objects.py"  # what processes of one owner pass each other
 OWN_DATA = CORE / "learning" / "image_files.py"  # CIFAR-10's files, by a reader that knows arrays alone
+OWN_APPS = ROOT / "strategies" / "byzflow_flower/grids/client_pool.py"  # a simulation sends them to its own workers
 DIGESTS = ROOT / "strategies" / "byzflow_flower/robust/strategy_state.py"  # pickles into a hash, and loads nothing
 
 
@@ -91,7 +92,7 @@ def test_strategies_know_plugins_by_name_only(file: Path) -> None:
 
 @pytest.mark.parametrize("file", sources(CORE, *PLUGINS, *STRATEGIES), ids=lambda file: str(file.relative_to(ROOT)))
 def test_nothing_unpickles_but_the_processes_of_one_owner(file: Path) -> None:
-    assert not unsafe(file.read_text()) or file in (OWN_CHILDREN, OWN_DATA, DIGESTS)
+    assert not unsafe(file.read_text()) or file in (OWN_CHILDREN, OWN_DATA, OWN_APPS, DIGESTS)
     if f"byzflow.transport.{OWN_CHILDREN.stem} import" in file.read_text():
         # between a process and its child, over a socket without a name; and on a cluster of one owner
         links = {"byzflow/transport/memory_link.py", "byzflow/transport/stream_link.py"}

@@ -186,5 +186,5 @@ def test_an_example_below_the_parameters_is_no_parameter() -> None:
 
 def test_the_help_of_a_command_is_text_and_its_example_is_code() -> None:
     page = "\n\n".join(reference_tables.format_command("byzflow try", reference_tables.load_commands()["try"], 1))
-    assert "\n\nThe app's own" in page
+    assert "\n\nEach run starts" in page
     assert "```text\nbyzflow try ." in page

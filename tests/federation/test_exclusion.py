@@ -84,7 +84,7 @@ def test_two_clusters_with_different_data_stay_linked(lockstep):
         def get_parameters(self):
             return self.model
 
-        def set_parameters(self, model):
+        def adopt(self, model):
             self.model = model
 
         def half_step(self):

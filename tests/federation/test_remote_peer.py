@@ -87,7 +87,8 @@ def test_one_file_gives_the_same_models_in_one_process_and_in_many(
     here = schemas.find_schema(config)(config)
     here.train(config.federation.rounds)
     assert [each.digest for each in outcomes] == [here[id].digest() for id in range(4)]
-    assert len({each.digest for each in outcomes[:3]}) == (1 if topology == "full" else 3)
+    if aggregator != "auto":  # it never clips the own model
+        assert len({each.digest for each in outcomes[:3]}) == (1 if topology == "full" else 3)
 
 
 @pytest.mark.parametrize(("own", "jumps"), [(0, [2]), (1, [])])

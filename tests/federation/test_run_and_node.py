@@ -52,6 +52,7 @@ BOTH: list[Keys] = [
     TABLE | {"data.test_share": 0.4, "data.header": True, "data.exclude": ["c"], "data.missing": [0.5]},
     TABLE | {"data.task": "regression", "data.label": "c", "data.decimal": ".", "data.min_rows": 2},
     TABLE | {"data.inputs": ["a", "b"], "data.person": "c"},
+    TABLE | {"data.inputs": ["a", "b"], "data.person": "c", "data.split": "rows", "data.screening": "sites"},
     TABLE | {"data.description": "description.json"},
     TABLE | {"data.reader": "legacy"},
     {"model.name": "mlp", "training.lr": 0.03, "training.momentum": 0.2, "training.weight_decay": 0.1},

@@ -109,7 +109,9 @@ def test_a_run_that_proves_nothing_ends_with_its_reason_and_no_figure(file: str,
         patch.syspath_prepend(tmp_path)
         result = run(file, "--json", "--set", "model.name=broken_by_test:Tired")
     assert (result.exit_code, result.stdout) == (1, "")
-    assert result.stderr == "byzflow: round 2: node 0 failed: RuntimeError: tired\n"
+    warning, reason = result.stderr.splitlines()
+    assert "no aggregator is set" in warning
+    assert reason == "byzflow: round 2: node 0 failed: RuntimeError: tired"
 
 
 def test_rounds_go_to_a_file_and_the_last_is_evaluated(file: str, tmp_path: Path) -> None:

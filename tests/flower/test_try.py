@@ -33,7 +33,7 @@ def app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     folder = tmp_path / "tried-app"
     server = folder / "tried_app" / "server_app.py"
     text = server.read_text()
-    text = text.replace("Robust(FedAvg(", "Looping(").replace('), "auto", f=config["f"])', ")")
+    text = text.replace("Robust(FedAvg(", "Looping(").replace('), "auto", f=config["f"], server_loss=loss)', ")")
     text = text.replace("from byzflow_flower import Robust\n", "")
     server.write_text(text + LOOPING)
     monkeypatch.chdir(tmp_path)

@@ -14,8 +14,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import byzflow
+from byzflow.aggregation import sender_history
 from byzflow.common.torch_internals import allow_sync_batch_norm_on_cpu
-from byzflow_aggregators import sender_history
 from byzflow_lightning import RobustReducer
 from tests.lightning.ranks import silence
 from tests.lightning.run import rank, world

@@ -43,6 +43,10 @@ def normal(*shape: int, seed: int = 0, dtype: torch.dtype = torch.float64) -> Te
     return torch.randn(*shape, generator=torch.Generator().manual_seed(seed), dtype=torch.float64).to(dtype)
 
 
+def make_constant_loss(operator: Operator) -> dict[str, Any]:
+    return {"server_loss": lambda update: 1.0} if operator.needs_server_loss else {}
+
+
 def weights(operator: Operator | str, rows: Any, f: int | None = None, **options: Any) -> Tensor:
     found = byzflow.parse(operator, f=f).explain(rows, **options).weights
     assert found is not None
@@ -355,7 +359,7 @@ def test_no_claim_takes_over(entry: Entry, claim: float) -> None:
     rows = normal(9, 30)
     operator = instance(entry, 1)
     try:
-        result = operator.explain(rows, sample_weights=[claim, *[1.0] * 8])
+        result = operator.explain(rows, sample_weights=[claim, *[1.0] * 8], **make_constant_loss(operator))
     except ExtraError as error:
         refusal = str(error)
     else:
@@ -367,7 +371,8 @@ def test_no_claim_takes_over(entry: Entry, claim: float) -> None:
 
 @weighed
 def test_a_row_that_claims_nothing_weighs_nothing(entry: Entry) -> None:
-    found = weights(instance(entry, 1), normal(7, 3000), sample_weights=[0.0, 2.5, *[1.0] * 5])
+    operator = instance(entry, 1)
+    found = weights(operator, normal(7, 3000), sample_weights=[0.0, 2.5, *[1.0] * 5], **make_constant_loss(operator))
     assert found[0] == 0
     assert found[1] > found[2]
 

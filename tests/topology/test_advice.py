@@ -111,7 +111,7 @@ def test_the_advice_names_an_aggregator_only_if_it_is_certified(graph: str, n: i
 
 def test_a_run_warns_where_f_neighbours_weigh_too_much_for_ios(caplog: pytest.LogCaptureFixture) -> None:
     nodes = [*map(Valued, range(10))]
-    Federation(nodes, "k_regular:6", f=2)
+    Federation(nodes, "k_regular:6", "ios", f=2)
     assert not caplog.text
     Federation(nodes, "k_regular:4", f=2)
     assert "ios(f=2): any f neighbours must weigh less than a third" in caplog.text

@@ -7,14 +7,22 @@ from dataclasses import dataclass, replace
 from logging import INFO, WARNING, getLogger, lastResort
 from typing import Any, Self
 
+import torch.distributed as dist
+
 from byzflow.aggregation.participation import describe_default_aggregator
 from byzflow.registry.auto import STORED_KEY, choose_rule, describe_choice, expand_auto
 
 log = getLogger("byzflow_lightning.auto")
 
 
-def warn_of_default(aggregator: object) -> None:
-    log.warning("%s", describe_default_aggregator(aggregator))
+def log_aggregator(aggregator: object, auto: AutoChoice | None, uses_default: bool) -> None:
+    """On rank 0, log the rule of "auto", or recommend that name."""
+    if dist.get_rank() != 0:
+        return
+    if auto is not None:
+        auto.log_choice(aggregator)
+    elif uses_default:
+        log.warning("%s", describe_default_aggregator(aggregator))
 
 
 @dataclass(frozen=True)

@@ -25,7 +25,7 @@ from byzflow.errors import ByzflowError, SpecError
 from byzflow.verdicts.verdict import Verdict
 from byzflow_lightning import deprecated
 from byzflow_lightning.internals import unwrap_fabric_module
-from byzflow_lightning.reducer.auto_choice import AutoChoice, warn_of_default
+from byzflow_lightning.reducer.auto_choice import AutoChoice, log_aggregator
 from byzflow_lightning.reducer.buffers import BufferAgreement, BufferRule
 from byzflow_lightning.reducer.checks import (
     check_aggregator,
@@ -232,11 +232,7 @@ class RobustReducer(deprecated.RobustReducer):
         modules = [module for _, module in replicated]
         for module in modules or [model]:
             check_layers(module)
-        if self._auto is not None and dist.get_rank() == 0:
-            self._auto.log_choice(self.aggregator)
-        elif self._uses_default and dist.get_rank() == 0:
-            warn_of_default(self.aggregator)
-            self._uses_default = False
+        log_aggregator(self.aggregator, self._auto, self._uses_default and not self._is_attached())
         self._forget_models(set(map(id, model.parameters())))
         self._changes = ChangeWatch() if self._aggregate_in is None else None
         self._scalers = ScalerWatch(self._changes)
@@ -345,12 +341,10 @@ class RobustReducer(deprecated.RobustReducer):
     def _record_audit(self, audit: StepAudit) -> None:
         self._record.add(audit)
 
-    def note_audit(
-        self, audit: StepAudit, group: Any, loss_scale: float = 1.0, *, _history_owner: object = None
-    ) -> None:
+    def note_audit(self, audit: StepAudit, group: Any, loss_scale: float = 1.0, *, _source: object = None) -> None:
         """Keep the audit of a reduction over a group or a mesh, and report its faults. Every rank must call this."""
         self.audit = audit
-        self.monitor.end_reduction(audit, group, self.has_usable_gradient, loss_scale, _history_owner)
+        self.monitor.end_reduction(audit, group, self.has_usable_gradient, loss_scale, _source)
         if self._sync_settings is not None:
             self._sync_settings.is_excluded = self.monitor.is_left_out()
 
@@ -411,12 +405,12 @@ class RobustReducer(deprecated.RobustReducer):
         for model in models:
             if isinstance(model, ShardReducer):
                 group = model.group if model.hybrid_mesh is None else model.hybrid_mesh
-                self.note_audit(model.collect_audit(str(self.aggregator)), group, _history_owner=model)
+                self.note_audit(model.collect_audit(str(self.aggregator)), group, _source=model)
                 self._record_audit(self.audit)
                 if self.audit.skipped:  # until the step: a later pass would add to an incomplete gradient
                     self._guard.set_blocked(model.model.parameters(), True)
             elif model.overlap is not None:
-                self.note_audit(model.overlap.audit, model.group, _history_owner=model.overlap)
+                self.note_audit(model.overlap.audit, model.group, _source=model.overlap)
                 self._record_audit(self.audit)
                 self._guard.set_blocked(model.parameters, self.audit.skipped)
             has_nan = self.is_loss_nan is not None and bool(self.is_loss_nan.read())

@@ -14,10 +14,8 @@ app = ServerApp()
 def main(grid: Grid, context: Context) -> None:
     """Train with a strategy that withstands up to f malicious clients per round."""
     config = context.run_config
-    server_loss = compute_validation_loss if config["validate"] else None
-    strategy = Robust(
-        FedAvg(fraction_evaluate=config["fraction-evaluate"]), "auto", f=config["f"], server_loss=server_loss
-    )
+    loss = compute_validation_loss if config["validate"] else None
+    strategy = Robust(FedAvg(fraction_evaluate=config["fraction-evaluate"]), "auto", f=config["f"], server_loss=loss)
     strategy.start(
         grid=grid,
         initial_arrays=ArrayRecord(Net().state_dict()),
