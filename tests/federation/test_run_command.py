@@ -64,7 +64,7 @@ def file(tmp_path: Path) -> str:
 def test_the_example_learns_with_three_of_ten_malicious() -> None:
     result = run(str(EXAMPLE), "--json")
     assert result.exit_code == 0, result.output
-    assert json.loads(result.stdout)["metrics"]["accuracy"] >= 0.75  # the plain mean has 0.09
+    assert json.loads(result.stdout)["metrics"]["accuracy"] >= 0.88  # the plain mean has 0.09
 
 
 def test_the_default_aggregator_gives_the_attackers_of_the_example_little_weight() -> None:
