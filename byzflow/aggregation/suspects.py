@@ -132,8 +132,8 @@ def judge_updates(
     losses that they report, with NaN for none. Both are claims: a size explains a length within a limit, and a loss
     only counts against its sender.
 
-    Pass `aggregator_state` if the aggregator excludes senders. Its evidence then counts, and only a sender that it
-    excludes becomes suspect by its direction.
+    Pass `aggregator_state` if the aggregator excludes senders. Only its evidence then makes a sender suspect for
+    its direction.
 
     `before` is the result of the last call, and is not changed. A copy of it is returned for fewer than three senders,
     or if most updates are zero.
@@ -242,7 +242,7 @@ def _add_exclusions(updates: Sequence[_Update], senders: Sequence[Hashable], sta
         if node in excluded:
             update.exclusion = excluded[node]
             update.exclusion_strength = 1.0 if node in suspects else WEAK_STRENGTH
-        else:
+        if node not in suspects:
             update.max_direction_strength = min(update.max_direction_strength, WEAK_STRENGTH)
 
 

@@ -25,8 +25,6 @@ SAMPLE_COORDINATES = 1024
 MAX_PARTNERS = 101  # with whom each sender is compared, so that the time is linear in n
 DIRECTION_DECAY = 0.7  # of a sender's recent direction, in which the noise of single rounds cancels
 MAX_OPPOSITION = 0.5  # the part of an update against the majority's mean, in (f + 1)-th largest norms
-MAX_DISTANCE_RATIO = 1.3  # from that mean, to the (f + 1)-th largest distance
-MIN_DISTANCE = 0.3  # in the same norms; a nearer update is never an outlier
 BLOCKED_SCALE = 0.1
 SEED_STEPS_PER_OCTAVE = 64  # coarse, so that rounding errors rarely change the seed
 
@@ -38,6 +36,8 @@ class Shares(NamedTuple):
     min_total: float
     absent: float
     work: Floats | float
+    allowances: Floats | float = 0.0
+    """Added to the agreements. The model fits a large site best, so all others pull away from that site."""
 
     def compute_total(self, factors: Floats) -> float:
         return max(float((self.votes * factors).sum()), self.min_total, TINY) + self.absent
@@ -56,8 +56,8 @@ class ScreenedMean(ScreenedMixing):
     excludes nobody. Pass updates as named arrays, since a flat vector counts as one array.
 
     1. Each array of an update is limited to 1.5 times the (f + 1)-th largest L1, L2 and maximum norm of that array.
-    2. An update loses weight if it points against the majority's mean, or lies much farther from it than the others.
-       It also fades beyond 20 times the (f + 1)-th largest norm.
+    2. An update loses weight if it points against the majority's mean. It also fades beyond 20 times the
+       (f + 1)-th largest norm.
     3. A client is excluded while its recent updates have a clearly negative mean cosine with those of the others.
        The same holds while they are concentrated on a few coordinates, or so large that they fade. It is still scored,
        and returns when the evidence has faded.
@@ -70,7 +70,8 @@ class ScreenedMean(ScreenedMixing):
     Directions are compared on 1,024 coordinates, which `sample_seed` chooses. It follows from all updates of the first
     round, so that no client knows it. An attacker that learns it can evade the comparison, but not the bound.
 
-    `sample_weights` and `declared_sizes` work as in clamped_mean. The bound is stated without them.
+    `sample_weights` and `declared_sizes` work as in clamped_mean. The bound is stated without them. A site with
+    a large declared size is excluded only on stronger evidence.
     """
 
     name: ClassVar[str] = "screened_mean"
@@ -107,9 +108,13 @@ class ScreenedMean(ScreenedMixing):
         if not self.f:
             return Shares(votes * passes.is_finite, 0.0, 0.0, 1.0)
         squares = np.maximum(passes.norms.row_squares, TINY)
-        work = 1.0 if sizes is None else estimate_work(votes, squares)
+        work: Floats | float = 1.0
+        allowances: Floats | float = 0.0
+        if sizes is not None:
+            work = estimate_work(votes, squares)
+            allowances = np.maximum(votes - votes.mean(), 0) / votes.sum()
         fadings = limit_ratios(squares / work**2, FADING_NORM_RATIO**2, self.f)
-        return Shares(votes * fadings * passes.is_finite, min_total, absent, work)
+        return Shares(votes * fadings * passes.is_finite, min_total, absent, work, allowances)
 
     def _screen_updates(self, passes: ArrayPasses, shares: Shares, before: Floats | None, seed: int | None) -> Decision:
         norms = ArrayNorms(*(values / shares.work for values in passes.norms))
@@ -131,9 +136,10 @@ class ScreenedMean(ScreenedMixing):
         evidence = exclusion.resize_table(before, (len(sample),), COLUMNS + len(arrays))
         evidence[:, BLOCKED_ROUNDS] = np.where(is_blocked, evidence[:, BLOCKED_ROUNDS] + 1, 0)
         agreements, coordinates = _compare_directions(evidence[:, COLUMNS:], sample, self.f, generator)
+        agreements += shares.allowances
         causes = find_abnormal_shapes(norms, self.f)
         is_excluded = exclusion.add_round(evidence, agreements, causes, coordinates, self.f)
-        factors = np.where(is_excluded, 0.0, _limit_outliers(sample, agreements, self.f))
+        factors = np.where(is_excluded, 0.0, _limit_opposition(sample, agreements, self.f))
         return Decision(ClippedSum(scales, limits, shares.compute_weights(factors)), evidence, {"sample_seed": seed})
 
 
@@ -168,7 +174,7 @@ def _compare_directions(
     return exclusion.compute_agreements(matmul(units, partners.T), f), int(partners.any(0).sum())
 
 
-def _limit_outliers(sample: Floats, agreements: Floats, f: int) -> Floats:
+def _limit_opposition(sample: Floats, agreements: Floats, f: int) -> Floats:
     """Return the factor of each weight, (n,). It limits attackers that stay below the threshold of the exclusion."""
     is_majority = -agreements <= find_reference(-agreements, f) + 1e-9  # ties must not depend on rounding
     lengths = _compute_norms(sample)
@@ -178,11 +184,7 @@ def _limit_outliers(sample: Floats, agreements: Floats, f: int) -> Floats:
     means = sample[is_majority].sum(0) - sample * is_majority[:, None]  # each without the sender itself
     means /= (is_majority.sum() - is_majority)[:, None]
     oppositions = -np.einsum("ij,ij->i", sample, means) / np.maximum(_compute_norms(means), 1e-6 * unit)
-    means -= sample
-    distances = np.maximum(_compute_norms(means), MIN_DISTANCE * unit)
-    opposition_factors = limit_ratios(np.maximum(oppositions, MAX_OPPOSITION * unit), 1.0, f)
-    factors: Floats = opposition_factors * limit_ratios(distances, MAX_DISTANCE_RATIO, f) ** 4
-    return factors
+    return limit_ratios(np.maximum(oppositions, MAX_OPPOSITION * unit), 1.0, f)
 
 
 def _compute_norms(rows: Floats) -> Floats:

@@ -72,11 +72,12 @@ def test_reversed_updates_are_excluded_while_they_last(spec, n, f):
     assert history[3] == history[4] == list(range(f))
 
 
-def test_a_client_with_unrelated_data_keeps_its_weight():
+@pytest.mark.parametrize("signal", [0, 10])
+def test_a_client_with_unrelated_data_keeps_its_weight(signal):
     server = Server()
     for seed in range(20):
-        updates = [update["body"] for update in draw_updates(5, seed)]
-        updates[0] += torch.arange(3001).sin() - torch.arange(3001).cos()
+        updates = [update["body"] + signal * torch.arange(3001).cos() for update in draw_updates(5, seed)]
+        updates[0] += (1 + signal) * (torch.arange(3001).sin() - torch.arange(3001).cos())
         assert server.run_round(updates).weights[0] > 0.15
 
 
@@ -89,6 +90,16 @@ def test_evidence_follows_a_sampled_client_and_survives_its_nan():
         updates[seed] = scale(updates[seed], torch.nan if seed == 3 else -1)
         server.run_round(updates, senders)
     assert list(server.excluded) == ["faulty"]
+
+
+@pytest.mark.parametrize(("extra", "excluded"), [("declared_sizes", []), ("sample_weights", [0])])
+def test_only_a_declared_size_explains_that_the_others_oppose_a_site(extra, excluded):
+    server = Server()
+    for seed in range(8):
+        updates = [update["body"] for update in draw_updates(5, seed)]
+        updates[0] -= 1.2 * torch.arange(3001).cos()
+        server.run_round(updates, **{extra: [3.9, 1, 1, 1, 1]})
+    assert list(server.excluded) == excluded
 
 
 def test_a_concentrated_update_is_excluded():

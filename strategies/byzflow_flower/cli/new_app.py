@@ -10,7 +10,7 @@ import click
 from byzflow.cli.new import copy_template, derive_module_name
 
 
-@click.command(name="flower-app", short_help="A Flower app that malicious clients cannot take over.")
+@click.command(name="flower-app", short_help="A Flower app with Byzantine-robust aggregation.")
 @click.argument("name")
 def command(name: str) -> None:
     """Create a Flower app in the new folder NAME. It has Flower's own layout, and `flwr run` runs it offline."""

@@ -1,1 +1,1 @@
-"""byzflow-app: a Flower app that a few malicious clients cannot take over."""
+"""byzflow-app: a Flower app with Byzantine-robust aggregation."""
