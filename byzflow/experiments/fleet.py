@@ -134,7 +134,8 @@ class FleetRun:
             memory.layers = layers = nodes[0].describe_layers()
             attacker.set_layers(layers)
             rule, attack = None, None if against else attack
-        return cls(resolved, nodes, f, attacker, attack, against, memory, rule, site_names, alone=not has_full_batches)
+        is_alone = operator.needs_server_loss or not has_full_batches
+        return cls(resolved, nodes, f, attacker, attack, against, memory, rule, site_names, alone=is_alone)
 
     def compute_attack(self, honest: Tensor) -> Sequence[Tensor]:
         """Return the attackers' vectors for the honest ones, (nodes, d), as its federation would."""

@@ -25,6 +25,8 @@ SAMPLE_COORDINATES = 1024
 MAX_PARTNERS = 101  # with whom each sender is compared, so that the time is linear in n
 DIRECTION_DECAY = 0.7  # of a sender's recent direction, in which the noise of single rounds cancels
 MAX_OPPOSITION = 0.5  # the part of an update against the majority's mean, in (f + 1)-th largest norms
+MAX_DISTANCE_RATIO = 2.0  # from that mean, to the (f + 1)-th largest; at 1.3, a class of one client is lost
+MIN_DISTANCE = 0.3  # in (f + 1)-th largest norms; a nearer update is never an outlier
 BLOCKED_SCALE = 0.1
 SEED_STEPS_PER_OCTAVE = 64  # coarse, so that rounding errors rarely change the seed
 
@@ -56,8 +58,8 @@ class ScreenedMean(ScreenedMixing):
     excludes nobody. Pass updates as named arrays, since a flat vector counts as one array.
 
     1. Each array of an update is limited to 1.5 times the (f + 1)-th largest L1, L2 and maximum norm of that array.
-    2. An update loses weight if it points against the majority's mean. It also fades beyond 20 times the
-       (f + 1)-th largest norm.
+    2. An update loses weight if it points against the majority's mean, or lies over twice as far from it as the
+       others. It also fades beyond 20 times the (f + 1)-th largest norm.
     3. A client is excluded while its recent updates have a clearly negative mean cosine with those of the others.
        The same holds while they are concentrated on a few coordinates, or so large that they fade. It is still scored,
        and returns when the evidence has faded.
@@ -139,7 +141,7 @@ class ScreenedMean(ScreenedMixing):
         agreements += shares.allowances
         causes = find_abnormal_shapes(norms, self.f)
         is_excluded = exclusion.add_round(evidence, agreements, causes, coordinates, self.f)
-        factors = np.where(is_excluded, 0.0, _limit_opposition(sample, agreements, self.f))
+        factors = np.where(is_excluded, 0.0, _limit_outliers(sample, agreements, self.f))
         return Decision(ClippedSum(scales, limits, shares.compute_weights(factors)), evidence, {"sample_seed": seed})
 
 
@@ -174,7 +176,7 @@ def _compare_directions(
     return exclusion.compute_agreements(matmul(units, partners.T), f), int(partners.any(0).sum())
 
 
-def _limit_opposition(sample: Floats, agreements: Floats, f: int) -> Floats:
+def _limit_outliers(sample: Floats, agreements: Floats, f: int) -> Floats:
     """Return the factor of each weight, (n,). It limits attackers that stay below the threshold of the exclusion."""
     is_majority = -agreements <= find_reference(-agreements, f) + 1e-9  # ties must not depend on rounding
     lengths = _compute_norms(sample)
@@ -184,7 +186,11 @@ def _limit_opposition(sample: Floats, agreements: Floats, f: int) -> Floats:
     means = sample[is_majority].sum(0) - sample * is_majority[:, None]  # each without the sender itself
     means /= (is_majority.sum() - is_majority)[:, None]
     oppositions = -np.einsum("ij,ij->i", sample, means) / np.maximum(_compute_norms(means), 1e-6 * unit)
-    return limit_ratios(np.maximum(oppositions, MAX_OPPOSITION * unit), 1.0, f)
+    means -= sample
+    distances = np.maximum(_compute_norms(means), MIN_DISTANCE * unit)
+    opposition_factors = limit_ratios(np.maximum(oppositions, MAX_OPPOSITION * unit), 1.0, f)
+    factors: Floats = opposition_factors * limit_ratios(distances, MAX_DISTANCE_RATIO, f) ** 4
+    return factors
 
 
 def _compute_norms(rows: Floats) -> Floats:

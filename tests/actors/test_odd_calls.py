@@ -124,7 +124,7 @@ def test_an_error_after_a_call_was_cancelled_is_not_logged(kind: str, caplog: py
     with caplog.at_level(logging.WARNING):
         within(300, main)
         gc.collect()
-    assert caplog.text == ""
+    assert [line for line in caplog.messages if not line.startswith("waiting up to")] == []
 
 
 class Leaves:

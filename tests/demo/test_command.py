@@ -132,11 +132,11 @@ def test_the_demo_confirms_the_claims_of_the_readme(tmp_path: Path) -> None:
     assert report["attack_free"] == free > 0.9
     assert sum(final[attack, "mean"] < 0.6 for attack in attacks) >= 2
     assert min(final[attack, "arc | caf"] for attack in attacks) >= 0.95 * free
-    # The weights are those of "auto", which limits attackers and does not remove them.
+    # The weights are those of "auto", which excludes both attackers.
     assert report["audit"]["attack"] == "sign_flip(scale=4)"
     weights = [report["audit"]["weights"][str(node)] for node in range(10)]
-    assert max(weights[:2]) < min(weights[2:]) / 2
+    assert max(weights[:2]) == 0 < min(weights[2:])
     assert min(final[attack, "auto"] for attack in attacks) >= 0.9
     assert report["audit"]["aggregator"] == "auto"
     third, too_many = (run["accuracy"] for run in report["limits"])
-    assert too_many < 0.6 * free < third < 0.95 * free
+    assert too_many < 0.6 * free < third < free

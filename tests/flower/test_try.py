@@ -77,7 +77,7 @@ def test_a_false_privacy_guarantee_is_a_warning_in_a_trial(app: Path) -> None:
         done = tried(str(app), "--json", "--attack", "none", "--clients", "7", "--run-config", "num-server-rounds=1")
     assert done.exit_code == 0, done.output
     named = {re.findall(r"hold with (\w+)", str(warning.message))[0] for warning in caught}
-    assert named == {"arc", "clamped_mean"}
+    assert named == {"arc", "screened_mean"}
 
 
 @pytest.mark.smoke

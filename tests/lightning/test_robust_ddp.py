@@ -177,6 +177,7 @@ def test_ranks_whose_data_end_or_cannot_be_read_make_as_many_steps(four: Found, 
     assert found["steps"] == 10
     assert found["rejected"] == {"3": missing}
     assert found["identical"]
+    assert found["recommendations"] == 1
     if data == "short":
         assert found["said"].startswith("ranks have [5, 5, 5, 2] batches")
 

@@ -534,7 +534,8 @@ def uneven() -> dict[str, Any]:
             trainer = fit(module, {}, {"use_distributed_sampler": False, "max_epochs": 2}, robust)
         rejected = dict(robust.reducer.record.rejected)
         found[name] = {"steps": trainer.global_step, "rejected": rejected, "identical": identical(flat(module))}
-        found[name]["said"] = lines[0] if lines else ""
+        found[name]["said"] = next((line for line in lines if "no aggregator is set" not in line), "")
+        found[name]["recommendations"] = sum("no aggregator is set" in line for line in lines)
     return found
 
 

@@ -33,5 +33,5 @@ def extra_bytes() -> dict[str, int]:
 
 @pytest.mark.parametrize("name", NAMES)
 def test_extra_memory_is_at_most_a_tenth_of_the_rows(extra_bytes: dict[str, int], name: str) -> None:
-    running_sums = 3 * D * 4 if name == "loss_selection" else 0  # for any number of rows
+    running_sums = 3 * D * 4 if name in ("loss_selection", "validated_mean") else 0  # for any number of rows
     assert extra_bytes[name] <= N * D * 4 // 10 + running_sums + FIXED

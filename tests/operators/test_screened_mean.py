@@ -72,13 +72,14 @@ def test_reversed_updates_are_excluded_while_they_last(spec, n, f):
     assert history[3] == history[4] == list(range(f))
 
 
-@pytest.mark.parametrize("signal", [0, 10])
-def test_a_client_with_unrelated_data_keeps_its_weight(signal):
+@pytest.mark.parametrize(("signal", "keeps_weight"), [(0, True), (0.8, True), (10, False)])
+def test_an_unrelated_update_keeps_its_weight_unless_the_others_are_nearly_equal(signal, keeps_weight):
     server = Server()
     for seed in range(20):
         updates = [update["body"] + signal * torch.arange(3001).cos() for update in draw_updates(5, seed)]
         updates[0] += (1 + signal) * (torch.arange(3001).sin() - torch.arange(3001).cos())
-        assert server.run_round(updates).weights[0] > 0.15
+        assert (server.run_round(updates).weights[0] > 0.15) == keeps_weight
+        assert not server.excluded
 
 
 def test_evidence_follows_a_sampled_client_and_survives_its_nan():
