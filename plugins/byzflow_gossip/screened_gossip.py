@@ -19,7 +19,6 @@ from byzflow_aggregators.array_limits import compute_array_limits, find_abnormal
 from byzflow_aggregators.bounded_mean import measure_products
 from byzflow_gossip.clamped_gossip import ClampedGossip
 
-BRIDGE_ALLOWANCE = 0.25  # added to the agreement of a neighbour from another cluster
 MAX_RING_NEIGHBOURS = 2
 
 
@@ -32,8 +31,8 @@ class ScreenedGossip(ScreenedMixing):
     excluded neighbour counts as missing, so the own model gets its weight. It is still scored, and returns by itself.
 
     `bridges` marks the neighbours that link the node to another cluster; a federation finds them in its graph. They
-    need stronger evidence, and are clipped without fading. Otherwise clusters with non-IID data would drift apart.
-    A node with only two neighbours excludes neither for its direction, since two exclusions split a ring.
+    are clipped without fading, and not excluded for their direction: honest clusters pull such a node in opposite
+    ways. A node with only two neighbours excludes neither for its direction, since two exclusions split a ring.
 
     Pass the state to the next call. It has six numbers for each neighbour against which there is evidence.
     """
@@ -89,7 +88,7 @@ class ScreenedGossip(ScreenedMixing):
             agreements[:] = 1
         if bridges is not None:
             is_bridge = (bridges.numpy() > 0) & (causes == exclusion.OPPOSED) & np.isfinite(squares)
-            agreements += BRIDGE_ALLOWANCE * is_bridge
+            agreements[is_bridge] = 1
             fadings = limit_ratios(squares, ClampedGossip.fading_norm_ratio**2, self.f)
             np.divide(mixing, fadings, out=mixing, where=is_bridge & (fadings > 0))
             mixing /= mixing.sum(-1, keepdims=True)

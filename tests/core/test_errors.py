@@ -22,6 +22,7 @@ INTERNAL = {
     "byzflow/verdicts/suspect_history.py:from_json",
     "strategies/byzflow_flower/mods/absent.py:crash",
     "strategies/byzflow_lightning/ddp/loader_workers.py:_handle_child_exit",  # torch's own error, raised later
+    "strategies/byzflow_lightning/ddp/loader_workers.py:_read",
     "strategies/byzflow_lightning/ddp/loaders.py:__len__",  # Lightning catches it
 }
 

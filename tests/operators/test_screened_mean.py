@@ -78,6 +78,7 @@ def test_an_unrelated_update_keeps_its_weight_unless_the_others_are_nearly_equal
     for seed in range(20):
         updates = [update["body"] + signal * torch.arange(3001).cos() for update in draw_updates(5, seed)]
         updates[0] += (1 + signal) * (torch.arange(3001).sin() - torch.arange(3001).cos())
+        updates = [update[:1000] for update in updates]  # all are compared, so the cosine is 0 without sampling error
         assert (server.run_round(updates).weights[0] > 0.15) == keeps_weight
         assert not server.excluded
 
