@@ -139,4 +139,5 @@ def test_the_demo_confirms_the_claims_of_the_readme(tmp_path: Path) -> None:
     assert min(final[attack, "auto"] for attack in attacks) >= 0.9
     assert report["audit"]["aggregator"] == "auto"
     third, too_many = (run["accuracy"] for run in report["limits"])
-    assert too_many < 0.6 * free < third < free
+    assert too_many < 0.6 * free
+    assert third > 0.9 * free

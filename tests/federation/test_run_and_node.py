@@ -52,7 +52,8 @@ BOTH: list[Keys] = [
     TABLE | {"data.test_share": 0.4, "data.header": True, "data.exclude": ["c"], "data.missing": [0.5]},
     TABLE | {"data.task": "regression", "data.label": "c", "data.decimal": ".", "data.min_rows": 2},
     TABLE | {"data.inputs": ["a", "b"], "data.person": "c"},
-    TABLE | {"data.inputs": ["a", "b"], "data.person": "c", "data.split": "rows", "data.screening": "sites"},
+    TABLE | {"data.inputs": ["a", "b"], "data.person": "c", "data.split": "person"},
+    TABLE | {"data.partition": "column:s", "data.screening": "sites", "data.name": "sites.csv"},
     TABLE | {"data.description": "description.json"},
     TABLE | {"data.reader": "legacy"},
     {"model.name": "mlp", "training.lr": 0.03, "training.momentum": 0.2, "training.weight_decay": 0.1},
@@ -140,6 +141,8 @@ def compare(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogC
         monkeypatch.chdir(folder)
         rows = (f"{k % 7 / 2},{k * k % 11},{k % 13 / 4},{k % 2}\n" for k in range(120))
         Path("table.csv").write_text("a,b,c,y\n" + "".join(rows))
+        rows = (f"{k % 7 / 2},{k * k % 11},{k // 2 % config.nodes.count},{k % 2}\n" for k in range(120))
+        Path("sites.csv").write_text("a,b,s,y\n" + "".join(rows))
         caplog.clear()
         if config.data.description is not None:
             description = describe_data(make_config(TABLE), ["table.csv"])
