@@ -16,6 +16,13 @@ from tests.preloaded import LIGHTNING, preloaded_python
 DOCS = [page for page in PAGES if page.parent.name == "docs"]
 WITH_PYTHON = [page for page in DOCS if blocks(page.read_text(), "python", "pycon")]
 COMMANDS = {command for page in DOCS for command in commands(page)} - set(commands(ROOT / "README.md"))
+FIRST_RESULTS = {
+    "custom aggregator": "plugins",
+    "sweep over umpteen seeds": "papers",  # no page has all words
+    "pick a defense": "choose",  # synonyms
+    "trimmed_mean": "operators/trimmed_mean",
+    "RobustDDP": "api/byzflow_lightning.RobustDDP",
+}
 
 
 @pytest.mark.slow
@@ -64,9 +71,15 @@ def test_build(tmp_path: Path) -> None:
     assert "El Mahdi" in (tmp_path / "html" / "operators" / "krum.html").read_text()
     assert "--again" in (tmp_path / "html" / "commands" / "sweep.html").read_text()
     assert "byzflow.aggregate" in (tmp_path / "html" / "api" / "byzflow.aggregate.html").read_text()
-    if node := shutil.which("node"):  # Sphinx's own ranking puts other pages first
-        search = [node, Path(__file__).with_name("search.js"), tmp_path / "html", "custom aggregator"]
-        assert subprocess.check_output(search, text=True, timeout=60).strip() == "plugins"
+    if node := shutil.which("node"):
+        search = [node, Path(__file__).with_name("search.js"), tmp_path / "html", *FIRST_RESULTS]
+        assert subprocess.check_output(search, text=True, timeout=60).split() == [*FIRST_RESULTS.values()]
+
+
+def test_search_keywords_belong_to_existing_pages() -> None:
+    names = re.findall(r'^    (\w+): "', (ROOT / "docs" / "search_scorer.js").read_text(), re.MULTILINE)
+    assert names
+    assert set(names) <= {page.stem for page in DOCS}
 
 
 @pytest.mark.slow
