@@ -35,12 +35,12 @@ class Bounds:
 
 
 def compute_min_kappa(n: int, f: int) -> float:
-    """Return a = f/(n - 2f), the least kappa that any aggregator can have."""
+    """Return a = f/(n - 2f), the lower bound on any aggregator's robustness coefficient kappa."""
     return f / (n - 2 * f)
 
 
 def compute_dimension_factor(n: int, f: int, d: int | None) -> float:
-    """Return min(2 sqrt(n - f), sqrt(d)), a factor in the lambda of coordinate-wise rules."""
+    """Return min(2 sqrt(n - f), sqrt(d)), a factor in the error bounds of coordinate-wise aggregators."""
     any_dimension = 2 * math.sqrt(n - f)
     return any_dimension if d is None else min(any_dimension, math.sqrt(d))
 

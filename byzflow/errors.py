@@ -92,7 +92,7 @@ class LimitExceeded(ByzflowError, RuntimeError):
 
 
 class PluginError(ByzflowError, RuntimeError):
-    """Raised for a schema that is not a function, or whose name another schema has."""
+    """Raised if a plugin's federation type is not callable, or has a duplicate name."""
 
 
 class ContractError(PluginError, TypeError):
@@ -126,7 +126,7 @@ class LinkClosed(ActorError):
 
 
 class WireError(ActorError):
-    """Raised for bytes, or a value, that must not cross to another machine."""
+    """Raised for a malformed network message, or a value that cannot be sent safely."""
 
 
 class RemoteError(ActorError):

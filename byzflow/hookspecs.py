@@ -66,5 +66,5 @@ def byzflow_backends() -> list[type[Any]]:
 
 @hookspec
 def byzflow_schemas() -> list[Schema]:
-    """Return schemas: functions that make a federation from a configuration."""
+    """Return federation types, which the config key `federation.schema` selects."""
     return []

@@ -481,7 +481,7 @@ def stack_results(template: Rows, results: Sequence[Any]) -> Any:
 
 
 def seeded(seed: int, name: str, round: int) -> torch.Generator:
-    """Return the random numbers of an operator in a round. They only depend on these three arguments."""
+    """Return a `torch.Generator` for an operator in a round. Its seed depends only on these three arguments."""
     mixed = seed
     for word in (*name.encode(), round):
         mixed = (mixed * 6364136223846793005 + word + 1442695040888963407) % 2**63

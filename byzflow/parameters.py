@@ -20,7 +20,7 @@ COMPARISONS = {"ge": (">=", ge), "gt": (">", gt), "le": ("<=", le), "lt": ("<", 
 
 
 def param(help: str, default: Any = MISSING, *, kw_only: bool = False, **bounds: float) -> Any:
-    """Declare a parameter by a line of help and its range: `ge`, `gt`, `le` or `lt`."""
+    """Declare an operator parameter, with help text and a range: `ge`, `gt`, `le` or `lt`."""
     if unknown := bounds.keys() - COMPARISONS.keys():
         raise ContractError(f"param() expected the bounds {', '.join(COMPARISONS)}, got {', '.join(sorted(unknown))}")
     return field(default=default, kw_only=kw_only, metadata={"help": help, "bounds": bounds})

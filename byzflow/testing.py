@@ -39,7 +39,7 @@ DIMENSION = 37
 
 @create_on_cpu
 def check_operator(operator: Operator | str, f: int | None = None) -> None:
-    """Raise AssertionError at the first rule of the contract that the operator breaks. `f` is as in `byzflow.parse`."""
+    """Test an operator against the plugin contract; raise AssertionError on failure. `f` is as in `byzflow.parse`."""
     operator = parse(operator, f=f)
     for check in CHECKS:
         check(operator)

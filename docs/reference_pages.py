@@ -87,7 +87,8 @@ def guarantee(one: dict[str, Any]) -> str:
     theory = byzflow.theory(spec, n=N, f=F)
     said = []
     if theory.breakdown:
-        said.append(f"Configured for f = {F} of n = {N}, its breakdown point is {theory.breakdown:.0%} of the updates.")
+        said.append(f"For n = {N} and f = {F}, `byzflow theory` reports a breakdown point of {theory.breakdown:.0%}.")
+        said.append("Bounds assume that at most f updates are malicious.")
     elif theory.breakdown == 0:
         said.append("It has no robustness guarantee.")
     if theory.kappa_upper is not None:

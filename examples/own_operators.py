@@ -69,7 +69,7 @@ class Largest(byzflow.RowsOperator):
 
 @dataclass(frozen=True)
 class Backwards(byzflow.Attack, byzflow.Mixing):
-    """Send the honest mean backwards, and `scale` times as long."""
+    """Send the honest mean, multiplied by minus `scale`."""
 
     name: ClassVar[str] = "backwards"
     scale: float = param("length", 2.0, gt=0)

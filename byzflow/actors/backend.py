@@ -13,7 +13,9 @@ from byzflow.actors.subtask import Tasks
 
 
 class Backend(ABC):
-    """One worker. A backend is made from a URL and options, started once, and closed once.
+    """Base class for worker backends, with one instance per worker.
+
+    A backend is made from a URL and options, started once, and closed once.
 
     `check_backend` of `byzflow.testing` tests the whole contract, also for backends of plugins.
     """

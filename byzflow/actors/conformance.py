@@ -101,7 +101,7 @@ Start = Callable[..., Awaitable[Backend]]
 
 
 def check_backend(make: str | Callable[[], Backend], **options: Any) -> None:
-    """Raise AssertionError if the backend breaks a rule. `make` is a URL, or a function that makes a worker."""
+    """Test a worker backend; raise AssertionError on failure. `make` is a URL, or a function that makes a worker."""
     for check in CHECKS:
         run_blocking(_run_check(check, make, options))
 

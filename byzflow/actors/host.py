@@ -24,7 +24,7 @@ Route = Callable[[str, Message], Awaitable[None]]
 
 
 class Host:
-    """The inside of one worker. All its methods run on one event loop.
+    """The worker-side runtime, which holds actors and runs calls. All its methods run on one event loop.
 
     Plain functions run one after the other in the worker's own thread, so calls on one object never overlap. Coroutines
     run on the loop, and other calls continue while they wait.

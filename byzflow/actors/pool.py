@@ -20,7 +20,7 @@ from byzflow.errors import ActorError, WorkerDied, WorkerGone
 
 @dataclass(frozen=True)
 class ActorPoolConfig:
-    """`count` workers of one kind.
+    """The backend, number and options of a pool's workers.
 
     `backend` is a URL ("thread:", "process:", "tcp://host:7000", ...), or a function that makes a worker. For `count` =
     1 it may also be a worker that was not started. `capabilities` replaces those of the backend. `name` is the
@@ -190,7 +190,9 @@ def _make_no_worker_error(subtask: SubTask) -> WorkerDied:
 
 
 class PoolChannel:
-    """A named channel between the workers, for the pool's owner. Workers use `here().send` and `here().receive`.
+    """The caller's handle to a named message channel between a pool's workers.
+
+    Workers use `here().send` and `here().receive`.
 
     Only the worker itself and the pool's owner can read a worker's mailbox.
     """

@@ -65,7 +65,7 @@ async def _pong() -> str:
 
 
 async def spawn(cls: Any, *args: Any, backend: str | Backend = "thread:", **kwargs: Any) -> ActorRef:
-    """Make an object of `cls` with these arguments, on a new worker or on a started one.
+    """Create an actor: an instance of `cls` that lives on a new or running worker.
 
         async with await spawn(Counter, 5, backend="process:") as counter:
             await counter.add(2)

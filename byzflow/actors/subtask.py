@@ -13,7 +13,7 @@ from byzflow.errors import GraphError
 
 @dataclass(frozen=True, eq=False)
 class SubTask:
-    """A call for one worker.
+    """A function call to run on a worker.
 
     `affinity` names a capability ("cpu", "gpu") or a worker. The call prefers a free worker that fits, and with
     `require` it runs on no other. A worker that has not answered within `timeout` seconds is ended. Each worker that

@@ -30,7 +30,7 @@ PackedVectors = tuple[Sequence[int], Sequence[Tensor]]
 
 
 class Tile:
-    """Some coordinates of n rows. Subclass it for rows that a worker computes or reads itself.
+    """One shard: a range of coordinates of all n updates. Subclass it for rows that a worker computes or reads itself.
 
     Each of `leaves` is an (n, b) tensor or array, or a list of n vectors. Together they are this tile's coordinates.
     For workers behind `tcp://`, a subclass needs an entry point of the group `byzflow.remote` there.

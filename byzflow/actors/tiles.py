@@ -240,7 +240,10 @@ MAX_SUMS_PER_RUN = 10_000  # sums of one run; an operator needs a few for each o
 
 
 class HeldRows:
-    """n rows whose coordinates are on workers of a pool, made by `spread` or `hold`. The end of `with` removes them."""
+    """n updates that are sharded across a pool's workers, returned by `spread` or `hold`.
+
+    The end of `with` removes them.
+    """
 
     def __init__(self, pool: ActorPool, places: Sequence[_TileLocation], layout: Layout, n: int) -> None:
         self.pool, self.places, self.layout, self.n = pool, tuple(places), layout, n
@@ -402,7 +405,7 @@ async def aggregate_over(
 
 
 async def spread(pool: ActorPool, rows: Any, *, buffer_names: Sequence[str | int] | None = None) -> HeldRows:
-    """Divide n rows into tiles of about equal size, one for each worker, and send them. There are at most d tiles.
+    """Shard n updates by coordinate, and send one shard (a `Tile`) to each worker. There are at most d tiles.
 
     The rows and `buffer_names` are as for `byzflow.aggregate`. Buffers are aggregated in this process.
     """
@@ -434,7 +437,7 @@ async def _spread_rows(pool: ActorPool, rows: Rows) -> HeldRows:
 
 
 async def hold(pool: ActorPool, tiles: Mapping[str, Sequence[Any]], kind: Any = Tile) -> HeldRows:
-    """Make a tile on each of these workers by `kind(*arguments)`, in the order of the coordinates.
+    """Let each worker load its own shard by calling `kind(*arguments)`, in coordinate order.
 
     `tiles` maps the names of workers to arguments. `kind` is `Tile`, a subclass, or the name of one. A subclass may
     compute or read its coordinates on the worker, so that no rows are sent. Each row is the vector of all tiles'

@@ -23,7 +23,9 @@ FREE_PORT = "tcp://127.0.0.1:0, which takes a free port"
 @click.option("--connections", type=click.IntRange(1), default=128, show_default=True, help="Maximum open connections.")
 @click.option("--keep", type=click.FloatRange(0), default=0.0, help="Seconds that a worker waits for a reconnection.")
 @click.option(
-    "--memory", type=click.FloatRange(0, min_open=True), help="GB for one caller. [default: a quarter of all]"
+    "--memory",
+    type=click.FloatRange(0, min_open=True),
+    help="Memory limit per caller in GB. [default: a quarter of the RAM]",
 )
 @click.option(
     "--call-seconds",

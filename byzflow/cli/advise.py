@@ -13,7 +13,7 @@ from byzflow.errors import SpecError
 @click.command(name="advise", short_help="Check the Byzantine tolerance of a gossip topology.")
 @click.argument("graph")
 @click.option("--nodes", "n", type=click.IntRange(2), help="Number of nodes, for a named graph.")
-@click.option("--aggregator", "--rule", help="Aggregator of each node. [default: that of gossip]")
+@click.option("--aggregator", "--rule", help="Aggregator of each node. [default: ios; nnm | trimmed_mean if resampled]")
 @click.option("--byzantine", type=click.IntRange(1), default=1, show_default=True, help="Total Byzantine nodes.")
 @click.option("--rounds", type=click.IntRange(1), default=100, show_default=True, help="Rounds, for resampled graphs.")
 @click.option("--seed", type=int, default=0, show_default=True, help="Seed of a random graph.")

@@ -1,4 +1,4 @@
-"""`byzflow benchmark`: the accuracy of an aggregator under faults and attacks, beside known results."""
+"""`byzflow benchmark`: the accuracy of an aggregator under faults and attacks, next to the bundled baselines."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ FILE = click.Path(dir_okay=False, path_type=Path)
 
 @click.command(name="benchmark", short_help="Measure aggregators under faults and attacks.")
 @click.argument("aggregators", nargs=-1)
-@click.option("--tasks", metavar="SET", help="Draw tasks: all, quick, server, gossip, or a number of them.")
-@click.option("--seed", type=click.IntRange(0, 2**31), help="Seed of --tasks. [default: that of the known results]")
+@click.option("--tasks", metavar="SET", help="Generate tasks: all, quick, server, gossip, or a number of them.")
+@click.option("--seed", type=click.IntRange(0, 2**31), help="Seed of --tasks. [default: that of the bundled baselines]")
 @click.option("--validation", is_flag=True, help="With --tasks, give AGGREGATORS 200 validation samples.")
 @click.option("--attack", "attacks", multiple=True, metavar="ATTACK", help="Also measure this attack.")
 @click.option(
@@ -39,11 +39,12 @@ FILE = click.Path(dir_okay=False, path_type=Path)
     "selections",
     multiple=True,
     metavar="NAME",
-    help="all, choice, unused, near-third, or one such as digits-10. [default: all]",
+    help="all, choice (used for tuning), unused (held out), near-third (over 28% attackers), "
+    "or one such as digits-10. [default: all]",
 )
 @click.option("--database", type=FILE, default="benchmark.db", show_default=True, help="File of finished runs.")
 @add_worker_options
-@click.option("--again", is_flag=True, help="Also train the runs that are done.")
+@click.option("--again", is_flag=True, help="Repeat finished runs too.")
 @click.option("--picture", type=FILE, help="Plot the results into this file.")
 @click.option("--json", "as_json", is_flag=True, help="Print the accuracy of each run, in place of tables.")
 def command(
@@ -63,13 +64,13 @@ def command(
     seed: int | None = None,
     validation: bool = False,
 ) -> None:
-    """Measure the accuracy of AGGREGATORS with and without attacks, beside known results.
+    """Measure the accuracy of AGGREGATORS with and without attacks, next to the bundled baselines.
 
     With --tasks, it reports no attack, ordinary faults and adaptive attacks separately, with the unprotected run.
     Without it, it trains 18 small fixed federations under ten attacks.
 
-    Without arguments, it prints the known results. Repeat an interrupted command to resume it. The exit code is 1 if
-    a run failed.
+    Without arguments, it prints the bundled baselines. Repeat an interrupted command to resume it. The exit code is 1
+    if a run failed.
     """
     trainer = _Trainer(database, on, jobs, parse_worker_options(on, needs, keys, plain))
     request = _Request(aggregators, tuple(dict.fromkeys(attacks)), again, picture, as_json)

@@ -17,8 +17,8 @@ from byzflow.errors import ByzflowError
 @click.argument("file")
 @click.argument("parts", nargs=-1, type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @click.option("--set", "overrides", multiple=True, metavar="KEY=VALUE", help="Override a key, as in `byzflow sweep`.")
-@click.option("--rows", default="", metavar="KEY", help="The key whose values make the rows.")
-@click.option("--columns", default="", metavar="KEY", help="The key whose values make the columns.")
+@click.option("--rows", default="", metavar="KEY", help="Config key for the table's rows.")
+@click.option("--columns", default="", metavar="KEY", help="Config key for the table's columns.")
 @click.option(
     "--metric", "metrics", multiple=True, metavar="NAME",
     help="Show this metric instead of the score, such as auc, rmse or 'recall/*'. May be repeated.",
@@ -35,9 +35,9 @@ from byzflow.errors import ByzflowError
     "--spread", type=click.Choice(["interval", "std", "sem", "range"]),
     help="The seeds' 95 % interval (the default), standard deviation, standard error, or range.",
 )  # fmt: skip
-@click.option("--percent", is_flag=True, help="Show shares in per cent.")
+@click.option("--percent", is_flag=True, help="Show fractions as percentages.")
 @click.option("--seeds", is_flag=True, help="Add the value of each seed, in csv or json.")
-@click.option("--setting", is_flag=True, help="Name data, model, n, f and version, as html and booktabs always do.")
+@click.option("--setting", is_flag=True, help="State dataset, model, n, f and version, as html and booktabs always do.")
 @click.option("--per-line", type=click.IntRange(1, 6), help="Panels in each line of --curves. Default: 3.")
 def command(
     file: str,
@@ -55,10 +55,11 @@ def command(
     setting: bool,
     per_line: int | None,
 ) -> None:
-    """Print the tables of `byzflow sweep FILE`. PARTS are the databases of runs that were trained in parts.
+    """Print the tables of `byzflow sweep FILE`. PARTS are the databases written by `sweep --part`.
 
-    FILE can also be a file of one run, as for `byzflow watch`. Its page has the verdict, and the weights by round. In a
-    terminal, the page is saved beside FILE. --format md or json prints the verdict alone.
+    FILE can also be the log of one run, as for `byzflow watch`. Its HTML page shows the verdict (a summary of suspect
+    participants), and aggregation weights by round. In a terminal, the page is saved beside FILE. --format md or json
+    prints the verdict alone.
     """
 
     from byzflow.experiments import paper, report

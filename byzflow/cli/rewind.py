@@ -27,10 +27,10 @@ FLOWER_FILE, NODE_FILE = "flower.safetensors", "federation.safetensors"
 @click.option("--round", "number", metavar="N", type=click.IntRange(0), help="Use the last kept round up to this one.")
 @click.option("--to", "target", type=click.Path(path_type=Path), help="The new folder. Default: FOLDER-from-N.")
 def command(folder: Path, number: int | None, target: Path | None) -> None:
-    """List the kept rounds and the suspects of a run. With --round, create a new folder that resumes from there.
+    """List a run's checkpoints and suspects. With --round, roll back by creating a new folder to resume from.
 
     FOLDER is the checkpoint of Robust in Flower, or of the server of `byzflow node`. The run needs keep_checkpoints.
-    Stop the server first. No old file changes, and spent privacy stays spent.
+    Stop the server first. Existing files are unchanged, and spent privacy budget is not restored.
     """
     from byzflow.aggregation.kept_checkpoints import list_kept_rounds
 

@@ -76,7 +76,7 @@ class FederationSection(Section, frozen=True):
     churn: Annotated[float, Meta(ge=0, lt=1, description="Probability that an honest node misses a round.")] = 0.0
     loss: Annotated[float, Meta(ge=0, lt=1, description="Probability that an honest node's message is lost.")] = 0.0
     cuts: Annotated[float, Meta(ge=0, lt=1, description="Probability that the network splits for 5 rounds.")] = 0.0
-    latency: Annotated[float, Meta(ge=0, description="Simulated seconds per message. A step takes 1.")] = 0.0
+    latency: Annotated[float, Meta(ge=0, description="Simulated seconds per message. A training step takes 1.")] = 0.0
     bandwidth: Annotated[float, Meta(ge=0, description="Models sent per simulated second; 0: unlimited.")] = 0.0
     stragglers: Annotated[float, Meta(ge=0, lt=1, description="Probability that a step is 10 times slower.")] = 0.0
     staleness: Annotated[int, Meta(ge=0, description="Rounds a received model stays valid; 0: synchronous.")] = 0
@@ -178,7 +178,10 @@ class DataSection(Section, frozen=True):
     header: Annotated[bool, Meta(description="Whether tables have a header row. Default: detected.")] | None = None
     exclude: Annotated[tuple[str | int, ...], Meta(description="Columns to ignore.")] | None = None
     missing: Annotated[tuple[str | int | float, ...], Meta(description="Extra missing-value markers.")] | None = None
-    decimal: Annotated[Literal[".", ","], Meta(description="Decimal separator. Default: detected.")] | None = None
+    decimal: (
+        Annotated[Literal[".", ","], Meta(description="Decimal separator: a comma or a point. Default: detected.")]
+        | None
+    ) = None
     description: (
         Annotated[str, Meta(description="Schema file written by `byzflow describe`. Default: inferred.")] | None
     ) = None
@@ -212,7 +215,14 @@ class DataSection(Section, frozen=True):
     )
     validation: Annotated[float, Meta(gt=0, lt=1, description="Fraction held out for validation.")] | None = None
     server_share: (
-        Annotated[float, Meta(gt=0, lt=1, description="Server's share of data, for auto, fltrust and loss_selection.")]
+        Annotated[
+            float,
+            Meta(
+                gt=0,
+                lt=1,
+                description="Fraction held out for validation on the server, by auto, fltrust and loss_selection.",
+            ),
+        ]
         | None
     ) = None
     own_test: Annotated[float, Meta(gt=0, lt=1, description="Fraction held out for local testing.")] | None = None

@@ -30,7 +30,7 @@ LoadSchemas = Callable[[], Iterable[Schema]]
 
 
 class Schemas:
-    """Schemas by name and alias. `-`, `_` and case do not matter. Plugins are loaded at the first search.
+    """Federation types by name and alias. `-`, `_` and case do not matter. Plugins are loaded at the first search.
 
     The `reserved` schemas are loaded before any other is added, so that none takes their names.
     """
@@ -108,7 +108,10 @@ BUILT_IN = frozenset({build_on_topology})
 
 
 def find_schema(config: Config) -> Schema:
-    """Return the schema that a configuration names. Without a name, the topology decides, and no plugin is needed."""
+    """Return the function that builds a config's federation.
+
+    Without a name, the topology decides, and no plugin is needed.
+    """
     if config.federation.schema:
         with prefix_errors("federation.schema"):
             return schema.find(config.federation.schema)

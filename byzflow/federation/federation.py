@@ -95,7 +95,8 @@ class Federation(deprecated.Federation):
     supervision : worker backend and restart policy; see `Supervision`.
     checkpoint : where the run is saved, and whether it resumes from there; see `Checkpoint`.
     reports : evaluation and logging; see `Reports`.
-    server_loss : for "loss_selection", a function from a model, a flat vector (d,), to its loss on clean samples.
+    server_loss : for "auto" or "loss_selection", a function from a model, a flat vector (d,), to its loss on clean
+        samples.
 
     Raises
     ------

@@ -21,7 +21,7 @@ MAX_ALPHA = 1e300  # sums of larger draws overflow, and beyond 1e15 all shares a
 
 
 def partition(name: str, labels: Tensor | Indices, nodes: int, *, seed: int = 0, **options: float) -> list[Indices]:
-    """Divide samples with these labels (samples,) among nodes by the partition of this name.
+    """Split samples among nodes, given their labels and a method such as "iid" or "dirichlet".
 
     The names are "iid", "gamma" (option gamma), "label_skew" (share or per_node), "dirichlet" (alpha) and
     "quantity_skew" (alpha). Every node gets at least one sample. "own" gives each node all samples: those that its own

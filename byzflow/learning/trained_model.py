@@ -41,7 +41,7 @@ BATCH_NUMBERS = 1 << 20
 
 
 class TrainedModel:
-    """A model that takes raw data. `load_model` returns it.
+    """A trained model with its preprocessing. `load_model` returns it.
 
         model.predict([{"age": 70, "pulse": 80, "smoker": "no"}])
 

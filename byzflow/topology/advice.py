@@ -66,7 +66,7 @@ class Advice:
 def advise(
     graph: Topology | Varying, aggregator: str | Operator | None = None, byzantine: int = 1, rounds: int = 100
 ) -> Advice:
-    """Return whether the nodes withstand this many Byzantine ones among them, wherever these are.
+    """Check whether a topology tolerates this many Byzantine nodes in any position.
 
     The aggregator is the default of gossip if not given, or `nnm | trimmed_mean` where each round draws neighbours.
 

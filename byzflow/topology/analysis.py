@@ -125,7 +125,7 @@ def compute_mu2(weights: Weights, honest: Iterable[Node]) -> float:
 
 @lru_cache(maxsize=4)
 def fiedler(weights: Weights, honest: tuple[Node, ...]) -> Mapping[Node, float]:
-    """Return the unit eigenvector of mu2 by node. Its signs divide the honest nodes along their weakest cut."""
+    """Return the Fiedler vector of the honest subgraph, by node. Its signs mark the weakest cut."""
     vector = np.linalg.eigh(_build_laplacian(weights, honest))[1][:, min(1, len(honest) - 1)]
     return dict(zip(honest, vector.tolist(), strict=True))
 

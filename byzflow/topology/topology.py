@@ -22,7 +22,7 @@ Source: TypeAlias = (
 
 
 def topology(spec: Source, nodes: int | Sequence[Node] | None = None, seed: int = 0) -> Topology | Varying:
-    """Return the graph of a name, a matrix, a list or file of edges, a networkx graph, or a function of the round.
+    """Build a topology from a name, a matrix, a list or file of edges, a networkx graph, or a function of the round.
 
         topology("k_regular:4", 8)         topology("small_world(k=4, beta=0.1)", ["a", "b", ...], seed=3)
         topology(matrix)                   topology([("a", "b"), ("b", "c")])

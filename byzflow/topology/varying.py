@@ -18,7 +18,7 @@ MAX_CACHED_GRAPHS = 8  # each node asks for its graph many times in a round
 
 @dataclass(frozen=True)
 class Varying:
-    """A graph for each round t: `at(t)`, whose version is t.
+    """A time-varying topology: `at(t)` returns the graph of round t, with version t.
 
     `function` takes t and returns any source of `topology`. Names are read with `seed`. The graph of a round may be
     disconnected if the function returns a `Topology`.

@@ -24,8 +24,8 @@ class AutoGM(Mixing):
 
     Li, Ngai and Voigt, IEEE TII 2022, https://doi.org/10.1109/TII.2021.3128164. It minimises sum_i p_i ||z - x_i|| +
     lam/2 ||p||^2 over z and weights p >= 0 with sum 1. Both are computed in turn until they settle, starting with equal
-    weights. A small lam trusts few updates. It is a distance, in the unit of the updates' norm. f only sets the
-    smallest n.
+    weights. A small lam trusts few updates. It is a distance, in the unit of the updates' norm. f only sets the minimum
+    n.
     """
 
     name: ClassVar[str] = "auto_gm"

@@ -53,13 +53,13 @@ class BoundedMean(Mixing):
     stackable: ClassVar[bool] = True
     f: int = faults()
     max_pull: float = param(
-        "threshold for the summed deviation of f updates from the mean, in typical norms times sqrt(f);"
-        " larger values down-weight less",
+        "down-weights any f updates whose summed deviation from the mean exceeds this many typical update norms,"
+        " times sqrt(f)",
         1.4,
         gt=0,
     )
     max_opposition: float = param(
-        "threshold for how far the sum of f updates opposes the rest, in the unit of `max_pull`", 0.8, gt=0
+        "like `max_pull`, for the part of f updates' sum that points against the other updates", 0.8, gt=0
     )
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:

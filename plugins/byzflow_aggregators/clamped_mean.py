@@ -41,13 +41,13 @@ class ClampedRule(ClampedMixing):
     opposition_power: ClassVar[int] = 1
     f: int = faults()
     max_pull: float = param(
-        "threshold for the summed deviation of f updates from the mean, in typical norms times sqrt(f);"
-        " larger values down-weight less",
+        "down-weights any f updates whose summed deviation from the mean exceeds this many typical update norms,"
+        " times sqrt(f)",
         1.4,
         gt=0,
     )
     max_opposition: float = param(
-        "threshold for how far the sum of f updates opposes the rest, in the unit of `max_pull`", 0.25, gt=0
+        "like `max_pull`, for the part of f updates' sum that points against the other updates", 0.25, gt=0
     )
     margin: float = param(
         "widens each side of a coordinate's clipping interval by this multiple of its trimmed range; "

@@ -20,7 +20,7 @@ class FLTrust(Mixing):
 
     Cao et al., NDSS 2021, https://arxiv.org/abs/2012.13995. Pass the server's update as `server`. An update that points
     away from it has weight 0, and so has a zero update. If no update has weight, it raises an error. f only sets the
-    smallest n.
+    minimum n.
     """
 
     name: ClassVar[str] = "fltrust"

@@ -33,7 +33,7 @@ class Extreme(CoordinateWise):
 
 @dataclass(frozen=True)
 class FoundationFL(Mixing, CoordinateWise):
-    """Add copies of the update farthest from both extremes, then take trimmed mean or median. Needs n >= 2f + 1.
+    """Duplicate the update farthest from the coordinate-wise extremes, then apply `base`. Needs n >= 2f + 1.
 
     Fang et al., NDSS 2025, https://arxiv.org/abs/2501.17381. The extremes are the coordinate-wise maximum and minimum
     of all updates. The update whose nearer extreme is farthest away is copied, floor(n/2) times unless m is given. Of

@@ -20,7 +20,7 @@ class GAS(Mixing):
     """Split coordinates into p groups; average the n - f updates nearest to `rule`'s results. Needs n >= 2f + 1.
 
     Liu et al., ICML 2023, https://arxiv.org/abs/2302.06079. An update's score is the sum of its distances to the result
-    of `rule`, over all parts. The rule only finds updates, and does not aggregate them; the authors take bulyan. Each
+    of `rule`, over all parts. That aggregator only scores the updates; the authors use bulyan. Each
     part has one random coordinate of every p consecutive ones, so that no layer is missed by chance. The choice depends
     on (seed, round).
     """

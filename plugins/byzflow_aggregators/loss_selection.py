@@ -47,24 +47,27 @@ class LossSelection(RowsOperator):
     of the mean without each update, highest first. The second is by the loss of each update alone, lowest first. Of
     each order, it tries the means of the first k updates, for all k > n/2. The mean with the lowest loss wins.
 
-    With `progress=true`, each mean must go at least 3/4 of a robust step. One that falls short is moved along that step
-    before its loss is computed, so the weights can add up to more than 1. The step does not depend on the loss. It is
-    one of the results of `arc | caf` with up to five values of f, from 0 to (n - 1)/2. The updates are projected on the
-    direction of each, and the highest lower median wins. If the result is shorter than this median, it is lengthened.
+    With `progress=true`, each mean must advance at least 3/4 of the way along a robust reference step. One that falls
+    short is moved along that step before its loss is computed, so the weights can add up to more than 1. The step does
+    not depend on the loss. It is one of the results of `arc | caf` with up to five values of f, from 0 to (n - 1)/2.
+    The updates are projected on the direction of each, and the highest lower median wins. A result with a smaller norm
+    is scaled up to this median.
 
     A loss of NaN or Inf counts as the highest. Of means with equal losses, the larger one wins, and then that of the
     first order. Updates with equal losses keep their order. If no mean has a finite loss, it raises an error.
 
     Pass `server_loss`, a function that returns one number. In a plain call it gets a possible result, in the form of
     one update: return the loss of your model after that update. In `Robust` and `Federation` it gets that model. In a
-    file, set `data.server_share`. The function is called at most 3n times, always with the same state of the global
-    random generators. The rule needs the memory of a few updates, for any n.
+    config file, set `data.server_share`. The function is called at most 3n times, always with the same state of the
+    global random generators. The rule needs the memory of a few updates, for any n.
     """
 
     name: ClassVar[str] = "loss_selection"
     needs_server_loss: ClassVar[bool] = True
     clip: float = param("largest norm of an update, as a multiple of the median norm", 3.0, ge=1)
-    progress: bool = param("whether the result must advance along a robust step; recommended", False, kw_only=True)
+    progress: bool = param(
+        "whether to enforce a minimum step, so that attackers cannot stall training; recommended", False, kw_only=True
+    )
 
     def produce(self, rows: AnyRows, *, server_loss: ServerLoss | None = None) -> list[Flat]:
         """Return the mean of the selected rows, plus the part of the robust step that it lacks."""

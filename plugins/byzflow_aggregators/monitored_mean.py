@@ -34,7 +34,7 @@ MIN_NORM = 1e-150  # so that ratios of norms are defined
 
 @dataclass(frozen=True)
 class MonitoredMean(Mixing):
-    """Take the mean, but clip unusual norms and exclude up to f senders that keep standing out. Needs n >= 2f + 1.
+    """Average the gradients, clipping unusual norms and excluding up to f persistent outliers. Needs n >= 2f + 1.
 
     It is made for data-parallel training, where healthy ranks read shuffled data: a rare sample reaches each of them
     sooner or later. It is not made for non-IID clients, or for updates with momentum. Pass its state,

@@ -35,7 +35,7 @@ class MVA(Mixing):
         The chosen rows share n - 2f rows with any set S of n - f honest ones. Neither mean is far from the mean of
         these.
         """
-        return Bounds(4 * compute_min_kappa(n, f), None, 0.5, "by the overlap of the chosen updates with S")
+        return Bounds(4 * compute_min_kappa(n, f), None, 0.5, "by the overlap of the chosen and the honest updates")
 
     def weights(self, gram: Gram) -> Tensor:
         """Return 1/(n - f) for the chosen rows."""

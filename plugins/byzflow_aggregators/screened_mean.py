@@ -52,25 +52,26 @@ class Shares(NamedTuple):
 
 @dataclass(frozen=True)
 class ScreenedMean(ScreenedMixing):
-    """Take the mean, but clip each array and exclude up to f clients that keep opposing the others. Needs n >= 2f + 1.
+    """Average updates, clipping each array and excluding up to f clients that keep opposing others. Needs n >= 2f + 1.
 
-    It is byzflow's own rule for the updates of federated learning. Pass its state to the next call: a single call
-    excludes nobody. Pass updates as named arrays, since a flat vector counts as one array.
+    The method is original to byzflow, and designed for federated learning. Exclusion needs several rounds, so in a
+    custom loop, pass the `state` that `explain` returns to the next call. Pass updates as named arrays, since a flat
+    vector counts as one array.
 
-    1. Each array of an update is limited to 1.5 times the (f + 1)-th largest L1, L2 and maximum norm of that array.
+    1. Each array of an update is clipped to 1.5 times the (f + 1)-th largest L1, L2 and maximum norm of that array.
     2. An update loses weight if it points against the majority's mean, or lies over twice as far from it as the
-       others. It also fades beyond 20 times the (f + 1)-th largest norm.
+       others. Its weight also decays once its norm exceeds 20 times the (f + 1)-th largest norm.
     3. A client is excluded while its recent updates have a clearly negative mean cosine with those of the others.
-       The same holds while they are concentrated on a few coordinates, or so large that they fade. It is still scored,
-       and returns when the evidence has faded.
+       The same holds while they are concentrated on a few coordinates, or exceed that norm. The client is still scored,
+       and returns once its updates are normal again.
     4. The weights are divided by their sum, but at least by n - f.
 
     In each array and each of the three norms, let B be the largest honest value. The result is at most 1.5 B, of which
     f attackers contribute at most 1.5 B f / (n - f). Proof: an (f + 1)-th largest value is at most B. This also holds
     if all excluded clients are honest, because their norms still count in step 1.
 
-    Directions are compared on 1,024 coordinates, which `sample_seed` chooses. It follows from all updates of the first
-    round, so that no client knows it. An attacker that learns it can evade the comparison, but not the bound.
+    Directions are compared on 1,024 coordinates, which `sample_seed` chooses. That seed is derived from all updates of
+    the first round, so that no client knows it. An attacker that learns it can evade the comparison, but not the bound.
 
     `sample_weights` and `declared_sizes` work as in clamped_mean. The bound is stated without them. A site with
     a large declared size is excluded only on stronger evidence.
@@ -81,7 +82,7 @@ class ScreenedMean(ScreenedMixing):
     f: int = faults()
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
-        note = f"no kappa; in each array, the result's norm is at most {MAX_NORM_RATIO:g} times the largest honest one"
+        note = f"no kappa; unweighted, each array's norm is at most {MAX_NORM_RATIO:g} times the largest honest one"
         return Bounds(breakdown=0.5, note=note)
 
     def starting_from(self, row: int) -> Self:

@@ -25,7 +25,7 @@ MAX_CANDIDATES = 9
 
 @dataclass(frozen=True)
 class ValidatedMean(ScreenedMean):
-    """Take screened_mean, unless leaving out other updates clearly lowers a validation loss. Needs n >= 2f + 1.
+    """Apply screened_mean, but drop up to f updates if that clearly lowers the validation loss. Needs n >= 2f + 1.
 
     The clipped updates are ordered by the loss of the mean without each. The candidates are the means without the 0 to
     f most harmful ones, so they may include an excluded client. The best replaces the result of screened_mean if its

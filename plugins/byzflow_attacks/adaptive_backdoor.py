@@ -43,14 +43,14 @@ class AdaptiveBackdoor(Backdoor):
 
     They train on the same batches with and without the trigger. With it, each step is damped along the input directions
     that honest clients leave alone. They add the difference of both updates to the honest mean, as long as the server
-    still gives them weight, up to `scale` median lengths. Each round tries two of three strengths of damping, and sends
-    the result that helps the trigger most. Trigger and options are those of `backdoor`.
+    still gives them weight, up to `scale` times the median norm. Each round tries two of three strengths of damping,
+    and sends the result that helps the trigger most. Trigger and options are those of `backdoor`.
 
     It does not protect the accuracy, which may fall far. Read `attack_success` together with it: a model that gives the
     label `target` to clean samples counts as a success, too.
 
-    It needs `byzflow run` or a sweep, and a star. A call of your own cannot train, and only scales `own`. That it fails
-    is no proof that a rule is safe: the trigger is fixed, and the search looks one round ahead.
+    It needs `byzflow run` or a sweep, with a server. A direct call cannot train, and only scales `own`. Its failure
+    does not prove that an aggregator is safe: the trigger is fixed, and the search looks one round ahead.
     """
 
     name: ClassVar[str] = "adaptive_backdoor"

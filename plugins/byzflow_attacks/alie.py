@@ -69,7 +69,7 @@ class ALIE(Attack, CoordinateWise):
 
     @property
     def min_senders(self) -> int:
-        """ddof + 1, or more if the quantile is outside (0, 1)."""
+        """ddof + 1, or more if the formula for z is undefined for this n and f."""
         return find_min_honest_count(self.z if self.knowledge == "omniscient" else 0.0, self.f, self.ddof + 1)
 
     def check(self, n: int) -> None:

@@ -17,13 +17,13 @@ from byzflow_attacks.directions import compute_combination_norm
 class AntiCGE(Attack, Mixing):
     """Send the negated sum of the h - f smallest honest updates, scaled to just below the f-th largest honest norm.
 
-    From Garfield (Guerraoui et al., DSN 2021). An aggregator that drops the f longest updates, such as cge, then keeps
+    From Garfield (Guerraoui et al., DSN 2021). An aggregator that drops the f largest updates, such as cge, then keeps
     all malicious ones and drops honest ones.
     """
 
     name: ClassVar[str] = "anti_cge"
     paper: ClassVar[str] = "https://arxiv.org/abs/2010.05888"
-    below: float = param("norm of the attack, relative to that of the f-th longest honest update", 0.99, gt=0, lt=1)
+    below: float = param("norm of the attack, relative to that of the f-th largest honest update", 0.99, gt=0, lt=1)
 
     @property
     def min_senders(self) -> int:

@@ -29,7 +29,7 @@ class Backdoor(ModelReplacement, PoisoningAttack):
     The trigger is the largest value of the data. It fills the lower right corner of an image, 3 x 3 pixels, or the last
     3 numbers of a table's row. Gu et al., 2017, https://arxiv.org/abs/1708.06733; with a scale Bagdasaryan et al.,
     AISTATS 2020. `byzflow run` and sweeps change the attackers' data, and measure how often the trigger works. In a
-    call of your own, `own` holds updates from such data.
+    direct call, `own` holds updates from such data.
 
     With `length=median`, the update passes norm-based defences. This requires a server and an omniscient attacker.
 

@@ -31,9 +31,9 @@ class PerReceiverAttack(Attack):
 class Isolation(PerReceiverAttack, Mixing):
     """Cancel the honest neighbours' contributions, so that gossip averaging returns the receiver's own model.
 
-    `dissensus` with epsilon = 1. The first row is the receiver's own half step, the others are its honest neighbours'.
-    The extra `weights` holds the receiver's mixing weights of these rows; the attackers weigh the rest of 1. Without
-    it, all n = h + f vectors weigh the same.
+    `dissensus` with epsilon = 1. The first input is the receiver's locally trained model, the others are its honest
+    neighbours'. The argument `weights` holds the receiver's mixing weights of these rows; the attackers have the
+    remaining weight. Without it, all n = h + f vectors weigh the same.
     """
 
     name: ClassVar[str] = "isolation"
@@ -56,11 +56,11 @@ class Isolation(PerReceiverAttack, Mixing):
 
 @dataclass(frozen=True)
 class Dissensus(Isolation):
-    """Send the vector that drives a receiver away from its neighbours: x_i - epsilon sum_j w_ij (x_j - x_i) / b_i.
+    """In gossip, send each receiver a model that pushes it away from its honest neighbours.
 
-    He, Karimireddy and Jaggi, 2022, https://arxiv.org/abs/2202.01545. b_i is the weight of the receiver's Byzantine
-    neighbours. Above epsilon = 1, a weighted mean drives the nodes apart. Rows and `weights` are those of
-    `isolation`.
+    He, Karimireddy and Jaggi, 2022, https://arxiv.org/abs/2202.01545. Receiver i gets x_i - epsilon sum_j w_ij (x_j -
+    x_i) / b_i, for models x and mixing weights w. b_i is the weight of its Byzantine neighbours. Above epsilon = 1, a
+    weighted mean drives the nodes apart. Rows and `weights` are those of `isolation`.
     """
 
     name: ClassVar[str] = "dissensus"

@@ -32,7 +32,7 @@ class FangKrum(Attack, RowsOperator):
     aliases: ClassVar[tuple[str, ...]] = ("stat_opt",)
     paper: ClassVar[str] = "https://arxiv.org/abs/1911.11815"
     vectors: ClassVar[tuple[str, ...]] = ("received",)
-    stop: float = param("smallest lambda to try", 1e-5, gt=0)
+    stop: float = param("smallest step to try", 1e-5, gt=0)
 
     @property
     def min_senders(self) -> int:

@@ -26,7 +26,7 @@ class MinMax(Attack, Mixing):
 
     name: ClassVar[str] = "min_max"
     paper: ClassVar[str] = "https://doi.org/10.14722/ndss.2021.24498"
-    direction: directions.Direction = param("direction p in which to leave the honest mean", "std")
+    direction: directions.Direction = param("perturbation direction: minus the honest std, unit mean or sign", "std")
 
     @property
     def min_senders(self) -> int:

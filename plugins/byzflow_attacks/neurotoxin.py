@@ -24,8 +24,8 @@ class Neurotoxin(Backdoor):
     that are largest in the mean of this round's honest updates. The paper's attacker does not see this mean, and has
     to estimate it. Trigger and other options are those of `backdoor`.
 
-    `byzflow run` and sweeps apply the mask after each local step, as the paper does. They need a star. Elsewhere it is
-    applied once, to the updates in `own`.
+    `byzflow run` and sweeps apply the mask after each local step, as the paper does. They need a server. Elsewhere it
+    is applied once, to the updates in `own`.
     """
 
     name: ClassVar[str] = "neurotoxin"

@@ -24,7 +24,7 @@ class OptALIE(SearchingAttack):
     name: ClassVar[str] = "opt_alie"
     paper: ClassVar[str] = "https://doi.org/10.14722/ndss.2021.24498"
     limit: float = param("maximum |z|", 20.0, gt=0)
-    evaluations: int = param("number of factors to try", 200, ge=20, le=100_000)
+    evaluations: int = param("number of attack strengths to try", 200, ge=20, le=100_000)
 
     @property
     def min_senders(self) -> int:
@@ -54,7 +54,7 @@ class OptIPM(SearchingAttack):
     name: ClassVar[str] = "opt_ipm"
     paper: ClassVar[str] = "https://doi.org/10.14722/ndss.2021.24498"
     limit: float = param("maximum |tau|", 20.0, gt=0)
-    evaluations: int = param("number of factors to try", 200, ge=20, le=100_000)
+    evaluations: int = param("number of attack strengths to try", 200, ge=20, le=100_000)
     target: float = param("multiple of the honest mean from which the result is moved away", 1.0, ge=1, le=1000)
 
     def search_worst_vector(self, candidates: Candidates) -> Search:

@@ -29,14 +29,16 @@ class ROP(Attack, Mixing):
     name: ClassVar[str] = "rop"
     paper: ClassVar[str] = "https://arxiv.org/abs/2208.09894"
     vectors: ClassVar[tuple[str, ...]] = ("center",)
-    pi: float = param("weight of the centre in the location", 1.0, ge=0, le=1)
-    lam: float = param("weight of the centre in the reference", 0.9, ge=0, le=1)
-    angle: float = param("degrees between the perturbation and the reference", 270.0)
-    z: Z = param("norm of the perturbation: a number, or a formula of alie", "quantile")
+    pi: float = param(
+        "weight of the previous aggregate, versus the honest mean, in the perturbed point", 1.0, ge=0, le=1
+    )
+    lam: float = param("weight of the previous aggregate in the training direction", 0.9, ge=0, le=1)
+    angle: float = param("degrees between the perturbation and the training direction", 270.0)
+    z: Z = param("norm of the perturbation: a number, or a formula as in alie", "quantile")
 
     @property
     def min_senders(self) -> int:
-        """1, or more if the quantile is outside (0, 1)."""
+        """1, or more if the formula for z is undefined for this n and f."""
         return find_min_honest_count(self.z if self.knowledge == "omniscient" else 0.0, self.f, 1)
 
     @property

@@ -73,7 +73,7 @@ class ShapeSearch(CourseAttack, RowsOperator):
 
     name: ClassVar[str] = "shape_search"
     vectors: ClassVar[tuple[str, ...]] = ("course", "direction", "origin")
-    memory: float = param("share of the earlier direction that stays in each round", 0.7, ge=0, lt=1)
+    memory: float = param("decay of the attack direction, per round", 0.7, ge=0, lt=1)
     evaluations: int = param("number of updates to try in a round; five times as many in the first", 7, ge=2, le=1000)
     knows_samples: bool = param("whether the attackers can compute the server's loss", False, kw_only=True)
 

@@ -16,17 +16,18 @@ from byzflow_attacks.dissensus import PerReceiverAttack
 
 @dataclass(frozen=True)
 class SparseIPM(PerReceiverAttack, SearchingAttack):
-    """Send the receiver's own vector minus a factor times the honest mean, with the factor fitted to the aggregator.
+    """In gossip, send the receiver's model minus the most harmful multiple of the honest mean.
 
-    Gaucher, Dieuleveut and Hendrikx, ICML 2025, https://arxiv.org/abs/2410.10418. The first row is the receiver's own
-    half step, the others are its honest neighbours'. `against` is the receiver's aggregator, and `against_state` may
-    hold its `weights`. The factor, of either sign, is the one that moves the result farthest from the mean.
+    Gaucher, Dieuleveut and Hendrikx, ICML 2025, https://arxiv.org/abs/2410.10418. The first input is the receiver's
+    locally trained model, the others are its honest neighbours'. `against` is the receiver's aggregator, and
+    `against_state` may hold its `weights`. The factor, of either sign, is the one that moves the result farthest from
+    the mean.
     """
 
     name: ClassVar[str] = "sparse_ipm"
     paper: ClassVar[str] = "https://arxiv.org/abs/2410.10418"
     limit: float = param("maximum absolute factor", 20.0, gt=0)
-    evaluations: int = param("number of factors to try", 20, ge=20, le=100_000)
+    evaluations: int = param("number of attack strengths to try", 20, ge=20, le=100_000)
 
     def get_direction_weights(self, candidates: Candidates) -> Tensor:
         """Return the mean of the rows, as weights."""
@@ -42,7 +43,7 @@ class SparseIPM(PerReceiverAttack, SearchingAttack):
 
 @dataclass(frozen=True)
 class SparseALIE(SparseIPM):
-    """Send the receiver's own vector minus a factor times the standard deviation, fitted to the aggregator.
+    """In gossip, send the receiver's model minus the most harmful multiple of the honest standard deviation.
 
     Gaucher, Dieuleveut and Hendrikx, ICML 2025, https://arxiv.org/abs/2410.10418. Rows, `against` and `against_state`
     are those of `sparse_ipm`.

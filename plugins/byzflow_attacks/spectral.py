@@ -15,11 +15,12 @@ from byzflow_attacks.dissensus import PerReceiverAttack
 
 @dataclass(frozen=True)
 class Spectral(PerReceiverAttack, Mixing):
-    """Send the vector that drives the two least connected parts of a graph apart: x_i + scale phi_i sum_j phi_j x_j.
+    """In gossip, send models that push the two least connected parts of the topology apart.
 
-    Gaucher, Dieuleveut and Hendrikx, ICML 2025, https://arxiv.org/abs/2410.10418. phi is the Fiedler vector of the
-    honest graph, `byzflow.topology.analysis.fiedler`. The first row is the receiver's own half step. The others are
-    those of all other honest nodes, and the extra `fiedler` holds phi in the order of the rows.
+    Gaucher, Dieuleveut and Hendrikx, ICML 2025, https://arxiv.org/abs/2410.10418. Receiver i gets x_i + scale phi_i
+    sum_j phi_j x_j, for models x. phi is the Fiedler vector of the honest graph, `byzflow.topology.analysis.fiedler`.
+    The first input is the receiver's locally trained model. The others are those of all other honest nodes, and the
+    argument `fiedler` holds phi in the order of the rows.
     """
 
     name: ClassVar[str] = "spectral"

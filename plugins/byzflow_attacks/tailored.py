@@ -16,19 +16,19 @@ from byzflow_attacks.candidates import Candidates, Search, SearchingAttack
 
 @dataclass(frozen=True)
 class DynOpt(SearchingAttack):
-    """Add gamma p to the honest mean, with the largest gamma at which `against` selects all attackers.
+    """Perturb the honest mean along `direction`, as far as the aggregator `against` still selects all attackers.
 
-    Shejwalkar and Houmansadr, NDSS 2021. p is -std, -mean/||mean|| ("unit") or -sign(mean). If the aggregator does not
-    select updates (trimmed_mean, geometric_median), gamma is the one that moves its result farthest. Pass the
-    aggregator's state as `against_state`. The authors' search starts at gamma = 10 or 3. Here `limit` is relative to
-    the spread of the honest updates, so that it means the same for every p and d.
+    Shejwalkar and Houmansadr, NDSS 2021. The vector is mean + gamma p, where p is -std, -mean/||mean|| ("unit") or
+    -sign(mean). If the aggregator does not select updates (trimmed_mean, geometric_median), gamma is the one that moves
+    its result farthest. Pass the aggregator's state as `against_state`. The authors' search starts at gamma = 10 or 3.
+    Here `limit` is relative to the spread of the honest updates, so that it means the same for every p and d.
     """
 
     name: ClassVar[str] = "dyn_opt"
     aliases: ClassVar[tuple[str, ...]] = ("agr_tailored",)
     paper: ClassVar[str] = "https://doi.org/10.14722/ndss.2021.24498"
-    direction: directions.Direction = param("direction p in which to leave the honest mean", "std")
-    limit: float = param("maximum length of gamma p, relative to the spread of the honest updates", 20.0, gt=0)
+    direction: directions.Direction = param("perturbation direction: minus the honest std, unit mean or sign", "std")
+    limit: float = param("maximum perturbation norm, relative to the spread of the honest updates", 20.0, gt=0)
 
     @property
     def min_senders(self) -> int:
@@ -53,11 +53,11 @@ class DynOpt(SearchingAttack):
 
 @dataclass(frozen=True)
 class HiddenVulnerability(SearchingAttack):
-    """Add gamma to one coordinate of the honest mean, or to all: the largest gamma at which `against` selects it.
+    """Shift one coordinate of the honest mean, or all, as far as the aggregator `against` still selects the result.
 
     El Mhamdi, Guerraoui and Rouault, ICML 2018, https://arxiv.org/abs/1802.07927. In high dimension, an update may be
-    far off in one coordinate and still near in norm. If the aggregator does not select updates, gamma is the one that
-    moves its result farthest.
+    far off in one coordinate and still near in norm. If the aggregator does not select updates, the shift is the one
+    that moves its result farthest.
     """
 
     name: ClassVar[str] = "hidden_vulnerability"

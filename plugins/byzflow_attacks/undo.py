@@ -80,9 +80,10 @@ class UndoingAttack(SearchingAttack, CourseAttack):
 class UndoProgress(UndoingAttack):
     """Search for the update that makes the aggregator `against` reverse recent honest progress the most.
 
-    The search is byzflow's own. It tries pushes along this course, from zero and from the honest mean, and varies the
-    best ones with the honest updates. Pass `against` and `against_state` as for opt_alie. The state is `course`: pass
-    the state of `explain` to the next call. Without it, only this round's mean counts.
+    The search is byzflow's own. It tries steps against the running mean of the honest updates, starting from zero and
+    from the honest mean, and perturbs the best ones with honest updates. Pass `against` and `against_state` as for
+    opt_alie. The state is `course`: pass the state of `explain` to the next call. Without it, only this round's mean
+    counts.
     """
 
     name: ClassVar[str] = "undo_progress"
@@ -108,8 +109,8 @@ class UndoProgress(UndoingAttack):
 class UndoSite(UndoingAttack):
     """Search for the update that makes the aggregator `against` reverse the largest site's recent updates the most.
 
-    It works as undo_progress. `sizes` has the number of samples behind each honest update. Without it, the longest
-    honest update of each round is undone.
+    It works as undo_progress. `sizes` has the number of samples behind each honest update. Without it, the largest
+    honest update of each round is reversed.
     """
 
     name: ClassVar[str] = "undo_site"

@@ -19,7 +19,8 @@ class Balance(OwnRowAggregator):
     """Mix the local model with the mean of the neighbours within a radius that shrinks over time. Needs no f.
 
     Fang et al., CCS 2024, https://arxiv.org/abs/2406.10416. A neighbour counts up to a distance of gamma exp(-kappa t /
-    rounds) times the own norm. Here t is the round. If no neighbour is that near, the own model stays.
+    rounds) times the local model's norm. Here t is the round. If no neighbour is that near, the local model is
+    unchanged.
     """
 
     name: ClassVar[str] = "balance"

@@ -37,7 +37,7 @@ class ClampedGossip(ClampedRule):
     2. Weights decay above a norm of 2q instead of 20q.
     3. The opposition threshold is 1.25 times as high, and its factor is cubed. Its unit is at most twice the norm of
        the local step, and at least 1% of the typical norm.
-    4. The weights are divided by their sum, but at least by 1 minus the weights of the f heaviest neighbours. The own
+    4. The weights are divided by their sum, but at least by 1 minus the weights of the f heaviest neighbours. The local
        model gets the rest.
     5. The result is clipped to the local model's norm or the (f + 1)-th largest model norm, whichever is larger.
 

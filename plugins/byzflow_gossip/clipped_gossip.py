@@ -18,8 +18,9 @@ class ClippedGossip(BoundedWeightMixing):
     """Clip each neighbour's difference from the local model to norm tau, then mix. Needs n >= 2f + 1.
 
     He, Karimireddy and Jaggi, 2022, https://arxiv.org/abs/2202.01545. If `tau` is not given, tau^2 = sum_S w_j r_j^2 /
-    b. S are the nearest neighbours, with all but the Byzantine weight b. The authors' code takes the second largest
-    distance for every b. The extra `weights` is the node's row of W; by default, all weights are equal.
+    b. Here w_j is a neighbour's weight and r_j its distance. S omits the farthest neighbours, of total weight b. The
+    authors' code takes the second largest distance for every b. The argument `weights` is the node's row of the mixing
+    matrix; by default, all weights are equal.
     """
 
     name: ClassVar[str] = "clipped_gossip"

@@ -18,8 +18,8 @@ class CSPlus(BoundedWeightMixing):
     """Clip the farthest neighbours, of total weight 2b, towards the local model, then mix. Needs n >= 2f + 1.
 
     Gaucher, Dieuleveut and Hendrikx, ICML 2025, https://arxiv.org/abs/2410.10418. The neighbours whose differences are
-    clipped have about twice the Byzantine weight b. The breakdown point in b/mu2 is nearly the best possible. The extra
-    `weights` is the node's row of W; by default, all weights are equal.
+    clipped have about twice the Byzantine weight b. The breakdown point in b/mu2 is nearly the best possible. The
+    argument `weights` is the node's row of the mixing matrix; by default, all weights are equal.
     """
 
     name: ClassVar[str] = "cs_plus"

@@ -18,8 +18,8 @@ class GTS(BoundedWeightMixing):
     """Discard the farthest neighbours, of total weight b, then mix. Needs n >= 2f + 1.
 
     Gaucher, Dieuleveut and Hendrikx, ICML 2025, https://arxiv.org/abs/2410.10418. It drops exactly the weight b, so the
-    last neighbour may count in part. The authors' code drops that neighbour whole. The extra `weights` is the node's
-    row of W; by default, all weights are equal.
+    last neighbour may count in part. The authors' code drops that neighbour whole. The argument `weights` is the node's
+    row of the mixing matrix; by default, all weights are equal.
     """
 
     name: ClassVar[str] = "gts"

@@ -20,8 +20,8 @@ class IOS(OwnRowAggregator):
     """Remove the neighbour farthest from the weighted mean, f times, then take the mean. Needs n >= 2f + 1.
 
     Wu, Chen and Ling, IEEE TSP 2023, https://arxiv.org/abs/2206.04568. Any f neighbours must weigh less than a third of
-    the neighbourhood. The node's own model is never removed. The extra `weights` is the node's row of W; by default,
-    all weights are equal.
+    the neighbourhood. The node's own model is never removed. The argument `weights` is the node's row of the mixing
+    matrix; by default, all weights are equal.
     """
 
     name: ClassVar[str] = "ios"

@@ -17,8 +17,8 @@ class RTC(BoundedWeightMixing):
     """Discard the farthest neighbours, of total weight b or more; clip the rest, then mix. Needs n >= 2f + 1.
 
     Yang and Ghaderi, AAAI 2024. The farthest neighbours are removed until their weight is b or more. The differences of
-    the others are clipped to tau, with tau^2 = sum_j w_j r_j^2 / b. The extra `weights` is the node's row of W; by
-    default, all weights are equal.
+    the others are clipped to tau, with tau^2 = sum_j w_j r_j^2 / b, for weights w_j and distances r_j. The argument
+    `weights` is the node's row of the mixing matrix; by default, all weights are equal.
     """
 
     name: ClassVar[str] = "rtc"

@@ -26,13 +26,15 @@ MAX_RING_NEIGHBOURS = 2
 class ScreenedGossip(ScreenedMixing):
     """Mix all models, but clip each array and exclude up to f neighbours that oppose the others. Needs n >= 2f + 1.
 
-    The rule is byzflow's own. It has the weights, the extras and the proven bound of clamped_gossip. The neighbours'
-    models minus `round_start` are clipped by array and scored as in screened_mean, on all their coordinates. An
-    excluded neighbour counts as missing, so the own model gets its weight. It is still scored, and returns by itself.
+    The method is original to byzflow. It has the weights, keyword arguments and proven bound of clamped_gossip. The
+    neighbours' models minus `round_start` are clipped by array and scored as in screened_mean, on all their
+    coordinates. An excluded neighbour counts as missing, so the local model gets its weight. It is still scored, and
+    returns by itself.
 
     `bridges` marks the neighbours that link the node to another cluster; a federation finds them in its graph. They
-    are clipped without fading, and not excluded for their direction: honest clusters pull such a node in opposite
-    ways. A node with only two neighbours excludes neither for its direction, since two exclusions split a ring.
+    are clipped but not down-weighted for their norm, and not excluded for their direction: honest clusters pull such a
+    node in opposite ways. A node with only two neighbours excludes neither for its direction, since two exclusions
+    split a ring.
 
     Pass the state to the next call. It has six numbers for each neighbour against which there is evidence.
     """

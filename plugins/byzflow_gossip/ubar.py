@@ -21,8 +21,8 @@ class UBAR(OwnRowAggregator):
     """Mix with the nearby neighbours whose loss on a local batch is no worse, or else the best one. Needs no f.
 
     Guo et al., 2020, https://arxiv.org/abs/2002.08569. The share rho of the neighbours that is nearest is tested. Those
-    whose loss is at most the own loss count, or else the best one. The extra `losses`, (n,), has the loss of each row's
-    model on the node's own batch. A federation gets it from the nodes' method `loss_of`.
+    whose loss is at most the local model's count, or else the best one. The argument `losses`, (n,), has the loss of
+    each row's model on the node's own batch. A federation gets it from the nodes' method `loss_of`.
     """
 
     name: ClassVar[str] = "ubar"

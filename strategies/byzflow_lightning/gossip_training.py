@@ -37,7 +37,7 @@ log = getLogger("byzflow")
 class GossipTraining(Federation):
     """Train a LightningModule on each node, and mix its model with those of its neighbours after each round.
 
-        training = GossipTraining(module, loaders, "k_regular:6", f=1)
+        training = GossipTraining(module, loaders, "k_regular:6", "auto", f=1)
         training.train(rounds=100)
         trained = training[0].learner.module
 
@@ -55,7 +55,8 @@ class GossipTraining(Federation):
     trainer : arguments of each node's Trainer, such as callbacks, precision or gradient_clip_val. Default: the module's
         device, no logs and no checkpoints. Without max_steps or max_epochs, `train(rounds)` sets the length. Only the
         first node writes logs and checkpoints. False trains as version 0.1 did: without a Trainer and without hooks,
-        and the optimizer starts anew in each round. None warns if that would be another training; `{}` does not.
+        and the optimizer starts anew in each round. None warns if the results would differ from version 0.1; `{}` does
+        not.
     test : a loader of (x, y) pairs, on which `forward` is evaluated.
     attackers : further, malicious nodes, such as `AttackNode("dissensus")`.
     settings : further arguments of `Federation`. With `supervision=Supervision(backend="process:")`, each node lives in

@@ -24,14 +24,14 @@ from byzflow.errors import ByzflowError
 @click.option("--plot", metavar="FILE", type=click.Path(path_type=Path), help="Save a picture of a Flower run.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of the table.")
 def command(file: Path, number: int | None, plot: Path | None, as_json: bool) -> None:
-    """Show the suspects of a run, from the JSON lines of FILE.
+    """Show the suspect participants in FILE, a Flower audit_file or Lightning's faults.jsonl.
 
     For a Flower run, it shows the weight of each node and its finding in the verdict. The suspects come first. The
-    column suspicion, from 0 to 1, counts only malformed replies and far updates with little weight. Silence never
-    raises it, and a low one proves nothing. Under the plain mean, only malformed replies raise it.
+    column suspicion, from 0 to 1, rises only with malformed replies and down-weighted outliers. Missing replies never
+    raise it, and a low value does not prove honesty. Under the plain mean, only malformed replies raise it.
 
     The column share is a node's average weight: 1 is an equal share. The column distance is its average distance from
-    the result: 1 is the median. The last numbers count its replies that were aggregated, were broken, or did not come.
+    the result: 1 is the median. The last numbers count its replies that were aggregated, malformed or missing.
 
     For the faults.jsonl of RobustDDP, RobustReducer or RankWatch, it shows each faulty rank with its host, its device,
     the evidence and the next step.

@@ -17,11 +17,11 @@ from byzflow.errors import ByzflowError
     short_help="Attack a Flower training, with several aggregators.",
     context_settings={"help_option_names": ["-h", "--help"]},
 )
-@click.option("--aggregator", "aggregators", metavar="SPEC", multiple=True, help="Only this aggregator or chain.")
-@click.option("--attack", "attacks", metavar="SPEC", multiple=True, help="Only this attack; also none and label_flip.")
+@click.option("--aggregator", "aggregators", metavar="SPEC", multiple=True, help="Run only this aggregator or chain.")
+@click.option("--attack", "attacks", metavar="SPEC", multiple=True, help="Run only this attack, label_flip, or none.")
 @click.option("--f", "f", metavar="N", type=int, default=3, show_default=True, help="Number of malicious clients.")
 @click.option("--rounds", metavar="N", type=int, default=25, show_default=True, help="Rounds of training.")
-@click.option("--clients", metavar="N", type=int, default=10, show_default=True, help="Number of all clients.")
+@click.option("--clients", metavar="N", type=int, default=10, show_default=True, help="Total number of clients.")
 @click.option("--seed", metavar="N", type=int, default=0, show_default=True, help="Random seed.")
 @click.option(
     "--out",
@@ -48,8 +48,8 @@ def command(
 ) -> None:
     """Train a small network on handwritten digits with Flower, under several attacks and with several aggregators.
 
-    Without options, a table compares the recommended aggregator, auto, with four others, under five attacks and none.
-    Further runs show auto with more malicious clients. --aggregator and --attack choose a column, a row or one
+    Without options, a table compares the recommended aggregator, auto, with four others, without attack and under five
+    attacks. Further runs show auto with more malicious clients. --aggregator and --attack choose a column, a row or one
     cell of the table. Both can be given more than once:
 
     \b

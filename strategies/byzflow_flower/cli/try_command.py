@@ -20,9 +20,11 @@ ATTACKS = ("none", "sign_flip(scale=4)", "alie(z=1.5)", GRADIENT_ATTACK)
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 @click.argument("app", type=click.Path(path_type=Path), default=Path())
-@click.option("--attack", "attacks", metavar="SPEC", multiple=True, help="Only this attack; also none.")
-@click.option("--aggregator", "aggregators", metavar="SPEC", multiple=True, help="Only this aggregator or chain.")
-@click.option("--clients", metavar="N", type=click.IntRange(2), default=10, show_default=True, help="All clients.")
+@click.option("--attack", "attacks", metavar="SPEC", multiple=True, help="Run only this attack, or none.")
+@click.option("--aggregator", "aggregators", metavar="SPEC", multiple=True, help="Run only this aggregator or chain.")
+@click.option(
+    "--clients", metavar="N", type=click.IntRange(2), default=10, show_default=True, help="Total number of clients."
+)
 @click.option("--f", "f", metavar="N", type=click.IntRange(1), default=2, show_default=True, help="Malicious clients.")
 @click.option("--run-config", metavar="SETTINGS", default="", help='As for flwr run: "num-server-rounds=3".')
 @click.option("--metric", metavar="NAME", help="The app's metric to show. Default: its accuracy, or else its loss.")
@@ -54,7 +56,7 @@ def command(
     jobs: int | None = None,
     on: str | None = None,
 ) -> None:
-    """Attack the Flower app in the folder APP (default: this one): unprotected, with the default and with auto.
+    """Attack the Flower app in the folder APP (default: .), unprotected and with the aggregators arc | caf and auto.
 
     Each run starts the app's own ServerApp and ClientApp, without Flower's simulation engine, in a temporary copy of
     the folder. A folder of more than 500 MB is not copied: the app then starts in an empty one. Files with an absolute

@@ -58,8 +58,8 @@ class GossipStrategy:
 
     A round has two exchanges. First, `train` sends each node its own model, as other strategies do. Then `query.mix`
     sends it the trained model and those of its neighbours, as `peer/<node id>`. The app answers this message after
-    `byzflow_flower.gossip_client(app, "auto", f=1)`, which sets each node's aggregator and f. This class is
-    no `Strategy`, because there is no global model, but `start` has the same arguments and result.
+    `byzflow_flower.gossip_client(app, "auto", f=1)`, which sets each node's aggregator and f. This class is not a
+    `Strategy`, because there is no global model, but `start` has the same arguments and result.
 
     The server does not judge models for the nodes. It relays replies with one ArrayRecord that is no larger than the
     initial model, and reports all others. If a node fails, is silent or sends an unreadable model, it continues from

@@ -54,40 +54,40 @@ WEIGH_EVERY_STEPS = 10  # where the ranks' weights cost another pass over the gr
 
 @internals.on_new_launcher(convert_launcher)
 class RobustRanks(Base):
-    """Train with DDP though up to f ranks are malicious or broken.
+    """A DDP strategy that tolerates up to f malicious or faulty ranks.
 
-        Trainer(strategy=RobustDDPStrategy(f=1), devices=4)
-        Trainer(strategy="robust_ddp", devices=4)            # the same
+        Trainer(strategy=RobustDDPStrategy("auto", f=1), devices=4)
+        Trainer(strategy="robust_ddp", devices=4)  # "arc | caf" with f=1
 
-    It protects gradients, buffers, learning rates, and the metrics by which callbacks and schedulers decide. A rank
+    It protects gradients, buffers, learning rates, and the metrics that callbacks and schedulers monitor. A rank
     whose step raises an error, or which has no data left, has no gradient in that step, and continues.
 
     Parameters
     ----------
-    aggregator : "auto" for the advised one, a spec such as "nnm | trimmed_mean", or an operator; by default
-        "arc | caf".
-    f : ranks that may be malicious or broken. The default aggregator needs 2f + 1 ranks.
-    trust : "shard" (each rank aggregates its share of the coordinates and is trusted) or "gather" (each rank
-        gets all gradients and trusts no other; n times the memory and the bytes).
-    audit : whether to compute each rank's weight. False saves the time. The log then reports only rejected or excluded
-        ranks and replicas that differ, and cannot warn of rare samples.
-    max_errors : the run ends after so many steps in a row, >= 1, in which one rank raises. It also ends if all ranks
-        have NaN or Inf in these steps.
-    audit_file : a file that gets the faults of the log as JSON lines, for `byzflow audit`. Default: `faults.jsonl` in
-        the Trainer's log folder. It is created at the first fault. A full disk loses lines, but ends no training.
+    aggregator : "auto" (recommended), a chain such as "nnm | trimmed_mean", or an operator. The default is "arc | caf",
+        for backward compatibility.
+    f : the number of malicious or faulty ranks to tolerate. Most aggregators need 2f + 1 ranks.
+    trust : with "shard", each rank is trusted to aggregate one shard of the gradients. With "gather", each rank
+        aggregates all gradients itself, at n times the memory and traffic.
+    audit : whether to compute each rank's aggregation weight. False is faster, but the log then reports only rejected,
+        excluded or diverged ranks, and cannot warn that rare samples are being clipped.
+    max_errors : the number of consecutive steps (>= 1) in which one rank may raise an exception, or all ranks have NaN
+        or Inf, before the run ends.
+    audit_file : the JSON Lines file in which faults are recorded, for `byzflow audit`. Default: `faults.jsonl` in
+        the Trainer's log folder. It is created at the first fault. Training continues if the disk is full.
         If an error ends the run, its rank writes the line itself. Ranks other than 0 then use this path or the
         Trainer's `default_root_dir`, on their own machine.
-    exclude_ranks : global ranks whose gradients never count, such as one with corrupt data. They are rejected in each
+    exclude_ranks : global ranks whose gradients are ignored, such as one with corrupt data. They are rejected in each
         step, and f stays the same. They still run, and their metrics count. They must be fewer than half of the ranks.
-    compare_every : steps from one comparison of the replicas to the next, >= 1; None never compares. A rank whose
-        weights or optimizer state differ from the majority's is named and healed. Each reduction counts as a step.
-        They are also compared at the end of `fit`, and before each checkpoint that no error or signal caused.
-    buffers : "select" takes one rank's value of each buffer, except for running statistics. "median" takes the median
-        of all floating-point buffers and leaves the others alone, as version 0.1 did. None is "select", and warns once
-        if f > 0 and such a buffer differs between the ranks.
-    metrics : "pooled" counts the samples of all ranks in metrics that do not steer the run. "trimmed" makes each logged
-        value the trimmed mean of the ranks' own values, as version 0.1 did; torchmetrics that only get `update`
-        stay pooled. None is "pooled", and warns once if f > 0 and the two differ by more than chance.
+    compare_every : steps (>= 1) between comparisons of the model replicas; None disables them. A rank whose parameters
+        or optimizer state differ from the majority's is reported and repaired. Each reduction counts as a step.
+        Replicas are also compared at the end of `fit`, and before checkpoints, except after an error or signal.
+    buffers : "select" uses the median of running statistics, and one rank's value of other buffers. "median" takes the
+        median of all floating-point buffers and leaves the others alone, as version 0.1 did. None is "select", and
+        warns once if f > 0 and such a buffer differs between the ranks.
+    metrics : "pooled" computes metrics over all ranks' samples, unless a callback or scheduler monitors them. "trimmed"
+        makes each logged value the trimmed mean of the ranks' own values, as version 0.1 did; torchmetrics that only
+        get `update` stay pooled. None is "pooled", and warns once if f > 0 and the two differ by more than chance.
     ddp : options of Lightning's DDPStrategy.
 
     Attributes

@@ -74,17 +74,18 @@ def client_app(
         rates and schedules start again in each round.
     proximal : whether to add FedProx's term `mu / 2 * norm(weights - received)**2` to the loss, if the server's config
         has `proximal-mu`. Pass False if the module adds this term itself. None adds it, and warns once.
-    deltas : whether to reply with changes instead of weights, for a server that adds them. `Robust` and Flower's own
-        strategies need weights.
-    buffers : handling of arrays that are no parameters, such as BatchNorm's statistics. "send" sends those of the
+    deltas : whether to reply with model deltas instead of weights, for a server that adds them. `Robust` and Flower's
+        own strategies need weights.
+    buffers : handling of non-parameter arrays, such as BatchNorm's statistics. "send" sends those of the
         trained model. "received" sends the received ones back, so that they reveal nothing about this node's data.
         "local" does so too, and this node trains and evaluates with its own buffers.
-    attack : attack of the malicious clients: a mod of `byzflow_flower.mods`, its name, or an attack on the own update.
+    attack : attack of the malicious clients: a mod of `byzflow_flower.mods`, its name, or an attack such as "ipm",
+        applied to the client's own update.
     f : number of malicious clients, which have the partition ids 0 to f - 1; or the name of a key in the run-config.
     poison : function from a batch to a poisoned batch, for `label_flip`.
     seed : seed of the random numbers, which also depend on the round and the partition. None sets no seed.
     count : function that returns the number of samples in a batch, for `num-examples`.
-    mods : further mods, which run outside of all others.
+    mods : additional Flower mods, which wrap all others.
 
     Returns
     -------

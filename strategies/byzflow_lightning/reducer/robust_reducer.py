@@ -63,7 +63,7 @@ NO_SCALE_WITH_FSDP = "with FSDP, robust reduction supports no loss scale: train 
 class RobustReducer(deprecated.RobustReducer):
     """Aggregate the gradients of all ranks robustly, where DDP or FSDP takes their mean.
 
-        reducer = RobustReducer(f=1)
+        reducer = RobustReducer("auto", f=1)
         fabric = Fabric(strategy="ddp", devices=4, callbacks=[reducer])      # or reducer.attach(ddp_model)
         ...
         fabric.backward(loss)                    # the gradients are now the aggregate, on every rank
@@ -77,23 +77,24 @@ class RobustReducer(deprecated.RobustReducer):
 
     Parameters
     ----------
-    aggregator : "auto" for the advised one, a spec such as "nnm | trimmed_mean", or an operator; by default
-        "arc | caf".
-    f : ranks that may be malicious or broken.
-    trust : "shard" (each rank aggregates its share of the coordinates and is trusted) or "gather" (each rank
-        gets all gradients and trusts no other; n times the memory and the bytes).
-    audit : whether to compute each rank's weight. False saves the time; then the record has rejected ranks alone.
-    audit_file : a file that gets the faults of the log as JSON lines, for `byzflow audit`. Default: none.
-    exclude_ranks : global ranks whose gradients never count, such as one with corrupt data. They are rejected in each
+    aggregator : "auto" (recommended), a chain such as "nnm | trimmed_mean", or an operator. The default is "arc | caf",
+        for backward compatibility.
+    f : the number of malicious or faulty ranks to tolerate.
+    trust : with "shard", each rank is trusted to aggregate one shard of the gradients. With "gather", each rank
+        aggregates all gradients itself, at n times the memory and traffic.
+    audit : whether to compute each rank's aggregation weight. False is faster, but `record` then lists only rejected
+        ranks.
+    audit_file : the JSON Lines file in which faults are recorded, for `byzflow audit`. Default: none.
+    exclude_ranks : global ranks whose gradients are ignored, such as one with corrupt data. They are rejected in each
         step, and f stays the same.
-    compare_every : steps from one comparison of the replicas to the next, >= 1; None never compares. A rank whose
-        weights or optimizer state differ from the majority's is named and healed. Each reduction counts as a step.
+    compare_every : steps (>= 1) between comparisons of the model replicas; None disables them. A rank whose parameters
+        or optimizer state differ from the majority's is reported and repaired. Each reduction counts as a step.
     aggregate_in : "backward" aggregates before `backward` returns. "reduce" leaves each rank its own gradient until
         `reduce`, which every step must then call, as in version 0.1; it needs DDP without `overlap`. None is
         "backward", and warns once if the loop changes gradients between the two calls.
-    buffers : "select" takes one rank's value of each buffer, except for running statistics. "median" takes the median
-        of all floating-point buffers and leaves the others alone, as version 0.1 did. None is "select", and warns once
-        if f > 0 and such a buffer differs between the ranks.
+    buffers : "select" uses the median of running statistics, and one rank's value of other buffers. "median" takes the
+        median of all floating-point buffers and leaves the others alone, as version 0.1 did. None is "select", and
+        warns once if f > 0 and such a buffer differs between the ranks.
 
     Attributes
     ----------

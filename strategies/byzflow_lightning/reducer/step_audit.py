@@ -69,7 +69,7 @@ class StepAudit:
 
 @dataclass
 class Record:
-    """Counts over many steps, by rank."""
+    """Per-rank totals of aggregation weights and rejections."""
 
     steps: int = 0
     skipped: int = 0

@@ -32,9 +32,9 @@ from byzflow_lightning.virtual_workers.step_loss import StepLoss, open_step_loss
 
 
 class VirtualWorkers(Callback):
-    """Callback that trains as n workers would, of which f are Byzantine.
+    """Callback that simulates n data-parallel workers in one process, of which f are Byzantine.
 
-        Trainer(callbacks=[VirtualWorkers(n=10, f=3, attack="alie")])
+        Trainer(callbacks=[VirtualWorkers(n=10, f=3, attack="alie", aggregator="auto")])
 
     In each training step the batch is divided among the workers, and each worker's gradient updates its momentum. The
     attack sees the momenta of the honest workers. The aggregate of all becomes the gradient of the step, which
@@ -66,7 +66,7 @@ class VirtualWorkers(Callback):
     attack : an attack on the honest workers' momenta, such as "alie", or an operator. "backdoor" poisons the Byzantine
         workers' batches, and logs in validation how often its trigger works, as `attack_success`. Batches are then
         (x, y), and the module returns scores. "one_answer" needs a `training_step` that computes a cross-entropy.
-    aggregator : "auto" for the advised one, a string such as "nnm | trimmed_mean", or an operator. Default:
+    aggregator : "auto" (recommended), a chain such as "nnm | trimmed_mean", or an operator. Default:
         "arc | caf", or the mean for f = 0.
         "mean" shows the effect of the attack on ordinary training.
     momentum : momentum of each worker, in [0, 1): m = momentum m + (1 - momentum) gradient, from m = 0. 0 means none.

@@ -54,7 +54,7 @@ SAMPLE_SIZE = 256  # coordinates of each parameter that are compared
 
 
 class RankWatch(Callback):
-    """Name the rank whose gradients are outliers, such as that of a faulty GPU.
+    """Detect silent data corruption: report ranks with outlying gradients, without changing the training.
 
         Trainer(strategy="ddp", devices=8, callbacks=[RankWatch()])     # or "fsdp", or ModelParallelStrategy
         Fabric(strategy="ddp", devices=8, callbacks=[RankWatch()])
@@ -66,13 +66,14 @@ class RankWatch(Callback):
     warning may come up to 32 passes later. `suspects`, the end of `fit`, an error in a Trainer and Python's exit report
     the rest. A process that is killed loses these last warnings.
 
-    It needs three ranks or more, and shuffled data. It finds no malicious rank, nor noise shorter than the gradient.
+    It needs three ranks or more, and shuffled data. It does not detect malicious ranks, or noise with a smaller norm
+    than the gradient.
 
     Parameters
     ----------
     every : backward passes from one comparison of all layers to the next, >= 1. It finds the weaker faults, such as a
         gradient of zero. That takes at least 20 comparisons with 3 to 7 ranks, and 10 with more ranks.
-    audit_file : a file that gets the faults of the log as JSON lines, for `byzflow audit`. Default: `faults.jsonl` in
+    audit_file : the JSON Lines file in which faults are recorded, for `byzflow audit`. Default: `faults.jsonl` in
         the log folder of a Trainer, else none. It is created at the first fault.
 
     Attributes
@@ -83,7 +84,7 @@ class RankWatch(Callback):
     >>> from lightning import Trainer
     >>> from lightning.pytorch.demos.boring_classes import BoringModel
     >>> trainer = Trainer(accelerator="cpu", devices=3, strategy="ddp_fork", max_steps=2, callbacks=[RankWatch()])
-    >>> trainer.fit(BoringModel())  # in a script, take strategy="ddp"
+    >>> trainer.fit(BoringModel())  # in a script, use strategy="ddp"
     """
 
     def __init__(self, every: int = 10, *, audit_file: str | PathLike[str] | None = None) -> None:
