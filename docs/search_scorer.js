@@ -12,7 +12,7 @@
     configuration: "toml yaml file keys options learning rate optimizer batch size local epochs dirichlet partition non iid custom model",
     data_files: "custom data tabular categorical encoding columns preprocessing normalization cifar cifar10 mnist femnist",
     experiments: "paper replicate results preset",
-    federation: "simulate connection firewall port parameter server checkpoint resume timeout deadline quorum straggler dropout hierarchical multiple machines",
+    federation: "simulate log metrics connection firewall port parameter server checkpoint resume timeout deadline quorum straggler dropout hierarchical multiple machines",
     flower: "integration tutorial example wrap strategy fedavg robust serverapp simulation deploy exclude malicious client",
     flower_reference: "strategy fedprox fedadam client sampling partial participation weighted size timeout checkpoint lora llm finetuning legacy free rider resume straggler dropout",
     from_flower: "krum multikrum bulyan fedmedian fedtrimmedavg replace builtin",
@@ -30,7 +30,7 @@
     operators: "list available supported builtin model poisoning krum median trimmed bulyan clipping sign flipping alie",
     papers: "grid search tuning multiple seeds compare plot results confidence interval dirichlet",
     plugin_details: "custom attack register state",
-    plugins: "plugin add new implement extend register",
+    plugins: "plugin add new implement extend register unit test",
     privacy: "opacus epsilon budget noise encryption homomorphic",
     python: "aggregate tensors gradients numpy state dict plain pytorch standalone without framework",
     questions: "error debug connection keras jax wandb kubernetes mobile compression quantization seed deterministic diverge batchnorm batch norm normalization memory tensorboard",
@@ -74,6 +74,7 @@
   // Word weights, relative to a match in the text.
   const TOPIC_WEIGHT = 1.5;
   const HEADING_WEIGHT = 1.2;
+  const NAME_WEIGHT = 0.1; // breaks ties, as between flower and from_flower
   const SYNONYM_WEIGHT = 0.7;
   // The API, the generated pages and the repository's files rank below the guides.
   const PAGE_WEIGHTS = { api: 0.7, api_extend: 0.6, "api/": 0.45, "commands/": 0.7, "operators/": 0.75, "repository/": 0.5 };
@@ -130,9 +131,10 @@
     const keywords = listStems(KEYWORDS[name] ?? "");
     const inText = scoreMatches(query, ({ word, pages }) => pages.has(page) || keywords.includes(word));
     const inTopic = scoreText(query, `${titles[page]} ${KEYWORDS[name] ?? ""}`.trim());
+    const inName = scoreMatches(query, ({ word }) => word === stem(name));
     const coverage = inText / scoreMatches(query, () => true);
     const pageWeight = PAGE_WEIGHTS[name.replace(/\/.*/, "/")] ?? 1;
-    const score = pageWeight * coverage * (inText + TOPIC_WEIGHT * inTopic + HEADING_WEIGHT * best.score);
+    const score = pageWeight * coverage * (inText + TOPIC_WEIGHT * inTopic + HEADING_WEIGHT * best.score + NAME_WEIGHT * inName);
     return [name, best.title, best.anchor, null, score, filenames[page], "text"];
   };
 
