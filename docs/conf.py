@@ -36,6 +36,7 @@ copybutton_prompt_is_regexp = True
 
 suppress_warnings = ["ref.python"]  # a class is found under its public name and under its module's
 default_role = "code"  # docstrings write `name`, as Markdown does
+smartquotes = False  # "auto" and --resume must survive copying
 autodoc_typehints = "signature"
 python_maximum_signature_line_length = 160  # longer signatures get one line per argument
 autodoc_member_order = "bysource"
