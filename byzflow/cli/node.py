@@ -79,11 +79,12 @@ def run_node(
     from byzflow.aggregation.participation import describe_default_aggregator
     from byzflow.common.last_evaluations import average_last_evaluations, format_last_evaluations
     from byzflow.config import config, schemas
-    from byzflow.config.deployment import deploy
+    from byzflow.config.deployment import deploy, list_earlier_reading
     from byzflow.config.device import describe_choice
     from byzflow.config.linear_model import find_coefficients
     from byzflow.config.typed_file import prefix_errors
     from byzflow.federation import monitors
+    from byzflow.federation.network.protocol import OtherReading
     from byzflow.federation.processes.description_agreement import Agreement
     from byzflow.federation.processes.process_roles import Server, make_process
     from byzflow.federation.round_report import RoundFile, has_failed_with_all_vectors
@@ -149,6 +150,12 @@ def run_node(
             if isinstance(process, Agreement):
                 process = asyncio.run(_run_until_sigterm(process, process.make_successor()))
             outcome = asyncio.run(_run_until_sigterm(process, process.run()))
+        except OtherReading:
+            earlier = list_earlier_reading(run_config)
+            if not earlier:
+                raise
+            log.info("the server reads the data differently; trying %s, as in byzflow 0.4", " and ".join(earlier))
+            return run_node(file, id, (*overrides, *earlier), keys, plain, as_json, log)
         except KeyboardInterrupt:
             log_verdict()
             log.info("stopped by the keyboard")

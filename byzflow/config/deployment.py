@@ -21,7 +21,7 @@ from byzflow.errors import FederationError, SpecError
 from byzflow.federation.federation import build_graph
 from byzflow.federation.network.description_frames import TERM, make_pending_contract
 from byzflow.federation.network.messages import SERVER, NodeId
-from byzflow.federation.network.protocol import ORDER_TERM, Contract, Term
+from byzflow.federation.network.protocol import ORDER_TERM, SPLIT_TERM, Contract, Term
 from byzflow.federation.processes.deployment import Address, Deployment, Pending
 from byzflow.federation.processes.node_process import DEFAULT_DEADLINE_S
 from byzflow.federation.processes.server_model import ServerModel
@@ -35,7 +35,7 @@ from byzflow.learning.description.schema import Description
 from byzflow.learning.metrics import list_metric_names
 from byzflow.learning.model_vector import ModelVector
 from byzflow.learning.optimizer import count_velocity_numbers
-from byzflow.learning.partitions import OWN
+from byzflow.learning.partitions import COLUMN, OWN
 from byzflow.learning.placement import move_module
 from byzflow.learning.sample_loss import SampleLoss
 from byzflow.topology.topology import Topology, fingerprint_graph_spec
@@ -62,8 +62,6 @@ def deploy(config: Config, graph: str, description: Description | None = None) -
             return _deploy_pending(resolved)
     run_plan = make_plan(config, graph, description)
     section, resolved, split = config.federation, run_plan.resolved, run_plan.learners.split
-    if resolved.config.data.split != config.data.split and not agrees_on_description(config):
-        log.warning('this run began with a split by rows: if people have several, workers need data.split = "rows"')
     operator, has_samples = resolved.aggregator, bool(len(split.train_y))
     run = _make_run(resolved, _make_graph(resolved), run_plan.rounds)
     run.server_trains = resolved.trains_server and (has_samples or operator.needs_server_update)
@@ -79,6 +77,8 @@ def deploy(config: Config, graph: str, description: Description | None = None) -
         return run_plan.learners.makers[int(id)]()
 
     terms = _collect_terms(resolved) | _collect_data_terms(config, split)
+    if _follows_split_of_run(config):
+        terms[SPLIT_TERM] = resolved.config.data.split or "person"
     contract = Contract(
         section.name,
         vector.schema_hash(),
@@ -106,6 +106,23 @@ def deploy(config: Config, graph: str, description: Description | None = None) -
         keep_checkpoints=section.keep_checkpoints,
         rounds_file=config.metrics.file,
     )
+
+
+def _follows_split_of_run(config: Config) -> bool:
+    """Return whether only the server's checkpoint knows this node's split. An agreed description would show it."""
+    return config.data.person is not None and config.data.split is None and not agrees_on_description(config)
+
+
+def list_earlier_reading(config: Config) -> list[str]:
+    """Return the overrides with which a worker reads its table as in version 0.4, to rejoin a run that began there."""
+    data = config.data
+    overrides = []
+    if _follows_split_of_run(config):
+        overrides.append("data.split=rows")
+    infers_columns = has_data_files(config) and data.description is None
+    if infers_columns and data.partition.startswith(COLUMN) and data.screening is None:
+        overrides.append("data.screening=sites")
+    return overrides
 
 
 def _list_site_metrics(run_plan: Plan) -> tuple[str, ...]:

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from byzflow.errors import ActorError, WireError
+from byzflow.errors import ActorError, FederationError, WireError
 from byzflow.federation.network.quantized import QuantizedVector, get_stored, quantize
 from byzflow.transport.link import Frame
 from byzflow.transport.wire import Limits
@@ -21,10 +21,17 @@ INFERRED_TERMS = ("data.classes",)
 """Terms that a node with its own data infers from them, unless they are set."""
 ORDER_TERM = "aggregation.order"
 """The term of peers that mix before they step. They send their model, and other peers their half step."""
+SPLIT_TERM = "data.split"
+"""The term of nodes that have `data.person`, and leave the split to the run. Only two such nodes compare it."""
+READING_TERMS = (SPLIT_TERM, "data.description", "data.samples")
 HEX_DIGITS = frozenset("0123456789abcdef")
 Term = str | int | float | None
 Check = Callable[["Contract", Any], str | None]
 """A function that returns the fault of a value; None if the value is valid."""
+
+
+class OtherReading(FederationError):
+    """Raised in a worker that the server refuses for one of READING_TERMS."""
 
 
 @dataclass(frozen=True)
@@ -77,6 +84,8 @@ class Contract:
             raise ActorError(f"this is run {self.run!r}, not {run[:40]!r}: is `run` equal in both files?")
         for name in {**self.terms, **terms}:
             ours, theirs = self.terms.get(name), terms.get(name)
+            if name == SPLIT_TERM and None in (ours, theirs):
+                continue
             if ours != theirs:
                 fix = "all nodes need the same file and data"
                 if name in INFERRED_TERMS:

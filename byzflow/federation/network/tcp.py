@@ -18,7 +18,7 @@ from byzflow.errors import ActorError, FederationError, LinkClosed, MailboxFull,
 from byzflow.federation.network.description_frames import DESCRIBE, find_other_stage, read_description, send_description
 from byzflow.federation.network.local import LocalNetwork, NodeMailbox, Traffic
 from byzflow.federation.network.messages import NodeId
-from byzflow.federation.network.protocol import BUSY, REGISTERED, Check, Contract
+from byzflow.federation.network.protocol import BUSY, READING_TERMS, REGISTERED, Check, Contract, OtherReading
 from byzflow.federation.network.quantized import get_stored, widen
 from byzflow.topology.topology import Topology
 from byzflow.topology.varying import Varying
@@ -327,7 +327,8 @@ class TcpNetwork:
                         await send_description(link, self.description)
                     raise LinkClosed(f"refused: {node} still waits for the description of the data")
                 case Frame(kind="refused", body=str(reason)) if self._give_up:
-                    raise FederationError(f"{node} refuses node {self.me}: {sanitize_text(reason, 500)}")
+                    error = OtherReading if reason.startswith(READING_TERMS) else FederationError
+                    raise error(f"{node} refuses node {self.me}: {sanitize_text(reason, 500)}")
                 case Frame(kind="refused" | "busy", body=str(reason)):
                     raise LinkClosed(f"refused: {sanitize_text(reason, 500)}")
                 case _:
