@@ -12,7 +12,7 @@ from torch import Tensor
 
 from byzflow.engine.extras import PerRow
 from byzflow.engine.screening import keeps_evidence
-from byzflow.operators import Operator
+from byzflow.operators import ROUND_START, Operator
 
 Layers = Mapping[str, Sequence[int]]
 """The name and shape of each array of a model, in the order in which its flat vector holds them."""
@@ -57,8 +57,13 @@ def split_extras(operator: Operator, extras: Mapping[str, Any], layers: Layers) 
 def split_attack_extras(attack: Operator, extras: Mapping[str, Any], layers: Layers) -> dict[str, Any]:
     """Return the extras of an attack that gets the honest vectors as layers, as its target does."""
     extras = split_extras(attack, extras, layers)
-    if "server_loss" in (state := extras.get("against_state", {})):
-        extras["against_state"] = {**state, "server_loss": partial(_call_with_flat_vector, state["server_loss"])}
+    state = dict(extras.get("against_state", {}))
+    if "server_loss" in state:
+        state["server_loss"] = partial(_call_with_flat_vector, state["server_loss"])
+    if ROUND_START in state:
+        state[ROUND_START] = split_layers(state[ROUND_START], layers)
+    if state:
+        extras["against_state"] = state
     if "own" in extras:
         extras["own"] = [split_layers(vector, layers) for vector in extras["own"]]
     return extras

@@ -196,7 +196,7 @@ class Candidates:
         """
         knows_loss = self.aggregator.needs_server_loss and "server_loss" in self.state
         if isinstance(self.stages[-1], ClampedMixing):  # its fences depend on the number of coordinates
-            return self._measure_result(self.aggregator(self._build_sent_rows(weights), **self.state))
+            return self._measure_rows(self._build_sent_rows(weights))
         if not self.is_gram_based and (self.aggregator.needs_matrices or knows_loss):
             return self._measure_on_whole_rows(weights)
         if not self.is_gram_based:
@@ -306,6 +306,10 @@ class Candidates:
         """Return the damage to an aggregator that cannot run on a sample of coordinates."""
         honest = torch.eye(self.rows.n, self.num_points, dtype=torch.float64)
         poisoned = Mixed([self.rows, *self.vectors], torch.cat([honest, weights.expand(self.f, -1)]))
+        return self._measure_rows(poisoned)
+
+    def _measure_rows(self, poisoned: AnyRows) -> float:
+        """Return the damage of these whole rows. An attacker that lacks the server's loss guesses it."""
         guess = {"server_loss": self._compute_distance_to_mean} if self.aggregator.needs_server_loss else {}
         return self._measure_result(self.aggregator(poisoned, **{**guess, **self.state}))
 
