@@ -13,14 +13,16 @@ from byzflow.config.typed_file import prefix_errors
 from byzflow.errors import SpecError
 from byzflow.federation.clusters import Clusters
 from byzflow.federation.network.messages import SERVER, NodeId
+from byzflow.federation.runtime.members import INLINE
 from byzflow.federation.runtime.validation import check_names, check_on_graph
 from byzflow.learning.description.schema import Description
 from byzflow.learning.linear_solver import LINEAR, LinearSolver
 from byzflow.learning.optimizer import OptimizerStep
 from byzflow.learning.partitions import OWN
 from byzflow.operators import Operator
+from byzflow.poisoning import PoisoningAttack
 from byzflow.registry.auto import RunKind, choose_rule, replace_auto
-from byzflow.registry.spec import parse_aggregator
+from byzflow.registry.spec import parse_aggregator, parse_attack
 from byzflow.topology.topology import Topology, topology
 from byzflow.topology.varying import Varying
 
@@ -138,8 +140,18 @@ class Resolved:
 
     @property
     def _can_validate(self) -> bool:
-        """Whether "auto" uses the server's share of the data. A ledger could not repeat such a round."""
-        return self.config.data.server_share is not None and self.config.federation.ledger is None
+        """Whether "auto" uses the server's share of the data. It does not where that would prevent the run."""
+        config = self.config
+        if config.data.server_share is None:
+            return False
+        if config.federation.ledger is not None:  # it could not repeat such a round
+            return False
+        has_remote_attackers = bool(self.byzantine) and config.nodes.backend != INLINE
+        return not (has_remote_attackers and any(map(_calls_server, self._list_attacks())))
+
+    def _list_attacks(self) -> list[str]:
+        names = self.config.attack.name
+        return [names] if isinstance(names, str) else [*names.values()]
 
     @property
     def f(self) -> int:
@@ -280,6 +292,15 @@ class Resolved:
         if self.exchange == "updates":
             return OptimizerStep(training.server_lr, training.server_momentum)
         return self.make_local_step()
+
+
+def _calls_server(attack: str) -> bool:
+    """Return whether an attack runs the server's aggregator. On a worker, it cannot reach the server's data."""
+    try:
+        operator = parse_attack(attack, own=True)
+    except SpecError:  # such as label_flip, which is no operator; a mistake is reported later, with its key
+        return False
+    return isinstance(operator, PoisoningAttack) and operator.needs_server
 
 
 def make_lr_schedule(training: TrainingSection, rounds: int = 1) -> Callable[[int], float] | None:

@@ -27,6 +27,13 @@ ADVISED: dict[RunKind, str] = {
     "linear": "arc | bounded_mean",
 }
 """The rule for f > 0, by the kind of run. With f = 0, it is the mean."""
+FALLBACKS = {
+    "validated_mean": "screened_mean",
+    "screened_mean": "clamped_mean",
+    "monitored_mean": "arc | caf",
+    "screened_gossip": "clamped_gossip",
+}
+"""The rule to use if a plugin has the name of a newer one. That plugin may have run with "auto" before."""
 STORED_KEY = "auto_rule"
 """The key of the rule in a checkpoint."""
 WORD = re.compile(r"""'[^']*'|"[^"]*"|[|(),=]|[^\s|(),='"]+""")
@@ -42,24 +49,41 @@ def choose_rule(spec: object, kind: RunKind, stored: str = "", *, has_validation
     """Return the rule of "auto" in a spec: the `stored` one of a resumed run, or the advised one; "" without "auto".
 
     A server that `has_validation` data uses them. Its two rules share their state, so a resumed run may switch.
-    Raises SpecError if a plugin has taken a name of the advised rule.
+    Raises SpecError if plugins have taken the names of the advised rule and of its fallbacks.
     """
     if not names_auto(spec):
         return ""
-    if stored and stored not in (ADVISED["server"], ADVISED["validated"]):
+    is_server_rule = stored in (ADVISED["server"], ADVISED["validated"])
+    if stored and not is_server_rule and not (stored in FALLBACKS and _is_hidden(stored)):
         return stored
-    if kind == "server" and has_validation:
+    if kind == "server" and has_validation and not _is_nested(str(spec)):
         kind = "validated"
     if kind == "ddp" and normalize_name(OWN_F.sub("", str(spec)).strip()) != AUTO:
         kind = "ddp chain"
-    for name in WORD.findall(ADVISED[kind]):
-        entry = installed().names.get(name)
-        if entry is not None and entry.package != GROUP:
-            raise SpecError(
-                f"auto takes byzflow's {name}, and package {entry.package} hides it: rename that operator, or name an "
-                "aggregator"
-            )
-    return ADVISED[kind]
+    rule = stored if _is_hidden(stored) else _avoid_plugins(ADVISED[kind])  # a fallback cannot take over its state
+    for name in filter(_is_hidden, WORD.findall(rule)):
+        raise SpecError(
+            f"auto takes byzflow's {name}, and package {installed().names[name].package} hides it: rename that "
+            "operator, or name an aggregator"
+        )
+    return rule
+
+
+def _is_hidden(name: str) -> bool:
+    entry = installed().names.get(name)
+    return entry is not None and entry.package != GROUP
+
+
+def _avoid_plugins(rule: str) -> str:
+    while rule in FALLBACKS and _is_hidden(rule):
+        rule = FALLBACKS[rule]
+    return rule
+
+
+def _is_nested(spec: str) -> bool:
+    """Return whether "auto" is inside an operator such as `layerwise`, where it gets no whole models to validate."""
+    starts = (stage.start() for stage in _find_auto_stages(spec, None))
+    return any(spec.count("(", 0, start) > spec.count(")", 0, start) for start in starts)
 
 
 def expand_auto(spec: str, rule: str, f: int | None, registry: Registry | None = None) -> str:
@@ -94,7 +118,8 @@ def replace_auto(aggregator: Spec, rule: str, f: int | None) -> Spec | str:
 
 def describe_choice(operator: object, rule: str, is_outdated: bool = False) -> str:
     """Return the line for the log that names the aggregator of a run with "auto"."""
-    if rule in ADVISED.values() and rule != ADVISED["single call"] and not is_outdated:
+    current = [_avoid_plugins(advised) for kind, advised in ADVISED.items() if kind != "single call"]
+    if rule in current and not is_outdated:
         return f'the aggregator "auto" takes {operator}'
     return f'the aggregator "auto" takes {operator}, as when this run began'
 

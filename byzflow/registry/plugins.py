@@ -158,10 +158,13 @@ class Registry:
         return tuple(schema for _, schema in results)
 
     def including(self, operators: Iterable[type[Operator]]) -> Registry:
-        """Return a registry that also has these classes, except those whose name is taken."""
-        new = tuple(
-            Entry(o, "aggregator", "none", "none") for o in operators if normalize_name(o.name) not in self.names
-        )
+        """Return a registry that also has these classes, except those whose name is taken and not in LATER_NAMES."""
+        new = []
+        for operator in operators:
+            name = normalize_name(operator.name)
+            known = self.names.get(name)
+            if known is None or (name in LATER_NAMES and known.operator is not operator):
+                new.append(Entry(operator, "aggregator", "none", "none"))
         return replace(
             self,
             entries=(*self.entries, *new),
