@@ -35,7 +35,6 @@ NOT_OF_LIBRARIES = {
     "byzflow_compat.byzpy.actors": {"_kind", "_methods", "_number", "_owns"},  # of byzflow's ActorRef
     "byzflow_compat.red.federations": {"_setup_train", "_train"},  # methods that users write
     "byzflow_lightning.ddp.metrics": {"_epoch_end"},  # the end of the names of hooks
-    "byzflow_lightning.reducer.deferred": {"_source"},  # an argument of RobustReducer.note_audit
     "byzflow_lightning.reducer.robust_reducer": {"_source"},
 }
 IN_OLD_PICKLES = {

@@ -10,7 +10,7 @@ from typing import Any, Self
 import torch.distributed as dist
 
 from byzflow.aggregation.participation import describe_default_aggregator
-from byzflow.registry.auto import STORED_KEY, choose_rule, describe_choice, expand_auto
+from byzflow.registry.auto import ADVISED, STORED_KEY, choose_rule, describe_choice, expand_auto
 
 log = getLogger("byzflow_lightning.auto")
 
@@ -47,7 +47,10 @@ class AutoChoice:
 
     def read_state(self, state: Mapping[str, Any]) -> Self:
         """Return the choice of the run that wrote a state. If that run named its aggregator, it is this choice."""
-        return replace(self, rule=str(state.get(STORED_KEY, self.rule)))
+        stored = str(state.get(STORED_KEY, self.rule))
+        if stored == ADVISED["ddp"]:  # it is this choice, or "auto" has become part of a chain, where it cannot run
+            return self
+        return replace(self, rule=stored)
 
     def log_choice(self, aggregator: object) -> None:
         """Log the rule as information. It is shown unless warnings are hidden, also if logging is not set up."""

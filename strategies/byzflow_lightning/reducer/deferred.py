@@ -83,7 +83,8 @@ class DeferredReduction:
         audit = buffer.aggregate(self._reducer.has_usable_gradient, scale, always)
         if audit is None:
             return False
-        self._reducer.note_audit(audit, buffer.group, buffer.scale, _source=buffer)
+        self._reducer.monitor.source = buffer
+        self._reducer.note_audit(audit, buffer.group, buffer.scale)
         has_scaler = self.loss_scale is not None
         # Where more than f ranks overflow, the scale may be too large; below 1 it is not the scale.
         if has_scaler and buffer.scale > 1 and len(audit.rejected) > self._reducer.withstands(buffer.group.size()):

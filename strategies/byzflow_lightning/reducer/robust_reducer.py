@@ -342,10 +342,10 @@ class RobustReducer(deprecated.RobustReducer):
     def _record_audit(self, audit: StepAudit) -> None:
         self._record.add(audit)
 
-    def note_audit(self, audit: StepAudit, group: Any, loss_scale: float = 1.0, *, _source: object = None) -> None:
+    def note_audit(self, audit: StepAudit, group: Any, loss_scale: float = 1.0) -> None:
         """Keep the audit of a reduction over a group or a mesh, and report its faults. Every rank must call this."""
         self.audit = audit
-        self.monitor.end_reduction(audit, group, self.has_usable_gradient, loss_scale, _source)
+        self.monitor.end_reduction(audit, group, self.has_usable_gradient, loss_scale)
         if self._sync_settings is not None:
             self._sync_settings.is_excluded = self.monitor.is_left_out()
 
@@ -406,12 +406,14 @@ class RobustReducer(deprecated.RobustReducer):
         for model in models:
             if isinstance(model, ShardReducer):
                 group = model.group if model.hybrid_mesh is None else model.hybrid_mesh
-                self.note_audit(model.collect_audit(str(self.aggregator)), group, _source=model)
+                self.monitor.source = model
+                self.note_audit(model.collect_audit(str(self.aggregator)), group)
                 self._record_audit(self.audit)
                 if self.audit.skipped:  # until the step: a later pass would add to an incomplete gradient
                     self._guard.set_blocked(model.model.parameters(), True)
             elif model.overlap is not None:
-                self.note_audit(model.overlap.audit, model.group, _source=model.overlap)
+                self.monitor.source = model.overlap
+                self.note_audit(model.overlap.audit, model.group)
                 self._record_audit(self.audit)
                 self._guard.set_blocked(model.parameters, self.audit.skipped)
             has_nan = self.is_loss_nan is not None and bool(self.is_loss_nan.read())

@@ -213,6 +213,7 @@ class ReductionMonitor:
     """
 
     _histories: HistoryEvidence | None = None
+    source: object = None  # the model or buffer whose gradient was reduced, until `end_reduction`
 
     def __init__(self, fault_log: FaultLog, exclude_ranks: Iterable[int], audit: bool) -> None:
         ranks = list(exclude_ranks) if isinstance(exclude_ranks, Iterable) else [None]
@@ -279,13 +280,9 @@ class ReductionMonitor:
         elif sample is not None:
             self._evidence[len(sample.source)].add_aggregation(sample, result)
 
-    def end_reduction(
-        self, audit: StepAudit, group: Any, is_usable: bool, loss_scale: float = 1.0, source: object = None
-    ) -> None:
-        """Report the faults of a reduction over a group or a mesh. Every rank must call this.
-
-        `source` is the model or the buffer whose gradient was reduced.
-        """
+    def end_reduction(self, audit: StepAudit, group: Any, is_usable: bool, loss_scale: float = 1.0) -> None:
+        """Report the faults of a reduction over a group or a mesh. Every rank must call this."""
+        source, self.source = self.source, None
         ranks = tuple(list_global_ranks(group))
         if ranks not in self._statistics:
             self._statistics[ranks] = RankStatistics(len(ranks), self._memory_steps)
