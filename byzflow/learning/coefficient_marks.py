@@ -47,6 +47,8 @@ def mark_lines(
         mark = SHRUNK
     else:
         mark = MOVED
+    if mark == EARLY and not solver.is_robust:  # with the plain mean, any other model than the pooled fit is marked
+        return dict.fromkeys(lines, mark)
     if fit is None or not len(fit.curvature):  # without standard errors, only the pooled fit itself is beyond doubt
         return {} if mark == SHRUNK else dict.fromkeys(lines, mark)
     distances = _measure_distances(compute_contrasts(description, with_missing), kept, last, solver, fit, test_loss)
