@@ -129,10 +129,9 @@ def _aggregate_weights(
     """
 
     def aggregate_with(policy: Policy) -> Any:
-        vectors = {name: records.select_weights(extras[name]) for name in operator.vectors if name in extras}
         if not records.weight_names:
             return {}
-        return _apply_operator(operator, records.weights, policy, missing, {**extras, **vectors})
+        return _apply_operator(operator, records.weights, policy, missing, records.select_extras(operator, extras))
 
     if nonfinite in ("reject", "raise"):
         with suppress(NonFiniteRows):

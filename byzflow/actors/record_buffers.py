@@ -39,14 +39,7 @@ class RecordBuffers:
 
     def select_weights(self, operator: Operator, extras: Mapping[str, Any]) -> dict[str, Any]:
         """Return the extras, in which each record, such as a centre, has lost its buffers."""
-        records = self._get_records(operator)
-        selected = dict(extras)
-        for name, value in extras.items():
-            if name in operator.vectors:
-                selected[name] = records.select_weights(value)
-            elif name in operator.memories and isinstance(value, list | tuple):
-                selected[name] = [records.select_weights(vector) for vector in value]
-        return selected
+        return self._get_records(operator).select_extras(operator, extras)
 
     def restore(self, operator: Operator, weights: Any, nonfinite: Nonfinite) -> Any:
         """Return the whole record with these aggregated weights, or several for a list of them."""

@@ -360,6 +360,8 @@ class _HeldRecords(HeldRows):
             all_arrays = HeldRows(self.pool, self.places, self._buffers.get_attack_layout(), self.n)
             return await all_arrays._run_operator(rule, None, nonfinite, audit, extras)
         weights = self._select_leaves(self._buffers.get_weight_names(rule))
+        if not weights.places:  # the records hold only buffers
+            return Aggregation(self._buffers.restore(rule, {}, nonfinite), str(rule), self.n)
         result = await weights._run_operator(rule, None, nonfinite, audit, self._buffers.select_weights(rule, extras))
         return replace(result, value=self._buffers.restore(rule, result.value, nonfinite))
 
@@ -373,8 +375,6 @@ class _HeldRecords(HeldRows):
             spans = tuple(Span(new_index[span.leaf], span.start, span.stop) for span in compress(place.spans, mask))
             if spans:
                 places.append(replace(place, spans=spans, leaf_mask=None if all(mask) else mask))
-        if not places:
-            raise RowsError("the updates hold only buffers, so the pool has nothing to do: call byzflow.aggregate")
         layout = replace(self.layout, leaves=tuple(self.layout.leaves[k] for k in kept))
         return HeldRows(self.pool, places, layout, self.n)
 

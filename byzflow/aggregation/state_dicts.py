@@ -86,6 +86,16 @@ class Records:
         buffers = self._rows[0].keys() - set(self.weight_names)
         return {name: array for name, array in _read_arrays(0, vector).items() if name not in buffers}
 
+    def select_extras(self, operator: Operator, extras: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the extras, in which each record, such as a centre, has lost its buffers."""
+        selected = dict(extras)
+        for name, value in extras.items():
+            if name in operator.vectors:
+                selected[name] = self.select_weights(value)
+            elif name in operator.memories and isinstance(value, list | tuple):
+                selected[name] = type(value)(map(self.select_weights, value))
+        return selected
+
     def find_constants(self) -> None:
         """Set aside the arrays with Inf that more than half of the rows have in common."""
         for name in self.weight_names:

@@ -81,8 +81,6 @@ def test_an_attack_changes_all_arrays_and_mistakes_are_refused():
         assert_close(await aggregate_over(pool, "alie(f=2)", states), byzflow.attack("alie(f=2)", states))
         with pytest.raises(RowsError, match="floating-point"):
             await aggregate_over(pool, "alie(f=2)", make_states())
-        with pytest.raises(RowsError, match="only buffers"):
-            await aggregate_over(pool, "median", states, buffer_names=["*"])
         with pytest.raises(SpecError, match="buffer_names"):
             await spread(pool, torch.ones(3, 2), buffer_names=[0])
 
