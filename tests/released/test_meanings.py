@@ -27,7 +27,8 @@ ACCEPTED: dict[tuple[str, ...], tuple[Any, str]] = {
     ),
     ("0.3.0", "stored_tables", "linear_is_the_pooled_fit", "yes"): (
         {"intercept": -6.17, "columns": {"dose": 2.6, "diet": {"fish": 0.0, "meat": 1.58, "plants": -0.44}}},
-        "the same fit: the reference is the first word in the alphabet, as for nodes, and no longer that of the file",
+        "a break of 0.4, which stays because undoing it would break 0.4's programs: the same fit has the first "
+        "category in sorted order as its reference. The run warns, and says how to choose one",
     ),
     ("0.3.0", "stored_tables", "linear_withstands_a_site"): (
         {
@@ -44,7 +45,10 @@ ACCEPTED: dict[tuple[str, ...], tuple[Any, str]] = {
         "it now settles at the pooled fit, with the reference word of nodes; federation.rounds = 60 stops as before",
     ),
 }
-"""(release, group, program, key, ...) -> today's figure, and the reason. CHANGELOG.md tells each of them."""
+"""(release, group, program, key, ...) -> today's figure, and the reason. CHANGELOG.md tells each of them.
+
+A new entry needs a new name, "auto", or a result that was wrong. Any other difference is a break, and must be fixed.
+"""
 
 FILES = sorted(FOLDER.glob(f"*/{MEANINGS}/*.json"))
 FIGURES = {(file.parents[1].name, file.stem): json.loads(file.read_text(encoding="utf-8")) for file in FILES}

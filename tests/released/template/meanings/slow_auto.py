@@ -4,6 +4,7 @@ from pathlib import Path
 
 from safetensors.torch import load_file
 
+import byzflow
 from byzflow_lightning import RobustDDP
 
 from .lightning_tools import Slope, make_loader, make_trainer
@@ -41,11 +42,19 @@ def fit(rank, epochs, checkpoint=None):
     return {"w": module.w, "rule": str(callback.reducer.aggregator)}
 
 
+def exclude_rank(rank):
+    """Rank 2 is faulty for 30 steps, and healthy until its exclusion has ended."""
+    ranks = {"strategy": "ddp", "devices": 3, "use_distributed_sampler": False}
+    trainer = make_trainer(max_epochs=1, callbacks=[RobustDDP("auto", f=1, audit_file="faults.jsonl")], **ranks)
+    trainer.fit(Slope(size=2), make_loader([GRADIENTS[rank]] * 30 + [GRADIENTS[0]] * 170))
+
+
 def store():
     write_visits(3)
     Path("star.toml").write_text(FILE)
     run_nodes("saved", 3)
     run_on_ranks(lambda rank: fit(rank, 1))
+    run_on_ranks(exclude_rank)
     for file in (Path("model.safetensors"), *Path().rglob("*.previous")):
         file.unlink()
 
@@ -59,3 +68,9 @@ def nodes_resume_from_a_kept_round_with_their_rule_and_split():
 @program
 def ranks_resume_with_their_rule():
     return {"ranks": run_on_ranks(lambda rank: fit(rank, 2, "ddp.ckpt"))}
+
+
+@program
+def fault_log_has_an_exclusion_and_its_end():
+    (finding,) = byzflow.make_verdict("faults.jsonl").findings
+    return {word: word in finding.evidence for word in ("excluded", "returned")}

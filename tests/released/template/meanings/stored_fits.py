@@ -15,6 +15,7 @@ model.name = "softmax"
 MATERIALS = ("steel", "brass", "copper", "nylon", "oak", "glass", "rubber", "zinc", "cork")
 RUNS = {
     "fit": ("model.name=linear", "aggregation.aggregator=auto", "aggregation.f=1", "model.keep=last"),
+    "probed": ("model.name=linear",),
     "people": ("data.person=patient", "data.validation=0.2", "data.standardize=[0.5, 2.0]"),
     "columns": ("data.name=batches",),
 }
@@ -45,6 +46,7 @@ def store():
     write_sites("batches", 4, "material", lambda k: MATERIALS[k % len(MATERIALS)])
     Path("run.toml").write_text(FILE)
     run("fit", 63)  # it ends during the search for the pooled fit
+    run("probed", 100)
     run("people", 2)
     run("columns", 2)
     for file in Path().rglob("*.previous"):
@@ -54,6 +56,11 @@ def store():
 @program
 def search_for_the_pooled_fit_resumes():
     return run("fit", 65, "--resume")["coefficients"]
+
+
+@program
+def plain_fit_keeps_its_curvature():
+    return run("probed", 100, "--resume")["coefficients"]
 
 
 @program

@@ -1,0 +1,134 @@
+"""Programs of version 0.4 that meet the names, the guards and the stateful "auto" of later versions."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+
+import pytest
+import torch
+
+import byzflow
+from byzflow.actors import ActorPool, ActorPoolConfig, aggregate_over
+from byzflow.config.build import build_federation
+from byzflow.config.config import parse_config
+from byzflow.errors import BrokenPlugin, SpecError
+from byzflow.graph import NodeScheduler, RobustOp, make_single_operator_graph
+from byzflow.registry.auto import choose_rule, describe_choice
+from byzflow_lightning import RobustReducer
+from tests.packaging.test_broken_plugins import install, rule, site  # noqa: F401 (a fixture)
+from tests.released.record import TEMPLATE
+from tests.released.releases import FOLDER, MEANINGS, program
+
+tools = program(TEMPLATE / MEANINGS / "tools.py")
+
+
+@pytest.mark.parametrize(
+    ("name", "kind", "fallback"),
+    [
+        ("screened_mean", "server", "clamped_mean"),
+        ("validated_mean", "validated", "screened_mean"),
+        ("screened_gossip", "gossip", "clamped_gossip"),
+        ("monitored_mean", "ddp", "arc | caf"),
+    ],
+)
+def test_auto_runs_beside_a_plugin_with_the_name_of_its_rule(name, kind, fallback, site) -> None:  # noqa: F811
+    install(site, "acme-rules", rule(name))
+    with pytest.warns(BrokenPlugin):
+        assert choose_rule("auto", kind) == fallback
+    assert choose_rule("auto", kind, stored=fallback) == fallback
+    assert "began" not in describe_choice(fallback, fallback)
+    assert type(byzflow.parse(name)).__module__ == "acme_rules"
+    with pytest.raises(SpecError, match="acme-rules hides it"):  # this run began before the plugin was installed
+        choose_rule("auto", kind, stored=name)
+
+
+def test_an_unregistered_class_keeps_a_later_name() -> None:
+    @dataclass(frozen=True)
+    class Own(byzflow.CoordinateWise):
+        name = "screened_mean"
+
+        def columns(self, x):
+            return x.mean(0)
+
+    assert byzflow.parse("screened_mean", registry=byzflow.installed().including([Own])) == Own()
+
+
+@pytest.mark.parametrize(
+    ("aggregator", "attack", "backend", "validates"),
+    [
+        ("layerwise(rule=auto)", "sign_flip", "inline", False),
+        ("gas(rule=nnm | auto, p=2)", "sign_flip", "inline", False),
+        ("auto", "opt_ipm(evaluations=20)", "inline", True),
+        ("auto", "adaptive_backdoor", "thread:", False),
+        ("clipping(c=1) | auto", "label_flip", "thread:", True),
+    ],
+)
+def test_auto_uses_the_share_of_the_server_only_where_it_can(aggregator, attack, backend, validates) -> None:
+    settings = {
+        "nodes": {"count": 4, "byzantine": 1, "backend": backend},
+        "data": {"name": "synthetic", "train": 100, "test": 20, "server_share": 0.1},
+        "model": {"name": "softmax"},
+        "attack": {"name": attack},
+        "aggregation": {"aggregator": aggregator},
+    }
+    federation = build_federation(parse_config(settings, "test"), "star")
+    assert not federation.train(1)[0].fault([3])
+    assert ("validated_mean" in federation.aggregator) == validates
+
+
+@pytest.mark.parametrize("aggregator", ["auto", "nnm | auto"])
+def test_an_attack_searches_against_auto_in_gossip(aggregator) -> None:
+    samples = torch.ones(8, 2), torch.zeros(8, dtype=torch.long)
+    nodes = [byzflow.LearnerNode(torch.nn.Linear(2, 2), samples) for _ in range(3)]
+    attacker = byzflow.AttackNode("opt_ipm(evaluations=20)")
+    history = byzflow.Federation([*nodes, attacker], "complete", aggregator, f=1, begin="copy").train(2)
+    assert [report.fault([3]) for report in history] == ["", ""]
+
+
+def test_ranks_that_began_with_auto_alone_resume_with_it_in_a_chain() -> None:
+    reducer = RobustReducer("layerwise(rule=auto)", f=1)
+    expected = reducer.aggregator
+    reducer.load_state_dict(RobustReducer("auto", f=1).state_dict())
+    assert reducer.aggregator == expected
+
+
+@pytest.mark.parametrize("names", [("weight", "norm.running_mean"), ("norm.running_mean",)])
+def test_pools_and_graphs_take_state_dicts_with_statistics_and_their_momenta(names) -> None:
+    rows = [dict.fromkeys(names, torch.full((2,), float(k))) for k in range(3)]
+    spec = "momentum | median"
+    graph = make_single_operator_graph(node_name="out", operator=RobustOp(spec), input_keys=["rows", "momentum"])
+
+    async def aggregate():
+        outputs = await NodeScheduler(graph).run({"rows": rows, "momentum": rows})
+        async with ActorPool(ActorPoolConfig("thread:", 2)) as pool:
+            return [outputs["out"], await aggregate_over(pool, spec, rows, momentum=rows)]
+
+    torch.testing.assert_close(asyncio.run(aggregate()), [rows[1], rows[1]])
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_a_reducer_may_override_note_audit(overlap) -> None:
+    audits = []
+
+    class Recording(RobustReducer):
+        def note_audit(self, audit, group, loss_scale=1.0):
+            audits.append(audit)
+            super().note_audit(audit, group, loss_scale)
+
+    def train(rank):
+        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
+        reducer = Recording("mean")
+        reducer.attach(model, overlap=overlap)
+        model(torch.ones(2)).sum().backward()
+        reducer.reduce(torch.optim.SGD(model.parameters(), lr=0.1))
+
+    tools.run_on_ranks(train, 1)
+    assert audits
+
+
+def test_an_early_round_of_the_plain_linear_fit_keeps_its_marks(tmp_path) -> None:
+    file = FOLDER / "0.4.0" / MEANINGS / "stored_fits" / "run.toml"
+    settings = "model.name=linear", "model.keep=best", f"model.file={tmp_path / 'model.safetensors'}"
+    result = tools.read_json("run", str(file), *(f"--set={setting}" for setting in settings))
+    assert result["coefficients"]["yes"]["marks"] == {"(intercept)": "early", "dose": "early"}
