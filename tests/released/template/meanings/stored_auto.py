@@ -47,7 +47,7 @@ def write_sweep(seeds):
 
 def train_workers(epochs, checkpoint=None):
     module = Slope(size=2)
-    trainer = make_trainer(max_epochs=epochs, callbacks=[VirtualWorkers(5, 1, "sign_flip(scale=4)", "auto")])
+    trainer = make_trainer(max_epochs=epochs, callbacks=[VirtualWorkers(5, 1, "sign_flip", "auto")])
     trainer.fit(module, make_loader(flower_tools.UPDATES * 2, batch_size=5), ckpt_path=checkpoint)
     return trainer, module
 

@@ -30,7 +30,7 @@ def train_clients(rounds, clients):
 
 def train_workers(epochs, checkpoint=None):
     module = Slope(size=2)
-    workers = VirtualWorkers(5, 1, "sign_flip(scale=4)", "auto", momentum=0.5)
+    workers = VirtualWorkers(5, 1, "sign_flip", "auto", momentum=0.5)
     trainer = make_trainer(max_epochs=epochs, callbacks=[workers])
     trainer.fit(module, make_loader(flower_tools.UPDATES * 2, batch_size=5), ckpt_path=checkpoint)
     return trainer, module
