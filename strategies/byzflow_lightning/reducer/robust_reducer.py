@@ -351,6 +351,11 @@ class RobustReducer(deprecated.RobustReducer):
 
     # Each backward pass that communicates
 
+    def _note_pass(self, source: object, audit: StepAudit, group: Any) -> None:
+        self.monitor.source = source
+        self.note_audit(audit, group)
+        self._record_audit(self.audit)
+
     def note_loss(self, loss: Tensor) -> None:
         """Let this rank's next gradient not count if its loss is NaN. For a loss on a GPU, the GPU decides that."""
         is_nan = loss.detach().isnan().any()
@@ -406,15 +411,11 @@ class RobustReducer(deprecated.RobustReducer):
         for model in models:
             if isinstance(model, ShardReducer):
                 group = model.group if model.hybrid_mesh is None else model.hybrid_mesh
-                self.monitor.source = model
-                self.note_audit(model.collect_audit(str(self.aggregator)), group)
-                self._record_audit(self.audit)
+                self._note_pass(model, model.collect_audit(str(self.aggregator)), group)
                 if self.audit.skipped:  # until the step: a later pass would add to an incomplete gradient
                     self._guard.set_blocked(model.model.parameters(), True)
             elif model.overlap is not None:
-                self.monitor.source = model.overlap
-                self.note_audit(model.overlap.audit, model.group)
-                self._record_audit(self.audit)
+                self._note_pass(model.overlap, model.overlap.audit, model.group)
                 self._guard.set_blocked(model.parameters, self.audit.skipped)
             has_nan = self.is_loss_nan is not None and bool(self.is_loss_nan.read())
             model.buffers.agree_on_values(self.has_usable_gradient and not has_nan, self.audit.skipped)
@@ -552,9 +553,7 @@ class RobustReducer(deprecated.RobustReducer):
         and another aggregator ignores it.
         """
         if self._auto is not None:
-            stored = self._auto.read_state(state)
-            if stored != self._auto:
-                self._take_stored_choice(stored)
+            self._take_stored_choice(self._auto.read_state(state))
         self._deferred.checkpoint.load_state_dict(state, self.aggregator)
         if self._is_attached():
             self._update_sync_settings()
@@ -566,13 +565,12 @@ class RobustReducer(deprecated.RobustReducer):
         """Let "auto" take the rule of a checkpoint, also after `attach`: all its rules run in the same ways."""
         aggregator = resolve_aggregator(stored.expand(), stored.f)
         self._auto = stored
-        if aggregator == self.aggregator:
-            return
-        self._deferred.clear_buffers()
-        self._set_aggregator(aggregator)
-        self.monitor.set_aggregator(aggregator)
-        if self._is_attached() and dist.get_rank() == 0:
-            stored.log_choice(aggregator)
+        if aggregator != self.aggregator:
+            self._deferred.clear_buffers()
+            self._set_aggregator(aggregator)
+            self.monitor.set_aggregator(aggregator)
+            if self._is_attached() and dist.get_rank() == 0:
+                stored.log_choice(aggregator)
 
     def _run_trial(self, group: dist.ProcessGroup, device: torch.device) -> None:
         """Try the aggregator once, so that an unfit one raises now, and note the keys of its state."""
