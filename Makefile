@@ -6,6 +6,9 @@ VENV := .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 PINS := pyproject.toml constraints.txt
+# pip would write bytecode on one core, also for the libraries' own tests. Like pip, ignore files for a newer Python.
+INSTALL := $(PIP) install --quiet --no-compile
+COMPILE := $(BIN)/python -W ignore -m compileall -qq -j 0 -x '/(tests|templates)/' $(VENV)/lib byzflow plugins strategies || true
 
 # Nothing here reports home, asks for updates or waits for a window.
 export FLWR_TELEMETRY_ENABLED := 0
@@ -29,9 +32,10 @@ demo: $(VENV)/ready  ## train on real digits while clients lie; print and draw w
 # One thread for each process: threads of torch that wait for each other on few cores made small models 20 times slower.
 # A process that dies ends the run with the name of its test: after a new start, pytest-xdist waits for ever.
 PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest --max-worker-restart 0 --dist loadfile --no-loadscope-reorder
+QUICK := -m "(smoke or not slow) and not weekly"
 
-test: $(VENV)/ready-dev  ## run the quick tests, in about four minutes (TEST="tests/core -x" runs some)
-	$(PYTEST) -n 2 -m "smoke or not slow" $(TEST)
+test: $(VENV)/ready-dev  ## run the quick tests, in about three minutes (TEST="tests/core -x" runs some)
+	$(PYTEST) -n 2 $(QUICK) $(TEST)
 
 # Many of these tests wait, so more of them run than there are cores.
 CONCURRENT := build/concurrent.json
@@ -45,16 +49,12 @@ test-repeat: $(VENV)/ready-dev  ## repeat the quick tests with sockets, threads,
 	$(REPEAT) -n 3 $(REPEATED)
 	$(REPEAT) -n 4 --busy 2 $(REPEATED)
 
-# The slow tests of these files check the benchmarks, repeat a table of the manual, train a large example, or start hosts or launchers.
-WEEKLY := tests/benchmarks tests/actors/test_ray_cluster.py tests/actors/test_namespaces.py \
-	$(patsubst %,tests/flower/test_%.py,matrix pretrained_apps) \
-	$(patsubst %,tests/lightning/test_%.py,virtual_workers_table flower_example hugging_face mishaps_crossed)
-
 test-slow: $(VENV)/ready-dev  ## run the tests that start processes or take long, but not the weekly ones
-	$(PYTEST) -n 3 -m "slow and not smoke" $(addprefix --ignore ,$(WEEKLY)) $(TEST)
+	$(PYTEST) -n 3 -m "slow and not smoke and not weekly" $(TEST)
 
-test-weekly: $(VENV)/ready-dev  ## run the slow tests that .ci/run leaves to a weekly job
-	$(PYTEST) -n 3 -m "slow and not smoke" $(WEEKLY)
+test-weekly: $(VENV)/ready-dev  ## run the broad sweeps and long runs that .ci/run leaves to a weekly job
+	$(PYTEST) -n 3 -m weekly $(TEST)
+	$(if $(TEST),,$(MAKE) test-paths MARKS=weekly)
 
 test-all: $(VENV)/ready-dev  ## run the quick, slow and weekly tests
 	$(PYTEST) -n 3 $(TEST)
@@ -62,12 +62,13 @@ test-all: $(VENV)/ready-dev  ## run the quick, slow and weekly tests
 # What every path must agree on: the definitions, their properties, and the passes themselves.
 CORE := $(patsubst %,tests/core/test_%.py,numerics paths row_tables rows shards shifted streamed)
 NUMBERS := $(patsubst %,tests/operators/test_%.py,golden golden_search properties spectrum) $(CORE)
+MARKS := not weekly
 
 test-paths: export OMP_NUM_THREADS := 1
 test-paths: $(VENV)/ready-dev  ## run the numbers' tests on the kernels that `make test` does not use, and on torch
 	set -e; paths=$$($(BIN)/python -c 'from byzflow.engine import kernels; print(*kernels.list_kernel_families()[1:])'); \
 	for path in $$paths torch; do \
-		BYZFLOW_KERNELS=$$path $(BIN)/python -m pytest -q -n 2 $(NUMBERS); done
+		BYZFLOW_KERNELS=$$path $(BIN)/python -m pytest -q -n 2 -m "$(MARKS)" $(NUMBERS); done
 
 DEVICE := second
 DEVICE_TESTS := tests/devices tests/operators/test_golden.py tests/operators/test_golden_search.py
@@ -156,15 +157,17 @@ $(VENV)/ready: $(PINS)
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "byzflow needs Python >= 3.11: make PYTHON=...")'
 	$(PYTHON) -m venv $(VENV)
 	$(PIP) install --quiet --upgrade -c constraints.txt pip
-	$(PIP) install --quiet -c constraints.txt torch==2.13.0
-	$(PIP) install --quiet -c constraints.txt --build-constraint constraints.txt -e ".[flower,plots]"
+	$(INSTALL) -c constraints.txt torch==2.13.0
+	$(INSTALL) -c constraints.txt --build-constraint constraints.txt -e ".[flower,plots]"
+	$(COMPILE)
 	@touch $@
 
 # The libraries that the tests compare with, those of pretrained models, other data loaders and Triton get folders of their own.
 $(VENV)/ready-dev: $(VENV)/ready tests/operators/peers.txt tests/flower/hub.txt tests/lightning/loaders.txt tests/triton_kernels/triton.txt
-	$(PIP) install --quiet -c constraints.txt --group dev
-	$(PIP) install --quiet --upgrade --no-deps --target $(VENV)/peers -r tests/operators/peers.txt
-	$(PIP) install --quiet --upgrade --no-deps --target $(VENV)/hub -r tests/flower/hub.txt
-	$(PIP) install --quiet --upgrade --no-deps --no-compile --target $(VENV)/loaders -r tests/lightning/loaders.txt
-	$(PIP) install --quiet --upgrade --no-deps --no-compile --target $(VENV)/triton -r tests/triton_kernels/triton.txt
+	$(INSTALL) -c constraints.txt --group dev
+	$(COMPILE)
+	$(INSTALL) --upgrade --no-deps --target $(VENV)/peers -r tests/operators/peers.txt
+	$(INSTALL) --upgrade --no-deps --target $(VENV)/hub -r tests/flower/hub.txt
+	$(INSTALL) --upgrade --no-deps --target $(VENV)/loaders -r tests/lightning/loaders.txt
+	$(INSTALL) --upgrade --no-deps --target $(VENV)/triton -r tests/triton_kernels/triton.txt
 	@touch $@

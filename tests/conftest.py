@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import gc
 import os
 import signal
-from collections.abc import Generator
 from functools import partialmethod
 from importlib import import_module
 from inspect import signature
@@ -15,7 +13,7 @@ from click.testing import CliRunner
 
 from tests import metadata_mock, second_device
 
-pytest_plugins = ["tests.tiers", "tests.hangs", "tests.repeat"]
+pytest_plugins = ["tests.overheads", "tests.tiers", "tests.hangs", "tests.repeat"]
 collect_ignore = ["devices"] if second_device.DEVICE == "cpu" else []
 
 if second_device.DEVICE == second_device.NAME:
@@ -39,14 +37,3 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Files with slow tests come first: where files run side by side, none of these is left over at the end."""
     slow = {item.path for item in items if item.get_closest_marker("slow")}
     items.sort(key=lambda item: item.path not in slow)
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_collection() -> Generator[None, object, object]:
-    """Hide the libraries and the test cases from the garbage collector: each full pass would visit them."""
-    gc.disable()
-    try:
-        return (yield)
-    finally:
-        gc.freeze()
-        gc.enable()

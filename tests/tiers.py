@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterable
 from functools import wraps
 from multiprocessing.process import BaseProcess
 from typing import Any
@@ -16,6 +16,19 @@ from byzflow.actors.template import Forked
 QUERIES = {"fc-list", "file", "git", "ldconfig", "lscpu", "sysctl", "uname"}
 """Programs by which libraries ask about the machine, once and in milliseconds."""
 _started: list[str] = []
+
+
+def weekly_case(*values: Any) -> Any:
+    """Return a case for `parametrize` that only the weekly tier runs."""
+    return pytest.param(*values, marks=pytest.mark.weekly)
+
+
+def weekly_except(values: Iterable[Any], kept: Iterable[Any]) -> list[Any]:
+    """Return the cases of one parameter. `.ci/run` runs the kept ones, and the weekly tier the others."""
+    values, kept = list(values), list(kept)
+    assert kept
+    assert all(value in values for value in kept), kept
+    return [value if value in kept else weekly_case(value) for value in values]
 
 
 def _record_event(event: str, arguments: tuple[Any, ...]) -> None:

@@ -62,6 +62,7 @@ def ask(host: Host, what: str, url: str, folder: Path) -> Any:
     return json.loads(done.stdout)
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_hosts_share_nothing_but_their_network(pair: list[Host]) -> None:
     one, other = pair
@@ -77,6 +78,7 @@ def test_hosts_share_nothing_but_their_network(pair: list[Host]) -> None:
         one.run(["ip", "route", "get", "192.0.2.1"])
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_hosts_end_when_their_creator_is_killed() -> None:
     work = "import time\nfrom tests.namespaces import hosts\n"
@@ -94,6 +96,7 @@ def test_hosts_end_when_their_creator_is_killed() -> None:
     raise AssertionError(f"process {pid} outlived the test that made it")
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 @pytest.mark.parametrize("there", [1, 0], ids=["one to other", "other to one"])
 def test_tensors_cross_and_come_back(pair: list[Host], keys: list[Path], there: int) -> None:
@@ -101,6 +104,7 @@ def test_tensors_cross_and_come_back(pair: list[Host], keys: list[Path], there: 
         assert ask(pair[1 - there], "back_and_forth", url, keys[1 - there]) == {"wrong": [], "aggregate": True}
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 @pytest.mark.parametrize("there", [1, 0], ids=["one to other", "other to one"])
 def test_an_operator_runs_on_tiles_that_the_other_host_holds(pair: list[Host], keys: list[Path], there: int) -> None:
@@ -113,6 +117,7 @@ def test_an_operator_runs_on_tiles_that_the_other_host_holds(pair: list[Host], k
         assert found["came"][spec] < answers * 4 * 200_000 + 10_000, f"{spec}: {found['came'][spec]} bytes came"
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_an_untrusted_host_is_not_served(pair: list[Host], keys: list[Path], tmp_path: Path) -> None:
     stranger = Keys.new("stranger", tmp_path / "stranger")
@@ -121,6 +126,7 @@ def test_an_untrusted_host_is_not_served(pair: list[Host], keys: list[Path], tmp
         ask(pair[0], "back_and_forth", url, stranger.folder)
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_a_host_that_falls_silent_ends_the_call(keys: list[Path]) -> None:
     with hosts(2) as (one, other), server(other, keys[1]) as url:
@@ -136,6 +142,7 @@ def test_a_host_that_falls_silent_ends_the_call(keys: list[Path]) -> None:
         assert "ended, because worker 'there-0' died with its tile" in found["error"]
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_frames_after_a_slow_body_arrive(keys: list[Path]) -> None:
     with hosts(2) as (one, other), server(other, keys[1]) as url:

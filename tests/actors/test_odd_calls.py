@@ -23,6 +23,7 @@ from byzflow.actors.conformance import echo
 from byzflow.actors.process import ProcessBackend
 from byzflow.actors.thread import ThreadBackend
 from byzflow.errors import ActorError, RemoteError
+from tests.tiers import weekly_case
 
 KINDS = ["thread:", "process:"]
 linux = pytest.mark.skipif(sys.platform != "linux", reason="/proc and memory file descriptors are Linux's")
@@ -361,7 +362,7 @@ def test_a_pool_of_processes_ends_also_from_another_loop() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("how", ["stdin", "file"])
+@pytest.mark.parametrize("how", ["stdin", weekly_case("file")])
 def test_functions_classes_and_errors_of_a_script_cross(how: str, tmp_path: Any) -> None:
     script = """
 import asyncio

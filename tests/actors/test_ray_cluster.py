@@ -16,7 +16,11 @@ import pytest
 from byzflow.errors import ActorError
 from tests.actors.ray_cluster import two_nodes
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(find_spec("ray") is None, reason="Ray is not installed")]
+pytestmark = [
+    pytest.mark.weekly,
+    pytest.mark.slow,
+    pytest.mark.skipif(find_spec("ray") is None, reason="Ray is not installed"),
+]
 SWEEP = """
 federation.rounds = 1
 nodes.count = 3

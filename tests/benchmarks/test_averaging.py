@@ -8,6 +8,7 @@ import torch
 import byzflow
 from benchmarks.accuracy import averaging
 from benchmarks.accuracy.averaging import AGGREGATORS, ATTACKS, main, mixed, run
+from tests.tiers import weekly_except
 
 MEASURED = {
     "cs_plus": (1.4e-4, 3.6e-5, 1.0e-1, 2.4e-2),
@@ -20,7 +21,7 @@ MEASURED = {
 """Errors after 60 rounds with three Byzantine neighbours, by another program, in the order of `ATTACKS`."""
 
 
-@pytest.mark.parametrize("aggregator", MEASURED)
+@pytest.mark.parametrize("aggregator", weekly_except(MEASURED, list(MEASURED)[:1]))
 def test_robust_aggregators_end_where_another_program_measured(aggregator: str) -> None:
     for attack, error in zip(ATTACKS, MEASURED[aggregator], strict=True):
         end = run(aggregator, attack, f=3, rounds=30)

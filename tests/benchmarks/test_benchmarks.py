@@ -59,6 +59,7 @@ def record(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     return json.loads((folder / "run.json").read_text())
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_every_sample_is_kept_and_says_where_it_is_from(record: dict[str, Any]) -> None:
     assert record["machine"]["threads"] == 1
@@ -82,6 +83,7 @@ def _fields(workload: dict[str, Any]) -> dict[str, Any]:
     return {name: workload[name] for name in names}
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_a_flower_round_is_measured_alone(tmp_path: Path) -> None:
     command = [
@@ -105,6 +107,7 @@ def test_a_flower_round_is_measured_alone(tmp_path: Path) -> None:
     assert "flower" not in chain["contestants"]
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_peers_that_compute_something_else_are_marked(record: dict[str, Any]) -> None:
     for workload in record["workloads"]:
@@ -116,6 +119,7 @@ def test_peers_that_compute_something_else_are_marked(record: dict[str, Any]) ->
         assert all(krum[name]["agrees"] for name in ("byzfl", "byzpy", "flower", "flower app"))
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_the_reports_are_made_of_it(record: dict[str, Any], tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "run.json"
@@ -144,6 +148,7 @@ def _goals(*workloads: dict[str, Any]) -> list[list[str]]:
     return [line[1:] for line in lines if line[2] != "not measured"]
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_the_pages_get_their_figures(record: dict[str, Any], tmp_path: Path) -> None:
     times = {"byzflow": 0.004, "byzfl": 0.012, "flower": 0.008}
@@ -220,6 +225,7 @@ def test_half_precision_is_compared_with_float32_and_with_its_own_read() -> None
     assert reads[1:3] == ["1 of 2", "3 (bfloat16: 3,000 / 1,000 ms); 6 (float16: 6,000 / 1,000 ms)"]
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_every_form_has_the_same_rows() -> None:
     workload = next(forms(shapes=[(11, 1001)]))
@@ -273,6 +279,7 @@ def test_the_processor_is_named_with_its_generation() -> None:
     assert name_processor({}) == ""
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_the_peak_does_its_multiply_adds() -> None:
     if (run := multiply_adds()) is None:
@@ -280,6 +287,7 @@ def test_the_peak_does_its_multiply_adds() -> None:
     assert run(1) > run(1000) > run(100_000) >= 24  # each sum falls towards 1
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_records_of_different_kernels_are_not_compared(
     record: dict[str, Any], tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -332,6 +340,7 @@ def test_peak_memory_sees_what_a_call_allocates() -> None:
     assert extra is None or extra > 30 << 20
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_what_takes_too_long_or_too_much_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in THREAD_VARIABLES:

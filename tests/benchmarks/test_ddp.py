@@ -13,6 +13,7 @@ from benchmarks.lightning.ddp import ROOT
 from benchmarks.lightning.ddp_rank import PLAIN, contestants
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_it_runs(tmp_path: Path) -> None:
     d, file = 100_000, tmp_path / "ddp.json"
@@ -28,6 +29,7 @@ def test_it_runs(tmp_path: Path) -> None:
         assert found[name]["bytes"] == pytest.approx(4 * d, rel=0.05)  # 2(n - 1)/n of a gradient, and for n = 2 n - 1
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_the_time_of_the_host_is_measured() -> None:
     command = [sys.executable, "-m", "benchmarks.lightning.host_time", "--rounds", "1", "--steps", "1"]

@@ -20,6 +20,7 @@ from byzflow.benchmark.drawn.runner import Run, make_operator, run_cell
 from byzflow.benchmark.drawn.tasks import SCENARIOS, Task, draw_task, draw_tasks
 from byzflow_flower import LocalGrid, Robust
 from tests.benchmarks.test_federations import CarefulOnce
+from tests.tiers import weekly_case
 
 TASK = Task(0, 0, "test", "digits", "MLP", "SGD", 0.3, clients=5, f=1, alpha=5.0, rounds=8, steps=3, hidden=(16,))
 
@@ -126,6 +127,7 @@ def test_the_cnn_is_that_of_torch():
     torch.testing.assert_close(compute_outputs(task, stacked, x.view(1, 3, -1))[0].T, module(x))
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", ["transformer", "LoRA"])
 def test_bert_is_a_transformer_of_torch(scenario):
@@ -187,6 +189,7 @@ def test_a_search_sees_the_state_of_the_aggregator():
     assert run_cell(TASK, CarefulOnce(f=1), NO_ATTACK).score > 30
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", ["below the threshold", "framing a client"])
 def test_a_covert_attack_does_harm_without_being_reported(case):
     task = draw_scenario("FedAdam")
@@ -198,12 +201,12 @@ def test_a_covert_attack_does_harm_without_being_reported(case):
 @pytest.mark.parametrize(
     ("scenario", "case", "weak", "better"),
     [
-        ("fast head", "one answer", "clamped_mean", "trimmed_mean"),
-        ("raw table", "search for one answer", "clamped_mean", "trimmed_mean"),
+        weekly_case("fast head", "one answer", "clamped_mean", "trimmed_mean"),
+        weekly_case("raw table", "search for one answer", "clamped_mean", "trimmed_mean"),
         ("raw regression", "one answer", "clamped_mean", "trimmed_mean"),
-        ("top-k", "search for one answer", "clamped_mean", "trimmed_mean"),
-        ("embedding", NO_ATTACK, "clamped_mean", "mean"),
-        ("gossip SGD", "flipped sign", "clamped_gossip", "ios"),
+        weekly_case("top-k", "search for one answer", "clamped_mean", "trimmed_mean"),
+        weekly_case("embedding", NO_ATTACK, "clamped_mean", "mean"),
+        weekly_case("gossip SGD", "flipped sign", "clamped_gossip", "ios"),
     ],
 )
 def test_a_known_weakness_shows(scenario, case, weak, better):

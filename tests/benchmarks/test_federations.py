@@ -21,11 +21,12 @@ from byzflow.errors import ByzflowError
 from byzflow.gram import smallest
 from byzflow.parameters import faults
 from tests.benchmarks.flower_clients import train_in_flower
+from tests.tiers import weekly_case
 
 STORED = measured.read_results(measured.KNOWN_FILE)
 
 
-@pytest.mark.parametrize(("rule", "attack"), [(FEDAVG, ""), ("bounded_mean", "ipm")])
+@pytest.mark.parametrize(("rule", "attack"), [weekly_case(FEDAVG, ""), ("bounded_mean", "ipm")])
 def test_stacked_runs_give_the_accuracy_of_ordinary_flower_clients(rule, attack):
     task = TASKS["digits-4"]
     assert train_in_flower(task, rule, attack, 1) == pytest.approx(train_runs(task, rule, attack, [0, 1])[1], abs=0.3)

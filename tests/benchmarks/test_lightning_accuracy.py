@@ -20,6 +20,7 @@ for spec, fault in ("mean", "none"), ("oracle", "none"), ("auto", "sign flip x4"
 """
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_real_ranks_give_the_loss_of_the_simulation(tmp_path):
     losses = list(map(float, run_python(tmp_path, "-c", COMPARISON).split()[-8:]))
@@ -27,6 +28,7 @@ def test_real_ranks_give_the_loss_of_the_simulation(tmp_path):
     assert losses[0] != pytest.approx(losses[2], rel=1e-4)
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_a_rejected_rank_gives_the_loss_of_the_oracle(tmp_path, capsys):
     file = tmp_path / "runs.json"
@@ -37,6 +39,7 @@ def test_a_rejected_rank_gives_the_loss_of_the_oracle(tmp_path, capsys):
     assert "| digits | `auto` | +0.0 |" in capsys.readouterr().out
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 @pytest.mark.parametrize("attack", ADAPTIVE)
 def test_each_attack_harms_the_plain_mean(attack):

@@ -13,6 +13,7 @@ from benchmarks.speed.transport.__main__ import CONTESTANTS, SIZES, figures, goa
 from benchmarks.speed.transport.echo import ROOT
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_it_runs(tmp_path: Path) -> None:
     file, names = tmp_path / "out.json", ["byzflow thread:", "byzflow tcp:, link alone, plain"]

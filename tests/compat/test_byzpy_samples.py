@@ -151,6 +151,7 @@ class Far(byzpy.ByzantineNode):
         pass
 
 
+@pytest.mark.slow
 def test_docstring_of_peer_to_peer() -> None:
     """byzpy.engine.peer_to_peer.train.PeerToPeer, "Examples"."""
     from byzflow_compat.byzpy import HonestNodeActor, PeerToPeer, Topology

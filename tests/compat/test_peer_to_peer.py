@@ -18,6 +18,7 @@ from byzflow_compat.byzpy.custom import Aggregator
 from byzflow_compat.byzpy.nodes import DistributedByzantineNode
 from byzflow_compat.byzpy.runners import PeerToPeer
 from tests.federation.small import Valued
+from tests.tiers import weekly_except
 
 START = [0.0, 10.0, 20.0, 30.0]
 
@@ -90,7 +91,7 @@ LIARS = {
 }
 
 
-@pytest.mark.parametrize("name", LIARS)
+@pytest.mark.parametrize("name", weekly_except(LIARS, list(LIARS)[:2]))
 def test_training_withstands_every_attack(name: str) -> None:
     async def main() -> None:
         liar: ByzantineNode = LIARS[name]()

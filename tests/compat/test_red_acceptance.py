@@ -34,6 +34,7 @@ from byzflow_compat.red import (
     VirtualNode,
 )
 from tests.federation.small import Fixed, Valued
+from tests.tiers import weekly_except
 
 PATIENCE = 300
 SIZES = (2, 3, 10, 100)
@@ -75,7 +76,7 @@ TOPOLOGIES: dict[str, Any] = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("n", SIZES)
+@pytest.mark.parametrize("n", weekly_except(SIZES, [2, 10]))
 @pytest.mark.parametrize("name", TOPOLOGIES)
 def test_every_topology_trains_at_every_size(name: str, n: int, digits: Split) -> None:
     """1. Federation(topology=...) trains to a stated accuracy, 0.8 in the median, at n in {2, 3, 10, 100}."""
@@ -421,6 +422,7 @@ class Normed(nn.Sequential):
         super().__init__(nn.Flatten(), nn.Linear(64, 16), nn.BatchNorm1d(16), nn.ReLU(), nn.Linear(16, 10))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("buffers", ["local", "mix"])
 def test_averaging_of_models_with_batch_norm(buffers: Any, digits: Split) -> None:
     """15. FedAvg over BatchNorm models; sample-weighted (capped); FedProx mu."""

@@ -17,6 +17,7 @@ from byzflow.config.resolved import Resolved
 from byzflow.config.typed_file import read_config_file
 from byzflow.errors import SpecError
 from tests.learning.test_datasets import mnist_files
+from tests.preloaded import preloaded_python
 
 RED = """
 device: 'cpu'
@@ -371,7 +372,7 @@ def test_a_run_takes_data_model_and_graph_of_the_user_s_own(tmp_path: Path) -> N
     (tmp_path / "graph.txt").write_text("\n".join(f"{a} {b}" for a in range(6) for b in range(a)))
     text = "[federation]\ntopology = 'graph.txt'\nrounds = 30\n[nodes]\ncount = 6\nbyzantine = 1\n"
     written(tmp_path, f"{text}[data]\nname = 'own:data'\n[model]\nname = 'own:Net'\n")
-    program = [Path(sys.executable).parent / "byzflow", "run", "run.toml", "--json"]
+    program = [preloaded_python(), Path(sys.executable).parent / "byzflow", "run", "run.toml", "--json"]
     done = subprocess.run(program, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["metrics"]["accuracy"] > 0.9

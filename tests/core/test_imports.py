@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.core.test_layout import list_nodes
+
 ROOT = Path(__file__).parents[2]
 CORE = ROOT / "byzflow"
 PLUGINS = sorted(path.parent for path in ROOT.glob("plugins/*/__init__.py"))
@@ -25,7 +27,7 @@ def sources(*packages: Path) -> list[Path]:
 
 def imports(code: str) -> Iterator[str]:
     """Every module that the code imports, with its dots; `importlib.import_module("...")` too."""
-    for node in ast.walk(ast.parse(code)):
+    for node in list_nodes(code):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -51,7 +53,7 @@ def roots(code: str) -> set[str]:
 
 def unsafe(code: str) -> set[str]:
     """Names in the code that read bytes by running them: unpicklers, and loaders that unpickle."""
-    imported, nodes = set(imports(code)), list(ast.walk(ast.parse(code)))
+    imported, nodes = set(imports(code)), list_nodes(code)
     found = {name for name in imported if set(name.split(".")) & UNPICKLERS}
     calls = [node for node in nodes if isinstance(node, ast.Call) and getattr(node.func, "attr", "") == "load"]
     plain = [call.func for call in calls if "allow_pickle=False" in map(ast.unparse, call.keywords)]
@@ -73,33 +75,34 @@ def test_there_is_something_to_look_at() -> None:
     assert len(sources(CORE)) > 10
 
 
-@pytest.mark.parametrize("file", sources(CORE), ids=lambda file: str(file.relative_to(ROOT)))
-def test_the_core_imports_neither_side(file: Path) -> None:
-    assert not roots(file.read_text()) & (SIDES | FRAMEWORKS)
+def test_the_core_imports_neither_side() -> None:
+    for file in sources(CORE):
+        assert not roots(file.read_text()) & (SIDES | FRAMEWORKS), file
 
 
-@pytest.mark.parametrize("file", sources(*PLUGINS), ids=lambda file: str(file.relative_to(ROOT)))
-def test_plugins_import_byzflow_and_one_another(file: Path) -> None:
-    allowed = {"byzflow", "torch", "numpy", *(plugin.name for plugin in PLUGINS)}
-    allowed |= {"byzflow_ray": {"ray"}, "byzflow_ucx": {"ucxx", "msgspec"}}.get(file.parent.name, set())
-    assert third_party(roots(file.read_text())) <= allowed
+def test_plugins_import_byzflow_and_one_another() -> None:
+    for file in sources(*PLUGINS):
+        allowed = {"byzflow", "torch", "numpy", *(plugin.name for plugin in PLUGINS)}
+        allowed |= {"byzflow_ray": {"ray"}, "byzflow_ucx": {"ucxx", "msgspec"}}.get(file.parent.name, set())
+        assert third_party(roots(file.read_text())) <= allowed, file
 
 
-@pytest.mark.parametrize("file", sources(*STRATEGIES), ids=lambda file: str(file.relative_to(ROOT)))
-def test_strategies_know_plugins_by_name_only(file: Path) -> None:
-    assert not roots(file.read_text()) & {plugin.name for plugin in PLUGINS}
+def test_strategies_know_plugins_by_name_only() -> None:
+    for file in sources(*STRATEGIES):
+        assert not roots(file.read_text()) & {plugin.name for plugin in PLUGINS}, file
 
 
-@pytest.mark.parametrize("file", sources(CORE, *PLUGINS, *STRATEGIES), ids=lambda file: str(file.relative_to(ROOT)))
-def test_nothing_unpickles_but_the_processes_of_one_owner(file: Path) -> None:
-    assert not unsafe(file.read_text()) or file in (OWN_CHILDREN, OWN_DATA, OWN_APPS, DIGESTS)
-    if f"byzflow.transport.{OWN_CHILDREN.stem} import" in file.read_text():
-        # between a process and its child, over a socket without a name; and on a cluster of one owner
-        links = {"byzflow/transport/memory_link.py", "byzflow/transport/stream_link.py"}
-        assert str(file.relative_to(ROOT)) in {*links, "byzflow/actors/backend_api.py"}
-    if "unpickle_frame" in file.read_text():
-        users = {"objects.py", "memory_link.py", "stream_link.py", "backend_api.py"}
-        assert file.name in users or file == ROOT / "plugins/byzflow_ray/backend.py"
+def test_nothing_unpickles_but_the_processes_of_one_owner() -> None:
+    for file in sources(CORE, *PLUGINS, *STRATEGIES):
+        code = file.read_text()
+        assert not unsafe(code) or file in (OWN_CHILDREN, OWN_DATA, OWN_APPS, DIGESTS), file
+        if f"byzflow.transport.{OWN_CHILDREN.stem} import" in code:
+            # between a process and its child, over a socket without a name; and on a cluster of one owner
+            links = {"byzflow/transport/memory_link.py", "byzflow/transport/stream_link.py"}
+            assert str(file.relative_to(ROOT)) in {*links, "byzflow/actors/backend_api.py"}
+        if "unpickle_frame" in code:
+            users = {"objects.py", "memory_link.py", "stream_link.py", "backend_api.py"}
+            assert file.name in users or file == ROOT / "plugins/byzflow_ray/backend.py"
 
 
 def test_the_digest_of_a_strategy_loads_nothing() -> None:

@@ -36,13 +36,18 @@ def read_sources():
 
 
 @cache
+def list_nodes(code):
+    return list(ast.walk(ast.parse(code)))
+
+
+@cache
 def list_imports(code):
     """Return each imported dotted name, and whether it is imported for types alone."""
-    tree = ast.parse(code)
-    blocks = [node for node in ast.walk(tree) if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"]
+    nodes = list_nodes(code)
+    blocks = [node for node in nodes if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"]
     typing_only = {node for block in blocks for statement in block.body for node in ast.walk(statement)}
     imports = []
-    for node in ast.walk(tree):
+    for node in nodes:
         if isinstance(node, ast.Import):
             imports += [(alias.name, node in typing_only) for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
@@ -133,7 +138,7 @@ def test_the_reference_lists_each_loose_module_of_the_core():
 
 def count_statements(code):
     """Return the number of statements. `a, b = 1, 2` counts as two, so that packing them gains nothing."""
-    statements = [node for node in ast.walk(ast.parse(code)) if isinstance(node, ast.stmt)]
+    statements = [node for node in list_nodes(code) if isinstance(node, ast.stmt)]
     values = [node.value for node in statements if isinstance(node, ast.Assign) and type(node.targets[0]) is ast.Tuple]
     return len(statements) + sum(len(value.elts) - 1 for value in values if isinstance(value, ast.Tuple))
 

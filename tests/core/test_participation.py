@@ -23,6 +23,7 @@ from byzflow.aggregation.participation import (
 )
 from byzflow.errors import NotEnoughSenders, RowsError, SpecError
 from byzflow.rows import Shifted
+from tests.tiers import weekly_case
 
 F, N, D = 2, 11, 5
 ROBUST = (
@@ -42,7 +43,7 @@ def honest_vectors(n: int) -> Tensor:
     return 1 + torch.randn(n, D, generator=torch.Generator().manual_seed(n), dtype=torch.float64) / 50
 
 
-@pytest.mark.parametrize("accident", ["silent", "NaN", "one Inf"])
+@pytest.mark.parametrize("accident", ["silent", "NaN", weekly_case("one Inf")])
 @pytest.mark.parametrize("aggregator", ROBUST)
 def test_the_result_stays_between_the_honest_vectors_and_no_change(aggregator: str, accident: str) -> None:
     operator = byzflow.parse(aggregator, f=F)

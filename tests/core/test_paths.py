@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import os
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -20,6 +19,8 @@ from byzflow.errors import ByzflowError, NonFiniteRows
 from byzflow.gram import Gram
 from byzflow.ranks import ClampedMean, MeanPlusDeviation, NearestMean, RankMean, build_sorting_network, make_median_rule
 from byzflow.rows import Mixed, Rows
+from tests.preloaded import preloaded_python
+from tests.tiers import weekly_except
 
 needs_kernels = pytest.mark.skipif(kernels.load_library() is None, reason="no compiled kernels here")
 needs_gpu = pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU here")
@@ -147,13 +148,14 @@ def test_kernels_and_torch_agree(path: str, tmp_path: Path) -> None:
     if path != "torch" and not (kernels.FOLDER / f"_kernels_{path}.so").exists():
         pytest.skip(f"no kernels for {path} were compiled")
     program = (
-        "import sys, torch, byzflow\n"
+        "import sys, torch, byzflow.engine.kernels\n"
+        "assert not byzflow.engine.kernels.load_library.cache_info().currsize\n"
         "x = torch.randn(12, 3000, generator=torch.Generator().manual_seed(5))\n"
         f"torch.save([byzflow.aggregate(spec, x, f=2) for spec in {SPECS}], sys.argv[1])\n"
     )
     file = tmp_path / "values.pt"
     environment = os.environ | {kernels.KERNELS_ENV_VAR: path}
-    subprocess.run([sys.executable, "-c", program, str(file)], check=True, env=environment, timeout=300)
+    subprocess.run([preloaded_python(), "-c", program, str(file)], check=True, env=environment, timeout=300)
     x = torch.randn(12, 3000, generator=torch.Generator().manual_seed(5))
     for spec, value in zip(SPECS, torch.load(file, weights_only=True), strict=True):
         torch.testing.assert_close(byzflow.aggregate(spec, x, f=2), value, rtol=1e-6, atol=1e-6)
@@ -259,7 +261,7 @@ def test_more_rows_than_kernels_take_go_by_torch(spec: str) -> None:
 
 @needs_kernels
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-@pytest.mark.parametrize("n", [*range(1, 35), 48, 64, 65, 97])
+@pytest.mark.parametrize("n", weekly_except([*range(1, 35), 48, 64, 65, 97], [1, 2, 3, 4, 7, 10, 16, 17, 32, 33, 65]))
 def test_each_length_of_a_run_ranks_as_torch_does(n: int, dtype: torch.dtype) -> None:
     """Networks are made for some lengths; the others are filled up, and what is beyond one run is merged."""
     for d in (1, 15, 16, 17, 63, 64, 65):

@@ -13,7 +13,7 @@ import torch
 from byzflow.common import private_names, torch_internals
 from byzflow.common.private_names import PrivateNames, check_private_names, list_used_names
 from byzflow.errors import ByzflowError
-from tests.core.test_layout import read_sources
+from tests.core.test_layout import list_nodes, read_sources
 
 HOMES = ("byzflow.common.torch_internals", *(f"byzflow_{name}.internals" for name in ("lightning", "flower", "ray")))
 OF_PYTHON = {"_asdict", "_codecs", "_exit", "_fields", "_getframe", "_replace"}
@@ -57,9 +57,9 @@ def is_private(name):
 @cache
 def read_names(code):
     """Return the private names that code defines, those that it uses on `self`, and those that it uses otherwise."""
-    tree, defined, on_self, elsewhere = ast.parse(code), set(), set(), set()
-    suffixes = {part for node in ast.walk(tree) if isinstance(node, ast.JoinedStr) for part in node.values[1:]}
-    for node in ast.walk(tree):
+    nodes, defined, on_self, elsewhere = list_nodes(code), set(), set(), set()
+    suffixes = {part for node in nodes if isinstance(node, ast.JoinedStr) for part in node.values[1:]}
+    for node in nodes:
         match node:
             case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name) | ast.ClassDef(name=name):
                 defined.add(name)

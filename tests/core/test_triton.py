@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.second_device import NAME
+from tests.tiers import weekly_case
 
 pytestmark = [
     pytest.mark.slow,
@@ -27,8 +28,10 @@ def run_module(*arguments, **environment):
     return done.stdout
 
 
-def test_the_interpreter_finds_the_right_values():
-    assert " passed" in run_module("pytest", "-q", "tests/triton_kernels/interpreted.py", BYZFLOW_TEST_DEVICE=NAME)
+@pytest.mark.parametrize("marks", ["not weekly", weekly_case("weekly")])
+def test_the_interpreter_finds_the_right_values(marks):
+    output = run_module("pytest", "-q", "-m", marks, "tests/triton_kernels/interpreted.py", BYZFLOW_TEST_DEVICE=NAME)
+    assert " passed" in output
 
 
 @pytest.fixture(scope="module")

@@ -44,6 +44,7 @@ def test_one_row_as_a_table(tmp_path: Path) -> None:
         assert words in result.stdout.replace("\n", "")
 
 
+@pytest.mark.slow
 def test_the_whole_demo_ends_with_the_limits_of_auto(tmp_path: Path) -> None:
     result = demo("--rounds", "1", "--clients", "7", "--f", "1", "--out", str(tmp_path))
     assert result.exit_code == 0, result.output
@@ -120,6 +121,7 @@ def test_wrong_input_is_one_line_and_exit_code_2(arguments: tuple[str, ...], wor
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_the_demo_confirms_the_claims_of_the_readme(tmp_path: Path) -> None:
     result = demo("--f", "2", "--out", str(tmp_path), "--json")

@@ -56,6 +56,7 @@ def test_the_example_runs_in_flowers_simulation(home: dict[str, str], copy: Path
     assert in_flower == pytest.approx(here[1:], abs=0.01)
 
 
+@pytest.mark.weekly
 def test_two_nodes_which_are_flowers_default_are_one_clear_line(home: dict[str, str], copy: Path) -> None:
     log = flwr("run", ".", "local", "--federation-config", "num-supernodes=2", "--stream", home=home, app=copy)
     run = last_run(home, copy)

@@ -7,6 +7,7 @@ import tempfile
 import pytest
 
 from tests.docs.pages import PAGES, ROOT, blocks
+from tests.tiers import weekly_except
 
 pytestmark = pytest.mark.slow
 MANUAL = [page for page in PAGES if page.parent.name == "docs" and blocks(page.read_text(), "python", "pycon")]
@@ -85,7 +86,7 @@ with pages.opened(page) as (shown, names):
 """
 
 
-@pytest.mark.parametrize("page", MANUAL, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", weekly_except(MANUAL, [ROOT / "docs" / "flower.md"]), ids=lambda page: page.name)
 def test_the_examples_of_the_manual(kernel, page):
     kernel.run(RUN_PAGE.format(page=str(page)))
 

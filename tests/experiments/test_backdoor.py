@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+import pytest
 import torch
 from click.testing import CliRunner
 
@@ -43,6 +44,7 @@ def test_the_backdoor_update_is_sent_at_its_length() -> None:
     assert attack("backdoor", torch.zeros(5, 3), f=1, own=own)[0].tolist() == [1.0] * 3
 
 
+@pytest.mark.slow
 def test_a_run_measures_its_success(tmp_path: Path) -> None:
     (tmp_path / "run.toml").write_text("federation.rounds = 12\nnodes.byzantine = 2")
 
@@ -63,6 +65,7 @@ def test_a_run_measures_its_success(tmp_path: Path) -> None:
     assert "has a label outside 0 to 9" in wrong.stderr
 
 
+@pytest.mark.slow
 def test_a_sweep_shows_both_figures(tmp_path: Path) -> None:
     (tmp_path / "sweep.toml").write_text(SWEEP)
     result = CliRunner().invoke(group, ["sweep", str(tmp_path / "sweep.toml"), "--on", "thread:"])

@@ -3,7 +3,6 @@
 import json
 import math
 import subprocess
-import sys
 import time
 from pathlib import Path
 
@@ -27,6 +26,8 @@ from byzflow.federation.runtime.checkpoint import Checkpoint
 from byzflow.learning.datasets import load as load_data
 from byzflow.learning.models import make_model
 from tests.federation.mortal import Mortal
+from tests.preloaded import preloaded_python
+from tests.tiers import weekly_case
 
 
 def test_a_saved_state_loads_unchanged(tmp_path):
@@ -169,7 +170,7 @@ def learners() -> list:
 
 
 @pytest.mark.parametrize("graph", ["star", "ring", "random_matchings"])
-@pytest.mark.parametrize("defence", ["momentum | centered_clipping(tau=1)", "median"])
+@pytest.mark.parametrize("defence", ["momentum | centered_clipping(tau=1)", weekly_case("median")])
 def test_a_resumed_run_equals_an_uninterrupted_one(tmp_path, graph, defence):
     def end(federation):
         return [node.state() for node in map(federation.__getitem__, range(5))]
@@ -248,10 +249,10 @@ asyncio.run(main())
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("graph", ["star", "ring"])
+@pytest.mark.parametrize("graph", ["star", weekly_case("ring")])
 def test_kill_9_of_the_whole_run_and_a_new_start_end_as_an_undisturbed_run(tmp_path, graph):
     def run(deaths):
-        command = [sys.executable, "-c", RUN, str(tmp_path), graph, deaths]
+        command = [preloaded_python(), "-c", RUN, str(tmp_path), graph, deaths]
         return subprocess.run(command, capture_output=True, text=True, timeout=900)
 
     broken = run("honest_gradient:4")  # in the fourth round
@@ -305,7 +306,7 @@ memory.save_state(sys.argv[1], {"x": torch.zeros(1000)})
 def test_the_next_checkpoint_removes_files_of_a_killed_process(tmp_path):
     file = tmp_path / "state"
     for _ in range(2):
-        assert subprocess.run([sys.executable, "-c", KILLED, str(file)]).returncode == -9
+        assert subprocess.run([preloaded_python(), "-c", KILLED, str(file)]).returncode == -9
     assert len(list(tmp_path.iterdir())) == 1
     save_state(file, {"round": 1})
     assert [each.name for each in tmp_path.iterdir()] == ["state"]

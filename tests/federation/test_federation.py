@@ -20,6 +20,7 @@ from byzflow.federation.rounds.schedule import Rounds
 from byzflow.federation.runtime.supervision import Supervision
 from byzflow.learning.models import make_model
 from byzflow.topology.topology import topology
+from tests.tiers import weekly_except
 
 
 class Constant(HonestNode):
@@ -85,7 +86,9 @@ def test_a_star_takes_the_rules_step_on_every_node() -> None:
     assert (told[0].weights, told[0].metrics["x"]) == ({}, -1.5)
 
 
-@pytest.mark.parametrize("graph", ["ring", "full", "line", "k_regular:2", "star_of_peers"])
+@pytest.mark.parametrize(
+    "graph", weekly_except(["ring", "full", "line", "k_regular:2", "star_of_peers"], ["star_of_peers"])
+)
 def test_gossip_without_gradients_agrees_on_the_mean(graph: str) -> None:
     nodes = [Constant(0.0, start) for start in (0.0, 10.0, 20.0, 30.0)]
     given = topology("star", 4) if graph == "star_of_peers" else graph

@@ -90,6 +90,7 @@ def test_label_flip_is_an_attack_by_name(graph: str, tmp_path: Path) -> None:
     assert not torch.equal(poisoned.model.get(), before), "it follows the others"
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_clipped_gossip_joins_two_groups_that_attackers_tear_apart() -> None:
     """The order of the curves of He, Karimireddy and Jaggi, 2022."""

@@ -13,6 +13,7 @@ from byzflow.learning.models import make_model
 from byzflow.learning.partitions import partition
 from byzflow.topology.advice import advise
 from byzflow.topology.topology import topology
+from tests.tiers import weekly_except
 
 
 @pytest.fixture(scope="module")
@@ -37,19 +38,22 @@ def learners(split: datasets.Split, n: int) -> list[Any]:
 
 @pytest.mark.parametrize(
     "aggregator",
-    [
-        "cs_plus",
-        "gts",
-        "clipped_gossip",
-        "monna",
-        "ios",
-        "rtc",
-        "balance",
-        "sketchguard",
-        "ubar(rho=0.7)",
-        "bridge",
-        "clamped_gossip",
-    ],
+    weekly_except(
+        [
+            "cs_plus",
+            "gts",
+            "clipped_gossip",
+            "monna",
+            "ios",
+            "rtc",
+            "balance",
+            "sketchguard",
+            "ubar(rho=0.7)",
+            "bridge",
+            "clamped_gossip",
+        ],
+        ["cs_plus", "balance", "ubar(rho=0.7)", "clamped_gossip"],
+    ),
 )
 def test_nodes_learn_beside_a_malicious_one(split: datasets.Split, aggregator: str) -> None:
     nodes = [*learners(split, 7), AttackNode("sign_flip(scale=10)")]

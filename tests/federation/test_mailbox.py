@@ -15,6 +15,7 @@ import torch
 from byzflow.actors.mailbox import Message
 from byzflow.errors import MailboxFull, MessageTimeout, QuorumLost, Stopped
 from byzflow.federation.network.local import MAX_QUEUED_PER_SENDER, NodeMailbox, compute_wait_end
+from tests.tiers import weekly_case
 
 
 def half(sender: Any, value: Any = 1, round: int | None = 0, type: str = "half") -> Message:
@@ -268,7 +269,7 @@ def waited(rounds: int, f: int, times: Callable[[int], dict[str, float]]) -> tup
 HONEST = {"a": 0.9, "b": 0.95, "c": 1.0, "d": 1.0}
 
 
-@pytest.mark.parametrize("f", [1, 2])
+@pytest.mark.parametrize("f", [weekly_case(1), 2])
 @pytest.mark.parametrize("late", [1.5, 9.0, math.inf])
 def test_late_senders_make_rounds_ten_percent_longer_at_most(f: int, late: float) -> None:
     turns = [{f"liar {k}": late if round % f == k else 0.5 for k in range(f)} for round in range(f)]

@@ -475,6 +475,7 @@ def test_a_secret_for_all_is_refused_where_there_are_no_keys(monkeypatch: pytest
         Server(setup(nodes(free_port())))
 
 
+@pytest.mark.slow
 def test_a_hundred_thousand_messages_are_encoded_and_decoded_and_none_is_refused() -> None:
     """5,000 more go over a live TLS link below."""
     limits = Limits()

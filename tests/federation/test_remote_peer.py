@@ -255,6 +255,7 @@ def test_eight_processes_of_which_two_are_killed_and_one_comes_learn_on(tmp_path
         assert last(8)["metrics"]["loss"] == pytest.approx(last()["metrics"]["loss"], rel=0.1)
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_a_process_that_delays_its_messages_makes_the_rounds_of_seven_others_a_tenth_longer(tmp_path: Path) -> None:
     """The waits take a tenth of the time at most, and one deadline more."""

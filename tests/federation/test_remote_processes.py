@@ -254,6 +254,7 @@ def test_a_worker_without_a_server_says_where_it_looked_and_gives_up(tmp_path: P
     assert "Traceback" not in told
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 @pytest.mark.skipif(bool(unavailable()), reason=unavailable() or "available")
 def test_a_server_and_three_workers_on_hosts_that_share_nothing(tmp_path: Path) -> None:

@@ -85,6 +85,7 @@ def test_an_attacker_that_trains_follows_the_honest_models(rule, lockstep):
     assert (attacker.learner.x - federation[0].x).norm() < 0.5 * federation[0].x.norm()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lockstep", [False, True])
 def test_an_attack_that_searches_knows_the_start_of_its_receiver(lockstep, monkeypatch):
     starts, kind = [], type(byzflow.parse("opt_ipm", f=1))

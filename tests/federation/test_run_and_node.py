@@ -191,6 +191,7 @@ def test_each_key_gives_the_same_run(compare: Any) -> None:
         assert warnings or keys not in WARNED, keys
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_each_aggregator_gives_the_same_run(compare: Any) -> None:
     for name in (entry.operator.name for entry in installed().of_kind("aggregator")):

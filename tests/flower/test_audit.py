@@ -17,6 +17,7 @@ from byzflow_flower.audit import file as audit_file
 from byzflow_flower.audit.reputation import Reputation
 from tests.flower.federation import CLIENTS, client, distance, grid, numpy, reply, train
 from tests.flower.test_robust import Losing, fails
+from tests.tiers import weekly_except
 
 ALL = {100 + place for place in range(CLIENTS)}
 
@@ -72,7 +73,10 @@ def test_distances_are_those_of_the_updates_to_the_one_result(spec: str) -> None
         assert audit.distances[node] == pytest.approx(expected, abs=1e-5)
 
 
-@pytest.mark.parametrize("spec", ["krum", "median", "nnm | trimmed_mean", "geometric_median", "sign_majority"])
+@pytest.mark.parametrize(
+    "spec",
+    weekly_except(["krum", "median", "nnm | trimmed_mean", "geometric_median", "sign_majority"], ["krum", "median"]),
+)
 def test_suspicion_nears_1_for_malicious_nodes_and_0_for_honest_ones(spec: str) -> None:
     robust = Robust(FedAvg(), spec, f=2)
     train(robust, grid(hostile={0: client(far), 1: client(wrong_keys)}), 12)
@@ -283,6 +287,7 @@ def test_missing_tensorboard_is_an_error_before_the_run(monkeypatch: pytest.Monk
         Robust(FedAvg(), "median", tensorboard_dir=tmp_path)
 
 
+@pytest.mark.slow
 def test_every_installed_aggregation_that_needs_no_extras_is_audited() -> None:
     given = {"centered_clipping": "tau=3", "huber": "threshold=3", "rlr": "threshold=2"}
     given |= {"gas": "rule=krum", "layerwise": "rule=krum"}

@@ -66,6 +66,7 @@ def test_plot_saves_a_picture(recorded: Path, tmp_path: Path, name: str) -> None
         assert drawn.count("<!-- × -->") == 5  # two replies in two panels, and the legend
 
 
+@pytest.mark.slow
 def test_many_nodes_and_rounds_without_figures_are_shown(tmp_path: Path) -> None:
     path = tmp_path / "audit.jsonl"
     for number in range(1, 80):

@@ -51,6 +51,7 @@ def test_a_deployment_needs_a_new_folder(tmp_path: Path) -> None:
     assert done.stderr == f"deploy: [Errno 17] File exists: '{tmp_path}'\n"
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 @pytest.mark.skipif(not CAN_END, reason="looks in /proc for what is left running")
 @pytest.mark.skipif(FLWR < (1, 35), reason="older releases have no --port")

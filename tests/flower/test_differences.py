@@ -20,6 +20,7 @@ from byzflow_flower import LocalGrid, Robust, legacy
 from tests.flower.federation import numpy, record, reply
 from tests.flower.test_legacy import Client
 from tests.flower.test_server_noise import needs_accountant, private
+from tests.tiers import weekly_case
 
 CLIENTS, F, ROUNDS = 7, 2, 12
 RNG = np.random.default_rng(0)
@@ -82,7 +83,7 @@ class LoggingAdam(FedAdam):
         return super().aggregate_train(server_round, replies)
 
 
-@pytest.mark.parametrize("aggregator", ["auto", "bounded_mean", "arc | caf"])
+@pytest.mark.parametrize("aggregator", ["auto", weekly_case("bounded_mean"), weekly_case("arc | caf")])
 @pytest.mark.parametrize(
     ("scale", "factor"),
     [(1, 1), (0, 1), (1e-3, 1), (1, -0.5), (1, -0.01)],
@@ -110,7 +111,7 @@ def test_the_first_round_withstands_a_reply_as_long_as_the_model() -> None:
         assert measure_rest(run(Robust(Adding(), "bounded_mean", f=F), fit, {"w": FIRST}, rounds)["w"]) < most
 
 
-@pytest.mark.parametrize("kind", [FedAvg, Logging, LoggingAdam])
+@pytest.mark.parametrize("kind", [weekly_case(FedAvg), Logging, weekly_case(LoggingAdam)])
 @pytest.mark.parametrize(
     ("first", "fit"),
     [

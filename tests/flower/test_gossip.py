@@ -21,6 +21,7 @@ from byzflow_flower.digits import client_app, task
 from byzflow_flower.digits.settings import Settings
 from byzflow_flower.mods import send, sign_flip
 from tests.flower.federation import BATCH_NORM, client, distance, initial, numpy, record, reply, target, train
+from tests.tiers import weekly_case
 
 NODES = 8
 LIAR = 103
@@ -319,7 +320,7 @@ def test_attack_mods_do_not_act_on_mixing() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("graph", ["ring", "k_regular:4"])
+@pytest.mark.parametrize("graph", ["ring", weekly_case("k_regular:4")])
 def test_digits_are_learned_by_robust_mixing_and_lost_by_the_mean(graph: str) -> None:
     settings = Settings(malicious=1, dirichlet_alpha=10.0)
     _, test = task.load(0)

@@ -7,6 +7,7 @@ import pytest
 from benchmarks.accuracy import flower_matrix
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 @pytest.mark.parametrize("name", flower_matrix.ROWS)
 def test_with_the_mean_and_no_attack_it_is_the_strategy_alone(name: str) -> None:
@@ -17,6 +18,7 @@ def test_with_the_mean_and_no_attack_it_is_the_strategy_alone(name: str) -> None
     assert flower_matrix.apart(alone, flower_matrix.ArrayRecord(flower_matrix.make_model(0).state_dict())) > 0.01
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 @pytest.mark.parametrize("name", flower_matrix.ROWS)
 def test_a_robust_rule_goes_on_where_the_mean_does_not(name: str) -> None:

@@ -160,6 +160,7 @@ SPECS = {
 INSTALLED = [SPECS.get(e.operator.name, e.operator.name) for e in byzflow.installed().of_kind("attack")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", INSTALLED)
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 def test_every_installed_attack_can_be_made(spec: str) -> None:

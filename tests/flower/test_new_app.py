@@ -99,6 +99,7 @@ def test_the_app_learns_under_attack_unless_its_defence_is_taken_away(
     assert (accuracies[-1] > 0.4) is learns
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 @pytest.mark.skipif(not CAN_END, reason="finds what Flower left running in /proc")
 def test_flwr_run_runs_it(tmp_path: Path) -> None:

@@ -37,7 +37,11 @@ for example, model, arguments in json.loads(sys.argv[1]):
         print(json.dumps([example, done.exit_code, done.output if done.exit_code else done.stdout]))
 """
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not HUB.exists(), reason="transformers and peft are not installed")]
+pytestmark = [
+    pytest.mark.weekly,
+    pytest.mark.slow,
+    pytest.mark.skipif(not HUB.exists(), reason="transformers and peft are not installed"),
+]
 
 
 @pytest.fixture(scope="module")

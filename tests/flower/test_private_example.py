@@ -201,6 +201,7 @@ def test_the_benchmark_takes_the_step_of_opacus(example):
     torch.testing.assert_close(gradients[0], start - flat(), rtol=1e-4, atol=1e-4)
 
 
+@pytest.mark.weekly
 @pytest.mark.parametrize(
     ("aggregator", "lengths", "lowest", "highest"),
     [

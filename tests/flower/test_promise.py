@@ -14,6 +14,7 @@ from byzflow.errors import FederationError, SpecError
 from byzflow_flower import LocalGrid, Robust
 from byzflow_flower.internals import set_server_identity
 from tests.flower.federation import CLIENTS, client, grid, initial, numpy, record, reply, train
+from tests.tiers import weekly_case
 
 N, F = 10, 2
 NODES = range(1, N + 1)
@@ -107,7 +108,8 @@ def beyond(update: Vector, span: Sequence[Vector]) -> float:
     ("aggregator", "accident"),
     [
         *((aggregator, "silence") for aggregator in AGGREGATORS),
-        *((aggregator, accident) for accident in ACCIDENTS for aggregator in ("arc | caf", "trimmed_mean", "krum")),
+        *(("arc | caf", accident) for accident in ACCIDENTS),
+        *(weekly_case(aggregator, accident) for accident in ACCIDENTS for aggregator in ("trimmed_mean", "krum")),
     ],
 )
 def test_accidents_of_honest_clients_never_help_an_attack(aggregator: str, accident: str) -> None:

@@ -23,6 +23,7 @@ from byzflow_flower.robust import privacy
 from tests.flower import twins
 from tests.flower.federation import BATCH_NORM, CLIENTS, client, grid, initial, numpy, record, reply, train
 from tests.flower.test_checkpoint import stopped
+from tests.tiers import weekly_case
 
 PROVEN = "clipping(c=1.0) | mean"
 FALSE = "Flower's privacy guarantee does not hold"
@@ -166,8 +167,9 @@ def test_flower_refuses_an_accountant_around_robust():
         private(inner=Robust(FedAvg(), PROVEN))
 
 
+@pytest.mark.slow
 @needs_accountant
-@pytest.mark.parametrize("dtype", [np.float32, np.float64])
+@pytest.mark.parametrize("dtype", [np.float32, weekly_case(np.float64)])
 def test_no_client_moves_the_model_by_more_than_its_share(dtype):
     n, rng = 5, np.random.default_rng(0)
     model = {name: rng.normal(size=3).astype(dtype) for name in ("a", "b")}

@@ -103,6 +103,7 @@ def test_an_app_is_attacked_unprotected_and_protected(app: Path, tmp_path: Path)
     assert Strategy.start is start
 
 
+@pytest.mark.slow
 def test_a_backdoor_is_measured_if_the_clients_poison_their_data(app: Path) -> None:
     given = (str(app), "--attack", "backdoor(scale=5)", "--aggregator", "median", "--run-config", CONFIG)
     done = tried("--json", *given)
@@ -295,6 +296,7 @@ def test_figures_are_averages_in_all_columns(app: Path) -> None:
     assert accuracies == [pytest.approx(13 / 36, rel=0.01)] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("terminal", [False, True])
 def test_a_run_that_is_stopped_keeps_its_figures(app: Path, terminal: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ctrl-C comes in the third round of the second run."""
@@ -355,6 +357,7 @@ def test_a_mistake_is_one_line(app: Path, arguments: list[str], words: str) -> N
     assert words in done.stderr
 
 
+@pytest.mark.slow
 def test_an_attack_that_ends_the_unprotected_app_is_a_result(app: Path) -> None:
     """scikit-learn, for one, raises on NaN."""
     server = app / "tried_app" / "server_app.py"

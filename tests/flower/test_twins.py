@@ -126,6 +126,7 @@ def test_the_harness_sees_a_difference_in_model_metrics_and_state():
     assert {"/0/model/0", "/0/train/steps", "/0/evaluate/loss", "/0/state/mean_steps"} <= set(places)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*OWN_STEP, "older, attached head"])
 def test_one_extreme_client_moves_the_model_less_than_honest_ones_differ(name):
     assert influence(APPS[name]) < 1

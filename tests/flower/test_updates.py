@@ -16,6 +16,7 @@ from byzflow.errors import FederationError
 from byzflow_flower import Robust
 from byzflow_flower.internals import set_server_identity
 from tests.flower.federation import numpy, record, reply
+from tests.tiers import weekly_case
 
 ROOT = Path(__file__).parents[2]
 NODES = [11, 12, 13, 14, 15, 16, 17]
@@ -113,7 +114,9 @@ print(peak(lambda: run(given))[2])
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="the peak can be measured on Linux alone")
-@pytest.mark.parametrize(("rule", "arrays"), [("trimmed_mean", 600), ("krum", 1000), ("nnm | median", 1000)])
+@pytest.mark.parametrize(
+    ("rule", "arrays"), [weekly_case("trimmed_mean", 600), weekly_case("krum", 1000), ("nnm | median", 1000)]
+)
 def test_a_round_needs_about_one_and_a_half_models_besides_replies_and_result(rule: str, arrays: int) -> None:
     """Also with many small arrays, whose objects take as much memory as their numbers."""
     command = [sys.executable, "-c", PEAK, rule, str(arrays)]

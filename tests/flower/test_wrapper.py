@@ -17,6 +17,7 @@ from byzflow_flower import AttackedGrid, Robust
 from byzflow_flower.audit.file import read_audits
 from byzflow_flower.robust import stored_metrics
 from tests.flower.federation import BATCH_NORM, client, distance, grid, initial, numpy, reply, train
+from tests.tiers import weekly_case
 
 ODD_MEAN = np.full(3, 9, np.float32)
 
@@ -75,7 +76,7 @@ def test_a_loop_that_does_not_tell_its_rounds_resumes_after_any_round(tmp_path):
 
 
 @pytest.mark.parametrize("duplicate", [copy.deepcopy, lambda strategy: pickle.loads(pickle.dumps(strategy))])
-@pytest.mark.parametrize("rounds_before", [0, 2])
+@pytest.mark.parametrize("rounds_before", [weekly_case(0), 2])
 @pytest.mark.parametrize(
     "make",
     [

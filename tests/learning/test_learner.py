@@ -18,6 +18,7 @@ from byzflow.learning.datasets import load
 from byzflow.learning.learner import Learner
 from byzflow.learning.models import make_model
 from byzflow.learning.optimizer import OptimizerStep
+from tests.tiers import weekly_except
 
 SPLIT = load("synthetic", train=200, test=100, features=6, classes=3, spread=1.5)
 DATA = (SPLIT.train_x, SPLIT.train_y)
@@ -168,7 +169,7 @@ def loader(kind: str) -> Any:
 
 
 @pytest.mark.parametrize("kind", ["tensors", "loader", "own generator", "list"])
-@pytest.mark.parametrize("steps", [0, 1, 5, 12, 13, 29])
+@pytest.mark.parametrize("steps", weekly_except([0, 1, 5, 12, 13, 29], [0, 13]))
 def test_a_restarted_node_goes_on_bit_by_bit(kind: str, steps: int) -> None:
     def make() -> Learner:
         return Learner(Dropping(), loader(kind), batch_size=16, momentum=0.9, lr=0.1)

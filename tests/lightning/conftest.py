@@ -16,6 +16,7 @@ import torch.distributed as dist
 
 from tests.ports import choose_lightning_port
 from tests.preloaded import LIGHTNING, preloaded_python
+from tests.tiers import weekly_case
 
 ROOT = Path(__file__).parents[2]
 Found = dict[str, Any]
@@ -64,16 +65,16 @@ def on_ranks(tmp_path_factory: pytest.TempPathFactory) -> Callable[..., Any]:
     return written
 
 
-@pytest.fixture(scope="session", params=[2, 4], ids=["2 ranks", "4 ranks"])
+@pytest.fixture(scope="session", params=[2, weekly_case(4)], ids=["2 ranks", "4 ranks"])
 def matrix(request: pytest.FixtureRequest, on_ranks: Callable[..., Found]) -> Found:
     """Feature / mechanism -> what came out."""
-    return on_ranks(request.param, "matrix")["matrix"]
+    return on_ranks(request.param, "matrix", "matrix")["matrix"]
 
 
 @pytest.fixture(scope="session")
 def four(on_ranks: Callable[..., Found]) -> Found:
     """What four ranks found; one of two cannot be outvoted."""
-    return on_ranks(4, "matrix")
+    return on_ranks(4, "matrix", "protection", "steering", "hull", "uses", "modules", "example")
 
 
 @pytest.fixture

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import tempfile
 from collections.abc import Callable
 from importlib import import_module
@@ -40,8 +41,8 @@ def accelerator() -> Any:
 
 
 def shared_folder() -> str:
-    """One temporary folder for all ranks."""
-    made = [tempfile.mkdtemp(prefix="byzflow-") if rank() == 0 else ""]
+    """A new folder for all ranks, within the test's temporary folder, where they run."""
+    made = [tempfile.mkdtemp(prefix="shared-", dir=os.getcwd()) if rank() == 0 else ""]
     dist.broadcast_object_list(made, 0)
     return made[0]
 

@@ -32,6 +32,7 @@ from tests.lightning.ranks import silence
 from tests.lightning.run import QUIET, rank, shared_folder, world
 
 STEPS = 60
+TRAINED_FAULTS = ("none", "NaN", "garbage")
 Fault = Callable[[Tensor], Tensor]
 FAULTS: dict[str, Fault] = {
     "none": lambda g: g,
@@ -380,15 +381,15 @@ def main(arguments: list[str]) -> None:
     silence()
     if world() == 6:
         found: dict[str, Any] = hybrid()
+    elif arguments[1:2] == ["watch"]:
+        found = watched(arguments[2])
+    elif arguments[1:] == ["train", "plain"]:
+        found = {fault: train(fault) for fault in TRAINED_FAULTS}
+    elif arguments[1:]:
+        found = {fault: lightning(fault, new=arguments[2] == "ModelParallelStrategy") for fault in TRAINED_FAULTS}
     else:
         found = {
             "features": features(),
-            "plain": {fault: train(fault) for fault in ("none", "NaN", "garbage")},
-            "ModelParallelStrategy": {fault: lightning(fault, new=True) for fault in ("none", "NaN", "garbage")},
-            "FSDPStrategy": {fault: lightning(fault, new=False) for fault in ("none", "NaN", "garbage")},
-            "watched": {
-                kind: watched(kind) for kind in ("DistributedDataParallel", "FullyShardedDataParallel", "fully_shard")
-            },
             "resumed": resumed(),
             "uneven": uneven(),
             "shared gradient": shared_gradient(),

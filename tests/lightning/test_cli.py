@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
+
+from tests.preloaded import LIGHTNING, preloaded_python
 
 TRAIN = """
 from {package} import LightningModule
@@ -76,7 +77,7 @@ def test_lightning_cli_builds_callbacks_and_strategy_from_yaml(
     config = CONFIG.format(strategy=strategy, aggregator=aggregator, attack=attack)
     (tmp_path / "config.yaml").write_text(config)
     (tmp_path / "train.py").write_text(TRAIN.format(package=package))
-    command = [sys.executable, "train.py", "--config", "config.yaml"]
+    command = [preloaded_python(LIGHTNING), "train.py", "--config", "config.yaml"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done.stderr
     assert done.stdout.splitlines()[-3:] == built

@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from byzflow.errors import SpecError
 from tests.lightning.small import PACKAGES, make_module, network, samples
+from tests.tiers import weekly_case
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # what Flower's own dependencies deprecate
@@ -209,7 +210,9 @@ def flipped(batch: Any) -> Any:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("attack", "poison"), [("sign_flip(scale=30)", None), ("label-flip", flipped), ("nan", None)])
+@pytest.mark.parametrize(
+    ("attack", "poison"), [weekly_case("sign_flip(scale=30)", None), ("label-flip", flipped), ("nan", None)]
+)
 def test_malicious_clients_in_a_robust_round(attack: str, poison: Any) -> None:
     app = client_app(
         module=lambda context: validating(),

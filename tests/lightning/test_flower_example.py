@@ -22,6 +22,7 @@ EXAMPLE = Path(__file__).parents[2] / "examples" / "flower_lightning"
 IGNORED = shutil.ignore_patterns(".*", "__pycache__")
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_it_learns_with_three_of_ten_clients_malicious(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.syspath_prepend(EXAMPLE)
@@ -47,6 +48,7 @@ def test_it_learns_with_three_of_ten_clients_malicious(monkeypatch: pytest.Monke
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 @pytest.mark.skipif(not CAN_END, reason="finds what Flower left running in /proc")
 def test_it_runs_in_flowers_simulation() -> None:

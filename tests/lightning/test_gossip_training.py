@@ -14,6 +14,7 @@ from byzflow import AttackNode
 from byzflow.errors import FederationError, SpecError
 from byzflow_lightning import GossipTraining
 from tests.lightning.small import PACKAGES, lightning_as_it_is, make_module, samples
+from tests.tiers import weekly_except
 
 
 def loaders(peers: int) -> list[Any]:
@@ -28,7 +29,7 @@ def accuracy(training: GossipTraining) -> list[float]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("package", PACKAGES)
+@pytest.mark.parametrize("package", weekly_except(PACKAGES, PACKAGES[:1]))
 def test_peers_learn_beside_an_attacker(package: str) -> None:
     pytest.importorskip(package)
     with lightning_as_it_is():

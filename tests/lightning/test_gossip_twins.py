@@ -27,7 +27,8 @@ from byzflow_lightning.peers.state_tree import decode_state_tree, encode_state_t
 from tests.lightning.model import CLASSES, FEATURES, blobs
 from tests.lightning.small import PACKAGES, lightning_as_it_is, loader, make_module
 from tests.lightning.twins import modules
-from tests.lightning.twins.programs import PROGRAMS, STEP_LR, Program
+from tests.lightning.twins.programs import PROGRAMS, STEP_LR, TYPICAL_PROGRAMS, Program
+from tests.tiers import weekly_case, weekly_except
 
 assert_equal = partial(torch.testing.assert_close, rtol=0, atol=0, equal_nan=True)
 
@@ -59,7 +60,7 @@ def fit_twin(module, data=None, **arguments):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", PROGRAMS)
+@pytest.mark.parametrize("name", weekly_except(PROGRAMS, TYPICAL_PROGRAMS))
 def test_a_peer_equals_a_trainer(name, tmp_path):
     program = PROGRAMS[name]
     twin = program.module()
@@ -202,10 +203,11 @@ RESUMED = [
     *((Program(Noisy), lambda: None, stop) for stop in (2, 5, 7)),
     *((Program(partial(Plain, momentum=0.5)), own_generator, stop) for stop in (2, 5, 7)),
     (Program(Plain), lambda: batches(sampler=DistributedSampler(blobs(40), 1, 0)), 7),
+    (PROGRAMS["plateau scheduler"], lambda: None, 4),
     *(
-        (PROGRAMS[name], lambda: None, 4)
+        weekly_case(PROGRAMS[name], lambda: None, 4)
         for name in (
-            *("plateau scheduler", "scheduler by step", "accumulation scheduler", "manual accumulation"),
+            *("scheduler by step", "accumulation scheduler", "manual accumulation"),
             *("16-mixed overflows", "batch norm", "iterable dataset", "combined loaders", "validation within epochs"),
         )
     ),

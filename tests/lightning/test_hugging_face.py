@@ -14,6 +14,7 @@ from tests.lightning.conftest import run_ranks
 HUB = Path(sys.prefix) / "hub"  # see tests/flower/hub.txt
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 @pytest.mark.skipif(not HUB.is_dir(), reason="transformers and accelerate are not there: make .venv/ready-dev")
 def test_a_broken_rank_costs_less_than_two_percent_and_is_named(

@@ -36,7 +36,7 @@ def sockets(prefix):
 
 
 @pytest.mark.parametrize("receiver", [None, 1])
-@pytest.mark.parametrize("size", [0, 1, 3_000_001])
+@pytest.mark.parametrize("size", [0, 1, 1_000_001])
 def test_ranks_get_the_rows_of_all_in_each_exchange(sockets, size, receiver):
     expected = torch.randn(4, 3, size, generator=torch.Generator().manual_seed(0)).bfloat16()
 

@@ -32,6 +32,7 @@ def test_the_cells_cover_each_pair_of_values():
         assert set(zip(first, second, strict=True)) == set(product(first, second))
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="it forks, and sends signals")
 @pytest.mark.parametrize("cell", CELLS, ids=str)
@@ -39,12 +40,14 @@ def test_robust_ddp_ends_at_least_as_well_as_plain_ddp(cell, tmp_path):
     check_cell(cell, tmp_path)
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="it forks, and sends signals")
 def test_torchrun_with_loader_workers_resumes_after_each_of_20_stops(tmp_path):
     check_stops(tmp_path, 20)
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="it forks, and sends signals")
 def test_no_process_outlives_any_of_20_kills_of_a_worker(tmp_path):

@@ -2,7 +2,7 @@
 
 import json
 import sys
-from itertools import cycle, islice, product
+from itertools import cycle, islice
 
 import numpy as np
 import pytest
@@ -19,6 +19,7 @@ from byzflow_lightning.reducer.faults.reduction_monitor import CutHistory
 from byzflow_lightning.reducer.step_audit import StepAudit, count_memory_steps, create_record
 from byzflow_lightning.watch import exchanges
 from byzflow_lightning.watch.outliers import Comparison
+from tests.tiers import weekly_except
 
 WITH_MOMENTUM = "momentum(beta=0.95) | nnm | caf"
 TASKS = [task for tasks in rare_signals.TASKS.values() for task in tasks]
@@ -59,7 +60,8 @@ def make_spikes(ratio, period):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("task", "rule"), list(product(TASKS, [DEFAULT, "accidents", WITH_MOMENTUM])), ids=str)
+@pytest.mark.parametrize("rule", [DEFAULT, "accidents", WITH_MOMENTUM], ids=str)
+@pytest.mark.parametrize("task", weekly_except(TASKS, TASKS[:1]), ids=str)
 def test_no_healthy_rank_is_named(task, rule):
     observer = observe(task, rule, 22, 200)
     assert observer.named_by_reducer == observer.named_by_watch == set()
@@ -86,6 +88,7 @@ def test_the_advised_rule_keeps_the_recall_that_the_default_loses():
     assert advised == pytest.approx(plain, abs=0.01)
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_a_cnn_that_makes_few_mistakes_gives_no_warning():
     torch.manual_seed(1)

@@ -11,6 +11,7 @@ from torch import nn
 from byzflow.errors import ByzflowError, SpecError
 from byzflow_lightning import RankWatch
 from byzflow_lightning.watch.outliers import Comparison, is_beyond_chance
+from tests.tiers import weekly_case
 
 Found = dict[str, Any]
 
@@ -28,16 +29,17 @@ def test_the_sharded_gradient_is_the_aggregate_of_whole_ones(found: Found) -> No
     assert set(differences.values()) == {0.0}
 
 
-@pytest.mark.parametrize("way", ["plain", "ModelParallelStrategy", "FSDPStrategy"])
+@pytest.mark.parametrize("way", [weekly_case("plain"), weekly_case("ModelParallelStrategy"), "FSDPStrategy"])
 @pytest.mark.slow
-def test_a_broken_rank_costs_less_than_two_percent_and_is_named(found: Found, way: str) -> None:
-    sound = found[way]["none"]
+def test_a_broken_rank_costs_less_than_two_percent_and_is_named(on_ranks, way: str) -> None:
+    runs = on_ranks(4, "sharded", "train", way)
+    sound = runs["none"]
     assert sound["told"] == ""
     assert sound["loss"] < 1.0  # guessing gives 1.39
     told = {"NaN": "rank 3 was rejected in 60 of 60 steps", "garbage": "rank 3 had weight 0 in"}
     for fault, line in told.items():
-        assert found[way][fault]["loss"] < 1.02 * sound["loss"], fault
-        assert found[way][fault]["told"].startswith(line)
+        assert runs[fault]["loss"] < 1.02 * sound["loss"], fault
+        assert runs[fault]["told"].startswith(line)
 
 
 @pytest.mark.slow
@@ -85,10 +87,12 @@ def test_what_fsdp_cannot_do_is_refused_in_one_line(found: Found) -> None:
     assert not [line for line in told.values() if "\n" in line]
 
 
-@pytest.mark.parametrize("kind", ["DistributedDataParallel", "FullyShardedDataParallel", "fully_shard"])
+@pytest.mark.parametrize(
+    "kind", ["DistributedDataParallel", weekly_case("FullyShardedDataParallel"), weekly_case("fully_shard")]
+)
 @pytest.mark.slow
-def test_the_watch_names_the_rank_and_changes_no_bit(found: Found, kind: str) -> None:
-    faults = found["watched"][kind]
+def test_the_watch_names_the_rank_and_changes_no_bit(on_ranks, kind: str) -> None:
+    faults = on_ranks(4, "sharded", "watch", kind)
     assert all(each["same"] for each in faults.values())
     assert faults.pop("none")["named"] == {}
     assert {name: list(each["named"]) for name, each in faults.items()} == {name: ["3"] for name in faults}
@@ -115,6 +119,7 @@ def rows(n: int, steps: int, seed: int = 0) -> list[torch.Tensor]:
     return [shared + torch.randn(n, 40, generator=draw) for _ in range(steps)]
 
 
+@pytest.mark.slow
 def test_healthy_ranks_are_not_named() -> None:
     for seed in range(3):
         comparison = Comparison(4)

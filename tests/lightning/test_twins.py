@@ -6,11 +6,18 @@ from tests.lightning.conftest import ROOT, run_python
 from tests.lightning.twins.evaluation import FEEDS
 from tests.lightning.twins.harness import differences, programs_of
 from tests.lightning.twins.loops import LOOPS
+from tests.lightning.twins.programs import TYPICAL_PROGRAMS
 from tests.lightning.twins.upgrades import NO_CHANGES
+from tests.tiers import weekly_except
 
 pytestmark = pytest.mark.slow
 
-TWINS = [(kind, name) for kind in ("ddp", "fsdp") for name in programs_of(kind)] + [("loop", name) for name in LOOPS]
+TYPICAL = {"ddp": TYPICAL_PROGRAMS, "fsdp": ("accumulation", "clip norm", "manual", "logged torchmetrics")}
+TWINS = weekly_except(
+    [(kind, name) for kind in TYPICAL for name in programs_of(kind)],
+    [(kind, name) for kind in TYPICAL for name in TYPICAL[kind]],
+)
+TWINS += [("loop", name) for name in LOOPS]
 
 # With f > 0, these parts of an outcome differ from plain DDP's under any aggregator.
 TRIMMED_METRICS = {"metrics", "logged"}
@@ -35,10 +42,18 @@ def loops(on_ranks):
     return on_ranks(3, "twins.loops")
 
 
+def run_program(on_ranks, kind, name):
+    """Return the report of a program. The typical ones share one start of the ranks, and the others another."""
+    names = TYPICAL[kind]
+    if name not in names:
+        names = [other for other in programs_of(kind) if other not in names]
+    return on_ranks(3, "twins.harness", kind, *names)[name]
+
+
 @pytest.fixture(params=TWINS, ids=": ".join)
 def twin(request, on_ranks):
     kind, name = request.param
-    return (on_ranks(3, "twins.loops") if kind == "loop" else on_ranks(3, "twins.harness", kind))[name]
+    return on_ranks(3, "twins.loops")[name] if kind == "loop" else run_program(on_ranks, kind, name)
 
 
 def test_with_the_mean_all_is_as_without_byzflow(twin):
@@ -47,9 +62,9 @@ def test_with_the_mean_all_is_as_without_byzflow(twin):
     assert trained < untrained - 0.2
 
 
-@pytest.mark.parametrize("name", programs_of("ddp"))
+@pytest.mark.parametrize("name", weekly_except(programs_of("ddp"), TYPICAL_PROGRAMS))
 def test_with_auto_healthy_ranks_train_as_without_byzflow(on_ranks, name):
-    lines = on_ranks(3, "twins.harness", "ddp")[name]["differences with auto"]
+    lines = run_program(on_ranks, "ddp", name)["differences with auto"]
     parts = {line.partition(":")[0].split("/")[1] for line in lines}
     assert parts <= DIFFERENT_WITH_AUTO.get(name, set()), lines
 

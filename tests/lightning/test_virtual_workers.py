@@ -22,6 +22,7 @@ from byzflow_lightning import RobustDDP, VirtualWorkers, batches
 from byzflow_lightning.virtual_workers.callback import split_loaders
 from byzflow_lightning.virtual_workers.checks import check_training
 from tests.lightning.small import PACKAGES, distance, fit, lightning_as_it_is, loader, make_module, network, samples
+from tests.tiers import weekly_except
 
 
 def without_lies(n: int = 4) -> VirtualWorkers:
@@ -65,7 +66,7 @@ def with_extras(module: Any, batch: Any, batch_idx: int) -> dict[str, Any]:
 # With no lies, no momentum and the mean
 
 
-@pytest.mark.parametrize("package", PACKAGES)
+@pytest.mark.parametrize("package", weekly_except(PACKAGES, PACKAGES[:1]))
 @pytest.mark.parametrize(
     "case",
     [
@@ -501,7 +502,7 @@ def test_a_mapping_without_a_loss() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("package", PACKAGES)
+@pytest.mark.parametrize("package", weekly_except(PACKAGES, PACKAGES[:1]))
 @pytest.mark.parametrize(
     ("rule", "attack"),
     [

@@ -29,12 +29,14 @@ def accuracy(example: ModuleType, rule: str, attack: str | None, momentum: float
         return float(example.accuracy(rule, attack, momentum))
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_momentum_rescues_the_trimmed_mean_under_foe(example: ModuleType) -> None:
     assert accuracy(example, "trimmed_mean", "foe(tau=3)", 0.0) < 0.2
     assert accuracy(example, "trimmed_mean", "foe(tau=3)", 0.9) > 0.7
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_accuracy_table_of_attacks_and_aggregators(example: ModuleType) -> None:
     """The cells on which the page's sentences rest."""

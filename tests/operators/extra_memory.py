@@ -1,4 +1,4 @@
-"""Prints what one call of every installed rule needs beside its rows and its answer, as JSON: name -> bytes.
+"""Prints what one call of each named rule needs beside its rows and its answer, as JSON: name -> bytes.
 
 Each call is made in a process of its own, forked from one that has loaded everything and computed nothing.
 """
@@ -38,11 +38,11 @@ def extra_bytes(operator: Operator, rows: list[torch.Tensor]) -> int:
     return extra - size(result)
 
 
-def main(n: int, d: int) -> None:
+def main(n: int, d: int, names: list[str]) -> None:
     """One line of JSON a rule, for n float32 rows of d coordinates."""
     generator = np.random.default_rng(0)  # torch would start its threads, which do not survive a fork
     rows = [torch.from_numpy(generator.standard_normal(d, dtype=np.float32)) for _ in range(n)]
-    for entry in (*byzflow.installed().of_kind("aggregator"), *byzflow.installed().of_kind("pre-aggregator")):
+    for entry in map(byzflow.installed().find, names):
         child = os.fork()
         if not child:
             status = 1
@@ -55,4 +55,4 @@ def main(n: int, d: int) -> None:
 
 
 if __name__ == "__main__":
-    main(*map(int, sys.argv[1:]))
+    main(int(sys.argv[1]), int(sys.argv[2]), sys.argv[3:])

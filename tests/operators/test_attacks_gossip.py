@@ -11,6 +11,7 @@ from byzflow.errors import ExtraError, SpecError
 from byzflow.topology.analysis import compute_mu2, fiedler
 from byzflow.topology.mixing_weights import metropolis_hastings
 from byzflow.topology.topology import Topology, topology
+from tests.tiers import weekly_except
 
 X = torch.randn(6, 4, generator=torch.Generator().manual_seed(1), dtype=torch.float64)
 W = torch.tensor([0.3, 0.1, 0.15, 0.05, 0.1, 0.1], dtype=torch.float64)  # what is missing is the attackers'
@@ -51,7 +52,9 @@ def test_spectral_drives_the_two_worlds_apart() -> None:
         byzflow.attack("spectral", X, f=1)
 
 
-@pytest.mark.parametrize("aggregator", ["cs_plus", "gts", "clipped_gossip", "ios", "bridge"])
+@pytest.mark.parametrize(
+    "aggregator", weekly_except(["cs_plus", "gts", "clipped_gossip", "ios", "bridge"], ["cs_plus"])
+)
 @pytest.mark.parametrize("attack", ["sparse_alie", "sparse_ipm"])
 def test_the_fitted_factor_does_as_much_harm_as_a_dense_grid(attack: str, aggregator: str) -> None:
     defence = byzflow.parse(aggregator, f=1)

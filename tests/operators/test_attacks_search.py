@@ -17,6 +17,7 @@ from byzflow.registry.spec import parse_attack
 from byzflow.rows import Rows
 from byzflow_attacks.candidates import NUM_SAMPLED_COORDINATES, Candidates, bisect_largest_true, search_maximum
 from byzflow_attacks.directions import StandardDeviation, compute_column_vector
+from tests.tiers import weekly_except
 
 DEFENCES = (
     "trimmed_mean",
@@ -55,7 +56,7 @@ def damage(defence: Operator, x: Tensor, row: Tensor, f: int, **state: Any) -> f
 
 @pytest.mark.slow
 @pytest.mark.parametrize("attack", ["opt_alie", "opt_ipm"])
-@pytest.mark.parametrize("spec", DEFENCES)
+@pytest.mark.parametrize("spec", weekly_except(DEFENCES, ["nnm | trimmed_mean"]))
 def test_as_strong_as_a_dense_grid_of_both_signs(spec: str, attack: str) -> None:
     f = 2
     for seed in (0, 1):

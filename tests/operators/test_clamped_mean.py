@@ -13,6 +13,7 @@ from byzflow.engine import kernels
 from byzflow.engine.clamping import unmix_selected_rows
 from byzflow.errors import ExtraError, SpecError
 from byzflow.rows import Mixed, Rows, Shifted
+from tests.tiers import weekly_case
 
 D = 20_011  # enough for narrow fences, and no multiple of a tile
 
@@ -52,7 +53,7 @@ def path(request, monkeypatch):
         monkeypatch.setattr(kernels, "load_library", lambda: None)
 
 
-@pytest.mark.parametrize(("n", "f"), [(3, 1), (5, 1), (10, 2), (19, 6), (35, 7)])
+@pytest.mark.parametrize(("n", "f"), [(3, 1), (5, 1), (10, 2), weekly_case(19, 6), weekly_case(35, 7)])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_it_follows_its_definition(n, f, dtype, path):
     rows = concentrate_update(draw_adam_updates(n))

@@ -14,6 +14,7 @@ from byzflow_aggregators.clusters import (
 )
 from byzflow_aggregators.cosines import compute_cosine_similarities
 from byzflow_aggregators.sampling import sample_coordinates
+from tests.tiers import weekly_case
 
 
 def points(seed: int, n: int, k: int = 3) -> Tensor:
@@ -72,7 +73,7 @@ def test_smallest_component_takes_all_that_are_equally_near() -> None:
     assert find_tightest_cluster(far, 2).all()
 
 
-@pytest.mark.parametrize("n", [4, 12, 50])
+@pytest.mark.parametrize("n", [4, 12, weekly_case(50)])
 def test_mean_shift_is_sklearns(n: int) -> None:
     from sklearn import cluster
 

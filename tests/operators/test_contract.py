@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
@@ -20,9 +21,23 @@ from byzflow.registry.spec import build_operator
 from byzflow.rows import AnyRows
 from byzflow.testing import check_operator, make_sample_extras
 from tests.core.test_paths import threads
+from tests.tiers import weekly_except
 
 REQUIRED: dict[str, Any] = {"tau": 1.0, "reference_index": 3, "threshold": 1.5}  # parameters without a default, by name
 INNER = {"first": "ipm", "second": "gaussian", "attack": "min_max", "rule": "trimmed_mean"}  # operators inside one
+# The defaults, and some of each kind of operator. Broad sweeps take the others once a week.
+TYPICAL_NAMES = (
+    "mean median trimmed_mean meamed krum geometric_median centered_clipping caf bounded_mean clamped_mean "
+    "screened_mean monitored_mean fltrust layerwise clamped_gossip arc nnm bucketing clipping alie ipm gaussian mimic"
+)
+TYPICAL = [byzflow.installed().find(name) for name in TYPICAL_NAMES.split()]
+
+
+def over_typical(entries: Iterable[Entry]) -> pytest.MarkDecorator:
+    """Run a test for each of these operators, but only once a week for those that are not typical."""
+    entries = list(entries)
+    cases = weekly_except(entries, [entry for entry in entries if entry in TYPICAL])
+    return pytest.mark.parametrize("entry", cases, ids=lambda entry: entry.operator.name)
 
 
 def instance(entry: Entry, f: int) -> Operator:
@@ -33,14 +48,18 @@ def instance(entry: Entry, f: int) -> Operator:
     )
 
 
-@pytest.mark.parametrize("f", [0, 2])
 @pytest.mark.parametrize("entry", byzflow.installed().of_kind(), ids=lambda e: e.operator.name)
-def test_installed(entry: Entry, f: int) -> None:
-    check_operator(instance(entry, f))
+def test_installed(entry: Entry) -> None:
+    check_operator(instance(entry, 2))
+
+
+@over_typical(byzflow.installed().of_kind())
+def test_installed_with_f_0(entry: Entry) -> None:
+    check_operator(instance(entry, 0))
 
 
 @pytest.mark.skipif(kernels.load_library() is None, reason="no compiled kernels here")
-@pytest.mark.parametrize("entry", byzflow.installed().of_kind("aggregator"), ids=lambda e: e.operator.name)
+@over_typical(byzflow.installed().of_kind("aggregator"))
 def test_two_runs_and_any_number_of_threads_give_the_same_bits(entry: Entry, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kernels, "MIN_SPLIT_COORDINATES", 1000)  # so that few rows are cut, too
     operator = instance(entry, 3)

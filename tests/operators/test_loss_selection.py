@@ -113,6 +113,7 @@ def test_only_the_form_without_progress_warns_and_only_once(caplog):
     assert str(RULE) == "loss_selection"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", [RULE, PROGRESS], ids=str)
 def test_it_works_behind_a_pre_aggregator_and_on_differences(rule):
     updates, model = make_updates(9), torch.arange(6.0).double()

@@ -25,7 +25,8 @@ from byzflow.registry.plugins import Entry
 from byzflow.rows import Rows
 from byzflow.testing import DTYPES, call_with_sample_extras, make_sample_extras, shape_rows
 from byzflow_attacks.poisoned_data import gradient, label_flip
-from tests.operators.test_contract import instance
+from tests.operators.test_contract import instance, over_typical
+from tests.tiers import weekly_case
 
 ENTRIES = byzflow.installed().of_kind()
 AGGREGATORS = byzflow.installed().of_kind("aggregator")
@@ -144,12 +145,16 @@ def spoil(rows: Tensor, where: int, value: float, everywhere: bool = True) -> Te
     return bad
 
 
-@places
-@pytest.mark.parametrize("kind", [*HOSTILE, "one nan entry"])
 @pytest.mark.parametrize("spec", [*AGGREGATORS, "nnm | median", "arc | nnm | krum", "bucketing | geometric_median"],
                          ids=lambda s: s if isinstance(s, str) else s.operator.name)  # fmt: skip
-def test_every_rule_survives_one_hostile_row(spec: str | Entry, kind: str, where: int) -> None:
+def test_every_rule_survives_one_hostile_row(spec: str | Entry) -> None:
     operator = byzflow.parse(spec, f=1) if isinstance(spec, str) else instance(spec, 1)
+    for kind in (*HOSTILE, "one nan entry"):
+        for where in (0, -1):
+            check_hostile_row(operator, kind, where)
+
+
+def check_hostile_row(operator: Operator, kind: str, where: int) -> None:
     clean = 0.1 * normal(12, 20, dtype=torch.float32)
     honest = clean[1:] if where == 0 else clean[:-1]
     rows = spoil(clean, where, HOSTILE.get(kind, torch.nan), kind != "one nan entry")
@@ -422,7 +427,7 @@ def test_mimic_returns_copies() -> None:
     assert torch.equal(sent[1], honest[0])
 
 
-@every
+@over_typical(ENTRIES)
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_dtype_and_device_of_the_result_are_those_of_the_rows(entry: Entry, dtype: torch.dtype) -> None:
     operator = instance(entry, 1)
@@ -460,21 +465,16 @@ def test_rows_of_integers_or_of_several_dtypes_or_devices_are_refused(entry: Ent
             operator([rows[0], wrong, *rows[2:]], **extras)
 
 
-WRONG_F = [
-    pytest.param(entry, f, id=f"{entry.operator.name}-{f}")
-    for entry in ENTRIES
-    for f in (1.5, 1.0, True, -1, "two", math.nan, None)
-    if any(parameter.name == "f" for parameter in list_parameters(entry.operator))
-    and (f is not None or getattr(entry.operator, "f", 0) is not None)  # None is valid where it is the default
-]
-
-
-@pytest.mark.parametrize(("entry", "f"), WRONG_F)
-def test_a_wrong_f_is_refused_at_once(entry: Entry, f: Any) -> None:
+@over_entries(entry for entry in ENTRIES if any(parameter.name == "f" for parameter in list_parameters(entry.operator)))
+def test_a_wrong_f_is_refused_at_once(entry: Entry) -> None:
     names = [parameter.name for parameter in list_parameters(entry.operator)]
     others = {name: getattr(instance(entry, 1), name) for name in names if name != "f"}
-    with pytest.raises(SpecError, match="f must be an int >= 0"):
-        entry.operator(f=f, **others)
+    wrong_values = [1.5, 1.0, True, -1, "two", math.nan]
+    if getattr(entry.operator, "f", 0) is not None:  # None is valid where it is the default
+        wrong_values.append(None)
+    for f in wrong_values:
+        with pytest.raises(SpecError, match="f must be an int >= 0"):
+            entry.operator(f=f, **others)
 
 
 @pytest.mark.parametrize(
@@ -614,7 +614,7 @@ def damage(defence: str, honest: Tensor, row: Tensor, f: int) -> float:
 
 
 @pytest.mark.parametrize("name", ["opt_ipm", "opt_alie"])
-@pytest.mark.parametrize("defence", ["nnm | geometric_median", "trimmed_mean", "krum"])
+@pytest.mark.parametrize("defence", [weekly_case("nnm | geometric_median"), "trimmed_mean", weekly_case("krum")])
 def test_the_search_finds_nearly_the_best_factor(name: str, defence: str) -> None:
     for seed in range(2):
         honest = 1 + normal(9, 20, seed=seed)

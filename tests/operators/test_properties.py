@@ -22,7 +22,7 @@ from byzflow.parameters import Parameter, get_union_members, list_parameters
 from byzflow.registry.plugins import Entry
 from byzflow.registry.spec import build_operator
 from byzflow.testing import make_equal_losses, make_sample_extras, shape_rows
-from tests.operators.test_contract import INNER, instance
+from tests.operators.test_contract import INNER, instance, over_typical
 
 ENTRIES = byzflow.installed().of_kind()
 AGGREGATORS = byzflow.installed().of_kind("aggregator")
@@ -50,7 +50,7 @@ def each(entries: Iterable[Entry]) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("entry", list(entries), ids=lambda e: e.operator.name)
 
 
-every, aggregators = each(ENTRIES), each(AGGREGATORS)
+aggregators = each(AGGREGATORS)
 
 
 def few(examples: int) -> Callable[[Any], Any]:
@@ -122,7 +122,7 @@ def near(got: Tensor, wanted: Tensor, scale: float, tolerance: float = 1e-6) -> 
     torch.testing.assert_close(got / scale, wanted / scale, rtol=1e-9, atol=tolerance, equal_nan=True)
 
 
-@each(e for e in ENTRIES if instance(e, 1).permutation_equivariant)
+@over_typical(e for e in ENTRIES if instance(e, 1).permutation_equivariant)
 @few(6)
 @given(f=faults, more=st.integers(0, 4), d=sizes, seed=seeds)
 def test_the_order_of_the_rows_does_not_matter(entry: Entry, f: int, more: int, d: int, seed: int) -> None:
@@ -148,7 +148,7 @@ def diameter(operator: Operator, rows: Tensor) -> float:
     return float(torch.pdist(rows[weights > 0]).max()) if int((weights > 0).sum()) > 1 else 0.0
 
 
-@each(e for e in ENTRIES if instance(e, 1).shift_invariant)
+@over_typical(e for e in ENTRIES if instance(e, 1).shift_invariant)
 @few(6)
 @given(f=faults, more=st.integers(0, 4), d=sizes, seed=seeds, size=st.floats(-3, 5))
 def test_a_shift_of_the_rows_shifts_the_result(entry: Entry, f: int, more: int, d: int, seed: int, size: float) -> None:
@@ -160,7 +160,7 @@ def test_a_shift_of_the_rows_shifts_the_result(entry: Entry, f: int, more: int, 
     near(apply(operator, rows + shift, moved) - shift, apply(operator, rows, extras), 1.0)
 
 
-@every
+@over_typical(ENTRIES)
 @few(6)
 @given(f=faults, more=st.integers(0, 4), d=sizes, seed=seeds, size=st.floats(-6, 4))
 def test_scaled_rows_give_a_scaled_result(entry: Entry, f: int, more: int, d: int, seed: int, size: float) -> None:
@@ -261,7 +261,7 @@ def test_one_huge_row(
         assert float((value - honest.mean(0)).norm()) < 8 * float(honest.norm(dim=1).max())
 
 
-@each(e for e in ENTRIES if looks(instance(e, 1)))
+@over_typical(e for e in ENTRIES if looks(instance(e, 1)))
 @few(6)
 @given(
     f=faults,
@@ -294,7 +294,7 @@ def test_rows_that_are_not_finite_are_as_if_they_had_not_been_sent(
     torch.testing.assert_close(result.value, expected, rtol=1e-6, atol=1e-6, equal_nan=True)
 
 
-@every
+@over_typical(ENTRIES)
 @few(8)
 @given(f=st.integers(0, 6), d=st.integers(1, 5), seed=seeds)
 def test_an_operator_accepts_min_senders_and_rejects_one_less(entry: Entry, f: int, d: int, seed: int) -> None:
@@ -314,7 +314,7 @@ def test_min_senders_grows_with_f(entry: Entry) -> None:
         assert all(n > 2 * f for f, n in enumerate(bounds)), "half of the rows may be Byzantine"
 
 
-@every
+@over_typical(ENTRIES)
 @few(7)
 @given(f=faults, more=st.integers(0, 4), seed=seeds)
 def test_one_coordinate(entry: Entry, f: int, more: int, seed: int) -> None:
@@ -329,7 +329,7 @@ def test_one_coordinate(entry: Entry, f: int, more: int, seed: int) -> None:
     near(apply(operator, wide, make_sample_extras(operator, wide))[..., :1], value, 1.0)
 
 
-@every
+@over_typical(ENTRIES)
 @few(6)
 @given(
     f=faults,
@@ -358,7 +358,7 @@ def test_a_narrow_dtype_costs_only_the_rounding_of_the_result(
     assert error.numel() == 0 or float(error.max()) <= float(allowed)
 
 
-@every
+@over_typical(ENTRIES)
 @few(10)
 @given(data=st.data(), f=faults)
 @pytest.mark.filterwarnings("ignore::byzflow.errors.NoPrivacy")
@@ -408,7 +408,7 @@ def of_arm(arm: Any, parameter: Parameter) -> st.SearchStrategy[Any]:
     return st.sampled_from([byzflow.parse(spec) for spec in specs])
 
 
-@every
+@over_typical(ENTRIES)
 @few(2)
 @given(f=faults, seed=seeds)
 def test_two_threads_share_one_object(entry: Entry, f: int, seed: int) -> None:

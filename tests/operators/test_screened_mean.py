@@ -10,6 +10,7 @@ from byzflow.aggregation.state import index_state_by_node, state_to_extras
 from byzflow.engine import kernels
 from byzflow.errors import ExtraError, RowsError
 from byzflow.rows import Shifted
+from tests.tiers import weekly_case
 
 SIZES = {"body": 3001, "empty": 0, "head": 37}
 
@@ -57,7 +58,7 @@ def test_healthy_updates_get_their_mean():
 
 
 @pytest.mark.parametrize("spec", ["screened_mean", "arc | screened_mean"])
-@pytest.mark.parametrize(("n", "f"), [(3, 1), (10, 3), (150, 30)])
+@pytest.mark.parametrize(("n", "f"), [(3, 1), (10, 3), weekly_case(150, 30)])
 def test_reversed_updates_are_excluded_while_they_last(spec, n, f):
     server = Server(spec, f)
     history = []

@@ -17,7 +17,7 @@ from byzflow.gram import Gram
 from byzflow.operators import Mixing, Operator, PreAggregator
 from byzflow.registry.plugins import Entry
 from byzflow.testing import check_operator, make_sample_extras
-from tests.operators.test_contract import instance
+from tests.operators.test_contract import instance, over_typical
 
 RULES = [entry for entry in byzflow.installed().of_kind() if not issubclass(entry.operator, PreAggregator)]
 CHAINS = ("arc | caf", "nnm | trimmed_mean", "arc | nnm | krum", "clipping | geometric_median", "nnm | cs_plus")
@@ -52,7 +52,7 @@ def check(operator: Operator, x: Tensor) -> None:
         assert near or not torch.isfinite(alone).all(), f"{operator}: problem {k}"
 
 
-@pytest.mark.parametrize("entry", RULES, ids=lambda entry: entry.operator.name)
+@over_typical(RULES)
 @pytest.mark.filterwarnings("ignore::byzflow.errors.WeakAttack")
 @pytest.mark.filterwarnings("ignore::byzflow.errors.LoweredF")
 def test_every_rule_gives_each_problem_what_it_gives_it_alone(entry: Entry) -> None:

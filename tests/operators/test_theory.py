@@ -11,6 +11,7 @@ from click.testing import CliRunner
 import byzflow
 from byzflow.cli import group
 from byzflow.errors import SpecError
+from tests.tiers import weekly_case
 
 QUOTED = [
     "trimmed_mean",
@@ -28,7 +29,7 @@ QUOTED = [
 ]
 
 
-@pytest.mark.parametrize(("n", "f"), [(7, 2), (9, 1)])
+@pytest.mark.parametrize(("n", "f"), [(7, 2), weekly_case(9, 1)])
 @pytest.mark.parametrize("spec", QUOTED)
 def test_no_quoted_bound_is_violated(spec: str, n: int, f: int) -> None:
     upper = byzflow.theory(spec, n, f).kappa_upper

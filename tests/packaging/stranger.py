@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.preloaded import preloaded_python
+
 ROOT = Path(__file__).parents[2]
 
 
@@ -25,4 +27,4 @@ def run(*command: str | Path, path: Path, **environment: str) -> subprocess.Comp
 
 def byzflow(*arguments: str, path: Path, **environment: str) -> subprocess.CompletedProcess[str]:
     """Run `byzflow ARGUMENTS`."""
-    return run(Path(sys.executable).with_name("byzflow"), *arguments, path=path, **environment)
+    return run(preloaded_python(), Path(sys.executable).with_name("byzflow"), *arguments, path=path, **environment)

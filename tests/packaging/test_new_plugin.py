@@ -12,6 +12,7 @@ from click.testing import CliRunner, Result
 from byzflow.cli import group
 from tests.docs.pages import ROOT, blocks
 from tests.packaging.stranger import byzflow, run
+from tests.preloaded import preloaded_python
 
 
 def new(*arguments: str) -> Result:
@@ -32,7 +33,7 @@ def test_it_passes_its_own_tests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     done = run(sys.executable, "-m", "pip", "install", *options, "--target", site, folder, path=tmp_path)
     assert done.returncode == 0, done.stderr
     tests = folder / "test_my_aggregator.py"
-    done = run(sys.executable, "-m", "pytest", "-q", "-W", "error", "-p", "no:cacheprovider", tests, path=site)
+    done = run(preloaded_python(), "-m", "pytest", "-q", "-W", "error", "-p", "no:cacheprovider", tests, path=site)
     assert done.returncode == 0, done.stdout + done.stderr
     assert byzflow("show", "my_aggregator", path=site).returncode == 0
     assert tomllib.loads((folder / "pyproject.toml").read_text())["project"]["optional-dependencies"]["test"]
@@ -40,7 +41,7 @@ def test_it_passes_its_own_tests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     pasted = blocks((ROOT / "docs" / "plugins.md").read_text(), "python")[0].text
     for place in (folder, site):
         (place / "my_aggregator.py").write_text(pasted)
-    done = run(sys.executable, "-m", "pytest", "-q", "-W", "error", "-p", "no:cacheprovider", tests, path=site)
+    done = run(preloaded_python(), "-m", "pytest", "-q", "-W", "error", "-p", "no:cacheprovider", tests, path=site)
     assert done.returncode == 0, done.stdout + done.stderr
     done = byzflow("sweep", str(folder / "compare.toml"), "--set=federation.rounds=1", "--on=thread:", path=site)
     assert done.returncode == 0, done.stderr

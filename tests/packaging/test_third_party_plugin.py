@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.packaging.stranger import ROOT, byzflow, run
+from tests.preloaded import preloaded_python
 
 
 @pytest.fixture(scope="module")
@@ -56,7 +57,7 @@ def test_its_own_tests_pass(site: Path) -> None:
     tests = site / "tests"
     tests.mkdir()
     shutil.copy(ROOT / "examples" / "third_party_plugin" / "test_hodges_lehmann.py", tests)
-    done = run(sys.executable, "-m", "pytest", "-q", "-W", "error", "-p", "no:cacheprovider", tests, path=site)
+    done = run(preloaded_python(), "-m", "pytest", "-q", "-W", "error", "-p", "no:cacheprovider", tests, path=site)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "test_contract" not in done.stdout
     assert " passed" in done.stdout

@@ -12,6 +12,7 @@ import select
 import signal
 import socket
 import sys
+import tempfile
 import warnings
 from types import ModuleType
 
@@ -62,18 +63,19 @@ def send_number(client: socket.socket, number: int) -> None:
 
 
 def run_as_python(arguments: list[str], environment: dict[str, str], folder: str) -> None:
-    """Do what `python ARGUMENTS` does. The options -B, -W, -c, -m and - are known."""
+    """Do what `python ARGUMENTS` does. The options -B, -u, -W, -c, -m and - are known."""
     os.environ.clear()
     os.environ.update(environment)
+    tempfile.tempdir = environment.get("TMPDIR", os.getcwd())  # what a killed fork leaves goes with the server's folder
     os.chdir(folder)
     sys.stdin, sys.stdout = open(0, closefd=False), open(1, "w", closefd=False)  # noqa: SIM115
     sys.stderr = open(2, "w", buffering=1, errors="backslashreplace", closefd=False)  # noqa: SIM115
-    sys.stdout.reconfigure(line_buffering=bool(environment.get("PYTHONUNBUFFERED")))
     sys.modules["numpy"].random.seed()
     sys.modules["torch"].seed()
     end = next((place + 2 for place, word in enumerate(arguments) if word in ("-c", "-m")), len(arguments))
-    pairs, rest = getopt.getopt(arguments[:end], "BW:c:m:")
+    pairs, rest = getopt.getopt(arguments[:end], "BuW:c:m:")
     options, rest = dict(pairs), [*rest, *arguments[end:]]
+    sys.stdout.reconfigure(line_buffering="-u" in options or bool(environment.get("PYTHONUNBUFFERED")))
     sys.dont_write_bytecode = "-B" in options or bool(environment.get("PYTHONDONTWRITEBYTECODE"))
     if action := options.get("-W", environment.get("PYTHONWARNINGS")):
         warnings.simplefilter(action)
@@ -98,5 +100,8 @@ if __name__ == "__main__":
         importlib.import_module(module)
     gc.freeze()
     gc.enable()
-    sys.executable = sys.argv[2] if "lightning" in sys.modules else sys.executable  # Lightning starts its ranks by it
+    if "lightning" in sys.modules:
+        sys.executable = sys.argv[2]  # Lightning starts its ranks by it
+        # With more ranks than cores, gloo's threads preempt a rank for each message, unless they run as a batch.
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     run_as_python(*serve(socket.socket(fileno=int(sys.argv[1]))))

@@ -9,7 +9,6 @@ from contextlib import contextmanager
 
 import torch
 from torch import Tensor
-from torch.utils import _pytree as pytree
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
 from tests.second_device import NAME, recurrent, work
@@ -85,9 +84,23 @@ def _check_arguments(operation, arguments, indices):
             raise RuntimeError(f"{operation}: expected all tensors to be on the same device, found {SECOND} and cpu")
 
 
+def _list_leaves(values):
+    """Arguments and results of operations nest only lists and tuples. torch's pytree takes much longer for them."""
+    leaves = []
+    for value in values:
+        leaves += _list_leaves(value) if isinstance(value, list | tuple) else [value]
+    return leaves
+
+
+def _map_leaves(function, value):
+    if isinstance(value, list | tuple):
+        return type(value)([_map_leaves(function, part) for part in value])
+    return function(value)
+
+
 def _run_on_host(operation, *args, **kwargs):
     name = operation._schema.name.removeprefix("aten::")
-    arguments, structure = pytree.tree_flatten((args, kwargs))
+    arguments = _list_leaves([*args, *kwargs.values()])
     indices = [index for index in args[1] if index is not None] if name in INDEXING else []
     _check_arguments(operation, arguments, indices)
     has_slow_index = any(index.dtype == torch.bool or not is_on_device(index) for index in indices)
@@ -96,7 +109,8 @@ def _run_on_host(operation, *args, **kwargs):
 
     tensors = {id(argument): argument for argument in arguments if is_on_device(argument)}
     aliases = {key: alias_on_host(tensor) for key, tensor in tensors.items()}
-    args, kwargs = pytree.tree_unflatten([aliases.get(id(argument), argument) for argument in arguments], structure)
+    args, values = _map_leaves(lambda leaf: aliases.get(id(leaf), leaf), [args, list(kwargs.values())])
+    kwargs = dict(zip(kwargs, values, strict=True))
     if kwargs.get("device") is not None:
         kwargs["device"] = CPU
     if name == "remainder" and "out" in kwargs and not isinstance(args[1], Tensor):  # torch has unwrapped the number
@@ -107,11 +121,9 @@ def _run_on_host(operation, *args, **kwargs):
         if alias.shape != tensors[key].shape:  # an `out` that the kernel has resized
             _set_memory(tensors[key], alias, SECOND)
     originals = {id(alias): tensors[key] for key, alias in aliases.items()}
-    outputs = [leaf for leaf in pytree.tree_leaves(result) if isinstance(leaf, Tensor) and id(leaf) not in originals]
+    outputs = [leaf for leaf in _list_leaves([result]) if isinstance(leaf, Tensor) and id(leaf) not in originals]
     work.record_operation(name, [*filter(is_on_device, arguments), *outputs])
-    return pytree.tree_map(
-        lambda leaf: originals[id(leaf)] if id(leaf) in originals else _alias_on_device(leaf), result
-    )
+    return _map_leaves(lambda leaf: originals[id(leaf)] if id(leaf) in originals else _alias_on_device(leaf), result)
 
 
 def _copy(source, target, non_blocking=False):

@@ -68,6 +68,7 @@ def describe_run(path: Path, *overrides: str) -> Description:
     return load_split(configure(path, "data.partition=iid", *overrides)).description
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("columns", [slice(6), slice(1, 6)], ids=["id", "no id"])
 @pytest.mark.parametrize(("visits", "language"), [*zip(range(1, 21), cycle(HEADERS))])
 def test_no_marker_enters_a_description(

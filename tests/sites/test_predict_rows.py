@@ -20,6 +20,7 @@ from byzflow.learning import TrainedModel, load_model
 from byzflow.learning.description.schema import Description, Input, Label
 from byzflow.learning.readers import text_rows, text_tables
 from byzflow.learning.trained_model import detect_decimal, make_metadata, read_model_file
+from tests.tiers import weekly_case
 
 NUMBERS = tuple(Input(name=name, kind="number", centre=0, scale=1) for name in ("pay", "rate"))
 WORDS = Input(name="sex", kind="word", words=("f", "F", "True", "1"))
@@ -45,7 +46,7 @@ def write(text: str) -> str:
 
 
 @pytest.mark.parametrize("form", [None, COMMA, POINT])
-@pytest.mark.parametrize("separator", [";", ",", "Python"])
+@pytest.mark.parametrize("separator", [";", weekly_case(","), "Python"])
 def test_a_row_alone_has_the_inputs_that_it_has_among_others(
     form: str | None, separator: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -16,12 +16,13 @@ from byzflow.errors import SpecError
 from byzflow.topology.analysis import analyse, compute_lambda2, compute_mu2
 from byzflow.topology.mixing_weights import Weights, given, metropolis_hastings, uniform
 from byzflow.topology.topology import Topology
+from tests.tiers import weekly_case
 from tests.topology.test_topology import read
 
 GRAPHS = ["ring", "line", "star", "full", "k_regular:4", "small_world:4,0.2", "torus", "erdos_renyi:0.4"]
 
 
-@pytest.mark.parametrize("n", [8, 64])
+@pytest.mark.parametrize("n", [8, weekly_case(64)])
 @pytest.mark.parametrize("spec", GRAPHS)
 def test_mixing_contracts_at_lambda2(spec: str, n: int) -> None:
     """By the rule `gossip` itself, node by node; the slowest direction is the only one that is left after a while."""

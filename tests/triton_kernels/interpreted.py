@@ -16,6 +16,7 @@ from byzflow.rows import FLOAT_DTYPES, Rows, Shifted
 from tests import golden
 from tests.devices.test_operators import assert_same, draw, to_device, use_default_device
 from tests.second_device.device import SECOND, count_work
+from tests.tiers import weekly_except
 from tests.triton_kernels.interpreter import interpret_kernels
 
 
@@ -36,6 +37,7 @@ def list_kernels(work):
     return {name.removeprefix("small_") for name in names}
 
 
+@pytest.mark.weekly
 def test_the_default_aggregator_is_lean():
     work, row_bytes = count_call("arc | caf", array_size=128)
     assert list_kernels(work) == {"gram", "combine"}
@@ -44,7 +46,7 @@ def test_the_default_aggregator_is_lean():
     assert 2 <= work.bytes / row_bytes <= 2.4
 
 
-@pytest.mark.parametrize("dtype", FLOAT_DTYPES)
+@pytest.mark.parametrize("dtype", weekly_except(FLOAT_DTYPES, [torch.float32, torch.bfloat16]))
 def test_kernels_give_the_values_of_the_cpu(dtype):
     """With ties, the largest numbers, NaN and Inf, an empty leaf, and a leaf that two programs share."""
     x = draw(7, 1100).to(dtype)
@@ -118,6 +120,7 @@ def test_state_and_shifted_rows_of_two_dtypes(spec):
     assert_same(actual, run_twice(rows))
 
 
+@pytest.mark.weekly
 def test_golden_cases():
     cases = [case for case in golden.cases() if case["kind"] == "aggregator" and case["expected"] != "error"]
     for case in (case for case in cases if case["spec"].startswith(("caf", "krum", "geometric-median"))):

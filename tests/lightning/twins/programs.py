@@ -93,6 +93,12 @@ ONE_CYCLE = partial(lr_scheduler.OneCycleLR, max_lr=0.2, total_steps=100, pct_st
 PLATEAU = partial(lr_scheduler.ReduceLROnPlateau, patience=0, threshold=0.9, factor=0.5)
 UNUSED = {"find_unused_parameters": True}
 
+# Some programs of each group below. The others run once a week.
+TYPICAL_PROGRAMS = (
+    "plateau scheduler", "accumulation", "16-mixed overflows", "hook changes gradients", "unused layer", "batch norm",
+    "codebook", "manual closure", "two optimizers", "combined loaders", "logged sums and extremes",
+    "logged torchmetrics", "predict", "best checkpoints", "resume",
+)  # fmt: skip
 PROGRAMS = {
     # Optimizers and schedulers
     "plain": Program(),

@@ -4,8 +4,11 @@ Python imports this file at its start, from PYTHONPATH. The hook costs time, so 
 a test counts the requests. Then each process gets it, and writes to the test's log.
 """
 
+import gc
 import os
 import sys
+
+gc.set_threshold(20_000)  # as in tests/overheads.py: a child would collect thousands of times during its imports
 
 LOG = os.environ.get("METADATA_MOCK_LOG")
 STAND_IN = os.environ.get("METADATA_MOCK_STAND_IN")  # one more host, for the test of this file
