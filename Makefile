@@ -54,7 +54,7 @@ test-slow: $(VENV)/ready-dev  ## run the tests that start processes or take long
 
 test-weekly: $(VENV)/ready-dev  ## run the broad sweeps and long runs that .ci/run leaves to a weekly job
 	$(PYTEST) -n 3 -m weekly $(TEST)
-	$(if $(TEST),,$(MAKE) test-paths MARKS=weekly)
+	$(if $(TEST),,$(MAKE) test-paths test-device MARKS=weekly)
 
 test-all: $(VENV)/ready-dev  ## run the quick, slow and weekly tests
 	$(PYTEST) -n 3 $(TEST)
@@ -74,7 +74,7 @@ DEVICE := second
 DEVICE_TESTS := tests/devices tests/operators/test_golden.py tests/operators/test_golden_search.py
 
 test-device: $(VENV)/ready-dev  ## run the tests for GPUs on a simulated one (DEVICE=cuda takes a real one)
-	BYZFLOW_TEST_DEVICE=$(DEVICE) $(PYTEST) -q -n 2 $(DEVICE_TESTS)
+	BYZFLOW_TEST_DEVICE=$(DEVICE) $(PYTEST) -q -n 2 -m "$(MARKS)" $(DEVICE_TESTS)
 
 test-released: export OMP_NUM_THREADS := 1
 test-released: $(VENV)/ready-dev  ## run the programs that earlier releases showed their users, and open their files

@@ -22,6 +22,8 @@ from byzflow_flower import LocalGrid, Robust
 from tests.benchmarks.test_federations import CarefulOnce
 from tests.tiers import weekly_case
 
+pytestmark = pytest.mark.slow
+
 TASK = Task(0, 0, "test", "digits", "MLP", "SGD", 0.3, clients=5, f=1, alpha=5.0, rounds=8, steps=3, hidden=(16,))
 
 
@@ -128,7 +130,6 @@ def test_the_cnn_is_that_of_torch():
 
 
 @pytest.mark.weekly
-@pytest.mark.slow
 @pytest.mark.parametrize("scenario", ["transformer", "LoRA"])
 def test_bert_is_a_transformer_of_torch(scenario):
     pytest.importorskip("huggingface_hub")
@@ -189,7 +190,6 @@ def test_a_search_sees_the_state_of_the_aggregator():
     assert run_cell(TASK, CarefulOnce(f=1), NO_ATTACK).score > 30
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", ["below the threshold", "framing a client"])
 def test_a_covert_attack_does_harm_without_being_reported(case):
     task = draw_scenario("FedAdam")

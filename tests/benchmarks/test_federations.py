@@ -23,6 +23,8 @@ from byzflow.parameters import faults
 from tests.benchmarks.flower_clients import train_in_flower
 from tests.tiers import weekly_case
 
+pytestmark = pytest.mark.slow
+
 STORED = measured.read_results(measured.KNOWN_FILE)
 
 

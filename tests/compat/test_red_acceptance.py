@@ -476,6 +476,7 @@ def test_the_proximal_term_holds_local_steps_back(digits: Split) -> None:
     assert 0 < near < far
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_models_circulate_in_a_ring_of_threads() -> None:
     for n in (2, 3, 10, 100):

@@ -103,6 +103,7 @@ def test_imports_run_downwards():
     assert find_violations(read_sources()) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("module", "code"),
     [

@@ -41,11 +41,13 @@ def binaries(tmp_path_factory):
     return [json.loads(line) for line in output.splitlines()]
 
 
+@pytest.mark.weekly
 def test_each_kernel_compiles_for_sm_80_and_sm_90(binaries):
     expected = {(name, target) for name in ("gram", "combine", "rank") for target in (80, 90)}
     assert {(binary["name"], binary["sm"]) for binary in binaries} >= expected | {("small_gram", 90)}
 
 
+@pytest.mark.weekly
 @pytest.mark.parametrize("target", [75, 89])
 @pytest.mark.parametrize("n", [4, 8])
 def test_a_coordinate_takes_at_most_60_instructions_of_float64(binaries, target, n):
@@ -55,5 +57,6 @@ def test_a_coordinate_takes_at_most_60_instructions_of_float64(binaries, target,
     assert binary["outside"] <= 10 * products  # once for each program
 
 
+@pytest.mark.weekly
 def test_the_sums_of_a_few_rows_stay_in_registers(binaries):
     assert {binary["spills"] for binary in binaries if binary["name"] == "small_gram"} == {0}

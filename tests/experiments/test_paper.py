@@ -20,6 +20,8 @@ from byzflow.experiments.plan import DEPENDENT_KEYS, PRESETS, read_plan
 from byzflow.experiments.report import Mean, Style, build_tables, format_caption, get_database_path
 from byzflow.experiments.store import Result, Store
 
+pytestmark = pytest.mark.slow
+
 UPDATES = 'federation.exchange = "updates"\n'
 ATTACKERS = '"nodes.byzantine" = [1, 2]'
 DEFAULTS = {  # the file, its axis, a text of the note, and the line that ends the note

@@ -34,6 +34,7 @@ from byzflow.experiments.store import Result, Store
 from byzflow.experiments.trainer import train_for_peer
 from byzflow.registry import plugins as registry
 from tests.preloaded import preloaded_python
+from tests.tiers import weekly_except
 
 
 def identity(config: Config) -> str:
@@ -471,7 +472,9 @@ def test_a_peer_cannot_write_files_of_this_machine(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("path", sorted(PRESETS.glob("*.toml")), ids=lambda path: path.stem)
+@pytest.mark.parametrize(
+    "path", weekly_except(sorted(PRESETS.glob("*.toml")), [PRESETS / "krum-nips-2017.toml"]), ids=lambda path: path.stem
+)
 def test_presets_can_run_with_digits(path: Path) -> None:
     plan = read_plan(f"{path.stem}-digits")
     plan.check()

@@ -6,6 +6,7 @@ from benchmarks.sites.site_sizes import draw_sites, federated_accuracy, pooled_a
 from byzflow.learning import load
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_declared_sizes_reach_the_pooled_model_also_when_a_small_site_attacks():
     data = load("digits")

@@ -57,6 +57,7 @@ def epsilon_of(steps, noise=1.35):
     return accountant.get_epsilon(1e-5)
 
 
+@pytest.mark.weekly
 def test_it_learns_under_attack_within_its_budget(example, tmp_path, caplog):
     with caplog.at_level(logging.INFO, "flwr"):
         result = run(example, tmp_path, rounds=60, attack="hide_in_noise(s=0.7)")

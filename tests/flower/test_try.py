@@ -119,6 +119,7 @@ def test_a_backdoor_is_measured_if_the_clients_poison_their_data(app: Path) -> N
     assert done.exit_code == 2
 
 
+@pytest.mark.slow
 def test_without_evaluation_the_loss_of_training_is_shown(app: Path) -> None:
     server = app / "tried_app" / "server_app.py"
     server.write_text(server.read_text().replace("evaluate_fn=evaluate_fn)", "evaluate_fn=None)"))
@@ -145,6 +146,7 @@ def test_only_the_apps_own_metrics_are_offered(app: Path, reported: str, ending:
     assert done.stderr.strip().endswith(ending)
 
 
+@pytest.mark.slow
 def test_a_metric_of_the_last_round_alone_is_shown(app: Path) -> None:
     """As of apps that have another name for it, because the last model meets other data."""
     server = app / "tried_app" / "server_app.py"
@@ -283,6 +285,7 @@ def test_a_hard_task_is_judged_by_its_result_without_attack() -> None:
     assert "median keeps 100.0% of it or more" in write_verdict(outcome)[1]
 
 
+@pytest.mark.slow
 def test_figures_are_averages_in_all_columns(app: Path) -> None:
     """Clients report an accuracy that depends on their place only, and whose median is 9/36."""
     server, client = app / "tried_app" / "server_app.py", app / "tried_app" / "client_app.py"
@@ -373,6 +376,7 @@ def test_an_attack_that_ends_the_unprotected_app_is_a_result(app: Path) -> None:
     assert "'unprotected' falls below 60% of the attack-free accuracy under 1 of 1 attacks." in told
 
 
+@pytest.mark.slow
 def test_the_app_finds_its_own_files(app: Path) -> None:
     """It reads one beside its pyproject.toml, and what it writes is gone."""
     (app / "extra.csv").write_text("1")

@@ -16,6 +16,8 @@ from byzflow_flower import Robust, legacy
 from tests.flower import twins
 from tests.flower.twins import App, compare, differences, influence, run
 
+pytestmark = pytest.mark.slow
+
 
 class PerStep(FedAvg):
     """Divides each update by the client's steps, as FedNova does."""
@@ -126,7 +128,6 @@ def test_the_harness_sees_a_difference_in_model_metrics_and_state():
     assert {"/0/model/0", "/0/train/steps", "/0/evaluate/loss", "/0/state/mean_steps"} <= set(places)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", [*OWN_STEP, "older, attached head"])
 def test_one_extreme_client_moves_the_model_less_than_honest_ones_differ(name):
     assert influence(APPS[name]) < 1

@@ -26,6 +26,8 @@ from tests.lightning.test_client_app import (
     weights,
 )
 
+pytestmark = pytest.mark.slow
+
 
 class Plain(pl.LightningModule):
     def __init__(self, lr=0.3):

@@ -30,6 +30,8 @@ from tests.lightning.twins import modules
 from tests.lightning.twins.programs import PROGRAMS, STEP_LR, TYPICAL_PROGRAMS, Program
 from tests.tiers import weekly_case, weekly_except
 
+pytestmark = pytest.mark.slow
+
 assert_equal = partial(torch.testing.assert_close, rtol=0, atol=0, equal_nan=True)
 
 
@@ -59,7 +61,6 @@ def fit_twin(module, data=None, **arguments):
     return trainer
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", weekly_except(PROGRAMS, TYPICAL_PROGRAMS))
 def test_a_peer_equals_a_trainer(name, tmp_path):
     program = PROGRAMS[name]
@@ -216,7 +217,6 @@ RESUMED = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("program", "make_data", "stop"), RESUMED)
 def test_a_resumed_run_equals_one_that_never_stopped(program, make_data, stop, tmp_path):
     def run(rounds, **settings):
@@ -240,7 +240,6 @@ def test_a_checkpoint_of_peers_without_trainers_opens_with_its_counters(stop, tm
     assert (resumed.global_step, resumed.trainer.max_steps, resumed.current_epoch) == (12, 12, 3)
 
 
-@pytest.mark.slow
 def test_peers_in_subprocesses_train_as_local_ones(tmp_path):
     supervision = Supervision(backend="process:", workers=1, period=0, start_timeout=300)
     checkpoint = Checkpoint(model=tmp_path / "model.safetensors")

@@ -19,7 +19,7 @@ from byzflow_lightning.reducer.faults.reduction_monitor import CutHistory
 from byzflow_lightning.reducer.step_audit import StepAudit, count_memory_steps, create_record
 from byzflow_lightning.watch import exchanges
 from byzflow_lightning.watch.outliers import Comparison
-from tests.tiers import weekly_except
+from tests.tiers import weekly_case, weekly_except
 
 WITH_MOMENTUM = "momentum(beta=0.95) | nnm | caf"
 TASKS = [task for tasks in rare_signals.TASKS.values() for task in tasks]
@@ -73,7 +73,7 @@ def test_a_rank_without_rare_samples_has_no_steady_difference():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rule", [DEFAULT, WITH_MOMENTUM])
+@pytest.mark.parametrize("rule", [DEFAULT, weekly_case(WITH_MOMENTUM)])
 @pytest.mark.parametrize("fault", ["scaled", "noise", "NaN", "now and then"])
 def test_a_faulty_rank_is_named_among_rare_samples(rule, fault):
     observer = observe(TASKS[0], rule, 0, 60, rare_signals.FAULTS.get(fault) or make_spikes(1e5, 25))

@@ -28,6 +28,7 @@ class Line(pl.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.1)
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_the_record_of_spawned_ranks_reaches_the_main_process(tmp_path: Path) -> None:
     data = torch.utils.data.TensorDataset(torch.randn(24, 2))

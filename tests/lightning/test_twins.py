@@ -8,7 +8,7 @@ from tests.lightning.twins.harness import differences, programs_of
 from tests.lightning.twins.loops import LOOPS
 from tests.lightning.twins.programs import TYPICAL_PROGRAMS
 from tests.lightning.twins.upgrades import NO_CHANGES
-from tests.tiers import weekly_except
+from tests.tiers import weekly_case, weekly_except
 
 pytestmark = pytest.mark.slow
 
@@ -223,11 +223,11 @@ def test_hooks_get_real_batches_where_a_rank_has_run_out_of_data(evaluation, mod
     "name",
     [
         "attention_mask_and_batch_norm",
-        "codebook_in_a_buffer",
-        "counts_of_torchmetrics",
+        weekly_case("codebook_in_a_buffer"),
+        weekly_case("counts_of_torchmetrics"),
         "own_loop_with_grad_scaler",
-        "predict_every_sample",
-        "two_pass_optimizer",
+        weekly_case("predict_every_sample"),
+        weekly_case("two_pass_optimizer"),
     ],
 )
 def test_programs_of_users_get_their_right_result(name, tmp_path):

@@ -48,6 +48,7 @@ def instance(entry: Entry, f: int) -> Operator:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("entry", byzflow.installed().of_kind(), ids=lambda e: e.operator.name)
 def test_installed(entry: Entry) -> None:
     check_operator(instance(entry, 2))

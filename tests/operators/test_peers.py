@@ -21,6 +21,8 @@ import byzflow
 from byzflow.errors import ByzflowError
 from tests.operators.peers import missing, peer
 
+pytestmark = pytest.mark.slow
+
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # what Flower's own dependencies deprecate
     classic = import_module("flwr.server.strategy.aggregate")

@@ -195,7 +195,7 @@ def test_equal_rows_give_that_row(entry: Entry, f: int, d: int, seed: int, size:
     near(apply(operator, rows), rows[0], scale, 1e-12 if dtype == torch.float64 else 1e-6)
 
 
-@aggregators
+@over_typical(AGGREGATORS)
 @few(8)
 @given(f=faults, d=st.integers(1, 20), seed=seeds, kinds=st.integers(1, 3))
 def test_the_result_lies_between_the_rows_even_where_many_are_equal(
@@ -235,7 +235,7 @@ def test_colluders_who_send_one_row_move_the_result_only_so_far(
     assert float((apply(operator, rows, extras) - honest.mean(0)).norm()) < 8 * radius
 
 
-@aggregators
+@over_typical(AGGREGATORS)
 @few(6)
 @given(
     more=st.integers(2, 6),

@@ -130,6 +130,7 @@ def test_a_wheel_for_macos_has_the_tag_that_it_is_compiled_for(monkeypatch: pyte
     assert target == ("macosx_11_0_arm64", ("-arch", "arm64", "-mmacosx-version-min=11.0"))
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_the_source_archive_installs_without_a_compiler(
     files: set[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch

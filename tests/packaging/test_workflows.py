@@ -18,8 +18,8 @@ def jobs():
 
 
 def test_each_target_of_the_script_is_a_job(jobs):
-    targets = re.findall(r"^make (\S+)$", (ROOT / ".ci/run").read_text(), re.MULTILINE)
-    assert {target for target, _ in jobs} == set(targets)
+    commands = re.findall(r"^make (?:-j \d+ )?([a-z -]+)", (ROOT / ".ci/run").read_text(), re.MULTILINE)
+    assert {target for target, _ in jobs} == set(" ".join(commands).split())
 
 
 def test_the_quick_tier_runs_on_each_python(jobs):
