@@ -15,10 +15,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from flwr.app import MetricRecord
+from flwr.app import ConfigRecord, MetricRecord
 from flwr.common import Parameters, ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.server import strategy as older
-from flwr.serverapp.strategy import FedAvg
+from flwr.serverapp.strategy import FedAvg, Result
 
 import byzflow
 from byzflow.aggregation.kept_checkpoints import DISCARDED
@@ -31,7 +31,7 @@ from tests.flower import test_legacy
 from tests.flower.federation import client, distance, grid, initial, numpy, record, reply, target, train
 from tests.flower.test_going_back import call, make_attacked
 from tests.flower.test_late_clients import deployment
-from tests.flower.test_server_noise import PROVEN, needs_accountant, private
+from tests.flower.test_server_noise import PROVEN, needs_accountant, private, wrapper
 from tests.flower.test_warnings import Reading, list_warnings, make_site
 from tests.released.releases import FOLDER
 
@@ -295,6 +295,52 @@ def test_unequal_sizes_are_mentioned_once_and_declaring_them_comes_nearer_to_fed
     plain, equal, sized, _ = (numpy(train(strategy, nodes, 2).arrays)["layer.weight"] for strategy in strategies)
     assert (caplog.text.count("pass sizes="), list_warnings(caplog)) == (1, [])
     assert np.linalg.norm(sized - plain) < np.linalg.norm(equal - plain) / 2
+
+
+@needs_accountant
+@pytest.mark.parametrize("is_outside", [True, False])
+def test_the_advice_on_a_privacy_wrapper_leads_to_a_reported_epsilon(is_outside, caplog):
+    if is_outside:
+        Robust(wrapper("ServerSideFixed", FedAvg(), 7), RULE, f=1)
+    else:
+        train(wrapper("ServerSideFixed", Robust(FedAvg(), RULE, f=1), 7), grid(), 1)
+    strategy = Robust(private(n=7), take_advice(caplog, "with an accountant, and '(.*)' alone"))
+    train(strategy, grid(), 2)
+    assert (strategy.privacy_spent().num_releases, list_warnings(caplog)) == (2, [])
+
+
+def test_a_custom_loop_is_protected_once_it_calls_the_named_method(caplog):
+    class Loop(FedAvg):
+        method = "take_first"
+
+        def take_first(self, server_round, replies):
+            return replies[0].content["arrays"], None
+
+        def start(self, grid, initial_arrays, num_rounds):
+            replies = grid.send_and_receive(self.configure_train(1, initial_arrays, ConfigRecord(), grid))
+            replies.sort(key=lambda message: message.metadata.src_node_id)
+            return Result(getattr(self, self.method)(1, replies)[0])
+
+    far = client(lambda message, arrays, metrics: reply(message, {k: v + 100 for k, v in arrays.items()}, metrics))
+    assert distance(train(Robust(Loop(), RULE, f=1), grid(5, {0: far}), 1).arrays) > 100
+    Loop.method = take_advice(caplog, r"where it calls self\.(\w+)")
+    assert distance(train(Robust(Loop(), RULE, f=1), grid(5, {0: far}), 1).arrays) < distance(initial())
+
+
+def test_a_longer_timeout_restores_the_whole_step(caplog):
+    class Slow(LocalGrid):
+        def send_and_receive(self, messages, *, timeout=None):
+            late = {100} if timeout < 60 else set()
+            return super().send_and_receive([entry for entry in messages if entry.metadata.dst_node_id not in late])
+
+    def train_with(timeout):
+        nodes = Slow(dict.fromkeys(range(100, 103), client()))
+        return distance(Robust(FedAvg(), RULE, f=1).start(nodes, initial(), 2, timeout=timeout).arrays)
+
+    before = train_with(30)
+    assert take_advice(caplog, r"A longer (\w+)") == "timeout"
+    assert train_with(60) < before
+    assert list_warnings(caplog) == []
 
 
 # The log
