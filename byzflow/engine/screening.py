@@ -24,6 +24,7 @@ from byzflow.rows import AnyRows, Mixed
 
 EVIDENCE = "sender_evidence"
 """The part of the state with one float32 vector for each sender. None stands for zeros."""
+SCREENING_STATE = frozenset({EVIDENCE, "sample_seed"})
 
 
 class Decision(NamedTuple):

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import pytest
 import torch
+from flwr.serverapp.strategy import FedAvg
 
 import byzflow
 from byzflow.actors import ActorPool, ActorPoolConfig, aggregate_over
@@ -15,7 +16,9 @@ from byzflow.config.config import parse_config
 from byzflow.errors import BrokenPlugin, SpecError
 from byzflow.graph import NodeScheduler, RobustOp, make_single_operator_graph
 from byzflow.registry.auto import choose_rule, describe_choice
+from byzflow_flower import Robust
 from byzflow_lightning import RobustReducer
+from tests.flower import federation as flower
 from tests.packaging.test_broken_plugins import install, rule, site  # noqa: F401 (a fixture)
 from tests.released.record import TEMPLATE
 from tests.released.releases import FOLDER, MEANINGS, program
@@ -132,3 +135,17 @@ def test_an_early_round_of_the_plain_linear_fit_keeps_its_marks(tmp_path) -> Non
     settings = "model.name=linear", "model.keep=best", f"model.file={tmp_path / 'model.safetensors'}"
     result = tools.read_json("run", str(file), *(f"--set={setting}" for setting in settings))
     assert result["coefficients"]["yes"]["marks"] == {"(intercept)": "early", "dose": "early"}
+
+
+@pytest.mark.parametrize(("aggregator", "f"), [("median", 1), ("auto", 0)])
+def test_a_flower_run_with_auto_resumes_with_another_aggregator(aggregator, f, tmp_path) -> None:
+    flower.train(Robust(FedAvg(), "auto", f=1, checkpoint=tmp_path), flower.grid(), rounds=1)
+    resumed = Robust(FedAvg(), aggregator, f=f, checkpoint=tmp_path)
+    flower.train(resumed, flower.grid(), rounds=2)
+    assert [(audit.server_round, audit.kept_model) for audit in resumed.audit] == [(2, "")]
+
+
+def test_a_newly_prefixed_key_of_another_type_stays_with_the_app(caplog) -> None:
+    strategy = Robust.from_run_config(FedAvg(), {"f": 1, "robust-aggregator": True}, aggregator="median")
+    assert strategy.operator.name == "median"
+    assert "leaves it to your app" in caplog.text

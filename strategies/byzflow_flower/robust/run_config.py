@@ -132,7 +132,13 @@ def read_options(run_config: Mapping[str, Scalar]) -> dict[str, Any]:
         value = run_config[keys[0]]
         if len(keys) > 1 and run_config[keys[1]] != value:
             logger.warning("run-config: Robust uses %s = %r, and ignores %r: keep only one", keys[0], value, keys[1])
-        _check_type(keys[0], value, option.kinds)
+        try:
+            _check_type(keys[0], value, option.kinds)
+        except SpecError as error:
+            if keys[0] == option.keys[0]:
+                raise
+            logger.warning("%s, so Robust leaves it to your app", error)  # which owned this key until version 0.4
+            continue
         if option.empty_is_unset and not value:
             continue
         options[option.argument] = value if option.parse is None else option.parse(str(value))

@@ -20,6 +20,7 @@ from byzflow.aggregation.participation import describe_default_aggregator
 from byzflow.aggregation.server_loss import check_server_loss
 from byzflow.aggregation.suspects import STATE_KEY as EVIDENCE_KEY
 from byzflow.common.deprecation import accept_old_arguments, warn_of_attribute
+from byzflow.engine.screening import SCREENING_STATE
 from byzflow.errors import ArgumentError, ByzflowError, FederationError, SpecError
 from byzflow.registry.auto import STORED_KEY as AUTO_KEY
 from byzflow.registry.auto import describe_choice
@@ -552,6 +553,9 @@ class Robust(Strategy):
         if self.rule.auto_rule and saved.get(AUTO_KEY, self.rule.auto_rule) != self.rule.auto_rule:
             self._set_rule(replace(self.rule, auto_rule=str(saved[AUTO_KEY])))
             check_server_loss(self.operator, self._round_aggregator.server_loss)
+        if AUTO_KEY in saved:  # any aggregator may follow "auto"
+            for name in SCREENING_STATE - self.operator.accepts:
+                state.pop(name, None)
         unknown = state.keys() - self.operator.accepts
         if unknown:
             raise ByzflowError(f"{file} holds {', '.join(sorted(unknown))}, which {self.operator} does not remember")
