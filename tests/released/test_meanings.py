@@ -76,6 +76,7 @@ def package(release: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         del sys.modules[name]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("package")
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize(("release", "group", "name"), QUICK)

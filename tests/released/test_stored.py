@@ -82,6 +82,7 @@ def test_files_of_nodes_and_ranks_give_the_same_values(release: str) -> None:
     open_in_processes(FOLDER / release, *WITH_PROCESSES)
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_a_new_record_is_complete_and_is_written_once(tmp_path: Path) -> None:
     record = tmp_path / "9.9.9"
