@@ -58,7 +58,7 @@ def check_sizes(sizes: Mapping[Any, float], operator: Operator, f: int) -> None:
 
 
 def describe_protection(sizes: Mapping[Any, float], f: int, sampled: int | None = None) -> str:
-    """Return one line that says which sites can take over the model, for sizes that `check_sizes` accepts.
+    """Return one line that says which sites can take over the model, given valid declared sizes.
 
     `sampled` is the number of sites in a round, if not all take part. The line then holds for the worst sample.
 

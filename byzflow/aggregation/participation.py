@@ -128,7 +128,7 @@ def aggregate_round(
     extras: Mapping[str, Any] | None = None,
     sizes: Sequence[float] | None = None,
 ) -> Aggregation:
-    """Aggregate the vectors of one round by the rules of this module. f stays f, however many participants are missing.
+    """Aggregate one round's updates, padding with zero updates if too many are missing. It never lowers f.
 
     Parameters
     ----------

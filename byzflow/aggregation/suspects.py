@@ -275,7 +275,7 @@ def _describe_direction(update: _Update) -> str:
     cosines = f"cosine {update.cosine:.2f}, median {update.median_cosine:.2f}"
     if update.cosine <= MAX_OPPOSED_COSINE:
         return f"its updates point against the others' progress ({cosines})"
-    return f"its updates hardly follow the others' progress ({cosines})"
+    return f"its updates barely align with the others' progress ({cosines})"
 
 
 def _describe_length(length: float, size: float) -> str:
@@ -354,14 +354,14 @@ def _choose_shown_ratio(capped_mean: float, latest: float) -> float:
 def _describe_unusual(state: Mapping[str, Any], update: _Update) -> str:
     """Return the most telling fact about a sender that is not suspect, with its likely cause; or ""."""
     if state["longest"] > MIN_EXTREME_LENGTH:
-        return f"an update was {state['longest']:.3g} times as long as the median, as after a bad batch"
+        return f"an update had {state['longest']:.3g} times the median norm, as after a bad batch"
     if state["rounds"] < MIN_COMPARED_ROUNDS:
         return ""
     if state["loss"] > MIN_UNUSUAL_LOSS:
         ratio = _choose_shown_ratio(state["loss"], update.loss)
         return f"it reports {ratio:,g} times the median loss, as with wrong labels or harder data"
     if state["score"] > MIN_UNUSUAL_SCORE:
-        return f"{state['evidence']}, as with other data or wrong labels"
+        return f"{state['evidence']}, as with non-IID data or wrong labels"
     if state["length"] <= MIN_UNUSUAL_LENGTH:
         return ""
     text = _describe_length(_choose_shown_ratio(state["length"], update.length), state["size"])

@@ -55,7 +55,7 @@ def _list_measured(results: Results, names: Sequence[str]) -> dict[str, list[str
 
 def format_summary(results: Results, names: Sequence[str]) -> str:
     """Return one line for each rule, with means over these federations."""
-    header = "aggregator", "price in peace", "at the worst site", "fixed attacks", "all attacks", "at the worst site"
+    header = "aggregator", "accuracy loss", "at the worst site", "fixed attacks", "all attacks", "at the worst site"
     rows = []
     for rule, present in _list_measured(results, names).items():
         price, worst = compute_price(results, rule, present), compute_worst_case(results, rule, present)
@@ -90,7 +90,7 @@ def _describe_task(name: str, task: Task) -> list[str]:
 def format_federations(results: Results, names: Sequence[str], rules: Sequence[str] = COMPARED) -> str:
     """Return one line for each federation. A cell has the overall figure, and that of the worst site."""
     defences = [rule for rule in rules if rule != "mean"]
-    prices, attacks = [f"price of `{rule}`" for rule in rules], [f"attacked `{rule}`" for rule in defences]
+    prices, attacks = [f"loss of `{rule}`" for rule in rules], [f"attacked `{rule}`" for rule in defences]
     rows = []
     for name in names:
         row = [*_describe_task(name, TASKS[name]), _format_pair(np.array(results[FEDAVG][name][PEACE]), 0)]
@@ -137,7 +137,7 @@ def format_report(results: Results, names: Sequence[str], rules: Sequence[str], 
 
 
 def draw_picture(results: Results, names: Sequence[str], file: Path) -> None:
-    """Draw the price in peace against the worst case: a point for each rule that has all these federations."""
+    """Draw the accuracy loss against the worst case: a point for each rule that has all these federations."""
     from matplotlib.figure import Figure
 
     figure, markers = Figure(figsize=(7.5, 4.8), layout="constrained"), cycle("osD^vP*X")
@@ -151,7 +151,7 @@ def draw_picture(results: Results, names: Sequence[str], file: Path) -> None:
         style: dict[str, Any] = {"color": HIGHLIGHTS.get(rule, "#555555"), "label": label}
         axes.errorbar(x.mean(), y.mean(), y.std(ddof=1), x.std(ddof=1), next(markers), elinewidth=0.6, ms=8, **style)
     figure.legend(loc="outside lower center", ncols=3)
-    axes.set_xlabel("Price in peace: points lost against FedAvg (lower is better)")
+    axes.set_xlabel("Accuracy loss without attack, in points below FedAvg (lower is better)")
     axes.set_ylabel("Accuracy under the worst attack, %")
     axes.set_title(f"Mean of {len(names)} federations; bars: standard deviation of five seeds", fontsize="medium")
     axes.spines[["top", "right"]].set_visible(False)

@@ -158,7 +158,7 @@ def run_node(
             return run_node(file, id, (*overrides, *earlier), keys, plain, as_json, log)
         except KeyboardInterrupt:
             log_verdict()
-            log.info("stopped by the keyboard")
+            log.info("interrupted by Ctrl-C")
             sys.exit(EXIT_INTERRUPTED)
         except (CutShort, CheckpointError) as error:
             log_verdict()

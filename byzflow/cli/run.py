@@ -81,10 +81,10 @@ def _run_federation(federation: Federation, config: Config, as_json: bool, each_
     try:
         coefficients = asyncio.run(_train_and_show(federation, config, as_json, as_lines, each_round, console))
     except KeyboardInterrupt:
-        click.echo(f"byzflow: stopped by the keyboard after {len(federation.history)} rounds", err=True)
+        click.echo(f"byzflow: interrupted by Ctrl-C after {len(federation.history)} rounds", err=True)
         raise click.exceptions.Exit(EXIT_INTERRUPTED) from None
     except CutShort as error:
-        advice = "" if config.federation.checkpoint is None else "; --resume goes on"
+        advice = "" if config.federation.checkpoint is None else "; continue with --resume"
         click.echo(f"byzflow: {sanitize_line(str(error))}{advice}", err=True)
         raise click.exceptions.Exit(EXIT_RETRY) from None
     except NotWritten as error:  # all rounds are done, so their result is shown

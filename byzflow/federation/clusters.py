@@ -61,7 +61,7 @@ class Clusters:
                 f"clusters need period >= 1, every >= 0, count >= 1, got {self.period}, {self.every}, {self.count}"
             )
         if names_auto(self.between):
-            raise SpecError('between: no rule is advised for heads, so "auto" has none: take median, the default')
+            raise SpecError('between: "auto" does not support cluster heads: use median, the default')
 
     @classmethod
     def read(cls, spec: str) -> Clusters | None:
@@ -225,7 +225,7 @@ class Grouping:
     def make_head_aggregator(self) -> NodeAggregator:
         operator = resolve_aggregator(self.plan.between, own=True)
         if operator.needs_server_loss:
-            raise SpecError(f"between: {operator} needs a loss of the server, and clusters have none: take median")
+            raise SpecError(f"between: {operator} needs a loss of the server, and clusters have none: use median")
         return NodeAggregator(operator, neutral="own")
 
     def record_vectors(self, heard: Heard) -> None:

@@ -180,7 +180,7 @@ class RoundReport:
         parts += [f"{node} rejected: {reason}" for node, reason in self.rejected.items()]
         parts += [f"{node} failed: {error}" for node, error in self.errors.items()]
         parts += [f"{node} {event}" for node, event in self.events.items()]
-        for label, nodes in (("away", self.away), ("missing", self.missing), ("set aside", self.set_aside or ())):
+        for label, nodes in (("away", self.away), ("missing", self.missing), ("excluded", self.set_aside or ())):
             names = [f"{node} ({self.absent[node]})" if node in self.absent else f"{node}" for node in nodes]
             parts += [f"{label}: {join_names(names, MAX_NAMED_NODES)}"] if names else []
         if len(self.digests) > 1:

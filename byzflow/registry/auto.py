@@ -63,7 +63,7 @@ def choose_rule(spec: object, kind: RunKind, stored: str = "", *, has_validation
     rule = stored if _is_hidden(stored) else _avoid_plugins(ADVISED[kind])  # a fallback cannot take over its state
     for name in filter(_is_hidden, WORD.findall(rule)):
         raise SpecError(
-            f"auto takes byzflow's {name}, and package {installed().names[name].package} hides it: rename that "
+            f"auto uses byzflow's {name}, and package {installed().names[name].package} hides it: rename that "
             "operator, or name an aggregator"
         )
     return rule
@@ -120,8 +120,8 @@ def describe_choice(operator: object, rule: str, is_outdated: bool = False) -> s
     """Return the line for the log that names the aggregator of a run with "auto"."""
     current = [_avoid_plugins(advised) for kind, advised in ADVISED.items() if kind != "single call"]
     if rule in current and not is_outdated:
-        return f'the aggregator "auto" takes {operator}'
-    return f'the aggregator "auto" takes {operator}, as when this run began'
+        return f'the aggregator "auto" selects {operator}'
+    return f'the aggregator "auto" selects {operator}, as when this run began'
 
 
 def describe_auto() -> str:

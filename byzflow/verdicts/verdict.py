@@ -42,7 +42,7 @@ class Finding:
 
 @dataclass(frozen=True)
 class Verdict:
-    """How a run went. `print` shows it in ten lines at most.
+    """The summary of a run: suspect participants, evidence and next steps. `print` shows it in ten lines at most.
 
     Attributes
     ----------
@@ -63,7 +63,7 @@ class Verdict:
 
     >>> import byzflow
     >>> print(byzflow.Verdict(first_round=1, last_round=10, participants=5))
-    Verdict of rounds 1 to 10: nobody of 5 participants stood out. An attacker that imitates the others is not seen.
+    Verdict of rounds 1 to 10: none of 5 participants stood out. A stealthy attacker can go undetected.
     """
 
     first_round: int
@@ -121,9 +121,9 @@ class Verdict:
         elif "data" in self.training:
             headline = f"{start} the run had a problem, but the evidence points to none of {total}."
         elif self.is_compared:
-            headline = f"{start} nobody of {total} stood out. An attacker that imitates the others is not seen."
+            headline = f"{start} none of {total} stood out. A stealthy attacker can go undetected."
         else:
-            headline = f"{start} nobody of {total} was rejected or missing."
+            headline = f"{start} none of {total} was rejected or missing."
         if not self.is_compared:
             return f"{headline} Updates were not compared, so attackers may be missed."
         rare = f" {self.rarely_compared:,} took part in fewer than {MIN_COMPARED_ROUNDS} rounds, too few to be suspect."
@@ -214,7 +214,7 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
     training |= describe_recovery(rounds)
     if attackers:
         unnamed = join_names((name for name in attackers if name not in named), MAX_NAMES)
-        outcome = f"Not named: {unnamed}." if unnamed else "All are named."
+        outcome = f"Not reported: {unnamed}." if unnamed else "All were reported."
         training["simulated"] = f"Simulated attackers: {join_names(attackers, MAX_NAMES)}. {outcome}"
     return Verdict(
         first_round=rounds[0].number,

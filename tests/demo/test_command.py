@@ -50,7 +50,7 @@ def test_the_whole_demo_ends_with_the_limits_of_auto(tmp_path: Path) -> None:
     assert result.exit_code == 0, result.output
     for text in (" ".join(result.stdout.split()), (tmp_path / "demo.html").read_text()):
         start, _, end = text.partition("Limits of auto")
-        assert f"auto takes {ADVISED['server']}, and reaches" in start
+        assert f"auto selects {ADVISED['server']} and reaches" in start
         assert "2 of 7 malicious and f=2" in end
         assert "2 of 7 malicious but f=1" in end
     assert "Client weights in round 1: auto" in result.stdout
@@ -67,7 +67,7 @@ def test_limits_have_more_malicious_clients_than_the_table(clients: int, f: int,
     ("rival", "line"),
     [
         (0.85, "Under ipm, median does better: 85.0 % against 70.0 %."),
-        (0.7, "No other aggregator of the table does better in any row."),
+        (0.7, "No other aggregator in the table does better in any row."),
     ],
 )
 def test_the_verdict_follows_the_results(rival: float, line: str) -> None:
@@ -80,7 +80,7 @@ def test_the_verdict_follows_the_results(rival: float, line: str) -> None:
     ]
     outcome = Outcome(plan, tuple(cells), 1.0, ((Limit(3, 2), Cell("ipm", "auto", (0.25,), ())),))
     assert describe_default(outcome) == [
-        f"auto takes {ADVISED['server']}, and reaches 70.0 % or more under each of the 2 attacks.",
+        f"auto selects {ADVISED['server']} and reaches 70.0 % or more under each of the 2 attacks.",
         "Without an attack it reaches 90.0 %, and the mean 90.0 %.",
     ]
     assert describe_limits(outcome) == [line, "3 of 10 malicious but f=2: auto has 25.0 % under ipm."]

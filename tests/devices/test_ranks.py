@@ -86,7 +86,9 @@ def test_replicas_are_healed_and_states_resume(reports):
     assert results.pop("state resumes") == [True, False]
     for name, result in results.items():
         assert len(set(result["replicas"])) == 1, name
-        assert ["healed from the majority" in line for line in result["lines"]] == [True] * ("sound" not in name), name
+        assert ["repaired from the majority" in line for line in result["lines"]] == [True] * ("sound" not in name), (
+            name
+        )
     assert results["low bit of exp_avg"]["replicas"] == results["sound"]["replicas"]
     assert results["scaler"]["scale"] == 1024
 

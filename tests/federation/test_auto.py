@@ -58,7 +58,7 @@ def test_the_model_linear_has_the_rounds_of_its_default(f: int) -> None:
 
 
 def test_heads_of_clusters_have_no_advised_rule() -> None:
-    with pytest.raises(SpecError, match="take median"):
+    with pytest.raises(SpecError, match="use median"):
         Clusters(between="auto")
 
 
@@ -72,7 +72,7 @@ def test_a_resumed_federation_keeps_its_rule(
     first = f"{ADVISED[kind]}(f=1)"
     with caplog.at_level("INFO", "byzflow"):
         make(1, resume=False).train(1)
-    assert f'"auto" takes {first}' in caplog.text
+    assert f'"auto" selects {first}' in caplog.text
     monkeypatch.setitem(ADVISED, kind, "trimmed_mean")
     for rounds in (2, 3):
         resumed = make(1, resume=True)
@@ -96,7 +96,7 @@ def test_the_runners_of_byzpy_take_and_keep_their_rule(tmp_path: Path, monkeypat
 
 def test_byzflow_run_resumes_with_its_rule(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (file := tmp_path / "run.toml").write_text(f'{FILE}aggregation.aggregator = "auto"\nfederation.checkpoint = "run"')
-    assert f'"auto" takes {SERVER}(f=1)' in invoke("run", file)
+    assert f'"auto" selects {SERVER}(f=1)' in invoke("run", file)
     monkeypatch.setitem(ADVISED, "server", "trimmed_mean")
     for rounds in (2, 3):
         assert f"{SERVER}(f=1), as when" in invoke("run", file, "--resume", "--set", f"federation.rounds={rounds}")
@@ -117,7 +117,7 @@ def test_a_sweep_goes_on_with_its_rule(tmp_path: Path, monkeypatch: pytest.Monke
     axes = '[sweep.each]\n"aggregation.aggregator" = ["auto", "median"]\n[sweep.mean]\n"federation.seed" = [0]'
     (file := tmp_path / "sweep.toml").write_text(FILE + axes)
     sweep = ("sweep", file, "--on", "thread:", "--jobs", "1")
-    assert f'"auto" takes {SERVER}' in invoke(*sweep)
+    assert f'"auto" selects {SERVER}' in invoke(*sweep)
     table = invoke("report", file)
     monkeypatch.setitem(ADVISED, "server", "krum")
     invoke(*sweep, "--set", "aggregation.aggregator=trimmed_mean")  # a part without "auto" does not end the choice

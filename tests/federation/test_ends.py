@@ -131,7 +131,7 @@ def test_sigterm_ends_a_run_in_one_process_after_a_round_and_saves_it(tmp_path: 
     given = {"rounds": 100_000, "checkpoint": str(kept), "checkpoint_every": 10**6}
     config = write(nodes(9000, federation=given, metrics={"file": str(metrics)}), tmp_path / "run.json")
     ended = started("run", config, when=lambda: len(rounds_in(metrics)) > 3, signals=signal.SIGTERM)
-    assert (ended.exit_code, "--resume goes on" in ended.output) == (75, True), ended.output
+    assert (ended.exit_code, "continue with --resume" in ended.output) == (75, True), ended.output
     done = len(rounds_in(metrics))
     ended = CliRunner().invoke(group, ["run", str(config), "--resume", "--set", f"federation.rounds={done + 1}"])
     assert f"{done} rounds are done" in ended.output

@@ -27,7 +27,7 @@ def test_auto_trains_as_its_rule_and_logs_it(options: dict[str, Any], caplog: py
     with caplog.at_level("INFO", "flwr"):
         strategy = Robust.from_run_config(FedAvg(), {"aggregator": "auto"}, **options)
         np.testing.assert_equal(numpy(train(strategy, grid()).arrays), expected)
-    assert caplog.text.count(f'"auto" takes {named.operator}\n') == 1
+    assert caplog.text.count(f'"auto" selects {named.operator}\n') == 1
     assert strategy.audit[0].operator == named.audit[0].operator
 
 

@@ -61,7 +61,7 @@ def test_flower_warns_once_and_changes_nothing(aggregator: Any, options: Any, co
 
     np.testing.assert_allclose(train(), train(audit=False), rtol=1e-6)
     assert caplog.text.count(WARNING) == caplog.text.count(f"node 11 {WARNING}") == count
-    assert caplog.text.count('take the aggregator "auto"') == count
+    assert caplog.text.count('use the aggregator "auto"') == count
 
 
 def test_a_federation_finds_an_attack_that_begins_late(caplog: Any) -> None:

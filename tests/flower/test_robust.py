@@ -305,7 +305,7 @@ def test_the_lines_of_an_audit_have_each_weight_and_reason_as_in_version_0_2() -
 def test_the_summary_logs_the_settings_of_both_strategies(caplog) -> None:
     train(Robust(FedAvg(fraction_train=0.9), "arc | nnm | trimmed_mean", f=1), grid(), 1)
     assert "Robust aggregation: arc(f=1) | nnm(f=1) | trimmed_mean(f=1)" in caplog.text
-    assert "Numbers of examples claimed: ignored" in caplog.text
+    assert "Self-reported example counts: ignored" in caplog.text
     assert "Fraction: train (0.90)" in caplog.text
 
 

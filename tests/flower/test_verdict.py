@@ -39,7 +39,7 @@ def test_the_log_the_metrics_the_object_and_the_file_agree(rule, tmp_path, caplo
 
 def test_a_run_that_another_strategy_starts_ends_with_the_verdict(caplog):
     Strategy.start(Robust(FedAvg(), "bounded_mean", f=2), grid(), initial(), num_rounds=3)
-    assert caplog.text.count("nobody of 7 participants stood out") == 1
+    assert caplog.text.count("none of 7 participants stood out") == 1
 
 
 def test_a_resumed_run_knows_its_suspects(tmp_path):

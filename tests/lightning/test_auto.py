@@ -40,7 +40,7 @@ def test_virtual_workers_resume_with_their_rule(
     monkeypatch.setitem(ADVISED, "ddp", "median")
     resumed, _ = train(2, ckpt_path=tmp_path / "first.ckpt")
     assert distance(whole, resumed) == 0
-    assert f'"auto" takes {DDP}, as when this run began' in caplog.text
+    assert f'"auto" selects {DDP}, as when this run began' in caplog.text
     assert distance(whole, train(2)[0]) > 0
 
 
@@ -80,10 +80,10 @@ def test_an_attached_reducer_never_changes_the_rule_in_silence(
     state = RobustReducer("auto(f=1)").state_dict()
     reducer = RobustReducer("auto(f=1)")
     reducer.attach(DistributedDataParallel(network()))
-    assert '"auto" takes mean' in caplog.text
+    assert '"auto" selects mean' in caplog.text
     reducer.load_state_dict(state)
     reducer.load_state_dict(state | {"auto_rule": "median"})
-    assert '"auto" takes median(f=1), as when this run began' in caplog.text
+    assert '"auto" selects median(f=1), as when this run began' in caplog.text
 
 
 @pytest.mark.parametrize("spec", ["bucketing | auto", "momentum | auto", "layerwise(rule=auto)"])

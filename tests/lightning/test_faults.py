@@ -123,7 +123,7 @@ def test_fsdp_believes_the_owner_of_a_shard(results, fault):
 def test_an_excluded_rank_does_not_count_and_is_not_reported(results):
     assert max(results["exclusion"]["gaps"].values()) < 1e-6
     assert not results["exclusion"]["file"]
-    assert "nobody of 3 ranks stood out" in results["exclusion"]["verdict"]
+    assert "none of 3 ranks stood out" in results["exclusion"]["verdict"]
 
 
 @pytest.mark.slow

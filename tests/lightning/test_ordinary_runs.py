@@ -59,7 +59,7 @@ def test_a_jump_after_a_rare_sample_makes_its_rank_suspect_again():
 def test_a_healthy_training_with_torchmetrics_logs_only_its_rule_and_its_verdict(ordinary):
     (level, rule), (_, verdict) = ordinary["healthy_log"]
     assert (level, rule[:21]) == ("INFO", 'the aggregator "auto"')
-    assert "nobody of 3 ranks stood out" in verdict
+    assert "none of 3 ranks stood out" in verdict
 
 
 @pytest.mark.slow
@@ -68,7 +68,7 @@ def test_the_headline_tells_that_a_lost_rank_has_ended_the_run(tmp_path):
     output = check_cell(Cell("ddp", "dead rank"), tmp_path, has_twin=False)
     assert "Verdict of steps 1 to 4: the run ended early" in output
     assert "rank was lost" in output
-    assert "nobody of" not in output
+    assert ", and none of" not in output
 
 
 @pytest.mark.slow

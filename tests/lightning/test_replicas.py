@@ -145,7 +145,7 @@ def hybrid(on_ranks):
 def assert_healed(result, rank, evidence, replicas=1):
     """One line names the rank, and then there are only as many different replicas as there are shards."""
     (line,) = result["lines"]
-    assert all(part in line for part in (f"rank {rank} ", evidence, "healed")), line
+    assert all(part in line for part in (f"rank {rank} ", evidence, "repaired")), line
     assert len(set(result["replicas"])) == replicas
 
 
@@ -220,7 +220,7 @@ def test_bytes_without_the_majoritys_digest_are_never_taken(four):
     assert loops["lying source"]["replicas"] == sound
     (line,) = loops["all sources lie"]["lines"]
     assert "rank 2 " in line
-    assert "healing failed" in line
+    assert "repair failed" in line
     assert loops["all sources lie"]["replicas"] == loops["not healed"]["replicas"]
 
 

@@ -37,7 +37,7 @@ def test_an_attacker_is_named_though_its_gradients_are_finite(four: Found) -> No
     (line,) = [line for line in four["uses"]["logged"]["said"] if line.startswith("epoch 1")]
     assert line == "epoch 1: so far rank 3 had weight 0 in 100% of the steps"
     *_, weights, headline, finding, advice = four["uses"]["logged"]["said"]
-    assert weights.startswith("mean weights in 10 steps, the least first: rank 3 0.000, ")
+    assert weights.startswith("mean aggregation weights in 10 steps, lowest first: rank 3 0.000, ")
     assert headline == "Verdict of steps 1 to 10: 1 of 4 ranks stood out."
     assert finding == "low share: rank 3: 0% of an equal share"
     assert "cannot tell an attacker" in advice

@@ -22,7 +22,7 @@ def make_rounds(count, **fields):
 
 
 def test_a_peaceful_run_says_that_nobody_stood_out_only_if_updates_were_compared():
-    assert "nobody of 3 participants stood out" in str(judge_rounds(make_rounds(5)))
+    assert "none of 3 participants stood out" in str(judge_rounds(make_rounds(5)))
     assert "not compared" in str(judge_rounds(make_rounds(5, suspects=None)))
 
 
@@ -129,7 +129,7 @@ def test_a_rejected_participant_has_no_low_share():
 
 def test_a_simulation_tells_the_attackers_that_were_not_named():
     verdict = judge_rounds(make_rounds(4, attackers=NAMES[1:], suspects={"east": "far"}))
-    assert verdict.training["simulated"].endswith("Not named: south.")
+    assert verdict.training["simulated"].endswith("Not reported: south.")
 
 
 TEXTS = st.dictionaries(st.text(max_size=4), st.text(max_size=8), max_size=12)

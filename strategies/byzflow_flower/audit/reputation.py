@@ -20,7 +20,7 @@ STATE_KEYS = SUSPICION, STRIKES, JUDGED = "node suspicion", "node strikes", "nod
 
 @dataclass(frozen=True)
 class Reputation:
-    """The suspicion of each node, from 0 to 1, and its strikes.
+    """Each node's suspicion score, from 0 to 1, and its count of malformed replies.
 
     Each round judges the nodes that replied. The judgement is 1 for a malformed reply, and far x light for a reply that
     counted:

@@ -242,7 +242,7 @@ def _format_round(audit: RoundAudit, weight_lines: list[str]) -> list[str]:
     lines = [f"round {audit.server_round}: {outcome}", *weight_lines]
     lines += [f"node {entry.node_id} rejected: {entry.reason}" for entry in audit.rejected]
     lines += [f"node {node} is excluded" for node in audit.excluded]
-    lines += [f"node {node} is set aside" for node in audit.set_aside if node not in audit.unmatched_exclusions]
+    lines += [f"node {node} is in exclude_nodes" for node in audit.set_aside if node not in audit.unmatched_exclusions]
     return [insert_names(line, audit.names) for line in lines]
 
 

@@ -16,7 +16,7 @@ def describe_default(outcome: Outcome) -> list[str]:
     attacks = f"or more under each of the {len(attacked)} attacks" if len(attacked) > 1 else "under attack"
     unattacked = _format_percent(outcome.get_cell("none", AUTO).final)
     return [
-        f"{AUTO} takes {choose_rule(AUTO, 'server') or AUTO}, and reaches {_format_percent(min(attacked))} {attacks}.",
+        f"{AUTO} selects {choose_rule(AUTO, 'server') or AUTO} and reaches {_format_percent(min(attacked))} {attacks}.",
         f"Without an attack it reaches {unattacked}, and the mean {_format_percent(outcome.attack_free)}.",
     ]
 
@@ -32,7 +32,7 @@ def describe_limits(outcome: Outcome) -> list[str]:
         best = max((cell for cell in outcome.cells if cell.attack == attack), key=lambda cell: cell.final)
         if best.final > default.final:
             lines.append(_describe_lead(best, default))
-    lines = lines or ["No other aggregator of the table does better in any row."]
+    lines = lines or ["No other aggregator in the table does better in any row."]
     for limit, cell in outcome.limits:
         conjunction = "but" if limit.malicious > limit.f else "and"
         setting = f"{limit.malicious} of {plan.clients} malicious {conjunction} f={limit.f}"

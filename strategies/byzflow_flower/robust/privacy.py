@@ -126,10 +126,10 @@ def choose_private_aggregator(strategy: object, aggregator: Any, has_f: bool) ->
     chain = _format_proven_aggregator(counted[0])
     if has_f:
         raise SpecError(
-            f"with noise at the server, auto takes {chain!r}, the only chain that keeps epsilon true. It limits each "
+            f"with noise at the server, auto selects {chain!r}, the only chain with a valid epsilon. It limits each "
             "client, and has no f: remove f and fraction"
         )
-    logger.info("%s", f'the aggregator "auto" takes {chain}, which keeps epsilon true')
+    logger.info("%s", f'the aggregator "auto" selects {chain}, which preserves the privacy guarantee')
     return expand_auto(aggregator, chain, f=1)
 
 

@@ -159,33 +159,34 @@ class Robust(Strategy):
     server_update : for aggregators such as "fltrust", which compare the clients with the server. It is a function that
         trains the sent `ArrayRecord` on the server's data, and returns it. A client's part of the model is compared
         with the same part of the server's update.
-    sizes : the verified number of examples of each node id. Updates are weighted by them. You trust a node with much of
-        the weight, and the log reports how much protection is left. Each node that is connected at the start needs a
+    sizes : the verified number of examples of each node id. Updates are weighted by them. A node with a large weight
+        is trusted; the log reports how much protection is left. Each node that is connected at the start needs a
         size. A later node without one gets the smallest size.
     examples_cap : weight updates by the self-reported numbers of examples, each capped at this value (> 0), and further
         until f clients weigh less than half. Only for aggregators that accept `sample_weights`; "krum" does not.
     exclude_nodes : ids of nodes that get no messages. They stay connected and count as missing, and f stays the same.
         To readmit one, resume the run without its id.
-    exclude_after : stop asking a node after this many (>= 1) malformed replies; None for never. Only faults that a
-        reply shows by itself count, so that no client can exclude another. Errors, silence, a weight of 0, and rounds
+    exclude_after : stop asking a node after this many (>= 1) malformed replies; None for never. Each reply is checked
+        without the others, so that no client can get another excluded. Errors, silence, a weight of 0, and rounds
         with more than f malformed replies do not count. A client with a new node id starts again at zero: authenticate
         the SuperNodes to prevent that.
     trained : shell patterns of the arrays that clients return, such as ("*lora_*",); the others stay unchanged.
     tied : maps the name of a tied array to the name under which clients return it; {} for none. By default, an array
-        that no client returns follows an equal one, with a warning. Usual names of frozen copies are exempt, such as
+        that no client returns is tied to an equal one, with a warning. Usual names of frozen copies are exempt, such as
         `original_module`, `teacher`, `ref_model` and `ema`.
     differences : shell patterns of the arrays for which clients send a difference or a gradient, as in SCAFFOLD: "*"
         for all, () for none. Your strategy receives their robust average, and adds it to its model. By default, Robust
         detects such replies in the first rounds, and warns.
-    buffers : "median" of the replies (for integers the lower one), or "server" to keep the server's values. If it is
-        not given, the plain mean averages floating-point buffers, server-side noise keeps the server's, and detected
-        differences leave them to your strategy.
+    buffers : "median" of the replies (for integers the lower one), or "server" to keep the server's values. Unless you
+        set it, there are three exceptions. The plain mean averages floating-point buffers. Server-side differential
+        privacy keeps the server's. If clients are found to send model deltas, your strategy updates the buffers.
     buffer_names : shell patterns of floating-point arrays that are buffers; by default BatchNorm's running statistics,
         also in a model that is a list of arrays.
     function_metrics : the values for the app's metric functions. "raw": exactly as sent. "median": the medians for all
-        clients, which makes a maximum or a sum wrong. "capped": each client's own, but numbers of examples that change
-        a mean much are capped until f clients weigh less than half. Counts are scaled in proportion, with a warning.
-    strategy_metrics : the values in the replies for the strategy's own steps. "own": exactly as sent, without
+        clients, which makes a maximum or a sum wrong. "capped": each client's own, but example counts that distort a
+        mean are capped, with a warning, until any f clients hold less than half. Metrics that count samples are scaled
+        in proportion.
+    strategy_metrics : the metrics that the strategy's `aggregate_*` methods see. "own": exactly as sent, without
         protection. "median": the medians. "clipped": the medians in training, and numbers within the range of honest
         ones in an evaluation. "plausible": the same, but numbers from 0 to 10 times that range stay, and numbers of
         examples are capped. None chooses one by the kind of strategy, and logs it if a step is affected.
@@ -199,7 +200,7 @@ class Robust(Strategy):
         saved round. If a round cannot be saved, training continues with a warning. With Flower's privacy accountant, a
         `CheckpointError` ends the run instead.
     keep_checkpoints : keep earlier rounds in the folder `checkpoint`, so that `byzflow rewind` can roll back to one.
-        The last 8 rounds stay, and 4 more for each doubling of the age.
+        It keeps the last 8 rounds. Older ones are thinned out, to 4 each time their age doubles.
 
     Attributes
     ----------
@@ -464,7 +465,7 @@ class Robust(Strategy):
         examples = "ignored" if self.examples_cap is None else f"capped at {self.examples_cap:g}"
         buffers = "kept as sent" if self.buffers == "server" else f"{self._buffer_rule} of replies"
         log(INFO, "\t├──> Robust aggregation: %s", self.rule)
-        log(INFO, "\t│\t├── Numbers of examples claimed: %s", examples)
+        log(INFO, "\t│\t├── Self-reported example counts: %s", examples)
         if self._trail.set_aside:
             log(INFO, "\t│\t├── exclude_nodes: %s", ", ".join(map(str, self._trail.set_aside)))
         log(INFO, "\t│\t└── Buffers: %s", buffers)

@@ -114,7 +114,7 @@ class Record:
         if not ranked or math.isclose(ranked[0][1], ranked[-1][1]):
             return ""
         listed = ", ".join(f"rank {rank} {weight:.3f}" for rank, weight in ranked[:MAX_LISTED_RANKS])
-        return f"mean weights in {self.weighed} steps, the least first: {listed}"
+        return f"mean aggregation weights in {self.weighed} steps, lowest first: {listed}"
 
     def line(self, f: int) -> str:
         """Return a summary by rank, or "" if there is nothing to report."""

@@ -191,7 +191,7 @@ class RankStatistics:
             if rank not in new_jumps and count <= MAX_WITHDRAWN_JUMPS and self._is_common(rank, peak):
                 del reported[rank]
                 self._peak_ratios[rank] = max(self._peak_ratios[rank], peak)  # now also a strong one counts
-                evidence = "its jump was likely a rare sample, since other ranks have had such long gradients too"
+                evidence = "its jump was likely a rare sample, since other ranks have had such large gradients too"
                 findings.append(Finding(rank, RARE_SAMPLE, evidence, CHECK_RARE_SAMPLES))
         self._reported_jumps = reported
         return findings

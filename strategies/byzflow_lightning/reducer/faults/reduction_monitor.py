@@ -194,8 +194,8 @@ class CutHistory:
         if cosine < MIN_CUT_COSINE and np.median(lengths) < MIN_LONG_RATIO * self._peak_norm:
             return ""
         return (
-            f"rare samples lose their weight: the longest gradient was over {MIN_LONG_RATIO:g} times the median and "
-            f"was cut in at least {MIN_CUTS} of the last {span} steps, on {len(set(ranks))} different ranks. "
+            f"rare samples lose their weight: the largest gradient was over {MIN_LONG_RATIO:g} times the median and "
+            f"was clipped in at least {MIN_CUTS} of the last {span} steps, on {len(set(ranks))} different ranks. "
             f'Next: start a run with the aggregator "{RARE_SAMPLES_RULE}" alone, or use larger batches'
         )
 

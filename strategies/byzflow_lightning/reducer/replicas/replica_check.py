@@ -175,7 +175,7 @@ class ReplicaCheck:
             ranks = join_names(global_ranks, MAX_LISTED_RANKS)
             notice = (
                 f"ranks {ranks} differ in {describe_section(section)} ({name}), and no majority is equal: this is not "
-                "healed, and no longer compared; unless your program lets them differ, resume from a checkpoint"
+                "repaired, and no longer compared; unless your program lets them differ, resume from a checkpoint"
             )
         differences = vote.differences
         if self._healer is None:
@@ -201,11 +201,11 @@ class ReplicaCheck:
 
     def _report_finding(self, rank: int, evidence: str, is_healed: bool) -> None:
         if not is_healed:
-            evidence += "" if self._healer is None else "; healing failed"
+            evidence += "" if self._healer is None else "; repair failed"
             advice = "test or replace the device, and resume from an earlier checkpoint"
         else:
             self._rejection_backoff = LogBackoff()
-            evidence += "; healed from the majority"
+            evidence += "; repaired from the majority"
             advice = REPLACE_DEVICE if rank in self.suspects else CHECK_DEVICE
         self.suspects[rank] = sanitize_line(evidence, MAX_TEXT_CHARS)
         self._fault_log.report(rank, "replica", evidence, advice)
