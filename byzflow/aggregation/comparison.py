@@ -38,6 +38,8 @@ class Comparison(NamedTuple):
     """The sum of all rounds, with this one."""
     is_balanced: bool = False
     """Whether the updates cancel each other, as at the optimum."""
+    scaled_rows: Floats = np.empty((0, 0))
+    """The updates, with each coordinate divided by its spread."""
 
 
 def compare_updates(
@@ -62,7 +64,7 @@ def compare_updates(
     direction = step / max(float(np.sqrt(step @ step)), TINY)
     cosines = np.einsum("ij,j->i", rows, direction) / np.maximum(_compute_norms(rows), TINY)
     coordinates = max(1, int(np.count_nonzero(spreads)))
-    return Comparison(median_norm, lengths, cosines.tolist(), copies, coordinates, step, is_balanced)
+    return Comparison(median_norm, lengths, cosines.tolist(), copies, coordinates, step, is_balanced, rows)
 
 
 def _compute_norms(rows: Floats) -> Floats:

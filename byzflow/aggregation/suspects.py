@@ -19,6 +19,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from byzflow.aggregation import changes
+from byzflow.aggregation.changes import MIN_SHARE_OF_FIRST_LOSS, add_to_mean
 from byzflow.aggregation.comparison import Comparison, compare_updates
 from byzflow.aggregation.exclusion import list_excluded
 from byzflow.aggregation.state import ByNode, State, index_state_by_node
@@ -49,10 +51,6 @@ MIN_UNUSUAL_SCORE = 0.12  # a suspect stays one until its score falls below it
 MIN_UNUSUAL_LENGTH = 2.5  # times the median length, in the recent rounds
 MIN_LARGE_SIZE = 1.5  # times the median number of examples; it is told as the cause of a length
 MIN_UNUSUAL_LOSS = 2.5  # times the median of the reported losses
-MIN_SHARE_OF_FIRST_LOSS = 0.6  # a lower loss shows that the model has learned the sender's data
-MIN_LOSS_JUMP = 2.5  # times a sender's usual loss, both absolute and relative to the median
-MIN_LASTING_LOSS_JUMP = 2.0  # the same after a jump, relative to the median: the model adapts to the new data
-LOSS_DECAY = 0.6  # of a sender's usual loss, which falls quickly
 MAX_CLAIM = 1e6  # times the median claim
 MAX_RATIO = 10.0  # of a length or loss in its mean, so that one round does not decide
 
@@ -125,6 +123,7 @@ def judge_updates(
     sizes: Sequence[float] = (),
     losses: Sequence[float] = (),
     aggregator_state: State | None = None,
+    checksums: Sequence[int] = (),
 ) -> ByNode:
     """Return the state of each sender after one more round.
 
@@ -132,8 +131,8 @@ def judge_updates(
     losses that they report, with NaN for none. Both are claims: a size explains a length within a limit, and a loss
     only counts against its sender.
 
-    Pass `aggregator_state` if the aggregator excludes senders. Only its evidence then makes a sender suspect for
-    its direction.
+    Pass `aggregator_state` if the aggregator excludes senders. A direction then makes a sender suspect only by that
+    evidence, or by an abrupt change. `checksums` are those of the replies, and show a stale one.
 
     `before` is the result of the last call, and is not changed. A copy of it is returned for fewer than three senders,
     or if most updates are zero.
@@ -156,9 +155,10 @@ def judge_updates(
             update.max_direction_strength = 0.0
     if median_loss := _find_median(losses):
         for state, loss in zip(states, losses, strict=True):
-            _track_loss(state, loss, median_loss, first_loss)
+            changes.track_loss(state, loss, _compare_claim(loss, median_loss), first_loss)
     if aggregator_state is not None:
         _add_exclusions(updates, senders, aggregator_state)
+        _track_changes(states, updates, comparison, checksums)
     entries = [_judge_sender(state, update, peak_norm) for state, update in zip(states, updates, strict=True)]
     after = ByNode(index_state_by_node({STATE_KEY: PerRow(entries)}, senders, {STATE_KEY: earlier}, members)[STATE_KEY])
     after[ALL_SENDERS] = {"progress": comparison.progress, "peak norm": peak_norm, "first loss": first_loss}
@@ -246,6 +246,16 @@ def _add_exclusions(updates: Sequence[_Update], senders: Sequence[Hashable], sta
             update.max_direction_strength = min(update.max_direction_strength, WEAK_STRENGTH)
 
 
+def _track_changes(
+    states: Sequence[changes.SenderState], updates: Sequence[_Update], comparison: Comparison, checksums: Sequence[int]
+) -> None:
+    changes.track_directions(states, comparison.scaled_rows)
+    if checksums:
+        changes.track_checksums(states, checksums, [update.norm for update in updates])
+    for state, update in zip(states, updates, strict=True):
+        changes.track_norm(state, update.norm, update.length / max(update.size, 1 / MAX_CLAIM))
+
+
 def _weigh_evidence(update: _Update, is_long: bool) -> tuple[float, str]:
     """Return the strength of the evidence in one update, and its text, which is "" without evidence.
 
@@ -285,24 +295,6 @@ def _describe_length(length: float, size: float) -> str:
     return text
 
 
-def _track_loss(state: dict[str, Any], loss: float, median_loss: float, first_loss: float) -> None:
-    """Update a sender's usual loss, and whether its reported one has jumped to that of an untrained model."""
-    if not 0 < loss < math.inf:
-        return
-    ratio = _compare_claim(loss, median_loss)
-    usual = state.setdefault("usual loss", loss)
-    usual_ratio = state.setdefault("usual loss ratio", ratio)
-    growth = ratio / max(usual_ratio, 1.0)
-    if state.get("has loss jump"):
-        state["has loss jump"] = growth > MIN_LASTING_LOSS_JUMP and loss > usual
-    else:
-        min_loss = max(MIN_LOSS_JUMP * usual, MIN_SHARE_OF_FIRST_LOSS * first_loss)
-        state["has loss jump"] = growth > MIN_LOSS_JUMP and loss > min_loss
-    if not state["has loss jump"]:
-        state["usual loss"] = _add_to_mean(usual, loss, LOSS_DECAY)
-        state["usual loss ratio"] = _add_to_mean(usual_ratio, ratio, SCORE_DECAY)
-
-
 def _judge_sender(before: Mapping[str, Any], update: _Update, peak_norm: float) -> dict[str, Any]:
     """Return the state of a sender after one more update.
 
@@ -318,18 +310,19 @@ def _judge_sender(before: Mapping[str, Any], update: _Update, peak_norm: float) 
         state["norm"] = usual_norm  # a long update must not become the usual one
         state["longest"] = max(before["longest"], update.length / update.work)
     else:
-        state["norm"] = _add_to_mean(usual_norm, norm, USUAL_DECAY)
+        state["norm"] = add_to_mean(usual_norm, norm, USUAL_DECAY)
     strength, evidence = _weigh_evidence(update, state["is_long"])
-    if state.get("has loss jump") and strength < 1:
-        strength = 1.0
-        evidence = "its reported loss has jumped, as after a change of its labels or units"
+    change_strength, change = changes.weigh_change(state)
+    if change and change_strength > strength:
+        strength = change_strength
+        evidence = change
     if state["longest"] > MIN_EXTREME_LENGTH:  # good rounds in between must not hide extreme ones
         strength = max(strength, 0.0)
-    state["score"] = min(max(_add_to_mean(before["score"], strength, SCORE_DECAY), 0.0), 1.0)
+    state["score"] = min(max(add_to_mean(before["score"], strength, SCORE_DECAY), 0.0), 1.0)
     if evidence and strength >= before["score"] / 2:  # so a weak round does not replace the reason
         state["evidence"] = evidence
-    state["length"] = _add_to_mean(before["length"], min(update.length, MAX_RATIO), SCORE_DECAY)
-    state["loss"] = _add_to_mean(before["loss"], min(update.loss, MAX_RATIO), SCORE_DECAY)
+    state["length"] = add_to_mean(before["length"], min(update.length, MAX_RATIO), SCORE_DECAY)
+    state["loss"] = add_to_mean(before["loss"], min(update.loss, MAX_RATIO), SCORE_DECAY)
     state["size"] = update.size
     min_score = MIN_UNUSUAL_SCORE if before["is_suspect"] else MIN_SUSPECT_SCORE
     state["is_suspect"] = state["rounds"] >= MIN_COMPARED_ROUNDS and state["score"] >= min_score
@@ -340,10 +333,6 @@ def _judge_sender(before: Mapping[str, Any], update: _Update, peak_norm: float) 
     else:
         state["note"] = _describe_unusual(state, update)
     return state
-
-
-def _add_to_mean(mean: float, value: float, decay: float) -> float:
-    return decay * mean + (1 - decay) * value
 
 
 def _choose_shown_ratio(capped_mean: float, latest: float) -> float:
@@ -361,6 +350,8 @@ def _describe_unusual(state: Mapping[str, Any], update: _Update) -> str:
         ratio = _choose_shown_ratio(state["loss"], update.loss)
         return f"it reports {ratio:,g} times the median loss, as with wrong labels or harder data"
     if state["score"] > MIN_UNUSUAL_SCORE:
+        if ", as " in state["evidence"]:  # it names its cause already
+            return str(state["evidence"])
         return f"{state['evidence']}, as with non-IID data or wrong labels"
     if state["length"] <= MIN_UNUSUAL_LENGTH:
         return ""

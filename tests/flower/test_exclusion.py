@@ -10,6 +10,7 @@ from flwr.serverapp.strategy import FedAvg
 
 import byzflow
 from byzflow_flower import GossipStrategy, LocalGrid, Robust, gossip_client
+from tests.flower import federation
 
 NAMES = ("shared", "1", "2", "3", "4", "5")
 START = ArrayRecord({name: Array(np.full(200, 100.0)) for name in NAMES})
@@ -52,6 +53,28 @@ def test_the_log_has_one_line_for_the_exclusion_and_one_for_the_return(caplog):
     assert strategy.audit[5].weights[2] == 0
     assert strategy.audit[-1].weights[2] == pytest.approx(0.2, abs=0.01)
     assert byzflow.make_verdict(strategy).suspects == ["node 2"]
+
+
+def test_repeated_exclusions_of_a_node_are_logged_only_on_request(caplog):
+    caplog.set_level(logging.DEBUG, "flwr")
+    serve(make_app(lambda node, number, *rest: reverse_node_2_at_first(node, number % 16, *rest)), 22)
+    levels = [entry.levelname for entry in caplog.records if "node 2 is excluded" in entry.getMessage()]
+    assert levels == ["INFO", "DEBUG"]
+
+
+def test_a_client_that_repeats_its_reply_is_suspect_also_after_a_resume(tmp_path):
+    first = {}
+
+    def repeat(message, arrays, metrics):
+        if message.content["config"]["server-round"] >= 4:
+            arrays = first.setdefault("arrays", arrays)
+        return federation.reply(message, arrays, metrics)
+
+    for rounds in (5, 8):
+        strategy = Robust(FedAvg(fraction_evaluate=0.0), "auto", f=1, checkpoint=tmp_path)
+        federation.train(strategy, federation.grid(5, {1: federation.client(repeat)}), rounds)
+    assert list(strategy.audit[1].suspects) == [101]
+    assert "repeats its previous reply" in strategy.audit[1].suspects[101]
 
 
 def test_a_resumed_run_keeps_the_exclusion(tmp_path):

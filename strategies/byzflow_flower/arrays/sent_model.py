@@ -9,6 +9,7 @@ clients return.
 from __future__ import annotations
 
 import re
+import zlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
@@ -144,6 +145,12 @@ class SentModel:
 
     def sample_updates(self, replies: Sequence[Arrays], names: Sequence[str], start: int, step: int) -> NDArray[Any]:
         """Return each `step`th coordinate of `view_updates`, from a `start` below `step`, as (n, k)."""
+        return self.sample_replies(replies, names, start, step)[0]
+
+    def sample_replies(
+        self, replies: Sequence[Arrays], names: Sequence[str], start: int, step: int
+    ) -> tuple[NDArray[Any], list[int]]:
+        """Return `sample_updates`, and a checksum of each reply's values at these coordinates."""
         parts = []
         with np.errstate(all="ignore"):
             for name in names:
@@ -153,7 +160,7 @@ class SentModel:
                 start = (start - sent.size) % step
             table = np.concatenate(parts, 1, dtype=np.result_type(np.float32, *{part.dtype for part in parts}))
             updates: NDArray[Any] = table[1:] - table[0]
-        return updates
+        return updates, [zlib.crc32(row) for row in table[1:]]
 
     def compute_update(self, arrays: Arrays) -> dict[str, NDArray[Any]]:
         """Return the update of one reply: its weights minus those sent, in their dtype. A missing one gives zeros."""

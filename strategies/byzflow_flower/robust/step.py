@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from logging import getLogger
+from logging import DEBUG, INFO, getLogger
 from random import SystemRandom
 from typing import Any, Literal, Protocol
 
@@ -106,6 +106,7 @@ class RoundAggregator:
     server_loss: ServerLoss | None = None
     reader: ReplyReader = field(default_factory=lambda: ReplyReader(None))
     _clipping = ClippingWarnings()
+    _returned_nodes = frozenset[int]()
 
     def __post_init__(self) -> None:
         self._disagreement = DisagreementMonitor()
@@ -142,8 +143,7 @@ class RoundAggregator:
         state = memory.index_state_by_node(step.state, nodes, settings.state, self.participants.connected)
         screening = state if keeps_evidence(settings.operator) and EVIDENCE in state else None
         if screening is not None:
-            for line in exclusion.describe_changes(settings.state, state, nodes):
-                logger.info("aggregate_train: round %d: %s", number, insert_names(line, self.participants.names))
+            self._log_exclusions(number, settings.state, state, nodes)
         if state:  # it may hold the result, whose arrays become the next model
             step = replace(step, value={name: values.copy() for name, values in step.value.items()})
         faults = [Rejection(nodes[index], self._describe_fault(replies[index].arrays)) for index in step.rejected]
@@ -159,7 +159,7 @@ class RoundAggregator:
         senders = [reply.node_id for reply in compared]
         models = [reply.arrays for reply in compared]
         origin = self.model.origin
-        sample = _sample_changed_arrays(origin, models, compared_arrays)
+        sample, checksums = _sample_changed_arrays(origin, models, compared_arrays)
         view_rows = partial(origin.view_updates, models, compared_arrays)
         if text := self._concentration.check_round(settings.operator, settings.f, senders, view_rows):
             logger.warning("aggregate_train: %s", insert_names(text, self.participants.names))
@@ -168,7 +168,8 @@ class RoundAggregator:
             sizes = [reply.examples for reply in compared]
         losses = [_read_loss(reply) for reply in compared]
         members = self.participants.connected
-        evidence = suspects.judge_updates(sample, senders, evidence, members, sizes[: len(senders)], losses, screening)
+        sizes = sizes[: len(senders)]
+        evidence = suspects.judge_updates(sample, senders, evidence, members, sizes, losses, screening, checksums)
         if screening is not None:
             self._clipping, lines = self._clipping.add_round(settings.operator, state, senders, sample)
             for line in lines:
@@ -178,6 +179,16 @@ class RoundAggregator:
         audit = _add_claims(audit, accepted)
         has_changes = bool(sample.any()) or any(distances.values())
         return RoundResult(accepted, dict(step.value), state, audit, warning, evidence, has_changes)
+
+    def _log_exclusions(self, number: int, before: memory.State, after: memory.State, nodes: list[int]) -> None:
+        """Log each exclusion and return. Those after a node's first are weak evidence; a suspect gets a warning."""
+        earlier = exclusion.list_excluded(before, nodes).keys()
+        current = exclusion.list_excluded(after, nodes).keys()
+        for node in sorted(earlier ^ current):
+            level = DEBUG if node in self._returned_nodes else INFO
+            (line,) = exclusion.describe_changes(before, after, [node])
+            logger.log(level, "aggregate_train: round %d: %s", number, insert_names(line, self.participants.names))
+        self._returned_nodes = self._returned_nodes.union(earlier - current)
 
     def _describe_fault(self, arrays: Arrays) -> str:
         """Return where the update of these arrays has NaN or Inf, or "" if it is finite."""
@@ -340,15 +351,17 @@ class RoundAggregator:
         raise FederationError(f"{num_failed} of {num_asked} clients failed alike in the first round: {fault}")
 
 
-def _sample_changed_arrays(origin: SentModel, models: Sequence[Arrays], names: list[str]) -> NDArray[Any]:
-    """Return k coordinates of each update, (n, k).
+def _sample_changed_arrays(
+    origin: SentModel, models: Sequence[Arrays], names: list[str]
+) -> tuple[NDArray[Any], list[int]]:
+    """Return k coordinates of each update, (n, k), and the checksum of each reply there.
 
     If nearly all sampled values are 0, the sample is taken again, from the arrays that most clients change.
     """
 
-    def sample_arrays(names: list[str]) -> NDArray[Any]:
+    def sample_arrays(names: list[str]) -> tuple[NDArray[Any], list[int]]:
         chosen = suspects.choose_coordinates(sum(origin.arrays[name].size for name in names))
-        return origin.sample_updates(models, names, chosen.start, chosen.step)
+        return origin.sample_replies(models, names, chosen.start, chosen.step)
 
     def is_changed(name: str) -> bool:
         sent = origin.arrays[name]
@@ -357,10 +370,10 @@ def _sample_changed_arrays(origin: SentModel, models: Sequence[Arrays], names: l
         num_changed = sum(bool((model[name].flat[probe] != values).any()) for model in models)
         return 2 * num_changed > len(models)
 
-    sample = sample_arrays(names)
+    sample, checksums = sample_arrays(names)
     is_whole = sample.shape[1] == sum(origin.arrays[name].size for name in names)
     if is_whole or np.count_nonzero(sample) > MIN_CHANGED_SHARE * sample.size:
-        return sample
+        return sample, checksums
     changed = [name for name in names if is_changed(name)]
     return sample_arrays(changed or names)
 

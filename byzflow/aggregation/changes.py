@@ -1,0 +1,209 @@
+"""Detect that a sender has abruptly stopped behaving like itself, while most others have not.
+
+With non-IID data, a faulty update may differ from the others no more than an honest one. But each sender keeps pulling
+towards its own data, so a fault that begins midway shows against the sender's own history.
+
+The functions update the senders' states in place, and replace the arrays in them.
+`benchmarks.accuracy.flower_advice` measures the thresholds.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from statistics import median
+from typing import Any
+
+import numpy as np
+
+from byzflow.aggregation.comparison import TINY, Floats
+
+SenderState = dict[str, Any]
+
+STALE = "it repeats its previous reply, as with a stale model"
+LOSS_JUMP = "its reported loss has jumped, as after a change of its labels or units"
+NEW_DIRECTION = "its updates have abruptly changed direction, as after a change of its data, labels or code"
+NORM_JUMP = "the norm of its updates has jumped, as after a change of its learning rate or units"
+
+MAX_COORDINATES = 512  # of a stored direction
+DIRECTION_DECAY = 0.7
+COSINE_DECAY = 0.8  # of the mean and the variance of a sender's cosines with its own direction
+MIN_COSINES = 3  # from which they are known
+MIN_COSINE_DROP = 0.3
+MIN_COSINE_DEVIATIONS = 2.5
+MAX_KEPT_SHARE = 0.4  # of the expected cosine, in a change
+RETURN_SHARE = 0.6  # of the usual cosine, at which a change has ended
+RETURN_MARGIN = 0.25  # it also ends with an update that is so much nearer to the old direction than to the new one
+CONFIRMING_ROUNDS = 3
+MIN_OVERLAPS = 3.0  # in a drop; with a single output, updates lie near one line, and honest ones reverse too
+STRONG_COSINE_DROP = 0.8  # a smaller one must last longer to make a suspect
+MAX_PARTNERS = 4
+
+MIN_MODEL_CHANGE = 1e-4  # relative to an update; near a fixed point, honest replies repeat by rounding
+
+NORM_DECAY = 0.8
+NORM_JUMP_STRENGTH = 0.6  # it makes a suspect in five rounds
+MIN_NORM_ROUNDS = 5
+MIN_NORM_JUMP = 2.0  # times a sender's usual norm, both absolute and relative to the median
+MIN_LASTING_NORM_JUMP = 1.6
+MIN_NORM_DEVIATIONS = 4.0  # of its logarithm
+
+LOSS_DECAY = 0.6  # of a sender's usual loss, which falls quickly
+LOSS_RATIO_DECAY = 0.8
+MIN_SHARE_OF_FIRST_LOSS = 0.6  # a lower loss shows that the model has learned the sender's data
+MIN_LOSS_JUMP = 2.5  # times a sender's usual loss, both absolute and relative to the median
+MIN_LASTING_LOSS_JUMP = 2.0  # the same after a jump, relative to the median: the model adapts to the new data
+MIN_LOSS_DEVIATIONS = 3.0  # of its logarithm
+CERTAIN_LOSS_DEVIATIONS = 6.0  # such a jump counts at any level of the loss
+
+
+def weigh_change(state: Mapping[str, Any]) -> tuple[float, str]:
+    """Return the strength of the evidence that a sender has changed, up to 1, and its text; "" without a change."""
+    findings = [(0.0, "")]
+    if state.get("is stale"):
+        findings.append((1.0, STALE))
+    if state.get("has loss jump"):
+        findings.append((1.0, LOSS_JUMP))
+    if state.get("changed rounds"):
+        findings.append((min(state["cosine drop"] / STRONG_COSINE_DROP, 1.0), NEW_DIRECTION))
+    if state.get("has norm jump"):
+        findings.append((NORM_JUMP_STRENGTH, NORM_JUMP))
+    return max(findings, key=lambda finding: finding[0])
+
+
+def add_to_mean(mean: float, value: float, decay: float) -> float:
+    """Return an exponential moving average after one more value."""
+    return decay * mean + (1 - decay) * value
+
+
+def track_checksums(states: Sequence[SenderState], checksums: Sequence[int], norms: Sequence[float]) -> None:
+    """Mark each sender that repeats its reply to a new model, if most do not. With an exact local solver, all do."""
+    repeats = [state.get("checksum") == checksum for state, checksum in zip(states, checksums, strict=True)]
+    num_known = sum("checksum" in state for state in states)
+    is_minority = 2 * sum(repeats) < num_known
+    for state, checksum, norm, is_repeat in zip(states, checksums, norms, repeats, strict=True):
+        if not (is_repeat and is_minority):
+            state["is stale"] = False
+        elif not math.isclose(norm, state["last norm"], rel_tol=MIN_MODEL_CHANGE):
+            state["is stale"] = True
+        state["checksum"] = checksum
+
+
+def track_loss(state: SenderState, loss: float, ratio: float, first_loss: float) -> None:
+    """Update a sender's usual loss, and whether its reported one has jumped. `ratio` is relative to the median."""
+    if not 0 < loss < math.inf:
+        return
+    usual = state.setdefault("usual loss", loss)
+    usual_ratio = state.setdefault("usual loss ratio", ratio)
+    log_growth = math.log(max(ratio, TINY) / max(usual_ratio, TINY))
+    variance = state.get("loss variance", 0.0)
+    growth = ratio / max(usual_ratio, 1.0)
+    if state.get("has loss jump"):
+        state["has loss jump"] = growth > MIN_LASTING_LOSS_JUMP and loss > usual
+    else:
+        is_untrained = loss > MIN_SHARE_OF_FIRST_LOSS * first_loss
+        deviations = MIN_LOSS_DEVIATIONS if is_untrained else CERTAIN_LOSS_DEVIATIONS
+        is_significant = log_growth > deviations * math.sqrt(variance)
+        state["has loss jump"] = is_significant and growth > MIN_LOSS_JUMP and loss > MIN_LOSS_JUMP * usual
+    if not state["has loss jump"]:
+        state["usual loss"] = add_to_mean(usual, loss, LOSS_DECAY)
+        state["usual loss ratio"] = add_to_mean(usual_ratio, ratio, LOSS_RATIO_DECAY)
+        state["loss variance"] = add_to_mean(variance, log_growth**2, LOSS_RATIO_DECAY)
+
+
+def track_norm(state: SenderState, norm: float, ratio: float) -> None:
+    """Update whether a sender's norm has jumped. `ratio` is relative to the median, and to the sender's examples."""
+    level = math.log(max(ratio, TINY))
+    usual = state.setdefault("usual log norm", level)
+    variance = state.get("norm variance", 0.0)
+    count = state.get("norms", 0)
+    if state.get("has norm jump"):
+        state["has norm jump"] = level - usual > math.log(MIN_LASTING_NORM_JUMP)
+    elif count >= MIN_NORM_ROUNDS and norm > MIN_LASTING_NORM_JUMP * state["last norm"]:
+        min_growth = max(math.log(MIN_NORM_JUMP), MIN_NORM_DEVIATIONS * math.sqrt(variance))
+        state["has norm jump"] = level - usual > min_growth
+    if not state.get("has norm jump"):
+        state["norms"] = count + 1
+        state["last norm"] = norm
+        state["usual log norm"] = add_to_mean(usual, level, NORM_DECAY)
+        state["norm variance"] = add_to_mean(variance, (level - usual) ** 2, NORM_DECAY)
+
+
+def track_directions(states: Sequence[SenderState], rows: Floats) -> None:
+    """Compare each row with its sender's recent direction, and count the rounds since an abrupt change."""
+    units = _reduce_to_units(rows)
+    cosines = []
+    for state, unit in zip(states, units, strict=True):
+        state.setdefault("direction", np.zeros_like(unit))
+        cosines.append(_compute_cosine(unit, state["direction"]))
+    drops = [state.get("usual cosine", cosine) - cosine for state, cosine in zip(states, cosines, strict=True)]
+    common_drop = max(median(drops), 0.0)
+    for state, unit, cosine, overlap in zip(states, units, cosines, _measure_overlaps(units), strict=True):
+        if state.get("changed rounds"):
+            _follow_change(state, unit, cosine, common_drop)
+        elif _is_abrupt(state, cosine, common_drop):
+            state["changed rounds"] = 1
+            state["cosine drop"] = state["usual cosine"] - common_drop - cosine
+            state["old direction"] = state["direction"]
+        elif cosine:
+            _add_cosine(state, cosine)
+        if not state.get("changed rounds"):
+            state["overlap"] = add_to_mean(state.get("overlap", overlap), overlap, COSINE_DECAY)
+        state["direction"] = DIRECTION_DECAY * state["direction"] + unit
+
+
+def _reduce_to_units(rows: Floats) -> Floats:
+    """Return unit vectors with MAX_COORDINATES each, also if the number of sampled coordinates changes."""
+    units = np.zeros((len(rows), MAX_COORDINATES), np.float32)
+    for start in range(0, rows.shape[1], MAX_COORDINATES):
+        block = rows[:, start : start + MAX_COORDINATES]
+        units[:, : block.shape[1]] += block
+    norms = np.linalg.norm(units, axis=1, keepdims=True)
+    result: Floats = np.divide(units, norms, out=units, where=norms > 0)
+    return result
+
+
+def _measure_overlaps(units: Floats) -> list[float]:
+    """Return the mean absolute cosine of each vector with a few others."""
+    shifts = range(1, min(len(units), MAX_PARTNERS + 1))
+    cosines = [np.einsum("ij,ij->i", units, np.roll(units, shift, 0)) for shift in shifts]
+    overlaps: list[float] = np.abs(cosines).mean(0).tolist()
+    return overlaps
+
+
+def _compute_cosine(unit: Floats, direction: Floats) -> float:
+    return float(unit @ direction) / max(math.sqrt(direction @ direction), TINY)
+
+
+def _is_abrupt(state: SenderState, cosine: float, common_drop: float) -> bool:
+    if state.get("cosines", 0) < MIN_COSINES:
+        return False
+    expected = state["usual cosine"] - common_drop
+    deviation = math.sqrt(state["cosine variance"])
+    min_drop = max(MIN_COSINE_DROP, MIN_COSINE_DEVIATIONS * deviation, MIN_OVERLAPS * state["overlap"])
+    return bool(cosine < min(MAX_KEPT_SHARE * expected, expected - min_drop))
+
+
+def _follow_change(state: SenderState, unit: Floats, cosine: float, common_drop: float) -> None:
+    """Count one more round of a change, or end it."""
+    old_cosine = _compute_cosine(unit, state["old direction"])
+    if state["changed rounds"] < CONFIRMING_ROUNDS:
+        has_ended = not _is_abrupt(state, old_cosine, common_drop)
+    else:
+        has_ended = old_cosine > min(RETURN_SHARE * state["usual cosine"], max(cosine, 0.0) + RETURN_MARGIN)
+    if has_ended:
+        state["changed rounds"] = 0
+        state["direction"] = state.pop("old direction")
+        _add_cosine(state, old_cosine)
+    else:
+        state["changed rounds"] += 1
+        state["cosine drop"] = state["usual cosine"] - common_drop - old_cosine
+
+
+def _add_cosine(state: SenderState, cosine: float) -> None:
+    count = state.get("cosines", 0)
+    usual = state.get("usual cosine", cosine)
+    decay = min(COSINE_DECAY, count / (count + 1))
+    state["cosines"] = count + 1
+    state["usual cosine"] = add_to_mean(usual, cosine, decay)
+    state["cosine variance"] = add_to_mean(state.get("cosine variance", 0.0), (cosine - usual) ** 2, decay)

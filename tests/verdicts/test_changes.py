@@ -1,0 +1,85 @@
+"""With non-IID data, a fault that begins midway shows only against the sender's own history."""
+
+import copy
+
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from hypothesis.extra.numpy import arrays
+
+from byzflow.aggregation import changes
+from byzflow.aggregation.suspects import judge_updates, list_suspects
+
+N, D, ONSET = 7, 700, 10
+OWN, OTHER = np.random.default_rng(0).normal(size=(2, N, D))
+
+
+def judge(change=lambda rows: rows, end=30, own=OWN, noise=0.5, claim=lambda number: {}):
+    """Return the suspects after each of 30 rounds. `change` applies from ONSET to `end`."""
+    state, suspects = {}, []
+    for number in range(30):
+        rows = own + noise * np.random.default_rng(number + 1).normal(size=(N, D))
+        if ONSET <= number < end:
+            rows = change(rows)
+        state = judge_updates(rows, range(N), state, None, aggregator_state={}, **claim(number))
+        suspects.append(list_suspects(state))
+    return suspects
+
+
+def scale_first(factor):
+    return lambda rows: np.vstack([factor * rows[0], rows[1:]])
+
+
+FAULTS = {
+    "flipped sign": (scale_first(-1), changes.NEW_DIRECTION),
+    "other labels": (lambda rows: np.vstack([rows[0] - OWN[0] + OTHER[0], rows[1:]]), changes.NEW_DIRECTION),
+    "learning rate": (scale_first(3), changes.NORM_JUMP),
+}
+
+
+@pytest.mark.parametrize(("change", "evidence"), FAULTS.values(), ids=FAULTS)
+def test_a_sender_is_suspect_while_its_fault_lasts(change, evidence):
+    suspects = judge(change)
+    assert not any(suspects[:ONSET])
+    assert all(named == {0: evidence} for named in suspects[ONSET + 4 :])
+    assert judge(change, end=ONSET + 6)[-1] == {}
+    assert not any(judge(change, end=ONSET + 1))
+
+
+HEALTHY = {
+    "all get new data": {"change": lambda rows: rows - OWN + OTHER},
+    "all raise their rate": {"change": lambda rows: 3 * rows},
+    "the others converge": {"change": lambda rows: scale_first(3)(rows) / 3},
+    "another sample": {"change": lambda rows: rows[:, 1:]},
+    "one line": {"change": scale_first(-1), "own": np.outer([1, -1, 1, -1, 1, -1, 1], OWN[0])},
+    "more examples": {"change": scale_first(3), "claim": lambda t: {"sizes": [3 if t >= ONSET else 1] + [3] * (N - 1)}},
+    "exact solvers": {"claim": lambda t: {"checksums": range(N)}},
+    "fixed point": {"noise": 1e-7, "claim": lambda t: {"checksums": [0] + [t] * (N - 1)}},
+}
+
+
+@pytest.mark.parametrize("options", HEALTHY.values(), ids=HEALTHY)
+def test_a_change_with_an_innocent_cause_makes_no_suspect(options):
+    assert not any(judge(**options))
+
+
+@pytest.mark.parametrize(("low", "is_suspect"), [(1.0, True), (0.05, False)])
+def test_a_loss_jumps_only_beyond_its_usual_variation(low, is_suspect):
+    def claim(number):
+        loss = 4.0 if number >= ONSET else [1.0, low][number % 2]
+        return {"losses": [loss] + [1.0] * (N - 1)}
+
+    assert any(judge(claim=claim)) == is_suspect
+
+
+@settings(max_examples=25, derandomize=True, deadline=None)
+@given(arrays(np.float64, (7, 5, 4), elements=st.floats(allow_nan=False)), arrays(np.float64, (7, 5)))
+def test_any_rounds_leave_a_finite_state_and_the_earlier_one_unchanged(rounds, claims):
+    state = {}
+    for rows, claim in zip(rounds, claims.tolist(), strict=True):
+        before, saved = state, copy.deepcopy(state)
+        state = judge_updates(rows, range(5), before, None, claim, claim, {}, list(map(hash, rows[:, 0])))
+        np.testing.assert_equal(dict(before), dict(saved))
+    values = [value for entry in state.values() for value in entry.values() if not isinstance(value, str)]
+    assert all(np.isfinite(value).all() for value in values)
