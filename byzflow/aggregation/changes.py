@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from statistics import median
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -24,6 +24,7 @@ STALE = "it repeats its previous reply, as with a stale model"
 LOSS_JUMP = "its reported loss has jumped, as after a change of its labels or units"
 NEW_DIRECTION = "its updates have abruptly changed direction, as after a change of its data, labels or code"
 NORM_JUMP = "the norm of its updates has jumped, as after a change of its learning rate or units"
+CONCENTRATION_JUMP = "its updates have abruptly become concentrated on fewer parameters, as after a change of its code"
 
 MAX_COORDINATES = 512  # of a stored direction
 DIRECTION_DECAY = 0.7
@@ -41,12 +42,11 @@ MAX_PARTNERS = 4
 
 MIN_MODEL_CHANGE = 1e-4  # relative to an update; near a fixed point, honest replies repeat by rounding
 
-NORM_DECAY = 0.8
-NORM_JUMP_STRENGTH = 0.6  # it makes a suspect in five rounds
-MIN_NORM_ROUNDS = 5
-MIN_NORM_JUMP = 2.0  # times a sender's usual norm, both absolute and relative to the median
-MIN_LASTING_NORM_JUMP = 1.6
-MIN_NORM_DEVIATIONS = 4.0  # of its logarithm
+LEVEL_DECAY = 0.8
+MIN_LEVEL_ROUNDS = 5
+MIN_LEVEL_DEVIATIONS = 4.0  # of its logarithm
+JUMP_STRENGTH = 0.6  # it makes a suspect in five rounds
+STALE_STRENGTH = 1.5  # in two rounds
 
 LOSS_DECAY = 0.6  # of a sender's usual loss, which falls quickly
 LOSS_RATIO_DECAY = 0.8
@@ -57,17 +57,31 @@ MIN_LOSS_DEVIATIONS = 3.0  # of its logarithm
 CERTAIN_LOSS_DEVIATIONS = 6.0  # such a jump counts at any level of the loss
 
 
+class Level(NamedTuple):
+    """A positive measure of updates, with the factors on its usual value at which a jump begins, and lasts."""
+
+    name: str
+    min_jump: float
+    min_lasting_jump: float
+    evidence: str
+
+
+NORM = Level("norm", 2.0, 1.6, NORM_JUMP)
+CONCENTRATION = Level("concentration", 1.3, 1.2, CONCENTRATION_JUMP)
+
+
 def weigh_change(state: Mapping[str, Any]) -> tuple[float, str]:
-    """Return the strength of the evidence that a sender has changed, up to 1, and its text; "" without a change."""
+    """Return the strength of the evidence that a sender has changed, and its text; "" without a change."""
     findings = [(0.0, "")]
     if state.get("is stale"):
-        findings.append((1.0, STALE))
+        findings.append((STALE_STRENGTH, STALE))
     if state.get("has loss jump"):
         findings.append((1.0, LOSS_JUMP))
     if state.get("changed rounds"):
         findings.append((min(state["cosine drop"] / STRONG_COSINE_DROP, 1.0), NEW_DIRECTION))
-    if state.get("has norm jump"):
-        findings.append((NORM_JUMP_STRENGTH, NORM_JUMP))
+    for level in (NORM, CONCENTRATION):
+        if state.get(f"has {level.name} jump"):
+            findings.append((JUMP_STRENGTH, level.evidence))
     return max(findings, key=lambda finding: finding[0])
 
 
@@ -111,22 +125,25 @@ def track_loss(state: SenderState, loss: float, ratio: float, first_loss: float)
         state["loss variance"] = add_to_mean(variance, log_growth**2, LOSS_RATIO_DECAY)
 
 
-def track_norm(state: SenderState, norm: float, ratio: float) -> None:
-    """Update whether a sender's norm has jumped. `ratio` is relative to the median, and to the sender's examples."""
-    level = math.log(max(ratio, TINY))
-    usual = state.setdefault("usual log norm", level)
-    variance = state.get("norm variance", 0.0)
-    count = state.get("norms", 0)
-    if state.get("has norm jump"):
-        state["has norm jump"] = level - usual > math.log(MIN_LASTING_NORM_JUMP)
-    elif count >= MIN_NORM_ROUNDS and norm > MIN_LASTING_NORM_JUMP * state["last norm"]:
-        min_growth = max(math.log(MIN_NORM_JUMP), MIN_NORM_DEVIATIONS * math.sqrt(variance))
-        state["has norm jump"] = level - usual > min_growth
-    if not state.get("has norm jump"):
-        state["norms"] = count + 1
-        state["last norm"] = norm
-        state["usual log norm"] = add_to_mean(usual, level, NORM_DECAY)
-        state["norm variance"] = add_to_mean(variance, (level - usual) ** 2, NORM_DECAY)
+def track_level(state: SenderState, level: Level, value: float, ratio: float) -> None:
+    """Update whether a measure of a sender's updates has jumped. `ratio` is its `value` relative to the others'."""
+    name = level.name
+    log_ratio = math.log(max(ratio, TINY))
+    usual = state.setdefault(f"usual log {name}", log_ratio)
+    variance = state.get(f"{name} variance", 0.0)
+    count = state.get(f"{name} rounds", 0)
+    growth = log_ratio - usual
+    has_jump = False
+    if state.get(f"has {name} jump"):
+        has_jump = growth > math.log(level.min_lasting_jump)
+    elif count >= MIN_LEVEL_ROUNDS and value > level.min_lasting_jump * state[f"last {name}"]:
+        has_jump = growth > max(math.log(level.min_jump), MIN_LEVEL_DEVIATIONS * math.sqrt(variance))
+    state[f"has {name} jump"] = has_jump
+    if not has_jump:
+        state[f"{name} rounds"] = count + 1
+        state[f"last {name}"] = value
+        state[f"usual log {name}"] = add_to_mean(usual, log_ratio, LEVEL_DECAY)
+        state[f"{name} variance"] = add_to_mean(variance, growth**2, LEVEL_DECAY)
 
 
 def track_directions(states: Sequence[SenderState], rows: Floats) -> None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median, median_low
 from typing import Any
 
@@ -252,8 +252,10 @@ def _track_changes(
     changes.track_directions(states, comparison.scaled_rows)
     if checksums:
         changes.track_checksums(states, checksums, [update.norm for update in updates])
-    for state, update in zip(states, updates, strict=True):
-        changes.track_norm(state, update.norm, update.length / max(update.size, 1 / MAX_CLAIM))
+    median_concentration = median(comparison.concentrations)
+    for state, update, concentration in zip(states, updates, comparison.concentrations, strict=True):
+        changes.track_level(state, changes.NORM, update.norm, update.length / max(update.size, 1 / MAX_CLAIM))
+        changes.track_level(state, changes.CONCENTRATION, concentration, concentration / median_concentration)
 
 
 def _weigh_evidence(update: _Update, is_long: bool) -> tuple[float, str]:
@@ -311,6 +313,8 @@ def _judge_sender(before: Mapping[str, Any], update: _Update, peak_norm: float) 
         state["longest"] = max(before["longest"], update.length / update.work)
     else:
         state["norm"] = add_to_mean(usual_norm, norm, USUAL_DECAY)
+    if before["is_suspect"] and update.max_direction_strength <= WEAK_STRENGTH:  # weak evidence keeps no suspect
+        update = replace(update, max_direction_strength=0.0)
     strength, evidence = _weigh_evidence(update, state["is_long"])
     change_strength, change = changes.weigh_change(state)
     if change and change_strength > strength:

@@ -61,6 +61,7 @@ UNKNOWN_STEP = (
     "differences='*'; for gradients, remove server_loss"
 )
 MIN_CHANGED_SHARE = 0.05  # of a sample; with less, too few coordinates are left to compare
+MAX_LOGGED_RETURNS = 2  # of excluded nodes; then exclusions are common in this run
 SAMPLED_SPANS = 64  # the distances in a large model are estimated from so many spans
 SPAN_WIDTH = 1 << 11  # coordinates
 
@@ -106,7 +107,7 @@ class RoundAggregator:
     server_loss: ServerLoss | None = None
     reader: ReplyReader = field(default_factory=lambda: ReplyReader(None))
     _clipping = ClippingWarnings()
-    _returned_nodes = frozenset[int]()
+    _quiet_nodes = frozenset[int]()
 
     def __post_init__(self) -> None:
         self._disagreement = DisagreementMonitor()
@@ -181,14 +182,16 @@ class RoundAggregator:
         return RoundResult(accepted, dict(step.value), state, audit, warning, evidence, has_changes)
 
     def _log_exclusions(self, number: int, before: memory.State, after: memory.State, nodes: list[int]) -> None:
-        """Log each exclusion and return. Those after a node's first are weak evidence; a suspect gets a warning."""
+        """Log each exclusion and return. Once they prove brief, they are weak evidence; a suspect gets a warning."""
         earlier = exclusion.list_excluded(before, nodes).keys()
         current = exclusion.list_excluded(after, nodes).keys()
         for node in sorted(earlier ^ current):
-            level = DEBUG if node in self._returned_nodes else INFO
+            if node in current and len(self._quiet_nodes) >= MAX_LOGGED_RETURNS:
+                self._quiet_nodes |= {node}
+            level = DEBUG if node in self._quiet_nodes else INFO
             (line,) = exclusion.describe_changes(before, after, [node])
             logger.log(level, "aggregate_train: round %d: %s", number, insert_names(line, self.participants.names))
-        self._returned_nodes = self._returned_nodes.union(earlier - current)
+        self._quiet_nodes = self._quiet_nodes.union(earlier - current)
 
     def _describe_fault(self, arrays: Arrays) -> str:
         """Return where the update of these arrays has NaN or Inf, or "" if it is finite."""
