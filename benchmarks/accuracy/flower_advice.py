@@ -47,6 +47,7 @@ class TaskGrid(LocalGrid):
         self.training = LocalTraining(self.clients, fault)
         self.onset = task.rounds // 2 if fault else task.rounds
         self.faulty_updates = 0
+        self.stale_models: dict[int, torch.Tensor] = {}
         app = ClientApp()
         app.train()(self._reply)
         super().__init__({FIRST_ID + client: app for client in range(task.clients)})
@@ -63,11 +64,15 @@ class TaskGrid(LocalGrid):
         self.faulty_updates += len(faulty)
         self.model = join_layers(content["arrays"].to_torch_state_dict())
         self.replies = self.training.train_round(index, self.model.expand(len(senders), -1), senders, faulty)
+        if self.training.fault == "stale model":  # a sum of model and update would differ by rounding
+            for client in faulty:
+                self.stale_models.setdefault(client, self.model + self.replies.sent[client])
         return super().send_and_receive([requests[client] for client in senders], timeout=timeout)
 
     def _reply(self, message: Message, context: Context) -> Message:
         client = context.node_id - FIRST_ID
-        arrays = ArrayRecord(split_layers(self.model + self.replies.sent[client], self.clients.layers))
+        model = self.stale_models.get(client, self.model + self.replies.sent[client])
+        arrays = ArrayRecord(split_layers(model, self.clients.layers))
         metrics = MetricRecord({"num-examples": self.clients.sizes[client], "train_loss": self.replies.losses[client]})
         return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=message)
 
