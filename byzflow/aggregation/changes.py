@@ -67,7 +67,7 @@ class Level(NamedTuple):
 
 
 NORM = Level("norm", 2.0, 1.6, NORM_JUMP)
-CONCENTRATION = Level("concentration", 1.3, 1.2, CONCENTRATION_JUMP)
+CONCENTRATION = Level("concentration", 1.5, 1.3, CONCENTRATION_JUMP)
 
 
 def weigh_change(state: Mapping[str, Any]) -> tuple[float, str]:
