@@ -36,7 +36,7 @@ class Layerwise(RowsOperator):
         stages = self.rule.parts
         if isinstance(stages[-1], PreAggregator | Attack):
             raise SpecError(f"layerwise: rule must be an aggregator, got {self.rule}")
-        if self.rule.memories or "history" in self.rule.accepts:
+        if self.rule.memories or self.rule.accepts & {"history", "sender_history"}:
             raise SpecError(f"layerwise cannot keep the state of {self.rule} for every layer")
         if self.rule.needs_matrices:
             raise SpecError(f"layerwise gives flat layers, and {self.rule} needs matrices: put that stage in front")
