@@ -14,6 +14,7 @@ from byzflow.errors import SpecError
 from byzflow.layout import Flat, Span, create_on_cpu
 from byzflow.operators import Attack, Operator, PreAggregator, RowsOperator, Step, param
 from byzflow.rows import AnyRows, Rows
+from byzflow_aggregators.monitored_mean import MonitoredMean
 
 
 @dataclass(frozen=True)
@@ -36,7 +37,7 @@ class Layerwise(RowsOperator):
         stages = self.rule.parts
         if isinstance(stages[-1], PreAggregator | Attack):
             raise SpecError(f"layerwise: rule must be an aggregator, got {self.rule}")
-        if self.rule.memories or self.rule.accepts & {"history", "sender_history"}:
+        if self.rule.memories or "history" in self.rule.accepts or isinstance(stages[-1], MonitoredMean):
             raise SpecError(f"layerwise cannot keep the state of {self.rule} for every layer")
         if self.rule.needs_matrices:
             raise SpecError(f"layerwise gives flat layers, and {self.rule} needs matrices: put that stage in front")

@@ -72,6 +72,7 @@ def test_a_fraction_means_auto_unless_f_is_a_number() -> None:
         ({"aggregator": "krum", "fraction": 0.5}, "must be a number >= 0 and < 0.5, got 0.5"),
         ({"aggregator": "krum", "fraction": float("nan")}, "must be a number >= 0"),
         ({"aggregator": "momentum | krum", "f": 1, "per-layer": True}, "layerwise cannot keep the state"),
+        ({"aggregator": "monitored_mean", "f": 1, "per-layer": True}, "layerwise cannot keep the state"),
         ({"aggregator": "krum", "f": 1, "per-layer": 1}, "per-layer must be true or false, got 1"),
         ({"aggregator": "median", "exclude-after": 2}, "exclude_after needs f"),
     ],
