@@ -97,9 +97,9 @@ def test_a_run_refuses_a_file_that_is_not_its_own(command, settings, message):
     [
         ("the rounds of a run", ["*/run/*.csv", "*/run/*.jsonl", "*/stored/rounds.*", "*/meanings/*/*rounds.jsonl"]),
         ("a trained model of byzflow", ["*/**/*model*.safetensors"]),
-        ("a ledger", ["*/*/*ledger/*.jsonl"]),
+        ("a ledger", ["*/**/*ledger/*.jsonl"]),
         ("an audit", ["*/**/audit.jsonl"]),
-        ("faults of ranks", ["*/*/faults.jsonl"]),
+        ("faults of ranks", ["*/**/faults.jsonl"]),
     ],
 )
 def test_files_of_the_releases_are_of_their_kind_alone(kind, patterns):
