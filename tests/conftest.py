@@ -13,6 +13,8 @@ from click.testing import CliRunner
 
 from tests import metadata_mock, second_device
 
+LONGEST_FOLDERS = ("lightning", "released", "docs")
+
 pytest_plugins = ["tests.overheads", "tests.tiers", "tests.hangs", "tests.repeat"]
 collect_ignore = ["devices"] if second_device.DEVICE == "cpu" else []
 
@@ -36,4 +38,4 @@ def pytest_configure() -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Files with slow tests come first: where files run side by side, none of these is left over at the end."""
     slow = {item.path for item in items if item.get_closest_marker("slow")}
-    items.sort(key=lambda item: item.path not in slow)
+    items.sort(key=lambda item: (item.path not in slow, item.path.parent.name not in LONGEST_FOLDERS))

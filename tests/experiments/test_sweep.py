@@ -425,7 +425,7 @@ def test_the_figure_of_a_paper_embeds_its_fonts_as_truetype(file: Path) -> None:
     assert b"/Subtype /Image" not in drawn
 
 
-@pytest.mark.smoke
+@pytest.mark.slow
 def test_a_killed_sweep_goes_on_and_ends_with_the_same_figures(file: Path) -> None:
     command = [preloaded_python(), "-m", "byzflow", "sweep", str(file), "--jobs", "1"]
     env = os.environ | {"OMP_NUM_THREADS": "1"}
