@@ -37,6 +37,7 @@ RETURN_SHARE = 0.6  # of the usual cosine, at which a change has ended
 RETURN_MARGIN = 0.25  # it also ends with an update that is so much nearer to the old direction than to the new one
 CONFIRMING_ROUNDS = 3
 MIN_OVERLAPS = 3.0  # in a drop; with a single output, updates lie near one line, and honest ones reverse too
+CERTAIN_COSINE_DROP = 1.5  # it counts at any overlap
 STRONG_COSINE_DROP = 0.8  # a smaller one must last longer to make a suspect
 MAX_PARTNERS = 4
 
@@ -54,7 +55,7 @@ MIN_SHARE_OF_FIRST_LOSS = 0.6  # a lower loss shows that the model has learned t
 MIN_LOSS_JUMP = 2.5  # times a sender's usual loss, both absolute and relative to the median
 MIN_LASTING_LOSS_JUMP = 2.0  # the same after a jump, relative to the median: the model adapts to the new data
 MIN_LOSS_DEVIATIONS = 3.0  # of its logarithm
-CERTAIN_LOSS_DEVIATIONS = 6.0  # such a jump counts at any level of the loss
+CERTAIN_LOSS_DEVIATIONS = 4.0  # such a jump counts at any level of the loss
 
 
 class Level(NamedTuple):
@@ -76,7 +77,7 @@ def weigh_change(state: Mapping[str, Any]) -> tuple[float, str]:
     if state.get("is stale"):
         findings.append((STALE_STRENGTH, STALE))
     if state.get("has loss jump"):
-        findings.append((1.0, LOSS_JUMP))
+        findings.append((JUMP_STRENGTH if state.get("has small loss") else 1.0, LOSS_JUMP))
     if state.get("changed rounds"):
         findings.append((min(state["cosine drop"] / STRONG_COSINE_DROP, 1.0), NEW_DIRECTION))
     for level in (NORM, CONCENTRATION):
@@ -112,17 +113,17 @@ def track_loss(state: SenderState, loss: float, ratio: float, first_loss: float)
     log_growth = math.log(max(ratio, TINY) / max(usual_ratio, TINY))
     variance = state.get("loss variance", 0.0)
     growth = ratio / max(usual_ratio, 1.0)
+    state["has small loss"] = loss <= MIN_SHARE_OF_FIRST_LOSS * first_loss
     if state.get("has loss jump"):
         state["has loss jump"] = growth > MIN_LASTING_LOSS_JUMP and loss > usual
     else:
-        is_untrained = loss > MIN_SHARE_OF_FIRST_LOSS * first_loss
-        deviations = MIN_LOSS_DEVIATIONS if is_untrained else CERTAIN_LOSS_DEVIATIONS
+        deviations = CERTAIN_LOSS_DEVIATIONS if state["has small loss"] else MIN_LOSS_DEVIATIONS
         is_significant = log_growth > deviations * math.sqrt(variance)
         state["has loss jump"] = is_significant and growth > MIN_LOSS_JUMP and loss > MIN_LOSS_JUMP * usual
     if not state["has loss jump"]:
         state["usual loss"] = add_to_mean(usual, loss, LOSS_DECAY)
         state["usual loss ratio"] = add_to_mean(usual_ratio, ratio, LOSS_RATIO_DECAY)
-        state["loss variance"] = add_to_mean(variance, log_growth**2, LOSS_RATIO_DECAY)
+    state["loss variance"] = add_to_mean(variance, log_growth**2, LOSS_RATIO_DECAY)
 
 
 def track_level(state: SenderState, level: Level, value: float, ratio: float) -> None:
@@ -157,9 +158,10 @@ def track_directions(states: Sequence[SenderState], rows: Floats) -> None:
     common_drop = max(median(drops), 0.0)
     for state, unit, cosine, overlap in zip(states, units, cosines, _measure_overlaps(units), strict=True):
         if state.get("changed rounds"):
-            _follow_change(state, unit, cosine, common_drop)
+            _follow_change(state, unit, cosine)
         elif _is_abrupt(state, cosine, common_drop):
             state["changed rounds"] = 1
+            state["common drop"] = common_drop
             state["cosine drop"] = state["usual cosine"] - common_drop - cosine
             state["old direction"] = state["direction"]
         elif cosine:
@@ -197,12 +199,14 @@ def _is_abrupt(state: SenderState, cosine: float, common_drop: float) -> bool:
         return False
     expected = state["usual cosine"] - common_drop
     deviation = math.sqrt(state["cosine variance"])
-    min_drop = max(MIN_COSINE_DROP, MIN_COSINE_DEVIATIONS * deviation, MIN_OVERLAPS * state["overlap"])
+    innocent_drop = min(MIN_OVERLAPS * state["overlap"], CERTAIN_COSINE_DROP)
+    min_drop = max(MIN_COSINE_DROP, MIN_COSINE_DEVIATIONS * deviation, innocent_drop)
     return bool(cosine < min(MAX_KEPT_SHARE * expected, expected - min_drop))
 
 
-def _follow_change(state: SenderState, unit: Floats, cosine: float, common_drop: float) -> None:
+def _follow_change(state: SenderState, unit: Floats, cosine: float) -> None:
     """Count one more round of a change, or end it."""
+    common_drop = state["common drop"]  # of its first round: later, the others may only be reacting to it
     old_cosine = _compute_cosine(unit, state["old direction"])
     if state["changed rounds"] < CONFIRMING_ROUNDS:
         has_ended = not _is_abrupt(state, old_cosine, common_drop)

@@ -93,6 +93,11 @@ def list_excluded(state: State, nodes: Collection[Any], *, suspects_only: bool =
     return {node: describe_evidence(entry) for node, entry in _iter_entries(state, nodes) if entry[column]}
 
 
+def list_disagreeing(state: State, nodes: Collection[Any]) -> dict[Any, float]:
+    """Return the agreement of each of these nodes whose evidence is a disagreement."""
+    return {node: float(entry[AGREEMENT]) for node, entry in _iter_entries(state, nodes) if entry[CAUSE] == OPPOSED}
+
+
 def judge_neighbours(state: State, nodes: Collection[Any]) -> tuple[dict[Any, str], dict[Any, str]]:
     """Return the evidence against the suspect neighbours of a peer, and a note on each other one that it excludes."""
     suspects = {}

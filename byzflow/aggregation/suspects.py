@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from byzflow.aggregation import changes
 from byzflow.aggregation.changes import MIN_SHARE_OF_FIRST_LOSS, add_to_mean
 from byzflow.aggregation.comparison import Comparison, compare_updates
-from byzflow.aggregation.exclusion import list_excluded
+from byzflow.aggregation.exclusion import list_disagreeing, list_excluded
 from byzflow.aggregation.state import ByNode, State, index_state_by_node
 from byzflow.engine.extras import PerRow
 from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS
@@ -36,6 +36,8 @@ EXPECTED_COSINE_SHARE = 0.75  # of the median cosine with the progress; a lower 
 NOISE_DEVIATIONS = 1.0  # the cosine of a random update is about 1 / sqrt(coordinates)
 MIN_PROGRESS_COSINE = 0.5  # of the median update, if the updates cancel: then an attacker stalls the training
 MAX_OPPOSED_COSINE = -0.1
+MIN_LINE_OVERLAP = 0.25  # the mean absolute cosine of updates that lie near one line
+MIN_OPPOSED_SHARE = 0.8  # of that overlap, in the disagreement of a sender that opposes nearly all others
 MAX_LENGTH_FACTOR = 4.0  # the direction of a long update counts up to so many times
 MAX_LENGTH = 3.5  # times the median length, for the same work
 MAX_GROWTH = 2.0  # times the sender's usual norm; a shorter update only looks long, because the others have converged
@@ -157,7 +159,7 @@ def judge_updates(
         for state, loss in zip(states, losses, strict=True):
             changes.track_loss(state, loss, _compare_claim(loss, median_loss), first_loss)
     if aggregator_state is not None:
-        _add_exclusions(updates, senders, aggregator_state)
+        _add_exclusions(states, updates, senders, aggregator_state)
         _track_changes(states, updates, comparison, checksums)
     entries = [_judge_sender(state, update, peak_norm) for state, update in zip(states, updates, strict=True)]
     after = ByNode(index_state_by_node({STATE_KEY: PerRow(entries)}, senders, {STATE_KEY: earlier}, members)[STATE_KEY])
@@ -235,15 +237,29 @@ def _list_updates(comparison: Comparison, sizes: Sequence[float], losses: Sequen
     return updates
 
 
-def _add_exclusions(updates: Sequence[_Update], senders: Sequence[Hashable], state: State) -> None:
-    excluded = list_excluded(state, senders)
-    suspects = list_excluded(state, excluded, suspects_only=True)
-    for update, node in zip(updates, senders, strict=True):
+def _add_exclusions(
+    states: Sequence[changes.SenderState],
+    updates: Sequence[_Update],
+    senders: Sequence[Hashable],
+    aggregator_state: State,
+) -> None:
+    excluded = list_excluded(aggregator_state, senders)
+    suspects = list_excluded(aggregator_state, excluded, suspects_only=True)
+    agreements = list_disagreeing(aggregator_state, suspects)
+    for state, update, node in zip(states, updates, senders, strict=True):
+        is_strong = node in suspects
+        if node in agreements and not state["is_suspect"]:
+            is_strong = not _resembles_label_skew(agreements[node], state.get("overlap", 0.0))
         if node in excluded:
             update.exclusion = excluded[node]
-            update.exclusion_strength = 1.0 if node in suspects else WEAK_STRENGTH
-        if node not in suspects:
+            update.exclusion_strength = 1.0 if is_strong else WEAK_STRENGTH
+        if not is_strong:
             update.max_direction_strength = min(update.max_direction_strength, WEAK_STRENGTH)
+
+
+def _resembles_label_skew(agreement: float, overlap: float) -> bool:
+    """Return whether a sender's cosines are large, but of both signs, as with two classes in different shares."""
+    return overlap > MIN_LINE_OVERLAP and -agreement < MIN_OPPOSED_SHARE * overlap
 
 
 def _track_changes(

@@ -4,15 +4,17 @@ import copy
 
 import numpy as np
 import pytest
+import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
-from byzflow.aggregation import changes
+from byzflow.aggregation import changes, exclusion
 from byzflow.aggregation.suspects import judge_updates, list_suspects
 
 N, D, ONSET = 7, 700, 10
 OWN, OTHER = np.random.default_rng(0).normal(size=(2, N, D))
+LINE = np.outer([1, -1, 1, -1, 1, -1, 1], OWN[0])
 
 
 def judge(change=lambda rows: rows, end=30, own=OWN, noise=0.5, claim=lambda number: {}):
@@ -22,7 +24,7 @@ def judge(change=lambda rows: rows, end=30, own=OWN, noise=0.5, claim=lambda num
         rows = own + noise * np.random.default_rng(number + 1).normal(size=(N, D))
         if ONSET <= number < end:
             rows = change(rows)
-        state = judge_updates(rows, range(N), state, None, aggregator_state={}, **claim(number))
+        state = judge_updates(rows, range(N), state, None, **{"aggregator_state": {}} | claim(number))
         suspects.append(list_suspects(state))
     return suspects
 
@@ -52,7 +54,7 @@ HEALTHY = {
     "all raise their rate": {"change": lambda rows: 3 * rows},
     "the others converge": {"change": lambda rows: scale_first(3)(rows) / 3},
     "another sample": {"change": lambda rows: rows[:, 1:]},
-    "one line": {"change": scale_first(-1), "own": np.outer([1, -1, 1, -1, 1, -1, 1], OWN[0])},
+    "one line": {"change": FAULTS["other labels"][0], "own": LINE},
     "more examples": {"change": scale_first(3), "claim": lambda t: {"sizes": [3 if t >= ONSET else 1] + [3] * (N - 1)}},
     "exact solvers": {"claim": lambda t: {"checksums": range(N)}},
     "fixed point": {"noise": 1e-7, "claim": lambda t: {"checksums": [0] + [t] * (N - 1)}},
@@ -71,6 +73,31 @@ def test_a_loss_jumps_only_beyond_its_usual_variation(low, is_suspect):
         return {"losses": [loss] + [1.0] * (N - 1)}
 
     assert any(judge(claim=claim)) == is_suspect
+
+
+def test_a_complete_reversal_counts_even_on_one_line():
+    assert judge(scale_first(-1), own=LINE, noise=0.1)[-1] == {0: changes.NEW_DIRECTION}
+
+
+@pytest.mark.parametrize(("rounds", "is_suspect"), [(3, False), (6, True)])
+def test_a_small_loss_must_stay_high_for_longer(rounds, is_suspect):
+    def claim(number):
+        loss = 0.01 if number else 1.0
+        factor = 10 if ONSET <= number < ONSET + rounds else 1
+        return {"losses": [factor * loss] + [loss] * (N - 1)}
+
+    assert any(judge(claim=claim)) == is_suspect
+
+
+@pytest.mark.parametrize(
+    ("own", "agreement", "is_suspect"), [(LINE, -0.2, False), (LINE, -0.8, True), (OWN, -0.2, True)]
+)
+def test_on_one_line_an_excluded_sender_is_suspect_only_if_it_opposes_nearly_all(own, agreement, is_suspect):
+    entry = torch.zeros(exclusion.COLUMNS)
+    entry[[exclusion.EXCLUDED_ROUNDS, exclusion.IS_SUSPECT]] = 1
+    entry[exclusion.AGREEMENT] = agreement
+    excluding = {"aggregator_state": {exclusion.EVIDENCE: {0: entry}}}
+    assert any(judge(own=own, claim=lambda number: excluding if number >= ONSET else {})) == is_suspect
 
 
 @settings(max_examples=25, derandomize=True, deadline=None)

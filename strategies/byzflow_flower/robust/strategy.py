@@ -465,10 +465,9 @@ class Robust(Strategy):
         examples = "ignored" if self.examples_cap is None else f"capped at {self.examples_cap:g}"
         buffers = "kept as sent" if self.buffers == "server" else f"{self._buffer_rule} of replies"
         log(INFO, "\t├──> Robust aggregation: %s", self.rule)
-        log(INFO, "\t│\t├── Self-reported example counts: %s", examples)
         if self._trail.set_aside:
             log(INFO, "\t│\t├── exclude_nodes: %s", ", ".join(map(str, self._trail.set_aside)))
-        log(INFO, "\t│\t└── Buffers: %s", buffers)
+        log(INFO, "\t│\t└── Self-reported example counts: %s. Buffers: %s", examples, buffers)
         self.strategy.summary()
 
     def configure_train(
