@@ -52,7 +52,11 @@ class FederationSection(Section, frozen=True):
 
     name: Annotated[str, Meta(description="Run name. All processes must use the same one.")] = "byzflow"
     schema: Annotated[
-        str, Meta(description="Federation type: star, ring, mesh, k_regular, cluster, custom, or a plugin's.")
+        str,
+        Meta(
+            description="Federation type: star, ring, mesh, k_regular, cluster, custom, or a plugin's. "
+            "Default: inferred from the topology."
+        ),
     ] = ""
     topology: Annotated[
         str,
@@ -75,7 +79,7 @@ class FederationSection(Section, frozen=True):
     lockstep: Annotated[bool, Meta(description="Whether to vectorize a gossip simulation across nodes.")] = False
     churn: Annotated[float, Meta(ge=0, lt=1, description="Probability that an honest node misses a round.")] = 0.0
     loss: Annotated[float, Meta(ge=0, lt=1, description="Probability that an honest node's message is lost.")] = 0.0
-    cuts: Annotated[float, Meta(ge=0, lt=1, description="Probability that the network splits for 5 rounds.")] = 0.0
+    cuts: Annotated[float, Meta(ge=0, lt=1, description="Probability of a network split, drawn every 5 rounds.")] = 0.0
     latency: Annotated[float, Meta(ge=0, description="Simulated seconds per message. A training step takes 1.")] = 0.0
     bandwidth: Annotated[float, Meta(ge=0, description="Models sent per simulated second; 0: unlimited.")] = 0.0
     stragglers: Annotated[float, Meta(ge=0, lt=1, description="Probability that a step is 10 times slower.")] = 0.0
@@ -133,9 +137,10 @@ class NodesSection(Section, frozen=True):
         Meta(description="Simulated attackers: a count (the last nodes), or a list of ids."),
     ] = 0
     roles: Annotated[
-        str | dict[int, str], Meta(description="Node role, or roles by id: train, eval, test, joined by '-'.")
+        str | dict[int, str],
+        Meta(description="What nodes do: train, eval, test, or several, as in train-eval; or a table by id."),
     ] = "train-eval"
-    backend: Annotated[str, Meta(description="Where nodes run: inline, thread:, process: or ray:.")] = "inline"
+    backend: Annotated[str, Meta(description='Where nodes run: "inline", "thread:", "process:" or "ray:".')] = "inline"
     workers: Annotated[int, Meta(ge=1, description="Workers shared by nodes. Default: one per node.")] | None = None
     max_restarts: Annotated[int, Meta(ge=0, description="Maximum restarts of a node whose worker dies.")] = 3
     addresses: Annotated[
@@ -144,7 +149,10 @@ class NodesSection(Section, frozen=True):
     sizes: (
         Annotated[
             tuple[float, ...] | dict[int, float] | Literal["samples"],
-            Meta(description='Trusted dataset sizes: a list, a table by id, or "samples". Default: equal weights.'),
+            Meta(
+                description='Trusted dataset sizes: a list, a table by id, or "samples" to count them. '
+                "Default: equal weights."
+            ),
         ]
         | None
     ) = None
@@ -213,14 +221,17 @@ class DataSection(Section, frozen=True):
     shards: Annotated[dict[int, int], Meta(description="Partition index for each node id. Default: in order.")] = (
         msgspec.field(default_factory=dict)
     )
-    validation: Annotated[float, Meta(gt=0, lt=1, description="Fraction held out for validation.")] | None = None
+    validation: (
+        Annotated[float, Meta(gt=0, lt=1, description="Training fraction held out for model selection.")] | None
+    ) = None
     server_share: (
         Annotated[
             float,
             Meta(
                 gt=0,
                 lt=1,
-                description="Fraction held out for validation on the server, by auto, fltrust and loss_selection.",
+                description="Training fraction on which the server scores updates, "
+                "for auto, fltrust and loss_selection.",
             ),
         ]
         | None
@@ -241,7 +252,9 @@ class DataSection(Section, frozen=True):
         Annotated[
             int,
             Meta(
-                ge=1, description="Minimum rows (people, with data.person) behind any value a site shares. Default: 5."
+                ge=1,
+                description="Rows (people, with data.person) needed before a site shares a category, mean or metric. "
+                "Default: 5.",
             ),
         ]
         | None
@@ -277,7 +290,8 @@ class DataSection(Section, frozen=True):
         Annotated[
             Literal["sites"],
             Meta(
-                description="Set to sites to use exactly the values that deployed sites would share, as byzflow 0.4 "
+                description="With sites, a simulation uses only the columns, categories and classes "
+                "that deployed sites would share, as byzflow 0.4 "
                 "did. Needs a column partition."
             ),
         ]
@@ -379,7 +393,10 @@ class TrainingSection(Section, frozen=True):
     lr_schedule: (
         Annotated[
             Literal["constant", "inverse_sqrt", "cosine"],
-            Meta(description="Learning rate schedule: lr / sqrt(round), or cosine decay to 0. Default: constant."),
+            Meta(
+                description="Learning rate schedule: cosine decays to 0, and inverse_sqrt is lr / sqrt(round). "
+                "Default: constant."
+            ),
         ]
         | None
     ) = None
