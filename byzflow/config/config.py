@@ -87,8 +87,8 @@ class FederationSection(Section, frozen=True):
     exchange: Annotated[
         Literal["gradients", "updates", ""],
         Meta(
-            description="What nodes send to the server. Default: updates if attackers, f or local steps are set; "
-            "otherwise, or with worker_momentum, gradients."
+            description="What nodes send to the server. Default: gradients; updates (model deltas) if attackers, "
+            "f or local steps are set, unless worker_momentum is."
         ),
     ] = ""
     bits: Annotated[Literal[16], Meta(description="Set to 16 to halve server traffic with bfloat16.")] | None = None
@@ -318,8 +318,8 @@ class ModelSection(Section, frozen=True):
         Annotated[
             Literal["last", "best"],
             Meta(
-                description="Which round to save; best uses metrics.score. Default: last, unless an earlier linear "
-                "model tested clearly better."
+                description="Which round to save; best uses metrics.score. Default: last; the linear model may save "
+                "an earlier round with a clearly lower test loss."
             ),
         ]
         | None
@@ -431,8 +431,8 @@ class AggregationSection(Section, frozen=True):
             int,
             Meta(
                 ge=0,
-                description="Byzantine nodes to tolerate. Default: the most simulated attackers that send to one "
-                "honest node.",
+                description="Byzantine nodes to tolerate. Default: the number of simulated attackers; in gossip, "
+                "the most among an honest node's neighbours.",
             ),
         ]
         | None
