@@ -47,7 +47,7 @@ def _format_type(info: Any) -> str:
     if isinstance(info, msgspec.inspect.Metadata):
         return _format_type(info.type)
     if isinstance(info, msgspec.inspect.LiteralType):
-        return ", ".join(f'"{word}"' if word in (",", ".") else str(word) for word in info.values if word)
+        return ", ".join(str(word) for word in info.values if word)
     type_names = {
         "IntType": "int",
         "FloatType": "number",
