@@ -6,8 +6,9 @@ So where a function reads a name with a default, only this object lacks it, and 
 from __future__ import annotations
 
 import sys
+from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from datetime import timedelta
 from functools import partial
 from operator import attrgetter
@@ -15,6 +16,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from byzflow.common.private_names import PrivateNames, check_private_names
 
@@ -43,6 +45,15 @@ DISTRIBUTED_NAMES = (
     PrivateNames("torch.utils.data._utils.signal_handling", "_error_if_any_worker_fails _set_SIGCHLD_handler"),
     PrivateNames("torch:_C", "_dispatch_get_all_op_names _dispatch_keyset_full_after"),
     PrivateNames("torch.distributed._functional_collectives", "_c10d_functional", is_optional=True, in_functions=True),
+    PrivateNames("torch.utils._python_dispatch", "TorchDispatchMode"),
+    PrivateNames("torch._ops:OpOverload", "_schema"),
+    PrivateNames("torch:_C", "_current_autograd_node"),
+    PrivateNames("torch.autograd", "_get_sequence_nr"),
+    PrivateNames("torch:_C._functions.TanhBackward0", "_sequence_nr"),
+    PrivateNames(
+        "torch.nn:Module",
+        "_backward_hooks _backward_pre_hooks _compiled_call_impl _forward_hooks_always_called",
+    ),
     PrivateNames("torch._dynamo:OptimizedModule", "_orig_mod", is_optional=True),
     PrivateNames("torch.distributed._composable.replicate:_ReplicateState", "_ddp lazy_init", is_optional=True),
     PrivateNames("torch.distributed._composable.fsdp", "FSDPModule", is_optional=True),
@@ -111,6 +122,35 @@ def unwrap_compiled_module(module: nn.Module) -> nn.Module:
     return getattr(module, "_orig_mod", module)
 
 
+def get_compiled_attribute(module: nn.Module) -> str | None:
+    """Return the attribute through which a compiled module is called, or None for another module."""
+    if "_orig_mod" in module._modules:
+        return "forward"
+    return None if vars(module).get("_compiled_call_impl") is None else "_compiled_call_impl"
+
+
+def remove_compiled_names(path: str) -> str:
+    """Return the name that a submodule had before `torch.compile`."""
+    return ".".join(part for part in path.split(".") if part != "_orig_mod")
+
+
+def can_skip_compiled_code() -> bool:
+    return hasattr(torch.compiler, "set_stance")  # since torch 2.6
+
+
+def skip_compiled_code() -> AbstractContextManager[Any]:
+    """Return a context in which compiled functions run their Python code, and nothing is compiled."""
+    return torch.compiler.set_stance("force_eager") if can_skip_compiled_code() else nullcontext()
+
+
+def filter_hooks(module: nn.Module, is_kept: Callable[[Any], bool]) -> None:
+    """Give a module new tables with some of its hooks. The old tables stay as they are, also if hooks are added."""
+    attributes = vars(module)
+    for name in ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks"):
+        attributes[name] = OrderedDict(pair for pair in attributes[name].items() if is_kept(pair[1]))
+    attributes["_forward_hooks_always_called"] = module._forward_hooks_always_called.copy()
+
+
 def get_layer_versions(mapping: Mapping[Any, Any]) -> Any:
     """Return the versions of the layers in a state dict, or None for another mapping."""
     return getattr(mapping, "_metadata", None)
@@ -152,6 +192,34 @@ def backpropagate_log_softmax(output_grad: Tensor, output: Tensor, dim: int) -> 
 def call_after_backward(callback: Callable[[], None]) -> None:
     """Call a function at the end of the running backward pass, after those that are queued already."""
     torch.autograd.Variable._execution_engine.queue_callback(callback)
+
+
+class DispatchMode(TorchDispatchMode):
+    """The base of a context whose `__torch_dispatch__` runs each operation, below autograd and autocast."""
+
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+
+    def __exit__(self, *error: Any) -> None:
+        super().__exit__(*error)  # type: ignore[no-untyped-call]
+
+
+def read_operator_schema(operator: Any) -> tuple[str, list[str], list[str]]:
+    """Return the name of an operator, the names of its arguments, and of those that it writes to."""
+    schema = operator._schema
+    written = [argument.name for argument in schema.arguments if argument.alias_info and argument.alias_info.is_write]
+    return schema.name.partition("::")[2], [argument.name for argument in schema.arguments], written
+
+
+def get_last_node_number() -> int:
+    """Return the number of the node of autograd that this thread has created last."""
+    return torch.autograd._get_sequence_nr() - 1
+
+
+def get_running_node_number() -> int:
+    """Return the number of the node whose backward pass runs, or -2 if there is none."""
+    node = torch._C._current_autograd_node()
+    return -2 if node is None else node._sequence_nr()
 
 
 def free_saved_tensors(node: Any) -> None:

@@ -52,6 +52,8 @@ class RobustDDP(Callback):
     compare_every : steps (>= 1) between comparisons of the model replicas; None disables them. A rank whose parameters
         or optimizer state differ from the majority's is reported and repaired. Each reduction counts as a step.
         Replicas are also compared at the end of `fit`, and before checkpoints, except after an error or signal.
+    replay_every : steps (>= 1) between replays, in which all ranks compute the same forward and backward pass. A device
+        with other results is reported, and "auto" excludes it the second time. Not with FSDP. Default: no replays.
     buffers : "select" uses the median of running statistics, and one rank's value of other buffers. "median" takes the
         median of all floating-point buffers and leaves the others alone, as version 0.1 did. None is "select", and
         warns once if f > 0 and such a buffer differs between the ranks.
@@ -94,6 +96,7 @@ class RobustDDP(Callback):
         audit_file: str | PathLike[str] | None = None,
         exclude_ranks: Iterable[int] = (),
         compare_every: int | None = COMPARE_EVERY,
+        replay_every: int | None = None,
         buffers: BufferRule = None,
         metrics: MetricRule = None,
         allow_single_device: bool = False,
@@ -109,6 +112,7 @@ class RobustDDP(Callback):
             audit_file=audit_file,
             exclude_ranks=exclude_ranks,
             compare_every=compare_every,
+            replay_every=replay_every,
             aggregate_in="backward",
             buffers=buffers,
         )

@@ -79,6 +79,7 @@ class Replica:
         self.group, self.overlap = ddp.process_group, overlap
         self.parameters: list[Tensor] = list(ddp.parameters())
         self.checks: list[Any] = []  # `ReplicaCheck`s, which the reducer runs
+        self.replay: Any = None  # a `ReplayCheck`, likewise
         self.ids = set(map(id, self.parameters))
         self.frozen = [p for p in self.parameters if not p.requires_grad]  # DDP reduces all others
         self._mark_unusable, self._on_backward = mark_unusable, on_backward

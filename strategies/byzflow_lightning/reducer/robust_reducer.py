@@ -49,6 +49,7 @@ from byzflow_lightning.reducer.loss_scale import ScalerWatch
 from byzflow_lightning.reducer.overlap import Overlap
 from byzflow_lightning.reducer.program_collectives import hide_collectives
 from byzflow_lightning.reducer.rank_history import list_other_state_keys
+from byzflow_lightning.reducer.replay.replay_check import ReplayCheck, ReplayLog, check_replayable
 from byzflow_lightning.reducer.replica import Replica, find_ddp_modules
 from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY, ReplicaCheck, create_replica_checks
 from byzflow_lightning.reducer.shard_reducer import ShardReducer
@@ -89,6 +90,8 @@ class RobustReducer(deprecated.RobustReducer):
         step, and f stays the same.
     compare_every : steps (>= 1) between comparisons of the model replicas; None disables them. A rank whose parameters
         or optimizer state differ from the majority's is reported and repaired. Each reduction counts as a step.
+    replay_every : steps (>= 1) between replays, in which all ranks compute the same forward and backward pass. A device
+        with other results is reported, and "auto" excludes it the second time. Not with FSDP. Default: no replays.
     aggregate_in : "backward" aggregates before `backward` returns. "reduce" leaves each rank its own gradient until
         `reduce`, which every step must then call, as in version 0.1; it needs DDP without `overlap`. None is
         "backward", and warns once if the loop changes gradients between the two calls.
@@ -129,6 +132,7 @@ class RobustReducer(deprecated.RobustReducer):
     _changes: ChangeWatch | None = None
     _auto: AutoChoice | None = None
     _uses_default = False
+    _replay_log: ReplayLog | None = None
     _sync_settings: SyncSettings | None = None
 
     @accept_old_arguments(operator="aggregator", overlap="")
@@ -142,6 +146,7 @@ class RobustReducer(deprecated.RobustReducer):
         audit_file: str | PathLike[str] | None = None,
         exclude_ranks: Iterable[int] = (),
         compare_every: int | None = COMPARE_EVERY,
+        replay_every: int | None = None,
         aggregate_in: Literal["backward", "reduce"] | None = None,
         buffers: BufferRule = None,
     ) -> None:
@@ -160,6 +165,8 @@ class RobustReducer(deprecated.RobustReducer):
         self._state_keys: frozenset[str] = frozenset()  # of the state in the trial, without the ranks' histories
         self.fault_log = FaultLog(audit_file)
         self.monitor = ReductionMonitor(self.fault_log, exclude_ranks, audit)
+        if replay_every is not None:
+            self._replay_log = ReplayLog(replay_every, self.fault_log, self._exclude_device)
         self._guard = StepGuard()
         self._scalers: ScalerWatch | None = None
         self._deferred = DeferredReduction(self, self._make_gradient_buffer, self._guard)
@@ -230,6 +237,8 @@ class RobustReducer(deprecated.RobustReducer):
         if not replicated and not is_sharded(model):
             kind = type(torch_internals.unwrap_compiled_module(model)).__name__
             raise SpecError(f"{kind} is not distributed: wrap it in DistributedDataParallel, or shard it by FSDP")
+        if self._replay_log is not None:
+            check_replayable(model)
         modules = [module for _, module in replicated]
         for module in modules or [model]:
             check_layers(module)
@@ -255,6 +264,8 @@ class RobustReducer(deprecated.RobustReducer):
             hook = Overlap(aggregate, group) if overlaps else None
             protect_sync_batch_norm(module, self._update_sync_settings())
             replica = Replica(ddp, module, self.f, hook, self._mark_unusable, self._note_backward, self._buffer_rule)
+            if self._replay_log is not None:
+                replica.replay = ReplayCheck(ddp, module, group, self._replay_log)
             self._replicas.append(replica)
             self._add_checks(replica, ddp if ddp.module is module else module)
             self.buffer_agreements.append(replica.buffers)
@@ -287,6 +298,9 @@ class RobustReducer(deprecated.RobustReducer):
         was_excluded = self._deferred.checkpoint.is_rank_excluded(dist.get_rank(), dist.get_world_size())
         settings.is_excluded = was_excluded or self.monitor.is_left_out()
         return settings
+
+    def _exclude_device(self, rank: int) -> None:
+        pass
 
     def _add_checks(self, model: Replica | ShardReducer, module: nn.Module) -> None:
         model.checks = create_replica_checks(module, self.fault_log, self.compare_every)
@@ -399,6 +413,9 @@ class RobustReducer(deprecated.RobustReducer):
         self._active_models = []
         if not models:  # each model queues this call, and the first call has served them all
             return
+        for model in models:
+            if isinstance(model, Replica) and model.replay is not None:
+                model.replay.end_backward(self.fault_log.step)
         assert self._scalers is not None
         self._scaler = self._scalers.scaler or self._scaler
         self._deferred.loss_scale = self._scalers.pop_scale()
@@ -576,6 +593,10 @@ class RobustReducer(deprecated.RobustReducer):
         """Try the aggregator once, so that an unfit one raises now, and note the keys of its state."""
         result = run_trial(self.aggregator, self._aggregate_rows, self.trust, self._by_layer, group, device)
         self._state_keys = list_other_state_keys(self.aggregator, result.state)
+
+
+def has_replays(reducer: RobustReducer) -> bool:
+    return reducer._replay_log is not None
 
 
 def _is_deferred(model: Replica | ShardReducer) -> TypeGuard[Replica]:

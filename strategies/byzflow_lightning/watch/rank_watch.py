@@ -37,7 +37,10 @@ from byzflow_lightning.reducer.fsdp import find_fsdp_modules, get_compute_device
 from byzflow_lightning.reducer.host.copies import HostCopy
 from byzflow_lightning.reducer.loss_scale import ScalerWatch
 from byzflow_lightning.reducer.program_collectives import hide_collectives
+from byzflow_lightning.reducer.replay.replay_check import ReplayCheck, ReplayLog, check_replayable
+from byzflow_lightning.reducer.replica import find_ddp_modules
 from byzflow_lightning.reducer.replicas.replica_check import ReplicaCheck, create_replica_checks
+from byzflow_lightning.reducer.robust_reducer import has_replays
 from byzflow_lightning.reducer.step_audit import Record
 from byzflow_lightning.watch.exchanges import Exchange, ExchangeQueue
 
@@ -67,7 +70,7 @@ class RankWatch(Callback):
     the rest. A process that is killed loses these last warnings.
 
     It needs three ranks or more, and shuffled data. It does not detect malicious ranks, or noise with a smaller norm
-    than the gradient.
+    than the gradient. `replay_every` also finds small errors of a device, with any data and from two ranks on.
 
     Parameters
     ----------
@@ -75,6 +78,8 @@ class RankWatch(Callback):
         gradient of zero. That takes at least 20 comparisons with 3 to 7 ranks, and 10 with more ranks.
     audit_file : the JSON Lines file in which faults are recorded, for `byzflow audit`. Default: `faults.jsonl` in
         the log folder of a Trainer, else none. It is created at the first fault.
+    replay_every : backward passes (>= 1) between replays, in which all ranks compute the same forward and backward
+        pass. A device with other results is reported. Not with FSDP. Default: no replays.
 
     Attributes
     ----------
@@ -87,11 +92,18 @@ class RankWatch(Callback):
     >>> trainer.fit(BoringModel())  # in a script, use strategy="ddp"
     """
 
-    def __init__(self, every: int = 10, *, audit_file: str | PathLike[str] | None = None) -> None:
+    _replay_log: ReplayLog | None = None
+    _replay_checks: tuple[ReplayCheck, ...] = ()
+
+    def __init__(
+        self, every: int = 10, *, audit_file: str | PathLike[str] | None = None, replay_every: int | None = None
+    ) -> None:
         super().__init__()
         check_positive_int("every", every)
         self.every = every
         self.fault_log = FaultLog(audit_file)
+        if replay_every is not None:
+            self._replay_log = ReplayLog(replay_every, self.fault_log)
         self._hooks: list[Any] = []
         self._early_hooks: dict[int, Any] = {}  # on DDP's parameters, by index, until the first batch moves them
         self._exchanges: ExchangeQueue | None = None
@@ -120,7 +132,10 @@ class RankWatch(Callback):
         world: Any = dist.group.WORLD
         self._group: Any = world if group is None else group
         n = int(self._group.size())
-        if n < 3:
+        if self._replay_log is not None:
+            check_replayable(model, self._group)
+            self._replay_log.fault_log = self.fault_log
+        elif n < 3:
             raise SpecError(f"RankWatch needs 3 ranks or more, got {n}: of two, either may be the faulty one")
         self._ranks, self._width = list_global_ranks(self._group), choose_sketch_width(n)
         self._exchanges, self._scalers = ExchangeQueue(self._ranks, self.fault_log), ScalerWatch()
@@ -138,6 +153,9 @@ class RankWatch(Callback):
         for hook in self._hooks:
             hook.remove()
         self._hooks, self._early_hooks = [], {}
+        for check in self._replay_checks:
+            check.release()
+        self._replay_checks = ()
 
     def suspects(self) -> dict[int, str]:
         """Return the ranks whose gradients are outliers, each with the reason. It is the same on every rank."""
@@ -145,6 +163,8 @@ class RankWatch(Callback):
             return {}
         self._exchanges.judge(max_pending=0)
         diverged = {rank: reason for check in self._replica_checks for rank, reason in check.suspects.items()}
+        if self._replay_log is not None:
+            diverged |= self._replay_log.suspects
         replicas = {self._ranks.index(rank): reason for rank, reason in diverged.items() if rank in self._ranks}
         return self._exchanges.list_waiting_jumps() | self._exchanges.suspects | replicas
 
@@ -172,6 +192,8 @@ class RankWatch(Callback):
             log_of_reducer = self._reducer.fault_log
             if self.fault_log.file is not None and log_of_reducer.file not in (None, self.fault_log.file):
                 raise SpecError("RankWatch and RobustDDP write one audit_file, and got two: remove one")
+            if self._replay_log is not None and has_replays(self._reducer):
+                raise SpecError("RankWatch and RobustDDP both got replay_every: remove that of RankWatch")
             log_of_reducer.file = log_of_reducer.file or self.fault_log.file
             self.fault_log = log_of_reducer
         else:
@@ -214,7 +236,7 @@ class RankWatch(Callback):
             return
         log_verdict(verdict := self.__verdict__())
         count, needed = -(-self._passes // self.every), self._exchanges.comparison.min_comparisons
-        if count < needed and not (verdict and verdict.findings):
+        if count < needed and len(self._ranks) >= 3 and not (verdict and verdict.findings):
             remedy = "train longer" + (", or take RankWatch(every=1)" if self.every > 1 else "")
             log.warning(
                 "RankWatch: no rank stood out in %d comparisons, but weak faults take %d: %s", count, needed, remedy
@@ -226,6 +248,9 @@ class RankWatch(Callback):
         self.fault_log.attach(model, self._group)
         if self._reducer is None:  # else it compares the replicas, and heals them
             self._replica_checks += create_replica_checks(model, self.fault_log, heal=False)
+        if self._replay_log is not None:
+            for ddp, module in find_ddp_modules(model) or [(model, model)]:
+                self._replay_checks += (ReplayCheck(ddp, module, self._group, self._replay_log),)
         if sharded := find_fsdp_modules(model, "FSDPModule"):
             get_device_mesh(model)
             for module in sharded:
@@ -303,9 +328,12 @@ class RankWatch(Callback):
         """Exchange the records, and report as soon as they are here: the fault may end the run before the next step."""
         assert self._exchanges is not None
         sizes = [min(size, SAMPLE_SIZE) for size in self._sizes] if self._passes % self.every == 0 else []
-        rows = HostCopy(all_gather_rows(self._pack_records(sizes), self._group))
-        self._exchanges.pending.append(Exchange(step, rows, sizes, self._has_trainer_scale()))
-        self._exchanges.judge()
+        if len(self._ranks) >= 3:  # two ranks only replay
+            rows = HostCopy(all_gather_rows(self._pack_records(sizes), self._group))
+            self._exchanges.pending.append(Exchange(step, rows, sizes, self._has_trainer_scale()))
+            self._exchanges.judge()
+        for check in self._replay_checks:
+            check.end_backward(step)
         self._passes += 1
         self._clear_records()
 

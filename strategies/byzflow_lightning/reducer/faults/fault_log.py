@@ -182,6 +182,11 @@ def count_suspects(fault_log: FaultLog) -> int:
     return len(fault_log._suspects)
 
 
+def get_last_fault(fault_log: FaultLog) -> Fault | None:
+    """Return the last report that was written against a rank. Only the rank that writes knows it."""
+    return next((fault for fault in reversed(fault_log._faults) if fault.kind not in (RARE_SAMPLE, RETURNED)), None)
+
+
 def keep_suspect(fault_log: FaultLog, rank: int) -> None:
     """Note that a reported fault lasts in this step."""
     if fault_log.is_writer:

@@ -1,0 +1,120 @@
+"""Find operations that had the same inputs on two ranks, and results that differ by more than rounding explains.
+
+Comparing only the final gradients could not tell this: a network amplifies rounding errors without any bound.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from byzflow_lightning.reducer.replay.operations import SKETCH_SIZE, Operation
+
+Floats = NDArray[np.float64]
+ROW = np.dtype([("key", "<i8"), ("sensitivity", "<f4"), ("sketch", "<f4", SKETCH_SIZE)])
+"""One input or result of an operation, as the ranks exchange it. A sensitivity is NaN unless it was measured."""
+FLOAT32_EPS = 2.0**-23
+ROUNDINGS = 4  # of a result, in units of the dtype's last bit
+SUM_ROUNDINGS = 8  # of float32, per square root of the number of terms in a sum
+MIN_TERMS = 64
+EVEN_AMPLIFICATION = 16  # of input errors of a rounding's size, in a product
+AMPLIFICATION = 100  # of other input errors, which may lie in the few values that matter most
+OTHER_INPUT_ERROR = 0.25  # from here on, an input is another tensor
+MIN_VALUE, MAX_NORM = 1e-30, 1e30  # beyond them, the sums of a sketch lose their precision
+
+
+class Comparison(NamedTuple):
+    """This rank against one other, for each row of this rank. `errors` is relative to the other's norm."""
+
+    differs: NDArray[np.bool_]
+    has_other_inputs: NDArray[np.bool_]
+    errors: Floats
+
+
+class Record:
+    """The operations of one replay on this rank, with one row for each of their inputs and results."""
+
+    def __init__(self, operations: list[Operation], sketches: Any, sensitivities: Any) -> None:
+        self.operations = operations
+        counts = np.array([len(operation.sizes) for operation in operations], dtype=np.int64)
+        self._starts = counts.cumsum() - counts
+        self.owners = np.repeat(np.arange(len(operations)), counts)  # the operation of each row
+        slots = np.arange(len(self.owners)) - self._starts[self.owners]
+        self.is_result = slots >= self._spread([operation.input_count for operation in operations])
+        self.places = (self._spread([operation.place for operation in operations]) + slots).tolist()
+        self.rows = np.zeros(len(self.owners), ROW)
+        self.rows["key"] = self._spread([operation.key for operation in operations]) + slots
+        self.rows["sketch"] = sketches
+        self.rows["sensitivity"] = np.nan
+        if len(sensitivities):
+            self.rows["sensitivity"][self.is_result] = np.nan_to_num(sensitivities, nan=np.inf, posinf=np.inf)
+        self._find_limits()
+
+    def _spread(self, values: list[Any]) -> NDArray[Any]:
+        return np.array(values, dtype=None if values else np.int64)[self.owners]
+
+    def _find_limits(self) -> None:
+        dtypes = [dtype for operation in self.operations for dtype in operation.dtypes]
+        ranges = {dtype: torch.finfo(dtype if dtype.is_floating_point else torch.float32) for dtype in set(dtypes)}
+        sizes = np.array([size for operation in self.operations for size in operation.sizes], dtype=np.float64)
+        self._is_exact = np.array([not dtype.is_floating_point for dtype in dtypes], dtype=bool)
+        self._is_product = self._spread([operation.is_product for operation in self.operations]).astype(bool)
+        own_eps = np.array([ranges[dtype].eps for dtype in dtypes])
+        self._eps = np.maximum(own_eps, self._spread([operation.eps for operation in self.operations]))
+        largest = self._spread([max(operation.sizes) for operation in self.operations])
+        terms = np.maximum(np.sqrt(largest), largest / np.maximum(sizes, 1)).clip(MIN_TERMS)
+        self._tolerances = np.maximum(ROUNDINGS * self._eps, SUM_ROUNDINGS * FLOAT32_EPS * np.sqrt(terms))
+        smallest = np.array([max(ranges[dtype].tiny, MIN_VALUE) for dtype in dtypes])
+        self._underflows = smallest * np.sqrt(sizes.clip(1))  # a kernel may flush smaller values to zero
+        self._max_norms = np.array([min(ranges[dtype].max, MAX_NORM) / 4 for dtype in dtypes])
+
+    def align_rows(self, rows: NDArray[Any]) -> NDArray[Any]:
+        """Return another record's rows in the order of this one. Those that it lacks have the key -1."""
+        missing = np.zeros(1, ROW)
+        missing["key"] = -1
+        missing["sensitivity"] = missing["sketch"] = np.nan
+        candidates = np.concatenate([rows, missing])
+        order = candidates["key"].argsort()
+        indices = order[np.searchsorted(candidates["key"], self.rows["key"], sorter=order).clip(max=len(rows))]
+        aligned: NDArray[Any] = candidates[np.where(candidates["key"][indices] == self.rows["key"], indices, -1)]
+        return aligned
+
+    @np.errstate(all="ignore")
+    def compare(self, other: NDArray[Any], gains: Floats) -> Comparison:
+        """Compare with aligned rows. A result's gain tells how much its operation amplifies rounding errors."""
+        sketches = other["sketch"].astype(np.float64)
+        norms = np.linalg.norm(sketches, axis=1)
+        distances = np.linalg.norm(self.rows["sketch"] - sketches, axis=1)
+        errors = distances / (norms + MIN_VALUE)
+        errors[self._is_exact & (distances > 0)] = np.inf
+        input_errors = np.where(self.is_result, 0, errors)
+        if len(input_errors):
+            input_errors = np.maximum.reduceat(input_errors, self._starts)[self.owners]  # NaN stays NaN
+        is_even = self._is_product & (input_errors <= ROUNDINGS * self._eps)
+        tolerances = self._tolerances + input_errors * np.where(is_even, EVEN_AMPLIFICATION, AMPLIFICATION)
+        limits = gains * norms * tolerances + self._underflows
+        is_judged = self.is_result & (input_errors < OTHER_INPUT_ERROR) & np.isfinite(limits)
+        has_overflowed = ~np.isfinite(distances)  # on this rank only, since the limit is finite
+        is_far = np.where(has_overflowed, norms < self._max_norms, distances > limits)
+        return Comparison(is_judged & is_far, self.is_result & (input_errors >= OTHER_INPUT_ERROR), errors)
+
+
+@np.errstate(all="ignore")
+def compute_gains(tables: list[NDArray[Any]]) -> Floats:
+    """Return the gain of each aligned row, from the median rank's measurement. It is NaN where there is none.
+
+    A sum whose terms cancel, as for a bias before BatchNorm, consists of rounding errors and has a huge gain.
+    """
+    sensitivities = np.stack([table["sensitivity"] for table in tables]).astype(np.float64)
+    norms = np.stack([np.linalg.norm(table["sketch"].astype(np.float64), axis=1) for table in tables])
+    gains: Floats = np.maximum(_find_low_median(sensitivities) / (_find_low_median(norms) + MIN_VALUE), 1)
+    return gains
+
+
+def _find_low_median(values: Floats) -> Floats:
+    """Return the median of each column without NaN."""
+    counts = (~np.isnan(values)).sum(0)
+    return np.take_along_axis(np.sort(values, 0), (counts[None] - 1) // 2, 0)[0]

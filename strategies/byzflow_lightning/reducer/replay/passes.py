@@ -1,0 +1,117 @@
+"""Run the received calls on this rank, forward and backward."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from byzflow.common import torch_internals
+from byzflow.errors import format_error
+from byzflow_lightning.reducer.messages import DTYPES
+from byzflow_lightning.reducer.replay.calls import Call, OwnCall
+from byzflow_lightning.reducer.replay.comparison import Record
+from byzflow_lightning.reducer.replay.inputs import Inputs, rebuild_value, unpack_tensors
+from byzflow_lightning.reducer.replay.operations import SKETCH_SIZE, OperationTrace
+from byzflow_lightning.reducer.replay.side_effects import NotReplayable, isolate_module
+
+
+class Replay:
+    """One rank's calls with the bytes of their tensors, and this rank's own calls, which lend their objects.
+
+    Attributes
+    ----------
+    errors : why calls have failed on this rank, by module name.
+    """
+
+    def __init__(
+        self, model: nn.Module, calls: Sequence[tuple[Call, Tensor]], own_calls: Mapping[str, OwnCall], seed: int
+    ) -> None:
+        self.errors: dict[str, str] = {}
+        self._model = model
+        self._calls = calls
+        self._objects = {name: own.objects for name, own in own_calls.items()}
+        self._seed = seed
+
+    def run(self, device: torch.device, measures_sensitivity: bool = False) -> Record:
+        """Run all calls without any communication. The operations before an error are recorded too."""
+        parameter_ids = {id(p) for p in self._model.parameters() if p.requires_grad}
+        trace = OperationTrace(device, parameter_ids, measures_sensitivity)
+        for call, buffer in self._calls:
+            try:
+                self._run_call(call, buffer, trace)
+            except NotReplayable as reason:
+                self.errors[call.name] = str(reason)
+            except Exception as error:
+                if call.name in self._objects:  # else this rank's step has failed, and so it lacks objects
+                    self.errors[call.name] = f"it raised {format_error(error)}"
+        sketches = torch.stack(trace.sketches).cpu().numpy() if trace.sketches else np.zeros((0, SKETCH_SIZE))
+        sensitivities = torch.stack(trace.sensitivities).cpu().numpy() if trace.sensitivities else ()
+        return Record(trace.operations, sketches, sensitivities)
+
+    def _run_call(self, call: Call, buffer: Tensor, trace: OperationTrace) -> None:
+        module = self._model.get_submodule(call.name)
+        objects = self._objects.get(call.name, {})
+        tensors = unpack_tensors(call.layouts, buffer)
+        autocast_dtype = DTYPES.get(call.autocast_dtype or "")
+        device_type = buffer.device.type
+        with isolate_module(module, objects.values(), self._seed) as leaves, torch.enable_grad():
+            for index, layout in enumerate(call.layouts):
+                if layout.requires_grad:
+                    leaves.append(tensors[index].requires_grad_())
+                    tensors[index] = tensors[index].clone()  # a leaf could not be changed in place
+            args, kwargs, buffers = rebuild_value(call.root, tensors, objects)
+            _replace_buffers(module, buffers)
+            trace.begin_call(call.name, module, tensors)
+            # A cache would keep casts of the stand-ins until the training's own autocast ends.
+            autocast = torch.autocast(device_type, autocast_dtype, autocast_dtype is not None, cache_enabled=False)
+            with trace:
+                with autocast, torch.set_grad_enabled(call.has_gradients):
+                    outputs = Inputs(module(*args, **kwargs)).tensors
+                trace.is_backward = True
+                with torch.autocast(device_type, enabled=False):
+                    _run_backward([output for output in outputs if output.requires_grad], leaves)
+
+
+def _replace_buffers(module: nn.Module, buffers: dict[str, Tensor]) -> None:
+    """Use the sender's buffers, because those of the ranks differ until DDP broadcasts them."""
+    for path, layer in module.named_modules():
+        table: Any = torch_internals.get_own_buffers(layer)
+        for name, own in table.items():
+            sent = buffers.get(f"{path}.{name}".lstrip("."))
+            if own is not None and sent is not None and own.shape == sent.shape:
+                table[name] = sent
+
+
+def _run_backward(outputs: list[Tensor], leaves: list[Tensor]) -> None:
+    """Backpropagate random gradients. Each leaf's gradient is freed at once, so no second whole one exists."""
+    if not (outputs and leaves):
+        return
+    for leaf in leaves:
+        register: Any = leaf.register_post_accumulate_grad_hook  # torch does not annotate it
+        register(_free_gradient)
+    gradients = [torch.randn_like(output).div_(math.sqrt(max(1, output.numel()))) for output in outputs]
+    # `inputs` keeps the pass from the training's own tensors, but a reentrant activation checkpoint refuses it.
+    has_other_leaves = not set(map(id, leaves)).issuperset(map(id, _iter_leaves(outputs)))
+    torch.autograd.backward(outputs, gradients, inputs=leaves if has_other_leaves else None)
+
+
+def _free_gradient(leaf: Tensor) -> None:
+    leaf.grad = None
+
+
+def _iter_leaves(outputs: list[Tensor]) -> Iterator[Tensor]:
+    yield from (output for output in outputs if output.is_leaf)
+    stack: list[Any] = [output.grad_fn for output in outputs]
+    visited = set()
+    while stack:
+        node = stack.pop()
+        if node is not None and node not in visited:
+            visited.add(node)
+            stack += [child for child, _ in node.next_functions]
+            if hasattr(node, "variable"):
+                yield node.variable

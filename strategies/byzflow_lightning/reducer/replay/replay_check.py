@@ -1,0 +1,317 @@
+"""When the ranks replay, what they exchange, and whom they name.
+
+Each decision about a collective operation rests on counters and messages that all ranks share. The user's code runs
+only between two exchanges, where it cannot communicate. So no error on one rank leaves the others waiting.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from logging import INFO, WARNING, getLogger
+from statistics import median_low
+from typing import Any
+
+import msgspec
+import numpy as np
+import torch
+import torch.distributed as dist
+from numpy.typing import NDArray
+from torch import nn
+
+from byzflow.common import torch_internals
+from byzflow.errors import SpecError, sanitize_line
+from byzflow_lightning.reducer.checks import check_positive_int
+from byzflow_lightning.reducer.faults.fault_log import MAX_TEXT_CHARS, FaultLog, get_last_fault
+from byzflow_lightning.reducer.fsdp import get_compute_device, is_sharded
+from byzflow_lightning.reducer.messages import MAX_SIZE_RATIO, exchange_messages
+from byzflow_lightning.reducer.program_collectives import hide_collectives
+from byzflow_lightning.reducer.replay.calls import Call, CallRecorder, OwnCall
+from byzflow_lightning.reducer.replay.comparison import ROW, Floats, Record, compute_gains
+from byzflow_lightning.reducer.replay.inputs import count_buffer_bytes, pack_tensors
+from byzflow_lightning.reducer.replay.passes import Replay
+
+log = getLogger("byzflow_lightning")
+KIND = "replay"  # of the faults
+MAX_REFERENCES = 7  # ranks with which each rank compares itself; they take turns
+ALERT_SPEEDUP = 10  # after a report against any rank, replays are so many times as frequent
+ALERT_REPLAYS = 20
+MAX_ATTEMPTS = 4  # steps in a row in which the ranks look for a call to replay
+GAIN_LIFETIME_REPLAYS = 16  # then the gains are measured anew, since the training changes them
+FAULTY_DIFFERENCES = 2  # after so many, a device counts as faulty
+MIN_LIMIT_BYTES = 1 << 26  # any rank may send this much
+
+
+class Outcome(msgspec.Struct, array_like=True):
+    """What one rank has found about itself."""
+
+    is_compared: bool = False  # with most of the references, in at least one operation
+    difference: str = ""  # the first result that differs from most of them
+    other_inputs: str | None = None  # the first layer whose inputs do
+    differs_from_itself: bool = False
+
+
+class ReplayLog:
+    """What the replays of all models have shown about each global rank. It is the same on every rank.
+
+    `on_faulty` is called with a rank at each difference from its second one on.
+
+    Attributes
+    ----------
+    step : that of the running replay.
+    replays : the number of replays in which the ranks were compared.
+    suspects : rank -> its last difference.
+    """
+
+    def __init__(self, every: int, fault_log: FaultLog, on_faulty: Callable[[int], None] | None = None) -> None:
+        check_positive_int("replay_every", every)
+        self.every = every
+        self.fault_log = fault_log
+        self.step = 0
+        self.replays = 0
+        self.suspects: dict[int, str] = {}
+        self.differences: Counter[int] = Counter()
+        self._on_faulty = on_faulty
+        self._agreed_steps: dict[int, int] = {}
+        self._notices: set[Any] = set()
+
+    def note_agreement(self, rank: int) -> None:
+        if rank not in self.suspects:  # after a difference, a later checkpoint is no safer
+            self._agreed_steps[rank] = self.step
+
+    def report_difference(self, rank: int, evidence: str, is_certain: bool = True) -> None:
+        step = self._agreed_steps.get(rank)
+        if step is None or step > self.step:  # as in an earlier training
+            evidence += "; it has agreed in no replay"
+            advice = "test or replace the device, and resume from a checkpoint that is older than this run"
+        else:
+            evidence += f"; it last agreed in step {step}"
+            advice = f"test or replace the device, and resume from a checkpoint of step {step} or earlier"
+        self.suspects[rank] = sanitize_line(evidence, MAX_TEXT_CHARS)
+        self.fault_log.report(rank, KIND, evidence, advice, step=self.step)
+        if is_certain:
+            self.differences[rank] += 1
+            if self.differences[rank] >= FAULTY_DIFFERENCES and self._on_faulty is not None:
+                self._on_faulty(rank)
+
+    def log_once(self, key: Any, line: str, level: int = WARNING) -> None:
+        if key not in self._notices and self.fault_log.is_writer:
+            self._notices.add(key)
+            log.log(level, "replay_every: %s", sanitize_line(line, MAX_TEXT_CHARS))
+
+
+def check_replayable(model: nn.Module, group: dist.ProcessGroup | None = None) -> None:
+    """Raise SpecError for a model that no step could replay."""
+    if is_sharded(model):
+        raise SpecError("replay_every needs the whole model on each rank, and FSDP shards it: remove it, or use DDP")
+    if dist.get_world_size(group) < 2:
+        raise SpecError("replay_every compares 2 ranks or more, got 1: remove it, or use more devices")
+    if not torch_internals.can_skip_compiled_code() and any(map(torch_internals.get_compiled_attribute, model.modules())):
+        raise SpecError(f"replay_every needs torch 2.6 for a compiled model, got {torch.__version__}: upgrade torch")
+
+
+class ReplayCheck:
+    """Replays one model in its first backward pass, and in every `every`-th after it.
+
+    `ddp` reduces the gradients of `model`, or is `model` in a loop that does so itself.
+    """
+
+    def __init__(self, ddp: nn.Module, model: nn.Module, group: dist.ProcessGroup, replay_log: ReplayLog) -> None:
+        check_replayable(model, group)
+        self._model = model
+        self._group = group
+        self._log = replay_log
+        self._ranks = dist.get_process_group_ranks(group)
+        self._device = get_compute_device(model)
+        wrapper = ddp if getattr(ddp, "module", None) is model else model  # `replicate` never calls its DDP
+        self._recorder = CallRecorder(wrapper, model, self._device)
+        self._recorder.is_on = True
+        self._passes = 0
+        self._turn = 0  # the number of replays so far
+        self._attempts = MAX_ATTEMPTS
+        self._alert_replays = 0
+        self._known_fault = get_last_fault(replay_log.fault_log)
+        self._gains: dict[int, float] = {}  # by place
+        disable: Any = torch.compiler.disable
+        self.end_backward = disable(hide_collectives(self._end_backward))
+
+    def release(self) -> None:
+        self._recorder.release()
+
+    def _end_backward(self, step: int) -> None:
+        """Replay if it is time, and decide on the next step. Every rank must call this, as `end_backward`."""
+        self._log.step = step
+        if self._attempts:
+            with torch.no_grad():
+                has_calls = self._replay_step()
+            self._attempts = 0 if has_calls else self._attempts - 1
+            if not (has_calls or self._attempts):
+                reason = "the steps call no module with parameters that can be replayed"
+                self._log.log_once("no calls", f"nothing is compared, because {reason}")
+        self._passes += 1
+        if self._is_next_step_due():
+            self._attempts = MAX_ATTEMPTS
+        self._recorder.is_on = self._attempts > 0
+
+    def _is_next_step_due(self) -> bool:
+        if self._passes % self._log.every == 0:
+            return True
+        if self._passes % max(1, self._log.every // ALERT_SPEEDUP):
+            return False
+        if not self._alert_replays:
+            fault = get_last_fault(self._log.fault_log)
+            if any(self._exchange(fault is not self._known_fault, bool)):
+                self._alert_replays = ALERT_REPLAYS
+            self._known_fault = fault
+        is_alert = self._alert_replays > 0
+        self._alert_replays = max(0, self._alert_replays - 1)
+        return is_alert
+
+    def _exchange(self, message: Any, schema: Any) -> list[Any]:
+        return exchange_messages(message, schema, (len(self._ranks) - 1) // 2, self._group, self._device)
+
+    def _replay_step(self) -> bool:
+        """Replay the calls of the next rank that has some, and report. Return False if no rank has any."""
+        n = len(self._ranks)
+        order = [(self._turn + k) % n for k in range(n)]
+        replay = self._share_calls(self._recorder.pop_calls(), order)
+        if replay is None:
+            return False
+        if self._turn % GAIN_LIFETIME_REPLAYS == 0:
+            self._gains = {}
+        self._turn += 1
+        references = order if n <= MAX_REFERENCES + 1 else order[:MAX_REFERENCES]
+        record = replay.run(self._device)
+        messages = self._exchange((len(record.rows), replay.errors), tuple[int, dict[str, str]])
+        messages = [message or (0, {}) for message in messages]
+        self._note_errors([errors for _, errors in messages])
+        counts = _limit_sizes([messages[row][0] for row in references], MIN_LIMIT_BYTES // ROW.itemsize)
+        sizes = dict(zip(references, counts, strict=True))
+        gains = np.array([self._gains.get(place, 1.0) for place in record.places])
+        outcomes = self._exchange_outcomes(self._judge_record(record, self._share_rows(record, sizes), gains))
+        if any(outcome.difference for outcome in outcomes):
+            outcomes = self._exchange_outcomes(self._judge_again(replay, record, sizes))
+        self._report_outcomes(outcomes)
+        return True
+
+    def _share_calls(self, own_calls: dict[str, OwnCall], order: list[int]) -> Replay | None:
+        offers = [calls or [] for calls in self._exchange([own.call for own in own_calls.values()], list[Call])]
+        totals = [sum(count_buffer_bytes(call.layouts) + 1 for call in calls) for calls in offers]
+        totals = _limit_sizes(totals, MIN_LIMIT_BYTES)
+        source = next((row for row in order if totals[row]), None)
+        if source is None:
+            return None
+        calls = []
+        for call in offers[source]:
+            buffer = torch.zeros(count_buffer_bytes(call.layouts), dtype=torch.uint8, device=self._device)
+            if source == self._group.rank():
+                with suppress(RuntimeError):  # as for tensors of `vmap`; the ranks then replay zeros
+                    pack_tensors(own_calls[call.name].tensors, call.layouts, buffer)
+            if buffer.numel():
+                dist.broadcast(buffer, self._ranks[source], self._group)
+            calls.append((call, buffer))
+        return Replay(self._model, calls, own_calls, seed=self._turn)
+
+    def _share_rows(self, record: Record, sizes: dict[int, int]) -> list[NDArray[Any]]:
+        """Return the rows of each reference, aligned with this rank's."""
+        table = np.zeros((len(sizes), max(1, *sizes.values())), ROW)
+        for rows, (row, size) in zip(table, sizes.items(), strict=True):
+            if row == self._group.rank():
+                rows[:size] = record.rows[:size]
+        words = torch.from_numpy(table.view(np.int32)).to(self._device)
+        dist.all_reduce(words, group=self._group)  # each word has one sender, and so keeps its bits
+        table = words.cpu().numpy().view(ROW)
+        return [record.align_rows(rows[:size]) for rows, size in zip(table, sizes.values(), strict=True)]
+
+    def _judge_record(self, record: Record, tables: list[NDArray[Any]], gains: Floats) -> Outcome:
+        comparisons = [record.compare(table, gains) for table in tables]
+        majority = len(tables) // 2 + 1
+        needed = min(majority, len(tables) - 1)  # of two ranks, the other one is enough
+        votes = sum(table["key"] >= 0 for table in tables)
+        outcome = Outcome(is_compared=bool(np.any(votes >= majority)))
+        votes = sum(comparison.differs for comparison in comparisons)
+        for row in np.flatnonzero(votes >= needed)[:1]:
+            operation = record.operations[record.owners[row]]
+            errors = [comparison.errors[row] for comparison in comparisons if comparison.differs[row]]
+            size = f"by {100 * min(errors):.2g}%" if math.isfinite(min(errors)) else "with NaN or Inf"
+            direction = "backward" if operation.is_backward else "forward"
+            outcome.difference = f"first in {self._name_layer(operation.layer)} ({operation.name}, {direction}), {size}"
+        votes = sum(comparison.has_other_inputs for comparison in comparisons)
+        for row in np.flatnonzero(votes >= needed)[:1]:
+            outcome.other_inputs = self._name_layer(record.operations[record.owners[row]].layer)
+        return outcome
+
+    def _judge_again(self, replay: Replay, record: Record, sizes: dict[int, int]) -> Outcome:
+        """Run the calls again to measure their sensitivity to rounding, and judge the first run by that."""
+        repeated = record.align_rows(replay.run(self._device, measures_sensitivity=True).rows)
+        record.rows["sensitivity"] = repeated["sensitivity"]
+        tables = self._share_rows(record, sizes)
+        gains = compute_gains(tables)
+        self._gains = {place: gain for place, gain in zip(record.places, gains.tolist(), strict=True) if gain > 1}
+        outcome = self._judge_record(record, tables, gains)
+        outcome.differs_from_itself = bool(record.compare(repeated, gains).differs.any())
+        return outcome
+
+    def _exchange_outcomes(self, outcome: Outcome) -> list[Outcome]:
+        return [other or Outcome() for other in self._exchange(outcome, Outcome)]
+
+    def _note_errors(self, errors: list[dict[str, str]]) -> None:
+        """Give up a module that most ranks cannot replay. Its children take its place."""
+        for name in dict.fromkeys(name for by_name in errors for name in by_name):
+            rows = [row for row, by_name in enumerate(errors) if name in by_name]
+            module, reason = self._name_layer(name), errors[rows[0]][name]
+            if 2 * len(rows) > len(errors):
+                self._recorder.refused.add(name)
+                line = f"{module} cannot be replayed, because {reason}; the modules within it are replayed instead"
+                self._log.log_once(("refused", name), line)
+            else:
+                line = f"rank {self._ranks[rows[0]]} could not replay {module}, because {reason}; this is no fault"
+                self._log.log_once(("error", name), line)
+
+    def _report_outcomes(self, outcomes: list[Outcome]) -> None:
+        by_rank = dict(zip(self._ranks, outcomes, strict=True))
+        differing = [rank for rank, outcome in by_rank.items() if outcome.difference]
+        if any(outcome.is_compared for outcome in outcomes):
+            self._log.replays += 1
+            self._log.log_once("start", f"the ranks compare one step in every {self._log.every}", INFO)
+        if differing and len(outcomes) == 2:
+            self._report_pair(by_rank, by_rank[differing[0]].difference)
+        elif 2 * len(differing) > len(outcomes):
+            where = by_rank[differing[0]].difference
+            self._log.log_once("no majority", f"most ranks differ from each other, {where}, so none is named")
+        else:
+            for rank in differing:
+                evidence = f"its replay differs from the other ranks', {by_rank[rank].difference}"
+                self._log.report_difference(rank, evidence)
+            for rank, outcome in by_rank.items():
+                if outcome.is_compared:
+                    self._log.note_agreement(rank)
+        for rank, outcome in by_rank.items():
+            if outcome.other_inputs is not None and not differing:
+                self._log.log_once(
+                    "other inputs",
+                    f"rank {rank} has other inputs than most ranks in {outcome.other_inputs}, as with a state or random "
+                    "numbers of its own; such operations are not compared",
+                )
+
+    def _report_pair(self, outcomes: dict[int, Outcome], difference: str) -> None:
+        unsteady = [rank for rank, outcome in outcomes.items() if outcome.differs_from_itself]
+        known = [rank for rank in outcomes if self._log.differences[rank]]
+        if len(unsteady) == 1:
+            evidence = f"its replay differs from the other rank's and from its own repetition, {difference}"
+            self._log.report_difference(unsteady[0], evidence)
+            return
+        for rank in known or outcomes:
+            evidence = f"the replays of the two ranks differ, {difference}, and either may be the faulty one"
+            self._log.report_difference(rank, evidence, is_certain=False)
+
+    def _name_layer(self, path: str) -> str:
+        return path or type(self._model).__name__
+
+
+def _limit_sizes(sizes: list[int], min_limit: int) -> list[int]:
+    """Return the sizes that ranks have announced, with 0 for those that would let one rank fill the others' memory."""
+    limit = max(min_limit, MAX_SIZE_RATIO * median_low(sizes))
+    return [size if 0 <= size <= limit else 0 for size in sizes]

@@ -1,0 +1,207 @@
+"""Let a module run so that the training sees nothing of it. `operations` undoes the writes into tensors."""
+
+from __future__ import annotations
+
+import random
+import sys
+from argparse import Namespace
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cache, partial
+from inspect import unwrap
+from operator import is_not
+from types import FunctionType, ModuleType, SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from byzflow.common import torch_internals
+from byzflow.common.global_rngs import fork_global_rngs
+from byzflow_lightning.reducer.program_collectives import listen_to_collectives
+
+MAX_DEPTH = 5  # of containers and objects below a module
+MAX_SEARCHED_ITEMS = 1000  # a longer container holds data, such as a vocabulary; it is restored, but not its items
+MAX_ARRAY_BYTES = 1 << 20
+FRAMEWORKS = {"torch", "numpy", "lightning", "pytorch_lightning", "byzflow", "byzflow_lightning"}
+LAYER_HOOKS = ("torch.nn.utils", "torch.ao")  # these compute a layer's weights; other hooks belong to the training
+ATOMS = (bool, int, float, str, type(None), Tensor, type, ModuleType, FunctionType)
+
+
+class NotReplayable(Exception):
+    """Raised for a module whose call has an effect that cannot be undone."""
+
+
+def refuse_collective() -> None:
+    raise NotReplayable("it communicates with other ranks")
+
+
+@contextmanager
+def isolate_module(module: nn.Module, arguments: Iterable[Any], seed: int) -> Iterator[list[Tensor]]:
+    """Give a module stand-ins for its tensors, and seeded generators. Restore all that it can reach after the block.
+
+    Yields the stand-ins of the trained parameters. They share the memory, but neither hooks nor gradients.
+    """
+    with ExitStack() as stack:
+        stack.enter_context(fork_global_rngs())
+        torch.manual_seed(seed)
+        np.random.seed(seed)
+        random.seed(seed)
+        snapshot = _Snapshot(stack, seed)
+        for value in (module, *arguments):
+            snapshot.add_value(value, 0)
+        stand_ins: dict[int, Tensor] = {}
+        for part in snapshot.modules:
+            _detach_module(part, stand_ins)
+        stack.enter_context(listen_to_collectives(refuse_collective))
+        stack.enter_context(torch_internals.skip_compiled_code())
+        yield [tensor for tensor in stand_ins.values() if tensor.requires_grad]
+
+
+def _detach_module(module: nn.Module, stand_ins: dict[int, Tensor]) -> None:
+    attributes = vars(module)
+    tables: list[Any] = [torch_internals.get_own_parameters(module), torch_internals.get_own_buffers(module)]
+    for table in (*tables, attributes):
+        for name, value in table.items():
+            if type(value) in (Tensor, nn.Parameter):
+                if id(value) not in stand_ins:
+                    stand_ins[id(value)] = _make_stand_in(value)
+                table[name] = stand_ins[id(value)]
+    torch_internals.filter_hooks(module, lambda hook: str(getattr(hook, "__module__", "")).startswith(LAYER_HOOKS))
+    if isinstance(module, nn.SyncBatchNorm):  # each rank has the whole batch
+        attributes["forward"] = partial(nn.BatchNorm1d.forward, module)
+    if torch_internals.TRAINER_ATTRIBUTE in attributes:
+        attributes["log"] = lambda *_, **__: None
+
+
+def _make_stand_in(tensor: Tensor) -> Tensor:
+    """`data` also has its own count of writes, which a pending backward pass checks."""
+    if isinstance(tensor, nn.Parameter):
+        return nn.Parameter(tensor.data, tensor.requires_grad)
+    return tensor.data
+
+
+class _Snapshot:
+    """Lets an ExitStack restore attributes, containers and generators, and the variables that a `forward` names."""
+
+    def __init__(self, stack: ExitStack, seed: int) -> None:
+        self.modules: list[nn.Module] = []
+        self._seed = seed
+        self._seen: dict[int, Any] = {}
+        self._undo_steps: list[Callable[[], Any]] = []
+        stack.callback(self._restore)
+
+    def _restore(self) -> None:
+        for undo in reversed(self._undo_steps):
+            undo()
+
+    def add_value(self, value: Any, depth: int) -> None:
+        if isinstance(value, ATOMS) or id(value) in self._seen or depth > MAX_DEPTH:
+            return
+        self._seen[id(value)] = value
+        items: Any = ()
+        if isinstance(value, nn.Module):
+            self._add_module(value)
+        elif isinstance(value, dict):
+            self._undo_steps.append(partial(_restore_dict, value, dict(value)))
+            items = value.values()
+        elif isinstance(value, list | set | deque):
+            self._undo_steps.append(partial(_restore_items, value, list(value)))
+            items = value
+        elif isinstance(value, tuple):
+            items = value
+        elif isinstance(value, np.ndarray):
+            if value.flags.writeable and value.nbytes <= MAX_ARRAY_BYTES:
+                self._undo_steps.append(partial(np.copyto, value, value.copy()))
+        elif isinstance(value, random.Random | np.random.RandomState | np.random.Generator | torch.Generator):
+            self._seed_generator(value)
+        elif isinstance(value, Iterator):
+            raise NotReplayable(f"it holds an iterator or file ({type(value).__name__}), which cannot be rewound")
+        elif hasattr(value, "__dict__") and _is_user_class(type(value)):
+            self.add_value(vars(value), depth)
+        if len(items) <= MAX_SEARCHED_ITEMS:
+            for item in list(items):
+                self.add_value(item, depth + 1)
+
+    def _add_module(self, module: nn.Module) -> None:
+        if isinstance(module, torch.jit.ScriptModule):
+            raise NotReplayable("it holds a TorchScript module")
+        self.modules.append(module)
+        attributes = vars(module)
+        tables: list[Any] = [attributes, torch_internals.get_children(module)]
+        tables += [torch_internals.get_own_parameters(module), torch_internals.get_own_buffers(module)]
+        for table in tables:
+            self._undo_steps.append(partial(_restore_dict, table, dict(table)))
+        for child in module.children():
+            self.add_value(child, 0)
+        for name in attributes.keys() - _list_base_attributes():
+            self.add_value(attributes[name], 1)
+        if id(type(module)) not in self._seen:
+            self._add_variables(type(module))
+
+    def _add_variables(self, module_class: Any) -> None:
+        """Add the class attributes, globals and closure variables that the `forward` of a class names."""
+        self._seen[id(module_class)] = module_class
+        forward = unwrap(module_class.forward)
+        if not (isinstance(forward, FunctionType) and _is_user_class(module_class)):
+            return
+        for name in forward.__code__.co_names:
+            owners = [base for base in module_class.__mro__ if name in vars(base) and _is_user_class(base)]
+            for owner in owners[:1]:
+                self._undo_steps.append(partial(_restore_attribute, owner, name, vars(owner)[name]))
+                self.add_value(vars(owner)[name], 1)
+            if name in forward.__globals__:
+                self._undo_steps.append(partial(forward.__globals__.update, {name: forward.__globals__[name]}))
+                self.add_value(forward.__globals__[name], 1)
+        for cell in forward.__closure__ or ():
+            with suppress(ValueError):  # it is empty
+                self._undo_steps.append(partial(setattr, cell, "cell_contents", cell.cell_contents))
+                self.add_value(cell.cell_contents, 1)
+
+    def _seed_generator(self, generator: Any) -> None:
+        if isinstance(generator, np.random.Generator):
+            bits = generator.bit_generator
+            self._undo_steps.append(partial(setattr, bits, "state", bits.state))
+            bits.state = type(bits)(self._seed).state
+        elif isinstance(generator, torch.Generator):  # `operations` draws from the global one instead
+            self._undo_steps.append(partial(generator.set_state, generator.get_state()))
+        elif isinstance(generator, np.random.RandomState):
+            self._undo_steps.append(partial(generator.set_state, generator.get_state()))
+            generator.seed(self._seed)
+        elif not isinstance(generator, random.SystemRandom):
+            self._undo_steps.append(partial(generator.setstate, generator.getstate()))
+            generator.seed(self._seed)
+
+
+@cache
+def _list_base_attributes() -> frozenset[str]:
+    return frozenset([*vars(nn.Module()), torch_internals.TRAINER_ATTRIBUTE])
+
+
+def _is_user_class(kind: type) -> bool:
+    """Return False for the objects of Python and the frameworks, such as queues and loggers, which threads share."""
+    package = kind.__module__.partition(".")[0]
+    is_library = package in FRAMEWORKS or package in sys.stdlib_module_names
+    return not is_library or kind in (SimpleNamespace, Namespace)
+
+
+def _restore_dict(mapping: dict[Any, Any], saved: dict[Any, Any]) -> None:
+    for key in [key for key in mapping if key not in saved]:
+        del mapping[key]
+    for key, value in saved.items():
+        if key not in mapping or mapping[key] is not value:
+            mapping[key] = value
+
+
+def _restore_items(container: Any, saved: list[Any]) -> None:
+    if len(container) != len(saved) or any(map(is_not, container, saved)):
+        container.clear()
+        add_items = container.update if isinstance(container, set) else container.extend
+        add_items(saved)
+
+
+def _restore_attribute(owner: type, name: str, value: Any) -> None:
+    if vars(owner).get(name) is not value:
+        setattr(owner, name, value)

@@ -1,0 +1,540 @@
+"""Run by every rank: trainings with `replay_every`, see `tests.lightning.ranks`. Arguments name the scenarios."""
+
+from __future__ import annotations
+
+import copy
+import io
+import itertools
+import json
+import logging
+import random
+from collections import Counter, namedtuple
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from unittest import mock
+
+import lightning.pytorch as pl
+import numpy as np
+import torch
+import torch.distributed as dist
+import torchmetrics
+from torch import nn
+from torch.nn import functional
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.checkpoint import checkpoint
+from torch.utils.data import DataLoader
+
+import byzflow
+from benchmarks.lightning.faulty_device import FAULTS, PRODUCTS, Device, Fault, negate_lane, write_nan, zero_run
+from byzflow.common.torch_internals import allow_sync_batch_norm_on_cpu
+from byzflow.errors import SpecError
+from byzflow_lightning import RankWatch, RobustDDP, RobustDDPStrategy, RobustReducer
+from byzflow_lightning.reducer.faults.fault_log import FaultLog
+from tests.lightning.ranks import silence
+from tests.lightning.run import device, fit, half, rank, shared_folder, world
+
+WIDTH = 16
+LASTING = Fault(PRODUCTS, False, negate_lane)
+CALLS: list[int] = []
+Pair = namedtuple("Pair", "x scale")
+
+
+@contextmanager
+def observe():
+    """Collect rank 0's log lines, and its reports of replays as [step, rank, evidence], also those that it omits."""
+    seen = {"lines": [], "reports": []}
+    logger, handler, report = logging.getLogger("byzflow_lightning"), logging.Handler(), FaultLog.report
+    handler.emit = lambda record: seen["lines"].append(record.getMessage())
+    logger.setLevel(logging.WARNING)
+
+    def note_report(fault_log, faulty, kind, evidence, advice, *, step=None):
+        if kind == "replay":
+            seen["reports"].append([step, faulty, evidence])
+        report(fault_log, faulty, kind, evidence, advice, step=step)
+
+    with (
+        mock.patch.multiple(logger, handlers=[handler], propagate=False),
+        mock.patch.object(FaultLog, "report", note_report),
+    ):
+        yield seen
+    seen["notices"] = [line for line in seen["lines"] if line.startswith("replay_every")]
+    silence()
+
+
+def seed_all(seed):
+    torch.manual_seed(seed)
+    np.random.seed(seed)
+    random.seed(seed)
+
+
+def describe_state(module):
+    """Return all that a training could see of a replay."""
+    gradients = [p.grad for p in module.parameters() if p.grad is not None]
+    tensors = [tensor.cpu().tolist() for tensor in (*module.state_dict().values(), *gradients)]
+    extras = [part.describe() for part in module.modules() if hasattr(part, "describe")]
+    return repr((tensors, extras, torch.rand(1).item(), np.random.rand(), random.random()))
+
+
+def agree_on(is_true):
+    flag = torch.tensor([int(is_true)], device=device())
+    dist.all_reduce(flag, dist.ReduceOp.MIN)
+    return bool(flag)
+
+
+def count_replays(tool):
+    return getattr(tool, "reducer", tool)._replay_log.replays
+
+
+# Networks
+
+
+class Net(nn.Module):
+    def __init__(self, norm=nn.BatchNorm1d):
+        super().__init__()
+        self.first = nn.Linear(WIDTH, WIDTH)
+        self.rest = nn.Sequential(norm(WIDTH), nn.ReLU(inplace=True), nn.Dropout(0.2), nn.Linear(WIDTH, WIDTH))
+
+    def forward(self, x):
+        return self.rest(self.first(x))
+
+
+class Mixed(nn.Module):
+    """Convolutions and attention. The biases before BatchNorm have gradients of pure rounding errors."""
+
+    def __init__(self):
+        super().__init__()
+        layers = [nn.Conv2d(1, 4, 3, padding=1), nn.BatchNorm2d(4), nn.ReLU(), nn.Conv2d(4, 8, 3, padding=1)]
+        self.convolutions = nn.Sequential(*layers, nn.BatchNorm2d(8), nn.MaxPool2d(2))
+        self.block = nn.TransformerEncoderLayer(8, 2, 16, batch_first=True)
+        self.head = nn.Sequential(nn.Flatten(), nn.Linear(32, WIDTH), nn.BatchNorm1d(WIDTH))
+
+    def forward(self, x):
+        return self.head(self.block(self.convolutions(x.view(-1, 1, 4, 4)).flatten(2).mT))
+
+
+class SideEffects(Net):
+    class_calls = 0
+
+    def __init__(self):
+        super().__init__()
+        CALLS.clear()
+        SideEffects.class_calls = self.calls = 0
+        self.history, self.counts, self.total = [], Counter(), torch.zeros((), device=device())
+        self.generators = [random.Random(rank()), np.random.default_rng(rank())]
+        self.register_buffer("queue", torch.zeros(4, WIDTH))
+        self.metric = torchmetrics.MeanMetric(sync_on_compute=False)
+        self.table = nn.Embedding(4, WIDTH, max_norm=0.5)
+        self.hooked = []
+        self.first.register_forward_hook(lambda *_: self.hooked.append("forward"))
+        self.first.weight.register_hook(lambda _: self.hooked.append("backward"))
+
+    def forward(self, x):
+        CALLS.append(len(x))
+        SideEffects.class_calls += 1
+        self.calls += 1
+        self.counts["samples"] += len(x)
+        self.history.append(len(x))
+        self.total += x.sum()
+        self.queue = torch.cat([self.queue[1:], x[:1]])
+        self.metric.update(x)
+        noise = sum(generator.random() for generator in self.generators) + random.random() + np.random.rand()
+        return super().forward(x * noise + self.queue.mean(0) + self.table(x.argmax(1) % 4))
+
+    def describe(self):
+        numbers = [self.calls, self.class_calls, self.total.item(), self.metric.compute().item()]
+        return [CALLS, self.history, self.counts, self.hooked, numbers]
+
+
+class OwnGenerator(Net):
+    def __init__(self):
+        super().__init__()
+        self.generator = torch.Generator().manual_seed(rank())
+
+    def forward(self, x):
+        return super().forward(x + torch.randn(x.shape, generator=self.generator))
+
+
+class OneRankDiffers(Net):
+    """The program, not the device, differs on rank 1: in a constant, in a tensor, and in its operations."""
+
+    def __init__(self):
+        super().__init__()
+        self.factor = 1.5 if rank() == 1 else 1.0
+        self.offset = torch.full((WIDTH,), self.factor)
+
+    def forward(self, x):
+        x = self.first(x * self.factor + self.offset)
+        return self.rest(x.tanh() if rank() == 1 else x)
+
+
+class HasIterator(Net):
+    def __init__(self):
+        super().__init__()
+        self.numbers = itertools.count()
+
+    def forward(self, x):
+        return super().forward(x + next(self.numbers))
+
+
+class Communicates(Net):
+    def forward(self, x):
+        mean = x.mean(0)
+        dist.all_reduce(mean)
+        return super().forward(x - mean)
+
+
+class Checkpointed(Net):
+    def __init__(self, is_reentrant):
+        super().__init__()
+        self.is_reentrant = is_reentrant
+
+    def forward(self, x):
+        return checkpoint(self.rest, self.first(x), use_reentrant=self.is_reentrant)
+
+
+class HiddenParameter(Net):
+    """A list holds the training's own parameter, whose gradient would reach DDP's hooks."""
+
+    def __init__(self):
+        super().__init__()
+        self.tied = [self.first.weight]
+
+    def forward(self, x):
+        return super().forward(x @ self.tied[0])
+
+
+class Recurrent(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.lstm, self.head = nn.LSTM(WIDTH, WIDTH), nn.utils.spectral_norm(nn.Linear(WIDTH, WIDTH))
+
+    def forward(self, x):
+        return self.head(self.lstm(x)[0])
+
+
+@dataclass
+class Sample:
+    rows: list
+    name: str
+
+
+class Nested(Net):
+    def forward(self, sample, *, pair, options):
+        x = torch.stack(sample.rows).to(options["dtype"]) * pair.scale + pair.x
+        return {"result": (options["activation"](super().forward(x))[options["order"]], sample.name)}
+
+
+def call_nested(model, x):
+    options = {"dtype": torch.float32, "activation": torch.tanh, "order": np.arange(len(x)), 3: None}
+    return model(Sample(list(x), f"of rank {rank()}"), pair=Pair(x.T.contiguous().T, rank() + 1), options=options)[
+        "result"
+    ][0]
+
+
+# Loops of the user's own
+
+
+def train_loop(make_net, tool, steps=3, call=lambda model, x: model(x), wrap=lambda model: model, before_step=None):
+    seed_all(0)
+    net = make_net().to(device())
+    with allow_sync_batch_norm_on_cpu():
+        model = wrap(DistributedDataParallel(net))
+    optimizer = torch.optim.SGD(net.parameters(), lr=0.05)
+    tool.attach(model)
+    seed_all(rank() + 1)
+    for step in range(steps):
+        if before_step is not None:
+            before_step(step)
+        x = torch.randn(8 + rank() + step % 2, WIDTH).to(device())
+        optimizer.zero_grad()
+        functional.mse_loss(call(model, x).float(), x).backward()
+        optimizer.step()
+    return describe_state(net)
+
+
+def call_in_bfloat16(model, x):
+    with torch.autocast(device(), torch.bfloat16):
+        return model(x)
+
+
+LOOPS = {
+    "side effects": (SideEffects, {}),
+    "own generator": (OwnGenerator, {}),
+    "nested inputs": (Nested, {"call": call_nested}),
+    "bfloat16": (Mixed, {"call": call_in_bfloat16}),
+    "SyncBatchNorm": (partial(Net, nn.SyncBatchNorm), {}),
+    "activation checkpoint": (partial(Checkpointed, False), {}),
+    "reentrant checkpoint": (partial(Checkpointed, True), {}),
+    "hidden parameter": (HiddenParameter, {}),
+    "LSTM and spectral norm": (Recurrent, {}),
+    "iterator": (HasIterator, {}),
+    "collective": (Communicates, {}),
+    "one rank's program differs": (OneRankDiffers, {}),
+}
+
+
+def compare_twins(train, make_tool):
+    """Train without replays, with them, and with them on a faulty last rank."""
+    plain = train(make_tool(replay_every=None))
+    tool = make_tool(replay_every=1)
+    with observe() as seen:
+        is_equal = agree_on(train(tool) == plain)
+    with observe() as faulty, Device(0, fault=LASTING) if rank() == world() - 1 else nullcontext():
+        train(make_tool(replay_every=1))
+    named = sorted({report[1] for report in faulty["reports"]})
+    return seen | {"is_equal": is_equal, "replays": count_replays(tool), "named": named}
+
+
+def loops(names=LOOPS):
+    make_tool = partial(RobustReducer, "mean", compare_every=None)
+    return {name: compare_twins(partial(train_loop, LOOPS[name][0], **LOOPS[name][1]), make_tool) for name in names}
+
+
+def train_with_fault(tool, fault, faulty_rank, steps, rounds=False, start=2, **options):
+    simulated = Device(rank(), rounds)
+
+    def switch_on(step):
+        simulated.fault = fault if rank() == faulty_rank and step >= start else None
+
+    with observe() as seen, simulated:
+        train_loop(Mixed, tool, steps, before_step=switch_on, **options)
+    verdict = byzflow.make_verdict(tool) if rank() == 0 else None
+    return seen | {"suspects": verdict and verdict.suspects, "replays": count_replays(tool)}
+
+
+def faults():
+    lasting = {name: fault for name, fault in FAULTS.items() if fault.share == 1}
+    lasting["NaN"] = Fault(PRODUCTS, True, write_nan)
+    found = {}
+    for k, (name, fault) in enumerate(lasting.items()):
+        tool = RankWatch(replay_every=1) if k % 2 else RobustReducer("mean", replay_every=1)
+        found[name] = train_with_fault(tool, fault, k % world(), 2, rounds=k < 3, start=1) | {"rank": k % world()}
+    return found
+
+
+def rounding():
+    found = {}
+    for name, options in {"float32": {}, "bfloat16": {"call": call_in_bfloat16}}.items():
+        found[name] = train_with_fault(RobustReducer("mean", replay_every=1), None, 0, 4, rounds=True, **options)
+        with observe() as seen, Device(0, rounds=True) if rank() == 1 else nullcontext():
+            train_loop(Mixed, tool := RobustReducer("mean", replay_every=1), 4, **options)
+        found[f"{name}, one rank"] = seen | {"replays": count_replays(tool)}
+    return found
+
+
+def exclusion():
+    found = {}
+    for aggregator in ("auto", "median"):
+        reducer, simulated = RobustReducer(aggregator, 1, replay_every=20), Device(0)
+
+        def switch_on(step, simulated=simulated):  # it recovers, and stays excluded
+            is_faulty = rank() == 0 and 5 <= step < 25
+            simulated.fault = FAULTS["products, forward: every 32nd value 1% off"] if is_faulty else None
+
+        with observe() as seen, simulated if rank() == 0 else nullcontext():
+            train_loop(Net, reducer, 28, before_step=switch_on)
+        verdict = byzflow.make_verdict(reducer) if rank() == 0 else None
+        found[aggregator] = seen | {"rejected": list(reducer.audit.rejected), "verdict": verdict and verdict.lines()}
+    return found
+
+
+def alert():
+    """A NaN in step 3 is a report of another kind."""
+    reducer = RobustReducer("median", 1, replay_every=20)
+    steps = itertools.count()
+    train_loop(Net, reducer, 10, lambda model, x: model(x) * (torch.nan if (next(steps), rank()) == (3, 1) else 1))
+    return count_replays(reducer)
+
+
+def two_ranks():
+    faults = {"lasting": LASTING, "unsteady": Fault(PRODUCTS, False, zero_run), "healthy": None}
+    found = {
+        name: train_with_fault(RobustReducer("mean", replay_every=1), fault, 0, 3, rounds=fault is None)
+        for name, fault in faults.items()
+    }
+    return found | {"RankWatch": train_with_fault(RankWatch(replay_every=1), faults["unsteady"], 1, 3)}
+
+
+def refusals():
+    from torch.distributed.fsdp import fully_shard
+
+    found = {}
+    for tool in (RobustReducer("auto", 1, replay_every=5), RankWatch(replay_every=5)):
+        try:
+            tool.attach(fully_shard(Net(), mesh=dist.init_device_mesh("cpu", (world(),))))
+        except SpecError as error:
+            found[type(tool).__name__] = str(error)
+    try:
+        fit(Module(), {}, {}, RobustDDP("auto", 1, replay_every=5), RankWatch(replay_every=5))
+    except SpecError as error:
+        found["twice"] = str(error)
+    return found
+
+
+# Trainers
+
+
+class Module(pl.LightningModule):
+    """It calls its modules in several ways, logs, and copies itself."""
+
+    def __init__(self, steps=4):
+        super().__init__()
+        self.steps = steps
+        self.net = Net()
+        self.layers = nn.ModuleList([nn.Linear(WIDTH, WIDTH)])
+        self.teacher = nn.TransformerEncoderLayer(WIDTH, 2, 8, batch_first=True).requires_grad_(False).eval()
+        self.logged = []
+
+    def forward(self, x):
+        return self.layers[0].forward(self.net.rest(self.net.first(x)))
+
+    def compute_loss(self, x):
+        with torch.no_grad():
+            target = self.teacher(x[None])[0]
+        return functional.mse_loss(self(x).float(), target.float())
+
+    def training_step(self, x, index):
+        loss = self.compute_loss(x)
+        self.log("loss", loss)
+        return loss
+
+    def on_train_batch_end(self, *_):
+        self.logged.append(float(self.trainer.callback_metrics.get("loss", 0)))
+
+    def describe(self):
+        return self.logged
+
+    def train_dataloader(self):
+        return DataLoader(torch.randn(8 * self.steps * world(), WIDTH), batch_size=8, shuffle=True)
+
+    def configure_optimizers(self):
+        return torch.optim.SGD([p for p in self.parameters() if p.requires_grad], lr=0.05)
+
+
+class Saves(Module):
+    def training_step(self, x, index):
+        copied = copy.deepcopy(self.net)
+        copied.first.weight.data.zero_()
+        assert torch.equal(copied.first(x)[0], copied.first.bias) or rank() == world() - 1
+        torch.save(self.net, file := io.BytesIO())
+        assert b"byzflow" not in file.getvalue()
+        return super().training_step(x, index)
+
+
+class Fails(Module):
+    """In each step, the rank whose turn it is to send its call has none."""
+
+    def training_step(self, x, index):
+        if index == rank() == 1:
+            raise RuntimeError("out of memory")
+        return None if index == rank() == 2 else super().training_step(x, index)
+
+
+class Rows(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter(torch.randn(12 if rank() == 0 else 30 - rank(), WIDTH))
+
+
+class Streams(Module):
+    def train_dataloader(self):
+        return DataLoader(Rows(), batch_size=8)
+
+
+class Manual(Module):
+    def __init__(self):
+        super().__init__(steps=2)
+        self.automatic_optimization = False
+
+    def training_step(self, x, index):
+        for _ in range(2):
+            self.optimizers().zero_grad()
+            self.manual_backward(self.compute_loss(x))
+            self.optimizers().step()
+
+
+def train_module(make_module, options, tool):
+    seed_all(0)
+    module = make_module()
+    seed_all(rank() + 1)
+    options = options() if callable(options) else options
+    if isinstance(tool, RobustDDPStrategy):
+        fit(module, {}, options | {"strategy": tool})
+    else:
+        fit(module, {}, options, tool)
+    return describe_state(module)
+
+
+ROBUST = partial(RobustDDP, "mean", compare_every=None)
+TRAINERS = {
+    "accumulation": (Saves, {"accumulate_grad_batches": 2}, partial(RobustDDPStrategy, "mean")),
+    "failed steps": (Fails, {}, ROBUST),
+    "uneven streams": (Streams, {}, ROBUST),
+    "float16": (Module, half, ROBUST),
+    "manual optimization": (Manual, {"precision": "bf16-mixed"}, ROBUST),
+    "RankWatch": (Module, {"accumulate_grad_batches": 2}, RankWatch),
+}
+
+
+def trainers(names=TRAINERS):
+    return {name: compare_twins(partial(train_module, *TRAINERS[name][:2]), TRAINERS[name][2]) for name in names}
+
+
+def resume():
+    """RankWatch beside RobustDDP reports to its file. The resumed run replays at once."""
+    folder = Path(shared_folder())
+    seed_all(0)
+    fit(Module(), {}, {}, RobustDDP("auto", 1, replay_every=3)).save_checkpoint(folder / "last.ckpt")
+    callbacks = RobustDDP("auto", 1, audit_file=folder / "faults.jsonl"), RankWatch(replay_every=100)
+    with Device(0, fault=LASTING) if rank() == 1 else nullcontext():
+        fit(Module(), {}, {"max_epochs": 2}, *callbacks, ckpt_path=folder / "last.ckpt")
+    return (folder / "faults.jsonl").read_text().splitlines() if rank() == 0 else None
+
+
+def compiled(backend="aot_eager"):
+    """Count the compilations in 3 steps and in 9, with a replay in every second one."""
+    graphs = []
+
+    def count_graph(graph, inputs):
+        graphs.append(graph)
+        return torch._dynamo.lookup_backend(backend)(graph, inputs)
+
+    compile_ = partial(torch.compile, backend=count_graph)
+
+    class Whole(Module):
+        def forward(self, x):
+            return self.layers[0](self.net(x))
+
+        def training_step(self, x, index):
+            return self(x).square().mean()
+
+    def compile_child(module):
+        module.net = compile_(module.net)
+        return module
+
+    def compile_in_place(module):
+        module.net.compile(backend=count_graph)
+        return module
+
+    def train(kind, steps, every):
+        torch._dynamo.reset()
+        graphs.clear()
+        tool = RobustDDP("mean", replay_every=every)
+        return train_module(lambda: kind(Whole(steps)), {}, tool), len(graphs), every and count_replays(tool)
+
+    found = {}
+    for name, kind in {"child": compile_child, "in place": compile_in_place, "module": compile_}.items():
+        plain, plain_graphs, _ = train(kind, 9, None)
+        with observe() as seen:
+            state, replay_graphs, replays = train(kind, 9, 2)
+        found[name] = seen | {"is_equal": agree_on(state == plain), "replays": replays}
+        found[name]["graphs"] = [plain_graphs, replay_graphs]
+    return found
+
+
+def main(arguments):
+    silence()
+    found = {name: globals()[name]() for name in arguments[1:]}
+    if rank() == 0:
+        Path(arguments[0]).write_text(json.dumps(found, indent=1))
