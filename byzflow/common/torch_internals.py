@@ -45,15 +45,6 @@ DISTRIBUTED_NAMES = (
     PrivateNames("torch.utils.data._utils.signal_handling", "_error_if_any_worker_fails _set_SIGCHLD_handler"),
     PrivateNames("torch:_C", "_dispatch_get_all_op_names _dispatch_keyset_full_after"),
     PrivateNames("torch.distributed._functional_collectives", "_c10d_functional", is_optional=True, in_functions=True),
-    PrivateNames("torch.utils._python_dispatch", "TorchDispatchMode"),
-    PrivateNames("torch._ops:OpOverload", "_schema"),
-    PrivateNames("torch:_C", "_current_autograd_node"),
-    PrivateNames("torch.autograd", "_get_sequence_nr"),
-    PrivateNames("torch:_C._functions.TanhBackward0", "_sequence_nr"),
-    PrivateNames(
-        "torch.nn:Module",
-        "_backward_hooks _backward_pre_hooks _compiled_call_impl _forward_hooks_always_called",
-    ),
     PrivateNames("torch._dynamo:OptimizedModule", "_orig_mod", is_optional=True),
     PrivateNames("torch.distributed._composable.replicate:_ReplicateState", "_ddp lazy_init", is_optional=True),
     PrivateNames("torch.distributed._composable.fsdp", "FSDPModule", is_optional=True),
@@ -64,7 +55,19 @@ DISTRIBUTED_NAMES = (
     PrivateNames("torch.distributed.tensor:DTensor", "_local_tensor", since=(2, 5), is_optional=True),
     PrivateNames("torch.distributed.tensor.parallel.ddp", "_st_info", is_optional=True, in_functions=True),
 )
-PRIVATE_NAMES = MODEL_NAMES + DISTRIBUTED_NAMES
+REPLAY_NAMES = (
+    PrivateNames("torch.utils._python_dispatch", "TorchDispatchMode"),
+    PrivateNames("torch._ops:OpOverload", "_schema"),
+    PrivateNames("torch:_C", "_current_autograd_node"),
+    PrivateNames("torch.autograd", "_get_sequence_nr"),
+    PrivateNames("torch:_C._functions.TanhBackward0", "_sequence_nr"),
+    PrivateNames(
+        "torch.nn:Module",
+        "_backward_hooks _backward_pre_hooks _compiled_call_impl _forward_hooks_always_called",
+    ),
+    PrivateNames("torch.utils._python_dispatch:TorchDispatchMode", "_should_skip_dynamo", since=(2, 13)),
+)
+PRIVATE_NAMES = MODEL_NAMES + DISTRIBUTED_NAMES + REPLAY_NAMES
 
 FSDP_MODULES = ("torch.distributed.fsdp", "torch.distributed._composable.fsdp")
 """Modules of torch with the classes of FSDP. Below torch 2.6, the second one has FSDPModule."""
@@ -77,7 +80,7 @@ It is here because the core trains such modules too. `byzflow_lightning.internal
 
 def check_torch(*, distributed: bool = False) -> None:
     """Raise ByzflowError if torch lacks a name that training needs, in one process or over ranks."""
-    check_private_names(PRIVATE_NAMES if distributed else MODEL_NAMES)
+    check_private_names(MODEL_NAMES + DISTRIBUTED_NAMES if distributed else MODEL_NAMES)
 
 
 # Modules
@@ -202,6 +205,11 @@ class DispatchMode(TorchDispatchMode):
 
     def __exit__(self, *error: Any) -> None:
         super().__exit__(*error)  # type: ignore[no-untyped-call]
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        """Save torch's guard against compilation around each operation. Use the mode within `skip_compiled_code`."""
+        return False
 
 
 def read_operator_schema(operator: Any) -> tuple[str, list[str], list[str]]:

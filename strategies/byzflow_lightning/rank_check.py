@@ -17,12 +17,15 @@ from torch.nn.parallel import DistributedDataParallel
 
 from byzflow.common.devices import describe_device
 from byzflow.errors import format_error
+from byzflow_lightning.reducer.faults.fault_log import FaultLog
+from byzflow_lightning.reducer.replay.replay_check import ReplayCheck, ReplayLog
 from byzflow_lightning.reducer.robust_reducer import RobustReducer
 
 STEPS, WARM_STEPS, WIDTH, TIMED_LAYERS = 10, 3, 256, 16
 TOLERANCE = 1e-3  # of the difference from plain DDP, over the change of the weights
 MIN_PROGRESS = 0.5  # of the loss with a broken rank, over that of a healthy training
 FAULTS = {"NaN": torch.nan, "reversed gradient": -1000.0}  # factors of the last rank's loss
+CPU_REPLAYS, GPU_REPLAYS = 2, 50  # in each precision
 
 
 class _Training:
@@ -85,6 +88,51 @@ def _check_training(device: torch.device, report: Path) -> None:
         _write_check(report, name, is_equal and progress >= MIN_PROGRESS * healthy > 0, detail)
 
 
+def _create_replayed_network() -> nn.Module:
+    """Return a network for 16 x 16 pictures, with the kinds of kernel that GPUs run nondeterministically."""
+    torch.manual_seed(0)
+    return nn.Sequential(
+        nn.Conv2d(3, 32, 3, padding=1),
+        nn.BatchNorm2d(32),
+        nn.ReLU(),
+        nn.Conv2d(32, 32, 3, padding=1),
+        nn.MaxPool2d(2),
+        nn.Flatten(2),
+        nn.Dropout(0.1),
+        nn.TransformerEncoderLayer(64, 2, 128, dropout=0.0, batch_first=True),
+    )
+
+
+def _check_replays(device: torch.device, report: Path) -> None:
+    """Replay each step of a training in each precision that the device has."""
+    dtypes = [torch.float32]
+    if device.type == "cpu" or torch.cuda.is_bf16_supported():
+        dtypes.append(torch.bfloat16)
+    if device.type == "cuda":
+        dtypes.append(torch.float16)
+    steps = len(dtypes) * (CPU_REPLAYS if device.type == "cpu" else GPU_REPLAYS)
+    network = _create_replayed_network().to(device)
+    model = DistributedDataParallel(network)
+    optimizer = torch.optim.SGD(network.parameters(), lr=0.01)
+    replay_log = ReplayLog(1, FaultLog())
+    check = ReplayCheck(model, network, model.process_group, replay_log)
+    for step in range(steps):
+        dtype = dtypes[step % len(dtypes)]
+        optimizer.zero_grad()
+        with torch.autocast(device.type, dtype, enabled=dtype != torch.float32):
+            loss = model(torch.randn(8, 3, 16, 16).to(device)).float().relu().mean()
+        loss.backward()  # type: ignore[no-untyped-call, unused-ignore]
+        check.end_backward(step)
+        optimizer.step()
+    problems = [f"rank {rank}: {evidence}" for rank, evidence in replay_log.suspects.items()]
+    problems += replay_log.notices.values()
+    names = ", ".join(str(dtype).removeprefix("torch.") for dtype in dtypes)
+    detail = f"all ranks agree in {replay_log.replays} replays, in {names}"
+    if problems:
+        detail = f"{problems[0]}; if the vendor's diagnostics pass, this is a false alarm: do not set replay_every"
+    _write_check(report, "replay", not problems, detail)
+
+
 def _time_steps(device: torch.device, norm: bool) -> str:
     trainings = [_Training(device, reducer, TIMED_LAYERS, norm) for reducer in (None, RobustReducer(f=1))]
     seconds = []
@@ -112,6 +160,7 @@ def _run_rank(folder: Path, backend: str, rank: int, devices: list[torch.device]
     places = ", ".join(map(describe_device, dict.fromkeys(devices)))
     _write_check(report, "ranks", True, f"{len(devices)} with {backend}, on {places}")
     _check_training(device, report)
+    _check_replays(device, report)
     for name, norm in {"without BatchNorm": False, "with BatchNorm": True}.items():
         _write_check(report, name, True, _time_steps(device, norm))
     dist.barrier()

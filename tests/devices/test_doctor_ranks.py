@@ -75,6 +75,7 @@ def test_three_ranks_are_healthy(processes):
     assert code == 0, checks
     assert {check["state"] for check in checks.values()} == {"ok"}
     assert "differ from it by" in checks["plain DDP"]["detail"]
+    assert checks["replay"]["detail"].startswith("all ranks agree in ")
     for name in ("NaN", "reversed gradient"):
         assert checks[name]["detail"].endswith("the replicas are equal; with plain DDP it does not fall")
     for name in ("with BatchNorm", "without BatchNorm"):

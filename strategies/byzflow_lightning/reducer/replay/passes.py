@@ -59,7 +59,7 @@ class Replay:
         tensors = unpack_tensors(call.layouts, buffer)
         autocast_dtype = DTYPES.get(call.autocast_dtype or "")
         device_type = buffer.device.type
-        with isolate_module(module, objects.values(), self._seed) as leaves, torch.enable_grad():
+        with isolate_module(module, objects.values(), self._seed, buffer.device) as leaves, torch.enable_grad():
             for index, layout in enumerate(call.layouts):
                 if layout.requires_grad:
                     leaves.append(tensors[index].requires_grad_())

@@ -10,7 +10,7 @@ import math
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from logging import INFO, WARNING, getLogger
+from logging import getLogger
 from statistics import median_low
 from typing import Any
 
@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from torch import nn
 
 from byzflow.common import torch_internals
+from byzflow.common.private_names import check_private_names
 from byzflow.errors import SpecError, sanitize_line
 from byzflow_lightning.reducer.checks import check_positive_int
 from byzflow_lightning.reducer.faults.fault_log import MAX_TEXT_CHARS, FaultLog, get_last_fault
@@ -38,7 +39,8 @@ KIND = "replay"  # of the faults
 MAX_REFERENCES = 7  # ranks with which each rank compares itself; they take turns
 ALERT_SPEEDUP = 10  # after a report against any rank, replays are so many times as frequent
 ALERT_REPLAYS = 20
-MAX_ATTEMPTS = 4  # steps in a row in which the ranks look for a call to replay
+MAX_MISSES = 32  # backward passes in a row without a call, before a replay is given up; a step may have several
+MAX_FIRST_MISSES = 4
 GAIN_LIFETIME_REPLAYS = 16  # then the gains are measured anew, since the training changes them
 FAULTY_DIFFERENCES = 2  # after so many, a device counts as faulty
 MIN_LIMIT_BYTES = 1 << 26  # any rank may send this much
@@ -63,6 +65,7 @@ class ReplayLog:
     step : that of the running replay.
     replays : the number of replays in which the ranks were compared.
     suspects : rank -> its last difference.
+    notices : the lines on what could not be compared.
     """
 
     def __init__(self, every: int, fault_log: FaultLog, on_faulty: Callable[[int], None] | None = None) -> None:
@@ -72,10 +75,10 @@ class ReplayLog:
         self.step = 0
         self.replays = 0
         self.suspects: dict[int, str] = {}
+        self.notices: dict[Any, str] = {}
         self.differences: Counter[int] = Counter()
         self._on_faulty = on_faulty
         self._agreed_steps: dict[int, int] = {}
-        self._notices: set[Any] = set()
 
     def note_agreement(self, rank: int) -> None:
         if rank not in self.suspects:  # after a difference, a later checkpoint is no safer
@@ -96,14 +99,16 @@ class ReplayLog:
             if self.differences[rank] >= FAULTY_DIFFERENCES and self._on_faulty is not None:
                 self._on_faulty(rank)
 
-    def log_once(self, key: Any, line: str, level: int = WARNING) -> None:
-        if key not in self._notices and self.fault_log.is_writer:
-            self._notices.add(key)
-            log.log(level, "replay_every: %s", sanitize_line(line, MAX_TEXT_CHARS))
+    def log_once(self, key: Any, line: str) -> None:
+        if key not in self.notices:
+            self.notices[key] = sanitize_line(line, MAX_TEXT_CHARS)
+            if self.fault_log.is_writer:
+                log.warning("replay_every: %s", self.notices[key])
 
 
 def check_replayable(model: nn.Module, group: dist.ProcessGroup | None = None) -> None:
     """Raise SpecError for a model that no step could replay."""
+    check_private_names(torch_internals.REPLAY_NAMES)
     if is_sharded(model):
         raise SpecError("replay_every needs the whole model on each rank, and FSDP shards it: remove it, or use DDP")
     if dist.get_world_size(group) < 2:
@@ -130,7 +135,7 @@ class ReplayCheck:
         self._recorder.is_on = True
         self._passes = 0
         self._turn = 0  # the number of replays so far
-        self._attempts = MAX_ATTEMPTS
+        self._misses = 0
         self._alert_replays = 0
         self._known_fault = get_last_fault(replay_log.fault_log)
         self._gains: dict[int, float] = {}  # by place
@@ -143,17 +148,16 @@ class ReplayCheck:
     def _end_backward(self, step: int) -> None:
         """Replay if it is time, and decide on the next step. Every rank must call this, as `end_backward`."""
         self._log.step = step
-        if self._attempts:
+        if self._recorder.is_on:
             with torch.no_grad():
                 has_calls = self._replay_step()
-            self._attempts = 0 if has_calls else self._attempts - 1
-            if not (has_calls or self._attempts):
+            self._misses = 0 if has_calls else self._misses + 1
+            if self._misses == (MAX_MISSES if self._turn else MAX_FIRST_MISSES):
+                self._misses = 0
                 reason = "the steps call no module with parameters that can be replayed"
                 self._log.log_once("no calls", f"nothing is compared, because {reason}")
         self._passes += 1
-        if self._is_next_step_due():
-            self._attempts = MAX_ATTEMPTS
-        self._recorder.is_on = self._attempts > 0
+        self._recorder.is_on = self._is_next_step_due() or self._misses > 0
 
     def _is_next_step_due(self) -> bool:
         if self._passes % self._log.every == 0:
@@ -240,7 +244,9 @@ class ReplayCheck:
             outcome.difference = f"first in {self._name_layer(operation.layer)} ({operation.name}, {direction}), {size}"
         votes = sum(comparison.has_other_inputs for comparison in comparisons)
         for row in np.flatnonzero(votes >= needed)[:1]:
-            outcome.other_inputs = self._name_layer(record.operations[record.owners[row]].layer)
+            operation = record.operations[record.owners[row]]
+            if not operation.is_backward:  # there, rounding alone can lead to other gradients
+                outcome.other_inputs = self._name_layer(operation.layer)
         return outcome
 
     def _judge_again(self, replay: Replay, record: Record, sizes: dict[int, int]) -> Outcome:
@@ -275,7 +281,6 @@ class ReplayCheck:
         differing = [rank for rank, outcome in by_rank.items() if outcome.difference]
         if any(outcome.is_compared for outcome in outcomes):
             self._log.replays += 1
-            self._log.log_once("start", f"the ranks compare one step in every {self._log.every}", INFO)
         if differing and len(outcomes) == 2:
             self._report_pair(by_rank, by_rank[differing[0]].difference)
         elif 2 * len(differing) > len(outcomes):

@@ -39,14 +39,17 @@ def refuse_collective() -> None:
 
 
 @contextmanager
-def isolate_module(module: nn.Module, arguments: Iterable[Any], seed: int) -> Iterator[list[Tensor]]:
+def isolate_module(
+    module: nn.Module, arguments: Iterable[Any], seed: int, device: torch.device
+) -> Iterator[list[Tensor]]:
     """Give a module stand-ins for its tensors, and seeded generators. Restore all that it can reach after the block.
 
     Yields the stand-ins of the trained parameters. They share the memory, but neither hooks nor gradients.
     """
     with ExitStack() as stack:
         stack.enter_context(fork_global_rngs())
-        torch.manual_seed(seed)
+        seed_torch = torch.default_generator.manual_seed if device.type == "cpu" else torch.manual_seed  # it is slow
+        seed_torch(seed)
         np.random.seed(seed)
         random.seed(seed)
         snapshot = _Snapshot(stack, seed)

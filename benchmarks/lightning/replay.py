@@ -1,0 +1,277 @@
+"""Replays on real ranks with gloo: faults found, false alarms, and overhead.
+
+    python -m benchmarks.lightning.replay faults
+    python -m benchmarks.lightning.replay healthy --pretrained sentence-transformers/all-MiniLM-L6-v2
+    python -m benchmarks.lightning.replay overhead --json FILE
+    python -m benchmarks.lightning.replay memory
+"""
+
+from __future__ import annotations
+
+import argparse
+import ctypes
+import json
+import logging
+import os
+import re
+import tempfile
+import time
+import warnings
+from collections.abc import Callable
+from contextlib import nullcontext
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+import torch.multiprocessing as mp
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+import byzflow
+from benchmarks.lightning.faulty_device import CONVOLUTIONS, FAULTS, Device
+from byzflow_lightning import RobustReducer
+
+CLASSES = 10
+FAULT_START, FAULT_STEPS, FAULT_REPLAY_EVERY = 15, 100, 10
+M_MMAP_THRESHOLD = -3  # of mallopt
+Row = dict[str, Any]
+
+
+class Cnn(nn.Sequential):
+    def __init__(self, width: int = 8, size: int = 8, depth: int = 2) -> None:
+        layers: list[nn.Module] = []
+        for channels in [3] + [width] * (depth - 1):
+            layers += [nn.Conv2d(channels, width, 3, padding=1), nn.BatchNorm2d(width), nn.ReLU()]
+        head = nn.Linear(width * size**2 // 4, CLASSES)
+        super().__init__(*layers, nn.MaxPool2d(2), nn.Flatten(), nn.Dropout(0.1), head)
+        self.size = size
+
+    def draw_batch(self, count: int) -> tuple[Tensor, Tensor]:
+        pictures = torch.randn(count, 3, self.size, self.size)
+        return pictures, pictures.flatten(1)[:, :CLASSES].argmax(1)
+
+
+class Transformer(nn.Sequential):
+    def __init__(self, width: int = 32, length: int = 8, depth: int = 1) -> None:
+        blocks = [nn.TransformerEncoderLayer(width, 2, 4 * width, 0.1, "gelu", batch_first=True) for _ in range(depth)]
+        super().__init__(nn.Embedding(CLASSES, width), *blocks, nn.Flatten(), nn.Linear(width * length, CLASSES))
+        self.length = length
+
+    def draw_batch(self, count: int) -> tuple[Tensor, Tensor]:
+        tokens = torch.randint(CLASSES, (count, self.length))
+        return tokens, tokens[:, 3]
+
+
+class Pretrained(nn.Module):
+    """A classifier of Hugging Face, on padded sequences whose length differs between the ranks."""
+
+    def __init__(self, name: str) -> None:
+        from transformers import AutoModelForSequenceClassification
+
+        super().__init__()
+        self.model = AutoModelForSequenceClassification.from_pretrained(name, num_labels=CLASSES).train()
+
+    def forward(self, inputs: dict[str, Tensor]) -> Tensor:
+        logits: Tensor = self.model(**inputs).logits
+        return logits
+
+    def draw_batch(self, count: int) -> tuple[dict[str, Tensor], Tensor]:
+        tokens = torch.randint(2000, 2100, (count // 4, 8 + dist.get_rank()))
+        mask = torch.arange(tokens.shape[1]) < torch.randint(4, 12, (len(tokens), 1))
+        return {"input_ids": tokens, "attention_mask": mask.long()}, tokens[:, 3] % CLASSES
+
+
+class Training:
+    """With `is_stream`, each rank has its own classes and batch sizes."""
+
+    def __init__(
+        self,
+        make_model: Callable[[], Any],
+        reducer: RobustReducer,
+        batch_size: int = 16,
+        accumulation: int = 1,
+        is_bfloat16: bool = False,
+        is_stream: bool = False,
+        lr: float = 1e-3,
+    ) -> None:
+        torch.manual_seed(0)
+        self.model = make_model()
+        self.ddp = DistributedDataParallel(self.model, gradient_as_bucket_view=True)  # as RobustDDP sets it
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr, fused=True)
+        self.reducer = reducer
+        reducer.attach(self.ddp, overlap=True)
+        torch.manual_seed(dist.get_rank())
+        self._batch_size = batch_size
+        self._accumulation = accumulation
+        self._is_bfloat16 = is_bfloat16
+        self._is_stream = is_stream
+
+    def run_step(self) -> None:
+        self.optimizer.zero_grad()
+        for _ in range(self._accumulation - 1):
+            with self.ddp.no_sync():
+                self._compute_loss().backward()
+        self._compute_loss().backward()
+        self.optimizer.step()
+
+    def _compute_loss(self) -> Any:
+        inputs, labels = self.model.draw_batch(self._batch_size)
+        if self._is_stream:
+            count = int(torch.randint(4, self._batch_size, ()))
+            inputs = inputs[:count] * (1 + dist.get_rank())
+            labels = labels[:count] % 3 + 3 * dist.get_rank()
+        with torch.autocast("cpu", torch.bfloat16, self._is_bfloat16):
+            return nn.functional.cross_entropy(self.ddp(inputs), labels)
+
+    @property
+    def replay_log(self) -> Any:
+        return self.reducer._replay_log
+
+    def list_suspects(self) -> set[int]:
+        """Return the ranks that the verdict of rank 0 names. Every rank must call this."""
+        suspects = [byzflow.make_verdict(self.reducer).suspects if dist.get_rank() == 0 else None]
+        dist.broadcast_object_list(suspects)
+        return {int(name.split()[1]) for name in suspects[0] or ()}
+
+
+def measure_faults(arguments: argparse.Namespace) -> list[Row]:
+    """All ranks round at random beside the replays. A delay counts the faulty steps until the verdict names the rank."""
+    rows = []
+    for index, (name, fault) in enumerate(FAULTS.items()):
+        faulty = index % dist.get_world_size()
+        make_model = Cnn if fault.operators == CONVOLUTIONS or index == 4 else Transformer
+        row: Row = {"fault": name, "model": make_model.__name__, "rank": faulty, "healthy ranks named": 0}
+        for column, every in {"delay with replays": FAULT_REPLAY_EVERY, 'delay of "auto" alone': None}.items():
+            training = Training(make_model, RobustReducer("auto", 1, replay_every=every))
+            device = Device(dist.get_rank(), rounds=every is not None)
+            row[column] = None
+            for step in range(FAULT_START + FAULT_STEPS):
+                if step == FAULT_START and dist.get_rank() == faulty:
+                    device.fault = fault
+                with device if every or device.fault else nullcontext():
+                    training.run_step()
+                suspects = training.list_suspects()
+                if faulty in suspects and row[column] is None:
+                    row[column] = step - FAULT_START + 1
+                if every and training.replay_log.differences[faulty] >= 2:  # it is excluded
+                    break
+            row["healthy ranks named"] += len(suspects - {faulty})
+        rows.append(row)
+    return rows
+
+
+def measure_healthy(arguments: argparse.Namespace) -> list[Row]:
+    """Each case replays in every step. Its last three numbers are replays with exact, random, and one rank's rounding."""
+    cases: dict[str, Any] = {
+        "CNN with BatchNorm and dropout": (Cnn, {}, 100, 200, 150),
+        "CNN, bfloat16": (Cnn, {"is_bfloat16": True}, 50, 200, 150),
+        "CNN, accumulation": (Cnn, {"accumulation": 2}, 50, 100, 50),
+        "CNN, streams": (Cnn, {"is_stream": True}, 50, 200, 100),
+        "transformer with dropout": (Transformer, {}, 50, 150, 100),
+        "transformer, bfloat16": (Transformer, {"is_bfloat16": True}, 50, 150, 100),
+    }
+    if arguments.pretrained:
+        make_model = partial(Pretrained, arguments.pretrained)
+        cases["pretrained"] = (make_model, {"lr": 1e-5}, 5, 10, 5)
+        cases["pretrained, bfloat16"] = (make_model, {"lr": 1e-5, "is_bfloat16": True}, 2, 4, 4)
+    rows = []
+    for name, (make_model, options, *counts) in cases.items():
+        training = Training(make_model, RobustReducer("mean", audit=False, replay_every=1), **options)
+        device = Device(dist.get_rank(), rounds=True)
+        for count, rounds in zip(counts, (False, True, dist.get_rank() == 1), strict=True):
+            for _ in range(round(count * arguments.scale)):
+                with device if rounds else nullcontext():
+                    training.run_step()
+        log = training.replay_log
+        rows.append({"case": name, "replays": log.replays, "ranks named": len(log.suspects)})
+    return rows
+
+
+def measure_overhead(arguments: argparse.Namespace) -> list[Row]:
+    """Time is the CPU time of all ranks. The two trainings take turns, so that both meet the same load."""
+    models = {"CNN": (partial(Cnn, 48, 16, 4), 16), "transformer": (partial(Transformer, 128, 32, 2), 16)}
+    rows = []
+    for name, (make_model, batch_size) in models.items():
+        pair = [Training(make_model, RobustReducer("auto", 1, replay_every=every), batch_size) for every in (None, 100)]
+        steps = round(arguments.scale * 2) * 100
+        seconds = torch.zeros(steps + 1, 2, dtype=torch.float64)
+        for step in range(steps + 1):
+            for index in (0, 1) if step % 2 else (1, 0):
+                start = time.process_time()
+                pair[index].run_step()
+                seconds[step, index] = time.process_time() - start
+        dist.all_reduce(seconds)
+        step_s = float(seconds[1:, 0].mean())
+        row: Row = {"model": name, "parameters": sum(p.numel() for p in pair[0].model.parameters())}
+        row["step, ms"] = round(1e3 * step_s / dist.get_world_size(), 1)
+        row["a replay, in steps"] = round(float(seconds[100::100, 1].mean()) / step_s - 1, 2)
+        row["added time, %"] = round(100 * (float(seconds[1:, 1].mean()) / step_s - 1), 2)
+        rows.append(row)
+    return rows
+
+
+def measure_memory(arguments: argparse.Namespace) -> list[Row]:
+    """Compare the peak resident memory of steps with and without a replay, on Linux."""
+    ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 1 << 16)  # so that freed tensors leave the process
+    models = {"CNN": (partial(Cnn, 256, 8, 8), 32), "transformer": (partial(Transformer, 512, 64, 4), 8)}
+    rows = []
+    for name, (make_model, batch_size) in models.items():
+        peaks = []
+        for every in (None, None, 2):  # the first training loads the kernels
+            training = Training(make_model, RobustReducer("auto", 1, replay_every=every), batch_size)
+            start = _read_memory("VmRSS")
+            Path("/proc/self/clear_refs").write_text("5")
+            for _ in range(3):
+                training.run_step()
+            peaks.append(_read_memory("VmHWM") - start)
+        growth = torch.tensor(peaks[2] - peaks[1])
+        dist.all_reduce(growth, dist.ReduceOp.MAX)
+        gradient = sum(p.nbytes for p in training.model.parameters())
+        row = {"model": name, "gradient, MB": round(gradient / 1e6, 1), "peak of a step, MB": round(peaks[1] / 1e6, 1)}
+        rows.append(row | {"growth, in gradients": round(float(growth) / gradient, 2)})
+    return rows
+
+
+def _read_memory(field: str) -> int:
+    return 1024 * int(re.findall(rf"{field}:\s*(\d+)", Path("/proc/self/status").read_text())[0])
+
+
+STUDIES = {"faults": measure_faults, "healthy": measure_healthy, "overhead": measure_overhead, "memory": measure_memory}
+
+
+def run_rank(rank: int, ranks: int, arguments: argparse.Namespace, folder: str) -> None:
+    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+    logging.getLogger("byzflow_lightning.auto").setLevel(logging.ERROR)
+    warnings.simplefilter("ignore")
+    dist.init_process_group("gloo", init_method=f"file://{folder}/store", rank=rank, world_size=ranks)
+    rows = STUDIES[arguments.study](arguments)
+    if rank == 0:
+        Path(folder, "rows.json").write_text(json.dumps(rows, indent=1))
+    dist.barrier()
+    os._exit(0)  # a thread of gloo can abort the process while the interpreter ends
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("study", choices=STUDIES)
+    parser.add_argument("--pretrained", metavar="NAME", help="a model of Hugging Face, for `healthy`")
+    parser.add_argument("--scale", type=float, default=1.0, help="factor of the steps in `healthy` and `overhead`")
+    parser.add_argument("--json", type=Path, help="write the figures to this file")
+    arguments = parser.parse_args()
+    torch.set_num_threads(1)
+    torch.optim.SGD(nn.Linear(1, 1).parameters()).step()  # imports what each rank would
+    ranks = 4 if arguments.study == "faults" else 3
+    with tempfile.TemporaryDirectory() as folder:
+        mp.start_processes(run_rank, (ranks, arguments, folder), ranks, start_method="fork")
+        text = Path(folder, "rows.json").read_text()
+    rows = json.loads(text)
+    for cells in (rows[0], ["---"] * len(rows[0]), *(row.values() for row in rows)):
+        print("| " + " | ".join("missed" if cell is None else str(cell) for cell in cells) + " |")
+    if arguments.json:
+        arguments.json.write_text(text)
+
+
+if __name__ == "__main__":
+    main()
