@@ -22,6 +22,7 @@ from byzflow.gram import Floats
 HISTORY = "sender_history"
 SYMPTOMS = ("had a much larger norm than the others", "pointed against the others", "was unrelated to the others")
 COLUMNS = 15
+MAX_PEAK_RATIO = 3.0  # of a norm to the largest one that more than f senders have had
 SENSITIVITY = 3.0
 MIN_STEPS_PER_FALSE_ALARM = 1e5  # for each symptom, over all senders
 EVIDENCE_LEAK = 0.05  # in each step, so that a slight difference never adds up to an exclusion
@@ -69,9 +70,18 @@ class History:
         table = np.minimum(self._columns.T, np.finfo(np.float32).max).astype(np.float32, order="C")
         return [torch.from_numpy(row) for row in table]
 
-    def add_scores(self, scores: Floats, f: int) -> None:
+    def compute_threshold(self) -> float:
+        """Return the evidence that chance does not explain, if the senders are exchangeable."""
+        return math.log(MIN_STEPS_PER_FALSE_ALARM * len(self.excess))
+
+    def estimate_norm_limit(self, f: int) -> float:
+        """Return about the norm beyond which the latest update of any sender was clipped."""
+        recent_peak = find_reference(self.peak_ratios, f) * find_reference(self.mean_norms, f)
+        return MAX_PEAK_RATIO * min(recent_peak, find_reference(self.peak_norms, f))
+
+    def add_scores(self, scores: Floats, f: int, may_exclude: bool = True) -> None:
         """Add the scores of the first m senders, (symptoms, m), and update the exclusions."""
-        threshold = math.log(MIN_STEPS_PER_FALSE_ALARM * len(self.excess))
+        threshold = self.compute_threshold()
         senders = scores.shape[1]
         likelihoods = np.exp(SENSITIVITY * scores)
         gains = np.zeros_like(self.evidence)
@@ -82,6 +92,8 @@ class History:
         has_symptom = gains > 0
         self.observed_steps[:] = (self.observed_steps + 1) * has_evidence
         self.symptom_steps[:] = (self.symptom_steps + has_symptom) * has_evidence
+        if not may_exclude:
+            return
         is_confirmed = has_symptom & (self.evidence > threshold)
         if is_confirmed.any() or self.excluded_steps.any():
             self._update_exclusions(np.logical_or.reduce(is_confirmed), f)

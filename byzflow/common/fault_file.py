@@ -21,6 +21,7 @@ LINE_START = '{"record":"fault"'
 RARE_SAMPLE = "rare sample"  # the kind of a report that withdraws the earlier jumps of its rank
 EXCLUDED = "excluded"  # the kinds of report with which an exclusion by the aggregator begins and ends
 RETURNED = "returned"
+DIFFERS = "differs"  # the kind of a report that accuses nobody: the rank may have other data on purpose
 Count = Annotated[int, msgspec.Meta(ge=0)]
 
 

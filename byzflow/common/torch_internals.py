@@ -41,7 +41,7 @@ DISTRIBUTED_NAMES = (
     PrivateNames("torch.distributed.distributed_c10d:ProcessGroup", "_get_backend", is_optional=True),
     PrivateNames("torch.multiprocessing", "_prctl_pr_set_pdeathsig"),
     PrivateNames("torch.utils.data._utils.signal_handling", "_error_if_any_worker_fails _set_SIGCHLD_handler"),
-    PrivateNames("torch:_C", "_dispatch_get_all_op_names _dispatch_keyset_full_after"),
+    PrivateNames("torch:_C", "_current_graph_task_id _dispatch_get_all_op_names _dispatch_keyset_full_after"),
     PrivateNames("torch.distributed._functional_collectives", "_c10d_functional", is_optional=True, in_functions=True),
     PrivateNames("torch._dynamo:OptimizedModule", "_orig_mod", is_optional=True),
     PrivateNames("torch.distributed._composable.replicate:_ReplicateState", "_ddp lazy_init", is_optional=True),
@@ -152,6 +152,11 @@ def backpropagate_log_softmax(output_grad: Tensor, output: Tensor, dim: int) -> 
 def call_after_backward(callback: Callable[[], None]) -> None:
     """Call a function at the end of the running backward pass, after those that are queued already."""
     torch.autograd.Variable._execution_engine.queue_callback(callback)
+
+
+def is_in_backward() -> bool:
+    """Return whether autograd runs the caller, which may then use `call_after_backward`."""
+    return torch._C._current_graph_task_id() != -1
 
 
 def free_saved_tensors(node: Any) -> None:

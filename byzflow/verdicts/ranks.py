@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from dataclasses import replace
 from statistics import median_low
 
-from byzflow.common.fault_file import EXCLUDED, RARE_SAMPLE, RETURNED, Fault, FaultSummary, summarize_faults
+from byzflow.common.fault_file import DIFFERS, EXCLUDED, RARE_SAMPLE, RETURNED, Fault, FaultSummary, summarize_faults
 from byzflow.common.name_lists import join_names
 from byzflow.verdicts.rounds import Round
-from byzflow.verdicts.verdict import MAX_NAMES, SUSPECT, Finding, Verdict
+from byzflow.verdicts.verdict import MAX_NAMES, SUSPECT, UNUSUAL, Finding, Verdict
 
 BATCH_KINDS = ("NaN", "jump", "large", "error")  # faults that one sample can cause
 MIN_WANDERING_RANKS = 3  # or half of all ranks
@@ -19,7 +19,7 @@ MAX_COUNT_RATIO = 5  # to the median rank with this fault: shuffled samples fall
 
 def convert_fault(fault: Fault) -> Round:
     name = name_rank(fault.rank, fault.host, fault.device)
-    suspects = {} if fault.kind in (RARE_SAMPLE, RETURNED) else {name: fault.evidence}
+    suspects = {} if fault.kind in (RARE_SAMPLE, RETURNED, DIFFERS) else {name: fault.evidence}
     return Round(fault.step, [name], suspects=suspects)
 
 
@@ -33,7 +33,9 @@ def judge_faults(faults: Sequence[Fault], others: Verdict | None = None) -> Verd
     wandering = select_wandering_faults(all_summaries, verdict.participants)
     rare_samples = [summary for summary in all_summaries if summary.kind == RARE_SAMPLE]
     returns = [summary for summary in all_summaries if summary.kind == RETURNED]
-    excused = [*wandering, *rare_samples, *returns, *_select_withdrawn_jumps(all_summaries, rare_samples)]
+    differences = [summary for summary in all_summaries if summary.kind == DIFFERS]
+    differences.sort(key=lambda summary: -summary.count_at_least)
+    excused = [*wandering, *rare_samples, *returns, *differences, *_select_withdrawn_jumps(all_summaries, rare_samples)]
     summaries = [summary for summary in all_summaries if summary not in excused]
     summaries.sort(key=lambda summary: summary.kind != EXCLUDED)  # an exclusion has changed the training
     findings: dict[str, Finding] = {}
@@ -46,9 +48,16 @@ def judge_faults(faults: Sequence[Fault], others: Verdict | None = None) -> Verd
             if ending.rank == summary.rank and ending.last_step > summary.last_step:
                 evidence += f"; it returned in step {ending.last_step}"
         findings.setdefault(name, Finding(name, SUSPECT, evidence))
+    for summary in differences:
+        name = name_rank(summary.rank, summary.host, summary.device)
+        evidence = f"{summary.evidence}; reported in step {summary.first_step}"
+        if summary.last_step > summary.first_step:
+            evidence += f", and last in step {summary.last_step}"
+        findings.setdefault(name, Finding(name, UNUSUAL, evidence))
     named = {f"rank {summary.rank}" for summary in all_summaries}
     further = [finding for finding in verdict.findings if finding.participant not in named]
-    advice = f"Next, for rank {summaries[0].rank}: {summaries[0].advice}." if summaries else verdict.advice
+    advised = [*summaries, *differences]
+    advice = f"Next, for rank {advised[0].rank}: {advised[0].advice}." if advised else verdict.advice
     training = dict(verdict.training)
     if wandering:
         training["data"] = _describe_wandering(wandering)
@@ -93,7 +102,7 @@ def _describe_wandering(summaries: Sequence[FaultSummary]) -> str:
     first = summaries[0]
     ranks = join_names(sorted({summary.rank for summary in summaries}), MAX_NAMES)
     return (
-        f"A fault moves over the ranks {ranks}, so its likely cause is a bad or rare sample, and no device. "
+        f"A fault moves over the ranks {ranks}, so its likely cause is a bad or rare sample. "
         f"In step {first.first_step}, on rank {first.rank}: {first.evidence}. Next: check the samples of that batch."
     )
 

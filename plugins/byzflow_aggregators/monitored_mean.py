@@ -11,14 +11,13 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from byzflow.aggregation.sender_history import HISTORY, History, find_reference, stack_entries
+from byzflow.aggregation.sender_history import HISTORY, MAX_PEAK_RATIO, History, find_reference, stack_entries
 from byzflow.bounds import Bounds
 from byzflow.errors import ExtraError
 from byzflow.gram import Floats, Gram
-from byzflow.operators import Mixing, Step, faults
+from byzflow.operators import Mixing, Step, faults, param
 from byzflow.passes import PerRow
 
-MAX_PEAK_RATIO = 3.0  # of a norm to the largest one that more than f senders have had
 PEAK_DECAY = 0.999
 MEAN_DECAY = 0.9
 MAX_RECORDED_RATIO = 1e4  # to that peak; beyond it, a norm is garbage even if it occurs on several senders
@@ -47,6 +46,8 @@ class MonitoredMean(Mixing):
     chance allows. It is still scored, and returns 100 steps after the last such evidence. That time doubles with each
     further exclusion, up to 1,600 steps.
 
+    That test needs exchangeable senders. With `exchangeable=false` it only clips, and f = 1 also runs with two senders.
+
     Let P be the largest honest norm so far, discounted by 0.999 a step. The result's norm is at most 3 P, of which f
     attackers contribute at most 3 P f / (n - f). This also holds if all excluded senders are honest.
 
@@ -55,6 +56,14 @@ class MonitoredMean(Mixing):
 
     name: ClassVar[str] = "monitored_mean"
     f: int = faults()
+    exchangeable: bool = param("whether all senders draw from the same shuffled data; if not, none is excluded", True)
+
+    @property
+    def min_senders(self) -> int:
+        """2f + 1, or 2 if f = 1 and nobody is excluded: the smaller of two norms still bounds the result."""
+        if self.f == 1 and not self.exchangeable:
+            return 2
+        return 2 * self.f + 1
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         peak = f"the largest honest norm so far, discounted by {PEAK_DECAY:g} a step"
@@ -76,9 +85,11 @@ class MonitoredMean(Mixing):
         products = finite_gram.products.numpy()[:n, :n]
         norms = np.sqrt(np.maximum(products.diagonal(), MIN_NORM**2))
         senders = n - neutral_votes
+        if not self.exchangeable:
+            history.excluded_steps[:] = 0  # an earlier call may have excluded a sender
         is_included = history.excluded_steps[:senders] == 0
         scores = _score_updates(products[:senders, :senders], norms[:senders], is_included, self.f)
-        history.add_scores(scores, self.f)
+        history.add_scores(scores, self.f, may_exclude=self.exchangeable)
         shares, factors = _limit_norms(norms, history, self.f)
         shares[history.excluded_steps > 0] = 0
         shares[senders:] = 0

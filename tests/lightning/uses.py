@@ -326,7 +326,7 @@ def several_machines() -> dict[str, Any]:
     def compute() -> tuple[bool, list[torch.Tensor]]:
         generator = torch.Generator().manual_seed(rank())
         parts = [torch.randn(size, dtype=torch.float64, generator=generator) for size in (1, 7, 16, 21, 4099)]
-        sums = [exchange._sum_on_host(part, group, device) for part in parts]
+        sums = [exchange.sum_on_host(part, group, device) for part in parts]
         fit(module := fresh(partial(Unscaled, 16)), {}, {"max_epochs": 2}, RobustDDP(f=1))
         return local_links.get_local_links(group, device) is not None, [*sums, *module.state_dict().values()]
 

@@ -40,7 +40,7 @@ class RobustDDP(Callback):
     trust : with "shard", each rank is trusted to aggregate one shard of the gradients. With "gather", each rank
         aggregates all gradients itself, at n times the memory and traffic.
     audit : whether to compute each rank's aggregation weight. False is faster, but the log then reports only rejected,
-        excluded or diverged ranks, and cannot warn that rare samples are being clipped.
+        excluded or diverged ranks, and neither clipped gradients nor wrong shards.
     max_errors : the number of consecutive steps (>= 1) in which one rank may raise an exception, or all ranks have NaN
         or Inf, before the run ends.
     audit_file : the JSON Lines file in which faults are recorded, for `byzflow audit`. Default: `faults.jsonl` in
@@ -49,6 +49,7 @@ class RobustDDP(Callback):
         Trainer's `default_root_dir`, on their own machine.
     exclude_ranks : global ranks whose gradients are ignored, such as one with corrupt data. They are rejected in each
         step, and f stays the same. They still run, and their metrics count. They must be fewer than half of the ranks.
+        They aggregate no shard, except with FSDP.
     compare_every : steps (>= 1) between comparisons of the model replicas; None disables them. A rank whose parameters
         or optimizer state differ from the majority's is reported and repaired. Each reduction counts as a step.
         Replicas are also compared at the end of `fit`, and before checkpoints, except after an error or signal.
@@ -58,6 +59,10 @@ class RobustDDP(Callback):
     metrics : "pooled" computes metrics over all ranks' samples, unless a callback or scheduler monitors them. "trimmed"
         makes each logged value the trimmed mean of the ranks' own values, as version 0.1 did; torchmetrics that only
         get `update` stay pooled. None is "pooled", and warns once if f > 0 and the two differ by more than chance.
+        With "auto", the defaults of `buffers` and `metrics` never warn.
+    exchangeable : for "auto": whether all ranks read the same shuffled data. Only then does it exclude ranks; otherwise
+        it clips and reports. None asks the loaders: True if a DistributedSampler shuffles one dataset over three ranks
+        or more.
     allow_single_device : whether `fit` may run on one device, with a warning that nothing is protected. `validate`,
         `test` and `predict` always may.
 
@@ -97,6 +102,7 @@ class RobustDDP(Callback):
         buffers: BufferRule = None,
         metrics: MetricRule = None,
         allow_single_device: bool = False,
+        exchangeable: bool | None = None,
     ) -> None:
         super().__init__()
         check_positive_int("max_errors", max_errors)
@@ -111,6 +117,7 @@ class RobustDDP(Callback):
             compare_every=compare_every,
             aggregate_in="backward",
             buffers=buffers,
+            exchangeable=exchangeable,
         )
         self.max_errors, self._metric_rule = max_errors, metrics
         self._allows_single_device = allow_single_device

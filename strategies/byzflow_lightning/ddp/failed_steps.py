@@ -210,7 +210,8 @@ class FailureHandler:
         """
         error = self._error
         self._error = None
-        if is_step_skipped and error is not None:
+        skip_reason = self._strategy.reducer.monitor.last_skip_reason
+        if is_step_skipped and error is not None and not skip_reason:
             raise error  # no rank has a gradient, so the error is in the program
         if is_step_skipped and loss_scale <= 1:  # a GradScaler with a larger scale may still lower it
             self._skipped_steps += 1
@@ -222,7 +223,7 @@ class FailureHandler:
             return
         ranks_without_none = self.run.gather_counts(self._returned_none).count(0)
         if ranks_without_none > self.run.f:  # f ranks cannot end the run
-            reason = "the loss or the gradient is NaN or Inf"
+            reason = skip_reason or "the loss or the gradient is NaN or Inf"
             raise ByzflowError(f"no rank had a usable gradient in {count} steps in a row: {reason}")
 
     def run_evaluation_step(self, step: Method, batch: Any, *args: Any, **kwargs: Any) -> Any:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from functools import partial
 from logging import getLogger
 from typing import Any, NoReturn
@@ -21,6 +22,7 @@ from byzflow_lightning.ddp.hooks import Method, do_nothing, replace_method, unwr
 from byzflow_lightning.ddp.loader_workers import WorkerWatch
 from byzflow_lightning.ddp.loaders import BatchSource, MissingBatch, Padding, Supply, find_length, has_exact_length
 from byzflow_lightning.ddp.requeue import find_requeue_signal
+from byzflow_lightning.ddp.samplers import UNKNOWN, hash_samplers
 from byzflow_lightning.reducer.agreement import Agreement, combine_robustly
 from byzflow_lightning.reducer.fsdp import is_sharded
 
@@ -80,6 +82,14 @@ class Fetching:
         strategy = self.trainer.strategy
         world: Any = dist.group.WORLD
         return Agreement(strategy.f, world, strategy.root_device, do_nothing).gather_counts(number)
+
+    def ask_samplers(self, loaders: list[Any]) -> None:
+        """Tell "auto" whether these training loaders make the ranks exchangeable. Every rank must call this."""
+        reducer = self.trainer.strategy.reducer
+        if reducer._auto is not None:
+            hashes = set(self.gather_counts(hash_samplers(loaders)))
+            is_shared = len(hashes) == 1 and UNKNOWN not in hashes
+            reducer._take_choice(replace(reducer._auto, has_shared_sampler=is_shared))
 
     def vote_on_step(self, f: int, supply: Supply) -> bool:
         """Return whether more than f ranks have another batch. Every rank must call this."""
@@ -160,6 +170,8 @@ class BatchReader:
         finally:
             self._new_sources = None
         self.agree_on_lengths()  # a sampler may have another length in each epoch
+        if self._loop is fetching.trainer.fit_loop:
+            fetching.ask_samplers(self.combined.flattened)
         for source, length in zip(sources, self._lengths, strict=True):
             source.length = length
         if self._is_in_step and any(fetching.gather_counts(self._needs_votes(sources))):

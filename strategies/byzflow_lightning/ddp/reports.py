@@ -9,11 +9,12 @@ from typing import Any
 import torch
 
 from byzflow_lightning import internals
-from byzflow_lightning.reducer.faults.fault_log import count_suspects, log_verdict
+from byzflow_lightning.reducer.faults.fault_log import count_clipped, count_suspects, log_verdict
 from byzflow_lightning.reducer.robust_reducer import RobustReducer
 from byzflow_lightning.reducer.step_audit import Record, StepAudit
 
 log = getLogger("byzflow_lightning")
+BAR_KEY = "robust/suspects"
 MAX_CHANCE_DEFICIT = 2.0  # of a healthy rank's share, times the root of the steps: 3.5 standard errors among 4 ranks
 
 
@@ -22,23 +23,35 @@ class AuditLogger:
 
     def __init__(self, reducer: RobustReducer, module: Any) -> None:
         self.reducer, self.module = reducer, module
+        self._suspects = -1  # their number in the last step
 
     def log_step(self, audit: StepAudit, optimizer: Any = None) -> None:
-        """Give the audit to the loggers in steps that they record, and whenever a rank is rejected."""
+        """Give the audit to the loggers in steps that they record, and whenever a rank is rejected.
+
+        The progress bar has the number of suspects in each step, unless it is 0.
+        """
         module, trainer = self.module, self.module.trainer
-        if not audit.rejected and (trainer.global_step + 1) % max(1, trainer.log_every_n_steps):
+        fault_log = self.reducer.fault_log
+        suspects = count_suspects(fault_log)
+        has_changed = suspects != self._suspects
+        self._suspects = suspects
+        if suspects:
+            trainer.progress_bar_metrics[BAR_KEY] = suspects
+        elif has_changed:
+            trainer.progress_bar_metrics.pop(BAR_KEY, None)
+        is_recorded = (trainer.global_step + 1) % max(1, trainer.log_every_n_steps) == 0
+        if not (audit.rejected or is_recorded):
             return  # a call of `log` takes longer than the whole reduction of a small model
         indices = [k for k, other in enumerate(trainer.optimizers) if other is optimizer]
         prefix = f"robust/{indices[0]}/" if indices and len(trainer.optimizers) > 1 else "robust/"
         values = {f"{prefix}weight/{rank}": weight for rank, weight in enumerate(audit.weights)}
         values |= {f"{prefix}seconds": audit.seconds, f"{prefix}skipped": float(audit.skipped)}
+        values |= {f"{prefix}rejected": len(audit.rejected), f"{prefix}suspects": suspects}
+        values["robust/rejected_total"] = self.reducer.record.rejected.total()  # loggers miss most single steps
+        values["robust/clipped_total"] = count_clipped(fault_log)
         # Lightning would send each number to the device and back, with two waits.
-        tensors = {name: torch.tensor(value, device="cpu") for name, value in values.items()}
-        rejected = torch.tensor(float(len(audit.rejected)), device="cpu")
-        suspects = torch.tensor(float(count_suspects(self.reducer.fault_log)), device="cpu")
+        tensors = {name: torch.tensor(float(value), device="cpu") for name, value in values.items()}
         with internals.log_as_training_step(module):
-            module.log(f"{prefix}rejected", rejected, prog_bar=True, rank_zero_only=True)
-            module.log(f"{prefix}suspects", suspects, prog_bar=True, rank_zero_only=True)
             module.log_dict(tensors, rank_zero_only=True)
 
     def log_epoch_summary(self, f: int) -> None:

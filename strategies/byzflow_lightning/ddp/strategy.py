@@ -70,7 +70,7 @@ class RobustRanks(Base):
     trust : with "shard", each rank is trusted to aggregate one shard of the gradients. With "gather", each rank
         aggregates all gradients itself, at n times the memory and traffic.
     audit : whether to compute each rank's aggregation weight. False is faster, but the log then reports only rejected,
-        excluded or diverged ranks, and cannot warn that rare samples are being clipped.
+        excluded or diverged ranks, and neither clipped gradients nor wrong shards.
     max_errors : the number of consecutive steps (>= 1) in which one rank may raise an exception, or all ranks have NaN
         or Inf, before the run ends.
     audit_file : the JSON Lines file in which faults are recorded, for `byzflow audit`. Default: `faults.jsonl` in
@@ -79,6 +79,7 @@ class RobustRanks(Base):
         Trainer's `default_root_dir`, on their own machine.
     exclude_ranks : global ranks whose gradients are ignored, such as one with corrupt data. They are rejected in each
         step, and f stays the same. They still run, and their metrics count. They must be fewer than half of the ranks.
+        They aggregate no shard, except with FSDP.
     compare_every : steps (>= 1) between comparisons of the model replicas; None disables them. A rank whose parameters
         or optimizer state differ from the majority's is reported and repaired. Each reduction counts as a step.
         Replicas are also compared at the end of `fit`, and before checkpoints, except after an error or signal.
@@ -88,6 +89,10 @@ class RobustRanks(Base):
     metrics : "pooled" computes metrics over all ranks' samples, unless a callback or scheduler monitors them. "trimmed"
         makes each logged value the trimmed mean of the ranks' own values, as version 0.1 did; torchmetrics that only
         get `update` stay pooled. None is "pooled", and warns once if f > 0 and the two differ by more than chance.
+        With "auto", the defaults of `buffers` and `metrics` never warn.
+    exchangeable : for "auto": whether all ranks read the same shuffled data. Only then does it exclude ranks; otherwise
+        it clips and reports. None asks the loaders: True if a DistributedSampler shuffles one dataset over three ranks
+        or more.
     ddp : options of Lightning's DDPStrategy.
 
     Attributes
@@ -128,6 +133,7 @@ class RobustRanks(Base):
         compare_every: int | None = COMPARE_EVERY,
         buffers: BufferRule = None,
         metrics: MetricRule = None,
+        exchangeable: bool | None = None,
         **ddp: Any,
     ) -> None:
         super().__init__(**ddp)
@@ -143,13 +149,14 @@ class RobustRanks(Base):
             compare_every=compare_every,
             aggregate_in="backward",
             buffers=buffers,
+            exchangeable=exchangeable,
         )
         self.max_errors, self._metric_rule = max_errors, metrics
 
     @property
     def f(self) -> int:
         """Number of ranks that may be malicious or broken."""
-        return self.reducer.withstands(self.world_size)
+        return self.reducer._count_outvoted_ranks(self.world_size)
 
     @property
     def completes_gradients(self) -> bool:
@@ -198,6 +205,8 @@ class RobustRanks(Base):
             self._run.release()
             self._failures.collectives.release()
         world: Any = dist.group.WORLD
+        if self.reducer._auto is not None:  # the default only warns programs that are older than this name
+            self._metric_rule = self._metric_rule or "pooled"
         self._run = RunAgreement(trainer, self.f, world, self.root_device, self._metric_rule)
         self._failures = FailureHandler(self, self._run, self._backward_tracker, is_sharded(self.model))
         self._hooks.failures = self._failures
@@ -224,6 +233,11 @@ class RobustRanks(Base):
         return dataloader
 
     # Steps
+
+    def on_train_start(self) -> None:
+        """Log the rule of "auto", now that the loaders are known."""
+        self.reducer._log_choice()
+        super().on_train_start()
 
     def batch_to_device(self, batch: Any, *args: Any, **kwargs: Any) -> Any:
         """Move a batch to a device. If that fails, the batch is missing on this rank.
@@ -278,6 +292,11 @@ class RobustRanks(Base):
         if is_automatic and internals.is_accumulating(self._run.trainer):
             self._run.agree_on_metrics(on_step=True)  # callbacks read the metrics, though no optimizer steps
         return closure_loss
+
+    def post_backward(self, closure_loss: torch.Tensor) -> None:
+        """End the first reduction of a static graph with manual optimization, which Lightning starts only here."""
+        super().post_backward(closure_loss)
+        self.reducer._end_backward()
 
     def optimizer_step(self, optimizer: Any, closure: Any, model: Any = None, **kwargs: Any) -> Any:
         """End the reduction after the backward pass, before the gradients are unscaled, clipped and applied."""

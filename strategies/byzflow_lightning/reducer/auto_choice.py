@@ -1,4 +1,4 @@
-"""The aggregator "auto" in data-parallel training, and its rule in a checkpoint."""
+"""The aggregator "auto" in data-parallel training, whether it may exclude ranks, and its rule in a checkpoint."""
 
 from __future__ import annotations
 
@@ -9,56 +9,107 @@ from typing import Any, Self
 
 import torch.distributed as dist
 
-from byzflow.aggregation.participation import describe_default_aggregator
+from byzflow import Operator
+from byzflow.aggregation.participation import describe_default_aggregator, resolve_aggregator
+from byzflow.errors import SpecError
 from byzflow.registry.auto import ADVISED, STORED_KEY, choose_rule, describe_choice, expand_auto
+from byzflow_lightning.reducer.rank_history import keeps_rank_history
 
 log = getLogger("byzflow_lightning.auto")
-
-
-def log_aggregator(aggregator: object, auto: AutoChoice | None, uses_default: bool) -> None:
-    """On rank 0, log the rule of "auto", or recommend that name."""
-    if dist.get_rank() != 0:
-        return
-    if auto is not None:
-        auto.log_choice(aggregator)
-    elif uses_default:
-        log.warning("%s", describe_default_aggregator(aggregator))
+MONITORED = "monitored_mean"
+STORED_MODE = "auto_exchangeable"  # the key in a checkpoint; a run without it has excluded ranks
+OTHER_LOADER = "no DistributedSampler shuffles one dataset over all ranks"
 
 
 @dataclass(frozen=True)
 class AutoChoice:
-    """A spec with "auto", its f, and the rule for which that name stands."""
+    """A spec with "auto", its f, the rule for which that name stands, and the facts that decide whether it excludes."""
 
     spec: str
     f: int | None
     rule: str
+    exchangeable: bool | None = None  # the user's option
+    stored_mode: bool | None = None  # whether the run of a checkpoint took its ranks to be exchangeable
+    has_shared_sampler: bool | None = None  # None while no loader is known
+    has_two_ranks: bool = False
 
     @classmethod
-    def of(cls, aggregator: object, f: int | None) -> Self | None:
+    def of(cls, aggregator: object, f: int | None, exchangeable: bool | None = None) -> Self | None:
         """Return the choice for a new run; None if the aggregator does not name "auto"."""
         rule = choose_rule(aggregator, "ddp")
-        return cls(str(aggregator), f, rule) if rule else None
+        if exchangeable is not None and not isinstance(exchangeable, bool):
+            raise SpecError(f"exchangeable must be True, False or None, got {exchangeable!r}")
+        if exchangeable is not None and rule != MONITORED:
+            raise SpecError(f'exchangeable needs the aggregator "auto" alone, got {aggregator!r}: remove it')
+        return cls(str(aggregator), f, rule, exchangeable) if rule else None
 
     def expand(self) -> str:
         return expand_auto(self.spec, self.rule, self.f)
 
-    def make_state(self) -> dict[str, str]:
-        return {STORED_KEY: self.rule}
+    def create_aggregator(self) -> Operator:
+        aggregator = resolve_aggregator(self.expand(), self.f)
+        is_exchangeable, _ = self._choose_mode()
+        if is_exchangeable or not keeps_rank_history(aggregator):
+            return aggregator
+        changes: dict[str, Any] = {"exchangeable": False}
+        return replace(aggregator, **changes)
+
+    def _choose_mode(self) -> tuple[bool, str]:
+        """Return whether the ranks count as exchangeable, and why."""
+        if self.has_two_ranks and not self.exchangeable:
+            return False, "because two ranks have no majority. That protects from accidents, and not from an attacker"
+        if self.exchangeable is not None:
+            return self.exchangeable, f"because of exchangeable={self.exchangeable}"
+        if self.stored_mode and self.has_shared_sampler is False:
+            return True, f"as when this run began. But {OTHER_LOADER}: pass exchangeable=False to keep healthy ranks"
+        if self.stored_mode is not None:
+            return self.stored_mode, "as when this run began"
+        if self.has_shared_sampler is None:
+            return True, "and so needs data that are shuffled over all ranks; otherwise pass exchangeable=False"
+        if self.has_shared_sampler:
+            return True, "because a DistributedSampler shuffles the data over all ranks"
+        return False, f"because {OTHER_LOADER}; if your loader does, pass exchangeable=True"
+
+    def make_state(self) -> dict[str, Any]:
+        is_exchangeable, _ = self._choose_mode()
+        if is_exchangeable or self.rule != MONITORED:
+            return {STORED_KEY: self.rule}
+        return {STORED_KEY: self.rule, STORED_MODE: False}
 
     def read_state(self, state: Mapping[str, Any]) -> Self:
         """Return the choice of the run that wrote a state. If that run named its aggregator, it is this choice."""
-        stored = str(state.get(STORED_KEY, self.rule))
-        if stored == ADVISED["ddp"]:  # it is this choice, or "auto" has become part of a chain, where it cannot run
+        if STORED_KEY not in state:
             return self
-        return replace(self, rule=stored)
+        rule = str(state[STORED_KEY])
+        if rule == ADVISED["ddp"]:  # it is this choice, or "auto" has become part of a chain, where it cannot run
+            rule = self.rule
+        if self.exchangeable is not None and rule != MONITORED:
+            raise SpecError(f'exchangeable has no effect on {rule}, which "auto" was when this run began: remove it')
+        return replace(self, rule=rule, stored_mode=bool(state.get(STORED_MODE, True)))
 
-    def log_choice(self, aggregator: object) -> None:
-        """Log the rule as information. It is shown unless warnings are hidden, also if logging is not set up."""
-        if not log.isEnabledFor(WARNING):
-            return
-        line = describe_choice(aggregator, self.rule, is_outdated=self.rule != choose_rule(self.spec, "ddp"))
-        record = log.makeRecord(log.name, INFO, __file__, 0, line, (), None)
-        if log.hasHandlers():
-            log.handle(record)
-        elif lastResort is not None:
-            lastResort.handle(record)
+    def describe_rule(self, aggregator: Operator) -> str:
+        return describe_choice(aggregator, self.rule, is_outdated=self.rule != choose_rule(self.spec, "ddp"))
+
+    def describe_rule_and_mode(self, aggregator: Operator) -> str:
+        line = self.describe_rule(aggregator)
+        if not keeps_rank_history(aggregator):
+            return line
+        is_exchangeable, reason = self._choose_mode()
+        action = "may exclude ranks" if is_exchangeable else "clips and reports, but excludes no rank"
+        return f"{line}. It {action}, {reason}"
+
+
+def log_choice(line: str) -> None:
+    """Log the rule as information. It is shown unless warnings are hidden, also if logging is not set up."""
+    if not log.isEnabledFor(WARNING):
+        return
+    record = log.makeRecord(log.name, INFO, __file__, 0, line, (), None)
+    if log.hasHandlers():
+        log.handle(record)
+    elif lastResort is not None:
+        lastResort.handle(record)
+
+
+def warn_of_default(aggregator: Operator) -> None:
+    if dist.get_rank() == 0:
+        log.warning("%s", describe_default_aggregator(aggregator))

@@ -122,7 +122,7 @@ def run_trial(
         if n == 1:
             reason += "; RobustDDP(allow_single_device=True) trains without protection"
         if n == 2:
-            reason += '; on two ranks, RobustDDP("mean") without f still survives NaN'
+            reason += '; on two ranks, "auto" with f=1 and without exchangeable=True protects from accidents'
         raise NotEnoughSenders(error.operator, error.needed, error.given, reason) from None
     row = torch.linspace(1, 2, 8 * n, device=device) * (group.rank() + 1)
     reduce_rows = aggregate_sharded if trust == "shard" else aggregate_gathered

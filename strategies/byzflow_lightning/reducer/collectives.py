@@ -4,13 +4,13 @@ There are two ways. In both, every rank gets the aggregate.
 
 - `shard`: an all_to_all gives rank r the r-th part of all n gradients. The aggregator runs on that part, and its sums
   are taken over all ranks. Then the parts of the result are gathered on every rank. A rank sends 2(n - 1)/n of a
-  gradient, as in a ring all_reduce.
+  gradient, as in a ring all_reduce. An excluded rank gets an empty part.
 - `gather`: every rank gets all n gradients and runs the aggregator on them. A rank sends n - 1 gradients and holds n.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial, reduce
 from itertools import accumulate, pairwise
 from typing import Any, Literal
@@ -45,8 +45,54 @@ def compute_shard_size(d: int, n: int, rank: int) -> int:
     return min(width, max(0, d - rank * width))
 
 
+class Shards:
+    """The shards of one aggregation. Each rank of the group owns one, except for those in `excluded`."""
+
+    def __init__(self, group: dist.ProcessGroup, excluded: Collection[int] = ()) -> None:
+        self.group = group
+        self.owners = [rank for rank in range(group.size()) if rank not in excluded]
+        self.is_even = len(self.owners) == group.size()
+
+    def split(self, d: int) -> list[int]:
+        """Return how many of d coordinates each rank of the group owns."""
+        sizes = [0] * self.group.size()
+        for place, owner in enumerate(self.owners):
+            sizes[owner] = compute_shard_size(d, len(self.owners), place)
+        return sizes
+
+    def view_shard(self, flat: Tensor, rank: int) -> Tensor:
+        """Return the coordinates of a flat gradient, without padding, that a rank owns."""
+        sizes = self.split(len(flat))
+        return flat.narrow(0, sum(sizes[:rank]), sizes[rank])
+
+    def aggregate(self, aggregate: Aggregate, rows: Sequence[Any], sent: Sequence[Tensor]) -> Aggregation:
+        """Aggregate this rank's shard of all gradients. `sent` is its own gradient, in flat parts."""
+        return aggregate(make_sharded_rows(rows, self.group))
+
+    def start_gather(self, flat: Tensor) -> list[Any]:
+        """Start to fill a flat result with each owner's shard of it. Return the operations to await.
+
+        If all ranks own a shard, `flat` must be padded to a multiple of n, and otherwise it must not be.
+        """
+        if self.is_even:
+            return start_all_gather(flat, flat.view(self.group.size(), -1)[self.group.rank()], self.group)
+        works = []
+        for rank, shard in enumerate(flat.split_with_sizes(self.split(len(flat)))):
+            if len(shard):
+                works.append(dist.broadcast(shard, dist.get_global_rank(self.group, rank), self.group, async_op=True))
+        return works
+
+    def check_result(self, gathered: Sequence[Tensor]) -> None:
+        """Raise RowsError on all ranks if the gathered result, in flat parts, is known to be wrong."""
+
+
 def aggregate_sharded(
-    aggregate: Aggregate, row: Tensor, recv_buffer: Tensor, sizes: int | Sequence[int], group: dist.ProcessGroup
+    aggregate: Aggregate,
+    row: Tensor,
+    recv_buffer: Tensor,
+    sizes: int | Sequence[int],
+    group: dist.ProcessGroup,
+    shards: Shards | None = None,
 ) -> Aggregation:
     """Write the aggregate of the rows of all ranks to `recv_buffer`. Every rank must call this.
 
@@ -54,20 +100,29 @@ def aggregate_sharded(
     `row` is flat, is padded to a multiple of n, and does not change; `recv_buffer` has the same size. An error of
     `aggregate` is the same on every rank. The value in the result is this rank's shard.
     """
+    shards = shards or Shards(group)
     n, rank = group.size(), group.rank()
-    dist.all_to_all_single(recv_buffer, row, group=group)
-    parts, local = recv_buffer.view(n, -1), recv_buffer.view(n, -1)[rank]
+    d = sizes if isinstance(sizes, int) else sum(sizes)
+    counts = shards.split(d)
+    count = counts[rank]
+    if shards.is_even:
+        dist.all_to_all_single(recv_buffer, row, group=group)
+        parts = recv_buffer.view(n, -1)[:, :count]
+    else:  # a larger shard of all gradients does not fit into `recv_buffer`
+        parts = row.new_empty(n, count)
+        dist.all_to_all_single(parts.view(-1), row[:d], [count] * n, counts, group=group)
+    local = shards.view_shard(recv_buffer[:d], rank)
     if isinstance(sizes, int):
-        count = compute_shard_size(sizes, n, rank)
-        result = aggregate(make_sharded_rows(parts[:, :count].unbind(), group))
-        local[:count] = result.value
+        result = shards.aggregate(aggregate, parts.unbind(), [row[:d]])
+        local[:] = result.value
     else:
-        counts = _count_layer_coordinates(sizes, rank * len(local), len(local))
-        layers = [part.split_with_sizes(counts) for part in parts[:, : sum(counts)]]
-        result = aggregate(make_sharded_rows(layers, group))
-        local[: sum(counts)] = torch.cat(result.value)
-    for work in start_all_gather(recv_buffer, local, group):
+        layer_counts = _count_layer_coordinates(sizes, sum(counts[:rank]), count)
+        layers = [part.split_with_sizes(layer_counts) for part in parts]
+        result = shards.aggregate(aggregate, layers, [row[:d]])
+        local[:] = torch.cat(result.value)
+    for work in shards.start_gather(recv_buffer if shards.is_even else recv_buffer[:d]):
         work.wait()
+    shards.check_result([recv_buffer[:d]])
     return result
 
 
@@ -95,10 +150,10 @@ def aggregate_gathered(
 def make_sharded_rows(rows: Sequence[Any], group: dist.ProcessGroup) -> Rows:
     """Return n pieces of gradients as `Rows` whose other coordinates are on the other ranks of the group."""
     local_rows = Rows.of(list(rows))
-    return local_rows.shard(partial(_sum_on_host, group=group, device=local_rows.layout.device))
+    return local_rows.shard(partial(sum_on_host, group=group, device=local_rows.layout.device))
 
 
-def _sum_on_host(part: Tensor, group: dist.ProcessGroup, device: torch.device) -> Tensor:
+def sum_on_host(part: Tensor, group: dist.ProcessGroup, device: torch.device) -> Tensor:
     """Return the sum of the ranks' float64 tensors of the CPU, with equal bits on each."""
     if part.nbytes * group.size() <= MAX_SMALL_BYTES and get_local_links(group, device) is not None:
         part = _sum_as_ring(gather_on_host(part.flatten(), group, device)).view(part.shape)

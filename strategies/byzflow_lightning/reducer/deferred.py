@@ -9,9 +9,12 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from byzflow_lightning.reducer.checkpoint import CheckpointStates
+from byzflow_lightning.reducer.faults.reduction_monitor import OVERFLOW
 from byzflow_lightning.reducer.gradient_buffer import GradientBuffer, list_trainable_parameters
 from byzflow_lightning.reducer.loss_scale import Scale
+from byzflow_lightning.reducer.rank_history import list_excluded_rows
 from byzflow_lightning.reducer.replica import Replica
+from byzflow_lightning.reducer.step_audit import StepAudit
 from byzflow_lightning.reducer.step_guard import StepGuard
 
 if TYPE_CHECKING:
@@ -83,14 +86,33 @@ class DeferredReduction:
         audit = buffer.aggregate(self._reducer.has_usable_gradient, scale, always)
         if audit is None:
             return False
-        self._reducer.monitor.source = buffer
-        self._reducer.note_audit(audit, buffer.group, buffer.scale)
+        reducer = self._reducer
         has_scaler = self.loss_scale is not None
-        # Where more than f ranks overflow, the scale may be too large; below 1 it is not the scale.
-        if has_scaler and buffer.scale > 1 and len(audit.rejected) > self._reducer.withstands(buffer.group.size()):
-            buffer.fill_grads_with_inf()  # every rank's scaler skips the step and lowers the scale
+        if has_scaler and not audit.skipped:
+            audit = self._pass_overflow_to_scaler(buffer, audit)
+        reducer.monitor.source = buffer
+        reducer.note_audit(audit, buffer.group, buffer.scale)
         self._guard.set_blocked(buffer.parameters, audit.skipped and not has_scaler)
         return True
+
+    def _pass_overflow_to_scaler(self, buffer: GradientBuffer, audit: StepAudit) -> StepAudit:
+        """Write Inf into the gradients if every rank's scaler must skip the step. Return the audit of the step."""
+        reducer = self._reducer
+        f = reducer.withstands(buffer.group.size())
+        if reducer._auto is None or not f:
+            # Where more than f ranks overflow, the scale may be too large; below 1 it is not the scale.
+            if buffer.scale > 1 and len(audit.rejected) > f:
+                buffer.fill_grads_with_inf()
+            return audit
+        ignored = buffer.absent.union(reducer.monitor.excluded_rows, list_excluded_rows(buffer.state))
+        ranks = set(audit.rejected) - ignored
+        if buffer.scale <= 1:
+            if buffer.overflows.restore_scale(ranks, buffer.scale, f, reducer._scaler):
+                buffer.fill_grads_with_inf()
+        elif buffer.overflows.add_overflow(ranks, buffer.scale, f):
+            reducer.monitor.skip_reason = OVERFLOW
+            return buffer.skip_step()
+        return audit
 
     def end_optimizer_step(self, optimizer: Optimizer, replicas: list[Replica], scale: float) -> None:
         """Make sure that the optimizer's gradients are an aggregate, and count it."""

@@ -24,7 +24,7 @@ from byzflow.errors import RowsError, SpecError
 from byzflow.layout import supports_float64
 from byzflow_lightning.reducer import collectives
 from byzflow_lightning.reducer.host.copies import HostCopy
-from byzflow_lightning.reducer.loss_scale import Scale
+from byzflow_lightning.reducer.loss_scale import OverflowHistory, Scale
 from byzflow_lightning.reducer.rank_history import unpack_history
 from byzflow_lightning.reducer.step_audit import StepAudit
 
@@ -43,7 +43,7 @@ class GradientBuffer:
 
     `aggregate(rows, extras, absent)` returns the aggregate of one row per rank. With `by_layer`, it gets the parameters
     one by one. `on_step(audit)` is called when a step is over. `mark_unusable(gradient)` writes NaN into a gradient
-    that must not count.
+    that must not count. `create_shards(group, state)` divides a gradient among the ranks.
     """
 
     def __init__(
@@ -55,8 +55,11 @@ class GradientBuffer:
         trust: collectives.Trust,
         by_layer: bool,
         group: dist.ProcessGroup,
+        create_shards: Callable[[dist.ProcessGroup, Mapping[str, Any]], collectives.Shards],
     ) -> None:
         self.group = group
+        self._create_shards = create_shards
+        self.absent: frozenset[int] = frozenset()  # the ranks that offered no gradient for the last aggregate
         self._aggregate = aggregate
         self._on_step = on_step
         self._by_layer = by_layer
@@ -72,6 +75,7 @@ class GradientBuffer:
         self.pending: StepAudit | None = None
         self.is_unwanted = False  # whether the program has reduced other gradients, and not the pending one
         self._scale: Scale = 1.0
+        self.overflows = OverflowHistory()
         self._next_state: Mapping[str, Any] = {}
         self._had_gradient: list[bool] = []  # which parameters had a gradient on this rank, before the aggregation
         self._written: list[bool] = []  # which parameters have a gradient in the pending aggregate
@@ -146,29 +150,35 @@ class GradientBuffer:
         if not most_ranks_accumulate:  # a new step begins; otherwise the new aggregate replaces the pending one
             self.end_step()
         present = table[:, 2:]  # (n, parameters)
-        absent = frozenset((~present.any(1)).nonzero().flatten().tolist())  # the ranks that offer no gradient
+        absent = self.absent = frozenset((~present.any(1)).nonzero().flatten().tolist())
         self._scale = scale
         self.is_unwanted = False
         self._had_gradient = has_gradient
         self._fill_send_buffer(is_absent=self.group.rank() in absent)
         aggregate = partial(self._aggregate, extras=self.state, absent=absent)
-        exchange = collectives.aggregate_sharded if self.is_sharded else collectives.aggregate_gathered
+        exchange: Callable[..., Aggregation] = collectives.aggregate_gathered
+        if self.is_sharded:
+            exchange = partial(collectives.aggregate_sharded, shards=self._create_shards(self.group, self.state))
         sizes = self.sizes if self._by_layer else self.d
         try:
             if len(absent) == n:
                 raise RowsError("no rank has a gradient")
             result = exchange(aggregate, self.send_buffer, self.recv_buffer, sizes, self.group)
         except RowsError:
-            self.pending = StepAudit.of_none(n)
-            self._next_state = self.state
-            self.fill_grads_with_inf()
-            return self.pending
+            return self.skip_step()
         self._next_state = result.state
         self._holds_inf = False
         if self.scale != 1.0:
             self.recv_buffer *= self.scale
         self._write_grads(present.any(0).tolist())
         self.pending = StepAudit.of(result, time.perf_counter() - start)
+        return self.pending
+
+    def skip_step(self) -> StepAudit:
+        """Let the pending step change neither the model nor the aggregator's state, and return its audit."""
+        self.pending = StepAudit.of_none(self.group.size())
+        self._next_state = self.state
+        self.fill_grads_with_inf()
         return self.pending
 
     def fill_grads_with_inf(self) -> None:
@@ -300,19 +310,20 @@ class GradientBuffer:
             return None
         if not self.is_sharded:
             return value.cpu()
-        n = self.group.size()
-        local = value.new_zeros(self.send_buffer.numel() // n)
+        sizes = self._create_shards(self.group, self.state).split(self.d)
+        local = value.new_zeros(max(sizes))
         local[: value.numel()] = value
         parts = None
         if self.group.rank() == 0:
-            parts = [torch.empty_like(local) for _ in range(n)]
+            parts = [torch.empty_like(local) for _ in sizes]
         dist.gather(local, parts, dist.get_global_rank(self.group, 0), self.group)
-        return value.cpu() if parts is None else torch.cat(parts)[: self.d].cpu()
+        if parts is None:
+            return value.cpu()
+        return torch.cat([part[:size] for part, size in zip(parts, sizes, strict=True)]).cpu()
 
     def _shard_state_entry(self, name: str, value: Any) -> Any:
         """Return this rank's part of a saved vector, or of each in a list, on the device of the gradient."""
         n = self.group.size()
-        rank = self.group.rank()
         if isinstance(value, list):
             if len(value) != n:
                 raise SpecError(f"the checkpoint has {name} of {len(value)} ranks, and now there are {n}")
@@ -322,8 +333,7 @@ class GradientBuffer:
         if value.numel() != self.d:
             raise SpecError(f"the checkpoint's {name} has {value.numel()} coordinates, the gradient {self.d}")
         if self.is_sharded:
-            start = rank * (self.send_buffer.numel() // n)
-            value = value[start : start + collectives.compute_shard_size(self.d, n, rank)]
+            value = self._create_shards(self.group, self.state).view_shard(value, self.group.rank())
         return value.to(self.send_buffer.device, copy=True)
 
 

@@ -38,6 +38,37 @@ class ScalerWatch:
         return None if scaler is None else copy_scale(scaler)
 
 
+class OverflowHistory:
+    """Decides whether an overflow on at most f ranks lowers the loss scale.
+
+    It does, as in DDP, because the gradient of a rare sample overflows on one rank only. A rank that still has NaN or
+    Inf at the scale 1 is faulty: the scale returns to where it was, and that rank never lowers it again.
+    """
+
+    def __init__(self) -> None:
+        self._faulty: set[int] = set()
+        self._first_scales: dict[int, float] = {}  # of the ranks that had a part in each of the latest overflows
+
+    def add_overflow(self, ranks: set[int], scale: float, f: int) -> bool:
+        """Note the ranks that overflow at a scale above 1, and return whether to lower it."""
+        if len(ranks) <= f and ranks <= self._faulty:
+            return False
+        self._first_scales = {rank: self._first_scales.get(rank, scale) for rank in ranks}
+        return True
+
+    def restore_scale(self, ranks: set[int], scale: float, f: int, scaler: Any) -> bool:
+        """Note the ranks with NaN or Inf at a scale up to 1. Return True if it was restored: skip the step then."""
+        if not ranks or len(ranks) > f:
+            return False
+        self._faulty |= ranks
+        first_scale = max(self._first_scales.pop(rank, scale) for rank in ranks)
+        scale_tensor = get_scaler_state(scaler)[0]
+        if first_scale <= scale or scale_tensor is None:
+            return False
+        scale_tensor.fill_(first_scale / scaler.get_backoff_factor())  # the skipped step lowers it once
+        return True
+
+
 def copy_scale(scaler: Any) -> Scale:
     """Return the present scale of a scaler, without a wait for its device."""
     scale = get_scaler_state(scaler)[0]

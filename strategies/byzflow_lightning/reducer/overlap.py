@@ -7,6 +7,7 @@ aggregate in the gradients, as with plain DDP. DDP's own buckets are sent, so on
 from __future__ import annotations
 
 import time
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -37,8 +38,15 @@ def make_future(device: torch.device) -> torch.futures.Future[Tensor]:
 class Overlap:
     """Communication hook for DDP, with one asynchronous all_to_all per bucket and one aggregation for all buckets."""
 
-    def __init__(self, aggregate: BackwardAggregation, group: dist.ProcessGroup) -> None:
+    def __init__(
+        self,
+        aggregate: BackwardAggregation,
+        group: dist.ProcessGroup,
+        create_shards: Callable[[dist.ProcessGroup, Mapping[str, Any]], collectives.Shards],
+    ) -> None:
         self.aggregate, self.group = aggregate, group
+        self._create_shards = create_shards
+        self._shards = collectives.Shards(group)  # of this backward pass
         self.audit = StepAudit("")
         self._sent: list[SentBucket] = []
         self._recv_buffers: dict[int, Tensor] = {}  # by bucket
@@ -46,8 +54,10 @@ class Overlap:
     def send_bucket(self, bucket: Any) -> torch.futures.Future[Tensor]:
         """Start to send a bucket. After the last one, aggregate, and complete the futures of all buckets."""
         buffer, n = bucket.buffer(), self.group.size()
+        if not self._sent:
+            self._shards = self._create_shards(self.group, self.aggregate.load_state())
         # No padded copy here: DDP cannot complete a backward pass in which this hook runs out of memory.
-        sizes = [collectives.compute_shard_size(buffer.numel(), n, k) for k in range(n)]
+        sizes = self._shards.split(buffer.numel())
         width = sizes[self.group.rank()]
         recv_buffer = self._recv_buffers.get(bucket.index())
         if recv_buffer is None or len(recv_buffer) != n * width or recv_buffer.dtype != buffer.dtype:
@@ -66,9 +76,11 @@ class Overlap:
         start = time.perf_counter()
         for bucket in buckets:
             bucket.work.wait()
+        state = self.aggregate.load_state()
         try:
             self.audit = StepAudit.of(self._aggregate_buckets(buckets), time.perf_counter() - start)
         except RowsError:
+            self.aggregate.states[0] = state
             self.audit = StepAudit.of_none(self.group.size())
             for bucket in buckets:
                 bucket.buffer.fill_(torch.inf)
@@ -78,20 +90,21 @@ class Overlap:
     def _aggregate_buckets(self, buckets: list[SentBucket]) -> Aggregation:
         """Aggregate this rank's part of all buckets, and gather the result into the buckets."""
         n, rank = self.group.size(), self.group.rank()
-        sizes = [collectives.compute_shard_size(bucket.buffer.numel(), n, rank) for bucket in buckets]
-        rows = [{str(b): bucket.received[i, : sizes[b]] for b, bucket in enumerate(buckets)} for i in range(n)]
-        aggregation = self.aggregate(collectives.make_sharded_rows(rows, self.group))
+        shards = self._shards
+        buffers = [bucket.buffer for bucket in buckets]
+        rows = [{str(b): bucket.received[i] for b, bucket in enumerate(buckets)} for i in range(n)]
+        aggregation = shards.aggregate(self.aggregate, rows, buffers)
         works, gathered = [], []
-        for b, bucket in enumerate(buckets):
-            size = collectives.round_up_to_multiple(bucket.buffer.numel(), n)
-            row = bucket.buffer if size == bucket.buffer.numel() else bucket.buffer.new_zeros(size)
+        for b, buffer in enumerate(buffers):
+            size = collectives.round_up_to_multiple(len(buffer), n) if shards.is_even else len(buffer)
+            row = buffer if size == len(buffer) else buffer.new_zeros(size)
             gathered.append(row)
-            local = row.view(n, -1)[rank]
-            local[: sizes[b]] = aggregation.value[str(b)]
-            works += collectives.start_all_gather(row, local, self.group)
+            shards.view_shard(row[: len(buffer)], rank)[:] = aggregation.value[str(b)]
+            works += shards.start_gather(row)
         for work in works:
             work.wait()
-        for bucket, row in zip(buckets, gathered, strict=True):
-            if row is not bucket.buffer:
-                bucket.buffer.copy_(row[: bucket.buffer.numel()])
+        for buffer, row in zip(buffers, gathered, strict=True):
+            if row is not buffer:
+                buffer.copy_(row[: len(buffer)])
+        shards.check_result(buffers)
         return aggregation

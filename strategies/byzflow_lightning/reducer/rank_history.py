@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 
 from byzflow import Aggregation, Operator
-from byzflow.aggregation.sender_history import HISTORY, stack_entries
+from byzflow.aggregation.sender_history import HISTORY, History, stack_entries
 from byzflow.engine.extras import PerRow
 
 STORED_HISTORY = "byzflow.history"  # no extra of a plugin can have this name
@@ -28,6 +28,12 @@ def list_other_state_keys(aggregator: Operator, state: Mapping[str, Any]) -> fro
     """Return the keys of a state, without that of the history."""
     keys = frozenset(state)
     return keys - {HISTORY} if keeps_rank_history(aggregator) else keys
+
+
+def list_excluded_rows(state: Mapping[str, Any]) -> list[int]:
+    """Return the ranks of a group that a state of `monitored_mean` has excluded."""
+    history = History(stack_entries(state.get(HISTORY, ())))
+    return [row for row, steps in enumerate(history.excluded_steps) if steps]
 
 
 def pack_history(state: Mapping[str, Any]) -> dict[str, Any]:
@@ -71,9 +77,13 @@ class BackwardAggregation:
         self._group = group
         self.states: list[Mapping[str, Any]] = []
 
-    def __call__(self, rows: Any, index: int = 0) -> Aggregation:
+    def load_state(self, index: int = 0) -> Mapping[str, Any]:
+        """Return the state of a call. The first one comes from the checkpoint."""
         if index == len(self.states):
             self.states.append(unpack_history(self._pop_saved_state(), self._group))
-        result = self._aggregate(rows, self.states[index])
+        return self.states[index]
+
+    def __call__(self, rows: Any, index: int = 0) -> Aggregation:
+        result = self._aggregate(rows, self.load_state(index))
         self.states[index] = result.state
         return result

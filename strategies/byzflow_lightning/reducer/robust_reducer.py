@@ -6,6 +6,7 @@ import math
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import nullcontext
 from copy import deepcopy
+from dataclasses import replace
 from functools import partial
 from logging import getLogger
 from os import PathLike
@@ -25,7 +26,7 @@ from byzflow.errors import ByzflowError, SpecError
 from byzflow.verdicts.verdict import Verdict
 from byzflow_lightning import deprecated
 from byzflow_lightning.internals import unwrap_fabric_module
-from byzflow_lightning.reducer.auto_choice import AutoChoice, log_aggregator
+from byzflow_lightning.reducer.auto_choice import AutoChoice, log_choice, warn_of_default
 from byzflow_lightning.reducer.buffers import BufferAgreement, BufferRule
 from byzflow_lightning.reducer.checks import (
     check_aggregator,
@@ -48,7 +49,7 @@ from byzflow_lightning.reducer.host.copies import HostCopy
 from byzflow_lightning.reducer.loss_scale import ScalerWatch
 from byzflow_lightning.reducer.overlap import Overlap
 from byzflow_lightning.reducer.program_collectives import hide_collectives
-from byzflow_lightning.reducer.rank_history import list_other_state_keys
+from byzflow_lightning.reducer.rank_history import keeps_rank_history, list_other_state_keys
 from byzflow_lightning.reducer.replica import Replica, find_ddp_modules
 from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY, ReplicaCheck, create_replica_checks
 from byzflow_lightning.reducer.shard_reducer import ShardReducer
@@ -86,7 +87,7 @@ class RobustReducer(deprecated.RobustReducer):
         ranks.
     audit_file : the JSON Lines file in which faults are recorded, for `byzflow audit`. Default: none.
     exclude_ranks : global ranks whose gradients are ignored, such as one with corrupt data. They are rejected in each
-        step, and f stays the same.
+        step, aggregate no shard except with FSDP, and f stays the same.
     compare_every : steps (>= 1) between comparisons of the model replicas; None disables them. A rank whose parameters
         or optimizer state differ from the majority's is reported and repaired. Each reduction counts as a step.
     aggregate_in : "backward" aggregates before `backward` returns. "reduce" leaves each rank its own gradient until
@@ -94,7 +95,10 @@ class RobustReducer(deprecated.RobustReducer):
         "backward", and warns once if the loop changes gradients between the two calls.
     buffers : "select" uses the median of running statistics, and one rank's value of other buffers. "median" takes the
         median of all floating-point buffers and leaves the others alone, as version 0.1 did. None is "select", and
-        warns once if f > 0 and such a buffer differs between the ranks.
+        warns once if f > 0 and such a buffer differs between the ranks. With "auto", neither default warns.
+    exchangeable : for "auto": whether all ranks read the same shuffled data. Only then does it exclude ranks. Pass
+        False for streamed files or a fixed shard per rank: it then clips and reports. None is True, except on two
+        ranks.
 
     Attributes
     ----------
@@ -129,6 +133,7 @@ class RobustReducer(deprecated.RobustReducer):
     _changes: ChangeWatch | None = None
     _auto: AutoChoice | None = None
     _uses_default = False
+    _logged_choice = ""
     _sync_settings: SyncSettings | None = None
 
     @accept_old_arguments(operator="aggregator", overlap="")
@@ -144,11 +149,17 @@ class RobustReducer(deprecated.RobustReducer):
         compare_every: int | None = COMPARE_EVERY,
         aggregate_in: Literal["backward", "reduce"] | None = None,
         buffers: BufferRule = None,
+        exchangeable: bool | None = None,
     ) -> None:
-        self._auto = AutoChoice.of(aggregator, f)
+        self._auto = AutoChoice.of(aggregator, f, exchangeable)
         self._uses_default = aggregator is None and bool(f)
-        self._set_aggregator(resolve_aggregator(aggregator if self._auto is None else self._auto.expand(), f))
+        self._set_aggregator(
+            resolve_aggregator(aggregator, f) if self._auto is None else self._auto.create_aggregator()
+        )
         check_reducer_options(aggregate_in, buffers, trust, compare_every)
+        if self._auto is not None:  # the defaults only warn programs that are older than this name
+            aggregate_in = aggregate_in or "backward"
+            buffers = buffers or "select"
         self._aggregate_in = aggregate_in
         self._buffer_rule = buffers
         self.f = self.aggregator.made_for if f is None else f
@@ -209,7 +220,9 @@ class RobustReducer(deprecated.RobustReducer):
 
     def __verdict__(self) -> Verdict | None:
         excluded = self.monitor.list_excluded_ranks()
-        return judge_ranks(self.fault_log, self.record, self._should_audit, excluded, list_waiting_jumps(self.monitor))
+        jumps = list_waiting_jumps(self.monitor)
+        min_ranks = 2 if keeps_rank_history(self.aggregator) else 3
+        return judge_ranks(self.fault_log, self.record, self._should_audit, excluded, jumps, min_ranks)
 
     # Before training
 
@@ -233,7 +246,9 @@ class RobustReducer(deprecated.RobustReducer):
         modules = [module for _, module in replicated]
         for module in modules or [model]:
             check_layers(module)
-        log_aggregator(self.aggregator, self._auto, self._uses_default and not self._is_attached())
+        if self._uses_default and not self._is_attached():
+            warn_of_default(self.aggregator)
+        self._logged_choice = ""
         self._forget_models(set(map(id, model.parameters())))
         self._changes = ChangeWatch() if self._aggregate_in is None else None
         self._scalers = ScalerWatch(self._changes)
@@ -245,16 +260,16 @@ class RobustReducer(deprecated.RobustReducer):
         check_all_parameters_reduced(model, [p for ddp, _ in replicated for p in ddp.parameters()])
         for ddp, module in replicated:
             group = ddp.process_group
-            self.f = self.withstands(group.size())
             self._run_trial(group, next(ddp.parameters()).device)
+            f = self._count_outvoted_ranks(group.size())
             self.monitor.attach(module, group, self.aggregator)
             overlaps = overlap and not self._state_keys and not self._by_layer and self.trust == "shard"
             if overlaps and self._aggregate_in == "reduce":
                 raise SpecError("overlap=True aggregates in the backward pass: remove it, or aggregate_in='reduce'")
             aggregate = self._deferred.checkpoint.create_aggregation(self._aggregate_rows, group)
-            hook = Overlap(aggregate, group) if overlaps else None
+            hook = Overlap(aggregate, group, self.monitor.create_shards) if overlaps else None
             protect_sync_batch_norm(module, self._update_sync_settings())
-            replica = Replica(ddp, module, self.f, hook, self._mark_unusable, self._note_backward, self._buffer_rule)
+            replica = Replica(ddp, module, f, hook, self._mark_unusable, self._note_backward, self._buffer_rule)
             self._replicas.append(replica)
             self._add_checks(replica, ddp if ddp.module is module else module)
             self.buffer_agreements.append(replica.buffers)
@@ -264,14 +279,17 @@ class RobustReducer(deprecated.RobustReducer):
     def _attach_fsdp(self, model: nn.Module) -> None:
         shards = ShardReducer(model)
         check_fsdp_options(self.aggregator, self._aggregate_in, self.trust, self._by_layer)
-        self.f = self.withstands(shards.group.size())
         self._run_trial(shards.group, shards.device)
         if self._state_keys:
             raise SpecError(f"{self.aggregator} remembers earlier steps, which FSDP does not support: use another")
         self.monitor.attach(model, shards.group, self.aggregator, shards.hybrid_mesh)
         protect_sync_batch_norm(model, self._update_sync_settings())
         aggregate = self._deferred.checkpoint.create_aggregation(self._aggregate_rows, shards.group)
-        shards.replace_reduction(aggregate, self.f, self._mark_unusable, self._note_backward, self._buffer_rule)
+        create_shards = partial(self.monitor.create_fsdp_shards, is_hybrid=shards.hybrid_mesh is not None)
+        f = self._count_outvoted_ranks(shards.group.size())
+        shards.replace_reduction(
+            aggregate, create_shards, f, self._mark_unusable, self._note_backward, self._buffer_rule
+        )
         self._shards = shards
         self.buffer_agreements = [shards.buffers]
         self._add_checks(shards, model)
@@ -282,7 +300,7 @@ class RobustReducer(deprecated.RobustReducer):
 
     def _update_sync_settings(self) -> SyncSettings:
         settings = self._sync_settings = self._sync_settings or SyncSettings()
-        settings.f = self.f or 0
+        settings.f = 0 if self._auto is not None and self._auto.has_two_ranks else self.f or 0
         settings.min_local_batch_size = choose_min_local_batch_size(self.aggregator)
         was_excluded = self._deferred.checkpoint.is_rank_excluded(dist.get_rank(), dist.get_world_size())
         settings.is_excluded = was_excluded or self.monitor.is_left_out()
@@ -308,6 +326,12 @@ class RobustReducer(deprecated.RobustReducer):
         if self.f is not None:
             return self.f
         return max(0, math.ceil((self.aggregator.bounds(n, 0, None).breakdown or 0) * n) - 1)
+
+    def _count_outvoted_ranks(self, n: int) -> int:
+        """Return the f for buffers, metrics and other values that need a majority. Two ranks have none."""
+        if n == 2 and keeps_rank_history(self.aggregator):
+            return 0
+        return self.withstands(n)
 
     def on_after_setup(self, fabric: Any, module: Any) -> None:
         """Attach to a model that Fabric has set up."""
@@ -337,7 +361,9 @@ class RobustReducer(deprecated.RobustReducer):
 
     def _make_gradient_buffer(self, group: dist.ProcessGroup) -> GradientBuffer:
         callbacks = self._aggregate_rows, self._record_audit, self._mark_unusable
-        return GradientBuffer(self.aggregator, *callbacks, self.trust, self._by_layer, group)
+        return GradientBuffer(
+            self.aggregator, *callbacks, self.trust, self._by_layer, group, self.monitor.create_shards
+        )
 
     def _record_audit(self, audit: StepAudit) -> None:
         self._record.add(audit)
@@ -386,6 +412,8 @@ class RobustReducer(deprecated.RobustReducer):
             return
         if model not in self._active_models:
             self._active_models.append(model)
+        if not torch_internals.is_in_backward():  # the strategy calls `_end_backward` then
+            return
         # Queued from a callback, it runs after those by which DDP and FSDP write the gradients.
         torch_internals.call_after_backward(partial(torch_internals.call_after_backward, self._end_backward))
 
@@ -454,6 +482,12 @@ class RobustReducer(deprecated.RobustReducer):
         absent = self.monitor.excluded_rows.union(absent)
         sample = self.monitor.start_sample(rows)  # it reaches the host while the aggregation waits for the device
         result = aggregate_round(self.aggregator, rows, absent=absent, f=self.f, audit=audit, extras=extras)
+        if result.n == result.votes == 1 and keeps_rank_history(self.aggregator):
+            # One of two ranks has had its accident. A vote of zero would clip the other one to nothing.
+            result = aggregate_round(
+                self.aggregator.shrunk(1), rows, absent=result.rejected, audit=audit, extras=extras
+            )
+            result = replace(result, operator=str(self.aggregator))
         self.monitor.note_aggregation(sample, result)
         return result
 
@@ -553,7 +587,7 @@ class RobustReducer(deprecated.RobustReducer):
         and another aggregator ignores it.
         """
         if self._auto is not None:
-            self._take_stored_choice(self._auto.read_state(state))
+            self._take_choice(self._auto.read_state(state))
         self._deferred.checkpoint.load_state_dict(state, self.aggregator)
         if self._is_attached():
             self._update_sync_settings()
@@ -561,21 +595,39 @@ class RobustReducer(deprecated.RobustReducer):
     def _is_attached(self) -> bool:
         return self._sync_settings is not None and dist.is_initialized()
 
-    def _take_stored_choice(self, stored: AutoChoice) -> None:
-        """Let "auto" take the rule of a checkpoint, also after `attach`: all its rules run in the same ways."""
-        aggregator = resolve_aggregator(stored.expand(), stored.f)
-        self._auto = stored
-        if aggregator != self.aggregator:
+    def _take_choice(self, choice: AutoChoice) -> None:
+        """Let "auto" take another rule or mode, also after `attach`: all its rules run in the same ways."""
+        assert self._auto is not None
+        has_other_rule = choice.rule != self._auto.rule
+        aggregator = choice.create_aggregator()
+        self._auto = choice
+        if aggregator == self.aggregator:
+            return
+        if has_other_rule:
             self._deferred.clear_buffers()
             self._set_aggregator(aggregator)
             self.monitor.set_aggregator(aggregator)
-            if self._is_attached() and dist.get_rank() == 0:
-                stored.log_choice(aggregator)
+        self.aggregator = self.monitor.aggregator = aggregator  # both modes share their state
+        if self._logged_choice and self._is_attached():
+            self._log_choice()
+
+    def _log_choice(self) -> None:
+        """Log the rule of "auto" and its mode, unless the log has them."""
+        line = "" if self._auto is None else self._auto.describe_rule_and_mode(self.aggregator)
+        if line != self._logged_choice and dist.get_rank() == 0:
+            log_choice(line)
+        self._logged_choice = line
 
     def _run_trial(self, group: dist.ProcessGroup, device: torch.device) -> None:
-        """Try the aggregator once, so that an unfit one raises now, and note the keys of its state."""
+        """Fit the aggregator to a group and try it, so that an unfit one raises now. Note the keys of its state."""
+        if self._auto is not None:
+            sizes = [group.size(), *(replica.group.size() for replica in self._replicas)]
+            self._take_choice(replace(self._auto, has_two_ranks=2 in sizes))
+        self.f = self.withstands(group.size())
         result = run_trial(self.aggregator, self._aggregate_rows, self.trust, self._by_layer, group, device)
         self._state_keys = list_other_state_keys(self.aggregator, result.state)
+        if self.fault_log.trainer is None:  # else the mode depends on loaders that come later
+            self._log_choice()
 
 
 def _is_deferred(model: Replica | ShardReducer) -> TypeGuard[Replica]:

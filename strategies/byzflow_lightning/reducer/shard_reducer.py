@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -20,12 +21,7 @@ from byzflow.common import torch_internals
 from byzflow.errors import RowsError, SpecError
 from byzflow_lightning.reducer.buffers import BufferAgreement, BufferRule
 from byzflow_lightning.reducer.checks import check_all_parameters_reduced
-from byzflow_lightning.reducer.collectives import (
-    all_gather_rows,
-    gather_on_host,
-    make_sharded_rows,
-    round_up_to_multiple,
-)
+from byzflow_lightning.reducer.collectives import Shards, all_gather_rows, gather_on_host, round_up_to_multiple
 from byzflow_lightning.reducer.fsdp import find_fsdp_modules, get_compute_device, get_device_mesh
 from byzflow_lightning.reducer.rank_history import BackwardAggregation
 from byzflow_lightning.reducer.step_audit import StepAudit
@@ -67,6 +63,7 @@ class ShardReducer:
     def replace_reduction(
         self,
         aggregate: BackwardAggregation,
+        create_shards: Callable[[dist.ProcessGroup], Shards],
         f: int,
         mark_unusable: Callable[[Tensor], None],
         on_backward: Callable[[ShardReducer, bool], None],
@@ -74,6 +71,7 @@ class ShardReducer:
     ) -> None:
         """Replace FSDP's reduction. `on_backward` runs before each module is reduced. Every rank must call this."""
         self.aggregate = aggregate
+        self._create_shards = create_shards
         self._mark_unusable, self._on_backward = mark_unusable, on_backward
         is_shared = f > 0  # FSDP leaves each rank its own buffers
         self.buffers = BufferAgreement(self.model, f, self.group, is_shared, rule=buffer_rule)
@@ -100,13 +98,17 @@ class ShardReducer:
         self._mark_unusable(input_tensor)
         received = torch.empty_like(input_tensor)
         dist.all_to_all_single(received, input_tensor, group=group)
+        index = len(self._results)
+        state = self.aggregate.load_state(index)
+        aggregate = partial(self.aggregate, index=index)
         try:
-            result = self.aggregate(make_sharded_rows(received.view(n, -1).unbind(), group), len(self._results))
+            result = self._create_shards(group).aggregate(aggregate, received.view(n, -1).unbind(), [input_tensor])
             output_tensor.copy_(result.value)
             if op == dist.ReduceOp.SUM:  # FSDP divides by the number of ranks itself
                 output_tensor *= n
         except RowsError:
             result = None
+            self.aggregate.states[index] = state
             output_tensor.zero_()
         self._results.append(result)
         self._seconds += time.perf_counter() - start

@@ -7,6 +7,9 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any
 
+import numpy as np
+from numpy.typing import NDArray
+
 from byzflow import Aggregation, Operator
 from byzflow.common.old_pickles import make_setstate
 
@@ -14,6 +17,7 @@ MIN_IGNORED_SHARE = 0.9  # of steps with weight 0, from which a rank is reported
 MIN_WEIGHED_STEPS = 10  # before a rank is reported
 MAX_LISTED_RANKS = 8
 MIN_RELATIVE_WEIGHT = 0.01  # of an equal share: a smaller weight counts as 0
+MAX_CLIPPED_WEIGHT = 0.5  # of the largest weight: a gradient with less counts as clipped
 
 
 @dataclass(frozen=True)
@@ -119,11 +123,18 @@ class Record:
     def line(self, f: int) -> str:
         """Return a summary by rank, or "" if there is nothing to report."""
         parts = [f"rank {r} had weight 0 in {share:.0%} of the steps" for r, share in self.suspects(f).items()]
-        parts += [f"rank {r} was rejected in {k} of {self.steps} steps" for r, k in sorted(self.rejected.items())]
+        rejected = {rank: count for rank, count in sorted(self.rejected.items()) if count > self.skipped}
+        parts += [f"rank {rank} was rejected in {count} of {self.steps} steps" for rank, count in rejected.items()]
         parts += [f"{self.skipped} steps changed nothing"] if self.skipped else []
         return "; ".join(parts)
 
     __setstate__ = make_setstate()
+
+
+def mark_clipped(weights: NDArray[np.float64]) -> NDArray[np.bool_]:
+    """Return which gradients of a mean were clipped. Excluded and rejected ones have no weight at all."""
+    is_clipped: NDArray[np.bool_] = (weights > 0) & (weights < MAX_CLIPPED_WEIGHT * weights.max())
+    return is_clipped
 
 
 def count_memory_steps(aggregator: Operator) -> int:

@@ -22,7 +22,7 @@ from byzflow.poisoning import LocalAttack
 from byzflow_lightning import batches
 from byzflow_lightning.ddp.hooks import restore_attribute, set_attribute
 from byzflow_lightning.packages import Callback
-from byzflow_lightning.reducer.auto_choice import AutoChoice
+from byzflow_lightning.reducer.auto_choice import AutoChoice, log_choice
 from byzflow_lightning.virtual_workers import checks, worker_step
 from byzflow_lightning.virtual_workers.attack_step import AttackStep
 from byzflow_lightning.virtual_workers.backdoor import Trigger
@@ -190,7 +190,7 @@ class VirtualWorkers(Callback):
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         if self._auto is not None and trainer.is_global_zero:
-            self._auto.log_choice(self.aggregator)
+            log_choice(self._auto.describe_rule(self.aggregator))
         if self.split is batches.split:
             checks.check_batch_size(trainer.train_dataloader, self.n)
         if self.aggregator.needs_matrices or self.server_loss is not None:

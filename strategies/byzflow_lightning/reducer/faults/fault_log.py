@@ -17,11 +17,12 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from byzflow.common.fault_file import EXCLUDED, RARE_SAMPLE, RETURNED, Fault, append_fault
+from byzflow.common.fault_file import DIFFERS, EXCLUDED, RARE_SAMPLE, RETURNED, Fault, append_fault
+from byzflow.common.name_lists import join_names
 from byzflow.errors import ByzflowError, SpecError, format_error, sanitize_line
 from byzflow.verdicts.ranks import judge_faults, name_rank
 from byzflow.verdicts.rounds import MAX_LOW_SHARE, Round
-from byzflow.verdicts.verdict import ADVICE, LOW_SHARE, REJECTED, SUSPECT, Finding, Verdict
+from byzflow.verdicts.verdict import ADVICE, LOW_SHARE, MAX_NAMES, REJECTED, SUSPECT, Finding, Verdict
 from byzflow_lightning.reducer.collectives import gather_on_host
 from byzflow_lightning.reducer.faults.lasting_error import RESTART, is_group_error, is_lasting_error
 from byzflow_lightning.reducer.faults.step_counter import StepCounter
@@ -33,6 +34,7 @@ FILE_NAME = "faults.jsonl"
 MAX_NAME_BYTES = 64  # of a host or a device
 MAX_TEXT_CHARS = 400  # of evidence or advice, which may quote another rank
 QUIET_STEPS = 200  # after which a fault is reported as a new one
+NO_GRADIENT = "no rank had a usable gradient"
 CHECK_DEVICE = "if this repeats, test or replace the device"
 
 
@@ -51,6 +53,8 @@ class FaultLog:
     _suspects: Mapping[int, int] = {}  # rank -> the step of its last fault
     _resumed_step: int | None = None  # that of the first backward pass
     _earlier_record: Record | None = None  # of the trainings before this one
+    _clipped_steps: Mapping[int, int] = {}  # by rank
+    _skip_reasons: frozenset[str] = frozenset()
     _ending = ""  # the error that ended this training
     _spawned_verdict: Verdict | None = None  # in a process that only spawns the ranks
 
@@ -142,7 +146,7 @@ class FaultLog:
         self._counts[rank, kind] += 1
         if kind == RETURNED:
             self._suspects = {other: last for other, last in self._suspects.items() if other != rank}
-        elif kind != RARE_SAMPLE:
+        elif kind not in (RARE_SAMPLE, DIFFERS):
             self._suspects = {**self._suspects, rank: step}
         if repeats.bit_count() != 1 and kind not in (EXCLUDED, RETURNED):
             return
@@ -188,11 +192,24 @@ def keep_suspect(fault_log: FaultLog, rank: int) -> None:
         fault_log._suspects = {**fault_log._suspects, rank: fault_log.step}
 
 
+def count_clipped(fault_log: FaultLog, ranks: Collection[int] = ()) -> int:
+    """Count a clipped gradient of each of these global ranks, and return the number of all clipped gradients."""
+    if ranks:
+        fault_log._clipped_steps = Counter(fault_log._clipped_steps) + Counter(ranks)
+    return sum(fault_log._clipped_steps.values())
+
+
+def note_skipped_step(fault_log: FaultLog, reason: str) -> None:
+    fault_log._skip_reasons |= {reason or NO_GRADIENT}
+
+
 def begin_training(fault_log: FaultLog, record: Record | None = None) -> None:
     """Let the verdict forget earlier trainings, such as other folds. `record` has their steps."""
     fault_log._faults = ()
     fault_log._suspects = {}
     fault_log._episodes = {}
+    fault_log._clipped_steps = {}
+    fault_log._skip_reasons = frozenset()
     fault_log._resumed_step = None
     fault_log._earlier_record = deepcopy(record)
     fault_log._ending = ""
@@ -239,6 +256,7 @@ def judge_ranks(
     is_compared: bool = True,
     excluded: Collection[int] = (),
     jumps: Mapping[int, str] | None = None,
+    min_compared_ranks: int = 3,
 ) -> Verdict | None:
     """Return the verdict of the faults and of a record; None before a step, and on a rank that does not write.
 
@@ -267,10 +285,15 @@ def judge_ranks(
             advice = f"Next, for rank {rank}: look for a rare sample in its data; {CHECK_DEVICE}."
     training = {}
     if record.skipped:
-        training["idle"] = f"The model did not change in {record.skipped} steps: no rank had a usable gradient."
+        reasons = ", or ".join(sorted(fault_log._skip_reasons)) or NO_GRADIENT
+        noun = "step" if record.skipped == 1 else "steps"
+        training["idle"] = f"The model did not change in {record.skipped} {noun}: {reasons}."
+    if fault_log._clipped_steps:
+        counts = [f"{count} on rank {rank}" for rank, count in Counter(fault_log._clipped_steps).most_common()]
+        training["clipped"] = f"Gradients that were clipped to less than half: {join_names(counts, MAX_NAMES)}."
     if fault_log._ending:
         training["ended early"] = fault_log._ending
-    is_compared = is_compared and len(fault_log._places) >= 3
+    is_compared = is_compared and len(fault_log._places) >= min_compared_ranks
     start, n = fault_log._resumed_step or 0, len(fault_log._places.keys() - excluded)
     verdict = Verdict(start + 1, start + record.steps, n, tuple(findings), is_compared, unit="step")
     verdict = replace(verdict, advice=advice, training=training)

@@ -85,7 +85,7 @@ class Streaks:
             counts = history[-window:].sum(0)
             for rank in list_ranks(flags & (counts >= MIN_STREAK_SHARE * window)):
                 chance = max(float(counts.mean()) / window, 1 / len(flags))
-                if _compute_binomial_tail(int(counts[rank]), window, round(chance, 2)) < MAX_STREAK_PROBABILITY:
+                if compute_binomial_tail(int(counts[rank]), window, round(chance, 2)) < MAX_STREAK_PROBABILITY:
                     streaks.setdefault(rank, f"{counts[rank]} of the last {window}")
         return streaks
 
@@ -349,6 +349,6 @@ def _normalize_rows(rows: FloatArray, min_norm: float = 0.0) -> FloatArray:
 
 
 @cache
-def _compute_binomial_tail(count: int, total: int, chance: float) -> float:
+def compute_binomial_tail(count: int, total: int, chance: float) -> float:
     """Return the probability of at least `count` hits in `total` trials, each with this chance."""
     return sum(math.comb(total, k) * chance**k * (1 - chance) ** (total - k) for k in range(count, total + 1))

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
-from functools import lru_cache
+from collections.abc import Container, Iterable, Mapping
+from functools import lru_cache, partial
 from logging import getLogger
 from numbers import Integral
 from typing import Any
@@ -16,13 +16,19 @@ from torch import Tensor, nn
 
 from byzflow import Aggregation, Operator
 from byzflow.aggregation.participation import LogBackoff
-from byzflow.common.fault_file import RARE_SAMPLE
 from byzflow.errors import SpecError
 from byzflow.rows import Rows
 from byzflow_lightning.reducer.buffers import BufferAgreement
-from byzflow_lightning.reducer.collectives import gather_on_first_host, gather_on_host
-from byzflow_lightning.reducer.faults.exclusions import ExclusionLog, HistoryEvidence
-from byzflow_lightning.reducer.faults.fault_log import FaultLog, gather_texts, list_global_ranks
+from byzflow_lightning.reducer.collectives import Shards, gather_on_first_host, gather_on_host
+from byzflow_lightning.reducer.faults.exclusions import ClippingLog, ExclusionLog, HistoryEvidence
+from byzflow_lightning.reducer.faults.fault_log import (
+    FaultLog,
+    count_clipped,
+    gather_texts,
+    keep_suspect,
+    list_global_ranks,
+    note_skipped_step,
+)
 from byzflow_lightning.reducer.faults.rank_statistics import (
     Finding,
     FloatArray,
@@ -37,7 +43,8 @@ from byzflow_lightning.reducer.faults.rank_statistics import (
 )
 from byzflow_lightning.reducer.fsdp import get_compute_device
 from byzflow_lightning.reducer.host.copies import HostCopy
-from byzflow_lightning.reducer.rank_history import keeps_rank_history
+from byzflow_lightning.reducer.rank_history import keeps_rank_history, list_excluded_rows
+from byzflow_lightning.reducer.shard_check import CheckedShards
 from byzflow_lightning.reducer.step_audit import StepAudit, count_memory_steps
 
 log = getLogger("byzflow_lightning")
@@ -47,6 +54,9 @@ MIN_VARIANCE_SHARE = 0.25  # of a squared distance; the estimate of one step may
 NONFINITE = "NaN"
 NO_BATCH = ""
 CHECK_ERROR = "check this rank's batch and memory; the other ranks train on"
+# Reasons to skip a step although some ranks have a usable gradient
+OVERFLOW = "an overflow lowered the loss scale"
+WRONG_SHARD = "a rank aggregated its shard wrongly"
 RARE_SAMPLES_RULE = "auto"
 MIN_LONG_RATIO = 4.0  # of a long gradient, to the median
 MAX_CUT_WEIGHT = 0.5  # of an equal share; a long gradient with less was cut
@@ -132,14 +142,6 @@ def find_faults(statistics: RankStatistics, audit: StepAudit, table: Tensor) -> 
     return keep_first_findings(findings)
 
 
-def find_jumps(statistics: RankStatistics, audit: StepAudit, distances: FloatArray) -> list[Finding]:
-    """Return the findings on single huge gradients, which `monitored_mean` suppresses without an exclusion."""
-    is_usable = np.isfinite(distances)
-    sizes = _remove_error_of_mean(np.where(is_usable, distances, 0), np.array(audit.weights))
-    findings = statistics.add_sizes(np.where(is_usable, sizes, np.nan), "deviation")
-    return [finding for finding in findings if finding.kind in ("jump", RARE_SAMPLE)]
-
-
 def _remove_error_of_mean(distances: FloatArray, weights: FloatArray) -> FloatArray:
     """Return how far each gradient is from the true one, if the aggregate is a plain mean. Else return the distances.
 
@@ -210,10 +212,15 @@ class ReductionMonitor:
     ----------
     excluded_rows : the places of `exclude_ranks` among the gradients that this rank aggregates.
     cause : why this rank's next gradient is not usable, if the caller knows it: NONFINITE, or an error's text.
+    skip_reason : why this reduction is skipped although some gradients are usable, or "".
     """
 
     _histories: HistoryEvidence | None = None
     source: object = None  # the model or buffer whose gradient was reduced, until `end_reduction`
+    skip_reason = ""
+    last_skip_reason = ""  # that of the last reduction that has ended
+    _excluded_devices: frozenset[int] = frozenset()  # global ranks
+    _faulty_owners: Mapping[tuple[int, ...], frozenset[int]] = {}  # global ranks, by the ranks of a group
 
     def __init__(self, fault_log: FaultLog, exclude_ranks: Iterable[int], audit: bool) -> None:
         ranks = list(exclude_ranks) if isinstance(exclude_ranks, Iterable) else [None]
@@ -243,7 +250,8 @@ class ReductionMonitor:
             if 2 * len(self._excluded.intersection(replica)) >= len(replica):
                 limit = f"fewer than half of the {len(replica)} ranks that aggregate together"
                 raise SpecError(f"exclude_ranks must name {limit}, got {sorted(self._excluded)}")
-        self.excluded_rows = frozenset(row for row, rank in enumerate(ranks) if rank in self._excluded)
+        self._ranks = ranks
+        self.excluded_rows = _find_rows(ranks, self._excluded | self._excluded_devices)
         self._fault_log.attach(model, group if hybrid_mesh is None else hybrid_mesh)
         self._device = get_compute_device(model)
         self.set_aggregator(aggregator)
@@ -256,15 +264,62 @@ class ReductionMonitor:
             log.warning("exclude_ranks: the gradients of ranks %s do not count", sorted(self._excluded))
 
     def set_aggregator(self, aggregator: Operator) -> None:
+        self.aggregator = aggregator
         self._statistics = {}
+        self._clippings: dict[tuple[tuple[int, ...], int], ClippingLog] = {}  # by the ranks of a group, and the source
         self._memory_steps = count_memory_steps(aggregator)
         self._cuts = dict[tuple[int, ...], CutHistory]()  # by the ranks of a group, until its warning
-        self._histories = HistoryEvidence() if keeps_rank_history(aggregator) else None
+        self._histories = HistoryEvidence(aggregator.declared) if keeps_rank_history(aggregator) else None
         self._exclusions = ExclusionLog(self._fault_log, self._excluded)
+
+    def exclude_device(self, rank: int) -> bool:
+        """Ignore a global rank's gradients for the rest of the run, and give it no shard. Every rank must call this.
+
+        Returns False, and does nothing, unless the aggregator is `monitored_mean` and fewer than f ranks are excluded.
+        """
+        excluded = self._excluded | self._excluded_devices | {rank}
+        if self._histories is None or len(excluded) > self.aggregator.declared:
+            return False
+        self._excluded_devices |= {rank}
+        self.excluded_rows = _find_rows(self._ranks, excluded)
+        return True
+
+    def create_shards(self, group: dist.ProcessGroup, state: Mapping[str, Any]) -> Shards:
+        """Return the shards of the next aggregation with this state. Ranks that are known to be faulty own none."""
+        ranks = tuple(list_global_ranks(group))
+        absent = _find_rows(ranks, self._excluded | self._excluded_devices)
+        if self._histories is None:
+            return Shards(group, absent)
+        excluded = absent | _find_rows(ranks, self._faulty_owners.get(ranks, frozenset()))
+        with_outliers = excluded.union(list_excluded_rows(state))
+        if len(with_outliers) < len(ranks):
+            excluded = with_outliers
+        if not self._should_audit:
+            return Shards(group, excluded)
+        return CheckedShards(group, excluded, absent, partial(self._report_owner, ranks, True))
+
+    def create_fsdp_shards(self, group: dist.ProcessGroup, is_hybrid: bool) -> Shards:
+        """Return the shards of FSDP, in which each rank has a part of the model."""
+        if self._histories is None or not self._should_audit or is_hybrid:  # other replicas would not learn of a fault
+            return Shards(group)
+        ranks = tuple(list_global_ranks(group))
+        return CheckedShards(group, (), self.excluded_rows, partial(self._report_owner, ranks, False))
+
+    def _report_owner(self, ranks: tuple[int, ...], may_move_shard: bool, row: int, evidence: str) -> None:
+        """Report a rank that has aggregated its shard wrongly. Up to f such ranks lose their shards."""
+        self.skip_reason = WRONG_SHARD
+        faulty = self._faulty_owners.get(ranks, frozenset()) | {ranks[row]}
+        has_other_owner = bool(set(ranks) - faulty - self._excluded - self._excluded_devices)
+        outcome = "The step was skipped"
+        if may_move_shard and has_other_owner and len(faulty) <= self.aggregator.declared:
+            self._faulty_owners = {**self._faulty_owners, ranks: faulty}
+            outcome += ", and the other ranks now aggregate its shard"
+        self._fault_log.report(ranks[row], "shard", f"{evidence}. {outcome}", "test or replace the device")
 
     def is_left_out(self) -> bool:
         """Return whether this rank's next gradient is not expected to count."""
-        return dist.get_rank() in self._excluded | self._exclusions.ranks or self._rejected_steps > 1
+        excluded = self._excluded | self._excluded_devices | self._exclusions.ranks
+        return dist.get_rank() in excluded or self._rejected_steps > 1
 
     def start_sample(self, rows: Any) -> HostCopy | None:
         """Begin to copy some coordinates of the rows, for `note_aggregation`; None if their group has no audit."""
@@ -294,11 +349,17 @@ class ReductionMonitor:
         if not cause:  # it matters only if this rank is rejected: a gradient offered as usable then had NaN or Inf
             cause = NONFINITE if is_usable else NO_BATCH
         causes = {}
-        rejected = [row for row in audit.rejected if ranks[row] not in self._excluded]
+        self.last_skip_reason = self.skip_reason
+        self.skip_reason = ""
+        if audit.skipped:
+            note_skipped_step(self._fault_log, self.last_skip_reason)
+        for rank in self._excluded_devices:
+            keep_suspect(self._fault_log, rank)
+        rejected = [row for row in audit.rejected if ranks[row] not in self._excluded | self._excluded_devices]
         if rejected and not audit.skipped:
             claims = gather_texts([cause], MAX_CAUSE_BYTES, group, self._device)
             causes = {row: claims[row][0] for row in rejected}
-        elif audit.skipped and loss_scale <= 1:
+        elif audit.skipped and loss_scale <= 1 and not self.last_skip_reason:
             self._log_without_fault(audit.line())
         findings = self._explain_rejections(ranks, causes, loss_scale)
         is_rejected = ranks.index(dist.get_rank()) in causes
@@ -319,7 +380,7 @@ class ReductionMonitor:
         return findings
 
     def _judge_histories(self, ranks: tuple[int, ...], audit: StepAudit, group: Any, source: object) -> list[Finding]:
-        """Report exclusions, also without an audit. Return the jumps of the other ranks."""
+        """Report exclusions, also without an audit. Return the findings on ranks that are not excluded."""
         assert self._histories is not None
         if hasattr(group, "mesh"):
             table = self._join_replicas(self._histories.pop_table(group.size(1)), group)
@@ -328,10 +389,17 @@ class ReductionMonitor:
         if audit.skipped:
             return []
         self._exclusions.report_changes(source, ranks, table)
-        if not (audit.weights and self._fault_log.is_writer):
+        if not self._fault_log.is_writer:
             return []
-        jumps = find_jumps(self._statistics[ranks], audit, table.numpy()[:, 0])
-        return [jump for jump in jumps if ranks[jump.rank] not in self._exclusions.ranks]
+        key = ranks, id(source)
+        if key not in self._clippings:
+            self._clippings[key] = ClippingLog(len(ranks), max(1, self.aggregator.declared))
+        clipped_rows, findings = self._clippings[key].add_step(table)
+        count_clipped(self._fault_log, [ranks[row] for row in clipped_rows])
+        if not getattr(self.aggregator, "exchangeable", True):
+            findings += self._clippings[key].find_differing_ranks(ranks, table)
+        ignored = self._exclusions.ranks | self._excluded | self._excluded_devices
+        return [finding for finding in findings if ranks[finding.rank] not in ignored]
 
     def _warn_of_cuts(self, ranks: tuple[int, ...], table: Tensor, audit: StepAudit) -> None:
         """Warn once for each group if the aggregator keeps cutting the gradients of rare samples."""
@@ -395,6 +463,11 @@ class ReductionMonitor:
         """Log an event that blames no single rank, such as the end of its data, or NaN on most ranks."""
         if self._fault_log.is_writer and self._log_backoff.should_log(line):
             log.warning("step %d: %s", self._fault_log.step, line)
+
+
+def _find_rows(ranks: Iterable[int], selected: Container[int]) -> frozenset[int]:
+    """Return the places of some global ranks in their group."""
+    return frozenset(row for row, rank in enumerate(ranks) if rank in selected)
 
 
 def _is_rank(value: Any) -> bool:
