@@ -92,6 +92,7 @@ class Device(TorchDispatchMode):
             result.copy_(torch.addcmul(result, result, noise, value=torch.finfo(result.dtype).eps))
         fault = self.fault
         is_backward = torch._C._current_autograd_node() is not None
-        if fault and operator in fault.operators and is_backward == fault.is_backward and result.numel() >= MIN_SIZE:
-            if self._draw.random() < fault.share:
-                fault.change(result.as_strided([result.numel()], [1]), self._draw)
+        if fault is None or operator not in fault.operators or is_backward != fault.is_backward:
+            return
+        if result.numel() >= MIN_SIZE and self._draw.random() < fault.share:
+            fault.change(result.as_strided([result.numel()], [1]), self._draw)

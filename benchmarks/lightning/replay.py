@@ -1,9 +1,9 @@
 """Replays on real ranks with gloo: faults found, false alarms, and overhead.
 
-    python -m benchmarks.lightning.replay faults
-    python -m benchmarks.lightning.replay healthy --pretrained sentence-transformers/all-MiniLM-L6-v2
-    python -m benchmarks.lightning.replay overhead --json FILE
-    python -m benchmarks.lightning.replay memory
+python -m benchmarks.lightning.replay faults
+python -m benchmarks.lightning.replay healthy --pretrained sentence-transformers/all-MiniLM-L6-v2
+python -m benchmarks.lightning.replay overhead --json FILE
+python -m benchmarks.lightning.replay memory
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ from byzflow_lightning import RobustReducer
 
 CLASSES = 10
 FAULT_START, FAULT_STEPS, FAULT_REPLAY_EVERY = 15, 100, 10
+RANKS = {"faults": 4, "healthy": 2, "overhead": 3, "memory": 3}  # of two, one difference is an alarm without a vote
 M_MMAP_THRESHOLD = -3  # of mallopt
 Row = dict[str, Any]
 
@@ -137,7 +138,7 @@ class Training:
 
 
 def measure_faults(arguments: argparse.Namespace) -> list[Row]:
-    """All ranks round at random beside the replays. A delay counts the faulty steps until the verdict names the rank."""
+    """All ranks round at random beside the replays. A delay counts faulty steps until the verdict names the rank."""
     rows = []
     for index, (name, fault) in enumerate(FAULTS.items()):
         faulty = index % dist.get_world_size()
@@ -163,7 +164,7 @@ def measure_faults(arguments: argparse.Namespace) -> list[Row]:
 
 
 def measure_healthy(arguments: argparse.Namespace) -> list[Row]:
-    """Each case replays in every step. Its last three numbers are replays with exact, random, and one rank's rounding."""
+    """Each case replays in every step. Its three numbers are steps with exact, random, and one rank's rounding."""
     cases: dict[str, Any] = {
         "CNN with BatchNorm and dropout": (Cnn, {}, 100, 200, 150),
         "CNN, bfloat16": (Cnn, {"is_bfloat16": True}, 50, 200, 150),
@@ -262,7 +263,7 @@ def main() -> None:
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     torch.optim.SGD(nn.Linear(1, 1).parameters()).step()  # imports what each rank would
-    ranks = 4 if arguments.study == "faults" else 3
+    ranks = RANKS[arguments.study]
     with tempfile.TemporaryDirectory() as folder:
         mp.start_processes(run_rank, (ranks, arguments, folder), ranks, start_method="fork")
         text = Path(folder, "rows.json").read_text()

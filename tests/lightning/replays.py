@@ -37,6 +37,8 @@ from tests.lightning.run import device, fit, half, rank, shared_folder, world
 
 WIDTH = 16
 LASTING = Fault(PRODUCTS, False, negate_lane)
+LASTING_FAULTS = {name: fault for name, fault in FAULTS.items() if fault.share == 1}
+LASTING_FAULTS["NaN"] = Fault(PRODUCTS, True, write_nan)
 CALLS: list[int] = []
 Pair = namedtuple("Pair", "x scale")
 
@@ -185,6 +187,44 @@ class Communicates(Net):
         return super().forward(x - mean)
 
 
+class Waits(Net):
+    """It communicates by objects, which no tensor shows."""
+
+    def forward(self, x):
+        dist.barrier()
+        dist.all_gather_object([None] * world(), len(x))
+        return super().forward(x)
+
+
+class FailsOnOneRank(Net):
+    """As for lack of memory, in the middle of rank 1's replay."""
+
+    def forward(self, x):
+        x = self.first(x)
+        if rank() == 1 and not self.first._forward_hooks.keys().isdisjoint(self.first._forward_hooks_always_called):
+            raise torch.OutOfMemoryError("no memory")
+        return self.rest(x)
+
+
+class Routes(nn.Module):
+    """Nearly equal scores choose the experts, so rounding changes the result by any amount."""
+
+    def __init__(self):
+        super().__init__()
+        self.router, self.experts = nn.Linear(WIDTH, 2).requires_grad_(False), nn.Linear(WIDTH, 2 * WIDTH)
+        self.router.weight[1], self.router.bias[1] = self.router.weight[0], self.router.bias[0]
+        self.head = nn.Linear(WIDTH, WIDTH)
+
+    def forward(self, x):
+        first, second = self.experts(x).chunk(2, 1)
+        return self.head(torch.where(self.router(x).argmax(1, keepdim=True) == 0, first, second))
+
+
+class MakesTensors(Net):
+    def forward(self, x):
+        return super().forward(x @ torch.eye(WIDTH))
+
+
 class Checkpointed(Net):
     def __init__(self, is_reentrant):
         super().__init__()
@@ -228,9 +268,8 @@ class Nested(Net):
 
 def call_nested(model, x):
     options = {"dtype": torch.float32, "activation": torch.tanh, "order": np.arange(len(x)), 3: None}
-    return model(Sample(list(x), f"of rank {rank()}"), pair=Pair(x.T.contiguous().T, rank() + 1), options=options)[
-        "result"
-    ][0]
+    output = model(Sample(list(x), f"of rank {rank()}"), pair=Pair(x.T.contiguous().T, rank() + 1), options=options)
+    return output["result"][0]
 
 
 # Loops of the user's own
@@ -271,6 +310,8 @@ LOOPS = {
     "LSTM and spectral norm": (Recurrent, {}),
     "iterator": (HasIterator, {}),
     "collective": (Communicates, {}),
+    "barrier": (Waits, {}),
+    "error on one rank": (FailsOnOneRank, {}),
     "one rank's program differs": (OneRankDiffers, {}),
 }
 
@@ -304,23 +345,25 @@ def train_with_fault(tool, fault, faulty_rank, steps, rounds=False, start=2, **o
     return seen | {"suspects": verdict and verdict.suspects, "replays": count_replays(tool)}
 
 
-def faults():
-    lasting = {name: fault for name, fault in FAULTS.items() if fault.share == 1}
-    lasting["NaN"] = Fault(PRODUCTS, True, write_nan)
+def faults(names=LASTING_FAULTS):
     found = {}
-    for k, (name, fault) in enumerate(lasting.items()):
+    for name in names:
+        k = list(LASTING_FAULTS).index(name)
         tool = RankWatch(replay_every=1) if k % 2 else RobustReducer("mean", replay_every=1)
-        found[name] = train_with_fault(tool, fault, k % world(), 2, rounds=k < 3, start=1) | {"rank": k % world()}
+        found[name] = train_with_fault(tool, LASTING_FAULTS[name], k % world(), 2, rounds=k < 3, start=1)
+        found[name]["rank"] = k % world()
     return found
 
 
-def rounding():
+def rounding(names=("routing", "float32", "bfloat16", "float32, one rank", "bfloat16, one rank")):
     found = {}
-    for name, options in {"float32": {}, "bfloat16": {"call": call_in_bfloat16}}.items():
-        found[name] = train_with_fault(RobustReducer("mean", replay_every=1), None, 0, 4, rounds=True, **options)
-        with observe() as seen, Device(0, rounds=True) if rank() == 1 else nullcontext():
-            train_loop(Mixed, tool := RobustReducer("mean", replay_every=1), 4, **options)
-        found[f"{name}, one rank"] = seen | {"replays": count_replays(tool)}
+    for name in names:
+        options = {"call": call_in_bfloat16} if "bfloat16" in name else {}
+        rounds = rank() == 1 or name in ("float32", "bfloat16")
+        with observe() as seen, Device(rank(), rounds):
+            tool = RobustReducer("mean", replay_every=1)
+            train_loop(Routes if name == "routing" else Mixed, tool, 4, **options)
+        found[name] = seen | {"replays": count_replays(tool)}
     return found
 
 
@@ -354,6 +397,10 @@ def two_ranks():
         name: train_with_fault(RobustReducer("mean", replay_every=1), fault, 0, 3, rounds=fault is None)
         for name, fault in faults.items()
     }
+    reducer = RobustReducer("auto", 1, replay_every=1)
+    found["auto"] = train_with_fault(reducer, faults["unsteady"], 0, 4, start=1) | {"rejected": reducer.audit.rejected}
+    reducer = RobustReducer("auto", 1, replay_every=1)
+    found["auto, lasting"] = train_with_fault(reducer, LASTING, 0, 4, start=1) | {"rejected": reducer.audit.rejected}
     return found | {"RankWatch": train_with_fault(RankWatch(replay_every=1), faults["unsteady"], 1, 3)}
 
 
@@ -454,6 +501,15 @@ class Manual(Module):
             self.optimizers().step()
 
 
+class InBfloat16(Module):
+    def __init__(self):
+        super().__init__(steps=2)
+        self.net = MakesTensors()
+
+    def forward(self, x):
+        return self.layers[0](self.net(x))
+
+
 def train_module(make_module, options, tool):
     seed_all(0)
     module = make_module()
@@ -472,6 +528,7 @@ TRAINERS = {
     "failed steps": (Fails, {}, ROBUST),
     "uneven streams": (Streams, {}, ROBUST),
     "float16": (Module, half, ROBUST),
+    "bf16-true": (InBfloat16, {"precision": "bf16-true"}, ROBUST),
     "manual optimization": (Manual, {"precision": "bf16-mixed"}, ROBUST),
     "RankWatch": (Module, {"accumulate_grad_batches": 2}, RankWatch),
 }
@@ -492,13 +549,13 @@ def resume():
     return (folder / "faults.jsonl").read_text().splitlines() if rank() == 0 else None
 
 
-def compiled(backend="aot_eager"):
-    """Count the compilations in 3 steps and in 9, with a replay in every second one."""
+def compiled(backends=("aot_eager",)):
+    """Count the compilations in 9 steps, with a replay in every second one."""
     graphs = []
 
     def count_graph(graph, inputs):
         graphs.append(graph)
-        return torch._dynamo.lookup_backend(backend)(graph, inputs)
+        return torch._dynamo.lookup_backend(backends[0])(graph, inputs)
 
     compile_ = partial(torch.compile, backend=count_graph)
 
@@ -535,6 +592,9 @@ def compiled(backend="aot_eager"):
 
 def main(arguments):
     silence()
-    found = {name: globals()[name]() for name in arguments[1:]}
+    found = {}
+    for argument in arguments[1:]:  # "loops", or "loops=iterator;collective"
+        name, _, cases = argument.partition("=")
+        found[name] = globals()[name](cases.split(";")) if cases else globals()[name]()
     if rank() == 0:
         Path(arguments[0]).write_text(json.dumps(found, indent=1))

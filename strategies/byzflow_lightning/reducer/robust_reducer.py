@@ -228,7 +228,7 @@ class RobustReducer(deprecated.RobustReducer):
     def __verdict__(self) -> Verdict | None:
         excluded = self.monitor.list_excluded_ranks()
         jumps = list_waiting_jumps(self.monitor)
-        min_ranks = 2 if keeps_rank_history(self.aggregator) else 3
+        min_ranks = 2 if keeps_rank_history(self.aggregator) or has_replays(self) else 3
         return judge_ranks(self.fault_log, self.record, self._should_audit, excluded, jumps, min_ranks)
 
     # Before training

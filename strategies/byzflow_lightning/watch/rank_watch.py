@@ -136,7 +136,7 @@ class RankWatch(Callback):
             check_replayable(model, self._group)
             self._replay_log.fault_log = self.fault_log
         elif n < 3:
-            raise SpecError(f"RankWatch needs 3 ranks or more, got {n}: of two, either may be the faulty one")
+            raise SpecError(f"RankWatch needs 3 ranks or more, got {n}: with two, pass replay_every=100")
         self._ranks, self._width = list_global_ranks(self._group), choose_sketch_width(n)
         self._exchanges, self._scalers = ExchangeQueue(self._ranks, self.fault_log), ScalerWatch()
         self._replica_checks, self._device = [], get_compute_device(model)
@@ -173,7 +173,7 @@ class RankWatch(Callback):
             return None
         self._exchanges.judge(max_pending=0)
         jumps = {self._ranks[row]: evidence for row, evidence in self._exchanges.list_waiting_jumps().items()}
-        return judge_ranks(self.fault_log, Record(steps=self._passes), jumps=jumps)
+        return judge_ranks(self.fault_log, Record(steps=self._passes), jumps=jumps, min_compared_ranks=2)
 
     def on_after_setup(self, fabric: Any, module: Any) -> None:
         """Attach to a model that Fabric has set up, beside the earlier ones."""

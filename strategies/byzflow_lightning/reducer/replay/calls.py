@@ -25,7 +25,8 @@ class Call(msgspec.Struct, array_like=True):
     name: str
     root: Node
     layouts: list[Layout]
-    autocast_dtype: str | None
+    default_dtype: str
+    autocast_dtype: str  # or "None"
     has_gradients: bool
 
 
@@ -153,22 +154,23 @@ class _RecordingForward:
         dtype = None
         if torch.is_autocast_enabled(recorder.device_type):
             dtype = torch.get_autocast_dtype(recorder.device_type)
+        modes = (torch.get_default_dtype(), dtype, torch.is_grad_enabled())
         if torch.compiler.is_compiling():  # anything more would split the graph
-            self._compiled_call = (args, dict(kwargs), dtype, torch.is_grad_enabled())
+            self._compiled_call = (args, dict(kwargs), modes)
         elif self._call is None:
-            self._keep_uncompiled(args, kwargs, dtype, torch.is_grad_enabled())
+            self._keep_uncompiled(args, kwargs, modes)
         recorder.is_in_call = True
         try:
             return self.__wrapped__(*args, **kwargs)
         finally:
             recorder.is_in_call = False
 
-    def _keep_call(self, args: Any, kwargs: Any, autocast_dtype: torch.dtype | None, has_gradients: bool) -> None:
+    def _keep_call(self, args: Any, kwargs: Any, modes: tuple[Any, Any, bool]) -> None:
+        default_dtype, autocast_dtype, has_gradients = modes
         with suppress(Exception):  # the user's objects may raise anything, and the step must go on
             inputs = Inputs((args, kwargs, dict(self._module.named_buffers())))
             layouts = list(map(describe_tensor, inputs.tensors))
-            dtype = None if autocast_dtype is None else str(autocast_dtype)
-            call = Call(self.name, inputs.root, layouts, dtype, has_gradients)
+            call = Call(self.name, inputs.root, layouts, str(default_dtype), str(autocast_dtype), has_gradients)
             self._call = OwnCall(call, list(map(_keep_tensor, inputs.tensors)), inputs.objects)
 
     def pop_call(self) -> OwnCall | None:

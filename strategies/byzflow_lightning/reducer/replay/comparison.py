@@ -23,6 +23,7 @@ MIN_TERMS = 64
 EVEN_AMPLIFICATION = 16  # of input errors of a rounding's size, in a product
 AMPLIFICATION = 100  # of other input errors, which may lie in the few values that matter most
 OTHER_INPUT_ERROR = 0.25  # from here on, an input is another tensor
+UNEXPLAINED_ROUNDINGS = 1000  # an error of an input beyond so many is worth a line in the log
 MIN_VALUE, MAX_NORM = 1e-30, 1e30  # beyond them, the sums of a sketch lose their precision
 
 
@@ -99,7 +100,8 @@ class Record:
         is_judged = self.is_result & (input_errors < OTHER_INPUT_ERROR) & np.isfinite(limits)
         has_overflowed = ~np.isfinite(distances)  # on this rank only, since the limit is finite
         is_far = np.where(has_overflowed, norms < self._max_norms, distances > limits)
-        return Comparison(is_judged & is_far, self.is_result & (input_errors >= OTHER_INPUT_ERROR), errors)
+        max_explained = min(OTHER_INPUT_ERROR, UNEXPLAINED_ROUNDINGS * self._eps.max(initial=0))
+        return Comparison(is_judged & is_far, self.is_result & (input_errors >= max_explained), errors)
 
 
 @np.errstate(all="ignore")

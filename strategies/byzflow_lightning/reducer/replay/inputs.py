@@ -6,6 +6,7 @@ A rank never takes a class or a function from another rank. For those, it uses w
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterator
 from copy import copy
 from enum import Enum
@@ -23,6 +24,7 @@ from byzflow_lightning.reducer.messages import DTYPES
 MAX_DEPTH = 12
 ALIGNMENT_BYTES = 16  # the size of the widest dtype
 NOT_DATA = (nn.Module, Tensor, type, Enum, FunctionType, MethodType, ModuleType, partial)
+SURROGATE = re.compile("[\ud800-\udfff]")  # text with one has no UTF-8
 Size = Annotated[int, msgspec.Meta(ge=0)]
 
 
@@ -97,7 +99,7 @@ class Inputs:
 def _is_plain_value(value: Any) -> bool:
     if type(value) is int:
         return value.bit_length() < 64
-    return value is None or type(value) in (bool, float) or (type(value) is str and value.isprintable())
+    return value is None or type(value) in (bool, float) or (type(value) is str and not SURROGATE.search(value))
 
 
 def _has_tensor(node: Node) -> bool:

@@ -33,7 +33,7 @@ MIN_PERTURBATION = 2e-6  # it must survive the rounding of float32
 PRODUCTS = re.compile(r"(add|badd)?b?mm|(add)?mv|convolution|scaled_dot_product_\w+")
 OTHER_COMPARED = re.compile(
     r"\w*(batch|layer|group|rms)_norm\w*|(log_|safe_)?softmax|add|sub|mul|sum|mean|gelu|silu|tanh|sigmoid|relu"
-    r"|embedding(_dense)?"
+    r"|embedding(_dense)?|div|pow|r?sqrt|exp|var(_mean)?|linalg_vector_norm|(adaptive_)?avg_pool\dd"
 )
 
 
@@ -158,8 +158,9 @@ class OperationTrace(torch_internals.DispatchMode):
         for tensor in written:
             self._save_old_value(operator, tensor)
         inputs = [value for value in arguments.values() if isinstance(value, Tensor)]
-        # With dropout, the mask depends on the kernel.
-        is_compared = kind.is_compared and not arguments.get("dropout_p") and all(map(_is_comparable, inputs))
+        is_compared = kind.is_compared and all(map(_is_comparable, inputs))
+        if arguments.get("dropout_p") or arguments.get("rounding_mode"):  # a mask depends on the kernel
+            is_compared = False
         if is_compared:
             sketches = [self._sketch_input(tensor, kind.has_masks) for tensor in inputs]
             eps = _find_rounding_error(inputs, kind)
@@ -294,9 +295,10 @@ def _select_results(result: Any, kind: _Kind, arguments: dict[str, Any]) -> dict
     is_wanted = arguments.get("output_mask") or arguments.get("grad_input_mask") or [True] * len(results)
     selected = {}
     for index, tensor in enumerate(results):
-        if tensor is not None and is_wanted[index] and _is_dense(tensor):
-            if tensor.is_floating_point() and tensor.numel() >= MIN_RESULT_SIZE:
-                selected[index] = tensor
+        if tensor is None or not is_wanted[index]:
+            continue
+        if _is_dense(tensor) and tensor.is_floating_point() and tensor.numel() >= MIN_RESULT_SIZE:
+            selected[index] = tensor
     return selected
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
@@ -57,7 +58,7 @@ class Replay:
         module = self._model.get_submodule(call.name)
         objects = self._objects.get(call.name, {})
         tensors = unpack_tensors(call.layouts, buffer)
-        autocast_dtype = DTYPES.get(call.autocast_dtype or "")
+        autocast_dtype = DTYPES.get(call.autocast_dtype)
         device_type = buffer.device.type
         with isolate_module(module, objects.values(), self._seed, buffer.device) as leaves, torch.enable_grad():
             for index, layout in enumerate(call.layouts):
@@ -69,12 +70,23 @@ class Replay:
             trace.begin_call(call.name, module, tensors)
             # A cache would keep casts of the stand-ins until the training's own autocast ends.
             autocast = torch.autocast(device_type, autocast_dtype, autocast_dtype is not None, cache_enabled=False)
-            with trace:
+            with _use_default_dtype(DTYPES[call.default_dtype]), trace:
                 with autocast, torch.set_grad_enabled(call.has_gradients):
                     outputs = Inputs(module(*args, **kwargs)).tensors
                 trace.is_backward = True
                 with torch.autocast(device_type, enabled=False):
                     _run_backward([output for output in outputs if output.requires_grad], leaves)
+
+
+@contextmanager
+def _use_default_dtype(dtype: torch.dtype) -> Iterator[None]:
+    """Lightning sets it for the step alone, with a precision such as "bf16-true"."""
+    previous = torch.get_default_dtype()
+    torch.set_default_dtype(dtype)
+    try:
+        yield
+    finally:
+        torch.set_default_dtype(previous)
 
 
 def _replace_buffers(module: nn.Module, buffers: dict[str, Tensor]) -> None:

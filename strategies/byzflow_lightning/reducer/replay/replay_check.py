@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from torch import nn
 
 from byzflow.common import torch_internals
+from byzflow.common.fault_file import EXCLUDED
 from byzflow.common.private_names import check_private_names
 from byzflow.errors import SpecError, sanitize_line
 from byzflow_lightning.reducer.checks import check_positive_int
@@ -58,17 +59,18 @@ class Outcome(msgspec.Struct, array_like=True):
 class ReplayLog:
     """What the replays of all models have shown about each global rank. It is the same on every rank.
 
-    `on_faulty` is called with a rank at each difference from its second one on.
+    `exclude` is called with a rank at its second difference, and returns whether that rank is excluded now.
 
     Attributes
     ----------
     step : that of the running replay.
     replays : the number of replays in which the ranks were compared.
-    suspects : rank -> its last difference.
+    suspects : rank -> its first difference.
+    differences : rank -> the number of replays in which it alone differed.
     notices : the lines on what could not be compared.
     """
 
-    def __init__(self, every: int, fault_log: FaultLog, on_faulty: Callable[[int], None] | None = None) -> None:
+    def __init__(self, every: int, fault_log: FaultLog, exclude: Callable[[int], bool] | None = None) -> None:
         check_positive_int("replay_every", every)
         self.every = every
         self.fault_log = fault_log
@@ -77,7 +79,7 @@ class ReplayLog:
         self.suspects: dict[int, str] = {}
         self.notices: dict[Any, str] = {}
         self.differences: Counter[int] = Counter()
-        self._on_faulty = on_faulty
+        self._exclude = exclude
         self._agreed_steps: dict[int, int] = {}
 
     def note_agreement(self, rank: int) -> None:
@@ -92,12 +94,14 @@ class ReplayLog:
         else:
             evidence += f"; it last agreed in step {step}"
             advice = f"test or replace the device, and resume from a checkpoint of step {step} or earlier"
-        self.suspects[rank] = sanitize_line(evidence, MAX_TEXT_CHARS)
+        self.suspects.setdefault(rank, sanitize_line(f"step {self.step}: {evidence}", MAX_TEXT_CHARS))
         self.fault_log.report(rank, KIND, evidence, advice, step=self.step)
-        if is_certain:
-            self.differences[rank] += 1
-            if self.differences[rank] >= FAULTY_DIFFERENCES and self._on_faulty is not None:
-                self._on_faulty(rank)
+        if not is_certain:
+            return
+        self.differences[rank] += 1
+        if self.differences[rank] == FAULTY_DIFFERENCES and self._exclude is not None and self._exclude(rank):
+            evidence = f"excluded for the rest of the run, because for the second time {evidence}"
+            self.fault_log.report(rank, EXCLUDED, evidence, advice, step=self.step)
 
     def log_once(self, key: Any, line: str) -> None:
         if key not in self.notices:
@@ -113,7 +117,9 @@ def check_replayable(model: nn.Module, group: dist.ProcessGroup | None = None) -
         raise SpecError("replay_every needs the whole model on each rank, and FSDP shards it: remove it, or use DDP")
     if dist.get_world_size(group) < 2:
         raise SpecError("replay_every compares 2 ranks or more, got 1: remove it, or use more devices")
-    if not torch_internals.can_skip_compiled_code() and any(map(torch_internals.get_compiled_attribute, model.modules())):
+    if not torch_internals.can_skip_compiled_code() and any(
+        map(torch_internals.get_compiled_attribute, model.modules())
+    ):
         raise SpecError(f"replay_every needs torch 2.6 for a compiled model, got {torch.__version__}: upgrade torch")
 
 
@@ -241,7 +247,9 @@ class ReplayCheck:
             errors = [comparison.errors[row] for comparison in comparisons if comparison.differs[row]]
             size = f"by {100 * min(errors):.2g}%" if math.isfinite(min(errors)) else "with NaN or Inf"
             direction = "backward" if operation.is_backward else "forward"
-            outcome.difference = f"first in {self._name_layer(operation.layer)} ({operation.name}, {direction}), {size}"
+            outcome.difference = (
+                f"first in layer {self._name_layer(operation.layer)} ({operation.name}, {direction}), {size}"
+            )
         votes = sum(comparison.has_other_inputs for comparison in comparisons)
         for row in np.flatnonzero(votes >= needed)[:1]:
             operation = record.operations[record.owners[row]]
@@ -288,28 +296,26 @@ class ReplayCheck:
             self._log.log_once("no majority", f"most ranks differ from each other, {where}, so none is named")
         else:
             for rank in differing:
-                evidence = f"its replay differs from the other ranks', {by_rank[rank].difference}"
+                evidence = f"its replay differed from the other ranks', {by_rank[rank].difference}"
                 self._log.report_difference(rank, evidence)
             for rank, outcome in by_rank.items():
                 if outcome.is_compared:
                     self._log.note_agreement(rank)
         for rank, outcome in by_rank.items():
             if outcome.other_inputs is not None and not differing:
-                self._log.log_once(
-                    "other inputs",
-                    f"rank {rank} has other inputs than most ranks in {outcome.other_inputs}, as with a state or random "
-                    "numbers of its own; such operations are not compared",
-                )
+                place = f"rank {rank} has other values than most ranks from {outcome.other_inputs} on"
+                reason = "the cause may be a state, code or random numbers of its own"
+                self._log.log_once("other inputs", f"{place}, so it is compared only in part; {reason}")
 
     def _report_pair(self, outcomes: dict[int, Outcome], difference: str) -> None:
         unsteady = [rank for rank, outcome in outcomes.items() if outcome.differs_from_itself]
         known = [rank for rank in outcomes if self._log.differences[rank]]
         if len(unsteady) == 1:
-            evidence = f"its replay differs from the other rank's and from its own repetition, {difference}"
+            evidence = f"its replay differed from the other rank's and from its own repetition, {difference}"
             self._log.report_difference(unsteady[0], evidence)
             return
         for rank in known or outcomes:
-            evidence = f"the replays of the two ranks differ, {difference}, and either may be the faulty one"
+            evidence = f"the replays of the two ranks differed, {difference}, and either may be the faulty one"
             self._log.report_difference(rank, evidence, is_certain=False)
 
     def _name_layer(self, path: str) -> str:

@@ -2,6 +2,7 @@
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils._python_dispatch import TorchDispatchMode
 
 import byzflow
 from byzflow_lightning import RobustDDP, RobustReducer
@@ -141,6 +142,33 @@ def options_give_the_results_of_version_0_1():
             reducer.reduce(optimizer)
             figures[place] = module.w.grad.clone()
         return figures
+
+    return collect_figures(train)
+
+
+class FaultyDevice(TorchDispatchMode):
+    def __init__(self, factor):
+        super().__init__()
+        self.factor = factor
+
+    def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
+        result = operator(*args, **(kwargs or {}))
+        return result * self.factor if operator == torch.ops.aten.addmm.default else result
+
+
+@program
+def auto_excludes_a_device_at_its_second_different_replay():
+    def train(rank):
+        torch.manual_seed(0)
+        model = DistributedDataParallel(torch.nn.Linear(4, 4))
+        reducer = RobustReducer("auto", f=1, replay_every=1)
+        reducer.attach(model, overlap=True)
+        rejected = []
+        for _ in range(3):
+            with FaultyDevice(1.01 if rank == 1 else 1.0):
+                model(torch.randn(4, 4)).square().mean().backward()
+            rejected.append(list(reducer.audit.rejected))
+        return {"rejected": rejected}
 
     return collect_figures(train)
 

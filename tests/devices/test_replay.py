@@ -1,0 +1,20 @@
+"""`replay_every` on the second device, whose process group takes no tensor of the CPU."""
+
+import json
+
+import pytest
+
+from tests.lightning.conftest import run_ranks
+from tests.second_device import DEVICE, NAME
+
+
+@pytest.mark.slow
+@pytest.mark.weekly
+@pytest.mark.skipif(DEVICE != NAME, reason="its ranks share the simulated device")
+def test_replays_name_only_a_faulty_device(tmp_path):
+    run_ranks(tmp_path, 3, "tests.devices.rank_replays", str(tmp_path / "out.json"))
+    found = json.loads((tmp_path / "out.json").read_text())
+    healthy = found.pop("healthy")
+    assert (healthy["replays"], healthy["reports"], healthy["notices"]) == (50, [], [])
+    for name, twins in found.items():
+        assert (twins["is_equal"], twins["reports"], twins["notices"], twins["named"]) == (True, [], [], [2]), name

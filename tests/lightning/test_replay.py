@@ -1,0 +1,266 @@
+"""`replay_every` names a device that computes wrongly, names no other one, and leaves the training as it is."""
+
+from __future__ import annotations
+
+import json
+import pickle
+import threading
+from collections import OrderedDict, UserDict
+
+import msgspec
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+from byzflow.errors import SpecError
+from byzflow_lightning import RankWatch, RobustDDP, RobustDDPStrategy, RobustReducer
+from byzflow_lightning.reducer.replay import inputs
+from byzflow_lightning.reducer.replay.calls import CallRecorder
+from byzflow_lightning.reducer.replay.operations import CHUNK_SIZE, sketch_tensor
+from byzflow_lightning.reducer.replay.passes import Replay
+from byzflow_lightning.reducer.replay.replay_check import _limit_sizes
+from tests.lightning.conftest import ROOT, run_python
+from tests.lightning.replays import LASTING_FAULTS, LOOPS, TRAINERS
+from tests.tiers import weekly_except
+
+CPU = torch.device("cpu")
+USUAL_LOOPS = ["side effects", "nested inputs", "SyncBatchNorm", "collective", "one rank's program differs"]
+USUAL_FAULTS = ["products, forward: every 32nd value 1% off", "normalizations, backward: 32 zeros"]
+USUAL = {"loops": USUAL_LOOPS, "trainers": ["failed steps"], "faults": USUAL_FAULTS, "rounding": ["routing"]}
+NOTICES = {
+    "iterator": "HasIterator cannot be replayed, because it holds an iterator",
+    "collective": "Communicates cannot be replayed, because it communicates",
+    "barrier": "Waits cannot be replayed, because it communicates",
+    "error on one rank": "rank 1 could not replay FailsOnOneRank",
+    "one rank's program differs": "rank 1 has other values than most ranks",
+}
+
+
+@pytest.fixture
+def run_case(on_ranks):
+    """Return the result of a scenario. The usual cases share one start of three ranks, and the others another one."""
+
+    def run(scenario, case=None):
+        if case in USUAL.get(scenario, ()) or scenario == "exclusion":
+            arguments = [f"{name}={';'.join(cases)}" for name, cases in USUAL.items()]
+            found = on_ranks(3, "replays", *arguments, "exclusion")[scenario]
+        else:
+            found = on_ranks(3, "replays", *USUAL, "alert", "resume", "refusals", "compiled")[scenario]
+        return found if case is None else found[case]
+
+    return run
+
+
+def list_named(found):
+    return [(step, rank) for step, rank, _ in found["reports"]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", weekly_except([*LOOPS, *TRAINERS], [*USUAL_LOOPS, "failed steps"]))
+def test_the_training_stays_the_same_and_only_a_faulty_device_is_named(run_case, name):
+    found = run_case("loops" if name in LOOPS else "trainers", name)
+    assert found["is_equal"]
+    assert found["replays"] >= 2
+    assert found["reports"] == []
+    assert [NOTICES[name] in line for line in found["notices"]] == ([True] if name in NOTICES else [])
+    assert found["named"] == ([] if name == "one rank's program differs" else [2])  # it leaves no majority of three
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", weekly_except(LASTING_FAULTS, USUAL_FAULTS))
+def test_a_lasting_fault_is_found_at_the_first_replay(run_case, name):
+    found = run_case("faults", name)
+    assert list_named(found) == [(1, found["rank"])]
+    assert [suspect.split(" (")[0] for suspect in found["suspects"]] == [f"rank {found['rank']}"]
+    layers = {
+        "products, forward": "block.self_attn (mm, forward)",
+        "products, backward": "head.1 (mm, backward)",
+        "convolutions, forward": "convolutions.0 (convolution, forward)",
+        "convolutions, backward": "convolutions.3 (convolution_backward, backward)",
+        "normalizations, forward": "convolutions.1 (native_batch_norm, forward)",
+        "normalizations, backward": "head.2 (native_batch_norm_backward, backward)",
+        "NaN": "head.1 (mm, backward), with NaN",
+    }
+    assert layers[name.partition(":")[0]] in found["reports"][0][2]
+    assert "last agreed in step 0" in found["reports"][0][2]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "name", weekly_except(["routing", "float32", "bfloat16", "float32, one rank", "bfloat16, one rank"], ["routing"])
+)
+def test_rounding_accuses_nobody(run_case, name):
+    found = run_case("rounding", name)
+    assert (found["reports"], found["replays"]) == ([], 4)
+
+
+@pytest.mark.slow
+def test_auto_excludes_a_device_at_its_second_difference(run_case):
+    found = run_case("exclusion")
+    assert list_named(found["auto"]) == list_named(found["median"]) == [(20, 0), (22, 0), (24, 0)]
+    assert (found["auto"]["rejected"], found["median"]["rejected"]) == ([0], [])
+    assert sum("step 22: rank 0" in line and "excluded" in line for line in found["auto"]["lines"]) == 1
+    assert "excluded for the rest of the run" in found["auto"]["verdict"][1]
+    assert "checkpoint of step 0" in found["auto"]["verdict"][2]
+
+
+@pytest.mark.slow
+@pytest.mark.weekly
+def test_any_report_makes_replays_more_frequent(run_case):
+    assert run_case("alert") == 4  # in the steps 0, 4, 6 and 8
+
+
+@pytest.mark.slow
+@pytest.mark.weekly
+def test_a_resumed_run_replays_its_first_step(run_case):
+    (fault,) = map(json.loads, run_case("resume"))
+    assert (fault["step"], fault["rank"], fault["kind"], fault["device"]) == (4, 1, "replay", "cpu")
+    assert "agreed in no replay" in fault["evidence"]
+
+
+@pytest.mark.slow
+@pytest.mark.weekly
+def test_fsdp_and_a_second_replay_every_are_refused(run_case):
+    found = run_case("refusals")
+    assert "FSDP" in found["RobustReducer"]
+    assert "FSDP" in found["RankWatch"]
+    assert "both got replay_every" in found["twice"]
+
+
+@pytest.mark.slow
+@pytest.mark.weekly
+@pytest.mark.parametrize(("name", "graphs"), [("child", 1), ("in place", 1), ("module", 2)])
+def test_replays_do_not_compile_again(run_case, name, graphs):
+    found = run_case("compiled", name)
+    assert (found["is_equal"], found["replays"], found["graphs"], found["notices"]) == (True, 5, [1, graphs], [])
+
+
+@pytest.mark.slow
+@pytest.mark.weekly
+def test_of_two_ranks_the_one_that_differs_from_itself_is_named_else_both(on_ranks):
+    found = on_ranks(2, "replays", "two_ranks")["two_ranks"]
+    assert list_named(found["healthy"]) == []
+    assert list_named(found["unsteady"]) == [(2, 0)]
+    assert list_named(found["RankWatch"]) == [(2, 1)]
+    assert list_named(found["lasting"]) == [(2, 0), (2, 1)]
+    assert (found["auto"]["rejected"], found["auto, lasting"]["rejected"]) == ([0], [])
+
+
+@pytest.mark.slow
+@pytest.mark.weekly
+def test_the_example_names_its_faulty_device(tmp_path):
+    output = run_python(tmp_path, str(ROOT / "examples" / "lightning_faulty_device.py"))
+    page = (ROOT / "docs" / "lightning.md").read_text()
+    for text in ("step 40: rank 2 (", "net.0 (addmm, forward)", "last agreed in step 20", "1 of 3 ranks stood out"):
+        assert text in output
+        assert text in page
+
+
+@pytest.mark.parametrize("tool", [RobustDDP, RobustDDPStrategy, RobustReducer, RankWatch])
+@pytest.mark.parametrize("value", [0, -1, 2.5, True, "100"])
+def test_the_interval_is_a_positive_int(tool, value):
+    with pytest.raises(SpecError, match=f"replay_every .* {value!r}"):
+        tool(replay_every=value)
+
+
+def test_a_process_that_spawns_ranks_can_pickle_the_callbacks():
+    for tool in (RobustDDP("auto", f=1, replay_every=7), RankWatch(replay_every=7)):
+        copied = pickle.loads(pickle.dumps(tool))
+        assert getattr(copied, "reducer", copied)._replay_log.every == 7
+
+
+def test_one_rank_is_refused(one_rank):
+    with pytest.raises(SpecError, match=r"replay_every .* got 1"):
+        RobustReducer("mean", replay_every=1).attach(nn.parallel.DistributedDataParallel(nn.Linear(1, 1)))
+
+
+def send_value(value, own):
+    """Return a value as a rank rebuilds it whose own call had `own`."""
+    sent = inputs.Inputs(value)
+    layouts = list(map(inputs.describe_tensor, sent.tensors))
+    buffer = torch.zeros(inputs.count_buffer_bytes(layouts), dtype=torch.uint8)
+    inputs.pack_tensors(sent.tensors, layouts, buffer)
+    root = msgspec.msgpack.decode(msgspec.msgpack.encode(sent.root), type=inputs.Node)
+    return inputs.rebuild_value(root, inputs.unpack_tensors(layouts, buffer), inputs.Inputs(own).objects)
+
+
+def test_tensors_keep_values_dtypes_layout_and_identity():
+    pictures = torch.randn(2, 3, 4, 5).to(memory_format=torch.channels_last)
+    tensors = [
+        torch.tensor([True, False, True]),
+        pictures,
+        torch.tensor(1j),
+        torch.zeros(0, 3),
+        torch.ones(1).expand(3),
+    ]
+    *received, again = send_value([*tensors, pictures], None)
+    torch.testing.assert_close(received, tensors, rtol=0, atol=0)
+    assert again is received[1]
+    assert again.stride() == pictures.stride()
+
+
+def test_classes_and_other_objects_are_those_of_the_receiver():
+    own_lock, cycle = threading.Lock(), []
+    cycle.append(cycle)
+    value = UserDict(
+        x=torch.ones(2), lock=threading.Lock(), text="a\nb", huge=2**70, more=OrderedDict(k=1), cycle=cycle
+    )
+    own = UserDict(x=torch.zeros(5), lock=own_lock, text="", huge=2**71, more=OrderedDict(k=2), cycle=cycle)
+    received = send_value(value, own)
+    assert (type(received), type(received["more"])) == (UserDict, OrderedDict)
+    assert (received["x"].tolist(), received["text"], received["more"]["k"]) == ([1, 1], "a\nb", 1)
+    assert (received["lock"], received["huge"], len(own["x"])) == (own_lock, 2**71, 5)
+    with pytest.raises(KeyError):
+        send_value(value, None)
+
+
+def test_one_rank_cannot_announce_any_size():
+    assert _limit_sizes([50, 2**50, -1, 60, 70], 10) == [50, 0, 0, 60, 70]
+
+
+@pytest.mark.parametrize("size", [8, 1000, 3 * CHUNK_SIZE + 5])
+def test_a_sketch_keeps_the_size_of_an_error(size):
+    values = torch.rand(size, generator=torch.Generator().manual_seed(0))
+    changed = values.clone()
+    changed[-1] += 1
+    assert 0.7 < torch.dist(sketch_tensor(changed, CPU), sketch_tensor(values, CPU)) < 1.3
+    assert 0.5 < sketch_tensor(values, CPU).norm() / values.norm() < 2
+
+
+def record_replay(model, x):
+    recorder = CallRecorder(wrapper := nn.Sequential(model), model, CPU)
+    recorder.is_on = True
+    wrapper(x)
+    own_calls = recorder.pop_calls()
+    (own,) = own_calls.values()
+    buffer = torch.zeros(inputs.count_buffer_bytes(own.call.layouts), dtype=torch.uint8)
+    inputs.pack_tensors(own.tensors, own.call.layouts, buffer)
+    return Replay(model, [(own.call, buffer)], own_calls, seed=1)
+
+
+def test_another_algorithm_of_a_kernel_is_no_difference():
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Conv2d(3, 16, 5), nn.BatchNorm2d(16), nn.ReLU(), nn.Conv2d(16, 16, 5), nn.BatchNorm2d(16))
+    replay = record_replay(model, torch.rand(8, 3, 24, 24))
+    record = replay.run(CPU, measures_sensitivity=True)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(torch.backends.mkldnn, "enabled", False)
+        other = record.align_rows(replay.run(CPU).rows)
+    gains = np.fmax(record.rows["sensitivity"] / np.linalg.norm(record.rows["sketch"], axis=1).clip(1e-30), 1)
+    assert not record.compare(other, gains).differs.any()
+    assert replay.errors == {}
+
+
+def test_a_gradient_never_reaches_the_graph_of_the_training():
+    class Conditioned(nn.Linear):
+        def forward(self, x):
+            return checkpoint(lambda x: x @ self.held[0], super().forward(x), use_reentrant=True)
+
+    model = Conditioned(8, 8)
+    model.held = [model.weight]
+    replay = record_replay(model, torch.randn(4, 8))
+    replay.run(CPU)
+    assert model.weight.grad is None
+    assert "activation checkpoint" in replay.errors[""]
