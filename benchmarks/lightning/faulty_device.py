@@ -80,7 +80,7 @@ class Device(TorchDispatchMode):
 
     def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = operator(*args, **(kwargs or {}))
-        if operator.overloadpacket in ROUNDED:
+        if operator.overloadpacket in ROUNDED or (self.fault and operator.overloadpacket in self.fault.operators):
             first = next((part for part in result if part is not None), None) if isinstance(result, tuple) else result
             if first is not None:
                 self._change_result(operator.overloadpacket, first)

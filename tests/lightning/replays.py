@@ -38,6 +38,7 @@ from tests.lightning.run import device, fit, half, rank, shared_folder, world
 WIDTH = 16
 LASTING = Fault(PRODUCTS, False, negate_lane)
 LASTING_FAULTS = {name: fault for name, fault in FAULTS.items() if fault.share == 1}
+LASTING_FAULTS["activations"] = Fault({torch.ops.aten.relu}, False, negate_lane)
 LASTING_FAULTS["NaN"] = Fault(PRODUCTS, True, write_nan)
 CALLS: list[int] = []
 Pair = namedtuple("Pair", "x scale")

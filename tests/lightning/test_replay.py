@@ -26,10 +26,11 @@ from tests.lightning.replays import LASTING_FAULTS, LOOPS, TRAINERS
 from tests.tiers import weekly_except
 
 CPU = torch.device("cpu")
-USUAL_LOOPS = ["side effects", "nested inputs", "SyncBatchNorm", "collective", "one rank's program differs"]
-USUAL_FAULTS = ["products, forward: every 32nd value 1% off", "normalizations, backward: 32 zeros"]
+USUAL_LOOPS = ["side effects", "nested inputs", "collective", "one rank's program differs"]
+USUAL_FAULTS = ["normalizations, backward: 32 zeros"]
 USUAL = {"loops": USUAL_LOOPS, "trainers": ["failed steps"], "faults": USUAL_FAULTS, "rounding": ["routing"]}
 NOTICES = {
+    "side effects": "has other values than most ranks",  # `max_norm` changes each rank's embedding in its own way
     "iterator": "HasIterator cannot be replayed, because it holds an iterator",
     "collective": "Communicates cannot be replayed, because it communicates",
     "barrier": "Waits cannot be replayed, because it communicates",
@@ -81,6 +82,7 @@ def test_a_lasting_fault_is_found_at_the_first_replay(run_case, name):
         "convolutions, backward": "convolutions.3 (convolution_backward, backward)",
         "normalizations, forward": "convolutions.1 (native_batch_norm, forward)",
         "normalizations, backward": "head.2 (native_batch_norm_backward, backward)",
+        "activations": "convolutions.2 (relu, forward)",
         "NaN": "head.1 (mm, backward), with NaN",
     }
     assert layers[name.partition(":")[0]] in found["reports"][0][2]
@@ -244,10 +246,10 @@ def test_another_algorithm_of_a_kernel_is_no_difference():
     torch.manual_seed(0)
     model = nn.Sequential(nn.Conv2d(3, 16, 5), nn.BatchNorm2d(16), nn.ReLU(), nn.Conv2d(16, 16, 5), nn.BatchNorm2d(16))
     replay = record_replay(model, torch.rand(8, 3, 24, 24))
-    record = replay.run(CPU, measures_sensitivity=True)
+    record = replay.run(CPU, True, measures_sensitivity=True)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(torch.backends.mkldnn, "enabled", False)
-        other = record.align_rows(replay.run(CPU).rows)
+        other = record.align_rows(replay.run(CPU, True).rows)
     gains = np.fmax(record.rows["sensitivity"] / np.linalg.norm(record.rows["sketch"], axis=1).clip(1e-30), 1)
     assert not record.compare(other, gains).differs.any()
     assert replay.errors == {}
@@ -261,6 +263,6 @@ def test_a_gradient_never_reaches_the_graph_of_the_training():
     model = Conditioned(8, 8)
     model.held = [model.weight]
     replay = record_replay(model, torch.randn(4, 8))
-    replay.run(CPU)
+    replay.run(CPU, True)
     assert model.weight.grad is None
     assert "activation checkpoint" in replay.errors[""]

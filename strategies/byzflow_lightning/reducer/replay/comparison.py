@@ -28,9 +28,13 @@ MIN_VALUE, MAX_NORM = 1e-30, 1e30  # beyond them, the sums of a sketch lose thei
 
 
 class Comparison(NamedTuple):
-    """This rank against one other, for each row of this rank. `errors` is relative to the other's norm."""
+    """This rank against one other, for each row of this rank. `errors` is relative to the other's norm.
+
+    Inputs have drifted if they differ by more than one operation's rounding, and are other inputs far beyond that.
+    """
 
     differs: NDArray[np.bool_]
+    has_drifted: NDArray[np.bool_]
     has_other_inputs: NDArray[np.bool_]
     errors: Floats
 
@@ -91,6 +95,7 @@ class Record:
         distances = np.linalg.norm(self.rows["sketch"] - sketches, axis=1)
         errors = distances / (norms + MIN_VALUE)
         errors[self._is_exact & (distances > 0)] = np.inf
+        errors[np.isfinite(norms) & np.isnan(distances)] = np.inf
         input_errors = np.where(self.is_result, 0, errors)
         if len(input_errors):
             input_errors = np.maximum.reduceat(input_errors, self._starts)[self.owners]  # NaN stays NaN
@@ -101,7 +106,8 @@ class Record:
         has_overflowed = ~np.isfinite(distances)  # on this rank only, since the limit is finite
         is_far = np.where(has_overflowed, norms < self._max_norms, distances > limits)
         max_explained = min(OTHER_INPUT_ERROR, UNEXPLAINED_ROUNDINGS * self._eps.max(initial=0))
-        return Comparison(is_judged & is_far, self.is_result & (input_errors >= max_explained), errors)
+        has_drifted = ~self.is_result & (errors > self._tolerances)
+        return Comparison(is_judged & is_far, has_drifted, self.is_result & (input_errors >= max_explained), errors)
 
 
 @np.errstate(all="ignore")

@@ -31,9 +31,10 @@ MASKED_SCORE = -9999.0  # values below it mask an attention score, and would hid
 TF32_EPS = 2.0**-10
 MIN_PERTURBATION = 2e-6  # it must survive the rounding of float32
 PRODUCTS = re.compile(r"(add|badd)?b?mm|(add)?mv|convolution|scaled_dot_product_\w+")
-OTHER_COMPARED = re.compile(
-    r"\w*(batch|layer|group|rms)_norm\w*|(log_|safe_)?softmax|add|sub|mul|sum|mean|gelu|silu|tanh|sigmoid|relu"
-    r"|embedding(_dense)?|div|pow|r?sqrt|exp|var(_mean)?|linalg_vector_norm|(adaptive_)?avg_pool\dd"
+NORMS = re.compile(r"\w*(batch|layer|group|rms)_norm\w*|(log_|safe_)?softmax")
+MINOR_OPERATIONS = re.compile(
+    r"add|sub|mul|div|pow|r?sqrt|exp|gelu|silu|tanh|sigmoid|relu|sum|mean|var(_mean)?|linalg_vector_norm"
+    r"|embedding(_dense)?|(adaptive_)?avg_pool\dd"
 )
 
 
@@ -55,6 +56,7 @@ class Operation(NamedTuple):
 class _Kind(NamedTuple):
     name: str
     is_compared: bool
+    is_minor: bool
     is_product: bool
     is_view: bool
     is_collective: bool
@@ -71,14 +73,16 @@ def _classify(operator: Any) -> _Kind:
     name = name.strip("_")
     stem, is_backward = re.subn(r"_backward(_data)?$", "", name)
     is_product = PRODUCTS.fullmatch(stem) is not None
-    is_known = is_product or OTHER_COMPARED.fullmatch(stem) is not None
+    is_minor = MINOR_OPERATIONS.fullmatch(stem) is not None
+    is_known = is_product or is_minor or NORMS.fullmatch(stem) is not None
     if "batch_norm" in name:  # it does not declare these writes
         written_names = [*written_names, "running_mean", "running_var"]
     return _Kind(
         name=name,
         is_compared=is_known and operator.namespace == "aten" and "out" not in written_names,
+        is_minor=is_minor,
         is_product=is_product,
-        is_view=operator.is_view and name != "lift_fresh",
+        is_view=operator.is_view,
         is_collective="c10d" in operator.namespace,
         is_random=torch.Tag.nondeterministic_seeded in operator.tags,
         has_masks="softmax" in name or "attention" in name,
@@ -91,6 +95,7 @@ def _classify(operator: Any) -> _Kind:
 class OperationTrace(torch_internals.DispatchMode):
     """Records the operations within `with trace:`. At its end, all tensors that existed before have their old values.
 
+    Minor operations, such as sums and activations, take more time to summarize than to run. They need `compares_all`.
     With `measures_sensitivity`, each operation runs a second time, on inputs with random rounding errors.
 
     Attributes
@@ -100,7 +105,9 @@ class OperationTrace(torch_internals.DispatchMode):
     sensitivities : one for each of their results: its change, divided by the relative change of the inputs.
     """
 
-    def __init__(self, device: torch.device, parameter_ids: set[int], measures_sensitivity: bool) -> None:
+    def __init__(
+        self, device: torch.device, parameter_ids: set[int], compares_all: bool, measures_sensitivity: bool
+    ) -> None:
         super().__init__()
         self.operations: list[Operation] = []
         self.sketches: list[Tensor] = []
@@ -108,6 +115,7 @@ class OperationTrace(torch_internals.DispatchMode):
         self.is_backward = False
         self._device = device
         self._parameter_ids = parameter_ids
+        self._compares_all = compares_all
         self._measures_sensitivity = measures_sensitivity
         self._layers: list[str] = []  # whose `forward` runs
         self._last_layer = ""
@@ -153,12 +161,17 @@ class OperationTrace(torch_internals.DispatchMode):
         if kind.is_random:
             args = tuple(map(_drop_generator, args))
             kwargs = {name: _drop_generator(value) for name, value in kwargs.items()}
+        is_wanted = kind.is_compared and (self._compares_all or not kind.is_minor)
+        if not (is_wanted or kind.written_names):
+            result = operator(*args, **kwargs)
+            self._note_new_tensors(result, args[0] if args else None)
+            return result
         arguments = dict(zip(kind.argument_names, args, strict=False)) | kwargs
         written = [tensor for name in kind.written_names for tensor in _iter_tensors(arguments.get(name))]
         for tensor in written:
             self._save_old_value(operator, tensor)
         inputs = [value for value in arguments.values() if isinstance(value, Tensor)]
-        is_compared = kind.is_compared and all(map(_is_comparable, inputs))
+        is_compared = is_wanted and all(map(_is_comparable, inputs))
         if arguments.get("dropout_p") or arguments.get("rounding_mode"):  # a mask depends on the kernel
             is_compared = False
         if is_compared:
@@ -166,7 +179,10 @@ class OperationTrace(torch_internals.DispatchMode):
             eps = _find_rounding_error(inputs, kind)
             perturbed = self._run_perturbed(operator, kind, args, kwargs, eps) if self._measures_sensitivity else None
         result = operator(*args, **kwargs)
-        self._note_writes(written, result, inputs)
+        for tensor in written:
+            self._known_sketches.pop(tensor.untyped_storage(), None)
+        if not written or "batch_norm" in kind.name:  # else it returns a written tensor
+            self._note_new_tensors(result, args[0] if args else None)
         if is_compared:
             results = _select_results(result, kind, arguments)
             sketches += map(self._sketch_tensor, results.values())
@@ -184,12 +200,12 @@ class OperationTrace(torch_internals.DispatchMode):
             raise NotReplayable(f"it applies {operator} to a tensor that it keeps")
         self._old_values.append((tensor, tensor.clone()))
 
-    def _note_writes(self, written: list[Tensor], result: Any, inputs: list[Tensor]) -> None:
-        for tensor in written:
-            self._known_sketches.pop(tensor.untyped_storage(), None)
-        old_storages = [id(tensor.untyped_storage()) for tensor in (*inputs, *written) if _is_dense(tensor)]
-        for tensor in filter(_is_dense, _iter_tensors(result)):
-            if id(tensor.untyped_storage()) not in old_storages:
+    def _note_new_tensors(self, result: Any, first_input: Any) -> None:
+        """A few operations return a view of their first input, and do not declare it."""
+        has_storage = isinstance(first_input, Tensor) and _is_dense(first_input)
+        old_storage = first_input.untyped_storage() if has_storage else None
+        for tensor in _iter_tensors(result):
+            if _is_dense(tensor) and tensor.untyped_storage() is not old_storage:
                 self._new_storages.add(tensor.untyped_storage())
 
     def _sketch_input(self, tensor: Tensor, has_masks: bool) -> Tensor:
@@ -221,7 +237,7 @@ class OperationTrace(torch_internals.DispatchMode):
             layer=layer,
             name=kind.name,
             is_backward=self.is_backward and not self._layers,
-            place=_hash_text(place),
+            place=hash(place) >> 8,
             key=_hash_text(f"{place} {constants} {forms}"),
             input_count=len(inputs),
             dtypes=[tensor.dtype for tensor in tensors],

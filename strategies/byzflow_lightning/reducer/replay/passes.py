@@ -38,10 +38,10 @@ class Replay:
         self._objects = {name: own.objects for name, own in own_calls.items()}
         self._seed = seed
 
-    def run(self, device: torch.device, measures_sensitivity: bool = False) -> Record:
+    def run(self, device: torch.device, compares_all: bool, measures_sensitivity: bool = False) -> Record:
         """Run all calls without any communication. The operations before an error are recorded too."""
         parameter_ids = {id(p) for p in self._model.parameters() if p.requires_grad}
-        trace = OperationTrace(device, parameter_ids, measures_sensitivity)
+        trace = OperationTrace(device, parameter_ids, compares_all, measures_sensitivity)
         for call, buffer in self._calls:
             try:
                 self._run_call(call, buffer, trace)

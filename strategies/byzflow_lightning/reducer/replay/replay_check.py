@@ -53,6 +53,7 @@ class Outcome(msgspec.Struct, array_like=True):
     is_compared: bool = False  # with most of the references, in at least one operation
     difference: str = ""  # the first result that differs from most of them
     other_inputs: str | None = None  # the first layer whose inputs do
+    has_drifted: bool = False
     differs_from_itself: bool = False
 
 
@@ -143,6 +144,7 @@ class ReplayCheck:
         self._turn = 0  # the number of replays so far
         self._misses = 0
         self._alert_replays = 0
+        self._compares_all = False
         self._known_fault = get_last_fault(replay_log.fault_log)
         self._gains: dict[int, float] = {}  # by place
         disable: Any = torch.compiler.disable
@@ -193,7 +195,16 @@ class ReplayCheck:
             self._gains = {}
         self._turn += 1
         references = order if n <= MAX_REFERENCES + 1 else order[:MAX_REFERENCES]
-        record = replay.run(self._device)
+        outcomes = self._compare_ranks(replay, references)
+        has_drifted = any(outcome.has_drifted for outcome in outcomes)
+        if has_drifted and not self._compares_all and not any(outcome.difference for outcome in outcomes):
+            self._compares_all = True  # the cause lies between the compared operations
+            outcomes = self._compare_ranks(replay, references)
+        self._report_outcomes(outcomes)
+        return True
+
+    def _compare_ranks(self, replay: Replay, references: list[int]) -> list[Outcome]:
+        record = replay.run(self._device, self._compares_all)
         messages = self._exchange((len(record.rows), replay.errors), tuple[int, dict[str, str]])
         messages = [message or (0, {}) for message in messages]
         self._note_errors([errors for _, errors in messages])
@@ -203,8 +214,7 @@ class ReplayCheck:
         outcomes = self._exchange_outcomes(self._judge_record(record, self._share_rows(record, sizes), gains))
         if any(outcome.difference for outcome in outcomes):
             outcomes = self._exchange_outcomes(self._judge_again(replay, record, sizes))
-        self._report_outcomes(outcomes)
-        return True
+        return outcomes
 
     def _share_calls(self, own_calls: dict[str, OwnCall], order: list[int]) -> Replay | None:
         offers = [calls or [] for calls in self._exchange([own.call for own in own_calls.values()], list[Call])]
@@ -250,6 +260,8 @@ class ReplayCheck:
             outcome.difference = (
                 f"first in layer {self._name_layer(operation.layer)} ({operation.name}, {direction}), {size}"
             )
+        votes = sum(comparison.has_drifted for comparison in comparisons)
+        outcome.has_drifted = bool(np.any(votes >= needed))
         votes = sum(comparison.has_other_inputs for comparison in comparisons)
         for row in np.flatnonzero(votes >= needed)[:1]:
             operation = record.operations[record.owners[row]]
@@ -259,7 +271,7 @@ class ReplayCheck:
 
     def _judge_again(self, replay: Replay, record: Record, sizes: dict[int, int]) -> Outcome:
         """Run the calls again to measure their sensitivity to rounding, and judge the first run by that."""
-        repeated = record.align_rows(replay.run(self._device, measures_sensitivity=True).rows)
+        repeated = record.align_rows(replay.run(self._device, self._compares_all, measures_sensitivity=True).rows)
         record.rows["sensitivity"] = repeated["sensitivity"]
         tables = self._share_rows(record, sizes)
         gains = compute_gains(tables)
