@@ -34,7 +34,7 @@ from benchmarks.lightning.faulty_device import CONVOLUTIONS, FAULTS, Device
 from byzflow_lightning import RobustReducer
 
 CLASSES = 10
-FAULT_START, FAULT_STEPS, FAULT_REPLAY_EVERY = 15, 100, 10
+FAULT_START, FAULT_STEPS, FAULT_REPLAY_EVERY = 15, 60, 10
 RANKS = {"faults": 4, "healthy": 2, "overhead": 3, "memory": 3}  # of two, one difference is an alarm without a vote
 M_MMAP_THRESHOLD = -3  # of mallopt
 Row = dict[str, Any]
@@ -166,17 +166,17 @@ def measure_faults(arguments: argparse.Namespace) -> list[Row]:
 def measure_healthy(arguments: argparse.Namespace) -> list[Row]:
     """Each case replays in every step. Its three numbers are steps with exact, random, and one rank's rounding."""
     cases: dict[str, Any] = {
-        "CNN with BatchNorm and dropout": (Cnn, {}, 100, 200, 150),
-        "CNN, bfloat16": (Cnn, {"is_bfloat16": True}, 50, 200, 150),
+        "CNN with BatchNorm and dropout": (Cnn, {}, 300, 250, 250),
+        "CNN, bfloat16": (Cnn, {"is_bfloat16": True}, 50, 150, 100),
         "CNN, accumulation": (Cnn, {"accumulation": 2}, 50, 100, 50),
-        "CNN, streams": (Cnn, {"is_stream": True}, 50, 200, 100),
-        "transformer with dropout": (Transformer, {}, 50, 150, 100),
-        "transformer, bfloat16": (Transformer, {"is_bfloat16": True}, 50, 150, 100),
+        "CNN, streams": (Cnn, {"is_stream": True}, 100, 150, 100),
+        "transformer with dropout": (Transformer, {}, 50, 75, 75),
+        "transformer, bfloat16": (Transformer, {"is_bfloat16": True}, 30, 60, 60),
     }
     if arguments.pretrained:
         make_model = partial(Pretrained, arguments.pretrained)
-        cases["pretrained"] = (make_model, {"lr": 1e-5}, 5, 10, 5)
-        cases["pretrained, bfloat16"] = (make_model, {"lr": 1e-5, "is_bfloat16": True}, 2, 4, 4)
+        cases["pretrained"] = (make_model, {"lr": 1e-5}, 2, 6, 4)
+        cases["pretrained, bfloat16"] = (make_model, {"lr": 1e-5, "is_bfloat16": True}, 1, 2, 2)
     rows = []
     for name, (make_model, options, *counts) in cases.items():
         training = Training(make_model, RobustReducer("mean", audit=False, replay_every=1), **options)

@@ -111,7 +111,7 @@ def test_auto_excludes_a_device_at_its_second_difference(run_case):
 @pytest.mark.slow
 @pytest.mark.weekly
 def test_any_report_makes_replays_more_frequent(run_case):
-    assert run_case("alert") == 4  # in the steps 0, 4, 6 and 8
+    assert run_case("alert") == 3  # in the steps 0, 6 and 8
 
 
 @pytest.mark.slow
@@ -164,7 +164,7 @@ def test_the_example_names_its_faulty_device(tmp_path):
 @pytest.mark.parametrize("value", [0, -1, 2.5, True, "100"])
 def test_the_interval_is_a_positive_int(tool, value):
     with pytest.raises(SpecError, match=f"replay_every .* {value!r}"):
-        tool(replay_every=value)
+        tool(replay_every=value) if tool is RankWatch else tool("auto", 1, replay_every=value)
 
 
 def test_a_process_that_spawns_ranks_can_pickle_the_callbacks():

@@ -26,6 +26,7 @@ from byzflow_lightning.reducer.replay.side_effects import NotReplayable, refuse_
 SKETCH_SIZE = 64  # random sums of a tensor; their norm estimates the tensor's, also for a difference
 CHUNK_SIZE = 1 << 18  # elements that are summed at a time on a CPU, which bounds the extra memory
 GPU_CHUNK_SIZE = 1 << 21
+WEIGHTS_SEED = 0x5EED_CA57  # no usual one: a layer that is initialized with it would resemble the weights
 MIN_RESULT_SIZE = 8  # with fewer values, the sensitivity to rounding cannot be measured
 MASKED_SCORE = -9999.0  # values below it mask an attention score, and would hide all others
 TF32_EPS = 2.0**-10
@@ -338,7 +339,7 @@ def sketch_tensor(tensor: Tensor, device: torch.device) -> Tensor:
 def _make_weights(device: torch.device) -> Tensor:
     """Return random signs of slightly different sizes, so that two equal errors never cancel."""
     size = CHUNK_SIZE if device.type == "cpu" else GPU_CHUNK_SIZE
-    generator = torch.Generator("cpu").manual_seed(0)
+    generator = torch.Generator("cpu").manual_seed(WEIGHTS_SEED)
     uniform = torch.rand(size, generator=generator, dtype=torch.float32, device="cpu").sub_(0.5)
     return uniform.add_(uniform.sign(), alpha=0.75).to(device)
 
