@@ -27,7 +27,6 @@ from benchmarks.lightning.real_ranks import train_on_ranks
 from benchmarks.lightning.simulation import ORACLE, Outcome, simulate_training
 from benchmarks.lightning.tasks import HELD_OUT, TASKS
 from byzflow.errors import ByzflowError
-from byzflow_lightning import RobustReducer
 
 CASES = {"healthy": ["none"], "faults": list(PERSISTENT), "attacks": list(ADAPTIVE)}
 ATTACKED_TASKS = ("imbalanced", "claims", "zipf", "batch-1", "prose")  # held out, small, and with uncoupled ranks
@@ -87,12 +86,16 @@ def parse_options(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("case", choices=CASES)
     parser.add_argument("--tasks", nargs="+", choices=TASKS, help="default: held-out ones")
     parser.add_argument("--faults", nargs="+", choices=FAULTS, help="default: all of the case")
-    parser.add_argument("--aggregators", nargs="+", default=["mean", "arc | caf", "auto"])
+    parser.add_argument(
+        "--aggregators", nargs="+", help="default: mean and auto; for faults and attacks, also arc | caf"
+    )
     parser.add_argument("--seeds", type=int, choices=range(1, 101), default=3, metavar="N")
     parser.add_argument("--steps", type=int, help="default: those of each task")
     parser.add_argument("--json", type=Path, help="write the outcomes of all runs to this file")
     options = parser.parse_args(arguments)
     options.faults = options.faults or CASES[options.case]
+    if options.aggregators is None:
+        options.aggregators = ["mean", "auto"] if options.case == "healthy" else ["mean", "arc | caf", "auto"]
     if options.tasks is None:
         options.tasks = HELD_OUT if options.case == "healthy" else ATTACKED_TASKS
     if options.steps is not None and options.steps < 1:
@@ -104,7 +107,7 @@ def parse_options(arguments: Sequence[str] | None) -> argparse.Namespace:
             parser.error(f"attacks need simulated ranks, and {name} needs real ones: choose another task")
         for spec in set(options.aggregators) - {"mean"}:
             try:
-                RobustReducer(spec, TASKS[name].f).aggregator.check(TASKS[name].ranks)
+                TASKS[name].create_reducer(spec).aggregator.check(TASKS[name].ranks)
             except ByzflowError as error:
                 parser.error(str(error))
     return options

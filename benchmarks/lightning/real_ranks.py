@@ -27,7 +27,7 @@ from byzflow_lightning import RobustReducer
 def create_reducer(task: Task, spec: str, model: nn.Module) -> RobustReducer | None:
     """Return None for plain DDP. torch has no SyncBatchNorm on CPUs, so such a model gets byzflow's exact one."""
     if spec != "mean":
-        return RobustReducer(spec, task.f)
+        return task.create_reducer(spec)
     if any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()):
         return RobustReducer("mean", audit=False)
     return None
@@ -48,11 +48,14 @@ def train_rank(task: Task, spec: str, fault: Fault, seed: int, rank: int) -> Out
     reducer = create_reducer(task, spec, model)
     if reducer is not None:
         reducer.attach(replica, overlap=True)
+    scaler = torch.GradScaler("cpu", enabled=task.uses_float16)
     for step, batch in enumerate(task.draw_batches(seed, rank)):
         inputs, targets = draw_wrong_labels(task, batch, generator) if fault.has_wrong_labels else batch
         optimizer.zero_grad()
-        task.compute_loss(replica(inputs), targets).backward()
-        task.apply_gradient(model, optimizer, step)
+        with torch.autocast("cpu", torch.float16, enabled=task.uses_float16):
+            outputs = replica(inputs)
+        scaler.scale(task.compute_loss(outputs.float(), targets)).backward()
+        task.apply_gradient(model, optimizer, step, scaler)
     if reducer is None or dist.get_rank():
         return Outcome(*task.evaluate_model(model), [])
     weights = list(reducer.record.weights.values())

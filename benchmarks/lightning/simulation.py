@@ -51,7 +51,7 @@ def compute_gradients(task: Task, model: nn.Module, batches: list[Samples]) -> T
 
 
 def simulate_training(task: Task, spec: str, fault: Fault, seed: int) -> Outcome:
-    reducer = RobustReducer("mean") if spec in UNPROTECTED else RobustReducer(spec, task.f)
+    reducer = RobustReducer("mean") if spec in UNPROTECTED else task.create_reducer(spec)
     model = task.create_model(seed)
     optimizer = task.create_optimizer(model)
     initial_model = parameters_to_vector(model.parameters()).detach()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, partial
 
 import torch
@@ -13,6 +13,7 @@ from torch.nn import functional
 
 from benchmarks.lightning import small_gpt
 from byzflow.learning.datasets import digits
+from byzflow_lightning import RobustReducer
 
 Samples = tuple[Tensor, Tensor]
 Data = tuple[Samples, Samples]
@@ -22,6 +23,9 @@ Score = Callable[[Tensor, Tensor], Tensor]
 FEATURES = 24
 SYNTHETIC_SAMPLES = 40_000
 WARMUP_STEPS = 10
+FILE_STEPS = 40
+MAX_LENGTH = 8
+OWN_CLASSES = 2  # of ten, in the second source
 
 
 def compute_cross_entropy(logits: Tensor, labels: Tensor) -> Tensor:
@@ -85,6 +89,14 @@ class Task:
     f: int = 1
     max_grad_norm: float | None = None
     needs_real_ranks: bool = False
+    uses_float16: bool = False
+    stream_rows: Callable[[Task, int, torch.Generator], Tensor] | None = None
+    """Returns the samples of a rank, (steps, batch size), if they are not shuffled."""
+
+    def create_reducer(self, spec: str) -> RobustReducer:
+        """Return the reducer, which knows of the loader what `RobustDDP` would."""
+        is_streamed = spec == "auto" and (self.stream_rows is not None or self.ranks == 2)
+        return RobustReducer(spec, self.f, exchangeable=False if is_streamed else None)
 
     def create_model(self, seed: int) -> nn.Module:
         with torch.random.fork_rng(devices=[]):
@@ -99,14 +111,24 @@ class Task:
     def draw_batches(self, seed: int, rank: int) -> Iterator[Samples]:
         inputs, targets = self.load_data()[0]
         generator = torch.Generator().manual_seed(1000 * seed + rank)
-        for rows in torch.randint(len(inputs), (self.steps, self.batch_size), generator=generator):
+        if self.stream_rows is None:
+            batches = torch.randint(len(inputs), (self.steps, self.batch_size), generator=generator)
+        else:
+            batches = self.stream_rows(self, rank, generator)
+        for rows in batches:
             yield inputs[rows], targets[rows]
 
-    def apply_gradient(self, model: nn.Module, optimizer: torch.optim.Optimizer, step: int) -> None:
+    def apply_gradient(
+        self, model: nn.Module, optimizer: torch.optim.Optimizer, step: int, scaler: torch.GradScaler | None = None
+    ) -> None:
         if self.max_grad_norm is not None:
             nn.utils.clip_grad_norm_(model.parameters(), self.max_grad_norm, foreach=True)
         optimizer.param_groups[0]["lr"] = self.lr * min(1, (step + 1) / WARMUP_STEPS) * (1 - step / self.steps)
-        optimizer.step()
+        if scaler is None:
+            optimizer.step()
+        else:
+            scaler.step(optimizer)
+            scaler.update()
 
     @torch.no_grad()
     def evaluate_model(self, model: nn.Module) -> tuple[float, float]:
@@ -114,6 +136,35 @@ class Task:
         inputs, targets = self.load_data()[1]
         outputs = model.eval()(inputs)
         return float(self.compute_loss(outputs, targets)), float(METRICS[self.metric](outputs, targets))
+
+
+def draw_from_source(task: Task, is_second: bool, steps: int, generator: torch.Generator) -> Tensor:
+    """Return batches of one source. The second one has classes of its own."""
+    labels = task.load_data()[0][1]
+    rows = torch.nonzero((labels < OWN_CLASSES) == is_second).flatten()
+    return rows[torch.randint(len(rows), (steps, task.batch_size), generator=generator)]
+
+
+def stream_files(task: Task, rank: int, generator: torch.Generator) -> Tensor:
+    """Read one file at a time. One in four is of the second source."""
+    sources = torch.rand(task.steps // FILE_STEPS + 1, generator=generator) < 0.25
+    files = [draw_from_source(task, is_second, FILE_STEPS, generator) for is_second in sources.tolist()]
+    return torch.cat(files)[: task.steps]
+
+
+def stream_own_shard(task: Task, rank: int, generator: torch.Generator) -> Tensor:
+    """Only the last rank reads the second source."""
+    return draw_from_source(task, rank == task.ranks - 1, task.steps, generator)
+
+
+def stream_by_length(task: Task, rank: int, generator: torch.Generator) -> Tensor:
+    """Sort the samples of each file by length. Each rank begins at another place of its first file."""
+    lengths = task.load_data()[0][0].any(-1).sum(-1)
+    shape = task.steps // FILE_STEPS + 2, FILE_STEPS * task.batch_size
+    files = torch.randint(len(lengths), shape, generator=generator)
+    batches = files.gather(1, lengths[files].argsort(dim=1, stable=True)).view(-1, task.batch_size)
+    start = int(torch.randint(FILE_STEPS, (), generator=generator))
+    return batches[start : start + task.steps]
 
 
 def split_samples(inputs: Tensor, targets: Tensor) -> Data:
@@ -154,6 +205,17 @@ def make_clusters(classes: int, zipf_exponent: float) -> Data:
 
 
 @cache
+def make_sequences() -> Data:
+    """Return noisy measurements of a class, (samples, MAX_LENGTH, FEATURES), padded with zeros."""
+    generator = torch.Generator().manual_seed(0)
+    labels = torch.randint(10, (SYNTHETIC_SAMPLES,), generator=generator)
+    centers = 0.3 * torch.randn(10, FEATURES, generator=generator)
+    inputs = centers[labels, None] + torch.randn(len(labels), MAX_LENGTH, FEATURES, generator=generator)
+    lengths = torch.randint(1, MAX_LENGTH + 1, (len(labels), 1, 1), generator=generator)
+    return split_samples(inputs * (torch.arange(MAX_LENGTH)[:, None] < lengths), labels)
+
+
+@cache
 def load_digits() -> Data:
     data = digits(seed=0)
     return (data.train_x.flatten(1), data.train_y), (data.test_x.flatten(1), data.test_y)
@@ -187,6 +249,10 @@ def build_sync_cnn(*widths: int) -> nn.Module:
 
 def build_sync_mlp() -> nn.Module:
     return nn.Sequential(nn.Linear(64, 48), nn.SyncBatchNorm(48), nn.ReLU(), nn.Linear(48, 10))
+
+
+def build_sequence_mlp() -> nn.Module:
+    return nn.Sequential(nn.Flatten(), build_mlp(MAX_LENGTH * FEATURES, 32, 10))
 
 
 def make_detection_task(share: float, optimizer: str, lr: float, batch_size: int, ranks: int = 4) -> Task:
@@ -239,4 +305,13 @@ HELD_OUT = {
     ),
     "transformer": make_text_task("code", 256, 2, 2e-3, 2, 80),
 }
+TWO_SOURCES = Task(partial(make_clusters, 10, 0), partial(build_mlp, FEATURES, 64, 10), "AdamW", 1e-2, 32)
+HELD_OUT |= {
+    "float16": replace(HELD_OUT["imbalanced"], uses_float16=True, needs_real_ranks=True),
+    "files": replace(TWO_SOURCES, stream_rows=stream_files),
+    "shards": replace(TWO_SOURCES, stream_rows=stream_own_shard),
+    "shards-sgd": replace(TWO_SOURCES, stream_rows=stream_own_shard, optimizer="SGD", lr=0.05),
+    "lengths": Task(make_sequences, build_sequence_mlp, "SGD", 0.05, 16, stream_rows=stream_by_length),
+}
+HELD_OUT |= {f"{name}-2": replace(HELD_OUT[name], ranks=2, f=1) for name in ("imbalanced", "claims", "zipf")}
 TASKS = TUNING | HELD_OUT

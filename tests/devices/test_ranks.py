@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(DEVICE != NAME, reason="it co
 EXTRA_WAITS = {
     "RobustDDP": (1, 2),
     "accidents": (1, 2),
-    "auto": (1, 2),
+    "auto": (2, 3),
     "median": (1, 2),
     "buffers": (2, 3),
     "loss scale": (2, 3),

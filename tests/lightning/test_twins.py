@@ -33,7 +33,6 @@ DIFFERENT_WITH_AUTO = {
     "batch norm": TRIMMED_METRICS | AGREED_BUFFERS,
     "plateau scheduler": TRIMMED_METRICS | {"checkpoint"},  # it stores the best metric
     "best checkpoints": TRIMMED_METRICS | {"decisions", "files"},  # their names hold the metric
-    "16-mixed overflows": {"weights", "checkpoint"},  # an overflow on one rank alone skips no step
 }
 
 
@@ -69,9 +68,8 @@ def test_with_auto_healthy_ranks_train_as_without_byzflow(on_ranks, name):
     assert parts <= DIFFERENT_WITH_AUTO.get(name, set()), lines
 
 
-@pytest.mark.parametrize("name", [name for name in LOOPS if "GradScaler" not in name])
+@pytest.mark.parametrize("name", LOOPS)
 def test_with_auto_a_loop_differs_only_in_buffers(loops, name):
-    """In the loops with a GradScaler, one rank overflows alone."""
     lines = loops[name]["differences with auto"]
     assert [line for line in lines if "running_" not in line and "/positive" not in line] == []
 

@@ -16,8 +16,8 @@ def draw_steps(steps, n=4, d=400):
     return 0.7 + torch.randn(steps, n, d, generator=torch.Generator().manual_seed(0))
 
 
-def aggregate_steps(steps, f=1):
-    results, state, operator = [], {}, MonitoredMean(f=f)
+def aggregate_steps(steps, f=1, exchangeable=True):
+    results, state, operator = [], {}, MonitoredMean(f=f, exchangeable=exchangeable)
     for rows in steps:
         results.append(aggregate_round(operator, rows, extras=state))
         state = results[-1].state
@@ -35,6 +35,24 @@ def list_excluded(results):
 @pytest.mark.parametrize(("n", "f"), [(3, 1), (4, 1), (16, 3), (1, 0)])
 def test_healthy_senders_get_the_exact_mean(n, f):
     assert all(result.weights.tolist() == [1 / n] * n for result in aggregate_steps(draw_steps(100, n), f))
+
+
+@pytest.mark.parametrize("n", [2, 4])
+@pytest.mark.parametrize("factor", [-1, -4, 1e30])
+def test_senders_that_are_not_exchangeable_are_only_clipped(n, factor):
+    steps = draw_steps(40, n)
+    steps[:, 0] *= factor
+    results = aggregate_steps(steps, exchangeable=False)
+    assert not list_excluded(results).any()
+    assert max(result.value.norm() for result in results) <= 3 * steps[:, 1:].norm(dim=2).max()
+
+
+def test_an_exclusion_ends_when_the_senders_are_no_longer_exchangeable():
+    steps = draw_steps(30)
+    steps[:, 0] *= -1
+    last = aggregate_steps(steps)[-1]
+    assert last.weights[0] == 0
+    assert aggregate_round(MonitoredMean(f=1, exchangeable=False), steps[0], extras=last.state).weights[0] > 0
 
 
 @pytest.mark.parametrize("usual", [1.0, 0.0])

@@ -1,0 +1,219 @@
+"""With "auto", no healthy rank is lost to its data or to float16, and a faulty device is named."""
+
+import numpy as np
+import pytest
+import torch
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
+
+from byzflow.errors import SpecError
+from byzflow_lightning import RobustDDP, RobustDDPStrategy, RobustReducer
+from byzflow_lightning.ddp.samplers import UNKNOWN, hash_samplers
+from byzflow_lightning.reducer.faults.exclusions import ClippingLog
+from tests.lightning.devices_and_streams import BAD_RANK, WAYS, Stream
+
+EXCLUDES, CLIPS = "monitored_mean(f=1)", "monitored_mean(f=1, exchangeable=false)"
+SAMPLES = range(12)
+SHARD_FAULTS = [f"{way}, {spoil}" for way in WAYS for spoil in ("spoil_received", "spoil_result")]
+
+
+@pytest.fixture
+def four(on_ranks):
+    return on_ranks(4, "devices_and_streams")
+
+
+@pytest.fixture
+def two(on_ranks):
+    return on_ranks(2, "devices_and_streams")
+
+
+class SortedSampler(DistributedSampler):
+    def __iter__(self):
+        return iter(sorted(super().__iter__()))
+
+
+class SortedBatches(BatchSampler):
+    def __iter__(self):
+        return iter(sorted(super().__iter__()))
+
+
+class NamedLoader(DataLoader):
+    pass
+
+
+@pytest.mark.usefixtures("one_rank")
+def test_only_a_shuffling_sampler_over_all_ranks_makes_them_exchangeable():
+    sampler = DistributedSampler(SAMPLES)
+    known = [
+        DataLoader(SAMPLES, 4, sampler=sampler),
+        NamedLoader(SAMPLES, 4, sampler=sampler),
+        DataLoader(SAMPLES, batch_sampler=BatchSampler(sampler, 4, False)),
+        DataLoader(SAMPLES, None, sampler=BatchSampler(sampler, 4, False)),
+    ]
+    (number,) = {hash_samplers([loader]) for loader in known}
+    assert number not in (UNKNOWN, hash_samplers([DataLoader(SAMPLES, 3, sampler=sampler)]))
+    for loader in (
+        [torch.ones(2)],
+        DataLoader(Stream(SAMPLES)),
+        DataLoader(SAMPLES, shuffle=True),
+        DataLoader(SAMPLES, sampler=DistributedSampler(SAMPLES, shuffle=False)),
+        DataLoader(SAMPLES, sampler=DistributedSampler(SAMPLES, num_replicas=2, rank=0)),
+        DataLoader(SAMPLES, sampler=SortedSampler(SAMPLES)),
+        DataLoader(SAMPLES, batch_sampler=SortedBatches(sampler, 4, False)),
+    ):
+        assert hash_samplers([known[0], loader]) == UNKNOWN
+
+
+@pytest.mark.parametrize("create", [RobustDDP, RobustDDPStrategy, RobustReducer])
+@pytest.mark.parametrize(("aggregator", "option"), [("median", False), ("momentum | auto", True), ("auto", "no")])
+def test_the_option_is_never_ignored(create, aggregator, option):
+    with pytest.raises(SpecError, match="exchangeable"):
+        create(aggregator, f=1, exchangeable=option)
+
+
+def name_spiking_ranks(n, f, spikes):
+    """Each entry of `spikes` has the ranks that are clipped in one step."""
+    log = ClippingLog(n, f)
+    named = set()
+    for ranks in spikes:
+        table = torch.zeros(n, 17)
+        table[ranks, :2] = 5
+        named |= {finding.rank for finding in log.add_step(table)[1]}
+    return named
+
+
+def test_spikes_make_a_suspect_only_if_chance_does_not_explain_them():
+    assert name_spiking_ranks(4, 1, [[2], []] * 4) == set()
+    assert name_spiking_ranks(4, 1, [[2], []] * 5) == {2}
+    assert name_spiking_ranks(4, 1, [[2]] * 100) == set()  # one run of clipped steps, as with other data
+    assert name_spiking_ranks(7, 2, [[2], [5], []] * 5) == {2, 5}
+    generator = np.random.default_rng(0)
+    rare_samples = [step for rank in generator.integers(4, size=500) for step in ([rank], [])]
+    assert name_spiking_ranks(4, 1, rare_samples) == set()
+    assert name_spiking_ranks(4, 1, rare_samples + [[2], []] * 20) == {2}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("case", "aggregator"),
+    [
+        ("shuffled", EXCLUDES),
+        ("stream", CLIPS),
+        ("own dataset", CLIPS),
+        ("shuffled, told", CLIPS),
+        ("stream, told", EXCLUDES),
+    ],
+)
+def test_the_loader_decides_unless_the_option_does(four, two, case, aggregator):
+    run = four["trainers"][case]
+    assert run["aggregator"] == aggregator
+    (choice,) = [line for line in run["log"] if '"auto" selects' in line]
+    assert aggregator in choice
+    assert not any("0.1" in line.split("weights")[0] for line in run["log"])  # of buffers and metrics in that version
+    if case in two["trainers"]:
+        assert two["trainers"][case]["aggregator"] == CLIPS
+        assert "not from an attacker" in two["trainers"][case]["log"][0]
+
+
+@pytest.mark.slow
+def test_a_resumed_run_keeps_its_mode(four):
+    assert four["resumed"]["aggregator"] == CLIPS
+    assert four["resumed with the option"]["aggregator"] == EXCLUDES
+    line = four["trainers"]["resumed"]["log"][0]
+    assert EXCLUDES in line
+    assert "exchangeable=False" in line
+
+
+@pytest.mark.slow
+def test_a_rank_that_differs_counts_and_is_reported(four):
+    run = four["reversed"]
+    assert min(weights[BAD_RANK] for weights in run["weights"]) > 0.2
+    assert run["suspects"] == []
+    assert f"exclude_ranks=[{BAD_RANK}]" in run["verdict"]
+
+
+@pytest.mark.slow
+def test_the_rank_with_all_spikes_is_suspect(four):
+    assert four["spikes"]["suspects"] == [BAD_RANK]
+    assert f"5 on rank {BAD_RANK}" in four["spikes"]["verdict"]
+    assert four["rare samples"]["suspects"] == []
+    assert "1 on rank 0" in four["rare samples"]["verdict"]
+
+
+@pytest.mark.slow
+def test_one_rank_lowers_the_loss_scale_until_its_gradient_fits(four):
+    run = four["overflow, auto"]
+    lowered = len(run["skipped"])
+    assert run["skipped"] == list(range(lowered))
+    assert run["scales"][-1] == 256 / 2**lowered < 256
+    assert run["weights"][-1][BAD_RANK] > 0
+    assert "rejected" not in run["verdict"]
+    assert four["overflow, monitored_mean"]["scales"] == [256] * 6
+
+
+@pytest.mark.slow
+def test_a_rank_that_always_overflows_leaves_the_loss_scale_as_it_was(four):
+    run = four["always NaN"]
+    assert run["scales"] == [8, 4, 2, 1] + [16] * 8
+    assert run["suspects"] == [BAD_RANK]
+    assert run["identical"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("n", [2, 4])
+@pytest.mark.parametrize("case", [*SHARD_FAULTS, "NaN received", "NaN returned"])
+def test_a_wrong_shard_costs_one_step_and_names_its_owner(on_ranks, n, case):
+    run = on_ranks(n, "devices_and_streams")["shards"][case]
+    assert run["skipped"] == [2]
+    assert run["suspects"] == [BAD_RANK]
+    assert run["weights"][-1] == pytest.approx([1 / n] * n)
+    assert run["identical"]
+    assert max(map(abs, run["model"])) < 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("n", [2, 4])
+def test_a_huge_gradient_is_blamed_on_its_sender(on_ranks, n):
+    run = on_ranks(n, "devices_and_streams")["shards"]["flipped bit"]
+    assert run["skipped"] == []
+    assert run["suspects"] == [BAD_RANK]
+    assert max(map(abs, run["model"])) < 1
+
+
+@pytest.mark.slow
+def test_fsdp_names_the_rank_that_receives_wrongly(four):
+    assert four["FSDP"]["skipped"] == [2]
+    assert four["FSDP"]["suspects"] == [BAD_RANK]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("aggregator", ["auto", "momentum | median", "layerwise(rule=median)"])
+def test_an_excluded_rank_has_no_shard(four, aggregator):
+    for gathered, sharded in four[f"excluded, {aggregator}"].values():
+        assert sharded == pytest.approx(gathered, abs=1e-6)
+
+
+@pytest.mark.slow
+def test_a_rank_that_auto_excludes_has_no_shard(four):
+    assert four["outlier"]["weights"][13][BAD_RANK] == 0
+    assert four["outlier"]["skipped"] == []
+    assert np.isfinite(four["outlier"]["model"]).all()
+
+
+@pytest.mark.slow
+def test_one_of_two_ranks_trains_on_if_the_other_has_nan(two):
+    assert two["NaN"]["weights"][2:] == [[1, 0], [1, 0]]
+    assert two["NaN"]["suspects"] == [BAD_RANK]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("n", [2, 4])
+def test_the_logger_has_totals_and_the_bar_only_present_faults(on_ranks, n):
+    run = on_ranks(n, "devices_and_streams")["trainers"]["NaN"]
+    assert run["bars"] == [{}, {"robust/suspects": 1}, {"robust/suspects": 1}, {}]
+    assert (run["logged"]["robust/rejected"], run["logged"]["robust/rejected_total"]) == (0, 1)
+
+
+@pytest.mark.slow
+def test_a_static_graph_with_manual_optimization_trains_as_in_ddp(four):
+    plain, robust = four["trainers"]["static graph"]
+    assert robust == pytest.approx(plain, abs=1e-6)
