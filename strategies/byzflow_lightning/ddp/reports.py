@@ -23,24 +23,24 @@ class AuditLogger:
 
     def __init__(self, reducer: RobustReducer, module: Any) -> None:
         self.reducer, self.module = reducer, module
-        self._suspects = -1  # their number in the last step
+        self._suspects = 0  # their number in the last step
 
     def log_step(self, audit: StepAudit, optimizer: Any = None) -> None:
-        """Give the audit to the loggers in steps that they record, and whenever a rank is rejected.
+        """Give the audit to the loggers in steps that they record, after a rejection, and if the suspects change.
 
-        The progress bar has the number of suspects in each step, unless it is 0.
+        The progress bar has the number of suspects, unless it is 0.
         """
         module, trainer = self.module, self.module.trainer
         fault_log = self.reducer.fault_log
         suspects = count_suspects(fault_log)
         has_changed = suspects != self._suspects
         self._suspects = suspects
-        if suspects:
+        if has_changed and suspects:
             trainer.progress_bar_metrics[BAR_KEY] = suspects
         elif has_changed:
             trainer.progress_bar_metrics.pop(BAR_KEY, None)
         is_recorded = (trainer.global_step + 1) % max(1, trainer.log_every_n_steps) == 0
-        if not (audit.rejected or is_recorded):
+        if not (audit.rejected or is_recorded or has_changed):
             return  # a call of `log` takes longer than the whole reduction of a small model
         indices = [k for k, other in enumerate(trainer.optimizers) if other is optimizer]
         prefix = f"robust/{indices[0]}/" if indices and len(trainer.optimizers) > 1 else "robust/"

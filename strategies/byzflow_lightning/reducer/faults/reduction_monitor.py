@@ -290,10 +290,10 @@ class ReductionMonitor:
         absent = _find_rows(ranks, self._excluded | self._excluded_devices)
         if self._histories is None:
             return Shards(group, absent)
-        excluded = absent | _find_rows(ranks, self._faulty_owners.get(ranks, frozenset()))
-        with_outliers = excluded.union(list_excluded_rows(state))
-        if len(with_outliers) < len(ranks):
-            excluded = with_outliers
+        excluded = absent
+        for rows in (_find_rows(ranks, self._faulty_owners.get(ranks, frozenset())), list_excluded_rows(state)):
+            if len(excluded.union(rows)) < len(ranks):  # one owner must be left
+                excluded = excluded.union(rows)
         if not self._should_audit:
             return Shards(group, excluded)
         return CheckedShards(group, excluded, absent, partial(self._report_owner, ranks, True))

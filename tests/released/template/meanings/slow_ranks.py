@@ -146,6 +146,16 @@ def options_give_the_results_of_version_0_1():
 
 
 @program
+def ranks_that_are_not_exchangeable_are_only_clipped():
+    def train(rank):
+        callback = RobustDDP("monitored_mean(exchangeable=false)", f=1)
+        told = RobustDDP("auto", f=1, exchangeable=False)
+        return {"named": fit(Slope(size=2), callback, GRADIENTS[rank]), "told": fit(Slope(size=2), told, (1.0, 0.5))}
+
+    return collect_figures(train)
+
+
+@program
 def rank_0_has_the_verdict():
     def train(rank):
         fit(Slope(), callback := RobustDDP("median", f=1), [1.0, 3.0, torch.nan][rank])
