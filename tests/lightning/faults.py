@@ -29,7 +29,7 @@ from benchmarks.lightning.rank_watch import draw_noise, flip_exponent_bits
 from byzflow.common.fault_file import read_faults
 from byzflow.errors import NotEnoughSenders, SpecError
 from byzflow_lightning import RankWatch, RobustDDP, RobustReducer
-from byzflow_lightning.reducer import robust_reducer
+from byzflow_lightning.reducer import reducer_rule
 from byzflow_lightning.reducer.collectives import all_gather_rows
 from byzflow_lightning.reducer.faults.reduction_monitor import MIN_CUTS, RARE_SAMPLES_RULE
 from tests.lightning import sharded
@@ -261,7 +261,7 @@ class WrongAllGather:
 
 def train_with_bad_owner(fault):
     """Return the loss of a training with FSDP, whose last rank treats its part of the model wrongly."""
-    model, aggregate = fully_shard(sharded.network()), robust_reducer.aggregate_round
+    model, aggregate = fully_shard(sharded.network()), reducer_rule.aggregate_round
     RobustReducer("accidents", 1).attach(model)
     if fault == "wrong parameters":
         model.set_custom_all_gather(WrongAllGather())
@@ -272,7 +272,7 @@ def train_with_bad_owner(fault):
         return replace(result, value=result.value + 5 * (is_faulty and fault == "wrong aggregation"))
 
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with mock.patch.object(robust_reducer, "aggregate_round", aggregate_wrongly):
+    with mock.patch.object(reducer_rule, "aggregate_round", aggregate_wrongly):
         for step in range(10):
             optimizer.zero_grad()
             sharded.loss_of(model, sharded.batch(step)).backward()

@@ -103,8 +103,8 @@ def test_a_watch_sees_the_gradient_after_a_hook_that_came_later(on_ranks):
 
 
 @pytest.mark.slow
-def test_the_refusal_of_two_ranks_names_the_mean(on_ranks):
-    assert 'RobustDDP("mean")' in on_ranks(3, "faults", "late hook")["refusal"]
+def test_the_refusal_of_two_ranks_recommends_auto(on_ranks):
+    assert '"auto"' in on_ranks(3, "faults", "late hook")["refusal"]
 
 
 @pytest.mark.slow

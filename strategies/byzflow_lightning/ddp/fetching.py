@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from functools import partial
 from logging import getLogger
 from typing import Any, NoReturn
@@ -25,6 +24,7 @@ from byzflow_lightning.ddp.requeue import find_requeue_signal
 from byzflow_lightning.ddp.samplers import UNKNOWN, hash_samplers
 from byzflow_lightning.reducer.agreement import Agreement, combine_robustly
 from byzflow_lightning.reducer.fsdp import is_sharded
+from byzflow_lightning.reducer.reducer_rule import log_auto_choice, note_shared_sampler, uses_auto
 
 log = getLogger("byzflow_lightning")
 NO_LENGTH = -1
@@ -34,6 +34,7 @@ class Fetching:
     """Serves one run until `release`. It begins before the strategy's setup, which may load the data already."""
 
     failures: FailureHandler | None = None  # from the end of that setup
+    has_asked_samplers = False
 
     def __init__(self, trainer: Any) -> None:
         self.trainer = trainer
@@ -86,10 +87,12 @@ class Fetching:
     def ask_samplers(self, loaders: list[Any]) -> None:
         """Tell "auto" whether these training loaders make the ranks exchangeable. Every rank must call this."""
         reducer = self.trainer.strategy.reducer
-        if reducer._auto is not None:
+        if uses_auto(reducer):
             hashes = set(self.gather_counts(hash_samplers(loaders)))
-            is_shared = len(hashes) == 1 and UNKNOWN not in hashes
-            reducer._take_choice(replace(reducer._auto, has_shared_sampler=is_shared))
+            note_shared_sampler(reducer, len(hashes) == 1 and UNKNOWN not in hashes)
+            self.has_asked_samplers = True
+            if self.failures is not None:  # else the strategy logs it at the end of its setup
+                log_auto_choice(reducer)
 
     def vote_on_step(self, f: int, supply: Supply) -> bool:
         """Return whether more than f ranks have another batch. Every rank must call this."""

@@ -40,8 +40,9 @@ from byzflow_lightning.reducer.faults.fault_log import begin_training, record_en
 from byzflow_lightning.reducer.faults.lasting_error import is_group_error, is_lasting_error
 from byzflow_lightning.reducer.fsdp import is_sharded
 from byzflow_lightning.reducer.loss_scale import copy_scale, note_scaler
+from byzflow_lightning.reducer.reducer_rule import count_outvoted_ranks, log_auto_choice, uses_auto
 from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY
-from byzflow_lightning.reducer.robust_reducer import RobustReducer
+from byzflow_lightning.reducer.robust_reducer import RobustReducer, end_late_backward
 
 if TYPE_CHECKING:
     from lightning.pytorch.strategies import DDPStrategy as Base
@@ -160,7 +161,7 @@ class RobustRanks(Base):
     @property
     def f(self) -> int:
         """Number of ranks that may be malicious or broken."""
-        return self.reducer._count_outvoted_ranks(self.world_size)
+        return count_outvoted_ranks(self.reducer, self.world_size)
 
     @property
     def completes_gradients(self) -> bool:
@@ -209,13 +210,15 @@ class RobustRanks(Base):
             self._run.release()
             self._failures.collectives.release()
         world: Any = dist.group.WORLD
-        if self.reducer._auto is not None:  # the default only warns programs that are older than this name
+        if uses_auto(self.reducer):  # the default only warns programs that are older than this name
             self._metric_rule = self._metric_rule or "pooled"
         self._run = RunAgreement(trainer, self.f, world, self.root_device, self._metric_rule)
         self._failures = FailureHandler(self, self._run, self._backward_tracker, is_sharded(self.model))
         self._hooks.failures = self._failures
         if self._fetching is not None:
             self._fetching.failures = self._failures
+            if self._fetching.has_asked_samplers:
+                log_auto_choice(self.reducer)
 
     def _release_fetching(self) -> None:
         if self._fetching is not None:
@@ -237,11 +240,6 @@ class RobustRanks(Base):
         return dataloader
 
     # Steps
-
-    def on_train_start(self) -> None:
-        """Log the rule of "auto", now that the loaders are known."""
-        self.reducer._log_choice()
-        super().on_train_start()
 
     def batch_to_device(self, batch: Any, *args: Any, **kwargs: Any) -> Any:
         """Move a batch to a device. If that fails, the batch is missing on this rank.
@@ -293,14 +291,10 @@ class RobustRanks(Base):
         if is_automatic := self._run.trainer.lightning_module.automatic_optimization:
             self._run.send_metric_states()
         closure_loss = self._failures.run_backward(super().backward, closure_loss, *args, **kwargs)
+        end_late_backward(self.reducer)  # with a static graph and manual optimization, the first one is late
         if is_automatic and internals.is_accumulating(self._run.trainer):
             self._run.agree_on_metrics(on_step=True)  # callbacks read the metrics, though no optimizer steps
         return closure_loss
-
-    def post_backward(self, closure_loss: torch.Tensor) -> None:
-        """End the first reduction of a static graph with manual optimization, which Lightning starts only here."""
-        super().post_backward(closure_loss)
-        self.reducer._end_backward()
 
     def optimizer_step(self, optimizer: Any, closure: Any, model: Any = None, **kwargs: Any) -> Any:
         """End the reduction after the backward pass, before the gradients are unscaled, clipped and applied."""

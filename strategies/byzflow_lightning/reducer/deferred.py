@@ -13,6 +13,7 @@ from byzflow_lightning.reducer.faults.reduction_monitor import OVERFLOW
 from byzflow_lightning.reducer.gradient_buffer import GradientBuffer, list_trainable_parameters
 from byzflow_lightning.reducer.loss_scale import Scale
 from byzflow_lightning.reducer.rank_history import list_excluded_rows
+from byzflow_lightning.reducer.reducer_rule import uses_auto
 from byzflow_lightning.reducer.replica import Replica
 from byzflow_lightning.reducer.step_audit import StepAudit
 from byzflow_lightning.reducer.step_guard import StepGuard
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
 
 class DeferredReduction:
     """One gradient buffer for each optimizer that the reducer has seen, and one for the rest of each model."""
+
+    scaler: Any = None  # of the last scaled backward pass
 
     def __init__(self, reducer: RobustReducer, make_buffer: Callable[[Any], GradientBuffer], guard: StepGuard) -> None:
         self._reducer, self._make_buffer, self._guard = reducer, make_buffer, guard
@@ -99,7 +102,7 @@ class DeferredReduction:
         """Write Inf into the gradients if every rank's scaler must skip the step. Return the audit of the step."""
         reducer = self._reducer
         f = reducer.withstands(buffer.group.size())
-        if reducer._auto is None or not f:
+        if not uses_auto(reducer) or not f:
             # Where more than f ranks overflow, the scale may be too large; below 1 it is not the scale.
             if buffer.scale > 1 and len(audit.rejected) > f:
                 buffer.fill_grads_with_inf()
@@ -107,7 +110,7 @@ class DeferredReduction:
         ignored = buffer.absent.union(reducer.monitor.excluded_rows, list_excluded_rows(buffer.state))
         ranks = set(audit.rejected) - ignored
         if buffer.scale <= 1:
-            if buffer.overflows.restore_scale(ranks, buffer.scale, f, reducer._scaler):
+            if buffer.overflows.restore_scale(ranks, buffer.scale, f, self.scaler):
                 buffer.fill_grads_with_inf()
         elif buffer.overflows.add_overflow(ranks, buffer.scale, f):
             reducer.monitor.skip_reason = OVERFLOW

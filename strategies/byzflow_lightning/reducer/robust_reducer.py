@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import nullcontext
 from copy import deepcopy
-from dataclasses import replace
 from functools import partial
 from logging import getLogger
 from os import PathLike
@@ -18,25 +17,23 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from byzflow import Aggregation, Operator
-from byzflow.aggregation.participation import aggregate_round, resolve_aggregator
+from byzflow import Operator
+from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.common import torch_internals
 from byzflow.common.deprecation import accept_old_arguments
 from byzflow.errors import ByzflowError, SpecError
 from byzflow.verdicts.verdict import Verdict
 from byzflow_lightning import deprecated
 from byzflow_lightning.internals import unwrap_fabric_module
-from byzflow_lightning.reducer.auto_choice import AutoChoice, log_choice, warn_of_default
+from byzflow_lightning.reducer.auto_choice import AutoChoice, warn_of_default
 from byzflow_lightning.reducer.buffers import BufferAgreement, BufferRule
 from byzflow_lightning.reducer.checks import (
-    check_aggregator,
     check_all_parameters_reduced,
     check_fsdp_options,
     check_layers,
     check_model,
     check_optimizers,
     check_reducer_options,
-    run_trial,
 )
 from byzflow_lightning.reducer.collectives import Trust
 from byzflow_lightning.reducer.deferred import DeferredReduction
@@ -49,20 +46,21 @@ from byzflow_lightning.reducer.host.copies import HostCopy
 from byzflow_lightning.reducer.loss_scale import ScalerWatch
 from byzflow_lightning.reducer.overlap import Overlap
 from byzflow_lightning.reducer.program_collectives import hide_collectives
-from byzflow_lightning.reducer.rank_history import keeps_rank_history, list_other_state_keys
+from byzflow_lightning.reducer.rank_history import keeps_rank_history
+from byzflow_lightning.reducer.reducer_rule import ReducerRule, count_outvoted_ranks
 from byzflow_lightning.reducer.replay.replay_check import ReplayCheck, ReplayLog, check_replayable
 from byzflow_lightning.reducer.replica import Replica, find_ddp_modules
 from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY, ReplicaCheck, create_replica_checks
 from byzflow_lightning.reducer.shard_reducer import ShardReducer
-from byzflow_lightning.reducer.step_audit import Record, StepAudit, create_record
+from byzflow_lightning.reducer.step_audit import Record, StepAudit
 from byzflow_lightning.reducer.step_guard import StepGuard
-from byzflow_lightning.reducer.sync_batch_norm import SyncSettings, choose_min_local_batch_size, protect_sync_batch_norm
+from byzflow_lightning.reducer.sync_batch_norm import protect_sync_batch_norm
 
 log = getLogger("byzflow_lightning")
 NO_SCALE_WITH_FSDP = "with FSDP, robust reduction supports no loss scale: train in bfloat16"
 
 
-class RobustReducer(deprecated.RobustReducer):
+class RobustReducer(ReducerRule, deprecated.RobustReducer):
     """Aggregate the gradients of all ranks robustly, where DDP or FSDP takes their mean.
 
         reducer = RobustReducer("auto", f=1)
@@ -134,11 +132,8 @@ class RobustReducer(deprecated.RobustReducer):
     _aggregate_in: str | None = None
     _buffer_rule: BufferRule = None
     _changes: ChangeWatch | None = None
-    _auto: AutoChoice | None = None
     _uses_default = False
-    _logged_choice = ""
     _replay_log: ReplayLog | None = None
-    _sync_settings: SyncSettings | None = None
 
     @accept_old_arguments(operator="aggregator", overlap="")
     def __init__(
@@ -188,17 +183,6 @@ class RobustReducer(deprecated.RobustReducer):
         self.buffer_agreements: list[BufferAgreement] = []  # of the model that was attached last
         # Of the models that were attached last, or have trained since. Others may be gone on some ranks only.
         self._current_checks: list[ReplicaCheck] = []
-        self._scaler: Any = None  # of the last scaled backward pass
-
-    def _set_aggregator(self, aggregator: Operator) -> None:
-        check_aggregator(aggregator)
-        self.aggregator = aggregator
-        self._by_layer = aggregator.kind == "rows" or getattr(aggregator.parts[-1], "by_leaf", False)
-        if self._by_layer and aggregator.vector_names:
-            log.warning("%s remembers flat vectors, so it takes the whole gradient as one layer", aggregator)
-            self._by_layer = False
-        self.audit = StepAudit(str(aggregator))
-        self._record = create_record(aggregator)
 
     @property
     def model(self) -> DistributedDataParallel:
@@ -270,7 +254,7 @@ class RobustReducer(deprecated.RobustReducer):
         for ddp, module in replicated:
             group = ddp.process_group
             self._run_trial(group, next(ddp.parameters()).device)
-            f = self._count_outvoted_ranks(group.size())
+            f = count_outvoted_ranks(self, group.size())
             self.monitor.attach(module, group, self.aggregator)
             overlaps = overlap and not self._state_keys and not self._by_layer and self.trust == "shard"
             if overlaps and self._aggregate_in == "reduce":
@@ -297,7 +281,7 @@ class RobustReducer(deprecated.RobustReducer):
         protect_sync_batch_norm(model, self._update_sync_settings())
         aggregate = self._deferred.checkpoint.create_aggregation(self._aggregate_rows, shards.group)
         create_shards = partial(self.monitor.create_fsdp_shards, is_hybrid=shards.hybrid_mesh is not None)
-        f = self._count_outvoted_ranks(shards.group.size())
+        f = count_outvoted_ranks(self, shards.group.size())
         shards.replace_reduction(
             aggregate, create_shards, f, self._mark_unusable, self._note_backward, self._buffer_rule
         )
@@ -308,14 +292,6 @@ class RobustReducer(deprecated.RobustReducer):
             log.warning(
                 "FSDP: the training is protected from wrong gradients, but not from ranks that send wrong parameters"
             )
-
-    def _update_sync_settings(self) -> SyncSettings:
-        settings = self._sync_settings = self._sync_settings or SyncSettings()
-        settings.f = 0 if self._auto is not None and self._auto.has_two_ranks else self.f or 0
-        settings.min_local_batch_size = choose_min_local_batch_size(self.aggregator)
-        was_excluded = self._deferred.checkpoint.is_rank_excluded(dist.get_rank(), dist.get_world_size())
-        settings.is_excluded = was_excluded or self.monitor.is_left_out()
-        return settings
 
     def _add_checks(self, model: Replica | ShardReducer, module: nn.Module) -> None:
         model.checks = create_replica_checks(module, self.fault_log, self.compare_every)
@@ -328,7 +304,7 @@ class RobustReducer(deprecated.RobustReducer):
         self._active_models = []
         self.buffer_agreements = []
         self._current_checks = []
-        self._scaler = None
+        self._deferred.scaler = None
         living = [replica for replica in self._replicas if replica.ddp() is not None]
         self._replicas = [replica for replica in living if parameter_ids.isdisjoint(replica.ids)]
 
@@ -337,12 +313,6 @@ class RobustReducer(deprecated.RobustReducer):
         if self.f is not None:
             return self.f
         return max(0, math.ceil((self.aggregator.bounds(n, 0, None).breakdown or 0) * n) - 1)
-
-    def _count_outvoted_ranks(self, n: int) -> int:
-        """Return the f for buffers, metrics and other values that need a majority. Two ranks have none."""
-        if n == 2 and keeps_rank_history(self.aggregator):
-            return 0
-        return self.withstands(n)
 
     def on_after_setup(self, fabric: Any, module: Any) -> None:
         """Attach to a model that Fabric has set up."""
@@ -423,7 +393,7 @@ class RobustReducer(deprecated.RobustReducer):
             return
         if model not in self._active_models:
             self._active_models.append(model)
-        if not torch_internals.is_in_backward():  # the strategy calls `_end_backward` then
+        if not torch_internals.is_in_backward():  # the strategy calls `end_late_backward` then
             return
         # Queued from a callback, it runs after those by which DDP and FSDP write the gradients.
         torch_internals.call_after_backward(partial(torch_internals.call_after_backward, self._end_backward))
@@ -442,7 +412,7 @@ class RobustReducer(deprecated.RobustReducer):
             if isinstance(model, Replica) and model.replay is not None:
                 model.replay.end_backward(self.fault_log.step)
         assert self._scalers is not None
-        self._scaler = self._scalers.scaler or self._scaler
+        self._deferred.scaler = self._scalers.scaler or self._deferred.scaler
         self._deferred.loss_scale = self._scalers.pop_scale()
         if self._aggregate_in == "reduce":
             return
@@ -488,22 +458,6 @@ class RobustReducer(deprecated.RobustReducer):
         """Return the aggregator's states for a comparison of replicas; none with trust="shard", where they differ."""
         buffers = [] if self.trust == "shard" else self._deferred.buffers
         return {"aggregator": [buffer.list_states() for buffer in buffers]}
-
-    def _aggregate_rows(self, rows: Any, extras: Any = None, absent: Collection[int] = ()) -> Aggregation:
-        """Aggregate one row per rank; with the audit where it is requested or costs nothing."""
-        wants_weights = self.weigh or self.aggregator.kind == "span"
-        audit = self._should_audit and wants_weights
-        absent = self.monitor.excluded_rows.union(absent)
-        sample = self.monitor.start_sample(rows)  # it reaches the host while the aggregation waits for the device
-        result = aggregate_round(self.aggregator, rows, absent=absent, f=self.f, audit=audit, extras=extras)
-        if result.n == result.votes == 1 and keeps_rank_history(self.aggregator):
-            # One of two ranks has had its accident. A vote of zero would clip the other one to nothing.
-            result = aggregate_round(
-                self.aggregator.shrunk(1), rows, absent=result.rejected, audit=audit, extras=extras
-            )
-            result = replace(result, operator=str(self.aggregator))
-        self.monitor.note_aggregation(sample, result)
-        return result
 
     # Each step, optionally
 
@@ -581,8 +535,8 @@ class RobustReducer(deprecated.RobustReducer):
         program may load other weights on rank 0 alone.
         """
         state = self._list_aggregator_states()
-        if self._scaler is not None:  # not within a step, whose gradients have this rank's scale
-            state["loss scale"] = torch_internals.get_scaler_state(self._scaler)
+        if self._deferred.scaler is not None:  # not within a step, whose gradients have this rank's scale
+            state["loss scale"] = torch_internals.get_scaler_state(self._deferred.scaler)
         for check in self._current_checks:
             if not check.compare(state, ends_training=ends_training):
                 break
@@ -606,46 +560,14 @@ class RobustReducer(deprecated.RobustReducer):
         if self._is_attached():
             self._update_sync_settings()
 
-    def _is_attached(self) -> bool:
-        return self._sync_settings is not None and dist.is_initialized()
-
-    def _take_choice(self, choice: AutoChoice) -> None:
-        """Let "auto" take another rule or mode, also after `attach`: all its rules run in the same ways."""
-        assert self._auto is not None
-        has_other_rule = choice.rule != self._auto.rule
-        aggregator = choice.create_aggregator()
-        self._auto = choice
-        if aggregator == self.aggregator:
-            return
-        if has_other_rule:
-            self._deferred.clear_buffers()
-            self._set_aggregator(aggregator)
-            self.monitor.set_aggregator(aggregator)
-        self.aggregator = self.monitor.aggregator = aggregator  # both modes share their state
-        if self._logged_choice and self._is_attached():
-            self._log_choice()
-
-    def _log_choice(self) -> None:
-        """Log the rule of "auto" and its mode, unless the log has them."""
-        line = "" if self._auto is None else self._auto.describe_rule_and_mode(self.aggregator)
-        if line != self._logged_choice and dist.get_rank() == 0:
-            log_choice(line)
-        self._logged_choice = line
-
-    def _run_trial(self, group: dist.ProcessGroup, device: torch.device) -> None:
-        """Fit the aggregator to a group and try it, so that an unfit one raises now. Note the keys of its state."""
-        if self._auto is not None:
-            sizes = [group.size(), *(replica.group.size() for replica in self._replicas)]
-            self._take_choice(replace(self._auto, has_two_ranks=2 in sizes))
-        self.f = self.withstands(group.size())
-        result = run_trial(self.aggregator, self._aggregate_rows, self.trust, self._by_layer, group, device)
-        self._state_keys = list_other_state_keys(self.aggregator, result.state)
-        if self.fault_log.trainer is None:  # else the mode depends on loaders that come later
-            self._log_choice()
-
 
 def has_replays(reducer: RobustReducer) -> bool:
     return reducer._replay_log is not None
+
+
+def end_late_backward(reducer: RobustReducer) -> None:
+    """End a reduction that DDP has started after the backward pass, if there is one. Every rank must call this."""
+    reducer._end_backward()
 
 
 def _is_deferred(model: Replica | ShardReducer) -> TypeGuard[Replica]:

@@ -85,7 +85,8 @@ class CheckedShards(Shards):
             prediction = np.sqrt(np.maximum(coefficients @ inner @ coefficients, 0))
             rounding = ROUNDING_SHARE * np.sqrt(inner[-1, -1])  # inner products are relative to one of the rows
             underflow = math.sqrt(rows.layout.d) * _find_smallest_step(rows)
-            self._prediction = prediction, ROUNDING_SHARE * (weights @ norms) + rounding + underflow
+            tolerance = ROUNDING_SHARE * (weights @ norms) + rounding + underflow
+        self._prediction = float(prediction), float(tolerance)
         return norms, rounding
 
     def _measure_rejected(self, rows: Rows, rejected: Collection[int]) -> dict[int, float]:
