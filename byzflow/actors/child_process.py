@@ -90,7 +90,8 @@ class _Spawned:
         code = f"{setup}; sys.path[:] = {get_import_paths()!r}; from byzflow.actors.child_main import main; main()"
         command = [sys.executable, "-c", code, *arguments]
         if sys.platform == "win32":
-            self._process = subprocess.Popen(command, stdin=subprocess.PIPE, env=environment)
+            command[0], variables = _bypass_venv_launcher()
+            self._process = subprocess.Popen(command, stdin=subprocess.PIPE, env={**environment, **variables})
             assert self._process.stdin is not None
             with self._process.stdin as stdin:
                 stdin.write(child_end.share(self._process.pid))
@@ -112,6 +113,18 @@ class _Spawned:
 
     def kill(self) -> None:
         self._process.kill()
+
+
+def _bypass_venv_launcher() -> tuple[str, dict[str, str]]:
+    """Return the interpreter on Windows, and the variables that put it into this virtual environment.
+
+    There `sys.executable` is a launcher, which runs the interpreter under another process id. A shared socket serves
+    only one id. `multiprocessing` avoids the launcher in the same way.
+    """
+    interpreter = getattr(sys, "_base_executable", None) or sys.executable
+    if os.path.normcase(interpreter) == os.path.normcase(sys.executable):
+        return sys.executable, {}
+    return interpreter, {"__PYVENV_LAUNCHER__": sys.executable}
 
 
 def _kill_and_wait(process: subprocess.Popen[bytes]) -> None:

@@ -127,7 +127,8 @@ def _start_template(**environment: str) -> socket.socket:
     return parent_end
 
 
-os.register_at_fork(after_in_child=_start_template.cache_clear)  # a template serves one owner
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=_start_template.cache_clear)  # a template serves one owner
 
 
 # ------------------------------------------------------------------------------------------ inside the template

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import io
 import pickle
+import sys
 from collections.abc import Sequence
+from importlib import import_module
+from types import ModuleType
 from typing import Any
 
 import cloudpickle
@@ -37,8 +40,19 @@ def _on_device(values: torch.Tensor, device: torch.device, requires_grad: bool, 
     return torch.nn.Parameter(values, requires_grad) if is_parameter else values.requires_grad_(requires_grad)
 
 
-class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """A pickler that sends tensors as buffers. cloudpickle handles functions and classes without a name."""
+class _CodePickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """A pickler for the functions and classes of a script or a notebook, with the modules that they use."""
+
+    def reducer_override(self, value: Any) -> Any:
+        # cloudpickle knows only plain modules. Those of torch.backends, for example, are of a subclass.
+        is_special_module = issubclass(type(value), ModuleType) and type(value) is not ModuleType
+        if is_special_module and sys.modules.get(value.__name__) is value:
+            return import_module, (value.__name__,)
+        return super().reducer_override(value)
+
+
+class _Pickler(_CodePickler):
+    """A pickler that also sends tensors as buffers."""
 
     def reducer_override(self, value: Any) -> Any:
         is_dense = type(value) in (torch.Tensor, torch.nn.Parameter) and value.layout == torch.strided
@@ -50,6 +64,13 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             rebuild: tuple[Any, ...] = (pickle.PickleBuffer(flat), value.dtype, tuple(value.shape), value.requires_grad)
             return _parameter if type(value) is torch.nn.Parameter else _tensor, rebuild
         return super().reducer_override(value)
+
+
+def pickle_code(value: Any) -> bytes:
+    """Return a pickle for a worker of an object that may be defined in a script or a notebook."""
+    stream = io.BytesIO()
+    _CodePickler(stream).dump(value)
+    return stream.getvalue()
 
 
 def pickle_frame(frame: Frame) -> tuple[bytes, list[memoryview]]:

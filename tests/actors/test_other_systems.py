@@ -4,21 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import os
+import pickle
 import socket
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Self
+from unittest.mock import MagicMock
 
 import pytest
 
+from byzflow.actors import child_process
 from byzflow.actors.remote import LinkBackend, LinkWorker, serve_link
 from byzflow.errors import ActorError
 from byzflow.experiments import trainer
 from byzflow.experiments.plan import read_plan
 from byzflow.experiments.store import Store
 from byzflow.testing import check_backend
-from byzflow.transport.link import Link
+from byzflow.transport.link import Frame, Link
+from byzflow.transport.objects import pickle_code, pickle_frame, unpickle_frame
 from byzflow.transport.stream_link import StreamLink
 
 # Names that conda's Python or macOS lack. Child processes import this file too.
@@ -113,6 +118,24 @@ def test_the_main_commands_run_without_the_names_that_other_systems_lack(tmp_pat
     assert "| median " in done.stdout
     assert "tensor([1., 1.])" in done.stdout
     assert "broken" not in done.stdout
+
+
+def test_windows_shares_the_socket_with_the_interpreter_and_not_with_its_launcher(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    windows = SimpleNamespace(platform="win32", executable="venv/python.exe", _base_executable="base/python.exe")
+    monkeypatch.setattr(child_process, "sys", windows)
+    monkeypatch.setattr(subprocess, "Popen", popen := MagicMock())
+    child_process._Spawned(MagicMock(), ["module:main"], {"A": "1"})
+    assert popen.call_args.args[0][0] == "base/python.exe"
+    assert popen.call_args.kwargs["env"] == {"A": "1", "__PYVENV_LAUNCHER__": "venv/python.exe"}
+
+
+def test_a_function_of_a_notebook_may_use_the_modules_of_torch_backends() -> None:
+    scope: dict[str, Any] = {}
+    exec("import torch\ndef ask(): return torch.backends.cudnn.is_available(), torch.backends.mps.is_built()", scope)
+    ask = scope["ask"]
+    assert pickle.loads(pickle_code(ask))() == unpickle_frame(*pickle_frame(Frame("call", 0, ask))).body() == ask()
 
 
 def test_a_sweep_goes_on_threads_where_no_process_starts(

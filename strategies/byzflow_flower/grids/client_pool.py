@@ -24,6 +24,7 @@ from byzflow.actors.pool import ActorPool, ActorPoolConfig, Worker
 from byzflow.actors.ref import ActorRef, ping_worker, spawn
 from byzflow.common.blocking import BlockingLoop
 from byzflow.errors import ActorError, ArgumentError, WorkerDied, format_error
+from byzflow.transport.objects import pickle_code
 from byzflow_flower import internals
 from byzflow_flower.grids.client_call import call_client
 
@@ -39,7 +40,7 @@ class ClientPool:
         if _IS_LOADING_APPS.get():  # otherwise each worker would start more workers, without end
             raise ActorError("importing the app creates a LocalGrid with workers: create it inside a function")
         try:
-            self._pickled_apps = cloudpickle.dumps(dict(apps))
+            self._pickled_apps = pickle_code(dict(apps))
         except Exception as error:
             remedy = "create that object inside the client's function, or define the app in an importable module"
             raise ArgumentError(f"the ClientApp cannot be sent to a worker ({format_error(error)}): {remedy}") from None
