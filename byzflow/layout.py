@@ -129,7 +129,8 @@ class Layout:
 
         Each comes with the index of its coordinates in `coordinates`, and their positions in the leaf.
         """
-        ends, flat = np.cumsum([leaf.numel for leaf in self.leaves]), coordinates.cpu().numpy()
+        ends = np.cumsum([leaf.numel for leaf in self.leaves], dtype=np.int64)
+        flat = coordinates.cpu().numpy()
         leaf = ends.searchsorted(flat, "right")
         for k in sorted(set(leaf.tolist())):
             indices = np.flatnonzero(leaf == k)

@@ -127,7 +127,7 @@ def _measure_squares(rows: Rows) -> Floats:
 
 def list_addresses(stack: Tensor) -> np.ndarray:
     """Return the address of each entry of the first axis."""
-    return stack.data_ptr() + stack.stride(0) * stack.itemsize * np.arange(len(stack))
+    return stack.data_ptr() + stack.stride(0) * stack.itemsize * np.arange(len(stack), dtype=np.int64)
 
 
 def _describe_rows(table: np.ndarray, starts: Tensor) -> tuple[object, ...]:
@@ -174,7 +174,7 @@ def _sum_stack(lib: kernels.Library, table: np.ndarray, starts: Tensor, rule: Cl
     targets = torch.from_numpy(list_addresses(sums))
     audits = torch.from_numpy(np.zeros((problems, n, 2)))
     rows = list_addresses(torch.from_numpy(table)), *_describe_rows(table, starts)
-    work = ctypes.byref(program), clampings.ctypes.data + clampings.itemsize * np.arange(problems)
+    work = ctypes.byref(program), clampings.ctypes.data + clampings.itemsize * np.arange(problems, dtype=np.int64)
     results = list_addresses(targets), KINDS[starts.dtype], list_addresses(audits)
     _call_for_each(lib.clamp[get_kernel_dtype(starts.dtype)], n * starts.shape[1], *rows, *work, *results)
     return sums, audits[..., 0]

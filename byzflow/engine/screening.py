@@ -168,7 +168,7 @@ def screen_model_stack(
     """
     problems, n = addresses.shape
     vectors = np.column_stack([addresses.numpy(), list_addresses(starts)])
-    offsets = (np.cumsum(sizes) - sizes) * starts.itemsize
+    offsets = (np.cumsum(sizes, dtype=np.int64) - sizes) * starts.itemsize
     table = np.ascontiguousarray(vectors[:, None, :] + offsets[:, None])
     lengths = np.tile(np.array(sizes, np.intp), problems)
     kind = KINDS[starts.dtype]

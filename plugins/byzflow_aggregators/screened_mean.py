@@ -155,7 +155,8 @@ def _choose_sample(sizes: Indices, generator: np.random.Generator) -> tuple[Indi
     """Return the array and the position of each sampled coordinate: one from each of many equal stretches."""
     ends = np.cumsum(sizes)
     count = min(int(ends[-1]), SAMPLE_COORDINATES)
-    borders = np.arange(count + 1) * ends[-1] // max(count, 1)
+    stretches = np.arange(count + 1, dtype=np.int64)  # NumPy 1 on Windows defaults to 32 bits
+    borders = stretches * ends[-1] // max(count, 1)
     coordinates = borders[:-1] + (generator.random(count) * np.diff(borders)).astype(np.int64)
     arrays = ends.searchsorted(coordinates, "right")
     return arrays, coordinates - (ends - sizes)[arrays]

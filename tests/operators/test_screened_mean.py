@@ -10,6 +10,7 @@ from byzflow.aggregation.state import index_state_by_node, state_to_extras
 from byzflow.engine import kernels
 from byzflow.errors import ExtraError, RowsError
 from byzflow.rows import Shifted
+from byzflow_aggregators.screened_mean import _choose_sample
 from tests.tiers import weekly_case
 
 SIZES = {"body": 3001, "empty": 0, "head": 37}
@@ -206,3 +207,12 @@ def test_validation_drops_a_harmful_update_only_for_a_clear_gain():
     assert rule.explain(updates, server_loss=compute_loss).weights.tolist() == [0.25, 0.25, 0.25, 0, 0.25]
     with pytest.raises(RowsError, match="NaN or Inf"):
         rule(updates, server_loss=lambda update: np.nan)
+
+
+def test_the_sample_of_a_large_model_does_not_depend_on_numpys_default_integer(monkeypatch):
+    sizes = np.array([1_250_000] * 4)
+    expected = _choose_sample(sizes, np.random.default_rng(0))
+    arange, cumsum = np.arange, np.cumsum
+    monkeypatch.setattr(np, "arange", lambda stop, dtype=np.int32: arange(stop, dtype=dtype))  # as on Windows
+    monkeypatch.setattr(np, "cumsum", lambda values: cumsum(values).astype(np.int32))  # NumPy 1 narrows its scalars
+    np.testing.assert_array_equal(_choose_sample(sizes, np.random.default_rng(0)), expected)

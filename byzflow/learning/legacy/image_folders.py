@@ -57,7 +57,7 @@ def decode_images(files: Sequence[Path | bytes], source: str) -> tuple[NDArray[n
             grey = grey and image.mode in ("L", "1")
     width, height = size = next(iter(sizes)) if len(sizes) == 1 else (RESIZED_SIDE, RESIZED_SIDE)
     shape = (len(files), height, width) if grey else (len(files), height, width, 3)
-    if (needed := int(np.prod(shape))) > MAX_BYTES:
+    if (needed := int(np.prod(shape, dtype=np.int64))) > MAX_BYTES:
         raise DataError(
             f"{source}: {len(files)} images of {width} x {height} take {needed} bytes, at most {MAX_BYTES}: resize them"
         )
