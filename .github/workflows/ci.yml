@@ -34,3 +34,39 @@ jobs:
           cache: pip
           cache-dependency-path: constraints.txt
       - run: make ${{ matrix.target }}
+
+  # In a virtual environment, because Windows starts its Python through a launcher there.
+  platform:
+    name: ${{ matrix.os }} (${{ matrix.numpy }})
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { os: windows-latest, scripts: Scripts, numpy: "numpy<2" }  # its integers have 32 bits there
+          - { os: macos-latest, scripts: bin, numpy: "numpy>=2" }
+    defaults:
+      run:
+        shell: bash
+    env:
+      PYTHON: .venv/${{ matrix.scripts }}/python
+      NUMPY: ${{ matrix.numpy }}
+      FLWR_TELEMETRY_ENABLED: "0"
+      OMP_NUM_THREADS: "1"
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - name: Install
+        run: |
+          python -m venv .venv
+          "$PYTHON" -m pip install -e ".[flower]" "$NUMPY" pytest pytest-timeout hypothesis
+      - name: Run the README's line for Flower, also on a process pool
+        run: |
+          "$PYTHON" tests/packaging/check_platform.py
+      - name: Run the core's quick tests that need no feature of Unix
+        run: |
+          "$PYTHON" -m pytest -m "not slow and not weekly" \
+            tests/core/test_{declared_sizes,errors,numerics,participation,plain_call,records,rows,shards,shifted,spec}.py

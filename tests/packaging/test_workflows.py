@@ -1,6 +1,8 @@
 """The workflow for GitHub checks all that `.ci/run` checks, and each Python that the package names."""
 
 import re
+import subprocess
+import sys
 import tomllib
 from pathlib import Path
 
@@ -26,3 +28,9 @@ def test_the_quick_tier_runs_on_each_python(jobs):
     classifiers = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["classifiers"]
     versions = re.findall(r"Python :: (3\.\d+)", "\n".join(classifiers))
     assert {python for target, python in jobs if target == "test"} == set(versions)
+
+
+@pytest.mark.slow
+@pytest.mark.weekly
+def test_the_check_for_other_platforms_passes_here():
+    subprocess.run([sys.executable, ROOT / "tests/packaging/check_platform.py"], check=True)
