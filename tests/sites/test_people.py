@@ -402,6 +402,28 @@ def test_a_long_list_of_names_is_dropped_and_not_cut(tmp_path: Path, caplog: pyt
     assert "Resident" in get_words(describe_run(tmp_path, *SITES_BY_FILE, 'data.inputs=["age", "Resident"]'))
 
 
+@pytest.mark.parametrize(
+    ("name", "spelling", "is_used"),
+    [
+        ("branch", "{site}{word}ford", True),
+        ("town", "Saint {site}{word}", True),
+        ("x", "B{site}{number}", True),
+        ("nurse", "{site}{word}", False),
+        ("x", "{site}{word} O'Zq", False),
+    ],
+)
+def test_a_long_category_is_used_unless_it_shows_people(
+    name: str, spelling: str, is_used: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    for site in "ABCD":
+        values = [spelling.format(site=site, word=spell(number), number=number) for number in range(14)]
+        write_site(tmp_path / f"{site}.csv", 420, **{name: lambda row, values=values: values[row // 30]})
+    assert (name in get_words(describe_run(tmp_path, *SITES_BY_FILE))) == is_used
+    if is_used:
+        setting = caplog.text.partition("set data.exclude = ")[2].splitlines()[0]
+        assert name not in get_words(describe_run(tmp_path, *SITES_BY_FILE, f"data.exclude={setting}"))
+
+
 def test_a_changed_reference_warns_and_a_schema_chooses_it(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     folder, schema = tmp_path / "data", tmp_path / "schema.toml"
     for site in "ab":

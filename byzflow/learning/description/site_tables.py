@@ -5,6 +5,7 @@ If the table shows no person, a simulation also uses the values that sites withh
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
@@ -33,6 +34,7 @@ from byzflow.learning.readers.personal_columns import (
     has_full_names,
     is_id_name,
     is_person_name,
+    lists_people,
 )
 from byzflow.learning.samples import MAX_CLASSES, MAX_WORDS, ReadOptions, Samples, Words
 
@@ -82,12 +84,10 @@ def describe_sites(
     warnings: list[str] = []
     if not options.screens_as_sites:
         for name in _list_long_columns(samples, columns, pooled):
-            columns[name] = Input(name=name, kind="unused", reason=MANY_WORDS_REASON)
             warned.pop(name, None)
-            warnings.append(
-                f"column {name:.80} is not used, as it has over {MAX_WORDS} categories, but deployed sites would share "
-                "them: if they identify people, set data.person to it; else list the columns to use in data.inputs"
-            )
+            if lists_people(name, as_words(dict(samples.hidden)[name], missing)):
+                columns[name] = Input(name=name, kind="unused", reason=MANY_WORDS_REASON)
+            warnings.append(_describe_long_column(columns[name]))
         if not pooled.shows_person and not any(site.screen.has_ids for site in sites):
             wider_columns = _pool_columns(samples, rows, columns, sites, options)
             columns |= wider_columns
@@ -161,6 +161,20 @@ def _list_long_columns(samples: Samples, agreed: Mapping[str, Input], pooled: Sc
         return []
     names = [name for name, reason in samples.unused.items() if reason == MANY_WORDS_REASON]
     return [name for name in names if agreed[name].width and not pooled.is_listed(name)]
+
+
+def _describe_long_column(column: Input) -> str:
+    """Return the warning for a column of `_list_long_columns`, which is unused if it shows people."""
+    name = column.name[:80]
+    if not column.width:
+        return (
+            f"column {name} is not used, as its over {MAX_WORDS} categories look like people, but deployed sites would "
+            "share them: if they are people, set data.person to it; else list the columns to use in data.inputs"
+        )
+    return (
+        f"column {name} has over {MAX_WORDS} categories, and the model stores {len(column.words)} of them: if they are "
+        f"people, or to ignore it as byzflow 0.5 did, set data.exclude = {json.dumps([name], ensure_ascii=False)}"
+    )
 
 
 def _pool_columns(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -19,6 +20,7 @@ PERSONAL_KINDS: dict[str, Kind] = {NUMBER_IDS: "number", WORD_IDS: "word", FREE_
 """The kind of a column, by the reason for which it is not used."""
 MIN_LONG_ID = 10_000
 MIN_SERIES_VALUES = 5  # fewer distinct numbers are codes of categories
+MIN_FIRST_NAME_SHARE = 0.1  # of a column's values; `_PERSON` knows only a few first names
 
 # Names of columns, as words in lower case.
 _ROLE = "(pat|patient|subject|person|participant|customer|client|user|member|employee|student|case|record|account)"
@@ -31,6 +33,16 @@ _CATEGORY_NAME = re.compile(
     r"|department|unit|region|state|country|county|city|district|store|school|year)\b"
 )
 _PERSON_NAME = re.compile(rf"^name$|\b({_ROLE}|first|last|full|given|family|sur|fore|vor|nach|doctor) ?name$")
+_PEOPLE_NAME = re.compile(
+    rf"\b({_PERSON_ROLE}|people|resident|citizen|tenant|guest|visitor|passenger|donor|applicant|candidate|owner|holder"
+    r"|buyer|seller|author|contact|child|pupil|teacher|tutor|worker|staff|manager|agent|operator|driver|courier|clerk"
+    r"|cashier|technician|player|doctor|physician|clinician|surgeon|nurse|therapist|carer|caregiver|login|account"
+    r"|bewohner|kunde|mitarbeiter|arzt)(s|en)?( name)?$|\bby$"
+)
+_THING_NAME = re.compile(
+    r"\b(branch|town|village|place|location|area|zone|street|station|office|shop|outlet|plant|depot|route|company"
+    r"|supplier|team|product|item|article|model|brand|material|species|colou?r|job|occupation|course|procedure)(e?s)?\b"
+)
 _PHONE_NAME = re.compile(rf"\b((tele)?phone|telefon|tel|mobile|fax)( {_NUMBER})?$")
 _TEXT_NAME = re.compile(r"\b(remark|comment|note|memo|(free)?text|address|e ?mail|bemerkung|kommentar|notiz)(s|en)?$")
 # Cells.
@@ -41,6 +53,8 @@ _CODE = re.compile(
     rf"|({_ROLE}|id|pt)[ _#-]?\d\S*|(?=.*[a-f])(?=.*\d)[\da-f-]{{8,}}|\d+[/-]0\d\d+)$"
 )
 _TWO_NAMES = re.compile(r"^[A-ZÀ-Þ][a-zß-ÿ]+,? [A-ZÀ-Þ][a-zß-ÿ]+$")
+_FULL_NAME = re.compile(r"^[A-ZÀ-Þ][^\W\d_]*\.?(,? [A-ZÀ-Þ]([^\W\d_]|['.-])*){1,2}$")
+_PERSON_CODE = re.compile(rf"(?i)^({_PERSON_ROLE}|pt)[ _#-]?\d")
 _PERSON = re.compile(
     r"^((Mrs?|Ms|Dr|Prof|Herr|Frau)\.? [A-Z]|[A-Z]\. [A-Z][a-z]+$)|(^|, )(?i:ahmed|ali|alice|ana|ann[ae]?|ben|bob"
     r"|carlos|david|elena|emma|eva|fatima|hans|james|jane?|john|jos[eé]|juan|julia|laura|linda|lisa|mar(ia|ie|k|y)|michael"
@@ -127,6 +141,26 @@ def has_full_names(name: str, column: Words) -> bool:
     if not column.words or _CATEGORY_NAME.search(_split_name(name)):
         return False
     return _is_usual(_match(_PERSON, column) & _match(r"\S [^\W\d]", column), column, 0.2)
+
+
+def lists_people(name: str, column: Words) -> bool:
+    """Return whether the name or the values of a column with many categories show that each is a person.
+
+    Codes such as B17 show nothing, and neither do two capitalized words under a name such as "town".
+    """
+    words = _split_name(name)
+    if is_person_name(name) or _PERSON_NAME.search(words) or _PEOPLE_NAME.search(words) or has_contacts(column):
+        return True
+    if _CATEGORY_NAME.search(words) or _THING_NAME.search(words):
+        return False
+    spellings = [re.sub(r"[._]+(?=\w)", " ", word).title() for word in column.words]  # as in ANNA_BERG and anna.berg
+    if _measure_share(_PERSON, spellings) > MIN_FIRST_NAME_SHARE:
+        return True
+    return _measure_share(_FULL_NAME, column.words) > 0.5 or _measure_share(_PERSON_CODE, column.words) > 0.5
+
+
+def _measure_share(pattern: re.Pattern[str], words: Sequence[str]) -> float:
+    return sum(pattern.search(word) is not None for word in words) / max(1, len(words))
 
 
 def explain_by_name(name: str, column: Words) -> str:
