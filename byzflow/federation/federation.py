@@ -39,6 +39,7 @@ from byzflow.federation.runtime.members import Member, VirtualNode, Workers, ind
 from byzflow.federation.runtime.membership import Membership, align_initial_models
 from byzflow.federation.runtime.model_writer import ModelWriter
 from byzflow.federation.runtime.observer import Observer
+from byzflow.federation.runtime.probe_rounds import ProbeRounds
 from byzflow.federation.runtime.saved_run import load_checkpoint
 from byzflow.federation.runtime.step_loss import make_step_loss
 from byzflow.federation.runtime.stored_history import StoredHistory
@@ -220,6 +221,7 @@ class Federation(deprecated.Federation):
         self._lifecycle = lifecycle_class(self.state, self._make_context, self._select_program)
         self._membership = Membership(self.state, self._lifecycle, self.observer)
         self._round_lock = asyncio.Lock()
+        self._probes = ProbeRounds()
 
     @property
     def members(self) -> dict[NodeId, Member]:
@@ -370,6 +372,8 @@ class Federation(deprecated.Federation):
                     self.network.mailbox(late).begin_round(number + 1)
             await self._raise_if_ended()
             report = await self.observer.make_report(number, time.perf_counter() - began)
+            if report.solver:
+                report = self._probes.correct_report(report, get_solver_state(self))
             await self.state.supervisor.snapshot_states(self.members.values(), number + 1)
             await self._raise_if_ended()
             self.history.append(report)

@@ -24,6 +24,7 @@ from byzflow.learning import load_model
 from byzflow.learning.data_files import _split_train_test
 from byzflow.learning.linear_solver import CONVERGED, LinearSolver
 from tests.federation.both_ways import make_config, make_deployment, make_processes, run_processes
+from tests.tiers import weekly_case
 
 SIZES = (300, 120, 60, 4)
 LABELS = {
@@ -155,6 +156,17 @@ def test_a_key_that_it_would_ignore_is_refused(key, value):
         resolve_config(parse_config({"model": {"name": "linear"}, section: {name: value}}, "file"), "star")
     with pytest.raises(SpecError, match="needs a server"):
         resolve_config(parse_config({"model": {"name": "linear"}}, "file"), "ring")
+
+
+@pytest.mark.parametrize("f", [0, weekly_case(1)])
+def test_the_rounds_that_measure_the_curvature_report_the_fit(tmp_path, f):
+    metrics = {"file": str(tmp_path / "rounds.jsonl"), "mean_of_last": 5}
+    write_run(tmp_path, "two classes", metrics=metrics, aggregation={"f": f})
+    result = json.loads(run_command(tmp_path, "--json").stdout)
+    lines = [json.loads(line) for line in (tmp_path / "rounds.jsonl").read_text().splitlines()]
+    fit = pytest.approx(result["metrics"]["loss"], abs=1e-6)
+    assert [line["metrics"]["loss"] for line in lines if "metrics" in line][-6:] == [fit] * 6
+    assert result["mean_of_last"]["metrics"]["loss"] == fit
 
 
 def test_the_solver_starts_anew_when_a_site_is_missing():

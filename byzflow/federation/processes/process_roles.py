@@ -46,6 +46,7 @@ from byzflow.federation.rounds.aggregation import SOLVER_STATE, has_solver_conve
 from byzflow.federation.rounds.node_context import NodeContext, Participant
 from byzflow.federation.rounds.schedule import RoundBarrier
 from byzflow.federation.runtime import checkpoint
+from byzflow.federation.runtime.probe_rounds import ProbeRounds
 from byzflow.federation.runtime.saved_run import describe_checkpoint, load_checkpoint
 from byzflow.federation.setup import make_aggregator
 from byzflow.federation.site_metrics import SAMPLES, SiteInbox
@@ -93,6 +94,7 @@ class Server(NodeProcess):
         if self._set_aside:  # the others alone can be suspect
             self.aggregator.members = self.common.contributors - self._set_aside
         self._going_back = GoingBack(deployment)
+        self._probes = ProbeRounds()
         self.done = self.next = self._resume_from_checkpoint()
         """The next round, which begins with the current model."""
         if has_solver_converged(self.aggregator.state):
@@ -177,6 +179,7 @@ class Server(NodeProcess):
         return Outcome(self.next, self.model.digest(), metrics)
 
     def _complete_report(self, report: RoundReport) -> RoundReport:
+        report = self._probes.correct_report(report, self._memory.get(SOLVER_STATE, {}))
         return self._going_back.complete_report(report)
 
     def _make_context(self) -> NodeContext:
