@@ -20,11 +20,16 @@ KINDS = ("suspect", "rejected", "failed", "missing", "low share", "served badly"
 SUSPECT, REJECTED, FAILED, MISSING, LOW_SHARE, SERVED_BADLY, UNUSUAL = KINDS
 OTHER_DATA = "byzflow cannot tell an attacker from an honest participant with other data"
 ADVICE = {
-    SUSPECT: f"{OTHER_DATA}. Next: check the data and the code of each suspect, and remove it if they are wrong.",
+    SUSPECT: f"{OTHER_DATA}. Next: check the data and the code of each suspect, and remove it if they are wrong. "
+    "If they are right, test the model on its data.",
     LOW_SHARE: f"{OTHER_DATA}, and the model may serve a participant with a low share badly. "
     "Next: check its labels and units, and test the model on its data.",
     SERVED_BADLY: f"{OTHER_DATA}. Next: check its labels and units, and do not use the model there until then.",
     UNUSUAL: "Honest participants are often unusual. Next: if you did not expect it, check the labels and the code.",
+}
+ADVICE_BESIDE_SUSPECTS = {
+    LOW_SHARE: "Do that test for each participant with a low share too.",
+    SERVED_BADLY: "Where the model serves badly, check the labels and units, and do not use it until then.",
 }
 
 
@@ -50,7 +55,7 @@ class Verdict:
     unit : "round", or "step" if these are steps of an optimizer.
     participants : their number; None if it is not known.
     findings : a `Finding` for each participant and kind. The suspects come first.
-    is_compared : whether updates were compared. If not, nobody can be suspect.
+    is_compared : whether the run has enough evidence from comparing updates. If not, nobody can be suspect.
     advice : the next step for the findings, or "".
     training : a sentence for each state that holds: "diverged", "constant", "missed class", "improving", "idle"
         (rounds without a step), "simulated" (attackers), and "earlier runs" (in the same file).
@@ -125,9 +130,17 @@ class Verdict:
         else:
             headline = f"{start} none of {total} was rejected or missing."
         if not self.is_compared:
-            return f"{headline} Updates were not compared, so attackers may be missed."
+            return f"{headline} {self._explain_lack_of_suspects()}, so attackers may be missed."
         rare = f" {self.rarely_compared:,} took part in fewer than {MIN_COMPARED_ROUNDS} rounds, too few to be suspect."
         return headline + rare if self.rarely_compared else headline
+
+    def _explain_lack_of_suspects(self) -> str:
+        """Return why nobody can be suspect. The aggregator may still have compared updates, and excluded a sender."""
+        if self.unit == "step":
+            return "Updates were not compared"
+        if self.last_round < MIN_COMPARED_ROUNDS or self.rarely_compared:
+            return f"A participant needs {MIN_COMPARED_ROUNDS} rounds to become suspect"
+        return "This run kept no evidence on suspects"
 
 
 def _group_by_kind(findings: Sequence[Finding]) -> list[list[Finding]]:
@@ -147,6 +160,16 @@ def _format_findings(findings: Sequence[Finding], max_lines: int) -> list[str]:
     if others:
         lines[-1] += f". Also {findings[0].kind}: {join_names(others, MAX_NAMES)}"
     return lines
+
+
+def _choose_advice(findings: Sequence[Finding]) -> str:
+    """Return the next step. A suspect's low share or bad results change nothing: the defence may have caused them."""
+    suspects = {finding.participant for finding in findings if finding.kind == SUSPECT}
+    kinds = {finding.kind for finding in findings if finding.participant not in suspects}
+    kind = next((kind for kind in (SERVED_BADLY, LOW_SHARE, UNUSUAL) if kind in kinds), "")
+    if suspects:
+        return f"{ADVICE[SUSPECT]} {ADVICE_BESIDE_SUSPECTS.get(kind, '')}".rstrip()
+    return ADVICE.get(kind, "")
 
 
 def needs_attention(verdict: Verdict) -> bool:
@@ -169,8 +192,7 @@ def split_weak_findings(verdict: Verdict, dropouts: Collection[str]) -> tuple[Ve
     weak = list(filter(is_weak, verdict.findings))
     if not weak:
         return verdict, []
-    kinds = {finding.kind for finding in strong}
-    advice = next((ADVICE[kind] for kind in (SERVED_BADLY, SUSPECT) if kind in kinds), "")
+    advice = _choose_advice(strong)
     lines = [line for group in _group_by_kind(weak) for line in _format_findings(group, MAX_NAMES)]
     return replace(verdict, findings=strong, advice=advice), [sanitize_line(line, MAX_LINE_CHARS) for line in lines]
 
@@ -203,8 +225,6 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
     findings += [Finding(name, SERVED_BADLY, evidence) for name, evidence in badly_served.items()]
     unusual = {name: fact for name, fact in rounds[-1].unusual.items() if name not in suspects}
     findings += [Finding(name, UNUSUAL, fact) for name, fact in unusual.items()]
-    advised = {SERVED_BADLY: badly_served, LOW_SHARE: low_shares, SUSPECT: suspects, UNUSUAL: unusual}
-    advice = next((ADVICE[kind] for kind, names in advised.items() if names), "")  # for the first kind that occurs
     attackers = list(dict.fromkeys(name for round in rounds for name in round.attackers))
     named = {finding.participant for finding in findings}
     training = judge_training([*earlier, *rounds], bool(suspects or attackers), kept_round)
@@ -222,7 +242,7 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
         participants=_count_participants(rounds, named),
         findings=tuple(findings),
         is_compared=any(round.suspects is not None for round in rounds),
-        advice=advice,
+        advice=_choose_advice(findings),
         training=training,
         rarely_compared=_count_rarely_compared([*earlier, *rounds], named),
     )

@@ -23,7 +23,17 @@ def make_rounds(count, **fields):
 
 def test_a_peaceful_run_says_that_nobody_stood_out_only_if_updates_were_compared():
     assert "none of 3 participants stood out" in str(judge_rounds(make_rounds(5)))
-    assert "not compared" in str(judge_rounds(make_rounds(5, suspects=None)))
+    assert "no evidence" in str(judge_rounds(make_rounds(5, suspects=None)))
+    assert "needs 3 rounds" in str(judge_rounds(make_rounds(2, suspects=None)))
+
+
+def test_a_suspect_gets_the_same_advice_with_a_low_share_and_others_add_theirs():
+    advice = judge_rounds(make_rounds(5, suspects={"east": "far"})).advice
+    assert "remove" in advice
+    assert judge_rounds(make_rounds(5, suspects={"east": "far"}, weights=LOW)).advice == advice
+    both = judge_rounds(make_rounds(5, suspects={"north": "far"}, weights=LOW)).advice
+    assert both.startswith(advice)
+    assert "low share" in both
 
 
 def test_a_low_share_gets_its_limits_and_is_no_suspicion():
