@@ -29,6 +29,7 @@ from byzflow.engine.result import Aggregation
 from byzflow.errors import SpecError, sanitize_line
 from byzflow.gram import Floats, Gram
 from byzflow.operators import ClampedMixing, Mixing, Operator, PreAggregator, faults
+from byzflow.registry.auto import USE_AUTO
 from byzflow.rows import AnyRows
 
 HALF = 0.5 - 1e-9  # rounding must not decide whether sites have half of the data
@@ -52,7 +53,7 @@ def check_sizes(sizes: Mapping[Any, float], operator: Operator, f: int) -> None:
         keeps_scale = stage.shift_invariant or stage.name in BOUNDED_RULES
         last_gives_rows = stage is operator.parts[-1] and isinstance(stage, PreAggregator)
         if not keeps_scale or stage.vector_names or stage.starts_from_own or last_gives_rows:
-            raise SpecError(f"declared sizes cannot be combined with {stage.name}: use 'auto', or drop the sizes")
+            raise SpecError(f"declared sizes cannot be combined with {stage.name}: {USE_AUTO}, or remove the sizes")
         if not (f or operator.declared) and stage.name not in ("mean", "caf", *BOUNDED_RULES):
             raise SpecError(f"with declared sizes and f=0, {stage.name} protects nothing: give f >= 1, or take 'mean'")
 

@@ -32,7 +32,7 @@ from byzflow.engine.result import Aggregation
 from byzflow.errors import NonFiniteRows, RowsError, SpecError
 from byzflow.layout import create_on_cpu
 from byzflow.operators import Chain, Operator
-from byzflow.registry.auto import choose_rule, replace_auto
+from byzflow.registry.auto import USE_AUTO, choose_rule, replace_auto
 from byzflow.registry.spec import parse_aggregator
 from byzflow.rows import AnyRows, Rows, Shifted
 
@@ -74,14 +74,14 @@ def resolve_aggregator(
     aggregator = replace_auto(aggregator, choose_rule(aggregator, "gossip" if own else "server"), f)
     operator = _fill_f(parse_aggregator(aggregator, f, preset=preset), f)
     if f and operator.made_for is None and operator.bounds(2 * f + 1, f, None).breakdown == 0:
-        raise SpecError(f"{operator} withstands no Byzantine participant, so f={f} has no effect: use 'auto'")
+        raise SpecError(f"{operator} withstands no Byzantine participant, so f={f} has no effect: {USE_AUTO}")
     if f is not None and operator.made_for not in (None, f):
         raise SpecError(f"the aggregator {str(operator)!r} has f={operator.made_for}, and f={f} is given: drop one")
     if operator.starts_from_own and not own:
-        raise SpecError(f"{operator} starts from a participant's own vector, and a server has none: use 'auto'")
+        raise SpecError(f"{operator} starts from a participant's own vector, and a server has none: {USE_AUTO}")
     if own and any(stage.needs_matrices and not stage.shift_invariant for stage in operator.parts):
         raise SpecError(
-            f"{operator} needs the matrices of updates, and peers mix whole models: use a server, or 'auto'"
+            f"{operator} needs the matrices of updates, and peers mix whole models: use a server, or {USE_AUTO}"
         )
     return operator.starting_from(0) if own else operator
 
@@ -303,9 +303,11 @@ def compute_sample_f(n: int, byzantine: int, sample: int, draws: int, risk: floa
     return max(0, sample - (n - byzantine))
 
 
-def find_min_sample_size(make_operator: Any, n: int, byzantine: int, draws: int, risk: float = RISK) -> int | None:
-    """Return the smallest sample of n participants for which `make_operator(f)` is valid, or None."""
-    for sample in range(1, n + 1):
+def find_min_sample_size(
+    make_operator: Any, n: int, byzantine: int, draws: int, risk: float = RISK, start: int = 1
+) -> int | None:
+    """Return the smallest sample of n participants, from `start` on, for which `make_operator(f)` is valid, or None."""
+    for sample in range(start, n + 1):
         f = compute_sample_f(n, byzantine, sample, draws, risk)
         if count_required_participants(make_operator(f), f) <= sample and 2 * f < sample:
             return sample

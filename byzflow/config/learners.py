@@ -41,6 +41,7 @@ from byzflow.learning.task import CLASSIFICATION, Task
 from byzflow.learning.transforms import Moments
 from byzflow.operators import Attack
 from byzflow.poisoning import LocalAttack, PoisoningAttack
+from byzflow.registry.auto import USE_AUTO
 from byzflow.registry.spec import parse_attack
 
 log = logging.getLogger("byzflow.data")
@@ -145,8 +146,8 @@ class Learners:
             return {}
         rule = resolved.aggregator
         if "sample_weights" not in rule.accepts:
-            problem = f"{rule} takes no sample weights: take arc | caf, or leave it out"
-            raise SpecError(f"aggregation.sample_weights: {problem}")
+            remedy = f"{USE_AUTO}, or remove this key" if resolved.star else "remove this key"
+            raise SpecError(f"aggregation.sample_weights: {rule} accepts no sample weights: {remedy}")
         cap = 2 * median(self.samples.values())
         return {node: float(min(size, cap)) for node, size in self.samples.items()}
 

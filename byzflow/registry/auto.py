@@ -27,6 +27,8 @@ ADVISED: dict[RunKind, str] = {
     "linear": "arc | bounded_mean",
 }
 """The rule for f > 0, by the kind of run. With f = 0, it is the mean."""
+USE_AUTO = f"use {AUTO!r}"
+"""The remedy in a message about an unsuitable aggregator. It names no rule, so that only ADVISED recommends one."""
 FALLBACKS = {
     "validated_mean": "screened_mean",
     "screened_mean": "clamped_mean",

@@ -51,7 +51,7 @@ class SearchBudget:
         """Count one step. Raises LimitExceeded if none is left."""
         self.steps_left -= 1
         if self.steps_left < 0:
-            raise LimitExceeded(f"{self.operator}: the search reached its limit; raise limit=..., or use caf")
+            raise LimitExceeded(f"{self.operator}: the search reached its limit; raise limit=..., or use 'auto'")
 
 
 def _find_min_diameter_subset(squared_distances: Tensor, size: int, budget: SearchBudget) -> list[int]:

@@ -19,7 +19,7 @@ class SMEA(Mixing):
     """Average the subset of n - f updates whose covariance has the smallest top eigenvalue. Needs n >= 2f + 1.
 
     Allouah et al., ICML 2023, https://arxiv.org/abs/2302.04787. It is exact. It computes the total variance of every
-    subset, and the eigenvalue only if the variance does not rule the subset out. For more than `limit` subsets use caf,
+    subset, and the eigenvalue only if the variance does not rule the subset out. Beyond `limit` subsets there is caf,
     which has a guarantee of the same order.
     """
 

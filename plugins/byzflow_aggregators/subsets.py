@@ -21,7 +21,8 @@ def iterate_subset_batches(operator: str, n: int, size: int, limit: int) -> Iter
     """
     count = comb(n, size)
     if count > limit:
-        raise LimitExceeded(f"{operator}: {count:,} subsets of {size} of {n} updates exceed limit={limit:,}: use caf")
+        problem = f"{count:,} subsets of {size} of {n} updates exceed limit={limit:,}"
+        raise LimitExceeded(f"{operator}: {problem}: raise the limit, or use 'auto'")
     all_subsets = combinations(range(n), size)
     while batch := list(islice(all_subsets, SUBSETS_PER_BATCH)):
         yield torch.tensor(batch)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 
 import pytest
 import torch
@@ -15,6 +16,7 @@ from byzflow.errors import BrokenPlugin, SpecError, UnknownOperator
 from byzflow.ledger import _format_operator
 from byzflow.registry.auto import ADVISED, names_auto
 from byzflow.registry.spec import parse_stored
+from tests.core.test_layout import read_sources
 from tests.packaging.test_broken_plugins import install, rule, site  # noqa: F401 (a fixture)
 
 SINGLE_CALL = ADVISED["single call"]
@@ -106,3 +108,8 @@ def test_commands_tell_of_auto() -> None:
     assert SINGLE_CALL in invoke("show", "auto")
     assert ADVISED["server"] in invoke("theory", "auto", "--n", "10", "--f", "2")
     assert "screened_gossip" in invoke("advise", "k_regular:4", "--nodes", "10", "--aggregator", "auto")
+
+
+def test_no_error_recommends_an_aggregator_that_the_manual_calls_unsafe():
+    advice = re.compile(r"\b(use|take|try|choose) ['\"]?(arc|caf|ios|bounded_mean)\b")
+    assert [module for module, code in read_sources().items() if advice.search(code)] == []

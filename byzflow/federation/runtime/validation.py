@@ -70,9 +70,7 @@ def check_round_starts(operator: Operator, members: Iterable[Member]) -> None:
         method = getattr(member.node, "get_parameters", None)
         if method is None or getattr(method, "__func__", None) is HonestNode.get_parameters:
             kind = type(member.node).__name__
-            raise FederationError(
-                f"{operator} needs the model before each step, and {kind} has no get_parameters: add it, or take ios"
-            )
+            raise FederationError(f"{operator} needs the model before each step: add get_parameters to {kind}")
 
 
 def check_gossip_attack(attack: Operator) -> None:
