@@ -18,6 +18,7 @@ BATCH_NORM = ("*running_mean", "*running_var", "*num_batches_tracked")
 KERAS_STATISTICS = ("*moving_mean", "*moving_variance", "*moving_mean:0", "*moving_variance:0")
 STATISTICS = (*BATCH_NORM, *KERAS_STATISTICS, "batch_stats[./]*")
 """The same, with the names of Keras, TensorFlow and Flax."""
+VARIANCES = ("*running_var", "*moving_variance", "*moving_variance:0", "batch_stats[./]*var")
 Array = NDArray[Any] | Tensor
 
 
@@ -34,6 +35,12 @@ def is_floating(array: Array) -> bool:
 def find_statistics(*models: Mapping[Any, Array]) -> list[Any]:
     """Return the names of the statistics in models with equal keys: by name, or by order if the keys are positions."""
     return [name for name in models[0] if is_statistic(name)] + find_unnamed_statistics(*models)
+
+
+def find_variances(model: Mapping[Any, Array]) -> list[Any]:
+    """Return the names of the running variances in a model."""
+    named = [name for name in model if any(fnmatchcase(str(name), pattern) for pattern in VARIANCES)]
+    return named + find_unnamed_statistics(model)[1::2]  # each follows its mean
 
 
 def find_unnamed_statistics(*models: Mapping[Any, Array]) -> list[Any]:

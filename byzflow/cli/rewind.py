@@ -174,7 +174,7 @@ def _print_warnings(history: SuspectHistory, chosen: int) -> None:
     if history.max_excluded is not None:
         lacking = len(history.list_exclusions()) - history.max_excluded
         if lacking > 0:
-            click.echo(f"Warning: too few nodes are left for the aggregator. Connect {lacking} more, or lower f.")
+            click.echo(f"Warning: too few nodes are left for the aggregator. Connect {lacking} more first.")
 
 
 def _print_next_start(checkpoint: Path, excluded: list[str]) -> None:
@@ -189,9 +189,13 @@ def _print_next_start(checkpoint: Path, excluded: list[str]) -> None:
         return
     folder = json.dumps(str(checkpoint.parent), ensure_ascii=False)
     arguments = f"checkpoint={folder}"
-    keys = f"robust-checkpoint={folder}"
+    keys = [f"robust-checkpoint={folder}"]
     if excluded:
         arguments += f", {format_exclusion(excluded, FLOWER)}"
-        keys += f' robust-exclude-nodes="{",".join(excluded)}"'
+        keys.append(f'robust-exclude-nodes="{",".join(excluded)}"')
     click.echo(f"Next: start the server again with {arguments}")
-    click.echo(f"Or, for Robust.from_run_config: {keys}")
+    click.echo(f"Or, for Robust.from_run_config: {' '.join(keys)}")
+    # Flower's --run-config overrides only keys that this table has.
+    click.echo("Flower accepts these keys only if pyproject.toml has them. Set them under [tool.flwr.app.config]:")
+    for key in keys:
+        click.echo(f"    {key}")

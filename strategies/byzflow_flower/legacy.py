@@ -7,6 +7,7 @@ and clients into nodes. `byzflow_flower.Robust` itself then judges and aggregate
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -35,9 +36,11 @@ from byzflow_flower.arrays.positions import find_positions
 from byzflow_flower.arrays.trained_arrays import select_trained_arrays
 from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.robust import strategy as robust
+from byzflow_flower.robust.attributes import ForwardedAttributes
 from byzflow_flower.robust.claim_guard import ClaimGuard
 from byzflow_flower.robust.claims import compute_median_metrics, get_value_layout
 from byzflow_flower.robust.metric_functions import MetricFunction, call_with_fallbacks, patch_metric_functions
+from byzflow_flower.robust.options import warn_of_hidden_names
 from byzflow_flower.robust.replies import REPORTED
 from byzflow_flower.robust.waiting import Sampling
 from byzflow_flower.robust.wrapping import list_nested_strategies
@@ -46,9 +49,11 @@ Failures = list[tuple[ClientProxy, Any] | BaseException]
 Instructions = TypeVar("Instructions", FitIns, EvaluateIns)
 EXAMPLES, LOSS = "num-examples", "loss"
 OK = common.Status(common.Code.OK, "")
+RESERVED_NAMES = ("audit", "clients", "robust")
+"""Names for which apps get the attributes of `Robust`, not those of the wrapped strategy."""
 
 
-class Robust(LegacyStrategy):
+class Robust(ForwardedAttributes, LegacyStrategy):
     """Robust wrapper for a strategy of the deprecated API `flwr.server.strategy`.
 
         strategy = legacy.Robust(FedAdam(initial_parameters=parameters), "auto", f=2)
@@ -70,6 +75,8 @@ class Robust(LegacyStrategy):
         `load_state`.
     clients : client id by node id.
 
+    Other attributes are read from the wrapped strategy, and set on it.
+
     Raises
     ------
     ArgumentError : the wrapped strategy is none of the older API, or one of FedXgb*, which send trees and not vectors.
@@ -90,7 +97,6 @@ class Robust(LegacyStrategy):
             )
         if isinstance(strategy, FedXgbBagging | FedXgbCyclic | FedXgbNnAvg):
             raise ArgumentError(f"{type(strategy).__name__} sends trees, not vectors: it cannot be made robust")
-        self.strategy = strategy
         self.clients: dict[int, str] = {}
         self._inner = _LegacyAdapter(strategy)
         for name in ("sizes", "node_names"):
@@ -101,6 +107,11 @@ class Robust(LegacyStrategy):
         self.robust = robust.Robust(self._inner, aggregator, **options)
         self._inner.guard = robust.get_claim_guard(self.robust)
         robust.share_client_ids(self.robust, self.clients)
+        warn_of_hidden_names(strategy, RESERVED_NAMES)
+        self.strategy = strategy  # from here on, its attributes can be set through this object
+
+    def _get_wrapped_attribute(self, name: str) -> Any:
+        return robust.get_strategy_attribute(self.robust, self.strategy, name)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
@@ -145,6 +156,7 @@ class Robust(LegacyStrategy):
         self, server_round: int, results: list[tuple[ClientProxy, FitRes]], failures: Failures
     ) -> tuple[Parameters | None, dict[str, Scalar]]:
         """Aggregate the valid results robustly, and let the wrapped strategy apply the update."""
+        robust.check_replies_were_requested(self.robust, "train", "fit", results)
         if len(results) > 1 and all(result.parameters is results[0][1].parameters for _, result in results):
             raise FederationError(
                 "all clients have one update, as with Flower's secure aggregation: it hides the updates that a robust "
@@ -170,6 +182,7 @@ class Robust(LegacyStrategy):
         self, server_round: int, results: list[tuple[ClientProxy, EvaluateRes]], failures: Failures
     ) -> tuple[float | None, dict[str, Scalar]]:
         """Return median loss and metrics of the valid results, as the wrapped strategy reports them."""
+        robust.check_replies_were_requested(self.robust, "evaluate", "evaluate", results)
         self._inner.loss, self._inner.reported = None, {}
         metrics = self.robust.aggregate_evaluate(server_round, self._build_replies(results))
         return self._inner.loss, {**self._inner.reported, **_select_scalars(metrics)}
@@ -284,7 +297,8 @@ class _LegacyAdapter(Strategy):
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
         replies = list(replies)
         nodes = [reply.metadata.src_node_id for reply in replies]
-        median = compute_median_metrics([{LOSS: float(self.results[node][0].loss)} for node in nodes], 0)[LOSS]
+        losses = [{LOSS: _read_loss(self.results[node][0])} for node in nodes]
+        median = compute_median_metrics(losses, 0).get(LOSS, math.nan)
         results: list[Any] = []
         for node, reply in zip(nodes, replies, strict=True):
             numbers: Any = reply.content.metric_records["metrics"]
@@ -376,9 +390,17 @@ def _to_content(result: FitRes | EvaluateRes) -> RecordDict:
             reported[name] = value.item() if isinstance(value, np.generic) else value
     numbers = MetricRecord({EXAMPLES: np.asarray(result.num_examples).item()})
     if isinstance(result, EvaluateRes):
-        numbers[LOSS] = float(result.loss)
+        numbers[LOSS] = _read_loss(result)
         return RecordDict({"metrics": numbers, REPORTED: reported})
     return RecordDict({"arrays": _to_unchecked_record(result.parameters), "metrics": numbers, REPORTED: reported})
+
+
+def _read_loss(result: EvaluateRes) -> float:
+    """Return the loss, or NaN if it is no number. A strategy that reads only the metrics needs none."""
+    try:
+        return float(result.loss)
+    except (TypeError, ValueError):
+        return math.nan
 
 
 def _select_scalars(metrics: MetricRecord | None) -> dict[str, Scalar]:

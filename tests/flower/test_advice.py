@@ -17,13 +17,14 @@ import numpy as np
 import pytest
 from flwr.app import ConfigRecord, MetricRecord
 from flwr.common import Parameters, ndarrays_to_parameters, parameters_to_ndarrays
+from flwr.common.config import fuse_dicts
 from flwr.server import strategy as older
 from flwr.serverapp.strategy import FedAvg, Result
 
 import byzflow
 from byzflow.aggregation.kept_checkpoints import DISCARDED
 from byzflow.aggregation.state import load_state, save_state
-from byzflow.errors import ByzflowError, ModelError
+from byzflow.errors import ByzflowError, ModelError, TooFewClients
 from byzflow_flower import LocalGrid, Robust, legacy
 from byzflow_flower.robust.run_config import OPTIONS, describe_keys, read_options
 from tests.flower import test_differences as differences
@@ -85,7 +86,9 @@ def test_the_checkpoint_alone_gives_the_round_and_the_exclusions(moved, caplog):
     options = read_next_start(output)
     assert (options["exclude_nodes"], "Warning" in output) == ([100, 102], False)
     keys = re.search("from_run_config: (.*)", output)[1].replace('" ', '"\n')
-    assert read_options(tomllib.loads(keys)) == options
+    table = tomllib.loads(output[output.index("[tool.flwr.app.config]") :].replace("]:", "]"))
+    app_config = table["tool"]["flwr"]["app"]["config"]
+    assert read_options(fuse_dicts(app_config, tomllib.loads(keys))) == read_options(app_config) == options
     caplog.clear()
     strategy, result = run(make_attacked(), 10, **options)
     assert 4 < strategy.audit[0].server_round <= 10
@@ -245,6 +248,73 @@ def test_an_explicit_median_of_buffers_wins_over_the_guess_and_survives_its_advi
     assert guessed["norm.running_var"].tolist() == named["norm.running_var"].tolist() == [3, 3, 3]
     assert differences.measure_rest(named["a.weight"]) < 0.3
     assert list_warnings(caplog) == []
+
+
+@pytest.mark.parametrize("names", [("norm.running_mean", "norm.running_var", "norm.num_batches_tracked"), "123"])
+def test_a_negative_variance_shows_differences_of_buffers_also_after_a_resume(names, tmp_path, caplog):
+    change = differences.make_change(differences.FIRST, factor=1)
+    mean, variance, count = names
+    model = {
+        "0": differences.FIRST,
+        mean: np.zeros(3, np.float32),
+        variance: np.ones(3, np.float32),
+        count: np.array(0),
+    }
+
+    def fit(node, sent):
+        step = -0.5 if sent[count] == 0 else 0.25  # only the first round shows it
+        statistics = {mean: np.ones(3, np.float32), variance: np.full(3, step, np.float32), count: np.array(1)}
+        return {"0": change(node, sent["0"])} | statistics
+
+    for rounds in (2, 4):
+        strategy = Robust(differences.Adding(), RULE, f=2, buffers="median", checkpoint=tmp_path)
+        result = differences.run(strategy, fit, model, rounds)
+    assert (result[mean].tolist(), result[variance].tolist()) == ([4] * 3, [1.25] * 3)
+    assert parse_arguments(take_advice(caplog, r"right, pass (.*)\. If")) == {"differences": "*"}
+
+
+def test_f_clients_with_negative_variances_do_not_end_the_median_of_buffers():
+    change = differences.make_change(differences.FIRST, factor=1)
+    model = {"w": differences.FIRST, "norm.running_var": np.ones(3, np.float32)}
+
+    def fit(node, sent):
+        return {"w": change(node, sent["w"]), "norm.running_var": np.full(3, node - 2, np.float32)}
+
+    result = differences.run(Robust(differences.Adding(), RULE, f=2, buffers="median"), fit, model, 4)
+    assert result["norm.running_var"].tolist() == [1, 1, 1]
+
+
+@pytest.mark.parametrize(
+    ("nodes", "fraction", "f", "settings"),
+    [
+        (20, 0.1, 1, {"min_train_nodes": 3}),
+        (20, 0.2, 2, {"min_train_nodes": 5, "f": 1}),
+        (5, 0.1, 2, {"fraction_train": 1.0}),
+        (2, 0.1, 1, {"num-supernodes": 10, "min_train_nodes": 3}),
+        (6, 1.0, 3, {"num-supernodes": 10, "f": 2}),
+        (20, 0.1, "auto", {"min_train_nodes": 7}),
+    ],
+)
+def test_each_remedy_for_a_small_sample_trains_without_a_warning(nodes, fraction, f, settings, caplog):
+    def start(**changes):
+        count, own_f = changes.pop("num-supernodes", nodes), changes.pop("f", f)
+        train(Robust(FedAvg(**{"fraction_train": fraction} | changes), "auto", f=own_f), grid(count), 1)
+
+    with pytest.raises(TooFewClients) as error:
+        start()
+    advice = str(error.value).rpartition(": ")[2]
+    remedies = [re.findall(r"([\w-]+)=([\d.]+)", remedy) for remedy in advice.split("; or ")]
+    remedies = [{key: ast.literal_eval(value) for key, value in remedy} for remedy in remedies]
+    assert {key: value for remedy in remedies for key, value in remedy.items()} == settings
+    for remedy in remedies:
+        start(**remedy)
+    assert list_warnings(caplog) == []
+
+
+def test_the_older_api_names_its_own_setting_for_a_small_sample(waited):
+    with pytest.raises(TooFewClients, match="min_fit_clients=3"):
+        test_legacy.train(legacy.Robust(older.FedAvg(fraction_fit=0.1), "auto", f=1), 1)
+    test_legacy.train(legacy.Robust(older.FedAvg(fraction_fit=0.1, min_fit_clients=3), "auto", f=1), 1)
 
 
 def test_the_advised_ties_keep_the_model_also_if_they_are_many(caplog):

@@ -228,7 +228,7 @@ def test_an_app_that_samples_too_few_clients_trains_nothing_first(app: Path) -> 
     )
     done = tried(str(app), "--run-config", CONFIG, *ONLY_DEFAULT)
     assert (done.exit_code, done.stdout) == (2, "")
-    assert "a round has 2 clients, arc(f=2) | caf(f=2) needs 5: sample more" in done.stderr
+    assert "a round has 2 clients, arc(f=2) | caf(f=2) needs 5: sample at least 5" in done.stderr
     assert not list(app.parent.rglob("trained"))
 
 

@@ -6,7 +6,7 @@ import copy
 import pickle
 
 import pytest
-from flwr.app import ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.app import Array, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAdam, FedAvg, QFedAvg, Result
 
 from byzflow_flower import Robust
@@ -24,7 +24,7 @@ def pass_on(base):
             return super().start(*args, **kwargs)
 
         def aggregate_train(self, server_round, replies):
-            replies = [message for message in replies if not message.has_error()]
+            replies = [copy.copy(message) for message in replies if not message.has_error()]
             self.model, metrics = super().aggregate_train(server_round, replies)
             return self.model, metrics
 
@@ -82,12 +82,12 @@ def test_a_step_that_reads_replies_is_warned_of_once_unless_the_app_has_chosen(c
     assert [warning.split()[0] for warning in list_warnings(caplog)] == steps
 
 
-@pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy, lambda message: pickle.loads(pickle.dumps(message))])
-def test_a_copy_of_a_reply_is_a_plain_message_and_counts_as_reading(duplicate, caplog):
+@pytest.mark.parametrize("duplicate", [copy.deepcopy, lambda message: pickle.loads(pickle.dumps(message))])
+def test_a_deep_copy_of_a_reply_is_a_plain_message_and_counts_as_reading(duplicate, caplog):
     class Copying(FedAvg):
         def aggregate_train(self, server_round, replies):
             copies = list(map(duplicate, replies))
-            assert {type(message) for message in copies} == {Message}
+            assert {type(message.content["metrics"]) for message in copies} == {MetricRecord}
             return super().aggregate_train(server_round, copies)
 
     train(Robust(Copying(), "auto", f=2), grid(), rounds=1)
@@ -122,3 +122,52 @@ def test_all_minimums_share_one_warning(caplog):
     train(Robust(FedAvg(min_train_nodes=7, min_evaluate_nodes=7, min_available_nodes=6), "auto", f=2), grid(), rounds=1)
     (warning,) = list_warnings(caplog)
     assert "min_train_nodes=7 and min_evaluate_nodes=7 and min_available_nodes=6" in warning
+
+
+def count_records(message):
+    return sum(record.count_bytes() for record in message.content.values())
+
+
+def count_arrays(message):
+    return sum(len(array.data) for record in message.content.array_records.values() for array in record.values())
+
+
+def make_counter(base, count):
+    class Counting(base):
+        def aggregate_train(self, server_round, replies):
+            self.traffic = sum(map(count, replies))
+            arrays, metrics = super().aggregate_train(server_round, replies)
+            self.saved = arrays.to_numpy_ndarrays()
+            return arrays, metrics
+
+        def aggregate_evaluate(self, server_round, replies):
+            self.traffic += sum(map(count, replies))
+            return super().aggregate_evaluate(server_round, replies)
+
+    return Counting()
+
+
+@pytest.mark.parametrize(("base", "count"), [(FedAvg, count_records), (FedAdam, count_arrays)])
+def test_a_subclass_that_counts_traffic_gets_its_count_and_no_warning(base, count, caplog):
+    plain, wrapped = make_counter(FedAvg, count), make_counter(base, count)
+    train(plain, grid(), rounds=2)
+    result = train(Robust(wrapped, "auto", f=2), grid(), rounds=2)
+    assert (wrapped.traffic, list_warnings(caplog)) == (plain.traffic, [])
+    assert {type(array) for array in result.arrays.values()} == {Array}
+
+
+def test_a_subclass_that_decodes_the_clients_arrays_is_warned_of(caplog):
+    def sum_weights(message):
+        return sum(
+            array.numpy().sum() for record in message.content.array_records.values() for array in record.values()
+        )
+
+    train(Robust(make_counter(FedAvg, sum_weights), "auto", f=2), grid(), rounds=1)
+    assert [warning.split()[0] for warning in list_warnings(caplog)] == ["Counting.aggregate_train"]
+
+
+def test_a_count_of_traffic_is_warned_of_if_clients_send_a_part_of_the_model(caplog):
+    site = client(lambda message, arrays, metrics: reply(message, {"layer.bias": arrays["layer.bias"]}, metrics))
+    strategy = Robust(make_counter(FedAvg, count_arrays), "auto", f=2, trained=["*.bias"])
+    train(strategy, grid(hostile=dict.fromkeys(range(7), site)), rounds=1)
+    assert [warning.split()[0] for warning in list_warnings(caplog)] == ["Counting.aggregate_train"]

@@ -26,6 +26,7 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
+from byzflow.aggregation.model_arrays import find_variances
 from byzflow.errors import SpecError
 from byzflow_flower.arrays.sent_model import Arrays, SentModel
 from byzflow_flower.robust import wrapping
@@ -48,10 +49,12 @@ class ReplyReader:
     """Decides for each round whether its replies hold weights or differences.
 
     `patterns` is the option `differences` of `Robust`. With None, the signs of this module decide. `fixes_buffers`
-    is set for an explicit `buffers="median"`: the signs then decide only about the weights.
+    is set for an explicit `buffers="median"`: the signs then decide only about the weights, until the replies have a
+    negative variance. That shows that they hold differences of the buffers too.
     """
 
     fixes_buffers = False
+    has_buffer_differences = False
 
     def __init__(self, patterns: Sequence[str] | None, strategy: Any = None, fixes_buffers: bool = False) -> None:
         self.fixes_buffers = fixes_buffers
@@ -92,6 +95,16 @@ class ReplyReader:
             return "weights"
         self._has_seen_sign = True
         return "doubt" if self._has_own_step else "weights"
+
+    def read_buffers(self, sent: SentModel, replies: Sequence[Reply], f: int) -> None:
+        """Set `has_buffer_differences` for the rest of the run, once more than f replies have a negative variance."""
+        if self.has_buffer_differences or not self.fixes_buffers:
+            return
+        variances = [name for name in find_variances(sent.arrays) if name in sent.buffers]
+        negative = 0
+        for reply in replies:
+            negative += any(bool((reply.arrays[name] < 0).any()) for name in variances if name in reply.arrays)
+        self.has_buffer_differences = negative > f
 
     def do_results_agree(self, sent: SentModel, replies: Sequence[Reply], update: Arrays, difference: Arrays) -> bool:
         """Return whether the results of both readings are at most the length of a usual reply apart."""
@@ -139,29 +152,37 @@ class ReplyReader:
     def _warn_once(self, sent: SentModel) -> None:
         if not self._has_warned:
             self._has_warned = True
+            patterns = '"*"'
+            on_buffers = ""
+            if self.fixes_buffers and sent.buffers and not self.has_buffer_differences:
+                patterns = _format_weight_patterns(sent)
+                on_buffers = '. For differences of the buffers too, pass differences="*"'
             logger.warning(
                 "aggregate_train: the replies seem to be differences or gradients, so Robust does not subtract the "
-                "model from them. If that is right, pass differences=%s. If they are weights, pass differences=()",
-                _format_weight_patterns(sent) if self.fixes_buffers else '"*"',
+                "model from them. If that is right, pass differences=%s. If they are weights, pass differences=()%s",
+                patterns,
+                on_buffers,
             )
 
     def get_state(self) -> dict[str, Any]:
         """Return the entries for a checkpoint. A run without any sign of differences has none."""
         if not self._has_seen_sign and self._server_takes != "differences":
             return {}
-        return {STATE_KEY: {"server takes": self._server_takes, "last round": self._last_round}}
+        state: dict[str, Any] = {"server takes": self._server_takes, "last round": self._last_round}
+        if self.has_buffer_differences:
+            state["buffer differences"] = 1
+        return {STATE_KEY: state}
 
     def set_state(self, saved: Mapping[str, Any]) -> None:
         if STATE_KEY in saved:
             self._has_seen_sign = True
             self._server_takes = saved[STATE_KEY]["server takes"]
             self._last_round = dict(saved[STATE_KEY]["last round"])
+            self.has_buffer_differences = "buffer differences" in saved[STATE_KEY]
 
 
 def _format_weight_patterns(sent: SentModel) -> str:
     """Return a value of `differences` that matches all weights, and no buffer."""
-    if not sent.buffers:
-        return '"*"'
     patterns = []
     for name in sent.weights:
         ending = "." + name.rpartition(".")[2]

@@ -34,7 +34,7 @@ from byzflow_flower.robust.metric_functions import (
     patch_metric_functions,
 )
 from byzflow_flower.robust.replies import Reply
-from byzflow_flower.robust.watched_reply import WatchedReply
+from byzflow_flower.robust.watched_reply import ReplyWatch
 from byzflow_flower.robust.wrapping import list_nested_strategies
 
 Step = Literal["train", "evaluate"]
@@ -89,14 +89,17 @@ class Handover:
         self._arrays_name, self._metrics_name = _find_usual_record_names(replies)
         self._protected = self._protect_values(replies, protection)
         self._clients: list[_Client] = []
-        self._messages: list[WatchedReply] = []
+        self._messages: list[Message] = []
+        self._has_true_sizes = True  # whether each reply has the arrays that its client sent
+        self.was_read = False
+        """Whether the strategy's step has read a value of a reply, and not only passed it on to Flower's average."""
         for reply, protected in zip(replies, self._protected.values, strict=True):
             if protection == "own":
                 content = RecordDict({**reply.message.content, reply.metrics_name: MetricRecord(dict(reply.metrics))})
             else:
                 content = self._build_content(protected)
             self._clients.append(_Client(reply, content))
-            self._messages.append(WatchedReply.copy_message(reply.message, content))
+            self._messages.append(_copy_message(reply.message, content))
 
     def _protect_values(self, replies: Sequence[Reply], protection: Protection) -> ProtectedClaims:
         """Return the values of each reply under this protection. "clipped" and "plausible" include its arrays."""
@@ -149,6 +152,8 @@ class Handover:
         for client, model in zip(self._clients, models, strict=True):
             name = client.reply.arrays_name if client.reply.arrays_name in client.content.array_records else None
             client.content[name or self._arrays_name] = model.copy()  # strategies empty the records that they get
+            sent = client.reply.message.content.array_records[client.reply.arrays_name]
+            self._has_true_sizes &= sent.keys() == model.keys()
 
     def set_num_examples(self, examples: Sequence[float]) -> None:
         """Overwrite the number of examples in each reply that the strategy gets."""
@@ -164,13 +169,14 @@ class Handover:
         while len(self._messages) < count:
             content = self._build_content(self._protected.values[0] if self._clients else {})
             content[self._arrays_name] = model.copy()
-            self._messages.append(WatchedReply.copy_message(request, content))
+            self._messages.append(_copy_message(request, content))
 
-    def call_strategy(self, strategy: Any, step: Step, server_round: int) -> Any:
+    def call_strategy(self, strategy: Any, step: Step, server_round: int, is_own_step: bool) -> Any:
         """Return the result of the strategy's `aggregate_train` or `aggregate_evaluate`.
 
         Raises StepFailed for an error that a withheld value, a client's label or too few replies may have caused. Other
-        errors pass unchanged. Afterwards, the arrays of the clients' replies are released.
+        errors pass unchanged. Afterwards, the arrays of the clients' replies are released. Only the app's own step is
+        watched, to set `was_read`.
         """
         layers = list_nested_strategies(strategy)
         name = f"{step}_metrics_aggr_fn"
@@ -178,7 +184,9 @@ class Handover:
         if all(is_from_flower(function) for function in functions if callable(function)):
             for client in self._clients:  # Flower's loop holds them until the next round's replies are all there
                 client.reply.release_arrays()
+        watch = ReplyWatch(self._messages if is_own_step else (), self._has_true_sizes)
         try:
+            watch.start()
             with patch_metric_functions(layers, name, lambda function: partial(self._aggregate_metrics, function)):
                 return getattr(strategy, f"aggregate_{step}")(server_round, list(self._messages))
         except (LookupError, TypeError, AggregationError) as error:
@@ -188,16 +196,13 @@ class Handover:
                 raise
             raise StepFailed(f"the strategy raised {format_error(error):.200}; {self._explain_failure()}") from error
         finally:
+            watch.stop()
+            self.was_read = watch.was_read
             for client in self._clients:
                 client.reply.release_arrays()
             if self.was_read:
                 for condition, warning in self._warnings.items():
                     self._guard.warn_once(condition, warning)
-
-    @property
-    def was_read(self) -> bool:
-        """Whether the strategy's step has looked into a reply, and not only passed it on to Flower's average."""
-        return any(message.was_read for message in self._messages)
 
     @property
     def has_honest_disagreement(self) -> bool:
@@ -261,6 +266,12 @@ class Handover:
                 records.setdefault(record_name, kind())[name] = copy.copy(value)
         records[self._metrics_name].setdefault(self._weighted_by, 1)
         return RecordDict(records)
+
+
+def _copy_message(message: Message, content: RecordDict) -> Message:
+    duplicate = copy.copy(message)
+    duplicate.content = content
+    return duplicate
 
 
 def _find_usual_record_names(replies: Sequence[Reply]) -> tuple[str, str]:

@@ -29,6 +29,7 @@ from byzflow_flower.robust.replies import Reply
 from byzflow_flower.robust.server_model import ServerModel
 from byzflow_flower.robust.step import AggregatorSettings, RoundResult
 from byzflow_flower.robust.update_loss import choose_array_f
+from byzflow_flower.robust.watched_reply import copy_arrays
 
 logger = getLogger("flwr")  # Flower's own
 FIXED_CLIPPING = "DifferentialPrivacyServerSideFixedClipping"
@@ -103,7 +104,7 @@ class InnerStrategy:
         """Log each part of the strategy that may not work as it does alone.
 
         A step that only passes its replies on works as before. So where that is possible, the line is a note, and it
-        becomes a warning when the step reads a reply.
+        becomes a warning when the step reads a value of a reply.
         """
         if text := self._describe_own_train():
             logger.log(INFO if wrapping.can_pass_on(self._strategy) else WARNING, "%s", text)
@@ -120,10 +121,10 @@ class InnerStrategy:
         if text := self._describe_own_loop():
             self.guard.warn_once("own loop", text)
 
-    def warn_of_outer_call(self, name: str) -> None:
-        """Warn once if an app takes a method such as `aggregate_fit_custom` from `Robust`, as if it were protected."""
-        if name.startswith("aggregate") and callable(getattr(self._strategy, name, None)) and not self.is_plain_mean:
-            self.guard.warn_once(name, _describe_unknown_step(f"{type(self._strategy).__name__}.{name}"))
+    def warn_of_outer_call(self, strategy: Any, name: str) -> None:
+        """Warn once if an app gets a method such as `aggregate_fit_custom` from `Robust`, as if it were protected."""
+        if name.startswith("aggregate") and callable(getattr(strategy, name, None)) and not self.is_plain_mean:
+            self.guard.warn_once(name, _describe_unknown_step(f"{type(strategy).__name__}.{name}"))
 
     def _describe_own_train(self) -> str:
         """Return the notice that a custom step of training gets equal replies, or "" if none is due."""
@@ -202,7 +203,7 @@ class InnerStrategy:
         examples = sizes or self._cap_claimed_examples(replies, settings.examples_cap)
         examples = examples[: len(replies)]  # declared sizes go on with those of missing nodes
         self._model.buffers = self._compute_buffers(buffer_rule, replies, array_f, examples)
-        model = self._model.apply_update(result.update, all_floats=bool(self._privacy_wrappers))
+        model = copy_arrays(self._model.apply_update(result.update, all_floats=bool(self._privacy_wrappers)))
         self.guard.f = f
         has_mean_buffers = False
         if buffer_rule == "mean":
@@ -222,7 +223,8 @@ class InnerStrategy:
         noise_source = nullcontext() if self._noise is None else self._noise.replace_generator()
         try:
             with invalid_numbers, allow_zero_step(self._privacy_wrappers), noise_source:
-                arrays, metrics = handover.call_strategy(self._make_view(), "train", result.audit.server_round)
+                number = result.audit.server_round
+                arrays, metrics = handover.call_strategy(self._make_view(), "train", number, bool(self._own_train))
         except StepFailed as error:
             if is_first and handover.has_honest_disagreement:
                 raise FederationError(str(error)) from error.__cause__
@@ -258,7 +260,7 @@ class InnerStrategy:
             handover = Handover(replies, self.weighted_by_key, f, protection, weights, self.guard)
             if self.is_plain_mean and not self._own_evaluate:
                 handover.set_num_examples(examples)
-            metrics = handover.call_strategy(self._make_view(), "evaluate", server_round)
+            metrics = handover.call_strategy(self._make_view(), "evaluate", server_round, bool(self._own_evaluate))
             is_affected = handover.was_read or not wrapping.can_pass_on(self._strategy)
             if is_affected:
                 text = self._describe_own_evaluate()

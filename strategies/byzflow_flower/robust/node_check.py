@@ -47,8 +47,13 @@ class NodeCheck:
                 return needed + num_excluded
             return needed
 
+        def advise(sampled: int, connected: int) -> str:
+            if sampled >= self.rule.count_needed(sampled, max(connected, self.nodes.max_connected), self.rounds):
+                return "stop the run and remove ids from exclude_nodes"
+            return f"stop the run and {self.rule.advise_on_sample(sampling, sampled, connected, self.rounds)}"
+
         connected_before = 0 if self.is_first_round else len(self.nodes.connected)
-        sampling.wait_for_nodes(list_nodes, grid, count_needed, connected_before)
+        sampling.wait_for_nodes(list_nodes, grid, count_needed, connected_before, advise)
         if self.rule.f == "auto" and self.rule.fraction and sampling.fraction:
             self._guard_share_of_nodes(sampling, list_nodes, grid, self.rule.fraction)
 
@@ -60,13 +65,13 @@ class NodeCheck:
         if self.is_first_round and sampling.is_certain and sampling.fraction and choose_patience(grid) == 0:
             connected = len(set(grid.get_node_ids()))
             if connected >= sampling.minimum:
-                self.rule.check_enough_clients(sampling.predict_size(connected), connected, self.rounds)
+                self.rule.check_enough_clients(sampling, sampling.predict_size(connected), connected, self.rounds)
 
-    def check_first_sample(self) -> None:
+    def check_first_sample(self, sampling: Sampling) -> None:
         """Raise TooFewClients if the sample is too small, or the exclusions leave too few nodes."""
         num_sampled = len(self.nodes.requests)
         connected = self.nodes.connected
-        self.rule.check_enough_clients(num_sampled, len(connected), self.rounds)
+        self.rule.check_enough_clients(sampling, num_sampled, len(connected), self.rounds)
         present = connected.intersection(self.excluded)
         if present:
             self.rule.check_remaining_nodes(num_sampled, len(connected), len(present), self.rounds)

@@ -1,13 +1,17 @@
 """The nodes that take part in a round: connected, sampled and asked."""
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
+from logging import getLogger
 from typing import Any
 
 from flwr.app import Message
 
+from byzflow.errors import FederationError
 from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.robust.sizes import NodeSizes
+
+logger = getLogger("flwr")  # Flower's own
 
 
 class Participants:
@@ -19,6 +23,8 @@ class Participants:
     """The nodes that were not connected in the round before."""
     saved: frozenset[int] = frozenset()
     """The nodes that were connected in the last round before a resume."""
+    configured: frozenset[str] = frozenset()
+    """The steps for which the wrapped strategy was ever asked for messages."""
     has_warned_of_growth = False
     names: Mapping[int, str] = {}
 
@@ -36,7 +42,22 @@ class Participants:
         """
         requests = [request for request in requests if request.metadata.dst_node_id not in excluded]
         self.asked[step] = [request.metadata.dst_node_id for request in requests]
+        self.configured |= {step}
         return requests
+
+    def check_replies_were_requested(self, step: str, api_step: str, replies: Iterable[Any]) -> None:
+        """Raise FederationError if a step gets replies, and was never configured. Warn if it has asked nobody.
+
+        `api_step` is the step's name in the app's API, such as "fit". `replies` is consumed only if nobody was asked.
+        """
+        if self.asked[step] or not list(replies):
+            return
+        if step not in self.configured:
+            raise FederationError(
+                f"aggregate_{api_step} needs an earlier call of configure_{api_step} on the same Robust, because it "
+                f"accepts only replies to those messages: call configure_{api_step} first, also in a test"
+            )
+        logger.warning("aggregate_%s: all replies are ignored, because configure_%s asked no node", api_step, api_step)
 
     def record_connected(self, nodes: frozenset[int]) -> None:
         before = self.connected or self.saved

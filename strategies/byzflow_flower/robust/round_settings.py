@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Literal
 
@@ -16,9 +17,11 @@ from byzflow.aggregation.participation import (
 )
 from byzflow.errors import SpecError, TooFewClients
 from byzflow.registry.auto import choose_rule, replace_auto
+from byzflow_flower.robust.waiting import Sampling
 
 DEFAULT_FRACTION = 0.2  # of all nodes may be malicious, if f="auto" and no fraction is given
 DEFAULT_NUM_ROUNDS = 100  # assumed if the number of rounds is unknown
+USUAL_SIMULATION_NODES = 10
 
 
 @dataclass(frozen=True)
@@ -87,7 +90,7 @@ class RoundSettings:
         operator = self.build_operator(f)
         return count_required_participants(operator, operator.declared or f or 0)
 
-    def check_enough_clients(self, sampled: int, connected: int, rounds: int) -> None:
+    def check_enough_clients(self, sampling: Sampling, sampled: int, connected: int, rounds: int) -> None:
         """Raise TooFewClients, with the next step, if a round has too few clients for the aggregator."""
         f = self.choose_f(sampled, connected, rounds)
         operator = self.build_operator(f)
@@ -95,35 +98,61 @@ class RoundSettings:
         if sampled >= needed:
             operator.check(sampled)
             return
-        sample = (
-            find_min_sample_size(self.build_operator, connected, self.count_malicious(connected), rounds)
-            if self.f == "auto"
-            else 0
-        )
-        message = (
-            f"a round has {sampled} clients, {operator} needs {needed}: sample more (fraction_train, min_train_nodes) "
-            "or lower f"
-        )
-        if connected < needed:
-            message = (
-                f"{connected} nodes are connected, {operator} needs {needed}: start more, in a simulation with "
-                f'flwr run . --federation-config "num-supernodes={max(10, needed)}"'
-            )
-        if sample:
-            message = (
+        if not self._find_sample_size(sampled, connected, rounds):
+            problem = f"{connected} nodes are connected, {operator} needs {needed}"
+        elif self.f == "auto":
+            problem = (
                 f"{self.count_malicious(connected)} of {connected} nodes may be malicious, so up to {f} in a sample of "
-                f"{sampled}, and {operator} needs {needed} clients then: sample at least {sample} (fraction_train)"
+                f"{sampled}, and {operator} needs {needed} clients then"
             )
-        raise TooFewClients(str(operator), needed, sampled, message)
+        else:
+            problem = f"a round has {sampled} clients, {operator} needs {needed}"
+        advice = self.advise_on_sample(sampling, sampled, connected, rounds)
+        raise TooFewClients(str(operator), needed, sampled, f"{problem}: {advice}")
+
+    def advise_on_sample(self, sampling: Sampling, sampled: int, connected: int, rounds: int) -> str:
+        """Return the settings, with their values, that make a sample large enough for the aggregator."""
+        steps = []
+        nodes = connected
+        expected = sampled
+        if not self._find_sample_size(sampled, connected, rounds):
+            nodes = max(USUAL_SIMULATION_NODES, connected + 1, self.count_needed(connected, connected, rounds))
+            steps.append(f'start more, in a simulation with flwr run . --federation-config "num-supernodes={nodes}"')
+            expected = sampling.predict_size(nodes)
+        size = self._find_sample_size(expected, nodes, rounds)
+        if expected < size or not steps:
+            f = self.choose_f(size, nodes, rounds)
+            steps.append(sampling.advise_size(size, nodes - (self.build_operator(f).declared or f or 0)))
+        return ", and ".join(steps) + self._offer_lower_f(sampled)
+
+    def _find_sample_size(self, sampled: int, connected: int, rounds: int) -> int:
+        """Return a valid sample size; 0 if too few are connected. With f="auto", it is the first from `sampled` on."""
+        if self.f == "auto":
+            malicious = self.count_malicious(connected)
+            return find_min_sample_size(self.build_operator, connected, malicious, rounds, start=max(1, sampled)) or 0
+        needed = self.count_needed(connected, connected, rounds)
+        return needed if needed <= connected else 0
+
+    def _offer_lower_f(self, clients: int) -> str:
+        """Return the clause with the largest f for so many clients; "" if that is 0, which protects nothing."""
+        if not isinstance(self.f, int):
+            return ""
+        for f in range(min(self.f - 1, clients // 2), 0, -1):
+            with suppress(SpecError):  # the aggregator has an f of its own
+                if count_required_participants(self.build_operator(f), f) <= clients:
+                    return f"; or set f={f}, which withstands fewer attackers"
+        return ""
 
     def check_remaining_nodes(self, sampled: int, connected: int, set_aside: int, rounds: int) -> None:
-        """Raise TooFewClients if the connected nodes are too few without those that are set aside."""
-        needed, remaining = self.count_needed(sampled, connected, rounds), connected - set_aside
-        if remaining < needed:
+        """Raise TooFewClients if the connected nodes are too few without the excluded ones."""
+        needed = self.count_needed(sampled, connected, rounds)
+        remaining = connected - set_aside
+        lacking = needed - remaining
+        if lacking > 0:
             operator = self.build_operator(self.choose_f(sampled, connected, rounds))
             message = (
                 f"exclude_nodes leaves {remaining} of {connected} connected nodes, {operator} needs {needed}: "
-                "start more nodes, exclude fewer, or lower f"
+                f"start {lacking} more, or exclude {lacking} fewer{self._offer_lower_f(remaining)}"
             )
             raise TooFewClients(str(operator), needed, remaining, message)
 

@@ -258,7 +258,10 @@ class RoundAggregator:
         open_buffers = differences.intersection(sent.buffers)
         if reading == "differences":
             differences = frozenset(sent.weights)
-        if reading != "weights" and not self.reader.fixes_buffers:  # only the strategy knows what a buffer's reply is
+        if reading != "weights":
+            self.reader.read_buffers(sent, replies, settings.f)
+        takes_median = self.reader.fixes_buffers and not self.reader.has_buffer_differences
+        if reading != "weights" and not takes_median:  # only the strategy knows what a buffer's reply is
             senders = Counter(name for reply in replies for name in reply.arrays)
             open_buffers = frozenset(name for name in sent.buffers if senders[name] > 2 * settings.f)
         self.model.differences = differences
@@ -452,7 +455,7 @@ def _estimate_distances(rows: Shifted, value: Any) -> Tensor:
         return measure_distances(rows, result)
     squares = torch.zeros(rows.n, dtype=torch.float64, device="cpu")
     coordinates = 0
-    leaf_ends = np.cumsum([leaf.numel for leaf in rows.layout.leaves])
+    leaf_ends = np.cumsum([leaf.numel for leaf in rows.layout.leaves], dtype=np.int64)
     for _ in range(SAMPLED_SPANS):
         index = SystemRandom().randrange(d)  # numpy's generators take 3 MB to import
         leaf = int(np.searchsorted(leaf_ends, index, side="right"))

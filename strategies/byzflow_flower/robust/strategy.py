@@ -33,6 +33,7 @@ from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.audit.trail import AuditTrail
 from byzflow_flower.internals import check_flower
 from byzflow_flower.robust import privacy, round_settings
+from byzflow_flower.robust.attributes import ForwardedAttributes
 from byzflow_flower.robust.checkpoint import ResumableRun, prepare_checkpoint_file
 from byzflow_flower.robust.claim_guard import ClaimGuard
 from byzflow_flower.robust.differences import STATE_KEY as READING_KEY
@@ -92,6 +93,17 @@ def share_client_ids(strategy: Robust, clients: Mapping[int, str]) -> None:
     strategy._trail.client_ids = clients
 
 
+def get_strategy_attribute(wrapper: Robust, strategy: Any, name: str) -> Any:
+    """Return an attribute of the app's strategy, with a warning if it is a step that `wrapper` does not protect."""
+    wrapper._wrapped.warn_of_outer_call(strategy, name)
+    return getattr(strategy, name)
+
+
+def check_replies_were_requested(strategy: Robust, step: str, api_step: str, replies: Iterable[Any]) -> None:
+    """Raise FederationError for replies to a step that a `Robust` has not configured, in either of Flower's APIs."""
+    strategy._round_nodes.check_replies_were_requested(step, api_step, replies)
+
+
 def wait_for_training(
     strategy: Robust,
     sampling: Sampling,
@@ -103,7 +115,7 @@ def wait_for_training(
     strategy._make_node_check().wait_for_nodes(sampling, list_nodes, grid, get_node_id)
 
 
-class Robust(Strategy):
+class Robust(ForwardedAttributes, Strategy):
     """Adds Byzantine-robust aggregation to a Flower strategy, to limit the damage from malicious or faulty clients.
 
         Robust(FedAdam(eta=0.01), "auto", f=3)
@@ -180,6 +192,7 @@ class Robust(Strategy):
     buffers : "median" of the replies (for integers the lower one), or "server" to keep the server's values. Unless you
         set it, there are three exceptions. The plain mean averages floating-point buffers. Server-side differential
         privacy keeps the server's. If clients are found to send model deltas, your strategy updates the buffers.
+        With an explicit "median", it does so only once their variances are negative, which shows deltas of buffers.
     buffer_names : shell patterns of floating-point arrays that are buffers; by default BatchNorm's running statistics,
         also in a model that is a list of arrays.
     function_metrics : the values for the app's metric functions. "raw": exactly as sent. "median": the medians for all
@@ -214,7 +227,8 @@ class Robust(Strategy):
     ArgumentError : an argument has the wrong type, or the wrapped strategy is one of FedXgb*.
     ModelError : the wrapped strategy sends clients several models, or one without floating weights.
     FederationError : in the first round, before anything is sent: too few clients for the aggregator and f, and no
-        more nodes connect. After it: all replies but f were rejected for one reason, so the app is wrong.
+        more nodes connect. After it: all replies but f were rejected for one reason, so the app is wrong. Also if
+        `aggregate_train` or `aggregate_evaluate` gets replies without a call of its `configure_*` method.
     ByzflowError : the audit cannot be written where it should be.
 
     >>> import numpy as np
@@ -333,20 +347,10 @@ class Robust(Strategy):
             deprecated.restore_pickled_run(self, state)
         vars(self).update(state | vars(self))
 
-    def __getattr__(self, name: str) -> Any:
-        """Return an attribute of the wrapped strategy, so that an app can use its own attributes and methods."""
-        if name.startswith("__") or "strategy" not in self.__dict__:
-            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+    def _get_wrapped_attribute(self, name: str) -> Any:
         if name in SUCCESSORS and not hasattr(self.strategy, name):
             return getattr(warn_of_attribute(self, name, SUCCESSORS[name]), SUCCESSORS[name])
-        self._wrapped.warn_of_outer_call(name)
-        return getattr(self.strategy, name)
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        """Set an attribute. If only the wrapped strategy has it, set it there."""
-        inner = self.__dict__.get("strategy")
-        is_own = inner is None or name in self.__dict__ or hasattr(type(self), name) or not hasattr(inner, name)
-        object.__setattr__(self if is_own else inner, name, value)
+        return get_strategy_attribute(self, self.strategy, name)
 
     def __repr__(self) -> str:
         return f"Robust({type(self.strategy).__name__}, {str(self.rule)!r})"
@@ -506,6 +510,7 @@ class Robust(Strategy):
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Aggregate the valid replies into one robust update, and let the wrapped strategy apply it."""
+        self._round_nodes.check_replies_were_requested("train", "train", replies)
         if not self._round_nodes.requests:  # no reply counts, and a wrapper for privacy must still close its round
             return self.strategy.aggregate_train(server_round, [])
         is_first = len(self.audit) == 0
@@ -575,6 +580,7 @@ class Robust(Strategy):
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
         """Return the metrics that the wrapped strategy reports: medians, unless the app has a function for them."""
+        self._round_nodes.check_replies_were_requested("evaluate", "evaluate", replies)
         if not self._round_nodes.asked["evaluate"]:
             return self.strategy.aggregate_evaluate(server_round, [])
         valid, rejected = self._reply_validator.validate_evaluation(replies, self.weighted_by_key, self.f)
@@ -614,5 +620,5 @@ class Robust(Strategy):
             elif self.rule.f == "auto":
                 log(INFO, "configure_train: the aggregator is %s", self.operator)
             node_check = self._make_node_check()
-            node_check.check_first_sample()
+            node_check.check_first_sample(Sampling.of_training(self.strategy))
             node_check.warn_if_flower_may_hang(self._wrapped.innermost, self.f)

@@ -10,7 +10,7 @@ import inspect
 import time
 from collections.abc import Callable, Collection
 from logging import getLogger
-from typing import Any
+from typing import Any, Self
 
 from byzflow.errors import FederationError
 from byzflow_flower.robust.metric_functions import is_from_flower
@@ -87,6 +87,8 @@ class Sampling:
         self.step = f"configure_{step}"
         self.setting = f"min_available_{unit}"
         self.available_setting = self.setting
+        self._size_setting = f"min_{step}_{unit}"
+        self._fraction_setting = f"fraction_{step}"
         layers = [layer for layer in list_nested_strategies(strategy) if hasattr(layer, f"min_{step}_{unit}")]
         method: Any = getattr(type(layers[0]), self.step, None) if layers else None
         self.is_certain = method is not None and is_from_flower(method)
@@ -96,11 +98,28 @@ class Sampling:
         known = None  # the layer whose settings tell the size of the sample
         if self.is_certain or uses_settings:
             known = layers[0]
+        self._has_settings = known is not None
         self.fraction = float(getattr(known, f"fraction_{step}", 1))
         self.smallest = int(getattr(known, f"min_{step}_{unit}", 0))
         self.minimum = max(self.smallest, int(getattr(known, self.setting, 0)))
         if self.minimum > getattr(known, self.setting, 0):
             self.setting = f"min_{step}_{unit}"
+
+    @classmethod
+    def of_training(cls, strategy: Any) -> Self:
+        """Return the sampling of training, in the API of the innermost strategy."""
+        innermost = list_nested_strategies(strategy)[-1]
+        if hasattr(innermost, "configure_fit") and not hasattr(innermost, "configure_train"):
+            return cls(strategy, "fit", "clients")
+        return cls(strategy, "train", "nodes")
+
+    def advise_size(self, size: int, staying: int) -> str:
+        """Return the change that gives samples of this size. Flower may hang if its minimum exceeds `staying` nodes."""
+        if not self._has_settings:
+            return f"let {self.step} sample at least {size}"
+        if size > staying:
+            return f"sample at least {size}, with {self._fraction_setting}=1.0"
+        return f"sample at least {size}, with {self._size_setting}={size}"
 
     def predict_size(self, connected: int) -> int:
         return min(connected, max(int(connected * self.fraction), self.smallest))
@@ -111,11 +130,13 @@ class Sampling:
         grid: Any = None,
         count_needed: Callable[[int, int], int] = lambda sampled, connected: 0,
         before: int = 0,
+        advise: Callable[[int, int], str] = lambda sampled, connected: "",
     ) -> None:
         """Wait until the strategy has its minimum of nodes, and its sample is large enough, or no more nodes come.
 
         Without `grid`, the nodes are `ClientProxy` objects. `count_needed(sampled, connected)` returns the size of the
-        smallest valid sample. `before` is the number of nodes in the last round, or 0 in the first one.
+        smallest valid sample. `before` is the number of nodes in the last round, or 0 in the first one. `advise`
+        returns the remedy for a sample that is too small.
 
         Each new node starts the time limit again. At the limit, this returns although nodes are lacking. It raises
         FederationError only if Flower would then wait for ever in a simulation.
@@ -154,10 +175,11 @@ class Sampling:
                 max_connected = connected
                 last_arrival = time.monotonic()
                 if patience:
-                    message = "%s: %d nodes are connected, %s: waiting up to %d s for the next one"
+                    message = "%s: %d nodes are connected, %s: waiting up to %d s for the next one%s"
+                    advice = ""
                     if connected >= self.minimum:
-                        message += ". If no more nodes exist, stop the run and lower f"
-                    logger.info(message, self.step, connected, reason, patience)
+                        advice = f". If no more will connect, {advise(self.predict_size(connected), connected)}"
+                    logger.info(message, self.step, connected, reason, patience, advice)
             if time.monotonic() - last_arrival >= patience:
                 if has_fixed_nodes and self.is_certain and connected < self.minimum:
                     raise FederationError(f"{connected} nodes exist, but {reason}: lower it, or simulate more nodes")

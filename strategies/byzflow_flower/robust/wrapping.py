@@ -18,7 +18,7 @@ from flwr.serverapp.strategy import FedAvg, Result, Strategy
 from byzflow_flower.internals import CHECK_REPLIES_STEP, UncheckedFedAvg
 from byzflow_flower.robust.metric_functions import is_from_flower
 from byzflow_flower.robust.start_call import StartCall
-from byzflow_flower.robust.watched_reply import pause_watching
+from byzflow_flower.robust.watched_reply import copy_arrays, pause_watching
 
 TRAIN_STEPS = ("aggregate_train", "aggregate_fit", CHECK_REPLIES_STEP)
 EVALUATE_STEPS = ("aggregate_evaluate", CHECK_REPLIES_STEP)
@@ -149,7 +149,7 @@ class _FinishingStep:
         replies = list(replies)
         with pause_watching(replies):
             arrays, metrics = super().aggregate_train(server_round, replies)  # type: ignore[misc]
-        return arrays and self._finish_model(arrays), metrics
+            return arrays and copy_arrays(self._finish_model(arrays)), metrics
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> Any:
         replies = list(replies)
