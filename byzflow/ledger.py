@@ -214,7 +214,7 @@ class Ledger:
         try:
             yield
         except OSError as error:
-            step = "make room, or take another folder"
+            step = "free disk space, or use another folder"
             failure = _WriteError(f"the ledger {self.file} cannot be written: {error.strerror}; {step}")
             failure.errno = error.errno
             raise failure from None

@@ -58,7 +58,7 @@ class Parameter:
 
     def describe(self) -> str:
         """Return the valid values in words, such as 'an int >= 0' or '"mean" or "own"'."""
-        words = {int: "an int", float: "a finite number", bool: "true or false", str: "a word", NoneType: "none"}
+        words = {int: "an int", float: "a finite number", bool: "true or false", str: "a string", NoneType: "none"}
         parts = []
         for member in get_union_members(self.type):
             if get_origin(member) is Literal:

@@ -413,7 +413,7 @@ def _to_tensor(index: int, name: str | None, value: Any) -> Tensor:
     if value.layout != torch.strided:
         raise RowsError(f"{label} is {value.layout}: only dense rows can be aggregated, call to_dense() first")
     if value.dtype not in FLOAT_DTYPES:
-        hint = ", call .float()" if name is None else "; byzflow.aggregate also takes models with integers"
+        hint = ", call .float()" if name is None else "; byzflow.aggregate also accepts models with integers"
         if value.is_floating_point():
             raise RowsError(f"{label} is {value.dtype}: rows need 16 bits or more, call .bfloat16()")
         raise RowsError(f"{label} is {value.dtype}: only floating-point rows can be aggregated{hint}")

@@ -232,7 +232,7 @@ def _check_per_row_extras(operator: Operator) -> None:
     """Reverse the rows. Per-row arguments are reversed with them, and others must not depend on the order."""
     kinds = get_declared_extras(operator)
     if unknown := kinds.keys() - operator.accepts:
-        raise AssertionError(f"{operator} declares {min(unknown)!r}, and none of its methods takes this argument")
+        raise AssertionError(f"{operator} declares {min(unknown)!r}, and none of its methods accepts this argument")
     if not operator.permutation_equivariant or isinstance(operator, Attack):
         return
     rows = make_sample_rows(operator)
@@ -257,7 +257,7 @@ def _check_per_row_extras(operator: Operator) -> None:
                 continue
             if isinstance(operator, PreAggregator) and len(actual) == n:
                 actual = actual.flip(0)
-            prefix = f"{operator} takes {name}={value[:3]}..., and another order of the rows changes the result: "
+            prefix = f"{operator} accepts {name}={value[:3]}..., and another order of the rows changes the result: "
             if name in kinds:
                 attribute = "row_numbers" if isinstance(kinds[name], RowNumbers) else "per_row"
                 _assert_close(actual, expected, f"{prefix}the argument does not hold what {attribute} promises")

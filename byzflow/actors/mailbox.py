@@ -85,7 +85,7 @@ class Mailbox:
         if self._hand_to_waiter(message):
             return
         if fault := self.fault(message.sender):
-            raise MailboxFull(f"{fault}: {message.type!r} is rejected; take messages, or raise the limit")
+            raise MailboxFull(f"{fault}: {message.type!r} is rejected; receive messages, or raise the limit")
         self._enqueue(message, self._queued.append)
 
     @accept_old_arguments(message_type="type")
@@ -157,7 +157,7 @@ class Mailbox:
                     self._message_taken.clear()
                     await self._message_taken.wait()
         except TimeoutError:
-            raise MailboxFull(f"{self.fault(sender)}; none was taken within {timeout:g} s") from None
+            raise MailboxFull(f"{self.fault(sender)}; none was received within {timeout:g} s") from None
         self._raise_if_stopped()
 
     def stop(self) -> None:

@@ -169,7 +169,7 @@ class PeerProcess:
         except TimeoutError:
             return "the worker ended the connection"
         if code == system.OUT_OF_MEMORY_EXIT_CODE:
-            return "a call took more memory than this server's limit (--memory)"
+            return "a call used more memory than this server's limit (--memory)"
         if code == -signal.SIGALRM:
             seconds = self._peer_limits.seconds
             return f"a call ran for more than {seconds:g} s, which is this server's limit (--call-seconds)"

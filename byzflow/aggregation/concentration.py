@@ -57,8 +57,8 @@ class ConcentrationMonitor:
         row = int(np.where(is_narrow & is_large, magnitudes, 0).argmax())
         return (
             f"the update of node {sanitize_line(str(senders[row]))} is concentrated on about "
-            f"{math.ceil(supports[row]):,} parameters, a typical one on {usual_support:,.0f}. Such an update can take "
-            f'over the model under {operator}: use the aggregator "auto"'
+            f"{math.ceil(supports[row]):,} parameters, a typical one on {usual_support:,.0f}. Such an update can "
+            f'control the model under {operator}: use the aggregator "auto"'
         )
 
 

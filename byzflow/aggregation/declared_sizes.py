@@ -55,7 +55,7 @@ def check_sizes(sizes: Mapping[Any, float], operator: Operator, f: int) -> None:
         if not keeps_scale or stage.vector_names or stage.starts_from_own or last_gives_rows:
             raise SpecError(f"declared sizes cannot be combined with {stage.name}: {USE_AUTO}, or remove the sizes")
         if not (f or operator.declared) and stage.name not in ("mean", "caf", *BOUNDED_RULES):
-            raise SpecError(f"with declared sizes and f=0, {stage.name} protects nothing: give f >= 1, or take 'mean'")
+            raise SpecError(f"with declared sizes and f=0, {stage.name} protects nothing: give f >= 1, or use 'mean'")
 
 
 def describe_protection(sizes: Mapping[Any, float], f: int, sampled: int | None = None) -> str:

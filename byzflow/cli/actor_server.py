@@ -13,7 +13,7 @@ import click
 
 from byzflow.errors import ActorError
 
-FREE_PORT = "tcp://127.0.0.1:0, which takes a free port"
+FREE_PORT = "tcp://127.0.0.1:0, which picks a free port"
 
 
 @click.command(name="actor-server", short_help="Run workers on this machine for trusted clients.")
@@ -85,7 +85,7 @@ def command(
             try:
                 await stack.enter_async_context(server)
             except OSError as error:
-                advice = "take another port" if error.errno == errno.EADDRINUSE else "give an address of this host"
+                advice = "use another port" if error.errno == errno.EADDRINUSE else "give an address of this host"
                 raise ActorError(
                     f"cannot listen at {listen}: {error.strerror}; {advice}, such as {FREE_PORT}"
                 ) from None

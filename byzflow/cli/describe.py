@@ -40,7 +40,7 @@ def command(
     if update and (output is None or not output.exists()):
         raise click.UsageError("--update needs the description that it rewrites: name it with --output")
     if output is not None and output.exists() and not update:
-        raise click.UsageError(f"{output} exists: add --update, or take another name")
+        raise click.UsageError(f"{output} exists: add --update, or use another name")
 
     from byzflow.config import config
     from byzflow.config.data import describe_data, make_claim

@@ -34,7 +34,7 @@ def derive_module_name(name: str, project_kind: str) -> str:
     """Return the Python module for a project name such as my-app, or raise ByzflowError if the name cannot be used."""
     if not re.fullmatch(r"[A-Za-z][A-Za-z0-9]*([-_][A-Za-z0-9]+)*", name) or len(name) > 60:
         raise ByzflowError(
-            f"invalid name {name[:60]!r} for {project_kind}: take at most 60 letters and digits, with single "
+            f"invalid name {name[:60]!r} for {project_kind}: use at most 60 letters and digits, with single "
             "'-' or '_', such as my-name"
         )
     module = name.lower().replace("-", "_")

@@ -39,7 +39,7 @@ def check_outputs(config: Config, resolve_own_path: Callable[[str], Path | None]
             with prefix_errors(key):
                 for other_key, other in used:
                     if other is not None and os.path.realpath(other) == os.path.realpath(path):
-                        raise SpecError(f"{path} belongs to {other_key}: take another name")
+                        raise SpecError(f"{path} belongs to {other_key}: use another name")
                 check_kind(path, kind)
 
 

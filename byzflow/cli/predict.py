@@ -53,7 +53,7 @@ def command(
     printed to stderr.
     """
     if output is not None and output.exists() and any(output.samefile(path) for path in (data, model_file)):
-        raise click.UsageError(f"--output would overwrite {output}: take another name")
+        raise click.UsageError(f"--output would overwrite {output}: use another name")
     if output is not None:
         check_kind(output, "predictions")
 
@@ -65,7 +65,7 @@ def command(
     model = load_model(model_file, None if maker is None else _make_module(maker), device=device)
     samples = model.read(data, header, decimal or "", keep=keep)
     if keep and not samples.kept:
-        raise click.UsageError(f"--keep copies columns of a table, and {data} has none: leave it out")
+        raise click.UsageError(f"--keep copies columns of a table, and {data} has none: remove --keep")
     with prefix_errors_with_path(data):
         scores = model.compute_scores(samples)
         count, metrics = _compute_metrics(model, samples, scores)
@@ -151,7 +151,7 @@ def _compute_metrics(model: TrainedModel, samples: Samples, scores: Tensor) -> t
         return 0, {}
     labels, usable, unknown = encode_labels(model.description.label, samples.labels)
     if unknown:
-        click.echo(sanitize_line(f"byzflow: the metrics leave out the unknown classes {join_words(unknown)}"), err=True)
+        click.echo(sanitize_line(f"byzflow: the metrics omit the unknown classes {join_words(unknown)}"), err=True)
     if not usable.any():
         return 0, {}
     target = model.description.target_scale

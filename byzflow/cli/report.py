@@ -79,8 +79,8 @@ def command(
     if is_run_file(Path(file)):
         if parts or overrides or rows or columns or metrics or best or spread or percent or seeds or setting:
             raise click.UsageError(
-                "the page of one run takes no PARTS, --set, --rows, --columns, --metric, --best or options of tables: "
-                "leave them out"
+                "the page of one run accepts no PARTS, --set, --rows, --columns, --metric, --best or table options: "
+                "remove them"
             )
         is_default = click.get_current_context().get_parameter_source("kind") is click.core.ParameterSource.DEFAULT
         _report_run(Path(file), None if is_default else kind)
@@ -88,10 +88,10 @@ def command(
     if seeds and kind not in ("csv", "json"):
         raise click.UsageError(f"--seeds belongs to --format csv or json, got --format {kind}")
     if percent and kind in ("csv", "json"):
-        raise click.UsageError(f"--format {kind} has exact shares: leave out --percent")
+        raise click.UsageError(f"--format {kind} has exact shares: remove --percent")
     if kind == "bib":
         if parts or rows or columns or metrics or best or spread or percent or setting:
-            raise click.UsageError("--format bib takes only --set: leave the other options out")
+            raise click.UsageError("--format bib accepts only --set: remove the other options")
         plan = read_plan(file, overrides)
         if (database := report.get_database_path(file)).exists():
             with Store(database) as store:

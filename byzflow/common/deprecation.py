@@ -23,7 +23,7 @@ _OLD_MODULES = {*MODULES, *(path.rpartition(".")[0] for path in PICKLED_CLASSES)
 
 def warn_deprecated(old: str, new: str, since: str = FIRST_VERSION) -> None:
     """Warn that `old` has a successor, or no effect if `new` is empty. The user's line is three frames up."""
-    advice = f"use {new}" if new else "it has no effect, so leave it out"
+    advice = f"use {new}" if new else "it has no effect, so remove it"
     warnings.warn(f"{old} is deprecated since byzflow {since}: {advice}", DeprecationWarning, stacklevel=4)
 
 

@@ -66,7 +66,7 @@ def choose_device(name: str | torch.device) -> torch.device:
         return CPU
     available = ", ".join(map(str, [CPU, *gpus]))
     raise SpecError(
-        f"torch {torch.__version__} finds no device {name} here, only {available}: take auto, or one of these"
+        f"torch {torch.__version__} finds no device {name} here, only {available}: use auto, or one of these"
     )
 
 

@@ -53,7 +53,7 @@ def append_fault(path: Path, fault: Fault) -> None:
     try:
         check_kind(path, "faults of ranks")
     except SpecError:
-        raise FileExistsError(errno.EEXIST, "it holds something else than faults of ranks") from None
+        raise FileExistsError(errno.EEXIST, "it holds something other than faults of ranks") from None
     path.parent.mkdir(parents=True, exist_ok=True)
     with path.open("ab+", buffering=0) as file:
         file.seek(max(0, file.seek(0, os.SEEK_END) - 1))

@@ -31,7 +31,7 @@ def check_kind(path: str | Path, kind: str) -> None:
             with Path(path).open("rb") as file:
                 start = file.read(MAX_START_BYTES)
             if not re.match(EMPTY, start) and not re.search(PATTERN_BY_KIND[kind], start):
-                raise SpecError(f"{path} holds something else than {kind}: take another name")
+                raise SpecError(f"{path} holds something other than {kind}: use another name")
 
 
 def replace_file(path: Path, content: str | bytes, temporary_name: str = "") -> None:

@@ -80,7 +80,9 @@ def resolve_config(config: Config, graph: str, description: Description | None =
     if config.training.lr_decay is not None and not config.training.milestones:
         raise SpecError("training.lr_decay: has no effect without milestones: set training.milestones")
     if config.model.own_start and resolved.star:
-        raise SpecError("model.own_start: the nodes of a star share one model: leave it out, or take another topology")
+        raise SpecError(
+            "model.own_start: the nodes of a star share one model: remove this key, or use another topology"
+        )
     if config.model.keep is not None and config.model.file is None:
         raise SpecError("model.keep: has no effect without a file: set model.file")
     resolved.exchange  # noqa: B018 (it checks the settings of the steps)
@@ -135,7 +137,9 @@ def build_federation(config: Config, graph: str, sinks: Sequence[Sink] = ()) -> 
         raise SpecError("data.partition: own is for `byzflow node`: start `byzflow node FILE --id ID` on each machine")
     for key in ("keep_checkpoints", "exclude_nodes"):
         if getattr(config.federation, key):
-            raise SpecError(f"federation.{key}: is for the server of `byzflow node`: leave it out in a simulation")
+            raise SpecError(
+                f"federation.{key}: applies only to the server of `byzflow node`: remove it in a simulation"
+            )
     config = adapt_simulation_to_checkpoint(config)
     if config.nodes.backend.startswith("tcp:"):
         raise SpecError(

@@ -26,7 +26,7 @@ from byzflow.learning.description.screening import DOUBT_REASON, Screen, format_
 from byzflow.learning.linear_solver import LINEAR
 from byzflow.learning.partitions import COLUMN, OWN
 from byzflow.learning.person_split import split_by_person
-from byzflow.learning.readers.columns import PERSON_REASON, SPLIT_PERSON_REASON
+from byzflow.learning.readers.columns import FEW_REPEATS_REASON, PERSON_REASON, SPLIT_PERSON_REASON
 from byzflow.learning.readers.personal_columns import PERSONAL_KINDS
 from byzflow.learning.samples import MIN_ROWS, Kind, ReadOptions, Words
 from byzflow.operators import seeded
@@ -49,7 +49,7 @@ FILE_KEYS = (
 )
 """The keys of `[data]` that only files have."""
 CLASS_PARTITIONS = ("gamma", "dirichlet", "label_skew")
-LEGACY_KINDS: dict[str, Kind] = {"it holds ids": "number", "nearly each row has another word": "word", **PERSONAL_KINDS}
+LEGACY_KINDS: dict[str, Kind] = {"it holds ids": "number", FEW_REPEATS_REASON: "word", **PERSONAL_KINDS}
 """Columns that version 0.1 took as inputs, by the reason for which they are unused now."""
 
 
@@ -95,7 +95,7 @@ def load_split(config: Config, description: Description | None = None) -> datase
     else:
         split = _load_named_dataset(config, options)
     if split.target_scale is not None and data.partition.replace("-", "_").lower() in CLASS_PARTITIONS:
-        raise SpecError(f"data.partition: {data.partition} needs classes: take iid or quantity_skew for a regression")
+        raise SpecError(f"data.partition: {data.partition} needs classes: use iid or quantity_skew for a regression")
     _check_learnable(config, split)
     return split
 
@@ -127,7 +127,7 @@ def load_configured_description(config: Config) -> Description | None:
     if data.person is not None and str(data.person).casefold() in used:
         raise SpecError(f'data.person: {data.description} uses {data.person} as an input: set its kind to "unused"')
     if data.inputs is not None and (names := used ^ {str(name).casefold() for name in data.inputs}):
-        raise SpecError(f"data.inputs: only this key or {data.description} uses {min(names)}: leave the key out")
+        raise SpecError(f"data.inputs: only this key or {data.description} uses {min(names)}: remove this key")
     return description
 
 
@@ -176,7 +176,7 @@ def describe_legacy_data(config: Config) -> Description:
     """Return the description of a run whose checkpoint has none: this node's file gave the model its meaning."""
     data = config.data
     if data.description is not None:
-        raise SpecError("data.description: the checkpoint was made without one: leave it out, or do not resume")
+        raise SpecError("data.description: the checkpoint was made without one: remove this key, or do not resume")
     if not is_data_path(data.name):
         raise SpecError(f"data.name: the checkpoint has no description, so it needs its file {data.name}")
     options = _make_read_options(config)
@@ -249,11 +249,11 @@ def _make_read_options(config: Config, left_out: Sequence[str] = ()) -> ReadOpti
     if both := {*map(fold_name, excluded)} & {*map(fold_name, inputs or ())}:
         raise SpecError(f"data.inputs: data.exclude also names the column {min(both)}: remove it from one of them")
     if data.split is not None and not person:
-        raise SpecError("data.split: has no effect without a person: set data.person, or leave it out")
+        raise SpecError("data.split: has no effect without a person: set data.person, or remove this key")
     if data.screening is not None and not group:
-        raise SpecError(f"data.screening: needs data.partition = column:NAME, got {data.partition}: leave it out")
+        raise SpecError(f"data.screening: needs data.partition = column:NAME, got {data.partition}: remove this key")
     if data.screening is not None and data.description is not None:
-        raise SpecError("data.screening: has no effect with data.description, which lists the values: leave it out")
+        raise SpecError("data.screening: has no effect with data.description, which lists the values: remove this key")
     options = replace(options, splits_rows=data.split == "rows", screens_as_sites=data.screening == "sites")
     return replace(options, min_rows=data.min_rows or MIN_ROWS, person=person, inputs=inputs)
 
@@ -261,7 +261,7 @@ def _make_read_options(config: Config, left_out: Sequence[str] = ()) -> ReadOpti
 def _load_data_file(config: Config, description: Description | None, options: dict[str, Any]) -> datasets.Split:
     data = config.data
     if unused := next((key for key in options if key != "test_share"), ""):
-        raise SpecError(f"data.{unused}: has no effect on {data.name}: leave it out")
+        raise SpecError(f"data.{unused}: has no effect on {data.name}: remove this key")
     if description is not None and not is_data_path(data.name):
         return data_files.make_empty_split(description)
     options = options | {"scales_words": config.model.name != LINEAR}
@@ -289,10 +289,10 @@ def _load_legacy_file(config: Config, options: dict[str, Any]) -> datasets.Split
 
     data, columns = config.data, _make_read_options(config)
     if not is_data_path(data.name):
-        raise SpecError(f"data.reader: is for files, and {data.name} is not a file: leave it out")
+        raise SpecError(f"data.reader: applies only to files, and {data.name} is not a file: remove this key")
     newer_keys = [key for key in (*FILE_KEYS, "task") if key != "label" and getattr(data, key) is not None]
     if unused := next(iter([*newer_keys, *sorted(options.keys() - {"test_share"})]), ""):
-        raise SpecError(f"data.{unused}: has no effect on the legacy reader of {data.name}: leave it out")
+        raise SpecError(f"data.{unused}: has no effect on the legacy reader of {data.name}: remove this key")
     with prefix_errors("data.name"):
         return load_legacy_file(
             data.name, label=columns.label, column=columns.group, seed=config.federation.seed, **options
@@ -305,12 +305,14 @@ def _load_named_dataset(config: Config, options: dict[str, Any]) -> datasets.Spl
         raise SpecError(f"data.name: there is no file {data.name}")
     for key, column in (("label", data.label), ("partition", _make_read_options(config).group)):
         if column:
-            raise SpecError(f"data.{key}: {column} is a column of a file, and {data.name} is not a file: leave it out")
+            raise SpecError(
+                f"data.{key}: {column} is a column of a file, and {data.name} is not a file: remove this key"
+            )
     if key := next((key for key in FILE_KEYS if getattr(data, key) not in (None, "")), ""):
-        raise SpecError(f"data.{key}: is for files, and {data.name} is not a file: leave it out")
+        raise SpecError(f"data.{key}: applies only to files, and {data.name} is not a file: remove this key")
     regression = data.task == "regression"
     if regression and ":" not in data.name:
-        raise SpecError(f"data.task: {data.name} has classes: leave it out")
+        raise SpecError(f"data.task: {data.name} has classes: remove this key")
     if data.name.lower() in ("digits", "synthetic"):
         options["seed"] = config.federation.seed
     with prefix_errors("data.name"):
@@ -323,7 +325,7 @@ def _load_user_dataset(name: str, options: dict[str, Any], allow_empty: bool, re
     """Return the data that the user's function `module:attr` returns."""
     classes = None if regression else options.pop("classes", None)
     if options:
-        raise SpecError(f"data.{next(iter(options))} has no effect on {name}: leave it out")
+        raise SpecError(f"data.{next(iter(options))} has no effect on {name}: remove this key")
     load_arrays = import_attribute(name)
     try:
         arrays = load_arrays()

@@ -18,7 +18,7 @@ COLUMNS_COMMENT = """\
 # The kind of a column decides which of its other keys count:
 #   kind = "number"   one input: (value - centre) / scale; a missing value counts as the centre
 #   kind = "word"     categorical: one-hot over the values in `words`; also for numeric codes
-#   kind = "unused"   the column is left out
+#   kind = "unused"   the column is ignored
 # Add missing = ["-9", "unknown"] for cells that mean "no value". Then let `byzflow describe --update`
 # find centre and scale again.
 """

@@ -43,7 +43,7 @@ def use_reserved_gpu(config: Config, reservation: str) -> Config:
     if config.training.device is None or get_device_kind(config) == AUTO:
         return config.on_device(AUTO)  # without a number, because Ray numbers the reserved GPUs anew
     if get_device_kind(config) == CPU.type:
-        raise SpecError(f"{KEY}: cpu leaves the GPU of {reservation} idle: leave one of the two out")
+        raise SpecError(f"{KEY}: cpu leaves the GPU of {reservation} idle: remove one of the two")
     return config
 
 

@@ -51,7 +51,7 @@ def make_augmentation(config: Config, split: Split, moments: Moments | None) -> 
     if names is None:
         return None
     if len(split.shape) != 3:
-        raise SpecError(f"training.augment: needs images (channels, height, width), got {split.shape}: leave it out")
+        raise SpecError(f"training.augment: needs images (channels, height, width), got {split.shape}: remove this key")
     black = torch.zeros(1, split.shape[0], 1, 1)
     if moments is not None:
         black = standardize(black, moments)

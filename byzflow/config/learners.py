@@ -158,9 +158,9 @@ class Learners:
         if sizes is None:
             return None
         if not resolved.star:
-            raise SpecError("nodes.sizes: needs a server: leave it out, or take the topology star")
+            raise SpecError("nodes.sizes: needs a server: remove this key, or use the topology star")
         if config.aggregation.sample_weights:
-            raise SpecError("aggregation.sample_weights: nodes.sizes already weigh the nodes: leave it out")
+            raise SpecError("aggregation.sample_weights: nodes.sizes already weigh the nodes: remove this key")
         if isinstance(sizes, str) and config.data.partition == OWN:
             raise SpecError("nodes.sizes: no node knows the others' data: list the numbers, such as [600, 100, 40]")
         if isinstance(sizes, tuple) and len(sizes) != config.nodes.count:
@@ -333,9 +333,9 @@ def _check_attacker_knowledge(attack: str, attacks: Mapping[int, str], resolved:
     if not (isinstance(operator, PoisoningAttack) and operator.poisons_batches and operator.uses_honest_grads):
         return
     if not resolved.star:
-        raise SpecError(f"{attack} needs the updates of a star, got {resolved.graph}: take backdoor, or a star")
+        raise SpecError(f"{attack} needs the updates of a star, got {resolved.graph}: use backdoor, or a star")
     if resolved.config.attack.knowledge == "own":
-        raise SpecError(f"{attack} needs the honest updates, got attack.knowledge = own: take backdoor")
+        raise SpecError(f"{attack} needs the honest updates, got attack.knowledge = own: use backdoor")
     if not operator.needs_server:
         return
     others = {*attacks.values()} - {attack}
@@ -343,14 +343,14 @@ def _check_attacker_knowledge(attack: str, attacks: Mapping[int, str], resolved:
         raise SpecError(f"{attack} must be the attack of all Byzantine nodes, got also {min(others)}")
     backend = resolved.config.nodes.backend
     if resolved.aggregator.needs_server_loss and backend != INLINE:
-        raise SpecError(f"{attack} calls the server's loss, got nodes.backend = {backend}: take {INLINE}")
+        raise SpecError(f"{attack} calls the server's loss, got nodes.backend = {backend}: use {INLINE}")
 
 
 def _check_attacks_fit_task(attacks: Mapping[int, str], resolved: Resolved, task: Task, classes: int) -> None:
     for attack in attacks.values():
         changes_labels = attack == LABEL_FLIP or parse_poisoning_attack(attack) is not None
         if task.regression and changes_labels:
-            raise SpecError(f"attack.name: {attack} needs classes, got a regression: take sign_flip")
+            raise SpecError(f"attack.name: {attack} needs classes, got a regression: use sign_flip")
     for attack in dict.fromkeys(attacks.values()):
         _check_local_attack(attack, resolved, task, classes)
 
@@ -363,11 +363,11 @@ def _check_local_attack(attack: str, resolved: Resolved, task: Task, classes: in
     if not isinstance(operator, LocalAttack):
         return
     if resolved.solver is not None:
-        raise SpecError(f"attack.name: {attack} needs a model that trains by steps, got linear: take sign_flip")
+        raise SpecError(f"attack.name: {attack} needs a model that trains by steps, got linear: use sign_flip")
     if operator.wanted_class is None:
         return
     if task.regression:
-        raise SpecError(f"attack.name: {attack} needs classes, got a regression: take small_arrays")
+        raise SpecError(f"attack.name: {attack} needs classes, got a regression: use small_arrays")
     if operator.wanted_class >= classes:
         raise SpecError(f"attack.name: {attack} has a label outside 0 to {classes - 1}")
 
@@ -400,7 +400,7 @@ def _partition_samples(config: Config, split: Split, data_nodes: list[int]) -> d
     with prefix_errors("data.partition"):
         if split.groups is not None:
             if options:
-                raise SpecError(f"{data.partition} has no option {next(iter(options))}: leave it out")
+                raise SpecError(f"{data.partition} has no option {next(iter(options))}: remove this key")
             parts = partition_by_groups(split.groups, len(data_nodes))
         else:
             parts = partition(data.partition, split.train_y, len(data_nodes), seed=seed, **options)

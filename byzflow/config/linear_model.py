@@ -31,9 +31,9 @@ USED_KEYS = ("training.class_weights", "training.device")
 
 def check_linear_model(resolved: Resolved) -> None:
     """Raise SpecError for settings that the model "linear" would ignore."""
-    config, advice = resolved.config, "leave it out, or take model.name = softmax"
+    config, advice = resolved.config, "remove this key, or use model.name = softmax"
     if not resolved.star:
-        raise SpecError(f"model.name: linear needs a server, got the topology {resolved.graph}: take star, or softmax")
+        raise SpecError(f"model.name: linear needs a server, got the topology {resolved.graph}: use star, or softmax")
     defaults = dict(flatten_keys(Config().as_dict()))
     if config.training.lr == choose_default_lr(config):
         defaults["training.lr"] = config.training.lr

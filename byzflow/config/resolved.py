@@ -208,7 +208,7 @@ class Resolved:
         min_inputs, operator, data = self.min_input_count, self.aggregator, self.config.data
         need = "an update" if self.trains_server else "a loss"
         if self.uses_server_data and not self.star:
-            problem = f"{operator} needs {need} of the server, and this graph has no server: take the topology star"
+            problem = f"{operator} needs {need} of the server, and this graph has no server: use the topology star"
             raise SpecError(f"aggregation.aggregator: {problem}")
         if self.uses_server_data and data.server_share is None and data.partition != OWN:
             problem = f"{operator} needs {need} of the server: give it data, such as 0.05 of them"
@@ -231,12 +231,12 @@ class Resolved:
             raise SpecError("training.local_steps: set local_steps or local_epochs, not both")
         if not self.star:
             if exchange:
-                raise SpecError("federation.exchange: nodes without a server exchange models: leave it out")
+                raise SpecError("federation.exchange: nodes without a server exchange models: remove this key")
             if self.config.federation.bits is not None:
-                raise SpecError("federation.bits: is for gradients and updates: leave it out without a server")
+                raise SpecError("federation.bits: needs a server, which gets gradients or updates: remove this key")
             for key in ("training.server_lr", "training.server_momentum"):
                 if local[key]:
-                    raise SpecError(f"{key}: there is no server: leave it out, or take the topology star")
+                    raise SpecError(f"{key}: there is no server: remove this key, or use the topology star")
             if training.worker_momentum:
                 raise SpecError("training.worker_momentum: needs a server: set training.momentum for peers")
             return "models"
@@ -246,7 +246,7 @@ class Resolved:
             raise SpecError('training.worker_momentum: needs federation.exchange = "gradients", got "updates"')
         exchange = exchange or ("gradients" if training.worker_momentum else "")
         if exchange == "gradients" and (used := next((key for key, used in local.items() if used), "")):
-            advice = "leave out worker_momentum" if training.worker_momentum else "set federation.exchange to updates"
+            advice = "remove worker_momentum" if training.worker_momentum else "set federation.exchange to updates"
             raise SpecError(f"{used}: has no effect where gradients are exchanged: {advice}")
         return exchange or ("updates" if self.byzantine or self.needs_updates else "gradients")
 

@@ -72,7 +72,9 @@ def _keep_split(config: Config, saved: SavedRun | None, description: Description
     else:
         stored = saved.metadata.get(SPLIT, "rows")
         if data.split not in (None, stored):
-            raise SpecError(f"data.split: the checkpoint has {stored}, got {data.split}: leave it out, or start anew")
+            raise SpecError(
+                f"data.split: the checkpoint has {stored}, got {data.split}: remove this key, or do not resume"
+            )
         splits_rows = stored == "rows"
     if not splits_rows:
         return config
@@ -94,7 +96,7 @@ def _load_stored_description(config: Config, saved: SavedRun) -> Description | N
     if (written := load_configured_description(config)) is not None and written.digest() != stored.digest():
         raise SpecError(
             f"data.description: the checkpoint was made with another description than {config.data.description}: "
-            "restore that file, leave the key out to take the stored one, or do not resume"
+            "restore that file, remove the key to use the stored one, or do not resume"
         )
     return stored
 
@@ -127,6 +129,6 @@ def check_checkpoint_without_description(config: Config, count_parameters: Calla
         )
     log.warning(
         "the checkpoint has no description of %s: if byzflow 0.1.0 misread cells such as 22,161 or images of 16 bits, "
-        'the run goes on with their correct values, unless all nodes set data.reader = "legacy"',
+        'the run continues with their correct values, unless all nodes set data.reader = "legacy"',
         config.data.name,
     )

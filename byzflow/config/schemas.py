@@ -62,7 +62,7 @@ class Schemas:
         for key in keys:
             other = self._schemas.get(key, schema)
             if other.make is not schema.make:
-                raise PluginError(f"the schema name {key!r} is taken by {other.name!r}: choose another one")
+                raise PluginError(f"the schema name {key!r} is used by {other.name!r}: choose another one")
         self._schemas |= dict.fromkeys(keys, schema)
 
     def find(self, name: str) -> Schema:
@@ -138,6 +138,6 @@ def resolve_topology(config: Config) -> str:
     if chosen.topologies and name not in chosen.topologies:
         raise SpecError(
             f"federation.topology: the schema {config.federation.schema!r} has the topology "
-            f"{' or '.join(chosen.topologies)}, got {topology!r}: leave one of them out"
+            f"{' or '.join(chosen.topologies)}, got {topology!r}: remove one of them"
         )
     return topology

@@ -28,7 +28,7 @@ def make_task(config: Config, split: Split) -> Task:
     weights = config.training.class_weights
     if split.target_scale is not None:
         if weights is not None:
-            raise SpecError("training.class_weights: a regression has no classes: leave it out")
+            raise SpecError("training.class_weights: a regression has no classes: remove this key")
         task = Task(regression=True, scale=split.target_scale[1])
     else:
         numbered = range(split.classes if weights is not None or split.classes <= MAX_DETAILED_CLASSES else 0)

@@ -152,7 +152,7 @@ def _run_checked(
     except Exception as error:  # no C compiler, an old GPU, another version of Triton
         problem = f"failed with {format_error(error)}"
     status.failure = f"the Triton kernel {name!r} {problem}"
-    advice = f"byzflow goes on with torch, which is slower; set {KERNELS_ENV_VAR}=torch to start with it"
+    advice = f"byzflow continues with torch, which is slower; set {KERNELS_ENV_VAR}=torch to start with it"
     warn_caller(KernelFallback(f"{status.failure}: {advice}"))
     return None
 

@@ -151,7 +151,7 @@ def _run_on_rows(
         extras = {name: value for name, value in extras.items() if value is not None}
         for name in extras.keys() - operator.accepts:
             accepted = ", ".join(sorted(operator.accepts)) or "no extras"
-            raise ExtraError(f"{operator} does not take {name!r}; it takes {accepted}")
+            raise ExtraError(f"{operator} does not accept {name!r}; it accepts {accepted}")
     if rows.layout.total is not None:  # the rows are one shard of longer rows
         check_shardable(operator, has_named_leaves=rows.layout.leaves[0].name is not None)
     first = operator.stages[0] if isinstance(operator, Chain) else operator

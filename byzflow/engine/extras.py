@@ -235,7 +235,7 @@ def describe_undeclared_extra(operator: Operator, extras: Mapping[str, Any], row
         attribute = "per_row" if mask else "row_numbers"
         if sum(attribute in vars(base) for base in type(stage).__mro__) < 2:  # the base class of all operators has one
             return (
-                f"{n - len(rows)} of {n} rows are left out, and {name} may name rows. In the class of {stage.name}, "
+                f"{n - len(rows)} of {n} rows are omitted, and {name} may name rows. In the class of {stage.name}, "
                 f"declare {attribute} = ({name!r},) if it does, or {attribute} = () if not"
             )
     return ""

@@ -32,7 +32,7 @@ def describe_corrected_runs(runs: Iterable[PlannedRun], results: Mapping[str, Re
     ]
     withheld = _find_changed_files([run for run, result in stored if result.version.startswith("0.2.")], "0.2")
     lines += [
-        f"byzflow 0.2 used ids, free text or rare values of {name}, which later runs leave out: {step}"
+        f"byzflow 0.2 used ids, free text or rare values of {name}, which later runs ignore: {step}"
         for name in withheld
     ]
     for name, count in Counter(run.config.data.name for run in _find_other_encodings(stored)).items():

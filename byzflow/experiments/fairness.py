@@ -77,7 +77,7 @@ def describe_failing_attacks(runs: Sequence[PlannedRun]) -> list[str]:
         config = run.config
         if config.nodes.byzantine and config.attack.knowledge == "own" and _needs_several_updates(config):
             counts[config.attack.name] += 1
-    cause = 'needs several updates, and attack.knowledge = "own" shows it one: leave out the key or the attack'
+    cause = 'needs several updates, and attack.knowledge = "own" shows it one: remove the key or the attack'
     lines = []
     for attack, count in counts.items():
         noun = "run" if count == 1 else "runs"

@@ -41,7 +41,7 @@ RESULT_NEUTRAL_KEYS = {
 }
 """Keys that change no figure, or only its rounding and random draws, as the device does; None for a whole table."""
 CORRECTIONS = {
-    "layers": "layerwise took the whole model as one layer",
+    "layers": "layerwise treated the whole model as one layer",
     "server schedule": "the server ignored training.milestones",
     "settled fit": "the model linear did not settle with f > 0",
     "attack inputs": "the attack was too weak without its memory, the aggregator's state or the last aggregate",

@@ -276,14 +276,14 @@ def _make_plan(data: dict[str, Any], path: Path, overrides: Iterable[str]) -> Pl
         else:
             set_key(data, key, value, "--set")
     if not any(axes.values()):
-        raise SpecError(f"{path} has no table [sweep], so it is one run: take `byzflow run`, and report metrics.file")
+        raise SpecError(f"{path} has no table [sweep], so it is one run: use `byzflow run`, and report metrics.file")
     if axes["choose"] and "validation" not in data.get("data", {}):
         raise SpecError(f"{path}: sweep.choose: no choice is made on test data: set data.validation, such as 0.2")
     for axis in axes.values():  # a value that is there twice is one run
         axis |= {key: _deduplicate(choices) for key, choices in axis.items()}
     values = {key: choices for axis in axes.values() for key, choices in axis.items()}
     if (count := prod(map(len, values.values()))) > MAX_RUNS:
-        raise SpecError(f"{path} has {count} runs, at most {MAX_RUNS} are allowed: take fewer values")
+        raise SpecError(f"{path} has {count} runs, at most {MAX_RUNS} are allowed: use fewer values")
     runs = tuple(run for run in _expand_runs(data, values, path) if not only_tolerated or _is_tolerated(run))
     if not runs:
         raise SpecError(f"{path}: each run has more Byzantine nodes than it tolerates: raise aggregation.f")
@@ -345,7 +345,7 @@ def _parse_axes(sweep_table: Any, path: Path) -> dict[str, dict[str, tuple[Any, 
             if key == "training.device":
                 raise SpecError(f"{path}: sweep.{role}.{key}: a run is the same on each device: set one in [training]")
             if key in seen:
-                raise SpecError(f"{path}: sweep.{role}.{key}: has a role already: leave one out")
+                raise SpecError(f"{path}: sweep.{role}.{key}: has a role already: remove one of the two")
             seen.add(key)
             axes[role][key] = tuple(values)
     return axes
@@ -370,7 +370,7 @@ def _expand_runs(data: dict[str, Any], axes: Mapping[str, tuple[Any, ...]], path
         for key in OUTPUT_FILE_KEYS:
             section, _, name = key.partition(".")
             if getattr(getattr(config, section), name):
-                raise SpecError(f"{path}: {key}: a sweep keeps its figures itself: leave it out")
+                raise SpecError(f"{path}: {key}: a sweep keeps its figures itself: remove this key")
         aggregation = config.aggregation
         if AGGREGATOR in point and aggregation.f is not None and not _has_f_parameter(aggregation.aggregator):
             config = msgspec.structs.replace(config, aggregation=msgspec.structs.replace(aggregation, f=None))

@@ -315,7 +315,7 @@ def _select_scores(scores: Mapping[Point, set[str]]) -> dict[Point, str]:
     """Return the name of the metric by which `--best` picks each cell's round. Raises SpecError if its runs differ."""
     for names in scores.values():
         if len(names) > 1:
-            raise SpecError(f"--best needs one score in a cell, got {' and '.join(sorted(names))}: leave it out")
+            raise SpecError(f"--best needs one score in a cell, got {' and '.join(sorted(names))}: remove --best")
     return {point: min(names) for point, names in scores.items()}
 
 

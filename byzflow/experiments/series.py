@@ -82,7 +82,7 @@ def compute_merit(runs: Sequence[Series], name: str, best_by: str) -> float:
     selects_own_round = name in ("validation", SUCCESS) or not best_by
     round = select_round(runs, name if selects_own_round else best_by, best_by)
     if any(len(series[name]) < len(series.get(best_by, ())) for series in runs):
-        step = 'leave out --best, or train with metrics.score = "auc"' if name == "auc" else "leave out --best"
+        step = 'remove --best, or train with metrics.score = "auc"' if name == "auc" else "remove --best"
         raise SpecError(f"--best: sweeps store {name} of the last round alone: {step}")
     return compute_sort_key(name, compute_mean([series[name][round] for series in runs]))
 

@@ -15,12 +15,12 @@ MAX_LINES, MAX_OUTPUTS = 60, 8
 MISSING_WORD = "(missing)"
 UNFINISHED, MOVED, SHRUNK, EARLY = "unfinished", "moved", "shrunk", "early"
 EXPLANATION_BY_MARK = {
-    UNFINISHED: "the run ended before the coefficients had settled; raise federation.rounds, or leave it out",
+    UNFINISHED: "the run ended before the coefficients had settled; raise or unset federation.rounds",
     MOVED: "the sites disagree, so the protection moved it, perhaps by over a standard error from the pooled fit; "
     "check the sites, or trust all by aggregation.f = 0",
     SHRUNK: "the ridge term moved it by about a standard error or more; it has few rows, or a similar column",
     EARLY: "the model's file has an earlier round, which tested better and is no settled fit; "
-    'model.keep = "last" takes the last round',
+    'model.keep = "last" saves the last round',
 }
 Coefficients = dict[str, dict[str, Any]]
 """By target or class: the "intercept", and under "columns" a number for each column, or for each of its words.

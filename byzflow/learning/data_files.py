@@ -32,6 +32,7 @@ from byzflow.learning.description.schema import Description, Input, Label, fold_
 from byzflow.learning.description.screening import Screen, format_warnings
 from byzflow.learning.description.site_tables import describe_sites, has_sites, name_groups
 from byzflow.learning.person_split import Indices, number_people, split_by_person
+from byzflow.learning.readers.columns import format_reason
 from byzflow.learning.readers.dispatch import read_samples
 from byzflow.learning.samples import Numbers, ReadOptions, Samples, Words
 
@@ -77,7 +78,7 @@ def read_raw(path: Path, options: ReadOptions) -> tuple[Samples, Samples | None]
         samples, test = read_samples(path, options)
     if samples.array is not None and (options.person or options.inputs is not None):
         key = "data.person" if options.person else "data.inputs"
-        raise DataError(f"{path} has images or arrays, and {key} names columns of a table: leave it out")
+        raise DataError(f"{path} has images or arrays, and {key} names columns of a table: remove this key")
     return as_table(samples), None if test is None else as_table(test)
 
 
@@ -106,14 +107,14 @@ def prefix_errors_with_path(path: Path) -> Iterator[None]:
     except (DataError, SpecError) as error:
         raise DataError(str(error) if str(path) in str(error) else f"{path}: {error}") from None
     except MemoryError:
-        raise DataError(f"{path} does not fit into memory: take fewer samples or columns, or allow more") from None
+        raise DataError(f"{path} does not fit into memory: use fewer samples or columns, or allow more") from None
 
 
 def make_empty_split(description: Description) -> Split:
     """Return the data of a node that has none."""
     x = torch.empty((0, *description.shape))
     y = torch.empty(0, dtype=torch.int64 if description.target_scale is None else torch.float32)
-    summary = f"no samples here; the model takes {_format_shape(description)} numbers"
+    summary = f"no samples here; the model expects {_format_shape(description)} numbers"
     lines = [summary, *_format_column_lines(description, Findings()), _format_label_line(description, None)]
     return _make_split(description, (x, y), (x, y), told="\n".join(lines))
 
@@ -218,8 +219,8 @@ def _infer_description(
         warnings = [*format_warnings(screen.list_warned())]
         if screen.doubted:
             _warn_once(
-                f"{path}: the model will hold the words of column {', '.join(screen.doubted)}, which may belong to "
-                "single people, so a site would withhold them: list the columns to use in data.inputs"
+                f"{path}: the model will store the categories of column {', '.join(screen.doubted)}, which may "
+                "belong to single people, so a site would withhold them: list the columns to use in data.inputs"
             )
     for line in warnings:
         _warn_once(f"{path}: {line}")
@@ -335,7 +336,7 @@ def _encode_groups(
     shown = name_groups(cells, samples, options)
     if shown != cells:
         _warn_once(
-            f"{path}: cells of column {options.group} may tell single people, so the results call these sites part-0, "
+            f"{path}: cells of column {options.group} may identify people, so the results call these sites part-0, "
             "part-1 and so on: to name a node, set its name in nodes.addresses"
         )
     fields = {"groups": torch.from_numpy(codes), "group_names": shown}
@@ -372,7 +373,7 @@ def _format_column_lines(description: Description, findings: Findings) -> list[s
         elif column.kind == "word":
             text = f"one-hot, {len(column.words)} categories: {join_words(column.words, 8)}"
         else:
-            text = f"not used: {column.reason or 'the description says so'}"
+            text = f"not used: {format_reason(column.reason) or 'the schema says so'}"
         missing = findings.missing.get(column.name)
         lines.append(f"column {column.name or '(no name)'}: {text}" + (f"; {missing:,} missing" if missing else ""))
     if (hidden := len(columns) - MAX_SHOWN_COLUMNS) > 0:

@@ -141,13 +141,15 @@ def _convert_labels(*label_sets: Any) -> tuple[list[Tensor], tuple[str, ...]]:
         try:
             names, numbers = np.unique(np.concatenate([labels.ravel() for labels in nonempty]), return_inverse=True)
         except TypeError:
-            raise DataError("labels are words, or whole numbers: both are there, or some are missing") from None
+            raise DataError("labels must all be text, or all whole numbers: fix the mixed or missing ones") from None
         parts = np.split(numbers, np.cumsum([labels.size for labels in arrays])[:-1])
         shaped = [torch.from_numpy(part.reshape(labels.shape)) for part, labels in zip(parts, arrays, strict=True)]
         return shaped, tuple(map(str, names))
     for labels in nonempty:
         if labels.dtype.kind == "f" and len(fractions := labels[~np.equal(np.mod(labels, 1), 0)]):
-            raise DataError(f"labels are whole numbers or words, got {fractions[0]:g}: for a regression, set data.task")
+            raise DataError(
+                f"labels must be whole numbers or text, got {fractions[0]:g}: for a regression, set data.task"
+            )
     return [torch.from_numpy(np.ascontiguousarray(labels).astype(np.int64)) for labels in arrays], ()
 
 

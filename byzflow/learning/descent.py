@@ -69,7 +69,7 @@ class DescentProbe(TorchFunctionMode):
 
     def make_error(self, problem: str) -> NoDescent:
         need = f"{self._attack} needs the gradient towards class {self._wanted_class}"
-        return NoDescent(f"{need}, but {problem}: take small_arrays, which needs none")
+        return NoDescent(f"{need}, but {problem}: use small_arrays, which needs none")
 
     def _differentiate(self, loss: Callable[..., Tensor], scores: Tensor, labels: Tensor, ignore_index: int) -> None:
         classes = 2 if loss in BINARY_LOSSES else scores.shape[min(1, scores.ndim - 1)]

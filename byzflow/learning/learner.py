@@ -120,7 +120,9 @@ class Learner:
         if local_steps is not None and local_steps < 1:
             raise SpecError(f"local_steps must be an int >= 1, got {local_steps!r}")
         if task.class_weights is not None and (loss is not None or is_lightning(module)):
-            raise SpecError("class_weights have no effect on a loss of your own: apply them there, and leave them out")
+            raise SpecError(
+                "class_weights have no effect on a loss of your own: apply them there, and remove the argument"
+            )
         self.model = ModelVector(move_module(module, device), buffers=buffers)
         self.device = self.model.get().device
         """The device of the model, its batches and its vectors."""

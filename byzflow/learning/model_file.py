@@ -25,7 +25,7 @@ def check_model_path(path: str | Path) -> None:
     if path.suffix != SUFFIX:
         raise FederationError(f"the model's file {path} must end in {SUFFIX}")
     if path.is_dir() or not can_create_file(path):
-        raise FederationError(f"the model cannot be written to {path}: take a file in a folder that you may write to")
+        raise FederationError(f"the model cannot be written to {path}: use a file in a folder that you may write to")
     require_safetensors(path)
 
 

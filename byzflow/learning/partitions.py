@@ -42,7 +42,7 @@ def partition(name: str, labels: Tensor | Indices, nodes: int, *, seed: int = 0,
     if empty := [node for node, part in enumerate(parts) if not len(part)]:
         raise DataError(
             f"partition {name} leaves {len(empty)} of {nodes} nodes, node {empty[0]} first, without a sample of "
-            f"{len(label_array)}: take fewer nodes or a milder skew"
+            f"{len(label_array)}: use fewer nodes or a milder skew"
         )
     return [np.sort(np.asarray(part, dtype=np.int64)) for part in parts]
 
@@ -121,7 +121,7 @@ def partition_by_groups(groups: Tensor, nodes: int) -> list[Indices]:
     """
     group_ids, counts = np.unique(groups.numpy(), return_counts=True)
     if len(group_ids) < nodes:
-        raise DataError(f"the data have {len(group_ids)} parts, and {nodes} nodes learn: take at most as many nodes")
+        raise DataError(f"the data have {len(group_ids)} parts, and {nodes} nodes learn: use at most as many nodes")
     node_of_group, sizes = np.zeros(int(group_ids.max()) + 1, np.int64), [(0, node) for node in range(nodes)]
     for index in np.argsort(-counts, kind="stable"):  # the largest one goes to the node with the fewest samples
         size, node = heappop(sizes)

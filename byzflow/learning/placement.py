@@ -29,7 +29,7 @@ def move_module(module: Module, device: str | torch.device | None) -> Module:
     arrays = chain(module.named_parameters(), module.named_buffers())
     wide = next((name for name, array in arrays if array.dtype == torch.float64), None)
     if wide is not None and not supports_float64(target):
-        raise ModelError(f"{wide} is float64, which {target} lacks: call module.float(), or take the device cpu")
+        raise ModelError(f"{wide} is float64, which {target} lacks: call module.float(), or use the device cpu")
     return module.to(target)
 
 

@@ -50,9 +50,9 @@ class Task:
         if self.score not in (None, *scores):
             raise SpecError(f"the score of a {kind} must be one of {', '.join(scores)}, got {self.score!r}")
         if self.regression and (self.class_names or self.class_weights is not None):
-            raise SpecError("a regression has no classes: leave out class_names and class_weights")
+            raise SpecError("a regression has no classes: remove class_names and class_weights")
         if not self.regression and self.scale != 1:
-            raise SpecError(f"scale belongs to a regression, got {self.scale!r}: set regression=True, or leave it out")
+            raise SpecError(f"scale belongs to a regression, got {self.scale!r}: set regression=True, or remove scale")
         if not 0 < self.scale < math.inf:
             raise SpecError(f"scale must be finite and > 0, got {self.scale!r}")
         if self.class_weights is not None and not all(0 < weight < math.inf for weight in self.class_weights):

@@ -50,7 +50,7 @@ def compute_batch_loss(
     outputs = module(x)
     value = (loss or task.loss)(outputs, move_targets(y, outputs))
     if value.numel() != 1:
-        raise ModelError(f"the loss of a batch must be one number, got {tuple(value.shape)}: take the mean")
+        raise ModelError(f"the loss of a batch must be one number, got {tuple(value.shape)}: return the mean")
     return value, {}
 
 
@@ -65,7 +65,7 @@ def unpack_batch(batch: Any) -> tuple[Tensor, Tensor]:
     match batch:
         case [Tensor() as x, Tensor() as y]:
             return x, y
-    raise ModelError(f"a batch must be (x, y), got {type(batch).__name__}: a LightningModule takes any batch")
+    raise ModelError(f"a batch must be (x, y), got {type(batch).__name__}: a LightningModule accepts any batch")
 
 
 def make_optimizer(module: nn.Module) -> torch.optim.Optimizer:

@@ -99,7 +99,7 @@ def expand_auto(spec: str, rule: str, f: int | None, registry: Registry | None =
         if arguments is not None:
             rest = rest[arguments.end() :]
         if rest.lstrip().startswith("("):
-            raise SpecError(f"auto takes only f, as in auto(f=2), got {spec!r}: name an aggregator to set more")
+            raise SpecError(f"auto accepts only f, as in auto(f=2), got {spec!r}: name an aggregator to set more")
         if arguments is not None and arguments["f"] is not None:
             text = _write_f(rule, int(arguments["f"]))
         elif f is None:

@@ -177,7 +177,7 @@ def _parse_arguments(spec: str, function: Callable[..., Any], text: str) -> dict
         if name not in parameters or name in values or not is_valid:
             expected = ", ".join(f"{k}: {p.annotation.__name__}" for k, p in parameters.items()) or "nothing"
             raise SpecError(
-                f"graph {spec[:60]!r}: invalid argument {part.strip()[:30]!r}, it takes {expected}; {SPEC_HINT}"
+                f"graph {spec[:60]!r}: invalid argument {part.strip()[:30]!r}, expected {expected}; {SPEC_HINT}"
             )
         values[name] = parsed
     missing = [name for name, param in parameters.items() if param.default is param.empty and name not in values]

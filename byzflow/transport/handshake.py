@@ -93,7 +93,7 @@ def describe_tls_error(url: str, error: ssl.SSLError) -> str:
 def describe_handshake_failure(url: str, error: Exception) -> str:
     """Return an error message for a dialler whose connection ended during the handshake, with the next step."""
     if isinstance(error, TimeoutError):
-        return f"{url} takes connections, but does not answer a handshake: does byzflow run there, and is it busy?"
+        return f"{url} accepts connections, but does not answer a handshake: does byzflow run there, and is it busy?"
     return (
         f"{url} ended the connection: it may not trust this side's key (byzflow keys trust NAME own.crt, there), "
         f"or one side runs without keys ({error})"

@@ -93,7 +93,7 @@ def encode_frame(frame: Frame, sequence: int, limits: Limits) -> tuple[bytes, li
     except (TypeError, OverflowError, RecursionError) as error:
         raise WireError(f"this cannot be sent to another machine: {error}") from None
     offsets, end = compute_aligned_offsets([body.nbytes for body in bodies])
-    _check_limit(len(header), limits.header, "bytes of header (long lists and words belong into arrays)")
+    _check_limit(len(header), limits.header, "bytes of header (send long lists and texts as arrays)")
     _check_limit(len(arrays), limits.arrays, "arrays")
     _check_limit(max((len(array.shape) for array in arrays), default=0), limits.dims, "dimensions")
     _check_limit(end, limits.body, "bytes of arrays")

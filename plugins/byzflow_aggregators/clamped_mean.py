@@ -171,7 +171,7 @@ def compute_shares(operator: Operator, n: int, claims: Tensor | None, sizes: Ten
     """Return each row's weight before any limit, and the least number by which the weights are divided."""
     f = operator.declared
     if claims is not None and sizes is not None:
-        raise ExtraError(f"{operator} takes declared_sizes or the claimed sample_weights, got both: drop one")
+        raise ExtraError(f"{operator} accepts declared_sizes or the self-reported sample_weights, got both: remove one")
     if claims is not None:
         check_heaviest_weights(operator, f, claims)
         shares = cap_at_twice_median(claims).numpy() if f else claims.numpy()

@@ -239,7 +239,7 @@ class Robust(ForwardedAttributes, LegacyStrategy):
         if not is_certain and not self._has_warned_of_positions:
             self._has_warned_of_positions = True
             getLogger("flwr").warning(
-                "aggregate_fit: a client returns %d of %d arrays. They are taken for the first ones, but others have "
+                "aggregate_fit: a client returns %d of %d arrays. They are treated as the first ones, but others have "
                 'the same shapes: name the places of the returned arrays, as in trained=("0", "1", "4")',
                 *(len(returned), len(sent)),
             )

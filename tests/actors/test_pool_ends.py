@@ -137,7 +137,7 @@ def test_calls_that_are_cancelled_at_any_moment_leave_their_worker_to_others(mom
 
 
 def test_ambiguous_configurations_are_refused() -> None:
-    with pytest.raises(ActorError, match=r"capabilities are a list of words, got 'gpu'; write \['gpu'\]"):
+    with pytest.raises(ActorError, match=r"capabilities .* got 'gpu'; write \['gpu'\]"):
         ActorPoolConfig("thread:", capabilities="gpu")
     with pytest.raises(ActorError, match="one ThreadBackend cannot be 2 workers; give a URL, or a function"):
         ActorPoolConfig(ThreadBackend(), 2)

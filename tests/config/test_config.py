@@ -137,7 +137,7 @@ def test_a_wrong_key_or_value_is_one_line_with_its_path(tmp_path: Path, text: st
         (["training.lr_decay=0.1"], "training.lr_decay: has no effect without milestones: set training.milestones"),
         (
             ["training.worker_momentum=0.9", "training.local_steps=3"],
-            "training.local_steps: has no effect where gradients are exchanged: leave out worker_momentum",
+            "training.local_steps: has no effect where gradients are exchanged: .* worker_momentum",
         ),
         (["training.worker_momentum=0.9", "federation.exchange=updates"], "training.worker_momentum: .*updates"),
         (
@@ -159,7 +159,7 @@ def test_a_wrong_key_or_value_is_one_line_with_its_path(tmp_path: Path, text: st
         ),
         (
             ["aggregation.sample_weights=true", "aggregation.aggregator=krum"],
-            "aggregation.sample_weights: .*takes no sample weights",
+            "aggregation.sample_weights: .*use 'auto'",
         ),
     ],
 )

@@ -77,7 +77,7 @@ def test_schemas_register_by_decorator_and_by_call() -> None:
     with pytest.raises(UnknownOperator, match="known: MyCustomSchema, TwoRings, two_rings"):
         mine.find("x")
     mine.register("MyCustomSchema", my_custom_executor)  # again, as a module that is imported twice does
-    with pytest.raises(PluginError, match="'tworings' is taken by 'two_rings'"):
+    with pytest.raises(PluginError, match=r"'tworings' .* 'two_rings'"):
         mine.register("TwoRings", my_custom_executor)
     with pytest.raises(PluginError, match="must be a function"):
         mine.register("other", 3)  # type: ignore[call-overload]
@@ -125,7 +125,7 @@ def test_red_s_schemas_come_from_the_plugin_and_keep_their_default_topologies() 
 
 def test_red_s_names_are_taken_before_the_first_search() -> None:
     registry = Schemas(lambda: pytest.fail("other plugins were loaded"), schemas._load_bundled_schemas)
-    with pytest.raises(PluginError, match="taken by 'ring'"):
+    with pytest.raises(PluginError, match="by 'ring'"):
         registry.register("RingFederatedLearning", lambda config: None)
 
 

@@ -166,7 +166,7 @@ def test_state_carries_the_round() -> None:
 
 def test_extras_are_checked() -> None:
     x = rows(4)
-    with pytest.raises(ExtraError, match=r"median does not take 'center'; it takes sample_weights"):
+    with pytest.raises(ExtraError, match=r"median .* 'center'; .* sample_weights"):
         byzflow.aggregate("median", x, center=x[0])
     with pytest.raises(ExtraError, match="each of 0 to 3 once"):
         byzflow.aggregate("bucketing", x, permutation=[0, 1, 2, 2])

@@ -68,9 +68,9 @@ def folder(tmp_path, monkeypatch):
     ("settings", "message"),
     [
         (["metrics.file=table.csv"], "belongs to data.name"),
-        (["metrics.file=other.csv"], "something else than the rounds"),
-        (["metrics.file=other.jsonl"], "something else than the rounds"),
-        (["model.file=other.safetensors"], "something else than a trained model"),
+        (["metrics.file=other.csv"], "than the rounds"),
+        (["metrics.file=other.jsonl"], "than the rounds"),
+        (["model.file=other.safetensors"], "than a trained model"),
         (["model.file=c/federation.safetensors", "federation.checkpoint=c"], "belongs to federation.checkpoint"),
         (["metrics.file=l/server.jsonl", "federation.ledger=l"], "belongs to federation.ledger"),
     ],
@@ -122,7 +122,7 @@ def test_a_failed_command_keeps_the_old_file():
     assert invoke("describe", "run.toml", "-o", "d.toml").exit_code == 0
     Path("other.csv").write_text("row,name\n")
     before = read_folder()
-    assert "something else than predictions" in invoke(*commands[2][:-1], "other.csv").stderr
+    assert "than predictions" in invoke(*commands[2][:-1], "other.csv").stderr
     for words in (
         commands[2],
         (*commands[2][:-1], "new.csv"),
@@ -173,7 +173,7 @@ def test_records_leave_a_file_of_another_kind_alone():
     path.write_text("first\nlast")
     fault = Fault(time="", step=0, rank=0, host="", device="", kind="", count=1, evidence="", advice="")
     for write in (lambda: Ledger(path, "a"), lambda: prepare_audit_file(path), lambda: append_fault(path, fault)):
-        with pytest.raises((ByzflowError, FileExistsError), match="holds something else"):
+        with pytest.raises((ByzflowError, FileExistsError), match="holds something"):
             write()
         assert path.read_text() == "first\nlast"
 

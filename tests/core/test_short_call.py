@@ -123,7 +123,7 @@ def test_an_operator_that_ran_still_checks_n_and_extras():
     krum(x[:7])
     with pytest.raises(NotEnoughSenders):
         krum(x[:6])
-    with pytest.raises(ExtraError, match="does not take 'round'"):
+    with pytest.raises(ExtraError, match="does not accept 'round'"):
         krum(x[:7], round=1)
     with pytest.raises(ExtraError, match="nonfinite must be"):
         krum(x[:7], nonfinite="drop")

@@ -413,7 +413,7 @@ def test_a_report_without_runs_names_the_command_that_makes_them(file: Path) -> 
     assert byzflow("report", file).stderr == first + "\n"
     file.write_text("")
     for command in ("sweep", "report"):
-        assert "has no table [sweep], so it is one run: take `byzflow run`" in byzflow(command, file).stderr
+        assert "has no table [sweep], so it is one run" in byzflow(command, file).stderr
 
 
 def test_the_figure_of_a_paper_embeds_its_fonts_as_truetype(file: Path) -> None:

@@ -40,7 +40,7 @@ def test_16_bits_halve_the_traffic_and_all_models_stay_equal(exchange: str) -> N
 
 
 def test_models_of_peers_do_not_travel_in_16_bits() -> None:
-    with pytest.raises(ByzflowError, match=r"federation\.bits: is for gradients and updates"):
+    with pytest.raises(ByzflowError, match=r"federation\.bits: needs a server"):
         setup(network(federation={"bits": 16}))
     with pytest.raises(ByzflowError, match=r"federation\.bits: must be 16, got 8"):
         setup(nodes(free_port(), federation={"bits": 8}))

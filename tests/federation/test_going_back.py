@@ -127,5 +127,5 @@ def test_a_setting_that_cannot_work_is_refused(keys, text):
 
 @pytest.mark.parametrize(("key", "value"), [("exclude_nodes", [0]), ("keep_checkpoints", True)])
 def test_a_simulation_refuses_the_keys_of_a_server(key, value):
-    with pytest.raises(SpecError, match=f"federation.{key}: is for the server of `byzflow node`"):
+    with pytest.raises(SpecError, match=f"federation.{key}: .* the server of `byzflow node`"):
         build_federation(make_config({f"federation.{key}": value}), "star")

@@ -185,7 +185,7 @@ def test_large_messages_of_one_sender_are_bounded_by_their_bytes() -> None:
         assert box.deliver(half("b", [large, {"x": large}], None))
         assert box.refused == {"a": {"too many messages": 2}}
         with pytest.raises(
-            MailboxFull, match=r"messages of a of \d+ bytes wait and the limit is 10000; none was taken within 0\.01 s"
+            MailboxFull, match=r"messages of a of \d+ bytes wait and the limit is 10000; none .* within 0\.01 s"
         ):
             await box.until_room("a", 0.01)
         waiting = asyncio.create_task(box.until_room("a", 5))

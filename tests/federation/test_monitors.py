@@ -128,7 +128,7 @@ def test_an_invalid_monitor_fails_before_the_run(
 
 def test_a_port_that_is_taken_is_an_error() -> None:
     place = f"prometheus:{free_port()}"
-    with closing(Monitors([place])), pytest.raises(SpecError, match=r"in use: take another port"):
+    with closing(Monitors([place])), pytest.raises(SpecError, match=r"in use: .* another port"):
         Monitors([place])
 
 

@@ -53,7 +53,7 @@ def test_a_node_that_cannot_return_its_model_is_refused():
     class Stepping(Moving):
         get_parameters = HonestNode.get_parameters
 
-    with pytest.raises(FederationError, match="Stepping has no get_parameters"):
+    with pytest.raises(FederationError, match="get_parameters to Stepping"):
         Federation([Stepping(k) for k in range(3)], "complete", "auto", f=1)
 
 

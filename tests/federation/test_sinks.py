@@ -153,7 +153,7 @@ def test_a_run_that_goes_on_keeps_the_lines_of_the_rounds_that_are_done(tmp_path
     assert write(rounds[3:], 3) == b"".join(whole.splitlines(keepends=True)[k] for k in kept(name))
     assert write(rounds) == whole  # a new run begins anew
     file.write_bytes(b"something else\n")
-    with pytest.raises(SpecError, match="holds something else than the rounds of a run"):
+    with pytest.raises(SpecError, match="than the rounds of a run"):
         RoundFile(file, done=3)
     assert file.read_bytes() == b"something else\n"
 

@@ -94,7 +94,7 @@ def test_own_data(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.delitem(sys.modules, "own", raising=False)
     found = config.load(INPUTS / "data" / "run.toml", [f"data.name=own:{name}"])
     if name == "fractions":
-        with pytest.raises(SpecError, match=r"labels are whole numbers or words, got 0\.\d+"):
+        with pytest.raises(SpecError, match=r"labels .* got 0\.\d+"):
             load_split(found)
         return
     split = load_split(found)

@@ -219,7 +219,7 @@ def test_a_wrong_option_ends_the_run_before_any_training() -> None:
 
     with pytest.raises(SpecError, match="differences='x' names none"):
         run(Robust(Adding(), f=F, differences=("w", "x")), fail, {"w": FIRST})
-    with pytest.raises(SpecError, match="FedAvg takes the average of the replies as weights"):
+    with pytest.raises(SpecError, match=r"FedAvg .* remove differences"):
         run(Robust(FedAvg(), f=F, differences="*"), fail, {"w": FIRST})
     with pytest.raises(ArgumentError, match="differences must be patterns"):
         Robust(Adding(), f=F, differences=True)

@@ -162,7 +162,7 @@ def test_a_share_warns_where_more_nodes_may_come(nodes, options, seconds, warns,
 def test_a_share_warns_once_when_more_nodes_have_come(caplog):
     robust = Robust(FedAvg(fraction_evaluate=0.0, min_available_nodes=3), f="auto")
     train(robust, deployment(lambda: 4 + 5 * len(robust.audit)), 3)
-    assert caplog.text.count("took its share of only 4") == caplog.text.count("set min_available_nodes") == 1
+    assert caplog.text.count("only 4 so far") == caplog.text.count("set min_available_nodes") == 1
 
 
 def test_new_nodes_cannot_put_off_the_first_round_for_ever(waited):

@@ -283,7 +283,7 @@ def test_equal_shapes_need_the_places(shapes, places) -> None:
 
 def test_the_start_of_a_model_with_equal_shapes_is_taken_with_one_warning(caplog) -> None:
     assert return_part([3, 3, 3], (0, 1)) == [1, 1, 0]
-    assert caplog.text.count("They are taken for the first ones") == 1
+    assert caplog.text.count("the first ones") == 1
 
 
 @pytest.mark.parametrize("own", [(1,), (0, 1), (0, 1, 2), (2,)])

@@ -212,7 +212,7 @@ def test_an_operator_that_is_no_attack_is_refused() -> None:
         mods.send("median")
 
 
-@pytest.mark.parametrize(("mod", "f", "told"), [("nan", 2, "takes a mod, .* got 'nan'"), (mods.nan, 0.2, "got 0.2")])
+@pytest.mark.parametrize(("mod", "f", "told"), [("nan", 2, "expects a mod, .* got 'nan'"), (mods.nan, 0.2, "got 0.2")])
 def test_byzantine_refuses_a_wrong_argument_at_once(mod: Any, f: Any, told: str) -> None:
     with pytest.raises(TypeError, match=told):
         mods.byzantine(mod, f)

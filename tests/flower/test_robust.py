@@ -77,7 +77,7 @@ def test_too_few_clients_for_the_rule_are_an_error_at_the_start() -> None:
         ("krum", {}, SpecError, "needs f"),
         ("nnm", {"f": 1}, SpecError, "is (an attack|not an aggregator)"),
         ("alie", {"f": 1}, SpecError, "is (an attack|not an aggregator)"),
-        ("krum(f=1)", {"examples_cap": 5}, SpecError, "takes no sample weights"),
+        ("krum(f=1)", {"examples_cap": 5}, SpecError, "remove examples_cap"),
         ("mean", {"examples_cap": -1}, SpecError, "examples_cap must be a finite number > 0, got -1"),
         ("mean", {"examples_cap": float("nan")}, SpecError, "examples_cap must be a finite"),
         ("mean", {"buffers": "mean"}, SpecError, "must be 'median' or 'server', got 'mean'"),
@@ -164,7 +164,7 @@ def test_the_warning_counts_the_missing_clients_that_do_not_vote(caplog) -> None
     robust = Robust(FedAvg(), "median", f=2)  # which needs five
     train(robust, Losing(grid(), lost={101, 102, 104}), 1)
     assert "so 1 missing clients count" in caplog.text
-    assert "The rest of the 3 missing clients are left out. Missing: 101, 102, 104." in caplog.text
+    assert "The rest of the 3 missing clients are omitted. Missing: 101, 102, 104." in caplog.text
 
 
 def test_three_clients_and_one_that_breaks_go_on() -> None:

@@ -164,7 +164,7 @@ def test_errors_name_what_is_missing() -> None:
         byzflow.attack("opt_alie", x, f=2, against="ipm")
     with pytest.raises(NotEnoughSenders, match="krum"):
         byzflow.attack("opt_alie", x, f=3, against="krum")
-    with pytest.raises(ExtraError, match="does not take 'center'"):
+    with pytest.raises(ExtraError, match=r"does not .* 'center'"):
         byzflow.attack("opt_alie", x, f=2, against="median", against_state={"center": x[0]})
 
 

@@ -94,7 +94,7 @@ def test_mixture_hands_extras_on() -> None:
     sent = byzflow.attack(spec, x, f=4, against="median", own=own)
     assert torch.equal(sent[:2], byzflow.attack("opt_ipm", x, f=4, against="median")[:2])
     assert torch.allclose(sent[2:], -own[2:])
-    with pytest.raises(ExtraError, match="does not take 'centre'"):
+    with pytest.raises(ExtraError, match=r"does not .* 'centre'"):
         byzflow.attack(spec, x, f=4, against="median", own=own, centre=x[0])
 
 

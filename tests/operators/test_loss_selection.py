@@ -198,7 +198,7 @@ def test_the_function_gets_whole_state_dicts(rule):
         ("loss_selection", 0.5, "got float"),
         ("loss_selection", lambda update: update, r"one number.*shape \(6,\)"),
         ("loss_selection", lambda update: (0.5, 0.9), "one number.*tuple"),
-        ("median", distance_to_ones, "does not take 'server_loss'"),
+        ("median", distance_to_ones, "does not accept 'server_loss'"),
     ],
 )
 def test_a_missing_invalid_or_ignored_function_is_an_error(aggregator, server_loss, message):

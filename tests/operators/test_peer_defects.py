@@ -384,7 +384,7 @@ def test_a_row_that_claims_nothing_weighs_nothing(entry: Entry) -> None:
 
 @pytest.mark.parametrize("name", ["krum", "multi_krum", "bulyan", "mda", "nnm"])
 def test_rules_that_select_take_no_claims(name: str) -> None:
-    with pytest.raises(ExtraError, match="does not take 'sample_weights'"):
+    with pytest.raises(ExtraError, match="does not accept 'sample_weights'"):
         byzflow.aggregate(name, normal(9, 3), f=1, sample_weights=[1e9, *[1.0] * 8])
 
 
@@ -571,7 +571,7 @@ def test_mda_is_exact() -> None:
 
 @pytest.mark.parametrize("spec", ["smea", "mva"])
 def test_above_its_limit_it_raises_and_names_caf(spec: str) -> None:
-    with pytest.raises(LimitExceeded, match=r"subsets .* use caf"):
+    with pytest.raises(LimitExceeded, match=r"subsets .* use 'auto'"):
         byzflow.aggregate(spec, normal(40, 5), f=15)
     with pytest.raises(LimitExceeded, match="caf"):
         byzflow.aggregate("mda(limit=1)", normal(40, 5), f=15)

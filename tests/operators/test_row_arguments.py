@@ -141,7 +141,7 @@ def test_what_is_remembered_of_rows_belongs_to_their_senders() -> None:
 
 def test_an_undeclared_argument_warns_and_keeps_its_rows_in_a_round() -> None:
     x = torch.tensor([[1.0], [NAN], [100.0], [3.0]])
-    with pytest.warns(UserWarning, match=r"1 of 4 rows are left out.* undeclared, declare row_numbers = \('excluded',"):
+    with pytest.warns(UserWarning, match=r"1 of 4 rows .* undeclared, declare row_numbers = \('excluded',"):
         Undeclared()(x, excluded=[2])
     with pytest.warns(UserWarning, match="excluded may name rows.* vote for no change"):
         result = aggregate_round(Undeclared(), x, f=1, extras={"excluded": [2]})
@@ -175,7 +175,7 @@ def test_the_contract_finds_a_missing_or_wrong_declaration() -> None:
         check_operator(Undeclared())
     with pytest.raises(AssertionError, match="does not hold what per_row promises"):
         check_operator(Wrong())
-    with pytest.raises(AssertionError, match="declares 'exclude', and none of its methods takes this argument"):
+    with pytest.raises(AssertionError, match="declares 'exclude', and none of its methods"):
         check_operator(Misspelt())
 
 

@@ -88,7 +88,7 @@ REFUSED: list[tuple[Any, Any, str]] = [
     ("clusters(sizes=3+3, links=4)", 6, "links must be 1 to 3"),
     ("rings", 4, "did you mean ring"),
     ("k_regular:4,4", 9, "invalid argument '4'"),
-    ("k_regular(j=4)", 9, "it takes k: int"),
+    ("k_regular(j=4)", 9, "expected k: int"),
     ("ring", ["a", "b", "a"], "two nodes have the id 'a'"),
     ("ring", ["a", 1.5], "str or an int, got 1.5"),
     (np.ones((2, 3)), None, r"square, got shape \(2, 3\)"),

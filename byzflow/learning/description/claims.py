@@ -21,6 +21,7 @@ import msgspec
 from byzflow.errors import DataError
 from byzflow.learning.description.inference import NO_VALUES_REASON, round_moments
 from byzflow.learning.description.schema import RARE, Array, Description, Input, Label, fold_name, fold_word, sort_words
+from byzflow.learning.readers.columns import MIXED_REASON
 from byzflow.learning.samples import MAX_WORDS
 
 CONSTANT_REASON = "it has the same value everywhere"
@@ -188,7 +189,7 @@ def _merge_column(columns: Sequence[Input], f: int, late: int) -> Input:
             reasons = [column.reason for column in columns if column.reason]
         reason = _pick_most_common(reasons) if reasons else f"{NO_VALUES_REASON}, or at each site too few"
     else:
-        reason = "some sites have numbers in it, and as many have words"
+        reason = MIXED_REASON
     return Input(name=name, kind="unused", reason=reason)
 
 

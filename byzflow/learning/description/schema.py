@@ -20,6 +20,7 @@ from msgspec import Meta
 from byzflow.common import formats
 from byzflow.errors import DataError, format_error
 from byzflow.learning.readers import cells
+from byzflow.learning.readers.columns import format_reason
 from byzflow.learning.samples import Kind, ReadOptions
 
 MAX_MAGNITUDE = 1e100  # sums of squares stay finite
@@ -135,7 +136,8 @@ class Description(_Part, frozen=True):
         for column in self.columns:
             _check_input(column)
         if not math.prod(self.shape):
-            reasons = "; ".join(f"{column.name}: {column.reason or 'unused'}" for column in self.columns[:5])
+            shown = self.columns[:5]
+            reasons = "; ".join(f"{column.name}: {format_reason(column.reason) or 'unused'}" for column in shown)
             raise DataError(f"no column is left to learn from ({reasons}): check the data")
         if math.prod(self.shape) > MAX_SAMPLE_NUMBERS:
             raise DataError(f"a sample has at most {MAX_SAMPLE_NUMBERS} numbers, got the shape {self.shape}")
@@ -217,10 +219,10 @@ def _check_input(column: Input) -> None:
         raise DataError(f"the number column {column.name} needs a centre and a scale > 0: {step}")
     if column.kind == "word":
         if not column.words:
-            raise DataError(f"the word column {column.name} needs a list of words: {step}")
-        _check_unique(f"the words of {column.name}", column.words)
+            raise DataError(f"the categorical column {column.name} needs its categories in `words`: {step}")
+        _check_unique(f"the categories of {column.name}", column.words)
         if len(column.shares) not in (0, len(column.words)):
-            raise DataError(f"the column {column.name} needs one share for each word, or no shares")
+            raise DataError(f"the column {column.name} needs one share for each category, or no shares")
 
 
 def _check_unique(location: str, names: Iterable[str]) -> None:

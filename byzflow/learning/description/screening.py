@@ -25,7 +25,8 @@ from byzflow.learning.description.people import (
     list_candidates,
 )
 from byzflow.learning.description.schema import fold_name
-from byzflow.learning.readers.columns import DATES_REASON, IDS_REASON, MANY_WORDS_REASON, PERSON_REASON
+from byzflow.learning.readers.columns import DATES_REASON, IDS_REASON, MANY_WORDS_REASON, PERSON_REASON, format_reason
+from byzflow.learning.readers.columns import DOUBT_REASON as DOUBT_REASON
 from byzflow.learning.readers.personal_columns import (
     FOLLOWS_PERSON,
     FREE_TEXT,
@@ -42,7 +43,6 @@ from byzflow.learning.samples import MIN_ROWS, Column, Numbers, ReadOptions, Sam
 
 FEW_ROWS_REASON = "its values have fewer rows than data.min_rows"
 FEW_PEOPLE_REASON = "its values have fewer people than data.min_rows"
-DOUBT_REASON = "its words may belong to single people"
 POOLED_LABEL_REASON = "no site alone has data.min_rows people for a value of the label"
 MIN_VISITS = 4  # so many rows of a word seldom have one value of another column by chance
 _LIST_INPUTS = "if it is a category, list the columns to use in data.inputs"
@@ -51,7 +51,7 @@ _STEPS = {
     FEW_PEOPLE_REASON: "to use them, lower data.min_rows",
     PERSON_REASON: "set data.person to it; or if it is a category, list the columns to use in data.inputs",
     FOLLOWS_PERSON: "name the person's column in data.person",
-    MANY_WORDS_REASON: "to use it, list its words in data.description",
+    MANY_WORDS_REASON: "to use it, list its categories in data.description",
     **dict.fromkeys((DOUBT_REASON, WORD_IDS, NUMBER_IDS, IDS_REASON, FREE_TEXT, DATES_REASON), _LIST_INPUTS),
 }
 """The next step for a user, by the reason for which values that repeat are withheld."""
@@ -363,7 +363,8 @@ def format_warnings(reasons: Mapping[str, str]) -> Iterator[str]:
             yield f"{reason} {names[0]}, so this run counts all sites together: nodes would need data.description"
             continue
         columns = "column" if len(names) == 1 else "each of the columns"
-        yield f"{columns} {', '.join(names)} is withheld, wholly or in part, as {reason}: {_STEPS[reason]}"
+        cause = format_reason(reason)
+        yield f"{columns} {', '.join(names)} is withheld, wholly or in part, as {cause}: {_STEPS[reason]}"
 
 
 def _count_rows(column: Words) -> NDArray[np.int64]:

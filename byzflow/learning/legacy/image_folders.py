@@ -59,7 +59,7 @@ def decode_images(files: Sequence[Path | bytes], source: str) -> tuple[NDArray[n
     shape = (len(files), height, width) if grey else (len(files), height, width, 3)
     if (needed := int(np.prod(shape, dtype=np.int64))) > MAX_BYTES:
         raise DataError(
-            f"{source}: {len(files)} images of {width} x {height} take {needed} bytes, at most {MAX_BYTES}: resize them"
+            f"{source}: {len(files)} images of {width} x {height} need {needed} bytes, at most {MAX_BYTES}: resize them"
         )
     pixels = np.empty(shape, np.uint8)
     for index, file in enumerate(files):

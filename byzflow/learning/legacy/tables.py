@@ -66,10 +66,10 @@ def read_samples(files: Sequence[Path], label: str, column: str) -> Samples:
                 inputs.append(encoded[0])
                 heads += [(name, word) for word in encoded[1]]
     if not inputs or (heads and all(name in numbering for name, _ in heads)):
-        raise DataError(f"{path} has no column of numbers or of at most {MAX_WORDS} words, beside {label}")
+        raise DataError(f"{path} has no column of numbers or of at most {MAX_WORDS} categories, beside {label}")
     if dropped:
         shown = ", ".join(dropped[:5]) + ", ..." * (len(dropped) > 5)
-        notes.append(f"not used, because they hold neither numbers nor at most {MAX_WORDS} words: {shown}")
+        notes.append(f"not used, because they hold neither numbers nor at most {MAX_WORDS} categories: {shown}")
     if numbers := [name or "the first column" for name in names if name in numbering - used]:
         notes.append(f"not used, because it only numbers the rows: {', '.join(numbers)}")
     if any(block.ndim > 2 for block in inputs):  # images, beside which nothing else counts

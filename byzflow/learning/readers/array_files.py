@@ -90,7 +90,7 @@ def _to_samples(
     if y is not None:
         y = y[:, 0] if y.ndim == 2 and y.shape[1] == 1 else y
         if y.ndim != 1:
-            raise DataError(f"{path}: labels need one value for each sample, got the shape {y.shape}: take argmax")
+            raise DataError(f"{path}: labels need one value for each sample, got the shape {y.shape}: apply argmax")
         for subject, values in (("samples", x), (f"values of {options.group}", groups)):
             if values is not None and values.shape[:1] != y.shape:
                 raise DataError(f"{path} has {len(np.atleast_1d(values))} {subject}, and {len(y)} labels")

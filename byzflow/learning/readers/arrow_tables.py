@@ -182,7 +182,8 @@ def _convert_column(column: Any, layout: Layout, name: str, class_label: bool) -
         return _convert_words(column, layout, name, holds_classes)
     reason = DATES_REASON if types.is_temporal(dtype) else f"it has the type {str(dtype)[:40]}"
     if kind is not None:
-        raise DataError(f"{layout.path}: column {name} must hold a {kind} in each row, but {reason}: leave it out")
+        cell = "category" if kind == "word" else kind
+        raise DataError(f"{layout.path}: column {name} must hold a {cell} in each row, but {reason}: convert it")
     return reason
 
 

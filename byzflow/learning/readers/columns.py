@@ -28,6 +28,18 @@ MANY_WORDS_REASON = f"it has more than {MAX_WORDS} different words"
 PERSON_REASON = "it tells the person"
 SPLIT_PERSON_REASON = "it identifies the person for the train/test split"
 """Replaces PERSON_REASON in the claim of a site that holds out whole people. So a run's description shows its split."""
+FEW_REPEATS_REASON = "nearly each row has another word"
+MIXED_REASON = "some sites have numbers in it, and as many have words"
+DOUBT_REASON = "its words may belong to single people"
+_SHOWN_REASONS = {
+    EXCLUDED_REASON: "the settings exclude it",
+    MANY_WORDS_REASON: f"it has more than {MAX_WORDS} categories",
+    PERSON_REASON: "it identifies the person",
+    FEW_REPEATS_REASON: "nearly each row has another value",
+    MIXED_REASON: "some sites have numbers in it, and as many have categories",
+    DOUBT_REASON: "its categories may belong to single people",
+}
+"""Schemas store the reasons, and nodes compare their digests. So a reason keeps its text, and only messages change."""
 INDEX_NAME = re.compile(r"|Unnamed: 0(\.\d+)?|__index_level_\d+__")  # as pandas saves its index
 ID_NAME = re.compile(
     r"(?i:(^|[\W_])(id|idx|uid|uuid|mrn|key)([\W_]|$)|(patient|subject|record|row|user)id$)|[a-z]I[dD]$"
@@ -139,6 +151,11 @@ class Table:
     """With `layout.counts_people`, the cells of unused columns."""
 
 
+def format_reason(reason: str) -> str:
+    """Return the stored reason why a column is not used, as a message shows it."""
+    return _SHOWN_REASONS.get(reason, reason)
+
+
 def rename_duplicates(names: Sequence[str]) -> list[str]:
     """Return distinct names as pandas gives them: a, a.1, a.2, and "Unnamed: 3" for none."""
     distinct: dict[str, None] = {}
@@ -180,7 +197,7 @@ def as_input(column: Words, kind: Kind | None) -> Column | str:
     if max(map(len, words)) > MAX_WORD_CHARS:
         return f"it has a text of more than {MAX_WORD_CHARS:,} characters"
     if len(words) >= max(10, 0.9 * np.count_nonzero(column.codes >= 0)):
-        return "nearly each row has another word"
+        return FEW_REPEATS_REASON
     return column
 
 
@@ -229,9 +246,10 @@ def to_samples(table: Table, files: Sequence[Path]) -> Samples:
             labels, groups = select_rows(labels, labelled), None if groups is None else select_rows(groups, labelled)
             images = None if images is None else images[labelled]
     if images is None and not inputs:
-        reasons = "".join(f"; {name} is not used, as {reason}" for name, reason in list(unused.items())[:3])
+        shown = list(unused.items())[:3]
+        reasons = "".join(f"; {name} is not used, as {format_reason(reason)}" for name, reason in shown)
         raise DataError(
-            f"{path} has no column of numbers or of at most {MAX_WORDS} words, beside {layout.label}{reasons}"
+            f"{path} has no column of numbers or of at most {MAX_WORDS} categories, beside {layout.label}{reasons}"
         )
     return Samples(
         labels=labels,

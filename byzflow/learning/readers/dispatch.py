@@ -47,7 +47,7 @@ def read_samples(path: Path, options: ReadOptions) -> tuple[Samples, Samples | N
     except (DataError, SpecError) as error:
         raise DataError(sanitize_line(str(error))) from None  # it may quote a file
     except MemoryError:
-        raise DataError(f"{path} does not fit into memory: take fewer samples or columns, or allow more") from None
+        raise DataError(f"{path} does not fit into memory: use fewer samples or columns, or allow more") from None
 
 
 def _detect_format(path: Path) -> str:

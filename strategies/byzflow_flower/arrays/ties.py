@@ -69,7 +69,7 @@ class Ties:
         if new := [(name, leader) for name, leader in self.leaders.items() if name not in before]:
             more = f" ({len(new) - 1} more arrays are alike)" if len(new) > 1 else ""
             logger.warning(
-                "no client sends back %r, and it equals %r, so it is taken for the same array and gets its values%s. "
+                "no client sends back %r, and it equals %r, so it is treated as the same array and gets its values%s. "
                 "If that is right, pass tied=%r. If it is a frozen copy, pass tied={}",
                 *(*new[0], more, self.leaders),  # all of them, because the option ends the guessing
             )

@@ -110,7 +110,7 @@ def _describe_missing_clients(audit: RoundAudit) -> str:
         "smaller."
     )
     if len(missing) > audit.votes:
-        text += f" The rest of the {len(missing)} missing clients are left out."
+        text += f" The rest of the {len(missing)} missing clients are omitted."
     if not missing:
         return f"{text} They are excluded, or have left: connect and sample more clients"
     text += f" Missing: {join_names([audit.names.get(node, node) for node in missing], MAX_SHOWN_NODES)}."

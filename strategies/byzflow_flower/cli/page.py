@@ -41,7 +41,9 @@ def save_page(outcome: Outcome, folder: Path, context: click.Context | None = No
     try:
         replace_file(path, page)
     except OSError as error:
-        raise ByzflowError(f"{path} cannot be written: {error.strerror}; make room, or take another --out") from None
+        raise ByzflowError(
+            f"{path} cannot be written: {error.strerror}; free disk space, or use another --out"
+        ) from None
     if context is not None and context.command.name == "try":
         _replace_old_page(page, get_page_path(folder, None))
     return path

@@ -96,7 +96,7 @@ class Plan:
     def drop_attack(self, attack: str, reason: str) -> Plan:
         """Return the plan without an attack, and with a note that gives the reason."""
         attacks = tuple(other for other in self.attacks if other != attack)
-        return replace(self, attacks=attacks, notes=(*self.notes, f"{attack} was left out. {reason}"))
+        return replace(self, attacks=attacks, notes=(*self.notes, f"{attack} was skipped. {reason}"))
 
     def check(self) -> None:
         """Raise SpecError for settings that cannot run, before the first run."""

@@ -102,7 +102,7 @@ def check_app_can_poison(attack: Attack) -> None:
     """Raise SpecError for an attack that needs more of an app than one training with the app's own trigger."""
     if isinstance(attack, PoisoningAttack) and (attack.needs_server or attack.splits_trigger):
         need = "steer the clients' training" if attack.needs_server else "split the app's trigger"
-        raise SpecError(f"{attack} cannot {need} in Flower: use byzflow run, or take backdoor(length=median)")
+        raise SpecError(f"{attack} cannot {need} in Flower: use byzflow run, or backdoor(length=median)")
 
 
 def _request_poisoning(message: Message, key: str) -> Message:

@@ -69,7 +69,7 @@ def byzantine(mod: Mod, f: int | str) -> Mod:
     [array([0.5, 0.5])]
     """
     if not callable(mod):
-        raise ArgumentError(f"byzantine takes a mod, such as byzflow_flower.mods.nan or send('ipm'), got {mod!r}")
+        raise ArgumentError(f"byzantine expects a mod, such as byzflow_flower.mods.nan or send('ipm'), got {mod!r}")
     if not isinstance(f, int | str) or isinstance(f, bool):
         raise ArgumentError(f"f is a number of clients, or the name of a key in the run-config, got {f!r}")
 

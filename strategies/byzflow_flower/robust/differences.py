@@ -197,7 +197,7 @@ def check_strategy_adds_replies(strategy: Any) -> None:
     """Raise SpecError if only Flower's own steps get the differences. They would take them for the next model."""
     if not wrapping.find_custom_step(strategy, (*wrapping.TRAIN_STEPS, "configure_train", "start")):
         raise SpecError(
-            f"{type(strategy).__name__} takes the average of the replies as weights: add it to the model in an "
+            f"{type(strategy).__name__} treats the average of the replies as weights: add it to the model in an "
             "aggregate_train of your own, or let clients send weights and remove differences"
         )
 

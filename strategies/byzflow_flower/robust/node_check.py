@@ -130,7 +130,7 @@ class NodeCheck:
             if sampling.minimum >= connected - count_malicious(connected):
                 advice = "give f as a number"
             logger.warning(
-                '%s: %d nodes are connected, and f="auto" took its share of only %d so far. More attackers than f may '
+                '%s: %d nodes are connected, and f="auto" was computed from only %d so far. More attackers than f may '
                 "have changed the model: next time, %s",
                 *(sampling.step, connected, nodes.max_connected, advice),
             )

@@ -56,7 +56,7 @@ def check_options(
         if sizes is not None:
             raise SpecError("set sizes, which you declare, or examples_cap for those that clients claim, not both")
         if "sample_weights" not in operator.accepts:
-            raise SpecError(f"{operator} takes no sample weights: remove examples_cap")
+            raise SpecError(f"{operator} accepts no sample weights: remove examples_cap")
     if buffers not in ("median", "server"):
         raise SpecError(f"buffers must be 'median' or 'server', got {buffers!r}")
     if exclude_after is not None and not exclude_after >= 1:
@@ -81,7 +81,7 @@ def check_metric_options(function_metrics: Any, strategy_metrics: Any, is_plain_
         raise SpecError(f"strategy_metrics must be {choices}, got {strategy_metrics!r}")
     if strategy_metrics in ("plausible", "clipped") and is_plain_mean:
         problem = f"strategy_metrics={strategy_metrics!r} needs f > 0, and the plain mean has f=0"
-        raise SpecError(f"{problem}: take 'own' or 'median'")
+        raise SpecError(f"{problem}: use 'own' or 'median'")
 
 
 def parse_node_ids(nodes: object) -> tuple[int, ...]:

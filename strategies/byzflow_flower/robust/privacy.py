@@ -144,7 +144,9 @@ def find_server_noise(strategy: object, operator: byzflow.Operator, options: Seq
         if getattr(wrapper, "accountant", None) is not None:
             noise = ServerNoise(wrapper)
             noise.check_aggregator(operator, options)
-            logger.info("The noise covers the model alone: metrics, the log and the audit tell about single clients")
+            logger.info(
+                "The noise covers the model alone: metrics, the log and the audit reveal facts about single clients"
+            )
             logger.info(
                 "Each malicious client moves a step by up to %g / %d",
                 *(wrapper.clipping_norm, noise.clients),
@@ -200,4 +202,4 @@ def _describe_remedies(wrapper: Any) -> str:
     aggregator = f"{_format_proven_aggregator(wrapper)!r} alone"
     if getattr(wrapper, "accountant", None) is None:
         aggregator = f"fixed clipping of flwr.serverapp with an accountant, and {aggregator}"
-    return f"take {aggregator}, or add the noise at the sites with Opacus"
+    return f"use {aggregator}, or add the noise at the sites with Opacus"

@@ -56,7 +56,9 @@ class StoredMetrics:
             for line in data.splitlines():
                 _merge_metrics(line, self._all)
             return
-        logger.warning("%s is missing or damaged: the run goes on, but lacks metrics of early rounds", self._file.path)
+        logger.warning(
+            "%s is missing or damaged: the run continues, but lacks metrics of early rounds", self._file.path
+        )
         if len(data) < earlier["bytes"]:  # it is cut short; else it may be the whole file of another run
             with suppress(ValueError, TypeError, LookupError, AttributeError, RecursionError):
                 for line in data.splitlines():
