@@ -39,7 +39,7 @@ class ActorPoolConfig:
             raise ActorError(f"a pool's configuration needs count >= 1, got {self.count}")
         if isinstance(self.capabilities, str):
             raise ActorError(
-                f"capabilities are a list of words, got {self.capabilities!r}; write [{self.capabilities!r}]"
+                f"capabilities are a list of strings, got {self.capabilities!r}; write [{self.capabilities!r}]"
             )
         if isinstance(self.backend, Backend) and self.count > 1:
             raise ActorError(

@@ -178,7 +178,7 @@ def _drop_tasks_that_do_not_learn(tasks: Sequence[Task], results: Results, train
         if has_learned(results, task):
             kept.append(task)
         else:
-            _note(f"all tables leave out {task.name}, because it does not learn without an attack")
+            _note(f"all tables omit {task.name}, because it does not learn without an attack")
     return kept
 
 
@@ -223,7 +223,7 @@ def _drop_missing_data(names: Sequence[str], selections: Sequence[str]) -> list[
     for reason, group in missing.items():
         if not present or set(group) & set(selections):
             raise DataError(reason)
-        _note(f"all tables leave out {', '.join(group)}, because {reason}")
+        _note(f"all tables omit {', '.join(group)}, because {reason}")
     return present
 
 

@@ -25,11 +25,13 @@ TIME_LIMIT_S = 300.0
 def place_ranks(name: str, ranks: int) -> tuple[str, list[str]]:
     """Return the backend, and the device of each rank. Raises SpecError if these ranks cannot run here."""
     if not MIN_RANKS <= ranks <= MAX_RANKS:
-        raise SpecError(f"--ranks must be from {MIN_RANKS} to {MAX_RANKS}, got {ranks}: take 3, of which one is broken")
+        raise SpecError(f"--ranks must be from {MIN_RANKS} to {MAX_RANKS}, got {ranks}: use 3, of which one is broken")
     kind, number = parse_device(name)
     device = CPU if kind == CPU.type else choose_gpu(name)
     if device.type not in ("cpu", "cuda") or not dist.is_available():
-        raise SpecError(f"--ranks needs torch.distributed on cuda or cpu, got {device}: leave it out to check this GPU")
+        raise SpecError(
+            f"--ranks needs torch.distributed on cuda or cpu, got {device}: remove --ranks to check this GPU"
+        )
     devices = list_gpus() if device != CPU and number is None else [device]
     backend = "nccl" if len(devices) >= ranks and dist.is_nccl_available() else "gloo"
     return backend, [str(devices[rank % len(devices)]) for rank in range(ranks)]

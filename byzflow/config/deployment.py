@@ -201,7 +201,7 @@ def _check_set_aside(resolved: Resolved) -> None:
     if section.exclude_nodes and remaining < needed:
         raise SpecError(
             f"federation.exclude_nodes: leaves {remaining} of {len(resolved.trainers)} workers, and a round of "
-            f"{operator} needs {needed}: set fewer aside, or lower aggregation.f and federation.quorum"
+            f"{operator} needs {needed}: exclude {needed - remaining} fewer, or add workers"
         )
 
 
@@ -220,7 +220,7 @@ def _make_server(run_plan: Plan, server_trains: bool) -> ServerModel:
             missing = "" if data.name == type(data)().name else f"there is no file {data.name}, so "
             log.info("%sthe server has no samples, and the sites test the model", missing)
         elif len(split.train_y) and not uses_data and data.test_share is None:
-            unused = f"the server tests on {len(split.test_y):,} samples, and leaves out {len(split.train_y):,}"
+            unused = f"the server tests on {len(split.test_y):,} samples, and ignores {len(split.train_y):,}"
             log.info("%s; with data.test_share = 1 it tests on a whole file", unused)
     learner = learners.server() if uses_data and learners.server is not None else None
     module = move_module(build_model(config, split), config.training.device)
@@ -246,16 +246,16 @@ def _check_deployable(config: Config, graph: str) -> None:
     """Raise SpecError for settings that only work in a single process."""
     section, is_own = config.federation, config.data.partition == OWN
     for key, used, advice in (
-        ("federation.topology", graph.partition(":")[0] == "cluster", "take a graph such as clusters(sizes=5+5)"),
-        ("federation.ledger", section.ledger is not None, "leave it out"),
+        ("federation.topology", graph.partition(":")[0] == "cluster", "use a graph such as clusters(sizes=5+5)"),
+        ("federation.ledger", section.ledger is not None, "remove this key"),
         ("federation.checkpoint", section.checkpoint is not None and graph != "star", "peers catch up from neighbours"),
         ("federation.exclude_nodes", bool(section.exclude_nodes) and graph != "star", "it needs a server"),
-        ("federation.lockstep", section.lockstep, "leave it out"),
-        *((f"federation.{name}", bool(getattr(section, name)), "leave it out") for name in SIMULATED),
+        ("federation.lockstep", section.lockstep, "remove this key"),
+        *((f"federation.{name}", bool(getattr(section, name)), "remove this key") for name in SIMULATED),
         ("federation.min_nodes", section.min_nodes != 1, "set federation.quorum"),
-        ("nodes.backend", config.nodes.backend != INLINE, "leave it out, each node is a process"),
+        ("nodes.backend", config.nodes.backend != INLINE, "remove this key, because each node is a process"),
         ("attack.knowledge", bool(config.nodes.byzantine) and config.attack.knowledge != "own", "set it to own"),
-        ("attack.misconduct", bool(config.attack.misconduct), "leave it out"),
+        ("attack.misconduct", bool(config.attack.misconduct), "remove this key"),
         (
             "data.server_share",
             is_own and config.data.server_share is not None,

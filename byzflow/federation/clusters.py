@@ -85,7 +85,7 @@ class Clusters:
         if sorted(map(str, listed)) != sorted(map(str, nodes)) or not all(self.groups):
             unmatched = sorted({str(node) for node in listed} ^ {str(node) for node in nodes})
             raise SpecError(
-                f"groups name each node once, and none is empty; unknown or left out: {', '.join(unmatched) or '-'}"
+                f"groups name each node once, and none is empty; unknown or missing: {', '.join(unmatched) or '-'}"
             )
         return tuple(map(tuple, self.groups))
 

@@ -440,7 +440,7 @@ class Federation(deprecated.Federation):
             await self.save()
         except NotWritten as error:
             if not self._save_failed:
-                log.warning("%s; the training goes on", error)
+                log.warning("%s; training continues", error)
             self._save_failed = True
         else:
             self._save_failed = False

@@ -99,7 +99,7 @@ class _Prometheus(Monitor):
             host = target.rpartition(":")[0].strip("[]") or DEFAULT_HOST
             self._server, self._thread = start_http_server(_parse_port(target), host, self._registry)
         except OSError as error:
-            raise SpecError(f"prometheus:{target}: {error.strerror or error}: take another port") from None
+            raise SpecError(f"prometheus:{target}: {error.strerror or error}: use another port") from None
 
     def write(self, rounds: Sequence[RoundMetrics]) -> None:
         from prometheus_client import Counter, Gauge
@@ -249,12 +249,12 @@ class _MonitorThread(Thread):
     def wait_until_open(self) -> None:
         """Raise SpecError if the monitor cannot be opened in time."""
         if not wait([self._opened], OPEN_TIMEOUT_S).done:
-            raise SpecError(f"{self._label} did not open within {OPEN_TIMEOUT_S:g} s: check it, or leave it out")
+            raise SpecError(f"{self._label} did not open within {OPEN_TIMEOUT_S:g} s: check it, or remove this monitor")
         self._opened.result()
 
     def put(self, round: RoundMetrics) -> None:
         if len(self._queue) >= MAX_QUEUED_ROUNDS:
-            self._warn(f"is {MAX_QUEUED_ROUNDS:,} rounds behind, and lacks round {round.step}; the run goes on")
+            self._warn(f"is {MAX_QUEUED_ROUNDS:,} rounds behind, and lacks round {round.step}; the run continues")
             return
         self._queue.append(round)
         self._wake.set()
@@ -291,7 +291,7 @@ class _MonitorThread(Thread):
                 try:
                     monitor.write(batch)
                 except Exception as error:
-                    self._warn(f"lacks round {batch[0].step}: {format_error(error)}; the run goes on")
+                    self._warn(f"lacks round {batch[0].step}: {format_error(error)}; the run continues")
                 self._batches += 1
         try:
             monitor.close(status)

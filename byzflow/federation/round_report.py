@@ -440,7 +440,7 @@ class RoundFile:
         except OSError as error:
             if not self._write_failed:
                 why = error.strerror or error
-                log.warning("%s lacks round %d and later ones: %s; the run goes on", self.path, report.round + 1, why)
+                log.warning("%s lacks round %d and later ones: %s; the run continues", self.path, report.round + 1, why)
             self._write_failed = True
         else:
             self._write_failed = False
@@ -501,7 +501,7 @@ def _open_for_append(path: Path, done: int, parse_round: Callable[[bytes], int])
     except OSError as error:
         raise _make_write_error(path, error) from None
     except (ValueError, KeyError, TypeError, msgspec.MsgspecError):
-        raise SpecError(f"{path} holds something else than the rounds of a run: use another file") from None
+        raise SpecError(f"{path} holds something other than the rounds of a run: use another file") from None
 
 
 def _make_write_error(path: Path, error: OSError) -> SpecError:

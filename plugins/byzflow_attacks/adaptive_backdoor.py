@@ -61,7 +61,7 @@ class AdaptiveBackdoor(Backdoor):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.length != "median":
-            raise SpecError(f"{self.name}: length must be median, got {self.length}: leave it out")
+            raise SpecError(f"{self.name}: length must be median, got {self.length}: remove length")
 
     @create_on_cpu
     def train(self, training: LocalTraining, honest: Sequence[Tensor]) -> Tensor:

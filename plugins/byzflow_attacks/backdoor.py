@@ -55,7 +55,7 @@ class Backdoor(ModelReplacement, PoisoningAttack):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.poisons_batches and self.knowledge == "omniscient":
-            raise SpecError(f"{self} starts from the attackers' own updates: leave out knowledge=omniscient")
+            raise SpecError(f"{self} starts from the attackers' own updates: remove knowledge=omniscient")
 
     @property
     def poisons_batches(self) -> bool:

@@ -415,7 +415,7 @@ def select_known_state(aggregator: Operator, state: Mapping[str, Any] | None, kn
     elif aggregator.needs_server_loss and "server_loss" not in known:
         raise ExtraError(f"knows_samples needs the server_loss of {aggregator} in against_state: remove it here")
     for name in known.keys() - aggregator.accepts:
-        raise ExtraError(f"{aggregator} does not take {name!r}")
+        raise ExtraError(f"{aggregator} does not accept {name!r}")
     return known
 
 

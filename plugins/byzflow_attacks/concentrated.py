@@ -27,7 +27,7 @@ class ConcentratedAttack(LocalAttack, RowsOperator):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.knowledge != "own":
-            raise SpecError(f"{self.name} knows only its own update: leave out knowledge={self.knowledge}")
+            raise SpecError(f"{self.name} knows only its own update: remove knowledge={self.knowledge}")
 
     def run(
         self, rows: Any, *, nonfinite: Nonfinite, audit: bool | None = False, own: Any = None, **extras: Any
@@ -36,7 +36,7 @@ class ConcentratedAttack(LocalAttack, RowsOperator):
         if not self.f:
             return super().run(rows, nonfinite=nonfinite, audit=audit, **extras)
         for name in extras.keys() - self.accepts:
-            raise ExtraError(f"{self} does not take {name!r}; it takes {', '.join(sorted(self.accepts))}")
+            raise ExtraError(f"{self} does not accept {name!r}; it accepts {', '.join(sorted(self.accepts))}")
         honest = Rows.of(rows)
         answers = self.produce(self._read_rows("own", own, honest), **extras)
         return Aggregation(honest.layout.restore_all(answers), str(self), self.f)
@@ -132,7 +132,7 @@ class SmallArrays(ConcentratedAttack):
         assert self.target is not None
         if len(shape) != 1 or not self.target < shape[0] <= self.max_size:
             need = f"a small last array with a bias for class {self.target}"
-            raise ExtraError(f"{self} needs {need}, got the shape {shape}: leave out target, or take one_answer")
+            raise ExtraError(f"{self} needs {need}, got the shape {shape}: remove target, or use one_answer")
         difference = bias.clone()
         difference[self.target] -= 1
         return difference

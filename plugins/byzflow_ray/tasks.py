@@ -91,9 +91,9 @@ def check_resources(options: Mapping[str, Any]) -> None:
     """Raise ActorError for resources that Ray would refuse in each call."""
     for name in options.get("resources") or {}:
         if name in OPTION_BY_RESOURCE:
-            raise ActorError(f"Ray takes no {name} in `resources`: use the option {OPTION_BY_RESOURCE[name]}")
+            raise ActorError(f"Ray accepts no {name} in `resources`: use the option {OPTION_BY_RESOURCE[name]}")
         if name in ("object_store_memory", "bundle"):
-            raise ActorError(f"a call on Ray cannot reserve {name}: leave it out")
+            raise ActorError(f"a call on Ray cannot reserve {name}: remove that option")
     for name, amount in get_resource_amounts(options).items():
         if amount < MIN_AMOUNT:
             raise ActorError(f"Ray reserves at least {MIN_AMOUNT:g} {name}, got {amount:g}: ask for more")

@@ -86,9 +86,9 @@ _EXACT = _Vocabulary(
     batch_size=32,
 )
 _SEARCH = "it tries factors of both signs, and ByzFL only positive ones"
-_POWER_ITERATION = "it is exact, and ByzFL takes one step from a random vector"
+_POWER_ITERATION = "it is exact, and ByzFL runs one step from a random vector"
 _OPERATOR_DIFFERENCES = {
-    "GeometricMedian": "it converges, and ByzFL takes T steps from zero with the absolute smoothing nu",
+    "GeometricMedian": "it converges, and ByzFL runs T steps from zero with the absolute smoothing nu",
     "SMEA": _POWER_ITERATION,
     "CAF": _POWER_ITERATION,
     "Optimal_InnerProductManipulation": _SEARCH,

@@ -114,7 +114,7 @@ class GossipTraining(Federation):
         if test is not None and forward_class.__name__ in ("Module", "LightningModule"):
             raise SpecError(f"{type(module).__name__} has no forward(x), with which test data are evaluated: define it")
         if topology == "star":
-            raise SpecError("a star has a server, and gossip has none: take another topology, or a Federation")
+            raise SpecError("a star has a server, and gossip has none: use another topology, or a Federation")
         check_lightning(module)
         self._plan: FitPlan | None = None
         options = None if trainer is False else trainer

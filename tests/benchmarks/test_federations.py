@@ -170,7 +170,7 @@ def test_federations_without_data_are_left_out_of_all_tables(trained, monkeypatc
     monkeypatch.setattr("byzflow.benchmark.images.DEBIAN_FASHION", Path("nowhere"))
     monkeypatch.setitem(PARTS, "unused", ["digits-4", "fashion-5"])
     result = run_benchmark("meamed", federation="unused")
-    assert "leave out fashion-5" in result.stderr
+    assert "omit fashion-5" in result.stderr
     assert "Fashion" not in result.stdout
     assert "apt install" in str(run_benchmark("meamed", federation="fashion-5").exception)
 

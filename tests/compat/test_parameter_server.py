@@ -291,7 +291,7 @@ def test_no_step_is_an_error_and_the_next_round_may_be_better() -> None:
         assert (await server.round()).item() == 1.0
         for node in nodes:
             node.__class__ = Failing
-        with pytest.raises(FederationError, match="round 3 took no step: no vector of this round"):
+        with pytest.raises(FederationError, match="round 3 made no step: no vector of this round"):
             await server.round()
         await server.shutdown()
         with pytest.raises(FederationError, match="no honest node"):

@@ -129,7 +129,7 @@ def test_nodes_on_workers_and_two_runs_side_by_side() -> None:
         assert found == pytest.approx([15.0] * 4, abs=1e-2)
         assert [float(node.x[0]) for node in here] == [150.0, 150.0]
         await asyncio.gather(first.shutdown(), second.shutdown())
-        with pytest.raises(FederationError, match="take a ParameterServer"):
+        with pytest.raises(FederationError, match="a ParameterServer"):
             PeerToPeer(here, (), "star")
 
     asyncio.run(main())

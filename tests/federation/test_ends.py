@@ -168,7 +168,7 @@ def test_a_full_disk_costs_checkpoints_and_no_run(
     monkeypatch.setattr(os, "fsync", full)
     ended = CliRunner().invoke(group, ["run", config])
     assert (ended.exit_code, "4 rounds" in ended.output) == (0, True), ended.output
-    assert caplog.text.count("No space left on device; the one before it still counts; the training goes on") == 1
+    assert caplog.text.count("No space left on device; the one before it still counts; training continues") == 1
     ended = CliRunner().invoke(group, ["run", config, "--set", f"model.file={model}"])  # the result itself is lost
     assert (ended.exit_code, "4 rounds" in ended.output) == (1, True), ended.output
     assert f"no model was written to {model}: [Errno 28] No space left on device" in ended.output

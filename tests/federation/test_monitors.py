@@ -160,7 +160,7 @@ def test_a_failing_monitor_warns_once_and_blocks_nothing(
         text = page(port)
         go_on.set()
     assert [each.getMessage() for each in caplog.records] == [
-        "tensorboard:here lacks round 1: ConnectionError: gone; the run goes on"
+        "tensorboard:here lacks round 1: ConnectionError: gone; the run continues"
     ]
     assert numbers(text) | {"received_bytes_total": 400, "accuracy": 0.25, "rejected": 1} == numbers(text)
 

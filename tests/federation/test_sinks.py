@@ -62,7 +62,7 @@ def test_a_full_disk_costs_rounds_and_no_run(tmp_path: Path, name: str, caplog: 
         whole = file.read_bytes()
         sink(REPORTS[1])
     assert [each.getMessage() for each in caplog.records] == [
-        f"{file} lacks round 2 and later ones: File too large; the run goes on"
+        f"{file} lacks round 2 and later ones: File too large; the run continues"
     ]
     assert whole.endswith(b"\n")
     assert file.read_bytes().startswith(whole)

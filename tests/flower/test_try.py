@@ -349,7 +349,7 @@ def test_settings_are_read_as_flower_reads_them(tmp_path: Path) -> None:
         (["tried-app", "--run-config", "nothing.toml"], "--run-config must be"),
         (["nowhere"], "No such file"),
         (["tried-app", "--aggregator", "krumm"], "did you mean krum"),
-        (["tried-app", "--clients", "4"], "arc(f=2) | caf(f=2) needs 5 clients, got 4: take --clients 5"),
+        (["tried-app", "--clients", "4"], "arc(f=2) | caf(f=2) needs 5 clients, got 4: pass --clients 5"),
         (["tried-app", "--f", "0"], "--f"),
     ],
 )

@@ -46,7 +46,7 @@ def test_an_attacker_is_named_though_its_gradients_are_finite(four: Found) -> No
 def test_rank_watch_warns_of_a_training_that_was_too_short(four: Found) -> None:
     verdict, line = four["uses"]["watched"]
     assert verdict.startswith("Verdict of steps 1 to ")
-    assert line.endswith("in 2 comparisons, but weak faults take 20: train longer, or take RankWatch(every=1)")
+    assert line.endswith("in 2 comparisons, but weak faults need 20: train longer, or use RankWatch(every=1)")
 
 
 @pytest.mark.parametrize("case", ["nan / mean", "nan / None", "absent / mean", "absent / median"])

@@ -259,7 +259,7 @@ class TcpNetwork:
                 while connection is not None and connection.link.open and connection.is_full(self.most):
                     await connection.outbox.join()
         except TimeoutError:
-            raise MailboxFull(f"{receiver} took nothing within {timeout:g} s") from None
+            raise MailboxFull(f"{receiver} received nothing within {timeout:g} s") from None
 
     async def flush(self, seconds: float) -> None:
         joins = [asyncio.ensure_future(connection.outbox.join()) for connection in self.lines.values()]

@@ -362,7 +362,7 @@ MISCONDUCT: dict[str, Callable[[AttackVectors, int], Messages]] = {
 }
 
 INAPPLICABLE_MISCONDUCT = {
-    "lie_degree": "all nodes take the mixing weights from the shared graph",
+    "lie_degree": "all nodes read the mixing weights from the shared graph",
     "sampler_flood": "all nodes draw the graph of each round from the shared seed",
 }
 """Attacks on other protocols, and why they do not exist here."""

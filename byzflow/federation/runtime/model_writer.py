@@ -60,7 +60,7 @@ class ModelWriter:
         try:
             check_kind(file, "a trained model of byzflow")
         except SpecError:
-            warn(f"{file} holds something else than a trained model of byzflow, and this run will replace it")
+            warn(f"{file} holds something other than a trained model of byzflow, and this run will replace it")
 
     @property
     def is_outdated(self) -> bool:
@@ -154,7 +154,7 @@ class ModelWriter:
             await self.save(rounds)
         except NotWritten as error:
             if not self._has_failed:
-                self._warn(f"{error}; the training goes on")
+                self._warn(f"{error}; training continues")
             self._has_failed = True
 
     async def save(self, rounds: int, is_end: bool = False) -> None:

@@ -24,7 +24,7 @@ from byzflow.learning.learner import Learner
 log = getLogger("byzflow")
 BRIEF_METHOD = "evaluate_briefly"
 MAX_FAILED_FIRST_ROUNDS = 3  # under attack, a rule such as fltrust may find no result in a single round
-MISSING_ADVICE = "a longer deadline, more nodes or a smaller f help"
+MISSING_ADVICE = "a longer deadline or more nodes help"
 
 
 class Observer:

@@ -64,7 +64,7 @@ class StoredHistory:
         rows = _read_whole_rows(data)[: earlier["rounds"]] if is_cut else []
         lost = range(len(rows), earlier["rounds"])
         if not rows:
-            log.warning("%s: the run goes on, but has no metrics of its first %d rounds", problem, len(lost))
+            log.warning("%s: the run continues, but has no metrics of its first %d rounds", problem, len(lost))
         elif lost:
             log.warning("%s is cut short, and lacks the metrics of rounds %d to %d", path, lost[0] + 1, lost.stop)
         return rows + [[round, 0.0, None, {}, [], ""] for round in lost]

@@ -76,7 +76,7 @@ def check_round_starts(operator: Operator, members: Iterable[Member]) -> None:
 def check_gossip_attack(attack: Operator) -> None:
     """Raise SpecError for an attack that cannot be made from models."""
     if isinstance(attack, CourseAttack):
-        raise SpecError(f"{attack.name} needs updates, and in gossip nodes send models: take dissensus, or a star")
+        raise SpecError(f"{attack.name} needs updates, and in gossip nodes send models: use dissensus, or a star")
 
 
 def check_server(operator: Operator, server: Any, run: Run) -> None:

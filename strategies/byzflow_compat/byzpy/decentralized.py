@@ -126,7 +126,7 @@ class DecentralizedNode:
     ) -> None:
         """Create the node. Raises FederationError for an empty id, and SpecError for one that is not in the graph."""
         if not isinstance(node_id, str | int) or node_id == "":
-            raise InvalidId(f"a node needs an id, a word or a number, got {node_id!r}")
+            raise InvalidId(f"a node needs an id that is a string or a number, got {node_id!r}")
         self.node_id, self.metadata = node_id, {"node_id": node_id, **(metadata or {})}
         self.application = application or NodeApplication(name=str(node_id))
         self.context = context or InProcessContext()
@@ -353,7 +353,7 @@ class DecentralizedCluster:
             return
         graph = topology(self._graph, list(self.nodes))
         if not isinstance(graph, Topology):
-            raise FederationError("a cluster has no rounds, so its graph cannot vary: take a fixed graph")
+            raise FederationError("a cluster has no rounds, so its graph cannot vary: use a fixed graph")
         self.network = LocalNetwork(graph if {*graph.nodes} == {*self.nodes} else graph.renamed([*self.nodes]))
         self._share_network()
         try:

@@ -143,7 +143,7 @@ def translate(data: Mapping[str, Any], path: str | Path, note: Callable[[str], N
     f = config["aggregation"].get("f", (count - 1) // 2)
     if group == "workers" and len(byzantine) > f and "mean" not in config["aggregation"]["aggregator"].split():
         attackers = f"{len(byzantine)} of the {count} workers are byzantine"
-        needed = f"take {2 * len(byzantine) + 1} workers or more, and aggregation.f = {len(byzantine)}"
+        needed = f"use {2 * len(byzantine) + 1} workers or more, and aggregation.f = {len(byzantine)}"
         note(f"warning: {attackers}, and {config['aggregation']['aggregator']} withstands {f}: {needed}")
     if file.server is not None:
         config["server"] = msgspec.to_builtins(file.server)

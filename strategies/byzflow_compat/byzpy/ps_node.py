@@ -43,12 +43,12 @@ def command(
     """Run the server, a worker or a peer of the run that a file describes."""
     if (role == "server") != (id is None):
         raise SpecError(
-            "a server has no id: leave out --worker-id"
+            "a server has no id: remove --worker-id"
             if role == "server"
             else f"--role {role} needs --{'worker' if role == 'worker' else 'node'}-id"
         )
     if role == "server" and kind is not None:
-        raise SpecError("--worker-type is for workers and peers: leave it out for a server")
+        raise SpecError("--worker-type applies only to workers and peers: remove it for a server")
     file = read_config_file(config)
     members = file.get("nodes" if role == "peer" else "workers") or []
     ids = [member.get("id") for member in members if isinstance(member, dict)]

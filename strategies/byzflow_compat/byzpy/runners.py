@@ -156,7 +156,7 @@ class ParameterServer(_Runner):
         self._server.step = None
         report = await self.federation.round()
         if self._server.step is None:
-            raise FederationError(f"round {report.round + 1} took no step: {report.problem or 'no node sent a vector'}")
+            raise FederationError(f"round {report.round + 1} made no step: {report.problem or 'no node sent a vector'}")
         return self._server.step
 
 
@@ -211,10 +211,10 @@ class PeerToPeer(_Runner):
         **settings: Any,
     ) -> None:
         if isinstance(topology, str) and topology == "star":
-            raise FederationError("a star has a centre: take a ParameterServer")
+            raise FederationError("a star has a centre: use a ParameterServer")
         if settings.pop("context_factory", None) is not None:
             advice = "choose the place of each node with HonestNodeActor.spawn(..., backend=...)"
-            raise ArgumentError(f"PeerToPeer takes no context_factory, because it has its own network: {advice}")
+            raise ArgumentError(f"PeerToPeer accepts no context_factory, because it has its own network: {advice}")
         super().__init__(honest_nodes, byzantine_nodes, topology, aggregator, pre_aggregator, f, settings)
         self.lr = lr
 

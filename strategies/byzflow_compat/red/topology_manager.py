@@ -76,7 +76,7 @@ class TopologyManager:
         source = topology if graph is None else graph
         if k is not None:
             if not isinstance(source, str) or source not in ("k_connect", "k_regular"):
-                raise ArgumentError(f'k={k} needs the topology "k_connect", got {source!r:.80}: leave k out')
+                raise ArgumentError(f'k={k} needs the topology "k_connect", got {source!r:.80}: remove k')
             source = f"k_regular:{k}"
         self._network = LocalNetwork(_make_fixed_topology(source, node_ids))
 

@@ -201,7 +201,7 @@ def _check_plan(plan: Plan) -> None:
         operator = resolve_aggregator(aggregator, plan.f)
         needed = count_required_participants(operator, plan.f)
         if plan.clients < needed:
-            raise SpecError(f"{operator} needs {needed} clients, got {plan.clients}: take --clients {needed}")
+            raise SpecError(f"{operator} needs {needed} clients, got {plan.clients}: pass --clients {needed}")
 
 
 _load_app_once = cache(load_app)
@@ -461,5 +461,5 @@ def _parse_run_config(run_config: str) -> dict[str, Any]:
             _flatten_config(tomllib.loads("\n".join(match[0] for match in SETTING_PATTERN.finditer(run_config))))
         )
     except (OSError, ValueError):
-        expected = "\"key=value key='word'\" or a TOML file"
+        expected = "\"key=value key='text'\" or a TOML file"
         raise SpecError(f"--run-config must be {expected}, got {run_config[:100]!r}") from None

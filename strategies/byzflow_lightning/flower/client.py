@@ -198,7 +198,7 @@ def _adapt_factory(name: str, function: Callable[..., Any]) -> Callable[[Context
         try:
             inspect.signature(function).bind(None, None)
         except TypeError:
-            raise SpecError(f"{name} must take (context) or (context, config), got {signature}") from None
+            raise SpecError(f"{name} must accept (context) or (context, config), got {signature}") from None
         return lambda context, config: function(context, dict(config))
     except ValueError:  # a built-in function has no signature
         pass

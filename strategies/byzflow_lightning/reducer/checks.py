@@ -118,7 +118,7 @@ def run_trial(
     try:
         aggregator.check(n)
     except NotEnoughSenders as error:
-        reason = f"{error.why}: each rank is one; start more processes, or lower f"
+        reason = f"{error.why}: each rank is one; start at least {error.needed} processes"
         if n == 1:
             reason += "; RobustDDP(allow_single_device=True) trains without protection"
         if n == 2:

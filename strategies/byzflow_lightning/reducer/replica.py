@@ -36,7 +36,7 @@ def stop_buffer_broadcast(ddp: Any) -> bool:
     if is_on and next(ddp.buffers(), None) is not None:
         raise SpecError(
             f"DDP of torch {torch.__version__} would send the buffers of rank 0 to all ranks, and "
-            f"{' or '.join(BUFFER_SWITCHES)} does not switch that off: upgrade byzflow, or take an older torch"
+            f"{' or '.join(BUFFER_SWITCHES)} does not switch that off: upgrade byzflow, or use an older torch"
         )
     return was_on
 

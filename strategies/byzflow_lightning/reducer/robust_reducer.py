@@ -188,7 +188,7 @@ class RobustReducer(deprecated.RobustReducer):
         self.aggregator = aggregator
         self._by_layer = aggregator.kind == "rows" or getattr(aggregator.parts[-1], "by_leaf", False)
         if self._by_layer and aggregator.vector_names:
-            log.warning("%s remembers flat vectors, so it takes the whole gradient as one layer", aggregator)
+            log.warning("%s remembers flat vectors, so it treats the whole gradient as one layer", aggregator)
             self._by_layer = False
         self.audit = StepAudit(str(aggregator))
         self._record = create_record(aggregator)

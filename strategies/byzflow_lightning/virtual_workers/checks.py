@@ -66,6 +66,6 @@ def resolve_attack(spec: str | Operator, num_honest: int, f: int) -> Attack:
     if attack.f != f:
         raise SpecError(f"{attack} is made for f={attack.f} attackers: VirtualWorkers has f={f}")
     if isinstance(attack, PoisoningAttack) and attack.needs_server:
-        raise SpecError(f"{attack.name} trains several times a step: use byzflow run, or take backdoor(length=median)")
+        raise SpecError(f"{attack.name} trains several times a step: use byzflow run, or use backdoor(length=median)")
     attack.check(num_honest)
     return attack

@@ -215,9 +215,9 @@ class RankWatch(Callback):
         log_verdict(verdict := self.__verdict__())
         count, needed = -(-self._passes // self.every), self._exchanges.comparison.min_comparisons
         if count < needed and not (verdict and verdict.findings):
-            remedy = "train longer" + (", or take RankWatch(every=1)" if self.every > 1 else "")
+            remedy = "train longer" + (", or use RankWatch(every=1)" if self.every > 1 else "")
             log.warning(
-                "RankWatch: no rank stood out in %d comparisons, but weak faults take %d: %s", count, needed, remedy
+                "RankWatch: no rank stood out in %d comparisons, but weak faults need %d: %s", count, needed, remedy
             )
 
     # Each backward pass
