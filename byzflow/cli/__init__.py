@@ -184,7 +184,7 @@ def main() -> None:
     except OSError as error:
         if error.errno not in DISK_FULL_ERRNOS:
             raise
-        click.echo(f"byzflow: not all was written: {error.strerror}; make room, and try again", err=True)
+        click.echo(f"byzflow: not all was written: {error.strerror}; free disk space, and try again", err=True)
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # otherwise Python tries again at its end
         sys.exit(1)
     finally:

@@ -156,12 +156,12 @@ class Robust(ForwardedAttributes, LegacyStrategy):
         self, server_round: int, results: list[tuple[ClientProxy, FitRes]], failures: Failures
     ) -> tuple[Parameters | None, dict[str, Scalar]]:
         """Aggregate the valid results robustly, and let the wrapped strategy apply the update."""
-        robust.check_replies_were_requested(self.robust, "train", "fit", results)
         if len(results) > 1 and all(result.parameters is results[0][1].parameters for _, result in results):
             raise FederationError(
                 "all clients have one update, as with Flower's secure aggregation: it hides the updates that a robust "
                 "aggregator compares, so remove one of the two"
             )
+        robust.check_replies_were_requested(self.robust, "train", "fit", results)
         self._inner.reported = {}
         arrays, metrics = self.robust.aggregate_train(server_round, self._build_replies(results))
         self._log_client_ids()

@@ -156,7 +156,7 @@ def test_a_full_disk_is_one_line() -> None:
     command = [sys.executable, "-c", "from byzflow.cli import main; main()", "list"]
     with open("/dev/full", "w") as full:
         done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True)
-    assert done.stderr == "byzflow: not all was written: No space left on device; make room, and try again\n"
+    assert done.stderr == "byzflow: not all was written: No space left on device; free disk space, and try again\n"
     assert done.returncode == 1
 
 

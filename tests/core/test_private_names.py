@@ -16,7 +16,7 @@ from byzflow.errors import ByzflowError
 from tests.core.test_layout import list_nodes, read_sources
 
 HOMES = ("byzflow.common.torch_internals", *(f"byzflow_{name}.internals" for name in ("lightning", "flower", "ray")))
-OF_PYTHON = {"_asdict", "_codecs", "_exit", "_fields", "_getframe", "_replace"}
+OF_PYTHON = {"_asdict", "_base_executable", "_codecs", "_exit", "_fields", "_getframe", "_replace"}
 NOT_OF_LIBRARIES = {
     "byzflow.actors.conformance": {"_inside"},  # a method of its own test object
     "byzflow.engine.kernels": {"_kernels_"},

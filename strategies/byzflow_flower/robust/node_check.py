@@ -65,13 +65,13 @@ class NodeCheck:
         if self.is_first_round and sampling.is_certain and sampling.fraction and choose_patience(grid) == 0:
             connected = len(set(grid.get_node_ids()))
             if connected >= sampling.minimum:
-                self.rule.check_enough_clients(sampling, sampling.predict_size(connected), connected, self.rounds)
+                self.rule.check_enough_clients(sampling.predict_size(connected), connected, self.rounds, sampling)
 
     def check_first_sample(self, sampling: Sampling) -> None:
         """Raise TooFewClients if the sample is too small, or the exclusions leave too few nodes."""
         num_sampled = len(self.nodes.requests)
         connected = self.nodes.connected
-        self.rule.check_enough_clients(sampling, num_sampled, len(connected), self.rounds)
+        self.rule.check_enough_clients(num_sampled, len(connected), self.rounds, sampling)
         present = connected.intersection(self.excluded)
         if present:
             self.rule.check_remaining_nodes(num_sampled, len(connected), len(present), self.rounds)

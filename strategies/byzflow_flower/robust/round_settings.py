@@ -7,6 +7,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Literal
 
+from flwr.serverapp.strategy import FedAvg
+
 import byzflow
 from byzflow.aggregation.participation import (
     DEFAULT,
@@ -90,7 +92,7 @@ class RoundSettings:
         operator = self.build_operator(f)
         return count_required_participants(operator, operator.declared or f or 0)
 
-    def check_enough_clients(self, sampling: Sampling, sampled: int, connected: int, rounds: int) -> None:
+    def check_enough_clients(self, sampled: int, connected: int, rounds: int, sampling: Sampling | None = None) -> None:
         """Raise TooFewClients, with the next step, if a round has too few clients for the aggregator."""
         f = self.choose_f(sampled, connected, rounds)
         operator = self.build_operator(f)
@@ -107,7 +109,7 @@ class RoundSettings:
             )
         else:
             problem = f"a round has {sampled} clients, {operator} needs {needed}"
-        advice = self.advise_on_sample(sampling, sampled, connected, rounds)
+        advice = self.advise_on_sample(sampling or Sampling.of_training(FedAvg()), sampled, connected, rounds)
         raise TooFewClients(str(operator), needed, sampled, f"{problem}: {advice}")
 
     def advise_on_sample(self, sampling: Sampling, sampled: int, connected: int, rounds: int) -> str:
