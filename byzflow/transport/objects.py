@@ -46,8 +46,10 @@ class _CodePickler(cloudpickle.Pickler):  # type: ignore[misc]
     def reducer_override(self, value: Any) -> Any:
         # cloudpickle knows only plain modules. Those of torch.backends, for example, are of a subclass.
         is_special_module = issubclass(type(value), ModuleType) and type(value) is not ModuleType
-        if is_special_module and sys.modules.get(value.__name__) is value:
-            return import_module, (value.__name__,)
+        if is_special_module:
+            name = value.__name__
+            if sys.modules.get(name) is value:
+                return import_module, (name,)
         return super().reducer_override(value)
 
 

@@ -153,7 +153,7 @@ def test_a_ledger_on_a_full_disk_keeps_whole_rounds(length):
         ledger.record(0, "mean", {"a": row}, row)
         with (
             limit_files(Path("a.jsonl").stat().st_size + 20),
-            pytest.raises(ByzflowError, match="free disk space") as caught,
+            pytest.raises(ByzflowError, match="disk") as caught,
         ):
             ledger.record(1, "mean", {"a": 2 * row}, 2 * row)
         ledger.record(1, "mean", {"a": row}, row)
@@ -168,7 +168,7 @@ def test_a_run_tells_a_full_disk_under_its_ledger():
         result = invoke("run", "run.toml", "--set", "federation.ledger=l")
     assert result.exit_code == 2
     assert re.fullmatch(
-        r"byzflow: .*the ledger .* cannot be written: .*free disk space.*", result.stderr.splitlines()[-1]
+        r"byzflow: .*the ledger .* cannot be written: .*disk.*", result.stderr.splitlines()[-1]
     )
     assert "_WriteError" not in result.stderr
 

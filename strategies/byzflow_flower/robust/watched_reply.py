@@ -42,7 +42,7 @@ class ReplyWatch:
         self._values = list(values.values())
         for value in self._values:
             _WATCHES[id(value)] = self
-            object.__setattr__(value, "__class__", _make_watched_class(type(value)))
+            object.__setattr__(value, "__class__", _make_watched_class(value.__class__))
 
     def stop(self) -> None:
         for item in (*self._contents, *self._values):
