@@ -159,7 +159,7 @@ class Robust(ForwardedAttributes, LegacyStrategy):
         if len(results) > 1 and all(result.parameters is results[0][1].parameters for _, result in results):
             raise FederationError(
                 "all clients have one update, as with Flower's secure aggregation: it hides the updates that a robust "
-                "aggregator compares, so remove one of the two"
+                "aggregator compares, so remove one of the two. In a test, give each result its own Parameters"
             )
         robust.check_replies_were_requested(self.robust, "train", "fit", results)
         self._inner.reported = {}

@@ -42,7 +42,7 @@ def test_the_older_api_names_its_own_calls():
     strategy = legacy.Robust(older.FedAvg(), "auto", f=1)
     assert strategy.aggregate_fit(1, [], [Exception()]) == (None, {})
     with pytest.raises(FederationError, match="configure_fit"):
-        strategy.aggregate_fit(1, [(Client("1"), honest(ndarrays_to_parameters(START), 0))] * 3, [])
+        strategy.aggregate_fit(1, [(Client("1"), honest(ndarrays_to_parameters(START), 0))], [])
     with pytest.raises(FederationError, match="configure_evaluate"):
         strategy.aggregate_evaluate(1, [(Client("1"), EvaluateRes(OK, 1.0, 10, {}))], [])
 
