@@ -167,9 +167,7 @@ def test_a_run_tells_a_full_disk_under_its_ledger():
     with limit_files(50):
         result = invoke("run", "run.toml", "--set", "federation.ledger=l")
     assert result.exit_code == 2
-    assert re.fullmatch(
-        r"byzflow: .*the ledger .* cannot be written: .*disk.*", result.stderr.splitlines()[-1]
-    )
+    assert re.fullmatch(r"byzflow: .*the ledger .* cannot be written: .*disk.*", result.stderr.splitlines()[-1])
     assert "_WriteError" not in result.stderr
 
 
