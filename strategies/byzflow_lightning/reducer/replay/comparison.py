@@ -33,6 +33,7 @@ class Comparison(NamedTuple):
     Inputs have drifted if they differ by more than one operation's rounding, and are other inputs far beyond that.
     """
 
+    is_judged: NDArray[np.bool_]
     differs: NDArray[np.bool_]
     has_drifted: NDArray[np.bool_]
     has_other_inputs: NDArray[np.bool_]
@@ -107,7 +108,8 @@ class Record:
         is_far = np.where(has_overflowed, norms < self._max_norms, distances > limits)
         max_explained = min(OTHER_INPUT_ERROR, UNEXPLAINED_ROUNDINGS * self._eps.max(initial=0))
         has_drifted = ~self.is_result & (errors > self._tolerances)
-        return Comparison(is_judged & is_far, has_drifted, self.is_result & (input_errors >= max_explained), errors)
+        has_other_inputs = self.is_result & (input_errors >= max_explained)
+        return Comparison(is_judged, is_judged & is_far, has_drifted, has_other_inputs, errors)
 
 
 @np.errstate(all="ignore")

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from byzflow.common import torch_internals
-from byzflow.errors import format_error
+from byzflow.errors import format_error, sanitize_line
 from byzflow_lightning.reducer.messages import DTYPES
 from byzflow_lightning.reducer.replay.calls import Call, OwnCall
 from byzflow_lightning.reducer.replay.comparison import Record
@@ -49,7 +49,7 @@ class Replay:
                 self.errors[call.name] = str(reason)
             except Exception as error:
                 if call.name in self._objects:  # else this rank's step has failed, and so it lacks objects
-                    self.errors[call.name] = f"it raised {format_error(error)}"
+                    self.errors[call.name] = sanitize_line(f"it raised {format_error(error)}")
         sketches = torch.stack(trace.sketches).cpu().numpy() if trace.sketches else np.zeros((0, SKETCH_SIZE))
         sensitivities = torch.stack(trace.sensitivities).cpu().numpy() if trace.sensitivities else ()
         return Record(trace.operations, sketches, sensitivities)

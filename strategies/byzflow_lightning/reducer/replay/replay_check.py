@@ -227,7 +227,7 @@ class ReplayCheck:
         for call in offers[source]:
             buffer = torch.zeros(count_buffer_bytes(call.layouts), dtype=torch.uint8, device=self._device)
             if source == self._group.rank():
-                with suppress(RuntimeError):  # as for tensors of `vmap`; the ranks then replay zeros
+                with suppress(Exception):  # as for tensors of `vmap`; the ranks then replay zeros
                     pack_tensors(own_calls[call.name].tensors, call.layouts, buffer)
             if buffer.numel():
                 dist.broadcast(buffer, self._ranks[source], self._group)
@@ -249,7 +249,7 @@ class ReplayCheck:
         comparisons = [record.compare(table, gains) for table in tables]
         majority = len(tables) // 2 + 1
         needed = min(majority, len(tables) - 1)  # of two ranks, the other one is enough
-        votes = sum(table["key"] >= 0 for table in tables)
+        votes = sum(comparison.is_judged for comparison in comparisons)
         outcome = Outcome(is_compared=bool(np.any(votes >= majority)))
         votes = sum(comparison.differs for comparison in comparisons)
         for row in np.flatnonzero(votes >= needed)[:1]:

@@ -81,9 +81,11 @@ def _detach_module(module: nn.Module, stand_ins: dict[int, Tensor]) -> None:
 
 def _make_stand_in(tensor: Tensor) -> Tensor:
     """`data` also has its own count of writes, which a pending backward pass checks."""
+    stand_in = tensor.data
     if isinstance(tensor, nn.Parameter):
-        return nn.Parameter(tensor.data, tensor.requires_grad)
-    return tensor.data
+        stand_in = nn.Parameter(stand_in, tensor.requires_grad)
+    vars(stand_in).update(vars(tensor))
+    return stand_in
 
 
 class _Snapshot:
