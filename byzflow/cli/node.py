@@ -79,7 +79,7 @@ def run_node(
     from byzflow.aggregation.participation import describe_default_aggregator
     from byzflow.common.last_evaluations import average_last_evaluations, format_last_evaluations
     from byzflow.config import config, schemas
-    from byzflow.config.deployment import deploy, list_earlier_reading
+    from byzflow.config.deployment import deploy, list_earlier_reading, select_own_checkpoint
     from byzflow.config.device import describe_choice
     from byzflow.config.linear_model import find_coefficients
     from byzflow.config.typed_file import prefix_errors
@@ -94,9 +94,12 @@ def run_node(
     from byzflow.registry import auto
     from byzflow.verdicts.files import make_verdict
 
+    node = int(id) if id.isdecimal() else id
     run_config = config.load(file, overrides, note=log.warning)
     with prefix_errors(str(file)):
-        deployment = deploy(run_config, schemas.resolve_topology(run_config))
+        graph = schemas.resolve_topology(run_config)
+        run_config = select_own_checkpoint(run_config, graph, node)
+        deployment = deploy(run_config, graph)
     if choice := describe_choice(run_config):
         log.info("%s", choice)
     if deployment.run.centre in (None, id):  # a worker does not aggregate
@@ -104,7 +107,7 @@ def run_node(
             log.info("%s", auto.describe_choice(deployment.operator, deployment.run.auto_rule))
         elif run_config.aggregation.aggregator is None and is_default_weaker(deployment.run):
             log.warning("%s", describe_default_aggregator(deployment.operator))
-    round_filter = RoundLogFilter(deployment.total)
+    round_filter = RoundLogFilter(deployment.total, is_asynchronous=bool(deployment.staleness))
 
     def judge_run() -> Verdict | None:
         return make_verdict(process.history) if process.writes_metrics else None  # a worker sees no other node
@@ -142,7 +145,6 @@ def run_node(
                 RoundFile.check(run_config.metrics.file)
         with prefix_errors("metrics.monitors"):
             monitors.check_monitors(run_config.metrics.monitors)
-        node = int(id) if id.isdecimal() else id
         callbacks: dict[str, Any] = {"say": log.info, "warn": log.warning, "sinks": [log_round], "on_open": open_sinks}
         process = make_process(deployment, node, keys=keys, plain=plain, **callbacks)
         check_outputs(run_config, process.resolve_own_path)
@@ -162,7 +164,7 @@ def run_node(
             sys.exit(EXIT_INTERRUPTED)
         except (CutShort, CheckpointError) as error:
             log_verdict()
-            has_checkpoint = node == deployment.run.centre and deployment.checkpoint.folder is not None
+            has_checkpoint = process.writes_metrics and deployment.checkpoint.folder is not None
             log.error("%s; start this node again%s to go on", error, " with --resume" if has_checkpoint else "")
             sys.exit(EXIT_RETRY)
     coefficients = None

@@ -56,14 +56,16 @@ class RoundLogFilter:
 
     every = 10.0
 
-    def __init__(self, total: int) -> None:
+    def __init__(self, total: int, is_asynchronous: bool = False) -> None:
         self.total = total
+        self._is_asynchronous = is_asynchronous
         self._last_state: object = None
         self._last_time = 0.0
 
     def should_log(self, report: RoundReport) -> bool:
         now = time.monotonic()
-        nodes = (report.connected, report.missing, report.away, *map(frozenset, (report.rejected, report.errors)))
+        missing = () if self._is_asynchronous else report.missing  # a slow peer comes and goes with each of its steps
+        nodes = (report.connected, missing, report.away, *map(frozenset, (report.rejected, report.errors)))
         state = (*nodes, report.problem, len(report.digests) > 1)
         due = state != self._last_state or bool(report.events) or report.round + 1 == self.total
         if due or now - self._last_time >= self.every:

@@ -9,6 +9,8 @@ from functools import partial
 from itertools import combinations
 from typing import Any
 
+import msgspec
+
 from byzflow.aggregation.participation import count_required_participants
 from byzflow.config.build import Plan, make_checkpoint, make_plan, resolve_config
 from byzflow.config.config import AddressSection, Config, is_data_path
@@ -24,6 +26,7 @@ from byzflow.federation.network.messages import SERVER, NodeId
 from byzflow.federation.network.protocol import ORDER_TERM, SPLIT_TERM, Contract, Term
 from byzflow.federation.processes.deployment import Address, Deployment, Pending
 from byzflow.federation.processes.node_process import DEFAULT_DEADLINE_S
+from byzflow.federation.processes.peer_checkpoint import resolve_peer_folder
 from byzflow.federation.processes.server_model import ServerModel
 from byzflow.federation.rounds.schedule import SIMULATED, Rounds, Run
 from byzflow.federation.runtime.members import INLINE
@@ -55,12 +58,14 @@ def deploy(config: Config, graph: str, description: Description | None = None) -
     """
     _check_deployable(config, graph)
     choose_configured_device(config)
+    if description is None and (unused := _list_unused_simulation_keys(config)):
+        log.warning("only `byzflow run` simulates %s: these peers have a real network", ", ".join(unused))
     if description is None and config.data.partition == OWN and has_data_files(config):
         resolved = resolve_config(config, graph)
         description = resolved.description or load_configured_description(config)
         if description is None:
             return _deploy_pending(resolved)
-    run_plan = make_plan(config, graph, description)
+    run_plan = make_plan(_replace_federation(config, **dict.fromkeys(SIMULATED, 0)), graph, description)
     section, resolved, split = config.federation, run_plan.resolved, run_plan.learners.split
     operator, has_samples = resolved.aggregator, bool(len(split.train_y))
     run = _make_run(resolved, _make_graph(resolved), run_plan.rounds)
@@ -77,6 +82,8 @@ def deploy(config: Config, graph: str, description: Description | None = None) -
         return run_plan.learners.makers[int(id)]()
 
     terms = _collect_terms(resolved) | _collect_data_terms(config, split)
+    if section.staleness:
+        terms["federation.staleness"] = section.staleness
     if _follows_split_of_run(config):
         terms[SPLIT_TERM] = resolved.config.data.split or "person"
     contract = Contract(
@@ -105,7 +112,24 @@ def deploy(config: Config, graph: str, description: Description | None = None) -
         split.description,
         keep_checkpoints=section.keep_checkpoints,
         rounds_file=config.metrics.file,
+        staleness=section.staleness,
     )
+
+
+def select_own_checkpoint(config: Config, graph: str, id: NodeId) -> Config:
+    """Return the configuration with a peer's own checkpoint, from which a resumed run takes its schema and rule."""
+    folder = config.federation.checkpoint
+    if folder is None or graph == "star":
+        return config
+    return _replace_federation(config, checkpoint=str(resolve_peer_folder(folder, id)))
+
+
+def _replace_federation(config: Config, **values: Any) -> Config:
+    return msgspec.structs.replace(config, federation=msgspec.structs.replace(config.federation, **values))
+
+
+def _list_unused_simulation_keys(config: Config) -> list[str]:
+    return [f"federation.{name}" for name in SIMULATED if name != "staleness" and getattr(config.federation, name)]
 
 
 def _follows_split_of_run(config: Config) -> bool:
@@ -248,10 +272,13 @@ def _check_deployable(config: Config, graph: str) -> None:
     for key, used, advice in (
         ("federation.topology", graph.partition(":")[0] == "cluster", "take a graph such as clusters(sizes=5+5)"),
         ("federation.ledger", section.ledger is not None, "leave it out"),
-        ("federation.checkpoint", section.checkpoint is not None and graph != "star", "peers catch up from neighbours"),
+        ("federation.keep_checkpoints", section.keep_checkpoints and graph != "star", "it needs a server"),
         ("federation.exclude_nodes", bool(section.exclude_nodes) and graph != "star", "it needs a server"),
         ("federation.lockstep", section.lockstep, "leave it out"),
-        *((f"federation.{name}", bool(getattr(section, name)), "leave it out") for name in SIMULATED),
+        ("federation.staleness", bool(section.staleness) and graph == "star", "it needs a graph such as complete"),
+        ("federation.deadline", bool(section.staleness and section.deadline), "with staleness, no peer waits"),
+        # An asynchronous simulation needs one of these keys, so its file has one.
+        *((key, not section.staleness, "leave it out") for key in _list_unused_simulation_keys(config)),
         ("federation.min_nodes", section.min_nodes != 1, "set federation.quorum"),
         ("nodes.backend", config.nodes.backend != INLINE, "leave it out, each node is a process"),
         ("attack.knowledge", bool(config.nodes.byzantine) and config.attack.knowledge != "own", "set it to own"),

@@ -35,23 +35,40 @@ Handler = Callable[[Message], None]
 
 
 @dataclass
+class _Queued:
+    frame: Frame
+    size: int
+    slot: str | None
+
+
+@dataclass
 class _Connection:
     """The connection to one node, and the messages that wait to be sent on it."""
 
     link: SocketLink
-    outbox: asyncio.Queue[tuple[Frame, int]] = field(default_factory=lambda: asyncio.Queue(MAX_OUTBOX_MESSAGES))
+    outbox: asyncio.Queue[_Queued] = field(default_factory=lambda: asyncio.Queue(MAX_OUTBOX_MESSAGES))
     queued_bytes: int = 0
     refusals: int = 0
+    replaceable: dict[str, _Queued] = field(default_factory=dict)
 
-    def enqueue(self, frame: Frame) -> bool:
-        """Queue a frame, and return whether the connection is still open.
+    def enqueue(self, frame: Frame, slot: str | None = None) -> bool:
+        """Queue a frame, and return whether the connection is still open. It replaces an unsent one of its `slot`.
 
         A node that does not read its messages loses its connection, so that no other node has to wait.
         """
         size = estimate_nbytes(frame.body)
+        if slot is not None and slot in self.replaceable:
+            queued = self.replaceable[slot]
+            self.queued_bytes += size - queued.size
+            queued.frame = frame
+            queued.size = size
+            return self.link.open
+        queued = _Queued(frame, size, slot)
         try:
-            self.outbox.put_nowait((frame, size))
+            self.outbox.put_nowait(queued)
             self.queued_bytes += size
+            if slot is not None:
+                self.replaceable[slot] = queued
         except asyncio.QueueFull:
             self.link.refuse("it does not read the messages that it is sent")
         return self.link.open
@@ -62,11 +79,13 @@ class _Connection:
     async def send_queued(self) -> None:
         """Send the queued frames for ever. Raises LinkClosed."""
         while True:
-            frame, size = await self.outbox.get()
+            queued = await self.outbox.get()
+            if queued.slot is not None:
+                del self.replaceable[queued.slot]
             try:
-                await self.link.send(frame)
+                await self.link.send(queued.frame)
             finally:
-                self.queued_bytes -= size
+                self.queued_bytes -= queued.size
                 self.outbox.task_done()
 
     def drop_queued(self) -> None:
@@ -110,6 +129,8 @@ class TcpNetwork:
         sent.
     linger : seconds for which the end of `async with` waits until the other nodes have received all messages. After
         an error it does not wait.
+    asynchronous : whether each node is in a round of its own. A message then replaces an unsent one of its type. If the
+        graph varies, any node may send, and the receiver chooses those that count.
     """
 
     def __init__(
@@ -131,6 +152,7 @@ class TcpNetwork:
         resend: bool = False,
         loose: bool = False,
         linger: float = LINGER_S,
+        asynchronous: bool = False,
     ) -> None:
         self.me, self.topology, self.contract = me, graph, contract
         self.accepts = {type: rule[0] if isinstance(rule, tuple) else rule for type, rule in accepts.items()}
@@ -149,7 +171,8 @@ class TcpNetwork:
         self._on_link, self._on_end, self._on_trouble = on_link, on_end, on_trouble
         self._give_up, self._resend, self._loose = give_up, resend, loose
         self._linger, self._leaving = linger, False
-        self._recent_frames: deque[tuple[frozenset[NodeId], Frame]] = deque(maxlen=MAX_RESENT_MESSAGES)
+        self._asynchronous = asynchronous
+        self._recent_frames: deque[tuple[frozenset[NodeId], Frame, str | None]] = deque(maxlen=MAX_RESENT_MESSAGES)
         self._dialling: list[asyncio.Task[None]] = []
         self.most = 2 * contract.limits.body
         self._mailbox = NodeMailbox(
@@ -244,12 +267,13 @@ class TcpNetwork:
             value = value.detach().cpu().contiguous()
         frame = self.contract.message(type, value, round, graph.version)
         self.traffic.serialised += 1
+        slot = type if self._asynchronous else None
         if self._resend and round is not None:
-            self._recent_frames.append((frozenset(to), frame))
+            self._recent_frames.append((frozenset(to), frame, slot))
         for receiver in to:
             self.traffic.sent += 1
             if receiver in self.lines:
-                self.lines[receiver].enqueue(frame)
+                self.lines[receiver].enqueue(frame, slot)
 
     async def wait_for_room(self, sender: NodeId, receiver: NodeId, timeout: float | None = None) -> None:
         """Wait until the connection accepts one more message. Raises MailboxFull after `timeout` seconds."""
@@ -356,9 +380,9 @@ class TcpNetwork:
         try:
             self._mailbox.mark_up(node)
             self._on_link(node)
-            for receivers, frame in self._recent_frames:
+            for receivers, frame, slot in self._recent_frames:
                 if node in receivers:
-                    connection.enqueue(frame)
+                    connection.enqueue(frame, slot)
             while True:
                 self._handle_frame(node, connection, await link.recv())
                 with suppress(Stopped):  # the links outlive the node's program
@@ -389,7 +413,8 @@ class TcpNetwork:
                 raise WireError("of no round" if round is None else "of a round, and there are none here")
             is_near = round is None or self._mailbox.accepts_round(round)
             graph = self.graph(round if is_near else self._mailbox.round)  # a peer must not choose which are made
-            if node not in graph.in_neighbours(self.me):
+            is_open_to_all = self._asynchronous and isinstance(self.topology, Varying)
+            if node not in graph.in_neighbours(self.me) and not is_open_to_all:
                 raise WireError("not a neighbour")
             if is_near and version != graph.version:
                 raise WireError("by another version of the graph")

@@ -60,13 +60,15 @@ class Deployment:
         model's length.
     addresses : by id.
     evaluate_every : rounds between two evaluations; 0 for none.
-    checkpoint : where the server saves the run, always before it sends the saved step to a worker.
+    checkpoint : where the server saves the run, always before it sends the saved step to a worker. Each peer saves
+        itself in a folder of its own there.
     audit : whether each aggregation finds how much each node moved the model.
     site_metrics : the names of the metrics that workers report of their own test data. Without any, they report none.
     description : the description of the data, for nodes that join later.
     pending : set while the nodes must first agree on that description, see `description_agreement`.
     keep_checkpoints : whether the server keeps earlier checkpoints, for `byzflow rewind`.
     rounds_file : the file of the server's reports, from which that command takes the verdict.
+    staleness : for how many further rounds of its receiver a peer's model counts; 0 for synchronous rounds.
     """
 
     run: Run
@@ -86,6 +88,7 @@ class Deployment:
     pending: Pending | None = None
     keep_checkpoints: bool = field(default=False, kw_only=True)
     rounds_file: str | None = field(default=None, kw_only=True)
+    staleness: int = field(default=0, kw_only=True)
 
     def get_node_url(self, node: NodeId) -> str:
         """Return the URL at which others reach a node. Raises FederationError if host or port is not given."""

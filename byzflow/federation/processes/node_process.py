@@ -10,7 +10,7 @@ import asyncio
 import math
 import os
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,7 @@ from typing import Any
 from torch import Tensor
 
 from byzflow.actors.ref import ActorRef
+from byzflow.aggregation import exclusion
 from byzflow.aggregation.participation import LogBackoff
 from byzflow.errors import FederationError, QuorumLost, Stopped
 from byzflow.federation.network import protocol
@@ -119,6 +120,7 @@ class NodeProcess:
             give_up=self.common.centre is not None,
             resend=gossips,
             linger=(self.common.rounds.deadline or DEFAULT_DEADLINE_S) if gossips else LINGER_S,
+            asynchronous=bool(deployment.staleness),
         )
         self.network.description = None if deployment.description is None else deployment.description.to_json()
         self._writer = None
@@ -234,12 +236,16 @@ class NodeProcess:
         def count_connected() -> int:
             return len({*others} & self.network.lines.keys())
 
-        if not await self._wait_until(lambda: count_connected() >= needed, patience):
+        if not await self._wait_until(lambda: count_connected() >= needed or self._can_join_run(), patience):
             raise QuorumLost(
                 f"{count_connected()} of {needed} needed nodes came in {patience:g} s; "
                 f"missing: {'; '.join(f'{node} ({reason})' for node, reason in self._explain_missing(others).items())}"
             )
-        await self._wait_until(lambda: count_connected() == len(others), CONNECT_GRACE_S)
+        await self._wait_until(lambda: count_connected() == len(others) or self._can_join_run(), CONNECT_GRACE_S)
+
+    def _can_join_run(self) -> bool:
+        """Return whether the run has begun, and this node needs no quorum to take part."""
+        return False
 
     def _count_new_refusals(self) -> dict[NodeId, dict[str, int]]:
         new = {}
@@ -296,7 +302,7 @@ class NodeProcess:
         return True
 
 
-class _CatchUpContext(NodeContext):
+class CatchUpContext(NodeContext):
     """The context of a node that may be late: it skips the steps that would arrive too late."""
 
     jumped: int | None = None
@@ -333,13 +339,30 @@ class _CatchUpContext(NodeContext):
 
     async def aggregate(self, t: int, heard: Heard, own: Any = None, stage: str = "") -> Any:
         usual = self.aggregator
-        if t == self.jumped and usual is not None:
-            self.aggregator = NodeAggregator(adapt_to_no_own_row(usual.operator, usual.f), usual.f, "none")
-            own = None
+        if t != self.jumped or usual is None:
+            return await super().aggregate(t, heard, own, stage)
+        trusted = self._drop_excluded(heard)
+        if len(trusted.values) > 2 * usual.f:  # else too few are left for a median
+            heard = trusted
+        aggregator = NodeAggregator(adapt_to_no_own_row(usual.operator, usual.f), usual.f, "none")
+        return await self._aggregate_with(aggregator, t, heard, None, stage)
+
+    async def _aggregate_with(self, aggregator: NodeAggregator, t: int, heard: Heard, own: Any, stage: str) -> Any:
+        usual = self.aggregator
+        self.aggregator = aggregator
         try:
             return await super().aggregate(t, heard, own, stage)
         finally:
             self.aggregator = usual
+
+    def _list_excluded(self, nodes: Collection[NodeId]) -> Collection[NodeId]:
+        return () if self.aggregator is None else exclusion.list_excluded(self.aggregator.state, nodes)
+
+    def _drop_excluded(self, heard: Heard) -> Heard:
+        """Return the messages with the excluded senders as missing, for an aggregator that does not know them."""
+        excluded = self._list_excluded(heard.values)
+        values = {node: value for node, value in heard.values.items() if node not in excluded}
+        return replace(heard, values=values, missing=(*heard.missing, *excluded), lost=heard.lost.union(excluded))
 
 
 class Follower(NodeProcess):
@@ -349,6 +372,7 @@ class Follower(NodeProcess):
     barrier: RoundBarrier
     _session: asyncio.Task[None] | None = None
     _over: asyncio.Future[None]
+    _context_class = CatchUpContext
 
     async def _evaluate(self) -> dict[str, float]:
         metrics: dict[str, float] = await self.node.evaluate()
@@ -378,10 +402,10 @@ class Follower(NodeProcess):
 
         self._session = asyncio.create_task(run_session())
 
-    def _make_context(self, barrier: RoundBarrier, aggregator: NodeAggregator | None = None) -> _CatchUpContext:
+    def _make_context(self, barrier: RoundBarrier, aggregator: NodeAggregator | None = None) -> CatchUpContext:
         train, take = STEPS[self.deployment.exchange]
         byzantine = self.id in self.deployment.byzantine
-        context = _CatchUpContext(
+        context = self._context_class(
             Participant(self.id, self.node, train, take, byzantine, accomplices=[self.id], knowledge="own"),
             self.common,
             self.network,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from random import Random
 from typing import TYPE_CHECKING, Any
@@ -288,7 +288,7 @@ class NodeContext:
         own_row = None if own is None else (self.id, own)
         weights = self.run.mixing(t).around(self.id) if self.run.centre is None else None
         if weights is not None and keeps_evidence(aggregator.operator):
-            aggregator.bridges = self.run.find_bridges().get(self.id, ())
+            aggregator.bridges = self._list_bridges(heard)
         if weights is not None and heard.ages:
             weights = {node: weight / (1 + heard.ages.get(node, 0)) for node, weight in weights.items()}
         losses = await self._compute_losses(heard, own) if "losses" in aggregator.operator.accepts else None
@@ -362,6 +362,9 @@ class NodeContext:
     def now(self) -> float:
         """Return the time on the runtime's clock, in seconds."""
         return asyncio.get_running_loop().time()
+
+    def _list_bridges(self, heard: Heard) -> Collection[NodeId]:
+        return self.run.find_bridges().get(self.id, ())
 
     def _extract_aggregate(self, outcome: Outcome) -> Any:
         """Return the aggregate; at the server as the workers get it, because all take the same step."""

@@ -1,4 +1,4 @@
-"""The one reader of checkpoints, for a whole federation and for a server among processes."""
+"""The one reader of checkpoints, for a whole federation and for a server or peer among processes."""
 
 from __future__ import annotations
 
@@ -13,8 +13,12 @@ from byzflow.errors import FederationError
 from byzflow.federation.runtime.checkpoint_v1 import upgrade_checkpoint
 from byzflow.registry.auto import STORED_KEY
 
-Kind = Literal["federation", "server"]
-WRITERS = {"federation": "`byzflow run` or a Federation", "server": "the server of `byzflow node`"}
+Kind = Literal["federation", "server", "peer"]
+WRITERS = {
+    "federation": "`byzflow run` or a Federation",
+    "server": "the server of `byzflow node`",
+    "peer": "a peer of `byzflow node`",
+}
 
 
 @dataclass(frozen=True)
@@ -62,13 +66,19 @@ def load_checkpoint(file: Path, kind: Kind) -> Mapping[str, Any]:
     return content
 
 
+def _detect_kind(saved: Mapping[str, Any]) -> Kind:
+    if "nodes" in saved:
+        return "federation"
+    return "peer" if "peer" in saved else "server"
+
+
 def _read_checkpoint(file: Path) -> tuple[SavedRun, Mapping[str, Any]]:
     with as_checkpoint_error(file):
         saved = upgrade_checkpoint(load_state(file))
-        states = (saved.get("server"), *saved.get("nodes", {}).values())
+        states = (saved.get("server"), saved.get("state"), *saved.get("nodes", {}).values())
         facts = SavedRun(
             file,
-            "federation" if "nodes" in saved else "server",
+            _detect_kind(saved),
             int(saved["rounds"]),
             str(saved.get("exchange", "gradients")),
             {name: str(text) for name, text in saved.get("metadata", {}).items()},
