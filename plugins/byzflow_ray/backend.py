@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Self
@@ -20,7 +20,7 @@ from byzflow.actors.backend_api import (
 )
 from byzflow.errors import ActorError, LinkClosed
 from byzflow_ray.cluster import join_cluster
-from byzflow_ray.tasks import RayTasks, await_reference, check_resources, get_resource_amounts
+from byzflow_ray.tasks import MIN_AMOUNT, RayTasks, await_reference, check_resources, get_resource_amounts
 
 RESOURCE_OPTIONS = ("num_cpus", "num_gpus", "memory", "resources")
 OPTIONS = {*RESOURCE_OPTIONS, "max_restarts", "placement_group", "bundle", "address"}
@@ -88,22 +88,9 @@ class RayBackend(LinkBackend):
         return RayLink(self._actor, f"worker {name!r} on Ray")
 
     async def _reserve_resources(self, name: str) -> Any:
-        """Reserve room on the cluster, and return its placement group; None for a worker that needs none.
-
-        Only a reservation tells a full cluster from a slow start. Raises ActorError if the cluster stays full.
-        """
-        from ray.util import placement_group, placement_group_table
-
-        if not (amounts := get_resource_amounts(self.options)):
-            return None
-        self._placement_group = placement_group([amounts])
-        try:
-            async with asyncio.timeout(PLACEMENT_TIMEOUT_S):
-                while placement_group_table(self._placement_group)["state"] != "CREATED":  # its `wait` starts a process
-                    await asyncio.sleep(0.05)
-        except TimeoutError:
-            message = f"Ray has no room for worker {name!r}, which needs {amounts}; `ray status` shows what is free"
-            raise ActorError(message) from None
+        """Reserve room on the cluster, and return its placement group; None for a worker that needs none."""
+        if get_resource_amounts(self.options):
+            self._placement_group = await reserve_bundles([self.options], f"worker {name!r}")
         return self._placement_group
 
     def tasks(self, size: int | None) -> RayTasks:
@@ -121,15 +108,42 @@ class RayBackend(LinkBackend):
                 ray.kill(self._actor)
             self._actor = None
         if self._placement_group is not None:
-            from ray.util import remove_placement_group
-
-            with suppress(Exception):
-                remove_placement_group(self._placement_group)
+            release_bundles(self._placement_group)
             self._placement_group = None
 
 
 PLACEMENT_TIMEOUT_S = 50.0  # for a full cluster to get room; below `start_timeout` of `Supervision`
 START_TIMEOUT_S = 300.0  # for the process of an actor
+
+
+async def reserve_bundles(demands: Sequence[Mapping[str, Any]], label: str, strategy: str = "PACK") -> Any:
+    """Return a placement group with a bundle for each set of a worker's options.
+
+    Only a reservation tells a full cluster from a slow start. Raises ActorError if the cluster stays full.
+    """
+    from ray.util import placement_group, placement_group_table
+
+    bundles = [get_resource_amounts(options) or {"CPU": MIN_AMOUNT} for options in demands]  # Ray takes no empty one
+    group = placement_group(bundles, strategy)
+    try:
+        async with asyncio.timeout(PLACEMENT_TIMEOUT_S):
+            while placement_group_table(group)["state"] != "CREATED":  # its `wait` starts a process
+                await asyncio.sleep(0.05)
+    except BaseException as error:
+        release_bundles(group)
+        if not isinstance(error, TimeoutError):
+            raise
+        needs = ", ".join(map(str, bundles))
+        raise ActorError(f"Ray has no room for {label}, which needs {needs}; `ray status` shows what is free") from None
+    return group
+
+
+def release_bundles(group: Any) -> None:
+    import ray
+
+    if ray.is_initialized():  # else the call would start a cluster
+        with suppress(Exception):  # Ray itself may be gone
+            ray.util.remove_placement_group(group)
 
 
 class Place:

@@ -250,3 +250,24 @@ def test_flower_clients_keep_their_state_when_an_actor_dies() -> None:
     with make_grid(on="ray:", jobs=1) as grid:
         assert ask(grid, [1, 2, 3], kill=2) == [(1, 1), (3, 1)]
         assert ask(grid, [1, 2, 3]) == [(1, 2), (2, 1), (3, 2)]
+
+
+@pytest.mark.weekly
+@pytest.mark.filterwarnings("ignore")
+def test_a_ring_of_red_restarts_an_actor_and_finishes_without_it(tmp_path: Path) -> None:
+    import ray
+
+    from tests.compat.red_ring import ROUNDS, compute_result, count_lives, make_ring
+
+    def list_groups() -> list[Any]:
+        return [group for group in ray.util.placement_group_table().values() if group["state"] == "CREATED"]
+
+    with make_ring(tmp_path / "lives", [3, ROUNDS - 2], 3, backend="ray:", min_nodes=2) as federation:
+        results = federation.train(blocking=True)
+        assert [(len(group["bundles"]), group["strategy"]) for group in list_groups()] == [(3, "PACK")]
+    assert count_lives(tmp_path / "lives", 1) == 2
+    assert results[1] is None
+    assert [results[0]["x"], results[2]["x"]] == pytest.approx(compute_result(3)[::2])  # three agree after one round
+    assert float(federation.pull_version(1)["model"]["x"]) == pytest.approx(compute_result(3)[1])
+    assert federation.pull_version(1)["n_version"] == 3 + ROUNDS - 2
+    assert not list_groups()

@@ -11,7 +11,8 @@ from byzflow.graph import run_operator
 from byzflow.graph.scheduler import _warn_of_unused_pool
 from byzflow_compat import byzpy
 from byzflow_compat.byzpy.nodes_file import translate
-from byzflow_compat.red import TopologyManager, ray
+from byzflow_compat.red import FederatedNode, TopologyManager, VirtualNode, ray
+from byzflow_compat.red.nodes import _warn_once
 
 
 @pytest.mark.parametrize("method", ["coordinate_wise_median", "trimmed_mean"])
@@ -24,10 +25,21 @@ def test_an_attacker_that_the_file_does_not_withstand(method, workers, warnings)
 
 
 def test_restarts_of_red(caplog):
-    ray.remote(num_gpus=1)(dict)
+    @ray.remote(num_gpus=1)
+    class Plain(FederatedNode):
+        pass
+
+    @ray.remote(max_restarts=37)
+    class Resilient(Plain):
+        pass
+
+    VirtualNode(Plain, "a").build()
     assert not caplog.text
     assert ray.remote(max_restarts=3)(dict) is dict
-    assert "max_restarts=3 has no effect" in caplog.text
+    _warn_once.cache_clear()
+    for id in "ab":
+        VirtualNode(Resilient, id).build()
+    assert caplog.text.count("max_restarts=37 has no effect") == 1
 
 
 def test_a_pool_that_an_aggregator_does_not_use(caplog):

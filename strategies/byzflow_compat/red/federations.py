@@ -1,4 +1,4 @@
-"""Red's federations: nodes that run their own programs, each on a thread."""
+"""Red's federations: nodes that run their own programs, each on a thread or a worker."""
 
 from __future__ import annotations
 
@@ -12,11 +12,16 @@ from typing import Any, ClassVar, Self
 from byzflow.errors import FederationError
 from byzflow.federation.clusters import Clusters, Groups
 from byzflow.federation.network.messages import NodeId
-from byzflow_compat.red.nodes import VirtualNode, run_in_thread
+from byzflow.federation.runtime.members import INLINE
+from byzflow_compat.red.nodes import VirtualNode
+from byzflow_compat.red.placement import Placement
+from byzflow_compat.red.ray import run_in_thread
+from byzflow_compat.red.remote_handle import RemoteHandle
 from byzflow_compat.red.resources import Resources, plan
 from byzflow_compat.red.topology_manager import STOP, TopologyManager
 
 Arguments = Mapping[str, Any] | None
+STOP_GRACE_S = 10.0  # for programs on workers to reach their next send or receive
 
 
 class FederatedBase:
@@ -37,7 +42,14 @@ class FederatedBase:
     config : the user's own configuration. Its `FEDERATION_ID`, if it has one, names the federation.
     resources : "uniform" or "random" shares of this machine, or a plan; see `byzflow_compat.red.resources.plan`.
     is_tune, bundle_offset : unused; subclasses pass them on.
+    backend : the backend of each node that has none, such as "process:" or "ray:". On Ray, the nodes share one
+        placement group with the bundles and the strategy of `resources`.
+    min_nodes : the run goes on without nodes whose workers stay dead, while so many nodes with the role train are
+        left. The result of a lost node is None. By default, a lost node ends the run with WorkerDied.
     """
+
+    _ray_placement: Placement | None = None
+    _min_nodes: int | None = None
 
     def __init__(
         self,
@@ -47,6 +59,9 @@ class FederatedBase:
         resources: str | Resources = "uniform",
         is_tune: bool = False,
         bundle_offset: int = 0,
+        *,
+        backend: str | None = None,
+        min_nodes: int | None = None,
     ) -> None:
         self._nodes, self._topology, self.config = list(nodes), topology, config
         if len({*self.node_ids}) < max(1, len(self._nodes)):
@@ -56,6 +71,31 @@ class FederatedBase:
         self._tp_manager: TopologyManager | None = None
         self._runtime_remotes: list[Future[Any]] = []
         self._stopped = False
+        self._min_nodes = min_nodes
+        self._place_nodes(backend, may_shrink=isinstance(resources, str))
+        if min_nodes is not None:
+            self._check_min_nodes(min_nodes)
+
+    def _place_nodes(self, backend: str | None, may_shrink: bool) -> None:
+        for index, node in enumerate(self._nodes):
+            if backend is not None and node._backend == INLINE and not node.built:
+                node._backend = backend
+            if _needs_worker(node) and node._scheme == "ray":
+                if index >= len(self._pg.bundles):
+                    count = len(self._pg.bundles)
+                    raise FederationError(f"resources need a bundle for each of {self.num_nodes} nodes, got {count}")
+                self._ray_placement = node._placement = self._ray_placement or Placement(self._pg, may_shrink)
+                self._ray_placement.add_node(node.id, index, node._ray_demands)
+
+    def _check_min_nodes(self, min_nodes: int) -> None:
+        trainers = len(self._select_nodes("train"))
+        if not 1 <= min_nodes <= trainers:
+            raise FederationError(f"min_nodes must be 1 to {trainers}, the nodes that train, got {min_nodes!r}")
+        if not any(map(_needs_worker, self._nodes)):
+            raise FederationError(f"min_nodes={min_nodes} has no effect on threads: pass backend='process:'")
+
+    def _select_nodes(self, *roles: str) -> list[VirtualNode]:
+        return [node for node in self._nodes if {*roles} & {*node.role.split("-")}]
 
     @property
     def nodes(self) -> list[VirtualNode]:
@@ -109,21 +149,41 @@ class FederatedBase:
         if self.running:
             raise FederationError("the nodes are training: wait for the end, or call stop()")
         self._stopped = False
-        for node in self._nodes:
-            node.build()
+        self._build_nodes()
         if self._tp_manager is not None:
             self._tp_manager.close()
         self._tp_manager = self.create_topology_manager()
         for node in self._nodes:
             node.handle._setup_train()
         self._runtime_remotes = [
-            run_in_thread(node.handle._train, **arguments(node))
-            for node in self._nodes
-            if {"train", "aggregate"} & {*node.role.split("-")}
+            run_in_thread(node.handle._train, **arguments(node)) for node in self._select_nodes("train", "aggregate")
         ]
         for future in self._runtime_remotes:
             future.add_done_callback(self._stop_on_error)
         return self.wait() if blocking else None
+
+    def _build_nodes(self) -> None:
+        """Build the nodes of this process in their order, and the others at the same time. All start, or none."""
+        starts = [run_in_thread(node.build) for node in self._nodes if _needs_worker(node)]
+        try:
+            for node in self._nodes:
+                if not _needs_worker(node):
+                    node.build()
+            for start in starts:
+                start.result()
+        except Exception:
+            wait(starts)
+            self._end_workers()
+            raise
+
+    def _end_workers(self) -> None:
+        handles = [node.handle for node in self._nodes if isinstance(node.handle, RemoteHandle)]
+        if handles:
+            wait(self._runtime_remotes, STOP_GRACE_S)
+        for handle in handles:
+            handle._end_worker()
+        if self._ray_placement is not None:
+            self._ray_placement.release()
 
     def _stop_on_error(self, program: Future[Any]) -> None:
         """Stop the other nodes after an error in one of them, because they might wait for it."""
@@ -144,10 +204,11 @@ class FederatedBase:
         return [future.result() for future in self._runtime_remotes]
 
     def test(self, phase: str, **kwargs: Any) -> list[Any]:
-        """Run `test(phase, ...)` of all nodes with that role, and return the results in the order of the nodes."""
+        """Run `test(phase, ...)` of all live nodes with that role, and return the results in their order."""
         if phase not in ("train", "eval", "test"):
             raise FederationError(f"a phase is 'train', 'eval' or 'test', got {phase!r}")
-        tested = [node for node in self._nodes if phase in node.role.split("-")]
+        lost = set() if self._tp_manager is None else self._tp_manager._lost
+        tested = [node for node in self._select_nodes(phase) if node.id not in lost]
         return [future.result() for future in [node.build().test.remote(phase, **kwargs) for node in tested]]
 
     def pull_version(self, node_ids: NodeId | Sequence[NodeId], timeout: float | None = None) -> Any:
@@ -175,11 +236,15 @@ class FederatedBase:
         self._tp_manager.supervise(header, body, [to] if isinstance(to, str | int) else to)
 
     def stop(self) -> None:
-        """End the run. Programs end at their next send or receive. May be called in any state, and twice."""
+        """End the run. Programs end at their next send or receive. May be called in any state, and twice.
+
+        Workers end, too, and only the versions of their nodes stay.
+        """
         self._stopped = True
         if self._tp_manager is not None:
             self._tp_manager.close()
             self._tp_manager = None
+        self._end_workers()
 
     def __enter__(self) -> Self:
         return self
@@ -191,6 +256,8 @@ class FederatedBase:
         """Join the nodes by `graph`, or else by the federation's graph. Nodes that exist already use it from now on."""
         manager = TopologyManager(self._name)
         manager.link_nodes(self.node_ids, self._topology if graph is None else graph)
+        running = [node.id for node in self._select_nodes("train", "aggregate")]
+        manager._expect_programs(running, [node.id for node in self._select_nodes("train")], self._min_nodes)
         for node in self._nodes:
             if node.built:
                 node.handle.join(manager)
@@ -207,6 +274,10 @@ class FederatedBase:
 
     def get_resource_stats(self) -> dict[NodeId, dict[str, float]]:
         return {id: share for id, share in self.resources.items() if self[id].built}
+
+
+def _needs_worker(node: Any) -> bool:
+    return isinstance(node, VirtualNode) and node._needs_worker  # a program may have its own class of virtual nodes
 
 
 class _Schema(FederatedBase):

@@ -1,4 +1,4 @@
-"""Red's nodes: they run their own programs on threads, and send and receive at any time."""
+"""Red's nodes: they run their own programs on threads or workers, and send and receive at any time."""
 
 from __future__ import annotations
 
@@ -6,24 +6,30 @@ import logging
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Future
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from functools import partial
+from functools import cache, partial
 from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any
 
+from byzflow.actors import Backend, resolve
 from byzflow.errors import FederationError, Stopped
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.runtime import members
 from byzflow_compat.messages import SEND_TIMEOUT_S, copy_detached
+from byzflow_compat.red.ray import get_remote_options, run_in_thread
+from byzflow_compat.red.remote_handle import RemoteHandle
+from byzflow_compat.red.resources import Resources
 
 if TYPE_CHECKING:
+    from byzflow_compat.red.placement import Placement
     from byzflow_compat.red.topology_manager import TopologyManager
 
 LOG = logging.getLogger("byzflow.node")
 EndProcessException = Stopped
+IN_PROCESS_SCHEMES = (members.INLINE, "thread")
+RAY_DEMANDS = ("num_cpus", "num_gpus", "memory", "resources")
 
 
 @dataclass(frozen=True)
@@ -136,8 +142,8 @@ class FederatedNode:
     ) -> Message | None:
         """Take the oldest message, of this type and round if they are given. All others stay.
 
-        Return None if there is none; with `block`, only after `timeout` seconds. Raises Stopped if the run is over,
-        which ends `train`.
+        Return None if there is none; with `block`, only after `timeout` seconds, or if a node has died and all
+        others wait, too. Raises Stopped if the run is over, which ends `train`.
         """
         return self._get_manager().receive(self.id, type, round, timeout if block else 0.0)
 
@@ -195,6 +201,8 @@ class FederatedNode:
             pass
         finally:
             self.versions.end()
+            if end_program := getattr(self._manager, "_end_program", None):  # a manager may be of any class
+                end_program(self.id)
         return {**self.metrics, **(result if isinstance(result, Mapping) else {})}
 
     def _get_manager(self) -> TopologyManager:
@@ -203,40 +211,75 @@ class FederatedNode:
         return self._manager
 
 
-def run_in_thread(call: Callable[..., Any], *args: Any, **kwargs: Any) -> Future[Any]:
-    """Start a call on a thread that does not keep the program alive, and return its future."""
-    future: Future[Any] = Future()
-
-    def run() -> None:
-        try:
-            future.set_result(call(*args, **kwargs))
-        except BaseException as error:
-            future.set_exception(error)
-
-    threading.Thread(target=run, daemon=True).start()
-    return future
-
-
 class VirtualNode(members.VirtualNode):
-    """A node that is created by `build`, once. Its `handle` has the node's methods, each with a `remote`."""
+    """A node that is created by `build`, once. Its `handle` has the node's methods, each with a `remote`.
 
-    __slots__ = ("_building",)
+    With a `backend` such as "process:" or "ray:", the node lives on a worker of its own. If that dies, the node is
+    built again up to the `max_restarts` of its class's `remote` decorator, and `train` is called again.
+    """
+
+    __slots__ = ("_building", "_placement")
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._building = threading.Lock()
+        self._placement: Placement | None = None
 
     def build(self, bundle_idx: int | None = None, placement_group: Any = None) -> Any:
         """Create the node if needed, and return its handle.
 
-        The arguments are for Ray clusters, and unused: the node lives in this process.
+        On "ray:", the arguments may name a bundle in a placement group of your own. By default the node gets its share
+        of its federation's resources. Raises ActorError if no worker starts.
         """
         with self._building:
-            if self.handle is None:
-                node = self.template(*self.args, **self.kwargs)  # type: ignore[operator]
-                node.build()
-                self.handle = Handle(node)
+            if self.handle is not None:
+                return self.handle
+            options = get_remote_options(self.template)
+            if self._pool is not None:
+                _warn_once("pool= has no effect on Red's nodes: give each a backend, such as 'process:'")
+            if self._needs_worker:
+                recipe = (self.template, self.args, self.kwargs)
+                make_backend = partial(self._make_backend, bundle_idx, placement_group)
+                self.handle = RemoteHandle(Versions(self.id), recipe, make_backend, options)
+                return self.handle
+            for name in ("max_restarts", "max_task_retries"):
+                if options.get(name):
+                    _warn_once(f"remote: {name}={options[name]} has no effect on a thread: pass backend='process:'")
+            node = self.template(*self.args, **self.kwargs)  # type: ignore[operator]
+            node.build()
+            self.handle = Handle(node)
         return self.handle
+
+    @property
+    def _scheme(self) -> str:
+        return self._backend.partition(":")[0] if isinstance(self._backend, str) else ""
+
+    @property
+    def _needs_worker(self) -> bool:
+        return self._scheme not in IN_PROCESS_SCHEMES
+
+    @property
+    def _ray_demands(self) -> dict[str, Any]:
+        return {name: value for name, value in get_remote_options(self.template).items() if name in RAY_DEMANDS}
+
+    async def _make_backend(self, bundle_idx: int | None, placement_group: Any) -> Backend:
+        if isinstance(self._backend, Backend):
+            raise FederationError(f"node {self.id} starts its own workers: pass backend= a URL, or a function")
+        options = self._ray_demands if self._scheme == "ray" else {}
+        if self._scheme == "ray" and not isinstance(placement_group, Resources | None):
+            bundle = -1 if bundle_idx is None else bundle_idx
+            options = {"num_cpus": 0, **options, "placement_group": placement_group, "bundle": bundle}
+        elif self._placement is not None:
+            options = await self._placement.reserve(self.id)
+        backend = resolve(self._backend, **options)
+        if not backend.trusted:
+            raise FederationError(f"backend {self._backend!r} accepts no code, so no node: use 'process:' or 'ray:'")
+        return backend
+
+
+@cache  # and not for each node
+def _warn_once(message: str) -> None:
+    logging.getLogger("byzflow").warning("%s", message)
 
 
 class Handle:

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import queue
-from collections.abc import Sequence
+import threading
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from logging import getLogger
+from contextlib import suppress
 from typing import Any
+from weakref import WeakKeyDictionary
+
+_options_by_class: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()
 
 
 def get(futures: Any, timeout: float | None = None) -> Any:
@@ -26,11 +30,38 @@ def init(*args: Any, **kwargs: Any) -> None:
 
 
 def remote(*args: Any, **options: Any) -> Any:
-    """Return the decorated class unchanged. Restarts are settings of `byzflow.federation.Supervision`."""
-    if ignored := [f"{name}={options[name]}" for name in ("max_restarts", "max_task_retries") if options.get(name)]:
-        advice = "for restarts, use byzflow.Federation(supervision=Supervision(max_restarts=...))"
-        getLogger("byzflow").warning("remote: %s has no effect: %s", " and ".join(ignored), advice)
-    return args[0] if args else lambda decorated: decorated
+    """Return the decorated class unchanged. Its nodes on workers get the options, such as `max_restarts`."""
+
+    def record_options(decorated: Any) -> Any:
+        if options:
+            _options_by_class[decorated] = options
+        return decorated
+
+    return record_options(args[0]) if args else record_options
+
+
+def get_remote_options(template: Any) -> dict[str, Any]:
+    """Return the options of `remote` for a class and its base classes."""
+    options: dict[str, Any] = {}
+    for base in reversed(getattr(template, "__mro__", [template])):
+        with suppress(TypeError):  # a template that has no weak reference has no options
+            options |= _options_by_class.get(base, {})
+    return options
+
+
+def run_in_thread(call: Callable[..., Any], *args: Any, **kwargs: Any) -> Future[Any]:
+    """Start a call on a thread that does not keep the program alive, and return its future."""
+    future: Future[Any] = Future()
+    future.set_running_or_notify_cancel()  # a thread cannot be cancelled
+
+    def run() -> None:
+        try:
+            future.set_result(call(*args, **kwargs))
+        except BaseException as error:
+            future.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    return future
 
 
 class Queue(queue.Queue[Any]):

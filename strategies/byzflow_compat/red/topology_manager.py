@@ -5,13 +5,24 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from concurrent.futures import CancelledError
+from contextlib import suppress
 from dataclasses import asdict
+from functools import partial
+from logging import getLogger
 from typing import Any, TypeVar
 
 import networkx as nx
 
 from byzflow.actors import mailbox
-from byzflow.errors import ArgumentError, FederationError, GraphError, MessageTimeout, Stopped
+from byzflow.errors import (
+    ArgumentError,
+    FederationError,
+    GraphError,
+    MessageTimeout,
+    NotANeighbour,
+    Stopped,
+    WorkerDied,
+)
 from byzflow.federation.network.local import LocalNetwork
 from byzflow.federation.network.messages import SUPERVISOR, NodeId
 from byzflow.graph.session import ExecutionSession
@@ -19,9 +30,13 @@ from byzflow.topology.repair import remove_node
 from byzflow.topology.topology import Source, Topology, topology
 from byzflow_compat.messages import SEND_TIMEOUT_S, make_node_context
 from byzflow_compat.red.nodes import Message
+from byzflow_compat.red.waits import Waits
 
 T = TypeVar("T")
 STOP = "STOP"
+NODE_FAILURE = "NODE_FAILURE"
+MIN_GRAPH_NODES = 2
+log = getLogger("byzflow")
 
 
 class TopologyManager:
@@ -41,6 +56,11 @@ class TopologyManager:
         """Number of messages by sender."""
         self._network: LocalNetwork | None = None
         self._loop = ExecutionSession()
+        self._waits = Waits()
+        self._is_closed = False
+        self._lost: set[NodeId] = set()
+        self._trainers: set[NodeId] = set()
+        self._min_nodes: int | None = None
 
     @property
     def network(self) -> LocalNetwork:
@@ -82,7 +102,7 @@ class TopologyManager:
 
     def get_neighbors(self, node_id: NodeId) -> list[NodeId]:
         """Return the nodes to which a node may send. Raises SpecError for an unknown node."""
-        return list(self.network.graph(None).neighbours(node_id))
+        return [node for node in self.network.graph(None).neighbours(node_id) if node not in self._lost]
 
     def update_topology(self, graph: Source) -> None:
         """Use another graph of the same nodes, from the next message on. Messages in mailboxes stay there."""
@@ -92,7 +112,7 @@ class TopologyManager:
     def handle_node_failure(self, node_id: NodeId) -> None:
         """Remove a node, join its neighbours if the graph would break, and send the others a message NODE_FAILURE."""
         self._call_on_loop(setattr, self.network, "topology", remove_node(self.network.graph(None), node_id))
-        self.supervise("NODE_FAILURE", {"failed_node": node_id})
+        self.supervise(NODE_FAILURE, {"failed_node": node_id})
 
     def publish(
         self, msg: Message, ids: NodeId | Sequence[NodeId] | None = None, timeout: float = SEND_TIMEOUT_S
@@ -101,9 +121,26 @@ class TopologyManager:
 
         See `FederatedNode.send`.
         """
-        to = self.get_neighbors(msg.sender_id) if ids is None else [ids] if isinstance(ids, str | int) else [*ids]
-        self._run_on_loop(make_node_context(msg.sender_id, None, self.network).post(to, msg.header, msg, timeout))
-        self.sent[msg.sender_id] += len(to)
+        receivers = None if ids is None else [ids] if isinstance(ids, str | int) else [*ids]
+        count = self._run_on_loop(self._post(msg, receivers, timeout))
+        self.sent[msg.sender_id] += count
+
+    async def _post(self, msg: Message, ids: Sequence[NodeId] | None, timeout: float) -> int:
+        """Return the number of receivers. If a node is lost during the wait for room, they are chosen again."""
+        sender = make_node_context(msg.sender_id, None, self.network)
+        while True:
+            lost_before = len(self._lost)
+            to = self.get_neighbors(msg.sender_id) if ids is None else [id for id in ids if id not in self._lost]
+            if self._waits.has_seen_death:  # a restarted node may go on for longer than its neighbours
+                finished = self._trainers - self._waits.running
+                to = [id for id in to if id not in finished or not self.network.mailbox(id).fault(msg.sender_id)]
+            try:
+                await sender.post(to, msg.header, msg, timeout)
+            except NotANeighbour:
+                if len(self._lost) == lost_before:
+                    raise
+            else:
+                return len(to)
 
     def broadcast(self, msg: Message) -> None:
         """Send a message of the federation to all nodes."""
@@ -127,10 +164,10 @@ class TopologyManager:
         self, node_id: NodeId, header: str | None = None, round: int | None = None, timeout: float | None = None
     ) -> Message | None:
         """Take a node's oldest message, of this header and round if they are given. Return None after `timeout`."""
-        node = make_node_context(node_id, None, self.network)
+        take = partial(make_node_context(node_id, None, self.network).take, header, timeout)
         try:
-            received = self._run_on_loop(node.take(header, timeout, lambda queued: round in (None, queued.value.round)))
-        except MessageTimeout:
+            received = self._run_on_loop(self._waits.wait_for_message(node_id, round, timeout is None, take))
+        except (MessageTimeout, TimeoutError):
             return None
         message: Message = received.value
         return message
@@ -146,11 +183,51 @@ class TopologyManager:
 
     def close(self) -> None:
         """End all waiting calls and the event loop. May be called twice."""
+        self._is_closed = True
         try:
             self.supervise(STOP, None)
         except Stopped:
             return
         self._loop.close()
+
+    def _expect_programs(self, running: Iterable[NodeId], trainers: Iterable[NodeId], min_nodes: int | None) -> None:
+        self._waits.running = set(running)
+        self._trainers = set(trainers)
+        self._min_nodes = min_nodes
+
+    def _end_program(self, node_id: NodeId) -> None:
+        with suppress(Stopped):
+            self._call_on_loop(self._waits.end_program, node_id)
+
+    def _record_death(self, node_id: NodeId) -> None:
+        with suppress(Stopped):
+            self._call_on_loop(self._waits.end_waits_of, node_id)
+
+    def _continue_without(self, node_id: NodeId, death: WorkerDied) -> None:
+        """Remove a node that stays dead. Raises WorkerDied if the run cannot go on without it."""
+        if node_id not in self._trainers:  # such as a server
+            raise death
+        if self._min_nodes is None:
+            raise WorkerDied(f"{death}; set min_nodes to go on without it")
+        with suppress(Stopped):
+            self._run_on_loop(self._remove_lost_node(node_id))
+        alive = len(self._trainers - self._lost)
+        if alive < self._min_nodes:
+            raise WorkerDied(f"{death}; {alive} nodes are left to train, and min_nodes is {self._min_nodes}")
+        log.warning("%s; %d nodes go on", death, alive)
+        self._end_program(node_id)
+
+    async def _remove_lost_node(self, node_id: NodeId) -> None:
+        graph = self.network.graph(None)
+        self._lost.add(node_id)
+        if node_id in graph.nodes:  # else the program has removed it
+            self._waits.neighbours_of_lost.update(graph.neighbours(node_id))
+            if len(graph) > MIN_GRAPH_NODES:
+                self.network.topology = remove_node(graph, node_id)
+            self.network.supervise(NODE_FAILURE, Message(NODE_FAILURE, SUPERVISOR, {"failed_node": node_id}))
+        unread = self.network.mailbox(node_id)
+        while len(unread):  # senders may wait for room there
+            await unread.take()
 
     def _run_on_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
         try:
