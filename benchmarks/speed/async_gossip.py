@@ -179,7 +179,9 @@ def main() -> None:
         if arguments.json:
             print(json.dumps({"case": name} | result), flush=True)
         else:
-            cells = (f"{key} {value:.3g}" if isinstance(value, float) else f"{key} {value}" for key, value in result.items())
+            cells = (
+                f"{key} {value:.3g}" if isinstance(value, float) else f"{key} {value}" for key, value in result.items()
+            )
             print(f"{name}: {', '.join(cells)}", flush=True)
 
 

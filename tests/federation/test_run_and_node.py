@@ -83,6 +83,7 @@ WARNED: list[Keys] = [
 GRAPHS: list[Keys] = [
     *WARNED,
     GRAPH | {"federation.program": f"{__name__}:step_last"},
+    GRAPH | {"federation.checkpoint": "saved", "federation.resume": True},
     GRAPH | {"model.own_start": True, "model.name": "mlp"},
 ]
 CASES = [*BOTH, *(GRAPH | keys for keys in BOTH), *STAR, *GRAPHS]
@@ -99,10 +100,14 @@ ONE_PROCESS = "simulates a network; nodes in processes have a real one"
 REFUSED: Mapping[str, tuple[Keys, str]] = {
     "federation.topology": ({"federation.topology": "cluster"}, "one owner of all nodes forms the clusters"),
     "federation.ledger": ({"federation.ledger": "kept"}, "a ledger needs each round, and a peer that catches up skips"),
-    "federation.checkpoint": (GRAPH | {"federation.checkpoint": "saved"}, "peers catch up from their neighbours"),
+    "federation.keep_checkpoints": (
+        GRAPH | {"federation.checkpoint": "saved", "federation.keep_checkpoints": True},
+        "only a server rolls back",
+    ),
+    "federation.deadline": (GRAPH | {"federation.staleness": 1}, "asynchronous peers wait for nobody"),
     "federation.lockstep": ({"federation.lockstep": True}, "joins the steps of nodes in one process"),
     **{f"federation.{name}": ({f"federation.{name}": 0.5}, ONE_PROCESS) for name in SIMULATED},
-    "federation.staleness": ({"federation.staleness": 1}, ONE_PROCESS),
+    "federation.staleness": ({"federation.staleness": 1}, "a server waits for each round"),
     "federation.min_nodes": ({"federation.min_nodes": 2}, "a lost node may return, so the quorum decides"),
     "nodes.backend": ({"nodes.backend": "thread:"}, "each node is a process already"),
     "attack.knowledge": (ATTACKED | {"attack.knowledge": "omniscient"}, "no process sees the others' vectors"),

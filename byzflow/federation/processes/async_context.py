@@ -7,22 +7,25 @@ finished during its step. f attackers cannot move that measure beyond the fastes
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, replace
 from typing import Any
 
 from torch import Tensor
 
+from byzflow.aggregation import exclusion
 from byzflow.aggregation.participation import resolve_aggregator
-from byzflow.engine.screening import EVIDENCE, keeps_evidence
+from byzflow.engine.screening import keeps_evidence
 from byzflow.federation.network.latest import LatestInbox
 from byzflow.federation.network.local import MAX_ROUNDS_AHEAD
 from byzflow.federation.network.messages import Heard, NodeId
 from byzflow.federation.processes.node_process import CatchUpContext
-from byzflow.federation.rounds.aggregation import NodeAggregator, is_valid_vector
+from byzflow.federation.rounds.aggregation import NodeAggregator, Outcome, is_valid_vector
+from byzflow.federation.rounds.node_context import NodeEvent
 
 MAX_STEP_FACTOR = 3.0  # of a slow peer's step; its gradient is from an old model, and may be very old
+MIN_COMPARED_NEIGHBOURS = 3  # `screened_gossip` judges no direction with fewer
 
 
 @dataclass
@@ -46,16 +49,16 @@ class AsyncContext(CatchUpContext):
     """Awaited after the last round; returns whether that round runs once more."""
     is_rejoining: Callable[[], bool]
     """Returns whether too few neighbours are connected so far to catch up with them."""
-    mixing_weights: dict[NodeId, float]
-    """The weights that plain gossip would give to the models of this round."""
+    usual_weights: dict[NodeId, float]
+    """The weights that honest models of their ages would have in this round."""
 
     def start_at(self, round: int) -> None:
-        self.mixing_weights = {}
+        self.usual_weights = {}
+        self._weightless: list[NodeId] = []
         self._model_round = round  # the progress of the run that this node's model reflects
         self._caught_up_model: Tensor | None = None  # in this round
         self._lent_model: Any = None  # which the program has read in this round
         self._step: _Step | None = None
-        self._starts_at_arrival: dict[NodeId, Tensor | None] = {}
 
     async def turn(self) -> int | None:
         last_round = self.barrier.allowed - 1
@@ -120,9 +123,7 @@ class AsyncContext(CatchUpContext):
         self._model_round = progress
         models = self.inbox.peek("half", ahead).values
         if models and is_valid_vector(own, None):
-            median = NodeAggregator(resolve_aggregator("median", f), f, "own", audit=False)
-            missing = tuple(node for node in senders if node not in models)
-            self._caught_up_model = median.aggregate(Heard(models, missing), (self.id, own)).value
+            self._caught_up_model = _compute_median(models.values(), own, f)
             await self.adopt(self._caught_up_model, self.round)
         return skipped_rounds
 
@@ -142,57 +143,94 @@ class AsyncContext(CatchUpContext):
             own = self._caught_up_model
         elif self._step is not None and self._step.sent is not None and own is self._step.returned:
             own = self._step.sent
+        self.usual_weights = dict(self._compute_mixing_weights(t, heard))
         usual = self.aggregator
         if usual is None or not keeps_evidence(usual.operator) or self.participant.byzantine:
-            return await super().aggregate(t, self._limit_ages(t, heard), own, stage)
-        start = self._round_start[1] if self._round_start[0] == t else await self._read_model()
-        earlier = self._starts_at_arrival
-        self._starts_at_arrival = {node: earlier.get(node) if node in heard.ages else start for node in heard.values}
-        if self._caught_up_model is None:  # else this node's own model is too new to judge others by it
-            if not heard.ages:
-                return await super().aggregate(t, self._limit_ages(t, heard), own, stage)
-            await self._judge_new_models(usual, t, heard, own, start)
-        without_memory = copy(usual)
-        without_memory.state = {}
-        heard = self._limit_ages(t, self._drop_excluded(heard))
-        return await self._aggregate_with(without_memory, t, heard, own, stage)
+            return await super().aggregate(t, heard, own, stage)
+        if self._caught_up_model is not None:
+            await self._judge_from_old_model(usual, t, heard)
+            outcome = await self._mix(_forget_state(usual), t, self._drop_excluded(heard), own)
+        else:
+            outcome = await self._mix(usual, t, self._select_comparable(usual, heard), own)
+            outcome = await self._mix_stale_models(usual, t, self._drop_excluded(heard), outcome)
+        self.tell(NodeEvent(self.id, t, replace(outcome, missing=heard.failed), heard=heard, stage=stage))
+        return outcome.value
 
-    async def _judge_new_models(self, aggregator: NodeAggregator, t: int, heard: Heard, own: Any, start: Any) -> None:
-        """Update the evidence on the senders of new models. Each model is judged once.
+    def _select_comparable(self, aggregator: NodeAggregator, heard: Heard, keeps_suspects: bool = False) -> Heard:
+        """Return the new models. A stale one points backwards, as an attack does, and would loosen the clipping."""
+        nodes = [node for node in heard.values if node not in heard.ages]
+        suspects: Collection[NodeId] = exclusion.list_excluded(aggregator.state, nodes, suspects_only=True)
+        if keeps_suspects:
+            nodes = [node for node in nodes if node not in suspects]
+        elif len(nodes) < MIN_COMPARED_NEIGHBOURS:  # such a round would clear a suspect, whatever its direction
+            opposed = exclusion.list_disagreeing(aggregator.state, suspects)
+            nodes = [node for node in nodes if node not in opposed]
+        others = [node for node in heard.values if node not in nodes]
+        return Heard({node: heard.values[node] for node in nodes}, (*heard.missing, *others))
 
-        A stale model points backwards from here. So it serves for comparison with the direction that it had at arrival.
-        """
-        values = dict(heard.values)
-        for node in heard.ages:
-            earlier_start = self._starts_at_arrival[node]
-            if is_valid_vector(start, None) and earlier_start is not None:
-                values[node] = values[node].to(start) + (start - earlier_start)
-        before = aggregator.state.get(EVIDENCE, {})
+    async def _judge_from_old_model(self, aggregator: NodeAggregator, t: int, heard: Heard) -> None:
+        """Update the evidence as seen from before the catch-up. From their own median, honest models point apart."""
+        if self._step is None or not self._step.skipped_rounds:
+            return
+        round_start = self._round_start
+        self._round_start = t, self._step.start
+        await self._mix(aggregator, t, self._select_comparable(aggregator, heard, keeps_suspects=True), self._step.end)
+        self._round_start = round_start
+
+    async def _mix_stale_models(self, aggregator: NodeAggregator, t: int, heard: Heard, first: Outcome) -> Outcome:
+        """Return the outcome of the new models, mixed with the stale ones. The new ones only set the clipping here."""
+        stale = [node for node in heard.values if node in heard.ages]
+        if not stale or first.value is None:
+            return first
+        self._weightless = [node for node in heard.values if node not in stale]
+        second = await self._mix(_forget_state(aggregator), t, heard, first.value)
+        self._weightless = []
+        if second.value is None:
+            return first
+        weights = {node: weight * second.weights.get(self.id, 1.0) for node, weight in first.weights.items()}
+        stale_weights = {node: second.weights[node] for node in stale if node in second.weights}
+        self.usual_weights |= stale_weights  # being clipped is usual for them
+        rejected = {**first.rejected, **second.rejected}
+        return replace(second, weights=weights | stale_weights, rejected=rejected, votes=0)
+
+    async def _mix(self, aggregator: NodeAggregator, t: int, heard: Heard, own: Any) -> Outcome:
+        """Return the outcome of an aggregation, without reporting it."""
+        events: list[NodeEvent] = []
         tell = self.tell
-        self.tell = lambda event: None
+        self.tell = events.append
         try:
-            await super().aggregate(t, Heard(values, heard.missing), own)
+            await self._aggregate_with(aggregator, t, heard, own, stage="")
         finally:
             self.tell = tell
-        after = aggregator.state.get(EVIDENCE, {})
-        for node in heard.ages:
-            if node in before:
-                after[node] = before[node]
-            else:
-                after.pop(node, None)
+        assert events[-1].outcome is not None
+        return events[-1].outcome
 
-    def _limit_ages(self, t: int, heard: Heard) -> Heard:
-        """Return the models with the ages by which their weights fall: a weight is divided by 1 + age.
+    def _compute_mixing_weights(self, t: int, heard: Heard) -> Mapping[NodeId, float]:
+        """Divide each weight by 1 + age, but by the number of stale models at most.
 
-        Stale models slow a node down, but they carry the data of slow peers. So together they keep at least the weight
-        of one neighbour.
+        They slow a node down, but carry the data of slow peers. So together they keep the weight of one neighbour.
         """
-        stale = [node for node in heard.ages if node in heard.values]
-        ages = {node: min(heard.ages[node], len(stale) - 1) for node in stale}
-        weights = self.run.mixing(t).around(self.id)
-        self.mixing_weights = {node: weight / (1 + ages.get(node, 0)) for node, weight in weights.items()}
-        return replace(heard, ages=ages)
+        weights = dict(self.run.mixing(t).around(self.id))
+        stale = [node for node in heard.ages if node in heard.values and node in weights]
+        for node in stale:
+            weights[node] /= min(1 + heard.ages[node], len(stale))
+        return weights | dict.fromkeys(self._weightless, 0.0)
 
     def _list_bridges(self, heard: Heard) -> Collection[NodeId]:
         """Treat stale models as bridges, which are clipped, but lose no weight for their distance."""
         return {*super()._list_bridges(heard), *heard.ages}
+
+
+def _forget_state(aggregator: NodeAggregator) -> NodeAggregator:
+    """Return a copy without evidence, which only clips: one round never excludes."""
+    fresh = copy(aggregator)
+    fresh.state = {}
+    return fresh
+
+
+def _compute_median(models: Iterable[Any], own: Tensor, f: int) -> Tensor:
+    """Return the median of the finite models. Copies of `own` fill them up to 2f + 1, so that honest ones bound it."""
+    rows = [model.to(own) for model in models if is_valid_vector(model, own)]
+    rows += [own] * (2 * f + 1 - len(rows))
+    median: Tensor = resolve_aggregator("median", f)(rows)
+    return median

@@ -140,7 +140,7 @@ class Peer(Follower):
             suspects, unusual = exclusion.judge_neighbours(self._aggregator.state, senders)
             report = replace(report, suspects=suspects, unusual=unusual)
         if isinstance(self._context, AsyncContext) and "weights" in self.deployment.operator.accepts:
-            report = replace(report, sizes=self._context.mixing_weights)  # so that being slow is no low share
+            report = replace(report, sizes=self._context.usual_weights)  # so that being slow is no low share
         return report
 
     def _keep_latest_vector(self, message: Message) -> None:

@@ -286,11 +286,9 @@ class NodeContext:
             has_layers = has_method(self.participant.node, "describe_layers")
             aggregator.layers = (await self._call_node("describe_layers") if has_layers else None) or self.run.layers
         own_row = None if own is None else (self.id, own)
-        weights = self.run.mixing(t).around(self.id) if self.run.centre is None else None
+        weights = self._compute_mixing_weights(t, heard) if self.run.centre is None else None
         if weights is not None and keeps_evidence(aggregator.operator):
             aggregator.bridges = self._list_bridges(heard)
-        if weights is not None and heard.ages:
-            weights = {node: weight / (1 + heard.ages.get(node, 0)) for node, weight in weights.items()}
         losses = await self._compute_losses(heard, own) if "losses" in aggregator.operator.accepts else None
         needs_server = self.run.server_trains or aggregator.operator.needs_server_update
         server = await self.train(t) if needs_server else None
@@ -362,6 +360,12 @@ class NodeContext:
     def now(self) -> float:
         """Return the time on the runtime's clock, in seconds."""
         return asyncio.get_running_loop().time()
+
+    def _compute_mixing_weights(self, t: int, heard: Heard) -> Mapping[NodeId, float]:
+        weights = self.run.mixing(t).around(self.id)
+        if not heard.ages:
+            return weights
+        return {node: weight / (1 + heard.ages.get(node, 0)) for node, weight in weights.items()}
 
     def _list_bridges(self, heard: Heard) -> Collection[NodeId]:
         return self.run.find_bridges().get(self.id, ())

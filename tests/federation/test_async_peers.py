@@ -1,0 +1,164 @@
+"""Peers with `staleness`, which wait for no neighbour."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from byzflow.actors.mailbox import Message
+from byzflow.errors import ActorError
+from byzflow.federation.network.latest import LatestInbox
+from byzflow.federation.network.tcp import _Connection
+from byzflow.transport.link import Frame
+from byzflow.verdicts.files import make_verdict
+from tests.federation.paced_peers import PacedPeers, make_file, start_paced
+from tests.federation.remote_runs import ENVIRONMENT, ROOT, eventually, setup
+from tests.ports import free_port
+from tests.preloaded import preloaded_python
+
+DIGITS = {"data": {"name": "digits"}, "training": {"lr": 0.5, "batch_size": 32}}
+
+
+def list_findings(paced: PacedPeers, ids: range, kinds: tuple[str, ...] = ("suspect", "low share")) -> set[str]:
+    findings = [finding for id in ids for finding in make_verdict(paced.peers[id].history).findings]
+    return {finding.participant for finding in findings if finding.kind in kinds}
+
+
+def test_a_model_ages_with_the_rounds_of_its_receiver_whatever_its_sender_claims() -> None:
+    inbox = LatestInbox(staleness=2)
+    for value in range(100):
+        inbox.put(Message("half", value, "flood", 10**9))
+    inbox.put(Message("half", -1, "modest", 0))
+    heard = [inbox.collect("half", ["flood", "modest"]) for _ in range(4)]
+    assert [each.values for each in heard] == [{"flood": 99, "modest": -1}] * 3 + [{}]
+    assert (
+        [each.ages.get("flood") for each in heard] == [each.ages.get("modest") for each in heard] == [None, 1, 2, None]
+    )
+    assert heard[-1].failed == ("flood", "modest")
+    assert not all(inbox.put(Message(f"type {k}", 0, "flood", 0)) for k in range(100))
+
+
+def test_a_newer_model_replaces_an_unsent_one() -> None:
+    class StuckLink:
+        open = True
+
+        def __init__(self) -> None:
+            self.sent: list[int] = []
+            self.reads = asyncio.Event()
+
+        async def send(self, frame: Frame) -> None:
+            self.sent.append(frame.number)
+            await self.reads.wait()
+
+    async def main() -> list[int]:
+        link: Any = StuckLink()
+        connection = _Connection(link)
+        sending = asyncio.create_task(connection.send_queued())
+        for number in range(100):
+            connection.enqueue(Frame("message", number, torch.zeros(1000)), "half")
+            await eventually(lambda: link.sent)
+            assert connection.queued_bytes < 3 * 4000
+        link.reads.set()
+        await connection.outbox.join()
+        sending.cancel()
+        return link.sent
+
+    assert asyncio.run(main()) == [0, 99]
+
+
+def test_the_file_of_a_simulation_is_deployed_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    asynchronous = setup(make_file(federation={"latency": 0.5}))
+    assert "federation.latency" in caplog.text
+    assert not asynchronous.run.rounds.simulated
+    synchronous = setup(make_file(federation={"staleness": 0}))
+    with pytest.raises(ActorError, match=r"federation\.staleness"):
+        asynchronous.contract.check_registration(synchronous.contract.make_registration(1))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("topology", "aggregator"), [("full", "auto"), ("full", "bridge"), ("random_regular_each:2", "gossip")]
+)
+def test_three_go_on_without_two_which_then_catch_up_and_all_end(topology: str, aggregator: str) -> None:
+    aggregation = {"aggregator": aggregator, "f": int(aggregator != "gossip")}
+
+    async def main() -> None:
+        async with start_paced(make_file(45, federation={"topology": topology}, aggregation=aggregation)) as paced:
+            await paced.run_at([1, 1, 1], 25)
+            assert [len(peer.history) for peer in paced.peers.values()] == [25, 25, 25, 0, 0]
+            assert {3, 4} <= {node for report in paced.peers[0].history[12:] for node in report.missing}
+            await paced.run_at([1] * 5, 6)
+            models = [node.get_parameters() for node in paced.nodes.values()]
+            assert (models[4] - models[0]).norm() < 0.3 * models[0].norm()
+            assert paced.peers[4].history[-1].round > 25
+            assert not list_findings(paced, range(5), ("suspect",))
+            assert not any(peer.network.traffic.refused for peer in paced.peers.values())
+            paced.release()
+            outcomes = await asyncio.gather(*paced.runs.values())
+            assert [peer.history[-1].round for peer in paced.peers.values()] == [44] * 5
+            assert min(outcome.metrics["accuracy"] for outcome in outcomes) > 0.8
+
+    asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_the_classes_of_a_slow_peer_are_learned_and_it_is_not_suspect() -> None:
+    data = {"name": "digits", "partition": "label_skew", "per_node": 2}
+
+    async def main() -> None:
+        async with start_paced(make_file(**DIGITS | {"data": data})) as paced:
+            await paced.run_at([1, 1, 1, 1, 10], 100)
+            metrics = paced.nodes[0].evaluate()
+            classes = paced.nodes[4].learner.batches.y.unique().tolist()
+            assert sum(metrics[f"recall/{label}"] for label in classes) / 2 > 0.5
+            assert not list_findings(paced, range(5))
+
+    asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_the_fastest_peer_attacks_and_is_the_only_suspect() -> None:
+    async def main() -> None:
+        async with start_paced(make_file(byzantine=1, attack={"name": "sign_flip"}, **DIGITS)) as paced:
+            await paced.run_at([2, 2, 20, 20, 1], 100)
+            assert list_findings(paced, range(4)) == {"node 4"}
+            assert min(paced.nodes[id].evaluate()["accuracy"] for id in range(4)) > 0.8
+
+    asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_one_fast_peer_moves_no_round_and_stays_until_the_others_end() -> None:
+    async def main() -> None:
+        async with start_paced(make_file(8)) as paced:
+            await paced.run_at([1], 7)
+            paced.open_gate(0)
+            await eventually(lambda: paced.peers[1]._inbox.claimed_rounds[0] == 7)
+            await paced.step(1, 2)
+            await eventually(lambda: paced.is_in_step(0))  # it repeats its last round
+            assert [report.round for report in paced.peers[1].history] == [0]
+            paced.release()
+            await asyncio.gather(*paced.runs.values())
+            assert [report.round for report in paced.peers[0].history] == list(range(8))
+
+    asyncio.run(main())
+
+
+@pytest.mark.weekly
+@pytest.mark.slow
+def test_the_example_of_five_peers(tmp_path: Path) -> None:
+    ports = [word for id in range(5) for word in ("--set", f"nodes.addresses.{id}.port={free_port()}")]
+    environment = ENVIRONMENT | {"TMPDIR": str(tmp_path)}
+    environment["PATH"] = f"{Path(preloaded_python()).parent}:{environment['PATH']}"
+    command = [ROOT / "examples" / "peers" / "start.sh", *ports, "--set", "federation.patience=300"]
+    output = subprocess.run(command, env=environment, check=True, capture_output=True, text=True).stdout
+    accuracies = re.findall(r"done after 200 rounds, accuracy ([\d.]+)", output)
+    assert len(accuracies) == 4
+    assert min(map(float, accuracies)) > 0.85
+    assert len(list(tmp_path.glob("*/saved/node-*/federation.safetensors"))) == 5
