@@ -1,6 +1,6 @@
 """Five `byzflow node` processes over TLS, of which some are slow: synchronous against asynchronous gossip.
 
-    python -m benchmarks.speed.async_gossip [CASE ...] [--step 0.1] [--seed 0] [--json]
+    python -m benchmarks.speed.async_gossip [CASE ...] [--step 0.2] [--seed 0] [--json]
 
 A step waits instead of computing, so the peers need few cores. It takes `--step` seconds, and ten times as long at a
 slow peer. Times count from the first round. The accuracy is the mean over the honest peers' own models.
@@ -38,7 +38,7 @@ TWO_CLASSES_EACH = {"data": {"partition": "label_skew", "per_node": 2}}
 @dataclass(frozen=True)
 class Case:
     step_factors: tuple[float, ...]
-    rounds: int = 300
+    rounds: int = 250
     staleness: int = 10
     attack: str = ""
     """Of the last peer."""
@@ -46,9 +46,9 @@ class Case:
 
 
 CASES = {
-    "sync": Case(THREE_SLOW, rounds=50, staleness=0),
+    "sync": Case(THREE_SLOW, rounds=35, staleness=0),
     "async": Case(THREE_SLOW),
-    "sync_non_iid": Case(THREE_SLOW, rounds=50, staleness=0, settings=TWO_CLASSES_EACH),
+    "sync_non_iid": Case(THREE_SLOW, rounds=35, staleness=0, settings=TWO_CLASSES_EACH),
     "async_non_iid": Case(THREE_SLOW, settings=TWO_CLASSES_EACH),
     "async_non_iid_one_slow": Case((1, 1, 1, 1, 10), settings=TWO_CLASSES_EACH),
     "no_attack": Case((1, 1, 10, 10, 0.5)),
@@ -164,7 +164,7 @@ def measure_case(case: Case, step_s: float, seed: int) -> dict[str, Any]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("cases", nargs="*", default=list(CASES), help=", ".join(CASES))
-    parser.add_argument("--step", type=float, default=0.1)
+    parser.add_argument("--step", type=float, default=0.2)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--json", action="store_true")
     arguments = parser.parse_args()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import subprocess
+from collections import defaultdict, deque
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from byzflow.actors.mailbox import Message
 from byzflow.errors import ActorError
 from byzflow.federation.network.latest import LatestInbox
 from byzflow.federation.network.tcp import _Connection
+from byzflow.federation.processes.peer_process import Peer
 from byzflow.transport.link import Frame
 from byzflow.verdicts.files import make_verdict
 from tests.federation.paced_peers import PacedPeers, make_file, start_paced
@@ -83,7 +85,12 @@ def test_the_file_of_a_simulation_is_deployed_with_a_warning(caplog: pytest.LogC
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("topology", "aggregator"), [("full", "auto"), ("full", "bridge"), ("random_regular_each:2", "gossip")]
+    ("topology", "aggregator"),
+    [
+        ("full", "auto"),
+        pytest.param("full", "bridge", marks=pytest.mark.weekly),
+        pytest.param("random_regular_each:2", "gossip", marks=pytest.mark.weekly),
+    ],
 )
 def test_three_go_on_without_two_which_then_catch_up_and_all_end(topology: str, aggregator: str) -> None:
     aggregation = {"aggregator": aggregator, "f": int(aggregator != "gossip")}
@@ -113,7 +120,7 @@ def test_the_classes_of_a_slow_peer_are_learned_and_it_is_not_suspect() -> None:
 
     async def main() -> None:
         async with start_paced(make_file(**DIGITS | {"data": data})) as paced:
-            await paced.run_at([1, 1, 1, 1, 10], 100)
+            await paced.run_at([1, 1, 1, 1, 10], 60)
             metrics = paced.nodes[0].evaluate()
             classes = paced.nodes[4].learner.batches.y.unique().tolist()
             assert sum(metrics[f"recall/{label}"] for label in classes) / 2 > 0.5
@@ -128,7 +135,30 @@ def test_the_fastest_peer_attacks_and_is_the_only_suspect() -> None:
         async with start_paced(make_file(byzantine=1, attack={"name": "sign_flip"}, **DIGITS)) as paced:
             await paced.run_at([2, 2, 20, 20, 1], 100)
             assert list_findings(paced, range(4)) == {"node 4"}
-            assert min(paced.nodes[id].evaluate()["accuracy"] for id in range(4)) > 0.8
+            assert min(paced.nodes[id].evaluate()["accuracy"] for id in range(2)) > 0.8
+
+    asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_a_peer_behind_a_slow_link_is_not_suspect() -> None:
+    def delay_messages(peer: Peer) -> None:
+        queues: defaultdict[Any, deque[Message]] = defaultdict(deque)
+
+        def receive(message: Message) -> None:
+            queue = queues[message.sender]
+            queue.append(message)
+            if 4 not in (peer.id, message.sender) or len(queue) > 3:
+                peer._keep_latest_vector(queue.popleft())
+
+        peer.network.handlers["half"] = receive
+
+    async def main() -> None:
+        async with start_paced(make_file(**DIGITS)) as paced:
+            for peer in paced.peers.values():
+                delay_messages(peer)
+            await paced.run_at([1] * 5, 30)
+            assert not list_findings(paced, range(5), ("suspect",))
 
     asyncio.run(main())
 

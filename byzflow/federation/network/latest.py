@@ -25,7 +25,7 @@ class LatestInbox:
     """
 
     def __init__(self, staleness: int) -> None:
-        self._staleness = staleness
+        self.staleness = staleness
         self._entries: dict[NodeId, dict[str, _Entry]] = {}
         self._collections: Counter[str] = Counter()
         self.claimed_rounds: dict[NodeId, int] = {}
@@ -52,13 +52,13 @@ class LatestInbox:
             if entry is None or entry.value is None:
                 continue
             age = self._collections[type] - entry.arrival
-            if age > self._staleness:
+            if age > self.staleness:
                 continue
             values[sender] = entry.value
             if age:
                 ages[sender] = age
         missing = tuple(sender for sender in senders if sender not in values)
-        is_early = self._collections[type] <= self._staleness  # a first message may be as late as any other
+        is_early = self._collections[type] <= self.staleness  # a first message may be as late as any other
         awaited = frozenset(sender for sender in missing if is_early and sender not in self.claimed_rounds)
         return Heard(values, missing, ages=ages, lost=awaited)
 
@@ -69,6 +69,6 @@ class LatestInbox:
         self.new_senders.clear()
         for entries in self._entries.values():
             entry = entries.get(type)
-            if entry is not None and self._collections[type] - entry.arrival > self._staleness:
+            if entry is not None and self._collections[type] - entry.arrival > self.staleness:
                 del entries[type]
         return heard

@@ -16,13 +16,14 @@ from torch import Tensor
 
 from byzflow.aggregation import exclusion
 from byzflow.aggregation.participation import resolve_aggregator
-from byzflow.engine.screening import keeps_evidence
+from byzflow.engine.screening import EVIDENCE, keeps_evidence
 from byzflow.federation.network.latest import LatestInbox
 from byzflow.federation.network.local import MAX_ROUNDS_AHEAD
 from byzflow.federation.network.messages import Heard, NodeId
 from byzflow.federation.processes.node_process import CatchUpContext
 from byzflow.federation.rounds.aggregation import NodeAggregator, Outcome, is_valid_vector
 from byzflow.federation.rounds.node_context import NodeEvent
+from byzflow.federation.rounds.own_history import OwnHistory
 
 MAX_STEP_FACTOR = 3.0  # of a slow peer's step; its gradient is from an old model, and may be very old
 MIN_COMPARED_NEIGHBOURS = 3  # `screened_gossip` judges no direction with fewer
@@ -59,6 +60,7 @@ class AsyncContext(CatchUpContext):
         self._caught_up_model: Tensor | None = None  # in this round
         self._lent_model: Any = None  # which the program has read in this round
         self._step: _Step | None = None
+        self._own_history = OwnHistory(self.inbox.staleness)
 
     async def turn(self) -> int | None:
         last_round = self.barrier.allowed - 1
@@ -89,6 +91,7 @@ class AsyncContext(CatchUpContext):
         stepped = await super().train(t)
         if not (is_valid_vector(start, None) and is_valid_vector(stepped, start)):
             return stepped
+        self._own_history.add_model(start)
         self._step = _Step(start, stepped)
         self._step.returned = await self._move_step(self._step)
         return self._step.returned
@@ -151,10 +154,25 @@ class AsyncContext(CatchUpContext):
             await self._judge_from_old_model(usual, t, heard)
             outcome = await self._mix(_forget_state(usual), t, self._drop_excluded(heard), own)
         else:
+            heard = self._mark_delayed(usual, heard)
             outcome = await self._mix(usual, t, self._select_comparable(usual, heard), own)
             outcome = await self._mix_stale_models(usual, t, self._drop_excluded(heard), outcome)
         self.tell(NodeEvent(self.id, t, replace(outcome, missing=heard.failed), heard=heard, stage=stage))
         return outcome.value
+
+    def _mark_delayed(self, aggregator: NodeAggregator, heard: Heard) -> Heard:
+        """Return the models with an age also for those that were stale when they arrived.
+
+        A delay explains an earlier disagreement, so that evidence is dropped, unless it has made its sender suspect.
+        """
+        ages = dict(heard.ages)
+        suspects = exclusion.list_excluded(aggregator.state, heard.values, suspects_only=True)
+        for node, model in heard.values.items():
+            if node not in ages and (delay := self._own_history.measure_delay(model)):
+                ages[node] = delay
+                if node not in suspects:
+                    aggregator.state.get(EVIDENCE, {}).pop(node, None)
+        return replace(heard, ages=ages)
 
     def _select_comparable(self, aggregator: NodeAggregator, heard: Heard, keeps_suspects: bool = False) -> Heard:
         """Return the new models. A stale one points backwards, as an attack does, and would loosen the clipping."""
