@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from logging import getLogger
 from typing import Any
 
 from byzflow import actors
@@ -51,11 +53,35 @@ class ActorPoolChannel(PoolChannel):
         return _WorkerEndpoint(self.pool, worker)
 
 
+@lru_cache(maxsize=256)  # once, and not for each subtask
+def _warn_of_missing_affinity(affinity: str, capabilities: str) -> None:
+    getLogger("byzflow").warning(
+        "no worker has the affinity %r, so any runs its subtasks; the pool has: %s. Add one with capabilities=[%r]",
+        affinity,
+        capabilities,
+        affinity,
+    )
+
+
 class ActorPool(actors.ActorPool):
     """Runs calls on workers, which start at the first call, and are replaced when they die."""
 
+    async def run_subtask(self, subtask: actors.SubTask) -> Any:
+        """Return the result of one call, which waits for a worker with its `affinity`.
+
+        If the pool has no such worker, it warns, and any worker runs the call. With `require` it raises ActorError.
+        """
+        if subtask.affinity is not None and not subtask.require:
+            await self.start()  # only a started worker knows its capabilities
+            if any(worker.matches_affinity(subtask) for worker in self.workers.values()):
+                subtask = replace(subtask, require=True)
+            else:
+                capabilities = {name for worker in self.workers.values() for name in worker.capabilities}
+                _warn_of_missing_affinity(subtask.affinity, ", ".join(sorted(capabilities)))
+        return await super().run_subtask(subtask)
+
     def worker_affinities(self) -> tuple[str, ...]:
-        """Return, for each worker, the `affinity` with which a subtask prefers it."""
+        """Return, for each worker, the `affinity` with which a subtask runs on it."""
         return tuple(self.workers)
 
     async def open_channel(self, name: str) -> ActorPoolChannel:

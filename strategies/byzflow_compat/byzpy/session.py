@@ -12,6 +12,7 @@ from byzflow.common.blocking import pause_running_loop
 from byzflow.graph import ComputationGraph, OpContext, Operator, RobustOp
 from byzflow.graph.session import hash_content
 from byzflow_compat.byzpy.conventions import WrongCaller
+from byzflow_compat.byzpy.pooled_aggregator import use_pool_for_aggregators
 from byzflow_compat.byzpy.steps import NodeScheduler, wrap_steps
 
 Outputs = dict[str, Any]
@@ -95,7 +96,7 @@ class ExecutionSession:
     async def execute(self, graph: ComputationGraph, inputs: Mapping[str, Any]) -> Outputs:
         """Return the graph's outputs by name. Raises GraphError for missing inputs, and the error of a node."""
         if self.cache_intermediate:
-            graph = wrap_steps(graph, self._run_unless_cached)
+            graph = wrap_steps(use_pool_for_aggregators(graph), self._run_unless_cached)
         return await NodeScheduler(graph, pool=self.pool, metadata=self.metadata).run(inputs)
 
     def execute_async(self, graph: ComputationGraph, inputs: Mapping[str, Any]) -> ExecutionFuture:

@@ -12,6 +12,7 @@ from byzflow.actors.subtask import Pool, SubTask
 from byzflow.errors import GraphError
 from byzflow.graph import CallableOp, ComputationGraph, GraphInput, GraphNode, Mailbox, Message, OpContext, Operator
 from byzflow_compat.byzpy.conventions import WrongCaller
+from byzflow_compat.byzpy.pooled_aggregator import use_pool_for_aggregators
 
 graph_input = GraphInput
 RunStep = Callable[[Operator, Mapping[str, Any], OpContext, Pool | None], Awaitable[Any]]
@@ -91,12 +92,13 @@ class NodeScheduler(graphs.NodeScheduler):
 
     async def run(self, inputs: Mapping[str, Any] | None = None) -> dict[str, Any]:
         """Return the graph's outputs by name. Raises GraphError with the names of missing inputs."""
+        graph = self.graph
         if self.pool is not None:
+            graph = use_pool_for_aggregators(graph)
             self.metadata.setdefault("pool_size", self.pool.size)
             self.metadata.setdefault("worker_affinities", _list_affinities(self.pool))
-        if not self.max_concurrent_nodes and not self.max_pending_subtasks:
+        if graph is self.graph and not self.max_concurrent_nodes and not self.max_pending_subtasks:
             return await super().run(inputs)
-        graph = self.graph
         if self.max_concurrent_nodes:
             graph = wrap_steps(graph, partial(_run_in_slot, asyncio.Semaphore(self.max_concurrent_nodes)))
         pool = self.pool
