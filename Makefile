@@ -113,9 +113,10 @@ test-newest:  ## run the main tests and the simulated GPU on the newest supporte
 	$(NEWEST_PIP) --upgrade pip torch
 	$(NEWEST_PIP) -e ".[all]" --group test
 	$(NEWEST_PIP) --upgrade flwr lightning pytorch-lightning torchmetrics torchdata datasets
-	$(NEWEST_PIP) --upgrade ray
+	$(NEWEST_PIP) --upgrade "ray[train]"
 	$(NEWEST)/bin/byzflow doctor
 	$(NEWEST_PYTEST) $(MAIN) tests/lightning/test_loaders.py
+	$(NEWEST_PYTEST) -m weekly tests/lightning/test_ray_train.py
 	BYZFLOW_TEST_DEVICE=second $(NEWEST_PYTEST) $(DEVICE_TESTS)
 
 lint: $(VENV)/ready-dev  ## check style and types

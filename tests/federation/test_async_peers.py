@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import re
+import signal
 import subprocess
 from collections import defaultdict, deque
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +22,7 @@ from byzflow.federation.processes.peer_process import Peer
 from byzflow.transport.link import Frame
 from byzflow.verdicts.files import make_verdict
 from tests.federation.paced_peers import PacedPeers, make_file, start_paced
-from tests.federation.remote_runs import ENVIRONMENT, ROOT, eventually, setup
+from tests.federation.remote_runs import ENVIRONMENT, NODE, ROOT, eventually, rounds_in, setup, until, write
 from tests.ports import free_port
 from tests.preloaded import preloaded_python
 
@@ -178,6 +180,50 @@ def test_one_fast_peer_moves_no_round_and_stays_until_the_others_end() -> None:
             assert [report.round for report in paced.peers[0].history] == list(range(8))
 
     asyncio.run(main())
+
+
+@pytest.mark.weekly
+@pytest.mark.slow
+def test_processes_go_on_with_level_memory_while_two_are_frozen_and_one_resumes(tmp_path: Path) -> None:
+    import psutil
+
+    federation = {"checkpoint": "saved", "checkpoint_every": 20}
+    data = {"features": 5000, "classes": 50, "train": 500, "test": 50}  # a model of 1 MB
+    file = write(make_file(10**6, federation=federation, data=data, metrics={"file": "r.jsonl"}), tmp_path / "a.json")
+
+    def list_rounds(id: int) -> list[dict[str, Any]]:
+        return rounds_in(tmp_path / f"r-{id}.jsonl")
+
+    def wait_for_rounds(count: int) -> list[int]:
+        goals = [len(list_rounds(id)) + count for id in range(3)]
+        until(lambda: all(len(list_rounds(id)) >= goal for id, goal in enumerate(goals)), 900)
+        return [psutil.Process(process.pid).memory_info().rss >> 20 for process in running[:3]]
+
+    with ExitStack() as stack:
+
+        def start(id: int) -> subprocess.Popen[bytes]:
+            command = [*NODE, file, "--id", str(id), "--resume"]
+            process = stack.enter_context(subprocess.Popen(command, env=ENVIRONMENT, cwd=tmp_path))
+            stack.callback(process.kill)
+            return process
+
+        running = [start(id) for id in range(5)]
+        until(lambda: all((tmp_path / f"saved/node-{id}/federation.safetensors").exists() for id in range(5)), 900)
+        for process in running[3:]:
+            process.send_signal(signal.SIGSTOP)
+        before = wait_for_rounds(30)
+        after = wait_for_rounds(100)
+        print(f"MB after 30 and 130 rounds: {before}, {after}")
+        assert max(new - old for old, new in zip(before, after, strict=True)) < 30
+        reached = list_rounds(0)[-1]["round"]
+        running[3].send_signal(signal.SIGCONT)
+        running[4].kill()
+        running[4].wait()
+        first_report = list_rounds(4)[0]
+        start(4)
+        until(lambda: all(list_rounds(id)[-1]["round"] > reached for id in (3, 4)), 900)
+        assert list_rounds(4)[0] == first_report
+    assert not any(report["suspects"] for id in range(5) for report in list_rounds(id))
 
 
 @pytest.mark.weekly
