@@ -116,6 +116,7 @@ def test_three_go_on_without_two_which_then_catch_up_and_all_end(topology: str, 
     asyncio.run(main())
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_the_classes_of_a_slow_peer_are_learned_and_it_is_not_suspect() -> None:
     data = {"name": "digits", "partition": "label_skew", "per_node": 2}

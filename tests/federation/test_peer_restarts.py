@@ -11,6 +11,7 @@ import pytest
 import torch
 
 from byzflow.aggregation.exclusion import list_excluded
+from byzflow.config.deployment import select_own_checkpoint
 from byzflow.errors import FederationError
 from byzflow.federation.processes.process_roles import make_process
 from tests.federation.both_ways import make_config, make_deployment, make_processes, run_processes
@@ -55,6 +56,27 @@ def test_peers_that_stopped_in_different_rounds_go_on(tmp_path: Path) -> None:
     keys = {"federation.topology": "full", "federation.checkpoint": str(tmp_path), "federation.resume": True}
     with pytest.raises(FederationError, match="belongs to node 0, not 1"):
         make_process(make_deployment(make_config(keys)), 1)
+
+
+@pytest.mark.slow
+def test_peers_with_their_own_files_resume_with_their_schema(tmp_path: Path) -> None:
+    rows = (f"{k % 7 / 2},{k * k % 11},{k % 2}\n" for k in range(120))
+    (tmp_path / "table.csv").write_text("a,b,y\n" + "".join(rows))
+    keys: dict[str, Any] = dict.fromkeys(("data.train", "data.test", "data.features", "data.classes"))
+    keys |= {"data.name": str(tmp_path / "table.csv"), "data.label": "y", "data.partition": "own", "nodes.count": 3}
+    keys |= {"federation.topology": "full", "federation.checkpoint": str(tmp_path), "federation.resume": True}
+    config = make_config(keys | {"federation.staleness": 2, "federation.deadline": None})
+
+    def make_peers() -> list[Any]:
+        return [make_process(make_deployment(select_own_checkpoint(config, "full", id)), id) for id in range(3)]
+
+    async def run_peers(peers: list[Any]) -> list[Any]:
+        return await asyncio.gather(*(peer.run() for peer in peers))
+
+    outcomes = asyncio.run(run_peers(make_peers()))
+    resumed = make_peers()
+    assert [(peer.done, peer.deployment.staleness) for peer in resumed] == [(2, 2)] * 3
+    assert asyncio.run(run_peers(resumed)) == outcomes
 
 
 @pytest.mark.slow
