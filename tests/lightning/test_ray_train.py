@@ -50,7 +50,7 @@ def train():
         )
         prepare_trainer(trainer).fit(module, torch.utils.data.DataLoader(torch.randn(3 * 16 * 60, 4), 16))
         with open(f"{folder}/{name}-{trainer.global_rank}.txt", "w") as file:
-            print(float((module.weight.detach() - 1).norm()), file=file)
+            file.write(str(float((module.weight.detach() - 1).norm())))  # Ray replaces print
 
 
 join_cluster("local")

@@ -55,7 +55,8 @@ class Placement:
 
         scale = 1.0
         if self._may_shrink:
-            scale = min(1.0, ray.cluster_resources().get("CPU", math.inf) / self._plan.cpus)
+            totals = ray.cluster_resources()  # type: ignore[no-untyped-call, unused-ignore]
+            scale = min(1.0, totals.get("CPU", math.inf) / self._plan.cpus)
         options = {}
         for node, (index, demands) in self._demands.items():
             bundle = self._plan.bundles[index]

@@ -109,7 +109,11 @@ class RemoteHandle:
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):
             raise AttributeError(name)
-        own = {"join": self._join, "_setup_train": self._prepare_run, "_train": self._run_program}
+        own: dict[str, Callable[..., Any]] = {
+            "join": self._join,
+            "_setup_train": self._prepare_run,
+            "_train": self._run_program,
+        }
         if name not in own and name not in self._methods:
             return self._call_worker(self._max_retries, "read", name)
         method = partial(own.get(name) or partial(self._call_method, name))
