@@ -27,6 +27,7 @@ def train(folder: Path, rounds: int, **keys: Any) -> tuple[dict[Any, Any], dict[
         "nodes.byzantine": 1,
         "attack.name": "gaussian(sigma=100)",
     }
+    values["federation.quorum"] = 4  # so that no round begins without a peer that is slow to connect
     peers = make_processes(make_deployment(make_config(values | {"aggregation.aggregator": "auto"} | keys)))
     return peers, asyncio.run(run_processes(peers.values()))
 

@@ -83,7 +83,7 @@ WARNED: list[Keys] = [
 GRAPHS: list[Keys] = [
     *WARNED,
     GRAPH | {"federation.program": f"{__name__}:step_last"},
-    GRAPH | {"federation.checkpoint": "saved", "federation.resume": True},
+    GRAPH | {"federation.checkpoint": "saved"},
     GRAPH | {"model.own_start": True, "model.name": "mlp"},
 ]
 CASES = [*BOTH, *(GRAPH | keys for keys in BOTH), *STAR, *GRAPHS]
