@@ -34,7 +34,7 @@ from benchmarks.lightning.faulty_device import CONVOLUTIONS, FAULTS, Device
 from byzflow_lightning import RobustReducer
 
 CLASSES = 10
-FAULT_START, FAULT_STEPS, FAULT_REPLAY_EVERY = 15, 60, 10
+FAULT_START, FAULT_STEPS, FAULT_REPLAY_EVERY = 5, 50, 10
 RANKS = {"faults": 4, "healthy": 2, "overhead": 3, "memory": 3}  # of two, one difference is an alarm without a vote
 M_MMAP_THRESHOLD = -3  # of mallopt
 Row = dict[str, Any]
@@ -191,24 +191,29 @@ def measure_healthy(arguments: argparse.Namespace) -> list[Row]:
 
 
 def measure_overhead(arguments: argparse.Namespace) -> list[Row]:
-    """Time is the CPU time of all ranks. The two trainings take turns, so that both meet the same load."""
-    models = {"CNN": (partial(Cnn, 48, 16, 4), 16), "transformer": (partial(Transformer, 128, 32, 2), 16)}
+    """Compare the CPU time of all steps with that of the steps without a replay or a message about the next one.
+
+    Two separate trainings would differ by more than this through the machine's load.
+    """
+    models = {"CNN": partial(Cnn, 48, 16, 4), "transformer": partial(Transformer, 128, 32, 2)}
     rows = []
-    for name, (make_model, batch_size) in models.items():
-        pair = [Training(make_model, RobustReducer("auto", 1, replay_every=every), batch_size) for every in (None, 100)]
-        steps = round(arguments.scale * 2) * 100
-        seconds = torch.zeros(steps + 1, 2, dtype=torch.float64)
-        for step in range(steps + 1):
-            for index in (0, 1) if step % 2 else (1, 0):
-                start = time.process_time()
-                pair[index].run_step()
-                seconds[step, index] = time.process_time() - start
+    for name, make_model in models.items():
+        training = Training(make_model, RobustReducer("auto", 1, replay_every=100))
+        training.run_step()  # the first replay also loads code
+        steps = torch.arange(1, round(2 * arguments.scale) * 100 + 1)
+        seconds = torch.zeros(len(steps), dtype=torch.float64)
+        for index in range(len(steps)):
+            start = time.process_time()
+            training.run_step()
+            seconds[index] = time.process_time() - start
         dist.all_reduce(seconds)
-        step_s = float(seconds[1:, 0].mean())
-        row: Row = {"model": name, "parameters": sum(p.numel() for p in pair[0].model.parameters())}
+        is_replayed = steps % 100 == 0
+        has_message = (steps % 10 == 9) & (steps % 100 != 99)
+        step_s = float(seconds[~(is_replayed | has_message)].mean())
+        row: Row = {"model": name, "parameters": sum(p.numel() for p in training.model.parameters())}
         row["step, ms"] = round(1e3 * step_s / dist.get_world_size(), 1)
-        row["a replay, in steps"] = round(float(seconds[100::100, 1].mean()) / step_s - 1, 2)
-        row["added time, %"] = round(100 * (float(seconds[1:, 1].mean()) / step_s - 1), 2)
+        row["a replay, in steps"] = round(float(seconds[is_replayed].mean()) / step_s - 1, 2)
+        row["added time, %"] = round(100 * (float(seconds.mean()) / step_s - 1), 2)
         rows.append(row)
     return rows
 
