@@ -27,6 +27,8 @@ ADVISED: dict[RunKind, str] = {
     "linear": "arc | bounded_mean",
 }
 """The rule for f > 0, by the kind of run. With f = 0, it is the mean."""
+USE_AUTO = f"use {AUTO!r}"
+"""The remedy in a message about an unsuitable aggregator. It names no rule, so that only ADVISED recommends one."""
 FALLBACKS = {
     "validated_mean": "screened_mean",
     "screened_mean": "clamped_mean",
@@ -97,7 +99,7 @@ def expand_auto(spec: str, rule: str, f: int | None, registry: Registry | None =
         if arguments is not None:
             rest = rest[arguments.end() :]
         if rest.lstrip().startswith("("):
-            raise SpecError(f"auto takes only f, as in auto(f=2), got {spec!r}: name an aggregator to set more")
+            raise SpecError(f"auto accepts only f, as in auto(f=2), got {spec!r}: name an aggregator to set more")
         if arguments is not None and arguments["f"] is not None:
             text = _write_f(rule, int(arguments["f"]))
         elif f is None:

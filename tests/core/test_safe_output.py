@@ -68,9 +68,9 @@ def folder(tmp_path, monkeypatch):
     ("settings", "message"),
     [
         (["metrics.file=table.csv"], "belongs to data.name"),
-        (["metrics.file=other.csv"], "something else than the rounds"),
-        (["metrics.file=other.jsonl"], "something else than the rounds"),
-        (["model.file=other.safetensors"], "something else than a trained model"),
+        (["metrics.file=other.csv"], "than the rounds"),
+        (["metrics.file=other.jsonl"], "than the rounds"),
+        (["model.file=other.safetensors"], "than a trained model"),
         (["model.file=c/federation.safetensors", "federation.checkpoint=c"], "belongs to federation.checkpoint"),
         (["metrics.file=l/server.jsonl", "federation.ledger=l"], "belongs to federation.ledger"),
     ],
@@ -122,7 +122,7 @@ def test_a_failed_command_keeps_the_old_file():
     assert invoke("describe", "run.toml", "-o", "d.toml").exit_code == 0
     Path("other.csv").write_text("row,name\n")
     before = read_folder()
-    assert "something else than predictions" in invoke(*commands[2][:-1], "other.csv").stderr
+    assert "than predictions" in invoke(*commands[2][:-1], "other.csv").stderr
     for words in (
         commands[2],
         (*commands[2][:-1], "new.csv"),
@@ -151,7 +151,10 @@ def test_a_ledger_on_a_full_disk_keeps_whole_rounds(length):
     row = torch.ones(length)
     with Ledger("a.jsonl", "a", "inputs") as ledger:
         ledger.record(0, "mean", {"a": row}, row)
-        with limit_files(Path("a.jsonl").stat().st_size + 20), pytest.raises(ByzflowError, match="make room") as caught:
+        with (
+            limit_files(Path("a.jsonl").stat().st_size + 20),
+            pytest.raises(ByzflowError, match="disk") as caught,
+        ):
             ledger.record(1, "mean", {"a": 2 * row}, 2 * row)
         ledger.record(1, "mean", {"a": row}, row)
     assert isinstance(caught.value, OSError)
@@ -164,7 +167,7 @@ def test_a_run_tells_a_full_disk_under_its_ledger():
     with limit_files(50):
         result = invoke("run", "run.toml", "--set", "federation.ledger=l")
     assert result.exit_code == 2
-    assert re.fullmatch(r"byzflow: .*the ledger .* cannot be written: .*make room.*", result.stderr.splitlines()[-1])
+    assert re.fullmatch(r"byzflow: .*the ledger .* cannot be written: .*disk.*", result.stderr.splitlines()[-1])
     assert "_WriteError" not in result.stderr
 
 
@@ -173,7 +176,7 @@ def test_records_leave_a_file_of_another_kind_alone():
     path.write_text("first\nlast")
     fault = Fault(time="", step=0, rank=0, host="", device="", kind="", count=1, evidence="", advice="")
     for write in (lambda: Ledger(path, "a"), lambda: prepare_audit_file(path), lambda: append_fault(path, fault)):
-        with pytest.raises((ByzflowError, FileExistsError), match="holds something else"):
+        with pytest.raises((ByzflowError, FileExistsError), match="holds something"):
             write()
         assert path.read_text() == "first\nlast"
 

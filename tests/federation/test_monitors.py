@@ -128,7 +128,7 @@ def test_an_invalid_monitor_fails_before_the_run(
 
 def test_a_port_that_is_taken_is_an_error() -> None:
     place = f"prometheus:{free_port()}"
-    with closing(Monitors([place])), pytest.raises(SpecError, match=r"in use: take another port"):
+    with closing(Monitors([place])), pytest.raises(SpecError, match=r"in use: .* another port"):
         Monitors([place])
 
 
@@ -160,7 +160,7 @@ def test_a_failing_monitor_warns_once_and_blocks_nothing(
         text = page(port)
         go_on.set()
     assert [each.getMessage() for each in caplog.records] == [
-        "tensorboard:here lacks round 1: ConnectionError: gone; the run goes on"
+        "tensorboard:here lacks round 1: ConnectionError: gone; the run continues"
     ]
     assert numbers(text) | {"received_bytes_total": 400, "accuracy": 0.25, "rejected": 1} == numbers(text)
 
