@@ -221,7 +221,8 @@ def read_operator_schema(operator: Any) -> tuple[str, list[str], list[str]]:
 
 def get_last_node_number() -> int:
     """Return the number of the node of autograd that this thread has created last."""
-    return torch.autograd._get_sequence_nr() - 1
+    autograd: Any = torch.autograd
+    return int(autograd._get_sequence_nr()) - 1
 
 
 def get_running_node_number() -> int:

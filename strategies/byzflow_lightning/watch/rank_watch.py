@@ -249,7 +249,8 @@ class RankWatch(Callback):
         if self._reducer is None:  # else it compares the replicas, and heals them
             self._replica_checks += create_replica_checks(model, self.fault_log, heal=False)
         if self._replay_log is not None:
-            for ddp, module in find_ddp_modules(model) or [(model, model)]:
+            pairs: list[Any] = find_ddp_modules(model)
+            for ddp, module in pairs or [(model, model)]:
                 self._replay_checks += (ReplayCheck(ddp, module, self._group, self._replay_log),)
         if sharded := find_fsdp_modules(model, "FSDPModule"):
             get_device_mesh(model)

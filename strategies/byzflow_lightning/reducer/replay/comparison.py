@@ -127,4 +127,5 @@ def compute_gains(tables: list[NDArray[Any]]) -> Floats:
 def _find_low_median(values: Floats) -> Floats:
     """Return the median of each column without NaN."""
     counts = (~np.isnan(values)).sum(0)
-    return np.take_along_axis(np.sort(values, 0), (counts[None] - 1) // 2, 0)[0]
+    medians: Floats = np.take_along_axis(np.sort(values, 0), (counts[None] - 1) // 2, 0)[0]
+    return medians

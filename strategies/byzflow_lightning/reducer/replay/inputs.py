@@ -122,7 +122,7 @@ def rebuild_value(node: Node, tensors: list[Tensor], objects: dict[str, Any]) ->
         rebuilt = copy(objects[node.path])
         vars(rebuilt).update(items[0])
         return rebuilt
-    own = objects.get(node.path)
+    own: Any = objects.get(node.path)
     if node.kind == "tuple":
         return tuple.__new__(type(own), items) if hasattr(own, "_fields") else tuple(items)
     entries = dict(zip(items[::2], items[1::2], strict=True))

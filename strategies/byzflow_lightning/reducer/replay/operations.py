@@ -93,7 +93,7 @@ def _classify(operator: Any) -> _Kind:
     )
 
 
-class OperationTrace(torch_internals.DispatchMode):
+class OperationTrace(torch_internals.DispatchMode):  # type: ignore[no-untyped-call]
     """Records the operations within `with trace:`. At its end, all tensors that existed before have their old values.
 
     Minor operations, such as sums and activations, take more time to summarize than to run. They need `compares_all`.
@@ -324,7 +324,7 @@ def sketch_tensor(tensor: Tensor, device: torch.device) -> Tensor:
     weights = _make_weights(tensor.device)
     values = tensor.reshape(-1)
     sketch = None
-    for chunk in values.split(len(weights)) if values.numel() > weights.numel() else (values,):
+    for chunk in torch.split(values, len(weights)) if values.numel() > weights.numel() else (values,):
         size = chunk.numel()
         products = chunk * weights[:size]
         if size % SKETCH_SIZE:
