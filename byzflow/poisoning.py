@@ -70,7 +70,8 @@ class LocalAttack(Attack):
 
     The rows are updates, or gradients with the extra `gradients=True`; they are never whole models. An attack that
     accepts `received` gets that model. One with a `wanted_class` gets `descent`: for each attacker, the negative
-    gradient of the cross-entropy towards this class, on its own batch at that model.
+    gradient of the cross-entropy towards this class, on its own batch at that model. The state that
+    `remember` returns is kept for each attacker.
     """
 
     @property

@@ -154,7 +154,7 @@ def _check_row_types(operator: Operator) -> None:
     }
     for kind, (inputs, input_extras) in kinds.items():
         actual = flatten_result(operator(inputs, **input_extras))
-        depends_on_arrays = operator.needs_matrices or keeps_evidence(operator)
+        depends_on_arrays = operator.needs_matrices or keeps_evidence(operator) or isinstance(operator, LocalAttack)
         if depends_on_arrays and kind == "a list of mappings":  # it has other arrays, and so another result
             assert actual.numel() == expected.numel(), f"{operator} on {kind} gave shape {tuple(actual.shape)}"
             continue

@@ -48,6 +48,7 @@ EXTRAS = {
     "adaptive_backdoor": f"own=torch.randn({F}, 1000)",
     "one_answer": f"own=torch.randn({F}, 1000), descent=torch.randn({F}, 1000)",
     "small_arrays": f"own=torch.randn({F}, 1000), received=torch.randn(1000)",
+    "covert_push": f"own=torch.randn({F}, 1000), received=torch.randn(1000)",
     "shape_search": 'against="krum"',
     "undo_progress": 'against="krum"',
     "undo_site": 'against="krum"',

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from functools import cache
 from logging import getLogger
 from typing import Any
 
-from byzflow.aggregation.state import encode_state
+from byzflow.aggregation.state import encode_state, index_state_by_node, state_to_extras
 from byzflow.engine.result import Aggregation
 from byzflow.engine.walk import has_state
 from byzflow.errors import CheckpointError, ExtraError
@@ -89,6 +89,17 @@ def advance_attack_state(extras: Mapping[str, Any], result: Aggregation) -> dict
     if "round" in extras:
         state.setdefault("round", extras["round"] + 1)
     return state
+
+
+def call_local_attack(attack: Attack, inputs: AttackInputs, memory: dict[str, Any]) -> Any:
+    """Return the update of one attacker that sees only its `own`. If the attack has a memory, `memory` is updated."""
+    attack = replace(attack, f=1)
+    extras = build_attack_extras(attack, inputs, state_to_extras(memory, [0]))
+    if not has_memory(attack):
+        return attack(inputs.own, **extras)[0]
+    result = attack.explain(inputs.own, **extras)
+    memory.update(index_state_by_node(advance_attack_state(extras, result), [0], memory))
+    return result.value[0]
 
 
 def drop_unstorable_memory(memory: Mapping[str, Any]) -> Mapping[str, Any]:

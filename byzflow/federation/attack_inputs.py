@@ -13,6 +13,7 @@ from byzflow.aggregation.attack_extras import (
     AttackInputs,
     advance_attack_state,
     build_attack_extras,
+    call_local_attack,
     drop_unstorable_memory,
     has_memory,
     list_inner_operators,
@@ -114,6 +115,10 @@ class AttackRunner:
             vectors: Sequence[Tensor] = attack(list(honest), **extras)
         return vectors
 
+    def get_local_memory(self, attack: Attack) -> dict[str, Any] | None:
+        """Return the memory of a `LocalAttack`; None if it has none."""
+        return self._memories.setdefault("", {}) if has_memory(attack) else None
+
     def state(self) -> dict[str, Any]:
         """Return the entries for the node's state; none for an attack that keeps nothing."""
         state: dict[str, Any] = {}
@@ -192,8 +197,17 @@ def _needs_target(attack: Attack, setting: AttackSetting) -> bool:
     return needs_aggregator_state(attack, aggregator)
 
 
-def run_local_attack(attack: LocalAttack, learner: Learner, train: Callable[[], Tensor], step_method: str) -> Tensor:
-    """Return the vector (d,) that one attacker sends in place of the result of `train`, its honest `step_method`."""
+def run_local_attack(
+    attack: LocalAttack,
+    learner: Learner,
+    train: Callable[[], Tensor],
+    step_method: str,
+    memory: dict[str, Any] | None = None,
+) -> Tensor:
+    """Return the vector (d,) that one attacker sends in place of the result of `train`, its honest `step_method`.
+
+    An attack that remembers earlier rounds updates its `memory`.
+    """
     model, layers = learner.model.get().clone(), learner.model.describe_layers()
     probe = None if attack.wanted_class is None else DescentProbe(attack.name, attack.wanted_class)
     with probe or nullcontext():
@@ -207,5 +221,5 @@ def run_local_attack(attack: LocalAttack, learner: Learner, train: Callable[[], 
         more["descent"] = [probe.get_directions({name: arrays[name] for name in layers})]
     rows = [split_layers(own, layers)]
     inputs = AttackInputs(own=rows, received=split_layers(model, layers), more=more)
-    sent: Tensor = join_layers(replace(attack, f=1)(rows, **build_attack_extras(attack, inputs, {}))[0])
+    sent: Tensor = join_layers(call_local_attack(attack, inputs, {} if memory is None else memory))
     return model + sent if sends_models else sent

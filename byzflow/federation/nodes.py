@@ -276,7 +276,8 @@ class AttackNode(ByzantineNode):
         if self.learner is not None:
             train, operator = getattr(self.learner, self._step_method), parse_attack(self.attack, own=True)
             if isinstance(operator, LocalAttack) and isinstance(self.learner, LearnerNode):
-                return run_local_attack(operator, self.learner.learner, train, self._step_method)
+                memory = self._attack_runner.get_local_memory(operator)
+                return run_local_attack(operator, self.learner.learner, train, self._step_method, memory)
             honest, place, f = [train()], 0, 1
         if not honest:
             return None

@@ -8,6 +8,7 @@ from byzflow_attacks.anti_cge import AntiCGE
 from byzflow_attacks.backdoor import Backdoor
 from byzflow_attacks.concentrated import OneAnswer, SmallArrays
 from byzflow_attacks.constants import Huge, Inf, NaN, Zero
+from byzflow_attacks.covert_push import CovertPush
 from byzflow_attacks.dissensus import Dissensus, Isolation
 from byzflow_attacks.fang import FangKrum, FangTrimmedMean
 from byzflow_attacks.gaussian import Gaussian
@@ -39,7 +40,7 @@ def byzflow_attacks() -> list[type[Attack]]:
     tailored = [OptALIE, OptIPM, OptMixture, FangKrum, FangTrimmedMean, DynOpt, HiddenVulnerability, HideInNoise]
     gossip = [Dissensus, Isolation, Spectral, SparseALIE, SparseIPM]
     backdoors = [ModelReplacement, Backdoor, Neurotoxin, AdaptiveBackdoor]
-    concentrated = [OneAnswer, SmallArrays]
+    concentrated = [OneAnswer, SmallArrays, CovertPush]
     undoing = [UndoProgress, UndoSite, ShapeSearch]
     wrappers = [Mixture, Switching, Sampled]
     return [*constants, *fixed, *broken, *concentrated, *tailored, *undoing, *gossip, *backdoors, *wrappers]

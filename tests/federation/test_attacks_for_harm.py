@@ -6,6 +6,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 from byzflow.aggregation.layers import join_layers
+from byzflow.aggregation.state import decode_state, encode_state
 from byzflow.errors import SpecError
 from byzflow.federation import AttackNode, Federation, LearnerNode
 from tests.federation.test_poisoning import train
@@ -47,6 +48,24 @@ def test_small_arrays_shrinks_the_bias_in_each_exchange(step):
     sent, honest = run_attacker("small_arrays(max_size=3)", step)
     bias = make_learner().get_parameters()[15:]
     torch.testing.assert_close(sent, torch.cat([honest[:15], -bias * honest.norm() / bias.norm()]))
+
+
+@pytest.mark.parametrize("step", STEPS)
+def test_covert_push_covers_with_the_global_step_also_after_a_resume(step):
+    def make_node():
+        node = AttackNode("covert_push", make_learner())
+        node.attack_against("mean", step)
+        return node
+
+    node, resumed = make_node(), make_node()
+    node.lie([], 0, 1)
+    resumed.load_state(decode_state(*encode_state(node.state())))
+    model = make_learner().get_parameters() + 0.01
+    resumed.learner.learner.model.set(model)
+    sent = to_update(resumed.lie([], 0, 1), step) - (0.01 if step == "half_step" else 0)
+    cover = sent[:15].median()  # 14 of the 15 weights have it
+    assert cover > 0
+    assert sent[:15].isclose(cover, atol=1e-6).sum() == 14
 
 
 @pytest.mark.parametrize("aggregator", ["bounded_mean(f=1)", "layerwise(rule=bounded_mean(f=1))"])

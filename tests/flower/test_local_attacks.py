@@ -1,4 +1,4 @@
-"""`one_answer` and `small_arrays` in Flower, beside clients that know nothing of them."""
+"""Attacks that need the model, in Flower, beside clients that know nothing of them."""
 
 import numpy as np
 import pytest
@@ -8,6 +8,8 @@ from flwr.clientapp import ClientApp
 from torch import nn
 from torch.nn import functional
 
+import byzflow
+from byzflow.aggregation.state import decode_state, encode_state
 from byzflow.errors import SpecError
 from byzflow_flower import AttackedGrid, LocalGrid, mods
 from tests.flower import federation
@@ -42,8 +44,8 @@ def make_grid(app):
     return LocalGrid({1: app, 2: app})
 
 
-def send_model(grid):
-    content = RecordDict({"arrays": ArrayRecord(make_network().state_dict()), "config": ConfigRecord()})
+def send_model(grid, state=None):
+    content = RecordDict({"arrays": ArrayRecord(state or make_network().state_dict()), "config": ConfigRecord()})
     return grid.send_and_receive([Message(content, node, "train") for node in (1, 2)])
 
 
@@ -92,6 +94,27 @@ def test_small_arrays_pushes_against_the_received_model(host):
     model = torch.cat([parameter.detach().flatten() for parameter in make_network().parameters()])
     torch.testing.assert_close(attacker[:20], honest[:20])
     torch.testing.assert_close(attacker[20:], -model[20:] * honest.norm() / model[20:].norm())
+
+
+@pytest.mark.parametrize("host", ["grid", "resumed grid", "mod"])
+def test_covert_push_remembers_the_earlier_rounds_of_its_client(host):
+    names = [name for name, _ in make_network().named_parameters()]
+    honest_grid = make_grid(make_app())
+    grid = AttackedGrid(honest_grid, "covert_push", f=1)
+    if host == "mod":
+        grid = make_grid(make_app(mod=mods.byzantine(mods.send("covert_push"), f=1)))
+    model, state = make_network().state_dict(), {}
+    for _ in range(3):
+        sent, trained = (reply.content["arrays"].to_torch_state_dict() for reply in send_model(grid, model))
+        own = [{name: trained[name] - model[name] for name in names}]
+        received = {name: model[name] for name in names}
+        expected = byzflow.parse("covert_push", f=1).explain(own, own=own, received=received, **state)
+        torch.testing.assert_close({name: sent[name] - model[name] for name in names}, expected.value[0])
+        model, state = trained, expected.state
+        if host == "resumed grid":
+            saved = decode_state(*encode_state(grid._get_attack_state()))
+            grid = AttackedGrid(honest_grid, "covert_push", f=1)
+            grid._set_attack_state(saved)
 
 
 @pytest.mark.parametrize(

@@ -302,7 +302,18 @@ def test_unfrozen_layers_begin_with_no_momentum() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "attack", ["opt_alie", "opt_ipm", "dyn_opt", "hidden_vulnerability", "fang_krum", "rop", "mimic_adaptive"]
+    "attack",
+    [
+        "opt_alie",
+        "opt_ipm",
+        "dyn_opt",
+        "hidden_vulnerability",
+        "fang_krum",
+        "rop",
+        "mimic_adaptive",
+        "covert_push",
+        "covert_push(arrays=small, target=1)",
+    ],
 )
 def test_an_attack_gets_all_that_it_declares(attack: str) -> None:
     """Such as the aggregator that it is fitted to; an attack that stayed away would make the mean look robust."""

@@ -37,9 +37,9 @@ def send(spec: str, x: Any, f: int, **extras: Any) -> Any:
         extras.setdefault("against", "mean")
     if operator.knowledge != "omniscient":
         extras.setdefault("own", x[:f])
-    if "descent" in operator.accepts:
+    if getattr(operator, "wanted_class", None) is not None:
         extras.setdefault("descent", x[:f])
-    if operator.name == "small_arrays":
+    if operator.name in ("small_arrays", "covert_push"):
         extras.setdefault("received", x[0])
     if "fiedler" in operator.accepts:
         extras.setdefault("fiedler", torch.linspace(-1, 1, len(x)))

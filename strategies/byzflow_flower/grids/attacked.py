@@ -204,7 +204,11 @@ class AttackedGrid(Grid):
             with attacker.watch_training() if may_attack else nullcontext():
                 batch_replies = list(self.grid.send_and_receive(batch, timeout=timeout))
             for reply in filter(self._is_attacker, batch_replies):
-                attacker.rewrite_reply(received[reply.metadata.src_node_id], reply)
+                node = reply.metadata.src_node_id
+                memory = dict(self._state.get(str(node), {}))
+                attacker.rewrite_reply(received[node], reply, memory)
+                if memory:
+                    self._state = {**self._state, str(node): memory}
             replies += batch_replies
         return replies
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -13,7 +12,7 @@ from flwr.app import ArrayRecord, Message
 from numpy.typing import NDArray
 from torch import Tensor
 
-from byzflow.aggregation.attack_extras import AttackInputs, build_attack_extras
+from byzflow.aggregation.attack_extras import AttackInputs, call_local_attack
 from byzflow.learning.descent import Descent, DescentProbe
 from byzflow.poisoning import LocalAttack
 from byzflow_flower.arrays.sent_model import Arrays, SentModel, describe_non_finite
@@ -27,15 +26,16 @@ class LocalAttacker:
     """One client in one round. Train inside `watch_training`, and then pass the honest reply to `rewrite_reply`."""
 
     def __init__(self, attack: LocalAttack) -> None:
-        self._attack = replace(attack, f=1)
+        self._attack = attack
         self._probe = None if attack.wanted_class is None else DescentProbe(attack.name, attack.wanted_class)
 
     def watch_training(self) -> AbstractContextManager[Any]:
         return self._probe or nullcontext()
 
-    def rewrite_reply(self, received: ArrayRecord, reply: Message) -> None:
+    def rewrite_reply(self, received: ArrayRecord, reply: Message, memory: dict[str, Any] | None = None) -> None:
         """Replace the weights of a reply. BatchNorm's statistics stay, and so does a reply with an error or NaN.
 
+        An attack that remembers earlier rounds updates the client's `memory`.
         Raises NoDescent if the attack needs a gradient that the training did not show or bear.
         """
         if reply.has_error() and self._probe is not None and self._probe.has_descents:  # such as with Opacus's hooks
@@ -52,7 +52,7 @@ class LocalAttacker:
         if self._probe is not None:
             more["descent"] = [_match_descents(self._probe, sent, trained, own)]
         inputs = AttackInputs(own=[own], received={weight: sent.arrays[weight] for weight in sent.weights}, more=more)
-        update = self._attack([own], **build_attack_extras(self._attack, inputs, {}))[0]
+        update = call_local_attack(self._attack, inputs, {} if memory is None else memory)
         reply.content[name] = sent.apply_update(update, {buffer: trained[buffer] for buffer in sent.buffers})
 
 

@@ -82,10 +82,7 @@ def _make_attack_mod(attack: str) -> Mod:
 
 def _run_with_state(attack: byzflow.Attack, inputs: AttackInputs, received: SentModel, context: Context) -> Any:
     """Return the update of an attack that needs earlier rounds, and keep its state in the client's context."""
-    state: dict[str, Any] = {}
-    if ATTACK_TREE in context.state:
-        tree = str(context.state.config_records[ATTACK_TREE]["json"])
-        state = decode_state(tree, context.state.array_records[ATTACK_TENSORS].to_torch_state_dict())
+    state = _read_state(context)
     if "model" in state:
         center = {name: -change for name, change in received.compute_update(state["model"]).items()}
         inputs = replace(inputs, center=center)
@@ -99,10 +96,22 @@ def _run_with_state(attack: byzflow.Attack, inputs: AttackInputs, received: Sent
         state["memory"] = drop_unstorable_memory(memory)
     if "center" in attack.vector_names:
         state["model"] = {name: received.arrays[name].copy() for name in received.weights}
+    _write_state(context, state)
+    return result.value[0]
+
+
+def _read_state(context: Context) -> dict[str, Any]:
+    if ATTACK_TREE not in context.state:
+        return {}
+    tree = str(context.state.config_records[ATTACK_TREE]["json"])
+    state: dict[str, Any] = decode_state(tree, context.state.array_records[ATTACK_TENSORS].to_torch_state_dict())
+    return state
+
+
+def _write_state(context: Context, state: dict[str, Any]) -> None:
     tree, tensors = encode_state(state)
     context.state[ATTACK_TREE] = ConfigRecord({"json": tree})
     context.state[ATTACK_TENSORS] = ArrayRecord({name: Array(tensor) for name, tensor in tensors.items()})
-    return result.value[0]
 
 
 def _attack_locally(attack: LocalAttack, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
@@ -110,7 +119,10 @@ def _attack_locally(attack: LocalAttack, message: Message, context: Context, cal
     attacker = LocalAttacker(attack)
     with attacker.watch_training():
         reply = call_next(message, context)
-    attacker.rewrite_reply(received, reply)
+    memory = _read_state(context).get("local_memory", {}) if has_memory(attack) else {}
+    attacker.rewrite_reply(received, reply, memory)
+    if memory:
+        _write_state(context, _read_state(context) | {"local_memory": drop_unstorable_memory(memory)})
     return reply
 
 

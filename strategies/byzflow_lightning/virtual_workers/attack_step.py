@@ -72,6 +72,7 @@ class AttackStep:
             state = {**(state or {}), "server_loss": step_loss}
         inputs = AttackInputs(self.aggregator, _move_attackers_last(state or {}, self.f), own=list(byzantine) or None)
         if isinstance(self.attack, LocalAttack):
+            descents = None if self.attack.wanted_class is None else descents
             inputs = replace(inputs, received=model, more={"descent": descents, "gradients": True})
         sent = list(byzantine) if self.attack is None else self._run_attack(self.attack, honest, inputs)
         if self._momentum:

@@ -88,6 +88,13 @@ def run_with_clamped_rules():
 
 
 @program
+def run_with_covert_push():
+    attacks = "covert_push", "covert_push(arrays=small, share=1.0, signs=true)"
+    settings = "aggregation.aggregator=clamped_mean", "nodes.byzantine=1"
+    return {attack: run(*settings, f"attack.name={attack}") for attack in attacks}
+
+
+@program
 def sweep_with_names_and_spreads():
     tables = """
     [sweep.each]
