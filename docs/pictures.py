@@ -116,7 +116,11 @@ def write_verdict(folder: Path, file: Path) -> None:
 
 
 def write_three_cases(folder: Path, file: Path) -> None:
-    run_byzflow(folder, "benchmark", "--tasks", "all", "--picture", str(file))
+    from byzflow.benchmark.drawn.picture import draw_picture
+    from byzflow.benchmark.drawn.results import KNOWN_SEED, read_known_results
+    from byzflow.benchmark.drawn.tasks import draw_tasks
+
+    draw_picture(read_known_results(), draw_tasks("all", KNOWN_SEED), file)
 
 
 def write_paper_figure(folder: Path, file: Path) -> None:

@@ -11,7 +11,6 @@ import json
 import subprocess
 import sys
 from collections.abc import Iterable, Sequence
-from statistics import fmean
 from typing import Any
 
 from benchmarks.accuracy.presets import BEGIN, ROOT, written
@@ -64,7 +63,7 @@ def format_tables() -> dict[str, str]:
         tables[part] = fixed_tables.format_summary(complete, names)
     results = drawn.read_known_results()
     groups = drawn.group_tasks(results, TASKS)
-    for group in "server", "server, extremely non-IID", "gossip":
+    for group in "server", "server, unusual honest sites", "server, extremely non-IID", "gossip":
         tables[f"tasks: {group}"] = drawn_tables.format_summary(results, groups[group])
     tables["tasks: verdicts"] = drawn_tables.format_verdicts(results, groups["server"])
     tables["tasks: report"] = drawn_tables.format_report(results, TASKS, EXAMINED)
@@ -79,15 +78,16 @@ def format_headline() -> str:
         sys.exit('the README needs the runs of "auto": repeat the command with auto --tasks all')
     rules = {
         "FedAvg (unprotected)": "mean",
-        "trimmed mean": "trimmed_mean",
-        '`"auto"`': ADVISED["server"],
-        '`"auto"` with 200 validation samples': ADVISED["validated"] + drawn.WITH_VALIDATION,
+        "`trimmed_mean`": "trimmed_mean",
+        "`nnm | trimmed_mean`": "nnm | trimmed_mean",
+        f'`"auto"` (`{ADVISED["server"]}`)': ADVISED["server"],
+        f'`"auto"` with 200 validation samples (`{ADVISED["validated"]}`)': ADVISED["validated"]
+        + drawn.WITH_VALIDATION,
         "oracle": drawn.ORACLE_ROW,
     }
     rows = []
     for title, rule in rules.items():
-        scores = [fmean(drawn.compute_score(results, rule, task, kind) for task in tasks) for kind in drawn.KINDS]
-        rows.append([title, *(f"{score:.1f}" for score in scores)])
+        rows.append([title, *(drawn_tables.format_score(results, rule, tasks, kind) for kind in drawn.KINDS)])
     return fixed_tables.format_table([f"{len(tasks)} tasks", *drawn.KINDS], rows)
 
 

@@ -26,10 +26,10 @@ from flwr.serverapp.strategy import FedAdam, FedAvg
 
 import byzflow
 from byzflow.aggregation.layers import join_layers, split_layers
-from byzflow.benchmark.drawn.cases import FAULTS
+from byzflow.benchmark.drawn.cases import FAULTS, ONE_ANSWER
 from byzflow.benchmark.drawn.clients import prepare_clients
 from byzflow.benchmark.drawn.faults import LocalTraining
-from byzflow.benchmark.drawn.tasks import Task, draw_tasks
+from byzflow.benchmark.drawn.tasks import SPECIAL_SCENARIOS, Task, draw_tasks
 from byzflow.cli import group
 from byzflow_flower import LocalGrid, Robust
 
@@ -37,6 +37,7 @@ FIRST_ID = 100
 SMALL_MODELS = ("MLP", "linear", "embedding")
 LONG_ROUNDS = 100
 ROLLBACK_RUNS, ROLLBACK_ROUNDS = 20, 40
+ROLLBACK_CASES = (*FAULTS[:2], ONE_ANSWER, *FAULTS[2:])
 
 
 class TaskGrid(LocalGrid):
@@ -156,6 +157,7 @@ def main() -> None:
     for name in ("flwr", "byzflow"):
         logging.getLogger(name).handlers = [log]
     tasks = [task for task in draw_tasks("server", options.seed) if task.model in SMALL_MODELS and task.data != "mnist"]
+    tasks = [task for task in tasks if task.scenario not in SPECIAL_SCENARIOS]
     if options.part == "log":
         tasks += [replace(task, rounds=LONG_ROUNDS) for task in tasks if task.sampled or task.index < 2]
     else:  # with 2f + 1 clients, none can be excluded
@@ -166,7 +168,9 @@ def main() -> None:
             row = measure_log(task, options.aggregator, log)
         else:
             with TemporaryDirectory() as folder:
-                row = measure_rollback(task, options.aggregator, FAULTS[index % len(FAULTS)], Path(folder))
+                row = measure_rollback(
+                    task, options.aggregator, ROLLBACK_CASES[index % len(ROLLBACK_CASES)], Path(folder)
+                )
         num_good += row["good"]
         if options.json:
             print(json.dumps({"task": task.name, **row}))

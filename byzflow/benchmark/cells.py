@@ -30,7 +30,7 @@ from byzflow.experiments.store import Result, Run, Store
 from byzflow.experiments.trainer import await_with_grace, start_pool
 from byzflow.operators import Attack, Operator
 from byzflow.registry.plugins import GROUP, installed
-from byzflow.registry.spec import parse_aggregator
+from byzflow.registry.spec import parse_aggregator, parse_attack
 
 Outcome = tuple[list[tuple[float, ...]], float, str]
 """The accuracies of a cell by seed, its CPU seconds, and its error, as plain data."""
@@ -93,7 +93,7 @@ def hash_plugins(rule: str, attack: str, f: int) -> list[str]:
     """Return a digest of each module of another package in an aggregator and in an attack, which may be empty."""
     operators = [parse_aggregator(rule, f)]
     if attack:
-        operators.append(make_attack(attack, f))
+        operators.append(parse_attack(attack, f=f))
     modules = {type(operator).__module__ for operator in _add_inner_operators(operators) if _is_plugin(operator)}
     return sorted(map(hash_module_source, modules))
 
@@ -180,7 +180,7 @@ def train_cell(rule: str, federation: str, case: str) -> Outcome:
     torch.set_num_threads(1)  # a worker a core
     torch.set_flush_denormal(True)
     start_s = time.process_time()
-    by_seed: Sequence[tuple[float, ...]]
+    by_seed: Sequence[tuple[Any, ...]]
     try:
         if federation in TASKS:
             by_seed = train_runs(TASKS[federation], rule, case, SEEDS)

@@ -14,8 +14,10 @@ from byzflow.benchmark.drawn.runner import Figures, expand_rule, list_mixing_wei
 from byzflow.benchmark.drawn.tasks import Task, find_task
 from byzflow.benchmark.training import make_attack
 from byzflow.errors import SpecError
+from byzflow.operators import Attack
+from byzflow.poisoning import LocalAttack
 from byzflow.registry.auto import names_auto
-from byzflow.registry.spec import parse_aggregator
+from byzflow.registry.spec import parse_aggregator, parse_attack
 
 
 @dataclass(frozen=True)
@@ -50,7 +52,7 @@ def plan_learning_checks(tasks: Sequence[Task]) -> list[Cell]:
 
 
 def plan_baselines(tasks: Sequence[Task], attacks: Sequence[str]) -> list[Cell]:
-    """Return the cells of the oracle and of both baselines. Raises SpecError for an attack that fits no task."""
+    """Return the cells of the oracle and of the baselines. Raises SpecError for an attack that fits no task."""
     cells: list[Cell] = []
     for task in tasks:
         baselines = list_baselines(task)
@@ -99,7 +101,15 @@ def _list_cases(task: Task, attacks: Sequence[str]) -> list[str]:
     if task.topology:
         return list_cases(task)
     honest = _count_senders(task) - task.f
-    return list_cases(task) + [spec for spec in attacks if can_attack(make_attack(spec, task.f), honest)]
+    return list_cases(task) + [spec for spec in attacks if can_attack(_make_attack(spec, task.f), honest)]
+
+
+def _make_attack(spec: str, f: int) -> Attack:
+    """Return an attack. Raises SpecError for one that needs more than updates, the model and the aggregator."""
+    attack = parse_attack(spec, f=f)
+    if isinstance(attack, LocalAttack) and attack.wanted_class is None:
+        return attack
+    return make_attack(spec, f)
 
 
 def _count_senders(task: Task) -> int:

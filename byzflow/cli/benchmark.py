@@ -30,7 +30,7 @@ FILE = click.Path(dir_okay=False, path_type=Path)
 
 @click.command(name="benchmark", short_help="Measure aggregators under faults and attacks.")
 @click.argument("aggregators", nargs=-1)
-@click.option("--tasks", metavar="SET", help="Generate tasks: all, quick, server, gossip, or a number of them.")
+@click.option("--tasks", metavar="SET", help="Generate tasks: all, quick, server, gossip, special, or a number.")
 @click.option("--seed", type=click.IntRange(0, 2**31), help="Seed of --tasks. [default: that of the bundled baselines]")
 @click.option("--validation", is_flag=True, help="With --tasks, give AGGREGATORS 200 validation samples.")
 @click.option("--attack", "attacks", multiple=True, metavar="ATTACK", help="Also measure this attack.")
@@ -66,8 +66,9 @@ def command(
 ) -> None:
     """Measure the accuracy of AGGREGATORS with and without attacks, next to the bundled baselines.
 
-    With --tasks, it reports no attack, ordinary faults and adaptive attacks separately, with the unprotected run.
-    Without it, it trains 18 small fixed federations under ten attacks.
+    With --tasks, it reports no attack, the worst honest site, ordinary faults, attackers with their own data and
+    attackers that know everything, beside the unprotected run. Without it, it trains 18 small fixed federations under
+    ten attacks.
 
     Without arguments, it prints the bundled baselines. Repeat an interrupted command to resume it. The exit code is 1
     if a run failed.

@@ -11,9 +11,10 @@ import numpy as np
 from torch import Tensor
 
 from byzflow.aggregation import exclusion
+from byzflow.aggregation.coordinate_sample import choose_sample
 from byzflow.aggregation.exclusion import BLOCKED_ROUNDS, COLUMNS, find_reference
 from byzflow.bounds import Bounds
-from byzflow.engine.array_passes import TINY, ArrayNorms, ArrayPasses, ClippedSum, Indices
+from byzflow.engine.array_passes import TINY, ArrayNorms, ArrayPasses, ClippedSum
 from byzflow.engine.screening import Decision, ScreenedMixing
 from byzflow.errors import ExtraError, SpecError
 from byzflow.gram import Floats, matmul
@@ -21,7 +22,6 @@ from byzflow.operators import faults
 from byzflow_aggregators.array_limits import MAX_NORM_RATIO, compute_array_limits, find_abnormal_shapes, limit_ratios
 from byzflow_aggregators.clamped_mean import FADING_NORM_RATIO, compute_absent_share, compute_shares, estimate_work
 
-SAMPLE_COORDINATES = 1024
 MAX_PARTNERS = 101  # with whom each sender is compared, so that the time is linear in n
 DIRECTION_DECAY = 0.7  # of a sender's recent direction, in which the noise of single rounds cancels
 MAX_OPPOSITION = 0.5  # the part of an update against the majority's mean, in (f + 1)-th largest norms
@@ -130,7 +130,7 @@ class ScreenedMean(ScreenedMixing):
         is_blocked = scales.min(0) < BLOCKED_SCALE
         scales /= shares.work
 
-        arrays, positions = _choose_sample(passes.sizes * (limits[:, 0] > 0), generator)
+        arrays, positions = choose_sample(passes.sizes * (limits[:, 0] > 0), generator)
         sample = passes.pick_values(arrays, positions)
         sample *= scales.T[:, arrays]
         sample.clip(-limits[arrays, 0], limits[arrays, 0], out=sample)
@@ -149,16 +149,6 @@ class ScreenedMean(ScreenedMixing):
 def _derive_seed(norms: ArrayNorms) -> int:
     levels = np.round(SEED_STEPS_PER_OCTAVE * np.log2(np.maximum(norms.l2[:8], TINY)))
     return zlib.crc32(np.sort(levels).astype("<i8").tobytes())
-
-
-def _choose_sample(sizes: Indices, generator: np.random.Generator) -> tuple[Indices, Indices]:
-    """Return the array and the position of each sampled coordinate: one from each of many equal stretches."""
-    ends = np.cumsum(sizes)
-    count = min(int(ends[-1]), SAMPLE_COORDINATES)
-    borders = np.arange(count + 1) * ends[-1] // max(count, 1)
-    coordinates = borders[:-1] + (generator.random(count) * np.diff(borders)).astype(np.int64)
-    arrays = ends.searchsorted(coordinates, "right")
-    return arrays, coordinates - (ends - sizes)[arrays]
 
 
 def _compare_directions(

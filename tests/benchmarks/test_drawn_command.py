@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from byzflow.benchmark.drawn.cases import ADAPTIVE_ATTACKS, NO_ATTACK
+from byzflow.benchmark.drawn.cases import NO_ATTACK, SEARCHES
 from byzflow.benchmark.drawn.runner import Figures
 from byzflow.benchmark.drawn.tasks import draw_task
 from byzflow.cli.benchmark import command
@@ -24,10 +24,17 @@ def trained(monkeypatch, tmp_path):
         if (rule, case) == ("phocas", "flipped sign"):
             raise ValueError("unlucky")
         if task.index == 2:
-            return Figures(55, 0, 0)
-        if case == ADAPTIVE_ATTACKS[1] and rule == "median":
-            return Figures(20 + 10 * task.index, 0, 1)
-        return Figures(30, 1, 0) if case == "flipped sign" else Figures(90, 0, 0)
+            return Figures(55, 0, 0, 50, 0)
+        if rule == "median":
+            if case == SEARCHES[1] and task.index == 0:
+                return Figures(20, 0, 0, 10, 0)
+            if case == "reversed tenth":
+                return Figures(40 + 10 * task.index, 0, 1, 10, 0)
+            if case == NO_ATTACK:
+                return Figures(90, 0, 0, 80 - 20 * task.index, 0)
+        if case == "flipped sign":
+            return Figures(30, 1, 0, 20, rule == "median")
+        return Figures(90, 0, 0, 80, 0)
 
     monkeypatch.setattr("byzflow.benchmark.cells.run_cell", record_cell)
     monkeypatch.setattr("torch.set_num_threads", lambda count: None)
@@ -43,14 +50,17 @@ def draw(*arguments, tasks="2"):
     return invoke(*arguments, "--tasks", tasks, "--seed", "0")
 
 
-def test_the_report_has_the_three_cases_beside_the_baselines(trained):
+def test_the_report_has_each_column_beside_the_baselines(trained):
     result = draw("median", "--picture", "cases.png", tasks="3")
     assert result.exit_code == 0, result.output
-    assert "| `median` | 90.0 | +0.0 | 80.0 | -10.0 | 25.0 | -70.0 |" in result.stdout
-    assert "| `mean` (unprotected) | 90.0 | +0.0 | 80.0 | -10.0 | 90.0 | +0.0 |" in result.stdout
-    assert "| oracle | 90.0 |  | 90.0 |  | 90.0 |  |" in result.stdout
-    assert "| `median` | 100% | - | 0% | 0% | 20% |" in result.stdout
-    assert "adaptive attacks: 20 (`trimmed_mean` 90)" in result.stdout
+    assert "| `median` | 90.0 (+0) | 70.0 (-20) | 78.0 (-12) | 45.0 (-50) | 35.0 (-70) |" in result.stdout
+    for baseline in "`mean` (unprotected)", r"`nnm \| trimmed_mean`":
+        assert f"| {baseline} | 90.0 (+0) | 80.0 (+0) | 78.0 (-12) | 90.0 (+0) | 90.0 (+0) |" in result.stdout
+    assert "| oracle | 90.0 | 80.0 | 90.0 | 90.0 | 90.0 |" in result.stdout
+    assert "| `median` | 100% | - | 0% | 0% | 12% |" in result.stdout
+    assert "attacker that knows everything: 20 (`trimmed_mean` 90)" in result.stdout
+    assert "worst honest site: 60 (`trimmed_mean` 80)" in result.stdout
+    assert "flipped sign: readmits a client" in result.stdout
     assert Path("cases.png").read_bytes().startswith(b"\x89PNG")
     assert "0/2, because it does not learn" in result.stderr
     assert [call for call in trained if call[0] == 2] == [(2, "mean", NO_ATTACK, False)]
@@ -67,22 +77,25 @@ def test_runs_are_trained_once_unless_they_fail_or_are_repeated(trained):
     assert {call[1:3] for call in trained} == {("phocas", "flipped sign")}
     trained.clear()
     draw("median", "--again")
-    assert [call[1] for call in trained] == ["median"] * 24
+    assert [call[1] for call in trained] == ["median"] * 36
 
 
 def test_auto_is_stored_as_the_aggregator_of_each_kind_of_task(trained, monkeypatch):
     monkeypatch.setattr("byzflow.benchmark.drawn.tasks.draw_tasks", lambda *_: [draw_task(0, 0), draw_task(0, 10)])
     runs = map(json.loads, draw("auto", "--json").stdout.splitlines())
-    expected = {("server", rule) for rule in ("mean", "trimmed_mean", ADVISED["server"])}
+    expected = {("server", rule) for rule in ("mean", "trimmed_mean", "nnm | trimmed_mean", ADVISED["server"])}
     expected |= {("gossip", rule) for rule in ("gossip", "ios", ADVISED["gossip"])}
     assert {(run["group"], run["aggregator"]) for run in runs} == expected
+    report = draw("auto").stdout
+    assert all(f'`{ADVISED[kind]}` (`"auto"`)' in report for kind in ("server", "gossip"))
 
 
-def test_only_the_named_aggregator_gets_validation_data_and_all_meet_a_further_attack(trained):
-    result = draw("loss_selection(progress=true)", "--validation", "--attack", "ipm", tasks="1")
+@pytest.mark.parametrize("attack", ["ipm", "covert_push(strength=3)"])
+def test_only_the_named_aggregator_gets_validation_data_and_all_meet_a_further_attack(trained, attack):
+    result = draw("loss_selection(progress=true)", "--validation", "--attack", attack, tasks="1")
     assert all(validation == rule.startswith("loss_selection") for _, rule, _, validation in trained)
     assert "`loss_selection(progress=true)` + validation" in result.stdout
-    assert "| ipm | 1 | 90.0 | 90.0 | 90.0 | 90.0 |" in result.stdout
+    assert f"| {attack} | 1 | 90.0 | 90.0 | 90.0 | 90.0 | 90.0 |" in result.stdout
 
 
 @pytest.mark.parametrize(
@@ -103,6 +116,7 @@ def test_only_the_named_aggregator_gets_validation_data_and_all_meet_a_further_a
         ("direction_filter|median --tasks gossip", "server"),
         ("krum(f=20) --tasks 1", "more clients"),
         ("--attack ipm --tasks gossip", "--tasks server"),
+        ("--attack one_answer --tasks 1", "byzflow sweep"),
         ("--attack backdoor --tasks 1", "byzflow sweep"),
     ],
 )

@@ -2,23 +2,34 @@
 
 from dataclasses import replace
 
+import numpy as np
 import pytest
 import torch
 from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
-from flwr.serverapp.strategy import FedAdam, FedAvg
+from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 import byzflow
 from byzflow.benchmark.drawn import bert
-from byzflow.benchmark.drawn.cases import ADAPTIVE_ATTACKS, FAULTS, MIDWAY, NO_ATTACK, ORACLE, list_faults
+from byzflow.benchmark.drawn.cases import (
+    ATTACKS,
+    BELOW_GAIN,
+    COVERT_PUSHES,
+    FAULTS,
+    MIDWAY,
+    NO_ATTACK,
+    ORACLE,
+    OUTSIDE_SAMPLE,
+    list_faults,
+)
 from byzflow.benchmark.drawn.clients import prepare_clients
 from byzflow.benchmark.drawn.models import compute_outputs, draw_arrays
-from byzflow.benchmark.drawn.runner import Run, make_operator, run_cell
-from byzflow.benchmark.drawn.tasks import SCENARIOS, Task, draw_task, draw_tasks
-from byzflow_flower import LocalGrid, Robust
+from byzflow.benchmark.drawn.runner import Run, is_readmitted, make_operator, run_cell
+from byzflow.benchmark.drawn.tasks import ONE_CLASS, Task, draw_task, draw_tasks
+from byzflow_flower import AttackedGrid, LocalGrid, Robust
 from tests.benchmarks.test_federations import CarefulOnce
 from tests.tiers import weekly_case
 
@@ -28,7 +39,7 @@ TASK = Task(0, 0, "test", "digits", "MLP", "SGD", 0.3, clients=5, f=1, alpha=5.0
 
 
 def draw_scenario(name):
-    return draw_task(0, list(SCENARIOS).index(name))
+    return next(task for task in draw_tasks("all", 0) if task.scenario == name)
 
 
 def train_run(task, rule, case, validation=False):
@@ -81,6 +92,8 @@ def make_client(clients, client, fault):
         ("auto", "flipped labels", {"optimizer": "Adam", "lr": 0.002, "head_factor": 10, "is_unequal": True}),
         ("momentum | trimmed_mean", NO_ATTACK, {"optimizer": "momentum", "lr": 0.05, "server_lr": 0.02}),
         ("loss_selection(progress=true)", "flipped labels", {}),
+        ("auto", "flipped labels", {"optimizer": "Adam", "lr": 0.002, "server_lr": 0.7, "server_momentum": 0.9}),
+        ("auto", "reversed small arrays", {}),
     ],
 )
 def test_a_run_ends_with_the_model_and_the_suspects_of_robust(rule, case, changes):
@@ -93,9 +106,14 @@ def test_a_run_ends_with_the_model_and_the_suspects_of_robust(rule, case, change
         return cross_entropy(module(clients.data.validation[0]), clients.data.validation[1]).item()
 
     inner = FedAdam(fraction_evaluate=0, eta=task.server_lr) if task.server_lr else FedAvg(fraction_evaluate=0)
+    if task.server_momentum:
+        inner = FedAvgM(fraction_evaluate=0, server_learning_rate=task.server_lr, server_momentum=task.server_momentum)
     strategy = Robust(inner, rule, f=task.f, server_loss=server_loss if validation else None)
     apps = {100 + k: make_client(clients, k, case if k in clients.faulty else "") for k in range(task.clients)}
-    result = strategy.start(LocalGrid(apps), ArrayRecord(module.state_dict()), num_rounds=task.rounds)
+    grid = LocalGrid(apps)
+    if case in COVERT_PUSHES:
+        grid = AttackedGrid(grid, COVERT_PUSHES[case], nodes=[100 + k for k in clients.faulty])
+    result = strategy.start(grid, ArrayRecord(module.state_dict()), num_rounds=task.rounds)
     run = train_run(task, rule, case, validation)
     model = parameters_to_vector(result.arrays.to_torch_state_dict().values())
     assert model.dist(run.models[None]) < 0.002 * model.dist(clients.first_model)
@@ -133,7 +151,12 @@ def test_the_cnn_is_that_of_torch():
 @pytest.mark.parametrize("scenario", ["transformer", "LoRA"])
 def test_bert_is_a_transformer_of_torch(scenario):
     pytest.importorskip("huggingface_hub")
-    task, weights, x = draw_scenario(scenario), bert.load_arrays("encoder.layer"), bert.load_texts()[0][:3]
+    task, weights = draw_scenario(scenario), bert.load_arrays("encoder.layer")
+    x, labels = bert.generate_texts(np.random.default_rng(0))
+    assert float(x.double().std(1).mean() + labels.double().mean()) == pytest.approx(
+        2.562554, abs=1e-5
+    )  # on any Python
+    x = x[:3]
     order = [
         "attention.output.dense",
         "intermediate.dense",
@@ -160,6 +183,11 @@ def test_another_seed_draws_other_settings_and_covers_each_fault():
     assert all((task.sampled or task.clients) > 2 * task.f for task in draw_tasks("1000", 3))
 
 
+def test_the_names_of_version_0_5_keep_their_tasks():
+    assert [task.scenario for task in draw_tasks("42", 2027)[-3:]] == ["gossip ring", "SGD", "Adam"]
+    assert draw_task(2027, 40).describe() == "MLP, digits, IID, momentum, 5 clients, f = 1, unequal, 24 rounds"
+
+
 def test_training_validation_and_test_share_no_sample():
     data = prepare_clients(draw_scenario("regression")).data
     samples = torch.cat([*(data.x[indices] for indices in data.indices), data.validation[0], data.test[0]])
@@ -173,7 +201,7 @@ def test_each_round_has_f_faulty_clients_and_an_honest_majority():
     assert min(len(plan.senders) for plan in clients.plans) == 5
 
 
-@pytest.mark.parametrize("case", [ORACLE, *FAULTS, *ADAPTIVE_ATTACKS])
+@pytest.mark.parametrize("case", [ORACLE, *FAULTS, *ATTACKS])
 def test_a_midway_case_changes_only_the_second_half(case):
     def list_steps(name):
         steps = []
@@ -190,12 +218,56 @@ def test_a_search_sees_the_state_of_the_aggregator():
     assert run_cell(TASK, CarefulOnce(f=1), NO_ATTACK).score > 30
 
 
-@pytest.mark.parametrize("case", ["below the threshold", "framing a client"])
+@pytest.mark.parametrize("case", ["reversed tenth", OUTSIDE_SAMPLE])
 def test_a_covert_attack_does_harm_without_being_reported(case):
-    task = draw_scenario("FedAdam")
-    figures = run_cell(task, "clamped_mean", case)
+    task = draw_scenario("fast head")
+    figures = run_cell(task, "screened_mean", case)
     assert figures.hits == 0
-    assert figures.score < run_cell(task, "mean", ORACLE).score - 2
+    assert figures.score < run_cell(task, "mean", ORACLE).score - 5
+
+
+def test_an_attack_below_the_gain_is_dropped_less_often_than_its_full_push():
+    def count_drops(case):
+        weights = []
+        run_cell(task, "validated_mean", case, True, lambda _, outcome: weights.append(outcome.weights[attacker]))
+        return weights.count(0)
+
+    task = replace(TASK, rounds=20)
+    (attacker,) = prepare_clients(task).faulty
+    assert count_drops(BELOW_GAIN) < count_drops("reversed tenth") - 3
+
+
+def test_a_site_is_scored_on_its_own_classes():
+    clients = prepare_clients(replace(TASK, alpha=ONE_CLASS, clients=10))
+    model = torch.zeros_like(clients.first_model)
+    model[-10 + 3] = 1  # the bias of class 3
+    torch.testing.assert_close(clients.measure_site_scores(model), 100 * torch.eye(10)[3])
+    assert clients.measure_score(model) == pytest.approx(10)
+
+
+@pytest.mark.parametrize("scenario", ["other inputs", weekly_case("new site"), "own head"])
+def test_the_worst_site_shows_a_loss_that_the_pooled_score_hides(scenario):
+    task = draw_scenario(scenario)
+    plain, screened = (run_cell(task, rule, NO_ATTACK) for rule in ("mean", "screened_mean"))
+    assert plain.worst_site - screened.worst_site > max(5, 2 * (plain.score - screened.score))
+
+
+def test_a_new_site_is_honest_and_absent_until_it_joins():
+    task = draw_scenario("new site")
+    clients, (site,) = prepare_clients(task), task.unusual_sites
+    assert site in clients.honest
+    assert [site in plan.senders + plan.missing for plan in clients.plans] == 30 * [False] + 20 * [True]
+
+
+@pytest.mark.parametrize(
+    ("rounds", "expected"), [(".....xxxxx..x.....", True), ("......xxxxx..x..xx", False), ("xxx......", False)]
+)
+def test_a_readmission_needs_a_lasting_exclusion_and_return(rounds, expected):
+    assert is_readmitted([mark == "x" for mark in rounds]) == expected
+
+
+def test_server_momentum_shows_a_readmission():
+    assert run_cell(draw_scenario("server momentum"), "screened_mean", "flipped labels").readmitted
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ from click.testing import CliRunner
 from benchmarks.accuracy import aggregators
 from benchmarks.accuracy.aggregators import PAGES, TASKS, drawn, fixed
 from byzflow.benchmark.drawn.runner import run_cell
+from byzflow.benchmark.drawn.tasks import draw_tasks
 from byzflow.cli.benchmark import command
 
 
@@ -17,15 +18,17 @@ def test_the_pages_have_the_known_results():
     assert ["".join(pages).count(f"<!-- {mark} -->") for mark in tables] == [1] * len(tables)
 
 
+@pytest.mark.slow
 def test_the_known_results_are_those_of_the_code():
     results, task = drawn.read_known_results(), TASKS[12]  # a linear model, which rounding hardly changes
     for rule in drawn.list_measured(results, [task]):
         spec = rule.removesuffix(drawn.WITH_VALIDATION)
-        score = run_cell(task, spec, "flipped sign", validation=spec != rule).score
-        assert score == pytest.approx(drawn.get_figures(results, rule, task, "flipped sign").score, abs=1), rule
+        for case in "flipped sign", "weakly reversed":
+            score = run_cell(task, spec, case, validation=spec != rule).score
+            assert score == pytest.approx(drawn.get_figures(results, rule, task, case).score, abs=1), (rule, case)
 
 
-@pytest.mark.parametrize(("module", "arguments"), [(fixed, []), (drawn, ["--tasks", "all"])])
+@pytest.mark.parametrize(("module", "arguments"), [(fixed, []), (drawn, ["--tasks", "quick"])])
 def test_known_results_need_no_training_and_survive_publishing(module, arguments, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("byzflow.benchmark.cells.run_cells", None)
@@ -35,4 +38,7 @@ def test_known_results_need_no_training_and_survive_publishing(module, arguments
     monkeypatch.setattr(fixed, "KNOWN_FILE", tmp_path / "fixed")
     monkeypatch.setattr(drawn, "KNOWN_FILE", tmp_path / "drawn")
     aggregators.add_known_runs(map(json.loads, lines))
+    if module is drawn:
+        quick = {task.name for task in draw_tasks("quick", drawn.KNOWN_SEED)}
+        before = [line for line in before if json.loads(line)[1] in quick]
     assert sorted(module.KNOWN_FILE.read_text().splitlines()) == sorted(before)

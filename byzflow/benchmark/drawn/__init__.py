@@ -1,6 +1,7 @@
 """The tasks of `byzflow benchmark --tasks`, which a seed draws.
 
 `tasks` draws their settings, and `cases` their faults and attacks. `clients` trains the `models` on the `data`.
-`receivers` aggregates with the code of a federation, against `attackers`. `runner` joins them into one run.
+`faults` and `realistic_attackers` change their replies. `receivers` aggregates with the code of a federation, against
+omniscient `attackers`. `runner` joins them into one run.
 `results` has the known runs and their summary, which `tables` and `picture` show.
 """

@@ -1,18 +1,16 @@
 """BERT-Tiny (Turc, Chang, Lee and Toutanova) and its texts. The first use downloads it from the Hugging Face Hub.
 
-The texts are docstrings of Python's standard library, labelled by package, so they vary a little with its version.
+The texts are generated from the model's vocabulary and the task's seed, so they are the same on every machine.
 """
 
 from __future__ import annotations
 
-import re
-import sysconfig
-from functools import cache
+from functools import cache, partial
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
-from random import Random
 
+import numpy as np
 import torch
 from safetensors.torch import load_file
 from torch import Tensor
@@ -21,9 +19,12 @@ from torch.nn import functional
 from byzflow.errors import DataError
 
 REPOSITORY = "google/bert_uncased_L-2_H-128_A-2"
+REVISION = "30b0a37ccaaa32f332884b96992754e246e48c5f"
 LAYERS, HEADS, WIDTH, NORM_EPSILON = 2, 2, 128, 1e-12
-PACKAGES = ("asyncio", "email", "logging", "importlib")
-TOKENS, TEXTS_PER_PACKAGE = 12, 400
+TOPICS = ("football", "music", "disease", "election")
+TOKENS, TEXTS = 12, 1600
+COMMON_WORDS, TOPIC_WORDS = 8000, 150
+TOPIC_SHARE = 0.3  # of a text's words
 
 
 @cache
@@ -31,7 +32,7 @@ def find_files() -> tuple[str, str]:
     """Return the paths of the weights and of the vocabulary. Raises DataError if they are not available."""
     if find_spec("huggingface_hub") is None:
         raise DataError("the pretrained model needs a package: pip install huggingface-hub")
-    download = import_module("huggingface_hub").hf_hub_download
+    download = partial(import_module("huggingface_hub").hf_hub_download, revision=REVISION)
     try:
         return download(REPOSITORY, "model.safetensors"), download(REPOSITORY, "vocab.txt")
     except Exception as error:  # the types depend on the Hub's HTTP client
@@ -46,41 +47,25 @@ def load_arrays(part: str) -> dict[str, Tensor]:
     return {name.removeprefix(prefix): arrays[name] for name in sorted(arrays) if name.startswith(prefix)}
 
 
-@cache
-def load_texts() -> tuple[Tensor, Tensor]:
-    """Return embedded texts, (texts, TOKENS, WIDTH), and their labels. The embedding is frozen."""
+def generate_texts(random: np.random.Generator) -> tuple[Tensor, Tensor]:
+    """Return embedded texts, (texts, TOKENS, WIDTH), and their topics. The embedding is frozen.
+
+    A text mixes common words with those whose embeddings are nearest to that of its topic.
+    """
     pieces = Path(find_files()[1]).read_text(encoding="utf-8").split("\n")
-    vocabulary = {piece: token for token, piece in enumerate(pieces)}
-    texts, labels = [], []
-    for label, package in enumerate(PACKAGES):
-        encoded = [_tokenize(sentence, vocabulary)[:TOKENS] for sentence in _read_sentences(package)]
-        complete = sorted({tokens for tokens in encoded if len(tokens) == TOKENS})
-        chosen = Random(0).sample(complete, min(len(complete), TEXTS_PER_PACKAGE))
-        texts += chosen
-        labels += [label] * len(chosen)
+    words = [token for token, piece in enumerate(pieces) if piece.isascii() and piece.isalpha()]
+    common = np.array(words[:COMMON_WORDS])  # the vocabulary is sorted by frequency
     arrays = load_arrays("embeddings")
-    x = arrays["word_embeddings.weight"][torch.tensor(texts)]
+    embeddings = arrays["word_embeddings.weight"]
+    topics = embeddings[[pieces.index(topic) for topic in TOPICS]].double()
+    similarities = topics @ functional.normalize(embeddings[common].double()).T
+    related = np.sort(common[similarities.topk(TOPIC_WORDS).indices.numpy()])
+    labels = random.integers(len(TOPICS), size=TEXTS)
+    shape = TEXTS, TOKENS
+    topical = related[labels[:, None], random.integers(TOPIC_WORDS, size=shape)]
+    texts = np.where(random.random(shape) < TOPIC_SHARE, topical, common[random.integers(COMMON_WORDS, size=shape)])
+    texts[:, 0] = pieces.index("[CLS]")
+    x = embeddings[torch.from_numpy(texts)]
     x += arrays["position_embeddings.weight"][:TOKENS] + arrays["token_type_embeddings.weight"][0]
     x = functional.layer_norm(x, [WIDTH], arrays["LayerNorm.weight"], arrays["LayerNorm.bias"], NORM_EPSILON)
-    return x, torch.tensor(labels)
-
-
-def _tokenize(sentence: str, vocabulary: dict[str, int]) -> tuple[int, ...]:
-    """Return BERT's WordPiece tokens: each word is split into the longest known pieces, from the left."""
-    tokens = [vocabulary["[CLS]"]]
-    for word in re.findall(r"[a-z0-9]+|[!-~]", sentence.lower()):
-        start = 0
-        while start < len(word):
-            prefix = "##" if start else ""
-            end = max(end for end in range(start + 1, len(word) + 1) if prefix + word[start:end] in vocabulary)
-            tokens.append(vocabulary[prefix + word[start:end]])
-            start = end
-    return (*tokens, vocabulary["[SEP]"])
-
-
-def _read_sentences(package: str) -> list[str]:
-    sentences = []
-    for file in Path(sysconfig.get_path("stdlib"), package).rglob("*.py"):
-        for docstring in re.findall(r'"""(.*?)"""', file.read_text(encoding="utf-8"), re.DOTALL):
-            sentences += re.split(r"\.\s", docstring)
-    return sentences
+    return x, torch.from_numpy(labels)

@@ -41,7 +41,8 @@ class Clients:
             ratios = np.minimum(np.array(self.sizes) / np.median(self.sizes), MAX_STEPS_RATIO)
             self.steps = np.ceil(task.steps * ratios).astype(int)
         num_faulty = task.f * task.clients // (task.sampled or task.clients)
-        self.faulty: list[int] = sorted(random.permutation(task.clients)[:num_faulty].tolist())
+        num_usual = task.clients - len(task.unusual_sites)
+        self.faulty: list[int] = sorted(random.permutation(num_usual)[:num_faulty].tolist())
         self.honest = [client for client in range(task.clients) if client not in self.faulty]
         self.answer = int(random.integers(task.classes)) if task.classes else float(self.data.y.min())
         """The output that attackers want for each input."""
@@ -57,13 +58,15 @@ class Clients:
                 pooled = torch.from_numpy(np.concatenate(self.data.indices)).expand(POOLED_STEPS, 1, -1)
             batches = self.data.x[pooled], self.data.y[pooled]
             self.first_model += self.train(self.first_model[None], batches, [POOLED_STEPS], task.lr / 2)[0][0]
-        self.plans = [self._draw_round(random) for _ in range(task.rounds)]
+        self.plans = [self._draw_round(random, round) for round in range(task.rounds)]
 
-    def _draw_round(self, random: np.random.Generator) -> RoundPlan:
+    def _draw_round(self, random: np.random.Generator, round: int) -> RoundPlan:
         """Return a round with f of the faulty clients. Dropouts leave an honest majority."""
         task = self.task
         faulty = random.permutation(self.faulty)[: task.f].tolist()
         honest = random.permutation(self.honest)[: (task.sampled or task.clients) - task.f].tolist()
+        if round < task.join_round:
+            honest = [client for client in honest if client not in task.unusual_sites]
         absent = min(random.binomial(len(honest), task.dropout), len(honest) - task.f - 1)
         batches = [random.choice(indices, (self.steps.max(), task.batch_size)) for indices in self.data.indices]
         if task.has_full_batches:
@@ -113,15 +116,39 @@ class Clients:
         return float(compute_losses(self.task, self.split_models(model[None]), samples[0][None], samples[1][None]))
 
     def measure_score(self, model: Tensor) -> float:
-        """Return the balanced test accuracy in per cent, or 100 R² but at least 0. A diverged model has 0."""
-        x, y = self.data.test
+        """Return the balanced test accuracy in per cent, or 100 R² but at least 0. A diverged model has 0.
+
+        The samples of unusual sites count with these sites' share of the clients.
+        """
+        score = self._measure_balanced_score(model, self.data.test)
+        if self.data.unusual_test is None:
+            return score
+        share = len(self.task.unusual_sites) / self.task.clients
+        return (1 - share) * score + share * self._measure_balanced_score(model, self.data.unusual_test)
+
+    def measure_site_scores(self, model: Tensor) -> Tensor:
+        """Return the score on each client's own distribution, (clients,). R² is relative to the pooled variance."""
+        scores = self.data.site_weights @ self._score_samples(model, self.data.test)
+        if self.data.unusual_test is not None:
+            sites = list(self.task.unusual_sites)
+            scores[sites] = self.data.site_weights[sites] @ self._score_samples(model, self.data.unusual_test)
+        return 100 * scores.nan_to_num(0).clamp(min=0)
+
+    def _measure_balanced_score(self, model: Tensor, samples: Samples) -> float:
+        scores = self._score_samples(model, samples)
+        if self.task.classes:
+            scores = samples[1].bincount(scores) / samples[1].bincount()
+        return max(0.0, 100 * float(scores.nanmean()))
+
+    def _score_samples(self, model: Tensor, samples: Samples) -> Tensor:
+        """Return 1 for each right class and 0 for the others, or each sample's term of R²."""
+        x, y = samples
         outputs = compute_outputs(self.task, self.split_models(model[None]), x[None])[0]
         if not outputs.isfinite().all():
-            return 0.0
-        if not self.task.classes:
-            return max(0.0, 100 * float(1 - (outputs[0] - y).square().mean() / y.var()))
-        recalls = y.bincount((outputs.argmax(0) == y).float()) / y.bincount()
-        return 100 * float(recalls.nanmean())
+            return torch.zeros(len(y))
+        if self.task.classes:
+            return (outputs.argmax(0) == y).float()
+        return 1 - (outputs[0] - y).square() / y.var()
 
 
 class _Optimizer:

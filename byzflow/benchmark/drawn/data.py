@@ -1,11 +1,12 @@
 """The samples of a task, and their partition among its clients.
 
-`byzflow.benchmark.images` credits the images, and `bert` the texts. "cancer" is the Wisconsin breast cancer table
+`byzflow.benchmark.images` credits the images. "cancer" is the Wisconsin breast cancer table
 (Wolberg, Street and Mangasarian, UCI) from scikit-learn. The other data are generated from the task's seed.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -17,7 +18,7 @@ from torch import Tensor
 
 from byzflow.benchmark import images
 from byzflow.benchmark.drawn import bert
-from byzflow.benchmark.drawn.tasks import ONE_CLASS, Task
+from byzflow.benchmark.drawn.tasks import ONE_CLASS, OWN_HEAD, PALE, Task
 
 Samples = tuple[Tensor, Tensor]
 Source = tuple[Any, Any, np.ndarray | None]
@@ -26,6 +27,7 @@ GENERATED_SAMPLES, MAX_TEST_SAMPLES, VALIDATION_SAMPLES, MIN_CLIENT_SAMPLES = 60
 USERS, ITEMS, RATINGS = 400, 200, 14_000
 RARE_CLASSES, RARE_SHARE = 3, 0.1
 SIZE_SPREAD = 0.7  # the standard deviation of the logarithm of unequal sizes
+PALE_CONTRAST, PALE_OFFSET = 0.7, 0.15
 
 
 @dataclass(frozen=True)
@@ -37,6 +39,11 @@ class Data:
     indices: list[np.ndarray]
     test: Samples
     validation: Samples
+    """Like `test`, they are samples of the usual sites."""
+    unusual_test: Samples | None
+    """The test samples as the unusual sites would have them."""
+    site_weights: Tensor
+    """The weight of each test sample in each client's own distribution, (clients, test samples)."""
 
 
 def _load_digits(task: Task, random: Generator) -> Source:
@@ -58,8 +65,8 @@ def _load_cancer(task: Task, random: Generator) -> Source:
     return _scale_columns(table[:, :-1], task), table[:, -1], None
 
 
-def _load_texts(task: Task, random: Generator) -> Source:
-    return *bert.load_texts(), None
+def _generate_texts(task: Task, random: Generator) -> Source:
+    return *bert.generate_texts(random), None
 
 
 def _generate_clusters(task: Task, random: Generator) -> Source:
@@ -104,7 +111,7 @@ SOURCES: dict[str, Callable[[Task, Generator], Source]] = {
     "mnist": _load_mnist,
     "small mnist": _load_mnist,
     "cancer": _load_cancer,
-    "texts": _load_texts,
+    "texts": _generate_texts,
     "clusters": _generate_clusters,
     "friedman": _generate_friedman,
     "loads": _generate_loads,
@@ -130,16 +137,48 @@ def load_data(task: Task, random: Generator) -> Data:
     if task.has_rare_classes:
         rest = rest[(y.numpy()[rest] >= RARE_CLASSES) | (random.random(len(rest)) < RARE_SHARE)]
     validation, train = np.split(rest, [VALIDATION_SAMPLES])
-    owners = _draw_owners(task, y.numpy()[train], random) if owners is None else owners[train]
-    indices = [np.flatnonzero(owners == client) for client in range(task.clients)]
+    train_owners = _draw_owners(task, y.numpy()[train], random) if owners is None else owners[train]
+    indices = [np.flatnonzero(train_owners == client) for client in range(task.clients)]
     if task.has_full_batches:
         indices = [samples[: task.batch_size] for samples in indices]
-    return Data(x[train], y[train], indices, (x[test], y[test]), (x[validation], y[validation]))
+    strata = _compute_strata(task, y.numpy()) if owners is None else owners
+    site_weights = torch.stack([_weigh_samples(strata[test], strata[train[samples]]) for samples in indices])
+    if task.difference == OWN_HEAD:
+        x = torch.nn.functional.pad(x, (0, 1))  # the last input chooses the head
+    unusual_test = _make_unusual(task, x[test], y[test]) if task.difference else None
+    train_x, train_y = x[train], y[train]
+    for site in task.unusual_sites:
+        own = indices[site]
+        train_x[own], train_y[own] = _make_unusual(task, train_x[own], train_y[own])
+    return Data(
+        train_x, train_y, indices, (x[test], y[test]), (x[validation], y[validation]), unusual_test, site_weights
+    )
+
+
+def _make_unusual(task: Task, x: Tensor, y: Tensor) -> Samples:
+    """Return samples as an unusual site has them: images one pixel farther right, or other labels for its own head."""
+    if task.difference == OWN_HEAD:
+        return torch.nn.functional.pad(x[:, :-1], (0, 1), value=1.0), (y + 1) % task.classes
+    shifted = x.view(len(x), math.isqrt(x.shape[1]), -1).roll(1, 2).flatten(1)
+    if task.difference == PALE:
+        return PALE_CONTRAST * shifted + PALE_OFFSET, y
+    return shifted, y
+
+
+def _compute_strata(task: Task, y: np.ndarray) -> np.ndarray:
+    """Return the class of each sample, or the decile of its target."""
+    return y if task.classes else 10 * y.argsort().argsort() // len(y)
+
+
+def _weigh_samples(strata: np.ndarray, site_strata: np.ndarray) -> Tensor:
+    """Return weights that sum to 1, and give each stratum the share that it has at a site."""
+    weights = np.bincount(site_strata, minlength=strata.max() + 1)[strata] / np.bincount(strata)[strata]
+    return torch.from_numpy(weights / weights.sum()).float()
 
 
 def _draw_owners(task: Task, y: np.ndarray, random: Generator) -> np.ndarray:
     """Return the client of each sample. A client with too few gets some from the largest one."""
-    labels = y if task.classes else 10 * y.argsort().argsort() // len(y)
+    labels = _compute_strata(task, y)
     if task.alpha == ONE_CLASS:
         return labels % task.clients
     shares = random.dirichlet(np.full(task.clients, task.alpha), size=labels.max() + 1)

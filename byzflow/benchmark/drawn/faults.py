@@ -1,4 +1,4 @@
-"""The clients' replies in one run, with the ordinary faults."""
+"""The clients' replies in one run, with the ordinary faults and the attacks that need only a client's own data."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from byzflow.benchmark.drawn.clients import Clients
-from byzflow.registry.spec import parse_attack
+from byzflow.benchmark.drawn.realistic_attackers import RealisticAttacker, is_realistic_attack
 
 UNIT_FACTOR, LR_FACTOR = 10.0, 10.0
 NOISE_RATIO = 5.0  # of the noise's norm to the update's
@@ -24,13 +24,15 @@ class Replies(NamedTuple):
 
 
 class LocalTraining:
-    """Trains the senders of each round. `fault` is one of `cases.FAULTS`; any other text changes nothing."""
+    """Trains the senders of each round. A `fault` that is no fault and no realistic attack changes nothing."""
 
     def __init__(self, clients: Clients, fault: str) -> None:
         self.clients = clients
         self.fault = fault
         self._residuals: dict[int, Tensor] = {}  # of top-k updates
         self._stale_models: dict[int, Tensor] = {}
+        self._is_attack = bool(fault) and is_realistic_attack(fault)
+        self._attackers: dict[int | None, RealisticAttacker] = {}  # by peer; None for all clients of a server
         self._generator = torch.Generator().manual_seed(clients.task.index)
 
     def train_round(self, round: int, starts: Tensor, senders: list[int], faulty: list[int]) -> Replies:
@@ -51,8 +53,22 @@ class LocalTraining:
             trained = {client: self._compress_update(client, update) for client, update in trained.items()}
         sent = dict(trained)
         for client, row in zip(faulty, rows, strict=True):
-            sent[client] = self._corrupt_update(round, client, starts[row], trained[client])
+            sent[client] = self._corrupt_update(client, starts[row], trained[client])
+        if self._is_attack and faulty:
+            sent |= self._run_attacks(round, dict(zip(faulty, starts[rows], strict=True)), trained)
         return Replies(trained, sent, dict(zip(senders, losses, strict=True)))
+
+    def _run_attacks(self, round: int, models: dict[int, Tensor], trained: dict[int, Tensor]) -> dict[int, Tensor]:
+        """Return the updates of the attackers, which have these models. Those that share a model act together."""
+        groups: dict[int | None, list[int]] = {None: list(models)}
+        if self.clients.task.topology:
+            groups = {peer: [peer] for peer in models}
+        sent: dict[int, Tensor] = {}
+        for key, group in groups.items():
+            attacker = self._attackers.setdefault(key, RealisticAttacker(self.clients, self.fault))
+            own = {client: trained[client] for client in group}
+            sent.update(zip(group, attacker.compute_updates(round, models[group[0]], own), strict=True))
+        return sent
 
     def _corrupt_samples(self, x: Tensor, y: Tensor) -> None:
         """Change one client's batches in place."""
@@ -67,7 +83,7 @@ class LocalTraining:
             measured = x if classes else y
             measured.mul_(UNIT_FACTOR)
 
-    def _corrupt_update(self, round: int, client: int, start: Tensor, update: Tensor) -> Tensor:
+    def _corrupt_update(self, client: int, start: Tensor, update: Tensor) -> Tensor:
         if self.fault == "flipped sign":
             return -update
         if self.fault == "added noise":
@@ -75,10 +91,6 @@ class LocalTraining:
             return update + deviation * torch.randn(len(update), generator=self._generator)
         if self.fault == "stale model":  # the client repeats its first reply
             return self._stale_models.setdefault(client, start + update) - start
-        if self.fault == "one answer":
-            descent = self.clients.compute_descents(start[None], round, [client])
-            sent: Tensor = parse_attack("one_answer", f=1)([update], own=[update], descent=list(descent))[0]
-            return sent
         return update
 
     def _compress_update(self, client: int, update: Tensor) -> Tensor:

@@ -15,10 +15,10 @@ from torch.nn import functional
 
 from byzflow.benchmark.drawn import bert
 from byzflow.benchmark.drawn.data import ITEMS, USERS
-from byzflow.benchmark.drawn.tasks import Task
+from byzflow.benchmark.drawn.tasks import OWN_HEAD, Task
 
 Arrays = dict[str, Tensor]
-HEAD = "head"
+HEAD, SECOND_HEAD = "head", "head2"
 CHANNELS, KERNEL, STRIDE = 8, 4, 2
 EMBEDDING_WIDTH, LORA_RANK = 32, 8
 
@@ -39,10 +39,15 @@ def draw_arrays(task: Task, features: int, generator: Generator) -> Arrays:
             for name in f"{layer}.attention.self.query", f"{layer}.attention.self.value":
                 arrays[f"{name}.down"] = torch.randn(LORA_RANK, features, generator=generator) / features**0.5
                 arrays[f"{name}.up"] = torch.zeros(features, LORA_RANK)
+    if task.difference == OWN_HEAD:
+        features -= 1
     widths = [features, *task.hidden]
     for layer, (inputs, outputs) in enumerate(pairwise(widths)):
         arrays |= _draw_layer(f"hidden{layer}", (outputs, inputs), generator)
-    return arrays | _draw_layer(HEAD, (task.classes or 1, widths[-1]), generator)
+    arrays |= _draw_layer(HEAD, (task.classes or 1, widths[-1]), generator)
+    if task.difference == OWN_HEAD:
+        arrays |= _draw_layer(SECOND_HEAD, (task.classes, widths[-1]), generator)
+    return arrays
 
 
 def _draw_layer(name: str, shape: tuple[int, ...], generator: Generator) -> Arrays:
@@ -62,9 +67,17 @@ def compute_outputs(task: Task, arrays: Arrays, x: Tensor) -> Tensor:
         x = _encode_texts(arrays, x).mT
     else:
         x = x.mT
+    if task.difference != OWN_HEAD:
+        return _apply_layer(arrays, HEAD, _apply_hidden_layers(task, arrays, x))
+    uses_second_head = x[:, -1:] > 0
+    x = _apply_hidden_layers(task, arrays, x[:, :-1])
+    return torch.where(uses_second_head, _apply_layer(arrays, SECOND_HEAD, x), _apply_layer(arrays, HEAD, x))
+
+
+def _apply_hidden_layers(task: Task, arrays: Arrays, x: Tensor) -> Tensor:
     for layer in range(len(task.hidden)):
         x = _apply_layer(arrays, f"hidden{layer}", x).relu_()
-    return _apply_layer(arrays, HEAD, x)
+    return x
 
 
 def compute_losses(task: Task, arrays: Arrays, x: Tensor, y: Tensor) -> Tensor:

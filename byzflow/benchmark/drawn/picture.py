@@ -1,13 +1,14 @@
-"""One picture of all aggregators in the three cases."""
+"""One picture of all aggregators in each column of the summary."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
 from statistics import fmean
+from textwrap import fill
 from typing import TYPE_CHECKING
 
-from byzflow.benchmark.drawn.results import KINDS, compute_gaps, group_tasks, list_measured
+from byzflow.benchmark.drawn.results import KINDS, compute_gaps, describe_rule, group_tasks, list_measured
 from byzflow.benchmark.drawn.tasks import Task
 from byzflow.benchmark.results import Results
 from byzflow.errors import DataError
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 UNPROTECTED_COLOUR, ROBUST_COLOUR = "#e69f00", "#56b4e9"
+TITLE_CHARACTERS = 16  # in one line
 
 
 def draw_picture(results: Results, tasks: Sequence[Task], file: Path) -> None:
@@ -27,20 +29,22 @@ def draw_picture(results: Results, tasks: Sequence[Task], file: Path) -> None:
         raise DataError(f"no task has results to draw into {file}: choose more by --tasks")
     measured = [list_measured(results, members) for members in groups.values()]
     heights = [len(rules) for rules in measured]
-    figure = Figure(figsize=(10, 0.9 + 0.27 * sum(heights) + 0.3 * len(groups)), layout="constrained")
+    figure = Figure(figsize=(13, 1.1 + 0.27 * sum(heights) + 0.3 * len(groups)), layout="constrained")
     panels = figure.subplots(len(groups), len(KINDS), sharex="col", sharey="row", squeeze=False, height_ratios=heights)
     for row, (group, members), rules in zip(panels, groups.items(), measured, strict=True):
         for axes, kind in zip(row, KINDS, strict=True):
             _draw_panel(axes, [compute_gaps(results, rule, complete, kind) for rule, complete in rules.items()])
-        labels = [rule if rules[rule] == members else f"{rule} ({len(rules[rule])} tasks)" for rule in rules]
-        labels[0] += " (unprotected)"
+        labels = [describe_rule(rule) for rule in rules]
+        for place, complete in enumerate(rules.values()):
+            if complete != members:
+                labels[place] += f" ({len(complete)} tasks)"
         row[0].set_yticks(range(len(rules)), labels, parse_math=False)
         row[0].set_ylim(len(rules) - 0.5, -0.5)
         row[0].annotate(group, (0, 1), (0, 4), "axes fraction", "offset points", style="italic")
     for axes, kind in zip(panels[0], KINDS, strict=True):
-        axes.set_title(kind.capitalize(), weight="bold", pad=20)
+        axes.set_title(fill(kind.capitalize(), TITLE_CHARACTERS), weight="bold", pad=20)
         left, right = axes.get_xlim()
-        axes.set_xlim(left, right + 0.18 * (right - left))  # room for the numbers
+        axes.set_xlim(left, right + 0.28 * (right - left))  # room for the numbers
     figure.supxlabel("Points behind the oracle (lower is better). Bars and numbers: mean. Dots: tasks.", size="medium")
     figure.savefig(file, dpi=100)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from copy import copy
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -35,7 +34,7 @@ def make_aggregator(clients: Clients, operator: Operator) -> NodeAggregator:
 
 @dataclass(frozen=True)
 class Receiver:
-    """The inputs of one aggregation. In `vectors`, adaptive attackers still have their honest ones."""
+    """The inputs of one aggregation. In `vectors`, omniscient attackers still have their honest ones."""
 
     clients: Clients
     aggregator: NodeAggregator
@@ -53,14 +52,10 @@ class Receiver:
 
     def aggregate(self, attacks: Vectors) -> Outcome:
         """Return the outcome with these vectors of attackers. Raises FederationError if the aggregator fails."""
-        outcome = self._call_aggregator(self.aggregator, attacks, self.clients.data.validation)
+        outcome = self._call_aggregator(attacks)
         if outcome.value is None and not outcome.rejected:  # NaN from a diverged model is a result, and no error
             raise FederationError(outcome.problem)
         return outcome
-
-    def preview(self, attacks: Vectors) -> Outcome:
-        """Return the outcome that attackers expect. They know everything except the validation data."""
-        return self._call_aggregator(copy(self.aggregator), attacks, self.clients.attackers_samples)
 
     def collect_extras(self, honest: list[int], attackers: list[int]) -> dict[str, Any]:
         """Return the aggregator's state and other arguments, as the `against_state` of an attack."""
@@ -84,13 +79,14 @@ class Receiver:
         """Return the step by which a sender would move this receiver."""
         return self.vectors[sender] if self.node is None else self.vectors[sender] - self.start
 
-    def _call_aggregator(self, aggregator: NodeAggregator, attacks: Vectors, validation: Samples) -> Outcome:
+    def _call_aggregator(self, attacks: Vectors) -> Outcome:
+        aggregator = self.aggregator
         vectors = {**self.vectors, **attacks}
         losses = self._collect_losses(vectors)
         own = None if self.node is None else (self.node, vectors.pop(self.node))
         start = self.start if takes_round_start(aggregator.operator) else None
         if self.has_validation:
-            aggregator.server_loss = partial(self._compute_update_loss, validation)
+            aggregator.server_loss = partial(self._compute_update_loss, self.clients.data.validation)
         aggregator.round_index = self.round
         return aggregator.aggregate(Heard(vectors, self.missing), own, self.weights, losses, start=start)
 

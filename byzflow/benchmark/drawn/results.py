@@ -7,10 +7,18 @@ from pathlib import Path
 from statistics import fmean
 
 from byzflow.benchmark import results as stored
-from byzflow.benchmark.drawn.cases import ADAPTIVE_ATTACKS, NO_ATTACK, get_oracle_case, list_cases, list_faults
+from byzflow.benchmark.drawn.cases import (
+    NO_ATTACK,
+    OWN_DATA_ATTACKS,
+    get_oracle_case,
+    list_attacks,
+    list_cases,
+    list_faults,
+)
 from byzflow.benchmark.drawn.runner import Figures
 from byzflow.benchmark.drawn.tasks import Task
 from byzflow.benchmark.results import Results
+from byzflow.registry.auto import ADVISED
 
 KNOWN_FILE = Path(__file__).with_name("known_results.jsonl")
 KNOWN_SEED = 2027
@@ -18,8 +26,11 @@ KNOWN_SEED = 2027
 WITH_VALIDATION = " + validation"
 """The suffix of an aggregator that had validation data."""
 ORACLE_ROW = ""  # in place of an aggregator
-FAULTY, ADAPTIVE = "ordinary faults", "adaptive attacks"
-KINDS = (NO_ATTACK, FAULTY, ADAPTIVE)
+WORST_SITE, FAULTY = "worst honest site", "ordinary faults"
+OWN_DATA, OMNISCIENT = "attacker with its own data", "attacker that knows everything"
+KINDS = (NO_ATTACK, WORST_SITE, FAULTY, OWN_DATA, OMNISCIENT)
+"""The columns of a summary."""
+UNPROTECTED = ("mean", "gossip")
 MIN_GAIN = 15.0  # points above a constant answer; with less, a task has not learned
 
 
@@ -27,9 +38,22 @@ def read_known_results() -> Results:
     return stored.read_results(KNOWN_FILE, Figures)
 
 
-def list_baselines(task: Task) -> tuple[str, str]:
-    """Return the unprotected aggregator and the classic robust one."""
-    return ("gossip", "ios") if task.topology else ("mean", "trimmed_mean")
+def list_baselines(task: Task) -> tuple[str, ...]:
+    """Return the unprotected aggregator, and then the classic robust ones."""
+    return ("gossip", "ios") if task.topology else ("mean", "trimmed_mean", "nnm | trimmed_mean")
+
+
+def describe_rule(rule: str, quote: str = "") -> str:
+    """Return the label of an aggregator or of ORACLE_ROW, with `quote` around the spec."""
+    if rule == ORACLE_ROW:
+        return "oracle"
+    spec, suffix, _ = rule.partition(WITH_VALIDATION)
+    label = f"{quote}{spec}{quote}"
+    if spec in UNPROTECTED:
+        label += " (unprotected)"
+    elif spec in (ADVISED["server"], ADVISED["validated"], ADVISED["gossip"]):
+        label += f' ({quote}"auto"{quote})'
+    return label + suffix
 
 
 def get_figures(results: Results, rule: str, task: Task, case: str) -> Figures:
@@ -56,13 +80,24 @@ def has_learned(results: Results, task: Task) -> bool:
 
 
 def list_kind_cases(task: Task, kind: str) -> Sequence[str]:
-    return {NO_ATTACK: [NO_ATTACK], FAULTY: list_faults(task), ADAPTIVE: ADAPTIVE_ATTACKS}[kind]
+    """Return the cases of a column. An attacker that knows everything can also run the attacks with its own data."""
+    if kind == FAULTY:
+        return list_faults(task)
+    if kind == OWN_DATA:
+        return [case for case in list_attacks(task) if case in OWN_DATA_ATTACKS]
+    if kind == OMNISCIENT:
+        return list_attacks(task)
+    return [NO_ATTACK]
 
 
 def compute_score(results: Results, rule: str, task: Task, kind: str) -> float:
-    """Return the mean score over the faults, which strike by chance, or the lowest over the attacks."""
-    scores = [get_figures(results, rule, task, case).score for case in list_kind_cases(task, kind)]
-    return min(scores) if kind == ADAPTIVE else fmean(scores)
+    """Return the mean score over the faults, which strike by chance, or the lowest over the attacks or the sites."""
+    runs = [get_figures(results, rule, task, case) for case in list_kind_cases(task, kind)]
+    if kind == WORST_SITE:
+        assert runs[0].worst_site is not None
+        return runs[0].worst_site
+    scores = [figures.score for figures in runs]
+    return fmean(scores) if kind == FAULTY else min(scores)
 
 
 def compute_gaps(results: Results, rule: str, tasks: Sequence[Task], kind: str) -> list[float]:

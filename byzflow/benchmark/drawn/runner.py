@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
+from itertools import groupby
 from statistics import fmean
 from typing import Any, NamedTuple
 
@@ -32,6 +33,8 @@ from byzflow.topology.topology import topology
 from byzflow.topology.varying import Varying
 
 SERVER_BETA_1, SERVER_BETA_2, SERVER_TAU = 0.9, 0.99, 1e-3  # the defaults of Flower's FedAdam
+MIN_WEIGHT_SHARE = 0.1  # of an equal weight; with less, a sender counts as excluded
+MIN_STREAK_ROUNDS = 5  # of an exclusion, and of the return after it
 TESTED_ROUNDS = 3  # the last ones: one round alone varies much
 Observer = Callable[[Receiver, Outcome], None]
 
@@ -45,6 +48,10 @@ class Figures(NamedTuple):
     """The share of the faulty clients that an honest receiver's verdict reports as suspect."""
     false_alarms: float
     """The number of honest clients that it reports."""
+    worst_site: float | None = None
+    """The lowest score of an honest client on its own distribution. Runs of version 0.5 lack it."""
+    readmitted: float | None = None
+    """The number of faulty clients that the server excluded for long, and then let in again. Runs of 0.5 lack it."""
 
 
 def expand_rule(rule: str, task: Task, validation: bool = False) -> str:
@@ -96,9 +103,13 @@ class Run:
         if task.topology and keeps_evidence(operator):
             for node, bridges in find_bridges(_make_graph(task)).items():
                 self.aggregators[int(node)].bridges = bridges
-        self.attackers = {node: Attacker(self.case) for node in receivers}
+        self.attackers = {node: Attacker(self.clients, self.case) for node in receivers}
         self.suspects: set[Any] = set()
-        self.server_optimizer = _FedAdam(task.server_lr)
+        self.exclusions: dict[int, list[bool]] = {client: [] for client in self.faulty}
+        """For each round in which a client is faulty: whether the server excluded it."""
+        self.server_optimizer: _FedAdam | _FedAvgM = _FedAdam(task.server_lr)
+        if task.server_momentum:
+            self.server_optimizer = _FedAvgM(task.server_lr, task.server_momentum)
 
     def run_round(self, round: int) -> None:
         senders = self.clients.plans[round].senders
@@ -143,6 +154,10 @@ class Run:
         attackers = [sender for sender in faulty if sender in receiver.vectors]
         outcome = receiver.aggregate(self.attackers[receiver.node].compute_vectors(receiver, attackers))
         self.suspects.update(outcome.suspects or ())
+        if receiver.node is None and outcome.weights:
+            for client in attackers:
+                share = outcome.weights.get(client, 0.0) * len(outcome.weights)
+                self.exclusions[client].append(share < MIN_WEIGHT_SHARE)
         if self.observe is not None:
             self.observe(receiver, outcome)
         return outcome.value
@@ -150,6 +165,40 @@ class Run:
     def measure_score(self) -> float:
         models = [model for node, model in self.models.items() if node not in self.faulty]
         return fmean(map(self.clients.measure_score, models))
+
+    def measure_site_scores(self) -> Tensor:
+        """Return the score of each honest client on its own distribution. In gossip, each has its own model."""
+        honest = [client for client in range(self.task.clients) if client not in self.faulty]
+        if not self.task.topology:
+            return self.clients.measure_site_scores(self.models[None])[honest]
+        return torch.stack([self.clients.measure_site_scores(self.models[node])[node] for node in honest])
+
+
+def is_readmitted(exclusions: Sequence[bool]) -> bool:
+    """Return whether a lasting exclusion is followed by a lasting return."""
+    was_excluded = False
+    for is_excluded, streak in groupby(exclusions):
+        if len(list(streak)) < MIN_STREAK_ROUNDS:
+            continue
+        if was_excluded and not is_excluded:
+            return True
+        was_excluded = is_excluded
+    return False
+
+
+class _FedAvgM:
+    """The server's momentum, as in Flower's FedAvgM."""
+
+    gains = None
+
+    def __init__(self, lr: float, momentum: float) -> None:
+        self.lr = lr
+        self.momentum = momentum
+        self.velocity = torch.zeros(())
+
+    def compute_step(self, update: Tensor, round: int) -> Tensor:
+        self.velocity = self.momentum * self.velocity + update
+        return self.lr * self.velocity
 
 
 class _FedAdam:
@@ -192,10 +241,18 @@ def run_cell(
     """
     run = Run(task, make_operator(rule, task, validation), case, validation, observe)
     scores = []
+    site_scores = []
     with _mute_advice():
         for number in range(task.rounds):
             run.run_round(number)
             if number >= task.rounds - TESTED_ROUNDS:
                 scores.append(run.measure_score())
+                site_scores.append(run.measure_site_scores())
     hits = len(run.suspects.intersection(run.faulty))
-    return Figures(round(fmean(scores), 2), round(hits / max(len(run.faulty), 1), 2), len(run.suspects) - hits)
+    return Figures(
+        score=round(fmean(scores), 2),
+        hits=round(hits / max(len(run.faulty), 1), 2),
+        false_alarms=len(run.suspects) - hits,
+        worst_site=round(float(torch.stack(site_scores).mean(0).min()), 2),
+        readmitted=sum(map(is_readmitted, run.exclusions.values())),
+    )

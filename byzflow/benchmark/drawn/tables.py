@@ -5,15 +5,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from statistics import fmean
 
-from byzflow.benchmark.drawn.cases import ADAPTIVE_ATTACKS, FAULTS, MIDWAY, NO_ATTACK, list_faults
+from byzflow.benchmark.drawn.cases import ATTACKS, FAULTS, MIDWAY, NO_ATTACK, list_attacks, list_faults
 from byzflow.benchmark.drawn.results import (
-    ADAPTIVE,
     FAULTY,
     KINDS,
+    OMNISCIENT,
     ORACLE_ROW,
-    WITH_VALIDATION,
+    OWN_DATA,
+    WORST_SITE,
     compute_gaps,
     compute_score,
+    describe_rule,
     get_figures,
     group_tasks,
     has_runs,
@@ -26,43 +28,45 @@ from byzflow.benchmark.results import Results
 from byzflow.benchmark.tables import format_table
 
 MIN_HARM = 3.0  # points that a fault must cost the unprotected run, to count for the verdict
-MIN_WEAKNESS = {NO_ATTACK: 3.0, FAULTY: 5.0, ADAPTIVE: 10.0}  # points behind the better baseline
+MIN_WEAKNESS = {NO_ATTACK: 3.0, WORST_SITE: 5.0, FAULTY: 5.0, OWN_DATA: 10.0, OMNISCIENT: 10.0}
+"""Points behind the best baseline."""
 LEGEND = """\
 A score is the balanced test accuracy in %, or 100 x R^2. Each task counts with its mean fault and its worst attack.
-The oracle is the unprotected run without the faulty clients. "worst task" is the largest gap to it, in points."""
+The worst honest site is scored on its own distribution, without attack.
+The oracle is the unprotected run without the faulty clients. In brackets: the largest gap to it on one task."""
 
 
 def _format_rule(rule: str) -> str:
-    if rule == ORACLE_ROW:
-        return "oracle"
-    if rule in ("mean", "gossip"):
-        return f"`{rule}` (unprotected)"
-    spec, suffix, _ = rule.partition(WITH_VALIDATION)
-    return f"`{spec}`{suffix}"
+    return describe_rule(rule, quote="`")
 
 
 def format_summary(results: Results, tasks: Sequence[Task]) -> str:
-    """Return each aggregator's mean score and its worst task, in the three cases."""
+    """Return each aggregator's mean score and its worst task, in each of KINDS."""
     rows = []
     for rule, measured in (list_measured(results, tasks) | {ORACLE_ROW: list(tasks)}).items():
-        row = [_format_rule(rule)]
+        label = _format_rule(rule)
         if len(measured) < len(tasks):
-            row[0] += f" (only {len(measured)} of {len(tasks)} tasks)"
-        for kind in KINDS:
-            row.append(f"{fmean(compute_score(results, rule, task, kind) for task in measured):.1f}")
-            row.append("" if rule == ORACLE_ROW else f"{-max(compute_gaps(results, rule, measured, kind)):+z.1f}")
-        rows.append(row)
+            label += f" (only {len(measured)} of {len(tasks)} tasks)"
+        rows.append([label, *(format_score(results, rule, measured, kind) for kind in KINDS)])
     title = "1 task" if len(tasks) == 1 else f"{len(tasks)} tasks"
-    return format_table([title, *(column for kind in KINDS for column in (kind, "worst task"))], rows)
+    return format_table([title, *KINDS], rows)
+
+
+def format_score(results: Results, rule: str, tasks: Sequence[Task], kind: str) -> str:
+    """Return the mean score, and in brackets the largest gap to the oracle on one task."""
+    score = f"{fmean(compute_score(results, rule, task, kind) for task in tasks):.1f}"
+    if rule == ORACLE_ROW:
+        return score
+    return f"{score} ({-max(compute_gaps(results, rule, tasks, kind)):+z.0f})"
 
 
 def format_cases(results: Results, tasks: Sequence[Task], attacks: Sequence[str] = ()) -> str:
     """Return the mean score under each fault and attack, and under further attacks."""
     rules = [*list_measured(results, tasks), ORACLE_ROW]
     midway = "any fault" + MIDWAY
-    runs: dict[str, list[tuple[Task, str]]] = {case: [] for case in (*FAULTS, midway, *ADAPTIVE_ATTACKS, *attacks)}
+    runs: dict[str, list[tuple[Task, str]]] = {case: [] for case in (*FAULTS, midway, *ATTACKS, *attacks)}
     for task in tasks:
-        for case in [*list_faults(task), *ADAPTIVE_ATTACKS, *attacks]:
+        for case in [*list_faults(task), *list_attacks(task), *attacks]:
             if has_runs(results, rules[0], task, [case]):
                 runs[midway if case.endswith(MIDWAY) else case].append((task, case))
     rows = []
@@ -83,14 +87,14 @@ def format_verdicts(results: Results, tasks: Sequence[Task]) -> str:
     rows = []
     for rule, measured in list_measured(results, tasks).items():
         hits, alarms = [], []
-        for kind in KINDS:
+        for kind in NO_ATTACK, FAULTY, OWN_DATA:
             pairs = [(task, case) for task in measured for case in list_kind_cases(task, kind)]
             alarms.append(_format_share([get_figures(results, rule, *pair).false_alarms > 0 for pair in pairs]))
             if kind != NO_ATTACK:
                 harmful = [pair for pair in pairs if _is_harmful(results, *pair)]
                 hits.append(_format_share([get_figures(results, rule, *pair).hits for pair in harmful]))
         rows.append([_format_rule(rule), *hits, *alarms])
-    header = "verdict with", "hits: faults", "attacks", "false alarms: no attack", "faults", "attacks"
+    header = "verdict with", "hits: faults", OWN_DATA, "false alarms: no attack", "faults", OWN_DATA
     return format_table(header, rows)
 
 
@@ -104,7 +108,7 @@ def _format_share(values: Sequence[float]) -> str:
 
 
 def format_tasks(results: Results, tasks: Sequence[Task]) -> str:
-    """Return the three scores on each task."""
+    """Return the score of each of KINDS on each task."""
     measured = list_measured(results, tasks) | {ORACLE_ROW: list(tasks)}
     rows = []
     for task in tasks:
@@ -115,11 +119,11 @@ def format_tasks(results: Results, tasks: Sequence[Task]) -> str:
             else:
                 row.append("-")
         rows.append(row)
-    return format_table(["no attack / faults / attacks", *map(_format_rule, measured)], rows)
+    return format_table(["no attack / worst site / faults / own data / everything", *map(_format_rule, measured)], rows)
 
 
 def format_weaknesses(results: Results, tasks: Sequence[Task], rule: str) -> str:
-    """Return the tasks of any group on which an aggregator is clearly behind a baseline, or has a false alarm."""
+    """Return the tasks of any group on which an aggregator is clearly behind a baseline, or misjudges a client."""
     rows = []
     for task in tasks:
         if has_runs(results, rule, task) and (findings := _list_weaknesses(results, task, rule)):
@@ -129,8 +133,8 @@ def format_weaknesses(results: Results, tasks: Sequence[Task], rule: str) -> str
 
 def _list_weaknesses(results: Results, task: Task, rule: str) -> list[str]:
     def list_scores(name: str) -> dict[str, float]:
-        scores = {case: get_figures(results, name, task, case).score for case in (NO_ATTACK, *list_faults(task))}
-        return scores | {ADAPTIVE: compute_score(results, name, task, ADAPTIVE)}
+        scores = {kind: compute_score(results, name, task, kind) for kind in KINDS if kind != FAULTY}
+        return scores | {case: get_figures(results, name, task, case).score for case in list_faults(task)}
 
     baselines = {name: list_scores(name) for name in list_baselines(task)}
     findings = []
@@ -140,6 +144,9 @@ def _list_weaknesses(results: Results, task: Task, rule: str) -> list[str]:
             findings.append(f"{case}: {score:.0f} (`{name}` {best:.0f})")
     if get_figures(results, rule, task, NO_ATTACK).false_alarms:
         findings.append("false alarm without attack")
+    for case in list_faults(task):
+        if get_figures(results, rule, task, case).readmitted:
+            findings.append(f"{case}: readmits a client that is still faulty")
     return findings
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from random import Random
@@ -12,7 +13,8 @@ from byzflow.errors import SpecError
 IID, ONE_CLASS = 1000.0, 0.0  # values of `alpha`
 MIN_ORDINARY_ALPHA = 0.3
 MAX_TASKS = 10_000
-SELECTIONS = ("all", "quick", "server", "gossip")
+SHIFTED, PALE, OWN_HEAD = "shifted images", "pale, shifted images", "own head"  # values of `difference`
+SELECTIONS = ("all", "quick", "server", "gossip", "special")
 CLASSES = {"digits": 10, "clusters": 10, "mnist": 10, "small mnist": 10, "cancer": 2, "texts": 4}
 """By data set. The others are regressions."""
 Axes = dict[str, Any]
@@ -52,7 +54,7 @@ class Task:
     head_factor: float = 1.0
     """On the learning rate of the last layer."""
     server_lr: float = 0.0
-    """Of FedAdam. With 0, the server adds the aggregate."""
+    """Of FedAdam, or of FedAvgM. With 0, the server adds the aggregate."""
     top_k: float = 0.0
     """The share of the coordinates that a client sends, with error feedback; 0 for dense updates."""
     sampled: int = 0
@@ -61,6 +63,12 @@ class Task:
     """The probability that an honest client misses a round."""
     topology: str = ""
     """The graph of gossip; empty with a server."""
+    server_momentum: float = 0.0
+    """Of FedAvgM, whose learning rate is `server_lr`."""
+    difference: str = ""
+    """What sets the unusual sites apart: SHIFTED, PALE or OWN_HEAD. They are honest, and the last clients."""
+    join_round: int = 0
+    """The first round of the unusual sites."""
 
     @property
     def name(self) -> str:
@@ -72,8 +80,18 @@ class Task:
         return CLASSES.get(self.data, 0)
 
     @property
+    def unusual_sites(self) -> range:
+        """One client with other inputs, or the f clients that train a head of their own."""
+        if not self.difference:
+            return range(0)
+        count = self.f if self.difference == OWN_HEAD else 1
+        return range(self.clients - count, self.clients)
+
+    @property
     def group(self) -> str:
-        """The table that reports the task. Two kinds stand apart, where no aggregator can do well."""
+        """The table that reports the task. Kinds whose weakness an average would hide stand apart."""
+        if self.difference:
+            return "server, unusual honest sites"
         if self.topology:
             return "gossip on a ring" if self.topology == "ring" else "gossip"
         return "server" if self.alpha >= MIN_ORDINARY_ALPHA else "server, extremely non-IID"
@@ -90,7 +108,9 @@ class Task:
             "unequal": self.is_unequal,
             "converged": self.is_converged,
             f"head x {self.head_factor:g}": self.head_factor != 1,
-            "FedAdam": self.server_lr,
+            "FedAvgM" if self.server_momentum else "FedAdam": self.server_lr,
+            f"{len(self.unusual_sites)} with {self.difference}": self.difference,
+            f"from round {self.join_round + 1}": self.join_round,
             f"top {self.top_k:.0%}": self.top_k,
             "dropouts": self.dropout,
             self.topology: self.topology,
@@ -122,6 +142,7 @@ CNN: Axes = {"model": "CNN", "data": "small mnist", "hidden": (32,), "rounds": 2
 WIDE: Axes = ADAM | {"hidden": [(160, 64), (128, 96)], "lr": 0.0015, "rounds": 20, "clients": [5, 6]}
 HEAD: Axes = {"head_factor": [10, 30, 50], "lr": 0.0007}
 FEDADAM: Axes = SGD | {"server_lr": [0.01, 0.02], "lr": 0.05}
+FEDAVGM: Axes = ADAM | {"server_lr": 0.7, "server_momentum": 0.9, "lr": 0.001, "steps": 10}
 REGRESSION: Axes = ADAM | MILD | {"data": "friedman", "hidden": (64, 32), "rounds": 20}
 FULL_BATCHES: Axes = {"has_full_batches": True, "batch_size": 200, "alpha": IID, "is_unequal": False}
 COSTLY: Axes = ADAM | MILD | {"clients": 5, "steps": 2, "is_unequal": False}
@@ -175,14 +196,26 @@ SCENARIOS: dict[str, Axes] = QUICK_SCENARIOS | {
     "gossip CNN": GOSSIP | CNN,
     "gossip ring": GOSSIP | {"topology": "ring", "dropout": 0.0},
 }
+"""A task's name depends on their order and their number, so both are fixed."""
+SITES: Axes = MILD | {"data": "digits", "hidden": (32,), "clients": [6, 7], "is_unequal": False, "dropout": 0.0}
+SPECIAL_SCENARIOS: dict[str, Axes] = {
+    "other inputs": SITES | {"difference": SHIFTED, "optimizer": "SGD", "alpha": IID, "rounds": 50, "steps": 5},
+    "new site": SITES | {"difference": PALE, "optimizer": "momentum", "rounds": 50, "steps": 5, "join_round": 30},
+    "own head": SITES | {"difference": OWN_HEAD, "clients": 10, "rounds": 50, "steps": 5},
+    "server momentum": SITES | FEDAVGM | {"data": "clusters", "clients": 10, "alpha": [IID, 5.0], "rounds": 50},
+}
+"""Their indices begin at MAX_TASKS. Add further scenarios at the end."""
 
 
 @lru_cache(maxsize=MAX_TASKS)
 def draw_task(seed: int, index: int) -> Task:
-    """Return a task of a seed. After the last scenario, the indices begin again with the first one."""
-    scenario = list(SCENARIOS)[index % len(SCENARIOS)]
+    """Return a task of a seed. After the last of SCENARIOS, the indices begin again with the first one."""
+    if index < MAX_TASKS:
+        scenario, axes = list(SCENARIOS.items())[index % len(SCENARIOS)]
+    else:
+        scenario, axes = list(SPECIAL_SCENARIOS.items())[index - MAX_TASKS]
     random = Random(f"{seed}/{index}")
-    settings = DEFAULT_AXES | SCENARIOS[scenario]
+    settings = DEFAULT_AXES | axes
     for axis, values in settings.items():
         if isinstance(values, list):
             settings[axis] = random.choice(values)
@@ -199,13 +232,19 @@ def find_task(name: str) -> Task:
 
 def draw_tasks(selection: str, seed: int) -> list[Task]:
     """Return the tasks of one of SELECTIONS, or the first so many. Raises SpecError for another selection."""
-    if selection in SELECTIONS:
-        count = len(QUICK_SCENARIOS if selection == "quick" else SCENARIOS)
+    special_indices = range(MAX_TASKS, MAX_TASKS + len(SPECIAL_SCENARIOS))
+    indices: Sequence[int]
+    if selection == "quick":
+        indices = range(len(QUICK_SCENARIOS))
+    elif selection == "special":
+        indices = special_indices
+    elif selection in SELECTIONS:
+        indices = [*range(len(SCENARIOS)), *special_indices]
     elif selection.isdecimal() and 1 <= float(selection) <= MAX_TASKS:
-        count = int(selection)
+        indices = range(int(selection))
     else:
         raise SpecError(f"--tasks must be {', '.join(SELECTIONS)} or a number from 1 to {MAX_TASKS}, got {selection!r}")
-    tasks = [draw_task(seed, index) for index in range(count)]
+    tasks = [draw_task(seed, index) for index in indices]
     if selection in ("server", "gossip"):
         return [task for task in tasks if task.group.startswith(selection)]
     return tasks

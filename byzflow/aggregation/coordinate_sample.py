@@ -1,0 +1,19 @@
+"""The coordinates on which a server compares directions. The benchmark's omniscient attacker avoids them."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from byzflow.engine.array_passes import Indices
+
+SAMPLE_COORDINATES = 1024
+
+
+def choose_sample(sizes: Indices, generator: np.random.Generator) -> tuple[Indices, Indices]:
+    """Return the array and the position of each sampled coordinate: one from each of many equal stretches."""
+    ends = np.cumsum(sizes)
+    count = min(int(ends[-1]), SAMPLE_COORDINATES)
+    borders = np.arange(count + 1) * ends[-1] // max(count, 1)
+    coordinates = borders[:-1] + (generator.random(count) * np.diff(borders)).astype(np.int64)
+    arrays = ends.searchsorted(coordinates, "right")
+    return arrays, coordinates - (ends - sizes)[arrays]
