@@ -9,6 +9,7 @@ ROOT = Path(__file__).parents[2]
 FOLDERS = {folder.parent.name for folder in ROOT.glob("byzflow/*/__init__.py")}
 # The rules behind "auto" share these with the log and the verdict. They stay private, so that "auto" can change.
 SHARED_WITH_AUTO = (
+    "byzflow.aggregation.coordinate_sample",
     "byzflow.aggregation.exclusion",
     "byzflow.aggregation.sender_history",
     "byzflow.engine.array_passes",
