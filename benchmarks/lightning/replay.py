@@ -249,7 +249,7 @@ STUDIES = {"faults": measure_faults, "healthy": measure_healthy, "overhead": mea
 
 def run_rank(rank: int, ranks: int, arguments: argparse.Namespace, folder: str) -> None:
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-    logging.getLogger("byzflow_lightning.auto").setLevel(logging.ERROR)
+    logging.getLogger("byzflow_lightning").setLevel(logging.ERROR)
     warnings.simplefilter("ignore")
     dist.init_process_group("gloo", init_method=f"file://{folder}/store", rank=rank, world_size=ranks)
     rows = STUDIES[arguments.study](arguments)
