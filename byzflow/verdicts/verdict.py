@@ -20,15 +20,14 @@ KINDS = ("suspect", "rejected", "failed", "missing", "low share", "served badly"
 SUSPECT, REJECTED, FAILED, MISSING, LOW_SHARE, SERVED_BADLY, UNUSUAL = KINDS
 OTHER_DATA = "byzflow cannot tell an attacker from an honest participant with other data"
 ADVICE = {
-    SUSPECT: f"{OTHER_DATA}. Next: check the data and the code of each suspect, and remove it if they are wrong. "
-    "If they are right, test the model on its data.",
+    SUSPECT: f"{OTHER_DATA}. Next: check the data and the code of each suspect, and remove it if they are wrong.",
     LOW_SHARE: f"{OTHER_DATA}, and the model may serve a participant with a low share badly. "
     "Next: check its labels and units, and test the model on its data.",
     SERVED_BADLY: f"{OTHER_DATA}. Next: check its labels and units, and do not use the model there until then.",
     UNUSUAL: "Honest participants are often unusual. Next: if you did not expect it, check the labels and the code.",
 }
 ADVICE_BESIDE_SUSPECTS = {
-    LOW_SHARE: "Do that test for each participant with a low share too.",
+    LOW_SHARE: "Also test the model on the data of each other participant with a low share.",
     SERVED_BADLY: "Where the model serves badly, check the labels and units, and do not use it until then.",
 }
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -90,8 +91,25 @@ class RayBackend(LinkBackend):
     async def _reserve_resources(self, name: str) -> Any:
         """Reserve room on the cluster, and return its placement group; None for a worker that needs none."""
         if get_resource_amounts(self.options):
-            self._placement_group = await reserve_bundles([self.options], f"worker {name!r}")
+            return await self._reserve_group([self.options], f"worker {name!r}")
+        return None
+
+    async def _reserve_group(self, demands: Sequence[Mapping[str, Any]], label: str, strategy: str = "PACK") -> Any:
+        """Return a placement group, which other workers may share until `_release_group`."""
+        self._placement_group = await reserve_bundles(demands, label, strategy)
         return self._placement_group
+
+    def _release_group(self) -> None:
+        if self._placement_group is not None:
+            release_bundles(self._placement_group)
+            self._placement_group = None
+
+    def _count_cluster_cpus(self) -> float:
+        """Join the cluster, and return the number of its CPUs."""
+        join_cluster(self.address)
+        import ray
+
+        return float(ray.cluster_resources().get("CPU", math.inf))  # type: ignore[no-untyped-call, unused-ignore]
 
     def tasks(self, size: int | None) -> RayTasks:
         """Return a pool for functions alone, which Ray places, queues and repeats."""
@@ -107,9 +125,7 @@ class RayBackend(LinkBackend):
             with suppress(Exception):  # Ray itself may be gone
                 ray.kill(self._actor)
             self._actor = None
-        if self._placement_group is not None:
-            release_bundles(self._placement_group)
-            self._placement_group = None
+        self._release_group()
 
 
 PLACEMENT_TIMEOUT_S = 50.0  # for a full cluster to get room; below `start_timeout` of `Supervision`

@@ -163,7 +163,7 @@ def test_two_nodes_need_two_addresses(tmp_path: Path) -> None:
         setup(plain)
 
 
-def test_peers_keep_no_checkpoint_and_say_so(tmp_path: Path) -> None:
-    plain = network(honest=3, federation={"checkpoint": str(tmp_path)})
-    with pytest.raises(SpecError, match=r"federation\.checkpoint: `byzflow node` does not use it here: peers catch up"):
+def test_peers_keep_only_their_last_checkpoint_and_say_so(tmp_path: Path) -> None:
+    plain = network(honest=3, federation={"checkpoint": str(tmp_path), "keep_checkpoints": True})
+    with pytest.raises(SpecError, match=r"federation\.keep_checkpoints: .* needs a server"):
         setup(plain)

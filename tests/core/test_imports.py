@@ -99,7 +99,7 @@ def test_nothing_unpickles_but_the_processes_of_one_owner() -> None:
         if f"byzflow.transport.{OWN_CHILDREN.stem} import" in code:
             # between a process and its child, over a socket without a name; and on a cluster of one owner
             links = {"byzflow/transport/memory_link.py", "byzflow/transport/stream_link.py"}
-            assert str(file.relative_to(ROOT)) in {*links, "byzflow/actors/backend_api.py"}
+            assert file == OWN_APPS or str(file.relative_to(ROOT)) in {*links, "byzflow/actors/backend_api.py"}
         if "unpickle_frame" in code:
             users = {"objects.py", "memory_link.py", "stream_link.py", "backend_api.py"}
             assert file.name in users or file == ROOT / "plugins/byzflow_ray/backend.py"

@@ -33,10 +33,17 @@ NOT_OF_LIBRARIES = {
     "byzflow.learning.readers.dispatch": {"_delta_log"},  # a folder of Delta Lake
     "byzflow.topology.named": {"_edges"},
     "byzflow_compat.byzpy.actors": {"_kind", "_methods", "_number", "_owns"},  # of byzflow's ActorRef
-    "byzflow_compat.red.federations": {"_setup_train", "_train"},  # methods that users write
+    # Methods that users write, and the parts of the adapter's handles and federations
+    "byzflow_compat.red.federations": {
+        "_setup_train", "_train", "_backend", "_end_worker", "_expect_programs", "_lost", "_placement", "_ray_demands",
+        "_scheme",
+    },
+    "byzflow_compat.red.placement": {"_count_cluster_cpus", "_release_group", "_reserve_group"},  # of RayBackend
+    "byzflow_compat.red.nodes": {"_end_program"},
+    "byzflow_compat.red.remote_handle": {"_setup_train", "_train", "_continue_without", "_is_closed", "_record_death"},
     "byzflow_lightning.ddp.metrics": {"_epoch_end"},  # the end of the names of hooks
     "byzflow_lightning.reducer.robust_reducer": {"_source"},
-}
+}  # fmt: skip
 IN_OLD_PICKLES = {
     "byzflow.actors.mailbox": {"_each", "_kept", "_taken"},
     "byzflow.common.renamed": {"_LegacyAdapter", "_LoaderBatches", "_Place", "_Translated", "_ViewLocation"},

@@ -5,6 +5,7 @@ import json
 import pytest
 
 from tests.lightning.conftest import run_ranks
+from tests.lightning.test_replay import NOTICES
 from tests.second_device import DEVICE, NAME
 
 
@@ -17,4 +18,5 @@ def test_replays_name_only_a_faulty_device(tmp_path):
     healthy = found.pop("healthy")
     assert (healthy["replays"], healthy["reports"], healthy["notices"]) == (50, [], [])
     for name, twins in found.items():
-        assert (twins["is_equal"], twins["reports"], twins["notices"], twins["named"]) == (True, [], [], [2]), name
+        assert (twins["is_equal"], twins["reports"], twins["named"]) == (True, [], [2]), name
+        assert len(twins["notices"]) == (name in NOTICES), name

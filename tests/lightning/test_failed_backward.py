@@ -11,6 +11,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from byzflow_lightning.ddp.failed_backward import BackwardTracker, clear_error_frames
 from byzflow_lightning.ddp.loader_workers import WorkerWatch
 from byzflow_lightning.ddp.loaders import BatchSource
+from byzflow_lightning.reducer.collectives import Shards
 from byzflow_lightning.reducer.overlap import Overlap
 
 
@@ -48,7 +49,9 @@ def test_activations_are_freed_before_the_first_missing_gradient():
 
 
 def test_a_bucket_needs_no_new_memory_while_activations_are_alive():
-    overlap, gradients = Overlap(None, SimpleNamespace(size=lambda: 3, rank=lambda: 2)), torch.ones(10)
+    group = SimpleNamespace(size=lambda: 3, rank=lambda: 2)
+    overlap = Overlap(SimpleNamespace(load_state=dict), group, lambda group, _: Shards(group))
+    gradients = torch.ones(10)
     bucket = SimpleNamespace(buffer=lambda: gradients, index=lambda: 0, is_last=lambda: False)
     with mock.patch.object(torch.distributed, "all_to_all_single") as exchange:
         overlap.send_bucket(bucket)

@@ -570,10 +570,10 @@ def test_mda_is_exact() -> None:
 
 
 @pytest.mark.parametrize("spec", ["smea", "mva"])
-def test_above_its_limit_it_raises_and_names_caf(spec: str) -> None:
+def test_above_its_limit_it_raises_and_recommends_auto(spec: str) -> None:
     with pytest.raises(LimitExceeded, match=r"subsets .* use 'auto'"):
         byzflow.aggregate(spec, normal(40, 5), f=15)
-    with pytest.raises(LimitExceeded, match="caf"):
+    with pytest.raises(LimitExceeded, match="'auto'"):
         byzflow.aggregate("mda(limit=1)", normal(40, 5), f=15)
 
 

@@ -14,6 +14,7 @@ from typing import Any, Self
 from torch import Tensor
 
 from byzflow.actors.mailbox import Message, estimate_nbytes
+from byzflow.common.old_pickles import make_setstate
 from byzflow.errors import ActorError, FederationError, LinkClosed, MailboxFull, Stopped, WireError, sanitize_text
 from byzflow.federation.network.description_frames import DESCRIBE, find_other_stage, read_description, send_description
 from byzflow.federation.network.local import LocalNetwork, NodeMailbox, Traffic
@@ -50,6 +51,8 @@ class _Connection:
     queued_bytes: int = 0
     refusals: int = 0
     replaceable: dict[str, _Queued] = field(default_factory=dict)
+
+    __setstate__ = make_setstate()
 
     def enqueue(self, frame: Frame, slot: str | None = None) -> bool:
         """Queue a frame, and return whether the connection is still open. It replaces an unsent one of its `slot`.

@@ -7,6 +7,7 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
+from byzflow.actors.schemes import resolve
 from byzflow.federation.network.messages import NodeId
 from byzflow_compat.red.resources import UNITS, Resources
 
@@ -23,6 +24,7 @@ class Placement:
         self._may_shrink = may_shrink
         self._demands: dict[NodeId, tuple[int, Mapping[str, Any]]] = {}
         self._options: dict[NodeId, dict[str, Any]] = {}
+        self._cluster: Any = None  # a backend that starts no worker, and holds the group
         self._group: Any = None
         self._lock = asyncio.Lock()
 
@@ -31,32 +33,24 @@ class Placement:
 
     async def reserve(self, node: NodeId) -> dict[str, Any]:
         """Return the options of a node's `ray:` worker. Raises ActorError if the cluster has no room for all nodes."""
-        from byzflow_ray.backend import reserve_bundles
-
         async with self._lock:
             if self._group is None:
+                self._cluster = resolve("ray:")
                 self._options = self._plan_options()
                 label = f"a federation of {len(self._options)} nodes"
-                self._group = await reserve_bundles([*self._options.values()], label, self._plan.strategy)
+                self._group = await self._cluster._reserve_group([*self._options.values()], label, self._plan.strategy)
         return self._options[node] | {"placement_group": self._group, "bundle": [*self._options].index(node)}
 
     def release(self) -> None:
         if self._group is not None:
-            from byzflow_ray.backend import release_bundles
-
-            release_bundles(self._group)
+            self._cluster._release_group()
             self._group = None
 
     def _plan_options(self) -> dict[NodeId, dict[str, Any]]:
-        from byzflow_ray.cluster import join_cluster
-
-        join_cluster()
-        import ray
-
+        cluster_cpus = self._cluster._count_cluster_cpus()
         scale = 1.0
         if self._may_shrink:
-            totals = ray.cluster_resources()  # type: ignore[no-untyped-call, unused-ignore]
-            scale = min(1.0, totals.get("CPU", math.inf) / self._plan.cpus)
+            scale = min(1.0, cluster_cpus / self._plan.cpus)
         options = {}
         for node, (index, demands) in self._demands.items():
             bundle = self._plan.bundles[index]
