@@ -23,6 +23,7 @@ HISTORY = "sender_history"
 SYMPTOMS = ("had a much larger norm than the others", "pointed against the others", "was unrelated to the others")
 COLUMNS = 15
 MAX_PEAK_RATIO = 3.0  # of a norm to the largest one that more than f senders have had
+MAX_RECORDED_RATIO = 1e4  # to that peak; beyond it, a norm is garbage even if it occurs on several senders
 SENSITIVITY = 3.0
 MIN_STEPS_PER_FALSE_ALARM = 1e5  # for each symptom, over all senders
 EVIDENCE_LEAK = 0.05  # in each step, so that a slight difference never adds up to an exclusion

@@ -11,7 +11,14 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from byzflow.aggregation.sender_history import HISTORY, MAX_PEAK_RATIO, History, find_reference, stack_entries
+from byzflow.aggregation.sender_history import (
+    HISTORY,
+    MAX_PEAK_RATIO,
+    MAX_RECORDED_RATIO,
+    History,
+    find_reference,
+    stack_entries,
+)
 from byzflow.bounds import Bounds
 from byzflow.errors import ExtraError
 from byzflow.gram import Floats, Gram
@@ -20,7 +27,6 @@ from byzflow.passes import PerRow
 
 PEAK_DECAY = 0.999
 MEAN_DECAY = 0.9
-MAX_RECORDED_RATIO = 1e4  # to that peak; beyond it, a norm is garbage even if it occurs on several senders
 FREE_RATIO = 1.1  # to the usual norm; up to it, an update is never clipped
 EXCESS_DECAY = 0.995
 MAX_EXCESS_RATIO = 2.0  # of a sender's summed excess to the (f + 1)-th largest sum

@@ -10,7 +10,14 @@ import torch
 from torch import Tensor
 
 from byzflow import Aggregation
-from byzflow.aggregation.sender_history import COLUMNS, HISTORY, History, find_reference, stack_entries
+from byzflow.aggregation.sender_history import (
+    COLUMNS,
+    HISTORY,
+    MAX_RECORDED_RATIO,
+    History,
+    find_reference,
+    stack_entries,
+)
 from byzflow.common.fault_file import DIFFERS, EXCLUDED, RETURNED
 from byzflow.gram import Floats
 from byzflow_lightning.reducer.faults.fault_log import FaultLog, keep_suspect
@@ -25,7 +32,6 @@ from byzflow_lightning.reducer.step_audit import mark_clipped
 CHECK_EXCLUDED = "check this rank's device and data; if it has its own data on purpose, pass exchangeable=False"
 CHECK_RETURNED = "if it is excluded again, check its device and data"
 CHECK_SPIKES = "test or replace the device; if only this rank reads rare samples, shuffle them over all ranks"
-MIN_GARBAGE_RATIO = 1e3  # to the peak norm of the other ranks; no rare sample explains such a gradient
 RECENT_SPIKES = 20  # of all ranks
 MIN_SPIKE_SHARE = 0.8  # of them on one rank
 MAX_SPIKE_PROBABILITY = 0.01  # that so many rare samples fall on one rank
@@ -95,7 +101,7 @@ class ClippingLog:
         self._was_clipped = is_clipped
         self._spikes.extend(spikes)
         findings = []
-        for rank in list_ranks(peak_ratios > MIN_GARBAGE_RATIO):
+        for rank in list_ranks(peak_ratios > MAX_RECORDED_RATIO):
             evidence = f"its gradient was clipped, at {peak_ratios[rank]:.3g} times the others' largest recent norm"
             findings.append(Finding(rank, "jump", evidence, CHECK_BATCH_AND_DEVICE))
         for rank in filter(self._has_most_spikes, spikes):
