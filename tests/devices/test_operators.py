@@ -107,7 +107,8 @@ def test_an_operator_gives_the_results_of_the_cpu(name):
             assert_same(actual.value, reference.value)
             assert_same([actual.weights, actual.distances], [reference.weights, reference.distances], "cpu")
             for key, value in reference.state.items():
-                assert_same(actual.state[key], value, DEVICE if key in operator.vector_names else "cpu")
+                is_vector = key in operator.vector_names or type(value) is type(rows[0][0])
+                assert_same(actual.state[key], value, DEVICE if is_vector else "cpu")
 
 
 def test_golden_cases_pass_without_float64():
