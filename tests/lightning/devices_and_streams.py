@@ -114,6 +114,8 @@ def observe_four_ranks():
     reports["resumed with the option"] = train(1, state=state, exchangeable=True)
     reports["spikes"] = train(24, on_bad_rank(30, range(5, 24, 4)), exchangeable=False)
     reports["rare samples"] = train(24, lambda step: 30 if step == 4 * rank() + 5 else 1)
+    last_factor = 1e6 if rank() == BAD_RANK else torch.nan
+    reports["last rank"] = train(4, lambda step: last_factor if step == 3 else 1, exchangeable=False)
     reports["FSDP"] = train(3, way="FSDP", fault=from_step_two(spoil_received, 1e30))
     for aggregator in ("auto", "monitored_mean"):
         scaler = torch.GradScaler("cpu", 256.0)

@@ -200,6 +200,11 @@ def test_a_rank_that_auto_excludes_has_no_shard(four):
 
 
 @pytest.mark.slow
+def test_the_last_usable_rank_of_four_is_still_clipped(four):
+    assert max(map(abs, four["last rank"]["model"])) < 1
+
+
+@pytest.mark.slow
 def test_one_of_two_ranks_trains_on_if_the_other_has_nan(two):
     assert two["NaN"]["weights"][2:] == [[1, 0], [1, 0]]
     assert two["NaN"]["suspects"] == [BAD_RANK]

@@ -108,7 +108,8 @@ class ReducerRule:
         absent = self.monitor.excluded_rows.union(absent)
         sample = self.monitor.start_sample(rows)  # it reaches the host while the aggregation waits for the device
         result = aggregate_round(self.aggregator, rows, absent=absent, f=self.f, audit=audit, extras=extras)
-        if result.n == result.votes == 1 and keeps_rank_history(self.aggregator):
+        is_last_of_two = result.n == 1 and len(result.rejected) == 1
+        if is_last_of_two and keeps_rank_history(self.aggregator):
             # One of two ranks has had its accident. A vote of zero would clip the other one to nothing.
             result = aggregate_round(
                 self.aggregator.shrunk(1), rows, absent=result.rejected, audit=audit, extras=extras
