@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from byzflow.api import aggregate as aggregate
     from byzflow.api import attack as attack
     from byzflow.engine.result import Aggregation as Aggregation
+    from byzflow.engine.screening import ScreenedMixing as ScreenedMixing
     from byzflow.errors import ByzflowError as ByzflowError
     from byzflow.federation.federation import Federation as Federation
     from byzflow.federation.nodes import AttackNode as AttackNode
@@ -32,9 +33,12 @@ if TYPE_CHECKING:
     from byzflow.operators import Operator as Operator
     from byzflow.operators import PreAggregator as PreAggregator
     from byzflow.operators import RowsOperator as RowsOperator
+    from byzflow.operators import sender_state as sender_state
+    from byzflow.operators import shared_state as shared_state
     from byzflow.registry.plugins import installed as installed
     from byzflow.registry.spec import parse as parse
     from byzflow.rows import Streamed as Streamed
+    from byzflow.server import RobustServer as RobustServer
     from byzflow.verdicts.files import make_verdict as make_verdict
     from byzflow.verdicts.verdict import Verdict as Verdict
 
@@ -46,7 +50,9 @@ __all__, __getattr__, __dir__ = export_lazily(
         "errors": "ByzflowError",
         "federation": "AttackNode Federation LearnerNode",
         "hookspecs": "hookimpl",
-        "operators": "Attack Chain CoordinateWise Mixing Operator PreAggregator RowsOperator",
+        "operators": "Attack Chain CoordinateWise Mixing Operator PreAggregator RowsOperator sender_state shared_state",
+        "engine.screening": "ScreenedMixing",
+        "server": "RobustServer",
         "registry.plugins": "installed",
         "aggregation.theory": "theory",
         "rows": "Streamed",

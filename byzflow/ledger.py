@@ -31,9 +31,9 @@ from byzflow.common import formats
 from byzflow.common.devices import list_gpus
 from byzflow.common.output_files import append_bytes, check_kind, replace_file
 from byzflow.engine.cuda import find_obstacle
+from byzflow.engine.declared_state import unpack_state
 from byzflow.engine.host_copies import move_tensors, needs_host_copy
 from byzflow.engine.kernels import KERNELS_ENV_VAR, SUM_ORDER, get_kernel_family, use_sum_order
-from byzflow.engine.screening import EVIDENCE, keeps_evidence, split_evidence
 from byzflow.errors import ByzflowError, format_error
 from byzflow.layout import CPU, create_on_cpu
 from byzflow.operators import Operator
@@ -282,8 +282,7 @@ def _describe_mismatch(entry: Entry, folder: Path) -> str:
         if entry.neutral is None:
             actual = hash_array(aggregate(operator, rows, **extras))
         else:
-            if keeps_evidence(operator) and EVIDENCE in extras:
-                extras[EVIDENCE] = split_evidence(extras[EVIDENCE].numpy())
+            extras = unpack_state(operator, extras)
             sizes = None if entry.sizes is msgspec.UNSET else entry.sizes
             options: dict[str, Any] = {"f": entry.f, "neutral": entry.neutral, "extras": extras, "sizes": sizes}
             result = aggregate_round(parse_aggregator(operator), rows, entry.missing, audit=False, **options)

@@ -6,13 +6,14 @@
     ├── CoordinateWise      columns(x) with x (n, b) -> (b,): column by column           median, trimmed mean
     ├── RowsOperator        produce(rows): the few that are neither                      noise
     │   └── ClampedMixing   weights(gram, ...): a sum of values cut to fences            clamped_mean
+    │       └── ScreenedMixing   weights(arrays): a sum that clips each array            screened_mean
     ├── Attack              mixed into one of the kinds: the result is sent by f rows    ALIE, IPM
     └── Chain               "arc | nnm | trimmed_mean": pre-aggregators, then one rule
 
 The author of a plugin writes the one method of one kind. Its keyword-only arguments are extras of the call, such as
 `round`. `vectors` names extras of d coordinates, such as `center`, which become points of the Gram. `per_row` and
-`row_numbers` name extras that refer to single rows. An operator has no state between two calls: `remember` returns the
-extras of the next one.
+`row_numbers` name extras that refer to single rows. An operator object never changes: its declared state, and the
+result of `remember`, are extras of the next call.
 """
 
 from __future__ import annotations
@@ -29,6 +30,9 @@ from torch import Tensor
 from byzflow.bounds import Bounds
 from byzflow.engine.clamping import ClampedSum as ClampedSum
 from byzflow.engine.clamping import measure_rows, sum_clamped_rows, unmix_selected_rows
+from byzflow.engine.declared_state import Exclusion as Exclusion
+from byzflow.engine.declared_state import sender_state as sender_state
+from byzflow.engine.declared_state import shared_state as shared_state
 from byzflow.engine.extras import join_declarations
 from byzflow.engine.model_clamping import mix_clamped_models
 from byzflow.engine.operator_base import METHODS as METHODS
@@ -387,6 +391,7 @@ class Chain(Operator):
     per_row = _join_stage_attribute("per_row", join_declarations)
     row_numbers = _join_stage_attribute("row_numbers", join_declarations)
     needs_matrices = _join_stage_attribute("needs_matrices", any)
+    needs_layers = _join_stage_attribute("needs_layers", any)
     accepts = _join_stage_attribute("accepts", lambda names: frozenset().union(*names))
     shift_invariant = _join_stage_attribute("shift_invariant", all)
     permutation_equivariant = _join_stage_attribute("permutation_equivariant", all)
@@ -468,6 +473,12 @@ def takes_round_start(operator: Operator) -> bool:
         if any(isinstance(inner, Operator) and takes_round_start(inner) for inner in parameters):
             return True
     return False
+
+
+def takes_bridges(operator: Operator) -> bool:
+    """Return whether a peer tells its aggregator which neighbours link it to another cluster, as `bridges`."""
+    last = operator.parts[-1]
+    return isinstance(last, ClampedMixing) and "bridges" in last.per_row
 
 
 def get_own_index(operator: Operator) -> int:

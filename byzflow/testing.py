@@ -21,9 +21,12 @@ import torch
 from torch import Tensor
 
 from byzflow.actors.conformance import check_backend as check_backend
+from byzflow.aggregation.exclusion import list_exclusions
+from byzflow.aggregation.layers import needs_layers
+from byzflow.aggregation.state import index_state_by_node, state_to_extras
+from byzflow.engine.declared_state import get_declared_state, get_sender_state
 from byzflow.engine.extras import COMMON_EXTRAS, RowNumbers, get_declared_extras, get_per_row_extras
 from byzflow.engine.passes import compute_inner_products
-from byzflow.engine.screening import keeps_evidence
 from byzflow.errors import NotEnoughSenders, RowsError
 from byzflow.gram import Gram
 from byzflow.layout import create_on_cpu
@@ -154,11 +157,50 @@ def _check_row_types(operator: Operator) -> None:
     }
     for kind, (inputs, input_extras) in kinds.items():
         actual = flatten_result(operator(inputs, **input_extras))
-        depends_on_arrays = operator.needs_matrices or keeps_evidence(operator) or isinstance(operator, LocalAttack)
+        depends_on_arrays = needs_layers(operator) or isinstance(operator, LocalAttack)
         if depends_on_arrays and kind == "a list of mappings":  # it has other arrays, and so another result
             assert actual.numel() == expected.numel(), f"{operator} on {kind} gave shape {tuple(actual.shape)}"
             continue
         _assert_close(actual, expected, f"{operator} on {kind} differs from the same rows as one tensor")
+
+
+def _check_division_into_arrays(operator: Operator) -> None:
+    """Give each array an outlier of its own, which a rule that works by array treats otherwise than a flat one."""
+    if needs_layers(operator) or isinstance(operator, Attack | PreAggregator):
+        return
+    rows = make_sample_rows(operator)
+    rows[0, :3] *= 6
+    rows[1, 3:] *= -6
+
+    def split(row: Any) -> Any:
+        return {"a": row[:3], "b": row[3:]} if isinstance(row, Tensor) else row
+
+    extras = make_sample_extras(operator, rows)
+    actual = operator([split(row) for row in rows], **{name: split(value) for name, value in extras.items()})
+    advice = "declare needs_layers = True, or a federation passes one flat array"
+    message = f"{operator} depends on how an update is divided into arrays: {advice}"
+    _assert_close(torch.cat([actual["a"], actual["b"]]), operator(rows, **extras), message)
+
+
+def _check_declarations(operator: Operator) -> None:
+    """Find the declarations that would never arrive."""
+    for stage in operator.parts:
+        for attribute in "vectors", "memories", "per_row", "row_numbers":
+            names = getattr(type(stage), attribute)
+            is_parameter = attribute in vars(stage)
+            assert is_parameter or not isinstance(names, str), f"{stage}: write {attribute} = ({names!r},), a tuple"
+        served = "weights" if isinstance(stage, Mixing) else "produce"
+        for method in set(METHODS) - {served}:
+            for name in get_keyword_names(type(stage), method) & stage.vector_names:
+                raise AssertionError(f"{stage}: the vector {name} never arrives in {method}: remove that argument")
+        if stage.needs_server_loss:
+            assert "server_loss" in stage.accepts, f"{stage} needs_server_loss: add the keyword argument server_loss"
+        if stage.needs_server_update:
+            assert "server" in stage.vectors, f'{stage} needs_server_update: also declare vectors = ("server",)'
+        if type(stage).explain_exclusion is not Operator.explain_exclusion:
+            assert get_sender_state(stage), f"{stage}: explain_exclusion is never called without a sender_state"
+        if isinstance(stage, Mixing) and vars(type(stage)).get("stackable"):
+            assert not get_declared_state(type(stage)), f"{stage} has a state, so it cannot be stackable"
 
 
 def _check_nonfinite_rows(operator: Operator) -> None:
@@ -238,7 +280,9 @@ def _check_per_row_extras(operator: Operator) -> None:
     rows = make_sample_rows(operator)
     n, nan_row = len(rows), torch.full_like(rows[:1], torch.nan)
     first, scores = [row == 0 for row in range(n)], [float(row) for row in range(1, n + 1)]
-    for name in sorted(operator.accepts - operator.vector_names - COMMON_EXTRAS.keys()):
+    for name in sorted(
+        operator.accepts - operator.vector_names - COMMON_EXTRAS.keys() - get_sender_state(operator).keys()
+    ):
         cases: list[tuple[list[Any], list[Any], list[Any]]] = [(value, value, value) for value in (first, scores, [0])]
         if name in kinds:
             cases = [(value, value[::-1], [value[-1], *value]) for value in (first, scores)]
@@ -281,6 +325,10 @@ def _check_state_round_trip(operator: Operator) -> None:
     state = operator.explain(rows, **extras).state
     try:
         operator.explain(rows, **{**extras, **state})
+        if get_sender_state(operator):  # the last sender leaves, and a new one comes first
+            by_sender = index_state_by_node(state, range(len(rows)), {})
+            list_exclusions(operator, by_sender)
+            operator.explain(rows, **{**extras, **state_to_extras(by_sender, range(-1, len(rows) - 1))})
     except Exception as error:
         raise AssertionError(
             f"{operator} fails in the second call, with its state ({', '.join(state)}): {error}"
@@ -315,8 +363,10 @@ def _check_stacked_weights(operator: Operator) -> None:
 
 CHECKS: tuple[Callable[[Operator], None], ...] = (
     _check_docstring_and_spec,
+    _check_declarations,
     _check_shape_dtype_and_input,
     _check_row_types,
+    _check_division_into_arrays,
     _check_min_senders,
     _check_degenerate_rows,
     _check_nonfinite_rows,

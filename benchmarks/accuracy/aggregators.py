@@ -29,7 +29,7 @@ PAGES = ROOT / "docs" / "aggregators_compared.md", RESULTS / "tasks.md", RESULTS
 README = ROOT / "README.md"
 PICTURE = ROOT / "docs" / "three_cases.png"
 TASKS = draw_tasks("all", drawn.KNOWN_SEED)
-EXAMINED = list(dict.fromkeys([ADVISED["server"], ADVISED["gossip"], "clamped_mean", "clamped_gossip"]))
+EXAMINED = [ADVISED["server"], ADVISED["validated"] + drawn.WITH_VALIDATION, ADVISED["gossip"]]
 """The aggregators whose weaknesses the page lists."""
 
 
@@ -80,9 +80,8 @@ def format_headline() -> str:
         "FedAvg (unprotected)": "mean",
         "`trimmed_mean`": "trimmed_mean",
         "`nnm | trimmed_mean`": "nnm | trimmed_mean",
-        f'`"auto"` (`{ADVISED["server"]}`)': ADVISED["server"],
-        f'`"auto"` with 200 validation samples (`{ADVISED["validated"]}`)': ADVISED["validated"]
-        + drawn.WITH_VALIDATION,
+        f'`"auto"` (`{ADVISED["server"].partition("(")[0]}`)': ADVISED["server"],
+        f'`"auto"` with 200 validation samples (`{ADVISED["validated"].partition("(")[0]}`)': EXAMINED[1],
         "oracle": drawn.ORACLE_ROW,
     }
     rows = []

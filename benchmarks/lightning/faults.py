@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.nn.functional import normalize
 
 from byzflow import Aggregation, Operator
-from byzflow.aggregation.sender_history import HISTORY, History, stack_entries
+from byzflow.aggregation.sender_history import HISTORY, SenderHistory, stack_entries
 
 GradientFault = Callable[[Tensor, torch.Generator], Tensor]
 ATTACK_NORMS = (0.5, 0.8, 1.2, 1.9, 3.5, 8.0, 25.0)  # as multiples of the median honest norm
@@ -95,7 +95,7 @@ def choose_direction(name: str, gradients: Tensor, f: int, displacement: Tensor)
 def is_attacker_excluded(result: Aggregation) -> bool:
     if HISTORY not in result.state:
         return False
-    return bool(History(stack_entries(result.state[HISTORY])).excluded_steps[0])
+    return bool(SenderHistory(stack_entries(result.state[HISTORY])).excluded_steps[0])
 
 
 def search_attack(

@@ -13,6 +13,7 @@ from logging import getLogger
 from typing import Any
 
 from byzflow.aggregation.state import encode_state, index_state_by_node, state_to_extras
+from byzflow.engine.declared_state import get_declared_state
 from byzflow.engine.result import Aggregation
 from byzflow.engine.walk import has_state
 from byzflow.errors import CheckpointError, ExtraError
@@ -117,7 +118,7 @@ def drop_unstorable_memory(memory: Mapping[str, Any]) -> Mapping[str, Any]:
 
 def has_memory(attack: Attack) -> bool:
     """Return whether an attack, or one inside it, remembers more than the number of rounds."""
-    if type(attack).remember is not Operator.remember:
+    if type(attack).remember is not Operator.remember or get_declared_state(type(attack)):
         return True
     return any(has_memory(inner) for inner in list_inner_operators(attack) if isinstance(inner, Attack))
 

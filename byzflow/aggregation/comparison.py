@@ -16,8 +16,9 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from byzflow.rows import MAX_MAGNITUDE
+
 Floats = NDArray[np.float64]
-MAX_MAGNITUDE = 1e100  # of a coordinate, so that sums of squares are finite
 MAX_BALANCED_SUM = 0.75  # times the median norm
 TINY = 1e-150  # in place of a divisor of zero
 
@@ -40,14 +41,12 @@ class Comparison(NamedTuple):
     """Whether the updates cancel each other, as at the optimum."""
     scaled_rows: Floats = np.empty((0, 0))
     """The updates, with each coordinate divided by its spread."""
-    concentrations: Sequence[float] = ()
-    """The L2 norm of each update divided by its L1 norm."""
 
 
 def compare_updates(
-    sample: NDArray[np.floating], progress: Floats | None, trusted: Sequence[bool]
+    sample: NDArray[np.floating], progress: Floats | None, is_counted: Sequence[bool]
 ) -> Comparison | None:
-    """Return the comparison of updates, (n, k); None if most are zero. Only the trusted ones add to the progress."""
+    """Return the comparison of updates, (n, k); None if most are zero. Only the counted ones add to the progress."""
     rows = sample.astype(np.float64)
     rows.clip(-MAX_MAGNITUDE, MAX_MAGNITUDE, out=rows)  # also Inf, to which a difference of 16 bits may overflow
     norms = _compute_norms(rows)
@@ -55,21 +54,18 @@ def compare_updates(
     if not median_norm > TINY:
         return None
     lengths = (norms / median_norm).tolist()
-    concentrations = (norms / np.maximum(np.abs(rows).sum(1), TINY)).tolist()
     copies = _find_copies(rows, lengths)
     is_balanced = float(_compute_norms(rows.sum(0, keepdims=True))[0]) < MAX_BALANCED_SUM * median_norm
     rows *= 1 / np.maximum(norms, median_norm)[:, None]  # so a long update counts like the others
     spreads = _compute_norms(rows.T)
     rows *= 1 / np.maximum(spreads, TINY)
-    step = np.einsum("i,ij->j", np.multiply(trusted, median_norm / len(rows) ** 0.5), rows)
+    step = np.einsum("i,ij->j", np.multiply(is_counted, median_norm / len(rows) ** 0.5), rows)
     if progress is not None and progress.shape == step.shape:
         step += progress
     direction = step / max(float(np.sqrt(step @ step)), TINY)
     cosines = np.einsum("ij,j->i", rows, direction) / np.maximum(_compute_norms(rows), TINY)
     coordinates = max(1, int(np.count_nonzero(spreads)))
-    return Comparison(
-        median_norm, lengths, cosines.tolist(), copies, coordinates, step, is_balanced, rows, concentrations
-    )
+    return Comparison(median_norm, lengths, cosines.tolist(), copies, coordinates, step, is_balanced, rows)
 
 
 def _compute_norms(rows: Floats) -> Floats:

@@ -15,51 +15,38 @@ from collections.abc import Callable, Sequence
 import numpy as np
 import torch
 
+from byzflow.common.deprecation import keep_old_names
 from byzflow.engine.clamping import measure_rows
 from byzflow.errors import sanitize_line
 from byzflow.gram import Floats, Gram
 from byzflow.operators import Operator
 from byzflow.rows import AnyRows
 
-ROUNDS_BETWEEN_CHECKS = 5  # odd, so that an attack in each second round is found
 GROUP_ROWS = 8  # that are read together: the cost of their inner products grows with the square
 MIN_USUAL_SUPPORT = 3_000  # coordinates; with fewer, the norm limits attackers
 MIN_SUPPORT_RATIO = 20.0  # of the usual support to that of a concentrated update; unlike honest sites reach 4
 MIN_MAGNITUDE_RATIO = 3.0  # to the usual magnitude: a site that changes few rows of an embedding is no danger
 
 
-class ConcentrationMonitor:
-    """Checks the updates of each fifth round, beginning with the first, until it has warned once."""
-
-    def __init__(self) -> None:
-        self._rounds = 0
-        self._has_warned = False
-
-    def check_round(
-        self, operator: Operator, f: int, senders: Sequence[object], view_rows: Callable[[], AnyRows]
-    ) -> str:
-        """Return the warning after this round, or "". `view_rows` returns the finite update of each sender."""
-        if self._has_warned or not f or len(senders) <= 2 * f or not _weighs_whole_updates(operator):
-            return ""
-        self._rounds += 1
-        if self._rounds % ROUNDS_BETWEEN_CHECKS != 1:
-            return ""
-        rows = view_rows()
-        if rows.layout.d < MIN_USUAL_SUPPORT:
-            return ""
-        supports, magnitudes = _measure_concentration(rows)
-        usual_support, usual_magnitude = np.median(supports), np.median(magnitudes)
-        is_narrow = MIN_SUPPORT_RATIO * supports < usual_support
-        is_large = magnitudes > MIN_MAGNITUDE_RATIO * usual_magnitude
-        if usual_support < MIN_USUAL_SUPPORT or not (is_narrow & is_large).any():
-            return ""
-        self._has_warned = True
-        row = int(np.where(is_narrow & is_large, magnitudes, 0).argmax())
-        return (
-            f"the update of node {sanitize_line(str(senders[row]))} is concentrated on about "
-            f"{math.ceil(supports[row]):,} parameters, a typical one on {usual_support:,.0f}. Such an update can "
-            f'control the model under {operator}: use the aggregator "auto"'
-        )
+def describe_concentration(operator: Operator, senders: Sequence[object], view_rows: Callable[[], AnyRows]) -> str:
+    """Return the warning for a round, or "". `view_rows` returns the finite update of each sender."""
+    if not _weighs_whole_updates(operator):
+        return ""
+    rows = view_rows()
+    if rows.layout.d < MIN_USUAL_SUPPORT:
+        return ""
+    supports, magnitudes = _measure_concentration(rows)
+    usual_support = np.median(supports)
+    is_narrow = MIN_SUPPORT_RATIO * supports < usual_support
+    is_large = magnitudes > MIN_MAGNITUDE_RATIO * np.median(magnitudes)
+    if usual_support < MIN_USUAL_SUPPORT or not (is_narrow & is_large).any():
+        return ""
+    row = int(np.where(is_narrow & is_large, magnitudes, 0).argmax())
+    return (
+        f"the update of node {sanitize_line(str(senders[row]))} is concentrated on about "
+        f"{math.ceil(supports[row]):,} parameters, a typical one on {usual_support:,.0f}. Such an update can "
+        f'control the model under {operator}: use the aggregator "auto"'
+    )
 
 
 def _weighs_whole_updates(operator: Operator) -> bool:
@@ -85,3 +72,6 @@ def _measure_concentration(rows: AnyRows) -> tuple[Floats, Floats]:
         magnitudes = np.sqrt(squared_magnitudes)
     is_measured = np.isfinite(supports) & np.isfinite(magnitudes)  # not a row of zeros, or one that overflows
     return np.where(is_measured, supports, 0), np.where(is_measured, magnitudes, 0)
+
+
+keep_old_names(__name__)

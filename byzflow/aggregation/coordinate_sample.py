@@ -10,7 +10,7 @@ SAMPLE_COORDINATES = 1024
 
 
 def choose_sample(sizes: Indices, generator: np.random.Generator) -> tuple[Indices, Indices]:
-    """Return the array and the position of each sampled coordinate: one from each of many equal stretches."""
+    """Return up to 1,024 coordinates of arrays of these sizes for `pick_values`, one from each of equal stretches."""
     ends = np.cumsum(sizes)
     count = min(int(ends[-1]), SAMPLE_COORDINATES)
     stretches = np.arange(count + 1, dtype=np.int64)  # NumPy 1 on Windows defaults to 32 bits

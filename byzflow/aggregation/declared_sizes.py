@@ -33,7 +33,7 @@ from byzflow.registry.auto import USE_AUTO
 from byzflow.rows import AnyRows
 
 HALF = 0.5 - 1e-9  # rounding must not decide whether sites have half of the data
-BOUNDED_RULES = ("arc", "bounded_mean", "clamped_mean", "screened_mean", "validated_mean")  # they only scale down
+BOUNDED_RULES = ("arc", "bounded_mean")  # they only scale down
 MAX_NAMED_SITES = 5
 MIN_SHARE = 1e-150  # a share of 0 would mark a vote
 MAX_SHARE_RATIO = 1.1  # to the share that f sites have without declared sizes
@@ -50,11 +50,12 @@ def check_sizes(sizes: Mapping[Any, float], operator: Operator, f: int) -> None:
         if not isinstance(size, Real) or isinstance(size, bool) or not 0 < size < math.inf:
             raise SpecError(f"the declared size of site {_format_site(site)} must be a finite number > 0, got {size!r}")
     for stage in operator.parts:
-        keeps_scale = stage.shift_invariant or stage.name in BOUNDED_RULES
+        is_bounded = stage.name in BOUNDED_RULES or takes_sizes(stage)
+        keeps_scale = stage.shift_invariant or is_bounded
         last_gives_rows = stage is operator.parts[-1] and isinstance(stage, PreAggregator)
         if not keeps_scale or stage.vector_names or stage.starts_from_own or last_gives_rows:
             raise SpecError(f"declared sizes cannot be combined with {stage.name}: {USE_AUTO}, or remove the sizes")
-        if not (f or operator.declared) and stage.name not in ("mean", "caf", *BOUNDED_RULES):
+        if not (f or operator.declared) and not is_bounded and stage.name not in ("mean", "caf"):
             raise SpecError(f"with declared sizes and f=0, {stage.name} protects nothing: give f >= 1, or use 'mean'")
 
 

@@ -11,7 +11,6 @@ import torch
 from torch import Tensor
 
 from byzflow.engine.extras import PerRow
-from byzflow.engine.screening import keeps_evidence
 from byzflow.operators import ROUND_START, Operator
 
 Layers = Mapping[str, Sequence[int]]
@@ -20,7 +19,7 @@ Layers = Mapping[str, Sequence[int]]
 
 def needs_layers(operator: Operator) -> bool:
     """Return whether an operator must get its rows as named arrays: it works by array, or on matrices."""
-    if keeps_evidence(operator):
+    if any(stage.needs_layers is True for stage in operator.parts):  # a plugin may have a method of this name
         return True
     return any(stage.needs_matrices or getattr(stage, "by_leaf", False) for stage in operator.parts)
 

@@ -27,8 +27,9 @@ from numpy.typing import ArrayLike, NDArray
 from torch import Tensor
 
 from byzflow.aggregation.declared_sizes import check_sizes, make_size_extras, takes_sizes, weigh_by_size
+from byzflow.common.deprecation import keep_old_names
 from byzflow.engine.extras import PerRow, describe_undeclared_extra, expand_state, select_extras_with_votes
-from byzflow.engine.result import Aggregation
+from byzflow.engine.result import Aggregation, renumber_frozen
 from byzflow.errors import NonFiniteRows, RowsError, SpecError
 from byzflow.layout import create_on_cpu
 from byzflow.operators import Chain, Operator
@@ -44,7 +45,6 @@ NOTHING_USABLE = "no vector of this round can be used"
 RISK = 0.01
 """The accepted probability, over all rounds, that some round draws more Byzantine participants than its f."""
 Neutral = Literal["zero", "own", "none"]
-CHECKED_ROUNDS = 3  # at the start of a run; later, the model may have converged
 
 
 def resolve_aggregator(
@@ -218,7 +218,7 @@ def _check_round_sizes(
 def _reorder_result(result: Aggregation, order: Sequence[int]) -> Aggregation:
     state = {k: PerRow(v[i] for i in order) if isinstance(v, PerRow) else v for k, v in result.state.items()}
     weights, distances = (None if x is None else x[list(order)] for x in (result.weights, result.distances))
-    return replace(result, weights=weights, distances=distances, state=state)
+    return replace(result, weights=weights, distances=distances, state=state, frozen=())
 
 
 def _append_votes(rows: AnyRows, votes: int, neutral: Neutral) -> AnyRows:
@@ -259,6 +259,7 @@ def _expand_result(
         distances=expand_to_all_rows(result.distances, math.inf),
         rejected=tuple(sorted(set(range(n)) - set(usable))),
         state=expand_state(operator, state, usable, n, extras),
+        frozen=renumber_frozen(result.frozen, usable),
     )
 
 
@@ -339,23 +340,4 @@ class LogBackoff:
         return self._counts[condition].bit_count() == 1
 
 
-class DisagreementMonitor:
-    """Warns once if nobody changes the model in one of the first rounds."""
-
-    _rounds = 0
-
-    def warning(self, aggregation: Aggregation, f: int, result_norm: float, sample: NDArray[Any] | None = None) -> str:
-        """Return the warning after this round, or "". `sample` has some coordinates of the updates, (n, k)."""
-        if not f or aggregation.distances is None or self._rounds >= CHECKED_ROUNDS:
-            return ""
-        self._rounds += 1
-        if sample is not None and sample.any():
-            return ""
-        distances = aggregation.distances[aggregation.distances.isfinite()]
-        if result_norm or bool(distances.any()):
-            return ""
-        self._rounds = CHECKED_ROUNDS
-        return (
-            "no participant changed the model: the learning rate is 0, or the steps are too small for the precision of "
-            "its numbers"
-        )
+keep_old_names(__name__)

@@ -51,8 +51,14 @@ def find_reference(values: Floats, f: int) -> float:
     return reference
 
 
-class History:
-    """Named columns of a copy of a table. They are views, so change them in place."""
+class SenderHistory:
+    """The norms of exchangeable senders, and a sequential test of their symptoms, as `monitored_mean` keeps them.
+
+    The attributes are named columns of a copy of a table. They are views, so change them in place.
+    """
+
+    max_peak_ratio = MAX_PEAK_RATIO
+    max_recorded_ratio = MAX_RECORDED_RATIO
 
     def __init__(self, table: NDArray[np.float32]) -> None:
         self._columns = columns = np.array(table.T, dtype=np.float64, order="C")
@@ -65,6 +71,10 @@ class History:
         self.evidence = columns[6:9]  # these three have a row for each symptom
         self.observed_steps = columns[9:12]  # since the evidence was 0
         self.symptom_steps = columns[12:15]
+
+    @classmethod
+    def from_entries(cls, entries: Sequence[Tensor | None]) -> SenderHistory:
+        return cls(stack_entries(entries))
 
     def list_entries(self) -> list[Tensor]:
         """Return one tensor for each sender. They are float32, which each device and each kind of checkpoint holds."""

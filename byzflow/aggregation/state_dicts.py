@@ -57,7 +57,7 @@ class Records:
 
     def __init__(self, rows: Sequence[Any], buffer_names: Sequence[str | int] | None = None) -> None:
         self._template = rows[0]
-        self._rows = [_read_arrays(i, row) for i, row in enumerate(rows)]
+        self._rows = [read_arrays(i, row) for i, row in enumerate(rows)]
         first = self._rows[0]
         if not first:
             raise RowsError("row 0 is empty: it has nothing to aggregate")
@@ -84,7 +84,7 @@ class Records:
         if not isinstance(vector, Mapping | list | tuple):
             return vector
         buffers = self._rows[0].keys() - set(self.weight_names)
-        return {name: array for name, array in _read_arrays(0, vector).items() if name not in buffers}
+        return {name: array for name, array in read_arrays(0, vector).items() if name not in buffers}
 
     def select_extras(self, operator: Operator, extras: Mapping[str, Any]) -> dict[str, Any]:
         """Return the extras, in which each record, such as a centre, has lost its buffers."""
@@ -118,8 +118,8 @@ class Records:
         buffers |= {name: _aggregate_integers([row[name] for row in self._rows], name) for name in self._integers}
         buffers |= median([{name: row[name] for name in self._statistics} for row in self._rows])
         if isinstance(weights, list):  # of a pre-aggregator
-            return [_restore_containers(self._template, row | buffers) for row in weights]
-        return _restore_containers(self._template, weights | buffers)
+            return [restore_containers(self._template, row | buffers) for row in weights]
+        return restore_containers(self._template, weights | buffers)
 
 
 def _copy_array(array: Leaf) -> Leaf:
@@ -151,7 +151,7 @@ def _find_majority_array(arrays: Sequence[Leaf]) -> Leaf:
     return candidate
 
 
-def _read_arrays(index: int, row: Any) -> Arrays:
+def read_arrays(index: int, row: Any) -> Arrays:
     if not isinstance(row, Mapping | list | tuple):
         raise RowsError(
             f"row {index} is not of the same kind as row 0: it is {type(row).__name__}, not a mapping or list"
@@ -189,7 +189,7 @@ def _aggregate_integers(values: Sequence[Leaf], name: Any) -> Leaf:
     return select_lower_median(np.stack([np.asarray(value) for value in values])).astype(first.dtype)
 
 
-def _restore_containers(template: Any, arrays: Mapping[Any, Leaf]) -> Any:
+def restore_containers(template: Any, arrays: Mapping[Any, Leaf]) -> Any:
 
     def restore_value(name: Any, old: Any) -> Any:
         new = arrays[name]

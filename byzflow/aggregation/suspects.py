@@ -16,15 +16,15 @@ from dataclasses import dataclass, replace
 from statistics import median, median_low
 from typing import Any
 
-import numpy as np
 from numpy.typing import NDArray
 
 from byzflow.aggregation import changes
-from byzflow.aggregation.changes import MIN_SHARE_OF_FIRST_LOSS, add_to_mean
+from byzflow.aggregation.changes import MIN_SHARE_OF_FIRST_LOSS, MIN_UNUSUAL_RATIO, add_to_mean
 from byzflow.aggregation.comparison import Comparison, compare_updates
-from byzflow.aggregation.exclusion import list_disagreeing, list_excluded
-from byzflow.aggregation.state import ByNode, State, index_state_by_node
+from byzflow.aggregation.state import ByNode, index_state_by_node
+from byzflow.engine.declared_state import Exclusion
 from byzflow.engine.extras import PerRow
+from byzflow.rows import MAX_MAGNITUDE
 from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS
 
 STATE_KEY = "node evidence"  # no extra of an operator has a space
@@ -33,31 +33,18 @@ SAMPLE_COORDINATES = 2048
 MIN_SENDERS = 3  # of two, either may be the one that differs
 
 EXPECTED_COSINE_SHARE = 0.75  # of the median cosine with the progress; a lower cosine is evidence
-NOISE_DEVIATIONS = 1.0  # the cosine of a random update is about 1 / sqrt(coordinates)
 MIN_PROGRESS_COSINE = 0.5  # of the median update, if the updates cancel: then an attacker stalls the training
-MAX_OPPOSED_COSINE = -0.1
 MIN_LINE_OVERLAP = 0.25  # the mean absolute cosine of updates that lie near one line
 MIN_OPPOSED_SHARE = 0.8  # of that overlap, in the disagreement of a sender that opposes nearly all others
-MAX_LENGTH_FACTOR = 4.0  # the direction of a long update counts up to so many times
 MAX_LENGTH = 3.5  # times the median length, for the same work
-MAX_GROWTH = 2.0  # times the sender's usual norm; a shorter update only looks long, because the others have converged
 MAX_WORK = 6.0  # times the median work: no number of examples explains more
-MIN_EXTREME_LENGTH = 10.0  # times the median length, for the same work
+EXTREME_RATIO = 10.0  # to the median; in a mean of lengths or losses, one round counts no more than that
 WEAK_STRENGTH = 0.3  # it makes a sender unusual, but never suspect
 EXTREME_STRENGTH = 1.9  # so one extreme update makes no suspect, but one in five rounds does
 
-SCORE_DECAY = 0.8  # in each round
-USUAL_DECAY = 0.9  # the same for a sender's usual norm
+USUAL_DECAY = 0.9  # of a sender's usual norm, in each round
 MIN_SUSPECT_SCORE = 0.4  # three rounds in a row with strong evidence reach it
 MIN_UNUSUAL_SCORE = 0.12  # a suspect stays one until its score falls below it
-MIN_UNUSUAL_LENGTH = 2.5  # times the median length, in the recent rounds
-MIN_LARGE_SIZE = 1.5  # times the median number of examples; it is told as the cause of a length
-MIN_UNUSUAL_LOSS = 2.5  # times the median of the reported losses
-MAX_CLAIM = 1e6  # times the median claim
-MAX_RATIO = 10.0  # of a length or loss in its mean, so that one round does not decide
-
-MIN_NOISE_COORDINATES = 200  # the kurtosis of fewer varies too much
-MAX_NOISE_KURTOSIS = 3.5  # Gaussian noise has 3, and gradients have far more
 NEW_SENDER = {
     "rounds": 0,
     "score": 0.0,
@@ -76,7 +63,7 @@ class _Update:
     """One update. `norm` is absolute. `length` is that norm relative to the median of the round.
 
     `size`, the sender's number of examples, and `loss` are relative to their medians too. `cosine` is with the
-    progress, which is the sum of the trusted updates over the rounds.
+    progress, which is the sum of the unsuspected updates over the rounds.
     """
 
     norm: float
@@ -124,8 +111,9 @@ def judge_updates(
     members: Collection[Hashable] | None,
     sizes: Sequence[float] = (),
     losses: Sequence[float] = (),
-    aggregator_state: State | None = None,
+    exclusions: Mapping[Any, Exclusion] | None = None,
     checksums: Sequence[int] = (),
+    trusted: Collection[Hashable] = (),
 ) -> ByNode:
     """Return the state of each sender after one more round.
 
@@ -133,8 +121,9 @@ def judge_updates(
     losses that they report, with NaN for none. Both are claims: a size explains a length within a limit, and a loss
     only counts against its sender.
 
-    Pass `aggregator_state` if the aggregator excludes senders. A direction then makes a sender suspect only by that
-    evidence, or by an abrupt change. `checksums` are those of the replies, and show a stale one.
+    Pass `exclusions` if the aggregator can exclude senders. A direction then makes a sender suspect only by that
+    evidence, or by an abrupt change. `checksums` are those of the replies, and show a stale one. A `trusted` sender
+    is compared, but keeps no evidence.
 
     `before` is the result of the last call, and is not changed. A copy of it is returned for fewer than three senders,
     or if most updates are zero.
@@ -158,10 +147,17 @@ def judge_updates(
     if median_loss := _find_median(losses):
         for state, loss in zip(states, losses, strict=True):
             changes.track_loss(state, loss, _compare_claim(loss, median_loss), first_loss)
-    if aggregator_state is not None:
-        _add_exclusions(states, updates, senders, aggregator_state)
-        _track_changes(states, updates, comparison, checksums)
+    if exclusions is not None:
+        if checksums:
+            changes.track_checksums(states, checksums, [update.norm for update in updates])
+        for node, state, update in zip(senders, states, updates, strict=True):
+            _add_exclusion(state, update, exclusions.get(node))
+            changes.track_norm(state, update.norm, update.length / max(update.size, 1 / MAX_MAGNITUDE))
+        changes.track_directions(states, comparison.scaled_rows)
     entries = [_judge_sender(state, update, peak_norm) for state, update in zip(states, updates, strict=True)]
+    for node, entry in zip(senders, entries, strict=True):
+        if node in trusted:
+            entry |= {"score": 0.0, "is_suspect": False, "note": ""}
     after = ByNode(index_state_by_node({STATE_KEY: PerRow(entries)}, senders, {STATE_KEY: earlier}, members)[STATE_KEY])
     after[ALL_SENDERS] = {"progress": comparison.progress, "peak norm": peak_norm, "first loss": first_loss}
     after[ALL_SENDERS]["has progress"] = has_progress
@@ -180,14 +176,6 @@ def list_unusual(state: Mapping[Any, Any], members: Collection[Hashable] | None 
     return {node: entry["note"] for node, entry in _iterate_senders(state, members) if entry.get("note")}
 
 
-def is_mostly_noise(sample: NDArray[Any]) -> bool:
-    """Return whether most updates, (n, k), look like Gaussian noise, as with differential privacy."""
-    with np.errstate(all="ignore"):
-        squares = np.square(sample, dtype=np.float64)
-        kurtosis = np.square(squares).mean(1) / squares.mean(1) ** 2
-    return bool(sample.shape[1] >= MIN_NOISE_COORDINATES and 2 * np.sum(kurtosis < MAX_NOISE_KURTOSIS) > len(sample))
-
-
 def _iterate_senders(state: Mapping[Any, Any], members: Collection[Hashable] | None) -> Iterator[tuple[Any, Any]]:
     for node, entry in state.items():
         is_member = members is None or node in members
@@ -203,7 +191,7 @@ def _find_median(claims: Sequence[float]) -> float:
 
 def _compare_claim(claim: float, median_claim: float) -> float:
     """Return a claim relative to the median, as a finite number; 1 for an invalid claim."""
-    return min(claim / median_claim, MAX_CLAIM) if claim > 0 else 1.0
+    return min(claim / median_claim, MAX_MAGNITUDE) if claim > 0 else 1.0
 
 
 def _compare_losses(losses: Sequence[float], first_loss: float) -> list[float]:
@@ -226,7 +214,8 @@ def _compare_losses(losses: Sequence[float], first_loss: float) -> list[float]:
 def _list_updates(comparison: Comparison, sizes: Sequence[float], losses: Sequence[float]) -> list[_Update]:
     median_size = _find_median(sizes)
     median_cosine = median(comparison.cosines)
-    min_cosine = EXPECTED_COSINE_SHARE * median_cosine - NOISE_DEVIATIONS / math.sqrt(comparison.coordinates)
+    random_cosine = 1 / math.sqrt(comparison.coordinates)
+    min_cosine = EXPECTED_COSINE_SHARE * median_cosine - random_cosine
     updates = []
     for k, length in enumerate(comparison.lengths):
         norm = length * comparison.median_norm
@@ -237,41 +226,21 @@ def _list_updates(comparison: Comparison, sizes: Sequence[float], losses: Sequen
     return updates
 
 
-def _add_exclusions(
-    states: Sequence[changes.SenderState],
-    updates: Sequence[_Update],
-    senders: Sequence[Hashable],
-    aggregator_state: State,
-) -> None:
-    excluded = list_excluded(aggregator_state, senders)
-    suspects = list_excluded(aggregator_state, excluded, suspects_only=True)
-    agreements = list_disagreeing(aggregator_state, suspects)
-    for state, update, node in zip(states, updates, senders, strict=True):
-        is_strong = node in suspects
-        if node in agreements and not state["is_suspect"]:
-            is_strong = not _resembles_label_skew(agreements[node], state.get("overlap", 0.0))
-        if node in excluded:
-            update.exclusion = excluded[node]
-            update.exclusion_strength = 1.0 if is_strong else WEAK_STRENGTH
-        if not is_strong:
-            update.max_direction_strength = min(update.max_direction_strength, WEAK_STRENGTH)
+def _add_exclusion(state: changes.SenderState, update: _Update, exclusion: Exclusion | None) -> None:
+    """Add the aggregator's own evidence. Unless that is strong, a direction alone makes no suspect."""
+    is_strong = exclusion is not None and exclusion.is_strong
+    if exclusion is not None:
+        if is_strong and exclusion.agreement is not None and not state["is_suspect"]:
+            is_strong = not _resembles_label_skew(exclusion.agreement, state.get("overlap", 0.0))
+        update.exclusion = exclusion.reason
+        update.exclusion_strength = 1.0 if is_strong else WEAK_STRENGTH
+    if not is_strong:
+        update.max_direction_strength = min(update.max_direction_strength, WEAK_STRENGTH)
 
 
 def _resembles_label_skew(agreement: float, overlap: float) -> bool:
     """Return whether a sender's cosines are large, but of both signs, as with two classes in different shares."""
     return overlap > MIN_LINE_OVERLAP and -agreement < MIN_OPPOSED_SHARE * overlap
-
-
-def _track_changes(
-    states: Sequence[changes.SenderState], updates: Sequence[_Update], comparison: Comparison, checksums: Sequence[int]
-) -> None:
-    changes.track_directions(states, comparison.scaled_rows)
-    if checksums:
-        changes.track_checksums(states, checksums, [update.norm for update in updates])
-    median_concentration = median(comparison.concentrations)
-    for state, update, concentration in zip(states, updates, comparison.concentrations, strict=True):
-        changes.track_level(state, changes.NORM, update.norm, update.length / max(update.size, 1 / MAX_CLAIM))
-        changes.track_level(state, changes.CONCENTRATION, concentration, concentration / median_concentration)
 
 
 def _weigh_evidence(update: _Update, is_long: bool) -> tuple[float, str]:
@@ -280,11 +249,11 @@ def _weigh_evidence(update: _Update, is_long: bool) -> tuple[float, str]:
     A strength of 1 is strong, and only an extreme length has more. One below 0 lowers the sender's score.
     """
     length_per_work = update.length / update.work
-    if is_long and length_per_work > MIN_EXTREME_LENGTH:
+    if is_long and length_per_work > EXTREME_RATIO:
         return EXTREME_STRENGTH, _describe_length(update.length, update.size)
     if not length_per_work:
         return 1.0, "its updates are zero"
-    strength = (update.min_cosine - update.cosine) * min(max(length_per_work, 1.0), MAX_LENGTH_FACTOR)
+    strength = (update.min_cosine - update.cosine) * max(length_per_work, 1.0)
     strength = min(strength, update.max_direction_strength)
     if strength >= 1:
         return 1.0, _describe_direction(update)
@@ -301,14 +270,14 @@ def _weigh_evidence(update: _Update, is_long: bool) -> tuple[float, str]:
 
 def _describe_direction(update: _Update) -> str:
     cosines = f"cosine {update.cosine:.2f}, median {update.median_cosine:.2f}"
-    if update.cosine <= MAX_OPPOSED_COSINE:
+    if update.cosine < 0:
         return f"its updates point against the others' progress ({cosines})"
     return f"its updates barely align with the others' progress ({cosines})"
 
 
 def _describe_length(length: float, size: float) -> str:
     text = f"its updates are {length:.3g} times as long as the median"
-    if size >= MIN_LARGE_SIZE:
+    if round(size) > 1:
         return f"{text}, and it has {size:.3g} times the examples"
     return text
 
@@ -322,7 +291,7 @@ def _judge_sender(before: Mapping[str, Any], update: _Update, peak_norm: float) 
     state["rounds"] += 1
     norm = update.norm / update.work
     usual_norm = before.get("norm", peak_norm)
-    has_grown = before["is_long"] or norm > MAX_GROWTH * usual_norm
+    has_grown = before["is_long"] or norm > changes.MIN_JUMP * usual_norm  # else the others have only converged
     state["is_long"] = has_grown and update.length / update.work > MAX_LENGTH
     if state["is_long"]:
         state["norm"] = usual_norm  # a long update must not become the usual one
@@ -336,13 +305,13 @@ def _judge_sender(before: Mapping[str, Any], update: _Update, peak_norm: float) 
     if change and change_strength > strength:
         strength = change_strength
         evidence = change
-    if state["longest"] > MIN_EXTREME_LENGTH:  # good rounds in between must not hide extreme ones
+    if state["longest"] > EXTREME_RATIO:  # good rounds in between must not hide extreme ones
         strength = max(strength, 0.0)
-    state["score"] = min(max(add_to_mean(before["score"], strength, SCORE_DECAY), 0.0), 1.0)
+    state["score"] = min(max(add_to_mean(before["score"], strength), 0.0), 1.0)
     if evidence and strength >= before["score"] / 2:  # so a weak round does not replace the reason
         state["evidence"] = evidence
-    state["length"] = add_to_mean(before["length"], min(update.length, MAX_RATIO), SCORE_DECAY)
-    state["loss"] = add_to_mean(before["loss"], min(update.loss, MAX_RATIO), SCORE_DECAY)
+    state["length"] = add_to_mean(before["length"], min(update.length, EXTREME_RATIO))
+    state["loss"] = add_to_mean(before["loss"], min(update.loss, EXTREME_RATIO))
     state["size"] = update.size
     min_score = MIN_UNUSUAL_SCORE if before["is_suspect"] else MIN_SUSPECT_SCORE
     state["is_suspect"] = state["rounds"] >= MIN_COMPARED_ROUNDS and state["score"] >= min_score
@@ -357,23 +326,23 @@ def _judge_sender(before: Mapping[str, Any], update: _Update, peak_norm: float) 
 
 def _choose_shown_ratio(capped_mean: float, latest: float) -> float:
     """Return the mean of recent ratios, or the latest one if the cap has falsified that mean."""
-    return round(latest) if latest > MAX_RATIO else round(capped_mean, 1)
+    return round(latest) if latest > EXTREME_RATIO else round(capped_mean, 1)
 
 
 def _describe_unusual(state: Mapping[str, Any], update: _Update) -> str:
     """Return the most telling fact about a sender that is not suspect, with its likely cause; or ""."""
-    if state["longest"] > MIN_EXTREME_LENGTH:
+    if state["longest"] > EXTREME_RATIO:
         return f"an update had {state['longest']:.3g} times the median norm, as after a bad batch"
     if state["rounds"] < MIN_COMPARED_ROUNDS:
         return ""
-    if state["loss"] > MIN_UNUSUAL_LOSS:
+    if state["loss"] > MIN_UNUSUAL_RATIO:
         ratio = _choose_shown_ratio(state["loss"], update.loss)
         return f"it reports {ratio:,g} times the median loss, as with wrong labels or harder data"
     if state["score"] > MIN_UNUSUAL_SCORE:
         if ", as " in state["evidence"]:  # it names its cause already
             return str(state["evidence"])
         return f"{state['evidence']}, as with non-IID data or wrong labels"
-    if state["length"] <= MIN_UNUSUAL_LENGTH:
+    if state["length"] <= MIN_UNUSUAL_RATIO:
         return ""
     text = _describe_length(_choose_shown_ratio(state["length"], update.length), state["size"])
-    return text if state["size"] >= MIN_LARGE_SIZE else f"{text}, as with more steps or harder data"
+    return text if round(state["size"]) > 1 else f"{text}, as with more steps or harder data"

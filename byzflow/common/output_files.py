@@ -1,12 +1,15 @@
 """Files that byzflow writes. It replaces only its own output, and a full disk leaves no half file and no half line."""
 
 import errno
+import json
 import os
 import re
 from contextlib import suppress
 from io import FileIO
+from mmap import ACCESS_READ, mmap
 from pathlib import Path
 from stat import S_IMODE
+from typing import BinaryIO
 
 from byzflow.errors import SpecError
 
@@ -74,3 +77,24 @@ def append_bytes(file: FileIO, data: bytes) -> None:
             with suppress(OSError):
                 file.truncate(end)
             raise
+
+
+def end_last_line(file: BinaryIO) -> None:
+    """Let the next line begin on its own: a file may end without a line end, or with half a line after a crash."""
+    size = file.seek(0, os.SEEK_END)
+    if not size:
+        return
+    with mmap(file.fileno(), 0, access=ACCESS_READ) as text:
+        start = text.rfind(b"\n") + 1
+        last = text[start:]
+    if last and is_complete_line(last):
+        file.write(b"\n")
+    elif last:
+        file.truncate(start)
+
+
+def is_complete_line(line: str | bytes) -> bool:
+    try:
+        return isinstance(json.loads(line), dict)
+    except (ValueError, RecursionError):
+        return False

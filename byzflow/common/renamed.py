@@ -98,7 +98,11 @@ _REMOVED = "byzflow.common.old_pickles.RemovedPart"
 PICKLED_CLASSES = {
     "byzflow.actors.channels.PoolChannel": "byzflow.actors.pool.PoolChannel",
     "byzflow.actors.worker.ActorPoolConfig": "byzflow.actors.pool.ActorPoolConfig",
+    "byzflow.aggregation.clipping_warnings.ClippingWarnings": _REMOVED,
+    "byzflow.aggregation.concentration.ConcentrationMonitor": _REMOVED,
+    "byzflow.aggregation.participation.DisagreementMonitor": _REMOVED,
     "byzflow.engine.report.Aggregation": "byzflow.engine.result.Aggregation",
+    "byzflow.engine.screening.Decision": _REMOVED,
     "byzflow.federation.adversary.Adversary": "byzflow.federation.rounds.adversary.Adversary",
     "byzflow.federation.batches.LoaderBatches": "byzflow.learning.batches._LoaderBatches",
     "byzflow.federation.batches.TensorBatches": "byzflow.learning.batches.TensorBatches",

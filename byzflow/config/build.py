@@ -195,6 +195,7 @@ def build_federation(config: Config, graph: str, sinks: Sequence[Sink] = ()) -> 
             sites=run_plan.learners.site_names,
         ),
         server_loss=SampleLoss(server.learner) if server is not None and operator.needs_server_loss else None,
+        trusted_nodes=section.trusted_nodes,
     )
     run = federation.state.run
     run.lr = make_lr_schedule(config.training, section.rounds)

@@ -105,6 +105,10 @@ class FederationSection(Section, frozen=True):
         tuple[Annotated[int, Meta(ge=0)], ...],
         Meta(description="Node ids that the `byzflow node` server excludes, without lowering f. Default: none."),
     ] = ()
+    trusted_nodes: Annotated[
+        tuple[Annotated[int, Meta(ge=0)], ...],
+        Meta(description="Node ids that a server never clips or excludes. Each can destroy the model. Default: none."),
+    ] = ()
 
     def __post_init__(self) -> None:
         _lowercase_choice(self, "topology", ("star", "cluster"))

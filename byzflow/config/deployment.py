@@ -31,6 +31,7 @@ from byzflow.federation.processes.server_model import ServerModel
 from byzflow.federation.rounds.schedule import SIMULATED, Rounds, Run
 from byzflow.federation.runtime.members import INLINE
 from byzflow.federation.runtime.model_writer import VALIDATION
+from byzflow.federation.runtime.validation import check_trusted_nodes
 from byzflow.federation.setup import make_star
 from byzflow.federation.site_metrics import SAMPLES
 from byzflow.learning.datasets import Split
@@ -198,7 +199,7 @@ def _make_graph(resolved: Resolved) -> Topology | Varying:
 def _make_run(resolved: Resolved, graph: Topology | Varying, rounds: Rounds) -> Run:
     section, operator = resolved.config.federation, resolved.aggregator
     _check_set_aside(resolved)
-    return Run(
+    run = Run(
         lambda: graph,
         frozenset(resolved.trainers),
         operator.declared,
@@ -213,6 +214,8 @@ def _make_run(resolved: Resolved, graph: Topology | Varying, rounds: Rounds) -> 
         auto_rule=resolved.auto_rule,
         set_aside=frozenset(section.exclude_nodes),
     )
+    run.trusted = check_trusted_nodes(operator, section.trusted_nodes, run)
+    return run
 
 
 def _check_set_aside(resolved: Resolved) -> None:

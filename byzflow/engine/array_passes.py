@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -20,6 +20,7 @@ from byzflow.engine.clamping import ClampedResult, iter_shifted_tables
 from byzflow.engine.passes import fill_spans
 from byzflow.engine.row_table import RowTable
 from byzflow.engine.tile_math import choose_tile_width
+from byzflow.errors import ContractError
 from byzflow.gram import Floats
 from byzflow.layout import CPU, Flat, Span, send_to_device
 from byzflow.rows import MAX_MAGNITUDE, TILE_ELEMENTS, AnyRows, Rows, Shifted, clamp_to_float64
@@ -50,30 +51,55 @@ class ArrayNorms(NamedTuple):
 class ClippedSum(NamedTuple):
     """In array a, the sum of `weights[i] * clip(scales[a, i] * row i, -limits[a, i], limits[a, i])`.
 
-    A row with NaN or Inf must have the weight 0. For a stack of problems, each has one more axis in front.
+    `scales` and `limits` are broadcast to (arrays, n), so 1 and `np.inf` clip nothing. `weights` is (n,). For a stack
+    of problems, each has one more axis in front.
     """
 
-    scales: Floats
-    limits: Floats
+    scales: Any
+    limits: Any
     weights: Floats
 
-    def reweight(self, weights: Floats) -> ClippedSum:
-        return ClippedSum(self.scales, self.limits, weights)
 
-    def pack(self) -> Floats:
-        """Return the limit of each unscaled array, and its factor after the clipping: (..., arrays, n, 2)."""
-        table = np.empty((*self.scales.shape, 2))
-        with np.errstate(over="ignore"):
-            table[..., 0] = self.limits / np.maximum(self.scales, TINY)
-        table[..., 1] = self.scales * self.weights[..., None, :]
-        return table
+def check_sum(rule: ClippedSum, shape: tuple[int, ...], source: str) -> ClippedSum:
+    """Return a sum whose scales have this shape, (..., arrays, n). Raises ContractError: kernels check no bounds."""
+    try:
+        scales, limits, weights = (np.asarray(part, np.float64) for part in rule)
+        if scales.shape != shape:
+            scales = np.broadcast_to(scales, shape)
+        fits = np.broadcast_shapes(limits.shape, shape) == shape and weights.shape == (*shape[:-2], shape[-1])
+    except (TypeError, ValueError):
+        fits = False
+    if not fits:
+        raise ContractError(f"{source} a ClippedSum with scales and limits of shape {shape}, and {shape[-1]} weights")
+    if not np.isfinite(scales.sum() + weights.sum()) or not (limits >= 0).all():
+        raise ContractError(f"{source} a ClippedSum with finite scales and weights, and limits >= 0: check for 0 / 0")
+    return ClippedSum(scales, limits, weights)
+
+
+def pack_sum(rule: ClippedSum) -> Floats:
+    """Return the limit of each unscaled array, and its factor after the clipping: (..., arrays, n, 2)."""
+    table = np.empty((*rule.scales.shape, 2))
+    with np.errstate(over="ignore"):
+        table[..., 0] = rule.limits / np.maximum(np.abs(rule.scales), TINY)
+    table[..., 1] = rule.scales * rule.weights[..., None, :]
+    return table
 
 
 class ArrayPasses:
-    """Rows with the result of the first pass. `norms` are 0 for the rows that `is_finite`, (n,), does not mark."""
+    """The n updates of a round as named arrays, with their norms.
+
+    Attributes
+    ----------
+    n : the number of updates.
+    names, shapes, sizes : the name, the shape and the number of coordinates of each array.
+    norms : the `ArrayNorms`.
+    is_finite : whether each update is free of NaN and Inf, (n,). The others arrive only with `nonfinite="keep"`, have
+        the norm 0, and are left out of sums.
+    """
 
     def __init__(self, rows: AnyRows) -> None:
-        self.rows = rows
+        self._rows = rows
+        self.n = rows.n
         self.sizes = np.array([leaf.numel for leaf in rows.layout.leaves], np.int64)
         self._library = kernels.load_library() if rows.layout.device == CPU else None
         self._tables = _list_tables_in_place(rows) if self._library else None
@@ -82,24 +108,44 @@ class ArrayPasses:
         sums[:, ~self.is_finite] = 0
         self.norms = ArrayNorms.from_sums(sums)
 
+    @property
+    def names(self) -> list[str]:
+        return [str(index if leaf.name is None else leaf.name) for index, leaf in enumerate(self._rows.layout.leaves)]
+
+    @property
+    def shapes(self) -> list[tuple[int, ...]]:
+        return [tuple(leaf.shape) for leaf in self._rows.layout.leaves]
+
     def pick_values(self, arrays: Indices, positions: Indices) -> Floats:
-        """Return the coordinates at these positions of these arrays, (n, k); zeros for a row with NaN or Inf."""
+        """Return k coordinates of each update, (n, k). Each is given by an array's index and a flat position in it."""
+        arrays, positions = np.broadcast_arrays(np.asarray(arrays, np.int64), np.asarray(positions, np.int64))
+        is_array = arrays.ndim == 1 and ((arrays >= 0) & (arrays < len(self.sizes))).all()
+        if not is_array or not ((positions >= 0) & (positions < self.sizes[arrays])).all():
+            raise ContractError("pick_values needs k indices of arrays, and k positions from 0 to below their sizes")
         if self._library and self._tables:
-            values = np.empty((self.rows.n, len(arrays)))
+            values = np.empty((self.n, len(arrays)))
             for table in self._tables:
                 self._pick_from_table(self._library, table, arrays, positions, values)
         else:
             starts = np.cumsum(self.sizes) - self.sizes
-            values = self.rows.pick(torch.from_numpy(starts[arrays] + positions)).cpu().double().numpy()
+            values = self._rows.pick(torch.from_numpy(starts[arrays] + positions)).cpu().double().numpy()
         values[~self.is_finite] = 0
         return values.clip(-MAX_MAGNITUDE, MAX_MAGNITUDE, out=values)
 
-    def sum_rows(self, rule: ClippedSum, audit: bool = False) -> ClampedResult:
-        """Run the second pass. In the audit, a row's weight is lower by the share of the row that was clipped."""
+    def compute_sum(self, rule: ClippedSum) -> Flat:
+        """Return a possible result, as one flat tensor for each array. It reads only the updates with a weight."""
+        return self._sum_rows(check_sum(rule, self.norms.l2.shape, "compute_sum needs")).answer
+
+    def restore(self, arrays: Flat) -> Any:
+        """Return flat tensors in the form of one update, as `server_loss` takes them."""
+        return self._rows.layout.restore(arrays)
+
+    def _sum_rows(self, rule: ClippedSum, audit: bool = False) -> ClampedResult:
+        rule = ClippedSum(rule.scales, rule.limits, rule.weights * self.is_finite)
         if self._library:
-            answer, sums = self._sum_compiled(self._library, rule.pack(), audit)
+            answer, sums = self._sum_compiled(self._library, pack_sum(rule), audit)
         else:
-            answer, sums = self._sum_tiles(rule.pack(), audit)
+            answer, sums = self._sum_tiles(pack_sum(rule), audit)
         if not audit:
             return ClampedResult(answer)
         squares = self.norms.row_squares
@@ -108,10 +154,10 @@ class ArrayPasses:
         return ClampedResult(answer, torch.from_numpy(weights), torch.from_numpy(distances))
 
     def _iter_tables(self) -> Iterable[RowTable]:
-        return self._tables or iter_shifted_tables(self.rows)
+        return self._tables or iter_shifted_tables(self._rows)
 
     def _measure_compiled(self, library: kernels.Library) -> Floats:
-        n = self.rows.n
+        n = self.n
 
         def measure_part(table: RowTable, start: int, stop: int) -> Floats:
             part = np.zeros((len(table.spans), n, 3))
@@ -136,8 +182,8 @@ class ArrayPasses:
         columns = np.flatnonzero(lines[arrays] >= 0)
         places = np.array([lines[arrays[columns]], positions[columns]], np.int64)
         is_whole = len(columns) == len(arrays)
-        values = out if is_whole else np.empty((self.rows.n, len(columns)))
-        source = table.addresses, table.kinds, len(table.kinds), self.rows.n
+        values = out if is_whole else np.empty((self.n, len(columns)))
+        source = table.addresses, table.kinds, len(table.kinds), self.n
         wanted = places[0].ctypes.data, places[1].ctypes.data, len(columns)
         library.pick[table.dtype](*source, *wanted, values.ctypes.data)
         if not is_whole:
@@ -145,7 +191,7 @@ class ArrayPasses:
 
     def _sum_compiled(self, library: kernels.Library, rule: Floats, audit: bool) -> tuple[Flat, Floats]:
         """Return the sum, and (n, 2): each row's product with its term of the sum, and its squared distance."""
-        n = self.rows.n
+        n = self.n
 
         def sum_table(table: RowTable, out: bytes, out_kind: int) -> Floats:
             source = table.addresses, table.lengths, table.kinds, len(table.kinds)
@@ -161,7 +207,7 @@ class ArrayPasses:
             table_sums: Floats = np.add.reduce(parts)
             return table_sums
 
-        answers = self.rows.layout.empty(1)
+        answers = self._rows.layout.empty(1)
         sums = np.zeros((n, 2))
         for table in self._iter_tables():
             sums += fill_spans(answers, table, partial(sum_table, table))
@@ -169,17 +215,17 @@ class ArrayPasses:
 
     def _iter_blocks(self) -> Iterator[tuple[Span, list[slice]]]:
         """Yield spans, each with the groups of rows to read together. Each piece of a row costs microseconds."""
-        rows = self.rows
+        rows = self._rows
         is_stored = isinstance(rows, Rows | Shifted) and rows.layout.device == CPU
         for span in rows.layout.spans(TILE_ELEMENTS if is_stored else choose_tile_width(rows)):
             height = TILE_ELEMENTS // (span.stop - span.start) if is_stored else rows.n
             yield span, [slice(first, first + height) for first in range(0, rows.n, height)]
 
     def _read_block(self, span: Span, group: slice) -> Tensor:
-        return self.rows.take(range(self.rows.n)[group]).tile(span)
+        return self._rows.take(range(self.n)[group]).tile(span)
 
     def _measure_tiles(self) -> Floats:
-        sums = torch.zeros((len(self.sizes), self.rows.n, 3), dtype=torch.float64, device=self.rows.layout.device)
+        sums = torch.zeros((len(self.sizes), self.n, 3), dtype=torch.float64, device=self._rows.layout.device)
         for span, groups in self._iter_blocks():
             for group in groups:
                 l1, squares, peaks = sums[span.leaf, group].unbind(1)
@@ -192,10 +238,10 @@ class ArrayPasses:
 
     def _sum_tiles(self, rule: Floats, audit: bool) -> tuple[Flat, Floats]:
         """Return the same as `_sum_compiled`, with torch."""
-        layout = self.rows.layout
+        layout = self._rows.layout
         table = send_to_device(torch.from_numpy(rule), layout.device)
         (answer,) = layout.empty(1)
-        sums = table.new_zeros((self.rows.n, 2))
+        sums = table.new_zeros((self.n, 2))
         for span, groups in self._iter_blocks():
             total = table.new_zeros(span.stop - span.start)
             for group in groups:
@@ -214,6 +260,11 @@ class ArrayPasses:
                 for group in groups:
                     sums[group, 1] += clamp_to_float64(self._read_block(span, group)).sub_(total).square_().sum(1)
         return answer, sums.cpu().numpy() if audit else np.empty(0)
+
+
+def sum_rows(passes: ArrayPasses, rule: ClippedSum, audit: bool = False) -> ClampedResult:
+    """Run the second pass with a checked sum. In the audit, a row's weight is lower by the share that was clipped."""
+    return passes._sum_rows(rule, audit)
 
 
 def _list_tables_in_place(rows: AnyRows) -> Sequence[RowTable] | None:

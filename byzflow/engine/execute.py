@@ -23,6 +23,7 @@ from torch import Tensor
 from byzflow.common.flat_arrays import read_plain_rows
 from byzflow.engine.array_passes import ArrayPasses
 from byzflow.engine.clamping import ClampedResult, measure_rows, sum_clamped_rows
+from byzflow.engine.declared_state import close_state, open_state
 from byzflow.engine.extras import check_stage_extras, convert_state_to_per_row, expand_state, select_extras
 from byzflow.engine.host_copies import copy_rows_to_host, move_tensors, needs_host_copy
 from byzflow.engine.passes import (
@@ -32,11 +33,12 @@ from byzflow.engine.passes import (
     materialize_rows,
     reduce_columns,
 )
-from byzflow.engine.result import Aggregation
+from byzflow.engine.result import Aggregation, FrozenArrays, renumber_frozen
 from byzflow.engine.row_audit import compute_row_weights
-from byzflow.engine.screening import ScreenedMixing, screen_chain_output, screen_updates
+from byzflow.engine.rows_stage import run_rows_operator
+from byzflow.engine.screening import ScreenedMixing, screen_updates
 from byzflow.engine.short_call import run_small_call
-from byzflow.engine.walk import RowsChainMixer, compute_stage_weights, has_state, needs_norms_at_most
+from byzflow.engine.walk import OPENED_STATE, RowsChainMixer, compute_stage_weights, has_state, needs_norms_at_most
 from byzflow.errors import ByzflowError, ContractError, ExtraError, LoweredF, NonFiniteRows, RowsError, warn_caller
 from byzflow.gram import Floats, Gram
 from byzflow.layout import CPU, Flat, call_on_rows, create_on_cpu
@@ -94,6 +96,8 @@ class Call:
             if name not in stage.accepts or isinstance(entry, Step):
                 expected = "must return arguments of the next call, such as step.value"
                 raise ContractError(f"{stage.name}: remember(step) {expected}; got {name}={type(entry).__name__}")
+        if stage_input.gram is not None and OPENED_STATE in stage_input.gram.notes:
+            state = {**state, **close_state(stage, stage_input.gram.notes[OPENED_STATE], stage_input.rows.n)}
         return convert_state_to_per_row(stage, state, stage_input.rows.n, len(self.indices))
 
     def get_kernel_rule(self, operator: CoordinateWise, n: int) -> RankMean | None:
@@ -241,14 +245,15 @@ def _run_clamped_mixing(
     measures = measure_rows(rows)
     call = _apply_nonfinite_policy(operator, rows, measures.bad, nonfinite, extras)
     assert isinstance(call.operator, ClampedMixing)
-    weigh_rows = partial(call.operator.weights, **call.get_extras(call.operator, "weights"))
+    arguments = call.get_extras(call.operator, "weights") | open_state(call.operator, call.extras, call.rows.n)
+    weigh_rows = partial(call.operator.weights, **arguments)
     result = sum_clamped_rows(call.rows, weigh_rows, measures.take(call.indices), bool(audit))
     value = rows.layout.restore(result.answer)
     if audit is None:
         return Aggregation(value, "", call.rows.n)
-    state: Mapping[str, Any] = {}
+    state = close_state(call.operator, arguments, call.rows.n)
     if has_state(call.operator):
-        state = call.compute_state(call.operator, value, _StageInput(call.rows, None), call.rows)
+        state |= call.compute_state(call.operator, value, _StageInput(call.rows, None), call.rows)
     return _report_clamped_result(call, rows, value, result, state, extras)
 
 
@@ -261,8 +266,12 @@ def _run_screened_mixing(
     assert isinstance(call.operator, ScreenedMixing)
     if call.rows is not rows:
         passes = ArrayPasses(call.rows)
-    result, state = screen_updates(call.operator, passes, call.extras, bool(audit))
-    return _report_clamped_result(call, rows, rows.layout.restore(result.answer), result, state, extras)
+    result, state, frozen = screen_updates(call.operator, passes, call.extras, bool(audit))
+    value = rows.layout.restore(result.answer)
+    if type(call.operator).remember is not Operator.remember:
+        state |= call.compute_state(call.operator, value, _StageInput(call.rows, None), call.rows)
+    report = _report_clamped_result(call, rows, value, result, state, extras)
+    return replace(report, frozen=renumber_frozen(frozen, call.indices)) if frozen else report
 
 
 def _report_clamped_result(
@@ -309,9 +318,11 @@ def _run_with_gram(
         check_stage_extras(last, call.extras, mixer.rows.n, call.rows.n)
         inputs.append(_StageInput(mixer.rows, None))
     state: dict[str, Any] = {}
+    frozen: FrozenArrays = ()
     if isinstance(last, RowsOperator):
-        vectors = {name: call.vectors[name] for name in last.vectors if name in call.vectors}
-        answers, influence, state = _run_rows_operator(last, mixer, call.get_extras(last) | vectors, audit)
+        names = {*last.vectors, *last.memories & get_keyword_names(type(last), "produce")}
+        vectors = {name: vector for name, vector in call.vectors.items() if name in names}
+        answers, influence, state, frozen = run_rows_operator(last, mixer, call.get_extras(last) | vectors, audit)
     elif isinstance(last, CoordinateWise):
         columns = call.bind_columns(last)
         rule = call.get_kernel_rule(last, mixer.rows.n)
@@ -335,10 +346,10 @@ def _run_with_gram(
         for stage, stage_input, out in zip(stages, inputs, outputs, strict=True):
             state |= call.compute_state(stage, value, stage_input, out)
     if not audit:
-        return _build_aggregation(call, rows, value, None, state, extras)
+        return _build_aggregation(call, rows, value, None, state, extras, frozen)
     if isinstance(last, CoordinateWise):
         influence = compute_row_weights(mixer.parts, mixer.mixing, columns, rule)
-    report = _build_aggregation(call, rows, value, influence, state, extras)
+    report = _build_aggregation(call, rows, value, influence, state, extras, frozen)
     return replace(report, distances=_compute_result_distances(call, rows.n, inputs[0].gram, mixer.mixing))
 
 
@@ -358,39 +369,6 @@ def _compute_result_distances(call: Call, n: int, gram: Gram | None, mixing: Flo
     distances = torch.full((n,), torch.inf, dtype=torch.float64)
     distances[list(call.indices)] = known_distances
     return distances
-
-
-def _run_rows_operator(
-    operator: RowsOperator, mixer: RowsChainMixer, extras: Mapping[str, Any], audit: bool | None
-) -> tuple[list[Flat], Floats | None, dict[str, Any]]:
-    """Return the operator's output rows, flat, and the weight of each input row of the chain in them.
-
-    The weights are None without an audit, or if the operator reports none. Last comes a screened mixing's state.
-    """
-    state: dict[str, Any] = {}
-    if isinstance(operator, ScreenedMixing):
-        result, state = screen_chain_output(operator, mixer.rows, mixer.parts[0].n, extras, bool(audit))
-        answers = [result.answer]
-        weights = result.weights
-    else:
-        method: Callable[..., Any] = operator.explained if audit else operator.produce
-        output = call_on_rows(mixer.rows.layout.device, method, mixer.rows, **extras)
-        answers, weights = output if audit else (output, None)
-    sizes = [leaf.numel for leaf in mixer.rows.layout.leaves]
-    if not _has_leaf_sizes(answers, sizes):
-        expected = f"a list of rows, each a list of flat tensors with {' and '.join(map(str, sizes))} numbers"
-        raise ContractError(f"{operator.name}: produce(rows) must return {expected}")
-    if weights is None:
-        return answers, None, state
-    shares = weights.numpy()[None]
-    return answers, shares if mixer.mixing is None else shares @ mixer.mixing, state
-
-
-def _has_leaf_sizes(answers: Any, sizes: list[int]) -> bool:
-    """Return whether `answers` is a list of rows, each with tensors of these sizes."""
-    if not isinstance(answers, list):
-        return False
-    return all(list(map(torch.numel, row)) == sizes for row in answers)
 
 
 def _can_detect_nonfinite_in_result(rows: AnyRows) -> bool:
@@ -533,7 +511,13 @@ def _restore_result(last_stage: Operator, rows: AnyRows, answers: Sequence[Flat]
 
 
 def _build_aggregation(
-    call: Call, rows: AnyRows, value: Any, shares: Floats | None, state: Mapping[str, Any], extras: Mapping[str, Any]
+    call: Call,
+    rows: AnyRows,
+    value: Any,
+    shares: Floats | None,
+    state: Mapping[str, Any],
+    extras: Mapping[str, Any],
+    frozen: FrozenArrays = (),
 ) -> Aggregation:
     """Return the `Aggregation`, with weights and state for all input `rows`. A rejected row has the weight 0.
 
@@ -555,4 +539,5 @@ def _build_aggregation(
         rejected=rejected,
         bound_exceeded=call.bound is not None and len(rejected) > call.bound,
         state=expand_state(call.operator, state, call.indices, rows.n, extras),
+        frozen=renumber_frozen(frozen, call.indices),
     )

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping
+from copy import copy
 from dataclasses import MISSING, dataclass, field, replace
 from functools import cache
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, Self, TypeVar, cast
 
 from byzflow.bounds import Bounds
-from byzflow.engine.result import Aggregation
+from byzflow.engine.declared_state import STATE, Exclusion, get_declared_state
+from byzflow.engine.result import Aggregation, StateOfAuto
 from byzflow.errors import NotEnoughSenders
 from byzflow.gram import Gram
 from byzflow.parameters import format_spec_value, list_parameters
@@ -81,6 +83,8 @@ class Operator:
     """The names of extras that list rows by their numbers from 0. If rows are left out, the others get new numbers."""
     needs_matrices: ClassVar[bool] = False
     """Whether it reads the weight matrices of a model from the leaves of the rows. Shards are then refused."""
+    needs_layers: ClassVar[bool] = False
+    """Whether its result depends on how an update is divided into arrays. A federation then passes these by name."""
     presets: ClassVar[Mapping[str, Mapping[str, Any]]] = {}
     """The parameters of other libraries' variants, by the name of the library; see `byzflow.registry.spec.PRESETS`."""
     kind: ClassVar[str] = ""
@@ -94,9 +98,16 @@ class Operator:
     """Whether it needs the rows in the caller's form. A chain with such an operator runs stage by stage."""
     starts_from_own: ClassVar[bool] = False
     """Whether the result starts from the participant's own row, which is row `reference_index`."""
+    _is_parsed_auto: ClassVar[bool] = False
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        if isinstance(cls.memories, tuple | list):  # it is written like the other declarations
+            cls.memories = frozenset(cls.memories)
 
     def __post_init__(self) -> None:
-        """Check every parameter against its annotation and its range."""
+        """Check the declared state, and every parameter against its annotation and its range."""
+        get_declared_state(type(self))
         for parameter in list_parameters(type(self)):
             checked = parameter.check(self.name, getattr(self, parameter.name))
             object.__setattr__(self, parameter.name, checked)
@@ -185,6 +196,14 @@ class Operator:
         """Return the extras for the next call, which are the state of an aggregator."""
         return {"round": step.extras.get("round", 0) + 1} if "round" in self.accepts else {}
 
+    def explain_exclusion(self, state: Any) -> str | Exclusion | None:
+        """Return why a sender is excluded, or None. The log, the audit and the verdict report it.
+
+        `state` has the declared state of this one sender after a round: a float for a number, and a NumPy array for a
+        vector. It is called only for an operator with a `sender_state`, and a sender with other than the defaults.
+        """
+        return None
+
     def __call__(self, rows: Any, *, nonfinite: Nonfinite = "reject", **extras: Any) -> Any:
         """Return the result, with the type, dtype and device of a row. The rows are never modified.
 
@@ -205,7 +224,12 @@ class Operator:
 
     def explain(self, rows: Any, *, nonfinite: Nonfinite = "reject", **extras: Any) -> Aggregation:
         """Return the result with its audit: weights, distances, rejected rows, and the extras of the next call."""
-        return self.run(rows, nonfinite=nonfinite, audit=True, **extras)
+        result = self.run(rows, nonfinite=nonfinite, audit=True, **extras)
+        if not self._is_parsed_auto:
+            return result
+        state = StateOfAuto(result.state)
+        state.rule = str(self)
+        return replace(result, state=state)
 
     def aggregate(self, rows: Any) -> Any:
         """Return the result for the rows, as a call does."""
@@ -242,6 +266,13 @@ class Operator:
         return f"{self.name}({', '.join(changed)})" if changed else self.name
 
 
+def mark_as_auto(operator: Operator) -> Operator:
+    """Return an equal operator whose state warns if a loop passes it on."""
+    marked = copy(operator)
+    vars(marked)["_is_parsed_auto"] = True
+    return marked
+
+
 @cache
 def _import_engine() -> Callable[..., Aggregation]:
     """Return `execute_operator`, whose module imports this one. An import in every call would be slow."""
@@ -267,9 +298,11 @@ def _read_keywords(function: Any, required_only: bool) -> frozenset[str]:
 
 @cache
 def get_extra_names(cls: type[Operator]) -> frozenset[str]:
-    """Return the names of the extras that an operator class takes: vectors and keyword-only arguments."""
+    """Return the names of the extras that an operator class takes: vectors, keyword-only arguments and its state."""
     from byzflow.operators import Attack
 
     names = frozenset().union(*(get_keyword_names(cls, method) for method in METHODS))
     attack_extras = frozenset({"own"}) if issubclass(cls, Attack) else frozenset()
+    if declared := get_declared_state(cls):
+        names = (names - {STATE}).union(declared)
     return frozenset(cls.vectors) | cls.memories | names | attack_extras

@@ -1,10 +1,15 @@
 """The value of an aggregation, and its audit."""
 
-from collections.abc import Mapping
+from collections import OrderedDict
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cache
+from logging import getLogger
 from typing import Any
 
 from torch import Tensor
+
+FrozenArrays = tuple[tuple[str, tuple[int, ...]], ...]
 
 
 @dataclass(frozen=True, eq=False)
@@ -24,6 +29,8 @@ class Aggregation:
     votes : missing participants that were replaced by zero updates; see `byzflow.aggregation.participation`.
     bound_exceeded : whether more than f updates were rejected.
     state : keyword arguments to pass to the next call; empty for a stateless aggregator.
+    frozen : the arrays that few updates change, and whose change the clipping removed, as pairs of a name and the
+        indices of those updates. Only a `ScreenedMixing` reports them.
 
     >>> import byzflow
     >>> import torch
@@ -41,6 +48,37 @@ class Aggregation:
     votes: int = 0
     bound_exceeded: bool = False
     state: Mapping[str, Any] = field(default_factory=dict)
+    frozen: FrozenArrays = ()
+
+
+def renumber_frozen(frozen: FrozenArrays, rows: Sequence[int]) -> FrozenArrays:
+    """Return the frozen arrays of a call with these rows, by the indices of all rows."""
+    return tuple((name, tuple(rows[index] for index in indices)) for name, indices in frozen)
+
+
+class StateOfAuto(dict[str, Any]):
+    """The state of `parse("auto")`. A loop that passes it on expects a history, which that rule does not keep."""
+
+    rule = ""
+
+    def __iter__(self) -> Iterator[str]:  # with its own, `**state` calls `keys`
+        return super().__iter__()
+
+    def keys(self) -> Any:
+        _warn_of_loop(self.rule)
+        return super().keys()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return OrderedDict, (), None, None, iter(self.items())  # which torch.load accepts
+
+
+@cache
+def _warn_of_loop(rule: str) -> None:
+    getLogger("byzflow").warning(
+        'byzflow.parse("auto") is %s, which keeps no history and excludes nobody: in a training loop, use '
+        "byzflow.RobustServer, which protects better",
+        rule,
+    )
 
 
 def wrap_value(value: Any, operator: str, n: int) -> Aggregation:

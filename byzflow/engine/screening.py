@@ -1,38 +1,38 @@
-"""Run the aggregators that clip each array at its own scale, and keep evidence on each sender between rounds."""
+"""Run the aggregators that clip each array at its own scale, on updates or on models."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from byzflow.common.deprecation import keep_old_names
 from byzflow.engine import kernels
-from byzflow.engine.array_passes import ArrayNorms, ArrayPasses, ClippedSum
+from byzflow.engine.array_passes import ArrayNorms, ArrayPasses, ClippedSum, check_sum, pack_sum, sum_rows
 from byzflow.engine.clamping import ClampedResult, measure_rows, unmix_selected_rows
-from byzflow.engine.extras import PerRow, expand_state, select_extras
+from byzflow.engine.declared_state import close_state, get_sender_state, replace_state_extras
+from byzflow.engine.extras import expand_state, select_extras
 from byzflow.engine.model_clamping import add_start, add_starts, list_addresses, measure_stack, subtract_start
+from byzflow.engine.result import FrozenArrays, renumber_frozen
 from byzflow.engine.row_table import KINDS, get_kernel_dtype
 from byzflow.errors import ExtraError
 from byzflow.gram import Floats, Gram
 from byzflow.layout import Flat, create_on_cpu
-from byzflow.operators import ROUND_START, ClampedMixing, Operator, Step, get_own_index
+from byzflow.operators import ROUND_START, ClampedMixing, get_own_index
 from byzflow.rows import AnyRows, Mixed
 
-EVIDENCE = "sender_evidence"
-"""The part of the state with one float32 vector for each sender. None stands for zeros."""
-SCREENING_STATE = frozenset({EVIDENCE, "sample_seed"})
+MAX_FROZEN_SCALE = 0.1
+MAX_IDLE_RATIO = 0.02  # of a change per coordinate to the usual one; weight decay alone stays below it
 
 
-class Decision(NamedTuple):
-    """The sum of a round, the evidence after it, (..., n, columns), and the rest of the next state."""
-
-    rule: ClippedSum
-    evidence: Floats
-    state: Mapping[str, Any] = {}
+class Screened(NamedTuple):
+    result: ClampedResult
+    state: dict[str, Any]
+    frozen: FrozenArrays = ()
 
 
 class Neighbourhood(NamedTuple):
@@ -46,70 +46,55 @@ class Neighbourhood(NamedTuple):
 
 @dataclass(frozen=True)
 class ScreenedMixing(ClampedMixing):
-    """An aggregator whose `weights` returns a `Decision`. It needs whole arrays, so it refuses shards.
+    """Base class for aggregators that clip each array (layer) at its own scale, in a time that is linear in n.
 
-    `weights` gets `ArrayPasses`, or a `Neighbourhood` if the aggregator mixes models. It gets the extra
-    `sender_evidence` as one table.
+    A subclass defines `weights`. It gets the `ArrayPasses` of the updates, and returns a `ClippedSum`. It needs whole
+    arrays, so it refuses shards. One that `starts_from_own` mixes models, and gets a `Neighbourhood`.
+
+    >>> import byzflow
+    >>> import numpy as np
+    >>> import torch
+    >>> from byzflow.passes import ClippedSum
+    >>> class ClipToMedian(byzflow.ScreenedMixing):
+    ...     name = "clip_to_median"
+    ...     def weights(self, arrays):
+    ...         norms = np.maximum(arrays.norms.l2, 1e-30)
+    ...         scales = np.minimum(1, np.median(norms, 1, keepdims=True) / norms)
+    ...         return ClippedSum(scales, np.inf, np.full(arrays.n, 1 / arrays.n))
+    >>> ClipToMedian()(torch.tensor([[2.0], [2.0], [100.0]]))
+    tensor([2.])
     """
 
-    def weights(self, measures: Any, *, sender_evidence: Floats | None = None) -> Decision:  # type: ignore[override]
-        raise NotImplementedError(f"{type(self).__name__} needs a method weights(measures)")
+    needs_layers: ClassVar[bool] = True
 
-    def remember(self, step: Step) -> Mapping[str, Any]:
-        """Return nothing: the engine takes the state from the `Decision`. Inside another operator, there is none."""
-        return {}
+    def weights(self, arrays: Any) -> ClippedSum:  # type: ignore[override]
+        """Return the sum."""
+        raise NotImplementedError(f"{type(self).__name__} needs a method weights(arrays)")
 
     def _run_behind_chain(
         self, rows: AnyRows, extras: Mapping[str, Any], audit: bool
     ) -> tuple[list[Flat], Tensor | None]:
-        result, _ = screen_chain_output(self, rows, rows.n, extras, audit)
+        result = screen_chain_output(self, rows, rows.n, extras, audit).result
         return [result.answer], result.weights
 
 
-def keeps_evidence(operator: Operator) -> bool:
-    """Return whether the state of an aggregator or a chain has `EVIDENCE`."""
-    return isinstance(operator.parts[-1], ScreenedMixing)
-
-
-def stack_evidence(entries: Sequence[Any]) -> Floats:
-    """Return the senders' entries as a new table, (n, longest entry). Raises ExtraError for an invalid one."""
-    for entry in entries:
-        if entry is not None and not (isinstance(entry, Tensor) and entry.ndim == 1):
-            raise ExtraError(f"{EVIDENCE} must be the state of the last call, got the entry {entry!r:.80}")
-    known = {row: entry.numpy(force=True) for row, entry in enumerate(entries) if entry is not None}
-    table = np.zeros((len(entries), max(map(len, known.values()), default=0)))
-    for row, values in known.items():
-        table[row, : len(values)] = values
-    return table
-
-
-def split_evidence(table: Floats) -> PerRow:
-    """Return the entries of a table. Each has its own memory, since a sender may keep it for many rounds."""
-    entries = PerRow([None] * len(table))
-    for row in np.flatnonzero(table.any(1)).tolist():
-        entries[row] = torch.from_numpy(table[row].astype(np.float32))
-    return entries
-
-
-def screen_updates(
-    operator: ScreenedMixing, passes: ArrayPasses, extras: Mapping[str, Any], audit: bool
-) -> tuple[ClampedResult, dict[str, Any]]:
-    """Return the aggregate of measured updates, and the next state."""
-    rule, state = _decide_round(operator, passes, passes.rows.n, extras)
-    return passes.sum_rows(rule, audit), state
+def screen_updates(operator: ScreenedMixing, passes: ArrayPasses, extras: Mapping[str, Any], audit: bool) -> Screened:
+    """Return the aggregate of measured updates."""
+    rule, state = _decide_round(operator, passes, extras)
+    return Screened(sum_rows(passes, rule, audit), state, _find_frozen_arrays(passes, rule))
 
 
 @create_on_cpu
 def screen_chain_output(
     operator: ScreenedMixing, rows: AnyRows, senders: int, extras: Mapping[str, Any], audit: bool
-) -> tuple[ClampedResult, dict[str, Any]]:
+) -> Screened:
     """Return the same for the rows that earlier stages made of those of `senders` participants.
 
     Another number of rows belongs to no sender, and has no state. A row that a stage dropped counts as missing.
     """
     if rows.n != senders:
-        stateless = {name: value for name, value in extras.items() if name != EVIDENCE}
-        return screen_chain_output(operator, rows, rows.n, stateless, audit)[0], {}
+        stateless = {name: value for name, value in extras.items() if name not in get_sender_state(operator)}
+        return Screened(screen_chain_output(operator, rows, rows.n, stateless, audit).result, {})
     if operator.starts_from_own:
         return _screen_models(operator, unmix_selected_rows(rows), extras)
     is_kept = np.ones(rows.n, bool)
@@ -118,28 +103,38 @@ def screen_chain_output(
         is_kept[dropped[: rows.n - operator.min_senders]] = False  # the others vote for no change
     kept = np.flatnonzero(is_kept).tolist()
     passes = ArrayPasses(unmix_selected_rows(rows.take(kept)))
-    result, state = screen_updates(operator, passes, select_extras(operator, extras, kept, rows.n), audit)
+    result, state, frozen = screen_updates(operator, passes, select_extras(operator, extras, kept, rows.n), audit)
     weights = None
     if result.weights is not None:
         weights = result.weights.new_zeros(rows.n)
         weights[kept] = result.weights
-    return ClampedResult(result.answer, weights), expand_state(operator, state, kept, rows.n, extras)
+    state = expand_state(operator, state, kept, rows.n, extras)
+    return Screened(ClampedResult(result.answer, weights), state, renumber_frozen(frozen, kept))
 
 
 def _decide_round(
-    operator: ScreenedMixing, measures: Any, n: int, extras: Mapping[str, Any]
+    operator: ScreenedMixing, measures: ArrayPasses | Neighbourhood, extras: Mapping[str, Any]
 ) -> tuple[ClippedSum, dict[str, Any]]:
-    entries = extras.get(EVIDENCE, [None] * n)
-    if len(entries) != n:
-        raise ExtraError(f"{operator}: {EVIDENCE} needs one entry for each of {n} updates, got {len(entries)}")
-    arguments: dict[str, Any] = {**extras, EVIDENCE: stack_evidence(entries)}
-    decision = operator.weights(measures, **arguments)
-    return decision.rule, {**decision.state, EVIDENCE: split_evidence(decision.evidence)}
+    shape = measures.norms.l2.shape
+    arguments = replace_state_extras(operator, extras, shape[-1])
+    rule = check_sum(operator.weights(measures, **arguments), shape, f"{operator.name}: weights must return")
+    return rule, close_state(operator, arguments, shape[-1])
 
 
-def _screen_models(
-    operator: ScreenedMixing, rows: AnyRows, extras: Mapping[str, Any]
-) -> tuple[ClampedResult, dict[str, Any]]:
+def _find_frozen_arrays(passes: ArrayPasses, rule: ClippedSum) -> FrozenArrays:
+    """Return the arrays that most rows hardly change, each with the rows whose real change is clipped to nearly 0."""
+    is_removed = rule.scales < MAX_FROZEN_SCALE
+    if not is_removed.any():
+        return ()
+    usual_norms = np.sort(passes.norms.l2)[:, passes.n // 2]
+    usual_change = np.sqrt(np.square(usual_norms).sum() / max(passes.sizes[usual_norms > 0].sum(), 1))
+    idle_norms = MAX_IDLE_RATIO * usual_change * np.sqrt(passes.sizes)
+    is_frozen = is_removed & (usual_norms <= idle_norms)[:, None] & (passes.norms.l2 > idle_norms[:, None])
+    arrays = np.flatnonzero(is_frozen.any(1)).tolist()
+    return tuple((passes.names[array], tuple(np.flatnonzero(is_frozen[array]).tolist())) for array in arrays)
+
+
+def _screen_models(operator: ScreenedMixing, rows: AnyRows, extras: Mapping[str, Any]) -> Screened:
     arguments = dict(extras)
     own = get_own_index(operator)
     updates = subtract_start(rows, arguments.pop(ROUND_START, None), own)
@@ -148,9 +143,9 @@ def _screen_models(
     bad |= torch.from_numpy(~passes.is_finite)  # a difference may overflow
     gram = Gram(inner, rows.n, infinite=bad if bool(bad.any()) else None)
     neighbourhood = Neighbourhood(gram, powers.numpy(), passes.norms, rows.layout.d)
-    rule, state = _decide_round(operator, neighbourhood, rows.n, arguments)
-    model = add_start(passes.sum_rows(rule).answer, updates, own, operator.declared)
-    return ClampedResult(model, _compute_scaled_weights(rule, passes.norms)), state
+    rule, state = _decide_round(operator, neighbourhood, arguments)
+    model = add_start(sum_rows(passes, rule).answer, updates, own, operator.declared)
+    return Screened(ClampedResult(model, _compute_scaled_weights(rule, passes.norms)), state)
 
 
 def screen_model_stack(
@@ -160,8 +155,8 @@ def screen_model_stack(
     starts: Tensor,
     sizes: Sequence[int],
     extras: Mapping[str, Any],
-) -> tuple[Tensor, Tensor, Floats]:
-    """Return the mixed models of many nodes, (problems, d), their weights, and their evidence.
+) -> tuple[Tensor, Tensor]:
+    """Return the mixed models of many nodes, (problems, d), and their weights. `extras` are the method's arguments.
 
     `addresses` and `starts` are as for `mix_clamped_stack`, and `sizes` are those of the arrays in each vector. The
     kernels take the arrays of all problems as those of one long row.
@@ -181,14 +176,15 @@ def screen_model_stack(
     if not np.isfinite(sums).all():
         raise ExtraError(f"the difference between a model and {ROUND_START} overflows")
     norms = ArrayNorms.from_sums(sums)
-    decision = operator.weights(Neighbourhood(Gram(inner[:, :-1, :-1], n), powers, norms, starts.shape[1]), **extras)
+    neighbourhood = Neighbourhood(Gram(inner[:, :-1, :-1], n), powers, norms, starts.shape[1])
+    rule = check_sum(operator.weights(neighbourhood, **extras), norms.l2.shape, f"{operator.name}: weights must return")
 
     models = torch.empty_like(starts)
     targets = list_addresses(models)[:, None] + offsets
-    rule = decision.rule.pack()
-    library.clipped_sum[dtype](*source, rule.ctypes.data, targets.ctypes.data, kind, None)
+    packed = pack_sum(rule)
+    library.clipped_sum[dtype](*source, packed.ctypes.data, targets.ctypes.data, kind, None)
     add_starts(models, starts, Gram(inner, n).squared_norms.numpy(), get_own_index(operator), operator.declared)
-    return models, _compute_scaled_weights(decision.rule, norms), decision.evidence
+    return models, _compute_scaled_weights(rule, norms)
 
 
 def _compute_scaled_weights(rule: ClippedSum, norms: ArrayNorms) -> Tensor:
@@ -196,3 +192,6 @@ def _compute_scaled_weights(rule: ClippedSum, norms: ArrayNorms) -> Tensor:
     squares = norms.row_squares
     scaled = (rule.scales * np.square(norms.l2)).sum(-2)
     return torch.from_numpy(rule.weights * np.divide(scaled, squares, out=np.ones_like(scaled), where=squares > 0))
+
+
+keep_old_names(__name__)

@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -19,12 +20,13 @@ from torch import Tensor
 from byzflow.common.flat_arrays import check_storage
 from byzflow.common.numerics import is_finite
 from byzflow.engine import kernels
+from byzflow.engine.declared_state import STATE, get_declared_state, get_sender_state
 from byzflow.engine.extras import get_per_row_extras
 from byzflow.engine.host_copies import move_tensors, needs_host_copy
 from byzflow.engine.model_clamping import mix_clamped_stack
 from byzflow.engine.passes import compute_columns
 from byzflow.engine.row_table import KINDS, make_vector_table, pack_addresses
-from byzflow.engine.screening import EVIDENCE, ScreenedMixing, screen_model_stack
+from byzflow.engine.screening import ScreenedMixing, screen_model_stack
 from byzflow.engine.tile_math import find_nonfinite_rows
 from byzflow.engine.walk import ChainMixer, compute_stage_weights, has_state, needs_norms_at_most
 from byzflow.errors import ByzflowError, RowsError, SpecError
@@ -158,6 +160,8 @@ def _run_clamped_stack(
     operator: Operator, rows: Vectors, indices: Tensor, extras: Mapping[str, Any]
 ) -> StackResult | None:
     """Return the results of a clamped mixing of models; None for other operators, or if problems must run alone."""
+    if isinstance(operator, ScreenedMixing):
+        return None
     if not isinstance(operator, ClampedMixing) or not vars(type(operator)).get("stackable"):
         return None
     if not operator.starts_from_own or has_state(operator) or not extras.keys() <= {"weights", ROUND_START}:
@@ -188,21 +192,29 @@ def _run_clamped_stack(
     return StackResult(torch.cat(values), torch.cat(weights))
 
 
+def is_screened_stackable(operator: Operator) -> bool:
+    """Return whether `run_screened_stack` serves an operator: all of its state must be vectors by sender."""
+    has_vectors = all(part.is_vector for part in get_declared_state(type(operator)).values())
+    return isinstance(operator, ScreenedMixing) and bool(vars(type(operator)).get("stackable")) and has_vectors
+
+
 @create_on_cpu
 @torch.no_grad()
 def run_screened_stack(
     operator: Operator, rows: Vectors, indices: Tensor, sizes: Sequence[int], extras: Mapping[str, Any]
-) -> tuple[StackResult, Floats] | None:
-    """Return the results of a `ScreenedMixing` of finite models, and the evidence; None if problems must run alone.
+) -> tuple[StackResult, dict[str, Floats]] | None:
+    """Return the results of a `ScreenedMixing` of finite models, and its next state; None if problems must run alone.
 
-    `sizes` are those of the arrays in a vector. `extras` has the starts, the weights, and the evidence as one table.
+    `sizes` are those of the arrays in a vector. `extras` has the starts, the weights, and each vector of the senders'
+    state as one table, (problems, n, k).
     """
     library = _get_cpu_kernels(rows)
     problems, n = indices.shape
     if library is None or not isinstance(operator, ScreenedMixing) or sum(sizes) != len(rows[0]):
         return None
     batch_size = max(1, MAX_INNER_PRODUCTS // (n + 2) ** 2)
-    parts = []
+    names = list(get_sender_state(operator))
+    parts, states = [], []
     try:
         operator.check(n)
         starts = _stack_starts(rows, indices[:, get_own_index(operator)], extras[ROUND_START])
@@ -210,12 +222,14 @@ def run_screened_stack(
         for first in range(0, problems, batch_size):
             cut = slice(first, first + batch_size)
             addresses = rows.addresses[indices[cut]]
-            arguments = {"weights": weights[cut], EVIDENCE: extras[EVIDENCE][cut]}
+            states.append(SimpleNamespace(**{name: extras[name][cut].copy() for name in names}))
+            arguments = {"weights": weights[cut], STATE: states[-1]}
             parts.append(screen_model_stack(library, operator, addresses, starts[cut], sizes, arguments))
-    except (ByzflowError, RuntimeError, TypeError):  # each problem gets its own error if it runs alone
+    except (ByzflowError, RuntimeError, TypeError, KeyError):  # each problem gets its own error if it runs alone
         return None
-    models, shares, evidence = zip(*parts, strict=True)
-    return StackResult(torch.cat(models), torch.cat(shares)), np.concatenate(evidence)
+    models, shares = zip(*parts, strict=True)
+    tables = {name: np.concatenate([getattr(state, name) for state in states]) for name in names}
+    return StackResult(torch.cat(models), torch.cat(shares)), tables
 
 
 def _stack_starts(rows: Vectors, own_indices: Tensor, starts: Any) -> Tensor:

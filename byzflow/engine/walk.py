@@ -16,6 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from byzflow.engine.declared_state import get_declared_state, open_state
 from byzflow.engine.extras import check_stage_extras, get_per_row_extras
 from byzflow.engine.passes import compute_inner_products
 from byzflow.errors import ContractError, NotEnoughSenders, SpecError
@@ -24,6 +25,7 @@ from byzflow.operators import Chain, Mixing, Operator, PreAggregator, get_keywor
 from byzflow.rows import AnyRows, Mixed
 
 NO_EXTRAS: Mapping[str, Any] = MappingProxyType({})
+OPENED_STATE = "declared state"
 MAX_LINES_FOR_PRODUCT = 64  # of a mixing; up to here, a look for a diagonal does not pay
 
 
@@ -135,6 +137,8 @@ def _refers_to_rows(stage: Operator, extras: Mapping[str, Any]) -> bool:
     """Return whether a stage may have a parameter, an argument or a state for single rows."""
     if (type(stage).remember, type(stage).without) != (Operator.remember, Operator.without) or stage.starts_from_own:
         return True
+    if get_declared_state(type(stage)):
+        return True
     names = stage.accepts & extras.keys()
     if names & (stage.memories | get_per_row_extras(stage).keys()):
         return True
@@ -143,7 +147,8 @@ def _refers_to_rows(stage: Operator, extras: Mapping[str, Any]) -> bool:
 
 def has_state(stage: Operator) -> bool:
     """Return whether a stage passes extras to its next call."""
-    return type(stage).remember is not Operator.remember or "round" in stage.accepts
+    remembers = type(stage).remember is not Operator.remember
+    return remembers or "round" in stage.accepts or bool(get_declared_state(type(stage)))
 
 
 def needs_norms_at_most(operator: Operator) -> bool:
@@ -160,8 +165,11 @@ def compute_stage_weights(stage: Mixing, gram: Gram, extras: Mapping[str, Any] =
     arguments = {}
     if extras:
         check_stage_extras(stage, extras, gram.n, n)
-        names = get_keyword_names(type(stage), "weights") - stage.vector_names
+        names = get_keyword_names(type(stage), "weights")
         arguments = {name: value for name, value in extras.items() if name in names}
+    if opened := open_state(stage, extras, gram.n):
+        arguments |= opened
+        gram.notes[OPENED_STATE] = opened  # from which the call makes the next state
     weights = stage.weights(gram, **arguments)
     makes_rows = isinstance(stage, PreAggregator)
     has_length = isinstance(weights, Tensor) and weights.ndim and weights.shape[-1] in (gram.n, gram.origin)

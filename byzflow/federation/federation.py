@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from logging import getLogger
 from typing import Any, Literal, Self
 
@@ -50,6 +50,7 @@ from byzflow.federation.runtime.validation import (
     check_nodes,
     check_round_starts,
     check_server,
+    check_trusted_nodes,
 )
 from byzflow.federation.setup import check_run, make_aggregator, make_star, select_program
 from byzflow.operators import Operator
@@ -98,6 +99,7 @@ class Federation(deprecated.Federation):
     reports : evaluation and logging; see `Reports`.
     server_loss : for "auto" or "loss_selection", a function from a model, a flat vector (d,), to its loss on clean
         samples.
+    trusted_nodes : in a star with "auto", ids of nodes that are never clipped or excluded. Each can destroy the model.
 
     Raises
     ------
@@ -133,6 +135,7 @@ class Federation(deprecated.Federation):
         checkpoint: Checkpoint = Checkpoint(),
         reports: Reports = Reports(),
         server_loss: Callable[[Tensor], Any] | None = None,
+        trusted_nodes: Collection[NodeId] = (),
     ) -> None:
         nodes_by_id = dict(nodes) if isinstance(nodes, Mapping) else index_nodes_by_id(nodes)
         check_names(nodes_by_id, adversary.nodes, roles or {})
@@ -186,6 +189,7 @@ class Federation(deprecated.Federation):
         run = Run(lambda: network.topology, frozenset(trainers), f, self.centre, rounds, seed, bits=bits)
         run.aggregator, run.settings, run.exchange = str(operator), settings, self.exchange
         run.auto_rule = auto_rule
+        run.trusted = check_trusted_nodes(operator, trusted_nodes, run)
         takes_server = self.centre is not None and SERVER in operator.vector_names
         run.server_trains = takes_server and has_method(server, STEPS[self.exchange][0])
         check_server(operator, server, run)

@@ -19,12 +19,12 @@ from urllib.parse import quote
 import msgspec
 import torch
 
+from byzflow.aggregation.round_runner import node_sort_key as node_sort_key
 from byzflow.common import formats
 from byzflow.common.metric_names import add_site_prefix, drop_recalls
 from byzflow.common.name_lists import join_names
 from byzflow.common.old_pickles import make_setstate
 from byzflow.common.output_files import check_kind, copy_mode
-from byzflow.engine.walk import has_state
 from byzflow.errors import FederationError, SpecError
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.rounds.aggregation import NOT_FINITE, Outcome, is_valid_vector
@@ -103,6 +103,10 @@ class RoundReport:
     """The first and the last round that the run has left behind, from 1, if it went back before this round."""
     kept_folder: str = ""
     """The folder for `byzflow rewind`, if earlier checkpoints are kept."""
+    excluded: Mapping[NodeId, str] = field(default_factory=dict)
+    """The nodes that the server's aggregator ignores at present, and why."""
+    trusted: tuple[NodeId, ...] | None = None
+    """The nodes of `trusted_nodes`. None if the aggregator cannot trust any."""
 
     @classmethod
     def of(
@@ -120,7 +124,8 @@ class RoundReport:
         is_per_node = 1 < len(by_node) <= MAX_NODES_WITH_WEIGHTS and "" not in by_node  # "": many nodes, in lock-step
         if len(outcomes) == 1:
             more |= {"suspects": outcomes[0].suspects, "sizes": dict(outcomes[0].sizes), "solver": outcomes[0].solver}
-            more["unusual"] = dict(outcomes[0].unusual)
+            more |= {"unusual": dict(outcomes[0].unusual), "excluded": dict(outcomes[0].excluded)}
+            more["trusted"] = outcomes[0].trusted
         else:
             more |= _merge_findings(outcomes)
         return cls(
@@ -215,11 +220,6 @@ def _average_weights(outcomes: Iterable[Outcome]) -> dict[NodeId, float]:
             total[sender] += count * weight
             receivers[sender] += count
     return {sender: total[sender] / receivers[sender] for sender in total}
-
-
-def node_sort_key(node: NodeId) -> tuple[bool, NodeId]:
-    """Return the key that sorts nodes: numbers first, then names."""
-    return isinstance(node, str), node
 
 
 def _compute_consensus_distance(models: Sequence[Any]) -> float | None:
@@ -336,7 +336,7 @@ def check_recordable(operator: Operator) -> None:
             f"{operator} calls a function of the server, which a ledger cannot store, so its rounds could not be "
             "checked: remove ledger, or use another aggregator"
         )
-    if any(stage.needs_matrices and has_state(stage) for stage in operator.parts):
+    if any(stage.needs_matrices and type(stage).remember is not Operator.remember for stage in operator.parts):
         raise FederationError(
             f"{operator} remembers the layers of earlier rounds, so a ledger's rounds could not be checked one by "
             "one: remove ledger, or use an aggregator without a memory"

@@ -36,6 +36,7 @@ def make_aggregator(operator: Operator, run: Run) -> NodeAggregator:
     aggregator.sizes = run.rounds.sizes
     aggregator._examples = run.rounds._examples
     aggregator.server_loss = run.server_loss
+    aggregator.trusted = run.trusted
     aggregator.solver = run.solver
     aggregator.description = run.description
     return aggregator

@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterator
 from typing import Literal, TypeVar
 
+from byzflow.engine.declared_state import get_declared_state
 from byzflow.errors import SpecError
 from byzflow.operators import Operator
 from byzflow.parameters import get_union_members, list_parameters
@@ -18,8 +19,8 @@ from byzflow.registry.plugins import AUTO, GROUP, Registry, installed, normalize
 Spec = TypeVar("Spec")
 RunKind = Literal["server", "validated", "single call", "ddp", "ddp chain", "gossip", "linear"]
 ADVISED: dict[RunKind, str] = {
-    "server": "screened_mean",
-    "validated": "validated_mean",
+    "server": "screened_mean(readmission=0.5)",
+    "validated": "validated_mean(readmission=0.5, memory=true)",
     "single call": "clamped_mean",  # it needs neither a history nor whole arrays, so it runs on the tiles of a pool
     "ddp": "monitored_mean",
     "ddp chain": "arc | caf",  # other stages mix or smooth the gradients, so no rank has a history of its own
@@ -30,12 +31,14 @@ ADVISED: dict[RunKind, str] = {
 USE_AUTO = f"use {AUTO!r}"
 """The remedy in a message about an unsuitable aggregator. It names no rule, so that only ADVISED recommends one."""
 FALLBACKS = {
-    "validated_mean": "screened_mean",
+    "validated_mean": ADVISED["server"],
     "screened_mean": "clamped_mean",
     "monitored_mean": "arc | caf",
     "screened_gossip": "clamped_gossip",
 }
 """The rule to use if a plugin has the name of a newer one. That plugin may have run with "auto" before."""
+SERVER_RULES = (ADVISED["server"], ADVISED["validated"]), ("screened_mean", "validated_mean")
+"""The rules of each release, without and with validation data. A resumed run may switch within its pair."""
 STORED_KEY = "auto_rule"
 """The key of the rule in a checkpoint."""
 WORD = re.compile(r"""'[^']*'|"[^"]*"|[|(),=]|[^\s|(),='"]+""")
@@ -55,14 +58,17 @@ def choose_rule(spec: object, kind: RunKind, stored: str = "", *, has_validation
     """
     if not names_auto(spec):
         return ""
-    is_server_rule = stored in (ADVISED["server"], ADVISED["validated"])
-    if stored and not is_server_rule and not (stored in FALLBACKS and _is_hidden(stored)):
+    pair = next((pair for pair in SERVER_RULES if stored in pair), None)
+    if stored and pair is None and not (_get_name(stored) in FALLBACKS and _is_hidden(stored)):
         return stored
     if kind == "server" and has_validation and not _is_nested(str(spec)):
         kind = "validated"
     if kind == "ddp" and normalize_name(OWN_F.sub("", str(spec)).strip()) != AUTO:
         kind = "ddp chain"
-    rule = stored if _is_hidden(stored) else _avoid_plugins(ADVISED[kind])  # a fallback cannot take over its state
+    rule = ADVISED[kind]
+    if pair is not None and kind in ("server", "validated"):
+        rule = pair[kind == "validated"]
+    rule = stored if _is_hidden(stored) else _avoid_plugins(rule)  # a fallback cannot take over its state
     for name in filter(_is_hidden, WORD.findall(rule)):
         raise SpecError(
             f"auto uses byzflow's {name}, and package {installed().names[name].package} hides it: rename that "
@@ -71,14 +77,24 @@ def choose_rule(spec: object, kind: RunKind, stored: str = "", *, has_validation
     return rule
 
 
-def _is_hidden(name: str) -> bool:
-    entry = installed().names.get(name)
+def list_server_state() -> frozenset[str]:
+    """Return the names in the state of the server's rules. Any aggregator may follow them in a resumed run."""
+    entries = (installed().names.get(_get_name(rule)) for rule in SERVER_RULES[0])
+    return frozenset().union(*(get_declared_state(entry.operator) for entry in entries if entry is not None))
+
+
+def _get_name(stage: str) -> str:
+    return stage.partition("(")[0].strip()
+
+
+def _is_hidden(stage: str) -> bool:
+    entry = installed().names.get(_get_name(stage))
     return entry is not None and entry.package != GROUP
 
 
 def _avoid_plugins(rule: str) -> str:
-    while rule in FALLBACKS and _is_hidden(rule):
-        rule = FALLBACKS[rule]
+    while _get_name(rule) in FALLBACKS and _is_hidden(rule):
+        rule = FALLBACKS[_get_name(rule)]
     return rule
 
 
@@ -139,14 +155,15 @@ def describe_auto() -> str:
 
 
 def _write_f(rule: str, f: int) -> str:
-    """Return a rule, which is a chain of bare names, with this f in each stage that has one."""
+    """Return a rule, which is a chain of names with plain parameters, with this f in each stage that has one."""
     if not f:
         return "mean"
     stages = []
-    for name in map(str.strip, rule.split("|")):
-        parameters = list_parameters(installed().find(name).operator)
-        has_f = any(parameter.name == "f" for parameter in parameters)
-        stages.append(f"{name}(f={f})" if has_f else name)
+    for stage in map(str.strip, rule.split("|")):
+        name, _, arguments = stage.partition("(")
+        if any(parameter.name == "f" for parameter in list_parameters(installed().find(name).operator)):
+            stage = f"{name}(f={f}, {arguments}" if arguments else f"{name}(f={f})"
+        stages.append(stage)
     return " | ".join(stages)
 
 

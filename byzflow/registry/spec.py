@@ -13,6 +13,7 @@ from dataclasses import MISSING
 from functools import lru_cache
 from typing import Any, Literal
 
+from byzflow.engine.operator_base import mark_as_auto
 from byzflow.errors import SpecError, UnknownOperator, suggest_names
 from byzflow.operators import Attack, Chain, Operator, get_extra_names
 from byzflow.parameters import (
@@ -44,7 +45,7 @@ def parse(
 ) -> Operator:
     """Create an operator from a spec such as "arc | nnm | trimmed_mean(f=2)".
 
-    The name "auto" selects the recommended server-side aggregator, and requires f.
+    The name "auto" selects the recommended aggregator for a single call, and requires f. In a loop, use `RobustServer`.
 
     Parameters
     ----------
@@ -81,7 +82,14 @@ def parse(
     is_stored = preset == STORED  # a file has the rule itself, so its "auto" is the operator of a plugin
     if not is_stored and kind != "attack" and names_auto(spec, registry):
         spec = expand_auto(spec, choose_rule(spec, "single call"), f, registry)
+        operator = _parse_cached(spec, f, preset, registry or installed(), kind)
+        return _mark_cached(spec, f, preset, registry or installed(), kind) if operator.declared else operator
     return _parse_cached(spec, f, preset, registry or installed(), kind)
+
+
+@lru_cache(maxsize=256, typed=True)
+def _mark_cached(spec: str, f: int | None, preset: str | None, registry: Registry, kind: str | None) -> Operator:
+    return mark_as_auto(_parse_cached(spec, f, preset, registry, kind))
 
 
 @lru_cache(maxsize=256, typed=True)

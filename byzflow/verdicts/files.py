@@ -51,6 +51,7 @@ class _Report(TypedDict):
     from_sites: NotRequired[bool]
     names: NotRequired[dict[str, str]]
     set_aside: NotRequired[list[int | str] | None]
+    trusted: NotRequired[list[int | str] | None]
     abandoned: NotRequired[list[int]]
     kept_folder: NotRequired[str]
     time: NotRequired[str]
@@ -179,8 +180,8 @@ def make_verdict(run: Any) -> Verdict | None:
 
     Parameters
     ----------
-    run : a `Robust` of either Flower API, a `RobustDDP`, its strategy, a `RobustReducer`, a `RankWatch`, the `History`
-        of a federation, or the path of a file that `byzflow watch` reads.
+    run : a `Robust` of either Flower API, a `RobustDDP`, its strategy, a `RobustReducer`, a `RankWatch`, a
+        `RobustServer`, the `History` of a federation, or the path of a file that `byzflow watch` reads.
 
     Returns
     -------
@@ -205,7 +206,7 @@ def make_verdict(run: Any) -> Verdict | None:
         file.read_all()
         return file.judge()
     if not hasattr(type(run), "__verdict__"):
-        kinds = "a Robust, a RobustDDP, a RobustReducer, a RankWatch, a History or a path"
+        kinds = "a Robust, a RobustServer, a RobustDDP, a RobustReducer, a RankWatch, a History or a path"
         raise ArgumentError(f"make_verdict needs {kinds}, got {type(run).__name__}")
     verdict: Verdict | None = run.__verdict__()
     return verdict

@@ -8,8 +8,8 @@ from statistics import median_low
 
 from byzflow.common.fault_file import DIFFERS, EXCLUDED, RARE_SAMPLE, RETURNED, Fault, FaultSummary, summarize_faults
 from byzflow.common.name_lists import join_names
-from byzflow.verdicts.rounds import Round
-from byzflow.verdicts.verdict import MAX_NAMES, SUSPECT, UNUSUAL, Finding, Verdict
+from byzflow.verdicts.rounds import MAX_NAMES, Round
+from byzflow.verdicts.verdict import SUSPECT, UNUSUAL, Finding, Verdict
 
 BATCH_KINDS = ("NaN", "jump", "large", "error")  # faults that one sample can cause
 MIN_WANDERING_RANKS = 3  # or half of all ranks

@@ -6,10 +6,9 @@ from collections.abc import Sequence
 
 from byzflow.common.name_lists import join_names
 from byzflow.common.terminal import quote_argument
-from byzflow.verdicts.rounds import FLOWER, Round
+from byzflow.verdicts.rounds import FLOWER, MAX_NAMES, Round
 from byzflow.verdicts.suspect_history import SuspectHistory, find_common_clean_round
 
-MAX_NAMES = 5
 MAX_INLINE_IDS = 15  # a line of a verdict would cut off a longer list
 
 
@@ -23,13 +22,18 @@ def _describe_done_steps(rounds: Sequence[Round]) -> str:
     sentences = []
     if spans := [f"{round.abandoned[0]} to {round.abandoned[-1]}" for round in rounds if round.abandoned]:
         sentences.append(f"The run was rolled back, and abandoned the earlier rounds {join_names(spans, MAX_NAMES)}.")
-    numbers: dict[str, list[int]] = {}
+    excluded: dict[str, list[int]] = {}
+    trusted: dict[str, list[int]] = {}
     for round in rounds:
         for name in round.set_aside:
             if name not in round.unmatched_exclusions:
-                numbers.setdefault(name, []).append(round.number)
-    if spans := [f"{name} in rounds {own[0]} to {own[-1]}" for name, own in numbers.items()]:
-        sentences.append(f"Excluded: {join_names(spans, MAX_NAMES)}.")
+                excluded.setdefault(name, []).append(round.number)
+        for name in round.trusted or ():
+            if name in round.participants:
+                trusted.setdefault(name, []).append(round.number)
+    for title, numbers in ("Excluded", excluded), ("Trusted", trusted):
+        if spans := [f"{name} in rounds {own[0]} to {own[-1]}" for name, own in numbers.items()]:
+            sentences.append(f"{title}: {join_names(spans, MAX_NAMES)}.")
     if rounds[-1].unmatched_exclusions:
         joined = dict.fromkeys(name for round in rounds if round.set_aside for name in round.joined)
         sentences.append(describe_unmatched_exclusions(rounds[-1].unmatched_exclusions, list(joined)))

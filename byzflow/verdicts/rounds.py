@@ -14,6 +14,7 @@ MIN_COMPARED_ROUNDS = 3  # before a participant can be suspect
 MIN_SHARE_ROUNDS = 3  # before a share can be low
 MIN_WINDOW_ROUNDS = 10  # of a participant, over which its share is averaged
 WINDOW_ROUNDS_PER_PARTICIPANT = 5
+MAX_NAMES = 5  # in one line
 SOLVER_RUNNING = "running"
 SOLVER_CONVERGED = "converged"
 FLOWER = "flower"
@@ -67,6 +68,8 @@ class Round:
     """Those of `set_aside` that are not connected."""
     joined: Sequence[str] = ()
     """The participants that have connected since the round before."""
+    trusted: Sequence[str] | None = None
+    """None if the run cannot trust a participant."""
 
     def compute_shares(self) -> dict[str, float]:
         """Return each weight divided by its part in the mean, so 1 is the usual share; {} if weights are no shares.
@@ -145,6 +148,7 @@ def convert_report(report: Mapping[str, Any]) -> Round:
         kept_folder=report.get("kept_folder", ""),
         node_ids=node_ids,
         time=report.get("time", ""),
+        trusted=None if report.get("trusted") is None else [get_name(node) for node in report["trusted"]],
     )
 
 

@@ -10,17 +10,17 @@ from typing import Any
 from byzflow.common.name_lists import join_names
 from byzflow.errors import sanitize_line
 from byzflow.verdicts.recovery import describe_recovery
-from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS, Round, find_low_shares
+from byzflow.verdicts.rounds import MAX_NAMES, MIN_COMPARED_ROUNDS, Round, find_low_shares
 from byzflow.verdicts.training import describe_badly_served, judge_training, select_kept_rounds
 
 MAX_LINES = 10
 MAX_LINE_CHARS = 600
-MAX_NAMES = 5  # in one line
 KINDS = ("suspect", "rejected", "failed", "missing", "low share", "served badly", "unusual")
 SUSPECT, REJECTED, FAILED, MISSING, LOW_SHARE, SERVED_BADLY, UNUSUAL = KINDS
 OTHER_DATA = "byzflow cannot tell an attacker from an honest participant with other data"
+CHECK_SUSPECTS = f"{OTHER_DATA}. Next: check the data and the code of each suspect"
 ADVICE = {
-    SUSPECT: f"{OTHER_DATA}. Next: check the data and the code of each suspect, and remove it if they are wrong.",
+    SUSPECT: f"{CHECK_SUSPECTS}, and remove it if they are wrong.",
     LOW_SHARE: f"{OTHER_DATA}, and the model may serve a participant with a low share badly. "
     "Next: check its labels and units, and test the model on its data.",
     SERVED_BADLY: f"{OTHER_DATA}. Next: check its labels and units, and do not use the model there until then.",
@@ -30,6 +30,9 @@ ADVICE_BESIDE_SUSPECTS = {
     LOW_SHARE: "Also test the model on the data of each other participant with a low share.",
     SERVED_BADLY: "Where the model serves badly, check the labels and units, and do not use it until then.",
 }
+OR_TRUST = "If it is fine, trust it with trusted_nodes; a trusted node can destroy the model."
+EXCLUDE_OR_TRUST = f"If it is faulty, exclude it with exclude_nodes. {OR_TRUST}"
+REMOVE_OR_TRUST = f"If it is faulty, exclude it from the run. {OR_TRUST}"
 
 
 @dataclass(frozen=True)
@@ -162,14 +165,18 @@ def _format_findings(findings: Sequence[Finding], max_lines: int) -> list[str]:
     return lines
 
 
-def _choose_advice(findings: Sequence[Finding]) -> str:
-    """Return the next step. A suspect's low share or bad results change nothing: the defence may have caused them."""
+def _choose_advice(findings: Sequence[Finding], decision: str) -> str:
+    """Return the next step. A suspect's low share or bad results change nothing: the defence may have caused them.
+
+    `decision` follows a check, in a run that can trust a participant.
+    """
     suspects = {finding.participant for finding in findings if finding.kind == SUSPECT}
     kinds = {finding.kind for finding in findings if finding.participant not in suspects}
     kind = next((kind for kind in (SERVED_BADLY, LOW_SHARE, UNUSUAL) if kind in kinds), "")
     if suspects:
-        return f"{ADVICE[SUSPECT]} {ADVICE_BESIDE_SUSPECTS.get(kind, '')}".rstrip()
-    return ADVICE.get(kind, "")
+        check = f"{CHECK_SUSPECTS}." if decision else ADVICE[SUSPECT]
+        return " ".join(filter(None, [check, ADVICE_BESIDE_SUSPECTS.get(kind), decision]))
+    return f"{ADVICE[kind]} {decision}".rstrip() if kind else ""
 
 
 def needs_attention(verdict: Verdict) -> bool:
@@ -192,7 +199,8 @@ def split_weak_findings(verdict: Verdict, dropouts: Collection[str]) -> tuple[Ve
     weak = list(filter(is_weak, verdict.findings))
     if not weak:
         return verdict, []
-    advice = _choose_advice(strong)
+    decision = next(filter(verdict.advice.endswith, (EXCLUDE_OR_TRUST, REMOVE_OR_TRUST)), "")
+    advice = _choose_advice(strong, decision)
     lines = [line for group in _group_by_kind(weak) for line in _format_findings(group, MAX_NAMES)]
     return replace(verdict, findings=strong, advice=advice), [sanitize_line(line, MAX_LINE_CHARS) for line in lines]
 
@@ -236,13 +244,16 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
         unnamed = join_names((name for name in attackers if name not in named), MAX_NAMES)
         outcome = f"Not reported: {unnamed}." if unnamed else "All were reported."
         training["simulated"] = f"Simulated attackers: {join_names(attackers, MAX_NAMES)}. {outcome}"
+    decision = ""
+    if rounds[-1].trusted is not None:
+        decision = EXCLUDE_OR_TRUST if rounds[-1].server else REMOVE_OR_TRUST
     return Verdict(
         first_round=rounds[0].number,
         last_round=rounds[-1].number,
         participants=_count_participants(rounds, named),
         findings=tuple(findings),
         is_compared=any(round.suspects is not None for round in rounds),
-        advice=_choose_advice(findings),
+        advice=_choose_advice(findings, decision),
         training=training,
         rarely_compared=_count_rarely_compared([*earlier, *rounds], named),
     )

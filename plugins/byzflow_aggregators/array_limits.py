@@ -4,41 +4,43 @@ from __future__ import annotations
 
 import numpy as np
 
-from byzflow.aggregation.exclusion import CONCENTRATED, OPPOSED, OVERSIZED, find_reference
-from byzflow.engine.array_passes import TINY, ArrayNorms
 from byzflow.gram import Floats
+from byzflow.passes import ArrayNorms
 from byzflow_aggregators.clamped_mean import FADING_NORM_RATIO
+from byzflow_aggregators.exclusion import CONCENTRATED, OPPOSED, OVERSIZED, Mask, find_reference
 
+TINY = 1e-300
 MAX_NORM_RATIO = 1.5  # to the (f + 1)-th largest; at 1, a class that only one client has is lost
 MIN_CONCENTRATION_RATIO = 2.5  # of an update's largest value, both as it is and relative to the update's norm
 
 
-def compute_array_limits(norms: ArrayNorms, f: int) -> tuple[Floats, Floats]:
+def compute_array_limits(norms: ArrayNorms, f: int, is_trusted: Mask | None = None) -> tuple[Floats, Floats]:
     """Return the factor of each array of each update, and the largest magnitude after it: (..., arrays, n) each.
 
     An attacker could spend a usual L2 norm on few coordinates, or on more than the honest updates change. The limits
     on the maximum norm and on the L1 norm prevent these two.
     """
-    scales = np.minimum(limit_ratios(norms.l1, MAX_NORM_RATIO, f), limit_ratios(norms.l2, MAX_NORM_RATIO, f))
-    limits = MAX_NORM_RATIO * find_reference(scales * norms.peaks, f)
+    l1_scales = limit_ratios(norms.l1, MAX_NORM_RATIO, f, is_trusted)
+    scales = np.minimum(l1_scales, limit_ratios(norms.l2, MAX_NORM_RATIO, f, is_trusted))
+    limits = MAX_NORM_RATIO * find_reference(scales * norms.peaks, f, is_trusted)
     return scales, limits.repeat(scales.shape[-1], -1)
 
 
-def limit_ratios(values: Floats, max_ratio: float, f: int) -> Floats:
+def limit_ratios(values: Floats, max_ratio: float, f: int, is_trusted: Mask | None = None) -> Floats:
     """Return the factors, at most 1, that limit n values to a multiple of the (f + 1)-th largest."""
-    limits = max_ratio * find_reference(values, f)
+    limits = max_ratio * find_reference(values, f, is_trusted)
     factors: Floats = np.divide(limits, values, out=np.ones_like(values), where=values > limits)
     return factors
 
 
-def find_abnormal_shapes(norms: ArrayNorms, f: int) -> Floats:
-    """Return the `causes` of `byzflow.aggregation.exclusion.add_round`, (..., n)."""
+def find_abnormal_shapes(norms: ArrayNorms, f: int, is_trusted: Mask | None = None) -> Floats:
+    """Return the `causes` of `exclusion.add_round`, (..., n)."""
     lengths = np.sqrt(norms.row_squares)
     peaks = norms.peaks.max(-2)
     shares = peaks / np.maximum(lengths, TINY)
-    reference = find_reference(lengths, f)
-    has_high_peak = peaks > MIN_CONCENTRATION_RATIO * find_reference(peaks, f)
-    is_narrow = shares > MIN_CONCENTRATION_RATIO * find_reference(shares, f)
+    reference = find_reference(lengths, f, is_trusted)
+    has_high_peak = peaks > MIN_CONCENTRATION_RATIO * find_reference(peaks, f, is_trusted)
+    is_narrow = shares > MIN_CONCENTRATION_RATIO * find_reference(shares, f, is_trusted)
     causes = np.where(has_high_peak & is_narrow, CONCENTRATED, OPPOSED)
     causes[lengths > FADING_NORM_RATIO * reference] = OVERSIZED
     return np.where(reference > 0, causes, OPPOSED)  # if most senders are missing, there is no comparison

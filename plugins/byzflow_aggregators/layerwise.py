@@ -13,6 +13,7 @@ from byzflow import Aggregation
 from byzflow.errors import SpecError
 from byzflow.layout import Flat, Span, create_on_cpu
 from byzflow.operators import Attack, Operator, PreAggregator, RowsOperator, Step, param
+from byzflow.passes import ScreenedMixing, get_declared_state
 from byzflow.rows import AnyRows, Rows
 from byzflow_aggregators.monitored_mean import MonitoredMean
 
@@ -37,7 +38,9 @@ class Layerwise(RowsOperator):
         stages = self.rule.parts
         if isinstance(stages[-1], PreAggregator | Attack):
             raise SpecError(f"layerwise: rule must be an aggregator, got {self.rule}")
-        if self.rule.memories or "history" in self.rule.accepts or isinstance(stages[-1], MonitoredMean):
+        needs_state = any(get_declared_state(type(stage)) for stage in stages if not isinstance(stage, ScreenedMixing))
+        remembers = self.rule.memories or "history" in self.rule.accepts or isinstance(stages[-1], MonitoredMean)
+        if needs_state or remembers:
             raise SpecError(f"layerwise cannot keep the state of {self.rule} for every layer")
         if self.rule.needs_matrices:
             raise SpecError(f"layerwise gives flat layers, and {self.rule} needs matrices: put that stage in front")

@@ -11,20 +11,13 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from byzflow.aggregation.sender_history import (
-    HISTORY,
-    MAX_PEAK_RATIO,
-    MAX_RECORDED_RATIO,
-    History,
-    find_reference,
-    stack_entries,
-)
 from byzflow.bounds import Bounds
 from byzflow.errors import ExtraError
 from byzflow.gram import Floats, Gram
 from byzflow.operators import Mixing, Step, faults, param
-from byzflow.passes import PerRow
+from byzflow.passes import PerRow, SenderHistory
 
+HISTORY = "sender_history"
 PEAK_DECAY = 0.999
 MEAN_DECAY = 0.9
 FREE_RATIO = 1.1  # to the usual norm; up to it, an update is never clipped
@@ -73,7 +66,7 @@ class MonitoredMean(Mixing):
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         peak = f"the largest honest norm so far, discounted by {PEAK_DECAY:g} a step"
-        return Bounds(breakdown=0.5, note=f"the result's norm is at most {MAX_PEAK_RATIO:g} times {peak}")
+        return Bounds(breakdown=0.5, note=f"the result's norm is at most {SenderHistory.max_peak_ratio:g} times {peak}")
 
     def weights(
         self, gram: Gram, *, sender_history: Sequence[Tensor | None] | None = None, neutral_votes: int = 0
@@ -86,7 +79,7 @@ class MonitoredMean(Mixing):
             sender_history = [None] * n
         if len(sender_history) != n:
             raise ExtraError(f"{self}: {HISTORY} needs one entry for each of {n} updates, got {len(sender_history)}")
-        history = gram.notes[self.name] = History(stack_entries(sender_history))
+        history = gram.notes[self.name] = SenderHistory.from_entries(sender_history)
         finite_gram = gram if gram.infinite is None else replace(gram, infinite=None)
         products = finite_gram.products.numpy()[:n, :n]
         norms = np.sqrt(np.maximum(products.diagonal(), MIN_NORM**2))
@@ -112,7 +105,7 @@ class MonitoredMean(Mixing):
 def _score_updates(products: Floats, norms: Floats, is_included: NDArray[np.bool_], f: int) -> Floats:
     """Return how much each update shows each symptom, (3, n) from 0 to 1. Cosines are with included updates."""
     n = len(norms)
-    ratios = norms / find_reference(norms, n // 2)
+    ratios = norms / _find_reference(norms, n // 2)
     scales = (ratios > MIN_DIRECTION_RATIO) / norms
     cosines = (products * scales[:, None] * (scales * is_included)).clip(-1, 1)
     cosines.flat[:: n + 1] = 0
@@ -131,37 +124,43 @@ def _score_updates(products: Floats, norms: Floats, is_included: NDArray[np.bool
     return scores
 
 
-def _limit_norms(norms: Floats, history: History, f: int) -> tuple[Floats, Floats]:
+def _limit_norms(norms: Floats, history: SenderHistory, f: int) -> tuple[Floats, Floats]:
     """Return each update's share of one vote in the mean, and the factor that clips it.
 
     An update far beyond the peak loses its vote too, so that garbage adds next to nothing.
     """
     usual_norm, peak_ratio = _record_norms(norms, history, f)
     ratios = norms / usual_norm
-    max_ratio = MAX_PEAK_RATIO * peak_ratio
+    max_ratio = SenderHistory.max_peak_ratio * peak_ratio
     history.excess *= EXCESS_DECAY
-    budgets = max_ratio + MAX_EXCESS_RATIO * find_reference(history.excess, f) - history.excess
+    budgets = max_ratio + MAX_EXCESS_RATIO * _find_reference(history.excess, f) - history.excess
     history.excess += (ratios.clip(FREE_RATIO, max_ratio) - FREE_RATIO) * (history.excluded_steps == 0)
     limits = budgets.clip(FREE_RATIO, max_ratio)
     return np.minimum(max_ratio / ratios, 1), np.minimum(limits / ratios, 1)
 
 
-def _record_norms(norms: Floats, history: History, f: int) -> tuple[float, float]:
+def _record_norms(norms: Floats, history: SenderHistory, f: int) -> tuple[float, float]:
     """Return the usual norm of this step, and the largest multiple of it that more than f senders have recently had.
 
     A peak must hold both as a norm and as a ratio. So the large norms of early training give no room to a late attack.
     """
-    reference = find_reference(norms, f)
-    known_peak = max(reference, find_reference(history.peak_norms, f))
+    reference = _find_reference(norms, f)
+    known_peak = max(reference, _find_reference(history.peak_norms, f))
     if known_peak > MIN_NORM:
-        norms = np.where(norms > MAX_RECORDED_RATIO * known_peak, reference, norms)
+        norms = np.where(norms > SenderHistory.max_recorded_ratio * known_peak, reference, norms)
     history.mean_norms += (1 - MEAN_DECAY) * (norms - history.mean_norms)
     np.maximum(PEAK_DECAY * history.peak_norms, norms, out=history.peak_norms)
-    peak_norm = find_reference(history.peak_norms, f)
-    usual_norm = min(peak_norm, max(reference, find_reference(history.mean_norms, f)))
+    peak_norm = _find_reference(history.peak_norms, f)
+    usual_norm = min(peak_norm, max(reference, _find_reference(history.mean_norms, f)))
     np.maximum(PEAK_DECAY * history.peak_ratios, norms / usual_norm, out=history.peak_ratios)
-    peak_ratio = find_reference(history.peak_ratios, f)
+    peak_ratio = _find_reference(history.peak_ratios, f)
     for sender in np.flatnonzero(history.excluded_steps):  # its norms must not justify another sender's later ones
         history.peak_norms[sender] = min(history.peak_norms[sender], peak_norm)
         history.peak_ratios[sender] = min(history.peak_ratios[sender], peak_ratio)
     return usual_norm, max(1.0, min(peak_ratio, peak_norm / usual_norm))
+
+
+def _find_reference(values: Floats, f: int) -> float:
+    """Return the (f + 1)-th largest value, which f senders cannot raise above all honest ones."""
+    reference: float = sorted(values.tolist())[-1 - f]
+    return reference

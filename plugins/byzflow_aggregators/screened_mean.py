@@ -5,29 +5,32 @@ from __future__ import annotations
 import math
 import zlib
 from dataclasses import dataclass
-from typing import ClassVar, NamedTuple, Self
+from typing import Any, ClassVar, NamedTuple, Self
 
 import numpy as np
 from torch import Tensor
 
-from byzflow.aggregation import exclusion
-from byzflow.aggregation.coordinate_sample import choose_sample
-from byzflow.aggregation.exclusion import BLOCKED_ROUNDS, COLUMNS, find_reference
 from byzflow.bounds import Bounds
-from byzflow.engine.array_passes import TINY, ArrayNorms, ArrayPasses, ClippedSum
-from byzflow.engine.screening import Decision, ScreenedMixing
 from byzflow.errors import ExtraError, SpecError
 from byzflow.gram import Floats, matmul
-from byzflow.operators import faults
-from byzflow_aggregators.array_limits import MAX_NORM_RATIO, compute_array_limits, find_abnormal_shapes, limit_ratios
+from byzflow.operators import Exclusion, faults, param, sender_state, shared_state
+from byzflow.passes import ArrayNorms, ArrayPasses, ClippedSum, ScreenedMixing, choose_sample
+from byzflow_aggregators import exclusion
+from byzflow_aggregators.array_limits import (
+    MAX_NORM_RATIO,
+    TINY,
+    compute_array_limits,
+    find_abnormal_shapes,
+    limit_ratios,
+)
 from byzflow_aggregators.clamped_mean import FADING_NORM_RATIO, compute_absent_share, compute_shares, estimate_work
+from byzflow_aggregators.exclusion import COLUMNS, Mask, find_reference
 
 MAX_PARTNERS = 101  # with whom each sender is compared, so that the time is linear in n
 DIRECTION_DECAY = 0.7  # of a sender's recent direction, in which the noise of single rounds cancels
 MAX_OPPOSITION = 0.5  # the part of an update against the majority's mean, in (f + 1)-th largest norms
 MAX_DISTANCE_RATIO = 2.0  # from that mean, to the (f + 1)-th largest; at 1.3, a class of one client is lost
 MIN_DISTANCE = 0.3  # in (f + 1)-th largest norms; a nearer update is never an outlier
-BLOCKED_SCALE = 0.1
 SEED_STEPS_PER_OCTAVE = 64  # coarse, so that rounding errors rarely change the seed
 
 
@@ -40,6 +43,7 @@ class Shares(NamedTuple):
     work: Floats | float
     allowances: Floats | float = 0.0
     """Added to the agreements. The model fits a large site best, so all others pull away from that site."""
+    is_trusted: Mask | None = None
 
     def compute_total(self, factors: Floats) -> float:
         return max(float((self.votes * factors).sum()), self.min_total, TINY) + self.absent
@@ -50,13 +54,24 @@ class Shares(NamedTuple):
         return weights
 
 
+class Screening(NamedTuple):
+    """The clipping of a round, the factor of each vote for its distance, (n,), and the senders that are excluded."""
+
+    scales: Floats
+    limits: Floats
+    factors: Floats
+    is_excluded: Mask
+
+    def make_sum(self, weights: Floats) -> ClippedSum:
+        return ClippedSum(self.scales, self.limits, weights)
+
+
 @dataclass(frozen=True)
 class ScreenedMean(ScreenedMixing):
     """Average updates, clipping each array and excluding up to f clients that keep opposing others. Needs n >= 2f + 1.
 
     The method is original to byzflow, and designed for federated learning. Exclusion needs several rounds, so in a
-    custom loop, pass the `state` that `explain` returns to the next call. Pass updates as named arrays, since a flat
-    vector counts as one array.
+    custom loop, use `byzflow.RobustServer`. Pass updates as named arrays, since a flat vector counts as one array.
 
     1. Each array of an update is clipped to 1.5 times the (f + 1)-th largest L1, L2 and maximum norm of that array.
     2. An update loses weight if it points against the majority's mean, or lies over twice as far from it as the
@@ -75,11 +90,24 @@ class ScreenedMean(ScreenedMixing):
 
     `sample_weights` and `declared_sizes` work as in clamped_mean. The bound is stated without them. A site with
     a large declared size is excluded only on stronger evidence.
+
+    An update that `trusted` marks is never clipped, lowered or excluded, and counts as the smallest in step 1. The
+    bound then holds only for the others' part of the result.
     """
 
     name: ClassVar[str] = "screened_mean"
-    per_row: ClassVar[tuple[str, ...]] = ("declared_sizes",)
+    per_row: ClassVar[tuple[str, ...]] = ("declared_sizes", "trusted")
+    sender_evidence = sender_state(vector=True)
+    sample_seed = shared_state()
     f: int = faults()
+    readmission: float = param(
+        "share of the others' mean cosine that an excluded client must reach to return; with 0, it only must stop "
+        "opposing them",
+        0.0,
+        ge=0,
+        lt=1,
+        kw_only=True,
+    )
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         note = f"no kappa; unweighted, each array's norm is at most {MAX_NORM_RATIO:g} times the largest honest one"
@@ -91,59 +119,74 @@ class ScreenedMean(ScreenedMixing):
 
     def weights(  # type: ignore[override]
         self,
-        passes: ArrayPasses,
+        arrays: ArrayPasses,
+        state: Any,
         *,
-        sender_evidence: Floats | None = None,
-        sample_seed: int | None = None,
         sample_weights: Tensor | None = None,
         declared_sizes: Tensor | None = None,
         absent_size: float = 0.0,
-    ) -> Decision:
-        """Return the sum and the next state."""
-        shares = self._compute_shares(passes, sample_weights, declared_sizes, absent_size)
-        return self._screen_updates(passes, shares, sender_evidence, sample_seed)
+        trusted: Tensor | None = None,
+    ) -> ClippedSum:
+        """Return the sum."""
+        shares = self._compute_shares(arrays, sample_weights, declared_sizes, absent_size, trusted)
+        screening = self._screen_updates(arrays, state, shares)
+        return screening.make_sum(shares.compute_weights(screening.factors * ~screening.is_excluded))
+
+    def explain_exclusion(self, state: Any) -> Exclusion | None:
+        return exclusion.explain_entry(state.sender_evidence)
 
     def _compute_shares(
-        self, passes: ArrayPasses, claims: Tensor | None, sizes: Tensor | None, absent_size: float
+        self, arrays: ArrayPasses, claims: Tensor | None, sizes: Tensor | None, absent: float, trusted: Tensor | None
     ) -> Shares:
-        votes, min_total = compute_shares(self, passes.rows.n, claims, sizes)
-        absent = compute_absent_share(absent_size, sizes)
+        votes, min_total = compute_shares(self, arrays.n, claims, sizes)
+        absent = compute_absent_share(absent, sizes)
+        is_trusted = None if trusted is None else (trusted.numpy() > 0) & arrays.is_finite
         if not self.f:
-            return Shares(votes * passes.is_finite, 0.0, 0.0, 1.0)
-        squares = np.maximum(passes.norms.row_squares, TINY)
+            return Shares(votes * arrays.is_finite, 0.0, 0.0, 1.0)
+        squares = np.maximum(arrays.norms.row_squares, TINY)
         work: Floats | float = 1.0
         allowances: Floats | float = 0.0
         if sizes is not None:
             work = estimate_work(votes, squares)
             allowances = np.maximum(votes - votes.mean(), 0) / votes.sum()
-        fadings = limit_ratios(squares / work**2, FADING_NORM_RATIO**2, self.f)
-        return Shares(votes * fadings * passes.is_finite, min_total, absent, work, allowances)
+        fadings = limit_ratios(squares / work**2, FADING_NORM_RATIO**2, self.f, is_trusted)
+        if is_trusted is not None:
+            fadings[is_trusted] = 1
+        return Shares(votes * fadings * arrays.is_finite, min_total, absent, work, allowances, is_trusted)
 
-    def _screen_updates(self, passes: ArrayPasses, shares: Shares, before: Floats | None, seed: int | None) -> Decision:
-        norms = ArrayNorms(*(values / shares.work for values in passes.norms))
-        if seed is None:
-            seed = _derive_seed(norms)
-        elif not isinstance(seed, int) or seed < 0:
-            raise ExtraError(f"{self}: sample_seed must be an int >= 0, got {seed!r:.80}")
-        generator = np.random.default_rng(seed)
-        scales, limits = compute_array_limits(norms, self.f)
-        is_blocked = scales.min(0) < BLOCKED_SCALE
+    def _screen_updates(self, arrays: ArrayPasses, state: Any, shares: Shares) -> Screening:
+        """Return the decisions of this round, and update the state. Trusted updates are compared as clipped ones."""
+        is_trusted = shares.is_trusted
+        norms = ArrayNorms(*(values / shares.work for values in arrays.norms))
+        if state.sample_seed is None:
+            state.sample_seed = _derive_seed(norms)
+        elif not isinstance(state.sample_seed, int) or state.sample_seed < 0:
+            raise ExtraError(f"{self}: sample_seed must be an int >= 0, got {state.sample_seed!r:.80}")
+        generator = np.random.default_rng(state.sample_seed)
+        scales, limits = compute_array_limits(norms, self.f, is_trusted)
         scales /= shares.work
 
-        arrays, positions = choose_sample(passes.sizes * (limits[:, 0] > 0), generator)
-        sample = passes.pick_values(arrays, positions)
-        sample *= scales.T[:, arrays]
-        sample.clip(-limits[arrays, 0], limits[arrays, 0], out=sample)
+        indices, positions = choose_sample(arrays.sizes * (limits[:, 0] > 0), generator)
+        sample = arrays.pick_values(indices, positions)
+        sample *= scales.T[:, indices]
+        sample.clip(-limits[indices, 0], limits[indices, 0], out=sample)
         sample /= max(float(limits.max()), TINY)
 
-        evidence = exclusion.resize_table(before, (len(sample),), COLUMNS + len(arrays))
-        evidence[:, BLOCKED_ROUNDS] = np.where(is_blocked, evidence[:, BLOCKED_ROUNDS] + 1, 0)
+        evidence = state.sender_evidence = exclusion.resize_table(state.sender_evidence, COLUMNS + len(indices))
         agreements, coordinates = _compare_directions(evidence[:, COLUMNS:], sample, self.f, generator)
         agreements += shares.allowances
-        causes = find_abnormal_shapes(norms, self.f)
-        is_excluded = exclusion.add_round(evidence, agreements, causes, coordinates, self.f)
-        factors = np.where(is_excluded, 0.0, _limit_outliers(sample, agreements, self.f))
-        return Decision(ClippedSum(scales, limits, shares.compute_weights(factors)), evidence, {"sample_seed": seed})
+        causes = find_abnormal_shapes(norms, self.f, is_trusted)
+        if is_trusted is not None:
+            agreements[is_trusted] = 1
+            causes[is_trusted] = exclusion.OPPOSED
+            evidence[is_trusted, :COLUMNS] = 0
+        is_excluded = exclusion.add_round(evidence, agreements, causes, coordinates, self.f, self.readmission)
+        factors = _limit_outliers(sample, agreements, self.f, is_trusted)
+        if is_trusted is not None:
+            scales = np.where(is_trusted, 1 / shares.work, scales)
+            limits[:, is_trusted] = np.inf
+            factors[is_trusted] = 1
+        return Screening(scales, limits, factors, is_excluded)
 
 
 def _derive_seed(norms: ArrayNorms) -> int:
@@ -167,11 +210,11 @@ def _compare_directions(
     return exclusion.compute_agreements(matmul(units, partners.T), f), int(partners.any(0).sum())
 
 
-def _limit_outliers(sample: Floats, agreements: Floats, f: int) -> Floats:
+def _limit_outliers(sample: Floats, agreements: Floats, f: int, is_trusted: Mask | None) -> Floats:
     """Return the factor of each weight, (n,). It limits attackers that stay below the threshold of the exclusion."""
     is_majority = -agreements <= find_reference(-agreements, f) + 1e-9  # ties must not depend on rounding
     lengths = _compute_norms(sample)
-    unit = float(find_reference(lengths, f)[0])
+    unit = float(find_reference(lengths, f, is_trusted)[0])
     if not f or unit < math.sqrt(TINY):
         return np.ones(len(sample))
     means = sample[is_majority].sum(0) - sample * is_majority[:, None]  # each without the sender itself
@@ -179,8 +222,8 @@ def _limit_outliers(sample: Floats, agreements: Floats, f: int) -> Floats:
     oppositions = -np.einsum("ij,ij->i", sample, means) / np.maximum(_compute_norms(means), 1e-6 * unit)
     means -= sample
     distances = np.maximum(_compute_norms(means), MIN_DISTANCE * unit)
-    opposition_factors = limit_ratios(np.maximum(oppositions, MAX_OPPOSITION * unit), 1.0, f)
-    factors: Floats = opposition_factors * limit_ratios(distances, MAX_DISTANCE_RATIO, f) ** 4
+    opposition_factors = limit_ratios(np.maximum(oppositions, MAX_OPPOSITION * unit), 1.0, f, is_trusted)
+    factors: Floats = opposition_factors * limit_ratios(distances, MAX_DISTANCE_RATIO, f, is_trusted) ** 4
     return factors
 
 

@@ -4,22 +4,21 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import ClassVar, Self
+from typing import Any, ClassVar, Self
 
 import numpy as np
 from torch import Tensor
 
-from byzflow.aggregation import exclusion
 from byzflow.bounds import Bounds
-from byzflow.engine.array_passes import ClippedSum
-from byzflow.engine.screening import Decision, Neighbourhood, ScreenedMixing
-from byzflow.gram import Floats
-from byzflow.operators import faults, param
+from byzflow.operators import Exclusion, faults, param, sender_state
+from byzflow.passes import ClippedSum, Neighbourhood, ScreenedMixing
+from byzflow_aggregators import exclusion
 from byzflow_aggregators.array_limits import compute_array_limits, find_abnormal_shapes, limit_ratios
 from byzflow_aggregators.bounded_mean import measure_products
 from byzflow_gossip.clamped_gossip import ClampedGossip
 
 MAX_RING_NEIGHBOURS = 2
+MIN_STRONG_ROUNDS = 3  # of an exclusion
 
 
 @dataclass(frozen=True)
@@ -44,6 +43,8 @@ class ScreenedGossip(ScreenedMixing):
     per_row: ClassVar[tuple[str, ...]] = ("bridges",)
     permutation_equivariant: ClassVar[bool] = False
     starts_from_own: ClassVar[bool] = True
+    stackable: ClassVar[bool] = True
+    sender_evidence = sender_state(vector=True)
     f: int = faults("number of neighbours that may be Byzantine")
     reference_index: int = param("index of the node's own model", 0, ge=0, kw_only=True)
 
@@ -64,14 +65,9 @@ class ScreenedGossip(ScreenedMixing):
         return self.starting_from(self._weighting.without(rejected, n).reference_index)
 
     def weights(  # type: ignore[override]
-        self,
-        models: Neighbourhood,
-        *,
-        weights: Tensor | None = None,
-        bridges: Tensor | None = None,
-        sender_evidence: Floats | None = None,
-    ) -> Decision:
-        """Return the sum of the models minus `round_start`, and the next state. The weights sum to 1."""
+        self, models: Neighbourhood, state: Any, *, weights: Tensor | None = None, bridges: Tensor | None = None
+    ) -> ClippedSum:
+        """Return the sum of the models minus `round_start`. The weights sum to 1."""
         own = self.reference_index
         mixing = self._weighting.weights(models.gram, models.powers, weights=weights).weights
         scales, limits = compute_array_limits(models.norms, self.f)
@@ -95,10 +91,17 @@ class ScreenedGossip(ScreenedMixing):
             np.divide(mixing, fadings, out=mixing, where=is_bridge & (fadings > 0))
             mixing /= mixing.sum(-1, keepdims=True)
 
-        evidence = exclusion.resize_table(sender_evidence, mixing.shape, exclusion.COLUMNS)
+        evidence = state.sender_evidence = exclusion.resize_table(state.sender_evidence, exclusion.COLUMNS)
         mixing[exclusion.add_round(evidence, agreements, causes, models.d, self.f)] = 0
         mixing[..., own] += 1 - mixing.sum(-1)
-        return Decision(ClippedSum(scales, limits, mixing), evidence)
+        return ClippedSum(scales, limits, mixing)
+
+    def explain_exclusion(self, state: Any) -> Exclusion | None:
+        """No monitor follows a peer's exclusions over the rounds, so only a lasting one is strong."""
+        reason = exclusion.explain_entry(state.sender_evidence)
+        if reason is None or state.sender_evidence[exclusion.EXCLUDED_ROUNDS] >= MIN_STRONG_ROUNDS:
+            return reason
+        return Exclusion(reason.reason, False, reason.agreement)
 
 
 @lru_cache(maxsize=64)

@@ -12,8 +12,8 @@ ROOT = Path(__file__).parents[2]
 # From the bottom. Names joined by "+" are one layer. All that a line does not name lies above it, without a circle.
 ORDERS = {
     "byzflow": "errors layout common verdicts rows ranks parameters bounds gram+operators+engine hookspecs registry "
-    "aggregation passes poisoning api transport ledger learning topology actors graph federation config experiments "
-    "benchmark testing cli __main__",
+    "aggregation passes poisoning api server transport ledger learning topology actors graph federation config "
+    "experiments benchmark testing cli __main__",
     "byzflow.federation": "network site_metrics attack_inputs nodes poisoning_node rounds round_report clusters "
     "programs runtime",
     "byzflow_flower": "deprecated internals arrays audit robust mods grids digits",

@@ -12,7 +12,6 @@ from torch import Tensor
 import byzflow
 from byzflow.aggregation.participation import (
     DEFAULT,
-    DisagreementMonitor,
     LogBackoff,
     aggregate_round,
     cap_weights,
@@ -184,15 +183,3 @@ def test_a_rejection_common_to_all_is_found() -> None:
 def test_a_lasting_condition_is_logged_at_growing_intervals() -> None:
     repeats = LogBackoff()
     assert [i for i in range(1, 20) if repeats.should_log("node 3")] == [1, 2, 4, 8, 16]
-
-
-def test_a_warning_only_where_nobody_changes_the_model() -> None:
-    def warnings(rows: Tensor) -> list[str]:
-        disagreement = DisagreementMonitor()
-        results = [aggregate_round(resolve_aggregator(f=3), rows) for _ in range(4)]
-        return [text for r in results if (text := disagreement.warning(r, 3, float(r.value.norm())))]
-
-    assert not warnings(honest_vectors(10))
-    assert not warnings(torch.eye(10, dtype=torch.float64))
-    (text,) = warnings(torch.zeros(10, 4))
-    assert "no participant changed" in text

@@ -6,7 +6,6 @@ from importlib import import_module
 from types import ModuleType
 
 from tests.docs.pages import ROOT
-from tests.operators.test_plugin_imports import SHARED_WITH_AUTO
 from tests.released.releases import FOLDER, program
 
 INTERFACE = program(FOLDER / "interface.py")
@@ -53,7 +52,7 @@ def test_the_reference_lists_all_that_pages_examples_and_templates_import():
 
 
 def test_our_plugins_import_only_public_names():
-    assert find_unlisted(name for name in list_imports_of_plugins() if not name.startswith(SHARED_WITH_AUTO)) == []
+    assert find_unlisted(list_imports_of_plugins()) == []
 
 
 def test_a_private_name_is_found():

@@ -15,12 +15,13 @@ from byzflow.config.resolved import Resolved
 from byzflow.errors import FederationError, SpecError
 from byzflow.federation.clusters import Clusters
 from byzflow.federation.runtime.checkpoint import Checkpoint
-from byzflow.registry.auto import ADVISED
+from byzflow.registry.auto import ADVISED, expand_auto
 from byzflow_compat.byzpy.runners import ParameterServer, PeerToPeer
 from tests.federation.both_ways import make_config, make_deployment, make_processes, run_processes
 from tests.federation.test_server_update import learners
 
 SERVER = ADVISED["server"]
+WITH_F = expand_auto("auto(f=1)", SERVER, None)
 AUTO = {"aggregation.aggregator": "auto", "aggregation.f": 1}
 FILE = """
 federation.rounds = 1
@@ -40,8 +41,8 @@ def invoke(*words: Any) -> str:
 @pytest.mark.parametrize(
     ("graph", "values", "expected"),
     [
-        ("star", {}, f"{SERVER}(f=1)"),
-        ("star", {"aggregation.f": None, "nodes.byzantine": 1, "attack.name": "sign_flip"}, f"{SERVER}(f=1)"),
+        ("star", {}, WITH_F),
+        ("star", {"aggregation.f": None, "nodes.byzantine": 1, "attack.name": "sign_flip"}, WITH_F),
         ("star", {"aggregation.f": None}, "mean"),
         ("star", {"model.name": "linear"}, "arc(f=1) | bounded_mean(f=1)"),
         ("complete", {}, "screened_gossip(f=1)"),
@@ -69,7 +70,7 @@ def test_a_resumed_federation_keeps_its_rule(
     def make(f: int, resume: bool) -> Federation:
         return Federation(learners(5), graph, "auto", f, checkpoint=Checkpoint(tmp_path, resume=resume))
 
-    first = f"{ADVISED[kind]}(f=1)"
+    first = expand_auto("auto(f=1)", ADVISED[kind], None)
     with caplog.at_level("INFO", "byzflow"):
         make(1, resume=False).train(1)
     assert f'"auto" selects {first}' in caplog.text
@@ -88,7 +89,7 @@ def test_the_runners_of_byzpy_take_and_keep_their_rule(tmp_path: Path, monkeypat
             learners(5), [], "complete", "auto", f=1, checkpoint=Checkpoint(tmp_path, 1, resume)
         ).federation
 
-    assert ParameterServer(learners(5), [], "auto", f=1).federation.aggregator == f"{SERVER}(f=1)"
+    assert ParameterServer(learners(5), [], "auto", f=1).federation.aggregator == WITH_F
     make(resume=False).train(1)
     monkeypatch.setitem(ADVISED, "gossip", "median")
     assert make(resume=True).aggregator == "screened_gossip(f=1)"
@@ -96,10 +97,10 @@ def test_the_runners_of_byzpy_take_and_keep_their_rule(tmp_path: Path, monkeypat
 
 def test_byzflow_run_resumes_with_its_rule(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (file := tmp_path / "run.toml").write_text(f'{FILE}aggregation.aggregator = "auto"\nfederation.checkpoint = "run"')
-    assert f'"auto" selects {SERVER}(f=1)' in invoke("run", file)
+    assert f'"auto" selects {WITH_F}' in invoke("run", file)
     monkeypatch.setitem(ADVISED, "server", "trimmed_mean")
     for rounds in (2, 3):
-        assert f"{SERVER}(f=1), as when" in invoke("run", file, "--resume", "--set", f"federation.rounds={rounds}")
+        assert f"{WITH_F}, as when" in invoke("run", file, "--resume", "--set", f"federation.rounds={rounds}")
     assert SERVER in invoke("run", file, "--resume", "--check")
     assert "trimmed_mean" in invoke("run", file, "--check")
 
@@ -109,7 +110,7 @@ def test_a_server_among_processes_resumes_with_its_rule(tmp_path: Path, monkeypa
     for rounds in (1, 2, 3):
         deployment = make_deployment(make_config(values | {"federation.rounds": rounds}))
         outcomes = asyncio.run(run_processes(make_processes(deployment).values()))
-        assert (deployment.operator.name, outcomes["server"].rounds) == (SERVER, rounds)
+        assert (str(deployment.operator), outcomes["server"].rounds) == (WITH_F, rounds)
         monkeypatch.setitem(ADVISED, "server", "trimmed_mean")
 
 

@@ -5,9 +5,10 @@ import torch
 
 import byzflow
 from byzflow import Federation, LearnerNode
-from byzflow.aggregation import exclusion
+from byzflow.aggregation.round_runner import RoundRunner
 from byzflow.federation import Checkpoint, Reports, Rounds
 from byzflow.ledger import check
+from byzflow.passes import PerRow
 from byzflow.topology.bridges import find_bridges
 from byzflow.topology.topology import topology
 
@@ -59,7 +60,7 @@ def test_a_resumed_run_keeps_its_evidence(graph, tmp_path):
 
 def test_a_server_loss_selects_the_validated_rule():
     federation = Federation(make_nodes(), "star", "auto", f=1, server_loss=lambda model: model.norm())
-    assert str(federation.aggregator) == "validated_mean(f=1)"
+    assert str(federation.aggregator) == "validated_mean(f=1, readmission=0.5, memory=true)"
 
 
 @pytest.mark.parametrize(("aggregator", "f", "count"), [(None, 1, 1), (None, 0, 0), ("ios", 1, 0), ("auto", 1, 0)])
@@ -98,5 +99,7 @@ def test_two_clusters_with_different_data_stay_linked(lockstep):
 
 
 def test_a_peer_forgets_the_oldest_neighbours():
-    entries = exclusion.limit_neighbours({node: torch.ones(6) if node % 2 else None for node in range(5000)})
-    assert list(entries) == list(range(3001, 5000, 2))
+    runner = RoundRunner(byzflow.parse("screened_gossip", f=1))
+    entries = PerRow(torch.zeros(6) if node % 2 else None for node in range(5000))
+    runner.store_state({"sender_evidence": entries}, range(5000))
+    assert list(runner.state["sender_evidence"]) == list(range(3001, 5000, 2))

@@ -11,13 +11,14 @@ from flwr.server.strategy import FedAvg as OlderFedAvg
 from flwr.serverapp.strategy import FedAvg
 
 from byzflow.errors import SpecError
-from byzflow.registry.auto import ADVISED
+from byzflow.registry.auto import ADVISED, expand_auto
 from byzflow_flower import Robust, legacy
 from tests.flower.federation import grid, numpy, train
 from tests.flower.test_checkpoint import stopped
 from tests.flower.test_server_noise import HARD, PROVEN, ZERO, needs_accountant, one_round, private
 
 SERVER = ADVISED["server"]
+WITH_F = expand_auto("auto(f=1)", SERVER, None)
 
 
 @pytest.mark.parametrize("options", [{"f": 2}, {"fraction": 0.2}, {"f": 1, "per_layer": True}])
@@ -34,7 +35,7 @@ def test_auto_trains_as_its_rule_and_logs_it(options: dict[str, Any], caplog: py
 def test_without_attackers_it_is_the_mean_and_without_f_an_error() -> None:
     assert str(Robust(FedAvg(), "auto", f=0).operator) == "mean"
     assert str(Robust(FedAvg(), "auto", fraction=0).operator) == "mean"
-    assert str(legacy.Robust(OlderFedAvg(), "auto", f=1).robust.operator) == f"{SERVER}(f=1)"
+    assert str(legacy.Robust(OlderFedAvg(), "auto", f=1).robust.operator) == WITH_F
     with pytest.raises(SpecError, match="auto needs f"):
         Robust(FedAvg(), "auto")
 
@@ -51,7 +52,7 @@ def test_a_resumed_run_keeps_its_rule(
         resumed = train(Robust(FedAvg(), spec, f=1, checkpoint=tmp_path), grid(), rounds=5)
     for name, values in numpy(whole.arrays).items():
         np.testing.assert_allclose(numpy(resumed.arrays)[name], values, atol=1e-6)
-    assert f"{SERVER}(f=1), as when this run began" in caplog.text
+    assert f"{WITH_F}, as when this run began" in caplog.text
     assert "krum" in str(Robust(FedAvg(), spec, f=1).operator)
 
 
@@ -59,7 +60,11 @@ def test_a_saved_state_binds_only_auto(tmp_path: Path, monkeypatch: pytest.Monke
     Robust(FedAvg(), "auto", f=1).save_state(tmp_path / "auto")
     Robust(FedAvg(), "median", f=1).save_state(tmp_path / "median")
     monkeypatch.setitem(ADVISED, "server", "krum")
-    for spec, file, expected in [("auto", "auto", SERVER), ("auto", "median", "krum"), ("median", "auto", "median")]:
+    for spec, file, expected in [
+        ("auto", "auto", "screened_mean"),
+        ("auto", "median", "krum"),
+        ("median", "auto", "median"),
+    ]:
         strategy = Robust(FedAvg(), spec, f=1)
         strategy.load_state(tmp_path / file)
         assert strategy.operator.name == expected

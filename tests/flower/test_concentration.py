@@ -14,7 +14,8 @@ from flwr.serverapp.strategy import FedAvg
 from torch import Tensor, nn
 
 import byzflow
-from byzflow.aggregation.concentration import ROUNDS_BETWEEN_CHECKS, ConcentrationMonitor
+from byzflow.aggregation.concentration import describe_concentration
+from byzflow.aggregation.monitor import ROUNDS_BETWEEN_CHECKS
 from byzflow.federation.rounds.aggregation import Heard, NodeAggregator
 from byzflow.rows import Rows
 from byzflow_flower import LocalGrid, Robust
@@ -33,7 +34,7 @@ def make_updates(n: int = 5) -> Tensor:
 
 def check(updates: Tensor, aggregator: str = "bounded_mean") -> str:
     operator = byzflow.parse(aggregator, f=1)
-    return ConcentrationMonitor().check_round(operator, 1, range(len(updates)), lambda: Rows.of(updates))
+    return describe_concentration(operator, range(len(updates)), lambda: Rows.of(updates))
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from byzflow.aggregation.participation import aggregate_round
-from byzflow.aggregation.sender_history import HISTORY, History, stack_entries
+from byzflow.aggregation.sender_history import HISTORY, SenderHistory, stack_entries
 from byzflow.errors import ExtraError
 from byzflow_aggregators.monitored_mean import MonitoredMean
 
@@ -25,7 +25,7 @@ def aggregate_steps(steps, f=1, exchangeable=True):
 
 
 def read_history(result):
-    return History(stack_entries(result.state[HISTORY]))
+    return SenderHistory(stack_entries(result.state[HISTORY]))
 
 
 def list_excluded(results):

@@ -6,7 +6,7 @@ import torch
 
 import byzflow
 from byzflow.aggregation.coordinate_sample import choose_sample
-from byzflow.aggregation.exclusion import list_excluded
+from byzflow.aggregation.exclusion import list_exclusions
 from byzflow.aggregation.state import index_state_by_node, state_to_extras
 from byzflow.engine import kernels
 from byzflow.errors import ExtraError, RowsError
@@ -44,7 +44,8 @@ class Server:
         senders = senders or list(range(len(updates)))
         result = self.rule.explain(updates, **state_to_extras(self.state, senders), **extras)
         self.state = index_state_by_node(result.state, senders, self.state)
-        self.excluded = list_excluded(self.state, senders)
+        exclusions = list_exclusions(self.rule, self.state, senders) or {}
+        self.excluded = {sender: exclusion.reason for sender, exclusion in exclusions.items()}
         return result
 
 

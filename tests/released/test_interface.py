@@ -76,6 +76,10 @@ ACCEPTED = {
     },
     "0.4.0": {
         "byzflow.config.config.Config(data): its default was DataSection(*": "shows the new keys split and screening",
+        "byzflow.config.config.Config(federation): its default was FederationSection(*": "shows trusted_nodes too",
+    },
+    "0.5.0": {
+        "byzflow.config.config.Config(federation): its default was FederationSection(*": "shows trusted_nodes too",
     },
 }
 

@@ -30,7 +30,7 @@ tools = program(TEMPLATE / MEANINGS / "tools.py")
     ("name", "kind", "fallback"),
     [
         ("screened_mean", "server", "clamped_mean"),
-        ("validated_mean", "validated", "screened_mean"),
+        ("validated_mean", "validated", "screened_mean(readmission=0.5)"),
         ("screened_gossip", "gossip", "clamped_gossip"),
         ("monitored_mean", "ddp", "arc | caf"),
     ],

@@ -4,13 +4,13 @@ import copy
 
 import numpy as np
 import pytest
-import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
-from byzflow.aggregation import changes, exclusion
+from byzflow.aggregation import changes
 from byzflow.aggregation.suspects import judge_updates, list_suspects
+from byzflow.operators import Exclusion
 
 N, D, ONSET = 7, 700, 10
 OWN, OTHER = np.random.default_rng(0).normal(size=(2, N, D))
@@ -24,7 +24,7 @@ def judge(change=lambda rows: rows, end=30, own=OWN, noise=0.5, claim=lambda num
         rows = own + noise * np.random.default_rng(number + 1).normal(size=(N, D))
         if ONSET <= number < end:
             rows = change(rows)
-        state = judge_updates(rows, range(N), state, None, **{"aggregator_state": {}} | claim(number))
+        state = judge_updates(rows, range(N), state, None, **{"exclusions": {}} | claim(number))
         suspects.append(list_suspects(state))
     return suspects
 
@@ -93,10 +93,7 @@ def test_a_small_loss_must_stay_high_for_longer(rounds, is_suspect):
     ("own", "agreement", "is_suspect"), [(LINE, -0.2, False), (LINE, -0.8, True), (OWN, -0.2, True)]
 )
 def test_on_one_line_an_excluded_sender_is_suspect_only_if_it_opposes_nearly_all(own, agreement, is_suspect):
-    entry = torch.zeros(exclusion.COLUMNS)
-    entry[[exclusion.EXCLUDED_ROUNDS, exclusion.IS_SUSPECT]] = 1
-    entry[exclusion.AGREEMENT] = agreement
-    excluding = {"aggregator_state": {exclusion.EVIDENCE: {0: entry}}}
+    excluding = {"exclusions": {0: Exclusion("it disagrees", agreement=agreement)}}
     assert any(judge(own=own, claim=lambda number: excluding if number >= ONSET else {})) == is_suspect
 
 

@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
-from byzflow.aggregation.suspects import choose_coordinates, is_mostly_noise, judge_updates, list_suspects, list_unusual
+from byzflow.aggregation.suspects import choose_coordinates, judge_updates, list_suspects, list_unusual
 
 N, D = 7, 300
 COMMON = np.random.default_rng(0).normal(size=D)
@@ -181,9 +181,3 @@ def test_the_samples_together_cover_all_coordinates(size):
     samples = [range(size)[choose_coordinates(size, round)] for round in range(5)]
     assert set().union(*samples) == set(range(size))
     assert all(0 < len(sample) <= 2048 for sample in samples)
-
-
-def test_noise_is_told_from_gradients():
-    noise = np.random.default_rng(0).normal(size=(N, 2000))
-    assert is_mostly_noise(noise)
-    assert not is_mostly_noise(noise * noise[::-1] ** 2)

@@ -20,10 +20,9 @@ from byzflow.benchmark.drawn.clients import prepare_clients
 from byzflow.benchmark.drawn.faults import LocalTraining, Replies
 from byzflow.benchmark.drawn.receivers import Receiver, make_aggregator
 from byzflow.benchmark.drawn.tasks import Task
-from byzflow.engine.screening import keeps_evidence
 from byzflow.errors import SpecError
 from byzflow.federation.rounds.aggregation import Outcome
-from byzflow.operators import Operator
+from byzflow.operators import Operator, takes_bridges
 from byzflow.registry.auto import choose_rule, replace_auto
 from byzflow.registry.spec import parse_aggregator
 from byzflow.topology.bridges import find_bridges
@@ -100,7 +99,7 @@ class Run:
         receivers: list[int | None] = [*range(task.clients)] if task.topology else [None]
         self.models = dict.fromkeys(receivers, self.clients.first_model)
         self.aggregators = {node: make_aggregator(self.clients, operator) for node in receivers}
-        if task.topology and keeps_evidence(operator):
+        if task.topology and takes_bridges(operator):
             for node, bridges in find_bridges(_make_graph(task)).items():
                 self.aggregators[int(node)].bridges = bridges
         self.attackers = {node: Attacker(self.clients, self.case) for node in receivers}

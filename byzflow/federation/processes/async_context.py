@@ -14,9 +14,9 @@ from typing import Any
 
 from torch import Tensor
 
-from byzflow.aggregation import exclusion
+from byzflow.aggregation.exclusion import can_exclude
 from byzflow.aggregation.participation import resolve_aggregator
-from byzflow.engine.screening import EVIDENCE, keeps_evidence
+from byzflow.engine.declared_state import Exclusion, get_sender_state
 from byzflow.federation.network.latest import LatestInbox
 from byzflow.federation.network.local import MAX_ROUNDS_AHEAD
 from byzflow.federation.network.messages import Heard, NodeId
@@ -148,7 +148,7 @@ class AsyncContext(CatchUpContext):
             own = self._step.sent
         self.usual_weights = dict(self._compute_mixing_weights(t, heard))
         usual = self.aggregator
-        if usual is None or not keeps_evidence(usual.operator) or self.participant.byzantine:
+        if usual is None or not can_exclude(usual.operator) or self.participant.byzantine:
             return await super().aggregate(t, heard, own, stage)
         if self._caught_up_model is not None:
             await self._judge_from_old_model(usual, t, heard)
@@ -166,23 +166,23 @@ class AsyncContext(CatchUpContext):
         A delay explains an earlier disagreement, so that evidence is dropped, unless it has made its sender suspect.
         """
         ages = dict(heard.ages)
-        suspects = exclusion.list_excluded(aggregator.state, heard.values, suspects_only=True)
+        suspects = _list_suspects(aggregator, heard.values)
         for node, model in heard.values.items():
             if node not in ages and (delay := self._own_history.measure_delay(model)):
                 ages[node] = delay
                 if node not in suspects:
-                    aggregator.state.get(EVIDENCE, {}).pop(node, None)
+                    for name in get_sender_state(aggregator.operator):
+                        aggregator.state.get(name, {}).pop(node, None)
         return replace(heard, ages=ages)
 
     def _select_comparable(self, aggregator: NodeAggregator, heard: Heard, keeps_suspects: bool = False) -> Heard:
         """Return the new models. A stale one points backwards, as an attack does, and would loosen the clipping."""
         nodes = [node for node in heard.values if node not in heard.ages]
-        suspects: Collection[NodeId] = exclusion.list_excluded(aggregator.state, nodes, suspects_only=True)
+        suspects = _list_suspects(aggregator, nodes)
         if keeps_suspects:
             nodes = [node for node in nodes if node not in suspects]
         elif len(nodes) < MIN_COMPARED_NEIGHBOURS:  # such a round would clear a suspect, whatever its direction
-            opposed = exclusion.list_disagreeing(aggregator.state, suspects)
-            nodes = [node for node in nodes if node not in opposed]
+            nodes = [node for node in nodes if node not in suspects or suspects[node].agreement is None]
         others = [node for node in heard.values if node not in nodes]
         return Heard({node: heard.values[node] for node in nodes}, (*heard.missing, *others))
 
@@ -237,6 +237,10 @@ class AsyncContext(CatchUpContext):
     def _list_bridges(self, heard: Heard) -> Collection[NodeId]:
         """Treat stale models as bridges, which are clipped, but lose no weight for their distance."""
         return {*super()._list_bridges(heard), *heard.ages}
+
+
+def _list_suspects(aggregator: NodeAggregator, nodes: Iterable[NodeId]) -> dict[NodeId, Exclusion]:
+    return {node: exclusion for node, exclusion in aggregator.list_exclusions(nodes).items() if exclusion.is_strong}
 
 
 def _forget_state(aggregator: NodeAggregator) -> NodeAggregator:

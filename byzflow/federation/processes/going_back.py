@@ -76,7 +76,9 @@ class GoingBack:
             return
         run = self._deployment.run
         names = {node: name for name, node in self._deployment.map_key_names_to_ids().items()}
-        nodes = suspects.list_suspects(content["memory"].get(suspects.STATE_KEY, {}), run.contributors - run.set_aside)
+        nodes = suspects.list_suspects(
+            content["memory"].get(suspects.STATE_KEY, {}), run.contributors - run.set_aside - run.trusted
+        )
         named = [name_node(node, names.get(node)) for node in nodes or ()]
         with self._history_lock:
             history = deepcopy(self._history)

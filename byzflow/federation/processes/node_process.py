@@ -18,7 +18,6 @@ from typing import Any
 from torch import Tensor
 
 from byzflow.actors.ref import ActorRef
-from byzflow.aggregation import exclusion
 from byzflow.aggregation.participation import LogBackoff
 from byzflow.errors import FederationError, QuorumLost, Stopped
 from byzflow.federation.network import protocol
@@ -356,7 +355,7 @@ class CatchUpContext(NodeContext):
             self.aggregator = usual
 
     def _list_excluded(self, nodes: Collection[NodeId]) -> Collection[NodeId]:
-        return () if self.aggregator is None else exclusion.list_excluded(self.aggregator.state, nodes)
+        return () if self.aggregator is None else self.aggregator.list_exclusions(nodes)
 
     def _drop_excluded(self, heard: Heard) -> Heard:
         """Return the messages with the excluded senders as missing, for an aggregator that does not know them."""

@@ -9,7 +9,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from byzflow.aggregation import exclusion
 from byzflow.aggregation.state import as_checkpoint_error, save_state
 from byzflow.errors import CheckpointError, FederationError
 from byzflow.federation.network.messages import NodeId
@@ -95,7 +94,7 @@ class PeerCheckpoint:
         self._saved_exclusions = excluded
 
     def _list_excluded(self) -> set[NodeId]:
-        return set(exclusion.list_excluded(self._aggregator.state, self._deployment.run.contributors))
+        return set(self._aggregator.list_exclusions(self._deployment.run.contributors))
 
     async def _collect_content(self, node: Any, rounds_done: int) -> dict[str, Any]:
         deployment = self._deployment

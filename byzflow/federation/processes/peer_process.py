@@ -11,8 +11,6 @@ from typing import Any
 
 from byzflow.actors.mailbox import Message
 from byzflow.actors.ref import spawn
-from byzflow.aggregation import exclusion
-from byzflow.engine.screening import EVIDENCE
 from byzflow.federation.network import protocol
 from byzflow.federation.network.latest import LatestInbox
 from byzflow.federation.network.local import MAX_ROUNDS_AHEAD
@@ -135,10 +133,9 @@ class Peer(Follower):
 
     def _complete_report(self, report: RoundReport) -> RoundReport:
         """Add the evidence, which a round with a stand-in for the aggregator lacks, and the weights by age."""
-        if EVIDENCE in self._aggregator.state:
-            senders = self.common.senders(self.id, report.round)
-            suspects, unusual = exclusion.judge_neighbours(self._aggregator.state, senders)
-            report = replace(report, suspects=suspects, unusual=unusual)
+        findings = self._aggregator.judge_nodes(self.common.senders(self.id, report.round))
+        if findings.suspects is not None:
+            report = replace(report, **findings._asdict())
         if isinstance(self._context, AsyncContext) and "weights" in self.deployment.operator.accepts:
             report = replace(report, sizes=self._context.usual_weights)  # so that being slow is no low share
         return report

@@ -11,29 +11,19 @@ from functools import cache, partial
 from logging import getLogger
 from typing import Any
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
 from byzflow.actors.subtask import Pool, SubTask
-from byzflow.aggregation import exclusion, suspects
-from byzflow.aggregation import state as memory
-from byzflow.aggregation.clipping_warnings import ClippingWarnings
-from byzflow.aggregation.concentration import ConcentrationMonitor
 from byzflow.aggregation.layers import Layers, count_coordinates, join_layers, needs_layers, split_extras, split_layers
-from byzflow.aggregation.participation import (
-    NOTHING_USABLE,
-    DisagreementMonitor,
-    Neutral,
-    aggregate_round,
-    resolve_aggregator,
-)
+from byzflow.aggregation.monitor import Observation, sample_vectors
+from byzflow.aggregation.participation import NOTHING_USABLE, Neutral, aggregate_round, resolve_aggregator
+from byzflow.aggregation.round_runner import RoundRunner
 from byzflow.aggregation.server_loss import SERVER_LOSS
-from byzflow.common.numerics import compute_norm, is_finite
+from byzflow.common.numerics import is_finite
+from byzflow.engine.declared_state import pack_state
 from byzflow.engine.extras import select_extras_with_votes
 from byzflow.engine.result import Aggregation
-from byzflow.engine.screening import EVIDENCE, keeps_evidence, stack_evidence
 from byzflow.errors import FederationError, NotEnoughSenders, RowsError, SpecError
 from byzflow.federation.attack_inputs import Target
 from byzflow.federation.network.messages import SERVER, Heard, NodeId
@@ -76,7 +66,9 @@ class Outcome:
     sizes: Mapping[NodeId, float] = field(default_factory=dict)
     solver: str = ""
     unusual: Mapping[NodeId, str] = field(default_factory=dict)
-    """These four are as in `RoundReport`."""
+    excluded: Mapping[NodeId, str] = field(default_factory=dict)
+    trusted: tuple[NodeId, ...] | None = None
+    """These six are as in `RoundReport`."""
 
 
 def check_single_layer(operator: Operator) -> None:
@@ -92,8 +84,8 @@ def _warn_of_single_layer(spec: str) -> None:
     log.warning("%s sees one layer, because it gets flat vectors: %s", spec, DESCRIBE_LAYERS)
 
 
-class NodeAggregator:
-    """An aggregator with its memory, for the vectors that one node receives.
+class NodeAggregator(RoundRunner):
+    """The rounds of one node of a federation, whose senders send flat vectors.
 
     `neutral` is the vote of a missing node, see `byzflow.aggregation.participation.aggregate_round`. Use "zero" where
     nodes send updates or gradients, and "own" where they send models and the node's own model comes first.
@@ -102,26 +94,21 @@ class NodeAggregator:
     another floating dtype, or on another device, is converted.
     """
 
-    _concentration: ConcentrationMonitor | None = None
-    _clipping = ClippingWarnings()
     _is_preview = False
     bridges: Collection[NodeId] = ()
     """The neighbours that link this peer to another cluster, for `screened_gossip`."""
     _examples: Mapping[NodeId, float] | None = None  # as in `Rounds`
 
     def __init__(self, operator: Operator, f: int = 0, neutral: Neutral = "zero", audit: bool = True) -> None:
-        self.operator, self.f, self.neutral, self.audit = operator, f, neutral, audit
+        super().__init__(operator, f)
+        self.neutral = neutral
+        self.audit = audit
         self.needs_layers = needs_layers(operator)
         self.layers: Layers | None = None
         """The layers of this node's own model. An aggregator that needs them gets views of the vectors by name."""
-        self.state: dict[str, Any] = {}
         self.recorded = False
         """Whether outcomes contain their inputs."""
-        self._disagreement = DisagreementMonitor()
-        self._concentration = ConcentrationMonitor()
         self._last_result: Tensor | None = None  # the last result, which sets the length for later rounds
-        self.members: Collection[NodeId] | None = None
-        """The current nodes, if nodes join and leave: the memory then drops those that left long ago."""
         self.sample_weights: Mapping[NodeId, float] = {}
         """The weight of each node, such as its number of samples, for aggregators that use it; 1 by default."""
         self.sizes: Mapping[NodeId, float] | None = None
@@ -131,8 +118,7 @@ class NodeAggregator:
         self.solver: LinearSolver | None = None
         """Turns each aggregate into the step of the model "linear"."""
         self.description: Description | None = None
-        self.round_index = 0
-        """The solver needs these two: the description of the data, and the current round, from 0."""
+        """The solver needs it."""
 
     def aggregate(
         self,
@@ -182,16 +168,14 @@ class NodeAggregator:
     def preview(self, heard: Heard, server: Any = None) -> Outcome:
         """Return the outcome that `aggregate` would have, with weights. The memory does not change."""
         trial = copy(self)
-        trial.audit, trial.recorded, trial._disagreement = True, False, DisagreementMonitor()
-        trial._concentration = None
+        trial.audit = True
+        trial.recorded = False
         trial._is_preview = True
         return trial.aggregate(heard, server=server)
 
     def describe_target(self, honest: Sequence[NodeId], attackers: Sequence[NodeId]) -> Target:
         """Return this aggregator as an attack on the vectors of these honest nodes knows it."""
-        state = memory.state_to_extras(self.state, [*honest, *attackers])
-        state.pop(SOLVER_STATE, None)
-        state.pop(suspects.STATE_KEY, None)
+        state = self.collect_extras([*honest, *attackers])
         if self.bridges:
             state["bridges"] = [node in self.bridges for node in (*honest, *attackers)]
         center = self._last_result
@@ -230,9 +214,7 @@ class NodeAggregator:
         if own is not None and own[0] not in rows:
             own = None
         neutral: Neutral = self.neutral if own is not None or self.neutral != "own" else "none"
-        extras = memory.state_to_extras(self.state, list(rows))
-        extras.pop(SOLVER_STATE, None)
-        extras.pop(suspects.STATE_KEY, None)
+        extras = self.collect_extras(list(rows))
         if weights is not None and "weights" in self.operator.accepts:
             shares = [weights.get(node, 0.0) for node in rows]
             extras["weights"] = torch.tensor(shares, dtype=torch.float64, device="cpu")
@@ -265,85 +247,48 @@ class NodeAggregator:
 
     def _finish_call(self, call: _Call, result: Aggregation) -> Outcome:
         record = self._make_ledger_record(call) | {"output": result.value} if self.recorded else None
-        solver_state, evidence = self.state.get(SOLVER_STATE, {}), self.state.get(suspects.STATE_KEY, {})
-        self.store_state(result.state, call.senders)
         rejected = call.rejected | {call.senders[index]: NOT_FINITE for index in result.rejected}
+        usable = {node: vector for node, vector in call.vectors.items() if node not in rejected}
+        self.finish_round(result, call.senders, self._observe(usable))
         shares = {} if result.weights is None else dict(zip(call.senders, result.weights.tolist(), strict=True))
         self._last_result = value = join_layers(result.value)
-        if self.neutral == "zero" and self.solver is None and self.audit:  # a solver's gradients cancel each other
-            usable = {node: vector for node, vector in call.vectors.items() if node not in rejected}
-            sample = _sample_vectors(list(usable.values()))
-            known_sizes = self._examples or self.sizes or self.sample_weights
-            sizes = [known_sizes.get(node, 1.0) for node in usable]
-            screening = self.state if self._has_evidence else None
-            evidence = suspects.judge_updates(sample, list(usable), evidence, self.members, sizes, (), screening)
-            self._warn_of_clipping(usable, sample)
-            if text := self._disagreement.warning(result, self.f, float(compute_norm(value)), sample):
-                log.warning(text)
-            self._warn_of_concentration(usable)
-        if evidence:
-            self.state[suspects.STATE_KEY] = evidence
         if self.solver is not None:
-            gradients = {str(node): vector for node, vector in call.vectors.items() if node not in rejected}
+            gradients = {str(node): vector for node, vector in usable.items()}
+            before = self.state.get(SOLVER_STATE, {})
             value, self.state[SOLVER_STATE] = take_server_step(
-                self.solver, value, gradients, solver_state, self.f, self.round_index, self.description
+                self.solver, value, gradients, before, self.f, self.round_index, self.description
             )
             if FIT in self.state[SOLVER_STATE]:  # the step no longer comes from the aggregate
                 shares = {}
         return self._make_outcome(value, result.operator, call, rejected, shares, votes=result.votes, record=record)
 
-    @property
-    def _has_evidence(self) -> bool:
-        return keeps_evidence(self.operator) and EVIDENCE in self.state
+    def _observe(self, updates: Mapping[NodeId, Tensor]) -> Observation | None:
+        is_server = self.neutral == "zero" and self.solver is None  # a solver's gradients cancel each other
+        if not is_server or not self.audit or self._is_preview:
+            return None
+        vectors = list(updates.values())
+        known_sizes = self._examples or self.sizes or self.sample_weights
+        sizes = [known_sizes.get(node, 1.0) for node in updates]
+        return Observation(list(updates), sample_vectors(vectors), partial(Rows.of, vectors), sizes)
 
-    def store_state(self, state: Mapping[str, Any], senders: Sequence[NodeId]) -> None:
-        """Store the state after a call with the vectors of these senders, and log its exclusions and returns."""
-        before = self.state
-        self.state = memory.index_state_by_node(state, senders, before, self.members)
-        if not self._has_evidence or self._is_preview:
-            return
-        changes = exclusion.describe_changes(before, self.state, senders)
-        if self.operator.starts_from_own:
-            self.state[EVIDENCE] = exclusion.limit_neighbours(self.state[EVIDENCE])
-            for line in changes:  # no warning, since each neighbour would repeat it
-                log.info("round %d: at node %s, %s", self.round_index + 1, senders[0], line)
-        else:
-            for line in changes:
-                log.warning("round %d: %s", self.round_index + 1, line)
-
-    def _warn_of_clipping(self, senders: Collection[NodeId], sample: NDArray[Any]) -> None:
-        if self._has_evidence and not self._is_preview:
-            self._clipping, lines = self._clipping.add_round(self.operator, self.state, senders, sample)
-            for line in lines:
-                log.warning("%s", line)
-
-    def _warn_of_concentration(self, updates: Mapping[NodeId, Tensor]) -> None:
-        if self._concentration is None:
-            return
-        view_rows = partial(Rows.of, list(updates.values()))
-        if text := self._concentration.check_round(self.operator, self.f, list(updates), view_rows):
-            log.warning("%s", text)
+    def _log(self, level: int, line: str) -> None:
+        if not self._is_preview:
+            super()._log(level, line)
 
     def _make_outcome(
         self, value: Any, name: str, call: _Call, rejected: Any, weights: Mapping[NodeId, float], **more: Any
     ) -> Outcome:
         solver = SOLVER_CONVERGED if has_solver_converged(self.state) else SOLVER_RUNNING
         more["solver"] = "" if self.solver is None else solver
-        evidence = self.state.get(suspects.STATE_KEY, {})
-        more["suspects"] = suspects.list_suspects(evidence, self.members)
-        more["unusual"] = suspects.list_unusual(evidence, self.members)
-        if self._has_evidence and self.operator.starts_from_own:
-            more["suspects"], more["unusual"] = exclusion.judge_neighbours(self.state, [*call.senders, *call.missing])
         more["sizes"] = self.sizes or (self.sample_weights if "sample_weights" in self.operator.accepts else {})
-        return Outcome(value, name, weights, rejected, call.missing, **more)
+        more |= self.judge_nodes([*call.senders, *call.missing])._asdict()
+        return Outcome(value, name, weights, rejected, call.missing, trusted=self.list_trusted(), **more)
 
     def _make_ledger_record(self, call: _Call) -> dict[str, Any]:
         operator, rows, missing = call.args
         names = [f"{index:05d} {sender}" for index, sender in enumerate(call.senders)]  # sorted, in the order of rows
         extras = select_extras_with_votes(operator, call.options["extras"], range(len(rows)), len(rows))  # as arrays
-        if keeps_evidence(operator) and EVIDENCE in extras:
-            extras[EVIDENCE] = stack_evidence(extras[EVIDENCE]).astype(np.float32)
-        options = {"neutral": call.options["neutral"], "f": call.options["f"], "extras": extras}
+        options = {"neutral": call.options["neutral"], "f": call.options["f"], "extras": pack_state(operator, extras)}
         options["sizes"] = call.options.get("sizes")
         return {"operator": operator, "inputs": dict(zip(names, rows, strict=True)), "missing": missing, **options}
 
@@ -365,14 +310,6 @@ class _Call:
     @property
     def senders(self) -> list[NodeId]:
         return list(self.vectors)
-
-
-def _sample_vectors(vectors: list[Tensor]) -> NDArray[Any]:
-    coordinates = suspects.choose_coordinates(len(vectors[0]))
-    if vectors[0].is_cpu and vectors[0].dtype == torch.float32:  # in a third of the time
-        return np.array([vector.numpy(force=True)[coordinates] for vector in vectors])
-    sample = torch.stack([vector[coordinates] for vector in vectors])
-    return (sample.float() if sample.element_size() < 4 else sample).numpy(force=True)
 
 
 def _view_as_float32(vectors: list[Tensor]) -> Rows:

@@ -13,7 +13,6 @@ from torch import Tensor
 from byzflow.actors.mailbox import Message
 from byzflow.actors.subtask import Pool
 from byzflow.aggregation.participation import resolve_aggregator
-from byzflow.engine.screening import keeps_evidence
 from byzflow.errors import FederationError, Stopped, WorkerDied, format_error
 from byzflow.federation.network.local import LocalNetwork
 from byzflow.federation.network.messages import Heard, NodeId
@@ -22,7 +21,7 @@ from byzflow.federation.rounds.adversary import DERIVED_FROM, AdversaryView, Att
 from byzflow.federation.rounds.aggregation import NO_VECTOR, NodeAggregator, Outcome, is_valid_vector, is_vector
 from byzflow.federation.rounds.schedule import RoundBarrier, Run
 from byzflow.ledger import Ledger
-from byzflow.operators import takes_round_start
+from byzflow.operators import takes_bridges, takes_round_start
 
 if TYPE_CHECKING:
     from byzflow.federation.network.tcp import TcpNetwork
@@ -287,7 +286,7 @@ class NodeContext:
             aggregator.layers = (await self._call_node("describe_layers") if has_layers else None) or self.run.layers
         own_row = None if own is None else (self.id, own)
         weights = self._compute_mixing_weights(t, heard) if self.run.centre is None else None
-        if weights is not None and keeps_evidence(aggregator.operator):
+        if weights is not None and takes_bridges(aggregator.operator):
             aggregator.bridges = self._list_bridges(heard)
         losses = await self._compute_losses(heard, own) if "losses" in aggregator.operator.accepts else None
         needs_server = self.run.server_trains or aggregator.operator.needs_server_update

@@ -170,6 +170,8 @@ class Run:
     """The rule for which the aggregator's name "auto" stands. A checkpoint keeps it."""
     set_aside: frozenset[NodeId] = field(default=frozenset(), kw_only=True, repr=False)
     """The workers whose vectors the server never takes. They count as missing."""
+    trusted: frozenset[NodeId] = field(default=frozenset(), kw_only=True, repr=False)
+    """The workers whose vectors the server never clips or excludes."""
     _mixing: tuple[Topology | Varying, int, Weights] | None = field(default=None, init=False, repr=False)
     _bridges: tuple[object, Mapping[NodeId, frozenset[NodeId]]] | None = field(default=None, init=False, repr=False)
 

@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
 from byzflow.aggregation.layers import needs_layers
-from byzflow.engine.screening import keeps_evidence
+from byzflow.engine.stack import is_screened_stackable
 from byzflow.engine.walk import has_state
 from byzflow.errors import FederationError, QuorumLost, format_error
 from byzflow.federation.network.messages import Heard, NodeId
@@ -198,7 +198,7 @@ class Lockstep(Lifecycle):
         weighted = aggregator is not None and aggregator.sample_weights
         can_batch = not operator.accepts & ({"losses", "sample_weights"} if weighted else {"losses"})
         if needs_layers(operator) or any(map(has_state, operator.parts)):
-            can_batch = keeps_evidence(operator) and len(operator.parts) == 1
+            can_batch = is_screened_stackable(operator)
         if can_batch and not stage and exchange is not None:
             results = aggregate_in_batches(operator, exchange, contexts, t)
         for k, context in enumerate(contexts):

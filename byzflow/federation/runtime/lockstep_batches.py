@@ -15,17 +15,17 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from byzflow.aggregation import exclusion
+from byzflow.aggregation.exclusion import can_exclude
 from byzflow.aggregation.participation import count_neutral_votes
-from byzflow.engine.screening import EVIDENCE, keeps_evidence, split_evidence
-from byzflow.engine.stack import StackResult, Vectors, run_screened_stack, run_stack
+from byzflow.engine.declared_state import Declaration, get_sender_state
+from byzflow.engine.stack import StackResult, Vectors, is_screened_stackable, run_screened_stack, run_stack
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.nodes import AttackNode
 from byzflow.federation.rounds.adversary import AttackVectors, Audience, Audiences
 from byzflow.federation.rounds.aggregation import Outcome, is_vector
 from byzflow.federation.rounds.node_context import NodeEvent, is_training_attacker
 from byzflow.federation.runtime.lockstep_context import Exchange, SteppedContext
-from byzflow.operators import ROUND_START, Operator, takes_round_start
+from byzflow.operators import ROUND_START, Operator, takes_bridges, takes_round_start
 from byzflow.registry.spec import parse_attack
 from byzflow.topology.topology import Topology
 
@@ -137,7 +137,7 @@ def aggregate_in_batches(
     vectors, invalid, senders = exchange.stacked
     groups: dict[tuple[int, int, bool], list[int]] = defaultdict(list)
     starts = [context.get_round_start(t) for context in contexts] if takes_round_start(operator) else []
-    bridges = contexts[0].run.find_bridges() if keeps_evidence(operator) else {}
+    bridges = contexts[0].run.find_bridges() if takes_bridges(operator) else {}
     for k, context in enumerate(contexts):
         if context.id in bridges:
             continue
@@ -164,7 +164,7 @@ def aggregate_in_batches(
         if "weights" in operator.accepts:
             weights = _stack_rows([contexts[k].weights for k in group], np.float64)
             extras["weights"] = torch.cat([weights, weights.new_zeros(len(group), votes)], 1)
-        if keeps_evidence(operator):
+        if is_screened_stackable(operator):
             batch = _screen_batch(operator, vectors, table, extras, [contexts[k] for k in group], totals)
         else:
             batch = run_stack(operator.starting_from(0), vectors, table, **extras)
@@ -194,33 +194,48 @@ def _screen_batch(
     contexts: Sequence[SteppedContext],
     totals: WeightTotals,
 ) -> StackResult | None:
-    """Run an aggregator that excludes neighbours, and store each node's evidence; None if nodes must run alone."""
-    before = np.zeros((*table.shape, exclusion.COLUMNS))
-    for k, context in enumerate(contexts):
-        assert context.aggregator is not None
-        if entries := context.aggregator.state.get(EVIDENCE):  # most nodes have none
-            for row, sender in enumerate(context.heard.values, 1):
-                if sender in entries:
-                    before[k, row] = entries[sender].numpy()
+    """Run an aggregator with a state by neighbour, and store it at each node; None if nodes must run alone."""
+    declared = get_sender_state(operator)
+    before = {name: _stack_state(name, part, contexts, table.shape[1]) for name, part in declared.items()}
     layers = contexts[0].run.layers or {"": vectors[0].shape}
     sizes = [math.prod(shape) for shape in layers.values()]
-    result = run_screened_stack(operator.starting_from(0), vectors, table, sizes, {**extras, EVIDENCE: before})
+    result = run_screened_stack(operator.starting_from(0), vectors, table, sizes, {**extras, **before})
     if result is None:
         return None
     batch, after = result
-    if totals.suspects is None:
+    if totals.suspects is None and can_exclude(operator):
         totals.suspects = {}
-    for k in np.flatnonzero((before != after).any((1, 2))).tolist():
+    has_state = np.zeros(len(contexts), bool)  # most nodes have none
+    for name, part in declared.items():
+        has_state |= (before[name] != part.default).any((1, 2)) | (after[name] != part.default).any((1, 2))
+    for k in np.flatnonzero(has_state).tolist():
         context = contexts[k]
         aggregator = context.aggregator
         assert aggregator is not None
         senders = [context.id, *context.heard.values]
         aggregator.round_index = context.round
-        aggregator.store_state({EVIDENCE: split_evidence(after[k, : len(senders)])}, senders)
-        suspects, notes = exclusion.judge_neighbours(aggregator.state, [*senders, *context.heard.failed])
-        totals.suspects |= suspects
-        totals.unusual |= notes
+        state = {name: part.split_table(after[name][k, : len(senders)]) for name, part in declared.items()}
+        aggregator.store_state(state, senders)
+        findings = aggregator.judge_nodes([*senders, *context.heard.failed])
+        if totals.suspects is not None:
+            totals.suspects |= findings.suspects or {}
+        totals.unusual |= findings.unusual
     return batch
+
+
+def _stack_state(name: str, part: Declaration, contexts: Sequence[SteppedContext], n: int) -> NDArray[np.float64]:
+    """Return one part of the state of these nodes, (nodes, n, k)."""
+    places: list[int] = []
+    entries: list[Any] = []
+    for k, context in enumerate(contexts):
+        assert context.aggregator is not None
+        if known := context.aggregator.state.get(name):
+            places += range(k * n, k * n + 1 + len(context.heard.values))
+            entries += map(known.get, (context.id, *context.heard.values))
+    rows = part.stack_entries(name, entries)
+    table = np.full((len(contexts) * n, rows.shape[1]), part.default)
+    table[places] = rows
+    return table.reshape(len(contexts), n, -1)
 
 
 def _stack_rows(rows: Sequence[Sequence[float]], dtype: type[np.number[Any]]) -> Tensor:

@@ -7,6 +7,7 @@ from typing import Any
 
 from byzflow.aggregation.declared_sizes import check_sizes, describe_protection
 from byzflow.aggregation.participation import count_required_participants
+from byzflow.aggregation.round_runner import check_trusted
 from byzflow.errors import FederationError, NotEnoughSenders, SpecError, suggest_names
 from byzflow.federation.network.messages import SUPERVISOR, NodeId
 from byzflow.federation.nodes import AttackNode, HonestNode, LearnerNode
@@ -181,3 +182,16 @@ def cap_sample_claims(claims: Mapping[NodeId, Any], cap: float) -> dict[NodeId, 
 def _parse_sample_claim(claim: Any) -> float:
     is_valid = isinstance(claim, int | float) and not isinstance(claim, bool) and claim > 0  # NaN is not
     return float(min(claim, 1e300)) if is_valid else 1.0
+
+
+def check_trusted_nodes(operator: Operator, nodes: Iterable[NodeId], run: Run) -> frozenset[NodeId]:
+    """Return the ids of `trusted_nodes`. Raises a ByzflowError for an unknown one, or if they would be ignored."""
+    if not isinstance(nodes, Iterable) or isinstance(nodes, str):
+        raise FederationError(f"trusted_nodes must be a list of node ids, such as [3], got {nodes!r:.80}")
+    trusted = frozenset(nodes)
+    for node in trusted - run.contributors:
+        raise FederationError(f"trusted_nodes: {node!r} is no node that trains: check the id")
+    if trusted and run.centre is None:
+        raise FederationError("trusted_nodes needs a server: remove it, or use the topology star")
+    check_trusted(operator, trusted, run.set_aside)
+    return trusted

@@ -8,13 +8,10 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from mmap import ACCESS_READ, mmap
-from os import SEEK_END
 from pathlib import Path
-from typing import BinaryIO
 
 from byzflow.common import formats, text_files
-from byzflow.common.output_files import append_bytes, check_kind
+from byzflow.common.output_files import append_bytes, check_kind, end_last_line, is_complete_line
 from byzflow.errors import ByzflowError
 from byzflow_flower.audit.round_audit import RoundAudit
 
@@ -27,31 +24,10 @@ def prepare_audit_file(file: str | Path) -> Path:
     check_kind(path, "an audit")
     try:
         with path.open("ab+") as stream:
-            _end_last_line(stream)
+            end_last_line(stream)
     except OSError as error:
         raise ByzflowError(f"cannot write the audit to {path}: {error.strerror}") from None
     return path
-
-
-def _end_last_line(file: BinaryIO) -> None:
-    """Let the next line begin on its own: a file may end without a line end, or with half a line after a crash."""
-    size = file.seek(0, SEEK_END)
-    if not size:
-        return
-    with mmap(file.fileno(), 0, access=ACCESS_READ) as text:
-        start = text.rfind(b"\n") + 1
-        last = text[start:]
-    if last and _is_complete_line(last):
-        file.write(b"\n")
-    elif last:
-        file.truncate(start)
-
-
-def _is_complete_line(line: str | bytes) -> bool:
-    try:
-        return isinstance(json.loads(line), dict)
-    except (ValueError, RecursionError):
-        return False
 
 
 def drop_unchanged_suspicion(audit: RoundAudit, written: Mapping[int, float]) -> RoundAudit:
@@ -84,7 +60,7 @@ def read_audits(path: str | Path) -> list[RoundAudit]:
     A last line that a crash has cut off is ignored. Raises ByzflowError, with the line, for an invalid file.
     """
     *lines, last = text_files.read_file_text(path, MAX_FILE_BYTES).split("\n")
-    if _is_complete_line(last):
+    if is_complete_line(last):
         lines.append(last)
     audits = []
     for number, line in enumerate(lines, 1):

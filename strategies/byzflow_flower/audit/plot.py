@@ -1,4 +1,4 @@
-"""A run's audit as a picture, nodes by rounds: weights, distances and suspicion."""
+"""A run's audit as a picture, nodes by rounds: weights, distances and the verdict."""
 
 from __future__ import annotations
 
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 INK, SOFT, EMPTY, MALFORMED, SILENT = "#222222", "#666666", "#f4f4f4", "#b2182b", "#777777"
-FINDING_COLOURS = {SUSPECT: MALFORMED, "": "#bbbbbb"}
 MAX_NODES = 60  # the most suspect ones; more rows would be too small to read
 
 # In inches: margins and gaps; below, the height of a row and the width of a letter.
@@ -43,14 +42,14 @@ def save_audit_plot(rounds: Sequence[RoundAudit], nodes: Sequence[NodeAudit], pa
     def add_panel(x: float, panel_width: float) -> Axes:
         return figure.add_axes((x / width, BOTTOM / height, panel_width / width, panel_height / height))
 
-    weights, distances, bars = (
+    weights, distances, findings = (
         add_panel(left, panel),
         add_panel(left + panel + GAP, panel),
         add_panel(width - RIGHT - BAR, BAR),
     )
     _draw_heatmap(weights, rounds, shown, [compute_relative_weights(audit) for audit in rounds], "PuOr")
     _draw_heatmap(distances, rounds, shown, [compute_relative_distances(audit) for audit in rounds], "RdYlBu_r")
-    _draw_suspicion_bars(bars, shown)
+    _draw_findings(findings, shown)
     weights.set_yticks(
         range(len(shown)), [node.name or node.node for node in shown], fontsize=8, color=INK, parse_math=False
     )
@@ -109,9 +108,17 @@ def _draw_heatmap(
                 axes.text(
                     column, rows[node], mark, color=colour, fontsize=9, fontweight="bold", ha="center", va="center"
                 )
-        for node in audit.excluded:
-            if node in rows and node not in rejected and node not in replied:
-                axes.text(column, rows[node], "–", color=SILENT, fontsize=8, ha="center", va="center")
+        for node in (*audit.excluded, *audit.exclusions):
+            if node in rows and node not in rejected:
+                axes.text(
+                    column,
+                    rows[node],
+                    "–",
+                    color="white" if node in replied else SILENT,
+                    fontsize=8,
+                    ha="center",
+                    va="center",
+                )
     for edge in range(1, len(nodes)):
         axes.axhline(edge - 0.5, color="white", linewidth=0.8)
     if len(rounds) <= 60:
@@ -126,20 +133,10 @@ def _draw_heatmap(
     axes.spines[:].set_visible(False)
 
 
-def _draw_suspicion_bars(axes: Axes, nodes: Sequence[NodeAudit]) -> None:
-    scores = [node.suspicion or 0.0 for node in nodes]
-    colours = [FINDING_COLOURS.get(node.finding, "#ef8a62") for node in nodes]
-    axes.barh(range(len(nodes)), scores, color=colours, height=0.7)
-    for row, (node, score) in enumerate(zip(nodes, scores, strict=True)):
-        text = "-" if node.suspicion is None else f"{score:.2f}"
-        text = f"{text} {node.finding}".strip()
-        x, colour, side = (score - 0.04, "white", "right") if score > 0.55 else (score + 0.04, SOFT, "left")
-        axes.text(x, row, text, fontsize=7.5, color=colour, ha=side, va="center")
-    axes.set_xlim(0, 1)
+def _draw_findings(axes: Axes, nodes: Sequence[NodeAudit]) -> None:
+    for row, node in enumerate(nodes):
+        text = ", ".join(filter(None, [node.finding, "excluded" if node.excluded else ""]))
+        axes.text(0, row, text, fontsize=8, color=MALFORMED if node.finding == SUSPECT else SOFT, va="center")
     axes.set_ylim(len(nodes) - 0.5, -0.5)
-    axes.set_yticks([])
-    axes.set_xticks([0, 0.5, 1], ["0", "0.5", "1"], fontsize=8, color=INK)
-    axes.tick_params(length=2, colors=SOFT)
-    axes.set_title("suspicion, verdict", fontsize=10, color=INK, pad=6)
-    axes.spines[["top", "right", "left"]].set_visible(False)
-    axes.spines["bottom"].set_color("#888888")
+    axes.set_title("verdict", fontsize=10, color=INK, pad=6, loc="left")
+    axes.set_axis_off()

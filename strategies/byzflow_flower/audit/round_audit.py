@@ -66,7 +66,9 @@ class RoundAudit(deprecated.RoundAudit):
     rejected : a `Rejection` for each node whose reply did not count.
     votes : how many missing clients voted for no change, as too few replies were left for the aggregator.
     kept_model : why nothing was aggregated; it is empty if something was.
-    suspicion : the running score of every node so far, 0 to 1; see `Reputation`.
+    suspicion : the running score of every node so far, 0 to 1; see `Reputation`. The verdict does not use it.
+    exclusions : the reason for each node that the aggregator ignores at present. It is still asked, and can return.
+    trusted : the nodes of `trusted_nodes`; None if the aggregator cannot trust any.
     excluded : the nodes that are asked no more.
     suspects : the evidence against each suspect node. It is None until updates were compared in three rounds.
     unusual : a fact with its likely cause for each node that stands out, but is not suspect.
@@ -113,6 +115,8 @@ class RoundAudit(deprecated.RoundAudit):
     unmatched_exclusions: tuple[int, ...] = ()
     joined: tuple[int, ...] = ()
     client_ids: Mapping[int, str] = field(default_factory=dict)
+    exclusions: Mapping[int, str] = field(default_factory=dict)
+    trusted: tuple[int, ...] | None = None
 
     __setstate__ = make_setstate()
 
@@ -133,7 +137,7 @@ class RoundAudit(deprecated.RoundAudit):
             **{f"distance/{node}": distance for node, distance in self.distances.items()},
             **{f"suspicion/{node}": score for node, score in self.suspicion.items()},
             **{f"rejected/{entry.node_id}": 1 for entry in self.rejected},
-            **{f"excluded/{node}": 1 for node in self.excluded},
+            **{f"excluded/{node}": 1 for node in (*self.excluded, *self.exclusions)},
         }
 
     def lines(self) -> list[str]:
@@ -167,7 +171,9 @@ class RoundAudit(deprecated.RoundAudit):
             "client_ids": {str(node): cid for node, cid in self.client_ids.items()},
             "time": self.time,
             "model_metrics": dict(self.model_metrics),
+            "exclusions": {str(node): reason for node, reason in self.exclusions.items()},
         }
+        trust = {} if self.trusted is None else {"trusted": [str(node) for node in self.trusted]}
         return {
             "step": self.step,
             "round": self.server_round,
@@ -184,6 +190,7 @@ class RoundAudit(deprecated.RoundAudit):
             "departed": [str(node) for node in self.departed],
             "unusual": {str(node): fact for node, fact in self.unusual.items()},
             **{key: value for key, value in optional.items() if value},
+            **trust,
         }
 
     @classmethod
@@ -227,6 +234,8 @@ class RoundAudit(deprecated.RoundAudit):
             losses=read_column("loss"),
             examples=read_column("examples"),
             model_metrics={str(name): float(value) for name, value in data.get("model_metrics", {}).items()},
+            exclusions={int(node): str(reason) for node, reason in data.get("exclusions", {}).items()},
+            trusted=tuple(int(node) for node in data["trusted"]) if "trusted" in data else None,
         )
 
 
@@ -242,6 +251,7 @@ def _format_round(audit: RoundAudit, weight_lines: list[str]) -> list[str]:
     lines = [f"round {audit.server_round}: {outcome}", *weight_lines]
     lines += [f"node {entry.node_id} rejected: {entry.reason}" for entry in audit.rejected]
     lines += [f"node {node} is excluded" for node in audit.excluded]
+    lines += [f"node {node} is excluded: {reason}" for node, reason in audit.exclusions.items()]
     lines += [f"node {node} is in exclude_nodes" for node in audit.set_aside if node not in audit.unmatched_exclusions]
     return [insert_names(line, audit.names) for line in lines]
 
@@ -282,6 +292,7 @@ def convert_audit(audit: RoundAudit) -> Round:
         time=audit.time,
         losses=rename(audit.losses),
         examples=rename(audit.examples),
+        trusted=None if audit.trusted is None else [get_name(node) for node in audit.trusted],
     )
 
 

@@ -13,6 +13,8 @@ from byzflow.verdicts.rounds import name_node
 from byzflow.verdicts.verdict import SUSPECT, UNUSUAL, judge_rounds
 from byzflow_flower.audit.round_audit import OLD_EVIDENCE, RoundAudit, convert_audit
 
+MALFORMED = "it sent malformed replies"
+
 
 @dataclass(frozen=True)
 class NodeAudit:
@@ -36,6 +38,8 @@ class NodeAudit:
     finding: str = ""
     """The kind of its first finding in the verdict, such as "suspect"."""
     name: str = ""
+    exclusion: str = ""
+    """Why it is ignored after the last round, if `excluded`."""
 
 
 def summarize_nodes(rounds: Sequence[RoundAudit]) -> list[NodeAudit]:
@@ -57,7 +61,9 @@ def summarize_nodes(rounds: Sequence[RoundAudit]) -> list[NodeAudit]:
     names = {node: name for audit in rounds for node, name in audit.names.items()}
     verdict = judge_rounds([convert_audit(audit) for audit in rounds])
     kinds = {finding.participant: finding.kind for finding in reversed(verdict.findings)}
-    nodes = counted.keys() | rejections.keys() | last.suspicion.keys() | set(last.excluded)
+    exclusions = {node: "it is in exclude_nodes" for node in last.set_aside if node not in last.unmatched_exclusions}
+    exclusions |= {**last.exclusions, **dict.fromkeys(last.excluded, MALFORMED)}
+    nodes = counted.keys() | rejections.keys() | last.suspicion.keys() | exclusions.keys()
     summaries = [
         NodeAudit(
             node=str(node),
@@ -67,10 +73,11 @@ def summarize_nodes(rounds: Sequence[RoundAudit]) -> list[NodeAudit]:
             distance=fmean(ratios[node]) if node in ratios else None,
             malformed=sum(malformed for malformed, _ in rejections.get(node, [])),
             missing=sum(not malformed for malformed, _ in rejections.get(node, [])),
-            excluded=node in last.excluded,
+            excluded=node in exclusions,
             reason=rejections[node][-1][1] if node in rejections else "",
             finding=kinds.get(name_node(node, names.get(node)), ""),
             name=names.get(node, ""),
+            exclusion=exclusions.get(node, ""),
         )
         for node in sorted(nodes)
     ]
@@ -113,22 +120,24 @@ def print_audit(rounds: Sequence[RoundAudit], nodes: Sequence[NodeAudit], runs: 
     title = f"{len(rounds)} rounds, {len(nodes)} nodes, {rounds[-1].operator}"
     table = Table(title=title, title_justify="left", box=None, header_style="bold", padding=(0, 1, 0, 0))
     table.add_column("node", style="cyan", no_wrap=True)
-    for heading in ("suspicion", "share", "distance", "counted", "malformed", "missing"):
+    for heading in ("share", "distance", "counted", "malformed", "missing"):
         table.add_column(heading, justify="right", no_wrap=True)
     table.add_column("verdict", no_wrap=True)
     for node in nodes:
         counts = (str(count or "-") for count in (node.counted, node.malformed, node.missing))
         numbers = (_format_number(node.share), _format_number(node.distance), *counts)
         finding = Text(node.finding, style="red" if node.finding == SUSPECT else "yellow")
-        table.add_row(Text(node.name or node.node), _format_number(node.suspicion), *numbers, finding)
+        table.add_row(Text(node.name or node.node), *numbers, finding)
     console.print(table)
     console.print("\nshare: weight x replies, 1 is equal; distance: to the result, by the median\n", highlight=False)
     for node in nodes:
-        if node.reason or node.excluded:
-            line = (
-                f"{name_node(node.node, node.name)}: {'excluded; ' * node.excluded}last rejected: {node.reason or '-'}"
-            )
-            console.print(Text(line), soft_wrap=True)
+        facts = []
+        if node.excluded:  # the last rejection explains an exclusion for malformed replies
+            facts.append("excluded" if node.exclusion == MALFORMED else f"excluded, because {node.exclusion}")
+        if node.reason:
+            facts.append(f"last rejected: {node.reason}")
+        if facts:
+            console.print(Text(f"{name_node(node.node, node.name)}: {'; '.join(facts)}"), soft_wrap=True)
     for audit in rounds:
         if audit.kept_model:
             console.print(Text(f"round {audit.server_round}: the model was kept, {audit.kept_model}"))

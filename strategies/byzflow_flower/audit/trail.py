@@ -11,14 +11,12 @@ from logging import DEBUG, INFO, WARNING, getLogger
 from pathlib import Path
 from typing import Any
 
-from byzflow.aggregation.suspects import list_suspects, list_unusual
 from byzflow.errors import ByzflowError
 from byzflow.verdicts.rounds import name_node
 from byzflow.verdicts.suspect_history import SuspectHistory
 from byzflow.verdicts.verdict import Verdict, judge_rounds, split_weak_findings
 from byzflow_flower.audit import file as audit_file
 from byzflow_flower.audit.change_log import ChangeLog
-from byzflow_flower.audit.names import insert_names
 from byzflow_flower.audit.reputation import Reputation
 from byzflow_flower.audit.round_audit import RoundAudit, convert_audit
 
@@ -37,10 +35,8 @@ class AuditTrail:
     `tensorboard`. None turns each off. Raises ByzflowError if the file is not writable or TensorBoard is missing.
     """
 
-    evidence: Mapping[int, Any] = {}
-    """The state of `judge_updates`."""
     members: Collection[int] | None = None
-    """The connected nodes. Another one is no longer suspect."""
+    """The connected nodes."""
     set_aside: tuple[int, ...] = ()
     abandoned: tuple[int, ...] = ()
     kept_folder = ""
@@ -113,13 +109,11 @@ class AuditTrail:
         for line in weak:
             log(DEBUG, "%s", line)
 
-    def record_training(self, audit: RoundAudit, f: int, warning: str, asked: Collection[int] = ()) -> None:
+    def record_training(self, audit: RoundAudit, f: int, asked: Collection[int] = ()) -> None:
         """Record a round of training with at most f malicious nodes, add suspicions and exclusions, and log it."""
         self.reputation = self.reputation.add_round(audit.weights, audit.distances, audit.rejected, f)
         certain = dict.fromkeys(self.excluded, 1.0)
         audit = replace(audit, suspicion={**self.reputation.suspicion, **certain}, excluded=self.excluded)
-        audit = replace(audit, suspects=list_suspects(self.evidence, self.members))
-        audit = replace(audit, unusual=list_unusual(self.evidence, self.members))
         audit = replace(audit, set_aside=self.set_aside, abandoned=self.abandoned, kept_folder=self.kept_folder)
         audit = self._add_names_and_time(replace(audit, model_metrics=self._server_metrics))
         self.abandoned = ()
@@ -131,8 +125,6 @@ class AuditTrail:
         self._changes.log_replies(audit, asked, self.names)
         self._changes.log_training(before, audit, f, self.names)
         self._write_outputs(audit)
-        if warning:
-            log(WARNING, "aggregate_train: %s", insert_names(warning, self.names))
 
     def record_evaluation(self, audit: RoundAudit, asked: Collection[int] = ()) -> None:
         audit = self._add_names_and_time(audit)
@@ -157,7 +149,7 @@ class AuditTrail:
     def _add_names_and_time(self, audit: RoundAudit) -> RoundAudit:
         nodes = [*audit.weights, *audit.distances, *(rejection.node_id for rejection in audit.rejected)]
         nodes += [*(audit.suspects or ()), *audit.unusual, *audit.excluded, *audit.set_aside, *audit.departed]
-        nodes += audit.joined
+        nodes += [*audit.joined, *audit.exclusions, *(audit.trusted or ())]
         names = {node: self.names[node] for node in nodes if node in self.names}
         cids = {node: self.client_ids[node] for node in nodes if not self.client_ids.get(node, "0").isdecimal()}
         return replace(audit, names=names, client_ids=cids, time=datetime.now(UTC).isoformat(timespec="seconds"))

@@ -26,9 +26,8 @@ from byzflow.errors import ByzflowError
 def command(file: Path, number: int | None, plot: Path | None, as_json: bool) -> None:
     """Show the suspect participants in FILE, a Flower audit_file or Lightning's faults.jsonl.
 
-    For a Flower run, it shows the weight of each node and its finding in the verdict. The suspects come first. The
-    column suspicion, from 0 to 1, rises only with malformed replies and down-weighted outliers. Missing replies never
-    raise it, and a low value does not prove honesty. Under the plain mean, only malformed replies raise it.
+    For a Flower run, it shows the weight of each node and its finding in the verdict. The suspects come first. Below
+    the table, it lists the nodes that are excluded after the last round, with the reason.
 
     The column share is a node's average weight: 1 is an equal share. The column distance is its average distance from
     the result: 1 is the median. The last numbers count its replies that were aggregated, malformed or missing.

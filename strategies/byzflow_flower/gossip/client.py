@@ -14,7 +14,6 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 import byzflow
-from byzflow.aggregation import exclusion
 from byzflow.aggregation.model_arrays import BATCH_NORM
 from byzflow.aggregation.participation import (
     DEFAULT_IN_GOSSIP,
@@ -22,11 +21,13 @@ from byzflow.aggregation.participation import (
     describe_default_aggregator,
     resolve_aggregator,
 )
-from byzflow.aggregation.state import ByNode, State, index_state_by_node, state_to_extras
+from byzflow.aggregation.round_runner import RoundRunner
+from byzflow.aggregation.state import ByNode, State, decode_state, encode_state
 from byzflow.common.deprecation import accept_old_arguments
-from byzflow.engine.screening import EVIDENCE, keeps_evidence
+from byzflow.engine.declared_state import get_declared_state
 from byzflow.errors import NotEnoughSenders, RowsError, SpecError
-from byzflow.operators import ROUND_START, takes_round_start
+from byzflow.ledger import array_from_bytes, array_to_bytes
+from byzflow.operators import ROUND_START, takes_bridges, takes_round_start
 from byzflow_flower.arrays.buffers import compute_median_buffers
 from byzflow_flower.arrays.npy import BadArray
 from byzflow_flower.arrays.sent_model import Arrays, SentModel, describe_non_finite
@@ -40,7 +41,8 @@ NEIGHBOURS = "neighbours"  # the number of neighbours, with or without a model
 REPORT = "gossip"  # the record with dropped neighbours and reasons
 DROPPED, KEPT_MODEL = "dropped", "kept-model"
 BRIDGES = "bridges"  # the ids of neighbours in another cluster, as texts
-STORED_EVIDENCE = "byzflow.gossip-evidence"  # in the state of a node
+STORED_STATE = "byzflow.gossip-evidence"  # the record in the state of a node
+TREE = "tree"  # in that record; version 0.5 stored the evidence by node instead
 NEEDS_START = "needs-round-start"
 
 
@@ -88,7 +90,8 @@ def mix(
 
     A neighbour's model is dropped and reported if it is unreadable, holds NaN or Inf, or has other keys, shapes or
     kinds of number. If too few models are left for the aggregator, copies of the own one replace the missing ones. If
-    nothing can be mixed, the own model stays, and the reply says why. Only "auto" keeps a state, in `context`.
+    nothing can be mixed, the own model stays, and the reply says why. The declared state of an aggregator such as
+    "auto" is kept in `context`.
 
     Raises SpecError for settings that are not valid, and NotEnoughSenders if the node has too few neighbours. Raises
     RowsError if the own model holds NaN or Inf. The server logs these as error replies.
@@ -130,20 +133,22 @@ def mix(
     own_model = PeerModel(arrays, {name: np.zeros_like(arrays[name]) for name in own.weights})
     models = [own_model, *peers.values()]
     kept_model = ""
-    senders = [None, *peers]
-    before = _load_evidence(context) if keeps_evidence(operator) else {}
-    extras = state_to_extras(before, senders)
+    senders = [OWN, *peers]
+    declared = {name for stage in operator.parts for name in get_declared_state(type(stage))}
+    runner = _QuietRunner(operator)
+    runner.state = {name: value for name, value in _load_state(context).items() if name in declared}
+    extras = runner.collect_extras(senders)
     bridges = message.content.config_records[CONFIG].get(BRIDGES)
-    if keeps_evidence(operator) and isinstance(bridges, list):
+    if takes_bridges(operator) and isinstance(bridges, list):
         extras[BRIDGES] = [str(node) in bridges for node in senders]
     try:
         missing = 1 + neighbours - len(models)
         update, state = _aggregate_models(operator, f, own, models, missing, message, extras)
-        if context is not None and keeps_evidence(operator) and EVIDENCE in state:
-            after = index_state_by_node(state, senders, before)
-            _store_evidence(context, after)
-            for node, evidence in exclusion.list_excluded(after, peers).items():
-                dropped.append(Rejection(node, f"excluded, because {evidence}"))
+        if context is not None and declared:
+            runner.store_state({name: state[name] for name in declared & state.keys()}, senders)
+            _store_state(context, runner.state)
+            for node, exclusion in runner.list_exclusions(peers).items():
+                dropped.append(Rejection(node, f"excluded, because {exclusion.reason}"))
     except (NotEnoughSenders, RowsError) as error:
         models, update, kept_model = [own_model], own_model.update, str(error)
     report = ConfigRecord({DROPPED: [f"{entry.node_id} {entry.reason}" for entry in dropped], KEPT_MODEL: kept_model})
@@ -165,7 +170,8 @@ def _aggregate_models(
     """Return the mixed weights minus the own ones, and the next state. The own model is the first."""
     aggregate = partial(aggregate_round, operator, missing=missing, f=f, neutral="own", audit=False)
     if not takes_round_start(operator):
-        return aggregate([model.update for model in models]).value, {}
+        result = aggregate([model.update for model in models], extras=extras)
+        return result.value, result.state
     records = message.content.array_records
     extras = dict(extras)
     if START in records:
@@ -175,16 +181,27 @@ def _aggregate_models(
     return own.compute_update(result.value), result.state
 
 
-def _load_evidence(context: Context | None) -> State:
-    if context is None or STORED_EVIDENCE not in context.state:
+class _QuietRunner(RoundRunner):
+    def _log(self, level: int, line: str) -> None:
+        """The reply reports the exclusions, and the server logs them."""
+
+
+def _load_state(context: Context | None) -> State:
+    if context is None or STORED_STATE not in context.state:
         return {}
-    record = context.state.config_records[STORED_EVIDENCE]
-    return {EVIDENCE: ByNode({int(node): torch.tensor(entry, device="cpu") for node, entry in record.items()})}
+    record: dict[str, Any] = dict(context.state.config_records[STORED_STATE])
+    if TREE not in record:
+        entries = ByNode({int(node): torch.tensor(entry, device="cpu") for node, entry in record.items()})
+        return {"sender_evidence": entries}
+    tree = record.pop(TREE)
+    state: State = decode_state(tree, {name: array_from_bytes(data) for name, data in record.items()})
+    return state
 
 
-def _store_evidence(context: Context, state: State) -> None:
-    entries = exclusion.limit_neighbours(state[EVIDENCE])
-    context.state[STORED_EVIDENCE] = ConfigRecord({str(node): entry.tolist() for node, entry in entries.items()})
+def _store_state(context: Context, state: State) -> None:
+    tree, tensors = encode_state(state)
+    arrays = {name: array_to_bytes(tensor) for name, tensor in tensors.items()}
+    context.state[STORED_STATE] = ConfigRecord({TREE: tree, **arrays})
 
 
 def _select_weights(own: SentModel, arrays: Arrays) -> Arrays:

@@ -84,11 +84,11 @@ def check_metric_options(function_metrics: Any, strategy_metrics: Any, is_plain_
         raise SpecError(f"{problem}: use 'own' or 'median'")
 
 
-def parse_node_ids(nodes: object) -> tuple[int, ...]:
-    """Return the ids of `exclude_nodes` in order. Raises ArgumentError for anything but integers."""
+def parse_node_ids(name: str, nodes: object) -> tuple[int, ...]:
+    """Return the ids of the option `name` in order. Raises ArgumentError for anything but integers."""
     ids: list[Any] = list(nodes) if isinstance(nodes, Iterable) and not isinstance(nodes, str | bytes) else [None]
     if not all(isinstance(node, Integral) and not isinstance(node, bool) for node in ids):
-        raise ArgumentError(f"exclude_nodes must be a list of node ids, such as [4711], got {nodes!r:.80}")
+        raise ArgumentError(f"{name} must be a list of node ids, such as [4711], got {nodes!r:.80}")
     return tuple(sorted(set(map(int, ids))))
 
 

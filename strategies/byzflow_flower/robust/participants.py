@@ -67,6 +67,14 @@ class Participants:
         self.max_connected = max(self.max_connected, len(nodes), len(self.requests))
         self.max_sampled = max(self.max_sampled, len(self.requests))
 
+    def warn_of_absent_trusted(self, trusted: Collection[int]) -> None:
+        if absent := [str(node) for node in trusted if node not in self.connected]:
+            logger.warning(
+                "configure_train: node %s of trusted_nodes is not connected. A SuperNode without a registered key gets "
+                "a new id at each start, and is then not trusted",
+                ", ".join(absent),
+            )
+
     def complete_audit(self, audit: RoundAudit, excluded: Collection[int]) -> RoundAudit:
         """Return the audit with the changes of the connections. `excluded` is the option `exclude_nodes`."""
         unmatched = tuple(node for node in excluded if node not in self.connected)

@@ -17,7 +17,6 @@ from numpy.typing import NDArray
 
 import byzflow
 from byzflow.aggregation.participation import find_common_rejection
-from byzflow.engine.screening import ScreenedMixing
 from byzflow_flower.arrays.npy import BadArray
 from byzflow_flower.arrays.sent_model import SentModel, describe_non_finite
 from byzflow_flower.audit.round_audit import NO_REPLY as NO_REPLY
@@ -28,7 +27,6 @@ from byzflow_flower.robust.participants import Participants
 if TYPE_CHECKING:
     from byzflow_flower.robust.server_model import ServerModel
 
-REMEMBERING_NO_ARRAYS = (byzflow.Operator.remember, ScreenedMixing.remember)
 logger = getLogger("flwr")  # Flower's own
 Record = TypeVar("Record", ArrayRecord, MetricRecord)
 REPORTED = "reported"  # the record with the metrics of a client of the older API
@@ -85,7 +83,7 @@ class ReplyValidator:
             replies, others = _select_complete_replies(replies, required)
             return replies, rejected + others
         majority, others = _select_majority_part(replies)
-        is_stateful = any(type(stage).remember not in REMEMBERING_NO_ARRAYS for stage in operator.parts)
+        is_stateful = any(type(stage).remember is not byzflow.Operator.remember for stage in operator.parts)
         # A remembered vector has one set of arrays. Directions of small parts say little, so f clients make none.
         if is_stateful or (operator.vector_names and len(others) <= f):
             return majority, rejected + others

@@ -10,6 +10,7 @@ import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
+from functools import partial
 from logging import getLogger
 from pathlib import Path
 from typing import Any
@@ -41,12 +42,12 @@ def _parse_sizes(text: str) -> dict[int, float]:
     return sizes
 
 
-def _parse_node_ids(text: str) -> list[int]:
+def _parse_node_ids(key: str, text: str) -> list[int]:
     """Return the ids of a text such as "4711, 815". Raises SpecError."""
     try:
         return [int(node) for node in text.split(",")]
     except ValueError:
-        raise SpecError(f'run-config: robust-exclude-nodes must be "NODE_ID, NODE_ID", got {text!r:.80}') from None
+        raise SpecError(f'run-config: {key} must be "NODE_ID, NODE_ID", got {text!r:.80}') from None
 
 
 def _parse_names(text: str) -> dict[int, str]:
@@ -104,7 +105,18 @@ OPTIONS = (
     Option("server_update"),
     Option("sizes", (str,), 'verified numbers of examples, as `"4711:20000, 815:600"`', parse=_parse_sizes),
     Option("examples_cap", (int, float), "weights clients by their reported sizes, up to this", has_bare_key=True),
-    Option("exclude_nodes", (str, int), 'node ids that get no messages, as `"4711, 815"`', parse=_parse_node_ids),
+    Option(
+        "exclude_nodes",
+        (str, int),
+        'node ids that get no messages, as `"4711, 815"`',
+        parse=partial(_parse_node_ids, "robust-exclude-nodes"),
+    ),
+    Option(
+        "trusted_nodes",
+        (str, int),
+        "node ids that are never clipped or excluded, in the same form",
+        parse=partial(_parse_node_ids, "robust-trusted-nodes"),
+    ),
     Option("exclude_after", (int,), "malformed replies after which a client is excluded", has_bare_key=True),
     Option("trained"),
     Option("tied"),

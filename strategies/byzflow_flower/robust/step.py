@@ -23,24 +23,20 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 import byzflow
-from byzflow.aggregation import exclusion, suspects
 from byzflow.aggregation import state as memory
-from byzflow.aggregation.clipping_warnings import ClippingWarnings
-from byzflow.aggregation.concentration import ConcentrationMonitor
-from byzflow.aggregation.participation import (
-    DisagreementMonitor,
-    aggregate_round,
-    find_common_rejection,
-)
+from byzflow.aggregation import suspects
+from byzflow.aggregation.monitor import Observation
+from byzflow.aggregation.participation import aggregate_round, find_common_rejection
+from byzflow.aggregation.round_runner import RoundRunner
 from byzflow.aggregation.server_loss import SERVER_LOSS
+from byzflow.engine.declared_state import get_sender_state
 from byzflow.engine.extras import expand_state, select_extras_with_votes
-from byzflow.engine.result import Aggregation
+from byzflow.engine.result import Aggregation, renumber_frozen
 from byzflow.engine.row_audit import measure_distances
-from byzflow.engine.screening import EVIDENCE, keeps_evidence
+from byzflow.engine.screening import ScreenedMixing
 from byzflow.errors import FederationError, NotEnoughSenders, RowsError
 from byzflow.layout import Span
 from byzflow.rows import Rows, Shifted
-from byzflow_flower.arrays.arithmetic import compute_norm
 from byzflow_flower.arrays.npy import BadArray
 from byzflow_flower.arrays.sent_model import INITIAL_MODEL_ADVICE, OTHER_MODEL, Arrays, SentModel, describe_non_finite
 from byzflow_flower.audit.names import insert_names
@@ -61,7 +57,6 @@ UNKNOWN_STEP = (
     "differences='*'; for gradients, remove server_loss"
 )
 MIN_CHANGED_SHARE = 0.05  # of a sample; with less, too few coordinates are left to compare
-MAX_LOGGED_RETURNS = 2  # of excluded nodes; then exclusions are common in this run
 SAMPLED_SPANS = 64  # the distances in a large model are estimated from so many spans
 SPAN_WIDTH = 1 << 11  # coordinates
 
@@ -78,21 +73,18 @@ class AggregatorSettings(Protocol):
 
 @dataclass(frozen=True)
 class RoundResult:
-    """The accepted replies, their robust update, the aggregator's next state, the audit, and a warning or ""."""
+    """The accepted replies, their robust update, the aggregator's next state, and the audit."""
 
     replies: list[Reply]
     update: dict[str, NDArray[Any]]
     state: Mapping[str, Any]
     audit: RoundAudit
-    warning: str = ""
-    evidence: Mapping[int, Any] | None = None
-    """The next state of `judge_updates`, if the updates were compared."""
     has_changes: bool = True
     """False if all clients returned the model that they received. The update may still hold rounding errors."""
 
 
 @dataclass
-class RoundAggregator:
+class RoundAggregator(RoundRunner):
     """Turns the valid replies of a round into one robust update.
 
     `check_missing_votes` raises RowsError if missing clients cannot vote for no change beside these replies.
@@ -106,92 +98,75 @@ class RoundAggregator:
     check_missing_votes: Callable[[Sequence[Reply]], None]
     server_loss: ServerLoss | None = None
     reader: ReplyReader = field(default_factory=lambda: ReplyReader(None))
-    _clipping = ClippingWarnings()
-    _quiet_nodes = frozenset[int]()
+    _log_levels = INFO, DEBUG
 
     def __post_init__(self) -> None:
-        self._disagreement = DisagreementMonitor()
-        self._concentration = ConcentrationMonitor()
+        super().__init__(byzflow.parse("mean"))  # each round brings its own aggregator
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        later = {"reader": ReplyReader(None), "_concentration": ConcentrationMonitor()}  # earlier releases had neither
-        vars(self).update(later | state)
+        self.reader = ReplyReader(None)  # earlier releases had no reader, and no state here
+        self.__post_init__()
+        vars(self).update(state)
 
     def aggregate_replies(
-        self,
-        number: int,
-        replies: list[Reply],
-        rejected: list[Rejection],
-        settings: AggregatorSettings,
-        is_first: bool,
-        evidence: Mapping[int, Any],
+        self, number: int, replies: list[Reply], rejected: list[Rejection], settings: AggregatorSettings, is_first: bool
     ) -> RoundResult:
         """Return the result of round `number`. Raises FederationError if all clients fail in the first round.
 
         If no update can be computed, the result has no replies and an empty update, and keeps the aggregator's state.
-        `evidence` is the state of `judge_updates` before this round.
         """
-        operator = str(settings.operator)
+        self.operator = settings.operator
+        self.f = settings.f
+        self.state = {**settings.state, suspects.STATE_KEY: self.evidence}
+        self.round_index = number - 1
         nodes = [reply.node_id for reply in replies]
         try:
             step = self._run_aggregator(replies, nodes, settings)
         except (NotEnoughSenders, RowsError) as error:
             faults = self._reject_non_finite(replies)
             if is_first:
-                self._raise_if_all_failed(len(replies) - len(faults), rejected + faults, settings.f)
+                self._raise_if_all_failed(len(replies) - len(faults), rejected + faults, self.f)
             reason = str(error) if self.noise is None else ""  # a model without noise would reveal that all failed
-            return RoundResult([], {}, settings.state, RoundAudit(number, operator, {}, (*rejected, *faults), reason))
-        state = memory.index_state_by_node(step.state, nodes, settings.state, self.participants.connected)
-        screening = state if keeps_evidence(settings.operator) and EVIDENCE in state else None
-        if screening is not None:
-            self._log_exclusions(number, settings.state, state, nodes)
-        if state:  # it may hold the result, whose arrays become the next model
-            step = replace(step, value={name: values.copy() for name, values in step.value.items()})
+            return RoundResult([], {}, settings.state, self._make_audit(number, rejected + faults, kept_model=reason))
         faults = [Rejection(nodes[index], self._describe_fault(replies[index].arrays)) for index in step.rejected]
         if is_first:
-            self._raise_if_all_failed(len(replies) - len(faults), rejected + faults, settings.f)
+            self._raise_if_all_failed(len(replies) - len(faults), rejected + faults, self.f)
+        accepted = [reply for index, reply in enumerate(replies) if index not in step.rejected]
+        updates = self._observe(accepted) if self.needs_audit else None
+        self.finish_round(step, nodes, updates)
+        update = dict(step.value)
+        if any(type(stage).remember is not byzflow.Operator.remember for stage in self.operator.parts):
+            update = {name: values.copy() for name, values in update.items()}  # the state may hold these arrays
         weights = _sum_by_node(nodes, step.weights, step.rejected)
         distances = _sum_by_node(nodes, step.distances, step.rejected)
-        audit = RoundAudit(number, operator, weights, (*rejected, *faults), distances=distances, votes=step.votes)
-        accepted = [reply for index, reply in enumerate(replies) if index not in step.rejected]
-        if not self.needs_audit:
-            return RoundResult(accepted, dict(step.value), state, audit)
-        compared, compared_arrays = self._select_compared_part(accepted)
+        audit = self._make_audit(number, rejected + faults, weights, distances=distances, votes=step.votes)
+        if updates is None:
+            return RoundResult(accepted, update, self.operator_state, audit)
+        audit = _add_claims(replace(audit, sizes=self._find_sizes(accepted, settings.examples_cap)), accepted)
+        has_changes = bool(updates.sample.any()) or any(distances.values())
+        return RoundResult(accepted, update, self.operator_state, audit, has_changes)
+
+    def _make_audit(
+        self, number: int, rejected: Sequence[Rejection], weights: Mapping[int, float] | None = None, **more: Any
+    ) -> RoundAudit:
+        findings = self.judge_nodes()
+        more |= {"exclusions": findings.excluded, "suspects": findings.suspects, "unusual": findings.unusual}
+        return RoundAudit(
+            number, str(self.operator), weights or {}, tuple(rejected), trusted=self.list_trusted(), **more
+        )
+
+    def _observe(self, replies: Sequence[Reply]) -> Observation:
+        compared, names = self._select_compared_part(replies)
         senders = [reply.node_id for reply in compared]
         models = [reply.arrays for reply in compared]
-        origin = self.model.origin
-        sample, checksums = _sample_changed_arrays(origin, models, compared_arrays)
-        view_rows = partial(origin.view_updates, models, compared_arrays)
-        if text := self._concentration.check_round(settings.operator, settings.f, senders, view_rows):
-            logger.warning("aggregate_train: %s", insert_names(text, self.participants.names))
-        sizes = self.participants.list_declared_sizes(senders)
-        if not sizes:
-            sizes = [reply.examples for reply in compared]
+        sample, checksums = _sample_changed_arrays(self.model.origin, models, names)
+        sizes = self.participants.list_declared_sizes(senders) or [reply.examples for reply in compared]
         losses = [_read_loss(reply) for reply in compared]
-        members = self.participants.connected
-        sizes = sizes[: len(senders)]
-        evidence = suspects.judge_updates(sample, senders, evidence, members, sizes, losses, screening, checksums)
-        if screening is not None:
-            self._clipping, lines = self._clipping.add_round(settings.operator, state, senders, sample)
-            for line in lines:
-                logger.warning("aggregate_train: %s", line)
-        warning = self._disagreement.warning(step, settings.f, compute_norm(step.value), sample)
-        audit = replace(audit, sizes=self._find_sizes(accepted, settings.examples_cap))
-        audit = _add_claims(audit, accepted)
-        has_changes = bool(sample.any()) or any(distances.values())
-        return RoundResult(accepted, dict(step.value), state, audit, warning, evidence, has_changes)
+        view_rows = partial(self.model.origin.view_updates, models, names)
+        return Observation(senders, sample, view_rows, sizes[: len(senders)], losses, checksums)
 
-    def _log_exclusions(self, number: int, before: memory.State, after: memory.State, nodes: list[int]) -> None:
-        """Log each exclusion and return. Once they prove brief, they are weak evidence; a suspect gets a warning."""
-        earlier = exclusion.list_excluded(before, nodes).keys()
-        current = exclusion.list_excluded(after, nodes).keys()
-        for node in sorted(earlier ^ current):
-            if node in current and len(self._quiet_nodes) >= MAX_LOGGED_RETURNS:
-                self._quiet_nodes |= {node}
-            level = DEBUG if node in self._quiet_nodes else INFO
-            (line,) = exclusion.describe_changes(before, after, [node])
-            logger.log(level, "aggregate_train: round %d: %s", number, insert_names(line, self.participants.names))
-        self._quiet_nodes = self._quiet_nodes.union(earlier - current)
+    def _log(self, level: int, line: str) -> None:
+        logger.log(level, "aggregate_train: %s", insert_names(line, self.participants.names))
 
     def _describe_fault(self, arrays: Arrays) -> str:
         """Return where the update of these arrays has NaN or Inf, or "" if it is finite."""
@@ -225,7 +200,7 @@ class RoundAggregator:
         The model and the reader keep which of both it was. Raises RowsError or NotEnoughSenders without an update.
         """
         sent = self.model.sent
-        extras = memory.state_to_extras(settings.state, nodes)
+        extras = self.collect_extras(nodes)
         array_f = choose_array_f(settings.operator, settings.f, len(replies))
         reading = self.reader.read_replies(sent, replies, array_f)
         self._mark_differences(reading, replies, settings)
@@ -235,7 +210,7 @@ class RoundAggregator:
         if self.server_update is not None:
             extras[SERVER] = _compute_server_update(self.server_update, self.model.record, sent)
         if self.server_loss is not None and replies:
-            if reading == "differences" and keeps_evidence(settings.operator):
+            if reading == "differences" and isinstance(settings.operator.parts[-1], ScreenedMixing):
                 raise FederationError(UNKNOWN_STEP)
             keeps_buffers = settings.buffers == "server"
             extras[SERVER_LOSS] = make_update_loss(self.server_loss, self.model, replies, array_f, keeps_buffers)
@@ -331,9 +306,9 @@ class RoundAggregator:
         if failures:
             faulty = {index for index, reply in enumerate(replies) if origin.describe_non_finite_update(reply.arrays)}
         joined = _join_parts(results, len(replies), faulty)
-        if not keeps_evidence(operator):
+        if not get_sender_state(operator):
             return joined
-        most = max(results, key=len)  # the part with the most senders gives the evidence
+        most = max(results, key=len)  # the part with the most senders gives the state
         return replace(joined, state=expand_state(operator, results[most].state, most, len(replies), extras))
 
     def _raise_if_all_failed(self, num_accepted: int, rejected: Sequence[Rejection], f: int) -> None:
@@ -509,4 +484,5 @@ def _join_parts(results: Mapping[tuple[int, ...], Aggregation], n: int, faulty: 
         distances=distances,
         rejected=tuple(sorted(rejected)),
         votes=max(part.votes for part in results.values()),
+        frozen=tuple(array for rows, part in results.items() for array in renumber_frozen(part.frozen, rows)),
     )

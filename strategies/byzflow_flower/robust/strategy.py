@@ -17,13 +17,13 @@ import byzflow
 from byzflow.aggregation import state as memory
 from byzflow.aggregation.kept_checkpoints import make_notes
 from byzflow.aggregation.participation import describe_default_aggregator
+from byzflow.aggregation.round_runner import check_trusted
 from byzflow.aggregation.server_loss import check_server_loss
 from byzflow.aggregation.suspects import STATE_KEY as EVIDENCE_KEY
 from byzflow.common.deprecation import accept_old_arguments, warn_of_attribute
-from byzflow.engine.screening import SCREENING_STATE
 from byzflow.errors import ArgumentError, ByzflowError, FederationError, SpecError
 from byzflow.registry.auto import STORED_KEY as AUTO_KEY
-from byzflow.registry.auto import describe_choice
+from byzflow.registry.auto import describe_choice, list_server_state
 from byzflow.verdicts.rounds import name_node
 from byzflow.verdicts.verdict import Verdict
 from byzflow_flower import deprecated
@@ -143,7 +143,7 @@ class Robust(ForwardedAttributes, Strategy):
     Most apps need only the first three arguments. The others follow in groups:
 
     * Aggregation: `fraction`, `per_layer`, `server_loss`, `server_update`.
-    * Client weights and exclusion: `sizes`, `examples_cap`, `exclude_nodes`, `exclude_after`.
+    * Client weights and exclusion: `sizes`, `examples_cap`, `exclude_nodes`, `trusted_nodes`, `exclude_after`.
     * Model arrays: `trained`, `tied`, `differences`, `buffers`, `buffer_names`.
     * Metrics: `function_metrics`, `strategy_metrics`.
     * Monitoring: `audit`, `audit_file`, `tensorboard_dir`, `node_names`.
@@ -178,6 +178,9 @@ class Robust(ForwardedAttributes, Strategy):
         until f clients weigh less than half. Only for aggregators that accept `sample_weights`; "krum" does not.
     exclude_nodes : ids of nodes that get no messages. They stay connected and count as missing, and f stays the same.
         To readmit one, resume the run without its id.
+    trusted_nodes : with "auto", ids of nodes that you have checked. Their updates are never clipped, lowered, excluded
+        or suspect; a malformed reply is still rejected. Each can destroy the model, so its id needs a registered key. A
+        resumed run may have other ids.
     exclude_after : stop asking a node after this many (>= 1) malformed replies; None for never. Each reply is checked
         without the others, so that no client can get another excluded. Errors, silence, a weight of 0, and rounds
         with more than f malformed replies do not count. A client with a new node id starts again at zero: authenticate
@@ -279,6 +282,7 @@ class Robust(ForwardedAttributes, Strategy):
         exclude_nodes: Collection[int] = (),
         keep_checkpoints: bool = False,
         node_names: Mapping[int, str] | None = None,
+        trusted_nodes: Collection[int] = (),
     ) -> None:
         check_flower()
         install_log_filters()
@@ -297,7 +301,9 @@ class Robust(ForwardedAttributes, Strategy):
         check_metric_options(function_metrics, strategy_metrics, is_plain_mean)
         check_audit_options(audit, audit_file, tensorboard_dir)
         check_kept_checkpoints(keep_checkpoints, checkpoint)
-        set_aside = parse_node_ids(exclude_nodes)
+        set_aside = parse_node_ids("exclude_nodes", exclude_nodes)
+        trusted = parse_node_ids("trusted_nodes", trusted_nodes)
+        check_trusted(self.operator, trusted, set_aside)
         node_names = {} if node_names is None else check_names(node_names)
         self.examples_cap = examples_cap
         self.buffers = buffers if self._noise is None else "server"
@@ -323,6 +329,7 @@ class Robust(ForwardedAttributes, Strategy):
         self._round_aggregator = RoundAggregator(
             model, nodes, self._noise, server_update, audit, check_votes, server_loss, reader
         )
+        self._round_aggregator.trusted = trusted
         self._wrapped.log_own_steps()
         warn_of_hidden_names(strategy, RESERVED_NAMES)
         if aggregator is None and self.f:
@@ -346,6 +353,8 @@ class Robust(ForwardedAttributes, Strategy):
             Robust.__init__(self, state["strategy"], **deprecated.read_pickled_options(state))
             deprecated.restore_pickled_run(self, state)
         vars(self).update(state | vars(self))
+        if "evidence" in vars(self._trail):  # earlier releases kept it there
+            self._round_aggregator.state = {EVIDENCE_KEY: vars(self._trail).pop("evidence")}
 
     def _get_wrapped_attribute(self, name: str) -> Any:
         if name in SUCCESSORS and not hasattr(self.strategy, name):
@@ -455,7 +464,8 @@ class Robust(ForwardedAttributes, Strategy):
 
     def _collect_saved_state(self) -> dict[str, Any]:
         """Return the states of the aggregator and the reader, the reputations, the evidence and the rule of "auto"."""
-        state = {**self.state, **self._trail.reputation.as_state(), EVIDENCE_KEY: memory.ByNode(self._trail.evidence)}
+        evidence = memory.ByNode(self._round_aggregator.evidence)
+        state = {**self.state, **self._trail.reputation.as_state(), EVIDENCE_KEY: evidence}
         if self.rule.auto_rule:
             state[AUTO_KEY] = self.rule.auto_rule
         return state | self._round_aggregator.reader.get_state()
@@ -471,6 +481,8 @@ class Robust(ForwardedAttributes, Strategy):
         log(INFO, "\t├──> Robust aggregation: %s", self.rule)
         if self._trail.set_aside:
             log(INFO, "\t│\t├── exclude_nodes: %s", ", ".join(map(str, self._trail.set_aside)))
+        if self._round_aggregator.trusted:
+            log(INFO, "\t│\t├── trusted_nodes: %s", ", ".join(map(str, self._round_aggregator.trusted)))
         log(INFO, "\t│\t└── Self-reported example counts: %s. Buffers: %s", examples, buffers)
         self.strategy.summary()
 
@@ -502,6 +514,8 @@ class Robust(ForwardedAttributes, Strategy):
                 self._model.ties.guess_from_equal_arrays(self._model.record, self._model.sent.arrays)
             nodes.record_connected(frozenset(grid.get_node_ids()))
             self._choose_round_aggregator(len(nodes.requests))
+            if is_first_round:
+                nodes.warn_of_absent_trusted(self._round_aggregator.trusted)
             if nodes.sizes is not None:
                 nodes.sizes.check_nodes(nodes.connected, len(nodes.requests), self.f, is_resumed=server_round > 1)
         return messages
@@ -515,14 +529,13 @@ class Robust(ForwardedAttributes, Strategy):
             return self.strategy.aggregate_train(server_round, [])
         is_first = len(self.audit) == 0
         valid, rejected = self._reply_validator.validate_training(replies, self.weighted_by_key, self.operator, self.f)
-        evidence = self._trail.evidence
-        result = self._round_aggregator.aggregate_replies(server_round, valid, rejected, self, is_first, evidence)
+        members = self._round_nodes.connected.difference(self._trail.set_aside) or None
+        self._trail.members = self._round_aggregator.members = members
+        result = self._round_aggregator.aggregate_replies(server_round, valid, rejected, self, is_first)
         self.state = result.state
-        self._trail.evidence = result.evidence or evidence
-        self._trail.members = self._round_nodes.connected.difference(self._trail.set_aside) or None
         log_verdict_at_end(self._trail)
         audit = self._round_nodes.complete_audit(result.audit, self._trail.set_aside)
-        self._trail.record_training(audit, self.f, result.warning, self._round_nodes.asked["train"])
+        self._trail.record_training(audit, self.f, self._round_nodes.asked["train"])
         weighs_equally = self._round_nodes.sizes is None and self.examples_cap is None
         if is_first and weighs_equally and self._noise is None:  # the noise needs equal weights
             mention_unequal_sizes([reply.examples for reply in valid], self.operator, self.f)
@@ -558,8 +571,9 @@ class Robust(ForwardedAttributes, Strategy):
         if self.rule.auto_rule and saved.get(AUTO_KEY, self.rule.auto_rule) != self.rule.auto_rule:
             self._set_rule(replace(self.rule, auto_rule=str(saved[AUTO_KEY])))
             check_server_loss(self.operator, self._round_aggregator.server_loss)
+            check_trusted(self.operator, self._round_aggregator.trusted)
         if AUTO_KEY in saved:  # any aggregator may follow "auto"
-            for name in SCREENING_STATE - self.operator.accepts:
+            for name in list_server_state() - self.operator.accepts:
                 state.pop(name, None)
         unknown = state.keys() - self.operator.accepts
         if unknown:
@@ -567,7 +581,7 @@ class Robust(ForwardedAttributes, Strategy):
         self.state = state
         self._round_aggregator.reader.set_state(saved)
         self._trail.reputation = reputation.Reputation.of_state(saved)
-        self._trail.evidence = saved.get(EVIDENCE_KEY, {})
+        self._round_aggregator.state = {EVIDENCE_KEY: saved.get(EVIDENCE_KEY, {})}
 
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid

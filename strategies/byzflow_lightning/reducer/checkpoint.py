@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from byzflow import Aggregation, Operator
-from byzflow.aggregation.sender_history import History
+from byzflow.aggregation.sender_history import SenderHistory
 from byzflow.common import formats
 from byzflow.errors import SpecError
 from byzflow_lightning.reducer.gradient_buffer import GradientBuffer
@@ -68,7 +68,7 @@ class CheckpointStates:
         """Return whether a history of as many ranks has this one excluded."""
         for state in (*self.by_optimizer, *self.by_model):
             table = state.get(STORED_HISTORY, ())
-            if len(table) == world_size and History(table.cpu().numpy()).excluded_steps[rank]:
+            if len(table) == world_size and SenderHistory(table.cpu().numpy()).excluded_steps[rank]:
                 return True
         return False
 

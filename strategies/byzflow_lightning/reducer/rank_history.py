@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 
 from byzflow import Aggregation, Operator
-from byzflow.aggregation.sender_history import HISTORY, History, stack_entries
+from byzflow.aggregation.sender_history import HISTORY, SenderHistory, stack_entries
 from byzflow.engine.extras import PerRow
 
 STORED_HISTORY = "byzflow.history"  # no extra of a plugin can have this name
@@ -32,7 +32,7 @@ def list_other_state_keys(aggregator: Operator, state: Mapping[str, Any]) -> fro
 
 def list_excluded_rows(state: Mapping[str, Any]) -> list[int]:
     """Return the ranks of a group that a state of `monitored_mean` has excluded."""
-    history = History(stack_entries(state.get(HISTORY, ())))
+    history = SenderHistory(stack_entries(state.get(HISTORY, ())))
     return [row for row, steps in enumerate(history.excluded_steps) if steps]
 
 

@@ -14,7 +14,7 @@ from byzflow.aggregation.sender_history import (
     COLUMNS,
     HISTORY,
     MAX_RECORDED_RATIO,
-    History,
+    SenderHistory,
     find_reference,
     stack_entries,
 )
@@ -54,15 +54,15 @@ class HistoryEvidence:
         histories = np.zeros((n, COLUMNS), np.float32)
         for weights, distances, entries in self._results:
             table = stack_entries(entries)
-            history = History(table)
+            history = SenderHistory(table)
             if weights is not None and distances is not None:
                 sizes = np.maximum(sizes, self._measure_clipped(weights.numpy(), distances.numpy(), history))
-            is_stronger = _rate_evidence(history) > _rate_evidence(History(histories))
+            is_stronger = _rate_evidence(history) > _rate_evidence(SenderHistory(histories))
             histories[is_stronger] = table[is_stronger]
         self._results = []
         return torch.from_numpy(np.hstack([sizes, histories]))
 
-    def _measure_clipped(self, weights: Floats, distances: Floats, history: History) -> Floats:
+    def _measure_clipped(self, weights: Floats, distances: Floats, history: SenderHistory) -> Floats:
         """Return each clipped gradient's size, (n, 2): as a multiple of the limit, and of the peak norm. Else 0."""
         sizes = np.zeros((len(weights), 2))
         is_clipped = mark_clipped(weights)
@@ -72,7 +72,7 @@ class HistoryEvidence:
         return sizes
 
 
-def _rate_evidence(history: History) -> Floats:
+def _rate_evidence(history: SenderHistory) -> Floats:
     """Return a number for each rank that grows with its evidence. An exclusion outranks any other evidence."""
     evidence = history.evidence.max(0)
     rating: Floats = history.excluded_steps + evidence / (1 + evidence)
@@ -120,7 +120,7 @@ class ClippingLog:
 
     def find_differing_ranks(self, ranks: Sequence[int], table: Tensor) -> list[Finding]:
         """Return the ranks that would have been excluded for a long time, if the ranks were exchangeable."""
-        history = History(table.numpy()[:, 2:])
+        history = SenderHistory(table.numpy()[:, 2:])
         steps = history.symptom_steps[history.evidence.argmax(0), np.arange(self._n)]
         self._reported_steps = np.minimum(self._reported_steps, steps)
         is_due = steps >= self._reported_steps + DIFFERING_STEPS
@@ -144,7 +144,7 @@ class ExclusionLog:
 
     def report_changes(self, source: object, ranks: Sequence[int], table: Tensor) -> None:
         """Compare a result of `HistoryEvidence.pop_table` with the source's last one."""
-        history = History(table.numpy()[:, 2:])
+        history = SenderHistory(table.numpy()[:, 2:])
         self._by_source[id(source)] = {ranks[row] for row in np.flatnonzero(history.excluded_steps).tolist()}
         excluded = set().union(*self._by_source.values()) - self._excluded_by_user
         for rank in sorted(excluded - self.ranks):

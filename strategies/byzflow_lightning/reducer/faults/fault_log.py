@@ -21,8 +21,8 @@ from byzflow.common.fault_file import DIFFERS, EXCLUDED, RARE_SAMPLE, RETURNED, 
 from byzflow.common.name_lists import join_names
 from byzflow.errors import ByzflowError, SpecError, format_error, sanitize_line
 from byzflow.verdicts.ranks import judge_faults, name_rank
-from byzflow.verdicts.rounds import MAX_LOW_SHARE, Round
-from byzflow.verdicts.verdict import ADVICE, LOW_SHARE, MAX_NAMES, REJECTED, SUSPECT, Finding, Verdict
+from byzflow.verdicts.rounds import MAX_LOW_SHARE, MAX_NAMES, Round
+from byzflow.verdicts.verdict import ADVICE, LOW_SHARE, REJECTED, SUSPECT, Finding, Verdict
 from byzflow_lightning.reducer.collectives import gather_on_host
 from byzflow_lightning.reducer.faults.lasting_error import RESTART, is_group_error, is_lasting_error
 from byzflow_lightning.reducer.faults.step_counter import StepCounter

@@ -1,0 +1,112 @@
+"""The monitor of a server. It judges the senders, and warns once of updates that the aggregator serves badly."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from byzflow.aggregation.concentration import describe_concentration
+from byzflow.aggregation.suspects import choose_coordinates
+from byzflow.common.name_lists import join_names
+from byzflow.engine.array_passes import ArrayPasses
+from byzflow.engine.screening import ScreenedMixing
+from byzflow.errors import sanitize_line
+from byzflow.operators import Operator
+from byzflow.rows import AnyRows
+from byzflow.verdicts.rounds import MAX_NAMES, MIN_COMPARED_ROUNDS
+
+ROUNDS_BETWEEN_CHECKS = 5  # of whole updates; odd, so that an attack in each second round is found
+MIN_COORDINATES = 200  # of a sample that shows a density
+MAX_DENSITY = 0.25
+MAX_SHARED_DENSITY = 0.7  # among the coordinates that anybody changes; frozen layers make no update sparse
+SPARSE = (
+    "the updates are sparse, as with top-k compression or large embeddings, so they are hard to compare, and an "
+    "attacker may stay unnoticed. Give the server validation data: server_loss, or data.server_share in a config file"
+)
+UNCHANGED = (
+    "no participant changed the model: the learning rate is 0, or the steps are too small for the precision of its "
+    "numbers"
+)
+
+
+class Observation(NamedTuple):
+    """The finite updates of a round. `sample` has some of their coordinates, (n, k), and `view_rows` returns all.
+
+    `sizes`, `losses` and `checksums` are as in `judge_updates`.
+    """
+
+    senders: Sequence[Hashable]
+    sample: NDArray[Any]
+    view_rows: Callable[[], AnyRows]
+    sizes: Sequence[float] = ()
+    losses: Sequence[float] = ()
+    checksums: Sequence[int] = ()
+
+
+class Monitor:
+    def __init__(self) -> None:
+        self._rounds = 0
+        self._sparse_rounds = 0  # in a row
+        self._frozen_rounds = Counter[str]()  # by array
+        self._has_warned: set[str] = set()
+
+    def list_warnings(
+        self, operator: Operator, f: int, updates: Observation, frozen: Mapping[str, Collection[Hashable]]
+    ) -> list[str]:
+        """Return the new warnings after a round. `frozen` has the senders that change each frozen array."""
+        if not f or len(updates.senders) <= 2 * f:  # missing senders vote for no change, and lower all limits
+            return []
+        self._rounds += 1
+        warnings = {}
+        if self._rounds <= MIN_COMPARED_ROUNDS and _are_zero(updates):  # later, the model may have converged
+            warnings["unchanged"] = UNCHANGED
+        if self._rounds % ROUNDS_BETWEEN_CHECKS == 1 and "concentrated" not in self._has_warned:
+            warnings["concentrated"] = describe_concentration(operator, updates.senders, updates.view_rows)
+        if isinstance(operator.parts[-1], ScreenedMixing) and not operator.needs_server_loss:
+            self._sparse_rounds = self._sparse_rounds + 1 if _is_sparse(updates.sample) else 0
+            if self._sparse_rounds >= MIN_COMPARED_ROUNDS:
+                warnings["sparse"] = SPARSE
+        new = {kind: text for kind, text in warnings.items() if text and kind not in self._has_warned}
+        self._has_warned.update(new)
+        self._frozen_rounds.update(frozen.keys())
+        due = {name: nodes for name, nodes in frozen.items() if self._frozen_rounds[name] == MIN_COMPARED_ROUNDS}
+        return [*new.values(), _describe_frozen(operator, f, due)] if due else list(new.values())
+
+
+def sample_vectors(vectors: Sequence[Tensor]) -> NDArray[Any]:
+    """Return the monitor's sample of flat updates."""
+    coordinates = choose_coordinates(len(vectors[0]))
+    if vectors[0].is_cpu and vectors[0].dtype == torch.float32:  # in a third of the time
+        return np.array([vector.numpy(force=True)[coordinates] for vector in vectors])
+    sample = torch.stack([vector[coordinates] for vector in vectors])
+    return (sample.float() if sample.element_size() < 4 else sample).numpy(force=True)
+
+
+def _are_zero(updates: Observation) -> bool:
+    return not updates.sample.any() and not ArrayPasses(updates.view_rows()).norms.peaks.any()
+
+
+def _is_sparse(sample: NDArray[Any]) -> bool:
+    is_changed = sample != 0
+    counts = np.count_nonzero(is_changed, axis=1)
+    usual_count = np.median(counts)
+    if sample.shape[1] < MIN_COORDINATES or not 0 < usual_count < MAX_DENSITY * sample.shape[1]:
+        return False
+    return bool(usual_count < MAX_SHARED_DENSITY * is_changed[counts <= usual_count].any(0).sum())
+
+
+def _describe_frozen(operator: Operator, f: int, frozen: Mapping[str, Collection[Hashable]]) -> str:
+    nodes = dict.fromkeys(f"node {node}" for senders in frozen.values() for node in senders)
+    remedies = "Lower f, or keep such personal layers on the clients, and do not send them"
+    if "trusted" in operator.accepts:
+        remedies += ". Or check these clients, and add them to trusted_nodes"
+    return sanitize_line(
+        f"the model does not learn {join_names(frozen, MAX_NAMES)}: at most f={f} clients change each of these arrays "
+        f"({join_names(nodes, MAX_NAMES)}), so the clipping removes that change. {remedies}"
+    )

@@ -1,0 +1,290 @@
+"""`RobustServer`: the robust round of a server, for any training loop."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from logging import getLogger
+from numbers import Integral
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from byzflow.aggregation.declared_sizes import check_sizes
+from byzflow.aggregation.monitor import Observation
+from byzflow.aggregation.participation import (
+    LogBackoff,
+    aggregate_round,
+    count_required_participants,
+    resolve_aggregator,
+)
+from byzflow.aggregation.round_runner import RoundRunner, check_trusted, node_sort_key
+from byzflow.aggregation.sent_updates import SentUpdates, make_zero_update
+from byzflow.aggregation.server_loss import SERVER_LOSS, check_server_loss
+from byzflow.aggregation.state import as_checkpoint_error, decode_state, encode_state
+from byzflow.aggregation.suspects import choose_coordinates
+from byzflow.common import formats
+from byzflow.common.json_text import json_text
+from byzflow.common.name_lists import join_names
+from byzflow.common.output_files import append_bytes, check_kind, end_last_line
+from byzflow.errors import ArgumentError, CheckpointError, RowsError, SpecError, sanitize_line
+from byzflow.operators import Operator
+from byzflow.registry.auto import STORED_KEY, choose_rule, describe_choice, replace_auto
+from byzflow.registry.spec import format_stored_spec
+from byzflow.rows import Rows
+from byzflow.verdicts.rounds import MAX_NAMES, RoundLog, convert_report
+from byzflow.verdicts.verdict import Verdict, judge_rounds
+
+log = getLogger("byzflow")
+Sender = int | str
+
+
+@dataclass(frozen=True, eq=False)
+class ServerOutcome:
+    """The result of one round of a `RobustServer`.
+
+    Attributes
+    ----------
+    value : the aggregate, structured like one update. It is zero if no update could be used.
+    weights : the aggregation weight of each accepted sender; empty for the few aggregators without weights.
+    excluded : the reason for each sender that the aggregator ignores at present.
+    rejected : the reason for each malformed update.
+    suspects : the evidence against each sender that the verdict reports.
+    """
+
+    value: Any
+    weights: Mapping[Sender, float] = field(default_factory=dict)
+    excluded: Mapping[Sender, str] = field(default_factory=dict)
+    rejected: Mapping[Sender, str] = field(default_factory=dict)
+    suspects: Mapping[Sender, str] = field(default_factory=dict)
+
+
+class RobustServer:
+    """Aggregates the updates of each round in your own training loop, and remembers each sender between rounds.
+
+    It rejects malformed updates, never lowers f, and logs exclusions. `make_verdict(server)` summarizes the run.
+
+    Parameters
+    ----------
+    aggregator : "auto" (recommended), a name, a chain or an operator.
+    f : the number of malicious or faulty senders to tolerate in a round.
+    server_loss : a function from a possible result to the loss, on your validation data, of the model after it.
+    sizes : the verified number of examples of each sender. Another sender gets the smallest size.
+    trusted_nodes : senders that you have checked. They are never clipped or excluded, so each can destroy the model.
+    buffer_names : as in `aggregate`.
+    audit_file : a .jsonl file, to which each round is appended for `byzflow report` and `watch`.
+
+    >>> import byzflow
+    >>> import torch
+    >>> server = byzflow.RobustServer(f=1)
+    >>> updates = {"Leeds": torch.ones(2), "Turku": torch.ones(2), "Lyon": torch.ones(2), "Graz": torch.ones(3)}
+    >>> outcome = server.aggregate(updates)
+    >>> outcome.value, list(outcome.rejected)
+    (tensor([1., 1.]), ['Graz'])
+    """
+
+    def __init__(
+        self,
+        aggregator: str | Operator = "auto",
+        f: int | None = None,
+        *,
+        server_loss: Callable[[Any], Any] | None = None,
+        sizes: Mapping[Sender, float] | None = None,
+        trusted_nodes: Collection[Sender] = (),
+        buffer_names: Sequence[str | int] | None = None,
+        audit_file: str | Path | None = None,
+    ) -> None:
+        if sizes is not None and not isinstance(sizes, Mapping):
+            raise ArgumentError(f'sizes must map senders to numbers, such as {{"Leeds": 600}}, got {sizes!r:.80}')
+        self._spec = aggregator
+        self._given_f = f
+        self._server_loss = server_loss
+        self._sizes = None if sizes is None else dict(sizes)
+        self._trusted = frozenset(_sort_senders("trusted_nodes", trusted_nodes))
+        self._buffer_names = buffer_names
+        self._auto_rule, self._runner = self._make_runner()
+        self._file = None if audit_file is None else _prepare_audit_file(Path(audit_file).absolute())
+        self._structure = ""  # of an update, once more than f senders have agreed on it
+        self._last_value: Any = None
+        self._rounds = RoundLog()
+        self._repeats = LogBackoff()
+        if self._auto_rule:
+            log.info("%s", describe_choice(self._runner.operator, self._auto_rule))
+
+    def __repr__(self) -> str:
+        return f"RobustServer({str(self._runner.operator)!r})"
+
+    def aggregate(self, updates: Mapping[Sender, Any]) -> ServerOutcome:
+        """Return the outcome of one round. The updates are never modified, and their order does not matter.
+
+        `updates` maps each sender, a str or an int, to its trained model minus the one that it received, or to its
+        gradient: a tensor, an array, a state dict or a list of arrays. None stands for a sender that did not answer.
+        If too few are left for f, the missing ones count as zero updates.
+
+        Raises RowsError if no update can be used, and no earlier round has shown their structure.
+        """
+        if not isinstance(updates, Mapping):
+            expected = 'a mapping from senders to updates, such as {"Leeds": update}'
+            raise ArgumentError(f"aggregate needs {expected}, got {type(updates).__name__}")
+        began = time.perf_counter()
+        runner = self._runner
+        senders = _sort_senders("updates", updates)
+        sent = SentUpdates({node: updates[node] for node in senders}, self._structure, runner.f)
+        problem = ""
+        try:
+            value, weights = self._run_aggregator(sent, senders)
+        except RowsError as error:
+            problem = sent.explain_failure(error)
+            if self._last_value is None:
+                raise RowsError(problem) from None
+            value, weights = make_zero_update(self._last_value), {}
+        self._structure = sent.structure
+        self._last_value = value
+        findings = runner.judge_nodes()
+        report = {
+            "round": runner.round_index,
+            "seconds": time.perf_counter() - began,
+            "connected": senders,
+            "weights": weights,
+            "rejected": sent.rejected,
+            "missing": [node for node in senders if updates[node] is None],
+            "problem": problem,
+            "sizes": dict(zip(senders, self._list_sizes(senders), strict=False)),
+            "names": {node: node for node in [*senders, *(findings.suspects or ())] if isinstance(node, str)},
+            "trusted": runner.list_trusted(),
+            "time": datetime.now(UTC).isoformat(timespec="seconds"),
+        }
+        self._record_round(report | findings._asdict())
+        runner.round_index += 1
+        return ServerOutcome(value, weights, findings.excluded, sent.rejected, findings.suspects or {})
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return a copy of all that the next round needs, as texts and tensors that `torch.save` can store."""
+        state = {"aggregator": format_stored_spec(self._runner.operator), STORED_KEY: self._auto_rule}
+        tree, tensors = encode_state(
+            state | {"rounds": self._runner.round_index, "structure": self._structure, "memory": self._runner.state}
+        )
+        return {"format": formats.CHECKPOINT, "tree": tree, "tensors": tensors}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue after the round of a `state_dict`. "auto" keeps the rule with which that run began.
+
+        Raises CheckpointError for the state of another aggregator.
+        """
+        with as_checkpoint_error("the state for RobustServer"):
+            formats.check_version("the state for RobustServer", state["format"], formats.CHECKPOINT)
+            saved = decode_state(state["tree"], {name: array.cpu().clone() for name, array in state["tensors"].items()})
+            auto_rule, runner = self._make_runner(saved[STORED_KEY])
+            is_same_auto = auto_rule and saved[STORED_KEY]
+            if not is_same_auto and saved["aggregator"] != format_stored_spec(runner.operator):
+                problem = f"the state belongs to {saved['aggregator']}, and this server has {runner.operator}"
+                raise CheckpointError(f"{problem}: use the same aggregator and f, or load no state")
+            runner.state = dict(saved["memory"])
+            runner.round_index = int(saved["rounds"])
+            self._structure = str(saved["structure"])
+        self._auto_rule = auto_rule
+        self._runner = runner
+        self._last_value = None
+        self._rounds = RoundLog()
+
+    def __verdict__(self) -> Verdict | None:
+        return judge_rounds(self._rounds.rounds) if self._rounds.rounds else None
+
+    def _make_runner(self, stored_rule: str = "") -> tuple[str, RoundRunner]:
+        auto_rule = choose_rule(self._spec, "server", stored_rule, has_validation=self._server_loss is not None)
+        operator = resolve_aggregator(replace_auto(self._spec, auto_rule, self._given_f), self._given_f)
+        if operator.needs_server_update:
+            raise SpecError(f"{operator} needs an update of the server, which RobustServer lacks: use 'auto'")
+        runner = RoundRunner(operator, operator.declared or self._given_f or 0)
+        runner.trusted = self._trusted
+        check_server_loss(operator, self._server_loss)
+        check_trusted(operator, self._trusted)
+        if self._sizes is not None:
+            check_sizes(self._sizes, operator, runner.f)
+        return auto_rule, runner
+
+    def _run_aggregator(self, sent: SentUpdates, expected: Sequence[Sender]) -> tuple[Any, dict[Sender, float]]:
+        runner = self._runner
+        needed = count_required_participants(runner.operator, runner.f)
+        rows = sent.view_weights(runner.operator, needed, self._buffer_names)
+        senders = list(sent.accepted)
+        absent = [node for node in expected if node not in sent.accepted]
+        absent += [""] * (needed - len(expected))
+        extras = runner.collect_extras(senders)
+        if (server_loss := self._server_loss) is not None:
+            extras[SERVER_LOSS] = lambda weights: server_loss(sent.restore(weights))
+        sizes = self._list_sizes([*senders, *absent]) or None
+        result = aggregate_round(runner.operator, rows, len(absent), f=runner.f, extras=extras, sizes=sizes)
+        for row in result.rejected:
+            sent.reject_non_finite(senders[row])
+        if result.votes and self._repeats.should_log("votes"):
+            problem = f"only {result.n} updates can be used, and {runner.operator} needs {needed}"
+            log.warning(
+                "round %d: %s, so the step is smaller: add senders, or lower f", runner.round_index + 1, problem
+            )
+        usable = [row for row in range(rows.n) if row not in result.rejected]
+        runner.finish_round(result, senders, self._observe(rows.take(usable), list(sent.accepted)))
+        if result.weights is None:
+            return sent.restore(result.value), {}
+        return sent.restore(result.value), {senders[row]: float(result.weights[row]) for row in usable}
+
+    def _observe(self, rows: Rows, senders: Sequence[Sender]) -> Observation:
+        chosen = choose_coordinates(rows.layout.d)
+        indices = torch.arange(chosen.start, chosen.stop, chosen.step, device="cpu")
+        sample = rows.pick(indices).cpu().double().numpy()
+        return Observation(senders, sample, lambda: rows, self._list_sizes(senders))
+
+    def _list_sizes(self, senders: Sequence[Sender]) -> list[float]:
+        if self._sizes is None:
+            return []
+        smallest = min(self._sizes.values())
+        return [float(self._sizes.get(node, smallest)) for node in senders]
+
+    def _record_round(self, report: Mapping[str, Any]) -> None:
+        """Log the changes of a round, and keep it for the verdict and in the file."""
+        round = convert_report(report)
+        rejected_before = self._rounds.rounds[-1].rejected if self._rounds.rounds else {}
+        lines = [f"{name} rejected: {why}" for name, why in round.rejected.items() if name not in rejected_before]
+        if round.problem and self._repeats.should_log("problem"):
+            lines.append(f"the result is zero, because {round.problem}")
+        if not self._rounds.rounds:
+            unknown = (self._trusted | set(self._sizes or ())).difference(report["connected"])
+            if unknown:
+                names = join_names(map(repr, sorted(unknown, key=node_sort_key)), MAX_NAMES)
+                lines.append(f"trusted_nodes or sizes name {names}, which sent nothing: check the spelling")
+        for line in [*(f"round {round.number}: {line}" for line in lines), *self._rounds.add_round(round)]:
+            log.warning("%s", sanitize_line(line))
+        if self._file is None:
+            return
+        try:
+            with self._file.open("ab", buffering=0) as file:
+                append_bytes(file, f"{json_text({'format': formats.ROUNDS, **report})}\n".encode())
+        except OSError as error:  # a full disk must not end the training
+            log.warning("the audit of round %d is not written: %s", round.number, error)
+
+
+def _sort_senders(argument: str, senders: Any) -> list[Sender]:
+    """Return the ids in a fixed order. Raises ArgumentError unless a state and an audit can hold them."""
+    if not isinstance(senders, Iterable) or isinstance(senders, str):
+        raise ArgumentError(f'{argument} must be a list of senders, such as ["Leeds"], got {senders!r:.80}')
+    ids: list[Sender] = []
+    for sender in senders:
+        if not isinstance(sender, str | Integral) or isinstance(sender, bool) or sender == "":
+            raise ArgumentError(f"a sender in {argument} must be an int or a str that is not empty, got {sender!r:.80}")
+        ids.append(sender if isinstance(sender, str) else int(sender))
+    return sorted(ids, key=node_sort_key)
+
+
+def _prepare_audit_file(path: Path) -> Path:
+    if path.suffix.lower() != ".jsonl":
+        raise SpecError(f"audit_file must end in .jsonl, got {path.name}")
+    check_kind(path, "the rounds of a run")
+    try:
+        with path.open("ab+") as file:
+            end_last_line(file)
+    except OSError as error:
+        raise SpecError(f"cannot write the audit to {path}: {error.strerror}") from None
+    return path
