@@ -21,6 +21,7 @@ from byzflow.aggregation.participation import (
     resolve_aggregator,
 )
 from byzflow.errors import NotEnoughSenders, RowsError, SpecError
+from byzflow.registry.auto import ADVISED
 from byzflow.rows import Shifted
 from tests.tiers import weekly_case
 
@@ -28,7 +29,7 @@ F, N, D = 2, 11, 5
 ROBUST = (
     "arc | caf", "caf", "median", "trimmed_mean", "meamed", "phocas", "winsorized_mean", "krum", "multi_krum", "bulyan",
     "geometric_median", "medoid", "mda", "mva", "smea", "faba", "nnm | trimmed_mean", "arc | nnm | geometric_median",
-    "bucketing(s=1) | median", "layerwise(rule=trimmed_mean(f=2))",
+    "bucketing(s=1) | median", "layerwise(rule=trimmed_mean(f=2))", "auto", ADVISED["server"],
 )  # fmt: skip
 ATTACKS = {
     "far": lambda honest: torch.full((F, D), -1e6, dtype=torch.float64),

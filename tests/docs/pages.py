@@ -54,7 +54,10 @@ def blocks(page: str, *languages: str) -> list[Block]:
 
 
 def given() -> dict[str, Any]:
-    """`grid`: seven clients, of whom 105 errs by far and 106 sends NaN. `arrays`: the model to start from."""
+    """`grid`: seven clients, of whom 105 errs by far and 106 sends NaN. `arrays`: the model to start from.
+
+    `context` is the ServerApp's, and `validation_loss` the reader's own function.
+    """
     import numpy as np
 
     with warnings.catch_warnings():
@@ -82,7 +85,12 @@ def given() -> dict[str, Any]:
         return Message(RecordDict({"metrics": MetricRecord({"num-examples": 10, "loss": 0.5})}), reply_to=message)
 
     grid = LocalGrid(dict.fromkeys(range(100, 107), app))
-    return {"grid": grid, "arrays": ArrayRecord({"weights": Array(np.zeros(4, np.float32))})}
+    return {
+        "grid": grid,
+        "arrays": ArrayRecord({"weights": Array(np.zeros(4, np.float32))}),
+        "context": Context(1, 1, {}, RecordDict(), {}),
+        "validation_loss": lambda model: np.square(model["weights"].numpy() - 1).sum(),
+    }
 
 
 def run_python(page: Path) -> dict[str, Any]:

@@ -1,12 +1,15 @@
 """The examples to which the pages about gossip, workers and plugins lead."""
 
 import asyncio
+import re
 import runpy
+import shlex
 import tomllib
+from importlib.util import find_spec
 
 import pytest
 
-from tests.docs.pages import ROOT, blocks, given
+from tests.docs.pages import ROOT, blocks, given, run_shell
 
 EXAMPLES = ROOT / "examples"
 
@@ -35,6 +38,25 @@ def test_the_example_of_own_operators(capsys):
         "largest: tensor([100.])",
         "backwards: tensor([[-4.]])",
     ]
+
+
+@pytest.mark.slow
+def test_the_diloco_example(capsys):
+    runpy.run_path(str(EXAMPLES / "diloco.py"), run_name="__main__")
+    output = capsys.readouterr().out
+    mean, auto = map(float, re.findall(r"accuracy ([\d.]+)", output))
+    assert mean + 0.05 < auto > 0.9
+    assert "suspect: node 1" in output
+
+
+@pytest.mark.weekly
+@pytest.mark.slow
+@pytest.mark.skipif(find_spec("nvflare") is None, reason="needs nvflare")
+def test_the_flare_example(tmp_path):
+    done = run_shell(f"python -B {shlex.quote(str(EXAMPLES / 'flare' / 'job.py'))}", tmp_path)
+    assert done.returncode == 0, done.stderr
+    assert float(re.findall(r"auto: accuracy ([\d.]+)", done.stdout)[0]) > 0.9
+    assert "suspect: site-1" in done.stdout
 
 
 @pytest.mark.slow

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 import torch
 
-from byzflow.aggregation.exclusion import list_excluded
 from byzflow.config.deployment import select_own_checkpoint
 from byzflow.errors import FederationError
 from byzflow.federation.processes.process_roles import make_process
@@ -117,7 +116,7 @@ def test_a_synchronous_peer_keeps_its_exclusions_when_it_jumps(tmp_path: Path) -
             await paced.kill(3)
             await run_rounds(4)
             await paced.start([3], resume=True, waits_for_step=False)
-            assert [*list_excluded(paced.peers[3]._aggregator.state, range(5))] == [4]
+            assert [*paced.peers[3]._aggregator.list_exclusions(range(5))] == [4]
             paced.release()
             await eventually(lambda: len(paced.peers[3].history) > 1)
             for report in paced.peers[3].history[:2]:

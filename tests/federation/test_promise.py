@@ -20,7 +20,7 @@ from tests.federation.small import Fixed, Valued
 from tests.tiers import weekly_except
 
 N, F = 10, 2
-AGGREGATORS = (None, "trimmed_mean", "median", "krum", "geometric_median", "nnm | trimmed_mean")
+AGGREGATORS = (None, "auto", "trimmed_mean", "median", "krum", "geometric_median", "nnm | trimmed_mean")
 
 
 class Liar(ByzantineNode):
@@ -51,7 +51,7 @@ def broken(kind: type[Fixed], accident: str) -> type[Fixed]:
 
 
 @pytest.mark.parametrize("accident", ["crash", "NaN", "longer", "float64", "no vector"])
-@pytest.mark.parametrize("aggregator", weekly_except(AGGREGATORS, AGGREGATORS[:2]))
+@pytest.mark.parametrize("aggregator", weekly_except(AGGREGATORS, AGGREGATORS[:3]))
 def test_a_star_moves_between_the_honest_steps_and_none(aggregator: str | None, accident: str) -> None:
     ends = {"crash": N - F, "no vector": N - F, "longer": N // 2}  # so many end the run: then the app is wrong
     for count in (0, 1, 3, 6, 7, 8):
@@ -76,7 +76,7 @@ def test_a_fault_that_all_honest_nodes_share_ends_the_first_round() -> None:
 
 @pytest.mark.parametrize("accident", ["crash", "NaN", "longer"])
 @pytest.mark.parametrize(
-    "aggregator", weekly_except([*AGGREGATORS, "cs_plus", "monna", "clipped_gossip"], [*AGGREGATORS[:2], "cs_plus"])
+    "aggregator", weekly_except([*AGGREGATORS, "cs_plus", "monna", "clipped_gossip"], [*AGGREGATORS[:3], "cs_plus"])
 )
 def test_a_node_of_a_graph_stays_among_the_honest_models(aggregator: str | None, accident: str) -> None:
     for count in (0, 1, 3, 6):

@@ -69,6 +69,7 @@ STAR: list[Keys] = [
     {"federation.bits": 16, "federation.schema": "star"},
     {"federation.checkpoint": "saved", "federation.checkpoint_every": 2, "federation.resume": True},
     {"nodes.sizes": [10, 20, 30, 20], "aggregation.f": 1},
+    {"federation.trusted_nodes": [0], "aggregation.aggregator": "auto", "aggregation.f": 1},
     {"training.worker_momentum": 0.5},
     {"training.server_lr": 0.5, "training.server_momentum": 0.5} | SCHEDULE,
     GRADIENTS | SCHEDULE,

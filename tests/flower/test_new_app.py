@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 from click.testing import CliRunner, Result
@@ -97,6 +98,15 @@ def test_the_app_learns_under_attack_unless_its_defence_is_taken_away(
     accuracies = [record.args["accuracy"] for record in caplog.records if "└──> MetricRecord" in record.msg]
     assert len(accuracies) == 2
     assert (accuracies[-1] > 0.4) is learns
+
+
+def test_the_server_reads_its_validation_data_from_outside_the_app(generated: str, tmp_path: Path) -> None:
+    load_validation = import_module(f"{generated}.server_app").load_validation
+    np.savez(tmp_path / "secret.npz", x=np.ones((3, 64)), y=[7, 8, 9])
+    ((x, y),) = load_validation(str(tmp_path / "secret.npz"))
+    assert (x.dtype, y.tolist()) == (torch.float32, [7, 8, 9])
+    with pytest.raises(ValueError, match="outside the app"):
+        load_validation("secret.npz")
 
 
 @pytest.mark.weekly

@@ -23,6 +23,7 @@ SENT = {"layer.weight": np.full((3, 4), 5, np.float32), "layer.bias": np.full(4,
 METRICS = {"num-examples": 10, "loss": 1.0}
 AGGREGATORS = [
     *("arc | caf", "nnm | trimmed_mean", "arc | nnm | geometric_median", "median", "trimmed_mean", "geometric_median"),
+    "auto",
     *("krum", "multi_krum", "meamed", "momentum | median", "bucketing | median", "layerwise(rule=caf)"),
 ]
 Vector = dict[str, np.ndarray]
@@ -108,7 +109,7 @@ def beyond(update: Vector, span: Sequence[Vector]) -> float:
     ("aggregator", "accident"),
     [
         *((aggregator, "silence") for aggregator in AGGREGATORS),
-        *(("arc | caf", accident) for accident in ACCIDENTS),
+        *((aggregator, accident) for accident in ACCIDENTS for aggregator in ("auto", "arc | caf")),
         *(weekly_case(aggregator, accident) for accident in ACCIDENTS for aggregator in ("trimmed_mean", "krum")),
     ],
 )

@@ -56,7 +56,8 @@ def test_it_runs_by_name_in_a_spec(site: Path) -> None:
 def test_its_own_tests_pass(site: Path) -> None:
     tests = site / "tests"
     tests.mkdir()
-    shutil.copy(ROOT / "examples" / "third_party_plugin" / "test_hodges_lehmann.py", tests)
+    for file in (ROOT / "examples" / "third_party_plugin").glob("test_*.py"):
+        shutil.copy(file, tests)
     done = run(preloaded_python(), "-m", "pytest", "-q", "-W", "error", "-p", "no:cacheprovider", tests, path=site)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "test_contract" not in done.stdout

@@ -38,7 +38,7 @@ from byzflow.registry.spec import parse_attack
 from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.cli.run_graph import RoundCallback, Run, start_runs
 from byzflow_flower.cli.runs import Cell, Outcome, Plan, ProgressListener, silence_flower_log, use_one_thread
-from byzflow_flower.cli.try_loss import AppLoss
+from byzflow_flower.cli.try_loss import WITHOUT_VALIDATION, AppLoss
 from byzflow_flower.grids.attacked import AttackedGrid
 from byzflow_flower.grids.local import LocalGrid
 from byzflow_flower.mods.poisoning import BACKDOOR, POISON_REQUESTS_READ, check_app_can_poison
@@ -241,11 +241,14 @@ def _run_trial(app: App, plan: Plan, attack: str, aggregator: str, scratch: str,
         _force_mean_metrics(strategy)
         call = signature(strategy.start).bind(*args, **kwargs)
         call.apply_defaults()
-        arguments, loss = {**kwargs, **call.arguments}, None
+        arguments = {**kwargs, **call.arguments}
+        loss = None
+        note = WITHOUT_VALIDATION if names_auto(aggregator) and plan.f else ""
         if aggregator != PLAIN:
             can_validate = names_auto(aggregator) and plan.f > 0 and get_server_loss(own) is not None
             if can_validate or resolve_aggregator(aggregator, plan.f).needs_server_loss:
                 loss = AppLoss(aggregator, get_server_loss(own), arguments.get("evaluate_fn"))
+                note = loss.describe_source()
             strategy = _TrialRobust(strategy, aggregator, f=plan.f, server_loss=loss, function_metrics="raw")
             if isinstance(grid, AttackedGrid):
                 grid.against = strategy
@@ -259,7 +262,7 @@ def _run_trial(app: App, plan: Plan, attack: str, aggregator: str, scratch: str,
         result = strategy.start(*args, **kwargs)
         if isinstance(own, Robust) and isinstance(strategy, Robust):
             own.audit[:] = strategy.audit  # the app may read it
-        finished.append((strategy, result, "" if loss is None else loss.describe_source()))
+        finished.append((strategy, result, note))
         return result
 
     context = Context(run_id=1, node_id=1, node_config={}, state=RecordDict(), run_config=dict(app.config))

@@ -11,6 +11,11 @@ from flwr.app import ArrayRecord
 from byzflow.errors import SpecError
 from byzflow_flower.robust.update_loss import ServerLoss
 
+WITHOUT_VALIDATION = (
+    "auto had no validation data, so a careful attacker can do more harm than this table shows. Give Robust a "
+    "server_loss on about 200 samples, and try again."
+)
+
 
 @dataclass
 class AppLoss:
@@ -48,10 +53,10 @@ class AppLoss:
         """Return a note on the samples that chose the updates."""
         if self.server_loss is not None:
             return (
-                "loss_selection chose the updates by the app's server_loss. Its results are too good if the app "
+                f"{self.aggregator} chose the updates by the app's server_loss. Its results are too good if the app "
                 "evaluates on the same samples."
             )
         return (
-            "loss_selection chose the updates by the app's evaluate_fn. The same samples choose and score, so its "
+            f"{self.aggregator} chose the updates by the app's evaluate_fn. The same samples choose and score, so its "
             "results are too good. For a fair test, give Robust a server_loss on other samples."
         )

@@ -165,7 +165,7 @@ class Robust(ForwardedAttributes, Strategy):
     server_loss : for "auto" or "loss_selection": a function that returns the loss of a model, an `ArrayRecord`, on
         validation data of the server. About 200 clean samples suffice; never use the test data. The model is the sent
         one plus a mean of updates, before a step such as FedAdam's. Arrays that a client does not return count as
-        unchanged. "auto" calls it about once for each client and round, and "loss_selection" up to three times. It must
+        unchanged. "auto" calls it at most 30 times a round, and "loss_selection" up to three times per client. It must
         always use the same samples. The global random generators are restored after each call, but not one of your
         own. A checkpoint does not hold the function.
     server_update : for aggregators such as "fltrust", which compare the clients with the server. It is a function that

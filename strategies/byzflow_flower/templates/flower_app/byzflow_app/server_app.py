@@ -1,10 +1,16 @@
 """byzflow-app: the ServerApp."""
 
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+import torch
 from flwr.app import ArrayRecord, Context, MetricRecord
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg
+from torch.utils.data import DataLoader, TensorDataset
 
-from byzflow_app.task import Net, load_held_out, load_validation, test, with_trigger
+from byzflow_app.task import Net, load_held_out, load_public_validation, test, with_trigger
 from byzflow_flower import Robust
 
 app = ServerApp()
@@ -14,7 +20,9 @@ app = ServerApp()
 def main(grid: Grid, context: Context) -> None:
     """Train with a strategy that withstands up to f malicious clients per round."""
     config = context.run_config
-    loss = compute_validation_loss if config["validate"] else None
+    loss = None
+    if config["validate"] and config["f"]:
+        loss = partial(compute_validation_loss, load_validation(config["validation-file"]))
     strategy = Robust(FedAvg(fraction_evaluate=config["fraction-evaluate"]), "auto", f=config["f"], server_loss=loss)
     strategy.start(
         grid=grid,
@@ -24,11 +32,21 @@ def main(grid: Grid, context: Context) -> None:
     )
 
 
-def compute_validation_loss(arrays: ArrayRecord) -> float:
+def load_validation(file: str) -> DataLoader:
+    """Return the server's validation data. They must not be in the app's folder: Flower sends that to every client."""
+    if not file:
+        return load_public_validation()
+    if not Path(file).is_absolute():
+        raise ValueError(f"validation-file must be an absolute path on the server, outside the app, got {file!r}")
+    with np.load(file) as arrays:
+        return DataLoader(TensorDataset(torch.tensor(arrays["x"]).float(), torch.tensor(arrays["y"]).long()), 256)
+
+
+def compute_validation_loss(validation: DataLoader, arrays: ArrayRecord) -> float:
     """Return the loss by which "auto" recognizes harmful updates. It must not use the test data."""
     model = Net()
     model.load_state_dict(arrays.to_torch_state_dict())
-    return test(model, load_validation())[0]
+    return test(model, validation)[0]
 
 
 def evaluate_held_out(server_round: int, arrays: ArrayRecord) -> MetricRecord:

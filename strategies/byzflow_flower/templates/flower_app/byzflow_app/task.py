@@ -50,8 +50,8 @@ def load_held_out() -> DataLoader:
     return DataLoader(TensorDataset(x[test], y[test]), 256)
 
 
-def load_validation() -> DataLoader:
-    """Return the server's validation data, which are neither training nor test data."""
+def load_public_validation() -> DataLoader:
+    """Return digits that are neither training nor test data. Clients can load them, so they suit only a trial."""
     x, y = load_all()
     return DataLoader(TensorDataset(x[-VALIDATION_SAMPLES:], y[-VALIDATION_SAMPLES:]), 256)
 
