@@ -23,6 +23,7 @@ from torch import Tensor
 from byzflow.actors.conformance import check_backend as check_backend
 from byzflow.aggregation.exclusion import list_exclusions
 from byzflow.aggregation.layers import needs_layers
+from byzflow.aggregation.round_runner import RoundRunner
 from byzflow.aggregation.state import index_state_by_node, state_to_extras
 from byzflow.engine.declared_state import get_declared_state, get_sender_state
 from byzflow.engine.extras import COMMON_EXTRAS, RowNumbers, get_declared_extras, get_per_row_extras
@@ -38,6 +39,7 @@ from byzflow.rows import Rows
 
 DTYPES = (torch.float64, torch.float32, torch.bfloat16, torch.float16)
 DIMENSION = 37
+STATE_ROUNDS = 12
 
 
 @create_on_cpu
@@ -203,6 +205,24 @@ def _check_declarations(operator: Operator) -> None:
             assert not get_declared_state(type(stage)), f"{stage} has a state, so it cannot be stackable"
 
 
+def _check_sender_state(operator: Operator) -> None:
+    """Run rounds with one lasting outlier, so that the state is read again and exclusions are explained."""
+    if not get_sender_state(operator) or isinstance(operator.parts[-1], Attack):
+        return
+    runner = RoundRunner(operator)
+    rows = make_sample_rows(operator)
+    rows[-1] *= -10
+    senders = range(len(rows))
+    for _ in range(STATE_ROUNDS):
+        result = operator.explain(rows, **make_sample_extras(operator, rows) | runner.collect_extras(senders))
+        runner.state = index_state_by_node(result.state, senders, runner.state)
+        for name in get_sender_state(operator).keys() & result.state.keys():
+            is_nan = any(entry is not None and entry.isnan().any() for entry in result.state[name])
+            assert not is_nan, f"{operator}: state.{name} holds NaN, although all updates are finite"
+        exclusions = runner.list_exclusions(senders)
+    assert len(exclusions) < len(rows), f"{operator}: explain_exclusion must return None for a client that counts"
+
+
 def _check_nonfinite_rows(operator: Operator) -> None:
     if _uses_only_own_rows(operator):
         return
@@ -364,6 +384,7 @@ def _check_stacked_weights(operator: Operator) -> None:
 CHECKS: tuple[Callable[[Operator], None], ...] = (
     _check_docstring_and_spec,
     _check_declarations,
+    _check_sender_state,
     _check_shape_dtype_and_input,
     _check_row_types,
     _check_division_into_arrays,

@@ -66,7 +66,7 @@ def record_attacked_run(folder: Path) -> str:
     audit = folder / "audit.jsonl"
     if not audit.exists():
         with silence_flower_log(), use_one_thread():
-            strategy = Robust(FedAvg(fraction_evaluate=0.0), "bounded_mean", f=2, audit_file=audit)
+            strategy = Robust(FedAvg(fraction_evaluate=0.0), "auto", f=2, audit_file=audit)
             clients = LocalGrid(dict.fromkeys(range(10), app), run_config=Settings().run_config())
             grid = AttackedGrid(clients, "sign_flip(scale=4)", nodes=[0, 1], against=strategy)
             strategy.start(grid=grid, initial_arrays=ArrayRecord(make_model(0).state_dict()), num_rounds=15)

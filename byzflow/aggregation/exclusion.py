@@ -31,7 +31,7 @@ def list_exclusions(
         return None
     exclusions = {}
     for node in dict.fromkeys(node for table in tables for node in table) if nodes is None else nodes:
-        if all(table.get(node) is None for table in tables):
+        if all(node not in table for table in tables):
             continue
         for stage in stages:
             reason = stage.explain_exclusion(_select_sender(stage, state, node))

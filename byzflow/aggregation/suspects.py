@@ -79,6 +79,8 @@ class _Update:
     exclusion: str = ""
     """The evidence by which the aggregator excludes the sender, and its strength."""
     exclusion_strength: float = -math.inf
+    has_other_reason: bool = False
+    """Whether that evidence says more than that the direction differs."""
 
     @property
     def work(self) -> float:
@@ -233,6 +235,7 @@ def _add_exclusion(state: changes.SenderState, update: _Update, exclusion: Exclu
         if is_strong and exclusion.agreement is not None and not state["is_suspect"]:
             is_strong = not _resembles_label_skew(exclusion.agreement, state.get("overlap", 0.0))
         update.exclusion = exclusion.reason
+        update.has_other_reason = exclusion.agreement is None
         update.exclusion_strength = 1.0 if is_strong else WEAK_STRENGTH
     if not is_strong:
         update.max_direction_strength = min(update.max_direction_strength, WEAK_STRENGTH)
@@ -256,7 +259,7 @@ def _weigh_evidence(update: _Update, is_long: bool) -> tuple[float, str]:
     strength = (update.min_cosine - update.cosine) * max(length_per_work, 1.0)
     strength = min(strength, update.max_direction_strength)
     if strength >= 1:
-        return 1.0, _describe_direction(update)
+        return 1.0, update.exclusion if update.has_other_reason else _describe_direction(update)
     if is_long:
         return 1.0, _describe_length(update.length, update.size)
     if update.is_copy:

@@ -70,7 +70,8 @@ def check_sum(rule: ClippedSum, shape: tuple[int, ...], source: str) -> ClippedS
     except (TypeError, ValueError):
         fits = False
     if not fits:
-        raise ContractError(f"{source} a ClippedSum with scales and limits of shape {shape}, and {shape[-1]} weights")
+        shapes = f"scales and limits of shape (arrays, n) = {shape}, and {shape[-1]} weights"
+        raise ContractError(f"{source} a ClippedSum with {shapes}")
     if not np.isfinite(scales.sum() + weights.sum()) or not (limits >= 0).all():
         raise ContractError(f"{source} a ClippedSum with finite scales and weights, and limits >= 0: check for 0 / 0")
     return ClippedSum(scales, limits, weights)

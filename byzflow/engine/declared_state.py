@@ -140,7 +140,7 @@ def _read_declarations(cls: type) -> Mapping[str, Declaration]:
     if not declared:
         return {}
     for name in declared.keys() & {field.name for field in fields(cls)}:
-        raise ContractError(f"{cls.__name__}.{name} is a state and no parameter: remove its type annotation")
+        raise ContractError(f"{cls.__name__}.{name} is a state, not a parameter: remove its type annotation")
     method = getattr(cls, "weights", None) or getattr(cls, "produce", None)
     if method is None or STATE not in inspect.signature(method).parameters:
         raise ContractError(

@@ -55,17 +55,20 @@ def render_sweep_page(
     *,
     label: str = "",
     default: str = "",
+    maps: Sequence[Table] = (),
 ) -> str:
     """Return one HTML page without scripts: a heat map for each table, and curves over rounds.
 
     Values that are no accuracies need the lowest and the highest value of their `axis`. Their tables have no colours.
     `more` is HTML for the end of the page. `label` names the values on the axis, in place of the tables' metrics.
-    The curves of the row `default` are marked as the default, and lie above the others.
+    The curves of the row `default` are marked as recommended, and lie above the others. `maps` replace the tables in
+    the heat maps.
     """
+    heat_maps = "".join(_render_heat_map(table, axis is None) for table in maps or tables)
     failures = "".join(f'<p class="bad">Failed: {escape(error)}</p>' for error in failed)
     return (
         f"{render_head(title)}<p>{escape(text)}</p>"
-        f'{failures}<div class="maps">{"".join(_render_heat_map(table, axis is None) for table in tables)}</div>'
+        f'{failures}<div class="maps">{heat_maps}</div>'
         f"{_render_curves(tables, axis or (0, 1), label or format_axis_label(tables), default)}{more}</html>\n"
     )
 
@@ -144,7 +147,7 @@ def _render_curves(tables: Sequence[Table], axis: tuple[float, float], label: st
         return ""
     strokes = {line: _format_stroke(number, line == default) for number, line in enumerate(lines)}
     sample = '<span><svg width="34" height="8"><path d="M0 4H34" {}/></svg> {}</span> '
-    names = {line: f"<b>{escape(line)} (default)</b>" if line == default else escape(line) for line in lines}
+    names = {line: f"<b>{escape(line)} (recommended)</b>" if line == default else escape(line) for line in lines}
     key = "".join(sample.format(stroke, names[line]) for line, stroke in strokes.items())
     figures = "".join(
         f"<figure><figcaption>{escape(title)}</figcaption>{_render_panel(lines, axis, label, default)}</figure>"

@@ -17,7 +17,6 @@ from byzflow.errors import ActorError
 from tests.actors.ray_cluster import two_nodes
 
 pytestmark = [
-    pytest.mark.weekly,
     pytest.mark.slow,
     pytest.mark.skipif(find_spec("ray") is None, reason="Ray is not installed"),
 ]
@@ -43,6 +42,7 @@ def load():
 """
 
 
+@pytest.mark.weekly
 def test_runs_queue_and_move_when_a_node_dies(tmp_path: Path) -> None:
     (tmp_path / "sweep.toml").write_text(SWEEP)
     (tmp_path / "mine.py").write_text(MINE)
@@ -96,6 +96,7 @@ async def exchange(node):
 """
 
 
+@pytest.mark.weekly
 def test_nodes_of_a_federation_move_when_their_machine_dies(tmp_path: Path) -> None:
     """Each processor has a worker with two nodes. Then one processor dies, and all nodes live on the other."""
     (tmp_path / "gated.py").write_text(GATED)

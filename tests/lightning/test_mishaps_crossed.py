@@ -9,13 +9,15 @@ import pytest
 from tests.lightning.endings import check_failure, run_cases
 from tests.lightning.mishaps import Cell, check_cell
 from tests.lightning.stops import check_stops
+from tests.tiers import weekly_except
 
+SPAWNED_WITH_NAN = Cell("ddp_spawn", "NaN", 2, True, "bf16-mixed", 2)
 CELLS = [
     Cell("ddp", "NaN", 0, False, "32-true", 1),
     Cell("ddp", "error", 2, True, "bf16-mixed", 1),
     Cell("ddp", "dead rank", 0, True, "32-true", 2),
     Cell("ddp", "SIGTERM", 2, False, "bf16-mixed", 2),
-    Cell("ddp_spawn", "NaN", 2, True, "bf16-mixed", 2),
+    SPAWNED_WITH_NAN,
     Cell("ddp_spawn", "error", 0, True, "32-true", 2),
     Cell("ddp_spawn", "dead rank", 2, False, "bf16-mixed", 1),
     Cell("ddp_spawn", "SIGTERM", 0, False, "32-true", 1),
@@ -32,10 +34,9 @@ def test_the_cells_cover_each_pair_of_values():
         assert set(zip(first, second, strict=True)) == set(product(first, second))
 
 
-@pytest.mark.weekly
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="it forks, and sends signals")
-@pytest.mark.parametrize("cell", CELLS, ids=str)
+@pytest.mark.parametrize("cell", weekly_except(CELLS, [SPAWNED_WITH_NAN]), ids=str)
 def test_robust_ddp_ends_at_least_as_well_as_plain_ddp(cell, tmp_path):
     check_cell(cell, tmp_path)
 

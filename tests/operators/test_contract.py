@@ -16,6 +16,7 @@ from byzflow.errors import NotEnoughSenders
 from byzflow.gram import Gram
 from byzflow.operators import CoordinateWise, Mixing, Operator, PreAggregator, RowsOperator, Step, faults
 from byzflow.parameters import list_parameters
+from byzflow.registry.auto import ADVISED
 from byzflow.registry.plugins import Entry
 from byzflow.registry.spec import build_operator
 from byzflow.rows import AnyRows
@@ -27,10 +28,11 @@ REQUIRED: dict[str, Any] = {"tau": 1.0, "reference_index": 3, "threshold": 1.5} 
 INNER = {"first": "ipm", "second": "gaussian", "attack": "min_max", "rule": "trimmed_mean"}  # operators inside one
 # The defaults, and some of each kind of operator. Broad sweeps take the others once a week.
 TYPICAL_NAMES = (
-    "mean median trimmed_mean meamed krum geometric_median centered_clipping caf bounded_mean clamped_mean "
-    "screened_mean monitored_mean fltrust layerwise clamped_gossip arc nnm bucketing clipping alie ipm gaussian mimic"
+    "mean median trimmed_mean meamed krum geometric_median centered_clipping caf "
+    "fltrust layerwise clamped_gossip arc nnm bucketing clipping alie ipm gaussian mimic"
 )
-TYPICAL = [byzflow.installed().find(name) for name in TYPICAL_NAMES.split()]
+BEHIND_AUTO = [stage.name for spec in ADVISED.values() for stage in byzflow.parse(spec, f=1).parts]
+TYPICAL = [byzflow.installed().find(name) for name in (*TYPICAL_NAMES.split(), *BEHIND_AUTO)]
 
 
 def over_typical(entries: Iterable[Entry]) -> pytest.MarkDecorator:

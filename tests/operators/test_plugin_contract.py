@@ -167,3 +167,39 @@ def test_a_wrong_state_is_refused(change, words):
 
     with pytest.raises(ContractError, match=words):
         Wrong(f=1).explain(torch.ones(3, 2))
+
+
+class Trust(byzflow.Mixing):
+    """Ignore the senders that oppose the last but one, so that the default state is an exclusion."""
+
+    name = "trust"
+    permutation_equivariant = False
+    trust = byzflow.sender_state()
+
+    def weights(self, gram, state):
+        state.trust = gram.products[-2] > 0
+        return state.trust.double() / state.trust.sum()
+
+    def explain_exclusion(self, state):
+        return None if state.trust else "it has no trust"
+
+
+def test_the_default_state_can_be_an_exclusion_and_the_verdict_gives_its_reason():
+    server = byzflow.RobustServer(Trust())
+    for _ in range(6):
+        updates = {sender: torch.arange(50.0) + sender for sender in range(5)}
+        outcome = server.aggregate(updates | {0: -updates[0]})
+    assert outcome.excluded == outcome.suspects == {0: "it has no trust"}
+
+
+@pytest.mark.parametrize(
+    ("explain", "error"),
+    [
+        (lambda self, state: state.strike if state.strikes > 2 else None, AttributeError),
+        (lambda self, state: state.strikes > 2, ContractError),
+        (lambda self, state: "always", AssertionError),
+    ],
+)
+def test_the_contract_finds_a_wrong_explanation(explain, error):
+    with pytest.raises(error, match="strike"):
+        check_operator(type("Wrong", (Strikes,), {"explain_exclusion": explain, "__doc__": "Wrong."})(f=1))

@@ -10,6 +10,7 @@ ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "tests" / "data" / "released"
 PAGES, DIGESTS, MEANINGS = "pages.tar.gz", "SHA256SUMS", "meanings"
 RELEASES = sorted(path.name for path in FOLDER.iterdir() if path.is_dir() and path.name != "__pycache__")
+LATEST_RELEASE = max((name for name in RELEASES if "." in name), key=lambda name: [*map(int, name.split("."))])
 
 
 def program(file: Path) -> ModuleType:

@@ -19,7 +19,7 @@ from byzflow.engine.kernels import SUM_ORDER
 from byzflow.experiments.identity import hash_module_source
 from tests.preloaded import LIGHTNING, preloaded_python
 from tests.released.record import list_digests, write_record
-from tests.released.releases import DIGESTS, FOLDER, MEANINGS, PAGES, RELEASES, program
+from tests.released.releases import DIGESTS, FOLDER, LATEST_RELEASE, MEANINGS, PAGES, RELEASES, program
 from tests.tiers import weekly_except
 
 WITH_OPENER = [release for release in RELEASES if release != "843d8bb"]  # test_formats.py opens the files of that one
@@ -78,7 +78,7 @@ def open_in_processes(record: Path, *parts: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", weekly_except(WITH_OPENER, ["7c9663f", "0.3.0", "0.4.0"]))
+@pytest.mark.parametrize("release", weekly_except(WITH_OPENER, ["7c9663f", "0.3.0", LATEST_RELEASE]))
 def test_files_of_nodes_and_ranks_give_the_same_values(release: str) -> None:
     open_in_processes(FOLDER / release, *WITH_PROCESSES)
 

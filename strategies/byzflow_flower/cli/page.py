@@ -9,11 +9,11 @@ from pathlib import Path
 
 import click
 
-from byzflow.aggregation.participation import DEFAULT
 from byzflow.common.output_files import check_kind, replace_file
 from byzflow.errors import ByzflowError, SpecError
 from byzflow.experiments.page import render_repeat_section, render_sweep_page
-from byzflow.experiments.report import Cell, Mean, Table
+from byzflow.experiments.report import Cell, Mean, Style, Table
+from byzflow.registry.plugins import AUTO
 from byzflow_flower.cli.runs import Outcome
 from byzflow_flower.cli.verdict import describe_default, describe_limits
 
@@ -26,18 +26,24 @@ def get_page_path(folder: Path, context: click.Context | None) -> Path:
 def save_page(outcome: Outcome, folder: Path, context: click.Context | None = None) -> Path:
     """Save the page in `folder`, and return its path. `context` is that of the command that led to the outcome."""
     plan = outcome.plan
+    style = Style(percent=plan.is_accuracy)
     cells = {}
     for cell in outcome.cells:
         curve = {round: Mean(value, None) for round, value in enumerate(cell.accuracies) if not math.isnan(value)}
-        cells[cell.aggregator, cell.attack] = Cell(Mean(cell.final, None), {}, {}, 1, 1, curve)
+        cells[cell.aggregator, cell.attack] = Cell(Mean(cell.final, None, style=style), {}, {}, 1, 1, curve)
     text = f"{plan.clients} clients, {plan.f} of them Byzantine, after round {plan.rounds}."
     text = " ".join([text, *describe_default(outcome), *outcome.notes])
     path = get_page_path(folder, context)
     table = Table("", plan.aggregators, plan.attacks, ("aggregator", "attack"), cells)
+    by_attack = {(attack, aggregator): cell for (aggregator, attack), cell in cells.items()}
+    title = f"{plan.metric} (%)" if plan.is_accuracy else ""
+    printed = Table(title, plan.attacks, plan.aggregators, ("attack", "aggregator"), by_attack)
     axis = None if plan.is_accuracy else _choose_axis_limits(outcome)
     sections = _render_limits(outcome) + _render_weights(outcome)
     sections += render_repeat_section(_rebuild_command(context)) if context else ""
-    page = render_sweep_page(plan.title, text, [table], axis=axis, more=sections, label=plan.metric, default=DEFAULT)
+    page = render_sweep_page(
+        plan.title, text, [table], axis=axis, more=sections, label=plan.metric, default=AUTO, maps=[printed]
+    )
     try:
         replace_file(path, page)
     except OSError as error:
