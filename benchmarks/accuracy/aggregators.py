@@ -65,7 +65,8 @@ def format_tables() -> dict[str, str]:
     groups = drawn.group_tasks(results, TASKS)
     for group in "server", "server, unusual honest sites", "server, extremely non-IID", "gossip":
         tables[f"tasks: {group}"] = drawn_tables.format_summary(results, groups[group])
-    tables["tasks: verdicts"] = drawn_tables.format_verdicts(results, groups["server"])
+    baselines = drawn.list_baselines(groups["server"][0])
+    tables["tasks: verdicts"] = drawn_tables.format_verdicts(results, groups["server"], skipped=baselines)
     tables["tasks: report"] = drawn_tables.format_report(results, TASKS, EXAMINED)
     return tables
 

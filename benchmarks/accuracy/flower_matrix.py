@@ -43,7 +43,7 @@ from byzflow_flower.digits.task import evaluate, load, make_model
 
 CLIENTS, FAULTS = 10, 3
 NORM = 5.0  # that updates are clipped to; no honest one is so long
-RULES = ("mean", "trimmed_mean", "auto")
+RULES = ("mean", "trimmed_mean", "krum", "arc | nnm | geometric_median", "auto")
 ATTACKS = ("none", "alie(z=1.5)", "label_flip")
 KEPT = {"fraction_evaluate": 0.0}
 

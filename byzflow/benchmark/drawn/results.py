@@ -52,7 +52,8 @@ def describe_rule(rule: str, quote: str = "") -> str:
     if spec in UNPROTECTED:
         label += " (unprotected)"
     elif spec in (ADVISED["server"], ADVISED["validated"], ADVISED["gossip"]):
-        label += f' ({quote}"auto"{quote})'
+        name = spec.partition("(")[0]
+        label = f'{quote}{name}{quote} ({quote}"auto"{quote})'
     return label + suffix
 
 

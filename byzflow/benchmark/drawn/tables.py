@@ -82,10 +82,12 @@ def _format_mean(results: Results, rule: str, pairs: Sequence[tuple[Task, str]])
     return f"{fmean(get_figures(results, rule, task, case).score for task, case in pairs):.1f}"
 
 
-def format_verdicts(results: Results, tasks: Sequence[Task]) -> str:
+def format_verdicts(results: Results, tasks: Sequence[Task], skipped: Sequence[str] = ()) -> str:
     """Return the share of harmful clients that the verdict reports, and of runs in which it reports an honest one."""
     rows = []
     for rule, measured in list_measured(results, tasks).items():
+        if rule in skipped:
+            continue
         hits, alarms = [], []
         for kind in NO_ATTACK, FAULTY, OWN_DATA:
             pairs = [(task, case) for task in measured for case in list_kind_cases(task, kind)]
