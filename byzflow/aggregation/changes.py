@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from statistics import median
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -25,6 +25,7 @@ STALE = "it repeats its previous reply, as with a stale model"
 LOSS_JUMP = "its reported loss has jumped, as after a change of its labels or units"
 NEW_DIRECTION = "its updates have abruptly changed direction, as after a change of its data, labels or code"
 NORM_JUMP = "the norm of its updates has jumped, as after a change of its learning rate or units"
+CONCENTRATION_JUMP = "its updates have abruptly become concentrated on fewer parameters, as after a change of its code"
 
 DECAY = 0.8  # of a moving average, in each round
 MAX_COORDINATES = 512  # of a stored direction
@@ -32,27 +33,50 @@ DIRECTION_DECAY = 0.7
 MAX_KEPT_SHARE = 0.4  # of the expected cosine, in a change
 MIN_OVERLAPS = 3.0  # in a drop; with a single output, updates lie near one line, and honest ones reverse too
 CERTAIN_COSINE_DROP = 1.5  # it counts at any overlap
+STRONG_COSINE_DROP = 0.8  # a smaller one must last longer to make a suspect
 MAX_PARTNERS = 4
 
 MIN_MODEL_CHANGE = 1e-4  # relative to an update; near a fixed point, honest replies repeat by rounding
-MIN_JUMP = 2.0  # times the usual value; the jump lasts while its root is exceeded
+MIN_JUMP = 2.0  # times the usual value
+MIN_CONCENTRATION_JUMP = 1.5
 MIN_DEVIATIONS = 4.0  # of the logarithm, in a jump
 MIN_UNUSUAL_RATIO = 2.5  # of a length or a reported loss to the median
 JUMP_STRENGTH = 0.6  # it makes a suspect in five rounds
+EXTREME_STRENGTH = 1.9  # one such round makes no suspect, but one in five does
 MIN_SHARE_OF_FIRST_LOSS = 0.6  # a lower loss shows that the model has learned the sender's data
+
+
+class Level(NamedTuple):
+    """A positive measure of a sender, and the conditions of a jump."""
+
+    name: str
+    min_jump: float
+    """The factor on its usual value relative to the others. The jump lasts while the root of it is exceeded."""
+    min_rise: float
+    """The factor on its last absolute value, so that the others' progress is no jump."""
+    min_rounds: int = round(1 / (1 - DECAY))
+    """Early updates vary, so the average must first span a whole window."""
+    min_usual_ratio: float = TINY
+
+
+NORM = Level("norm", MIN_JUMP, math.sqrt(MIN_JUMP))
+CONCENTRATION = Level("concentration", MIN_CONCENTRATION_JUMP, math.sqrt(MIN_CONCENTRATION_JUMP))
+LOSS = Level("loss", MIN_UNUSUAL_RATIO, MIN_UNUSUAL_RATIO, min_rounds=1, min_usual_ratio=1.0)
 
 
 def weigh_change(state: Mapping[str, Any]) -> tuple[float, str]:
     """Return the strength of the evidence that a sender has changed, and its text; "" without a change."""
     findings = [(0.0, "")]
     if state.get("is stale"):
-        findings.append((1.0, STALE))
+        findings.append((EXTREME_STRENGTH, STALE))
     if state.get("has loss jump"):
         findings.append((JUMP_STRENGTH if state.get("has small loss") else 1.0, LOSS_JUMP))
     if state.get("changed rounds"):
-        findings.append((min(state["cosine drop"], 1.0), NEW_DIRECTION))
+        findings.append((min(state["cosine drop"] / STRONG_COSINE_DROP, 1.0), NEW_DIRECTION))
     if state.get("has norm jump"):
         findings.append((JUMP_STRENGTH, NORM_JUMP))
+    if state.get("has concentration jump"):
+        findings.append((JUMP_STRENGTH, CONCENTRATION_JUMP))
     return max(findings, key=lambda finding: finding[0])
 
 
@@ -78,28 +102,22 @@ def track_loss(state: SenderState, loss: float, ratio: float, first_loss: float)
     """Update whether a sender's reported loss has jumped. `ratio` is relative to the median, and must be unusual."""
     if 0 < loss < math.inf:
         state["has small loss"] = loss <= MIN_SHARE_OF_FIRST_LOSS * first_loss
-        _track_level(state, "loss", loss, ratio, min_rounds=1, min_usual_ratio=MIN_UNUSUAL_RATIO / MIN_JUMP)
+        track_level(state, LOSS, loss, ratio)
 
 
-def track_norm(state: SenderState, norm: float, ratio: float) -> None:
-    """Update whether a sender's norm has jumped. Early norms vary, so its average must first span a whole window."""
-    _track_level(state, "norm", norm, ratio, min_rounds=round(1 / (1 - DECAY)), min_usual_ratio=TINY)
-
-
-def _track_level(
-    state: SenderState, name: str, value: float, ratio: float, min_rounds: int, min_usual_ratio: float
-) -> None:
-    """Update whether a positive measure of a sender has jumped. `ratio` is its `value` relative to the others'."""
+def track_level(state: SenderState, level: Level, value: float, ratio: float) -> None:
+    """Update whether a measure of a sender has jumped. `ratio` is its `value` relative to the others'."""
+    name = level.name
     log_ratio = math.log(max(ratio, TINY))
     usual = state.setdefault(f"usual log {name}", log_ratio)
     variance = state.get(f"{name} variance", 0.0)
     count = state.get(f"{name} rounds", 0)
-    growth = log_ratio - max(usual, math.log(min_usual_ratio))
+    growth = log_ratio - max(usual, math.log(level.min_usual_ratio))
     has_jump = False
     if state.get(f"has {name} jump"):
-        has_jump = growth > math.log(MIN_JUMP) / 2
-    elif count >= min_rounds and value > math.sqrt(MIN_JUMP) * state[f"last {name}"]:
-        has_jump = growth > max(math.log(MIN_JUMP), MIN_DEVIATIONS * math.sqrt(variance))
+        has_jump = growth > math.log(level.min_jump) / 2
+    elif count >= level.min_rounds and value > level.min_rise * state[f"last {name}"]:
+        has_jump = growth > max(math.log(level.min_jump), MIN_DEVIATIONS * math.sqrt(variance))
     state[f"has {name} jump"] = has_jump
     if not has_jump:
         state[f"{name} rounds"] = count + 1

@@ -41,6 +41,8 @@ class Comparison(NamedTuple):
     """Whether the updates cancel each other, as at the optimum."""
     scaled_rows: Floats = np.empty((0, 0))
     """The updates, with each coordinate divided by its spread."""
+    concentrations: Sequence[float] = ()
+    """The L2 norm of each update divided by its L1 norm."""
 
 
 def compare_updates(
@@ -54,6 +56,7 @@ def compare_updates(
     if not median_norm > TINY:
         return None
     lengths = (norms / median_norm).tolist()
+    concentrations = (norms / np.maximum(np.abs(rows).sum(1), TINY)).tolist()
     copies = _find_copies(rows, lengths)
     is_balanced = float(_compute_norms(rows.sum(0, keepdims=True))[0]) < MAX_BALANCED_SUM * median_norm
     rows *= 1 / np.maximum(norms, median_norm)[:, None]  # so a long update counts like the others
@@ -65,7 +68,9 @@ def compare_updates(
     direction = step / max(float(np.sqrt(step @ step)), TINY)
     cosines = np.einsum("ij,j->i", rows, direction) / np.maximum(_compute_norms(rows), TINY)
     coordinates = max(1, int(np.count_nonzero(spreads)))
-    return Comparison(median_norm, lengths, cosines.tolist(), copies, coordinates, step, is_balanced, rows)
+    return Comparison(
+        median_norm, lengths, cosines.tolist(), copies, coordinates, step, is_balanced, rows, concentrations
+    )
 
 
 def _compute_norms(rows: Floats) -> Floats:

@@ -19,7 +19,7 @@ from typing import Any
 from numpy.typing import NDArray
 
 from byzflow.aggregation import changes
-from byzflow.aggregation.changes import MIN_SHARE_OF_FIRST_LOSS, MIN_UNUSUAL_RATIO, add_to_mean
+from byzflow.aggregation.changes import EXTREME_STRENGTH, MIN_SHARE_OF_FIRST_LOSS, MIN_UNUSUAL_RATIO, add_to_mean
 from byzflow.aggregation.comparison import Comparison, compare_updates
 from byzflow.aggregation.state import ByNode, index_state_by_node
 from byzflow.engine.declared_state import Exclusion
@@ -40,7 +40,6 @@ MAX_LENGTH = 3.5  # times the median length, for the same work
 MAX_WORK = 6.0  # times the median work: no number of examples explains more
 EXTREME_RATIO = 10.0  # to the median; in a mean of lengths or losses, one round counts no more than that
 WEAK_STRENGTH = 0.3  # it makes a sender unusual, but never suspect
-EXTREME_STRENGTH = 1.9  # so one extreme update makes no suspect, but one in five rounds does
 
 USUAL_DECAY = 0.9  # of a sender's usual norm, in each round
 MIN_SUSPECT_SCORE = 0.4  # three rounds in a row with strong evidence reach it
@@ -152,9 +151,11 @@ def judge_updates(
     if exclusions is not None:
         if checksums:
             changes.track_checksums(states, checksums, [update.norm for update in updates])
-        for node, state, update in zip(senders, states, updates, strict=True):
+        median_concentration = median(comparison.concentrations)
+        for node, state, update, concentration in zip(senders, states, updates, comparison.concentrations, strict=True):
             _add_exclusion(state, update, exclusions.get(node))
-            changes.track_norm(state, update.norm, update.length / max(update.size, 1 / MAX_MAGNITUDE))
+            changes.track_level(state, changes.NORM, update.norm, update.length / max(update.size, 1 / MAX_MAGNITUDE))
+            changes.track_level(state, changes.CONCENTRATION, concentration, concentration / median_concentration)
         changes.track_directions(states, comparison.scaled_rows)
     entries = [_judge_sender(state, update, peak_norm) for state, update in zip(states, updates, strict=True)]
     for node, entry in zip(senders, entries, strict=True):
