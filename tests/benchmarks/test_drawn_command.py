@@ -87,7 +87,7 @@ def test_auto_is_stored_as_the_aggregator_of_each_kind_of_task(trained, monkeypa
     expected |= {("gossip", rule) for rule in ("gossip", "ios", ADVISED["gossip"])}
     assert {(run["group"], run["aggregator"]) for run in runs} == expected
     report = draw("auto").stdout
-    assert all(f'`{ADVISED[kind]}` (`"auto"`)' in report for kind in ("server", "gossip"))
+    assert all(f'`{name}` (`"auto"`)' in report for name in ("screened_mean", "screened_gossip"))
 
 
 @pytest.mark.parametrize("attack", ["ipm", "covert_push(strength=3)"])

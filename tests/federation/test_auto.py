@@ -101,7 +101,7 @@ def test_byzflow_run_resumes_with_its_rule(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setitem(ADVISED, "server", "trimmed_mean")
     for rounds in (2, 3):
         assert f"{WITH_F}, as when" in invoke("run", file, "--resume", "--set", f"federation.rounds={rounds}")
-    assert SERVER in invoke("run", file, "--resume", "--check")
+    assert WITH_F in invoke("run", file, "--resume", "--check")
     assert "trimmed_mean" in invoke("run", file, "--check")
 
 

@@ -8,11 +8,11 @@ from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
 
-import numpy as np
 import pytest
 import torch
 from click.testing import CliRunner, Result
 from flwr.app import Context, RecordDict
+from safetensors.torch import save_file
 
 from byzflow.cli import group
 from byzflow.errors import ByzflowError
@@ -102,11 +102,11 @@ def test_the_app_learns_under_attack_unless_its_defence_is_taken_away(
 
 def test_the_server_reads_its_validation_data_from_outside_the_app(generated: str, tmp_path: Path) -> None:
     load_validation = import_module(f"{generated}.server_app").load_validation
-    np.savez(tmp_path / "secret.npz", x=np.ones((3, 64)), y=[7, 8, 9])
-    ((x, y),) = load_validation(str(tmp_path / "secret.npz"))
+    save_file({"x": torch.ones(3, 64).double(), "y": torch.tensor([7, 8, 9])}, tmp_path / "secret.safetensors")
+    ((x, y),) = load_validation(str(tmp_path / "secret.safetensors"))
     assert (x.dtype, y.tolist()) == (torch.float32, [7, 8, 9])
-    with pytest.raises(ValueError, match="outside the app"):
-        load_validation("secret.npz")
+    with pytest.raises(ByzflowError, match="outside the app"):
+        load_validation("secret.safetensors")
 
 
 @pytest.mark.weekly

@@ -192,15 +192,16 @@ def test_a_page_that_try_left_under_the_name_of_the_demo_is_not_stale(tmp_path: 
     assert (tmp_path / "demo.html").read_text() == (new_text if earlier == "try" else old_text)
 
 
-def test_curves_name_their_axis_and_show_the_default_above_the_others(tmp_path: Path) -> None:
-    plan = Plan(("ipm",), ("mean", "arc | caf", "median"), f=1, rounds=1, clients=5, seed=0, metric="<recall>")
+def test_curves_name_their_axis_and_show_auto_above_the_others(tmp_path: Path) -> None:
+    plan = Plan(("ipm",), ("mean", "auto", "median"), f=1, rounds=1, clients=5, seed=0, metric="<recall>")
     cells = tuple(
         Cell("ipm", name, (0.1, end), ()) for name, end in zip(plan.aggregators, (0.2, 0.9, 0.5), strict=True)
     )
     page = save_page(Outcome(plan, cells, 0.0), tmp_path)
     mean, median, default = polylines(page)  # a later line covers an earlier one
     assert default[1][1] < median[1][1] < mean[1][1]
-    assert re.findall(r">([^<>]*) \(default\)", page.read_text()) == ["arc | caf"]
+    assert re.findall(r">([^<>]*) \(recommended\)", page.read_text()) == ["auto"]
+    assert re.findall(r">([\d.]+)<small>", page.read_text().split("<tr><th>ipm</th>")[1]) == ["20.0", "90.0", "50.0"]
     assert ">&lt;recall&gt;</text>" in page.read_text()
 
 

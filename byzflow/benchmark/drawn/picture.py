@@ -46,7 +46,7 @@ def draw_picture(results: Results, tasks: Sequence[Task], file: Path) -> None:
         left, right = axes.get_xlim()
         axes.set_xlim(left, right + 0.28 * (right - left))  # room for the numbers
     figure.supxlabel("Points behind the oracle (lower is better). Bars and numbers: mean. Dots: tasks.", size="medium")
-    figure.savefig(file, dpi=100)
+    figure.savefig(file, dpi=90)
 
 
 def _draw_panel(axes: Axes, gaps_by_rule: Sequence[Sequence[float]]) -> None:

@@ -101,7 +101,7 @@ class RoundAggregator(RoundRunner):
     _log_levels = INFO, DEBUG
 
     def __post_init__(self) -> None:
-        super().__init__(byzflow.parse("mean"))  # each round brings its own aggregator
+        super().__init__(byzflow.Operator())  # each round brings its own aggregator
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.reader = ReplyReader(None)  # earlier releases had no reader, and no state here

@@ -3,13 +3,13 @@
 from functools import partial
 from pathlib import Path
 
-import numpy as np
-import torch
 from flwr.app import ArrayRecord, Context, MetricRecord
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg
+from safetensors.torch import load_file
 from torch.utils.data import DataLoader, TensorDataset
 
+from byzflow.errors import SpecError
 from byzflow_app.task import Net, load_held_out, load_public_validation, test, with_trigger
 from byzflow_flower import Robust
 
@@ -37,9 +37,9 @@ def load_validation(file: str) -> DataLoader:
     if not file:
         return load_public_validation()
     if not Path(file).is_absolute():
-        raise ValueError(f"validation-file must be an absolute path on the server, outside the app, got {file!r}")
-    with np.load(file) as arrays:
-        return DataLoader(TensorDataset(torch.tensor(arrays["x"]).float(), torch.tensor(arrays["y"]).long()), 256)
+        raise SpecError(f"validation-file must be an absolute path on the server, outside the app, got {file!r}")
+    tensors = load_file(file)
+    return DataLoader(TensorDataset(tensors["x"].float(), tensors["y"].long()), 256)
 
 
 def compute_validation_loss(validation: DataLoader, arrays: ArrayRecord) -> float:
