@@ -60,10 +60,10 @@ def _render_claims(rounds: Sequence[Round], verdict: Verdict) -> str:
     for name in list(dict.fromkeys([*named, *latest]))[:MAX_ROWS]:
         cells = "".join(f"<td>{_format_claim(value)}</td>" for value in latest[name])
         body += f"<tr><th>{escape(sanitize_line(name))}</th>{cells}</tr>"
-    heads = "".join(f"<th>{head}</th>" for head in ("site", "round", "share", "loss", "examples"))
-    text = "The last round in which each site counted. Loss and examples are as the site reports them."
+    heads = "".join(f"<th>{head}</th>" for head in ("participant", "round", "share", "loss", "examples"))
+    text = "The last round in which each participant counted. Loss and examples are self-reported."
     table = f'<div class="maps"><div><table><thead><tr>{heads}</tr></thead><tbody>{body}</tbody></table></div></div>'
-    return f"<h2>Site by site</h2><p>{text}</p>{table}"
+    return f"<h2>Participants</h2><p>{text}</p>{table}"
 
 
 def _format_claim(value: float | None) -> str:

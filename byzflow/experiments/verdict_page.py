@@ -18,7 +18,7 @@ SHARE_COLOURS = {
     0.25: "#b35806",
     0.5: "#f1a340",
     0.8: "#fee0b6",
-    1.25: "#e8e8ee",
+    1.3: "#e8e8ee",  # above the share of the others if a fifth is excluded
     2: "#b2abd2",
     inf: "#7b6bb0",
 }
