@@ -6,8 +6,11 @@ A new behaviour or default gets a program in `template/meanings/`.
 
 from __future__ import annotations
 
+import base64
 import gzip
 import hashlib
+import json
+import os
 import shutil
 import subprocess
 import sys
@@ -20,6 +23,7 @@ import byzflow
 from tests.released.releases import DIGESTS, FOLDER, MEANINGS, PAGES, ROOT
 
 TEMPLATE = Path(__file__).with_name("template")
+PICKLES = "held_objects.json.gz"
 EDITABLE = ("README.md", "expected.json", "known_breaks.txt", DIGESTS)
 
 
@@ -43,6 +47,16 @@ def list_digests(record: Path) -> str:
     return "".join(f"{hashlib.sha256((record / name).read_bytes()).hexdigest()}  {name}\n" for name in names)
 
 
+def find_local_paths(record: Path) -> list[str]:
+    """Return the files of a record, and the names of its pickles, that hold a path of this machine."""
+    files = (file for file in record.rglob("*") if file.is_file())
+    contents = {file.relative_to(record).as_posix(): file.read_bytes() for file in files}
+    pickles = json.loads(gzip.decompress(contents.pop(PICKLES)))
+    contents |= {f"{PICKLES}: {name}": base64.b64decode(entry[0]) for name, entry in pickles.items()}
+    folders = [os.fsencode(folder) + b"/" for folder in (record, ROOT, sys.prefix)]
+    return sorted(name for name, content in contents.items() if any(folder in content for folder in folders))
+
+
 def write_record(record: Path, python: str = sys.executable) -> None:
     """Write interface, pages, figures and a stored file of each kind into a new folder. A failure leaves no folder."""
     if record.exists():
@@ -55,6 +69,8 @@ def write_record(record: Path, python: str = sys.executable) -> None:
         pickles = [str(FOLDER / "held_objects.py"), "."]
         for command in (["make.py"], ["open_all.py", "--write"], ["-m", MEANINGS, "--write"], interface, pickles):
             subprocess.run([python, "-B", *command], cwd=draft, check=True, timeout=900)
+        if local := find_local_paths(draft):
+            raise SystemExit(f"a path of this machine is in {', '.join(local)}: store relative paths in the template")
         write_pages(ROOT, names.splitlines(), draft)
         (draft / DIGESTS).write_text(list_digests(draft))
         shutil.move(draft, record)

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
+import gzip
 import json
 import logging
+import pickle
 import shutil
 import subprocess
 import sys
@@ -18,7 +21,7 @@ from byzflow.cli import group
 from byzflow.engine.kernels import SUM_ORDER
 from byzflow.experiments.identity import hash_module_source
 from tests.preloaded import LIGHTNING, preloaded_python
-from tests.released.record import list_digests, write_record
+from tests.released.record import PICKLES, find_local_paths, list_digests, write_record
 from tests.released.releases import DIGESTS, FOLDER, LATEST_RELEASE, MEANINGS, PAGES, RELEASES, program
 from tests.tiers import weekly_except
 
@@ -81,6 +84,14 @@ def open_in_processes(record: Path, *parts: str) -> None:
 @pytest.mark.parametrize("release", weekly_except(WITH_OPENER, ["7c9663f", "0.3.0", LATEST_RELEASE]))
 def test_files_of_nodes_and_ranks_give_the_same_values(release: str) -> None:
     open_in_processes(FOLDER / release, *WITH_PROCESSES)
+
+
+def test_a_path_of_this_machine_is_found_in_files_and_pickles(tmp_path: Path) -> None:
+    (tmp_path / "absolute.jsonl").write_text(json.dumps({"kept_folder": str(tmp_path / "run")}))
+    (tmp_path / "relative.jsonl").write_text(json.dumps({"kept_folder": "run"}))
+    pickles = {"config": [base64.b64encode(pickle.dumps(str(FOLDER))).decode(), None]}
+    (tmp_path / PICKLES).write_bytes(gzip.compress(json.dumps(pickles).encode()))
+    assert find_local_paths(tmp_path) == ["absolute.jsonl", f"{PICKLES}: config"]
 
 
 @pytest.mark.weekly

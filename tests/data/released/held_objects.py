@@ -7,6 +7,7 @@ or that did not work after its own release had opened it.
 """
 
 import base64
+import contextlib
 import copy
 import dataclasses
 import gzip
@@ -212,7 +213,8 @@ def make_record():
 
 def load_config():
     assert byzflow.__version__ != "0.1.0", "a configuration is public since 0.2.0"
-    return call("byzflow.config.config.load", Path(__file__).with_name("7c9663f") / "run/gossip.toml", note=print)
+    with contextlib.chdir(Path(__file__).with_name("7c9663f") / "run"):  # so that it holds no path of this machine
+        return call("byzflow.config.config.load", "gossip.toml", note=print)
 
 
 def settings(name, *args, **kwargs):

@@ -6,6 +6,8 @@ import logging
 import sys
 import warnings
 from importlib import import_module
+from pathlib import Path
+from unittest import mock
 
 from .tools import HERE, list_differences, list_programs, run_in_forks, run_program
 
@@ -19,10 +21,18 @@ def compute_figures(group):
     return call_in_fork(lambda: {name: run_program(group, name) for name in list_programs(group)})
 
 
+@contextlib.contextmanager
+def hide_machine():
+    """Keep the paths and the name of this machine out of the stored files."""
+    keep_relative = mock.patch.object(Path, "absolute", lambda path: path)
+    with keep_relative, mock.patch("socket.gethostname", return_value="localhost"):
+        yield
+
+
 def write_group(name, group):
     if hasattr(group, "store"):
         (HERE / name).mkdir()
-        with contextlib.chdir(HERE / name):
+        with contextlib.chdir(HERE / name), hide_machine():
             call_in_fork(group.store)
     (HERE / f"{name}.json").write_text(json.dumps(compute_figures(group), indent=1) + "\n")
 
