@@ -3,6 +3,7 @@
 A part begins with a comment such as `<!-- operators attack -->`, and ends with `<!-- end -->`. A comment `<!-- names`
 lists public names, one a line; a constant has no docstring, so its summary stands below it. With `linked`, an entry
 also links to its detailed page, which only Sphinx builds. `<!-- names brief` has its summaries only there.
+`<!-- names adapter` has none, because the other library documents these names.
 `<!-- arguments NAME -->` shows a call's arguments.
 """
 
@@ -11,7 +12,7 @@ from __future__ import annotations
 import inspect
 import re
 import textwrap
-from collections import ChainMap, Counter, defaultdict
+from collections import ChainMap, defaultdict
 from collections.abc import Iterator
 from importlib import import_module
 from importlib.metadata import EntryPoint, entry_points
@@ -38,16 +39,9 @@ NAME = re.compile(r"^   (byzflow[\w.]+)$(?:\n      (.+))?", re.MULTILINE)
 NAMES_PER_LINE = 8
 NAMES_PER_BRIEF_LINE = 24
 SIGNATURE_WIDTH = 80
-COMMON_HELP = {
-    "rows that may be Byzantine",
-    "number of neighbours that may be Byzantine",
-    "Number of Byzantine updates to produce.",
-    "The updates that the attackers see.",
-}
-"""The texts of `f` and `knowledge` that most operators share. The page explains these once."""
+COMMON_HELP = {"rows that may be Byzantine", "number of neighbours that may be Byzantine"}
+"""The texts of `f` that most aggregators share. The page explains it once."""
 COMMON_NEED = "Needs n >= 2f + 1."
-MIN_SHARING_OPERATORS = 3
-"""A parameter that so many operators describe alike stands once, before them."""
 
 
 def find_own_entry_points(group: str) -> tuple[EntryPoint, ...]:
@@ -116,20 +110,11 @@ def format_parameter(parameter: dict[str, Any]) -> str:
     return f"* `{parameter['name']}` ({escape_prose(values)}): {_make_sentence(parameter['help'])}"
 
 
-def list_parameter_items(operator: dict[str, Any]) -> dict[str, str]:
-    """Return the item of each parameter by its name, except for those that the page explains itself."""
-    own = (each for each in operator["parameters"] if each["help"] not in COMMON_HELP and each["name"] != "seed")
-    return {each["name"]: format_parameter(each) for each in own}
-
-
-def find_shared_items(operators: list[dict[str, Any]]) -> list[str]:
-    """Return the items that several operators have in common, at most one for each name of a parameter."""
-    counts = Counter(pair for operator in operators for pair in list_parameter_items(operator).items())
-    shared: dict[str, str] = {}
-    for (name, item), count in counts.most_common():
-        if count >= MIN_SHARING_OPERATORS and name not in ("f", "knowledge"):
-            shared.setdefault(name, item)
-    return sorted(shared.values())
+def list_parameter_items(operator: dict[str, Any]) -> list[str]:
+    """Return the parameters of byzflow's own defences. Baselines and attacks have them on their detailed page."""
+    if operator["paper"] or operator["kind"] == "attack":
+        return []
+    return [format_parameter(each) for each in operator["parameters"] if each["help"] not in COMMON_HELP]
 
 
 def format_summary(operator: dict[str, Any], linked: bool) -> str:
@@ -152,15 +137,11 @@ def format_operators(kind: str, linked: bool) -> Iterator[str]:
     operators = list_operators(kind.strip())
     links = [f"[`{each['name']}`](#{each['name']})" for each in operators]
     yield "\n".join(f"- {', '.join(links[k : k + NAMES_PER_LINE])}" for k in range(0, len(links), NAMES_PER_LINE))
-    shared = find_shared_items(operators)
-    if shared:
-        yield "Common parameters, unless an operator redefines them:"
-        yield "\n".join(shared)
     for operator in operators:
         name, parameters = operator["name"], operator["parameters"]
         call = ", ".join(each["name"] + ("" if each["required"] else f"={each['default']}") for each in parameters)
         yield from (f"### {name}", format_summary(operator, linked), f"`{name}({call})`")
-        yield "\n".join(item for item in list_parameter_items(operator).values() if item not in shared)
+        yield "\n".join(list_parameter_items(operator))
 
 
 def format_keys(argument: str, linked: bool) -> Iterator[str]:
@@ -232,7 +213,7 @@ def format_modules(names: str) -> str:
 
 def format_names(names: str, linked: bool) -> Iterator[str]:
     """Yield a list of names, each with its summary. A brief list has summaries only with `linked`."""
-    if names.startswith(" brief") and not linked:
+    if names.startswith(" adapter") or (names.startswith(" brief") and not linked):
         yield format_modules(names)
         return
     lines = []

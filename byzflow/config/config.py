@@ -295,8 +295,7 @@ class DataSection(Section, frozen=True):
             Literal["sites"],
             Meta(
                 description="With sites, a simulation uses only the columns, categories and classes "
-                "that deployed sites would share, as byzflow 0.4 "
-                "did. Needs a column partition."
+                "that deployed sites would share. Needs a column partition."
             ),
         ]
         | None

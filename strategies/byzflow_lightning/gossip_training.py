@@ -54,9 +54,8 @@ class GossipTraining(Federation):
     steps : optimizer steps of a round; with manual optimization, batches.
     trainer : arguments of each node's Trainer, such as callbacks, precision or gradient_clip_val. Default: the module's
         device, no logs and no checkpoints. Without max_steps or max_epochs, `train(rounds)` sets the length. Only the
-        first node writes logs and checkpoints. False trains as version 0.1 did: without a Trainer and without hooks,
-        and the optimizer starts anew in each round. None warns if the results would differ from version 0.1; `{}` does
-        not.
+        first node writes logs and checkpoints. False trains without a Trainer and without hooks, and the optimizer
+        starts anew in each round. None is `{}`, and warns if False would give other results.
     test : a loader of (x, y) pairs, on which `forward` is evaluated.
     attackers : further, malicious nodes, such as `AttackNode("dissensus")`.
     settings : further arguments of `Federation`. With `supervision=Supervision(backend="process:")`, each node lives in

@@ -177,10 +177,10 @@ def test_the_pages_get_their_figures(record: dict[str, Any], tmp_path: Path) -> 
     results = (tmp_path / "docs/results.md").read_text()
     assert "| aggregator | byzflow | byzflow, neon | ByzFL" in results
     assert "| `trimmed_mean` | 4.0 | 4.0 | 12.0 | - | 8.0 |" in results
-    assert results.count("<!-- end -->") == 3
-    assert "| 135 M | extra memory |" in results  # the large models keep their stored figures
+    assert results.count("<!-- end -->") == 2
+    assert "| 135 M | extra memory |" in page  # the large models keep their stored figures
     report.write([run, record | {"workloads": [large]}], tmp_path)
-    assert "| 82 M | extra memory |" in (tmp_path / "docs/results.md").read_text()
+    assert "| 82 M | extra memory |" in (tmp_path / "benchmarks/results/operators.md").read_text()
     with pytest.raises(ValueError, match="no step of a Flower server"):
         report.write([record], tmp_path)
 

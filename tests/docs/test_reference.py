@@ -95,15 +95,21 @@ def test_an_argument_without_a_text_is_an_error(monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.parametrize("kind", ["aggregator", "pre-aggregator", "attack"])
-def test_each_parameter_is_described_under_its_operator_or_before_all(kind: str) -> None:
-    shared, *entries = "\n".join(reference_tables.format_operators(kind, linked=False)).split("\n### ")
+def test_each_parameter_is_in_the_catalogue_and_described_on_the_page_of_its_operator(kind: str) -> None:
+    _, *entries = "\n".join(reference_tables.format_operators(kind, linked=False)).split("\n### ")
     for operator, entry in zip(reference_tables.list_operators(kind), entries, strict=True):
-        for name, item in reference_tables.list_parameter_items(operator).items():
-            lines = (entry + "\n" + shared).splitlines()
-            assert next(line for line in lines if line.startswith(f"* `{name}` ")) == item
+        page = reference_pages.operator_page(operator, papers={})
+        for parameter in operator["parameters"]:
+            assert re.search(rf"(\(|, ){parameter['name']}[=,)]", entry)
+            assert parameter["help"].replace("|", r"\|") in page
         has_f = any(parameter["name"] == "f" for parameter in operator["parameters"])
         if kind != "attack" and has_f and "Needs" not in entry:
             assert "n >= 2f + 1" in f"{operator['needs']} {operator['summary']}"
+
+
+def test_the_catalogue_describes_the_parameters_that_auto_sets() -> None:
+    page = read_page("operators")
+    assert [name for name in ("readmission", "memory", "exchangeable") if f"* `{name}` (" not in page] == []
 
 
 def test_a_brief_list_has_its_summaries_only_in_html() -> None:

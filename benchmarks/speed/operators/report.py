@@ -395,13 +395,11 @@ def pages(records: Sequence[Record]) -> dict[str, dict[str, str]]:
     ran = f"Processor: {machine['processor']}, {machine['cores']} cores. Kernels: {machine['kernels']}.\n\n"
     steps = [ran + markdown(each._replace(title="")) for each in flower_table(record)]
     has_large = any((w["n"], w["d"]) in LARGE_SHAPES[1:] for w in server_steps(record))
+    large = {"large": steps[1]} if has_large else {}
     return {
         "README.md": {"speed": in_words(record)},
-        "docs/results.md": {
-            **dict(zip(("flower", "large") if has_large else ("flower",), steps, strict=False)),
-            "speed": ran + markdown(speed_table(record, others)),
-        },
-        "benchmarks/results/operators.md": {"tables": "\n".join([about(record), summarize(record)])},
+        "docs/results.md": {"flower": steps[0], "speed": ran + markdown(speed_table(record, others))},
+        "benchmarks/results/operators.md": {"tables": "\n".join([about(record), summarize(record)]), **large},
     }
 
 

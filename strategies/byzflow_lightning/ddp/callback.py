@@ -56,10 +56,10 @@ class RobustDDP(Callback):
     replay_every : steps (>= 1) between replays, in which all ranks compute the same forward and backward pass. A device
         with other results is reported, and "auto" excludes it the second time. Not with FSDP. Default: no replays.
     buffers : "select" uses the median of running statistics, and one rank's value of other buffers. "median" takes the
-        median of all floating-point buffers and leaves the others alone, as version 0.1 did. None is "select", and
+        median of all floating-point buffers and leaves the others alone. None is "select", and
         warns once if f > 0 and such a buffer differs between the ranks.
     metrics : "pooled" computes metrics over all ranks' samples, unless a callback or scheduler monitors them. "trimmed"
-        makes each logged value the trimmed mean of the ranks' own values, as version 0.1 did; torchmetrics that only
+        makes each logged value the trimmed mean of the ranks' own values; torchmetrics that only
         get `update` stay pooled. None is "pooled", and warns once if f > 0 and the two differ by more than chance.
         With "auto", the defaults of `buffers` and `metrics` never warn.
     exchangeable : for "auto": whether all ranks read the same shuffled data. Only then does it exclude ranks; otherwise

@@ -92,10 +92,10 @@ class RobustReducer(ReducerRule, deprecated.RobustReducer):
     replay_every : steps (>= 1) between replays, in which all ranks compute the same forward and backward pass. A device
         with other results is reported, and "auto" excludes it the second time. Not with FSDP. Default: no replays.
     aggregate_in : "backward" aggregates before `backward` returns. "reduce" leaves each rank its own gradient until
-        `reduce`, which every step must then call, as in version 0.1; it needs DDP without `overlap`. None is
+        `reduce`, which every step must then call; it needs DDP without `overlap`. None is
         "backward", and warns once if the loop changes gradients between the two calls.
     buffers : "select" uses the median of running statistics, and one rank's value of other buffers. "median" takes the
-        median of all floating-point buffers and leaves the others alone, as version 0.1 did. None is "select", and
+        median of all floating-point buffers and leaves the others alone. None is "select", and
         warns once if f > 0 and such a buffer differs between the ranks. With "auto", neither default warns.
     exchangeable : for "auto": whether all ranks read the same shuffled data. Only then does it exclude ranks. Pass
         False for streamed files or a fixed shard per rank: it then clips and reports. None is True, except on two
