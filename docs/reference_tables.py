@@ -25,7 +25,7 @@ import click
 from byzflow.cli import HELP_SECTIONS, Commands
 from byzflow.config.key_table import describe_keys
 from byzflow.registry.catalogue import describe_operator, extract_summary
-from byzflow.registry.plugins import GROUP, load_registry
+from byzflow.registry.plugins import load_own_registry
 
 DOCS = Path(__file__).parent
 PAGES = ("operators", "configuration", "cli", "api", "api_extend")
@@ -51,7 +51,7 @@ def find_own_entry_points(group: str) -> tuple[EntryPoint, ...]:
 
 def list_operators(kind: str | None = None) -> list[dict[str, Any]]:
     """Return the operators that come with byzflow, as plain data."""
-    entries = load_registry(find_own_entry_points(GROUP)).of_kind(kind)
+    entries = load_own_registry().of_kind(kind)
     return sorted(map(describe_operator, entries), key=lambda operator: operator["name"])
 
 

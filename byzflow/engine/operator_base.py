@@ -83,7 +83,9 @@ class Operator:
     """The names of extras that list rows by their numbers from 0. If rows are left out, the others get new numbers."""
     needs_matrices: ClassVar[bool] = False
     """Whether it reads the weight matrices of a model from the leaves of the rows. Shards are then refused."""
-    needs_layers: ClassVar[bool] = False
+    if TYPE_CHECKING:  # at run time, an annotation would move a plugin's parameter of this name to the first position
+        needs_layers: ClassVar[bool]
+    needs_layers = False
     """Whether its result depends on how an update is divided into arrays. A federation then passes these by name."""
     presets: ClassVar[Mapping[str, Mapping[str, Any]]] = {}
     """The parameters of other libraries' variants, by the name of the library; see `byzflow.registry.spec.PRESETS`."""

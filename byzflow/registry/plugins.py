@@ -193,6 +193,12 @@ def installed() -> Registry:
     return load_registry(tuple(entry_points(group=GROUP)))
 
 
+@cache
+def load_own_registry() -> Registry:
+    """Return the operators that come with byzflow, also those whose name a plugin has taken."""
+    return load_registry(tuple(point for point in entry_points(group=GROUP) if _get_package_name(point) == GROUP))
+
+
 def load_registry(points: tuple[EntryPoint, ...]) -> Registry:
     """Return a registry of these entry points. Warns of each fault."""
     disabled = {normalize_name(name) for name in os.environ.get(DISABLE_ENV_VAR, "").split(",") if name.strip()}

@@ -7,6 +7,7 @@ and clients into nodes. `byzflow_flower.Robust` itself then judges and aggregate
 
 from __future__ import annotations
 
+import inspect
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -21,7 +22,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MessageTy
 from flwr.common import EvaluateIns, EvaluateRes, FitIns, FitRes, Parameters, Scalar
 from flwr.server.client_manager import ClientManager
 from flwr.server.client_proxy import ClientProxy
-from flwr.server.strategy import FedXgbBagging, FedXgbCyclic, FedXgbNnAvg
+from flwr.server.strategy import FedAvg, FedOpt, FedXgbBagging, FedXgbCyclic, FedXgbNnAvg
 from flwr.server.strategy import Strategy as LegacyStrategy
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
@@ -51,6 +52,7 @@ EXAMPLES, LOSS = "num-examples", "loss"
 OK = common.Status(common.Code.OK, "")
 RESERVED_NAMES = ("audit", "clients", "robust")
 """Names for which apps get the attributes of `Robust`, not those of the wrapped strategy."""
+FLOWER_SETTINGS = frozenset(name for kind in (FedAvg, FedOpt) for name in inspect.signature(kind).parameters)
 
 
 class Robust(ForwardedAttributes, LegacyStrategy):
@@ -75,7 +77,7 @@ class Robust(ForwardedAttributes, LegacyStrategy):
         `load_state`.
     clients : client id by node id.
 
-    Other attributes are read from the wrapped strategy, and set on it.
+    Other attributes are read from the wrapped strategy, and set on it. A subclass sets only Flower's own there.
 
     Raises
     ------
@@ -110,6 +112,13 @@ class Robust(ForwardedAttributes, LegacyStrategy):
         robust.share_client_ids(self.robust, self.clients)
         warn_of_hidden_names(strategy, RESERVED_NAMES)
         self.strategy = strategy  # from here on, its attributes can be set through this object
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Set an attribute. A subclass has its own, except for Flower's settings such as `fraction_fit`."""
+        if type(self) is Robust or name in FLOWER_SETTINGS:
+            super().__setattr__(name, value)
+        else:
+            object.__setattr__(self, name, value)
 
     def _get_wrapped_attribute(self, name: str) -> Any:
         return robust.get_strategy_attribute(self.robust, self.strategy, name)

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from byzflow.config.key_table import describe_keys
-from byzflow.registry.plugins import installed
+from byzflow.registry.plugins import installed, load_own_registry
 from tests.docs.pages import ROOT
 
 sys.path.insert(0, str(ROOT / "docs"))
@@ -50,6 +50,7 @@ def test_other_packages_change_no_page(tmp_path: Path, monkeypatch: pytest.Monke
     (info / "entry_points.txt").write_text(points)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setenv("COLUMNS", "30")
+    load_own_registry.cache_clear()
     assert list(map(reference_tables.fill_parts, pages)) == before
 
 

@@ -62,6 +62,17 @@ def test_the_older_api_reads_and_sets_the_attributes_of_the_strategy():
     assert not hasattr(strategy, "unknown")
 
 
+def test_a_subclass_in_the_older_api_keeps_its_own_attributes():
+    class KeepsItsBest(legacy.Robust):
+        def __init__(self):
+            super().__init__(KeepsBest(), "auto", f=1)
+            self.best = "own"
+
+    strategy = KeepsItsBest()
+    strategy.fraction_fit = 0.5
+    assert (strategy.best, strategy.strategy.best, strategy.strategy.fraction_fit) == ("own", 0, 0.5)
+
+
 @pytest.mark.parametrize("loss", [None, math.nan, math.inf])
 def test_the_older_api_needs_no_loss(loss):
     strategy = legacy.Robust(KeepsBest(), "auto", f=1)

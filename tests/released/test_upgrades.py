@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, ClassVar
 
 import pytest
@@ -20,6 +21,8 @@ from byzflow import Federation
 from byzflow.actors.backend import make_task_pool
 from byzflow.actors.thread import ThreadBackend
 from byzflow.aggregation.participation import aggregate_round
+from byzflow.benchmark.drawn.cases import FULL_REVERSAL
+from byzflow.benchmark.drawn.realistic_attackers import RealisticAttacker
 from byzflow.cli import group
 from byzflow.config import config
 from byzflow.config.build import make_checkpoint
@@ -27,9 +30,13 @@ from byzflow.config.deployment import deploy
 from byzflow.errors import ActorError, BrokenPlugin, SpecError
 from byzflow.gram import Gram
 from byzflow.operators import Mixing, Step
+from byzflow.parameters import param
 from byzflow.registry.plugins import LATER_NAMES, normalize_name
 from byzflow.registry.spec import format_stored_spec, parse_stored
+from byzflow.testing import check_operator
 from byzflow.transport.link import Frame
+from byzflow_compat import red
+from byzflow_compat.red.nodes import Handle
 from byzflow_flower import Robust
 from tests.federation.test_server_update import learners
 from tests.flower.federation import grid, train
@@ -215,6 +222,56 @@ def test_a_plugin_with_a_later_alias_leaves_the_operator_its_name(site) -> None:
     with pytest.warns(BrokenPlugin, match="hides byzflow's own 'tr_mean'"):
         assert byzflow.installed().find("tr_mean").package == "acme-rules"
     assert byzflow.installed().find("trimmed_mean").package == "byzflow"
+
+
+def test_a_plugin_with_the_name_of_an_attack_changes_no_case_of_the_benchmark(site) -> None:  # noqa: F811
+    def run_case(case: str) -> Tensor:
+        clients = SimpleNamespace(layers={"w": (20,)})
+        return RealisticAttacker(clients, case).compute_updates(0, torch.zeros(20), {0: torch.arange(20.0)})[0]
+
+    install(site, "acme-rules", rule("covert_push"))
+    with pytest.warns(BrokenPlugin, match="hides byzflow's own 'covert_push'"):
+        assert byzflow.installed().find("covert_push").package == "acme-rules"
+    torch.testing.assert_close(run_case(FULL_REVERSAL), -2 * torch.arange(20.0))
+    assert run_case("reversed tenth")[-1] < 0
+
+
+@dataclass(frozen=True)
+class WithLaterNames(Mixing):
+    """The mean. It uses names that `Operator` got later, and declares the server's update without `vectors`."""
+
+    name: ClassVar[str] = "with_later_names"
+    needs_server_update: ClassVar[bool] = True
+    scale: float = param("a factor", 1.0)
+    needs_layers: bool = param("a flag", False)
+
+    def weights(self, gram: Gram, *, server: Tensor | None = None) -> Tensor:
+        return gram.mean_of(range(gram.n))
+
+    def explain_exclusion(self, index: int) -> str:
+        return f"row {index} is far"
+
+
+def test_a_plugin_keeps_the_members_that_operators_got_later() -> None:
+    assert WithLaterNames(0.5).scale == 0.5
+    check_operator(WithLaterNames())
+
+
+def test_the_contract_finds_an_explanation_without_a_state() -> None:
+    class Stateless(WithLaterNames):
+        """The mean."""
+
+        def explain_exclusion(self, state: Any) -> None:
+            return None
+
+    with pytest.raises(AssertionError, match="never called without a sender_state"):
+        check_operator(Stateless())
+
+
+def test_a_node_of_red_without_a_backend_runs_in_this_process() -> None:
+    node = red.VirtualNode(red.FederatedNode, "client", "train", backend=None)
+    with red.FederatedBase([node, red.VirtualNode(red.FederatedNode, "other", "train")], "ring"):
+        assert isinstance(node.build(), Handle)
 
 
 def test_all_names_after_the_first_release_yield_to_plugins() -> None:

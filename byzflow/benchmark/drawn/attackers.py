@@ -13,7 +13,13 @@ from byzflow.aggregation.attack_extras import AttackInputs, advance_attack_state
 from byzflow.aggregation.coordinate_sample import choose_sample
 from byzflow.aggregation.layers import join_layers
 from byzflow.aggregation.state import index_state_by_node, state_to_extras
-from byzflow.benchmark.drawn.cases import OMNISCIENT_ATTACKS, OUTSIDE_SAMPLE, SEARCHES, is_catalogue_attack
+from byzflow.benchmark.drawn.cases import (
+    FULL_REVERSAL,
+    OMNISCIENT_ATTACKS,
+    OUTSIDE_SAMPLE,
+    SEARCHES,
+    is_catalogue_attack,
+)
 from byzflow.benchmark.drawn.clients import Clients
 from byzflow.benchmark.drawn.realistic_attackers import RealisticAttacker, is_realistic_attack
 from byzflow.benchmark.drawn.receivers import Receiver, Vectors
@@ -22,7 +28,6 @@ from byzflow.registry.spec import parse_attack
 
 EVALUATIONS = 4  # of a search, in each round
 MEMORY = 0.7  # the share of a direction that stays in each round
-FULL_REVERSAL = "covert_push(share=1, strength=2)"
 
 
 class Attacker:

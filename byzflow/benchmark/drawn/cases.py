@@ -23,6 +23,7 @@ COVERT_PUSHES = {
     "one answer in a tenth": "covert_push(share=0.1, strength=2, target=0)",
 }
 """The task's own answer replaces a target."""
+FULL_REVERSAL = "covert_push(share=1, strength=2)"
 ONE_ANSWER, BELOW_GAIN = "one answer", "below the validation gain"
 OWN_DATA_ATTACKS = (ONE_ANSWER, *COVERT_PUSHES, BELOW_GAIN)
 """Their attackers see only their own data and the global models."""

@@ -10,10 +10,11 @@ from torch import Tensor
 
 from byzflow.aggregation.attack_extras import AttackInputs, advance_attack_state, build_attack_extras
 from byzflow.aggregation.layers import join_layers, split_layers
-from byzflow.benchmark.drawn.cases import BELOW_GAIN, COVERT_PUSHES, ONE_ANSWER, is_catalogue_attack
+from byzflow.benchmark.drawn.cases import BELOW_GAIN, COVERT_PUSHES, FULL_REVERSAL, ONE_ANSWER, is_catalogue_attack
 from byzflow.benchmark.drawn.clients import Clients
 from byzflow.poisoning import LocalAttack
-from byzflow.registry.spec import parse_attack
+from byzflow.registry.plugins import load_own_registry
+from byzflow.registry.spec import parse, parse_attack
 
 FIRST_STRENGTH, STRENGTH_GROWTH, STRENGTH_DECAY = 0.5, 1.3, 0.6  # of the push below the validation gain
 MARK_NORM_RATIO = 0.4  # to an honest update; a weaker mark is lost in the other clients' updates
@@ -24,6 +25,14 @@ def is_realistic_attack(case: str) -> bool:
     if is_catalogue_attack(case):
         return isinstance(parse_attack(case), LocalAttack)
     return case in (ONE_ANSWER, BELOW_GAIN, *COVERT_PUSHES)
+
+
+def _parse_local_attack(spec: str, f: int) -> LocalAttack:
+    """Return an attack. The benchmark's own cases keep byzflow's, also if a plugin has taken its name."""
+    is_own = spec in (FULL_REVERSAL, *COVERT_PUSHES.values())
+    attack = parse(spec, f, registry=load_own_registry()) if is_own else parse_attack(spec, f)
+    assert isinstance(attack, LocalAttack)
+    return attack
 
 
 class RealisticAttacker:
@@ -70,8 +79,7 @@ class RealisticAttacker:
         return [self._strength * push + mark for push in pushes]
 
     def _run_attack(self, spec: str, round: int, model: Tensor, own: Mapping[int, Tensor]) -> list[Tensor]:
-        attack = parse_attack(spec, f=len(own))
-        assert isinstance(attack, LocalAttack)
+        attack = _parse_local_attack(spec, f=len(own))
         layers = self.clients.layers
         more = {}
         if attack.wanted_class is not None:

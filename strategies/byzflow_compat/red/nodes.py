@@ -256,7 +256,7 @@ class VirtualNode(members.VirtualNode):
 
     @property
     def _needs_worker(self) -> bool:
-        return self._scheme not in IN_PROCESS_SCHEMES
+        return self._backend is not None and self._scheme not in IN_PROCESS_SCHEMES
 
     @property
     def _ray_demands(self) -> dict[str, Any]:
