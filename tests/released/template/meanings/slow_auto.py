@@ -45,7 +45,8 @@ def fit(rank, epochs, checkpoint=None):
 def exclude_rank(rank):
     """Rank 2 is faulty for 30 steps, and healthy until its exclusion has ended."""
     ranks = {"strategy": "ddp", "devices": 3, "use_distributed_sampler": False}
-    trainer = make_trainer(max_epochs=1, callbacks=[RobustDDP("auto", f=1, audit_file="faults.jsonl")], **ranks)
+    callback = RobustDDP("auto", f=1, audit_file="faults.jsonl", exchangeable=True)
+    trainer = make_trainer(max_epochs=1, callbacks=[callback], **ranks)
     trainer.fit(Slope(size=2), make_loader([GRADIENTS[rank]] * 30 + [GRADIENTS[0]] * 170))
 
 
