@@ -2,7 +2,6 @@
 
 import sqlite3
 from contextlib import closing
-from pathlib import Path
 
 import torch
 from lightning.pytorch.strategies import ModelParallelStrategy
@@ -35,7 +34,7 @@ class Sharded(Slope):
 def fit(rank, steps, checkpoint=None):
     """Rank 2 is faulty before the checkpoint, and healthy after it."""
     module = Sharded()
-    callback = RobustDDP("auto", f=1)
+    callback = RobustDDP("auto", f=1, exchangeable=None if checkpoint else True)  # the checkpoint keeps the mode
     strategy = ModelParallelStrategy(3, 1, save_distributed_checkpoint=False)
     ranks = {"strategy": strategy, "devices": 3, "use_distributed_sampler": False}
     trainer = make_trainer(max_steps=steps, callbacks=[callback], **ranks)
@@ -53,7 +52,6 @@ def read_metrics():
 
 def store():
     run_on_ranks(lambda rank: fit(rank, 30))
-    Path("faults.jsonl").unlink()  # it names the machine
     read_output(*BENCHMARK)
 
 

@@ -60,7 +60,6 @@ def store_ranks(rank):
 
 def store():
     run_on_ranks(store_ranks)
-    Path("faults.jsonl").unlink()  # it names this machine
 
     chain = byzflow.parse("momentum | nnm | trimmed_mean", f=2)
     save("operators", chain=chain, krum=byzflow.parse("multi_krum(f=1)"), attack=byzflow.parse("ipm(tau=3)", f=2))
