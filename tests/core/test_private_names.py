@@ -105,6 +105,7 @@ def list_entries(home):
     return [*internals.TORCHMETRICS_NAMES, *(e for name in packages for e in internals.list_private_names(name))]
 
 
+@pytest.mark.timeout(300)  # it parses the whole source, also for the tests after it
 def test_no_other_file_uses_a_private_name_of_a_library():
     sources = read_sources()
     assert find_foreign_names(sources, sources.keys() - set(HOMES)) == {}

@@ -30,7 +30,8 @@ def run_module(*arguments, **environment):
 
 @pytest.mark.parametrize("marks", ["not weekly", weekly_case("weekly")])
 def test_the_interpreter_finds_the_right_values(marks):
-    output = run_module("pytest", "-q", "-m", marks, "tests/triton_kernels/interpreted.py", BYZFLOW_TEST_DEVICE=NAME)
+    options = "-q", "-m", marks, "--timeout=600"  # the interpreter needs longer than a quick test may take
+    output = run_module("pytest", *options, "tests/triton_kernels/interpreted.py", BYZFLOW_TEST_DEVICE=NAME)
     assert " passed" in output
 
 
