@@ -105,6 +105,8 @@ def test_a_run_refuses_a_file_that_is_not_its_own(command, settings, message):
 def test_files_of_the_releases_are_of_their_kind_alone(kind, patterns):
     files = {file for pattern in patterns for file in RELEASED.glob(pattern)}
     assert files
+    of_servers = set(RELEASED.glob("*/meanings/stored_server/audit.jsonl"))  # RobustServer writes the format of rounds
+    files = files | of_servers if kind == "the rounds of a run" else files - of_servers
     for file in files:
         check_kind(file, kind)
     for other in {*RELEASED.glob("*/**/*.jsonl"), *RELEASED.glob("*/**/federation.safetensors")} - files:
