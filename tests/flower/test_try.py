@@ -17,13 +17,14 @@ from click.testing import CliRunner, Result
 from flwr.serverapp.strategy import Strategy
 
 from byzflow.cli import group
-from byzflow.errors import NoPrivacy
+from byzflow.errors import BrokenPlugin, NoPrivacy
 from byzflow_flower.cli.new_app import write_app
 from byzflow_flower.cli.page import save_page
 from byzflow_flower.cli.runs import Cell, Outcome, Plan
 from byzflow_flower.cli.table import format_result, write_verdict
 from byzflow_flower.cli.try_app import PLAIN, _parse_run_config
 from tests.flower.test_server_noise import needs_accountant
+from tests.packaging.test_broken_plugins import install, rule, site  # noqa: F401 (a fixture)
 
 
 @pytest.fixture
@@ -274,6 +275,15 @@ def test_one_answer_runs_or_is_left_out_with_the_reason(
         done = tried(*given, "--attack", "one_answer")
         assert done.exit_code == 2
         assert "no cross-entropy" in done.stderr
+
+
+def test_a_plugin_with_the_name_of_a_default_attack_is_not_run(app, site, monkeypatch) -> None:  # noqa: F811
+    monkeypatch.setattr("byzflow_flower.cli.try_command.ATTACKS", ("none", "covert_push"))
+    install(site, "acme-rules", rule("covert_push"))
+    with pytest.warns(BrokenPlugin, match="hides byzflow's own 'covert_push'"):
+        done = tried(str(app), "--json", "--clients", "5", "--run-config", "num-server-rounds=1", *ONLY_DEFAULT)
+    assert done.exit_code == 0, done.output
+    assert {cell["attack"] for cell in json.loads(done.stdout)["cells"]} == {"none"}
 
 
 def test_a_hard_task_is_judged_by_its_result_without_attack() -> None:

@@ -11,7 +11,18 @@ from pathlib import Path
 import click
 
 GRADIENT_ATTACK = "one_answer"  # needs clients that train a classifier with torch
-ATTACKS = ("none", "sign_flip(scale=4)", "alie(z=1.5)", GRADIENT_ATTACK, "covert_push")
+COVERT_ATTACK = "covert_push"
+ATTACKS = ("none", "sign_flip(scale=4)", "alie(z=1.5)", GRADIENT_ATTACK, COVERT_ATTACK)
+
+
+def _list_default_attacks() -> tuple[str, ...]:
+    """Return the attacks to run without --attack. A plugin that has taken the name `covert_push` is not one of them."""
+    from byzflow.registry.plugins import GROUP, installed
+
+    own_names = {entry.operator.name for entry in installed().entries if entry.package == GROUP}
+    if COVERT_ATTACK in own_names:
+        return ATTACKS
+    return tuple(attack for attack in ATTACKS if attack != COVERT_ATTACK)
 
 
 @click.command(
@@ -84,7 +95,7 @@ def command(
 
     flower_app = try_app.load_app(app, run_config)
     plan = Plan(
-        attacks=tuple(dict.fromkeys(attacks)) or ATTACKS,
+        attacks=tuple(dict.fromkeys(attacks)) or _list_default_attacks(),
         aggregators=(try_app.PLAIN, *(dict.fromkeys(aggregators) or (DEFAULT, AUTO))),
         f=f,
         rounds=0,  # as many as the app runs
