@@ -34,7 +34,7 @@ demo: $(VENV)/ready  ## train on real digits while clients lie; print and draw w
 PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest --max-worker-restart 0 --dist loadfile --no-loadscope-reorder
 QUICK := -m "(smoke or not slow) and not weekly"
 
-test: $(VENV)/ready-dev  ## run the quick tests, in about three minutes (TEST="tests/core -x" runs some)
+test: $(VENV)/ready-dev  ## run the quick tests (TEST="tests/core -x" runs some)
 	$(PYTEST) -n 2 $(QUICK) $(TEST)
 
 # Many of these tests wait, so more of them run than there are cores.
@@ -63,12 +63,16 @@ test-all: $(VENV)/ready-dev  ## run the quick, slow and weekly tests
 CORE := $(patsubst %,tests/core/test_%.py,numerics paths row_tables rows shards shifted streamed)
 NUMBERS := $(patsubst %,tests/operators/test_%.py,golden golden_search properties spectrum) $(CORE)
 MARKS := not weekly
+# With MARKS=weekly, all tests run on all other families of kernels. Otherwise, the quick ones run on the next family.
+IS_WEEKLY := $(filter weekly,$(firstword $(MARKS)))
+PATH_MARKS := $(if $(IS_WEEKLY),,$(MARKS) and not slow)
+FAMILIES := $(if $(IS_WEEKLY),1:,1:2)
 
 test-paths: export OMP_NUM_THREADS := 1
-test-paths: $(VENV)/ready-dev  ## run the numbers' tests on the kernels that `make test` does not use, and on torch
-	set -e; paths=$$($(BIN)/python -c 'from byzflow.engine import kernels; print(*kernels.list_kernel_families()[1:])'); \
+test-paths: $(VENV)/ready-dev  ## run the numbers' tests on other kernels than `make test`, and on torch
+	set -e; paths=$$($(BIN)/python -c 'from byzflow.engine import kernels; print(*kernels.list_kernel_families()[$(FAMILIES)])'); \
 	for path in $$paths torch; do \
-		BYZFLOW_KERNELS=$$path $(BIN)/python -m pytest -q -n 2 -m "$(MARKS)" $(NUMBERS); done
+		BYZFLOW_KERNELS=$$path $(BIN)/python -m pytest -q -n 2 -m "$(PATH_MARKS)" $(NUMBERS); done
 
 DEVICE := second
 DEVICE_TESTS := tests/devices tests/operators/test_golden.py tests/operators/test_golden_search.py

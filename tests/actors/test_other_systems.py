@@ -104,6 +104,7 @@ def test_the_contract_holds_over_a_link_without_shared_memory() -> None:
     check_backend(Streamed)
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_the_main_commands_run_without_the_names_that_other_systems_lack(tmp_path: Path) -> None:
     for name, text in (("sitecustomize.py", LACKING), ("run.toml", RUNS), ("sweep.toml", SWEEP)):

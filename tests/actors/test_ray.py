@@ -26,6 +26,7 @@ from byzflow.actors import ActorPool, ActorPoolConfig, SubTask, resolve, spawn
 from byzflow.actors.conformance import CHECKS, _run_check, echo
 from byzflow.errors import ActorError, WorkerDied
 from tests.metadata_mock import MetadataMock
+from tests.tiers import weekly_except
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(find_spec("ray") is None, reason="Ray is not installed")]
 TOKENS = find_spec("ray") is None or version("ray") != "2.51.1"  # the oldest Ray that byzflow takes has none
@@ -73,12 +74,9 @@ def cluster() -> Iterator[Start]:
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_contract() -> None:
-    async def main() -> None:
-        for check in CHECKS:
-            await _run_check(check, "ray:", {})
-
-    asyncio.run(main())
+@pytest.mark.parametrize("check", weekly_except(CHECKS, CHECKS[:2]), ids=lambda check: check.__name__)
+def test_contract(check: Any) -> None:
+    asyncio.run(_run_check(check, "ray:", {}))
 
 
 @pytest.mark.filterwarnings("ignore")

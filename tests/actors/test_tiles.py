@@ -37,6 +37,7 @@ from byzflow.errors import (
 from byzflow.graph import RobustOp, run_operator
 from byzflow.operators import CoordinateWise
 from byzflow.rows import Rows
+from tests.tiers import weekly_except
 
 COLUMN = ["mean", "median", "trimmed_mean(f=2)", "meamed(f=2)", "phocas(f=2)"]
 SPAN = [
@@ -150,7 +151,7 @@ async def made_there(pool: ActorPool) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["thread", "process", "tcp", "mixed"])
+@pytest.mark.parametrize("kind", weekly_except(["thread", "process", "tcp", "mixed"], ["thread", "mixed"]))
 @pytest.mark.parametrize("work", [all_rules, hostile_rows, made_there], ids=lambda work: work.__name__)
 def test_tiles_give_the_local_result_on_every_pool(work: Any, kind: str) -> None:
     async def main() -> None:

@@ -1,6 +1,6 @@
 """Run by three ranks on the second device: `python -m tests.lightning.ranks 3 tests.devices.rank_scenarios FILE`.
 
-Further arguments name the scenarios to run. "all_twins" is not among the default ones, since it takes minutes.
+Further arguments name the scenarios to run. The default is `SCENARIOS`, which leaves out those that take minutes.
 """
 
 import json
@@ -28,7 +28,7 @@ from byzflow_lightning.reducer.host import side_group
 from tests.devices.rank_errors import bad_labels, lose_one_device
 from tests.devices.rank_waits import HasBuffers, Logs, count_waits, shard
 from tests.lightning import replicas
-from tests.lightning.joined import sync_batch_norm_gaps, sync_batch_norm_trainings
+from tests.lightning.joined import sync_batch_norm_gaps
 from tests.lightning.ranks import silence
 from tests.lightning.run import fit, fresh, half, rank, shared_folder, without_local_links, world
 from tests.lightning.twins import harness, loops
@@ -282,8 +282,7 @@ def late_reports():
     return reports
 
 
-SCENARIOS = (count_waits, wrappers, twins, environments, healing, nan_losses, large_buffers, late_reports)
-SCENARIOS += (sync_batch_norm_gaps, sync_batch_norm_trainings, bad_labels)
+SCENARIOS = (count_waits, wrappers, healing, nan_losses, large_buffers, late_reports, sync_batch_norm_gaps, bad_labels)
 
 
 def main(arguments):

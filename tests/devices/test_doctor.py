@@ -56,7 +56,9 @@ def test_a_right_device_is_healthy(monkeypatch, request, has_all_operators):
 
 
 @needs_second
-@pytest.mark.parametrize(("operation", "broken"), [("minimum", {"float32", "median"}), ("tanh", {"training"})])
+@pytest.mark.parametrize(
+    ("operation", "broken"), [("minimum", {"float32", "median"}), weekly_case("tanh", {"training"})]
+)
 def test_a_wrong_kernel_of_the_device_is_found(operation, broken, few_operators, monkeypatch):
     from tests.second_device import work
     from tests.second_device.device import alias_on_host
@@ -75,6 +77,7 @@ def test_a_wrong_kernel_of_the_device_is_found(operation, broken, few_operators,
 
 
 @needs_second
+@pytest.mark.weekly
 def test_a_device_without_float64_is_healthy(few_operators):
     from tests.second_device.device import refuse_float64
 

@@ -22,6 +22,7 @@ from byzflow.transport.objects import pickle_frame, unpickle_frame
 from tests.devices.twins import GPU, assert_close, needs_simulation, without_float64
 from tests.second_device import DEVICE
 from tests.sites.runs import SITES, Sites
+from tests.tiers import weekly_except
 
 FILE = """
 federation = {rounds = 3}
@@ -90,7 +91,7 @@ def test_a_run_equals_its_twin(file, name):
 
 
 @needs_simulation
-@pytest.mark.parametrize("name", ["updates", "sizes", "gossip", "lockstep", "clusters"])
+@pytest.mark.parametrize("name", weekly_except(["updates", "sizes", "gossip", "lockstep", "clusters"], ["updates"]))
 @pytest.mark.parametrize("context", [without_float64, lambda: GPU], ids=["no float64", "default device"])
 def test_a_run_equals_its_twin_in_another_setting_of_torch(file, name, context):
     with context():

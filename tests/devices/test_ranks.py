@@ -40,6 +40,14 @@ def reports(tmp_path_factory):
     return json.loads(file.read_text()) | {"ends": ends}
 
 
+@pytest.fixture(scope="module")
+def weekly_reports(tmp_path_factory):
+    file = tmp_path_factory.mktemp("ranks") / "out.json"
+    scenarios = ("twins", "environments", "sync_batch_norm_trainings")
+    run_ranks(file.parent, 3, "tests.devices.rank_scenarios", str(file), *scenarios)
+    return json.loads(file.read_text())
+
+
 def test_the_host_waits_seldom(reports, capsys):
     totals = {
         name: {kind: [sum(step.values()) for step in steps] for kind, steps in counts.items()}
@@ -66,19 +74,21 @@ def test_each_kind_of_sharding_is_protected_and_watched(reports, name):
     assert list(report["suspects"]) == ["1"]
 
 
-def test_twins_have_their_results_on_the_device(reports):
-    assert reports["twins"]
-    for name, twin in reports["twins"].items():
+@pytest.mark.weekly
+def test_twins_have_their_results_on_the_device(weekly_reports):
+    assert weekly_reports["twins"]
+    for name, twin in weekly_reports["twins"].items():
         assert twin["differences"] == twin["disagreements"] == twin["not finite"] == [], name
         untrained, plain, attacked = twin["losses"]
         assert untrained - attacked > 0.6 * (untrained - plain) > 0.1, name
 
 
+@pytest.mark.weekly
 @pytest.mark.parametrize(
     "name", ["refuse_float64", "default_device", "without_local_links", "without_gloo", "only_gloo"]
 )
-def test_the_environment_changes_no_result(reports, name):
-    assert reports["environments"][name] == {"differences": [], "notices": int(name == "without_gloo")}
+def test_the_environment_changes_no_result(weekly_reports, name):
+    assert weekly_reports["environments"][name] == {"differences": [], "notices": int(name == "without_gloo")}
 
 
 def test_replicas_are_healed_and_states_resume(reports):
@@ -115,9 +125,10 @@ def test_sync_batch_norm_is_batch_norm_on_the_joined_batch_of_the_healthy_ranks(
     assert max(reports["sync_batch_norm_gaps"].values()) < 1e-5, reports["sync_batch_norm_gaps"]
 
 
+@pytest.mark.weekly
 @pytest.mark.parametrize("fault", ["NaN", "garbage"])
-def test_sync_batch_norm_trains_beside_a_broken_rank(reports, fault):
-    assert reports["sync_batch_norm_trainings"][fault]["accuracy"] > 0.9
+def test_sync_batch_norm_trains_beside_a_broken_rank(weekly_reports, fault):
+    assert weekly_reports["sync_batch_norm_trainings"][fault]["accuracy"] > 0.9
 
 
 def test_an_error_that_passes_skips_one_step_of_one_rank(reports):

@@ -84,6 +84,7 @@ def test_prometheus_reads_a_server_while_it_runs(tmp_path: Path) -> None:
     assert page(port) == ""  # it ends with the run
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_real_mlflow_and_tensorboard_get_each_round_and_the_status(tmp_path: Path) -> None:
     environment = {name: value for name, value in os.environ.items() if not name.startswith("MLFLOW_")}

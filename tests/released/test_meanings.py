@@ -11,10 +11,12 @@ from importlib.util import module_from_spec, spec_from_file_location
 from typing import Any
 
 import pytest
+from packaging.version import Version
 
 from tests.preloaded import LIGHTNING, preloaded_python
 from tests.released.record import TEMPLATE
 from tests.released.releases import FOLDER, MEANINGS, program
+from tests.tiers import weekly_case, weekly_except
 
 ACCEPTED: dict[tuple[str, ...], tuple[Any, str]] = {
     ("0.2.0", "flower_apps", "metric_function_with_a_false_number_of_examples", "accuracy"): (
@@ -52,8 +54,26 @@ A new entry needs a new name, "auto", or a result that was wrong. Any other diff
 
 FILES = sorted(FOLDER.glob(f"*/{MEANINGS}/*.json"))
 FIGURES = {(file.parents[1].name, file.stem): json.loads(file.read_text(encoding="utf-8")) for file in FILES}
-QUICK = [(*place, name) for place, figures in FIGURES.items() if not place[1].startswith("slow_") for name in figures]
+WITH_MEANINGS = sorted({release for release, _ in FIGURES}, key=Version)
 list_differences = program(TEMPLATE / MEANINGS / "tools.py").list_differences
+
+
+def is_repeated_later(release: str, group: str, name: str) -> bool:
+    """Return whether a later record has this program with the same figures. Stored files are never the same."""
+    if group.startswith("stored_"):
+        return False
+    later_releases = WITH_MEANINGS[WITH_MEANINGS.index(release) + 1 :]
+    later_figures = [FIGURES.get((later, group), {}).get(name) for later in later_releases]
+    return FIGURES[release, group][name] in later_figures
+
+
+def list_cases_without_processes() -> Iterator[Any]:
+    for (release, group), figures in FIGURES.items():
+        if group.startswith("slow_"):
+            continue
+        for name in figures:
+            case = (release, group, name)
+            yield weekly_case(*case) if is_repeated_later(*case) else case
 
 
 def apply_accepted(figures: Any, *place: str) -> Any:
@@ -79,7 +99,7 @@ def package(release: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.mark.slow
 @pytest.mark.usefixtures("package")
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize(("release", "group", "name"), QUICK)
+@pytest.mark.parametrize(("release", "group", "name"), [*list_cases_without_processes()])
 def test_a_program_gives_its_figures(release: str, group: str, name: str) -> None:
     found = import_module(f"{MEANINGS}.tools").run_program(import_module(f"{MEANINGS}.{group}"), name)
     expected = apply_accepted(FIGURES[release, group][name], release, group, name)
@@ -87,7 +107,7 @@ def test_a_program_gives_its_figures(release: str, group: str, name: str) -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", sorted({release for release, _ in FIGURES}))
+@pytest.mark.parametrize("release", weekly_except(WITH_MEANINGS, [WITH_MEANINGS[0], *WITH_MEANINGS[-2:]]))
 def test_programs_with_processes_give_their_figures(release: str) -> None:
     groups = {group: figures for (of, group), figures in FIGURES.items() if of == release and group.startswith("slow_")}
     command = [preloaded_python(LIGHTNING), "-B", "-m", MEANINGS, "--print", *groups]
