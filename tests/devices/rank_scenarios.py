@@ -28,7 +28,7 @@ from byzflow_lightning.reducer.host import side_group
 from tests.devices.rank_errors import bad_labels, lose_one_device
 from tests.devices.rank_waits import HasBuffers, Logs, count_waits, shard
 from tests.lightning import replicas
-from tests.lightning.joined import sync_batch_norm_gaps
+from tests.lightning.joined import sync_batch_norm_gaps, sync_batch_norm_trainings
 from tests.lightning.ranks import silence
 from tests.lightning.run import fit, fresh, half, rank, shared_folder, without_local_links, world
 from tests.lightning.twins import harness, loops
@@ -38,7 +38,7 @@ from tests.lightning.twins.programs import PROGRAMS
 from tests.second_device.device import SECOND, count_work, refuse_float64
 from tests.second_device.process_group import BACKEND, as_gloo
 
-__all__ = ["BACKEND"]
+__all__ = ["BACKEND", "sync_batch_norm_trainings"]
 
 TWINS = {
     "ddp": ["batch norm", "logged torchmetrics", "resume"],
