@@ -16,7 +16,7 @@ from packaging.version import Version
 from tests.preloaded import LIGHTNING, preloaded_python
 from tests.released.record import TEMPLATE
 from tests.released.releases import FOLDER, MEANINGS, program
-from tests.tiers import weekly_case, weekly_except
+from tests.tiers import weekly_case
 
 ACCEPTED: dict[tuple[str, ...], tuple[Any, str]] = {
     ("0.2.0", "flower_apps", "metric_function_with_a_false_number_of_examples", "accuracy"): (
@@ -107,7 +107,7 @@ def test_a_program_gives_its_figures(release: str, group: str, name: str) -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", weekly_except(WITH_MEANINGS, [WITH_MEANINGS[0], *WITH_MEANINGS[-2:]]))
+@pytest.mark.parametrize("release", WITH_MEANINGS)
 def test_programs_with_processes_give_their_figures(release: str) -> None:
     groups = {group: figures for (of, group), figures in FIGURES.items() if of == release and group.startswith("slow_")}
     command = [preloaded_python(LIGHTNING), "-B", "-m", MEANINGS, "--print", *groups]
