@@ -63,7 +63,8 @@ EXAMPLES = {
 def unpack(release: str, folder: Path) -> None:
     """Write README, docs and examples of a release into a folder."""
     with tarfile.open(FOLDER / release / PAGES) as file:
-        file.extractall(folder, filter="data")
+        file.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
+        file.extractall(folder)
 
 
 def page(file: Path, name: str) -> Iterator[tuple[str, str]]:
