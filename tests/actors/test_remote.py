@@ -28,6 +28,7 @@ from byzflow.errors import (
     error_to_wire,
 )
 from byzflow.transport.link import Frame, Link, MemoryLink
+from tests.actors.old_asyncio import needs_timeout_in_cancelled_task
 
 
 class Queued(LinkBackend):
@@ -217,6 +218,7 @@ class Deaf(MemoryLink):
     peer = "lab"
 
 
+@needs_timeout_in_cancelled_task
 def test_an_unanswered_cancellation_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rpc_module, "CANCEL_TIMEOUT_S", 0.2)
 
