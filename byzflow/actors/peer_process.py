@@ -134,8 +134,10 @@ class PeerProcess:
 
     async def _open_link(self) -> SocketLink:
         server_end, child_end = socket.socketpair()
+        passing = asyncio.create_task(self._pass_socket(child_end))
+        passing.add_done_callback(lambda task: task.cancelled() or task.exception())  # nobody may be waiting by then
         try:
-            await asyncio.shield(self._pass_socket(child_end))
+            await asyncio.shield(passing)
             link = await _wrap_socket(server_end, self._peer_limits.limits, self._budget)
         except BaseException:
             server_end.close()

@@ -51,8 +51,8 @@ class LinkBackend(Backend):
     async def drop(self, number: int) -> None:
         """Remove an object from the worker. An untrusted worker has `CANCEL_TIMEOUT_S` seconds to answer."""
         with suppress(WorkerDied, TimeoutError):
-            async with asyncio.timeout(None if self.trusted else CANCEL_TIMEOUT_S):
-                await self._send_request("drop", number)
+            # A cancelled task drops its objects too, and `asyncio.timeout` fails there before Python 3.11.3.
+            await asyncio.wait_for(self._send_request("drop", number), None if self.trusted else CANCEL_TIMEOUT_S)
 
     async def deliver(self, message: Message) -> None:
         await self._send_request("deliver", message.type, message.value, message.sender)

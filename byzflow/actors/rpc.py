@@ -100,7 +100,9 @@ class Rpc:
         try:
             return await asyncio.shield(future)
         except asyncio.CancelledError:
-            still_running = not future.done() and not await self._cancel_request(number, future)
+            still_running = False
+            if not future.done():  # before Python 3.11.3, a timeout raises no TimeoutError in a cancelled task
+                still_running = not await asyncio.create_task(self._cancel_request(number, future))
             if on_late is not None and future.done() and not future.cancelled() and future.exception() is None:
                 on_late(future.result())
             if still_running:

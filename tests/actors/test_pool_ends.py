@@ -15,7 +15,6 @@ from byzflow.actors.conformance import doze, echo
 from byzflow.actors.host import Route
 from byzflow.actors.thread import ThreadBackend
 from byzflow.errors import ActorError, WorkerDied
-from tests.actors.old_asyncio import needs_timeout_in_cancelled_task
 
 
 class Slow(ThreadBackend):
@@ -162,7 +161,7 @@ def compute(started: str, end: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["thread:", pytest.param("process:", marks=needs_timeout_in_cancelled_task)])
+@pytest.mark.parametrize("kind", ["thread:", "process:"])
 def test_a_cancelled_call_does_not_wait_for_ever_for_a_busy_worker(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

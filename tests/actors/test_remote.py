@@ -28,7 +28,6 @@ from byzflow.errors import (
     error_to_wire,
 )
 from byzflow.transport.link import Frame, Link, MemoryLink
-from tests.actors.old_asyncio import needs_timeout_in_cancelled_task
 
 
 class Queued(LinkBackend):
@@ -218,8 +217,14 @@ class Deaf(MemoryLink):
     peer = "lab"
 
 
-@needs_timeout_in_cancelled_task
 def test_an_unanswered_cancellation_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    start_timeout = asyncio.timeout
+
+    def start_portable_timeout(delay):
+        assert not asyncio.current_task().cancelling(), "this timeout raises no TimeoutError before Python 3.11.3"
+        return start_timeout(delay)
+
+    monkeypatch.setattr(asyncio, "timeout", start_portable_timeout)
     monkeypatch.setattr(rpc_module, "CANCEL_TIMEOUT_S", 0.2)
 
     async def main() -> None:

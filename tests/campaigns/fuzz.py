@@ -138,11 +138,7 @@ async def at_a_server(connections: int, random: Random, tick: Tick = lambda _: N
                 honest.cancel()
                 ended = await asyncio.gather(honest, return_exceptions=True)
             outcome.faults += [f"the honest client: {error!r}" for error in ended if isinstance(error, Exception)]
-            with suppress(TimeoutError):
-                async with asyncio.timeout(10):
-                    while server.serving > 1:
-                        await asyncio.sleep(0.01)  # until the last have been noticed
-            counted = sum(sum(reasons.values()) for reasons in server.refused.values())
+            counted = await _count_refusals(server)
             if server.serving != 1 or counted != outcome.refused.total():
                 outcome.faults.append(
                     f"{outcome.refused.total()} bad connections, {counted} counted, {server.serving - 1} still served"
@@ -152,6 +148,13 @@ async def at_a_server(connections: int, random: Random, tick: Tick = lambda _: N
             await client.close()
     outcome.median, outcome.worst = statistics.median(took), max(took)
     return outcome
+
+
+async def _count_refusals(server: ActorServer) -> int:
+    """Wait until only the honest client is served. A refusal is counted when its task ends, which is after its link."""
+    while len(server._serving) > 1:
+        await asyncio.wait(server._serving.values(), return_when=asyncio.FIRST_COMPLETED)
+    return sum(sum(reasons.values()) for reasons in server.refused.values())
 
 
 async def _attack(server: ActorServer, random: Random) -> tuple[str, bool]:
@@ -270,7 +273,7 @@ async def without_a_right_key(count: int) -> Outcome:
                         outcome.refused[kind] += 1
                 if await client.call(echo, (k,)) == k:
                     outcome.honest += 1
-            counted = sum(sum(reasons.values()) for reasons in server.refused.values())
+            counted = await _count_refusals(server)
             if server.serving != 1 or counted != count:
                 outcome.faults.append(f"{count} without a right key, {counted} counted, {server.serving - 1} served")
             await client.close()
