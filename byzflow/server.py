@@ -23,7 +23,7 @@ from byzflow.aggregation.participation import (
 )
 from byzflow.aggregation.round_runner import RoundRunner, check_trusted, node_sort_key
 from byzflow.aggregation.sent_updates import SentUpdates, make_zero_update
-from byzflow.aggregation.server_loss import SERVER_LOSS, check_server_loss
+from byzflow.aggregation.server_loss import check_server_loss
 from byzflow.aggregation.state import as_checkpoint_error, decode_state, encode_state
 from byzflow.aggregation.suspects import choose_coordinates
 from byzflow.common import formats
@@ -213,9 +213,8 @@ class RobustServer:
         senders = list(sent.accepted)
         absent = [node for node in expected if node not in sent.accepted]
         absent += [""] * (needed - len(expected))
-        extras = runner.collect_extras(senders)
-        if (server_loss := self._server_loss) is not None:
-            extras[SERVER_LOSS] = lambda weights: server_loss(sent.restore(weights))
+        loss = self._server_loss
+        extras = runner.collect_extras(senders, None if loss is None else lambda weights: loss(sent.restore(weights)))
         sizes = self._list_sizes([*senders, *absent]) or None
         result = aggregate_round(runner.operator, rows, len(absent), f=runner.f, extras=extras, sizes=sizes)
         for row in result.rejected:

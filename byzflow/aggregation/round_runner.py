@@ -8,12 +8,14 @@ runner.finish_round(result, senders, observation)
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import cached_property
 from logging import INFO, WARNING, getLogger
 from typing import Any, NamedTuple
 
 from byzflow.aggregation import suspects
 from byzflow.aggregation.exclusion import list_exclusions
 from byzflow.aggregation.monitor import Monitor, Observation
+from byzflow.aggregation.server_loss import SERVER_LOSS, Loss, LossCheck
 from byzflow.aggregation.state import ByNode, State, index_state_by_node, state_to_extras
 from byzflow.engine.declared_state import Exclusion, get_sender_state
 from byzflow.engine.extras import get_declared_extras
@@ -21,6 +23,7 @@ from byzflow.engine.result import Aggregation
 from byzflow.errors import SpecError
 from byzflow.operators import Operator
 from byzflow.registry.auto import list_server_state
+from byzflow.verdicts.rounds import LOSS_EVIDENCE
 
 TRUSTED = "trusted"
 MAX_LOGGED_RETURNS = 2  # of excluded nodes; then exclusions are common in this run
@@ -33,6 +36,8 @@ class Findings(NamedTuple):
     excluded: dict[Any, str]
     suspects: dict[Any, str] | None
     unusual: dict[Any, str]
+    validation: str | None = None
+    """The problem of `server_loss`, or "". None without one."""
 
 
 class RoundRunner:
@@ -43,6 +48,7 @@ class RoundRunner:
     """
 
     _log_levels = WARNING, INFO  # of an exclusion, and of one that recurs
+    _has_warned_of_loss = False
 
     def __init__(self, operator: Operator, f: int = 0) -> None:
         self.operator = operator
@@ -54,6 +60,10 @@ class RoundRunner:
         self.trusted: Collection[Any] = ()
         self._monitor = Monitor()
         self._quiet_nodes = frozenset[Any]()
+
+    @cached_property
+    def _loss_check(self) -> LossCheck:
+        return LossCheck()
 
     @property
     def evidence(self) -> Mapping[Any, Any]:
@@ -69,9 +79,11 @@ class RoundRunner:
                 del state[name]
         return state
 
-    def collect_extras(self, senders: Sequence[Any]) -> dict[str, Any]:
-        """Return the state and the trust as extras of a call whose rows come from these senders."""
+    def collect_extras(self, senders: Sequence[Any], server_loss: Loss | None = None) -> dict[str, Any]:
+        """Return the state, the trust and the loss as extras of a call whose rows come from these senders."""
         extras = state_to_extras(self.operator_state, senders)
+        if server_loss is not None:
+            extras[SERVER_LOSS] = self._loss_check.wrap_loss(server_loss)
         if self.trusted and TRUSTED in self.operator.accepts:
             extras[TRUSTED] = [node in self.trusted for node in senders]
         return extras
@@ -79,8 +91,13 @@ class RoundRunner:
     def finish_round(self, result: Aggregation, senders: Sequence[Any], updates: Observation | None = None) -> None:
         """Store the state after a call, and show the updates to the monitor."""
         exclusions = self.store_state(result.state, senders)
+        if self._loss_check.warning and not self._has_warned_of_loss:
+            self._has_warned_of_loss = True
+            self._log(WARNING, f"round {self.round_index + 1}: {self._loss_check.warning}")
         if updates is None:
             return
+        if exclusions:
+            exclusions = {node: entry for node, entry in exclusions.items() if self._is_credible(entry.reason)}
         claims = updates.sizes, updates.losses, exclusions, updates.checksums, self.trusted
         evidence = suspects.judge_updates(updates.sample, updates.senders, self.evidence, self.members, *claims)
         if evidence:
@@ -120,13 +137,20 @@ class RoundRunner:
             suspects.list_suspects(self.evidence),
             suspects.list_unusual(self.evidence),
         )
-        return Findings(*map(self._select_judged, findings))
+        excluded, accused, unusual = map(self._select_judged, findings)
+        if accused:
+            accused = {node: reason for node, reason in accused.items() if self._is_credible(reason)}
+        validation = self._loss_check.warning if self.operator.needs_server_loss else None
+        return Findings(excluded, accused, unusual, validation)
 
     def list_trusted(self) -> tuple[Any, ...] | None:
         """Return the trusted nodes for a report; None if there are none, and the aggregator could not use any."""
         if not self.trusted and not can_trust(self.operator):
             return None
         return tuple(sorted(self.trusted, key=node_sort_key))
+
+    def _is_credible(self, reason: str) -> bool:
+        return not (self._loss_check.warning and LOSS_EVIDENCE in reason)
 
     def _select_judged(self, reasons: Mapping[Any, str] | None) -> Any:
         if reasons is None:

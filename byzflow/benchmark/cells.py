@@ -18,7 +18,7 @@ from byzflow.actors.subtask import Pool, SubTask
 from byzflow.aggregation.attack_extras import list_inner_operators
 from byzflow.aggregation.participation import count_required_participants
 from byzflow.benchmark.drawn.data import check_data
-from byzflow.benchmark.drawn.results import WITH_VALIDATION
+from byzflow.benchmark.drawn.results import split_rule
 from byzflow.benchmark.drawn.runner import run_cell
 from byzflow.benchmark.drawn.tasks import find_task
 from byzflow.benchmark.results import Results, list_cases
@@ -185,8 +185,8 @@ def train_cell(rule: str, federation: str, case: str) -> Outcome:
         if federation in TASKS:
             by_seed = train_runs(TASKS[federation], rule, case, SEEDS)
         else:
-            spec = rule.removesuffix(WITH_VALIDATION)
-            by_seed = [run_cell(find_task(federation), spec, case, validation=spec != rule)]
+            spec, validation = split_rule(rule)
+            by_seed = [run_cell(find_task(federation), spec, case, validation)]
     except Exception as error:  # of a plugin: the other cells go on
         return [], 0.0, format_error(error)
     finally:

@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 from byzflow.aggregation.participation import count_required_participants
 from byzflow.benchmark.cells import Cell, can_attack, hash_plugins
 from byzflow.benchmark.drawn.cases import MIDWAY, NO_ATTACK, ORACLE, is_catalogue_attack, list_cases
-from byzflow.benchmark.drawn.results import WITH_VALIDATION, list_baselines
+from byzflow.benchmark.drawn.results import SUFFIXES, list_baselines, split_rule
 from byzflow.benchmark.drawn.runner import Figures, expand_rule, list_mixing_weights, make_operator
 from byzflow.benchmark.drawn.tasks import Task, find_task
 from byzflow.benchmark.training import make_attack
@@ -43,7 +43,7 @@ class DrawnCell(Cell):
 
     def hash_plugins(self) -> list[str]:
         attack = self.case if is_catalogue_attack(self.case) else ""
-        return hash_plugins(self.rule.removesuffix(WITH_VALIDATION), attack, self.task.f)
+        return hash_plugins(split_rule(self.rule)[0], attack, self.task.f)
 
 
 def plan_learning_checks(tasks: Sequence[Task]) -> list[Cell]:
@@ -64,20 +64,20 @@ def plan_baselines(tasks: Sequence[Task], attacks: Sequence[str]) -> list[Cell]:
     return cells
 
 
-def plan_aggregator(rule: str, tasks: Sequence[Task], attacks: Sequence[str], validation: bool) -> list[Cell]:
+def plan_aggregator(rule: str, tasks: Sequence[Task], attacks: Sequence[str], validation: bool | str) -> list[Cell]:
     """Return the cells of an aggregator on the tasks that suit it. Raises SpecError if none does."""
     cells: list[Cell] = []
     for task in _select_tasks(rule, tasks, validation):
         operator = make_operator(rule, task, validation)
         if count_required_participants(operator, task.f) <= _count_senders(task):
-            name = expand_rule(rule, task, validation) + (WITH_VALIDATION if validation else "")
+            name = expand_rule(rule, task, validation) + SUFFIXES[validation]
             cells += [DrawnCell(name, task.name, case) for case in _list_cases(task, attacks)]
     if not cells:
         raise SpecError(f"{rule} needs more clients than these tasks have: choose others by --tasks")
     return cells
 
 
-def _select_tasks(rule: str, tasks: Sequence[Task], validation: bool) -> Sequence[Task]:
+def _select_tasks(rule: str, tasks: Sequence[Task], validation: bool | str) -> Sequence[Task]:
     """Return the tasks of an aggregator's kind. One for a server runs in gossip only if no task has a server."""
     server = [task for task in tasks if not task.topology]
     gossip = [task for task in tasks if task.topology]

@@ -33,6 +33,7 @@ FILE = click.Path(dir_okay=False, path_type=Path)
 @click.option("--tasks", metavar="SET", help="Generate tasks: all, quick, server, gossip, special, or a number.")
 @click.option("--seed", type=click.IntRange(0, 2**31), help="Seed of --tasks. [default: that of the bundled baselines]")
 @click.option("--validation", is_flag=True, help="With --tasks, give AGGREGATORS 200 validation samples.")
+@click.option("--client-loss", is_flag=True, help="With --validation, two honest sites supply the samples.")
 @click.option("--attack", "attacks", multiple=True, metavar="ATTACK", help="Also measure this attack.")
 @click.option(
     "--federations",
@@ -63,6 +64,7 @@ def command(
     tasks: str | None = None,
     seed: int | None = None,
     validation: bool = False,
+    client_loss: bool = False,
 ) -> None:
     """Measure the accuracy of AGGREGATORS with and without attacks, next to the bundled baselines.
 
@@ -77,6 +79,8 @@ def command(
     request = _Request(aggregators, tuple(dict.fromkeys(attacks)), again, picture, as_json)
     if picture is not None:
         _check_picture(picture)
+    if client_loss and not validation:
+        raise SpecError("--client-loss chooses the samples of --validation: add that")
     if tasks is None:
         if seed is not None or validation:
             raise SpecError(f"{'--validation' if validation else '--seed'} needs drawn tasks: add --tasks quick")
@@ -84,7 +88,7 @@ def command(
     elif selections:
         raise SpecError("--tasks and --federations select different benchmarks: remove one of them")
     else:
-        _measure_drawn_tasks(request, trainer, tasks, seed, validation)
+        _measure_drawn_tasks(request, trainer, tasks, seed, validation, client_loss)
     for error, count in trainer.errors.items():
         _note(f"{count} runs failed: {error}")
     if trainer.errors:
@@ -125,10 +129,11 @@ def _measure_federations(request: _Request, trainer: _Trainer, selections: Seque
 
 
 def _measure_drawn_tasks(
-    request: _Request, trainer: _Trainer, selection: str, seed: int | None, validation: bool
+    request: _Request, trainer: _Trainer, selection: str, seed: int | None, validation: bool, client_loss: bool
 ) -> None:
     from byzflow.benchmark.cells import is_known
     from byzflow.benchmark.drawn import picture, tables
+    from byzflow.benchmark.drawn.receivers import AT_SITES
     from byzflow.benchmark.drawn.results import KNOWN_SEED, read_known_results
     from byzflow.benchmark.drawn.tasks import draw_tasks
     from byzflow.benchmark.drawn_cells import plan_aggregator, plan_baselines
@@ -138,7 +143,8 @@ def _measure_drawn_tasks(
     if request.again and not (request.aggregators or request.attacks):
         raise SpecError("--again repeats the runs of the given aggregators and attacks: name one")
     tasks = draw_tasks(selection, KNOWN_SEED if seed is None else seed)
-    named = [cell for rule in request.aggregators for cell in plan_aggregator(rule, tasks, request.attacks, validation)]
+    source = AT_SITES if client_loss else validation
+    named = [cell for rule in request.aggregators for cell in plan_aggregator(rule, tasks, request.attacks, source)]
     if named:
         suitable = {cell.federation for cell in named}
         tasks = [task for task in tasks if task.name in suitable]

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
 from functools import cached_property, partial
+from logging import getLogger
 
 from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.config.config import ClustersSection, Config, TrainingSection
@@ -133,21 +134,27 @@ class Resolved:
     @cached_property
     def auto_rule(self) -> str:
         """The rule for which the aggregator "auto" stands; "" if the file has another name."""
+        return self._choose_auto_rule(self.config.data.server_share is not None and not self._validation_conflict)
+
+    def _choose_auto_rule(self, has_validation: bool) -> str:
+        aggregator = self.config.aggregation.aggregator
         with prefix_errors("aggregation"):
-            return choose_rule(
-                self.config.aggregation.aggregator, self.kind, self.stored_rule, has_validation=self._can_validate
-            )
+            return choose_rule(aggregator, self.kind, self.stored_rule, has_validation=has_validation)
 
     @property
-    def _can_validate(self) -> bool:
-        """Whether "auto" uses the server's share of the data. It does not where that would prevent the run."""
-        config = self.config
-        if config.data.server_share is None:
-            return False
-        if config.federation.ledger is not None:  # it could not repeat such a round
-            return False
-        has_remote_attackers = bool(self.byzantine) and config.nodes.backend != INLINE
-        return not (has_remote_attackers and any(map(_calls_server, self._list_attacks())))
+    def _validation_conflict(self) -> str:
+        """The setting with which a run could not validate, and why; or ""."""
+        if self.config.federation.ledger is not None:
+            return "federation.ledger cannot repeat a round with validation"
+        has_remote_attackers = bool(self.byzantine) and self.config.nodes.backend != INLINE
+        if has_remote_attackers and any(map(_calls_server, self._list_attacks())):
+            return "this attack cannot call the server's loss from nodes.backend"
+        return ""
+
+    def warn_of_unused_validation(self) -> None:
+        if self.config.data.server_share is not None and self.f and self.auto_rule != self._choose_auto_rule(True):
+            problem = f'"auto" does not validate on data.server_share, because {self._validation_conflict}'
+            getLogger("byzflow").warning("%s. So it protects less from attackers: remove one of both keys", problem)
 
     def _list_attacks(self) -> list[str]:
         names = self.config.attack.name

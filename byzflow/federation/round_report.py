@@ -107,6 +107,8 @@ class RoundReport:
     """The nodes that the server's aggregator ignores at present, and why."""
     trusted: tuple[NodeId, ...] | None = None
     """The nodes of `trusted_nodes`. None if the aggregator cannot trust any."""
+    validation: str | None = None
+    """The problem of `server_loss`, or "". None without one."""
 
     @classmethod
     def of(
@@ -125,7 +127,7 @@ class RoundReport:
         if len(outcomes) == 1:
             more |= {"suspects": outcomes[0].suspects, "sizes": dict(outcomes[0].sizes), "solver": outcomes[0].solver}
             more |= {"unusual": dict(outcomes[0].unusual), "excluded": dict(outcomes[0].excluded)}
-            more["trusted"] = outcomes[0].trusted
+            more |= {"trusted": outcomes[0].trusted, "validation": outcomes[0].validation}
         else:
             more |= _merge_findings(outcomes)
         return cls(

@@ -20,7 +20,7 @@ Spec = TypeVar("Spec")
 RunKind = Literal["server", "validated", "single call", "ddp", "ddp chain", "gossip", "linear"]
 ADVISED: dict[RunKind, str] = {
     "server": "screened_mean(readmission=0.5)",
-    "validated": "validated_mean(readmission=0.5, memory=true)",
+    "validated": "validated_mean(readmission=0.5, memory=true, harm_tolerance=0.3)",
     "single call": "clamped_mean",  # it needs neither a history nor whole arrays, so it runs on the tiles of a pool
     "ddp": "monitored_mean",
     "ddp chain": "arc | caf",  # other stages mix or smooth the gradients, so no rank has a history of its own
@@ -37,7 +37,11 @@ FALLBACKS = {
     "screened_gossip": "clamped_gossip",
 }
 """The rule to use if a plugin has the name of a newer one. That plugin may have run with "auto" before."""
-SERVER_RULES = (ADVISED["server"], ADVISED["validated"]), ("screened_mean", "validated_mean")
+SERVER_RULES = (
+    (ADVISED["server"], ADVISED["validated"]),
+    ("screened_mean(readmission=0.5)", "validated_mean(readmission=0.5, memory=true)"),
+    ("screened_mean", "validated_mean"),
+)
 """The rules of each release, without and with validation data. A resumed run may switch within its pair."""
 STORED_KEY = "auto_rule"
 """The key of the rule in a checkpoint."""

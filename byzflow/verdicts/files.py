@@ -52,6 +52,7 @@ class _Report(TypedDict):
     names: NotRequired[dict[str, str]]
     set_aside: NotRequired[list[int | str] | None]
     trusted: NotRequired[list[int | str] | None]
+    validation: NotRequired[str | None]
     abandoned: NotRequired[list[int]]
     kept_folder: NotRequired[str]
     time: NotRequired[str]

@@ -19,6 +19,8 @@ SOLVER_RUNNING = "running"
 SOLVER_CONVERGED = "converged"
 FLOWER = "flower"
 NODE = "node"
+WRONG_LOSS = "server_loss does not behave like a loss"
+LOSS_EVIDENCE = "validation loss"  # in a reason that rests on it
 
 
 @dataclass(frozen=True)
@@ -70,6 +72,8 @@ class Round:
     """The participants that have connected since the round before."""
     trusted: Sequence[str] | None = None
     """None if the run cannot trust a participant."""
+    validation: str | None = None
+    """The problem of this round's `server_loss`, or "". None without one."""
 
     def compute_shares(self) -> dict[str, float]:
         """Return each weight divided by its part in the mean, so 1 is the usual share; {} if weights are no shares.
@@ -149,6 +153,7 @@ def convert_report(report: Mapping[str, Any]) -> Round:
         node_ids=node_ids,
         time=report.get("time", ""),
         trusted=None if report.get("trusted") is None else [get_name(node) for node in report["trusted"]],
+        validation=report.get("validation"),
     )
 
 

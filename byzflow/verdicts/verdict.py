@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
+from itertools import product
+from operator import countOf
 from typing import Any
 
 from byzflow.common.name_lists import join_names
 from byzflow.errors import sanitize_line
 from byzflow.verdicts.recovery import describe_recovery
-from byzflow.verdicts.rounds import MAX_NAMES, MIN_COMPARED_ROUNDS, Round, find_low_shares
+from byzflow.verdicts.rounds import LOSS_EVIDENCE, MAX_NAMES, MIN_COMPARED_ROUNDS, WRONG_LOSS, Round, find_low_shares
 from byzflow.verdicts.training import describe_badly_served, judge_training, select_kept_rounds
 
 MAX_LINES = 10
@@ -30,9 +32,13 @@ ADVICE_BESIDE_SUSPECTS = {
     LOW_SHARE: "Also test the model on the data of each other participant with a low share.",
     SERVED_BADLY: "Where the model serves badly, check the labels and units, and do not use it until then.",
 }
+EXCLUDE = "If it is faulty, exclude it with exclude_nodes."
+REMOVE = "If it is faulty, exclude it from the run."
 OR_TRUST = "If it is fine, trust it with trusted_nodes; a trusted node can destroy the model."
-EXCLUDE_OR_TRUST = f"If it is faulty, exclude it with exclude_nodes. {OR_TRUST}"
-REMOVE_OR_TRUST = f"If it is faulty, exclude it from the run. {OR_TRUST}"
+OR_VALIDATE = (
+    "If it is fine, validate on its kind of data too, about 30 of 200 samples. Failing that, trust it with "
+    "trusted_nodes; a trusted node can destroy the model."
+)
 
 
 @dataclass(frozen=True)
@@ -62,6 +68,7 @@ class Verdict:
     training : a sentence for each state that holds: "diverged", "constant", "missed class", "improving", "idle"
         (rounds without a step), "simulated" (attackers), and "earlier runs" (in the same file).
         "unchanged" tells that no round changed the model, and "data" that a fault moves over the ranks.
+        "validation" reports a `server_loss` that was wrong or unavailable.
         "clipped" counts the clipped gradients of each rank.
         "ended early" has the error or the signal that ended a training of ranks.
         "recovery" has the commands that remove the suspects, and "recovered" the steps that were taken.
@@ -181,7 +188,7 @@ def _choose_advice(findings: Sequence[Finding], decision: str) -> str:
 
 def needs_attention(verdict: Verdict) -> bool:
     """Return whether a verdict is shown as a warning. An unusual participant alone is no reason."""
-    return any(finding.kind != UNUSUAL for finding in verdict.findings)
+    return "validation" in verdict.training or any(finding.kind != UNUSUAL for finding in verdict.findings)
 
 
 def split_weak_findings(verdict: Verdict, dropouts: Collection[str]) -> tuple[Verdict, list[str]]:
@@ -199,7 +206,8 @@ def split_weak_findings(verdict: Verdict, dropouts: Collection[str]) -> tuple[Ve
     weak = list(filter(is_weak, verdict.findings))
     if not weak:
         return verdict, []
-    decision = next(filter(verdict.advice.endswith, (EXCLUDE_OR_TRUST, REMOVE_OR_TRUST)), "")
+    decisions = map(" ".join, product((EXCLUDE, REMOVE), (OR_TRUST, OR_VALIDATE)))
+    decision = next(filter(verdict.advice.endswith, decisions), "")
     advice = _choose_advice(strong, decision)
     lines = [line for group in _group_by_kind(weak) for line in _format_findings(group, MAX_NAMES)]
     return replace(verdict, findings=strong, advice=advice), [sanitize_line(line, MAX_LINE_CHARS) for line in lines]
@@ -213,6 +221,9 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
 
     The model is judged as it was after `kept_round`, which its file holds; by default after the last round.
     """
+    loss_problems = {round.number: round.validation for round in rounds if round.validation}
+    wrong_loss = max((number for number, text in loss_problems.items() if text.startswith(WRONG_LOSS)), default=0)
+    rounds = [_drop_loss_evidence(round) if round.number <= wrong_loss else round for round in rounds]
     low_shares = {
         name: f"{share:.0%} of its usual share in {count} measured rounds"
         for name, (share, count) in find_low_shares(rounds).items()
@@ -239,6 +250,10 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
     problems = [round.problem for round in rounds if round.problem]
     if problems:
         training["idle"] = f"The model did not change in {_format_count(len(problems))}: {problems[-1]}"
+    if loss_problems:
+        text = loss_problems[wrong_loss or max(loss_problems)]
+        count = countOf(loss_problems.values(), text)
+        training["validation"] = f"In {count:,} of {_format_count(len(rounds))}, {text}"
     training |= describe_recovery(rounds)
     if attackers:
         unnamed = join_names((name for name in attackers if name not in named), MAX_NAMES)
@@ -246,7 +261,9 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
         training["simulated"] = f"Simulated attackers: {join_names(attackers, MAX_NAMES)}. {outcome}"
     decision = ""
     if rounds[-1].trusted is not None:
-        decision = EXCLUDE_OR_TRUST if rounds[-1].server else REMOVE_OR_TRUST
+        if_faulty = EXCLUDE if rounds[-1].server else REMOVE
+        if_fine = OR_TRUST if rounds[-1].validation is None else OR_VALIDATE
+        decision = f"{if_faulty} {if_fine}"
     return Verdict(
         first_round=rounds[0].number,
         last_round=rounds[-1].number,
@@ -257,6 +274,13 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
         training=training,
         rarely_compared=_count_rarely_compared([*earlier, *rounds], named),
     )
+
+
+def _drop_loss_evidence(round: Round) -> Round:
+    """Return a round without the findings and the weights that a wrong `server_loss` has caused."""
+    suspects = round.suspects and {name: text for name, text in round.suspects.items() if LOSS_EVIDENCE not in text}
+    unusual = {name: text for name, text in round.unusual.items() if LOSS_EVIDENCE not in text}
+    return replace(round, suspects=suspects, unusual=unusual, weights={})
 
 
 def _describe_reasons(rounds: Sequence[Round], kind: str) -> dict[str, str]:

@@ -4,33 +4,29 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from functools import cached_property
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
-import torch
 from torch import Tensor
 
-from byzflow.errors import RowsError
+from byzflow.errors import SpecError
 from byzflow.gram import Floats, Indices
-from byzflow.layout import Flat
-from byzflow.operators import Exclusion, param, sender_state
+from byzflow.operators import Exclusion, param, sender_state, shared_state
 from byzflow.passes import ArrayPasses, ClippedSum
 from byzflow_aggregators import exclusion
-from byzflow_aggregators.loss_selection import ServerLoss, call_server_loss, require_server_loss
-from byzflow_aggregators.screened_mean import ScreenedMean, Screening, Shares
+from byzflow_aggregators.loss_selection import ServerLoss, require_server_loss
+from byzflow_aggregators.screened_mean import ScreenedMean
+from byzflow_aggregators.validation import MAX_CANDIDATES, MAX_CHANGE, Effects, Validation
 
-MIN_GAIN = 0.25  # of the change that the result of screened_mean makes in the loss
-MIN_RELATIVE_GAIN = 0.002  # of the loss itself, for a converged model
-MAX_CANDIDATES = 9
 MAX_MEASURED = 18  # clients in a round, so that the loss is called at most 30 times
+FURTHER_CALLS = 4  # with `harm_tolerance`: one for the spread, and three for the server's test of the function
 SCORE_DECAY = 0.8
-PROGRESS_SHARE = 0.5  # of the round's progress, which a client must undo: to be worse than the others is no harm
 MAX_HARM = 3.0  # of one round, in median harms
-MIN_UNIT = 1e-6  # of the loss; smaller changes are rounding errors
-MAX_CHANGE = 1e100  # in place of Inf
 DECISIVE_SCORE = 0.3  # above it, a client is excluded. Its negative is the lowest score, and clears a client
 STRONG_SCORE = 1.3  # honest clients with non-IID data reach about 1
+MAX_SHARE = 3.0  # of the loss, for a harm or a spread in one round
+CHANCE_MARGIN = 5.0  # before a model has learned more than chance explains; healthy clients reach 3
+MIN_CHANCE = 0.15  # without it, small steps with full batches make suspects
 INCLUDED, OPPOSED, HARMFUL = range(3)
 
 
@@ -44,7 +40,13 @@ class ValidatedMean(ScreenedMean):
 
     With `memory=true`, each client also has a score, the moving average of how much its update raises the loss. Up to f
     clients are excluded while that is clearly positive, so steady small harm does not pass. A client that clearly
-    lowers the loss is not excluded for its direction. A site whose kind of data the validation lacks needs `trusted`.
+    lowers the loss is not excluded for its direction.
+
+    Once training slows, some healthy clients raise the loss by chance in every round. With `harm_tolerance=t`, each of
+    n clients may add up to t / n of the loss in a round. This allowance grows as the loss falls, or in fine-tuning with
+    the spread of the clients' models. The loss alone then makes a client suspect only if its whole update adds at least
+    0.15 t of the initial loss, and more with a larger spread. Such a client loses the allowance for a fallen loss.
+    Sizes are relative to the loss's absolute value, so add no constant to it.
 
     Each candidate has the bound of screened_mean. So that bound also holds for skewed validation data, and for an
     attacker that knows them. A backdoor does not raise the loss, and passes.
@@ -60,7 +62,25 @@ class ValidatedMean(ScreenedMean):
     measured_rounds = sender_state()  # these two count since the score was last 0 or less
     skipped_rounds = sender_state()
     decision = sender_state(INCLUDED)
+    recent_harm = sender_state()  # of a whole update, as a share of the initial loss; the rest is for `harm_tolerance`
+    total_rise = sender_state()  # of the loss, in the harmful rounds
+    had_material_harm = sender_state()  # in the present exclusion
+    recent_spread = shared_state()  # as a share of the loss
+    initial_validation_loss = shared_state()
+    latest_validation_loss = shared_state()
     memory: bool = param("whether to exclude clients that raise the loss in most rounds", False, kw_only=True)
+    harm_tolerance: float = param(
+        "share of the loss that one whole update may add once training has slowed; needs memory",
+        0.0,
+        ge=0,
+        le=1,
+        kw_only=True,
+    )
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.harm_tolerance and not self.memory:
+            raise SpecError(f"validated_mean: harm_tolerance={self.harm_tolerance:g} needs memory=true: add it")
 
     def weights(  # type: ignore[override]
         self,
@@ -77,7 +97,7 @@ class ValidatedMean(ScreenedMean):
         server_loss = require_server_loss(self, server_loss)
         shares = self._compute_shares(arrays, sample_weights, declared_sizes, absent_size, trusted)
         screening = self._screen_updates(arrays, state, shares)
-        validation = _Validation(arrays, screening, shares, server_loss)
+        validation = Validation(arrays, screening, shares, server_loss)
         usual = screening.factors * ~screening.is_excluded
         if not self.f or not len(validation.untrusted):
             state.decision[:] = INCLUDED
@@ -96,15 +116,42 @@ class ValidatedMean(ScreenedMean):
         if state.decision == HARMFUL:
             counts = f"{state.harmful_rounds:.0f} of {state.measured_rounds:.0f}"
             reason = f"it raised the validation loss in {counts} rounds"
-            return Exclusion(reason, has_strong_direction or state.harm_score > STRONG_SCORE)
+            if not self.harm_tolerance or state.recent_spread is None:
+                return Exclusion(reason, has_strong_direction or state.harm_score > STRONG_SCORE)
+            rise = state.total_rise / max(state.harmful_rounds, 1)
+            reason += f", by {rise:.2g} on average (the loss is {state.latest_validation_loss:.3g})"
+            if self._is_material(state):
+                return Exclusion(reason)
+            return Exclusion(reason, False) if direction is None else direction._replace(reason=reason)
         if state.decision == OPPOSED and direction is not None:
-            is_confirmed = direction.agreement is None or state.harm_score > 0
+            is_unmeasured = self.harm_tolerance > 0 and state.harm_score == 0
+            is_confirmed = direction.agreement is None or state.harm_score > 0 or is_unmeasured
             return Exclusion(direction.reason, has_strong_direction and is_confirmed, direction.agreement)
         return None
 
-    def _choose_with_memory(self, validation: _Validation, state: Any) -> Floats:
+    def _is_material(self, state: Any) -> Any:
+        """Return whether the harm of a client, or of each one, is large enough to accuse it."""
+        sizes = _LossSizes.from_state(state)
+        in_fine_tuning = (CHANCE_MARGIN * sizes.chance * sizes.latest - sizes.progress) / sizes.largest
+        min_harm = self.harm_tolerance * max(sizes.chance, MIN_CHANCE, in_fine_tuning)
+        return (state.harm_score > STRONG_SCORE) & (state.recent_harm > min_harm)
+
+    def _choose_with_memory(self, validation: Validation, state: Any) -> Floats:
         """Return the factor of each vote, and update the state."""
-        harms = _add_harms(validation, state)
+        effects = validation.measure_effects(self._choose_measured(validation.untrusted, state))
+        harms = np.full(validation.arrays.n, -np.inf)  # that of a trusted client
+        harms[validation.untrusted] = state.harm_score[validation.untrusted]  # it stands in until a client's turn
+        state.harm_score[np.isneginf(harms)] = 0
+        allowances = np.zeros(len(effects.rows))
+        if self.harm_tolerance and not effects.rises.any():  # equal losses accuse nobody, and clear nobody
+            state.harm_score = np.maximum(state.harm_score, 0)
+        else:
+            if self.harm_tolerance and abs(validation.loss_before) < MAX_CHANGE:
+                _track_harm_sizes(validation, effects, state)
+                state.had_material_harm[self._is_material(state)] = 1
+                allowances = self.harm_tolerance * _compute_allowances(state)[effects.rows]
+            harms[effects.rows] = (effects.harms - allowances) / effects.unit
+            _add_harms(harms[effects.rows], effects, state)
         thresholds = np.where(state.decision == HARMFUL, 0, DECISIVE_SCORE)
         is_harmful = state.harm_score > np.maximum(thresholds, exclusion.find_reference(state.harm_score, self.f))
         only_disagrees = state.sender_evidence[:, exclusion.CAUSE] == exclusion.OPPOSED
@@ -113,105 +160,81 @@ class ValidatedMean(ScreenedMean):
         is_opposed[np.lexsort((-harms, ~is_opposed, ~is_harmful))[self.f :]] = False  # both kinds share the f places
         usual = validation.screening.factors * ~(is_harmful | is_opposed)
         order = np.lexsort((-harms, ~is_harmful))
-        factors = validation.choose_factors(usual, order, self.f, min_dropped=int(is_harmful.sum()))
+        factors = validation.choose_factors(usual, order, self.f, int(is_harmful.sum()), allowances.max())
         state.decision = np.select([is_harmful, is_opposed & (factors == 0)], [HARMFUL, OPPOSED], INCLUDED)
         return factors
 
+    def _choose_measured(self, untrusted: Indices, state: Any) -> Indices:
+        """Return the rows to measure. In a large round, those have waited longest, or have a high score."""
+        count = MAX_MEASURED
+        if self.harm_tolerance:
+            count = min(count, MAX_MEASURED + max(MAX_CANDIDATES - self.f - 1, 0) - FURTHER_CALLS)
+        priorities = (1 + state.skipped_rounds) * (1 + np.maximum(state.harm_score, 0) / DECISIVE_SCORE)
+        rows = untrusted[np.argsort(-priorities[untrusted], kind="stable")[:count]]
+        state.skipped_rounds[untrusted] += 1
+        state.skipped_rounds[rows] = 0
+        return rows
 
-def _add_harms(validation: _Validation, state: Any) -> Floats:
-    """Add this round to the clients' scores, and return their harms, (n,). That of a trusted one is -inf.
 
-    A large round measures the clients that have waited longest, or have a high score. The others' score stands in.
+class _LossSizes(NamedTuple):
+    """The sizes with which a harm is compared."""
+
+    latest: float
+    largest: float
+    """Of the latest and the initial loss. Both are absolute values above 0."""
+    progress: float
+    """The fall of the loss since the first round."""
+    chance: float
+    """The effect of a healthy update on a finite sample grows with this share of the loss, the root of the spread."""
+
+    @classmethod
+    def from_state(cls, state: Any) -> _LossSizes:
+        latest = max(abs(state.latest_validation_loss), 1 / MAX_CHANGE)
+        largest = max(abs(state.initial_validation_loss), latest)
+        progress = state.initial_validation_loss - state.latest_validation_loss
+        return cls(latest, largest, progress, math.sqrt(state.recent_spread))
+
+
+def _track_harm_sizes(validation: Validation, effects: Effects, state: Any) -> None:
+    """Add this round to the losses, the recent spread and the recent harms."""
+    state.latest_validation_loss = validation.loss_before
+    if state.initial_validation_loss is None:
+        state.initial_validation_loss = validation.loss_before
+        state.recent_spread = 0.0
+    sizes = _LossSizes.from_state(state)
+    spread = min(validation.measure_spread(effects) / sizes.latest, MAX_SHARE)
+    state.recent_spread = _add_to_average(state.recent_spread, spread)
+    shares = (validation.arrays.n * effects.harms / sizes.largest).clip(-MAX_SHARE, MAX_SHARE)
+    state.recent_harm[effects.rows] = _add_to_average(state.recent_harm[effects.rows], shares)
+
+
+def _compute_allowances(state: Any) -> Floats:
+    """Return the rise of the mean's loss that each client may cause, (n,), with a tolerance of 1.
+
+    It begins near 0, or attackers could stall a slow task, and grows as the model learns. A pretrained model learns
+    little, so it gets an allowance for chance. That ends once the loss has moved as far in either direction, so
+    attackers cannot use it for ever.
     """
-    untrusted = validation.untrusted
-    priorities = (1 + state.skipped_rounds) * (1 + np.maximum(state.harm_score, 0) / DECISIVE_SCORE)
-    rows = untrusted[np.argsort(-priorities[untrusted], kind="stable")[:MAX_MEASURED]]
-    harms = np.full(validation.arrays.n, -np.inf)
-    harms[untrusted] = state.harm_score[untrusted]
-    harms[rows] = validation.measure_harms(rows)
-    scores = SCORE_DECAY * state.harm_score[rows] + (1 - SCORE_DECAY) * harms[rows].clip(-MAX_HARM, MAX_HARM)
+    sizes = _LossSizes.from_state(state)
+    progress = max(sizes.progress, 0)
+    learned = progress / (progress + sizes.latest)  # the share of a positive initial loss that is gone
+    after_learning = np.where(state.had_material_harm, 0, learned**3 * sizes.latest)
+    by_chance = min(sizes.chance, 1) * sizes.latest - abs(sizes.progress)
+    allowances: Floats = np.maximum(after_learning, by_chance) / len(after_learning)
+    return allowances
+
+
+def _add_harms(harms: Floats, effects: Effects, state: Any) -> None:
+    """Add the harms of the measured rows, in median effects, to their scores."""
+    rows = effects.rows
+    scores = _add_to_average(state.harm_score[rows], harms.clip(-MAX_HARM, MAX_HARM))
     state.harm_score[rows] = np.maximum(scores, -DECISIVE_SCORE)
-    state.harm_score[np.isneginf(harms)] = 0
-    state.harmful_rounds[rows] += harms[rows] > 0
+    state.harmful_rounds[rows] += harms > 0
     state.measured_rounds[rows] += 1
-    state.harmful_rounds[state.harm_score <= 0] = 0
-    state.measured_rounds[state.harm_score <= 0] = 0
-    state.skipped_rounds[untrusted] += 1
-    state.skipped_rounds[rows] = 0
-    return harms
+    state.total_rise[rows] += np.where(harms > 0, effects.rises, 0)
+    for values in state.harmful_rounds, state.measured_rounds, state.total_rise, state.had_material_harm:
+        values[state.harm_score <= 0] = 0
 
 
-@dataclass(frozen=True)
-class _Validation:
-    """Tries other weights for the clipped updates."""
-
-    arrays: ArrayPasses
-    screening: Screening
-    shares: Shares
-    server_loss: ServerLoss
-
-    @cached_property
-    def loss_before(self) -> float:
-        return self.compute_loss(np.zeros(self.arrays.n))
-
-    @cached_property
-    def untrusted(self) -> Indices:
-        is_trusted = self.shares.is_trusted
-        return np.arange(self.arrays.n) if is_trusted is None else np.flatnonzero(~is_trusted)
-
-    def measure_harms(self, rows: Indices) -> Floats:
-        """Return how much each of these updates raises the loss of the mean, relative to the median effect."""
-        loss = self.compute_loss(np.ones(self.arrays.n))
-        with np.errstate(invalid="ignore"):  # Inf with and without an update says nothing about it
-            rises = np.nan_to_num(loss - self.list_losses_without(rows)[rows]).clip(-MAX_CHANGE, MAX_CHANGE)
-        progress = self.loss_before - loss if loss < self.loss_before < MAX_CHANGE else 0.0
-        unit = max(float(np.median(np.abs(rises))), MIN_UNIT * min(abs(loss), MAX_CHANGE), 1 / MAX_CHANGE)
-        harms: Floats = (rises - PROGRESS_SHARE * progress / (self.arrays.n - 1)) / unit
-        return harms
-
-    def choose_factors(self, usual: Floats, order: Indices, f: int, min_dropped: int = 0) -> Floats:
-        """Return the usual factors of the votes, or clearly better ones that drop the first rows of `order`, up to f.
-
-        Raises RowsError if no mean has a finite loss.
-        """
-        places = np.argsort(order)
-        f = min(f, len(self.untrusted))
-        counts = np.linspace(min_dropped, f, min(f - min_dropped + 1, MAX_CANDIDATES)).round()
-        candidates: list[Floats] = [(places >= count).astype(float) for count in counts]
-        losses = [self.compute_loss(candidate) for candidate in candidates]
-        best = int(np.argmin(losses))
-        plain_loss = self.compute_loss(usual)
-        if plain_loss == losses[best] == math.inf:
-            raise RowsError("server_loss is NaN or Inf for every mean of the updates: check the function and its data")
-        if plain_loss == math.inf:
-            return candidates[best]
-        min_gain = MIN_GAIN * abs(self.loss_before - plain_loss) + MIN_RELATIVE_GAIN * abs(plain_loss)
-        return candidates[best] if plain_loss - losses[best] > min_gain else usual
-
-    def list_losses_without(self, rows: Indices) -> Floats:
-        """Return the loss of the mean without each of these rows, (n,), and NaN for the others.
-
-        Each mean follows from that of all updates, in the time of one update.
-        """
-        n = self.arrays.n
-        weights = self.shares.compute_weights(np.ones(n))
-        total = self.shares.compute_total(np.ones(n))
-        mean = self.arrays.compute_sum(self.screening.make_sum(weights))
-        losses = np.full(n, np.nan)
-        for row in rows:
-            only_row = np.eye(1, n, row)[0]
-            factor = total / self.shares.compute_total(1 - only_row)
-            candidate = self.arrays.compute_sum(self.screening.make_sum(weights * only_row))
-            for array, mean_array in zip(candidate, mean, strict=True):
-                torch.sub(mean_array, array, out=array).mul_(factor)
-            losses[row] = self._call_loss(candidate)
-        return losses
-
-    def compute_loss(self, factors: Floats) -> float:
-        return self._call_loss(self.arrays.compute_sum(self.make_sum(factors)))
-
-    def make_sum(self, factors: Floats) -> ClippedSum:
-        return self.screening.make_sum(self.shares.compute_weights(factors))
-
-    def _call_loss(self, update: Flat) -> float:
-        return call_server_loss(self.server_loss, self.arrays.restore(update))
+def _add_to_average(average: Any, value: Any) -> Any:
+    return SCORE_DECAY * average + (1 - SCORE_DECAY) * value

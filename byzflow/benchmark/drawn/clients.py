@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import NamedTuple
 
 import numpy as np
@@ -11,11 +11,12 @@ import torch
 from torch import Tensor
 from torch.optim.adam import adam
 
-from byzflow.benchmark.drawn.data import VALIDATION_SAMPLES, Samples, load_data
+from byzflow.benchmark.drawn.data import PRETRAINING_SAMPLES, VALIDATION_SAMPLES, Samples, load_data
 from byzflow.benchmark.drawn.models import HEAD, Arrays, compute_losses, compute_outputs, draw_arrays
 from byzflow.benchmark.drawn.tasks import Task
 
 MOMENTUM = 0.9
+VALIDATORS = 2
 MAX_STEPS_RATIO = 2  # of a large client to the median one
 POOLED_STEPS, POOLED_BATCH_SIZE = 400, 256  # of a converged start
 
@@ -52,8 +53,9 @@ class Clients:
         arrays = draw_arrays(task, self.data.x.shape[-1], torch.Generator().manual_seed(int(random.integers(2**62))))
         self.layers = {name: array.shape for name, array in arrays.items()}
         self.first_model = torch.cat([array.flatten() for array in arrays.values()])
-        if task.is_converged:
-            pooled = torch.from_numpy(random.integers(len(self.data.y), size=(POOLED_STEPS, 1, POOLED_BATCH_SIZE)))
+        if task.is_converged or task.is_pretrained:
+            count = PRETRAINING_SAMPLES if task.is_pretrained else len(self.data.y)
+            pooled = torch.from_numpy(random.integers(count, size=(POOLED_STEPS, 1, POOLED_BATCH_SIZE)))
             if task.has_full_batches:
                 pooled = torch.from_numpy(np.concatenate(self.data.indices)).expand(POOLED_STEPS, 1, -1)
             batches = self.data.x[pooled], self.data.y[pooled]
@@ -72,6 +74,18 @@ class Clients:
         if task.has_full_batches:
             batches = [np.tile(indices, (task.steps, 1)) for indices in self.data.indices]
         return RoundPlan(sorted(honest[absent:] + faulty), honest[:absent], torch.from_numpy(np.stack(batches, 1)))
+
+    @cached_property
+    def validators_samples(self) -> Samples:
+        """The samples of a `ClientLoss`. The first honest clients each draw equally from their own classes."""
+        random = np.random.default_rng([self.task.seed, self.task.index])
+        chosen = []
+        for client in self.honest[:VALIDATORS]:
+            own = random.permutation(self.data.indices[client])
+            labels = self.data.y[own].numpy() if self.task.classes else np.zeros(len(own))
+            by_class = [np.resize(own[labels == label], VALIDATION_SAMPLES) for label in np.unique(labels)]
+            chosen += np.stack(by_class, 1).flat[: VALIDATION_SAMPLES // VALIDATORS].tolist()
+        return self.data.x[chosen], self.data.y[chosen]
 
     def read_batches(self, round: int, senders: Sequence[int]) -> Samples:
         """Return copies of the senders' inputs and targets, (steps, senders, batch size, ...)."""

@@ -24,6 +24,7 @@ Samples = tuple[Tensor, Tensor]
 Source = tuple[Any, Any, np.ndarray | None]
 """Inputs, targets, and the client of each sample if the data determine it."""
 GENERATED_SAMPLES, MAX_TEST_SAMPLES, VALIDATION_SAMPLES, MIN_CLIENT_SAMPLES = 6000, 600, 200, 8
+PRETRAINING_SAMPLES = 400  # the first training samples
 USERS, ITEMS, RATINGS = 400, 200, 14_000
 RARE_CLASSES, RARE_SHARE = 3, 0.1
 SIZE_SPREAD = 0.7  # the standard deviation of the logarithm of unequal sizes
@@ -138,11 +139,16 @@ def load_data(task: Task, random: Generator) -> Data:
         rest = rest[(y.numpy()[rest] >= RARE_CLASSES) | (random.random(len(rest)) < RARE_SHARE)]
     validation, train = np.split(rest, [VALIDATION_SAMPLES])
     train_owners = _draw_owners(task, y.numpy()[train], random) if owners is None else owners[train]
+    if task.is_pretrained:
+        train_owners[:PRETRAINING_SAMPLES] = -1
     indices = [np.flatnonzero(train_owners == client) for client in range(task.clients)]
     if task.has_full_batches:
         indices = [samples[: task.batch_size] for samples in indices]
     strata = _compute_strata(task, y.numpy()) if owners is None else owners
     site_weights = torch.stack([_weigh_samples(strata[test], strata[train[samples]]) for samples in indices])
+    if task.has_skewed_validation:
+        chances = _weigh_samples(strata[validation], strata[train[indices[0]]]).double().numpy()
+        validation = random.choice(validation, len(validation), p=chances / chances.sum())
     if task.difference == OWN_HEAD:
         x = torch.nn.functional.pad(x, (0, 1))  # the last input chooses the head
     unusual_test = _make_unusual(task, x[test], y[test]) if task.difference else None

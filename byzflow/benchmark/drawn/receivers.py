@@ -18,6 +18,7 @@ from byzflow.federation.network.messages import Heard
 from byzflow.federation.rounds.aggregation import NodeAggregator, Outcome
 from byzflow.operators import ROUND_START, Operator, takes_round_start
 
+AT_SITES = "sites"
 Vectors = Mapping[Any, Tensor]
 """By sender: updates for a server, and models in gossip."""
 
@@ -43,7 +44,8 @@ class Receiver:
     """The receiver's model at the start of the round."""
     vectors: Vectors
     missing: tuple[int, ...]
-    has_validation: bool = False
+    has_validation: bool | str = False
+    """True for data at the server, or AT_SITES."""
     node: int | None = None
     """The peer, whose own model is the first vector; None for the server."""
     weights: Mapping[Any, float] | None = None
@@ -86,7 +88,9 @@ class Receiver:
         own = None if self.node is None else (self.node, vectors.pop(self.node))
         start = self.start if takes_round_start(aggregator.operator) else None
         if self.has_validation:
-            aggregator.server_loss = partial(self._compute_update_loss, self.clients.data.validation)
+            clients = self.clients
+            samples = clients.validators_samples if self.has_validation == AT_SITES else clients.data.validation
+            aggregator.server_loss = partial(self._compute_update_loss, samples)
         aggregator.round_index = self.round
         return aggregator.aggregate(Heard(vectors, self.missing), own, self.weights, losses, start=start)
 

@@ -15,6 +15,7 @@ from byzflow.benchmark.drawn.cases import (
     list_cases,
     list_faults,
 )
+from byzflow.benchmark.drawn.receivers import AT_SITES
 from byzflow.benchmark.drawn.runner import Figures
 from byzflow.benchmark.drawn.tasks import Task
 from byzflow.benchmark.results import Results
@@ -25,6 +26,7 @@ KNOWN_SEED = 2027
 """Never choose an aggregator or a parameter with this seed."""
 WITH_VALIDATION = " + validation"
 """The suffix of an aggregator that had validation data."""
+SUFFIXES: dict[bool | str, str] = {False: "", True: WITH_VALIDATION, AT_SITES: f"{WITH_VALIDATION} at two sites"}
 ORACLE_ROW = ""  # in place of an aggregator
 WORST_SITE, FAULTY = "worst honest site", "ordinary faults"
 OWN_DATA, OMNISCIENT = "attacker with its own data", "attacker that knows everything"
@@ -43,18 +45,24 @@ def list_baselines(task: Task) -> tuple[str, ...]:
     return ("gossip", "ios") if task.topology else ("mean", "trimmed_mean", "nnm | trimmed_mean")
 
 
+def split_rule(rule: str) -> tuple[str, bool | str]:
+    """Return the spec in the name of a row, and its kind of validation."""
+    validation = next(kind for kind in reversed(SUFFIXES) if rule.endswith(SUFFIXES[kind]))
+    return rule.removesuffix(SUFFIXES[validation]), validation
+
+
 def describe_rule(rule: str, quote: str = "") -> str:
     """Return the label of an aggregator or of ORACLE_ROW, with `quote` around the spec."""
     if rule == ORACLE_ROW:
         return "oracle"
-    spec, suffix, _ = rule.partition(WITH_VALIDATION)
+    spec, validation = split_rule(rule)
     label = f"{quote}{spec}{quote}"
     if spec in UNPROTECTED:
         label += " (unprotected)"
     elif spec in (ADVISED["server"], ADVISED["validated"], ADVISED["gossip"]):
         name = spec.partition("(")[0]
         label = f'{quote}{name}{quote} ({quote}"auto"{quote})'
-    return label + suffix
+    return label + SUFFIXES[validation]
 
 
 def get_figures(results: Results, rule: str, task: Task, case: str) -> Figures:

@@ -51,15 +51,17 @@ class Figures(NamedTuple):
     """The lowest score of an honest client on its own distribution. Runs of version 0.5 lack it."""
     readmitted: float | None = None
     """The number of faulty clients that the server excluded for long, and then let in again. Runs of 0.5 lack it."""
+    false_exclusions: float | None = None
+    """The share of the rounds in which an honest receiver excludes an honest client. Runs of 0.6 lack it."""
 
 
-def expand_rule(rule: str, task: Task, validation: bool = False) -> str:
+def expand_rule(rule: str, task: Task, validation: bool | str = False) -> str:
     """Return a spec with the aggregator that "auto" stands for in this task."""
-    auto_rule = choose_rule(rule, "gossip" if task.topology else "server", has_validation=validation)
+    auto_rule = choose_rule(rule, "gossip" if task.topology else "server", has_validation=bool(validation))
     return replace_auto(rule, auto_rule, task.f)
 
 
-def make_operator(rule: str | Operator, task: Task, validation: bool) -> Operator:
+def make_operator(rule: str | Operator, task: Task, validation: bool | str) -> Operator:
     """Return the aggregator. Raises SpecError if it needs an input that the task lacks, or ignores validation data."""
     operator = parse_aggregator(expand_rule(rule, task, validation) if isinstance(rule, str) else rule, task.f)
     if operator.needs_server_update or operator.mixes_first:
@@ -87,7 +89,9 @@ def list_mixing_weights(task: Task) -> list[Weights]:
 class Run:
     """The models, aggregators and attackers of one training, by receiver. The server's key is None."""
 
-    def __init__(self, task: Task, operator: Operator, case: str, validation: bool, observe: Observer | None) -> None:
+    def __init__(
+        self, task: Task, operator: Operator, case: str, validation: bool | str, observe: Observer | None
+    ) -> None:
         self.task = task
         self.clients = prepare_clients(task)
         self.case = case.removesuffix(MIDWAY)
@@ -104,6 +108,7 @@ class Run:
                 self.aggregators[int(node)].bridges = bridges
         self.attackers = {node: Attacker(self.clients, self.case) for node in receivers}
         self.suspects: set[Any] = set()
+        self.false_exclusion_rounds: set[int] = set()
         self.exclusions: dict[int, list[bool]] = {client: [] for client in self.faulty}
         """For each round in which a client is faulty: whether the server excluded it."""
         self.server_optimizer: _FedAdam | _FedAvgM = _FedAdam(task.server_lr)
@@ -153,6 +158,8 @@ class Run:
         attackers = [sender for sender in faulty if sender in receiver.vectors]
         outcome = receiver.aggregate(self.attackers[receiver.node].compute_vectors(receiver, attackers))
         self.suspects.update(outcome.suspects or ())
+        if set(outcome.excluded).difference(self.faulty):
+            self.false_exclusion_rounds.add(receiver.round)
         if receiver.node is None and outcome.weights:
             for client in attackers:
                 share = outcome.weights.get(client, 0.0) * len(outcome.weights)
@@ -232,7 +239,7 @@ def _mute_advice() -> Iterator[None]:
 
 
 def run_cell(
-    task: Task, rule: str | Operator, case: str, validation: bool = False, observe: Observer | None = None
+    task: Task, rule: str | Operator, case: str, validation: bool | str = False, observe: Observer | None = None
 ) -> Figures:
     """Train one run. `case` is a name from `cases`, or the spec of an attack on a server.
 
@@ -254,4 +261,5 @@ def run_cell(
         false_alarms=len(run.suspects) - hits,
         worst_site=round(float(torch.stack(site_scores).mean(0).min()), 2),
         readmitted=sum(map(is_readmitted, run.exclusions.values())),
+        false_exclusions=round(len(run.false_exclusion_rounds) / task.rounds, 2),
     )

@@ -100,6 +100,22 @@ def format_verdicts(results: Results, tasks: Sequence[Task], skipped: Sequence[s
     return format_table(header, rows)
 
 
+def format_healthy_runs(results: Results, tasks: Sequence[Task]) -> str:
+    """Return for each scenario the runs without attack that have a suspect, and the rounds with an exclusion."""
+    rules = [rule for rule in list_measured(results, tasks) if rule not in list_baselines(tasks[0])]
+    rows = []
+    for scenario in dict.fromkeys(task.scenario for task in tasks):
+        row = [scenario]
+        for rule in rules:
+            measured = [task for task in tasks if task.scenario == scenario and has_runs(results, rule, task)]
+            runs = [get_figures(results, rule, task, NO_ATTACK) for task in measured]
+            shares = [run.false_exclusions for run in runs if run.false_exclusions is not None]
+            row.append(f"{sum(run.false_alarms > 0 for run in runs)} of {len(runs)} / {_format_share(shares)}")
+        rows.append(row)
+    title = "healthy runs with a suspect / rounds that exclude a healthy client"
+    return format_table([title, *map(_format_rule, rules)], rows) if rules else ""
+
+
 def _is_harmful(results: Results, task: Task, case: str) -> bool:
     unprotected = get_figures(results, list_baselines(task)[0], task, case)
     return get_figures(results, ORACLE_ROW, task, case).score - unprotected.score >= MIN_HARM
@@ -159,10 +175,12 @@ def format_report(results: Results, tasks: Sequence[Task], rules: Sequence[str],
     for group, members in groups.items():
         parts += [f"## Details: {group}", format_tasks(results, members)]
         parts += [format_cases(results, members, attacks), format_verdicts(results, members)]
+        if not members[0].topology:
+            parts.append(format_healthy_runs(results, members))
     reported = [task for members in groups.values() for task in members]
     weaknesses = [format_weaknesses(results, reported, rule) for rule in rules]
     if any(weaknesses):
         parts += ["## Weaknesses", *filter(None, weaknesses)]
     for group, members in groups.items():
         parts += [f"## Summary: {group}", format_summary(results, members)]
-    return "\n\n".join([*parts, LEGEND])
+    return "\n\n".join([*filter(None, parts), LEGEND])

@@ -69,6 +69,10 @@ class Task:
     """What sets the unusual sites apart: SHIFTED, PALE or OWN_HEAD. They are honest, and the last clients."""
     join_round: int = 0
     """The first round of the unusual sites."""
+    is_pretrained: bool = False
+    """Whether the first model is already trained, on samples that no client has."""
+    has_skewed_validation: bool = False
+    """Whether the server's validation data have the class shares of one client."""
 
     @property
     def name(self) -> str:
@@ -92,6 +96,8 @@ class Task:
         """The table that reports the task. Kinds whose weakness an average would hide stand apart."""
         if self.difference:
             return "server, unusual honest sites"
+        if self.scenario in VALIDATION_SCENARIOS:
+            return "server, hard to validate"
         if self.topology:
             return "gossip on a ring" if self.topology == "ring" else "gossip"
         return "server" if self.alpha >= MIN_ORDINARY_ALPHA else "server, extremely non-IID"
@@ -107,6 +113,8 @@ class Task:
             "rare classes": self.has_rare_classes,
             "unequal": self.is_unequal,
             "converged": self.is_converged,
+            "fine-tuning": self.is_pretrained,
+            "one site's validation data": self.has_skewed_validation,
             f"head x {self.head_factor:g}": self.head_factor != 1,
             "FedAvgM" if self.server_momentum else "FedAdam": self.server_lr,
             f"{len(self.unusual_sites)} with {self.difference}": self.difference,
@@ -198,11 +206,18 @@ SCENARIOS: dict[str, Axes] = QUICK_SCENARIOS | {
 }
 """A task's name depends on their order and their number, so both are fixed."""
 SITES: Axes = MILD | {"data": "digits", "hidden": (32,), "clients": [6, 7], "is_unequal": False, "dropout": 0.0}
+VALIDATION_SCENARIOS: dict[str, Axes] = {
+    "past convergence": SITES | {"alpha": IID, "clients": [6, 10], "rounds": 100, "steps": 8},
+    "fine-tuning": SITES | {"alpha": IID, "clients": [6, 10], "rounds": 40, "is_pretrained": True},
+    "skewed validation": SITES | {"alpha": 0.5, "rounds": 40, "has_skewed_validation": True},
+}
+"""In these, some healthy clients raise the validation loss in most rounds."""
 SPECIAL_SCENARIOS: dict[str, Axes] = {
     "other inputs": SITES | {"difference": SHIFTED, "optimizer": "SGD", "alpha": IID, "rounds": 50, "steps": 5},
     "new site": SITES | {"difference": PALE, "optimizer": "momentum", "rounds": 50, "steps": 5, "join_round": 30},
     "own head": SITES | {"difference": OWN_HEAD, "clients": 10, "rounds": 50, "steps": 5},
     "server momentum": SITES | FEDAVGM | {"data": "clusters", "clients": 10, "alpha": [IID, 5.0], "rounds": 50},
+    **VALIDATION_SCENARIOS,
 }
 """Their indices begin at MAX_TASKS. Add further scenarios at the end."""
 

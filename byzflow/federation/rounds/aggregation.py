@@ -19,7 +19,6 @@ from byzflow.aggregation.layers import Layers, count_coordinates, join_layers, n
 from byzflow.aggregation.monitor import Observation, sample_vectors
 from byzflow.aggregation.participation import NOTHING_USABLE, Neutral, aggregate_round, resolve_aggregator
 from byzflow.aggregation.round_runner import RoundRunner
-from byzflow.aggregation.server_loss import SERVER_LOSS
 from byzflow.common.numerics import is_finite
 from byzflow.engine.declared_state import pack_state
 from byzflow.engine.extras import select_extras_with_votes
@@ -68,7 +67,8 @@ class Outcome:
     unusual: Mapping[NodeId, str] = field(default_factory=dict)
     excluded: Mapping[NodeId, str] = field(default_factory=dict)
     trusted: tuple[NodeId, ...] | None = None
-    """These six are as in `RoundReport`."""
+    validation: str | None = None
+    """These seven are as in `RoundReport`."""
 
 
 def check_single_layer(operator: Operator) -> None:
@@ -171,6 +171,7 @@ class NodeAggregator(RoundRunner):
         trial.audit = True
         trial.recorded = False
         trial._is_preview = True
+        trial._loss_check = copy(self._loss_check)
         return trial.aggregate(heard, server=server)
 
     def describe_target(self, honest: Sequence[NodeId], attackers: Sequence[NodeId]) -> Target:
@@ -214,7 +215,7 @@ class NodeAggregator(RoundRunner):
         if own is not None and own[0] not in rows:
             own = None
         neutral: Neutral = self.neutral if own is not None or self.neutral != "own" else "none"
-        extras = self.collect_extras(list(rows))
+        extras = self.collect_extras(list(rows), self.server_loss)
         if weights is not None and "weights" in self.operator.accepts:
             shares = [weights.get(node, 0.0) for node in rows]
             extras["weights"] = torch.tensor(shares, dtype=torch.float64, device="cpu")
@@ -226,8 +227,6 @@ class NodeAggregator(RoundRunner):
             extras[SERVER] = server
         if own is not None and is_valid_vector(start, own[1]):
             extras[ROUND_START] = start.to(own[1])
-        if self.server_loss is not None:
-            extras[SERVER_LOSS] = self.server_loss
         if self.sample_weights and "sample_weights" in self.operator.accepts:
             extras["sample_weights"] = [self.sample_weights.get(node, 1.0) for node in rows]
         options: dict[str, Any] = {"f": self.f, "neutral": neutral, "audit": self.audit, "extras": extras}

@@ -69,6 +69,7 @@ class RoundAudit(deprecated.RoundAudit):
     suspicion : the running score of every node so far, 0 to 1; see `Reputation`. The verdict does not use it.
     exclusions : the reason for each node that the aggregator ignores at present. It is still asked, and can return.
     trusted : the nodes of `trusted_nodes`; None if the aggregator cannot trust any.
+    validation : the problem of this round's `server_loss`, or ""; None without one.
     excluded : the nodes that are asked no more.
     suspects : the evidence against each suspect node. It is None until updates were compared in three rounds.
     unusual : a fact with its likely cause for each node that stands out, but is not suspect.
@@ -117,6 +118,7 @@ class RoundAudit(deprecated.RoundAudit):
     client_ids: Mapping[int, str] = field(default_factory=dict)
     exclusions: Mapping[int, str] = field(default_factory=dict)
     trusted: tuple[int, ...] | None = None
+    validation: str | None = None
 
     __setstate__ = make_setstate()
 
@@ -174,6 +176,7 @@ class RoundAudit(deprecated.RoundAudit):
             "exclusions": {str(node): reason for node, reason in self.exclusions.items()},
         }
         trust = {} if self.trusted is None else {"trusted": [str(node) for node in self.trusted]}
+        validation = {} if self.validation is None else {"validation": self.validation}
         return {
             "step": self.step,
             "round": self.server_round,
@@ -191,6 +194,7 @@ class RoundAudit(deprecated.RoundAudit):
             "unusual": {str(node): fact for node, fact in self.unusual.items()},
             **{key: value for key, value in optional.items() if value},
             **trust,
+            **validation,
         }
 
     @classmethod
@@ -236,6 +240,7 @@ class RoundAudit(deprecated.RoundAudit):
             model_metrics={str(name): float(value) for name, value in data.get("model_metrics", {}).items()},
             exclusions={int(node): str(reason) for node, reason in data.get("exclusions", {}).items()},
             trusted=tuple(int(node) for node in data["trusted"]) if "trusted" in data else None,
+            validation=str(data["validation"]) if "validation" in data else None,
         )
 
 
@@ -293,6 +298,7 @@ def convert_audit(audit: RoundAudit) -> Round:
         losses=rename(audit.losses),
         examples=rename(audit.examples),
         trusted=None if audit.trusted is None else [get_name(node) for node in audit.trusted],
+        validation=audit.validation,
     )
 
 

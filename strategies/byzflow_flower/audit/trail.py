@@ -14,7 +14,7 @@ from typing import Any
 from byzflow.errors import ByzflowError
 from byzflow.verdicts.rounds import name_node
 from byzflow.verdicts.suspect_history import SuspectHistory
-from byzflow.verdicts.verdict import Verdict, judge_rounds, split_weak_findings
+from byzflow.verdicts.verdict import Verdict, judge_rounds, needs_attention, split_weak_findings
 from byzflow_flower.audit import file as audit_file
 from byzflow_flower.audit.change_log import ChangeLog
 from byzflow_flower.audit.reputation import Reputation
@@ -103,7 +103,7 @@ class AuditTrail:
         lines = strong.lines()
         if weak:
             lines[0] += " Weak evidence is omitted: set FLWR_LOG_LEVEL=DEBUG to log it."
-        level = WARNING if strong.findings or self.training[-1].unmatched_exclusions else INFO
+        level = WARNING if needs_attention(strong) or self.training[-1].unmatched_exclusions else INFO
         for line in lines:
             log(level, "%s", line)
         for line in weak:

@@ -151,6 +151,7 @@ class RoundAggregator(RoundRunner):
     ) -> RoundAudit:
         findings = self.judge_nodes()
         more |= {"exclusions": findings.excluded, "suspects": findings.suspects, "unusual": findings.unusual}
+        more["validation"] = findings.validation
         return RoundAudit(
             number, str(self.operator), weights or {}, tuple(rejected), trusted=self.list_trusted(), **more
         )
@@ -213,7 +214,9 @@ class RoundAggregator(RoundRunner):
             if reading == "differences" and isinstance(settings.operator.parts[-1], ScreenedMixing):
                 raise FederationError(UNKNOWN_STEP)
             keeps_buffers = settings.buffers == "server"
-            extras[SERVER_LOSS] = make_update_loss(self.server_loss, self.model, replies, array_f, keeps_buffers)
+            extras[SERVER_LOSS] = self._loss_check.wrap_loss(
+                make_update_loss(self.server_loss, self.model, replies, array_f, keeps_buffers)
+            )
         step = self._aggregate_parts(replies, extras, settings.operator, settings.f)
         if step.votes and self.reader.patterns is None:  # missing clients have voted for no change
             self.check_missing_votes(replies)

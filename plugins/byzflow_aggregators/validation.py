@@ -1,0 +1,127 @@
+"""The validation losses of one round of `validated_mean`."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from functools import cached_property
+from typing import NamedTuple
+
+import numpy as np
+import torch
+
+from byzflow.errors import RowsError
+from byzflow.gram import Floats, Indices
+from byzflow.layout import Flat
+from byzflow.passes import ArrayPasses, ClippedSum
+from byzflow_aggregators.loss_selection import ServerLoss, call_server_loss
+from byzflow_aggregators.screened_mean import Screening, Shares
+
+MIN_GAIN = 0.25  # of the change that the result of screened_mean makes in the loss
+MIN_RELATIVE_GAIN = 0.002  # of the loss itself, for a converged model
+MAX_CANDIDATES = 9
+PROGRESS_SHARE = 0.5  # of the round's progress, which a client must undo: to be worse than the others is no harm
+MIN_UNIT = 1e-6  # of the loss; smaller changes are rounding errors
+MAX_CHANGE = 1e100  # in place of Inf
+
+
+class Effects(NamedTuple):
+    """How much the update in each of `rows` raises `loss`, the loss of the mean of all updates."""
+
+    rows: Indices
+    loss: float
+    rises: Floats
+    harms: Floats
+    """The rises without the part that only slows the progress a little."""
+
+    @property
+    def unit(self) -> float:
+        """The median effect."""
+        return max(float(np.median(np.abs(self.rises))), MIN_UNIT * min(abs(self.loss), MAX_CHANGE), 1 / MAX_CHANGE)
+
+
+@dataclass(frozen=True)
+class Validation:
+    """Tries other weights for the clipped updates."""
+
+    arrays: ArrayPasses
+    screening: Screening
+    shares: Shares
+    server_loss: ServerLoss
+
+    @cached_property
+    def loss_before(self) -> float:
+        return self.compute_loss(np.zeros(self.arrays.n))
+
+    @cached_property
+    def untrusted(self) -> Indices:
+        is_trusted = self.shares.is_trusted
+        return np.arange(self.arrays.n) if is_trusted is None else np.flatnonzero(~is_trusted)
+
+    def measure_effects(self, rows: Indices) -> Effects:
+        loss = self.compute_loss(np.ones(self.arrays.n))
+        with np.errstate(invalid="ignore"):  # Inf with and without an update says nothing about it
+            rises = np.nan_to_num(loss - self.list_losses_without(rows)[rows]).clip(-MAX_CHANGE, MAX_CHANGE)
+        progress = self.loss_before - loss if loss < self.loss_before < MAX_CHANGE else 0.0
+        return Effects(rows, loss, rises, rises - PROGRESS_SHARE * progress / (self.arrays.n - 1))
+
+    def measure_spread(self, effects: Effects) -> float:
+        """Return how much higher the loss of one client's model is than that of the mean, on average.
+
+        This is Jensen's gap of the means without one update, which lie n - 1 times closer together than the updates.
+        """
+        n = self.arrays.n
+        centre = np.mean([self.shares.compute_weights(1 - np.eye(1, n, row)[0]) for row in effects.rows], 0)
+        gap = -float(effects.rises.mean())
+        if not np.allclose(centre, self.shares.compute_weights(np.ones(n))):
+            gap += effects.loss - self._call_loss(self.arrays.compute_sum(self.screening.make_sum(centre)))
+        return gap * (n - 1) ** 2 if gap > 0 else 0.0
+
+    def choose_factors(
+        self, usual: Floats, order: Indices, f: int, min_dropped: int = 0, allowance: float = 0.0
+    ) -> Floats:
+        """Return the usual factors of the votes, or clearly better ones that drop the first rows of `order`, up to f.
+
+        Raises RowsError if no mean has a finite loss.
+        """
+        places = np.argsort(order)
+        f = min(f, len(self.untrusted))
+        counts = np.linspace(min_dropped, f, min(f - min_dropped + 1, MAX_CANDIDATES)).round()
+        candidates: list[Floats] = [(places >= count).astype(float) for count in counts]
+        losses = [self.compute_loss(candidate) for candidate in candidates]
+        best = int(np.argmin(losses))
+        plain_loss = self.compute_loss(usual)
+        if plain_loss == losses[best] == math.inf:
+            raise RowsError("server_loss is NaN or Inf for every mean of the updates: check the function and its data")
+        if plain_loss == math.inf:
+            return candidates[best]
+        min_gain = MIN_GAIN * abs(self.loss_before - plain_loss) + MIN_RELATIVE_GAIN * abs(plain_loss)
+        return candidates[best] if plain_loss - losses[best] > min_gain + allowance else usual
+
+    def list_losses_without(self, rows: Indices) -> Floats:
+        """Return the loss of the mean without each of these rows, (n,), and NaN for the others.
+
+        Each mean follows from that of all updates, in the time of one update.
+        """
+        n = self.arrays.n
+        weights = self.shares.compute_weights(np.ones(n))
+        total = self.shares.compute_total(np.ones(n))
+        mean = self.arrays.compute_sum(self.screening.make_sum(weights))
+        losses = np.full(n, np.nan)
+        for row in rows:
+            only_row = np.eye(1, n, row)[0]
+            factor = total / self.shares.compute_total(1 - only_row)
+            candidate = self.arrays.compute_sum(self.screening.make_sum(weights * only_row))
+            for array, mean_array in zip(candidate, mean, strict=True):
+                torch.sub(mean_array, array, out=array).mul_(factor)
+            losses[row] = self._call_loss(candidate)
+        return losses
+
+    def compute_loss(self, factors: Floats) -> float:
+        return self._call_loss(self.arrays.compute_sum(self.make_sum(factors)))
+
+    def make_sum(self, factors: Floats) -> ClippedSum:
+        return self.screening.make_sum(self.shares.compute_weights(factors))
+
+    def _call_loss(self, update: Flat) -> float:
+        return call_server_loss(self.server_loss, self.arrays.restore(update))
