@@ -70,6 +70,10 @@ class RoundRunner:
         evidence: Mapping[Any, Any] = self.state.get(suspects.STATE_KEY, {})
         return evidence
 
+    @evidence.setter
+    def evidence(self, evidence: Mapping[Any, Any]) -> None:
+        self.state[suspects.STATE_KEY] = evidence
+
     @property
     def operator_state(self) -> dict[str, Any]:
         """The aggregator's part of the state. A resumed "auto" may have lost its validation data, and their part."""
@@ -101,7 +105,7 @@ class RoundRunner:
         claims = updates.sizes, updates.losses, exclusions, updates.checksums, self.trusted
         evidence = suspects.judge_updates(updates.sample, updates.senders, self.evidence, self.members, *claims)
         if evidence:
-            self.state[suspects.STATE_KEY] = evidence
+            self.evidence = evidence
         frozen = {name: [senders[row] for row in rows] for name, rows in result.frozen}
         for warning in self._monitor.list_warnings(self.operator, self.f, updates, frozen):
             self._log(WARNING, warning)

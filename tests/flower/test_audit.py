@@ -42,7 +42,7 @@ def test_without_the_audit_nothing_is_computed_for_it(monkeypatch: pytest.Monkey
         raise AssertionError("computed for an audit")
 
     monkeypatch.setattr("byzflow.engine.execute.compute_row_weights", costly)
-    monkeypatch.setattr("byzflow_flower.robust.step.measure_distances", costly)
+    monkeypatch.setattr("byzflow_flower.robust.parts.measure_distances", costly)
     with pytest.raises(AssertionError, match="for an audit"):
         train(Robust(FedAvg(), "median", f=2), grid(), 1)
     robust = Robust(FedAvg(), "median", f=2, audit=False)

@@ -16,7 +16,8 @@ from __future__ import annotations
 
 import glob
 import math
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from logging import getLogger
@@ -27,11 +28,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from byzflow.aggregation.model_arrays import find_variances
+from byzflow.engine.result import Aggregation
 from byzflow.errors import SpecError
 from byzflow_flower.arrays.sent_model import Arrays, SentModel
 from byzflow_flower.robust import wrapping
 from byzflow_flower.robust.metric_functions import is_from_flower
 from byzflow_flower.robust.replies import Reply
+from byzflow_flower.robust.server_model import ServerModel
 
 logger = getLogger("flwr")  # Flower's own
 Reading = Literal["weights", "doubt", "differences"]
@@ -105,6 +108,44 @@ class ReplyReader:
         for reply in replies:
             negative += any(bool((reply.arrays[name] < 0).any()) for name in variances if name in reply.arrays)
         self.has_buffer_differences = negative > f
+
+    def mark_differences(
+        self, model: ServerModel, reading: Reading, replies: Sequence[Reply], f: int, keeps_buffers: bool
+    ) -> None:
+        """Set `model.differences` and `model.open_buffers` for this round.
+
+        The former are the arrays whose replies hold differences. The latter are the buffers whose next values the
+        strategy makes itself, from the median of the replies.
+        """
+        sent = model.sent
+        differences = self.select_named_arrays(sent)
+        open_buffers = differences.intersection(sent.buffers)
+        if reading == "differences":
+            differences = frozenset(sent.weights)
+        if reading != "weights":
+            self.read_buffers(sent, replies, f)
+        takes_median = self.fixes_buffers and not self.has_buffer_differences
+        if reading != "weights" and not takes_median:  # only the strategy knows what a buffer's reply is
+            senders = Counter(name for reply in replies for name in reply.arrays)
+            open_buffers = frozenset(name for name in sent.buffers if senders[name] > 2 * f)
+        model.differences = differences
+        model.open_buffers = frozenset() if keeps_buffers else open_buffers
+
+    def choose_safe_reading(
+        self, model: ServerModel, replies: Sequence[Reply], step: Aggregation, aggregate: Callable[[], Aggregation]
+    ) -> tuple[Aggregation, Reading]:
+        """Aggregate the replies again as differences, and return one of both results with its reading.
+
+        `step` has read them as weights. It is returned if both results agree, and else the new one. `model.differences`
+        is set to match.
+        """
+        sent = model.sent
+        model.differences = frozenset(sent.weights)
+        as_differences = aggregate()
+        if not self.do_results_agree(sent, replies, step.value, as_differences.value):
+            return as_differences, "differences"
+        model.differences = frozenset()
+        return step, "weights"
 
     def do_results_agree(self, sent: SentModel, replies: Sequence[Reply], update: Arrays, difference: Arrays) -> bool:
         """Return whether the results of both readings are at most the length of a usual reply apart."""

@@ -10,7 +10,7 @@ from typing import Any
 
 from byzflow import Operator
 from byzflow.errors import ArgumentError, SpecError
-from byzflow_flower.robust.step import SERVER
+from byzflow_flower.robust.parts import SERVER
 
 logger = getLogger("flwr")  # Flower's own
 

@@ -309,7 +309,6 @@ class Robust(ForwardedAttributes, Strategy):
         self.buffers = buffers if self._noise is None else "server"
         self.buffer_names = None if buffer_names is None else parse_patterns("buffer_names", buffer_names)
         self.trained = parse_patterns("trained", trained)
-        self.state: Mapping[str, Any] = {}
         self._round_nodes = nodes = Participants(None if sizes is None else NodeSizes(sizes, self.operator, self.f))
         self._trail = AuditTrail(exclude_after, audit_file, tensorboard_dir)
         self._checkpoint = None if checkpoint is None else prepare_checkpoint_file(checkpoint)
@@ -354,7 +353,9 @@ class Robust(ForwardedAttributes, Strategy):
             deprecated.restore_pickled_run(self, state)
         vars(self).update(state | vars(self))
         if "evidence" in vars(self._trail):  # earlier releases kept it there
-            self._round_aggregator.state = {EVIDENCE_KEY: vars(self._trail).pop("evidence")}
+            self._round_aggregator.evidence = vars(self._trail).pop("evidence")
+        if "state" in vars(self):  # and this here
+            self.state = vars(self).pop("state")
 
     def _get_wrapped_attribute(self, name: str) -> Any:
         if name in SUCCESSORS and not hasattr(self.strategy, name):
@@ -374,6 +375,16 @@ class Robust(ForwardedAttributes, Strategy):
         if not isinstance(run_config, Mapping):
             raise ArgumentError(f"from_run_config needs context.run_config, got {type(run_config).__name__}")
         return cls(strategy, **{**options, **read_options(run_config)})
+
+    @property
+    def state(self) -> Mapping[str, Any]:
+        """The memory of a stateful aggregator."""
+        return self._round_aggregator.state
+
+    @state.setter
+    def state(self, state: Mapping[str, Any]) -> None:
+        if "_round_aggregator" in vars(self):  # a subclass may set it before `__init__`, which resets it
+            self._round_aggregator.state = dict(state)
 
     @property
     def audit(self) -> list[RoundAudit]:
@@ -532,7 +543,6 @@ class Robust(ForwardedAttributes, Strategy):
         members = self._round_nodes.connected.difference(self._trail.set_aside) or None
         self._trail.members = self._round_aggregator.members = members
         result = self._round_aggregator.aggregate_replies(server_round, valid, rejected, self, is_first)
-        self.state = result.state
         log_verdict_at_end(self._trail)
         audit = self._round_nodes.complete_audit(result.audit, self._trail.set_aside)
         self._trail.record_training(audit, self.f, self._round_nodes.asked["train"])
@@ -581,7 +591,7 @@ class Robust(ForwardedAttributes, Strategy):
         self.state = state
         self._round_aggregator.reader.set_state(saved)
         self._trail.reputation = reputation.Reputation.of_state(saved)
-        self._round_aggregator.state = {EVIDENCE_KEY: saved.get(EVIDENCE_KEY, {})}
+        self._round_aggregator.evidence = saved.get(EVIDENCE_KEY, {})
 
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
