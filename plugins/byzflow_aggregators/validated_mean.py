@@ -43,10 +43,10 @@ class ValidatedMean(ScreenedMean):
     lowers the loss is not excluded for its direction.
 
     Once training slows, some healthy clients raise the loss by chance in every round. With `harm_tolerance=t`, each of
-    n clients may add up to t / n of the loss in a round. This allowance grows as the loss falls, or in fine-tuning with
-    the spread of the clients' models. The loss alone then makes a client suspect only if its whole update adds at least
-    0.15 t of the initial loss, and more with a larger spread. Such a client loses the allowance for a fallen loss.
-    Sizes are relative to the loss's absolute value, so add no constant to it.
+    n clients may add t / n of the loss in a round, times the cube of the share of the initial loss that is gone. The
+    loss alone then makes a client suspect only if its whole update adds at least 0.15 t of the initial loss, and more
+    if the clients' models differ much. Such a client loses its allowance. Sizes are relative to the loss's absolute
+    value, so add no constant to it.
 
     Each candidate has the bound of screened_mean. So that bound also holds for skewed validation data, and for an
     attacker that knows them. A backdoor does not raise the loss, and passes.
@@ -211,17 +211,13 @@ def _track_harm_sizes(validation: Validation, effects: Effects, state: Any) -> N
 def _compute_allowances(state: Any) -> Floats:
     """Return the rise of the mean's loss that each client may cause, (n,), with a tolerance of 1.
 
-    It begins near 0, or attackers could stall a slow task, and grows as the model learns. A pretrained model learns
-    little, so it gets an allowance for chance. That ends once the loss has moved as far in either direction, so
-    attackers cannot use it for ever.
+    It begins at 0, and grows as the model learns. So fine-tuning gets hardly any: its losses look like those of a slow
+    task that attackers stall, and an allowance for chance let them hold a non-IID task at its first accuracy.
     """
     sizes = _LossSizes.from_state(state)
     progress = max(sizes.progress, 0)
     learned = progress / (progress + sizes.latest)  # the share of a positive initial loss that is gone
-    after_learning = np.where(state.had_material_harm, 0, learned**3 * sizes.latest)
-    by_chance = min(sizes.chance, 1) * sizes.latest - abs(sizes.progress)
-    allowances: Floats = np.maximum(after_learning, by_chance) / len(after_learning)
-    return allowances
+    return np.where(state.had_material_harm, 0, learned**3 * sizes.latest / len(state.harm_score))
 
 
 def _add_harms(harms: Floats, effects: Effects, state: Any) -> None:
