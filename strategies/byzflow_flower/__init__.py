@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from byzflow_flower.mods import reveal_partition as reveal_partition
     from byzflow_flower.mods import wants_backdoor as wants_backdoor
     from byzflow_flower.mods import wants_label_flip as wants_label_flip
+    from byzflow_flower.robust.client_loss import ClientLoss as ClientLoss
     from byzflow_flower.robust.strategy import Robust as Robust
 
 __all__, __getattr__, __dir__ = export_lazily(
@@ -31,6 +32,7 @@ __all__, __getattr__, __dir__ = export_lazily(
         "grids.local": "LocalGrid",
         "gossip.client": "gossip_client mix",
         "mods": "byzantine mods reveal_partition wants_backdoor wants_label_flip",
+        "robust.client_loss": "ClientLoss",
         "robust.strategy": "Robust",
     },
 )

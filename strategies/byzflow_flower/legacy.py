@@ -40,6 +40,7 @@ from byzflow_flower.robust import strategy as robust
 from byzflow_flower.robust.attributes import ForwardedAttributes
 from byzflow_flower.robust.claim_guard import ClaimGuard
 from byzflow_flower.robust.claims import compute_median_metrics, get_value_layout
+from byzflow_flower.robust.client_loss import ClientLoss
 from byzflow_flower.robust.metric_functions import MetricFunction, call_with_fallbacks, patch_metric_functions
 from byzflow_flower.robust.options import warn_of_hidden_names
 from byzflow_flower.robust.replies import REPORTED
@@ -99,6 +100,8 @@ class Robust(ForwardedAttributes, LegacyStrategy):
             )
         if isinstance(strategy, FedXgbBagging | FedXgbCyclic | FedXgbNnAvg):
             raise ArgumentError(f"{type(strategy).__name__} sends trees, not vectors: it cannot be made robust")
+        if isinstance(options.get("server_loss"), ClientLoss):
+            raise ArgumentError("ClientLoss needs the Message API: use byzflow_flower.Robust, or data at the server")
         self.clients: dict[int, str] = {}
         self._inner = _LegacyAdapter(strategy)
         for name in ("sizes", "node_names"):

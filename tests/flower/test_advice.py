@@ -178,7 +178,8 @@ def test_the_older_api_is_told_client_ids_to_exclude(tmp_path):
 
 
 def test_the_table_has_each_argument_and_each_key_takes_the_prefix():
-    assert {option.argument for option in OPTIONS} == set(inspect.signature(Robust).parameters) - {"strategy"}
+    arguments = {option.argument for option in OPTIONS} - {"client_loss_nodes", "client_loss_metric"}
+    assert arguments == set(inspect.signature(Robust).parameters) - {"strategy"}
     bare = {option.bare_key: option.kinds[0](1) for option in OPTIONS if option.has_bare_key}
     assert len(bare) == 10
     for key, value in bare.items():

@@ -34,16 +34,18 @@ from byzflow.actors.pool import ActorPoolConfig
 from byzflow.aggregation.participation import count_required_participants, resolve_aggregator
 from byzflow.errors import ByzflowError, NoPrivacy, SpecError, format_error, suggest_names
 from byzflow.registry.auto import names_auto
+from byzflow.registry.plugins import AUTO
 from byzflow.registry.spec import parse_attack
 from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.cli.run_graph import RoundCallback, Run, start_runs
 from byzflow_flower.cli.runs import Cell, Outcome, Plan, ProgressListener, silence_flower_log, use_one_thread
-from byzflow_flower.cli.try_loss import WITHOUT_VALIDATION, AppLoss
+from byzflow_flower.cli.try_loss import WITHOUT_VALIDATION, AppLoss, simulate_validators
 from byzflow_flower.grids.attacked import AttackedGrid
 from byzflow_flower.grids.local import LocalGrid
 from byzflow_flower.mods.poisoning import BACKDOOR, POISON_REQUESTS_READ, check_app_can_poison
 from byzflow_flower.robust import privacy
-from byzflow_flower.robust.strategy import Robust, get_server_loss
+from byzflow_flower.robust.client_loss import Validators
+from byzflow_flower.robust.strategy import Robust, get_node_options, get_server_loss
 from byzflow_flower.robust.wrapping import find_innermost
 
 PLAIN = "unprotected"  # the app without `Robust`, also where it has one
@@ -245,11 +247,20 @@ def _run_trial(app: App, plan: Plan, attack: str, aggregator: str, scratch: str,
         loss = None
         note = WITHOUT_VALIDATION if names_auto(aggregator) and plan.f else ""
         if aggregator != PLAIN:
-            can_validate = names_auto(aggregator) and plan.f > 0 and get_server_loss(own) is not None
+            is_auto = names_auto(aggregator) and plan.f > 0
+            own_loss = get_server_loss(own)
+            options = get_node_options(own) if isinstance(own, Robust) else {}
+            if aggregator != AUTO:  # the others treat all nodes alike
+                options.pop("trusted_nodes", None)
+            if isinstance(own_loss, Validators):
+                if is_auto:
+                    options["server_loss"], note = simulate_validators(own_loss.settings, plan.clients)
+                own_loss = None
+            can_validate = is_auto and own_loss is not None
             if can_validate or resolve_aggregator(aggregator, plan.f).needs_server_loss:
-                loss = AppLoss(aggregator, get_server_loss(own), arguments.get("evaluate_fn"))
+                loss = options["server_loss"] = AppLoss(aggregator, own_loss, arguments.get("evaluate_fn"))
                 note = loss.describe_source()
-            strategy = _TrialRobust(strategy, aggregator, f=plan.f, server_loss=loss, function_metrics="raw")
+            strategy = _TrialRobust(strategy, aggregator, f=plan.f, function_metrics="raw", **options)
             if isinstance(grid, AttackedGrid):
                 grid.against = strategy
 

@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from flwr.app import ArrayRecord
 
 from byzflow.errors import SpecError
+from byzflow_flower.robust.client_loss import ClientLoss
 from byzflow_flower.robust.update_loss import ServerLoss
 
 WITHOUT_VALIDATION = (
     "auto had no validation data, so a careful attacker can do more harm than this table shows. Give Robust a "
-    "server_loss on about 200 samples, and try again."
+    "server_loss on about 200 samples, or a ClientLoss, and try again."
 )
+
+
+def simulate_validators(loss: ClientLoss, clients: int) -> tuple[ClientLoss, str]:
+    """Return the loss for a trial, and a note. The last clients, which are honest, stand for ids of a deployment."""
+    if not set(loss.nodes).issubset(range(clients)):
+        loss = replace(loss, nodes=range(clients)[-len(loss.nodes) :])
+    return loss, f"auto chose the updates by the {loss.metric} of the partitions {list(loss.nodes)}, which never lied."
 
 
 @dataclass

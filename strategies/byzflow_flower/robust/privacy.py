@@ -160,8 +160,8 @@ def describe_false_guarantee(wrapper: Any, operator: byzflow.Operator) -> str:
     return f"{DOES_NOT_HOLD} with {operator} around {type(wrapper).__name__}: {_describe_remedies(wrapper)}"
 
 
-def warn_of_outer_wrapper(strategy: object) -> None:
-    """Warn if a wrapper with noise is among the callers, and is not inside `strategy`."""
+def warn_of_outer_wrapper(strategy: object) -> bool:
+    """Warn, and return True, if a wrapper with noise is among the callers, and is not inside `strategy`."""
     inner = [
         vars(wrapper) for wrapper in find_privacy_wrappers(strategy)
     ]  # a loop runs on another object with the same state
@@ -173,7 +173,8 @@ def warn_of_outer_wrapper(strategy: object) -> None:
             logger.warning(
                 "%s with Robust inside %s: put Robust outside, and %s", DOES_NOT_HOLD, name, _describe_remedies(caller)
             )
-            return
+            return True
+    return False
 
 
 @contextmanager

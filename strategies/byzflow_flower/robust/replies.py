@@ -119,9 +119,7 @@ def _parse_replies(
             continue
         unanswered[node] -= 1
         if message.has_error():
-            rejected.append(
-                Rejection(node, f"error {message.error.code}: {_extract_error_reason(message)}", malformed=False)
-            )
+            rejected.append(Rejection(node, describe_error(message), malformed=False))
             continue
         try:
             replies.append(_parse_reply(message, weighted_by, sent))
@@ -154,11 +152,13 @@ def _select_complete_replies(replies: Sequence[Reply], names: Sequence[str]) -> 
     return complete, rejected
 
 
-def _extract_error_reason(reply: Message) -> str:
+def describe_error(reply: Message) -> str:
     """Return the reason of a client's error. Of several lines, such as Ray's traceback, this is the last one."""
     reason = reply.error.reason or ""
     end = reason[-MAX_TRACEBACK_CHARS:].strip().removesuffix("'>").strip()  # Flower puts the error into <'...'>
-    return end.splitlines()[-1].removeprefix(RAY_ERROR_PREFIX) if "\n" in end else reason
+    if "\n" in end:
+        reason = end.splitlines()[-1].removeprefix(RAY_ERROR_PREFIX)
+    return f"error {reply.error.code}: {reason}"
 
 
 def _parse_reply(message: Message, weighted_by: str, sent: SentModel | None) -> Reply:

@@ -17,6 +17,7 @@ from typing import Any
 
 from byzflow.errors import SpecError
 from byzflow_flower.deprecated import translate_run_config
+from byzflow_flower.robust.client_loss import ClientLoss
 
 logger = getLogger("flwr")
 Scalar = bool | float | int | str
@@ -102,6 +103,13 @@ OPTIONS = (
     ),
     Option("per_layer", (bool,), "`true` aggregates each array separately", has_bare_key=True, empty_is_unset=False),
     Option("server_loss"),
+    Option(
+        "client_loss_nodes",
+        (str, int),
+        'node ids of a `ClientLoss`, as `"4711, 815"`',
+        parse=partial(_parse_node_ids, "robust-client-loss-nodes"),
+    ),
+    Option("client_loss_metric", (str,), "the name of their loss"),
     Option("server_update"),
     Option("sizes", (str,), 'verified numbers of examples, as `"4711:20000, 815:600"`', parse=_parse_sizes),
     Option("examples_cap", (int, float), "weights clients by their reported sizes, up to this", has_bare_key=True),
@@ -170,6 +178,11 @@ def read_options(run_config: Mapping[str, Scalar]) -> dict[str, Any]:
         if option.empty_is_unset and not value:
             continue
         options[option.argument] = value if option.parse is None else option.parse(str(value))
+    metric = options.pop("client_loss_metric", "")
+    if "client_loss_nodes" in options:
+        options["server_loss"] = ClientLoss(options.pop("client_loss_nodes"), metric or ClientLoss.metric)
+    elif metric:
+        raise SpecError(f"run-config: robust-client-loss-metric = {metric!r} needs robust-client-loss-nodes: set it")
     if folder := _read_bare_checkpoint(run_config):
         options["checkpoint"] = folder
     if options.get("f", "auto") != "auto":

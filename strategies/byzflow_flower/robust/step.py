@@ -25,6 +25,7 @@ from byzflow_flower.arrays.npy import BadArray
 from byzflow_flower.arrays.sent_model import INITIAL_MODEL_ADVICE, OTHER_MODEL, Arrays, SentModel, describe_non_finite
 from byzflow_flower.audit.names import insert_names
 from byzflow_flower.audit.round_audit import Rejection, RoundAudit
+from byzflow_flower.robust.client_loss import Validators
 from byzflow_flower.robust.differences import ReplyReader
 from byzflow_flower.robust.observation import add_claims, observe_replies
 from byzflow_flower.robust.participants import Participants
@@ -87,6 +88,10 @@ class RoundAggregator(RoundRunner):
     def evidence(self, evidence: Mapping[Any, Any]) -> None:
         self._evidence = evidence
 
+    @property
+    def validators(self) -> Validators | None:
+        return self.server_loss if isinstance(self.server_loss, Validators) else None
+
     def __post_init__(self) -> None:
         super().__init__(byzflow.Operator())  # each round brings its own aggregator
         self.evidence = {}
@@ -108,6 +113,8 @@ class RoundAggregator(RoundRunner):
         self.f = settings.f
         self.round_index = number - 1
         nodes = [reply.node_id for reply in replies]
+        if self.validators is not None:  # these have had their timeout
+            self.validators.absent |= {entry.node_id: NO_REPLY for entry in rejected if entry.reason == NO_REPLY}
         try:
             step = self._run_aggregator(replies, nodes, settings)
         except (NotEnoughSenders, RowsError) as error:
@@ -140,6 +147,8 @@ class RoundAggregator(RoundRunner):
         findings = self.judge_nodes()
         more |= {"exclusions": findings.excluded, "suspects": findings.suspects, "unusual": findings.unusual}
         more["validation"] = findings.validation
+        if self.validators is not None:
+            more["validation"] = findings.validation or self.validators.problem
         return RoundAudit(
             number, str(self.operator), weights or {}, tuple(rejected), trusted=self.list_trusted(), **more
         )
@@ -185,13 +194,14 @@ class RoundAggregator(RoundRunner):
         if self.server_loss is not None and replies:
             if reading == "differences" and isinstance(settings.operator.parts[-1], ScreenedMixing):
                 raise FederationError(UNKNOWN_STEP)
-            extras[SERVER_LOSS] = self._loss_check.wrap_loss(
-                make_update_loss(self.server_loss, self.model, replies, array_f, keeps_buffers)
-            )
+            loss = make_update_loss(self.server_loss, self.model, replies, array_f, keeps_buffers)
+            extras[SERVER_LOSS] = self._loss_check.wrap_loss(loss)
 
         def aggregate() -> Aggregation:
-            origin = self.model.origin
-            return aggregate_parts(origin, replies, self.participants, self.operator, self.f, extras, self.needs_audit)
+            inputs = self.model.origin, replies, self.participants, self.operator, self.f, extras, self.needs_audit
+            if self.validators is None:
+                return aggregate_parts(*inputs)
+            return self.validators.repeat_until_consistent(lambda: aggregate_parts(*inputs))
 
         step = aggregate()
         if step.votes and self.reader.patterns is None:  # missing clients have voted for no change

@@ -36,6 +36,7 @@ from byzflow_flower.robust import privacy, round_settings
 from byzflow_flower.robust.attributes import ForwardedAttributes
 from byzflow_flower.robust.checkpoint import ResumableRun, prepare_checkpoint_file
 from byzflow_flower.robust.claim_guard import ClaimGuard
+from byzflow_flower.robust.client_loss import NO_PRIVACY, ClientLoss, Validators
 from byzflow_flower.robust.differences import STATE_KEY as READING_KEY
 from byzflow_flower.robust.differences import ReplyReader, check_strategy_adds_replies
 from byzflow_flower.robust.inner_strategy import InnerStrategy, check_strategy
@@ -81,6 +82,10 @@ def _copy_signature(method: Method) -> Callable[[Callable[..., Any]], Method]:
 def get_server_loss(strategy: Strategy) -> Callable[[ArrayRecord], Any] | None:
     """Return the `server_loss` of a `Robust`, else None. As an attribute, it would hide one of the wrapped strategy."""
     return strategy._round_aggregator.server_loss if isinstance(strategy, Robust) else None
+
+
+def get_node_options(strategy: Robust) -> dict[str, Any]:
+    return {"exclude_nodes": strategy._trail.set_aside, "trusted_nodes": strategy._round_aggregator.trusted}
 
 
 def get_claim_guard(strategy: Robust) -> ClaimGuard:
@@ -167,7 +172,8 @@ class Robust(ForwardedAttributes, Strategy):
         one plus a mean of updates, before a step such as FedAdam's. Arrays that a client does not return count as
         unchanged. "auto" calls it at most 30 times a round, and "loss_selection" up to three times per client. It must
         always use the same samples. The global random generators are restored after each call, but not one of your
-        own. A checkpoint does not hold the function.
+        own. A checkpoint does not hold the function. Lower must be better: some rounds test that on a damaged model,
+        with one to three calls. Without data at the server, pass a `ClientLoss`.
     server_update : for aggregators such as "fltrust", which compare the clients with the server. It is a function that
         trains the sent `ArrayRecord` on the server's data, and returns it. A client's part of the model is compared
         with the same part of the server's update.
@@ -275,7 +281,7 @@ class Robust(ForwardedAttributes, Strategy):
         tensorboard_dir: str | Path | None = None,
         server_update: Callable[[ArrayRecord], ArrayRecord] | None = None,
         checkpoint: str | Path | None = None,
-        server_loss: Callable[[ArrayRecord], Any] | None = None,
+        server_loss: Callable[[ArrayRecord], Any] | ClientLoss | None = None,
         function_metrics: Literal["capped", "raw", "median"] = "capped",
         strategy_metrics: Literal["own", "plausible", "clipped", "median"] | None = None,
         differences: Sequence[str] | None = None,
@@ -289,6 +295,10 @@ class Robust(ForwardedAttributes, Strategy):
         check_strategy(strategy)
         if any(isinstance(layer, Robust) for layer in list_nested_strategies(strategy)):
             raise SpecError("this strategy is in a Robust already: one is enough")
+        if isinstance(server_loss, ClientLoss):
+            server_loss = Validators(server_loss)
+            if any(wrapper.noise_multiplier for wrapper in privacy.find_privacy_wrappers(strategy)):
+                raise SpecError(NO_PRIVACY)
         aggregator = self._choose_private_aggregator(strategy, aggregator, has_f=bool(f or fraction))
         self._set_rule(
             round_settings.RoundSettings(aggregator, f, fraction, per_layer, has_validation=server_loss is not None)
@@ -304,6 +314,8 @@ class Robust(ForwardedAttributes, Strategy):
         set_aside = parse_node_ids("exclude_nodes", exclude_nodes)
         trusted = parse_node_ids("trusted_nodes", trusted_nodes)
         check_trusted(self.operator, trusted, set_aside)
+        if isinstance(server_loss, Validators):
+            server_loss.check_options(self.operator, set_aside)
         node_names = {} if node_names is None else check_names(node_names)
         self.examples_cap = examples_cap
         self.buffers = buffers if self._noise is None else "server"
@@ -404,6 +416,9 @@ class Robust(ForwardedAttributes, Strategy):
     @_copy_signature(Strategy.start)
     def start(self, *args: Any, **kwargs: Any) -> Result:
         call = StartCall(type(self.strategy), args, kwargs)
+        validators = self._round_aggregator.validators
+        if validators is not None:
+            validators.read_start(call)
         rounds = call.get_argument("num_rounds")
         self._rounds = round_settings.DEFAULT_NUM_ROUNDS if rounds is None else max(1, rounds)
         if self._round_aggregator.reader.patterns and type(self) is Robust:  # a subclass may add them itself
@@ -418,6 +433,8 @@ class Robust(ForwardedAttributes, Strategy):
             self._uses_flower_loop = True
             if rounds is None:
                 self._rounds = max(1, loop_call.get_argument("num_rounds"))
+            if validators is not None:
+                validators.read_start(loop_call)
             evaluate = loop_call.get_argument("evaluate_fn")
             if evaluate is not None:
                 loop_call.set_argument("evaluate_fn", self._trail.record_results(evaluate))
@@ -506,12 +523,16 @@ class Robust(ForwardedAttributes, Strategy):
         if self._noise is not None:
             self._noise.check_aggregator(self.operator)  # an app may change the clipping norm between rounds
         is_first_round = len(self.audit) == 0
-        if is_first_round:
-            privacy.warn_of_outer_wrapper(self.strategy)
+        validators = self._round_aggregator.validators
+        has_outer_noise = is_first_round and privacy.warn_of_outer_wrapper(self.strategy)
+        if has_outer_noise and validators is not None:
+            raise SpecError(NO_PRIVACY)
         if not self._uses_flower_loop:
             self._wrapped.warn_of_own_loop()
         if isinstance(grid, Grid):  # the older API has waited already
             wait_for_training(self, Sampling(self.strategy, "train", "nodes"), lambda: set(grid.get_node_ids()), grid)
+        if is_first_round and validators is not None:
+            validators.wait_for_nodes(grid, is_resumed=server_round > 1)
         names = frozenset(arrays)  # before the strategy attaches arrays of its own
         nodes = self._round_nodes
         nodes.requests = list(self.strategy.configure_train(server_round, arrays, config, grid))
@@ -529,6 +550,8 @@ class Robust(ForwardedAttributes, Strategy):
                 nodes.warn_of_absent_trusted(self._round_aggregator.trusted)
             if nodes.sizes is not None:
                 nodes.sizes.check_nodes(nodes.connected, len(nodes.requests), self.f, is_resumed=server_round > 1)
+            if validators is not None:
+                validators.begin_round(self.strategy, server_round, arrays, grid, self._trail.unasked)
         return messages
 
     def aggregate_train(
@@ -599,6 +622,8 @@ class Robust(ForwardedAttributes, Strategy):
         """Return the wrapped strategy's messages, without those to excluded nodes."""
         if isinstance(grid, Grid):
             Sampling(self.strategy, "evaluate", "nodes").wait_for_nodes(lambda: set(grid.get_node_ids()), grid)
+        if self._round_aggregator.validators is not None:  # an app's own loop may have another one than `start`
+            self._round_aggregator.validators.config = config
         sampled = list(self.strategy.configure_evaluate(server_round, arrays, config, grid))
         return self._round_nodes.select_requests("evaluate", sampled, self._trail.unasked)
 

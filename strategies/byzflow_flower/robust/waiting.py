@@ -71,6 +71,19 @@ def wait_for_last_node(list_nodes: Callable[[], Collection[Any]], grid: Any = No
         time.sleep(POLL_SECONDS)
 
 
+def wait_for_validators(nodes: Collection[int], grid: Any, is_resumed: bool) -> list[int]:
+    """Wait until these nodes are connected, and return those that did not come."""
+    patience = min(choose_patience(grid), RETURN_SECONDS) if is_resumed else choose_patience(grid)
+    deadline = time.monotonic() + patience
+    announced = None
+    while (missing := sorted(set(nodes).difference(grid.get_node_ids()))) and time.monotonic() < deadline:
+        if missing != announced:
+            logger.info("configure_train: waiting up to %d s for the validators %s of ClientLoss", patience, missing)
+            announced = missing
+        time.sleep(POLL_SECONDS)
+    return missing
+
+
 class Sampling:
     """The sampling of a step: "train", "fit" or "evaluate". `unit` is "nodes", or "clients" in the older API.
 

@@ -3,7 +3,7 @@
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 
-from byzflow_app.task import Net, load_data, with_trigger
+from byzflow_app.task import Net, balance_classes, load_data, with_trigger
 from byzflow_app.task import test as test_fn
 from byzflow_app.task import train as train_fn
 from byzflow_flower import byzantine
@@ -34,9 +34,18 @@ def evaluate(msg: Message, context: Context) -> Message:
     """Evaluate the model on local data."""
     model = Net()
     model.load_state_dict(msg.content["arrays"].to_torch_state_dict())
-    _, loader = load_data(
+    training, loader = load_data(
         context.node_config["partition-id"], context.node_config["num-partitions"], context.run_config["batch-size"]
     )
+    if msg.content["config"].get("robust-validation"):  # unequal class shares would harm the other sites
+        loader = balance_classes(*training.dataset.tensors, per_class=20)
     loss, accuracy = test_fn(model, loader)
     metrics = MetricRecord({"eval_loss": loss, "eval_acc": accuracy, "num-examples": len(loader.dataset)})
+    return Message(content=RecordDict({"metrics": metrics}), reply_to=msg)
+
+
+@app.query()
+def report_partition(msg: Message, context: Context) -> Message:
+    """Tell the server of a simulation which partition this node has."""
+    metrics = MetricRecord({key: int(context.node_config[key]) for key in ("partition-id", "num-partitions")})
     return Message(content=RecordDict({"metrics": metrics}), reply_to=msg)

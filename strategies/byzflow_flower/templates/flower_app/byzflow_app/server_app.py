@@ -10,8 +10,9 @@ from safetensors.torch import load_file
 from torch.utils.data import DataLoader, TensorDataset
 
 from byzflow.errors import SpecError
-from byzflow_app.task import Net, load_held_out, load_public_validation, test, with_trigger
-from byzflow_flower import Robust
+from byzflow_app.partitions import find_nodes
+from byzflow_app.task import Net, balance_classes, load_held_out, load_public_validation, test, with_trigger
+from byzflow_flower import ClientLoss, Robust
 
 app = ServerApp()
 
@@ -20,10 +21,22 @@ app = ServerApp()
 def main(grid: Grid, context: Context) -> None:
     """Train with a strategy that withstands up to f malicious clients per round."""
     config = context.run_config
+    if config["validator-partitions"] != "" and (config["validation-file"] or not config["validate"]):
+        raise SpecError("validator-partitions needs validate = true and no validation-file: change one of them")
     loss = None
     if config["validate"] and config["f"]:
-        loss = partial(compute_validation_loss, load_validation(config["validation-file"]))
-    strategy = Robust(FedAvg(fraction_evaluate=config["fraction-evaluate"]), "auto", f=config["f"], server_loss=loss)
+        if validators := find_nodes(grid, config, "validator-partitions"):
+            loss = ClientLoss(validators, metric="eval_loss")
+        else:
+            loss = partial(compute_validation_loss, load_validation(config["validation-file"]))
+    strategy = Robust(
+        FedAvg(fraction_evaluate=config["fraction-evaluate"]),
+        "auto",
+        f=config["f"],
+        server_loss=loss,
+        trusted_nodes=find_nodes(grid, config, "trusted-partitions"),
+        exclude_nodes=find_nodes(grid, config, "excluded-partitions"),
+    )
     strategy.start(
         grid=grid,
         initial_arrays=ArrayRecord(Net().state_dict()),
@@ -43,10 +56,11 @@ def load_validation(file: str) -> DataLoader:
 
 
 def compute_validation_loss(validation: DataLoader, arrays: ArrayRecord) -> float:
-    """Return the loss by which "auto" recognizes harmful updates. It must not use the test data."""
+    """Return the loss by which "auto" recognizes harmful updates. Lower is better, and all classes weigh the same."""
     model = Net()
     model.load_state_dict(arrays.to_torch_state_dict())
-    return test(model, validation)[0]
+    x, y = validation.dataset.tensors
+    return test(model, balance_classes(x, y, per_class=int(y.bincount().max())))[0]
 
 
 def evaluate_held_out(server_round: int, arrays: ArrayRecord) -> MetricRecord:
