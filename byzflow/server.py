@@ -11,10 +11,12 @@ from numbers import Integral
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from byzflow.aggregation.declared_sizes import check_sizes
-from byzflow.aggregation.monitor import Observation
+from byzflow.aggregation.monitor import Observation, resemble_models
 from byzflow.aggregation.participation import (
     LogBackoff,
     aggregate_round,
@@ -40,6 +42,11 @@ from byzflow.verdicts.verdict import Verdict, judge_rounds
 
 log = getLogger("byzflow")
 Sender = int | str
+MODEL_CHECK_ROUNDS = 30  # a model that starts at zero needs some rounds to outgrow its steps
+WHOLE_MODELS = (
+    "the updates look like whole models, in which an attack hardly stands out: call aggregate(models, start=model), "
+    "with the model that you sent. Ignore this if they are differences or gradients"
+)
 
 
 @dataclass(frozen=True, eq=False)
@@ -48,7 +55,8 @@ class ServerOutcome:
 
     Attributes
     ----------
-    value : the aggregate, structured like one update. It is zero if no update could be used.
+    value : the aggregate, structured like one update. It is zero if no update could be used. With `start`, it is
+        added to that model.
     weights : the aggregation weight of each accepted sender; empty for the few aggregators without weights.
     excluded : the reason for each sender that the aggregator ignores at present.
     rejected : the reason for each malformed update.
@@ -86,6 +94,8 @@ class RobustServer:
     (tensor([1., 1.]), ['Graz'])
     """
 
+    _centres: tuple[NDArray[Any], ...] | None = ()  # of the last rounds' samples; None after the check for models
+
     def __init__(
         self,
         aggregator: str | Operator = "auto",
@@ -117,12 +127,15 @@ class RobustServer:
     def __repr__(self) -> str:
         return f"RobustServer({str(self._runner.operator)!r})"
 
-    def aggregate(self, updates: Mapping[Sender, Any]) -> ServerOutcome:
+    def aggregate(self, updates: Mapping[Sender, Any], *, start: Any = None) -> ServerOutcome:
         """Return the outcome of one round. The updates are never modified, and their order does not matter.
 
         `updates` maps each sender, a str or an int, to its trained model minus the one that it received, or to its
         gradient: a tensor, an array, a state dict or a list of arrays. None stands for a sender that did not answer.
         If too few are left for f, the missing ones count as zero updates.
+
+        To pass whole models, set `start` to the model that the senders received. The outcome's `value` is then the
+        next model, with the types of `start`, and `server_loss` gets whole models too.
 
         Raises RowsError if no update can be used, and no earlier round has shown their structure.
         """
@@ -132,15 +145,16 @@ class RobustServer:
         began = time.perf_counter()
         runner = self._runner
         senders = _sort_senders("updates", updates)
-        sent = SentUpdates({node: updates[node] for node in senders}, self._structure, runner.f)
+        sent = SentUpdates({node: updates[node] for node in senders}, self._structure, runner.f, start)
         problem = ""
         try:
-            value, weights = self._run_aggregator(sent, senders)
+            value, weights = self._run_aggregator(sent, senders, has_start=start is not None)
         except RowsError as error:
             problem = sent.explain_failure(error)
             if self._last_value is None:
                 raise RowsError(problem) from None
-            value, weights = make_zero_update(self._last_value), {}
+            value = make_zero_update(self._last_value) if start is None else sent.restore_start()
+            weights = {}
         self._structure = sent.structure
         self._last_value = value
         findings = runner.judge_nodes()
@@ -206,7 +220,9 @@ class RobustServer:
             check_sizes(self._sizes, operator, runner.f)
         return auto_rule, runner
 
-    def _run_aggregator(self, sent: SentUpdates, expected: Sequence[Sender]) -> tuple[Any, dict[Sender, float]]:
+    def _run_aggregator(
+        self, sent: SentUpdates, expected: Sequence[Sender], has_start: bool
+    ) -> tuple[Any, dict[Sender, float]]:
         runner = self._runner
         needed = count_required_participants(runner.operator, runner.f)
         rows = sent.view_weights(runner.operator, needed, self._buffer_names)
@@ -225,10 +241,23 @@ class RobustServer:
                 "round %d: %s, so the step is smaller: add senders, or lower f", runner.round_index + 1, problem
             )
         usable = [row for row in range(rows.n) if row not in result.rejected]
-        runner.finish_round(result, senders, self._observe(rows.take(usable), list(sent.accepted)))
+        updates = self._observe(rows.take(usable), list(sent.accepted))
+        runner.finish_round(result, senders, updates)
+        if runner.f and not has_start:
+            self._warn_of_models(updates.sample)
         if result.weights is None:
             return sent.restore(result.value), {}
         return sent.restore(result.value), {senders[row]: float(result.weights[row]) for row in usable}
+
+    def _warn_of_models(self, sample: NDArray[Any]) -> None:
+        if self._centres is None:
+            return
+        self._centres = (*self._centres[-2:], np.median(sample, 0))
+        if resemble_models(sample, self._centres):
+            log.warning("round %d: %s", self._runner.round_index + 1, WHOLE_MODELS)
+            self._centres = None
+        elif len(self._rounds.rounds) >= MODEL_CHECK_ROUNDS:
+            self._centres = None
 
     def _observe(self, rows: Rows, senders: Sequence[Sender]) -> Observation:
         chosen = choose_coordinates(rows.layout.d)

@@ -25,6 +25,8 @@ ROUNDS_BETWEEN_CHECKS = 5  # of whole updates; odd, so that an attack in each se
 MIN_COORDINATES = 200  # of a sample that shows a density
 MAX_DENSITY = 0.25
 MAX_SHARED_DENSITY = 0.7  # among the coordinates that anybody changes; frozen layers make no update sparse
+MIN_MODEL_COORDINATES = 16  # with fewer, noise can look like a drift
+MAX_MODEL_STEP = 0.2  # of the norm of a model, in one round
 SPARSE = (
     "the updates are sparse, as with top-k compression or large embeddings, so they are hard to compare, and an "
     "attacker may stay unnoticed. Give the server validation data: server_loss, or data.server_share in a config file"
@@ -86,6 +88,22 @@ def sample_vectors(vectors: Sequence[Tensor]) -> NDArray[Any]:
         return np.array([vector.numpy(force=True)[coordinates] for vector in vectors])
     sample = torch.stack([vector[coordinates] for vector in vectors])
     return (sample.float() if sample.element_size() < 4 else sample).numpy(force=True)
+
+
+def resemble_models(sample: NDArray[Any], centres: Sequence[NDArray[Any]]) -> bool:
+    """Return whether the inputs are models. `centres` are the medians of three rounds, with this one last.
+
+    Models lie near the last result, and drift on. Updates that agree so well shrink, or only vary by noise.
+    """
+    if len(centres) < 3 or sample.shape[1] < MIN_MODEL_COORDINATES:
+        return False
+    first, second, third = centres
+    with np.errstate(all="ignore"):
+        distance = np.median(np.linalg.norm(sample - second, axis=1))
+        is_near = distance < MAX_MODEL_STEP * np.linalg.norm(second)
+        step = third - second
+        is_shrinking = (step * second).sum() < -0.5 * np.linalg.norm(step) * np.linalg.norm(second)
+        return bool(is_near and not is_shrinking and (step * (second - first)).sum() > 0)
 
 
 def _are_zero(updates: Observation) -> bool:

@@ -19,12 +19,13 @@ from byzflow.aggregation.state_dicts import (
     Leaf,
     Records,
     averages_statistics,
+    copy_array,
     make_buffer_median,
     read_arrays,
     restore_containers,
 )
 from byzflow.common.numerics import is_finite
-from byzflow.errors import RowsError, sanitize_line
+from byzflow.errors import ArgumentError, RowsError, sanitize_line
 from byzflow.operators import Operator
 from byzflow.rows import Rows
 
@@ -39,9 +40,15 @@ class SentUpdates:
 
     `structure` is that of the earlier rounds. Without one, the most common one counts, if more than f senders share it.
     Accepted updates get the most common dtypes and devices.
+
+    With `start`, the senders have sent models. It then gives the structure and the types, and is subtracted from them.
     """
 
-    def __init__(self, updates: Mapping[Any, Any], structure: str, f: int) -> None:
+    def __init__(self, updates: Mapping[Any, Any], structure: str, f: int, start: Any = None) -> None:
+        self._start: Arrays = {}
+        if start is not None:
+            self._start = _copy_start(start, structure)
+            structure = _describe_structure(self._start)
         self.rejected: dict[Any, str] = {}
         self._f = f
         readable = {}
@@ -60,7 +67,11 @@ class SentUpdates:
         for node in readable if structure else ():
             if node not in self.accepted:
                 self._reject(node, _describe_difference(structures[node], structure))
-        if self.accepted:
+        if start is not None:
+            self._template = start
+            for node, arrays in self.accepted.items():
+                self.accepted[node] = {name: _subtract_start(arrays[name], old) for name, old in self._start.items()}
+        elif self.accepted:
             self._template = updates[self._convert_to_common_types(updates)]
 
     def view_weights(self, operator: Operator, needed: int, buffer_names: Sequence[str | int] | None) -> Rows:
@@ -88,8 +99,14 @@ class SentUpdates:
         return Rows.of([{name: arrays[name] for name in records.weight_names} for arrays in self.accepted.values()])
 
     def restore(self, weights: Arrays) -> Any:
-        """Return an aggregate of the weights with the buffers, in the form of one update."""
+        """Return an aggregate of the weights with the buffers, in the form of one update; with `start`, the model."""
         arrays = weights | self._buffers
+        return self._restore_form(arrays | {name: _add_start(arrays[name], old) for name, old in self._start.items()})
+
+    def restore_start(self) -> Any:
+        return self._restore_form(self._start)
+
+    def _restore_form(self, arrays: Arrays) -> Any:
         if isinstance(self._template, Tensor | np.ndarray):
             return arrays[SINGLE]
         return restore_containers(self._template, arrays)
@@ -134,6 +151,34 @@ def make_zero_update(update: Any) -> Any:
     if isinstance(update, np.ndarray):
         return np.zeros_like(update)
     return restore_containers(update, {name: make_zero_update(array) for name, array in read_arrays(0, update).items()})
+
+
+def _copy_start(start: Any, structure: str) -> Arrays:
+    """Return copies of the arrays, since `server_loss` may load other values into them. Raises ArgumentError."""
+    try:
+        arrays = _read_update(start)
+    except RowsError as error:
+        raise ArgumentError(f"start must be the model that was sent, such as model.state_dict(): {error}") from None
+    if structure not in ("", _describe_structure(arrays)):
+        difference = _describe_difference(_describe_structure(arrays), structure)
+        raise ArgumentError(f"start is another model than before ({difference}): use one RobustServer for each")
+    return {name: copy_array(array) for name, array in arrays.items()}
+
+
+def _subtract_start(array: Any, start: Any) -> Leaf:
+    if not is_floating(start):  # these may be unsigned or boolean
+        start = start.long() if isinstance(start, Tensor) else start.astype(np.int64)
+    array = _convert_array(array, start)
+    with np.errstate(all="ignore"):
+        difference = array - start if isinstance(start, Tensor) else np.asarray(array - start)
+    if is_floating(start) and not is_finite(start):  # a constant such as an attention mask
+        difference[array == start] = 0
+    return difference
+
+
+def _add_start(difference: Any, start: Any) -> Leaf:
+    total = start + difference
+    return total.to(start.dtype) if isinstance(start, Tensor) else np.asarray(total, start.dtype)
 
 
 def _read_update(update: Any) -> Arrays:

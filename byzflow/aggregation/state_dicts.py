@@ -104,13 +104,13 @@ class Records:
             if 2 * len(infinite) > len(arrays):
                 common = _find_majority_array(infinite)
                 if 2 * sum(_are_equal(common, array) for array in infinite) > len(arrays):
-                    self._constants[name] = _copy_array(common)
+                    self._constants[name] = copy_array(common)
         self.weight_names = [name for name in self.weight_names if name not in self._constants]
 
     def release_weights(self) -> None:
         """Keep only what `restore` and `select_weights` need, so that the caller may change or free the rows."""
         names = [*self._statistics, *self._integers]
-        self._rows = [{name: _copy_array(row[name]) for name in names} | self._constants for row in self._rows]
+        self._rows = [{name: copy_array(row[name]) for name in names} | self._constants for row in self._rows]
 
     def restore(self, weights: Any, median: Callable[[list[Arrays]], Arrays]) -> Any:
         """Return one row with these weights, or several for a list of them. `median` aggregates the statistics."""
@@ -122,7 +122,7 @@ class Records:
         return restore_containers(self._template, weights | buffers)
 
 
-def _copy_array(array: Leaf) -> Leaf:
+def copy_array(array: Leaf) -> Leaf:
     return array.detach().clone() if isinstance(array, Tensor) else array.copy()
 
 

@@ -155,7 +155,8 @@ def make_operator(rule: str | Operator, f: int) -> Operator:
     """Return the aggregator of a rule. Raises SpecError for one that needs more than flat updates."""
     operator = parse_aggregator("mean" if rule == FEDAVG else rule, f)
     if needs_layers(operator):
-        raise SpecError(f"{operator} needs layers, and updates are flat here: use byzflow sweep")
+        flags = "--tasks server --validation" if operator.needs_server_loss else "--tasks server"
+        raise SpecError(f"{operator} needs layers, and the fixed federations have flat updates: add {flags}")
     if operator.needs_server_update or operator.starts_from_own:
         raise SpecError(f"{operator} needs an update of the server, which does not train here: use byzflow sweep")
     return operator

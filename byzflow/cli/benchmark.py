@@ -17,6 +17,7 @@ import click
 from byzflow.cli import EXIT_INTERRUPTED
 from byzflow.cli.sweep import add_worker_options, parse_worker_options, show_progress
 from byzflow.common.json_text import json_text
+from byzflow.common.terminal import quote_argument
 from byzflow.errors import DataError, SpecError, suggest_names
 
 if TYPE_CHECKING:
@@ -108,8 +109,12 @@ class _Request(NamedTuple):
 def _measure_federations(request: _Request, trainer: _Trainer, selections: Sequence[str]) -> None:
     from byzflow.benchmark import cells, tables
     from byzflow.benchmark.results import KNOWN_FILE, drop_incomplete_federations, read_results
+    from byzflow.registry.auto import ADVISED, names_auto
 
     aggregators, attacks, again, picture, as_json = request
+    for rule in filter(names_auto, aggregators):
+        choice = f'without --tasks, "auto" is {ADVISED["single call"]}, which no server selects'
+        _note(f"{choice}. For a server's, run: byzflow benchmark {quote_argument(rule)} --tasks server")
     names = _select_federations(selections)
     rules = list(dict.fromkeys([*tables.COMPARED, *aggregators]))
     wanted = cells.plan_cells(aggregators, names) + cells.plan_attack_cells(rules, names, attacks)

@@ -17,6 +17,7 @@ from byzflow.errors import sanitize_line
 from byzflow.experiments.page import COLOURS, render_head
 from byzflow.experiments.report import format_metric, has_unit, pick_colours
 from byzflow.experiments.verdict_page import MAX_ROWS, render_share_map, render_verdict
+from byzflow.verdicts.evaluations import EXAMPLES, Evaluation, collect_last_evaluations
 from byzflow.verdicts.files import RunFile
 from byzflow.verdicts.rounds import Round
 from byzflow.verdicts.verdict import Verdict
@@ -47,21 +48,33 @@ def render_run_page(path: str | Path) -> str:
 
 
 def _render_claims(rounds: Sequence[Round], verdict: Verdict) -> str:
-    """Return the latest share, loss and size of Flower's clients. Those of the verdict come first."""
+    """Return the latest share, loss, size and evaluation of Flower's clients. Those of the verdict come first."""
     latest: dict[str, list[float | None]] = {}
     for round in rounds:
         shares = round.compute_shares()
         for name, examples in round.examples.items():
             latest[name] = [round.number, shares.get(name), round.losses.get(name), examples]
+    evaluations = collect_last_evaluations(rounds)
+    latest |= {name: [None] * 4 for name in evaluations if name not in latest}
     if not latest:
         return ""
+    medians = next((round.evaluation_medians for round in reversed(rounds) if round.evaluations), {})
+    metrics = [metric for metric in medians if metric != EXAMPLES]
     named = [finding.participant for finding in verdict.findings if finding.participant in latest]
     body = ""
     for name in list(dict.fromkeys([*named, *latest]))[:MAX_ROWS]:
-        cells = "".join(f"<td>{_format_claim(value)}</td>" for value in latest[name])
+        values = latest[name]
+        if metrics:
+            last = evaluations.get(name, Evaluation(0, {}, {}))
+            values += [last.round or None, *map(last.metrics.get, metrics)]
+        cells = "".join(f"<td>{_format_claim(value)}</td>" for value in values)
         body += f"<tr><th>{escape(sanitize_line(name))}</th>{cells}</tr>"
-    heads = "".join(f"<th>{head}</th>" for head in ("participant", "round", "share", "loss", "examples"))
+    titles = ["participant", "round", "share", "loss", "examples"]
     text = "The last round in which each participant counted. Loss and examples are self-reported."
+    if metrics:
+        titles += ["evaluated in round", *(f"{metric} (median {medians[metric]:.3g})" for metric in metrics)]
+        text += " So is its last evaluation, of the global model on its own data."
+    heads = "".join(f"<th>{escape(sanitize_line(title))}</th>" for title in titles)
     table = f'<div class="maps"><div><table><thead><tr>{heads}</tr></thead><tbody>{body}</tbody></table></div></div>'
     return f"<h2>Participants</h2><p>{text}</p>{table}"
 

@@ -135,8 +135,11 @@ class RunFile:
             self.rounds.append(convert_fault(self.faults[-1]))
         elif "step" in record:
             formats.check_version(source, version, formats.AUDIT)
-            if (round := _load_audit_reader()(record)) is not None:
+            round = _load_audit_reader()(record, *self.rounds[-1:])
+            if round is not None and record["step"] == "train":
                 self._add_round(round)
+            elif round is not None:
+                self.rounds[-1] = round
             self._add_evaluation(record)
         elif "inputs" in record:
             raise SpecError(f"{self.path} is a ledger, which byzflow ledger reads: expected {KINDS}")
@@ -222,6 +225,6 @@ def _is_json(line: str) -> bool:
 
 
 @cache
-def _load_audit_reader() -> Callable[[dict[str, Any]], Round | None]:
-    reader: Callable[[dict[str, Any]], Round | None] = entry_points(group="byzflow.audit_formats")["flower"].load()
+def _load_audit_reader() -> Callable[..., Round | None]:
+    reader: Callable[..., Round | None] = entry_points(group="byzflow.audit_formats")["flower"].load()
     return reader

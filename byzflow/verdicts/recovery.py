@@ -73,6 +73,11 @@ def describe_rollback(history: SuspectHistory, folder: str, server: str) -> str:
             return ""
         return f"All suspects were cleared. Their updates stay in the model: `{command}` lists the rounds before them."
     clean_round = find_common_clean_round(current)
+    if clean_round == history.last_round and not cleared:
+        text = "The suspects never had any weight, so the model needs no rollback."
+        if history.list_exclusions() == history.excluded:
+            return text
+        return f"{text} Next, to exclude them: start the server again with {_summarize_exclusion(history, server)}"
     text = "Next, to undo the harm of suspects: stop the server, and run "
     if clean_round is None:
         text += f"`{command}` to choose a round."

@@ -8,6 +8,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from byzflow.common.old_pickles import make_setstate
+
 MAX_LOW_SHARE = 0.5  # of its part in the mean; below it, half of the honest sites were served 5 points worse
 MAX_IGNORED_SHARE = 0.25
 MIN_COMPARED_ROUNDS = 3  # before a participant can be suspect
@@ -74,6 +76,11 @@ class Round:
     """None if the run cannot trust a participant."""
     validation: str | None = None
     """The problem of this round's `server_loss`, or "". None without one."""
+    evaluations: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
+    evaluation_medians: Mapping[str, float] = field(default_factory=dict)
+    """These two are self-reported by Flower's clients, for the model after this round."""
+
+    __setstate__ = make_setstate()
 
     def compute_shares(self) -> dict[str, float]:
         """Return each weight divided by its part in the mean, so 1 is the usual share; {} if weights are no shares.

@@ -1,4 +1,4 @@
-"""The suspects of a run, each with the last round before it began to stand out.
+"""The suspects of a run, each with the last round before it began to stand out, or to have any weight.
 
 A verdict computes this from its rounds. A server updates it in each round and stores it in its checkpoint, so that
 `byzflow rewind` gives the same advice without any other file.
@@ -35,6 +35,8 @@ class _Trace(msgspec.Struct, omit_defaults=True):
     calm: list[int] = []
     num_unusual: int = 0
     pause: list[int] = []
+    is_weightless: bool = False
+    """Whether it has had no weight in the whole run. Until it has, `first_round` is its latest round."""
 
     def add_round(self, number: int, is_unusual: bool) -> None:
         if is_unusual:
@@ -50,7 +52,7 @@ class _Trace(msgspec.Struct, omit_defaults=True):
     def estimate_clean_round(self, is_complete: bool) -> int | None:
         margin = min(max(MIN_MARGIN_ROUNDS, self.num_unusual), MAX_MARGIN_ROUNDS)
         if len(self.calm) >= margin:
-            return self.calm[-margin] - 1
+            return max(self.calm[-margin], self.first_round) - 1
         return self.first_round - 1 if is_complete else None
 
 
@@ -93,19 +95,26 @@ class SuspectHistory(msgspec.Struct):
         suspects = round.suspects or {}
         absent = {*round.missing, *round.failed, *round.rejected}
         senders = [name for name in round.participants if name not in absent]
+        weighted = {_get_node_id(name, round) for name in senders if round.weights.get(name) != 0}
         for name in dict.fromkeys([*senders, *suspects]):
             node = _get_node_id(name, round)
             if node in self.suspects:
                 if round.suspects is not None:
                     self.suspects[node].is_cleared = name not in suspects
                 continue
-            trace = self.traces.setdefault(node, _Trace(round.number))
+            trace = self.traces.setdefault(node, _Trace(round.number, is_weightless=self.first_round == 1))
+            if trace.is_weightless:
+                trace.first_round = round.number
+                trace.is_weightless = node not in weighted
             if name in suspects:
                 clean_round = trace.estimate_clean_round(is_complete=self.first_round == 1)
                 self.suspects[node] = Suspect(name, round.number, clean_round)
                 del self.traces[node]
             else:
                 trace.add_round(round.number, name in round.unusual)
+        for node, suspect in self.suspects.items():
+            if suspect.clean_round == round.number - 1 and round.weights and node not in weighted:
+                suspect.clean_round = round.number
 
     def select_current(self) -> dict[str, Suspect]:
         """Return the suspects that were not cleared."""

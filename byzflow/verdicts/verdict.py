@@ -11,6 +11,7 @@ from typing import Any
 
 from byzflow.common.name_lists import join_names
 from byzflow.errors import sanitize_line
+from byzflow.verdicts.evaluations import collect_last_evaluations, describe_poor_evaluations
 from byzflow.verdicts.recovery import describe_recovery
 from byzflow.verdicts.rounds import LOSS_EVIDENCE, MAX_NAMES, MIN_COMPARED_ROUNDS, WRONG_LOSS, Round, find_low_shares
 from byzflow.verdicts.training import describe_badly_served, judge_training, select_kept_rounds
@@ -240,10 +241,15 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
         reasons[MISSING][name] = f"{reason}; {departure}" if reason else departure
     findings += [Finding(name, kind, reason) for kind in reasons for name, reason in reasons[kind].items()]
     findings += [Finding(name, LOW_SHARE, evidence) for name, evidence in low_shares.items() if name not in suspects]
-    badly_served = describe_badly_served(select_kept_rounds(rounds, kept_round))
+    badly_served = describe_badly_served(select_kept_rounds(rounds, kept_round)) | describe_poor_evaluations(rounds)
     findings += [Finding(name, SERVED_BADLY, evidence) for name, evidence in badly_served.items()]
     unusual = {name: fact for name, fact in rounds[-1].unusual.items() if name not in suspects}
     findings += [Finding(name, UNUSUAL, fact) for name, fact in unusual.items()]
+    evaluations = collect_last_evaluations(rounds)
+    for place, finding in enumerate(findings):
+        if finding.participant in evaluations and finding.kind != SERVED_BADLY:
+            evidence = f"{finding.evidence}; {evaluations[finding.participant].describe()}"
+            findings[place] = replace(finding, evidence=evidence)
     attackers = list(dict.fromkeys(name for round in rounds for name in round.attackers))
     named = {finding.participant for finding in findings}
     training = judge_training([*earlier, *rounds], bool(suspects or attackers), kept_round)

@@ -21,13 +21,14 @@ def main() -> None:
     while flare.is_running():
         start = flare.receive().params
         model.load_state_dict(start)
+        metrics = {"accuracy": (model(x).argmax(1) == y).float().mean().item()}  # of the global model
         for _ in range(20):
             optimizer.zero_grad()
             cross_entropy(model(x), y).backward()
             optimizer.step()
         scale = -5 if index == 0 else 1
         update = {name: scale * (array - start[name]) for name, array in model.state_dict().items()}
-        flare.send(flare.FLModel(params_type=flare.ParamsType.DIFF, params=update))
+        flare.send(flare.FLModel(params_type=flare.ParamsType.DIFF, params=update, metrics=metrics))
 
 
 if __name__ == "__main__":

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from typing import Any, Self
 
 from byzflow.common.old_pickles import make_setstate
@@ -83,6 +83,8 @@ class RoundAudit(deprecated.RoundAudit):
     kept_folder : the folder for `byzflow rewind`.
     time : the end of the round.
     losses, examples : claims of the clients.
+    self_reported, self_reported_medians : in an evaluation, the examples and up to three metrics that each client
+        reports, and their medians. If more than 20 clients evaluate, and more than have trained, they take turns.
     model_metrics : the result of an evaluation. In training, they are the server's own, of the model that was sent.
 
     >>> from byzflow_flower import Rejection, RoundAudit
@@ -119,6 +121,8 @@ class RoundAudit(deprecated.RoundAudit):
     exclusions: Mapping[int, str] = field(default_factory=dict)
     trusted: tuple[int, ...] | None = None
     validation: str | None = None
+    self_reported: Mapping[int, Mapping[str, float]] = field(default_factory=dict)
+    self_reported_medians: Mapping[str, float] = field(default_factory=dict)
 
     __setstate__ = make_setstate()
 
@@ -174,6 +178,11 @@ class RoundAudit(deprecated.RoundAudit):
             "time": self.time,
             "model_metrics": dict(self.model_metrics),
             "exclusions": {str(node): reason for node, reason in self.exclusions.items()},
+            "self_reported_medians": list(map(list, self.self_reported_medians.items())),
+            "self_reported": {
+                str(node): list(map(metrics.get, self.self_reported_medians))
+                for node, metrics in self.self_reported.items()
+            },
         }
         trust = {} if self.trusted is None else {"trusted": [str(node) for node in self.trusted]}
         validation = {} if self.validation is None else {"validation": self.validation}
@@ -205,6 +214,10 @@ class RoundAudit(deprecated.RoundAudit):
             column = {int(node): values[name] for node, values in data["nodes"].items() if name in values}
             return {node: math.nan if value is None else float(value) for node, value in column.items()}
 
+        def read_report(values: list[Any]) -> dict[str, float]:
+            return {name: float(value) for name, value in zip(medians, values, strict=True) if value is not None}
+
+        medians = {str(name): float(value) for name, value in data.get("self_reported_medians", ())}
         rejected = tuple(
             Rejection(int(r["node"]), str(r["reason"]), bool(r["malformed"]), bool(r["by_comparison"]))
             for r in data["rejected"]
@@ -241,6 +254,8 @@ class RoundAudit(deprecated.RoundAudit):
             exclusions={int(node): str(reason) for node, reason in data.get("exclusions", {}).items()},
             trusted=tuple(int(node) for node in data["trusted"]) if "trusted" in data else None,
             validation=str(data["validation"]) if "validation" in data else None,
+            self_reported={int(node): read_report(values) for node, values in data.get("self_reported", {}).items()},
+            self_reported_medians=medians,
         )
 
 
@@ -302,7 +317,25 @@ def convert_audit(audit: RoundAudit) -> Round:
     )
 
 
-def read_round(record: Mapping[str, Any]) -> Round | None:
-    """Return the round in a line of an audit's file; None for an evaluation."""
+def convert_run(audits: Iterable[RoundAudit]) -> list[Round]:
+    """Return the rounds of training of one run, each with the evaluation that follows it."""
+    rounds = {}
+    for audit in audits:
+        if audit.step == "train":
+            rounds[audit.server_round] = convert_audit(audit)
+        elif audit.server_round in rounds:
+            rounds[audit.server_round] = _add_evaluation(rounds[audit.server_round], audit)
+    return list(rounds.values())
+
+
+def _add_evaluation(round: Round, audit: RoundAudit) -> Round:
+    reports = {name_node(node, audit.names.get(node)): metrics for node, metrics in audit.self_reported.items()}
+    return replace(round, evaluations=reports, evaluation_medians=audit.self_reported_medians)
+
+
+def read_round(record: Mapping[str, Any], last: Round | None = None) -> Round | None:
+    """Return the round in a line of an audit's file. An evaluation completes the `last` round, or gives None."""
     audit = RoundAudit.of_dict(record)
-    return convert_audit(audit) if audit.step == "train" else None
+    if audit.step == "train":
+        return convert_audit(audit)
+    return _add_evaluation(last, audit) if last and last.number == audit.server_round else None

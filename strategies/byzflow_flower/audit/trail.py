@@ -12,16 +12,19 @@ from pathlib import Path
 from typing import Any
 
 from byzflow.errors import ByzflowError
+from byzflow.verdicts.evaluations import Evaluation
 from byzflow.verdicts.rounds import name_node
 from byzflow.verdicts.suspect_history import SuspectHistory
 from byzflow.verdicts.verdict import Verdict, judge_rounds, needs_attention, split_weak_findings
 from byzflow_flower.audit import file as audit_file
 from byzflow_flower.audit.change_log import ChangeLog
 from byzflow_flower.audit.reputation import Reputation
-from byzflow_flower.audit.round_audit import RoundAudit, convert_audit
+from byzflow_flower.audit.round_audit import RoundAudit, convert_audit, convert_run
+from byzflow_flower.audit.self_reports import compute_medians, select_reports
 
 log = getLogger("flwr").log  # Flower's own logger
 MAX_METRICS, MAX_METRIC_CHARS = 12, 60  # in a line; clients may have chosen their names
+MAX_READ_METRICS = 200  # of one client
 UNCHANGED = (
     "The clients' updates never changed the model. "
     "Next: check that the clients send their trained weights, and that your strategy uses the replies."
@@ -45,6 +48,7 @@ class AuditTrail:
     """These five go into the next `RoundAudit`."""
     suspect_history: SuspectHistory | None = None
     """For the checkpoint, if earlier ones are kept."""
+    _earlier_evaluations = 0  # of other runs
     _server_metrics: Mapping[str, float] = {}
     _written_suspicion: Mapping[int, float] = {}
     unchanged_rounds = 0
@@ -55,6 +59,7 @@ class AuditTrail:
         self.evaluation: list[RoundAudit] = []
         self.reputation = Reputation()
         self._changes = ChangeLog()
+        self._kept_reports: dict[int, Evaluation] = {}
         self._exclude_after = exclude_after
         self._file = None if file is None else audit_file.prepare_audit_file(file)
         if self._file is not None:  # with a local SuperLink, relative paths begin where it was first started
@@ -66,7 +71,7 @@ class AuditTrail:
         return vars(self) | {"_board": None, "board folder": folder, "_written_suspicion": {}}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update({"_changes": ChangeLog()} | state)  # earlier releases had none
+        vars(self).update({"_changes": ChangeLog(), "_kept_reports": {}} | state)  # earlier releases had none
         if (folder := vars(self).pop("board folder", None)) is not None:
             self._board = _open_tensorboard(folder)
 
@@ -88,7 +93,7 @@ class AuditTrail:
         runs = audit_file.split_runs(self.training)
         if not runs:
             return None
-        verdict = judge_rounds([convert_audit(audit) for audit in runs[-1]])
+        verdict = judge_rounds(convert_run([*runs[-1], *self.evaluation[self._earlier_evaluations :]]))
         if self.unchanged_rounds >= len(runs[-1]) and "idle" not in verdict.training:
             return replace(verdict, training={**verdict.training, "unchanged": UNCHANGED})
         return verdict
@@ -119,6 +124,8 @@ class AuditTrail:
         self.abandoned = ()
         self._server_metrics = {}
         before = self.training[-1] if self.training else None
+        if before is not None and audit.server_round <= before.server_round:
+            self._earlier_evaluations = len(self.evaluation)
         self.training.append(audit)
         if self.suspect_history is not None:
             self.suspect_history.add_round(convert_audit(audit))
@@ -126,7 +133,15 @@ class AuditTrail:
         self._changes.log_training(before, audit, f, self.names)
         self._write_outputs(audit)
 
-    def record_evaluation(self, audit: RoundAudit, asked: Collection[int] = ()) -> None:
+    def record_evaluation(
+        self, audit: RoundAudit, asked: Collection[int] = (), reports: Mapping[int, object] | None = None
+    ) -> None:
+        """Record an evaluation. `reports` has the metrics of each client."""
+        if reports and self.training:
+            numbers = {node: _select_numbers(metrics, MAX_READ_METRICS) for node, metrics in reports.items()}
+            medians = compute_medians(numbers)
+            kept = select_reports(numbers, medians, self.training[-1], self._kept_reports)
+            audit = replace(audit, self_reported=kept, self_reported_medians=medians)
         audit = self._add_names_and_time(audit)
         self.evaluation.append(audit)
         self._changes.log_replies(audit, asked, self.names)
@@ -149,7 +164,7 @@ class AuditTrail:
     def _add_names_and_time(self, audit: RoundAudit) -> RoundAudit:
         nodes = [*audit.weights, *audit.distances, *(rejection.node_id for rejection in audit.rejected)]
         nodes += [*(audit.suspects or ()), *audit.unusual, *audit.excluded, *audit.set_aside, *audit.departed]
-        nodes += [*audit.joined, *audit.exclusions, *(audit.trusted or ())]
+        nodes += [*audit.joined, *audit.exclusions, *(audit.trusted or ()), *audit.self_reported]
         names = {node: self.names[node] for node in nodes if node in self.names}
         cids = {node: self.client_ids[node] for node in nodes if not self.client_ids.get(node, "0").isdecimal()}
         return replace(audit, names=names, client_ids=cids, time=datetime.now(UTC).isoformat(timespec="seconds"))
@@ -172,12 +187,12 @@ class AuditTrail:
             log(WARNING, "the audit of round %d is not written: %s", audit.server_round, error)
 
 
-def _select_numbers(metrics: object) -> dict[str, float]:
+def _select_numbers(metrics: object, count: int = MAX_METRICS) -> dict[str, float]:
     """Return the first finite numbers of an app's result, which may be of any type."""
     items = metrics.items() if isinstance(metrics, Mapping) else ()
     numbers = ((name, value) for name, value in items if isinstance(value, int | float))
-    finite = ((name, value) for name, value in numbers if abs(value) <= sys.float_info.max)
-    return {str(name)[:MAX_METRIC_CHARS]: float(value) for name, value in islice(finite, MAX_METRICS)}
+    finite = ((name, value) for name, value in numbers if abs(value) <= sys.float_info.max / 2)  # also if rounded
+    return {str(name)[:MAX_METRIC_CHARS]: float(value) for name, value in islice(finite, count)}
 
 
 def _open_tensorboard(folder: str | Path) -> Any:

@@ -48,12 +48,13 @@ def command(file: Path, number: int | None, plot: Path | None, as_json: bool) ->
     from byzflow.verdicts.verdict import judge_rounds
     from byzflow_flower.audit import file as audit_file
     from byzflow_flower.audit import table as audit_table
-    from byzflow_flower.audit.round_audit import convert_audit
+    from byzflow_flower.audit.round_audit import convert_run
 
     runs = audit_file.split_runs(audit_file.read_audits(file))
     if number is not None and not 1 <= number <= len(runs):
         raise ByzflowError(f"{file} holds {len(runs)} runs: --run must be 1 to {len(runs)}, got {number}")
-    rounds = [audit for audit in runs[(number or len(runs)) - 1] if audit.step == "train"]
+    run = runs[(number or len(runs)) - 1]
+    rounds = [audit for audit in run if audit.step == "train"]
     if not rounds:
         raise ByzflowError(f"{file} holds no round of training in this run")
     nodes = audit_table.summarize_nodes(rounds)
@@ -65,7 +66,7 @@ def command(file: Path, number: int | None, plot: Path | None, as_json: bool) ->
         from byzflow_flower.audit.plot import save_audit_plot
 
         save_audit_plot(rounds, nodes, plot)
-    verdict = judge_rounds([convert_audit(audit) for audit in rounds])
+    verdict = judge_rounds(convert_run(run))
     if as_json:
         summary = audit_table.summarize_run(rounds, nodes) | {"verdict": verdict.as_dict()}
         click.echo(json.dumps(summary, indent=2, allow_nan=False))

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from byzflow.aggregation import suspects
 from byzflow.aggregation.monitor import Observation
+from byzflow.verdicts.evaluations import EXAMPLES
 from byzflow_flower.arrays.sent_model import Arrays, SentModel
 from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.robust.participants import Participants
@@ -83,3 +84,10 @@ def add_claims(audit: RoundAudit, replies: Sequence[Reply]) -> RoundAudit:
         if math.isfinite(loss):
             losses[reply.node_id] = loss
     return replace(audit, losses=losses, examples={reply.node_id: reply.examples for reply in replies})
+
+
+def read_evaluation(reply: Reply, weighted_by: str) -> dict[str, Any]:
+    """Return a client's number of examples and its other metrics, in either of Flower's APIs."""
+    metrics = {**reply.metrics, **reply.message.content.config_records.get(REPORTED, {})}
+    others = {name: value for name, value in metrics.items() if name not in (weighted_by, EXAMPLES)}
+    return {EXAMPLES: reply.examples, **others}

@@ -42,6 +42,7 @@ from byzflow_flower.robust.differences import ReplyReader, check_strategy_adds_r
 from byzflow_flower.robust.inner_strategy import InnerStrategy, check_strategy
 from byzflow_flower.robust.log_filter import install_log_filters, log_verdict_after, log_verdict_at_end
 from byzflow_flower.robust.node_check import NodeCheck
+from byzflow_flower.robust.observation import read_evaluation
 from byzflow_flower.robust.options import (
     DEFAULT_BUFFERS,
     check_audit_options,
@@ -635,7 +636,10 @@ class Robust(ForwardedAttributes, Strategy):
         valid, rejected = self._reply_validator.validate_evaluation(replies, self.weighted_by_key, self.f)
         operator = "mean of metrics" if self._wrapped.is_plain_mean else "median of metrics"
         audit = RoundAudit(server_round, operator, {}, tuple(rejected), step="evaluate")
-        self._trail.record_evaluation(audit, self._round_nodes.asked["evaluate"])
+        reports = None
+        if self._round_aggregator.needs_audit:
+            reports = {reply.node_id: read_evaluation(reply, self.weighted_by_key) for reply in valid}
+        self._trail.record_evaluation(audit, self._round_nodes.asked["evaluate"], reports)
         metrics = None
         try:
             if valid:

@@ -1,0 +1,54 @@
+"""The part of the clients' own evaluations that an audit keeps. Its size is bounded by that of the training."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+from statistics import median_low
+
+from byzflow.verdicts.evaluations import EXAMPLES, LOSS_NAME, SCORE_NAME, Evaluation
+from byzflow_flower.audit.round_audit import RoundAudit
+
+MAX_COLUMNS = 4  # with the number of examples
+MIN_KEPT_CLIENTS = 20  # in a round; otherwise as many as have trained
+Reports = Mapping[int, Mapping[str, float]]
+
+
+def compute_medians(reports: Reports) -> dict[str, float]:
+    """Return the medians of a few metrics that most clients send, scores and losses first."""
+    columns = defaultdict[str, list[float]](list)
+    for metrics in reports.values():
+        for name, value in metrics.items():
+            columns[name].append(value)
+    common = [name for name, values in columns.items() if 2 * len(values) > len(reports)]
+    common.sort(key=_rank_metric)
+    return {name: median_low(columns[name]) for name in common[:MAX_COLUMNS]}
+
+
+def _rank_metric(name: str) -> tuple[bool, bool, int, str]:
+    """Short names come first, since those of single classes are longer."""
+    is_known = LOSS_NAME.search(name) or SCORE_NAME.search(name)
+    return name != EXAMPLES, not is_known, len(name), name
+
+
+def select_reports(
+    reports: Reports, medians: Mapping[str, float], training: RoundAudit, kept: dict[int, Evaluation]
+) -> Reports:
+    """Return the reports to write, and put them into `kept`.
+
+    If they are too many, the nodes that stand out or stood out come first, and the others take turns.
+    """
+    latest = {}
+    for node, metrics in reports.items():
+        short = {name: float(f"{metrics[name]:.5g}") for name in medians if name in metrics}
+        latest[node] = Evaluation(training.server_round, short, medians)
+    named = {*(training.suspects or ()), *training.unusual}
+
+    def rank_node(node: int) -> tuple[bool, int]:
+        earlier = kept.get(node, Evaluation(0, {}, {}))
+        stands_out = node in named or latest[node].is_far_worse({}) or earlier.is_far_worse({})
+        return not stands_out, earlier.round
+
+    chosen = sorted(latest, key=rank_node)[: max(MIN_KEPT_CLIENTS, len(training.distances))]
+    kept.update({node: latest[node] for node in chosen})
+    return {node: latest[node].metrics for node in sorted(chosen)}
