@@ -75,8 +75,9 @@ class LossCheck:
             nonlocal is_due
             if not is_due:
                 return loss(update)
+            result = self._test_loss(loss, update)
             is_due = False
-            return self._test_loss(loss, update)
+            return result
 
         return compute_loss
 

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from html import unescape
 from math import inf, nan
 from pathlib import Path
+from types import SimpleNamespace
 
 import click
 import pytest
@@ -22,7 +23,7 @@ from byzflow_flower.cli.new_app import write_app
 from byzflow_flower.cli.page import save_page
 from byzflow_flower.cli.runs import Cell, Outcome, Plan
 from byzflow_flower.cli.table import format_result, write_verdict
-from byzflow_flower.cli.try_app import PLAIN, _parse_run_config
+from byzflow_flower.cli.try_app import PLAIN, _parse_run_config, _run_trial, load_app
 from tests.flower.test_server_noise import needs_accountant
 from tests.packaging.test_broken_plugins import install, rule, site  # noqa: F401 (a fixture)
 
@@ -34,8 +35,8 @@ def app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     folder = tmp_path / "tried-app"
     server = folder / "tried_app" / "server_app.py"
     text = server.read_text()
-    text = text.replace("Robust(FedAvg(", "Looping(").replace('), "auto", f=config["f"], server_loss=loss)', ")")
-    text = text.replace("from byzflow_flower import Robust\n", "")
+    text = re.sub(r"(?s)Robust\(\s+FedAvg(\(.*?\)),.*?\n    \)", r"Looping\1", text)
+    text = text.replace("from byzflow_flower import ClientLoss, Robust\n", "")
     server.write_text(text + LOOPING)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*sys.path])
@@ -438,3 +439,18 @@ def test_loss_selection_is_refused_for_an_app_without_a_loss(app: Path, evaluate
     done = tried(str(app), "--aggregator", "loss_selection", *ONE_SHORT_RUN)
     assert done.exit_code != 0
     assert message in done.stderr
+
+
+@pytest.mark.slow
+def test_the_template_takes_partitions_in_place_of_node_ids(app: Path, tmp_path: Path) -> None:
+    (tmp_path / "new").mkdir()
+    write_app("tried-app", tmp_path / "new")
+    folder = tmp_path / "new" / "tried-app"
+    config = "num-server-rounds=3 validator-partitions='8, 9' trusted-partitions=7 excluded-partitions='6'"
+    plan = SimpleNamespace(seed=0, clients=10, f=2)
+    trial = _run_trial(load_app(folder, config), plan, "covert_push", "auto", str(tmp_path), lambda *_: None)
+    last = trial.audit[-1]
+    assert (last.trusted, last.set_aside, set(last.exclusions)) == ((7,), (6,), {0, 1})
+    assert "partitions [8, 9]" in trial.note
+    done = tried(str(folder), "--run-config", "validator-partitions='10'")
+    assert "validator-partitions must list partitions from 0 to 9" in done.output

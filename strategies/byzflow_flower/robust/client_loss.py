@@ -15,6 +15,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, RecordDict
 from flwr.serverapp import Grid
 
 from byzflow import Operator
+from byzflow.aggregation.server_loss import SERVER_LOSS
 from byzflow.common.global_rngs import fork_global_rngs
 from byzflow.common.name_lists import join_names
 from byzflow.engine.screening import ScreenedMixing
@@ -133,22 +134,21 @@ class Validators:
             with suppress(_ValidatorsFailed):
                 self(model)
 
-    def repeat_until_consistent(self, aggregate: Callable[[], Result]) -> Result:
+    def repeat_until_consistent(self, aggregate: Callable[[], Result], extras: dict[str, Any]) -> Result:
         """Return the result of an aggregation in which no validator has failed. Each repetition has fewer of them."""
         gone = set(self._active).difference(self._grid.get_node_ids())
         self.absent |= dict.fromkeys(gone, "it is not connected")
-        for _ in self.settings.nodes:
+        while self._active:
             try:
                 return aggregate()
             except _ValidatorsFailed as error:
                 self._drop_nodes(*error.args)
+        extras[SERVER_LOSS] = lambda update: 0.0  # equal losses are no evidence
         return aggregate()
 
     def __call__(self, model: ArrayRecord) -> float:
-        """Return the mean loss. Without validators, all models have the same, which is no evidence."""
+        """Return the mean loss."""
         self._raise_if_absent()
-        if not self._active:
-            return 0.0
         digest = sha256(b"".join(sha256(array.data).digest() for array in model.values())).digest()
         losses = self._losses.setdefault(digest, {})
         failures = self._request_losses(model, losses)

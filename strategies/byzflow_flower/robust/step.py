@@ -198,16 +198,19 @@ class RoundAggregator(RoundRunner):
             extras[SERVER_LOSS] = self._loss_check.wrap_loss(loss)
 
         def aggregate() -> Aggregation:
-            inputs = self.model.origin, replies, self.participants, self.operator, self.f, extras, self.needs_audit
-            if self.validators is None:
-                return aggregate_parts(*inputs)
-            return self.validators.repeat_until_consistent(lambda: aggregate_parts(*inputs))
+            origin = self.model.origin
+            return aggregate_parts(origin, replies, self.participants, self.operator, self.f, extras, self.needs_audit)
 
-        step = aggregate()
+        def aggregate_consistently() -> Aggregation:
+            return (
+                aggregate() if self.validators is None else self.validators.repeat_until_consistent(aggregate, extras)
+            )
+
+        step = aggregate_consistently()
         if step.votes and self.reader.patterns is None:  # missing clients have voted for no change
             self.check_missing_votes(replies)
         if reading == "doubt":
-            step, reading = self.reader.choose_safe_reading(self.model, replies, step, aggregate)
+            step, reading = self.reader.choose_safe_reading(self.model, replies, step, aggregate_consistently)
         self.reader.record_result(sent, step.value, reading)
         return step if self.noise is None else self.noise.divide_by_sampled(step, len(replies))
 

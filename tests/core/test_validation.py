@@ -1,0 +1,166 @@
+"""Validation accuses only for a harm that matters, and notices a function that is no loss."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+
+import byzflow
+from byzflow.benchmark.drawn.cases import NO_ATTACK
+from byzflow.benchmark.drawn.clients import prepare_clients
+from byzflow.benchmark.drawn.runner import run_cell
+from byzflow.benchmark.drawn.tasks import draw_task
+from byzflow.errors import ArgumentError, SpecError
+from byzflow.registry.auto import choose_rule
+
+RELEASED = "validated_mean(readmission=0.5, memory=true)"
+OTHER_INPUTS, PAST_CONVERGENCE, FINE_TUNING, SKEWED = 10000, 10004, 10005, 10006
+
+
+class Training:
+    """Clients pull a model to targets near a common one. From `onset` on, client 0 reverses a part of its update."""
+
+    def __init__(self, rule="auto", change=lambda loss: loss, n=7, f=1, onset=None, dtype=torch.float32, **options):
+        generator = torch.Generator().manual_seed(0)
+        self.truth = torch.randn(60, generator=generator)
+        self.targets = self.truth + 0.2 * torch.randn(n, 60, generator=generator)
+        self.validation = self.truth + 0.2 * torch.randn(60, generator=generator)
+        self.model = torch.zeros(60, dtype=dtype)
+        self.change, self.onset, self.round, self.calls = change, onset, 0, []
+        self.server = byzflow.RobustServer(rule, f, server_loss=self.compute_loss, **options)
+
+    def compute_loss(self, update):
+        self.calls[-1].append(update.clone())
+        return self.change((self.model + update - self.validation.to(update)).square().mean())
+
+    def run(self, rounds):
+        for _ in range(rounds):
+            self.calls.append([])
+            updates = (0.2 * (self.targets - self.model)).to(self.model)
+            if self.onset is not None and self.round >= self.onset:
+                updates[0, :40] = -0.2 * self.truth[:40]
+            self.model = self.model + self.server.aggregate(dict(enumerate(updates))).value
+            self.round += 1
+        return byzflow.make_verdict(self.server)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("seed", "index"), [(2, PAST_CONVERGENCE), (6, FINE_TUNING)])
+def test_a_slow_training_has_no_suspect_where_the_released_rule_has_one(seed, index):
+    released, auto = (run_cell(draw_task(seed, index), rule, NO_ATTACK, True) for rule in (RELEASED, "auto"))
+    assert released.false_alarms > auto.false_alarms == 0
+    assert auto.false_exclusions <= released.false_exclusions > 0.5
+
+
+@pytest.mark.slow
+def test_a_harmless_site_with_other_inputs_is_served():
+    released, auto = (run_cell(draw_task(1, OTHER_INPUTS), rule, NO_ATTACK, True) for rule in (RELEASED, "auto"))
+    assert auto.worst_site > released.worst_site + 10
+
+
+@pytest.mark.slow
+def test_an_attacker_cannot_use_the_allowance_to_stall_a_non_iid_task():
+    assert run_cell(draw_task(4, 9), "auto", "outside the sample", True).score > 40
+
+
+def test_the_scenarios_have_the_data_that_they_name():
+    tuned = prepare_clients(draw_task(1, FINE_TUNING))
+    assert tuned.measure_score(tuned.first_model) > 85
+    assert np.concatenate(tuned.data.indices).min() == 400
+    task = draw_task(1, SKEWED)
+    skewed, even = (prepare_clients(replace(task, has_skewed_validation=flag)) for flag in (True, False))
+    assert skewed.data.validation[1].bincount().max() > 1.5 * even.data.validation[1].bincount().max()
+    counts = skewed.validators_samples[1][:100].unique(return_counts=True)[1]
+    assert counts.max() - counts.min() <= 1
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
+@pytest.mark.parametrize(
+    "change",
+    [lambda loss: loss, lambda loss: loss - 0.05, lambda loss: loss - 2, lambda loss: (loss - 0.1).relu()],
+    ids=["positive", "near zero", "negative", "zero"],
+)
+def test_any_true_loss_accuses_the_attacker_alone(change, dtype, caplog):
+    assert Training(change=change, dtype=dtype).run(40).suspects == []
+    assert Training(change=change, dtype=dtype, onset=0).run(10).suspects == ["node 0"]
+    assert "server_loss" not in caplog.text
+
+
+def test_a_fault_after_convergence_is_stopped():
+    training = Training(onset=30)
+    assert training.run(50).suspects == ["node 0"]
+    assert (training.model - training.truth).square().mean() < 0.02
+
+
+def test_a_suspect_has_the_size_of_its_harm_and_validation_comes_before_trust():
+    verdict = Training(onset=0).run(4)
+    assert "on average (the loss is 0." in verdict.findings[0].evidence
+    assert verdict.advice.index("30 of 200") < verdict.advice.index("trusted_nodes")
+
+
+def test_a_resume_changes_nothing():
+    whole, resumed = Training(onset=8), Training(onset=8)
+    for _ in range(20):
+        state = resumed.server.state_dict()
+        resumed.server = byzflow.RobustServer(f=1, server_loss=resumed.compute_loss)
+        resumed.server.load_state_dict(state)
+        assert whole.run(1).suspects == resumed.run(1).suspects
+    assert torch.equal(whole.model, resumed.model)
+    assert choose_rule("auto", "server", RELEASED, has_validation=True) == RELEASED
+
+
+@pytest.mark.parametrize("rule", ["auto", RELEASED, "loss_selection(progress=true)"])
+@pytest.mark.parametrize(("change", "cause"), [(lambda loss: (-loss).exp(), "accuracy"), (lambda _: 0.7, "load the")])
+def test_a_wrong_function_is_reported_once_and_accuses_nobody(rule, change, cause, caplog, tmp_path):
+    verdict = Training(rule, change, audit_file=tmp_path / "audit.jsonl").run(12)
+    assert caplog.text.count(cause) == 1
+    assert cause in verdict.training["validation"]
+    assert not [finding for finding in verdict.findings if "validation loss" in finding.evidence]
+    assert byzflow.make_verdict(tmp_path / "audit.jsonl") == verdict
+
+
+def test_a_late_warning_withdraws_earlier_accusations():
+    training = Training(onset=0)
+    assert "validation loss" in training.run(6).findings[0].evidence
+    training.change = lambda loss: -loss
+    verdict = training.run(6)
+    assert "validation" in verdict.training
+    assert not [finding for finding in verdict.findings if "validation loss" in finding.evidence]
+
+
+@pytest.mark.parametrize("refuse", [lambda: float("nan"), lambda: float("-inf"), lambda: 1 / 0])
+def test_a_function_may_refuse_a_damaged_model(refuse):
+    assert not Training(change=lambda loss: loss if loss < 2 else refuse()).run(6).training
+
+
+@pytest.mark.parametrize("f", [1, 6, 12])
+def test_a_round_has_at_most_30_calls_and_ends_with_an_intact_model(f):
+    training = Training(change=lambda loss: -loss, n=30, f=f)
+    training.run(3)
+    for calls in training.calls:
+        assert len(calls) <= 30
+        assert calls[-1].abs().max() < 1 < calls[0].abs().max()
+
+
+def test_mistakes_in_the_arguments_end_the_run_at_once():
+    def evaluate(server_round, arrays):
+        return 0.0
+
+    for function in evaluate, torch.no_grad()(evaluate):
+        with pytest.raises(ArgumentError, match="evaluate_fn"):
+            byzflow.RobustServer(f=1, server_loss=function)
+    byzflow.RobustServer(f=1, server_loss=lambda model, data=None: 0.0)
+    with pytest.raises(SpecError, match="needs memory=true"):
+        byzflow.parse("validated_mean(harm_tolerance=0.3)", f=1)
+
+
+@pytest.mark.parametrize("has_ledger", [False, True])
+def test_a_ledger_says_that_it_turns_validation_off(has_ledger, tmp_path, caplog):
+    from byzflow.config.build import resolve_config
+    from byzflow.config.config import load
+
+    lines = ["nodes.count = 5", "data.server_share = 0.2", 'aggregation = {aggregator = "auto", f = 1}']
+    (tmp_path / "run.toml").write_text("\n".join([*lines, 'federation.ledger = "ledger"'] if has_ledger else lines))
+    assert resolve_config(load(tmp_path / "run.toml"), "star").aggregator.needs_server_loss != has_ledger
+    assert ("data.server_share, because federation.ledger" in caplog.text) == has_ledger
