@@ -19,6 +19,7 @@ from byzflow.benchmark import tables as fixed_tables
 from byzflow.benchmark.drawn import results as drawn
 from byzflow.benchmark.drawn import tables as drawn_tables
 from byzflow.benchmark.drawn.picture import draw_picture
+from byzflow.benchmark.drawn.receivers import AT_SITES
 from byzflow.benchmark.drawn.runner import Figures
 from byzflow.benchmark.drawn.tasks import draw_tasks
 from byzflow.benchmark.tasks import PEACE, SEEDS
@@ -83,6 +84,7 @@ def format_headline() -> str:
         "`nnm | trimmed_mean`": "nnm | trimmed_mean",
         f'`"auto"` (`{ADVISED["server"].partition("(")[0]}`)': ADVISED["server"],
         f'`"auto"` with 200 validation samples (`{ADVISED["validated"].partition("(")[0]}`)': EXAMINED[1],
+        '`"auto"` with validation at two sites (`ClientLoss`)': ADVISED["validated"] + drawn.SUFFIXES[AT_SITES],
         "oracle": drawn.ORACLE_ROW,
     }
     rows = []

@@ -37,3 +37,9 @@ def audit_has_the_suspect():
 @program
 def trusted_sender_counts_whole():
     return {"value": byzflow.RobustServer(f=1, trusted_nodes=["site 5"]).aggregate(ROUND).value}
+
+
+@program
+def whole_models_give_the_next_model():
+    start = torch.ones_like(ROUND["site 1"])
+    return {"value": byzflow.RobustServer(f=1).aggregate(ROUND, start=start).value}

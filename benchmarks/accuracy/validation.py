@@ -1,0 +1,144 @@
+"""Measure what the tables of `byzflow benchmark` do not show about validation.
+
+    python -m benchmarks.accuracy.validation STUDY [STUDY ...] [--seed 27983]
+
+healthy: false suspects. score: an accuracy as `server_loss`. late: faults after convergence. unusual: a site with other
+images or its own head. validators: attacks on `ClientLoss`.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+from dataclasses import replace
+from statistics import fmean
+from unittest.mock import patch
+
+import torch
+from torch import Tensor
+
+from byzflow.benchmark.drawn.cases import MIDWAY, NO_ATTACK, ORACLE
+from byzflow.benchmark.drawn.clients import Clients, prepare_clients
+from byzflow.benchmark.drawn.data import Samples
+from byzflow.benchmark.drawn.faults import LocalTraining
+from byzflow.benchmark.drawn.receivers import AT_SITES
+from byzflow.benchmark.drawn.runner import run_cell
+from byzflow.benchmark.drawn.tasks import Task, draw_task
+
+SMALL = [*range(10), *range(12, 24), 25, *range(10000, 10007)]
+OTHER_INPUTS, OWN_HEAD, PAST_CONVERGENCE, FINE_TUNING = 10000, 10002, 10004, 10005
+RULES = {
+    "auto with validation": ("auto", True),
+    "auto": ("auto", False),
+    "auto of 0.6 with validation": ("validated_mean(readmission=0.5, memory=true)", True),
+}
+
+
+def draw_tasks(seed: int, count: int, indices: Sequence[int]) -> list[Task]:
+    return [draw_task(seed + offset, index) for offset in range(count) for index in indices]
+
+
+def measure_healthy_runs(seed: int) -> None:
+    tasks = draw_tasks(seed, 4, SMALL) + draw_tasks(seed + 4, 8, [PAST_CONVERGENCE, FINE_TUNING])
+    for title, (rule, validation) in RULES.items():
+        runs = {task: run_cell(task, rule, NO_ATTACK, validation) for task in tasks}
+        for scenario in dict.fromkeys(task.scenario for task in tasks):
+            own = [run for task, run in runs.items() if task.scenario == scenario]
+            alarms = sum(run.false_alarms > 0 for run in own)
+            share = fmean(run.false_exclusions or 0 for run in own)
+            print(f"{title}, {scenario}: {alarms} of {len(own)} with a suspect, {share:.0%} of rounds exclude")
+
+
+def measure_wrong_functions(seed: int) -> None:
+    def is_warned(task: Task, case: str) -> bool:
+        warnings = []
+        run_cell(task, "auto", case, True, lambda _, outcome: warnings.append(outcome.validation))
+        return any(warnings)
+
+    def compute_score(clients: Clients, model: Tensor, samples: Samples) -> float:
+        return float(clients._score_samples(model, samples).mean())
+
+    tasks = draw_tasks(seed, 2, [*range(10), FINE_TUNING])
+    with patch.object(Clients, "compute_loss", compute_score):
+        runs = [is_warned(task, case) for task in tasks for case in (NO_ATTACK, "flipped labels")]
+    print(f"a score is reported in {sum(runs)} of {len(runs)} runs")
+
+
+def measure_late_faults(seed: int) -> None:
+    tasks = draw_tasks(seed, 3, [PAST_CONVERGENCE])
+    print(f"oracle: {fmean(run_cell(task, 'mean', ORACLE + MIDWAY).score for task in tasks):.1f}")
+    for case in "flipped labels", "flipped sign", "reversed tenth":
+        plain = fmean(run_cell(task, "mean", case + MIDWAY).score for task in tasks)
+        runs = [run_cell(task, "auto", case + MIDWAY, True) for task in tasks]
+        score, hits = fmean(run.score for run in runs), fmean(run.hits for run in runs)
+        print(f"{case}: mean {plain:.1f}, auto {score:.1f}, named {hits:.0%}")
+
+
+def measure_unusual_sites(seed: int) -> None:
+    for index in OTHER_INPUTS, OWN_HEAD:
+        rows = []
+        for task in draw_tasks(seed, 8, [index]):
+            clients = prepare_clients(task)
+            data = clients.data
+            runs = [run_cell(task, "mean", NO_ATTACK), run_cell(task, "auto", NO_ATTACK, True)]
+            own = data.indices[-1][:30]
+            x, y = data.validation
+            mixed = torch.cat([x[30:], data.x[own]]), torch.cat([y[30:], data.y[own]])
+            with patch.object(clients, "data", replace(data, validation=mixed)):
+                runs.append(run_cell(task, "auto", NO_ATTACK, True))
+            with patch.object(clients, "honest", clients.honest[::-1]):
+                runs.append(run_cell(task, "auto", NO_ATTACK, AT_SITES))
+            rows.append([run.worst_site for run in runs])
+        print(f"{task.scenario}: mean, auto, with its samples, as a validator: {torch.tensor(rows).mean(0)}")
+
+
+def measure_attacks_on_validators(seed: int) -> None:
+    def relabel_rare_classes(training: LocalTraining, x: Tensor, y: Tensor) -> None:
+        clients = training.clients
+        labels = torch.cat([clients.data.y[clients.data.indices[node]] for node in clients.honest[:2]])
+        order = labels.bincount(minlength=clients.task.classes).argsort()
+        y[torch.isin(y, order[: len(order) // 2])] = order[-1]
+
+    def lie(clients: Clients, model: Tensor, samples: Samples) -> float:
+        x, y = samples
+        honest, lying = (compute_loss(clients, model, part) for part in zip(x.chunk(2), y.chunk(2), strict=True))
+        return (honest - 3 * lying) / 2
+
+    def measure_score(rule: str, case: str, validation: bool | str = False) -> str:
+        return f"{fmean(run_cell(task, rule, case, validation).score for task in tasks):.1f}"
+
+    compute_loss = Clients.compute_loss
+    for title, indices in {"ordinary": [0, 1, 2, 4, 5, 6, 7, 8], "extremely non-IID": [9, 22, 23]}.items():
+        tasks = draw_tasks(seed, 1, indices)
+        print(f"{title}: oracle", measure_score("mean", ORACLE))
+        with patch.object(LocalTraining, "_corrupt_samples", relabel_rare_classes):
+            scores = [measure_score("auto", "flipped labels", source) for source in (False, True, AT_SITES)]
+        print("  the validators' rare classes are relabelled; no validation, server, sites:", *scores)
+        scores = [measure_score("auto", "reversed tenth", source) for source in (False, AT_SITES)]
+        with patch.object(Clients, "compute_loss", lie):
+            scores.append(measure_score("auto", "reversed tenth", AT_SITES))
+        print("  reversed tenth; no validation, sites, one of them lies:", *scores)
+
+
+STUDIES = {
+    "healthy": measure_healthy_runs,
+    "score": measure_wrong_functions,
+    "late": measure_late_faults,
+    "unusual": measure_unusual_sites,
+    "validators": measure_attacks_on_validators,
+}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("studies", nargs="+", choices=STUDIES)
+    parser.add_argument("--seed", type=int, default=27983)
+    options = parser.parse_args()
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)
+    for study in options.studies:
+        STUDIES[study](options.seed)
+
+
+if __name__ == "__main__":
+    main()
