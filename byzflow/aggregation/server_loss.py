@@ -100,9 +100,13 @@ class LossCheck:
         if self._failures >= MIN_FAILURES and not self.warning:
             cause = "It may ignore its argument, so validation protects nothing: load the weights that it receives"
             if damaged < usual - rounding:
-                cause = "It may be a score such as accuracy, which reverses the defence: return a loss, lower is better"
+                cause = (
+                    "It may be a score such as accuracy, which reverses the defence: use a value where lower is better"
+                )
             values = f"it is {usual:.4g} after the round's step, and {damaged:.4g} for a damaged model"
-            self.warning = f"{WRONG_LOSS}: {values}. {cause}. Nobody is accused on its evidence."
+            self.warning = (
+                f"{WRONG_LOSS}: {values}. {cause}, and train again. Its exclusions are no evidence of a fault."
+            )
         return result
 
 

@@ -70,10 +70,10 @@ def _render_claims(rounds: Sequence[Round], verdict: Verdict) -> str:
         cells = "".join(f"<td>{_format_claim(value)}</td>" for value in values)
         body += f"<tr><th>{escape(sanitize_line(name))}</th>{cells}</tr>"
     titles = ["participant", "round", "share", "loss", "examples"]
-    text = "The last round in which each participant counted. Loss and examples are self-reported."
+    text = "The last round in which each participant replied. Loss and examples are self-reported."
     if metrics:
-        titles += ["evaluated in round", *(f"{metric} (median {medians[metric]:.3g})" for metric in metrics)]
-        text += " So is its last evaluation, of the global model on its own data."
+        titles += ["evaluated in round", *(f"{metric} (last median {medians[metric]:.3g})" for metric in metrics)]
+        text += " The further columns are also self-reported: the global model's results on the participant's data."
     heads = "".join(f"<th>{escape(sanitize_line(title))}</th>" for title in titles)
     table = f'<div class="maps"><div><table><thead><tr>{heads}</tr></thead><tbody>{body}</tbody></table></div></div>'
     return f"<h2>Participants</h2><p>{text}</p>{table}"

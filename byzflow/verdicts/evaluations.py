@@ -13,7 +13,7 @@ from byzflow.verdicts.training import MIN_SITE_SAMPLES
 EXAMPLES = "examples"
 LOSS_NAME = re.compile(r"loss|(?<![a-z])(r?mse|mae)(?![a-z])", re.IGNORECASE)
 SCORE_NAME = re.compile(r"accuracy|(?<![a-z])(acc|auc|auroc|f1|dice|m?iou)(?![a-z])", re.IGNORECASE)
-MAX_SCORE_SHARE = 0.75  # of the median, at a site that is served badly
+MIN_SCORE_GAP = 0.25  # to the median, at a site that is served badly; smaller ones are common in early rounds
 MIN_STANDARD_ERRORS = 3.5  # below the median; a run may have a thousand clients
 MIN_LOSS_RATIO = 3.0  # to the median
 OUTLIER_LOSS_RATIO = 300.0  # of one sample, by chance
@@ -50,7 +50,7 @@ def _is_low_score(score: float, median: float, examples: float) -> bool:
     top = 100 if median > 1 else 1
     middle = (max(score, 0) + median) / 2
     standard_error = math.sqrt(max(middle * (top - middle), 0) / examples)
-    return score < min(MAX_SCORE_SHARE * median, median - MIN_STANDARD_ERRORS * standard_error)
+    return median - score > max(MIN_SCORE_GAP * top, MIN_STANDARD_ERRORS * standard_error)
 
 
 def collect_last_evaluations(rounds: Sequence[Round]) -> dict[str, Evaluation]:

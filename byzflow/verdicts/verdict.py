@@ -6,7 +6,6 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from itertools import product
-from operator import countOf
 from typing import Any
 
 from byzflow.common.name_lists import join_names
@@ -37,8 +36,8 @@ EXCLUDE = "If it is faulty, exclude it with exclude_nodes."
 REMOVE = "If it is faulty, exclude it from the run."
 OR_TRUST = "If it is fine, trust it with trusted_nodes; a trusted node can destroy the model."
 OR_VALIDATE = (
-    "If it is fine, validate on its kind of data too, about 30 of 200 samples. Failing that, trust it with "
-    "trusted_nodes; a trusted node can destroy the model."
+    "If it is fine, validate on its data too: about 30 of 200 samples, or through ClientLoss in Flower. "
+    "Failing that, trust it with trusted_nodes; a trusted node can destroy the model."
 )
 
 
@@ -257,9 +256,9 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
     if problems:
         training["idle"] = f"The model did not change in {_format_count(len(problems))}: {problems[-1]}"
     if loss_problems:
-        text = loss_problems[wrong_loss or max(loss_problems)]
-        count = countOf(loss_problems.values(), text)
-        training["validation"] = f"In {count:,} of {_format_count(len(rounds))}, {text}"
+        counts = Counter(reversed(loss_problems.values()))
+        texts = [loss_problems[wrong_loss]] if wrong_loss else counts
+        training["validation"] = " ".join(f"In {counts[text]:,} of {len(rounds):,} rounds, {text}" for text in texts)
     training |= describe_recovery(rounds)
     if attackers:
         unnamed = join_names((name for name in attackers if name not in named), MAX_NAMES)

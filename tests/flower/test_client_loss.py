@@ -4,6 +4,7 @@ import math
 import pickle
 import random
 from collections import Counter
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -102,7 +103,8 @@ def test_a_validator_that_fails_is_left_out_of_the_whole_round(failure, first_ca
     local = protect(lambda model: compute_loss(model, [5] if len(local.audit) in (1, 2) else VALIDATORS))
     strategy = protect(ClientLoss(VALIDATORS, timeout=77))
     assert_same(train(strategy, sites, 4), train(local, Sites(), 4))
-    assert strategy.audit == local.audit
+    assert [replace(audit, validation="") for audit in strategy.audit] == local.audit
+    assert "In 2 of 4 rounds, ClientLoss got no loss from node 6," in str(byzflow.make_verdict(strategy))
     assert sites.timeouts == ([77, 77] if failure == "late" else [])
     assert caplog.text.count("ClientLoss failed") == 1
 
@@ -113,7 +115,7 @@ def test_without_any_validator_the_run_is_that_without_validation(failure, caplo
     assert_same(train(strategy, Sites(lambda *_: failure), 6), train(plain, Sites(), 6))
     verdict = byzflow.make_verdict(strategy)
     assert verdict.findings == byzflow.make_verdict(plain).findings != ()
-    assert verdict.training["validation"].startswith("In 6 of 6 rounds, no validator")
+    assert verdict.training["validation"].startswith("In 6 of 6 rounds, ClientLoss got no loss from node 5, node 6")
     assert caplog.text.count("ClientLoss failed") == 1
 
 

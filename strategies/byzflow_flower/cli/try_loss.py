@@ -22,7 +22,7 @@ def simulate_validators(loss: ClientLoss, clients: int) -> tuple[ClientLoss, str
     """Return the loss for a trial, and a note. The last clients, which are honest, stand for ids of a deployment."""
     if not set(loss.nodes).issubset(range(clients)):
         loss = replace(loss, nodes=range(clients)[-len(loss.nodes) :])
-    return loss, f"auto chose the updates by the {loss.metric} of the partitions {list(loss.nodes)}, which never lied."
+    return loss, f"auto chose the updates by the {loss.metric} of partitions {list(loss.nodes)}, assumed to be honest."
 
 
 @dataclass

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from copy import copy, deepcopy
 from dataclasses import KW_ONLY, dataclass
@@ -20,10 +20,11 @@ from byzflow.common.global_rngs import fork_global_rngs
 from byzflow.common.name_lists import join_names
 from byzflow.engine.screening import ScreenedMixing
 from byzflow.errors import ArgumentError, FederationError, SpecError, sanitize_line
-from byzflow.verdicts.rounds import MAX_NAMES
+from byzflow.verdicts.rounds import MAX_NAMES, name_node
+from byzflow_flower.audit.names import insert_names
 from byzflow_flower.robust.claims import as_float
 from byzflow_flower.robust.options import parse_node_ids
-from byzflow_flower.robust.replies import NO_REPLY, describe_error
+from byzflow_flower.robust.replies import describe_error
 from byzflow_flower.robust.start_call import StartCall
 from byzflow_flower.robust.waiting import DEPLOYMENT_SECONDS, wait_for_validators
 from byzflow_flower.robust.wrapping import find_innermost, is_strategy
@@ -32,7 +33,6 @@ logger = getLogger("flwr")  # Flower's own
 Result = TypeVar("Result")
 CONFIG_KEY = "robust-validation"
 SAMPLE_ALL = {"fraction_evaluate": 1.0, "min_evaluate_nodes": 0, "min_available_nodes": 0}
-NOT_VALIDATED = "no validator of ClientLoss answered, so the updates were not validated. Next: check these nodes."
 NO_PRIVACY = (
     "ClientLoss sends models without noise, from which a validator can compute other clients' updates: remove it, or "
     "the server-side differential privacy"
@@ -88,6 +88,7 @@ class Validators:
 
     def __init__(self, settings: ClientLoss) -> None:
         self.settings = settings
+        self.names: Mapping[int, str] = {}
         self.config = ConfigRecord()
         self.timeout: float = DEPLOYMENT_SECONDS
         self.absent: dict[int, str] = {}
@@ -96,11 +97,15 @@ class Validators:
         self._warned: set[int | None] = set()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Validators, (self.settings,)  # a grid cannot be copied
+        return Validators, (self.settings,), {"names": self.names}  # a grid cannot be copied
 
     @property
     def problem(self) -> str:
-        return "" if self._active else NOT_VALIDATED
+        failed = [name_node(node, self.names.get(node)) for node in self.settings.nodes if node not in self._active]
+        if not failed:
+            return ""
+        outcome = "only the other validators judged the updates" if self._active else "no update was validated"
+        return f"ClientLoss got no loss from {join_names(failed, MAX_NAMES)}, so {outcome}. The log has the reason."
 
     def check_options(self, operator: Operator, excluded: Collection[int]) -> None:
         if not isinstance(operator.parts[-1], ScreenedMixing):
@@ -169,12 +174,13 @@ class Validators:
         messages = {node: self._make_message(node, model) for node in self._active if node not in losses}
         if not messages:
             return {}
-        received = self._grid.send_and_receive(list(messages.values()), timeout=self.settings.timeout or self.timeout)
+        timeout = self.settings.timeout or self.timeout
+        received = self._grid.send_and_receive(list(messages.values()), timeout=timeout)
         replies = {reply.metadata.src_node_id: reply for reply in received}
         failures = {}
         for node in messages:
             if node not in replies:
-                self.absent[node] = NO_REPLY
+                self.absent[node] = f"no reply within timeout={timeout:g} s, or it has left"
             elif replies[node].has_error():
                 failures[node] = describe_error(replies[node])
             elif math.isfinite(loss := self._read_loss(replies[node])):
@@ -210,9 +216,9 @@ class Validators:
             return
         self._warned |= news
         reasons = sanitize_line("; ".join(f"node {node}: {reason}" for node, reason in failures.items()), 300)
-        outcome = "The others validate" if self._active else "None is left, so rounds run without validation"
-        text = "aggregate_train: round %d: a validator of ClientLoss failed (%s). %s until it answers again"
-        logger.warning(text, self._number, reasons, outcome)
+        outcome = "the others validate" if self._active else "rounds run without validation"
+        text = "aggregate_train: round %d: a validator of ClientLoss failed (%s). Until it answers again, %s"
+        logger.warning(text, self._number, insert_names(reasons, self.names), outcome)
 
 
 def _draft_evaluation(

@@ -315,9 +315,10 @@ class Robust(ForwardedAttributes, Strategy):
         set_aside = parse_node_ids("exclude_nodes", exclude_nodes)
         trusted = parse_node_ids("trusted_nodes", trusted_nodes)
         check_trusted(self.operator, trusted, set_aside)
+        node_names = {} if node_names is None else check_names(node_names)
         if isinstance(server_loss, Validators):
             server_loss.check_options(self.operator, set_aside)
-        node_names = {} if node_names is None else check_names(node_names)
+            server_loss.names = node_names
         self.examples_cap = examples_cap
         self.buffers = buffers if self._noise is None else "server"
         self.buffer_names = None if buffer_names is None else parse_patterns("buffer_names", buffer_names)
@@ -512,6 +513,8 @@ class Robust(ForwardedAttributes, Strategy):
             log(INFO, "\t│\t├── exclude_nodes: %s", ", ".join(map(str, self._trail.set_aside)))
         if self._round_aggregator.trusted:
             log(INFO, "\t│\t├── trusted_nodes: %s", ", ".join(map(str, self._round_aggregator.trusted)))
+        if self._round_aggregator.validators is not None:
+            log(INFO, "\t│\t├── server_loss: %s", self._round_aggregator.validators.settings)
         log(INFO, "\t│\t└── Self-reported example counts: %s. Buffers: %s", examples, buffers)
         self.strategy.summary()
 

@@ -10,7 +10,7 @@ from flwr.server import strategy as older
 from flwr.server.client_proxy import ClientProxy
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM
 
-from byzflow_flower import AttackedGrid, GossipStrategy, Robust, gossip_client, legacy
+from byzflow_flower import AttackedGrid, ClientLoss, GossipStrategy, Robust, gossip_client, legacy
 
 from .flower_tools import ACCURACIES, EXAMPLES, UPDATES, make_app, make_arrays, make_grid, reply, start, train
 from .tools import program
@@ -268,3 +268,18 @@ def older_api_metric_function_gets_honest_values():
         return {"accuracy": sum(count * each["accuracy"] for count, each in results) / examples, "examples": examples}
 
     return run_older_server(legacy.Robust(make_older(evaluate_metrics_aggregation_fn=weigh), "median", f=1))
+
+
+@program
+def clients_validate():
+    app = ClientApp()
+    app.train()(make_app())
+
+    @app.evaluate()
+    def evaluate(message, context):
+        assert message.content["config"]["robust-validation"]
+        return reply(message, {"eval_loss": float(np.square(message.content["arrays"]["w"].numpy() - 9).sum())})
+
+    strategy = Robust(FedAvg(fraction_evaluate=0.0), "auto", f=1, server_loss=ClientLoss([1, 2]))
+    train(strategy, make_grid(app), rounds=3)
+    return {"excluded": list(strategy.audit[-1].exclusions), "problem": strategy.audit[-1].validation}
