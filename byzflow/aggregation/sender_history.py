@@ -16,8 +16,10 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from byzflow.engine.declared_state import sender_state
 from byzflow.errors import ExtraError
 from byzflow.gram import Floats
+from byzflow.operators import Operator
 
 HISTORY = "sender_history"
 SYMPTOMS = ("had a much larger norm than the others", "pointed against the others", "was unrelated to the others")
@@ -57,10 +59,15 @@ class SenderHistory:
     The attributes are named columns of a copy of a table. They are views, so change them in place.
     """
 
+    declaration = sender_state(vector=True)
     max_peak_ratio = MAX_PEAK_RATIO
     max_recorded_ratio = MAX_RECORDED_RATIO
 
     def __init__(self, table: NDArray[np.float32]) -> None:
+        if table.shape[1] != COLUMNS:
+            if table.any():
+                raise ExtraError(f"{HISTORY} must be the state of the last call, got the shape {table.shape}")
+            table = np.zeros((len(table), COLUMNS), np.float32)  # a declared state begins with one column
         self._columns = columns = np.array(table.T, dtype=np.float64, order="C")
         self.mean_norms = columns[0]
         self.peak_norms = columns[1]
@@ -125,3 +132,8 @@ class SenderHistory:
         if not count:  # a resumed run may continue an exclusion whose evidence has faded
             return "its gradient stood out in earlier steps"
         return f"its gradient {SYMPTOMS[symptom]} in {count:.0f} of the last {total:.0f} steps"
+
+
+def declares_history(aggregator: Operator) -> bool:
+    """Return whether the last stage keeps a `SenderHistory`, and so is a mean that only clips and excludes."""
+    return getattr(aggregator.parts[-1], HISTORY, None) is SenderHistory.declaration

@@ -15,7 +15,6 @@ from byzflow.layout import Flat, Span, create_on_cpu
 from byzflow.operators import Attack, Operator, PreAggregator, RowsOperator, Step, param
 from byzflow.passes import ScreenedMixing, get_declared_state
 from byzflow.rows import AnyRows, Rows
-from byzflow_aggregators.monitored_mean import MonitoredMean
 
 
 @dataclass(frozen=True)
@@ -39,7 +38,7 @@ class Layerwise(RowsOperator):
         if isinstance(stages[-1], PreAggregator | Attack):
             raise SpecError(f"layerwise: rule must be an aggregator, got {self.rule}")
         needs_state = any(get_declared_state(type(stage)) for stage in stages if not isinstance(stage, ScreenedMixing))
-        remembers = self.rule.memories or "history" in self.rule.accepts or isinstance(stages[-1], MonitoredMean)
+        remembers = self.rule.memories or "history" in self.rule.accepts
         if needs_state or remembers:
             raise SpecError(f"layerwise cannot keep the state of {self.rule} for every layer")
         if self.rule.needs_matrices:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar
 
@@ -14,10 +13,9 @@ from torch import Tensor
 from byzflow.bounds import Bounds
 from byzflow.errors import ExtraError
 from byzflow.gram import Floats, Gram
-from byzflow.operators import Mixing, Step, faults, param
-from byzflow.passes import PerRow, SenderHistory
+from byzflow.operators import Mixing, faults, param
+from byzflow.passes import SenderHistory
 
-HISTORY = "sender_history"
 PEAK_DECAY = 0.999
 MEAN_DECAY = 0.9
 FREE_RATIO = 1.1  # to the usual norm; up to it, an update is never clipped
@@ -54,6 +52,7 @@ class MonitoredMean(Mixing):
     """
 
     name: ClassVar[str] = "monitored_mean"
+    sender_history = SenderHistory.declaration
     f: int = faults()
     exchangeable: bool = param("whether all senders draw from the same shuffled data; if not, none is excluded", True)
 
@@ -68,18 +67,12 @@ class MonitoredMean(Mixing):
         peak = f"the largest honest norm so far, discounted by {PEAK_DECAY:g} a step"
         return Bounds(breakdown=0.5, note=f"the result's norm is at most {SenderHistory.max_peak_ratio:g} times {peak}")
 
-    def weights(
-        self, gram: Gram, *, sender_history: Sequence[Tensor | None] | None = None, neutral_votes: int = 0
-    ) -> Tensor:
+    def weights(self, gram: Gram, state: Any, *, neutral_votes: int = 0) -> Tensor:  # type: ignore[override]
         """Return the weights, (n,). Their sum is at most 1."""
         n = gram.n
         if not isinstance(neutral_votes, int) or not 0 <= neutral_votes < n:
             raise ExtraError(f"{self}: neutral_votes must be an int from 0 to {n - 1}, got {neutral_votes!r:.80}")
-        if sender_history is None:
-            sender_history = [None] * n
-        if len(sender_history) != n:
-            raise ExtraError(f"{self}: {HISTORY} needs one entry for each of {n} updates, got {len(sender_history)}")
-        history = gram.notes[self.name] = SenderHistory.from_entries(sender_history)
+        history = SenderHistory(state.sender_history.numpy())
         finite_gram = gram if gram.infinite is None else replace(gram, infinite=None)
         products = finite_gram.products.numpy()[:n, :n]
         norms = np.sqrt(np.maximum(products.diagonal(), MIN_NORM**2))
@@ -90,16 +83,16 @@ class MonitoredMean(Mixing):
         scores = _score_updates(products[:senders, :senders], norms[:senders], is_included, self.f)
         history.add_scores(scores, self.f, may_exclude=self.exchangeable)
         shares, factors = _limit_norms(norms, history, self.f)
+        state.sender_history = torch.stack(history.list_entries())
         shares[history.excluded_steps > 0] = 0
         shares[senders:] = 0
         if gram.infinite is not None:
             shares[gram.infinite.numpy()] = 0
         return torch.from_numpy(shares * factors / max(shares.sum(), n - self.f))
 
-    def remember(self, step: Step) -> Mapping[str, Any]:
-        """Return the history with this step."""
-        assert step.gram is not None
-        return {HISTORY: PerRow(step.gram.notes[self.name].list_entries())}
+    def explain_exclusion(self, state: Any) -> str | None:
+        history = SenderHistory(state.sender_history[None])
+        return history.describe_evidence(0) if history.excluded_steps[0] else None
 
 
 def _score_updates(products: Floats, norms: Floats, is_included: NDArray[np.bool_], f: int) -> Floats:

@@ -81,6 +81,7 @@ ACCEPTED = {
     "0.5.0": {
         "byzflow.config.config.Config(federation): its default was FederationSection(*": "shows trusted_nodes too",
     },
+    "0.6.0": {"byzflow_lightning.RobustReducer is a ReducerRule*": "the base was not public"},
 }
 
 

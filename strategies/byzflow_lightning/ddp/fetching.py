@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from functools import partial
 from logging import getLogger
 from typing import Any, NoReturn
@@ -24,7 +25,6 @@ from byzflow_lightning.ddp.requeue import find_requeue_signal
 from byzflow_lightning.ddp.samplers import UNKNOWN, hash_samplers
 from byzflow_lightning.reducer.agreement import Agreement, combine_robustly
 from byzflow_lightning.reducer.fsdp import is_sharded
-from byzflow_lightning.reducer.reducer_rule import log_auto_choice, note_shared_sampler, uses_auto
 
 log = getLogger("byzflow_lightning")
 NO_LENGTH = -1
@@ -86,13 +86,13 @@ class Fetching:
 
     def ask_samplers(self, loaders: list[Any]) -> None:
         """Tell "auto" whether these training loaders make the ranks exchangeable. Every rank must call this."""
-        reducer = self.trainer.strategy.reducer
-        if uses_auto(reducer):
+        rule = self.trainer.strategy.reducer._rule
+        if rule.auto is not None:
             hashes = set(self.gather_counts(hash_samplers(loaders)))
-            note_shared_sampler(reducer, len(hashes) == 1 and UNKNOWN not in hashes)
+            rule.take_choice(replace(rule.auto, has_shared_sampler=len(hashes) == 1 and UNKNOWN not in hashes))
             self.has_asked_samplers = True
             if self.failures is not None:  # else the strategy logs it at the end of its setup
-                log_auto_choice(reducer)
+                rule.log_choice()
 
     def vote_on_step(self, f: int, supply: Supply) -> bool:
         """Return whether more than f ranks have another batch. Every rank must call this."""

@@ -40,7 +40,6 @@ from byzflow_lightning.reducer.faults.fault_log import begin_training, record_en
 from byzflow_lightning.reducer.faults.lasting_error import is_group_error, is_lasting_error
 from byzflow_lightning.reducer.fsdp import is_sharded
 from byzflow_lightning.reducer.loss_scale import copy_scale, note_scaler
-from byzflow_lightning.reducer.reducer_rule import count_outvoted_ranks, log_auto_choice, uses_auto
 from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY
 from byzflow_lightning.reducer.robust_reducer import RobustReducer, end_late_backward
 
@@ -161,7 +160,7 @@ class RobustRanks(Base):
     @property
     def f(self) -> int:
         """Number of ranks that may be malicious or broken."""
-        return count_outvoted_ranks(self.reducer, self.world_size)
+        return self.reducer._rule.count_outvoted_ranks(self.world_size)
 
     @property
     def completes_gradients(self) -> bool:
@@ -210,7 +209,7 @@ class RobustRanks(Base):
             self._run.release()
             self._failures.collectives.release()
         world: Any = dist.group.WORLD
-        if uses_auto(self.reducer):  # the default only warns programs that are older than this name
+        if self.reducer._rule.auto is not None:  # the default only warns programs that are older than this name
             self._metric_rule = self._metric_rule or "pooled"
         self._run = RunAgreement(trainer, self.f, world, self.root_device, self._metric_rule)
         self._failures = FailureHandler(self, self._run, self._backward_tracker, is_sharded(self.model))
@@ -218,7 +217,7 @@ class RobustRanks(Base):
         if self._fetching is not None:
             self._fetching.failures = self._failures
             if self._fetching.has_asked_samplers:
-                log_auto_choice(self.reducer)
+                self.reducer._rule.log_choice()
 
     def _release_fetching(self) -> None:
         if self._fetching is not None:

@@ -13,7 +13,6 @@ from byzflow import Operator
 from byzflow.aggregation.participation import describe_default_aggregator, resolve_aggregator
 from byzflow.errors import SpecError
 from byzflow.registry.auto import ADVISED, STORED_KEY, choose_rule, describe_choice, expand_auto
-from byzflow_lightning.reducer.rank_history import keeps_rank_history
 
 log = getLogger("byzflow_lightning.auto")
 MONITORED = "monitored_mean"
@@ -49,7 +48,7 @@ class AutoChoice:
     def create_aggregator(self) -> Operator:
         aggregator = resolve_aggregator(self.expand(), self.f)
         is_exchangeable, _ = self._choose_mode()
-        if is_exchangeable or not keeps_rank_history(aggregator):
+        if is_exchangeable or not hasattr(aggregator, "exchangeable"):
             return aggregator
         changes: dict[str, Any] = {"exchangeable": False}
         return replace(aggregator, **changes)
@@ -92,7 +91,7 @@ class AutoChoice:
 
     def describe_rule_and_mode(self, aggregator: Operator) -> str:
         line = self.describe_rule(aggregator)
-        if not keeps_rank_history(aggregator):
+        if not hasattr(aggregator, "exchangeable"):
             return line
         is_exchangeable, reason = self._choose_mode()
         action = "may exclude ranks" if is_exchangeable else "clips and reports, but excludes no rank"

@@ -4,20 +4,32 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any
 
+import torch
+
 from byzflow import Aggregation, Operator
-from byzflow.aggregation.sender_history import SenderHistory
+from byzflow.aggregation.sender_history import HISTORY, declares_history, stack_entries
 from byzflow.common import formats
+from byzflow.engine.declared_state import get_sender_state
 from byzflow.errors import SpecError
 from byzflow_lightning.reducer.gradient_buffer import GradientBuffer
-from byzflow_lightning.reducer.rank_history import STORED_HISTORY, BackwardAggregation, keeps_rank_history, pack_history
+from byzflow_lightning.reducer.rank_history import (
+    BackwardAggregation,
+    fit_state,
+    list_excluded_rows,
+    list_undeclared_keys,
+)
+
+STORED_HISTORY = "byzflow.history"  # no extra of a plugin can have this name
 
 
 class CheckpointStates:
     """The loaded states that no gradient buffer has taken yet. Saving includes them, so that none is lost."""
 
     _aggregations: tuple[weakref.ref[BackwardAggregation], ...] = ()
+    _aggregator: Operator  # for which the states were loaded
 
     def __init__(self) -> None:
         self.by_optimizer: list[Any] = []
@@ -26,7 +38,7 @@ class CheckpointStates:
 
     def create_aggregation(self, aggregate: Callable[..., Aggregation], group: Any) -> BackwardAggregation:
         """Return an aggregation for a model's backward passes. Its states are loaded and saved while it lives."""
-        aggregation = BackwardAggregation(aggregate, self._pop_history, group)
+        aggregation = BackwardAggregation(aggregate, partial(self._pop_declared_state, group))
         self._aggregations = tuple(map(weakref.ref, [*self._list_aggregations(), aggregation]))
         return aggregation
 
@@ -43,13 +55,11 @@ class CheckpointStates:
     ) -> dict[str, Any]:
         by_optimizer: list[Mapping[str, Any]] = [buffer.state_dict() for buffer in optimizer_buffers]
         by_model = [buffer.state_dict() for buffer in model_buffers]
-        if keeps_rank_history(aggregator):
-            for aggregation in self._list_aggregations():
+        for aggregation in self._list_aggregations():
+            if any(aggregation.states):
                 by_optimizer += aggregation.states
-            by_optimizer = list(map(pack_history, by_optimizer))
-            by_model = list(map(pack_history, by_model))
-        by_optimizer += self.by_optimizer
-        by_model += self.by_model
+        by_optimizer = [_pack_state(aggregator, state) for state in (*by_optimizer, *self.by_optimizer)]
+        by_model = [_pack_state(aggregator, state) for state in (*by_model, *self.by_model)]
         state = {"format": formats.LIGHTNING, "aggregator": str(aggregator), "memories": by_optimizer}
         return state | {"model_memories": by_model} if any(by_model) else state
 
@@ -60,31 +70,41 @@ class CheckpointStates:
         self._saved_aggregator = state["aggregator"]
         self.by_optimizer = list(map(dict, state["memories"]))
         self.by_model = list(map(dict, state.get("model_memories", ())))
-        if not keeps_rank_history(aggregator):
-            for saved in (*self.by_optimizer, *self.by_model):
-                saved.pop(STORED_HISTORY, None)
+        self.unpack_states(aggregator)
 
-    def is_rank_excluded(self, rank: int, world_size: int) -> bool:
-        """Return whether a history of as many ranks has this one excluded."""
-        for state in (*self.by_optimizer, *self.by_model):
-            table = state.get(STORED_HISTORY, ())
-            if len(table) == world_size and SenderHistory(table.cpu().numpy()).excluded_steps[rank]:
-                return True
-        return False
+    def unpack_states(self, aggregator: Operator) -> None:
+        self._aggregator = aggregator
+        for saved in (*self.by_optimizer, *self.by_model):
+            table = saved.pop(STORED_HISTORY, None)
+            if table is not None and declares_history(aggregator):
+                saved[HISTORY] = list(table.cpu())
 
-    def _pop_history(self) -> Mapping[str, Any]:
-        """Return the next state that only has the ranks' histories, or an empty one."""
+    def is_rank_excluded(self, group: Any) -> bool:
+        """Return whether a loaded state has this rank excluded."""
+        states = [fit_state(self._aggregator, state, group) for state in (*self.by_optimizer, *self.by_model)]
+        return any(group.rank() in list_excluded_rows(self._aggregator, state) for state in states)
+
+    def _pop_declared_state(self, group: Any) -> Mapping[str, Any]:
+        """Return the next state that has only declared parts, or an empty one."""
         for states in (self.by_optimizer, self.by_model):
-            if states and states[0].keys() <= {STORED_HISTORY}:
-                return dict(states.pop(0))
+            if states and not list_undeclared_keys(self._aggregator, states[0]):
+                return fit_state(self._aggregator, states.pop(0), group)
         return {}
 
     def check_state_keys(self, aggregator: Operator, expected_keys: frozenset[str]) -> None:
         for state in (*self.by_optimizer, *self.by_model):
-            keys = state.keys() - {STORED_HISTORY}
+            keys = list_undeclared_keys(aggregator, state)
             differing = ", ".join(sorted(keys ^ expected_keys))
             if keys and differing:
                 raise SpecError(
                     f"the checkpoint was saved with {self._saved_aggregator}, and {aggregator} keeps another state "
                     f"({differing}): resume with the same aggregator, or load the weights alone"
                 )
+
+
+def _pack_state(aggregator: Operator, state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a state with plain lists, which `torch.load` accepts. A history is one tensor, (ranks, k)."""
+    packed = {name: list(value) if name in get_sender_state(aggregator) else value for name, value in state.items()}
+    if HISTORY in packed and declares_history(aggregator):
+        packed[STORED_HISTORY] = torch.from_numpy(stack_entries(packed.pop(HISTORY)))
+    return packed

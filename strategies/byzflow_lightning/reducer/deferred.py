@@ -13,7 +13,6 @@ from byzflow_lightning.reducer.faults.reduction_monitor import OVERFLOW
 from byzflow_lightning.reducer.gradient_buffer import GradientBuffer, list_trainable_parameters
 from byzflow_lightning.reducer.loss_scale import Scale
 from byzflow_lightning.reducer.rank_history import list_excluded_rows
-from byzflow_lightning.reducer.reducer_rule import uses_auto
 from byzflow_lightning.reducer.replica import Replica
 from byzflow_lightning.reducer.step_audit import StepAudit
 from byzflow_lightning.reducer.step_guard import StepGuard
@@ -102,13 +101,13 @@ class DeferredReduction:
         """Write Inf into the gradients if every rank's scaler must skip the step. Return the audit of the step."""
         reducer = self._reducer
         f = reducer.withstands(buffer.group.size())
-        if not uses_auto(reducer) or not f:
+        if reducer._rule.auto is None or not f:
             # Where more than f ranks overflow, the scale may be too large; below 1 it is not the scale.
             if buffer.scale > 1 and len(audit.rejected) > f:
                 buffer.fill_grads_with_inf()
             return audit
-        ignored = buffer.absent.union(reducer.monitor.excluded_rows, list_excluded_rows(buffer.state))
-        ranks = set(audit.rejected) - ignored
+        excluded = list_excluded_rows(reducer.aggregator, buffer.state)
+        ranks = set(audit.rejected).difference(buffer.absent, reducer.monitor.excluded_rows, excluded)
         if buffer.scale <= 1:
             if buffer.overflows.restore_scale(ranks, buffer.scale, f, self.scaler):
                 buffer.fill_grads_with_inf()

@@ -25,7 +25,7 @@ from byzflow.layout import supports_float64
 from byzflow_lightning.reducer import collectives
 from byzflow_lightning.reducer.host.copies import HostCopy
 from byzflow_lightning.reducer.loss_scale import OverflowHistory, Scale
-from byzflow_lightning.reducer.rank_history import unpack_history
+from byzflow_lightning.reducer.rank_history import fit_state
 from byzflow_lightning.reducer.step_audit import StepAudit
 
 MAX_JOINED_SIZE = 1 << 14  # coordinates; a copy of a smaller gradient takes less time than a call for it
@@ -58,6 +58,7 @@ class GradientBuffer:
         create_shards: Callable[[dist.ProcessGroup, Mapping[str, Any]], collectives.Shards],
     ) -> None:
         self.group = group
+        self._aggregator = aggregator
         self._create_shards = create_shards
         self.absent: frozenset[int] = frozenset()  # the ranks that offered no gradient for the last aggregate
         self._aggregate = aggregate
@@ -293,7 +294,7 @@ class GradientBuffer:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Load the `state_dict` of rank 0. Raises SpecError for another gradient or number of ranks."""
-        loaded = unpack_history(state, self.group)
+        loaded = fit_state(self._aggregator, state, self.group)
         for name, value in state.items():
             if name in self.vector_names:
                 loaded[name] = self._shard_state_entry(name, value)

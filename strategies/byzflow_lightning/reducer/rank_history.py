@@ -1,4 +1,4 @@
-"""The state of `monitored_mean` in a reducer: a few numbers for each rank, which are equal on all ranks.
+"""The declared state of an aggregator in a reducer: a few numbers for each rank, which are equal on all ranks.
 
 It holds no coordinates. So, unlike other states, it works during the backward pass, with FSDP, and after a resume with
 another number of ranks.
@@ -13,51 +13,40 @@ import torch
 import torch.distributed as dist
 
 from byzflow import Aggregation, Operator
-from byzflow.aggregation.sender_history import HISTORY, SenderHistory, stack_entries
+from byzflow.aggregation.exclusion import list_exclusions
+from byzflow.aggregation.sender_history import HISTORY, declares_history, stack_entries
+from byzflow.engine.declared_state import Exclusion, get_declared_state, get_sender_state
 from byzflow.engine.extras import PerRow
 
-STORED_HISTORY = "byzflow.history"  # no extra of a plugin can have this name
+
+def list_undeclared_keys(aggregator: Operator, state: Mapping[str, Any]) -> frozenset[str]:
+    return frozenset(state).difference(*(get_declared_state(type(stage)) for stage in aggregator.parts))
 
 
-def keeps_rank_history(aggregator: Operator) -> bool:
-    last = aggregator.parts[-1]
-    return last.name == "monitored_mean" and HISTORY in last.accepts
+def list_excluded_rows(aggregator: Operator, state: Mapping[str, Any]) -> dict[int, Exclusion]:
+    """Return the exclusions in a state, by the rank in its group."""
+    by_row = dict(state)
+    for name in get_sender_state(aggregator):
+        by_row[name] = {row: entry for row, entry in enumerate(state.get(name, ())) if entry is not None}
+    return list_exclusions(aggregator, by_row) or {}
 
 
-def list_other_state_keys(aggregator: Operator, state: Mapping[str, Any]) -> frozenset[str]:
-    """Return the keys of a state, without that of the history."""
-    keys = frozenset(state)
-    return keys - {HISTORY} if keeps_rank_history(aggregator) else keys
+def create_fresh_entry(aggregator: Operator, name: str, entries: list[Any]) -> torch.Tensor | None:
+    """Return the entry of a new rank. A history starts as the median one, so that the usual norms stay known."""
+    if name == HISTORY and declares_history(aggregator):
+        return torch.from_numpy(stack_entries(entries)).median(0).values
+    return None
 
 
-def list_excluded_rows(state: Mapping[str, Any]) -> list[int]:
-    """Return the ranks of a group that a state of `monitored_mean` has excluded."""
-    history = SenderHistory(stack_entries(state.get(HISTORY, ())))
-    return [row for row, steps in enumerate(history.excluded_steps) if steps]
-
-
-def pack_history(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a state for a checkpoint, with the history as one tensor, (ranks, k)."""
-    packed = dict(state)
-    if HISTORY in packed:
-        packed[STORED_HISTORY] = torch.from_numpy(stack_entries(packed.pop(HISTORY)))
-    return packed
-
-
-def unpack_history(state: Mapping[str, Any], group: dist.ProcessGroup) -> dict[str, Any]:
-    """Return the state of a checkpoint for the ranks of a group.
-
-    Rank 0 has saved the history of its own group. In any other group, each rank starts as the median saved one: the
-    usual gradient norms stay known, and nobody inherits an exclusion.
-    """
-    unpacked = dict(state)
-    if STORED_HISTORY in unpacked:
-        table = unpacked.pop(STORED_HISTORY).cpu()
-        is_same_group = len(table) == group.size() and 0 in dist.get_process_group_ranks(group)
-        if not is_same_group:
-            table = table.median(0).values.repeat(group.size(), 1)
-        unpacked[HISTORY] = PerRow(table)
-    return unpacked
+def fit_state(aggregator: Operator, state: Mapping[str, Any], group: dist.ProcessGroup) -> dict[str, Any]:
+    """Return a saved state for the ranks of a group. Rank 0 saved that of its own group, so others start afresh."""
+    fitted = dict(state)
+    for name in get_sender_state(aggregator).keys() & state.keys():
+        entries = state[name]
+        if len(entries) != group.size() or 0 not in dist.get_process_group_ranks(group):
+            entries = [create_fresh_entry(aggregator, name, entries)] * group.size()
+        fitted[name] = PerRow(entries)
+    return fitted
 
 
 class BackwardAggregation:
@@ -66,21 +55,15 @@ class BackwardAggregation:
     `pop_saved_state` returns the next state of a checkpoint, or an empty one.
     """
 
-    def __init__(
-        self,
-        aggregate: Callable[..., Aggregation],
-        pop_saved_state: Callable[[], Mapping[str, Any]],
-        group: dist.ProcessGroup,
-    ) -> None:
+    def __init__(self, aggregate: Callable[..., Aggregation], pop_saved_state: Callable[[], Mapping[str, Any]]) -> None:
         self._aggregate = aggregate
         self._pop_saved_state = pop_saved_state
-        self._group = group
         self.states: list[Mapping[str, Any]] = []
 
     def load_state(self, index: int = 0) -> Mapping[str, Any]:
         """Return the state of a call. The first one comes from the checkpoint."""
         if index == len(self.states):
-            self.states.append(unpack_history(self._pop_saved_state(), self._group))
+            self.states.append(self._pop_saved_state())
         return self.states[index]
 
     def __call__(self, rows: Any, index: int = 0) -> Aggregation:

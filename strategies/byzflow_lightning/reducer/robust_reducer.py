@@ -46,13 +46,12 @@ from byzflow_lightning.reducer.host.copies import HostCopy
 from byzflow_lightning.reducer.loss_scale import ScalerWatch
 from byzflow_lightning.reducer.overlap import Overlap
 from byzflow_lightning.reducer.program_collectives import hide_collectives
-from byzflow_lightning.reducer.rank_history import keeps_rank_history
-from byzflow_lightning.reducer.reducer_rule import ReducerRule, count_outvoted_ranks
+from byzflow_lightning.reducer.reducer_rule import ReducerRule
 from byzflow_lightning.reducer.replay.replay_check import ReplayCheck, ReplayLog, check_replayable
 from byzflow_lightning.reducer.replica import Replica, find_ddp_modules
 from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY, ReplicaCheck, create_replica_checks
 from byzflow_lightning.reducer.shard_reducer import ShardReducer
-from byzflow_lightning.reducer.step_audit import Record, StepAudit
+from byzflow_lightning.reducer.step_audit import Record, StepAudit, create_record
 from byzflow_lightning.reducer.step_guard import StepGuard
 from byzflow_lightning.reducer.sync_batch_norm import protect_sync_batch_norm
 
@@ -60,7 +59,7 @@ log = getLogger("byzflow_lightning")
 NO_SCALE_WITH_FSDP = "with FSDP, robust reduction supports no loss scale: train in bfloat16"
 
 
-class RobustReducer(ReducerRule, deprecated.RobustReducer):
+class RobustReducer(deprecated.RobustReducer):
     """Aggregate the gradients of all ranks robustly, where DDP or FSDP takes their mean.
 
         reducer = RobustReducer("auto", f=1)
@@ -151,13 +150,14 @@ class RobustReducer(ReducerRule, deprecated.RobustReducer):
         exchangeable: bool | None = None,
         replay_every: int | None = None,
     ) -> None:
-        self._auto = AutoChoice.of(aggregator, f, exchangeable)
+        auto = AutoChoice.of(aggregator, f, exchangeable)
         self._uses_default = aggregator is None and bool(f)
-        self._set_aggregator(
-            resolve_aggregator(aggregator, f) if self._auto is None else self._auto.create_aggregator()
-        )
+        operator = resolve_aggregator(aggregator, f) if auto is None else auto.create_aggregator()
+        self._rule = ReducerRule(self, operator, auto)
+        self.audit = StepAudit(str(operator))
+        self._record = create_record(operator)
         check_reducer_options(aggregate_in, buffers, trust, compare_every)
-        if self._auto is not None:  # the defaults only warn programs that are older than this name
+        if auto is not None:  # the defaults only warn programs that are older than this name
             aggregate_in = aggregate_in or "backward"
             buffers = buffers or "select"
         self._aggregate_in = aggregate_in
@@ -168,7 +168,6 @@ class RobustReducer(ReducerRule, deprecated.RobustReducer):
         self.has_usable_gradient = self.weigh = True
         self._should_audit = audit
         self.is_loss_nan: HostCopy | None = None  # see `note_loss`
-        self._state_keys: frozenset[str] = frozenset()  # of the state in the trial, without the ranks' histories
         self.fault_log = FaultLog(audit_file)
         self.monitor = ReductionMonitor(self.fault_log, exclude_ranks, audit)
         if replay_every is not None:
@@ -183,6 +182,21 @@ class RobustReducer(ReducerRule, deprecated.RobustReducer):
         self.buffer_agreements: list[BufferAgreement] = []  # of the model that was attached last
         # Of the models that were attached last, or have trained since. Others may be gone on some ranks only.
         self._current_checks: list[ReplicaCheck] = []
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state)
+        if "aggregator" in vars(self):  # up to version 0.6
+            self._rule = ReducerRule(self, vars(self).pop("aggregator"), vars(self).pop("_auto", None))
+            self._deferred.checkpoint.unpack_states(self.aggregator)
+
+    @property
+    def aggregator(self) -> Operator:
+        """The operator that aggregates the gradients."""
+        return self._rule.aggregator
+
+    @aggregator.setter
+    def aggregator(self, aggregator: Operator) -> None:
+        self._rule.set_aggregator(aggregator)
 
     @property
     def model(self) -> DistributedDataParallel:
@@ -212,7 +226,7 @@ class RobustReducer(ReducerRule, deprecated.RobustReducer):
     def __verdict__(self) -> Verdict | None:
         excluded = self.monitor.list_excluded_ranks()
         jumps = list_waiting_jumps(self.monitor)
-        min_ranks = 2 if keeps_rank_history(self.aggregator) or has_replays(self) else 3
+        min_ranks = 2 if self._rule.protects_two_ranks or has_replays(self) else 3
         return judge_ranks(self.fault_log, self.record, self._should_audit, excluded, jumps, min_ranks)
 
     # Before training
@@ -225,7 +239,7 @@ class RobustReducer(ReducerRule, deprecated.RobustReducer):
 
         With `overlap`, gradients are exchanged during the backward pass and not at its end, which takes less memory and
         time. A rank then has one weight for the whole model, whatever its optimizers are. It has no effect with a
-        GradScaler or trust="gather", or if the aggregator is `layerwise` or keeps a state, except for that of "auto".
+        GradScaler or trust="gather", or if the aggregator is `layerwise` or keeps a state through `remember`.
         FSDP always does so.
         """
         torch_internals.check_torch(distributed=True)
@@ -239,9 +253,9 @@ class RobustReducer(ReducerRule, deprecated.RobustReducer):
         modules = [module for _, module in replicated]
         for module in modules or [model]:
             check_layers(module)
-        if self._uses_default and not self._is_attached():
+        if self._uses_default and not self._rule.is_attached():
             warn_of_default(self.aggregator)
-        self._logged_choice = ""
+        self._rule.logged_choice = ""
         self._forget_models(set(map(id, model.parameters())))
         self._changes = ChangeWatch() if self._aggregate_in is None else None
         self._scalers = ScalerWatch(self._changes)
@@ -253,15 +267,15 @@ class RobustReducer(ReducerRule, deprecated.RobustReducer):
         check_all_parameters_reduced(model, [p for ddp, _ in replicated for p in ddp.parameters()])
         for ddp, module in replicated:
             group = ddp.process_group
-            self._run_trial(group, next(ddp.parameters()).device)
-            f = count_outvoted_ranks(self, group.size())
+            self._rule.run_trial(group, next(ddp.parameters()).device)
+            f = self._rule.count_outvoted_ranks(group.size())
             self.monitor.attach(module, group, self.aggregator)
-            overlaps = overlap and not self._state_keys and not self._by_layer and self.trust == "shard"
+            overlaps = overlap and not self._rule.state_keys and not self._rule.by_layer and self.trust == "shard"
             if overlaps and self._aggregate_in == "reduce":
                 raise SpecError("overlap=True aggregates in the backward pass: remove it, or aggregate_in='reduce'")
-            aggregate = self._deferred.checkpoint.create_aggregation(self._aggregate_rows, group)
+            aggregate = self._deferred.checkpoint.create_aggregation(self._rule.aggregate_rows, group)
             hook = Overlap(aggregate, group, self.monitor.create_shards) if overlaps else None
-            protect_sync_batch_norm(module, self._update_sync_settings())
+            protect_sync_batch_norm(module, self._rule.update_sync_settings())
             replica = Replica(ddp, module, f, hook, self._mark_unusable, self._note_backward, self._buffer_rule)
             if self._replay_log is not None:
                 replica.replay = ReplayCheck(ddp, module, group, self._replay_log)
@@ -269,19 +283,20 @@ class RobustReducer(ReducerRule, deprecated.RobustReducer):
             self._add_checks(replica, ddp if ddp.module is module else module)
             self.buffer_agreements.append(replica.buffers)
             self._model = ddp
-        self._deferred.checkpoint.check_state_keys(self.aggregator, self._state_keys)
+        self._deferred.checkpoint.check_state_keys(self.aggregator, self._rule.state_keys)
 
     def _attach_fsdp(self, model: nn.Module) -> None:
         shards = ShardReducer(model)
-        check_fsdp_options(self.aggregator, self._aggregate_in, self.trust, self._by_layer)
-        self._run_trial(shards.group, shards.device)
-        if self._state_keys:
-            raise SpecError(f"{self.aggregator} remembers earlier steps, which FSDP does not support: use another")
+        check_fsdp_options(self.aggregator, self._aggregate_in, self.trust, self._rule.by_layer)
+        self._rule.run_trial(shards.group, shards.device)
+        if self._rule.state_keys:
+            state = f"{self.aggregator} remembers earlier steps in {', '.join(sorted(self._rule.state_keys))}"
+            raise SpecError(f"{state}, and FSDP supports only sender_state and shared_state: use another aggregator")
         self.monitor.attach(model, shards.group, self.aggregator, shards.hybrid_mesh)
-        protect_sync_batch_norm(model, self._update_sync_settings())
-        aggregate = self._deferred.checkpoint.create_aggregation(self._aggregate_rows, shards.group)
+        protect_sync_batch_norm(model, self._rule.update_sync_settings())
+        aggregate = self._deferred.checkpoint.create_aggregation(self._rule.aggregate_rows, shards.group)
         create_shards = partial(self.monitor.create_fsdp_shards, is_hybrid=shards.hybrid_mesh is not None)
-        f = count_outvoted_ranks(self, shards.group.size())
+        f = self._rule.count_outvoted_ranks(shards.group.size())
         shards.replace_reduction(
             aggregate, create_shards, f, self._mark_unusable, self._note_backward, self._buffer_rule
         )
@@ -341,9 +356,9 @@ class RobustReducer(ReducerRule, deprecated.RobustReducer):
     load_slots = load_gradient_buffers
 
     def _make_gradient_buffer(self, group: dist.ProcessGroup) -> GradientBuffer:
-        callbacks = self._aggregate_rows, self._record_audit, self._mark_unusable
+        callbacks = self._rule.aggregate_rows, self._record_audit, self._mark_unusable
         return GradientBuffer(
-            self.aggregator, *callbacks, self.trust, self._by_layer, group, self.monitor.create_shards
+            self.aggregator, *callbacks, self.trust, self._rule.by_layer, group, self.monitor.create_shards
         )
 
     def _record_audit(self, audit: StepAudit) -> None:
@@ -353,8 +368,8 @@ class RobustReducer(ReducerRule, deprecated.RobustReducer):
         """Keep the audit of a reduction over a group or a mesh, and report its faults. Every rank must call this."""
         self.audit = audit
         self.monitor.end_reduction(audit, group, self.has_usable_gradient, loss_scale)
-        if self._sync_settings is not None:
-            self._sync_settings.is_excluded = self.monitor.is_left_out()
+        if self._rule.sync_settings is not None:
+            self._rule.sync_settings.is_excluded = self.monitor.is_left_out()
 
     # Each backward pass that communicates
 
@@ -545,7 +560,7 @@ class RobustReducer(ReducerRule, deprecated.RobustReducer):
         """Return the aggregator's state as tensors, lists and numbers, complete on rank 0. All ranks must call this."""
         buffers = self._deferred.by_optimizer.values(), self._deferred.by_model.values()
         state = self._deferred.checkpoint.make_state_dict(self.aggregator, *buffers)
-        return state if self._auto is None else state | self._auto.make_state()
+        return state if self._rule.auto is None else state | self._rule.auto.make_state()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Load a state that `state_dict` returned, before the first step.
@@ -554,11 +569,11 @@ class RobustReducer(ReducerRule, deprecated.RobustReducer):
         when training starts. "auto" takes the rule with which the run began. Its own state fits any number of ranks,
         and another aggregator ignores it.
         """
-        if self._auto is not None:
-            self._take_choice(self._auto.read_state(state))
+        if self._rule.auto is not None:
+            self._rule.take_choice(self._rule.auto.read_state(state))
         self._deferred.checkpoint.load_state_dict(state, self.aggregator)
-        if self._is_attached():
-            self._update_sync_settings()
+        if self._rule.is_attached():
+            self._rule.update_sync_settings()
 
 
 def has_replays(reducer: RobustReducer) -> bool:

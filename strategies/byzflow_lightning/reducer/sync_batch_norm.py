@@ -22,10 +22,10 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from byzflow import Operator
+from byzflow.aggregation.sender_history import declares_history
 from byzflow.errors import ModelError
 from byzflow_lightning.reducer.collectives import all_gather_rows, gather_on_host
 from byzflow_lightning.reducer.program_collectives import hide_collectives, note_collective
-from byzflow_lightning.reducer.rank_history import keeps_rank_history
 
 log = getLogger("byzflow_lightning")
 MAX_RATIO = 10.0  # of a rank's deviation to the largest one that f ranks cannot have made
@@ -56,7 +56,7 @@ def choose_min_local_batch_size(aggregator: Operator) -> float:
     """Return the batch size of a rank from which gradients are centred locally."""
     if aggregator.name == "mean":
         return math.inf
-    return MIN_LOSSLESS_BATCH_SIZE if keeps_rank_history(aggregator) else MIN_USABLE_BATCH_SIZE
+    return MIN_LOSSLESS_BATCH_SIZE if declares_history(aggregator) else MIN_USABLE_BATCH_SIZE
 
 
 def protect_sync_batch_norm(model: nn.Module, settings: SyncSettings) -> None:

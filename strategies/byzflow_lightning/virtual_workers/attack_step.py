@@ -12,14 +12,13 @@ from torch import Tensor
 
 from byzflow.aggregation.attack_extras import AttackInputs, advance_attack_state, build_attack_extras
 from byzflow.aggregation.participation import aggregate_round
-from byzflow.aggregation.sender_history import HISTORY
+from byzflow.aggregation.sender_history import HISTORY, declares_history
 from byzflow.common.numerics import is_finite
 from byzflow.engine.extras import PerRow
 from byzflow.engine.result import Aggregation
 from byzflow.errors import ByzflowError, NonFiniteRows, NotEnoughSenders, SpecError
 from byzflow.operators import Attack, Operator
 from byzflow.poisoning import LocalAttack
-from byzflow_lightning.reducer.rank_history import keeps_rank_history
 from byzflow_lightning.virtual_workers.step_loss import StepLoss
 
 Row = dict[str, Tensor]
@@ -38,7 +37,7 @@ class AttackStep:
     _momentum = 0.0  # of the workers, if the aggregator must see their gradients without it
 
     def __init__(self, aggregator: Operator, attack: Attack | None, n: int, f: int, momentum: float = 0.0) -> None:
-        if keeps_rank_history(aggregator):
+        if declares_history(aggregator):
             self._momentum = momentum
         self.aggregator, self.attack, self.f = aggregator, attack, f
         self.state: dict[str, dict[str, Any]] = {}

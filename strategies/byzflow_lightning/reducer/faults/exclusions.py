@@ -1,15 +1,16 @@
-"""Reports what `monitored_mean` does: whom it excludes and clips, and who differs where it may exclude nobody."""
+"""Reports whom an aggregator excludes and, from a `SenderHistory`, whom it clips and who differs."""
 
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from itertools import chain
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from byzflow import Aggregation
+from byzflow import Aggregation, Operator
 from byzflow.aggregation.sender_history import (
     COLUMNS,
     HISTORY,
@@ -20,6 +21,7 @@ from byzflow.aggregation.sender_history import (
 )
 from byzflow.common.fault_file import DIFFERS, EXCLUDED, RETURNED
 from byzflow.gram import Floats
+from byzflow.operators import Exclusion
 from byzflow_lightning.reducer.faults.fault_log import FaultLog, keep_suspect
 from byzflow_lightning.reducer.faults.rank_statistics import (
     CHECK_BATCH_AND_DEVICE,
@@ -29,7 +31,8 @@ from byzflow_lightning.reducer.faults.rank_statistics import (
 )
 from byzflow_lightning.reducer.step_audit import mark_clipped
 
-CHECK_EXCLUDED = "check this rank's device and data; if it has its own data on purpose, pass exchangeable=False"
+CHECK_EXCLUDED = "check this rank's device and data"
+KEEP_OWN_DATA = "if it has its own data on purpose, pass exchangeable=False"
 CHECK_RETURNED = "if it is excluded again, check its device and data"
 CHECK_SPIKES = "test or replace the device; if only this rank reads rare samples, shuffle them over all ranks"
 RECENT_SPIKES = 20  # of all ranks
@@ -57,7 +60,7 @@ class HistoryEvidence:
             history = SenderHistory(table)
             if weights is not None and distances is not None:
                 sizes = np.maximum(sizes, self._measure_clipped(weights.numpy(), distances.numpy(), history))
-            is_stronger = _rate_evidence(history) > _rate_evidence(SenderHistory(histories))
+            is_stronger = history.evidence.max(0) > SenderHistory(histories).evidence.max(0)
             histories[is_stronger] = table[is_stronger]
         self._results = []
         return torch.from_numpy(np.hstack([sizes, histories]))
@@ -70,13 +73,6 @@ class HistoryEvidence:
             references = np.array([history.estimate_norm_limit(self._f), find_reference(history.peak_norms, self._f)])
             sizes[is_clipped] = distances[is_clipped, None] / np.where(references > 0, references, np.inf)
         return sizes
-
-
-def _rate_evidence(history: SenderHistory) -> Floats:
-    """Return a number for each rank that grows with its evidence. An exclusion outranks any other evidence."""
-    evidence = history.evidence.max(0)
-    rating: Floats = history.excluded_steps + evidence / (1 + evidence)
-    return rating
 
 
 class ClippingLog:
@@ -136,24 +132,27 @@ class ClippingLog:
 class ExclusionLog:
     """The global ranks that are excluded from any gradient. Each model or optimizer has its own history."""
 
-    def __init__(self, fault_log: FaultLog, excluded_by_user: set[int]) -> None:
-        self._excluded_by_user = excluded_by_user
+    def __init__(self, fault_log: FaultLog, aggregator: Operator) -> None:
         self._fault_log = fault_log
-        self._by_source: dict[int, set[int]] = {}
-        self.ranks: set[int] = set()
+        self._advice = f"{CHECK_EXCLUDED}; {KEEP_OWN_DATA}" if hasattr(aggregator, "exchangeable") else CHECK_EXCLUDED
+        self._by_source: dict[int, list[tuple[int, Exclusion]]] = {}
+        self.ranks: dict[int, Exclusion] = {}
 
-    def report_changes(self, source: object, ranks: Sequence[int], table: Tensor) -> None:
-        """Compare a result of `HistoryEvidence.pop_table` with the source's last one."""
-        history = SenderHistory(table.numpy()[:, 2:])
-        self._by_source[id(source)] = {ranks[row] for row in np.flatnonzero(history.excluded_steps).tolist()}
-        excluded = set().union(*self._by_source.values()) - self._excluded_by_user
-        for rank in sorted(excluded - self.ranks):
-            evidence = f"excluded, because {history.describe_evidence(ranks.index(rank))}"
-            self._fault_log.report(rank, EXCLUDED, evidence, CHECK_EXCLUDED)
-        for rank in sorted(self.ranks - excluded):
-            self._fault_log.report(
-                rank, RETURNED, "its exclusion has ended, and its gradient counts again", CHECK_RETURNED
-            )
-        for rank in excluded:
-            keep_suspect(self._fault_log, rank)
-        self.ranks = excluded
+    def report_changes(self, source: object, exclusions: list[tuple[int, Exclusion]]) -> None:
+        """Compare the exclusions of a reduction with the source's last ones. A weak one makes no suspect."""
+        self._by_source[id(source)] = exclusions
+        earlier = self.ranks
+        self.ranks = select_strongest(chain(*self._by_source.values()))
+        for rank, exclusion in sorted(self.ranks.items()):
+            if exclusion.is_strong and rank in earlier and earlier[rank].is_strong:
+                keep_suspect(self._fault_log, rank)
+            else:
+                kind = EXCLUDED if exclusion.is_strong else DIFFERS
+                self._fault_log.report(rank, kind, f"excluded, because {exclusion.reason}", self._advice)
+        for rank in sorted(earlier.keys() - self.ranks.keys()):
+            evidence = "its exclusion has ended, and its gradient counts again"
+            self._fault_log.report(rank, RETURNED, evidence, CHECK_RETURNED)
+
+
+def select_strongest(exclusions: Iterable[tuple[int, Exclusion]]) -> dict[int, Exclusion]:
+    return dict(sorted(exclusions, key=lambda pair: pair[1].is_strong))

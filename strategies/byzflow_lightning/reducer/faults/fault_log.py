@@ -34,6 +34,7 @@ FILE_NAME = "faults.jsonl"
 MAX_NAME_BYTES = 64  # of a host or a device
 MAX_TEXT_CHARS = 400  # of evidence or advice, which may quote another rank
 QUIET_STEPS = 200  # after which a fault is reported as a new one
+MAX_LOGGED_CHANGES = 8  # of one rank in a row; a plugin may exclude and readmit it in every other step
 NO_GRADIENT = "no rank had a usable gradient"
 CHECK_DEVICE = "if this repeats, test or replace the device"
 
@@ -148,7 +149,8 @@ class FaultLog:
             self._suspects = {other: last for other, last in self._suspects.items() if other != rank}
         elif kind not in (RARE_SAMPLE, DIFFERS):
             self._suspects = {**self._suspects, rank: step}
-        if repeats.bit_count() != 1 and kind not in (EXCLUDED, RETURNED):
+        is_early_change = kind in (EXCLUDED, RETURNED) and repeats < MAX_LOGGED_CHANGES
+        if repeats.bit_count() != 1 and not is_early_change:
             return
         host, device = self._places.get(rank, ("?", "?"))
         fault = Fault(

@@ -15,12 +15,15 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from byzflow import Aggregation, Operator
+from byzflow.aggregation.exclusion import can_exclude
 from byzflow.aggregation.participation import LogBackoff
+from byzflow.aggregation.sender_history import declares_history
 from byzflow.errors import SpecError
+from byzflow.operators import Exclusion
 from byzflow.rows import Rows
 from byzflow_lightning.reducer.buffers import BufferAgreement
 from byzflow_lightning.reducer.collectives import Shards, gather_on_first_host, gather_on_host
-from byzflow_lightning.reducer.faults.exclusions import ClippingLog, ExclusionLog, HistoryEvidence
+from byzflow_lightning.reducer.faults.exclusions import ClippingLog, ExclusionLog, HistoryEvidence, select_strongest
 from byzflow_lightning.reducer.faults.fault_log import (
     FaultLog,
     count_clipped,
@@ -43,7 +46,7 @@ from byzflow_lightning.reducer.faults.rank_statistics import (
 )
 from byzflow_lightning.reducer.fsdp import get_compute_device
 from byzflow_lightning.reducer.host.copies import HostCopy
-from byzflow_lightning.reducer.rank_history import keeps_rank_history, list_excluded_rows
+from byzflow_lightning.reducer.rank_history import list_excluded_rows
 from byzflow_lightning.reducer.shard_check import CheckedShards
 from byzflow_lightning.reducer.step_audit import StepAudit, count_memory_steps
 
@@ -206,7 +209,7 @@ class ReductionMonitor:
     """Reports to a `FaultLog` after each reduction.
 
     The first rank judges. In each step the ranks exchange one small message, and one more to explain a rejection.
-    `monitored_mean` needs no such message: its own evidence replaces the tests for lasting faults.
+    A `SenderHistory` needs no such message: its evidence replaces the tests for lasting faults.
 
     Attributes
     ----------
@@ -216,6 +219,7 @@ class ReductionMonitor:
     """
 
     _histories: HistoryEvidence | None = None
+    _row_exclusions: tuple[tuple[int, Exclusion], ...] = ()  # of this reduction
     source: object = None  # the model or buffer whose gradient was reduced, until `end_reduction`
     skip_reason = ""
     last_skip_reason = ""  # that of the last reduction that has ended
@@ -269,13 +273,14 @@ class ReductionMonitor:
         self._clippings: dict[tuple[tuple[int, ...], int], ClippingLog] = {}  # by the ranks of a group, and the source
         self._memory_steps = count_memory_steps(aggregator)
         self._cuts = dict[tuple[int, ...], CutHistory]()  # by the ranks of a group, until its warning
-        self._histories = HistoryEvidence(aggregator.declared) if keeps_rank_history(aggregator) else None
-        self._exclusions = ExclusionLog(self._fault_log, self._excluded)
+        self._histories = HistoryEvidence(aggregator.declared) if declares_history(aggregator) else None
+        self._exclusions = ExclusionLog(self._fault_log, aggregator)
+        self._row_exclusions = ()
 
     def exclude_device(self, rank: int) -> bool:
         """Ignore a global rank's gradients for the rest of the run, and give it no shard. Every rank must call this.
 
-        Returns False, and does nothing, unless the aggregator is `monitored_mean` and fewer than f ranks are excluded.
+        Does nothing and returns False unless the aggregator has a `SenderHistory` and fewer than f ranks are excluded.
         """
         excluded = self._excluded | self._excluded_devices | {rank}
         if self._histories is None or len(excluded) > self.aggregator.declared:
@@ -288,13 +293,14 @@ class ReductionMonitor:
         """Return the shards of the next aggregation with this state. Ranks that are known to be faulty own none."""
         ranks = tuple(list_global_ranks(group))
         absent = _find_rows(ranks, self._excluded | self._excluded_devices)
-        if self._histories is None:
-            return Shards(group, absent)
+        if self.aggregator.vector_names:  # that state is sharded too, so the shards must stay as they are
+            return Shards(group, _find_rows(ranks, self._excluded))
         excluded = absent
-        for rows in (_find_rows(ranks, self._faulty_owners.get(ranks, frozenset())), list_excluded_rows(state)):
+        faulty_owners = _find_rows(ranks, self._faulty_owners.get(ranks, frozenset()))
+        for rows in (faulty_owners, list_excluded_rows(self.aggregator, state)):
             if len(excluded.union(rows)) < len(ranks):  # one owner must be left
                 excluded = excluded.union(rows)
-        if not self._should_audit:
+        if self._histories is None or not self._should_audit:
             return Shards(group, excluded)
         return CheckedShards(group, excluded, absent, partial(self._report_owner, ranks, True))
 
@@ -318,7 +324,7 @@ class ReductionMonitor:
 
     def is_left_out(self) -> bool:
         """Return whether this rank's next gradient is not expected to count."""
-        excluded = self._excluded | self._excluded_devices | self._exclusions.ranks
+        excluded = self._excluded.union(self._excluded_devices, self._exclusions.ranks)
         return dist.get_rank() in excluded or self._rejected_steps > 1
 
     def start_sample(self, rows: Any) -> HostCopy | None:
@@ -329,7 +335,8 @@ class ReductionMonitor:
         evidence = self._evidence.get(rows.n)
         return None if evidence is None else evidence.start_sample(rows)
 
-    def note_aggregation(self, sample: HostCopy | None, result: Aggregation) -> None:
+    def note_aggregation(self, aggregator: Operator, sample: HostCopy | None, result: Aggregation) -> None:
+        self._row_exclusions += tuple(list_excluded_rows(aggregator, result.state).items())
         if self._histories is not None:
             self._histories.add_aggregation(result)
         elif sample is not None:
@@ -364,12 +371,34 @@ class ReductionMonitor:
         findings = self._explain_rejections(ranks, causes, loss_scale)
         is_rejected = ranks.index(dist.get_rank()) in causes
         self._rejected_steps = self._rejected_steps + 1 if is_rejected else 0
+        exclusions = self._pop_exclusions(ranks, group)
+        if not audit.skipped:
+            self._exclusions.report_changes(source, [pair for pair in exclusions if pair[0] not in self._excluded])
+        outliers = []
         if self._histories is not None:
-            findings += self._judge_histories(ranks, audit, group, source)
+            outliers = self._judge_histories(ranks, audit, group, source)
         elif self._should_audit:
-            findings += self._judge_sketches(ranks, audit, group)
+            outliers = self._judge_sketches(ranks, audit, group)
+        findings += [finding for finding in outliers if not self._is_explained(ranks[finding.rank], finding.kind)]
         for finding in findings:
             self._fault_log.report(ranks[finding.rank], *finding[1:])
+
+    def _pop_exclusions(self, ranks: tuple[int, ...], group: Any) -> list[tuple[int, Exclusion]]:
+        """Return the exclusions of this reduction, with their global ranks. Every rank must call this."""
+        by_row = select_strongest(self._row_exclusions)
+        self._row_exclusions = ()
+        if hasattr(group, "mesh") and can_exclude(self.aggregator):  # each replica knows only its own
+            own = by_row.get(group.get_local_rank(1), Exclusion(""))
+            if gather_on_host(torch.tensor([len(by_row)], device="cpu"), group.get_group(0), self._device).any():
+                claims = gather_texts([own.reason, str(own.is_strong)], MAX_CAUSE_BYTES, group, self._device)
+                by_row = {row: Exclusion(text, flag == "True") for row, (text, flag) in enumerate(claims) if text}
+        return [(ranks[row], exclusion) for row, exclusion in by_row.items()]
+
+    def _is_explained(self, rank: int, kind: str) -> bool:
+        """Return whether an exclusion makes a report needless. A weak one explains only the weight 0."""
+        if rank in self._exclusions.ranks:
+            return self._exclusions.ranks[rank].is_strong or kind == "ignored"
+        return rank in self._excluded | self._excluded_devices
 
     def _judge_sketches(self, ranks: tuple[int, ...], audit: StepAudit, group: Any) -> list[Finding]:
         table = self._gather_table(group)
@@ -380,16 +409,12 @@ class ReductionMonitor:
         return findings
 
     def _judge_histories(self, ranks: tuple[int, ...], audit: StepAudit, group: Any, source: object) -> list[Finding]:
-        """Report exclusions, also without an audit. Return the findings on ranks that are not excluded."""
         assert self._histories is not None
         if hasattr(group, "mesh"):
             table = self._join_replicas(self._histories.pop_table(group.size(1)), group)
         else:
             table = self._histories.pop_table(len(ranks))
-        if audit.skipped:
-            return []
-        self._exclusions.report_changes(source, ranks, table)
-        if not self._fault_log.is_writer:
+        if audit.skipped or not self._fault_log.is_writer:
             return []
         key = ranks, id(source)
         if key not in self._clippings:
@@ -398,8 +423,7 @@ class ReductionMonitor:
         count_clipped(self._fault_log, [ranks[row] for row in clipped_rows])
         if not getattr(self.aggregator, "exchangeable", True):
             findings += self._clippings[key].find_differing_ranks(ranks, table)
-        ignored = self._exclusions.ranks | self._excluded | self._excluded_devices
-        return [finding for finding in findings if ranks[finding.rank] not in ignored]
+        return findings
 
     def _warn_of_cuts(self, ranks: tuple[int, ...], table: Tensor, audit: StepAudit) -> None:
         """Warn once for each group if the aggregator keeps cutting the gradients of rare samples."""
