@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -17,6 +17,7 @@ from byzflow.errors import SpecError
 from byzflow_lightning.reducer.gradient_buffer import GradientBuffer
 from byzflow_lightning.reducer.rank_history import (
     BackwardAggregation,
+    create_fresh_entry,
     fit_state,
     list_excluded_rows,
     list_undeclared_keys,
@@ -29,6 +30,7 @@ class CheckpointStates:
     """The loaded states that no gradient buffer has taken yet. Saving includes them, so that none is lost."""
 
     _aggregations: tuple[weakref.ref[BackwardAggregation], ...] = ()
+    _devices: Sequence[str] = ()  # to which the states by sender belong
     _aggregator: Operator  # for which the states were loaded
 
     def __init__(self) -> None:
@@ -61,6 +63,8 @@ class CheckpointStates:
         by_optimizer = [_pack_state(aggregator, state) for state in (*by_optimizer, *self.by_optimizer)]
         by_model = [_pack_state(aggregator, state) for state in (*by_model, *self.by_model)]
         state = {"format": formats.LIGHTNING, "aggregator": str(aggregator), "memories": by_optimizer}
+        if self._devices and get_sender_state(aggregator):
+            state["devices"] = list(self._devices)
         return state | {"model_memories": by_model} if any(by_model) else state
 
     def load_state_dict(self, state: Mapping[str, Any], aggregator: Operator) -> None:
@@ -70,6 +74,7 @@ class CheckpointStates:
         self._saved_aggregator = state["aggregator"]
         self.by_optimizer = list(map(dict, state["memories"]))
         self.by_model = list(map(dict, state.get("model_memories", ())))
+        self._devices = state.get("devices", ())
         self.unpack_states(aggregator)
 
     def unpack_states(self, aggregator: Operator) -> None:
@@ -78,6 +83,19 @@ class CheckpointStates:
             table = saved.pop(STORED_HISTORY, None)
             if table is not None and declares_history(aggregator):
                 saved[HISTORY] = list(table.cpu())
+
+    def assign_devices(self, devices: Sequence[str]) -> list[int]:
+        """Start the ranks afresh whose loaded state belongs to another device, and return their rows."""
+        saved, self._devices = self._devices, devices
+        states = [state for state in (*self.by_optimizer, *self.by_model) if state]
+        if not states or len(saved) != len(devices):
+            return []
+        moved = [row for row, device in enumerate(devices) if device != saved[row]]
+        for state in states:
+            for name in get_sender_state(self._aggregator).keys() & state.keys():
+                fresh = create_fresh_entry(self._aggregator, name, state[name])
+                state[name] = [fresh if row in moved else entry for row, entry in enumerate(state[name])]
+        return moved
 
     def is_rank_excluded(self, group: Any) -> bool:
         """Return whether a loaded state has this rank excluded."""

@@ -13,8 +13,11 @@ import torch.distributed as dist
 from byzflow import Aggregation, Operator
 from byzflow.aggregation.participation import aggregate_round
 from byzflow.aggregation.sender_history import declares_history
+from byzflow.common.name_lists import join_names
+from byzflow.verdicts.rounds import MAX_NAMES
 from byzflow_lightning.reducer.auto_choice import AutoChoice, log_choice
 from byzflow_lightning.reducer.checks import check_aggregator, run_trial
+from byzflow_lightning.reducer.faults.fault_log import identify_devices
 from byzflow_lightning.reducer.rank_history import list_undeclared_keys
 from byzflow_lightning.reducer.step_audit import StepAudit, create_record
 from byzflow_lightning.reducer.sync_batch_norm import SyncSettings, choose_min_local_batch_size
@@ -83,11 +86,18 @@ class ReducerRule:
     def is_attached(self) -> bool:
         return self.sync_settings is not None and dist.is_initialized()
 
-    def update_sync_settings(self) -> SyncSettings:
+    def prepare_ranks(self) -> SyncSettings:
+        """Fit a loaded state to the attached ranks' devices, and return the settings of SyncBatchNorm that follow."""
+        checkpoint = self._reducer._deferred.checkpoint
+        ranks = self._reducer.monitor.ranks
+        moved = checkpoint.assign_devices(identify_devices(self._reducer.fault_log, ranks))
+        if moved and dist.get_rank() == 0:
+            names = join_names([f"rank {ranks[row]}" for row in moved], MAX_NAMES)
+            log.warning("the checkpoint has another host or device for %s: the evidence there starts afresh", names)
         settings = self.sync_settings = self.sync_settings or SyncSettings()
         settings.f = 0 if self.auto is not None and self.auto.has_two_ranks else self._reducer.f or 0
         settings.min_local_batch_size = choose_min_local_batch_size(self.aggregator)
-        was_excluded = self._reducer._deferred.checkpoint.is_rank_excluded(dist.group.WORLD)
+        was_excluded = checkpoint.is_rank_excluded(dist.group.WORLD)
         settings.is_excluded = was_excluded or self._reducer.monitor.is_left_out()
         return settings
 

@@ -275,7 +275,7 @@ class RobustReducer(deprecated.RobustReducer):
                 raise SpecError("overlap=True aggregates in the backward pass: remove it, or aggregate_in='reduce'")
             aggregate = self._deferred.checkpoint.create_aggregation(self._rule.aggregate_rows, group)
             hook = Overlap(aggregate, group, self.monitor.create_shards) if overlaps else None
-            protect_sync_batch_norm(module, self._rule.update_sync_settings())
+            protect_sync_batch_norm(module, self._rule.prepare_ranks())
             replica = Replica(ddp, module, f, hook, self._mark_unusable, self._note_backward, self._buffer_rule)
             if self._replay_log is not None:
                 replica.replay = ReplayCheck(ddp, module, group, self._replay_log)
@@ -293,7 +293,7 @@ class RobustReducer(deprecated.RobustReducer):
             state = f"{self.aggregator} remembers earlier steps in {', '.join(sorted(self._rule.state_keys))}"
             raise SpecError(f"{state}, and FSDP supports only sender_state and shared_state: use another aggregator")
         self.monitor.attach(model, shards.group, self.aggregator, shards.hybrid_mesh)
-        protect_sync_batch_norm(model, self._rule.update_sync_settings())
+        protect_sync_batch_norm(model, self._rule.prepare_ranks())
         aggregate = self._deferred.checkpoint.create_aggregation(self._rule.aggregate_rows, shards.group)
         create_shards = partial(self.monitor.create_fsdp_shards, is_hybrid=shards.hybrid_mesh is not None)
         f = self._rule.count_outvoted_ranks(shards.group.size())
@@ -567,13 +567,13 @@ class RobustReducer(deprecated.RobustReducer):
 
         The aggregator may be another one if both keep the same kind of state, or none. Otherwise SpecError is raised
         when training starts. "auto" takes the rule with which the run began. Its own state fits any number of ranks,
-        and another aggregator ignores it.
+        and another aggregator ignores it. A rank on another host or device starts with a fresh `sender_state`.
         """
         if self._rule.auto is not None:
             self._rule.take_choice(self._rule.auto.read_state(state))
         self._deferred.checkpoint.load_state_dict(state, self.aggregator)
         if self._rule.is_attached():
-            self._rule.update_sync_settings()
+            self._rule.prepare_ranks()
 
 
 def has_replays(reducer: RobustReducer) -> bool:

@@ -188,6 +188,10 @@ def count_suspects(fault_log: FaultLog) -> int:
     return len(fault_log._suspects)
 
 
+def identify_devices(fault_log: FaultLog, ranks: list[int]) -> list[str]:
+    return [" ".join(fault_log._places[rank]) for rank in ranks]
+
+
 def get_last_fault(fault_log: FaultLog) -> Fault | None:
     """Return the last report that was written against a rank. Only the rank that writes knows it."""
     return next((fault for fault in reversed(fault_log._faults) if fault.kind not in (RARE_SAMPLE, RETURNED)), None)

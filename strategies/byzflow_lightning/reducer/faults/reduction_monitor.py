@@ -254,7 +254,7 @@ class ReductionMonitor:
             if 2 * len(self._excluded.intersection(replica)) >= len(replica):
                 limit = f"fewer than half of the {len(replica)} ranks that aggregate together"
                 raise SpecError(f"exclude_ranks must name {limit}, got {sorted(self._excluded)}")
-        self._ranks = ranks
+        self.ranks = ranks
         self.excluded_rows = _find_rows(ranks, self._excluded | self._excluded_devices)
         self._fault_log.attach(model, group if hybrid_mesh is None else hybrid_mesh)
         self._device = get_compute_device(model)
@@ -286,7 +286,7 @@ class ReductionMonitor:
         if self._histories is None or len(excluded) > self.aggregator.declared:
             return False
         self._excluded_devices |= {rank}
-        self.excluded_rows = _find_rows(self._ranks, excluded)
+        self.excluded_rows = _find_rows(self.ranks, excluded)
         return True
 
     def create_shards(self, group: dist.ProcessGroup, state: Mapping[str, Any]) -> Shards:
