@@ -62,6 +62,7 @@ class FailureHandler:
         That stand-in is a zero that depends on all trained parameters, and this rank's gradient is marked as unusable.
         An error ends the run with FSDP or manual optimization, or if other ranks wait for this one within the step.
         """
+        self._strategy.reducer.monitor.has_data_ended = self.missing_batch is not None and self.missing_batch.is_end
         self.collectives.begin_phase(is_training=True)
         self.collectives.begin_pass()
         if self.is_sharded or not self._module.automatic_optimization:
@@ -202,7 +203,7 @@ class FailureHandler:
             fault = f"rank {self._strategy.global_rank} cannot skip this step, because {device} has a lasting error"
             raise ByzflowError(f"{fault}: {format_error(error)}. Next: {RESTART}") from error
 
-    def raise_if_all_ranks_fail(self, is_step_skipped: bool, loss_scale: float) -> None:
+    def raise_if_all_ranks_fail(self, is_step_skipped: bool) -> None:
         """End the run if no rank had a usable gradient, which `is_step_skipped` tells. Call it after each step.
 
         An error of this rank in such a step is raised at once. Otherwise, ByzflowError is raised after `max_errors`
@@ -213,7 +214,7 @@ class FailureHandler:
         skip_reason = self._strategy.reducer.monitor.last_skip_reason
         if is_step_skipped and error is not None and not skip_reason:
             raise error  # no rank has a gradient, so the error is in the program
-        if is_step_skipped and loss_scale <= 1:  # a GradScaler with a larger scale may still lower it
+        if is_step_skipped and not self._strategy.reducer.monitor.may_overflow:  # else a lower scale may help
             self._skipped_steps += 1
         else:
             self._skipped_steps = 0

@@ -20,6 +20,7 @@ class MissingBatch(Exception):
     """Placeholder for a batch that this rank cannot read or does not have."""
 
     is_interrupted = False  # whether a signal to stop the job has ended the loader's workers
+    is_end = False  # whether this rank's data have ended
 
     @classmethod
     def from_error(cls, error: Exception) -> MissingBatch:
@@ -127,6 +128,7 @@ class Padding:
                 failures = failures + 1 if isinstance(batch, MissingBatch) else 0
             except StopIteration:
                 batch = MissingBatch("no more data")
+                batch.is_end = True
                 supply = Supply.ENDED
             if isinstance(batch, MissingBatch) and batch.is_interrupted:
                 supply = Supply.INTERRUPTED

@@ -11,7 +11,7 @@ import torch
 from byzflow_lightning import internals
 from byzflow_lightning.reducer.faults.fault_log import count_clipped, count_suspects, log_verdict
 from byzflow_lightning.reducer.robust_reducer import RobustReducer
-from byzflow_lightning.reducer.step_audit import Record, StepAudit
+from byzflow_lightning.reducer.step_audit import DATA_ENDED, Record, StepAudit, count_excused
 
 log = getLogger("byzflow_lightning")
 BAR_KEY = "robust/suspects"
@@ -40,14 +40,16 @@ class AuditLogger:
         elif has_changed:
             trainer.progress_bar_metrics.pop(BAR_KEY, None)
         is_recorded = (trainer.global_step + 1) % max(1, trainer.log_every_n_steps) == 0
-        if not (audit.rejected or is_recorded or has_changed):
+        rejected = len(audit.rejected) - len(count_excused(audit, DATA_ENDED))
+        if not (rejected or is_recorded or has_changed):
             return  # a call of `log` takes longer than the whole reduction of a small model
         indices = [k for k, other in enumerate(trainer.optimizers) if other is optimizer]
         prefix = f"robust/{indices[0]}/" if indices and len(trainer.optimizers) > 1 else "robust/"
         values = {f"{prefix}weight/{rank}": weight for rank, weight in enumerate(audit.weights)}
         values |= {f"{prefix}seconds": audit.seconds, f"{prefix}skipped": float(audit.skipped)}
-        values |= {f"{prefix}rejected": len(audit.rejected), f"{prefix}suspects": suspects}
-        values["robust/rejected_total"] = self.reducer.record.rejected.total()  # loggers miss most single steps
+        values |= {f"{prefix}rejected": rejected, f"{prefix}suspects": suspects}
+        record = self.reducer.record  # loggers miss most single steps
+        values["robust/rejected_total"] = record.rejected.total() - count_excused(record, DATA_ENDED).total()
         values["robust/clipped_total"] = count_clipped(fault_log)
         # Lightning would send each number to the device and back, with two waits.
         tensors = {name: torch.tensor(float(value), device="cpu") for name, value in values.items()}
@@ -71,6 +73,8 @@ class AuditLogger:
 
 def _has_low_weight(record: Record) -> bool:
     """Return whether a rank's mean weight is lower than chance explains. A small fault may show only there."""
+    if count_excused(record, DATA_ENDED):  # that explains unequal weights
+        return False
     weights = record.weights.values()
     min_share = 1 - MAX_CHANCE_DEFICIT / math.sqrt(record.weighed)
     return min(weights) < min_share * sum(weights) / len(weights)

@@ -303,7 +303,7 @@ class RobustRanks(Base):
             unread_scale = 1.0 if scaler is None else copy_scale(scaler)
             result, scale = closure(), float(unread_scale)
             audit = self.reducer.reduce(optimizer, scale)
-            self._failures.raise_if_all_ranks_fail(audit.skipped, scale)
+            self._failures.raise_if_all_ranks_fail(audit.skipped)
             assert self._run is not None
             self._run.agree_on_metrics(on_step=True)
             self._audit_logger.log_step(audit, optimizer)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Any
 
@@ -11,7 +12,7 @@ from torch.optim import Optimizer
 from byzflow_lightning.reducer.checkpoint import CheckpointStates
 from byzflow_lightning.reducer.faults.reduction_monitor import OVERFLOW
 from byzflow_lightning.reducer.gradient_buffer import GradientBuffer, list_trainable_parameters
-from byzflow_lightning.reducer.loss_scale import Scale
+from byzflow_lightning.reducer.loss_scale import MIN_PLAUSIBLE_SCALE, Scale
 from byzflow_lightning.reducer.rank_history import list_excluded_rows
 from byzflow_lightning.reducer.replica import Replica
 from byzflow_lightning.reducer.step_audit import StepAudit
@@ -90,7 +91,8 @@ class DeferredReduction:
             return False
         reducer = self._reducer
         has_scaler = self.loss_scale is not None
-        if has_scaler and not audit.skipped:
+        reducer.monitor.may_overflow = has_scaler and buffer.scale > MIN_PLAUSIBLE_SCALE
+        if has_scaler and audit.rejected and not audit.skipped:
             audit = self._pass_overflow_to_scaler(buffer, audit)
         reducer.monitor.source = buffer
         reducer.note_audit(audit, buffer.group, buffer.scale)
@@ -101,14 +103,17 @@ class DeferredReduction:
         """Write Inf into the gradients if every rank's scaler must skip the step. Return the audit of the step."""
         reducer = self._reducer
         f = reducer.withstands(buffer.group.size())
+        ranks = set(audit.rejected) - buffer.absent - reducer.monitor.excluded_rows
+        is_majority = 2 * len(ranks) > buffer.group.size()
+        # A minority lowers the scale only while it or the scaled aggregate exceeds 1, far above any underflow.
+        may_lower = is_majority or buffer.scale > 1 or bool(buffer.recv_buffer[: buffer.d].norm(math.inf) > 1)
+        reducer.monitor.may_overflow &= may_lower
         if reducer._rule.auto is None or not f:
-            # Where more than f ranks overflow, the scale may be too large; below 1 it is not the scale.
-            if buffer.scale > 1 and len(audit.rejected) > f:
+            if may_lower and ranks and len(audit.rejected) > f:
                 buffer.fill_grads_with_inf()
             return audit
-        excluded = list_excluded_rows(reducer.aggregator, buffer.state)
-        ranks = set(audit.rejected).difference(buffer.absent, reducer.monitor.excluded_rows, excluded)
-        if buffer.scale <= 1:
+        ranks -= list_excluded_rows(reducer.aggregator, buffer.state).keys()
+        if not may_lower:
             if buffer.overflows.restore_scale(ranks, buffer.scale, f, self.scaler):
                 buffer.fill_grads_with_inf()
         elif buffer.overflows.add_overflow(ranks, buffer.scale, f):

@@ -20,6 +20,7 @@ from byzflow_lightning.reducer.host.copies import HostCopy
 
 Scale = float | HostCopy
 """A loss scale. `float(scale)` gives its value, and may wait for a GPU."""
+MIN_PLAUSIBLE_SCALE = 2.0**-24  # the smallest float16; NaN at a lower scale is no overflow
 _WATCHES: WeakSet[ScalerWatch] = WeakSet()
 
 
@@ -42,7 +43,7 @@ class OverflowHistory:
     """Decides whether an overflow on at most f ranks lowers the loss scale.
 
     It does, as in DDP, because the gradient of a rare sample overflows on one rank only. A rank that still has NaN or
-    Inf at the scale 1 is faulty: the scale returns to where it was, and that rank never lowers it again.
+    Inf at the lowest useful scale is faulty: the scale is restored, and that rank never lowers it again.
     """
 
     def __init__(self) -> None:
@@ -50,14 +51,14 @@ class OverflowHistory:
         self._first_scales: dict[int, float] = {}  # of the ranks that had a part in each of the latest overflows
 
     def add_overflow(self, ranks: set[int], scale: float, f: int) -> bool:
-        """Note the ranks that overflow at a scale above 1, and return whether to lower it."""
+        """Note the ranks that overflow, and return whether to lower it."""
         if len(ranks) <= f and ranks <= self._faulty:
             return False
         self._first_scales = {rank: self._first_scales.get(rank, scale) for rank in ranks}
         return True
 
     def restore_scale(self, ranks: set[int], scale: float, f: int, scaler: Any) -> bool:
-        """Note the ranks with NaN or Inf at a scale up to 1. Return True if it was restored: skip the step then."""
+        """Note the ranks with NaN or Inf at the lowest scale. Return True if it was restored: skip the step then."""
         if not ranks or len(ranks) > f:
             return False
         self._faulty |= ranks

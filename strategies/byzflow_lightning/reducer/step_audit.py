@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -15,6 +15,7 @@ from byzflow.common.old_pickles import make_setstate
 
 MIN_IGNORED_SHARE = 0.9  # of steps with weight 0, from which a rank is reported if at most f ranks reach it
 MIN_WEIGHED_STEPS = 10  # before a rank is reported
+DATA_ENDED = "the data had ended"
 MAX_LISTED_RANKS = 8
 MIN_RELATIVE_WEIGHT = 0.01  # of an equal share: a smaller weight counts as 0
 MAX_CLIPPED_WEIGHT = 0.5  # of the largest weight: a gradient with less counts as clipped
@@ -36,6 +37,7 @@ class StepAudit:
     """Rejected ranks that counted as gradients of zero, because too few ranks were left for the aggregator."""
     seconds: float = 0.0
     """Duration of the reduction, with the wait for slower ranks."""
+    _excuses: ClassVar[tuple[tuple[int, str], ...]] = ()  # rank and reason, of each rejection that is no fault
 
     @classmethod
     def of(cls, result: Aggregation, seconds: float) -> StepAudit:
@@ -87,6 +89,7 @@ class Record:
     weights: dict[int, float] = field(default_factory=dict)
     """Rank -> its mean weight in the steps with weights."""
     _memory_steps = 1
+    _excuses = Counter[tuple[int, str]]()  # never changed in place
 
     def add(self, audit: StepAudit) -> None:
         """Count one step."""
@@ -94,6 +97,7 @@ class Record:
         self.skipped += audit.skipped
         self.weighed += bool(audit.weights)
         self.rejected.update(audit.rejected)
+        self._excuses = self._excuses + Counter(audit._excuses)
         for rank, weight in enumerate(audit.weights):
             mean = self.weights.get(rank, 0.0)
             self.weights[rank] = mean + (weight - mean) / self.weighed
@@ -123,12 +127,18 @@ class Record:
     def line(self, f: int) -> str:
         """Return a summary by rank, or "" if there is nothing to report."""
         parts = [f"rank {r} had weight 0 in {share:.0%} of the steps" for r, share in self.suspects(f).items()]
-        rejected = {rank: count for rank, count in sorted(self.rejected.items()) if count > self.skipped}
+        counts = self.rejected - count_excused(self, DATA_ENDED)
+        rejected = {rank: count for rank, count in sorted(counts.items()) if count > self.skipped}
         parts += [f"rank {rank} was rejected in {count} of {self.steps} steps" for rank, count in rejected.items()]
         parts += [f"{self.skipped} steps changed nothing"] if self.skipped else []
         return "; ".join(parts)
 
     __setstate__ = make_setstate()
+
+
+def count_excused(steps: Record | StepAudit, reason: str) -> Counter[int]:
+    """Return how often each rank had no gradient for a reason that is no fault."""
+    return Counter({rank: count for (rank, other), count in Counter(steps._excuses).items() if other == reason})
 
 
 def mark_clipped(weights: NDArray[np.float64]) -> NDArray[np.bool_]:

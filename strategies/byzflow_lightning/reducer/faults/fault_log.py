@@ -27,7 +27,7 @@ from byzflow_lightning.reducer.collectives import gather_on_host
 from byzflow_lightning.reducer.faults.lasting_error import RESTART, is_group_error, is_lasting_error
 from byzflow_lightning.reducer.faults.step_counter import StepCounter
 from byzflow_lightning.reducer.fsdp import get_compute_device
-from byzflow_lightning.reducer.step_audit import MIN_WEIGHED_STEPS, Record
+from byzflow_lightning.reducer.step_audit import MIN_WEIGHED_STEPS, Record, count_excused
 
 log = getLogger("byzflow_lightning")
 FILE_NAME = "faults.jsonl"
@@ -247,7 +247,7 @@ def _subtract_record(record: Record, earlier: Record | None) -> Record:
     if weighed > 0:
         for rank, weight in record.weights.items():
             weights[rank] = (weight * record.weighed - earlier.weights.get(rank, 0.0) * earlier.weighed) / weighed
-    return Record(
+    later = Record(
         steps=record.steps - earlier.steps,
         skipped=record.skipped - earlier.skipped,
         weighed=weighed,
@@ -255,6 +255,8 @@ def _subtract_record(record: Record, earlier: Record | None) -> Record:
         ignored=record.ignored - earlier.ignored,
         weights=weights,
     )
+    later._excuses = record._excuses - earlier._excuses
+    return later
 
 
 def keep_spawned_verdict(fault_log: FaultLog, verdict: Verdict | None) -> None:
@@ -276,13 +278,17 @@ def judge_ranks(
     record = _subtract_record(record, fault_log._earlier_record)
     if not (fault_log.is_writer and (record.steps or fault_log._faults)):
         return None if fault_log._places else fault_log._spawned_verdict
+    excuses = {reason: count_excused(record, reason) for _, reason in record._excuses}
+    excused = sum(excuses.values(), Counter[int]())
     findings = [
         Finding(f"rank {rank}", REJECTED, f"no usable gradient in {count} of {record.steps} steps")
         for rank, count in sorted(record.rejected.items())
-        if count > record.skipped and rank not in excluded
+        if count > record.skipped + excused[rank] and rank not in excluded
     ]
     selects = 2 * record.ignored.total() >= record.weighed * len(record.weights)  # as krum: a low share is chance
     weights = record.weights if record.weighed >= MIN_WEIGHED_STEPS and not selects else {}
+    presence = {rank: 1 - excused[rank] / (record.steps - record.skipped) for rank in weights}
+    weights = {k: weights[k] / share for k, share in presence.items() if share * record.weighed >= MIN_WEIGHED_STEPS}
     named_weights = {f"rank {rank}": weight for rank, weight in weights.items() if rank not in excluded}
     shares = Round(record.steps, weights=named_weights).compute_shares()
     low = {name: share for name, share in shares.items() if share < MAX_LOW_SHARE}
@@ -299,9 +305,12 @@ def judge_ranks(
         reasons = ", or ".join(sorted(fault_log._skip_reasons)) or NO_GRADIENT
         noun = "step" if record.skipped == 1 else "steps"
         training["idle"] = f"The model did not change in {record.skipped} {noun}: {reasons}."
+    if excuses:
+        parts = [f"because {reason}: {_format_counts(counts)}" for reason, counts in excuses.items()]
+        training["no gradient"] = f"Steps without a gradient, {'; '.join(parts)}."
     if fault_log._clipped_steps:
-        counts = [f"{count} on rank {rank}" for rank, count in Counter(fault_log._clipped_steps).most_common()]
-        training["clipped"] = f"Gradients that were clipped to less than half: {join_names(counts, MAX_NAMES)}."
+        counts = _format_counts(Counter(fault_log._clipped_steps))
+        training["clipped"] = f"Gradients that were clipped to less than half: {counts}."
     if fault_log._ending:
         training["ended early"] = fault_log._ending
     is_compared = is_compared and len(fault_log._places) >= min_compared_ranks
@@ -309,6 +318,10 @@ def judge_ranks(
     verdict = Verdict(start + 1, start + record.steps, n, tuple(findings), is_compared, unit="step")
     verdict = replace(verdict, advice=advice, training=training)
     return judge_faults(fault_log._faults, verdict)
+
+
+def _format_counts(counts: Counter[int]) -> str:
+    return join_names([f"{count} on rank {rank}" for rank, count in counts.most_common()], MAX_NAMES)
 
 
 def log_verdict(verdict: Verdict | None) -> None:

@@ -48,7 +48,7 @@ from byzflow_lightning.reducer.fsdp import get_compute_device
 from byzflow_lightning.reducer.host.copies import HostCopy
 from byzflow_lightning.reducer.rank_history import list_excluded_rows
 from byzflow_lightning.reducer.shard_check import CheckedShards
-from byzflow_lightning.reducer.step_audit import StepAudit, count_memory_steps
+from byzflow_lightning.reducer.step_audit import DATA_ENDED, StepAudit, count_memory_steps
 
 log = getLogger("byzflow_lightning")
 MAX_CAUSE_BYTES = 200
@@ -56,6 +56,7 @@ MIN_VARIANCE_SHARE = 0.25  # of a squared distance; the estimate of one step may
 # Causes of a rejection. Any other text is an error.
 NONFINITE = "NaN"
 NO_BATCH = ""
+EXCUSES = {NONFINITE: "the loss scale overflowed", NO_BATCH: "a batch was left out", DATA_ENDED: DATA_ENDED}
 CHECK_ERROR = "check this rank's batch and memory; the other ranks train on"
 # Reasons to skip a step although some ranks have a usable gradient
 OVERFLOW = "an overflow lowered the loss scale"
@@ -216,8 +217,12 @@ class ReductionMonitor:
     excluded_rows : the places of `exclude_ranks` among the gradients that this rank aggregates.
     cause : why this rank's next gradient is not usable, if the caller knows it: NONFINITE, or an error's text.
     skip_reason : why this reduction is skipped although some gradients are usable, or "".
+    may_overflow : whether a GradScaler's scale can explain NaN or Inf in this reduction.
+    has_data_ended : whether this rank has no batch left.
     """
 
+    may_overflow = False
+    has_data_ended = False
     _histories: HistoryEvidence | None = None
     _row_exclusions: tuple[tuple[int, Exclusion], ...] = ()  # of this reduction
     source: object = None  # the model or buffer whose gradient was reduced, until `end_reduction`
@@ -255,6 +260,7 @@ class ReductionMonitor:
                 limit = f"fewer than half of the {len(replica)} ranks that aggregate together"
                 raise SpecError(f"exclude_ranks must name {limit}, got {sorted(self._excluded)}")
         self.ranks = ranks
+        self.may_overflow = False
         self.excluded_rows = _find_rows(ranks, self._excluded | self._excluded_devices)
         self._fault_log.attach(model, group if hybrid_mesh is None else hybrid_mesh)
         self._device = get_compute_device(model)
@@ -355,7 +361,10 @@ class ReductionMonitor:
         self.cause = None
         if not cause:  # it matters only if this rank is rejected: a gradient offered as usable then had NaN or Inf
             cause = NONFINITE if is_usable else NO_BATCH
+            if self.has_data_ended:
+                cause = DATA_ENDED
         causes = {}
+        is_scaled = self.may_overflow or loss_scale > 1
         self.last_skip_reason = self.skip_reason
         self.skip_reason = ""
         if audit.skipped:
@@ -366,9 +375,9 @@ class ReductionMonitor:
         if rejected and not audit.skipped:
             claims = gather_texts([cause], MAX_CAUSE_BYTES, group, self._device)
             causes = {row: claims[row][0] for row in rejected}
-        elif audit.skipped and loss_scale <= 1 and not self.last_skip_reason:
+        elif audit.skipped and not is_scaled and not self.last_skip_reason:
             self._log_without_fault(audit.line())
-        findings = self._explain_rejections(ranks, causes, loss_scale)
+        findings = self._explain_rejections(ranks, causes, is_scaled, audit)
         is_rejected = ranks.index(dist.get_rank()) in causes
         self._rejected_steps = self._rejected_steps + 1 if is_rejected else 0
         exclusions = self._pop_exclusions(ranks, group)
@@ -464,23 +473,26 @@ class ReductionMonitor:
         gathered: Tensor = tables.view(-1, table.shape[1])[mesh.mesh.cpu().flatten().argsort()]
         return gathered
 
-    def _explain_rejections(self, ranks: tuple[int, ...], causes: dict[int, str], loss_scale: float) -> list[Finding]:
+    def _explain_rejections(
+        self, ranks: tuple[int, ...], causes: dict[int, str], is_scaled: bool, audit: StepAudit
+    ) -> list[Finding]:
         """Return the findings for the rejected ranks, and log those that are not to blame. Call it in each step.
 
         `causes` has the cause that each rejected rank has sent, by its place in `ranks`.
         """
         is_nonfinite: Mask = np.array([causes.get(row) == NONFINITE for row in range(len(ranks))])
-        findings = self._statistics[ranks].add_nonfinite(is_nonfinite, loss_scale > 1)
-        errors = {row: cause for row, cause in causes.items() if cause not in (NONFINITE, NO_BATCH)}
+        findings = self._statistics[ranks].add_nonfinite(is_nonfinite, is_scaled)
+        errors = {row: cause for row, cause in causes.items() if cause not in EXCUSES}
         findings += [Finding(row, "error", f"its step raised {error}", CHECK_ERROR) for row, error in errors.items()]
-        explained = {finding.rank for finding in findings}
-        if loss_scale > 1:  # overflows are usual then
-            explained |= {row for row, cause in causes.items() if cause == NONFINITE}
-        others = sorted(causes.keys() - explained)
-        if others:
-            noun = "ranks" if len(others) > 1 else "rank"
-            listed = ", ".join(str(ranks[row]) for row in others)
-            self._log_without_fault(f"{noun} {listed} without a usable gradient")
+        others = sorted(causes.keys() - {finding.rank for finding in findings})
+        excused = [row for row in others if is_scaled or causes[row] != NONFINITE]
+        vars(audit)["_excuses"] = tuple((row, EXCUSES[causes[row]]) for row in excused)
+        for cause in EXCUSES:
+            listed = [str(ranks[row]) for row in others if causes[row] == cause]
+            if listed and not (is_scaled and cause == NONFINITE):  # overflows are usual
+                noun = "ranks" if len(listed) > 1 else "rank"
+                lack = f"a batch: {DATA_ENDED}" if cause == DATA_ENDED else "a usable gradient"
+                self._log_without_fault(f"{noun} {', '.join(listed)} without {lack}")
         return findings
 
     def _log_without_fault(self, line: str) -> None:
