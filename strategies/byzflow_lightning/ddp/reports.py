@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from byzflow_lightning import internals
-from byzflow_lightning.reducer.faults.fault_log import count_clipped, count_suspects, log_verdict
+from byzflow_lightning.reducer.faults.fault_log import count_clipped, count_suspects, count_unusual, log_verdict
 from byzflow_lightning.reducer.robust_reducer import RobustReducer
 from byzflow_lightning.reducer.step_audit import DATA_ENDED, Record, StepAudit, count_excused
 
@@ -21,20 +21,22 @@ MAX_CHANCE_DEFICIT = 2.0  # of a healthy rank's share, times the root of the ste
 class AuditLogger:
     """Reports of one run of a Trainer. Rank 0 alone writes to the log."""
 
+    _counts = (0, 0)  # of suspects and unusual ranks, in the last step
+
     def __init__(self, reducer: RobustReducer, module: Any) -> None:
         self.reducer, self.module = reducer, module
-        self._suspects = 0  # their number in the last step
 
     def log_step(self, audit: StepAudit, optimizer: Any = None) -> None:
-        """Give the audit to the loggers in steps that they record, after a rejection, and if the suspects change.
+        """Give the audit to the loggers in steps that they record, after a rejection, and if a count changes.
 
         The progress bar has the number of suspects, unless it is 0.
         """
         module, trainer = self.module, self.module.trainer
         fault_log = self.reducer.fault_log
         suspects = count_suspects(fault_log)
-        has_changed = suspects != self._suspects
-        self._suspects = suspects
+        unusual = count_unusual(fault_log)
+        has_changed = (suspects, unusual) != self._counts
+        self._counts = (suspects, unusual)
         if has_changed and suspects:
             trainer.progress_bar_metrics[BAR_KEY] = suspects
         elif has_changed:
@@ -47,7 +49,7 @@ class AuditLogger:
         prefix = f"robust/{indices[0]}/" if indices and len(trainer.optimizers) > 1 else "robust/"
         values = {f"{prefix}weight/{rank}": weight for rank, weight in enumerate(audit.weights)}
         values |= {f"{prefix}seconds": audit.seconds, f"{prefix}skipped": float(audit.skipped)}
-        values |= {f"{prefix}rejected": rejected, f"{prefix}suspects": suspects}
+        values |= {f"{prefix}rejected": rejected, f"{prefix}suspects": suspects, "robust/unusual": unusual}
         record = self.reducer.record  # loggers miss most single steps
         values["robust/rejected_total"] = record.rejected.total() - count_excused(record, DATA_ENDED).total()
         values["robust/clipped_total"] = count_clipped(fault_log)
