@@ -344,15 +344,13 @@ class RankWatch(Callback):
         return trainer is not None and getattr(trainer.precision_plugin, "scaler", None) is not None
 
     def _pack_flags(self) -> Tensor:
-        """Return whether this rank's gradient counts, and whether it may overflow. A GPU adds loss and scale."""
+        """Return whether this rank's gradient counts, and whether it may overflow. A GPU adds the loss."""
         scale = self._scalers.pop_scale()
-        may_overflow = self._is_half or (isinstance(scale, float) and scale > 1)
+        may_overflow = self._is_half or scale is not None
         known = [bool(self._norms) and not self._is_discarded, may_overflow]
         flags = torch.tensor(known, dtype=torch.float32, device="cpu").to(self._device, non_blocking=True)
         if self._is_loss_nan is not None:
             flags[0].masked_fill_(self._is_loss_nan.source, 0)
-        if isinstance(scale, HostCopy):
-            flags[1].masked_fill_(scale.source.reshape(()) > 1, 1)
         return flags
 
     def _pack_records(self, sample_sizes: list[int]) -> Tensor:
