@@ -89,7 +89,7 @@ class Record:
     weights: dict[int, float] = field(default_factory=dict)
     """Rank -> its mean weight in the steps with weights."""
     _memory_steps = 1
-    _excuses = Counter[tuple[int, str]]()  # never changed in place
+    _excuses = Counter[tuple[int, str]]()  # noqa: RUF012  # never changed in place
 
     def add(self, audit: StepAudit) -> None:
         """Count one step."""

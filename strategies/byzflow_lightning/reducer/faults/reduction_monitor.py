@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Container, Iterable, Mapping
+from dataclasses import replace
 from functools import lru_cache, partial
 from logging import getLogger
 from numbers import Integral
@@ -383,12 +384,10 @@ class ReductionMonitor:
         exclusions = self._pop_exclusions(ranks, group)
         if not audit.skipped:
             self._exclusions.report_changes(source, [pair for pair in exclusions if pair[0] not in self._excluded])
-        outliers = []
         if self._histories is not None:
-            outliers = self._judge_histories(ranks, audit, group, source)
+            findings += self._judge_histories(ranks, audit, group, source)
         elif self._should_audit:
-            outliers = self._judge_sketches(ranks, audit, group)
-        findings += [finding for finding in outliers if not self._is_explained(ranks[finding.rank], finding.kind)]
+            findings += self._judge_sketches(ranks, audit, group)
         for finding in findings:
             self._fault_log.report(ranks[finding.rank], *finding[1:])
 
@@ -403,16 +402,12 @@ class ReductionMonitor:
                 by_row = {row: Exclusion(text, flag == "True") for row, (text, flag) in enumerate(claims) if text}
         return [(ranks[row], exclusion) for row, exclusion in by_row.items()]
 
-    def _is_explained(self, rank: int, kind: str) -> bool:
-        """Return whether an exclusion makes a report needless. A weak one explains only the weight 0."""
-        if rank in self._exclusions.ranks:
-            return self._exclusions.ranks[rank].is_strong or kind == "ignored"
-        return rank in self._excluded | self._excluded_devices
-
     def _judge_sketches(self, ranks: tuple[int, ...], audit: StepAudit, group: Any) -> list[Finding]:
         table = self._gather_table(group)
         if table is None or audit.skipped or not self._fault_log.is_writer:
             return []
+        # The aggregator's reason stands for an excluded rank. Evidence from that time would outlast its return.
+        audit = replace(audit, rejected=(*audit.rejected, *_find_rows(ranks, self._exclusions.ranks)))
         findings = find_faults(self._statistics[ranks], audit, table)
         self._warn_of_cuts(ranks, table, audit)
         return findings
@@ -432,7 +427,8 @@ class ReductionMonitor:
         count_clipped(self._fault_log, [ranks[row] for row in clipped_rows])
         if not getattr(self.aggregator, "exchangeable", True):
             findings += self._clippings[key].find_differing_ranks(ranks, table)
-        return findings
+        ignored = self._excluded.union(self._excluded_devices, self._exclusions.ranks)
+        return [finding for finding in findings if ranks[finding.rank] not in ignored]
 
     def _warn_of_cuts(self, ranks: tuple[int, ...], table: Tensor, audit: StepAudit) -> None:
         """Warn once for each group if the aggregator keeps cutting the gradients of rare samples."""
