@@ -8,6 +8,7 @@ from unittest import mock
 import lightning.pytorch as pl
 import torch
 import torch.distributed as dist
+from lightning.pytorch.plugins import MixedPrecision
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
@@ -28,6 +29,7 @@ WAYS = ("overlap", "after backward", "bfloat16")
 def train(steps, factor=lambda step: 1, way="overlap", aggregator="auto", scaler=None, fault=None, **options):
     """`factor(step)` multiplies this rank's gradient, and `fault(step)` may return a patch for its backward pass."""
     state = options.pop("state", None)
+    lr = options.pop("lr", 0.01)
     dtype = torch.bfloat16 if way == "bfloat16" else torch.float32
     module = fresh(lambda: nn.Linear(40, 9, dtype=dtype))
     model = fully_shard(module) if way == "FSDP" else DistributedDataParallel(module)
@@ -35,7 +37,7 @@ def train(steps, factor=lambda step: 1, way="overlap", aggregator="auto", scaler
     reducer.attach(model, overlap=way != "after backward")
     if state is not None:
         reducer.load_state_dict(state)
-    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    optimizer = torch.optim.SGD(model.parameters(), lr)
     scaler = scaler or torch.GradScaler("cpu", enabled=False)
     report = {"weights": [], "scales": [], "skipped": []}
     for step in range(steps):
@@ -121,6 +123,9 @@ def observe_four_ranks():
         scaler = torch.GradScaler("cpu", 256.0)
         reports[f"overflow, {aggregator}"] = train(6, on_bad_rank(1000), aggregator=aggregator, scaler=scaler)
     reports["always NaN"] = train(12, on_bad_rank(torch.inf), scaler=torch.GradScaler("cpu", 16.0))
+    reports["NaN below 1"] = train(
+        20, lambda step: 1e6 * on_bad_rank(torch.inf)(step), scaler=torch.GradScaler("cpu", 2.0**-8), lr=0
+    )
     for aggregator in ("auto", "momentum | median", "layerwise(rule=median)"):
         options = {"aggregator": aggregator, "exclude_ranks": [BAD_RANK], "way": "after backward"}
         gathered = train(4, trust="gather", **options)
@@ -172,6 +177,18 @@ class Manual(Regression):
         self.optimizers().step()
 
 
+class Weighted(Regression):
+    def __init__(self, factor):
+        super().__init__()
+        self.factor = factor
+
+    def training_step(self, batch, index):
+        return self.factor * (self.net(batch).float() - 3).square().mean()
+
+    def configure_optimizers(self):
+        return torch.optim.Adam(self.parameters())
+
+
 def fit_with(loader, make_module=Regression, robust=None, ddp=None, ckpt_path=None, **options):
     module = fresh(make_module)
     module.train_dataloader = lambda: loader
@@ -209,11 +226,31 @@ def observe_trainers():
     return reports
 
 
+def fit_stream(steps, make_module, aggregator, scale=None):
+    batches = torch.randn(steps, 16, 4, generator=torch.Generator().manual_seed(rank()))
+    robust = aggregator and RobustDDP(aggregator, f=int(aggregator != "mean"), max_errors=2)
+    scaler = torch.GradScaler("cpu", scale or 1.0)
+    plugins = scale and MixedPrecision("16-mixed", "cpu", scaler)
+    loader = DataLoader(Stream(batches), batch_size=None)
+    module, trainer, lines = fit_with(loader, make_module, robust, plugins=plugins, log_every_n_steps=5)
+    logged = {key: float(value) for key, value in trainer.logged_metrics.items()}
+    return {"log": "\n".join(lines), "logged": logged, "scale": scaler.get_scale(), "model": flat(module).tolist()}
+
+
+def observe_streams():
+    reports = {"unusual": fit_stream(56, lambda: Weighted(on_bad_rank(-1)(0)), "auto")}
+    for aggregator in (None, "auto", "mean", "median"):
+        reports[f"low scale, {aggregator}"] = fit_stream(15, lambda: Weighted(1e6 * 1.3 ** rank()), aggregator, 2.0)
+    steps = 3 if rank() == BAD_RANK else 15
+    reports["short"] = [fit_stream(steps, Manual, "auto"), fit_stream(steps, Regression, "mean", 8.0)]
+    return reports
+
+
 def main(arguments):
     silence()
     reports = {"shards": observe_shards(), "trainers": observe_trainers()}
     if world() == 4:
-        reports |= observe_four_ranks()
+        reports |= observe_four_ranks() | observe_streams()
     else:
         reports["NaN"] = train(4, on_bad_rank(torch.nan, [2, 3]))
     if rank() == 0:

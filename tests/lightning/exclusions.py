@@ -3,6 +3,7 @@
 import io
 import json
 from contextlib import nullcontext
+from dataclasses import dataclass
 from pathlib import Path
 from unittest import mock
 
@@ -16,6 +17,8 @@ from torch.nn.parallel import DistributedDataParallel
 import byzflow
 from byzflow.aggregation import sender_history
 from byzflow.common.torch_internals import allow_sync_batch_norm_on_cpu
+from byzflow.errors import SpecError
+from byzflow.operators import Exclusion
 from byzflow_lightning import RobustReducer
 from tests.lightning.ranks import silence
 from tests.lightning.run import rank, world
@@ -24,6 +27,28 @@ from tests.lightning.uses import said
 
 FAULTY_STEPS, SAVED_STEP, STEPS = range(2, 20), 18, 28
 WAYS = ("overlap", "gather", "accumulation", "loss scale", "two optimizers", "no audit", "FSDP", "SyncBatchNorm")
+PLUGIN_WAYS = ("overlap", "two optimizers", "no audit", "FSDP")
+
+
+@dataclass(frozen=True)
+class Probation(byzflow.Mixing):
+    """Exclude a sender until three steps after its last large update."""
+
+    name = "probation"
+    calm_steps = byzflow.sender_state(3.0)
+    calls = byzflow.shared_state(0)
+    f: int = 1
+    is_strong: bool = True
+
+    def weights(self, gram, state):
+        state.calls += 1
+        is_large = gram.squared_norms > 5 * gram.squared_norms.median()
+        state.calm_steps = torch.where(is_large, 0, state.calm_steps + 1).clamp(max=3)
+        kept = (state.calm_steps == 3).double()
+        return kept / kept.sum()
+
+    def explain_exclusion(self, state):
+        return Exclusion(f"call {state.calls} found it large", self.is_strong) if state.calm_steps < 3 else None
 
 
 def wrap_model(model, way, group):
@@ -70,16 +95,17 @@ def train(way, steps=range(STEPS), state=None, group=None, aggregator="auto", **
     return reducer, weights, saved
 
 
-def observe(way):
+def observe(way, aggregator="auto"):
     with said() as lines:
-        reducer, weights, saved = train(way)
+        reducer, weights, saved = train(way, aggregator=aggregator)
     states = of_all_ranks(saved)
-    resumed, resumed_weights, _ = train(way, range(SAVED_STEP, STEPS), states[0])
+    resumed, resumed_weights, _ = train(way, range(SAVED_STEP, STEPS), states[0], aggregator=aggregator)
     return {
         "weights": weights,
         "log": [line for line in lines if line.startswith("step")],
         "verdict": None if rank() else byzflow.make_verdict(reducer).lines(),
         "states differ": [line for state in states for line in differences(saved, state, tolerance=0)],
+        "resumed verdict": str(byzflow.make_verdict(resumed)),
         "resumed weights": resumed_weights,
         "resumed state differs": differences(reducer.state_dict(), resumed.state_dict(), tolerance=1e-6),
         "overlaps": any(replica.overlap is not None for replica in reducer._replicas),
@@ -99,11 +125,46 @@ def resume_in_other_ways():
     }
 
 
+def resume_on_other_hosts(way, aggregator):
+    """The hosts are "abcd" at first, and d is faulty. After the resume, all compute correctly."""
+
+    def train_on(hosts, steps, state=None):
+        with mock.patch("socket.gethostname", return_value=hosts[rank()]), said() as lines:
+            reducer = train(way, steps, state, aggregator=aggregator)[0]
+        return reducer, [line for line in lines if "afresh" in line]
+
+    state = train_on("abcd", range(SAVED_STEP))[0].state_dict()
+    unnamed = {key: value for key, value in state.items() if key != "devices"}
+    cases = {hosts: (hosts, state) for hosts in ("abcd", "abcx", "xbcd", "adcb")} | {"unnamed": ("abcx", unnamed)}
+    reports = {}
+    for name, (hosts, saved) in cases.items():
+        reducer, lines = train_on(hosts, range(1), saved)
+        suspects = None if rank() else byzflow.make_verdict(reducer).suspects
+        reports[name] = {"suspects": suspects, "weights": reducer.audit.weights, "log": lines}
+    return reports
+
+
+def observe_plugins():
+    reports = {f"plugin, {way}": observe(way, Probation()) for way in PLUGIN_WAYS}
+    reports["weak"] = observe("no audit", Probation(is_strong=False))
+    with_momentum = byzflow.parse("momentum(beta=0.1)") >> Probation()
+    reports["momentum"] = train("overlap", range(6), aggregator=with_momentum)[1]
+    try:
+        train("FSDP", aggregator=with_momentum)
+    except SpecError as error:
+        reports["refusal"] = str(error)
+    for way in ("overlap", "gather", "FSDP"):
+        reports[f"hosts, {way}"] = [resume_on_other_hosts(way, aggregator) for aggregator in ("auto", Probation())]
+    return reports
+
+
 def main(arguments):
     silence()
     with mock.patch.object(sender_history, "MIN_EXCLUSION_STEPS", 3):
         reports = {way: observe(way) for way in (WAYS if world() == 4 else ["hybrid"])}
         if world() == 4:
-            reports |= resume_in_other_ways()
+            reports |= resume_in_other_ways() | observe_plugins()
+        else:
+            reports["plugin, hybrid"] = observe("hybrid", Probation())
     if rank() == 0:
         Path(arguments[0]).write_text(json.dumps(reports))

@@ -11,7 +11,7 @@ from torch.nn.parallel import DistributedDataParallel
 from byzflow.errors import SpecError
 from byzflow.registry.auto import ADVISED
 from byzflow_lightning import RobustDDP, RobustReducer, VirtualWorkers
-from tests.lightning.exclusions import SAVED_STEP, WAYS
+from tests.lightning.exclusions import PLUGIN_WAYS, SAVED_STEP, WAYS
 from tests.lightning.small import distance, fit, loader, make_module, network
 
 DDP = "monitored_mean(f=1)"
@@ -125,3 +125,47 @@ def test_a_run_resumes_with_other_ranks_or_another_rule(on_ranks):
     assert runs["suspects without it"] == []
     assert runs["median"] == "median(f=1)"
     assert runs["older rule"] == [OLDER_RULE] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", [*PLUGIN_WAYS, "hybrid"])
+def test_a_plugin_gives_its_reason_also_after_a_resume(on_ranks, way):
+    n = 6 if way == "hybrid" else 4
+    run = on_ranks(n, "exclusions")[f"plugin, {way}"]
+    exclusion, ending = run["log"]
+    assert f"rank {n - 1}" in exclusion
+    assert "call 3 found it large" in exclusion
+    assert "exchangeable" not in exclusion
+    assert "counts again" in ending
+    assert "call 3 found it large" in run["verdict"][1]
+    assert f"call {SAVED_STEP + 1} found it large" in run["resumed verdict"]
+    assert run["resumed weights"] == run["weights"][SAVED_STEP:]
+    assert run["overlaps"] == (way in ("overlap", "no audit"))
+
+
+@pytest.mark.slow
+def test_a_weak_exclusion_makes_no_suspect(on_ranks):
+    finding = on_ranks(4, "exclusions")["weak"]["verdict"][1]
+    assert finding.startswith("unusual: rank 3")
+    assert "found it large" in finding
+
+
+@pytest.mark.slow
+def test_stored_gradients_outlast_an_exclusion_and_rule_out_fsdp(on_ranks):
+    runs = on_ranks(4, "exclusions")
+    assert runs["momentum"][-1] == pytest.approx([0.3, 0.3, 0.3, 0])
+    assert "steps in momentum" in runs["refusal"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", ["overlap", "gather", "FSDP"])
+def test_evidence_ends_where_the_host_has_changed(on_ranks, way):
+    for runs in on_ranks(4, "exclusions")[f"hosts, {way}"]:
+        assert runs["abcd"]["suspects"] == runs["xbcd"]["suspects"] == ["rank 3 (d cpu)"]
+        assert runs["unnamed"]["suspects"] == ["rank 3 (x cpu)"]
+        assert runs["abcd"]["log"] == runs["unnamed"]["log"] == []
+        for hosts, moved in (("abcx", "for rank 3:"), ("adcb", "for rank 1, rank 3:")):
+            assert runs[hosts]["suspects"] == []
+            assert runs[hosts]["weights"] == pytest.approx([0.25] * 4)
+            (line,) = runs[hosts]["log"]
+            assert moved in line

@@ -222,3 +222,39 @@ def test_the_logger_has_totals_and_the_bar_only_present_faults(on_ranks, n):
 def test_a_static_graph_with_manual_optimization_trains_as_in_ddp(four):
     plain, robust = four["trainers"]["static graph"]
     assert robust == pytest.approx(plain, abs=1e-6)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("aggregator", ["auto", "mean", "median"])
+def test_a_loss_scale_below_1_blames_nobody(four, aggregator):
+    plain = four["low scale, None"]
+    run = four[f"low scale, {aggregator}"]
+    assert "none of 4 ranks stood out" in run["log"]
+    assert run["scale"] < 0.1
+    if aggregator != "median":
+        assert run["scale"] == plain["scale"]
+        assert run["model"] == pytest.approx(plain["model"], abs=1e-4)
+
+
+@pytest.mark.slow
+def test_one_rank_cannot_drive_a_low_loss_scale_to_0(four):
+    run = four["NaN below 1"]
+    assert run["scales"][-5:] == [2.0**-8] * 5
+    assert run["suspects"] == [BAD_RANK]
+
+
+@pytest.mark.slow
+def test_the_end_of_a_stream_is_no_fault(four):
+    for run in four["short"]:
+        assert "none of 4 ranks stood out" in run["log"]
+        assert f"the data had ended: 12 on rank {BAD_RANK}" in run["log"]
+        assert "rejected" not in run["log"]
+        assert run["logged"]["robust/rejected"] == run["logged"]["robust/rejected_total"] == 0
+        assert run["logged"]["robust/unusual"] == 0
+    assert four["short"][1]["scale"] == 8
+
+
+@pytest.mark.slow
+def test_the_logger_counts_a_streaming_rank_that_differs(four):
+    logged = four["unusual"]["logged"]
+    assert (logged["robust/unusual"], logged["robust/suspects"]) == (1, 0)

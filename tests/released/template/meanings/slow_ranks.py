@@ -1,5 +1,7 @@
 """RobustDDP and RobustReducer on three ranks. Each figure is a list with the value of each rank."""
 
+from unittest import mock
+
 import torch
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -179,6 +181,25 @@ def ranks_that_are_not_exchangeable_are_only_clipped():
         callback = RobustDDP("monitored_mean(exchangeable=false)", f=1)
         told = RobustDDP("auto", f=1, exchangeable=False)
         return {"named": fit(Slope(size=2), callback, GRADIENTS[rank]), "told": fit(Slope(size=2), told, (1.0, 0.5))}
+
+    return collect_figures(train)
+
+
+@program
+def an_exclusion_ends_on_another_host():
+    def run(host, gradient, steps, state=None):
+        with mock.patch("socket.gethostname", return_value=host):
+            _, model, optimizer = attach(reducer := RobustReducer("monitored_mean", f=1), overlap=True)
+        if state is not None:
+            reducer.load_state_dict(state)
+        for _ in range(steps):
+            optimizer.zero_grad()
+            model(torch.tensor([gradient])).backward()
+        return reducer
+
+    def train(rank):
+        state = run("old", GRADIENTS[rank], 20).state_dict()
+        return {host: run(host, GRADIENTS[0], 1, state).audit.weights for host in ("old", "new")}
 
     return collect_figures(train)
 
