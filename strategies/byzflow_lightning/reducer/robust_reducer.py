@@ -38,7 +38,7 @@ from byzflow_lightning.reducer.checks import (
 from byzflow_lightning.reducer.collectives import Trust
 from byzflow_lightning.reducer.deferred import DeferredReduction
 from byzflow_lightning.reducer.faults.fault_log import FaultLog, judge_ranks
-from byzflow_lightning.reducer.faults.reduction_monitor import NONFINITE, ReductionMonitor, list_waiting_jumps
+from byzflow_lightning.reducer.faults.reduction_monitor import ReductionMonitor, list_waiting_jumps
 from byzflow_lightning.reducer.fsdp import is_sharded
 from byzflow_lightning.reducer.gradient_buffer import GradientBuffer, list_trainable_parameters
 from byzflow_lightning.reducer.gradient_changes import CHANGED_GRADIENTS, ChangeWatch
@@ -51,7 +51,7 @@ from byzflow_lightning.reducer.replay.replay_check import ReplayCheck, ReplayLog
 from byzflow_lightning.reducer.replica import Replica, find_ddp_modules
 from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY, ReplicaCheck, create_replica_checks
 from byzflow_lightning.reducer.shard_reducer import ShardReducer
-from byzflow_lightning.reducer.step_audit import Record, StepAudit, create_record
+from byzflow_lightning.reducer.step_audit import NONFINITE, Record, StepAudit, create_record
 from byzflow_lightning.reducer.step_guard import StepGuard
 from byzflow_lightning.reducer.sync_batch_norm import protect_sync_batch_norm
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from itertools import chain
+from weakref import ref
 
 import numpy as np
 import torch
@@ -135,12 +136,13 @@ class ExclusionLog:
     def __init__(self, fault_log: FaultLog, aggregator: Operator) -> None:
         self._fault_log = fault_log
         self._advice = f"{CHECK_EXCLUDED}; {KEEP_OWN_DATA}" if hasattr(aggregator, "exchangeable") else CHECK_EXCLUDED
-        self._by_source: dict[int, list[tuple[int, Exclusion]]] = {}
+        self._by_source: dict[ref[object], list[tuple[int, Exclusion]]] = {}
         self.ranks: dict[int, Exclusion] = {}
 
     def report_changes(self, source: object, exclusions: list[tuple[int, Exclusion]]) -> None:
         """Compare the exclusions of a reduction with the source's last ones. A weak one makes no suspect."""
-        self._by_source[id(source)] = exclusions
+        self._by_source = {key: pairs for key, pairs in self._by_source.items() if key() is not None}
+        self._by_source[ref(source)] = exclusions
         earlier = self.ranks
         self.ranks = select_strongest(chain(*self._by_source.values()))
         for rank, exclusion in sorted(self.ranks.items()):

@@ -49,15 +49,11 @@ from byzflow_lightning.reducer.fsdp import get_compute_device
 from byzflow_lightning.reducer.host.copies import HostCopy
 from byzflow_lightning.reducer.rank_history import list_excluded_rows
 from byzflow_lightning.reducer.shard_check import CheckedShards
-from byzflow_lightning.reducer.step_audit import DATA_ENDED, StepAudit, count_memory_steps
+from byzflow_lightning.reducer.step_audit import DATA_ENDED, EXCUSES, NO_BATCH, NONFINITE, StepAudit, count_memory_steps
 
 log = getLogger("byzflow_lightning")
 MAX_CAUSE_BYTES = 200
 MIN_VARIANCE_SHARE = 0.25  # of a squared distance; the estimate of one step may even be negative
-# Causes of a rejection. Any other text is an error.
-NONFINITE = "NaN"
-NO_BATCH = ""
-EXCUSES = {NONFINITE: "the loss scale overflowed", NO_BATCH: "a batch was left out", DATA_ENDED: DATA_ENDED}
 CHECK_ERROR = "check this rank's batch and memory; the other ranks train on"
 # Reasons to skip a step although some ranks have a usable gradient
 OVERFLOW = "an overflow lowered the loss scale"
@@ -383,7 +379,7 @@ class ReductionMonitor:
         self._rejected_steps = self._rejected_steps + 1 if is_rejected else 0
         exclusions = self._pop_exclusions(ranks, group)
         if not audit.skipped:
-            self._exclusions.report_changes(source, [pair for pair in exclusions if pair[0] not in self._excluded])
+            self._exclusions.report_changes(source or self, exclusions)
         if self._histories is not None:
             findings += self._judge_histories(ranks, audit, group, source)
         elif self._should_audit:
@@ -400,7 +396,7 @@ class ReductionMonitor:
             if gather_on_host(torch.tensor([len(by_row)], device="cpu"), group.get_group(0), self._device).any():
                 claims = gather_texts([own.reason, str(own.is_strong)], MAX_CAUSE_BYTES, group, self._device)
                 by_row = {row: Exclusion(text, flag == "True") for row, (text, flag) in enumerate(claims) if text}
-        return [(ranks[row], exclusion) for row, exclusion in by_row.items()]
+        return [(ranks[row], exclusion) for row, exclusion in by_row.items() if ranks[row] not in self._excluded]
 
     def _judge_sketches(self, ranks: tuple[int, ...], audit: StepAudit, group: Any) -> list[Finding]:
         table = self._gather_table(group)
