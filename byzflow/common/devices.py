@@ -75,6 +75,19 @@ def _get_current_index(kind: str) -> int:
     return 0 if get_index is None else int(get_index())
 
 
+def read_device_model(device: torch.device) -> str:
+    """Return a text that is equal for devices with the same kernels. Those of a CPU also depend on its threads."""
+    if device.type == "cpu":
+        return f"{torch.backends.cpu.get_cpu_capability()} with {torch.get_num_threads()} threads"
+    return describe_device(device).removeprefix(str(device))
+
+
+def read_device_uuid(device: torch.device) -> str:
+    """Return the UUID of a GPU, which `nvidia-smi -L` lists, or "" if torch knows none."""
+    get_properties = getattr(getattr(torch, device.type, None), "get_device_properties", None)
+    return "" if get_properties is None else str(getattr(get_properties(device), "uuid", ""))
+
+
 def describe_device(device: torch.device) -> str:
     """Return a device for a message, with the name of its hardware if torch knows it: "cuda:0 (NVIDIA A100)"."""
     get_name = getattr(getattr(torch, device.type, None), "get_device_name", None)

@@ -66,6 +66,7 @@ REPLAY_NAMES = (
         "_backward_hooks _backward_pre_hooks _compiled_call_impl _forward_hooks_always_called",
     ),
     PrivateNames("torch.utils._python_dispatch:TorchDispatchMode", "_should_skip_dynamo", since=(2, 13)),
+    PrivateNames("torch.distributed.fsdp._flat_param:FlatParameter", "_fqns _shapes", is_optional=True),
 )
 PRIVATE_NAMES = MODEL_NAMES + DISTRIBUTED_NAMES + REPLAY_NAMES
 
@@ -384,6 +385,12 @@ def get_local_part(tensor: Tensor) -> Tensor:
 def list_flat_parameters(fsdp_modules: list[Any]) -> list[Tensor]:
     """Return the flat parameters of modules of FSDP1."""
     return [module._handle.flat_param for module in fsdp_modules if module._handle is not None]
+
+
+def list_flattened_shapes(fsdp_modules: list[Any]) -> list[tuple[str, torch.Size]]:
+    """Return the shapes of the parameters that FSDP1 has flattened, each with its name within its module."""
+    flat_parameters: list[Any] = list_flat_parameters(fsdp_modules)
+    return [pair for flat in flat_parameters for pair in zip(flat._fqns, flat._shapes, strict=True)]
 
 
 def list_ignored_parameters(fsdp_modules: list[Any]) -> list[Tensor]:

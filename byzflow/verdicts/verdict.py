@@ -62,7 +62,7 @@ class Verdict:
     training : a sentence for each state that holds: "diverged", "constant", "missed class", "improving", "idle"
         (rounds without a step), "simulated" (attackers), and "earlier runs" (in the same file).
         "unchanged" tells that no round changed the model, and "data" that a fault moves over the ranks.
-        "clipped" counts the clipped gradients of each rank.
+        "clipped" counts the clipped gradients of each rank, and "replays" what `replay_every` has compared.
         "ended early" has the error or the signal that ended a training of ranks.
         "recovery" has the commands that remove the suspects, and "recovered" the steps that were taken.
     rarely_compared : the number of participants that took part in too few rounds to be suspect, as with sampling.
