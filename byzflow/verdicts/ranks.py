@@ -3,10 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from statistics import median_low
 
-from byzflow.common.fault_file import DIFFERS, EXCLUDED, RARE_SAMPLE, RETURNED, Fault, FaultSummary, summarize_faults
+from byzflow.common.fault_file import (
+    DIFFERS,
+    EXCLUDED,
+    RARE_SAMPLE,
+    REPLAY_BITS,
+    RETURNED,
+    Fault,
+    FaultSummary,
+    summarize_faults,
+)
 from byzflow.common.name_lists import join_names
 from byzflow.verdicts.rounds import MAX_NAMES, Round
 from byzflow.verdicts.verdict import SUSPECT, UNUSUAL, Finding, Verdict
@@ -17,9 +26,36 @@ MAX_WANDERING_SHARE = 0.5  # of the steps; a fault that a rank has more often is
 MAX_COUNT_RATIO = 5  # to the median rank with this fault: shuffled samples fall on all ranks alike
 
 
+@dataclass
+class ReplayCoverage:
+    """What the replays of a training have compared. The operations are those of the median rank, over all replays."""
+
+    replays: int = 0
+    forward: int = 0
+    backward: int = 0
+    bitwise: int = 0
+    has_attention_dropout: bool = False
+    seeded_dtypes: set[str] = field(default_factory=set)  # with FSDP
+
+    def describe(self) -> str:
+        text = f"{self.replays:,} {'replay' if self.replays == 1 else 'replays'} compared"
+        if not (self.forward or self.backward):
+            remedy = "compute the products within a module that each step calls, and see the log on replay_every"
+            return f"Warning: {text} no operation, so no device was checked. Next: {remedy}."
+        text += f" {self.forward:,} forward and {self.backward:,} backward operations, {self.bitwise:,} bit for bit."
+        if self.has_attention_dropout:
+            text += " Attention with dropout was not compared."
+        if self.seeded_dtypes:
+            text += (
+                f" With FSDP, they multiply seeded matrices in {' and '.join(sorted(self.seeded_dtypes))}, and miss "
+                "a fault that needs the training's own values. An excluded rank still holds its shard."
+            )
+        return text
+
+
 def convert_fault(fault: Fault) -> Round:
     name = name_rank(fault.rank, fault.host, fault.device)
-    suspects = {} if fault.kind in (RARE_SAMPLE, RETURNED, DIFFERS) else {name: fault.evidence}
+    suspects = {} if fault.kind in (RARE_SAMPLE, RETURNED, DIFFERS, REPLAY_BITS) else {name: fault.evidence}
     return Round(fault.step, [name], suspects=suspects)
 
 
@@ -35,6 +71,7 @@ def judge_faults(faults: Sequence[Fault], others: Verdict | None = None) -> Verd
     returns = [summary for summary in all_summaries if summary.kind == RETURNED]
     differences = [summary for summary in all_summaries if summary.kind == DIFFERS]
     differences.sort(key=lambda summary: -summary.count_at_least)
+    differences += [summary for summary in all_summaries if summary.kind == REPLAY_BITS]
     excused = [*wandering, *rare_samples, *returns, *differences, *_select_withdrawn_jumps(all_summaries, rare_samples)]
     summaries = [summary for summary in all_summaries if summary not in excused]
     summaries.sort(key=lambda summary: summary.kind != EXCLUDED)  # an exclusion has changed the training
@@ -54,7 +91,7 @@ def judge_faults(faults: Sequence[Fault], others: Verdict | None = None) -> Verd
         if summary.last_step > summary.first_step:
             evidence += f", and last in step {summary.last_step}"
         findings.setdefault(name, Finding(name, UNUSUAL, evidence))
-    named = {f"rank {summary.rank}" for summary in all_summaries}
+    named = {f"rank {summary.rank}" for summary in all_summaries if summary.kind != REPLAY_BITS}
     further = [finding for finding in verdict.findings if finding.participant not in named]
     advised = [*summaries, *differences]
     advice = f"Next, for rank {advised[0].rank}: {advised[0].advice}." if advised else verdict.advice
