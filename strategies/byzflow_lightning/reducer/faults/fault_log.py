@@ -17,10 +17,11 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from byzflow.common.fault_file import DIFFERS, EXCLUDED, RARE_SAMPLE, RETURNED, Fault, append_fault
+from byzflow.common.devices import read_device_uuid
+from byzflow.common.fault_file import DIFFERS, EXCLUDED, RARE_SAMPLE, REPLAY_BITS, RETURNED, Fault, append_fault
 from byzflow.common.name_lists import join_names
 from byzflow.errors import ByzflowError, SpecError, format_error, sanitize_line
-from byzflow.verdicts.ranks import judge_faults, name_rank
+from byzflow.verdicts.ranks import ReplayCoverage, judge_faults, name_rank
 from byzflow.verdicts.rounds import MAX_LOW_SHARE, MAX_NAMES, Round
 from byzflow.verdicts.verdict import ADVICE, LOW_SHARE, REJECTED, SUSPECT, Finding, Verdict
 from byzflow_lightning.reducer.collectives import gather_on_host
@@ -57,6 +58,8 @@ class FaultLog:
     _skip_reasons: frozenset[str] = frozenset()
     _ending = ""  # the error that ended this training
     _spawned_verdict: Verdict | None = None  # in a process that only spawns the ranks
+    _uuids: Mapping[int, str] = {}  # of the GPUs, by rank: under SLURM, each task calls its own cuda:0
+    _replay_coverage: ReplayCoverage | None = None
 
     def __init__(self, file: str | os.PathLike[str] | None = None) -> None:
         if file is not None and (not isinstance(file, str | os.PathLike) or not os.fspath(file) or "://" in str(file)):
@@ -98,8 +101,10 @@ class FaultLog:
         device, ranks = get_compute_device(model), list_global_ranks(group)
         self._rank, self._device = dist.get_rank(), device
         error = _find_write_error(self.file) if self.file is not None and dist.get_rank() == ranks[0] else ""
-        claims = gather_texts([socket.gethostname(), str(device), error], MAX_NAME_BYTES, group, device)
-        self._places |= {rank: (host, name) for rank, (host, name, _) in zip(ranks, claims, strict=True)}
+        texts = [socket.gethostname(), str(device), error, read_device_uuid(device)]
+        claims = gather_texts(texts, MAX_NAME_BYTES, group, device)
+        self._places |= {rank: (host, name) for rank, (host, name, *_) in zip(ranks, claims, strict=True)}
+        self._uuids = dict(self._uuids) | {rank: uuid for rank, (*_, uuid) in zip(ranks, claims, strict=True)}
         if self.file is not None and (error := claims[0][2]):
             raise SpecError(f"audit_file={str(self.file)!r} cannot be written: {error}; name another file")
 
@@ -146,11 +151,14 @@ class FaultLog:
         self._counts[rank, kind] += 1
         if kind == RETURNED:
             self._suspects = {other: last for other, last in self._suspects.items() if other != rank}
-        elif kind not in (RARE_SAMPLE, DIFFERS):
+        elif kind not in (RARE_SAMPLE, DIFFERS, REPLAY_BITS):
             self._suspects = {**self._suspects, rank: step}
         if repeats.bit_count() != 1 and kind not in (EXCLUDED, RETURNED):
             return
         host, device = self._places.get(rank, ("?", "?"))
+        evidence = sanitize_line(evidence, MAX_TEXT_CHARS)
+        if self._uuids.get(rank):
+            evidence += f"; its GPU has the UUID {self._uuids[rank]}"
         fault = Fault(
             time=datetime.now(UTC).isoformat(timespec="seconds"),
             step=step,
@@ -159,7 +167,7 @@ class FaultLog:
             device=device,
             kind=kind,
             count=self._counts[rank, kind],
-            evidence=sanitize_line(evidence, MAX_TEXT_CHARS),
+            evidence=evidence,
             advice=sanitize_line(advice, MAX_TEXT_CHARS),
         )
         earlier = [other for other in self._faults if (other.rank, other.kind) == (rank, kind)]
@@ -188,7 +196,15 @@ def count_suspects(fault_log: FaultLog) -> int:
 
 def get_last_fault(fault_log: FaultLog) -> Fault | None:
     """Return the last report that was written against a rank. Only the rank that writes knows it."""
-    return next((fault for fault in reversed(fault_log._faults) if fault.kind not in (RARE_SAMPLE, RETURNED)), None)
+    harmless = (RARE_SAMPLE, RETURNED, REPLAY_BITS)
+    return next((fault for fault in reversed(fault_log._faults) if fault.kind not in harmless), None)
+
+
+def track_replays(fault_log: FaultLog) -> ReplayCoverage:
+    """Return the counts of this training's replays, which its verdict gives from now on."""
+    if fault_log._replay_coverage is None:
+        fault_log._replay_coverage = ReplayCoverage()
+    return fault_log._replay_coverage
 
 
 def keep_suspect(fault_log: FaultLog, rank: int) -> None:
@@ -213,6 +229,7 @@ def begin_training(fault_log: FaultLog, record: Record | None = None) -> None:
     fault_log._faults = ()
     fault_log._suspects = {}
     fault_log._episodes = {}
+    fault_log._replay_coverage = None
     fault_log._clipped_steps = {}
     fault_log._skip_reasons = frozenset()
     fault_log._resumed_step = None
@@ -283,7 +300,7 @@ def judge_ranks(
     low = {name: share for name, share in low.items() if all(name != finding.participant for finding in findings)}
     findings += [Finding(name, LOW_SHARE, f"{share:.0%} of an equal share") for name, share in low.items()]
     advice = ADVICE[LOW_SHARE] if low else ""
-    reported = {fault.rank for fault in fault_log._faults}
+    reported = {fault.rank for fault in fault_log._faults if fault.kind != REPLAY_BITS}
     for rank, evidence in (jumps or {}).items():
         if rank not in reported:
             findings.insert(0, Finding(name_rank(rank, *fault_log._places[rank]), SUSPECT, evidence))
@@ -298,6 +315,8 @@ def judge_ranks(
         training["clipped"] = f"Gradients that were clipped to less than half: {join_names(counts, MAX_NAMES)}."
     if fault_log._ending:
         training["ended early"] = fault_log._ending
+    if fault_log._replay_coverage is not None:
+        training["replays"] = fault_log._replay_coverage.describe()
     is_compared = is_compared and len(fault_log._places) >= min_compared_ranks
     start, n = fault_log._resumed_step or 0, len(fault_log._places.keys() - excluded)
     verdict = Verdict(start + 1, start + record.steps, n, tuple(findings), is_compared, unit="step")
