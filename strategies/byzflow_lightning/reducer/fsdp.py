@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from byzflow.common.torch_internals import FSDP_MODULES
+from byzflow.common.torch_internals import FSDP_MODULES, list_flattened_shapes
 from byzflow.errors import SpecError
 
 
@@ -23,6 +23,13 @@ def find_fsdp_modules(model: nn.Module, class_name: str) -> list[Any]:
 
 def is_sharded(model: nn.Module) -> bool:
     return bool(find_fsdp_modules(model, "FSDPModule") or find_fsdp_modules(model, "FullyShardedDataParallel"))
+
+
+def list_whole_shapes(model: nn.Module) -> list[tuple[str, torch.Size]]:
+    """Return the name of each parameter, and the shape that it had before it was sharded."""
+    if modules := find_fsdp_modules(model, "FullyShardedDataParallel"):
+        return list_flattened_shapes(modules)
+    return [(name, parameter.shape) for name, parameter in model.named_parameters()]
 
 
 def get_compute_device(model: nn.Module) -> torch.device:

@@ -79,7 +79,8 @@ class RankWatch(Callback):
     audit_file : the JSON Lines file in which faults are recorded, for `byzflow audit`. Default: `faults.jsonl` in
         the log folder of a Trainer, else none. It is created at the first fault.
     replay_every : backward passes (>= 1) between replays, in which all ranks compute the same forward and backward
-        pass. A device with other results is reported. Not with FSDP. Default: no replays.
+        pass. A device with other results is reported.
+        With FSDP, they multiply seeded matrices. Default: no replays.
 
     Attributes
     ----------

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from byzflow.common import torch_internals
-from byzflow_lightning.reducer.replay.inputs import Inputs, Layout, Node, describe_tensor
+from byzflow_lightning.reducer.replay.inputs import Inputs, Layout, Node, describe_tensor, undo_expansion
 
 
 class Call(msgspec.Struct, array_like=True):
@@ -48,14 +48,16 @@ class CallRecorder:
         self.is_on = False
         self.is_in_call = False
         self.refused: set[str] = set()
+        if wrapper is model:  # torch has looked up its `forward` before a hook can replace it
+            self.refused.add("")
         self.device_type = device.type
         self._model = model
         self._forwards: dict[tuple[str, int], _RecordingForward] = {}  # reused, so that torch.compile knows them
         self._installed: list[_RecordingForward] = []
         self._recorded: list[_RecordingForward] = []
         self._hooks = [
-            wrapper.register_forward_pre_hook(_Hook(self._begin_step)),
-            wrapper.register_forward_hook(_Hook(self._end_step), always_call=True),
+            wrapper.register_forward_pre_hook(UncompiledHook(self._begin_step)),
+            wrapper.register_forward_hook(UncompiledHook(self._end_step), always_call=True),
         ]
 
     def pop_calls(self) -> dict[str, OwnCall]:
@@ -70,7 +72,7 @@ class CallRecorder:
         for hook in self._hooks:
             hook.remove()
 
-    def _begin_step(self) -> None:
+    def _begin_step(self, *_: Any) -> None:
         if not (self.is_on and torch.is_grad_enabled()):
             return
         self.pop_calls()
@@ -82,7 +84,7 @@ class CallRecorder:
                 self._installed.append(forward)
         self._recorded = list(self._installed)
 
-    def _end_step(self) -> None:
+    def _end_step(self, *_: Any) -> None:
         while self._installed:
             self._installed.pop().uninstall()
 
@@ -100,22 +102,22 @@ class CallRecorder:
                 yield from self._iter_modules(f"{name}.{child_name}".lstrip("."), child)
 
 
-class _Hook:
+class UncompiledHook:
     """A forward hook that calls a function outside of compiled code. In a pickle or copy, it does nothing."""
 
-    def __init__(self, function: Callable[[], None]) -> None:
+    def __init__(self, function: Callable[..., None]) -> None:
         disable: Any = torch.compiler.disable
         self._function = disable(function)
 
-    def __call__(self, *_: Any) -> None:
-        self._function()
+    def __call__(self, *arguments: Any) -> None:
+        self._function(*arguments)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return getattr, (nullcontext(), "__exit__")
 
 
 class _RecordingForward:
-    """Stands in for the `forward` of one module, and keeps a call of it."""
+    """Stands in for the `forward` of one module, and keeps a call of it: one with gradients, if there is any."""
 
     def __init__(self, recorder: CallRecorder, name: str, module: nn.Module) -> None:
         self.name = name
@@ -156,8 +158,9 @@ class _RecordingForward:
             dtype = torch.get_autocast_dtype(recorder.device_type)
         modes = (torch.get_default_dtype(), dtype, torch.is_grad_enabled())
         if torch.compiler.is_compiling():  # anything more would split the graph
-            self._compiled_call = (args, dict(kwargs), modes)
-        elif self._call is None:
+            if torch.is_grad_enabled() or self._compiled_call is None:
+                self._compiled_call = (args, dict(kwargs), modes)
+        else:
             self._keep_uncompiled(args, kwargs, modes)
         recorder.is_in_call = True
         try:
@@ -167,6 +170,10 @@ class _RecordingForward:
 
     def _keep_call(self, args: Any, kwargs: Any, modes: tuple[Any, Any, bool]) -> None:
         default_dtype, autocast_dtype, has_gradients = modes
+        if self._call is not None:
+            adds_backward = has_gradients and not self._call.call.has_gradients
+            if not adds_backward:
+                return
         with suppress(Exception):  # the user's objects may raise anything, and the step must go on
             inputs = Inputs((args, kwargs, dict(self._module.named_buffers())))
             layouts = list(map(describe_tensor, inputs.tensors))
@@ -189,4 +196,5 @@ class _RecordingForward:
 
 def _keep_tensor(tensor: Tensor) -> Tensor:
     """The step may still change a tensor. Any floats serve for a replay, but an index must stay within its range."""
-    return tensor.detach() if tensor.is_floating_point() else tensor.detach().clone()
+    stored = undo_expansion(tensor.detach())
+    return stored if tensor.is_floating_point() else stored.clone()

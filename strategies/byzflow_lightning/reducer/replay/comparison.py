@@ -1,21 +1,29 @@
-"""Find operations that had the same inputs on two ranks, and results that differ by more than rounding explains.
+"""Find operations that had the same inputs on two ranks, and other results: in any bit, or beyond rounding.
 
 Comparing only the final gradients could not tell this: a network amplifies rounding errors without any bound.
 """
 
 from __future__ import annotations
 
+import zlib
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from byzflow_lightning.reducer.replay.operations import SKETCH_SIZE, Operation
+from byzflow_lightning.reducer.replay.operations import ATOMIC_SUMS, SKETCH_SIZE, Operation, OperationTrace
 
 Floats = NDArray[np.float64]
-ROW = np.dtype([("key", "<i8"), ("sensitivity", "<f4"), ("sketch", "<f4", SKETCH_SIZE)])
-"""One input or result of an operation, as the ranks exchange it. A sensitivity is NaN unless it was measured."""
+Mask = NDArray[np.bool_]
+ROW = np.dtype(
+    [("key", "<i8"), ("digest", "<u4"), ("varies", "<i4"), ("sensitivity", "<f4"), ("sketch", "<f4", SKETCH_SIZE)]
+)
+"""One input or result of an operation, as the ranks exchange it. A sensitivity is NaN unless it was measured.
+
+`digest` stands for its bits, and `varies` is 1 if a repetition on the same rank has given other ones.
+"""
+MIN_VOTERS = 2  # other ranks with equal bits; one alone could be the faulty one
 FLOAT32_EPS = 2.0**-23
 ROUNDINGS = 4  # of a result, in units of the dtype's last bit
 SUM_ROUNDINGS = 8  # of float32, per square root of the number of terms in a sum
@@ -33,18 +41,27 @@ class Comparison(NamedTuple):
     Inputs have drifted if they differ by more than one operation's rounding, and are other inputs far beyond that.
     """
 
-    is_judged: NDArray[np.bool_]
-    differs: NDArray[np.bool_]
-    has_drifted: NDArray[np.bool_]
-    has_other_inputs: NDArray[np.bool_]
+    is_judged: Mask
+    differs: Mask
+    has_drifted: Mask
+    has_other_inputs: Mask
     errors: Floats
+
+
+class Vote(NamedTuple):
+    """The bits of this rank against those of all others with its device model, for each row of this rank."""
+
+    is_decided: Mask  # a voter has confirmed this result, or it has lost
+    is_lost: Mask  # all voters agree on another result
+    has_hidden_cause: bool  # this rank's first difference from all others lies in an input
 
 
 class Record:
     """The operations of one replay on this rank, with one row for each of their inputs and results."""
 
-    def __init__(self, operations: list[Operation], sketches: Any, sensitivities: Any) -> None:
-        self.operations = operations
+    def __init__(self, trace: OperationTrace) -> None:
+        self.operations = operations = trace.operations
+        self.has_attention_dropout = trace.has_attention_dropout
         counts = np.array([len(operation.sizes) for operation in operations], dtype=np.int64)
         self._starts = counts.cumsum() - counts
         self.owners = np.repeat(np.arange(len(operations)), counts)  # the operation of each row
@@ -53,9 +70,13 @@ class Record:
         self.places = (self._spread([operation.place for operation in operations]) + slots).tolist()
         self.rows = np.zeros(len(self.owners), ROW)
         self.rows["key"] = self._spread([operation.key for operation in operations]) + slots
-        self.rows["sketch"] = sketches
+        if trace.sketches:
+            words = torch.stack(trace.sketches).cpu().numpy()
+            self.rows["sketch"] = words[:, 0].view(np.float32)
+            self.rows["digest"] = list(map(zlib.crc32, words))
         self.rows["sensitivity"] = np.nan
-        if len(sensitivities):
+        if trace.sensitivities:
+            sensitivities = torch.stack(trace.sensitivities).cpu().numpy()
             self.rows["sensitivity"][self.is_result] = np.nan_to_num(sensitivities, nan=np.inf, posinf=np.inf)
         self._find_limits()
 
@@ -87,6 +108,31 @@ class Record:
         indices = order[np.searchsorted(candidates["key"], self.rows["key"], sorter=order).clip(max=len(rows))]
         aligned: NDArray[Any] = candidates[np.where(candidates["key"][indices] == self.rows["key"], indices, -1)]
         return aligned
+
+    def list_operations(self, rows: Mask) -> list[Operation]:
+        return [self.operations[index] for index in np.unique(self.owners[rows])]
+
+    def vote_on_bits(self, others: list[NDArray[Any]]) -> Vote:
+        """Vote with the aligned rows of other ranks. Those with other inputs of an operation abstain from it."""
+        if len(others) < MIN_VOTERS or not self.operations:
+            return Vote(np.zeros_like(self.is_result), np.zeros_like(self.is_result), False)
+        table = np.stack(others)
+        digests = table["digest"]
+        is_finite = np.isfinite(table["sketch"]).all(2)  # a missing row is not
+        is_equal = digests == self.rows["digest"]
+        has_equal_inputs = np.logical_and.reduceat(is_equal | self.is_result, self._starts, axis=1)[:, self.owners]
+        is_voter = self.is_result & has_equal_inputs & is_finite
+        usual = np.where(is_voter, digests, 0).max(0)
+        is_split = (is_voter & ((digests != usual) | (table["varies"] != 0))).any(0)
+        # Without atomic sums, a result that varies on this rank alone is evidence against it.
+        may_vary = self._spread([bool(ATOMIC_SUMS.search(operation.name)) for operation in self.operations])
+        is_excused = may_vary & (self.rows["varies"] != 0)
+        has_quorum = is_voter.sum(0) >= MIN_VOTERS
+        is_confirmed = has_quorum & (is_voter & is_equal).any(0)
+        is_lost = has_quorum & ~(is_confirmed | is_split | is_excused)
+        is_lone_input = ~self.is_result & (is_finite & ~is_equal & (digests == digests[0])).all(0)
+        first_difference = is_equal.all(0).argmin()
+        return Vote(is_confirmed | is_lost, is_lost, bool(is_lone_input[first_difference]))
 
     @np.errstate(all="ignore")
     def compare(self, other: NDArray[Any], gains: Floats) -> Comparison:

@@ -38,11 +38,15 @@ class Node(msgspec.Struct, array_like=True):
 
 
 class Layout(msgspec.Struct, array_like=True):
-    """A tensor without its values. `shape` is in the order of memory, and `dims` restores the tensor's own order."""
+    """A tensor without its values. `shape` is in the order of memory, and `dims` restores the tensor's own order.
+
+    An expanded dimension has the size 1 in `shape`, and its own in `expanded_shape`.
+    """
 
     dtype: str
     shape: list[Size]
     dims: list[Size]
+    expanded_shape: list[Size]
     requires_grad: bool
     is_on_host: bool
 
@@ -140,11 +144,26 @@ def sort_dims_by_memory(tensor: Tensor) -> list[int]:
     return dims if tensor.is_contiguous() else sorted(dims, key=tensor.stride, reverse=True)
 
 
+def undo_expansion(tensor: Tensor) -> Tensor:
+    """Return a view without the repetitions of `expand`, which a copy would fill."""
+    for dim, stride in enumerate(tensor.stride()):
+        if stride == 0 and tensor.shape[dim] > 1:
+            tensor = tensor.narrow(dim, 0, 1)
+    return tensor
+
+
 def describe_tensor(tensor: Tensor) -> Layout:
-    order = sort_dims_by_memory(tensor)
-    shape = [tensor.shape[dim] for dim in order]
+    stored = undo_expansion(tensor.detach())
+    order = sort_dims_by_memory(stored)
+    shape = [stored.shape[dim] for dim in order]
     dims = [order.index(dim) for dim in range(tensor.dim())]
-    return Layout(str(tensor.dtype), shape, dims, tensor.requires_grad, tensor.is_cpu)
+    return Layout(str(tensor.dtype), shape, dims, list(tensor.shape), tensor.requires_grad, tensor.is_cpu)
+
+
+def count_expanded_bytes(layouts: list[Layout]) -> int:
+    """Return the memory that the tensors take if a module copies them. It is no less than that of their buffer."""
+    sizes = [math.prod(layout.expanded_shape) * DTYPES.get(layout.dtype, torch.uint8).itemsize for layout in layouts]
+    return max(sum(sizes), count_buffer_bytes(layouts))
 
 
 def count_buffer_bytes(layouts: list[Layout]) -> int:
@@ -153,13 +172,16 @@ def count_buffer_bytes(layouts: list[Layout]) -> int:
 
 def pack_tensors(tensors: list[Tensor], layouts: list[Layout], buffer: Tensor) -> None:
     for tensor, view in zip(tensors, _iter_views(layouts, buffer), strict=True):
-        view.copy_(tensor.detach())
+        view.copy_(undo_expansion(tensor.detach()))
 
 
 def unpack_tensors(layouts: list[Layout], buffer: Tensor) -> list[Tensor]:
     """Return copies of the tensors in a buffer, without gradients."""
-    pairs = zip(layouts, _iter_views(layouts, buffer), strict=True)
-    return [view.to("cpu" if layout.is_on_host else buffer.device, copy=True) for layout, view in pairs]
+    tensors = []
+    for layout, view in zip(layouts, _iter_views(layouts, buffer), strict=True):
+        tensor = view.to("cpu" if layout.is_on_host else buffer.device, copy=True)
+        tensors.append(tensor.expand(layout.expanded_shape).detach())
+    return tensors
 
 
 def _iter_views(layouts: list[Layout], buffer: Tensor) -> Iterator[Tensor]:

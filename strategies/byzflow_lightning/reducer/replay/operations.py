@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from byzflow.common import torch_internals
-from byzflow_lightning.reducer.replay.inputs import sort_dims_by_memory
+from byzflow_lightning.reducer.replay.inputs import sort_dims_by_memory, undo_expansion
 from byzflow_lightning.reducer.replay.side_effects import NotReplayable, refuse_collective
 
 SKETCH_SIZE = 64  # random sums of a tensor; their norm estimates the tensor's, also for a difference
@@ -37,6 +37,10 @@ MINOR_OPERATIONS = re.compile(
     r"add|sub|mul|div|pow|r?sqrt|exp|gelu|silu|tanh|sigmoid|relu|sum|mean|var(_mean)?|linalg_vector_norm"
     r"|embedding(_dense)?|(adaptive_)?avg_pool\dd"
 )
+ATOMIC_SUMS = re.compile(r"convolution|attention|embedding|pool")  # a GPU's kernel may add in another order each time
+# Kernels leave these partly uninitialized. What they read of them follows from their other arguments.
+IGNORED_ARGUMENTS = {"philox_seed", "philox_offset", "logsumexp", "reserve", "reserveSpace"}
+INTEGER_DTYPES = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # by size in bytes
 
 
 class Operation(NamedTuple):
@@ -104,6 +108,7 @@ class OperationTrace(torch_internals.DispatchMode):  # type: ignore[no-untyped-c
     operations : the compared operations, in their order.
     sketches : one for each input and result of these.
     sensitivities : one for each of their results: its change, divided by the relative change of the inputs.
+    has_attention_dropout : whether an attention was not compared, because its dropout depends on the kernel.
     """
 
     def __init__(
@@ -113,6 +118,7 @@ class OperationTrace(torch_internals.DispatchMode):  # type: ignore[no-untyped-c
         self.operations: list[Operation] = []
         self.sketches: list[Tensor] = []
         self.sensitivities: list[Tensor] = []
+        self.has_attention_dropout = False
         self.is_backward = False
         self._device = device
         self._parameter_ids = parameter_ids
@@ -139,8 +145,12 @@ class OperationTrace(torch_internals.DispatchMode):  # type: ignore[no-untyped-c
     def _enter_layer(self, name: str, *_: Any) -> None:
         self._layers.append(name)
 
-    def _leave_layer(self, *_: Any) -> None:
+    def _leave_layer(self, layer: nn.Module, args: Any, output: Any) -> None:
         del self._layers[-1:]
+        for tensor in filter(_is_dense, _iter_tensors(output)):
+            may_underflow = tensor.dtype == torch.float16 and tensor.requires_grad
+            if may_underflow and tensor.untyped_storage() in self._new_storages:  # else the training would get the hook
+                tensor.register_hook(_normalize_gradient)  # type: ignore[no-untyped-call]
 
     def __exit__(self, *error: Any) -> None:
         super().__exit__(*error)
@@ -171,9 +181,11 @@ class OperationTrace(torch_internals.DispatchMode):  # type: ignore[no-untyped-c
         written = [tensor for name in kind.written_names for tensor in _iter_tensors(arguments.get(name))]
         for tensor in written:
             self._save_old_value(operator, tensor)
+        arguments = {name: value for name, value in arguments.items() if name not in IGNORED_ARGUMENTS}
         inputs = [value for value in arguments.values() if isinstance(value, Tensor)]
         is_compared = is_wanted and all(map(_is_comparable, inputs))
-        if arguments.get("dropout_p") or arguments.get("rounding_mode"):  # a mask depends on the kernel
+        self.has_attention_dropout |= bool(arguments.get("dropout_p"))
+        if arguments.get("dropout_p") or arguments.get("rounding_mode"):
             is_compared = False
         if is_compared:
             sketches = [self._sketch_input(tensor, kind.has_masks) for tensor in inputs]
@@ -210,8 +222,9 @@ class OperationTrace(torch_internals.DispatchMode):  # type: ignore[no-untyped-c
                 self._new_storages.add(tensor.untyped_storage())
 
     def _sketch_input(self, tensor: Tensor, has_masks: bool) -> Tensor:
+        tensor = undo_expansion(tensor)
         if has_masks and tensor.is_floating_point():
-            return sketch_tensor(_remove_masks(tensor), self._device)
+            tensor = _remove_masks(tensor)
         return self._sketch_tensor(tensor)
 
     def _sketch_tensor(self, tensor: Tensor) -> Tensor:
@@ -262,7 +275,8 @@ class OperationTrace(torch_internals.DispatchMode):  # type: ignore[no-untyped-c
         perturb = partial(_perturb_value, size=max(eps, MIN_PERTURBATION), has_masks=kind.has_masks)
         gpus = [] if self._device.type == "cpu" else [self._device]
         with torch.random.fork_rng(gpus, device_type=self._device.type if gpus else "cuda"), suppress(RuntimeError):
-            return operator(*map(perturb, args), **{name: perturb(value) for name, value in kwargs.items()})
+            keywords = {name: perturb(name, value) for name, value in kwargs.items()}
+            return operator(*map(perturb, kind.argument_names, args), **keywords)
         return None
 
     def _measure_changes(self, results: dict[int, Tensor], perturbed: Any, eps: float) -> list[Tensor]:
@@ -273,16 +287,26 @@ class OperationTrace(torch_internals.DispatchMode):  # type: ignore[no-untyped-c
         return [change.to(self._device) / max(eps, MIN_PERTURBATION) for change in changes]
 
 
-def _perturb_value(value: Any, size: float, has_masks: bool) -> Any:
+def _normalize_gradient(gradient: Tensor | None) -> Tensor | None:
+    """Keep a gradient within the range of float16. No single loss scale would suit all models and layers."""
+    if gradient is None or not gradient.numel():
+        return None
+    limits = torch.finfo(torch.float16)
+    return gradient / gradient.abs().max().clamp(min=limits.tiny * limits.eps)
+
+
+def _perturb_value(name: str, value: Any, size: float, has_masks: bool) -> Any:
     """Errors of earlier sums are not smaller in small values. So the noise also follows the tensor's typical value."""
-    if not isinstance(value, Tensor):
+    if not isinstance(value, Tensor) or name in IGNORED_ARGUMENTS:
         return value
+    shape = value.shape
+    value = undo_expansion(value)
     if not (value.is_floating_point() and value.numel()):
-        return value.clone()
+        return value.clone().expand(shape)
     values = (_remove_masks(value) if has_masks else value).float()
     squares = values.square()
     noise = squares.add_(squares.mean()).div_(2).sqrt_().mul_(torch.randn_like(values))
-    return torch.add(value, noise, alpha=size).to(value.dtype)
+    return torch.add(value, noise, alpha=size).to(value.dtype).expand(shape)
 
 
 def _remove_masks(tensor: Tensor) -> Tensor:
@@ -320,19 +344,26 @@ def _select_results(result: Any, kind: _Kind, arguments: dict[str, Any]) -> dict
 
 
 def sketch_tensor(tensor: Tensor, device: torch.device) -> Tensor:
-    """Return SKETCH_SIZE sums of a tensor's values with fixed random weights, as float32 on a device."""
+    """Return 2 x SKETCH_SIZE words of int32 on a device.
+
+    The first row holds float32 sums of the values with fixed random weights. The second one has sums of their bits,
+    which show the changes that the first row rounds away.
+    """
     weights = _make_weights(tensor.device)
     values = tensor.reshape(-1)
-    sketch = None
+    integer = INTEGER_DTYPES[tensor.itemsize]
+    sketch = checksum = None
     for chunk in torch.split(values, len(weights)) if values.numel() > weights.numel() else (values,):
-        size = chunk.numel()
-        products = chunk * weights[:size]
-        if size % SKETCH_SIZE:
-            products = torch.constant_pad_nd(products, (0, -size % SKETCH_SIZE))
+        if chunk.numel() % SKETCH_SIZE:
+            chunk = torch.constant_pad_nd(chunk, (0, -chunk.numel() % SKETCH_SIZE))
+        products = chunk * weights[: chunk.numel()]
         sums = products.view(-1, SKETCH_SIZE).sum(0, dtype=torch.float32)
         sketch = sums if sketch is None else sketch.roll(1).add_(sums)  # the chunks have the same weights
+        bits = chunk.view(integer).view(-1, SKETCH_SIZE).sum(0, dtype=integer)
+        checksum = bits if checksum is None else checksum.add_(bits)
     assert sketch is not None
-    return sketch if tensor.device == device else sketch.to(device)
+    assert checksum is not None
+    return torch.stack([sketch.view(torch.int32), checksum.int()]).to(device)
 
 
 @cache

@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -17,8 +16,10 @@ from byzflow_lightning.reducer.messages import DTYPES
 from byzflow_lightning.reducer.replay.calls import Call, OwnCall
 from byzflow_lightning.reducer.replay.comparison import Record
 from byzflow_lightning.reducer.replay.inputs import Inputs, rebuild_value, unpack_tensors
-from byzflow_lightning.reducer.replay.operations import SKETCH_SIZE, OperationTrace
+from byzflow_lightning.reducer.replay.operations import OperationTrace
 from byzflow_lightning.reducer.replay.side_effects import NotReplayable, isolate_module
+
+GRADIENT_NORM = 256.0  # of each output; as a loss scale, it lets the gradient of a mean survive its cast to float16
 
 
 class Replay:
@@ -50,9 +51,7 @@ class Replay:
             except Exception as error:
                 if call.name in self._objects:  # else this rank's step has failed, and so it lacks objects
                     self.errors[call.name] = sanitize_line(f"it raised {format_error(error)}")
-        sketches = torch.stack(trace.sketches).cpu().numpy() if trace.sketches else np.zeros((0, SKETCH_SIZE))
-        sensitivities = torch.stack(trace.sensitivities).cpu().numpy() if trace.sensitivities else ()
-        return Record(trace.operations, sketches, sensitivities)
+        return Record(trace)
 
     def _run_call(self, call: Call, buffer: Tensor, trace: OperationTrace) -> None:
         module = self._model.get_submodule(call.name)
@@ -106,7 +105,7 @@ def _run_backward(outputs: list[Tensor], leaves: list[Tensor]) -> None:
     for leaf in leaves:
         register: Any = leaf.register_post_accumulate_grad_hook  # torch does not annotate it
         register(_free_gradient)
-    gradients = [torch.randn_like(output).div_(math.sqrt(max(1, output.numel()))) for output in outputs]
+    gradients = [torch.randn_like(output).mul_(GRADIENT_NORM / math.sqrt(max(1, output.numel()))) for output in outputs]
     # `inputs` keeps the pass from the training's own tensors, but a reentrant activation checkpoint refuses it.
     has_other_leaves = not set(map(id, leaves)).issuperset(map(id, _iter_leaves(outputs)))
     torch.autograd.backward(outputs, gradients, inputs=leaves if has_other_leaves else None)

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from itertools import compress
 from logging import getLogger
 from statistics import median_low
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
@@ -22,20 +23,23 @@ from numpy.typing import NDArray
 from torch import nn
 
 from byzflow.common import torch_internals
-from byzflow.common.fault_file import EXCLUDED
+from byzflow.common.devices import read_device_model
+from byzflow.common.fault_file import EXCLUDED, REPLAY_BITS
 from byzflow.common.private_names import check_private_names
 from byzflow.errors import SpecError, sanitize_line
 from byzflow_lightning.reducer.checks import check_positive_int
-from byzflow_lightning.reducer.faults.fault_log import MAX_TEXT_CHARS, FaultLog, get_last_fault
+from byzflow_lightning.reducer.faults.fault_log import MAX_TEXT_CHARS, FaultLog, get_last_fault, track_replays
 from byzflow_lightning.reducer.fsdp import get_compute_device, is_sharded
 from byzflow_lightning.reducer.messages import MAX_SIZE_RATIO, exchange_messages
 from byzflow_lightning.reducer.program_collectives import hide_collectives
 from byzflow_lightning.reducer.replay.calls import Call, CallRecorder, OwnCall
 from byzflow_lightning.reducer.replay.comparison import ROW, Floats, Record, compute_gains
-from byzflow_lightning.reducer.replay.inputs import count_buffer_bytes, pack_tensors
+from byzflow_lightning.reducer.replay.inputs import count_buffer_bytes, count_expanded_bytes, pack_tensors
 from byzflow_lightning.reducer.replay.passes import Replay
+from byzflow_lightning.reducer.replay.seeded_products import PrecisionRecorder, SeededProducts
 
 log = getLogger("byzflow_lightning")
+Tables = dict[int, NDArray[Any]]  # the aligned rows of each reference
 KIND = "replay"  # of the faults
 MAX_REFERENCES = 7  # ranks with which each rank compares itself; they take turns
 ALERT_SPEEDUP = 10  # after a report against any rank, replays are so many times as frequent
@@ -45,16 +49,30 @@ MAX_FIRST_MISSES = 4
 GAIN_LIFETIME_REPLAYS = 16  # then the gains are measured anew, since the training changes them
 FAULTY_DIFFERENCES = 2  # after so many, a device counts as faulty
 MIN_LIMIT_BYTES = 1 << 26  # any rank may send this much
+CHECK_BITS = "test the device, unless cudnn.benchmark or another setting lets the ranks choose different kernels"
 
 
 class Outcome(msgspec.Struct, array_like=True):
     """What one rank has found about itself."""
 
-    is_compared: bool = False  # with most of the references, in at least one operation
-    difference: str = ""  # the first result that differs from most of them
+    forward: int = 0  # operations that were compared with most of the references
+    backward: int = 0
+    bitwise: int = 0  # those of them with a vote on their bits
+    other_bits: str = ""  # the first result that has lost this vote
+    needs_repetition: bool = False
+    difference: str = ""  # the first result that differs from most references beyond rounding
     other_inputs: str | None = None  # the first layer whose inputs do
     has_drifted: bool = False
     differs_from_itself: bool = False
+
+    @property
+    def is_compared(self) -> bool:
+        return self.forward + self.backward > 0
+
+
+class _References(NamedTuple):
+    sizes: dict[int, int]  # the number of rows of each, by its rank in the group
+    voters: list[int]  # the other ones with this rank's device model
 
 
 class ReplayLog:
@@ -69,7 +87,10 @@ class ReplayLog:
     suspects : rank -> its first difference.
     differences : rank -> the number of replays in which it alone differed.
     notices : the lines on what could not be compared.
+    unusual : rank -> its first difference that rounding could explain.
     """
+
+    unusual: Mapping[int, str] = {}
 
     def __init__(self, every: int, fault_log: FaultLog, exclude: Callable[[int], bool] | None = None) -> None:
         check_positive_int("replay_every", every)
@@ -104,6 +125,11 @@ class ReplayLog:
             evidence = f"excluded for the rest of the run, because for the second time {evidence}"
             self.fault_log.report(rank, EXCLUDED, evidence, advice, step=self.step)
 
+    def report_other_bits(self, rank: int, place: str) -> None:
+        evidence = f"its replay had other bits than all other ranks', {place}, which is within the limit for rounding"
+        self.unusual = {rank: sanitize_line(f"step {self.step}: {evidence}", MAX_TEXT_CHARS), **self.unusual}
+        self.fault_log.report(rank, REPLAY_BITS, evidence, CHECK_BITS, step=self.step)
+
     def log_once(self, key: Any, line: str) -> None:
         if key not in self.notices:
             self.notices[key] = sanitize_line(line, MAX_TEXT_CHARS)
@@ -114,20 +140,18 @@ class ReplayLog:
 def check_replayable(model: nn.Module, group: dist.ProcessGroup | None = None) -> None:
     """Raise SpecError for a model that no step could replay."""
     check_private_names(torch_internals.REPLAY_NAMES)
-    if is_sharded(model):
-        raise SpecError("replay_every needs the whole model on each rank, and FSDP shards it: remove it, or use DDP")
     if dist.get_world_size(group) < 2:
         raise SpecError("replay_every compares 2 ranks or more, got 1: remove it, or use more devices")
-    if not torch_internals.can_skip_compiled_code() and any(
-        map(torch_internals.get_compiled_attribute, model.modules())
-    ):
+    if is_sharded(model) or torch_internals.can_skip_compiled_code():
+        return
+    if any(map(torch_internals.get_compiled_attribute, model.modules())):
         raise SpecError(f"replay_every needs torch 2.6 for a compiled model, got {torch.__version__}: upgrade torch")
 
 
 class ReplayCheck:
     """Replays one model in its first backward pass, and in every `every`-th after it.
 
-    `ddp` reduces the gradients of `model`, or is `model` in a loop that does so itself.
+    `ddp` reduces the gradients of `model`, or is `model` with FSDP and in a loop that does so itself.
     """
 
     def __init__(self, ddp: nn.Module, model: nn.Module, group: dist.ProcessGroup, replay_log: ReplayLog) -> None:
@@ -138,7 +162,11 @@ class ReplayCheck:
         self._ranks = dist.get_process_group_ranks(group)
         self._device = get_compute_device(model)
         wrapper = ddp if getattr(ddp, "module", None) is model else model  # `replicate` never calls its DDP
-        self._recorder = CallRecorder(wrapper, model, self._device)
+        self._recorder: CallRecorder | PrecisionRecorder
+        if is_sharded(model):
+            self._recorder = PrecisionRecorder(model, self._device)
+        else:
+            self._recorder = CallRecorder(wrapper, model, self._device)
         self._recorder.is_on = True
         self._passes = 0
         self._turn = 0  # the number of replays so far
@@ -147,6 +175,9 @@ class ReplayCheck:
         self._compares_all = False
         self._known_fault = get_last_fault(replay_log.fault_log)
         self._gains: dict[int, float] = {}  # by place
+        self._varying_places: set[int] = set()  # whose bits this rank did not repeat
+        self._unusual_places: set[int] = set()  # where it has lost a vote even after a repetition
+        self._coverage = track_replays(replay_log.fault_log)
         disable: Any = torch.compiler.disable
         self.end_backward = disable(hide_collectives(self._end_backward))
 
@@ -188,37 +219,56 @@ class ReplayCheck:
         """Replay the calls of the next rank that has some, and report. Return False if no rank has any."""
         n = len(self._ranks)
         order = [(self._turn + k) % n for k in range(n)]
-        replay = self._share_calls(self._recorder.pop_calls(), order)
+        replay: Replay | SeededProducts | None
+        if isinstance(self._recorder, PrecisionRecorder):
+            dtypes = self._recorder.pop_dtypes()
+            self._coverage.seeded_dtypes.update(str(dtype).removeprefix("torch.") for dtype in dtypes)
+            replay = SeededProducts(self._model, dtypes, seed=self._turn)
+        else:
+            replay = self._share_calls(self._recorder.pop_calls(), order)
         if replay is None:
             return False
         if self._turn % GAIN_LIFETIME_REPLAYS == 0:
             self._gains = {}
+            self._varying_places = set()
         self._turn += 1
         references = order if n <= MAX_REFERENCES + 1 else order[:MAX_REFERENCES]
         outcomes = self._compare_ranks(replay, references)
         has_drifted = any(outcome.has_drifted for outcome in outcomes)
         if has_drifted and not self._compares_all and not any(outcome.difference for outcome in outcomes):
             self._compares_all = True  # the cause lies between the compared operations
+            first_outcomes = outcomes
             outcomes = self._compare_ranks(replay, references)
+            for first, outcome in zip(first_outcomes, outcomes, strict=True):
+                outcome.other_bits = outcome.other_bits or first.other_bits  # a fault need not recur
+        self._count_operations(outcomes)
         self._report_outcomes(outcomes)
         return True
 
-    def _compare_ranks(self, replay: Replay, references: list[int]) -> list[Outcome]:
+    def _compare_ranks(self, replay: Replay | SeededProducts, rows: list[int]) -> list[Outcome]:
         record = replay.run(self._device, self._compares_all)
-        messages = self._exchange((len(record.rows), replay.errors), tuple[int, dict[str, str]])
-        messages = [message or (0, {}) for message in messages]
-        self._note_errors([errors for _, errors in messages])
-        counts = _limit_sizes([messages[row][0] for row in references], MIN_LIMIT_BYTES // ROW.itemsize)
-        sizes = dict(zip(references, counts, strict=True))
+        record.rows["varies"] = [place in self._varying_places for place in record.places]
+        self._coverage.has_attention_dropout |= record.has_attention_dropout
+        model = read_device_model(self._device)
+        messages = self._exchange((len(record.rows), model, replay.errors), tuple[int, str, dict[str, str]])
+        counts, models, errors = zip(*(message or (0, "", {}) for message in messages), strict=True)
+        self._note_errors(list(errors))
+        if not any(counts) and not any(errors):
+            reason = "its modules ran no product, convolution, normalization or attention"
+            self._log.log_once("no operations", f"a replay compared nothing, because {reason}; move these into one")
+        sizes = _limit_sizes([counts[row] for row in rows], MIN_LIMIT_BYTES // ROW.itemsize)
+        voters = [row for row in rows if models[row] == model and row != self._group.rank()]
+        references = _References(dict(zip(rows, sizes, strict=True)), voters)
         gains = np.array([self._gains.get(place, 1.0) for place in record.places])
-        outcomes = self._exchange_outcomes(self._judge_record(record, self._share_rows(record, sizes), gains))
-        if any(outcome.difference for outcome in outcomes):
-            outcomes = self._exchange_outcomes(self._judge_again(replay, record, sizes))
+        tables = self._share_rows(record, references.sizes)
+        outcomes = self._exchange_outcomes(self._judge_record(record, tables, voters, gains))
+        if any(outcome.needs_repetition for outcome in outcomes):
+            outcomes = self._exchange_outcomes(self._judge_again(replay, record, references))
         return outcomes
 
     def _share_calls(self, own_calls: dict[str, OwnCall], order: list[int]) -> Replay | None:
         offers = [calls or [] for calls in self._exchange([own.call for own in own_calls.values()], list[Call])]
-        totals = [sum(count_buffer_bytes(call.layouts) + 1 for call in calls) for calls in offers]
+        totals = [sum(count_expanded_bytes(call.layouts) + 1 for call in calls) for calls in offers]
         totals = _limit_sizes(totals, MIN_LIMIT_BYTES)
         source = next((row for row in order if totals[row]), None)
         if source is None:
@@ -234,7 +284,7 @@ class ReplayCheck:
             calls.append((call, buffer))
         return Replay(self._model, calls, own_calls, seed=self._turn)
 
-    def _share_rows(self, record: Record, sizes: dict[int, int]) -> list[NDArray[Any]]:
+    def _share_rows(self, record: Record, sizes: dict[int, int]) -> Tables:
         """Return the rows of each reference, aligned with this rank's."""
         table = np.zeros((len(sizes), max(1, *sizes.values())), ROW)
         for rows, (row, size) in zip(table, sizes.items(), strict=True):
@@ -243,25 +293,29 @@ class ReplayCheck:
         words = torch.from_numpy(table.view(np.int32)).to(self._device)
         dist.all_reduce(words, group=self._group)  # each word has one sender, and so keeps its bits
         table = words.cpu().numpy().view(ROW)
-        return [record.align_rows(rows[:size]) for rows, size in zip(table, sizes.values(), strict=True)]
+        return {row: record.align_rows(rows[: sizes[row]]) for row, rows in zip(sizes, table, strict=True)}
 
-    def _judge_record(self, record: Record, tables: list[NDArray[Any]], gains: Floats) -> Outcome:
-        comparisons = [record.compare(table, gains) for table in tables]
+    def _judge_record(self, record: Record, tables: Tables, voters: list[int], gains: Floats) -> Outcome:
+        by_reference = {reference: record.compare(table, gains) for reference, table in tables.items()}
+        comparisons = by_reference.values()
         majority = len(tables) // 2 + 1
         needed = min(majority, len(tables) - 1)  # of two ranks, the other one is enough
+        vote = record.vote_on_bits([tables[voter] for voter in voters])
         votes = sum(comparison.is_judged for comparison in comparisons)
-        outcome = Outcome(is_compared=bool(np.any(votes >= majority)))
+        compared = record.list_operations(vote.is_decided | (votes >= majority))
+        backward = sum(operation.is_backward for operation in compared)
+        outcome = Outcome(len(compared) - backward, backward, bitwise=len(record.list_operations(vote.is_decided)))
+        for row in np.flatnonzero(vote.is_lost)[:1]:
+            error = np.nanmin([by_reference[voter].errors[row] for voter in voters])
+            outcome.other_bits = self._describe_difference(record, row, error)
+            outcome.needs_repetition = record.places[row] not in self._unusual_places
         votes = sum(comparison.differs for comparison in comparisons)
         for row in np.flatnonzero(votes >= needed)[:1]:
-            operation = record.operations[record.owners[row]]
-            errors = [comparison.errors[row] for comparison in comparisons if comparison.differs[row]]
-            size = f"by {100 * min(errors):.2g}%" if math.isfinite(min(errors)) else "with NaN or Inf"
-            direction = "backward" if operation.is_backward else "forward"
-            outcome.difference = (
-                f"first in layer {self._name_layer(operation.layer)} ({operation.name}, {direction}), {size}"
-            )
+            error = min(comparison.errors[row] for comparison in comparisons if comparison.differs[row])
+            outcome.difference = self._describe_difference(record, row, error)
+            outcome.needs_repetition = True
         votes = sum(comparison.has_drifted for comparison in comparisons)
-        outcome.has_drifted = bool(np.any(votes >= needed))
+        outcome.has_drifted = vote.has_hidden_cause or bool(np.any(votes >= needed))
         votes = sum(comparison.has_other_inputs for comparison in comparisons)
         for row in np.flatnonzero(votes >= needed)[:1]:
             operation = record.operations[record.owners[row]]
@@ -269,14 +323,27 @@ class ReplayCheck:
                 outcome.other_inputs = self._name_layer(operation.layer)
         return outcome
 
-    def _judge_again(self, replay: Replay, record: Record, sizes: dict[int, int]) -> Outcome:
-        """Run the calls again to measure their sensitivity to rounding, and judge the first run by that."""
+    def _describe_difference(self, record: Record, row: int, error: float) -> str:
+        operation = record.operations[record.owners[row]]
+        percent = float(f"{100 * error:.2g}")
+        size = f"by {percent:g}%" if math.isfinite(error) else "with NaN or Inf"
+        if error == 0:  # the sketch has rounded it away
+            size = "in the last bits"
+        direction = "backward" if operation.is_backward else "forward"
+        return f"first in layer {self._name_layer(operation.layer)} ({operation.name}, {direction}), {size}"
+
+    def _judge_again(self, replay: Replay | SeededProducts, record: Record, references: _References) -> Outcome:
+        """Run again to see which bits repeat and how sensitive results are to rounding. Judge the first run by that."""
         repeated = record.align_rows(replay.run(self._device, self._compares_all, measures_sensitivity=True).rows)
         record.rows["sensitivity"] = repeated["sensitivity"]
-        tables = self._share_rows(record, sizes)
-        gains = compute_gains(tables)
+        record.rows["varies"] |= record.rows["digest"] != repeated["digest"]
+        self._varying_places.update(compress(record.places, record.rows["varies"]))
+        tables = self._share_rows(record, references.sizes)
+        vote = record.vote_on_bits([tables[voter] for voter in references.voters])
+        self._unusual_places.update(compress(record.places, vote.is_lost))
+        gains = compute_gains(list(tables.values()))
         self._gains = {place: gain for place, gain in zip(record.places, gains.tolist(), strict=True) if gain > 1}
-        outcome = self._judge_record(record, tables, gains)
+        outcome = self._judge_record(record, tables, references.voters, gains)
         outcome.differs_from_itself = bool(record.compare(repeated, gains).differs.any())
         return outcome
 
@@ -288,7 +355,7 @@ class ReplayCheck:
         for name in dict.fromkeys(name for by_name in errors for name in by_name):
             rows = [row for row, by_name in enumerate(errors) if name in by_name]
             module, reason = self._name_layer(name), errors[rows[0]][name]
-            if 2 * len(rows) > len(errors):
+            if 2 * len(rows) > len(errors) and isinstance(self._recorder, CallRecorder):
                 self._recorder.refused.add(name)
                 line = f"{module} cannot be replayed, because {reason}; the modules within it are replayed instead"
                 self._log.log_once(("refused", name), line)
@@ -296,11 +363,17 @@ class ReplayCheck:
                 line = f"rank {self._ranks[rows[0]]} could not replay {module}, because {reason}; this is no fault"
                 self._log.log_once(("error", name), line)
 
+    def _count_operations(self, outcomes: list[Outcome]) -> None:
+        if any(outcome.is_compared for outcome in outcomes):
+            self._log.replays += 1
+        self._coverage.replays += 1
+        self._coverage.forward += median_low(outcome.forward for outcome in outcomes)
+        self._coverage.backward += median_low(outcome.backward for outcome in outcomes)
+        self._coverage.bitwise += median_low(outcome.bitwise for outcome in outcomes)
+
     def _report_outcomes(self, outcomes: list[Outcome]) -> None:
         by_rank = dict(zip(self._ranks, outcomes, strict=True))
         differing = [rank for rank, outcome in by_rank.items() if outcome.difference]
-        if any(outcome.is_compared for outcome in outcomes):
-            self._log.replays += 1
         if differing and len(outcomes) == 2:
             self._report_pair(by_rank, by_rank[differing[0]].difference)
         elif 2 * len(differing) > len(outcomes):
@@ -311,7 +384,9 @@ class ReplayCheck:
                 evidence = f"its replay differed from the other ranks', {by_rank[rank].difference}"
                 self._log.report_difference(rank, evidence)
             for rank, outcome in by_rank.items():
-                if outcome.is_compared:
+                if outcome.other_bits and not outcome.difference:
+                    self._log.report_other_bits(rank, outcome.other_bits)
+                elif outcome.is_compared:
                     self._log.note_agreement(rank)
         for rank, outcome in by_rank.items():
             if outcome.other_inputs is not None and not differing:
