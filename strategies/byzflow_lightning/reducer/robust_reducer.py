@@ -90,7 +90,8 @@ class RobustReducer(ReducerRule, deprecated.RobustReducer):
     compare_every : steps (>= 1) between comparisons of the model replicas; None disables them. A rank whose parameters
         or optimizer state differ from the majority's is reported and repaired. Each reduction counts as a step.
     replay_every : steps (>= 1) between replays, in which all ranks compute the same forward and backward pass. A device
-        with other results is reported, and "auto" excludes it the second time. Not with FSDP. Default: no replays.
+        with other results is reported, and "auto" excludes it the second time.
+        With FSDP, they multiply seeded matrices. Default: no replays.
     aggregate_in : "backward" aggregates before `backward` returns. "reduce" leaves each rank its own gradient until
         `reduce`, which every step must then call; it needs DDP without `overlap`. None is
         "backward", and warns once if the loop changes gradients between the two calls.
@@ -285,6 +286,8 @@ class RobustReducer(ReducerRule, deprecated.RobustReducer):
         shards.replace_reduction(
             aggregate, create_shards, f, self._mark_unusable, self._note_backward, self._buffer_rule
         )
+        if self._replay_log is not None:
+            shards.replay = ReplayCheck(model, model, shards.get_replay_group(), self._replay_log)
         self._shards = shards
         self.buffer_agreements = [shards.buffers]
         self._add_checks(shards, model)
@@ -409,7 +412,7 @@ class RobustReducer(ReducerRule, deprecated.RobustReducer):
         if not models:  # each model queues this call, and the first call has served them all
             return
         for model in models:
-            if isinstance(model, Replica) and model.replay is not None:
+            if model.replay is not None:
                 model.replay.end_backward(self.fault_log.step)
         assert self._scalers is not None
         self._deferred.scaler = self._scalers.scaler or self._deferred.scaler

@@ -56,6 +56,7 @@ class ShardReducer:
             self.group = self._fsdp1_modules[0].process_group
         self.model = model
         self.checks: list[Any] = []  # `ReplicaCheck`s, which the reducer runs
+        self.replay: Any = None  # a `ReplayCheck`, likewise
         self.device = get_compute_device(model)
         self._results: list[Aggregation | None] = []  # of each module in this pass; None without a usable row
         self._seconds = 0.0
@@ -82,6 +83,15 @@ class ShardReducer:
                 module.register_comm_hook(self, _reduce_fsdp1_gradient)
             except (AssertionError, NotImplementedError) as error:
                 raise SpecError(f"cannot replace the reduction of FullyShardedDataParallel: {error}") from None
+
+    def get_replay_group(self) -> Any:
+        """Return the ranks of all replicas, because one rank reports for them all."""
+        if self.hybrid_mesh is None:
+            return self.group
+        if self.hybrid_mesh.size() != dist.get_world_size():
+            limit = f"a hybrid mesh of all {dist.get_world_size()} ranks, got {self.hybrid_mesh.size()}"
+            raise SpecError(f"replay_every needs {limit}: pass it to a RankWatch that is attached to their group")
+        return dist.group.WORLD
 
     def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> Tensor:
         """Return memory for a message. FSDP calls this."""
