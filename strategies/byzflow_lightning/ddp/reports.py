@@ -23,7 +23,7 @@ class AuditLogger:
 
     def __init__(self, reducer: RobustReducer, module: Any) -> None:
         self.reducer, self.module = reducer, module
-        self._suspects = 0  # their number in the last step
+        self._suspects: int | None = None  # their number in the last step
 
     def log_step(self, audit: StepAudit, optimizer: Any = None) -> None:
         """Give the audit to the loggers in steps that they record, after a rejection, and if the suspects change.
@@ -33,7 +33,9 @@ class AuditLogger:
         module, trainer = self.module, self.module.trainer
         fault_log = self.reducer.fault_log
         suspects = count_suspects(fault_log)
-        has_changed = suspects != self._suspects
+        has_changed = suspects != (self._suspects or 0)
+        if suspects != self._suspects:  # from the first step on: EarlyStopping hangs if only rank 0 has its metric
+            trainer.callback_metrics[BAR_KEY] = torch.tensor(float(suspects), device="cpu")
         self._suspects = suspects
         if has_changed and suspects:
             trainer.progress_bar_metrics[BAR_KEY] = suspects
