@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import statistics
 import sys
 import threading
 import time
+from contextlib import nullcontext
 from pathlib import Path
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from byzflow.common import torch_internals
 from byzflow.common.devices import describe_device
 from byzflow.errors import format_error
 from byzflow_lightning.reducer.faults.fault_log import FaultLog
@@ -26,6 +30,14 @@ TOLERANCE = 1e-3  # of the difference from plain DDP, over the change of the wei
 MIN_PROGRESS = 0.5  # of the loss with a broken rank, over that of a healthy training
 FAULTS = {"NaN": torch.nan, "reversed gradient": -1000.0}  # factors of the last rank's loss
 CPU_REPLAYS, GPU_REPLAYS = 2, 50  # in each precision
+OPERATIONS = {  # patterns of the names of torch's operators
+    "products": r"mm$",
+    "convolutions": r"convolution",
+    "normalizations": r"(batch|layer)_norm",
+    "attention": r"attention|softmax",
+    "activations": r"gelu",
+}
+FAULT_STRIDE, FAULT_FACTOR = 32, 1.1  # a planted fault makes every 32nd value 10% too large
 
 
 class _Training:
@@ -99,7 +111,7 @@ def _create_replayed_network() -> nn.Module:
         nn.MaxPool2d(2),
         nn.Flatten(2),
         nn.Dropout(0.1),
-        nn.TransformerEncoderLayer(64, 2, 128, dropout=0.0, batch_first=True),
+        nn.TransformerEncoderLayer(64, 2, 128, dropout=0.0, activation="gelu", batch_first=True),
     )
 
 
@@ -128,9 +140,60 @@ def _check_replays(device: torch.device, report: Path) -> None:
     problems += replay_log.notices.values()
     names = ", ".join(str(dtype).removeprefix("torch.") for dtype in dtypes)
     detail = f"all ranks agree in {replay_log.replays} replays, in {names}"
+    for rank, evidence in list(replay_log.unusual.items())[:1]:
+        detail += f"; rank {rank} is unusual: {evidence}"
     if problems:
         detail = f"{problems[0]}; if the vendor's diagnostics pass, this is a false alarm: do not set replay_every"
     _write_check(report, "replay", not problems, detail)
+
+
+class _PlantedFault(torch_internals.DispatchMode):  # type: ignore[no-untyped-call]
+    """Changes the results of the operators that match a pattern, in the forward or the backward pass."""
+
+    def __init__(self, pattern: str, is_backward: bool) -> None:
+        super().__init__()
+        self._pattern = pattern
+        self._is_backward = is_backward
+
+    def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = operator(*args, **(kwargs or {}))
+        name, _, _ = torch_internals.read_operator_schema(operator)
+        is_backward = torch_internals.get_running_node_number() >= 0
+        if is_backward == self._is_backward and re.search(self._pattern, name):
+            first = result[0] if isinstance(result, tuple) else result
+            if first is not None:
+                first.as_strided([first.numel()], [1])[::FAULT_STRIDE] *= FAULT_FACTOR
+        return result
+
+
+def _replay_fault(device: torch.device, dtype: torch.dtype, fault: _PlantedFault) -> str:
+    """Return what one replay reports about the last rank, which has the fault."""
+    network = nn.Sequential(_create_replayed_network()).to(device)
+    replay_log = ReplayLog(1, FaultLog())
+    world: Any = dist.group.WORLD
+    check = ReplayCheck(network, network, world, replay_log)
+    with torch.autocast(device.type, dtype, enabled=dtype != torch.float32):
+        network(torch.randn(8, 3, 16, 16).to(device))
+    last = world.size() - 1
+    with fault if world.rank() == last else nullcontext():
+        check.end_backward(0)
+    if last in replay_log.suspects:
+        return "found (suspect)"
+    return "found (unusual)" if last in replay_log.unusual else "missed"
+
+
+def _check_planted_faults(device: torch.device, report: Path) -> None:
+    """A missed fault is a limit of replays on this device, and no sign that the device is broken."""
+    dtype = torch.float32
+    if device.type == "cuda":
+        dtype = torch.bfloat16 if torch.cuda.is_bf16_supported(including_emulation=False) else torch.float16
+    for kind, pattern in OPERATIONS.items():
+        forward = _replay_fault(device, dtype, _PlantedFault(pattern, is_backward=False))
+        backward = _replay_fault(device, dtype, _PlantedFault(pattern, is_backward=True))
+        detail = (
+            f"a fault planted in a {str(dtype).removeprefix('torch.')} replay: forward {forward}, backward {backward}"
+        )
+        _write_check(report, kind, "missed" not in (forward, backward), detail, failure="absent")
 
 
 def _time_steps(device: torch.device, norm: bool) -> str:
@@ -144,10 +207,10 @@ def _time_steps(device: torch.device, norm: bool) -> str:
     return f"{robust:.1f} ms a step, plain DDP {plain:.1f} ms: {robust / plain:.2f} times"
 
 
-def _write_check(report: Path, name: str, is_ok: bool, detail: str) -> None:
+def _write_check(report: Path, name: str, is_ok: bool, detail: str, failure: str = "broken") -> None:
     if dist.get_rank() == 0:
         with report.open("a", encoding="utf-8") as file:
-            print(json.dumps([name, "ok" if is_ok else "broken", detail]), file=file)
+            print(json.dumps([name, "ok" if is_ok else failure, detail]), file=file)
 
 
 def _run_rank(folder: Path, backend: str, rank: int, devices: list[torch.device]) -> None:
@@ -161,6 +224,7 @@ def _run_rank(folder: Path, backend: str, rank: int, devices: list[torch.device]
     _write_check(report, "ranks", True, f"{len(devices)} with {backend}, on {places}")
     _check_training(device, report)
     _check_replays(device, report)
+    _check_planted_faults(device, report)
     for name, norm in {"without BatchNorm": False, "with BatchNorm": True}.items():
         _write_check(report, name, True, _time_steps(device, norm))
     dist.barrier()

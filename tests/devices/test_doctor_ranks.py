@@ -76,6 +76,8 @@ def test_three_ranks_are_healthy(processes):
     assert {check["state"] for check in checks.values()} == {"ok"}
     assert "differ from it by" in checks["plain DDP"]["detail"]
     assert checks["replay"]["detail"].startswith("all ranks agree in ")
+    for name in ("products", "convolutions", "normalizations", "attention", "activations"):
+        assert checks[name]["detail"].count("found") == 2
     for name in ("NaN", "reversed gradient"):
         assert checks[name]["detail"].endswith("the replicas are equal; with plain DDP it does not fall")
     for name in ("with BatchNorm", "without BatchNorm"):
