@@ -1,6 +1,8 @@
 """Replays on real ranks with gloo: faults found, false alarms, and overhead.
 
 python -m benchmarks.lightning.replay faults
+python -m benchmarks.lightning.replay precisions
+python -m benchmarks.lightning.replay kernels
 python -m benchmarks.lightning.replay healthy --pretrained sentence-transformers/all-MiniLM-L6-v2
 python -m benchmarks.lightning.replay overhead --json FILE
 python -m benchmarks.lightning.replay memory
@@ -20,6 +22,7 @@ import warnings
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -27,15 +30,18 @@ import torch
 import torch.distributed as dist
 import torch.multiprocessing as mp
 from torch import Tensor, nn
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import byzflow
-from benchmarks.lightning.faulty_device import CONVOLUTIONS, FAULTS, Device
+from benchmarks.lightning.faulty_device import CONVOLUTIONS, FAULTS, FAULTS_OF_ANY_DTYPE, Device, SplitConvolution
 from byzflow_lightning import RobustReducer
 
 CLASSES = 10
 FAULT_START, FAULT_STEPS, FAULT_REPLAY_EVERY = 5, 50, 10
-RANKS = {"faults": 4, "healthy": 2, "overhead": 3, "memory": 3}  # of two, one difference is an alarm without a vote
+RANKS = {"faults": 4, "healthy": 2}  # else 3; of two, one difference is an alarm without a vote
+PRECISIONS = {"float32": None, '"high"': None, "bfloat16": torch.bfloat16, "float16": torch.float16}
+LAYOUTS = ("DDP", "FSDP2")
 M_MMAP_THRESHOLD = -3  # of mallopt
 Row = dict[str, Any]
 
@@ -55,8 +61,10 @@ class Cnn(nn.Sequential):
 
 
 class Transformer(nn.Sequential):
-    def __init__(self, width: int = 32, length: int = 8, depth: int = 1) -> None:
-        blocks = [nn.TransformerEncoderLayer(width, 2, 4 * width, 0.1, "gelu", batch_first=True) for _ in range(depth)]
+    def __init__(self, width: int = 32, length: int = 8, depth: int = 1, dropout: float = 0.1) -> None:
+        blocks = [
+            nn.TransformerEncoderLayer(width, 2, 4 * width, dropout, "gelu", batch_first=True) for _ in range(depth)
+        ]
         super().__init__(nn.Embedding(CLASSES, width), *blocks, nn.Flatten(), nn.Linear(width * length, CLASSES))
         self.length = length
 
@@ -93,20 +101,30 @@ class Training:
         reducer: RobustReducer,
         batch_size: int = 16,
         accumulation: int = 1,
-        is_bfloat16: bool = False,
+        precision: str = "float32",
+        layout: str = "DDP",
         is_stream: bool = False,
         lr: float = 1e-3,
     ) -> None:
         torch.manual_seed(0)
         self.model = make_model()
-        self.ddp = DistributedDataParallel(self.model, gradient_as_bucket_view=True)  # as RobustDDP sets it
+        self._dtype = PRECISIONS[precision]
+        torch.set_float32_matmul_precision("high" if precision == '"high"' else "highest")
+        self.ddp: Any
+        if layout == "FSDP2":
+            mesh = dist.device_mesh.init_device_mesh("cpu", (dist.get_world_size(),))
+            self.ddp = fully_shard(self.model, mesh=mesh, mp_policy=MixedPrecisionPolicy(self._dtype, torch.float32))
+            for buffer in filter(torch.is_floating_point, self.model.buffers()):  # the policy does not cast them
+                buffer.data = buffer.to(self._dtype)
+            self._dtype = None  # no autocast
+        else:
+            self.ddp = DistributedDataParallel(self.model, gradient_as_bucket_view=True)  # as RobustDDP sets it
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr, fused=True)
         self.reducer = reducer
         reducer.attach(self.ddp, overlap=True)
         torch.manual_seed(dist.get_rank())
         self._batch_size = batch_size
         self._accumulation = accumulation
-        self._is_bfloat16 = is_bfloat16
         self._is_stream = is_stream
 
     def run_step(self) -> None:
@@ -123,7 +141,7 @@ class Training:
             count = int(torch.randint(4, self._batch_size, ()))
             inputs = inputs[:count] * (1 + dist.get_rank())
             labels = labels[:count] % 3 + 3 * dist.get_rank()
-        with torch.autocast("cpu", torch.bfloat16, self._is_bfloat16):
+        with torch.autocast("cpu", self._dtype, self._dtype is not None):
             return nn.functional.cross_entropy(self.ddp(inputs), labels)
 
     @property
@@ -163,20 +181,79 @@ def measure_faults(arguments: argparse.Namespace) -> list[Row]:
     return rows
 
 
+def measure_precisions(arguments: argparse.Namespace) -> list[Row]:
+    """A cell gives the finding, and the replay that made it. Each activation has 2**20 values or more."""
+    make_model = partial(Transformer, 64, 16, dropout=0.0)
+    rows = []
+    for layout, (index, name) in product(LAYOUTS, enumerate(FAULTS_OF_ANY_DTYPE)):
+        faulty = index % dist.get_world_size()
+        fault = FAULTS_OF_ANY_DTYPE[name]
+        if layout == "DDP":  # the small result of the classifier would make it easier to find
+            fault = fault._replace(min_size=2**20)
+        row: Row = {"layout": layout, "fault": name, **dict.fromkeys(PRECISIONS), "healthy ranks named": 0}
+        for precision in PRECISIONS:
+            reducer = RobustReducer("auto", 1, replay_every=1)
+            training = Training(make_model, reducer, 1024, precision=precision, layout=layout)
+            device = Device(0, fault=fault if dist.get_rank() == faulty else None)
+            log = training.replay_log
+            for replay in (1, 2):
+                with device:
+                    training.run_step()
+                findings = dict.fromkeys(log.unusual, "unusual") | dict.fromkeys(log.suspects, "suspect")
+                if faulty in findings:
+                    row[precision] = f"{findings.pop(faulty)}, {replay}"
+                    break
+            row["healthy ranks named"] += len(findings)
+        rows.append(row)
+    return rows
+
+
+def measure_kernels(arguments: argparse.Namespace) -> list[Row]:
+    """Train healthy ranks with and without replays, in each precision. A case tells whether this rank rounds."""
+    cases = {
+        "equal kernels": False,
+        "all ranks round at random": True,
+        "rank 1 rounds at random": dist.get_rank() == 1,
+        "rank 1 has another convolution": False,
+    }
+    rows = []
+    for layout, case in product(LAYOUTS, cases):
+        is_cnn = "convolution" in case
+        make_model = partial(Cnn, 16) if is_cnn else partial(Transformer, dropout=0.0)
+        row: Row = {"layout": layout, "case": case, "replays": 0, "suspect": 0, "unusual": 0, "equal weights": True}
+        for precision in PRECISIONS:
+            weights = []
+            for every in (None, 1):
+                reducer = RobustReducer("auto", 1, replay_every=every)
+                training = Training(make_model, reducer, precision=precision, layout=layout)
+                for step in range(round(32 * arguments.scale)):
+                    device = Device(step * dist.get_world_size() + dist.get_rank(), cases[case])
+                    with device, SplitConvolution() if is_cnn and dist.get_rank() == 1 else nullcontext():
+                        training.run_step()
+                parameters = training.model.parameters()
+                weights.append([p.full_tensor() if layout == "FSDP2" else p for p in parameters])
+            row["replays"] += training.replay_log.replays
+            row["suspect"] += len(training.list_suspects())
+            row["unusual"] += len(training.replay_log.unusual)
+            row["equal weights"] &= all(map(torch.equal, *weights))
+        rows.append(row)
+    return rows
+
+
 def measure_healthy(arguments: argparse.Namespace) -> list[Row]:
     """Each case replays in every step. Its three numbers are steps with exact, random, and one rank's rounding."""
     cases: dict[str, Any] = {
         "CNN with BatchNorm and dropout": (Cnn, {}, 300, 250, 250),
-        "CNN, bfloat16": (Cnn, {"is_bfloat16": True}, 50, 150, 100),
+        "CNN, bfloat16": (Cnn, {"precision": "bfloat16"}, 50, 150, 100),
         "CNN, accumulation": (Cnn, {"accumulation": 2}, 50, 100, 50),
         "CNN, streams": (Cnn, {"is_stream": True}, 100, 150, 100),
         "transformer with dropout": (Transformer, {}, 50, 75, 75),
-        "transformer, bfloat16": (Transformer, {"is_bfloat16": True}, 30, 60, 60),
+        "transformer, bfloat16": (Transformer, {"precision": "bfloat16"}, 30, 60, 60),
     }
     if arguments.pretrained:
         make_model = partial(Pretrained, arguments.pretrained)
         cases["pretrained"] = (make_model, {"lr": 1e-5}, 2, 6, 4)
-        cases["pretrained, bfloat16"] = (make_model, {"lr": 1e-5, "is_bfloat16": True}, 1, 2, 2)
+        cases["pretrained, bfloat16"] = (make_model, {"lr": 1e-5, "precision": "bfloat16"}, 1, 2, 2)
     rows = []
     for name, (make_model, options, *counts) in cases.items():
         training = Training(make_model, RobustReducer("mean", audit=False, replay_every=1), **options)
@@ -197,8 +274,8 @@ def measure_overhead(arguments: argparse.Namespace) -> list[Row]:
     """
     models = {"CNN": partial(Cnn, 48, 16, 4), "transformer": partial(Transformer, 128, 32, 2)}
     rows = []
-    for name, make_model in models.items():
-        training = Training(make_model, RobustReducer("auto", 1, replay_every=100))
+    for layout, (name, make_model) in product(LAYOUTS, models.items()):
+        training = Training(make_model, RobustReducer("auto", 1, replay_every=100), layout=layout)
         training.run_step()  # the first replay also loads code
         steps = torch.arange(1, round(2 * arguments.scale) * 100 + 1)
         seconds = torch.zeros(len(steps), dtype=torch.float64)
@@ -210,7 +287,7 @@ def measure_overhead(arguments: argparse.Namespace) -> list[Row]:
         is_replayed = steps % 100 == 0
         has_message = (steps % 10 == 9) & (steps % 100 != 99)
         step_s = float(seconds[~(is_replayed | has_message)].mean())
-        row: Row = {"model": name, "parameters": sum(p.numel() for p in training.model.parameters())}
+        row: Row = {"layout": layout, "model": name, "parameters": sum(p.numel() for p in training.model.parameters())}
         row["step, ms"] = round(1e3 * step_s / dist.get_world_size(), 1)
         row["a replay, in steps"] = round(float(seconds[is_replayed].mean()) / step_s - 1, 2)
         row["added time, %"] = round(100 * (float(seconds.mean()) / step_s - 1), 2)
@@ -244,7 +321,14 @@ def _read_memory(field: str) -> int:
     return 1024 * int(re.findall(rf"{field}:\s*(\d+)", Path("/proc/self/status").read_text())[0])
 
 
-STUDIES = {"faults": measure_faults, "healthy": measure_healthy, "overhead": measure_overhead, "memory": measure_memory}
+STUDIES = {
+    "faults": measure_faults,
+    "precisions": measure_precisions,
+    "kernels": measure_kernels,
+    "healthy": measure_healthy,
+    "overhead": measure_overhead,
+    "memory": measure_memory,
+}
 
 
 def run_rank(rank: int, ranks: int, arguments: argparse.Namespace, folder: str) -> None:
@@ -263,12 +347,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("study", choices=STUDIES)
     parser.add_argument("--pretrained", metavar="NAME", help="a model of Hugging Face, for `healthy`")
-    parser.add_argument("--scale", type=float, default=1.0, help="factor of the steps in `healthy` and `overhead`")
+    parser.add_argument(
+        "--scale", type=float, default=1.0, help="factor of the steps in `healthy`, `kernels` and `overhead`"
+    )
     parser.add_argument("--json", type=Path, help="write the figures to this file")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     torch.optim.SGD(nn.Linear(1, 1).parameters()).step()  # imports what each rank would
-    ranks = RANKS[arguments.study]
+    ranks = RANKS.get(arguments.study, 3)
     with tempfile.TemporaryDirectory() as folder:
         mp.start_processes(run_rank, (ranks, arguments, folder), ranks, start_method="fork")
         text = Path(folder, "rows.json").read_text()

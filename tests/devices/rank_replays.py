@@ -1,9 +1,14 @@
 """Run by three ranks on the second device: `python -m tests.lightning.ranks 3 tests.devices.rank_replays FILE`."""
 
 import json
+from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 
-from benchmarks.lightning.faulty_device import Device
+import torch
+from torch import nn
+
+from benchmarks.lightning.faulty_device import Device, SplitConvolution
 from byzflow_lightning import RobustReducer
 from tests.lightning import replays
 from tests.lightning.ranks import silence
@@ -13,6 +18,21 @@ from tests.second_device.process_group import BACKEND
 __all__ = ["BACKEND"]
 
 
+def make_cnn(dtype):
+    layers = [nn.Unflatten(1, (4, 2, 2)), nn.Conv2d(4, 4, 3, padding=1), nn.ReLU(), nn.Flatten(), nn.Linear(16, 16)]
+    return nn.Sequential(*layers).to(dtype)
+
+
+def compare_healthy_runs(dtype):
+    """Rank 1 has another algorithm for convolutions."""
+    ddp = partial(replays.train_loop, partial(make_cnn, dtype), call=lambda model, x: model(x.to(dtype)))
+    for train in (ddp, partial(replays.train_sharded, partial(replays.shard, dtype=dtype))):
+        reducer = replays.AUTO(replay_every=1)
+        with SplitConvolution() if rank() == 1 else nullcontext():
+            is_equal = replays.agree_on(train(reducer, steps=10) == train(replays.AUTO(), steps=10))
+        yield is_equal, replays.count_replays(reducer), replays.summarize_run(reducer).get("suspects")
+
+
 def main(arguments):
     silence()
     found = replays.loops(["side effects", "SyncBatchNorm"]) | replays.trainers(["failed steps"])
@@ -20,5 +40,7 @@ def main(arguments):
     with replays.observe() as seen, Device(rank(), rounds=True):
         replays.train_loop(replays.Net, reducer, 50)
     found["healthy"] = seen | {"replays": replays.count_replays(reducer)}
+    found["sharded"] = replays.sharded(["float32", "policy"])
+    found["dtypes"] = [list(compare_healthy_runs(dtype)) for dtype in (torch.float32, torch.bfloat16, torch.float16)]
     if rank() == 0:
         Path(arguments[0]).write_text(json.dumps(found))

@@ -20,18 +20,35 @@ import numpy as np
 import torch
 import torch.distributed as dist
 import torchmetrics
+from lightning.pytorch.callbacks import EarlyStopping
+from lightning.pytorch.strategies import ModelParallelStrategy
 from torch import nn
+from torch.distributed.fsdp import FullyShardedDataParallel, MixedPrecision, MixedPrecisionPolicy, fully_shard
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
 import byzflow
-from benchmarks.lightning.faulty_device import FAULTS, PRODUCTS, Device, Fault, negate_lane, write_nan, zero_run
+from benchmarks.lightning.faulty_device import (
+    CONVOLUTIONS,
+    FAULTS,
+    PRODUCTS,
+    Device,
+    Fault,
+    SplitConvolution,
+    flip_last_bit,
+    negate_lane,
+    scale_lane,
+    write_nan,
+    zero_run,
+)
 from byzflow.common.torch_internals import allow_sync_batch_norm_on_cpu
 from byzflow.errors import SpecError
 from byzflow_lightning import RankWatch, RobustDDP, RobustDDPStrategy, RobustReducer
+from byzflow_lightning.reducer.faults import fault_log as fault_logs
 from byzflow_lightning.reducer.faults.fault_log import FaultLog
+from byzflow_lightning.reducer.replay import replay_check
 from tests.lightning.ranks import silence
 from tests.lightning.run import device, fit, half, rank, shared_folder, world
 
@@ -405,15 +422,150 @@ def two_ranks():
     return found | {"RankWatch": train_with_fault(RankWatch(replay_every=1), faults["unsteady"], 1, 3)}
 
 
-def refusals():
-    from torch.distributed.fsdp import fully_shard
+def summarize_run(tool):
+    if rank():
+        return {}
+    verdict = byzflow.make_verdict(tool)
+    findings = [[int(finding.participant.split()[1]), finding.kind] for finding in verdict.findings]
+    suspects = fault_logs.count_suspects(getattr(tool, "reducer", tool).fault_log)
+    return {"findings": findings, "suspects": suspects, "verdict": str(verdict)}
 
+
+@contextmanager
+def use_other_device_model():
+    with mock.patch.object(replay_check, "read_device_model", return_value="other"), SplitConvolution():
+        yield
+
+
+VOTES = {  # the device of rank 1, and the place of its report
+    "healthy": (nullcontext, None),
+    "one last bit": (partial(Device, 0, fault=Fault(PRODUCTS, True, flip_last_bit)), "head.1 (mm, backward)"),
+    "activations": (partial(Device, 0, fault=Fault({torch.ops.aten.relu}, False, scale_lane)), "(relu, forward)"),
+    "another algorithm": (SplitConvolution, "convolutions.3 (convolution, forward)"),
+    "atomic sums": (partial(Device, 0, fault=Fault(CONVOLUTIONS, True, flip_last_bit)), None),
+    "another device model": (use_other_device_model, None),
+}
+
+
+def votes():
     found = {}
-    for tool in (RobustReducer("auto", 1, replay_every=5), RankWatch(replay_every=5)):
-        try:
-            tool.attach(fully_shard(Net(), mesh=dist.init_device_mesh("cpu", (world(),))))
-        except SpecError as error:
-            found[type(tool).__name__] = str(error)
+    for name, (make_device, _) in VOTES.items():
+        reducer = RobustReducer("auto", 1, replay_every=1)
+        uuid = mock.patch.object(fault_logs, "read_device_uuid", return_value=f"abc-{rank()}")
+        with uuid, Device(0), make_device() if rank() == 1 else nullcontext():
+            train_loop(Mixed, reducer, 3, call_in_bfloat16)
+        found[name] = summarize_run(reducer) | {"rejected": reducer.audit.rejected}
+    return found
+
+
+def coverage():
+    reducer = RobustReducer("mean", replay_every=1)
+    with observe() as seen:
+        train_loop(partial(nn.Embedding, WIDTH, WIDTH), reducer, 2, lambda model, x: model(x.argmax(1)))
+    found = {"nothing": seen | summarize_run(reducer)}
+    watch = RankWatch(replay_every=1)
+    seed_all(0)
+    watch.attach(net := Net())
+    net(torch.randn(8, WIDTH)).sum().backward()
+    found["without DDP"] = summarize_run(watch)
+    robust = RobustDDP("mean", replay_every=1)
+    for _ in range(2):
+        train_module(partial(Module, 2), {}, robust)
+    return found | {"second fit": summarize_run(robust)}
+
+
+def stopping():
+    """The fault begins in the second epoch, before the loggers' first step."""
+    simulated = Device(0)
+
+    class Breaks(Module):
+        def on_train_epoch_start(self):
+            simulated.fault = LASTING if (rank(), self.current_epoch) == (1, 1) else None
+
+    stop = EarlyStopping("robust/suspects", divergence_threshold=0, patience=10**9)
+    with simulated:
+        return fit(Breaks(2), {}, {"max_epochs": 4}, RobustDDP("auto", 1, replay_every=2), stop).global_step
+
+
+def shard(net, dtype=None, replicas=()):
+    shape = (*replicas, world() // max(replicas, default=1))
+    mesh = dist.init_device_mesh(device(), shape, mesh_dim_names=("replicas", "shards")[-len(shape) :])
+    for module in (net.first, net):
+        fully_shard(module, mesh=mesh, mp_policy=MixedPrecisionPolicy(dtype, torch.float32))
+    return net
+
+
+def shard_by_fsdp1(net):
+    precision = MixedPrecision(torch.bfloat16, torch.float32)
+    return FullyShardedDataParallel(net, device_id=torch.device("cpu"), mixed_precision=precision)
+
+
+def train_sharded(wrap, tool, call=lambda model, x: model(x), steps=3):
+    seed_all(0)
+    model = wrap(Net(nn.LayerNorm).to(device()))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+    tool.attach(model)
+    seed_all(rank() + 1)
+    for _ in range(steps):
+        x = torch.randn(8, WIDTH).to(device())
+        optimizer.zero_grad()
+        functional.mse_loss(call(model, x).float(), x).backward()
+        optimizer.step()
+    return describe_shards(model)
+
+
+def describe_shards(model):
+    shards = [p.to_local() if hasattr(p, "to_local") else p for p in model.parameters()]
+    return [tensor.cpu().tolist() for tensor in shards], torch.rand(1).item()
+
+
+def fit_sharded(tool):
+    class Sharded(pl.LightningModule):
+        steps = 3
+        train_dataloader = Module.train_dataloader
+        configure_optimizers = Module.configure_optimizers
+
+        def configure_model(self):
+            self.net = fully_shard(Net(nn.LayerNorm), mesh=self.device_mesh["data_parallel"])
+
+        def training_step(self, x, index):
+            return functional.mse_loss(self.net(x), x)
+
+    seed_all(0)
+    fit(module := Sharded(), {}, {"strategy": ModelParallelStrategy(world(), 1), "precision": "bf16-mixed"}, tool)
+    return describe_shards(module)
+
+
+AUTO = partial(RobustReducer, "auto", 1)
+SHARDED = {  # the training, the tool, and the dtype of the products
+    "float32": (partial(train_sharded, shard), AUTO, "float32"),
+    "policy": (partial(train_sharded, partial(shard, dtype=torch.float16)), AUTO, "float16"),
+    "autocast": (partial(train_sharded, shard, call=call_in_bfloat16), RankWatch, "bfloat16"),
+    "FSDP1": (partial(train_sharded, shard_by_fsdp1), AUTO, "bfloat16"),
+    "Trainer": (fit_sharded, partial(RobustDDP, "auto", 1), "bfloat16"),
+}
+
+
+def compare_sharded(train, make_tool):
+    healthy, faulty = make_tool(replay_every=1), make_tool(replay_every=1)
+    is_equal = agree_on(train(healthy) == train(make_tool()))
+    with Device(0, fault=Fault(PRODUCTS, True, negate_lane)) if rank() == world() - 1 else nullcontext():
+        train(faulty)
+    audit = getattr(getattr(faulty, "reducer", faulty), "audit", None)
+    found = {"healthy": summarize_run(healthy), "faulty": summarize_run(faulty)}
+    return found | {"is_equal": is_equal, "rejected": audit and audit.rejected}
+
+
+def sharded(names=SHARDED):
+    return {name: compare_sharded(*SHARDED[name][:2]) for name in names}
+
+
+def hybrid():
+    return compare_sharded(partial(train_sharded, partial(shard, replicas=(2,))), AUTO)
+
+
+def refusals():
+    found = {}
     try:
         fit(Module(), {}, {}, RobustDDP("auto", 1, replay_every=5), RankWatch(replay_every=5))
     except SpecError as error:

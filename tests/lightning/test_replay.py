@@ -6,29 +6,35 @@ import json
 import pickle
 import threading
 from collections import OrderedDict, UserDict
+from types import SimpleNamespace
 
 import msgspec
 import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.checkpoint import checkpoint
 
+from benchmarks.lightning.faulty_device import PRODUCTS, Device, Fault, enlarge_all
+from byzflow.common.devices import read_device_uuid
 from byzflow.errors import SpecError
 from byzflow_lightning import RankWatch, RobustDDP, RobustDDPStrategy, RobustReducer
 from byzflow_lightning.reducer.replay import inputs
 from byzflow_lightning.reducer.replay.calls import CallRecorder
+from byzflow_lightning.reducer.replay.comparison import compute_gains
 from byzflow_lightning.reducer.replay.operations import CHUNK_SIZE, sketch_tensor
 from byzflow_lightning.reducer.replay.passes import Replay
 from byzflow_lightning.reducer.replay.replay_check import _limit_sizes
 from tests.lightning.conftest import ROOT, run_python
-from tests.lightning.replays import LASTING_FAULTS, LOOPS, TRAINERS
+from tests.lightning.replays import LASTING_FAULTS, LOOPS, SHARDED, TRAINERS, VOTES
 from tests.tiers import weekly_except
 
 CPU = torch.device("cpu")
 USUAL_LOOPS = ["side effects", "nested inputs", "collective", "one rank's program differs"]
 USUAL_FAULTS = ["normalizations, backward: 32 zeros"]
 USUAL = {"loops": USUAL_LOOPS, "trainers": ["failed steps"], "faults": USUAL_FAULTS, "rounding": ["routing"]}
+WHOLE_SCENARIOS = ("exclusion", "votes", "coverage", "stopping", "sharded")  # all their cases are usual
 NOTICES = {
     "side effects": "has other values than most ranks",  # `max_norm` changes each rank's embedding in its own way
     "iterator": "HasIterator cannot be replayed, because it holds an iterator",
@@ -44,9 +50,9 @@ def run_case(on_ranks):
     """Return the result of a scenario. The usual cases share one start of three ranks, and the others another one."""
 
     def run(scenario, case=None):
-        if case in USUAL.get(scenario, ()) or scenario == "exclusion":
+        if case in USUAL.get(scenario, ()) or scenario in WHOLE_SCENARIOS:
             arguments = [f"{name}={';'.join(cases)}" for name, cases in USUAL.items()]
-            found = on_ranks(3, "replays", *arguments, "exclusion")[scenario]
+            found = on_ranks(3, "replays", *arguments, *WHOLE_SCENARIOS)[scenario]
         else:
             found = on_ranks(3, "replays", *USUAL, "alert", "resume", "refusals", "compiled")[scenario]
         return found if case is None else found[case]
@@ -124,11 +130,51 @@ def test_a_resumed_run_replays_its_first_step(run_case):
 
 @pytest.mark.slow
 @pytest.mark.weekly
-def test_fsdp_and_a_second_replay_every_are_refused(run_case):
-    found = run_case("refusals")
-    assert "FSDP" in found["RobustReducer"]
-    assert "FSDP" in found["RankWatch"]
-    assert "both got replay_every" in found["twice"]
+def test_a_second_replay_every_is_refused(run_case):
+    assert "both got replay_every" in run_case("refusals", "twice")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", VOTES)
+def test_other_bits_make_a_rank_unusual_and_never_suspect(run_case, name):
+    found, place = run_case("votes", name), VOTES[name][1]
+    assert (found["suspects"], found["rejected"]) == (0, [])
+    assert found["findings"] == ([[1, "unusual"]] if place else [])
+    if place:
+        assert place in found["verdict"]
+        assert "UUID abc-1" in found["verdict"]
+
+
+@pytest.mark.slow
+def test_the_verdict_says_what_was_compared(run_case):
+    found = run_case("coverage")
+    assert "Warning: 2 replays compared no operation" in found["nothing"]["verdict"]
+    assert ["compared nothing" in line for line in found["nothing"]["notices"]] == [True]
+    assert "1 replay compared 3 forward and 4 backward operations, 7 bit for bit." in found["without DDP"]["verdict"]
+    assert "\n2 replays compared" in found["second fit"]["verdict"]
+
+
+@pytest.mark.slow
+def test_early_stopping_ends_the_epoch_of_the_first_suspect(run_case):
+    assert run_case("stopping") == 4
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SHARDED)
+def test_fsdp_multiplies_seeded_matrices_in_the_precision_of_the_training(run_case, name):
+    found = run_case("sharded", name)
+    assert (found["is_equal"], found["healthy"]["findings"]) == (True, [])
+    assert f"seeded matrices in {SHARDED[name][2]}," in found["healthy"]["verdict"]
+    assert found["faulty"]["findings"] == [[2, "suspect"]]
+    assert found["rejected"] == (None if SHARDED[name][1] is RankWatch else [2])
+
+
+@pytest.mark.slow
+@pytest.mark.weekly
+def test_hybrid_sharding_reports_a_rank_of_another_replica(on_ranks):
+    found = on_ranks(6, "replays", "hybrid")["hybrid"]
+    assert (found["is_equal"], found["healthy"]["findings"]) == (True, [])
+    assert (found["faulty"]["findings"], found["rejected"]) == ([[5, "suspect"]], [5])
 
 
 @pytest.mark.slow
@@ -200,6 +246,7 @@ def test_tensors_keep_values_dtypes_layout_and_identity():
     *received, again = send_value([*tensors, pictures], None)
     torch.testing.assert_close(received, tensors, rtol=0, atol=0)
     assert again is received[1]
+    assert received[-1].stride() == (0,)
     assert again.stride() == pictures.stride()
 
 
@@ -227,12 +274,34 @@ def test_a_sketch_keeps_the_size_of_an_error(size):
     values = torch.rand(size, generator=torch.Generator().manual_seed(0))
     changed = values.clone()
     changed[-1] += 1
-    assert 0.7 < torch.dist(sketch_tensor(changed, CPU), sketch_tensor(values, CPU)) < 1.3
-    assert 0.5 < sketch_tensor(values, CPU).norm() / values.norm() < 2
+    sketch, other = (sketch_tensor(tensor, CPU)[0].view(torch.float32) for tensor in (values, changed))
+    assert 0.7 < torch.dist(sketch, other) < 1.3
+    assert 0.5 < sketch.norm() / values.norm() < 2
 
 
-def record_replay(model, x):
-    recorder = CallRecorder(wrapper := nn.Sequential(model), model, CPU)
+@pytest.mark.parametrize(
+    "dtype", [torch.float64, torch.float32, torch.bfloat16, torch.float16, torch.int64, torch.bool]
+)
+def test_a_sketch_shows_the_last_bit_of_one_value(dtype):
+    values = torch.ones(CHUNK_SIZE + 6, dtype=dtype)[1:]
+    values[0] = 0
+    changed = values.clone()
+    assert torch.equal(sketch_tensor(changed, CPU), sketch_tensor(values, CPU))
+    changed.view(torch.uint8)[0] ^= 1
+    assert not torch.equal(sketch_tensor(changed, CPU), sketch_tensor(values, CPU))
+
+
+class ThreePasses(nn.Sequential):
+    """Only the second one has gradients."""
+
+    def forward(self, x):
+        for has_gradients in (False, True, False):
+            with torch.set_grad_enabled(has_gradients):
+                super().forward(x)
+
+
+def record_replay(model, x, wrap=nn.Sequential):
+    recorder = CallRecorder(wrapper := wrap(model), model, CPU)
     recorder.is_on = True
     wrapper(x)
     own_calls = recorder.pop_calls()
@@ -266,3 +335,69 @@ def test_a_gradient_never_reaches_the_graph_of_the_training():
     replay.run(CPU, True)
     assert model.weight.grad is None
     assert "activation checkpoint" in replay.errors[""]
+
+
+def test_a_call_with_gradients_is_preferred():
+    record = record_replay(nn.Linear(8, 8), torch.randn(4, 8), ThreePasses).run(CPU, False)
+    assert [operation.is_backward for operation in record.operations] == [False, True]
+
+
+@pytest.mark.parametrize("head", [lambda x: x, lambda x: x.float().square().mean(), lambda x: x / 10_000])
+def test_the_backward_pass_does_not_underflow_in_float16(head):
+    class Network(nn.Sequential):
+        def forward(self, x):
+            return head(super().forward(x))
+
+    with Device(0) as device:
+        replay = record_replay(Network(nn.Linear(8, 32), nn.Linear(32, 32)).half(), torch.randn(32768, 8).half())
+        healthy = replay.run(CPU, False)
+        device.fault = Fault(PRODUCTS, True, enlarge_all)
+        faulty = replay.run(CPU, False)
+    differing = faulty.list_operations(faulty.compare(faulty.align_rows(healthy.rows), 1.0).differs)
+    assert differing[:1] == [faulty.operations[2]]  # the gradient of the second layer's input
+
+
+class EfficientAttention(TorchDispatchMode):
+    """Stands in for CUDA's kernel, which leaves its seeds and the padding of `logsumexp` uninitialized."""
+
+    def __init__(self, leftover, factor=1.0):
+        super().__init__()
+        self.leftover, self.factor, self.max_bytes = leftover, factor, 0
+
+    def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
+        if operator is torch.ops.aten._scaled_dot_product_efficient_attention.default:
+            logsumexp = nn.functional.pad(args[0].sum(-1), (0, 6), value=torch.nan)
+            return args[0].clone(), logsumexp, torch.tensor(self.leftover), torch.tensor(self.leftover)
+        if operator is torch.ops.aten._scaled_dot_product_efficient_attention_backward.default:
+            return self.factor * args[0] * args[6][..., :-6, None], args[0].clone(), args[0].clone(), None
+        result = operator(*args, **(kwargs or {}))
+        if isinstance(result, torch.Tensor):
+            self.max_bytes = max(self.max_bytes, result.untyped_storage().nbytes())
+        return result
+
+
+@pytest.mark.parametrize("dropout", [0.0, 0.1])
+def test_attention_is_compared_despite_leftovers_and_without_a_copy_of_its_mask(dropout):
+    class Attention(nn.Linear):
+        def forward(self, pair):
+            query = super().forward(pair[0])
+            return torch.ops.aten._scaled_dot_product_efficient_attention(query, query, query, pair[1], True, dropout)[
+                0
+            ]
+
+    mask = torch.zeros(250).expand(2, 16, 250, 250)
+    with EfficientAttention(1) as kernel:
+        replay = record_replay(Attention(4, 4), (torch.randn(2, 16, 250, 4), mask))
+        healthy = replay.run(CPU, False, measures_sensitivity=True)
+    with EfficientAttention(2, factor=1.1):
+        faulty = replay.run(CPU, False)
+    rows = faulty.align_rows(healthy.rows)
+    differing = faulty.list_operations(faulty.compare(rows, compute_gains([rows])).differs)
+    assert ["attention_backward" in operation.name for operation in differing] == ([] if dropout else [True])
+    assert healthy.has_attention_dropout == bool(dropout)
+    assert kernel.max_bytes < mask.nbytes / 4
+
+
+def test_the_uuid_is_that_of_the_gpu(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda device: SimpleNamespace(uuid=f"abc-{device.index}"))
+    assert (read_device_uuid(torch.device("cuda:1")), read_device_uuid(CPU)) == ("abc-1", "")

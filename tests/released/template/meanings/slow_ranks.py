@@ -157,6 +157,22 @@ class FaultyDevice(TorchDispatchMode):
 
 
 @program
+def a_replay_within_rounding_makes_a_rank_only_unusual():
+    def train(rank):
+        torch.manual_seed(0)
+        model = DistributedDataParallel(torch.nn.Linear(4, 4))
+        reducer = RobustReducer("auto", f=1, replay_every=1)
+        reducer.attach(model, overlap=True)
+        for _ in range(3):
+            with FaultyDevice(1.000001 if rank == 1 else 1.0):
+                model(torch.randn(4, 4)).square().mean().backward()
+        findings = byzflow.make_verdict(reducer).findings if rank == 0 else []
+        return {"rejected": list(reducer.audit.rejected), "kinds": [finding.kind for finding in findings]}
+
+    return collect_figures(train)
+
+
+@program
 def auto_excludes_a_device_at_its_second_different_replay():
     def train(rank):
         torch.manual_seed(0)
