@@ -21,7 +21,7 @@ MAX_CHANCE_DEFICIT = 2.0  # of a healthy rank's share, times the root of the ste
 class AuditLogger:
     """Reports of one run of a Trainer. Rank 0 alone writes to the log."""
 
-    _counts = (0, 0)  # of suspects and unusual ranks, in the last step
+    _counts: tuple[int, int] | None = None  # of suspects and unusual ranks, in the last step
 
     def __init__(self, reducer: RobustReducer, module: Any) -> None:
         self.reducer, self.module = reducer, module
@@ -35,7 +35,10 @@ class AuditLogger:
         fault_log = self.reducer.fault_log
         suspects = count_suspects(fault_log)
         unusual = count_unusual(fault_log)
-        has_changed = (suspects, unusual) != self._counts
+        has_changed = (suspects, unusual) != (self._counts or (0, 0))
+        if has_changed or self._counts is None:  # from the first step: EarlyStopping hangs if only rank 0 has a metric
+            trainer.callback_metrics[BAR_KEY] = torch.tensor(float(suspects), device="cpu")
+            trainer.callback_metrics["robust/unusual"] = torch.tensor(float(unusual), device="cpu")
         self._counts = (suspects, unusual)
         if has_changed and suspects:
             trainer.progress_bar_metrics[BAR_KEY] = suspects
