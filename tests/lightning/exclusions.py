@@ -125,11 +125,11 @@ def resume_in_other_ways():
     }
 
 
-def resume_on_other_hosts(way, aggregator):
+def resume_on_other_hosts(way, aggregator, identity="socket.gethostname"):
     """The hosts are "abcd" at first, and d is faulty. After the resume, all compute correctly."""
 
     def train_on(hosts, steps, state=None):
-        with mock.patch("socket.gethostname", return_value=hosts[rank()]), said() as lines:
+        with mock.patch(identity, return_value=hosts[rank()]), said() as lines:
             reducer = train(way, steps, state, aggregator=aggregator)[0]
         return reducer, [line for line in lines if "afresh" in line]
 
@@ -153,6 +153,8 @@ def observe_plugins():
         train("FSDP", aggregator=with_momentum)
     except SpecError as error:
         reports["refusal"] = str(error)
+    read_uuid = "byzflow_lightning.reducer.faults.fault_log.read_device_uuid"
+    reports["GPUs"] = resume_on_other_hosts("overlap", Probation(), read_uuid)
     for way in ("overlap", "gather", "FSDP"):
         reports[f"hosts, {way}"] = [resume_on_other_hosts(way, aggregator) for aggregator in ("auto", Probation())]
     return reports

@@ -171,3 +171,10 @@ def test_evidence_ends_where_the_host_has_changed(on_ranks, way):
             assert runs[hosts]["weights"] == pytest.approx([0.25] * 4)
             (line,) = runs[hosts]["log"]
             assert moved in line
+
+
+@pytest.mark.slow
+def test_evidence_ends_with_another_gpu_of_the_same_name(on_ranks):
+    runs = on_ranks(4, "exclusions")["GPUs"]
+    assert len(runs["abcd"]["suspects"]) == 1
+    assert runs["abcx"]["suspects"] == []

@@ -199,11 +199,12 @@ def count_suspects(fault_log: FaultLog) -> int:
 def count_unusual(fault_log: FaultLog) -> int:
     """Return the number of ranks that have recently differed, and are no suspects."""
     recent = [key for key, (step, _) in fault_log._episodes.items() if fault_log.step - step <= QUIET_STEPS]
-    return len({rank for rank, kind in recent if kind == DIFFERS} - fault_log._suspects.keys())
+    return len({rank for rank, kind in recent if kind in (DIFFERS, REPLAY_BITS)} - fault_log._suspects.keys())
 
 
 def identify_devices(fault_log: FaultLog, ranks: list[int]) -> list[str]:
-    return [" ".join(fault_log._places[rank]) for rank in ranks]
+    """Return each rank's GPU by its UUID, which outlasts other names and numbers; else its host and device."""
+    return [fault_log._uuids.get(rank) or " ".join(fault_log._places[rank]) for rank in ranks]
 
 
 def get_last_fault(fault_log: FaultLog) -> Fault | None:
