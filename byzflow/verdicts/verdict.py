@@ -69,7 +69,8 @@ class Verdict:
         (rounds without a step), "simulated" (attackers), and "earlier runs" (in the same file).
         "unchanged" tells that no round changed the model, and "data" that a fault moves over the ranks.
         "validation" reports a `server_loss` that was wrong or unavailable.
-        "clipped" counts the clipped gradients of each rank.
+        "clipped" counts the clipped gradients of each rank, and "replays" what `replay_every` has compared.
+        "no gradient" counts the steps that a rank missed without a fault.
         "ended early" has the error or the signal that ended a training of ranks.
         "recovery" has the commands that remove the suspects, and "recovered" the steps that were taken.
     rarely_compared : the number of participants that took part in too few rounds to be suspect, as with sampling.

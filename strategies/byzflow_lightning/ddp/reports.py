@@ -9,9 +9,9 @@ from typing import Any
 import torch
 
 from byzflow_lightning import internals
-from byzflow_lightning.reducer.faults.fault_log import count_clipped, count_suspects, log_verdict
+from byzflow_lightning.reducer.faults.fault_log import count_clipped, count_suspects, count_unusual, log_verdict
 from byzflow_lightning.reducer.robust_reducer import RobustReducer
-from byzflow_lightning.reducer.step_audit import Record, StepAudit
+from byzflow_lightning.reducer.step_audit import DATA_ENDED, Record, StepAudit, count_excused
 
 log = getLogger("byzflow_lightning")
 BAR_KEY = "robust/suspects"
@@ -21,33 +21,40 @@ MAX_CHANCE_DEFICIT = 2.0  # of a healthy rank's share, times the root of the ste
 class AuditLogger:
     """Reports of one run of a Trainer. Rank 0 alone writes to the log."""
 
+    _counts: tuple[int, int] | None = None  # of suspects and unusual ranks, in the last step
+
     def __init__(self, reducer: RobustReducer, module: Any) -> None:
         self.reducer, self.module = reducer, module
-        self._suspects = 0  # their number in the last step
 
     def log_step(self, audit: StepAudit, optimizer: Any = None) -> None:
-        """Give the audit to the loggers in steps that they record, after a rejection, and if the suspects change.
+        """Give the audit to the loggers in steps that they record, after a rejection, and if a count changes.
 
         The progress bar has the number of suspects, unless it is 0.
         """
         module, trainer = self.module, self.module.trainer
         fault_log = self.reducer.fault_log
         suspects = count_suspects(fault_log)
-        has_changed = suspects != self._suspects
-        self._suspects = suspects
+        unusual = count_unusual(fault_log)
+        has_changed = (suspects, unusual) != (self._counts or (0, 0))
+        if has_changed or self._counts is None:  # from the first step: EarlyStopping hangs if only rank 0 has a metric
+            trainer.callback_metrics[BAR_KEY] = torch.tensor(float(suspects), device="cpu")
+            trainer.callback_metrics["robust/unusual"] = torch.tensor(float(unusual), device="cpu")
+        self._counts = (suspects, unusual)
         if has_changed and suspects:
             trainer.progress_bar_metrics[BAR_KEY] = suspects
         elif has_changed:
             trainer.progress_bar_metrics.pop(BAR_KEY, None)
         is_recorded = (trainer.global_step + 1) % max(1, trainer.log_every_n_steps) == 0
-        if not (audit.rejected or is_recorded or has_changed):
+        rejected = len(audit.rejected) - len(count_excused(audit, DATA_ENDED))
+        if not (rejected or is_recorded or has_changed):
             return  # a call of `log` takes longer than the whole reduction of a small model
         indices = [k for k, other in enumerate(trainer.optimizers) if other is optimizer]
         prefix = f"robust/{indices[0]}/" if indices and len(trainer.optimizers) > 1 else "robust/"
         values = {f"{prefix}weight/{rank}": weight for rank, weight in enumerate(audit.weights)}
         values |= {f"{prefix}seconds": audit.seconds, f"{prefix}skipped": float(audit.skipped)}
-        values |= {f"{prefix}rejected": len(audit.rejected), f"{prefix}suspects": suspects}
-        values["robust/rejected_total"] = self.reducer.record.rejected.total()  # loggers miss most single steps
+        values |= {f"{prefix}rejected": rejected, f"{prefix}suspects": suspects, "robust/unusual": unusual}
+        record = self.reducer.record  # loggers miss most single steps
+        values["robust/rejected_total"] = record.rejected.total() - count_excused(record, DATA_ENDED).total()
         values["robust/clipped_total"] = count_clipped(fault_log)
         # Lightning would send each number to the device and back, with two waits.
         tensors = {name: torch.tensor(float(value), device="cpu") for name, value in values.items()}
@@ -71,6 +78,8 @@ class AuditLogger:
 
 def _has_low_weight(record: Record) -> bool:
     """Return whether a rank's mean weight is lower than chance explains. A small fault may show only there."""
+    if count_excused(record, DATA_ENDED):  # that explains unequal weights
+        return False
     weights = record.weights.values()
     min_share = 1 - MAX_CHANCE_DEFICIT / math.sqrt(record.weighed)
     return min(weights) < min_share * sum(weights) / len(weights)

@@ -40,7 +40,6 @@ from byzflow_lightning.reducer.faults.fault_log import begin_training, record_en
 from byzflow_lightning.reducer.faults.lasting_error import is_group_error, is_lasting_error
 from byzflow_lightning.reducer.fsdp import is_sharded
 from byzflow_lightning.reducer.loss_scale import copy_scale, note_scaler
-from byzflow_lightning.reducer.reducer_rule import count_outvoted_ranks, log_auto_choice, uses_auto
 from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY
 from byzflow_lightning.reducer.robust_reducer import RobustReducer, end_late_backward
 
@@ -85,7 +84,8 @@ class RobustRanks(Base):
         or optimizer state differ from the majority's is reported and repaired. Each reduction counts as a step.
         Replicas are also compared at the end of `fit`, and before checkpoints, except after an error or signal.
     replay_every : steps (>= 1) between replays, in which all ranks compute the same forward and backward pass. A device
-        with other results is reported, and "auto" excludes it the second time. Not with FSDP. Default: no replays.
+        with other results is reported, and "auto" excludes it the second time.
+        With FSDP, they multiply seeded matrices. Default: no replays.
     buffers : "select" uses the median of running statistics, and one rank's value of other buffers. "median" takes the
         median of all floating-point buffers and leaves the others alone. None is "select", and
         warns once if f > 0 and such a buffer differs between the ranks.
@@ -161,7 +161,7 @@ class RobustRanks(Base):
     @property
     def f(self) -> int:
         """Number of ranks that may be malicious or broken."""
-        return count_outvoted_ranks(self.reducer, self.world_size)
+        return self.reducer._rule.count_outvoted_ranks(self.world_size)
 
     @property
     def completes_gradients(self) -> bool:
@@ -210,7 +210,7 @@ class RobustRanks(Base):
             self._run.release()
             self._failures.collectives.release()
         world: Any = dist.group.WORLD
-        if uses_auto(self.reducer):  # the default only warns programs that are older than this name
+        if self.reducer._rule.auto is not None:  # the default only warns programs that are older than this name
             self._metric_rule = self._metric_rule or "pooled"
         self._run = RunAgreement(trainer, self.f, world, self.root_device, self._metric_rule)
         self._failures = FailureHandler(self, self._run, self._backward_tracker, is_sharded(self.model))
@@ -218,7 +218,7 @@ class RobustRanks(Base):
         if self._fetching is not None:
             self._fetching.failures = self._failures
             if self._fetching.has_asked_samplers:
-                log_auto_choice(self.reducer)
+                self.reducer._rule.log_choice()
 
     def _release_fetching(self) -> None:
         if self._fetching is not None:
@@ -304,7 +304,7 @@ class RobustRanks(Base):
             unread_scale = 1.0 if scaler is None else copy_scale(scaler)
             result, scale = closure(), float(unread_scale)
             audit = self.reducer.reduce(optimizer, scale)
-            self._failures.raise_if_all_ranks_fail(audit.skipped, scale)
+            self._failures.raise_if_all_ranks_fail(audit.skipped)
             assert self._run is not None
             self._run.agree_on_metrics(on_step=True)
             self._audit_logger.log_step(audit, optimizer)

@@ -17,23 +17,25 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from byzflow.common.fault_file import DIFFERS, EXCLUDED, RARE_SAMPLE, RETURNED, Fault, append_fault
+from byzflow.common.devices import read_device_uuid
+from byzflow.common.fault_file import DIFFERS, EXCLUDED, RARE_SAMPLE, REPLAY_BITS, RETURNED, Fault, append_fault
 from byzflow.common.name_lists import join_names
 from byzflow.errors import ByzflowError, SpecError, format_error, sanitize_line
-from byzflow.verdicts.ranks import judge_faults, name_rank
+from byzflow.verdicts.ranks import ReplayCoverage, judge_faults, name_rank
 from byzflow.verdicts.rounds import MAX_LOW_SHARE, MAX_NAMES, Round
 from byzflow.verdicts.verdict import ADVICE, LOW_SHARE, REJECTED, SUSPECT, Finding, Verdict
 from byzflow_lightning.reducer.collectives import gather_on_host
 from byzflow_lightning.reducer.faults.lasting_error import RESTART, is_group_error, is_lasting_error
 from byzflow_lightning.reducer.faults.step_counter import StepCounter
 from byzflow_lightning.reducer.fsdp import get_compute_device
-from byzflow_lightning.reducer.step_audit import MIN_WEIGHED_STEPS, Record
+from byzflow_lightning.reducer.step_audit import MIN_WEIGHED_STEPS, Record, count_excused
 
 log = getLogger("byzflow_lightning")
 FILE_NAME = "faults.jsonl"
 MAX_NAME_BYTES = 64  # of a host or a device
 MAX_TEXT_CHARS = 400  # of evidence or advice, which may quote another rank
 QUIET_STEPS = 200  # after which a fault is reported as a new one
+MAX_LOGGED_CHANGES = 8  # of one rank in a row; a plugin may exclude and readmit it in every other step
 NO_GRADIENT = "no rank had a usable gradient"
 CHECK_DEVICE = "if this repeats, test or replace the device"
 
@@ -57,6 +59,8 @@ class FaultLog:
     _skip_reasons: frozenset[str] = frozenset()
     _ending = ""  # the error that ended this training
     _spawned_verdict: Verdict | None = None  # in a process that only spawns the ranks
+    _uuids: Mapping[int, str] = {}  # of the GPUs, by rank: under SLURM, each task calls its own cuda:0
+    _replay_coverage: ReplayCoverage | None = None
 
     def __init__(self, file: str | os.PathLike[str] | None = None) -> None:
         if file is not None and (not isinstance(file, str | os.PathLike) or not os.fspath(file) or "://" in str(file)):
@@ -98,8 +102,10 @@ class FaultLog:
         device, ranks = get_compute_device(model), list_global_ranks(group)
         self._rank, self._device = dist.get_rank(), device
         error = _find_write_error(self.file) if self.file is not None and dist.get_rank() == ranks[0] else ""
-        claims = gather_texts([socket.gethostname(), str(device), error], MAX_NAME_BYTES, group, device)
-        self._places |= {rank: (host, name) for rank, (host, name, _) in zip(ranks, claims, strict=True)}
+        texts = [socket.gethostname(), str(device), error, read_device_uuid(device)]
+        claims = gather_texts(texts, MAX_NAME_BYTES, group, device)
+        self._places |= {rank: (host, name) for rank, (host, name, *_) in zip(ranks, claims, strict=True)}
+        self._uuids = dict(self._uuids) | {rank: uuid for rank, (*_, uuid) in zip(ranks, claims, strict=True)}
         if self.file is not None and (error := claims[0][2]):
             raise SpecError(f"audit_file={str(self.file)!r} cannot be written: {error}; name another file")
 
@@ -146,11 +152,15 @@ class FaultLog:
         self._counts[rank, kind] += 1
         if kind == RETURNED:
             self._suspects = {other: last for other, last in self._suspects.items() if other != rank}
-        elif kind not in (RARE_SAMPLE, DIFFERS):
+        elif kind not in (RARE_SAMPLE, DIFFERS, REPLAY_BITS):
             self._suspects = {**self._suspects, rank: step}
-        if repeats.bit_count() != 1 and kind not in (EXCLUDED, RETURNED):
+        is_early_change = kind in (EXCLUDED, RETURNED) and repeats < MAX_LOGGED_CHANGES
+        if repeats.bit_count() != 1 and not is_early_change:
             return
         host, device = self._places.get(rank, ("?", "?"))
+        evidence = sanitize_line(evidence, MAX_TEXT_CHARS)
+        if self._uuids.get(rank):
+            evidence += f"; its GPU has the UUID {self._uuids[rank]}"
         fault = Fault(
             time=datetime.now(UTC).isoformat(timespec="seconds"),
             step=step,
@@ -159,7 +169,7 @@ class FaultLog:
             device=device,
             kind=kind,
             count=self._counts[rank, kind],
-            evidence=sanitize_line(evidence, MAX_TEXT_CHARS),
+            evidence=evidence,
             advice=sanitize_line(advice, MAX_TEXT_CHARS),
         )
         earlier = [other for other in self._faults if (other.rank, other.kind) == (rank, kind)]
@@ -186,9 +196,28 @@ def count_suspects(fault_log: FaultLog) -> int:
     return len(fault_log._suspects)
 
 
+def count_unusual(fault_log: FaultLog) -> int:
+    """Return the number of ranks that have recently differed, and are no suspects."""
+    recent = [key for key, (step, _) in fault_log._episodes.items() if fault_log.step - step <= QUIET_STEPS]
+    return len({rank for rank, kind in recent if kind in (DIFFERS, REPLAY_BITS)} - fault_log._suspects.keys())
+
+
+def identify_devices(fault_log: FaultLog, ranks: list[int]) -> list[str]:
+    """Return each rank's GPU by its UUID, which outlasts other names and numbers; else its host and device."""
+    return [fault_log._uuids.get(rank) or " ".join(fault_log._places[rank]) for rank in ranks]
+
+
 def get_last_fault(fault_log: FaultLog) -> Fault | None:
     """Return the last report that was written against a rank. Only the rank that writes knows it."""
-    return next((fault for fault in reversed(fault_log._faults) if fault.kind not in (RARE_SAMPLE, RETURNED)), None)
+    harmless = (RARE_SAMPLE, RETURNED, REPLAY_BITS)
+    return next((fault for fault in reversed(fault_log._faults) if fault.kind not in harmless), None)
+
+
+def track_replays(fault_log: FaultLog) -> ReplayCoverage:
+    """Return the counts of this training's replays, which its verdict gives from now on."""
+    if fault_log._replay_coverage is None:
+        fault_log._replay_coverage = ReplayCoverage()
+    return fault_log._replay_coverage
 
 
 def keep_suspect(fault_log: FaultLog, rank: int) -> None:
@@ -213,6 +242,7 @@ def begin_training(fault_log: FaultLog, record: Record | None = None) -> None:
     fault_log._faults = ()
     fault_log._suspects = {}
     fault_log._episodes = {}
+    fault_log._replay_coverage = None
     fault_log._clipped_steps = {}
     fault_log._skip_reasons = frozenset()
     fault_log._resumed_step = None
@@ -241,7 +271,7 @@ def _subtract_record(record: Record, earlier: Record | None) -> Record:
     if weighed > 0:
         for rank, weight in record.weights.items():
             weights[rank] = (weight * record.weighed - earlier.weights.get(rank, 0.0) * earlier.weighed) / weighed
-    return Record(
+    later = Record(
         steps=record.steps - earlier.steps,
         skipped=record.skipped - earlier.skipped,
         weighed=weighed,
@@ -249,6 +279,8 @@ def _subtract_record(record: Record, earlier: Record | None) -> Record:
         ignored=record.ignored - earlier.ignored,
         weights=weights,
     )
+    later._excuses = record._excuses - earlier._excuses
+    return later
 
 
 def keep_spawned_verdict(fault_log: FaultLog, verdict: Verdict | None) -> None:
@@ -270,20 +302,24 @@ def judge_ranks(
     record = _subtract_record(record, fault_log._earlier_record)
     if not (fault_log.is_writer and (record.steps or fault_log._faults)):
         return None if fault_log._places else fault_log._spawned_verdict
+    excuses = {reason: count_excused(record, reason) for _, reason in record._excuses}
+    excused = sum(excuses.values(), Counter[int]())
     findings = [
         Finding(f"rank {rank}", REJECTED, f"no usable gradient in {count} of {record.steps} steps")
         for rank, count in sorted(record.rejected.items())
-        if count > record.skipped and rank not in excluded
+        if count > record.skipped + excused[rank] and rank not in excluded
     ]
     selects = 2 * record.ignored.total() >= record.weighed * len(record.weights)  # as krum: a low share is chance
     weights = record.weights if record.weighed >= MIN_WEIGHED_STEPS and not selects else {}
+    presence = {rank: 1 - excused[rank] / (record.steps - record.skipped) for rank in weights}
+    weights = {k: weights[k] / share for k, share in presence.items() if share * record.weighed >= MIN_WEIGHED_STEPS}
     named_weights = {f"rank {rank}": weight for rank, weight in weights.items() if rank not in excluded}
     shares = Round(record.steps, weights=named_weights).compute_shares()
     low = {name: share for name, share in shares.items() if share < MAX_LOW_SHARE}
     low = {name: share for name, share in low.items() if all(name != finding.participant for finding in findings)}
     findings += [Finding(name, LOW_SHARE, f"{share:.0%} of an equal share") for name, share in low.items()]
     advice = ADVICE[LOW_SHARE] if low else ""
-    reported = {fault.rank for fault in fault_log._faults}
+    reported = {fault.rank for fault in fault_log._faults if fault.kind != REPLAY_BITS}
     for rank, evidence in (jumps or {}).items():
         if rank not in reported:
             findings.insert(0, Finding(name_rank(rank, *fault_log._places[rank]), SUSPECT, evidence))
@@ -293,16 +329,25 @@ def judge_ranks(
         reasons = ", or ".join(sorted(fault_log._skip_reasons)) or NO_GRADIENT
         noun = "step" if record.skipped == 1 else "steps"
         training["idle"] = f"The model did not change in {record.skipped} {noun}: {reasons}."
+    if excuses:
+        parts = [f"because {reason}: {_format_counts(counts)}" for reason, counts in excuses.items()]
+        training["no gradient"] = f"Steps without a gradient, {'; '.join(parts)}."
     if fault_log._clipped_steps:
-        counts = [f"{count} on rank {rank}" for rank, count in Counter(fault_log._clipped_steps).most_common()]
-        training["clipped"] = f"Gradients that were clipped to less than half: {join_names(counts, MAX_NAMES)}."
+        counts = _format_counts(Counter(fault_log._clipped_steps))
+        training["clipped"] = f"Gradients that were clipped to less than half: {counts}."
     if fault_log._ending:
         training["ended early"] = fault_log._ending
+    if fault_log._replay_coverage is not None:
+        training["replays"] = fault_log._replay_coverage.describe()
     is_compared = is_compared and len(fault_log._places) >= min_compared_ranks
     start, n = fault_log._resumed_step or 0, len(fault_log._places.keys() - excluded)
     verdict = Verdict(start + 1, start + record.steps, n, tuple(findings), is_compared, unit="step")
     verdict = replace(verdict, advice=advice, training=training)
     return judge_faults(fault_log._faults, verdict)
+
+
+def _format_counts(counts: Counter[int]) -> str:
+    return join_names([f"{count} on rank {rank}" for rank, count in counts.most_common()], MAX_NAMES)
 
 
 def log_verdict(verdict: Verdict | None) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Container, Iterable, Mapping
+from dataclasses import replace
 from functools import lru_cache, partial
 from logging import getLogger
 from numbers import Integral
@@ -15,12 +16,15 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from byzflow import Aggregation, Operator
+from byzflow.aggregation.exclusion import can_exclude
 from byzflow.aggregation.participation import LogBackoff
+from byzflow.aggregation.sender_history import declares_history
 from byzflow.errors import SpecError
+from byzflow.operators import Exclusion
 from byzflow.rows import Rows
 from byzflow_lightning.reducer.buffers import BufferAgreement
 from byzflow_lightning.reducer.collectives import Shards, gather_on_first_host, gather_on_host
-from byzflow_lightning.reducer.faults.exclusions import ClippingLog, ExclusionLog, HistoryEvidence
+from byzflow_lightning.reducer.faults.exclusions import ClippingLog, ExclusionLog, HistoryEvidence, select_strongest
 from byzflow_lightning.reducer.faults.fault_log import (
     FaultLog,
     count_clipped,
@@ -43,16 +47,13 @@ from byzflow_lightning.reducer.faults.rank_statistics import (
 )
 from byzflow_lightning.reducer.fsdp import get_compute_device
 from byzflow_lightning.reducer.host.copies import HostCopy
-from byzflow_lightning.reducer.rank_history import keeps_rank_history, list_excluded_rows
+from byzflow_lightning.reducer.rank_history import list_excluded_rows
 from byzflow_lightning.reducer.shard_check import CheckedShards
-from byzflow_lightning.reducer.step_audit import StepAudit, count_memory_steps
+from byzflow_lightning.reducer.step_audit import DATA_ENDED, EXCUSES, NO_BATCH, NONFINITE, StepAudit, count_memory_steps
 
 log = getLogger("byzflow_lightning")
 MAX_CAUSE_BYTES = 200
 MIN_VARIANCE_SHARE = 0.25  # of a squared distance; the estimate of one step may even be negative
-# Causes of a rejection. Any other text is an error.
-NONFINITE = "NaN"
-NO_BATCH = ""
 CHECK_ERROR = "check this rank's batch and memory; the other ranks train on"
 # Reasons to skip a step although some ranks have a usable gradient
 OVERFLOW = "an overflow lowered the loss scale"
@@ -206,16 +207,21 @@ class ReductionMonitor:
     """Reports to a `FaultLog` after each reduction.
 
     The first rank judges. In each step the ranks exchange one small message, and one more to explain a rejection.
-    `monitored_mean` needs no such message: its own evidence replaces the tests for lasting faults.
+    A `SenderHistory` needs no such message: its evidence replaces the tests for lasting faults.
 
     Attributes
     ----------
     excluded_rows : the places of `exclude_ranks` among the gradients that this rank aggregates.
     cause : why this rank's next gradient is not usable, if the caller knows it: NONFINITE, or an error's text.
     skip_reason : why this reduction is skipped although some gradients are usable, or "".
+    may_overflow : whether a GradScaler's scale can explain NaN or Inf in this reduction.
+    has_data_ended : whether this rank has no batch left.
     """
 
+    may_overflow = False
+    has_data_ended = False
     _histories: HistoryEvidence | None = None
+    _row_exclusions: tuple[tuple[int, Exclusion], ...] = ()  # of this reduction
     source: object = None  # the model or buffer whose gradient was reduced, until `end_reduction`
     skip_reason = ""
     last_skip_reason = ""  # that of the last reduction that has ended
@@ -250,7 +256,8 @@ class ReductionMonitor:
             if 2 * len(self._excluded.intersection(replica)) >= len(replica):
                 limit = f"fewer than half of the {len(replica)} ranks that aggregate together"
                 raise SpecError(f"exclude_ranks must name {limit}, got {sorted(self._excluded)}")
-        self._ranks = ranks
+        self.ranks = ranks
+        self.may_overflow = False
         self.excluded_rows = _find_rows(ranks, self._excluded | self._excluded_devices)
         self._fault_log.attach(model, group if hybrid_mesh is None else hybrid_mesh)
         self._device = get_compute_device(model)
@@ -269,32 +276,34 @@ class ReductionMonitor:
         self._clippings: dict[tuple[tuple[int, ...], int], ClippingLog] = {}  # by the ranks of a group, and the source
         self._memory_steps = count_memory_steps(aggregator)
         self._cuts = dict[tuple[int, ...], CutHistory]()  # by the ranks of a group, until its warning
-        self._histories = HistoryEvidence(aggregator.declared) if keeps_rank_history(aggregator) else None
-        self._exclusions = ExclusionLog(self._fault_log, self._excluded)
+        self._histories = HistoryEvidence(aggregator.declared) if declares_history(aggregator) else None
+        self._exclusions = ExclusionLog(self._fault_log, aggregator)
+        self._row_exclusions = ()
 
     def exclude_device(self, rank: int) -> bool:
         """Ignore a global rank's gradients for the rest of the run, and give it no shard. Every rank must call this.
 
-        Returns False, and does nothing, unless the aggregator is `monitored_mean` and fewer than f ranks are excluded.
+        Does nothing and returns False unless the aggregator has a `SenderHistory` and fewer than f ranks are excluded.
         """
         excluded = self._excluded | self._excluded_devices | {rank}
         if self._histories is None or len(excluded) > self.aggregator.declared:
             return False
         self._excluded_devices |= {rank}
-        self.excluded_rows = _find_rows(self._ranks, excluded)
+        self.excluded_rows = _find_rows(self.ranks, excluded)
         return True
 
     def create_shards(self, group: dist.ProcessGroup, state: Mapping[str, Any]) -> Shards:
         """Return the shards of the next aggregation with this state. Ranks that are known to be faulty own none."""
         ranks = tuple(list_global_ranks(group))
         absent = _find_rows(ranks, self._excluded | self._excluded_devices)
-        if self._histories is None:
-            return Shards(group, absent)
+        if self.aggregator.vector_names:  # that state is sharded too, so the shards must stay as they are
+            return Shards(group, _find_rows(ranks, self._excluded))
         excluded = absent
-        for rows in (_find_rows(ranks, self._faulty_owners.get(ranks, frozenset())), list_excluded_rows(state)):
+        faulty_owners = _find_rows(ranks, self._faulty_owners.get(ranks, frozenset()))
+        for rows in (faulty_owners, list_excluded_rows(self.aggregator, state)):
             if len(excluded.union(rows)) < len(ranks):  # one owner must be left
                 excluded = excluded.union(rows)
-        if not self._should_audit:
+        if self._histories is None or not self._should_audit:
             return Shards(group, excluded)
         return CheckedShards(group, excluded, absent, partial(self._report_owner, ranks, True))
 
@@ -318,7 +327,7 @@ class ReductionMonitor:
 
     def is_left_out(self) -> bool:
         """Return whether this rank's next gradient is not expected to count."""
-        excluded = self._excluded | self._excluded_devices | self._exclusions.ranks
+        excluded = self._excluded.union(self._excluded_devices, self._exclusions.ranks)
         return dist.get_rank() in excluded or self._rejected_steps > 1
 
     def start_sample(self, rows: Any) -> HostCopy | None:
@@ -329,7 +338,8 @@ class ReductionMonitor:
         evidence = self._evidence.get(rows.n)
         return None if evidence is None else evidence.start_sample(rows)
 
-    def note_aggregation(self, sample: HostCopy | None, result: Aggregation) -> None:
+    def note_aggregation(self, aggregator: Operator, sample: HostCopy | None, result: Aggregation) -> None:
+        self._row_exclusions += tuple(list_excluded_rows(aggregator, result.state).items())
         if self._histories is not None:
             self._histories.add_aggregation(result)
         elif sample is not None:
@@ -348,7 +358,10 @@ class ReductionMonitor:
         self.cause = None
         if not cause:  # it matters only if this rank is rejected: a gradient offered as usable then had NaN or Inf
             cause = NONFINITE if is_usable else NO_BATCH
+            if self.has_data_ended:
+                cause = DATA_ENDED
         causes = {}
+        is_scaled = self.may_overflow or loss_scale > 1
         self.last_skip_reason = self.skip_reason
         self.skip_reason = ""
         if audit.skipped:
@@ -359,11 +372,14 @@ class ReductionMonitor:
         if rejected and not audit.skipped:
             claims = gather_texts([cause], MAX_CAUSE_BYTES, group, self._device)
             causes = {row: claims[row][0] for row in rejected}
-        elif audit.skipped and loss_scale <= 1 and not self.last_skip_reason:
+        elif audit.skipped and not is_scaled and not self.last_skip_reason:
             self._log_without_fault(audit.line())
-        findings = self._explain_rejections(ranks, causes, loss_scale)
+        findings = self._explain_rejections(ranks, causes, is_scaled, audit)
         is_rejected = ranks.index(dist.get_rank()) in causes
         self._rejected_steps = self._rejected_steps + 1 if is_rejected else 0
+        exclusions = self._pop_exclusions(ranks, group)
+        if not audit.skipped:
+            self._exclusions.report_changes(source or self, exclusions)
         if self._histories is not None:
             findings += self._judge_histories(ranks, audit, group, source)
         elif self._should_audit:
@@ -371,25 +387,34 @@ class ReductionMonitor:
         for finding in findings:
             self._fault_log.report(ranks[finding.rank], *finding[1:])
 
+    def _pop_exclusions(self, ranks: tuple[int, ...], group: Any) -> list[tuple[int, Exclusion]]:
+        """Return the exclusions of this reduction, with their global ranks. Every rank must call this."""
+        by_row = select_strongest(self._row_exclusions)
+        self._row_exclusions = ()
+        if hasattr(group, "mesh") and can_exclude(self.aggregator):  # each replica knows only its own
+            own = by_row.get(group.get_local_rank(1), Exclusion(""))
+            if gather_on_host(torch.tensor([len(by_row)], device="cpu"), group.get_group(0), self._device).any():
+                claims = gather_texts([own.reason, str(own.is_strong)], MAX_CAUSE_BYTES, group, self._device)
+                by_row = {row: Exclusion(text, flag == "True") for row, (text, flag) in enumerate(claims) if text}
+        return [(ranks[row], exclusion) for row, exclusion in by_row.items() if ranks[row] not in self._excluded]
+
     def _judge_sketches(self, ranks: tuple[int, ...], audit: StepAudit, group: Any) -> list[Finding]:
         table = self._gather_table(group)
         if table is None or audit.skipped or not self._fault_log.is_writer:
             return []
+        # The aggregator's reason stands for an excluded rank. Evidence from that time would outlast its return.
+        audit = replace(audit, rejected=(*audit.rejected, *_find_rows(ranks, self._exclusions.ranks)))
         findings = find_faults(self._statistics[ranks], audit, table)
         self._warn_of_cuts(ranks, table, audit)
         return findings
 
     def _judge_histories(self, ranks: tuple[int, ...], audit: StepAudit, group: Any, source: object) -> list[Finding]:
-        """Report exclusions, also without an audit. Return the findings on ranks that are not excluded."""
         assert self._histories is not None
         if hasattr(group, "mesh"):
             table = self._join_replicas(self._histories.pop_table(group.size(1)), group)
         else:
             table = self._histories.pop_table(len(ranks))
-        if audit.skipped:
-            return []
-        self._exclusions.report_changes(source, ranks, table)
-        if not self._fault_log.is_writer:
+        if audit.skipped or not self._fault_log.is_writer:
             return []
         key = ranks, id(source)
         if key not in self._clippings:
@@ -398,7 +423,7 @@ class ReductionMonitor:
         count_clipped(self._fault_log, [ranks[row] for row in clipped_rows])
         if not getattr(self.aggregator, "exchangeable", True):
             findings += self._clippings[key].find_differing_ranks(ranks, table)
-        ignored = self._exclusions.ranks | self._excluded | self._excluded_devices
+        ignored = self._excluded.union(self._excluded_devices, self._exclusions.ranks)
         return [finding for finding in findings if ranks[finding.rank] not in ignored]
 
     def _warn_of_cuts(self, ranks: tuple[int, ...], table: Tensor, audit: StepAudit) -> None:
@@ -440,23 +465,26 @@ class ReductionMonitor:
         gathered: Tensor = tables.view(-1, table.shape[1])[mesh.mesh.cpu().flatten().argsort()]
         return gathered
 
-    def _explain_rejections(self, ranks: tuple[int, ...], causes: dict[int, str], loss_scale: float) -> list[Finding]:
+    def _explain_rejections(
+        self, ranks: tuple[int, ...], causes: dict[int, str], is_scaled: bool, audit: StepAudit
+    ) -> list[Finding]:
         """Return the findings for the rejected ranks, and log those that are not to blame. Call it in each step.
 
         `causes` has the cause that each rejected rank has sent, by its place in `ranks`.
         """
         is_nonfinite: Mask = np.array([causes.get(row) == NONFINITE for row in range(len(ranks))])
-        findings = self._statistics[ranks].add_nonfinite(is_nonfinite, loss_scale > 1)
-        errors = {row: cause for row, cause in causes.items() if cause not in (NONFINITE, NO_BATCH)}
+        findings = self._statistics[ranks].add_nonfinite(is_nonfinite, is_scaled)
+        errors = {row: cause for row, cause in causes.items() if cause not in EXCUSES}
         findings += [Finding(row, "error", f"its step raised {error}", CHECK_ERROR) for row, error in errors.items()]
-        explained = {finding.rank for finding in findings}
-        if loss_scale > 1:  # overflows are usual then
-            explained |= {row for row, cause in causes.items() if cause == NONFINITE}
-        others = sorted(causes.keys() - explained)
-        if others:
-            noun = "ranks" if len(others) > 1 else "rank"
-            listed = ", ".join(str(ranks[row]) for row in others)
-            self._log_without_fault(f"{noun} {listed} without a usable gradient")
+        others = sorted(causes.keys() - {finding.rank for finding in findings})
+        excused = [row for row in others if is_scaled or causes[row] != NONFINITE]
+        vars(audit)["_excuses"] = tuple((row, EXCUSES[causes[row]]) for row in excused)
+        for cause in EXCUSES:
+            listed = [str(ranks[row]) for row in others if causes[row] == cause]
+            if listed and not (is_scaled and cause == NONFINITE):  # overflows are usual
+                noun = "ranks" if len(listed) > 1 else "rank"
+                lack = f"a batch: {DATA_ENDED}" if cause == DATA_ENDED else "a usable gradient"
+                self._log_without_fault(f"{noun} {', '.join(listed)} without {lack}")
         return findings
 
     def _log_without_fault(self, line: str) -> None:

@@ -1,5 +1,7 @@
 """RobustDDP and RobustReducer on three ranks. Each figure is a list with the value of each rank."""
 
+from unittest import mock
+
 import torch
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -157,6 +159,22 @@ class FaultyDevice(TorchDispatchMode):
 
 
 @program
+def a_replay_within_rounding_makes_a_rank_only_unusual():
+    def train(rank):
+        torch.manual_seed(0)
+        model = DistributedDataParallel(torch.nn.Linear(4, 4))
+        reducer = RobustReducer("auto", f=1, replay_every=1)
+        reducer.attach(model, overlap=True)
+        for _ in range(3):
+            with FaultyDevice(1.000001 if rank == 1 else 1.0):
+                model(torch.randn(4, 4)).square().mean().backward()
+        findings = byzflow.make_verdict(reducer).findings if rank == 0 else []
+        return {"rejected": list(reducer.audit.rejected), "kinds": [finding.kind for finding in findings]}
+
+    return collect_figures(train)
+
+
+@program
 def auto_excludes_a_device_at_its_second_different_replay():
     def train(rank):
         torch.manual_seed(0)
@@ -179,6 +197,25 @@ def ranks_that_are_not_exchangeable_are_only_clipped():
         callback = RobustDDP("monitored_mean(exchangeable=false)", f=1)
         told = RobustDDP("auto", f=1, exchangeable=False)
         return {"named": fit(Slope(size=2), callback, GRADIENTS[rank]), "told": fit(Slope(size=2), told, (1.0, 0.5))}
+
+    return collect_figures(train)
+
+
+@program
+def an_exclusion_ends_on_another_host():
+    def run(host, gradient, steps, state=None):
+        with mock.patch("socket.gethostname", return_value=host):
+            _, model, optimizer = attach(reducer := RobustReducer("monitored_mean", f=1), overlap=True)
+        if state is not None:
+            reducer.load_state_dict(state)
+        for _ in range(steps):
+            optimizer.zero_grad()
+            model(torch.tensor([gradient])).backward()
+        return reducer
+
+    def train(rank):
+        state = run("old", GRADIENTS[rank], 20).state_dict()
+        return {host: run(host, GRADIENTS[0], 1, state).audit.weights for host in ("old", "new")}
 
     return collect_figures(train)
 
