@@ -24,17 +24,17 @@ def trained(monkeypatch, tmp_path):
         if (rule, case) == ("phocas", "flipped sign"):
             raise ValueError("unlucky")
         if task.index == 2:
-            return Figures(55, 0, 0, 50, 0)
+            return Figures(55, 0, 0, 50, 0, 0.25)
         if rule == "median":
             if case == SEARCHES[1] and task.index == 0:
-                return Figures(20, 0, 0, 10, 0)
+                return Figures(20, 0, 0, 10, 0, 0.25)
             if case == "reversed tenth":
-                return Figures(40 + 10 * task.index, 0, 1, 10, 0)
+                return Figures(40 + 10 * task.index, 0, 1, 10, 0, 0.25)
             if case == NO_ATTACK:
-                return Figures(90, 0, 0, 80 - 20 * task.index, 0)
+                return Figures(90, 0, 0, 80 - 20 * task.index, 0, 0.25)
         if case == "flipped sign":
-            return Figures(30, 1, 0, 20, rule == "median")
-        return Figures(90, 0, 0, 80, 0)
+            return Figures(30, 1, 0, 20, rule == "median", 0.25)
+        return Figures(90, 0, 0, 80, 0, 0.25)
 
     monkeypatch.setattr("byzflow.benchmark.cells.run_cell", record_cell)
     monkeypatch.setattr("torch.set_num_threads", lambda count: None)
@@ -60,6 +60,7 @@ def test_the_report_has_each_column_beside_the_baselines(trained):
     assert "| `median` | 100% | - | 0% | 0% | 12% |" in result.stdout
     assert "attacker that knows everything: 20 (`trimmed_mean` 90)" in result.stdout
     assert "worst honest site: 60 (`trimmed_mean` 80)" in result.stdout
+    assert "| SGD | 0 of 1 / 25% |" in result.stdout
     assert "flipped sign: readmits a client" in result.stdout
     assert Path("cases.png").read_bytes().startswith(b"\x89PNG")
     assert "0/2, because it does not learn" in result.stderr
@@ -88,6 +89,13 @@ def test_auto_is_stored_as_the_aggregator_of_each_kind_of_task(trained, monkeypa
     assert {(run["group"], run["aggregator"]) for run in runs} == expected
     report = draw("auto").stdout
     assert all(f'`{name}` (`"auto"`)' in report for name in ("screened_mean", "screened_gossip"))
+
+
+def test_two_sites_validate_in_a_row_of_their_own(trained):
+    result = draw("auto", "--validation", "--client-loss", tasks="1")
+    assert {validation for *_, validation in trained} == {False, "sites"}
+    assert '(`"auto"`) + validation at two sites' in result.stdout
+    assert "--validation" in draw("auto", "--client-loss").stderr
 
 
 @pytest.mark.parametrize("attack", ["ipm", "covert_push(strength=3)"])

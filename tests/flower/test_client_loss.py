@@ -77,7 +77,7 @@ def test_validators_give_the_run_of_the_same_loss_at_the_server(caplog):
     assert byzflow.make_verdict(strategy).suspects == ["node 1"]
     assert {node for node, _ in sites.calls} == {*VALIDATORS}
     assert sites.calls[5, 6] <= 7 + 1 + 4
-    assert "ClientLoss" not in caplog.text  # NaN for a damaged model is no failure
+    assert "ClientLoss failed" not in caplog.text  # NaN for a damaged model is no failure
     assert train(pickle.loads(pickle.dumps(strategy)), Sites(), 1).arrays
 
 

@@ -37,7 +37,7 @@ def test_it_writes_flowers_layout_under_the_name_given(folder: Path) -> None:
     assert done.exit_code == 0, done.output
     assert "cd My_first-app" in done.stdout
     app = folder / "My_first-app"
-    modules = [f"my_first_app/{each}.py" for each in ("__init__", "client_app", "server_app", "task")]
+    modules = [f"my_first_app/{each}.py" for each in ("__init__", "client_app", "partitions", "server_app", "task")]
     assert sorted(str(each.relative_to(app)) for each in app.rglob("*") if each.is_file()) == sorted(
         ["README.md", "pyproject.toml", *modules]
     )

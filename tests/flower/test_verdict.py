@@ -64,8 +64,8 @@ def test_nodes_that_leave_or_fail_are_named(tmp_path):
         ("node 107", "missing"),
         ("node 108", "missing"),
     ]
-    assert verdict.findings[1].evidence == "it left before round 2, and took part again in round 3"
-    assert verdict.findings[2].evidence == "it left before round 2"
+    assert verdict.findings[1].evidence.startswith("it left before round 2, and took part again in round 3; self-")
+    assert verdict.findings[2].evidence.partition("; self-reported")[0] == "it left before round 2"
     assert verdict == byzflow.make_verdict(tmp_path / "audit.jsonl")
 
 

@@ -24,8 +24,10 @@ from byzflow.verdicts.rounds import MAX_NAMES, name_node
 from byzflow_flower.audit.names import insert_names
 from byzflow_flower.robust.claims import as_float
 from byzflow_flower.robust.options import parse_node_ids
+from byzflow_flower.robust.privacy import VALIDATORS_SEE_UPDATES, find_privacy_wrappers
 from byzflow_flower.robust.replies import describe_error
 from byzflow_flower.robust.start_call import StartCall
+from byzflow_flower.robust.update_loss import ServerLoss
 from byzflow_flower.robust.waiting import DEPLOYMENT_SECONDS, wait_for_validators
 from byzflow_flower.robust.wrapping import find_innermost, is_strategy
 
@@ -33,10 +35,6 @@ logger = getLogger("flwr")  # Flower's own
 Result = TypeVar("Result")
 CONFIG_KEY = "robust-validation"
 SAMPLE_ALL = {"fraction_evaluate": 1.0, "min_evaluate_nodes": 0, "min_available_nodes": 0}
-NO_PRIVACY = (
-    "ClientLoss sends models without noise, from which a validator can compute other clients' updates: remove it, or "
-    "the server-side differential privacy"
-)
 
 
 @dataclass(frozen=True)
@@ -77,6 +75,15 @@ class ClientLoss:
         is_duration = isinstance(self.timeout, int | float) and 0 < self.timeout < math.inf
         if self.timeout is not None and not is_duration:
             raise SpecError(f"ClientLoss: timeout must be a finite number of seconds > 0, got {self.timeout!r:.80}")
+
+
+def prepare_server_loss(server_loss: ServerLoss | ClientLoss | None, strategy: object) -> ServerLoss | None:
+    """Return the argument of `Robust` as a function. Raises SpecError if that would undo the strategy's privacy."""
+    if not isinstance(server_loss, ClientLoss):
+        return server_loss
+    if any(wrapper.noise_multiplier for wrapper in find_privacy_wrappers(strategy)):
+        raise SpecError(VALIDATORS_SEE_UPDATES)
+    return Validators(server_loss)
 
 
 class _ValidatorsFailed(Exception):

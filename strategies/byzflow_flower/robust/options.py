@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from logging import getLogger
 from numbers import Integral, Real
 from typing import Any
@@ -127,3 +127,15 @@ def parse_patterns(name: str, patterns: object) -> tuple[str, ...]:
     if not all(isinstance(pattern, str) for pattern in items):
         raise ArgumentError(f"{name} must be patterns of names, such as ('head.*', '0'), got {patterns!r:.80}")
     return tuple(map(str, items))
+
+
+def log_settings(rule: object, nodes: Mapping[str, Any], examples_cap: float | None, buffer_rule: str) -> None:
+    """Log the settings in the style of Flower's summary. `nodes` has node ids by their role."""
+    examples = "ignored" if examples_cap is None else f"capped at {examples_cap:g}"
+    buffers = "kept as sent" if buffer_rule == "server" else f"{buffer_rule} of replies"
+    logger = getLogger("flwr")
+    logger.info("\t├──> Robust aggregation: %s", rule)
+    for role, ids in nodes.items():
+        if ids:
+            logger.info("\t│\t├── %s: %s", role, ", ".join(map(str, ids)))
+    logger.info("\t│\t└── Self-reported example counts: %s. Buffers: %s", examples, buffers)

@@ -36,7 +36,7 @@ from byzflow_flower.robust import privacy, round_settings
 from byzflow_flower.robust.attributes import ForwardedAttributes
 from byzflow_flower.robust.checkpoint import ResumableRun, prepare_checkpoint_file
 from byzflow_flower.robust.claim_guard import ClaimGuard
-from byzflow_flower.robust.client_loss import NO_PRIVACY, ClientLoss, Validators
+from byzflow_flower.robust.client_loss import ClientLoss, Validators, prepare_server_loss
 from byzflow_flower.robust.differences import STATE_KEY as READING_KEY
 from byzflow_flower.robust.differences import ReplyReader, check_strategy_adds_replies
 from byzflow_flower.robust.inner_strategy import InnerStrategy, check_strategy
@@ -52,6 +52,7 @@ from byzflow_flower.robust.options import (
     is_default,
     is_explicit_median,
     list_noise_conflicts,
+    log_settings,
     parse_differences,
     parse_node_ids,
     parse_patterns,
@@ -296,10 +297,7 @@ class Robust(ForwardedAttributes, Strategy):
         check_strategy(strategy)
         if any(isinstance(layer, Robust) for layer in list_nested_strategies(strategy)):
             raise SpecError("this strategy is in a Robust already: one is enough")
-        if isinstance(server_loss, ClientLoss):
-            server_loss = Validators(server_loss)
-            if any(wrapper.noise_multiplier for wrapper in privacy.find_privacy_wrappers(strategy)):
-                raise SpecError(NO_PRIVACY)
+        server_loss = prepare_server_loss(server_loss, strategy)
         aggregator = self._choose_private_aggregator(strategy, aggregator, has_f=bool(f or fraction))
         self._set_rule(
             round_settings.RoundSettings(aggregator, f, fraction, per_layer, has_validation=server_loss is not None)
@@ -506,16 +504,9 @@ class Robust(ForwardedAttributes, Strategy):
 
     def summary(self) -> None:
         """Log the robust settings, then the wrapped strategy's own."""
-        examples = "ignored" if self.examples_cap is None else f"capped at {self.examples_cap:g}"
-        buffers = "kept as sent" if self.buffers == "server" else f"{self._buffer_rule} of replies"
-        log(INFO, "\t├──> Robust aggregation: %s", self.rule)
-        if self._trail.set_aside:
-            log(INFO, "\t│\t├── exclude_nodes: %s", ", ".join(map(str, self._trail.set_aside)))
-        if self._round_aggregator.trusted:
-            log(INFO, "\t│\t├── trusted_nodes: %s", ", ".join(map(str, self._round_aggregator.trusted)))
-        if self._round_aggregator.validators is not None:
-            log(INFO, "\t│\t├── server_loss: %s", self._round_aggregator.validators.settings)
-        log(INFO, "\t│\t└── Self-reported example counts: %s. Buffers: %s", examples, buffers)
+        validators = self._round_aggregator.validators
+        nodes = get_node_options(self) | {"validators": validators and validators.settings.nodes}
+        log_settings(self.rule, nodes, self.examples_cap, self._buffer_rule)
         self.strategy.summary()
 
     def configure_train(
@@ -528,9 +519,8 @@ class Robust(ForwardedAttributes, Strategy):
             self._noise.check_aggregator(self.operator)  # an app may change the clipping norm between rounds
         is_first_round = len(self.audit) == 0
         validators = self._round_aggregator.validators
-        has_outer_noise = is_first_round and privacy.warn_of_outer_wrapper(self.strategy)
-        if has_outer_noise and validators is not None:
-            raise SpecError(NO_PRIVACY)
+        if is_first_round:
+            privacy.warn_of_outer_wrapper(self.strategy, has_validators=validators is not None)
         if not self._uses_flower_loop:
             self._wrapped.warn_of_own_loop()
         if isinstance(grid, Grid):  # the older API has waited already
