@@ -95,7 +95,7 @@ def test_two_sites_validate_in_a_row_of_their_own(trained):
     result = draw("auto", "--validation", "--client-loss", tasks="1")
     assert {validation for *_, validation in trained} == {False, "sites"}
     assert '(`"auto"`) + validation at two sites' in result.stdout
-    assert "--validation" in draw("auto", "--client-loss").stderr
+    assert "--validation" in str(draw("auto", "--client-loss").exception)
 
 
 @pytest.mark.parametrize("attack", ["ipm", "covert_push(strength=3)"])

@@ -47,6 +47,10 @@ def draw_picture(results: Results, tasks: Sequence[Task], file: Path) -> None:
         axes.set_xlim(left, right + 0.28 * (right - left))  # room for the numbers
     figure.supxlabel("Points behind the oracle (lower is better). Bars and numbers: mean. Dots: tasks.", size="medium")
     figure.savefig(file, dpi=90)
+    if file.suffix.lower() == ".png":  # a palette saves over half of the bytes
+        from PIL import Image  # matplotlib needs it too
+
+        Image.open(file).convert("RGB").quantize().save(file)
 
 
 def _draw_panel(axes: Axes, gaps_by_rule: Sequence[Sequence[float]]) -> None:

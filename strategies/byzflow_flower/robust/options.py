@@ -133,7 +133,6 @@ def log_settings(rule: object, nodes: Mapping[str, Any], examples_cap: float | N
     """Log the settings in the style of Flower's summary. `nodes` has node ids by their role."""
     examples = "ignored" if examples_cap is None else f"capped at {examples_cap:g}"
     buffers = "kept as sent" if buffer_rule == "server" else f"{buffer_rule} of replies"
-    logger = getLogger("flwr")
     logger.info("\t├──> Robust aggregation: %s", rule)
     for role, ids in nodes.items():
         if ids:
