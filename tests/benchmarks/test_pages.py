@@ -22,9 +22,9 @@ def test_the_pages_have_the_known_results():
 def test_the_known_results_are_those_of_the_code():
     results, task = drawn.read_known_results(), TASKS[12]  # a linear model, which rounding hardly changes
     for rule in drawn.list_measured(results, [task]):
-        spec = rule.removesuffix(drawn.WITH_VALIDATION)
+        spec, validation = drawn.split_rule(rule)
         for case in "flipped sign", "weakly reversed":
-            score = run_cell(task, spec, case, validation=spec != rule).score
+            score = run_cell(task, spec, case, validation).score
             assert score == pytest.approx(drawn.get_figures(results, rule, task, case).score, abs=1), (rule, case)
 
 

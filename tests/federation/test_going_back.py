@@ -102,7 +102,8 @@ def test_the_verdict_has_the_commands_and_a_new_start_keeps_the_earlier_rounds(t
     keys = {"federation.checkpoint": str(tmp_path), "federation.keep_checkpoints": True, "nodes.count": 5}
     server, _ = train(keys | {"nodes.byzantine": 1, "attack.name": "sign_flip(scale=20)"})
     advice = byzflow.make_verdict(server.history).training["recovery"]
-    assert f"`byzflow rewind {tmp_path} --round 0`" in advice
+    assert {report.weights[4] for report in server.history} == {0}
+    assert "needs no rollback" in advice
     assert advice.endswith('--set "federation.exclude_nodes=[4]"')
     assert advice in rewind(tmp_path)  # from the checkpoint alone
     train(keys | {"federation.rounds": 1})
