@@ -69,8 +69,8 @@ class GoingBack:
             raise NotWritten(f"{file} holds abandoned rounds, and cannot be kept as {kept}: {error.strerror}") from None
         return kept
 
-    def save_checkpoint(self, file: Path, content: Mapping[str, Any]) -> None:
-        """Write a checkpoint, and keep it if the run asks for that. Raises NotWritten."""
+    def save_checkpoint(self, file: Path, content: Mapping[str, Any], weights: Mapping[Any, float]) -> None:
+        """Write a checkpoint, and keep it if the run asks for that. `weights` are the last. Raises NotWritten."""
         if not self._deployment.keep_checkpoints:
             memory.save_state(file, content)
             return
@@ -84,6 +84,8 @@ class GoingBack:
             history = deepcopy(self._history)
         if history.last_round < content["rounds"]:  # the report of this round is not complete yet
             report = {"round": content["rounds"] - 1, "connected": run.contributors, "names": names}
+            if weights:
+                report["weights"] = {node: weights.get(node, 0.0) for node in run.contributors}
             history.add_round(convert_report(report | {"suspects": nodes, "set_aside": run.set_aside}))
         notes = kept_checkpoints.make_notes(named, self._deployment.rounds_file, history)
         memory.save_state(file, {**content, **notes})

@@ -424,7 +424,7 @@ class Server(NodeProcess):
         )
         content["metadata"] = self.deployment.checkpoint.metadata
         content[checkpoint.OUTDATED_MODEL] = self._writer is not None and self._writer.is_outdated
-        await asyncio.to_thread(self._going_back.save_checkpoint, file, content)
+        await asyncio.to_thread(self._going_back.save_checkpoint, file, content, self.aggregator.last_weights)
         self._saved = rounds_done
 
     def leave(self) -> float:

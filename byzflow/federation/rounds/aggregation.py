@@ -95,6 +95,7 @@ class NodeAggregator(RoundRunner):
     """
 
     _is_preview = False
+    last_weights: Mapping[NodeId, float] = {}
     bridges: Collection[NodeId] = ()
     """The neighbours that link this peer to another cluster, for `screened_gossip`."""
     _examples: Mapping[NodeId, float] | None = None  # as in `Rounds`
@@ -259,6 +260,7 @@ class NodeAggregator(RoundRunner):
             )
             if FIT in self.state[SOLVER_STATE]:  # the step no longer comes from the aggregate
                 shares = {}
+        self.last_weights = shares
         return self._make_outcome(value, result.operator, call, rejected, shares, votes=result.votes, record=record)
 
     def _observe(self, updates: Mapping[NodeId, Tensor]) -> Observation | None:
