@@ -1,0 +1,27 @@
+"""Users of Flower, Lightning and `RobustServer` need none of the standalone runtime."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.ports import choose_lightning_port
+
+RUN_WITHOUT_RUNTIME = """
+import runpy, sys
+
+for package in "actors benchmark cli config experiments federation graph learning ledger topology transport".split():
+    sys.modules[f"byzflow.{package}"] = None  # its import fails, also in forked ranks
+runpy.run_path(sys.argv[1], run_name="__main__")
+"""
+
+
+@pytest.mark.slow
+def test_the_integrations_train_and_report_without_the_runtime(tmp_path):
+    command = [sys.executable, "-c", RUN_WITHOUT_RUNTIME, Path(__file__).with_name("check_training.py")]
+    environment = os.environ | choose_lightning_port()
+    result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=600)
+    assert result.returncode == 0, result.stderr
+    assert "None in sys.modules" not in result.stderr  # as in the warning about a plugin that does not load
