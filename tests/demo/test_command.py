@@ -9,10 +9,10 @@ import pytest
 from click.testing import CliRunner, Result
 
 from byzflow.cli import group
-from byzflow.registry.auto import ADVISED
 from byzflow_flower.cli.demo import command
-from byzflow_flower.cli.runs import Cell, Limit, Outcome, Plan
-from byzflow_flower.cli.verdict import describe_default, describe_limits
+from byzflow_flower.cli.runs import Cell, Outcome, Plan
+from byzflow_flower.cli.verdict import describe_default
+from tests.docs.pages import ROOT, blocks
 
 
 def demo(*arguments: str) -> Result:
@@ -40,50 +40,37 @@ def test_one_cell_as_json(tmp_path: Path) -> None:
 def test_one_row_as_a_table(tmp_path: Path) -> None:
     result = demo("--attack", "label-flip", "--rounds", "1", "--out", str(tmp_path))
     assert result.exit_code == 0, result.output
-    for words in ("label-flip", "median", "Client weights in round 1", str(tmp_path)):
+    for words in ("label-flip", "validation", "Client weights in round 1", str(tmp_path)):
         assert words in result.stdout.replace("\n", "")
 
 
 @pytest.mark.slow
-def test_the_whole_demo_ends_with_the_limits_of_auto(tmp_path: Path) -> None:
+def test_the_whole_demo_has_a_limit_and_ends_with_the_verdict_of_the_validated_run(tmp_path: Path) -> None:
     result = demo("--rounds", "1", "--clients", "7", "--f", "1", "--out", str(tmp_path))
     assert result.exit_code == 0, result.output
     for text in (" ".join(result.stdout.split()), (tmp_path / "demo.html").read_text()):
-        start, _, end = text.partition("Limits of auto")
-        assert f"auto selects {ADVISED['server']} and reaches" in start
-        assert "2 of 7 malicious and f=2" in end
-        assert "2 of 7 malicious but f=1" in end
-    assert "Client weights in round 1: auto" in result.stdout
+        assert text.index("with 2 attackers but f=1") < text.index("Client weights") < text.index("Verdict of round 1")
+    assert "Client weights in round 1: auto + validation, attack covert_push" in result.stdout
 
 
 @pytest.mark.parametrize(
-    ("clients", "f", "limits"), [(10, 2, [(3, 3), (3, 2)]), (10, 3, [(4, 3)]), (3, 1, [(2, 1)]), (10, 0, [])]
+    ("aggregator", "f", "validates"),
+    [("auto + validation", 2, True), ("validated_mean", 2, True), ("auto", 2, False), ("auto + validation", 0, False)],
 )
-def test_limits_have_more_malicious_clients_than_the_table(clients: int, f: int, limits: list[tuple[int, int]]) -> None:
-    assert Plan((), (), f, 1, clients, 0).add_limits().limits == tuple(Limit(*limit) for limit in limits)
+def test_validation_excludes_covert_attackers(aggregator: str, f: int, validates: bool, tmp_path: Path) -> None:
+    arguments = ("--aggregator", aggregator, "--attack", "covert_push", "--f", str(f), "--rounds", "6")
+    weights = json.loads(demo(*arguments, "--out", str(tmp_path), "--json").stdout)["audit"]["weights"]
+    assert (weights["0"] == weights["1"] == 0) == validates
 
 
-@pytest.mark.parametrize(
-    ("rival", "line"),
-    [
-        (0.85, "Under ipm, median does better: 85.0 % against 70.0 %."),
-        (0.7, "No other aggregator in the table does better in any row."),
-    ],
-)
-def test_the_verdict_follows_the_results(rival: float, line: str) -> None:
-    plan = Plan(("none", "ipm", "alie"), ("mean", "auto", "median"), 2, 1, 10, 0, features_default=True)
-    finals = {"none": (0.9, 0.9, 0.8), "ipm": (0.1, 0.7, rival), "alie": (0.5, 0.8, 0.6)}
-    cells = [
-        Cell(attack, name, (final,), ())
-        for attack, row in finals.items()
-        for name, final in zip(plan.aggregators, row, strict=True)
+def test_the_summary_follows_the_results() -> None:
+    plan = Plan(("none", "ipm"), ("mean", "auto"), 2, 1, 10, 0, features_default=True)
+    finals = {("none", "mean"): 0.9, ("ipm", "mean"): 0.1, ("none", "auto"): 0.7, ("ipm", "auto"): 0.8}
+    cells = tuple(Cell(*names, (final,), ()) for names, final in finals.items())
+    assert describe_default(Outcome(plan, cells, 1.0, (Cell("ipm", "auto", (0.25,), ()),))) == [
+        "Lowest accuracy: 10.0% with mean, 70.0% with auto.",
+        "Limit: with 3 attackers but f=2, auto has 25.0% under ipm.",
     ]
-    outcome = Outcome(plan, tuple(cells), 1.0, ((Limit(3, 2), Cell("ipm", "auto", (0.25,), ())),))
-    assert describe_default(outcome) == [
-        f"auto selects {ADVISED['server']} and reaches 70.0 % or more under each of the 2 attacks.",
-        "Without an attack it reaches 90.0 %, and the mean 90.0 %.",
-    ]
-    assert describe_limits(outcome) == [line, "3 of 10 malicious but f=2: auto has 25.0 % under ipm."]
 
 
 def test_label_flipping_really_poisons(tmp_path: Path) -> None:
@@ -128,18 +115,15 @@ def test_the_demo_confirms_the_claims_of_the_readme(tmp_path: Path) -> None:
     assert result.exit_code == 0, result.output
     report = json.loads(result.stdout)
     final = {(cell["attack"], cell["aggregator"]): cell["accuracy"] for cell in report["cells"]}
-    assert len(final) == 30
-    attacks = {attack for attack, _ in final} - {"none"}
-    free = final["none", "mean"]
-    assert report["attack_free"] == free > 0.9
-    assert sum(final[attack, "mean"] < 0.6 for attack in attacks) >= 2
-    assert min(final[attack, "arc | caf"] for attack in attacks) >= 0.95 * free
-    # The weights are those of "auto", which excludes both attackers.
-    assert report["audit"]["attack"] == "sign_flip(scale=4)"
-    weights = [report["audit"]["weights"][str(node)] for node in range(10)]
-    assert max(weights[:2]) == 0 < min(weights[2:])
-    assert min(final[attack, "auto"] for attack in attacks) >= 0.9
-    assert report["audit"]["aggregator"] == "auto"
-    third, too_many = (run["accuracy"] for run in report["limits"])
-    assert too_many < 0.6 * free
-    assert third > 0.9 * free
+    assert len(final) == 28
+    lowest = {name: min(final[attack, name] for attack, _ in final) for _, name in final}
+    assert report["attack_free"] == final["none", "mean"] > 0.9
+    assert lowest["mean"] < 0.2
+    assert lowest.pop("auto + validation") > max(0.92, max(lowest.values()) + 0.01)
+    assert (report["audit"]["attack"], report["audit"]["aggregator"]) == ("covert_push", "auto + validation")
+    (shown,) = blocks((ROOT / "README.md").read_text(), "text")
+    for line, printed in zip(shown.text.splitlines(), report["verdict"]["lines"], strict=False):
+        assert printed.startswith(line.removesuffix(" ..."))
+    (limit,) = report["limits"]
+    assert (limit["malicious"], limit["f"]) == (3, 2)
+    assert limit["accuracy"] < 0.6

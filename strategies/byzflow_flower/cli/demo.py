@@ -48,9 +48,9 @@ def command(
 ) -> None:
     """Train a small network on handwritten digits with Flower, under several attacks and with several aggregators.
 
-    Without options, a table compares the recommended aggregator, auto, with four others, without attack and under five
-    attacks. Further runs show auto with more malicious clients. --aggregator and --attack choose a column, a row or one
-    cell of the table. Both can be given more than once:
+    A table compares the mean, a classic aggregator, auto and "auto + validation", without attack and under six attacks.
+    A run with more than f attackers, and a verdict, follow. --aggregator and --attack choose columns and rows, and can
+    be repeated:
 
     \b
         byzflow demo --aggregator "arc | nnm | trimmed_mean" --attack "ipm(tau=3)" --f 2
@@ -71,17 +71,16 @@ def command(
         raise ByzflowError(f"the demo needs {error.name}, which is not installed: {needed}") from None
 
     plan = runs.Plan(
-        attacks=tuple(dict.fromkeys(attacks)) or runs.ATTACKS,
-        aggregators=tuple(dict.fromkeys(aggregators)) or runs.AGGREGATORS,
+        attacks=tuple(dict.fromkeys(attacks)) or runs.list_default_attacks(runs.ATTACKS),
+        aggregators=tuple(dict.fromkeys(aggregators)) or runs.list_default_aggregators(),
         f=f,
         rounds=rounds,
         clients=clients,
         seed=seed,
         features_default=not aggregators,
+        has_limit=is_whole_table and f > 0,
     )
     plan.check()
-    if is_whole_table:
-        plan = plan.add_limits()
     if on is None and jobs is None:
         jobs = runs.count_demo_jobs(plan)
     workers = runs.choose_workers(plan, on, jobs)

@@ -13,9 +13,11 @@ from byzflow.common.output_files import check_kind, replace_file
 from byzflow.errors import ByzflowError, SpecError
 from byzflow.experiments.page import render_repeat_section, render_sweep_page
 from byzflow.experiments.report import Cell, Mean, Style, Table
+from byzflow.experiments.verdict_page import render_verdict
 from byzflow.registry.plugins import AUTO
 from byzflow_flower.cli.runs import Outcome
-from byzflow_flower.cli.verdict import describe_default, describe_limits
+from byzflow_flower.cli.verdict import describe_default, judge_demo
+from byzflow_flower.digits.settings import VALIDATED
 
 
 def get_page_path(folder: Path, context: click.Context | None) -> Path:
@@ -39,10 +41,13 @@ def save_page(outcome: Outcome, folder: Path, context: click.Context | None = No
     title = f"{plan.metric} (%)" if plan.is_accuracy else ""
     printed = Table(title, plan.attacks, plan.aggregators, ("attack", "aggregator"), by_attack)
     axis = None if plan.is_accuracy else _choose_axis_limits(outcome)
-    sections = _render_limits(outcome) + _render_weights(outcome)
+    sections = _render_weights(outcome)
+    if verdict := judge_demo(outcome):
+        sections += render_verdict(verdict)
     sections += render_repeat_section(_rebuild_command(context)) if context else ""
+    recommended = VALIDATED if VALIDATED in plan.aggregators else AUTO
     page = render_sweep_page(
-        plan.title, text, [table], axis=axis, more=sections, label=plan.metric, default=AUTO, maps=[printed]
+        plan.title, text, [table], axis=axis, more=sections, label=plan.metric, default=recommended, maps=[printed]
     )
     try:
         replace_file(path, page)
@@ -61,11 +66,6 @@ def _replace_old_page(page: str, path: Path) -> None:
         check_kind(path, "a page of byzflow")
         if path.is_file() and b"<h2>Repeat it</h2><p><code>byzflow try " in path.read_bytes():
             replace_file(path, page)
-
-
-def _render_limits(outcome: Outcome) -> str:
-    items = "".join(f"<li>{escape(line)}</li>" for line in describe_limits(outcome))
-    return f"<h2>Limits of auto</h2><ul>{items}</ul>" if items else ""
 
 
 def _render_weights(outcome: Outcome) -> str:

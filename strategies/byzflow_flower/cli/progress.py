@@ -64,8 +64,7 @@ class Progress:
             self._estimate_end(self._count_finished_runs())
         if not self._live:
             value = format_result(cell, outcome.plan, outcome.attack_free).plain.strip(" !+")
-            limit = outcome.limits[-1][0] if outcome.limits else None
-            counts = f" with {limit.malicious} malicious and f={limit.f}" if limit else ""
+            counts = f" with {outcome.plan.f + 1} attackers" if outcome.limits else ""
             self._print_line(f"{cell.attack} against {cell.aggregator}{counts}: {value}{self.format_time_left()}")
 
     def format_time_left(self) -> str:

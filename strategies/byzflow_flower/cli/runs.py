@@ -16,32 +16,39 @@ import torch
 
 from byzflow.actors.isolated import configure_isolated_workers
 from byzflow.actors.pool import ActorPoolConfig
-from byzflow.aggregation.participation import DEFAULT
 from byzflow.common.system import count_processors
 from byzflow.errors import SpecError
-from byzflow.registry.plugins import AUTO
+from byzflow.registry.auto import ADVISED, choose_rule
+from byzflow.registry.plugins import AUTO, GROUP, installed
 from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.cli.run_graph import RoundCallback, Run, RunListener, start_runs
 from byzflow_flower.digits.client_app import app
 from byzflow_flower.digits.server_app import run_federation
-from byzflow_flower.digits.settings import Settings
+from byzflow_flower.digits.settings import VALIDATED, Settings
 from byzflow_flower.grids.local import LocalGrid
 
-ADAPTIVE_ATTACK = "undo_progress"  # tries its updates on a copy of the aggregator
+ADAPTIVE_ATTACK = "undo_progress(evaluations=20)"  # tries so many updates on a copy of the aggregator
+COVERT_ATTACK = "covert_push"
 # Some strengths are set, because their defaults are too weak for a few attackers among ten clients.
-ATTACKS = ("none", "sign_flip(scale=4)", "ipm", "alie(z=1.5)", "label_flip", ADAPTIVE_ATTACK)
-AGGREGATORS = ("mean", AUTO, DEFAULT, "median", "nnm | trimmed_mean")
+ATTACKS = ("none", "sign_flip(scale=4)", "ipm", "alie(z=1.5)", "label_flip", ADAPTIVE_ATTACK, COVERT_ATTACK)
+AGGREGATORS = ("mean", "nnm | trimmed_mean", AUTO, VALIDATED)
 MAX_CLIENTS = 200  # each needs some of the 1,348 training digits
 MIN_POOL_MESSAGES = 1500  # of all runs together; a smaller demo gains too little to pay for the start of workers
-ADAPTIVE_RUN_COST = 3.0  # the adaptive attack on "auto" takes about three times as long as another run
+ADAPTIVE_RUN_COST = 5.0  # with validation, the adaptive attack takes about five times as long as another run
 
 
-@dataclass(frozen=True)
-class Limit:
-    """A run of "auto" with more malicious clients than the table has."""
+def list_default_attacks(attacks: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the attacks to run without --attack. A plugin that has taken the name `covert_push` is not one of them."""
+    own_names = {entry.operator.name for entry in installed().entries if entry.package == GROUP}
+    if COVERT_ATTACK in own_names:
+        return attacks
+    return tuple(attack for attack in attacks if attack != COVERT_ATTACK)
 
-    malicious: int
-    f: int
+
+def list_default_aggregators() -> tuple[str, ...]:
+    """Return the demo's columns. "auto" cannot validate if a plugin has taken its name, or that of its aggregator."""
+    can_validate = choose_rule(AUTO, "validated") == ADVISED["validated"]
+    return AGGREGATORS if can_validate else AGGREGATORS[:-1]
 
 
 @dataclass(frozen=True)
@@ -60,9 +67,9 @@ class Plan:
     is_accuracy: bool = True
     """Whether results are accuracies from 0 to 1. Others are printed as they are and not judged."""
     features_default: bool = False
-    """Whether the audit is that of "auto", and not of the last aggregator."""
-    limits: tuple[Limit, ...] = ()
-    """The runs after the table, each under the adaptive attack."""
+    """Whether the columns are the demo's own. The last is then the recommended one, and its verdict is shown."""
+    has_limit: bool = False
+    """Whether a run follows the table, in which f + 1 adaptive attackers meet the last aggregator."""
     metric: str = "test accuracy"
     """The name of the results, for the axis of their curves."""
     optional_attacks: tuple[str, ...] = ()
@@ -82,16 +89,7 @@ class Plan:
         )
 
     def count_runs(self) -> int:
-        return len(self.attacks) * len(self.aggregators) + len(self.limits)
-
-    def add_limits(self) -> Plan:
-        """Return the plan with two more runs: nearly a third of malicious clients, and one more than f.
-
-        The first is skipped if the table has that many already, and the second if no honest client would be left.
-        """
-        third = (self.clients - 1) // 3
-        limits = (Limit(third, third), Limit(self.f + 1, self.f))
-        return replace(self, limits=tuple(limit for limit in limits if 0 < self.f < limit.malicious < self.clients))
+        return len(self.attacks) * len(self.aggregators) + self.has_limit
 
     def drop_attack(self, attack: str, reason: str) -> Plan:
         """Return the plan without an attack, and with a note that gives the reason."""
@@ -139,7 +137,7 @@ class Outcome:
     plan: Plan
     cells: tuple[Cell, ...]
     seconds: float
-    limits: tuple[tuple[Limit, Cell], ...] = ()
+    limits: tuple[Cell, ...] = ()
 
     @classmethod
     def from_cells(cls, plan: Plan, cells: Iterable[Cell], started: float) -> Outcome:
@@ -171,12 +169,14 @@ class Outcome:
 
     @property
     def audited_cell(self) -> Cell:
-        """The run whose audit is shown: "auto" or the last aggregator, where it differs most from the first one.
+        """The last aggregator's run under the demo's covert attack, or where it differs most from the first one.
 
         So it does not matter whether the metric rises or falls in training.
         """
         first = self.plan.aggregators[0]
-        shown = AUTO if self.plan.features_default else self.plan.aggregators[-1]
+        shown = self.plan.aggregators[-1]
+        if self.plan.features_default and COVERT_ATTACK in self.plan.attacks:
+            return self.get_cell(COVERT_ATTACK, shown)
 
         def measure_gap(attack: str) -> float:
             gap = abs(self.get_cell(attack, first).final - self.get_cell(attack, shown).final)
@@ -212,24 +212,22 @@ def run_demo(plan: Plan, listener: ProgressListener, workers: ActorPoolConfig | 
     table_runs = [
         _make_run(plan.make_settings(*pair), plan.clients) for pair in product(plan.attacks, plan.aggregators)
     ]
-    limit_runs = []
-    for limit in plan.limits:
-        settings = replace(plan.make_settings(ADAPTIVE_ATTACK, AUTO), malicious=limit.malicious, f=limit.f)
-        limit_runs.append(_make_run(settings, plan.clients))
+    limit_settings = replace(plan.make_settings(ADAPTIVE_ATTACK, plan.aggregators[-1]), malicious=plan.f + 1)
+    limit_runs = [_make_run(limit_settings, plan.clients)] if plan.has_limit else []
     with start_runs([*table_runs, *limit_runs], workers, listener) as wait_for_result:
         for run in table_runs:
             cell = wait_for_result(run)
             outcome = Outcome.from_cells(plan, (*outcome.cells, cell), started)
             listener.on_result(outcome, cell)
-        for limit, run in zip(plan.limits, limit_runs, strict=True):
+        for run in limit_runs:
             cell = wait_for_result(run)
-            outcome = replace(outcome, limits=(*outcome.limits, (limit, cell)), seconds=time.perf_counter() - started)
+            outcome = replace(outcome, limits=(cell,), seconds=time.perf_counter() - started)
             listener.on_result(outcome, cell)
     return outcome
 
 
 def _make_run(settings: Settings, clients: int) -> Run[Cell]:
-    is_long = (settings.attack, settings.aggregator) == (ADAPTIVE_ATTACK, AUTO)
+    is_long = (settings.attack, settings.aggregator) == (ADAPTIVE_ATTACK, VALIDATED)
     cost = ADAPTIVE_RUN_COST if is_long else 1.0
     return Run(settings.attack, settings.aggregator, partial(_run_cell, settings, clients), cost)
 

@@ -11,10 +11,9 @@ from rich.box import SIMPLE_HEAD
 from rich.table import Table
 from rich.text import Text
 
-from byzflow.aggregation.participation import DEFAULT
 from byzflow.common.console import Console
 from byzflow_flower.cli.runs import Cell, Outcome, Plan
-from byzflow_flower.cli.verdict import describe_default, describe_limits
+from byzflow_flower.cli.verdict import describe_default, judge_demo
 
 TABLE_WIDTH = 80  # characters
 BAR_WIDTH = 30  # characters of the longest bar
@@ -26,7 +25,7 @@ SURVIVED, HURT, RUINED = ("bold white on #0b5394", "+"), ("black on #f6d58a", " 
 
 
 def print_results(outcome: Outcome, page: Path) -> None:
-    """Print the accuracies, a verdict, the audit of one round, the limits of "auto" and the path of the page."""
+    """Print the accuracies, their summary, the weights and the verdict of one run, and the path of the page."""
     console = Console(highlight=False)
     plan, cell = outcome.plan, outcome.audited_cell
     clients = f"{plan.clients} clients, {plan.f} of them Byzantine"
@@ -47,15 +46,16 @@ def print_results(outcome: Outcome, page: Path) -> None:
     title = f"{cell.aggregator}, attack {cell.attack}"
     console.print(Text(f"\nClient weights in round {cell.audit[-1].server_round}: {title}", style="bold"))
     console.print(_build_weight_table(outcome))
-    if limits := describe_limits(outcome):
-        console.print(Text("Limits of auto", style="bold"))
-        console.print(Text("\n".join(limits) + "\n"))
+    if verdict := judge_demo(outcome):
+        console.print(Text(f"{verdict}\n"))
     console.print(Text(f"Table and curves: {page}  {outcome.seconds:.0f} s, seed {outcome.plan.seed}."), soft_wrap=True)
 
 
 def write_verdict(outcome: Outcome) -> list[str]:
     """Return the verdict in words; none if the table lacks the attack-free mean for comparison."""
     plan, baseline = outcome.plan, outcome.attack_free
+    if plan.features_default:
+        return describe_default(outcome)
     attacks = [attack for attack in plan.attacks if attack != "none"]
     if not baseline or not attacks or not plan.f:
         return []
@@ -68,8 +68,6 @@ def write_verdict(outcome: Outcome) -> list[str]:
         f"{plan.undefended!r} falls below {BROKEN_SHARE:.0%} of the attack-free accuracy under {broken} of "
         f"{len(attacks)} attacks.{stronger}"
     )
-    if plan.features_default:
-        return [*describe_default(outcome), undefended]
     lines = [undefended, f"{best} keeps {min(1, worst[best] / baseline):.1%} of it or more under each of them."]
     for name in plan.aggregators:
         winners = [attack for attack in attacks if final[attack, name] < BROKEN_SHARE * baseline]
@@ -102,9 +100,7 @@ def build_result_table(outcome: Outcome) -> Table:
 
 def _format_headers(plan: Plan) -> list[str]:
     """Return each aggregator with a line for each stage. If the table would be too wide, lines also end at "_"."""
-    headers = [aggregator.replace(" | ", "\n| ") for aggregator in plan.aggregators]
-    if plan.features_default:
-        headers[plan.aggregators.index(DEFAULT)] = f"default:\n{DEFAULT}"
+    headers = [aggregator.replace(" | ", "\n| ").replace(" + ", "\n+ ") for aggregator in plan.aggregators]
     columns = [plan.attacks, *([*header.splitlines(), " 100.0 + "] for header in headers)]
     width = sum(max(map(len, lines)) + 1 for lines in columns) + 1
     return headers if width <= TABLE_WIDTH else [header.replace("_", "_\n") for header in headers]
@@ -156,6 +152,7 @@ def format_json(outcome: Outcome, page: Path) -> str:
     """Return all figures as JSON, with the curves and the audit that `print_results` shows."""
     plan, cell = outcome.plan, outcome.audited_cell
     record = cell.audit[-1]
+    verdict = judge_demo(outcome)
     report: dict[str, Any] = {
         "clients": plan.clients,
         "f": plan.f,
@@ -176,13 +173,13 @@ def format_json(outcome: Outcome, page: Path) -> str:
         ],
         "limits": [
             {
-                "malicious": limit.malicious,
-                "f": limit.f,
+                "malicious": plan.f + 1,
+                "f": plan.f,
                 "attack": run.attack,
                 "aggregator": run.aggregator,
                 "accuracy": _finite_or_none(run.final),
             }
-            for limit, run in outcome.limits
+            for run in outcome.limits
         ],
         "audit": {
             "attack": cell.attack,
@@ -192,6 +189,7 @@ def format_json(outcome: Outcome, page: Path) -> str:
             "rejected": {str(entry.node_id): entry.reason for entry in record.rejected},
             "kept_model": record.kept_model,
         },
+        "verdict": verdict.as_dict() if verdict else None,
         "notes": outcome.notes,
         "page": str(page),
         "seconds": round(outcome.seconds, 2),

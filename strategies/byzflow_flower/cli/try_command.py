@@ -11,18 +11,7 @@ from pathlib import Path
 import click
 
 GRADIENT_ATTACK = "one_answer"  # needs clients that train a classifier with torch
-COVERT_ATTACK = "covert_push"
-ATTACKS = ("none", "sign_flip(scale=4)", "alie(z=1.5)", GRADIENT_ATTACK, COVERT_ATTACK)
-
-
-def _list_default_attacks() -> tuple[str, ...]:
-    """Return the attacks to run without --attack. A plugin that has taken the name `covert_push` is not one of them."""
-    from byzflow.registry.plugins import GROUP, installed
-
-    own_names = {entry.operator.name for entry in installed().entries if entry.package == GROUP}
-    if COVERT_ATTACK in own_names:
-        return ATTACKS
-    return tuple(attack for attack in ATTACKS if attack != COVERT_ATTACK)
+ATTACKS = ("none", "sign_flip(scale=4)", "alie(z=1.5)", GRADIENT_ATTACK, "covert_push")
 
 
 @click.command(
@@ -91,11 +80,11 @@ def command(
     from byzflow.registry.plugins import AUTO
     from byzflow_flower.cli import try_app
     from byzflow_flower.cli.report import run_and_report
-    from byzflow_flower.cli.runs import Plan, choose_workers
+    from byzflow_flower.cli.runs import Plan, choose_workers, list_default_attacks
 
     flower_app = try_app.load_app(app, run_config)
     plan = Plan(
-        attacks=tuple(dict.fromkeys(attacks)) or _list_default_attacks(),
+        attacks=tuple(dict.fromkeys(attacks)) or list_default_attacks(ATTACKS),
         aggregators=(try_app.PLAIN, *(dict.fromkeys(aggregators) or (DEFAULT, AUTO))),
         f=f,
         rounds=0,  # as many as the app runs

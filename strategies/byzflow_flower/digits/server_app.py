@@ -6,7 +6,6 @@ from collections.abc import Callable
 
 from flwr.app import ArrayRecord, Context, MetricRecord
 from flwr.serverapp import Grid, ServerApp
-from flwr.serverapp.strategy import FedAvg
 
 from byzflow_flower.digits.settings import Settings
 from byzflow_flower.digits.task import evaluate, load, make_model
@@ -37,8 +36,7 @@ def run_federation(grid: Grid, settings: Settings, on_accuracy: Callable[[float]
             on_accuracy(accuracy)
         return MetricRecord({"accuracy": accuracy, "loss": loss})
 
-    # The server measures the accuracy, so no client has to evaluate.
-    strategy = Robust(FedAvg(fraction_evaluate=0.0), settings.aggregator or None, f=settings.f)
+    strategy = settings.make_strategy()
     if settings.forges_replies:
         grid = AttackedGrid(grid, settings.attack, nodes=first_partitions(settings.malicious), against=strategy)
     strategy.start(

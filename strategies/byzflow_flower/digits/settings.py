@@ -10,10 +10,13 @@ from flwr.serverapp.strategy import FedAvg
 import byzflow
 from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.errors import SpecError, UnknownOperator
+from byzflow.registry.plugins import AUTO
 from byzflow_flower import mods
+from byzflow_flower.digits.task import make_validation_loss
 from byzflow_flower.robust.run_config import Scalar
 from byzflow_flower.robust.strategy import Robust
 
+VALIDATED = f"{AUTO} + validation"  # in place of an aggregator
 # Attacks that a client makes alone, without knowing the other clients' updates.
 CLIENT_SIDE = {
     "label_flip": mods.label_flip,
@@ -68,11 +71,20 @@ class Settings:
         """Return the settings as the run-config that Flower gives to an app."""
         return {_to_kebab_case(name): value for name, value in asdict(self).items()}
 
+    def make_strategy(self) -> Robust:
+        """Return the protected FedAvg. The server measures the accuracy, so no client has to evaluate."""
+        if self.aggregator == VALIDATED:
+            aggregator: str | None = AUTO
+            validates = self.f > 0
+        else:
+            aggregator = self.aggregator or None
+            validates = resolve_aggregator(aggregator, self.f).needs_server_loss
+        loss = make_validation_loss(self.seed) if validates else None
+        return Robust(FedAvg(fraction_evaluate=0.0), aggregator, f=self.f, server_loss=loss)
+
     def check(self, clients: int) -> None:
         """Raise an error if the aggregator or the attack is not valid, or if f is too large for so many clients."""
-        if resolve_aggregator(self.aggregator or None, self.f).needs_server_loss:
-            raise SpecError(f"{self.aggregator} needs samples at the server, and this app has none: use `byzflow try`")
-        Robust(FedAvg(), self.aggregator or None, f=self.f).operator.check(clients)
+        self.make_strategy().operator.check(clients)
         if self.malicious >= clients:
             raise SpecError(f"fewer than all {clients} clients can be malicious, got {self.malicious}")
         if not self.forges_replies:

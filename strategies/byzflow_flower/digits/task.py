@@ -6,11 +6,12 @@ nothing is downloaded.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 
 import numpy as np
 import torch
+from flwr.app import ArrayRecord
 from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn import functional
@@ -21,6 +22,7 @@ from byzflow.learning.partitions import partition
 CLASSES = 10
 HIDDEN = 64
 TEST_SHARE = 0.25
+VALIDATION_SAMPLES = 200
 
 Samples = tuple[Tensor, Tensor]
 
@@ -86,3 +88,15 @@ def evaluate(model: nn.Module, samples: Samples) -> tuple[float, float]:
     scores = model(x)
     loss = functional.cross_entropy(scores, y)
     return loss.item(), (scores.argmax(1) == y).float().mean().item()
+
+
+def make_validation_loss(seed: int) -> Callable[[ArrayRecord], float]:
+    """Return a `server_loss` on clean copies of some training images. The test images stay unseen."""
+    model = make_model(seed)
+
+    def compute_loss(arrays: ArrayRecord) -> float:
+        (x, y), _ = load(seed)
+        model.load_state_dict(arrays.to_torch_state_dict())
+        return evaluate(model, (x[:VALIDATION_SAMPLES], y[:VALIDATION_SAMPLES]))[0]
+
+    return compute_loss
