@@ -87,7 +87,7 @@ class RoundRunner:
         """Return the state, the trust and the loss as extras of a call whose rows come from these senders."""
         extras = state_to_extras(self.operator_state, senders)
         if server_loss is not None:
-            extras[SERVER_LOSS] = self._loss_check.wrap_loss(server_loss)
+            extras[SERVER_LOSS] = self._loss_check.wrap_loss(server_loss, self.operator)
         if self.trusted and TRUSTED in self.operator.accepts:
             extras[TRUSTED] = [node in self.trusted for node in senders]
         return extras

@@ -65,8 +65,10 @@ class LossCheck:
         self._rounds = 0
         self._failures = 0
 
-    def wrap_loss(self, loss: Loss) -> Loss:
+    def wrap_loss(self, loss: Loss, operator: Operator) -> Loss:
         """Return the function for one round. If a test is due, its first call includes that."""
+        if not getattr(operator.parts[-1], "harm_tolerance", 0):  # the others' documented calls leave no room for it
+            return loss
         self._rounds += 1
         is_early = self._rounds <= TEST_INTERVAL_ROUNDS
         is_due = is_early or self._failures > 0 or self._rounds % TEST_INTERVAL_ROUNDS == 0

@@ -52,7 +52,7 @@ class ValidatedMean(ScreenedMean):
     attacker that knows them. A backdoor does not raise the loss, and passes.
 
     `server_loss` is as in loss_selection. It is called at most n + 11 times. With `memory=true`, it is called at most
-    30 times, and the clients of a large round take turns.
+    30 times, and the clients of a large round take turns. With `harm_tolerance`, a server also tests the function.
     """
 
     name: ClassVar[str] = "validated_mean"

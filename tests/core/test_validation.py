@@ -110,7 +110,15 @@ def test_a_resume_changes_nothing():
     assert choose_rule("auto", "server", RELEASED, has_validation=True) == RELEASED
 
 
-@pytest.mark.parametrize("rule", ["auto", RELEASED, "loss_selection(progress=true)"])
+@pytest.mark.parametrize(("rule", "max_calls"), [(RELEASED, 30), ("validated_mean", 41), ("loss_selection", 90)])
+def test_a_released_rule_keeps_its_calls_and_passes_no_damaged_model(rule, max_calls):
+    training = Training(rule, n=30, f=12)
+    training.run(1)
+    assert len(training.calls[0]) <= max_calls
+    assert torch.stack(training.calls[0]).abs().max() < 1
+
+
+@pytest.mark.parametrize("rule", ["auto", "validated_mean(memory=true, harm_tolerance=0.1)"])
 @pytest.mark.parametrize(("change", "cause"), [(lambda loss: (-loss).exp(), "accuracy"), (lambda _: 0.7, "load the")])
 def test_a_wrong_function_is_reported_once_and_accuses_nobody(rule, change, cause, caplog, tmp_path):
     verdict = Training(rule, change, audit_file=tmp_path / "audit.jsonl").run(12)

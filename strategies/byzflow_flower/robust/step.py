@@ -195,7 +195,7 @@ class RoundAggregator(RoundRunner):
             if reading == "differences" and isinstance(settings.operator.parts[-1], ScreenedMixing):
                 raise FederationError(UNKNOWN_STEP)
             loss = make_update_loss(self.server_loss, self.model, replies, array_f, keeps_buffers)
-            extras[SERVER_LOSS] = self._loss_check.wrap_loss(loss)
+            extras[SERVER_LOSS] = self._loss_check.wrap_loss(loss, self.operator)
 
         def aggregate() -> Aggregation:
             origin = self.model.origin

@@ -174,8 +174,8 @@ class Robust(ForwardedAttributes, Strategy):
         one plus a mean of updates, before a step such as FedAdam's. Arrays that a client does not return count as
         unchanged. "auto" calls it at most 30 times a round, and "loss_selection" up to three times per client. It must
         always use the same samples. The global random generators are restored after each call, but not one of your
-        own. A checkpoint does not hold the function. Lower must be better: some rounds test that on a damaged model,
-        with one to three calls. Without data at the server, pass a `ClientLoss`.
+        own. A checkpoint does not hold the function. Lower must be better: "auto" tests that on a damaged model in
+        some rounds. Without data at the server, pass a `ClientLoss`.
     server_update : for aggregators such as "fltrust", which compare the clients with the server. It is a function that
         trains the sent `ArrayRecord` on the server's data, and returns it. A client's part of the model is compared
         with the same part of the server's update.
