@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from inspect import signature
+from inspect import signature, unwrap
 from typing import Any
 
 import numpy as np
@@ -42,15 +42,17 @@ def check_server_loss(operator: Operator, server_loss: Any, example: str = "loss
 
 
 def _needs_two_arguments(function: Loss) -> bool:
+    # A decorator may supply arguments, but those of torch, such as no_grad, do not.
+    inner = unwrap(function, stop=lambda outer: getattr(outer, "__globals__", {}).get("__package__") != "torch.utils")
     try:
-        parameters = signature(function, follow_wrapped=False)  # a decorator may supply arguments
+        parameters = signature(inner, follow_wrapped=False)
     except (TypeError, ValueError):  # a built-in function
         return False
     try:
         parameters.bind(None)
     except TypeError:
         return len(parameters.parameters) > 1
-    return list(signature(function).parameters) == ["server_round", "arrays"]  # as behind torch.no_grad
+    return False
 
 
 class LossCheck:

@@ -1,6 +1,7 @@
 """Validation accuses only for a harm that matters, and notices a function that is no loss."""
 
 from dataclasses import replace
+from functools import wraps
 
 import numpy as np
 import pytest
@@ -159,6 +160,7 @@ def test_mistakes_in_the_arguments_end_the_run_at_once():
         with pytest.raises(ArgumentError, match="evaluate_fn"):
             byzflow.RobustServer(f=1, server_loss=function)
     byzflow.RobustServer(f=1, server_loss=lambda model, data=None: 0.0)
+    byzflow.RobustServer(f=1, server_loss=wraps(evaluate)(lambda *args: evaluate(0, *args)))
     with pytest.raises(SpecError, match="needs memory=true"):
         byzflow.parse("validated_mean(harm_tolerance=0.3)", f=1)
 
