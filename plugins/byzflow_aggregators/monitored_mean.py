@@ -13,8 +13,8 @@ from torch import Tensor
 from byzflow.bounds import Bounds
 from byzflow.errors import ExtraError
 from byzflow.gram import Floats, Gram
-from byzflow.operators import Mixing, faults, param
-from byzflow.passes import SenderHistory
+from byzflow.operators import Mixing, Step, faults, param
+from byzflow.passes import PerRow, SenderHistory
 
 PEAK_DECAY = 0.999
 MEAN_DECAY = 0.9
@@ -67,12 +67,15 @@ class MonitoredMean(Mixing):
         peak = f"the largest honest norm so far, discounted by {PEAK_DECAY:g} a step"
         return Bounds(breakdown=0.5, note=f"the result's norm is at most {SenderHistory.max_peak_ratio:g} times {peak}")
 
-    def weights(self, gram: Gram, state: Any, *, neutral_votes: int = 0) -> Tensor:  # type: ignore[override]
-        """Return the weights, (n,). Their sum is at most 1."""
+    def weights(self, gram: Gram, state: Any = None, *, sender_history: Any = None, neutral_votes: int = 0) -> Tensor:
+        """Return the weights, (n,). Their sum is at most 1. Without `state`, `remember` has the next history."""
         n = gram.n
         if not isinstance(neutral_votes, int) or not 0 <= neutral_votes < n:
             raise ExtraError(f"{self}: neutral_votes must be an int from 0 to {n - 1}, got {neutral_votes!r:.80}")
-        history = SenderHistory(state.sender_history.numpy())
+        if state is None:
+            history = gram.notes[self.name] = SenderHistory.from_entries(sender_history or [None] * n)
+        else:
+            history = SenderHistory(state.sender_history.numpy())
         finite_gram = gram if gram.infinite is None else replace(gram, infinite=None)
         products = finite_gram.products.numpy()[:n, :n]
         norms = np.sqrt(np.maximum(products.diagonal(), MIN_NORM**2))
@@ -83,12 +86,18 @@ class MonitoredMean(Mixing):
         scores = _score_updates(products[:senders, :senders], norms[:senders], is_included, self.f)
         history.add_scores(scores, self.f, may_exclude=self.exchangeable)
         shares, factors = _limit_norms(norms, history, self.f)
-        state.sender_history = torch.stack(history.list_entries())
+        if state is not None:
+            state.sender_history = torch.stack(history.list_entries())
         shares[history.excluded_steps > 0] = 0
         shares[senders:] = 0
         if gram.infinite is not None:
             shares[gram.infinite.numpy()] = 0
         return torch.from_numpy(shares * factors / max(shares.sum(), n - self.f))
+
+    def remember(self, step: Step) -> dict[str, Any]:
+        if step.gram is None or self.name not in step.gram.notes:
+            return {}
+        return {"sender_history": PerRow(step.gram.notes[self.name].list_entries())}
 
     def explain_exclusion(self, state: Any) -> str | None:
         history = SenderHistory(state.sender_history[None])

@@ -6,6 +6,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+import byzflow
 from byzflow.aggregation.participation import aggregate_round
 from byzflow.aggregation.sender_history import HISTORY, SenderHistory, stack_entries
 from byzflow.errors import ExtraError
@@ -158,6 +159,27 @@ def test_the_bound_holds_while_honest_senders_are_excluded(f, spare, factors):
         peak = max(0.999 * peak, float(rows[f:].norm(dim=1).max()))
         assert result.value.norm() <= 3 * peak
         assert (result.weights[:f] @ rows[:f].nan_to_num(0, 0, 0)).norm() <= 3.0001 * peak * f / (n - f)
+
+
+def test_a_plugin_can_delegate_to_the_methods_of_mixing():
+    inner = byzflow.parse("monitored_mean", f=1)
+
+    class Delegating(byzflow.Mixing):
+        name = "delegating"
+
+        def weights(self, gram, *, sender_history=None):
+            return inner.weights(gram, sender_history=sender_history)
+
+        def remember(self, step):
+            return inner.remember(step)
+
+    steps = draw_steps(20)
+    steps[:, 0] *= -4
+    state = {}
+    for rows, expected in zip(steps, aggregate_steps(steps), strict=True):
+        result = Delegating().explain(rows, **state)
+        state = result.state
+        torch.testing.assert_close(result.value, expected.value)
 
 
 def test_the_state_of_a_call_is_not_modified():
