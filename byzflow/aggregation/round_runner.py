@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from byzflow.aggregation import suspects
 from byzflow.aggregation.exclusion import list_exclusions
 from byzflow.aggregation.monitor import Monitor, Observation
+from byzflow.aggregation.sender_history import declares_history
 from byzflow.aggregation.server_loss import SERVER_LOSS, Loss, LossCheck
 from byzflow.aggregation.state import ByNode, State, index_state_by_node, state_to_extras
 from byzflow.engine.declared_state import Exclusion, get_sender_state
@@ -100,7 +101,9 @@ class RoundRunner:
             self._log(WARNING, f"round {self.round_index + 1}: {self._loss_check.warning}")
         if updates is None:
             return
-        if exclusions:
+        if declares_history(self.operator):  # it may exclude nobody, so the monitor judges the directions itself
+            exclusions = None
+        elif exclusions:
             exclusions = {node: entry for node, entry in exclusions.items() if self._is_credible(entry.reason)}
         claims = updates.sizes, updates.losses, exclusions, updates.checksums, self.trusted
         evidence = suspects.judge_updates(updates.sample, updates.senders, self.evidence, self.members, *claims)

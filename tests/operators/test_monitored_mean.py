@@ -182,6 +182,16 @@ def test_a_plugin_can_delegate_to_the_methods_of_mixing():
         torch.testing.assert_close(result.value, expected.value)
 
 
+@pytest.mark.parametrize("exchangeable", [False, True])
+def test_a_server_suspects_a_reversed_sender_with_or_without_its_exclusion(exchangeable):
+    server = byzflow.RobustServer(MonitoredMean(f=1, exchangeable=exchangeable))
+    for rows in draw_steps(20, n=7):
+        rows[0] *= -2
+        outcome = server.aggregate(dict(enumerate(rows)))
+    assert (0 in outcome.excluded) == exchangeable
+    assert byzflow.make_verdict(server).suspects == ["node 0"]
+
+
 def test_the_state_of_a_call_is_not_modified():
     steps = draw_steps(2)
     state = aggregate_steps(steps[:1])[0].state
