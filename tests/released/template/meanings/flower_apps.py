@@ -221,7 +221,9 @@ def make_older_server(strategy):
     clients = SimpleClientManager()
     for number in range(1, 6):
         clients.register(InProcess(str(number)))
-    return Server(client_manager=clients, strategy=strategy)
+    server = Server(client_manager=clients, strategy=strategy)
+    server.set_max_workers(1)  # on Python 3.11, np.load can raise SystemError in parallel threads
+    return server
 
 
 def run_older_server(strategy, rounds=1):

@@ -44,7 +44,9 @@ def store():
     for name in "abcde":
         clients.register(Named(name))
     strategy = legacy.Robust(make_older(fraction_evaluate=0.0), "auto", f=1, audit_file="audit.jsonl")
-    Server(client_manager=clients, strategy=strategy).fit(5, None)
+    server = Server(client_manager=clients, strategy=strategy)
+    server.set_max_workers(1)  # on Python 3.11, np.load can raise SystemError in parallel threads
+    server.fit(5, None)
 
     write_visits(4)
     Path("run.toml").write_text(FILE)
