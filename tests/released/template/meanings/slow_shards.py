@@ -2,6 +2,7 @@
 
 import sqlite3
 from contextlib import closing
+from unittest import mock
 
 import torch
 from lightning.pytorch.strategies import ModelParallelStrategy
@@ -58,6 +59,15 @@ def store():
 @program
 def sharded_rank_stays_excluded():
     return {"weights": run_on_ranks(lambda rank: fit(rank, 32, "fsdp.ckpt"))[0]}
+
+
+@program
+def sharded_rank_starts_afresh_on_another_host():
+    def resume(rank):
+        with mock.patch("socket.gethostname", return_value="replacement" if rank == 2 else "localhost"):
+            return fit(rank, 32, "fsdp.ckpt")
+
+    return {"weights": run_on_ranks(resume)[0]}
 
 
 @program

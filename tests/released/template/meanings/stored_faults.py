@@ -53,6 +53,7 @@ def store():
         train(rank, "differs", [-1] * 70, exchangeable=False)
         train(rank, "shard", [1] * 5, corrupt_received_shard)
         train(rank, "replay", [1] * 5, lambda: FaultyDevice(1.01), replay_every=1)
+        train(rank, "replay bits", [1] * 5, lambda: FaultyDevice(1.000001), replay_every=1)
 
     run_on_ranks(write_logs, 4)
 

@@ -132,7 +132,10 @@ def join_ranks(folder, rank, count):
     numbers = {"RANK": rank, "LOCAL_RANK": rank, "WORLD_SIZE": count, "LOCAL_WORLD_SIZE": count}
     dist.init_process_group("gloo", init_method=Path(folder, "ranks").as_uri(), rank=rank, world_size=count)
     try:
-        with mock.patch.dict("os.environ", {name: str(number) for name, number in numbers.items()}):
+        with (
+            mock.patch.dict("os.environ", {name: str(number) for name, number in numbers.items()}),
+            mock.patch("socket.gethostname", return_value="localhost"),  # on another host, stored evidence is dropped
+        ):
             yield
         dist.barrier()
     finally:
