@@ -15,7 +15,7 @@ from tests import metadata_mock, second_device
 
 LONGEST_FOLDERS = ("lightning", "released", "docs")
 
-pytest_plugins = ["tests.overheads", "tests.tiers", "tests.hangs", "tests.repeat"]
+pytest_plugins = ["tests.overheads", "tests.tiers", "tests.hangs", "tests.repeat", "tests.durations"]
 collect_ignore = ["devices"] if second_device.DEVICE == "cpu" else []
 
 if second_device.DEVICE == second_device.NAME:

@@ -18,10 +18,19 @@ jobs:
     name: make ${{ matrix.target }} (Python ${{ matrix.python }})
     runs-on: ubuntu-latest
     timeout-minutes: 60
+    env:
+      PYTEST_ADDOPTS: --durations 12
     strategy:
       fail-fast: false
       matrix:
-        target: [lint, test, test-slow, test-paths, test-device]
+        target:
+          - lint
+          - test
+          - test-slow TEST=tests/lightning
+          - test-slow TEST="tests/docs tests/released tests/actors"
+          - test-slow TEST="--ignore=tests/lightning --ignore=tests/docs --ignore=tests/released --ignore=tests/actors"
+          - test-paths
+          - test-device
         python: ["3.11"]
         include:
           - { target: test, python: "3.12" }

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -62,7 +61,7 @@ def test_every_language_of_a_block_is_known() -> None:
 def test_build(tmp_path: Path) -> None:
     folders = (ROOT / "docs", tmp_path / "html", "-d", tmp_path / "trees")
     quick = ("-D", "html_theme=basic")  # furo spends two thirds of a build on its lists of pages
-    command = [sys.executable, "-m", "sphinx", "-W", "--keep-going", "-q", "-b", "html", *quick, *map(str, folders)]
+    command = [preloaded_python(LIGHTNING), "-m", "sphinx", "-W", "--keep-going", "-q", "-b", "html", *quick, *folders]
     done = subprocess.run(command, capture_output=True, text=True, timeout=900)
     assert done.returncode == 0, done.stderr
     assert "operators/trimmed_mean.html" in (tmp_path / "html" / "operators.html").read_text()

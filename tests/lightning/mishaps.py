@@ -180,7 +180,7 @@ def check_cell(cell, folder, *, has_twin=True):
     if trains_on:
         suspects = "[]" if cell.communicates else "['rank 1 ("  # all_gather takes a NaN to all ranks
         assert f"the program got: {suspects}" in output, output[-6000:]
-    if has_twin:
+    if has_twin and not trains_on:  # no outcome is better than that
         plain, _ = run_cell(cell, folder / "plain", is_robust=False)
         print(f"{cell}: plain DDP {plain.name}, RobustDDP {robust.name}")
         assert robust >= plain

@@ -21,7 +21,14 @@ def jobs():
 
 def test_each_target_of_the_script_is_a_job(jobs):
     commands = re.findall(r"^make (?:-j \d+ )?([a-z -]+)", (ROOT / ".ci/run").read_text(), re.MULTILINE)
-    assert {target for target, _ in jobs} == set(" ".join(commands).split())
+    assert {target.split()[0] for target, _ in jobs} == set(" ".join(commands).split())
+
+
+def test_each_folder_that_one_job_ignores_is_in_another(jobs):
+    targets = " ".join(target for target, _ in jobs)
+    ignored = re.findall(r"--ignore=(tests/\w+)", targets)
+    assert ignored
+    assert sorted(ignored) == sorted(re.findall(r"(?<!--ignore=)tests/\w+", targets))
 
 
 def test_the_quick_tier_runs_on_each_python(jobs):

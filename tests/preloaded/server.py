@@ -99,6 +99,7 @@ if __name__ == "__main__":
     for module in sys.argv[3:]:
         importlib.import_module(module)
     gc.freeze()
+    gc.set_threshold(20_000)  # as in tests/overheads.py
     gc.enable()
     if "lightning" in sys.modules:
         sys.executable = sys.argv[2]  # Lightning starts its ranks by it

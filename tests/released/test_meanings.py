@@ -55,12 +55,23 @@ A new entry needs a new name, "auto", or a result that was wrong. Any other diff
 FILES = sorted(FOLDER.glob(f"*/{MEANINGS}/*.json"))
 FIGURES = {(file.parents[1].name, file.stem): json.loads(file.read_text(encoding="utf-8")) for file in FILES}
 WITH_MEANINGS = sorted({release for release, _ in FIGURES}, key=Version)
+RUN_PROGRAMS = """
+import importlib, json, logging, sys
+from meanings.tools import run_in_forks, run_program
+
+logging.disable(logging.WARNING)
+found = {}
+for group, names in json.loads(sys.argv[1]).items():
+    module = importlib.import_module(f"meanings.{group}")
+    (found[group],) = run_in_forks(lambda _: {name: run_program(module, name) for name in names}, 1)
+print(json.dumps(found))
+"""
 list_differences = program(TEMPLATE / MEANINGS / "tools.py").list_differences
 
 
 def is_repeated_later(release: str, group: str, name: str) -> bool:
     """Return whether a later record has this program with the same figures. Stored files are never the same."""
-    if group.startswith("stored_"):
+    if (FOLDER / release / MEANINGS / group).is_dir():
         return False
     later_releases = WITH_MEANINGS[WITH_MEANINGS.index(release) + 1 :]
     later_figures = [FIGURES.get((later, group), {}).get(name) for later in later_releases]
@@ -89,6 +100,8 @@ def apply_accepted(figures: Any, *place: str) -> Any:
 def package(release: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Import the programs of one release. Those of all releases have the same name, which their pickles hold."""
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    # Clients of Flower's older API call np.load, which can fail in parallel threads on Python 3.11.
+    monkeypatch.setattr("flwr.server.Server.max_workers", property(lambda _: 1, lambda *_: None), raising=False)
     spec = spec_from_file_location(MEANINGS, FOLDER / release / MEANINGS / "__init__.py")
     sys.modules[MEANINGS] = module_from_spec(spec)
     yield
@@ -109,8 +122,13 @@ def test_a_program_gives_its_figures(release: str, group: str, name: str) -> Non
 @pytest.mark.slow
 @pytest.mark.parametrize("release", WITH_MEANINGS)
 def test_programs_with_processes_give_their_figures(release: str) -> None:
-    groups = {group: figures for (of, group), figures in FIGURES.items() if of == release and group.startswith("slow_")}
-    command = [preloaded_python(LIGHTNING), "-B", "-m", MEANINGS, "--print", *groups]
+    """A program that several records share runs once, from the latest."""
+    groups = {}
+    for (of, group), figures in FIGURES.items():
+        if of == release and group.startswith("slow_"):
+            groups[group] = {name: figures[name] for name in figures if not is_repeated_later(release, group, name)}
+    names = {group: list(figures) for group, figures in groups.items()}
+    command = [preloaded_python(LIGHTNING), "-B", "-W", "ignore", "-c", RUN_PROGRAMS, json.dumps(names)]
     result = subprocess.run(command, cwd=FOLDER / release, capture_output=True, text=True, timeout=900)
     assert result.returncode == 0, result.stdout + result.stderr
     found = json.loads(result.stdout.splitlines()[-1])
