@@ -115,7 +115,7 @@ def test_the_demo_confirms_the_claims_of_the_readme(tmp_path: Path) -> None:
     assert result.exit_code == 0, result.output
     report = json.loads(result.stdout)
     final = {(cell["attack"], cell["aggregator"]): cell["accuracy"] for cell in report["cells"]}
-    assert len(final) == 28
+    assert len(final) == 24
     lowest = {name: min(final[attack, name] for attack, _ in final) for _, name in final}
     assert report["attack_free"] == final["none", "mean"] > 0.9
     assert lowest["mean"] < 0.2

@@ -48,7 +48,7 @@ def command(
 ) -> None:
     """Train a small network on handwritten digits with Flower, under several attacks and with several aggregators.
 
-    A table compares the mean, a classic aggregator, auto and "auto + validation", without attack and under six attacks.
+    A table compares the mean, a classic aggregator, auto and "auto + validation", with and without attacks.
     A run with more than f attackers, and a verdict, follow. --aggregator and --attack choose columns and rows, and can
     be repeated:
 

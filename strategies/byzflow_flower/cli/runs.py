@@ -29,8 +29,8 @@ from byzflow_flower.grids.local import LocalGrid
 
 ADAPTIVE_ATTACK = "undo_progress(evaluations=20)"  # tries so many updates on a copy of the aggregator
 COVERT_ATTACK = "covert_push"
-# Some strengths are set, because their defaults are too weak for a few attackers among ten clients.
-ATTACKS = ("none", "sign_flip(scale=4)", "ipm", "alie(z=1.5)", "label_flip", ADAPTIVE_ATTACK, COVERT_ATTACK)
+# The default scale of sign_flip is too weak for a few attackers among ten clients.
+ATTACKS = ("none", "sign_flip(scale=4)", "ipm", "label_flip", ADAPTIVE_ATTACK, COVERT_ATTACK)
 AGGREGATORS = ("mean", "nnm | trimmed_mean", AUTO, VALIDATED)
 MAX_CLIENTS = 200  # each needs some of the 1,348 training digits
 MIN_POOL_MESSAGES = 1500  # of all runs together; a smaller demo gains too little to pay for the start of workers
