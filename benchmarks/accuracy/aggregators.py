@@ -26,12 +26,21 @@ from byzflow.benchmark.tasks import PEACE, SEEDS
 from byzflow.registry.auto import ADVISED
 
 RESULTS = ROOT / "benchmarks" / "results"
-PAGES = ROOT / "docs" / "aggregators_compared.md", RESULTS / "tasks.md", RESULTS / "federations.md"
-README = ROOT / "README.md"
+PAGES = ROOT / "docs" / "aggregators_compared.md", RESULTS / "tasks.md", RESULTS / "federations.md", ROOT / "README.md"
 PICTURE = ROOT / "docs" / "three_cases.png"
 TASKS = draw_tasks("all", drawn.KNOWN_SEED)
 EXAMINED = [ADVISED["server"], ADVISED["validated"] + drawn.WITH_VALIDATION, ADVISED["gossip"]]
 """The aggregators whose weaknesses the page lists."""
+HEADLINE_ROWS = (  # the title, the aggregator, and whether the README has the row too
+    ("FedAvg (unprotected)", "mean", True),
+    ("`trimmed_mean`", "trimmed_mean", False),
+    ("`nnm | trimmed_mean`", "nnm | trimmed_mean", True),
+    ('`"auto"`', ADVISED["server"], True),
+    ('`"auto"` with validation', ADVISED["validated"] + drawn.WITH_VALIDATION, True),
+    ('`"auto"` with validation at two sites', ADVISED["validated"] + drawn.SUFFIXES[AT_SITES], False),
+    ("oracle", drawn.ORACLE_ROW, True),
+)
+README_KINDS = "no attack", "ordinary faults", "attacker with its own data"
 
 
 def add_known_runs(runs: Iterable[dict[str, Any]]) -> None:
@@ -64,33 +73,31 @@ def format_tables() -> dict[str, str]:
         tables[part] = fixed_tables.format_summary(complete, names)
     results = drawn.read_known_results()
     groups = drawn.group_tasks(results, TASKS)
-    for group in "server", "server, unusual honest sites", "server, extremely non-IID", "gossip":
-        tables[f"tasks: {group}"] = drawn_tables.format_summary(results, groups[group])
+    tables |= format_headlines(results)
+    tables["tasks: gossip"] = drawn_tables.format_summary(results, groups["gossip"])
     baselines = drawn.list_baselines(groups["server"][0])
     tables["tasks: verdicts"] = drawn_tables.format_verdicts(results, groups["server"], skipped=baselines)
     tables["tasks: report"] = drawn_tables.format_report(results, TASKS, EXAMINED)
     return tables
 
 
-def format_headline() -> str:
-    """Return the README's table, over all tasks with a server. Exits without the runs of "auto"."""
-    results = drawn.read_known_results()
+def format_headlines(results: fixed.Results) -> dict[str, str]:
+    """Return the table of all tasks with a server, and the README's part of it. Exits without the runs of "auto"."""
     tasks = [task for group in drawn.group_tasks(results, TASKS).values() for task in group if not task.topology]
     if not all(drawn.has_runs(results, ADVISED["server"], task) for task in tasks):
         sys.exit('the README needs the runs of "auto": repeat the command with auto --tasks all')
-    rules = {
-        "FedAvg (unprotected)": "mean",
-        "`trimmed_mean`": "trimmed_mean",
-        "`nnm | trimmed_mean`": "nnm | trimmed_mean",
-        f'`"auto"` (`{ADVISED["server"].partition("(")[0]}`)': ADVISED["server"],
-        f'`"auto"` with 200 validation samples (`{ADVISED["validated"].partition("(")[0]}`)': EXAMINED[1],
-        '`"auto"` with validation at two sites (`ClientLoss`)': ADVISED["validated"] + drawn.SUFFIXES[AT_SITES],
-        "oracle": drawn.ORACLE_ROW,
-    }
     rows = []
-    for title, rule in rules.items():
-        rows.append([title, *(drawn_tables.format_score(results, rule, tasks, kind) for kind in drawn.KINDS)])
-    return fixed_tables.format_table([f"{len(tasks)} tasks", *drawn.KINDS], rows)
+    readme_rows = []
+    for title, rule, is_in_readme in HEADLINE_ROWS:
+        scores = {kind: drawn_tables.format_score(results, rule, tasks, kind) for kind in drawn.KINDS}
+        rows.append([title, *scores.values()])
+        if is_in_readme:
+            readme_rows.append([title, *(scores[kind].partition(" (")[0] for kind in README_KINDS)])
+    corner = f"{len(tasks)} tasks"
+    return {
+        "tasks: server": fixed_tables.format_table([corner, *drawn.KINDS], rows),
+        "accuracy": fixed_tables.format_table([corner, *README_KINDS], readme_rows),
+    }
 
 
 def format_page(page: str, tables: dict[str, str]) -> str:
@@ -114,7 +121,6 @@ def main(arguments: Sequence[str]) -> None:
     for page in PAGES:
         page.write_text(format_page(page.read_text(encoding="utf-8"), tables), encoding="utf-8")
     draw_picture(drawn.read_known_results(), TASKS, PICTURE)
-    README.write_text(written(README.read_text(encoding="utf-8"), "accuracy", format_headline()), encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -167,17 +167,16 @@ def test_the_pages_get_their_figures(record: dict[str, Any], tmp_path: Path) -> 
         (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / file).write_text((ROOT / file).read_text())
     report.write([run, other], tmp_path)
-    readme = " ".join((tmp_path / "README.md").read_text().split())
-    assert "are 2 to 2 times faster" in readme
-    assert "the factor is 1.2 to 1.2." in readme
     page = (tmp_path / "benchmarks/results/operators.md").read_text()
     assert "| trimmed_mean | 1.28x (4.0) | 2.00x (4.0) | - |" in page
     assert "`phocas` 7.0." in page
-    assert page.count(record["machine"]["processor"]) == 1
+    assert page.count(record["machine"]["processor"]) == 2
     results = (tmp_path / "docs/results.md").read_text()
     assert "| aggregator | byzflow | byzflow, neon | ByzFL" in results
     assert "| `trimmed_mean` | 4.0 | 4.0 | 12.0 | - | 8.0 |" in results
-    assert results.count("<!-- end -->") == 2
+    assert "are 2 to 2 times faster" in results
+    assert "the factor is 1.2 to 1.2." in results
+    assert results.count("<!-- end -->") == 1
     assert "| 135 M | extra memory |" in page  # the large models keep their stored figures
     report.write([run, record | {"workloads": [large]}], tmp_path)
     assert "| 82 M | extra memory |" in (tmp_path / "benchmarks/results/operators.md").read_text()
@@ -369,3 +368,10 @@ def _fail() -> None:
 def test_slopes_are_exponents() -> None:
     assert slope([(n, 3e-6 * n**2) for n in (8, 32, 64, 128)], 32) == pytest.approx(2)
     assert slope([(8, 1.0), (32, 2.0)], 32) is None
+
+
+@pytest.mark.slow
+def test_the_recommended_round_counts_the_losses_of_the_readme() -> None:
+    from benchmarks.speed.recommended_round import measure_round
+
+    assert f"about {measure_round(100)['loss calls']:.0f} calls" in (ROOT / "README.md").read_text()

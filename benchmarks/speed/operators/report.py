@@ -1,6 +1,6 @@
 """`python -m benchmarks.speed.operators.report FILE`: every table, and the goals, from a run's JSON.
 
-With --write the figures of the README and of the documentation are replaced by those of the runs.
+With --write the figures of the documentation are replaced by those of the runs.
 """
 
 from __future__ import annotations
@@ -316,14 +316,11 @@ def _find_leads(record: Record, shape: tuple[int, int]) -> list[float]:
 
 
 def in_words(record: Record) -> str:
-    """Return the README's figures: the range of the shown aggregators' leads, on large and on small updates."""
+    """Return the range of the shown aggregators' leads, on large and on small updates."""
     large, small = (_find_leads(record, shape) for shape in (SHOWN_SHAPE, SMALL_SHAPE))
     return _wrap(
-        "**Speed.** On ten updates with a million parameters, common aggregators are "
-        f"{int(min(large))} to {int(max(large))} "
-        "times faster than in ByzFL, ByzPy and Flower. Small updates gain little: with a thousand parameters, the "
-        f"factor is {int(10 * min(small)) / 10} to {int(10 * max(small)) / 10}. "
-        f"[Measured](docs/results.md#speed-beside-other-libraries) on one core of {record['machine']['processor']}."
+        f"These aggregators are {int(min(large))} to {int(max(large))} times faster in byzflow. "
+        f"With a thousand parameters, the factor is {int(10 * min(small)) / 10} to {int(10 * max(small)) / 10}."
     )
 
 
@@ -396,10 +393,10 @@ def pages(records: Sequence[Record]) -> dict[str, dict[str, str]]:
     steps = [ran + markdown(each._replace(title="")) for each in flower_table(record)]
     has_large = any((w["n"], w["d"]) in LARGE_SHAPES[1:] for w in server_steps(record))
     large = {"large": steps[1]} if has_large else {}
+    summary = "\n".join([about(record), summarize(record)])
     return {
-        "README.md": {"speed": in_words(record)},
-        "docs/results.md": {"flower": steps[0], "speed": ran + markdown(speed_table(record, others))},
-        "benchmarks/results/operators.md": {"tables": "\n".join([about(record), summarize(record)]), **large},
+        "docs/results.md": {"speed": f"{ran}{markdown(speed_table(record, others))}\n{in_words(record)}"},
+        "benchmarks/results/operators.md": {"tables": summary, "flower": steps[0], **large},
     }
 
 
@@ -440,7 +437,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         prog="python -m benchmarks.speed.operators.report", description="Markdown from a run's JSON."
     )
     parser.add_argument("file", type=Path, nargs="+", help="what is in several counts as the last has it")
-    parser.add_argument("--write", action="store_true", help="put the figures into the README and the documentation")
+    parser.add_argument("--write", action="store_true", help="put the figures into the documentation")
     options = parser.parse_args(arguments)
     records = [json.loads(file.read_text()) for file in options.file]
     try:

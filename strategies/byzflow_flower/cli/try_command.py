@@ -63,9 +63,9 @@ def command(
     path, such as checkpoints, are written as usual, so take care that the app overwrites nothing you need. With --jobs,
     each parallel run has its own process, and needs the app's full memory.
 
-    If the app already uses `Robust`, the options here replace its own. The aggregator loss_selection uses the app's
-    `server_loss`, or else its `evaluate_fn`. The attack one_answer needs clients that compute a cross-entropy with
-    torch. For example:
+    If the app already uses `Robust`, the options here replace its own, but its excluded and trusted nodes stay. The
+    aggregator loss_selection uses the app's `server_loss`, or else its `evaluate_fn`. The attack one_answer needs
+    clients that compute a cross-entropy with torch. For example:
 
     \b
         byzflow try . --clients 20 --f 4 --attack "ipm(tau=3)" --run-config "num-server-rounds=5"
