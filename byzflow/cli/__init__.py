@@ -54,6 +54,12 @@ def _shorten_errors() -> Iterator[None]:
         raise _OneLineError(f"{path}: {message}{'' if message[-1] in '.?' else '.'} Try `{path} --help`.") from error
 
 
+def _label_record(record: logging.LogRecord) -> bool:
+    """Add the word that begins a line. The level keeps its name, by which Flower's handler finds a colour."""
+    record.byzflow_label = {"WARNING": "warning", "INFO": "data"}.get(record.levelname, record.levelname)
+    return True
+
+
 def _clean_stream(stream: Any) -> Any:
     return None if stream is None else CleanStream(stream)  # a closed descriptor has no stream
 
@@ -158,9 +164,9 @@ def main() -> None:
             faults.append(str(message))
 
     warnings.showwarning = show_warning
-    logging.basicConfig(stream=_clean_stream(sys.stderr), format="byzflow: %(levelname)s: %(message)s", level="WARNING")
-    logging.addLevelName(logging.WARNING, "warning")
-    logging.addLevelName(logging.INFO, "data")
+    handler = logging.StreamHandler(_clean_stream(sys.stderr))
+    handler.addFilter(_label_record)
+    logging.basicConfig(handlers=[handler], format="byzflow: %(byzflow_label)s: %(message)s", level="WARNING")
     logging.getLogger("byzflow.data").setLevel(logging.INFO)
     for stream in (sys.stdout, sys.stderr):  # a page or a table in a file is UTF-8, whatever the system's own encoding
         if isinstance(stream, TextIOWrapper):

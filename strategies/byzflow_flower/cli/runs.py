@@ -104,8 +104,8 @@ class Plan:
             raise SpecError(f"f must be an integer >= 0, got {self.f}")
         if self.rounds < 1:
             raise SpecError(f"rounds must be at least 1, got {self.rounds}")
-        for attack in self.attacks:
-            for aggregator in self.aggregators:
+        with silence_flower_log():
+            for attack, aggregator in product(self.attacks, self.aggregators):
                 self.make_settings(attack, aggregator).check(self.clients)
 
 
