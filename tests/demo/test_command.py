@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from byzflow_flower.cli.demo import command
 from byzflow_flower.cli.runs import Cell, Outcome, Plan
 from byzflow_flower.cli.verdict import describe_default
 from tests.docs.pages import ROOT, blocks
+from tests.preloaded import preloaded_python
 
 
 def demo(*arguments: str) -> Result:
@@ -63,12 +65,21 @@ def test_validation_excludes_covert_attackers(aggregator: str, f: int, validates
     assert (weights["0"] == weights["1"] == 0) == validates
 
 
+@pytest.mark.slow
+def test_the_program_prints_only_progress_and_leaves_flowers_log_working(tmp_path: Path) -> None:
+    code = "import atexit, flwr, byzflow.cli; atexit.register(flwr.common.log, 30, 'last'); byzflow.cli.main()"
+    arguments = [preloaded_python(), "-c", code, "demo", "--attack", "ipm", "--rounds", "1"]
+    result = subprocess.run(arguments, cwd=tmp_path, capture_output=True, text=True, timeout=600, check=True)
+    others = [line for line in result.stderr.splitlines() if not line.startswith(("4 runs", "ipm against"))]
+    assert {line.split()[-1] for line in others} == {"last"}
+
+
 def test_the_summary_follows_the_results() -> None:
     plan = Plan(("none", "ipm"), ("mean", "auto"), 2, 1, 10, 0, features_default=True)
     finals = {("none", "mean"): 0.9, ("ipm", "mean"): 0.1, ("none", "auto"): 0.7, ("ipm", "auto"): 0.8}
     cells = tuple(Cell(*names, (final,), ()) for names, final in finals.items())
     assert describe_default(Outcome(plan, cells, 1.0, (Cell("ipm", "auto", (0.25,), ()),))) == [
-        "Lowest accuracy: 10.0% with mean, 70.0% with auto.",
+        "An attacker chooses the worst row: 10.0% with mean, 70.0% with auto.",
         "Limit: with 3 attackers but f=2, auto has 25.0% under ipm.",
     ]
 

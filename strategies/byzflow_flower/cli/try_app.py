@@ -48,6 +48,7 @@ from byzflow_flower.robust.client_loss import Validators
 from byzflow_flower.robust.strategy import Robust, get_node_options, get_server_loss
 from byzflow_flower.robust.wrapping import find_innermost
 
+CREATE_APP = "`byzflow new flower-app my-app` creates one"
 PLAIN = "unprotected"  # the app without `Robust`, also where it has one
 MAX_COPIED_BYTES = 500 * 2**20  # of an app's folder
 NEVER_COPIED = ("__pycache__", "venv", "node_modules", "try-out")
@@ -87,10 +88,10 @@ def load_app(folder: Path, run_config: str = "") -> App:
         app_table = project["tool"]["flwr"]["app"]
         components = {name: str(app_table["components"][name]) for name in ("serverapp", "clientapp")}
     except (OSError, ValueError) as error:
-        raise ByzflowError(f"{folder} holds no Flower app: {format_error(error)}") from None
+        raise ByzflowError(f"{folder} holds no Flower app: {format_error(error)}; {CREATE_APP}") from None
     except (KeyError, TypeError):
         reason = "its pyproject.toml has no [tool.flwr.app.components]"
-        raise ByzflowError(f"{folder} holds no Flower app: {reason}") from None
+        raise ByzflowError(f"{folder} holds no Flower app: {reason}; {CREATE_APP}") from None
     config = dict(_flatten_config(app_table.get("config", {})))
     for name, value in _parse_run_config(run_config).items():
         if name not in config:

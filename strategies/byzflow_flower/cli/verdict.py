@@ -18,10 +18,10 @@ def describe_default(outcome: Outcome) -> list[str]:
     for name in plan.aggregators:
         accuracy = min(cell.final for cell in outcome.cells if cell.aggregator == name)
         lowest.append(f"{accuracy:.1%} with {name}")
-    lines = [f"Lowest accuracy: {', '.join(lowest)}."]
+    lines = [f"An attacker chooses the worst row: {', '.join(lowest)}."]
     if VALIDATED in plan.aggregators:
         code = f'Robust(FedAvg(), "auto", f={plan.f}, server_loss=...)'
-        lines.append(f"{VALIDATED} is {code}, with a loss on {VALIDATION_SAMPLES} training images.")
+        lines.append(f"The last column is {code}, with a loss on {VALIDATION_SAMPLES} training images.")
     for cell in outcome.limits:
         setting = f"{plan.f + 1} attackers but f={plan.f}"
         lines.append(f"Limit: with {setting}, {cell.aggregator} has {cell.final:.1%} under {cell.attack}.")
