@@ -16,9 +16,6 @@ from byzflow.errors import MAX_MESSAGE_CHARS, sanitize_line, sanitize_text
 if TYPE_CHECKING:
     from byzflow.federation.round_report import RoundReport
 
-LEVEL_NAMES = {logging.DEBUG: "debug", logging.INFO: "info", logging.WARNING: "warning", logging.ERROR: "error"}
-"""The names that collectors of logs know. Other commands give INFO another name."""
-
 
 class _NodeLogHandler(logging.Handler):
     def __init__(self, id: str, err: bool) -> None:
@@ -27,7 +24,7 @@ class _NodeLogHandler(logging.Handler):
         self.setFormatter(logging.Formatter("%(asctime)s %(level)s [%(node)s] %(message)s", "%Y-%m-%dT%H:%M:%S%z"))
 
     def emit(self, record: logging.LogRecord) -> None:
-        record.level, record.node = LEVEL_NAMES.get(record.levelno, record.levelname.lower()), self.id
+        record.level, record.node = record.levelname.lower(), self.id
         line = sanitize_text(self.format(record), MAX_MESSAGE_CHARS).replace("\n", " ")  # it may quote a file or a peer
         click.echo(line if hasattr(record, "is_table") else sanitize_line(line), err=self.err)
 
