@@ -453,4 +453,4 @@ def test_the_template_takes_partitions_in_place_of_node_ids(app: Path, tmp_path:
     assert (last.trusted, last.set_aside, set(last.exclusions)) == ((7,), (6,), {0, 1})
     assert "partitions [8, 9]" in trial.note
     done = tried(str(folder), "--run-config", "validator-partitions='10'")
-    assert "validator-partitions must list partitions from 0 to 9" in done.output
+    assert "validator-partitions must list partitions from 0 to 9" in done.stderr
