@@ -95,11 +95,21 @@ def test_a_run_refuses_a_file_that_is_not_its_own(command, settings, message):
 @pytest.mark.parametrize(
     ("kind", "patterns"),
     [
-        ("the rounds of a run", ["*/run/*.csv", "*/run/*.jsonl", "*/stored/rounds.*", "*/meanings/*/*rounds.jsonl"]),
+        (
+            "the rounds of a run",
+            [
+                "*/run/*.csv",
+                "*/run/*.jsonl",
+                "*/stored/rounds.*",
+                "*/meanings/*/*rounds.jsonl",
+                "*/meanings/*/run.jsonl",
+                "*/meanings/*/server.jsonl",
+            ],
+        ),
         ("a trained model of byzflow", ["*/**/*model*.safetensors"]),
         ("a ledger", ["*/**/*ledger/*.jsonl"]),
-        ("an audit", ["*/**/audit.jsonl"]),
-        ("faults of ranks", ["*/**/faults.jsonl"]),
+        ("an audit", ["*/**/audit.jsonl", "*/meanings/*/flower.jsonl"]),
+        ("faults of ranks", ["*/**/faults.jsonl", "*/meanings/stored_faults/*.jsonl"]),
     ],
 )
 def test_files_of_the_releases_are_of_their_kind_alone(kind, patterns):
