@@ -31,7 +31,7 @@ demo: $(VENV)/ready  ## train on real digits while clients lie; print and draw w
 # A file's tests stay together, in their order. Three files run at a time where tests wait for processes and clocks.
 # One thread for each process: threads of torch that wait for each other on few cores made small models 20 times slower.
 # A process that dies ends the run with the name of its test: after a new start, pytest-xdist waits for ever.
-PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest --max-worker-restart 0 --dist loadfile --no-loadscope-reorder
+PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest --max-worker-restart 0 --dist loadfile --no-loadscope-reorder --durations 12
 QUICK := -m "(smoke or not slow) and not weekly"
 
 test: $(VENV)/ready-dev  ## run the quick tests (TEST="tests/core -x" runs some)

@@ -18,8 +18,6 @@ jobs:
     name: make ${{ matrix.target }} (Python ${{ matrix.python }})
     runs-on: ubuntu-latest
     timeout-minutes: 60
-    env:
-      PYTEST_ADDOPTS: --durations 12
     strategy:
       fail-fast: false
       matrix:
