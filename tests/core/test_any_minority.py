@@ -1,7 +1,5 @@
 """`RobustServer` with validation data and without f."""
 
-from pathlib import Path
-
 import numpy as np
 import pytest
 import torch
@@ -13,8 +11,9 @@ from byzflow.benchmark.drawn.runner import run_cell
 from byzflow.benchmark.drawn.tasks import draw_task
 from byzflow.errors import RowsError, SpecError
 from tests.reference.trainings import Federation, Training
+from tests.released.releases import FOLDER
 
-STATE_OF_0_7 = Path(__file__).parents[1] / "data/released/0.7.0/meanings/stored_server/server.pt"
+STATE_OF_0_7 = FOLDER / "0.7.0/meanings/stored_server/server.pt"
 
 
 class Loop:

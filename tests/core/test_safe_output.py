@@ -26,8 +26,8 @@ from byzflow.errors import ByzflowError, SpecError
 from byzflow.federation.round_report import RoundFile
 from byzflow.ledger import Ledger, check
 from byzflow_flower.audit.file import append_audit, prepare_audit_file, read_audits
+from tests.released.releases import FOLDER as RELEASED
 
-RELEASED = Path(__file__).parents[1] / "data" / "released"
 ODD = "\x1b]0;title\x07\x9b2J\u202e[/odd]"
 CLASSES = ("ill", "well", f"{ODD}x")
 TABLE = "age,outcome\n" + "".join(f"{20 + k * 7 % 61}.5,{CLASSES[k % 3]}\n" for k in range(120))

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import os
 import sys
-import tarfile
 import tempfile
 import warnings
 from collections.abc import Iterator
@@ -19,7 +18,8 @@ from pathlib import Path
 
 from byzflow.errors import format_error
 from tests.docs.pages import ROOT, opened, run_blocks, run_shell
-from tests.released.releases import FOLDER, PAGES, RELEASES
+from tests.released.archives import PAGES, extract_archive
+from tests.released.releases import FOLDER, RELEASES
 
 ACCEPTED = {
     "843d8bb": {
@@ -62,9 +62,7 @@ EXAMPLES = {
 
 def unpack(release: str, folder: Path) -> None:
     """Write README, docs and examples of a release into a folder."""
-    with tarfile.open(FOLDER / release / PAGES) as file:
-        file.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
-        file.extractall(folder)
+    extract_archive(FOLDER / release / PAGES, folder)
 
 
 def page(file: Path, name: str) -> Iterator[tuple[str, str]]:

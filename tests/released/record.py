@@ -8,43 +8,20 @@ from __future__ import annotations
 
 import base64
 import gzip
-import hashlib
 import json
 import os
 import shutil
 import subprocess
 import sys
-import tarfile
 import tempfile
-from collections.abc import Iterable
 from pathlib import Path
 
 import byzflow
-from tests.released.releases import DIGESTS, FOLDER, MEANINGS, PAGES, ROOT
+from tests.released.archives import DIGESTS, MEANINGS, PAGES, list_digests, pack_record, write_archive
+from tests.released.releases import FOLDER, PACKED, ROOT
 
 TEMPLATE = Path(__file__).with_name("template")
 PICKLES = "held_objects.json.gz"
-EDITABLE = ("README.md", "expected.json", "known_breaks.txt", DIGESTS)
-
-
-def write_pages(checkout: Path, names: Iterable[str], record: Path) -> None:
-    """Pack these files of a checkout. Equal files give an equal archive."""
-    with (
-        gzip.GzipFile(record / PAGES, "wb", mtime=0) as packed,
-        tarfile.open(fileobj=packed, mode="w", format=tarfile.USTAR_FORMAT) as archive,
-    ):
-        for name in sorted(names):
-            entry = tarfile.TarInfo(name)
-            entry.size = (checkout / name).stat().st_size
-            with (checkout / name).open("rb") as file:
-                archive.addfile(entry, file)
-
-
-def list_digests(record: Path) -> str:
-    """Return the lines of `sha256sum` for all files of a record that must never change."""
-    files = (file for file in record.rglob("*") if file.is_file() and "__pycache__" not in file.parts)
-    names = sorted({file.relative_to(record).as_posix() for file in files} - {*EDITABLE})
-    return "".join(f"{hashlib.sha256((record / name).read_bytes()).hexdigest()}  {name}\n" for name in names)
 
 
 def find_local_paths(record: Path) -> list[str]:
@@ -71,12 +48,13 @@ def write_record(record: Path, python: str = sys.executable) -> None:
             subprocess.run([python, "-B", *command], cwd=draft, check=True, timeout=900)
         if local := find_local_paths(draft):
             raise SystemExit(f"a path of this machine is in {', '.join(local)}: store relative paths in the template")
-        write_pages(ROOT, names.splitlines(), draft)
+        write_archive(ROOT, names.splitlines(), draft / PAGES)
         (draft / DIGESTS).write_text(list_digests(draft))
         shutil.move(draft, record)
     subprocess.run([python, "-B", FOLDER / "classes.py", record], check=True, timeout=900)  # a file beside the record
+    pack_record(record)
 
 
 if __name__ == "__main__":
-    write_record(FOLDER / byzflow.__version__)
-    print(f"Wrote {(FOLDER / byzflow.__version__).relative_to(ROOT)}. Run `make test-released`, and commit the folder.")
+    write_record(PACKED / byzflow.__version__)
+    print(f"Wrote {(PACKED / byzflow.__version__).relative_to(ROOT)}. Run `make test-released`, and commit the folder.")

@@ -6,9 +6,11 @@ from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from types import ModuleType
 
+from tests.released.archives import make_unpacked_copy
+
 ROOT = Path(__file__).parents[2]
-FOLDER = ROOT / "tests" / "data" / "released"
-PAGES, DIGESTS, MEANINGS = "pages.tar.gz", "SHA256SUMS", "meanings"
+PACKED = ROOT / "tests" / "data" / "released"
+FOLDER = make_unpacked_copy(PACKED, ROOT / "build" / "released")
 RELEASES = sorted(path.name for path in FOLDER.iterdir() if path.is_dir() and path.name != "__pycache__")
 LATEST_RELEASE = max((name for name in RELEASES if "." in name), key=lambda name: [*map(int, name.split("."))])
 
@@ -21,3 +23,7 @@ def program(file: Path) -> ModuleType:
     module = module_from_spec(spec)
     spec.loader.exec_module(module)
     return module
+
+
+if __name__ == "__main__":
+    print(FOLDER)

@@ -14,8 +14,9 @@ import pytest
 from packaging.version import Version
 
 from tests.preloaded import LIGHTNING, preloaded_python
+from tests.released.archives import MEANINGS
 from tests.released.record import TEMPLATE
-from tests.released.releases import FOLDER, MEANINGS, program
+from tests.released.releases import FOLDER, program
 from tests.tiers import weekly_case
 
 ACCEPTED: dict[tuple[str, ...], tuple[Any, str]] = {
@@ -47,7 +48,7 @@ ACCEPTED: dict[tuple[str, ...], tuple[Any, str]] = {
         "it now settles at the pooled fit, with the reference word of nodes; federation.rounds = 60 stops as before",
     ),
 }
-"""(release, group, program, key, ...) -> today's figure, and the reason. CHANGELOG.md tells each of them.
+"""(release, group, program, key, ...) -> today's figure, and the reason. The changelog tells each of them.
 
 A new entry needs a new name, "auto", or a result that was wrong. Any other difference is a break, and must be fixed.
 """

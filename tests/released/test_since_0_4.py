@@ -20,8 +20,9 @@ from byzflow_flower import Robust
 from byzflow_lightning import RobustReducer
 from tests.flower import federation as flower
 from tests.packaging.test_broken_plugins import install, rule, site  # noqa: F401 (a fixture)
+from tests.released.archives import MEANINGS
 from tests.released.record import TEMPLATE
-from tests.released.releases import FOLDER, MEANINGS, program
+from tests.released.releases import FOLDER, program
 
 tools = program(TEMPLATE / MEANINGS / "tools.py")
 

@@ -22,8 +22,20 @@ from byzflow.cli import group
 from byzflow.engine.kernels import SUM_ORDER
 from byzflow.experiments.identity import hash_module_source
 from tests.preloaded import LIGHTNING, preloaded_python
-from tests.released.record import PICKLES, find_local_paths, list_digests, write_record
-from tests.released.releases import DIGESTS, FOLDER, LATEST_RELEASE, MEANINGS, PAGES, RELEASES, program
+from tests.released.archives import (
+    DIGESTS,
+    MEANINGS,
+    PAGES,
+    STORED,
+    is_stored_file,
+    list_digests,
+    list_files,
+    make_unpacked_copy,
+    pack_record,
+    unpack_record,
+)
+from tests.released.record import PICKLES, find_local_paths, write_record
+from tests.released.releases import FOLDER, LATEST_RELEASE, PACKED, RELEASES, program
 from tests.tiers import weekly_except
 
 WITH_OPENER = [release for release in RELEASES if release != "843d8bb"]  # test_formats.py opens the files of that one
@@ -34,6 +46,23 @@ WITH_PROCESSES = ("node", "config", "lightning")
 @pytest.mark.parametrize("release", RELEASES)
 def test_no_file_of_a_release_has_changed(release: str) -> None:
     assert list_digests(FOLDER / release).splitlines() == (FOLDER / release / DIGESTS).read_text().splitlines()
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_all_stored_files_are_in_the_archive(release: str) -> None:
+    assert not [name for name in list_files(PACKED / release) if is_stored_file(name)]
+
+
+def test_a_packed_record_can_grow_and_the_tests_then_get_a_new_copy(tmp_path: Path) -> None:
+    record = tmp_path / "records" / "1.0"
+    files = {"make.py": b"pass", "run/.kept/0": b"\x00\xff\r\n", "run/later.db": b""}
+    for count, (name, content) in enumerate(files.items(), start=1):
+        (record / name).parent.mkdir(parents=True, exist_ok=True)
+        (record / name).write_bytes(content)
+        pack_record(record)
+        assert {path.name for path in record.iterdir()} == {"make.py", STORED}
+        copy = make_unpacked_copy(record.parent, tmp_path / "cache") / "1.0"
+        assert [(name, (copy / name).read_bytes()) for name in list_files(copy)] == list(files.items())[:count]
 
 
 def run_in_this_process(folder: Path, *words: str) -> str:
@@ -110,6 +139,8 @@ def test_a_path_of_this_machine_is_found_in_files_and_pickles(tmp_path: Path) ->
 def test_a_new_record_is_complete_and_is_written_once(tmp_path: Path) -> None:
     record = tmp_path / "9.9.9"
     write_record(record, preloaded_python(LIGHTNING))
+    assert not (record / PICKLES).exists()
+    unpack_record(record)
     assert json.loads((record / "expected.json").read_text()).keys() == {*IN_ONE_PROCESS, *WITH_PROCESSES}
     assert "byzflow.aggregate(f)" in json.loads((record / "interface.json").read_text())["interface"]
     digests = (record / DIGESTS).read_text()

@@ -2,7 +2,6 @@
 
 import json
 import re
-from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
@@ -12,8 +11,8 @@ from byzflow.cli import group, watch
 from byzflow.common.console import Console
 from byzflow.errors import NewerFormat
 from byzflow.verdicts.files import RunFile
+from tests.released.releases import FOLDER as RELEASED
 
-RELEASED = Path(__file__).parents[1] / "data" / "released"
 HOSTILE = "<script>[bold]\x1b[2J"
 
 
