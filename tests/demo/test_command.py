@@ -13,6 +13,7 @@ from byzflow.cli import group
 from byzflow_flower.cli.demo import command
 from byzflow_flower.cli.runs import Cell, Outcome, Plan
 from byzflow_flower.cli.verdict import describe_default
+from byzflow_flower.digits.settings import VALIDATED, Settings
 from tests.docs.pages import ROOT, blocks
 from tests.preloaded import preloaded_python
 
@@ -44,14 +45,24 @@ def test_one_row_as_a_table(tmp_path: Path) -> None:
     assert result.exit_code == 0, result.output
     for words in ("label-flip", "validation", "Client weights in round 1", str(tmp_path)):
         assert words in result.stdout.replace("\n", "")
+    assert result.stdout.endswith("byzflow try my-app\n")
+
+
+def test_the_demo_omits_f_with_validation_but_the_app_keeps_its_own() -> None:
+    settings = Plan(("ipm",), (VALIDATED,), 2, 1, 10, 0).make_settings("ipm", VALIDATED)
+    assert settings.make_strategy().rule.tolerates_minority
+    assert Settings.from_run_config(settings.run_config()).malicious == 2
+    assert Settings.from_run_config({"aggregator": VALIDATED, "f": 2}).make_strategy().rule.f == 2
 
 
 @pytest.mark.slow
-def test_the_whole_demo_has_a_limit_and_ends_with_the_verdict_of_the_validated_run(tmp_path: Path) -> None:
+def test_the_whole_demo_has_a_limit_and_the_verdict_of_the_validated_run(tmp_path: Path) -> None:
     result = demo("--rounds", "1", "--clients", "7", "--f", "1", "--out", str(tmp_path))
     assert result.exit_code == 0, result.output
     for text in (" ".join(result.stdout.split()), (tmp_path / "demo.html").read_text()):
-        assert text.index("with 2 attackers but f=1") < text.index("Client weights") < text.index("Verdict of round 1")
+        assert text.index("with 4 attackers among 7") < text.index("Client weights") < text.index("Verdict of round 1")
+        assert "2 attackers, 1 expected" in text
+        assert "Robust(FedAvg(), server_loss=...)" in text
     assert "Client weights in round 1: auto + validation, attack covert_push" in result.stdout
 
 
@@ -78,9 +89,9 @@ def test_the_summary_follows_the_results() -> None:
     plan = Plan(("none", "ipm"), ("mean", "auto"), 2, 1, 10, 0, features_default=True)
     finals = {("none", "mean"): 0.9, ("ipm", "mean"): 0.1, ("none", "auto"): 0.7, ("ipm", "auto"): 0.8}
     cells = tuple(Cell(*names, (final,), ()) for names, final in finals.items())
-    assert describe_default(Outcome(plan, cells, 1.0, (Cell("ipm", "auto", (0.25,), ()),))) == [
-        "An attacker chooses the worst row: 10.0% with mean, 70.0% with auto.",
-        "Limit: with 3 attackers but f=2, auto has 25.0% under ipm.",
+    assert describe_default(Outcome(plan, cells, 1.0, (Cell("ipm", "auto", (0.25,), (), malicious=3),))) == [
+        "The lowest accuracy while up to 2 of the clients attack: 10.0% with mean, 70.0% with auto.",
+        "Limit: with 3 attackers among 10 clients, auto has 25.0% under ipm.",
     ]
 
 
@@ -135,6 +146,8 @@ def test_the_demo_confirms_the_claims_of_the_readme(tmp_path: Path) -> None:
     (shown,) = blocks((ROOT / "README.md").read_text(), "text")
     for line, printed in zip(shown.text.splitlines(), report["verdict"]["lines"], strict=False):
         assert printed.startswith(line.removesuffix(" ..."))
+    beyond_f = {run["aggregator"]: run["accuracy"] for run in report["more_than_f"]}
+    assert beyond_f.pop("auto + validation") > 0.9 > 0.5 > max(beyond_f.values())
     (limit,) = report["limits"]
-    assert (limit["malicious"], limit["f"]) == (3, 2)
+    assert (limit["malicious"], limit["f"]) == (5, 4)
     assert limit["accuracy"] < 0.6

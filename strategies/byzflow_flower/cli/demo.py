@@ -5,10 +5,13 @@ Only click is imported here, so that `byzflow --help` stays fast.
 
 from __future__ import annotations
 
+import shutil
+import sys
 from pathlib import Path
 
 import click
 
+from byzflow.common.terminal import quote_argument
 from byzflow.errors import ByzflowError
 
 
@@ -49,8 +52,8 @@ def command(
     """Train a small network on handwritten digits with Flower, under several attacks and with several aggregators.
 
     A table compares the mean, a classic aggregator, auto and "auto + validation", with and without attacks.
-    A run with more than f attackers, and a verdict, follow. --aggregator and --attack choose columns and rows, and can
-    be repeated:
+    The last column is given no f, and the last row has one attacker more than --f. A run in which the attackers are no
+    minority, and a verdict, follow. --aggregator and --attack choose columns and rows, and can be repeated:
 
     \b
         byzflow demo --aggregator "arc | nnm | trimmed_mean" --attack "ipm(tau=3)" --f 2
@@ -85,3 +88,14 @@ def command(
         jobs = runs.count_demo_jobs(plan)
     workers = runs.choose_workers(plan, on, jobs)
     run_and_report(plan, lambda progress: runs.run_demo(plan, progress, workers), out, as_json)
+    if not as_json:
+        _print_next_commands()
+
+
+def _print_next_commands() -> None:
+    program = "byzflow"
+    if shutil.which(program) is None:  # `make demo` does not activate its environment
+        program = f"{quote_argument(sys.executable)} -m byzflow"
+    click.echo("\nNext, create a Flower app, and attack it with and without protection:\n")
+    click.echo(f"{program} new flower-app my-app")
+    click.echo(f"{program} try my-app")

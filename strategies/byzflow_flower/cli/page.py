@@ -29,16 +29,19 @@ def save_page(outcome: Outcome, folder: Path, context: click.Context | None = No
     plan = outcome.plan
     style = Style(percent=plan.is_accuracy)
     cells = {}
-    for cell in outcome.cells:
+    runs = [(cell.attack, cell) for cell in outcome.cells]
+    runs += [(plan.beyond_f_label, cell) for cell in outcome.beyond_f]
+    rows = tuple(dict.fromkeys(row for row, _ in runs))
+    for row, cell in runs:
         curve = {round: Mean(value, None) for round, value in enumerate(cell.accuracies) if not math.isnan(value)}
-        cells[cell.aggregator, cell.attack] = Cell(Mean(cell.final, None, style=style), {}, {}, 1, 1, curve)
+        cells[cell.aggregator, row] = Cell(Mean(cell.final, None, style=style), {}, {}, 1, 1, curve)
     text = f"{plan.clients} clients, {plan.f} of them Byzantine, after round {plan.rounds}."
     text = " ".join([text, *write_verdict(outcome), *outcome.notes])
     path = get_page_path(folder, context)
-    table = Table("", plan.aggregators, plan.attacks, ("aggregator", "attack"), cells)
+    table = Table("", plan.aggregators, rows, ("aggregator", "attack"), cells)
     by_attack = {(attack, aggregator): cell for (aggregator, attack), cell in cells.items()}
     title = f"{plan.metric} (%)" if plan.is_accuracy else ""
-    printed = Table(title, plan.attacks, plan.aggregators, ("attack", "aggregator"), by_attack)
+    printed = Table(title, rows, plan.aggregators, ("attack", "aggregator"), by_attack)
     axis = None if plan.is_accuracy else _choose_axis_limits(outcome)
     sections = _render_weights(outcome)
     if verdict := judge_demo(outcome):

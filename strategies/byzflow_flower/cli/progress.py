@@ -65,7 +65,7 @@ class Progress:
             self._estimate_end(self._count_finished_runs())
         if not self._live:
             value = format_result(cell, outcome.plan, outcome.attack_free).plain.strip(" !+")
-            counts = f" with {outcome.plan.f + 1} attackers" if outcome.limits else ""
+            counts = f" with {cell.malicious} attackers" if cell.malicious > outcome.plan.f else ""
             self._print_line(f"{cell.attack} against {cell.aggregator}{counts}: {value}{self.format_time_left()}")
 
     def format_time_left(self) -> str:
@@ -82,7 +82,7 @@ class Progress:
         return Group(build_result_table(self._outcome), Text(f"{done}\n{self._status}"))
 
     def _count_finished_runs(self) -> int:
-        return len(self._outcome.cells) + len(self._outcome.limits)
+        return len(self._outcome.cells) + len(self._outcome.beyond_f) + len(self._outcome.limits)
 
     def _estimate_end(self, finished_runs: float) -> None:
         now = time.monotonic()

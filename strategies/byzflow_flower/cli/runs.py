@@ -16,6 +16,7 @@ import torch
 
 from byzflow.actors.isolated import configure_isolated_workers
 from byzflow.actors.pool import ActorPoolConfig
+from byzflow.aggregation.participation import count_largest_minority
 from byzflow.common.system import count_processors
 from byzflow.errors import SpecError
 from byzflow.registry.auto import ADVISED, choose_rule
@@ -29,6 +30,7 @@ from byzflow_flower.grids.local import LocalGrid
 
 ADAPTIVE_ATTACK = "undo_progress(evaluations=20)"  # tries so many updates on a copy of the aggregator
 COVERT_ATTACK = "covert_push"
+BEYOND_F_ATTACK = "sign_flip(scale=10)"  # as in the benchmark
 # The default scale of sign_flip is too weak for a few attackers among ten clients.
 ATTACKS = ("none", "sign_flip(scale=4)", "ipm", "label_flip", ADAPTIVE_ATTACK, COVERT_ATTACK)
 AGGREGATORS = ("mean", "nnm | trimmed_mean", AUTO, VALIDATED)
@@ -69,7 +71,7 @@ class Plan:
     features_default: bool = False
     """Whether the columns are the demo's own. The last is then the recommended one, and its verdict is shown."""
     has_limit: bool = False
-    """Whether a run follows the table, in which f + 1 adaptive attackers meet the last aggregator."""
+    """Whether a row with f + 1 attackers follows, and a run with one more than the last aggregator tolerates."""
     metric: str = "test accuracy"
     """The name of the results, for the axis of their curves."""
     optional_attacks: tuple[str, ...] = ()
@@ -83,11 +85,20 @@ class Plan:
         """The name of the recommended column, which the plan may lack."""
         return VALIDATED if VALIDATED in self.aggregators else AUTO
 
+    @property
+    def beyond_f_label(self) -> str:
+        return f"{self.f + 1} attackers, {self.f} expected"
+
     def make_settings(self, attack: str, aggregator: str) -> Settings:
         """Return the settings of one run: those of the example app, with the values of this plan."""
+        f: int | None = self.f
+        if aggregator == self.undefended:
+            f = 0
+        elif aggregator == VALIDATED and self.f > 0:
+            f = None
         return Settings(
             aggregator=aggregator,
-            f=0 if aggregator == self.undefended else self.f,
+            f=f,
             attack=attack,
             malicious=self.f,
             num_server_rounds=self.rounds,
@@ -95,7 +106,10 @@ class Plan:
         )
 
     def count_runs(self) -> int:
-        return len(self.attacks) * len(self.aggregators) + self.has_limit
+        count = len(self.attacks) * len(self.aggregators)
+        if self.has_limit:
+            count += len(self.aggregators) + 1
+        return count
 
     def drop_attack(self, attack: str, reason: str) -> Plan:
         """Return the plan without an attack, and with a note that gives the reason."""
@@ -135,6 +149,8 @@ class Cell:
     """A warning for the reader of the result; empty without one."""
     advice: tuple[str, ...] = ()
     """The steps that protect a user's app. The last is a line of code."""
+    malicious: int = 0
+    """The number of malicious clients in a run of the demo."""
 
     @property
     def final(self) -> float:
@@ -150,6 +166,8 @@ class Outcome:
     cells: tuple[Cell, ...]
     seconds: float
     limits: tuple[Cell, ...] = ()
+    beyond_f: tuple[Cell, ...] = ()
+    """The runs with f + 1 attackers, in the order of the aggregators."""
 
     @classmethod
     def from_cells(cls, plan: Plan, cells: Iterable[Cell], started: float) -> Outcome:
@@ -229,18 +247,36 @@ def run_demo(plan: Plan, listener: ProgressListener, workers: ActorPoolConfig | 
     table_runs = [
         _make_run(plan.make_settings(*pair), plan.clients) for pair in product(plan.attacks, plan.aggregators)
     ]
-    limit_settings = replace(plan.make_settings(ADAPTIVE_ATTACK, plan.aggregators[-1]), malicious=plan.f + 1)
-    limit_runs = [_make_run(limit_settings, plan.clients)] if plan.has_limit else []
-    with start_runs([*table_runs, *limit_runs], workers, listener) as wait_for_result:
+    beyond_f_runs = []
+    limit_runs = []
+    if plan.has_limit:
+        beyond_f_runs = [_make_run_beyond_f(plan, aggregator) for aggregator in plan.aggregators]
+        limit_runs = [_make_limit_run(plan)]
+    with start_runs([*table_runs, *beyond_f_runs, *limit_runs], workers, listener) as wait_for_result:
         for run in table_runs:
             cell = wait_for_result(run)
             outcome = Outcome.from_cells(plan, (*outcome.cells, cell), started)
+            listener.on_result(outcome, cell)
+        for run in beyond_f_runs:
+            cell = wait_for_result(run)
+            outcome = replace(outcome, beyond_f=(*outcome.beyond_f, cell))
             listener.on_result(outcome, cell)
         for run in limit_runs:
             cell = wait_for_result(run)
             outcome = replace(outcome, limits=(cell,), seconds=time.perf_counter() - started)
             listener.on_result(outcome, cell)
     return outcome
+
+
+def _make_run_beyond_f(plan: Plan, aggregator: str) -> Run[Cell]:
+    settings = plan.make_settings(BEYOND_F_ATTACK, aggregator)
+    return _make_run(replace(settings, malicious=plan.f + 1), plan.clients)
+
+
+def _make_limit_run(plan: Plan) -> Run[Cell]:
+    settings = plan.make_settings(ADAPTIVE_ATTACK, plan.aggregators[-1])
+    tolerated = count_largest_minority(plan.clients) if settings.f is None else settings.f
+    return _make_run(replace(settings, malicious=tolerated + 1), plan.clients)
 
 
 def _make_run(settings: Settings, clients: int) -> Run[Cell]:
@@ -261,7 +297,7 @@ def _run_cell(settings: Settings, clients: int, on_round: RoundCallback) -> Cell
     grid = LocalGrid(dict.fromkeys(range(clients), app), run_config=settings.run_config())
     with silence_flower_log(), use_one_thread():
         strategy = run_federation(grid, settings, record_accuracy)
-    return Cell(attack, aggregator, tuple(accuracies), tuple(strategy.audit))
+    return Cell(attack, aggregator, tuple(accuracies), tuple(strategy.audit), malicious=settings.malicious)
 
 
 @contextmanager

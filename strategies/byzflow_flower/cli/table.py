@@ -132,6 +132,8 @@ def build_result_table(outcome: Outcome) -> Table:
     for attack in plan.attacks:
         row = [outcome.find_cell(attack, aggregator) for aggregator in plan.aggregators]
         table.add_row(Text(attack), *(format_result(cell, plan, baseline) if cell else "" for cell in row))
+    if plan.has_limit:
+        table.add_row(Text(plan.beyond_f_label), *(format_result(cell, plan, baseline) for cell in outcome.beyond_f))
     return table
 
 
@@ -208,16 +210,8 @@ def format_json(outcome: Outcome, page: Path) -> str:
             }
             for run in outcome.cells
         ],
-        "limits": [
-            {
-                "malicious": plan.f + 1,
-                "f": plan.f,
-                "attack": run.attack,
-                "aggregator": run.aggregator,
-                "accuracy": _finite_or_none(run.final),
-            }
-            for run in outcome.limits
-        ],
+        "more_than_f": [_describe_run_beyond_f(run) for run in outcome.beyond_f],
+        "limits": [_describe_run_beyond_f(run) for run in outcome.limits],
         "audit": {
             "attack": cell.attack,
             "aggregator": cell.aggregator,
@@ -234,6 +228,16 @@ def format_json(outcome: Outcome, page: Path) -> str:
         "seconds": round(outcome.seconds, 2),
     }
     return json.dumps(report, indent=2, allow_nan=False)
+
+
+def _describe_run_beyond_f(cell: Cell) -> dict[str, Any]:
+    return {
+        "malicious": cell.malicious,
+        "f": cell.malicious - 1,
+        "attack": cell.attack,
+        "aggregator": cell.aggregator,
+        "accuracy": _finite_or_none(cell.final),
+    }
 
 
 def _finite_or_none(value: float) -> float | None:

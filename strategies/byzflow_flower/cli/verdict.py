@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from byzflow.verdicts.verdict import Verdict, judge_rounds
 from byzflow_flower.audit.round_audit import convert_run
-from byzflow_flower.cli.runs import Outcome
+from byzflow_flower.cli.runs import BEYOND_F_ATTACK, Outcome
 from byzflow_flower.digits.settings import VALIDATED
 from byzflow_flower.digits.task import VALIDATION_SAMPLES
 
@@ -18,12 +18,14 @@ def describe_default(outcome: Outcome) -> list[str]:
     for name in plan.aggregators:
         accuracy = min(cell.final for cell in outcome.cells if cell.aggregator == name)
         lowest.append(f"{accuracy:.1%} with {name}")
-    lines = [f"An attacker chooses the worst row: {', '.join(lowest)}."]
+    lines = [f"The lowest accuracy while up to {plan.f} of the clients attack: {', '.join(lowest)}."]
+    if outcome.beyond_f:
+        lines.append(f"In the last row, {plan.f + 1} clients send {BEYOND_F_ATTACK}, but f stays {plan.f}.")
     if VALIDATED in plan.aggregators:
-        code = f'Robust(FedAvg(), "auto", f={plan.f}, server_loss=...)'
-        lines.append(f"The last column is {code}, with a loss on {VALIDATION_SAMPLES} training images.")
+        code = "Robust(FedAvg(), server_loss=...)"
+        lines.append(f"The last column needs no f: it is {code}, with a loss on {VALIDATION_SAMPLES} training images.")
     for cell in outcome.limits:
-        setting = f"{plan.f + 1} attackers but f={plan.f}"
+        setting = f"{cell.malicious} attackers among {plan.clients} clients"
         lines.append(f"Limit: with {setting}, {cell.aggregator} has {cell.final:.1%} under {cell.attack}.")
     return lines
 

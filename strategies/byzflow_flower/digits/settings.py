@@ -31,11 +31,12 @@ class Settings:
 
     `attack` is "none", one of CLIENT_SIDE, or an attack that knows the honest updates, such as "alie(z=1.5)". For
     example, "label_flip" trains on flipped labels. The `malicious` clients are those with partitions 0, 1, and so on.
-    `f` is the number of malicious clients that the aggregator must withstand; with 0 it is the plain mean.
+    `f` is the number of malicious clients that the aggregator must withstand; with 0 it is the plain mean. With
+    validation, None tolerates any minority.
     """
 
     aggregator: str = ""
-    f: int = 3
+    f: int | None = 3
     attack: str = "none"
     malicious: int = 3
     num_server_rounds: int = 25
@@ -47,6 +48,8 @@ class Settings:
 
     def __post_init__(self) -> None:
         lowest = {"f": 0, "malicious": 0, "num_server_rounds": 1, "seed": 0, "local_epochs": 1, "batch_size": 1}
+        if self.f is None:
+            del lowest["f"]
         for name, bound in lowest.items():
             value = getattr(self, name)
             if not isinstance(value, int) or isinstance(value, bool) or value < bound:
@@ -69,13 +72,13 @@ class Settings:
 
     def run_config(self) -> dict[str, Scalar]:
         """Return the settings as the run-config that Flower gives to an app."""
-        return {_to_kebab_case(name): value for name, value in asdict(self).items()}
+        return {_to_kebab_case(name): value for name, value in asdict(self).items() if value is not None}
 
     def make_strategy(self) -> Robust:
         """Return the protected FedAvg. The server measures the accuracy, so no client has to evaluate."""
         if self.aggregator == VALIDATED:
             aggregator: str | None = AUTO
-            validates = self.f > 0
+            validates = self.f != 0
         else:
             aggregator = self.aggregator or None
             validates = resolve_aggregator(aggregator, self.f).needs_server_loss
