@@ -5,10 +5,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import product
-from typing import Any
+from typing import Annotated, Any
+
+import msgspec
 
 from byzflow.errors import SpecError, suggest_names
 from byzflow_compat import byzfl_training
@@ -128,6 +131,18 @@ FIXED_MODEL_VALUES = {"is_snn": False, "loss_params": {}, "model_params": {}, "e
 """Keys of `model` that have a meaning here only with this value, and that value."""
 SERVER_KEY_TABLES = {"nb_steps": "benchmark_config", "batch_size_evaluation": "evaluation_and_results"}
 """The present table of each key of the earlier table `server`; all others are in `model`."""
+_MAX_SEEDS = 100_000
+_COUNT = Annotated[int, msgspec.Meta(ge=0)], "an integer >= 0"
+_TYPES: dict[str, tuple[Any, str]] = {
+    **dict.fromkeys(["nb_steps", "nb_honest_clients", "f", "tolerated_f", "batch_size"], _COUNT),
+    **dict.fromkeys(["training_seed", "nb_data_distribution_seeds", "milestones", "evaluation_delta"], _COUNT),
+    "nb_training_seeds": (Annotated[int, msgspec.Meta(ge=1, le=_MAX_SEEDS)], f"an integer from 1 to {_MAX_SEEDS}"),
+    "size_train_set": (Annotated[float, msgspec.Meta(gt=0, le=1)], "a number above 0 and up to 1"),
+    **dict.fromkeys(["s", "L", "epsilon", "evals"], _COUNT),  # parameters of operators
+    "distribution_parameter": (int | float, "a number"),
+    "set_honest_clients_as_clients": (bool, "true or false"),
+}
+"""The type of a key's values, and its name in an error. byzflow's own config checks the other keys."""
 
 
 def translate(data: Mapping[str, Any], source: str, note: Callable[[str], None]) -> dict[str, Any]:
@@ -185,7 +200,7 @@ def _translate_sweep(
     }
     if (share := round(1 - _get_scalar(benchmark, "size_train_set", 0.8, source), 9)) > 0:
         config["data"]["validation"] = share
-    if (device := translate_device(benchmark.get("device"))) is not None:
+    if (device := translate_device(_get_scalar(benchmark, "device", None, source))) is not None:
         config["training"]["device"] = device
     if model.get("milestones"):
         decay = _get_scalar(model, "learning_rate_decay", 1.0, source)
@@ -256,6 +271,9 @@ def _read_tables(data: Mapping[str, Any], source: str, note: Callable[[str], Non
     data_copy = _drop_null_keys(data)
     if "honest_nodes" in data_copy:
         data_copy.setdefault("honest_clients", data_copy.pop("honest_nodes"))
+    for name in (*KEYS, "server"):
+        if not isinstance(data_copy.get(name, {}), dict):
+            raise SpecError(f"{source}: {name}: must be a table, got {data_copy[name]!r:.60}")
     for key, value in data_copy.pop("server", {}).items():
         data_copy.setdefault(SERVER_KEY_TABLES.get(key, "model"), {}).setdefault(key, value)
     lists = ("aggregator", "pre_aggregators", "attack")
@@ -264,8 +282,6 @@ def _read_tables(data: Mapping[str, Any], source: str, note: Callable[[str], Non
     tables, unused = {}, []
     for name, words in KEYS.items():
         tables[name] = table = data_copy.get(name, {})
-        if not isinstance(table, dict):
-            raise SpecError(f"{source}: {name}: must be a table, got {table!r}")
         fixed = FIXED_MODEL_VALUES if name == "model" else {}
         valid_keys, unused_keys = [*words.split(), *fixed], UNUSED[name].split()
         for key, value in table.items():
@@ -275,10 +291,25 @@ def _read_tables(data: Mapping[str, Any], source: str, note: Callable[[str], Non
                 )
             if key in fixed and _as_list(value) != [fixed[key]]:
                 raise SpecError(f"{source}: {name}.{key}: can only be {fixed[key]!r} here, got {value!r:.60}")
+            if value == [] and key in ("f", "tolerated_f", "dataset_name", "data_distribution"):
+                raise SpecError(f"{source}: {name}.{key}: must have a value, got an empty list")
+            table[key] = _convert_values(value, key, source)
         unused += [key for key in table if key in unused_keys]
     if unused:
         note(f"{source}: without effect here: {', '.join(unused)}")
     return tables
+
+
+def _convert_values(value: Any, key: str, source: str) -> Any:
+    """Return a value, or a list of them, in the key's type. Programs that write JSON may spell 2 as 2.0 or "2"."""
+    if key not in _TYPES:
+        return value
+    kind, description = _TYPES[key]
+    try:
+        values = [msgspec.convert(item, kind, strict=False) for item in _as_list(value)]
+    except msgspec.ValidationError:
+        raise SpecError(f"{source}: {key}: must be {description}, got {value!r:.60}") from None
+    return values if isinstance(value, list) else values[0]
 
 
 def _drop_null_keys(data: Any) -> Any:
@@ -310,7 +341,8 @@ def _translate_partitions(distributions: Sequence[Any], source: str) -> tuple[st
     for entry in distributions:
         kind, key, ends = _translate_name(PARTITIONS, _get_name(entry), "data_distribution", source)
         parameter = entry.get("distribution_parameter", 1.0) if isinstance(entry, Mapping) else 1.0
-        by_kind.setdefault((kind, key), []).extend(ends or _as_list(parameter))
+        values = ends or _convert_values(_as_list(parameter), "distribution_parameter", source)
+        by_kind.setdefault((kind, key), []).extend(values)
     if len(distributions) == 1 and _get_name(distributions[0]) == "iid":
         return "iid", "", []
     if len(by_kind) > 1:
@@ -325,7 +357,8 @@ def _translate_aggregators(data: Mapping[str, Any], templates: Mapping[str, str]
     steps = _as_list(data.get("pre_aggregators", []))
     for before in steps if steps and isinstance(steps[0], list) else [steps]:
         for last in _as_list(data.get("aggregator", "Average")):
-            stages = (_translate_operator(templates, stage, "aggregator", source) for stage in (*before, last))
+            chain = *_as_list(before), last
+            stages = (_translate_operator(templates, stage, "aggregator", source) for stage in chain)
             yield from map(" | ".join, product(*stages))
 
 
@@ -333,19 +366,21 @@ def _translate_operator(templates: Mapping[str, str], operator: Any, key: str, s
     """Return byzflow's specs of an operator of ByzFL: one for each combination of its parameters."""
     template: str = _translate_name(templates, _get_name(operator), key, source)
     parameters = operator.get("parameters", {}) if isinstance(operator, Mapping) else {}
+    if not isinstance(parameters, Mapping):
+        raise SpecError(f"{source}: {key}: parameters: must be a table, got {parameters!r:.60}")
     specs = []
     for values in product(*map(_as_list, parameters.values())):
-        chosen, spec = dict(zip(parameters, values, strict=True)), template
-        while "{" in spec:
-            before, _, rest = spec.partition("{")
-            inside, _, after = rest.partition("}")
-            name, _, default = inside.partition(":")
-            spec = f"{before}{chosen.get(name, default)}{after}"
+        chosen = dict(zip(parameters, values, strict=True))
+        spec = template
+        for name, default in re.findall(r"\{(\w+):(.*?)\}", template):
+            value = _convert_values(chosen.get(name, default), name, source)
+            spec = spec.replace(f"{{{name}:{default}}}", str(value))
         specs.append(spec)
     return list(dict.fromkeys(specs))
 
 
 def _translate_name(translations: Mapping[str, Any], name: str, key: str, source: str) -> Any:
+    name = str(name)
     if name not in translations:
         raise SpecError(f"{source}: {key}: {name!r} is not translated; {suggest_names(name, translations)}")
     return translations[name]

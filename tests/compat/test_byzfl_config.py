@@ -105,11 +105,41 @@ def test_keys_that_newer_releases_add_at_their_usual_value_change_nothing(tmp_pa
         ({"attack": {"name": "LabelFlip"}}, "attack: 'LabelFlip' is not translated; did you mean LabelFlipping"),
         ({"benchmark_config__training_algorithm": {"name": "FedAvg"}}, "training_algorithm: FedAvg"),
         ({"model__name": "resnet18"}, "model: 'resnet18' is not translated"),
+        ({"model__name": {"name": "cnn_mnist"}}, "model: .* is not translated"),
+        ({"benchmark_config__device": "cdua"}, "device: .*'cdua'; did you mean cuda"),
+        ({"benchmark_config__device": "cuda:one"}, "device: .*'cuda:one'"),
+        ({"benchmark_config__nb_training_seeds": 2.5}, "nb_training_seeds: .* got 2.5"),
+        ({"benchmark_config__nb_training_seeds": 10**12}, "nb_training_seeds: .* got 1000000000000"),
+        ({"benchmark_config__size_train_set": 80}, "size_train_set: .* got 80"),
+        ({"benchmark_config__tolerated_f": []}, "tolerated_f: .* empty"),
+        ({"benchmark_config__data_distribution": []}, "data_distribution: .* empty"),
+        ({"server": "SGD"}, "server: must be a table"),
+        ({"attack": {"name": "ALittleIsEnough", "parameters": [1.5]}}, "attack: parameters"),
+        ({"attack": {"name": "ALittleIsEnough", "parameters": {"tau": "{tau}"}}}, "tau"),
     ],
 )
 def test_untranslatable_settings_are_errors(tmp_path: Path, changes: dict[str, Any], told: str) -> None:
     with pytest.raises(SpecError, match=told):
         read_plan(written(tmp_path, **changes))
+
+
+@pytest.mark.parametrize(
+    ("key", "usual", "other"),
+    [
+        ("nb_training_seeds", 2, 2.0),
+        ("training_seed", 7, "7"),
+        ("f", [1, 2], [1.0, 2.0]),
+        ("size_train_set", 0.5, "0.5"),
+        ("set_honest_clients_as_clients", False, "false"),
+        ("device", "cpu", ["CPU"]),
+    ],
+)
+def test_another_spelling_of_a_value_gives_the_same_runs(tmp_path: Path, key: str, usual: Any, other: Any) -> None:
+    def read_runs(value: Any) -> Any:
+        changes = {f"benchmark_config__{key}": value, "benchmark_config__data_distribution": "iid"}
+        return read_plan(written(tmp_path, aggregator="TrMean", attack="SignFlipping", **changes)).runs
+
+    assert read_runs(other) == read_runs(usual)
 
 
 def test_byzflow_run_refers_a_benchmark_to_sweep(tmp_path: Path) -> None:
