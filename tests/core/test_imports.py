@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from byzflow.errors import DataError
+from byzflow.learning.image_files import _read_pickle
 from tests.core.test_layout import list_nodes
 
 ROOT = Path(__file__).parents[2]
@@ -114,10 +116,15 @@ def test_the_digest_of_a_strategy_loads_nothing() -> None:
     }
 
 
-def test_the_reader_of_own_data_names_nothing_but_arrays() -> None:
-    code = OWN_DATA.read_text()
-    assert "pickle.load" not in code
-    assert "def find_class" in code
+@pytest.mark.parametrize("function", ["os.mkdir", "builtins.eval", "numpy.load", "_codecs.lookup", "os._reconstruct"])
+def test_the_reader_of_own_data_calls_no_function_of_a_pickle(function: str, tmp_path: Path) -> None:
+    module, name = function.split(".")
+    target = tmp_path / "harm"
+    file = tmp_path / "data_batch_1"
+    file.write_bytes(f"c{module}\n{name}\n(V{target.as_posix()}\ntR.".encode())  # function(target), in protocol 0
+    with pytest.raises(DataError, match=f"it names {function}"):
+        _read_pickle(file)
+    assert not target.exists()
 
 
 @pytest.mark.parametrize(

@@ -294,7 +294,17 @@ def test_model_replacement_makes_the_mean_the_poisoned_row() -> None:
     assert torch.allclose(byzflow.attack("model_replacement(scale=1)", x, f=2, own=own), own)
 
 
-def test_parameters_are_checked() -> None:
-    for spec in ("partial_drop(p=0)", "fang_median(b=1)", "opt_alie(limit=0)", "min_sum(bound=mean)", "rop(pi=2)"):
-        with pytest.raises(SpecError):
-            byzflow.parse(spec, f=1)
+@pytest.mark.parametrize(
+    ("name", "parameter", "valid", "invalid"),
+    [
+        ("partial_drop", "p", 1, 0),
+        ("fang_median", "b", 1.1, 1),
+        ("opt_alie", "limit", 0.1, 0),
+        ("min_sum", "bound", "max", "mean"),
+        ("rop", "pi", 1, 2),
+    ],
+)
+def test_parameters_are_checked(name: str, parameter: str, valid: object, invalid: object) -> None:
+    assert getattr(byzflow.parse(f"{name}({parameter}={valid})", f=1), parameter) == valid
+    with pytest.raises(SpecError, match=f": {parameter} must .* got '?{invalid}"):
+        byzflow.parse(f"{name}({parameter}={invalid})", f=1)
