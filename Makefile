@@ -8,6 +8,9 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check
 PINS := pyproject.toml constraints.txt
 # pip would write bytecode on one core, also for the libraries' own tests. Like pip, ignore files for a newer Python.
 INSTALL := $(PIP) install --quiet --no-compile
+# PyPI's torch for Linux brings 5 GB of CUDA. With UV_TORCH_BACKEND=cpu, uv installs PyTorch's small build before pip looks.
+# The arguments are the environment and the requirement.
+PREINSTALL_TORCH = $(if $(UV_TORCH_BACKEND),$(1)/bin/pip install --quiet uv && $(1)/bin/uv pip install --quiet --no-deps --python $(1) $(2))
 COMPILE := $(BIN)/python -W ignore -m compileall -qq -j 0 -x '/(tests|templates)/' $(VENV)/lib byzflow plugins strategies || true
 
 # Nothing here reports home, asks for updates or waits for a window.
@@ -89,7 +92,7 @@ release-record: $(VENV)/ready-dev  ## write this version's interface, pages and 
 	OMP_NUM_THREADS=1 $(BIN)/python -m tests.released.record
 
 # uv takes the lowest version of each direct requirement, but gives up on Lightning's: so that is named. Triton needs
-# setuptools. Old torch for Linux brings 5 GB of CUDA; UV_TORCH_BACKEND=cpu takes the small build of PyTorch's own index.
+# setuptools.
 OLDEST := build/oldest
 MAIN := tests/flower/test_robust.py tests/flower/test_state.py tests/flower/test_try.py tests/lightning/test_robust_ddp.py \
 	tests/lightning/test_virtual_workers.py tests/actors/test_ray.py tests/core/test_paths.py tests/packaging/test_broken_plugins.py \
@@ -104,7 +107,7 @@ test-oldest: $(VENV)/ready  ## run the main tests on the oldest versions of torc
 	$(OLDEST)/bin/python -m pytest -n 2 --max-worker-restart 0 --dist loadfile -W default --disable-warnings $(MAIN)
 
 # pip alone would settle for an old Flower, and Flower pins Ray: so each is upgraded in turn. Warnings stay errors,
-# which shows what these versions deprecate. torch for Linux brings 5 GB of CUDA.
+# which shows what these versions deprecate.
 NEWEST := build/newest
 NEWEST_PYTHON ?= python$(shell sed -n 's/.*"Programming Language :: Python :: \(3\.[0-9]*\)".*/\1/p' pyproject.toml | tail -1)
 NEWEST_PIP = $(NEWEST)/bin/python -m pip --disable-pip-version-check install --quiet
@@ -114,7 +117,9 @@ test-newest: export OMP_NUM_THREADS := 1
 test-newest:  ## run the main tests and the simulated GPU on the newest supported Python, torch, Lightning, Flower and Ray
 	@command -v $(NEWEST_PYTHON) > /dev/null || { echo "$(NEWEST_PYTHON) is missing: make NEWEST_PYTHON=..."; exit 1; }
 	$(NEWEST_PYTHON) -m venv --clear $(NEWEST)
-	$(NEWEST_PIP) --upgrade pip torch
+	$(NEWEST_PIP) --upgrade pip
+	$(call PREINSTALL_TORCH,$(NEWEST),torch)
+	$(NEWEST_PIP) torch
 	$(NEWEST_PIP) -e ".[all]" --group test
 	$(NEWEST_PIP) --upgrade flwr lightning pytorch-lightning torchmetrics torchdata datasets
 	$(NEWEST_PIP) --upgrade "ray[train]"
@@ -162,6 +167,7 @@ $(VENV)/ready: $(PINS)
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "byzflow needs Python >= 3.11: make PYTHON=...")'
 	$(PYTHON) -m venv $(VENV)
 	$(PIP) install --quiet --upgrade -c constraints.txt pip
+	$(call PREINSTALL_TORCH,$(VENV),torch==2.13.0)
 	$(INSTALL) -c constraints.txt torch==2.13.0
 	$(INSTALL) -c constraints.txt --build-constraint constraints.txt -e ".[flower,plots]"
 	$(COMPILE)

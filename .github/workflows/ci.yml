@@ -9,6 +9,10 @@ on:
 permissions:
   contents: read
 
+# The CUDA build of torch nearly fills a runner's disk.
+env:
+  UV_TORCH_BACKEND: cpu
+
 concurrency:
   group: ${{ github.workflow }}-${{ github.ref }}
   cancel-in-progress: true

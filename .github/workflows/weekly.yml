@@ -8,6 +8,10 @@ on:
 permissions:
   contents: read
 
+# The CUDA build of torch nearly fills a runner's disk.
+env:
+  UV_TORCH_BACKEND: cpu
+
 jobs:
   test:
     runs-on: ubuntu-latest
@@ -15,7 +19,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test-weekly, test-newest, test-repeat TEST=tests]
+        target: [test-weekly, test-oldest, test-newest, test-repeat TEST=tests]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
