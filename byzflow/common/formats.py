@@ -1,6 +1,6 @@
 """The number of each format in which byzflow stores something, and the check of the numbers in files.
 
-CONTRIBUTING.md has the history of each format, and the rule for the next number.
+docs/formats.md has the history of each format, and the rule for the next number.
 """
 
 from contextlib import suppress

@@ -228,7 +228,7 @@ def test_newer_models_and_their_descriptions_are_refused(tmp_path: Path, monkeyp
 
 def test_the_documentation_has_every_format() -> None:
     """The last line of each kind has the number that byzflow writes."""
-    page = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "formats.md").read_text(encoding="utf-8")
     table = {name: int(number) for name, number in re.findall(r"^\| `([A-Z]+)` +\| (\d+) +\|", page, re.MULTILINE)}
     assert table == {name: number for name, number in vars(formats).items() if name.isupper()}
 

@@ -136,7 +136,9 @@ def test_a_checkpoint_without_an_exchange_resumes_with_gradients(expected) -> No
 
 @pytest.mark.parametrize(("aggregator", "figure"), [("mean", "loss"), ("foolsgold", "loss with foolsgold")])
 def test_the_key_that_the_changelog_names_restores_the_figures(aggregator, figure, expected) -> None:
-    assert 'federation.exchange = "gradients"' in (Path(__file__).parents[2] / "CHANGELOG.md").read_text()
+    assert (
+        'federation.exchange = "gradients"' in (Path(__file__).parents[2] / "docs" / "earlier_changes.md").read_text()
+    )
     words = "--set", f"aggregation.aggregator={aggregator}"
     assert run_to_loss(*words, "--set", "federation.exchange=gradients") == pytest.approx(expected[figure], rel=1e-3)
     assert run_to_loss(*words) != pytest.approx(expected[figure], rel=1e-3)
