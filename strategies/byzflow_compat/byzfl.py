@@ -133,16 +133,18 @@ SERVER_KEY_TABLES = {"nb_steps": "benchmark_config", "batch_size_evaluation": "e
 """The present table of each key of the earlier table `server`; all others are in `model`."""
 _MAX_SEEDS = 100_000
 _COUNT = Annotated[int, msgspec.Meta(ge=0)], "an integer >= 0"
+_NUMBER = int | float | None, "a number"
 _TYPES: dict[str, tuple[Any, str]] = {
     **dict.fromkeys(["nb_steps", "nb_honest_clients", "f", "tolerated_f", "batch_size"], _COUNT),
     **dict.fromkeys(["training_seed", "nb_data_distribution_seeds", "milestones", "evaluation_delta"], _COUNT),
     "nb_training_seeds": (Annotated[int, msgspec.Meta(ge=1, le=_MAX_SEEDS)], f"an integer from 1 to {_MAX_SEEDS}"),
     "size_train_set": (Annotated[float, msgspec.Meta(gt=0, le=1)], "a number above 0 and up to 1"),
-    **dict.fromkeys(["s", "L", "epsilon", "evals"], _COUNT),  # parameters of operators
-    "distribution_parameter": (int | float, "a number"),
+    **dict.fromkeys(["s", "L", "epsilon", "evals"], _COUNT),
+    **dict.fromkeys(["tau", "c", "mu", "sigma", "distribution_parameter"], _NUMBER),
+    **dict.fromkeys(["learning_rate", "learning_rate_decay", "momentum", "weight_decay"], _NUMBER),
     "set_honest_clients_as_clients": (bool, "true or false"),
 }
-"""The type of a key's values, and its name in an error. byzflow's own config checks the other keys."""
+"""The type of a key or of an operator's parameter, and its name in an error. byzflow's config checks the others."""
 
 
 def translate(data: Mapping[str, Any], source: str, note: Callable[[str], None]) -> dict[str, Any]:
@@ -185,10 +187,13 @@ def _translate_sweep(
     """Return the settings and axes that both translations have."""
     benchmark, model, nodes, results = (tables[name] for name in KEYS)
     for algorithm in _as_list(benchmark.get("training_algorithm", "DSGD")):
-        if (name := _get_name(algorithm)) != "DSGD":
+        name = _get_name(algorithm)
+        if name == "FedAvg":
             raise SpecError(
-                f"{source}: training_algorithm: {name} is not translated: set federation.exchange to updates"
+                f"{source}: training_algorithm: FedAvg is not translated: set federation.exchange to updates"
             )
+        if name != "DSGD":
+            raise SpecError(f"{source}: training_algorithm: must be DSGD, got {name!r:.60}")
     partition, key, parameters = _translate_partitions(_as_list(benchmark.get("data_distribution", "iid")), source)
     config: dict[str, Any] = {
         "federation": {"rounds": _get_scalar(benchmark, "nb_steps", 1000, source)},
@@ -373,7 +378,7 @@ def _translate_operator(templates: Mapping[str, str], operator: Any, key: str, s
         chosen = dict(zip(parameters, values, strict=True))
         spec = template
         for name, default in re.findall(r"\{(\w+):(.*?)\}", template):
-            value = _convert_values(chosen.get(name, default), name, source)
+            value = _convert_values(chosen[name], name, source) if name in chosen else default
             spec = spec.replace(f"{{{name}:{default}}}", str(value))
         specs.append(spec)
     return list(dict.fromkeys(specs))
