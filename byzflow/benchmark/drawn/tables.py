@@ -139,7 +139,7 @@ def format_verdicts(results: Results, tasks: Sequence[Task], skipped: Sequence[s
                 hits.append(_format_share([get_figures(results, rule, *pair).hits for pair in harmful]))
         rows.append([_format_rule(rule), *hits, *alarms])
     header = "verdict with", "hits: faults", attack_kind, "false alarms: no attack", "faults", attack_kind
-    return format_table(header, rows)
+    return format_table(header, rows) if rows else ""
 
 
 def format_healthy_runs(results: Results, tasks: Sequence[Task]) -> str:
@@ -218,7 +218,8 @@ def format_report(results: Results, tasks: Sequence[Task], rules: Sequence[str],
     parts = []
     for group, members in groups.items():
         parts += [f"## Details: {group}", format_tasks(results, members)]
-        parts += [format_cases(results, members, attacks), format_verdicts(results, members)]
+        baselines = [rule for rule in list_baselines(members[0]) if rule not in rules]
+        parts += [format_cases(results, members, attacks), format_verdicts(results, members, skipped=baselines)]
         if not members[0].topology:
             parts.append(format_healthy_runs(results, members))
     reported = [task for members in groups.values() for task in members]
