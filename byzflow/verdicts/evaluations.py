@@ -18,6 +18,7 @@ AUC_NAME = re.compile(r"(?<![a-z])(auc|auroc)(?![a-z])", re.IGNORECASE)
 BY_CLASS_NAME = re.compile(
     r"balanced|macro|(?<![a-z])(bal|class|label|pos|positive|neg|negative|pr|f1|dice|m?iou)(?![a-z])", re.IGNORECASE
 )
+ALL_CLASSES_TERM = re.compile(r"multi[ _-](class|label)|neg(ative)?[ _-]log", re.IGNORECASE)
 MIN_NOTABLE_CHANGE = 0.25  # of the larger one, between a metric and its median
 MIN_SCORE_GAP = 0.25  # to the median, at a site that is served badly; smaller ones are common in early rounds
 MIN_STANDARD_ERRORS = 3.5  # below the median; a run may have a thousand clients
@@ -62,7 +63,8 @@ class Evaluation(NamedTuple):
 def is_comparable(metric: str) -> bool:
     """Return whether a good model has a good value at each site. F1 and its relatives depend on the class shares."""
     is_known = LOSS_NAME.search(metric) or SCORE_NAME.search(metric)
-    return bool(is_known) and not BY_CLASS_NAME.search(metric)
+    is_by_class = BY_CLASS_NAME.search(ALL_CLASSES_TERM.sub("", metric))
+    return bool(is_known) and not is_by_class
 
 
 def is_notable(value: float, median: float) -> bool:

@@ -51,6 +51,9 @@ def test_the_harmed_site_and_the_faulty_one_read_differently(tmp_path):
     ("usual", "own", "is_reported"),
     [
         ({"accuracy": 95}, {"accuracy": 40}, True),
+        ({"multi_class_accuracy": 0.9}, {"multi_class_accuracy": 0.2}, True),
+        ({"accuracy_class_3": 0.9}, {"accuracy_class_3": 0.2}, False),
+        ({"neg_log_loss": 0.2}, {"neg_log_loss": 9.0}, True),
         ({"eval_loss": 0.2}, {"eval_loss": 3.0}, True),
         ({"eval_loss": -2.0}, {"eval_loss": -1.9}, False),
         ({"dice_loss": 0.5}, {"dice_loss": 0.1}, False),
