@@ -23,7 +23,8 @@ from byzflow_flower import LocalGrid, Robust
 from byzflow_flower.cli.runs import silence_flower_log, use_one_thread
 
 CLIENTS = 10
-ARRAYS = 100
+ARRAYS = 8, 100
+"""FedAvg spends much of its time on each array, so the ratios depend on their number."""
 WARMUP_ROUNDS = 5
 MEASURED_ROUNDS = 5
 
@@ -61,9 +62,9 @@ def time_rounds(strategy: Strategy, updates: NDArray[np.float32]) -> Iterator[fl
         model = result
 
 
-def measure_round(parameters: int) -> dict[str, float]:
+def measure_round(parameters: int, arrays: int) -> dict[str, float]:
     """Return the mean milliseconds of a round with each strategy, and its mean number of losses."""
-    updates = 0.02 * np.random.default_rng(0).random((CLIENTS, ARRAYS, parameters // ARRAYS), np.float32)
+    updates = 0.02 * np.random.default_rng(0).random((CLIENTS, arrays, parameters // arrays), np.float32)
     loss = TimedLoss()
     strategies = FedAvg(), Robust(FedAvg(), "auto", f=2), Robust(FedAvg(), server_loss=loss)
     rounds = zip(*(time_rounds(strategy, updates) for strategy in strategies), strict=True)
@@ -74,6 +75,7 @@ def measure_round(parameters: int) -> dict[str, float]:
     fedavg, auto, validated = np.mean(list(rounds), axis=0)
     return {
         "parameters": parameters,
+        "arrays": arrays,
         "FedAvg": 1000 * fedavg,
         "auto": 1000 * auto,
         "auto with validation": 1000 * (validated - loss.seconds / MEASURED_ROUNDS),
@@ -86,10 +88,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--parameters", type=int, nargs="+", default=[100_000, 3_000_000, 25_000_000], metavar="N")
     parser.add_argument("--json", action="store_true", help="print the figures as JSON")
     options = parser.parse_args(arguments)
-    if min(options.parameters) < ARRAYS:
-        parser.error(f"--parameters must be at least {ARRAYS}, got {min(options.parameters)}")
+    if min(options.parameters) < max(ARRAYS):
+        parser.error(f"--parameters must be at least {max(ARRAYS)}, got {min(options.parameters)}")
     with silence_flower_log(), use_one_thread():
-        rows = [measure_round(parameters) for parameters in options.parameters]
+        rows = [measure_round(parameters, arrays) for parameters in options.parameters for arrays in ARRAYS]
     cells = [[f"{value:,.0f}" for value in row.values()] for row in rows]
     print(json.dumps(rows) if options.json else format_table(list(rows[0]), cells))
 

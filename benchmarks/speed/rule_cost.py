@@ -1,4 +1,4 @@
-"""`python -m benchmarks.speed.rule_cost`: the time and memory of a rule, beside `arc | caf` and Flower's `FedAvg`."""
+"""`python -m benchmarks.speed.rule_cost`: the time and memory of a rule, beside `arc | caf`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,6 @@ class Cost(NamedTuple):
     d: int
     seconds: float
     ratio_to_default: float
-    round_ratio_to_fedavg: float
     extra_models: float
 
 
@@ -49,15 +48,14 @@ def measure_cost(spec: str, n: int, d: int, repeats: int) -> Cost:
     run_rule = partial(byzflow.parse(spec, f=f), rows)
     run_default = partial(byzflow.parse(DEFAULT, f=f), rows)
     run_round = partial(*flower_step.build(Workload("flower", spec, spec, n, d, f), "byzflow", rows))
-    run_fedavg = partial(*flower_step.build(Workload("flower", "mean", "mean", n, d, f), "flower", rows))
-    rule, default, round, fedavg = measure_least_seconds([run_rule, run_default, run_round, run_fedavg], repeats)
+    rule, default = measure_least_seconds([run_rule, run_default], repeats)
     _, _, extra_bytes = memory.peak(run_round)
     extra_models = math.nan if extra_bytes is None else extra_bytes / (FLOAT32_BYTES * d) - 1  # without the result
-    return Cost(n, d, rule, rule / default, round / fedavg, max(extra_models, 0.0))
+    return Cost(n, d, rule, rule / default, max(extra_models, 0.0))
 
 
 def format_costs(costs: Sequence[Cost]) -> str:
-    header = "clients", "weights", "time, ms", f"times `{DEFAULT}`", "round, times FedAvg", "extra memory, models"
+    header = "clients", "weights", "time, ms", f"times `{DEFAULT}`", "extra memory, models"
     rows = []
     for n, d, seconds, *ratios in costs:
         rows.append([f"{n:,}", f"{d:,}", f"{1000 * seconds:,.0f}", *(f"{ratio:.1f}" for ratio in ratios)])

@@ -374,4 +374,4 @@ def test_slopes_are_exponents() -> None:
 def test_the_recommended_round_counts_the_losses_of_the_readme() -> None:
     from benchmarks.speed.recommended_round import measure_round
 
-    assert f"about {measure_round(100)['loss calls']:.0f} calls" in (ROOT / "README.md").read_text()
+    assert f"about {measure_round(100, 100)['loss calls']:.0f} calls" in (ROOT / "README.md").read_text()

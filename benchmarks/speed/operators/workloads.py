@@ -138,7 +138,6 @@ FLOWER = (
     "krum",
     "multi_krum",
     "bulyan",
-    "screened_mean",
     "nnm | trimmed_mean",
     "arc | nnm | geometric_median",
 )
@@ -197,7 +196,7 @@ def pages() -> Iterator[Workload]:
     yield from operators([SHOWN_SHAPE])
     yield from operators(COMPARED_SHAPES[1:], COMPARED)
     yield from operators([(1000, 5000)], ("nnm | trimmed_mean",))
-    for name in FLOWER[:7]:  # those that Flower has, and that of "auto"
+    for name in FLOWER[:6]:  # those that Flower has
         yield from flower([name], leaves=(8, 150, 600))
     yield from large(shapes=LARGE_SHAPES[:1])
     yield from byzpy()
