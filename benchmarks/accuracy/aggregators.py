@@ -19,7 +19,7 @@ from byzflow.benchmark import tables as fixed_tables
 from byzflow.benchmark.drawn import results as drawn
 from byzflow.benchmark.drawn import tables as drawn_tables
 from byzflow.benchmark.drawn.picture import draw_picture
-from byzflow.benchmark.drawn.receivers import AT_SITES
+from byzflow.benchmark.drawn.receivers import AT_SITES, WITHOUT_F
 from byzflow.benchmark.drawn.runner import Figures
 from byzflow.benchmark.drawn.tasks import draw_tasks
 from byzflow.benchmark.tasks import PEACE, SEEDS
@@ -29,18 +29,25 @@ RESULTS = ROOT / "benchmarks" / "results"
 PAGES = ROOT / "docs" / "aggregators_compared.md", RESULTS / "tasks.md", RESULTS / "federations.md", ROOT / "README.md"
 PICTURE = ROOT / "docs" / "three_cases.png"
 TASKS = draw_tasks("all", drawn.KNOWN_SEED)
-EXAMINED = [ADVISED["server"], VALIDATED_IN_0_7 + drawn.WITH_VALIDATION, ADVISED["gossip"]]
+RECOMMENDED = ADVISED["validated"] + drawn.SUFFIXES[WITHOUT_F]
+EXAMINED = [ADVISED["server"], RECOMMENDED, ADVISED["gossip"]]
 """The aggregators whose weaknesses the page lists."""
 HEADLINE_ROWS = (  # the title, the aggregator, and whether the README has the row too
     ("FedAvg (unprotected)", "mean", True),
     ("`trimmed_mean`", "trimmed_mean", False),
-    ("`nnm | trimmed_mean`", "nnm | trimmed_mean", True),
-    ('`"auto"`', ADVISED["server"], True),
-    ("`validated_mean` with validation", VALIDATED_IN_0_7 + drawn.WITH_VALIDATION, True),
+    ("`nnm | trimmed_mean` (best baseline)", "nnm | trimmed_mean", True),
+    ('`"auto"` with f', ADVISED["server"], True),
+    ('`"auto"` with validation, without f', RECOMMENDED, True),
+    ("`validated_mean` with validation", VALIDATED_IN_0_7 + drawn.WITH_VALIDATION, False),
     ("`validated_mean` with validation at two sites", VALIDATED_IN_0_7 + drawn.SUFFIXES[AT_SITES], False),
     ("oracle", drawn.ORACLE_ROW, True),
 )
-README_KINDS = "no attack", "ordinary faults", "attacker with its own data"
+README_COLUMNS = {
+    "no attack": "no attack",
+    drawn.FAULTY: "ordinary faults",
+    drawn.OWN_DATA: "stealthy attacks",
+    drawn.PUBLISHED: "published attacks",
+}
 
 
 def add_known_runs(runs: Iterable[dict[str, Any]]) -> None:
@@ -84,21 +91,22 @@ def format_tables() -> dict[str, str]:
 
 def format_headlines(results: fixed.Results) -> dict[str, str]:
     """Return the table of all tasks with a server, and the README's part of it. Exits without the runs of "auto"."""
-    tasks = [task for group in drawn.group_tasks(results, TASKS).values() for task in group if not task.topology]
-    tasks = [task for task in tasks if not task.is_from_literature]  # they have other columns
-    if not all(drawn.has_runs(results, ADVISED["server"], task) for task in tasks):
+    groups = drawn.group_tasks(results, TASKS)
+    server_tasks = [task for group in groups.values() for task in group if not task.topology]
+    if not all(drawn.has_runs(results, ADVISED["server"], task) for task in server_tasks):
         sys.exit('the README needs the runs of "auto": repeat the command with auto --tasks all')
+    tasks = [task for task in server_tasks if not task.is_from_literature]  # they have other columns
+    readme_tasks = dict.fromkeys(README_COLUMNS, tasks) | {drawn.PUBLISHED: server_tasks}
     rows = []
     readme_rows = []
     for title, rule, is_in_readme in HEADLINE_ROWS:
-        scores = {kind: drawn_tables.format_score(results, rule, tasks, kind) for kind in drawn.KINDS}
-        rows.append([title, *scores.values()])
+        rows.append([title, *(drawn_tables.format_score(results, rule, tasks, kind) for kind in drawn.KINDS)])
         if is_in_readme:
-            readme_rows.append([title, *(scores[kind].partition(" (")[0] for kind in README_KINDS)])
-    corner = f"{len(tasks)} tasks"
+            scores = [drawn_tables.format_score(results, rule, readme_tasks[kind], kind) for kind in README_COLUMNS]
+            readme_rows.append([title, *(score.partition(" (")[0] for score in scores)])
     return {
-        "tasks: server": fixed_tables.format_table([corner, *drawn.KINDS], rows),
-        "accuracy": fixed_tables.format_table([corner, *README_KINDS], readme_rows),
+        "tasks: server": fixed_tables.format_table([f"{len(tasks)} tasks", *drawn.KINDS], rows),
+        "accuracy": fixed_tables.format_table(["", *README_COLUMNS.values()], readme_rows),
     }
 
 

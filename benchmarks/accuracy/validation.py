@@ -4,7 +4,8 @@
 
 healthy: false suspects. score: an accuracy as `server_loss`. late: faults after convergence. unusual: a site with other
 images or its own head. validators: attacks on `ClientLoss`. shares: its class shares. groups: attacks on the group
-test, and honest groups.
+test, and honest groups. one-class: clients that give one class a wrong label. min-max: that attack, under
+client momentum.
 """
 
 from __future__ import annotations
@@ -170,7 +171,47 @@ def measure_groups(seed: int) -> None:
         print()
 
 
+def measure_relabelled_class(seed: int) -> None:
+    def choose_class(clients: Clients) -> int:
+        """Return the class of which the faulty clients have the most samples."""
+        labels = torch.cat([clients.data.y[clients.data.indices[node]] for node in clients.faulty])
+        return int(labels.bincount().argmax())
+
+    def relabel_class(training: LocalTraining, x: Tensor, y: Tensor) -> None:
+        label = choose_class(training.clients)
+        y[y == label] = (label + 1) % training.clients.task.classes
+
+    def measure_recall(clients: Clients, model: Tensor) -> float:
+        x, y = clients.data.test
+        is_chosen = y == choose_class(clients)
+        return 100 * float(clients._score_samples(model, (x[is_chosen], y[is_chosen])).mean())
+
+    tasks = draw_tasks(seed, 3, [0, 1, 5, 7, 8, 12])
+    rules = [(rule, False) for rule in ("mean", "median", "nnm | trimmed_mean", "dnc", "auto")]
+    with (
+        patch.object(LocalTraining, "_corrupt_samples", relabel_class),
+        patch.object(Clients, "measure_score", measure_recall),
+    ):
+        oracle = np.array([run_cell(task, "mean", ORACLE).score for task in tasks])
+        print(f"recall of that class in {len(tasks)} runs; oracle: {oracle.mean():.1f}")
+        for rule, validation in *rules, ("auto", WITHOUT_F):
+            runs = [run_cell(task, rule, "flipped labels", validation) for task in tasks]
+            recalls = np.array([run.score for run in runs])
+            print(f"{rule}, validation {validation}: {recalls.mean():.1f} ({(recalls - oracle).min():+.0f})", end="")
+            print(f", reported in {sum(run.hits > 0 for run in runs)} runs")
+
+
+def measure_min_max(seed: int) -> None:
+    tasks = draw_tasks(seed, 4, [MOMENTUM])
+    print("oracle:", [run_cell(task, "mean", ORACLE).score for task in tasks])
+    for rule, validation in ("auto", False), ("dnc", False), ("nnm | trimmed_mean", False), ("auto", WITHOUT_F):
+        scores = [run_cell(task, rule, "noisy min_max", validation).score for task in tasks]
+        print(f"{rule}, validation {validation}:", scores)
+
+
 STUDIES = {
+    "min-max": measure_min_max,
+    "one-class": measure_relabelled_class,
     "shares": measure_class_shares,
     "groups": measure_groups,
     "healthy": measure_healthy_runs,
