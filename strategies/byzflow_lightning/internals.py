@@ -40,7 +40,9 @@ LIGHTNING_NAMES = (  # the owners lie within `lightning.pytorch` or `pytorch_lig
     PrivateNames(".trainer.connectors.logger_connector.result:_ResultMetric", "_computed _forward_cache"),
     PrivateNames(".trainer.connectors.signal_connector:_SignalConnector", "_sigterm_notifier_fn received_sigterm"),
     PrivateNames(".trainer.connectors.signal_connector:_SignalConnector", "_slurm_sigusr_handler_fn"),
-    PrivateNames(".trainer.connectors.signal_connector:_SignalConnector", "register_signal_handlers"),
+    PrivateNames(
+        ".trainer.connectors.signal_connector:_SignalConnector", "register_signal_handlers _original_handlers"
+    ),
 )
 TORCHMETRICS_NAMES = (
     PrivateNames(
@@ -167,6 +169,11 @@ def dump_checkpoint(trainer: Any) -> Any:
 
 def get_signal_connector(trainer: Any) -> Any:
     return trainer._signal_connector
+
+
+def keep_signal_handler(trainer: Any, number: int) -> None:
+    """Let the current handler of a signal outlast the run, after which Lightning would restore the earlier one."""
+    get_signal_connector(trainer)._original_handlers.pop(number, None)
 
 
 def is_accumulating(trainer: Any) -> bool:

@@ -7,6 +7,7 @@ takes the steps of the longest rank. Without FSDP, each rank evaluates its own b
 from __future__ import annotations
 
 import inspect
+import signal
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
@@ -51,6 +52,9 @@ class Fetching:
         wrap_method(internals.get_signal_connector(trainer), "register_signal_handlers", self.workers.register_handlers)
 
     def release(self) -> None:
+        if self._is_stopping() and hasattr(signal, "SIGCHLD"):  # workers may die of the same signal after the run
+            self.workers.is_stopping = lambda: True  # so that the handler does not keep the Trainer alive
+            internals.keep_signal_handler(self.trainer, signal.SIGCHLD)
         unwrap_method(internals.get_signal_connector(self.trainer), "register_signal_handlers")
         for loop in self._step_names:
             unwrap_method(loop, "setup_data")
