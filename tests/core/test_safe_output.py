@@ -104,6 +104,7 @@ def test_a_run_refuses_a_file_that_is_not_its_own(command, settings, message):
                 "*/meanings/*/*rounds.jsonl",
                 "*/meanings/*/run.jsonl",
                 "*/meanings/*/server.jsonl",
+                "*/meanings/*/exceeded.jsonl",
             ],
         ),
         ("a trained model of byzflow", ["*/**/*model*.safetensors"]),
