@@ -15,10 +15,11 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
+from typing import get_origin
 
 import byzflow
 from tests.released.archives import DIGESTS, MEANINGS, PAGES, list_digests, pack_record, write_archive
-from tests.released.releases import FOLDER, PACKED, ROOT
+from tests.released.releases import FOLDER, PACKED, ROOT, program
 
 TEMPLATE = Path(__file__).with_name("template")
 PICKLES = "held_objects.json.gz"
@@ -34,6 +35,16 @@ def find_local_paths(record: Path) -> list[str]:
     return sorted(name for name, content in contents.items() if any(folder in content for folder in folders))
 
 
+def remove_alias_parameters(listing: Path) -> None:
+    """Remove `*` and `**` of type aliases from an interface. Python 3.11.17 reports them, and 3.11.7 does not."""
+    interface = program(FOLDER / "interface.py")
+    text = listing.read_text(encoding="utf-8")
+    aliases = [name for name in json.loads(text)["names"] if get_origin(interface.thing(name))]
+    prefixes = tuple(f'"{name}(*' for name in aliases)
+    lines = [line for line in text.splitlines(keepends=True) if not line.startswith(prefixes)]
+    listing.write_text("".join(lines), encoding="utf-8")
+
+
 def write_record(record: Path, python: str = sys.executable) -> None:
     """Write interface, pages, figures and a stored file of each kind into a new folder. A failure leaves no folder."""
     if record.exists():
@@ -46,6 +57,7 @@ def write_record(record: Path, python: str = sys.executable) -> None:
         pickles = [str(FOLDER / "held_objects.py"), "."]
         for command in (["make.py"], ["open_all.py", "--write"], ["-m", MEANINGS, "--write"], interface, pickles):
             subprocess.run([python, "-B", *command], cwd=draft, check=True, timeout=900)
+        remove_alias_parameters(draft / "interface.json")
         if local := find_local_paths(draft):
             raise SystemExit(f"a path of this machine is in {', '.join(local)}: store relative paths in the template")
         write_archive(ROOT, names.splitlines(), draft / PAGES)
