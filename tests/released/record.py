@@ -10,10 +10,12 @@ import base64
 import gzip
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
 import tempfile
+from enum import EnumType
 from pathlib import Path
 from typing import get_origin
 
@@ -35,14 +37,20 @@ def find_local_paths(record: Path) -> list[str]:
     return sorted(name for name, content in contents.items() if any(folder in content for folder in folders))
 
 
-def remove_alias_parameters(listing: Path) -> None:
-    """Remove `*` and `**` of type aliases from an interface. Python 3.11.17 reports them, and 3.11.7 does not."""
+def has_python_signature(value: object) -> bool:
+    """Whether the parameters of a callable come from Python, and so differ between its versions."""
+    is_type_alias = get_origin(value) is not None
+    return is_type_alias or isinstance(value, EnumType)
+
+
+def remove_python_parameters(listing: Path) -> None:
+    """Remove the parameters of type aliases and enums from an interface."""
     interface = program(FOLDER / "interface.py")
     text = listing.read_text(encoding="utf-8")
-    aliases = [name for name in json.loads(text)["names"] if get_origin(interface.thing(name))]
-    prefixes = tuple(f'"{name}(*' for name in aliases)
-    lines = [line for line in text.splitlines(keepends=True) if not line.startswith(prefixes)]
-    listing.write_text("".join(lines), encoding="utf-8")
+    for name in json.loads(text)["names"]:
+        if has_python_signature(interface.thing(name)):
+            text = re.sub(rf'^"{re.escape(name)}\([^)].*\n', "", text, flags=re.MULTILINE)
+    listing.write_text(text, encoding="utf-8")
 
 
 def write_record(record: Path, python: str = sys.executable) -> None:
@@ -57,7 +65,7 @@ def write_record(record: Path, python: str = sys.executable) -> None:
         pickles = [str(FOLDER / "held_objects.py"), "."]
         for command in (["make.py"], ["open_all.py", "--write"], ["-m", MEANINGS, "--write"], interface, pickles):
             subprocess.run([python, "-B", *command], cwd=draft, check=True, timeout=900)
-        remove_alias_parameters(draft / "interface.json")
+        remove_python_parameters(draft / "interface.json")
         if local := find_local_paths(draft):
             raise SystemExit(f"a path of this machine is in {', '.join(local)}: store relative paths in the template")
         write_archive(ROOT, names.splitlines(), draft / PAGES)

@@ -18,7 +18,7 @@ from click.testing import CliRunner
 from byzflow.cli import group
 from byzflow.common.renamed import MODULES, NAMES
 from tests.released.members import list_members
-from tests.released.record import remove_alias_parameters
+from tests.released.record import remove_python_parameters
 from tests.released.releases import FOLDER, RELEASES, ROOT, program
 
 pytestmark = [
@@ -141,13 +141,14 @@ def test_a_release_is_not_broken(release: str, interface: ModuleType, rest: dict
     assert [line for line in accepted if not any(fnmatchcase(each, line) for each in found)] == []  # all are needed
 
 
-def test_a_record_lists_the_parameters_of_functions_but_not_of_type_aliases(tmp_path):
-    alias, function = "byzflow.gram.Floats", "byzflow.operators.make_exclusion"
-    entries = [f"{alias}()", f"{alias}(*)", f"{alias}(**)", f"{function}(**)"]
+def test_a_record_lists_the_parameters_of_functions_but_not_of_type_aliases_or_enums(tmp_path):
+    names = alias, enum, function = "byzflow.gram.Floats", "byzflow.operators.Source", "byzflow.aggregate"
+    removed = [f"{alias}(*)", f"{alias}(**)", f"{enum}(boundary)"]
+    kept = [f"{alias}()", f"{enum}()", f"{enum} is a Enum", f"{function}(**)"]
     listing = tmp_path / "interface.json"
-    listing.write_text(json.dumps({"names": [alias, function], "interface": dict.fromkeys(entries)}, indent=0))
-    remove_alias_parameters(listing)
-    assert list(json.loads(listing.read_text())["interface"]) == [f"{alias}()", f"{function}(**)"]
+    listing.write_text(json.dumps({"names": names, "interface": dict.fromkeys(removed + kept)}, indent=0))
+    remove_python_parameters(listing)
+    assert list(json.loads(listing.read_text())["interface"]) == kept
 
 
 def find_unlisted_members(interface: ModuleType, reference: str) -> list[str]:
