@@ -6,6 +6,7 @@ import json
 import sqlite3
 import time
 import warnings
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -91,6 +92,7 @@ class Store:
             self._db = sqlite3.connect(
                 path, timeout=BUSY_TIMEOUT_S, isolation_level="IMMEDIATE", check_same_thread=False
             )
+        weakref.finalize(self, self._db.close)  # also for a refused file: Python 3.13 warns of an open connection
         formats.check_version(path, self._query("PRAGMA user_version")[0][0], formats.SWEEP)
         if not self._has_table("run") and self._query("SELECT name FROM sqlite_master"):
             raise DataError(f"{path} holds no runs of byzflow: move it, or give the sweep's file another name")

@@ -85,7 +85,7 @@ def test_a_lock_that_ends_is_waited_for(tmp_path: Path, monkeypatch: pytest.Monk
 
     def note(text: str) -> None:
         told.append(text)
-        other.rollback()
+        other.close()
 
     assert Store(path, note).read_results() == {"a": ONE}
     assert told == [f"{path}: database is locked: trying again for 300 seconds"]
@@ -158,7 +158,8 @@ def test_other_files_hold_no_runs(tmp_path: Path, change: str | None) -> None:
     if change is None:
         path.write_text("no database" * 100)
     else:
-        sqlite3.connect(path).execute(change)
+        with closing(sqlite3.connect(path)) as database:
+            database.execute(change)
     before = path.read_bytes()
     with pytest.raises(DataError, match=r"a\.db holds no runs of byzflow"):
         Store(path)
@@ -168,7 +169,8 @@ def test_other_files_hold_no_runs(tmp_path: Path, change: str | None) -> None:
 def test_a_newer_format_says_upgrade(file: Path) -> None:
     path = file.with_suffix(".db")
     Store(path).add([("a", {}, ONE)])
-    sqlite3.connect(path).execute(f"PRAGMA user_version = {formats.SWEEP + 1}")
+    with closing(sqlite3.connect(path)) as database:
+        database.execute(f"PRAGMA user_version = {formats.SWEEP + 1}")
     for command in ("sweep", "report"):
         told = f"{path} has format {formats.SWEEP + 1}, and this byzflow reads formats up to {formats.SWEEP}"
         assert byzflow(command, file).stderr == f"byzflow: {told}: upgrade byzflow\n"

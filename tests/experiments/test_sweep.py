@@ -10,6 +10,7 @@ import sqlite3
 import subprocess
 import sys
 import time
+from contextlib import closing
 from dataclasses import replace
 from operator import itemgetter
 from pathlib import Path
@@ -449,7 +450,8 @@ def test_a_killed_sweep_goes_on_and_ends_with_the_same_figures(file: Path) -> No
 def done(path: Path) -> list[Any]:
     """All figures in a database; none while it has no tables."""
     try:
-        return sqlite3.connect(path).execute("SELECT * FROM metric ORDER BY run, name, round").fetchall()
+        with closing(sqlite3.connect(path)) as database:
+            return database.execute("SELECT * FROM metric ORDER BY run, name, round").fetchall()
     except sqlite3.OperationalError:
         return []
 

@@ -106,7 +106,8 @@ def test_parts_of_several_releases_join(sweeps: Path) -> None:
 
 def test_stored_runs_have_the_same_figures_when_they_are_trained_again(sweeps: Path) -> None:
     """If not, the value of an unset key has changed, or what byzflow does with it: such runs need other ids."""
-    stored = dict(sqlite3.connect("small.db").execute("SELECT run, value FROM metric WHERE name='loss' AND round=4"))
+    with closing(sqlite3.connect("small.db")) as database:
+        stored = dict(database.execute("SELECT run, value FROM metric WHERE name='loss' AND round=4"))
     for batch in trainer.batch_runs(plan.read_plan("small.toml").match_stored_runs(stored).runs, 1):
         for run, result in zip(batch, trainer.train([run.config for run in batch]), strict=True):
             assert result is not None
