@@ -10,7 +10,6 @@ import base64
 import gzip
 import json
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -37,20 +36,19 @@ def find_local_paths(record: Path) -> list[str]:
     return sorted(name for name, content in contents.items() if any(folder in content for folder in folders))
 
 
-def has_python_signature(value: object) -> bool:
-    """Whether the parameters of a callable come from Python, and so differ between its versions."""
-    is_type_alias = get_origin(value) is not None
-    return is_type_alias or isinstance(value, EnumType)
-
-
 def remove_python_parameters(listing: Path) -> None:
-    """Remove the parameters of type aliases and enums from an interface."""
+    """Remove the parameters of type aliases and enums from an interface: they differ between versions of Python."""
     interface = program(FOLDER / "interface.py")
     text = listing.read_text(encoding="utf-8")
+    prefixes = []
     for name in json.loads(text)["names"]:
-        if has_python_signature(interface.thing(name)):
-            text = re.sub(rf'^"{re.escape(name)}\([^)].*\n', "", text, flags=re.MULTILINE)
-    listing.write_text(text, encoding="utf-8")
+        value = interface.thing(name)
+        if get_origin(value) is not None:
+            prefixes.append(f'"{name}(*')
+        elif isinstance(value, EnumType):
+            prefixes.append(f'"{name}(')  # the call too, or its required parameter would count as new
+    lines = [line for line in text.splitlines(keepends=True) if not line.startswith(tuple(prefixes))]
+    listing.write_text("".join(lines), encoding="utf-8")
 
 
 def write_record(record: Path, python: str = sys.executable) -> None:

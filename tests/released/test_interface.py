@@ -143,8 +143,8 @@ def test_a_release_is_not_broken(release: str, interface: ModuleType, rest: dict
 
 def test_a_record_lists_the_parameters_of_functions_but_not_of_type_aliases_or_enums(tmp_path):
     names = alias, enum, function = "byzflow.gram.Floats", "byzflow.operators.Source", "byzflow.aggregate"
-    removed = [f"{alias}(*)", f"{alias}(**)", f"{enum}(boundary)"]
-    kept = [f"{alias}()", f"{enum}()", f"{enum} is a Enum", f"{function}(**)"]
+    removed = [f"{alias}(*)", f"{alias}(**)", f"{enum}()", f"{enum}(boundary)"]
+    kept = [f"{alias}()", f"{enum} is a Enum", f"{function}(**)"]
     listing = tmp_path / "interface.json"
     listing.write_text(json.dumps({"names": names, "interface": dict.fromkeys(removed + kept)}, indent=0))
     remove_python_parameters(listing)
