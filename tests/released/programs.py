@@ -14,6 +14,7 @@ import sys
 import tempfile
 import warnings
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 from byzflow.errors import format_error
@@ -37,18 +38,19 @@ ACCEPTED = {
     "0.2.0": {"docs/federation_remote.md": "its programs need the run on several hosts that the page shows"},
 }
 """Release -> program, or page with all its programs -> the reason why it differs."""
+SCRIPT = "python {}"
 TRY = "cd $(dirname {}) && byzflow try . --attack none --run-config num-server-rounds=1"
 EXAMPLES = {
     "federation.toml": "byzflow run {} --set federation.rounds=2 --json",
     "gossip.toml": "byzflow run {} --set federation.rounds=2 --json",
     "compare.toml": "byzflow sweep {} --check",
-    "actor_demo.py": "python {}",
-    "lightning_*.py": "python {}",
-    "own_operators.py": "python {}",
-    "parameter_server.py": "python {}",
-    "peer_to_peer.py": "python {}",
-    "pipeline.py": "python {}",
-    "two_cliques.py": "python {}",
+    "actor_demo.py": SCRIPT,
+    "lightning_*.py": SCRIPT,
+    "own_operators.py": SCRIPT,
+    "parameter_server.py": SCRIPT,
+    "peer_to_peer.py": SCRIPT,
+    "pipeline.py": SCRIPT,
+    "two_cliques.py": SCRIPT,
     "flower_digits/pyproject.toml": TRY,
     "flower_lightning/pyproject.toml": TRY,
     "flower_gossip/pyproject.toml": "cd $(dirname {}) && python -c 'from flower_gossip import server_app, client_app'",
@@ -78,14 +80,31 @@ def page(file: Path, name: str) -> Iterator[tuple[str, str]]:
                 yield f"{name}: {block.line}", ""
 
 
+def run_example(command: str, file: Path) -> str:
+    """Run an example in an empty folder. Return its error, or "" if it runs."""
+    with tempfile.TemporaryDirectory() as at:
+        done = run_shell(command.format(file), Path(at))
+    if done.returncode == 0:
+        return ""
+    lines = done.stderr.strip().splitlines()
+    return lines[-1] if lines else "no message"
+
+
+@cache
+def run_script(name: str, source: bytes) -> str:
+    """Run an example that needs no other file. It runs once for all releases that have the same source."""
+    with tempfile.TemporaryDirectory() as at:
+        file = Path(at, name)
+        file.write_bytes(source)
+        return run_example(SCRIPT, file)
+
+
 def examples(folder: Path) -> Iterator[tuple[str, str]]:
     """Run the examples of a release. Yield each with its error, or with "" if it runs."""
     for pattern, command in EXAMPLES.items():
         for file in sorted((folder / "examples").glob(pattern)):
-            with tempfile.TemporaryDirectory() as at:
-                done = run_shell(command.format(file), Path(at))
-            last = [line for line in done.stderr.splitlines() if line.strip()][-1:]
-            yield str(file.relative_to(folder)), "" if not done.returncode else (last or ["no message"])[0]
+            error = run_script(file.name, file.read_bytes()) if command == SCRIPT else run_example(command, file)
+            yield str(file.relative_to(folder)), error
 
 
 def main() -> None:
