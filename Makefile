@@ -70,18 +70,20 @@ MARKS := not weekly
 IS_WEEKLY := $(filter weekly,$(firstword $(MARKS)))
 PATH_MARKS := $(if $(IS_WEEKLY),,$(MARKS) and not slow)
 FAMILIES := $(if $(IS_WEEKLY),1:,1:2)
+# .ci/run starts these tests beside many ranks, where a quick test needs the timeout of a slow one.
+LONG_TIMEOUT := --timeout 1200
 
 test-paths: export OMP_NUM_THREADS := 1
 test-paths: $(VENV)/ready-dev  ## run the numbers' tests on other kernels than `make test`, and on torch
 	set -e; paths=$$($(BIN)/python -c 'from byzflow.engine import kernels; print(*kernels.list_kernel_families()[$(FAMILIES)])'); \
 	for path in $$paths torch; do \
-		BYZFLOW_KERNELS=$$path $(BIN)/python -m pytest -q -n 2 -m "$(PATH_MARKS)" $(NUMBERS); done
+		BYZFLOW_KERNELS=$$path $(BIN)/python -m pytest -q -n 2 $(LONG_TIMEOUT) -m "$(PATH_MARKS)" $(NUMBERS); done
 
 DEVICE := second
 DEVICE_TESTS := tests/devices tests/operators/test_golden.py tests/operators/test_golden_search.py
 
 test-device: $(VENV)/ready-dev  ## run the tests for GPUs on a simulated one (DEVICE=cuda takes a real one)
-	BYZFLOW_TEST_DEVICE=$(DEVICE) $(PYTEST) -q -n 2 -m "$(MARKS)" $(DEVICE_TESTS)
+	BYZFLOW_TEST_DEVICE=$(DEVICE) $(PYTEST) -q -n 2 $(LONG_TIMEOUT) -m "$(MARKS)" $(DEVICE_TESTS)
 
 test-released: export OMP_NUM_THREADS := 1
 test-released: $(VENV)/ready-dev  ## run the programs that earlier releases showed their users, and open their files
