@@ -281,6 +281,11 @@ class Attack(Operator):
         return None
 
     @property
+    def _is_mirrored_on_updates(self) -> bool:
+        """Whether it has its paper's sign on gradients, and needs negative=false for that on updates and models."""
+        return False
+
+    @property
     def uses_honest_grads(self) -> bool:
         """Whether `apply` needs the honest rows."""
         return self.knowledge == "omniscient"

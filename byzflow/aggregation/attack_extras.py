@@ -134,6 +134,17 @@ def list_inner_operators(operator: Operator) -> list[Operator]:
     return [value for value in values if isinstance(value, Operator)]
 
 
+def warn_of_mirrored_sign(attack: Operator) -> None:
+    """Warn once if an attack on updates or models, or one inside it, has the opposite sign of its paper's."""
+    if isinstance(attack, Attack) and attack._is_mirrored_on_updates:
+        _warn_once(
+            f"{attack.name} is defined on gradients, so on updates and models its sign is mirrored: negative=false "
+            "matches the paper here. Either sign can do more harm, so try both"
+        )
+    for inner in list_inner_operators(attack):
+        warn_of_mirrored_sign(inner)
+
+
 @cache
 def _warn_once(text: str) -> None:
     log.warning("%s", text)

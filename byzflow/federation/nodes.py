@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from byzflow.aggregation.attack_extras import warn_of_mirrored_sign
 from byzflow.aggregation.layers import Layers
 from byzflow.common.deprecation import accept_old_arguments
 from byzflow.common.old_pickles import make_setstate
@@ -211,7 +212,10 @@ class AttackNode(ByzantineNode):
         "fiedler"; "target" for `set_attack_target`. An attack without needs sends all receivers the same vector.
         """
         self._aggregator, self._step_method = aggregator, step
-        return self._attack_runner.prepare_attack(parse_attack(self.attack, own=True), self._attack_setting)
+        attack = parse_attack(self.attack, own=True)
+        if step != "honest_gradient_for_next_batch":
+            warn_of_mirrored_sign(attack)
+        return self._attack_runner.prepare_attack(attack, self._attack_setting)
 
     @cached_property
     def _attack_runner(self) -> AttackRunner:

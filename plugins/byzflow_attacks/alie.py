@@ -48,7 +48,8 @@ class ALIE(Attack, CoordinateWise):
 
     Baruch et al., NeurIPS 2019, https://arxiv.org/abs/1902.06156. z is a number, or a formula of n and f. "quantile" is
     Phi^-1((n - f - s)/(n - f)) with s = floor(n/2) + 1 - f. "paper-v1" is Phi^-1((n - s)/n). With few attackers, z is 0
-    or less and the attack is weak: a WeakAttack warning says so.
+    or less and the attack is weak: a WeakAttack warning says so. The default sign is for gradients: on updates and
+    models, negative=false gives the same attack.
 
     The authors' code knows only the attackers' own updates: knowledge=colluders. ByzPy's `little` and others add z
     standard deviations instead (negative=false), or use ddof=0.
@@ -71,6 +72,10 @@ class ALIE(Attack, CoordinateWise):
     def min_senders(self) -> int:
         """ddof + 1, or more if the formula for z is undefined for this n and f."""
         return find_min_honest_count(self.z if self.knowledge == "omniscient" else 0.0, self.f, self.ddof + 1)
+
+    @property
+    def _is_mirrored_on_updates(self) -> bool:
+        return self.negative and (isinstance(self.z, str) or self.z > 0)
 
     def check(self, n: int) -> None:
         """Check also whether the formula gives an attack, and warn if not."""

@@ -22,11 +22,14 @@ class MinMax(Attack, Mixing):
     -sign(mean). No honest update is farther from it than the two most distant honest updates are from each other. The
     largest such gamma is computed in closed form. The authors' code and others search gamma by halving a step, and may
     end where the bound does not hold.
+
+    The paper attacks gradients. On updates and models, direction=std matches it only with negative=false.
     """
 
     name: ClassVar[str] = "min_max"
     paper: ClassVar[str] = "https://doi.org/10.14722/ndss.2021.24498"
     direction: directions.Direction = param("perturbation direction: minus the honest std, unit mean or sign", "std")
+    negative: bool = param("whether to perturb as `direction` says, and not the opposite way", True, kw_only=True)
 
     @property
     def min_senders(self) -> int:
@@ -38,9 +41,15 @@ class MinMax(Attack, Mixing):
         """The vector that the direction needs."""
         return directions.select_direction_pivots(self.direction)
 
+    @property
+    def _is_mirrored_on_updates(self) -> bool:
+        return self.negative and self.direction == "std"  # the other directions change their sign with the rows
+
     def weights(self, gram: Gram) -> Tensor:
         """Return the (p - 1,) weights of mean + gamma p."""
         mean, slope = directions.build_mean_weights(gram), directions.build_direction_weights(gram, self.direction)
+        if not self.negative:
+            slope = -slope
         norm = directions.compute_combination_norm(gram, slope)
         return mean + self.find_max_step(gram, mean, slope / norm) * slope / norm if norm > 0 else mean
 

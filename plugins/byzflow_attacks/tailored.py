@@ -22,6 +22,7 @@ class DynOpt(SearchingAttack):
     -sign(mean). If the aggregator does not select updates (trimmed_mean, geometric_median), gamma is the one that moves
     its result farthest. Pass the aggregator's state as `against_state`. The authors' search starts at gamma = 10 or 3.
     Here `limit` is relative to the spread of the honest updates, so that it means the same for every p and d.
+    `negative` is as for min_max.
     """
 
     name: ClassVar[str] = "dyn_opt"
@@ -29,11 +30,16 @@ class DynOpt(SearchingAttack):
     paper: ClassVar[str] = "https://doi.org/10.14722/ndss.2021.24498"
     direction: directions.Direction = param("perturbation direction: minus the honest std, unit mean or sign", "std")
     limit: float = param("maximum perturbation norm, relative to the spread of the honest updates", 20.0, gt=0)
+    negative: bool = param("whether to perturb as `direction` says, and not the opposite way", True, kw_only=True)
 
     @property
     def min_senders(self) -> int:
         """2; 1 unless direction=std."""
         return 2 if self.direction == "std" else 1
+
+    @property
+    def _is_mirrored_on_updates(self) -> bool:
+        return self.negative and self.direction == "std"  # the other directions change their sign with the rows
 
     def compute_extra_vectors(self, rows: AnyRows) -> list[Rows]:
         """Return the vector that the direction needs."""
@@ -48,6 +54,8 @@ class DynOpt(SearchingAttack):
             slope = -candidates.build_vector_weights(0)
         else:
             slope = directions.build_direction_weights(candidates.gram, "unit")[: candidates.num_points]
+        if not self.negative:
+            slope = -slope
         return candidates.search_strongest_step(candidates.mean, slope, self.limit)
 
 

@@ -20,6 +20,7 @@ from byzflow.aggregation.attack_extras import (
     build_attack_extras,
     drop_unstorable_memory,
     needs_aggregator_state,
+    warn_of_mirrored_sign,
 )
 from byzflow.aggregation.participation import count_required_participants
 from byzflow.aggregation.state import index_state_by_node, state_to_extras
@@ -50,7 +51,7 @@ class Defence(Protocol):
 class AttackedGrid(Grid):
     """Grid that replaces the training replies of some nodes by an omniscient attack on the honest ones.
 
-        strategy.start(AttackedGrid(grid, "alie", f=3), ...)         # any strategy, Flower's own included
+        strategy.start(AttackedGrid(grid, "ipm", f=3), ...)          # any strategy, Flower's own included
         strategy.start(AttackedGrid(grid, "opt_alie", f=3, against=strategy), ...)    # adapted to this strategy
 
     The attack (`byzflow.attack`) is computed from the honest nodes' updates, which are their replies minus the model
@@ -69,7 +70,8 @@ class AttackedGrid(Grid):
     Parameters
     ----------
     grid : the grid to use.
-    attack : for example "alie", "ipm" or "sign_flip". Its f is the number of attackers of the round.
+    attack : for example "sign_flip" or "alie(z=1.5, negative=false)", which has the paper's sign on updates. Its f is
+        the number of attackers of the round.
     f : number of attackers. They are the first f of the sorted node ids, fixed when training first starts.
     nodes : the attackers by id, instead of f. In a simulation, node ids differ from run to run. There, give a function
         that finds the attackers by their replies, such as `first_partitions`.
@@ -131,6 +133,7 @@ class AttackedGrid(Grid):
             _check_local_attack(parsed, grid, extras)
         if isinstance(against, str | byzflow.Operator) and "against_state" not in extras:
             _warn_of_unknown_state(parsed, against)
+        warn_of_mirrored_sign(parsed)
         self.grid = grid
         self.attack = parsed
         self.against = against
