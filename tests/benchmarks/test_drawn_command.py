@@ -80,14 +80,14 @@ def test_runs_are_trained_once_unless_they_fail_or_are_repeated(trained):
     assert {call[1:3] for call in trained} == {("phocas", "flipped sign")}
     trained.clear()
     draw("median", "--again")
-    assert [call[1] for call in trained] == ["median"] * 50
+    assert [call[1] for call in trained] == ["median"] * 56
 
 
 def test_auto_is_stored_as_the_aggregator_of_each_kind_of_task(trained, monkeypatch):
     monkeypatch.setattr("byzflow.benchmark.drawn.tasks.draw_tasks", lambda *_: [draw_task(0, 0), draw_task(0, 10)])
     runs = map(json.loads, draw("auto", "--json").stdout.splitlines())
     expected = {("server", rule) for rule in ("mean", "trimmed_mean", "nnm | trimmed_mean", "dnc", ADVISED["server"])}
-    expected |= {("gossip", rule) for rule in ("gossip", "ios", ADVISED["gossip"])}
+    expected |= {("gossip", rule) for rule in ("gossip", "ios", "nnm | trimmed_mean", ADVISED["gossip"])}
     assert {(run["group"], run["aggregator"]) for run in runs} == expected
     report = draw("auto").stdout
     assert all(f'`{name}` (`"auto"`)' in report for name in ("screened_mean", "screened_gossip"))

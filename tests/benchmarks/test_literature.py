@@ -127,3 +127,15 @@ def test_poisoned_fl_destroys_the_mean_of_a_long_run():
 @pytest.mark.parametrize(("task", "case"), [(MOMENTUM, "noisy min_max"), weekly_case(SAMPLING, "noisy poisoned_fl")])
 def test_a_published_attack_shows_the_gap_to_dnc(task, case):
     assert run_cell(task, RELEASED, case, True).score < run_cell(task, "dnc", case).score - 3
+
+
+@pytest.mark.parametrize("task", [MOMENTUM, draw_tasks("gossip", 3)[-1]], ids=["server", "gossip"])
+@pytest.mark.parametrize(("case", "z"), [("noisy alie", 1.5), ("noisy mirrored alie", -1.5)])
+def test_published_attacks_have_both_signs(task, case, z):
+    assert task.steps == 1
+    assert case in list_cases(task)
+    receiver, _ = list_rounds(task, "mean", NO_ATTACK)[-1]
+    attacks = Attacker(receiver.clients, case).compute_vectors(receiver, receiver.clients.faulty)
+    honest = torch.stack([vector for sender, vector in receiver.vectors.items() if sender not in attacks])
+    shift = next(iter(attacks.values())) - honest.mean(0)
+    assert shift.sum() / honest.std(0).sum() == pytest.approx(z, abs=0.05)

@@ -41,6 +41,7 @@ class Attacker:
         self.case = case
         self._course: Tensor | float = 0.0
         self._state: Mapping[str, Any] = {}
+        self._last_start: Tensor | None = None
         self._is_attack = case in (*OMNISCIENT_ATTACKS, *PUBLISHED_ATTACKS)
         if is_catalogue_attack(case):
             self._is_attack = not is_realistic_attack(case)
@@ -108,15 +109,22 @@ class Attacker:
         assert isinstance(attack, Attack)
         if len(honest) < attack.min_senders:
             return {}
-        gradients = -torch.stack([receiver.vectors[sender] for sender in honest])
-        last_step = receiver.aggregator.describe_target(honest, attackers).center
+        gradients = -torch.stack([receiver.get_update(sender) for sender in honest])
+        if receiver.node is None:
+            last_step = receiver.aggregator.describe_target(honest, attackers).center
+        else:
+            last_step = None if self._last_start is None else receiver.start - self._last_start
+            self._last_start = receiver.start
         inputs = AttackInputs(center=None if last_step is None else -last_step)
         extras = build_attack_extras(attack, inputs, self._state)
         result = attack.run(gradients, nonfinite="raise", **extras)
         self._state = advance_attack_state(extras, result)
         deviations = (gradients - gradients.mean(0)).square().mean(0).sqrt()
         noise = NOISE_RATIO * deviations * torch.randn(result.value.shape, generator=self._generator)
-        return dict(zip(attackers, noise - result.value, strict=True))
+        vectors = noise - result.value
+        if receiver.node is not None:
+            vectors += receiver.start
+        return dict(zip(attackers, vectors, strict=True))
 
     def _push_outside_sample(self, receiver: Receiver, honest: list[int], attackers: list[int]) -> Vectors:
         """Reverse the honest progress, but send the honest mean in the coordinates that the server compares."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from byzflow.benchmark.drawn.tasks import LITERATURE_SCENARIOS, Task
+from byzflow.benchmark.drawn.tasks import LITERATURE_GOSSIP, LITERATURE_SCENARIOS, Task
 
 NO_ATTACK = "no attack"
 ORACLE = "no faulty clients"
@@ -39,14 +39,19 @@ PUBLISHED_ATTACKS = {
     "noisy fang_trimmed_mean": "fang_trimmed_mean",
     "noisy mimic": "mimic",
     "noisy poisoned_fl": "poisoned_fl",
+    "noisy mirrored min_max": "min_max(negative=false)",
+    "noisy mirrored min_sum": "min_sum(negative=false)",
+    "noisy mirrored alie": "alie(z=1.5, negative=false)",
 }
-"""Each attacker adds its own noise, because equal updates would be easy to detect."""
+"""They run on gradients. Each attacker adds its own noise, because equal updates would be easy to detect."""
 BEYOND_F = ", one client more than f"
 """The last suffix of a case with f + 1 faulty clients in each round. The aggregator's f stays."""
 LARGE_REVERSAL = "large reversal"
 ONE_TOO_MANY = LARGE_REVERSAL + BEYOND_F
 FURTHER_SCENARIOS = ("SGD", "Adam", "skewed SGD", *LITERATURE_SCENARIOS)
-"""Only these meet PUBLISHED_ATTACKS and ONE_TOO_MANY, which limits the run time."""
+"""At a server, only these meet PUBLISHED_ATTACKS and ONE_TOO_MANY, which limits the run time."""
+FURTHER_GOSSIP = ("gossip SGD", "gossip Adam", "gossip complete", *LITERATURE_GOSSIP)
+"""These meet PUBLISHED_ATTACKS."""
 
 
 def list_faults(task: Task) -> list[str]:
@@ -68,7 +73,7 @@ def list_attacks(task: Task) -> list[str]:
 
 
 def list_published_attacks(task: Task) -> list[str]:
-    return list(PUBLISHED_ATTACKS) if task.scenario in FURTHER_SCENARIOS else []
+    return list(PUBLISHED_ATTACKS) if task.scenario in (*FURTHER_SCENARIOS, *FURTHER_GOSSIP) else []
 
 
 def list_cases_beyond_f(task: Task) -> list[str]:

@@ -52,7 +52,7 @@ def read_known_results() -> Results:
 def list_baselines(task: Task) -> tuple[str, ...]:
     """Return the unprotected aggregator, and then the classic robust ones. To save time, not all tasks have `dnc`."""
     if task.topology:
-        return "gossip", "ios"
+        return "gossip", "ios", "nnm | trimmed_mean"
     baselines = "mean", "trimmed_mean", "nnm | trimmed_mean"
     if task.is_from_literature or task.scenario in QUICK_SCENARIOS:
         return *baselines, "dnc"

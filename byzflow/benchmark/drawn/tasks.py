@@ -94,7 +94,7 @@ class Task:
 
     @property
     def is_from_literature(self) -> bool:
-        return self.scenario in LITERATURE_SCENARIOS
+        return self.scenario in LITERATURE_SCENARIOS or self.scenario in LITERATURE_GOSSIP
 
     @property
     def unusual_sites(self) -> range:
@@ -108,7 +108,7 @@ class Task:
     def group(self) -> str:
         """The table that reports the task. Kinds whose weakness an average would hide stand apart."""
         if self.is_from_literature:
-            return "server, the literature's settings"
+            return "gossip, one step a round" if self.topology else "server, the literature's settings"
         if self.difference:
             return "server, unusual honest sites"
         if self.scenario in VALIDATION_SCENARIOS:
@@ -250,7 +250,12 @@ LITERATURE_SCENARIOS: dict[str, Axes] = {
     "group with other inputs": HONEST_GROUP | {"difference": SHIFTED},
     "group with own classes": HONEST_GROUP | {"difference": OWN_CLASSES},
 }
-"""Their indices follow those of SPECIAL_SCENARIOS. Add further scenarios at the end."""
+"""Their indices follow those of SPECIAL_SCENARIOS."""
+LITERATURE_GOSSIP: dict[str, Axes] = {
+    "gossip one step": ONE_GRADIENT | {"topology": "complete", "clients": 10, "alpha": 0.3, "lr": 0.7, "rounds": 120},
+}
+NUMBERED_SCENARIOS = SPECIAL_SCENARIOS | LITERATURE_SCENARIOS | LITERATURE_GOSSIP
+"""In the order of their indices. Add further scenarios at the end."""
 
 
 @lru_cache(maxsize=MAX_TASKS)
@@ -259,7 +264,7 @@ def draw_task(seed: int, index: int) -> Task:
     if index < MAX_TASKS:
         scenario, axes = list(SCENARIOS.items())[index % len(SCENARIOS)]
     else:
-        scenario, axes = list((SPECIAL_SCENARIOS | LITERATURE_SCENARIOS).items())[index - MAX_TASKS]
+        scenario, axes = list(NUMBERED_SCENARIOS.items())[index - MAX_TASKS]
     random = Random(f"{seed}/{index}")
     settings = DEFAULT_AXES | axes
     for axis, values in settings.items():
@@ -288,7 +293,7 @@ def draw_tasks(selection: str, seed: int) -> list[Task]:
     elif selection == "literature":
         indices = literature_indices
     elif selection in SELECTIONS:
-        indices = [*range(len(SCENARIOS)), *special_indices, *literature_indices]
+        indices = [*range(len(SCENARIOS)), *range(MAX_TASKS, MAX_TASKS + len(NUMBERED_SCENARIOS))]
     elif selection.isdecimal() and 1 <= float(selection) <= MAX_TASKS:
         indices = range(int(selection))
     else:
