@@ -19,7 +19,7 @@ from types import FrameType
 import pytest
 from pytest_timeout import is_debugging
 
-QUICK_TIMEOUT_S = 50.0
+QUICK_TIMEOUT_S = 600.0  # it ends hangs, and must not fail a test on a busy machine
 EXIT_AFTER_TIMEOUTS = 1.2
 STDERR = pytest.StashKey[int]()
 STACKS = pytest.StashKey[str]()
