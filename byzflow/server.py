@@ -211,11 +211,14 @@ class RobustServer:
             runner.state = dict(saved["memory"])
             runner.round_index = int(saved["rounds"])
             self._structure = str(saved["structure"])
+        is_other_rule = auto_rule != self._auto_rule
         self._auto_rule = auto_rule
         self._runner = runner
         self._tolerates_minority = tolerates_minority
         self._last_value = None
         self._rounds = RoundLog()
+        if is_other_rule:
+            log.info("%s", describe_choice(self._describe_operator(), auto_rule))
 
     def __verdict__(self) -> Verdict | None:
         rounds = self._rounds.rounds
@@ -224,17 +227,18 @@ class RobustServer:
         return judge_rounds(rounds) if rounds else None
 
     def _describe_operator(self) -> str:
-        operator = self._runner.operator
-        return operator.name if self._tolerates_minority else str(operator)
+        if self._tolerates_minority:
+            return self._auto_rule or str(self._spec)
+        return str(self._runner.operator)
 
     def _make_runner(self, stored_rule: str = "", stored_spec: str = "") -> tuple[str, RoundRunner, bool]:
         """Return the rule of "auto", the runner, and whether each round chooses its f."""
         has_validation = self._server_loss is not None
-        auto_rule = choose_rule(self._spec, "server", stored_rule, has_validation=has_validation)
         f = self._given_f
-        tolerates_minority = f is None and can_omit_f(self._spec, auto_rule)
-        if f is None and can_omit_f(self._spec, choose_rule(self._spec, "server", has_validation=has_validation)):
-            stored_f = parse(stored_spec).declared if stored_spec else 0  # the rule of an earlier release keeps it
+        auto_rule = choose_rule(self._spec, "server", stored_rule, has_validation=has_validation, has_f=f is not None)
+        tolerates_minority = f is None and can_omit_f(self._spec, has_validation)
+        if tolerates_minority:
+            stored_f = parse(stored_spec).declared if stored_spec else 0  # until the next round chooses its own
             f = max(stored_f, 1)
         operator = resolve_aggregator(replace_auto(self._spec, auto_rule, f), f)
         if operator.needs_server_update:
@@ -254,7 +258,7 @@ class RobustServer:
         f = count_largest_minority(asked)
         if f != runner.f or not self._rounds.rounds:
             log.info("round %d: %s", runner.round_index + 1, describe_minority(asked))
-            runner.operator = resolve_aggregator(runner.operator.name, f)
+            runner.operator = resolve_aggregator(replace_auto(self._spec, self._auto_rule, f), f)
             runner.f = f
 
     def _run_aggregator(

@@ -29,7 +29,7 @@ RESULTS = ROOT / "benchmarks" / "results"
 PAGES = ROOT / "docs" / "aggregators_compared.md", RESULTS / "tasks.md", RESULTS / "federations.md", ROOT / "README.md"
 PICTURE = ROOT / "docs" / "three_cases.png"
 TASKS = draw_tasks("all", drawn.KNOWN_SEED)
-RECOMMENDED = ADVISED["validated"] + drawn.SUFFIXES[WITHOUT_F]
+RECOMMENDED = ADVISED["minority"] + drawn.SUFFIXES[WITHOUT_F]
 EXAMINED = [ADVISED["server"], RECOMMENDED, ADVISED["gossip"]]
 """The aggregators whose weaknesses the page lists."""
 HEADLINE_ROWS = (  # the title, the aggregator, and whether the README has the row too

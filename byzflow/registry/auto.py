@@ -17,11 +17,12 @@ from byzflow.parameters import get_union_members, list_parameters
 from byzflow.registry.plugins import AUTO, GROUP, Registry, installed, normalize_name
 
 Spec = TypeVar("Spec")
-RunKind = Literal["server", "validated", "single call", "ddp", "ddp chain", "gossip", "linear"]
+RunKind = Literal["server", "validated", "minority", "single call", "ddp", "ddp chain", "gossip", "linear"]
 VALIDATED_IN_0_7 = "validated_mean(readmission=0.5, memory=true, harm_tolerance=0.3)"
 ADVISED: dict[RunKind, str] = {
-    "server": "screened_mean(readmission=0.5)",
-    "validated": "vetted_mean",
+    "server": "screened_mean(readmission=0.5, damp_drift=true)",
+    "validated": "vetted_mean(damp_drift=true, min_progress=0.5)",
+    "minority": "vetted_mean(damp_drift=true, min_progress=0.5, stretch=true)",  # validated, and without a given f
     "single call": "clamped_mean",  # it needs neither a history nor whole arrays, so it runs on the tiles of a pool
     "ddp": "monitored_mean",
     "ddp chain": "arc | caf",  # other stages mix or smooth the gradients, so no rank has a history of its own
@@ -44,15 +45,17 @@ FALLBACKS = {
 }
 """The rule to use if a plugin has the name of a newer one. That plugin may have run with "auto" before."""
 SERVER_RULES = (
-    (ADVISED["server"], ADVISED["validated"]),
+    (ADVISED["server"], ADVISED["validated"], ADVISED["minority"]),
+    ("screened_mean(readmission=0.5)", "vetted_mean"),
     ("screened_mean(readmission=0.5)", VALIDATED_IN_0_7),
     ("screened_mean(readmission=0.5)", "validated_mean(readmission=0.5, memory=true)"),
     ("screened_mean", "validated_mean"),
 )
-"""The rules of each release, without and with validation data. A resumed run may switch within its pair."""
+"""The rules of each release: without validation data, with them, and last without f. A resumed run may switch."""
 STORED_KEY = "auto_rule"
 """The key of the rule in a checkpoint."""
 WORD = re.compile(r"""'[^']*'|"[^"]*"|[|(),=]|[^\s|(),='"]+""")
+VETTED_WITHOUT_F = re.compile(r"vetted_mean\s*(\((\s*\w{2,}\s*=\s*[\w.]+\s*(,|(?=\))))+\))?")
 OWN_F = re.compile(r"\s*\(\s*(?:f\s*=\s*(?P<f>[0-9]{1,9})\s*)?\)")
 
 
@@ -61,24 +64,27 @@ def names_auto(spec: object, registry: Registry | None = None) -> bool:
     return isinstance(spec, str) and any(_find_auto_stages(spec, registry))
 
 
-def choose_rule(spec: object, kind: RunKind, stored: str = "", *, has_validation: bool = False) -> str:
+def choose_rule(
+    spec: object, kind: RunKind, stored: str = "", *, has_validation: bool = False, has_f: bool = True
+) -> str:
     """Return the rule of "auto" in a spec: the `stored` one of a resumed run, or the advised one; "" without "auto".
 
-    A server that `has_validation` data uses them. Its two rules share their state, so a resumed run may switch.
+    A server that `has_validation` data uses them. Its rules share their state, so a resumed run may switch.
     Raises SpecError if plugins have taken the names of the advised rule and of its fallbacks.
     """
     if not names_auto(spec):
         return ""
-    pair = next((pair for pair in SERVER_RULES if stored in pair), None)
-    if stored and pair is None and not (_get_name(stored) in FALLBACKS and _is_hidden(stored)):
+    release = next((rules for rules in SERVER_RULES if stored in rules), None)
+    if stored and release is None and not (_get_name(stored) in FALLBACKS and _is_hidden(stored)):
         return stored
     if kind == "server" and has_validation and not _is_nested(str(spec)):
-        kind = "validated"
+        is_alone = normalize_name(str(spec).strip()) == AUTO
+        kind = "minority" if is_alone and not has_f else "validated"
     if kind == "ddp" and normalize_name(OWN_F.sub("", str(spec)).strip()) != AUTO:
         kind = "ddp chain"
     rule = ADVISED[kind]
-    if pair is not None and kind in ("server", "validated"):
-        rule = pair[kind == "validated"]
+    if release is not None:
+        rule = {"server": release[0], "validated": release[1], "minority": release[-1]}.get(kind, rule)
     rule = stored if _is_hidden(stored) else _avoid_plugins(rule)  # a fallback cannot take over its state
     for name in filter(_is_hidden, WORD.findall(rule)):
         raise SpecError(
@@ -88,18 +94,22 @@ def choose_rule(spec: object, kind: RunKind, stored: str = "", *, has_validation
     return rule
 
 
-def can_omit_f(spec: object, auto_rule: str) -> bool:
-    """Return whether a spec is the one rule that is made for the largest minority, by its name or as "auto"."""
+def can_omit_f(spec: object, has_validation: bool) -> bool:
+    """Return whether a server without f tolerates any minority: with vetted_mean, by its name or as "auto".
+
+    The call alone decides. A resumed run keeps its rule, but never a stored f, which would break that promise.
+    """
     if not isinstance(spec, str):
         return False
-    name = normalize_name(spec.strip())
-    rule = auto_rule if name == AUTO else name
-    return rule == ADVISED["validated"] and not _is_hidden(rule)
+    rule = normalize_name(spec.strip())
+    if rule == AUTO:
+        rule = choose_rule(spec, "server", has_validation=has_validation)
+    return VETTED_WITHOUT_F.fullmatch(rule) is not None and not _is_hidden(rule)
 
 
 def list_server_state() -> frozenset[str]:
     """Return the names in the state of the server's rules. Any aggregator may follow them in a resumed run."""
-    entries = (installed().names.get(_get_name(rule)) for pair in SERVER_RULES for rule in pair)
+    entries = (installed().names.get(_get_name(rule)) for rules in SERVER_RULES for rule in rules)
     return frozenset().union(*(get_declared_state(entry.operator) for entry in entries if entry is not None))
 
 
@@ -167,7 +177,8 @@ def describe_auto() -> str:
     return (
         "The recommended aggregator for the kind of run. It needs f, and f = 0 is the mean. With the server_loss of "
         "Robust or RobustServer, omit f to tolerate any minority.\n\n"
-        f"With a server, it is {ADVISED['server']}, or {ADVISED['validated']} with validation data, and "
+        f"With a server, it is {ADVISED['server']}, or {ADVISED['validated']} with validation data, "
+        "which also has stretch=true without f, and "
         f"{ADVISED['linear']} for the model linear. In Lightning, it is {ADVISED['ddp']}, or {ADVISED['ddp chain']} as "
         f"a part of a longer spec. In gossip, it is {ADVISED['gossip']}. With Flower's noise and accountant at the "
         f"server, it is clipping | mean. In a single call, such as byzflow.aggregate, it is {ADVISED['single call']}."

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import zlib
+
 import numpy as np
 
-from byzflow.gram import Floats
-from byzflow.passes import ArrayNorms
+from byzflow.gram import Floats, Indices
+from byzflow.passes import ArrayNorms, ArrayPasses
 from byzflow_aggregators.clamped_mean import FADING_NORM_RATIO
 from byzflow_aggregators.exclusion import Mask, Shape, find_reference
 
@@ -24,6 +26,19 @@ def compute_array_limits(norms: ArrayNorms, f: int, is_trusted: Mask | None = No
     scales = np.minimum(l1_scales, limit_ratios(norms.l2, MAX_NORM_RATIO, f, is_trusted))
     limits = MAX_NORM_RATIO * find_reference(scales * norms.peaks, f, is_trusted)
     return scales, limits.repeat(scales.shape[-1], -1)
+
+
+def clip_sample(sample: Floats, indices: Indices, scales: Floats, limits: Floats) -> Floats:
+    """Clip k coordinates of each update in place, (n, k), and return them. `indices` are their arrays."""
+    sample *= scales.T[:, indices]
+    limits = limits.T[:, indices]
+    return sample.clip(-limits, limits, out=sample)
+
+
+def list_array_keys(arrays: ArrayPasses) -> list[tuple[int, int]]:
+    """Return two numbers by which a state finds each array again. With partial models, its index changes."""
+    names = [zlib.crc32(name.encode(errors="replace")) for name in arrays.names]
+    return list(zip(names, arrays.sizes.tolist(), strict=True))
 
 
 def limit_ratios(values: Floats, max_ratio: float, f: int, is_trusted: Mask | None = None) -> Floats:

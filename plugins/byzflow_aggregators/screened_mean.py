@@ -19,11 +19,14 @@ from byzflow_aggregators import exclusion
 from byzflow_aggregators.array_limits import (
     MAX_NORM_RATIO,
     TINY,
+    clip_sample,
     compute_array_limits,
     find_abnormal_shapes,
     limit_ratios,
+    list_array_keys,
 )
 from byzflow_aggregators.clamped_mean import FADING_NORM_RATIO, compute_absent_share, compute_shares, estimate_work
+from byzflow_aggregators.drift import add_to_drift, compute_drift_factors
 from byzflow_aggregators.exclusion import COLUMNS, Mask, find_reference
 
 MAX_PARTNERS = 101  # with whom each sender is compared, so that the time is linear in n
@@ -32,6 +35,7 @@ MAX_OPPOSITION = 0.5  # the part of an update against the majority's mean, in (f
 MAX_DISTANCE_RATIO = 2.0  # from that mean, to the (f + 1)-th largest; at 1.3, a class of one client is lost
 DISTANCE_POWER = 4  # so that a farther update moves the mean less
 MIN_DISTANCE = 0.3  # in (f + 1)-th largest norms; a nearer update is never an outlier
+REPORT_DECAY = 0.8  # of the recent damping, which changes no weight
 SEED_STEPS_PER_OCTAVE = 64  # coarse, so that rounding errors rarely change the seed
 
 
@@ -45,6 +49,8 @@ class Shares(NamedTuple):
     allowances: Floats | float = 0.0
     """Added to the agreements. The model fits a large site best, so all others pull away from that site."""
     is_trusted: Mask | None = None
+    sizes: Floats | None = None
+    """The declared ones, relative to the largest."""
 
     def compute_total(self, factors: Floats) -> float:
         return max(float((self.votes * factors).sum()), self.min_total, TINY) + self.absent
@@ -53,6 +59,12 @@ class Shares(NamedTuple):
         """Return the weights of the mean in which each vote is multiplied by a factor from 0 to 1."""
         weights: Floats = self.votes * factors * self.work / self.compute_total(factors)
         return weights
+
+    def exempt_trusted(self, scales: Floats, limits: Floats) -> tuple[Floats, Floats]:
+        """Return scales and limits that leave the trusted updates unclipped."""
+        if self.is_trusted is None:
+            return scales, limits
+        return np.where(self.is_trusted, 1 / self.work, scales), np.where(self.is_trusted, np.inf, limits)
 
 
 class Screening(NamedTuple):
@@ -63,6 +75,8 @@ class Screening(NamedTuple):
     sample: Floats
     agreements: Floats
     is_excluded: Mask
+    drift_sample: Floats | None = None
+    """The clipped updates on the coordinates of the drift, if that is tested."""
 
     def make_sum(self, weights: Floats) -> ClippedSum:
         return ClippedSum(self.scales, self.limits, weights)
@@ -83,6 +97,9 @@ class ScreenedMean(ScreenedMixing):
        and returns once its updates are normal again.
     4. The weights are divided by their sum, but at least by n - f.
 
+    With `damp_drift=true`, an update also loses weight if it follows the sum of the earlier results far more than the
+    others do, as under Min-Max, ALIE or PoisonedFL. An attacker that knows this test evades it.
+
     In each array and each of the three norms, let B be the largest honest value. The result is at most 1.5 B, of which
     f attackers contribute at most 1.5 B f / (n - f). Proof: an (f + 1)-th largest value is at most B. This also holds
     if all excluded clients are honest, because their norms still count in step 1.
@@ -101,7 +118,10 @@ class ScreenedMean(ScreenedMixing):
     per_row: ClassVar[tuple[str, ...]] = ("declared_sizes", "trusted")
     _lasting_state: ClassVar[dict[str, int]] = {"sender_evidence": COLUMNS}
     sender_evidence = sender_state(vector=True)
+    recent_damping = sender_state()  # the share of its weight that the drift test has removed
     sample_seed = shared_state()
+    drift_values = shared_state()
+    drift_arrays = shared_state()  # the keys of the arrays from which those are sampled
     f: int = faults()
     readmission: float = param(
         "share of the others' mean cosine that an excluded client must reach to return; with 0, it only must stop "
@@ -111,6 +131,7 @@ class ScreenedMean(ScreenedMixing):
         lt=1,
         kw_only=True,
     )
+    damp_drift: bool = param("whether to damp updates that keep following the earlier results", False, kw_only=True)
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         note = f"no kappa; unweighted, each array's norm is at most {MAX_NORM_RATIO:g} times the largest honest one"
@@ -134,7 +155,10 @@ class ScreenedMean(ScreenedMixing):
         shares = self._compute_shares(arrays, sample_weights, declared_sizes, absent_size, trusted)
         screening = self._screen_updates(arrays, state, shares)
         factors = limit_outliers(screening, self.f, shares.is_trusted)
-        return screening.make_sum(shares.compute_weights(factors * ~screening.is_excluded))
+        factors *= damp_drivers(arrays, screening, shares, state)
+        weights = shares.compute_weights(factors * ~screening.is_excluded)
+        track_drift(screening, weights, state)
+        return screening.make_sum(weights)
 
     def explain_exclusion(self, state: Any) -> Exclusion | None:
         return exclusion.explain_entry(state.sender_evidence)
@@ -156,7 +180,8 @@ class ScreenedMean(ScreenedMixing):
         fadings = limit_ratios(squares / work**2, FADING_NORM_RATIO**2, self.f, is_trusted)
         if is_trusted is not None:
             fadings[is_trusted] = 1
-        return Shares(votes * fadings * arrays.is_finite, min_total, absent, work, allowances, is_trusted)
+        declared = None if sizes is None else votes
+        return Shares(votes * fadings * arrays.is_finite, min_total, absent, work, allowances, is_trusted, declared)
 
     def _screen_updates(self, arrays: ArrayPasses, state: Any, shares: Shares) -> Screening:
         """Return the decisions of this round, and update the state. Trusted updates are compared as clipped ones."""
@@ -171,10 +196,11 @@ class ScreenedMean(ScreenedMixing):
         scales /= shares.work
 
         indices, positions = choose_sample(arrays.sizes * (limits[:, 0] > 0), generator)
-        sample = arrays.pick_values(indices, positions)
-        sample *= scales.T[:, indices]
-        sample.clip(-limits[indices, 0], limits[indices, 0], out=sample)
-        sample /= max(float(limits.max()), TINY)
+        sample = clip_sample(arrays.pick_values(indices, positions), indices, scales, limits[:, :1])
+        drift_sample = None
+        if self.damp_drift and self.f and len(indices):
+            drift_sample = _sample_for_drift(arrays, scales, limits, sample, state)
+        sample = sample / max(float(limits.max()), TINY)
 
         evidence = state.sender_evidence = exclusion.resize_table(state.sender_evidence, COLUMNS + len(indices))
         agreements, coordinates = _compare_directions(evidence[:, COLUMNS:], sample, self.f, generator)
@@ -185,10 +211,52 @@ class ScreenedMean(ScreenedMixing):
             causes[is_trusted] = exclusion.Shape.NORMAL
             evidence[is_trusted, :COLUMNS] = 0
         is_excluded = exclusion.add_round(evidence, agreements, causes, coordinates, self.f, self.readmission)
-        if is_trusted is not None:
-            scales = np.where(is_trusted, 1 / shares.work, scales)
-            limits[:, is_trusted] = np.inf
-        return Screening(scales, limits, sample, agreements, is_excluded)
+        return Screening(*shares.exempt_trusted(scales, limits), sample, agreements, is_excluded, drift_sample)
+
+
+def _sample_for_drift(arrays: ArrayPasses, scales: Floats, limits: Floats, sample: Floats, state: Any) -> Floats:
+    """Return the clipped updates on the coordinates of the drift, which are usually those of the round's `sample`.
+
+    They stay while an array is missing or clipped to zero. Only an array that moves for the first time changes them,
+    and the drift then begins anew.
+    """
+    keys = list_array_keys(arrays)
+    moving = [keys[index] for index in np.flatnonzero(limits[:, 0])]
+    known = [] if state.drift_arrays is None else list(map(tuple, state.drift_arrays.tolist()))
+    needed = list(dict.fromkeys(known + moving))
+    state.drift_arrays = np.array(needed, np.int64)
+    if needed != moving:
+        places, positions = choose_sample(state.drift_arrays[:, 1], np.random.default_rng(state.sample_seed))
+        index_by_key = {key: index for index, key in enumerate(keys)}
+        indices = np.array([index_by_key.get(key, -1) for key in needed])[places]
+        is_sent = indices >= 0
+        values = arrays.pick_values(indices[is_sent], positions[is_sent])
+        sample = np.zeros((arrays.n, len(indices)))
+        sample[:, is_sent] = clip_sample(values, indices[is_sent], scales, limits)
+    if needed != known:
+        state.drift_values = np.zeros(sample.shape[1])
+    return sample
+
+
+def damp_drivers(
+    arrays: ArrayPasses, screening: Screening, shares: Shares, state: Any, is_useful: Mask | None = None
+) -> Floats:
+    """Return the factor of each weight by the drift test, (n,). Trusted and useful senders are exempt."""
+    if screening.drift_sample is None:
+        return np.ones(arrays.n)
+    is_present = arrays.norms.row_squares > 0
+    factors = compute_drift_factors(screening.drift_sample, state.drift_values, is_present, shares.sizes)
+    for is_exempt in shares.is_trusted, is_useful:
+        if is_exempt is not None:
+            factors[is_exempt] = 1
+    state.recent_damping = REPORT_DECAY * state.recent_damping + (1 - REPORT_DECAY) * (1 - factors)
+    state.recent_damping[state.recent_damping < exclusion.MIN_SCORE] = 0
+    return factors
+
+
+def track_drift(screening: Screening, weights: Floats, state: Any) -> None:
+    if screening.drift_sample is not None:
+        state.drift_values = add_to_drift(state.drift_values, weights @ screening.drift_sample)
 
 
 def _derive_seed(norms: ArrayNorms) -> int:

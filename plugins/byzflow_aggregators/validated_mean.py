@@ -15,7 +15,7 @@ from byzflow.passes import ArrayPasses, ClippedSum
 from byzflow_aggregators import exclusion, harm_scores
 from byzflow_aggregators.harm_scores import MAX_SHARE, STRONG_SCORE, Decision, LossSizes
 from byzflow_aggregators.loss_selection import ServerLoss, require_server_loss
-from byzflow_aggregators.screened_mean import ScreenedMean, limit_outliers
+from byzflow_aggregators.screened_mean import ScreenedMean, Screening, limit_outliers
 from byzflow_aggregators.validation import MAX_CANDIDATES, MAX_CHANGE, Effects, Validation
 
 MAX_MEASURED = 18  # clients in a round, so that the loss is called at most 30 times
@@ -52,6 +52,7 @@ class ValidatedMean(ScreenedMean):
 
     name: ClassVar[str] = "validated_mean"
     needs_server_loss: ClassVar[bool] = True
+    damp_drift: ClassVar[bool] = False  # type: ignore[misc]
     harm_score = sender_state()
     harmful_rounds = sender_state()
     measured_rounds = sender_state()  # these two count since the score was last 0 or less
@@ -99,7 +100,7 @@ class ValidatedMean(ScreenedMean):
             state.decision[:] = Decision.INCLUDED
             return validation.make_sum(usual)
         if self.memory:
-            return validation.make_sum(self._choose_with_memory(validation, outlier_factors, state))
+            return validation.make_sum(self._choose_with_memory(validation, screening, outlier_factors, state))
         order = np.argsort(validation.list_losses_without(validation.untrusted), kind="stable")  # NaN comes last
         return validation.make_sum(validation.choose_factors(usual, order, self.f))
 
@@ -142,7 +143,9 @@ class ValidatedMean(ScreenedMean):
         min_harm = self.harm_tolerance * max(sizes.chance, MIN_CHANCE, in_fine_tuning)
         return (state.harm_score > STRONG_SCORE) & (state.recent_harm > min_harm)
 
-    def _choose_with_memory(self, validation: Validation, outlier_factors: Floats, state: Any) -> Floats:
+    def _choose_with_memory(
+        self, validation: Validation, screening: Screening, outlier_factors: Floats, state: Any
+    ) -> Floats:
         """Return the factor of each vote, and update the state."""
         rows = harm_scores.choose_measured(validation.untrusted, self._count_measured(), state)
         effects = validation.measure_effects(rows)
@@ -155,7 +158,7 @@ class ValidatedMean(ScreenedMean):
         else:
             harms[rows], allowance = self._score_harms(validation, effects, state)
         is_harmful = harm_scores.find_harmful(state, self.f)
-        is_opposed = validation.screening.is_excluded & ~is_harmful & ~harm_scores.find_cleared(state)
+        is_opposed = screening.is_excluded & ~is_harmful & ~harm_scores.find_cleared(state)
         is_opposed[np.lexsort((-harms, ~is_opposed, ~is_harmful))[self.f :]] = False  # both kinds share the f places
         usual = outlier_factors * ~(is_harmful | is_opposed)
         order = np.lexsort((-harms, ~is_harmful))

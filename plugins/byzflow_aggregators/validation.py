@@ -44,7 +44,8 @@ class Validation:
     """Tries other weights for the clipped updates."""
 
     arrays: ArrayPasses
-    screening: Screening
+    clipping: Screening | ClippedSum
+    """Only its scales and limits count."""
     shares: Shares
     server_loss: ServerLoss
     repeats_calls: bool = False
@@ -96,8 +97,11 @@ class Validation:
             raise RowsError("server_loss is NaN or Inf for every mean of the updates: check the function and its data")
         if plain_loss == math.inf:
             return candidates[best]
-        min_gain = MIN_GAIN * abs(self.loss_before - plain_loss) + MIN_RELATIVE_GAIN * abs(plain_loss)
-        return candidates[best] if plain_loss - losses[best] > min_gain + allowance else usual
+        return candidates[best] if plain_loss - losses[best] > self.compute_min_gain(plain_loss) + allowance else usual
+
+    def compute_min_gain(self, loss: float) -> float:
+        """Return by how much another step must lower the loss of the usual one, to be clearly better."""
+        return MIN_GAIN * abs(self.loss_before - loss) + MIN_RELATIVE_GAIN * abs(loss)
 
     def list_losses_without(self, rows: Indices, step: float = 1.0) -> Floats:
         """Return the loss of the mean without each of these rows, (n,), and NaN for the others.
@@ -114,13 +118,13 @@ class Validation:
             losses[row] = self._evaluate_sum(weights * only_row, self._mean, factor)
         return losses
 
-    def compute_loss(self, factors: Floats) -> float:
+    def compute_loss(self, factors: Floats, stretch: float = 1.0) -> float:
         """Return the loss of the mean with these factors of the votes. Equal weights need no second call."""
-        weights = self.shares.compute_weights(factors)
+        weights = stretch * self.shares.compute_weights(factors)
         key = weights.tobytes()
         if self.repeats_calls or key not in self._known_losses:
             if (factors == 1).all() and self.arrays._can_write_model(self.server_loss):
-                self._known_losses[key] = self._evaluate_sum(0 * weights, self._mean)  # reads no update
+                self._known_losses[key] = self._evaluate_sum(0 * weights, self._mean, stretch)  # reads no update
             else:
                 self._known_losses[key] = self._evaluate_sum(weights)
         return self._known_losses[key]
@@ -129,8 +133,8 @@ class Validation:
     def _known_losses(self) -> dict[bytes, float]:
         return {}
 
-    def make_sum(self, factors: Floats) -> ClippedSum:
-        return self.screening.make_sum(self.shares.compute_weights(factors))
+    def make_sum(self, factors: Floats, stretch: float = 1.0) -> ClippedSum:
+        return ClippedSum(self.clipping.scales, self.clipping.limits, stretch * self.shares.compute_weights(factors))
 
     @cached_property
     def _mean(self) -> Flat:
@@ -139,4 +143,4 @@ class Validation:
     def _evaluate_sum(self, weights: Floats, minuend: Flat | None = None, factor: float = 1.0) -> float:
         """Return the loss of the sum with these weights, or of `factor * (minuend - sum)`."""
         evaluate = partial(self.arrays._evaluate_sum, self.server_loss, minuend=minuend, factor=factor)
-        return call_server_loss(evaluate, self.screening.make_sum(weights))
+        return call_server_loss(evaluate, ClippedSum(self.clipping.scales, self.clipping.limits, weights))

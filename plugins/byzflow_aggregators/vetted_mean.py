@@ -8,15 +8,19 @@ from typing import Any, ClassVar
 import numpy as np
 from torch import Tensor
 
+from byzflow.errors import ExtraError
 from byzflow.gram import Floats, Indices
-from byzflow.operators import Exclusion, LossReport, Source, make_exclusion, sender_state, shared_state
+from byzflow.operators import Exclusion, LossReport, Source, make_exclusion, param, sender_state, shared_state
 from byzflow.passes import ArrayPasses, ClippedSum
 from byzflow_aggregators import exclusion, harm_scores
-from byzflow_aggregators.exclusion import Mask
+from byzflow_aggregators.array_limits import TINY
+from byzflow_aggregators.clamped_mean import compute_shares
+from byzflow_aggregators.exclusion import Mask, find_reference
 from byzflow_aggregators.groups import iterate_groups
 from byzflow_aggregators.harm_scores import MAX_SHARE, STRONG_SCORE, Decision, LossSizes, add_to_average
 from byzflow_aggregators.loss_selection import ServerLoss, require_server_loss
-from byzflow_aggregators.screened_mean import ScreenedMean, Screening, limit_outliers
+from byzflow_aggregators.screened_mean import ScreenedMean, Screening, Shares, damp_drivers, limit_outliers, track_drift
+from byzflow_aggregators.stretch import choose_stretch, clip_by_stored_limits, store_limits
 from byzflow_aggregators.validation import MAX_CHANGE, Effects, Validation
 
 MAX_MEASURED = 22  # clients in a round, so that the loss is called at most 30 times
@@ -57,6 +61,7 @@ class VettedMean(ScreenedMean):
     name: ClassVar[str] = "vetted_mean"
     needs_server_loss: ClassVar[bool] = True
     readmission: ClassVar[float] = 0.5  # type: ignore[misc]
+    per_row: ClassVar[tuple[str, ...]] = (*ScreenedMean.per_row, "reported_examples")
     harm_score = sender_state()
     harmful_rounds = sender_state()
     total_rise = sender_state()
@@ -73,6 +78,15 @@ class VettedMean(ScreenedMean):
     majority_rise = shared_state(0.0)  # the median client's own effect on the loss, summed over those rounds
     rising_rounds = shared_state(0)  # in a row
     is_mismatched = shared_state(0)
+    majority_limits = shared_state()  # of the clipping, in the last round with more than f replies
+    min_progress: float = param(
+        "share of the usual fall of the loss that an update of usual norm must reach, or count as harmful",
+        0.0,
+        ge=0,
+        le=1,
+        kw_only=True,
+    )
+    stretch: bool = param("whether to lengthen the step to FedAvg's if that lowers the loss", False, kw_only=True)
 
     def weights(  # type: ignore[override]
         self,
@@ -84,10 +98,20 @@ class VettedMean(ScreenedMean):
         declared_sizes: Tensor | None = None,
         absent_size: float = 0.0,
         trusted: Tensor | None = None,
+        reported_examples: Tensor | None = None,
+        neutral_votes: int = 0,
     ) -> ClippedSum:
         """Return the sum."""
         server_loss = require_server_loss(self, server_loss)
         shares = self._compute_shares(arrays, sample_weights, declared_sizes, absent_size, trusted)
+        is_reply = np.arange(arrays.n) < arrays.n - neutral_votes
+        examples = self._choose_examples(shares, reported_examples)
+        has_majority = find_reference(arrays.norms.row_squares, self.f, shares.is_trusted).any()
+        if self.stretch and not has_majority and state.majority_limits is not None:
+            votes, _ = compute_shares(self, arrays.n, sample_weights, declared_sizes)  # no norm is known to be usual
+            shares = shares._replace(votes=votes * arrays.is_finite * is_reply)
+            validation = Validation(arrays, clip_by_stored_limits(arrays, shares, state), shares, server_loss)
+            return _step_without_majority(validation, examples * is_reply, state)
         if shares.is_trusted is None and np.count_nonzero(arrays.norms.row_squares) <= self.f:
             return ClippedSum(0.0, 0.0, shares.compute_weights(np.ones(arrays.n)))  # clipping leaves nothing to judge
         screening = self._screen_updates(arrays, state, shares)
@@ -97,22 +121,60 @@ class VettedMean(ScreenedMean):
             state.decision[:] = Decision.INCLUDED
             return validation.make_sum(np.ones(arrays.n))
 
-        rises, allowance = _score_harms(validation, judged, state)
+        has_vote = is_reply if self.stretch else np.ones(arrays.n, bool)
+        factors = self._choose_factors(validation, screening, judged, has_vote, state)
+        track_drift(screening, shares.compute_weights(factors), state)
+        if not self.stretch or not has_majority:
+            return validation.make_sum(factors)
+        store_limits(validation, self.f, state)
+        return validation.make_sum(factors, choose_stretch(validation, factors, examples, state.sample_seed))
+
+    @property
+    def _uses_reported_examples(self) -> bool:
+        return self.stretch
+
+    def _choose_examples(self, shares: Shares, reported: Tensor | None) -> Floats:
+        """Return the weights of FedAvg's step: the declared sizes, else the reported ones, else equal ones."""
+        if reported is not None and not self.stretch:
+            raise ExtraError(f"{self} ignores reported_examples: remove them, or set stretch=true")
+        if shares.sizes is not None:
+            return shares.sizes
+        if reported is None:
+            return np.ones(len(shares.votes))
+        return np.nan_to_num(reported.double().numpy()).clip(min=0)
+
+    def _choose_factors(
+        self, validation: Validation, screening: Screening, judged: Indices, has_vote: Mask, state: Any
+    ) -> Floats:
+        """Return the factor of each vote, and record the decisions."""
+        shares = validation.shares
+        max_measured = MAX_MEASURED - 1 if self.stretch else MAX_MEASURED
+        rows = harm_scores.choose_measured(judged, max_measured, state)
+        rises, allowance = _score_harms(validation, rows, self._expect_progress(screening, rows), state)
+        is_useful = None
         places = self._count_places(screening, state)
         is_harmful, is_opposed = self._exclude_clients(screening, places, state)
         usual = np.where(is_harmful | is_opposed, 0.0, 1.0)
         if rises.any():
             is_in_group = self._find_useless_group(screening, judged, state)
+            is_useful = state.recent_gain / len(rises) > GROUP_GAIN * LossSizes.from_state(state).chance
         else:  # the loss says nothing, as when no validator answers
             is_in_group = state.decision == Decision.IN_GROUP
             usual *= limit_outliers(screening, self.f, shares.is_trusted)
         usual[is_in_group] = 0
         is_worst = _add_largest(is_harmful, rises, places)
-        factors = validation.choose_better(usual, [np.where(is_worst | is_in_group, 0.0, 1.0)], allowance)
+        damping = has_vote * damp_drivers(validation.arrays, screening, shares, state, is_useful)
+        factors = validation.choose_better(usual * damping, [np.where(is_worst | is_in_group, 0.0, damping)], allowance)
 
         reasons = [is_harmful, is_opposed & (factors == 0), is_in_group]
         state.decision = np.select(reasons, [Decision.HARMFUL, Decision.OPPOSED, Decision.IN_GROUP], Decision.INCLUDED)
-        return validation.make_sum(factors)
+        return factors
+
+    def _expect_progress(self, screening: Screening, rows: Indices) -> Floats:
+        """Return the share of the usual progress that each of these rows must make. A short update makes less."""
+        lengths = np.linalg.norm(screening.sample[rows], axis=1)
+        shares: Floats = self.min_progress * np.minimum(lengths / max(lengths.mean(), TINY), 1)
+        return shares
 
     def explain_exclusion(self, state: Any) -> Exclusion | None:
         """The evidence is strong for a material harm, an abnormal shape, or if direction and loss agree."""
@@ -174,6 +236,20 @@ class VettedMean(ScreenedMean):
         return is_member
 
 
+def _step_without_majority(validation: Validation, examples: Floats, state: Any) -> ClippedSum:
+    """Return the mean of at most f replies if it lowers the loss, and otherwise that of the trusted ones.
+
+    All of them may be attackers, so the round gives no evidence, and excluded clients stay out.
+    """
+    trusted = np.ones(validation.arrays.n)
+    trusted[validation.untrusted] = 0
+    factors = np.where(state.decision == Decision.INCLUDED, 1.0, trusted)
+    stretch = choose_stretch(validation, factors, examples, state.sample_seed)
+    if validation.compute_loss(factors, stretch) < validation.compute_loss(trusted):
+        return validation.make_sum(factors, stretch)
+    return validation.make_sum(trusted)
+
+
 def _list_judged(validation: Validation, state: Any) -> Indices:
     """Return the rows that are neither trusted nor zero, like those of absent clients. Trust erases the evidence."""
     if validation.shares.is_trusted is not None:
@@ -182,10 +258,9 @@ def _list_judged(validation: Validation, state: Any) -> Indices:
     return np.intersect1d(validation.untrusted, np.flatnonzero(validation.arrays.norms.row_squares))
 
 
-def _score_harms(validation: Validation, judged: Indices, state: Any) -> tuple[Floats, float]:
+def _score_harms(validation: Validation, rows: Indices, expected: Floats, state: Any) -> tuple[Floats, float]:
     """Measure the updates, and update the state. Return each one's rise of the loss, and the rise that is tolerated."""
     n = validation.arrays.n
-    rows = harm_scores.choose_measured(judged, MAX_MEASURED, state)
     effects = validation.measure_effects(rows, MEASURED_STEP)
     rises = np.zeros(n)
     if not effects.rises.any() or abs(validation.loss_before) >= MAX_CHANGE:  # that accuses nobody, and clears nobody
@@ -194,7 +269,7 @@ def _score_harms(validation: Validation, judged: Indices, state: Any) -> tuple[F
     rises[rows] = effects.rises
     sizes = harm_scores.track_losses(validation, effects, state)
     allowance = HARM_TOLERANCE * sizes.compute_allowance(n)
-    harms = effects.rises - max(effects.progress, 0) / (n - 1)  # to learn less than the others is no harm
+    harms = effects.rises - (1 - expected) * max(effects.progress, 0) / (n - 1)  # to learn somewhat less is no harm
     harm_scores.add_harms((harms - allowance) / effects.unit, effects, state)
     _track_rises(effects, sizes, state)
     _track_mismatch((n - 1) * float(np.median(effects.rises)) - effects.progress, sizes, state)

@@ -1,4 +1,4 @@
-"""`screened_mean(readmission=0.5)` at a server in plain NumPy: "auto" without validation data.
+"""`screened_mean(readmission=0.5)` at a server in plain NumPy.
 
 It imports nothing from byzflow, and repeats each number on purpose. An update is a list of flat, finite arrays.
 """
@@ -43,7 +43,8 @@ class Screened:
         arrays = [array / self.work[:, None] for array in arrays]
         clipped = np.hstack([self.clip(array) for array in arrays])
         self.terms = np.where(self.is_trusted[:, None], raw, clipped * self.work[:, None])
-        self.sample = clipped[:, self.choose_coordinates(arrays)]
+        self.coordinates = self.choose_coordinates(arrays)
+        self.sample = clipped[:, self.coordinates]
 
         self.load_memory()
         self.measure_agreement()
@@ -51,7 +52,7 @@ class Screened:
         factors, is_excluded, is_strong = self.decide(loss)
         self.save_memory()
 
-        weights = self.weigh(factors)
+        weights = self.finish(factors)
         unclipped = np.where(raw.any(1), divide((self.terms * raw).sum(1), (raw * raw).sum(1)), 1)
         excluded = {sender: bool(is_strong[row]) for row, sender in enumerate(self.present) if is_excluded[row]}
         return Result(weights @ self.terms, dict(zip(self.present, weights * unclipped, strict=False)), excluded)
@@ -60,10 +61,13 @@ class Screened:
         """Return the factor of each vote, who is excluded, and against whom the evidence is strong."""
         return self.damp_outliers() * (self.streak == 0), self.streak > 0, self.is_strong
 
+    def finish(self, factors):
+        return self.weigh(factors)
+
     def count_votes(self, raw, asked):
         """Each update has one vote, or its declared size. An extreme norm lowers it."""
         sizes = self.sizes or dict.fromkeys(asked, 1)
-        votes = self.pad([sizes[sender] for sender in self.present])
+        votes = self.declared = self.pad([sizes[sender] for sender in self.present])
         votes[votes == 0] = votes[votes > 0].min()
         smallest = min(sizes[sender] for sender in asked)
         self.absent_votes = sum(sizes[sender] - smallest for sender in asked if sender not in self.present)

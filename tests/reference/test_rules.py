@@ -6,16 +6,21 @@ from importlib import import_module
 import numpy as np
 import pytest
 
+from byzflow.registry.auto import ADVISED
 from byzflow_aggregators import exclusion
+from tests.reference.auto import WithoutF, WithoutValidation, WithValidation
 from tests.reference.screened import Screened
 from tests.reference.trainings import Ramp, Training, compare_rounds
 from tests.reference.validated import Validated
 from tests.reference.vetted import Vetted
 
 RULES = {
-    "screened": ("auto", Screened, False),
+    "screened": ("screened_mean(readmission=0.5)", Screened, False),
     "validated": ("validated_mean(readmission=0.5, memory=true, harm_tolerance=0.3)", Validated, True),
-    "vetted": ("auto", Vetted, True),
+    "vetted": ("vetted_mean", Vetted, True),
+    "auto": ("auto", WithoutValidation, False),
+    "auto, validated": ("auto", WithValidation, True),
+    "auto, without f": (ADVISED["minority"], WithoutF, True),
 }
 COMMON = [
     Training("labels"),
@@ -26,6 +31,12 @@ COMMON = [
     Training("push", n=24, f=10, rounds=8),
     Training("push", n=130, f=20, rounds=3),
     Training("sign", lr=1e-5, rounds=8),
+    Training("labels", n=3, f=1, rounds=10),
+    Training("push", n=4, f=1, rounds=10),
+]
+# The smallest rounds with a group test, a group of more than f, and one of more than half of the clients.
+GROUPS = [
+    Ramp(0.001, faulty=faulty, n=n, is_group=True, rounds=4) for faulty, n in [(2, 5), (2, 6), (3, 6), (4, 11), (4, 7)]
 ]
 # In each of these, a threshold decides that the common trainings do not reach.
 FURTHER = {
@@ -44,7 +55,17 @@ FURTHER = {
         Ramp(1.0, curvature=0.3, noise=0.1, faulty=5, n=24, f=11, rounds=2),
         Ramp(1.0, curvature=2.0, noise=0.1, faulty=9, n=24, f=11, rounds=2),
     ],
+    "auto": [Training("push", n=9, alpha=100.0, lr=0.05, has_sizes=True)],
+    "auto, validated": GROUPS,
+    "auto, without f": [
+        *GROUPS,
+        Training(n=5, lr=0.003, max_work=18.0),
+        Training(n=5, lr=0.001, max_work=40.0, rounds=6),
+        Training("sign", f=3, lr=0.1, max_work=5.0, dropout=0.5, keeps_majority=False),
+        Training(f=3, lr=2.0, dropout=0.6, keeps_majority=False, seed=1),
+    ],
     "vetted": [
+        *GROUPS,
         Ramp(1.0, noise=0.5, n=30, f=10, rounds=3),
         Ramp(1.0, faulty=6, n=15, f=7, rounds=3),
         Ramp(1.0, noise=0.5),
@@ -62,9 +83,11 @@ MODULES = {
     "screened": ("screened_mean", "array_limits", "exclusion"),
     "validated": ("validated_mean", "validation", "harm_scores"),
     "vetted": ("vetted_mean", "groups"),
+    "auto": ("drift",),
+    "auto, without f": ("stretch",),
 }
 COLUMN_INDICES = {"SCORE", "EXCLUDED_ROUNDS", "IS_STRONG", "CAUSE", "AGREEMENT", "UNUSED", "COLUMNS"}
-NOT_VARIED = {"TINY", "MAX_CHANGE", "MIN_SCORE", *COLUMN_INDICES}  # the first two stand for 0 and Inf
+NOT_VARIED = {"TINY", "MAX_CHANGE", "MIN_SCORE", "REPORT_DECAY", *COLUMN_INDICES}  # the first two stand for 0 and Inf
 
 
 def list_thresholds():

@@ -31,6 +31,9 @@ class Training:
     has_other_objective: bool = False
     """Whether the validation data have all classes, while the clients have mostly one."""
     seed: int = 0
+    keeps_majority: bool = True
+    max_work: float = 1.0
+    """The factor on the updates of the last two clients, as with more local steps."""
 
 
 class Federation:
@@ -70,6 +73,8 @@ class Federation:
         update = self.training.lr * (x.T @ errors).ravel() / len(y)
         if self.sizes:
             update *= (self.sizes[client] / 200) ** 0.5
+        if client >= self.training.n - 2:
+            update *= self.training.max_work
         if fault == "sign":
             update *= -1
         elif fault == "scale":
@@ -88,7 +93,8 @@ class Federation:
         faulty = range(training.f if training.rounds // 8 <= round < 0.75 * training.rounds else 0)
         updates = {k: self.train_client(k, training.fault if k in faulty else "") for k in range(training.n)}
         absent = np.flatnonzero(self.random.random(training.n) < training.dropout)
-        return updates | dict.fromkeys(absent[: training.n - training.f - 2].tolist())
+        min_replies = training.f + 2 if training.keeps_majority or not round else 1
+        return updates | dict.fromkeys(absent[: training.n - min_replies].tolist())
 
 
 @dataclass

@@ -1,4 +1,4 @@
-"""`vetted_mean` in plain NumPy: "auto" with validation data, in the steps of docs/method.md."""
+"""`vetted_mean` in plain NumPy, in the steps of docs/method.md."""
 
 from math import ceil
 
@@ -26,6 +26,8 @@ def extend(chosen, values, count):
 class Vetted(Screened):
     memory = (*Screened.memory, "harm_score", "recent_rise", "harmful_rounds", "is_harmful", "opposes", "waited")
     memory += ("recent_gain",)
+    min_progress = 0
+    max_measured = 22
     first_loss = None
     spread = 0.0
     median_rises = ()
@@ -40,16 +42,19 @@ class Vetted(Screened):
         is_excluded = self.exclude_clients(places)
         is_in_group = self.find_group()
 
-        usual = ~(is_excluded | is_in_group)
-        other = ~(extend(self.is_harmful, rises, places) | is_in_group)
+        usual = self.damp() * ~(is_excluded | is_in_group)
+        other = self.damp() * ~(extend(self.is_harmful, rises, places) | is_in_group)
         usual_loss = self.loss(self.weigh(usual))
         min_gain = 0.25 * abs(self.before - usual_loss) + 0.002 * usual_loss + self.allowance
         factors = other if usual_loss - self.loss(self.weigh(other)) > min_gain else usual
-        return factors, ~usual & ~factors, is_excluded & self.has_strong_evidence()
+        return factors, (usual == 0) & (factors == 0), is_excluded & self.has_strong_evidence()
+
+    def damp(self):
+        return 1
 
     def choose_measured(self):
         priority = (1 + self.waited) * (1 + np.maximum(self.harm_score, 0) / 0.3)
-        rows = sorted(self.judged, key=lambda row: -priority[row])[:22]
+        rows = sorted(self.judged, key=lambda row: -priority[row])[: self.max_measured]
         self.waited[self.judged] += 1
         self.waited[rows] = 0
         return rows
@@ -66,7 +71,9 @@ class Vetted(Screened):
         self.largest = max(self.first_loss, self.before)
         learned = 1 - self.before / self.largest
         self.allowance = 0.3 * learned**3 * self.before / n
-        harms = (rises - max(progress, 0) / (n - 1) - self.allowance) / max(np.median(abs(rises)), 1e-6 * half)
+        lengths = norm(self.sample[rows], axis=1)
+        excused = (1 - self.min_progress * np.minimum(lengths / lengths.mean(), 1)) * max(progress, 0) / (n - 1)
+        harms = (rises - excused - self.allowance) / max(np.median(abs(rises)), 1e-6 * half)
         self.harm_score[rows] = np.maximum(0.8 * self.harm_score[rows] + 0.2 * harms.clip(-3, 3), -0.3)
         self.recent_rise[rows] = 0.8 * self.recent_rise[rows] + 0.2 * (n * rises / self.largest).clip(-3, 3)
         gains = n * (min(progress, 0) / (n - 1) - rises) / self.before

@@ -73,7 +73,7 @@ def describe_rule(rule: str, quote: str = "") -> str:
     label = f"{quote}{spec}{quote}"
     if spec in UNPROTECTED:
         label += " (unprotected)"
-    elif spec in (ADVISED["server"], ADVISED["validated"], ADVISED["gossip"]):
+    elif spec in (ADVISED["server"], ADVISED["validated"], ADVISED["minority"], ADVISED["gossip"]):
         name = spec.partition("(")[0]
         label = f'{quote}{name}{quote} ({quote}"auto"{quote})'
     elif spec == VALIDATED_IN_0_7:

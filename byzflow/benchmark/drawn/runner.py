@@ -61,7 +61,9 @@ class Figures(NamedTuple):
 
 def expand_rule(rule: str, task: Task, validation: bool | str = False) -> str:
     """Return a spec with the aggregator that "auto" stands for in this task."""
-    auto_rule = choose_rule(rule, "gossip" if task.topology else "server", has_validation=bool(validation))
+    auto_rule = choose_rule(
+        rule, "gossip" if task.topology else "server", has_validation=bool(validation), has_f=validation != WITHOUT_F
+    )
     return replace_auto(rule, auto_rule, task.f)
 
 

@@ -19,7 +19,7 @@ from byzflow.aggregation.participation import (
     find_min_sample_size,
     resolve_aggregator,
 )
-from byzflow.errors import CheckpointError, SpecError, TooFewClients
+from byzflow.errors import SpecError, TooFewClients
 from byzflow.registry.auto import can_omit_f, choose_rule, replace_auto
 from byzflow_flower.robust.privacy import NOISE_NEEDS_F, find_privacy_wrappers
 from byzflow_flower.robust.waiting import Sampling
@@ -31,7 +31,7 @@ USUAL_SIMULATION_NODES = 10
 
 def check_omitted_f(aggregator: object, strategy: object, has_validators: bool) -> None:
     """Raise SpecError if `server_loss` would replace f, but the largest f does harm in this run."""
-    if not can_omit_f(aggregator, choose_rule(aggregator, "server", has_validation=True)):
+    if not can_omit_f(aggregator, has_validation=True):
         return
     if has_validators:
         raise SpecError(
@@ -61,7 +61,10 @@ class RoundSettings:
 
     def __post_init__(self) -> None:
         """Check all settings, so that mistakes are reported before the first round."""
-        auto_rule = choose_rule(self.aggregator, "server", self.auto_rule, has_validation=self.has_validation)
+        has_f = self.f is not None or self.fraction is not None
+        auto_rule = choose_rule(
+            self.aggregator, "server", self.auto_rule, has_validation=self.has_validation, has_f=has_f
+        )
         object.__setattr__(self, "auto_rule", auto_rule)
         if self.f is None and self.fraction is not None:
             object.__setattr__(self, "f", "auto")
@@ -87,7 +90,7 @@ class RoundSettings:
     @property
     def tolerates_minority(self) -> bool:
         """Whether no f is given, and each round has the largest one for the clients that it asks."""
-        return self.f is None and can_omit_f(self.aggregator, self.auto_rule)
+        return self.f is None and can_omit_f(self.aggregator, self.has_validation)
 
     @property
     def first_f(self) -> int | None:
@@ -96,11 +99,8 @@ class RoundSettings:
             return 0 if self.fraction == 0 else 1
         return 1 if self.tolerates_minority else self.f
 
-    def resume_rule(self, stored_rule: str, file: object) -> RoundSettings:
-        """Return the settings with the rule of "auto" in a file. Raises CheckpointError if that lacks its f."""
-        auto_rule = choose_rule(self.aggregator, "server", stored_rule, has_validation=self.has_validation)
-        if self.tolerates_minority and not can_omit_f(self.aggregator, auto_rule):
-            raise CheckpointError(f"{file} holds a run of {stored_rule}, which needs f: pass its f, or start a new run")
+    def resume_rule(self, stored_rule: str) -> RoundSettings:
+        """Return the settings with the rule of "auto" with which a run began."""
         return replace(self, auto_rule=stored_rule)
 
     def build_operator(self, f: int | None) -> byzflow.Operator:

@@ -189,6 +189,8 @@ class RoundAggregator(RoundRunner):
         if settings.examples_cap is not None:
             examples = np.array([reply.examples for reply in replies])
             extras["sample_weights"] = np.minimum(examples / settings.examples_cap, 1)
+        if getattr(self.operator, "_uses_reported_examples", False):
+            extras["reported_examples"] = [float(reply.examples) for reply in replies]
         if self.server_update is not None:
             extras[SERVER] = _compute_server_update(self.server_update, self.model.record, sent)
         if self.server_loss is not None and replies:

@@ -600,7 +600,7 @@ class Robust(ForwardedAttributes, Strategy):
         keys_of_robust = (*reputation.STATE_KEYS, EVIDENCE_KEY, AUTO_KEY, READING_KEY)
         state = {name: value for name, value in saved.items() if name not in keys_of_robust}
         if self.rule.auto_rule and saved.get(AUTO_KEY, self.rule.auto_rule) != self.rule.auto_rule:
-            self._set_rule(self.rule.resume_rule(str(saved[AUTO_KEY]), file))
+            self._set_rule(self.rule.resume_rule(str(saved[AUTO_KEY])))
             check_server_loss(self.operator, self._round_aggregator.server_loss)
             check_trusted(self.operator, self._round_aggregator.trusted)
         if AUTO_KEY in saved:  # any aggregator may follow "auto"

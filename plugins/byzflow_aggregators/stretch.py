@@ -1,0 +1,59 @@
+"""The steps of `vetted_mean(stretch=true)` that restore the length which clipping and missing replies remove."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from byzflow.gram import Floats
+from byzflow.passes import ArrayNorms, ArrayPasses, ClippedSum, choose_sample
+from byzflow_aggregators.array_limits import MAX_NORM_RATIO, TINY, clip_sample, list_array_keys
+from byzflow_aggregators.exclusion import find_reference
+from byzflow_aggregators.screened_mean import Shares
+from byzflow_aggregators.validation import MIN_GAIN, Validation
+
+MAX_STRETCH = 6.0  # the bound on the attackers' part grows by this factor
+
+
+def choose_stretch(validation: Validation, factors: Floats, examples: Floats, seed: int) -> float:
+    """Return the factor that gives a mean the norm of FedAvg's step, if that clearly lowers the loss; otherwise 1.
+
+    `examples` may be false. They set only the length that is tried, and no client's share.
+    """
+    arrays = validation.arrays
+    scales, limits, weights = validation.make_sum(factors)
+    indices, positions = choose_sample(arrays.sizes * limits.any(1), np.random.default_rng(seed))
+    sample = arrays.pick_values(indices, positions)
+    examples = factors * examples
+    examples /= max(examples.max(), TINY)
+    fedavg_norm = float(np.linalg.norm(examples @ sample) / max(examples.sum(), TINY))
+    norm = float(np.linalg.norm(weights @ clip_sample(sample, indices, scales, limits)))
+    stretch = min(fedavg_norm / max(norm, TINY), MAX_STRETCH)
+    if stretch <= 1 + MIN_GAIN:  # a convex loss cannot gain enough
+        return 1.0
+    loss = validation.compute_loss(factors)
+    gain = loss - validation.compute_loss(factors, stretch)
+    return stretch if gain > validation.compute_min_gain(loss) else 1.0
+
+
+def store_limits(validation: Validation, f: int, state: Any) -> None:
+    """Remember the limits on the three norms of each array, from a round with a majority of replies."""
+    arrays = validation.arrays
+    shares = validation.shares
+    l1 = MAX_NORM_RATIO * find_reference(arrays.norms.l1 / shares.work, f, shares.is_trusted)
+    l2 = MAX_NORM_RATIO * find_reference(arrays.norms.l2 / shares.work, f, shares.is_trusted)
+    state.majority_limits = np.column_stack([list_array_keys(arrays), l1, l2, validation.clipping.limits.min(1)])
+
+
+def clip_by_stored_limits(arrays: ArrayPasses, shares: Shares, state: Any) -> ClippedSum:
+    """Return the mean with the limits of `store_limits`. An array without any is clipped to zero."""
+    stored = {(name, size): limits for name, size, *limits in state.majority_limits.tolist()}
+    table = np.array([stored.get(key, [0.0, 0.0, 0.0]) for key in list_array_keys(arrays)])
+    largest = ArrayNorms(*table.T[:, :, None])
+    with np.errstate(over="ignore"):
+        l1_scales = largest.l1 / np.maximum(arrays.norms.l1, TINY)
+        l2_scales = largest.l2 / np.maximum(arrays.norms.l2, TINY)
+    scales = np.minimum(np.minimum(l1_scales, l2_scales), 1 / shares.work)
+    limits = largest.peaks.repeat(arrays.n, 1)
+    return ClippedSum(*shares.exempt_trusted(scales, limits), shares.compute_weights(np.ones(arrays.n)))
