@@ -27,6 +27,7 @@ from byzflow.aggregation.participation import (
     resolve_aggregator,
 )
 from byzflow.aggregation.round_runner import RoundRunner, check_trusted, node_sort_key
+from byzflow.aggregation.running_statistics import RunningStatistics
 from byzflow.aggregation.sent_updates import SentUpdates, make_zero_update
 from byzflow.aggregation.server_loss import check_server_loss
 from byzflow.aggregation.state import as_checkpoint_error, decode_state, encode_state
@@ -37,7 +38,7 @@ from byzflow.common.name_lists import join_names
 from byzflow.common.output_files import append_bytes, check_kind, end_last_line
 from byzflow.errors import ArgumentError, CheckpointError, RowsError, SpecError, sanitize_line
 from byzflow.operators import Operator
-from byzflow.registry.auto import STORED_KEY, can_omit_f, choose_rule, describe_choice, replace_auto
+from byzflow.registry.auto import SERVER_RULES, STORED_KEY, can_omit_f, choose_rule, describe_choice, replace_auto
 from byzflow.registry.spec import format_stored_spec, parse
 from byzflow.rows import Rows
 from byzflow.verdicts.rounds import MAX_NAMES, RoundLog, convert_report
@@ -270,6 +271,7 @@ class RobustServer:
         senders = list(sent.accepted)
         absent = [node for node in expected if node not in sent.accepted]
         absent += [""] * (needed - len(expected))
+        statistics = self._prepare_statistics(sent)
         loss = self._server_loss
         extras = runner.collect_extras(senders, None if loss is None else lambda weights: loss(sent.restore(weights)))
         sizes = self._list_sizes([*senders, *absent]) or None
@@ -284,11 +286,28 @@ class RobustServer:
         usable = [row for row in range(rows.n) if row not in result.rejected]
         updates = self._observe(rows.take(usable), list(sent.accepted))
         runner.finish_round(result, senders, updates)
+        if statistics is not None:
+            unused = {*runner.list_exclusions(senders), *sent.rejected}
+            sent.set_statistics(statistics.finish_round(unused, result.value))
         if runner.f and not has_start:
             self._warn_of_models(updates.sample)
         if result.weights is None:
             return sent.restore(result.value), {}
         return sent.restore(result.value), {senders[row]: float(result.weights[row]) for row in usable}
+
+    def _prepare_statistics(self, sent: SentUpdates) -> RunningStatistics | None:
+        """Return BatchNorm's statistics unless they stay medians, and set those that the validation loss sees."""
+        if not self._runner.f or self._auto_rule not in SERVER_RULES[0]:
+            return None
+        senders = list(sent.accepted)
+        statistics = sent.read_statistics(self._list_sizes(senders), self._trusted)
+        loss = self._server_loss
+        if statistics is not None and loss is not None:
+            excluded = self._runner.list_exclusions(senders)
+            if self._tolerates_minority:
+                statistics.validate_minority(excluded, lambda changes: loss(sent.restore_without_step(changes)))
+            sent.set_statistics(statistics.average_changes(excluded))
+        return statistics
 
     def _warn_of_models(self, sample: NDArray[Any]) -> None:
         if self._centres is None:

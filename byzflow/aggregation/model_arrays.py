@@ -7,6 +7,7 @@ tied array has several names, and training may return only one of them.
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from functools import lru_cache
+from itertools import pairwise
 from typing import Any
 
 import numpy as np
@@ -41,6 +42,17 @@ def find_variances(model: Mapping[Any, Array]) -> list[Any]:
     """Return the names of the running variances in a model."""
     named = [name for name in model if any(fnmatchcase(str(name), pattern) for pattern in VARIANCES)]
     return named + find_unnamed_statistics(model)[1::2]  # each follows its mean
+
+
+def find_counters(model: Mapping[Any, Array]) -> list[Any]:
+    """Return the names of BatchNorm's counters of batches. FedAvg turns them into float64."""
+    counters = [name for name in model if str(name).endswith("num_batches_tracked")]
+    variances = find_unnamed_statistics(model)[1::2]
+    for before, name in pairwise(model):
+        array = model[name]
+        if before in variances and array.ndim == 0 and (_is_signed_integer(array) or array.dtype.itemsize == 8):
+            counters.append(name)
+    return counters
 
 
 def find_unnamed_statistics(*models: Mapping[Any, Array]) -> list[Any]:

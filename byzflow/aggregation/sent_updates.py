@@ -5,15 +5,16 @@ from __future__ import annotations
 import glob
 import json
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from byzflow.aggregation.model_arrays import is_floating
+from byzflow.aggregation.model_arrays import find_counters, find_statistics, find_variances, is_floating
 from byzflow.aggregation.participation import NOTHING_USABLE
+from byzflow.aggregation.running_statistics import Changes, RunningStatistics
 from byzflow.aggregation.state_dicts import (
     Arrays,
     Leaf,
@@ -58,6 +59,10 @@ class SentUpdates:
                     readable[node] = _read_update(update)
             except RowsError as error:
                 self._reject(node, str(error))
+        for name in find_counters(self._start):  # an earlier plain mean has made them floats
+            for arrays in readable.values():
+                if name in arrays and is_floating(self._start[name]):
+                    arrays[name] = _convert_array(arrays[name], self._start[name])
         structures = {node: _describe_structure(arrays) for node, arrays in readable.items()}
         if not structure and structures:
             common, count = Counter(structures.values()).most_common(1)[0]
@@ -97,6 +102,31 @@ class SentUpdates:
                 {}, lambda statistics: dict(median(statistics)) if statistics[0] else {}
             )
         return Rows.of([{name: arrays[name] for name in records.weight_names} for arrays in self.accepted.values()])
+
+    def read_statistics(self, sizes: Sequence[float], trusted: Collection[Any]) -> RunningStatistics | None:
+        """Return BatchNorm's statistics among the buffers of `view_weights`, or None without any."""
+        if not self._buffers:
+            return None
+        updates = list(self.accepted.values())
+        models = [self._start] if self._start else updates
+        counters = find_counters(models[0])
+        names = [name for name in find_statistics(*models) if name in self._buffers and name not in counters]
+        if not names:
+            return None
+        changes = [_read_floats(update, [*names, *counters]) for update in updates]
+        start = _read_floats(self._start, names)
+        variances = find_variances(self._start)
+        weights = sizes or [1.0] * len(updates)
+        return RunningStatistics(list(self.accepted), changes, weights, start, counters, variances, self._f, trusted)
+
+    def set_statistics(self, changes: Changes) -> None:
+        for name, change in changes.items():
+            self._buffers[name] = _convert_array(np.asarray(change), self._buffers[name])
+
+    def restore_without_step(self, changes: Changes) -> Any:
+        """Set the statistics, and return the result in which no weight changes."""
+        self.set_statistics(changes)
+        return self.restore(make_zero_update(next(iter(self.accepted.values()))))
 
     def restore(self, weights: Arrays) -> Any:
         """Return an aggregate of the weights with the buffers, in the form of one update; with `start`, the model."""
@@ -151,6 +181,10 @@ def make_zero_update(update: Any) -> Any:
     if isinstance(update, np.ndarray):
         return np.zeros_like(update)
     return restore_containers(update, {name: make_zero_update(array) for name, array in read_arrays(0, update).items()})
+
+
+def _read_floats(arrays: Arrays, names: Sequence[Any]) -> Changes:
+    return {name: np.asarray(_convert_array(arrays[name], np.zeros(()))) for name in names if name in arrays}
 
 
 def _copy_start(start: Any, structure: str) -> Arrays:

@@ -48,6 +48,12 @@ def check_server_loss(operator: Operator, server_loss: Any, example: str = "loss
         )
 
 
+def measure_loss(loss: Loss, argument: Any) -> float:
+    """Return a finite loss, or else NaN. The global random generators keep their state."""
+    with fork_global_rngs():
+        return _read_number(loss(argument))
+
+
 def _needs_two_arguments(function: Loss) -> bool:
     # A decorator may supply arguments, but those of torch, such as no_grad, do not.
     inner = unwrap(function, stop=lambda outer: getattr(outer, "__globals__", {}).get("__package__") != "torch.utils")

@@ -2,7 +2,6 @@
 
 import numpy as np
 import pytest
-from flwr.app import ConfigRecord
 from flwr.server import strategy as older
 from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping as Private
 from flwr.serverapp.strategy import FedAvg
@@ -10,7 +9,7 @@ from flwr.serverapp.strategy import FedAvg
 from byzflow.errors import CheckpointError, SpecError, TooFewClients
 from byzflow.registry.auto import ADVISED, VALIDATED_IN_0_7
 from byzflow_flower import ClientLoss, Robust, legacy
-from tests.flower.federation import client, distance, grid, initial, numpy, reply, train
+from tests.flower.federation import client, distance, grid, numpy, reply, train
 from tests.flower.test_checkpoint import stopped
 
 BROKEN = client(lambda message, arrays, metrics: reply(message, {k: -9 * v for k, v in arrays.items()}, metrics))
@@ -46,7 +45,7 @@ def test_only_the_server_can_lower_f():
     train(strategy, grid(5), rounds=1)
     for connected, fraction_train, f in (10, 1.0, 4), (6, 1.0, 4), (10, 0.5, 2):
         strategy.fraction_train = fraction_train
-        strategy.configure_train(2, initial(), ConfigRecord(), grid(connected))
+        train(strategy, grid(connected), rounds=1)
         assert strategy.f == f
 
 

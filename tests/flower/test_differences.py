@@ -156,7 +156,8 @@ def test_differences_of_buffers_are_added_too(option: str | None) -> None:
         return {"w": change(node, sent["w"]), "norm.running_var": variance, "norm.num_batches_tracked": np.array(10)}
 
     result = run(Robust(Adding(), "auto", f=F, differences=option), fit, model, 4)
-    np.testing.assert_array_equal(result["norm.running_var"], np.full(3, 3, np.float32), strict=True)
+    np.testing.assert_allclose(result["norm.running_var"], np.full(3, 3, np.float32), atol=0.1)
+    assert result["norm.running_var"].dtype == np.float32
     np.testing.assert_array_equal(result["norm.num_batches_tracked"], np.array(40), strict=True)
 
 

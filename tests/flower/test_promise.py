@@ -127,7 +127,7 @@ def test_accidents_of_honest_clients_never_help_an_attack(aggregator: str, accid
                 return happens(message, moved(updates[node]))
 
             robust = Robust(FedAvg(fraction_evaluate=0.0), aggregator, f=F)
-            if hit >= N - F and accident not in ("silence", "float64", "float16"):
+            if hit >= N - F and accident not in ("silence", "crash", "no examples", "float64", "float16"):
                 with pytest.raises(FederationError, match="8 of 10 clients failed alike in the first round"):
                     one_round(robust, answer)
                 continue

@@ -148,3 +148,9 @@ def test_an_attack_on_a_run_with_auto() -> None:
     robust = Robust(FedAvg(), "nnm | trimmed_mean", f="auto", fraction=0.25)
     train(robust, AttackedGrid(grid(8), "sign_flip(scale=8)", f=2), 3)
     assert max(robust.audit[-1].suspicion, key=robust.audit[-1].suspicion.__getitem__) in (100, 101)
+
+
+def test_an_empty_key_does_not_override_the_one_with_the_prefix(caplog):
+    config = {"f": "", "robust-f": 2, "aggregator": "", "robust-aggregator": "trimmed_mean"}
+    assert str(Robust.from_run_config(FedAvg(), config).operator) == "trimmed_mean(f=2)"
+    assert "ignores" not in caplog.text

@@ -10,7 +10,7 @@ from flwr.serverapp.strategy import FedAvg
 from byzflow.errors import ArgumentError, FederationError, SpecError
 from byzflow_flower import Robust
 from tests.flower import twins
-from tests.flower.federation import client, distance, grid, reply, train
+from tests.flower.federation import client, distance, grid, numpy, reply, train
 from tests.flower.test_robust import Losing, far
 from tests.flower.test_twins import PerStep
 
@@ -64,6 +64,9 @@ def test_a_node_without_a_size_is_an_error_at_the_start_and_the_smallest_later(c
     [
         ({"sizes": [5, 6]}, ArgumentError, "node ids"),
         ({"sizes": {"bern": 5}}, ArgumentError, "flwr supernode list"),
+        ({"sizes": "claimed"}, ArgumentError, "reported"),
+        ({"sizes": "reported", "examples_cap": 5}, SpecError, "not both"),
+        ({"sizes": "reported", "aggregator": "clipping | median"}, SpecError, "clipping"),
         ({"sizes": {}}, SpecError, "empty"),
         ({"sizes": {1: np.nan}}, SpecError, "nan"),
         ({"sizes": SIZES, "examples_cap": 5}, SpecError, "not both"),
@@ -82,3 +85,43 @@ def test_sizes_in_the_run_config():
     for text in ("100", "bern:5", "1:2, 1:3"):
         with pytest.raises(SpecError, match="robust-sizes"):
             Robust.from_run_config(FedAvg(), {"f": 0, "robust-sizes": text})
+
+
+def make_reporting_grid(sizes):
+    def report_size(message, arrays, metrics):
+        return reply(message, arrays, metrics | {"num-examples": sizes[message.metadata.dst_node_id]})
+
+    return grid(len(sizes), dict.fromkeys(range(len(sizes)), client(report_size)))
+
+
+@pytest.mark.parametrize("strategy", [FedAvg, older.FedAvg])
+def test_the_mean_with_reported_sizes_is_fedavg(strategy):
+    alone = twins.run(twins.App(strategy), 2)
+    reported = twins.run(twins.App(strategy), 2, "mean", sizes="reported")
+    assert twins.compare(alone[-1]["model"], reported[-1]["model"]) == []
+
+
+def test_the_first_report_is_the_declared_size_also_after_a_resume(tmp_path, caplog):
+    config = {"robust-sizes": "reported", "robust-checkpoint": str(tmp_path)}
+    train(Robust.from_run_config(FedAvg(), config, server_loss=distance), make_reporting_grid(SIZES), 2)
+    assert caplog.text.count("buys weight") == 1
+    robust = Robust.from_run_config(FedAvg(), config, server_loss=distance)
+    resumed = train(robust, make_reporting_grid(SIZES | {103: 10**9}), 4)
+    declared = train(Robust(FedAvg(), server_loss=distance, sizes=SIZES), make_reporting_grid(SIZES), 4)
+    assert robust.audit[-1].sizes == SIZES
+    np.testing.assert_equal(numpy(resumed.arrays), numpy(declared.arrays))
+
+
+@pytest.mark.parametrize("claim", [10**12, 1e308, 5e-324])
+def test_an_absurd_report_has_no_effect_once_its_node_has_left(claim):
+    robust = Robust(FedAvg(), server_loss=distance, sizes="reported")
+    train(robust, make_reporting_grid(SIZES | {104: claim}), 1)
+    assert distance(train(robust, make_reporting_grid(SIZES)).arrays) < 0.7
+
+
+def test_a_retired_large_site_does_not_shorten_the_step(tmp_path):
+    options = {"f": 1, "sizes": SIZES | {104: 10**6}, "checkpoint": tmp_path}
+    train(Robust(FedAvg(), "auto", **options), grid(5), 1)
+    robust = Robust(FedAvg(), "auto", exclude_nodes=[104], **options)
+    train(robust, grid(4), 2)
+    assert sum(robust.audit[-1].weights.values()) > 0.9

@@ -12,12 +12,20 @@ import byzflow
 from byzflow.common.numerics import select_lower_median
 from byzflow_flower.arrays.sent_model import Arrays, SentModel
 
+CLIPPED_MEAN = "clipped mean"
+"""The rule of `byzflow.aggregation.running_statistics`, with the median for all other buffers."""
+
 
 class HasArrays(Protocol):
     """A reply or a neighbour's model, with arrays."""
 
     @property
     def arrays(self) -> Arrays: ...
+
+
+def add_changes(sent: SentModel, changes: Arrays) -> dict[str, NDArray[Any]]:
+    """Return the changed buffers, in the dtype sent."""
+    return {name: np.asarray(sent.arrays[name] + change, sent.arrays[name].dtype) for name, change in changes.items()}
 
 
 def compute_median_buffers(sent: SentModel, replies: Sequence[HasArrays], f: int = 0) -> dict[str, NDArray[Any]]:

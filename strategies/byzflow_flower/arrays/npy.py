@@ -68,6 +68,24 @@ def read_numeric(array: Array) -> NDArray[Any]:
     return read_array(array, header.shape, header.dtype)
 
 
+def read_dtype(array: Array) -> np.dtype[Any]:
+    """Return the dtype in the header. Raises BadArray."""
+    return _read_header(array.data)[1].dtype
+
+
+def read_converted(array: Array, shape: tuple[int, ...], dtype: np.dtype[Any]) -> NDArray[Any]:
+    """Return `read_array`, also for integers in place of floats, and for other numbers that `dtype` holds exactly."""
+    returned = read_dtype(array)
+    if returned == dtype or returned.kind not in "fiub" or returned.itemsize > 8:
+        return read_array(array, shape, dtype)
+    values = read_array(array, shape, returned)
+    with np.errstate(all="ignore"):
+        converted = values.astype(dtype)
+    if dtype.kind != "f" and not np.array_equal(converted, values):
+        raise BadArray(f"is {returned}, {dtype} was sent")
+    return converted
+
+
 def _is_float(dtype: np.dtype[Any]) -> bool:
     return dtype.kind == "f" and dtype.itemsize <= 8
 

@@ -9,7 +9,7 @@ import numpy as np
 from flwr.app import Array
 from numpy.typing import NDArray
 
-from byzflow_flower.arrays.npy import BadArray, read_array
+from byzflow_flower.arrays.npy import BadArray, read_array, read_converted
 
 COMPARED_NUMBERS = 1024  # of each array
 
@@ -52,7 +52,9 @@ def _resembles_later_array(array: Array, candidates: Sequence[Array]) -> bool:
 
 def _read_like(array: Array, sent: Array) -> NDArray[Any] | None:
     """Return the first numbers of an array that has the form of the one sent, else None."""
+    is_averaged_counter = not sent.shape and sent.dtype == "float64"
+    read = read_converted if is_averaged_counter else read_array
     try:
-        return read_array(array, tuple(sent.shape), np.dtype(sent.dtype)).flat[:COMPARED_NUMBERS]
+        return read(array, tuple(sent.shape), np.dtype(sent.dtype)).flat[:COMPARED_NUMBERS]
     except BadArray:
         return None

@@ -19,13 +19,13 @@ import numpy as np
 from flwr.app import Array, ArrayRecord
 from numpy.typing import NDArray
 
-from byzflow.aggregation.model_arrays import STATISTICS, find_unnamed_statistics
+from byzflow.aggregation.model_arrays import STATISTICS, find_counters, find_unnamed_statistics
 from byzflow.common.flat_arrays import FlatArrays
 from byzflow.common.name_lists import join_names
 from byzflow.errors import ModelError
 from byzflow.rows import Rows, Shifted
 from byzflow_flower.arrays.arithmetic import add_arrays, count_non_finite, subtract_arrays
-from byzflow_flower.arrays.npy import BadArray, encode_array, read_array
+from byzflow_flower.arrays.npy import BadArray, encode_array, read_array, read_converted, read_dtype
 
 Arrays = Mapping[str, NDArray[Any]]
 
@@ -71,7 +71,7 @@ class SentModel:
                     f"array {name!r} is {values.dtype}: a model is floats up to float64, integers and bools"
                 )
         if buffer_names is None:
-            buffer_names = (*STATISTICS, *find_unnamed_statistics(arrays))
+            buffer_names = (*STATISTICS, *find_unnamed_statistics(arrays), *find_counters(arrays))
         if constants is None:
             constants = [
                 n for n, values in arrays.items() if describe_non_finite({n: values}) and not np.isnan(values).any()
@@ -118,10 +118,17 @@ class SentModel:
         for name, sent in self.arrays.items():
             if name in missing:
                 continue
+            # FedAvg turns integer arrays into float64, and a client's model turns them back.
+            may_convert = sent.dtype == np.float64 or name in self.buffers
+            read = read_converted if may_convert else read_array
             try:
-                arrays[name] = read_array(record[name], sent.shape, sent.dtype)
+                arrays[name] = read(record[name], sent.shape, sent.dtype)
             except BadArray as error:
                 raise BadArray(f"array {name!r} {error}") from None
+        returned = [name for name in self.weights if name in arrays]
+        if not any(read_dtype(record[name]).kind == "f" for name in returned):
+            name = returned[0]
+            raise BadArray(f"array {name!r} is {read_dtype(record[name])}, {self.arrays[name].dtype} was sent")
         return arrays
 
     def describe_non_finite_update(self, arrays: Arrays) -> str:

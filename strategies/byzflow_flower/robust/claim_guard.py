@@ -47,7 +47,7 @@ class ClaimGuard:
     def __init__(self, mode: str, sizes: Mapping[int, float] | None = None) -> None:
         self.mode = mode
         self.f = 0
-        self.sizes = sizes or {}
+        self.sizes = {} if sizes is None else sizes  # reported ones are added later
         self._reported: set[Hashable] = set()
 
     def select_for_function(self, nodes: Sequence[int], claims: Sequence[Claims], examples_key: Any) -> list[Claims]:

@@ -202,7 +202,7 @@ class InnerStrategy:
         sizes = self._participants.list_declared_sizes([reply.node_id for reply in replies])
         examples = sizes or self._cap_claimed_examples(replies, settings.examples_cap)
         examples = examples[: len(replies)]  # declared sizes go on with those of missing nodes
-        self._model.buffers = self._compute_buffers(buffer_rule, replies, array_f, examples)
+        self._model.buffers = {**self._compute_buffers(buffer_rule, replies, array_f, examples), **result.statistics}
         model = copy_arrays(self._model.apply_update(result.update, all_floats=bool(self._privacy_wrappers)))
         self.guard.f = f
         has_mean_buffers = False
@@ -346,11 +346,11 @@ class InnerStrategy:
         return [min(claim, cap) for claim in claims]
 
     def _compute_buffers(self, rule: str, replies: Sequence[Reply], f: int, examples: Sequence[float]) -> Arrays:
-        """Return the next buffers by "mean", "median" or "server", without those that are left to the strategy."""
+        """Return the next buffers by "mean", "server" or else the median, without those left to the strategy."""
         if rule == "server":
             return self._model.sent.buffer_values
         origin = self._model.origin
-        if rule == "median":
+        if rule != "mean":
             return compute_median_buffers(origin, replies, f)
         buffers = compute_mean_buffers(origin, replies, examples)
         if self._gets_own_replies:  # the strategy averages the floating ones itself

@@ -39,7 +39,7 @@ class NodeCheck:
 
         def count_needed(sampled: int, connected: int) -> int:
             """Return the smallest valid sample. If the exclusions leave too few nodes, add their number."""
-            needed = self.rule.count_needed(sampled, max(connected, self.nodes.max_connected), self.rounds)
+            needed = self.rule.count_needed(sampled, max(connected, self.nodes.num_members), self.rounds)
             if not self.excluded:
                 return needed
             num_excluded = sum(get_node_id(node) in self.excluded for node in list_nodes())
@@ -48,7 +48,7 @@ class NodeCheck:
             return needed
 
         def advise(sampled: int, connected: int) -> str:
-            if sampled >= self.rule.count_needed(sampled, max(connected, self.nodes.max_connected), self.rounds):
+            if sampled >= self.rule.count_needed(sampled, max(connected, self.nodes.num_members), self.rounds):
                 return "stop the run and remove ids from exclude_nodes"
             return f"stop the run and {self.rule.advise_on_sample(sampling, sampled, connected, self.rounds)}"
 
@@ -56,7 +56,7 @@ class NodeCheck:
         sampling.wait_for_nodes(list_nodes, grid, count_needed, connected_before, advise)
         if self.rule.f == "auto" and self.rule.fraction and sampling.fraction:
             self._guard_share_of_nodes(sampling, list_nodes, grid, self.rule.fraction)
-        if self.rule.tolerates_minority and sampling.fraction and not self.nodes.max_connected:
+        if self.rule.tolerates_minority and sampling.fraction and not self.nodes.num_members:
             may_grow = wait_for_last_node(list_nodes, grid)
             if may_grow and sampling.minimum <= FLOWER_MINIMUM:
                 logger.warning(
@@ -122,7 +122,7 @@ class NodeCheck:
         # With a higher minimum than this, attackers could stall the run by leaving.
         minimum = f"{1 - fraction:.0%} of all nodes, rounded down"
         advice = f"give f as a number, or set {sampling.available_setting} to {minimum}"
-        if not nodes.max_connected:  # no round has begun yet; later rounds do not wait, and only warn of growth
+        if not nodes.num_members:  # no round has begun yet; later rounds do not wait, and only warn of growth
             may_grow = wait_for_last_node(list_nodes, grid)
             if may_grow and sampling.minimum <= FLOWER_MINIMUM:
                 connected = len(list_nodes())
@@ -133,12 +133,12 @@ class NodeCheck:
                 )
             return
         connected = len(list_nodes())
-        if count_malicious(connected) > count_malicious(nodes.max_connected) and not nodes.has_warned_of_growth:
+        if count_malicious(connected) > count_malicious(nodes.num_members) and not nodes.has_warned_of_growth:
             nodes.has_warned_of_growth = True
             if sampling.minimum >= connected - count_malicious(connected):
                 advice = "give f as a number"
             logger.warning(
                 '%s: %d nodes are connected, and f="auto" was computed from only %d so far. More attackers than f may '
                 "have changed the model: next time, %s",
-                *(sampling.step, connected, nodes.max_connected, advice),
+                *(sampling.step, connected, nodes.num_members, advice),
             )

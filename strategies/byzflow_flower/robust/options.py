@@ -11,6 +11,7 @@ from typing import Any
 from byzflow import Operator
 from byzflow.errors import ArgumentError, SpecError
 from byzflow_flower.robust.parts import SERVER
+from byzflow_flower.robust.sizes import ReportedSizes
 
 logger = getLogger("flwr")  # Flower's own
 
@@ -129,9 +130,13 @@ def parse_patterns(name: str, patterns: object) -> tuple[str, ...]:
     return tuple(map(str, items))
 
 
-def log_settings(rule: object, nodes: Mapping[str, Any], examples_cap: float | None, buffer_rule: str) -> None:
+def log_settings(
+    rule: object, nodes: Mapping[str, Any], examples_cap: float | None, buffer_rule: str, sizes: object
+) -> None:
     """Log the settings in the style of Flower's summary. `nodes` has node ids by their role."""
     examples = "ignored" if examples_cap is None else f"capped at {examples_cap:g}"
+    if isinstance(sizes, ReportedSizes):
+        examples = "the first of each node"
     buffers = "kept as sent" if buffer_rule == "server" else f"{buffer_rule} of replies"
     logger.info("\t├──> Robust aggregation: %s", rule)
     for role, ids in nodes.items():

@@ -8,14 +8,16 @@ from typing import Any
 from flwr.app import Message
 
 from byzflow.errors import FederationError
-from byzflow_flower.audit.round_audit import RoundAudit
-from byzflow_flower.robust.sizes import NodeSizes
+from byzflow_flower.audit.round_audit import NO_REPLY, Rejection, RoundAudit
+from byzflow_flower.robust.members import Members
+from byzflow_flower.robust.sizes import NodeSizes, ReportedSizes
 
 logger = getLogger("flwr")  # Flower's own
+DROPOUT_REASONS = (NO_REPLY, "error 3:", "error 4:", "error 5:")  # Flower's codes for a lost message, reply or node
 
 
 class Participants:
-    """The nodes of the latest round, with their declared sizes, and the largest counts of the run."""
+    """The nodes of the latest round, with their declared sizes, and the members of the run."""
 
     departed: tuple[int, ...] = ()
     """The nodes that were connected in the round before, and no longer are."""
@@ -25,15 +27,25 @@ class Participants:
     """The nodes that were connected in the last round before a resume."""
     configured: frozenset[str] = frozenset()
     """The steps for which the wrapped strategy was ever asked for messages."""
+    retired: frozenset[int] = frozenset()
+    """The nodes of `exclude_nodes` that are not connected."""
     has_warned_of_growth = False
     names: Mapping[int, str] = {}
 
-    def __init__(self, sizes: NodeSizes | None) -> None:
+    def __init__(self, sizes: NodeSizes | ReportedSizes | None) -> None:
         self.sizes = sizes
-        self.max_connected = self.max_sampled = 0  # they never fall, because the nodes that stay may be malicious
+        self.members = Members()
+        self.num_members = 0  # connected or not
+        self.max_sampled = 0
         self.connected: frozenset[int] = frozenset()  # when the round began
         self.requests: list[Message] = []  # of training, also those to excluded nodes
         self.asked: dict[str, list[int]] = {"train": [], "evaluate": []}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        if "max_connected" in state:  # up to version 0.8
+            self.num_members = vars(self).pop("max_connected")
+            self.members = Members(self.connected or self.saved, self.num_members)
 
     def select_requests(self, step: str, requests: Sequence[Message], excluded: Collection[int]) -> list[Message]:
         """Return the requests to nodes that are not excluded, and record these nodes as asked.
@@ -59,18 +71,25 @@ class Participants:
             )
         logger.warning("aggregate_%s: all replies are ignored, because configure_%s asked no node", api_step, api_step)
 
-    def record_connected(self, nodes: frozenset[int]) -> None:
+    def record_connected(self, nodes: frozenset[int], excluded: Collection[int]) -> None:
         before = self.connected or self.saved
         self.joined = tuple(sorted(nodes - before)) if before else ()
         self.departed = tuple(sorted(self.connected - nodes))
         self.connected = nodes
-        self.max_connected = max(self.max_connected, len(nodes), len(self.requests))
+        self.retired = frozenset(excluded) - nodes
+        disconnected = self.members.begin_round(nodes, excluded)
+        self.num_members = max(len(nodes) + disconnected, len(self.requests))
         self.max_sampled = max(self.max_sampled, len(self.requests))
 
+    def record_replies(self, step: str, rejected: Iterable[Rejection]) -> None:
+        silent = {rejection.node_id for rejection in rejected if rejection.reason.startswith(DROPOUT_REASONS)}
+        self.members.record_replies(set(self.asked[step]) - silent)
+
     def count_expected(self, excluded: Collection[int]) -> int:
-        """Return the number of clients that the round asks, or might have asked if no node had disconnected."""
+        """Return the number of clients that the round asks, plus the same share of the disconnected members."""
         asked = sum(request.metadata.dst_node_id not in excluded for request in self.requests)
-        disconnected = self.max_connected - len(self.connected)
+        listed = max(len(self.connected), len(self.requests))
+        disconnected = (self.num_members - listed) * len(self.requests) // listed
         return min(asked + disconnected, self.max_sampled)
 
     def warn_of_absent_trusted(self, trusted: Collection[int]) -> None:
@@ -83,22 +102,33 @@ class Participants:
 
     def complete_audit(self, audit: RoundAudit, excluded: Collection[int]) -> RoundAudit:
         """Return the audit with the changes of the connections. `excluded` is the option `exclude_nodes`."""
-        unmatched = tuple(node for node in excluded if node not in self.connected)
+        unmatched = tuple(sorted(self.retired))
         joined = tuple(node for node in self.joined if node not in excluded)
         return replace(audit, departed=self.departed, joined=joined, unmatched_exclusions=unmatched)
 
     def get_state(self) -> dict[str, Any]:
         ids = " ".join(map(str, sorted(self.connected)))
-        return {"connected": self.max_connected, "expected": self.max_sampled, "ids": ids}
+        state = {"connected": self.num_members, "expected": self.max_sampled, "ids": ids}
+        state["members"] = self.members.get_state()
+        if isinstance(self.sizes, ReportedSizes):
+            state["reported_sizes"] = self.sizes.get_state()
+        return state
 
     def set_state(self, state: Mapping[str, Any]) -> None:
-        self.max_connected = int(state["connected"])
+        self.num_members = int(state["connected"])
         self.max_sampled = int(state["expected"])
         self.saved = frozenset(map(int, state.get("ids", "").split()))  # version 0.4 stored none
+        self.members = Members(self.saved, self.num_members)
+        if "members" in state:
+            self.members.set_state(state["members"])
+        if isinstance(self.sizes, ReportedSizes):
+            self.sizes.set_state(state.get("reported_sizes", ""))
 
     def list_declared_sizes(self, replied: Sequence[int]) -> list[float] | None:
         """Return the size of each node that replied, and then of each missing one; None if no sizes are declared."""
         if self.sizes is None:
             return None
+        if isinstance(self.sizes, ReportedSizes):
+            return self.sizes.list_for_round(replied, self.max_sampled)
         sampled = [request.metadata.dst_node_id for request in self.requests]
-        return self.sizes.list_for_round(replied, sampled, self.connected, self.max_sampled)
+        return self.sizes.list_for_round(replied, sampled, self.connected | self.retired, self.max_sampled)

@@ -23,6 +23,7 @@ from byzflow_flower.audit.round_audit import NO_REPLY as NO_REPLY
 from byzflow_flower.audit.round_audit import Rejection
 from byzflow_flower.robust.claims import as_float
 from byzflow_flower.robust.participants import Participants
+from byzflow_flower.robust.sizes import ReportedSizes
 
 if TYPE_CHECKING:
     from byzflow_flower.robust.server_model import ServerModel
@@ -78,6 +79,10 @@ class ReplyValidator:
     ) -> tuple[list[Reply], list[Rejection]]:
         sent = self.model.sent
         replies, rejected = _parse_replies(messages, self.participants.asked["train"], weighted_by, sent)
+        self.participants.record_replies("train", rejected)
+        if isinstance(self.participants.sizes, ReportedSizes):
+            for reply in replies:
+                self.participants.sizes.record_claim(reply.node_id, reply.examples)
         if self.has_server_noise:  # each part would be clipped by itself
             required = [name for name in sent.weights if name not in self.model.ties.leaders]
             replies, others = _select_complete_replies(replies, required)
@@ -93,6 +98,7 @@ class ReplyValidator:
         self, messages: Iterable[Message], weighted_by: str, f: int
     ) -> tuple[list[Reply], list[Rejection]]:
         replies, rejected = _parse_replies(messages, self.participants.asked["evaluate"], weighted_by, None)
+        self.participants.record_replies("evaluate", rejected)
         if not replies and (fault := find_common_rejection([rejection.reason for rejection in rejected], f)):
             logger.warning("aggregate_evaluate: all clients failed alike: %s", fault)
         return replies, rejected

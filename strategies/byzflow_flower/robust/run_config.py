@@ -18,6 +18,7 @@ from typing import Any
 from byzflow.errors import SpecError
 from byzflow_flower.deprecated import translate_run_config
 from byzflow_flower.robust.client_loss import ClientLoss
+from byzflow_flower.robust.sizes import REPORTED_SIZES
 
 logger = getLogger("flwr")
 Scalar = bool | float | int | str
@@ -31,13 +32,17 @@ MODEL_SUFFIXES = (
 )  # fmt: skip
 
 
-def _parse_sizes(text: str) -> dict[int, float]:
+def _parse_sizes(text: str) -> dict[int, float] | str:
     """Return the sizes of a text such as "4711:20000, 815:600". Raises SpecError."""
+    if text == REPORTED_SIZES:
+        return text
     pairs = [pair.partition(":") for pair in text.split(",")]
     try:
         sizes = {int(node): float(size) for node, _, size in pairs}
     except ValueError:
-        raise SpecError(f'run-config: robust-sizes must be "NODE_ID:SIZE, NODE_ID:SIZE", got {text!r:.80}') from None
+        raise SpecError(
+            f'run-config: robust-sizes must be "NODE_ID:SIZE, ..." or "reported", got {text!r:.80}'
+        ) from None
     if len(sizes) < len(pairs):
         raise SpecError(f"run-config: robust-sizes names a node twice, got {text!r:.80}")
     return sizes
@@ -117,7 +122,9 @@ OPTIONS = (
     ),
     Option("client_loss_metric", (str,), "the name of their loss"),
     Option("server_update"),
-    Option("sizes", (str,), 'verified numbers of examples, as `"4711:20000, 815:600"`', parse=_parse_sizes),
+    Option(
+        "sizes", (str,), 'verified numbers of examples, as `"4711:20000, 815:600"`, or `"reported"`', parse=_parse_sizes
+    ),
     Option("examples_cap", (int, float), "weights clients by their reported sizes, up to this", has_bare_key=True),
     Option(
         "exclude_nodes",
@@ -171,6 +178,8 @@ def read_options(run_config: Mapping[str, Scalar]) -> dict[str, Any]:
         keys = [key for key in option.keys if key in run_config]
         if not keys:
             continue
+        if run_config[keys[0]] == "":  # an app must declare a key, also to leave it unset
+            keys = keys[-1:]
         value = run_config[keys[0]]
         if len(keys) > 1 and run_config[keys[1]] != value:
             logger.warning("run-config: Robust uses %s = %r, and ignores %r: keep only one", keys[0], value, keys[1])

@@ -1,4 +1,4 @@
-"""Sizes of the clients that the server's owner declares, by node id.
+"""Sizes of the clients that the server's owner declares, or that they report, by node id.
 
 A client cannot choose its node id. In a deployment it belongs to the key that `flwr supernode register` got.
 """
@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from logging import INFO, WARNING, getLogger
 from numbers import Integral
+from typing import Any
 
 import numpy as np
 
@@ -18,6 +19,7 @@ from byzflow.common.name_lists import join_names
 from byzflow.errors import ArgumentError, FederationError, SpecError
 
 logger = getLogger("flwr")  # Flower's own
+REPORTED_SIZES = "reported"
 MAX_SHOWN_NODES = 5
 MIN_SHIFTED_WEIGHT = 0.3  # the share of the weight that equal weights move from large clients to small ones
 
@@ -36,9 +38,48 @@ def mention_unequal_sizes(examples: Sequence[float], operator: byzflow.Operator,
         return
     logger.info(
         "aggregate_train: clients report from %g to %g examples, but all have the same weight, which can lower the "
-        "accuracy. If you can verify their sizes, pass sizes={NODE_ID: SIZE, ...}",
+        "accuracy. If you can verify their sizes, pass sizes={NODE_ID: SIZE, ...}, or if you trust them, "
+        'sizes="reported"',
         *(min(examples), max(examples)),
     )
+
+
+class ReportedSizes:
+    """The first number of examples that each node has reported. Raises SpecError if the aggregator cannot use sizes."""
+
+    def __init__(self, operator: byzflow.Operator, f: int) -> None:
+        check_sizes({REPORTED_SIZES: 1}, operator, f)
+        self._sizes: dict[int, float] = {}
+        logger.warning(
+            'sizes="reported": each node is weighted by the first number of examples that it reports, so a lie buys '
+            "weight, and one liar can control the model. If a client may be malicious, declare the sizes by node id"
+        )
+
+    def get_declared(self) -> Mapping[int, float]:
+        """Return a mapping that grows with the run."""
+        return self._sizes
+
+    def record_claim(self, node: int, examples: float) -> None:
+        self._sizes.setdefault(node, float(examples))
+
+    def list_for_round(self, replied: Sequence[int], n: int) -> list[float]:
+        """Return n sizes. A missing node gets the smallest, or one wrong count would slow the run after it has left."""
+        sizes = [self._sizes[node] for node in replied]
+        return sizes + [min(sizes, default=1.0)] * (n - len(sizes))
+
+    def get_state(self) -> str:
+        return " ".join(f"{node}:{size}" for node, size in self._sizes.items())
+
+    def set_state(self, state: str) -> None:
+        for entry in state.split():
+            node, size = entry.split(":")
+            self._sizes[int(node)] = float(size)
+
+
+def parse_sizes(sizes: Any, operator: byzflow.Operator, f: int) -> NodeSizes | ReportedSizes | None:
+    if isinstance(sizes, str) and sizes == REPORTED_SIZES:
+        return ReportedSizes(operator, f)
+    return None if sizes is None else NodeSizes(sizes, operator, f)
 
 
 class NodeSizes:
@@ -47,7 +88,8 @@ class NodeSizes:
     def __init__(self, sizes: Mapping[int, float], operator: byzflow.Operator, f: int) -> None:
         if not isinstance(sizes, Mapping) or not all(isinstance(node, Integral) for node in sizes):
             raise ArgumentError(
-                f"sizes must map node ids to numbers, got {sizes!r:.80}: `flwr supernode list` shows the ids"
+                f'sizes must map node ids to numbers, or be "reported", got {sizes!r:.80}: `flwr supernode list` shows '
+                "the ids"
             )
         self._sizes = {int(node): size for node, size in sizes.items()}
         check_sizes(self._key_by_name(), operator, f)

@@ -15,12 +15,15 @@ from torch import Tensor
 import byzflow
 from byzflow.aggregation import state as memory
 from byzflow.aggregation import suspects
+from byzflow.aggregation.model_arrays import find_counters, find_statistics, find_variances
 from byzflow.aggregation.participation import find_common_rejection
 from byzflow.aggregation.round_runner import RoundRunner
+from byzflow.aggregation.running_statistics import RunningStatistics
 from byzflow.aggregation.server_loss import SERVER_LOSS
 from byzflow.engine.result import Aggregation
 from byzflow.engine.screening import ScreenedMixing
 from byzflow.errors import FederationError, NotEnoughSenders, RowsError
+from byzflow_flower.arrays.buffers import CLIPPED_MEAN, add_changes
 from byzflow_flower.arrays.npy import BadArray
 from byzflow_flower.arrays.sent_model import INITIAL_MODEL_ADVICE, OTHER_MODEL, Arrays, SentModel, describe_non_finite
 from byzflow_flower.audit.names import insert_names
@@ -28,10 +31,11 @@ from byzflow_flower.audit.round_audit import Rejection, RoundAudit
 from byzflow_flower.robust.client_loss import Validators
 from byzflow_flower.robust.differences import ReplyReader
 from byzflow_flower.robust.observation import add_claims, observe_replies
-from byzflow_flower.robust.participants import Participants
+from byzflow_flower.robust.participants import DROPOUT_REASONS, Participants
 from byzflow_flower.robust.parts import SERVER, aggregate_parts
 from byzflow_flower.robust.privacy import ServerNoise
 from byzflow_flower.robust.replies import NO_REPLY, Reply
+from byzflow_flower.robust.round_settings import RoundSettings
 from byzflow_flower.robust.server_model import ServerModel
 from byzflow_flower.robust.update_loss import ServerLoss, choose_array_f, make_update_loss
 
@@ -43,12 +47,16 @@ UNKNOWN_STEP = (
 
 
 class AggregatorSettings(Protocol):
-    """The public attributes of `Robust` that an aggregation reads. An app may set them between rounds."""
+    """The attributes of `Robust` that an aggregation reads. An app may set them between rounds."""
 
     operator: byzflow.Operator
     f: int
     examples_cap: float | None
     buffers: Literal["median", "server"]
+    rule: RoundSettings
+
+    @property
+    def _buffer_rule(self) -> str: ...
 
 
 @dataclass(frozen=True)
@@ -60,6 +68,8 @@ class RoundResult:
     audit: RoundAudit
     has_changes: bool = True
     """False if all clients returned the model that they received. The update may still hold rounding errors."""
+    statistics: Arrays = field(default_factory=dict)
+    """The values that replace the median of these buffers."""
 
 
 @dataclass
@@ -116,7 +126,7 @@ class RoundAggregator(RoundRunner):
         if self.validators is not None:  # these have had their timeout
             self.validators.absent |= {entry.node_id: NO_REPLY for entry in rejected if entry.reason == NO_REPLY}
         try:
-            step = self._run_aggregator(replies, nodes, settings)
+            step, statistics = self._run_aggregator(replies, nodes, settings)
         except (NotEnoughSenders, RowsError) as error:
             faults = self._reject_non_finite(replies)
             if is_first:
@@ -135,11 +145,15 @@ class RoundAggregator(RoundRunner):
         weights = _sum_by_node(nodes, step.weights, step.rejected)
         distances = _sum_by_node(nodes, step.distances, step.rejected)
         audit = self._make_audit(number, rejected + faults, weights, distances=distances, votes=step.votes)
+        buffers = {}
+        if statistics is not None:
+            unused = {*self.list_exclusions(nodes), *(fault.node_id for fault in faults)}
+            buffers = add_changes(self.model.origin, statistics.finish_round(unused, update))
         if updates is None:
-            return RoundResult(accepted, update, audit)
+            return RoundResult(accepted, update, audit, statistics=buffers)
         audit = add_claims(replace(audit, sizes=self._find_sizes(accepted, settings.examples_cap)), accepted)
         has_changes = bool(updates.sample.any()) or any(distances.values())
-        return RoundResult(accepted, update, audit, has_changes)
+        return RoundResult(accepted, update, audit, has_changes, buffers)
 
     def _make_audit(
         self, number: int, rejected: Sequence[Rejection], weights: Mapping[int, float] | None = None, **more: Any
@@ -175,8 +189,31 @@ class RoundAggregator(RoundRunner):
             return {reply.node_id: min(reply.examples, examples_cap) for reply in replies}
         return dict(zip(nodes, self.participants.list_declared_sizes(nodes) or (), strict=False))
 
-    def _run_aggregator(self, replies: list[Reply], nodes: list[int], settings: AggregatorSettings) -> Aggregation:
-        """Return the robust update of the replies, which may hold weights or differences.
+    def _read_statistics(
+        self, replies: Sequence[Reply], f: int, examples_cap: float | None
+    ) -> RunningStatistics | None:
+        """Return the replies' statistics, except those that may be either values or differences; None without any."""
+        sent = self.model.sent.arrays
+        origin = self.model.origin.arrays
+        known = set(self.model.sent.buffers) - (self.model.open_buffers - self.model.differences)
+        counters = find_counters(sent)
+        names = [name for name in find_statistics(sent) if name in known and name not in counters]
+        if not names or not replies:
+            return None
+        changes = []
+        for reply in replies:
+            returned = [name for name in (*names, *counters) if name in reply.arrays]
+            changes.append({name: np.subtract(reply.arrays[name], origin[name], dtype=float) for name in returned})
+        nodes = [reply.node_id for reply in replies]
+        sizes = self._find_sizes(replies, examples_cap)
+        weights = [sizes.get(node, 1.0) for node in nodes]
+        start = {name: sent[name].astype(float) for name in names}
+        return RunningStatistics(nodes, changes, weights, start, counters, find_variances(sent), f, self.trusted)
+
+    def _run_aggregator(
+        self, replies: list[Reply], nodes: list[int], settings: AggregatorSettings
+    ) -> tuple[Aggregation, RunningStatistics | None]:
+        """Return the robust update of the replies, which may hold weights or differences, and their statistics.
 
         The model and the reader keep which of both it was. Raises RowsError or NotEnoughSenders without an update.
         """
@@ -186,6 +223,9 @@ class RoundAggregator(RoundRunner):
         reading = self.reader.read_replies(sent, replies, array_f)
         keeps_buffers = settings.buffers == "server"
         self.reader.mark_differences(self.model, reading, replies, self.f, keeps_buffers)
+        statistics = None
+        if settings._buffer_rule == CLIPPED_MEAN:
+            statistics = self._read_statistics(replies, array_f, settings.examples_cap)
         if settings.examples_cap is not None:
             examples = np.array([reply.examples for reply in replies])
             extras["sample_weights"] = np.minimum(examples / settings.examples_cap, 1)
@@ -197,6 +237,11 @@ class RoundAggregator(RoundRunner):
             if reading == "differences" and isinstance(settings.operator.parts[-1], ScreenedMixing):
                 raise FederationError(UNKNOWN_STEP)
             loss = make_update_loss(self.server_loss, self.model, replies, array_f, keeps_buffers)
+            if statistics is not None:
+                excluded = self.list_exclusions(nodes)
+                if settings.rule.tolerates_minority:
+                    statistics.validate_minority(excluded, lambda changes: loss.with_statistics(changes)({}))
+                loss = loss.with_statistics(statistics.average_changes(excluded))
             extras[SERVER_LOSS] = self._loss_check.wrap_loss(loss, self.operator)
 
         def aggregate() -> Aggregation:
@@ -214,17 +259,22 @@ class RoundAggregator(RoundRunner):
         if reading == "doubt":
             step, reading = self.reader.choose_safe_reading(self.model, replies, step, aggregate_consistently)
         self.reader.record_result(sent, step.value, reading)
-        return step if self.noise is None else self.noise.divide_by_sampled(step, len(replies))
+        if self.noise is not None:
+            step = self.noise.divide_by_sampled(step, len(replies))
+        return step, statistics
 
     def _raise_if_all_failed(self, num_accepted: int, rejected: Sequence[Rejection], f: int) -> None:
         """Raise FederationError if all clients but f fail for one reason: the app is wrong.
 
         Reasons that differ only in the numbers within their text count as one.
         A missing reply is no such reason. Otherwise f malicious clients could end the run when others are silent.
+        Nor is an error while another client succeeds, because dropouts raise errors too.
         """
         reasons = [rejection.reason for rejection in rejected]
         fault = find_common_rejection(reasons + [""] * num_accepted, f)
-        if fault in ("", NO_REPLY):
+        if not fault or fault.startswith(DROPOUT_REASONS):
+            return
+        if num_accepted and not rejected[reasons.index(fault)].malformed:
             return
         sent = self.model.sent
         problem = describe_non_finite({name: sent.arrays[name] for name in sent.weights})

@@ -21,12 +21,13 @@ from byzflow.aggregation.server_loss import check_server_loss
 from byzflow.aggregation.suspects import STATE_KEY as EVIDENCE_KEY
 from byzflow.common.deprecation import accept_old_arguments, warn_of_attribute
 from byzflow.errors import ArgumentError, ByzflowError, FederationError, SpecError
+from byzflow.registry.auto import SERVER_RULES, describe_choice, list_server_state
 from byzflow.registry.auto import STORED_KEY as AUTO_KEY
-from byzflow.registry.auto import describe_choice, list_server_state
 from byzflow.registry.plugins import AUTO
 from byzflow.verdicts.rounds import name_node
 from byzflow.verdicts.verdict import Verdict
 from byzflow_flower import deprecated
+from byzflow_flower.arrays.buffers import CLIPPED_MEAN
 from byzflow_flower.audit import reputation
 from byzflow_flower.audit.names import check_names
 from byzflow_flower.audit.round_audit import RoundAudit
@@ -62,7 +63,7 @@ from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.replies import ReplyValidator
 from byzflow_flower.robust.run_config import Scalar, read_options
 from byzflow_flower.robust.server_model import ServerModel
-from byzflow_flower.robust.sizes import NodeSizes, mention_unequal_sizes
+from byzflow_flower.robust.sizes import NodeSizes, mention_unequal_sizes, parse_sizes
 from byzflow_flower.robust.start_call import StartCall
 from byzflow_flower.robust.step import RoundAggregator, check_state_shapes
 from byzflow_flower.robust.waiting import Sampling
@@ -167,7 +168,7 @@ class Robust(ForwardedAttributes, Strategy):
     f : the number of malicious clients to tolerate in a round. If unsure, use a fifth, rounded up. "auto" selects the
         smallest f that no round's sample exceeds, with a probability of 99 %. If the samples are too small for that, an
         error gives the smallest size that works. With a function as `server_loss`, omit f to tolerate any minority of
-        the clients that a round asks. Clients that do not reply or have disconnected never lower that f.
+        the clients that a round asks. Clients that do not reply, or leave after a reply, never lower that f.
     fraction : the malicious share of all connected nodes, 0 to below 0.5, by default 0.2; implies f="auto". Attackers
         may connect first, so set the strategy's `min_available_nodes` to the expected number of honest nodes.
     per_layer : aggregate each array separately, so that each layer has its own aggregation weights.
@@ -183,10 +184,12 @@ class Robust(ForwardedAttributes, Strategy):
         with the same part of the server's update.
     sizes : the verified number of examples of each node id. Updates are weighted by them. A node with a large weight
         is trusted; the log reports how much protection is left. Each node that is connected at the start needs a
-        size. A later node without one gets the smallest size.
+        size. A later node without one gets the smallest size. "reported" uses the first number of examples that each
+        node reports, and needs no ids. A lie then buys weight, so use it only against faults.
     examples_cap : weight updates by the self-reported numbers of examples, each capped at this value (> 0), and further
         until f clients weigh less than half. Only for aggregators that accept `sample_weights`; "krum" does not.
     exclude_nodes : ids of nodes that get no messages. They stay connected and count as missing, and f stays the same.
+        A listed node that has left is retired: it no longer counts as a member, from which f may be computed.
         To readmit one, resume the run without its id.
     trusted_nodes : with "auto", ids of nodes that you have checked. Their updates are never clipped, lowered, excluded
         or suspect; a malformed reply is still rejected. Each can destroy the model, so its id needs a registered key. A
@@ -203,8 +206,9 @@ class Robust(ForwardedAttributes, Strategy):
         for all, () for none. Your strategy receives their robust average, and adds it to its model. By default, Robust
         detects such replies in the first rounds, and warns.
     buffers : "median" of the replies (for integers the lower one), or "server" to keep the server's values. Unless you
-        set it, there are three exceptions. The plain mean averages floating-point buffers. Server-side differential
-        privacy keeps the server's. If clients are found to send model deltas, your strategy updates the buffers.
+        set it, there are four exceptions. "auto" takes a clipped mean of BatchNorm's statistics, weighted by `sizes`,
+        without excluded clients. The plain mean averages floating-point buffers. Server-side differential privacy
+        keeps the server's. If clients are found to send model deltas, your strategy updates the buffers.
         With an explicit "median", it does so only once their variances are negative, which shows deltas of buffers.
     buffer_names : shell patterns of floating-point arrays that are buffers; by default BatchNorm's running statistics,
         also in a model that is a list of arrays.
@@ -240,8 +244,9 @@ class Robust(ForwardedAttributes, Strategy):
     ArgumentError : an argument has the wrong type, or the wrapped strategy is one of FedXgb*.
     ModelError : the wrapped strategy sends clients several models, or one without floating weights.
     FederationError : in the first round, before anything is sent: too few clients for the aggregator and f, and no
-        more nodes connect. After it: all replies but f were rejected for one reason, so the app is wrong. Also if
-        `aggregate_train` or `aggregate_evaluate` gets replies without a call of its `configure_*` method.
+        more nodes connect. After it: all replies but f are malformed for one reason, or fail for one while none
+        succeeds, so the app is wrong. Also if `aggregate_train` or `aggregate_evaluate` gets replies without a call of
+        its `configure_*` method.
     ByzflowError : the audit cannot be written where it should be.
 
     >>> import numpy as np
@@ -275,7 +280,7 @@ class Robust(ForwardedAttributes, Strategy):
         per_layer: bool = False,
         exclude_after: int | None = None,
         examples_cap: float | None = None,
-        sizes: Mapping[int, float] | None = None,
+        sizes: Mapping[int, float] | Literal["reported"] | None = None,
         buffers: Literal["median", "server"] = DEFAULT_BUFFERS,
         buffer_names: Sequence[str] | None = None,
         trained: Sequence[str] = ("*",),
@@ -327,7 +332,7 @@ class Robust(ForwardedAttributes, Strategy):
         self.buffers = buffers if self._noise is None else "server"
         self.buffer_names = None if buffer_names is None else parse_patterns("buffer_names", buffer_names)
         self.trained = parse_patterns("trained", trained)
-        self._round_nodes = nodes = Participants(None if sizes is None else NodeSizes(sizes, self.operator, self.f))
+        self._round_nodes = nodes = Participants(parse_sizes(sizes, self.operator, self.f))
         self._trail = AuditTrail(exclude_after, audit_file, tensorboard_dir)
         self._checkpoint = None if checkpoint is None else prepare_checkpoint_file(checkpoint)
         self._trail.set_aside = set_aside
@@ -509,7 +514,7 @@ class Robust(ForwardedAttributes, Strategy):
         """Log the robust settings, then the wrapped strategy's own."""
         validators = self._round_aggregator.validators
         nodes = get_node_options(self) | {"validators": validators and validators.settings.nodes}
-        log_settings(self.rule, nodes, self.examples_cap, self._buffer_rule)
+        log_settings(self.rule, nodes, self.examples_cap, self._buffer_rule, self._round_nodes.sizes)
         self.strategy.summary()
 
     def configure_train(
@@ -542,11 +547,11 @@ class Robust(ForwardedAttributes, Strategy):
                 self._round_aggregator.reader.select_named_arrays(self._model.sent)  # it raises before any training
             if self._noise is not None:  # not from replies: the model would reveal which names a client has sent
                 self._model.ties.guess_from_equal_arrays(self._model.record, self._model.sent.arrays)
-            nodes.record_connected(frozenset(grid.get_node_ids()))
+            nodes.record_connected(frozenset(grid.get_node_ids()), self._trail.set_aside)
             self._choose_round_aggregator(len(nodes.requests))
             if is_first_round:
                 nodes.warn_of_absent_trusted(self._round_aggregator.trusted)
-            if nodes.sizes is not None:
+            if isinstance(nodes.sizes, NodeSizes):
                 nodes.sizes.check_nodes(nodes.connected, len(nodes.requests), self.f, is_resumed=server_round > 1)
             if validators is not None:
                 validators.begin_round(self.strategy, server_round, arrays, grid, self._trail.unasked)
@@ -653,9 +658,12 @@ class Robust(ForwardedAttributes, Strategy):
 
     @property
     def _buffer_rule(self) -> str:
-        """The option `buffers`, or "mean" for the plain mean if the option is not given."""
-        if self._wrapped.is_plain_mean and is_default(self.buffers):
-            return "mean"
+        """The option `buffers`. If it is not given, the plain mean and today's "auto" have rules of their own."""
+        if is_default(self.buffers):
+            if self._wrapped.is_plain_mean:
+                return "mean"
+            if self.f and self.rule.auto_rule in SERVER_RULES[0]:
+                return CLIPPED_MEAN
         return self.buffers
 
     def _choose_round_aggregator(self, num_sampled: int) -> None:
@@ -663,7 +671,7 @@ class Robust(ForwardedAttributes, Strategy):
         is_first_round = len(self.audit) == 0
         if self.rule.tolerates_minority:
             num_sampled = self._round_nodes.count_expected(self._trail.set_aside)
-        f = self.rule.choose_f(num_sampled, self._round_nodes.max_connected, self._rounds)
+        f = self.rule.choose_f(num_sampled, self._round_nodes.num_members, self._rounds)
         is_new_f = is_first_round or f != self.f
         self.operator = self.rule.build_operator(f)
         self.f = self.operator.declared or f or 0

@@ -1,0 +1,119 @@
+"""BatchNorm's running statistics under "auto" at a server: a mean of the senders' changes, clipped in each element.
+
+A sender with few batches moves its statistics only a part of the way to those of its data, so a median of the changes
+lags. A fixed multiple of the median is no safe limit either: attackers overshoot by it, and the honest correction
+widens the next limit. So each change is extended to its *target*, the statistics of its sender's data, and the limits
+are order statistics of the changes and the targets.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+
+from byzflow.aggregation.server_loss import Loss, measure_loss
+from byzflow.gram import Floats
+
+Changes = dict[Any, Floats]
+MOMENTUM = 0.1  # PyTorch's default. With a smaller one, the targets fall short, which is safe
+MIN_BLIND_REACH = 2.0  # without a counter; a minority then overshoots by less than half, which decays
+MAX_BLIND_REACH = 6.0
+MIN_VARIANCE_SHARE = 0.1  # of an honest variance, because the model divides by its root
+
+
+@dataclass
+class RunningStatistics:
+    """The statistics of one round.
+
+    Attributes
+    ----------
+    changes : for each of `senders`, the finite changes of the statistics and counters that it has sent.
+    sizes : the positive weight of each sender.
+    start : the statistics that the senders received; empty if they are unknown.
+    """
+
+    senders: Sequence[Any]
+    changes: Sequence[Changes]
+    sizes: Sequence[float]
+    start: Changes
+    counters: Collection[Any]
+    variances: Collection[Any]
+    f: int
+    trusted: Collection[Any]
+    _validated: Changes = field(default_factory=dict, init=False)
+
+    def average_changes(self, excluded: Collection[Any]) -> Changes:
+        """Return the change of each statistic. No element exceeds the largest honest target, whoever is excluded."""
+        return self._validated or self._average_arrays(excluded, self.f)
+
+    def finish_round(self, excluded: Collection[Any], update: Mapping[Any, Any]) -> Changes:
+        """Return the changes that accompany this update of the weights. A minority's are refused with its step."""
+        if self._validated and not any(array.any() for array in update.values()):
+            self._validated = {}
+        return self.average_changes(excluded)
+
+    def validate_minority(self, excluded: Collection[Any], loss: Loss) -> None:
+        """Let at most f senders change the statistics if that lowers the loss, by at most an array's largest value."""
+        if len(self.senders) > self.f or not self.start:
+            return
+        changes = self._average_arrays(excluded, (len(self.senders) - 1) // 2)
+        for name, change in changes.items():
+            start = self.start[name]
+            limit = np.abs(start).max(initial=0)
+            lowest = (MIN_VARIANCE_SHARE - 1) * start if name in self.variances else -limit
+            changes[name] = np.clip(change, lowest, limit)
+        if changes and measure_loss(loss, changes) < measure_loss(loss, self.average_changes(excluded)):
+            self._validated = changes
+
+    def _average_arrays(self, excluded: Collection[Any], f: int) -> Changes:
+        names = dict.fromkeys(name for changes in self.changes for name in changes if name not in self.counters)
+        is_included = np.array([node not in excluded for node in self.senders])
+        is_trusted = np.array([node in self.trusted for node in self.senders])
+        shares = np.array(self.sizes, float) / max(self.sizes)
+        averages = {}
+        with np.errstate(over="ignore", divide="ignore"):  # the limits remove Inf
+            reaches = self._estimate_reaches(shares)
+            for name in names:
+                rows = [row for row, changes in enumerate(self.changes) if name in changes]
+                changes = np.stack([self.changes[row][name].ravel() for row in rows])
+                variance = self.start[name].ravel() if name in self.variances else None
+                clipped = _clip_changes(changes, reaches[rows], is_included[rows], f, variance)
+                clipped = np.where(is_trusted[rows, None], changes, clipped)
+                weights = (shares * is_included)[rows]
+                weights /= weights.sum() or 1
+                averages[name] = (weights[:, None] * clipped).sum(0).reshape(self.changes[rows[0]][name].shape)
+        return averages
+
+    def _estimate_reaches(self, shares: Floats) -> Floats:
+        """Return the ratio of each sender's target to its change, from the batches that it has counted."""
+        reaches = np.ones(len(shares))
+        if self.start:  # otherwise nothing keeps a variance positive
+            reaches *= np.clip(1 / np.median(shares), MIN_BLIND_REACH, MAX_BLIND_REACH)
+        for row, changes in enumerate(self.changes):
+            counts = [changes[name].max(initial=0) for name in self.counters if name in changes]
+            batches = np.ceil(max(counts, default=0))  # a client truncates a counter that FedAvg has averaged
+            if batches:
+                reaches[row] = 1 / (1 - (1 - MOMENTUM) ** batches)
+        return reaches
+
+
+def _clip_changes(changes: Floats, reaches: Floats, is_included: Any, f: int, variance: Floats | None) -> Floats:
+    """Return the changes of one array, (n, d), within their limits. Missing senders vote for no change."""
+    missing = max(0, 2 * f + 1 - len(changes))
+    votes = np.zeros((2, len(changes) + missing, changes.shape[1]))
+    votes[:, : len(changes)] = changes, changes * reaches[:, None]
+    included = np.sort(votes[:, np.append(is_included, np.ones(missing, bool))], 1)
+    if not included.size:
+        return np.zeros_like(changes)
+    trimmed = min(f, (included.shape[1] - 1) // 2)
+    clipped: Floats = changes.clip(included[:, trimmed].min(0), included[:, -1 - trimmed].max(0))
+    # Excluded senders may be honest, so they count in the last two limits.
+    limit = np.sort(np.abs(votes[1]), 0)[-1 - f]
+    clipped = clipped.clip(-limit, limit)
+    if variance is not None:
+        honest = variance + np.sort(votes[0], 0)[f]
+        clipped = np.maximum(clipped, MIN_VARIANCE_SHARE * honest - variance)
+    return clipped

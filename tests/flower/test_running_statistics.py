@@ -1,0 +1,173 @@
+"""BatchNorm's statistics under "auto", in `Robust` and in `RobustServer`."""
+
+import numpy as np
+import pytest
+from flwr.app import ArrayRecord
+from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAvg
+
+from byzflow import RobustServer
+from byzflow.aggregation.running_statistics import RunningStatistics
+from byzflow.registry.auto import ADVISED, SERVER_RULES
+from byzflow_flower import LocalGrid, Robust
+from tests.flower.federation import client, grid, initial, numpy, record, reply, train
+
+MEAN, VARIANCE, COUNTER = "bn.running_mean", "bn.running_var", "bn.num_batches_tracked"
+START = {"w": np.zeros(50), MEAN: np.full(3, 8.0), VARIANCE: np.full(3, 64.0), COUNTER: np.array(0)}
+BATCHES = {1: 22, 2: 11, 3: 2, 4: 2, 5: 2}
+
+
+def train_site(model, site, number=0):
+    """Return the model after a round on data for which all its floats should be 1."""
+    trained = {name: 1 + 0.9 ** BATCHES[site] * (model[name] - 1) for name in (MEAN, VARIANCE)}
+    if COUNTER in model:
+        trained[COUNTER] = np.array(int(model[COUNTER]) + BATCHES[site])
+    return {"w": 0.9 * model["w"] + 0.1} | trained
+
+
+def compute_loss(model):
+    return sum(np.square(model[name] - 1).mean() for name in ("w", MEAN, VARIANCE))
+
+
+def run_server(answer, rounds, model=START, **options):
+    server = RobustServer(**options)
+    for number in range(1, rounds + 1):
+        model = server.aggregate({site: answer(model, site, number) for site in BATCHES}, start=model).value
+    return model
+
+
+def run_flower(answer, rounds, model=START, aggregator="auto", server_loss=None, **options):
+    app = ClientApp()
+
+    @app.train()
+    def train_client(message, context):
+        arrays = answer(numpy(message.content["arrays"]), context.node_id, message.content["config"]["server-round"])
+        if arrays is None:
+            raise ConnectionError
+        return reply(message, arrays, {"num-examples": 1})
+
+    if server_loss is not None:
+        options["server_loss"] = lambda arrays: server_loss(numpy(arrays))
+    strategy = Robust(FedAvg(fraction_evaluate=0.0), aggregator, **options)
+    return numpy(train(strategy, LocalGrid(dict.fromkeys(BATCHES, app)), rounds, record(model)).arrays)
+
+
+on_both_servers = pytest.mark.parametrize("run", [run_server, run_flower])
+
+
+@on_both_servers
+@pytest.mark.parametrize("sizes", [None, BATCHES])
+@pytest.mark.parametrize("counter", [0, 0.0])
+def test_the_model_and_the_validation_loss_get_the_mean_of_healthy_sites(run, sizes, counter):
+    seen = []
+
+    def record_loss(model):
+        seen.append(model[VARIANCE])
+        return compute_loss(model)
+
+    model = run(train_site, 1, START | {COUNTER: np.array(counter)}, sizes=sizes, server_loss=record_loss)
+    values = [train_site(START, site)[VARIANCE][0] for site in BATCHES]
+    np.testing.assert_allclose([model[VARIANCE], *seen], np.average(values, weights=sizes and list(sizes.values())))
+    assert model[COUNTER] == 2
+
+
+def test_differences_give_the_same_statistics_as_models():
+    updates = {site: {name: train_site(START, site)[name] - START[name] for name in START} for site in BATCHES}
+    change = RobustServer(f=1).aggregate(updates).value[MEAN]
+    np.testing.assert_allclose(START[MEAN] + change, run_server(train_site, 1, f=1)[MEAN])
+
+
+@pytest.mark.parametrize(
+    ("run", "options"),
+    [
+        (run_server, {"aggregator": "screened_mean"}),
+        (run_flower, {"aggregator": "screened_mean"}),
+        (run_flower, {"buffers": "median"}),
+    ],
+)
+def test_named_rules_keep_the_median(run, options):
+    np.testing.assert_allclose(run(train_site, 1, f=1, **options)[MEAN], train_site(START, 3)[MEAN])
+
+
+def test_a_resumed_earlier_rule_keeps_the_median(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setitem(ADVISED, "server", SERVER_RULES[1][0])
+        model = run_flower(train_site, 1, f=1, checkpoint=tmp_path)
+    np.testing.assert_allclose(run_flower(train_site, 2, f=1, checkpoint=tmp_path)[MEAN], train_site(model, 3)[MEAN])
+
+
+@on_both_servers
+@pytest.mark.parametrize("has_counter", [True, False])
+@pytest.mark.parametrize("factor", [-1e300, -3, 3, 1e300])
+def test_two_attackers_of_five_neither_reverse_nor_overshoot(run, has_counter, factor):
+    def poison(model, site, number):
+        trained = train_site(model, site)
+        assert model[VARIANCE].min() > 0
+        if site > 3:
+            trained |= {name: model[name] + factor * (1 - model[name]) for name in (MEAN, VARIANCE)}
+        return trained
+
+    start = {name: values for name, values in START.items() if has_counter or name != COUNTER}
+    np.testing.assert_allclose(run(poison, 15, start, f=2)[MEAN], 1, atol=0.3)
+
+
+@on_both_servers
+def test_an_excluded_site_is_left_out(run):
+    def reverse(model, site, number):
+        trained = train_site(model, site) | {MEAN: model[MEAN] + site * (number == 8)}
+        if site == 5:
+            trained["w"] = model["w"] - 100
+        return trained
+
+    np.testing.assert_allclose(run(reverse, 8, f=1)[MEAN], 8 + np.mean([2, 2, 3, 4]))
+
+
+@on_both_servers
+@pytest.mark.parametrize("poisoned", ["", "w", MEAN])
+@pytest.mark.parametrize("f", [None, 2])
+def test_a_minority_changes_the_statistics_only_with_a_validated_step(run, poisoned, f):
+    def leave(model, site, number):
+        trained = train_site(model, site) | {VARIANCE: model[VARIANCE] / 64 ** (number == 1)}
+        if number == 1:
+            return trained
+        if poisoned:
+            trained[poisoned] = model[poisoned] + {"w": -1, MEAN: 1}[poisoned]
+        return trained if site < 3 else None
+
+    before, after = (run(leave, rounds, f=f, server_loss=compute_loss)[MEAN][0] for rounds in (1, 2))
+    if poisoned or f:
+        assert after == before
+    else:
+        assert after < 2 < before
+
+
+def test_the_bound_holds_whoever_is_excluded_or_missing():
+    rng = np.random.default_rng(0)
+    for _ in range(200):
+        n = rng.integers(1, 8)
+        values = rng.normal(size=(n, 4))
+        values[:2] *= 1e9
+        batches = rng.integers(1, 30, n)
+        changes = [{MEAN: row, COUNTER: count} for row, count in zip(values, batches, strict=True)]
+        statistics = RunningStatistics(range(n), changes, rng.lognormal(0, 3, n), {}, [COUNTER], [], 2, ())
+        limit = np.abs(values / (1 - 0.9 ** batches[:, None]))[2:].max(0, initial=0)
+        assert (np.abs(statistics.average_changes(rng.choice(n, 2))[MEAN]) <= limit * (1 + 1e-9)).all()
+
+
+@pytest.mark.parametrize(
+    ("sent", "returned", "is_accepted"),
+    [(3.0, 3, True), (1.0, True, True), (3, 3.0, True), (3, np.int32(3), True), (3, 3.5, False), (3, np.nan, False)],
+)
+def test_integer_arrays_may_change_their_dtype(sent, returned, is_accepted):
+    app = client(lambda message, arrays, metrics: reply(message, arrays | {"ids": np.full(2, returned)}, metrics))
+    strategy = Robust(FedAvg(), "auto", f=1)
+    train(strategy, grid(5, {0: app}), 1, initial(ids=np.full(2, sent)))
+    assert bool(strategy.audit[0].rejected) != is_accepted
+
+
+def test_the_averaged_counter_of_a_list_of_arrays_is_no_weight():
+    def count_batches(model, site, number):
+        return model | {"0": model["0"] + 1, "5": np.array(int(model["5"]) + BATCHES[site])}
+
+    start = numpy(ArrayRecord([np.zeros((3, 3)), *np.ones((4, 3)), np.array(7.5)]))
+    assert run_flower(count_batches, 1, start, f=1)["5"] == 9
