@@ -29,10 +29,12 @@ class Members:
         for old, new in zip(unnamed, sorted(set(excluded) - first_listed.keys()), strict=False):
             self._replace_id(old, new)
         absent = sorted(first_listed.keys() - connected - set(excluded))
-        successors = sorted(connected, key=lambda node: (first_listed[node], node))
-        for node in sorted(absent, key=self._last_reply.__getitem__, reverse=True):
-            if successors and first_listed[successors[-1]] > self._last_reply[node]:
-                self._replace_id(node, successors.pop())
+        arrivals = iter(sorted((first, node) for node, first in first_listed.items()))  # each replaces at most one
+        for old in sorted(absent, key=self._last_reply.__getitem__):
+            for first, new in arrivals:
+                if first > self._last_reply[old]:
+                    self._replace_id(old, new)
+                    break
         return sum(node in first_listed for node in absent)
 
     def record_replies(self, nodes: Iterable[int]) -> None:
