@@ -26,8 +26,7 @@ from typing import Any
 
 import pytest
 
-from tests.hangs import QUICK_TIMEOUT_S
-
+MAX_TIMER_S = 50.0  # a quick test ends before a longer timer expires
 FOLDER = str(Path(__file__).parent)
 REPETITION = re.compile(r"-run\d+(?=]$)|\[run\d+]$")
 BUSY_LOOP = "import os, sys\nwhile os.getppid() == int(sys.argv[1]): sum(range(100_000))"  # it ends with its parent
@@ -64,7 +63,7 @@ def _is_called_by_a_test(*arguments: Any) -> bool:
 def _can_expire(loop: asyncio.AbstractEventLoop, when: float, *arguments: Any) -> bool:
     """Tell if a timer can expire within a quick test. The one at the end of each federation is left out."""
     callers = (frame.f_code.co_name for frame, _ in traceback.walk_stack(sys._getframe()))
-    return when - loop.time() < QUICK_TIMEOUT_S and "stop_programs" not in callers
+    return when - loop.time() < MAX_TIMER_S and "stop_programs" not in callers
 
 
 class Listing:

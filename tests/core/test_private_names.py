@@ -28,6 +28,7 @@ NOT_OF_LIBRARIES = {
     "byzflow.common.blocking": {"_enter_task", "_leave_task", "_set_running_loop"},  # in asyncio's `__all__`
     "byzflow.graph.scheduler": {"_get_pool_advice", "_may_use_pool"},  # of byzflow's steps
     "byzflow_flower.grids.attacked": {"_client_pool"},  # of byzflow's LocalGrid
+    "byzflow_flower.robust.step": {"_uses_reported_examples"},  # of VettedMean
     "byzflow.learning.image_files": {"_reconstruct"},  # stands in CIFAR-10's files
     "byzflow.benchmark.drawn.receivers": {"_examples"},
     "byzflow.config.build": {"_examples"},
