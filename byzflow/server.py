@@ -300,12 +300,11 @@ class RobustServer:
         if not self._runner.f or self._auto_rule not in SERVER_RULES[0]:
             return None
         senders = list(sent.accepted)
-        statistics = sent.read_statistics(self._list_sizes(senders), self._trusted)
+        statistics = sent.read_statistics(self._list_sizes(senders), self._trusted, self._tolerates_minority)
         loss = self._server_loss
         if statistics is not None and loss is not None:
             excluded = self._runner.list_exclusions(senders)
-            if self._tolerates_minority:
-                statistics.validate_minority(excluded, lambda changes: loss(sent.restore_without_step(changes)))
+            statistics.validate_minority(excluded, lambda changes: loss(sent.restore_without_step(changes)))
             sent.set_statistics(statistics.average_changes(excluded))
         return statistics
 

@@ -3,7 +3,7 @@
 A sender with few batches moves its statistics only a part of the way to those of its data, so a median of the changes
 lags. A fixed multiple of the median is no safe limit either: attackers overshoot by it, and the honest correction
 widens the next limit. So each change is extended to its *target*, the statistics of its sender's data, and the limits
-are order statistics of the changes and the targets.
+are order statistics of the changes and the targets. Excluded senders may be honest, so they count in the limits.
 """
 
 from __future__ import annotations
@@ -31,8 +31,10 @@ class RunningStatistics:
     Attributes
     ----------
     changes : for each of `senders`, the finite changes of the statistics and counters that it has sent.
-    sizes : the positive weight of each sender.
+    sizes : the positive weight of each sender; empty for equal weights.
     start : the statistics that the senders received; empty if they are unknown.
+    tolerates_minority : whether f is the largest minority. Without `sizes`, the counted batches are then the weights:
+        the limits lie close around the median, so these claims set little more than the pace.
     """
 
     senders: Sequence[Any]
@@ -43,10 +45,11 @@ class RunningStatistics:
     variances: Collection[Any]
     f: int
     trusted: Collection[Any]
+    tolerates_minority: bool = False
     _validated: Changes = field(default_factory=dict, init=False)
 
     def average_changes(self, excluded: Collection[Any]) -> Changes:
-        """Return the change of each statistic. No element exceeds the largest honest target, whoever is excluded."""
+        """Return the change of each statistic. Whoever is excluded, each element is between 0 and an honest target."""
         return self._validated or self._average_arrays(excluded, self.f)
 
     def finish_round(self, excluded: Collection[Any], update: Mapping[Any, Any]) -> Changes:
@@ -57,7 +60,7 @@ class RunningStatistics:
 
     def validate_minority(self, excluded: Collection[Any], loss: Loss) -> None:
         """Let at most f senders change the statistics if that lowers the loss, by at most an array's largest value."""
-        if len(self.senders) > self.f or not self.start:
+        if not self.tolerates_minority or len(self.senders) > self.f or not self.start:
             return
         changes = self._average_arrays(excluded, (len(self.senders) - 1) // 2)
         for name, change in changes.items():
@@ -72,48 +75,50 @@ class RunningStatistics:
         names = dict.fromkeys(name for changes in self.changes for name in changes if name not in self.counters)
         is_included = np.array([node not in excluded for node in self.senders])
         is_trusted = np.array([node in self.trusted for node in self.senders])
-        shares = np.array(self.sizes, float) / max(self.sizes)
+        batches = np.array([self._count_batches(changes) for changes in self.changes])
+        shares = self._compute_shares(batches)
         averages = {}
         with np.errstate(over="ignore", divide="ignore"):  # the limits remove Inf
-            reaches = self._estimate_reaches(shares)
+            reaches = self._estimate_reaches(batches)
             for name in names:
                 rows = [row for row, changes in enumerate(self.changes) if name in changes]
                 changes = np.stack([self.changes[row][name].ravel() for row in rows])
                 variance = self.start[name].ravel() if name in self.variances else None
-                clipped = _clip_changes(changes, reaches[rows], is_included[rows], f, variance)
+                clipped = _clip_changes(changes, reaches[rows], f, variance)
                 clipped = np.where(is_trusted[rows, None], changes, clipped)
                 weights = (shares * is_included)[rows]
                 weights /= weights.sum() or 1
                 averages[name] = (weights[:, None] * clipped).sum(0).reshape(self.changes[rows[0]][name].shape)
         return averages
 
-    def _estimate_reaches(self, shares: Floats) -> Floats:
-        """Return the ratio of each sender's target to its change, from the batches that it has counted."""
-        reaches = np.ones(len(shares))
+    def _count_batches(self, changes: Changes) -> float:
+        counts = [changes[name].max(initial=0) for name in self.counters if name in changes]
+        return float(np.ceil(max(counts, default=0)))  # a client truncates a counter that FedAvg has averaged
+
+    def _compute_shares(self, batches: Floats) -> Floats:
+        if self.sizes:
+            return np.array(self.sizes, float) / max(self.sizes)
+        if self.tolerates_minority and np.count_nonzero(batches) > len(batches) / 2:
+            return batches / float(batches.max())
+        return np.ones(len(batches))
+
+    def _estimate_reaches(self, batches: Floats) -> Floats:
+        """Return the ratio of each sender's target to its change."""
+        blind_reach = 1.0
         if self.start:  # otherwise nothing keeps a variance positive
-            reaches *= np.clip(1 / np.median(shares), MIN_BLIND_REACH, MAX_BLIND_REACH)
-        for row, changes in enumerate(self.changes):
-            counts = [changes[name].max(initial=0) for name in self.counters if name in changes]
-            batches = np.ceil(max(counts, default=0))  # a client truncates a counter that FedAvg has averaged
-            if batches:
-                reaches[row] = 1 / (1 - (1 - MOMENTUM) ** batches)
-        return reaches
+            sizes = self.sizes or [1.0]
+            blind_reach = np.clip(max(sizes) / np.median(sizes), MIN_BLIND_REACH, MAX_BLIND_REACH)
+        return np.where(batches > 0, 1 / (1 - (1 - MOMENTUM) ** batches), blind_reach)
 
 
-def _clip_changes(changes: Floats, reaches: Floats, is_included: Any, f: int, variance: Floats | None) -> Floats:
+def _clip_changes(changes: Floats, reaches: Floats, f: int, variance: Floats | None) -> Floats:
     """Return the changes of one array, (n, d), within their limits. Missing senders vote for no change."""
     missing = max(0, 2 * f + 1 - len(changes))
     votes = np.zeros((2, len(changes) + missing, changes.shape[1]))
     votes[:, : len(changes)] = changes, changes * reaches[:, None]
-    included = np.sort(votes[:, np.append(is_included, np.ones(missing, bool))], 1)
-    if not included.size:
-        return np.zeros_like(changes)
-    trimmed = min(f, (included.shape[1] - 1) // 2)
-    clipped: Floats = changes.clip(included[:, trimmed].min(0), included[:, -1 - trimmed].max(0))
-    # Excluded senders may be honest, so they count in the last two limits.
-    limit = np.sort(np.abs(votes[1]), 0)[-1 - f]
-    clipped = clipped.clip(-limit, limit)
+    votes.sort(1)
+    clipped: Floats = changes.clip(votes[:, f].min(0), votes[:, -1 - f].max(0))
     if variance is not None:
-        honest = variance + np.sort(votes[0], 0)[f]
+        honest = variance + votes[0, f]
         clipped = np.maximum(clipped, MIN_VARIANCE_SHARE * honest - variance)
     return clipped

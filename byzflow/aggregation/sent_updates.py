@@ -103,7 +103,9 @@ class SentUpdates:
             )
         return Rows.of([{name: arrays[name] for name in records.weight_names} for arrays in self.accepted.values()])
 
-    def read_statistics(self, sizes: Sequence[float], trusted: Collection[Any]) -> RunningStatistics | None:
+    def read_statistics(
+        self, sizes: Sequence[float], trusted: Collection[Any], tolerates_minority: bool
+    ) -> RunningStatistics | None:
         """Return BatchNorm's statistics among the buffers of `view_weights`, or None without any."""
         if not self._buffers:
             return None
@@ -113,11 +115,12 @@ class SentUpdates:
         names = [name for name in find_statistics(*models) if name in self._buffers and name not in counters]
         if not names:
             return None
-        changes = [_read_floats(update, [*names, *counters]) for update in updates]
+        changes = [_read_floats(update, [*names, *self._buffers.keys() & counters]) for update in updates]
         start = _read_floats(self._start, names)
         variances = find_variances(self._start)
-        weights = sizes or [1.0] * len(updates)
-        return RunningStatistics(list(self.accepted), changes, weights, start, counters, variances, self._f, trusted)
+        return RunningStatistics(
+            list(self.accepted), changes, sizes, start, counters, variances, self._f, trusted, tolerates_minority
+        )
 
     def set_statistics(self, changes: Changes) -> None:
         for name, change in changes.items():

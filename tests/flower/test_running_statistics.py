@@ -15,6 +15,7 @@ from tests.flower.federation import client, grid, initial, numpy, record, reply,
 MEAN, VARIANCE, COUNTER = "bn.running_mean", "bn.running_var", "bn.num_batches_tracked"
 START = {"w": np.zeros(50), MEAN: np.full(3, 8.0), VARIANCE: np.full(3, 64.0), COUNTER: np.array(0)}
 BATCHES = {1: 22, 2: 11, 3: 2, 4: 2, 5: 2}
+SIZES = {1: 700, 2: 350, 3: 60, 4: 50, 5: 40}
 
 
 def train_site(model, site, number=0):
@@ -56,18 +57,18 @@ on_both_servers = pytest.mark.parametrize("run", [run_server, run_flower])
 
 
 @on_both_servers
-@pytest.mark.parametrize("sizes", [None, BATCHES])
+@pytest.mark.parametrize(("options", "weights"), [({"f": 2}, None), ({"sizes": SIZES}, SIZES), ({}, BATCHES)])
 @pytest.mark.parametrize("counter", [0, 0.0])
-def test_the_model_and_the_validation_loss_get_the_mean_of_healthy_sites(run, sizes, counter):
+def test_the_model_and_the_validation_loss_get_the_mean_of_healthy_sites(run, options, weights, counter):
     seen = []
 
     def record_loss(model):
         seen.append(model[VARIANCE])
         return compute_loss(model)
 
-    model = run(train_site, 1, START | {COUNTER: np.array(counter)}, sizes=sizes, server_loss=record_loss)
+    model = run(train_site, 1, START | {COUNTER: np.array(counter)}, server_loss=record_loss, **options)
     values = [train_site(START, site)[VARIANCE][0] for site in BATCHES]
-    np.testing.assert_allclose([model[VARIANCE], *seen], np.average(values, weights=sizes and list(sizes.values())))
+    np.testing.assert_allclose([model[VARIANCE], *seen], np.average(values, weights=weights and list(weights.values())))
     assert model[COUNTER] == 2
 
 
@@ -149,9 +150,21 @@ def test_the_bound_holds_whoever_is_excluded_or_missing():
         values[:2] *= 1e9
         batches = rng.integers(1, 30, n)
         changes = [{MEAN: row, COUNTER: count} for row, count in zip(values, batches, strict=True)]
-        statistics = RunningStatistics(range(n), changes, rng.lognormal(0, 3, n), {}, [COUNTER], [], 2, ())
-        limit = np.abs(values / (1 - 0.9 ** batches[:, None]))[2:].max(0, initial=0)
-        assert (np.abs(statistics.average_changes(rng.choice(n, 2))[MEAN]) <= limit * (1 + 1e-9)).all()
+        statistics = RunningStatistics(range(n), changes, list(rng.lognormal(0, 3, n)), {}, [COUNTER], [], 2, ())
+        targets = (1 + 1e-9) * (values / (1 - 0.9 ** batches[:, None]))[2:]
+        change = statistics.average_changes(rng.choice(n, 2))[MEAN]
+        assert (targets.min(0, initial=0) <= change).all()
+        assert (change <= targets.max(0, initial=0)).all()
+
+
+@on_both_servers
+@pytest.mark.parametrize("shift", [-1e6, 0, 1e6])
+def test_a_false_counter_sets_only_the_pace(run, shift):
+    def inflate(model, site, number):
+        lie = {COUNTER: np.array(2**62), MEAN: model[MEAN] + shift} if site > 3 else {}
+        return train_site(model, site) | lie
+
+    np.testing.assert_allclose(run(inflate, 15, server_loss=compute_loss)[MEAN], 1, atol=0.3)
 
 
 @pytest.mark.parametrize(

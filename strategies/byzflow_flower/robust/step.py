@@ -190,7 +190,7 @@ class RoundAggregator(RoundRunner):
         return dict(zip(nodes, self.participants.list_declared_sizes(nodes) or (), strict=False))
 
     def _read_statistics(
-        self, replies: Sequence[Reply], f: int, examples_cap: float | None
+        self, replies: Sequence[Reply], f: int, settings: AggregatorSettings
     ) -> RunningStatistics | None:
         """Return the replies' statistics, except those that may be either values or differences; None without any."""
         sent = self.model.sent.arrays
@@ -202,13 +202,23 @@ class RoundAggregator(RoundRunner):
             return None
         changes = []
         for reply in replies:
-            returned = [name for name in (*names, *counters) if name in reply.arrays]
+            returned = [name for name in (*names, *known.intersection(counters)) if name in reply.arrays]
             changes.append({name: np.subtract(reply.arrays[name], origin[name], dtype=float) for name in returned})
         nodes = [reply.node_id for reply in replies]
-        sizes = self._find_sizes(replies, examples_cap)
-        weights = [sizes.get(node, 1.0) for node in nodes]
+        sizes = self._find_sizes(replies, settings.examples_cap)
+        weights = [sizes[node] for node in nodes if node in sizes]
         start = {name: sent[name].astype(float) for name in names}
-        return RunningStatistics(nodes, changes, weights, start, counters, find_variances(sent), f, self.trusted)
+        return RunningStatistics(
+            nodes,
+            changes,
+            weights,
+            start,
+            counters,
+            find_variances(sent),
+            f,
+            self.trusted,
+            settings.rule.tolerates_minority,
+        )
 
     def _run_aggregator(
         self, replies: list[Reply], nodes: list[int], settings: AggregatorSettings
@@ -225,7 +235,7 @@ class RoundAggregator(RoundRunner):
         self.reader.mark_differences(self.model, reading, replies, self.f, keeps_buffers)
         statistics = None
         if settings._buffer_rule == CLIPPED_MEAN:
-            statistics = self._read_statistics(replies, array_f, settings.examples_cap)
+            statistics = self._read_statistics(replies, array_f, settings)
         if settings.examples_cap is not None:
             examples = np.array([reply.examples for reply in replies])
             extras["sample_weights"] = np.minimum(examples / settings.examples_cap, 1)
@@ -239,8 +249,7 @@ class RoundAggregator(RoundRunner):
             loss = make_update_loss(self.server_loss, self.model, replies, array_f, keeps_buffers)
             if statistics is not None:
                 excluded = self.list_exclusions(nodes)
-                if settings.rule.tolerates_minority:
-                    statistics.validate_minority(excluded, lambda changes: loss.with_statistics(changes)({}))
+                statistics.validate_minority(excluded, lambda changes: loss.with_statistics(changes)({}))
                 loss = loss.with_statistics(statistics.average_changes(excluded))
             extras[SERVER_LOSS] = self._loss_check.wrap_loss(loss, self.operator)
 
