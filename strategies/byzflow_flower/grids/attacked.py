@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
@@ -30,7 +31,7 @@ from byzflow.registry.spec import parse_aggregator, parse_attack
 from byzflow_flower.arrays.sent_model import Arrays, SentModel, describe_non_finite
 from byzflow_flower.grids.local import LocalGrid, list_pulled_ids
 from byzflow_flower.grids.pushed_round import PushedRound
-from byzflow_flower.mods.local_attack import LocalAttacker
+from byzflow_flower.mods.local_attack import LocalAttacker, exempt_integer_arrays
 from byzflow_flower.mods.poisoning import ask_for_backdoor, check_app_can_poison
 from byzflow_flower.mods.who import PARTITION_RECORD, is_training
 from byzflow_flower.robust.replies import get_only_record
@@ -38,6 +39,8 @@ from byzflow_flower.robust.start_call import START_TIMEOUT
 from byzflow_flower.robust.waiting import choose_patience
 
 logger = getLogger("flwr")  # Flower's own
+NO_HONEST_REPLY = "no honest client replies"
+DIVERGED = "the honest replies hold NaN or Inf"
 
 
 class Defence(Protocol):
@@ -59,7 +62,8 @@ class AttackedGrid(Grid):
     metrics and its integer arrays. If its client gave none, those of an honest reply are used. Only attackers that were
     asked in a round attack in it. Evaluation is not attacked. For "backdoor", the app's train function must check
     `wants_backdoor(message)`. "one_answer" reads a gradient from the clients' training, so it needs a `LocalGrid`
-    without workers. With other grids, use the mod `send`.
+    without workers. With other grids, use the mod `send`. In a round without a usable honest reply, the attackers'
+    replies stay unchanged, with a warning.
 
     Messages sent with `push_messages` are attacked too. The attackers' replies then arrive after the honest ones, but
     do not wait for a straggler until the timeout.
@@ -326,13 +330,18 @@ class AttackedGrid(Grid):
 
     def _replace_attacker_replies(self, messages: Sequence[Message], replies: Sequence[Message]) -> list[Message]:
         sent = SentModel.from_record(get_only_record(messages[0], ArrayRecord)[1], constants=None)
-        center = self._advance_center(sent)
         flagged = [(reply, self._is_attacker(reply)) for reply in replies]
         attackers = [reply for reply, is_attacker in flagged if is_attacker]
         attackers.sort(key=lambda reply: reply.metadata.src_node_id)  # so that each has the same part in every round
         honest = [(r, arrays) for r, is_attacker in flagged if not is_attacker and (arrays := _read_finite(r, sent))]
         honest.sort(key=lambda pair: pair[0].metadata.src_node_id)  # so that "row 0" is the same node in every round
-        if not attackers or not honest:
+        if honest:
+            sent = exempt_integer_arrays(sent, get_only_record(honest[0][0], ArrayRecord)[1])
+        center = self._advance_center(sent)
+        if not attackers:
+            return list(replies)
+        if not honest:
+            self._report_missed_attack([reply for reply, is_attacker in flagged if not is_attacker], sent)
             return list(replies)
         template, template_arrays = honest[0]
         honest_updates = [sent.compute_update(arrays) for _, arrays in honest]
@@ -366,6 +375,25 @@ class AttackedGrid(Grid):
         self._num_replaced += len(attackers)
         return answers
 
+    def _report_missed_attack(self, honest: Sequence[Message], sent: SentModel) -> None:
+        """Warn once for each reason for which none of the honest replies gives an update."""
+        reason = NO_HONEST_REPLY
+        for reply in filter(Message.has_content, honest):
+            try:
+                sent.read_arrays(get_only_record(reply, ArrayRecord)[1])
+                reason = DIVERGED
+                break
+            except ValueError as error:
+                reason = f"the honest replies do not fit the model ({error})"
+        if reason not in self._missed_rounds:
+            logger.warning("%s leaves the attackers' replies unchanged while %s", self.attack.name, reason)
+        self._missed_rounds[reason] += 1
+
+    @cached_property
+    def _missed_rounds(self) -> Counter[str]:
+        """The number of rounds whose attackers stayed honest, by reason."""
+        return Counter()
+
     def _advance_center(self, sent: SentModel) -> Any:
         """Return the last aggregate, for an attack that takes it, and keep this round's model."""
         if "center" not in self.attack.vector_names:
@@ -392,12 +420,23 @@ class NobodyAttacked(FederationError):
 
 
 def check_attack_happened(grid: Grid) -> None:
-    """Raise NobodyAttacked after a run in which an `AttackedGrid` has replaced no reply."""
-    if isinstance(grid, AttackedGrid) and not grid._num_replaced:
+    """Raise NobodyAttacked after a run in which an `AttackedGrid` has replaced no reply, or could not read a round.
+
+    The commands mute Flower's log, so this repeats its warning. A diverged model shows in the result.
+    """
+    if not isinstance(grid, AttackedGrid):
+        return
+    if not grid._num_replaced:
         raise NobodyAttacked(
             f"{grid.attack.name} replaced no reply, so the run shows nothing: let attackers and honest clients answer "
             "train messages with the whole model, and sample more clients or train for more rounds"
         )
+    for reason, count in grid._missed_rounds.items():
+        problem = f"{grid.attack.name} missed {count} of the rounds, because {reason}"
+        if reason == NO_HONEST_REPLY:
+            getLogger("byzflow").warning("%s: sample more clients", problem)
+        elif reason != DIVERGED:
+            raise NobodyAttacked(f"{problem}: let the clients return the arrays that they receive")
 
 
 def first_partitions(f: int) -> Callable[[Message], bool]:

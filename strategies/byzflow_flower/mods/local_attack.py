@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
+from logging import getLogger
 from typing import Any
 
 import numpy as np
@@ -15,6 +17,7 @@ from torch import Tensor
 from byzflow.aggregation.attack_extras import AttackInputs, call_local_attack
 from byzflow.learning.descent import Descent, DescentProbe
 from byzflow.poisoning import LocalAttack
+from byzflow_flower.arrays.npy import read_dtype
 from byzflow_flower.arrays.sent_model import Arrays, SentModel, describe_non_finite
 from byzflow_flower.mods.who import is_training_result
 from byzflow_flower.robust.replies import get_only_record
@@ -45,8 +48,11 @@ class LocalAttacker:
         sent = SentModel.from_record(received, buffer_names=None, constants=None)
         name, record = get_only_record(reply, ArrayRecord)
         trained = sent.read_arrays(record)
-        if describe_non_finite(trained):
+        if problem := describe_non_finite(trained):
+            line = "%s leaves the reply of node %d unchanged, because its %s"
+            getLogger("flwr").warning(line, self._attack.name, reply.metadata.src_node_id, problem)
             return False
+        sent = exempt_integer_arrays(sent, record)
         own = sent.compute_update(trained)
         more = {}
         if self._probe is not None:
@@ -55,6 +61,15 @@ class LocalAttacker:
         update = call_local_attack(self._attack, inputs, {} if memory is None else memory)
         reply.content[name] = sent.apply_update(update, {buffer: trained[buffer] for buffer in sent.buffers})
         return True
+
+
+def exempt_integer_arrays(sent: SentModel, returned: ArrayRecord) -> SentModel:
+    """Return the model in which the arrays that a valid reply has as integers are buffers, which no attack changes.
+
+    FedAvg turns them into floats, such as BatchNorm's counter. As weights, they would dominate the norm of an update.
+    """
+    weights = tuple(name for name in sent.weights if read_dtype(returned[name]).kind == "f")
+    return replace(sent, weights=weights, buffers=tuple(name for name in sent.arrays if name not in weights))
 
 
 def _match_descents(probe: DescentProbe, sent: SentModel, trained: Arrays, own: Arrays) -> dict[str, NDArray[Any]]:

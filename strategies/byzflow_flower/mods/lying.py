@@ -20,7 +20,7 @@ from byzflow.errors import NotEnoughSenders, SpecError
 from byzflow.poisoning import LocalAttack, PoisoningAttack
 from byzflow.registry.spec import parse_attack
 from byzflow_flower.arrays.sent_model import SentModel
-from byzflow_flower.mods.local_attack import LocalAttacker
+from byzflow_flower.mods.local_attack import LocalAttacker, exempt_integer_arrays
 from byzflow_flower.mods.poisoning import check_app_can_poison
 from byzflow_flower.mods.who import ClientAppCallable, Mod, is_training, is_training_result, partition
 from byzflow_flower.robust.replies import get_only_record
@@ -67,6 +67,7 @@ def _make_attack_mod(attack: str) -> Mod:
             return reply
         name, record = get_only_record(reply, ArrayRecord)
         arrays = received.read_arrays(record)
+        received = exempt_integer_arrays(received, record)
         own = [received.compute_update(arrays)]
         clients = int(context.node_config.get("num-partitions", 2))
         inputs = AttackInputs(own=own, round=_derive_seed(message, context), more={"honest": clients - 1})
