@@ -50,9 +50,11 @@ def read_known_results() -> Results:
 
 
 def list_baselines(task: Task) -> tuple[str, ...]:
-    """Return the unprotected aggregator, and then the classic robust ones. To save time, not all tasks have `dnc`."""
+    """Return the unprotected aggregator, and then the classic robust ones. To save time, not all tasks have each."""
     if task.topology:
-        return "gossip", "ios", "nnm | trimmed_mean"
+        if list_published_attacks(task):
+            return "gossip", "ios", "nnm | trimmed_mean"
+        return "gossip", "ios"
     baselines = "mean", "trimmed_mean", "nnm | trimmed_mean"
     if task.is_from_literature or task.scenario in QUICK_SCENARIOS:
         return *baselines, "dnc"

@@ -252,7 +252,7 @@ LITERATURE_SCENARIOS: dict[str, Axes] = {
 }
 """Their indices follow those of SPECIAL_SCENARIOS."""
 LITERATURE_GOSSIP: dict[str, Axes] = {
-    "gossip one step": ONE_GRADIENT | {"topology": "complete", "clients": 10, "alpha": 0.3, "lr": 0.7, "rounds": 120},
+    "gossip one step": ONE_GRADIENT | {"topology": "complete", "clients": 8, "f": 2, "lr": 0.8, "rounds": 60},
 }
 NUMBERED_SCENARIOS = SPECIAL_SCENARIOS | LITERATURE_SCENARIOS | LITERATURE_GOSSIP
 """In the order of their indices. Add further scenarios at the end."""
