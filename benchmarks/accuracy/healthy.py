@@ -19,6 +19,7 @@ import numpy as np
 from benchmarks.accuracy.healthy_sites import Federation, Settings, draw_settings
 from byzflow.benchmark.tables import format_table
 from byzflow_flower import Robust
+from byzflow_flower.cli.runs import silence_flower_log
 
 PLAIN = "Flower's strategy"
 VARIANTS: dict[str, dict[str, Any]] = {
@@ -40,8 +41,9 @@ def train_variant(federation: Federation, variant: str) -> tuple[float, float]:
         options["server_loss"] = federation.compute_validation_loss
     if "f" in options:
         options["f"] = math.ceil(len(federation.get_node_ids()) * federation.settings.sampled / 5)
-    strategy = federation.make_strategy()
-    return federation.train_model(Robust(strategy, **options) if options else strategy)
+    with silence_flower_log():
+        strategy = federation.make_strategy()
+        return federation.train_model(Robust(strategy, **options) if options else strategy)
 
 
 def format_results(draws: Sequence[Settings], scores: dict[str, list[tuple[float, float]]]) -> str:

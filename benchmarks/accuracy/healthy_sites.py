@@ -10,14 +10,14 @@ from typing import Any
 
 import numpy as np
 import torch
-from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM, Strategy
 from numpy.typing import NDArray
 
 from byzflow.benchmark.images import load_digits, load_mnist
 from byzflow_flower import LocalGrid
-from byzflow_flower.cli.runs import silence_flower_log
+from byzflow_flower.arrays.npy import encode_array, read_numeric
 
 Model = dict[str, NDArray[Any]]
 Samples = tuple[NDArray[Any], NDArray[Any]]
@@ -162,11 +162,11 @@ def train_epoch(start: Model, samples: Samples, lr: float, generator: np.random.
 
 
 def read_model(record: ArrayRecord) -> Model:
-    return {name: array.numpy().astype(np.float32, copy=False) for name, array in record.items()}
+    return {name: read_numeric(array).astype(np.float32, copy=False) for name, array in record.items()}
 
 
 def write_model(model: Model) -> ArrayRecord:
-    return ArrayRecord({name: Array(array) for name, array in model.items()})
+    return ArrayRecord({name: encode_array(array) for name, array in model.items()})
 
 
 class Federation(LocalGrid):
@@ -192,6 +192,7 @@ class Federation(LocalGrid):
             for _ in range(3):
                 other_images = 3 * np.roll(x[earlier], 1, 1), y[earlier]
                 self.first_model = train_epoch(self.first_model, other_images, 0.05, generator)
+        self.grid = LocalGrid({})  # shows `Robust` that it need not wait for more nodes
         app = ClientApp()
         app.train()(self.reply_to)
         super().__init__({first + site: app for first in (FIRST_ID, 2 * FIRST_ID) for site in range(settings.sites)})
@@ -250,7 +251,6 @@ class Federation(LocalGrid):
             random.seed(f"{self.settings.seed}/{number}")  # Flower samples with the global generator
 
         self.round = 1
-        with silence_flower_log():
-            strategy.start(self, write_model(self.first_model), self.settings.rounds, evaluate_fn=finish_round)
+        strategy.start(self, write_model(self.first_model), self.settings.rounds, evaluate_fn=finish_round)
         early = scores[self.settings.rounds // 4 - 1 :][:SCORED_ROUNDS]
         return float(np.mean(early)), float(np.mean(scores[-SCORED_ROUNDS:]))

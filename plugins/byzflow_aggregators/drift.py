@@ -12,7 +12,7 @@ from byzflow.gram import Floats
 from byzflow_aggregators.array_limits import TINY
 from byzflow_aggregators.exclusion import Mask
 
-DRIFT_DECAY = 0.95  # so that the early progress does not hide an attack that begins late
+DRIFT_DECAY = 0.99  # so that the early progress does not hide an attack that begins late
 MAX_DEVIATIONS = 2.5  # of a cosine above the median one, in median absolute deviations
 MAX_MEDIANS = 2.0  # the same in median cosines: while all clients make progress, a large site makes more
 MIN_EXCESS = 0.15  # a smaller one occurs by chance

@@ -22,7 +22,7 @@ class DriftTest:
         return np.where(is_present & ~self.is_trusted, np.maximum((cosines - median) / limits, 1) ** -4, 1)
 
     def finish(self, factors):
-        self.drift = 0.95 * self.drift + self.weigh(factors) * self.work @ self.sample
+        self.drift = 0.99 * self.drift + self.weigh(factors) * self.work @ self.sample
         return self.weigh(factors)
 
 
