@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from byzflow.aggregation.state import State
-from byzflow.engine.declared_state import Exclusion, LossReport, get_declared_state, get_sender_state
+from byzflow.engine.declared_state import Exclusion, LossReport, get_declared_state, get_measurement, get_sender_state
 from byzflow.errors import ContractError, sanitize_line
 from byzflow.operators import Operator
 
@@ -48,7 +48,8 @@ def may_change_in_absence(operator: Operator) -> bool:
 
 def report_server_loss(operator: Operator, state: State) -> LossReport:
     stage = operator.parts[-1]
-    return stage._report_server_loss(_select_sender(stage, state, None))
+    report = stage._report_server_loss(_select_sender(stage, state, None))
+    return report._replace(warning=sanitize_line(report.warning)) if report.warning else report
 
 
 def _explains_exclusions(stage: Operator) -> bool:
@@ -72,6 +73,6 @@ def _check_exclusion(stage: Operator, reason: Any) -> Exclusion:
         reason = Exclusion(reason)
     if not isinstance(reason, Exclusion):
         raise ContractError(f"{stage.name}: explain_exclusion must return a reason or None, got {reason!r:.80}")
-    if hasattr(reason, "evidence"):
+    if get_measurement(reason) is not None:
         return reason
     return Exclusion(sanitize_line(reason.reason), bool(reason.is_strong), reason.agreement)

@@ -22,7 +22,7 @@ from byzflow.aggregation.state import ByNode, State, copy_tables, state_to_extra
 from byzflow.engine.declared_state import Exclusion, get_sender_state
 from byzflow.engine.extras import get_declared_extras
 from byzflow.engine.result import Aggregation
-from byzflow.errors import SpecError
+from byzflow.errors import SpecError, sanitize_line
 from byzflow.operators import Operator
 from byzflow.registry.auto import list_server_state
 from byzflow.verdicts.evidence import is_credible
@@ -228,7 +228,7 @@ class RoundRunner:
             if self.operator.starts_from_own:  # no warning, since each neighbour would repeat it
                 level = min(level, INFO)
                 line = f"at node {first}, {line}"
-            self._log(level, f"round {self.round_index + 1}: {line}")
+            self._log(level, sanitize_line(f"round {self.round_index + 1}: {line}"))
         if returned := earlier.keys() - current.keys():
             self._quiet_nodes |= returned
 

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from byzflow.engine.extras import PerRow
-from byzflow.errors import ContractError, ExtraError
+from byzflow.errors import ContractError, ExtraError, sanitize_line
 from byzflow.gram import Floats
 from byzflow.verdicts.evidence import STRONG, WEAK, Evidence, Source
 
@@ -55,15 +55,21 @@ def make_exclusion(source: Source, is_strong: bool, **measures: Any) -> Exclusio
     in `Exclusion`. `Source.AGREEMENT` needs the last one.
     """
     evidence = Evidence(source, STRONG if is_strong else WEAK, **measures)
+    evidence = evidence._replace(reason=sanitize_line(evidence.reason))
     exclusion = _MeasuredExclusion(evidence.describe(), bool(is_strong), evidence.agreement)
     exclusion.evidence = evidence
     return exclusion
 
 
+def get_measurement(exclusion: Exclusion) -> Evidence | None:
+    """Return the evidence of `make_exclusion`. A user's subclass may have any attribute of that name."""
+    return getattr(exclusion, "evidence", None) if isinstance(exclusion, _MeasuredExclusion) else None
+
+
 def read_evidence(exclusion: Exclusion) -> Evidence:
     strength = STRONG if exclusion.is_strong else WEAK
     untyped = Evidence(Source.OTHER, strength, agreement=exclusion.agreement, reason=exclusion.reason)
-    return getattr(exclusion, "evidence", untyped)
+    return get_measurement(exclusion) or untyped
 
 
 class LossReport(NamedTuple):

@@ -10,6 +10,7 @@ from functools import cached_property
 from typing import Any
 
 from byzflow.common.old_pickles import make_setstate
+from byzflow.errors import sanitize_line
 from byzflow.verdicts.protection import WRONG, Basis, list_new_failures
 
 MAX_LOW_SHARE = 0.5  # of its part in the mean; below it, half of the honest sites were served 5 points worse
@@ -270,7 +271,7 @@ class RoundLog:
             ignored = [name for name in find_ignored(self.rounds) if name not in self._named]
             self._named.update(ignored)
             lines += [f"the model hardly learns from {name}: its weight is near 0" for name in ignored]
-        return [f"round {round.number}: {line}" for line in lines]
+        return [sanitize_line(f"round {round.number}: {line}") for line in lines]
 
 
 def describe_changes(before: Mapping[str, str] | None, after: Mapping[str, str] | None) -> list[str]:

@@ -108,6 +108,13 @@ class Verdict:
     entries: tuple[Entry, ...] = field(default=(), repr=False, compare=False)
     checks: str = field(default="", compare=False)
 
+    def __post_init__(self) -> None:
+        """Accept findings and entries as `as_dict` gives them."""
+        for name, cls in ("findings", Finding), ("entries", Entry):
+            items = getattr(self, name)
+            if items and isinstance(items[0], Mapping):
+                object.__setattr__(self, name, tuple(cls(**item) for item in items))
+
     @property
     def suspects(self) -> list[str]:
         """The participants that were suspect at some time."""
