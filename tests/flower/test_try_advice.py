@@ -69,12 +69,16 @@ def test_the_last_line_protects_the_app(write_app, evaluate_fn, f):
 
 
 def test_clients_validate_if_only_they_report_a_loss(write_app):
-    write_app(client_metric="test_loss")
+    code = write_app(client_metric="test_loss")
     report = json.loads(tried("--json", "--metric", "test_loss", *ARGUMENTS).stdout)
     assert [cell["aggregator"] for cell in report["cells"]] == ["unprotected", "arc | caf", "auto", VALIDATED]
     assert "test_loss of partitions [5, 6]" in report["cells"][-1]["note"]
     assert report["cells"][-1]["accuracy"] < 1
-    assert 'ClientLoss([ID, ID], "test_loss")' in report["advice"][0]
+    assert "validator_ids" in report["advice"][0]
+    names = {}
+    exec(code.replace("# paste", f"validator_ids = [105, 106]; {report['advice'][-1]}"), names)
+    strategy, _ = names["main"](grid(), None)
+    assert strategy.operator.needs_server_loss
 
 
 def test_a_requested_column_is_not_skipped(write_app):

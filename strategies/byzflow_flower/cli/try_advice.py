@@ -11,6 +11,7 @@ from typing import NamedTuple
 from flwr.serverapp.strategy import Strategy
 
 from byzflow_flower.cli.try_loss import EvaluationLoss
+from byzflow_flower.digits.settings import VALIDATED
 from byzflow_flower.robust.client_loss import ClientLoss
 from byzflow_flower.robust.privacy import find_privacy_wrappers
 from byzflow_flower.robust.strategy import Robust, get_server_loss
@@ -31,24 +32,28 @@ def write_advice(strategy: Strategy, loss: object, f: int, server_file: Path) ->
     source = _find_start(server_file)
     arguments = _format_arguments(loss, f, source)
     has_own_loss = get_server_loss(strategy) is not None
-    if has_own_loss and isinstance(loss, ClientLoss):
+    imports = "Robust"
+    if isinstance(loss, ClientLoss):
+        imports = "ClientLoss, Robust"
         arguments += f", server_loss=ClientLoss(validator_ids, {json.dumps(loss.metric)})"
     wrapped = f"{source.strategy} = Robust({source.strategy}, {arguments})"
     if has_own_loss:
         return "The app already validates. Keep its other arguments; the recommended form is:", wrapped
     steps = []
     if isinstance(loss, ClientLoss):
-        option = f"server_loss=ClientLoss([ID, ID], {json.dumps(loss.metric)})"
-        steps.append(f"The line below gives the column auto. To validate, add {option}, with nodes that you trust.")
+        steps.append(f"The column {VALIDATED} needs validator_ids: the ids of {len(loss.nodes)} nodes that you trust.")
     elif loss is None:
-        steps.append("To validate, give Robust a server_loss on about 200 samples, or a ClientLoss.")
+        steps.append(
+            f"The line below gives the column auto. We recommend {VALIDATED}, which needs a loss: give Robust a "
+            "server_loss on about 200 samples, or a ClientLoss."
+        )
     if isinstance(strategy, Robust):
         return *steps, "The app already has a Robust. Give it these arguments, in place of aggregator and f:", wrapped
     steps.append(
         f"To protect the app from attackers like these {f}, install byzflow at the server, train at least "
         f"{2 * f + 1} clients in each round, and paste this line {source.place}:"
     )
-    return *steps, f"from byzflow_flower import Robust; {wrapped}"
+    return *steps, f"from byzflow_flower import {imports}; {wrapped}"
 
 
 def _format_arguments(loss: object, f: int, source: _StartSource) -> str:
