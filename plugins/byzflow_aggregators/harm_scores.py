@@ -84,7 +84,10 @@ def add_harms(harms: Floats, effects: Effects, state: Any) -> None:
     scores = add_to_average(state.harm_score[rows], harms.clip(-MAX_HARM, MAX_HARM))
     state.harm_score[rows] = np.maximum(scores, -DECISIVE_SCORE)
     state.harmful_rounds[rows] += harms > 0
-    state.total_rise[rows] += np.where(harms > 0, effects.rises, 0)
+    rises = effects.rises
+    if state.initial_validation_loss is not None:  # scaled to that loss, so that the rounds add up as shares
+        rises = rises / LossSizes.from_state(state).latest * abs(state.initial_validation_loss)
+    state.total_rise[rows] += np.where(harms > 0, rises, 0)
     state.harmful_rounds[state.harm_score <= 0] = 0
     state.total_rise[state.harm_score <= 0] = 0
 
@@ -103,8 +106,9 @@ def find_cleared(state: Any) -> Mask:
 
 
 def compute_mean_rise(state: Any) -> float:
-    """Return one client's rise of the loss in its harmful rounds, as a share of the latest loss."""
-    return float(state.total_rise / max(state.harmful_rounds, 1) / LossSizes.from_state(state).latest)
+    """Return one client's rise of the loss in its harmful rounds, as a share of each round's loss."""
+    initial_loss = max(abs(state.initial_validation_loss), 1 / MAX_CHANGE)
+    return float(state.total_rise / max(state.harmful_rounds, 1) / initial_loss)
 
 
 def add_to_average(average: Any, value: Any) -> Any:
