@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from types import SimpleNamespace
 from typing import Any
 
@@ -12,6 +12,8 @@ from byzflow.aggregation.state import State
 from byzflow.engine.declared_state import Exclusion, LossReport, get_declared_state, get_measurement, get_sender_state
 from byzflow.errors import ContractError, sanitize_line
 from byzflow.operators import Operator
+
+MIN_LASTING_DAMPING = 0.7  # of a sender's recent weight; that takes six rounds
 
 
 def can_exclude(operator: Operator) -> bool:
@@ -38,6 +40,20 @@ def list_exclusions(
             if reason:
                 exclusions[node] = _check_exclusion(stage, reason)
     return exclusions
+
+
+def list_damped(operator: Operator, state: State, nodes: Iterable[Any]) -> list[Any]:
+    """Return the nodes that keep losing weight by the aggregator's drift test."""
+    return _select_above(state.get(operator.parts[-1]._damping_state, {}), nodes, MIN_LASTING_DAMPING)
+
+
+def list_harmful(operator: Operator, state: State, nodes: Iterable[Any]) -> list[Any]:
+    """Return the nodes that have recently raised the validation loss, also if they are not excluded."""
+    return _select_above(state.get(operator.parts[-1]._harm_state, {}), nodes, 0.0)
+
+
+def _select_above(table: Mapping[Any, Any], nodes: Iterable[Any], limit: float) -> list[Any]:
+    return [node for node in nodes if table.get(node) is not None and table[node].item() > limit]
 
 
 def may_change_in_absence(operator: Operator) -> bool:

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from byzflow.aggregation.concentration import describe_concentration
 from byzflow.aggregation.state import ByNode, update_table
-from byzflow.aggregation.suspects import choose_coordinates, judge_updates
+from byzflow.aggregation.suspects import Ratings, choose_coordinates, judge_updates
 from byzflow.common.name_lists import join_names
 from byzflow.engine.array_passes import ArrayPasses
 from byzflow.engine.declared_state import Exclusion, LossReport
@@ -89,9 +89,10 @@ class Monitor:
         exclusions: Mapping[Any, Exclusion] | None,
         trusted: Collection[Any],
         validation: LossReport,
+        ratings: Ratings,
     ) -> ByNode:
         """Add a round to the evidence on its senders, in place, and return all evidence."""
-        claims = updates.sizes, updates.losses, exclusions, updates.checksums, trusted, validation
+        claims = updates.sizes, updates.losses, exclusions, updates.checksums, trusted, validation, ratings
         return update_table(evidence, judge_updates(updates.sample, updates.senders, evidence, *claims))
 
     def list_warnings(

@@ -14,7 +14,13 @@ from logging import INFO, WARNING, getLogger
 from typing import Any, NamedTuple
 
 from byzflow.aggregation import absent_senders, suspects
-from byzflow.aggregation.exclusion import list_exclusions, may_change_in_absence, report_server_loss
+from byzflow.aggregation.exclusion import (
+    list_damped,
+    list_exclusions,
+    list_harmful,
+    may_change_in_absence,
+    report_server_loss,
+)
 from byzflow.aggregation.monitor import Monitor, Observation, Standings
 from byzflow.aggregation.sender_history import declares_history
 from byzflow.aggregation.server_loss import SERVER_LOSS, Loss, LossCheck
@@ -25,12 +31,13 @@ from byzflow.engine.result import Aggregation
 from byzflow.errors import SpecError, sanitize_line
 from byzflow.operators import Operator
 from byzflow.registry.auto import list_server_state
-from byzflow.verdicts.evidence import is_credible
+from byzflow.verdicts.evidence import SENTENCES, Source, is_credible
 from byzflow.verdicts.protection import UNSUITABLE, WRONG, Basis
 from byzflow.verdicts.rounds import WRONG_LOSS
 
 TRUSTED = "trusted"
 MAX_LOGGED_RETURNS = 2  # of excluded nodes; then exclusions are common in this run
+MAX_LOGGED_DAMPED = 10  # the verdict has all
 MAX_REMEMBERED_NEIGHBOURS = 1000
 
 
@@ -59,6 +66,8 @@ class RoundRunner:
     _own_state: State | None = None
     _standings: Standings | None = None  # of `_own_state`
     _senders: Sequence[Any] = ()  # of the last round
+    _step: tuple[int, Basis] = (-1, Basis())  # the index of the last round with a result, and the facts of its step
+    _logged_damped = frozenset[Any]()
 
     def __init__(self, operator: Operator, f: int = 0) -> None:
         self.operator = operator
@@ -114,11 +123,15 @@ class RoundRunner:
         if warning and doubt not in self._logged_loss_warnings:
             self._logged_loss_warnings |= {doubt}
             self._log(WARNING, f"round {self.round_index + 1}: {warning}")
+        self._step = self.round_index, _inspect_step(result, updates)
         if updates is not None:
+            damped = list_damped(self.operator, self.state, senders)
+            self._log_damping(damped)
             # An aggregator with a history of ranks may exclude nobody, so the monitor judges the directions itself.
             screened = None if declares_history(self.operator) else exclusions
             validation = report_server_loss(self.operator, self.state)._replace(warning=doubt)
-            evidence = self._monitor.judge_senders(updates, self.evidence, screened, self.trusted, validation)
+            ratings = suspects.Ratings(self.f, damped, list_harmful(self.operator, self.state, senders))
+            evidence = self._monitor.judge_senders(updates, self.evidence, screened, self.trusted, validation, ratings)
             absent_senders.shorten_evidence(evidence, len(senders))
             if evidence:
                 self.evidence = evidence
@@ -196,7 +209,8 @@ class RoundRunner:
         return (UNSUITABLE, warning) if warning else ("", self._loss_check.warning)
 
     def _make_basis(self, named: Sequence[Any], doubt: str) -> Basis:
-        basis = Basis()
+        index, step = self._step
+        basis = step.copy() if index == self.round_index else Basis()
         if _is_plain_mean(self.operator):
             basis["f"] = 0
         elif self.f or self.operator.made_for is not None:  # a rule such as the median needs no f
@@ -207,6 +221,8 @@ class RoundRunner:
             basis["loss"] = float(latest)
         if doubt:
             basis["doubt"] = doubt
+        if "loss" not in basis and suspects.lacks_agreement(self.evidence):
+            basis["lacks_agreement"] = True
         if named:
             basis["sources"] = {str(node): suspects.get_source(self.evidence[node]) for node in named}
         return basis
@@ -232,6 +248,13 @@ class RoundRunner:
         if returned := earlier.keys() - current.keys():
             self._quiet_nodes |= returned
 
+    def _log_damping(self, damped: Sequence[Any]) -> None:
+        for node in damped:
+            if node not in self._logged_damped and len(self._logged_damped) < MAX_LOGGED_DAMPED:
+                self._logged_damped |= {node}
+                line = f"round {self.round_index + 1}: node {node} is unusual: {SENTENCES[Source.DRIFT]}"
+                self._log(self._log_levels[0], sanitize_line(line))
+
     def _log(self, level: int, line: str) -> None:
         getLogger("byzflow").log(level, "%s", line)
 
@@ -252,6 +275,19 @@ def check_trusted(operator: Operator, trusted: Collection[Any], excluded: Collec
         raise SpecError(f"{operator} treats all nodes alike: remove trusted_nodes, or use 'auto' alone, with a server")
     for node in set(trusted).intersection(excluded):
         raise SpecError(f"node {node} is in trusted_nodes and in exclude_nodes: remove it from one of them")
+
+
+def _inspect_step(result: Aggregation, updates: Observation | None) -> Basis:
+    basis = Basis()
+    if result.votes:
+        basis["updates"] = int(result.n)
+        basis["votes"] = int(result.votes)
+    has_zero_updates = updates is not None and updates.sample.any() and not updates.sample.any(1).all()
+    if result.votes or has_zero_updates:  # only then is the aggregate worth reading
+        arrays = result.value.values() if isinstance(result.value, Mapping) else [result.value]
+        if not any(array.any() for array in arrays):
+            basis["is_zero"] = True
+    return basis
 
 
 def _is_plain_mean(operator: Operator) -> bool:

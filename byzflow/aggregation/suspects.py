@@ -14,11 +14,12 @@ import math
 from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median, median_low
-from typing import Any
+from typing import Any, NamedTuple
 
+import numpy as np
 from numpy.typing import NDArray
 
-from byzflow.aggregation import changes
+from byzflow.aggregation import changes, opposition
 from byzflow.aggregation.changes import EXTREME_STRENGTH, MIN_SHARE_OF_FIRST_LOSS, MIN_UNUSUAL_RATIO, add_to_mean
 from byzflow.aggregation.comparison import Comparison, compare_updates
 from byzflow.engine.declared_state import Exclusion, LossReport, read_evidence
@@ -33,8 +34,7 @@ MIN_SENDERS = 3  # of two, either may be the one that differs
 
 EXPECTED_COSINE_SHARE = 0.75  # of the median cosine with the progress; a lower cosine is evidence
 MIN_PROGRESS_COSINE = 0.5  # of the median update, if the updates cancel: then an attacker stalls the training
-MIN_LINE_OVERLAP = 0.25  # the mean absolute cosine of updates that lie near one line
-MIN_OPPOSED_SHARE = 0.8  # of that overlap, in the disagreement of a sender that opposes nearly all others
+OPPOSED_STRENGTH = 0.6  # it makes a suspect in five rounds
 MAX_LENGTH = 3.5  # times the median length, for the same work
 MAX_WORK = 6.0  # times the median work: no number of examples explains more
 EXTREME_RATIO = 10.0  # to the median; in a mean of lengths or losses, one round counts no more than that
@@ -54,6 +54,17 @@ NEW_SENDER = {
     "loss": 1.0,
     "size": 1.0,  # its last number of examples, relative to the median
 }
+
+
+class Ratings(NamedTuple):
+    """The f of an aggregator, the senders that it keeps damping, and those that raise its validation loss."""
+
+    f: int = 0
+    damped: Collection[Hashable] = ()
+    harmful: Collection[Hashable] = ()
+
+
+NO_RATINGS = Ratings()
 
 
 @dataclass(slots=True)
@@ -80,6 +91,11 @@ class _Update:
     exclusion: Evidence | None = None
     overlap: float = 0.0
     """The sender's mean absolute cosine with others, before this round."""
+    is_damped: bool = False
+    is_harmless: bool = False
+    """Whether it has not raised the validation loss. False without one."""
+    opposition: Evidence | None = None
+    """Its disagreement with the majority, if the aggregator has too few places for all such senders."""
 
     @property
     def work(self) -> float:
@@ -115,6 +131,7 @@ def judge_updates(
     checksums: Sequence[int] = (),
     trusted: Collection[Hashable] = (),
     validation: LossReport = NO_VALIDATION,
+    ratings: Ratings = NO_RATINGS,
 ) -> dict[Any, Any]:
     """Return the states of these senders, and of ALL_SENDERS, after one more round.
 
@@ -123,8 +140,8 @@ def judge_updates(
     only counts against its sender.
 
     Pass `exclusions` if the aggregator can exclude senders. A direction then makes a sender suspect only by that
-    evidence, or by an abrupt change. `checksums` are those of the replies, and show a stale one. A `trusted` sender
-    is compared, but keeps no evidence.
+    evidence, by an abrupt change, or if more than f senders oppose the majority. `checksums` are those of the
+    replies, and show a stale one. A `trusted` sender is compared, but keeps no evidence.
 
     `before` is not changed. The result is empty for fewer than three senders, or if most updates are zero.
     """
@@ -145,24 +162,38 @@ def judge_updates(
     if median_loss := _find_median(losses):
         for state, loss in zip(states, losses, strict=True):
             changes.track_loss(state, loss, _compare_claim(loss, median_loss), first_loss)
+    best_agreement = common.get("agreement", 0.0)
     if exclusions is not None:
         if checksums:
             changes.track_checksums(states, checksums, [update.norm for update in updates])
         median_concentration = median(comparison.concentrations)
         for node, state, update, concentration in zip(senders, states, updates, comparison.concentrations, strict=True):
             update.is_screened = True
+            update.is_harmless = validation.latest is not None and node not in ratings.harmful
             update.exclusion = read_evidence(exclusions[node]) if node in exclusions else None
             update.overlap = state.get("overlap", 0.0)
             changes.track_level(state, changes.NORM, update.norm, update.length / max(update.size, 1 / MAX_MAGNITUDE))
             changes.track_level(state, changes.CONCENTRATION, concentration, concentration / median_concentration)
         changes.track_directions(states, comparison.scaled_rows)
+        agreements = opposition.measure_agreements(np.array([state["direction"] for state in states]))
+        _mark_opponents(updates, agreements, ratings.f)
+        best_agreement = max(best_agreement, min(agreements))
+    elif best_agreement < opposition.MIN_TELLING_AGREEMENT:
+        best_agreement = min(opposition.measure_agreements(comparison.scaled_rows))
     for node, state, update in zip(senders, states, updates, strict=True):
+        update.is_damped = node in ratings.damped
         _track_sizes(state, update, peak_norm)
         judge_sender(state, update, node in trusted, validation)
     after = dict(zip(senders, states, strict=True))
     after[ALL_SENDERS] = {"progress": comparison.progress, "peak norm": peak_norm, "first loss": first_loss}
     after[ALL_SENDERS]["has progress"] = has_progress
+    after[ALL_SENDERS]["agreement"] = best_agreement
     return after
+
+
+def lacks_agreement(state: Mapping[Any, Any]) -> bool:
+    """Return whether the senders have never agreed well enough for a faulty one to stand out."""
+    return bool(state.get(ALL_SENDERS, {}).get("agreement", 1.0) < opposition.MIN_TELLING_AGREEMENT)
 
 
 def list_suspects(state: Mapping[Any, Any], members: Collection[Hashable] | None = None) -> dict[Any, str] | None:
@@ -222,15 +253,25 @@ def _list_updates(comparison: Comparison, sizes: Sequence[float], losses: Sequen
     return updates
 
 
+def _mark_opponents(updates: Sequence[_Update], agreements: Sequence[float], f: int) -> None:
+    """Set `opposition`. With a place left, the aggregator has decided, and validation data overrule a direction."""
+    opponents = opposition.find_opponents(agreements, [update.overlap for update in updates])
+    opponents = {row for row in opponents if not updates[row].is_harmless}
+    excluded = {row for row, update in enumerate(updates) if update.exclusion is not None}
+    if 0 < f < len(opponents | excluded):
+        for row in opponents:
+            updates[row].opposition = Evidence(Source.AGREEMENT, OPPOSED_STRENGTH, agreement=agreements[row])
+
+
 def judge_sender(state: changes.SenderState, update: _Update, is_trusted: bool, validation: LossReport) -> None:
     """Turn the evidence of one round into the finding in a sender's state. Nothing else makes a suspect at a server."""
     was_suspect = state["is_suspect"]
     exclusion = update.exclusion
     if exclusion and not is_credible(exclusion.source, bool(validation.warning)):
         exclusion = None
-    if exclusion and not was_suspect and _resembles_label_skew(exclusion.agreement, update.overlap):
+    if exclusion and not was_suspect and opposition.resembles_label_skew(exclusion.agreement, update.overlap):
         exclusion = exclusion._replace(strength=WEAK)
-    charge = None if exclusion and exclusion.source is Source.GROUP else exclusion
+    charge = None if exclusion and exclusion.source in (Source.GROUP, Source.DRIFT) else exclusion
 
     is_confirmed = charge is not None and charge.strength >= STRONG
     max_direction_strength = STRONG
@@ -274,11 +315,6 @@ def _excuse_change(evidence: Evidence, is_excluded: bool) -> Evidence:
     return evidence
 
 
-def _resembles_label_skew(agreement: float | None, overlap: float) -> bool:
-    """Return whether a sender's cosines are large, but of both signs, as with two classes in different shares."""
-    return agreement is not None and overlap > MIN_LINE_OVERLAP and -agreement < MIN_OPPOSED_SHARE * overlap
-
-
 def _list_evidence(
     state: Mapping[str, Any], update: _Update, exclusion: Evidence | None, max_direction_strength: float
 ) -> Iterator[Evidence]:
@@ -299,6 +335,8 @@ def _list_evidence(
         yield Evidence(Source.COPY, STRONG)
     if exclusion:
         yield exclusion
+    if update.opposition:
+        yield update.opposition
     yield from changes.list_changes(state)
 
 
@@ -329,6 +367,8 @@ def _describe_unusual(state: Mapping[str, Any], update: _Update, exclusion: Evid
     """Return the source and the text of the most telling fact about a sender that is not suspect; or "" twice."""
     if exclusion:
         return exclusion.source, f"it is excluded, because {exclusion.describe()}"
+    if update.is_damped:
+        return Source.DRIFT, Evidence(Source.DRIFT, WEAK).describe()
     if state["longest"] > EXTREME_RATIO:
         return Source.NORM, f"an update had {state['longest']:.3g} times the median norm, as after a bad batch"
     if state["rounds"] < MIN_COMPARED_ROUNDS:

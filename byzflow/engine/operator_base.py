@@ -101,6 +101,10 @@ class Operator:
     starts_from_own: ClassVar[bool] = False
     """Whether the result starts from the participant's own row, which is row `reference_index`."""
     _is_parsed_auto: ClassVar[bool] = False
+    _damping_state: ClassVar[str] = ""
+    """The sender state with the share of its recent weight that a drift test has removed, for the verdict."""
+    _harm_state: ClassVar[str] = ""
+    """The sender state that is positive while its updates raise the validation loss, also for the verdict."""
     _lasting_state: ClassVar[Mapping[str, int]] = {}
     """How many leading numbers of a vector in `sender_state` a server must keep for a sender that is absent for long.
     It also declares that only a sender's own rounds begin or end its exclusion."""

@@ -7,7 +7,8 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from byzflow.verdicts.rounds import Round
+from byzflow.common.name_lists import join_names
+from byzflow.verdicts.rounds import MAX_NAMES, Round
 from byzflow.verdicts.training import MIN_SITE_SAMPLES
 
 EXAMPLES = "examples"
@@ -40,6 +41,19 @@ class Evaluation(NamedTuple):
             return ""
         values = ", ".join(f"{name} {value:.3g} (median {median:.3g})" for name, (value, median) in pairs.items())
         return f"self-reported in round {self.round}: {values}"
+
+    def describe_gap(self) -> str:
+        """Return a share, such as Dice or recall, that is not comparable but far worse than its median; or ""."""
+        examples = self.metrics.get(EXAMPLES, 0)
+        for name, value in self.metrics.items():
+            median = self.medians[name]
+            is_share = SCORE_NAME.search(name) or 0 < median < 1
+            if name == EXAMPLES or is_comparable(name) or not is_share or examples <= 0:
+                continue
+            scores = (1 - value, 1 - median) if LOSS_NAME.search(name) else (value, median)
+            if _is_low_score(*scores, examples):
+                return f"{name} {value:.3g} (median {median:.3g})"
+        return ""
 
     def is_far_worse(self, first_medians: Mapping[str, float]) -> bool:
         """Judge by the accuracy, or else by AUC and loss. A loss must also exceed that of the first evaluation."""
@@ -84,6 +98,16 @@ def collect_last_evaluations(rounds: Sequence[Round]) -> dict[str, Evaluation]:
         for name, metrics in round.evaluations.items():
             last[name] = Evaluation(round.number, metrics, round.evaluation_medians)
     return last
+
+
+def describe_metric_gaps(rounds: Sequence[Round]) -> str:
+    """Return the clients whose last evaluation has a gap that may be a fault or harmless; or ""."""
+    gaps = {name: last.describe_gap() for name, last in collect_last_evaluations(rounds).items()}
+    sites = [f"{name} reports {gap}" for name, gap in gaps.items() if gap]
+    if not sites:
+        return ""
+    caveat = "Such a metric can depend on a site's class shares, so it is not judged."
+    return f"Far from the other sites: {join_names(sites, MAX_NAMES)}. {caveat}"
 
 
 def describe_poor_evaluations(rounds: Sequence[Round]) -> dict[str, str]:

@@ -14,6 +14,7 @@ class Source(StrEnum):
     EXTREME_NORM = auto()
     VALIDATION = auto()
     GROUP = auto()  # it explains a lost weight, and never counts against a sender
+    DRIFT = auto()  # the same
     OTHER = auto()  # a plugin's reason. The monitor measures the rest
     PROGRESS = auto()
     NORM = auto()
@@ -38,6 +39,8 @@ SENTENCES = {
     Source.CONCENTRATION: "its updates are concentrated on a few parameters",
     Source.EXTREME_NORM: "its updates have a far larger norm than the others",
     Source.GROUP: "it is in a group whose similar updates do not clearly lower the validation loss",
+    Source.DRIFT: "it loses weight, because it keeps pushing further along the sum of the earlier steps, as a steady "
+    "attacker or a large honest site does",
     Source.ZERO: "its updates are zero",
     Source.COPY: "its updates equal those of another participant, and either may be the original",
 }

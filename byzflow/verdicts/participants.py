@@ -17,7 +17,8 @@ KINDS = ("suspect", "rejected", "failed", "served badly", "low share", "unusual"
 SUSPECT, REJECTED, FAILED, SERVED_BADLY, LOW_SHARE, UNUSUAL, MISSING = KINDS
 MIN_EXCLUDED_SHARE = 0.25  # of a participant's rounds, so that an exclusion is reported after it has ended
 MAX_SOURCES = 2
-NO_FAULT = "That alone is no sign of a fault"
+MIN_CALM_ROUNDS = 2
+NO_FAULT = "That alone does not show a fault"
 UNCERTAIN = "That is weak evidence, which honest participants often cause too"
 TOO_EARLY = "It took part in too few rounds to tell whether that is a fault"
 ASSESSMENTS = {
@@ -57,6 +58,7 @@ class Usage:
     unused: int = 0
     excluded: int = 0
     first_exclusion: int = 0
+    last_exclusion: int = 0
     exclusion: str = ""
     """The last reason."""
     exclusion_source: str = ""
@@ -66,6 +68,28 @@ class Usage:
     """Whether it was last suspect for equal updates."""
     loss: float = 0.0
     median_loss: float = 0.0
+    unusual: int = 0
+    fact: str = ""
+    """The last one that made it unusual."""
+    last_problem: int = 0
+    """The last round in which it stood out, failed or was rejected."""
+    calm_rounds: int = 0
+    longest_pause: int = 0
+    """These two count its rounds since that problem, and between two problems."""
+
+    @property
+    def has_recovered(self) -> bool:
+        return self.calm_rounds >= MIN_CALM_ROUNDS + self.longest_pause
+
+    @property
+    def was_often_unusual(self) -> bool:
+        return self.unusual >= max(MIN_SHARE_ROUNDS, MIN_EXCLUDED_SHARE * self.rounds)
+
+    def add_problem(self, number: int) -> None:
+        if self.last_problem:
+            self.longest_pause = max(self.longest_pause, self.calm_rounds)
+        self.last_problem = number
+        self.calm_rounds = 0
 
     @property
     def was_often_excluded(self) -> bool:
@@ -85,7 +109,8 @@ class Usage:
     def describe_exclusion(self) -> str:
         if not self.excluded:
             return ""
-        return f"{'first excluded in' if self.has_returned else 'excluded from'} round {self.first_exclusion}"
+        text = f"{'first excluded in' if self.has_returned else 'excluded from'} round {self.first_exclusion}"
+        return text if self.is_excluded else f"{text}, readmitted after round {self.last_exclusion}"
 
     def describe_loss(self) -> str:
         if not is_notable(self.loss, self.median_loss):
@@ -94,6 +119,9 @@ class Usage:
 
     def assess(self, kind: str, has_protection_failed: bool) -> str:
         """Return whether a finding of this kind suggests a fault."""
+        if kind in (SUSPECT, REJECTED, FAILED) and self.has_recovered and not has_protection_failed:
+            caveat = ", but evidence can also fade: confirm the repair" if kind == SUSPECT else ""
+            return f"It appears to have recovered after round {self.last_problem}{caveat}"
         if kind == SUSPECT and self.is_copy:
             return "One of them may be honest, and the others copy it or share its data"
         if kind not in (LOW_SHARE, UNUSUAL):
@@ -110,6 +138,8 @@ def collect_usages(rounds: Sequence[Round]) -> Mapping[str, Usage]:
     usages = defaultdict[str, Usage](Usage)
     for round in rounds:
         median_loss = median(round.losses.values() or [math.nan])
+        for name in (*round.rejected, *round.failed):
+            usages[name].add_problem(round.number)
         for name in round.list_senders():
             usage = usages[name]
             usage.rounds += 1
@@ -118,9 +148,18 @@ def collect_usages(rounds: Sequence[Round]) -> Mapping[str, Usage]:
             usage.is_excluded = name in round.exclusions
             if name in (round.suspects or ()):
                 usage.is_copy = round.sources.get(name) == Source.COPY
+            if name in round.unusual:
+                usage.unusual += 1
+                usage.fact = round.unusual[name]
+            has_relapsed = usage.last_problem and (usage.is_excluded or name in round.unusual)
+            if has_relapsed or name in (round.suspects or ()):
+                usage.add_problem(round.number)
+            else:
+                usage.calm_rounds += 1
             if usage.is_excluded:
                 usage.excluded += 1
                 usage.first_exclusion = usage.first_exclusion or round.number
+                usage.last_exclusion = round.number
                 usage.exclusion = round.exclusions[name]
                 usage.exclusion_source = round.sources.get(name) or read_old_source(usage.exclusion)
             elif usage.excluded:

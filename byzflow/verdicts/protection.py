@@ -20,6 +20,13 @@ class Basis(TypedDict, total=False):
     """WRONG if `server_loss` has failed its test, and UNSUITABLE if the aggregator warns of it."""
     sources: dict[str, str]
     """The `Source` of the finding on each sender of this round that is suspect or unusual."""
+    updates: int
+    votes: int
+    """If too few updates were usable: their number, and that of the missing ones that counted as no change."""
+    is_zero: bool
+    """Whether the aggregate was zero, although not all updates were."""
+    lacks_agreement: bool
+    """Whether a fault could hide among updates that have always differed much, without a validation loss."""
 
 
 def describe_excess(basis: Basis, suspects: int) -> str:

@@ -11,6 +11,7 @@ from typing import Any
 
 from byzflow.common.old_pickles import make_setstate
 from byzflow.errors import sanitize_line
+from byzflow.verdicts import costs
 from byzflow.verdicts.protection import WRONG, Basis, list_new_failures
 
 MAX_LOW_SHARE = 0.5  # of its part in the mean; below it, half of the honest sites were served 5 points worse
@@ -94,6 +95,32 @@ class Round:
         if not self.basis and (self.validation or "").startswith(WRONG_LOSS):  # in a file of version 0.7
             return WRONG
         return self.basis.get("doubt", "")
+
+    @property
+    def is_from_flower(self) -> bool:
+        return self.server == FLOWER
+
+    @property
+    def lacks_majority(self) -> bool:
+        """Whether all usable updates may have been faulty."""
+        return 0 < self.count_updates() <= self.basis.get("f", 0)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the round took no step. A file of version 0.8 shows that only by its weights."""
+        if self.problem or self.basis.get("is_zero"):
+            return True
+        return set(self.weights.values()) == {0} and self.lacks_majority
+
+    def count_updates(self) -> int:
+        return self.basis.get("updates") or len(self.list_senders())
+
+    def count_votes(self) -> int:
+        """Return the number of missing updates that counted as no change."""
+        return self.basis.get("votes") or max(2 * self.basis.get("f", 0) + 1 - self.count_updates(), 0)
+
+    def get_node_id(self, name: str) -> str:
+        return self.node_ids.get(name, name.removeprefix("node "))
 
     def list_senders(self) -> list[str]:
         """Return the participants with a valid update."""
@@ -264,6 +291,10 @@ class RoundLog:
         """
         lines = describe_changes(self.rounds[-1].suspects if self.rounds else None, round.suspects)
         lines += list_new_failures(round.basis, round.count_present_suspects(), len(round.participants), self._failures)
+        shortage = f"shortage {round.lacks_majority} {round.is_idle}"
+        if "votes" in round.basis and shortage not in self._failures:
+            self._failures.add(shortage)
+            lines.append(f"{costs.describe_shortage(round)} {costs.advise_on_shortage([round])}")
         self.rounds.append(round)
         self._named.update(round.suspects or ())
         if len(self.rounds) >= self._next_check:
@@ -271,6 +302,7 @@ class RoundLog:
             ignored = [name for name in find_ignored(self.rounds) if name not in self._named]
             self._named.update(ignored)
             lines += [f"the model hardly learns from {name}: its weight is near 0" for name in ignored]
+            lines += costs.list_new_costs(self.rounds, self._failures)
         return [sanitize_line(f"round {round.number}: {line}") for line in lines]
 
 

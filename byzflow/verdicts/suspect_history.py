@@ -91,12 +91,12 @@ class SuspectHistory(msgspec.Struct):
         """Update the history. Only a node that takes part can be cleared: leaving or being excluded clears nobody."""
         self.first_round = self.first_round or round.number
         self.last_round = round.number
-        self.excluded = [_get_node_id(name, round) for name in round.set_aside]
+        self.excluded = [round.get_node_id(name) for name in round.set_aside]
         suspects = round.suspects or {}
         senders = round.list_senders()
-        weighted = {_get_node_id(name, round) for name in senders if round.weights.get(name) != 0}
+        weighted = {round.get_node_id(name) for name in senders if round.weights.get(name) != 0}
         for name in dict.fromkeys([*senders, *suspects]):
-            node = _get_node_id(name, round)
+            node = round.get_node_id(name)
             if node in self.suspects:
                 if round.suspects is not None:
                     self.suspects[node].is_cleared = name not in suspects
@@ -137,7 +137,3 @@ def find_common_clean_round(suspects: Iterable[Suspect]) -> int | None:
             return None
         numbers.append(suspect.clean_round)
     return min(numbers, default=None)
-
-
-def _get_node_id(name: str, round: Round) -> str:
-    return round.node_ids.get(name, name.removeprefix("node "))

@@ -9,8 +9,8 @@ from typing import Any
 
 from byzflow.common.name_lists import join_names
 from byzflow.errors import sanitize_line
-from byzflow.verdicts import protection
-from byzflow.verdicts.evaluations import collect_last_evaluations, describe_poor_evaluations
+from byzflow.verdicts import costs, protection
+from byzflow.verdicts.evaluations import collect_last_evaluations, describe_metric_gaps, describe_poor_evaluations
 from byzflow.verdicts.evidence import Source, is_credible, read_old_source
 from byzflow.verdicts.participants import (
     FAILED,
@@ -34,6 +34,12 @@ from byzflow.verdicts.training import describe_badly_served, judge_training, sel
 
 MAX_LINES = 10
 MAX_LINE_CHARS = 600
+OPENING_STATES = ("protection", *costs.STATES)
+UNDECIDED = (LOW_SHARE, UNUSUAL)
+CHECK_UNDECIDED = "Next: test the model, and check the labels, units and training code of those that stood out."
+NO_AGREEMENT = (
+    "The updates differ so much that a fault can go unnoticed, so test the model, or give the server validation data."
+)
 CHECK_SUSPECTS = "Next: ask each suspect to check its labels, units and training code. Unusual data can look the same."
 ADVICE = {  # for ranks, whose entries have no assessment
     LOW_SHARE: "byzflow cannot tell an attacker from an honest participant with other data, and the model may serve a "
@@ -81,13 +87,15 @@ class Verdict:
         "unchanged" tells that no round changed the model, and "data" that a fault moves over the ranks.
         "validation" reports a `server_loss` that was wrong, unsuitable or unavailable.
         "protection" reports more suspects than f in a round, or a validation loss above twice its first value.
+        "few replies" reports rounds without a majority or with short steps, and "large sites" those that were clipped.
+        "metric gaps" has the sites that are far worse in a metric that is not comparable, such as Dice.
         "clipped" counts the clipped gradients of each rank, and "replays" what `replay_every` has compared.
         "no gradient" counts the steps that a rank missed without a fault.
         "ended early" has the error or the signal that ended a training of ranks.
         "recovery" has the commands that remove the suspects, and "recovered" the steps that were taken.
     rarely_compared : the number of participants that took part in too few rounds to be suspect, as with sampling.
     entries : the texts that the log and the page show, with all findings on a participant in one entry.
-    checks : what speaks for the model, or "".
+    checks : what speaks for the model, or why little could be checked; or "".
 
     `make_verdict` returns the verdict of a run.
 
@@ -149,8 +157,9 @@ class Verdict:
         if "ended early" in self.training:
             start += " the run ended early, and"
         summary = _join(" ", self._count_findings(), self._describe_certainty(), self.checks)
-        if "protection" in self.training:
-            return [f"{start} {self.training['protection']}", capitalize(summary)]
+        warnings = [self.training[state] for state in OPENING_STATES if state in self.training]
+        if warnings:
+            return [f"{start} {warnings[0]}", *warnings[1:], capitalize(summary)]
         return [f"{start} {summary}"]
 
     def _count_findings(self) -> str:
@@ -181,6 +190,10 @@ class Verdict:
             return ""
         if any(entry.assessment == TOO_EARLY for entry in self.entries):
             return "Nobody is suspect so far."
+        if any(finding.kind in UNDECIDED for finding in self.findings):
+            return "The evidence cannot tell whether that is a fault, an attack or unusual data."
+        if self.checks == NO_AGREEMENT or self.training.keys() & {"constant", "unchanged", "metric gaps", "simulated"}:
+            return ""
         return "No participant appears faulty."
 
     def _explain_lack_of_suspects(self) -> str:
@@ -197,7 +210,7 @@ def split_verdict(verdict: Verdict) -> tuple[list[str], Sequence[Entry], list[st
     entries: Sequence[Entry] = verdict.entries
     if {entry.participant for entry in entries} != {item.participant for item in verdict.findings}:  # as for ranks
         entries = [Entry(item.participant, item.kind, "", item.evidence) for item in verdict.findings]
-    ending = [text for state, text in verdict.training.items() if state != "protection"]
+    ending = [text for state, text in verdict.training.items() if state not in OPENING_STATES]
     if verdict.advice:
         ending.insert(0, verdict.advice)
     return verdict._format_opening(), entries, ending
@@ -224,8 +237,12 @@ def _choose_advice(findings: Sequence[Finding], last: Round) -> str:
     suspects = {finding.participant for finding in findings if finding.kind == SUSPECT}
     kinds = {finding.kind for finding in findings if finding.participant not in suspects}
     advice = next((NEXT_STEPS[kind] for kind in NEXT_STEPS if kind in kinds), "")
+    if _may_exceed_f(findings, last):
+        advice = _join(" ", f"If more than f={last.basis['f']} are faulty, train again with a larger f.", advice)
     if not suspects:
-        return advice
+        return _join(" ", CHECK_UNDECIDED, advice) if kinds.intersection(UNDECIDED) else advice
+    if not last.sizes and not last.examples and any(last.sources.get(name) == Source.NORM for name in suspects):
+        advice = _join(" ", "If more data explain its large updates, declare sizes.", advice)
     if last.trusted is None:
         return _join(" ", CHECK_SUSPECTS, REMOVE, advice)
     if_faulty = EXCLUDE if last.server else REMOVE
@@ -233,13 +250,22 @@ def _choose_advice(findings: Sequence[Finding], last: Round) -> str:
     return _join(" ", CHECK_SUSPECTS, if_faulty, if_fine, advice)
 
 
+def _may_exceed_f(findings: Sequence[Finding], last: Round) -> bool:
+    """Return whether the undecided participants, with the suspects, are more than f, and a larger f is possible."""
+    senders = set(last.list_senders())
+    large = {name for name in last.unusual if last.sources.get(name) == Source.NORM}  # a larger f would clip them more
+    doubtful = {finding.participant for finding in findings if finding.kind in (SUSPECT, *UNDECIDED)}
+    f = last.basis.get("f", 0)
+    return 0 < f < (len(senders) - 1) // 2 and last.count_present_suspects() <= f < len(doubtful & senders - large)
+
+
 def needs_attention(verdict: Verdict, dropouts: Collection[str] = ()) -> bool:
     """Return whether a verdict is shown as a warning. `dropouts` were missing only now and then."""
     for finding in verdict.findings:
         is_dropout = finding.kind == MISSING and finding.participant in dropouts
-        if not is_dropout and finding.kind not in (LOW_SHARE, UNUSUAL):
+        if not is_dropout and finding.kind not in UNDECIDED:
             return True
-    return "validation" in verdict.training or "protection" in verdict.training
+    return any(state in verdict.training for state in ("validation", *OPENING_STATES))
 
 
 def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_round: int | None = None) -> Verdict:
@@ -261,9 +287,9 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
     training = judge_training([*earlier, *rounds], has_suspects or bool(attackers), kept_round)
     if failure:
         training["protection"] = failure
-    problems = [round.problem for round in rounds if round.problem]
-    if problems:
-        training["idle"] = f"The model did not change in {format_rounds(len(problems))}: {problems[-1]}"
+    training |= costs.describe_costs(rounds)
+    if gaps := describe_metric_gaps(rounds):
+        training["metric gaps"] = gaps
     if loss_problems:
         counts = Counter(reversed(loss_problems.values()))
         texts = [loss_problems[wrong_loss]] if wrong_loss in loss_problems else counts
@@ -283,9 +309,7 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
         training=training,
         rarely_compared=_count_rarely_compared([*earlier, *rounds], named),
         entries=tuple(entries),
-        checks=""
-        if training.keys() & {"protection", "diverged", "constant"}
-        else _describe_checks(rounds[-1].basis, has_suspects),
+        checks=_describe_checks(findings, training, rounds[-1]),
     )
 
 
@@ -327,9 +351,16 @@ def _describe_failure(rounds: Sequence[Round]) -> str:
     return " ".join([*sentences, protection.describe_remedy(worst.basis, count, len(worst.participants))])
 
 
-def _describe_checks(basis: protection.Basis, has_suspects: bool) -> str:
+def _describe_checks(findings: Sequence[Finding], training: Mapping[str, str], last: Round) -> str:
+    if training.keys() & {"protection", "diverged", "constant"} or last.lacks_majority:  # it has no current loss
+        return ""
+    basis = last.basis
+    has_suspects = any(finding.kind == SUSPECT for finding in findings)
+    if basis.get("lacks_agreement") and not has_suspects and last.suspects is not None:
+        return NO_AGREEMENT
+    is_doubtful = costs.FEW_REPLIES in training or _may_exceed_f(findings, last)
     within_f = ""
-    if has_suspects and "f" in basis:
+    if has_suspects and "f" in basis and not is_doubtful:
         within_f = f"no round had more suspects than the aggregator tolerates (f={basis['f']})"
     facts = _join(", and ", within_f, protection.describe_loss(basis))
     if within_f and "doubt" not in basis:
@@ -351,6 +382,8 @@ def _judge_participants(
         is_unreported = usage.was_often_excluded and name not in unusual and name not in low_shares
         if is_unreported or (usage.is_excluded and name in unusual):
             unusual[name] = usage.exclusion
+        elif usage.was_often_unusual and name not in unusual:  # evidence fades once a damaged model has settled
+            unusual[name] = f"in {usage.unusual} earlier rounds, {usage.fact}"
     unusual = dict(sorted(unusual.items(), key=lambda item: -usages[item[0]].unused))
     by_kind = {
         SUSPECT: {name: accusations[name] for name in spans},

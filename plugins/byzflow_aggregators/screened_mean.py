@@ -116,6 +116,7 @@ class ScreenedMean(ScreenedMixing):
 
     name: ClassVar[str] = "screened_mean"
     per_row: ClassVar[tuple[str, ...]] = ("declared_sizes", "trusted")
+    _damping_state: ClassVar[str] = "recent_damping"
     _lasting_state: ClassVar[dict[str, int]] = {"sender_evidence": COLUMNS}
     sender_evidence = sender_state(vector=True)
     recent_damping = sender_state()  # the share of its weight that the drift test has removed

@@ -53,6 +53,7 @@ class ValidatedMean(ScreenedMean):
     name: ClassVar[str] = "validated_mean"
     needs_server_loss: ClassVar[bool] = True
     damp_drift: ClassVar[bool] = False  # type: ignore[misc]
+    _harm_state: ClassVar[str] = "harm_score"
     harm_score = sender_state()
     harmful_rounds = sender_state()
     measured_rounds = sender_state()  # these two count since the score was last 0 or less

@@ -30,6 +30,8 @@ DROPPED_SHARE = 0.2  # of the clients, which the loss may drop without evidence 
 GROUP_GAIN = 0.01  # of the loss, times the root of the spread, since gains grow with the steps
 MATERIAL_RISE = 0.02  # of the loss, by a whole update; a smaller one suggests no fault
 CHANCE_FACTOR = 0.6  # of the root of the spread, up to which healthy clients raise the loss by chance
+CONFIRMING_FACTOR = 0.1  # the same, from which a rise confirms an opposed direction
+MAX_TELLING_SPREAD = 1.5  # of the loss; beyond it, as with client momentum, healthy updates overshoot far
 STEADY_ROUNDS = 5  # with a rise of the loss, which chance then rarely explains
 MISMATCH = (
     "most clients have raised the validation loss since the start, so it may not match their objective, and may favour "
@@ -62,6 +64,7 @@ class VettedMean(ScreenedMean):
     needs_server_loss: ClassVar[bool] = True
     readmission: ClassVar[float] = 0.5  # type: ignore[misc]
     per_row: ClassVar[tuple[str, ...]] = (*ScreenedMean.per_row, "reported_examples")
+    _harm_state: ClassVar[str] = "harm_score"
     harm_score = sender_state()
     harmful_rounds = sender_state()
     total_rise = sender_state()
@@ -185,16 +188,18 @@ class VettedMean(ScreenedMean):
         entry = exclusion.resize_table(state.sender_evidence, exclusion.COLUMNS)
         has_normal_shape = entry[exclusion.CAUSE] == exclusion.Shape.NORMAL
         is_unmeasured = state.harm_score == 0
-        direction = exclusion.explain_entry(entry, state.has_opposed_harm > 0 or is_unmeasured or not has_normal_shape)
+        exceeds_chance = state.recent_rise > CONFIRMING_FACTOR * (state.recent_spread or 0) ** 0.5
+        has_opposed_harm = state.has_opposed_harm > 0 and exceeds_chance
+        direction = exclusion.explain_entry(entry, has_opposed_harm or is_unmeasured or not has_normal_shape)
         if state.decision == Decision.OPPOSED or state.harm_score <= 0:
             return direction
         harm = {"rounds": int(state.harmful_rounds), "size": harm_scores.compute_mean_rise(state)}
-        if state.has_material_harm:
+        if state.has_material_harm and state.recent_spread < MAX_TELLING_SPREAD:
             return make_exclusion(Source.VALIDATION, True, **harm)
         if direction is not None and direction.is_strong:
             return make_exclusion(Source.VALIDATION, True, agreement=direction.agreement, **harm)
         is_steady = state.harmful_rounds >= STEADY_ROUNDS and state.recent_rise > MATERIAL_RISE
-        is_confirmed = is_steady and entry[exclusion.SCORE] > exclusion.RETURN_SCORE
+        is_confirmed = is_steady and exceeds_chance and entry[exclusion.SCORE] > exclusion.RETURN_SCORE
         return make_exclusion(Source.VALIDATION, is_confirmed, agreement=float(entry[exclusion.AGREEMENT]), **harm)
 
     @property

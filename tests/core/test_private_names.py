@@ -20,7 +20,7 @@ OF_PYTHON = {"_asdict", "_base_executable", "_codecs", "_exit", "_fields", "_get
 NOT_OF_LIBRARIES = {
     "byzflow.actors.conformance": {"_inside"},  # a method of its own test object
     "byzflow.aggregation.absent_senders": {"_lasting_state"},  # these three read declarations of Operator
-    "byzflow.aggregation.exclusion": {"_lasting_state", "_report_server_loss"},
+    "byzflow.aggregation.exclusion": {"_damping_state", "_harm_state", "_lasting_state", "_report_server_loss"},
     "byzflow.aggregation.server_loss": {"_allows_loss_test"},
     "byzflow.engine.kernels": {"_kernels_"},
     "byzflow.federation.network.description_frames": {"_close_after_delivery"},  # of byzflow's SocketLink

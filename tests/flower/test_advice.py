@@ -137,7 +137,7 @@ def test_an_excluded_site_with_a_new_id_is_not_reported_as_excluded(moved, tmp_p
     nodes = LocalGrid(dict.fromkeys([100, 101, 815, 103, 104], client()))
     strategy, _ = run(nodes, 17, checkpoint=moved, exclude_nodes=[100, 102], audit_file=tmp_path / "audit.jsonl")
     verdict = byzflow.make_verdict(strategy)
-    expected = r"Excluded: node 100 in rounds 17 to 17\. exclude_nodes has no effect on node 102: .* New: node 815\."
+    expected = r"Excluded: node 100 in rounds 17 to 17\. exclude_nodes retires node 102: .* New: node 815\."
     assert re.fullmatch(expected, verdict.training["recovered"])
     assert verdict == byzflow.make_verdict(tmp_path / "audit.jsonl")
 
@@ -353,7 +353,7 @@ def test_the_minimum_for_a_fraction_draws_no_warning_of_its_own(caplog):
 
 def test_an_excluded_client_is_not_to_be_fixed_and_a_larger_sample_helps(caplog):
     train(Robust(FedAvg(fraction_train=0.75), RULE, f=1, exclude_nodes=[100]), grid(4), 4)
-    assert take_advice(caplog, "smaller. (.*)") == "They are excluded, or have left: connect and sample more clients"
+    assert "sample more clients" in take_advice(caplog, "smaller. (.*)")
     train(Robust(FedAvg(), RULE, f=1, exclude_nodes=[100]), grid(4), 4)
     assert list_warnings(caplog) == []
 

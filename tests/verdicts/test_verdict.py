@@ -218,7 +218,7 @@ def test_all_findings_on_a_participant_share_one_entry():
     assert [finding.kind for finding in verdict.findings] == ["low share", "unusual"]
     assert not needs_attention(verdict)
     for text in str(verdict), render_verdict(verdict):
-        for words in "east", "not used in 20 of 20 rounds", "0.4%", "no sign of a fault", "No participant appears":
+        for words in "east", "not used in 20 of 20 rounds", "0.4%", "does not show a fault", "No participant appears":
             assert text.count(words) == 1
 
 
@@ -238,5 +238,5 @@ def test_a_shortened_list_keeps_its_count_and_the_page_has_all():
     names = [f"<phone {k}>" for k in range(60)]
     verdict = judge_rounds([Round(1, names, suspects={}, unusual=dict.fromkeys(names, "long " * 200))])
     assert "60 of 60" in verdict.lines()[0]
-    assert verdict.lines()[-1].endswith(f"and {60 - str(verdict).count('<phone')} more")
+    assert verdict.lines()[-2].endswith(f"and {60 - str(verdict).count('<phone')} more")
     assert render_verdict(verdict).count("&lt;phone") == 60

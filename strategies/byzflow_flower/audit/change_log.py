@@ -4,21 +4,24 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from functools import cached_property
 from logging import getLogger
 
 from byzflow.aggregation.participation import LogBackoff
 from byzflow.common.name_lists import join_names
+from byzflow.verdicts import costs
 from byzflow.verdicts.protection import list_new_failures
 from byzflow.verdicts.recovery import describe_unmatched_exclusions
 from byzflow.verdicts.rounds import name_node
+from byzflow_flower.audit.file import split_runs
 from byzflow_flower.audit.names import insert_names
-from byzflow_flower.audit.round_audit import NO_REPLY, RoundAudit
+from byzflow_flower.audit.round_audit import NO_REPLY, RoundAudit, convert_audit
 
 logger = getLogger("flwr")  # Flower's own
 MAX_SHOWN_NODES = 5
 MAX_REPLY_LINES = 10  # of one step
+FIRST_COST_CHECK = 8  # a round
 LASTING_SILENCE = 8  # requests in a row; dropouts by chance are rarely so long
 
 
@@ -76,6 +79,14 @@ class ChangeLog:
         for line in [*_list_node_changes(before, audit), *self._list_lasting_problems(audit, f)]:
             logger.warning("%s %s", start, insert_names(line, names))
 
+    def log_costs(self, audits: Sequence[RoundAudit]) -> None:
+        """Log each cost of the latest run once. They are checked at growing intervals, so the time stays linear."""
+        if len(audits) < FIRST_COST_CHECK or len(audits).bit_count() > 1:
+            return
+        rounds = [convert_audit(audit) for audit in split_runs(audits)[-1]]
+        for line in costs.list_new_costs(rounds, self._failures):
+            logger.warning("aggregate_train: round %d: %s", rounds[-1].number, line)
+
     def _list_lasting_problems(self, audit: RoundAudit, f: int) -> list[str]:
         senders = {*audit.weights, *audit.distances}
         suspects = sum(node in (audit.suspects or ()) for node in senders)
@@ -85,7 +96,7 @@ class ChangeLog:
         malformed = sum(rejection.malformed for rejection in audit.rejected)
         if malformed > f and self._repeats.should_log("malformed"):
             lines.append(f"{malformed} malformed replies, more than the declared f={f}")
-        if audit.votes and self._repeats.should_log("votes"):
+        if audit.votes and self._repeats.should_log(("votes", audit.basis.get("is_zero"))):
             lines.append(_describe_missing_clients(audit))
         return lines
 
@@ -112,16 +123,14 @@ def _list_node_changes(before: RoundAudit, audit: RoundAudit) -> list[str]:
 def _describe_missing_clients(audit: RoundAudit) -> str:
     """Return a warning that names the missing clients, the effect on the step, and the remedy for their cause."""
     missing = [rejection.node_id for rejection in audit.rejected]
-    usable = f"only {len(audit.distances)}" if audit.distances else "too few"
-    text = (
-        f"{usable} replies can be used, so {audit.votes} missing clients count as 'no change' and the step may be "
-        "smaller."
-    )
+    round = convert_audit(audit)
+    text = costs.describe_shortage(round)
     if len(missing) > audit.votes:
         text += f" The rest of the {len(missing)} missing clients are omitted."
-    if not missing:
-        return f"{text} They are excluded, or have left: connect and sample more clients"
-    text += f" Missing: {join_names([audit.names.get(node, node) for node in missing], MAX_SHOWN_NODES)}."
+    if missing:
+        text += f" Missing: {join_names([audit.names.get(node, node) for node in missing], MAX_SHOWN_NODES)}."
+    elif set(audit.set_aside).difference(audit.unmatched_exclusions) and not round.lacks_majority:
+        return f"{text} They are excluded, or have left: sample more clients, or lower f"
     if any(rejection.reason == NO_REPLY for rejection in audit.rejected):
-        return f"{text} A longer timeout or more clients a round help"
-    return f"{text} Fix these clients, or sample more"
+        text += " A longer timeout may help."
+    return f"{text} {costs.advise_on_shortage([round])}"

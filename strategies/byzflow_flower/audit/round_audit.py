@@ -80,7 +80,7 @@ class RoundAudit(deprecated.RoundAudit):
     sizes : the weights that a mean would give, if they are not equal.
     departed, joined : the nodes that have disconnected, and connected, since the round before.
     set_aside : the nodes of `exclude_nodes`.
-    unmatched_exclusions : those of them that are not connected, so that their exclusion has no effect.
+    unmatched_exclusions : those of them that are not connected, and so are retired. A new id evades that.
     names : the names of the round's nodes.
     client_ids : their ids in the older API, where those are no numbers.
     abandoned : the first and the last round that the run has left behind, if it went back before this one.

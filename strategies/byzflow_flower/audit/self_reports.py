@@ -46,7 +46,8 @@ def select_reports(
 
     def rank_node(node: int) -> tuple[bool, int]:
         earlier = kept.get(node, Evaluation(0, {}, {}))
-        stands_out = node in named or latest[node].is_far_worse({}) or earlier.is_far_worse({})
+        is_far = any(report.is_far_worse({}) or report.describe_gap() for report in (latest[node], earlier))
+        stands_out = node in named or is_far
         return not stands_out, earlier.round
 
     chosen = sorted(latest, key=rank_node)[: max(MIN_KEPT_CLIENTS, len(training.distances))]

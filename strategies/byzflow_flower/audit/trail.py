@@ -127,6 +127,7 @@ class AuditTrail:
             self.suspect_history.add_round(convert_audit(audit))
         self._changes.log_replies(audit, asked, self.names)
         self._changes.log_training(before, audit, f, self.names)
+        self._changes.log_costs(self.training)
         self._write_outputs(audit_file.drop_unchanged_suspicion(audit) if is_file_current else audit)
 
     def record_evaluation(

@@ -1,0 +1,142 @@
+"""What the protection has cost a run: lost or short steps, and clipped large sites. Each text ends with its remedy."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Sequence
+from statistics import median, median_low
+from typing import TYPE_CHECKING
+
+from byzflow.common.name_lists import join_names
+from byzflow.verdicts.evidence import Source
+
+if TYPE_CHECKING:
+    from byzflow.verdicts.rounds import Round
+
+IDLE, FEW_REPLIES, LARGE_SITES = STATES = "idle", "few replies", "large sites"
+MAX_SITES = 3  # in one line
+MAX_IDS = 8  # of 20 digits each
+MIN_LARGE_RATIO = 2.0  # of a site's examples to the median
+MAX_CLIPPED_SHARE = 0.9
+MIN_LASTING_ROUNDS = 5
+ZERO_AGGREGATE = (
+    "the aggregate was zero, although some updates were not. Next: check that more than f participants train, or "
+    "lower f."
+)
+
+
+def describe_costs(rounds: Sequence[Round]) -> dict[str, str]:
+    """Return the text of each of STATES that holds."""
+    texts = _describe_idle_rounds(rounds), _describe_few_replies(rounds), _describe_large_sites(rounds)
+    return {state: text for state, text in zip(STATES, texts, strict=True) if text}
+
+
+def list_new_costs(rounds: Sequence[Round], logged: set[str]) -> list[str]:
+    """Return a warning for each cost that is not in `logged`, and add it there."""
+    unexplained = [round for round in rounds if not (round.problem or round.lacks_majority)]  # by a line of their own
+    texts = {IDLE: _describe_idle_rounds(unexplained), LARGE_SITES: _describe_large_sites(rounds)}
+    new = {state: text for state, text in texts.items() if text and state not in logged}
+    logged.update(new)
+    return list(new.values())
+
+
+def describe_shortage(round: Round) -> str:
+    """Return the effect of a round's missing replies, for the log."""
+    text = f"only {round.count_updates()} replies can be used"
+    if round.lacks_majority:
+        outcome = "the model does not change" if round.is_idle else "all of them may be faulty"
+        return f"{text}, which is no majority for f={round.basis['f']}, so {outcome}."
+    return f"{text}, so {round.count_votes()} missing clients count as 'no change' and the step may be smaller."
+
+
+def advise_on_shortage(rounds: Sequence[Round], departed_ids: Sequence[str] = ()) -> str:
+    """Return the remedy for these rounds with too few replies. More clients are none, since they can raise f."""
+    last = rounds[-1]
+    remedies = ["bring the missing participants back"]
+    may_omit_f = last.validation is not None
+    if may_omit_f and last.is_from_flower:
+        ids = f"=[{', '.join(departed_ids)}]" if 0 < len(departed_ids) <= MAX_IDS else ""
+        remedies.append(f"if you gave no f, retire those that have left for good with exclude_nodes{ids}")
+    recent = rounds[-MIN_LASTING_ROUNDS:]
+    f = median_low(round.basis.get("f", 0) - math.ceil(round.count_votes() / 2) for round in recent)
+    if f > 0:
+        remedies.append(f"set f={f}, which tolerates fewer attackers")
+    else:
+        remedies[1:] = ["add participants, since so few cannot be protected"]
+    return f"Next: {'; or '.join(remedies)}."
+
+
+def _describe_idle_rounds(rounds: Sequence[Round]) -> str:
+    idle = [round for round in rounds if round.is_idle]
+    if not idle:
+        return ""
+    cause = "too few participants replied." if idle[-1].lacks_majority else ZERO_AGGREGATE
+    return f"The model did not change in {_format_span(idle)}: {idle[-1].problem or cause}"
+
+
+def _describe_few_replies(rounds: Sequence[Round]) -> str:
+    short = [round for round in rounds if round.lacks_majority]
+    if short:
+        last = short[-1]
+        text = f"There was no majority in {_format_span(short)}: the last had {last.count_updates()} usable replies"
+        text += f", and f={last.basis['f']} needs {last.count_updates() + last.count_votes()} for a whole step."
+        if any(round.validation is not None and not round.is_idle for round in short):
+            text += " Only the validation data checked their steps, so a backdoor could pass."
+    else:
+        short = [round for round in rounds if 2 * round.count_votes() >= round.count_updates() > 0]
+        if len(short) < MIN_LASTING_ROUNDS:
+            return ""
+        text = f"In {_format_span(short)}, a third or more of the updates were missing and counted as 'no change'."
+        text += " That can slow the training."
+    return f"{text} {advise_on_shortage(short, _list_departed_ids(rounds))}"
+
+
+def _list_departed_ids(rounds: Sequence[Round]) -> list[str]:
+    """Return the nodes that have disconnected or were missing, and have not replied in the latest rounds."""
+    ids = {}
+    for round in rounds:
+        ids |= {name: round.get_node_id(name) for name in (*round.departed, *round.missing, *round.set_aside)}
+    active: set[str] = set()
+    for round in rounds[-2 * MIN_LASTING_ROUNDS :]:
+        active.update(round.list_senders())
+        active.difference_update(round.departed)
+    return [node for name, node in ids.items() if name not in active]
+
+
+def _describe_large_sites(rounds: Sequence[Round]) -> str:
+    """Return the sites that were large and clipped in most of their rounds, if no sizes are declared; or ""."""
+    if any(round.sizes for round in rounds):
+        return ""
+    series = defaultdict[str, list[float]](list)
+    for round in rounds:
+        large = _find_large_sites(round)
+        for name, share in round.compute_shares().items():
+            series[name].append(share if name in large else 1.0)
+    suspects = rounds[-1].suspects or {}
+    sites = []
+    for name, shares in series.items():
+        is_clipped = len(shares) >= MIN_LASTING_ROUNDS and 0 < median(shares) < MAX_CLIPPED_SHARE
+        if is_clipped and name not in suspects:
+            sites.append(f"{name} had {median(shares):.0%} of an equal share")
+    if not sites:
+        return ""
+    text = f"Large updates were clipped in most rounds, which can slow the training: {join_names(sites, MAX_SITES)}."
+    text += " Next: if such a site really has more data, declare each site's number of examples with sizes."
+    if rounds[-1].is_from_flower:
+        text += ' Or pass sizes="reported", which uses the self-reported numbers, so a lie then buys weight.'
+    return text
+
+
+def _find_large_sites(round: Round) -> set[str]:
+    """Return the sites with many examples or, if nobody reports any, with large norms."""
+    if not round.examples:
+        return {name for name, source in round.sources.items() if source == Source.NORM}
+    limit = MIN_LARGE_RATIO * median_low(round.examples.values())
+    return {name for name, examples in round.examples.items() if examples >= limit > 0}
+
+
+def _format_span(rounds: Sequence[Round]) -> str:
+    if len(rounds) == 1:
+        return f"1 round (round {rounds[0].number})"
+    return f"{len(rounds):,} rounds (from {rounds[0].number} to {rounds[-1].number})"

@@ -1,0 +1,146 @@
+"""A verdict reassures only with a reason, and says what the protection has cost."""
+
+import json
+import re
+from dataclasses import dataclass, fields
+from typing import ClassVar
+
+import numpy as np
+import pytest
+
+import byzflow
+from byzflow.operators import Exclusion, Source, make_exclusion
+from byzflow.verdicts.rounds import Round
+from byzflow.verdicts.verdict import judge_rounds
+
+CLEARED = "No participant appears faulty"
+
+
+def train(server, factors, rounds=12, noise=1.0):
+    """Each sender sends its factor times a noisy common update, or nothing for None."""
+    for rows in 1 + noise * np.random.default_rng(0).normal(size=(rounds, len(factors), 400)):
+        server.aggregate({k: None if factor is None else factor * rows[k] for k, factor in enumerate(factors)})
+    return byzflow.make_verdict(server)
+
+
+@pytest.mark.parametrize(("n", "f", "faulty"), [(5, 1, 2), (9, 1, 4), (40, 3, 12)])
+def test_more_opponents_than_f_are_all_suspect(n, f, faulty):
+    verdict = train(byzflow.RobustServer(f=f), [-1] * faulty + [1] * (n - faulty))
+    assert set(verdict.suspects) == {f"node {k}" for k in range(faulty)}
+    assert f"f={faulty} or more" in verdict.lines()[0]
+
+
+@pytest.mark.parametrize("rule", ["auto", "trimmed_mean"])
+def test_only_updates_that_agree_are_cleared(rule):
+    assert CLEARED in str(train(byzflow.RobustServer(rule, 1), [1] * 5))
+    verdict = train(byzflow.RobustServer(rule, 1), [1] * 5, noise=8)
+    assert CLEARED not in str(verdict)
+    assert "validation data" in verdict.checks
+
+
+def test_weak_evidence_that_has_faded_clears_nobody():
+    facts = [dict.fromkeys("ab", "odd")] * 6 + [{}] * 6
+    rounds = [Round(k, "abcde", suspects={}, unusual=fact, basis={"f": 1}) for k, fact in enumerate(facts, 1)]
+    verdict = judge_rounds(rounds)
+    assert CLEARED not in str(verdict)
+    assert "larger f" in verdict.advice
+
+
+@pytest.mark.parametrize(("rule", "f", "is_idle"), [("auto", 3, True), ("median", 3, True), ("auto", 2, False)])
+def test_lost_steps_are_reported_with_an_f_that_helps(rule, f, is_idle, caplog, tmp_path):
+    server = byzflow.RobustServer(rule, f, audit_file=tmp_path / "audit.jsonl")
+    train(server, [1] * 7, rounds=3)
+    factors = [1] * 3 + [None] * 4
+    verdict = train(server, factors)
+    assert ("idle" in verdict.training) == is_idle
+    assert "12 rounds" in verdict.lines()[0]
+    assert "set f=1" in verdict.training["few replies"]
+    assert "set f=1" in caplog.text
+    assert byzflow.make_verdict(tmp_path / "audit.jsonl").lines() == verdict.lines()
+    assert not train(byzflow.RobustServer(rule, 1), factors).training
+
+
+def test_a_majority_that_stops_training_freezes_the_model():
+    server = byzflow.RobustServer(f=2)
+    train(server, [1] * 5)
+    assert "idle" in train(server, [1, 1, 0, 0, 0]).training
+
+
+def test_a_clipped_large_site_is_reported_until_sizes_are_declared(caplog):
+    factors = [3.3, 1, 1, 1, 1]
+    assert "node 0" in train(byzflow.RobustServer(f=1), factors, 30).training["large sites"]
+    assert caplog.text.count("with sizes") == 1
+    assert not train(byzflow.RobustServer(f=1, sizes=dict(enumerate(factors))), factors, 30).training
+
+
+def test_a_lasting_damping_is_unusual_and_makes_no_suspect(caplog):
+    server = byzflow.RobustServer(f=1)
+    for rows in np.random.default_rng(0).normal(size=(40, 7, 400)):
+        server.aggregate(dict(enumerate(rows)) | {0: np.ones(400)})
+    verdict = byzflow.make_verdict(server)
+    assert not verdict.suspects
+    assert "sum of the earlier steps" in {entry.participant: entry.reason for entry in verdict.entries}["node 0"]
+    assert caplog.text.count("node 0 is unusual") == 1
+
+
+@pytest.mark.parametrize("fault", [-1, np.nan])
+def test_a_repaired_site_has_recovered_until_it_fails_again(fault):
+    server = byzflow.RobustServer(f=1)
+    verdicts = [train(server, [factor, 1, 1, 1, 1], 18) for factor in (fault, 1, fault, 1)]
+    assert ["recovered" in str(verdict) for verdict in verdicts] == [False, True, False, False]
+
+
+def test_a_rise_of_the_loss_is_relative_to_its_own_round():
+    error = np.ones(50)
+    sizes = []
+    server = byzflow.RobustServer(server_loss=lambda step: np.square(error + step).mean())
+    for rows in 1 + 0.2 * np.random.default_rng(0).normal(size=(40, 5, 50)):
+        rows[0] *= -1
+        outcome = server.aggregate(dict(enumerate(-0.05 * error * rows)))
+        error += outcome.value
+        sizes += map(float, re.findall(r"by (\S+)%", outcome.excluded.get(0, "")))
+    assert len(sizes) > 15
+    assert max(sizes) == pytest.approx(4, abs=1)
+
+
+@pytest.mark.parametrize(("metric", "bad", "usual"), [("dice", 8, 85), ("dice_loss", 0.9, 0.1), ("recall", 0.1, 0.8)])
+def test_a_gap_in_a_metric_that_is_not_comparable_is_only_mentioned(metric, bad, usual):
+    reports = {name: {"examples": 120, metric: bad if name == "a" else usual} for name in "abc"}
+    verdict = judge_rounds([Round(3, "abc", suspects={}, evaluations=reports, evaluation_medians=reports["b"])])
+    assert not verdict.findings
+    assert re.findall(r"(\w) reports", str(verdict)) == ["a"]
+    assert CLEARED not in str(verdict)
+
+
+def test_a_verdict_is_rebuilt_from_its_json():
+    verdict = train(byzflow.RobustServer(f=1), [-1, 1, 1, 1, 1])
+    data = json.loads(json.dumps(verdict.as_dict()))
+    assert str(byzflow.Verdict(**{field.name: data[field.name] for field in fields(verdict)})) == str(verdict)
+
+
+class OwnExclusion(Exclusion):
+    evidence = "a user's attribute"
+
+
+@pytest.mark.parametrize(
+    "reason", [OwnExclusion("\x1b[2Jodd"), make_exclusion(Source.OTHER, True, reason="\x1b[2Jodd")]
+)
+def test_names_and_reasons_reach_the_log_without_escape_codes(reason, caplog):
+    @dataclass(frozen=True)
+    class SkipFirst(byzflow.Mixing):
+        name: ClassVar[str] = "skip_first"
+        is_first = byzflow.sender_state()
+
+        def weights(self, gram, state):
+            state.is_first[0] = 1
+            return gram.mean_of(range(1, gram.n))
+
+        def explain_exclusion(self, state):
+            return reason if state.is_first else None
+
+    server = byzflow.RobustServer(SkipFirst())
+    for rows in 1 + np.random.default_rng(0).normal(size=(4, 3, 50)):
+        outcome = server.aggregate(dict(zip(["\x1b[2Ja", "b", "c"], rows, strict=True)))
+    assert "odd" in outcome.suspects["\x1b[2Ja"]
+    assert "is excluded" in caplog.text
+    assert all(message.isprintable() for message in caplog.messages)
