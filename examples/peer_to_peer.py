@@ -1,6 +1,6 @@
 """Nodes on a graph learn handwritten digits by gossip, without a server. Two of them are malicious.
 
-    python examples/peer_to_peer.py --topology k_regular:6 --attack "alie(z=1.5)" --aggregator median
+    python examples/peer_to_peer.py --topology k_regular:6 --attack "alie(z=1.5, negative=false)" --aggregator median
 
 It compares the mean with a robust aggregator.
 """

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
@@ -12,18 +13,18 @@ from torch import Tensor
 
 from byzflow.common.deprecation import keep_old_names
 from byzflow.engine import kernels
-from byzflow.engine.array_passes import ArrayNorms, ArrayPasses, ClippedSum, check_sum, pack_sum, sum_rows
+from byzflow.engine.array_passes import ArrayNorms, ArrayPasses, ClippedSum, Indices, check_sum, pack_sum, sum_rows
 from byzflow.engine.clamping import ClampedResult, measure_rows, unmix_selected_rows
 from byzflow.engine.declared_state import close_state, get_sender_state, replace_state_extras
 from byzflow.engine.extras import expand_state, select_extras
 from byzflow.engine.model_clamping import add_start, add_starts, list_addresses, measure_stack, subtract_start
 from byzflow.engine.result import FrozenArrays, renumber_frozen
 from byzflow.engine.row_table import KINDS, get_kernel_dtype
-from byzflow.errors import ExtraError
+from byzflow.errors import ContractError, ExtraError
 from byzflow.gram import Floats, Gram
 from byzflow.layout import Flat, create_on_cpu
 from byzflow.operators import ROUND_START, ClampedMixing, get_own_index
-from byzflow.rows import AnyRows, Mixed
+from byzflow.rows import AnyRows, Mixed, Rows
 
 MAX_FROZEN_SCALE = 0.1
 MAX_IDLE_RATIO = 0.02  # of a change per coordinate to the usual one; weight decay alone stays below it
@@ -42,6 +43,19 @@ class Neighbourhood(NamedTuple):
     powers: Floats
     norms: ArrayNorms
     d: int
+
+    def _sample(self, coordinates: Indices) -> tuple[Floats, Floats]:
+        """Return k flat coordinates of these differences, (..., n, k), and of the receiver's model, (..., k)."""
+        raise ContractError("this Neighbourhood has no coordinates: pass on the one that weights has received")
+
+
+class _SampledNeighbourhood(Neighbourhood):
+    """The sampler is no fifth field, because programs unpack the four."""
+
+    sampler: Callable[[Indices], tuple[Floats, Floats]]
+
+    def _sample(self, coordinates: Indices) -> tuple[Floats, Floats]:
+        return self.sampler(coordinates)
 
 
 @dataclass(frozen=True)
@@ -66,6 +80,8 @@ class ScreenedMixing(ClampedMixing):
     """
 
     needs_layers: ClassVar[bool] = True
+    _stacked_state: ClassVar[tuple[str, ...]] = ()
+    """The vectors in `shared_state` that a stack passes as (problems, k), with NaN for a problem that has none."""
 
     def weights(self, arrays: Any) -> ClippedSum:  # type: ignore[override]
         """Return the sum."""
@@ -142,7 +158,8 @@ def _screen_models(operator: ScreenedMixing, rows: AnyRows, extras: Mapping[str,
     inner, powers, bad = measure_rows(updates)
     bad |= torch.from_numpy(~passes.is_finite)  # a difference may overflow
     gram = Gram(inner, rows.n, infinite=bad if bool(bad.any()) else None)
-    neighbourhood = Neighbourhood(gram, powers.numpy(), passes.norms, rows.layout.d)
+    neighbourhood = _SampledNeighbourhood(gram, powers.numpy(), passes.norms, rows.layout.d)
+    neighbourhood.sampler = partial(_sample_models, passes, updates.origin)
     rule, state = _decide_round(operator, neighbourhood, arguments)
     model = add_start(sum_rows(passes, rule).answer, updates, own, operator.declared)
     return Screened(ClampedResult(model, _compute_scaled_weights(rule, passes.norms)), state)
@@ -176,7 +193,8 @@ def screen_model_stack(
     if not np.isfinite(sums).all():
         raise ExtraError(f"the difference between a model and {ROUND_START} overflows")
     norms = ArrayNorms.from_sums(sums)
-    neighbourhood = Neighbourhood(Gram(inner[:, :-1, :-1], n), powers, norms, starts.shape[1])
+    neighbourhood = _SampledNeighbourhood(Gram(inner[:, :-1, :-1], n), powers, norms, starts.shape[1])
+    neighbourhood.sampler = partial(_sample_stack, library, vectors, starts)
     rule = check_sum(operator.weights(neighbourhood, **extras), norms.l2.shape, f"{operator.name}: weights must return")
 
     models = torch.empty_like(starts)
@@ -185,6 +203,29 @@ def screen_model_stack(
     library.clipped_sum[dtype](*source, packed.ctypes.data, targets.ctypes.data, kind, None)
     add_starts(models, starts, Gram(inner, n).squared_norms.numpy(), get_own_index(operator), operator.declared)
     return models, _compute_scaled_weights(rule, norms)
+
+
+def _sample_models(passes: ArrayPasses, start: Rows, coordinates: Indices) -> tuple[Floats, Floats]:
+    ends = np.cumsum(passes.sizes)
+    arrays = ends.searchsorted(coordinates, "right")
+    updates = passes.pick_values(arrays, coordinates - (ends - passes.sizes)[arrays])
+    return updates, start.pick(torch.from_numpy(coordinates)).cpu().double().numpy()[0]
+
+
+def _sample_stack(
+    library: kernels.Library, vectors: Indices, starts: Tensor, coordinates: Indices
+) -> tuple[Floats, Floats]:
+    """Return `Neighbourhood._sample` from the addresses of each problem's models and start, (problems, n + 1)."""
+    start_values = starts.index_select(1, torch.from_numpy(coordinates))  # first, since the kernel checks no bounds
+    table = np.ascontiguousarray(vectors)
+    problems, count = table.shape
+    lines = np.arange(problems, dtype=np.int64).repeat(len(coordinates))
+    positions = np.tile(coordinates, problems)
+    updates = np.empty((count - 1, problems, len(coordinates)))
+    source = table.ctypes.data, bytes([KINDS[starts.dtype]]) * count, count, count - 1
+    wanted = lines.ctypes.data, positions.ctypes.data, len(positions)
+    library.pick[get_kernel_dtype(starts.dtype)](*source, *wanted, updates.ctypes.data)
+    return updates.swapaxes(0, 1), start_values.double().numpy()
 
 
 def _compute_scaled_weights(rule: ClippedSum, norms: ArrayNorms) -> Tensor:

@@ -20,7 +20,7 @@ from torch import Tensor
 from byzflow.common.flat_arrays import check_storage
 from byzflow.common.numerics import is_finite
 from byzflow.engine import kernels
-from byzflow.engine.declared_state import STATE, get_declared_state, get_sender_state
+from byzflow.engine.declared_state import STATE, get_declared_state
 from byzflow.engine.extras import get_per_row_extras
 from byzflow.engine.host_copies import move_tensors, needs_host_copy
 from byzflow.engine.model_clamping import mix_clamped_stack
@@ -193,9 +193,11 @@ def _run_clamped_stack(
 
 
 def is_screened_stackable(operator: Operator) -> bool:
-    """Return whether `run_screened_stack` serves an operator: all of its state must be vectors by sender."""
-    has_vectors = all(part.is_vector for part in get_declared_state(type(operator)).values())
-    return isinstance(operator, ScreenedMixing) and bool(vars(type(operator)).get("stackable")) and has_vectors
+    """Return whether `run_screened_stack` serves an operator: all of its state must be vectors."""
+    if not isinstance(operator, ScreenedMixing) or not vars(type(operator)).get("stackable"):
+        return False
+    parts = get_declared_state(type(operator)).items()
+    return all(part.is_vector or name in operator._stacked_state for name, part in parts)
 
 
 @create_on_cpu
@@ -206,14 +208,14 @@ def run_screened_stack(
     """Return the results of a `ScreenedMixing` of finite models, and its next state; None if problems must run alone.
 
     `sizes` are those of the arrays in a vector. `extras` has the starts, the weights, and each vector of the senders'
-    state as one table, (problems, n, k).
+    state as one table, (problems, n, k). A shared vector is (problems, k).
     """
     library = _get_cpu_kernels(rows)
     problems, n = indices.shape
     if library is None or not isinstance(operator, ScreenedMixing) or sum(sizes) != len(rows[0]):
         return None
     batch_size = max(1, MAX_INNER_PRODUCTS // (n + 2) ** 2)
-    names = list(get_sender_state(operator))
+    names = list(get_declared_state(type(operator)))
     parts, states = [], []
     try:
         operator.check(n)

@@ -26,7 +26,7 @@ ADVISED: dict[RunKind, str] = {
     "single call": "clamped_mean",  # it needs neither a history nor whole arrays, so it runs on the tiles of a pool
     "ddp": "monitored_mean",
     "ddp chain": "arc | caf",  # other stages mix or smooth the gradients, so no rank has a history of its own
-    "gossip": "screened_gossip",
+    "gossip": "screened_gossip(damp_drift=true)",
     "linear": "arc | bounded_mean",
 }
 """The rule for f > 0, by the kind of run. With f = 0, it is the mean."""

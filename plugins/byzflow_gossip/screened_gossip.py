@@ -7,18 +7,29 @@ from functools import lru_cache
 from typing import Any, ClassVar, Self
 
 import numpy as np
+from numpy.typing import NDArray
 from torch import Tensor
 
 from byzflow.bounds import Bounds
-from byzflow.operators import Exclusion, faults, param, sender_state
+from byzflow.gram import Floats
+from byzflow.operators import Exclusion, faults, param, sender_state, shared_state
 from byzflow.passes import ClippedSum, Neighbourhood, ScreenedMixing
 from byzflow_aggregators import exclusion
 from byzflow_aggregators.array_limits import compute_array_limits, find_abnormal_shapes, limit_ratios
 from byzflow_aggregators.bounded_mean import measure_products
+from byzflow_aggregators.drift import DAMPING_POWER, compute_drift_factors
 from byzflow_gossip.clamped_gossip import ClampedGossip
 
 MAX_RING_NEIGHBOURS = 2
 MIN_STRONG_ROUNDS = 3  # of an exclusion
+DRIFT_DECAY = 0.95  # so that the early progress, or a catch-up, does not hide a later attack
+DRIFT_SHARE = 1 / 8  # of the coordinates, so that thousands of small models need little more time and memory
+MIN_DRIFT_COORDINATES = 256  # with fewer, a cosine is large by chance
+MAX_DRIFT_COORDINATES = 1024
+MAX_DRIFT_VALUE = 1e30  # the state is float32
+DRIFT_SCORE = exclusion.COLUMNS  # one more column of the evidence
+AVERAGING_RATE = 0.2  # the weight of the latest round in that score, and in the recent damping
+MIN_AVERAGE = 0.1  # less is forgotten, so that most neighbours need no state
 
 
 @dataclass(frozen=True)
@@ -35,7 +46,12 @@ class ScreenedGossip(ScreenedMixing):
     node in opposite ways. A node with only two neighbours excludes neither for its direction, since two exclusions
     split a ring.
 
-    Pass the state to the next call. It has six numbers for each neighbour against which there is evidence.
+    With `damp_drift=true`, a neighbour also loses weight if it keeps following the recent change of `round_start` far
+    more than the others do, as under Min-Max or ALIE. Bridges and rings are exempt. An attacker that knows this test
+    evades it.
+
+    Pass the state to the next call. It has up to eight numbers for each neighbour against which there is evidence, and
+    up to 1,024 for the drift.
     """
 
     name: ClassVar[str] = "screened_gossip"
@@ -44,9 +60,14 @@ class ScreenedGossip(ScreenedMixing):
     permutation_equivariant: ClassVar[bool] = False
     starts_from_own: ClassVar[bool] = True
     stackable: ClassVar[bool] = True
+    _stacked_state: ClassVar[tuple[str, ...]] = ("drift_origin",)
+    _damping_state: ClassVar[str] = "recent_damping"
     sender_evidence = sender_state(vector=True)
+    recent_damping = sender_state(vector=True)  # one number, as in screened_mean; only vectors can be stacked
+    drift_origin = shared_state()  # the model minus the drift, so that a catch-up with the neighbours counts too
     f: int = faults("number of neighbours that may be Byzantine")
     reference_index: int = param("index of the node's own model", 0, ge=0, kw_only=True)
+    damp_drift: bool = param("whether to damp models that keep following the earlier results", False, kw_only=True)
 
     @property
     def _weighting(self) -> ClampedGossip:
@@ -91,10 +112,35 @@ class ScreenedGossip(ScreenedMixing):
             np.divide(mixing, fadings, out=mixing, where=is_bridge & (fadings > 0))
             mixing /= mixing.sum(-1, keepdims=True)
 
-        evidence = state.sender_evidence = exclusion.resize_table(state.sender_evidence, exclusion.COLUMNS)
+        columns = DRIFT_SCORE + 1 if self.damp_drift else exclusion.COLUMNS
+        evidence = state.sender_evidence = exclusion.resize_table(state.sender_evidence, columns)
         mixing[exclusion.add_round(evidence, agreements, causes, models.d, self.f)] = 0
         mixing[..., own] += 1 - mixing.sum(-1)
+        if self.damp_drift and self.f:
+            mixing *= self._damp_drivers(models, state, weights, bridges)
+            mixing /= mixing.sum(-1, keepdims=True)
         return ClippedSum(scales, limits, mixing)
+
+    def _damp_drivers(
+        self, models: Neighbourhood, state: Any, weights: Tensor | None, bridges: Tensor | None
+    ) -> Floats:
+        """Return the factor of each weight by the drift test, (..., n), and update the state."""
+        sample, start = models._sample(_choose_drift_coordinates(models.d))
+        drift = _advance_drift(start, state)
+        is_compared = models.norms.row_squares > 0
+        if weights is not None:
+            is_compared &= weights.numpy() > 0  # the copies that stand for missing neighbours have none
+        if bridges is not None:
+            is_compared &= bridges.numpy() == 0
+        is_compared &= is_compared.sum(-1, keepdims=True) > max(1 + MAX_RING_NEIGHBOURS, 2 * self.f)
+        evidence = 1 - compute_drift_factors(sample, drift, is_compared)
+        evidence[..., self.reference_index] = 0
+        # Among few models, one often stands out by chance. So a single round never damps.
+        scores = _update_average(state.sender_evidence[..., DRIFT_SCORE], evidence)
+        state.sender_evidence[..., DRIFT_SCORE] = scores
+        factors: Floats = np.maximum(scores / AVERAGING_RATE, 1) ** -DAMPING_POWER
+        state.recent_damping = _update_average(state.recent_damping, 1 - factors[..., None])
+        return factors
 
     def explain_exclusion(self, state: Any) -> Exclusion | None:
         """No monitor follows a peer's exclusions over the rounds, so only a lasting one is strong."""
@@ -102,6 +148,30 @@ class ScreenedGossip(ScreenedMixing):
         if reason is None or state.sender_evidence[exclusion.EXCLUDED_ROUNDS] >= MIN_STRONG_ROUNDS:
             return reason
         return Exclusion(reason.reason, False, reason.agreement)
+
+
+def _update_average(average: Floats, latest: Floats) -> Floats:
+    updated = average + AVERAGING_RATE * (latest - average)
+    return np.where(updated < MIN_AVERAGE, 0, updated)
+
+
+def _advance_drift(start: Floats, state: Any) -> Floats:
+    """Return the fading sum of the node's earlier steps, (..., k), from its model. Without a state, that is zero."""
+    start = start.clip(-MAX_DRIFT_VALUE, MAX_DRIFT_VALUE)
+    drift = np.zeros_like(start)
+    if np.shape(state.drift_origin) == start.shape:
+        drift = start - state.drift_origin
+        drift[np.isnan(drift)] = 0
+    state.drift_origin = (start - DRIFT_DECAY * drift).astype(np.float32)
+    return drift
+
+
+@lru_cache(maxsize=64)
+def _choose_drift_coordinates(d: int) -> NDArray[np.int64]:
+    """Return one coordinate from each of equal stretches. They are no secret, since the test can be evaded anyway."""
+    count = min(d, MAX_DRIFT_COORDINATES, max(int(DRIFT_SHARE * d), MIN_DRIFT_COORDINATES))
+    places = np.arange(count) + np.random.default_rng(0).random(count)
+    return (places * d / count).astype(np.int64)
 
 
 @lru_cache(maxsize=64)

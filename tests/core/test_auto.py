@@ -73,7 +73,7 @@ def test_plain_calls_take_a_rule_without_history(monkeypatch: pytest.MonkeyPatch
 
 
 def test_gossip_has_its_own_rule() -> None:
-    assert str(resolve_aggregator("auto", 1, own=True)) == "screened_gossip(f=1)"
+    assert str(resolve_aggregator("auto", 1, own=True)) == "screened_gossip(f=1, damp_drift=true)"
     assert str(resolve_aggregator(None, 1, own=True)) == "ios(f=1)"
     assert resolve_aggregator("auto(f=1)", own=True) == resolve_aggregator("auto", 1, own=True)
 

@@ -45,7 +45,7 @@ def invoke(*words: Any) -> str:
         ("star", {"aggregation.f": None, "nodes.byzantine": 1, "attack.name": "sign_flip"}, WITH_F),
         ("star", {"aggregation.f": None}, "mean"),
         ("star", {"model.name": "linear"}, "arc(f=1) | bounded_mean(f=1)"),
-        ("complete", {}, "screened_gossip(f=1)"),
+        ("complete", {}, "screened_gossip(f=1, damp_drift=true)"),
     ],
 )
 def test_a_file_takes_the_rule_of_its_kind(graph: str, values: dict[str, Any], expected: str) -> None:
@@ -92,7 +92,7 @@ def test_the_runners_of_byzpy_take_and_keep_their_rule(tmp_path: Path, monkeypat
     assert ParameterServer(learners(5), [], "auto", f=1).federation.aggregator == WITH_F
     make(resume=False).train(1)
     monkeypatch.setitem(ADVISED, "gossip", "median")
-    assert make(resume=True).aggregator == "screened_gossip(f=1)"
+    assert make(resume=True).aggregator == "screened_gossip(f=1, damp_drift=true)"
 
 
 def test_byzflow_run_resumes_with_its_rule(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,10 +15,12 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, Error, Message, MetricR
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg, Result
 
+from byzflow.aggregation.state import ByNode
 from byzflow.errors import ByzflowError, SpecError
 from byzflow_flower import GossipStrategy, LocalGrid, byzantine, gossip_client
 from byzflow_flower.digits import client_app, task
 from byzflow_flower.digits.settings import Settings
+from byzflow_flower.gossip.client import _load_state, _store_state
 from byzflow_flower.mods import send, sign_flip
 from tests.flower.federation import BATCH_NORM, client, distance, initial, numpy, record, reply, target, train
 from tests.tiers import weekly_case
@@ -415,3 +417,10 @@ def test_a_node_that_returns_under_a_new_id_is_named_once(caplog: pytest.LogCapt
 
     start(GossipStrategy("complete", 4), Restarting(dict.fromkeys(range(3), app()) | {3: app(restart)}))
     assert caplog.text.count("node 3 is away, and the new node 77 has no place in the graph") == 1
+
+
+def test_a_client_keeps_its_drift_unless_its_run_began_without_one() -> None:
+    nodes = grid("auto")
+    _store_state(nodes.contexts[100], {"sender_evidence": ByNode()})
+    start(GossipStrategy("complete", NODES), nodes)
+    assert ["drift_origin" in _load_state(nodes.contexts[node]) for node in (100, 101)] == [False, True]

@@ -50,7 +50,7 @@ LARGE_REVERSAL = "large reversal"
 ONE_TOO_MANY = LARGE_REVERSAL + BEYOND_F
 FURTHER_SCENARIOS = ("SGD", "Adam", "skewed SGD", *LITERATURE_SCENARIOS)
 """At a server, only these meet PUBLISHED_ATTACKS and ONE_TOO_MANY, which limits the run time."""
-FURTHER_GOSSIP = ("gossip SGD", "gossip complete", *LITERATURE_GOSSIP)
+FURTHER_GOSSIP = ("gossip SGD", *LITERATURE_GOSSIP)
 """These meet PUBLISHED_ATTACKS."""
 
 

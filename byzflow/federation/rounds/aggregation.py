@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
@@ -15,12 +15,14 @@ import torch
 from torch import Tensor
 
 from byzflow.actors.subtask import Pool, SubTask
+from byzflow.aggregation.exclusion import can_exclude, list_damped
 from byzflow.aggregation.layers import Layers, count_coordinates, join_layers, needs_layers, split_extras, split_layers
 from byzflow.aggregation.monitor import Observation, sample_vectors
 from byzflow.aggregation.participation import NOTHING_USABLE, Neutral, aggregate_round, resolve_aggregator
-from byzflow.aggregation.round_runner import RoundRunner
+from byzflow.aggregation.round_runner import Findings, RoundRunner
+from byzflow.aggregation.state import ByNode, State
 from byzflow.common.numerics import is_finite
-from byzflow.engine.declared_state import pack_state
+from byzflow.engine.declared_state import Exclusion, pack_state
 from byzflow.engine.extras import select_extras_with_votes
 from byzflow.engine.result import Aggregation
 from byzflow.errors import FederationError, NotEnoughSenders, RowsError, SpecError
@@ -33,14 +35,16 @@ from byzflow.learning.linear_solver import CONVERGED, LinearSolver
 from byzflow.learning.robust_fit import FIT
 from byzflow.operators import ROUND_START, Operator, RowsOperator
 from byzflow.rows import Rows
+from byzflow.verdicts.evidence import SENTENCES, Source
 from byzflow.verdicts.protection import Basis
-from byzflow.verdicts.rounds import SOLVER_CONVERGED, SOLVER_RUNNING
+from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS, SOLVER_CONVERGED, SOLVER_RUNNING
 
 log = getLogger("byzflow")
 OwnRow = tuple[NodeId, Any] | None
 PerNode = Mapping[NodeId, float] | None
 NOT_FINITE, NO_VECTOR = "NaN or Inf", "no vector of floating numbers"
 SOLVER_STATE = "solver state"  # no extra of an operator has a space
+EXCLUDED_ROUNDS = "excluded rounds"
 DESCRIBE_LAYERS = "give the nodes a method describe_layers() that returns the shapes in their vectors by name"
 
 
@@ -187,6 +191,44 @@ class NodeAggregator(RoundRunner):
         if center is None and "center" in self.operator.vector_names:  # a checkpoint holds only the state
             center = join_layers(state.get("center"))
         return Target("", tuple(honest), state, center)
+
+    def store_state(self, state: State, senders: Sequence[Any]) -> dict[Any, Exclusion] | None:
+        exclusions = super().store_state(state, senders)
+        if exclusions is not None and self._is_server_rule_at_peer:
+            before = self.state.get(EXCLUDED_ROUNDS, {})
+            absent = {node: before[node] for node in before.keys() - set(senders)}
+            self.state[EXCLUDED_ROUNDS] = ByNode(absent | {node: before.get(node, 0) + 1 for node in exclusions})
+        return exclusions
+
+    def judge_nodes(self, neighbours: Iterable[Any] = ()) -> Findings:
+        """Return the findings. A peer has no monitor, so it reports lasting exclusions and dampings itself."""
+        if self.neutral != "own" or not can_exclude(self.operator):
+            return super().judge_nodes(neighbours)
+        neighbours = list(neighbours)
+        if self._is_server_rule_at_peer:
+            findings = self._judge_by_duration(neighbours)
+        else:
+            findings = super().judge_nodes(neighbours)
+        for node in list_damped(self.operator, self.state, neighbours):
+            if node not in findings.excluded:
+                findings.unusual[node] = SENTENCES[Source.DRIFT]
+        return findings
+
+    @property
+    def _is_server_rule_at_peer(self) -> bool:
+        """Such an aggregator leaves it to its host to tell a lasting exclusion from a brief one."""
+        return self.neutral == "own" and not self.operator.starts_from_own
+
+    def _judge_by_duration(self, neighbours: Sequence[NodeId]) -> Findings:
+        rounds = self.state.get(EXCLUDED_ROUNDS, {})
+        excluded, suspects, unusual = {}, {}, {}
+        for node, exclusion in self.list_exclusions(neighbours).items():
+            excluded[node] = exclusion.reason
+            if exclusion.is_strong and rounds.get(node, 0) >= MIN_COMPARED_ROUNDS:
+                suspects[node] = exclusion.reason
+            else:
+                unusual[node] = f"a neighbour excludes it, because {exclusion.reason}"
+        return Findings(excluded, suspects, unusual, None, {})
 
     def _get_bfloat16_vectors(self, heard: Heard, reference: Any) -> dict[NodeId, Tensor] | None:
         """Return vectors that arrived in 16 bits if the engine can read them in place of float32 copies; else None.

@@ -17,12 +17,12 @@ from torch import Tensor
 
 from byzflow.aggregation.exclusion import can_exclude
 from byzflow.aggregation.participation import count_neutral_votes
-from byzflow.engine.declared_state import Declaration, get_sender_state
+from byzflow.engine.declared_state import Declaration, get_declared_state, get_sender_state
 from byzflow.engine.stack import StackResult, Vectors, is_screened_stackable, run_screened_stack, run_stack
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.nodes import AttackNode
 from byzflow.federation.rounds.adversary import AttackVectors, Audience, Audiences
-from byzflow.federation.rounds.aggregation import Outcome, is_vector
+from byzflow.federation.rounds.aggregation import NodeAggregator, Outcome, is_vector
 from byzflow.federation.rounds.node_context import NodeEvent, is_training_attacker
 from byzflow.federation.runtime.lockstep_context import Exchange, SteppedContext
 from byzflow.operators import ROUND_START, Operator, takes_bridges, takes_round_start
@@ -197,6 +197,9 @@ def _screen_batch(
     """Run an aggregator with a state by neighbour, and store it at each node; None if nodes must run alone."""
     declared = get_sender_state(operator)
     before = {name: _stack_state(name, part, contexts, table.shape[1]) for name, part in declared.items()}
+    aggregators = [context.aggregator for context in contexts if context.aggregator is not None]
+    shared = get_declared_state(type(operator)).keys() - declared.keys()
+    before |= {name: _stack_shared_state(name, aggregators) for name in shared}
     layers = contexts[0].run.layers or {"": vectors[0].shape}
     sizes = [math.prod(shape) for shape in layers.values()]
     result = run_screened_stack(operator.starting_from(0), vectors, table, sizes, {**extras, **before})
@@ -210,8 +213,7 @@ def _screen_batch(
         has_state |= (before[name] != part.default).any((1, 2)) | (after[name] != part.default).any((1, 2))
     for k in np.flatnonzero(has_state).tolist():
         context = contexts[k]
-        aggregator = context.aggregator
-        assert aggregator is not None
+        aggregator = aggregators[k]
         senders = [context.id, *context.heard.values]
         aggregator.round_index = context.round
         state = {name: part.split_table(after[name][k, : len(senders)]) for name, part in declared.items()}
@@ -220,7 +222,18 @@ def _screen_batch(
         if totals.suspects is not None:
             totals.suspects |= findings.suspects or {}
         totals.unusual |= findings.unusual
+    for name in shared:
+        for k in np.flatnonzero(~np.isnan(after[name][:, 0])).tolist():
+            aggregators[k].state = {**aggregators[k].state, name: torch.from_numpy(after[name][k].copy())}
     return batch
+
+
+def _stack_shared_state(name: str, aggregators: Sequence[NodeAggregator]) -> NDArray[np.float64]:
+    """Return one vector of each node, (nodes, k), with NaN for a node that has none yet."""
+    entries: list[Any] = [aggregator.state.get(name) for aggregator in aggregators]
+    if any(entry is None for entry in entries):
+        return Declaration(math.nan).stack_entries(name, entries)
+    return torch.stack(entries).numpy()
 
 
 def _stack_state(name: str, part: Declaration, contexts: Sequence[SteppedContext], n: int) -> NDArray[np.float64]:

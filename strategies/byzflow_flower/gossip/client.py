@@ -14,6 +14,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 import byzflow
+from byzflow.aggregation.exclusion import list_damped
 from byzflow.aggregation.model_arrays import BATCH_NORM
 from byzflow.aggregation.participation import (
     DEFAULT_IN_GOSSIP,
@@ -28,6 +29,8 @@ from byzflow.engine.declared_state import get_declared_state
 from byzflow.errors import NotEnoughSenders, RowsError, SpecError
 from byzflow.ledger import array_from_bytes, array_to_bytes
 from byzflow.operators import ROUND_START, takes_bridges, takes_round_start
+from byzflow.registry.auto import choose_rule, replace_auto
+from byzflow.verdicts.evidence import SENTENCES, Source
 from byzflow_flower.arrays.buffers import compute_median_buffers
 from byzflow_flower.arrays.npy import BadArray
 from byzflow_flower.arrays.sent_model import Arrays, SentModel, describe_non_finite
@@ -114,7 +117,9 @@ def mix(
     ... def mix_neighbours(message, context):
     ...     return mix(message, f=context.run_config["f"], context=context)
     """
-    operator = resolve_aggregator(aggregator, f, own=True)
+    stored = _load_state(context)
+    rule = choose_rule(aggregator, "gossip", _infer_auto_rule(stored))
+    operator = resolve_aggregator(replace_auto(aggregator, rule, f), f, own=True)
     if operator.needs_server_loss:
         raise SpecError(f"{operator} needs a loss of the server, and in gossip the clients mix: use Robust")
     own = SentModel.from_record(message.content.array_records[OWN], buffer_names)
@@ -136,7 +141,7 @@ def mix(
     senders = [OWN, *peers]
     declared = {name for stage in operator.parts for name in get_declared_state(type(stage))}
     runner = _QuietRunner(operator)
-    runner.state = {name: value for name, value in _load_state(context).items() if name in declared}
+    runner.state = {name: value for name, value in stored.items() if name in declared}
     extras = runner.collect_extras(senders)
     bridges = message.content.config_records[CONFIG].get(BRIDGES)
     if takes_bridges(operator) and isinstance(bridges, list):
@@ -147,8 +152,7 @@ def mix(
         if context is not None and declared:
             runner.store_state({name: state[name] for name in declared & state.keys()}, senders)
             _store_state(context, runner.state)
-            for node, exclusion in runner.list_exclusions(peers).items():
-                dropped.append(Rejection(node, f"excluded, because {exclusion.reason}"))
+            dropped += runner.list_dropped(list(peers))
     except (NotEnoughSenders, RowsError) as error:
         models, update, kept_model = [own_model], own_model.update, str(error)
     report = ConfigRecord({DROPPED: [f"{entry.node_id} {entry.reason}" for entry in dropped], KEPT_MODEL: kept_model})
@@ -185,6 +189,14 @@ class _QuietRunner(RoundRunner):
     def _log(self, level: int, line: str) -> None:
         """The reply reports the exclusions, and the server logs them."""
 
+    def list_dropped(self, neighbours: Sequence[int]) -> list[Rejection]:
+        """Return the neighbours that are excluded, or keep losing most of their weight."""
+        damped = list_damped(self.operator, self.state, neighbours)
+        reasons = dict.fromkeys(damped, f"unusual: {SENTENCES[Source.DRIFT]}")
+        for node, exclusion in self.list_exclusions(neighbours).items():
+            reasons[node] = f"excluded, because {exclusion.reason}"
+        return [Rejection(node, reason) for node, reason in reasons.items()]
+
 
 def _load_state(context: Context | None) -> State:
     if context is None or STORED_STATE not in context.state:
@@ -196,6 +208,11 @@ def _load_state(context: Context | None) -> State:
     tree = record.pop(TREE)
     state: State = decode_state(tree, {name: array_from_bytes(data) for name, data in record.items()})
     return state
+
+
+def _infer_auto_rule(state: State) -> str:
+    """Return the rule that "auto" keeps for a state from before version 0.9, which has no drift; else ""."""
+    return "screened_gossip" if "sender_evidence" in state and "drift_origin" not in state else ""
 
 
 def _store_state(context: Context, state: State) -> None:
