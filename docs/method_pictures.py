@@ -36,12 +36,14 @@ def write_steps(folder: Path, file: Path) -> None:
         ((3.35, 2.1), "3. measure\neffects on the loss", BLUE),
         ((5.0, 2.1), "4. exclude\nclients", BLUE),
         ((6.4, 2.1), "5. leave out\na group", BLUE),
-        ((7.9, 2.1), "6. choose one\nof two means", BLUE),
-        ((7.9, 0.6), "weighted\nmean", GREEN),
-        ((6.05, 0.6), "drop flagged clients,\ndamp outliers", GREY),
+        ((7.75, 2.1), "6. damp\nthe drift", BLUE),
+        ((9.2, 2.1), "7. choose one\nof two means", BLUE),
+        ((10.75, 2.1), "8. stretch,\nwithout f", BLUE),
+        ((10.75, 0.6), "weighted\nmean", GREEN),
+        ((7.0, 0.6), "drop flagged clients,\ndamp outliers and the drift", GREY),
     ]
-    arrows = [(start, end, "-|>") for start, end in [*((k, k + 1) for k in range(7)), (2, 8), (8, 7)]]
-    draw_diagram(file, (8.6, 2.6), boxes, arrows, [((2.65, 1.35), "with validation data"), ((4.5, 0.75), "without")])
+    arrows = [(start, end, "-|>") for start, end in [*((k, k + 1) for k in range(9)), (2, 10), (10, 9)]]
+    draw_diagram(file, (11.4, 2.6), boxes, arrows, [((2.65, 1.35), "with validation data"), ((4.5, 0.75), "without")])
 
 
 def write_states(folder: Path, file: Path) -> None:

@@ -8,19 +8,20 @@ from typing import Any, ClassVar
 import numpy as np
 from torch import Tensor
 
+from byzflow.bounds import Bounds
 from byzflow.errors import ExtraError
 from byzflow.gram import Floats, Indices
 from byzflow.operators import Exclusion, LossReport, Source, make_exclusion, param, sender_state, shared_state
 from byzflow.passes import ArrayPasses, ClippedSum
 from byzflow_aggregators import exclusion, harm_scores
-from byzflow_aggregators.array_limits import TINY
+from byzflow_aggregators.array_limits import MAX_NORM_RATIO, TINY
 from byzflow_aggregators.clamped_mean import compute_shares
 from byzflow_aggregators.exclusion import Mask, find_reference
 from byzflow_aggregators.groups import iterate_groups
 from byzflow_aggregators.harm_scores import MAX_SHARE, STRONG_SCORE, Decision, LossSizes, add_to_average
 from byzflow_aggregators.loss_selection import ServerLoss, require_server_loss
 from byzflow_aggregators.screened_mean import ScreenedMean, Screening, Shares, damp_drivers, limit_outliers, track_drift
-from byzflow_aggregators.stretch import choose_stretch, clip_by_stored_limits, store_limits
+from byzflow_aggregators.stretch import MAX_STRETCH, choose_stretch, clip_by_stored_limits, store_limits
 from byzflow_aggregators.validation import MAX_CHANGE, Effects, Validation
 
 MAX_MEASURED = 22  # clients in a round, so that the loss is called at most 30 times
@@ -46,18 +47,24 @@ class VettedMean(ScreenedMean):
     The method is original to byzflow. It is made to lose little with the largest f, so `Robust` and `RobustServer`
     choose that f if you give none.
 
-    1. Updates are clipped, and their directions compared, as in screened_mean.
-    2. Each update's effect on the loss is measured on half of the round's step.
-    3. Up to f clients are excluded while they keep raising the loss, or oppose the others without lowering it. The
+    1. Updates are clipped, as in screened_mean.
+    2. Their directions are compared, as in screened_mean.
+    3. Each update's effect on the loss is measured on half of the round's step.
+    4. Up to f clients are excluded while they keep raising the loss, or oppose the others without lowering it. The
        loss alone excludes at most a fifth of the clients.
-    4. Up to f updates that deviate in one common direction are left out, unless they clearly lower the loss.
-    5. The mean without this round's most harmful updates is used instead, if its loss is clearly lower.
+    5. Up to f updates that deviate in one common direction are left out, unless they clearly lower the loss.
+    6. With `damp_drift=true`, updates are damped as in screened_mean, unless they clearly lower the loss.
+    7. The mean without this round's most harmful updates is used instead, if its loss is clearly lower.
+    8. With `stretch=true`, the result gets the norm of FedAvg's step, up to six times its own, if its loss is then
+       clearly lower. `reported_examples` are FedAvg's weights, and change no client's share. At most f updates are
+       clipped by the limits of the last round that had more, and used if they lower the loss.
 
     In each array, a <= f attackers contribute at most 1.5 a / (n - f) times the largest honest norm, whatever the loss
-    says. A backdoor does not raise the loss, and passes. Sizes and trust work as in screened_mean.
+    says, and six times that with `stretch`. A backdoor does not raise the loss, and passes. Sizes and trust work as in
+    screened_mean.
 
     `server_loss` is as in loss_selection. Add no constant to it, since harms are relative to its absolute value. It is
-    usually called n + 4 times, and at most 30 times.
+    usually called n + 4 times, once more with `stretch`, and at most 30 times.
     """
 
     name: ClassVar[str] = "vetted_mean"
@@ -90,6 +97,12 @@ class VettedMean(ScreenedMean):
         kw_only=True,
     )
     stretch: bool = param("whether to lengthen the step to FedAvg's if that lowers the loss", False, kw_only=True)
+
+    def bounds(self, n: int, f: int, d: int | None) -> Bounds:
+        if not self.stretch:
+            return super().bounds(n, f, d)
+        limit = f"{MAX_STRETCH * MAX_NORM_RATIO:g} times the largest honest one of the last round with a majority"
+        return Bounds(breakdown=0.5, note=f"no kappa; unweighted, each array's norm is at most {limit}")
 
     def weights(  # type: ignore[override]
         self,

@@ -43,7 +43,7 @@ class Loop:
 def test_four_broken_clients_of_ten_are_named_and_cost_little(dtype):
     healthy, broken = Loop(dtype=dtype), Loop("sign", 4, dtype)
     assert not healthy.run(10).suspects
-    assert healthy.calls <= 14
+    assert healthy.calls <= 15
     assert list(broken.run(10).suspects) == [0, 1, 2, 3]
     assert broken.clients.compute_loss(0) < 1.1 * healthy.clients.compute_loss(0)
 
@@ -85,9 +85,9 @@ def test_a_loss_with_other_class_shares_is_reported(caplog):
 
 @pytest.mark.parametrize("absent", [0, 3])
 @pytest.mark.parametrize("attackers", [1, 2, 4])
-def test_the_bound_follows_the_actual_attackers_even_if_the_loss_favours_them(attackers, absent):
+def test_the_bound_with_f_follows_the_actual_attackers_even_if_the_loss_favours_them(attackers, absent):
     random = np.random.default_rng(attackers)
-    server = byzflow.RobustServer(server_loss=lambda step: 100 - step[:20].sum() + abs(step[20:]).sum())
+    server = byzflow.RobustServer(f=4, server_loss=lambda step: 100 - step[:20].sum() + abs(step[20:]).sum())
     for scale in 1, 2, 10, 10, 10, 1e30:
         updates = np.zeros((10, 40))
         updates[:attackers, :20] = scale * random.uniform(1, 2, (attackers, 20))
@@ -100,7 +100,7 @@ def test_the_bound_follows_the_actual_attackers_even_if_the_loss_favours_them(at
 
 
 def test_a_round_with_at_most_f_replies_changes_neither_model_nor_evidence():
-    loop = Loop("sign", 2)
+    loop = Loop("sign", 2, spec="vetted_mean")
     before = loop.run(3)
     start = torch.tensor(loop.clients.model, dtype=torch.float32)
     outcome = loop.server.aggregate(dict.fromkeys(range(10)) | dict.fromkeys(range(4), start + 1), start=start)
@@ -118,9 +118,9 @@ def test_f_follows_the_asked_senders_and_the_log_says_so(caplog):
     assert [line.partition("up to ")[2][:9] for line in lines] == ["f=4 of 10", "f=2 of 5 "]
 
 
-@pytest.mark.parametrize("spec", ["auto", "vetted_mean"])
+@pytest.mark.parametrize("spec", ["auto", "vetted_mean", "vetted_mean(stretch=true)"])
 def test_a_resume_changes_nothing(spec):
-    whole, resumed = Loop("push", 4), Loop("push", 4, spec=spec)
+    whole, resumed = Loop("push", 4, spec=spec), Loop("push", 4, spec=spec)
     for _ in range(5):
         state = resumed.server.state_dict()
         resumed.server = byzflow.RobustServer(spec, server_loss=resumed.compute_loss)
@@ -128,11 +128,14 @@ def test_a_resume_changes_nothing(spec):
         assert whole.run(1).weights == resumed.run(1).weights
 
 
-def test_a_run_of_0_7_keeps_its_rule_and_f():
+def test_a_run_of_0_7_keeps_its_rule_and_tolerates_any_minority(caplog):
+    caplog.set_level("INFO", "byzflow")
     server = byzflow.RobustServer(server_loss=lambda step: step.square().sum())
     server.load_state_dict(torch.load(STATE_OF_0_7, weights_only=True))
-    server.aggregate(dict.fromkeys(range(9), torch.ones(2)))
-    assert "validated_mean(f=1," in repr(server)
+    assert "selects validated_mean" in caplog.messages[-1]
+    updates = dict.fromkeys(range(9), torch.ones(2)) | dict.fromkeys(range(4), torch.full((2,), 1e6))
+    assert server.aggregate(updates).value.max() <= 1.5
+    assert "f=4 of 9" in caplog.text
 
 
 def test_mistakes_are_refused():

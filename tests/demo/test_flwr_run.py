@@ -61,7 +61,8 @@ def test_two_nodes_which_are_flowers_default_are_one_clear_line(home: dict[str, 
     log = flwr("run", ".", "local", "--federation-config", "num-supernodes=2", "--stream", home=home, app=copy)
     run = last_run(home, copy)
     line = (
-        "2 nodes are connected, screened_mean(f=3, readmission=0.5) needs 7: start more, in a simulation with "
+        "2 nodes are connected, screened_mean(f=3, readmission=0.5, damp_drift=true) needs 7: "
+        "start more, in a simulation with "
         'flwr run . --federation-config "num-supernodes=10"'
     )
     assert (run["status"], line in log) == ("finished:failed", True), log

@@ -60,7 +60,7 @@ def test_a_resumed_run_keeps_its_evidence(graph, tmp_path):
 
 def test_a_server_loss_selects_the_validated_rule():
     federation = Federation(make_nodes(), "star", "auto", f=1, server_loss=lambda model: model.norm())
-    assert str(federation.aggregator) == "vetted_mean(f=1)"
+    assert str(federation.aggregator).startswith("vetted_mean(f=1,")
 
 
 @pytest.mark.parametrize(("aggregator", "f", "count"), [(None, 1, 1), (None, 0, 0), ("ios", 1, 0), ("auto", 1, 0)])

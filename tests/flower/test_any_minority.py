@@ -6,7 +6,8 @@ from flwr.server import strategy as older
 from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping as Private
 from flwr.serverapp.strategy import FedAvg
 
-from byzflow.errors import CheckpointError, SpecError, TooFewClients
+import byzflow
+from byzflow.errors import SpecError, TooFewClients
 from byzflow.registry.auto import ADVISED, VALIDATED_IN_0_7
 from byzflow_flower import ClientLoss, Robust, legacy
 from tests.flower.federation import client, distance, grid, numpy, reply, train
@@ -37,7 +38,8 @@ def test_four_broken_clients_of_ten_are_tolerated(config, caplog):
 def test_f_follows_the_asked_clients_unless_it_is_given(fraction_train, options, f):
     strategy = Robust(FedAvg(fraction_train=fraction_train), server_loss=distance, **options)
     train(strategy, grid(10), rounds=1)
-    assert strategy.audit[0].operator == f"vetted_mean(f={f})"
+    assert strategy.audit[0].operator.startswith(f"vetted_mean(f={f},")
+    assert strategy.operator.stretch == options.keys().isdisjoint({"f", "aggregator", "fraction"})
 
 
 def test_only_the_server_can_lower_f():
@@ -61,15 +63,15 @@ def test_a_resume_keeps_the_result_and_f(tmp_path):
     assert (strategy.f, strategy.audit[-1].votes) == (3, 2)
 
 
-def test_the_rule_of_0_7_resumes_only_with_an_f(tmp_path, monkeypatch):
+@pytest.mark.parametrize(("given", "f"), [(None, 3), (1, 1)])
+@pytest.mark.parametrize("rule", [VALIDATED_IN_0_7, "vetted_mean"])
+def test_an_earlier_rule_resumes_with_the_f_of_the_new_call(rule, given, f, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setitem(ADVISED, "validated", VALIDATED_IN_0_7)
+        patch.setitem(ADVISED, "validated", rule)
         stopped(Robust(FedAvg(), "auto", f=1, server_loss=distance, checkpoint=tmp_path), at=2)
-    with pytest.raises(CheckpointError, match="pass its f"):
-        train(Robust(FedAvg(), server_loss=distance, checkpoint=tmp_path), grid())
-    strategy = Robust(FedAvg(), "auto", f=1, server_loss=distance, checkpoint=tmp_path)
+    strategy = Robust(FedAvg(), f=given, server_loss=distance, checkpoint=tmp_path)
     train(strategy, grid())
-    assert strategy.operator.name == "validated_mean"
+    assert strategy.operator == byzflow.parse(rule, f=f)
 
 
 def test_the_older_api_needs_no_f_either():
