@@ -28,7 +28,8 @@ LIGHTNING_NAMES = (  # the owners lie within `lightning.pytorch` or `pytorch_lig
     PrivateNames(".loops:_FitLoop", "advance done on_advance_start on_run_end run setup_data"),
     PrivateNames(".loops:_FitLoop", "_loaded_from_state_dict _resuming_from_checkpoint", since=(2, 6)),
     PrivateNames(".loops:_TrainingEpochLoop", "_batches_that_stepped _results advance done on_run_start reset run"),
-    PrivateNames(".loops:_TrainingEpochLoop", "on_advance_end"),
+    PrivateNames(".loops:_TrainingEpochLoop", "automatic_optimization on_advance_end"),
+    PrivateNames(".tuner.lr_finder", "_LRCallback"),
     PrivateNames(".loops:_EvaluationLoop", "_combined_loader _data_fetcher _data_source _results setup_data"),
     PrivateNames(".utilities:CombinedLoader", "_mode flattened limits"),
     PrivateNames(".trainer.connectors.data_connector:_DataLoaderSource", "dataloader"),
@@ -181,6 +182,11 @@ def is_accumulating(trainer: Any) -> bool:
     return bool(trainer.fit_loop._should_accumulate())
 
 
+def is_searching_learning_rate(trainer: Any) -> bool:
+    search_class = import_module(f"{find_package(trainer)}.tuner.lr_finder")._LRCallback
+    return any(isinstance(callback, search_class) for callback in trainer.callbacks)
+
+
 def list_train_loaders(trainer: Any) -> list[Any]:
     combined = trainer.fit_loop._combined_loader
     return [] if combined is None else list(combined.flattened)
@@ -275,6 +281,11 @@ def list_growing_entries(metric: Any) -> list[str]:
 
 def has_default_sync(metric: Any) -> bool:
     return type(metric)._sync_dist is import_module("torchmetrics").Metric._sync_dist
+
+
+def syncs_only_boxes(metric: Any) -> bool:
+    """Return whether a metric is a MeanAveragePrecision without masks, whose own sync is then the default one."""
+    return type(metric)._sync_dist.__module__ == "torchmetrics.detection.mean_ap" and "segm" not in metric.iou_type
 
 
 def needs_sync(metric: Any) -> bool:

@@ -37,6 +37,7 @@ class FailureHandler:
         self.is_sharded = is_sharded
         self._last_batches: dict[Any, Any] = {}  # by whether they are for training
         self.missing_batch: MissingBatch | None = None  # why the batch of this step is not a new one
+        self.has_stand_in_loss = False  # whether the last training step was skipped on this rank
         self._error: Exception | None = None  # since the last step of an optimizer
         self._failed_steps = 0  # in a row, with an error on this rank
         self._skipped_steps = 0  # in a row
@@ -71,6 +72,7 @@ class FailureHandler:
         An error ends the run with FSDP or manual optimization, or if other ranks wait for this one within the step.
         """
         self._strategy.reducer.monitor.has_data_ended = self.missing_batch is not None and self.missing_batch.is_end
+        self.has_stand_in_loss = False
         self.collectives.begin_phase(is_training=True)
         self.collectives.begin_pass()
         if self.is_sharded or not self._module.automatic_optimization:
@@ -104,6 +106,7 @@ class FailureHandler:
             if not self._has_loss:
                 self._awaits_loss = reducer.has_usable_gradient
                 reducer.has_usable_gradient = False
+        self.has_stand_in_loss = True
         return torch.stack([p.sum() for p in self._module.parameters() if p.requires_grad]).sum() * 0.0
 
     def _run_skippable_step(self, step: Method, *args: Any, **kwargs: Any) -> Any:

@@ -3,6 +3,8 @@
 `compute` has the same result as in DDP. But it waits for no rank whose step has failed, and it rejects a state that
 holds NaN or is far too large. A rank can still shift such a result. So each rank also estimates the result from its
 own state alone. Where the result controls the run, the ranks take the trimmed mean of these estimates instead.
+
+A ranking or macro score of a whole set is no mean of its parts' scores. So "auto" uses these only to find outliers.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
-from itertools import chain, repeat, zip_longest
+from itertools import chain, compress, repeat, zip_longest
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -23,6 +25,7 @@ from torch import Tensor, nn
 
 from byzflow_lightning import internals
 from byzflow_lightning.ddp import hooks
+from byzflow_lightning.ddp.metric_outliers import MetricOutliers
 from byzflow_lightning.reducer.agreement import Agreement, Topic, mark_plausible
 from byzflow_lightning.reducer.host.copies import view_as_bytes
 from byzflow_lightning.reducer.messages import DTYPES, exchange_messages
@@ -30,6 +33,7 @@ from byzflow_lightning.reducer.messages import DTYPES, exchange_messages
 State = dict[str, list[Tensor]]  # of a metric on one rank; an entry that is a tensor is a list of one
 EncodedTensor = tuple[str, list[int], bytes]
 MAX_ESTIMATED_ELEMENTS = 1024  # of a result whose elements may be logged one by one
+MIN_HARM_SHARE = 0.75  # of the harm that an outlier's score would do to a mean; a rank without positives does less
 
 
 class Estimate(NamedTuple):
@@ -47,9 +51,17 @@ class MetricStates:
     """
 
     def __init__(
-        self, module: nn.Module, f: int, group: dist.ProcessGroup, device: torch.device, pools: bool = True
+        self,
+        module: nn.Module,
+        f: int,
+        group: dist.ProcessGroup,
+        device: torch.device,
+        pools: bool,
+        outliers: MetricOutliers | None,
     ) -> None:
         self._pools = pools
+        self._outliers = outliers
+        self._excluded: set[int] = set()  # the ranks that said so with their last states
         self.agreement = Agreement(f, group, device, self._exchange_states)
         self.estimates: dict[Any, dict[float, Estimate]] = {}  # by the id of a metric, and by its results
         self.estimates_only = False  # whether `compute` returns this rank's estimate
@@ -63,15 +75,34 @@ class MetricStates:
             if isinstance(metric, torchmetrics.Metric):
                 internals.check_torchmetrics()
                 if internals.get_reductions(metric):
-                    self._replace_sync(name, metric, internals.has_default_sync(metric))
+                    self._replace_sync(name, metric)
 
-    def _replace_sync(self, name: str, metric: Any, has_default_sync: bool) -> None:
+    @property
+    def outliers(self) -> MetricOutliers | None:
+        """The judge of ranks under the default rule of "auto"; None under any other rule."""
+        if self._outliers is not None and self._outliers.is_active():
+            return self._outliers
+        return None
+
+    def is_rank_excluded(self) -> bool:
+        return self.outliers is not None and self.outliers.is_rank_excluded()
+
+    def _replace_sync(self, name: str, metric: Any) -> None:
         """Let a metric with the usual sync compute through `agreement`. With f > 0, switch any other sync off."""
+        has_default_sync = internals.has_default_sync(metric)
+        if self.outliers is not None and internals.syncs_only_boxes(metric):
+            has_default_sync = True
         if has_default_sync and metric.dist_sync_fn is None and metric.process_group in (None, self.agreement.group):
             self.metrics[name] = metric
             hooks.wrap_method(metric, "compute", partial(self._compute_across_ranks, name))
         elif self.agreement.f:  # it would trust every rank, so each rank keeps its own value
             self._unsynced.append(metric)
+            if self.outliers is not None and metric.sync_on_compute:
+                self.outliers.warn_once(
+                    name,
+                    "is computed from each rank's own samples, because its custom synchronization would trust every "
+                    "rank. Next: for the score of the whole set, evaluate a checkpoint on one device",
+                )
             for switch in internals.METRIC_SYNC_SWITCHES:
                 hooks.set_attribute(metric, switch, False)
 
@@ -118,10 +149,18 @@ class MetricStates:
         f = self.agreement.f
         has_samples = internals.count_updates(metric) > 0
         states[self.agreement.group.rank()] = local if has_samples else None  # with its autograd graph
-        pooled = _select_usable_states(metric, states, f) or [local]
+        usable = _select_usable_states(metric, states, f)
+        pooled = list(usable.values()) or [local]
         if not f:
             return _compute_merged(metric, compute, pooled)
         is_score = metric.higher_is_better is not None
+        if self.outliers is not None and usable:
+            is_score |= isinstance(metric, sys.modules["torchmetrics"].MeanMetric)
+            replaced = {rank for rank, state in usable.items() if state is not states[rank]}
+            if is_score:
+                pooled = self._select_scored_states(self.outliers, name, compute, usable, replaced)
+            else:
+                self.outliers.note_left_out(f"self.{name}", replaced)
         estimate = None
         if has_samples:
             with warnings.catch_warnings():  # such as of a class that this rank has not seen
@@ -143,6 +182,36 @@ class MetricStates:
         }
         return result
 
+    def _select_scored_states(
+        self,
+        outliers: MetricOutliers,
+        name: str,
+        compute: Callable[[], Any],
+        states: dict[int, State],
+        implausible: set[int],
+    ) -> list[State]:
+        """Return the states of the ranks that are neither implausible, outliers nor excluded."""
+        metric = self.metrics[name]
+        label = f"self.{name}"  # a logged value may have the same name
+        score = partial(_compute_score, metric, compute, states)
+        ranks = states.keys() - implausible
+        if outliers.trainer.evaluating:
+            scores = {rank: score({rank}) for rank in ranks}
+            scores = {rank: value for rank, value in scores.items() if not math.isnan(value)}
+            gaps = outliers.find_outliers(label, scores, metric.higher_is_better)
+            others = ranks - gaps.keys()
+            for rank, gap in gaps.items():
+                if metric.higher_is_better and not outliers.was_left_out(label, rank):
+                    harm = score(others) - score(others | {rank})
+                    if harm < MIN_HARM_SHARE * min(gap, 1.0) / (len(others) + 1):
+                        continue
+                ranks.remove(rank)
+            outliers.note_left_out(label, states.keys() - ranks)
+        included = ranks - self._excluded
+        if included != ranks and abs(score(included)) > 0:  # 0 or NaN if the excluded ranks hold all positives
+            ranks = included
+        return [states[rank] for rank in sorted(ranks or states)]
+
     def _exchange_states(self, name: str) -> None:
         """Set `_states` to each rank's state of a metric, with None for a rank without a valid one.
 
@@ -152,13 +221,15 @@ class MetricStates:
         agreement = self.agreement
         message = None
         if metric is not None and internals.count_updates(metric):
-            message = _encode_state(_get_state(metric))
-        schema = dict[str, list[EncodedTensor]]
+            message = self.is_rank_excluded(), _encode_state(_get_state(metric))
+        schema = tuple[bool, dict[str, list[EncodedTensor]]]
         messages = exchange_messages(message, schema, agreement.f, agreement.group, agreement.device)
+        messages = [message or (False, None) for message in messages]
+        self._excluded = {rank for rank, (is_excluded, _) in enumerate(messages) if is_excluded}
         if metric is None:
             self._states = [None] * len(messages)
         else:
-            self._states = [_decode_state(encoded, metric) for encoded in messages]
+            self._states = [_decode_state(encoded, metric) for _, encoded in messages]
 
 
 def _is_concatenated(metric: Any, key: str) -> bool:
@@ -207,29 +278,26 @@ def _decode_tensor(dtype: str, shape: list[int], data: bytes) -> Tensor:
     return flat.view(shape)
 
 
-def _select_usable_states(metric: Any, states: list[State | None], f: int) -> list[State]:
+def _select_usable_states(metric: Any, states: list[State | None], f: int) -> dict[int, State]:
     """Return the states of the ranks that have one. A typical state replaces each one that is not plausible.
 
     The typical one has the median magnitude of the plausible ones. If more than max(f, 1) states are not plausible, or
     none is plausible, no single rank is at fault and no state is replaced.
     """
-    present = [state for state in states if state is not None]
+    present = {rank: state for rank, state in enumerate(states) if state is not None}
     if not present:
-        return []
-    ((keys, _),) = Counter(tuple(state) for state in present).most_common(1)
-    magnitudes = []
-    for state in present:
+        return {}
+    ((keys, _),) = Counter(tuple(state) for state in present.values()).most_common(1)
+    magnitudes = {}
+    for rank, state in present.items():
         has_usual_keys = tuple(state) == keys
-        magnitudes.append(_compute_magnitude(metric, state, f) if has_usual_keys else math.nan)
-    usable = [k for k, is_plausible in enumerate(mark_plausible(magnitudes, f)) if is_plausible]
+        magnitudes[rank] = _compute_magnitude(metric, state, f) if has_usual_keys else math.nan
+    usable = list(compress(present, mark_plausible(list(magnitudes.values()), f)))
     if not usable or len(present) - len(usable) > max(f, 1):  # the model has diverged
         return present
     by_magnitude = sorted(usable, key=magnitudes.__getitem__)
     typical = present[by_magnitude[(len(usable) - 1) // 2]]
-    selected = [typical] * len(present)
-    for k in usable:
-        selected[k] = present[k]
-    return selected
+    return dict.fromkeys(present, typical) | {rank: present[rank] for rank in usable}
 
 
 def _compute_magnitude(metric: Any, state: State, f: int) -> float:
@@ -284,6 +352,14 @@ def _try_compute_merged(metric: Any, compute: Callable[[], Any], states: list[St
         return _compute_merged(metric, compute, states)
     except Exception:
         return None
+
+
+def _compute_score(metric: Any, compute: Callable[[], Any], states: dict[int, State], ranks: set[int]) -> float:
+    """Return the first number of a metric's result over some ranks, or NaN. For a vector, that is its mean."""
+    with warnings.catch_warnings():  # such as of a class that these ranks have not seen
+        warnings.simplefilter("ignore")
+        result = _try_compute_merged(metric, compute, [states[rank] for rank in sorted(ranks)])
+    return next(_iter_loggable_numbers(result), math.nan)
 
 
 def _iter_loggable_numbers(result: Any) -> Iterator[float]:

@@ -10,7 +10,9 @@ import math
 import re
 from collections.abc import Iterator, Sequence
 from functools import partial
+from itertools import compress
 from logging import getLogger
+from statistics import fmean
 from typing import Any, Literal, NamedTuple
 
 import torch
@@ -18,6 +20,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from byzflow_lightning import internals
+from byzflow_lightning.ddp.metric_outliers import MetricOutliers
 from byzflow_lightning.ddp.metric_states import Estimate, MetricStates
 from byzflow_lightning.reducer.agreement import Numbers, combine_robustly, has_outlier, mark_plausible, sum_robustly
 from byzflow_lightning.reducer.host.copies import JoinedCopy
@@ -25,6 +28,7 @@ from byzflow_lightning.reducer.host.copies import JoinedCopy
 log = getLogger("byzflow_lightning")
 MetricRule = Literal["pooled", "trimmed"] | None
 REDUCTIONS = ("own", "mean", "sum", "max", "min")  # a value's `reduce_fx` with `sync_dist=True`, else "own"
+EXCLUDED = "excluded"  # the key by which an excluded rank marks its numbers
 MAX_ALIKE_RATIO = 2.0  # of the values of two ranks with shuffled data
 
 
@@ -52,7 +56,7 @@ class LoggedMetrics:
 
     With f = 0 the result is Lightning's, except for ranks with NaN or without a value. With f > 0, a value that may
     control the run is a trimmed mean over the ranks: a mean during `fit`, and anything that is monitored. Other values
-    stay exact unless a rank is an outlier.
+    stay exact unless a rank is an outlier. By default, "auto" trims nothing, and only leaves out faulty ranks.
 
     With the rule "trimmed", unpooled values are trimmed means. None becomes "pooled", with a warning, when they differ
     by more than chance.
@@ -132,6 +136,8 @@ class LoggedMetrics:
             for name in names:
                 self._tensors[name] = tensor, value
                 numbers |= {f"{kind} {name}": number for kind, number in by_kind.items()}
+        if numbers and self.states.is_rank_excluded():
+            numbers[EXCLUDED] = 1.0
         return numbers
 
     def _find_estimate(self, entry: Any, value: float, reduction: str, on_step: bool) -> Estimate | None:
@@ -159,7 +165,7 @@ class LoggedMetrics:
             if isinstance(tensor, Tensor) and tensor.numel() == 1 and is_new:
                 yield NewValue(entry, internals.list_logged_names(results, entry, on_step), tensor, cache)
 
-    def write_agreed_values(self, rank_numbers: list[Numbers], has_failed: bool) -> None:
+    def write_agreed_values(self, rank_numbers: list[Numbers], on_step: bool, has_failed: bool) -> None:
         """Write the agreed values into the collected tensors, and add those that this rank could not log.
 
         A name that at most f ranks send is ignored, because attackers may have invented it. `has_failed` tells
@@ -172,7 +178,10 @@ class LoggedMetrics:
             if reduction not in REDUCTIONS or len(senders) <= self.f:
                 continue
             is_monitored = _strip_step_or_epoch(name) in monitored
-            value = self._combine_rank_values(reduction, name, senders, is_monitored)
+            if self.states.outliers is None:
+                value = self._combine_rank_values(reduction, name, senders, is_monitored)
+            else:
+                value = self._pool_rank_values(self.states.outliers, key, rank_numbers, is_monitored, on_step)
             if self.rule is None and self.f and name not in self._always_pooled:
                 self._warn_if_not_trimmed(reduction, name, senders, value)
             if math.isfinite(value):
@@ -240,6 +249,42 @@ class LoggedMetrics:
                 return total / math.fsum(weights)
         return trimmed(values, reduction=reduction)
 
+    def _pool_rank_values(
+        self, outliers: MetricOutliers, key: str, rank_numbers: list[Numbers], is_monitored: bool, on_step: bool
+    ) -> float:
+        """Return Lightning's reduction over the ranks that are neither excluded nor outliers."""
+        reduction, _, name = key.partition(" ")
+        senders = [numbers for numbers in rank_numbers if key in numbers]
+        trimmed = combine_robustly([sent[key] for sent in senders], self.n, self.f, reduction, self._last.get(key))
+        if not math.isfinite(trimmed) or _count_senders(senders, f"score {name}") > self.f:
+            return trimmed  # the model has diverged, or `compute` has chosen the ranks
+        is_pooled = _count_senders(senders, f"estimate {name}") > self.f
+        if is_pooled and not is_monitored:
+            return trimmed
+        own_key = f"estimate {name}" if is_pooled else key
+        values = {rank: numbers[own_key] for rank, numbers in enumerate(rank_numbers) if own_key in numbers}
+        if is_pooled:  # a rank's own samples may not define the metric
+            values = {rank: value for rank, value in values.items() if not math.isnan(value)}
+        kept = dict(compress(values.items(), mark_plausible(list(values.values()), self.f)))
+        is_mean = reduction in ("own", "mean")
+        is_evaluation_result = self.trainer.evaluating and not on_step
+        if is_monitored or (is_mean and is_evaluation_result):  # other values differ widely between healthy ranks
+            far = outliers.find_outliers(name, kept)
+            if not self.trainer.sanity_checking:  # its few batches only give the metric's scale
+                kept = {rank: value for rank, value in kept.items() if rank not in far}
+        if self.trainer.evaluating or all(map(math.isfinite, values.values())):  # the fault log has NaN in training
+            outliers.note_left_out(name, values.keys() - kept.keys())
+        if is_monitored or is_mean:
+            kept = {rank: value for rank, value in kept.items() if EXCLUDED not in rank_numbers[rank]}
+        if not kept or (is_pooled and len(kept) == len(values)):
+            return trimmed
+        if reduction == "sum":
+            return math.fsum(kept.values()) * (len(values) / len(kept))
+        if not is_mean:
+            return max(kept.values()) if reduction == "max" else min(kept.values())
+        weights = [rank_numbers[rank].get(f"weight {name}", 1.0) for rank in kept]
+        return fmean(kept.values(), weights if self._can_use_weights(weights) else None)
+
     def _combine_sums(self, values: list[float], last: float | None, is_monitored: bool) -> float:
         """Return the sum over the ranks. If it controls the run, or with "trimmed", it is n times a trimmed mean."""
         controls_run = self.f > 0 and is_monitored
@@ -263,6 +308,9 @@ class LoggedMetrics:
         may_control_run = self.f > 0 and self.trainer.state.fn == "fit"
         if may_control_run or has_outlier(values, self.f):
             return False
+        return self._can_use_weights(weights)
+
+    def _can_use_weights(self, weights: list[float]) -> bool:
         return all(mark_plausible(weights, self.f)) and min(weights) > 0
 
     def _find_monitored_names(self) -> set[str]:

@@ -11,6 +11,17 @@ from byzflow_lightning.ddp.loaders import MissingBatch
 from byzflow_lightning.ddp.reports import AuditLogger
 
 
+class SkippedOutput(dict[str, Any]):
+    """Lightning's empty output of a skipped step. Hooks that read its "loss" without a check get a zero."""
+
+    loss: Any = None
+
+    def __missing__(self, key: str) -> Any:
+        if key != "loss":
+            raise KeyError(f"this rank skipped its step, so the outputs lack {key!r}: check `if outputs` in the hook")
+        return self.loss
+
+
 class ModuleHooks:
     """Wraps the hooks until `unwrap_methods(module)`. They agree on nothing until `failures` is set."""
 
@@ -23,9 +34,25 @@ class ModuleHooks:
         wrap_method(module, "on_train_batch_end", self._run_batch_end_hook)
         wrap_method(module, internals.BATCH_TRANSFER_HOOK, _run_unless_batch_is_missing)
 
+    def run_optimization(self, run: Method, *args: Any, **kwargs: Any) -> Any:
+        """Train on a batch, and return the outputs for `on_train_batch_end`."""
+        outputs = run(*args, **kwargs)
+        if internals.is_searching_learning_rate(self._module.trainer):
+            return outputs  # with empty ones, Lightning's callback would miss a broadcast, and hang the other ranks
+        return self._hide_stand_in_loss(outputs)
+
+    def _hide_stand_in_loss(self, outputs: Any) -> Any:
+        if self.failures is None or not self.failures.has_stand_in_loss or not outputs:
+            return outputs
+        skipped = SkippedOutput()
+        skipped.loss = outputs["loss"]
+        return skipped
+
     def _run_batch_end_hook(self, hook: Method, *args: Any, **kwargs: Any) -> None:
         if self.failures is not None:
             self.failures.missing_batch = None
+        if args:  # the module's hook also runs in a search for the learning rate
+            args = self._hide_stand_in_loss(args[0]), *args[1:]
         hook(*args, **kwargs)
         if self.failures is not None:
             self.failures.run.agree_on_metrics(on_step=True)

@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 
 from byzflow_lightning import internals
+from byzflow_lightning.ddp.metric_outliers import MetricOutliers
 from byzflow_lightning.ddp.metric_states import MetricStates
 from byzflow_lightning.ddp.metrics import LoggedMetrics, MetricRule
 from byzflow_lightning.ddp.requeue import Requeue
@@ -22,10 +23,16 @@ class RunAgreement:
     """Replaces the communication of Lightning's metrics and of torchmetrics, until `release`."""
 
     def __init__(
-        self, trainer: Any, f: int, group: dist.ProcessGroup, device: torch.device, rule: MetricRule = None
+        self,
+        trainer: Any,
+        f: int,
+        group: dist.ProcessGroup,
+        device: torch.device,
+        rule: MetricRule,
+        outliers: MetricOutliers | None,
     ) -> None:
         self.trainer, self.f, self.n = trainer, f, group.size()
-        self._states = MetricStates(trainer.lightning_module, f, group, device, pools=rule != "trimmed")
+        self._states = MetricStates(trainer.lightning_module, f, group, device, rule != "trimmed", outliers)
         self._logged = LoggedMetrics(trainer, self._states, rule)
         self._agreement = self._states.agreement
         self.termination = Termination(trainer)
@@ -91,7 +98,7 @@ class RunAgreement:
         for key, group in groups.items():
             if math.isfinite(lr := self._agree_on_number(rank_numbers, key, "min")):
                 group["lr"] = self._last_lrs[key] = lr
-        self._logged.write_agreed_values(rank_numbers, self._has_failed)
+        self._logged.write_agreed_values(rank_numbers, on_step, self._has_failed)
 
     def _agree_on_number(self, rank_numbers: list[Numbers], key: str, reduction: str) -> float:
         values = [numbers[key] for numbers in rank_numbers if key in numbers]
@@ -103,7 +110,8 @@ class RunAgreement:
         self.termination.stop_if_overdue()
         self.requeue.run_if_overdue()
         if numbers := self._logged.collect_new_values(on_step=True, synced_only=True):
-            self._logged.write_agreed_values(self._agreement.exchange(numbers, Topic.EVALUATION_STEP), has_failed=False)
+            rank_numbers = self._agreement.exchange(numbers, Topic.EVALUATION_STEP)
+            self._logged.write_agreed_values(rank_numbers, on_step=True, has_failed=False)
 
     def clear_estimates(self) -> None:
         """Forget which numbers torchmetrics has computed, once all that may be logged of them is agreed on."""

@@ -27,6 +27,7 @@ from byzflow_lightning.ddp.failed_steps import FailureHandler
 from byzflow_lightning.ddp.fetching import NO_LENGTH, Fetching
 from byzflow_lightning.ddp.hooks import Method, replace_method, unwrap_methods, wrap_method
 from byzflow_lightning.ddp.loaders import find_length
+from byzflow_lightning.ddp.metric_outliers import MetricOutliers
 from byzflow_lightning.ddp.metrics import MetricRule
 from byzflow_lightning.ddp.module_hooks import ModuleHooks
 from byzflow_lightning.ddp.reports import AuditLogger
@@ -78,8 +79,8 @@ class RobustRanks(Base):
         If an error ends the run, its rank writes the line itself. Ranks other than 0 then use this path or the
         Trainer's `default_root_dir`, on their own machine.
     exclude_ranks : global ranks whose gradients are ignored, such as one with corrupt data. They are rejected in each
-        step, and f stays the same. They still run, and their metrics count. They must be fewer than half of the ranks.
-        They aggregate no shard, except with FSDP.
+        step, and f stays the same. They still run, and their metrics count, except in a `fit` with "auto". They must be
+        fewer than half of the ranks. They aggregate no shard, except with FSDP.
     compare_every : steps (>= 1) between comparisons of the model replicas; None disables them. A rank whose parameters
         or optimizer state differ from the majority's is reported and repaired. Each reduction counts as a step.
         Replicas are also compared at the end of `fit`, and before checkpoints, except after an error or signal.
@@ -88,11 +89,12 @@ class RobustRanks(Base):
         With FSDP, they multiply seeded matrices, and so test only matrix products. Default: no replays.
     buffers : "select" uses the median of running statistics, and one rank's value of other buffers. "median" takes the
         median of all floating-point buffers and leaves the others alone. None is "select", and
-        warns once if f > 0 and such a buffer differs between the ranks.
+        warns once if f > 0 and such a buffer differs between the ranks. With "auto", None never warns, and gives
+        running statistics a bounded mean.
     metrics : "pooled" computes metrics over all ranks' samples, unless a callback or scheduler monitors them. "trimmed"
         makes each logged value the trimmed mean of the ranks' own values; torchmetrics that only
         get `update` stay pooled. None is "pooled", and warns once if f > 0 and the two differ by more than chance.
-        With "auto", the defaults of `buffers` and `metrics` never warn.
+        With "auto", None pools the ranks that are neither excluded nor outliers, also for monitored metrics.
     exchangeable : for "auto": whether all ranks read the same shuffled data. Only then does it exclude ranks; otherwise
         it clips and reports. None asks the loaders: True if a DistributedSampler shuffles one dataset over three ranks
         or more.
@@ -210,6 +212,7 @@ class RobustRanks(Base):
             self.reducer.load_gradient_buffers(trainer.optimizers)
             wrap_method(trainer, "save_checkpoint", partial(self._compare_and_save, trainer))
             wrap_method(trainer.fit_loop, "on_run_end", self._compare_and_end_fit)
+            wrap_method(trainer.fit_loop.epoch_loop.automatic_optimization, "run", self._hooks.run_optimization)
             if isinstance(self.model, DistributedDataParallel):
                 self._backward_tracker = BackwardTracker(self.model)
             for buffers in self.reducer.buffer_agreements:  # Lightning's DDP sends none under manual optimization
@@ -217,16 +220,23 @@ class RobustRanks(Base):
         if self._run is not None:
             self._run.release()
             self._failures.collectives.release()
-        world: Any = dist.group.WORLD
-        if self.reducer._rule.auto is not None:  # the default only warns programs that are older than this name
-            self._metric_rule = self._metric_rule or "pooled"
-        self._run = RunAgreement(trainer, self.f, world, self.root_device, self._metric_rule)
+        self._run = self._create_run_agreement(trainer)
         self._failures = FailureHandler(self, self._run, self._backward_tracker, is_sharded(self.model))
         self._hooks.failures = self._failures
         if self._fetching is not None:
             self._fetching.failures = self._failures
             if self._fetching.has_asked_samplers:
                 self.reducer._rule.log_choice()
+
+    def _create_run_agreement(self, trainer: Any) -> RunAgreement:
+        world: Any = dist.group.WORLD
+        rule = self._metric_rule
+        outliers = None
+        if rule is None and self.reducer._rule.auto is not None:
+            rule = "pooled"  # for a run that an earlier release began
+            if self.f:
+                outliers = MetricOutliers(trainer, self.f, self.reducer._rule)
+        return RunAgreement(trainer, self.f, world, self.root_device, rule, outliers)
 
     def _release_fetching(self) -> None:
         if self._fetching is not None:
@@ -400,7 +410,8 @@ class RobustRanks(Base):
             self._backward_tracker.release()
         if self._run is not None:
             self._audit_logger.log_verdict()
-            self._metric_rule = self._run.metric_rule  # a later run does not warn again
+            if self.reducer._rule.auto is None:
+                self._metric_rule = self._run.metric_rule  # a later run does not warn again
             self._run.release()
             self._failures.collectives.release()
             self._run = self._hooks.failures = self.reducer.fault_log.trainer = None

@@ -37,8 +37,23 @@ def register_strategy_class(mixin: type, package: str) -> type:
 def convert_strategy(strategy: Any, mixin: type) -> None:
     """Add the mixin to the class of an existing strategy, such as FSDP's or a user's own."""
     if not isinstance(strategy, mixin):
-        base = type(strategy)
-        strategy.__class__ = _SUBCLASSES.get(base) or type(f"Robust{base.__name__}", (mixin, base), {})
+        strategy.__class__ = _find_subclass(mixin, type(strategy))
+
+
+def _find_subclass(mixin: type, base: type) -> type:
+    """Return a strategy's class with the mixin. No module holds a new one, so its pickles name the two bases."""
+
+    def reduce_strategy(strategy: Any) -> tuple[Any, ...]:
+        return create_empty_strategy, (mixin, base), strategy.__getstate__()
+
+    if base not in _SUBCLASSES:
+        _SUBCLASSES[base] = type(f"Robust{base.__name__}", (mixin, base), {"__reduce__": reduce_strategy})
+    return _SUBCLASSES[base]
+
+
+def create_empty_strategy(mixin: type, base: type) -> Any:
+    """Return a converted strategy without its state. Pickles call this by its name."""
+    return object.__new__(_find_subclass(mixin, base))
 
 
 def convert_launcher(launcher: Any, callback_key: str = "") -> None:

@@ -17,6 +17,7 @@ from byzflow.registry.auto import ADVISED, STORED_KEY, choose_rule, describe_cho
 log = getLogger("byzflow_lightning.auto")
 MONITORED = "monitored_mean"
 STORED_MODE = "auto_exchangeable"  # the key in a checkpoint; a run without it has excluded ranks
+STORED_POOLING = "auto_pools_ranks"  # likewise; a run without it has trimmed metrics, and medians as statistics
 OTHER_LOADER = "no DistributedSampler shuffles one dataset over all ranks"
 
 
@@ -31,6 +32,7 @@ class AutoChoice:
     stored_mode: bool | None = None  # whether the run of a checkpoint took its ranks to be exchangeable
     has_shared_sampler: bool | None = None  # None while no loader is known
     has_two_ranks: bool = False
+    pools_ranks: bool = False  # for metrics and running statistics; pickles up to version 0.8 lack it
 
     @classmethod
     def of(cls, aggregator: object, f: int | None, exchangeable: bool | None = None) -> Self | None:
@@ -40,7 +42,7 @@ class AutoChoice:
             raise SpecError(f"exchangeable must be True, False or None, got {exchangeable!r}")
         if exchangeable is not None and rule != MONITORED:
             raise SpecError(f'exchangeable needs the aggregator "auto" alone, got {aggregator!r}: remove it')
-        return cls(str(aggregator), f, rule, exchangeable) if rule else None
+        return cls(str(aggregator), f, rule, exchangeable, pools_ranks=rule == MONITORED) if rule else None
 
     def expand(self) -> str:
         return expand_auto(self.spec, self.rule, self.f)
@@ -71,9 +73,12 @@ class AutoChoice:
 
     def make_state(self) -> dict[str, Any]:
         is_exchangeable, _ = self._choose_mode()
-        if is_exchangeable or self.rule != MONITORED:
-            return {STORED_KEY: self.rule}
-        return {STORED_KEY: self.rule, STORED_MODE: False}
+        state: dict[str, Any] = {STORED_KEY: self.rule}
+        if not is_exchangeable and self.rule == MONITORED:
+            state[STORED_MODE] = False
+        if self.pools_ranks:
+            state[STORED_POOLING] = True
+        return state
 
     def read_state(self, state: Mapping[str, Any]) -> Self:
         """Return the choice of the run that wrote a state. If that run named its aggregator, it is this choice."""
@@ -84,7 +89,8 @@ class AutoChoice:
             rule = self.rule
         if self.exchangeable is not None and rule != MONITORED:
             raise SpecError(f'exchangeable has no effect on {rule}, which "auto" was when this run began: remove it')
-        return replace(self, rule=rule, stored_mode=bool(state.get(STORED_MODE, True)))
+        pools_ranks = rule == MONITORED and bool(state.get(STORED_POOLING))
+        return replace(self, rule=rule, stored_mode=bool(state.get(STORED_MODE, True)), pools_ranks=pools_ranks)
 
     def describe_rule(self, aggregator: Operator) -> str:
         return describe_choice(aggregator, self.rule, is_outdated=self.rule != choose_rule(self.spec, "ddp"))

@@ -2,7 +2,8 @@
 
 DDP takes the buffers of rank 0. So does this, unless a buffer of rank 0 has become NaN or Inf, or lies far from those
 of the others. Then it takes that of another rank. It never mixes values, because the mean or median of two codebooks is
-no codebook. The exception are the running statistics of BatchNorm and its kind: with f > 0 they get their median.
+no codebook. The exception are the running statistics of BatchNorm and its kind: with f > 0 they get their median,
+or with "auto" a bounded mean around it.
 
 All this runs on the host: on a GPU, each of its many small decisions would be a wait. Small buffers are first tried
 as flat vectors, which is enough for a healthy step. The others are agreed one by one, with the same result.
@@ -15,7 +16,7 @@ from collections import Counter
 from collections.abc import Collection, Container
 from contextlib import suppress
 from logging import getLogger
-from typing import Any, Literal
+from typing import Any, Literal, Protocol
 
 import numpy as np
 import torch
@@ -40,6 +41,7 @@ from byzflow_lightning.reducer.host.copies import view_as_bytes
 from byzflow_lightning.reducer.host.flat_buffers import FlatBuffers
 from byzflow_lightning.reducer.messages import DTYPES, exchange_messages
 from byzflow_lightning.reducer.module_tree import ModuleTree
+from byzflow_lightning.reducer.statistics_mean import Histories, StatisticsMean
 
 log = getLogger("byzflow_lightning")
 BufferRule = Literal["select", "median"] | None
@@ -50,6 +52,15 @@ Message = tuple[bool, dict[str, Layout], dict[bytes, bytes]]
 MAX_RADIUS_RATIO = 2.0  # how much farther from the others a rank's buffer may be than those of most ranks are
 FIRST_LOOKS = 2  # for the first buffer of a model: at the start, and after one step
 LOOK_EVERY_CALLS = 20  # from then on
+
+
+class AutoRule(Protocol):
+    """What buffers must know of "auto". A checkpoint or a step can change the answers."""
+
+    @property
+    def loaded_statistics(self) -> Histories: ...
+    def pools_ranks(self) -> bool: ...
+    def is_rank_excluded(self) -> bool: ...
 
 
 class BufferAgreement:
@@ -64,6 +75,8 @@ class BufferAgreement:
 
     distances: NDArray[np.float64] | None = None
     """The distance of each rank's running statistics from the last median, (n,). Only the first rank has them."""
+    _auto: AutoRule | None = None
+    _mean: StatisticsMean  # beside `_auto`
 
     def __init__(
         self,
@@ -97,6 +110,19 @@ class BufferAgreement:
         self._unrounded: dict[str, Tensor] = {}  # the last medians, flat and in float64
         self._flats: list[FlatBuffers] = []  # the values of small buffers above are views of them
         self.agree_on_values()
+
+    def follow_auto(self, auto: AutoRule) -> None:
+        """Take the defaults of "auto": no warning, and a bounded mean of running statistics."""
+        self._should_warn = False
+        if self.f:
+            self._auto = auto
+            self._mean = StatisticsMean(self.group.size(), self.f, auto.loaded_statistics)
+
+    def _takes_means(self) -> bool:
+        return self._auto is not None and self._auto.pools_ranks()
+
+    def copy_histories(self) -> Histories:
+        return self._mean.copy_histories() if self._takes_means() else {}
 
     def _find_owners(self) -> None:
         """List the modules with buffers anew in `_tables`, and note their running statistics.
@@ -142,6 +168,8 @@ class BufferAgreement:
         if self._tree.has_changed():
             self._find_owners()
         buffers = self._list_buffers()
+        if self._auto is not None and self._auto.pools_ranks() and self._auto.is_rank_excluded():
+            is_usable = False
         self.distances = None
         flats = []
         for flat in self._flats:
@@ -162,7 +190,7 @@ class BufferAgreement:
         for name in rows:
             strict = is_step_skipped or name in self._statistics
             usable_ranks[name] = _filter_finite_ranks(rows[name], usable_ranks[name], self._last.get(name), strict)
-        values = self._compute_medians(rows, usable_ranks)
+        values = self._combine_statistics(rows, usable_ranks, messages)
         median_names = set(values)
         if self._should_warn:
             others = [name for name in rows if name not in self._statistics]
@@ -205,10 +233,10 @@ class BufferAgreement:
         if not parts:
             return keys
         gathered = gather_on_host(torch.cat(list(parts.values())), self.group, self._device)
-        first_usable_rank = next((rank for rank, (is_usable, _, _) in enumerate(messages) if is_usable), 0)
+        are_usable = [is_usable for is_usable, _, _ in messages]
         values = {}
         for flat, data in zip(parts, gathered.split_with_sizes(list(map(len, parts.values())), 1), strict=True):
-            value = self._combine_flat_rows(flat, selections[flat], data, first_usable_rank)
+            value = self._combine_flat_rows(flat, selections[flat], data, are_usable)
             if value is None:
                 keys.remove(flat.key)
             else:
@@ -221,12 +249,14 @@ class BufferAgreement:
             flat.keep_values(selections[flat], value, self.shared or flat.unrounded is not None)
         return keys
 
-    def _combine_flat_rows(self, flat: FlatBuffers, coordinates: Any, data: Tensor, first: int) -> Tensor | None:
+    def _combine_flat_rows(
+        self, flat: FlatBuffers, coordinates: Any, data: Tensor, are_usable: list[bool]
+    ) -> Tensor | None:
         """Return the agreed values of these coordinates, from the bytes of all ranks, (n, bytes).
 
-        Running statistics get their median, and the first rank of the group sets `distances`. Other buffers get the
-        values of the rank `first`. None means that the buffers must be agreed one by one. That holds for NaN or Inf,
-        and with f > 0 for other buffers that differ between the ranks.
+        Running statistics are combined, and the first rank of the group sets `distances`. Other buffers get the
+        values of the first usable rank. None means that the buffers must be agreed one by one. That holds for NaN or
+        Inf, and with f > 0 for other buffers that differ between the ranks.
         """
         is_aligned = data.storage_offset() % flat.dtype.itemsize == data.stride(0) % flat.dtype.itemsize == 0
         if not is_aligned:
@@ -236,16 +266,19 @@ class BufferAgreement:
             needs_choice = self.f and (data != data[0]).any()
             if needs_choice or not rows.isfinite().all():
                 return None
-            return rows[first]
+            return rows[int(np.argmax(are_usable))]
         last = torch.from_numpy(flat.unrounded.numpy()[coordinates])
         rows = rows.double()
         with suppress(RowsError):
             result = aggregate_round(self._median, Shifted(rows, last), audit=False)
             if not result.rejected:
                 median: Tensor = last + result.value
+                gaps = rows.sub_(median).numpy()  # in place: a new tensor of this size costs more than the median
                 if self.group.rank() == 0:
-                    gaps = rows.sub_(median).numpy()  # in place: a new tensor of this size costs more than the median
                     self.distances = np.sqrt(np.einsum("ij,ij->i", gaps, gaps))
+                if self._takes_means():
+                    columns = self._mean.find_columns(flat.names, flat.sizes.tolist())[coordinates]
+                    return self._mean.average_rows(median, gaps, columns, are_usable)
                 return median
         return None
 
@@ -331,8 +364,8 @@ class BufferAgreement:
             ranks[name] = [rank for rank, has_layout in enumerate(column) if has_layout]
         return rows, ranks
 
-    def _compute_medians(self, rows: Tensors, usable: RanksByName) -> Tensors:
-        """Return the medians of the running statistics. Those with the same usable ranks take one call."""
+    def _combine_statistics(self, rows: Tensors, usable: RanksByName, messages: list[Message]) -> Tensors:
+        """Return the medians or means of the running statistics. Those with the same usable ranks take one call."""
         batches: dict[tuple[int, ...], list[str]] = {}
         for name in rows:
             last = self._last.get(name)
@@ -342,11 +375,17 @@ class BufferAgreement:
         medians = {}
         for ranks, names in batches.items():
             last = torch.cat([self._unrounded.get(name, self._last[name]).double().flatten() for name in names])
-            shifted = Shifted(torch.cat([rows[name].view(len(rows[name]), -1) for name in names], 1).double(), last)
+            joined = torch.cat([rows[name].view(len(rows[name]), -1) for name in names], 1).double()
+            sizes = [rows[name][0].numel() for name in names]
             absent = set(range(self.group.size())) - set(ranks)
             with suppress(RowsError):  # no rank is usable: keep the last values
-                last = last + aggregate_round(self._median, shifted, absent=absent, audit=False).value
-            for name, median in zip(names, last.split_with_sizes([rows[n][0].numel() for n in names]), strict=True):
+                last = last + aggregate_round(self._median, Shifted(joined, last), absent=absent, audit=False).value
+            if self._takes_means() and last.isfinite().all():
+                offsets = (joined - last).numpy()
+                offsets[list(absent)] = 0
+                counts = [is_usable and rank in ranks for rank, (is_usable, _, _) in enumerate(messages)]
+                last = self._mean.average_rows(last, offsets, self._mean.find_columns(names, sizes), counts)
+            for name, median in zip(names, last.split_with_sizes(sizes), strict=True):
                 self._unrounded[name] = median
                 medians[name] = median.view(rows[name].shape[1:]).to(rows[name].dtype)
         return medians

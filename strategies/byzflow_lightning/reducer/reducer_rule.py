@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import replace
+from functools import cached_property
 from logging import getLogger
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +20,7 @@ from byzflow_lightning.reducer.auto_choice import AutoChoice, log_choice
 from byzflow_lightning.reducer.checks import check_aggregator, run_trial
 from byzflow_lightning.reducer.faults.fault_log import identify_devices
 from byzflow_lightning.reducer.rank_history import list_undeclared_keys
+from byzflow_lightning.reducer.statistics_mean import Histories
 from byzflow_lightning.reducer.step_audit import StepAudit, create_record
 from byzflow_lightning.reducer.sync_batch_norm import SyncSettings, choose_min_local_batch_size
 
@@ -82,6 +84,18 @@ class ReducerRule:
         self.state_keys = list_undeclared_keys(self.aggregator, result.state)
         if self._reducer.fault_log.trainer is None:  # else the mode depends on loaders that come later
             self.log_choice()
+
+    def pools_ranks(self) -> bool:
+        """Return whether metrics and running statistics come from all healthy ranks, unless an option says else."""
+        return self.auto is not None and self.auto.pools_ranks
+
+    def is_rank_excluded(self) -> bool:
+        return self._reducer.monitor.is_rank_excluded()
+
+    @cached_property
+    def loaded_statistics(self) -> Histories:
+        """The histories of running statistics from a checkpoint, until a model takes them."""
+        return {}
 
     def is_attached(self) -> bool:
         return self.sync_settings is not None and dist.is_initialized()

@@ -59,6 +59,7 @@ from byzflow_lightning.reducer.sync_batch_norm import protect_sync_batch_norm
 
 log = getLogger("byzflow_lightning")
 NO_SCALE_WITH_FSDP = "with FSDP, robust reduction supports no loss scale: train in bfloat16"
+STORED_STATISTICS = "auto_statistics"
 # The attributes that a pickle or a copy builds anew. All others are settings, or belong to a subclass.
 LIVE_PARTS = frozenset({
     "_rule", "audit", "_record", "is_loss_nan", "fault_log", "monitor", "_replay_log", "_guard", "_scalers", "_changes",
@@ -105,7 +106,8 @@ class RobustReducer(deprecated.RobustReducer):
         "backward", and warns once if the loop changes gradients between the two calls.
     buffers : "select" uses the median of running statistics, and one rank's value of other buffers. "median" takes the
         median of all floating-point buffers and leaves the others alone. None is "select", and
-        warns once if f > 0 and such a buffer differs between the ranks. With "auto", neither default warns.
+        warns once if f > 0 and such a buffer differs between the ranks. With "auto", neither default warns, and None
+        gives running statistics a bounded mean.
     exchangeable : for "auto": whether all ranks read the same shuffled data. Only then does it exclude ranks. Pass
         False for streamed files or a fixed shard per rank: it then clips and reports. None is True, except on two
         ranks.
@@ -167,9 +169,8 @@ class RobustReducer(deprecated.RobustReducer):
         self.audit = StepAudit(str(operator))
         self._record = create_record(operator)
         check_reducer_options(aggregate_in, buffers, trust, compare_every)
-        if auto is not None:  # the defaults only warn programs that are older than this name
+        if auto is not None:  # the default only warns programs that are older than this name
             aggregate_in = aggregate_in or "backward"
-            buffers = buffers or "select"
         self._aggregate_in = aggregate_in
         self._buffer_rule = buffers
         self.f = self.aggregator.made_for if f is None else f
@@ -208,6 +209,7 @@ class RobustReducer(deprecated.RobustReducer):
             "exclude_ranks": self.monitor.list_excluded_ranks(),
             "replay_every": None if self._replay_log is None else self._replay_log.every,
             "loaded": self._deferred.checkpoint.get_loaded_state(),
+            "statistics": self._rule.loaded_statistics,
             "fault_log": plain_state.pack_fault_log(self.fault_log, self.__verdict__()),
             "record": plain_state.pack_record(self.record),
             "audit": vars(self.audit),
@@ -220,6 +222,7 @@ class RobustReducer(deprecated.RobustReducer):
         if auto is not None and aggregator is None:
             aggregator = auto.create_aggregator()
         self._rule = ReducerRule(self, aggregator, auto)
+        self._rule.loaded_statistics.update(parts.get("statistics", {}))
         self.audit = plain_state.unpack_audit(parts["audit"])
         self._record = plain_state.unpack_record(parts["record"])
         fault_log = plain_state.unpack_fault_log(parts["fault_log"])
@@ -329,7 +332,7 @@ class RobustReducer(deprecated.RobustReducer):
                 replica.replay = ReplayCheck(ddp, module, group, self._replay_log)
             self._replicas.append(replica)
             self._add_checks(replica, ddp if ddp.module is module else module)
-            self.buffer_agreements.append(replica.buffers)
+            self._add_buffers(replica.buffers)
             self._model = ddp
         self._deferred.checkpoint.check_state_keys(self.aggregator, self._rule.state_keys)
 
@@ -351,12 +354,17 @@ class RobustReducer(deprecated.RobustReducer):
         if self._replay_log is not None:
             shards.replay = ReplayCheck(model, model, shards.get_replay_group(), self._replay_log)
         self._shards = shards
-        self.buffer_agreements = [shards.buffers]
+        self._add_buffers(shards.buffers)
         self._add_checks(shards, model)
         if dist.get_rank() == 0:
             log.warning(
                 "FSDP: the training is protected from wrong gradients, but not from ranks that send wrong parameters"
             )
+
+    def _add_buffers(self, buffers: BufferAgreement) -> None:
+        if self._rule.auto is not None and self._buffer_rule is None:
+            buffers.follow_auto(self._rule)
+        self.buffer_agreements.append(buffers)
 
     def _add_checks(self, model: Replica | ShardReducer, module: nn.Module) -> None:
         model.checks = create_replica_checks(module, self.fault_log, self.compare_every)
@@ -610,6 +618,11 @@ class RobustReducer(deprecated.RobustReducer):
         """Return the aggregator's state as tensors, lists and numbers, complete on rank 0. All ranks must call this."""
         buffers = self._deferred.by_optimizer.values(), self._deferred.by_model.values()
         state = self._deferred.checkpoint.make_state_dict(self.aggregator, *buffers)
+        histories = dict(self._rule.loaded_statistics)
+        for agreement in self.buffer_agreements:
+            histories |= agreement.copy_histories()
+        if histories:
+            state[STORED_STATISTICS] = histories
         return state if self._rule.auto is None else state | self._rule.auto.make_state()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -621,6 +634,7 @@ class RobustReducer(deprecated.RobustReducer):
         """
         if self._rule.auto is not None:
             self._rule.take_choice(self._rule.auto.read_state(state))
+            self._rule.loaded_statistics.update(state.get(STORED_STATISTICS, {}))
         self._deferred.checkpoint.load_state_dict(state, self.aggregator)
         if self._rule.is_attached():
             self._rule.prepare_ranks()

@@ -335,10 +335,13 @@ class ReductionMonitor:
             outcome += ", and the other ranks now aggregate its shard"
         self._fault_log.report(ranks[row], "shard", f"{evidence}. {outcome}", "test or replace the device")
 
+    def is_rank_excluded(self) -> bool:
+        """Return whether the user, a replay or the aggregator has excluded this rank."""
+        return dist.get_rank() in self._excluded.union(self._excluded_devices, self._exclusions.ranks)
+
     def is_left_out(self) -> bool:
         """Return whether this rank's next gradient is not expected to count."""
-        excluded = self._excluded.union(self._excluded_devices, self._exclusions.ranks)
-        return dist.get_rank() in excluded or self._rejected_steps > 1
+        return self.is_rank_excluded() or self._rejected_steps > 1
 
     def start_sample(self, rows: Any) -> HostCopy | None:
         """Begin to copy some coordinates of the rows, for `note_aggregation`; None if their group has no audit."""

@@ -34,8 +34,8 @@ class FlatBuffers:
         self._shapes = [value.shape for value in last.values()]
         self.key = hashlib.sha256(repr((self.names, self._forms, unrounded is None)).encode()).digest()[:8]
         self._are_vectors = all(len(shape) == 1 for shape in self._shapes)
-        self._sizes = np.array([value.numel() for value in last.values()])
-        self._starts = (self._sizes.cumsum() - self._sizes) * self.dtype.itemsize  # of each buffer, in bytes
+        self.sizes = np.array([value.numel() for value in last.values()])
+        self._starts = (self.sizes.cumsum() - self.sizes) * self.dtype.itemsize  # of each buffer, in bytes
         self.last = torch.cat([value.flatten() for value in last.values()])
         self.unrounded: Tensor | None = None
         if unrounded is not None:
@@ -82,7 +82,7 @@ class FlatBuffers:
         if is_changed.all():
             return slice(None)
         if is_changed.any():
-            return is_changed.repeat(self._sizes)
+            return is_changed.repeat(self.sizes)
         return None
 
     def read_bytes(self, coordinates: Any) -> Tensor:
@@ -93,7 +93,7 @@ class FlatBuffers:
         return self.view_by_name(self._local)
 
     def view_by_name(self, flat: Tensor) -> Tensors:
-        parts = flat.split_with_sizes(self._sizes.tolist())
+        parts = flat.split_with_sizes(self.sizes.tolist())
         views = parts if self._are_vectors else map(Tensor.view, parts, self._shapes)
         return dict(zip(self.names, views, strict=True))
 

@@ -1,0 +1,226 @@
+"""Run by three ranks: metrics and running statistics of skewed data, with plain DDP and with "auto"."""
+
+from __future__ import annotations
+
+import copy
+import json
+import logging
+import pickle
+from logging.handlers import BufferingHandler
+from pathlib import Path
+
+import lightning.pytorch as pl
+import torch
+import torchmetrics as tm
+from lightning.pytorch.callbacks import EarlyStopping, LearningRateFinder, ModelCheckpoint
+from lightning.pytorch.strategies import DDPStrategy
+from torch import nn
+from torch.nn.functional import cross_entropy, one_hot
+from torch.utils.data import DataLoader, TensorDataset
+
+from byzflow_lightning import RobustDDP, RobustReducer
+from tests.lightning.ranks import silence
+from tests.lightning.run import fit, identical, rank, shared_folder
+
+CLASSES = 30
+EPOCHS = 4
+FAULTY_RANK = 2
+FAULTS = {
+    "NaN": lambda x, y: (x * torch.nan, y),
+    "huge inputs": lambda x, y: (1e6 * torch.randn_like(x), y),
+    "noisy inputs": lambda x, y: (5 * torch.randn_like(x), y),
+    "shifted labels": lambda x, y: (x, (y + 1) % CLASSES),
+    "shuffled labels": lambda x, y: (x, y[torch.randperm(len(y))]),
+}
+INPUT_FAULTS = {
+    "NaN": lambda x, step: x * torch.nan,
+    "huge": lambda x, step: x * 1e15,
+    "seldom huge": lambda x, step: x * 1e3 if step % 5 == 4 else x,
+    "misscaled": lambda x, step: 3 * x,
+    "one column": lambda x, step: x.index_fill(1, torch.tensor(5), 100.0),
+}
+
+
+def make_samples(count, seed):
+    """Return long-tailed classes. Without shuffling, only rank 0 gets the class 0."""
+    generator = torch.Generator().manual_seed(seed)
+    labels = 1 + torch.multinomial(1 / torch.arange(1.0, CLASSES), count, True, generator=generator)
+    labels[::12] = 0
+    return TensorDataset(4 * one_hot(labels, CLASSES) + torch.randn(count, CLASSES, generator=generator), labels)
+
+
+class Classifier(pl.LightningModule):
+    def __init__(self, fault=None, skips_step=False):
+        super().__init__()
+        torch.manual_seed(0)
+        self.net = nn.Linear(CLASSES, CLASSES)
+        self.lr = 0.05
+        self.fault = fault
+        self.skips_step = skips_step
+        self.output_keys = []
+
+    def training_step(self, batch, index):
+        if self.skips_step and (index, rank()) == (1, 0):
+            raise torch.OutOfMemoryError("simulated")
+        return {"loss": cross_entropy(self.net(batch[0]), batch[1]), "labels": batch[1]}
+
+    def validation_step(self, batch, index):
+        self.log("loss", cross_entropy(self.net(batch[0]), batch[1]), sync_dist=True)
+
+    def on_train_batch_end(self, outputs, batch, index):
+        self.output_keys.append(sorted(outputs))
+
+    def configure_optimizers(self):
+        return torch.optim.Adam(self.parameters(), self.lr)
+
+    def train_dataloader(self):
+        return DataLoader(make_samples(480, 1), 40, shuffle=True)
+
+    def val_dataloader(self):
+        return DataLoader(make_samples(600, 2), 100)
+
+
+class ScoredClassifier(Classifier):
+    def __init__(self, fault=None):
+        super().__init__(fault)
+        self.auroc = tm.AUROC("binary")
+        self.auroc_of_two = tm.AUROC("binary")
+        self.mrr = tm.retrieval.RetrievalMRR()
+        self.macro = tm.F1Score("multiclass", num_classes=CLASSES, average="macro")
+        self.accuracy = tm.Accuracy("multiclass", num_classes=CLASSES)
+        self.mean_loss = tm.MeanMetric()
+        self.hits = tm.SumMetric()
+
+    def validation_step(self, batch, index):
+        if self.fault is not None and rank() == FAULTY_RANK:
+            if self.fault == "absent":
+                raise ValueError("unreadable")
+            batch = FAULTS[self.fault](*batch)
+        super().validation_step(batch, index)
+        logits, labels = self.net(batch[0]), batch[1]
+        scores = logits.softmax(1)
+        self.auroc.update(scores[:, 0], labels == 0)
+        self.auroc_of_two.update(scores[:, 9], (labels == 9) & (rank() > 0))  # one rank has no positives
+        self.mrr.update(scores[:, 0], labels == 0, 25 * index + torch.arange(100) // 4)
+        self.macro.update(logits, labels)
+        self.accuracy.update(logits, labels)
+        self.mean_loss.update(cross_entropy(logits, labels))
+        self.hits.update((labels == 0).sum())
+        self.log_dict({name: child for name, child in self.named_children() if child is not self.net})
+        for reduction in ("mean", "sum", "max"):
+            self.log(f"rare {reduction}", (scores[:, 0] * (labels == 0)).sum(), reduce_fx=reduction, sync_dist=True)
+
+    def on_validation_epoch_end(self):
+        self.log("derived", 100 * self.macro.compute())
+
+
+def score_training(*callbacks, fault=None, **options):
+    """Return the last metrics and the decisions of a training that monitors nearly all of them."""
+    handler = BufferingHandler(1000)
+    logging.getLogger("byzflow_lightning").addHandler(handler)
+    best = ModelCheckpoint(shared_folder(), "{epoch}", monitor="auroc", mode="max")
+    stoppers = [EarlyStopping("loss", patience=1), EarlyStopping("accuracy", patience=1, mode="max")]
+    for name in ("mrr", "macro", "derived", "hits", "rare mean", "rare sum"):
+        stoppers.append(EarlyStopping(name, patience=99))
+    settings = {"max_epochs": EPOCHS, "enable_checkpointing": True}
+    trainer = fit(ScoredClassifier(fault), {}, settings, best, *stoppers, *callbacks, **options)
+    logging.getLogger("byzflow_lightning").removeHandler(handler)
+    metrics = {name: float(value) for name, value in sorted(trainer.callback_metrics.items()) if "/" not in name}
+    return {
+        "metrics": metrics,
+        "best": Path(best.best_model_path).name,
+        "epochs": trainer.current_epoch,
+        "ranks agree": identical(torch.tensor(list(metrics.values()))),
+        "warnings": [record.getMessage() for record in handler.buffer if "plain DDP" in record.getMessage()],
+    }
+
+
+def make_rows(step, reader):
+    """Return a column of large scale, and 60 one-hot ones."""
+    generator = torch.Generator().manual_seed(3 * step + reader)
+    categories = torch.randint(60, (16,), generator=generator)
+    return torch.cat([1e4 * torch.randn(16, 1, generator=generator), one_hot(categories, 60)], 1)
+
+
+def track_variances(reducer, fault=None, steps=range(50), norm=None):
+    norm = norm or nn.BatchNorm1d(61)
+    model = nn.parallel.DistributedDataParallel(norm)
+    reducer.attach(model)
+    for step in steps:
+        rows = make_rows(step, rank())
+        if fault is not None and rank() == FAULTY_RANK:
+            rows = INPUT_FAULTS[fault](rows, step)
+        model.zero_grad()
+        model(rows).sum().backward()
+    assert identical(norm.running_mean, norm.running_var)
+    return {"variances": norm.running_var.tolist(), "means": norm.running_mean.tolist()}
+
+
+def resume_variances():
+    norm = nn.BatchNorm1d(61)
+    first, second = RobustReducer("auto", f=1), RobustReducer("auto", f=1)
+    track_variances(first, steps=range(45), norm=norm)
+    second.load_state_dict(first.state_dict())
+    return track_variances(copy.deepcopy(second), steps=range(45, 50), norm=copy.deepcopy(norm))
+
+
+def compare_statistics():
+    resumed = RobustReducer("auto", f=1)
+    resumed.load_state_dict({key: value for key, value in resumed.state_dict().items() if key != "auto_pools_ranks"})
+    return {
+        "auto": track_variances(RobustReducer("auto", f=1)),
+        "excluded": track_variances(RobustReducer("auto", f=1, exclude_ranks=[FAULTY_RANK])),
+        "select": track_variances(RobustReducer("auto", f=1, buffers="select")),
+        "named": track_variances(RobustReducer("monitored_mean", f=1)),
+        "earlier release": track_variances(resumed),
+        "resumed": resume_variances(),
+        **{fault: track_variances(RobustReducer("auto", f=1), fault) for fault in INPUT_FAULTS},
+    }
+
+
+class OwnStrategy(DDPStrategy):
+    pass
+
+
+class OutputReader(pl.Callback):
+    def __init__(self):
+        self.steps = []
+
+    def on_train_batch_end(self, trainer, module, outputs, batch, index):
+        self.steps.append([len(outputs), float(outputs["loss"])])
+
+
+def run_hooks():
+    """Search a learning rate and train, with a skipped step in both. Then copy the Trainer."""
+    module, reader = Classifier(skips_step=True), OutputReader()
+    settings = {"limit_val_batches": 0, "strategy": OwnStrategy(), "default_root_dir": shared_folder()}
+    finder = LearningRateFinder(num_training_steps=6, update_attr=False)
+    trainer = fit(module, {}, settings, finder, reader, RobustDDP("auto", f=1))
+    copied = pickle.loads(pickle.dumps(fit(Classifier(), {}, {"strategy": OwnStrategy()}, RobustDDP("auto", f=1))))
+    return {
+        "module": module.output_keys,
+        "callback": reader.steps,
+        "steps": trainer.global_step,
+        "copy": [isinstance(copied.strategy, OwnStrategy), copied.strategy.reducer.record.steps],
+    }
+
+
+def compare_metrics():
+    return {
+        "plain": score_training(),
+        "auto": score_training(RobustDDP("auto", f=1)),
+        "pooled": score_training(RobustDDP("auto", f=1, metrics="pooled")),
+        "named": score_training(RobustDDP("monitored_mean", f=1)),
+        "excluded": score_training(RobustDDP("auto", f=1, exclude_ranks=[FAULTY_RANK])),
+        "excluded, absent": score_training(RobustDDP("auto", f=1, exclude_ranks=[FAULTY_RANK]), fault="absent"),
+        **{fault: score_training(RobustDDP("auto", f=1), fault=fault) for fault in ("absent", *FAULTS)},
+    }
+
+
+def main(arguments):
+    silence()
+    logging.getLogger("byzflow_lightning").setLevel(logging.WARNING)
+    file, part = arguments
+    report = {"metrics": compare_metrics, "statistics": compare_statistics, "hooks": run_hooks}[part]()
+    if rank() == 0:
+        Path(file).write_text(json.dumps(report))
