@@ -6,6 +6,16 @@ VENV := .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 PINS := pyproject.toml constraints.txt
+# The pins have wheels up to the last Python that pyproject.toml names. On a later one, the demo does without them.
+LAST_PYTHON := $(shell sed -n 's/.*"Programming Language :: Python :: \(3\.[0-9]*\)".*/\1/p' pyproject.toml | tail -1)
+HAS_PINS := -c 'import sys; sys.exit(sys.version_info[:2] > tuple(map(int, "$(LAST_PYTHON)".split("."))))'
+IS_PINNED = $(shell $(PYTHON) $(HAS_PINS) && echo yes)
+CONSTRAINTS = $(if $(IS_PINNED),-c constraints.txt)
+TORCH = torch$(if $(IS_PINNED),==2.13.0)
+# `venv` keeps the interpreter of an existing folder, so another one needs an empty folder.
+FIND_BASE = $(shell $(1) -c 'import sys; print(sys._base_executable)' 2> /dev/null)
+BASE_PYTHON = $(call FIND_BASE,$(PYTHON))
+IS_OTHER_PYTHON = $(shell [ "$(BASE_PYTHON)" -ef "$(call FIND_BASE,$(BIN)/python)" ] || echo yes)
 # pip would write bytecode on one core, also for the libraries' own tests. Like pip, ignore files for a newer Python.
 INSTALL := $(PIP) install --quiet --no-compile
 # PyPI's torch for Linux brings 5 GB of CUDA. With UV_TORCH_BACKEND=cpu, uv installs PyTorch's small build before pip looks.
@@ -22,7 +32,7 @@ export MPLBACKEND := Agg
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-slow test-repeat test-weekly test-all test-paths test-device test-released test-oldest test-newest release-record lint reference pictures docs build constraints clean
+.PHONY: help demo test test-slow test-repeat test-weekly test-all test-paths test-device test-released test-oldest test-newest release-record lint reference pictures docs build constraints clean other-python pinned-python
 
 help:  ## show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | while IFS="$$(printf '\t')" read -r name text; \
@@ -111,7 +121,7 @@ test-oldest: $(VENV)/ready  ## run the main tests on the oldest versions of torc
 # pip alone would settle for an old Flower, and Flower pins Ray: so each is upgraded in turn. Warnings stay errors,
 # which shows what these versions deprecate.
 NEWEST := build/newest
-NEWEST_PYTHON ?= python$(shell sed -n 's/.*"Programming Language :: Python :: \(3\.[0-9]*\)".*/\1/p' pyproject.toml | tail -1)
+NEWEST_PYTHON ?= python$(LAST_PYTHON)
 NEWEST_PIP = $(NEWEST)/bin/python -m pip --disable-pip-version-check install --quiet
 NEWEST_PYTEST = $(NEWEST)/bin/python -m pytest -q -n 2 --max-worker-restart 0 --dist loadfile
 
@@ -164,19 +174,31 @@ constraints:  ## write constraints.txt anew from the newest versions that work t
 		build/pins/bin/pip freeze --all --exclude byzflow | sed -e 's/+[^ ]*$$//' -e '/^cuda-/d' -e '/^nvidia-/d'; } > constraints.txt
 	rm -rf build/pins
 
+# Without PYTHON=..., a finished environment stays, whichever Python made it.
+ifneq ($(origin PYTHON),file)
+$(VENV)/ready: $(if $(IS_OTHER_PYTHON),other-python)
+else ifneq ($(and $(wildcard $(VENV)/ready),$(call FIND_BASE,$(BIN)/python)),)
+PYTHON := "$(call FIND_BASE,$(BIN)/python)"
+endif
+
 # torch goes first and alone: whatever wants it afterwards is content, and no other build of it is looked for.
 $(VENV)/ready: $(PINS)
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "byzflow needs Python >= 3.11: make PYTHON=...")'
-	$(PYTHON) -m venv $(VENV)
-	$(PIP) install --quiet --upgrade -c constraints.txt pip
-	$(call PREINSTALL_TORCH,$(VENV),torch==2.13.0)
-	$(INSTALL) -c constraints.txt torch==2.13.0
-	$(INSTALL) -c constraints.txt --build-constraint constraints.txt -e ".[flower,plots]"
+	$(if $(IS_PINNED),,@echo "The tested versions need Python 3.11 to $(LAST_PYTHON), so this installs the newest ones, without pins.")
+	$(if $(wildcard $@),,rm -f $(BIN)/python*)
+	"$(BASE_PYTHON)" -m venv $(if $(IS_OTHER_PYTHON),--clear) $(VENV)
+	$(PIP) install --quiet --upgrade $(CONSTRAINTS) pip
+	$(call PREINSTALL_TORCH,$(VENV),$(TORCH))
+	$(INSTALL) $(CONSTRAINTS) $(TORCH)
+	$(INSTALL) $(CONSTRAINTS) $(CONSTRAINTS:-c=--build-constraint) -e ".[flower,plots]"
 	$(COMPILE)
 	@touch $@
 
+pinned-python:
+	@echo "The tests need Python 3.11 to $(LAST_PYTHON), and $(PYTHON) is newer or missing: make $(MAKECMDGOALS) PYTHON=python$(LAST_PYTHON)"; exit 1
+
 # The libraries that the tests compare with, those of pretrained models, other data loaders and Triton get folders of their own.
-$(VENV)/ready-dev: $(VENV)/ready tests/operators/peers.txt tests/flower/hub.txt tests/lightning/loaders.txt tests/triton_kernels/triton.txt
+$(VENV)/ready-dev: $(if $(IS_PINNED),,pinned-python) $(VENV)/ready tests/operators/peers.txt tests/flower/hub.txt tests/lightning/loaders.txt tests/triton_kernels/triton.txt
 	$(INSTALL) -c constraints.txt --group dev
 	$(COMPILE)
 	$(INSTALL) --upgrade --no-deps --target $(VENV)/peers -r tests/operators/peers.txt

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import os
 import socket
+import sys
 from functools import cache
 from itertools import count
 
 FIRST, EACH = 10_000, 2_000  # below the ports that systems give to outgoing connections: these could take one first
 BLOCKS = 11
+LOOPBACK = "lo" if sys.platform == "linux" else "lo0"  # the name of the interface
 _numbers = count()
 
 

@@ -37,6 +37,7 @@ jobs:
         include:
           - { target: test, python: "3.12" }
           - { target: test, python: "3.13" }
+          - { target: test, python: "3.14" }
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
@@ -50,7 +51,7 @@ jobs:
   platform:
     name: ${{ matrix.os }} (${{ matrix.numpy }})
     runs-on: ${{ matrix.os }}
-    timeout-minutes: 30
+    timeout-minutes: 60
     strategy:
       fail-fast: false
       matrix:
@@ -81,3 +82,6 @@ jobs:
         run: |
           "$PYTHON" -m pytest -m "not slow and not weekly" \
             tests/core/test_{declared_sizes,errors,numerics,participation,plain_call,records,rows,shards,shifted,spec}.py
+      - name: Run the quick tier, in an environment of its own
+        if: runner.os == 'macOS'
+        run: make clean test PYTHON=python

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import os
+import sys
 import tempfile
 import warnings
 from dataclasses import asdict
@@ -63,7 +64,7 @@ def train_rank(task: Task, spec: str, fault: Fault, seed: int, rank: int) -> Out
 
 
 def run_rank(index: int, ranks: range, train: partial[Outcome], folder: str) -> None:
-    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+    os.environ["GLOO_SOCKET_IFNAME"] = "lo" if sys.platform == "linux" else "lo0"
     logging.disable(logging.WARNING)
     warnings.simplefilter("ignore")
     dist.init_process_group("gloo", init_method=f"file://{folder}/store", rank=index, world_size=len(ranks))

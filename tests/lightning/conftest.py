@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import torch.distributed as dist
 
-from tests.ports import choose_lightning_port
+from tests.ports import LOOPBACK, choose_lightning_port
 from tests.preloaded import LIGHTNING, preloaded_python
 from tests.tiers import weekly_case
 
@@ -26,7 +26,11 @@ collect_ignore_glob = [] if find_spec("lightning") else ["test_*.py"]
 def run_python(folder: Path, *arguments: str, python: str | None = None) -> str:
     """Run a Python that has imported Lightning already, or another one; its output."""
     paths = [str(ROOT), str(ROOT / "plugins"), str(ROOT / "strategies"), os.environ.get("PYTHONPATH", "")]
-    variables = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "PYTHONPATH": os.pathsep.join(filter(None, paths))}
+    variables = {
+        "OMP_NUM_THREADS": "1",
+        "GLOO_SOCKET_IFNAME": LOOPBACK,
+        "PYTHONPATH": os.pathsep.join(filter(None, paths)),
+    }
     variables |= choose_lightning_port()
     done = subprocess.run(
         [python or preloaded_python(LIGHTNING), *arguments], cwd=folder, env=os.environ | variables,
@@ -79,7 +83,7 @@ def four(on_ranks: Callable[..., Found]) -> Found:
 
 @pytest.fixture
 def one_rank(monkeypatch):
-    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", LOOPBACK)
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     yield
     dist.destroy_process_group()

@@ -26,7 +26,7 @@ from byzflow_lightning import RobustDDP
 from tests.lightning.conftest import ROOT
 from tests.lightning.model import CLASSES, FEATURES, blobs
 from tests.lightning.ranks import prepare_forks
-from tests.ports import choose_lightning_port
+from tests.ports import LOOPBACK, choose_lightning_port
 from tests.preloaded import LIGHTNING, preloaded_python
 
 RANKS, BATCHES, EPOCHS = 3, 8, 2
@@ -131,7 +131,12 @@ def run_cell(cell, folder, *, is_robust):
         command = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--no-python"]
         command += [f"--nproc-per-node={RANKS}", python, *arguments]
     paths = os.pathsep.join([str(ROOT), str(ROOT / "plugins"), str(ROOT / "strategies")])
-    variables = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "PYTHONPATH": paths, "REAL_PYTHON": sys.executable}
+    variables = {
+        "OMP_NUM_THREADS": "1",
+        "GLOO_SOCKET_IFNAME": LOOPBACK,
+        "PYTHONPATH": paths,
+        "REAL_PYTHON": sys.executable,
+    }
     variables |= choose_lightning_port()
     process = subprocess.Popen(
         [python, *command], cwd=folder, env=os.environ | variables, text=True,

@@ -20,6 +20,7 @@ from byzflow_lightning import RobustDDP
 from tests.lightning.conftest import ROOT
 from tests.lightning.model import Net, blobs
 from tests.lightning.ranks import prepare_forks
+from tests.ports import LOOPBACK
 from tests.preloaded import LIGHTNING, preloaded_python
 
 RANKS, WORKERS = 3, 2
@@ -74,7 +75,7 @@ def stop_once(folder, delay_s, python=None):
     command = [preloaded_python(LIGHTNING), "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
     command += ["--no-python", f"--nproc-per-node={RANKS}", python or command[0], __file__]
     paths = os.pathsep.join([str(ROOT), str(ROOT / "plugins"), str(ROOT / "strategies")])
-    variables = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "PYTHONPATH": paths}
+    variables = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": LOOPBACK, "PYTHONPATH": paths}
     os.mkfifo(folder / "groups")
     pipe = os.open(folder / "groups", os.O_RDWR)
     process = subprocess.Popen(

@@ -22,6 +22,7 @@ from byzflow_lightning.reducer.faults.reduction_monitor import RARE_SAMPLES_RULE
 from byzflow_lightning.reducer.faults.step_counter import StepCounter
 from byzflow_lightning.reducer.replicas import replica_check
 from tests.lightning.conftest import run_ranks
+from tests.ports import LOOPBACK
 
 START = 12
 EVERYBODY = np.ones(4, dtype=bool)
@@ -152,7 +153,7 @@ def test_a_watch_can_be_sent_to_spawned_ranks(tmp_path):
 
 @pytest.fixture
 def log(tmp_path, monkeypatch):
-    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", LOOPBACK)
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:
         log = fault_log.FaultLog(tmp_path / "new" / "faults.jsonl")

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.metadata_mock import MetadataMock
+from tests.ports import LOOPBACK
 
 PROGRAM = """
 import sys
@@ -67,7 +68,7 @@ def test_one_malicious_rank_of_three(tmp_path: Path) -> None:
     with tempfile.TemporaryDirectory(prefix="ray", dir="/tmp") as folder:  # short: it holds sockets
         metadata = MetadataMock(Path(folder))
         settings = {"RAY_TMPDIR": folder, "RAY_OVERRIDE_RESOURCES": '{"CPU": 3}', "RAY_USAGE_STATS_ENABLED": "0"}
-        settings |= {"GLOO_SOCKET_IFNAME": "lo", "RAY_worker_niceness": "0"}
+        settings |= {"GLOO_SOCKET_IFNAME": LOOPBACK, "RAY_worker_niceness": "0"}
         settings["RAY_TRAIN_WORKER_GROUP_START_TIMEOUT_S"] = "600"
         environment = os.environ | metadata.variables | settings
         subprocess.run([sys.executable, "-c", PROGRAM, tmp_path], env=environment, check=True)

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.ports import LOOPBACK
 from tests.preloaded import LIGHTNING, preloaded_python
 
 ROOT = Path(__file__).parents[2]
@@ -17,7 +18,7 @@ ROOT = Path(__file__).parents[2]
 def test_the_documented_restart_recipe_works(tmp_path: Path) -> None:
     command = [preloaded_python(LIGHTNING), "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
     command += ["--max-restarts=3"]
-    environment = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "PYTHONPATH": str(ROOT)}
+    environment = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": LOOPBACK, "PYTHONPATH": str(ROOT)}
     environment["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
     done = subprocess.run(
         [*command, "-m", "tests.lightning.restarted", str(tmp_path)],

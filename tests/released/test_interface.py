@@ -9,7 +9,7 @@ from fnmatch import fnmatchcase
 from importlib import import_module
 from pathlib import Path
 from pkgutil import resolve_name
-from types import ModuleType
+from types import GenericAlias, ModuleType
 from typing import Any
 
 import pytest
@@ -91,6 +91,14 @@ def interface() -> ModuleType:
     """The program that lists an interface. It asks `byzflow list` in this process, where torch is loaded already."""
     found = program(FOLDER / "interface.py")
     found.listed = listed
+    list_calls = found.calls
+
+    def list_calls_without_alias_parameters(name: str, function: Any) -> Any:
+        """From Python 3.13 on, a type alias such as `Floats` has the signature of its class."""
+        entries = list(list_calls(name, function))
+        return entries[:1] if isinstance(function, GenericAlias) else entries
+
+    found.calls = list_calls_without_alias_parameters
     return found
 
 
