@@ -6,10 +6,12 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from typing import Any
+from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 from byzflow.common.blocking import run_blocking as run_blocking  # exported by this package
+
+Result = TypeVar("Result")
 
 
 def call_with_plain_errors(fn: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -65,6 +67,17 @@ async def wait_ignoring_errors(future: asyncio.Future[Any]) -> None:
     """Wait until a future has ended, for a caller that was cancelled. Its error is ignored, and not logged."""
     future.add_done_callback(lambda done: done.cancelled() or done.exception())
     await asyncio.wait([future])
+
+
+async def await_shielded(work: Awaitable[Result]) -> Result:
+    """Return the result of work that goes on if the caller is cancelled. A later error of it is not logged.
+
+    `asyncio.shield` logs that error since Python 3.14, even if the caller handles it.
+    """
+    future = asyncio.ensure_future(work)
+    if not future.done():
+        await wait_ignoring_errors(future)
+    return future.result()
 
 
 @asynccontextmanager

@@ -13,7 +13,7 @@ from itertools import count
 from types import MethodType
 from typing import Any
 
-from byzflow.actors.calls import await_with_plain_errors, call_with_plain_errors, wait_ignoring_errors
+from byzflow.actors.calls import await_shielded, await_with_plain_errors, call_with_plain_errors, wait_ignoring_errors
 from byzflow.actors.mailbox import Mailbox, Message
 from byzflow.errors import ActorError, suggest_names
 
@@ -78,7 +78,7 @@ class Host:
         thread_future = self._executor.submit(copy_context().run, call_with_plain_errors, work)
         future = asyncio.wrap_future(thread_future)
         try:
-            return await asyncio.shield(future)
+            return await await_shielded(future)
         except asyncio.CancelledError:
             if self._closed:
                 future.cancel()  # nobody waits for it any more

@@ -21,6 +21,7 @@ from typing import Any
 
 import msgspec
 
+from byzflow.actors.calls import await_shielded
 from byzflow.actors.child_process import start_child
 from byzflow.actors.data_folders import set_data_folders
 from byzflow.actors.offers import Allowlist
@@ -93,7 +94,7 @@ class PeerProcess:
         if self._idle_timer is not None:
             self._idle_timer.cancel()
         try:
-            if not await asyncio.shield(self._startup):
+            if not await await_shielded(self._startup):
                 raise ActorError("the process for this peer did not start on the server")
             process_link = await self._open_link()
             try:
@@ -135,9 +136,8 @@ class PeerProcess:
     async def _open_link(self) -> SocketLink:
         server_end, child_end = socket.socketpair()
         passing = asyncio.create_task(self._pass_socket(child_end))
-        passing.add_done_callback(lambda task: task.cancelled() or task.exception())  # nobody may be waiting by then
         try:
-            await asyncio.shield(passing)
+            await await_shielded(passing)
             link = await _wrap_socket(server_end, self._peer_limits.limits, self._budget)
         except BaseException:
             server_end.close()

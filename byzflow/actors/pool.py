@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, Self
 
 from byzflow.actors.backend import Backend
-from byzflow.actors.calls import STILL_RUNNING, is_current_task_cancelled, task_group
+from byzflow.actors.calls import STILL_RUNNING, await_shielded, is_current_task_cancelled, task_group
 from byzflow.actors.host import Route
 from byzflow.actors.mailbox import Message
 from byzflow.actors.schemes import resolve
@@ -320,7 +320,7 @@ class ActorPool:
                 if attempt >= subtask.max_retries or self._queue.closed:
                     raise WorkerDied(
                         f"{subtask.label} ended with its worker {worker.name!r} ({error}); "
-                        f"tried {attempt + 1} times, allowed retries: {subtask.max_retries}"
+                        f"tried {attempt + 1} times, allowed retries: {subtask.max_retries} (max_retries)"
                     ) from error
                 attempt += 1
             except asyncio.CancelledError as error:
@@ -385,7 +385,7 @@ class ActorPool:
         """
         self._queue.close()
         self._shutdown_task = self._shutdown_task or asyncio.create_task(self._shut_down())
-        await asyncio.shield(self._shutdown_task)
+        await await_shielded(self._shutdown_task)
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -426,7 +426,7 @@ class ActorPool:
         replacing = asyncio.create_task(self._replace_backend(worker))
         self._replacing.add(replacing)
         replacing.add_done_callback(self._replacing.discard)
-        await asyncio.shield(replacing)
+        await await_shielded(replacing)
 
     async def _replace_backend(self, worker: Worker) -> None:
         """Start a new backend in place of a dead one. After too many attempts the worker stays without one."""

@@ -6,6 +6,7 @@ import asyncio
 import socket
 from typing import Any, Self
 
+from byzflow.actors.calls import await_shielded
 from byzflow.actors.child_main import NOT_STARTED
 from byzflow.actors.child_process import ChildProcess, make_thread_variables, reap_child, start_child
 from byzflow.actors.remote import LinkBackend, LinkWorker, serve_link
@@ -62,7 +63,7 @@ class ProcessBackend(LinkBackend):
         """End the link. A process that does not end by itself within two seconds is killed."""
         await super().close()
         if self._process is not None:
-            await asyncio.shield(asyncio.to_thread(reap_child, self._process))
+            await await_shielded(asyncio.to_thread(reap_child, self._process))
 
 
 def run_worker(control: socket.socket, name: str) -> None:

@@ -98,7 +98,7 @@ class Rpc:
                 raise WorkerDied(self._close_reason or str(error)) from None
             raise
         try:
-            return await asyncio.shield(future)
+            return await calls.await_shielded(future)
         except asyncio.CancelledError:
             still_running = False
             if not future.done():  # before Python 3.11.3, a timeout raises no TimeoutError in a cancelled task

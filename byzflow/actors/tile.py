@@ -17,6 +17,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
+from byzflow.actors.calls import await_shielded
 from byzflow.actors.host import here
 from byzflow.errors import ActorError, RowsError
 from byzflow.operators import Nonfinite, Operator
@@ -61,12 +62,10 @@ class Tile:
         sums = self._sums = _SumExchange()
         work = asyncio.ensure_future(here().call(self._run_operator, (sums, *call)))
         try:
-            return await asyncio.shield(work)
+            return await await_shielded(work)
         except asyncio.CancelledError:
             sums.close()
             await asyncio.wait([work])
-            if not work.cancelled():
-                work.exception()  # marks the exception as retrieved
             raise
         finally:
             sums.close()

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 import torch
 
 from byzflow.actors.backend import make_task_pool
-from byzflow.actors.calls import task_group
+from byzflow.actors.calls import await_shielded, task_group
 from byzflow.actors.cuda import MAX_JOBS_ON_GPU
 from byzflow.actors.data_folders import get_data_folders, is_inside, require_readable
 from byzflow.actors.pool import ActorPool, ActorPoolConfig
@@ -126,7 +126,7 @@ async def await_with_grace(work: Coroutine[Any, Any, T]) -> T:
     """
     task = asyncio.create_task(work)
     try:
-        return await asyncio.shield(task)
+        return await await_shielded(task)
     except asyncio.CancelledError:
         await asyncio.wait([task], timeout=CANCEL_GRACE_S)
         task.cancel()

@@ -10,6 +10,7 @@ from typing import Any
 
 from byzflow.actors.calls import (
     THREAD_STILL_RUNS,
+    await_shielded,
     await_with_plain_errors,
     call_with_plain_errors,
     log_long_wait,
@@ -81,7 +82,7 @@ async def call_without_blocking(fn: Callable[..., Any], *args: Any, **kwargs: An
         return await await_with_plain_errors(fn(*args, **kwargs))
     thread_call = asyncio.ensure_future(asyncio.to_thread(call_with_plain_errors, fn, *args, **kwargs))
     try:
-        result = await asyncio.shield(thread_call)
+        result = await await_shielded(thread_call)
     except asyncio.CancelledError:
         with log_long_wait(THREAD_STILL_RUNS):
             await wait_ignoring_errors(thread_call)  # a thread cannot be stopped, and must not be left running
@@ -95,15 +96,34 @@ class CallableOp(Operator):
     With `on_pool=True`, the function runs on a worker of the scheduler's pool, if there is one. A worker in another
     process gets a copy of the function and its inputs. Otherwise the function runs in this process. The scheduler warns
     about a pool that no step uses, unless you pass `on_pool=False`.
+
+    `max_retries`, `timeout`, `affinity` and `require` are those of `SubTask`, and need `on_pool=True`.
     """
 
     _runs_on_pool: bool | None = None
+    _subtask_options: Mapping[str, Any] = {}
 
     def __init__(
-        self, fn: Callable[..., Any], *, input_mapping: Mapping[str, str] | None = None, on_pool: bool | None = None
+        self,
+        fn: Callable[..., Any],
+        *,
+        input_mapping: Mapping[str, str] | None = None,
+        on_pool: bool | None = None,
+        max_retries: int | None = None,
+        timeout: float | None = None,
+        affinity: str | None = None,
+        require: bool | None = None,
     ) -> None:
         if on_pool is not None:  # a subclass may have another default
             self._runs_on_pool = on_pool
+        options = {"max_retries": max_retries, "timeout": timeout, "affinity": affinity, "require": require}
+        self._subtask_options = {name: value for name, value in options.items() if value is not None}
+        if self._subtask_options and not self._runs_on_pool:
+            raise GraphError(f"{self._subtask_options} applies only on a worker: pass on_pool=True, or remove it")
+        if max_retries is not None and not (isinstance(max_retries, int) and max_retries >= 0):
+            raise GraphError(f"max_retries must be an int >= 0, got {max_retries!r}")
+        if timeout is not None and not (isinstance(timeout, int | float) and timeout > 0):
+            raise GraphError(f"timeout must be a number of seconds > 0, got {timeout!r}")
         self.fn = fn
         self.name = getattr(fn, "__name__", "callable")
         self.input_mapping = None if input_mapping is None else dict(input_mapping)
@@ -121,7 +141,8 @@ class CallableOp(Operator):
     async def run(self, inputs: Mapping[str, Any], *, context: OpContext, pool: Pool | None = None) -> Any:
         """Return `fn(**inputs)`, computed in this process or on a worker."""
         if self._runs_on_pool and pool is not None:
-            return await pool.run_subtask(SubTask(self.fn, kwargs=self.arguments(inputs), name=self.name))
+            subtask = SubTask(self.fn, kwargs=self.arguments(inputs), name=self.name, **self._subtask_options)
+            return await pool.run_subtask(subtask)
         return await call_without_blocking(self.fn, **self.arguments(inputs))
 
     def _may_use_pool(self) -> bool:

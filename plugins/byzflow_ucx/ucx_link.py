@@ -119,7 +119,8 @@ class UcxLink(Link):
         task = asyncio.create_task(self._send_frame(frame))
         self._send_tasks.add(task)
         task.add_done_callback(self._forget_send_task)
-        await asyncio.shield(task)
+        await asyncio.wait([task])  # a shield would log an error after a cancellation, since Python 3.14
+        task.result()
 
     async def recv(self) -> Frame:
         """Return the next frame. While several wait, no more are received."""

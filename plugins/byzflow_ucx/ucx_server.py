@@ -97,11 +97,11 @@ class UcxWorkers:
         finally:
             ending = asyncio.create_task(_stop_process(process, writer, report_task))
             try:
-                code = await asyncio.shield(ending)
+                await asyncio.wait([ending])
             except asyncio.CancelledError:  # the server is closing, and no process may be left
                 await asyncio.wait([ending])
                 raise
-            if code:
+            if code := ending.result():
                 count_refusal(peer, f"the UCX process of a worker died, with code {code}")
 
 

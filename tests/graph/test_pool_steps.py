@@ -1,12 +1,16 @@
 """Functions run on the pool on request, an unused pool is reported, and intermediate results are freed."""
 
 import asyncio
+import gc
+import os
 import weakref
 
 import pytest
 import torch
 
 from byzflow.actors import ActorPool, ActorPoolConfig, here
+from byzflow.actors.calls import await_shielded
+from byzflow.errors import ActorError, GraphError
 from byzflow.graph import CallableOp, GraphBuilder, NodeScheduler, run_operator
 from byzflow.graph.scheduler import _warn_of_unused_pool
 
@@ -60,3 +64,50 @@ def test_a_result_lives_until_its_last_consumer_or_as_an_output():
     third, alive = asyncio.run(NodeScheduler(graph).run({"x": torch.ones(1)})).values()
     assert third.item() == 8
     assert alive == [0, 2, 5]
+
+
+@pytest.mark.slow
+def test_a_function_is_retried_after_its_worker_is_lost(tmp_path):
+    def exit_once(mark):
+        if not mark.exists():
+            mark.touch()
+            os._exit(1)
+        return "finished"
+
+    async def run_graph():
+        builder = GraphBuilder()
+        graph = builder.build(
+            builder.node(CallableOp(exit_once, on_pool=True, max_retries=1), mark=builder.input("mark"), name="step")
+        )
+        async with ActorPool(ActorPoolConfig("process:", 1)) as pool:
+            return await NodeScheduler(graph, pool=pool).run({"mark": tmp_path / "mark"})
+
+    assert asyncio.run(run_graph()) == {"step": "finished"}
+
+
+def test_a_function_can_require_a_kind_of_worker():
+    with pytest.raises(ActorError, match="tpu"):
+        run_twice(CallableOp(lambda rows: 1, on_pool=True, affinity="tpu", require=True))
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "on_pool"), [("max_retries", 2, None), ("max_retries", -1, True), ("timeout", float("nan"), True)]
+)
+def test_an_unusable_option_is_refused(key, value, on_pool):
+    with pytest.raises(GraphError, match=f"{key}.*{value}"):
+        CallableOp(abs, on_pool=on_pool, **{key: value})
+
+
+def test_an_error_of_shielded_work_after_a_cancellation_is_not_logged(caplog):
+    async def cancel_and_fail():
+        work = asyncio.get_running_loop().create_future()
+        caller = asyncio.create_task(await_shielded(work))
+        await asyncio.sleep(0)
+        caller.cancel()
+        await asyncio.wait([caller])
+        work.set_exception(ValueError("late"))
+        await asyncio.wait([work])
+
+    asyncio.run(cancel_and_fail())
+    gc.collect()
+    assert "late" not in caplog.text
