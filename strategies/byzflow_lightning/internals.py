@@ -216,11 +216,12 @@ def get_combined_loader(loop: Any) -> Any:
     return loop._combined_loader
 
 
-def replace_combined_loader(loop: Any, combined: Any) -> None:
-    """Give a loop and its fetcher another CombinedLoader, if they have one."""
+def convert_combined_loaders(loop: Any, convert: Callable[[Any], Any]) -> None:
+    """Replace the CombinedLoaders of a loop and its fetcher. They differ if the loop has not run since a reload."""
     if loop._combined_loader is not None:
-        loop._combined_loader = combined
+        loop._combined_loader = convert(loop._combined_loader)
     if loop._data_fetcher is not None:
+        combined = convert(loop._data_fetcher.combined_loader)
         loop._data_fetcher.setup(combined)
         loop._data_fetcher.iterator = combined
 

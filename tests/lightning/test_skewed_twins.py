@@ -58,6 +58,12 @@ def test_corrupt_validation_data_are_left_out_with_a_warning(runs, fault):
 
 
 @pytest.mark.slow
+def test_a_rank_that_claims_perfect_predictions_moves_the_accuracy_by_its_share(runs):
+    honest = runs["absent"]["metrics"]["accuracy"]
+    assert runs["perfect"]["metrics"]["accuracy"] == pytest.approx(honest + (1 - honest) / 3)
+
+
+@pytest.mark.slow
 def test_an_excluded_rank_does_not_enter_the_metrics(runs):
     for name in ("loss", "accuracy", "auroc"):
         assert runs["excluded"]["metrics"][name] == pytest.approx(runs["excluded, absent"]["metrics"][name])
@@ -90,6 +96,13 @@ def test_a_resumed_run_gets_the_same_statistics(statistics):
     assert statistics["resumed"]["variances"] == pytest.approx(statistics["auto"]["variances"], rel=1e-5)
 
 
+@pytest.mark.slow
+def test_sync_batch_norm_keeps_a_rare_flag_and_another_buffer_warns(statistics):
+    assert statistics["flag"]["variance"] == pytest.approx(1 / 48, rel=0.1)
+    (warning,) = statistics["flag"]["warnings"]
+    assert "buffer rate" in warning
+
+
 @pytest.mark.parametrize("offset", [-3.9, 3.9, 50.0, 1e300])
 def test_f_ranks_move_a_variance_within_the_bound_and_never_below_zero(offset):
     mean = StatisticsMean(5, 2, {})
@@ -109,9 +122,9 @@ def test_hooks_get_empty_outputs_after_a_skipped_step(hooks):
 
 @pytest.mark.slow
 def test_a_search_for_the_learning_rate_needs_no_validation(hooks):
-    assert hooks["steps"] == 4
+    assert hooks["steps"] == [4, 2]
 
 
 @pytest.mark.slow
 def test_a_trainer_with_its_own_strategy_can_be_pickled(hooks):
-    assert hooks["copy"] == [True, 4]
+    assert hooks["copy"] == [True, 2]

@@ -16,6 +16,11 @@ def make_view(combined: Any, reader: Any) -> Any:
     return view
 
 
+def unwrap_view(combined: Any) -> Any:
+    reader = getattr(combined, "byzflow_reader", None)
+    return combined if reader is None else reader.combined
+
+
 @cache
 def _define_view_class(base: Any) -> type:
     class CombinedView(base):  # type: ignore[misc]

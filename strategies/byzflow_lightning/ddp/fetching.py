@@ -17,7 +17,7 @@ from typing import Any, NoReturn
 import torch.distributed as dist
 
 from byzflow_lightning import internals
-from byzflow_lightning.ddp.combined_view import make_view
+from byzflow_lightning.ddp.combined_view import make_view, unwrap_view
 from byzflow_lightning.ddp.failed_steps import FailureHandler
 from byzflow_lightning.ddp.hooks import Method, do_nothing, replace_method, unwrap_method, wrap_method
 from byzflow_lightning.ddp.loader_workers import WorkerWatch
@@ -59,8 +59,8 @@ class Fetching:
         for loop in self._step_names:
             unwrap_method(loop, "setup_data")
         while self._readers:
-            loop, reader = self._readers.popitem()
-            internals.replace_combined_loader(loop, reader.combined)
+            loop, _ = self._readers.popitem()
+            internals.convert_combined_loaders(loop, unwrap_view)
 
     def _set_up_data(self, loop: Any, setup_data: Method) -> None:
         source = internals.get_data_source(loop)

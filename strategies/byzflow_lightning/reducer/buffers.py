@@ -50,6 +50,7 @@ RanksByName = dict[str, list[int]]
 Message = tuple[bool, dict[str, Layout], dict[bytes, bytes]]
 """Whether a rank's gradient is usable, its changed single buffers, and the changes of each flat vector by its key."""
 MAX_RADIUS_RATIO = 2.0  # how much farther from the others a rank's buffer may be than those of most ranks are
+MAX_ONE_SIDED_STEPS = 20  # in a row, among those that replace the buffer of rank 0; by chance, 1 in a million
 FIRST_LOOKS = 2  # for the first buffer of a model: at the start, and after one step
 LOOK_EVERY_CALLS = 20  # from then on
 
@@ -103,6 +104,8 @@ class BufferAgreement:
             buffers = self._filter_buffers(self._list_buffers(), ())
             self._statistics = {name for name, value in buffers.items() if value.isfinite().all()}
         self._should_warn = rule is None and f > 0 and group.rank() == 0
+        self._one_sided_steps = Counter[str]()  # negative if the buffer of rank 0 was the smaller one
+        self._has_warned_of_bias = False
         self._device = get_compute_device(module)
         self._copies = BufferCopies()
         self._median = resolve_aggregator("median", f)
@@ -112,7 +115,7 @@ class BufferAgreement:
         self.agree_on_values()
 
     def follow_auto(self, auto: AutoRule) -> None:
-        """Take the defaults of "auto": no warning, and a bounded mean of running statistics."""
+        """Take the defaults of "auto": no warning of version 0.1, and a bounded mean of running statistics."""
         self._should_warn = False
         if self.f:
             self._auto = auto
@@ -315,6 +318,22 @@ class BufferAgreement:
                 )
                 return
 
+    def _warn_of_bias(self, name: str, first: Tensor, chosen: Tensor) -> None:
+        """Warn once if the replaced values of rank 0 all lie on one side, as with a running mean of rare samples."""
+        if self._has_warned_of_bias or self.group.rank() or not first.is_floating_point():
+            return
+        side = int((first.double() - chosen.double()).nansum().sign())
+        if side * self._one_sided_steps[name] < 0:
+            self._one_sided_steps[name] = 0
+        self._one_sided_steps[name] += side
+        if abs(self._one_sided_steps[name]) >= MAX_ONE_SIDED_STEPS:
+            self._has_warned_of_bias = True
+            log.warning(
+                "unlike in plain DDP, the buffer %s omits outliers of rank 0, which all lie on one side. Next: check "
+                "that rank; if the buffer tracks rare samples, average it with all_reduce where you update it",
+                name,
+            )
+
     def _list_buffers(self) -> dict[str, Any]:
         return {prefix + key: value for prefix, table in self._tables for key, value in table.items()}
 
@@ -403,6 +422,8 @@ class BufferAgreement:
         for name, ranks in central.items():
             if ranks:
                 choices[name] = rows[name][min(ranks, key=order.index)].clone()
+                if 0 not in ranks and self._takes_means():
+                    self._warn_of_bias(name, rows[name][0], choices[name])
             elif name in self._last:
                 choices[name] = self._last[name]
         return choices

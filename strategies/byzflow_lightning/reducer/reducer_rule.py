@@ -111,6 +111,7 @@ class ReducerRule:
         settings = self.sync_settings = self.sync_settings or SyncSettings()
         settings.f = 0 if self.auto is not None and self.auto.has_two_ranks else self._reducer.f or 0
         settings.min_local_batch_size = choose_min_local_batch_size(self.aggregator)
+        settings.keeps_rare_samples = self.pools_ranks() and self._reducer._buffer_rule is None
         was_excluded = checkpoint.is_rank_excluded(dist.group.WORLD)
         settings.is_excluded = was_excluded or self._reducer.monitor.is_left_out()
         return settings

@@ -25,6 +25,7 @@ from torch import Tensor, nn
 from byzflow import Operator
 from byzflow.aggregation.sender_history import declares_history
 from byzflow.errors import ModelError
+from byzflow_lightning.reducer import statistics_mean
 from byzflow_lightning.reducer.collectives import all_gather_rows
 from byzflow_lightning.reducer.host.copies import HostCopy
 from byzflow_lightning.reducer.program_collectives import hide_collectives, note_collective
@@ -46,10 +47,12 @@ class SyncSettings:
     min_local_batch_size: float = math.inf
     is_excluded: bool = False  # whether this rank's gradient is not expected to count
     has_warned: bool = False
+    keeps_rare_samples: bool = False  # whether a deviation counts if other ranks recently had one as large
 
 
 _SETTINGS: WeakKeyDictionary[nn.Module, SyncSettings] = WeakKeyDictionary()  # by layer, the latest ones last
 _PEAKS: WeakKeyDictionary[nn.Module, Tensor] = WeakKeyDictionary()  # the size of recent gradients of each layer
+_PEAK_DEVIATIONS: WeakKeyDictionary[nn.Module, Tensor] = WeakKeyDictionary()  # of each rank's recent batches
 _forward_of_torch = nn.SyncBatchNorm.forward
 
 
@@ -103,7 +106,7 @@ class _Normalize(torch.autograd.Function):
         ctx.batch_sizes = HostCopy(rows[:, -1])
         ctx.min_local_batch_size = settings.min_local_batch_size
         rows = rows[:, :-1]
-        mean, variance, total, is_kept = _combine_statistics(rows, ctx.f, layer.eps)
+        mean, variance, total, is_kept = _combine_statistics(rows, ctx.f, layer, settings)
         _update_running_statistics(layer, mean, variance, total)
         ctx.save_for_backward(x, weight, mean, variance, total, is_kept, rows)
         return _normalize_values(values, weight, bias, mean, variance, layer.eps).to(x.dtype)
@@ -172,7 +175,9 @@ def _summarize_batch(values: Tensor, share: float) -> Tensor:
     return torch.cat([mean, variance, numbers.to(values.device, non_blocking=True)])
 
 
-def _combine_statistics(rows: Tensor, f: int, eps: float) -> tuple[Tensor, Tensor, Tensor, Tensor]:
+def _combine_statistics(
+    rows: Tensor, f: int, layer: Any, settings: SyncSettings
+) -> tuple[Tensor, Tensor, Tensor, Tensor]:
     """Return the mean, the variance and the number of the kept ranks' samples, and which ranks are kept, (n, 1)."""
     channels = rows.shape[1] // 2 - 1
     means, variances, counts, squared_ratios = rows.split_with_sizes([channels, channels, 1, 1], 1)
@@ -180,13 +185,29 @@ def _combine_statistics(rows: Tensor, f: int, eps: float) -> tuple[Tensor, Tenso
     offsets = means - center
     squares = torch.addcmul(variances, offsets, offsets)
     deviations = squares.mean(1, keepdim=True)
-    is_kept = deviations < squared_ratios * (_find_reference(deviations, f) + eps)
+    limits = squared_ratios * (_find_reference(deviations, f) + layer.eps)
+    if f and settings.keeps_rare_samples:
+        limits = _widen_limits(limits, deviations, layer, f)
+    is_kept = deviations < limits
     counts = counts * is_kept
     total = counts.sum()
     shares = counts / total
     shift = (shares * offsets).nansum(0)  # a share of 0 turns Inf into NaN
     variance = torch.addcmul((shares * squares).nansum(0), shift, shift, value=-1).clamp_(min=0)
     return center + shift, variance, total, is_kept
+
+
+def _widen_limits(limits: Tensor, deviations: Tensor, layer: nn.Module, f: int) -> Tensor:
+    """Return limits that admit the recent deviations of more than f ranks, and record these ones."""
+    peaks = _PEAK_DEVIATIONS.get(layer)
+    if peaks is None or peaks.shape != deviations.shape:
+        peaks = torch.zeros_like(deviations)
+    peaks = statistics_mean.PEAK_DECAY * peaks.to(deviations)
+    limits = torch.maximum(limits, MAX_RATIO * _find_reference(peaks, f))
+    # Capped, so that accidents on several ranks do not admit the next one.
+    recorded = torch.minimum(deviations, MAX_RATIO * limits).nan_to_num(0.0, 0.0)
+    _PEAK_DEVIATIONS[layer] = torch.maximum(peaks, recorded)
+    return limits
 
 
 def _select_gradient_rows(rows: Tensor, was_kept: Tensor, squared_ratios: Tensor, layer: nn.Module, f: int) -> Tensor:

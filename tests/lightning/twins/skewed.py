@@ -6,6 +6,7 @@ import copy
 import json
 import logging
 import pickle
+from contextlib import contextmanager
 from logging.handlers import BufferingHandler
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy, one_hot
 from torch.utils.data import DataLoader, TensorDataset
 
+from byzflow.common.torch_internals import allow_sync_batch_norm_on_cpu
 from byzflow_lightning import RobustDDP, RobustReducer
 from tests.lightning.ranks import silence
 from tests.lightning.run import fit, identical, rank, shared_folder
@@ -95,7 +97,10 @@ class ScoredClassifier(Classifier):
         if self.fault is not None and rank() == FAULTY_RANK:
             if self.fault == "absent":
                 raise ValueError("unreadable")
-            batch = FAULTS[self.fault](*batch)
+            if self.fault == "perfect":
+                batch = batch[0], self.net(batch[0]).argmax(1)
+            else:
+                batch = FAULTS[self.fault](*batch)
         super().validation_step(batch, index)
         logits, labels = self.net(batch[0]), batch[1]
         scores = logits.softmax(1)
@@ -114,24 +119,32 @@ class ScoredClassifier(Classifier):
         self.log("derived", 100 * self.macro.compute())
 
 
-def score_training(*callbacks, fault=None, **options):
-    """Return the last metrics and the decisions of a training that monitors nearly all of them."""
-    handler = BufferingHandler(1000)
+@contextmanager
+def collect_differences():
+    """Yield a list, which finally holds the warnings of a difference from plain DDP."""
+    handler, warnings = BufferingHandler(1000), []
     logging.getLogger("byzflow_lightning").addHandler(handler)
+    yield warnings
+    logging.getLogger("byzflow_lightning").removeHandler(handler)
+    warnings += [record.getMessage() for record in handler.buffer if "plain DDP" in record.getMessage()]
+
+
+def score_training(*callbacks, fault=None):
+    """Return the last metrics and the decisions of a training that monitors nearly all of them."""
     best = ModelCheckpoint(shared_folder(), "{epoch}", monitor="auroc", mode="max")
     stoppers = [EarlyStopping("loss", patience=1), EarlyStopping("accuracy", patience=1, mode="max")]
     for name in ("mrr", "macro", "derived", "hits", "rare mean", "rare sum"):
         stoppers.append(EarlyStopping(name, patience=99))
     settings = {"max_epochs": EPOCHS, "enable_checkpointing": True}
-    trainer = fit(ScoredClassifier(fault), {}, settings, best, *stoppers, *callbacks, **options)
-    logging.getLogger("byzflow_lightning").removeHandler(handler)
+    with collect_differences() as warnings:
+        trainer = fit(ScoredClassifier(fault), {}, settings, best, *stoppers, *callbacks)
     metrics = {name: float(value) for name, value in sorted(trainer.callback_metrics.items()) if "/" not in name}
     return {
         "metrics": metrics,
         "best": Path(best.best_model_path).name,
         "epochs": trainer.current_epoch,
         "ranks agree": identical(torch.tensor(list(metrics.values()))),
-        "warnings": [record.getMessage() for record in handler.buffer if "plain DDP" in record.getMessage()],
+        "warnings": warnings,
     }
 
 
@@ -164,6 +177,32 @@ def resume_variances():
     return track_variances(copy.deepcopy(second), steps=range(45, 50), norm=copy.deepcopy(norm))
 
 
+class RareFlag(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.norm = nn.SyncBatchNorm(1)
+        self.register_buffer("rate", torch.zeros(()))
+
+    def forward(self, flags):
+        self.rate.lerp_(flags.mean(), 0.1)
+        return self.norm(flags)
+
+
+def track_rare_flag(reducer):
+    """In each step, one sample of one rank has the flag."""
+    module = RareFlag()
+    with allow_sync_batch_norm_on_cpu():
+        model = nn.parallel.DistributedDataParallel(module)
+    reducer.attach(model)
+    with collect_differences() as warnings:
+        for step in range(63):
+            flags = torch.zeros(16, 1)
+            flags[0] = step % 3 == rank()
+            model.zero_grad()
+            (0 * model(flags)).sum().backward()
+    return {"variance": float(module.norm.running_var), "warnings": warnings}
+
+
 def compare_statistics():
     resumed = RobustReducer("auto", f=1)
     resumed.load_state_dict({key: value for key, value in resumed.state_dict().items() if key != "auto_pools_ranks"})
@@ -173,6 +212,7 @@ def compare_statistics():
         "select": track_variances(RobustReducer("auto", f=1, buffers="select")),
         "named": track_variances(RobustReducer("monitored_mean", f=1)),
         "earlier release": track_variances(resumed),
+        "flag": track_rare_flag(RobustReducer("auto", f=1)),
         "resumed": resume_variances(),
         **{fault: track_variances(RobustReducer("auto", f=1), fault) for fault in INPUT_FAULTS},
     }
@@ -196,12 +236,14 @@ def run_hooks():
     settings = {"limit_val_batches": 0, "strategy": OwnStrategy(), "default_root_dir": shared_folder()}
     finder = LearningRateFinder(num_training_steps=6, update_attr=False)
     trainer = fit(module, {}, settings, finder, reader, RobustDDP("auto", f=1))
-    copied = pickle.loads(pickle.dumps(fit(Classifier(), {}, {"strategy": OwnStrategy()}, RobustDDP("auto", f=1))))
+    settings = {"max_steps": 2, "num_sanity_val_steps": 0, "strategy": OwnStrategy()}  # only the search validates
+    short = fit(Classifier(), {}, settings, finder, RobustDDP("auto", f=1))
+    copied = pickle.loads(pickle.dumps(short))
     return {
         "module": module.output_keys,
         "callback": reader.steps,
-        "steps": trainer.global_step,
-        "copy": [isinstance(copied.strategy, OwnStrategy), copied.strategy.reducer.record.steps],
+        "steps": [trainer.global_step, short.global_step],
+        "copy": [isinstance(copied.strategy, OwnStrategy), copied.global_step],
     }
 
 
@@ -213,7 +255,7 @@ def compare_metrics():
         "named": score_training(RobustDDP("monitored_mean", f=1)),
         "excluded": score_training(RobustDDP("auto", f=1, exclude_ranks=[FAULTY_RANK])),
         "excluded, absent": score_training(RobustDDP("auto", f=1, exclude_ranks=[FAULTY_RANK]), fault="absent"),
-        **{fault: score_training(RobustDDP("auto", f=1), fault=fault) for fault in ("absent", *FAULTS)},
+        **{fault: score_training(RobustDDP("auto", f=1), fault=fault) for fault in ("absent", "perfect", *FAULTS)},
     }
 
 
