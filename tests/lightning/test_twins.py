@@ -19,20 +19,18 @@ TWINS = weekly_except(
 )
 TWINS += [("loop", name) for name in LOOPS]
 
-# With f > 0, these parts of an outcome differ from plain DDP's under any aggregator.
-TRIMMED_METRICS = {"metrics", "logged"}
+# With f > 0, these parts of an outcome may differ from plain DDP's, which takes them from rank 0.
+AGREED_METRICS = {"metrics", "logged"}
 AGREED_BUFFERS = {"buffers", "checkpoint"}
 LOGGING_PROGRAMS = (
-    "validation within epochs", "logged means", "two validation loaders", "logged without sync", "all_gather",
-    "logged sums and extremes", "computed torchmetrics", "early stopping", "checkpoints by step", "resume",
-    "csv logger",
+    "validation within epochs", "two validation loaders", "logged without sync", "all_gather",
+    "early stopping", "checkpoints by step", "resume", "csv logger",
 )  # fmt: skip
 DIFFERENT_WITH_AUTO = {
-    **dict.fromkeys(LOGGING_PROGRAMS, TRIMMED_METRICS),
+    **dict.fromkeys(LOGGING_PROGRAMS, AGREED_METRICS),
     **dict.fromkeys(("buffers of inf and nan", "codebook", "weight averaging"), AGREED_BUFFERS),
-    "batch norm": TRIMMED_METRICS | AGREED_BUFFERS,
-    "plateau scheduler": TRIMMED_METRICS | {"checkpoint"},  # it stores the best metric
-    "best checkpoints": TRIMMED_METRICS | {"decisions", "files"},  # their names hold the metric
+    "batch norm": AGREED_METRICS | AGREED_BUFFERS,
+    "plateau scheduler": AGREED_METRICS | {"checkpoint"},  # it stores the best metric
 }
 
 

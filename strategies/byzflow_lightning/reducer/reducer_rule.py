@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from functools import cached_property
 from logging import getLogger
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from byzflow_lightning.reducer.robust_reducer import RobustReducer
 
 log = getLogger("byzflow_lightning")
+STORED_STATISTICS = "auto_statistics"
 
 
 class ReducerRule:
@@ -97,6 +98,23 @@ class ReducerRule:
         """The histories of running statistics from a checkpoint, until a model takes them."""
         return {}
 
+    def make_auto_state(self) -> dict[str, Any]:
+        """Return what "auto" adds to a checkpoint."""
+        if self.auto is None:
+            return {}
+        state = self.auto.make_state()
+        histories = dict(self.loaded_statistics)
+        for buffers in self._reducer.buffer_agreements:
+            histories |= buffers.copy_histories()
+        if histories:
+            state[STORED_STATISTICS] = histories
+        return state
+
+    def load_auto_state(self, state: Mapping[str, Any]) -> None:
+        if self.auto is not None:
+            self.take_choice(self.auto.read_state(state))
+            self.loaded_statistics.update(state.get(STORED_STATISTICS, {}))
+
     def is_attached(self) -> bool:
         return self.sync_settings is not None and dist.is_initialized()
 
@@ -111,7 +129,7 @@ class ReducerRule:
         settings = self.sync_settings = self.sync_settings or SyncSettings()
         settings.f = 0 if self.auto is not None and self.auto.has_two_ranks else self._reducer.f or 0
         settings.min_local_batch_size = choose_min_local_batch_size(self.aggregator)
-        settings.keeps_rare_samples = self.pools_ranks() and self._reducer._buffer_rule is None
+        settings.keeps_rare_samples = self.pools_ranks()
         was_excluded = checkpoint.is_rank_excluded(dist.group.WORLD)
         settings.is_excluded = was_excluded or self._reducer.monitor.is_left_out()
         return settings

@@ -59,7 +59,6 @@ from byzflow_lightning.reducer.sync_batch_norm import protect_sync_batch_norm
 
 log = getLogger("byzflow_lightning")
 NO_SCALE_WITH_FSDP = "with FSDP, robust reduction supports no loss scale: train in bfloat16"
-STORED_STATISTICS = "auto_statistics"
 # The attributes that a pickle or a copy builds anew. All others are settings, or belong to a subclass.
 LIVE_PARTS = frozenset({
     "_rule", "audit", "_record", "is_loss_nan", "fault_log", "monitor", "_replay_log", "_guard", "_scalers", "_changes",
@@ -618,12 +617,7 @@ class RobustReducer(deprecated.RobustReducer):
         """Return the aggregator's state as tensors, lists and numbers, complete on rank 0. All ranks must call this."""
         buffers = self._deferred.by_optimizer.values(), self._deferred.by_model.values()
         state = self._deferred.checkpoint.make_state_dict(self.aggregator, *buffers)
-        histories = dict(self._rule.loaded_statistics)
-        for agreement in self.buffer_agreements:
-            histories |= agreement.copy_histories()
-        if histories:
-            state[STORED_STATISTICS] = histories
-        return state if self._rule.auto is None else state | self._rule.auto.make_state()
+        return state | self._rule.make_auto_state()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Load a state that `state_dict` returned, before the first step.
@@ -632,9 +626,7 @@ class RobustReducer(deprecated.RobustReducer):
         when training starts. "auto" takes the rule with which the run began. Its own state fits any number of ranks,
         and another aggregator ignores it. A rank on another host or device starts with a fresh `sender_state`.
         """
-        if self._rule.auto is not None:
-            self._rule.take_choice(self._rule.auto.read_state(state))
-            self._rule.loaded_statistics.update(state.get(STORED_STATISTICS, {}))
+        self._rule.load_auto_state(state)
         self._deferred.checkpoint.load_state_dict(state, self.aggregator)
         if self._rule.is_attached():
             self._rule.prepare_ranks()

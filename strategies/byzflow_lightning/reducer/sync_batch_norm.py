@@ -2,7 +2,7 @@
 
 It withstands accidents. An attacker can stay within the limits, and so influence the gradients of honest ranks.
 All decisions about values are made on the device, so the host does not wait for them. It reads only the batch sizes,
-in the backward pass.
+in the backward pass, and with "auto" the deviations of a layer's previous call.
 
 The exact backward pass centres the gradient over all ranks. Each rank's gradient then has a large part that cancels
 only in the plain sum. With unequal weights, that part corrupts the running statistics. Centring on the rank's own batch
@@ -18,6 +18,7 @@ from logging import getLogger
 from typing import Any
 from weakref import WeakKeyDictionary
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -36,6 +37,8 @@ MIN_SAMPLES, MAX_RATIO_OF_FEW_SAMPLES = 4, 1000.0  # the statistics of fewer sam
 PEAK_DECAY = 0.95  # for each backward pass: a hard sample is no fault if recent gradients were as large
 MIN_LOSSLESS_BATCH_SIZE = 16  # from here on, local centring trains as well as the exact pass
 MIN_USABLE_BATCH_SIZE = 4  # below it, local centring loses too much of the signal
+PEAK_SHARE = 0.1  # of a recent squared deviation, which is added to the reference of each call
+MAX_RECORDED_RATIO = 1000.0  # of a peak to that reference, so that accidents on several ranks do not admit the next one
 EXCLUDED_SHARE = 1e-15  # of an excluded rank's samples; not 0, since a layer's group may have no other rank
 
 
@@ -50,9 +53,30 @@ class SyncSettings:
     keeps_rare_samples: bool = False  # whether a deviation counts if other ranks recently had one as large
 
 
+class DeviationHistory:
+    """The recent peaks of each rank's squared deviation in one layer. They lag by one call, which saves a wait."""
+
+    _last: HostCopy | None = None
+    _peaks: Any = 0.0
+    _slack = 0.0
+
+    def update_slack(self, deviations: Tensor, f: int, eps: float) -> float:
+        """Record the deviations, (n, 1). Return what to add to their reference, so that rare features are kept."""
+        last, self._last = self._last, HostCopy(deviations)
+        if last is None or last.source.shape != deviations.shape:
+            self._peaks = self._slack = 0.0
+            return eps
+        values = np.nan_to_num(np.ravel(last.read().tolist()), posinf=0.0)
+        reference = np.sort(values)[-1 - f] + self._slack + eps
+        recorded = np.minimum(values, MAX_RECORDED_RATIO * reference)
+        self._peaks = np.maximum(statistics_mean.PEAK_DECAY * self._peaks, recorded)
+        self._slack = PEAK_SHARE * float(np.sort(self._peaks)[-1 - f])
+        return eps + self._slack
+
+
 _SETTINGS: WeakKeyDictionary[nn.Module, SyncSettings] = WeakKeyDictionary()  # by layer, the latest ones last
 _PEAKS: WeakKeyDictionary[nn.Module, Tensor] = WeakKeyDictionary()  # the size of recent gradients of each layer
-_PEAK_DEVIATIONS: WeakKeyDictionary[nn.Module, Tensor] = WeakKeyDictionary()  # of each rank's recent batches
+_DEVIATIONS: WeakKeyDictionary[nn.Module, DeviationHistory] = WeakKeyDictionary()
 _forward_of_torch = nn.SyncBatchNorm.forward
 
 
@@ -185,29 +209,16 @@ def _combine_statistics(
     offsets = means - center
     squares = torch.addcmul(variances, offsets, offsets)
     deviations = squares.mean(1, keepdim=True)
-    limits = squared_ratios * (_find_reference(deviations, f) + layer.eps)
+    slack = layer.eps
     if f and settings.keeps_rare_samples:
-        limits = _widen_limits(limits, deviations, layer, f)
-    is_kept = deviations < limits
+        slack = _DEVIATIONS.setdefault(layer, DeviationHistory()).update_slack(deviations, f, layer.eps)
+    is_kept = deviations < squared_ratios * (_find_reference(deviations, f) + slack)
     counts = counts * is_kept
     total = counts.sum()
     shares = counts / total
     shift = (shares * offsets).nansum(0)  # a share of 0 turns Inf into NaN
     variance = torch.addcmul((shares * squares).nansum(0), shift, shift, value=-1).clamp_(min=0)
     return center + shift, variance, total, is_kept
-
-
-def _widen_limits(limits: Tensor, deviations: Tensor, layer: nn.Module, f: int) -> Tensor:
-    """Return limits that admit the recent deviations of more than f ranks, and record these ones."""
-    peaks = _PEAK_DEVIATIONS.get(layer)
-    if peaks is None or peaks.shape != deviations.shape:
-        peaks = torch.zeros_like(deviations)
-    peaks = statistics_mean.PEAK_DECAY * peaks.to(deviations)
-    limits = torch.maximum(limits, MAX_RATIO * _find_reference(peaks, f))
-    # Capped, so that accidents on several ranks do not admit the next one.
-    recorded = torch.minimum(deviations, MAX_RATIO * limits).nan_to_num(0.0, 0.0)
-    _PEAK_DEVIATIONS[layer] = torch.maximum(peaks, recorded)
-    return limits
 
 
 def _select_gradient_rows(rows: Tensor, was_kept: Tensor, squared_ratios: Tensor, layer: nn.Module, f: int) -> Tensor:

@@ -99,7 +99,7 @@ class ScoredClassifier(Classifier):
                 raise ValueError("unreadable")
             if self.fault == "perfect":
                 batch = batch[0], self.net(batch[0]).argmax(1)
-            else:
+            elif self.fault in FAULTS:
                 batch = FAULTS[self.fault](*batch)
         super().validation_step(batch, index)
         logits, labels = self.net(batch[0]), batch[1]
