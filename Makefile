@@ -9,7 +9,7 @@ PINS := pyproject.toml constraints.txt
 # The pins have wheels up to the last Python that pyproject.toml names. On a later one, the demo does without them.
 LAST_PYTHON := $(shell sed -n 's/.*"Programming Language :: Python :: \(3\.[0-9]*\)".*/\1/p' pyproject.toml | tail -1)
 HAS_PINS := -c 'import sys; sys.exit(sys.version_info[:2] > tuple(map(int, "$(LAST_PYTHON)".split("."))))'
-IS_PINNED = $(shell $(PYTHON) $(HAS_PINS) && echo yes)
+IS_PINNED = $(shell $(PYTHON) $(HAS_PINS) 2> /dev/null && echo yes)
 CONSTRAINTS = $(if $(IS_PINNED),-c constraints.txt)
 TORCH = torch$(if $(IS_PINNED),==2.13.0)
 # `venv` keeps the interpreter of an existing folder, so another one needs an empty folder.

@@ -22,15 +22,10 @@ TWINS += [("loop", name) for name in LOOPS]
 # With f > 0, these parts of an outcome may differ from plain DDP's, which takes them from rank 0.
 AGREED_METRICS = {"metrics", "logged"}
 AGREED_BUFFERS = {"buffers", "checkpoint"}
-LOGGING_PROGRAMS = (
-    "validation within epochs", "two validation loaders", "logged without sync", "all_gather",
-    "early stopping", "checkpoints by step", "resume", "csv logger",
-)  # fmt: skip
 DIFFERENT_WITH_AUTO = {
-    **dict.fromkeys(LOGGING_PROGRAMS, AGREED_METRICS),
+    "logged without sync": AGREED_METRICS,
     **dict.fromkeys(("buffers of inf and nan", "codebook", "weight averaging"), AGREED_BUFFERS),
     "batch norm": AGREED_METRICS | AGREED_BUFFERS,
-    "plateau scheduler": AGREED_METRICS | {"checkpoint"},  # it stores the best metric
 }
 
 
