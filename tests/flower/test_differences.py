@@ -230,3 +230,22 @@ def test_a_wrong_option_ends_the_run_before_any_training() -> None:
 def test_noise_at_the_server_needs_weights() -> None:
     with pytest.raises(SpecError, match="does not hold with differences"):
         Robust(private(), "auto", differences="*")
+
+
+@pytest.mark.parametrize("follows_advice", [True, False])
+def test_scaffold_converges_if_clients_send_their_control_variate_minus_the_servers(follows_advice: bool) -> None:
+    optima = WAY + 10 * NOISE
+    controls = np.zeros_like(optima)
+    controls[0] = 10 * FIRST  # a stale control variate, whose correction is clipped
+
+    def fit(node: int, sent: Arrays) -> Arrays:
+        gradient = sent["w"] - optima[node]
+        step = -0.3 * (gradient + sent["control"] - controls[node])
+        reference = sent["control"] if follows_advice else controls[node].copy()
+        controls[node] = gradient
+        return {"w": step, "control": gradient - reference}
+
+    strategy = Robust(Adding(), "auto", f=F, differences="*")
+    model = run(strategy, fit, {"w": FIRST, "control": controls.mean(0)}, 20)
+    error = np.linalg.norm(model["w"] - optima.mean(0)) / np.linalg.norm(FIRST)
+    assert error < 0.1 if follows_advice else error > 0.5
