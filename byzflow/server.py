@@ -278,11 +278,6 @@ class RobustServer:
         result = aggregate_round(runner.operator, rows, len(absent), f=runner.f, extras=extras, sizes=sizes)
         for row in result.rejected:
             sent.reject_non_finite(senders[row])
-        if result.votes and self._repeats.should_log("votes"):
-            problem = f"only {result.n} updates can be used, and {runner.operator} needs {needed}"
-            log.warning(
-                "round %d: %s, so the step is smaller: add senders, or lower f", runner.round_index + 1, problem
-            )
         usable = [row for row in range(rows.n) if row not in result.rejected]
         updates = self._observe(rows.take(usable), list(sent.accepted))
         runner.finish_round(result, senders, updates)

@@ -140,7 +140,7 @@ class Robust(ForwardedAttributes, Strategy):
       left for the aggregator, missing clients count as zero updates. An attack within the bound can still do harm.
     * No reply ends the run. A reply is rejected for wrong keys, shapes or dtypes, unreadable bytes, NaN or Inf, or an
       invalid number of examples. The log and `audit` report its node and the reason.
-    * Self-reported numbers of examples do not affect the model, unless `examples_cap` is set.
+    * Self-reported numbers of examples change no update's share, except with `examples_cap` or sizes="reported".
     * Integer arrays and buffers keep their dtype, and stay out of all distances and of the server optimizer. Constant
       arrays with Inf, such as an attention mask, stay unchanged.
     * Reported metrics are medians, unless the app has a metric function.
@@ -204,12 +204,14 @@ class Robust(ForwardedAttributes, Strategy):
         `original_module`, `teacher`, `ref_model` and `ema`.
     differences : shell patterns of the arrays for which clients send a difference or a gradient, as in SCAFFOLD: "*"
         for all, () for none. Your strategy receives their robust average, and adds it to its model. By default, Robust
-        detects such replies in the first rounds, and warns.
+        detects such replies in the first rounds, and warns. In SCAFFOLD, send the client's control variate minus the
+        server's, not minus its own last one.
     buffers : "median" of the replies (for integers the lower one), or "server" to keep the server's values. Unless you
         set it, there are four exceptions. "auto" takes a clipped mean of BatchNorm's statistics, weighted by `sizes`,
         without excluded clients. The plain mean averages floating-point buffers. Server-side differential privacy
         keeps the server's. If clients are found to send model deltas, your strategy updates the buffers.
         With an explicit "median", it does so only once their variances are negative, which shows deltas of buffers.
+        Pass "median" if BatchNorm's momentum is above 0.1, since the clipped mean assumes at most that.
     buffer_names : shell patterns of floating-point arrays that are buffers; by default BatchNorm's running statistics,
         also in a model that is a list of arrays.
     function_metrics : the values for the app's metric functions. "raw": exactly as sent. "median": the medians for all

@@ -40,3 +40,8 @@ def sent_and_pushed_messages_are_attacked():
 
     sent = read_models(grid.send_and_receive(make_messages(1)))
     return {"sent": sent, "pushed": read_models(grid.pull_messages(grid.push_messages(make_messages(2))))}
+
+
+@program
+def reported_sizes_are_weights():
+    return run("vetted_mean", UPDATES, sizes="reported")
