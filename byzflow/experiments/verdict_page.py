@@ -86,7 +86,8 @@ def render_share_map(rounds: Sequence[Round], verdict: Verdict) -> str:
 def _average_shares(rounds: Sequence[Round]) -> Mapping[str, float]:
     series = defaultdict[str, list[float]](list)
     for round in rounds:
-        for name, share in round.compute_shares().items():
+        shares = dict.fromkeys(round.list_senders(), 0.0) if round.is_idle else round.compute_shares()
+        for name, share in shares.items():
             series[name].append(share)
     return {name: fmean(shares) for name, shares in series.items()}
 

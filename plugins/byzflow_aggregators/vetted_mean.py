@@ -202,7 +202,8 @@ class VettedMean(ScreenedMean):
         has_normal_shape = entry[exclusion.CAUSE] == exclusion.Shape.NORMAL
         is_unmeasured = state.harm_score == 0
         exceeds_chance = state.recent_rise > CONFIRMING_FACTOR * (state.recent_spread or 0) ** 0.5
-        has_opposed_harm = state.has_opposed_harm > 0 and exceeds_chance
+        is_lasting = entry[exclusion.EXCLUDED_ROUNDS] >= exclusion.LASTING_ROUNDS
+        has_opposed_harm = state.has_opposed_harm > 0 and (exceeds_chance or is_lasting)
         direction = exclusion.explain_entry(entry, has_opposed_harm or is_unmeasured or not has_normal_shape)
         if state.decision == Decision.OPPOSED or state.harm_score <= 0:
             return direction
@@ -212,7 +213,8 @@ class VettedMean(ScreenedMean):
         if direction is not None and direction.is_strong:
             return make_exclusion(Source.VALIDATION, True, agreement=direction.agreement, **harm)
         is_steady = state.harmful_rounds >= STEADY_ROUNDS and state.recent_rise > MATERIAL_RISE
-        is_confirmed = is_steady and exceeds_chance and entry[exclusion.SCORE] > exclusion.RETURN_SCORE
+        is_decisive = state.harm_score > harm_scores.DECISIVE_SCORE
+        is_confirmed = is_steady and is_decisive and entry[exclusion.SCORE] > exclusion.RETURN_SCORE
         return make_exclusion(Source.VALIDATION, is_confirmed, agreement=float(entry[exclusion.AGREEMENT]), **harm)
 
     @property
