@@ -9,7 +9,6 @@ from statistics import median, median_low
 from typing import TYPE_CHECKING
 
 from byzflow.common.name_lists import join_names
-from byzflow.verdicts.evidence import Source
 
 if TYPE_CHECKING:
     from byzflow.verdicts.rounds import Round
@@ -80,7 +79,7 @@ def _describe_few_replies(rounds: Sequence[Round]) -> str:
     if short:
         last = short[-1]
         text = f"There was no majority in {_format_span(short)}: the last had {last.count_updates()} usable replies"
-        text += f", and f={last.basis['f']} needs {last.count_updates() + last.count_votes()} for a whole step."
+        text += f", and f={last.basis['f']} needs {last.count_updates() + last.count_votes()}."
         if any(round.validation is not None and not round.is_idle for round in short):
             text += " Only the validation data checked their steps, so a backdoor could pass."
     else:
@@ -110,7 +109,7 @@ def _describe_large_sites(rounds: Sequence[Round]) -> str:
         return ""
     series = defaultdict[str, list[float]](list)
     for round in rounds:
-        large = _find_large_sites(round)
+        large = find_large_sites(round)
         for name, share in round.compute_shares().items():
             series[name].append(share if name in large else 1.0)
     suspects = rounds[-1].suspects or {}
@@ -122,16 +121,16 @@ def _describe_large_sites(rounds: Sequence[Round]) -> str:
     if not sites:
         return ""
     text = f"Large updates were clipped in most rounds, which can slow the training: {join_names(sites, MAX_SITES)}."
-    text += " Next: if such a site really has more data, declare each site's number of examples with sizes."
+    text += " Next: if such a site really has more data, declare each site's number of examples with sizes"
     if rounds[-1].is_from_flower:
-        text += ' Or pass sizes="reported", which uses the self-reported numbers, so a lie then buys weight.'
-    return text
+        text += ', by node id. Or pass sizes="reported" to use the self-reported numbers; a lie then buys weight'
+    return f"{text}."
 
 
-def _find_large_sites(round: Round) -> set[str]:
+def find_large_sites(round: Round) -> set[str]:
     """Return the sites with many examples or, if nobody reports any, with large norms."""
     if not round.examples:
-        return {name for name, source in round.sources.items() if source == Source.NORM}
+        return round.find_large_norms()
     limit = MIN_LARGE_RATIO * median_low(round.examples.values())
     return {name for name, examples in round.examples.items() if examples >= limit > 0}
 

@@ -56,7 +56,9 @@ def describe_remedy(basis: Basis, suspects: int, participants: int) -> str:
     if 2 * needed >= participants:
         limit = f"No f covers {needed} of {participants} participants."
         return f"{limit} Next: {check}, fix or exclude the faulty participants, and train again."
-    setting = f"f={needed} or more" if f else f"'auto' and f={needed} or more"
+    setting = f"f={needed}" if f else f"'auto' and f={needed}"
+    if 2 * (needed + 1) < participants:
+        setting += " or more"
     return (
         f"Next: {check}, and train again with {setting}. "
         "Robust and RobustServer tolerate any minority if you pass server_loss and omit f."

@@ -12,6 +12,7 @@ from typing import Any
 from byzflow.common.old_pickles import make_setstate
 from byzflow.errors import sanitize_line
 from byzflow.verdicts import costs
+from byzflow.verdicts.evidence import Source
 from byzflow.verdicts.protection import WRONG, Basis, list_new_failures
 
 MAX_LOW_SHARE = 0.5  # of its part in the mean; below it, half of the honest sites were served 5 points worse
@@ -118,6 +119,10 @@ class Round:
     def count_votes(self) -> int:
         """Return the number of missing updates that counted as no change."""
         return self.basis.get("votes") or max(2 * self.basis.get("f", 0) + 1 - self.count_updates(), 0)
+
+    def find_large_norms(self) -> set[str]:
+        """Return the senders that stand out by their norms."""
+        return {name for name, source in self.sources.items() if source == Source.NORM}
 
     def get_node_id(self, name: str) -> str:
         return self.node_ids.get(name, name.removeprefix("node "))

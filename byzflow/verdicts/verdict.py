@@ -240,8 +240,11 @@ def _choose_advice(findings: Sequence[Finding], last: Round) -> str:
     if _may_exceed_f(findings, last):
         advice = _join(" ", f"If more than f={last.basis['f']} are faulty, train again with a larger f.", advice)
     if not suspects:
-        return _join(" ", CHECK_UNDECIDED, advice) if kinds.intersection(UNDECIDED) else advice
-    if not last.sizes and not last.examples and any(last.sources.get(name) == Source.NORM for name in suspects):
+        undecided = {finding.participant for finding in findings if finding.kind in UNDECIDED}
+        if last.examples:  # they explain a large norm
+            undecided -= costs.find_large_sites(last) & last.find_large_norms()
+        return _join(" ", CHECK_UNDECIDED, advice) if undecided else advice
+    if not last.sizes and not last.examples and suspects & last.find_large_norms():
         advice = _join(" ", "If more data explain its large updates, declare sizes.", advice)
     if last.trusted is None:
         return _join(" ", CHECK_SUSPECTS, REMOVE, advice)
@@ -253,7 +256,7 @@ def _choose_advice(findings: Sequence[Finding], last: Round) -> str:
 def _may_exceed_f(findings: Sequence[Finding], last: Round) -> bool:
     """Return whether the undecided participants, with the suspects, are more than f, and a larger f is possible."""
     senders = set(last.list_senders())
-    large = {name for name in last.unusual if last.sources.get(name) == Source.NORM}  # a larger f would clip them more
+    large = last.find_large_norms().intersection(last.unusual)  # a larger f would clip them more
     doubtful = {finding.participant for finding in findings if finding.kind in (SUSPECT, *UNDECIDED)}
     f = last.basis.get("f", 0)
     return 0 < f < (len(senders) - 1) // 2 and last.count_present_suspects() <= f < len(doubtful & senders - large)

@@ -155,7 +155,7 @@ def test_more_suspects_than_f_are_logged_at_once_and_begin_the_verdict(tmp_path,
     robust = Robust(FedAvg(), "auto", f=1, audit_file=tmp_path / "audit.jsonl")
     train(robust, grid(9, {0: client(far), 1: client(far)}), 5)
     assert caplog.text.count("round 3: the protection may have failed") == 1
-    assert "f=2 or more" in byzflow.make_verdict(robust).lines()[0]
+    assert "with f=2" in byzflow.make_verdict(robust).lines()[0]
     assert byzflow.make_verdict(tmp_path / "audit.jsonl").lines() == byzflow.make_verdict(robust).lines()
 
 

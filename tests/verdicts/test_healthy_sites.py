@@ -40,8 +40,8 @@ def compute_steps(net, sites, steps):
     weights = dict(net.named_parameters())
     gradients = [torch.autograd.grad(compute_loss(net, weights, site), list(weights.values())) for site in sites]
     return [
-        {name: 0.9 * step.get(name, 0) - RATE * part for name, part in zip(weights, gradient)}
-        for step, gradient in zip(steps, gradients)
+        {name: 0.9 * step.get(name, 0) - RATE * part for name, part in zip(weights, gradient, strict=True)}
+        for step, gradient in zip(steps, gradients, strict=True)
     ]
 
 

@@ -218,7 +218,7 @@ def test_all_findings_on_a_participant_share_one_entry():
     assert [finding.kind for finding in verdict.findings] == ["low share", "unusual"]
     assert not needs_attention(verdict)
     for text in str(verdict), render_verdict(verdict):
-        for words in "east", "not used in 20 of 20 rounds", "0.4%", "does not show a fault", "No participant appears":
+        for words in "east", "not used in 20 of 20 rounds", "0.4%", "does not show a fault", "cannot tell":
             assert text.count(words) == 1
 
 
