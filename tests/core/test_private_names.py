@@ -35,6 +35,9 @@ NOT_OF_LIBRARIES = {
     "byzflow.federation.processes.process_roles": {"_examples"},
     "byzflow.federation.setup": {"_examples"},
     "byzflow.learning.readers.dispatch": {"_delta_log"},  # a folder of Delta Lake
+    "byzflow.aggregation.attack_extras": {"_is_mirrored_on_updates"},  # of Attack
+    "byzflow.engine.stack": {"_stacked_state"},  # of ScreenedMixing
+    "byzflow_gossip.screened_gossip": {"_sample"},  # of Neighbourhood
     "byzflow.topology.named": {"_edges"},
     "byzflow_aggregators.validation": {"_can_write_model"},  # of ArrayPasses
     "byzflow_compat.byzpy.actors": {"_kind", "_methods", "_number", "_owns"},  # of byzflow's ActorRef
