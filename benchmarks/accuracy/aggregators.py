@@ -29,15 +29,16 @@ RESULTS = ROOT / "benchmarks" / "results"
 PAGES = ROOT / "docs" / "aggregators_compared.md", RESULTS / "tasks.md", RESULTS / "federations.md", ROOT / "README.md"
 PICTURE = ROOT / "docs" / "three_cases.png"
 TASKS = draw_tasks("all", drawn.KNOWN_SEED)
-RECOMMENDED = ADVISED["minority"] + drawn.SUFFIXES[WITHOUT_F]
-EXAMINED = [ADVISED["server"], RECOMMENDED, ADVISED["gossip"]]
+SCREENED = "screened_mean(readmission=0.5)"
+VETTED = "vetted_mean" + drawn.SUFFIXES[WITHOUT_F]
+EXAMINED = [SCREENED, VETTED, ADVISED["gossip"]]
 """The aggregators whose weaknesses the page lists."""
 HEADLINE_ROWS = (  # the title, the aggregator, and whether the README has the row too
-    ("FedAvg (unprotected)", "mean", True),
+    ("mean with equal weights (unprotected)", "mean", True),
     ("`trimmed_mean`", "trimmed_mean", False),
     ("`nnm | trimmed_mean` (best baseline)", "nnm | trimmed_mean", True),
-    ('`"auto"` with f', ADVISED["server"], True),
-    ('`"auto"` with validation, without f', RECOMMENDED, True),
+    ("`screened_mean` with f", SCREENED, True),
+    ("`vetted_mean` with validation, without f", VETTED, True),
     ("`validated_mean` with validation", VALIDATED_IN_0_7 + drawn.WITH_VALIDATION, False),
     ("`validated_mean` with validation at two sites", VALIDATED_IN_0_7 + drawn.SUFFIXES[AT_SITES], False),
     ("oracle", drawn.ORACLE_ROW, True),
@@ -90,11 +91,11 @@ def format_tables() -> dict[str, str]:
 
 
 def format_headlines(results: fixed.Results) -> dict[str, str]:
-    """Return the table of all tasks with a server, and the README's part of it. Exits without the runs of "auto"."""
+    """Return the table of all tasks with a server, and the README's part of it. Exits if its runs are missing."""
     groups = drawn.group_tasks(results, TASKS)
     server_tasks = [task for group in groups.values() for task in group if not task.topology]
-    if not all(drawn.has_runs(results, ADVISED["server"], task) for task in server_tasks):
-        sys.exit('the README needs the runs of "auto": repeat the command with auto --tasks all')
+    if not all(drawn.has_runs(results, SCREENED, task) for task in server_tasks):
+        sys.exit(f"the README needs more runs: repeat the command with {SCREENED!r} --tasks all")
     tasks = [task for task in server_tasks if not task.is_from_literature]  # they have other columns
     readme_tasks = dict.fromkeys(README_COLUMNS, tasks) | {drawn.PUBLISHED: server_tasks}
     rows = []

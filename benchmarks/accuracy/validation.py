@@ -4,8 +4,7 @@
 
 healthy: false suspects. score: an accuracy as `server_loss`. late: faults after convergence. unusual: a site with other
 images or its own head. validators: attacks on `ClientLoss`. shares: its class shares. groups: attacks on the group
-test, and honest groups. one-class: clients that give one class a wrong label. min-max: that attack, under
-client momentum.
+test, and honest groups. one-class: clients that give one class a wrong label.
 """
 
 from __future__ import annotations
@@ -201,16 +200,7 @@ def measure_relabelled_class(seed: int) -> None:
             print(f", reported in {sum(run.hits > 0 for run in runs)} runs")
 
 
-def measure_min_max(seed: int) -> None:
-    tasks = draw_tasks(seed, 4, [MOMENTUM])
-    print("oracle:", [run_cell(task, "mean", ORACLE).score for task in tasks])
-    for rule, validation in ("auto", False), ("dnc", False), ("nnm | trimmed_mean", False), ("auto", WITHOUT_F):
-        scores = [run_cell(task, rule, "noisy min_max", validation).score for task in tasks]
-        print(f"{rule}, validation {validation}:", scores)
-
-
 STUDIES = {
-    "min-max": measure_min_max,
     "one-class": measure_relabelled_class,
     "shares": measure_class_shares,
     "groups": measure_groups,
