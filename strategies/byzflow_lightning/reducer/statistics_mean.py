@@ -92,7 +92,7 @@ class StatisticsMean:
 
 def _find_references(gaps: NDArray[np.float32], f: int) -> NDArray[np.float32]:
     """Return the (f + 1)-th largest gap of each column. NumPy's partition is slow for many short columns."""
-    largest = [np.zeros_like(gaps[0]) for _ in range(f + 1)]
+    largest: list[NDArray[np.float32]] = [np.zeros_like(gaps[0]) for _ in range(f + 1)]
     for row in gaps:
         rest = row
         for place in largest:
