@@ -93,7 +93,7 @@ def _describe_few_replies(rounds: Sequence[Round]) -> str:
 
 def _list_departed_ids(rounds: Sequence[Round]) -> list[str]:
     """Return the nodes that have disconnected or were missing, and have not replied in the latest rounds."""
-    ids = {}
+    ids: dict[str, str] = {}
     for round in rounds:
         ids |= {name: round.get_node_id(name) for name in (*round.departed, *round.missing, *round.set_aside)}
     active: set[str] = set()

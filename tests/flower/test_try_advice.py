@@ -70,14 +70,16 @@ def test_the_last_line_protects_the_app(write_app, evaluate_fn, f):
 
 def test_clients_validate_if_only_they_report_a_loss(write_app):
     code = write_app(client_metric="test_loss")
-    report = json.loads(tried("--json", "--metric", "test_loss", *ARGUMENTS).stdout)
+    done = tried("--json", "--metric", "test_loss", *ARGUMENTS)
+    assert done.exit_code == 0, done.output
+    report = json.loads(done.stdout)
     assert [cell["aggregator"] for cell in report["cells"]] == ["unprotected", "arc | caf", "auto", VALIDATED]
     assert "test_loss of partitions [5, 6]" in report["cells"][-1]["note"]
     assert report["cells"][-1]["accuracy"] < 1
     assert "validator_ids" in report["advice"][0]
     names = {}
     exec(code.replace("# paste", f"validator_ids = [105, 106]; {report['advice'][-1]}"), names)
-    strategy, _ = names["main"](grid(), None)
+    strategy, _ = names["main"](grid(7, dict.fromkeys([5, 6], names["clients"])), None)
     assert strategy.operator.needs_server_loss
 
 
