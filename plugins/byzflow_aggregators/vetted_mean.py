@@ -18,7 +18,7 @@ from byzflow_aggregators.array_limits import MAX_NORM_RATIO, TINY
 from byzflow_aggregators.clamped_mean import compute_shares
 from byzflow_aggregators.exclusion import Mask, find_reference
 from byzflow_aggregators.groups import iterate_groups
-from byzflow_aggregators.harm_scores import MAX_SHARE, STRONG_SCORE, Decision, LossSizes, add_to_average
+from byzflow_aggregators.harm_scores import MAX_HARM, MAX_SHARE, STRONG_SCORE, Decision, LossSizes, add_to_average
 from byzflow_aggregators.loss_selection import ServerLoss, require_server_loss
 from byzflow_aggregators.screened_mean import ScreenedMean, Screening, Shares, damp_drivers, limit_outliers, track_drift
 from byzflow_aggregators.stretch import MAX_STRETCH, choose_stretch, clip_by_stored_limits, store_limits
@@ -73,6 +73,7 @@ class VettedMean(ScreenedMean):
     per_row: ClassVar[tuple[str, ...]] = (*ScreenedMean.per_row, "reported_examples")
     _harm_state: ClassVar[str] = "harm_score"
     harm_score = sender_state()
+    slowness_score = sender_state()  # the part of that score which is due to `min_progress`
     harmful_rounds = sender_state()
     total_rise = sender_state()
     skipped_rounds = sender_state()
@@ -213,7 +214,7 @@ class VettedMean(ScreenedMean):
         if direction is not None and direction.is_strong:
             return make_exclusion(Source.VALIDATION, True, agreement=direction.agreement, **harm)
         is_steady = state.harmful_rounds >= STEADY_ROUNDS and state.recent_rise > MATERIAL_RISE
-        is_decisive = state.harm_score > harm_scores.DECISIVE_SCORE
+        is_decisive = state.harm_score - state.slowness_score > harm_scores.DECISIVE_SCORE  # slowness is no fault
         is_confirmed = is_steady and is_decisive and entry[exclusion.SCORE] > exclusion.RETURN_SCORE
         return make_exclusion(Source.VALIDATION, is_confirmed, agreement=float(entry[exclusion.AGREEMENT]), **harm)
 
@@ -289,8 +290,12 @@ def _score_harms(validation: Validation, rows: Indices, expected: Floats, state:
     rises[rows] = effects.rises
     sizes = harm_scores.track_losses(validation, effects, state)
     allowance = HARM_TOLERANCE * sizes.compute_allowance(n)
-    harms = effects.rises - (1 - expected) * max(effects.progress, 0) / (n - 1)  # to learn somewhat less is no harm
-    harm_scores.add_harms((harms - allowance) / effects.unit, effects, state)
+    usual_progress = min(max(effects.progress, 0), MAX_CHANGE) / (n - 1)
+    own_harms = (effects.rises - usual_progress - allowance) / effects.unit
+    harms = own_harms + expected * usual_progress / effects.unit
+    harm_scores.add_harms(harms, effects, state)
+    slowness = harms.clip(-MAX_HARM, MAX_HARM) - own_harms.clip(-MAX_HARM, MAX_HARM)
+    state.slowness_score[rows] = add_to_average(state.slowness_score[rows], slowness)
     _track_rises(effects, sizes, state)
     _track_mismatch((n - 1) * float(np.median(effects.rises)) - effects.progress, sizes, state)
     return rises, allowance

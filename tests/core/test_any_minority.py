@@ -148,6 +148,23 @@ def test_mistakes_are_refused():
 
 
 @pytest.mark.slow
+def test_a_healthy_client_that_learns_slowly_is_not_accused():
+    assert run_cell(draw_task(5, 8), "auto", NO_ATTACK, WITHOUT_F).false_alarms == 0
+
+
+@pytest.mark.parametrize(
+    ("spec", "length", "is_excluded"), [("auto", 1, True), ("auto", 0.1, False), ("vetted_mean", 1, False)]
+)
+def test_an_update_of_usual_norm_must_lower_the_loss(spec, length, is_excluded):
+    server = byzflow.RobustServer(spec, f=1, server_loss=lambda step: 10 - step[:10].mean())
+    for updates in np.random.default_rng(0).normal(1, 0.3, (6, 5, 200)):
+        updates[0] *= length
+        updates[0, :10] = 0.1
+        outcome = server.aggregate(dict(enumerate(updates)))
+    assert (0 in outcome.excluded) == is_excluded
+
+
+@pytest.mark.slow
 def test_healthy_clients_with_momentum_are_not_accused():
     assert run_cell(draw_task(81231, 10007), "auto", NO_ATTACK, WITHOUT_F).false_alarms == 0
 

@@ -25,7 +25,7 @@ def extend(chosen, values, count):
 
 class Vetted(Screened):
     memory = (*Screened.memory, "harm_score", "recent_rise", "harmful_rounds", "is_harmful", "opposes", "waited")
-    memory += ("recent_gain",)
+    memory += ("recent_gain", "slowness")
     min_progress = 0
     max_measured = 22
     first_loss = None
@@ -73,7 +73,8 @@ class Vetted(Screened):
         self.allowance = 0.3 * learned**3 * self.before / n
         lengths = norm(self.sample[rows], axis=1)
         excused = (1 - self.min_progress * np.minimum(lengths / lengths.mean(), 1)) * max(progress, 0) / (n - 1)
-        harms = (rises - excused - self.allowance) / max(np.median(abs(rises)), 1e-6 * half)
+        unit = max(np.median(abs(rises)), 1e-6 * half)
+        harms = (rises - excused - self.allowance) / unit
         self.harm_score[rows] = np.maximum(0.8 * self.harm_score[rows] + 0.2 * harms.clip(-3, 3), -0.3)
         self.recent_rise[rows] = 0.8 * self.recent_rise[rows] + 0.2 * (n * rises / self.largest).clip(-3, 3)
         gains = n * (min(progress, 0) / (n - 1) - rises) / self.before
@@ -82,6 +83,8 @@ class Vetted(Screened):
         self.spread = 0.8 * self.spread + 0.2 * np.clip(gap / self.before, 0, 3)
 
         # These serve only the report.
+        own_harms = (rises - max(progress, 0) / (n - 1) - self.allowance) / unit
+        self.slowness[rows] = 0.8 * self.slowness[rows] + 0.2 * (harms.clip(-3, 3) - own_harms.clip(-3, 3))
         self.harmful_rounds[rows] += harms > 0
         self.harmful_rounds *= self.harm_score > 0
         self.check_objective(((n - 1) * np.median(rises) - progress) / self.largest, learned)
@@ -113,9 +116,11 @@ class Vetted(Screened):
 
     def has_strong_evidence(self):
         min_rise = max(0.02, 0.6 * self.spread**0.5 * np.clip(self.spread, self.before / self.largest, 1))
-        is_material = (self.harm_score > 1.3) & (self.recent_rise > min_rise)
+        is_material = (self.harm_score > 1.3) & (self.recent_rise > min_rise) & (self.spread < 1.5)
         is_confirmed = (self.harmful_rounds >= 5) & (self.recent_rise > 0.02) & (self.score > 0.05)
-        is_opposed = self.is_strong & (self.opposes | self.is_misshapen | (self.harm_score == 0))
+        is_confirmed &= self.harm_score - self.slowness > 0.3
+        opposes = self.opposes & ((self.recent_rise > 0.1 * self.spread**0.5) | (self.streak >= 8))
+        is_opposed = self.is_strong & (opposes | self.is_misshapen | (self.harm_score == 0))
         return is_opposed | (self.is_harmful & (is_material | is_confirmed))
 
     def check_objective(self, median_rise, learned):
