@@ -11,7 +11,7 @@ from pathlib import Path
 import click
 
 GRADIENT_ATTACK = "one_answer"  # needs clients that train a classifier with torch
-ATTACKS = ("none", "sign_flip(scale=4)", "alie(z=1.5)", GRADIENT_ATTACK, "covert_push")
+ATTACKS = ("none", "sign_flip(scale=4)", "alie(z=1.5, negative=false)", GRADIENT_ATTACK, "covert_push")
 
 
 @click.command(
