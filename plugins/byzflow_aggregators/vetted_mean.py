@@ -158,7 +158,8 @@ class VettedMean(ScreenedMean):
             return shares.sizes
         if reported is None:
             return np.ones(len(shares.votes))
-        return np.nan_to_num(reported.double().numpy()).clip(min=0)
+        examples: Floats = np.nan_to_num(reported.double().numpy()).clip(min=0)
+        return examples
 
     def _choose_factors(
         self, validation: Validation, screening: Screening, judged: Indices, has_vote: Mask, state: Any
