@@ -178,7 +178,7 @@ def describe_auto() -> str:
         "The recommended aggregator for the kind of run. It needs f, and f = 0 is the mean. With the server_loss of "
         "Robust or RobustServer, omit f to tolerate any minority.\n\n"
         f"With a server, it is {ADVISED['server']}, or {ADVISED['validated']} with validation data, "
-        "which also has stretch=true without f, and "
+        f"{ADVISED['minority']} with those data and no f, and "
         f"{ADVISED['linear']} for the model linear. In Lightning, it is {ADVISED['ddp']}, or {ADVISED['ddp chain']} as "
         f"a part of a longer spec. In gossip, it is {ADVISED['gossip']}. With Flower's noise and accountant at the "
         f"server, it is clipping | mean. In a single call, such as byzflow.aggregate, it is {ADVISED['single call']}."

@@ -61,9 +61,10 @@ def run_pytest(folder, code, *arguments):
     return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=600)
 
 
-def test_a_quick_test_ends_within_a_minute(request):
+def test_a_quick_test_ends_before_the_timeout_of_a_slow_one(request):
     if request.config.getoption("timeout") is None:
-        assert request.node.get_closest_marker("timeout").args[0] * hangs.EXIT_AFTER_TIMEOUTS <= 60
+        timeout_s = request.node.get_closest_marker("timeout").args[0]
+        assert timeout_s * hangs.EXIT_AFTER_TIMEOUTS < float(request.config.getini("timeout"))
 
 
 @pytest.mark.slow

@@ -30,7 +30,7 @@ def test_three_lines_of_code_withstand_two_malicious_clients(names) -> None:
     assert [sum(map(bool, block.text.splitlines())) for block in blocks(README, "python")] == [3, 3]
     result = names["strategy"].start(grid=names["grid"], initial_arrays=names["arrays"], num_rounds=3)
     (weights,) = result.arrays.values()
-    step = 0.5 * 5 / 6  # the largest minority of seven is three, so the rejected reply counts as a zero update
+    step = 0.5  # that of the honest clients alone
     assert weights.numpy() == pytest.approx([1 - (1 - step) ** 3] * 4)
     assert [each.node_id for each in names["strategy"].audit[-1].rejected] == [106]
 
