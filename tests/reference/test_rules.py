@@ -70,6 +70,9 @@ FURTHER = {
         Ramp(1.0, faulty=6, n=15, f=7, rounds=3),
         Ramp(1.0, noise=0.5),
         Ramp(0.03),
+        Ramp(10.0, curvature=2.2, rounds=12),
+        Training("sign", n=5, f=1, alpha=100.0, lr=1.0, rounds=10, batch_size=64),
+        Training("sign", n=5, f=1, alpha=100.0, lr=1.1, rounds=10, batch_size=64),
         Ramp(0.3, curvature=0.03),
         Ramp(2.0, curvature=4.0),
         Ramp(-0.04, curvature=0.1, faulty=2, is_group=True),
@@ -88,6 +91,7 @@ MODULES = {
 }
 COLUMN_INDICES = {"SCORE", "EXCLUDED_ROUNDS", "IS_STRONG", "CAUSE", "AGREEMENT", "UNUSED", "COLUMNS"}
 NOT_VARIED = {"TINY", "MAX_CHANGE", "MIN_SCORE", "REPORT_DECAY", *COLUMN_INDICES}  # the first two stand for 0 and Inf
+VARIED_ELSEWHERE = {("vetted", "MAX_HARM"), ("vetted", "MAX_STRETCH")}  # with the module that defines them
 
 
 def list_thresholds():
@@ -100,7 +104,7 @@ def list_thresholds():
             for name, value in vars(import_module(f"byzflow_aggregators.{module}")).items():
                 if name.isupper() and isinstance(value, int | float) and name not in NOT_VARIED:
                     thresholds.setdefault((rule, name, value))
-    return list(thresholds)
+    return [entry for entry in thresholds if entry[:2] not in VARIED_ELSEWHERE]
 
 
 def compare_rule(rule, training):
