@@ -34,7 +34,6 @@ from byzflow.verdicts.training import describe_badly_served, judge_training, sel
 
 MAX_LINES = 10
 MAX_LINE_CHARS = 600
-OPENING_STATES = ("protection", *costs.STATES)
 UNDECIDED = (LOW_SHARE, UNUSUAL)
 CHECK_UNDECIDED = "Next: test the model, and check the labels, units and training code of those that stood out."
 NO_AGREEMENT = (
@@ -149,6 +148,11 @@ class Verdict:
     def __str__(self) -> str:
         return "\n".join(self.lines())
 
+    @property
+    def _opening_states(self) -> tuple[str, ...]:
+        """The states that begin a verdict as warnings. Ranks skip steps routinely, as when a loss scale falls."""
+        return ("protection",) if self.unit == "step" else ("protection", *costs.STATES)
+
     def _format_opening(self) -> list[str]:
         if self.last_round > self.first_round:
             start = f"Verdict of {self.unit}s {self.first_round} to {self.last_round}:"
@@ -157,7 +161,7 @@ class Verdict:
         if "ended early" in self.training:
             start += " the run ended early, and"
         summary = _join(" ", self._count_findings(), self._describe_certainty(), self.checks)
-        warnings = [self.training[state] for state in OPENING_STATES if state in self.training]
+        warnings = [self.training[state] for state in self._opening_states if state in self.training]
         if warnings:
             return [f"{start} {warnings[0]}", *warnings[1:], capitalize(summary)]
         return [f"{start} {summary}"]
@@ -210,7 +214,7 @@ def split_verdict(verdict: Verdict) -> tuple[list[str], Sequence[Entry], list[st
     entries: Sequence[Entry] = verdict.entries
     if {entry.participant for entry in entries} != {item.participant for item in verdict.findings}:  # as for ranks
         entries = [Entry(item.participant, item.kind, "", item.evidence) for item in verdict.findings]
-    ending = [text for state, text in verdict.training.items() if state not in OPENING_STATES]
+    ending = [text for state, text in verdict.training.items() if state not in verdict._opening_states]
     if verdict.advice:
         ending.insert(0, verdict.advice)
     return verdict._format_opening(), entries, ending
@@ -268,7 +272,7 @@ def needs_attention(verdict: Verdict, dropouts: Collection[str] = ()) -> bool:
         is_dropout = finding.kind == MISSING and finding.participant in dropouts
         if not is_dropout and finding.kind not in UNDECIDED:
             return True
-    return any(state in verdict.training for state in ("validation", *OPENING_STATES))
+    return any(state in verdict.training for state in ("validation", *verdict._opening_states))
 
 
 def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_round: int | None = None) -> Verdict:
