@@ -36,6 +36,7 @@ from byzflow_flower.arrays.npy import BadArray
 from byzflow_flower.arrays.positions import find_positions
 from byzflow_flower.arrays.trained_arrays import select_trained_arrays
 from byzflow_flower.audit.round_audit import RoundAudit
+from byzflow_flower.robust import access
 from byzflow_flower.robust import strategy as robust
 from byzflow_flower.robust.attributes import ForwardedAttributes
 from byzflow_flower.robust.claim_guard import ClaimGuard
@@ -111,8 +112,8 @@ class Robust(ForwardedAttributes, LegacyStrategy):
             if isinstance(cids := options.get(name), list | tuple | set | frozenset):
                 options[name] = [self._assign_node_id(str(cid)) for cid in cids]
         self.robust = robust.Robust(self._inner, aggregator, **options)
-        self._inner.guard = robust.get_claim_guard(self.robust)
-        robust.share_client_ids(self.robust, self.clients)
+        self._inner.guard = access.get_claim_guard(self.robust)
+        access.share_client_ids(self.robust, self.clients)
         warn_of_hidden_names(strategy, RESERVED_NAMES)
         self.strategy = strategy  # from here on, its attributes can be set through this object
 
@@ -124,12 +125,12 @@ class Robust(ForwardedAttributes, LegacyStrategy):
             object.__setattr__(self, name, value)
 
     def _get_wrapped_attribute(self, name: str) -> Any:
-        return robust.get_strategy_attribute(self.robust, self.strategy, name)
+        return access.get_strategy_attribute(self.robust, self.strategy, name)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
-        self._inner.guard = robust.get_claim_guard(self.robust)  # earlier releases had none
-        robust.share_client_ids(self.robust, self.clients)
+        self._inner.guard = access.get_claim_guard(self.robust)  # earlier releases had none
+        access.share_client_ids(self.robust, self.clients)
 
     @property
     def audit(self) -> list[RoundAudit]:
@@ -151,7 +152,7 @@ class Robust(ForwardedAttributes, LegacyStrategy):
     ) -> list[tuple[ClientProxy, FitIns]]:
         """Return the wrapped strategy's instructions, and keep their parameters to compare replies with them."""
         sampling = Sampling(self.strategy, "fit", "clients")
-        robust.wait_for_training(
+        access.wait_for_training(
             self.robust,
             sampling,
             lambda: list(client_manager.all().values()),
@@ -174,7 +175,7 @@ class Robust(ForwardedAttributes, LegacyStrategy):
                 "all clients have one update, as with Flower's secure aggregation: it hides the updates that a robust "
                 "aggregator compares, so remove one of the two. In a test, give each result its own Parameters"
             )
-        robust.check_replies_were_requested(self.robust, "train", "fit", results)
+        access.check_replies_were_requested(self.robust, "train", "fit", results)
         self._inner.reported = {}
         arrays, metrics = self.robust.aggregate_train(server_round, self._build_replies(results))
         self._log_client_ids()
@@ -195,7 +196,7 @@ class Robust(ForwardedAttributes, LegacyStrategy):
         self, server_round: int, results: list[tuple[ClientProxy, EvaluateRes]], failures: Failures
     ) -> tuple[float | None, dict[str, Scalar]]:
         """Return median loss and metrics of the valid results, as the wrapped strategy reports them."""
-        robust.check_replies_were_requested(self.robust, "evaluate", "evaluate", results)
+        access.check_replies_were_requested(self.robust, "evaluate", "evaluate", results)
         self._inner.loss, self._inner.reported = None, {}
         metrics = self.robust.aggregate_evaluate(server_round, self._build_replies(results))
         return self._inner.loss, {**self._inner.reported, **_select_scalars(metrics)}

@@ -44,8 +44,9 @@ from byzflow_flower.grids.attacked import AttackedGrid, NobodyAttacked, check_at
 from byzflow_flower.grids.local import LocalGrid
 from byzflow_flower.mods.poisoning import BACKDOOR, POISON_REQUESTS_READ, check_app_can_poison
 from byzflow_flower.robust import privacy
+from byzflow_flower.robust.access import get_node_options, get_server_loss
 from byzflow_flower.robust.start_call import StartCall
-from byzflow_flower.robust.strategy import Robust, get_node_options, get_server_loss
+from byzflow_flower.robust.strategy import Robust
 from byzflow_flower.robust.wrapping import find_innermost
 
 CREATE_APP = "`byzflow new flower-app my-app` creates one"

@@ -14,34 +14,28 @@ from flwr.serverapp.strategy import Result, Strategy
 
 import byzflow
 from byzflow.aggregation import state as memory
-from byzflow.aggregation.kept_checkpoints import make_notes
 from byzflow.aggregation.participation import describe_default_aggregator, describe_minority
 from byzflow.aggregation.round_runner import check_trusted
 from byzflow.aggregation.server_loss import check_server_loss
-from byzflow.aggregation.suspects import STATE_KEY as EVIDENCE_KEY
 from byzflow.common.deprecation import accept_old_arguments, warn_of_attribute
-from byzflow.errors import ArgumentError, ByzflowError, FederationError, SpecError
-from byzflow.registry.auto import SERVER_RULES, describe_choice, list_server_state
-from byzflow.registry.auto import STORED_KEY as AUTO_KEY
+from byzflow.errors import ArgumentError, FederationError, SpecError
+from byzflow.registry.auto import SERVER_RULES, describe_choice
 from byzflow.registry.plugins import AUTO
-from byzflow.verdicts.rounds import name_node
 from byzflow.verdicts.verdict import Verdict
 from byzflow_flower import deprecated
 from byzflow_flower.arrays.buffers import CLIPPED_MEAN
-from byzflow_flower.audit import reputation
 from byzflow_flower.audit.names import check_names
 from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.audit.trail import AuditTrail
 from byzflow_flower.internals import check_flower
-from byzflow_flower.robust import privacy, round_settings
+from byzflow_flower.robust import privacy, round_settings, saved_state
 from byzflow_flower.robust.attributes import ForwardedAttributes
 from byzflow_flower.robust.checkpoint import ResumableRun, prepare_checkpoint_file
 from byzflow_flower.robust.claim_guard import ClaimGuard
 from byzflow_flower.robust.client_loss import ClientLoss, Validators, prepare_server_loss
-from byzflow_flower.robust.differences import STATE_KEY as READING_KEY
 from byzflow_flower.robust.differences import ReplyReader, check_strategy_adds_replies
 from byzflow_flower.robust.inner_strategy import InnerStrategy, check_strategy
-from byzflow_flower.robust.log_filter import install_log_filters, log_verdict_after, log_verdict_at_end
+from byzflow_flower.robust.log_filter import install_log_filters, log_verdict_at_end
 from byzflow_flower.robust.node_check import NodeCheck
 from byzflow_flower.robust.observation import read_evaluation
 from byzflow_flower.robust.options import (
@@ -64,10 +58,11 @@ from byzflow_flower.robust.replies import ReplyValidator
 from byzflow_flower.robust.run_config import Scalar, read_options
 from byzflow_flower.robust.server_model import ServerModel
 from byzflow_flower.robust.sizes import NodeSizes, mention_unequal_sizes, parse_sizes
+from byzflow_flower.robust.start import run_rounds
 from byzflow_flower.robust.start_call import StartCall
 from byzflow_flower.robust.step import RoundAggregator, check_state_shapes
 from byzflow_flower.robust.waiting import Sampling
-from byzflow_flower.robust.wrapping import list_nested_strategies, wrap_with_outer_steps
+from byzflow_flower.robust.wrapping import list_nested_strategies
 
 log = getLogger("flwr").log  # Flower's own logger
 Method = TypeVar("Method", bound=Callable[..., Any])
@@ -80,47 +75,6 @@ SUCCESSORS = {"save": "save_state", "resume": "load_state"}
 def _copy_signature(method: Method) -> Callable[[Callable[..., Any]], Method]:
     """Give a method the parameters and the docstring of another one, for editors and `help`."""
     return lambda override: cast(Method, wraps(method)(override))
-
-
-def get_server_loss(strategy: Strategy) -> Callable[[ArrayRecord], Any] | None:
-    """Return the `server_loss` of a `Robust`, else None. As an attribute, it would hide one of the wrapped strategy."""
-    return strategy._round_aggregator.server_loss if isinstance(strategy, Robust) else None
-
-
-def get_node_options(strategy: Robust) -> dict[str, Any]:
-    return {"exclude_nodes": strategy._trail.set_aside, "trusted_nodes": strategy._round_aggregator.trusted}
-
-
-def get_claim_guard(strategy: Robust) -> ClaimGuard:
-    """Return the guard of a `Robust`. As an attribute, it could hide one of the wrapped strategy."""
-    return strategy._wrapped.guard
-
-
-def share_client_ids(strategy: Robust, clients: Mapping[int, str]) -> None:
-    """Let the audits of a `Robust` read the older API's client id of each node from this growing mapping."""
-    strategy._trail.client_ids = clients
-
-
-def get_strategy_attribute(wrapper: Robust, strategy: Any, name: str) -> Any:
-    """Return an attribute of the app's strategy, with a warning if it is a step that `wrapper` does not protect."""
-    wrapper._wrapped.warn_of_outer_call(strategy, name)
-    return getattr(strategy, name)
-
-
-def check_replies_were_requested(strategy: Robust, step: str, api_step: str, replies: Iterable[Any]) -> None:
-    """Raise FederationError for replies to a step that a `Robust` has not configured, in either of Flower's APIs."""
-    strategy._round_nodes.check_replies_were_requested(step, api_step, replies)
-
-
-def wait_for_training(
-    strategy: Robust,
-    sampling: Sampling,
-    list_nodes: Callable[[], Collection[Any]],
-    grid: Grid | None = None,
-    get_node_id: Callable[[Any], int] = int,
-) -> None:
-    """Wait until a `Robust` has the nodes for a round of training, in either of Flower's APIs."""
-    strategy._make_node_check().wait_for_nodes(sampling, list_nodes, grid, get_node_id)
 
 
 class Robust(ForwardedAttributes, Strategy):
@@ -382,7 +336,8 @@ class Robust(ForwardedAttributes, Strategy):
     def _get_wrapped_attribute(self, name: str) -> Any:
         if name in SUCCESSORS and not hasattr(self.strategy, name):
             return getattr(warn_of_attribute(self, name, SUCCESSORS[name]), SUCCESSORS[name])
-        return get_strategy_attribute(self, self.strategy, name)
+        self._wrapped.warn_of_outer_call(self.strategy, name)
+        return getattr(self.strategy, name)
 
     def __repr__(self) -> str:
         return f"Robust({type(self.strategy).__name__}, {str(self.rule)!r})"
@@ -426,42 +381,9 @@ class Robust(ForwardedAttributes, Strategy):
     @_copy_signature(Strategy.start)
     def start(self, *args: Any, **kwargs: Any) -> Result:
         call = StartCall(type(self.strategy), args, kwargs)
-        validators = self._round_aggregator.validators
-        if validators is not None:
-            validators.read_start(call)
-        rounds = call.get_argument("num_rounds")
-        self._rounds = round_settings.DEFAULT_NUM_ROUNDS if rounds is None else max(1, rounds)
         if self._round_aggregator.reader.patterns and type(self) is Robust:  # a subclass may add them itself
             check_strategy_adds_replies(self.strategy)
-        if rounds is not None:
-            grid = call.get_argument("grid")
-            if grid is not None:
-                self._make_node_check().check_fixed_grid(Sampling(self.strategy, "train", "nodes"), grid)
-
-        def prepare_loop(loop_call: StartCall) -> None:
-            """Change the call that reaches Flower's own loop: record the server's evaluations, and resume a run."""
-            self._uses_flower_loop = True
-            if rounds is None:
-                self._rounds = max(1, loop_call.get_argument("num_rounds"))
-            if validators is not None:
-                validators.read_start(loop_call)
-            evaluate = loop_call.get_argument("evaluate_fn")
-            if evaluate is not None:
-                loop_call.set_argument("evaluate_fn", self._trail.record_results(evaluate))
-            if self._run is not None:
-                self._run.prepare_call(loop_call)
-
-        with log_verdict_after(self._trail), call.share_timeout():
-            if self._checkpoint is not None:
-                result = self._start_resumable(self._checkpoint, call, prepare_loop)
-            elif type(self.strategy).start is Strategy.start:
-                prepare_loop(call)
-                result = super().start(*call.args, **call.kwargs)
-            else:
-                result = wrap_with_outer_steps(self.strategy, self, prepare_loop).start(*args, **kwargs)
-            if not self._uses_flower_loop:  # it may have called no step at all
-                self._wrapped.warn_of_own_loop()
-            return result
+        return run_rounds(self, call, super().start)
 
     def _make_node_check(self) -> NodeCheck:
         is_first_round = len(self.audit) == 0
@@ -470,52 +392,13 @@ class Robust(ForwardedAttributes, Strategy):
     def __verdict__(self) -> Verdict | None:
         return self._trail.judge_run()
 
-    def _start_resumable(self, file: Path, call: StartCall, prepare_loop: Callable[[StartCall], None]) -> Result:
-        """Run the wrapped strategy's `start` after the last round in `file`, and save each further round there."""
-        if self._run is not None:
-            raise FederationError(f"{file} holds one run: make another Robust, with another folder, for the next one")
-        get_notes = self._make_checkpoint_notes if self._trail.kept_folder else None
-        self._run = ResumableRun(self, file, self._get_run_state, self._set_run_state, self._noise, get_notes)
-        self._trail.abandoned = self._run.abandoned
-        self._run.warn_of_readmitted_nodes(self._trail.set_aside)
-        if self._trail.kept_folder:
-            self._trail.suspect_history = self._run.suspect_history
-        self._run.prepare_call(call)
-        try:
-            return wrap_with_outer_steps(self.strategy, self._run, prepare_loop).start(*call.args, **call.kwargs)
-        finally:
-            self._run.close()
-
-    def _make_checkpoint_notes(self) -> dict[str, Any]:
-        """Return the notes of a kept checkpoint: the suspects with their history, and the audit's file."""
-        names = []
-        if self.audit and self.audit[-1].suspects:
-            names = [name_node(node, self._trail.names.get(node)) for node in self.audit[-1].suspects]
-        history = self._trail.suspect_history
-        if history is not None and self.audit:
-            history.max_excluded = self._make_node_check().count_spare_nodes()
-        return make_notes(names, self._trail.file, history)
-
-    def _get_run_state(self) -> dict[str, Any]:
-        """Return the state that a resumed run needs besides the model."""
-        return {"nodes": self._round_nodes.get_state(), "memory": self._collect_saved_state()}
-
-    def _collect_saved_state(self) -> dict[str, Any]:
-        """Return the states of the aggregator and the reader, the reputations, the evidence and the rule of "auto"."""
-        evidence = memory.ByNode(self._round_aggregator.evidence)
-        state = {**self.state, **self._trail.reputation.as_state(), EVIDENCE_KEY: evidence}
-        if self.rule.auto_rule:
-            state[AUTO_KEY] = self.rule.auto_rule
-        return state | self._round_aggregator.reader.get_state()
-
-    def _set_run_state(self, state: Mapping[str, Any]) -> None:
-        self._round_nodes.set_state(state["nodes"])
-        self._set_saved_state(state["memory"], self._checkpoint)
+    def _get_node_options(self) -> dict[str, Any]:
+        return {"exclude_nodes": self._trail.set_aside, "trusted_nodes": self._round_aggregator.trusted}
 
     def summary(self) -> None:
         """Log the robust settings, then the wrapped strategy's own."""
         validators = self._round_aggregator.validators
-        nodes = get_node_options(self) | {"validators": validators and validators.settings.nodes}
+        nodes = self._get_node_options() | {"validators": validators and validators.settings.nodes}
         log_settings(self.rule, nodes, self.examples_cap, self._buffer_rule, self._round_nodes.sizes)
         self.strategy.summary()
 
@@ -535,7 +418,8 @@ class Robust(ForwardedAttributes, Strategy):
         if not self._uses_flower_loop:
             self._wrapped.warn_of_own_loop()
         if isinstance(grid, Grid):  # the older API has waited already
-            wait_for_training(self, Sampling(self.strategy, "train", "nodes"), lambda: set(grid.get_node_ids()), grid)
+            sampling = Sampling(self.strategy, "train", "nodes")
+            self._make_node_check().wait_for_nodes(sampling, lambda: set(grid.get_node_ids()), grid, int)
         if is_first_round and validators is not None:
             validators.wait_for_nodes(grid, is_resumed=server_round > 1)
         names = frozenset(arrays)  # before the strategy attaches arrays of its own
@@ -593,33 +477,11 @@ class Robust(ForwardedAttributes, Strategy):
 
         A resumed run needs only this file and the model.
         """
-        memory.save_state(file, self._collect_saved_state())
+        memory.save_state(file, saved_state.collect_state(self))
 
     def load_state(self, file: str | Path) -> None:
         """Read a file that `save_state` wrote. Raises ByzflowError for another file, or another aggregator's."""
-        self._set_saved_state(memory.load_state(file), file)
-
-    def _set_saved_state(self, saved: Mapping[str, Any], file: object) -> None:
-        """Restore the result of `_collect_saved_state`. `file` only names its source in an error.
-
-        With "auto", the saved rule replaces the advised one. Raises ByzflowError for the state of another aggregator.
-        """
-        keys_of_robust = (*reputation.STATE_KEYS, EVIDENCE_KEY, AUTO_KEY, READING_KEY)
-        state = {name: value for name, value in saved.items() if name not in keys_of_robust}
-        if self.rule.auto_rule and saved.get(AUTO_KEY, self.rule.auto_rule) != self.rule.auto_rule:
-            self._set_rule(self.rule.resume_rule(str(saved[AUTO_KEY])))
-            check_server_loss(self.operator, self._round_aggregator.server_loss)
-            check_trusted(self.operator, self._round_aggregator.trusted)
-        if AUTO_KEY in saved:  # any aggregator may follow "auto"
-            for name in list_server_state() - self.operator.accepts:
-                state.pop(name, None)
-        unknown = state.keys() - self.operator.accepts
-        if unknown:
-            raise ByzflowError(f"{file} holds {', '.join(sorted(unknown))}, which {self.operator} does not remember")
-        self.state = state
-        self._round_aggregator.reader.set_state(saved)
-        self._trail.reputation = reputation.Reputation.of_state(saved)
-        self._round_aggregator.evidence = saved.get(EVIDENCE_KEY, {})
+        saved_state.restore_state(self, memory.load_state(file), file)
 
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
