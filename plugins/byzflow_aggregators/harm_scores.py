@@ -10,6 +10,7 @@ import numpy as np
 
 from byzflow.gram import Floats, Indices
 from byzflow_aggregators.exclusion import CAUSE, Mask, Shape, find_reference
+from byzflow_aggregators.states import HarmState
 from byzflow_aggregators.validation import MAX_CHANGE, Effects, Validation
 
 SCORE_DECAY = 0.8
@@ -41,11 +42,13 @@ class LossSizes(NamedTuple):
     """The effect of a healthy update on a finite sample grows with this share of the loss, the root of the spread."""
 
     @classmethod
-    def from_state(cls, state: Any) -> LossSizes:
+    def from_state(cls, state: HarmState[Any]) -> LossSizes:
+        assert state.initial_validation_loss is not None
+        assert state.latest_validation_loss is not None
         latest = max(abs(state.latest_validation_loss), 1 / MAX_CHANGE)
         largest = max(abs(state.initial_validation_loss), latest)
         progress = state.initial_validation_loss - state.latest_validation_loss
-        return cls(latest, largest, progress, math.sqrt(state.recent_spread))
+        return cls(latest, largest, progress, math.sqrt(state.recent_spread or 0))
 
     def compute_allowance(self, n: int) -> float:
         """Return the rise of the mean's loss that each of n clients may cause, with a tolerance of 1.
@@ -58,7 +61,7 @@ class LossSizes(NamedTuple):
         return learned**ALLOWANCE_POWER * self.latest / n
 
 
-def choose_measured(candidates: Indices, count: int, state: Any) -> Indices:
+def choose_measured(candidates: Indices, count: int, state: HarmState[Floats]) -> Indices:
     """Return up to `count` rows to measure. In a large round, those have waited longest, or have a high score."""
     priorities = (1 + state.skipped_rounds) * (1 + np.maximum(state.harm_score, 0) / DECISIVE_SCORE)
     rows = candidates[np.argsort(-priorities[candidates], kind="stable")[:count]]
@@ -67,7 +70,7 @@ def choose_measured(candidates: Indices, count: int, state: Any) -> Indices:
     return rows
 
 
-def track_losses(validation: Validation, effects: Effects, state: Any) -> LossSizes:
+def track_losses(validation: Validation, effects: Effects, state: HarmState[Floats]) -> LossSizes:
     """Add this round to the losses and the recent spread."""
     state.latest_validation_loss = validation.loss_before
     if state.initial_validation_loss is None:
@@ -78,7 +81,7 @@ def track_losses(validation: Validation, effects: Effects, state: Any) -> LossSi
     return LossSizes.from_state(state)
 
 
-def add_harms(harms: Floats, effects: Effects, state: Any) -> None:
+def add_harms(harms: Floats, effects: Effects, state: HarmState[Floats]) -> None:
     """Add the harms of the measured rows, in median effects, to their scores."""
     rows = effects.rows
     scores = add_to_average(state.harm_score[rows], harms.clip(-MAX_HARM, MAX_HARM))
@@ -92,22 +95,22 @@ def add_harms(harms: Floats, effects: Effects, state: Any) -> None:
     state.total_rise[state.harm_score <= 0] = 0
 
 
-def find_harmful(state: Any, count: int) -> Mask:
+def find_harmful(state: HarmState[Floats], count: int) -> Mask:
     """Return up to `count` clients with a decisive score. An excluded one returns only once its score is 0."""
     thresholds = np.where(state.decision == Decision.HARMFUL, 0, DECISIVE_SCORE)
     is_harmful: Mask = state.harm_score > np.maximum(thresholds, find_reference(state.harm_score, count))
     return is_harmful
 
 
-def find_cleared(state: Any) -> Mask:
+def find_cleared(state: HarmState[Floats]) -> Mask:
     """Return the clients whose low score outweighs an opposed direction. It excuses no abnormal shape."""
     is_cleared: Mask = (state.sender_evidence[:, CAUSE] == Shape.NORMAL) & (state.harm_score <= -DECISIVE_SCORE)
     return is_cleared
 
 
-def compute_mean_rise(state: Any) -> float:
+def compute_mean_rise(state: HarmState[float]) -> float:
     """Return one client's rise of the loss in its harmful rounds, as a share of each round's loss."""
-    initial_loss = max(abs(state.initial_validation_loss), 1 / MAX_CHANGE)
+    initial_loss = max(abs(state.initial_validation_loss or 0), 1 / MAX_CHANGE)
     return float(state.total_rise / max(state.harmful_rounds, 1) / initial_loss)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import zlib
 from dataclasses import dataclass
-from typing import Any, ClassVar, NamedTuple, Self
+from typing import ClassVar, NamedTuple, Self
 
 import numpy as np
 from torch import Tensor
@@ -28,6 +28,7 @@ from byzflow_aggregators.array_limits import (
 from byzflow_aggregators.clamped_mean import FADING_NORM_RATIO, compute_absent_share, compute_shares, estimate_work
 from byzflow_aggregators.drift import add_to_drift, compute_drift_factors
 from byzflow_aggregators.exclusion import COLUMNS, Mask, find_reference
+from byzflow_aggregators.states import ScreeningState
 
 MAX_PARTNERS = 101  # with whom each sender is compared, so that the time is linear in n
 DIRECTION_DECAY = 0.7  # of a sender's recent direction, in which the noise of single rounds cancels
@@ -119,10 +120,10 @@ class ScreenedMean(ScreenedMixing):
     _damping_state: ClassVar[str] = "recent_damping"
     _lasting_state: ClassVar[dict[str, int]] = {"sender_evidence": COLUMNS}
     sender_evidence = sender_state(vector=True)
-    recent_damping = sender_state()  # the share of its weight that the drift test has removed
+    recent_damping = sender_state()
     sample_seed = shared_state()
     drift_values = shared_state()
-    drift_arrays = shared_state()  # the keys of the arrays from which those are sampled
+    drift_arrays = shared_state()
     f: int = faults()
     readmission: float = param(
         "share of the others' mean cosine that an excluded client must reach to return; with 0, it only must stop "
@@ -145,7 +146,7 @@ class ScreenedMean(ScreenedMixing):
     def weights(  # type: ignore[override]
         self,
         arrays: ArrayPasses,
-        state: Any,
+        state: ScreeningState[Floats],
         *,
         sample_weights: Tensor | None = None,
         declared_sizes: Tensor | None = None,
@@ -161,7 +162,7 @@ class ScreenedMean(ScreenedMixing):
         track_drift(screening, weights, state)
         return screening.make_sum(weights)
 
-    def explain_exclusion(self, state: Any) -> Exclusion | None:
+    def explain_exclusion(self, state: ScreeningState[float]) -> Exclusion | None:
         return exclusion.explain_entry(state.sender_evidence)
 
     def _compute_shares(
@@ -184,7 +185,7 @@ class ScreenedMean(ScreenedMixing):
         declared = None if sizes is None else votes
         return Shares(votes * fadings * arrays.is_finite, min_total, absent, work, allowances, is_trusted, declared)
 
-    def _screen_updates(self, arrays: ArrayPasses, state: Any, shares: Shares) -> Screening:
+    def _screen_updates(self, arrays: ArrayPasses, state: ScreeningState[Floats], shares: Shares) -> Screening:
         """Return the decisions of this round, and update the state. Trusted updates are compared as clipped ones."""
         is_trusted = shares.is_trusted
         norms = ArrayNorms(*(values / shares.work for values in arrays.norms))
@@ -215,7 +216,9 @@ class ScreenedMean(ScreenedMixing):
         return Screening(*shares.exempt_trusted(scales, limits), sample, agreements, is_excluded, drift_sample)
 
 
-def _sample_for_drift(arrays: ArrayPasses, scales: Floats, limits: Floats, sample: Floats, state: Any) -> Floats:
+def _sample_for_drift(
+    arrays: ArrayPasses, scales: Floats, limits: Floats, sample: Floats, state: ScreeningState[Floats]
+) -> Floats:
     """Return the clipped updates on the coordinates of the drift, which are usually those of the round's `sample`.
 
     They stay while an array is missing or clipped to zero. Only an array that moves for the first time changes them,
@@ -240,10 +243,14 @@ def _sample_for_drift(arrays: ArrayPasses, scales: Floats, limits: Floats, sampl
 
 
 def damp_drivers(
-    arrays: ArrayPasses, screening: Screening, shares: Shares, state: Any, is_useful: Mask | None = None
+    arrays: ArrayPasses,
+    screening: Screening,
+    shares: Shares,
+    state: ScreeningState[Floats],
+    is_useful: Mask | None = None,
 ) -> Floats:
     """Return the factor of each weight by the drift test, (n,). Trusted and useful senders are exempt."""
-    if screening.drift_sample is None:
+    if screening.drift_sample is None or state.drift_values is None:
         return np.ones(arrays.n)
     is_present = arrays.norms.row_squares > 0
     factors = compute_drift_factors(screening.drift_sample, state.drift_values, is_present, shares.sizes)
@@ -255,8 +262,8 @@ def damp_drivers(
     return factors
 
 
-def track_drift(screening: Screening, weights: Floats, state: Any) -> None:
-    if screening.drift_sample is not None:
+def track_drift(screening: Screening, weights: Floats, state: ScreeningState[Floats]) -> None:
+    if screening.drift_sample is not None and state.drift_values is not None:
         state.drift_values = add_to_drift(state.drift_values, weights @ screening.drift_sample)
 
 

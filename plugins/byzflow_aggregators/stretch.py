@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
 from byzflow.gram import Floats
@@ -11,12 +9,13 @@ from byzflow.passes import ArrayNorms, ArrayPasses, ClippedSum, choose_sample
 from byzflow_aggregators.array_limits import MAX_NORM_RATIO, TINY, clip_sample, list_array_keys
 from byzflow_aggregators.exclusion import find_reference
 from byzflow_aggregators.screened_mean import Shares
+from byzflow_aggregators.states import VettedState
 from byzflow_aggregators.validation import MIN_GAIN, Validation
 
 MAX_STRETCH = 6.0  # the bound on the attackers' part grows by this factor
 
 
-def choose_stretch(validation: Validation, factors: Floats, examples: Floats, seed: int) -> float:
+def choose_stretch(validation: Validation, factors: Floats, examples: Floats, seed: int | None) -> float:
     """Return the factor that gives a mean the norm of FedAvg's step, if that clearly lowers the loss; otherwise 1.
 
     `examples` may be false. They set only the length that is tried, and no client's share.
@@ -37,7 +36,7 @@ def choose_stretch(validation: Validation, factors: Floats, examples: Floats, se
     return stretch if gain > validation.compute_min_gain(loss) else 1.0
 
 
-def store_limits(validation: Validation, f: int, state: Any) -> None:
+def store_limits(validation: Validation, f: int, state: VettedState[Floats]) -> None:
     """Remember the limits on the three norms of each array, from a round with a majority of replies."""
     arrays = validation.arrays
     shares = validation.shares
@@ -46,9 +45,9 @@ def store_limits(validation: Validation, f: int, state: Any) -> None:
     state.majority_limits = np.column_stack([list_array_keys(arrays), l1, l2, validation.clipping.limits.min(1)])
 
 
-def clip_by_stored_limits(arrays: ArrayPasses, shares: Shares, state: Any) -> ClippedSum:
+def clip_by_stored_limits(arrays: ArrayPasses, shares: Shares, majority_limits: Floats) -> ClippedSum:
     """Return the mean with the limits of `store_limits`. An array without any is clipped to zero."""
-    stored = {(name, size): limits for name, size, *limits in state.majority_limits.tolist()}
+    stored = {(name, size): limits for name, size, *limits in majority_limits.tolist()}
     table = np.array([stored.get(key, [0.0, 0.0, 0.0]) for key in list_array_keys(arrays)])
     largest = ArrayNorms(*table.T[:, :, None])
     with np.errstate(over="ignore"):

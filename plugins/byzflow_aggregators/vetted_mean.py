@@ -21,6 +21,7 @@ from byzflow_aggregators.groups import iterate_groups
 from byzflow_aggregators.harm_scores import MAX_HARM, MAX_SHARE, STRONG_SCORE, Decision, LossSizes, add_to_average
 from byzflow_aggregators.loss_selection import ServerLoss, require_server_loss
 from byzflow_aggregators.screened_mean import ScreenedMean, Screening, Shares, damp_drivers, limit_outliers, track_drift
+from byzflow_aggregators.states import VettedState
 from byzflow_aggregators.stretch import MAX_STRETCH, choose_stretch, clip_by_stored_limits, store_limits
 from byzflow_aggregators.validation import MAX_CHANGE, Effects, Validation
 
@@ -73,12 +74,12 @@ class VettedMean(ScreenedMean):
     per_row: ClassVar[tuple[str, ...]] = (*ScreenedMean.per_row, "reported_examples")
     _harm_state: ClassVar[str] = "harm_score"
     harm_score = sender_state()
-    slowness_score = sender_state()  # the part of that score which is due to `min_progress`
+    slowness_score = sender_state()
     harmful_rounds = sender_state()
     total_rise = sender_state()
     skipped_rounds = sender_state()
-    recent_rise = sender_state()  # of the loss by a whole update, as a share of the initial loss
-    recent_gain = sender_state()  # the opposite, as a share of the latest loss, and without merely slowing a bad step
+    recent_rise = sender_state()
+    recent_gain = sender_state()
     has_material_harm = sender_state()
     has_opposed_harm = sender_state()
     decision = sender_state(Decision.INCLUDED)
@@ -86,10 +87,10 @@ class VettedMean(ScreenedMean):
     initial_validation_loss = shared_state()
     latest_validation_loss = shared_state()
     validated_rounds = shared_state(0)
-    majority_rise = shared_state(0.0)  # the median client's own effect on the loss, summed over those rounds
-    rising_rounds = shared_state(0)  # in a row
+    majority_rise = shared_state(0.0)
+    rising_rounds = shared_state(0)
     is_mismatched = shared_state(0)
-    majority_limits = shared_state()  # of the clipping, in the last round with more than f replies
+    majority_limits = shared_state()
     min_progress: float = param(
         "share of the usual fall of the loss that an update of usual norm must reach, or count as harmful",
         0.0,
@@ -108,7 +109,7 @@ class VettedMean(ScreenedMean):
     def weights(  # type: ignore[override]
         self,
         arrays: ArrayPasses,
-        state: Any,
+        state: VettedState[Floats],
         *,
         server_loss: ServerLoss | None = None,
         sample_weights: Tensor | None = None,
@@ -127,7 +128,8 @@ class VettedMean(ScreenedMean):
         if self.stretch and not has_majority and state.majority_limits is not None:
             votes, _ = compute_shares(self, arrays.n, sample_weights, declared_sizes)  # no norm is known to be usual
             shares = shares._replace(votes=votes * arrays.is_finite * is_reply)
-            validation = Validation(arrays, clip_by_stored_limits(arrays, shares, state), shares, server_loss)
+            clipping = clip_by_stored_limits(arrays, shares, state.majority_limits)
+            validation = Validation(arrays, clipping, shares, server_loss)
             return _step_without_majority(validation, examples * is_reply, state)
         if shares.is_trusted is None and np.count_nonzero(arrays.norms.row_squares) <= self.f:
             return ClippedSum(0.0, 0.0, shares.compute_weights(np.ones(arrays.n)))  # clipping leaves nothing to judge
@@ -162,7 +164,7 @@ class VettedMean(ScreenedMean):
         return examples
 
     def _choose_factors(
-        self, validation: Validation, screening: Screening, judged: Indices, has_vote: Mask, state: Any
+        self, validation: Validation, screening: Screening, judged: Indices, has_vote: Mask, state: VettedState[Floats]
     ) -> Floats:
         """Return the factor of each vote, and record the decisions."""
         shares = validation.shares
@@ -194,7 +196,7 @@ class VettedMean(ScreenedMean):
         shares: Floats = self.min_progress * np.minimum(lengths / max(lengths.mean(), TINY), 1)
         return shares
 
-    def explain_exclusion(self, state: Any) -> Exclusion | None:
+    def explain_exclusion(self, state: VettedState[float]) -> Exclusion | None:
         """The evidence is strong for a material harm, an abnormal shape, or if direction and loss agree."""
         if state.decision == Decision.INCLUDED:
             return None
@@ -203,14 +205,15 @@ class VettedMean(ScreenedMean):
         entry = exclusion.resize_table(state.sender_evidence, exclusion.COLUMNS)
         has_normal_shape = entry[exclusion.CAUSE] == exclusion.Shape.NORMAL
         is_unmeasured = state.harm_score == 0
-        exceeds_chance = state.recent_rise > CONFIRMING_FACTOR * (state.recent_spread or 0) ** 0.5
+        spread = state.recent_spread or 0
+        exceeds_chance = state.recent_rise > CONFIRMING_FACTOR * spread**0.5
         is_lasting = entry[exclusion.EXCLUDED_ROUNDS] >= exclusion.LASTING_ROUNDS
         has_opposed_harm = state.has_opposed_harm > 0 and (exceeds_chance or is_lasting)
         direction = exclusion.explain_entry(entry, has_opposed_harm or is_unmeasured or not has_normal_shape)
         if state.decision == Decision.OPPOSED or state.harm_score <= 0:
             return direction
         harm = {"rounds": int(state.harmful_rounds), "size": harm_scores.compute_mean_rise(state)}
-        if state.has_material_harm and state.recent_spread < MAX_TELLING_SPREAD:
+        if state.has_material_harm and spread < MAX_TELLING_SPREAD:
             return make_exclusion(Source.VALIDATION, True, **harm)
         if direction is not None and direction.is_strong:
             return make_exclusion(Source.VALIDATION, True, agreement=direction.agreement, **harm)
@@ -223,26 +226,27 @@ class VettedMean(ScreenedMean):
     def _allows_loss_test(self) -> bool:
         return True
 
-    def _report_server_loss(self, state: Any) -> LossReport:
+    def _report_server_loss(self, state: VettedState[Any]) -> LossReport:
         warning = MISMATCH if state.is_mismatched else ""
         return LossReport(state.initial_validation_loss, state.latest_validation_loss, warning, excuses_changes=True)
 
-    def _count_places(self, screening: Screening, state: Any) -> int:
+    def _count_places(self, screening: Screening, state: VettedState[Floats]) -> int:
         """Return how many clients the loss may drop. Skewed validation data must not drop all who are unlike them."""
         is_doubtful = screening.is_excluded | ((screening.agreements < 0) & (state.recent_rise > 0))
         return min(self.f, max(int(is_doubtful.sum()), round(DROPPED_SHARE * len(is_doubtful))))
 
-    def _exclude_clients(self, screening: Screening, places: int, state: Any) -> tuple[Mask, Mask]:
+    def _exclude_clients(self, screening: Screening, places: int, state: VettedState[Floats]) -> tuple[Mask, Mask]:
         """Return who is excluded for a harm, and who only for a direction or shape: at most f together."""
         scores = state.sender_evidence[:, exclusion.SCORE]
         was_strongly_opposed = (scores > exclusion.STRONG_SCORE) | (state.has_opposed_harm > 0)
-        state.has_opposed_harm = screening.is_excluded & was_strongly_opposed & (state.recent_rise > 0)
+        has_opposed_harm = screening.is_excluded & was_strongly_opposed & (state.recent_rise > 0)
+        state.has_opposed_harm[:] = has_opposed_harm
         harms = state.harm_score * harm_scores.find_harmful(state, places)
-        is_harmful = _add_largest(state.has_opposed_harm, harms, self.f)
+        is_harmful = _add_largest(has_opposed_harm, harms, self.f)
         is_opposed = screening.is_excluded & ~harm_scores.find_cleared(state)
         return is_harmful, _add_largest(is_harmful, scores * is_opposed, self.f) & ~is_harmful
 
-    def _find_useless_group(self, screening: Screening, judged: Indices, state: Any) -> Mask:
+    def _find_useless_group(self, screening: Screening, judged: Indices, state: VettedState[Floats]) -> Mask:
         """Return up to f members of the most coherent group that has not clearly lowered the loss."""
         n = len(screening.sample)
         is_member = np.zeros(n, bool)
@@ -258,7 +262,7 @@ class VettedMean(ScreenedMean):
         return is_member
 
 
-def _step_without_majority(validation: Validation, examples: Floats, state: Any) -> ClippedSum:
+def _step_without_majority(validation: Validation, examples: Floats, state: VettedState[Floats]) -> ClippedSum:
     """Return the mean of at most f replies if it lowers the loss, and otherwise that of the trusted ones.
 
     All of them may be attackers, so the round gives no evidence, and excluded clients stay out.
@@ -272,7 +276,7 @@ def _step_without_majority(validation: Validation, examples: Floats, state: Any)
     return validation.make_sum(trusted)
 
 
-def _list_judged(validation: Validation, state: Any) -> Indices:
+def _list_judged(validation: Validation, state: VettedState[Floats]) -> Indices:
     """Return the rows that are neither trusted nor zero, like those of absent clients. Trust erases the evidence."""
     if validation.shares.is_trusted is not None:
         for values in state.harm_score, state.recent_rise, state.decision:
@@ -280,7 +284,9 @@ def _list_judged(validation: Validation, state: Any) -> Indices:
     return np.intersect1d(validation.untrusted, np.flatnonzero(validation.arrays.norms.row_squares))
 
 
-def _score_harms(validation: Validation, rows: Indices, expected: Floats, state: Any) -> tuple[Floats, float]:
+def _score_harms(
+    validation: Validation, rows: Indices, expected: Floats, state: VettedState[Floats]
+) -> tuple[Floats, float]:
     """Measure the updates, and update the state. Return each one's rise of the loss, and the rise that is tolerated."""
     n = validation.arrays.n
     effects = validation.measure_effects(rows, MEASURED_STEP)
@@ -302,7 +308,7 @@ def _score_harms(validation: Validation, rows: Indices, expected: Floats, state:
     return rises, allowance
 
 
-def _track_rises(effects: Effects, sizes: LossSizes, state: Any) -> None:
+def _track_rises(effects: Effects, sizes: LossSizes, state: VettedState[Floats]) -> None:
     """Record the size of each update's effect, and whether it suggests a fault."""
     n = len(state.recent_rise)
     rows = effects.rows
@@ -311,12 +317,12 @@ def _track_rises(effects: Effects, sizes: LossSizes, state: Any) -> None:
     state.recent_rise[rows] = add_to_average(state.recent_rise[rows], rises.clip(-MAX_SHARE, MAX_SHARE))
     state.recent_gain[rows] = add_to_average(state.recent_gain[rows], gains.clip(-MAX_SHARE, MAX_SHARE))
     # Rises by chance shrink with the loss, unless single updates overshoot, as with momentum.
-    scale = np.clip(state.recent_spread, sizes.latest / sizes.largest, 1)
+    scale = np.clip(state.recent_spread or 0, sizes.latest / sizes.largest, 1)
     min_rise = max(MATERIAL_RISE, CHANCE_FACTOR * sizes.chance * scale)
-    state.has_material_harm = (state.harm_score > STRONG_SCORE) & (state.recent_rise > min_rise)
+    state.has_material_harm[:] = (state.harm_score > STRONG_SCORE) & (state.recent_rise > min_rise)
 
 
-def _track_mismatch(median_rise: float, sizes: LossSizes, state: Any) -> None:
+def _track_mismatch(median_rise: float, sizes: LossSizes, state: VettedState[Floats]) -> None:
     """Record whether most clients raise the loss from the start. That changes no weight."""
     state.validated_rounds += 1
     state.majority_rise += np.clip(median_rise / sizes.largest, -MAX_SHARE, MAX_SHARE)

@@ -1,0 +1,44 @@
+"""The types of the argument `state` in `screened_mean`, `validated_mean` and `vetted_mean`, which declare its parts."""
+
+from __future__ import annotations
+
+from typing import Protocol, TypeVar
+
+from byzflow.gram import Floats, Indices
+
+BySender = TypeVar("BySender")
+"""`Floats` for the n senders of a round, and `float` for the one sender of `explain_exclusion`."""
+
+
+class ScreeningState(Protocol[BySender]):
+    sender_evidence: Floats
+    recent_damping: BySender  # the share of its weight that the drift test has removed
+    sample_seed: int | None
+    drift_values: Floats | None
+    drift_arrays: Indices | None  # the keys of the arrays from which those are sampled
+
+
+class HarmState(ScreeningState[BySender], Protocol):
+    """The losses and the spread are None until a round has been validated."""
+
+    harm_score: BySender
+    harmful_rounds: BySender  # since that score was last 0 or less
+    total_rise: BySender  # of the loss, in those rounds
+    skipped_rounds: BySender  # since the sender was last measured
+    decision: BySender
+    recent_spread: float | None  # as a share of the loss
+    initial_validation_loss: float | None
+    latest_validation_loss: float | None
+
+
+class VettedState(HarmState[BySender], Protocol):
+    slowness_score: BySender  # the part of the harm score that is due to `min_progress`
+    recent_rise: BySender  # of the loss by a whole update, as a share of the initial loss
+    recent_gain: BySender  # the opposite, as a share of the latest loss, and without merely slowing a bad step
+    has_material_harm: BySender  # 0 or 1
+    has_opposed_harm: BySender
+    validated_rounds: int
+    majority_rise: float  # the median client's own effect on the loss, summed over those rounds
+    rising_rounds: int  # in a row
+    is_mismatched: int
+    majority_limits: Floats | None  # of the clipping, in the last round with more than f replies
