@@ -151,7 +151,11 @@ class Commands(click.Group):
 @click.group(name="byzflow", cls=Commands, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, prog_name="byzflow")
 def group() -> None:
-    """Byzantine-robust aggregation for federated learning and data-parallel training."""
+    """Byzantine-robust aggregation for federated learning and data-parallel training.
+
+    In Flower, wrap your strategy in byzflow_flower.Robust. In Lightning, add the callback byzflow_lightning.RobustDDP.
+    The manual is docs/index.md in the repository, and `make docs` builds its site.
+    """
 
 
 def main() -> None:
