@@ -11,6 +11,7 @@ import json
 import subprocess
 import sys
 from collections.abc import Iterable, Sequence
+from statistics import fmean
 from typing import Any
 
 from benchmarks.accuracy.presets import BEGIN, ROOT, written
@@ -19,29 +20,27 @@ from byzflow.benchmark import tables as fixed_tables
 from byzflow.benchmark.drawn import results as drawn
 from byzflow.benchmark.drawn import tables as drawn_tables
 from byzflow.benchmark.drawn.picture import draw_picture
-from byzflow.benchmark.drawn.receivers import AT_SITES, WITHOUT_F
+from byzflow.benchmark.drawn.receivers import WITHOUT_F
 from byzflow.benchmark.drawn.runner import Figures
 from byzflow.benchmark.drawn.tasks import draw_tasks
 from byzflow.benchmark.tasks import PEACE, SEEDS
-from byzflow.registry.auto import ADVISED, VALIDATED_IN_0_7
+from byzflow.registry.auto import ADVISED
 
 RESULTS = ROOT / "benchmarks" / "results"
 PAGES = ROOT / "docs" / "aggregators_compared.md", RESULTS / "tasks.md", RESULTS / "federations.md", ROOT / "README.md"
 PICTURE = ROOT / "docs" / "three_cases.png"
 TASKS = draw_tasks("all", drawn.KNOWN_SEED)
-SCREENED = "screened_mean(readmission=0.5)"
-VETTED = "vetted_mean" + drawn.SUFFIXES[WITHOUT_F]
+SCREENED = ADVISED["server"]
+VETTED = ADVISED["minority"] + drawn.SUFFIXES[WITHOUT_F]
 EXAMINED = [SCREENED, VETTED, ADVISED["gossip"]]
 """The aggregators whose weaknesses the page lists."""
 HEADLINE_ROWS = (  # the title, the aggregator, and whether the README has the row too
     ("mean with equal weights (unprotected)", "mean", True),
     ("`trimmed_mean`", "trimmed_mean", False),
     ("`nnm | trimmed_mean` (best baseline)", "nnm | trimmed_mean", True),
-    ("`screened_mean` with f", SCREENED, True),
-    ("`vetted_mean` with validation, without f", VETTED, True),
-    ("`validated_mean` with validation", VALIDATED_IN_0_7 + drawn.WITH_VALIDATION, False),
-    ("`validated_mean` with validation at two sites", VALIDATED_IN_0_7 + drawn.SUFFIXES[AT_SITES], False),
-    ("oracle", drawn.ORACLE_ROW, True),
+    ('`"auto"` with f', SCREENED, True),
+    ('`"auto"` with validation, without f', VETTED, True),
+    ("oracle", drawn.ORACLE_ROW, False),
 )
 README_COLUMNS = {
     "no attack": "no attack",
@@ -103,11 +102,11 @@ def format_headlines(results: fixed.Results) -> dict[str, str]:
     for title, rule, is_in_readme in HEADLINE_ROWS:
         rows.append([title, *(drawn_tables.format_score(results, rule, tasks, kind) for kind in drawn.KINDS)])
         if is_in_readme:
-            scores = [drawn_tables.format_score(results, rule, readme_tasks[kind], kind) for kind in README_COLUMNS]
-            readme_rows.append([title, *(score.partition(" (")[0] for score in scores)])
+            gaps = [fmean(drawn.compute_gaps(results, rule, readme_tasks[kind], kind)) for kind in README_COLUMNS]
+            readme_rows.append([title, *(f"{gap:z.1f}" for gap in gaps)])
     return {
         "tasks: server": fixed_tables.format_table([f"{len(tasks)} tasks", *drawn.KINDS], rows),
-        "accuracy": fixed_tables.format_table(["", *README_COLUMNS.values()], readme_rows),
+        "accuracy": fixed_tables.format_table(["points behind the oracle", *README_COLUMNS.values()], readme_rows),
     }
 
 

@@ -2,9 +2,9 @@
 
     python -m benchmarks.accuracy.validation STUDY [STUDY ...] [--seed 81231]
 
-healthy: false suspects. score: an accuracy as `server_loss`. late: faults after convergence. unusual: a site with other
-images or its own head. validators: attacks on `ClientLoss`. shares: its class shares. groups: attacks on the group
-test, and honest groups. one-class: clients that give one class a wrong label.
+samples: the size of the validation set. given-f: extremely non-IID sites, with and without f. score: an accuracy as
+`server_loss`. unusual: a site with other images or its own head. validators: `ClientLoss`. shares: its class shares.
+groups: attacks on the group test, and honest groups. one-class: clients that give one class a wrong label.
 """
 
 from __future__ import annotations
@@ -21,40 +21,49 @@ import torch
 from torch import Tensor
 
 from byzflow.benchmark.drawn import attackers
-from byzflow.benchmark.drawn.cases import MIDWAY, NO_ATTACK, ORACLE
+from byzflow.benchmark.drawn.cases import NO_ATTACK, ORACLE
 from byzflow.benchmark.drawn.clients import Clients, prepare_clients
 from byzflow.benchmark.drawn.data import Samples
 from byzflow.benchmark.drawn.faults import LocalTraining
 from byzflow.benchmark.drawn.receivers import AT_SITES, WITHOUT_F, Receiver, Vectors
 from byzflow.benchmark.drawn.runner import run_cell
 from byzflow.benchmark.drawn.tasks import Task, draw_task
-from byzflow.registry.auto import VALIDATED_IN_0_7
 
-SMALL = [*range(10), *range(12, 24), 25, *range(10000, 10012)]
-OTHER_INPUTS, OWN_HEAD, PAST_CONVERGENCE, FINE_TUNING = 10000, 10002, 10004, 10005
+ORDINARY = [0, 1, 2, 4, 5, 6, 7, 8]
+EXTREMELY_NON_IID = [9, 22, 23]
+OWN_SOURCES = [21, 25]  # each site has its own building or users
+OTHER_INPUTS, OWN_HEAD, FINE_TUNING = 10000, 10002, 10005
 MOMENTUM, SAMPLING, RARE_POSITIVES, GROUP_INPUTS, GROUP_CLASSES = range(10007, 10012)
-RULES = {
-    "auto with validation, without f": ("auto", WITHOUT_F),
-    "auto": ("auto", False),
-    "auto of 0.7 with validation": (VALIDATED_IN_0_7, True),
-}
+CASES = (NO_ATTACK, "flipped labels", "reversed tenth")
 
 
 def draw_tasks(seed: int, count: int, indices: Sequence[int]) -> list[Task]:
     return [draw_task(seed + offset, index) for offset in range(count) for index in indices]
 
 
-def measure_healthy_runs(seed: int) -> None:
-    tasks = draw_tasks(seed, 3, SMALL)
-    for title, (rule, validation) in RULES.items():
-        runs = {task: run_cell(task, rule, NO_ATTACK, validation) for task in tasks}
-        for scenario in dict.fromkeys(task.scenario for task in tasks):
-            own = [run for task, run in runs.items() if task.scenario == scenario]
-            alarms = sum(run.false_alarms > 0 for run in own)
-            share = fmean(run.false_exclusions or 0 for run in own)
-            print(f"{title}, {scenario}: {alarms} of {len(own)} with a suspect, {share:.0%} of rounds exclude")
-            worst_site = fmean(run.worst_site or 0 for run in own)
-            print(f"  score {fmean(run.score for run in own):.1f}, worst site {worst_site:.1f}")
+def measure_mean_score(tasks: Sequence[Task], rule: str, case: str, validation: bool | str = False) -> float:
+    return round(fmean(run_cell(task, rule, case, validation).score for task in tasks), 1)
+
+
+def measure_sample_counts(seed: int) -> None:
+    """The study `validators` has the same tasks with 200 samples, and without any."""
+    for count in 30, 100:
+        scores = []
+        for task in draw_tasks(seed, 1, ORDINARY):
+            clients = prepare_clients(task)
+            x, y = clients.data.validation
+            with patch.object(clients, "data", replace(clients.data, validation=(x[:count], y[:count]))):
+                scores.append([run_cell(task, "auto", case, WITHOUT_F).score for case in CASES])
+        print(f"{count} samples; {', '.join(CASES)}:", *np.mean(scores, 0).round(1))
+
+
+def measure_given_f(seed: int) -> None:
+    tasks = draw_tasks(seed, 3, EXTREMELY_NON_IID)
+    for rule, validation in ("mean", False), ("auto", True), ("auto", WITHOUT_F):
+        runs = [run_cell(task, rule, NO_ATTACK, validation) for task in tasks]
+        print(f"{rule}, validation {validation}: healthy {fmean(run.score for run in runs):.1f}")
+        print("  worst site of each run:", *(run.worst_site for run in runs))
+        print("  reversed tenth:", measure_mean_score(tasks, rule, "reversed tenth", validation))
 
 
 def measure_wrong_functions(seed: int) -> None:
@@ -72,28 +81,18 @@ def measure_wrong_functions(seed: int) -> None:
     print(f"a score is reported in {sum(runs)} of {len(runs)} runs")
 
 
-def measure_late_faults(seed: int) -> None:
-    tasks = draw_tasks(seed, 3, [PAST_CONVERGENCE])
-    print(f"oracle: {fmean(run_cell(task, 'mean', ORACLE + MIDWAY).score for task in tasks):.1f}")
-    for case in "flipped labels", "flipped sign", "reversed tenth":
-        plain = fmean(run_cell(task, "mean", case + MIDWAY).score for task in tasks)
-        runs = [run_cell(task, "auto", case + MIDWAY, True) for task in tasks]
-        score, hits = fmean(run.score for run in runs), fmean(run.hits for run in runs)
-        print(f"{case}: mean {plain:.1f}, auto {score:.1f}, named {hits:.0%}")
-
-
 def measure_unusual_sites(seed: int) -> None:
     for index in OTHER_INPUTS, OWN_HEAD:
         rows = []
         for task in draw_tasks(seed, 8, [index]):
             clients = prepare_clients(task)
             data = clients.data
-            runs = [run_cell(task, "mean", NO_ATTACK), run_cell(task, "auto", NO_ATTACK, True)]
+            runs = [run_cell(task, "mean", NO_ATTACK), run_cell(task, "auto", NO_ATTACK, WITHOUT_F)]
             own = data.indices[-1][:30]
             x, y = data.validation
             mixed = torch.cat([x[30:], data.x[own]]), torch.cat([y[30:], data.y[own]])
             with patch.object(clients, "data", replace(data, validation=mixed)):
-                runs.append(run_cell(task, "auto", NO_ATTACK, True))
+                runs.append(run_cell(task, "auto", NO_ATTACK, WITHOUT_F))
             with patch.object(clients, "honest", clients.honest[::-1]):
                 runs.append(run_cell(task, "auto", NO_ATTACK, AT_SITES))
             rows.append([run.worst_site for run in runs])
@@ -112,20 +111,27 @@ def measure_attacks_on_validators(seed: int) -> None:
         honest, lying = (compute_loss(clients, model, part) for part in zip(x.chunk(2), y.chunk(2), strict=True))
         return (honest - 3 * lying) / 2
 
-    def measure_score(rule: str, case: str, validation: bool | str = False) -> str:
-        return f"{fmean(run_cell(task, rule, case, validation).score for task in tasks):.1f}"
-
     compute_loss = Clients.compute_loss
-    for title, indices in {"ordinary": [0, 1, 2, 4, 5, 6, 7, 8], "extremely non-IID": [9, 22, 23]}.items():
+    kinds = {"ordinary": ORDINARY, "extremely non-IID": EXTREMELY_NON_IID, "own building or users": OWN_SOURCES}
+    sources = False, WITHOUT_F, AT_SITES
+    for title, indices in kinds.items():
         tasks = draw_tasks(seed, 1, indices)
-        print(f"{title}: oracle", measure_score("mean", ORACLE))
-        with patch.object(LocalTraining, "_corrupt_samples", relabel_rare_classes):
-            scores = [measure_score("auto", "flipped labels", source) for source in (False, True, AT_SITES)]
-        print("  the validators' rare classes are relabelled; no validation, server, sites:", *scores)
-        scores = [measure_score("auto", "reversed tenth", source) for source in (False, AT_SITES)]
+        print(
+            f"{title}; healthy mean, oracle:",
+            *(measure_mean_score(tasks, "mean", case) for case in (NO_ATTACK, ORACLE)),
+        )
+        for case in CASES:
+            scores = [measure_mean_score(tasks, "auto", case, source) for source in sources]
+            print(f"  {case}; no validation, server, sites:", *scores)
         with patch.object(Clients, "compute_loss", lie):
-            scores.append(measure_score("auto", "reversed tenth", AT_SITES))
-        print("  reversed tenth; no validation, sites, one of them lies:", *scores)
+            print(
+                "  reversed tenth, and one validator lies:",
+                measure_mean_score(tasks, "auto", "reversed tenth", AT_SITES),
+            )
+        if all(task.classes for task in tasks):
+            with patch.object(LocalTraining, "_corrupt_samples", relabel_rare_classes):
+                scores = [measure_mean_score(tasks, "auto", "flipped labels", source) for source in sources]
+            print("  the validators' rare classes are relabelled:", *scores)
 
 
 def measure_class_shares(seed: int) -> None:
@@ -163,8 +169,8 @@ def measure_groups(seed: int) -> None:
         print_scores("ALIE in two groups", draw_tasks(seed, 3, [MOMENTUM]), "noisy alie")
     for index, is_covered in product([GROUP_INPUTS, GROUP_CLASSES], [True, False]):
         tasks = [replace(task, validates_unusual=is_covered) for task in draw_tasks(seed, 2, [index])]
-        print(f"{tasks[0].scenario}, covered {is_covered}; mean, auto without f, with f, 0.7:", end="")
-        for rule, validation in ("mean", False), ("auto", WITHOUT_F), ("auto", True), (VALIDATED_IN_0_7, True):
+        print(f"{tasks[0].scenario}, covered {is_covered}; mean, auto without f, with f:", end="")
+        for rule, validation in ("mean", False), ("auto", WITHOUT_F), ("auto", True):
             score = fmean(run_cell(task, rule, NO_ATTACK, validation).unusual_sites or 0 for task in tasks)
             print(f" {score:.1f}", end="")
         print()
@@ -204,9 +210,9 @@ STUDIES = {
     "one-class": measure_relabelled_class,
     "shares": measure_class_shares,
     "groups": measure_groups,
-    "healthy": measure_healthy_runs,
+    "samples": measure_sample_counts,
     "score": measure_wrong_functions,
-    "late": measure_late_faults,
+    "given-f": measure_given_f,
     "unusual": measure_unusual_sites,
     "validators": measure_attacks_on_validators,
 }
