@@ -1,4 +1,4 @@
-"""Flower reads its environment once, when it is imported; what its own dependencies deprecate is not ours to judge."""
+"""Turn off telemetry before Flower is imported, and hide the deprecation warnings of its dependencies."""
 
 import os
 import warnings

@@ -1,4 +1,4 @@
-"""`byzflow demo` as a stranger runs it."""
+"""`byzflow demo`: its table, its JSON and its errors."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from tests.docs.pages import ROOT, blocks
 from tests.preloaded import preloaded_python
 
 
-def demo(*arguments: str) -> Result:
+def invoke_demo(*arguments: str) -> Result:
     return CliRunner().invoke(command, arguments)
 
 
 def test_one_cell_as_json(tmp_path: Path) -> None:
     arguments = ("--aggregator", "nnm | median", "--attack", "sign_flip(scale=4)", "--rounds", "3", "--clients", "7")
-    result = demo(*arguments, "--f", "2", "--out", str(tmp_path), "--json")
+    result = invoke_demo(*arguments, "--f", "2", "--out", str(tmp_path), "--json")
     assert result.exit_code == 0, result.output
     report = json.loads(result.stdout)
     (cell,) = report["cells"]
@@ -36,15 +36,15 @@ def test_one_cell_as_json(tmp_path: Path) -> None:
     assert sum(report["audit"]["weights"].values()) == pytest.approx(1)
     assert Path(report["page"]).read_text().count("nnm | median") > 1
 
-    again = json.loads(demo(*arguments, "--f", "2", "--out", str(tmp_path), "--json").stdout)
+    again = json.loads(invoke_demo(*arguments, "--f", "2", "--out", str(tmp_path), "--json").stdout)
     assert again["cells"] == report["cells"]
 
 
 def test_one_row_as_a_table(tmp_path: Path) -> None:
-    result = demo("--attack", "label-flip", "--rounds", "1", "--out", str(tmp_path))
+    result = invoke_demo("--attack", "label-flip", "--rounds", "1", "--out", str(tmp_path))
     assert result.exit_code == 0, result.output
-    for words in ("label-flip", "validation", "Client weights in round 1", str(tmp_path)):
-        assert words in result.stdout.replace("\n", "")
+    for expected_text in ("label-flip", "validation", "Client weights in round 1", str(tmp_path)):
+        assert expected_text in result.stdout.replace("\n", "")
     assert result.stdout.endswith("byzflow try my-app\n")
 
 
@@ -57,7 +57,7 @@ def test_the_demo_omits_f_with_validation_but_the_app_keeps_its_own() -> None:
 
 @pytest.mark.slow
 def test_the_whole_demo_has_a_limit_and_the_verdict_of_the_validated_run(tmp_path: Path) -> None:
-    result = demo("--rounds", "1", "--clients", "7", "--f", "1", "--out", str(tmp_path))
+    result = invoke_demo("--rounds", "1", "--clients", "7", "--f", "1", "--out", str(tmp_path))
     assert result.exit_code == 0, result.output
     for text in (" ".join(result.stdout.split()), (tmp_path / "demo.html").read_text()):
         assert text.index("with 4 attackers among 7") < text.index("Client weights") < text.index("Verdict of round 1")
@@ -72,7 +72,7 @@ def test_the_whole_demo_has_a_limit_and_the_verdict_of_the_validated_run(tmp_pat
 )
 def test_validation_excludes_covert_attackers(aggregator: str, f: int, validates: bool, tmp_path: Path) -> None:
     arguments = ("--aggregator", aggregator, "--attack", "covert_push", "--f", str(f), "--rounds", "6")
-    weights = json.loads(demo(*arguments, "--out", str(tmp_path), "--json").stdout)["audit"]["weights"]
+    weights = json.loads(invoke_demo(*arguments, "--out", str(tmp_path), "--json").stdout)["audit"]["weights"]
     assert (weights["0"] == weights["1"] == 0) == validates
 
 
@@ -97,13 +97,13 @@ def test_the_summary_follows_the_results() -> None:
 
 def test_label_flipping_really_poisons(tmp_path: Path) -> None:
     arguments = ("--aggregator", "mean", "--attack", "none", "--attack", "label_flip", "--rounds", "4", "--f", "6")
-    report = json.loads(demo(*arguments, "--out", str(tmp_path), "--json").stdout)
+    report = json.loads(invoke_demo(*arguments, "--out", str(tmp_path), "--json").stdout)
     honest, poisoned = (cell["accuracy"] for cell in report["cells"])
     assert poisoned < 0.5 * honest
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "expected_text"),
     [
         (("--aggregator", "medain"), "did you mean median"),
         (("--attack", "alei"), "did you mean alie"),
@@ -122,18 +122,20 @@ def test_label_flipping_really_poisons(tmp_path: Path) -> None:
         (("--out", "/dev/null/here", "--rounds", "1"), "cannot make the folder /dev/null/here: Not a directory"),
     ],
 )
-def test_wrong_input_is_one_line_and_exit_code_2(arguments: tuple[str, ...], words: str, tmp_path: Path) -> None:
+def test_wrong_input_is_one_line_and_exit_code_2(
+    arguments: tuple[str, ...], expected_text: str, tmp_path: Path
+) -> None:
     result = CliRunner().invoke(group, ["demo", "--out", str(tmp_path / "out"), *arguments])
     assert (result.exit_code, result.stdout) == (2, "")
     assert len(result.stderr.strip().splitlines()) == 1
-    assert words in result.stderr
+    assert expected_text in result.stderr
     assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.weekly
 @pytest.mark.slow
 def test_the_demo_confirms_the_claims_of_the_readme(tmp_path: Path) -> None:
-    result = demo("--f", "2", "--out", str(tmp_path), "--json")
+    result = invoke_demo("--f", "2", "--out", str(tmp_path), "--json")
     assert result.exit_code == 0, result.output
     report = json.loads(result.stdout)
     final = {(cell["attack"], cell["aggregator"]): cell["accuracy"] for cell in report["cells"]}
@@ -143,8 +145,8 @@ def test_the_demo_confirms_the_claims_of_the_readme(tmp_path: Path) -> None:
     assert lowest["mean"] < 0.2
     assert lowest.pop("auto + validation") > max(0.92, max(lowest.values()) + 0.01)
     assert (report["audit"]["attack"], report["audit"]["aggregator"]) == ("covert_push", "auto + validation")
-    (shown,) = blocks((ROOT / "README.md").read_text(), "text")
-    for line, printed in zip(shown.text.splitlines(), report["verdict"]["lines"], strict=False):
+    (readme_block,) = blocks((ROOT / "README.md").read_text(), "text")
+    for line, printed in zip(readme_block.text.splitlines(), report["verdict"]["lines"], strict=False):
         assert printed.startswith(line.removesuffix(" ..."))
     beyond_f = {run["aggregator"]: run["accuracy"] for run in report["more_than_f"]}
     assert beyond_f.pop("auto + validation") > 0.9 > 0.5 > max(beyond_f.values())

@@ -16,7 +16,7 @@ from byzflow_flower.digits.settings import Settings
 EXAMPLE = Path(__file__).parents[2] / "examples" / "flower_digits" / "pyproject.toml"
 
 
-def labels(seed: int = 0) -> np.ndarray:
+def load_training_labels(seed: int = 0) -> np.ndarray:
     (_, y), _ = task.load(seed)
     return y.numpy()
 
@@ -24,29 +24,29 @@ def labels(seed: int = 0) -> np.ndarray:
 @pytest.mark.parametrize("alpha", [0.05, 1.0, 100.0])
 @pytest.mark.parametrize("clients", [1, 2, 10, 200])
 def test_split_gives_each_sample_to_one_client(alpha: float, clients: int) -> None:
-    parts = task.split_indices(labels(), clients, alpha, seed=0)
+    parts = task.split_indices(load_training_labels(), clients, alpha, seed=0)
     assert len(parts) == clients
     assert min(map(len, parts)) >= 1
-    assert sorted(np.concatenate(parts)) == list(range(len(labels())))
+    assert sorted(np.concatenate(parts)) == list(range(len(load_training_labels())))
 
 
 def test_split_follows_the_seed() -> None:
-    first, again, other = (task.split_indices(labels(), 10, 1.0, seed) for seed in (3, 3, 4))
+    first, again, other = (task.split_indices(load_training_labels(), 10, 1.0, seed) for seed in (3, 3, 4))
     assert all(np.array_equal(a, b) for a, b in zip(first, again, strict=True))
     assert not all(np.array_equal(a, b) for a, b in zip(first, other, strict=True))
 
 
 def test_a_small_alpha_makes_clients_differ() -> None:
-    def largest_share(alpha: float) -> float:
-        parts = task.split_indices(labels(), 10, alpha, seed=0)
-        return float(np.mean([np.bincount(labels()[part]).max() / len(part) for part in parts]))
+    def measure_largest_class_share(alpha: float) -> float:
+        parts = task.split_indices(load_training_labels(), 10, alpha, seed=0)
+        return float(np.mean([np.bincount(load_training_labels()[part]).max() / len(part) for part in parts]))
 
-    assert largest_share(0.1) > 0.4 > 0.2 > largest_share(100.0)
+    assert measure_largest_class_share(0.1) > 0.4 > 0.2 > measure_largest_class_share(100.0)
 
 
 def test_too_many_clients_are_refused() -> None:
     with pytest.raises(ValueError, match="cannot be divided among"):
-        task.split_indices(labels(), 100_000, 1.0, seed=0)
+        task.split_indices(load_training_labels(), 100_000, 1.0, seed=0)
 
 
 def test_the_test_set_is_held_out() -> None:
@@ -54,8 +54,8 @@ def test_the_test_set_is_held_out() -> None:
     assert len(y) + len(test_y) == 1797
     assert x.min() == 0
     assert x.max() == 1
-    everything = {tuple(row) for row in torch.cat([x, test_x]).tolist()}
-    assert len(everything) == 1797  # no two digits are equal, so none is in both parts
+    unique_images = {tuple(row) for row in torch.cat([x, test_x]).tolist()}
+    assert len(unique_images) == 1797  # no two digits are equal, so none is in both parts
 
 
 def test_flipping_labels_twice_gives_them_back_and_leaves_them_alone() -> None:
@@ -69,12 +69,12 @@ def test_model_and_training_follow_the_seed_and_leave_torch_alone() -> None:
     state = torch.random.get_rng_state()
     (x, y), test = task.load(0)
 
-    def trained(seed: int) -> torch.nn.Module:
+    def train_seeded_model(seed: int) -> torch.nn.Module:
         model = task.make_model(seed)
         task.train(model, (x[:200], y[:200]), epochs=3, lr=0.2, batch=32, seed=(seed, 5))
         return model
 
-    first, again = trained(1), trained(1)
+    first, again = train_seeded_model(1), train_seeded_model(1)
     assert all(a.equal(b) for a, b in zip(first.parameters(), again.parameters(), strict=True))
     assert torch.random.get_rng_state().equal(state)
     assert task.evaluate(first, test)[1] > task.evaluate(task.make_model(1), test)[1] + 0.2

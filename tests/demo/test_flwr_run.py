@@ -22,26 +22,30 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(not CAN_END, reason="finds wh
 
 
 @pytest.fixture(scope="module")
-def home() -> Iterator[dict[str, str]]:
+def flower_environment() -> Iterator[dict[str, str]]:
     with flower_home() as environment:
         yield environment
 
 
 @pytest.fixture(scope="module")
-def copy(home: dict[str, str]) -> Path:
-    return Path(shutil.copytree(EXAMPLE, Path(home["FLWR_HOME"]) / "app", ignore=shutil.ignore_patterns(".*", "__*")))
+def example_copy(flower_environment: dict[str, str]) -> Path:
+    return Path(
+        shutil.copytree(
+            EXAMPLE, Path(flower_environment["FLWR_HOME"]) / "app", ignore=shutil.ignore_patterns(".*", "__*")
+        )
+    )
 
 
-def test_the_example_runs_in_flowers_simulation(home: dict[str, str], copy: Path) -> None:
+def test_the_example_runs_in_flowers_simulation(flower_environment: dict[str, str], example_copy: Path) -> None:
     log = flwr(
         *("run", ".", "local", "--stream"),
         *("--federation-config", "num-supernodes=10 client-resources-num-cpus=1"),
         "--run-config",
         f"aggregator='{SETTINGS.aggregator}' f=3 attack='{SETTINGS.attack}' num-server-rounds=3",
-        home=home,
-        app=copy,
+        home=flower_environment,
+        app=example_copy,
     )
-    assert last_run(home, copy)["status"] == "finished:completed", log
+    assert last_run(flower_environment, example_copy)["status"] == "finished:completed", log
 
     assert "configure_train: Sampled 10 nodes (out of 10)" in log
     assert "Robust aggregation: nnm(f=3) | trimmed_mean(f=3)" in log
@@ -50,16 +54,29 @@ def test_the_example_runs_in_flowers_simulation(home: dict[str, str], copy: Path
 
     # The same model, data, clients and strategy as in one process, so the same figures; nodes answer in another
     # order, and sums may round otherwise.
-    in_flower = [float(each) for each in re.findall(r"└──> MetricRecord: {'accuracy': ([0-9.]+)", log)]
-    here: list[float] = []
-    run_federation(LocalGrid(dict.fromkeys(range(10), app), run_config=SETTINGS.run_config()), SETTINGS, here.append)
-    assert in_flower == pytest.approx(here[1:], abs=0.01)
+    flower_accuracies = [float(text) for text in re.findall(r"└──> MetricRecord: {'accuracy': ([0-9.]+)", log)]
+    local_accuracies: list[float] = []
+    run_federation(
+        LocalGrid(dict.fromkeys(range(10), app), run_config=SETTINGS.run_config()), SETTINGS, local_accuracies.append
+    )
+    assert flower_accuracies == pytest.approx(local_accuracies[1:], abs=0.01)
 
 
 @pytest.mark.weekly
-def test_two_nodes_which_are_flowers_default_are_one_clear_line(home: dict[str, str], copy: Path) -> None:
-    log = flwr("run", ".", "local", "--federation-config", "num-supernodes=2", "--stream", home=home, app=copy)
-    run = last_run(home, copy)
+def test_two_nodes_which_are_flowers_default_are_one_clear_line(
+    flower_environment: dict[str, str], example_copy: Path
+) -> None:
+    log = flwr(
+        "run",
+        ".",
+        "local",
+        "--federation-config",
+        "num-supernodes=2",
+        "--stream",
+        home=flower_environment,
+        app=example_copy,
+    )
+    run = last_run(flower_environment, example_copy)
     line = (
         "2 nodes are connected, screened_mean(f=3, readmission=0.5, damp_drift=true) needs 7: "
         "start more, in a simulation with "

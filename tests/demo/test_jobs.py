@@ -17,8 +17,8 @@ from byzflow.errors import ByzflowError, NoPrivacy, SpecError, WorkerDied
 from byzflow_flower.cli import runs
 from byzflow_flower.cli.progress import Progress
 from byzflow_flower.cli.run_graph import Run, start_runs
-from tests.flower.test_grid_workers import wait_until
-from tests.flower.test_try import app as app
+from tests.flower.polling import wait_until
+from tests.flower.unprotected_app import app_folder as app_folder
 from tests.flower_home import CAN_END, started_with
 
 PLAN = runs.Plan(runs.ATTACKS, runs.AGGREGATORS, f=3, rounds=25, clients=10, seed=0)
@@ -30,13 +30,13 @@ PLAN = runs.Plan(runs.ATTACKS, runs.AGGREGATORS, f=3, rounds=25, clients=10, see
     [["demo", "--rounds", "1"], ["try", "tried-app", "--run-config", "num-server-rounds=1"]],
     ids=["demo", "try"],
 )
-def test_workers_give_the_same_results(command, app):
+def test_workers_give_the_same_results(command, app_folder):
     reports = []
     for jobs in "1", "2":
-        done = CliRunner().invoke(group, [*command, "--clients", "5", "--f", "1", "--json", "--jobs", jobs])
-        assert done.exit_code == 0, done.output
-        assert ("2 at a time" in done.stderr) == (jobs == "2")
-        reports.append(json.loads(done.stdout) | {"seconds": None})
+        result = CliRunner().invoke(group, [*command, "--clients", "5", "--f", "1", "--json", "--jobs", jobs])
+        assert result.exit_code == 0, result.output
+        assert ("2 at a time" in result.stderr) == (jobs == "2")
+        reports.append(json.loads(result.stdout) | {"seconds": None})
     assert reports[0] == reports[1]
 
 
@@ -63,7 +63,7 @@ def test_warnings_errors_and_crashes_reach_the_caller_and_long_runs_start_first(
     assert caplog.messages == ["a line"]
 
 
-HANGS = """
+HANGING_TRAIN_SOURCE = """
 
 def train_fn(*args, **kwargs):
     open({marker!r}, "w").close()
@@ -73,13 +73,13 @@ def train_fn(*args, **kwargs):
 
 @pytest.mark.slow
 @pytest.mark.skipif(not CAN_END, reason="/proc tells the processes")
-def test_ctrl_c_leaves_no_process_and_no_copy_of_the_app(app, tmp_path):
+def test_ctrl_c_leaves_no_process_and_no_copy_of_the_app(app_folder, tmp_path):
     marker = tmp_path / "training"
-    client = app / "tried_app" / "client_app.py"
-    client.write_text(client.read_text() + HANGS.format(marker=str(marker)))
+    client = app_folder / "tried_app" / "client_app.py"
+    client.write_text(client.read_text() + HANGING_TRAIN_SOURCE.format(marker=str(marker)))
     scratch = tmp_path / "scratch"
     scratch.mkdir()
-    command = [sys.executable, "-m", "byzflow", "try", str(app), "--jobs", "2"]
+    command = [sys.executable, "-m", "byzflow", "try", str(app_folder), "--jobs", "2"]
     environment = os.environ | {"TMPDIR": str(scratch)}
     with subprocess.Popen(command, env=environment, stderr=subprocess.PIPE, text=True, process_group=0) as process:
         try:

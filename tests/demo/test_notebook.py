@@ -13,21 +13,23 @@ pytestmark = pytest.mark.slow
 MANUAL = [page for page in PAGES if page.parent.name == "docs" and blocks(page.read_text(), "python", "pycon")]
 
 
-class Kernel:
+class JupyterKernel:
     def __init__(self, manager, client):
         self.manager = manager
         self.client = client
 
-    def run(self, code, error=None):
+    def run_cell(self, code, error=None):
         """Run a cell that raises the error of this name, and return its outputs. Printing "interrupt me" does that."""
         outputs = []
 
-        def handle(message):
+        def record_output_and_interrupt_on_request(message):
             outputs.append(message["content"])
             if "interrupt me" in message["content"].get("text", ""):
                 self.manager.interrupt_kernel()
 
-        reply = self.client.execute_interactive(code, output_hook=handle, stop_on_error=False, timeout=900)["content"]
+        reply = self.client.execute_interactive(
+            code, output_hook=record_output_and_interrupt_on_request, stop_on_error=False, timeout=900
+        )["content"]
         assert reply.get("ename") == error, "\n".join(reply.get("traceback", ()))
         return outputs
 
@@ -48,8 +50,8 @@ def shared_kernel():
         try:
             client.start_channels()
             client.wait_for_ready(timeout=600)
-            kernel = Kernel(manager, client)
-            kernel.run(f"import asyncio, sys; asyncio.get_running_loop(); sys.path.append({str(ROOT)!r})")
+            kernel = JupyterKernel(manager, client)
+            kernel.run_cell(f"import asyncio, sys; asyncio.get_running_loop(); sys.path.append({str(ROOT)!r})")
             yield kernel
         finally:
             client.stop_channels()
@@ -58,7 +60,7 @@ def shared_kernel():
 
 @pytest.fixture
 def kernel(shared_kernel, tmp_path):
-    shared_kernel.run(f"import os; os.chdir({str(tmp_path)!r})")
+    shared_kernel.run_cell(f"import os; os.chdir({str(tmp_path)!r})")
     return shared_kernel
 
 
@@ -66,10 +68,10 @@ def test_the_notebook_shows_the_attack_and_the_defence(kernel):
     notebook = json.loads((ROOT / "examples" / "attack_and_defend.ipynb").read_text())
     for cell in notebook["cells"]:
         if cell["cell_type"] == "code":
-            outputs = kernel.run("".join(cell["source"]))
+            outputs = kernel.run_cell("".join(cell["source"]))
     assert any("image/png" in output.get("data", ()) for output in outputs)
-    kernel.run("clean, attacked, defended = finals = [curve[-1] for curve in curves.values()]")
-    kernel.run("assert attacked < 0.3 < 0.75 < min(clean, defended), finals")
+    kernel.run_cell("clean, attacked, defended = finals = [curve[-1] for curve in curves.values()]")
+    kernel.run_cell("assert attacked < 0.3 < 0.75 < min(clean, defended), finals")
 
 
 RUN_PAGE = """
@@ -88,14 +90,14 @@ with pages.opened(page) as (shown, names):
 
 @pytest.mark.parametrize("page", weekly_except(MANUAL, [ROOT / "docs" / "flower.md"]), ids=lambda page: page.name)
 def test_the_examples_of_the_manual(kernel, page):
-    kernel.run(RUN_PAGE.format(page=str(page)))
+    kernel.run_cell(RUN_PAGE.format(page=str(page)))
 
 
 ENDLESS_TRAINING = """
 import asyncio, torch
 from byzflow import Federation, LearnerNode
 
-class Announced(Federation):
+class FederationRequestingInterrupt(Federation):
     async def round(self):
         if len(self.history) == 1:
             print("interrupt me", flush=True)
@@ -103,18 +105,19 @@ class Announced(Federation):
 
 samples = torch.randn(8, 2), torch.randint(2, (8,))
 nodes = [LearnerNode(torch.nn.Linear(2, 2), samples) for _ in range(4)]
-federation = Announced(nodes, "star", "auto", f=1, begin="copy")
+federation = FederationRequestingInterrupt(nodes, "star", "auto", f=1, begin="copy")
 federation.train(rounds=10**9)
 """
 
 
 @pytest.mark.parametrize("last_line", ["", "await asyncio.sleep(0)"], ids=["plain", "async"])
 def test_an_interrupt_stops_the_training_and_not_the_kernel(kernel, last_line):
-    kernel.run(ENDLESS_TRAINING + last_line, error="KeyboardInterrupt")
-    kernel.run("assert not federation.running; await asyncio.sleep(0.01)")
+    kernel.run_cell(ENDLESS_TRAINING + last_line, error="KeyboardInterrupt")
+    kernel.run_cell("assert not federation.running; await asyncio.sleep(0.01)")
 
 
 def test_a_grid_with_workers_continues_in_the_cell_after_an_interrupt(kernel):
-    kernel.run("from tests.flower.test_grid_workers import ask, make_grid; grid = make_grid(jobs=1)")
-    kernel.run("ask(grid, [1, 2], interrupt=2, hang=2)", error="KeyboardInterrupt")
-    kernel.run("with grid: assert ask(grid, [1, 2]) == [(1, 2), (2, 1)]")
+    kernel.run_cell("from tests.flower.call_counting_grid import request_call_counts, make_call_counting_grid")
+    kernel.run_cell("grid = make_call_counting_grid(jobs=1)")
+    kernel.run_cell("request_call_counts(grid, [1, 2], interrupt=2, hang=2)", error="KeyboardInterrupt")
+    kernel.run_cell("with grid: assert request_call_counts(grid, [1, 2]) == [(1, 2), (2, 1)]")

@@ -1,4 +1,4 @@
-"""Flower reads its environment once, when it is imported; what its own dependencies deprecate is not ours to judge."""
+"""Turn off telemetry before Flower is imported, and hide the deprecation warnings of its dependencies."""
 
 import os
 import random
@@ -16,12 +16,12 @@ with warnings.catch_warnings():
 
 
 @pytest.fixture(autouse=True)
-def same_sampling() -> None:
+def seeded_sampling() -> None:
     """Flower draws nodes from Python's global generator."""
     random.seed(0)
 
 
-class Clock:
+class FakeClock:
     """Stands still but for sleepers, so that a slow machine makes no client late."""
 
     now = 0.0
@@ -34,17 +34,17 @@ class Clock:
 
 
 @pytest.fixture(autouse=True)
-def waited(monkeypatch: pytest.MonkeyPatch) -> Clock:
+def wait_clock(monkeypatch: pytest.MonkeyPatch) -> FakeClock:
     """The clock of the wait for nodes, which thus takes no time."""
-    clock = Clock()
+    clock = FakeClock()
     monkeypatch.setattr("byzflow_flower.robust.waiting.time", clock)
     return clock
 
 
 @pytest.fixture
-def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+def clock(monkeypatch: pytest.MonkeyPatch) -> FakeClock:
     """The clock of `LocalGrid` and of its slow clients."""
-    clock = Clock()
+    clock = FakeClock()
     monkeypatch.setattr("byzflow_flower.grids.local.time", clock)
     monkeypatch.setattr("byzflow_flower.mods.absent.time", clock)
     return clock

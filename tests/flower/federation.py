@@ -21,10 +21,11 @@ BATCH_NORM = {
     "steps": np.array([250, 7], np.uint8),
 }
 
+Update = Callable[[dict[str, np.ndarray], int], dict[str, np.ndarray]]
 Answer = Callable[[Message, dict[str, np.ndarray], dict[str, Any]], Message]
 
 
-def target(client: int | None = None) -> dict[str, np.ndarray]:
+def make_target(client: int | None = None) -> dict[str, np.ndarray]:
     """Where training leads: the common target, or a client's own, a little off."""
     rng = np.random.default_rng(0)
     common = {name: rng.normal(size=shape).astype(np.float32) for name, shape in SHAPES.items()}
@@ -34,35 +35,35 @@ def target(client: int | None = None) -> dict[str, np.ndarray]:
     return {name: (v + 0.05 * own.normal(size=v.shape)).astype(np.float32) for name, v in common.items()}
 
 
-def initial(**more: np.ndarray) -> ArrayRecord:
+def make_initial_model(**more: np.ndarray) -> ArrayRecord:
     """The model before training: zeros, and any more arrays."""
     zeros = {name: np.zeros(shape, np.float32) for name, shape in SHAPES.items()}
-    return record(zeros | more)
+    return to_record(zeros | more)
 
 
-def record(arrays: Mapping[str, np.ndarray]) -> ArrayRecord:
+def to_record(arrays: Mapping[str, np.ndarray]) -> ArrayRecord:
     return ArrayRecord({name: Array(np.asarray(values)) for name, values in arrays.items()})
 
 
-def numpy(arrays: ArrayRecord) -> dict[str, np.ndarray]:
+def to_numpy(arrays: ArrayRecord) -> dict[str, np.ndarray]:
     return {name: array.numpy() for name, array in arrays.items()}
 
 
-def reply(message: Message, arrays: Mapping[str, np.ndarray] | ArrayRecord, metrics: Mapping[str, Any]) -> Message:
-    arrays = arrays if isinstance(arrays, ArrayRecord) else record(arrays)
+def make_reply(message: Message, arrays: Mapping[str, np.ndarray] | ArrayRecord, metrics: Mapping[str, Any]) -> Message:
+    arrays = arrays if isinstance(arrays, ArrayRecord) else to_record(arrays)
     return Message(RecordDict({"arrays": arrays, "metrics": MetricRecord(dict(metrics))}), reply_to=message)
 
 
-def client(
-    answer: Answer = reply, evaluate: Callable[..., Any] | None = None, mods: list[Any] | None = None
+def make_client(
+    answer: Answer = make_reply, evaluate: Callable[..., Any] | None = None, mods: list[Any] | None = None
 ) -> ClientApp:
     """An app that trains honestly and then answers as `answer` says, which gets what an honest client would send."""
     app = ClientApp()
 
     @app.train(mods=mods)
-    def train(message: Message, context: Context) -> Message:
-        own = target(int(context.node_config["partition-id"]))
-        arrays = numpy(message.content["arrays"])
+    def handle_train(message: Message, context: Context) -> Message:
+        own = make_target(int(context.node_config["partition-id"]))
+        arrays = to_numpy(message.content["arrays"])
         for name in SHAPES:
             arrays[name] = (arrays[name] + 0.5 * (own[name] - arrays[name])).astype(np.float32)
         for name in arrays.keys() - SHAPES.keys():
@@ -71,7 +72,7 @@ def client(
         return answer(message, arrays, {"num-examples": 10, "loss": loss})
 
     @app.evaluate()
-    def measure(message: Message, context: Context) -> Message:
+    def handle_evaluate(message: Message, context: Context) -> Message:
         metrics = {"num-examples": 10, "accuracy": 0.5 + 0.01 * int(context.node_config["partition-id"])}
         if evaluate is not None:
             return evaluate(message, metrics)
@@ -80,18 +81,39 @@ def client(
     return app
 
 
-def grid(n: int = CLIENTS, hostile: Mapping[int, ClientApp] | None = None, **options: Any) -> LocalGrid:
+def make_grid(n: int = CLIENTS, hostile: Mapping[int, ClientApp] | None = None, **options: Any) -> LocalGrid:
     """n honest clients, node ids 100, 101, ...; `hostile` replaces some of them, by their place from 0."""
-    honest = client()
+    honest = make_client()
     return LocalGrid({100 + place: (hostile or {}).get(place, honest) for place in range(n)}, **options)
 
 
-def train(strategy: Strategy, on: Any, rounds: int = 3, arrays: ArrayRecord | None = None) -> Result:
-    return strategy.start(on, arrays or initial(), num_rounds=rounds)
+def run_strategy(strategy: Strategy, on: Any, rounds: int = 3, arrays: ArrayRecord | None = None) -> Result:
+    return strategy.start(on, arrays or make_initial_model(), num_rounds=rounds)
 
 
-def distance(arrays: ArrayRecord) -> float:
+def measure_target_distance(arrays: ArrayRecord) -> float:
     """From the common target; 4.2 before training, about 0.5 after three rounds."""
-    found = numpy(arrays)
+    model = to_numpy(arrays)
     with np.errstate(all="ignore"):
-        return float(np.sqrt(sum(np.square(found[k].astype(float) - v).sum() for k, v in target().items())))
+        return float(np.sqrt(sum(np.square(model[k].astype(float) - v).sum() for k, v in make_target().items())))
+
+
+def make_client_reporting(metrics):
+    return make_client(
+        lambda message, arrays, _: make_reply(message, arrays, metrics),
+        lambda message, _: Message(RecordDict({"metrics": MetricRecord(metrics)}), reply_to=message),
+    )
+
+
+def make_grid_from_update(update: Update, n: int = 5, without_examples: tuple[int, ...] = ()) -> LocalGrid:
+    app = ClientApp()
+
+    @app.train()
+    def handle_train(message: Message, context: Context) -> Message:
+        sent = {name: array.numpy() for name, array in message.content.array_records["arrays"].items()}
+        new = to_record(update(sent, int(context.node_config["partition-id"])))
+        place = int(context.node_config["partition-id"])
+        metrics = MetricRecord({"trained": 0} if place in without_examples else {"num-examples": 5})
+        return Message(RecordDict({"arrays": new, "metrics": metrics}), reply_to=message)
+
+    return LocalGrid(dict.fromkeys(range(n), app))

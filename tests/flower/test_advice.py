@@ -27,115 +27,141 @@ from byzflow.aggregation.state import load_state, save_state
 from byzflow.errors import ByzflowError, ModelError, TooFewClients
 from byzflow_flower import LocalGrid, Robust, legacy
 from byzflow_flower.robust.run_config import OPTIONS, describe_keys, read_options
-from tests.flower import test_differences as differences
-from tests.flower import test_legacy
-from tests.flower.federation import client, distance, grid, initial, numpy, record, reply, target, train
-from tests.flower.test_going_back import call, make_attacked
-from tests.flower.test_late_clients import deployment
-from tests.flower.test_server_noise import PROVEN, needs_accountant, private, wrapper
-from tests.flower.test_warnings import Reading, list_warnings, make_site
+from tests.flower import differences, older_api
+from tests.flower.commands import invoke_cli
+from tests.flower.custom_strategies import MetricReadingFedAvg
+from tests.flower.faulty_clients import make_grid_attacked_from_round_10
+from tests.flower.federation import (
+    make_client,
+    make_client_reporting,
+    make_grid,
+    make_initial_model,
+    make_reply,
+    make_target,
+    measure_target_distance,
+    run_strategy,
+    to_numpy,
+    to_record,
+)
+from tests.flower.logs import list_warnings
+from tests.flower.private_strategies import (
+    PRIVATE_AGGREGATOR,
+    make_dp_strategy_with_accountant,
+    needs_accountant,
+    wrap_with_dp_clipping,
+)
+from tests.flower.unreliable_grids import make_deployment_grid
 from tests.released.releases import FOLDER
 
 RULE = "clamped_mean"
 
 
-def parse_arguments(text):
+def parse_keyword_arguments(text):
     return {entry.arg: ast.literal_eval(entry.value) for entry in ast.parse(f"f({text})", mode="eval").body.keywords}
 
 
-def take_advice(caplog, pattern):
+def pop_logged_advice(caplog, pattern):
     """Return the first group of the pattern in the warnings, and empty the log for the next run."""
     advice = re.search(pattern, "\n".join(list_warnings(caplog)))[1]
     caplog.clear()
     return advice
 
 
-def list_own_lines(caplog):
+def list_byzflow_log_lines(caplog):
     own = [entry for entry in caplog.records if "flwr" not in Path(entry.pathname).parts]
     return [entry.getMessage() for entry in own if entry.levelno >= logging.INFO]
 
 
-def run(nodes, rounds, **options):
+def train_keeping_checkpoints(nodes, rounds, **options):
     strategy = Robust(FedAvg(fraction_evaluate=0.0), RULE, f=1, keep_checkpoints=True, **options)
-    return strategy, train(strategy, nodes, rounds)
+    return strategy, run_strategy(strategy, nodes, rounds)
 
 
-def read_next_start(output):
-    return parse_arguments(re.search("start the server again with (.*)", output)[1])
+def parse_restart_options(output):
+    return parse_keyword_arguments(re.search("start the server again with (.*)", output)[1])
 
 
 # Rollback
 
 
 @pytest.fixture(scope="module")
-def attacked(tmp_path_factory):
+def attacked_run(tmp_path_factory):
     """A run of two starts, without an audit file. Node 102 attacks from round 10, and node 100 is excluded."""
     folder = tmp_path_factory.mktemp("attacked") / "run"
     for rounds in (11, 16):
-        run(make_attacked(), rounds, checkpoint=folder, exclude_nodes=[100])
+        train_keeping_checkpoints(make_grid_attacked_from_round_10(), rounds, checkpoint=folder, exclude_nodes=[100])
     return folder
 
 
 @pytest.fixture
-def moved(attacked, tmp_path):
-    return shutil.copytree(attacked, tmp_path / "other name")
+def copied_run(attacked_run, tmp_path):
+    return shutil.copytree(attacked_run, tmp_path / "other name")
 
 
-def test_the_checkpoint_alone_gives_the_round_and_the_exclusions(moved, caplog):
-    output = call(*shlex.split(re.search("`byzflow (.*)`", call("rewind", moved).output)[1])).output
-    options = read_next_start(output)
+def test_the_checkpoint_alone_gives_the_round_and_the_exclusions(copied_run, caplog):
+    output = invoke_cli(*shlex.split(re.search("`byzflow (.*)`", invoke_cli("rewind", copied_run).output)[1])).output
+    options = parse_restart_options(output)
     assert (options["exclude_nodes"], "Warning" in output) == ([100, 102], False)
     keys = re.search("from_run_config: (.*)", output)[1].replace('" ', '"\n')
     table = tomllib.loads(output[output.index("[tool.flwr.app.config]") :].replace("]:", "]"))
     app_config = table["tool"]["flwr"]["app"]["config"]
     assert read_options(fuse_dicts(app_config, tomllib.loads(keys))) == read_options(app_config) == options
     caplog.clear()
-    strategy, result = run(make_attacked(), 10, **options)
+    strategy, result = train_keeping_checkpoints(make_grid_attacked_from_round_10(), 10, **options)
     assert 4 < strategy.audit[0].server_round <= 10
-    assert distance(result.arrays) < 0.2
+    assert measure_target_distance(result.arrays) < 0.2
     assert list_warnings(caplog) == []
-    for folder in (moved, options["checkpoint"]):
-        assert read_next_start(call("rewind", folder, "--round", 0).output)["exclude_nodes"] == [100, 102]
+    for folder in (copied_run, options["checkpoint"]):
+        assert parse_restart_options(invoke_cli("rewind", folder, "--round", 0).output)["exclude_nodes"] == [100, 102]
 
 
-def test_a_poisoned_round_gets_a_warning_with_a_clean_one(moved):
-    output = call("rewind", moved, "--round", 15).output
+def test_a_poisoned_round_gets_a_warning_with_a_clean_one(copied_run):
+    output = invoke_cli("rewind", copied_run, "--round", 15).output
     clean = re.search(r"already contains suspect updates of node 102\. .* --round (\d+)", output)[1]
     assert int(clean) < 10
-    poisoned = read_next_start(output)["checkpoint"]
-    assert "may contain" in call("rewind", poisoned, "--round", 10).output
-    assert "Warning" not in call("rewind", poisoned, "--round", clean).output
+    poisoned = parse_restart_options(output)["checkpoint"]
+    assert "may contain" in invoke_cli("rewind", poisoned, "--round", 10).output
+    assert "Warning" not in invoke_cli("rewind", poisoned, "--round", clean).output
 
 
-def test_a_resume_that_drops_an_exclusion_is_told_the_whole_list(moved, caplog):
-    first, second = (moved.with_name(name) for name in "ab")
+def test_a_resume_that_drops_an_exclusion_is_told_the_whole_list(copied_run, caplog):
+    first, second = (copied_run.with_name(name) for name in "ab")
     for folder in (first, second):
-        call("rewind", moved, "--round", 0, "--to", folder)
-    run(make_attacked(), 1, checkpoint=first, exclude_nodes=[100])
-    strategy, _ = run(make_attacked(), 1, checkpoint=second, **parse_arguments(take_advice(caplog, "and pass (.*)")))
+        invoke_cli("rewind", copied_run, "--round", 0, "--to", folder)
+    train_keeping_checkpoints(make_grid_attacked_from_round_10(), 1, checkpoint=first, exclude_nodes=[100])
+    strategy, _ = train_keeping_checkpoints(
+        make_grid_attacked_from_round_10(),
+        1,
+        checkpoint=second,
+        **parse_keyword_arguments(pop_logged_advice(caplog, "and pass (.*)")),
+    )
     assert (list(strategy.audit[0].weights), list_warnings(caplog)) == ([101, 103, 104], [])
 
 
 def test_a_rollback_that_leaves_too_few_nodes_says_how_many_to_add(tmp_path):
-    far = client(lambda message, arrays, metrics: reply(message, {k: v + 100 for k, v in arrays.items()}, metrics))
-    run(grid(3, {2: far}), 6, checkpoint=tmp_path / "run")
-    output = call("rewind", tmp_path / "run", "--round", 0).output
+    attacker = make_client(
+        lambda message, arrays, metrics: make_reply(message, {k: v + 100 for k, v in arrays.items()}, metrics)
+    )
+    train_keeping_checkpoints(make_grid(3, {2: attacker}), 6, checkpoint=tmp_path / "run")
+    output = invoke_cli("rewind", tmp_path / "run", "--round", 0).output
     more = int(re.search(r"Connect (\d+) more", output)[1])
-    strategy, _ = run(grid(3 + more, {2: far}), 1, **read_next_start(output))
+    strategy, _ = train_keeping_checkpoints(make_grid(3 + more, {2: attacker}), 1, **parse_restart_options(output))
     assert list(strategy.audit[0].weights) == [100, 101, 103]
 
 
 def test_a_checkpoint_of_version_0_4_still_names_its_suspect(tmp_path):
     folder = shutil.copytree(FOLDER / "0.4.0/meanings/stored_kept_rounds/run", tmp_path / "run")
-    output = call("rewind", folder, "--round", 56).output
-    assert read_next_start(output)["exclude_nodes"] == [5]
+    output = invoke_cli("rewind", folder, "--round", 56).output
+    assert parse_restart_options(output)["exclude_nodes"] == [5]
     assert "may contain" in output
     assert "does not record exclude_nodes" in output
 
 
-def test_an_excluded_site_with_a_new_id_is_not_reported_as_excluded(moved, tmp_path):
-    nodes = LocalGrid(dict.fromkeys([100, 101, 815, 103, 104], client()))
-    strategy, _ = run(nodes, 17, checkpoint=moved, exclude_nodes=[100, 102], audit_file=tmp_path / "audit.jsonl")
+def test_an_excluded_site_with_a_new_id_is_not_reported_as_excluded(copied_run, tmp_path):
+    nodes = LocalGrid(dict.fromkeys([100, 101, 815, 103, 104], make_client()))
+    strategy, _ = train_keeping_checkpoints(
+        nodes, 17, checkpoint=copied_run, exclude_nodes=[100, 102], audit_file=tmp_path / "audit.jsonl"
+    )
     verdict = byzflow.make_verdict(strategy)
     expected = r"Excluded: node 100 in rounds 17 to 17\. exclude_nodes retires node 102: .* New: node 815\."
     assert re.fullmatch(expected, verdict.training["recovered"])
@@ -146,32 +172,41 @@ def test_an_excluded_site_with_a_new_id_is_not_reported_as_excluded(moved, tmp_p
 @pytest.mark.parametrize("has_count", [True, False])
 def test_file_times_do_not_decide_which_folder_has_spent_more_privacy(has_count, tmp_path):
     def train_privately(name):
-        train(Robust(private(n=5), PROVEN, checkpoint=tmp_path / name, keep_checkpoints=True), grid(5), 2)
+        run_strategy(
+            Robust(
+                make_dp_strategy_with_accountant(n=5),
+                PRIVATE_AGGREGATOR,
+                checkpoint=tmp_path / name,
+                keep_checkpoints=True,
+            ),
+            make_grid(5),
+            2,
+        )
 
     train_privately("run")
     if not has_count:  # as in version 0.4
         file = tmp_path / "run/flower.safetensors"
         save_state(file, {key: value for key, value in load_state(file).items() if key != DISCARDED})
-    call("rewind", tmp_path / "run", "--round", 1)
+    invoke_cli("rewind", tmp_path / "run", "--round", 1)
     train_privately("run-from-1")
     os.utime(tmp_path / "run-from-1/flower.safetensors", (0, 0))
-    later = re.search(r"(\S+) continues this run", call("rewind", tmp_path / "run", "--round", 0).output)[1]
-    assert call("rewind", later, "--round", 0).exit_code == 0
+    later = re.search(r"(\S+) continues this run", invoke_cli("rewind", tmp_path / "run", "--round", 0).output)[1]
+    assert invoke_cli("rewind", later, "--round", 0).exit_code == 0
 
 
 def test_the_older_api_is_told_client_ids_to_exclude(tmp_path):
-    def enlarge(result):
+    def shift_first_array(result):
         first, *others = parameters_to_ndarrays(result.parameters)
         return replace(result, parameters=ndarrays_to_parameters([first + 100, *others]))
 
-    def judge(**options):
-        strategy = legacy.Robust(test_legacy.fedavg(), RULE, f=1, audit_file=tmp_path / "audit.jsonl", **options)
-        test_legacy.train(strategy, 6, {2: enlarge}, cids=list("abcdefg"))
+    def train_and_make_verdict(**options):
+        strategy = legacy.Robust(older_api.make_fedavg(), RULE, f=1, audit_file=tmp_path / "audit.jsonl", **options)
+        older_api.run_fit_rounds(strategy, 6, {2: shift_first_array}, cids=list("abcdefg"))
         return byzflow.make_verdict(tmp_path / "audit.jsonl")
 
-    options = read_next_start(str(judge(exclude_nodes=["g"])))
+    options = parse_restart_options(str(train_and_make_verdict(exclude_nodes=["g"])))
     assert options == {"exclude_nodes": ["g", "c"]}
-    assert judge(**options).suspects == []
+    assert train_and_make_verdict(**options).suspects == []
 
 
 # The run-config
@@ -192,9 +227,9 @@ def test_the_table_has_each_argument_and_each_key_takes_the_prefix():
 )
 def test_a_key_without_its_prefix_stays_with_the_app_and_gets_a_warning(key, value, caplog):
     assert read_options({key: value}) == {}
-    meant = take_advice(caplog, "did you mean '(.*)'")
-    assert list(read_options({meant: value})) == [key.replace("-", "_")]
-    assert not any(read_options({key: value, meant: type(value)()}).values())
+    suggested_key = pop_logged_advice(caplog, "did you mean '(.*)'")
+    assert list(read_options({suggested_key: value})) == [key.replace("-", "_")]
+    assert not any(read_options({key: value, suggested_key: type(value)()}).values())
     assert list_warnings(caplog) == []
 
 
@@ -213,75 +248,86 @@ def test_other_keys_of_the_app_get_no_warning_and_no_key_of_robust_is_silently_i
 def test_the_default_aggregator_recommends_auto_once(wrapper, inner, caplog):
     wrapper(inner(), f=1)
     assert len(list_warnings(caplog)) == 1
-    for aggregator, f in ((take_advice(caplog, 'aggregator to "(.*)"'), 1), ("arc | caf", 1), (None, 0)):
+    for aggregator, f in ((pop_logged_advice(caplog, 'aggregator to "(.*)"'), 1), ("arc | caf", 1), (None, 0)):
         wrapper(inner(), aggregator, f=f)
     assert list_warnings(caplog) == []
 
 
 def test_honest_settings_that_differ_get_no_warning(caplog):
-    def find_largest(contents, key):
+    def find_largest_epsilon(contents, key):
         return MetricRecord({"epsilon": max(content["metrics"]["epsilon"] for content in contents)})
 
-    sites = {place: make_site({"num-examples": 10, "epsilon": 3.0 + 3 * (place % 2)}) for place in range(5)}
-    result = train(Robust(FedAvg(train_metrics_aggr_fn=find_largest), RULE, f=2), grid(5, sites), 1)
+    sites = {place: make_client_reporting({"num-examples": 10, "epsilon": 3.0 + 3 * (place % 2)}) for place in range(5)}
+    result = run_strategy(Robust(FedAvg(train_metrics_aggr_fn=find_largest_epsilon), RULE, f=2), make_grid(5, sites), 1)
     assert (result.train_metrics_clientapp[1]["epsilon"], list_warnings(caplog)) == (6, [])
 
 
 def test_accepting_the_notice_on_a_step_of_training_does_not_change_the_evaluation(caplog):
-    before, after = Reading(), Reading()
-    train(Robust(before, RULE, f=2), grid(), 1)
-    train(Robust(after, RULE, f=2, **parse_arguments(take_advice(caplog, r"Pass (\S+) to accept"))), grid(), 1)
+    before, after = MetricReadingFedAvg(), MetricReadingFedAvg()
+    run_strategy(Robust(before, RULE, f=2), make_grid(), 1)
+    run_strategy(
+        Robust(after, RULE, f=2, **parse_keyword_arguments(pop_logged_advice(caplog, r"Pass (\S+) to accept"))),
+        make_grid(),
+        1,
+    )
     assert (after.losses, after.accuracies, list_warnings(caplog)) == (before.losses, before.accuracies, [])
 
 
 def test_an_explicit_median_of_buffers_wins_over_the_guess_and_survives_its_advice(caplog):
-    change = differences.make_change(differences.FIRST, factor=1)
-    model = {"a.weight": differences.FIRST, "norm.running_var": np.ones(3, np.float32)}
+    change = differences.make_client_step(differences.INITIAL_WEIGHTS, factor=1)
+    model = {"a.weight": differences.INITIAL_WEIGHTS, "norm.running_var": np.ones(3, np.float32)}
 
-    def fit(node, sent):
+    def compute_differences(node, sent):
         return {"a.weight": change(node, sent["a.weight"]), "norm.running_var": np.full(3, node, np.float32)}
 
-    def train_with(**options):
-        return differences.run(Robust(differences.Adding(), RULE, f=2, buffers="median", **options), fit, model, 4)
+    def train_with_median_buffers(**options):
+        return differences.train_model(
+            Robust(differences.DifferenceAddingFedAvg(), RULE, f=2, buffers="median", **options),
+            compute_differences,
+            model,
+            4,
+        )
 
-    guessed = train_with()
-    named = train_with(**parse_arguments(take_advice(caplog, r"right, pass (.*)\. If")))
+    guessed = train_with_median_buffers()
+    named = train_with_median_buffers(**parse_keyword_arguments(pop_logged_advice(caplog, r"right, pass (.*)\. If")))
     assert guessed["norm.running_var"].tolist() == named["norm.running_var"].tolist() == [3, 3, 3]
-    assert differences.measure_rest(named["a.weight"]) < 0.3
+    assert differences.measure_remaining_distance(named["a.weight"]) < 0.3
     assert list_warnings(caplog) == []
 
 
 @pytest.mark.parametrize("names", [("norm.running_mean", "norm.running_var", "norm.num_batches_tracked"), "123"])
 def test_a_negative_variance_shows_differences_of_buffers_also_after_a_resume(names, tmp_path, caplog):
-    change = differences.make_change(differences.FIRST, factor=1)
+    change = differences.make_client_step(differences.INITIAL_WEIGHTS, factor=1)
     mean, variance, count = names
     model = {
-        "0": differences.FIRST,
+        "0": differences.INITIAL_WEIGHTS,
         mean: np.zeros(3, np.float32),
         variance: np.ones(3, np.float32),
         count: np.array(0),
     }
 
-    def fit(node, sent):
+    def compute_differences(node, sent):
         step = -0.5 if sent[count] == 0 else 0.25  # only the first round shows it
         statistics = {mean: np.ones(3, np.float32), variance: np.full(3, step, np.float32), count: np.array(1)}
         return {"0": change(node, sent["0"])} | statistics
 
     for rounds in (2, 4):
-        strategy = Robust(differences.Adding(), RULE, f=2, buffers="median", checkpoint=tmp_path)
-        result = differences.run(strategy, fit, model, rounds)
+        strategy = Robust(differences.DifferenceAddingFedAvg(), RULE, f=2, buffers="median", checkpoint=tmp_path)
+        result = differences.train_model(strategy, compute_differences, model, rounds)
     assert (result[mean].tolist(), result[variance].tolist()) == ([4] * 3, [1.25] * 3)
-    assert parse_arguments(take_advice(caplog, r"right, pass (.*)\. If")) == {"differences": "*"}
+    assert parse_keyword_arguments(pop_logged_advice(caplog, r"right, pass (.*)\. If")) == {"differences": "*"}
 
 
 def test_f_clients_with_negative_variances_do_not_end_the_median_of_buffers():
-    change = differences.make_change(differences.FIRST, factor=1)
-    model = {"w": differences.FIRST, "norm.running_var": np.ones(3, np.float32)}
+    change = differences.make_client_step(differences.INITIAL_WEIGHTS, factor=1)
+    model = {"w": differences.INITIAL_WEIGHTS, "norm.running_var": np.ones(3, np.float32)}
 
-    def fit(node, sent):
+    def compute_differences(node, sent):
         return {"w": change(node, sent["w"]), "norm.running_var": np.full(3, node - 2, np.float32)}
 
-    result = differences.run(Robust(differences.Adding(), RULE, f=2, buffers="median"), fit, model, 4)
+    result = differences.train_model(
+        Robust(differences.DifferenceAddingFedAvg(), RULE, f=2, buffers="median"), compute_differences, model, 4
+    )
     assert result["norm.running_var"].tolist() == [1, 1, 1]
 
 
@@ -297,73 +343,81 @@ def test_f_clients_with_negative_variances_do_not_end_the_median_of_buffers():
     ],
 )
 def test_each_remedy_for_a_small_sample_trains_without_a_warning(nodes, fraction, f, settings, caplog):
-    def start(**changes):
+    def train_with_settings(**changes):
         count, own_f = changes.pop("num-supernodes", nodes), changes.pop("f", f)
-        train(Robust(FedAvg(**{"fraction_train": fraction} | changes), "auto", f=own_f), grid(count), 1)
+        run_strategy(Robust(FedAvg(**{"fraction_train": fraction} | changes), "auto", f=own_f), make_grid(count), 1)
 
     with pytest.raises(TooFewClients) as error:
-        start()
+        train_with_settings()
     advice = str(error.value).rpartition(": ")[2]
     remedies = [re.findall(r"([\w-]+)=([\d.]+)", remedy) for remedy in advice.split("; or ")]
     remedies = [{key: ast.literal_eval(value) for key, value in remedy} for remedy in remedies]
     assert {key: value for remedy in remedies for key, value in remedy.items()} == settings
     for remedy in remedies:
-        start(**remedy)
+        train_with_settings(**remedy)
     assert list_warnings(caplog) == []
 
 
-def test_the_older_api_names_its_own_setting_for_a_small_sample(waited):
+def test_the_older_api_names_its_own_setting_for_a_small_sample(wait_clock):
     with pytest.raises(TooFewClients, match="min_fit_clients=3"):
-        test_legacy.train(legacy.Robust(older.FedAvg(fraction_fit=0.1), "auto", f=1), 1)
-    test_legacy.train(legacy.Robust(older.FedAvg(fraction_fit=0.1, min_fit_clients=3), "auto", f=1), 1)
+        older_api.run_fit_rounds(legacy.Robust(older.FedAvg(fraction_fit=0.1), "auto", f=1), 1)
+    older_api.run_fit_rounds(legacy.Robust(older.FedAvg(fraction_fit=0.1, min_fit_clients=3), "auto", f=1), 1)
 
 
 def test_the_advised_ties_keep_the_model_also_if_they_are_many(caplog):
     copies = {f"copy{number}": np.arange(4, dtype=np.float32) for number in range(5)}
-    model = initial(**copies, **{"layer.bias": copies["copy0"]})
-    site = client(lambda message, arrays, metrics: reply(message, {name: arrays[name] for name in target()}, metrics))
-    nodes = grid(3, dict.fromkeys(range(3), site))
-    guessed = train(Robust(FedAvg(), RULE, f=1), nodes, 1, model)
-    options = parse_arguments(take_advice(caplog, r"right, pass (.*)\. If"))
-    named = train(Robust(FedAvg(), RULE, f=1, **options), nodes, 1, model)
-    np.testing.assert_equal(numpy(named.arrays), numpy(guessed.arrays))
+    model = make_initial_model(**copies, **{"layer.bias": copies["copy0"]})
+    site = make_client(
+        lambda message, arrays, metrics: make_reply(message, {name: arrays[name] for name in make_target()}, metrics)
+    )
+    nodes = make_grid(3, dict.fromkeys(range(3), site))
+    guessed = run_strategy(Robust(FedAvg(), RULE, f=1), nodes, 1, model)
+    options = parse_keyword_arguments(pop_logged_advice(caplog, r"right, pass (.*)\. If"))
+    named = run_strategy(Robust(FedAvg(), RULE, f=1, **options), nodes, 1, model)
+    np.testing.assert_equal(to_numpy(named.arrays), to_numpy(guessed.arrays))
     assert list_warnings(caplog) == []
 
 
 def test_a_lower_minimum_keeps_the_sample_large_enough(caplog):
-    train(Robust(FedAvg(fraction_train=0.1, min_train_nodes=5), RULE, f=2), grid(5), 1)
-    advice = take_advice(caplog, r"set at most (\d+, and \S+)").replace("and ", "")
-    train(Robust(FedAvg(**parse_arguments(f"min_train_nodes={advice}")), RULE, f=2), grid(5), 1)
+    run_strategy(Robust(FedAvg(fraction_train=0.1, min_train_nodes=5), RULE, f=2), make_grid(5), 1)
+    advice = pop_logged_advice(caplog, r"set at most (\d+, and \S+)").replace("and ", "")
+    run_strategy(Robust(FedAvg(**parse_keyword_arguments(f"min_train_nodes={advice}")), RULE, f=2), make_grid(5), 1)
     assert list_warnings(caplog) == []
 
 
 def test_the_older_api_is_told_its_own_names_of_minimums(caplog):
-    inner = test_legacy.fedavg()
+    inner = older_api.make_fedavg()
     inner.min_fit_clients = 7
-    test_legacy.train(legacy.Robust(inner, RULE, f=2), 1)
+    older_api.run_fit_rounds(legacy.Robust(inner, RULE, f=2), 1)
     assert "min_fit_clients=7" in caplog.text
 
 
 def test_the_minimum_for_a_fraction_draws_no_warning_of_its_own(caplog):
-    train(Robust(FedAvg(), RULE, f="auto"), deployment(lambda: 7), 1)
-    percent = int(take_advice(caplog, r"min_available_nodes to (\d+)%"))
-    train(Robust(FedAvg(min_available_nodes=7 * percent // 100), RULE, f="auto"), deployment(lambda: 7), 1)
+    run_strategy(Robust(FedAvg(), RULE, f="auto"), make_deployment_grid(lambda: 7), 1)
+    percent = int(pop_logged_advice(caplog, r"min_available_nodes to (\d+)%"))
+    run_strategy(
+        Robust(FedAvg(min_available_nodes=7 * percent // 100), RULE, f="auto"), make_deployment_grid(lambda: 7), 1
+    )
     assert list_warnings(caplog) == []
 
 
 def test_an_excluded_client_is_not_to_be_fixed_and_a_larger_sample_helps(caplog):
-    train(Robust(FedAvg(fraction_train=0.75), RULE, f=1, exclude_nodes=[100]), grid(4), 4)
-    assert "sample more clients" in take_advice(caplog, "smaller. (.*)")
-    train(Robust(FedAvg(), RULE, f=1, exclude_nodes=[100]), grid(4), 4)
+    run_strategy(Robust(FedAvg(fraction_train=0.75), RULE, f=1, exclude_nodes=[100]), make_grid(4), 4)
+    assert "sample more clients" in pop_logged_advice(caplog, "smaller. (.*)")
+    run_strategy(Robust(FedAvg(), RULE, f=1, exclude_nodes=[100]), make_grid(4), 4)
     assert list_warnings(caplog) == []
 
 
 def test_unequal_sizes_are_mentioned_once_and_declaring_them_comes_nearer_to_fedavg(caplog):
     sizes = dict(enumerate([1000, 1000, 1000, 10, 10, 10, 10], 100))
-    nodes = grid(hostile={node - 100: make_site({"num-examples": size}) for node, size in sizes.items()})
+    nodes = make_grid(
+        hostile={node - 100: make_client_reporting({"num-examples": size}) for node, size in sizes.items()}
+    )
     options = [(RULE, None), (RULE, sizes), ("momentum | median", None)]  # the last one cannot use sizes
     strategies = [FedAvg(), *(Robust(FedAvg(), rule, f=1, sizes=declared) for rule, declared in options)]
-    plain, equal, sized, _ = (numpy(train(strategy, nodes, 2).arrays)["layer.weight"] for strategy in strategies)
+    plain, equal, sized, _ = (
+        to_numpy(run_strategy(strategy, nodes, 2).arrays)["layer.weight"] for strategy in strategies
+    )
     assert (caplog.text.count("pass sizes="), list_warnings(caplog)) == (1, [])
     assert np.linalg.norm(sized - plain) < np.linalg.norm(equal - plain) / 2
 
@@ -372,19 +426,21 @@ def test_unequal_sizes_are_mentioned_once_and_declaring_them_comes_nearer_to_fed
 @pytest.mark.parametrize("is_outside", [True, False])
 def test_the_advice_on_a_privacy_wrapper_leads_to_a_reported_epsilon(is_outside, caplog):
     if is_outside:
-        Robust(wrapper("ServerSideFixed", FedAvg(), 7), RULE, f=1)
+        Robust(wrap_with_dp_clipping("ServerSideFixed", FedAvg(), 7), RULE, f=1)
     else:
-        train(wrapper("ServerSideFixed", Robust(FedAvg(), RULE, f=1), 7), grid(), 1)
-    strategy = Robust(private(n=7), take_advice(caplog, "with an accountant, and '(.*)' alone"))
-    train(strategy, grid(), 2)
+        run_strategy(wrap_with_dp_clipping("ServerSideFixed", Robust(FedAvg(), RULE, f=1), 7), make_grid(), 1)
+    strategy = Robust(
+        make_dp_strategy_with_accountant(n=7), pop_logged_advice(caplog, "with an accountant, and '(.*)' alone")
+    )
+    run_strategy(strategy, make_grid(), 2)
     assert (strategy.privacy_spent().num_releases, list_warnings(caplog)) == (2, [])
 
 
 def test_a_custom_loop_is_protected_once_it_calls_the_named_method(caplog):
-    class Loop(FedAvg):
-        method = "take_first"
+    class FedAvgWithOwnLoop(FedAvg):
+        method = "take_first_reply"
 
-        def take_first(self, server_round, replies):
+        def take_first_reply(self, server_round, replies):
             return replies[0].content["arrays"], None
 
         def start(self, grid, initial_arrays, num_rounds):
@@ -392,25 +448,36 @@ def test_a_custom_loop_is_protected_once_it_calls_the_named_method(caplog):
             replies.sort(key=lambda message: message.metadata.src_node_id)
             return Result(getattr(self, self.method)(1, replies)[0])
 
-    far = client(lambda message, arrays, metrics: reply(message, {k: v + 100 for k, v in arrays.items()}, metrics))
-    assert distance(train(Robust(Loop(), RULE, f=1), grid(5, {0: far}), 1).arrays) > 100
-    Loop.method = take_advice(caplog, r"where it calls self\.(\w+)")
-    assert distance(train(Robust(Loop(), RULE, f=1), grid(5, {0: far}), 1).arrays) < distance(initial())
+    attacker = make_client(
+        lambda message, arrays, metrics: make_reply(message, {k: v + 100 for k, v in arrays.items()}, metrics)
+    )
+    assert (
+        measure_target_distance(
+            run_strategy(Robust(FedAvgWithOwnLoop(), RULE, f=1), make_grid(5, {0: attacker}), 1).arrays
+        )
+        > 100
+    )
+    FedAvgWithOwnLoop.method = pop_logged_advice(caplog, r"where it calls self\.(\w+)")
+    assert measure_target_distance(
+        run_strategy(Robust(FedAvgWithOwnLoop(), RULE, f=1), make_grid(5, {0: attacker}), 1).arrays
+    ) < measure_target_distance(make_initial_model())
 
 
 def test_a_longer_timeout_restores_the_whole_step(caplog):
-    class Slow(LocalGrid):
+    class GridWithStraggler(LocalGrid):
         def send_and_receive(self, messages, *, timeout=None):
             late = {100} if timeout < 60 else set()
             return super().send_and_receive([entry for entry in messages if entry.metadata.dst_node_id not in late])
 
-    def train_with(timeout):
-        nodes = Slow(dict.fromkeys(range(100, 103), client()))
-        return distance(Robust(FedAvg(), RULE, f=1).start(nodes, initial(), 2, timeout=timeout).arrays)
+    def measure_distance_with_timeout(timeout):
+        nodes = GridWithStraggler(dict.fromkeys(range(100, 103), make_client()))
+        return measure_target_distance(
+            Robust(FedAvg(), RULE, f=1).start(nodes, make_initial_model(), 2, timeout=timeout).arrays
+        )
 
-    before = train_with(30)
-    assert take_advice(caplog, r"A longer (\w+)") == "timeout"
-    assert train_with(60) < before
+    before = measure_distance_with_timeout(30)
+    assert pop_logged_advice(caplog, r"A longer (\w+)") == "timeout"
+    assert measure_distance_with_timeout(60) < before
     assert list_warnings(caplog) == []
 
 
@@ -418,40 +485,44 @@ def test_a_longer_timeout_restores_the_whole_step(caplog):
 
 
 def test_a_healthy_run_logs_its_settings_and_its_verdict_and_nothing_between(tmp_path, caplog):
-    train(Robust(FedAvg(), "auto", f=1, checkpoint=tmp_path, audit_file=tmp_path / "audit.jsonl"), grid(5), 12)
-    assert len(list_own_lines(caplog)) <= 10
-    assert not [line for line in list_own_lines(caplog) if line.startswith("aggregate_")]
+    run_strategy(
+        Robust(FedAvg(), "auto", f=1, checkpoint=tmp_path, audit_file=tmp_path / "audit.jsonl"), make_grid(5), 12
+    )
+    assert len(list_byzflow_log_lines(caplog)) <= 10
+    assert not [line for line in list_byzflow_log_lines(caplog) if line.startswith("aggregate_")]
 
 
 def test_a_lasting_fault_is_logged_when_it_begins_and_when_it_ends(caplog):
-    def break_for_a_while(message, arrays, metrics):
+    def send_bad_count_in_rounds_2_to_4(message, arrays, metrics):
         is_broken = 2 <= message.content["config"]["server-round"] <= 4
-        return reply(message, arrays, {"num-examples": -1} if is_broken else metrics)
+        return make_reply(message, arrays, {"num-examples": -1} if is_broken else metrics)
 
-    train(Robust(FedAvg(), RULE, f=1), grid(5, {0: client(break_for_a_while)}), 6)
-    first, second = (line for line in list_own_lines(caplog) if line.startswith("aggregate_"))
+    run_strategy(Robust(FedAvg(), RULE, f=1), make_grid(5, {0: make_client(send_bad_count_in_rounds_2_to_4)}), 6)
+    first, second = (line for line in list_byzflow_log_lines(caplog) if line.startswith("aggregate_"))
     assert "round 2: node 100 rejected" in first
     assert "round 5: node 100 is accepted again" in second
 
 
 @pytest.mark.parametrize("silent", [set(), {106}])
 def test_dropouts_are_quiet_unless_they_last(silent, caplog):
-    class Dropping(LocalGrid):
+    class GridWithDropouts(LocalGrid):
         def send_and_receive(self, messages, *, timeout=None):
             lost = {100 + len(strategy.audit) % 3, *silent}
             return super().send_and_receive([entry for entry in messages if entry.metadata.dst_node_id not in lost])
 
     strategy = Robust(FedAvg(fraction_evaluate=0.0), RULE, f=1)
-    train(strategy, Dropping(dict.fromkeys(range(100, 107), client())), 8)
-    assert sum("rejected: no reply" in line for line in list_own_lines(caplog)) == 1 + len(silent)
+    run_strategy(strategy, GridWithDropouts(dict.fromkeys(range(100, 107), make_client())), 8)
+    assert sum("rejected: no reply" in line for line in list_byzflow_log_lines(caplog)) == 1 + len(silent)
     assert re.findall(r"node (\d+)", " ".join(list_warnings(caplog)))[:1] == list(map(str, silent))
     assert "missing: node 101" in str(byzflow.make_verdict(strategy))
 
 
 def test_names_give_no_markup_in_markdown(tmp_path):
     names, audit = {100: "<img src=x> ![a](b)"}, tmp_path / "audit.jsonl"
-    train(Robust(FedAvg(), RULE, f=1, node_names=names, audit_file=audit), grid(5, {0: make_site({})}), 1)
-    assert r"&lt;img src=x> ![a]\(b)" in call("report", audit, "--format", "md").output
+    run_strategy(
+        Robust(FedAvg(), RULE, f=1, node_names=names, audit_file=audit), make_grid(5, {0: make_client_reporting({})}), 1
+    )
+    assert r"&lt;img src=x> ![a]\(b)" in invoke_cli("report", audit, "--format", "md").output
 
 
 # Errors, and the older API
@@ -459,20 +530,20 @@ def test_names_give_no_markup_in_markdown(tmp_path):
 
 @pytest.mark.parametrize("first", [{}, {"other": np.zeros(2)}, {"w": np.zeros(80)}])
 def test_a_placeholder_as_initial_model_gets_the_remedy(first):
-    nodes = differences.make_grid(lambda node, sent: {"w": np.ones(3)})
+    nodes = differences.make_grid_from_fit(lambda node, sent: {"w": np.ones(3)})
     with pytest.raises(ByzflowError, match="initial model must have the names and shapes that clients return"):
-        Robust(FedAvg(fraction_evaluate=0.0), RULE, f=1).start(nodes, record(first), 1)
-    result = Robust(FedAvg(fraction_evaluate=0.0), RULE, f=1).start(nodes, record({"w": np.zeros(3)}), 1)
-    np.testing.assert_allclose(numpy(result.arrays)["w"], 1)
+        Robust(FedAvg(fraction_evaluate=0.0), RULE, f=1).start(nodes, to_record(first), 1)
+    result = Robust(FedAvg(fraction_evaluate=0.0), RULE, f=1).start(nodes, to_record({"w": np.zeros(3)}), 1)
+    np.testing.assert_allclose(to_numpy(result.arrays)["w"], 1)
 
 
 def test_raw_bytes_in_the_older_api_are_refused():
     inner = older.FedAvgAndroid(initial_parameters=Parameters([np.ones(8, "f").tobytes()], "ND"))
     with pytest.raises(ModelError, match="FedAvgAndroid"):
-        test_legacy.train(legacy.Robust(inner, RULE, f=1), 1)
+        older_api.run_fit_rounds(legacy.Robust(inner, RULE, f=1), 1)
 
 
 def test_the_older_api_passes_reported_losses_on():
-    strategy = legacy.Robust(test_legacy.fedavg(), RULE, f=1)
-    test_legacy.train(strategy, 1, {0: lambda result: replace(result, metrics={"train_loss": np.float32(9)})})
+    strategy = legacy.Robust(older_api.make_fedavg(), RULE, f=1)
+    older_api.run_fit_rounds(strategy, 1, {0: lambda result: replace(result, metrics={"train_loss": np.float32(9)})})
     assert strategy.audit[0].losses[100] == 9

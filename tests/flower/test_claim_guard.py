@@ -13,15 +13,15 @@ from flwr.serverapp.strategy import FedAvg
 from byzflow.errors import SpecError
 from byzflow_flower import Robust
 from byzflow_flower.robust.claim_guard import ClaimGuard
-from tests.flower import twins
-from tests.flower.federation import CLIENTS, client, grid, reply, train
-from tests.flower.twins import App, run
+from tests.flower import comparison
+from tests.flower.comparison import App, run_app
+from tests.flower.federation import CLIENTS, make_client, make_grid, make_reply, run_strategy
 
-HONEST = (100, {"accuracy": 0.9, "correct": 90})
-APIS = pytest.mark.parametrize("api", ["newer", "older"])
+HONEST_CLAIM = (100, {"accuracy": 0.9, "correct": 90})
+on_both_apis = pytest.mark.parametrize("api", ["newer", "older"])
 
 
-def summarize(results):
+def summarize_metrics(results):
     total = sum(examples for examples, _ in results)
     return {
         "total": total,
@@ -31,79 +31,91 @@ def summarize(results):
 
 
 def summarize_records(contents, key):
-    return MetricRecord(summarize([(content["metrics"][key], content["metrics"]) for content in contents]))
+    return MetricRecord(summarize_metrics([(content["metrics"][key], content["metrics"]) for content in contents]))
 
 
-def report(api, claims, rounds=1, **options):
+def aggregate_claimed_metrics(api, claims, rounds=1, **options):
     """Return the function's last result, which must be the same in training and evaluation."""
-    claims = [*claims, *[HONEST] * CLIENTS]
+    claims = [*claims, *[HONEST_CLAIM] * CLIENTS]
     strategy = (
         FedAvg(train_metrics_aggr_fn=summarize_records, evaluate_metrics_aggr_fn=summarize_records)
         if api == "newer"
-        else older.FedAvg(fit_metrics_aggregation_fn=summarize, evaluate_metrics_aggregation_fn=summarize)
+        else older.FedAvg(
+            fit_metrics_aggregation_fn=summarize_metrics, evaluate_metrics_aggregation_fn=summarize_metrics
+        )
     )
     app = App(lambda: strategy, lambda arrays, _, i: (arrays, *claims[i]), lambda arrays, _, i: (0.3, *claims[i]))
-    result = run(app, rounds, "median", **options)[-1]
+    result = run_app(app, rounds, "median", **options)[-1]
     evaluated = result["evaluate"] if api == "newer" else result["evaluate"][1]
     assert evaluated == pytest.approx({name: result["train"][name] for name in evaluated}, nan_ok=True)
     return evaluated
 
 
-def list_named(caplog):
+def list_logged_nodes(caplog):
     return [message.split()[1] for message in caplog.messages if message.startswith("node ")]
 
 
-@APIS
+@on_both_apis
 @pytest.mark.parametrize(("examples", "f"), [(10**9, 1), (2000, 1), (10**9, 2), (1e308, 2)])
 def test_liars_weigh_as_honest_clients_and_are_named_once(api, examples, f, caplog):
-    result = report(api, [(examples, {"accuracy": 0.0, "correct": 0})] * f, 2, f=f)
+    result = aggregate_claimed_metrics(api, [(examples, {"accuracy": 0.0, "correct": 0})] * f, 2, f=f)
     assert result == pytest.approx({"total": 700, "mean": 0.9 * (7 - f) / 7, "ratio": 0.9 * (7 - f) / 7})
-    assert sorted(list_named(caplog)) == ["1", "2"][:f]
+    assert sorted(list_logged_nodes(caplog)) == ["1", "2"][:f]
     assert 'function_metrics="raw"' in caplog.text
 
 
-@APIS
+@on_both_apis
 @pytest.mark.parametrize(("examples", "correct"), [(2000, 90), (10**9, 90), (10**9, 9 * 10**8)])
 def test_a_count_in_the_metrics_stays_in_proportion_to_the_examples(api, examples, correct):
-    result = report(api, [(examples, {"accuracy": 0.9, "correct": correct})], f=1)
+    result = aggregate_claimed_metrics(api, [(examples, {"accuracy": 0.9, "correct": correct})], f=1)
     assert result == pytest.approx({"total": 700, "mean": 0.9, "ratio": 0.9})
 
 
-@APIS
+@on_both_apis
 @pytest.mark.parametrize("value", [1e9, -1e308, math.nan, math.inf])
 def test_a_false_value_is_named_and_medians_withstand_it(api, value, caplog):
     lie = [(100, {"accuracy": value, "correct": 90})]
-    report(api, lie, f=1)
-    assert list_named(caplog) == ["1"]
+    aggregate_claimed_metrics(api, lie, f=1)
+    assert list_logged_nodes(caplog) == ["1"]
     assert "median of its finite values" in caplog.text
-    assert report(api, lie, f=1, function_metrics="median") == pytest.approx({"total": 700, "mean": 0.9, "ratio": 0.9})
+    assert aggregate_claimed_metrics(api, lie, f=1, function_metrics="median") == pytest.approx(
+        {"total": 700, "mean": 0.9, "ratio": 0.9}
+    )
 
 
-@APIS
+@on_both_apis
 @pytest.mark.parametrize("options", [{"f": 1, "function_metrics": "raw"}, {"f": 0}])
 def test_raw_claims_stay_without_a_warning(api, options, caplog):
-    assert report(api, [(10**9, {"accuracy": 0.0, "correct": 0})], **options)["total"] == 10**9 + 600
-    assert not list_named(caplog)
+    assert aggregate_claimed_metrics(api, [(10**9, {"accuracy": 0.0, "correct": 0})], **options)["total"] == 10**9 + 600
+    assert not list_logged_nodes(caplog)
 
 
-@APIS
+@on_both_apis
 @pytest.mark.parametrize("sizes", [(50, 100, 400, 1000, 0, 0, -5), (100,) * 6 + (1000,)])
 def test_honest_sites_of_unequal_size_keep_their_figures(api, sizes, caplog):
     claims = [(n, {"accuracy": 0.8 + i / 50, "correct": round(n * (0.8 + i / 50))}) for i, n in enumerate(sizes)]
-    assert report(api, claims, f=1) == pytest.approx(summarize([claim for claim in claims if claim[0] > 0]))
-    assert not list_named(caplog)
+    assert aggregate_claimed_metrics(api, claims, f=1) == pytest.approx(
+        summarize_metrics([claim for claim in claims if claim[0] > 0])
+    )
+    assert not list_logged_nodes(caplog)
 
 
 def test_the_cap_follows_the_strategys_key():
-    def answer(examples, accuracy):
-        return client(lambda m, a, s: reply(m, a, {"rows": examples, "accuracy": accuracy, "correct": 1}))
+    def make_reporting_client(examples, accuracy):
+        return make_client(
+            lambda message, arrays, metrics: make_reply(
+                message, arrays, {"rows": examples, "accuracy": accuracy, "correct": 1}
+            )
+        )
 
     strategy = FedAvg(fraction_evaluate=0.0, weighted_by_key="rows", train_metrics_aggr_fn=summarize_records)
-    clients = grid(hostile=dict.fromkeys(range(CLIENTS), answer(10, 0.9)) | {0: answer(10**9, 0.0)})
-    assert train(Robust(strategy, f=1), clients, 1).train_metrics_clientapp[1]["total"] == 70
+    clients = make_grid(
+        hostile=dict.fromkeys(range(CLIENTS), make_reporting_client(10, 0.9)) | {0: make_reporting_client(10**9, 0.0)}
+    )
+    assert run_strategy(Robust(strategy, f=1), clients, 1).train_metrics_clientapp[1]["total"] == 70
 
 
-def cap(claims, f=1):
+def cap_claims(claims, f=1):
     guard = ClaimGuard("capped")
     guard.f = f
     keyed = [{("n",): examples} | {(name,): value for name, value in metrics.items()} for examples, metrics in claims]
@@ -111,26 +123,26 @@ def cap(claims, f=1):
 
 
 def test_a_liar_gains_nothing_if_honest_clients_are_missing():
-    assert cap([HONEST, (900, {"accuracy": 0.0, "correct": 0})]) == [[100, 0.9, 90], [100, 0.0, 0]]
+    assert cap_claims([HONEST_CLAIM, (900, {"accuracy": 0.0, "correct": 0})]) == [[100, 0.9, 90], [100, 0.0, 0]]
 
 
 @pytest.mark.parametrize("metrics", [{}, {"accuracy": False, "correct": False}])
 def test_a_large_client_without_the_usual_numbers_is_cut(metrics):
-    assert cap([HONEST] * 4 + [(2000, metrics)])[-1][0] == 100
+    assert cap_claims([HONEST_CLAIM] * 4 + [(2000, metrics)])[-1][0] == 100
 
 
 def test_sums_and_lists_are_cut_in_proportion_but_means_and_settings_stay():
-    def metrics(n, loss):
+    def make_claim(n, loss):
         return n, {"loss": loss, "loss-sum": n * loss, "classes": [n // 2, n // 2], "epochs": 5}
 
-    capped = cap([metrics(50, 0.51), metrics(100, 0.52), metrics(400, 0.53), metrics(1000, 2.5)])
+    capped = cap_claims([make_claim(50, 0.51), make_claim(100, 0.52), make_claim(400, 0.53), make_claim(1000, 2.5)])
     assert capped[-1] == [400, 2.5, 1000.0, [200, 200], 5]
 
 
 ACCURACIES = (0.0, 0.31, 0.8, 0.82, 0.85, 0.9, 0.93)
 
 
-class BySite(FedAvg):
+class SiteMetricsFedAvg(FedAvg):
     def aggregate_train(self, server_round, replies):
         self.steps = [reply.content["metrics"]["steps"] for reply in replies]
         return super().aggregate_train(server_round, replies)
@@ -140,112 +152,121 @@ class BySite(FedAvg):
         return super().aggregate_evaluate(server_round, replies)
 
 
-def list_sites(accuracies=ACCURACIES, strategy=BySite, **options):
+def run_with_site_accuracies(accuracies=ACCURACIES, strategy=SiteMetricsFedAvg, **options):
     app = App(strategy, evaluate=lambda arrays, _, i: (0.3, 10, {"site": i, "accuracy": accuracies[i]}))
-    return run(app, 1, "median", **options)[0]
+    return run_app(app, 1, "median", **options)[0]
 
 
 @pytest.mark.parametrize("f", [0, 1, 3])
 def test_a_subclass_lists_its_sites_and_reports_the_median(f, caplog):
-    result = list_sites(f=f)
+    result = run_with_site_accuracies(f=f)
     assert result["state"]["table"] == [list(row) for row in enumerate(ACCURACIES)]
     assert result["evaluate"]["accuracy"] == 0.82
     assert 'strategy_metrics="clipped"' in caplog.text
 
 
 @pytest.mark.parametrize(
-    ("lie", "f", "handed"), [(1e9, 1, 0.93), (-1.0, 1, 0.31), (1e9, 0, 0.85), (math.nan, 1, 0.835)]
+    ("lie", "f", "expected"), [(1e9, 1, 0.93), (-1.0, 1, 0.31), (1e9, 0, 0.85), (math.nan, 1, 0.835)]
 )
-def test_a_subclass_gets_no_implausible_number(lie, f, handed, caplog):
-    assert list_sites((lie, *ACCURACIES[1:]), f=f)["state"]["table"][0] == pytest.approx([0, handed])
+def test_a_subclass_gets_no_implausible_number(lie, f, expected, caplog):
+    assert run_with_site_accuracies((lie, *ACCURACIES[1:]), f=f)["state"]["table"][0] == pytest.approx([0, expected])
     assert "gets 'accuracy' of node 1 clipped" in caplog.text
 
 
 def test_a_subclass_that_computes_the_result_itself_gets_clipped_numbers(caplog):
-    class Largest(FedAvg):
+    class MaxAccuracyFedAvg(FedAvg):
         def aggregate_evaluate(self, server_round, replies):
             return MetricRecord({"largest": max(reply.content["metrics"]["accuracy"] for reply in replies)})
 
-    assert list_sites((5.0, *ACCURACIES[1:]), Largest, f=1)["evaluate"] == {"largest": 0.93}
+    assert run_with_site_accuracies((5.0, *ACCURACIES[1:]), MaxAccuracyFedAvg, f=1)["evaluate"] == {"largest": 0.93}
     assert '"own" changes no value' in caplog.text
 
 
 def test_a_false_number_of_examples_does_not_take_over_the_mean_of_a_subclass():
-    class Weighing(FedAvg):
+    class WeightedMetricsFedAvg(FedAvg):
         def aggregate_evaluate(self, server_round, replies):
             super().aggregate_evaluate(server_round, replies)
             return summarize_records([reply.content for reply in replies], "num-examples")
 
-    claims = [(900, {"accuracy": 0.0, "correct": 0}), *[HONEST] * 6]
-    assert run(App(Weighing, evaluate=lambda a, c, i: (0.3, *claims[i])), 1, f=1)[0]["evaluate"]["total"] == 700
+    claims = [(900, {"accuracy": 0.0, "correct": 0}), *[HONEST_CLAIM] * 6]
+    assert (
+        run_app(App(WeightedMetricsFedAvg, evaluate=lambda arrays, config, i: (0.3, *claims[i])), 1, f=1)[0][
+            "evaluate"
+        ]["total"]
+        == 700
+    )
 
 
 def test_a_step_that_raises_on_a_clients_number_gets_clipped_ones(caplog):
-    class Inverse(FedAvg):
+    class InverseAccuracyFedAvg(FedAvg):
         def aggregate_evaluate(self, server_round, replies):
             super().aggregate_evaluate(server_round, replies)
             return MetricRecord({"inverse": max(1 / reply.content["metrics"]["accuracy"] for reply in replies)})
 
-    assert list_sites(strategy=Inverse, f=1)["evaluate"] == {"inverse": 1 / 0.31}
+    assert run_with_site_accuracies(strategy=InverseAccuracyFedAvg, f=1)["evaluate"] == {"inverse": 1 / 0.31}
     assert "raised ZeroDivisionError" in caplog.text
 
 
 @pytest.mark.parametrize(
     ("choice", "first", "steps"),
     [
-        ("own", [0, 1e9], list(twins.STEPS)),
+        ("own", [0, 1e9], list(comparison.STEPS)),
         ("plausible", [0, 0.93], [5] * 7),
         ("clipped", [1, 0.93], [5] * 7),
         ("median", [3, 0.85], [5] * 7),
     ],
 )
 def test_an_option_chooses_the_metrics_of_the_strategy(choice, first, steps):
-    state = list_sites((1e9, *ACCURACIES[1:]), f=1, strategy_metrics=choice)["state"]
+    state = run_with_site_accuracies((1e9, *ACCURACIES[1:]), f=1, strategy_metrics=choice)["state"]
     assert (state["table"][0], state["steps"]) == (first, steps)
 
 
-class Listing(FedAvg):
+class AccuracyListFedAvg(FedAvg):
     def aggregate_evaluate(self, server_round, replies):
         self.table = [reply.content["metrics"]["accuracy"] for reply in replies]
 
 
-class OlderListing(older.FedAvg):
+class OlderAccuracyListFedAvg(older.FedAvg):
     def aggregate_evaluate(self, server_round, results, failures):
         self.table = [result.metrics["accuracy"] for _, result in results]
         return None, {}
 
 
-@pytest.mark.parametrize("strategy", [Listing, OlderListing])
+@pytest.mark.parametrize("strategy", [AccuracyListFedAvg, OlderAccuracyListFedAvg], ids=["Listing", "OlderListing"])
 def test_plausible_numbers_need_no_call_of_the_base(strategy):
     accuracies = (5.0, 1e9, *ACCURACIES[2:])
     highest_honest = max(ACCURACIES[2:])
-    plausible = list_sites(accuracies, strategy, f=2, strategy_metrics="plausible")["state"]["table"]
+    plausible = run_with_site_accuracies(accuracies, strategy, f=2, strategy_metrics="plausible")["state"]["table"]
     assert sorted(plausible) == sorted([5.0, highest_honest, *ACCURACIES[2:]])
-    assert max(list_sites(accuracies, strategy, f=2)["state"]["table"]) == highest_honest
+    assert max(run_with_site_accuracies(accuracies, strategy, f=2)["state"]["table"]) == highest_honest
 
 
 def test_the_loss_of_the_older_api_stays_in_the_honest_range():
-    class Own(older.FedAvg):
+    class OlderFedAvgSubclass(older.FedAvg):
         def aggregate_evaluate(self, *args):
             return super().aggregate_evaluate(*args)
 
-    for strategy in (older.FedAvg, Own):
-        app = App(strategy, evaluate=lambda a, c, i: (0.3, 100, {}) if i else (2.0, 10**9, {}))
-        assert run(app, 1, f=1)[0]["evaluate"][0] == pytest.approx(0.3)
+    for strategy in (older.FedAvg, OlderFedAvgSubclass):
+        app = App(strategy, evaluate=lambda arrays, config, i: (0.3, 100, {}) if i else (2.0, 10**9, {}))
+        assert run_app(app, 1, f=1)[0]["evaluate"][0] == pytest.approx(0.3)
 
 
 @pytest.mark.parametrize(("choice", "warnings"), [(None, 1), ("own", 0), ("median", 0)])
 @pytest.mark.parametrize("strategy", [FedAvg, older.FedAvg])
 def test_the_plain_mean_tells_once_that_it_reports_means(strategy, choice, warnings, caplog):
-    app = App(strategy, evaluate=lambda a, c, i: (ACCURACIES[i], 10, {}))
-    result = run(app, 2, "mean", strategy_metrics=choice)[0]["evaluate"]
+    app = App(strategy, evaluate=lambda arrays, config, i: (ACCURACIES[i], 10, {}))
+    result = run_app(app, 2, "mean", strategy_metrics=choice)[0]["evaluate"]
     loss = result["loss"] if strategy is FedAvg else result[0]
     assert loss == pytest.approx(0.82 if choice == "median" else np.mean(ACCURACIES))
     assert caplog.text.count('"median" for the medians') == warnings
 
 
 def test_the_plain_mean_is_silent_where_means_equal_medians(caplog):
-    run(App(FedAvg, lambda arrays, c, i: (arrays, *HONEST), lambda a, c, i: (0.3, *HONEST)), 1, "mean")
+    run_app(
+        App(FedAvg, lambda arrays, c, i: (arrays, *HONEST_CLAIM), lambda arrays, config, i: (0.3, *HONEST_CLAIM)),
+        1,
+        "mean",
+    )
     assert "strategy_metrics" not in caplog.text
 
 

@@ -18,10 +18,20 @@ from flwr.serverapp.strategy import DifferentialPrivacyClientSideFixedClipping, 
 from byzflow.errors import FederationError
 from byzflow_flower import Robust
 from byzflow_flower.robust.claims import protect_claims
-from tests.flower import twins
-from tests.flower.federation import CLIENTS, client, distance, grid, initial, numpy, record, reply, train
-from tests.flower.test_robust import Losing
-from tests.flower.twins import App, run
+from tests.flower import comparison
+from tests.flower.comparison import App, run_app
+from tests.flower.federation import (
+    CLIENTS,
+    make_client,
+    make_grid,
+    make_initial_model,
+    make_reply,
+    measure_target_distance,
+    run_strategy,
+    to_numpy,
+    to_record,
+)
+from tests.flower.unreliable_grids import GridWithLostReplies
 
 PROGRAMS = Path(__file__).parents[1] / "data" / "inputs" / "programs"
 
@@ -38,7 +48,7 @@ def test_a_users_program_gets_the_right_result(name):
     assert not end.value.code
 
 
-def odd_values(client):
+def make_irregular_metrics(client):
     """Each client has other names, lengths and types, and one has much more data."""
     values = {"found": 8 * (client < 3), "auc": math.nan if client == 2 else 0.5, "curve": [0.5] * client}
     return values | {
@@ -49,11 +59,11 @@ def odd_values(client):
     }
 
 
-def with_odd_values(answer):
+def wrap_with_irregular_metrics(client_fn):
     return lambda arrays, config, client: (
-        answer(arrays, config, client)[0],
+        client_fn(arrays, config, client)[0],
         20_000 if client else 40,
-        odd_values(client),
+        make_irregular_metrics(client),
     )
 
 
@@ -63,16 +73,18 @@ def with_odd_values(answer):
 def test_metric_functions_get_what_each_client_sent_and_odd_metrics_cost_no_update(kind):
     calls = []
 
-    def collect(results):
+    def record_metrics(results):
         calls.append(sorted(((n, sorted(metrics.items())) for n, metrics in results), key=str))
         return {"clients": len(results)}
 
-    def collect_records(contents, key):
+    def record_message_metrics(contents, key):
         values = [{**content["metrics"], **content["info"]} for content in contents]
-        return MetricRecord(collect([(own.pop(key), {n: v for n, v in own.items() if n != "loss"}) for own in values]))
+        return MetricRecord(
+            record_metrics([(own.pop(key), {n: v for n, v in own.items() if n != "loss"}) for own in values])
+        )
 
-    new = {"train_metrics_aggr_fn": collect_records, "evaluate_metrics_aggr_fn": collect_records}
-    old = {"fit_metrics_aggregation_fn": collect, "evaluate_metrics_aggregation_fn": collect}
+    new = {"train_metrics_aggr_fn": record_message_metrics, "evaluate_metrics_aggr_fn": record_message_metrics}
+    old = {"fit_metrics_aggregation_fn": record_metrics, "evaluate_metrics_aggregation_fn": record_metrics}
     strategy = {
         "FedAvg": FedAvg(**new),
         "FedMedian": FedMedian(**new),
@@ -81,39 +93,52 @@ def test_metric_functions_get_what_each_client_sent_and_odd_metrics_cost_no_upda
         "older FedMedian": older.FedMedian(**old),
         "older, in a wrapper": older.DifferentialPrivacyClientSideFixedClipping(older.FedAvg(**old), 0.0, 1.0, CLIENTS),
     }[kind]
-    (result,) = run(App(lambda: strategy, with_odd_values(twins.fit), with_odd_values(twins.evaluate)), 1, f=2)
+    (result,) = run_app(
+        App(
+            lambda: strategy,
+            wrap_with_irregular_metrics(comparison.fit_client),
+            wrap_with_irregular_metrics(comparison.evaluate_client),
+        ),
+        1,
+        f=2,
+    )
     sent = sorted(
-        ((20_000 if client else 40, sorted(odd_values(client).items())) for client in range(CLIENTS)), key=str
+        ((20_000 if client else 40, sorted(make_irregular_metrics(client).items())) for client in range(CLIENTS)),
+        key=str,
     )
     assert str(calls) == str([sent, sent])  # NaN differs from itself
     assert result["train"]["clients"] == CLIENTS
-    np.testing.assert_allclose(result["model"][0], run(App(FedAvg), 1, f=2)[0]["model"][0], atol=1e-6)
-    assert {collect, collect_records} & set(filter(callable, vars(getattr(strategy, "strategy", strategy)).values()))
+    np.testing.assert_allclose(result["model"][0], run_app(App(FedAvg), 1, f=2)[0]["model"][0], atol=1e-6)
+    assert {record_metrics, record_message_metrics} & set(
+        filter(callable, vars(getattr(strategy, "strategy", strategy)).values())
+    )
 
 
 @pytest.mark.parametrize("lie", [{}, {"correct": "many"}, {"correct": [1, 2]}])
 def test_a_function_that_raises_on_one_clients_metrics_gets_those_of_the_others(lie, caplog):
-    def evaluate(arrays, config, client):
+    def evaluate_with_one_bad_client(arrays, config, client):
         return 0.1, 10, {"correct": client} if client else lie
 
-    def total(results):
+    def sum_correct(results):
         return {"correct": sum(metrics["correct"] for _, metrics in results)}
 
-    app = App(lambda: older.FedAvg(evaluate_metrics_aggregation_fn=total), evaluate=evaluate)
-    assert run(app, 1, f=1)[0]["evaluate"][1] == {"correct": 21}
+    app = App(lambda: older.FedAvg(evaluate_metrics_aggregation_fn=sum_correct), evaluate=evaluate_with_one_bad_client)
+    assert run_app(app, 1, f=1)[0]["evaluate"][1] == {"correct": 21}
     assert "gets those of the 6 clients" in caplog.text
 
 
 def test_a_mistake_in_a_metric_function_still_ends_the_run():
     with pytest.raises(KeyError, match="acuracy"):
-        run(App(lambda: FedAvg(evaluate_metrics_aggr_fn=lambda contents, key: contents[0]["metrics"]["acuracy"])), f=1)
+        run_app(
+            App(lambda: FedAvg(evaluate_metrics_aggr_fn=lambda contents, key: contents[0]["metrics"]["acuracy"])), f=1
+        )
 
 
 @pytest.mark.parametrize("clip", [False, True])
 def test_no_protected_number_leaves_the_range_of_honest_ones(clip):
     rng = random.Random(0)
     lies = [1e308, -1e308, 10**400, math.nan, math.inf, 0, 3.5, "9", True, [1.0], b"", None]
-    handed = 0
+    num_checked = 0
     for _ in range(400):
         f = rng.randint(1, 3)
         honest = [rng.choice([rng.randint(5, 9)] * 6 + [math.nan]) for _ in range(rng.randint(1, 8))]
@@ -125,12 +150,12 @@ def test_no_protected_number_leaves_the_range_of_honest_ones(clip):
         assert len(finite) <= 2 * f or all("steps" in own for own in protected.values)
         for steps in (own["steps"] for own in protected.values if own):
             assert min(finite) <= steps <= max(finite) if math.isfinite(steps) else len(honest) - len(finite) > f
-            handed += 1
-    assert handed > 1000
+            num_checked += 1
+    assert num_checked > 1000
 
 
 @pytest.mark.parametrize(
-    ("reported", "handed"),
+    ("reported", "expected"),
     [
         ([2, 2.0, 4, 6, 9], [4] * 5),
         ([2**62 + 1] * 4 + [0], [2**62 + 1] * 5),
@@ -142,12 +167,12 @@ def test_no_protected_number_leaves_the_range_of_honest_ones(clip):
         ([bytes([number]) for number in range(5)], [None] * 5),
     ],
 )
-def test_each_type_of_value_is_agreed_on_or_withheld(reported, handed):
+def test_each_type_of_value_is_agreed_on_or_withheld(reported, expected):
     protected = protect_claims([{"x": value} for value in reported], f=1)
-    assert repr([own.get("x") for own in protected.values]) == repr(handed)
+    assert repr([own.get("x") for own in protected.values]) == repr(expected)
 
 
-class Reads(FedAvg):
+class MetricScaledFedAvg(FedAvg):
     """Multiplies the new model by the mean of a value that clients report."""
 
     def __init__(self, record, name):
@@ -157,57 +182,86 @@ class Reads(FedAvg):
     def aggregate_train(self, server_round, replies):
         factor = np.mean([float(reply.content[self.where[0]][self.where[1]]) for reply in replies])
         arrays, metrics = super().aggregate_train(server_round, replies)
-        return record({name: factor * values for name, values in numpy(arrays).items()}), metrics
+        return to_record({name: factor * values for name, values in to_numpy(arrays).items()}), metrics
 
 
 def test_malicious_clients_do_not_choose_a_value_when_honest_ones_are_missing(caplog):
-    honest, lying = (client(lambda m, a, s, x=x: reply(m, a, s | {"factor": x})) for x in (1.0, 1e6))
-    clients = grid(hostile=dict.fromkeys(range(CLIENTS), honest) | {0: lying, 1: lying})
-    assert distance(train(Robust(Reads("metrics", "factor"), f=2), clients).arrays) < 1
-    assert not train(Robust(Reads("metrics", "factor"), f=2), Losing(clients, lost=range(103, 107))).arrays
+    honest, attacker = (
+        make_client(lambda message, arrays, metrics, x=x: make_reply(message, arrays, metrics | {"factor": x}))
+        for x in (1.0, 1e6)
+    )
+    clients = make_grid(hostile=dict.fromkeys(range(CLIENTS), honest) | {0: attacker, 1: attacker})
+    assert (
+        measure_target_distance(run_strategy(Robust(MetricScaledFedAvg("metrics", "factor"), f=2), clients).arrays) < 1
+    )
+    assert not run_strategy(
+        Robust(MetricScaledFedAvg("metrics", "factor"), f=2), GridWithLostReplies(clients, lost=range(103, 107))
+    ).arrays
     assert "round 1 changes nothing: the strategy raised KeyError" in caplog.text
 
 
 def test_a_strategy_that_needs_text_which_differs_ends_in_one_line():
-    def answer(message, arrays, metrics):
-        sent = reply(message, arrays, metrics)
+    def reply_with_text_factor(message, arrays, metrics):
+        sent = make_reply(message, arrays, metrics)
         sent.content["info"] = ConfigRecord({"factor": f"1.{message.metadata.dst_node_id}"})
         return sent
 
     with pytest.raises(FederationError, match=r"does not get 'factor'.*read it in a metric function"):
-        train(Robust(Reads("info", "factor"), f=1), grid(hostile=dict.fromkeys(range(CLIENTS), client(answer))))
+        run_strategy(
+            Robust(MetricScaledFedAvg("info", "factor"), f=1),
+            make_grid(hostile=dict.fromkeys(range(CLIENTS), make_client(reply_with_text_factor))),
+        )
 
 
 def test_arrays_of_an_evaluation_are_clipped_for_a_step_of_the_app():
-    class Confusion(FedAvg):
+    class ConfusionMatrixFedAvg(FedAvg):
         def aggregate_evaluate(self, server_round, replies):
             self.total = sum(reply.content["counts"]["0"].numpy() for reply in replies)
 
-    def evaluate(message, metrics):
+    def reply_with_confusion_matrix(message, metrics):
         counts = np.full((2, 2), 10**9 if message.metadata.dst_node_id == 100 else 3)
         content = RecordDict({"metrics": MetricRecord(metrics), "counts": ArrayRecord([counts])})
         return Message(content, reply_to=message)
 
-    robust = Robust(Confusion(), f=1)
-    train(robust, grid(hostile=dict.fromkeys(range(CLIENTS), client(evaluate=evaluate))), 1)
+    robust = Robust(ConfusionMatrixFedAvg(), f=1)
+    run_strategy(
+        robust, make_grid(hostile=dict.fromkeys(range(CLIENTS), make_client(evaluate=reply_with_confusion_matrix))), 1
+    )
     np.testing.assert_array_equal(robust.total, np.full((2, 2), 21), strict=True)
 
 
 def test_missing_clients_do_not_vote_with_the_model_where_replies_are_differences():
-    class Adding(FedAvg):
+    class FedAvgThatMustNotStep(FedAvg):
         def aggregate_train(self, server_round, replies):
             raise AssertionError("it would add a part of the model to the model")
 
-    small = client(lambda m, a, s: reply(m, {name: np.full_like(values, 0.01) for name, values in a.items()}, s))
-    robust, start = Robust(Adding(), f=2), record({name: v + 5 for name, v in numpy(initial()).items()})
-    train(robust, Losing(grid(hostile=dict.fromkeys(range(CLIENTS), small)), lost=range(103, 107)), 1, start)
+    small = make_client(
+        lambda message, arrays, metrics: make_reply(
+            message, {name: np.full_like(values, 0.01) for name, values in arrays.items()}, metrics
+        )
+    )
+    robust, start = (
+        Robust(FedAvgThatMustNotStep(), f=2),
+        to_record({name: v + 5 for name, v in to_numpy(make_initial_model()).items()}),
+    )
+    run_strategy(
+        robust,
+        GridWithLostReplies(make_grid(hostile=dict.fromkeys(range(CLIENTS), small)), lost=range(103, 107)),
+        1,
+        start,
+    )
     assert "seem to send differences" in robust.audit[0].kept_model
 
 
 def test_without_a_cap_the_plain_mean_ignores_claims_also_for_a_step_of_the_app():
-    def claiming(arrays, config, client):
-        trained, examples, metrics = twins.fit(arrays, config, client)
+    def fit_with_inflated_count(arrays, config, client):
+        trained, examples, metrics = comparison.fit_client(arrays, config, client)
         return trained, examples if client else 10**12, metrics
 
     app = App(type("Own", (FedAvg,), {"aggregate_train": lambda *args: FedAvg.aggregate_train(*args)}))
-    assert twins.compare(run(app, 1, "mean"), run(replace(app, fit=claiming), 1, "mean")) == []
+    assert (
+        comparison.list_differences(
+            run_app(app, 1, "mean"), run_app(replace(app, fit=fit_with_inflated_count), 1, "mean")
+        )
+        == []
+    )

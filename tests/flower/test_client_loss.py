@@ -16,25 +16,25 @@ import byzflow
 from byzflow.errors import ArgumentError, FederationError, SpecError
 from byzflow_flower import ClientLoss, LocalGrid, Robust, legacy, mods
 from byzflow_flower.robust import waiting
-from tests.flower.federation import client, distance, initial, numpy, train
+from tests.flower.federation import make_client, make_initial_model, measure_target_distance, run_strategy, to_numpy
 
 VALIDATORS = (5, 6)
 
 
 def compute_loss(model, nodes=VALIDATORS):
     """Each node has another scale, so that losses of different nodes cannot be compared."""
-    return sum(distance(model) * node for node in nodes) / len(nodes)
+    return sum(measure_target_distance(model) * node for node in nodes) / len(nodes)
 
 
-class Sites(LocalGrid):
+class ValidatorGrid(LocalGrid):
     """Node 1 attacks. `fail(node, round, call)` returns how a validation fails, or nothing."""
 
     def __init__(self, fail=lambda *_: None):
-        apps = dict.fromkeys(range(1, 8), client(evaluate=self.evaluate))
-        super().__init__(apps | {1: client(evaluate=self.evaluate, mods=[mods.sign_flip])})
+        apps = dict.fromkeys(range(1, 8), make_client(evaluate=self.report_validation_loss))
+        super().__init__(apps | {1: make_client(evaluate=self.report_validation_loss, mods=[mods.sign_flip])})
         self.fail, self.configs, self.calls, self.timeouts = fail, [], Counter(), []
 
-    def evaluate(self, message, metrics):
+    def report_validation_loss(self, message, metrics):
         node, config = message.metadata.dst_node_id, message.content["config"]
         metrics["eval_loss"] = compute_loss(message.content["arrays"], [node])
         if config.get("robust-validation"):
@@ -58,12 +58,12 @@ class Sites(LocalGrid):
         return in_time
 
 
-def protect(loss=None, strategy=None, **options):
+def make_validated_strategy(loss=None, strategy=None, **options):
     return Robust(strategy or FedAvg(), "auto", f=1, server_loss=loss or ClientLoss(VALIDATORS), **options)
 
 
-def assert_same(result, expected):
-    np.testing.assert_equal(numpy(result.arrays), numpy(expected.arrays))
+def assert_same_result(result, expected):
+    np.testing.assert_equal(to_numpy(result.arrays), to_numpy(expected.arrays))
     assert result.evaluate_metrics_clientapp == expected.evaluate_metrics_clientapp
 
 
@@ -71,26 +71,26 @@ def test_validators_give_the_run_of_the_same_loss_at_the_server(caplog):
     results = []
     for loss in compute_loss, None:
         random.seed(0)
-        strategy, sites = protect(loss, FedAvg(fraction_evaluate=0.5)), Sites()
-        results.append(train(strategy, sites, 6))
-    assert_same(*results)
+        strategy, sites = make_validated_strategy(loss, FedAvg(fraction_evaluate=0.5)), ValidatorGrid()
+        results.append(run_strategy(strategy, sites, 6))
+    assert_same_result(*results)
     assert byzflow.make_verdict(strategy).suspects == ["node 1"]
     assert {node for node, _ in sites.calls} == {*VALIDATORS}
     assert sites.calls[5, 6] <= 7 + 1 + 4
     assert "ClientLoss failed" not in caplog.text  # NaN for a damaged model is no failure
-    assert train(pickle.loads(pickle.dumps(strategy)), Sites(), 1).arrays
+    assert run_strategy(pickle.loads(pickle.dumps(strategy)), ValidatorGrid(), 1).arrays
 
 
 def test_messages_have_the_config_of_the_strategy_which_notices_nothing():
-    class Counting(FedAvg):
+    class RoundRecordingFedAvg(FedAvg):
         def configure_evaluate(self, server_round, arrays, config, grid):
             self.rounds.append(server_round)
             config["split"] = "val"
             return super().configure_evaluate(server_round, arrays, config, grid)
 
-    inner, sites, config = Counting(fraction_evaluate=0.0), Sites(), ConfigRecord({"batch": 8})
+    inner, sites, config = RoundRecordingFedAvg(fraction_evaluate=0.0), ValidatorGrid(), ConfigRecord({"batch": 8})
     inner.rounds = []
-    protect(strategy=inner).start(sites, initial(), 2, evaluate_config=config)
+    make_validated_strategy(strategy=inner).start(sites, make_initial_model(), 2, evaluate_config=config)
     assert sites.configs[0] == {"batch": 8, "split": "val", "server-round": 1, "robust-validation": True}
     assert inner.rounds == [1, 2]
     assert "robust-validation" not in config
@@ -99,10 +99,12 @@ def test_messages_have_the_config_of_the_strategy_which_notices_nothing():
 @pytest.mark.parametrize("failure", ["error", "nan", "late"])
 @pytest.mark.parametrize("first_call", [1, 5])
 def test_a_validator_that_fails_is_left_out_of_the_whole_round(failure, first_call, caplog):
-    sites = Sites(lambda node, round, call: node == 6 and round in (2, 3) and call >= first_call and failure)
-    local = protect(lambda model: compute_loss(model, [5] if len(local.audit) in (1, 2) else VALIDATORS))
-    strategy = protect(ClientLoss(VALIDATORS, timeout=77))
-    assert_same(train(strategy, sites, 4), train(local, Sites(), 4))
+    sites = ValidatorGrid(lambda node, round, call: node == 6 and round in (2, 3) and call >= first_call and failure)
+    local = make_validated_strategy(
+        lambda model: compute_loss(model, [5] if len(local.audit) in (1, 2) else VALIDATORS)
+    )
+    strategy = make_validated_strategy(ClientLoss(VALIDATORS, timeout=77))
+    assert_same_result(run_strategy(strategy, sites, 4), run_strategy(local, ValidatorGrid(), 4))
     assert [replace(audit, validation="") for audit in strategy.audit] == local.audit
     assert "In 2 of 4 rounds, ClientLoss got no loss from node 6," in str(byzflow.make_verdict(strategy))
     assert sites.timeouts == ([77, 77] if failure == "late" else [])
@@ -111,8 +113,10 @@ def test_a_validator_that_fails_is_left_out_of_the_whole_round(failure, first_ca
 
 @pytest.mark.parametrize("failure", ["error", "nan", "late"])
 def test_without_any_validator_the_run_is_that_without_validation(failure, caplog):
-    strategy, plain = protect(), Robust(FedAvg(), "auto", f=1)
-    assert_same(train(strategy, Sites(lambda *_: failure), 6), train(plain, Sites(), 6))
+    strategy, plain = make_validated_strategy(), Robust(FedAvg(), "auto", f=1)
+    assert_same_result(
+        run_strategy(strategy, ValidatorGrid(lambda *_: failure), 6), run_strategy(plain, ValidatorGrid(), 6)
+    )
     verdict = byzflow.make_verdict(strategy)
     assert verdict.findings == byzflow.make_verdict(plain).findings != ()
     assert verdict.training["validation"].startswith("In 6 of 6 rounds, ClientLoss got no loss from node 5, node 6")
@@ -120,8 +124,8 @@ def test_without_any_validator_the_run_is_that_without_validation(failure, caplo
 
 
 def test_a_round_without_validators_keeps_the_evidence():
-    strategy = protect()
-    train(strategy, Sites(lambda node, round, call: round == 4 and call > 3 and "late"), 5)
+    strategy = make_validated_strategy()
+    run_strategy(strategy, ValidatorGrid(lambda node, round, call: round == 4 and call > 3 and "late"), 5)
     before, during, after = (audit.exclusions[1] for audit in strategy.audit[2:])
     assert before == during
     assert "validation loss" in after
@@ -129,58 +133,72 @@ def test_a_round_without_validators_keeps_the_evidence():
 
 
 def test_a_score_is_noticed_also_while_one_validator_is_down():
-    strategy = protect(ClientLoss(VALIDATORS, "accuracy"))
-    train(strategy, Sites(lambda node, *_: node == 6 and "late"))
+    strategy = make_validated_strategy(ClientLoss(VALIDATORS, "accuracy"))
+    run_strategy(strategy, ValidatorGrid(lambda node, *_: node == 6 and "late"))
     assert "does not behave like a loss" in byzflow.make_verdict(strategy).training["validation"]
 
 
 def test_validators_that_draw_new_samples_are_reported(caplog):
-    class Resampling(Sites):
-        def evaluate(self, message, metrics):
-            reply = super().evaluate(message, metrics)
+    class NoisyLossGrid(ValidatorGrid):
+        def report_validation_loss(self, message, metrics):
+            reply = super().report_validation_loss(message, metrics)
             reply.content["metrics"]["eval_loss"] *= generator.normal(1, 0.05)
             return reply
 
     generator = np.random.default_rng(0)
-    train(protect(), Sites())
+    run_strategy(make_validated_strategy(), ValidatorGrid())
     assert "the same model" not in caplog.text
-    train(protect(), Resampling())
+    run_strategy(make_validated_strategy(), NoisyLossGrid())
     assert "the same model" in caplog.text
 
 
 def test_a_resumed_run_is_the_same(tmp_path):
-    train(protect(checkpoint=tmp_path), Sites(), 2)
-    assert_same(train(protect(checkpoint=tmp_path), Sites(), 5), train(protect(), Sites(), 5))
+    run_strategy(make_validated_strategy(checkpoint=tmp_path), ValidatorGrid(), 2)
+    assert_same_result(
+        run_strategy(make_validated_strategy(checkpoint=tmp_path), ValidatorGrid(), 5),
+        run_strategy(make_validated_strategy(), ValidatorGrid(), 5),
+    )
 
 
 def test_round_1_waits_for_the_validators(monkeypatch):
-    class Late(Sites):
+    class LateValidatorGrid(ValidatorGrid):
         def get_node_ids(self):
             return [node for node in range(1, 8) if node != 6 or len(pauses) > 2]
 
-    pauses, sites = [], Late()
+    pauses, sites = [], LateValidatorGrid()
     monkeypatch.setattr(waiting.time, "sleep", pauses.append)
-    train(protect(), sites, 1)
+    run_strategy(make_validated_strategy(), sites, 1)
     assert sites.calls[6, 1] == sites.calls[5, 1] > 7
 
 
 def test_the_run_config_names_the_validators():
     config = {"aggregator": "auto", "f": 1, "robust-client-loss-nodes": "5, 6", "robust-client-loss-metric": ""}
-    assert_same(train(Robust.from_run_config(FedAvg(), config), Sites()), train(protect(), Sites()))
+    assert_same_result(
+        run_strategy(Robust.from_run_config(FedAvg(), config), ValidatorGrid()),
+        run_strategy(make_validated_strategy(), ValidatorGrid()),
+    )
 
 
-def add_noise(strategy):
+def wrap_with_server_noise(strategy):
     return DifferentialPrivacyServerSideFixedClipping(strategy, 1.0, 1.0, 7)
 
 
 @pytest.mark.parametrize(
-    ("make", "error", "text"),
+    ("make_strategy", "error", "text"),
     [
-        (lambda: protect(ClientLoss([5], "loss")), FederationError, "'loss'.* num-examples, accuracy, eval_loss"),
-        (lambda: protect(ClientLoss([5, 99])), FederationError, "node 99"),
-        (lambda: protect(exclude_nodes=[5]), SpecError, "node 5 .* exclude_nodes"),
-        (lambda: protect(strategy=add_noise(FedAvg())), SpecError, "ClientLoss .* privacy"),
-        (lambda: add_noise(protect()), SpecError, "ClientLoss .* privacy"),
+        (
+            lambda: make_validated_strategy(ClientLoss([5], "loss")),
+            FederationError,
+            "'loss'.* num-examples, accuracy, eval_loss",
+        ),
+        (lambda: make_validated_strategy(ClientLoss([5, 99])), FederationError, "node 99"),
+        (lambda: make_validated_strategy(exclude_nodes=[5]), SpecError, "node 5 .* exclude_nodes"),
+        (
+            lambda: make_validated_strategy(strategy=wrap_with_server_noise(FedAvg())),
+            SpecError,
+            "ClientLoss .* privacy",
+        ),
+        (lambda: wrap_with_server_noise(make_validated_strategy()), SpecError, "ClientLoss .* privacy"),
         (lambda: Robust(FedAvg(), "loss_selection", server_loss=ClientLoss([5])), SpecError, "use 'auto'"),
         (lambda: legacy.Robust(OlderFedAvg(), "auto", f=1, server_loss=ClientLoss([5])), ArgumentError, "Message API"),
         (lambda: byzflow.RobustServer(f=1, server_loss=ClientLoss([5])), ArgumentError, "got ClientLoss"),
@@ -190,6 +208,6 @@ def add_noise(strategy):
         (lambda: ClientLoss([5], timeout=math.inf), SpecError, "timeout"),
     ],
 )
-def test_a_mistake_is_an_error(make, error, text):
+def test_a_mistake_is_an_error(make_strategy, error, text):
     with pytest.raises(error, match=text):
-        train(make(), Sites())
+        run_strategy(make_strategy(), ValidatorGrid())

@@ -16,7 +16,7 @@ from examples.flower_deployment import deploy
 from tests.flower_home import CAN_END, end, started_with
 
 SCRIPT = Path(deploy.__file__)
-FLWR = tuple(map(int, version("flwr").split(".")[:2]))
+FLOWER_VERSION = tuple(map(int, version("flwr").split(".")[:2]))
 IDS = {"mallory": 1, "ann": 2, "bob": 3}
 LOG = ["round 1: node 1 rejected: other keys", "round 1: node 3 rejected: no reply"]
 # Flower notices a lost SuperNode after two of its intervals, of 30 s. The one that is killed gets the shortest allowed.
@@ -46,15 +46,15 @@ def test_the_checks_of_a_deployment_run() -> None:
 @pytest.mark.slow
 def test_a_deployment_needs_a_new_folder(tmp_path: Path) -> None:
     command = [sys.executable, str(SCRIPT), "--keep", str(tmp_path)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=900)
-    assert (done.returncode, done.stdout) == (1, "")
-    assert done.stderr == f"deploy: [Errno 17] File exists: '{tmp_path}'\n"
+    process = subprocess.run(command, capture_output=True, text=True, timeout=900)
+    assert (process.returncode, process.stdout) == (1, "")
+    assert process.stderr == f"deploy: [Errno 17] File exists: '{tmp_path}'\n"
 
 
 @pytest.mark.weekly
 @pytest.mark.slow
 @pytest.mark.skipif(not CAN_END, reason="looks in /proc for what is left running")
-@pytest.mark.skipif(FLWR < (1, 35), reason="older releases have no --port")
+@pytest.mark.skipif(FLOWER_VERSION < (1, 35), reason="older releases have no --port")
 @pytest.mark.skipif(not all(map(shutil.which, ("openssl", "ssh-keygen"))), reason="needs openssl and ssh-keygen")
 def test_a_deployment_completes_names_the_attacker_and_cleans_up(tmp_path: Path) -> None:
     """With `--kill`, which does all that the script does without."""
@@ -64,17 +64,17 @@ def test_a_deployment_completes_names_the_attacker_and_cleans_up(tmp_path: Path)
     (tmp_path / "sitecustomize.py").write_text(SHORT_HEARTBEATS)
     environment = os.environ | {"PYTHONPATH": str(tmp_path)}
     try:
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=900)
+        process = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=900)
         deadline = time.monotonic() + 300  # what the SuperLink started ends by itself when it sees that it is alone
         while started_with(variable) and time.monotonic() < deadline:
             time.sleep(0.2)
-        left = started_with(variable)
+        surviving_processes = started_with(variable)
     finally:
         end(variable)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert left == []
-    assert "The run is finished:completed; the audit names the malicious client" in done.stdout
+    assert process.returncode == 0, process.stdout + process.stderr
+    assert surviving_processes == []
+    assert "The run is finished:completed; the audit names the malicious client" in process.stdout
     # Why the stranger was refused is said by the SuperLink alone.
     assert "No SuperNode found with the given public key" in (folder / "superlink.log").read_text()
     assert "SuperNode ID" not in (folder / "stranger.log").read_text()
-    assert done.stdout.count("$ kill -9 bob") == 1
+    assert process.stdout.count("$ kill -9 bob") == 1

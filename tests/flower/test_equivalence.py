@@ -17,7 +17,14 @@ from flwr.serverapp.strategy import (
 )
 
 from byzflow_flower import Robust
-from tests.flower.federation import CLIENTS, distance, grid, initial, numpy, train
+from tests.flower.federation import (
+    CLIENTS,
+    make_grid,
+    make_initial_model,
+    measure_target_distance,
+    run_strategy,
+    to_numpy,
+)
 
 ROUNDS = 5
 STRATEGIES = {
@@ -36,36 +43,36 @@ STRATEGIES = {
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_mean_without_attack_is_the_strategy_alone(name: str) -> None:
     rounds = 1 if name == "qfedavg" else ROUNDS  # Flower's calls the garbage collector for every reply: 0.1 s each
-    alone = train(STRATEGIES[name](), grid(), rounds)
-    wrapped = train(Robust(STRATEGIES[name](), "mean"), grid(), rounds)
-    assert distance(alone.arrays) < 0.95 * distance(initial())  # it did train
-    for key, values in numpy(alone.arrays).items():
-        np.testing.assert_allclose(numpy(wrapped.arrays)[key], values, rtol=0, atol=1e-6, err_msg=key)
+    alone = run_strategy(STRATEGIES[name](), make_grid(), rounds)
+    wrapped = run_strategy(Robust(STRATEGIES[name](), "mean"), make_grid(), rounds)
+    assert measure_target_distance(alone.arrays) < 0.95 * measure_target_distance(make_initial_model())  # it did train
+    for key, values in to_numpy(alone.arrays).items():
+        np.testing.assert_allclose(to_numpy(wrapped.arrays)[key], values, rtol=0, atol=1e-6, err_msg=key)
 
 
 def test_a_robust_rule_is_not_the_mean() -> None:
-    alone, wrapped = train(FedAvg(), grid()), train(Robust(FedAvg(), "krum", f=1), grid())
-    assert np.abs(numpy(alone.arrays)["layer.weight"] - numpy(wrapped.arrays)["layer.weight"]).max() > 1e-4
+    alone, wrapped = run_strategy(FedAvg(), make_grid()), run_strategy(Robust(FedAvg(), "krum", f=1), make_grid())
+    assert np.abs(to_numpy(alone.arrays)["layer.weight"] - to_numpy(wrapped.arrays)["layer.weight"]).max() > 1e-4
 
 
 def test_metric_functions_of_the_user_are_called_with_every_reply() -> None:
-    seen = []
+    calls = []
 
-    def collect(contents, key):
-        seen.append([dict(content["metrics"]) for content in contents])
+    def record_metrics(contents, key):
+        calls.append([dict(content["metrics"]) for content in contents])
         return MetricRecord({"of-the-user": float(len(contents))})
 
-    wrapped = Robust(FedAvg(train_metrics_aggr_fn=collect, evaluate_metrics_aggr_fn=collect), "mean")
-    result = train(wrapped, grid(), rounds=1)
+    wrapped = Robust(FedAvg(train_metrics_aggr_fn=record_metrics, evaluate_metrics_aggr_fn=record_metrics), "mean")
+    result = run_strategy(wrapped, make_grid(), rounds=1)
     assert result.train_metrics_clientapp[1]["of-the-user"] == CLIENTS
     assert result.evaluate_metrics_clientapp[1]["of-the-user"] == CLIENTS
-    assert [len(contents) for contents in seen] == [CLIENTS, CLIENTS]
-    assert all(metrics["num-examples"] == 10 for contents in seen for metrics in contents)
-    assert [metrics["accuracy"] for metrics in seen[1]] == pytest.approx([0.5 + i / 100 for i in range(CLIENTS)])
+    assert [len(contents) for contents in calls] == [CLIENTS, CLIENTS]
+    assert all(metrics["num-examples"] == 10 for contents in calls for metrics in contents)
+    assert [metrics["accuracy"] for metrics in calls[1]] == pytest.approx([0.5 + i / 100 for i in range(CLIENTS)])
 
 
 def test_a_loop_of_the_users_own_is_kept() -> None:
-    class Stopping(FedAvg):
+    class ExtraRoundFedAvg(FedAvg):
         """Trains one round more than asked, and remembers how it ended."""
 
         def start(self, grid, initial_arrays, num_rounds=3, **options):
@@ -73,9 +80,9 @@ def test_a_loop_of_the_users_own_is_kept() -> None:
             self.ended = len(result.train_metrics_clientapp)
             return result
 
-    inner = Stopping()
+    inner = ExtraRoundFedAvg()
     wrapped = Robust(inner, "median")
-    result = train(wrapped, grid(), rounds=2)
+    result = run_strategy(wrapped, make_grid(), rounds=2)
     assert inner.ended == 3
     assert len(wrapped.audit) == 3
     assert "robust-highest-weight" in result.train_metrics_clientapp[3]
@@ -84,11 +91,11 @@ def test_a_loop_of_the_users_own_is_kept() -> None:
 def test_the_proximal_term_reaches_the_clients() -> None:
     sent = []
 
-    class Spy(FedProx):
+    class ConfigRecordingFedProx(FedProx):
         def configure_train(self, *args):
             messages = list(super().configure_train(*args))
             sent.extend(dict(message.content["config"]) for message in messages)
             return messages
 
-    train(Robust(Spy(proximal_mu=0.25), "mean"), grid(), rounds=1)
+    run_strategy(Robust(ConfigRecordingFedProx(proximal_mu=0.25), "mean"), make_grid(), rounds=1)
     assert [config["proximal-mu"] for config in sent] == [0.25] * CLIENTS

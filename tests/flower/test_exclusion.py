@@ -21,7 +21,7 @@ def make_app(change_update, report_loss=lambda node, number: 1.0):
     app = ClientApp()
 
     @app.train()
-    def train(message, context):
+    def handle_train(message, context):
         node = context.node_id
         number = message.content["config"]["server-round"]
         generator = np.random.default_rng([node, number])
@@ -36,7 +36,7 @@ def make_app(change_update, report_loss=lambda node, number: 1.0):
     return app
 
 
-def serve(app, rounds, aggregator="auto", **options):
+def train_five_clients(app, rounds, aggregator="auto", **options):
     strategy = Robust(FedAvg(fraction_evaluate=0.0), aggregator, f=1, **options)
     result = strategy.start(LocalGrid(dict.fromkeys(range(1, 6), app)), START, rounds)
     return strategy, np.concatenate(result.arrays.to_numpy_ndarrays())
@@ -48,7 +48,7 @@ def reverse_node_2_at_first(node, number, name, update):
 
 def test_the_log_has_one_line_for_the_exclusion_and_one_for_the_return(caplog):
     caplog.set_level(logging.INFO, "flwr")
-    strategy, _ = serve(make_app(reverse_node_2_at_first), 16)
+    strategy, _ = train_five_clients(make_app(reverse_node_2_at_first), 16)
     assert caplog.text.count("node 2 is excluded") == caplog.text.count("node 2 is no longer excluded") == 1
     assert strategy.audit[5].weights[2] == 0
     assert strategy.audit[-1].weights[2] == pytest.approx(0.2, abs=0.01)
@@ -57,7 +57,7 @@ def test_the_log_has_one_line_for_the_exclusion_and_one_for_the_return(caplog):
 
 def test_repeated_exclusions_of_a_node_are_logged_only_on_request(caplog):
     caplog.set_level(logging.DEBUG, "flwr")
-    serve(make_app(lambda node, number, *rest: reverse_node_2_at_first(node, number % 16, *rest)), 22)
+    train_five_clients(make_app(lambda node, number, *rest: reverse_node_2_at_first(node, number % 16, *rest)), 22)
     levels = [entry.levelname for entry in caplog.records if "node 2 is excluded" in entry.getMessage()]
     assert levels == ["INFO", "DEBUG"]
 
@@ -65,37 +65,39 @@ def test_repeated_exclusions_of_a_node_are_logged_only_on_request(caplog):
 def test_a_client_that_repeats_its_reply_is_suspect_also_after_a_resume(tmp_path):
     first = {}
 
-    def repeat(message, arrays, metrics):
+    def repeat_reply_from_round_4(message, arrays, metrics):
         if message.content["config"]["server-round"] >= 4:
             arrays = first.setdefault("arrays", arrays)
-        return federation.reply(message, arrays, metrics)
+        return federation.make_reply(message, arrays, metrics)
 
     for rounds in (5, 8):
         strategy = Robust(FedAvg(fraction_evaluate=0.0), "auto", f=1, checkpoint=tmp_path)
-        federation.train(strategy, federation.grid(5, {1: federation.client(repeat)}), rounds)
+        federation.run_strategy(
+            strategy, federation.make_grid(5, {1: federation.make_client(repeat_reply_from_round_4)}), rounds
+        )
     assert list(strategy.audit[1].suspects) == [101]
     assert "repeats its previous reply" in strategy.audit[1].suspects[101]
 
 
 def test_a_resumed_run_keeps_the_exclusion(tmp_path):
     app = make_app(reverse_node_2_at_first)
-    serve(app, 3, checkpoint=tmp_path)
-    np.testing.assert_allclose(serve(app, 6, checkpoint=tmp_path)[1], serve(app, 6)[1])
+    train_five_clients(app, 3, checkpoint=tmp_path)
+    np.testing.assert_allclose(train_five_clients(app, 6, checkpoint=tmp_path)[1], train_five_clients(app, 6)[1])
 
 
 def test_clients_that_send_different_arrays_are_still_judged():
     def omit_own_array(node, number, name, update):
         return None if name == str(node) else reverse_node_2_at_first(node, number, name, update)
 
-    strategy, _ = serve(make_app(omit_own_array), 5)
+    strategy, _ = train_five_clients(make_app(omit_own_array), 5)
     assert not strategy.audit[-1].rejected
     assert strategy.audit[-1].weights[2] == 0
 
 
 def test_validation_data_find_a_harm_that_the_directions_hide():
     app = make_app(lambda node, number, name, update: -update if (node, name) == (2, "shared") else update)
-    assert serve(app, 1)[0].audit[0].weights[2] > 0.1
-    strategy, _ = serve(app, 1, server_loss=lambda model: 102 - model["shared"].numpy().mean())
+    assert train_five_clients(app, 1)[0].audit[0].weights[2] > 0.1
+    strategy, _ = train_five_clients(app, 1, server_loss=lambda model: 102 - model["shared"].numpy().mean())
     assert strategy.audit[0].weights[2] == 0
 
 
@@ -110,7 +112,7 @@ def test_validation_data_find_a_harm_that_the_directions_hide():
     ids=["top-k", "top-k with validation", "frozen layers", "personal layers"],
 )
 def test_each_warning_about_the_clipping_is_given_once(caplog, change_update, options, sparse, personal):
-    serve(make_app(change_update), 6, **options)
+    train_five_clients(make_app(change_update), 6, **options)
     assert caplog.text.count("the updates are sparse") == sparse
     assert caplog.text.count("personal layers") == personal
 
@@ -118,7 +120,7 @@ def test_each_warning_about_the_clipping_is_given_once(caplog, change_update, op
 @pytest.mark.parametrize(("onset", "suspects"), [(0, []), (4, ["node 3"])])
 def test_a_loss_that_jumps_makes_a_suspect_and_one_that_was_always_high_does_not(onset, suspects):
     app = make_app(lambda *arguments: arguments[-1], lambda node, number: 40.0 if node == 3 and number > onset else 1.0)
-    verdict = byzflow.make_verdict(serve(app, 8)[0])
+    verdict = byzflow.make_verdict(train_five_clients(app, 8)[0])
     assert verdict.suspects == suspects
     assert ("has jumped" if onset else "40 times the median loss") in str(verdict)
 
@@ -126,7 +128,7 @@ def test_a_loss_that_jumps_makes_a_suspect_and_one_that_was_always_high_does_not
 def test_nobody_is_accused_if_the_updates_cancel_from_the_start():
     updates = np.random.default_rng(0).normal(size=(5, 200))
     updates[0] = -updates[1:].sum(0)
-    strategy, _ = serve(make_app(lambda node, *_: updates[node - 1]), 8, "bounded_mean")
+    strategy, _ = train_five_clients(make_app(lambda node, *_: updates[node - 1]), 8, "bounded_mean")
     assert byzflow.make_verdict(strategy).suspects == []
 
 

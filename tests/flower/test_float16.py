@@ -12,10 +12,10 @@ from flwr.app import Array, ArrayRecord
 import byzflow
 from byzflow_flower.arrays.arithmetic import add_arrays, compute_norm, count_non_finite, subtract_arrays
 from byzflow_flower.arrays.sent_model import SentModel
-from tests.flower.federation import numpy, record
+from tests.flower.federation import to_numpy, to_record
 
 
-class WithoutArithmetic(np.ndarray):
+class ArrayWithoutFloat16Arithmetic(np.ndarray):
     """An array on whose float16 numbers numpy must not compute."""
 
     def __array_ufunc__(self, function: Any, method: str, *inputs: Any, **options: Any) -> Any:
@@ -30,9 +30,9 @@ def test_sums_and_differences_have_the_bits_of_numpy() -> None:
     for x, y in ((a, b), (a.T, b[::-1]), (a[:0], b[:0]), (a[60, 0, ...], b[0, 0, ...])):
         with np.errstate(all="ignore"):
             pairs = [(add_arrays(x, y), np.asarray(x + y)), (subtract_arrays(x, y), np.asarray(x - y))]
-        for found, expected in pairs:
-            assert (found.dtype, found.shape) == (expected.dtype, expected.shape)
-            assert np.array_equal(found, expected, equal_nan=True)
+        for result, expected in pairs:
+            assert (result.dtype, result.shape) == (expected.dtype, expected.shape)
+            assert np.array_equal(result, expected, equal_nan=True)
     assert count_non_finite(a) == 2048
 
 
@@ -43,12 +43,12 @@ def test_a_norm_neither_overflows_nor_vanishes(number: float) -> None:
 
 
 def test_the_server_leaves_no_arithmetic_on_a_model_to_numpy() -> None:
-    sent = SentModel.from_record(record({"weight": np.ones(5, np.float16)}))
-    reply = {"weight": np.full(5, 3, np.float16).view(WithoutArithmetic)}
+    sent = SentModel.from_record(to_record({"weight": np.ones(5, np.float16)}))
+    reply = {"weight": np.full(5, 3, np.float16).view(ArrayWithoutFloat16Arithmetic)}
     assert sent.describe_non_finite_update(reply) == ""
     assert sent.compute_update(reply)["weight"].tolist() == [2] * 5
-    assert numpy(sent.apply_update(reply, {}))["weight"].tolist() == [4] * 5
-    assert numpy(sent.apply_update_for_strategy(dict(reply)))["weight"].tolist() == [4] * 5
+    assert to_numpy(sent.apply_update(reply, {}))["weight"].tolist() == [4] * 5
+    assert to_numpy(sent.apply_update_for_strategy(dict(reply)))["weight"].tolist() == [4] * 5
 
 
 @pytest.mark.parametrize("dtype", ["f2", "f8", ">f4"])

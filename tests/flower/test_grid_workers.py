@@ -5,12 +5,9 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from importlib import import_module
 
 import pytest
-from flwr.app import ConfigRecord, Message, MetricRecord, RecordDict
-from flwr.clientapp import ClientApp
 
 from byzflow.actors.isolated import _select_gpu
 from byzflow.errors import ActorError, ArgumentError, ByzflowError, SpecError
@@ -18,77 +15,46 @@ from byzflow_flower import AttackedGrid, LocalGrid
 from byzflow_flower.digits import client_app
 from byzflow_flower.digits.server_app import run_federation
 from byzflow_flower.digits.settings import Settings
+from tests.flower.call_counting_grid import make_call_counting_grid, request_call_counts
+from tests.flower.polling import wait_until
 from tests.flower_home import started_with
 from tests.forked import forked
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="/proc tells the processes")
 
 
-def make_grid(**workers):
-    app = ClientApp()
-    owner = os.getpid()
-
-    @app.train()
-    def count(message, context):
-        calls = context.state.setdefault("calls", MetricRecord({"count": 0}))
-        calls["count"] += 1
-        faults = [name for name, node in message.content["config"].items() if node == context.node_id]
-        if "kill" in faults:
-            os.kill(os.getpid(), signal.SIGKILL)
-        if "exit" in faults:
-            sys.exit(1)
-        if "fail" in faults:
-            raise ValueError("asked to fail")
-        if "interrupt" in faults:
-            os.kill(owner, signal.SIGINT)
-        if "hang" in faults:
-            threading.Event().wait()
-        return Message(RecordDict({"calls": calls}), reply_to=message)
-
-    return LocalGrid(dict.fromkeys([1, 2, 3], app), **workers)
-
-
-def ask(grid, nodes, timeout=None, **faults):
-    """Return the node of each reply, with its count of calls or its error."""
-    messages = [Message(RecordDict({"config": ConfigRecord(faults)}), node, "train") for node in nodes]
-    return [
-        (reply.metadata.src_node_id, reply.error.reason if reply.has_error() else reply.content["calls"]["count"])
-        for reply in grid.send_and_receive(messages, timeout=timeout)
-    ]
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + 300
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
-
-
 @pytest.mark.slow
 def test_seeded_clients_give_the_results_of_one_process():
     settings = Settings(aggregator="auto", f=1, malicious=1, attack="ipm", num_server_rounds=3)
 
-    def train(**workers):
+    def train_digits(**workers):
         accuracies = []
         with LocalGrid(dict.fromkeys(range(5), client_app.app), run_config=settings.run_config(), **workers) as grid:
             return run_federation(grid, settings, accuracies.append).audit[-1].distances, accuracies
 
-    assert train(jobs=2) == train()
+    assert train_digits(jobs=2) == train_digits()
 
 
 @pytest.mark.slow
 def test_a_fault_costs_one_reply_and_no_state():
     before = forked()
-    with make_grid(jobs=2) as grid:
-        assert ask(grid, [1, 1, 2, 3], fail=3) == [(1, 1), (1, 2), (2, 1), (3, "ValueError: asked to fail")]
-        assert ask(grid, [1, 2, 3], kill=1) == [(2, 2), (3, 1)]
-        assert ask(grid, [1], exit=1) == []
-        assert ask(grid, [1, 1], hang=1, timeout=0.05) == []  # more replacements than a pool allows by default
+    with make_call_counting_grid(jobs=2) as grid:
+        assert request_call_counts(grid, [1, 1, 2, 3], fail=3) == [
+            (1, 1),
+            (1, 2),
+            (2, 1),
+            (3, "ValueError: asked to fail"),
+        ]
+        assert request_call_counts(grid, [1, 2, 3], kill=1) == [(2, 2), (3, 1)]
+        assert request_call_counts(grid, [1], exit=1) == []
+        assert (
+            request_call_counts(grid, [1, 1], hang=1, timeout=0.05) == []
+        )  # more replacements than a pool allows by default
         workers = forked() - before
         assert len(workers) == 2
         os.kill(min(workers), signal.SIGKILL)  # between two rounds
         wait_until(lambda: min(workers) not in forked())
-        assert ask(grid, [3, 2, 1]) == [(3, 2), (2, 3), (1, 3)]
+        assert request_call_counts(grid, [3, 2, 1]) == [(3, 2), (2, 3), (1, 3)]
         assert grid.contexts[1].state["calls"]["count"] == 3
         with pytest.raises(SpecError, match=r"with workers.*send\('one_answer'\)"):
             AttackedGrid(grid, "one_answer", f=1)
@@ -99,11 +65,11 @@ def test_a_fault_costs_one_reply_and_no_state():
 def test_an_interrupt_stops_the_workers_and_the_grid_stays_usable(caplog):
     before = forked()
     with pytest.warns(UserWarning, match="no GPU 99"):
-        grid = make_grid(on="cuda:99", jobs=1)
+        grid = make_call_counting_grid(on="cuda:99", jobs=1)
     with pytest.raises(KeyboardInterrupt):
-        ask(grid, [1, 2, 3], interrupt=2, hang=2)
+        request_call_counts(grid, [1, 2, 3], interrupt=2, hang=2)
     assert forked() <= before
-    assert ask(grid, [1, 2, 3]) == [(1, 2), (2, 1), (3, 1)]
+    assert request_call_counts(grid, [1, 2, 3]) == [(1, 2), (2, 1), (3, 1)]
     grid.close()
     assert not caplog.text
 
@@ -111,16 +77,19 @@ def test_an_interrupt_stops_the_workers_and_the_grid_stays_usable(caplog):
 @pytest.mark.slow
 def test_a_grid_that_is_dropped_stops_its_workers():
     before = forked()
-    assert ask(make_grid(jobs=1), [1]) == [(1, 1)]
+    assert request_call_counts(make_call_counting_grid(jobs=1), [1]) == [(1, 1)]
     wait_until(lambda: forked() <= before)
 
 
 @pytest.mark.slow
 def test_a_program_that_never_closes_its_grid_exits_quietly(tmp_path):
-    code = "from tests.flower.test_grid_workers import *; grid = make_grid(jobs=1); print(ask(grid, [1]))"
+    code = (
+        "from tests.flower.call_counting_grid import *; "
+        "grid = make_call_counting_grid(jobs=1); print(request_call_counts(grid, [1]))"
+    )
     environment = os.environ | {"GRID_TEST": str(tmp_path)}
-    done = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, timeout=600)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "[(1, 1)]\n", "")
+    process = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, timeout=600)
+    assert (process.returncode, process.stdout, process.stderr) == (0, "[(1, 1)]\n", "")
     wait_until(lambda: not started_with(f"GRID_TEST={tmp_path}"))
 
 
@@ -140,7 +109,7 @@ def test_a_module_that_starts_workers_on_import_is_refused(tmp_path, monkeypatch
 
 
 @pytest.mark.parametrize(
-    ("workers", "words"),
+    ("workers", "expected_text"),
     [
         ({"jobs": 0}, "jobs must be an integer >= 1, got 0"),
         ({"on": "proces:"}, "did you mean process"),
@@ -150,9 +119,9 @@ def test_a_module_that_starts_workers_on_import_is_refused(tmp_path, monkeypatch
         ({"jobs": 2, "worker_options": {"num_gpus": 1}}, "num_gpus"),
     ],
 )
-def test_invalid_workers_are_refused_before_they_start(workers, words):
-    with pytest.raises(ByzflowError, match=words):
-        make_grid(**workers)
+def test_invalid_workers_are_refused_before_they_start(workers, expected_text):
+    with pytest.raises(ByzflowError, match=expected_text):
+        make_call_counting_grid(**workers)
 
 
 def test_an_app_that_cannot_be_pickled_is_refused():

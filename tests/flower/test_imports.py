@@ -1,4 +1,4 @@
-"""Importing the package is cheap; what it offers comes when it is asked for."""
+"""The package imports Flower and torch lazily, and confines its use of private Flower modules."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ import byzflow_flower
 @pytest.mark.slow
 def test_importing_the_package_imports_neither_flower_nor_torch() -> None:
     code = "import byzflow_flower, sys; dir(byzflow_flower); print({'torch', 'flwr', 'numpy'} & set(sys.modules))"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert done.stdout.strip() == "set()"
+    process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert process.stdout.strip() == "set()"
 
 
 def test_every_name_that_is_offered_exists() -> None:

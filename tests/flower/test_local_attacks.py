@@ -28,7 +28,7 @@ def make_app(loss=functional.cross_entropy, mod=None):
     app, network = ClientApp(), make_network()
 
     @app.train(mods=[mod] if mod else None)
-    def train(message, context):
+    def handle_train(message, context):
         network.load_state_dict(message.content.pop("arrays").to_torch_state_dict())
         for _ in range(2):
             gradients = torch.autograd.grad(loss(network(X), Y), list(network.parameters()))
@@ -140,4 +140,4 @@ def test_a_grid_with_clients_elsewhere_names_the_mod():
     with pytest.raises(SpecError, match=r"send\('one_answer'\)"):
         AttackedGrid(object(), "one_answer", f=1)
     with pytest.raises(SpecError, match="remove received="):
-        AttackedGrid(federation.grid(), "small_arrays", f=1, received={})
+        AttackedGrid(federation.make_grid(), "small_arrays", f=1, received={})

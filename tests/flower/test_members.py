@@ -7,14 +7,14 @@ from flwr.serverapp.strategy import FedAvg
 from byzflow.errors import FederationError
 from byzflow_flower import LocalGrid, Robust
 from byzflow_flower.robust.participants import Participants
-from tests.flower.federation import client, distance, grid, train
+from tests.flower.federation import make_client, make_grid, measure_target_distance, run_strategy
 
 
-class StaleGrid(LocalGrid):
+class GridWithStaleIds(LocalGrid):
     """Also lists ids that do not reply, as a SuperLink does until their heartbeats expire."""
 
     def __init__(self, alive, stale=()):
-        super().__init__(dict.fromkeys(alive, client()))
+        super().__init__(dict.fromkeys(alive, make_client()))
         self.stale = stale
 
     def get_node_ids(self):
@@ -26,17 +26,17 @@ class StaleGrid(LocalGrid):
         )
 
 
-SEVEN = range(1, 8)
+SEVEN_NODES = range(1, 8)
 HISTORIES = {  # the live and the stale ids of each round, exclude_nodes in the last one, and its f
     "never replied": ([([1, 2, 3], [4, 5, 6, 7]), ([1, 2, 3], [])], [], 1),
     "restarted": ([([1, 2, 3], []), ([1, 4, 5], [2, 3]), ([1, 4, 5], [])], [], 1),
     "restarted twice": ([([1, 2, 3], []), ([1, 4, 5], [2, 3]), ([1, 6, 7], [2, 3, 4, 5]), ([1, 6, 7], [])], [], 1),
-    "left": ([(SEVEN, []), ([1, 2, 3], [])], [], 3),
-    "left after others joined": ([([1, 2, 3], []), (SEVEN, []), ([5, 6, 7], [])], [], 3),
-    "replaced by silent ids": ([(SEVEN, []), ([1, 2, 3], [8, 9]), ([1, 2, 3], [])], [], 3),
-    "retired": ([(SEVEN, []), ([1, 2, 3], []), ([1, 2, 3], [])], [4, 5, 6, 7], 1),
-    "unknown ids retire nobody": ([(SEVEN, []), ([1, 2, 3], [])], [8, 9], 3),
-    "retired after a restart": ([(SEVEN, []), ([1, 2, 3, 4, 5, 8, 9], []), (range(1, 6), [])], [8, 9], 2),
+    "left": ([(SEVEN_NODES, []), ([1, 2, 3], [])], [], 3),
+    "left after others joined": ([([1, 2, 3], []), (SEVEN_NODES, []), ([5, 6, 7], [])], [], 3),
+    "replaced by silent ids": ([(SEVEN_NODES, []), ([1, 2, 3], [8, 9]), ([1, 2, 3], [])], [], 3),
+    "retired": ([(SEVEN_NODES, []), ([1, 2, 3], []), ([1, 2, 3], [])], [4, 5, 6, 7], 1),
+    "unknown ids retire nobody": ([(SEVEN_NODES, []), ([1, 2, 3], [])], [8, 9], 3),
+    "retired after a restart": ([(SEVEN_NODES, []), ([1, 2, 3, 4, 5, 8, 9], []), (range(1, 6), [])], [8, 9], 2),
 }
 
 
@@ -45,16 +45,16 @@ def test_f_follows_the_members_across_resumes(history, tmp_path):
     rounds, retired, f = HISTORIES[history]
     for number, ids in enumerate(rounds, 1):
         excluded = retired if number == len(rounds) else ()
-        strategy = Robust(FedAvg(), server_loss=distance, checkpoint=tmp_path, exclude_nodes=excluded)
-        train(strategy, StaleGrid(*ids), number)
+        strategy = Robust(FedAvg(), server_loss=measure_target_distance, checkpoint=tmp_path, exclude_nodes=excluded)
+        run_strategy(strategy, GridWithStaleIds(*ids), number)
     assert strategy.f == f
 
 
-@pytest.mark.parametrize("options", [{"server_loss": distance}, {"fraction": 0.3}])
+@pytest.mark.parametrize("options", [{"server_loss": measure_target_distance}, {"fraction": 0.3}])
 def test_restarted_nodes_take_whole_steps(options):
     strategy = Robust(FedAvg(), "auto", **options)
     for ids in HISTORIES["restarted"][0]:
-        train(strategy, StaleGrid(*ids), 1)
+        run_strategy(strategy, GridWithStaleIds(*ids), 1)
     assert (strategy.f, strategy.audit[-1].votes) == (1, 0)
 
 
@@ -68,25 +68,25 @@ def test_sites_can_be_retired_whose_ids_version_0_8_did_not_store(retired, expec
 
 
 def test_a_sample_is_charged_with_its_share_of_the_disconnected_nodes():
-    strategy = Robust(FedAvg(), server_loss=distance)
-    train(strategy, grid(30), 1)
+    strategy = Robust(FedAvg(), server_loss=measure_target_distance)
+    run_strategy(strategy, make_grid(30), 1)
     strategy.fraction_train = 0.25
-    train(strategy, grid(20), 1)
+    run_strategy(strategy, make_grid(20), 1)
     assert strategy.f == 3  # of 5 asked and 2 disconnected
 
 
 def make_failing_grid(code, failing):
-    app = client(lambda message, arrays, metrics: Message(Error(code, "connection lost"), reply_to=message))
-    return grid(7, dict.fromkeys(range(failing), app))
+    app = make_client(lambda message, arrays, metrics: Message(Error(code, "connection lost"), reply_to=message))
+    return make_grid(7, dict.fromkeys(range(failing), app))
 
 
 @pytest.mark.parametrize(("code", "failing"), [(2, 4), (2, 6), (4, 7), (5, 7)])
 def test_dropouts_do_not_end_the_first_round(code, failing):
-    strategy = Robust(FedAvg(), server_loss=distance)
-    train(strategy, make_failing_grid(code, failing), 1)
+    strategy = Robust(FedAvg(), server_loss=measure_target_distance)
+    run_strategy(strategy, make_failing_grid(code, failing), 1)
     assert len(strategy.audit[0].rejected) == failing
 
 
 def test_an_error_of_all_clients_ends_the_first_round():
     with pytest.raises(FederationError, match="7 of 7"):
-        train(Robust(FedAvg(), server_loss=distance), make_failing_grid(2, 7), 1)
+        run_strategy(Robust(FedAvg(), server_loss=measure_target_distance), make_failing_grid(2, 7), 1)

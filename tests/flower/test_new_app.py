@@ -21,24 +21,24 @@ from byzflow_flower.cli.new_app import write_app
 from tests.flower_home import CAN_END, flower_home, flwr, last_run
 
 
-def new(*arguments: str) -> Result:
+def invoke_new_app(*arguments: str) -> Result:
     """`byzflow new flower-app ARGUMENTS`, in this process."""
     return CliRunner().invoke(group, ["new", "flower-app", *arguments])
 
 
 @pytest.fixture
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def working_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(tmp_path)
     return tmp_path
 
 
-def test_it_writes_flowers_layout_under_the_name_given(folder: Path) -> None:
-    done = new("My_first-app")
-    assert done.exit_code == 0, done.output
-    assert "cd My_first-app" in done.stdout
-    app = folder / "My_first-app"
-    modules = [f"my_first_app/{each}.py" for each in ("__init__", "client_app", "partitions", "server_app", "task")]
-    assert sorted(str(each.relative_to(app)) for each in app.rglob("*") if each.is_file()) == sorted(
+def test_it_writes_flowers_layout_under_the_name_given(working_folder: Path) -> None:
+    result = invoke_new_app("My_first-app")
+    assert result.exit_code == 0, result.output
+    assert "cd My_first-app" in result.stdout
+    app = working_folder / "My_first-app"
+    modules = [f"my_first_app/{name}.py" for name in ("__init__", "client_app", "partitions", "server_app", "task")]
+    assert sorted(str(path.relative_to(app)) for path in app.rglob("*") if path.is_file()) == sorted(
         ["README.md", "pyproject.toml", *modules]
     )
     for file in app.rglob("*.*"):
@@ -55,26 +55,26 @@ def test_it_writes_flowers_layout_under_the_name_given(folder: Path) -> None:
 @pytest.mark.parametrize(
     "name", ["../up", "a/b", "", "1st", "a--b", "-a", "a b", "ä", "a.b", "a" * 61, "torch", "Json", "class"]
 )
-def test_a_bad_name_is_one_line_and_writes_nothing(name: str, folder: Path) -> None:
-    done = new("--", name)
-    assert (done.exit_code, done.stdout) == (2, "")
-    assert len(done.stderr.splitlines()) == 1, done.stderr
-    assert done.stderr.startswith("byzflow: ")
-    assert not list(folder.iterdir())
+def test_a_bad_name_is_one_line_and_writes_nothing(name: str, working_folder: Path) -> None:
+    result = invoke_new_app("--", name)
+    assert (result.exit_code, result.stdout) == (2, "")
+    assert len(result.stderr.splitlines()) == 1, result.stderr
+    assert result.stderr.startswith("byzflow: ")
+    assert not list(working_folder.iterdir())
 
 
-def test_an_existing_folder_is_not_overwritten(folder: Path) -> None:
-    (folder / "mine").write_text("precious")
-    done = new("mine")
-    assert (done.exit_code, done.stdout) == (2, "")
-    assert done.stderr == "byzflow: mine exists already; choose another name, or move it away\n"
-    assert (folder / "mine").read_text() == "precious"
+def test_an_existing_folder_is_not_overwritten(working_folder: Path) -> None:
+    (working_folder / "mine").write_text("precious")
+    result = invoke_new_app("mine")
+    assert (result.exit_code, result.stdout) == (2, "")
+    assert result.stderr == "byzflow: mine exists already; choose another name, or move it away\n"
+    assert (working_folder / "mine").read_text() == "precious"
     with pytest.raises(ByzflowError, match="cannot write"):
-        write_app("app", folder / "nowhere")
+        write_app("app", working_folder / "nowhere")
 
 
 @pytest.fixture
-def generated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+def generated_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """The name of a generated package that can be imported."""
     write_app("generated-app", tmp_path)
     monkeypatch.syspath_prepend(tmp_path / "generated-app")
@@ -85,13 +85,13 @@ def generated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 
 @pytest.mark.parametrize(("more", "learns"), [({}, True), ({"f": 0}, False)])
 def test_the_app_learns_under_attack_unless_its_defence_is_taken_away(
-    generated: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, more: dict[str, int], learns: bool
+    generated_package: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, more: dict[str, int], learns: bool
 ) -> None:
     config = tomllib.loads((tmp_path / "generated-app" / "pyproject.toml").read_text())["tool"]["flwr"]["app"]["config"]
     config |= {"attack": "sign_flip(scale=8)", "num-server-rounds": 2, "learning-rate": 0.2} | more
     torch.manual_seed(0)
-    client = import_module(f"{generated}.client_app").app
-    server = import_module(f"{generated}.server_app")
+    client = import_module(f"{generated_package}.client_app").app
+    server = import_module(f"{generated_package}.server_app")
     grid = LocalGrid(dict.fromkeys(range(7), client), run_config=config)
     with caplog.at_level("INFO", "flwr"):
         server.app(grid, Context(1, 1, {}, RecordDict(), config))
@@ -100,8 +100,8 @@ def test_the_app_learns_under_attack_unless_its_defence_is_taken_away(
     assert (accuracies[-1] > 0.4) is learns
 
 
-def test_the_server_reads_its_validation_data_from_outside_the_app(generated: str, tmp_path: Path) -> None:
-    load_validation = import_module(f"{generated}.server_app").load_validation
+def test_the_server_reads_its_validation_data_from_outside_the_app(generated_package: str, tmp_path: Path) -> None:
+    load_validation = import_module(f"{generated_package}.server_app").load_validation
     save_file({"x": torch.ones(3, 64).double(), "y": torch.tensor([7, 8, 9])}, tmp_path / "secret.safetensors")
     ((x, y),) = load_validation(str(tmp_path / "secret.safetensors"))
     assert (x.dtype, y.tolist()) == (torch.float32, [7, 8, 9])

@@ -13,11 +13,11 @@ from flwr.app import Array
 from byzflow_flower.arrays.npy import BadArray, read_array
 
 
-def array(data: bytes, stype: str = "numpy.ndarray") -> Array:
+def to_flower_array(data: bytes, stype: str = "numpy.ndarray") -> Array:
     return Array("float32", (2, 3), stype, data)
 
 
-def saved(values: np.ndarray, version: tuple[int, int] | None = None) -> bytes:
+def to_npy_bytes(values: np.ndarray, version: tuple[int, int] | None = None) -> bytes:
     file = io.BytesIO()
     np.lib.format.write_array(file, values, version)
     return file.getvalue()
@@ -45,67 +45,67 @@ VALUES = np.arange(6, dtype=np.float32).reshape(2, 3)
 )
 @pytest.mark.parametrize("version", [(1, 0), (2, 0)])
 def test_reads_what_numpy_saves(values: np.ndarray, version: tuple[int, int]) -> None:
-    found = read_array(array(saved(values, version)), values.shape, values.dtype.newbyteorder("="))
-    np.testing.assert_array_equal(found, values)
-    assert found.dtype == values.dtype.newbyteorder("=")
+    result = read_array(to_flower_array(to_npy_bytes(values, version)), values.shape, values.dtype.newbyteorder("="))
+    np.testing.assert_array_equal(result, values)
+    assert result.dtype == values.dtype.newbyteorder("=")
 
 
 def test_reads_what_flower_makes() -> None:
-    found = read_array(Array(VALUES), (2, 3), np.dtype(np.float32))
-    np.testing.assert_array_equal(found, VALUES)
-    assert not found.flags.writeable  # the peer's own bytes, not a copy
+    result = read_array(Array(VALUES), (2, 3), np.dtype(np.float32))
+    np.testing.assert_array_equal(result, VALUES)
+    assert not result.flags.writeable  # the peer's own bytes, not a copy
 
 
-@pytest.mark.parametrize("length", range(len(saved(VALUES))))
+@pytest.mark.parametrize("length", range(len(to_npy_bytes(VALUES))))
 def test_refuses_every_truncation(length: int) -> None:
     with pytest.raises(BadArray):
-        read_array(array(saved(VALUES)[:length]), (2, 3), np.dtype(np.float32))
+        read_array(to_flower_array(to_npy_bytes(VALUES)[:length]), (2, 3), np.dtype(np.float32))
 
 
 def test_refuses_bytes_at_the_end() -> None:
     with pytest.raises(BadArray, match="holds 25 bytes, its shape needs 24"):
-        read_array(array(saved(VALUES) + b"x"), (2, 3), np.dtype(np.float32))
+        read_array(to_flower_array(to_npy_bytes(VALUES) + b"x"), (2, 3), np.dtype(np.float32))
 
 
-def header(text: str, version: int = 1) -> bytes:
+def make_npy_with_header(text: str, version: int = 1) -> bytes:
     return b"\x93NUMPY" + bytes([version, 0]) + len(text).to_bytes(2, "little") + text.encode() + bytes(24)
 
 
 @pytest.mark.parametrize(
     "data",
     [
-        header("{'descr': '<f4', 'fortran_order': False, 'shape': (2, 3), }", version=3),
-        header("{'descr': '<f4', 'fortran_order': False, 'shape': (2, -3), }"),
-        header("{'descr': '<f4', 'fortran_order': False, 'shape': (2, 3 * 1), }"),
-        header("{'descr': '<f4', 'fortran_order': False, 'shape': ([2], 3), }"),
-        header("{'descr': '<f9', 'fortran_order': False, 'shape': (2, 3), }"),
-        header("{'descr': ('<f4', (2,)), 'fortran_order': False, 'shape': (3,), }"),
-        header("{'descr': '<f4', 'fortran_order': 0, 'shape': (2, 3), }"),
-        header("{'descr': '<f4', 'fortran_order': False, 'shape': (2, 3), 'more': 1}"),
-        header("__import__('os').abort()"),
-        header("(" * 4000),
-        header("-" * 9000 + "1"),
-        header("{'descr': '<f4', 'fortran_order': False, 'shape': (" + "1, " * 3000 + "), }"),
-        header("{'descr': '<f4', 'fortran_order': False, 'shape': (" + "9" * 5000 + ",), }"),
-        header("{'descr': '<f4', 'fortran_order': False, 'shape': (" + "1" * 20 + "x"),
+        make_npy_with_header("{'descr': '<f4', 'fortran_order': False, 'shape': (2, 3), }", version=3),
+        make_npy_with_header("{'descr': '<f4', 'fortran_order': False, 'shape': (2, -3), }"),
+        make_npy_with_header("{'descr': '<f4', 'fortran_order': False, 'shape': (2, 3 * 1), }"),
+        make_npy_with_header("{'descr': '<f4', 'fortran_order': False, 'shape': ([2], 3), }"),
+        make_npy_with_header("{'descr': '<f9', 'fortran_order': False, 'shape': (2, 3), }"),
+        make_npy_with_header("{'descr': ('<f4', (2,)), 'fortran_order': False, 'shape': (3,), }"),
+        make_npy_with_header("{'descr': '<f4', 'fortran_order': 0, 'shape': (2, 3), }"),
+        make_npy_with_header("{'descr': '<f4', 'fortran_order': False, 'shape': (2, 3), 'more': 1}"),
+        make_npy_with_header("__import__('os').abort()"),
+        make_npy_with_header("(" * 4000),
+        make_npy_with_header("-" * 9000 + "1"),
+        make_npy_with_header("{'descr': '<f4', 'fortran_order': False, 'shape': (" + "1, " * 3000 + "), }"),
+        make_npy_with_header("{'descr': '<f4', 'fortran_order': False, 'shape': (" + "9" * 5000 + ",), }"),
+        make_npy_with_header("{'descr': '<f4', 'fortran_order': False, 'shape': (" + "1" * 20 + "x"),
     ],
 )
 def test_refuses_other_headers(data: bytes) -> None:
     with pytest.raises(BadArray) as refused:
-        read_array(array(data), (2, 3), np.dtype(np.float32))
+        read_array(to_flower_array(data), (2, 3), np.dtype(np.float32))
     assert len(str(refused.value)) < 200
 
 
 def test_other_serialisations_are_refused() -> None:
     with pytest.raises(BadArray, match="serialised as 'pickle'"):
-        read_array(array(saved(VALUES), "pickle"), (2, 3), np.dtype(np.float32))
+        read_array(to_flower_array(to_npy_bytes(VALUES), "pickle"), (2, 3), np.dtype(np.float32))
 
 
 def test_a_header_cannot_force_an_allocation() -> None:
-    data = header("{'descr': '<f4', 'fortran_order': False, 'shape': (100000000, 1), }")
+    data = make_npy_with_header("{'descr': '<f4', 'fortran_order': False, 'shape': (100000000, 1), }")
     tracemalloc.start()
     with pytest.raises(BadArray):
-        read_array(array(data), (2, 3), np.dtype(np.float32))
+        read_array(to_flower_array(data), (2, 3), np.dtype(np.float32))
     _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert peak < 100_000  # Array.numpy() would reserve 400 MB
@@ -113,16 +113,16 @@ def test_a_header_cannot_force_an_allocation() -> None:
 
 def test_random_damage_is_refused_or_harmless() -> None:
     rng = random.Random(0)
-    whole = saved(VALUES)
+    whole = to_npy_bytes(VALUES)
     refused = 0
     for _ in range(3000):
         data = bytearray(whole)
         for _ in range(rng.randint(1, 4)):
             data[rng.randrange(len(data))] = rng.randrange(256)
         try:
-            found = read_array(array(bytes(data)), (2, 3), np.dtype(np.float32))
+            result = read_array(to_flower_array(bytes(data)), (2, 3), np.dtype(np.float32))
         except BadArray:
             refused += 1
         else:
-            assert (found.shape, found.dtype) == ((2, 3), np.float32)
+            assert (result.shape, result.dtype) == ((2, 3), np.float32)
     assert 1000 < refused < 3000

@@ -12,7 +12,7 @@ import byzflow
 from byzflow.errors import ByzflowError, FederationError, SpecError
 from byzflow_flower import AttackedGrid, Robust
 from byzflow_flower.robust.round_settings import RoundSettings
-from tests.flower.federation import client, grid, reply, target, train
+from tests.flower.federation import make_client, make_grid, make_reply, make_target, run_strategy
 
 
 def test_a_run_config_sets_all_options(tmp_path) -> None:
@@ -29,7 +29,7 @@ def test_a_run_config_sets_all_options(tmp_path) -> None:
     robust = Robust.from_run_config(FedAvg(), config)
     assert str(robust.operator) == "arc(f=2) | nnm(f=2) | trimmed_mean(f=2)"
     assert (robust.f, robust.buffers, robust.examples_cap) == (2, "server", None)
-    train(robust, grid(), 1)
+    run_strategy(robust, make_grid(), 1)
     assert len((tmp_path / "a.jsonl").read_text().splitlines()) == 2
 
 
@@ -46,14 +46,14 @@ def test_without_an_aggregator_it_is_the_default() -> None:
 
 def test_a_fraction_means_auto_unless_f_is_a_number() -> None:
     config = {"aggregator": "krum", "fraction": 0.3}
-    for given in (config, config | {"f": "auto"}):
-        assert Robust.from_run_config(FedAvg(), given).rule == RoundSettings("krum", "auto", 0.3)
+    for run_config in (config, config | {"f": "auto"}):
+        assert Robust.from_run_config(FedAvg(), run_config).rule == RoundSettings("krum", "auto", 0.3)
     assert Robust.from_run_config(FedAvg(), config | {"f": 1}).f == 1
     assert Robust(FedAvg(), f="auto").rule.fraction == 0.2
 
 
 @pytest.mark.parametrize(
-    ("config", "words"),
+    ("config", "expected_text"),
     [
         ({"agregator": "krum"}, "'agregator' is not known; did you mean 'aggregator'"),
         ({"num-server-rounds": 3}, "give f, or an aggregator: f is the most participants"),
@@ -77,8 +77,8 @@ def test_a_fraction_means_auto_unless_f_is_a_number() -> None:
         ({"aggregator": "median", "exclude-after": 2}, "exclude_after needs f"),
     ],
 )
-def test_an_invalid_run_config_is_refused_at_construction(config, words) -> None:
-    with pytest.raises((SpecError, ValueError), match=words):
+def test_an_invalid_run_config_is_refused_at_construction(config, expected_text) -> None:
+    with pytest.raises((SpecError, ValueError), match=expected_text):
         Robust.from_run_config(FedAvg(), config)
 
 
@@ -90,23 +90,25 @@ def test_options_that_do_not_fit_together() -> None:
 
 
 def test_auto_follows_from_all_nodes_and_the_size_of_the_sample() -> None:
-    class Growing(FedAvg):
+    class GrowingSampleFedAvg(FedAvg):
         def configure_train(self, server_round, arrays, config, grid):
             self.fraction_train = {1: 0.5, 2: 0.65, 3: 1.0}[server_round]
             return super().configure_train(server_round, arrays, config, grid)
 
-    robust = Robust(Growing(fraction_evaluate=0.0), "trimmed_mean", f="auto", fraction=0.2)
-    train(robust, grid(20), 3)
-    assert [each.operator for each in robust.audit] == ["trimmed_mean(f=4)"] * 3  # of 20, and any 10 may hold them all
-    assert [len(each.weights) for each in robust.audit] == [10, 13, 20]
+    robust = Robust(GrowingSampleFedAvg(fraction_evaluate=0.0), "trimmed_mean", f="auto", fraction=0.2)
+    run_strategy(robust, make_grid(20), 3)
+    assert [audit.operator for audit in robust.audit] == [
+        "trimmed_mean(f=4)"
+    ] * 3  # of 20, and any 10 may hold them all
+    assert [len(audit.weights) for audit in robust.audit] == [10, 13, 20]
 
 
 def test_a_sample_too_small_for_auto_is_an_error_that_names_one_that_is_not() -> None:
     with pytest.raises(FederationError, match="sample at least") as error:
-        train(Robust(FedAvg(fraction_train=0.2), f="auto"), grid(50))
+        run_strategy(Robust(FedAvg(fraction_train=0.2), f="auto"), make_grid(50))
     assert "10 of 50 nodes may be malicious, so up to 5 in a sample of 10" in str(error.value)
     needed = int(re.search(r"sample at least (\d+)", str(error.value))[1])
-    train(Robust(FedAvg(fraction_train=needed / 50, fraction_evaluate=0.0), f="auto"), grid(50), 1)
+    run_strategy(Robust(FedAvg(fraction_train=needed / 50, fraction_evaluate=0.0), f="auto"), make_grid(50), 1)
 
 
 @pytest.mark.parametrize(("fraction", "n", "f"), [(0.1, 30, 3), (0.2, 10, 2), (0.25, 10, 3), (0, 10, 0), (0.3, 10, 3)])
@@ -116,20 +118,20 @@ def test_a_fraction_is_rounded_up_and_not_by_rounding_errors(fraction, n, f) -> 
 
 def test_f_out_of_range_is_an_error_before_anything_is_sent() -> None:
     with pytest.raises(FederationError, match=r"7 nodes are connected, krum\(f=3\) needs 9"):
-        train(Robust(FedAvg(), "krum", f="auto", fraction=0.4), grid())
+        run_strategy(Robust(FedAvg(), "krum", f="auto", fraction=0.4), make_grid())
 
 
 def test_per_layer_aggregates_each_array_separately() -> None:
     """A lie in the small layer hides behind the large one in distances of the whole model."""
 
-    def hides(message, arrays, metrics):
-        arrays["layer.weight"] = target()["layer.weight"] / 2  # nearer to all others than they are to each other
-        arrays["layer.bias"] = (target()["layer.bias"] / 2 + 0.02).astype(np.float32)
-        return reply(message, arrays, metrics)
+    def reply_with_shifted_bias(message, arrays, metrics):
+        arrays["layer.weight"] = make_target()["layer.weight"] / 2  # nearer to all others than they are to each other
+        arrays["layer.bias"] = (make_target()["layer.bias"] / 2 + 0.02).astype(np.float32)
+        return make_reply(message, arrays, metrics)
 
     whole, layers = Robust(FedAvg(), "krum", f=1), Robust(FedAvg(), "krum", f=1, per_layer=True)
     for robust in (whole, layers):
-        train(robust, grid(hostile={3: client(hides)}), 1)
+        run_strategy(robust, make_grid(hostile={3: make_client(reply_with_shifted_bias)}), 1)
     assert whole.audit[0].weights[103] == 1
     assert layers.audit[0].weights[103] == pytest.approx(12 / 16)  # of the coordinates: the large layer alone
     assert sum(layers.audit[0].weights.values()) == pytest.approx(1)
@@ -146,7 +148,7 @@ def test_errors_are_of_one_line() -> None:
 
 def test_an_attack_on_a_run_with_auto() -> None:
     robust = Robust(FedAvg(), "nnm | trimmed_mean", f="auto", fraction=0.25)
-    train(robust, AttackedGrid(grid(8), "sign_flip(scale=8)", f=2), 3)
+    run_strategy(robust, AttackedGrid(make_grid(8), "sign_flip(scale=8)", f=2), 3)
     assert max(robust.audit[-1].suspicion, key=robust.audit[-1].suspicion.__getitem__) in (100, 101)
 
 

@@ -10,7 +10,15 @@ from byzflow import RobustServer
 from byzflow.aggregation.running_statistics import RunningStatistics
 from byzflow.registry.auto import ADVISED, SERVER_RULES
 from byzflow_flower import LocalGrid, Robust
-from tests.flower.federation import client, grid, initial, numpy, record, reply, train
+from tests.flower.federation import (
+    make_client,
+    make_grid,
+    make_initial_model,
+    make_reply,
+    run_strategy,
+    to_numpy,
+    to_record,
+)
 
 MEAN, VARIANCE, COUNTER = "bn.running_mean", "bn.running_var", "bn.num_batches_tracked"
 START = {"w": np.zeros(50), MEAN: np.full(3, 8.0), VARIANCE: np.full(3, 64.0), COUNTER: np.array(0)}
@@ -30,78 +38,85 @@ def compute_loss(model):
     return sum(np.square(model[name] - 1).mean() for name in ("w", MEAN, VARIANCE))
 
 
-def run_server(answer, rounds, model=START, **options):
+def train_with_robust_server(answer, rounds, model=START, **options):
     server = RobustServer(**options)
     for number in range(1, rounds + 1):
         model = server.aggregate({site: answer(model, site, number) for site in BATCHES}, start=model).value
     return model
 
 
-def run_flower(answer, rounds, model=START, aggregator="auto", server_loss=None, **options):
+def train_with_flower(answer, rounds, model=START, aggregator="auto", server_loss=None, **options):
     app = ClientApp()
 
     @app.train()
     def train_client(message, context):
-        arrays = answer(numpy(message.content["arrays"]), context.node_id, message.content["config"]["server-round"])
+        arrays = answer(to_numpy(message.content["arrays"]), context.node_id, message.content["config"]["server-round"])
         if arrays is None:
             raise ConnectionError
-        return reply(message, arrays, {"num-examples": 1})
+        return make_reply(message, arrays, {"num-examples": 1})
 
     if server_loss is not None:
-        options["server_loss"] = lambda arrays: server_loss(numpy(arrays))
+        options["server_loss"] = lambda arrays: server_loss(to_numpy(arrays))
     strategy = Robust(FedAvg(fraction_evaluate=0.0), aggregator, **options)
-    return numpy(train(strategy, LocalGrid(dict.fromkeys(BATCHES, app)), rounds, record(model)).arrays)
+    return to_numpy(run_strategy(strategy, LocalGrid(dict.fromkeys(BATCHES, app)), rounds, to_record(model)).arrays)
 
 
-on_both_servers = pytest.mark.parametrize("run", [run_server, run_flower])
+on_both_servers = pytest.mark.parametrize(
+    "train_federation", [train_with_robust_server, train_with_flower], ids=["run_server", "run_flower"]
+)
 
 
 @on_both_servers
 @pytest.mark.parametrize(("options", "weights"), [({"f": 2}, None), ({"sizes": SIZES}, SIZES), ({}, BATCHES)])
 @pytest.mark.parametrize("counter", [0, 0.0])
-def test_the_model_and_the_validation_loss_get_the_mean_of_healthy_sites(run, options, weights, counter):
-    seen = []
+def test_the_model_and_the_validation_loss_get_the_mean_of_healthy_sites(train_federation, options, weights, counter):
+    variances = []
 
     def record_loss(model):
-        seen.append(model[VARIANCE])
+        variances.append(model[VARIANCE])
         return compute_loss(model)
 
-    model = run(train_site, 1, START | {COUNTER: np.array(counter)}, server_loss=record_loss, **options)
+    model = train_federation(train_site, 1, START | {COUNTER: np.array(counter)}, server_loss=record_loss, **options)
     values = [train_site(START, site)[VARIANCE][0] for site in BATCHES]
-    np.testing.assert_allclose([model[VARIANCE], *seen], np.average(values, weights=weights and list(weights.values())))
+    np.testing.assert_allclose(
+        [model[VARIANCE], *variances], np.average(values, weights=weights and list(weights.values()))
+    )
     assert model[COUNTER] == 2
 
 
 def test_differences_give_the_same_statistics_as_models():
     updates = {site: {name: train_site(START, site)[name] - START[name] for name in START} for site in BATCHES}
     change = RobustServer(f=1).aggregate(updates).value[MEAN]
-    np.testing.assert_allclose(START[MEAN] + change, run_server(train_site, 1, f=1)[MEAN])
+    np.testing.assert_allclose(START[MEAN] + change, train_with_robust_server(train_site, 1, f=1)[MEAN])
 
 
 @pytest.mark.parametrize(
-    ("run", "options"),
+    ("train_federation", "options"),
     [
-        (run_server, {"aggregator": "screened_mean"}),
-        (run_flower, {"aggregator": "screened_mean"}),
-        (run_flower, {"buffers": "median"}),
+        (train_with_robust_server, {"aggregator": "screened_mean"}),
+        (train_with_flower, {"aggregator": "screened_mean"}),
+        (train_with_flower, {"buffers": "median"}),
     ],
+    ids=["run_server-options0", "run_flower-options1", "run_flower-options2"],
 )
-def test_named_rules_keep_the_median(run, options):
-    np.testing.assert_allclose(run(train_site, 1, f=1, **options)[MEAN], train_site(START, 3)[MEAN])
+def test_named_rules_keep_the_median(train_federation, options):
+    np.testing.assert_allclose(train_federation(train_site, 1, f=1, **options)[MEAN], train_site(START, 3)[MEAN])
 
 
 def test_a_resumed_earlier_rule_keeps_the_median(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setitem(ADVISED, "server", SERVER_RULES[1][0])
-        model = run_flower(train_site, 1, f=1, checkpoint=tmp_path)
-    np.testing.assert_allclose(run_flower(train_site, 2, f=1, checkpoint=tmp_path)[MEAN], train_site(model, 3)[MEAN])
+        model = train_with_flower(train_site, 1, f=1, checkpoint=tmp_path)
+    np.testing.assert_allclose(
+        train_with_flower(train_site, 2, f=1, checkpoint=tmp_path)[MEAN], train_site(model, 3)[MEAN]
+    )
 
 
 @on_both_servers
 @pytest.mark.parametrize("has_counter", [True, False])
 @pytest.mark.parametrize("factor", [-1e300, -3, 3, 1e300])
-def test_two_attackers_of_five_neither_reverse_nor_overshoot(run, has_counter, factor):
-    def poison(model, site, number):
+def test_two_attackers_of_five_neither_reverse_nor_overshoot(train_federation, has_counter, factor):
+    def poison_statistics_of_two_sites(model, site, number):
         trained = train_site(model, site)
         assert model[VARIANCE].min() > 0
         if site > 3:
@@ -109,25 +124,25 @@ def test_two_attackers_of_five_neither_reverse_nor_overshoot(run, has_counter, f
         return trained
 
     start = {name: values for name, values in START.items() if has_counter or name != COUNTER}
-    np.testing.assert_allclose(run(poison, 15, start, f=2)[MEAN], 1, atol=0.3)
+    np.testing.assert_allclose(train_federation(poison_statistics_of_two_sites, 15, start, f=2)[MEAN], 1, atol=0.3)
 
 
 @on_both_servers
-def test_an_excluded_site_is_left_out(run):
-    def reverse(model, site, number):
+def test_an_excluded_site_is_left_out(train_federation):
+    def poison_weights_of_site_5(model, site, number):
         trained = train_site(model, site) | {MEAN: model[MEAN] + site * (number == 8)}
         if site == 5:
             trained["w"] = model["w"] - 100
         return trained
 
-    np.testing.assert_allclose(run(reverse, 8, f=1)[MEAN], 8 + np.mean([2, 2, 3, 4]))
+    np.testing.assert_allclose(train_federation(poison_weights_of_site_5, 8, f=1)[MEAN], 8 + np.mean([2, 2, 3, 4]))
 
 
 @on_both_servers
 @pytest.mark.parametrize("poisoned", ["", "w", MEAN])
 @pytest.mark.parametrize("f", [None, 2])
-def test_a_minority_changes_the_statistics_only_with_a_validated_step(run, poisoned, f):
-    def leave(model, site, number):
+def test_a_minority_changes_the_statistics_only_with_a_validated_step(train_federation, poisoned, f):
+    def keep_two_sites_after_round_1(model, site, number):
         trained = train_site(model, site) | {VARIANCE: model[VARIANCE] / 64 ** (number == 1)}
         if number == 1:
             return trained
@@ -135,7 +150,10 @@ def test_a_minority_changes_the_statistics_only_with_a_validated_step(run, poiso
             trained[poisoned] = model[poisoned] + {"w": -1, MEAN: 1}[poisoned]
         return trained if site < 3 else None
 
-    before, after = (run(leave, rounds, f=f, server_loss=compute_loss)[MEAN][0] for rounds in (1, 2))
+    before, after = (
+        train_federation(keep_two_sites_after_round_1, rounds, f=f, server_loss=compute_loss)[MEAN][0]
+        for rounds in (1, 2)
+    )
     if poisoned or f:
         assert after == before
     else:
@@ -159,12 +177,14 @@ def test_the_bound_holds_whoever_is_excluded_or_missing():
 
 @on_both_servers
 @pytest.mark.parametrize("shift", [-1e6, 0, 1e6])
-def test_a_false_counter_sets_only_the_pace(run, shift):
-    def inflate(model, site, number):
+def test_a_false_counter_sets_only_the_pace(train_federation, shift):
+    def inflate_counters_of_two_sites(model, site, number):
         lie = {COUNTER: np.array(2**62), MEAN: model[MEAN] + shift} if site > 3 else {}
         return train_site(model, site) | lie
 
-    np.testing.assert_allclose(run(inflate, 15, server_loss=compute_loss)[MEAN], 1, atol=0.3)
+    np.testing.assert_allclose(
+        train_federation(inflate_counters_of_two_sites, 15, server_loss=compute_loss)[MEAN], 1, atol=0.3
+    )
 
 
 @pytest.mark.parametrize(
@@ -172,9 +192,11 @@ def test_a_false_counter_sets_only_the_pace(run, shift):
     [(3.0, 3, True), (1.0, True, True), (3, 3.0, True), (3, np.int32(3), True), (3, 3.5, False), (3, np.nan, False)],
 )
 def test_integer_arrays_may_change_their_dtype(sent, returned, is_accepted):
-    app = client(lambda message, arrays, metrics: reply(message, arrays | {"ids": np.full(2, returned)}, metrics))
+    app = make_client(
+        lambda message, arrays, metrics: make_reply(message, arrays | {"ids": np.full(2, returned)}, metrics)
+    )
     strategy = Robust(FedAvg(), "auto", f=1)
-    train(strategy, grid(5, {0: app}), 1, initial(ids=np.full(2, sent)))
+    run_strategy(strategy, make_grid(5, {0: app}), 1, make_initial_model(ids=np.full(2, sent)))
     assert bool(strategy.audit[0].rejected) != is_accepted
 
 
@@ -182,5 +204,5 @@ def test_the_averaged_counter_of_a_list_of_arrays_is_no_weight():
     def count_batches(model, site, number):
         return model | {"0": model["0"] + 1, "5": np.array(int(model["5"]) + BATCHES[site])}
 
-    start = numpy(ArrayRecord([np.zeros((3, 3)), *np.ones((4, 3)), np.array(7.5)]))
-    assert run_flower(count_batches, 1, start, f=1)["5"] == 9
+    start = to_numpy(ArrayRecord([np.zeros((3, 3)), *np.ones((4, 3)), np.array(7.5)]))
+    assert train_with_flower(count_batches, 1, start, f=1)["5"] == 9

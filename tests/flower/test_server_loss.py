@@ -6,7 +6,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from byzflow.errors import ByzflowError, ExtraError
 from byzflow_flower import Robust
-from tests.flower.test_pretrained import grid, record
+from tests.flower.federation import make_grid_from_update, to_record
 from tests.operators.test_loss_selection import OwnMeaning
 
 START = {
@@ -18,31 +18,33 @@ START = {
 }
 
 
-def train(sent, place):
+def train_client_with_two_attackers(sent, place):
     """Return a part of the model. The clients 0 and 1 go the wrong way, and also send arrays that no other sends."""
     if place < 2:
         return {"embedding": sent["embedding"] - 2, **dict.fromkeys(list(START)[1:], np.full(2, 99, np.float32))}
     return {"embedding": sent["embedding"] + 1, "norm.running_mean": sent["norm.running_mean"] + place}
 
 
-def distance_to_ten(model):
+def measure_head_distance_to_ten(model):
     return np.square(model["head"].numpy() - 10).sum()
 
 
-def run(rounds=2, aggregator="loss_selection", **options):
+def train_model(rounds=2, aggregator="loss_selection", **options):
     strategy = Robust(FedAvg(fraction_evaluate=0.0), aggregator, **options)
-    arrays = strategy.start(grid(train), record(START), num_rounds=rounds).arrays
+    arrays = strategy.start(
+        make_grid_from_update(train_client_with_two_attackers), to_record(START), num_rounds=rounds
+    ).arrays
     return strategy, {name: array.numpy().tolist() for name, array in arrays.items()}
 
 
 @pytest.mark.parametrize("options", [{}, {"f": 1}, {"buffers": "server"}, {"tied": {"head": "embedding"}}])
 def test_two_of_five_clients_change_no_array_and_the_function_sees_the_next_model(options):
-    def server_loss(model):
+    def record_model_and_compute_loss(model):
         models.append({name: array.numpy().tolist() for name, array in model.items()})
-        return distance_to_ten(model)
+        return measure_head_distance_to_ten(model)
 
     models = []
-    strategy, final = run(1, server_loss=server_loss, **options)
+    strategy, final = train_model(1, server_loss=record_model_and_compute_loss, **options)
     assert final["embedding"] == final["head"] == pytest.approx([1.5, 0.5])
     assert (final["frozen"], final["norm.running_var"]) == ([0, 0], [1, 1])
     assert sorted(strategy.audit[0].weights.values()) == pytest.approx([0, 0, 1 / 3, 1 / 3, 1 / 3])
@@ -54,21 +56,21 @@ def test_a_resumed_run_equals_a_whole_one(tmp_path):
     def fail_in_round_two(model):
         if model["norm.running_mean"].numpy()[0] > 6:
             raise KeyboardInterrupt
-        return distance_to_ten(model)
+        return measure_head_distance_to_ten(model)
 
     with pytest.raises(KeyboardInterrupt):
-        run(server_loss=fail_in_round_two, checkpoint=tmp_path)
-    resumed, final = run(server_loss=distance_to_ten, checkpoint=tmp_path)
+        train_model(server_loss=fail_in_round_two, checkpoint=tmp_path)
+    resumed, final = train_model(server_loss=measure_head_distance_to_ten, checkpoint=tmp_path)
     assert [audit.server_round for audit in resumed.audit][-1] == 2
-    assert final == run(server_loss=distance_to_ten)[1]
+    assert final == train_model(server_loss=measure_head_distance_to_ten)[1]
 
 
 def test_a_loss_that_is_never_finite_keeps_the_model_and_one_that_is_no_number_ends_the_run():
-    strategy, final = run(1, server_loss=lambda model: np.nan)
+    strategy, final = train_model(1, server_loss=lambda model: np.nan)
     assert "server_loss is NaN" in strategy.audit[0].kept_model
     assert final["embedding"] == [0.5, -0.5]
     with pytest.raises(ExtraError, match="server_loss must return one number"):
-        run(1, server_loss=lambda model: None)
+        train_model(1, server_loss=lambda model: None)
 
 
 @pytest.mark.parametrize(
@@ -76,9 +78,9 @@ def test_a_loss_that_is_never_finite_keeps_the_model_and_one_that_is_no_number_e
     [
         ("loss_selection", {}, "pass server_loss="),
         ("loss_selection", {"server_loss": 3}, "server_loss must be a function"),
-        ("loss_selection", {"server_loss": distance_to_ten, "per_layer": True}, "layerwise.*loss"),
-        ("median", {"server_loss": distance_to_ten}, "remove server_loss"),
-        (OwnMeaning(), {"server_loss": distance_to_ten}, "remove server_loss"),
+        ("loss_selection", {"server_loss": measure_head_distance_to_ten, "per_layer": True}, "layerwise.*loss"),
+        ("median", {"server_loss": measure_head_distance_to_ten}, "remove server_loss"),
+        (OwnMeaning(), {"server_loss": measure_head_distance_to_ten}, "remove server_loss"),
     ],
 )
 def test_a_missing_or_ignored_function_is_refused(aggregator, options, message):
@@ -87,4 +89,4 @@ def test_a_missing_or_ignored_function_is_refused(aggregator, options, message):
 
 
 def test_a_plugins_own_extra_of_this_name_needs_no_function():
-    assert not run(1, OwnMeaning())[0].audit[0].kept_model
+    assert not train_model(1, OwnMeaning())[0].audit[0].kept_model

@@ -6,7 +6,6 @@ import json
 import os
 import re
 import sys
-from collections.abc import Iterator
 from html import unescape
 from math import inf, nan
 from pathlib import Path
@@ -14,161 +13,129 @@ from types import SimpleNamespace
 
 import click
 import pytest
-from click.testing import CliRunner, Result
 from flwr.serverapp.strategy import Strategy
 
-from byzflow.cli import group
 from byzflow.errors import BrokenPlugin, NoPrivacy
 from byzflow_flower.cli.new_app import write_app
 from byzflow_flower.cli.page import save_page
 from byzflow_flower.cli.runs import Cell, Outcome, Plan
 from byzflow_flower.cli.table import format_result, write_verdict
 from byzflow_flower.cli.try_app import PLAIN, _parse_run_config, _run_trial, load_app
-from tests.flower.test_server_noise import needs_accountant
+from tests.flower.commands import invoke_try
+from tests.flower.private_strategies import needs_accountant
+from tests.flower.unprotected_app import app_folder as app_folder
 from tests.packaging.test_broken_plugins import install, rule, site  # noqa: F401 (a fixture)
-
-
-@pytest.fixture
-def app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """An app as Flower teaches it: a strategy with a loop of its own, that saves the model where it runs."""
-    write_app("tried-app", tmp_path)
-    folder = tmp_path / "tried-app"
-    server = folder / "tried_app" / "server_app.py"
-    text = server.read_text()
-    text = re.sub(r"(?s)Robust\(\s+FedAvg(\(.*?\)),.*?\n    \)", r"Looping\1", text)
-    text = text.replace("from byzflow_flower import ClientLoss, Robust\n", "")
-    server.write_text(text + LOOPING)
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(sys, "path", [*sys.path])
-    yield folder
-    for module in [name for name in sys.modules if name.partition(".")[0] == "tried_app"]:
-        del sys.modules[module]
-
-
-LOOPING = """
-
-class Looping(FedAvg):
-    def __init__(self, fraction_evaluate):
-        super().__init__(fraction_evaluate=fraction_evaluate)
-
-    def start(self, grid, initial_arrays, num_rounds, evaluate_fn):
-        print("noise")
-        result = super().start(grid, initial_arrays, num_rounds, evaluate_fn=evaluate_fn)
-        open("final_model.pt", "w").close()
-        return result
-"""
-
 
 CONFIG = "num-server-rounds=3 learning-rate=0.2"
 ONLY_DEFAULT = ("--aggregator", "arc | caf")
 
 
-def tried(*arguments: str) -> Result:
-    return CliRunner().invoke(group, ["try", *arguments])
-
-
 @needs_accountant
-def test_a_false_privacy_guarantee_is_a_warning_in_a_trial(app: Path) -> None:
-    server = app / "tried_app" / "server_app.py"
-    text = server.read_text().replace("strategy = Looping(", "strategy = private(n=7, inner=FedAvg(")
+def test_a_false_privacy_guarantee_is_a_warning_in_a_trial(app_folder: Path) -> None:
+    server = app_folder / "tried_app" / "server_app.py"
+    text = server.read_text().replace(
+        "strategy = OwnLoop(", "strategy = make_dp_strategy_with_accountant(n=7, inner=FedAvg("
+    )
     text = text.replace('config["fraction-evaluate"])', 'config["fraction-evaluate"]))')
-    server.write_text(f"from tests.flower.test_server_noise import private\n{text}")
-    client = app / "tried_app" / "client_app.py"  # an accountant needs equal weights
+    server.write_text(f"from tests.flower.private_strategies import make_dp_strategy_with_accountant\n{text}")
+    client = app_folder / "tried_app" / "client_app.py"  # an accountant needs equal weights
     client.write_text(client.read_text().replace('"num-examples": ', '"num-examples": 1 + 0 * '))
     with pytest.warns(NoPrivacy, match="privacy guarantee does not hold with") as caught:
-        done = tried(str(app), "--json", "--attack", "none", "--clients", "7", "--run-config", "num-server-rounds=1")
-    assert done.exit_code == 0, done.output
-    named = {re.findall(r"hold with (\w+)", str(warning.message))[0] for warning in caught}
-    assert named == {"arc", "screened_mean"}
+        result = invoke_try(
+            str(app_folder), "--json", "--attack", "none", "--clients", "7", "--run-config", "num-server-rounds=1"
+        )
+    assert result.exit_code == 0, result.output
+    aggregators = {re.findall(r"hold with (\w+)", str(warning.message))[0] for warning in caught}
+    assert aggregators == {"arc", "screened_mean"}
 
 
 @pytest.mark.smoke
-def test_an_app_is_attacked_unprotected_and_protected(app: Path, tmp_path: Path) -> None:
+def test_an_app_is_attacked_unprotected_and_protected(app_folder: Path, tmp_path: Path) -> None:
     """Also if it has a `Robust` of its own."""
-    server = app / "tried_app" / "server_app.py"
-    text = server.read_text().replace("strategy = Looping(", "strategy = Robust(f=2, strategy=Looping(")
+    server = app_folder / "tried_app" / "server_app.py"
+    text = server.read_text().replace("strategy = OwnLoop(", "strategy = Robust(f=2, strategy=OwnLoop(")
     text = text.replace('config["fraction-evaluate"])', 'config["fraction-evaluate"]))')
     server.write_text(f"from byzflow_flower import Robust\n{text}")
     start = Strategy.start
-    given = ("--attack", "sign_flip(scale=8)", "--clients", "7", "--run-config", CONFIG)
-    done = tried(str(app), "--json", *given)
-    assert done.exit_code == 0, done.output
-    found = json.loads(done.stdout)
-    accuracy = {cell["aggregator"]: cell["accuracy"] for cell in found["cells"]}
+    arguments = ("--attack", "sign_flip(scale=8)", "--clients", "7", "--run-config", CONFIG)
+    result = invoke_try(str(app_folder), "--json", *arguments)
+    assert result.exit_code == 0, result.output
+    report = json.loads(result.stdout)
+    accuracy = {cell["aggregator"]: cell["accuracy"] for cell in report["cells"]}
     assert accuracy["unprotected"] < 0.3 < 0.5 < accuracy["arc | caf"]
     assert accuracy["auto"] > 0.5
-    assert [len(cell["curve"]) for cell in found["cells"]] == [4, 4, 4, 4]
+    assert [len(cell["curve"]) for cell in report["cells"]] == [4, 4, 4, 4]
     assert accuracy["auto + validation"] > 0.5
-    assert "already has a Robust" in found["advice"][0]
-    page = unescape(Path(found["page"]).read_text())
+    assert "already has a Robust" in report["advice"][0]
+    page = unescape(Path(report["page"]).read_text())
     assert page.partition("Client weights")[2].count("<td>its update</td>") == 5
-    assert f"try {app} --attack 'sign_flip(scale=8)' --clients 7 --f 2 --run-config '{CONFIG}' --seed 0<" in page
+    assert f"try {app_folder} --attack 'sign_flip(scale=8)' --clients 7 --f 2 --run-config '{CONFIG}' --seed 0<" in page
     assert not list(tmp_path.rglob("final_model.pt"))
     assert Strategy.start is start
 
 
 @pytest.mark.slow
-def test_a_backdoor_is_measured_if_the_clients_poison_their_data(app: Path) -> None:
-    given = (str(app), "--attack", "backdoor(scale=5)", "--aggregator", "median", "--run-config", CONFIG)
-    done = tried("--json", *given)
-    assert done.exit_code == 0, done.output
-    success = {cell["aggregator"]: cell["attack_success"] for cell in json.loads(done.stdout)["cells"]}
+def test_a_backdoor_is_measured_if_the_clients_poison_their_data(app_folder: Path) -> None:
+    arguments = (str(app_folder), "--attack", "backdoor(scale=5)", "--aggregator", "median", "--run-config", CONFIG)
+    result = invoke_try("--json", *arguments)
+    assert result.exit_code == 0, result.output
+    success = {cell["aggregator"]: cell["attack_success"] for cell in json.loads(result.stdout)["cells"]}
     assert success["median"] < 0.2 < 0.8 < success["unprotected"]
-    client = app / "tried_app" / "client_app.py"
+    client = app_folder / "tried_app" / "client_app.py"
     client.write_text(client.read_text().replace("if wants_backdoor(msg)", "if False"))
     for module in [name for name in sys.modules if name.partition(".")[0] == "tried_app"]:
         del sys.modules[module]
-    done = tried(*given)
-    assert "must check wants_backdoor(message)" in done.stderr
-    assert done.exit_code == 2
+    result = invoke_try(*arguments)
+    assert "must check wants_backdoor(message)" in result.stderr
+    assert result.exit_code == 2
 
 
 @pytest.mark.slow
-def test_without_evaluation_the_loss_of_training_is_shown(app: Path) -> None:
-    server = app / "tried_app" / "server_app.py"
+def test_without_evaluation_the_loss_of_training_is_shown(app_folder: Path) -> None:
+    server = app_folder / "tried_app" / "server_app.py"
     server.write_text(server.read_text().replace("evaluate_fn=evaluate_fn)", "evaluate_fn=None)"))
-    given = ("--attack", "none", "--attack", "sign_flip(scale=8)", "--clients", "7", *ONLY_DEFAULT)
-    done = tried(str(app), "--json", *given, "--run-config", f"{CONFIG} fraction-evaluate=0.0")
-    assert done.exit_code == 0, done.output
-    found = json.loads(done.stdout, parse_constant=pytest.fail)  # as strict as other readers of JSON
-    free, free_robust, attacked, robust = (cell["curve"] for cell in found["cells"])
+    arguments = ("--attack", "none", "--attack", "sign_flip(scale=8)", "--clients", "7", *ONLY_DEFAULT)
+    result = invoke_try(str(app_folder), "--json", *arguments, "--run-config", f"{CONFIG} fraction-evaluate=0.0")
+    assert result.exit_code == 0, result.output
+    report = json.loads(result.stdout, parse_constant=pytest.fail)  # as strict as other readers of JSON
+    free, free_robust, attacked, robust = (cell["curve"] for cell in report["cells"])
     assert free[0] is None
     assert max(free[-1], free_robust[-1], robust[-1]) < free[1] < attacked[-1]
-    assert found["audit"]["attack"] == "sign_flip(scale=8)"
-    assert len(polylines(Path(found["page"]))) == 4
+    assert report["audit"]["attack"] == "sign_flip(scale=8)"
+    assert len(read_curve_points(Path(report["page"]))) == 4
 
 
 @pytest.mark.parametrize(
     ("reported", "ending"), [("", "with fraction_evaluate above 0"), ('"f1": loss, ', "set --metric; it has: f1")]
 )
-def test_only_the_apps_own_metrics_are_offered(app: Path, reported: str, ending: str) -> None:
-    server, client = (app / "tried_app" / name for name in ("server_app.py", "client_app.py"))
+def test_only_the_apps_own_metrics_are_offered(app_folder: Path, reported: str, ending: str) -> None:
+    server, client = (app_folder / "tried_app" / name for name in ("server_app.py", "client_app.py"))
     server.write_text(server.read_text().replace("evaluate_fn=evaluate_fn)", "evaluate_fn=None)"))
     client.write_text(client.read_text().replace('"train_loss": loss, ', reported))
-    done = tried(str(app), "--run-config", "num-server-rounds=1 fraction-evaluate=0.0")
-    assert done.exit_code == 2
-    assert done.stderr.strip().endswith(ending)
+    result = invoke_try(str(app_folder), "--run-config", "num-server-rounds=1 fraction-evaluate=0.0")
+    assert result.exit_code == 2
+    assert result.stderr.strip().endswith(ending)
 
 
 @pytest.mark.slow
-def test_a_metric_of_the_last_round_alone_is_shown(app: Path) -> None:
+def test_a_metric_of_the_last_round_alone_is_shown(app_folder: Path) -> None:
     """As of apps that have another name for it, because the last model meets other data."""
-    server = app / "tried_app" / "server_app.py"
+    server = app_folder / "tried_app" / "server_app.py"
     renamed = """
-        found = evaluate_fn
+        original_fn = evaluate_fn
         data = ["validation"] * num_rounds + ["test"]
         evaluate_fn = lambda number, arrays: MetricRecord(
-            {f"{data[number]}_{name}": value for name, value in found(number, arrays).items()}
+            {f"{data[number]}_{name}": value for name, value in original_fn(number, arrays).items()}
         )
         print("noise")"""
     text = server.read_text().replace('\n        print("noise")', renamed)
     server.write_text(f"from flwr.app import MetricRecord\n{text}")
-    done = tried(str(app), "--json", "--attack", "none", "--clients", "7", "--run-config", CONFIG)
-    assert done.exit_code == 0, done.output
-    found = json.loads(done.stdout)
-    assert found["rounds"] == 3
-    assert all(cell["curve"] == [None, None, None, cell["accuracy"]] for cell in found["cells"])
-    assert all(cell["accuracy"] > 0.5 for cell in found["cells"])
+    result = invoke_try(str(app_folder), "--json", "--attack", "none", "--clients", "7", "--run-config", CONFIG)
+    assert result.exit_code == 0, result.output
+    report = json.loads(result.stdout)
+    assert report["rounds"] == 3
+    assert all(cell["curve"] == [None, None, None, cell["accuracy"]] for cell in report["cells"])
+    assert all(cell["accuracy"] > 0.5 for cell in report["cells"])
 
 
 def test_a_loss_that_explodes_leaves_the_other_curves_readable(tmp_path: Path) -> None:
@@ -176,7 +143,7 @@ def test_a_loss_that_explodes_leaves_the_other_curves_readable(tmp_path: Path) -
     losses = [(nan, 4.0, 2.0), (nan, 4.0, 3.0), (nan, 1e30, inf), (nan, nan, nan)]
     names = [(attack, aggregator) for attack in plan.attacks for aggregator in plan.aggregators]
     cells = tuple(Cell(*name, values, ()) for name, values in zip(names, losses, strict=True))
-    free, robust, exploded, lost = polylines(save_page(Outcome(plan, cells, 0.0), tmp_path))
+    free, robust, exploded, lost = read_curve_points(save_page(Outcome(plan, cells, 0.0), tmp_path))
     assert free[0] == robust[0]
     assert free[1][1] > robust[1][1] > free[0][1] > exploded[0][1] == exploded[1][1]  # a lower loss is further down
     assert lost == []
@@ -184,14 +151,14 @@ def test_a_loss_that_explodes_leaves_the_other_curves_readable(tmp_path: Path) -
 
 @pytest.mark.parametrize("earlier", ["try", "demo"])
 def test_a_page_that_try_left_under_the_name_of_the_demo_is_not_stale(tmp_path: Path, earlier: str) -> None:
-    def save(name: str, accuracy: float) -> Path:
+    def save_page_as_command(name: str, accuracy: float) -> Path:
         plan = Plan(("none",), ("caf",), f=1, rounds=1, clients=5, seed=0)
         command = click.Command(name, params=[click.Option(["--seed"])])
         context = command.make_context(name, ["--seed", "0"])
         return save_page(Outcome(plan, (Cell("none", "caf", (0.1, accuracy), ()),), 0.0), tmp_path, context)
 
-    old_text = save(earlier, 0.5).replace(tmp_path / "demo.html").read_text()
-    new_text = save("try", 0.9).read_text()
+    old_text = save_page_as_command(earlier, 0.5).replace(tmp_path / "demo.html").read_text()
+    new_text = save_page_as_command("try", 0.9).read_text()
     assert old_text != new_text
     assert (tmp_path / "demo.html").read_text() == (new_text if earlier == "try" else old_text)
 
@@ -202,47 +169,47 @@ def test_curves_name_their_axis_and_show_auto_above_the_others(tmp_path: Path) -
         Cell("ipm", name, (0.1, end), ()) for name, end in zip(plan.aggregators, (0.2, 0.9, 0.5), strict=True)
     )
     page = save_page(Outcome(plan, cells, 0.0), tmp_path)
-    mean, median, default = polylines(page)  # a later line covers an earlier one
+    mean, median, default = read_curve_points(page)  # a later line covers an earlier one
     assert default[1][1] < median[1][1] < mean[1][1]
     assert re.findall(r">([^<>]*) \(recommended\)", page.read_text()) == ["auto"]
     assert re.findall(r">([\d.]+)<small>", page.read_text().split("<tr><th>ipm</th>")[1]) == ["20.0", "90.0", "50.0"]
     assert ">&lt;recall&gt;</text>" in page.read_text()
 
 
-def polylines(page: Path) -> list[list[tuple[float, ...]]]:
+def read_curve_points(page: Path) -> list[list[tuple[float, ...]]]:
     """Return the points of each curve on the page."""
-    found = re.findall('polyline points="(.*?)"', page.read_text())
-    return [[tuple(map(float, point.split(","))) for point in each.split()] for each in found]
+    curves = re.findall('polyline points="(.*?)"', page.read_text())
+    return [[tuple(map(float, point.split(","))) for point in curve.split()] for curve in curves]
 
 
-def test_an_app_whose_clients_all_fail_tells_why(app: Path) -> None:
-    client = app / "tried_app" / "client_app.py"
+def test_an_app_whose_clients_all_fail_tells_why(app_folder: Path) -> None:
+    client = app_folder / "tried_app" / "client_app.py"
     client.write_text(client.read_text().replace("loss = train_fn(", "loss = missing("))
-    done = tried(str(app), "--run-config", CONFIG)
-    assert (done.exit_code, done.stdout) == (2, "")
-    assert "all clients of the app fail in 'train'" in done.stderr
-    assert "name 'missing' is not defined" in done.stderr
+    result = invoke_try(str(app_folder), "--run-config", CONFIG)
+    assert (result.exit_code, result.stdout) == (2, "")
+    assert "all clients of the app fail in 'train'" in result.stderr
+    assert "name 'missing' is not defined" in result.stderr
 
 
-def test_an_app_that_samples_too_few_clients_trains_nothing_first(app: Path) -> None:
-    server = app / "tried_app" / "server_app.py"
+def test_an_app_that_samples_too_few_clients_trains_nothing_first(app_folder: Path) -> None:
+    server = app_folder / "tried_app" / "server_app.py"
     server.write_text(server.read_text().replace("fraction_evaluate=fraction_evaluate)", "fraction_train=0.2)"))
-    client = app / "tried_app" / "client_app.py"
+    client = app_folder / "tried_app" / "client_app.py"
     client.write_text(
         client.read_text().replace("loss = train_fn(", "open('trained', 'w').close()\n    loss = train_fn(")
     )
-    done = tried(str(app), "--run-config", CONFIG, *ONLY_DEFAULT)
-    assert (done.exit_code, done.stdout) == (2, "")
-    assert "a round has 2 clients, arc(f=2) | caf(f=2) needs 5: sample at least 5" in done.stderr
-    assert not list(app.parent.rglob("trained"))
+    result = invoke_try(str(app_folder), "--run-config", CONFIG, *ONLY_DEFAULT)
+    assert (result.exit_code, result.stdout) == (2, "")
+    assert "a round has 2 clients, arc(f=2) | caf(f=2) needs 5: sample at least 5" in result.stderr
+    assert not list(app_folder.parent.rglob("trained"))
 
 
-def test_an_error_of_the_server_app_is_one_line(app: Path) -> None:
-    server = app / "tried_app" / "server_app.py"
+def test_an_error_of_the_server_app_is_one_line(app_folder: Path) -> None:
+    server = app_folder / "tried_app" / "server_app.py"
     server.write_text(server.read_text().replace("strategy.start(", "undefined_name; strategy.start("))
-    done = tried(str(app), "--attack", "none", "--run-config", CONFIG)
-    assert (done.exit_code, done.stdout) == (2, "")
-    assert done.stderr.strip().splitlines()[-1].endswith("NameError: name 'undefined_name' is not defined")
+    result = invoke_try(str(app_folder), "--attack", "none", "--run-config", CONFIG)
+    assert (result.exit_code, result.stdout) == (2, "")
+    assert result.stderr.strip().splitlines()[-1].endswith("NameError: name 'undefined_name' is not defined")
 
 
 def test_attacks_that_break_nothing_call_for_a_stronger_one() -> None:
@@ -263,78 +230,87 @@ def test_an_aggregator_that_is_taken_over_is_named() -> None:
 
 @pytest.mark.parametrize("has_gradient", [True, False])
 def test_one_answer_runs_or_is_left_out_with_the_reason(
-    app: Path, has_gradient: bool, monkeypatch: pytest.MonkeyPatch
+    app_folder: Path, has_gradient: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("byzflow_flower.cli.try_command.ATTACKS", ("none", "one_answer"))
     if not has_gradient:
-        client = app / "tried_app" / "client_app.py"
+        client = app_folder / "tried_app" / "client_app.py"
         shrink = "loss = (lambda model, *_, **__: float(next(model.parameters()).data.mul_(0.5).sum()))("
         client.write_text(client.read_text().replace("loss = train_fn(", shrink))
-    given = (str(app), "--json", "--clients", "5", "--run-config", "num-server-rounds=1", *ONLY_DEFAULT)
-    found = json.loads(tried(*given).stdout)
-    assert ("one_answer" in {cell["attack"] for cell in found["cells"]}) == has_gradient
-    assert ("no cross-entropy" in " ".join(found["notes"])) != has_gradient
+    arguments = (str(app_folder), "--json", "--clients", "5", "--run-config", "num-server-rounds=1", *ONLY_DEFAULT)
+    report = json.loads(invoke_try(*arguments).stdout)
+    assert ("one_answer" in {cell["attack"] for cell in report["cells"]}) == has_gradient
+    assert ("no cross-entropy" in " ".join(report["notes"])) != has_gradient
     if not has_gradient:
-        done = tried(*given, "--attack", "one_answer")
-        assert done.exit_code == 2
-        assert "no cross-entropy" in done.stderr
+        result = invoke_try(*arguments, "--attack", "one_answer")
+        assert result.exit_code == 2
+        assert "no cross-entropy" in result.stderr
 
 
-def test_a_plugin_with_the_name_of_a_default_attack_is_not_run(app, site, monkeypatch) -> None:  # noqa: F811
+def test_a_plugin_with_the_name_of_a_default_attack_is_not_run(app_folder, site, monkeypatch) -> None:  # noqa: F811
     monkeypatch.setattr("byzflow_flower.cli.try_command.ATTACKS", ("none", "covert_push"))
     install(site, "acme-rules", rule("covert_push"))
     with pytest.warns(BrokenPlugin, match="hides byzflow's own 'covert_push'"):
-        done = tried(str(app), "--json", "--clients", "5", "--run-config", "num-server-rounds=1", *ONLY_DEFAULT)
-    assert done.exit_code == 0, done.output
-    assert {cell["attack"] for cell in json.loads(done.stdout)["cells"]} == {"none"}
+        result = invoke_try(
+            str(app_folder), "--json", "--clients", "5", "--run-config", "num-server-rounds=1", *ONLY_DEFAULT
+        )
+    assert result.exit_code == 0, result.output
+    assert {cell["attack"] for cell in json.loads(result.stdout)["cells"]} == {"none"}
 
 
 def test_a_hard_task_is_judged_by_its_result_without_attack() -> None:
     plan = Plan(("none", "alie"), (PLAIN, "median"), f=2, rounds=1, clients=7, seed=0, undefended=PLAIN)
     finals = {("none", PLAIN): 0.4, ("none", "median"): 0.39, ("alie", PLAIN): 0.1, ("alie", "median"): 0.41}
     outcome = Outcome(plan, tuple(Cell(*name, (0.1, value), ()) for name, value in finals.items()), 1.0)
-    shown = [format_result(each, plan, outcome.attack_free).plain.split() for each in outcome.cells]
-    assert shown == [["40.0", "+"], ["39.0", "+"], ["10.0", "!"], ["41.0", "+"]]
+    cell_texts = [format_result(cell, plan, outcome.attack_free).plain.split() for cell in outcome.cells]
+    assert cell_texts == [["40.0", "+"], ["39.0", "+"], ["10.0", "!"], ["41.0", "+"]]
     assert "under 1 of 1 attacks" in write_verdict(outcome)[0]
     assert "median keeps 100.0% of it or more" in write_verdict(outcome)[1]
 
 
 @pytest.mark.slow
-def test_figures_are_averages_in_all_columns(app: Path) -> None:
+def test_figures_are_averages_in_all_columns(app_folder: Path) -> None:
     """Clients report an accuracy that depends on their place only, and whose median is 9/36."""
-    server, client = app / "tried_app" / "server_app.py", app / "tried_app" / "client_app.py"
+    server, client = app_folder / "tried_app" / "server_app.py", app_folder / "tried_app" / "client_app.py"
     server.write_text(server.read_text().replace("evaluate_fn=evaluate_fn)", "evaluate_fn=None)"))
     reported = 'loss, accuracy = 1.0, context.node_config["partition-id"] ** 2 / 36'
     client.write_text(client.read_text().replace("loss, accuracy = test_fn(model, loader)", reported))
-    given = ("--attack", "none", "--clients", "7", "--run-config", f"{CONFIG} fraction-evaluate=1.0")
-    done = tried(str(app), "--json", *given)
-    assert done.exit_code == 0, done.output
-    accuracies = [cell["accuracy"] for cell in json.loads(done.stdout)["cells"]]
+    arguments = ("--attack", "none", "--clients", "7", "--run-config", f"{CONFIG} fraction-evaluate=1.0")
+    result = invoke_try(str(app_folder), "--json", *arguments)
+    assert result.exit_code == 0, result.output
+    accuracies = [cell["accuracy"] for cell in json.loads(result.stdout)["cells"]]
     assert accuracies == [pytest.approx(13 / 36, rel=0.01)] * 4
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("terminal", [False, True])
-def test_a_run_that_is_stopped_keeps_its_figures(app: Path, terminal: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_that_is_stopped_keeps_its_figures(
+    app_folder: Path, terminal: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Ctrl-C comes in the third round of the second run."""
     if terminal:
         monkeypatch.setenv("FORCE_COLOR", "1")  # as rich knows a terminal
-    server = app / "tried_app" / "server_app.py"
-    server.write_text(server.read_text().replace("    model = Net()\n", "    evaluated()\n    model = Net()\n") + STOPS)
-    done = tried(str(app), "--attack", "none", "--clients", "7", "--run-config", CONFIG, *ONLY_DEFAULT)
-    assert (done.exit_code, done.stdout) == (1, "")
+    server = app_folder / "tried_app" / "server_app.py"
+    server.write_text(
+        server.read_text().replace("    model = Net()\n", "    interrupt_at_call_8()\n    model = Net()\n")
+        + INTERRUPT_SOURCE
+    )
+    invocation = invoke_try(
+        str(app_folder), "--attack", "none", "--clients", "7", "--run-config", CONFIG, *ONLY_DEFAULT
+    )
+    assert (invocation.exit_code, invocation.stdout) == (1, "")
     if terminal:
-        last = done.stderr.rpartition("attack")[2]
+        last = invocation.stderr.rpartition("attack")[2]
         assert re.search(r"none .*\d\d\.\d\b.*1 of 2 runs done, about \d+ s left.*: round 2 of 3", last, re.DOTALL)
     else:
-        first, result, _ = done.stderr.split("\n", 2)
+        first, result, _ = invocation.stderr.split("\n", 2)
         assert re.fullmatch(r"2 runs, about \d+ s left", first)
         assert re.fullmatch(r"none against arc \| caf: \d\d\.\d, about \d+ s left", result)
 
 
-STOPS = """
+INTERRUPT_SOURCE = """
 
-def evaluated(times=[]):
+def interrupt_at_call_8(times=[]):
     times.append(1)
     if len(times) == 8:
         raise KeyboardInterrupt
@@ -352,7 +328,7 @@ def test_settings_are_read_as_flower_reads_them(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "expected_text"),
     [
         ([], "holds no Flower app"),
         (["tried-app", "--run-config", "local-epoch=1"], "no setting 'local-epoch'; did you mean local-epochs"),
@@ -367,54 +343,56 @@ def test_settings_are_read_as_flower_reads_them(tmp_path: Path) -> None:
         (["tried-app", "--f", "0"], "--f"),
     ],
 )
-def test_a_mistake_is_one_line(app: Path, arguments: list[str], words: str) -> None:
-    done = tried(*arguments)
-    assert (done.exit_code, done.stdout) == (2, "")
-    assert len(done.stderr.strip().splitlines()) == 1
-    assert words in done.stderr
+def test_a_mistake_is_one_line(app_folder: Path, arguments: list[str], expected_text: str) -> None:
+    result = invoke_try(*arguments)
+    assert (result.exit_code, result.stdout) == (2, "")
+    assert len(result.stderr.strip().splitlines()) == 1
+    assert expected_text in result.stderr
 
 
 @pytest.mark.slow
-def test_an_attack_that_ends_the_unprotected_app_is_a_result(app: Path) -> None:
+def test_an_attack_that_ends_the_unprotected_app_is_a_result(app_folder: Path) -> None:
     """scikit-learn, for one, raises on NaN."""
-    server = app / "tried_app" / "server_app.py"
-    refuses = "    if any(each.numpy().sum() != each.numpy().sum() for each in arrays.values()):\n"
-    refuses += "        raise ValueError('Input has NaN')\n"
-    server.write_text(server.read_text().replace("    model = Net()\n", f"{refuses}    model = Net()\n"))
-    given = (str(app), "--attack", "none", "--attack", "nan", "--clients", "7", "--run-config", CONFIG)
-    done = tried(*given)
-    assert done.exit_code == 0, done.output
-    assert "'unprotected' failed under nan: " in done.stdout
-    assert "ValueError: Input has NaN" in done.stdout
-    told = " ".join(done.stdout.split())
-    assert "'unprotected' falls below 60% of the attack-free accuracy under 1 of 1 attacks." in told
+    server = app_folder / "tried_app" / "server_app.py"
+    nan_check = "    if any(array.numpy().sum() != array.numpy().sum() for array in arrays.values()):\n"
+    nan_check += "        raise ValueError('Input has NaN')\n"
+    server.write_text(server.read_text().replace("    model = Net()\n", f"{nan_check}    model = Net()\n"))
+    arguments = (str(app_folder), "--attack", "none", "--attack", "nan", "--clients", "7", "--run-config", CONFIG)
+    result = invoke_try(*arguments)
+    assert result.exit_code == 0, result.output
+    assert "'unprotected' failed under nan: " in result.stdout
+    assert "ValueError: Input has NaN" in result.stdout
+    output = " ".join(result.stdout.split())
+    assert "'unprotected' falls below 60% of the attack-free accuracy under 1 of 1 attacks." in output
 
 
 @pytest.mark.slow
-def test_the_app_finds_its_own_files(app: Path) -> None:
+def test_the_app_finds_its_own_files(app_folder: Path) -> None:
     """It reads one beside its pyproject.toml, and what it writes is gone."""
-    (app / "extra.csv").write_text("1")
-    (app / "latest").symlink_to(".")
-    os.mkfifo(app / "pipe")
-    server = app / "tried_app" / "server_app.py"
+    (app_folder / "extra.csv").write_text("1")
+    (app_folder / "latest").symlink_to(".")
+    os.mkfifo(app_folder / "pipe")
+    server = app_folder / "tried_app" / "server_app.py"
     file = "__import__('pathlib').Path('extra.csv')"
-    reads = f"    assert {file}.read_text() == '1'\n    {file}.write_text('')\n"
+    file_check = f"    assert {file}.read_text() == '1'\n    {file}.write_text('')\n"
     server.write_text(
-        server.read_text().replace("    config = context.run_config\n", f"    config = context.run_config\n{reads}")
+        server.read_text().replace(
+            "    config = context.run_config\n", f"    config = context.run_config\n{file_check}"
+        )
     )
-    done = tried(str(app), "--attack", "none", "--clients", "7", "--run-config", CONFIG)
-    assert done.exit_code == 0, done.output
-    assert (app / "extra.csv").read_text() == "1"
+    result = invoke_try(str(app_folder), "--attack", "none", "--clients", "7", "--run-config", CONFIG)
+    assert result.exit_code == 0, result.output
+    assert (app_folder / "extra.csv").read_text() == "1"
 
 
 ONE_SHORT_RUN = ("--attack", "sign_flip(scale=8)", "--clients", "5", "--run-config", "num-server-rounds=1")
 
 
 @pytest.mark.slow
-def test_loss_selection_uses_the_apps_evaluation_and_says_so(app: Path, tmp_path: Path) -> None:
-    done = tried(str(app), "--json", "--aggregator", "loss_selection", *ONE_SHORT_RUN)
-    assert done.exit_code == 0, done.output
-    report = json.loads(done.stdout)
+def test_loss_selection_uses_the_apps_evaluation_and_says_so(app_folder: Path, tmp_path: Path) -> None:
+    result = invoke_try(str(app_folder), "--json", "--aggregator", "loss_selection", *ONE_SHORT_RUN)
+    assert result.exit_code == 0, result.output
+    report = json.loads(result.stdout)
     assert report["audit"]["weights"]["0"] == report["audit"]["weights"]["1"] == 0
     plain, selected = (cell["note"] for cell in report["cells"])
     assert not plain
@@ -423,28 +401,28 @@ def test_loss_selection_uses_the_apps_evaluation_and_says_so(app: Path, tmp_path
 
 
 @pytest.mark.slow
-def test_loss_selection_prefers_the_apps_own_function(app: Path) -> None:
-    server = app / "tried_app" / "server_app.py"
-    own = 'strategy = Robust(aggregator="loss_selection", server_loss=lambda model: 1, strategy=Looping('
-    text = server.read_text().replace("strategy = Looping(", own).replace('-evaluate"])', '-evaluate"]))')
+def test_loss_selection_prefers_the_apps_own_function(app_folder: Path) -> None:
+    server = app_folder / "tried_app" / "server_app.py"
+    own = 'strategy = Robust(aggregator="loss_selection", server_loss=lambda model: 1, strategy=OwnLoop('
+    text = server.read_text().replace("strategy = OwnLoop(", own).replace('-evaluate"])', '-evaluate"]))')
     server.write_text(f"from byzflow_flower import Robust\n{text}")
-    done = tried(str(app), "--aggregator", "loss_selection", *ONE_SHORT_RUN)
-    assert done.exit_code == 0, done.output
-    assert "app's server_loss" in done.stdout
-    assert done.stdout.count(" 0.2000 ") == 3  # equal losses keep all clients, and the two attackers are clipped
+    result = invoke_try(str(app_folder), "--aggregator", "loss_selection", *ONE_SHORT_RUN)
+    assert result.exit_code == 0, result.output
+    assert "app's server_loss" in result.stdout
+    assert result.stdout.count(" 0.2000 ") == 3  # equal losses keep all clients, and the two attackers are clipped
 
 
 @pytest.mark.parametrize(("evaluate", "message"), [("None", "pass evaluate_fn"), ("lambda *_: None", "in round 1")])
-def test_loss_selection_is_refused_for_an_app_without_a_loss(app: Path, evaluate: str, message: str) -> None:
-    server = app / "tried_app" / "server_app.py"
+def test_loss_selection_is_refused_for_an_app_without_a_loss(app_folder: Path, evaluate: str, message: str) -> None:
+    server = app_folder / "tried_app" / "server_app.py"
     server.write_text(server.read_text().replace("evaluate_fn=evaluate_held_out", f"evaluate_fn={evaluate}"))
-    done = tried(str(app), "--aggregator", "loss_selection", *ONE_SHORT_RUN)
-    assert done.exit_code != 0
-    assert message in done.stderr
+    result = invoke_try(str(app_folder), "--aggregator", "loss_selection", *ONE_SHORT_RUN)
+    assert result.exit_code != 0
+    assert message in result.stderr
 
 
 @pytest.mark.slow
-def test_the_template_takes_partitions_in_place_of_node_ids(app: Path, tmp_path: Path) -> None:
+def test_the_template_takes_partitions_in_place_of_node_ids(app_folder: Path, tmp_path: Path) -> None:
     (tmp_path / "new").mkdir()
     write_app("tried-app", tmp_path / "new")
     folder = tmp_path / "new" / "tried-app"
@@ -454,5 +432,5 @@ def test_the_template_takes_partitions_in_place_of_node_ids(app: Path, tmp_path:
     last = trial.audit[-1]
     assert (last.trusted, last.set_aside, set(last.exclusions)) == ((7,), (6,), {0, 1})
     assert "partitions [8, 9]" in trial.note
-    done = tried(str(folder), "--run-config", "validator-partitions='10'")
-    assert "validator-partitions must list partitions from 0 to 9" in done.stderr
+    result = invoke_try(str(folder), "--run-config", "validator-partitions='10'")
+    assert "validator-partitions must list partitions from 0 to 9" in result.stderr

@@ -14,21 +14,40 @@ import byzflow
 from byzflow_flower import Robust, legacy
 from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.audit.reputation import update_scores
-from tests.flower import test_legacy
-from tests.flower.federation import CLIENTS, client, grid, initial, numpy, reply, train
-from tests.flower.test_audit import far, wrong_keys
+from tests.flower import older_api
+from tests.flower.faulty_clients import reply_with_far_model, reply_with_wrong_keys
+from tests.flower.federation import (
+    CLIENTS,
+    make_client,
+    make_grid,
+    make_initial_model,
+    make_reply,
+    run_strategy,
+    to_numpy,
+)
 
 
-def reverse(message, arrays, metrics):
-    sent = numpy(message.content["arrays"])
-    return reply(message, {name: 2 * sent[name] - values for name, values in arrays.items()}, metrics)
+def reply_with_reversed_update(message, arrays, metrics):
+    sent = to_numpy(message.content["arrays"])
+    return make_reply(message, {name: 2 * sent[name] - values for name, values in arrays.items()}, metrics)
 
 
 @pytest.mark.parametrize("rule", ["bounded_mean", None, "median"])
 def test_the_log_the_metrics_the_object_and_the_file_agree(rule, tmp_path, caplog):
     robust = Robust(FedAvg(), rule, f=3, audit_file=tmp_path / "audit.log")
     assert byzflow.make_verdict(robust) is None
-    result = train(robust, grid(9, {0: client(far), 1: client(reverse), 2: client(wrong_keys)}), 4)
+    result = run_strategy(
+        robust,
+        make_grid(
+            9,
+            {
+                0: make_client(reply_with_far_model),
+                1: make_client(reply_with_reversed_update),
+                2: make_client(reply_with_wrong_keys),
+            },
+        ),
+        4,
+    )
     verdict = byzflow.make_verdict(robust)
     assert sorted(verdict.suspects) == ["node 100", "node 101"]
     assert "rejected: node 102" in str(verdict)
@@ -39,26 +58,29 @@ def test_the_log_the_metrics_the_object_and_the_file_agree(rule, tmp_path, caplo
 
 
 def test_a_run_that_another_strategy_starts_ends_with_the_verdict(caplog):
-    Strategy.start(Robust(FedAvg(), "bounded_mean", f=2), grid(), initial(), num_rounds=3)
+    Strategy.start(Robust(FedAvg(), "bounded_mean", f=2), make_grid(), make_initial_model(), num_rounds=3)
     assert caplog.text.count("none of 7 participants stood out") == 1
 
 
 def test_a_resumed_run_knows_its_suspects(tmp_path):
     for rounds in (3, 4):
         robust = Robust(FedAvg(), f=2, checkpoint=tmp_path)
-        train(robust, grid(hostile={0: client(far)}), rounds)
+        run_strategy(robust, make_grid(hostile={0: make_client(reply_with_far_model)}), rounds)
     verdict = byzflow.make_verdict(robust)
     assert (verdict.first_round, verdict.suspects) == (4, ["node 100"])
 
 
 def test_nodes_that_leave_or_fail_are_named(tmp_path):
-    def fail(message, arrays, metrics):
+    def raise_runtime_error(message, arrays, metrics):
         raise RuntimeError("no disk")
 
-    robust, clients = Robust(FedAvg(), f=1, audit_file=tmp_path / "audit.jsonl"), grid(9, {0: client(fail)})
+    robust, clients = (
+        Robust(FedAvg(), f=1, audit_file=tmp_path / "audit.jsonl"),
+        make_grid(9, {0: make_client(raise_runtime_error)}),
+    )
     nodes, away = clients.get_node_ids(), {1: {107, 108}, 2: {108}, 3: {108}}
     clients.get_node_ids = lambda: [node for node in nodes if node not in away.get(len(robust.audit), ())]
-    train(robust, clients, 4)
+    run_strategy(robust, clients, 4)
     verdict = byzflow.make_verdict(robust)
     assert [(finding.participant, finding.kind) for finding in verdict.findings] == [
         ("node 100", "failed"),
@@ -71,30 +93,39 @@ def test_nodes_that_leave_or_fail_are_named(tmp_path):
 
 
 def test_a_model_that_never_changes_is_told():
-    def echo(message, arrays, metrics):
-        return reply(message, numpy(message.content["arrays"]), metrics)
+    def reply_with_unchanged_model(message, arrays, metrics):
+        return make_reply(message, to_numpy(message.content["arrays"]), metrics)
 
     robust = Robust(FedAvg(), "bounded_mean", f=2)
-    train(robust, grid(hostile=dict.fromkeys(range(CLIENTS), client(echo))), 2)
+    run_strategy(robust, make_grid(hostile=dict.fromkeys(range(CLIENTS), make_client(reply_with_unchanged_model))), 2)
     assert "unchanged" in byzflow.make_verdict(robust).training
 
 
 def test_rounding_errors_are_no_change_of_the_model():
-    def echo(message, arrays, metrics):
-        return reply(message, numpy(message.content["arrays"]), metrics)
+    def reply_with_unchanged_model(message, arrays, metrics):
+        return make_reply(message, to_numpy(message.content["arrays"]), metrics)
 
     robust = Robust(FedAvg(fraction_evaluate=0.0), "bounded_mean", f=2)
-    clients = grid(10, dict.fromkeys(range(10), client(echo)))
-    train(robust, clients, 2, initial(precise=np.linspace(-1, 1, 20)))
+    clients = make_grid(10, dict.fromkeys(range(10), make_client(reply_with_unchanged_model)))
+    run_strategy(robust, clients, 2, make_initial_model(precise=np.linspace(-1, 1, 20)))
     assert "unchanged" in byzflow.make_verdict(robust).training
 
 
 def test_a_high_reported_loss_is_unusual_and_no_warning(tmp_path, caplog):
-    def report_loss(loss):
-        return client(lambda message, arrays, metrics: reply(message, arrays, {**metrics, "train_loss": loss}))
+    def make_client_reporting_loss(loss):
+        return make_client(
+            lambda message, arrays, metrics: make_reply(message, arrays, {**metrics, "train_loss": loss})
+        )
 
     robust = Robust(FedAvg(), "mean", f=0, audit_file=tmp_path / "audit.jsonl")
-    train(robust, grid(hostile=dict.fromkeys(range(CLIENTS), report_loss(1.0)) | {3: report_loss(9.0)}), 4)
+    run_strategy(
+        robust,
+        make_grid(
+            hostile=dict.fromkeys(range(CLIENTS), make_client_reporting_loss(1.0))
+            | {3: make_client_reporting_loss(9.0)}
+        ),
+        4,
+    )
     verdict = byzflow.make_verdict(robust)
     assert [(finding.participant, finding.kind) for finding in verdict.findings] == [("node 103", "unusual")]
     assert verdict == byzflow.make_verdict(tmp_path / "audit.jsonl")
@@ -103,37 +134,40 @@ def test_a_high_reported_loss_is_unusual_and_no_warning(tmp_path, caplog):
 
 
 def test_a_frozen_array_hides_no_attacker():
-    def freeze(message, arrays, metrics):
-        return reply(message, arrays | {"frozen": np.zeros(1_000_000, np.float32)}, metrics)
+    def reply_with_frozen_array(message, arrays, metrics):
+        return make_reply(message, arrays | {"frozen": np.zeros(1_000_000, np.float32)}, metrics)
 
-    def freeze_and_reverse(message, arrays, metrics):
-        return reverse(message, arrays | {"frozen": np.zeros(1_000_000, np.float32)}, metrics)
+    def reply_reversed_with_frozen_array(message, arrays, metrics):
+        return reply_with_reversed_update(message, arrays | {"frozen": np.zeros(1_000_000, np.float32)}, metrics)
 
-    clients = grid(hostile=dict.fromkeys(range(CLIENTS), client(freeze)) | {0: client(freeze_and_reverse)})
+    clients = make_grid(
+        hostile=dict.fromkeys(range(CLIENTS), make_client(reply_with_frozen_array))
+        | {0: make_client(reply_reversed_with_frozen_array)}
+    )
     robust = Robust(FedAvg(fraction_evaluate=0.0), "bounded_mean", f=2)
-    train(robust, clients, 3, initial(frozen=np.zeros(1_000_000, np.float32)))
+    run_strategy(robust, clients, 3, make_initial_model(frozen=np.zeros(1_000_000, np.float32)))
     assert byzflow.make_verdict(robust).suspects == ["node 100"]
 
 
 def test_a_small_declared_size_is_no_low_share():
     robust = Robust(FedAvg(), f=1, sizes={100 + place: 1000 if place else 1 for place in range(CLIENTS)})
-    train(robust, grid(), 3)
+    run_strategy(robust, make_grid(), 3)
     assert robust.audit[-1].weights[100] < 0.01
     assert byzflow.make_verdict(robust).findings == ()
 
 
 def test_the_older_api_logs_its_verdict_with_flowers_summary(caplog):
-    def enlarge(result):
+    def shift_first_array(result):
         first, *others = parameters_to_ndarrays(result.parameters)
         return replace(result, parameters=ndarrays_to_parameters([first + 100, *others]))
 
-    named = legacy.Robust(test_legacy.fedavg(), f=2)
-    test_legacy.train(named, 4, {2: enlarge}, cids=[f"site {letter}" for letter in "abcdefg"])
+    named = legacy.Robust(older_api.make_fedavg(), f=2)
+    older_api.run_fit_rounds(named, 4, {2: shift_first_array}, cids=[f"site {letter}" for letter in "abcdefg"])
     assert [line for line in caplog.messages if "is the client" in line] == [
         "aggregate_fit: node 3 is the client 'site c'"
     ]
-    strategy = legacy.Robust(test_legacy.fedavg(), f=2)
-    test_legacy.train(strategy, 3, {0: enlarge})
+    strategy = legacy.Robust(older_api.make_fedavg(), f=2)
+    older_api.run_fit_rounds(strategy, 3, {0: shift_first_array})
     for _ in range(2):
         logging.getLogger("flwr").info("[SUMMARY]")
     assert byzflow.make_verdict(strategy).suspects == ["node 100"]
@@ -153,7 +187,7 @@ def test_the_sample_has_the_coordinates_of_the_updates(dtypes, start, step):
 
 def test_more_suspects_than_f_are_logged_at_once_and_begin_the_verdict(tmp_path, caplog):
     robust = Robust(FedAvg(), "auto", f=1, audit_file=tmp_path / "audit.jsonl")
-    train(robust, grid(9, {0: client(far), 1: client(far)}), 5)
+    run_strategy(robust, make_grid(9, {0: make_client(reply_with_far_model), 1: make_client(reply_with_far_model)}), 5)
     assert caplog.text.count("round 3: the protection may have failed") == 1
     assert "with f=2" in byzflow.make_verdict(robust).lines()[0]
     assert byzflow.make_verdict(tmp_path / "audit.jsonl").lines() == byzflow.make_verdict(robust).lines()
@@ -161,10 +195,10 @@ def test_more_suspects_than_f_are_logged_at_once_and_begin_the_verdict(tmp_path,
 
 def test_a_later_round_does_not_change_a_state_that_the_app_has_read():
     robust = Robust(FedAvg(), "auto", f=1)
-    train(robust, grid(), 2)
+    run_strategy(robust, make_grid(), 2)
     table = robust.state["sender_evidence"]
     entry = table[100]
-    train(robust, grid(), 2)
+    run_strategy(robust, make_grid(), 2)
     assert table[100] is entry is not robust.state["sender_evidence"][100]
 
 

@@ -6,20 +6,24 @@ import copy
 import pickle
 
 import pytest
-from flwr.app import Array, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.app import Array, ConfigRecord, MetricRecord
 from flwr.serverapp.strategy import FedAdam, FedAvg, QFedAvg, Result
 
 from byzflow_flower import Robust
-from tests.flower.federation import client, grid, initial, reply, train
+from tests.flower.custom_strategies import MetricReadingFedAvg
+from tests.flower.federation import (
+    make_client,
+    make_client_reporting,
+    make_grid,
+    make_initial_model,
+    make_reply,
+    run_strategy,
+)
+from tests.flower.logs import list_warnings
 
 
-def list_warnings(caplog):
-    warnings = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
-    return [warning for warning in warnings if not warning.startswith("fraction_evaluate")]  # that is Flower's
-
-
-def pass_on(base):
-    class Passing(base):
+def make_delegating_subclass(base):
+    class DelegatingStrategy(base):
         def start(self, *args, **kwargs):
             return super().start(*args, **kwargs)
 
@@ -34,106 +38,101 @@ def pass_on(base):
         def aggregate_losses(self, losses):
             return sum(losses)
 
-    return Passing
+    return DelegatingStrategy
 
 
-class Reading(FedAvg):
-    def aggregate_train(self, server_round, replies):
-        self.losses = [message.content["metrics"]["loss"] for message in replies]
-        return super().aggregate_train(server_round, replies)
-
-    def aggregate_evaluate(self, server_round, replies):
-        self.accuracies = [message.content["metrics"]["accuracy"] for message in replies]
-        return super().aggregate_evaluate(server_round, replies)
-
-
-def make_site(metrics):
-    return client(
-        lambda message, arrays, _: reply(message, arrays, metrics),
-        lambda message, _: Message(RecordDict({"metrics": MetricRecord(metrics)}), reply_to=message),
-    )
-
-
-@pytest.mark.parametrize("kind", [FedAvg, pass_on(FedAvg), pass_on(FedAdam)])
+@pytest.mark.parametrize(
+    "kind",
+    [FedAvg, make_delegating_subclass(FedAvg), make_delegating_subclass(FedAdam)],
+    ids=["FedAvg", "Passing", "Passing"],
+)
 def test_a_subclass_that_only_passes_on_gets_no_warning_also_with_a_large_site(kind, caplog):
-    large = make_site({"num-examples": 5000, "accuracy": 0.9})
-    train(Robust(kind(), "auto", f=2), grid(hostile={0: large}), rounds=2)
+    large = make_client_reporting({"num-examples": 5000, "accuracy": 0.9})
+    run_strategy(Robust(kind(), "auto", f=2), make_grid(hostile={0: large}), rounds=2)
     assert list_warnings(caplog) == []
 
 
 def test_the_plain_mean_offers_the_old_version_only_to_a_step_that_reads(caplog):
-    alike = dict.fromkeys(range(7), make_site({"num-examples": 10, "loss": 1.0, "accuracy": 0.5}))
-    train(Robust(pass_on(FedAvg)(), "mean"), grid(hostile=alike), rounds=2)
+    alike = dict.fromkeys(range(7), make_client_reporting({"num-examples": 10, "loss": 1.0, "accuracy": 0.5}))
+    run_strategy(Robust(make_delegating_subclass(FedAvg)(), "mean"), make_grid(hostile=alike), rounds=2)
     assert list_warnings(caplog) == []
-    train(Robust(Reading(), "mean"), grid(hostile=alike), rounds=2)
+    run_strategy(Robust(MetricReadingFedAvg(), "mean"), make_grid(hostile=alike), rounds=2)
     assert ["byzflow 0.1" in warning for warning in list_warnings(caplog)] == [True]
 
 
 @pytest.mark.parametrize(
     ("choice", "fraction", "steps"),
     [
-        (None, 1.0, ["Reading.aggregate_train", "Reading.aggregate_evaluate"]),
-        (None, 0.0, ["Reading.aggregate_train"]),
+        (None, 1.0, ["MetricReadingFedAvg.aggregate_train", "MetricReadingFedAvg.aggregate_evaluate"]),
+        (None, 0.0, ["MetricReadingFedAvg.aggregate_train"]),
         *[(choice, 1.0, []) for choice in ("own", "plausible", "clipped", "median")],
     ],
 )
 def test_a_step_that_reads_replies_is_warned_of_once_unless_the_app_has_chosen(choice, fraction, steps, caplog):
-    train(Robust(Reading(fraction_evaluate=fraction), "auto", f=2, strategy_metrics=choice), grid(), rounds=2)
+    run_strategy(
+        Robust(MetricReadingFedAvg(fraction_evaluate=fraction), "auto", f=2, strategy_metrics=choice),
+        make_grid(),
+        rounds=2,
+    )
     assert [warning.split()[0] for warning in list_warnings(caplog)] == steps
 
 
 @pytest.mark.parametrize("duplicate", [copy.deepcopy, lambda message: pickle.loads(pickle.dumps(message))])
 def test_a_deep_copy_of_a_reply_is_a_plain_message_and_counts_as_reading(duplicate, caplog):
-    class Copying(FedAvg):
+    class ReplyCopyingFedAvg(FedAvg):
         def aggregate_train(self, server_round, replies):
             copies = list(map(duplicate, replies))
             assert {type(message.content["metrics"]) for message in copies} == {MetricRecord}
             return super().aggregate_train(server_round, copies)
 
-    train(Robust(Copying(), "auto", f=2), grid(), rounds=1)
+    run_strategy(Robust(ReplyCopyingFedAvg(), "auto", f=2), make_grid(), rounds=1)
     assert len(list_warnings(caplog)) == 1
 
 
 def test_a_base_that_weighs_clients_is_warned_of_before_training(caplog):
-    Robust(pass_on(QFedAvg)(0.1), "auto", f=2)
-    assert [warning.split()[0] for warning in list_warnings(caplog)] == ["Passing.aggregate_train"]
+    Robust(make_delegating_subclass(QFedAvg)(0.1), "auto", f=2)
+    assert [warning.split()[0] for warning in list_warnings(caplog)] == ["DelegatingStrategy.aggregate_train"]
 
 
 @pytest.mark.parametrize("rounds", [0, 2])
 def test_a_loop_of_its_own_is_warned_of_once(rounds, caplog):
-    class Looping(FedAvg):
+    class OwnLoopFedAvg(FedAvg):
         def start(self, grid):
             for number in range(1, rounds + 1):
-                messages = self.configure_train(number, initial(), ConfigRecord(), grid)
+                messages = self.configure_train(number, make_initial_model(), ConfigRecord(), grid)
                 assert list_warnings(caplog)
                 self.aggregate_train(number, grid.send_and_receive(messages))
             return Result()
 
-    Robust(Looping(), "auto", f=2).start(grid())
-    assert [warning.split()[0] for warning in list_warnings(caplog)] == ["Looping.start"]
+    Robust(OwnLoopFedAvg(), "auto", f=2).start(make_grid())
+    assert [warning.split()[0] for warning in list_warnings(caplog)] == ["OwnLoopFedAvg.start"]
 
 
 def test_an_unknown_step_is_warned_of_when_the_app_takes_it_from_robust(caplog):
-    assert Robust(pass_on(FedAvg)(), "auto", f=2).aggregate_losses([1, 2]) == 3
-    assert [warning.split()[0] for warning in list_warnings(caplog)] == ["Passing.aggregate_losses"]
+    assert Robust(make_delegating_subclass(FedAvg)(), "auto", f=2).aggregate_losses([1, 2]) == 3
+    assert [warning.split()[0] for warning in list_warnings(caplog)] == ["DelegatingStrategy.aggregate_losses"]
 
 
 def test_all_minimums_share_one_warning(caplog):
-    train(Robust(FedAvg(min_train_nodes=7, min_evaluate_nodes=7, min_available_nodes=6), "auto", f=2), grid(), rounds=1)
+    run_strategy(
+        Robust(FedAvg(min_train_nodes=7, min_evaluate_nodes=7, min_available_nodes=6), "auto", f=2),
+        make_grid(),
+        rounds=1,
+    )
     (warning,) = list_warnings(caplog)
     assert "min_train_nodes=7 and min_evaluate_nodes=7 and min_available_nodes=6" in warning
 
 
-def count_records(message):
+def count_record_bytes(message):
     return sum(record.count_bytes() for record in message.content.values())
 
 
-def count_arrays(message):
+def count_array_bytes(message):
     return sum(len(array.data) for record in message.content.array_records.values() for array in record.values())
 
 
-def make_counter(base, count):
-    class Counting(base):
+def make_traffic_counting_strategy(base, count):
+    class TrafficCountingStrategy(base):
         def aggregate_train(self, server_round, replies):
             self.traffic = sum(map(count, replies))
             arrays, metrics = super().aggregate_train(server_round, replies)
@@ -144,14 +143,18 @@ def make_counter(base, count):
             self.traffic += sum(map(count, replies))
             return super().aggregate_evaluate(server_round, replies)
 
-    return Counting()
+    return TrafficCountingStrategy()
 
 
-@pytest.mark.parametrize(("base", "count"), [(FedAvg, count_records), (FedAdam, count_arrays)])
+@pytest.mark.parametrize(
+    ("base", "count"),
+    [(FedAvg, count_record_bytes), (FedAdam, count_array_bytes)],
+    ids=["FedAvg-count_records", "FedAdam-count_arrays"],
+)
 def test_a_subclass_that_counts_traffic_gets_its_count_and_no_warning(base, count, caplog):
-    plain, wrapped = make_counter(FedAvg, count), make_counter(base, count)
-    train(plain, grid(), rounds=2)
-    result = train(Robust(wrapped, "auto", f=2), grid(), rounds=2)
+    plain, wrapped = make_traffic_counting_strategy(FedAvg, count), make_traffic_counting_strategy(base, count)
+    run_strategy(plain, make_grid(), rounds=2)
+    result = run_strategy(Robust(wrapped, "auto", f=2), make_grid(), rounds=2)
     assert (wrapped.traffic, list_warnings(caplog)) == (plain.traffic, [])
     assert {type(array) for array in result.arrays.values()} == {Array}
 
@@ -162,12 +165,14 @@ def test_a_subclass_that_decodes_the_clients_arrays_is_warned_of(caplog):
             array.numpy().sum() for record in message.content.array_records.values() for array in record.values()
         )
 
-    train(Robust(make_counter(FedAvg, sum_weights), "auto", f=2), grid(), rounds=1)
-    assert [warning.split()[0] for warning in list_warnings(caplog)] == ["Counting.aggregate_train"]
+    run_strategy(Robust(make_traffic_counting_strategy(FedAvg, sum_weights), "auto", f=2), make_grid(), rounds=1)
+    assert [warning.split()[0] for warning in list_warnings(caplog)] == ["TrafficCountingStrategy.aggregate_train"]
 
 
 def test_a_count_of_traffic_is_warned_of_if_clients_send_a_part_of_the_model(caplog):
-    site = client(lambda message, arrays, metrics: reply(message, {"layer.bias": arrays["layer.bias"]}, metrics))
-    strategy = Robust(make_counter(FedAvg, count_arrays), "auto", f=2, trained=["*.bias"])
-    train(strategy, grid(hostile=dict.fromkeys(range(7), site)), rounds=1)
-    assert [warning.split()[0] for warning in list_warnings(caplog)] == ["Counting.aggregate_train"]
+    site = make_client(
+        lambda message, arrays, metrics: make_reply(message, {"layer.bias": arrays["layer.bias"]}, metrics)
+    )
+    strategy = Robust(make_traffic_counting_strategy(FedAvg, count_array_bytes), "auto", f=2, trained=["*.bias"])
+    run_strategy(strategy, make_grid(hostile=dict.fromkeys(range(7), site)), rounds=1)
+    assert [warning.split()[0] for warning in list_warnings(caplog)] == ["TrafficCountingStrategy.aggregate_train"]

@@ -13,14 +13,14 @@ from byzflow.errors import NewerFormat
 from byzflow.verdicts.files import RunFile
 from tests.released.releases import FOLDER as RELEASED
 
-HOSTILE = "<script>[bold]\x1b[2J"
+HOSTILE_NAME = "<script>[bold]\x1b[2J"
 
 
-def invoke(*words):
-    return CliRunner().invoke(group, [str(word) for word in words])
+def invoke_cli(*arguments):
+    return CliRunner().invoke(group, [str(word) for word in arguments])
 
 
-def make_line(round, nodes=3, **fields):
+def make_report_line(round, nodes=3, **fields):
     weights = dict.fromkeys(range(nodes), 1 / nodes)
     report = {"format": 2, "round": round, "seconds": 1, "connected": list(weights), "weights": weights}
     return json.dumps(report | {"suspects": {}} | fields) + "\n"
@@ -32,68 +32,73 @@ def test_a_run_its_resumption_and_its_file_have_one_verdict(tmp_path):
         "data = {name = 'synthetic', train = 200, test = 50}\n"
         f"attack.name = 'ipm'\nmetrics.file = '{tmp_path / 'r.jsonl'}'\nfederation.checkpoint = '{tmp_path / 'c'}'"
     )
-    printed = invoke("run", tmp_path / "run.toml").stdout
+    output = invoke_cli("run", tmp_path / "run.toml").stdout
     verdict = byzflow.make_verdict(tmp_path / "r.jsonl")
     assert verdict.suspects == ["node 4"]
-    assert printed.endswith(f"{verdict}\n")
-    assert printed.count("round 3: node 4 is suspect: its updates point against") == 1
-    resumed = invoke("run", tmp_path / "run.toml", "--resume", "--set", "federation.rounds=7", "--json")
+    assert output.endswith(f"{verdict}\n")
+    assert output.count("round 3: node 4 is suspect: its updates point against") == 1
+    resumed = invoke_cli("run", tmp_path / "run.toml", "--resume", "--set", "federation.rounds=7", "--json")
     later = json.loads(resumed.stdout)["verdict"]
     assert later["suspects"] == ["node 4"], "in its first round"
     assert (later["first_round"], later["participants"]) == (7, 5), "a checkpoint has no evidence of earlier rounds"
-    assert json.loads(invoke("report", tmp_path / "r.jsonl", "--format", "json").stdout)["last_round"] == 7
+    assert json.loads(invoke_cli("report", tmp_path / "r.jsonl", "--format", "json").stdout)["last_round"] == 7
 
 
 def test_a_growing_file_bears_half_a_line_and_restarts(tmp_path):
-    path, lines = tmp_path / "r.jsonl", [make_line(round) for round in range(5)]
+    path, lines = tmp_path / "r.jsonl", [make_report_line(round) for round in range(5)]
     file = RunFile(path)
 
-    def read(text):
+    def rewrite_and_read_rounds(text):
         path.write_text(text)
         return file.read_new(), [round.number for round in file.rounds]
 
     assert (file.read_new(), file.judge()) == (False, None)
-    assert read(lines[0] + lines[1][:20]) == (True, [1])
-    assert read(lines[0] + lines[1][:-1]) == (False, [1])
-    assert read("".join(lines)) == (True, [1, 2, 3, 4, 5])
-    assert read("".join([*lines, lines[3]])) == (True, [1, 2, 3, 4]), "a resumed run repeats rounds"
-    assert read("".join(make_line(round, problem="other") for round in range(7))) == (True, [1, 2, 3, 4, 5, 6, 7])
+    assert rewrite_and_read_rounds(lines[0] + lines[1][:20]) == (True, [1])
+    assert rewrite_and_read_rounds(lines[0] + lines[1][:-1]) == (False, [1])
+    assert rewrite_and_read_rounds("".join(lines)) == (True, [1, 2, 3, 4, 5])
+    assert rewrite_and_read_rounds("".join([*lines, lines[3]])) == (True, [1, 2, 3, 4]), "a resumed run repeats rounds"
+    assert rewrite_and_read_rounds("".join(make_report_line(round, problem="other") for round in range(7))) == (
+        True,
+        [1, 2, 3, 4, 5, 6, 7],
+    )
     assert file.rounds[0].problem == "other", "a new run that is longer already"
-    assert read("") == (True, [])
+    assert rewrite_and_read_rounds("") == (True, [])
 
 
 @pytest.mark.parametrize(("rounds", "has_note"), [([0, 1, 2, 0, 1], True), ([0, 1, 2, 1, 2], False)])
 def test_the_verdict_tells_of_earlier_runs_in_the_file(tmp_path, rounds, has_note):
     path = tmp_path / "r.jsonl"
-    path.write_text("".join(map(make_line, rounds)))
+    path.write_text("".join(map(make_report_line, rounds)))
     file = RunFile(path)
     file.read_all()
     assert ("The file holds 2 runs" in str(file.judge())) == has_note
 
 
 def test_watch_prints_each_change_until_the_keyboard_ends_it(tmp_path, monkeypatch):
-    path, later = tmp_path / "r.jsonl", [make_line(0), "", make_line(1, suspects={1: "far"})]
+    path, later = tmp_path / "r.jsonl", [make_report_line(0), "", make_report_line(1, suspects={1: "far"})]
 
-    def grow(seconds):
+    def append_line_or_interrupt(seconds):
         if not later:
             raise KeyboardInterrupt
         with path.open("a") as file:
             file.write(later.pop(0))
 
-    monkeypatch.setattr(watch.time, "sleep", grow)
-    result = invoke("watch", path, "--json")
+    monkeypatch.setattr(watch.time, "sleep", append_line_or_interrupt)
+    result = invoke_cli("watch", path, "--json")
     assert (result.exit_code, "waiting for" in result.stderr) == (0, True)
     assert [json.loads(line)["suspects"] for line in result.stdout.splitlines()] == [[], ["node 1"]]
 
 
 def test_of_1000_clients_the_suspect_is_shown_and_its_name_stays_text(tmp_path, capsys):
     path = tmp_path / "r.jsonl"
-    path.write_text("".join(make_line(k, 1000, names={999: HOSTILE}, suspects={999: HOSTILE}) for k in range(5)))
+    path.write_text(
+        "".join(make_report_line(k, 1000, names={999: HOSTILE_NAME}, suspects={999: HOSTILE_NAME}) for k in range(5))
+    )
     file = RunFile(path)
     file.read_new()
     console = Console(width=100, height=40)
     console.print(watch._render_run(file, console))
-    view, page = capsys.readouterr().out, invoke("report", path).stdout
+    view, page = capsys.readouterr().out, invoke_cli("report", path).stdout
     assert len(view.splitlines()) == 40
     assert view.count("<script>[bold]") >= 3
     assert re.search(r"and 9\d\d more", view)
@@ -106,7 +111,9 @@ def test_of_1000_clients_the_suspect_is_shown_and_its_name_stays_text(tmp_path, 
 @pytest.mark.parametrize("height", [14, 24])
 def test_a_small_terminal_shows_the_whole_verdict(tmp_path, capsys, height):
     path, suspects = tmp_path / "r.jsonl", dict.fromkeys(range(4), "its updates are far " * 2)
-    path.write_text("".join(make_line(k, 30, suspects=suspects, metrics={"loss": 1, "auc": 1}) for k in range(5)))
+    path.write_text(
+        "".join(make_report_line(k, 30, suspects=suspects, metrics={"loss": 1, "auc": 1}) for k in range(5))
+    )
     file, console = RunFile(path), Console(width=80, height=height)
     file.read_new()
     console.print(watch._render_run(file, console))
@@ -117,7 +124,7 @@ def test_a_small_terminal_shows_the_whole_verdict(tmp_path, capsys, height):
 
 @pytest.mark.parametrize("path", sorted(RELEASED.glob("*/*/*.jsonl")), ids=lambda p: "/".join(p.parts[-3:]))
 def test_each_file_of_a_release_has_a_page(path):
-    result = invoke("report", path)
+    result = invoke_cli("report", path)
     assert result.exit_code == 0, result.stderr
     assert "Verdict of" in result.stdout
     file = RunFile(path)
@@ -150,23 +157,23 @@ def test_the_faults_of_a_release_name_their_rank():
 
 
 @pytest.mark.parametrize(
-    ("words", "text", "message"),
+    ("arguments", "text", "message"),
     [
         (["watch"], "label,x\n", "line 1 is malformed"),
         (["watch"], '{"step": "train"}\n', "line 1 is malformed"),
         (["report"], '{"format": 3, "round": 0, "inputs": {}}\n', "is a ledger"),
         (["report"], "[1]", "line 1 is malformed"),
-        (["report", "--format", "tex"], make_line(0), "must be html, md or json, got tex"),
+        (["report", "--format", "tex"], make_report_line(0), "must be html, md or json, got tex"),
     ],
 )
-def test_a_wrong_file_is_one_line(tmp_path, words, text, message):
+def test_a_wrong_file_is_one_line(tmp_path, arguments, text, message):
     (tmp_path / "r.jsonl").write_text(text)
-    result = invoke(*words, tmp_path / "r.jsonl")
+    result = invoke_cli(*arguments, tmp_path / "r.jsonl")
     assert (result.exit_code, result.stderr.count("\n")) == (2, 1)
     assert message in result.stderr
 
 
 def test_a_newer_format_asks_for_an_upgrade(tmp_path):
-    (tmp_path / "r.jsonl").write_text(make_line(0, format=99))
+    (tmp_path / "r.jsonl").write_text(make_report_line(0, format=99))
     with pytest.raises(NewerFormat):
         RunFile(tmp_path / "r.jsonl").read_new()

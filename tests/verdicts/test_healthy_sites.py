@@ -12,7 +12,7 @@ from byzflow.benchmark.drawn.receivers import WITHOUT_F
 from byzflow.benchmark.drawn.runner import run_cell
 from byzflow.benchmark.drawn.tasks import find_task
 
-RATE = 0.1
+LEARNING_RATE = 0.1
 
 
 def make_task(seed):
@@ -35,29 +35,29 @@ def compute_loss(net, weights, data):
     return nn.functional.cross_entropy(functional_call(net, weights, data[0]), data[1])
 
 
-def compute_steps(net, sites, steps):
+def compute_momentum_steps(net, sites, steps):
     """Return each site's next step of SGD with momentum."""
     weights = dict(net.named_parameters())
     gradients = [torch.autograd.grad(compute_loss(net, weights, site), list(weights.values())) for site in sites]
     return [
-        {name: 0.9 * step.get(name, 0) - RATE * part for name, part in zip(weights, gradient, strict=True)}
+        {name: 0.9 * step.get(name, 0) - LEARNING_RATE * part for name, part in zip(weights, gradient, strict=True)}
         for step, gradient in zip(steps, gradients, strict=True)
     ]
 
 
-def add_step(net, step):
+def add_step_to_weights(net, step):
     return {name: value + step[name] for name, value in net.state_dict().items()}
 
 
 def test_sites_that_keep_their_momentum_are_not_suspect():
     net, sites, validation = make_task(9)
     server = byzflow.RobustServer(
-        "vetted_mean", 2, server_loss=lambda step: compute_loss(net, add_step(net, step), validation).item()
+        "vetted_mean", 2, server_loss=lambda step: compute_loss(net, add_step_to_weights(net, step), validation).item()
     )
     steps = [{}] * 10
     for _ in range(25):
-        steps = compute_steps(net, sites, steps)
-        net.load_state_dict(add_step(net, server.aggregate(dict(enumerate(steps))).value))
+        steps = compute_momentum_steps(net, sites, steps)
+        net.load_state_dict(add_step_to_weights(net, server.aggregate(dict(enumerate(steps))).value))
     assert not byzflow.make_verdict(server).suspects
 
 

@@ -1,4 +1,4 @@
-"""A server says when its protection has failed, and pays only for the senders of a round."""
+"""`RobustServer` reports a failed protection, and absent senders add no overhead."""
 
 from collections import Counter
 from dataclasses import dataclass
@@ -16,14 +16,14 @@ from byzflow.verdicts.verdict import judge_rounds
 from byzflow_aggregators.screened_mean import ScreenedMean
 
 
-def send(server, senders, factors=None, seed=0):
+def aggregate_random_updates(server, senders, factors=None, seed=0):
     rows = 1 + 0.5 * np.random.default_rng(seed).normal(size=(len(senders), 60))
     return server.aggregate({node: (factors or {}).get(node, 1) * row for node, row in zip(senders, rows, strict=True)})
 
 
-def train(server, factors=None, rounds=6):
+def run_rounds_and_make_verdict(server, factors=None, rounds=6):
     for seed in range(rounds):
-        send(server, range(7), factors, seed)
+        aggregate_random_updates(server, range(7), factors, seed)
     return byzflow.make_verdict(server)
 
 
@@ -31,7 +31,9 @@ def train(server, factors=None, rounds=6):
     ("rule", "f", "remedy"), [("auto", 1, "f=2 or more"), ("mean", 0, "'auto'"), ("auto", 2, ""), ("median", None, "")]
 )
 def test_more_suspects_than_f_begin_the_verdict(rule, f, remedy, caplog, tmp_path):
-    verdict = train(byzflow.RobustServer(rule, f, audit_file=tmp_path / "audit.jsonl"), {0: -9, 1: -8})
+    verdict = run_rounds_and_make_verdict(
+        byzflow.RobustServer(rule, f, audit_file=tmp_path / "audit.jsonl"), {0: -9, 1: -8}
+    )
     assert len(verdict.suspects) == 2
     assert caplog.text.count("protection") == ("protection" in verdict.training) == bool(remedy)
     assert remedy in verdict.lines()[0]
@@ -53,7 +55,7 @@ def test_a_validation_loss_that_ends_far_higher_begins_the_verdict(losses, is_fa
     server = byzflow.RobustServer(f=1, server_loss=lambda step: level[-1] + 0.01 * np.square(step - 1).mean())
     for loss in losses:
         level.append(loss)
-        send(server, range(7))
+        aggregate_random_updates(server, range(7))
     assert ("protection" in byzflow.make_verdict(server).lines()[0]) == is_failure
 
 
@@ -65,7 +67,7 @@ def test_the_victim_of_a_copy_may_be_the_original():
 
 
 @dataclass(frozen=True)
-class WithoutFirst(byzflow.Mixing):
+class MeanWithoutFirstSender(byzflow.Mixing):
     """Excludes the first sender for 12 calls, and doubts the loss from call `doubt` on."""
 
     name: ClassVar[str] = "without_first"
@@ -88,10 +90,17 @@ class WithoutFirst(byzflow.Mixing):
 
 
 @pytest.mark.parametrize(
-    ("rule", "suspects"), [(WithoutFirst(), ["node 0"]), (WithoutFirst("group"), []), (WithoutFirst(doubt=8), [])]
+    ("rule", "suspects"),
+    [
+        (MeanWithoutFirstSender(), ["node 0"]),
+        (MeanWithoutFirstSender("group"), []),
+        (MeanWithoutFirstSender(doubt=8), []),
+    ],
 )
 def test_a_group_and_a_doubted_loss_cost_weight_but_accuse_nobody(rule, suspects, caplog, tmp_path):
-    verdict = train(byzflow.RobustServer(rule, server_loss=sum, audit_file=tmp_path / "audit.jsonl"), rounds=12)
+    verdict = run_rounds_and_make_verdict(
+        byzflow.RobustServer(rule, server_loss=sum, audit_file=tmp_path / "audit.jsonl"), rounds=12
+    )
     assert verdict.suspects == suspects
     assert "node 0: not used in 12 of 12 rounds" in str(verdict)
     assert caplog.text.count("unsuitable") == ("validation" in verdict.training) == (rule.doubt == 8)
@@ -104,15 +113,15 @@ def test_a_wrong_loss_in_a_file_without_sources_accuses_nobody():
 
 
 def test_the_shared_state_of_a_plugin_ends_the_exclusion_of_an_absent_sender():
-    server = byzflow.RobustServer(WithoutFirst(), server_loss=sum)
-    train(server, rounds=11)
-    assert [0 in send(server, range(1, 7)).excluded for _ in range(2)] == [True, False]
+    server = byzflow.RobustServer(MeanWithoutFirstSender(), server_loss=sum)
+    run_rounds_and_make_verdict(server, rounds=11)
+    assert [0 in aggregate_random_updates(server, range(1, 7)).excluded for _ in range(2)] == [True, False]
 
 
 def test_an_absent_sender_keeps_its_name():
     server = byzflow.RobustServer(f=1)
-    send(server, "abcde", {"a": 50})
-    send(server, "bcdef")
+    aggregate_random_updates(server, "abcde", {"a": 50})
+    aggregate_random_updates(server, "bcdef")
     assert [entry.participant for entry in byzflow.make_verdict(server).entries] == ["a"]
 
 
@@ -120,18 +129,18 @@ def test_new_ids_displace_no_evidence_and_absent_senders_are_not_explained(monke
     monkeypatch.setattr(absent_senders, "MIN_RECENT_SENDERS", 0)  # so ten rounds are kept
     monkeypatch.setattr(state, "MAX_SEPARATE_VECTORS", 10)
     server, resumed = byzflow.RobustServer(f=2), byzflow.RobustServer(f=2)
-    train(server, {0: -9})
-    train(server, {0: -9, 1: 9}, rounds=2)
+    run_rounds_and_make_verdict(server, {0: -9})
+    run_rounds_and_make_verdict(server, {0: -9, 1: 9}, rounds=2)
     calls = Counter()
     explain = ScreenedMean.explain_exclusion
     monkeypatch.setattr(ScreenedMean, "explain_exclusion", lambda *args: calls.update([number]) or explain(*args))
     for number in range(1, 41):
-        outcome = send(server, range(7 * number, 7 * number + 7), seed=number)
+        outcome = aggregate_random_updates(server, range(7 * number, 7 * number + 7), seed=number)
     assert list(outcome.suspects) == list(outcome.excluded) == [0]
     assert calls[40] == calls[1]
     assert len(server.state_dict()["tensors"]) < 80
     assert len(server._runner.state["sender_evidence"]) < 80
     resumed.load_state_dict(server.state_dict())
     for returned in server, resumed:
-        assert list(send(returned, range(7), {0: -9, 1: 9}).suspects) == [0, 1]
+        assert list(aggregate_random_updates(returned, range(7), {0: -9, 1: 9}).suspects) == [0, 1]
     torch.testing.assert_close(resumed.state_dict()["tensors"], server.state_dict()["tensors"])

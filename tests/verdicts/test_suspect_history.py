@@ -10,7 +10,7 @@ from byzflow.verdicts.suspect_history import SuspectHistory
 from byzflow.verdicts.verdict import judge_rounds
 
 
-def make_rounds(*nodes, first=1):
+def make_rounds_from_letters(*nodes, first=1):
     """Each node has one letter for each round: calm ".", unusual "u", suspect "S", or absent " "."""
     rounds = []
     for number, letters in enumerate(zip(*nodes, strict=True), first):
@@ -36,17 +36,19 @@ def make_rounds(*nodes, first=1):
 )
 def test_the_clean_round_lies_before_the_first_evidence_also_across_checkpoints(letters, first, clean_round):
     history = SuspectHistory()
-    for round in make_rounds(letters, first=first):
+    for round in make_rounds_from_letters(letters, first=first):
         history.add_round(round)
         history = SuspectHistory.from_json(history.to_json())
     assert history.select_current()["0"].clean_round == clean_round
 
 
 def test_a_cleared_node_stays_and_one_that_left_is_not_cleared():
-    advice = judge_rounds(make_rounds("..SS..........", "........uS    ", "...........uSS")).training["recovery"]
+    advice = judge_rounds(make_rounds_from_letters("..SS..........", "........uS    ", "...........uSS")).training[
+        "recovery"
+    ]
     assert "--round 5`" in advice
     assert advice.endswith("exclude_nodes=[1, 2] (last clean round: 5 for node 1, 8 for node 2) (cleared: node 0)")
-    assert "exclude_nodes" not in str(judge_rounds(make_rounds("..SS..")))
+    assert "exclude_nodes" not in str(judge_rounds(make_rounds_from_letters("..SS..")))
 
 
 @pytest.mark.parametrize("text", ["run", "my run", "it's", "$HOME", "a`b", 'a"b', "a\\", r"C:\my runs\1"])

@@ -15,7 +15,7 @@ from byzflow.verdicts.rounds import Round, RoundLog, convert_report, find_low_sh
 from byzflow.verdicts.verdict import judge_rounds, needs_attention
 
 NAMES = ("north", "south", "east")
-LOW = {"north": 0.5, "south": 0.495, "east": 0.005}
+LOW_EAST_WEIGHTS = {"north": 0.5, "south": 0.495, "east": 0.005}
 
 
 def make_rounds(count, **fields):
@@ -31,14 +31,14 @@ def test_a_peaceful_run_says_that_nobody_stood_out_only_if_updates_were_compared
 def test_a_suspect_gets_the_same_advice_with_a_low_share_and_others_add_theirs():
     advice = judge_rounds(make_rounds(5, suspects={"east": "far"})).advice
     assert "remove" in advice
-    assert judge_rounds(make_rounds(5, suspects={"east": "far"}, weights=LOW)).advice == advice
-    both = judge_rounds(make_rounds(5, suspects={"north": "far"}, weights=LOW)).advice
+    assert judge_rounds(make_rounds(5, suspects={"east": "far"}, weights=LOW_EAST_WEIGHTS)).advice == advice
+    both = judge_rounds(make_rounds(5, suspects={"north": "far"}, weights=LOW_EAST_WEIGHTS)).advice
     assert both.startswith(advice)
     assert "low share" in both
 
 
 def test_a_low_share_gets_its_limits_and_is_no_suspicion():
-    verdict = judge_rounds(make_rounds(5, weights=LOW))
+    verdict = judge_rounds(make_rounds(5, weights=LOW_EAST_WEIGHTS))
     assert [(finding.participant, finding.kind) for finding in verdict.findings] == [("east", "low share")]
     assert verdict.suspects == []
     assert "test it" in verdict.advice
@@ -46,8 +46,10 @@ def test_a_low_share_gets_its_limits_and_is_no_suspicion():
 
 
 def test_a_small_declared_size_a_solver_and_selection_by_turns_give_no_low_share():
-    assert not find_low_shares(make_rounds(40, weights=LOW, sizes={"north": 1000, "south": 1000, "east": 10}))
-    assert not find_low_shares(make_rounds(40, weights=LOW, solver="running"))
+    assert not find_low_shares(
+        make_rounds(40, weights=LOW_EAST_WEIGHTS, sizes={"north": 1000, "south": 1000, "east": 10})
+    )
+    assert not find_low_shares(make_rounds(40, weights=LOW_EAST_WEIGHTS, solver="running"))
     turns = [Round(k, weights={f"{node}": float(node == k % 11) for node in range(12)}) for k in range(70)]
     assert not find_low_shares(turns[:59])
     assert list(find_low_shares(turns)) == ["11"]
@@ -55,7 +57,11 @@ def test_a_small_declared_size_a_solver_and_selection_by_turns_give_no_low_share
 
 def test_the_log_has_one_line_for_each_change():
     log, suspects = RoundLog(), [None, {}, {"north": "far"}, {"north": "very far"}, *[{}] * 40]
-    lines = [line for k, named in enumerate(suspects, 1) for line in log.add_round(Round(k, NAMES, LOW, {}, named))]
+    lines = [
+        line
+        for k, participants in enumerate(suspects, 1)
+        for line in log.add_round(Round(k, NAMES, LOW_EAST_WEIGHTS, {}, participants))
+    ]
     assert lines == [
         "round 3: north is suspect: far",
         "round 5: north is no longer suspect",
@@ -67,25 +73,25 @@ def test_the_log_has_one_line_for_each_change():
 def test_a_node_of_a_graph_is_judged_by_its_neighbours_in_the_rounds_that_it_sent():
     equal, ignored = dict.fromkeys("012", 1 / 3), {"0": 0.5, "1": 0.5, "2": 0.0}
 
-    def find_low(*graphs):
+    def find_low_share_nodes(*graphs):
         reports = [{"round": k, "connected": [0, 1, 2], "moved": moved} for k, moved in enumerate(graphs)]
         return list(find_low_shares([convert_report(report) for report in reports]))
 
     away = {"0": {"0": 0.9, "1": 0.1}, "1": {"0": 0.1, "1": 0.9}}
-    assert find_low(dict.fromkeys("012", equal), *[away] * 9) == []
-    assert find_low(*[dict.fromkeys("012", ignored)] * 9) == ["node 2"]
+    assert find_low_share_nodes(dict.fromkeys("012", equal), *[away] * 9) == []
+    assert find_low_share_nodes(*[dict.fromkeys("012", ignored)] * 9) == ["node 2"]
 
 
-CHANCE = {"accuracy": 0.5, "balanced_accuracy": 0.5, "recall/a": 1.0, "recall/b": 0.0}
+CHANCE_METRICS = {"accuracy": 0.5, "balanced_accuracy": 0.5, "recall/a": 1.0, "recall/b": 0.0}
 TRAININGS = {
     "finished": ([1.0] + [0.5] * 19, {}, []),
     "overfitted": ([1.0, 0.2] + [1.5] * 18, {}, []),
     "falling": ([1 - k / 40 for k in range(20)], {}, ["improving"]),
-    "NaN": ([1.0, math.nan], CHANCE, ["diverged"]),
+    "NaN": ([1.0, math.nan], CHANCE_METRICS, ["diverged"]),
     "exploded": ([1.0, 50.0], {}, ["diverged"]),
-    "one class": ([0.7] * 20, CHANCE, ["constant"]),
-    "no ranking": ([0.7] * 20, CHANCE | {"accuracy": 0.95, "auc": 0.5}, ["constant"]),
-    "rare class": ([0.7] * 20, CHANCE | {"accuracy": 0.95, "auc": 0.9}, ["missed class"]),
+    "one class": ([0.7] * 20, CHANCE_METRICS, ["constant"]),
+    "no ranking": ([0.7] * 20, CHANCE_METRICS | {"accuracy": 0.95, "auc": 0.5}, ["constant"]),
+    "rare class": ([0.7] * 20, CHANCE_METRICS | {"accuracy": 0.95, "auc": 0.9}, ["missed class"]),
     "regression": ([0.7] * 20, {"r2": -0.2}, ["constant"]),
 }
 
@@ -107,7 +113,7 @@ def test_the_advice_fits_the_solver_and_the_attackers():
 
 
 def test_a_loss_that_falls_very_slowly_asks_for_a_larger_step():
-    rounds = [Round(k, NAMES, metrics={"loss": 2.3 - k / 10_000, **CHANCE}) for k in range(1, 21)]
+    rounds = [Round(k, NAMES, metrics={"loss": 2.3 - k / 10_000, **CHANCE_METRICS}) for k in range(1, 21)]
     assert judge_rounds(rounds).training["constant"].endswith("Next: raise training.lr tenfold.")
 
 
@@ -135,7 +141,7 @@ def test_a_participant_that_was_silent_and_then_left_has_one_finding():
 
 
 def test_a_rejected_participant_has_no_low_share():
-    verdict = judge_rounds(make_rounds(5, weights=LOW | {"east": 0.0}, rejected={"east": "NaN"}))
+    verdict = judge_rounds(make_rounds(5, weights=LOW_EAST_WEIGHTS | {"east": 0.0}, rejected={"east": "NaN"}))
     assert ([finding.kind for finding in verdict.findings], verdict.advice) == (["rejected"], "")
 
 
@@ -151,7 +157,9 @@ TEXTS = st.dictionaries(st.text(max_size=4), st.text(max_size=8), max_size=12)
 @given(TEXTS, TEXTS, TEXTS, TEXTS)
 def test_any_run_has_ten_printable_lines_at_most_with_each_kind(suspects, rejected, failed, missing):
     fields = {"suspects": suspects, "rejected": rejected, "failed": failed, "missing": missing}
-    rounds = make_rounds(12, weights=LOW, problem="none", metrics=CHANCE | {"loss": 1.0}, attackers=NAMES, **fields)
+    rounds = make_rounds(
+        12, weights=LOW_EAST_WEIGHTS, problem="none", metrics=CHANCE_METRICS | {"loss": 1.0}, attackers=NAMES, **fields
+    )
     verdict = judge_rounds(rounds)
     lines = str(verdict).splitlines()
     assert len(lines) <= 10
@@ -166,28 +174,28 @@ def test_another_object_has_no_verdict():
         byzflow.make_verdict({})
 
 
-def score_site(accuracy, samples=100):
+def make_site_metrics(accuracy, samples=100):
     recalls = {"recall/no": accuracy, "recall/yes": accuracy}
     return {"samples": samples, "accuracy": accuracy, "balanced_accuracy": accuracy, **recalls}
 
 
 @pytest.mark.parametrize(
-    ("south", "east", "named"),
+    ("south", "east", "participants"),
     [
-        (score_site(0.9), score_site(0.13), ["east"]),
-        (score_site(0.9), {"samples": 100, "r2": -3.0}, ["east"]),
-        (score_site(0.9), score_site(0.5), []),  # as with a rare class
-        (score_site(0.9), score_site(0.13, samples=8), []),
-        (score_site(0.9), score_site(None), []),
-        (score_site(0.13), score_site(0.13), []),
+        (make_site_metrics(0.9), make_site_metrics(0.13), ["east"]),
+        (make_site_metrics(0.9), {"samples": 100, "r2": -3.0}, ["east"]),
+        (make_site_metrics(0.9), make_site_metrics(0.5), []),  # as with a rare class
+        (make_site_metrics(0.9), make_site_metrics(0.13, samples=8), []),
+        (make_site_metrics(0.9), make_site_metrics(None), []),
+        (make_site_metrics(0.13), make_site_metrics(0.13), []),
     ],
 )
-def test_a_site_is_named_where_the_model_is_worse_than_a_constant(south, east, named):
-    sites = {"0": score_site(0.9), "1": south, "2": east}
+def test_a_site_is_named_where_the_model_is_worse_than_a_constant(south, east, participants):
+    sites = {"0": make_site_metrics(0.9), "1": south, "2": east}
     report = {"round": 0, "connected": [0, 1, 2], "names": dict(enumerate(NAMES)), "sites": sites, "solver": "running"}
     verdict = judge_rounds([convert_report(report)])
-    assert [finding.participant for finding in verdict.findings if finding.kind == "served badly"] == named
-    assert ("check its labels" in verdict.advice) == bool(named)
+    assert [finding.participant for finding in verdict.findings if finding.kind == "served badly"] == participants
+    assert ("check its labels" in verdict.advice) == bool(participants)
 
 
 def test_the_model_is_judged_in_the_round_that_its_file_holds():
@@ -196,13 +204,13 @@ def test_the_model_is_judged_in_the_round_that_its_file_holds():
     assert "constant" not in judge_rounds(rounds, kept_round=2).training
 
 
-@pytest.mark.parametrize(("samples", "named"), [(300, ["east"]), (30, [])])
-def test_a_reversed_ranking_is_named_if_chance_cannot_explain_it(samples, named):
-    usual = CHANCE | {"samples": samples, "accuracy": 0.86, "auc": 0.73}
+@pytest.mark.parametrize(("samples", "participants"), [(300, ["east"]), (30, [])])
+def test_a_reversed_ranking_is_named_if_chance_cannot_explain_it(samples, participants):
+    usual = CHANCE_METRICS | {"samples": samples, "accuracy": 0.86, "auc": 0.73}
     sites = {"north": usual, "south": usual, "east": usual | {"accuracy": 0.14, "auc": 0.27}}
-    verdict = judge_rounds([Round(1, NAMES, metrics=CHANCE | {"loss": 1.0}, sites=sites)])
-    assert [finding.participant for finding in verdict.findings] == named
-    assert ("constant" in verdict.training) == (not named)
+    verdict = judge_rounds([Round(1, NAMES, metrics=CHANCE_METRICS | {"loss": 1.0}, sites=sites)])
+    assert [finding.participant for finding in verdict.findings] == participants
+    assert ("constant" in verdict.training) == (not participants)
 
 
 def test_the_number_of_participants_is_unknown_if_only_rejected_ones_are_listed():
@@ -214,22 +222,22 @@ def test_the_number_of_participants_is_unknown_if_only_rejected_ones_are_listed(
 def test_all_findings_on_a_participant_share_one_entry():
     reason = "it raised the validation loss by 0.4%"
     fields = {"exclusions": {"east": reason}, "unusual": {"east": f"it is excluded, because {reason}"}}
-    verdict = judge_rounds(make_rounds(20, weights=LOW | {"east": 0.0}, **fields))
+    verdict = judge_rounds(make_rounds(20, weights=LOW_EAST_WEIGHTS | {"east": 0.0}, **fields))
     assert [finding.kind for finding in verdict.findings] == ["low share", "unusual"]
     assert not needs_attention(verdict)
     for text in str(verdict), render_verdict(verdict):
-        for words in "east", "not used in 20 of 20 rounds", "0.4%", "does not show a fault", "cannot tell":
-            assert text.count(words) == 1
+        for expected_text in "east", "not used in 20 of 20 rounds", "0.4%", "does not show a fault", "cannot tell":
+            assert text.count(expected_text) == 1
 
 
 def test_a_short_participation_gets_no_clearance():
-    text = str(judge_rounds(make_rounds(4, weights=LOW)))
+    text = str(judge_rounds(make_rounds(4, weights=LOW_EAST_WEIGHTS)))
     assert "too few rounds" in text
     assert "No participant appears" not in text
 
 
 def test_a_long_exclusion_is_reported_after_it_has_ended():
-    early = make_rounds(10, weights=LOW | {"east": 0.0}, exclusions={"east": "far"})
+    early = make_rounds(10, weights=LOW_EAST_WEIGHTS | {"east": 0.0}, exclusions={"east": "far"})
     late = make_rounds(30, weights=dict.fromkeys(NAMES, 1 / 3))[10:]
     assert "unusual: east: not used in 10 of 30 rounds. Evidence: far" in str(judge_rounds(early + late))
 

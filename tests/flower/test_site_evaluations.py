@@ -15,31 +15,31 @@ from byzflow.verdicts.suspect_history import SuspectHistory
 from byzflow.verdicts.verdict import judge_rounds
 from byzflow_flower import Robust, mods
 from byzflow_flower.audit.file import read_audits
-from tests.flower.federation import client, grid, numpy, train
+from tests.flower.federation import make_client, make_grid, run_strategy, to_numpy
 
 
-def make_site(metrics, **options):
-    def evaluate(message, _):
+def make_site_reporting_evaluation(metrics, **options):
+    def reply_with_metrics(message, _):
         return Message(RecordDict({"metrics": MetricRecord({"num-examples": 200} | metrics)}), reply_to=message)
 
-    return client(evaluate=evaluate, **options)
+    return make_client(evaluate=reply_with_metrics, **options)
 
 
-def list_served_badly(run):
+def list_badly_served_sites(run):
     return [finding.participant for finding in byzflow.make_verdict(run).findings if finding.kind == "served badly"]
 
 
 def test_the_harmed_site_and_the_faulty_one_read_differently(tmp_path):
     file = tmp_path / "audit.jsonl"
-    sites = dict.fromkeys(range(7), make_site({"<b>acc": 0.9}))
-    sites[0] = make_site({"<b>acc": 0.91}, mods=[mods.sign_flip])
-    expected = train(Robust(FedAvg(), "auto", f=1), grid(hostile=sites), 6)
+    sites = dict.fromkeys(range(7), make_site_reporting_evaluation({"<b>acc": 0.9}))
+    sites[0] = make_site_reporting_evaluation({"<b>acc": 0.91}, mods=[mods.sign_flip])
+    expected = run_strategy(Robust(FedAvg(), "auto", f=1), make_grid(hostile=sites), 6)
     strategy = Robust(FedAvg(), "auto", f=1, audit_file=file, node_names={103: "Leeds"})
-    result = train(strategy, grid(hostile=sites | {3: make_site({"<b>acc": 0.25})}), 6)
-    np.testing.assert_equal(numpy(result.arrays), numpy(expected.arrays))
+    result = run_strategy(strategy, make_grid(hostile=sites | {3: make_site_reporting_evaluation({"<b>acc": 0.25})}), 6)
+    np.testing.assert_equal(to_numpy(result.arrays), to_numpy(expected.arrays))
     verdict = byzflow.make_verdict(strategy)
     assert ["(median 0.9)" in finding.evidence for finding in verdict.findings[:2]] == [False, True]
-    assert list_served_badly(strategy) == ["Leeds"]
+    assert list_badly_served_sites(strategy) == ["Leeds"]
     assert byzflow.make_verdict(file) == verdict
     assert read_audits(file)[-1] == strategy.evaluate_audit[-1]
     page = render_run_page(file)
@@ -69,9 +69,9 @@ def test_the_harmed_site_and_the_faulty_one_read_differently(tmp_path):
     ],
 )
 def test_only_a_far_worse_result_is_reported(usual, own, is_reported, tmp_path):
-    sites = dict.fromkeys(range(7), make_site(usual)) | {3: make_site(own)}
-    train(Robust(FedAvg(), "auto", f=1, audit_file=tmp_path / "audit.jsonl"), grid(hostile=sites), 1)
-    assert list_served_badly(tmp_path / "audit.jsonl") == (["node 103"] if is_reported else [])
+    sites = dict.fromkeys(range(7), make_site_reporting_evaluation(usual)) | {3: make_site_reporting_evaluation(own)}
+    run_strategy(Robust(FedAvg(), "auto", f=1, audit_file=tmp_path / "audit.jsonl"), make_grid(hostile=sites), 1)
+    assert list_badly_served_sites(tmp_path / "audit.jsonl") == (["node 103"] if is_reported else [])
 
 
 @pytest.mark.slow
@@ -79,12 +79,14 @@ def test_only_a_far_worse_result_is_reported(usual, own, is_reported, tmp_path):
 def test_the_audit_of_1000_clients_less_than_doubles(fraction, tmp_path):
     file = tmp_path / "audit.jsonl"
     metrics = {f"accuracy of class {k}": 8 / 9 for k in range(20)} | {"accuracy": 8 / 9}
-    sites = dict.fromkeys(range(1000), make_site(metrics)) | {777: make_site(metrics | {"accuracy": 0.1})}
-    train(Robust(FedAvg(fraction_train=fraction), "auto", f=2, audit_file=file), grid(1000, sites), 2)
+    sites = dict.fromkeys(range(1000), make_site_reporting_evaluation(metrics)) | {
+        777: make_site_reporting_evaluation(metrics | {"accuracy": 0.1})
+    }
+    run_strategy(Robust(FedAvg(fraction_train=fraction), "auto", f=2, audit_file=file), make_grid(1000, sites), 2)
     lines = map(json.loads, file.read_text().splitlines())
     without = [{key: value for key, value in line.items() if "self_reported" not in key} for line in lines]
     assert file.stat().st_size < 2 * len(json.dumps(without))
-    assert list_served_badly(file) == ["node 877"]
+    assert list_badly_served_sites(file) == ["node 877"]
 
 
 @pytest.mark.parametrize(("first_weight", "clean_round"), [(1, 0), (2, 1), (4, 3), (7, 6), (None, 9)])

@@ -1,4 +1,4 @@
-"""Apps equal their twins with the plain mean. With an aggregator, no field of one reply takes over the model."""
+"""Custom strategies are unchanged inside `Robust` with the mean, and withstand an extreme client with f=1."""
 
 from __future__ import annotations
 
@@ -7,40 +7,20 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from flwr.app import ArrayRecord, MetricRecord
+from flwr.app import MetricRecord
 from flwr.common import FitIns, ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.server import strategy as older
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM, FedMedian, MultiKrum, QFedAvg
 
 from byzflow_flower import Robust, legacy
-from tests.flower import twins
-from tests.flower.twins import App, compare, differences, influence, run
+from tests.flower import comparison
+from tests.flower.comparison import App, compare_with_robust_mean, list_differences, measure_attacker_influence, run_app
+from tests.flower.custom_strategies import StepNormalizedFedAvg
 
 pytestmark = pytest.mark.slow
 
 
-class PerStep(FedAvg):
-    """Divides each update by the client's steps, as FedNova does."""
-
-    def configure_train(self, server_round, arrays, config, grid):
-        self.sent = arrays.to_numpy_ndarrays()
-        return super().configure_train(server_round, arrays, config, grid)
-
-    def aggregate_train(self, server_round, replies):
-        contents = [reply.content for reply in replies]
-        steps = np.array([content["metrics"]["steps"] for content in contents])
-        shares = np.array([content["metrics"]["num-examples"] for content in contents], float)
-        shares /= shares.sum()
-        self.mean_steps = shares @ steps
-        models = zip(*(content["arrays"].to_numpy_ndarrays() for content in contents), strict=True)
-        arrays = [
-            np.float32(sent + self.mean_steps * np.tensordot(shares / steps, np.array(layers) - sent, 1))
-            for sent, layers in zip(self.sent, models, strict=True)
-        ]
-        return ArrayRecord(arrays), self.train_metrics_aggr_fn(contents, self.weighted_by_key)
-
-
-class StepByLoss(FedAvgM):
+class RateFromLossFedAvgM(FedAvgM):
     """Sets the server's learning rate from the losses of an evaluation."""
 
     def aggregate_evaluate(self, server_round, replies):
@@ -48,7 +28,7 @@ class StepByLoss(FedAvgM):
         return super().aggregate_evaluate(server_round, replies)
 
 
-class StepByText(FedAvgM):
+class RateFromTextFedAvgM(FedAvgM):
     """Reads a number from the text, and a flag, of a ConfigRecord."""
 
     def aggregate_train(self, server_round, replies):
@@ -59,7 +39,7 @@ class StepByText(FedAvgM):
         return super().aggregate_train(server_round, replies)
 
 
-class OlderByLoss(older.FedAvg):
+class OlderLossWeightedFedAvg(older.FedAvg):
     """Weighs each client by its loss."""
 
     def aggregate_fit(self, server_round, results, failures):
@@ -68,7 +48,7 @@ class OlderByLoss(older.FedAvg):
         return super().aggregate_fit(server_round, results, failures)
 
 
-class OlderWithHead(older.FedAvg):
+class OlderFedAvgWithHead(older.FedAvg):
     """Attaches a head to the model, as FedPer does. Clients return the body alone."""
 
     def configure_fit(self, server_round, parameters, client_manager):
@@ -76,67 +56,73 @@ class OlderWithHead(older.FedAvg):
         return [(client, FitIns(whole, {})) for client in client_manager.all().values()]
 
 
-def with_metrics(**more):
-    def fit(arrays, config, client):
-        trained, examples, metrics = twins.fit(arrays, config, client)
+def make_fit_with_extra_metrics(**more):
+    def fit_with_extra_metrics(arrays, config, client):
+        trained, examples, metrics = comparison.fit_client(arrays, config, client)
         return trained, examples, metrics | more
 
-    return fit
+    return fit_with_extra_metrics
 
 
-def with_statistics(arrays, config, client):
-    (weight, bias, scale, offset, mean, variance), examples, metrics = twins.fit(arrays, config, client)
+def fit_with_running_statistics(arrays, config, client):
+    (weight, bias, scale, offset, mean, variance), examples, metrics = comparison.fit_client(arrays, config, client)
     return [weight, bias, scale, offset, 0.5 * mean + 10 * client, 0.5 * variance + 40 + client], examples, metrics
 
 
-def totals(results):
+def compute_pooled_accuracy(results):
     return {"accuracy": sum(metrics["correct"] for _, metrics in results) / sum(n for n, _ in results)}
 
 
-def newer_totals(contents, key):
-    return MetricRecord(totals([(content["metrics"][key], content["metrics"]) for content in contents]))
+def compute_pooled_accuracy_of_records(contents, key):
+    return MetricRecord(
+        compute_pooled_accuracy([(content["metrics"][key], content["metrics"]) for content in contents])
+    )
 
 
-KERAS = [*twins.initial(), *(np.full(3, value, np.float32) for value in (1, 0, 0, 1))]
+KERAS_ARRAYS = [*comparison.make_initial_arrays(), *(np.full(3, value, np.float32) for value in (1, 0, 0, 1))]
 OWN_STEP = {
-    "steps": App(PerStep),
-    "loss of an evaluation": App(lambda: StepByLoss(server_momentum=0.5)),
-    "text and flags": App(lambda: StepByText(server_momentum=0.5), with_metrics(rate="0.7", diverged=False)),
-    "older, weights by loss": App(OlderByLoss),
+    "steps": App(StepNormalizedFedAvg),
+    "loss of an evaluation": App(lambda: RateFromLossFedAvgM(server_momentum=0.5)),
+    "text and flags": App(
+        lambda: RateFromTextFedAvgM(server_momentum=0.5), make_fit_with_extra_metrics(rate="0.7", diverged=False)
+    ),
+    "older, weights by loss": App(OlderLossWeightedFedAvg),
 }
 FLOWERS_OWN_STEP = {"FedMedian": App(FedMedian), "MultiKrum": App(lambda: MultiKrum(num_nodes_to_select=3))}
 AVERAGES = {
     "FedAvg": App(FedAvg),
     "FedAdam": App(FedAdam),
-    "metric function": App(lambda: FedAvg(evaluate_metrics_aggr_fn=newer_totals)),
-    "older": App(lambda: older.FedAvg(evaluate_metrics_aggregation_fn=totals)),
-    "older, attached head": App(OlderWithHead, lambda arrays, config, client: twins.fit(arrays[:2], config, client)),
-    "statistics in a list": App(FedAvg, with_statistics, arrays=KERAS),
-    "older, statistics in a list": App(older.FedAvg, with_statistics, arrays=KERAS),
+    "metric function": App(lambda: FedAvg(evaluate_metrics_aggr_fn=compute_pooled_accuracy_of_records)),
+    "older": App(lambda: older.FedAvg(evaluate_metrics_aggregation_fn=compute_pooled_accuracy)),
+    "older, attached head": App(
+        OlderFedAvgWithHead, lambda arrays, config, client: comparison.fit_client(arrays[:2], config, client)
+    ),
+    "statistics in a list": App(FedAvg, fit_with_running_statistics, arrays=KERAS_ARRAYS),
+    "older, statistics in a list": App(older.FedAvg, fit_with_running_statistics, arrays=KERAS_ARRAYS),
 }
 APPS = OWN_STEP | FLOWERS_OWN_STEP | AVERAGES
 
 
 @pytest.mark.parametrize("name", APPS)
 def test_with_the_plain_mean_an_app_equals_its_twin(name, caplog):
-    assert differences(APPS[name]) == []
+    assert compare_with_robust_mean(APPS[name]) == []
     assert " gets " not in caplog.text
 
 
 def test_the_harness_sees_a_difference_in_model_metrics_and_state():
-    places = compare(run(App(PerStep), 1), run(App(PerStep), 1, f=1))
+    places = list_differences(run_app(App(StepNormalizedFedAvg), 1), run_app(App(StepNormalizedFedAvg), 1, f=1))
     assert {"/0/model/0", "/0/train/steps", "/0/evaluate/loss", "/0/state/mean_steps"} <= set(places)
 
 
 @pytest.mark.parametrize("name", [*OWN_STEP, "older, attached head"])
 def test_one_extreme_client_moves_the_model_less_than_honest_ones_differ(name):
-    assert influence(APPS[name]) < 1
+    assert measure_attacker_influence(APPS[name]) < 1
 
 
 def test_without_protection_the_extreme_client_takes_over(monkeypatch):
-    monkeypatch.setattr(twins, "Robust", lambda strategy, f: strategy)
+    monkeypatch.setattr(comparison, "Robust", lambda strategy, f: strategy)
     with warnings.catch_warnings(action="ignore"):
-        assert not influence(App(PerStep)) < 1000
+        assert not measure_attacker_influence(App(StepNormalizedFedAvg)) < 1000
 
 
 @pytest.mark.parametrize("name", APPS)
@@ -147,19 +133,19 @@ def test_a_step_that_byzflow_does_not_know_as_an_average_is_warned_of_before_tra
 
 
 def test_other_ways_to_see_replies_are_warned_of(caplog):
-    class Looping(FedAvg):
+    class OwnLoopFedAvg(FedAvg):
         def start(self, *args, **kwargs): ...
 
-    class Custom(FedAvg):
+    class CustomStepFedAvg(FedAvg):
         def aggregate_custom(self, replies): ...
 
     patched = FedAvg()
     patched.aggregate_train = lambda server_round, replies: (None, None)
-    for strategy in (Looping(), Custom(), patched, QFedAvg(0.1)):
+    for strategy in (OwnLoopFedAvg(), CustomStepFedAvg(), patched, QFedAvg(0.1)):
         Robust(strategy, f=1)
     assert [message.split()[0] for message in caplog.messages if "no aggregator" not in message] == [
-        "Looping.start",
-        "Custom.aggregate_custom",
+        "OwnLoopFedAvg.start",
+        "CustomStepFedAvg.aggregate_custom",
         "FedAvg.aggregate_train",
         "QFedAvg.aggregate_train",
     ]
@@ -167,12 +153,15 @@ def test_other_ways_to_see_replies_are_warned_of(caplog):
 
 @pytest.mark.parametrize("strategy", [FedAvg, older.FedAvg])
 def test_statistics_in_a_list_do_not_hide_reversed_weights(strategy):
-    def reversing(arrays, config, client):
-        trained, examples, metrics = with_statistics(arrays, config, 3 if client < 2 else client)
+    def fit_with_two_reversed_updates(arrays, config, client):
+        trained, examples, metrics = fit_with_running_statistics(arrays, config, 3 if client < 2 else client)
         if client < 2:
             trained[:2] = [sent - 5 * (new - sent) for sent, new in zip(arrays[:2], trained[:2], strict=True)]
         return trained, examples, metrics
 
-    app = App(strategy, with_statistics, arrays=KERAS)
-    honest, attacked = (run(twin, 1, f=2)[0]["model"][0] - KERAS[0] for twin in (app, replace(app, fit=reversing)))
+    app = App(strategy, fit_with_running_statistics, arrays=KERAS_ARRAYS)
+    honest, attacked = (
+        run_app(variant, 1, f=2)[0]["model"][0] - KERAS_ARRAYS[0]
+        for variant in (app, replace(app, fit=fit_with_two_reversed_updates))
+    )
     assert np.vdot(honest, attacked) > 0.9 * np.linalg.norm(honest) * np.linalg.norm(attacked)

@@ -1,4 +1,4 @@
-"""From a verdict to a clean model: set a node aside, and go back to a kept checkpoint."""
+"""Exclude a suspect node, and roll back to a kept checkpoint with `byzflow rewind`."""
 
 from __future__ import annotations
 
@@ -12,40 +12,38 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
-from click.testing import CliRunner
 from flwr.app import MetricRecord
 from flwr.server import strategy as older
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
 import byzflow
 from byzflow.aggregation.kept_checkpoints import list_kept_rounds, select_outdated_rounds
-from byzflow.cli import group
 from byzflow.errors import ArgumentError, SpecError, TooFewClients
 from byzflow_flower import LocalGrid, Robust, RoundAudit
 from byzflow_flower.audit.file import append_audit, read_audits
 from byzflow_flower.robust import stored_metrics
-from tests.flower import twins
-from tests.flower.federation import client, distance, grid, initial, numpy, reply, train
-from tests.flower.test_server_noise import PROVEN, needs_accountant, private
+from tests.flower import comparison
+from tests.flower.commands import invoke_cli
+from tests.flower.faulty_clients import make_grid_attacked_from_round_10
+from tests.flower.federation import (
+    make_client,
+    make_grid,
+    make_initial_model,
+    make_reply,
+    measure_target_distance,
+    run_strategy,
+    to_numpy,
+)
+from tests.flower.private_strategies import PRIVATE_AGGREGATOR, make_dp_strategy_with_accountant, needs_accountant
 
 RULE = "momentum | trimmed_mean"
 
 
-def attack_from_round_10(message, arrays, metrics):
-    if message.content["config"]["server-round"] >= 10:
-        arrays = {name: values + 100 for name, values in arrays.items()}
-    return reply(message, arrays, metrics)
-
-
-def make_attacked():
-    return grid(5, {2: client(attack_from_round_10)})
-
-
-class Losing(LocalGrid):
+class GridWithLeavingNode(LocalGrid):
     """Five honest nodes, of which 102 leaves after a round."""
 
     def __init__(self, last_round):
-        vars(self).update(vars(grid(5)))
+        vars(self).update(vars(make_grid(5)))
         self.last_round, self.done = last_round, 0
 
     def get_node_ids(self):
@@ -57,14 +55,15 @@ class Losing(LocalGrid):
         return super().send_and_receive(messages, timeout=timeout)
 
 
-def run(nodes, rounds, **options):
+def train_with_fedadam(nodes, rounds, **options):
     strategy = Robust(FedAdam(eta=0.1, fraction_evaluate=0.0), RULE, f=1, **options)
-    result = strategy.start(nodes, initial(), rounds, evaluate_fn=lambda _, model: MetricRecord({"d": distance(model)}))
+    result = strategy.start(
+        nodes,
+        make_initial_model(),
+        rounds,
+        evaluate_fn=lambda _, model: MetricRecord({"d": measure_target_distance(model)}),
+    )
     return strategy, result
-
-
-def call(*arguments):
-    return CliRunner().invoke(group, list(map(str, arguments)))
 
 
 def read_files(folder):
@@ -76,79 +75,85 @@ def test_the_commands_of_the_verdict_give_the_model_of_a_run_that_lost_the_node(
     monkeypatch.setattr(stored_metrics, "MAX_HELD_ROUNDS", 2)
     folder, audit = tmp_path / "run 1", tmp_path / "audit.jsonl"
     options = {"keep_checkpoints": True, "audit_file": audit, "node_names": {102: "Leeds"}}
-    attacked, _ = run(make_attacked(), 16, checkpoint=folder, **options)
+    attacked, _ = train_with_fedadam(make_grid_attacked_from_round_10(), 16, checkpoint=folder, **options)
     verdict, before = byzflow.make_verdict(attacked), read_files(folder)
     assert verdict.suspects == ["Leeds"]
     assert verdict.training["recovery"].endswith("exclude_nodes=[102]")
-    listing = call("rewind", folder).output
+    listing = invoke_cli("rewind", folder).output
     assert str(verdict) in listing
     assert re.search(r"^ +8 .* -$", listing, re.MULTILINE)
     assert re.search(r"^ +16 .* Leeds$", listing, re.MULTILINE)
 
-    told = call(*shlex.split(re.search("`byzflow (.*)`", str(verdict))[1])).output
-    new, kept = re.search(r'checkpoint="(.*-from-(\d+))", exclude_nodes=\[102\]', told).groups()
+    output = invoke_cli(*shlex.split(re.search("`byzflow (.*)`", str(verdict))[1])).output
+    new, kept = re.search(r'checkpoint="(.*-from-(\d+))", exclude_nodes=\[102\]', output).groups()
     assert 4 <= int(kept) <= 9
-    _, result = run(make_attacked(), 16, checkpoint=new, exclude_nodes=[102], **options)
-    _, expected = run(Losing(int(kept)), 16)
-    np.testing.assert_equal(numpy(result.arrays), numpy(expected.arrays))
+    _, result = train_with_fedadam(
+        make_grid_attacked_from_round_10(), 16, checkpoint=new, exclude_nodes=[102], **options
+    )
+    _, expected = train_with_fedadam(GridWithLeavingNode(int(kept)), 16)
+    np.testing.assert_equal(to_numpy(result.arrays), to_numpy(expected.arrays))
     assert result.evaluate_metrics_serverapp == expected.evaluate_metrics_serverapp
     assert read_files(folder) == before
 
     verdict = byzflow.make_verdict(audit)
     assert (verdict.first_round, verdict.suspects, list(verdict.training)) == (1, [], ["recovered"])
     assert f"rounds {int(kept) + 1} to 16. Excluded: Leeds in rounds" in verdict.training["recovered"]
-    assert "abandoned" in call("audit", audit).output
+    assert "abandoned" in invoke_cli("audit", audit).output
     assert len(read_audits(audit)) == 32 - int(kept)
-    assert call("rewind", new, "--round", 0).exit_code == 0  # the new folder has the earlier rounds too
+    assert invoke_cli("rewind", new, "--round", 0).exit_code == 0  # the new folder has the earlier rounds too
 
 
 def test_a_node_is_taken_back_by_resuming_without_the_option(tmp_path):
     config = {"f": 1, "robust-checkpoint": str(tmp_path), "robust-keep-checkpoints": True}
-    aside = Robust.from_run_config(FedAvg(), config | {"robust-exclude-nodes": "101, 103"})
-    train(aside, grid(), rounds=1)
-    assert (list(aside.audit[0].weights), aside.audit[0].rejected, aside.f) == ([100, 102, 104, 105, 106], (), 1)
-    assert aside.evaluate_audit[0].rejected == ()
-    back = Robust.from_run_config(FedAvg(), config | {"robust-exclude-nodes": ""})
-    train(back, grid(), rounds=2)
-    assert len(back.audit[0].weights) == 7
+    with_exclusions = Robust.from_run_config(FedAvg(), config | {"robust-exclude-nodes": "101, 103"})
+    run_strategy(with_exclusions, make_grid(), rounds=1)
+    assert (list(with_exclusions.audit[0].weights), with_exclusions.audit[0].rejected, with_exclusions.f) == (
+        [100, 102, 104, 105, 106],
+        (),
+        1,
+    )
+    assert with_exclusions.evaluate_audit[0].rejected == ()
+    without_exclusions = Robust.from_run_config(FedAvg(), config | {"robust-exclude-nodes": ""})
+    run_strategy(without_exclusions, make_grid(), rounds=2)
+    assert len(without_exclusions.audit[0].weights) == 7
     assert list(list_kept_rounds(tmp_path / "flower.safetensors")) == [0, 1, 2]
 
 
 def test_a_further_suspect_joins_the_nodes_that_are_aside():
-    strategy, _ = run(make_attacked(), 13, exclude_nodes=[100])
+    strategy, _ = train_with_fedadam(make_grid_attacked_from_round_10(), 13, exclude_nodes=[100])
     assert byzflow.make_verdict(strategy).training["recovery"].endswith("again with exclude_nodes=[100, 102]")
 
 
 def test_the_older_api_sets_a_client_aside():
     asked = set()
 
-    def fit(arrays, config, client):
+    def record_client_and_fit(arrays, config, client):
         asked.add(client)
-        return twins.fit(arrays, config, client)
+        return comparison.fit_client(arrays, config, client)
 
-    twins.run(twins.App(older.FedAvg, fit), 1, "median", f=1, exclude_nodes=["1"])
-    assert asked == set(range(1, twins.CLIENTS))
+    comparison.run_app(comparison.App(older.FedAvg, record_client_and_fit), 1, "median", f=1, exclude_nodes=["1"])
+    assert asked == set(range(1, comparison.CLIENTS))
 
 
 def test_too_few_remaining_nodes_end_the_run_before_a_message_is_sent():
-    nodes = grid(3)
+    nodes = make_grid(3)
     nodes.send_and_receive = lambda messages, timeout: pytest.fail("a message was sent")
     with pytest.raises(TooFewClients, match=r"exclude_nodes leaves 2 of 3 connected nodes, .* needs 3"):
-        train(Robust(FedAvg(), "auto", f=1, exclude_nodes=[100]), nodes)
+        run_strategy(Robust(FedAvg(), "auto", f=1, exclude_nodes=[100]), nodes)
 
 
-def test_a_server_waits_for_a_node_in_place_of_the_one_that_is_aside(waited):
-    class Late(LocalGrid):
+def test_a_server_waits_for_a_node_in_place_of_the_one_that_is_aside(wait_clock):
+    class GridWithLateNode(LocalGrid):
         def get_node_ids(self):
-            return super().get_node_ids()[: 3 if waited.now < 5 else 4]
+            return super().get_node_ids()[: 3 if wait_clock.now < 5 else 4]
 
     strategy = Robust(FedAvg(), "auto", f=1, exclude_nodes=[100])
-    train(strategy, Late(dict.fromkeys(range(100, 104), client())), rounds=1)
+    run_strategy(strategy, GridWithLateNode(dict.fromkeys(range(100, 104), make_client())), rounds=1)
     assert list(strategy.audit[0].weights) == [101, 102, 103]
 
 
 def test_an_unknown_id_is_warned_of(caplog):
-    train(Robust(FedAvg(), f=1, exclude_nodes=[7]), grid(), rounds=2)
+    run_strategy(Robust(FedAvg(), f=1, exclude_nodes=[7]), make_grid(), rounds=2)
     assert caplog.text.count("retires node 7: not connected") == 2  # in round 1, and in the verdict
 
 
@@ -191,8 +196,8 @@ def test_kept_rounds_grow_with_the_logarithm_and_lose_little(every):
 
 
 @pytest.fixture
-def folder(tmp_path):
-    run(grid(5), 3, checkpoint=tmp_path / "run", keep_checkpoints=True)
+def checkpoint_folder(tmp_path):
+    train_with_fedadam(make_grid(5), 3, checkpoint=tmp_path / "run", keep_checkpoints=True)
     return tmp_path / "run"
 
 
@@ -206,63 +211,72 @@ def folder(tmp_path):
         (["{folder}", "--round", 1, "--to", "{folder}"], "exists already"),
     ],
 )
-def test_a_wrong_command_changes_nothing(arguments, text, folder):
-    before = read_files(folder.parent)
-    result = call("rewind", *(str(argument).format(folder=folder) for argument in arguments))
+def test_a_wrong_command_changes_nothing(arguments, text, checkpoint_folder):
+    before = read_files(checkpoint_folder.parent)
+    result = invoke_cli("rewind", *(str(argument).format(folder=checkpoint_folder) for argument in arguments))
     assert (result.exit_code, text in result.output) == (2, True)
-    assert read_files(folder.parent) == before
+    assert read_files(checkpoint_folder.parent) == before
 
 
-def test_a_full_disk_leaves_no_folder_and_the_next_try_works(folder, monkeypatch):
-    def fail(*_):
+def test_a_full_disk_leaves_no_folder_and_the_next_try_works(checkpoint_folder, monkeypatch):
+    def raise_disk_full(*_):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    before = read_files(folder.parent)
+    before = read_files(checkpoint_folder.parent)
     with monkeypatch.context() as patch:
-        patch.setattr(os, "fsync", fail)
-        assert "No space left" in call("rewind", folder, "--round", 1).output
-    assert ([*folder.parent.iterdir()], read_files(folder.parent)) == ([folder], before)
-    (folder.parent / ".run-from-1.rewinding/half").mkdir(parents=True)  # as a killed process leaves it
-    assert call("rewind", folder, "--round", 1).exit_code == 0
-    assert sorted(path.name for path in folder.parent.iterdir()) == ["run", "run-from-1"]
+        patch.setattr(os, "fsync", raise_disk_full)
+        assert "No space left" in invoke_cli("rewind", checkpoint_folder, "--round", 1).output
+    assert ([*checkpoint_folder.parent.iterdir()], read_files(checkpoint_folder.parent)) == (
+        [checkpoint_folder],
+        before,
+    )
+    (checkpoint_folder.parent / ".run-from-1.rewinding/half").mkdir(parents=True)  # as a killed process leaves it
+    assert invoke_cli("rewind", checkpoint_folder, "--round", 1).exit_code == 0
+    assert sorted(path.name for path in checkpoint_folder.parent.iterdir()) == ["run", "run-from-1"]
 
 
-def test_a_damaged_round_is_listed_and_refused(folder):
-    list_kept_rounds(folder / "flower.safetensors")[1].write_bytes(b"torn")
-    assert "1  damaged" in call("rewind", folder).output
-    assert call("rewind", folder, "--round", 1).exit_code == 2
+def test_a_damaged_round_is_listed_and_refused(checkpoint_folder):
+    list_kept_rounds(checkpoint_folder / "flower.safetensors")[1].write_bytes(b"torn")
+    assert "1  damaged" in invoke_cli("rewind", checkpoint_folder).output
+    assert invoke_cli("rewind", checkpoint_folder, "--round", 1).exit_code == 2
 
 
-def test_a_new_run_in_the_folder_does_not_mix_with_kept_rounds(folder):
-    for file in folder.glob("flower.safetensors*"):
+def test_a_new_run_in_the_folder_does_not_mix_with_kept_rounds(checkpoint_folder):
+    for file in checkpoint_folder.glob("flower.safetensors*"):
         if file.is_file():
             file.unlink()
-    run(grid(5), 1, checkpoint=folder, keep_checkpoints=True)
-    assert list(list_kept_rounds(folder / "flower.safetensors")) == [0, 1]
-    assert len([*(folder / "flower.safetensors.after-3-rounds.kept").iterdir()]) == 4
+    train_with_fedadam(make_grid(5), 1, checkpoint=checkpoint_folder, keep_checkpoints=True)
+    assert list(list_kept_rounds(checkpoint_folder / "flower.safetensors")) == [0, 1]
+    assert len([*(checkpoint_folder / "flower.safetensors.after-3-rounds.kept").iterdir()]) == 4
 
 
 @needs_accountant
 def test_spent_privacy_never_goes_back(tmp_path):
-    def count_releases(name, rounds, **options):
-        strategy = Robust(private(n=5), PROVEN, checkpoint=tmp_path / name, keep_checkpoints=True, **options)
-        train(strategy, grid(5), rounds)
+    def train_and_count_releases(name, rounds, **options):
+        strategy = Robust(
+            make_dp_strategy_with_accountant(n=5),
+            PRIVATE_AGGREGATOR,
+            checkpoint=tmp_path / name,
+            keep_checkpoints=True,
+            **options,
+        )
+        run_strategy(strategy, make_grid(5), rounds)
         return strategy.strategy.privacy_spent().num_releases
 
-    assert count_releases("run", 3) == 3
-    assert "privacy stays spent" in call("rewind", tmp_path / "run", "--round", 1).output
-    assert call("rewind", tmp_path / "run", "--round", 2).exit_code == 0  # no folder has spent more yet
-    assert count_releases("run-from-1", 3, exclude_nodes=[102]) == 5
-    assert "run-from-1 continues this run" in call("rewind", tmp_path / "run", "--round", 0).output
-    call("rewind", tmp_path / "run-from-1", "--round", 0, "--to", tmp_path / "third")
-    assert count_releases("third", 2) == 7
+    assert train_and_count_releases("run", 3) == 3
+    assert "privacy stays spent" in invoke_cli("rewind", tmp_path / "run", "--round", 1).output
+    assert invoke_cli("rewind", tmp_path / "run", "--round", 2).exit_code == 0  # no folder has spent more yet
+    assert train_and_count_releases("run-from-1", 3, exclude_nodes=[102]) == 5
+    assert "run-from-1 continues this run" in invoke_cli("rewind", tmp_path / "run", "--round", 0).output
+    invoke_cli("rewind", tmp_path / "run-from-1", "--round", 0, "--to", tmp_path / "third")
+    assert train_and_count_releases("third", 2) == 7
     (tmp_path / "third/flower.safetensors").unlink()
     with pytest.warns(UserWarning, match="the one before it"):
-        assert "too little epsilon" in call("rewind", tmp_path / "third", "--round", 0).output
+        assert "too little epsilon" in invoke_cli("rewind", tmp_path / "third", "--round", 0).output
 
 
 def test_an_accountant_of_the_app_does_not_go_back(tmp_path):
-    class Counting(FedAvg):
+    class FedAvgWithAccountant(FedAvg):
         def __init__(self):
             super().__init__()
             self.accountant, self.steps = [], []
@@ -272,46 +286,56 @@ def test_an_accountant_of_the_app_does_not_go_back(tmp_path):
             self.steps.append(server_round)
             return super().aggregate_train(server_round, replies)
 
-    train(Robust(Counting(), f=1, checkpoint=tmp_path / "run", keep_checkpoints=True), grid(5), rounds=3)
-    call("rewind", tmp_path / "run", "--round", 1)
-    train(Robust(own := Counting(), f=1, checkpoint=tmp_path / "run-from-1"), grid(5), rounds=2)
+    run_strategy(
+        Robust(FedAvgWithAccountant(), f=1, checkpoint=tmp_path / "run", keep_checkpoints=True), make_grid(5), rounds=3
+    )
+    invoke_cli("rewind", tmp_path / "run", "--round", 1)
+    run_strategy(Robust(own := FedAvgWithAccountant(), f=1, checkpoint=tmp_path / "run-from-1"), make_grid(5), rounds=2)
     assert (own.steps, own.accountant) == ([1, 2], [1, 2, 3, 2])
 
 
 def test_names_stay_text_in_the_log_the_table_and_the_page(tmp_path, caplog):
     name, audit = "<b>[red]$x^$", tmp_path / "audit.jsonl"
-    broken = client(lambda message, arrays, metrics: reply(message, {"other": np.ones(1)}, metrics))
+    broken = make_client(lambda message, arrays, metrics: make_reply(message, {"other": np.ones(1)}, metrics))
     strategy = Robust.from_run_config(FedAvg(), {"f": 1, "robust-node-names": f"100:{name}, 101:007"}, audit_file=audit)
-    train(strategy, grid(5, {0: broken}), rounds=1)
+    run_strategy(strategy, make_grid(5, {0: broken}), rounds=1)
     assert f"{name} rejected" in caplog.text
     assert "node 100" not in caplog.text
-    table = call("audit", audit).output
+    table = invoke_cli("audit", audit).output
     assert re.search(f"^{re.escape(name)} .* rejected", table, re.MULTILINE)
     assert re.search("^007 ", table, re.MULTILINE)
-    page = call("report", audit, "--format", "html").output
+    page = invoke_cli("report", audit, "--format", "html").output
     assert ("&lt;b&gt;[red]" in page, name in page) == (True, False)
 
 
 def test_the_page_shows_the_metrics_by_round_and_the_claims_of_each_site(tmp_path):
     audit = tmp_path / "audit.jsonl"
-    large = client(lambda message, arrays, _: reply(message, arrays, {"num-examples": 4321, "loss": 0.625}))
+    large = make_client(lambda message, arrays, _: make_reply(message, arrays, {"num-examples": 4321, "loss": 0.625}))
     for rounds in (5, 3):  # the second run replaces the first on the page
         strategy = Robust(FedAvg(), f=1, audit_file=audit, node_names={100: "Leeds"})
-        strategy.start(grid(5, {0: large}), initial(), rounds, evaluate_fn=lambda n, _: MetricRecord({"<n>": n + 0.5}))
-    page = call("report", audit, "--format", "html").output
+        strategy.start(
+            make_grid(5, {0: large}),
+            make_initial_model(),
+            rounds,
+            evaluate_fn=lambda n, _: MetricRecord({"<n>": n + 0.5}),
+        )
+    page = invoke_cli("report", audit, "--format", "html").output
     assert re.search(r"<th>Leeds</th><td>3</td><td>[0-9.]+</td><td>0.625</td><td>4,321</td>", page)
     assert "&lt;n&gt;, measured by the server: 2.5<" in page
     assert "accuracy, measured by the clients: 0.52<" in page
 
 
 def test_watch_tells_a_silent_server_from_a_slow_round(tmp_path, monkeypatch):
-    def watch(minutes_ago):
+    def watch_rounds_of_age(minutes_ago):
         audit = tmp_path / f"{minutes_ago[0]}.jsonl"
         for number, minutes in enumerate(minutes_ago, 1):
             time = (datetime.now(UTC) - timedelta(minutes=minutes)).isoformat()
             append_audit(audit, RoundAudit(number, "mean", {1: 1.0}, time=time))
         monkeypatch.setattr("byzflow.cli.watch.time", Mock(sleep=Mock(side_effect=[None, KeyboardInterrupt])))
-        return call("watch", audit).output
+        return invoke_cli("watch", audit).output
 
-    assert "ago" not in watch([50, 30, 10])
-    assert watch([16, 15, 14]).count("Round 3 ended 14 min ago. A round takes 60 s. The run has ended, or") == 1
+    assert "ago" not in watch_rounds_of_age([50, 30, 10])
+    assert (
+        watch_rounds_of_age([16, 15, 14]).count("Round 3 ended 14 min ago. A round takes 60 s. The run has ended, or")
+        == 1
+    )

@@ -1,4 +1,4 @@
-"""A verdict reassures only with a reason, and says what the protection has cost."""
+"""A verdict clears the participants only with evidence, and reports lost steps and clipped sites."""
 
 import json
 import re
@@ -13,10 +13,10 @@ from byzflow.operators import Exclusion, Source, make_exclusion
 from byzflow.verdicts.rounds import Round
 from byzflow.verdicts.verdict import judge_rounds
 
-CLEARED = "No participant appears faulty"
+NO_FAULT_MESSAGE = "No participant appears faulty"
 
 
-def train(server, factors, rounds=12, noise=1.0):
+def run_rounds_and_make_verdict(server, factors, rounds=12, noise=1.0):
     """Each sender sends its factor times a noisy common update, or nothing for None."""
     for rows in 1 + noise * np.random.default_rng(0).normal(size=(rounds, len(factors), 400)):
         server.aggregate({k: None if factor is None else factor * rows[k] for k, factor in enumerate(factors)})
@@ -25,16 +25,16 @@ def train(server, factors, rounds=12, noise=1.0):
 
 @pytest.mark.parametrize(("n", "f", "faulty"), [(5, 1, 2), (9, 1, 4), (40, 3, 12)])
 def test_more_opponents_than_f_are_all_suspect(n, f, faulty):
-    verdict = train(byzflow.RobustServer(f=f), [-1] * faulty + [1] * (n - faulty))
+    verdict = run_rounds_and_make_verdict(byzflow.RobustServer(f=f), [-1] * faulty + [1] * (n - faulty))
     assert set(verdict.suspects) == {f"node {k}" for k in range(faulty)}
     assert f"with f={faulty}" in verdict.lines()[0]
 
 
 @pytest.mark.parametrize("rule", ["auto", "trimmed_mean"])
 def test_only_updates_that_agree_are_cleared(rule):
-    assert CLEARED in str(train(byzflow.RobustServer(rule, 1), [1] * 5))
-    verdict = train(byzflow.RobustServer(rule, 1), [1] * 5, noise=8)
-    assert CLEARED not in str(verdict)
+    assert NO_FAULT_MESSAGE in str(run_rounds_and_make_verdict(byzflow.RobustServer(rule, 1), [1] * 5))
+    verdict = run_rounds_and_make_verdict(byzflow.RobustServer(rule, 1), [1] * 5, noise=8)
+    assert NO_FAULT_MESSAGE not in str(verdict)
     assert "validation data" in verdict.checks
 
 
@@ -42,35 +42,37 @@ def test_weak_evidence_that_has_faded_clears_nobody():
     facts = [dict.fromkeys("ab", "odd")] * 6 + [{}] * 6
     rounds = [Round(k, "abcde", suspects={}, unusual=fact, basis={"f": 1}) for k, fact in enumerate(facts, 1)]
     verdict = judge_rounds(rounds)
-    assert CLEARED not in str(verdict)
+    assert NO_FAULT_MESSAGE not in str(verdict)
     assert "larger f" in verdict.advice
 
 
 @pytest.mark.parametrize(("rule", "f", "is_idle"), [("auto", 3, True), ("median", 3, True), ("auto", 2, False)])
 def test_lost_steps_are_reported_with_an_f_that_helps(rule, f, is_idle, caplog, tmp_path):
     server = byzflow.RobustServer(rule, f, audit_file=tmp_path / "audit.jsonl")
-    train(server, [1] * 7, rounds=3)
+    run_rounds_and_make_verdict(server, [1] * 7, rounds=3)
     factors = [1] * 3 + [None] * 4
-    verdict = train(server, factors)
+    verdict = run_rounds_and_make_verdict(server, factors)
     assert ("idle" in verdict.training) == is_idle
     assert "12 rounds" in verdict.lines()[0]
     assert "set f=1" in verdict.training["few replies"]
     assert "set f=1" in caplog.text
     assert byzflow.make_verdict(tmp_path / "audit.jsonl").lines() == verdict.lines()
-    assert not train(byzflow.RobustServer(rule, 1), factors).training
+    assert not run_rounds_and_make_verdict(byzflow.RobustServer(rule, 1), factors).training
 
 
 def test_a_majority_that_stops_training_freezes_the_model():
     server = byzflow.RobustServer(f=2)
-    train(server, [1] * 5)
-    assert "idle" in train(server, [1, 1, 0, 0, 0]).training
+    run_rounds_and_make_verdict(server, [1] * 5)
+    assert "idle" in run_rounds_and_make_verdict(server, [1, 1, 0, 0, 0]).training
 
 
 def test_a_clipped_large_site_is_reported_until_sizes_are_declared(caplog):
     factors = [3.3, 1, 1, 1, 1]
-    assert "node 0" in train(byzflow.RobustServer(f=1), factors, 30).training["large sites"]
+    assert "node 0" in run_rounds_and_make_verdict(byzflow.RobustServer(f=1), factors, 30).training["large sites"]
     assert caplog.text.count("with sizes") == 1
-    assert not train(byzflow.RobustServer(f=1, sizes=dict(enumerate(factors))), factors, 30).training
+    assert not run_rounds_and_make_verdict(
+        byzflow.RobustServer(f=1, sizes=dict(enumerate(factors))), factors, 30
+    ).training
 
 
 def test_a_lasting_damping_is_unusual_and_makes_no_suspect(caplog):
@@ -86,7 +88,7 @@ def test_a_lasting_damping_is_unusual_and_makes_no_suspect(caplog):
 @pytest.mark.parametrize("fault", [-1, np.nan])
 def test_a_repaired_site_has_recovered_until_it_fails_again(fault):
     server = byzflow.RobustServer(f=1)
-    verdicts = [train(server, [factor, 1, 1, 1, 1], 18) for factor in (fault, 1, fault, 1)]
+    verdicts = [run_rounds_and_make_verdict(server, [factor, 1, 1, 1, 1], 18) for factor in (fault, 1, fault, 1)]
     assert ["recovered" in str(verdict) for verdict in verdicts] == [False, True, False, False]
 
 
@@ -109,11 +111,11 @@ def test_a_gap_in_a_metric_that_is_not_comparable_is_only_mentioned(metric, bad,
     verdict = judge_rounds([Round(3, "abc", suspects={}, evaluations=reports, evaluation_medians=reports["b"])])
     assert not verdict.findings
     assert re.findall(r"(\w) reports", str(verdict)) == ["a"]
-    assert CLEARED not in str(verdict)
+    assert NO_FAULT_MESSAGE not in str(verdict)
 
 
 def test_a_verdict_is_rebuilt_from_its_json():
-    verdict = train(byzflow.RobustServer(f=1), [-1, 1, 1, 1, 1])
+    verdict = run_rounds_and_make_verdict(byzflow.RobustServer(f=1), [-1, 1, 1, 1, 1])
     data = json.loads(json.dumps(verdict.as_dict()))
     assert str(byzflow.Verdict(**{field.name: data[field.name] for field in fields(verdict)})) == str(verdict)
 
@@ -127,7 +129,7 @@ class OwnExclusion(Exclusion):
 )
 def test_names_and_reasons_reach_the_log_without_escape_codes(reason, caplog):
     @dataclass(frozen=True)
-    class SkipFirst(byzflow.Mixing):
+    class MeanWithoutFirstSender(byzflow.Mixing):
         name: ClassVar[str] = "skip_first"
         is_first = byzflow.sender_state()
 
@@ -138,7 +140,7 @@ def test_names_and_reasons_reach_the_log_without_escape_codes(reason, caplog):
         def explain_exclusion(self, state):
             return reason if state.is_first else None
 
-    server = byzflow.RobustServer(SkipFirst())
+    server = byzflow.RobustServer(MeanWithoutFirstSender())
     for rows in 1 + np.random.default_rng(0).normal(size=(4, 3, 50)):
         outcome = server.aggregate(dict(zip(["\x1b[2Ja", "b", "c"], rows, strict=True)))
     assert "odd" in outcome.suspects["\x1b[2Ja"]

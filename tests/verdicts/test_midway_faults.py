@@ -13,11 +13,11 @@ from byzflow.operators import Exclusion
 from byzflow.verdicts.evidence import SENTENCES, Source
 
 N, D, ONSET = 7, 700, 10
-OWN, OTHER = np.random.default_rng(0).normal(size=(2, N, D))
-LINE = np.outer([1, -1, 1, -1, 1, -1, 1], OWN[0])
+SENDER_MEANS, CHANGED_MEANS = np.random.default_rng(0).normal(size=(2, N, D))
+COLLINEAR_MEANS = np.outer([1, -1, 1, -1, 1, -1, 1], SENDER_MEANS[0])
 
 
-def judge(change=lambda rows: rows, end=30, own=OWN, noise=0.5, claim=lambda number: {}):
+def list_suspects_per_round(change=lambda rows: rows, end=30, own=SENDER_MEANS, noise=0.5, claim=lambda number: {}):
     """Return the suspects after each of 30 rounds. `change` applies from ONSET to `end`."""
     state, suspects = {}, []
     for number in range(30):
@@ -29,33 +29,39 @@ def judge(change=lambda rows: rows, end=30, own=OWN, noise=0.5, claim=lambda num
     return suspects
 
 
-def scale_first(factor):
+def make_first_update_scaler(factor):
     return lambda rows: np.vstack([factor * rows[0], rows[1:]])
 
 
 FAULTS = {
-    "flipped sign": (scale_first(-1), SENTENCES[Source.NEW_DIRECTION]),
-    "other labels": (lambda rows: np.vstack([rows[0] - OWN[0] + OTHER[0], rows[1:]]), SENTENCES[Source.NEW_DIRECTION]),
-    "learning rate": (scale_first(3), SENTENCES[Source.NORM_JUMP]),
+    "flipped sign": (make_first_update_scaler(-1), SENTENCES[Source.NEW_DIRECTION]),
+    "other labels": (
+        lambda rows: np.vstack([rows[0] - SENDER_MEANS[0] + CHANGED_MEANS[0], rows[1:]]),
+        SENTENCES[Source.NEW_DIRECTION],
+    ),
+    "learning rate": (make_first_update_scaler(3), SENTENCES[Source.NORM_JUMP]),
 }
 
 
 @pytest.mark.parametrize(("change", "evidence"), FAULTS.values(), ids=FAULTS)
 def test_a_sender_is_suspect_while_its_fault_lasts(change, evidence):
-    suspects = judge(change)
+    suspects = list_suspects_per_round(change)
     assert not any(suspects[:ONSET])
-    assert all(named == {0: evidence} for named in suspects[ONSET + 4 :])
-    assert judge(change, end=ONSET + 6)[-1] == {}
-    assert not any(judge(change, end=ONSET + 1))
+    assert all(round_suspects == {0: evidence} for round_suspects in suspects[ONSET + 4 :])
+    assert list_suspects_per_round(change, end=ONSET + 6)[-1] == {}
+    assert not any(list_suspects_per_round(change, end=ONSET + 1))
 
 
 HEALTHY = {
-    "all get new data": {"change": lambda rows: rows - OWN + OTHER},
+    "all get new data": {"change": lambda rows: rows - SENDER_MEANS + CHANGED_MEANS},
     "all raise their rate": {"change": lambda rows: 3 * rows},
-    "the others converge": {"change": lambda rows: scale_first(3)(rows) / 3},
+    "the others converge": {"change": lambda rows: make_first_update_scaler(3)(rows) / 3},
     "another sample": {"change": lambda rows: rows[:, 1:]},
-    "one line": {"change": FAULTS["other labels"][0], "own": LINE},
-    "more examples": {"change": scale_first(3), "claim": lambda t: {"sizes": [3 if t >= ONSET else 1] + [3] * (N - 1)}},
+    "one line": {"change": FAULTS["other labels"][0], "own": COLLINEAR_MEANS},
+    "more examples": {
+        "change": make_first_update_scaler(3),
+        "claim": lambda t: {"sizes": [3 if t >= ONSET else 1] + [3] * (N - 1)},
+    },
     "exact solvers": {"claim": lambda t: {"checksums": range(N)}},
     "fixed point": {"noise": 1e-7, "claim": lambda t: {"checksums": [0] + [t] * (N - 1)}},
 }
@@ -63,38 +69,43 @@ HEALTHY = {
 
 @pytest.mark.parametrize("options", HEALTHY.values(), ids=HEALTHY)
 def test_a_change_with_an_innocent_cause_makes_no_suspect(options):
-    assert not any(judge(**options))
+    assert not any(list_suspects_per_round(**options))
 
 
 @pytest.mark.parametrize(("low", "is_suspect"), [(1.0, True), (0.05, False)])
 def test_a_loss_jumps_only_beyond_its_usual_variation(low, is_suspect):
-    def claim(number):
+    def report_losses(number):
         loss = 4.0 if number >= ONSET else [1.0, low][number % 2]
         return {"losses": [loss] + [1.0] * (N - 1)}
 
-    assert any(judge(claim=claim)) == is_suspect
+    assert any(list_suspects_per_round(claim=report_losses)) == is_suspect
 
 
 def test_a_complete_reversal_counts_even_on_one_line():
-    assert judge(scale_first(-1), own=LINE, noise=0.1)[-1] == {0: SENTENCES[Source.NEW_DIRECTION]}
+    assert list_suspects_per_round(make_first_update_scaler(-1), own=COLLINEAR_MEANS, noise=0.1)[-1] == {
+        0: SENTENCES[Source.NEW_DIRECTION]
+    }
 
 
 @pytest.mark.parametrize(("rounds", "is_suspect"), [(3, False), (6, True)])
 def test_a_small_loss_must_stay_high_for_longer(rounds, is_suspect):
-    def claim(number):
+    def report_losses(number):
         loss = 0.01 if number else 1.0
         factor = 10 if ONSET <= number < ONSET + rounds else 1
         return {"losses": [factor * loss] + [loss] * (N - 1)}
 
-    assert any(judge(claim=claim)) == is_suspect
+    assert any(list_suspects_per_round(claim=report_losses)) == is_suspect
 
 
 @pytest.mark.parametrize(
-    ("own", "agreement", "is_suspect"), [(LINE, -0.2, False), (LINE, -0.8, True), (OWN, -0.2, True)]
+    ("own", "agreement", "is_suspect"),
+    [(COLLINEAR_MEANS, -0.2, False), (COLLINEAR_MEANS, -0.8, True), (SENDER_MEANS, -0.2, True)],
 )
 def test_on_one_line_an_excluded_sender_is_suspect_only_if_it_opposes_nearly_all(own, agreement, is_suspect):
     excluding = {"exclusions": {0: Exclusion("it disagrees", agreement=agreement)}}
-    assert any(judge(own=own, claim=lambda number: excluding if number >= ONSET else {})) == is_suspect
+    assert (
+        any(list_suspects_per_round(own=own, claim=lambda number: excluding if number >= ONSET else {})) == is_suspect
+    )
 
 
 @settings(max_examples=25, derandomize=True, deadline=None)

@@ -10,17 +10,24 @@ import byzflow
 from byzflow.errors import SpecError, TooFewClients
 from byzflow.registry.auto import ADVISED, VALIDATED_IN_0_7
 from byzflow_flower import ClientLoss, Robust, legacy
-from tests.flower.federation import client, distance, grid, numpy, reply, train
-from tests.flower.test_checkpoint import stopped
+from tests.flower.federation import make_client, make_grid, make_reply, measure_target_distance, run_strategy, to_numpy
+from tests.flower.unreliable_grids import train_until_interrupted
 
-BROKEN = client(lambda message, arrays, metrics: reply(message, {k: -9 * v for k, v in arrays.items()}, metrics))
+SIGN_FLIPPING_CLIENT = make_client(
+    lambda message, arrays, metrics: make_reply(message, {k: -9 * v for k, v in arrays.items()}, metrics)
+)
 
 
 @pytest.mark.parametrize("config", [{}, {"f": "", "aggregator": "auto"}, {"aggregator": "vetted_mean"}])
 def test_four_broken_clients_of_ten_are_tolerated(config, caplog):
     caplog.set_level("INFO", "flwr")
-    strategy = Robust.from_run_config(FedAvg(), config, server_loss=distance)
-    assert distance(train(strategy, grid(10, dict.fromkeys(range(4), BROKEN)), rounds=5).arrays) < 0.3
+    strategy = Robust.from_run_config(FedAvg(), config, server_loss=measure_target_distance)
+    assert (
+        measure_target_distance(
+            run_strategy(strategy, make_grid(10, dict.fromkeys(range(4), SIGN_FLIPPING_CLIENT)), rounds=5).arrays
+        )
+        < 0.3
+    )
     assert list(strategy.audit[-1].suspects) == [100, 101, 102, 103]
     assert caplog.text.count("f=4 of 10") == 1
 
@@ -36,49 +43,53 @@ def test_four_broken_clients_of_ten_are_tolerated(config, caplog):
     ],
 )
 def test_f_follows_the_asked_clients_unless_it_is_given(fraction_train, options, f):
-    strategy = Robust(FedAvg(fraction_train=fraction_train), server_loss=distance, **options)
-    train(strategy, grid(10), rounds=1)
+    strategy = Robust(FedAvg(fraction_train=fraction_train), server_loss=measure_target_distance, **options)
+    run_strategy(strategy, make_grid(10), rounds=1)
     assert strategy.audit[0].operator.startswith(f"vetted_mean(f={f},")
     assert strategy.operator.stretch == options.keys().isdisjoint({"f", "aggregator", "fraction"})
 
 
 def test_only_the_server_can_lower_f():
-    strategy = Robust(FedAvg(), server_loss=distance)
-    train(strategy, grid(5), rounds=1)
+    strategy = Robust(FedAvg(), server_loss=measure_target_distance)
+    run_strategy(strategy, make_grid(5), rounds=1)
     for connected, fraction_train, f in (10, 1.0, 4), (6, 1.0, 4), (10, 0.5, 2):
         strategy.fraction_train = fraction_train
-        train(strategy, grid(connected), rounds=1)
+        run_strategy(strategy, make_grid(connected), rounds=1)
         assert strategy.f == f
 
 
 def test_a_resume_keeps_the_result_and_f(tmp_path):
-    def make(**options):
-        return Robust(FedAvg(), server_loss=distance, **options)
+    def make_validated_strategy(**options):
+        return Robust(FedAvg(), server_loss=measure_target_distance, **options)
 
-    stopped(make(checkpoint=tmp_path), at=3)
-    resumed = train(make(checkpoint=tmp_path), grid(), rounds=5)
-    np.testing.assert_equal(numpy(resumed.arrays), numpy(train(make(), grid(), rounds=5).arrays))
-    strategy = make(checkpoint=tmp_path)
-    train(strategy, grid(5), rounds=6)
+    train_until_interrupted(make_validated_strategy(checkpoint=tmp_path), at=3)
+    resumed = run_strategy(make_validated_strategy(checkpoint=tmp_path), make_grid(), rounds=5)
+    np.testing.assert_equal(
+        to_numpy(resumed.arrays), to_numpy(run_strategy(make_validated_strategy(), make_grid(), rounds=5).arrays)
+    )
+    strategy = make_validated_strategy(checkpoint=tmp_path)
+    run_strategy(strategy, make_grid(5), rounds=6)
     assert (strategy.f, strategy.audit[-1].votes) == (3, 2)
 
 
-@pytest.mark.parametrize(("given", "f"), [(None, 3), (1, 1)])
+@pytest.mark.parametrize(("declared_f", "f"), [(None, 3), (1, 1)])
 @pytest.mark.parametrize("rule", [VALIDATED_IN_0_7, "vetted_mean"])
-def test_an_earlier_rule_resumes_with_the_f_of_the_new_call(rule, given, f, tmp_path, monkeypatch):
+def test_an_earlier_rule_resumes_with_the_f_of_the_new_call(rule, declared_f, f, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setitem(ADVISED, "validated", rule)
-        stopped(Robust(FedAvg(), "auto", f=1, server_loss=distance, checkpoint=tmp_path), at=2)
-    strategy = Robust(FedAvg(), f=given, server_loss=distance, checkpoint=tmp_path)
-    train(strategy, grid())
+        train_until_interrupted(
+            Robust(FedAvg(), "auto", f=1, server_loss=measure_target_distance, checkpoint=tmp_path), at=2
+        )
+    strategy = Robust(FedAvg(), f=declared_f, server_loss=measure_target_distance, checkpoint=tmp_path)
+    run_strategy(strategy, make_grid())
     assert strategy.operator == byzflow.parse(rule, f=f)
 
 
 def test_the_older_api_needs_no_f_either():
-    assert "any minority" in repr(legacy.Robust(older.FedAvg(), server_loss=distance).robust)
+    assert "any minority" in repr(legacy.Robust(older.FedAvg(), server_loss=measure_target_distance).robust)
     private = older.DifferentialPrivacyServerSideFixedClipping(older.FedAvg(), 1.0, 1.0, 7)
     with pytest.raises(SpecError, match="differential privacy"):
-        legacy.Robust(private, server_loss=distance)
+        legacy.Robust(private, server_loss=measure_target_distance)
 
 
 def test_errors_say_why_f_is_needed():
@@ -87,8 +98,8 @@ def test_errors_say_why_f_is_needed():
     with pytest.raises(SpecError, match="ClientLoss needs f, because"):
         Robust(FedAvg(), server_loss=ClientLoss([100]))
     with pytest.raises(SpecError, match="differential privacy"):
-        Robust(Private(FedAvg(), 1.0, 1.0, 7), server_loss=distance)
+        Robust(Private(FedAvg(), 1.0, 1.0, 7), server_loss=measure_target_distance)
     with pytest.raises(SpecError, match="differential privacy"):
-        train(Private(Robust(FedAvg(), server_loss=distance), 1.0, 1.0, 7), grid())
+        run_strategy(Private(Robust(FedAvg(), server_loss=measure_target_distance), 1.0, 1.0, 7), make_grid())
     with pytest.raises(TooFewClients, match="needs 3"):
-        train(Robust(FedAvg(), server_loss=distance), grid(2))
+        run_strategy(Robust(FedAvg(), server_loss=measure_target_distance), make_grid(2))

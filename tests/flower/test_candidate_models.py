@@ -9,13 +9,13 @@ from flwr.serverapp.strategy import FedAvg
 import byzflow
 from byzflow.engine.array_passes import ArrayPasses
 from byzflow_flower import Robust
-from tests.flower.federation import grid, numpy, record, reply
+from tests.flower.federation import make_grid, make_reply, to_numpy, to_record
 
 RULE = "validated_mean(memory=true)"
 SHAPES = {"matrix": (37, 29), "scalar": (), "empty": (0, 3), "long": (70_001,), "norm.running_mean": (3,)}
 
 
-def collect_models(dtypes, **options):
+def collect_candidate_models(dtypes, **options):
     generator = np.random.default_rng(0)
     kept, copies = [], []
 
@@ -24,26 +24,26 @@ def collect_models(dtypes, **options):
         return {name: np.array(generator.normal(0, scale, shape), dtype, order="F") for (name, shape), dtype in shapes}
 
     def compute_loss(model):
-        copies.append(numpy(model))
+        copies.append(to_numpy(model))
         if len(copies) % 2:
             kept.append(model)
         return np.square(copies[-1]["matrix"], dtype=float).mean()
 
     strategy = Robust(FedAvg(), RULE, f=2, server_loss=compute_loss, **options)
-    requests = strategy.configure_train(1, record(draw_model(1)), ConfigRecord(), grid())
+    requests = strategy.configure_train(1, to_record(draw_model(1)), ConfigRecord(), make_grid())
     requests.sort(key=lambda message: message.metadata.dst_node_id)
     models = map(draw_model, [1, 1, 1, 1, 2, 9, np.nan])
-    strategy.aggregate_train(1, [reply(message, next(models), {"num-examples": 1}) for message in requests])
-    np.testing.assert_equal([*map(numpy, kept)], copies[::2])
+    strategy.aggregate_train(1, [make_reply(message, next(models), {"num-examples": 1}) for message in requests])
+    np.testing.assert_equal([*map(to_numpy, kept)], copies[::2])
     return copies
 
 
 @pytest.mark.parametrize("dtypes", [["f4"], ["f2"], ["f8"], [">f4"], ["f4", "f2"], ["f4", "f8"]], ids=str)
 def test_flower_gets_the_same_models_and_may_keep_them(dtypes, monkeypatch):
-    written = collect_models(dtypes, differences=())
+    kernel_results = collect_candidate_models(dtypes, differences=())
     monkeypatch.setattr(ArrayPasses, "_has_candidate_kernel", False)
-    assert len(written) > 7
-    for model, expected in zip(written, collect_models(dtypes, differences=()), strict=True):
+    assert len(kernel_results) > 7
+    for model, expected in zip(kernel_results, collect_candidate_models(dtypes, differences=()), strict=True):
         assert list(model) == list(expected)
         for name, values in expected.items():
             assert (model[name].dtype, model[name].shape) == (values.dtype, values.shape)
@@ -53,12 +53,12 @@ def test_flower_gets_the_same_models_and_may_keep_them(dtypes, monkeypatch):
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.float16, torch.bfloat16])
 def test_a_loop_gets_the_same_updates(dtype, monkeypatch):
-    def collect_updates():
+    def collect_candidate_updates():
         calls = []
         byzflow.aggregate(RULE, rows, f=2, server_loss=lambda update: calls.append(update) or update.square().sum())
         return torch.stack(calls)
 
     rows = (torch.randn(7, 1001, generator=torch.Generator().manual_seed(0)) ** 3).to(dtype)
-    written = collect_updates()
+    kernel_results = collect_candidate_updates()
     monkeypatch.setattr(ArrayPasses, "_has_candidate_kernel", False)
-    assert torch.equal(written, collect_updates())
+    assert torch.equal(kernel_results, collect_candidate_updates())

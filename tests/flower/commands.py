@@ -1,0 +1,15 @@
+"""Invoke byzflow's commands in this process."""
+
+from __future__ import annotations
+
+from click.testing import CliRunner, Result
+
+from byzflow.cli import group
+
+
+def invoke_cli(*arguments):
+    return CliRunner().invoke(group, list(map(str, arguments)))
+
+
+def invoke_try(*arguments: str) -> Result:
+    return CliRunner().invoke(group, ["try", *arguments])
