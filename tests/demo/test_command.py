@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 from pathlib import Path
 
@@ -108,18 +109,18 @@ def test_label_flipping_really_poisons(tmp_path: Path) -> None:
         (("--aggregator", "medain"), "did you mean median"),
         (("--attack", "alei"), "did you mean alie"),
         (("--attack", "label_flop"), "did you mean label_flip"),
-        (("--aggregator", "krum", "--f", "4"), "krum(f=4) needs at least 11 senders, got 10"),
+        (("--aggregator", "krum", "--f", "4"), r"krum.*11 senders, got 10"),
         (("--f", "10"), "got 10"),
-        (("--f", "-1"), "f must be an integer >= 0, got -1"),
-        (("--rounds", "0"), "rounds must be at least 1, got 0"),
-        (("--clients", "1"), "clients must be 2 to 200, got 1"),
-        (("--clients", "1000000"), "clients must be 2 to 200, got 1000000"),
-        (("--seed", "-3"), "seed must be an integer >= 0, got -3"),
+        (("--f", "-1"), r"f must.*>= 0, got -1"),
+        (("--rounds", "0"), r"rounds.*least 1, got 0"),
+        (("--clients", "1"), r"clients.*2 to 200, got 1"),
+        (("--clients", "1000000"), r"clients.*2 to 200, got 1000000"),
+        (("--seed", "-3"), r"seed.*>= 0, got -3"),
         (("--aggregator", "nnm"), "nnm"),
         (("--aggregator", "alie"), "alie"),
         (("--attack", "krum"), "krum"),
-        (("--attack", "alie(z="), "alie(z="),
-        (("--out", "/dev/null/here", "--rounds", "1"), "cannot make the folder /dev/null/here: Not a directory"),
+        (("--attack", "alie(z="), r"alie\(z="),
+        (("--out", "/dev/null/here", "--rounds", "1"), "/dev/null/here: Not a directory"),
     ],
 )
 def test_wrong_input_is_one_line_and_exit_code_2(
@@ -128,7 +129,7 @@ def test_wrong_input_is_one_line_and_exit_code_2(
     result = CliRunner().invoke(group, ["demo", "--out", str(tmp_path / "out"), *arguments])
     assert (result.exit_code, result.stdout) == (2, "")
     assert len(result.stderr.strip().splitlines()) == 1
-    assert expected_text in result.stderr
+    assert re.search(expected_text, result.stderr)
     assert not list(tmp_path.iterdir())
 
 

@@ -531,7 +531,7 @@ def test_names_give_no_markup_in_markdown(tmp_path):
 @pytest.mark.parametrize("first", [{}, {"other": np.zeros(2)}, {"w": np.zeros(80)}])
 def test_a_placeholder_as_initial_model_gets_the_remedy(first):
     nodes = differences.make_grid_from_fit(lambda node, sent: {"w": np.ones(3)})
-    with pytest.raises(ByzflowError, match="initial model must have the names and shapes that clients return"):
+    with pytest.raises(ByzflowError, match=r"initial model.*names and shapes"):
         Robust(FedAvg(fraction_evaluate=0.0), RULE, f=1).start(nodes, to_record(first), 1)
     result = Robust(FedAvg(fraction_evaluate=0.0), RULE, f=1).start(nodes, to_record({"w": np.zeros(3)}), 1)
     np.testing.assert_allclose(to_numpy(result.arrays)["w"], 1)

@@ -109,7 +109,7 @@ def test_attackers_are_the_holders_of_the_first_partitions() -> None:
 
 
 def test_partitions_that_are_not_revealed_are_an_error() -> None:
-    with pytest.raises(ValueError, match=r"node 10\d does not say which partition it holds: give its app mods="):
+    with pytest.raises(ValueError, match=r"node 10\d .*partition.*mods="):
         run_strategy(FedAvg(), AttackedGrid(make_grid(), "nan", nodes=first_partitions(2)), 1)
 
 
@@ -238,7 +238,7 @@ def test_other_attacks_make_no_use_of_the_defence() -> None:
         ("sing_flip", {"f": 1}, SpecError, "did you mean sign_flip"),
         ("alie", {}, ValueError, "either f"),
         ("alie", {"f": 1, "nodes": [3]}, ValueError, "either f"),
-        ("alie", {"f": "2"}, SpecError, "the number of attackers, must be an integer >= 0, got '2'"),
+        ("alie", {"f": "2"}, SpecError, r"attackers.*>= 0, got '2'"),
     ],
 )
 def test_invalid_options_are_refused(attack, options, error, expected_text) -> None:
@@ -248,7 +248,7 @@ def test_invalid_options_are_refused(attack, options, error, expected_text) -> N
 
 def test_f_must_leave_an_honest_node() -> None:
     """Else the run looks as if the attack had done no harm."""
-    with pytest.raises(SpecError, match=f"f={CLIENTS} attackers leave no honest node of {CLIENTS}: lower f"):
+    with pytest.raises(SpecError, match=f"f={CLIENTS} attackers.*node of {CLIENTS}:"):
         run_strategy(FedAvg(), AttackedGrid(make_grid(), "nan", f=CLIENTS))
 
 

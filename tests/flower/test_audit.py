@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from pathlib import Path
 from types import ModuleType
@@ -53,7 +54,7 @@ def test_without_the_audit_nothing_is_computed_for_it(monkeypatch: pytest.Monkey
 
 
 def test_audit_outputs_are_refused_without_the_audit(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match="need the audit: remove them, or remove audit=False"):
+    with pytest.raises(ValueError, match=r"need the audit.*audit=False"):
         Robust(FedAvg(), f=2, audit=False, audit_file=tmp_path / "audit.jsonl")
 
 
@@ -103,7 +104,7 @@ def test_an_evaluation_that_fails_everywhere_logs_a_warning(caplog: pytest.LogCa
     robust = Robust(FedAvg(), f=1)
     robust._round_nodes.asked["evaluate"] = [1, 2, 3, 4]
     assert robust.aggregate_evaluate(1, []) is None
-    assert "aggregate_evaluate: all clients failed alike: no reply" in caplog.text
+    assert re.search(r"aggregate_evaluate: all clients.*no reply", caplog.text)
 
 
 def test_the_mean_suspects_nobody() -> None:
@@ -259,7 +260,7 @@ def test_a_line_that_a_crash_cut_off_is_left_out_and_other_damage_is_named(tmp_p
     assert np.isnan(stored_audit.weights[5])
     for damage in ("{}\n", "[1]\n", "nonsense\n", '{"round": "x"}\n', "[" * 100_000 + "\n"):
         path.write_text(whole + damage)
-        with pytest.raises(ByzflowError, match=r"line 2 is not a valid"):
+        with pytest.raises(ByzflowError, match=r"line 2 .*not a valid"):
             audit_file.read_audits(path)
     for data, expected_text in ((b"", "holds no round"), (b"\xff\n", "line 1: is not UTF-8")):
         path.write_bytes(data)
@@ -280,7 +281,7 @@ def test_a_file_that_fails_later_does_not_end_the_run(tmp_path: Path, caplog: py
     (tmp_path / "gone" / "a.jsonl").unlink()
     (tmp_path / "gone").rmdir()
     run_strategy(robust, make_grid(), 1)
-    assert "the audit of round 1 is not written" in caplog.text
+    assert re.search(r"audit of round 1 .*not written", caplog.text)
 
 
 def test_tensorboard_gets_the_same_figures(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

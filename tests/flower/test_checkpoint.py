@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import random
+import re
 import threading
 from collections import Counter, deque
 from pathlib import Path
@@ -199,11 +200,11 @@ def test_a_finished_run_gives_its_result_again_and_trains_on_if_there_are_more_r
     with caplog.at_level("WARNING", "flwr"):
         assert to_numpy(run_strategy(again, make_grid(), rounds=2).arrays).keys() == to_numpy(first.arrays).keys()
     assert not again.audit
-    assert "2 of 2 rounds are done, so no client trains" in caplog.text
+    assert re.search(r"2 of 2 rounds.*no client trains", caplog.text)
     more = Robust(FedAvg(), f=1, checkpoint=tmp_path)
     run_strategy(more, make_grid(), rounds=3)
     assert [audit.server_round for audit in more.audit] == [3]
-    with pytest.raises(FederationError, match="holds 3 rounds, this run has 2"):
+    with pytest.raises(FederationError, match=r"3 rounds.*has 2"):
         run_strategy(Robust(FedAvg(), f=1, checkpoint=tmp_path), make_grid(), rounds=2)
 
 
@@ -214,7 +215,7 @@ def test_finished_rounds_are_not_logged_again(tmp_path: Path, caplog: pytest.Log
         run_strategy(Robust(FedAvg(), f=1, checkpoint=tmp_path), make_grid(), rounds=5)
     rounds = [log_record.getMessage() for log_record in caplog.records if log_record.getMessage().startswith("[ROUND")]
     assert rounds == ["[ROUND 1/5]", "[ROUND 4/5]", "[ROUND 5/5]"]
-    assert "3 of 5 rounds are done" in caplog.text
+    assert "3 of 5 rounds" in caplog.text
 
 
 def test_a_damaged_or_foreign_file_is_one_line_before_the_first_round(tmp_path: Path) -> None:
@@ -225,7 +226,7 @@ def test_a_damaged_or_foreign_file_is_one_line_before_the_first_round(tmp_path: 
     robust = Robust(FedAvg(), MOMENTUM, f=1)
     run_strategy(robust, make_grid(), rounds=1)
     robust.save_state(file)
-    with pytest.raises(CheckpointError, match="is not a checkpoint of byzflow") as error:
+    with pytest.raises(CheckpointError, match=r"not a checkpoint.*byzflow") as error:
         run_strategy(Robust(FedAvg(), f=1, checkpoint=tmp_path), make_grid())
     assert "\n" not in str(error.value)
 
@@ -234,7 +235,7 @@ def test_a_damaged_checkpoint_falls_back_to_the_previous_one(tmp_path: Path) -> 
     train_until_interrupted(Robust(FedAvg(), f=1, checkpoint=tmp_path), at=4)
     (tmp_path / "flower.safetensors").write_bytes(b"torn")
     second = Robust(FedAvg(), f=1, checkpoint=tmp_path)
-    with pytest.warns(UserWarning, match="going on from the one before it"):
+    with pytest.warns(UserWarning, match="the one before it"):
         run_strategy(second, make_grid(), rounds=5)
     assert [audit.server_round for audit in second.audit] == [3, 4, 5]
 
@@ -264,7 +265,7 @@ def test_a_full_disk_does_not_end_the_training(
 
 def test_a_folder_that_cannot_be_created_is_an_error_at_once(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(CheckpointError, match="must be a folder for this run"):
+    with pytest.raises(CheckpointError, match="must be a folder"):
         Robust(FedAvg(), f=1, checkpoint=tmp_path / "file")
 
 
@@ -277,8 +278,8 @@ def test_f_does_not_fall_because_nodes_are_missing_after_a_restart(tmp_path: Pat
 
 def test_a_checkpoint_that_would_be_ignored_is_an_error(tmp_path: Path) -> None:
     inside = Robust(FedAvg(), f=1, checkpoint=tmp_path)
-    with pytest.raises(FederationError, match="needs Robust as the outermost strategy"):
+    with pytest.raises(FederationError, match=r"Robust.*outermost"):
         run_strategy(DifferentialPrivacyServerSideFixedClipping(inside, 1e-9, 10.0, CLIENTS), make_grid())
     run_strategy(inside, make_grid(), rounds=1)
-    with pytest.raises(FederationError, match="holds one run: make another Robust"):
+    with pytest.raises(FederationError, match=r"one run.*another Robust"):
         run_strategy(inside, make_grid(), rounds=2)

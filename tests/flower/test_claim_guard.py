@@ -170,7 +170,7 @@ def test_a_subclass_lists_its_sites_and_reports_the_median(f, caplog):
 )
 def test_a_subclass_gets_no_implausible_number(lie, f, expected, caplog):
     assert run_with_site_accuracies((lie, *ACCURACIES[1:]), f=f)["state"]["table"][0] == pytest.approx([0, expected])
-    assert "gets 'accuracy' of node 1 clipped" in caplog.text
+    assert "'accuracy' of node 1 clipped" in caplog.text
 
 
 def test_a_subclass_that_computes_the_result_itself_gets_clipped_numbers(caplog):

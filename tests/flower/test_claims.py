@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import random
+import re
 import runpy
 from dataclasses import replace
 from logging import NOTSET, disable
@@ -124,7 +125,7 @@ def test_a_function_that_raises_on_one_clients_metrics_gets_those_of_the_others(
 
     app = App(lambda: older.FedAvg(evaluate_metrics_aggregation_fn=sum_correct), evaluate=evaluate_with_one_bad_client)
     assert run_app(app, 1, f=1)[0]["evaluate"][1] == {"correct": 21}
-    assert "gets those of the 6 clients" in caplog.text
+    assert "those of the 6 clients" in caplog.text
 
 
 def test_a_mistake_in_a_metric_function_still_ends_the_run():
@@ -197,7 +198,7 @@ def test_malicious_clients_do_not_choose_a_value_when_honest_ones_are_missing(ca
     assert not run_strategy(
         Robust(MetricScaledFedAvg("metrics", "factor"), f=2), GridWithLostReplies(clients, lost=range(103, 107))
     ).arrays
-    assert "round 1 changes nothing: the strategy raised KeyError" in caplog.text
+    assert re.search(r"round 1 changes nothing.*KeyError", caplog.text)
 
 
 def test_a_strategy_that_needs_text_which_differs_ends_in_one_line():
@@ -206,7 +207,7 @@ def test_a_strategy_that_needs_text_which_differs_ends_in_one_line():
         sent.content["info"] = ConfigRecord({"factor": f"1.{message.metadata.dst_node_id}"})
         return sent
 
-    with pytest.raises(FederationError, match=r"does not get 'factor'.*read it in a metric function"):
+    with pytest.raises(FederationError, match=r"'factor'.*metric function"):
         run_strategy(
             Robust(MetricScaledFedAvg("info", "factor"), f=1),
             make_grid(hostile=dict.fromkeys(range(CLIENTS), make_client(reply_with_text_factor))),

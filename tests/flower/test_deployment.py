@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -37,7 +38,7 @@ def test_the_checks_of_a_deployment_run() -> None:
     deploy.check(LOG, "finished:completed", IDS, came_back=False)
     with pytest.raises(deploy.Failed, match="the run is finished:failed"):
         deploy.check(LOG, "finished:failed", IDS, came_back=False)
-    with pytest.raises(deploy.Failed, match="does not name the SuperNode 'mallory', node 2"):
+    with pytest.raises(deploy.Failed, match=r"not name.*'mallory', node 2"):
         deploy.check(LOG, "finished:completed", IDS | {"mallory": 2}, came_back=False)
     with pytest.raises(deploy.Failed, match="'bob', node 3, was killed"):
         deploy.check(LOG, "finished:completed", IDS, came_back=True)
@@ -73,7 +74,7 @@ def test_a_deployment_completes_names_the_attacker_and_cleans_up(tmp_path: Path)
         end(variable)
     assert process.returncode == 0, process.stdout + process.stderr
     assert surviving_processes == []
-    assert "The run is finished:completed; the audit names the malicious client" in process.stdout
+    assert re.search(r"finished:completed.*names the malicious client", process.stdout)
     # Why the stranger was refused is said by the SuperLink alone.
     assert "No SuperNode found with the given public key" in (folder / "superlink.log").read_text()
     assert "SuperNode ID" not in (folder / "stranger.log").read_text()

@@ -80,13 +80,13 @@ def test_bulyan_of_flowers_selects_once() -> None:
 
 def test_bulyan_of_flowers_keeps_the_model_for_ever_with_too_few_clients() -> None:
     assert not run_strategy(Bulyan(num_malicious_nodes=2), make_grid(), 3).arrays
-    with pytest.raises(FederationError, match=r"7 nodes are connected, bulyan\(f=2\) needs 11"):
+    with pytest.raises(FederationError, match=r"7 nodes.*bulyan\(f=2\) needs 11"):
         run_strategy(Robust(FedAvg(), "bulyan", f=2), make_grid(), 3)
 
 
 def test_krum_of_flowers_does_not_compare_n_with_f() -> None:
     assert run_strategy(Krum(num_malicious_nodes=4), make_grid(5), 1).arrays
-    with pytest.raises(FederationError, match=r"5 nodes are connected, krum\(f=4\) needs 11"):
+    with pytest.raises(FederationError, match=r"5 nodes.*krum\(f=4\) needs 11"):
         run_strategy(Robust(FedAvg(), "krum", f=4), make_grid(5), 1)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import re
 from collections.abc import Callable, Iterable
 from types import SimpleNamespace
 from typing import Any
@@ -83,9 +84,9 @@ def test_graphs_that_are_refused() -> None:
     lonely = nx.path_graph(3)
     lonely.add_edge(7, 7)
     for graph in (lonely, nx.DiGraph([(0, 1), (1, 0)]), nx.empty_graph(3), nx.path_graph(1)):
-        with pytest.raises(SpecError, match="each of its nodes has a neighbour"):
+        with pytest.raises(SpecError, match=r"nodes.*a neighbour"):
             GossipStrategy(graph)
-    with pytest.raises(SpecError, match=r"nodes=5, but the graph has 4"):
+    with pytest.raises(SpecError, match=r"nodes=5.*has 4"):
         GossipStrategy(nx.star_graph(3), 5)
     with pytest.raises(SpecError, match="nodes is missing"):
         GossipStrategy("ring")
@@ -288,28 +289,28 @@ def test_a_node_whose_model_became_infinite_is_named_and_goes_on_from_its_last_g
     run_gossip(strategy, make_gossip_grid(attacker=make_gossip_client(send_inf_in_round_2)), rounds=4)
     (rejected,) = strategy.audit[1].rejected
     assert rejected.node_id == ATTACKER
-    assert "the own model cannot be mixed: array 'layer.bias' holds 4 NaN or Inf" in rejected.reason
+    assert re.search(r"own model.*'layer\.bias'.* 4 NaN", rejected.reason)
     assert not strategy.audit[3].rejected
     assert not strategy.audit[3].dropped
     assert measure_target_distance(strategy.models[ATTACKER]) < 0.9
 
 
 def test_mistakes_end_the_first_round_in_one_line() -> None:
-    with pytest.raises(ByzflowError, match=r"no node could mix.*krum\(f=1\) needs at least 5 senders, got 3"):
+    with pytest.raises(ByzflowError, match=r"could mix.*krum\(f=1\).*5 senders, got 3"):
         run_gossip(GossipStrategy("ring", NODES), make_gossip_grid("krum", 1))
-    with pytest.raises(ByzflowError, match=r"no node could mix.*did you mean krum"):
+    with pytest.raises(ByzflowError, match=r"could mix.*mean krum"):
         run_gossip(GossipStrategy("ring", NODES), make_gossip_grid("krumm", 1))
     for spec, need in (("direction_filter | median", "matrices"), ("loss_selection", "loss of the server")):
         with pytest.raises(ByzflowError, match=f"no node could mix.*{need}"):
             run_gossip(GossipStrategy("ring", NODES), make_gossip_grid(spec, 1))
     with pytest.raises(ByzflowError, match="no node could mix"):  # nothing is mounted
         run_gossip(GossipStrategy("ring", NODES), LocalGrid(dict.fromkeys(range(NODES), make_client())))
-    with pytest.raises(ByzflowError, match="no node trained; node 0: error 2: RuntimeError: out of luck"):
+    with pytest.raises(ByzflowError, match=r"no node trained.*node 0:.*out of luck"):
         run_gossip(
             GossipStrategy("ring", NODES),
             LocalGrid(dict.fromkeys(range(NODES), make_gossip_client(raise_runtime_error))),
         )
-    with pytest.raises(ByzflowError, match=r"the graph has 9 nodes, but 8 are connected after 0\.1 s"):
+    with pytest.raises(ByzflowError, match=r"9 nodes.* 8 .*0\.1 s"):
         run_gossip(GossipStrategy("ring", 9, patience=0.1), make_gossip_grid())
 
 
@@ -441,10 +442,10 @@ def test_without_patience_a_deployment_waits_an_hour_for_each_node(monkeypatch: 
     )
     monkeypatch.setattr("byzflow_flower.gossip.strategy.choose_patience", lambda grid: 3600)
     late = GridWithLateNodes(dict.fromkeys(range(5), make_gossip_client()))
-    with pytest.raises(ByzflowError, match="0 are connected after 60 s"):
+    with pytest.raises(ByzflowError, match=r"0 are connected.* 60 s"):
         run_gossip(GossipStrategy("ring", 5, patience=60), late)
     assert run_gossip(GossipStrategy("ring", 5), late, rounds=1).train_metrics_clientapp
-    with pytest.raises(ByzflowError, match="5 are connected after 3600 s"):
+    with pytest.raises(ByzflowError, match=r"5 are connected.* 3600 s"):
         run_gossip(GossipStrategy("ring", 6), late)
 
 

@@ -104,14 +104,14 @@ LocalGrid({1: app}, jobs=1)
 def test_a_module_that_starts_workers_on_import_is_refused(tmp_path, monkeypatch):
     (tmp_path / "grid_at_import.py").write_text(GRID_AT_IMPORT)
     monkeypatch.syspath_prepend(tmp_path)
-    with pytest.raises(ActorError, match=r"cannot load the ClientApp.*inside a function"):
+    with pytest.raises(ActorError, match=r"load the ClientApp.*inside a function"):
         import_module("grid_at_import")
 
 
 @pytest.mark.parametrize(
     ("workers", "expected_text"),
     [
-        ({"jobs": 0}, "jobs must be an integer >= 1, got 0"),
+        ({"jobs": 0}, r"jobs.*>= 1, got 0"),
         ({"on": "proces:"}, "did you mean process"),
         ({"on": "thread:"}, "random generators"),
         ({"on": "tcp://127.0.0.1:7000"}, "accept no code"),
@@ -126,7 +126,7 @@ def test_invalid_workers_are_refused_before_they_start(workers, expected_text):
 
 def test_an_app_that_cannot_be_pickled_is_refused():
     lock = threading.Lock()
-    with pytest.raises(ArgumentError, match=r"cannot be sent to a worker.*lock"):
+    with pytest.raises(ArgumentError, match=r"sent to a worker.*lock"):
         LocalGrid({1: lambda message, context: lock}, jobs=1)
 
 

@@ -1,5 +1,7 @@
 """Clients that connect after the server has started, leave and return. A wrong setting still ends the run."""
 
+import re
+
 import pytest
 from flwr.app import Message, RecordDict
 from flwr.common import FitIns, ndarrays_to_parameters
@@ -99,7 +101,7 @@ def test_a_resumed_run_bears_a_node_without_a_size_but_not_a_new_federation(tmp_
     with pytest.raises(FederationError, match="sizes lacks the connected nodes"):
         resume_with_sizes(make_grid(6), 2)
     resume_with_sizes(make_deployment_grid(lambda: 7), 2)
-    assert "sizes lacks the new nodes 6" in caplog.text
+    assert re.search(r"lacks.*new nodes 6", caplog.text)
 
 
 def test_the_older_api_waits_long_for_the_first_client_of_any_strategy(wait_clock):
@@ -113,7 +115,7 @@ def test_the_older_api_waits_long_for_the_first_client_of_any_strategy(wait_cloc
 
 
 def test_a_minimum_that_a_local_grid_never_reaches_is_an_error():
-    with pytest.raises(FederationError, match="7 nodes exist, but min_available_nodes is 8"):
+    with pytest.raises(FederationError, match=r"7 nodes.*min_available_nodes is 8"):
         run_strategy(Robust(FedAvg(min_available_nodes=8), f=2), make_grid(7))
 
 

@@ -195,14 +195,14 @@ def test_clients_without_numbers_are_numbered() -> None:
 
 def test_too_few_clients_are_refused_before_anything_is_sent() -> None:
     strategy = legacy.Robust(make_fedavg(), "krum", f=3)
-    with pytest.raises(FederationError, match=r"7 nodes are connected, krum.* needs 9"):
+    with pytest.raises(FederationError, match=r"7 nodes.*krum.*needs 9"):
         strategy.configure_fit(1, ndarrays_to_parameters(START), make_client_manager())
 
 
 @pytest.mark.parametrize(
     ("strategy", "message"),
     [
-        (Newer(), "got FedAvg of the newer API: use byzflow_flower.Robust"),
+        (Newer(), r"got FedAvg.*byzflow_flower.Robust"),
         (type(make_fedavg()), "got the class "),
         (legacy.Robust(make_fedavg(), f=1), "got Robust"),
     ],

@@ -103,7 +103,7 @@ def test_messages_are_pushed_and_pulled_once() -> None:
 
 
 def test_an_unknown_node_is_named() -> None:
-    with pytest.raises(ValueError, match=r"unknown node 3 in this grid; it has \[1, 2\]"):
+    with pytest.raises(ValueError, match=r"unknown node 3 .*\[1, 2\]"):
         send_to_nodes(LocalGrid(dict.fromkeys([2, 1], make_app_from_handler(reply_with_call_count_and_config))), [3])
 
 

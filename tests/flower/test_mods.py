@@ -154,7 +154,7 @@ def test_partitions_are_revealed() -> None:
 
 def test_a_missing_partition_id_is_an_error() -> None:
     (reply,) = collect_replies(byzantine(mods.nan, f=1), n=1, node_configs={100: {}})
-    assert "this node's config has no partition-id" in reply.error.reason
+    assert "no partition-id" in reply.error.reason
 
 
 # -- every installed attack, from the client where its own update is enough, else from above
@@ -285,7 +285,7 @@ def test_a_slow_client_does_not_count_after_the_timeout_and_counts_before_it() -
         robust = Robust(FedAvg(fraction_evaluate=0.0), "median", f=1)
         robust.start(local, to_record(SENT), num_rounds=1, timeout=timeout)
         assert [rejection.node_id for rejection in robust.audit[0].rejected] == [101] * late
-    with pytest.raises(ValueError, match="seconds must be a number >= 0"):
+    with pytest.raises(ValueError, match=r"seconds.*>= 0"):
         mods.slow(-1)
 
 

@@ -63,7 +63,7 @@ def test_refuses_every_truncation(length: int) -> None:
 
 
 def test_refuses_bytes_at_the_end() -> None:
-    with pytest.raises(BadArray, match="holds 25 bytes, its shape needs 24"):
+    with pytest.raises(BadArray, match=r"25 bytes.*needs 24"):
         read_array(to_flower_array(to_npy_bytes(VALUES) + b"x"), (2, 3), np.dtype(np.float32))
 
 

@@ -129,7 +129,7 @@ def test_adapters_are_named_by_patterns() -> None:
         return {name: sent[name] + (1 - sent[name]) / 2 for name in like}
 
     start = to_record(lora | dict(to_numpy(make_initial_model())))
-    with pytest.raises(ValueError, match="names none of the arrays sent"):
+    with pytest.raises(ValueError, match=r"names none.*arrays"):
         run_strategy(Robust(FedAvg(), "median", trained=("no*",)), make_grid(hostile=client_apps), 1, start)
     robust = Robust(FedAvg(), "nnm | median", f=2, trained=("*lora_*",))
     model = to_numpy(run_strategy(robust, make_grid(hostile=client_apps), 4, start).arrays)

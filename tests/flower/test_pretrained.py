@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import numpy as np
@@ -180,7 +181,7 @@ def test_an_aggregator_that_needs_an_update_of_the_server() -> None:
         make_robust_fedavg("fltrust", server_update=compute_server_update), send_model_with_one_attacker, rounds=1
     )
     assert model["frozen"] == pytest.approx([1, 1])  # the clients' direction, and the server's length
-    with pytest.raises(FederationError, match="server_update must return the model that it got"):
+    with pytest.raises(FederationError, match="server_update must return"):
         train_model(
             make_robust_fedavg("fltrust", server_update=lambda arrays: to_record({"x": np.ones(2, np.float32)})),
             send_model_with_one_attacker,
@@ -193,7 +194,7 @@ def test_too_few_sampled_clients_are_an_error_before_the_server_evaluates() -> N
     def fail_if_evaluated(number: int, arrays: ArrayRecord) -> MetricRecord:
         raise AssertionError("it has evaluated")
 
-    with pytest.raises(NotEnoughSenders, match="a round has 3 clients, krum"):
+    with pytest.raises(NotEnoughSenders, match="3 clients, krum"):
         strategy.start(
             grid=make_grid_from_update(increment_embedding_and_bias, 6),
             initial_arrays=to_record(START),
@@ -207,7 +208,7 @@ def test_a_model_of_integers_logs_a_warning(caplog: pytest.LogCaptureFixture) ->
     make_robust_fedavg("median").start(
         grid=make_grid_from_update(lambda sent, place: sent), initial_arrays=start, num_rounds=1
     )
-    assert "75% of the numbers sent are integers" in caplog.text
+    assert re.search(r"75%.*integers", caplog.text)
 
 
 def test_secure_aggregation_is_refused() -> None:

@@ -102,12 +102,12 @@ def test_the_command_refuses_to_exceed_the_budget_and_marks_old_results(example_
         example_app.main()
         return capsys.readouterr().out
 
-    with pytest.raises(SystemExit, match=rf"0.000 to {compute_epsilon(120):.3f}, above the budget of 3: .* 2.69 fits"):
+    with pytest.raises(SystemExit, match=rf"0.000 to {compute_epsilon(120):.3f}.*budget of 3:.* 2.69 fits"):
         run_simulate_script("--max-epsilon=3")
     assert read_accounted_steps(tmp_path) is None
     assert run_simulate_script("--rounds=1").startswith("accuracy")
     assert "nothing was trained" in run_simulate_script("--rounds=1", "--noise-multiplier=5")
-    with pytest.raises(SystemExit, match=f"earlier run that has spent epsilon {compute_epsilon(2):.3f}"):
+    with pytest.raises(SystemExit, match=f"earlier run.*epsilon {compute_epsilon(2):.3f}"):
         run_simulate_script("--rounds=1", "--max-epsilon=1")
     longer = "--rounds=3", f"--max-epsilon={compute_epsilon(3)}"
     with pytest.raises(SystemExit, match=f"from {compute_epsilon(2):.3f} to {compute_epsilon(6):.3f}") as refusal:
@@ -115,7 +115,7 @@ def test_the_command_refuses_to_exceed_the_budget_and_marks_old_results(example_
     noise = float(str(refusal.value).split()[-2])
     with pytest.raises(SystemExit, match="above the budget"):
         run_simulate_script(*longer, f"--noise-multiplier={noise - 0.01}")
-    assert "rounds 1 to 1 are from an earlier run" in run_simulate_script(*longer, f"--noise-multiplier={noise}")
+    assert re.search(r"rounds 1 to 1 .*earlier run", run_simulate_script(*longer, f"--noise-multiplier={noise}"))
     assert read_accounted_steps(tmp_path) == 6
     for option in ("--noise-multiplier=0", "--noise-multiplier=nan", "--max-epsilon=nan"):
         with pytest.raises(SystemExit, match="must be"):

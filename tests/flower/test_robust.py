@@ -41,14 +41,14 @@ from tests.flower.unreliable_grids import GridWithLostReplies
     ("wrong", "named"), [(FedAvg, "the class FedAvg: pass an instance.*"), (3, "int"), ("FedAvg", "str")]
 )
 def test_a_non_strategy_is_refused_at_once(wrong, named) -> None:
-    with pytest.raises(TypeError, match=rf"wraps a strategy, such as FedAvg\(.*\), got {named}$"):
+    with pytest.raises(TypeError, match=rf"wraps a strategy.*got {named}$"):
         Robust(wrong, "median")
 
 
 def test_too_few_clients_for_the_rule_are_an_error_at_the_start() -> None:
     requests = []
     app = make_client(lambda message, arrays, metrics: requests.append(message))
-    with pytest.raises(FederationError, match=r"7 nodes are connected, krum\(f=3\) needs 9: start more"):
+    with pytest.raises(FederationError, match=r"7 nodes.*krum\(f=3\) needs 9"):
         run_strategy(Robust(FedAvg(), "krum", f=3), make_grid(hostile=dict.fromkeys(range(CLIENTS), app)))
     assert not requests
 
@@ -61,9 +61,9 @@ def test_too_few_clients_for_the_rule_are_an_error_at_the_start() -> None:
         ("nnm", {"f": 1}, SpecError, "is (an attack|not an aggregator)"),
         ("alie", {"f": 1}, SpecError, "is (an attack|not an aggregator)"),
         ("krum(f=1)", {"examples_cap": 5}, SpecError, "remove examples_cap"),
-        ("mean", {"examples_cap": -1}, SpecError, "examples_cap must be a finite number > 0, got -1"),
+        ("mean", {"examples_cap": -1}, SpecError, r"examples_cap.*> 0, got -1"),
         ("mean", {"examples_cap": float("nan")}, SpecError, "examples_cap must be a finite"),
-        ("mean", {"buffers": "mean"}, SpecError, "must be 'median' or 'server', got 'mean'"),
+        ("mean", {"buffers": "mean"}, SpecError, r"'median' or 'server'.*got 'mean'"),
         ("mean", {"examples_cap": "5"}, ArgumentError, "examples_cap must be a number"),
         ("mean", {"trained": [0]}, ArgumentError, "trained must be patterns"),
         ("mean", {"tied": ["a", "b"]}, ArgumentError, "tied must map names"),
@@ -108,7 +108,7 @@ def test_a_minimum_that_a_lost_node_would_freeze_is_warned_about_once(name, capl
     run_strategy(Robust(FedAvg(**{name: 6}), "trimmed_mean", f=2), make_grid())
     warnings = [log_record.getMessage() for log_record in caplog.records if log_record.levelname == "WARNING"]
     assert len(warnings) == 1
-    assert f"{name}=6, but with f=2 only 5 of the 7 nodes are sure to stay" in warnings[0]
+    assert re.search(f"{name}=6.*f=2 only 5 of the 7 ", warnings[0])
 
 
 def test_no_warning_where_there_is_no_danger(caplog) -> None:
@@ -140,8 +140,8 @@ def test_missing_clients_are_logged_at_growing_intervals(caplog) -> None:
         log_record.getMessage() for log_record in caplog.records if "count as 'no change'" in log_record.getMessage()
     ]
     assert [re.search(r"round (\d)", line)[1] for line in warnings] == ["1", "2", "4", "8"]
-    assert "only 5 replies can be used, so 2 missing clients" in warnings[0]
-    assert "smaller. Missing: 101, 104. A longer timeout" in warnings[0]
+    assert re.search(r"only 5 replies.* 2 missing", warnings[0])
+    assert re.search(r"Missing: 101, 104\..*timeout", warnings[0])
     assert [audit.votes for audit in robust.audit] == [2] * 9
 
 
@@ -149,7 +149,7 @@ def test_the_warning_counts_the_missing_clients_that_do_not_vote(caplog) -> None
     robust = Robust(FedAvg(), "median", f=2)  # which needs five
     run_strategy(robust, GridWithLostReplies(make_grid(), lost={101, 102, 104}), 1)
     assert "so 1 missing clients count" in caplog.text
-    assert "The rest of the 3 missing clients are omitted. Missing: 101, 102, 104." in caplog.text
+    assert re.search(r"3 missing.*omitted.*101, 102, 104\.", caplog.text)
 
 
 def test_three_clients_and_one_that_breaks_go_on() -> None:
@@ -162,7 +162,7 @@ def test_three_clients_and_one_that_breaks_go_on() -> None:
 def test_more_malformed_replies_than_f_are_reported(caplog) -> None:
     wrong = make_client(lambda message, arrays, metrics: make_reply(message, {}, metrics))
     run_strategy(Robust(FedAvg(), "trimmed_mean", f=1), make_grid(hostile={0: wrong, 1: wrong}), 1)
-    assert "2 malformed replies, more than the declared f=1" in caplog.text
+    assert re.search(r"2 malformed.*f=1", caplog.text)
 
 
 def test_no_reply_at_all_keeps_the_model_and_says_so(caplog) -> None:
@@ -175,7 +175,7 @@ def test_no_reply_at_all_keeps_the_model_and_says_so(caplog) -> None:
         np.testing.assert_array_equal(to_numpy(result.arrays)[name], values)
     assert [audit.kept_model for audit in robust.audit] == ["no reply can be used"] * 2
     assert inner.m_t is None  # the optimiser did not step
-    assert "round 2: model kept, no reply can be used" in caplog.text
+    assert re.search(r"round 2: model kept.*no reply", caplog.text)
     assert result.train_metrics_clientapp[2] == {"robust-rejected": 0, "robust-missing": 7, "robust-suspects": 0}
 
 

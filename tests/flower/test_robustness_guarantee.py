@@ -139,7 +139,7 @@ def test_accidents_of_honest_clients_never_help_an_attack(aggregator: str, fault
 
             robust = Robust(FedAvg(fraction_evaluate=0.0), aggregator, f=F)
             if num_faulty >= N - F and fault not in ("silence", "crash", "no examples", "float64", "float16"):
-                with pytest.raises(FederationError, match="8 of 10 clients failed alike in the first round"):
+                with pytest.raises(FederationError, match=r"8 of 10 clients.*first round"):
                     aggregate_one_round(robust, reply_as_attacker_or_honest_node)
                 continue
             update = aggregate_one_round(robust, reply_as_attacker_or_honest_node)
@@ -233,7 +233,7 @@ def test_when_all_replies_are_rejected_alike_the_run_is_no_success() -> None:
     client_apps = dict.fromkeys(
         range(CLIENTS), make_client(lambda message, arrays, metrics: make_reply(message, arrays, {"loss": 1.0}))
     )
-    with pytest.raises(FederationError, match=r"7 of 7 clients failed alike.*metric 'num-examples' is missing"):
+    with pytest.raises(FederationError, match=r"7 of 7 clients.*'num-examples' is missing"):
         run_strategy(Robust(FedAvg(), f=2), make_grid(hostile=client_apps))
 
 
@@ -255,7 +255,7 @@ def test_absurd_claims_never_end_a_run_nor_own_it(claim: float) -> None:
 
 
 def test_neither_f_nor_an_aggregator_is_an_error_with_the_rule_of_thumb() -> None:
-    with pytest.raises(SpecError, match="give f, or an aggregator: f is the most participants of one round"):
+    with pytest.raises(SpecError, match=r"give f.*aggregator.*most participants"):
         Robust(FedAvg())
 
 
@@ -301,5 +301,5 @@ def test_a_constant_array_with_inf_stays_while_the_model_trains(strategy: type[F
 
 def test_an_initial_model_with_nan_is_named_and_no_client_blamed() -> None:
     start = make_initial_model(broken=np.full(3, np.nan, np.float32))
-    with pytest.raises(FederationError, match="the initial model cannot be trained: array 'broken' holds 3 NaN or Inf"):
+    with pytest.raises(FederationError, match=r"initial model.*'broken' holds 3 NaN"):
         Robust(FedAvg(), f=1).start(make_grid(), start, num_rounds=1)

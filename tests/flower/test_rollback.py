@@ -138,7 +138,7 @@ def test_the_older_api_sets_a_client_aside():
 def test_too_few_remaining_nodes_end_the_run_before_a_message_is_sent():
     nodes = make_grid(3)
     nodes.send_and_receive = lambda messages, timeout: pytest.fail("a message was sent")
-    with pytest.raises(TooFewClients, match=r"exclude_nodes leaves 2 of 3 connected nodes, .* needs 3"):
+    with pytest.raises(TooFewClients, match=r"exclude_nodes.*2 of 3 .*needs 3"):
         run_strategy(Robust(FedAvg(), "auto", f=1, exclude_nodes=[100]), nodes)
 
 

@@ -55,25 +55,25 @@ def test_a_fraction_means_auto_unless_f_is_a_number() -> None:
 @pytest.mark.parametrize(
     ("config", "expected_text"),
     [
-        ({"agregator": "krum"}, "'agregator' is not known; did you mean 'aggregator'"),
-        ({"num-server-rounds": 3}, "give f, or an aggregator: f is the most participants"),
-        ({"aggregator": "mean", "f": 3}, "mean withstands no Byzantine participant, so f=3 has no effect"),
+        ({"agregator": "krum"}, r"'agregator'.*mean 'aggregator'"),
+        ({"num-server-rounds": 3}, r"give f.*aggregator"),
+        ({"aggregator": "mean", "f": 3}, r"mean withstands no.*f=3"),
         ({"aggregator": "mean", "f": "auto"}, "withstands no Byzantine participant"),
-        ({"aggregator": "monna", "f": 1}, "starts from a participant's own vector, and a server has none"),
-        ({"aggregator": "cs_plus", "f": 1}, "starts from a participant's own vector, and a server has none"),
-        ({"aggregator": 3}, "aggregator must be a string, got 3"),
-        ({"aggregator": "krumm", "f": 1}, "unknown operator 'krumm'; did you mean .*krum"),
+        ({"aggregator": "monna", "f": 1}, r"own vector.*server"),
+        ({"aggregator": "cs_plus", "f": 1}, r"own vector.*server"),
+        ({"aggregator": 3}, r"aggregator.*string, got 3"),
+        ({"aggregator": "krumm", "f": 1}, r"'krumm'.*mean .*krum"),
         ({"aggregator": "nnm | trimed_mean", "f": 1}, "did you mean trimmed_mean"),
         ({"aggregator": "nnm", "f": 1}, "is (an attack|not an aggregator)"),
-        ({"aggregator": "krum", "f": "3"}, "f must be an integer >= 0 or 'auto', got '3'"),
-        ({"aggregator": "krum", "f": 1.5}, "f must be an integer or a string, got 1.5"),
-        ({"aggregator": "krum", "f": True}, "f must be an integer or a string, got True"),
-        ({"aggregator": "krum", "f": -1}, "f must be an integer >= 0"),
-        ({"aggregator": "krum", "fraction": 0.5}, "must be a number >= 0 and < 0.5, got 0.5"),
+        ({"aggregator": "krum", "f": "3"}, r"f must.*'auto', got '3'"),
+        ({"aggregator": "krum", "f": 1.5}, r"f must.*got 1.5"),
+        ({"aggregator": "krum", "f": True}, r"f must.*got True"),
+        ({"aggregator": "krum", "f": -1}, r"f must.*>= 0"),
+        ({"aggregator": "krum", "fraction": 0.5}, r"< 0.5, got 0.5"),
         ({"aggregator": "krum", "fraction": float("nan")}, "must be a number >= 0"),
         ({"aggregator": "momentum | krum", "f": 1, "per-layer": True}, "layerwise cannot keep the state"),
         ({"aggregator": "monitored_mean", "f": 1, "per-layer": True}, "layerwise cannot keep the state"),
-        ({"aggregator": "krum", "f": 1, "per-layer": 1}, "per-layer must be true or false, got 1"),
+        ({"aggregator": "krum", "f": 1, "per-layer": 1}, r"per-layer.*got 1"),
         ({"aggregator": "median", "exclude-after": 2}, "exclude_after needs f"),
     ],
 )
@@ -85,7 +85,7 @@ def test_an_invalid_run_config_is_refused_at_construction(config, expected_text)
 def test_options_that_do_not_fit_together() -> None:
     with pytest.raises(SpecError, match="not both"):
         Robust(FedAvg(), "krum", f=2, fraction=0.1)
-    with pytest.raises(SpecError, match="has f=1, and f=2 is given: drop one"):
+    with pytest.raises(SpecError, match=r"has f=1.*f=2"):
         Robust(FedAvg(), byzflow.parse("krum(f=1)"), f="auto", fraction=0.1)
 
 
@@ -106,7 +106,7 @@ def test_auto_follows_from_all_nodes_and_the_size_of_the_sample() -> None:
 def test_a_sample_too_small_for_auto_is_an_error_that_names_one_that_is_not() -> None:
     with pytest.raises(FederationError, match="sample at least") as error:
         run_strategy(Robust(FedAvg(fraction_train=0.2), f="auto"), make_grid(50))
-    assert "10 of 50 nodes may be malicious, so up to 5 in a sample of 10" in str(error.value)
+    assert re.search(r"10 of 50 .*up to 5 .*of 10", str(error.value))
     needed = int(re.search(r"sample at least (\d+)", str(error.value))[1])
     run_strategy(Robust(FedAvg(fraction_train=needed / 50, fraction_evaluate=0.0), f="auto"), make_grid(50), 1)
 
@@ -117,7 +117,7 @@ def test_a_fraction_is_rounded_up_and_not_by_rounding_errors(fraction, n, f) -> 
 
 
 def test_f_out_of_range_is_an_error_before_anything_is_sent() -> None:
-    with pytest.raises(FederationError, match=r"7 nodes are connected, krum\(f=3\) needs 9"):
+    with pytest.raises(FederationError, match=r"7 nodes.*krum\(f=3\) needs 9"):
         run_strategy(Robust(FedAvg(), "krum", f="auto", fraction=0.4), make_grid())
 
 

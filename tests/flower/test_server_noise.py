@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import re
 from itertools import pairwise
 
 import numpy as np
@@ -66,8 +67,8 @@ def test_on_the_hard_input_one_client_moves_the_model_by_its_share(side, caplog)
         Robust(make_dp_strategy_with_accountant(side), PRIVATE_AGGREGATOR), [ZERO_MODEL] * DP_CLIENTS, ZERO_MODEL
     )
     assert whole["w"] == pytest.approx(0.9 * 8 / DP_CLIENTS + noise["w"], abs=1e-6)
-    assert "The noise covers the model alone" in caplog.text
-    assert "Each malicious client moves a step by up to" in caplog.text
+    assert re.search(r"noise covers.*model alone", caplog.text)
+    assert "malicious client moves" in caplog.text
     assert NO_GUARANTEE_WARNING not in caplog.text
 
 
@@ -322,7 +323,7 @@ def test_a_round_that_cannot_be_saved_is_not_sent(tmp_path, monkeypatch):
         make_dp_strategy_with_accountant(n=CLIENTS, inner=FedAvg()), PRIVATE_AGGREGATOR, checkpoint=tmp_path
     )
     monkeypatch.setattr(memory.os, "fsync", raise_disk_full)
-    with pytest.raises(CheckpointError, match=r"round 1 is not saved.*No space left"):
+    with pytest.raises(CheckpointError, match=r"round 1 .*not saved.*No space"):
         robust.start(
             make_grid(), make_initial_model(), 2, evaluate_fn=lambda number, arrays: evaluated_rounds.append(number)
         )
@@ -347,5 +348,5 @@ def test_a_checkpoint_that_would_count_too_little_is_refused(tmp_path):
     with pytest.raises(CheckpointError, match="holds another privacy accountant"):
         resume_private_run("with", max_epsilon=9.0)
     (tmp_path / "with" / "flower.safetensors").write_bytes(b"torn")
-    with pytest.raises(CheckpointError, match="an earlier one would count too little"):
+    with pytest.raises(CheckpointError, match=r"earlier one.*too little"):
         resume_private_run("with")

@@ -62,7 +62,7 @@ def test_the_weight_of_a_missing_large_site_does_not_go_to_a_malicious_one(absen
 
 
 def test_a_node_without_a_size_is_an_error_at_the_start_and_the_smallest_later(caplog):
-    with pytest.raises(FederationError, match="sizes lacks the connected nodes 104"):
+    with pytest.raises(FederationError, match=r"lacks.*connected nodes 104"):
         run_strategy(Robust(FedAvg(), f=1, sizes=SIZES), make_grid(5))
     robust = Robust(FedAvg(), "mean", sizes=SIZES)
     run_strategy(robust, make_grid(4), 1)

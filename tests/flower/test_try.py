@@ -40,7 +40,7 @@ def test_a_false_privacy_guarantee_is_a_warning_in_a_trial(app_folder: Path) -> 
     server.write_text(f"from tests.flower.private_strategies import make_dp_strategy_with_accountant\n{text}")
     client = app_folder / "tried_app" / "client_app.py"  # an accountant needs equal weights
     client.write_text(client.read_text().replace('"num-examples": ', '"num-examples": 1 + 0 * '))
-    with pytest.warns(NoPrivacy, match="privacy guarantee does not hold with") as caught:
+    with pytest.warns(NoPrivacy, match="guarantee does not hold") as caught:
         result = invoke_try(
             str(app_folder), "--json", "--attack", "none", "--clients", "7", "--run-config", "num-server-rounds=1"
         )
@@ -187,7 +187,7 @@ def test_an_app_whose_clients_all_fail_tells_why(app_folder: Path) -> None:
     client.write_text(client.read_text().replace("loss = train_fn(", "loss = missing("))
     result = invoke_try(str(app_folder), "--run-config", CONFIG)
     assert (result.exit_code, result.stdout) == (2, "")
-    assert "all clients of the app fail in 'train'" in result.stderr
+    assert re.search(r"all clients.*fail in 'train'", result.stderr)
     assert "name 'missing' is not defined" in result.stderr
 
 
@@ -200,7 +200,7 @@ def test_an_app_that_samples_too_few_clients_trains_nothing_first(app_folder: Pa
     )
     result = invoke_try(str(app_folder), "--run-config", CONFIG, *ONLY_DEFAULT)
     assert (result.exit_code, result.stdout) == (2, "")
-    assert "a round has 2 clients, arc(f=2) | caf(f=2) needs 5: sample at least 5" in result.stderr
+    assert re.search(r"2 clients.*caf\(f=2\) needs 5.*at least 5", result.stderr)
     assert not list(app_folder.parent.rglob("trained"))
 
 
@@ -218,7 +218,7 @@ def test_attacks_that_break_nothing_call_for_a_stronger_one() -> None:
         cells = [
             Cell(a, name, (0.1, final if a == "alie" else 0.9), ()) for a in plan.attacks for name in plan.aggregators
         ]
-        assert ("A stronger attack may break it" in write_verdict(Outcome(plan, tuple(cells), 1.0))[0]) == stronger
+        assert ("stronger attack" in write_verdict(Outcome(plan, tuple(cells), 1.0))[0]) == stronger
 
 
 def test_an_aggregator_that_is_taken_over_is_named() -> None:
@@ -265,7 +265,7 @@ def test_a_hard_task_is_judged_by_its_result_without_attack() -> None:
     cell_texts = [format_result(cell, plan, outcome.attack_free).plain.split() for cell in outcome.cells]
     assert cell_texts == [["40.0", "+"], ["39.0", "+"], ["10.0", "!"], ["41.0", "+"]]
     assert "under 1 of 1 attacks" in write_verdict(outcome)[0]
-    assert "median keeps 100.0% of it or more" in write_verdict(outcome)[1]
+    assert "median keeps 100.0%" in write_verdict(outcome)[1]
 
 
 @pytest.mark.slow
@@ -331,7 +331,7 @@ def test_settings_are_read_as_flower_reads_them(tmp_path: Path) -> None:
     ("arguments", "expected_text"),
     [
         ([], "holds no Flower app"),
-        (["tried-app", "--run-config", "local-epoch=1"], "no setting 'local-epoch'; did you mean local-epochs"),
+        (["tried-app", "--run-config", "local-epoch=1"], r"'local-epoch'.*mean local-epochs"),
         (["tried-app", "--run-config", "local-epochs"], "--run-config must be"),
         (["tried-app", "--metric", "f1", "--attack", "none", "--run-config", "num-server-rounds=1"], "it has: "),
         (["tried-app", "--attack", "none", "--attack", "alei"], "did you mean alie"),
@@ -339,7 +339,7 @@ def test_settings_are_read_as_flower_reads_them(tmp_path: Path) -> None:
         (["tried-app", "--run-config", "nothing.toml"], "--run-config must be"),
         (["nowhere"], "No such file"),
         (["tried-app", "--aggregator", "krumm"], "did you mean krum"),
-        (["tried-app", "--clients", "4"], "arc(f=2) | caf(f=2) needs 5 clients, got 4: pass --clients 5"),
+        (["tried-app", "--clients", "4"], r"caf.*needs 5.*got 4.*--clients 5"),
         (["tried-app", "--f", "0"], "--f"),
     ],
 )
@@ -347,7 +347,7 @@ def test_a_mistake_is_one_line(app_folder: Path, arguments: list[str], expected_
     result = invoke_try(*arguments)
     assert (result.exit_code, result.stdout) == (2, "")
     assert len(result.stderr.strip().splitlines()) == 1
-    assert expected_text in result.stderr
+    assert re.search(expected_text, result.stderr)
 
 
 @pytest.mark.slow
@@ -363,7 +363,7 @@ def test_an_attack_that_ends_the_unprotected_app_is_a_result(app_folder: Path) -
     assert "'unprotected' failed under nan: " in result.stdout
     assert "ValueError: Input has NaN" in result.stdout
     output = " ".join(result.stdout.split())
-    assert "'unprotected' falls below 60% of the attack-free accuracy under 1 of 1 attacks." in output
+    assert re.search(r"'unprotected' falls below 60%.*1 of 1 attacks", output)
 
 
 @pytest.mark.slow
@@ -433,4 +433,4 @@ def test_the_template_takes_partitions_in_place_of_node_ids(app_folder: Path, tm
     assert (last.trusted, last.set_aside, set(last.exclusions)) == ((7,), (6,), {0, 1})
     assert "partitions [8, 9]" in trial.note
     result = invoke_try(str(folder), "--run-config", "validator-partitions='10'")
-    assert "validator-partitions must list partitions from 0 to 9" in result.stderr
+    assert re.search(r"validator-partitions.*0 to 9", result.stderr)

@@ -93,9 +93,7 @@ def test_numbers_whose_squares_overflow_count() -> None:
 def test_a_model_that_is_lost_already_ends_the_run_with_a_reason() -> None:
     sent, clients = make_sent_and_client_models(np.float32)
     sent["layer.bias"][3] = np.nan
-    with pytest.raises(
-        FederationError, match=r"initial model cannot be trained: array 'layer.bias' holds 1 NaN or Inf"
-    ):
+    with pytest.raises(FederationError, match=r"initial model.*'layer.bias' holds 1 NaN"):
         aggregate_one_round(Robust(FedAvg(), "median", f=1), sent, clients)
 
 

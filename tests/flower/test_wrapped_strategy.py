@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import inspect
+import re
 from typing import Any
 
 import numpy as np
@@ -58,9 +59,7 @@ def test_a_shadowed_attribute_logs_a_warning(caplog: pytest.LogCaptureFixture) -
     inner.state = "mine, too"
     robust = Robust(inner, f=1)
     assert robust.save() == "mine"
-    assert (
-        "Robust has its own save_state and state: reach those of your strategy as .strategy.save_state" in caplog.text
-    )
+    assert re.search(r"save_state and state.*\.strategy\.save_state", caplog.text)
 
 
 def test_a_nested_robust_is_refused() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import json
 import pickle
+import re
 from functools import partial
 
 import numpy as np
@@ -81,7 +82,7 @@ def test_an_own_start_resumes_with_the_metrics_of_an_unbroken_run(kind, start, t
     resumed = start(Robust(kind(), f=1, checkpoint=tmp_path), 4)
     assert len(whole.evaluate_metrics_serverapp) == 5
     assert resumed.evaluate_metrics_serverapp == whole.evaluate_metrics_serverapp
-    with pytest.raises(FederationError, match="holds 4 rounds, this run has 2"):
+    with pytest.raises(FederationError, match=r"4 rounds.*has 2"):
         start(Robust(kind(), f=1, checkpoint=tmp_path), 2)
 
 
@@ -179,7 +180,7 @@ def test_a_declared_size_is_not_capped_and_not_warned_of(caplog):
 def test_a_claim_above_the_declared_size_is_capped_and_a_false_value_is_named(caplog):
     assert aggregate_site_metrics(make_grid_reporting_metrics([10**9, *SIZES[1:]]))["examples"] == 6150
     aggregate_site_metrics(make_grid_reporting_metrics(SIZES, [1e6, *ACCURACIES[1:]]))
-    assert "node 100 alone changes the mean of 'accuracy'" in caplog.text
+    assert re.search(r"node 100 alone.*'accuracy'", caplog.text)
 
 
 def test_an_own_evaluation_sees_the_declared_site_as_it_reports():

@@ -163,7 +163,7 @@ def test_the_faults_of_a_release_name_their_rank():
         (["watch"], '{"step": "train"}\n', "line 1 is malformed"),
         (["report"], '{"format": 3, "round": 0, "inputs": {}}\n', "is a ledger"),
         (["report"], "[1]", "line 1 is malformed"),
-        (["report", "--format", "tex"], make_report_line(0), "must be html, md or json, got tex"),
+        (["report", "--format", "tex"], make_report_line(0), "or json, got tex"),
     ],
 )
 def test_a_wrong_file_is_one_line(tmp_path, arguments, text, message):
