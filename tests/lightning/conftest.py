@@ -1,4 +1,4 @@
-"""One start of ranks for many scenarios; the tests look at what it wrote."""
+"""Fixtures that start the ranks once for many scenarios, and give their reports to the tests."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.preloaded import LIGHTNING, preloaded_python
 from tests.tiers import weekly_case
 
 ROOT = Path(__file__).parents[2]
-Found = dict[str, Any]
+Report = dict[str, Any]
 collect_ignore_glob = [] if find_spec("lightning") else ["test_*.py"]
 
 
@@ -32,12 +32,12 @@ def run_python(folder: Path, *arguments: str, python: str | None = None) -> str:
         "PYTHONPATH": os.pathsep.join(filter(None, paths)),
     }
     variables |= choose_lightning_port()
-    done = subprocess.run(
+    process = subprocess.run(
         [python or preloaded_python(LIGHTNING), *arguments], cwd=folder, env=os.environ | variables,
         stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=900,
     )  # fmt: skip
-    assert done.returncode == 0, done.stdout[-6000:]
-    return done.stdout
+    assert process.returncode == 0, process.stdout[-6000:]
+    return process.stdout
 
 
 def run_ranks(folder: Path, ranks: int, module: str, *arguments: str, python: str | None = None) -> str:
@@ -46,14 +46,14 @@ def run_ranks(folder: Path, ranks: int, module: str, *arguments: str, python: st
 
 
 @pytest.fixture(scope="session")
-def on_ranks(tmp_path_factory: pytest.TempPathFactory) -> Callable[..., Any]:
-    """`on_ranks(ranks, module, *arguments)` runs a module of this folder, and returns the JSON that it wrote.
+def run_on_ranks(tmp_path_factory: pytest.TempPathFactory) -> Callable[..., Any]:
+    """`run_on_ranks(ranks, module, *arguments)` runs a module of this folder, and returns its JSON report.
 
     The module gets the name of that file first. It runs once, also if it fails.
     """
 
     @cache
-    def run(ranks: int, module: str, *arguments: str) -> Path | str:
+    def run_module_once(ranks: int, module: str, *arguments: str) -> Path | str:
         file = tmp_path_factory.mktemp("ranks") / "out.json"
         try:
             run_ranks(file.parent, ranks, f"tests.lightning.{module}", str(file), *arguments)
@@ -61,28 +61,28 @@ def on_ranks(tmp_path_factory: pytest.TempPathFactory) -> Callable[..., Any]:
             return str(error)
         return file
 
-    def written(*job: Any) -> Any:
-        file = run(*job)
+    def read_report(*job: Any) -> Any:
+        file = run_module_once(*job)
         assert isinstance(file, Path), file
         return json.loads(file.read_text())
 
-    return written
+    return read_report
 
 
 @pytest.fixture(scope="session", params=[2, weekly_case(4)], ids=["2 ranks", "4 ranks"])
-def matrix(request: pytest.FixtureRequest, on_ranks: Callable[..., Found]) -> Found:
-    """Feature / mechanism -> what came out."""
-    return on_ranks(request.param, "matrix", "matrix")["matrix"]
+def feature_reports(request: pytest.FixtureRequest, run_on_ranks: Callable[..., Report]) -> Report:
+    """The comparison with plain DDP, by "feature / mechanism"."""
+    return run_on_ranks(request.param, "feature_matrix", "matrix")["matrix"]
 
 
 @pytest.fixture(scope="session")
-def four(on_ranks: Callable[..., Found]) -> Found:
-    """What four ranks found; one of two cannot be outvoted."""
-    return on_ranks(4, "matrix", "protection", "steering", "hull", "uses", "modules", "example")
+def four_rank_reports(run_on_ranks: Callable[..., Report]) -> Report:
+    """The reports of the scenarios with a faulty rank. With two ranks, the healthy one would have no majority."""
+    return run_on_ranks(4, "feature_matrix", "protection", "decisions", "bounds", "scenarios", "modules", "example")
 
 
 @pytest.fixture
-def one_rank(monkeypatch):
+def single_rank_group(monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", LOOPBACK)
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     yield

@@ -20,18 +20,18 @@ from byzflow.common.torch_internals import allow_sync_batch_norm_on_cpu
 from byzflow.errors import SpecError
 from byzflow.operators import Exclusion
 from byzflow_lightning import RobustReducer
-from tests.lightning.ranks import silence
-from tests.lightning.run import rank, world
-from tests.lightning.twins.harness import differences, of_all_ranks
-from tests.lightning.uses import said
+from tests.lightning.ddp_scenarios import capture_log_lines
+from tests.lightning.rank_training import get_rank, get_world_size
+from tests.lightning.ranks import silence_logs
+from tests.lightning.twins.harness import gather_from_ranks, list_differences
 
 FAULTY_STEPS, SAVED_STEP, STEPS = range(2, 20), 18, 28
-WAYS = ("overlap", "gather", "accumulation", "loss scale", "two optimizers", "no audit", "FSDP", "SyncBatchNorm")
-PLUGIN_WAYS = ("overlap", "two optimizers", "no audit", "FSDP")
+SETUPS = ("overlap", "gather", "accumulation", "loss scale", "two optimizers", "no audit", "FSDP", "SyncBatchNorm")
+PLUGIN_SETUPS = ("overlap", "two optimizers", "no audit", "FSDP")
 
 
 @dataclass(frozen=True)
-class Probation(byzflow.Mixing):
+class LargeUpdateExcluder(byzflow.Mixing):
     """Exclude a sender until three steps after its last large update."""
 
     name = "probation"
@@ -60,7 +60,7 @@ def wrap_model(model, way, group):
         return DistributedDataParallel(model, process_group=group)
 
 
-def train(way, steps=range(STEPS), state=None, group=None, aggregator="auto", **options):
+def train_with_faulty_rank(way, steps=range(STEPS), state=None, group=None, aggregator="auto", **options):
     """The learning rate is 0, so a run can resume without the model."""
     torch.manual_seed(0)
     norm = nn.SyncBatchNorm(8) if way == "SyncBatchNorm" else nn.Identity()
@@ -80,8 +80,8 @@ def train(way, steps=range(STEPS), state=None, group=None, aggregator="auto", **
         if step == SAVED_STEP:
             torch.save(reducer.state_dict(), file := io.BytesIO())
             saved = torch.load(io.BytesIO(file.getvalue()), weights_only=True)
-        x = torch.randn(12, 8, generator=torch.Generator().manual_seed(10 * step + rank()))
-        factor = -4 if rank() == world() - 1 and step in FAULTY_STEPS else 1
+        x = torch.randn(12, 8, generator=torch.Generator().manual_seed(10 * step + get_rank()))
+        factor = -4 if get_rank() == get_world_size() - 1 and step in FAULTY_STEPS else 1
         model.zero_grad()
         for context in [model.no_sync(), nullcontext()] if way == "accumulation" else [nullcontext()]:
             with context:
@@ -95,78 +95,84 @@ def train(way, steps=range(STEPS), state=None, group=None, aggregator="auto", **
     return reducer, weights, saved
 
 
-def observe(way, aggregator="auto"):
-    with said() as lines:
-        reducer, weights, saved = train(way, aggregator=aggregator)
-    states = of_all_ranks(saved)
-    resumed, resumed_weights, _ = train(way, range(SAVED_STEP, STEPS), states[0], aggregator=aggregator)
+def train_and_resume(way, aggregator="auto"):
+    with capture_log_lines() as lines:
+        reducer, weights, saved = train_with_faulty_rank(way, aggregator=aggregator)
+    states = gather_from_ranks(saved)
+    resumed, resumed_weights, _ = train_with_faulty_rank(
+        way, range(SAVED_STEP, STEPS), states[0], aggregator=aggregator
+    )
     return {
         "weights": weights,
         "log": [line for line in lines if line.startswith("step")],
-        "verdict": None if rank() else byzflow.make_verdict(reducer).lines(),
-        "states differ": [line for state in states for line in differences(saved, state, tolerance=0)],
+        "verdict": None if get_rank() else byzflow.make_verdict(reducer).lines(),
+        "states differ": [line for state in states for line in list_differences(saved, state, tolerance=0)],
         "resumed verdict": str(byzflow.make_verdict(resumed)),
         "resumed weights": resumed_weights,
-        "resumed state differs": differences(reducer.state_dict(), resumed.state_dict(), tolerance=1e-6),
+        "resumed state differs": list_differences(reducer.state_dict(), resumed.state_dict(), tolerance=1e-6),
         "overlaps": any(replica.overlap is not None for replica in reducer._replicas),
     }
 
 
-def resume_in_other_ways():
-    state = train("overlap", range(SAVED_STEP + 1))[2]
+def resume_with_other_settings():
+    state = train_with_faulty_rank("overlap", range(SAVED_STEP + 1))[2]
     old_state = {"format": 2, "aggregator": "arc(f=1) | caf(f=1)", "memories": [], "auto_rule": "arc | caf"}
     group = dist.new_group(range(3))
-    without_rank = train("overlap", range(2), state, exclude_ranks=[3])[0]
+    without_rank = train_with_faulty_rank("overlap", range(2), state, exclude_ranks=[3])[0]
     return {
-        "suspects without it": None if rank() else byzflow.make_verdict(without_rank).suspects,
-        "three ranks": rank() < 3 and train("overlap", range(1), state, group)[1][0],
-        "median": train("gather", range(1), state, aggregator="median")[0].audit.aggregator,
-        "older rule": [train(way, range(1), old_state)[0].audit.aggregator for way in ("overlap", "FSDP")],
+        "suspects without it": None if get_rank() else byzflow.make_verdict(without_rank).suspects,
+        "three ranks": get_rank() < 3 and train_with_faulty_rank("overlap", range(1), state, group)[1][0],
+        "median": train_with_faulty_rank("gather", range(1), state, aggregator="median")[0].audit.aggregator,
+        "older rule": [
+            train_with_faulty_rank(way, range(1), old_state)[0].audit.aggregator for way in ("overlap", "FSDP")
+        ],
     }
 
 
 def resume_on_other_hosts(way, aggregator, identity="socket.gethostname"):
     """The hosts are "abcd" at first, and d is faulty. After the resume, all compute correctly."""
 
-    def train_on(hosts, steps, state=None):
-        with mock.patch(identity, return_value=hosts[rank()]), said() as lines:
-            reducer = train(way, steps, state, aggregator=aggregator)[0]
+    def train_on_hosts(hosts, steps, state=None):
+        with mock.patch(identity, return_value=hosts[get_rank()]), capture_log_lines() as lines:
+            reducer = train_with_faulty_rank(way, steps, state, aggregator=aggregator)[0]
         return reducer, [line for line in lines if "afresh" in line]
 
-    state = train_on("abcd", range(SAVED_STEP))[0].state_dict()
+    state = train_on_hosts("abcd", range(SAVED_STEP))[0].state_dict()
     unnamed = {key: value for key, value in state.items() if key != "devices"}
     cases = {hosts: (hosts, state) for hosts in ("abcd", "abcx", "xbcd", "adcb")} | {"unnamed": ("abcx", unnamed)}
     reports = {}
     for name, (hosts, saved) in cases.items():
-        reducer, lines = train_on(hosts, range(1), saved)
-        suspects = None if rank() else byzflow.make_verdict(reducer).suspects
+        reducer, lines = train_on_hosts(hosts, range(1), saved)
+        suspects = None if get_rank() else byzflow.make_verdict(reducer).suspects
         reports[name] = {"suspects": suspects, "weights": reducer.audit.weights, "log": lines}
     return reports
 
 
-def observe_plugins():
-    reports = {f"plugin, {way}": observe(way, Probation()) for way in PLUGIN_WAYS}
-    reports["weak"] = observe("no audit", Probation(is_strong=False))
-    with_momentum = byzflow.parse("momentum(beta=0.1)") >> Probation()
-    reports["momentum"] = train("overlap", range(6), aggregator=with_momentum)[1]
+def run_plugin_scenarios():
+    reports = {f"plugin, {way}": train_and_resume(way, LargeUpdateExcluder()) for way in PLUGIN_SETUPS}
+    reports["weak"] = train_and_resume("no audit", LargeUpdateExcluder(is_strong=False))
+    with_momentum = byzflow.parse("momentum(beta=0.1)") >> LargeUpdateExcluder()
+    reports["momentum"] = train_with_faulty_rank("overlap", range(6), aggregator=with_momentum)[1]
     try:
-        train("FSDP", aggregator=with_momentum)
+        train_with_faulty_rank("FSDP", aggregator=with_momentum)
     except SpecError as error:
         reports["refusal"] = str(error)
     read_uuid = "byzflow_lightning.reducer.faults.fault_log.read_device_uuid"
-    reports["GPUs"] = resume_on_other_hosts("overlap", Probation(), read_uuid)
+    reports["GPUs"] = resume_on_other_hosts("overlap", LargeUpdateExcluder(), read_uuid)
     for way in ("overlap", "gather", "FSDP"):
-        reports[f"hosts, {way}"] = [resume_on_other_hosts(way, aggregator) for aggregator in ("auto", Probation())]
+        reports[f"hosts, {way}"] = [
+            resume_on_other_hosts(way, aggregator) for aggregator in ("auto", LargeUpdateExcluder())
+        ]
     return reports
 
 
 def main(arguments):
-    silence()
+    silence_logs()
     with mock.patch.object(sender_history, "MIN_EXCLUSION_STEPS", 3):
-        reports = {way: observe(way) for way in (WAYS if world() == 4 else ["hybrid"])}
-        if world() == 4:
-            reports |= resume_in_other_ways() | observe_plugins()
+        reports = {way: train_and_resume(way) for way in (SETUPS if get_world_size() == 4 else ["hybrid"])}
+        if get_world_size() == 4:
+            reports |= resume_with_other_settings() | run_plugin_scenarios()
         else:
-            reports["plugin, hybrid"] = observe("hybrid", Probation())
-    if rank() == 0:
+            reports["plugin, hybrid"] = train_and_resume("hybrid", LargeUpdateExcluder())
+    if get_rank() == 0:
         Path(arguments[0]).write_text(json.dumps(reports))

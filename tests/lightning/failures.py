@@ -14,16 +14,23 @@ from torch.nn.parallel import DistributedDataParallel
 from byzflow import ByzflowError, make_verdict
 from byzflow_lightning import RankWatch, RobustDDP, RobustReducer, VirtualWorkers
 from byzflow_lightning.reducer.faults.fault_log import count_suspects
-from tests.lightning.ordinary import Scaled
-from tests.lightning.ranks import silence
-from tests.lightning.run import fit, flat, fresh, half, rank, shared_folder
-from tests.lightning.twins.harness import whole
+from tests.lightning.ordinary_runs import ScaledLossNet
+from tests.lightning.rank_training import (
+    build_seeded,
+    fit_on_ranks,
+    flatten_parameters,
+    get_rank,
+    make_float16_options,
+    make_shared_folder,
+)
+from tests.lightning.ranks import silence_logs
+from tests.lightning.twins.harness import gather_full_tensors
 
-WAYS = ("after", "overlap", "loss scale", "FSDP")
+SETUPS = ("after", "overlap", "loss scale", "FSDP")
 DIVERGENCE = ["", "1", "1", "1", "", "01", "2", "012", "12", "012"]  # the failing ranks of each step
 
 
-class Failing(Scaled):
+class NetWithFailingRanks(ScaledLossNet):
     """`failure` is a factor of the loss, None to return no loss, or an error."""
 
     def __init__(self, pattern, failure=torch.nan):
@@ -33,10 +40,10 @@ class Failing(Scaled):
 
     def training_step(self, batch, index):
         loss = super().training_step(batch, index)
-        if str(rank()) not in self.pattern[index]:
+        if str(get_rank()) not in self.pattern[index]:
             return loss
         if self.failure is ValueError:
-            raise ValueError(f"invalid logits on rank {rank()}")
+            raise ValueError(f"invalid logits on rank {get_rank()}")
         return None if self.failure is None else self.failure * loss
 
 
@@ -50,29 +57,29 @@ def train_with_padding(way):
     scaler = torch.amp.GradScaler("cpu", 8.0, enabled=way == "loss scale")
     moved = []
     for step in range(3):
-        before = whole(next(model.parameters()))
+        before = gather_full_tensors(next(model.parameters()))
         optimizer.zero_grad()
-        reducer.has_usable_gradient = step != 1 or rank() == 0
+        reducer.has_usable_gradient = step != 1 or get_rank() == 0
         scaler.scale(model(torch.ones(6)).sum()).backward()
         if way == "loss scale":
             reducer.reduce(optimizer)
         scaler.step(optimizer)
         scaler.update()
-        moved.append(not torch.equal(before, whole(next(model.parameters()))))
+        moved.append(not torch.equal(before, gather_full_tensors(next(model.parameters()))))
     record = reducer.record
     return {"moved": moved, "skipped": record.skipped, "rejected": record.rejected, "scale": scaler.get_scale()}
 
 
-def judge_pattern(pattern, failure=torch.nan, watches=False, **options):
-    file = Path(shared_folder(), "faults.jsonl")
+def judge_failure_pattern(pattern, failure=torch.nan, watches=False, **options):
+    file = Path(make_shared_folder(), "faults.jsonl")
     robust = RobustDDP("auto", f=1, max_errors=4, audit_file=file)
     callbacks = [robust, RankWatch()] if watches else [robust]
     ending = ""
     try:
-        fit(fresh(lambda: Failing(pattern, failure)), {}, options, *callbacks)
+        fit_on_ranks(build_seeded(lambda: NetWithFailingRanks(pattern, failure)), {}, options, *callbacks)
     except (ByzflowError, ValueError) as error:
         ending = str(error)
-    if rank():
+    if get_rank():
         return None
     verdict = make_verdict(robust)
     return {
@@ -84,48 +91,48 @@ def judge_pattern(pattern, failure=torch.nan, watches=False, **options):
     }
 
 
-def judge_patterns():
+def judge_failure_patterns():
     return {
-        "divergence": judge_pattern(DIVERGENCE),
-        "watched divergence": judge_pattern(DIVERGENCE, watches=True),
-        "divergence without a majority": judge_pattern(["1", "1", "1", "1", "0", "2", "0", "2"]),
-        "divergence that raises": judge_pattern(DIVERGENCE, ValueError),
-        "broken, then divergence": judge_pattern(["1"] * 12 + ["012"] * 4),
-        "divergence, then broken": judge_pattern(["1", "012", "012"] + ["1"] * 12),
-        "one joint step": judge_pattern(["1", "", "012", ""]),
-        "two broken": judge_pattern(["12"] * 6),
-        "two without a loss": judge_pattern(["12"] * 6 + [""] * 10, None),
-        "two without a loss, scaled": judge_pattern(["12", ""], None, **half()),
-        "two errors": judge_pattern(["12", ""], ValueError),
+        "divergence": judge_failure_pattern(DIVERGENCE),
+        "watched divergence": judge_failure_pattern(DIVERGENCE, watches=True),
+        "divergence without a majority": judge_failure_pattern(["1", "1", "1", "1", "0", "2", "0", "2"]),
+        "divergence that raises": judge_failure_pattern(DIVERGENCE, ValueError),
+        "broken, then divergence": judge_failure_pattern(["1"] * 12 + ["012"] * 4),
+        "divergence, then broken": judge_failure_pattern(["1", "012", "012"] + ["1"] * 12),
+        "one joint step": judge_failure_pattern(["1", "", "012", ""]),
+        "two broken": judge_failure_pattern(["12"] * 6),
+        "two without a loss": judge_failure_pattern(["12"] * 6 + [""] * 10, None),
+        "two without a loss, scaled": judge_failure_pattern(["12", ""], None, **make_float16_options()),
+        "two errors": judge_failure_pattern(["12", ""], ValueError),
     }
 
 
-def accumulate_none():
-    def train(pattern, failure):
-        module = fresh(lambda: Failing(pattern, failure))
+def accumulate_with_missing_losses():
+    def fit_with_accumulation(pattern, failure):
+        module = build_seeded(lambda: NetWithFailingRanks(pattern, failure))
         robust = RobustDDP("mean")
-        fit(module, {}, {"accumulate_grad_batches": 3}, robust)
-        return flat(module).tolist(), robust.reducer.record.rejected
+        fit_on_ranks(module, {}, {"accumulate_grad_batches": 3}, robust)
+        return flatten_parameters(module).tolist(), robust.reducer.record.rejected
 
     pattern = ["01", "1", "2", "", "0", ""]
     return {
-        "is as zero": train(pattern, None) == train(pattern, 0.0),
-        "rejected": train(["", "", "", "1", "1", "1"], None)[1],
+        "is as zero": fit_with_accumulation(pattern, None) == fit_with_accumulation(pattern, 0.0),
+        "rejected": fit_with_accumulation(["", "", "", "1", "1", "1"], None)[1],
     }
 
 
-class Copying(Failing):
+class CallbackCopyingNet(NetWithFailingRanks):
     """Copies its callbacks in each step, as a checkpoint does if they are among the hyperparameters."""
 
     def on_train_batch_end(self, *_):
-        if rank() == 0:
+        if get_rank() == 0:
             pickle.dumps(copy.deepcopy(self.trainer.callbacks))
 
 
 def copy_callbacks():
     robust = RobustDDP("auto", f=1, replay_every=2)
     watch = RankWatch(every=1)
-    trainer = pickle.loads(pickle.dumps(fit(Copying(["1"] * 3), {}, {}, robust, watch)))
+    trainer = pickle.loads(pickle.dumps(fit_on_ranks(CallbackCopyingNet(["1"] * 3), {}, {}, robust, watch)))
     file = io.BytesIO()
     torch.save([robust, watch], file)
     with torch.serialization.safe_globals([RobustDDP, RobustReducer, RankWatch]):
@@ -138,25 +145,25 @@ def copy_callbacks():
         "audit": robust_copy.reducer.audit == robust.reducer.audit,
         "suspects": list(watch_copy.suspects()) == [1],
     }
-    module = Copying(["2"] * 3)
-    fit(module, {}, {}, robust_copy)
-    fit(Copying(["2"]), {}, {}, watch_copy)
+    module = CallbackCopyingNet(["2"] * 3)
+    fit_on_ranks(module, {}, {}, robust_copy)
+    fit_on_ranks(CallbackCopyingNet(["2"]), {}, {}, watch_copy)
     text = str(make_verdict(robust_copy))
-    report["protects"] = bool(flat(module).isfinite().all())
+    report["protects"] = bool(flatten_parameters(module).isfinite().all())
     report["new verdict"] = "rank 2" in text and "rank 1" not in text and "replays compared" in text
     report["watches"] = list(watch_copy.suspects()) == [2]
     workers = VirtualWorkers(n=4, f=1, attack="sign_flip", aggregator="auto")
-    modules = [fresh(lambda: Copying([""] * 2)) for _ in range(2)]
-    fit(modules[0], {}, {}, workers)
-    fit(modules[1], {}, {}, pickle.loads(pickle.dumps(workers)))
-    report["workers"] = torch.equal(*map(flat, modules))
+    modules = [build_seeded(lambda: CallbackCopyingNet([""] * 2)) for _ in range(2)]
+    fit_on_ranks(modules[0], {}, {}, workers)
+    fit_on_ranks(modules[1], {}, {}, pickle.loads(pickle.dumps(workers)))
+    report["workers"] = torch.equal(*map(flatten_parameters, modules))
     return report
 
 
 def main(arguments):
-    silence()
+    silence_logs()
     torch.manual_seed(0)
-    reports = {way: train_with_padding(way) for way in WAYS}
-    reports |= {"None": accumulate_none(), "copies": copy_callbacks()} | judge_patterns()
-    if rank() == 0:
+    reports = {way: train_with_padding(way) for way in SETUPS}
+    reports |= {"None": accumulate_with_missing_losses(), "copies": copy_callbacks()} | judge_failure_patterns()
+    if get_rank() == 0:
         Path(arguments[0]).write_text(json.dumps(reports, indent=1))

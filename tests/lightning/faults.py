@@ -33,17 +33,17 @@ from byzflow_lightning.reducer import reducer_rule
 from byzflow_lightning.reducer.collectives import all_gather_rows
 from byzflow_lightning.reducer.faults.reduction_monitor import MIN_CUTS, RARE_SAMPLES_RULE
 from tests.lightning import sharded
-from tests.lightning.ranks import silence
-from tests.lightning.run import fit, rank, world
-from tests.lightning.uses import said
+from tests.lightning.ddp_scenarios import capture_log_lines
+from tests.lightning.rank_training import fit_on_ranks, get_rank, get_world_size
+from tests.lightning.ranks import silence_logs
 
-START = 12  # the first faulty step
-DAMAGES = {
+FIRST_FAULTY_STEP = 12  # the first faulty step
+GRADIENT_FAULTS = {
     "NaN": lambda g: g * torch.nan,
     "flipped bits": flip_exponent_bits,
     "garbage": partial(draw_noise, length=100),
 }
-LASTING = ("garbage", "corrupt shard")
+LASTING_FAULTS = ("garbage", "corrupt shard")
 
 
 class FaultyGPT(pl.LightningModule):
@@ -52,17 +52,19 @@ class FaultyGPT(pl.LightningModule):
     def __init__(self, fault="none"):
         super().__init__()
         self.net, self.fault, self.is_faulty = small_gpt.SmallGPT(), fault, False
-        self.batches = {kind: small_gpt.draw_batches(0, rank(), kind) for kind in ("code", "random")}
-        self.net.positions.register_hook(self.damage)
+        self.batches = {kind: small_gpt.draw_batches(0, get_rank(), kind) for kind in ("code", "random")}
+        self.net.positions.register_hook(self.corrupt_gradient)
 
-    def damage(self, gradient):
+    def corrupt_gradient(self, gradient):
         if self.is_faulty and self.fault == "error in backward":
             self.is_faulty = False
             raise torch.OutOfMemoryError("no memory\x1b[2J")
-        return DAMAGES[self.fault](gradient) if self.is_faulty and self.fault in DAMAGES else None
+        return GRADIENT_FAULTS[self.fault](gradient) if self.is_faulty and self.fault in GRADIENT_FAULTS else None
 
     def forward(self, step):
-        self.is_faulty = rank() == world() - 1 and (step >= START if self.fault in LASTING else step == START)
+        self.is_faulty = get_rank() == get_world_size() - 1 and (
+            step >= FIRST_FAULTY_STEP if self.fault in LASTING_FAULTS else step == FIRST_FAULTY_STEP
+        )
         if self.is_faulty and self.fault == "error":
             raise ValueError("bad batch")
         if self.is_faulty and self.fault == "flipped weight":
@@ -96,29 +98,29 @@ class LateHook(pl.Callback):
 
 def run_late_hook():
     """Return the faults of such a training, and the refusal of two ranks."""
-    faults = run_trainer("late", "none", RankWatch(), LateHook(), max_steps=START + 1)[0]["faults"]
+    faults = run_trainer("late", "none", RankWatch(), LateHook(), max_steps=FIRST_FAULTY_STEP + 1)[0]["faults"]
     pair, refusal = dist.new_group([0, 1]), None
-    if rank() < 2:
+    if get_rank() < 2:
         try:
-            RobustReducer(f=1).attach(DistributedDataParallel(sharded.network(), process_group=pair))
+            RobustReducer(f=1).attach(DistributedDataParallel(sharded.make_network(), process_group=pair))
         except NotEnoughSenders as error:
             refusal = str(error)
     return {"faults": faults, "refusal": refusal}
 
 
 def list_faults(path):
-    return msgspec.to_builtins(read_faults(path)[0]) if rank() == 0 and path.exists() else []
+    return msgspec.to_builtins(read_faults(path)[0]) if get_rank() == 0 and path.exists() else []
 
 
-def count_steps(fault):
-    return START + (20 if fault in LASTING else 8 if fault in ("none", "flipped weight") else 1)
+def choose_step_count(fault):
+    return FIRST_FAULTY_STEP + (20 if fault in LASTING_FAULTS else 8 if fault in ("none", "flipped weight") else 1)
 
 
 def run_trainer(name, fault, *callbacks, ckpt_path=None, **options):
     logger = CSVLogger(name, version=0)
-    options = {"max_steps": count_steps(fault), "logger": logger, "use_distributed_sampler": False, **options}
-    with said() as lines:
-        trainer = fit(FaultyGPT(fault), {}, options, *callbacks, ckpt_path=ckpt_path)
+    options = {"max_steps": choose_step_count(fault), "logger": logger, "use_distributed_sampler": False, **options}
+    with capture_log_lines() as lines:
+        trainer = fit_on_ranks(FaultyGPT(fault), {}, options, *callbacks, ckpt_path=ckpt_path)
     path = Path(logger.log_dir, "faults.jsonl")
     return {"log": lines, "faults": list_faults(path), "file": path.exists(), "steps": trainer.global_step}, trainer
 
@@ -131,17 +133,17 @@ def run_loop(name, fault, make_tool, host="DDP", passes=1):
     model = DistributedDataParallel(module) if host == "DDP" else module
     optimizer = module.configure_optimizers()
     if host == "Fabric":
-        fabric = Fabric(accelerator="cpu", devices=world(), strategy="ddp", callbacks=[tool])
+        fabric = Fabric(accelerator="cpu", devices=get_world_size(), strategy="ddp", callbacks=[tool])
         fabric.launch()
         model, optimizer = fabric.setup(module, optimizer)
     else:
         tool.attach(model)
-    with said() as lines:
-        for step in range(count_steps(fault)):
+    with capture_log_lines() as lines:
+        for step in range(choose_step_count(fault)):
             optimizer.zero_grad()
             for _ in range(passes):
                 loss = model(step)
-                if host == "FSDP" and module.is_faulty and fault in DAMAGES:  # FSDP replaces the parameter
+                if host == "FSDP" and module.is_faulty and fault in GRADIENT_FAULTS:  # FSDP replaces the parameter
                     loss.register_hook(lambda g: g * (100 if fault == "garbage" else torch.nan))
                 loss.backward()
             optimizer.step()
@@ -149,7 +151,7 @@ def run_loop(name, fault, make_tool, host="DDP", passes=1):
     return {"log": lines, "faults": list_faults(path), "file": path.exists(), "suspects": suspects}
 
 
-def run_reports():
+def collect_fault_reports():
     accidents, default = partial(RobustReducer, "accidents", 1), partial(RobustReducer, f=1)
     runs = {}
     for fault in ("none", "NaN", "flipped bits", "garbage", "corrupt shard"):
@@ -157,28 +159,28 @@ def run_reports():
         runs[f"RankWatch/{fault}"] = run_loop(f"watch {fault}", fault, RankWatch)
     for fault in ("error", "error in backward"):
         callbacks = RobustDDP(f=1), RankWatch(every=1)
-        runs[f"both/{fault}"] = run_trainer(fault, fault, *callbacks, max_steps=START + 3)[0]
+        runs[f"both/{fault}"] = run_trainer(fault, fault, *callbacks, max_steps=FIRST_FAULTY_STEP + 3)[0]
     runs["both/NaN"] = run_trainer("both", "NaN", RankWatch(), RobustDDP(f=1), accumulate_grad_batches=2)[0]
     runs["RankWatch/flipped weight"] = run_loop("weight", "flipped weight", RankWatch)
     runs["Fabric/garbage"] = run_loop("fabric", "garbage", default, "Fabric")
     runs["accumulation/NaN"] = run_loop("accumulation", "NaN", default, passes=2)
     for fault in ("NaN", "garbage", "corrupt shard"):
         runs[f"FSDP/{fault}"] = run_loop(f"fsdp {fault}", fault, accidents, "FSDP")
-    run_trainer("first", "none", max_steps=START - 2)[1].save_checkpoint("first.ckpt")
+    run_trainer("first", "none", max_steps=FIRST_FAULTY_STEP - 2)[1].save_checkpoint("first.ckpt")
     runs["resumed/NaN"] = run_trainer("resumed", "NaN", RankWatch(), ckpt_path="first.ckpt", max_epochs=2)[0]
     return runs
 
 
-class RareClass(pl.LightningModule):
+class RareClassModule(pl.LightningModule):
     """In each step, another rank has the only positive sample."""
 
     def __init__(self):
         super().__init__()
         torch.manual_seed(0)
-        self.net, self.generator = torch.nn.Linear(32, 1), torch.Generator().manual_seed(rank())
+        self.net, self.generator = torch.nn.Linear(32, 1), torch.Generator().manual_seed(get_rank())
 
     def forward(self, step):
-        labels = ((torch.arange(16) == 0) & (step % world() == rank())).float()[:, None]
+        labels = ((torch.arange(16) == 0) & (step % get_world_size() == get_rank())).float()[:, None]
         outputs = self.net(torch.randn(16, 32, generator=self.generator) + labels)
         return torch.nn.functional.binary_cross_entropy_with_logits(outputs, labels, pos_weight=torch.tensor(500.0))
 
@@ -200,11 +202,11 @@ def run_rare_samples():
     reducers |= {"gather": RobustReducer(f=1, trust="gather"), "reduce": RobustReducer(f=1, aggregate_in="reduce")}
     logs, steps = {}, MIN_CUTS + 6
     for name, reducer in reducers.items():
-        module = RareClass()
+        module = RareClassModule()
         model = fully_shard(module) if name == "FSDP" else DistributedDataParallel(module)
         optimizer = module.configure_optimizers()
         reducer.attach(model, overlap=name == "overlap")
-        with said() as logs[name]:
+        with capture_log_lines() as logs[name]:
             for step in range(steps):
                 optimizer.zero_grad()
                 model(step).backward()
@@ -212,23 +214,25 @@ def run_rare_samples():
                     reducer.reduce(optimizer)
                 optimizer.step()
     for rule in ("arc | caf", "median"):  # a Trainer computes the median's weights in every tenth step
-        with said() as logs[f"RobustDDP/{rule}"]:
-            fit(RareClass(), {}, {"max_steps": steps + 10}, RobustDDP(rule, f=1), RankWatch())
+        with capture_log_lines() as logs[f"RobustDDP/{rule}"]:
+            fit_on_ranks(RareClassModule(), {}, {"max_steps": steps + 10}, RobustDDP(rule, f=1), RankWatch())
     return {name: [line for line in lines if line.startswith("step")] for name, lines in logs.items()}
 
 
 def measure_exclusion():
     """Return the distance of the gradient to the mean of the other ranks' gradients, and the faults of the log."""
-    own = sharded.network()
-    sharded.loss_of(own, sharded.batch(0)).backward()
-    expected = all_gather_rows(sharded.whole(own), dist.group.WORLD)[1:].mean(0)
+    own = sharded.make_network()
+    sharded.compute_loss(own, sharded.make_batch(0)).backward()
+    expected = all_gather_rows(sharded.gather_full_gradient(own), dist.group.WORLD)[1:].mean(0)
     gaps = {}
     for host in ("DDP", "overlap", "FSDP"):
-        model = fully_shard(sharded.network()) if host == "FSDP" else DistributedDataParallel(sharded.network())
+        model = (
+            fully_shard(sharded.make_network()) if host == "FSDP" else DistributedDataParallel(sharded.make_network())
+        )
         reducer = RobustReducer("accidents", 1, exclude_ranks=[0], audit_file="excluded.jsonl")
         reducer.attach(model, host == "overlap")
-        sharded.loss_of(model, sharded.batch(0)).backward()
-        gaps[host] = float((sharded.whole(model) - expected).abs().max())
+        sharded.compute_loss(model, sharded.make_batch(0)).backward()
+        gaps[host] = float((sharded.gather_full_gradient(model) - expected).abs().max())
     return {"gaps": gaps, "file": Path("excluded.jsonl").exists(), "verdict": str(reducer.__verdict__())}
 
 
@@ -237,17 +241,17 @@ def collect_refusals():
     cases = {"range": {"exclude_ranks": [4]}, "half": {"exclude_ranks": [0, 1]}, "folder": {"audit_file": "."}}
     for name, options in cases.items():
         try:
-            RobustReducer(f=1, **options).attach(DistributedDataParallel(sharded.network()))
+            RobustReducer(f=1, **options).attach(DistributedDataParallel(sharded.make_network()))
         except SpecError as error:
             errors[name] = str(error)
     return errors
 
 
-def run_hybrid():
+def list_hybrid_sharding_faults():
     """Two replicas of two ranks. The first rank hears of the other replica's faults."""
-    model, reducer = sharded.network(), RobustReducer("mean", audit_file="hybrid.jsonl")
+    model, reducer = sharded.make_network(), RobustReducer("mean", audit_file="hybrid.jsonl")
     reducer.attach(fully_shard(model, mesh=init_device_mesh("cpu", (2, 2), mesh_dim_names=("replica", "shard"))))
-    sharded.loss_of(model, sharded.batch(0), "NaN").backward()
+    sharded.compute_loss(model, sharded.make_batch(0), "NaN").backward()
     return list_faults(Path("hybrid.jsonl"))
 
 
@@ -256,16 +260,16 @@ class WrongAllGather:
         return torch.empty(*size, dtype=dtype, device=device)
 
     def __call__(self, output_tensor, input_tensor, group, async_op=False):
-        output_tensor.copy_(all_gather_rows(input_tensor + 5 * (rank() == world() - 1), group).flatten())
+        output_tensor.copy_(all_gather_rows(input_tensor + 5 * (get_rank() == get_world_size() - 1), group).flatten())
 
 
-def train_with_bad_owner(fault):
+def train_with_faulty_shard_owner(fault):
     """Return the loss of a training with FSDP, whose last rank treats its part of the model wrongly."""
-    model, aggregate = fully_shard(sharded.network()), reducer_rule.aggregate_round
+    model, aggregate = fully_shard(sharded.make_network()), reducer_rule.aggregate_round
     RobustReducer("accidents", 1).attach(model)
     if fault == "wrong parameters":
         model.set_custom_all_gather(WrongAllGather())
-    is_faulty = rank() == world() - 1
+    is_faulty = get_rank() == get_world_size() - 1
 
     def aggregate_wrongly(*args, **kwargs):
         result = aggregate(*args, **kwargs)
@@ -275,28 +279,31 @@ def train_with_bad_owner(fault):
     with mock.patch.object(reducer_rule, "aggregate_round", aggregate_wrongly):
         for step in range(10):
             optimizer.zero_grad()
-            sharded.loss_of(model, sharded.batch(step)).backward()
+            sharded.compute_loss(model, sharded.make_batch(step)).backward()
             optimizer.step()
             if is_faulty and fault == "wrong step":
                 for parameter in model.parameters():
                     parameter.detach().to_local().add_(0.5)
-    return sharded.held_out(model)
+    return sharded.compute_held_out_loss(model)
 
 
 def main(arguments):
-    silence()
+    silence_logs()
     if arguments[1:] == ["FSDP"]:
-        run_trainer("ended", "error", RobustDDP("accidents", f=1), strategy=ModelParallelStrategy(world(), 1))
+        run_trainer("ended", "error", RobustDDP("accidents", f=1), strategy=ModelParallelStrategy(get_world_size(), 1))
     elif arguments[1:] == ["late hook"]:
         results = run_late_hook()
-        if rank() == 0:
+        if get_rank() == 0:
             Path(arguments[0]).write_text(json.dumps(results))
     elif arguments[1:]:
         run_trainer("ended", "error", RankWatch())
     else:
         owners = ("none", "wrong step", "wrong parameters", "wrong aggregation")
-        results = {"runs": run_reports(), "exclusion": measure_exclusion(), "refusals": collect_refusals()}
-        results |= {"hybrid": run_hybrid(), "owners": {fault: train_with_bad_owner(fault) for fault in owners}}
+        results = {"runs": collect_fault_reports(), "exclusion": measure_exclusion(), "refusals": collect_refusals()}
+        results |= {
+            "hybrid": list_hybrid_sharding_faults(),
+            "owners": {fault: train_with_faulty_shard_owner(fault) for fault in owners},
+        }
         results["rare samples"] = run_rare_samples()
-        if rank() == 0:
+        if get_rank() == 0:
             Path(arguments[0]).write_text(json.dumps(results, indent=1))

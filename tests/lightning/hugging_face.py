@@ -15,7 +15,7 @@ import with_trainer
 from accelerate import Accelerator
 
 from byzflow_lightning import RobustReducer
-from tests.lightning.run import rank
+from tests.lightning.rank_training import get_rank
 
 STEPS = 40
 
@@ -28,7 +28,7 @@ def train_with_accelerate(robust: bool) -> torch.Tensor:
     if robust:
         reducer = RobustReducer("mean")
         reducer.attach(model)
-    torch.manual_seed(rank())
+    torch.manual_seed(get_rank())
     for _ in range(5):
         optimizer.zero_grad()
         accelerator.backward(model(torch.randn(8, 4)).square().mean())
@@ -41,10 +41,10 @@ def main(arguments: list[str]) -> None:
     for name in ("transformers", "byzflow_lightning"):
         logging.getLogger(name).setLevel(logging.ERROR)
     warnings.simplefilter("ignore")
-    found = {
+    reports = {
         name: {fault: module.main(STEPS, fault) for fault in ("none", "NaN", "garbage")}
         for name, module in {"Accelerate": with_accelerate, "Trainer": with_trainer}.items()
     }
-    found["twins"] = [train_with_accelerate(robust).tolist() for robust in (False, True)]
-    if rank() == 0:
-        Path(arguments[0]).write_text(json.dumps(found, indent=1))
+    reports["twins"] = [train_with_accelerate(robust).tolist() for robust in (False, True)]
+    if get_rank() == 0:
+        Path(arguments[0]).write_text(json.dumps(reports, indent=1))

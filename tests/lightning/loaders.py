@@ -15,9 +15,9 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from byzflow_lightning import RobustDDP
 from byzflow_lightning.ddp.fetching import Fetching
-from tests.lightning.ranks import silence
-from tests.lightning.run import fit, rank, shared_folder, world
-from tests.lightning.twins.harness import of_all_ranks
+from tests.lightning.rank_training import fit_on_ranks, get_rank, get_world_size, make_shared_folder
+from tests.lightning.ranks import silence_logs
+from tests.lightning.twins.harness import gather_from_ranks
 
 sys.path += [str(Path(sys.prefix, folder)) for folder in ("loaders", "hub")]  # see loaders.txt
 
@@ -25,22 +25,22 @@ import datasets
 from datasets.distributed import split_dataset_by_node
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-OWN_DATA = {"use_distributed_sampler": False, "num_sanity_val_steps": 0}
-WORKERS = {"num_workers": 1, "multiprocessing_context": "fork"}
+NO_SAMPLER_OPTIONS = {"use_distributed_sampler": False, "num_sanity_val_steps": 0}
+WORKER_OPTIONS = {"num_workers": 1, "multiprocessing_context": "fork"}
 STOPPED_STEP = 4
 
 
-class Recorder(pl.LightningModule):
+class BatchRecorder(pl.LightningModule):
     def __init__(self, make_loader, counts_steps=False):
         super().__init__()
-        self.layer, self.seen = torch.nn.Linear(1, 1), []
+        self.layer, self.batches = torch.nn.Linear(1, 1), []
         self.make_loader, self.counts_steps = make_loader, counts_steps
 
     def train_dataloader(self):
         return self.make_loader()
 
     def training_step(self, batch, index):
-        self.seen.append(tree_map_only(torch.Tensor, torch.Tensor.tolist, batch))
+        self.batches.append(tree_map_only(torch.Tensor, torch.Tensor.tolist, batch))
         return self.layer(torch.ones(1)).square().sum()
 
     def configure_optimizers(self):
@@ -49,25 +49,25 @@ class Recorder(pl.LightningModule):
         return torch.optim.SGD(self.parameters(), 0.01)
 
 
-class Validated(Recorder):
+class ValidatingBatchRecorder(BatchRecorder):
     def val_dataloader(self):
-        return [DataLoader(Shard(), 4), DataLoader(range(2))]
+        return [DataLoader(ShardedStream(), 4), DataLoader(range(2))]
 
     def validation_step(self, batch, index, dataloader_idx):
         self.all_gather(batch)
 
 
-class Shard(IterableDataset):
+class ShardedStream(IterableDataset):
     """Its length counts the samples of all ranks."""
 
     def __len__(self):
         return 30
 
     def __iter__(self):
-        return iter(range(rank(), 30, world()))
+        return iter(range(get_rank(), 30, get_world_size()))
 
 
-class FewerEachEpoch:
+class ShrinkingLoader:
     epochs = 0
 
     def __len__(self):
@@ -78,9 +78,9 @@ class FewerEachEpoch:
         return iter(range(len(self)))
 
 
-class Corrupt(Dataset):
+class DatasetWithUnreadableSample(Dataset):
     def __init__(self):
-        self.bad_index = 2 if rank() == 1 else None
+        self.bad_index = 2 if get_rank() == 1 else None
 
     def __len__(self):
         return 5
@@ -93,37 +93,37 @@ class Corrupt(Dataset):
 
 def stream_files(folder, **options):
     files = sorted(map(str, folder.glob("*.jsonl")))
-    stream = datasets.IterableDataset.from_json(files, cache_dir=str(folder / f"cache{rank()}"))
-    return StatefulDataLoader(split_dataset_by_node(stream, rank(), world()), 2, **options)
+    stream = datasets.IterableDataset.from_json(files, cache_dir=str(folder / f"cache{get_rank()}"))
+    return StatefulDataLoader(split_dataset_by_node(stream, get_rank(), get_world_size()), 2, **options)
 
 
-def combine_stateful(mode):
+def combine_stateful_loaders(mode):
     return CombinedLoader({"long": StatefulDataLoader(range(30)), "short": StatefulDataLoader(range(18))}, mode)
 
 
 def stop_and_resume(make_loader, make_callbacks):
-    folder, module = Path(shared_folder()), Recorder(make_loader)
+    folder, module = Path(make_shared_folder()), BatchRecorder(make_loader)
     torch.manual_seed(0)
     save = pl.callbacks.ModelCheckpoint(folder, "saved", every_n_train_steps=STOPPED_STEP)
-    fit(module, {}, {"max_steps": STOPPED_STEP, "enable_checkpointing": True}, save, *make_callbacks())
-    trainer = fit(module, {}, {"max_epochs": 2}, *make_callbacks(), ckpt_path=folder / "saved.ckpt")
-    return {"seen": of_all_ranks(module.seen), "steps": trainer.global_step}
+    fit_on_ranks(module, {}, {"max_steps": STOPPED_STEP, "enable_checkpointing": True}, save, *make_callbacks())
+    trainer = fit_on_ranks(module, {}, {"max_epochs": 2}, *make_callbacks(), ckpt_path=folder / "saved.ckpt")
+    return {"batches": gather_from_ranks(module.batches), "steps": trainer.global_step}
 
 
-def resumed():
-    folder = Path(shared_folder())
-    rows = [json.dumps({"sample": 100 * rank() + index}) for index in range(20)]
-    (folder / f"{rank()}.jsonl").write_text("\n".join(rows))
+def resume_with_each_loader():
+    folder = Path(make_shared_folder())
+    rows = [json.dumps({"sample": 100 * get_rank() + index}) for index in range(20)]
+    (folder / f"{get_rank()}.jsonl").write_text("\n".join(rows))
     torch.distributed.barrier()
     makers = {
         "stateful": lambda: StatefulDataLoader(range(30)),
-        "stateful with workers": lambda: StatefulDataLoader(range(30), **WORKERS),
+        "stateful with workers": lambda: StatefulDataLoader(range(30), **WORKER_OPTIONS),
         "streaming": partial(stream_files, folder),
-        "streaming with workers": partial(stream_files, folder, **WORKERS),
-        **{mode: partial(combine_stateful, mode) for mode in ("min_size", "max_size", "max_size_cycle")},
-        "shorter than its length": lambda: DataLoader(Shard()),
-        "fewer batches in each epoch": FewerEachEpoch,
-        "unequal cycles": lambda: {"long": range(8), "short": range(2 + rank())},
+        "streaming with workers": partial(stream_files, folder, **WORKER_OPTIONS),
+        **{mode: partial(combine_stateful_loaders, mode) for mode in ("min_size", "max_size", "max_size_cycle")},
+        "shorter than its length": lambda: DataLoader(ShardedStream()),
+        "fewer batches in each epoch": ShrinkingLoader,
+        "unequal cycles": lambda: {"long": range(8), "short": range(2 + get_rank())},
     }
     callbacks = {"plain": list, "robust": lambda: [RobustDDP("auto", f=1)]}
     return {
@@ -132,24 +132,26 @@ def resumed():
     }
 
 
-def survived():
+def train_with_missing_batches():
     modules = {
-        "worker's error": Recorder(lambda: DataLoader(Corrupt(), None, **WORKERS)),
-        "one of two loaders": Recorder(lambda: [DataLoader(Corrupt(), None), range(5)]),
-        "loaded in the setup": Recorder(lambda: DataLoader(Corrupt(), None), counts_steps=True),
-        "no data": Recorder(lambda: range(0 if rank() == 1 else 5), counts_steps=True),
-        "only validation gathers": Validated(lambda: range(2 if rank() == 1 else 5)),
+        "worker's error": BatchRecorder(lambda: DataLoader(DatasetWithUnreadableSample(), None, **WORKER_OPTIONS)),
+        "one of two loaders": BatchRecorder(lambda: [DataLoader(DatasetWithUnreadableSample(), None), range(5)]),
+        "loaded in the setup": BatchRecorder(
+            lambda: DataLoader(DatasetWithUnreadableSample(), None), counts_steps=True
+        ),
+        "no data": BatchRecorder(lambda: range(0 if get_rank() == 1 else 5), counts_steps=True),
+        "only validation gathers": ValidatingBatchRecorder(lambda: range(2 if get_rank() == 1 else 5)),
     }
     reports = {}
     for name, module in modules.items():
-        file = Path(shared_folder(), "faults.jsonl")
-        trainer = fit(module, {}, {"use_distributed_sampler": False}, RobustDDP("auto", f=1, audit_file=file))
-        reports[name] = {"steps": trainer.global_step, "seen": of_all_ranks(module.seen)[1]}
+        file = Path(make_shared_folder(), "faults.jsonl")
+        trainer = fit_on_ranks(module, {}, {"use_distributed_sampler": False}, RobustDDP("auto", f=1, audit_file=file))
+        reports[name] = {"steps": trainer.global_step, "batches": gather_from_ranks(module.batches)[1]}
         reports[name]["faults"] = file.read_text() if file.exists() else ""
     return reports
 
 
-def untouched():
+def check_loader_is_unchanged():
     loader, iterate, report = DataLoader(range(3)), DataLoader.__iter__, {}
     combined = CombinedLoader([loader])
 
@@ -160,14 +162,20 @@ def untouched():
 
     inspector = pl.callbacks.LambdaCallback(on_train_batch_start=inspect_loaders)
     with mock.patch.object(Fetching, "vote_on_step", return_value=True) as vote:
-        trainer = fit(Recorder(lambda: combined), {}, OWN_DATA, RobustDDP("auto", f=1), inspector)
+        trainer = fit_on_ranks(
+            BatchRecorder(lambda: combined), {}, NO_SAMPLER_OPTIONS, RobustDDP("auto", f=1), inspector
+        )
     report["no message for each batch"] = not vote.called
     report["nothing is left"] = b"byzflow" not in pickle.dumps(trainer.fit_loop._combined_loader)
     return report
 
 
 def main(arguments):
-    silence()
-    reports = {scenario.__name__: scenario() for scenario in (resumed, survived, untouched)}
-    if rank() == 0:
+    silence_logs()
+    reports = {
+        "resumed": resume_with_each_loader(),
+        "survived": train_with_missing_batches(),
+        "untouched": check_loader_is_unchanged(),
+    }
+    if get_rank() == 0:
         Path(arguments[0]).write_text(json.dumps(reports))

@@ -1,4 +1,4 @@
-"""A small module with switches for what data-parallel training must bear, and its data."""
+"""A small classifier with options for BatchNorm, unused layers and attacks, and its data."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import byzflow
 CLASSES, FEATURES = 4, 12
 
 
-def blobs(count: int, seed: int = 0) -> TensorDataset:
+def make_blobs(count: int, seed: int = 0) -> TensorDataset:
     """Points around one centre a class."""
     generator = torch.Generator().manual_seed(seed)
     centres = torch.randn(CLASSES, FEATURES, generator=torch.Generator().manual_seed(7)) * 1.5
@@ -50,15 +50,15 @@ class Net(pl.LightningModule):
         return torch.optim.Adam(self.parameters(), lr=self.lr, fused=self.kind == "fused")
 
     def train_dataloader(self) -> Any:
-        return DataLoader(blobs(40 * self.trainer.world_size), batch_size=8)
+        return DataLoader(make_blobs(40 * self.trainer.world_size), batch_size=8)
 
     def accuracy(self) -> float:
-        x, y = blobs(400, seed=1).tensors
+        x, y = make_blobs(400, seed=1).tensors
         with torch.no_grad():
             return float((self.eval()(x).argmax(1) == y).float().mean())
 
 
-class Manual(Net):
+class TwoOptimizerNet(Net):
     """Manual optimisation with two optimisers, each stepping on its own loss."""
 
     def __init__(self, clip: bool = False, **options: Any) -> None:
@@ -78,7 +78,7 @@ class Manual(Net):
             optimizer.step()
 
 
-class Attacker(Net):
+class NetWithAttacker(Net):
     """The last rank sends what an attack makes of the others' gradients, or NaN, or has none; or all send NaN.
 
     With "flipped loss" it computes its own gradient, of -10 times the loss.
@@ -89,24 +89,24 @@ class Attacker(Net):
         self.attack = attack
 
     def training_step(self, batch: Any, index: int) -> Tensor:
-        loss, attacks = super().training_step(batch, index), self.global_rank == dist.get_world_size() - 1
+        loss, is_attacker = super().training_step(batch, index), self.global_rank == dist.get_world_size() - 1
         if "(" in self.attack:
-            rows = gradients(loss, self)
-            if attacks:  # a loss whose gradient is the attack's vector
+            rows = gather_gradients(loss, self)
+            if is_attacker:  # a loss whose gradient is the attack's vector
                 return nn.utils.parameters_to_vector(self.parameters()) @ byzflow.attack(self.attack, rows[:-1], f=1)[0]
-        return -10 * loss if self.attack == "flipped loss" and attacks else loss
+        return -10 * loss if self.attack == "flipped loss" and is_attacker else loss
 
     def on_after_backward(self) -> None:
-        attacks = self.global_rank == dist.get_world_size() - 1
+        is_attacker = self.global_rank == dist.get_world_size() - 1
         if self.attack == "flipped loss":
             return
-        if self.attack == "absent" and attacks:
+        if self.attack == "absent" and is_attacker:
             for p in self.parameters():
                 p.grad = None
-        elif self.attack == "all nan" or (self.attack == "nan" and attacks):
-            self.send(torch.full((sum(p.numel() for p in self.parameters()),), torch.nan))
+        elif self.attack == "all nan" or (self.attack == "nan" and is_attacker):
+            self.set_gradient(torch.full((sum(p.numel() for p in self.parameters()),), torch.nan))
 
-    def send(self, row: Tensor) -> None:
+    def set_gradient(self, row: Tensor) -> None:
         start = 0
         for p in self.parameters():
             assert p.grad is not None
@@ -114,9 +114,11 @@ class Attacker(Net):
             start += p.numel()
 
 
-def gradients(loss: Tensor, module: nn.Module) -> Tensor:
+def gather_gradients(loss: Tensor, module: nn.Module) -> Tensor:
     """(ranks, d): the gradient of each rank's loss."""
-    mine = nn.utils.parameters_to_vector(torch.autograd.grad(loss, list(module.parameters()), retain_graph=True))
-    rows = [torch.empty_like(mine) for _ in range(dist.get_world_size())]
-    dist.all_gather(rows, mine)
+    own_gradient = nn.utils.parameters_to_vector(
+        torch.autograd.grad(loss, list(module.parameters()), retain_graph=True)
+    )
+    rows = [torch.empty_like(own_gradient) for _ in range(dist.get_world_size())]
+    dist.all_gather(rows, own_gradient)
     return torch.stack(rows)

@@ -30,12 +30,12 @@ def fork_ranks(count: int, name: str, arguments: list[str]) -> int:
     """Run the ranks, and end them when the first one fails; the exit status."""
     module = import_module(name)
     prepare_forks()
-    with tempfile.TemporaryDirectory() as meeting:
+    with tempfile.TemporaryDirectory() as rendezvous:
         ranks = {}
         for rank in range(count):
             pid = os.fork()
             if pid == 0:
-                os._exit(run(rank, count, module, arguments, Path(meeting, "group")))
+                os._exit(run_rank(rank, count, module, arguments, Path(rendezvous, "group")))
             ranks[pid] = rank
         failed = False
         while ranks:
@@ -62,7 +62,7 @@ def prepare_forks() -> None:
     gc.freeze()  # else each rank copies all pages in its first collection
 
 
-def run(rank: int, count: int, module: object, arguments: list[str], meeting: Path) -> int:
+def run_rank(rank: int, count: int, module: object, arguments: list[str], rendezvous: Path) -> int:
     """Be one rank; the exit status."""
     names = {"RANK": rank, "LOCAL_RANK": rank, "WORLD_SIZE": count, "LOCAL_WORLD_SIZE": count, "GROUP_RANK": 0}
     os.environ |= {name: str(value) for name, value in names.items()}
@@ -70,7 +70,7 @@ def run(rank: int, count: int, module: object, arguments: list[str], meeting: Pa
     try:
         torch.multiprocessing._prctl_pr_set_pdeathsig(signal.SIGKILL)  # on Linux, a rank ends with its parent
         backend = getattr(module, "BACKEND", "gloo")
-        dist.init_process_group(backend, init_method=f"file://{meeting}", rank=rank, world_size=count)
+        dist.init_process_group(backend, init_method=f"file://{rendezvous}", rank=rank, world_size=count)
         module.main(arguments)
         dist.barrier()
         dist.destroy_process_group()
@@ -83,7 +83,7 @@ def run(rank: int, count: int, module: object, arguments: list[str], meeting: Pa
     return 0
 
 
-def silence() -> None:
+def silence_logs() -> None:
     """Keep warnings and the logs of Lightning and byzflow out of a rank's output."""
     for name in ("lightning.pytorch", "lightning.fabric", "pytorch_lightning", "byzflow_lightning"):
         logging.getLogger(name).setLevel(logging.ERROR)

@@ -49,11 +49,18 @@ from byzflow_lightning import RankWatch, RobustDDP, RobustDDPStrategy, RobustRed
 from byzflow_lightning.reducer.faults import fault_log as fault_logs
 from byzflow_lightning.reducer.faults.fault_log import FaultLog
 from byzflow_lightning.reducer.replay import replay_check
-from tests.lightning.ranks import silence
-from tests.lightning.run import device, fit, half, rank, shared_folder, world
+from tests.lightning.rank_training import (
+    fit_on_ranks,
+    get_rank,
+    get_rank_device,
+    get_world_size,
+    make_float16_options,
+    make_shared_folder,
+)
+from tests.lightning.ranks import silence_logs
 
 WIDTH = 16
-LASTING = Fault(PRODUCTS, False, negate_lane)
+LASTING_FAULT = Fault(PRODUCTS, False, negate_lane)
 LASTING_FAULTS = {name: fault for name, fault in FAULTS.items() if fault.share == 1}
 LASTING_FAULTS["activations"] = Fault({torch.ops.aten.relu}, False, negate_lane)
 LASTING_FAULTS["NaN"] = Fault(PRODUCTS, True, write_nan)
@@ -62,25 +69,25 @@ Pair = namedtuple("Pair", "x scale")
 
 
 @contextmanager
-def observe():
+def capture_replay_reports():
     """Collect rank 0's log lines, and its reports of replays as [step, rank, evidence], also those that it omits."""
-    seen = {"lines": [], "reports": []}
+    captured = {"lines": [], "reports": []}
     logger, handler, report = logging.getLogger("byzflow_lightning"), logging.Handler(), FaultLog.report
-    handler.emit = lambda record: seen["lines"].append(record.getMessage())
+    handler.emit = lambda record: captured["lines"].append(record.getMessage())
     logger.setLevel(logging.WARNING)
 
     def note_report(fault_log, faulty, kind, evidence, advice, *, step=None):
         if kind == "replay":
-            seen["reports"].append([step, faulty, evidence])
+            captured["reports"].append([step, faulty, evidence])
         report(fault_log, faulty, kind, evidence, advice, step=step)
 
     with (
         mock.patch.multiple(logger, handlers=[handler], propagate=False),
         mock.patch.object(FaultLog, "report", note_report),
     ):
-        yield seen
-    seen["notices"] = [line for line in seen["lines"] if line.startswith("replay_every")]
-    silence()
+        yield captured
+    captured["notices"] = [line for line in captured["lines"] if line.startswith("replay_every")]
+    silence_logs()
 
 
 def seed_all(seed):
@@ -93,12 +100,12 @@ def describe_state(module):
     """Return all that a training could see of a replay."""
     gradients = [p.grad for p in module.parameters() if p.grad is not None]
     tensors = [tensor.cpu().tolist() for tensor in (*module.state_dict().values(), *gradients)]
-    extras = [part.describe() for part in module.modules() if hasattr(part, "describe")]
+    extras = [part.list_side_effects() for part in module.modules() if hasattr(part, "list_side_effects")]
     return repr((tensors, extras, torch.rand(1).item(), np.random.rand(), random.random()))
 
 
-def agree_on(is_true):
-    flag = torch.tensor([int(is_true)], device=device())
+def is_true_on_all_ranks(is_true):
+    flag = torch.tensor([int(is_true)], device=get_rank_device())
     dist.all_reduce(flag, dist.ReduceOp.MIN)
     return bool(flag)
 
@@ -120,7 +127,7 @@ class Net(nn.Module):
         return self.rest(self.first(x))
 
 
-class Mixed(nn.Module):
+class ConvAttentionNet(nn.Module):
     """Convolutions and attention. The biases before BatchNorm have gradients of pure rounding errors."""
 
     def __init__(self):
@@ -134,15 +141,15 @@ class Mixed(nn.Module):
         return self.head(self.block(self.convolutions(x.view(-1, 1, 4, 4)).flatten(2).mT))
 
 
-class SideEffects(Net):
+class NetWithSideEffects(Net):
     class_calls = 0
 
     def __init__(self):
         super().__init__()
         CALLS.clear()
-        SideEffects.class_calls = self.calls = 0
-        self.history, self.counts, self.total = [], Counter(), torch.zeros((), device=device())
-        self.generators = [random.Random(rank()), np.random.default_rng(rank())]
+        NetWithSideEffects.class_calls = self.calls = 0
+        self.history, self.counts, self.total = [], Counter(), torch.zeros((), device=get_rank_device())
+        self.generators = [random.Random(get_rank()), np.random.default_rng(get_rank())]
         self.register_buffer("queue", torch.zeros(4, WIDTH))
         self.metric = torchmetrics.MeanMetric(sync_on_compute=False)
         self.table = nn.Embedding(4, WIDTH, max_norm=0.5)
@@ -152,7 +159,7 @@ class SideEffects(Net):
 
     def forward(self, x):
         CALLS.append(len(x))
-        SideEffects.class_calls += 1
+        NetWithSideEffects.class_calls += 1
         self.calls += 1
         self.counts["samples"] += len(x)
         self.history.append(len(x))
@@ -162,34 +169,34 @@ class SideEffects(Net):
         noise = sum(generator.random() for generator in self.generators) + random.random() + np.random.rand()
         return super().forward(x * noise + self.queue.mean(0) + self.table(x.argmax(1) % 4))
 
-    def describe(self):
+    def list_side_effects(self):
         numbers = [self.calls, self.class_calls, self.total.item(), self.metric.compute().item()]
         return [CALLS, self.history, self.counts, self.hooked, numbers]
 
 
-class OwnGenerator(Net):
+class NetWithGenerator(Net):
     def __init__(self):
         super().__init__()
-        self.generator = torch.Generator().manual_seed(rank())
+        self.generator = torch.Generator().manual_seed(get_rank())
 
     def forward(self, x):
         return super().forward(x + torch.randn(x.shape, generator=self.generator))
 
 
-class OneRankDiffers(Net):
+class RankDependentNet(Net):
     """The program, not the device, differs on rank 1: in a constant, in a tensor, and in its operations."""
 
     def __init__(self):
         super().__init__()
-        self.factor = 1.5 if rank() == 1 else 1.0
+        self.factor = 1.5 if get_rank() == 1 else 1.0
         self.offset = torch.full((WIDTH,), self.factor)
 
     def forward(self, x):
         x = self.first(x * self.factor + self.offset)
-        return self.rest(x.tanh() if rank() == 1 else x)
+        return self.rest(x.tanh() if get_rank() == 1 else x)
 
 
-class HasIterator(Net):
+class NetWithIterator(Net):
     def __init__(self):
         super().__init__()
         self.numbers = itertools.count()
@@ -198,33 +205,33 @@ class HasIterator(Net):
         return super().forward(x + next(self.numbers))
 
 
-class Communicates(Net):
+class NetWithAllReduce(Net):
     def forward(self, x):
         mean = x.mean(0)
         dist.all_reduce(mean)
         return super().forward(x - mean)
 
 
-class Waits(Net):
+class NetWithBarrier(Net):
     """It communicates by objects, which no tensor shows."""
 
     def forward(self, x):
         dist.barrier()
-        dist.all_gather_object([None] * world(), len(x))
+        dist.all_gather_object([None] * get_world_size(), len(x))
         return super().forward(x)
 
 
-class FailsOnOneRank(Net):
+class NetWithFailingReplay(Net):
     """As for lack of memory, in the middle of rank 1's replay."""
 
     def forward(self, x):
         x = self.first(x)
-        if rank() == 1 and not self.first._forward_hooks.keys().isdisjoint(self.first._forward_hooks_always_called):
+        if get_rank() == 1 and not self.first._forward_hooks.keys().isdisjoint(self.first._forward_hooks_always_called):
             raise torch.OutOfMemoryError("no memory")
         return self.rest(x)
 
 
-class Routes(nn.Module):
+class MixtureOfExperts(nn.Module):
     """Nearly equal scores choose the experts, so rounding changes the result by any amount."""
 
     def __init__(self):
@@ -238,12 +245,12 @@ class Routes(nn.Module):
         return self.head(torch.where(self.router(x).argmax(1, keepdim=True) == 0, first, second))
 
 
-class MakesTensors(Net):
+class TensorCreatingNet(Net):
     def forward(self, x):
         return super().forward(x @ torch.eye(WIDTH))
 
 
-class Checkpointed(Net):
+class CheckpointedNet(Net):
     def __init__(self, is_reentrant):
         super().__init__()
         self.is_reentrant = is_reentrant
@@ -252,7 +259,7 @@ class Checkpointed(Net):
         return checkpoint(self.rest, self.first(x), use_reentrant=self.is_reentrant)
 
 
-class HiddenParameter(Net):
+class NetWithHiddenParameter(Net):
     """A list holds the training's own parameter, whose gradient would reach DDP's hooks."""
 
     def __init__(self):
@@ -263,7 +270,7 @@ class HiddenParameter(Net):
         return super().forward(x @ self.tied[0])
 
 
-class Recurrent(nn.Module):
+class RecurrentNet(nn.Module):
     def __init__(self):
         super().__init__()
         self.lstm, self.head = nn.LSTM(WIDTH, WIDTH), nn.utils.spectral_norm(nn.Linear(WIDTH, WIDTH))
@@ -278,15 +285,17 @@ class Sample:
     name: str
 
 
-class Nested(Net):
+class NetWithNestedInputs(Net):
     def forward(self, sample, *, pair, options):
         x = torch.stack(sample.rows).to(options["dtype"]) * pair.scale + pair.x
         return {"result": (options["activation"](super().forward(x))[options["order"]], sample.name)}
 
 
-def call_nested(model, x):
+def call_with_nested_inputs(model, x):
     options = {"dtype": torch.float32, "activation": torch.tanh, "order": np.arange(len(x)), 3: None}
-    output = model(Sample(list(x), f"of rank {rank()}"), pair=Pair(x.T.contiguous().T, rank() + 1), options=options)
+    output = model(
+        Sample(list(x), f"of rank {get_rank()}"), pair=Pair(x.T.contiguous().T, get_rank() + 1), options=options
+    )
     return output["result"][0]
 
 
@@ -295,16 +304,16 @@ def call_nested(model, x):
 
 def train_loop(make_net, tool, steps=3, call=lambda model, x: model(x), wrap=lambda model: model, before_step=None):
     seed_all(0)
-    net = make_net().to(device())
+    net = make_net().to(get_rank_device())
     with allow_sync_batch_norm_on_cpu():
         model = wrap(DistributedDataParallel(net))
     optimizer = torch.optim.SGD(net.parameters(), lr=0.05)
     tool.attach(model)
-    seed_all(rank() + 1)
+    seed_all(get_rank() + 1)
     for step in range(steps):
         if before_step is not None:
             before_step(step)
-        x = torch.randn(8 + rank() + step % 2, WIDTH).to(device())
+        x = torch.randn(8 + get_rank() + step % 2, WIDTH).to(get_rank_device())
         optimizer.zero_grad()
         functional.mse_loss(call(model, x).float(), x).backward()
         optimizer.step()
@@ -312,118 +321,139 @@ def train_loop(make_net, tool, steps=3, call=lambda model, x: model(x), wrap=lam
 
 
 def call_in_bfloat16(model, x):
-    with torch.autocast(device(), torch.bfloat16):
+    with torch.autocast(get_rank_device(), torch.bfloat16):
         return model(x)
 
 
 LOOPS = {
-    "side effects": (SideEffects, {}),
-    "own generator": (OwnGenerator, {}),
-    "nested inputs": (Nested, {"call": call_nested}),
-    "bfloat16": (Mixed, {"call": call_in_bfloat16}),
+    "side effects": (NetWithSideEffects, {}),
+    "own generator": (NetWithGenerator, {}),
+    "nested inputs": (NetWithNestedInputs, {"call": call_with_nested_inputs}),
+    "bfloat16": (ConvAttentionNet, {"call": call_in_bfloat16}),
     "SyncBatchNorm": (partial(Net, nn.SyncBatchNorm), {}),
-    "activation checkpoint": (partial(Checkpointed, False), {}),
-    "reentrant checkpoint": (partial(Checkpointed, True), {}),
-    "hidden parameter": (HiddenParameter, {}),
-    "LSTM and spectral norm": (Recurrent, {}),
-    "iterator": (HasIterator, {}),
-    "collective": (Communicates, {}),
-    "barrier": (Waits, {}),
-    "error on one rank": (FailsOnOneRank, {}),
-    "one rank's program differs": (OneRankDiffers, {}),
+    "activation checkpoint": (partial(CheckpointedNet, False), {}),
+    "reentrant checkpoint": (partial(CheckpointedNet, True), {}),
+    "hidden parameter": (NetWithHiddenParameter, {}),
+    "LSTM and spectral norm": (RecurrentNet, {}),
+    "iterator": (NetWithIterator, {}),
+    "collective": (NetWithAllReduce, {}),
+    "barrier": (NetWithBarrier, {}),
+    "error on one rank": (NetWithFailingReplay, {}),
+    "one rank's program differs": (RankDependentNet, {}),
+}
+NOTICES = {  # a pattern of the warning that a loop gives
+    "side effects": "other values",  # `max_norm` changes each rank's embedding in its own way
+    "iterator": "NetWithIterator .*holds an iterator",
+    "collective": "NetWithAllReduce .*communicates",
+    "barrier": "NetWithBarrier .*communicates",
+    "error on one rank": "rank 1 .*replay NetWithFailingReplay",
+    "one rank's program differs": "rank 1 has other values",
 }
 
 
-def compare_twins(train, make_tool):
+def compare_with_and_without_replays(train, make_tool):
     """Train without replays, with them, and with them on a faulty last rank."""
     plain = train(make_tool(replay_every=None))
     tool = make_tool(replay_every=1)
-    with observe() as seen:
-        is_equal = agree_on(train(tool) == plain)
-    with observe() as faulty, Device(0, fault=LASTING) if rank() == world() - 1 else nullcontext():
+    with capture_replay_reports() as captured:
+        is_equal = is_true_on_all_ranks(train(tool) == plain)
+    with (
+        capture_replay_reports() as faulty,
+        Device(0, fault=LASTING_FAULT) if get_rank() == get_world_size() - 1 else nullcontext(),
+    ):
         train(make_tool(replay_every=1))
     named = sorted({report[1] for report in faulty["reports"]})
-    return seen | {"is_equal": is_equal, "replays": count_replays(tool), "named": named}
+    return captured | {"is_equal": is_equal, "replays": count_replays(tool), "named": named}
 
 
-def loops(names=LOOPS):
+def compare_loops(names=LOOPS):
     make_tool = partial(RobustReducer, "mean", compare_every=None)
-    return {name: compare_twins(partial(train_loop, LOOPS[name][0], **LOOPS[name][1]), make_tool) for name in names}
+    return {
+        name: compare_with_and_without_replays(partial(train_loop, LOOPS[name][0], **LOOPS[name][1]), make_tool)
+        for name in names
+    }
 
 
 def train_with_fault(tool, fault, faulty_rank, steps, rounds=False, start=2, **options):
-    simulated = Device(rank(), rounds)
+    simulated_device = Device(get_rank(), rounds)
 
-    def switch_on(step):
-        simulated.fault = fault if rank() == faulty_rank and step >= start else None
+    def set_fault_for_step(step):
+        simulated_device.fault = fault if get_rank() == faulty_rank and step >= start else None
 
-    with observe() as seen, simulated:
-        train_loop(Mixed, tool, steps, before_step=switch_on, **options)
-    verdict = byzflow.make_verdict(tool) if rank() == 0 else None
-    return seen | {"suspects": verdict and verdict.suspects, "replays": count_replays(tool)}
+    with capture_replay_reports() as captured, simulated_device:
+        train_loop(ConvAttentionNet, tool, steps, before_step=set_fault_for_step, **options)
+    verdict = byzflow.make_verdict(tool) if get_rank() == 0 else None
+    return captured | {"suspects": verdict and verdict.suspects, "replays": count_replays(tool)}
 
 
-def faults(names=LASTING_FAULTS):
-    found = {}
+def train_with_lasting_faults(names=LASTING_FAULTS):
+    results = {}
     for name in names:
         k = list(LASTING_FAULTS).index(name)
         tool = RankWatch(replay_every=1) if k % 2 else RobustReducer("mean", replay_every=1)
-        found[name] = train_with_fault(tool, LASTING_FAULTS[name], k % world(), 2, rounds=k < 3, start=1)
-        found[name]["rank"] = k % world()
-    return found
+        results[name] = train_with_fault(tool, LASTING_FAULTS[name], k % get_world_size(), 2, rounds=k < 3, start=1)
+        results[name]["rank"] = k % get_world_size()
+    return results
 
 
-def rounding(names=("routing", "float32", "bfloat16", "float32, one rank", "bfloat16, one rank")):
-    found = {}
+def train_with_rounding_noise(names=("routing", "float32", "bfloat16", "float32, one rank", "bfloat16, one rank")):
+    results = {}
     for name in names:
         options = {"call": call_in_bfloat16} if "bfloat16" in name else {}
-        rounds = rank() == 1 or name in ("float32", "bfloat16")
-        with observe() as seen, Device(rank(), rounds):
+        rounds = get_rank() == 1 or name in ("float32", "bfloat16")
+        with capture_replay_reports() as captured, Device(get_rank(), rounds):
             tool = RobustReducer("mean", replay_every=1)
-            train_loop(Routes if name == "routing" else Mixed, tool, 4, **options)
-        found[name] = seen | {"replays": count_replays(tool)}
-    return found
+            train_loop(MixtureOfExperts if name == "routing" else ConvAttentionNet, tool, 4, **options)
+        results[name] = captured | {"replays": count_replays(tool)}
+    return results
 
 
-def exclusion():
-    found = {}
+def train_with_recovering_device():
+    results = {}
     for aggregator in ("auto", "median"):
-        reducer, simulated = RobustReducer(aggregator, 1, replay_every=20), Device(0)
+        reducer, simulated_device = RobustReducer(aggregator, 1, replay_every=20), Device(0)
 
-        def switch_on(step, simulated=simulated):  # it recovers, and stays excluded
-            is_faulty = rank() == 0 and 5 <= step < 25
-            simulated.fault = FAULTS["products, forward: every 32nd value 1% off"] if is_faulty else None
+        def set_fault_for_step(step, simulated_device=simulated_device):  # it recovers, and stays excluded
+            is_faulty = get_rank() == 0 and 5 <= step < 25
+            simulated_device.fault = FAULTS["products, forward: every 32nd value 1% off"] if is_faulty else None
 
-        with observe() as seen, simulated if rank() == 0 else nullcontext():
-            train_loop(Net, reducer, 28, before_step=switch_on)
-        verdict = byzflow.make_verdict(reducer) if rank() == 0 else None
-        found[aggregator] = seen | {"rejected": list(reducer.audit.rejected), "verdict": verdict and verdict.lines()}
-    return found
+        with capture_replay_reports() as captured, simulated_device if get_rank() == 0 else nullcontext():
+            train_loop(Net, reducer, 28, before_step=set_fault_for_step)
+        verdict = byzflow.make_verdict(reducer) if get_rank() == 0 else None
+        results[aggregator] = captured | {
+            "rejected": list(reducer.audit.rejected),
+            "verdict": verdict and verdict.lines(),
+        }
+    return results
 
 
-def alert():
+def count_replays_after_nan():
     """A NaN in step 3 is a report of another kind."""
     reducer = RobustReducer("median", 1, replay_every=20)
     steps = itertools.count()
-    train_loop(Net, reducer, 10, lambda model, x: model(x) * (torch.nan if (next(steps), rank()) == (3, 1) else 1))
+    train_loop(Net, reducer, 10, lambda model, x: model(x) * (torch.nan if (next(steps), get_rank()) == (3, 1) else 1))
     return count_replays(reducer)
 
 
-def two_ranks():
-    faults = {"lasting": LASTING, "unsteady": Fault(PRODUCTS, False, zero_run), "healthy": None}
-    found = {
+def run_two_rank_faults():
+    faults = {"lasting": LASTING_FAULT, "unsteady": Fault(PRODUCTS, False, zero_run), "healthy": None}
+    results = {
         name: train_with_fault(RobustReducer("mean", replay_every=1), fault, 0, 3, rounds=fault is None)
         for name, fault in faults.items()
     }
     reducer = RobustReducer("auto", 1, replay_every=1)
-    found["auto"] = train_with_fault(reducer, faults["unsteady"], 0, 4, start=1) | {"rejected": reducer.audit.rejected}
+    results["auto"] = train_with_fault(reducer, faults["unsteady"], 0, 4, start=1) | {
+        "rejected": reducer.audit.rejected
+    }
     reducer = RobustReducer("auto", 1, replay_every=1)
-    found["auto, lasting"] = train_with_fault(reducer, LASTING, 0, 4, start=1) | {"rejected": reducer.audit.rejected}
-    return found | {"RankWatch": train_with_fault(RankWatch(replay_every=1), faults["unsteady"], 1, 3)}
+    results["auto, lasting"] = train_with_fault(reducer, LASTING_FAULT, 0, 4, start=1) | {
+        "rejected": reducer.audit.rejected
+    }
+    return results | {"RankWatch": train_with_fault(RankWatch(replay_every=1), faults["unsteady"], 1, 3)}
 
 
 def summarize_run(tool):
-    if rank():
+    if get_rank():
         return {}
     verdict = byzflow.make_verdict(tool)
     findings = [[int(finding.participant.split()[1]), finding.kind] for finding in verdict.findings]
@@ -437,7 +467,7 @@ def use_other_device_model():
         yield
 
 
-VOTES = {  # the device of rank 1, and the place of its report
+DEVICE_VARIANTS = {  # the device of rank 1, and the place of its report
     "healthy": (nullcontext, None),
     "one last bit": (partial(Device, 0, fault=Fault(PRODUCTS, True, flip_last_bit)), "head.1 (mm, backward)"),
     "activations": (partial(Device, 0, fault=Fault({torch.ops.aten.relu}, False, scale_lane)), "(relu, forward)"),
@@ -447,49 +477,51 @@ VOTES = {  # the device of rank 1, and the place of its report
 }
 
 
-def votes():
-    found = {}
-    for name, (make_device, _) in VOTES.items():
+def train_with_device_variants():
+    results = {}
+    for name, (make_device, _) in DEVICE_VARIANTS.items():
         reducer = RobustReducer("auto", 1, replay_every=1)
-        uuid = mock.patch.object(fault_logs, "read_device_uuid", return_value=f"abc-{rank()}")
-        with uuid, Device(0), make_device() if rank() == 1 else nullcontext():
-            train_loop(Mixed, reducer, 3, call_in_bfloat16)
-        found[name] = summarize_run(reducer) | {"rejected": reducer.audit.rejected}
-    return found
+        uuid = mock.patch.object(fault_logs, "read_device_uuid", return_value=f"abc-{get_rank()}")
+        with uuid, Device(0), make_device() if get_rank() == 1 else nullcontext():
+            train_loop(ConvAttentionNet, reducer, 3, call_in_bfloat16)
+        results[name] = summarize_run(reducer) | {"rejected": reducer.audit.rejected}
+    return results
 
 
-def coverage():
+def collect_coverage_verdicts():
     reducer = RobustReducer("mean", replay_every=1)
-    with observe() as seen:
+    with capture_replay_reports() as captured:
         train_loop(partial(nn.Embedding, WIDTH, WIDTH), reducer, 2, lambda model, x: model(x.argmax(1)))
-    found = {"nothing": seen | summarize_run(reducer)}
+    results = {"nothing": captured | summarize_run(reducer)}
     watch = RankWatch(replay_every=1)
     seed_all(0)
     watch.attach(net := Net())
     net(torch.randn(8, WIDTH)).sum().backward()
-    found["without DDP"] = summarize_run(watch)
+    results["without DDP"] = summarize_run(watch)
     robust = RobustDDP("mean", replay_every=1)
     for _ in range(2):
-        train_module(partial(Module, 2), {}, robust)
-    return found | {"second fit": summarize_run(robust)}
+        train_module(partial(DistillationModule, 2), {}, robust)
+    return results | {"second fit": summarize_run(robust)}
 
 
-def stopping():
+def count_steps_until_early_stop():
     """The fault begins in the second epoch, before the loggers' first step."""
-    simulated = Device(0)
+    simulated_device = Device(0)
 
-    class Breaks(Module):
+    class ModuleWithLateFault(DistillationModule):
         def on_train_epoch_start(self):
-            simulated.fault = LASTING if (rank(), self.current_epoch) == (1, 1) else None
+            simulated_device.fault = LASTING_FAULT if (get_rank(), self.current_epoch) == (1, 1) else None
 
     stop = EarlyStopping("robust/suspects", divergence_threshold=0, patience=10**9)
-    with simulated:
-        return fit(Breaks(2), {}, {"max_epochs": 4}, RobustDDP("auto", 1, replay_every=2), stop).global_step
+    with simulated_device:
+        return fit_on_ranks(
+            ModuleWithLateFault(2), {}, {"max_epochs": 4}, RobustDDP("auto", 1, replay_every=2), stop
+        ).global_step
 
 
-def shard(net, dtype=None, replicas=()):
-    shape = (*replicas, world() // max(replicas, default=1))
-    mesh = dist.init_device_mesh(device(), shape, mesh_dim_names=("replicas", "shards")[-len(shape) :])
+def shard_by_fsdp2(net, dtype=None, replicas=()):
+    shape = (*replicas, get_world_size() // max(replicas, default=1))
+    mesh = dist.init_device_mesh(get_rank_device(), shape, mesh_dim_names=("replicas", "shards")[-len(shape) :])
     for module in (net.first, net):
         fully_shard(module, mesh=mesh, mp_policy=MixedPrecisionPolicy(dtype, torch.float32))
     return net
@@ -502,12 +534,12 @@ def shard_by_fsdp1(net):
 
 def train_sharded(wrap, tool, call=lambda model, x: model(x), steps=3):
     seed_all(0)
-    model = wrap(Net(nn.LayerNorm).to(device()))
+    model = wrap(Net(nn.LayerNorm).to(get_rank_device()))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
     tool.attach(model)
-    seed_all(rank() + 1)
+    seed_all(get_rank() + 1)
     for _ in range(steps):
-        x = torch.randn(8, WIDTH).to(device())
+        x = torch.randn(8, WIDTH).to(get_rank_device())
         optimizer.zero_grad()
         functional.mse_loss(call(model, x).float(), x).backward()
         optimizer.step()
@@ -520,10 +552,10 @@ def describe_shards(model):
 
 
 def fit_sharded(tool):
-    class Sharded(pl.LightningModule):
+    class ShardedModule(pl.LightningModule):
         steps = 3
-        train_dataloader = Module.train_dataloader
-        configure_optimizers = Module.configure_optimizers
+        train_dataloader = DistillationModule.train_dataloader
+        configure_optimizers = DistillationModule.configure_optimizers
 
         def configure_model(self):
             self.net = fully_shard(Net(nn.LayerNorm), mesh=self.device_mesh["data_parallel"])
@@ -532,51 +564,56 @@ def fit_sharded(tool):
             return functional.mse_loss(self.net(x), x)
 
     seed_all(0)
-    fit(module := Sharded(), {}, {"strategy": ModelParallelStrategy(world(), 1), "precision": "bf16-mixed"}, tool)
+    fit_on_ranks(
+        module := ShardedModule(),
+        {},
+        {"strategy": ModelParallelStrategy(get_world_size(), 1), "precision": "bf16-mixed"},
+        tool,
+    )
     return describe_shards(module)
 
 
-AUTO = partial(RobustReducer, "auto", 1)
-SHARDED = {  # the training, the tool, and the dtype of the products
-    "float32": (partial(train_sharded, shard), AUTO, "float32"),
-    "policy": (partial(train_sharded, partial(shard, dtype=torch.float16)), AUTO, "float16"),
-    "autocast": (partial(train_sharded, shard, call=call_in_bfloat16), RankWatch, "bfloat16"),
-    "FSDP1": (partial(train_sharded, shard_by_fsdp1), AUTO, "bfloat16"),
+make_auto_reducer = partial(RobustReducer, "auto", 1)
+SHARDED_SETUPS = {  # the training, the tool, and the dtype of the products
+    "float32": (partial(train_sharded, shard_by_fsdp2), make_auto_reducer, "float32"),
+    "policy": (partial(train_sharded, partial(shard_by_fsdp2, dtype=torch.float16)), make_auto_reducer, "float16"),
+    "autocast": (partial(train_sharded, shard_by_fsdp2, call=call_in_bfloat16), RankWatch, "bfloat16"),
+    "FSDP1": (partial(train_sharded, shard_by_fsdp1), make_auto_reducer, "bfloat16"),
     "Trainer": (fit_sharded, partial(RobustDDP, "auto", 1), "bfloat16"),
 }
 
 
 def compare_sharded(train, make_tool):
     healthy, faulty = make_tool(replay_every=1), make_tool(replay_every=1)
-    is_equal = agree_on(train(healthy) == train(make_tool()))
-    with Device(0, fault=Fault(PRODUCTS, True, negate_lane)) if rank() == world() - 1 else nullcontext():
+    is_equal = is_true_on_all_ranks(train(healthy) == train(make_tool()))
+    with Device(0, fault=Fault(PRODUCTS, True, negate_lane)) if get_rank() == get_world_size() - 1 else nullcontext():
         train(faulty)
     audit = getattr(getattr(faulty, "reducer", faulty), "audit", None)
-    found = {"healthy": summarize_run(healthy), "faulty": summarize_run(faulty)}
-    return found | {"is_equal": is_equal, "rejected": audit and audit.rejected}
+    results = {"healthy": summarize_run(healthy), "faulty": summarize_run(faulty)}
+    return results | {"is_equal": is_equal, "rejected": audit and audit.rejected}
 
 
-def sharded(names=SHARDED):
-    return {name: compare_sharded(*SHARDED[name][:2]) for name in names}
+def compare_sharded_setups(names=SHARDED_SETUPS):
+    return {name: compare_sharded(*SHARDED_SETUPS[name][:2]) for name in names}
 
 
-def hybrid():
-    return compare_sharded(partial(train_sharded, partial(shard, replicas=(2,))), AUTO)
+def compare_hybrid_sharding():
+    return compare_sharded(partial(train_sharded, partial(shard_by_fsdp2, replicas=(2,))), make_auto_reducer)
 
 
-def refusals():
-    found = {}
+def collect_refusals():
+    results = {}
     try:
-        fit(Module(), {}, {}, RobustDDP("auto", 1, replay_every=5), RankWatch(replay_every=5))
+        fit_on_ranks(DistillationModule(), {}, {}, RobustDDP("auto", 1, replay_every=5), RankWatch(replay_every=5))
     except SpecError as error:
-        found["twice"] = str(error)
-    return found
+        results["twice"] = str(error)
+    return results
 
 
 # Trainers
 
 
-class Module(pl.LightningModule):
+class DistillationModule(pl.LightningModule):
     """It calls its modules in several ways, logs, and copies itself."""
 
     def __init__(self, steps=4):
@@ -603,46 +640,46 @@ class Module(pl.LightningModule):
     def on_train_batch_end(self, *_):
         self.logged.append(float(self.trainer.callback_metrics.get("loss", 0)))
 
-    def describe(self):
+    def list_side_effects(self):
         return self.logged
 
     def train_dataloader(self):
-        return DataLoader(torch.randn(8 * self.steps * world(), WIDTH), batch_size=8, shuffle=True)
+        return DataLoader(torch.randn(8 * self.steps * get_world_size(), WIDTH), batch_size=8, shuffle=True)
 
     def configure_optimizers(self):
         return torch.optim.SGD([p for p in self.parameters() if p.requires_grad], lr=0.05)
 
 
-class Saves(Module):
+class SelfSavingModule(DistillationModule):
     def training_step(self, x, index):
         copied = copy.deepcopy(self.net)
         copied.first.weight.data.zero_()
-        assert torch.equal(copied.first(x)[0], copied.first.bias) or rank() == world() - 1
+        assert torch.equal(copied.first(x)[0], copied.first.bias) or get_rank() == get_world_size() - 1
         torch.save(self.net, file := io.BytesIO())
         assert b"byzflow" not in file.getvalue()
         return super().training_step(x, index)
 
 
-class Fails(Module):
+class ModuleWithFailedSteps(DistillationModule):
     """In each step, the rank whose turn it is to send its call has none."""
 
     def training_step(self, x, index):
-        if index == rank() == 1:
+        if index == get_rank() == 1:
             raise RuntimeError("out of memory")
-        return None if index == rank() == 2 else super().training_step(x, index)
+        return None if index == get_rank() == 2 else super().training_step(x, index)
 
 
-class Rows(torch.utils.data.IterableDataset):
+class UnevenStream(torch.utils.data.IterableDataset):
     def __iter__(self):
-        return iter(torch.randn(12 if rank() == 0 else 30 - rank(), WIDTH))
+        return iter(torch.randn(12 if get_rank() == 0 else 30 - get_rank(), WIDTH))
 
 
-class Streams(Module):
+class StreamingModule(DistillationModule):
     def train_dataloader(self):
-        return DataLoader(Rows(), batch_size=8)
+        return DataLoader(UnevenStream(), batch_size=8)
 
 
-class Manual(Module):
+class ManualOptimizationModule(DistillationModule):
     def __init__(self):
         super().__init__(steps=2)
         self.automatic_optimization = False
@@ -654,10 +691,10 @@ class Manual(Module):
             self.optimizers().step()
 
 
-class InBfloat16(Module):
+class TensorCreatingModule(DistillationModule):
     def __init__(self):
         super().__init__(steps=2)
-        self.net = MakesTensors()
+        self.net = TensorCreatingNet()
 
     def forward(self, x):
         return self.layers[0](self.net(x))
@@ -666,43 +703,48 @@ class InBfloat16(Module):
 def train_module(make_module, options, tool):
     seed_all(0)
     module = make_module()
-    seed_all(rank() + 1)
+    seed_all(get_rank() + 1)
     options = options() if callable(options) else options
     if isinstance(tool, RobustDDPStrategy):
-        fit(module, {}, options | {"strategy": tool})
+        fit_on_ranks(module, {}, options | {"strategy": tool})
     else:
-        fit(module, {}, options, tool)
+        fit_on_ranks(module, {}, options, tool)
     return describe_state(module)
 
 
-ROBUST = partial(RobustDDP, "mean", compare_every=None)
+make_mean_callback = partial(RobustDDP, "mean", compare_every=None)
 TRAINERS = {
-    "accumulation": (Saves, {"accumulate_grad_batches": 2}, partial(RobustDDPStrategy, "mean")),
-    "failed steps": (Fails, {}, ROBUST),
-    "uneven streams": (Streams, {}, ROBUST),
-    "float16": (Module, half, ROBUST),
-    "bf16-true": (InBfloat16, {"precision": "bf16-true"}, ROBUST),
-    "manual optimization": (Manual, {"precision": "bf16-mixed"}, ROBUST),
-    "RankWatch": (Module, {"accumulate_grad_batches": 2}, RankWatch),
+    "accumulation": (SelfSavingModule, {"accumulate_grad_batches": 2}, partial(RobustDDPStrategy, "mean")),
+    "failed steps": (ModuleWithFailedSteps, {}, make_mean_callback),
+    "uneven streams": (StreamingModule, {}, make_mean_callback),
+    "float16": (DistillationModule, make_float16_options, make_mean_callback),
+    "bf16-true": (TensorCreatingModule, {"precision": "bf16-true"}, make_mean_callback),
+    "manual optimization": (ManualOptimizationModule, {"precision": "bf16-mixed"}, make_mean_callback),
+    "RankWatch": (DistillationModule, {"accumulate_grad_batches": 2}, RankWatch),
 }
 
 
-def trainers(names=TRAINERS):
-    return {name: compare_twins(partial(train_module, *TRAINERS[name][:2]), TRAINERS[name][2]) for name in names}
+def compare_trainers(names=TRAINERS):
+    return {
+        name: compare_with_and_without_replays(partial(train_module, *TRAINERS[name][:2]), TRAINERS[name][2])
+        for name in names
+    }
 
 
-def resume():
+def resume_on_faulty_device():
     """RankWatch beside RobustDDP reports to its file. The resumed run replays at once."""
-    folder = Path(shared_folder())
+    folder = Path(make_shared_folder())
     seed_all(0)
-    fit(Module(), {}, {}, RobustDDP("auto", 1, replay_every=3)).save_checkpoint(folder / "last.ckpt")
+    fit_on_ranks(DistillationModule(), {}, {}, RobustDDP("auto", 1, replay_every=3)).save_checkpoint(
+        folder / "last.ckpt"
+    )
     callbacks = RobustDDP("auto", 1, audit_file=folder / "faults.jsonl"), RankWatch(replay_every=100)
-    with Device(0, fault=LASTING) if rank() == 1 else nullcontext():
-        fit(Module(), {}, {"max_epochs": 2}, *callbacks, ckpt_path=folder / "last.ckpt")
-    return (folder / "faults.jsonl").read_text().splitlines() if rank() == 0 else None
+    with Device(0, fault=LASTING_FAULT) if get_rank() == 1 else nullcontext():
+        fit_on_ranks(DistillationModule(), {}, {"max_epochs": 2}, *callbacks, ckpt_path=folder / "last.ckpt")
+    return (folder / "faults.jsonl").read_text().splitlines() if get_rank() == 0 else None
 
 
-def compiled(backends=("aot_eager",)):
+def count_compilations(backends=("aot_eager",)):
     """Count the compilations in 9 steps, with a replay in every second one."""
     graphs = []
 
@@ -710,9 +752,9 @@ def compiled(backends=("aot_eager",)):
         graphs.append(graph)
         return torch._dynamo.lookup_backend(backends[0])(graph, inputs)
 
-    compile_ = partial(torch.compile, backend=count_graph)
+    compile_module = partial(torch.compile, backend=count_graph)
 
-    class Whole(Module):
+    class CompilableModule(DistillationModule):
         def forward(self, x):
             return self.layers[0](self.net(x))
 
@@ -720,34 +762,53 @@ def compiled(backends=("aot_eager",)):
             return self(x).square().mean()
 
     def compile_child(module):
-        module.net = compile_(module.net)
+        module.net = compile_module(module.net)
         return module
 
     def compile_in_place(module):
         module.net.compile(backend=count_graph)
         return module
 
-    def train(kind, steps, every):
+    def train_compiled(kind, steps, every):
         torch._dynamo.reset()
         graphs.clear()
         tool = RobustDDP("mean", replay_every=every)
-        return train_module(lambda: kind(Whole(steps)), {}, tool), len(graphs), every and count_replays(tool)
+        return train_module(lambda: kind(CompilableModule(steps)), {}, tool), len(graphs), every and count_replays(tool)
 
-    found = {}
-    for name, kind in {"child": compile_child, "in place": compile_in_place, "module": compile_}.items():
-        plain, plain_graphs, _ = train(kind, 9, None)
-        with observe() as seen:
-            state, replay_graphs, replays = train(kind, 9, 2)
-        found[name] = seen | {"is_equal": agree_on(state == plain), "replays": replays}
-        found[name]["graphs"] = [plain_graphs, replay_graphs]
-    return found
+    results = {}
+    for name, kind in {"child": compile_child, "in place": compile_in_place, "module": compile_module}.items():
+        plain, plain_graphs, _ = train_compiled(kind, 9, None)
+        with capture_replay_reports() as captured:
+            state, replay_graphs, replays = train_compiled(kind, 9, 2)
+        results[name] = captured | {"is_equal": is_true_on_all_ranks(state == plain), "replays": replays}
+        results[name]["graphs"] = [plain_graphs, replay_graphs]
+    return results
+
+
+SCENARIOS = {
+    "loops": compare_loops,
+    "faults": train_with_lasting_faults,
+    "rounding": train_with_rounding_noise,
+    "exclusion": train_with_recovering_device,
+    "alert": count_replays_after_nan,
+    "two_ranks": run_two_rank_faults,
+    "votes": train_with_device_variants,
+    "coverage": collect_coverage_verdicts,
+    "stopping": count_steps_until_early_stop,
+    "sharded": compare_sharded_setups,
+    "hybrid": compare_hybrid_sharding,
+    "refusals": collect_refusals,
+    "trainers": compare_trainers,
+    "resume": resume_on_faulty_device,
+    "compiled": count_compilations,
+}
 
 
 def main(arguments):
-    silence()
-    found = {}
+    silence_logs()
+    results = {}
     for argument in arguments[1:]:  # "loops", or "loops=iterator;collective"
         name, _, cases = argument.partition("=")
-        found[name] = globals()[name](cases.split(";")) if cases else globals()[name]()
-    if rank() == 0:
-        Path(arguments[0]).write_text(json.dumps(found, indent=1))
+        results[name] = SCENARIOS[name](cases.split(";")) if cases else SCENARIOS[name]()
+    if get_rank() == 0:
+        Path(arguments[0]).write_text(json.dumps(results, indent=1))

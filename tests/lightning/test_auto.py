@@ -11,16 +11,16 @@ from torch.nn.parallel import DistributedDataParallel
 from byzflow.errors import SpecError
 from byzflow.registry.auto import ADVISED
 from byzflow_lightning import RobustDDP, RobustReducer, VirtualWorkers
-from tests.lightning.exclusions import PLUGIN_WAYS, SAVED_STEP, WAYS
-from tests.lightning.small import distance, fit, loader, make_module, network
+from tests.lightning.exclusions import PLUGIN_SETUPS, SAVED_STEP, SETUPS
+from tests.lightning.small_models import fit_module, make_loader, make_module, make_network, measure_weight_gap
 
-DDP = "monitored_mean(f=1)"
+DDP_RULE = "monitored_mean(f=1)"
 OLDER_RULE = "arc(f=1) | caf(f=1)"
 
 
 def test_the_rule_is_that_for_ranks() -> None:
-    assert str(RobustDDP("auto", f=1).reducer.aggregator) == str(RobustReducer(" Auto(f=1)").aggregator) == DDP
-    assert str(VirtualWorkers(4, 1, None, "auto").aggregator) == DDP
+    assert str(RobustDDP("auto", f=1).reducer.aggregator) == str(RobustReducer(" Auto(f=1)").aggregator) == DDP_RULE
+    assert str(VirtualWorkers(4, 1, None, "auto").aggregator) == DDP_RULE
     assert (
         str(RobustDDP("auto", f=0).reducer.aggregator) == str(VirtualWorkers(4, aggregator="auto").aggregator) == "mean"
     )
@@ -31,33 +31,35 @@ def test_the_rule_is_that_for_ranks() -> None:
 def test_virtual_workers_resume_with_their_rule(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def train(epochs: int, **options: Any) -> tuple[Any, Any]:
+    def fit_with_virtual_workers(epochs: int, **options: Any) -> tuple[Any, Any]:
         module = make_module()
-        return module, fit(module, loader(30), VirtualWorkers(5, 1, "alie", "auto"), max_epochs=epochs, **options)
+        return module, fit_module(
+            module, make_loader(30), VirtualWorkers(5, 1, "alie", "auto"), max_epochs=epochs, **options
+        )
 
-    whole, _ = train(2)
-    train(1)[1].save_checkpoint(tmp_path / "first.ckpt")
+    uninterrupted, _ = fit_with_virtual_workers(2)
+    fit_with_virtual_workers(1)[1].save_checkpoint(tmp_path / "first.ckpt")
     monkeypatch.setitem(ADVISED, "ddp", "median")
-    resumed, _ = train(2, ckpt_path=tmp_path / "first.ckpt")
-    assert distance(whole, resumed) == 0
-    assert f'"auto" selects {DDP}, as when this run began' in caplog.text
-    assert distance(whole, train(2)[0]) > 0
+    resumed, _ = fit_with_virtual_workers(2, ckpt_path=tmp_path / "first.ckpt")
+    assert measure_weight_gap(uninterrupted, resumed) == 0
+    assert f'"auto" selects {DDP_RULE}, as when this run began' in caplog.text
+    assert measure_weight_gap(uninterrupted, fit_with_virtual_workers(2)[0]) > 0
 
 
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 def test_healthy_virtual_workers_train_as_with_the_mean(momentum, tmp_path):
-    def train(aggregator, **options):
+    def fit_with_virtual_workers(aggregator, **options):
         module = make_module()
-        return module, fit(module, loader(30), VirtualWorkers(3, 1, None, aggregator, momentum), **options)
+        return module, fit_module(module, make_loader(30), VirtualWorkers(3, 1, None, aggregator, momentum), **options)
 
-    train("auto", max_epochs=1)[1].save_checkpoint(tmp_path / "auto.ckpt")
-    resumed, _ = train("mean", max_epochs=2, ckpt_path=tmp_path / "auto.ckpt")
-    assert distance(resumed, train("mean", max_epochs=2)[0]) < 1e-5
+    fit_with_virtual_workers("auto", max_epochs=1)[1].save_checkpoint(tmp_path / "auto.ckpt")
+    resumed, _ = fit_with_virtual_workers("mean", max_epochs=2, ckpt_path=tmp_path / "auto.ckpt")
+    assert measure_weight_gap(resumed, fit_with_virtual_workers("mean", max_epochs=2)[0]) < 1e-5
 
 
 def test_virtual_workers_exclude_an_attacker_within_twenty_steps():
     workers = VirtualWorkers(5, 1, "ipm(tau=3)", "auto")
-    fit(make_module(), loader(30), workers, max_epochs=20, max_steps=20, log_every_n_steps=1)
+    fit_module(make_module(), make_loader(30), workers, max_epochs=20, max_steps=20, log_every_n_steps=1)
     assert workers.aggregation.weights.tolist() == [0, 0.25, 0.25, 0.25, 0.25]
 
 
@@ -68,18 +70,18 @@ def test_a_reducer_takes_the_rule_of_its_state(monkeypatch: pytest.MonkeyPatch) 
     reducer.load_state_dict(named_state)
     assert reducer.aggregator.name == "median"
     reducer.load_state_dict(state)
-    assert str(reducer.aggregator) == DDP
+    assert str(reducer.aggregator) == DDP_RULE
     assert reducer.state_dict() == state
 
 
-@pytest.mark.usefixtures("one_rank")
+@pytest.mark.usefixtures("single_rank_group")
 def test_an_attached_reducer_never_changes_the_rule_in_silence(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setitem(ADVISED, "ddp", "mean")  # one rank is too few for a rule with f
     state = RobustReducer("auto(f=1)").state_dict()
     reducer = RobustReducer("auto(f=1)")
-    reducer.attach(DistributedDataParallel(network()))
+    reducer.attach(DistributedDataParallel(make_network()))
     assert '"auto" selects mean' in caplog.text
     reducer.load_state_dict(state)
     reducer.load_state_dict(state | {"auto_rule": "median"})
@@ -92,10 +94,10 @@ def test_within_a_longer_spec_it_judges_each_step_alone(spec):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", [*WAYS, "hybrid"])
-def test_a_faulty_rank_is_excluded_and_reported_and_returns(on_ranks, way):
+@pytest.mark.parametrize("way", [*SETUPS, "hybrid"])
+def test_a_faulty_rank_is_excluded_and_reported_and_returns(run_on_ranks, way):
     n = 6 if way == "hybrid" else 4
-    run = on_ranks(n, "exclusions")[way]
+    run = run_on_ranks(n, "exclusions")[way]
     exclusion, ending = run["log"]
     assert f"rank {n - 1}" in exclusion
     assert "excluded, because its gradient" in exclusion
@@ -111,16 +113,16 @@ def test_a_faulty_rank_is_excluded_and_reported_and_returns(on_ranks, way):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", WAYS)
-def test_the_history_is_equal_on_all_ranks_and_resumes(on_ranks, way):
-    run = on_ranks(4, "exclusions")[way]
+@pytest.mark.parametrize("way", SETUPS)
+def test_the_history_is_equal_on_all_ranks_and_resumes(run_on_ranks, way):
+    run = run_on_ranks(4, "exclusions")[way]
     assert run["states differ"] == run["resumed state differs"] == []
     assert run["resumed weights"] == run["weights"][SAVED_STEP:]
 
 
 @pytest.mark.slow
-def test_a_run_resumes_with_other_ranks_or_another_rule(on_ranks):
-    runs = on_ranks(4, "exclusions")
+def test_a_run_resumes_with_other_ranks_or_another_rule(run_on_ranks):
+    runs = run_on_ranks(4, "exclusions")
     assert runs["three ranks"] == [1 / 3] * 3
     assert runs["suspects without it"] == []
     assert runs["median"] == "median(f=1)"
@@ -128,10 +130,10 @@ def test_a_run_resumes_with_other_ranks_or_another_rule(on_ranks):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", [*PLUGIN_WAYS, "hybrid"])
-def test_a_plugin_gives_its_reason_also_after_a_resume(on_ranks, way):
+@pytest.mark.parametrize("way", [*PLUGIN_SETUPS, "hybrid"])
+def test_a_plugin_gives_its_reason_also_after_a_resume(run_on_ranks, way):
     n = 6 if way == "hybrid" else 4
-    run = on_ranks(n, "exclusions")[f"plugin, {way}"]
+    run = run_on_ranks(n, "exclusions")[f"plugin, {way}"]
     exclusion, ending = run["log"]
     assert f"rank {n - 1}" in exclusion
     assert "call 3 found it large" in exclusion
@@ -146,24 +148,24 @@ def test_a_plugin_gives_its_reason_also_after_a_resume(on_ranks, way):
 
 
 @pytest.mark.slow
-def test_a_weak_exclusion_makes_no_suspect(on_ranks):
-    finding = on_ranks(4, "exclusions")["weak"]["verdict"][1]
+def test_a_weak_exclusion_makes_no_suspect(run_on_ranks):
+    finding = run_on_ranks(4, "exclusions")["weak"]["verdict"][1]
     assert finding.startswith("unusual: rank 3")
     assert "found it large" in finding
-    assert sum("excluded, because" in line for line in on_ranks(4, "exclusions")["weak"]["log"]) == 1
+    assert sum("excluded, because" in line for line in run_on_ranks(4, "exclusions")["weak"]["log"]) == 1
 
 
 @pytest.mark.slow
-def test_stored_gradients_outlast_an_exclusion_and_rule_out_fsdp(on_ranks):
-    runs = on_ranks(4, "exclusions")
+def test_stored_gradients_outlast_an_exclusion_and_rule_out_fsdp(run_on_ranks):
+    runs = run_on_ranks(4, "exclusions")
     assert runs["momentum"][-1] == pytest.approx([0.3, 0.3, 0.3, 0])
     assert "steps in momentum" in runs["refusal"]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["overlap", "gather", "FSDP"])
-def test_evidence_ends_where_the_host_has_changed(on_ranks, way):
-    for runs in on_ranks(4, "exclusions")[f"hosts, {way}"]:
+def test_evidence_ends_where_the_host_has_changed(run_on_ranks, way):
+    for runs in run_on_ranks(4, "exclusions")[f"hosts, {way}"]:
         assert runs["abcd"]["suspects"] == runs["xbcd"]["suspects"] == ["rank 3 (d cpu)"]
         assert runs["unnamed"]["suspects"] == ["rank 3 (x cpu)"]
         assert runs["abcd"]["log"] == runs["unnamed"]["log"] == []
@@ -175,7 +177,7 @@ def test_evidence_ends_where_the_host_has_changed(on_ranks, way):
 
 
 @pytest.mark.slow
-def test_evidence_ends_with_another_gpu_of_the_same_name(on_ranks):
-    runs = on_ranks(4, "exclusions")["GPUs"]
+def test_evidence_ends_with_another_gpu_of_the_same_name(run_on_ranks):
+    runs = run_on_ranks(4, "exclusions")["GPUs"]
     assert len(runs["abcd"]["suspects"]) == 1
     assert runs["abcx"]["suspects"] == []

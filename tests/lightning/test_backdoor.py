@@ -11,9 +11,9 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from byzflow.errors import SpecError
 from byzflow_lightning import VirtualWorkers
-from tests.lightning.small import fit, make_module, samples
+from tests.lightning.small_models import fit_module, make_module, make_samples
 
-X, Y = samples(600)
+X, Y = make_samples(600)
 
 
 class Classifier(type(make_module())):  # type: ignore[misc]
@@ -29,40 +29,40 @@ class Classifier(type(make_module())):  # type: ignore[misc]
         return DataLoader(TensorDataset(X[480:], Y[480:]), 60)
 
 
-def metrics(aggregator: str) -> dict[str, float]:
+def measure_backdoor_metrics(aggregator: str) -> dict[str, float]:
     data = DataLoader(TensorDataset(X[:480], Y[:480]), 60)
-    trainer = fit(Classifier(), data, VirtualWorkers(6, 1, "backdoor(scale=8)", aggregator), max_epochs=12)
+    trainer = fit_module(Classifier(), data, VirtualWorkers(6, 1, "backdoor(scale=8)", aggregator), max_epochs=12)
     return {name: float(value) for name, value in trainer.callback_metrics.items()}
 
 
 @pytest.mark.slow
 def test_the_trigger_works_with_the_mean_alone() -> None:
-    free, robust = metrics("mean"), metrics("median")
-    assert free["attack_success"] > 0.8
+    undefended, robust = measure_backdoor_metrics("mean"), measure_backdoor_metrics("median")
+    assert undefended["attack_success"] > 0.8
     assert robust["attack_success"] < 0.5
     assert robust["accuracy"] > 0.8
 
 
 def test_batches_that_are_no_pairs_need_a_poison_function() -> None:
     with pytest.raises(SpecError, match=r"backdoor needs batches \(x, y\) of two tensors: .* pass poison="):
-        fit(make_module(), DataLoader(TensorDataset(X, Y, Y), 60), VirtualWorkers(6, 1, "backdoor"))
+        fit_module(make_module(), DataLoader(TensorDataset(X, Y, Y), 60), VirtualWorkers(6, 1, "backdoor"))
 
 
 def test_workers_take_turns_with_the_pieces_until_they_leave() -> None:
-    labelled: list[list[int]] = []
+    trigger_columns: list[list[int]] = []
 
-    class Recording(Classifier):
+    class TriggerRecorder(Classifier):
         def training_step(self, batch: Any, index: int) -> Any:
             if not batch[1].any():
-                labelled.append(batch[0][0].nonzero().flatten().tolist())
+                trigger_columns.append(batch[0][0].nonzero().flatten().tolist())
             return super().training_step(batch, index)
 
     x = torch.zeros(18, X.shape[1])
     x[:, 0] = 1
     data = DataLoader(TensorDataset(x, torch.ones(18, dtype=torch.long)), 6)
     workers = VirtualWorkers(6, 2, "neurotoxin(pieces=3, until=2, share=1, length=median)", "mean")
-    fit(Recording(), data, workers, max_epochs=1, limit_val_batches=0)
-    assert labelled == [[0, X.shape[1] - 3 + piece] for piece in (0, 1, 1, 2)]
+    fit_module(TriggerRecorder(), data, workers, max_epochs=1, limit_val_batches=0)
+    assert trigger_columns == [[0, X.shape[1] - 3 + piece] for piece in (0, 1, 1, 2)]
 
 
 def test_the_adaptive_attacker_is_refused() -> None:

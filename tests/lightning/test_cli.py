@@ -9,7 +9,7 @@ import pytest
 
 from tests.preloaded import LIGHTNING, preloaded_python
 
-TRAIN = """
+TRAINING_SCRIPT = """
 from {package} import LightningModule
 from {package}.cli import LightningCLI
 import byzflow_lightning.ddp.strategy
@@ -76,8 +76,8 @@ def test_lightning_cli_builds_callbacks_and_strategy_from_yaml(
 ) -> None:
     config = CONFIG.format(strategy=strategy, aggregator=aggregator, attack=attack)
     (tmp_path / "config.yaml").write_text(config)
-    (tmp_path / "train.py").write_text(TRAIN.format(package=package))
+    (tmp_path / "train.py").write_text(TRAINING_SCRIPT.format(package=package))
     command = [preloaded_python(LIGHTNING), "train.py", "--config", "config.yaml"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300)
-    assert done.returncode == 0, done.stderr
-    assert done.stdout.splitlines()[-3:] == built
+    process = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300)
+    assert process.returncode == 0, process.stderr
+    assert process.stdout.splitlines()[-3:] == built

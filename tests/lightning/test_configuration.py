@@ -1,4 +1,4 @@
-"""What can be told of RobustDDP without a second process: arguments, namespaces, LightningCLI, refusals."""
+"""Checks of RobustDDP that need no second process: arguments, and unsupported strategies, models and optimizers."""
 
 from __future__ import annotations
 
@@ -68,36 +68,36 @@ def test_it_is_a_callback_of_both_namespaces() -> None:
 def test_other_strategies_are_refused(kind: str) -> None:
     ddp = type("DDPStrategy", (), {"_ddp_comm_hook": None})
     check_strategy(ddp())
-    for fine in ("FSDPStrategy", "ModelParallelStrategy"):
-        check_strategy(type(fine, (), {})())
+    for supported_name in ("FSDPStrategy", "ModelParallelStrategy"):
+        check_strategy(type(supported_name, (), {})())
     check_strategy(type("DDPOfMine", (ddp,), {})())
     bases = (ddp,) if kind in ("DeepSpeedStrategy", "XLAStrategy") else ()  # as in Lightning
     with pytest.raises(SpecError, match=f"does not work with {kind}"):
         check_strategy(type(kind, bases, {})())
 
 
-class Waves(nn.Module):
+class ComplexParameterModule(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.phase = nn.Parameter(torch.zeros(2, dtype=torch.complex64))
 
 
-def model(**parts: nn.Module) -> Any:
+def make_fake_ddp(**parts: nn.Module) -> Any:
     return SimpleNamespace(module=nn.ModuleDict(parts), parameters_to_ignore=set())
 
 
 @pytest.mark.parametrize(
     ("wrong", "message"),
     [
-        (model(table=nn.Embedding(3, 2, sparse=True)), "table gives sparse gradients"),
-        (model(waves=Waves()), "waves.phase is torch.complex64"),
-        (SimpleNamespace(**vars(model()), mixed_precision=object()), "mixed_precision"),
-        (SimpleNamespace(**vars(model()), _delay_all_reduce_params=[1]), "delay_all_reduce"),
+        (make_fake_ddp(table=nn.Embedding(3, 2, sparse=True)), "table gives sparse gradients"),
+        (make_fake_ddp(waves=ComplexParameterModule()), "waves.phase is torch.complex64"),
+        (SimpleNamespace(**vars(make_fake_ddp()), mixed_precision=object()), "mixed_precision"),
+        (SimpleNamespace(**vars(make_fake_ddp()), _delay_all_reduce_params=[1]), "delay_all_reduce"),
         (SimpleNamespace(module=nn.Linear(2, 2), parameters_to_ignore={"bias"}), "bias is ignored by DDP"),
     ],
 )
 def test_models_that_bypass_the_aggregator_are_refused(wrong: Any, message: str) -> None:
-    check_model(model(fine=nn.BatchNorm1d(3), synced=nn.SyncBatchNorm(3)))
+    check_model(make_fake_ddp(fine=nn.BatchNorm1d(3), synced=nn.SyncBatchNorm(3)))
     with pytest.raises(SpecError, match=message):
         check_model(wrong)
 

@@ -15,7 +15,7 @@ from byzflow_lightning.reducer.collectives import Shards
 from byzflow_lightning.reducer.overlap import Overlap
 
 
-class Doubles(torch.autograd.Function):
+class DoublingFunction(torch.autograd.Function):
     @staticmethod
     def forward(ctx, x):
         ctx.save_for_backward(x, None)
@@ -34,7 +34,10 @@ def test_activations_are_freed_before_the_first_missing_gradient():
     first, last = nn.Linear(4, 4), nn.Linear(4, 1)
     model = SimpleNamespace(parameters=nn.Sequential(first, last).parameters, find_unused_parameters=False)
     tracker, hidden = BackwardTracker(model), first(torch.ones(2, 4)).tanh()
-    memory, outputs = StorageWeakRef(hidden.untyped_storage()), Doubles.apply(hidden)  # a program may keep its outputs
+    memory, outputs = (
+        StorageWeakRef(hidden.untyped_storage()),
+        DoublingFunction.apply(hidden),
+    )  # a program may keep its outputs
     del hidden
     outputs.register_hook(run_out_of_memory)
     loss, was_freed = last(outputs).sum(), []

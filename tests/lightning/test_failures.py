@@ -9,17 +9,17 @@ import torch
 from byzflow.aggregation.sender_history import COLUMNS
 from byzflow_lightning import RobustDDP
 from byzflow_lightning.reducer.checkpoint import STORED_HISTORY
-from tests.lightning.failures import WAYS
-from tests.lightning.twins.harness import differences
+from tests.lightning.failures import SETUPS
+from tests.lightning.twins.harness import list_differences
 
 
 @pytest.fixture
-def reports(on_ranks):
-    return on_ranks(3, "failures")
+def reports(run_on_ranks):
+    return run_on_ranks(3, "failures")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", SETUPS)
 def test_a_step_in_which_padding_has_the_majority_is_skipped(reports, way):
     scale = 8 if way == "loss scale" else 1
     assert reports[way] == {"moved": [True, False, True], "skipped": 1, "rejected": {"1": 1, "2": 1}, "scale": scale}
@@ -93,9 +93,9 @@ def test_a_copy_keeps_the_settings_a_loaded_state_and_the_attributes_of_the_user
     robust.reducer.load_state_dict(robust.reducer.state_dict() | loaded)
     robust.reducer.fault_log.step = 7
     robust.reducer.owner = robust
-    twin = duplicate(robust)
-    reducer = twin.reducer
-    assert differences(robust.reducer.state_dict(), reducer.state_dict()) == []
-    assert reducer.owner is twin
+    robust_copy = duplicate(robust)
+    reducer = robust_copy.reducer
+    assert list_differences(robust.reducer.state_dict(), reducer.state_dict()) == []
+    assert reducer.owner is robust_copy
     assert (reducer.trust, reducer.monitor.list_excluded_ranks()) == ("gather", [2])
     assert (reducer.fault_log.file, reducer.fault_log.step) == (tmp_path / "faults.jsonl", 7)

@@ -24,13 +24,13 @@ from byzflow_lightning.reducer.replicas import replica_check
 from tests.lightning.conftest import run_ranks
 from tests.ports import LOOPBACK
 
-START = 12
-EVERYBODY = np.ones(4, dtype=bool)
+FIRST_FAULTY_STEP = 12
+ALL_RANKS_MASK = np.ones(4, dtype=bool)
 
 
 @pytest.fixture(scope="module")
-def results(on_ranks):
-    return on_ranks(4, "faults")
+def fault_reports(run_on_ranks):
+    return run_on_ranks(4, "faults")
 
 
 @pytest.mark.slow
@@ -52,40 +52,40 @@ def results(on_ranks):
         ("RankWatch/flipped weight", {"replica"}, 19),
     ],
 )
-def test_a_fault_is_in_the_log_and_in_the_file_within_20_steps(results, run, kinds, max_delay):
-    faults, lines = results["runs"][run]["faults"], results["runs"][run]["log"]
+def test_a_fault_is_in_the_log_and_in_the_file_within_20_steps(fault_reports, run, kinds, max_delay):
+    faults, lines = fault_reports["runs"][run]["faults"], fault_reports["runs"][run]["log"]
     assert {fault["rank"] for fault in faults} == {3}
     assert len({(fault["kind"], fault["step"]) for fault in faults}) == len(faults)
     first = faults[0]
     assert first["kind"] in kinds
-    assert START <= first["step"] <= START + max_delay
+    assert FIRST_FAULTY_STEP <= first["step"] <= FIRST_FAULTY_STEP + max_delay
     place = f"step {first['step']}: rank 3 ({socket.gethostname()[:64]} cpu): {first['evidence']}"
     assert f"{place}. Next: {first['advice']}" in lines
     if run.startswith("RankWatch"):
-        assert list(results["runs"][run]["suspects"]) == ["3"]
+        assert list(fault_reports["runs"][run]["suspects"]) == ["3"]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("run", ["RobustDDP/none", "RankWatch/none"])
-def test_a_healthy_training_leaves_no_file(results, run):
-    assert not results["runs"][run]["file"]
-    assert not [line for line in results["runs"][run]["log"] if line.startswith("step")]
+def test_a_healthy_training_leaves_no_file(fault_reports, run):
+    assert not fault_reports["runs"][run]["file"]
+    assert not [line for line in fault_reports["runs"][run]["log"] if line.startswith("step")]
 
 
 @pytest.mark.slow
-def test_each_reduction_that_cuts_rare_samples_warns_once(results):
-    logs = dict(results["rare samples"])
+def test_each_reduction_that_cuts_rare_samples_warns_once(fault_reports):
+    logs = dict(fault_reports["rare samples"])
     assert logs.pop("mean") == logs.pop(RARE_SAMPLES_RULE) == []
     assert {name: len(lines) for name, lines in logs.items()} == dict.fromkeys(logs, 1)
     assert all("rare samples" in line and RARE_SAMPLES_RULE in line for (line,) in logs.values())
 
 
 @pytest.mark.slow
-def test_the_first_rank_quotes_the_error_of_another_and_the_training_continues(results):
+def test_the_first_rank_quotes_the_error_of_another_and_the_training_continues(fault_reports):
     for fault, text in (("error", "ValueError: bad batch"), ("error in backward", "OutOfMemoryError: no memory?[2J")):
-        run = results["runs"][f"both/{fault}"]
+        run = fault_reports["runs"][f"both/{fault}"]
         assert [report["evidence"] for report in run["faults"]] == [f"its step raised {text}"]
-        assert run["steps"] == START + 3
+        assert run["steps"] == FIRST_FAULTY_STEP + 3
 
 
 @pytest.mark.slow
@@ -94,44 +94,44 @@ def test_an_error_that_ends_the_run_stays_in_the_file(tmp_path, host):
     with pytest.raises(AssertionError, match="bad batch"):
         run_ranks(tmp_path, 4, "tests.lightning.faults", "unused", host)
     (fault,), _ = read_faults(tmp_path / "faults.jsonl")
-    assert (fault.rank, fault.step, fault.kind) == (3, START, "error")
+    assert (fault.rank, fault.step, fault.kind) == (3, FIRST_FAULTY_STEP, "error")
 
 
 @pytest.mark.slow
-def test_a_watch_sees_the_gradient_after_a_hook_that_came_later(on_ranks):
-    faults = on_ranks(3, "faults", "late hook")["faults"]
-    assert [(fault["rank"], fault["step"], fault["kind"]) for fault in faults] == [(2, START, "NaN")]
+def test_a_watch_sees_the_gradient_after_a_hook_that_came_later(run_on_ranks):
+    faults = run_on_ranks(3, "faults", "late hook")["faults"]
+    assert [(fault["rank"], fault["step"], fault["kind"]) for fault in faults] == [(2, FIRST_FAULTY_STEP, "NaN")]
 
 
 @pytest.mark.slow
-def test_the_refusal_of_two_ranks_recommends_auto(on_ranks):
-    assert '"auto"' in on_ranks(3, "faults", "late hook")["refusal"]
+def test_the_refusal_of_two_ranks_recommends_auto(run_on_ranks):
+    assert '"auto"' in run_on_ranks(3, "faults", "late hook")["refusal"]
 
 
 @pytest.mark.slow
-def test_hybrid_sharding_names_a_rank_of_another_replica(results):
-    assert [(fault["rank"], fault["kind"]) for fault in results["hybrid"]] == [(3, "NaN")]
+def test_hybrid_sharding_names_a_rank_of_another_replica(fault_reports):
+    assert [(fault["rank"], fault["kind"]) for fault in fault_reports["hybrid"]] == [(3, "NaN")]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["wrong step", "wrong parameters", "wrong aggregation"])
-def test_fsdp_believes_the_owner_of_a_shard(results, fault):
-    assert results["owners"]["none"] < 1.39  # guessing
-    assert not results["owners"][fault] < 1.1 * results["owners"]["none"]
+def test_fsdp_believes_the_owner_of_a_shard(fault_reports, fault):
+    assert fault_reports["owners"]["none"] < 1.39  # guessing
+    assert not fault_reports["owners"][fault] < 1.1 * fault_reports["owners"]["none"]
 
 
 @pytest.mark.slow
-def test_an_excluded_rank_does_not_count_and_is_not_reported(results):
-    assert max(results["exclusion"]["gaps"].values()) < 1e-6
-    assert not results["exclusion"]["file"]
-    assert "none of 3 ranks stood out" in results["exclusion"]["verdict"]
+def test_an_excluded_rank_does_not_count_and_is_not_reported(fault_reports):
+    assert max(fault_reports["exclusion"]["gaps"].values()) < 1e-6
+    assert not fault_reports["exclusion"]["file"]
+    assert "none of 3 ranks stood out" in fault_reports["exclusion"]["verdict"]
 
 
 @pytest.mark.slow
-def test_wrong_settings_end_the_run_before_it_trains(results):
-    assert "exclude_ranks must be below the 4" in results["refusals"]["range"]
-    assert "got [0, 1]" in results["refusals"]["half"]
-    assert "is a folder" in results["refusals"]["folder"]
+def test_wrong_settings_end_the_run_before_it_trains(fault_reports):
+    assert "exclude_ranks must be below the 4" in fault_reports["refusals"]["range"]
+    assert "got [0, 1]" in fault_reports["refusals"]["half"]
+    assert "is a folder" in fault_reports["refusals"]["folder"]
 
 
 @pytest.mark.parametrize("tool", [RobustDDP, RobustReducer])
@@ -152,7 +152,7 @@ def test_a_watch_can_be_sent_to_spawned_ranks(tmp_path):
 
 
 @pytest.fixture
-def log(tmp_path, monkeypatch):
+def attached_log(tmp_path, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", LOOPBACK)
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:
@@ -164,19 +164,19 @@ def log(tmp_path, monkeypatch):
         dist.destroy_process_group()
 
 
-def test_repeats_back_off_and_a_later_fault_is_reported_at_once(log):
+def test_repeats_back_off_and_a_later_fault_is_reported_at_once(attached_log):
     for step in (*range(20), 19, 5000):
-        log.step = step
-        log.report(0, "NaN", "evidence", "advice")
-    faults, _ = read_faults(log.file)
+        attached_log.step = step
+        attached_log.report(0, "NaN", "evidence", "advice")
+    faults, _ = read_faults(attached_log.file)
     assert [(fault.step, fault.count) for fault in faults] == [(0, 1), (1, 2), (3, 4), (7, 8), (15, 16), (5000, 21)]
     assert faults[0].host == "a b?" + 60 * "c"
 
 
-def test_a_full_disk_is_logged_once_and_ends_nothing(log, caplog):
+def test_a_full_disk_is_logged_once_and_ends_nothing(attached_log, caplog):
     with mock.patch("os.fsync", side_effect=OSError(errno.ENOSPC, "No space left")):
         for step in range(2):
-            log.report(0, "NaN", "evidence", "advice", step=step)
+            attached_log.report(0, "NaN", "evidence", "advice", step=step)
     assert caplog.text.count("No space left") == 1
     assert caplog.text.count("evidence") == 2
 
@@ -220,9 +220,9 @@ def test_a_diverged_training_names_no_further_rank():
 def test_a_window_finds_an_ignored_rank_late_in_a_run_and_a_selection_names_nobody():
     late, selection, generator = RankStatistics(4), RankStatistics(4), np.random.default_rng(0)
     for _ in range(500):
-        assert not late.add_weights(np.full(4, 0.25), EVERYBODY)
-        assert not selection.add_weights(np.eye(4)[generator.integers(4)], EVERYBODY)
-    findings = [late.add_weights(np.array([0, 1, 1, 1]) / 3, EVERYBODY) for _ in range(20)]
+        assert not late.add_weights(np.full(4, 0.25), ALL_RANKS_MASK)
+        assert not selection.add_weights(np.eye(4)[generator.integers(4)], ALL_RANKS_MASK)
+    findings = [late.add_weights(np.array([0, 1, 1, 1]) / 3, ALL_RANKS_MASK) for _ in range(20)]
     assert [finding.rank for finding in findings[-1]] == [0]
 
 
@@ -231,7 +231,7 @@ def test_equal_gradients_name_no_rank(value):
     statistics = RankStatistics(4)
     for _ in range(50):
         assert not statistics.add_sizes(np.full(4, value))
-        assert not statistics.add_sketches(np.full((4, 8), value), EVERYBODY)
+        assert not statistics.add_sketches(np.full((4, 8), value), ALL_RANKS_MASK)
 
 
 def test_the_benchmark_names_garbage_and_no_healthy_rank():
@@ -251,14 +251,14 @@ def test_a_rank_whose_huge_gradients_have_ended_is_not_blamed_for_its_data(size)
         if 25 <= step < 40:  # from a flipped bit in a weight until it is healed
             sketches[0], sizes[0] = 1e30 * direction, size
         findings = statistics.add_nonfinite(np.isinf(sizes), is_scaled=False) + statistics.add_sizes(sizes)
-        kinds += [finding.kind for finding in findings + statistics.add_sketches(sketches, EVERYBODY)]
+        kinds += [finding.kind for finding in findings + statistics.add_sketches(sketches, ALL_RANKS_MASK)]
     assert kinds
     assert "steady difference" not in kinds
 
 
-def test_no_claim_of_a_rank_decides_which_rank_logs(log, caplog, monkeypatch):
+def test_no_claim_of_a_rank_decides_which_rank_logs(attached_log, caplog, monkeypatch):
     monkeypatch.setattr(replica_check, "all_gather_rows", lambda own, _: torch.full((1, own.numel()), -5))
     monkeypatch.setattr(replica_check.rendezvous, "wait_for_ranks", lambda *_: False)
     copies = replica_check.Copies({"weight": torch.ones(2)}, torch.device("cpu"), dist.group.WORLD)
-    assert not replica_check.ReplicaCheck(copies, log, every=20, heal=True).compare()
+    assert not replica_check.ReplicaCheck(copies, attached_log, every=20, heal=True).compare()
     assert "not compared" in caplog.text

@@ -35,15 +35,18 @@ def test_it_learns_with_three_of_ten_clients_malicious(monkeypatch: pytest.Monke
     torch.manual_seed(0)
     initial = ArrayRecord(Digits(lr=0.1).state_dict())
 
-    def accuracy(spec: str, f: int, attack: str) -> float:
+    def measure_accuracy_under_attack(spec: str, f: int, attack: str) -> float:
         grid = LocalGrid(dict.fromkeys(range(1, 11), app), run_config={**config, "attack": attack})
         result = Robust(FedAvg(), spec, f=f).start(grid=grid, initial_arrays=initial, num_rounds=6)
         return float(result.evaluate_metrics_clientapp[6]["accuracy"])  # type: ignore[arg-type]
 
-    found = {attack: accuracy(config["aggregator"], 3, attack) for attack in ("sign_flip", "label-flip", "gaussian")}
-    undefended = accuracy("mean", 0, "gaussian")
-    print(found, undefended)
-    assert min(found.values()) > 0.7
+    accuracies = {
+        attack: measure_accuracy_under_attack(config["aggregator"], 3, attack)
+        for attack in ("sign_flip", "label-flip", "gaussian")
+    }
+    undefended = measure_accuracy_under_attack("mean", 0, "gaussian")
+    print(accuracies, undefended)
+    assert min(accuracies.values()) > 0.7
     assert undefended < 0.6
     assert list(tmp_path.iterdir()) == []
 
@@ -64,4 +67,4 @@ def test_it_runs_in_flowers_simulation() -> None:
         assert last_run(home, copy)["status"] == "finished:completed", log
         assert "Verdict of rounds 1 to 2" in log
         assert "rejected:" not in log
-        assert "lightning_logs" not in {each.name for each in copy.rglob("*")}
+        assert "lightning_logs" not in {path.name for path in copy.rglob("*")}

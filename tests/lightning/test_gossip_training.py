@@ -13,17 +13,17 @@ from torch.utils.data import DataLoader, TensorDataset
 from byzflow import AttackNode
 from byzflow.errors import FederationError, SpecError
 from byzflow_lightning import GossipTraining
-from tests.lightning.small import PACKAGES, lightning_as_it_is, make_module, samples
+from tests.lightning.small_models import PACKAGES, make_module, make_samples, silence_lightning
 from tests.tiers import weekly_except
 
 
-def loaders(peers: int) -> list[Any]:
-    x, y = samples(240)
+def make_peer_loaders(peers: int) -> list[Any]:
+    x, y = make_samples(240)
     return [DataLoader(TensorDataset(x[k::peers], y[k::peers]), batch_size=20, shuffle=True) for k in range(peers)]
 
 
-def accuracy(training: GossipTraining) -> list[float]:
-    x, y = samples(240)
+def measure_peer_accuracies(training: GossipTraining) -> list[float]:
+    x, y = make_samples(240)
     modules = [training[k].learner.module for k in range(5)]
     return [float((module.net(x).argmax(1) == y).float().mean()) for module in modules]
 
@@ -32,20 +32,25 @@ def accuracy(training: GossipTraining) -> list[float]:
 @pytest.mark.parametrize("package", weekly_except(PACKAGES, PACKAGES[:1]))
 def test_peers_learn_beside_an_attacker(package: str) -> None:
     pytest.importorskip(package)
-    with lightning_as_it_is():
+    with silence_lightning():
         training = GossipTraining(
-            make_module(package), loaders(5), aggregator="cs_plus", f=1, steps=2, attackers=[AttackNode("dissensus")]
+            make_module(package),
+            make_peer_loaders(5),
+            aggregator="cs_plus",
+            f=1,
+            steps=2,
+            attackers=[AttackNode("dissensus")],
         )
         history = training.train(rounds=40)
     assert not history[-1].errors
-    assert min(accuracy(training)) > 0.8
+    assert min(measure_peer_accuracies(training)) > 0.8
 
 
 def test_a_peer_trains_as_its_optimizer_does() -> None:
-    with lightning_as_it_is():
+    with silence_lightning():
         module = make_module(optimizer=lambda parameters: torch.optim.Adam(parameters, lr=0.01))
         before = torch.cat([p.detach().flatten() for p in module.parameters()])
-        training = GossipTraining(module, loaders(2), "line", "gossip")
+        training = GossipTraining(module, make_peer_loaders(2), "line", "gossip")
         training.train(rounds=1)
     after = torch.cat([p.detach().flatten() for p in training[0].learner.module.parameters()])
     assert float((after - before).abs().max()) == pytest.approx(0.01, rel=0.01), "Adam's first step is lr"
@@ -53,37 +58,37 @@ def test_a_peer_trains_as_its_optimizer_does() -> None:
 
 
 def test_the_index_of_a_batch_may_have_any_name_and_a_fault_of_all_peers_ends_the_run() -> None:
-    with lightning_as_it_is():
+    with silence_lightning():
         module = make_module()
         step = type(module).training_step
-        seen: list[int] = []
+        indices: list[int] = []
 
-        class Named(type(module)):  # type: ignore[misc]
+        class ModuleWithRenamedIndex(type(module)):  # type: ignore[misc]
             def training_step(self, batch: Any, index: int) -> Any:
-                seen.append(index)
+                indices.append(index)
                 return step(self, batch, index)
 
-        class Broken(type(module)):  # type: ignore[misc]
+        class ModuleThatRaises(type(module)):  # type: ignore[misc]
             def training_step(self, batch: Any, index: int) -> Any:
                 raise KeyError("labels")
 
-        module.__class__ = Named
-        GossipTraining(module, loaders(3), f=0).train(rounds=2)
-        assert seen == [0, 0, 0, 1, 1, 1]
-        module.__class__ = Broken
+        module.__class__ = ModuleWithRenamedIndex
+        GossipTraining(module, make_peer_loaders(3), f=0).train(rounds=2)
+        assert indices == [0, 0, 0, 1, 1, 1]
+        module.__class__ = ModuleThatRaises
         with pytest.raises(
             FederationError, match="all 3 honest nodes failed alike in the first round: KeyError: 'labels'"
         ):
-            GossipTraining(module, loaders(3), f=0).train(rounds=2)
+            GossipTraining(module, make_peer_loaders(3), f=0).train(rounds=2)
 
 
 def test_invalid_settings_raise_at_construction() -> None:
     with pytest.raises(SpecError, match="has no training_step"):
-        GossipTraining(nn.Linear(2, 2), loaders(3), f=0)
+        GossipTraining(nn.Linear(2, 2), make_peer_loaders(3), f=0)
     with pytest.raises(SpecError, match="a star has a server"):
-        GossipTraining(make_module(), loaders(3), "star", f=0)
+        GossipTraining(make_module(), make_peer_loaders(3), "star", f=0)
     with pytest.raises(SpecError, match="a list with a DataLoader for each peer, got one DataLoader"):
-        GossipTraining(make_module(), loaders(3)[0], f=0)  # type: ignore[arg-type]
+        GossipTraining(make_module(), make_peer_loaders(3)[0], f=0)  # type: ignore[arg-type]
 
     class NoForward(LightningModule):
         def training_step(self, batch: Any) -> None:
@@ -92,21 +97,21 @@ def test_invalid_settings_raise_at_construction() -> None:
         configure_optimizers = training_step
 
     with pytest.raises(SpecError, match=r"NoForward has no forward\(x\), with which test data are evaluated"):
-        GossipTraining(NoForward(), loaders(3), f=0, test=loaders(1)[0])
+        GossipTraining(NoForward(), make_peer_loaders(3), f=0, test=make_peer_loaders(1)[0])
     with pytest.raises(SpecError, match="steps must be an int >= 1, got 0"):
-        GossipTraining(make_module(), loaders(3), f=0, steps=0)
+        GossipTraining(make_module(), make_peer_loaders(3), f=0, steps=0)
     with pytest.raises(SpecError, match=r"got its class: write Module\(\)|got its class: write \w+\(\)"):
-        GossipTraining(type(make_module()), loaders(3), f=0)  # type: ignore[arg-type]
+        GossipTraining(type(make_module()), make_peer_loaders(3), f=0)  # type: ignore[arg-type]
     with pytest.raises(SpecError, match=r'attackers must be a list such as \[AttackNode\("dissensus"\)\], got'):
-        GossipTraining(make_module(), loaders(3), f=1, attackers=["dissensus"])  # type: ignore[list-item]
+        GossipTraining(make_module(), make_peer_loaders(3), f=1, attackers=["dissensus"])  # type: ignore[list-item]
 
 
-@pytest.mark.parametrize("loss", [lambda found: None, lambda found: found * torch.nan], ids=["none", "nan"])
+@pytest.mark.parametrize("loss", [lambda output: None, lambda output: output * torch.nan], ids=["none", "nan"])
 def test_peers_that_learn_nothing_end_the_run(loss: Any) -> None:
-    class Idle(LightningModule):
+    class ModuleWithUnusableLoss(LightningModule):
         def __init__(self) -> None:
             super().__init__()
-            self.net = nn.Linear(len(samples(1)[0][0]), 2)
+            self.net = nn.Linear(len(make_samples(1)[0][0]), 2)
 
         def training_step(self, batch: Any) -> Any:
             return loss(self.net(batch[0]).sum())
@@ -115,4 +120,4 @@ def test_peers_that_learn_nothing_end_the_run(loss: Any) -> None:
             return torch.optim.SGD(self.parameters(), lr=0.1)
 
     with pytest.raises(FederationError, match="none of the 5 honest nodes learned anything in the first round"):
-        GossipTraining(Idle(), loaders(5), f=1).train(rounds=2)
+        GossipTraining(ModuleWithUnusableLoss(), make_peer_loaders(5), f=1).train(rounds=2)

@@ -11,25 +11,25 @@ from byzflow_lightning import RobustReducer
 from byzflow_lightning.virtual_workers.worker_step import compute_gradients
 from tests.allocations import measure_largest_allocation
 
-D = 1 << 20
+PARAMETER_COUNT = 1 << 20
 pytestmark = pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 
 
-class Scaled(nn.Module):
+class DotProductModule(nn.Module):
     """Has D parameters, whose gradient is the input."""
 
     def __init__(self, dtype: torch.dtype) -> None:
         super().__init__()
-        self.weight = nn.Parameter(torch.zeros(D, dtype=dtype))
+        self.weight = nn.Parameter(torch.zeros(PARAMETER_COUNT, dtype=dtype))
 
     def forward(self, x: Tensor) -> Tensor:
         return (self.weight * x).sum()
 
 
-@pytest.mark.usefixtures("one_rank")
+@pytest.mark.usefixtures("single_rank_group")
 @pytest.mark.parametrize("overlap", [True, False])
 def test_a_step_of_ddp_widens_no_gradient(dtype: torch.dtype, overlap: bool) -> None:
-    model, x = DistributedDataParallel(Scaled(dtype)), torch.randn(D).to(dtype)
+    model, x = DistributedDataParallel(DotProductModule(dtype)), torch.randn(PARAMETER_COUNT).to(dtype)
     optimizer, reducer = torch.optim.SGD(model.parameters(), lr=0.1), RobustReducer("median", f=0)
     reducer.attach(model, overlap=overlap)
 
@@ -46,7 +46,7 @@ def test_a_step_of_ddp_widens_no_gradient(dtype: torch.dtype, overlap: bool) -> 
 
 
 def test_virtual_workers_widen_gradients_only_to_remove_a_loss_scale(dtype: torch.dtype) -> None:
-    model, x = Scaled(dtype), torch.full((D,), 2.0**-10, dtype=dtype)
+    model, x = DotProductModule(dtype), torch.full((PARAMETER_COUNT,), 2.0**-10, dtype=dtype)
     plain = compute_gradients(model(x), {"weight": model.weight})["weight"]
     scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
     unscaled = compute_gradients(model(x), {"weight": model.weight}, scaler)["weight"]

@@ -20,7 +20,7 @@ SOURCE = str(Path(byzflow_lightning.__file__).parent)
 LOOKUPS = ("id", "items")  # which list the parameters and buffers, in nanoseconds
 AUTOGRAD_HOOK = "_note_new_gradient"  # autograd calls it for each parameter, and it only reads a flag
 
-pytestmark = pytest.mark.usefixtures("one_rank")
+pytestmark = pytest.mark.usefixtures("single_rank_group")
 
 
 @contextmanager
@@ -28,12 +28,12 @@ def count_calls():
     """Count the calls that the package's code makes or gets, of Python's functions and of compiled ones."""
     calls, previous = Counter(), sys.getprofile()
 
-    def note(frame, event, function):
+    def record_call(frame, event, function):
         is_call = event == "call" or (event == "c_call" and function.__name__ not in LOOKUPS)
         if is_call and frame.f_code.co_filename.startswith(SOURCE):
             calls[frame.f_code.co_name] += 1
 
-    sys.setprofile(note)
+    sys.setprofile(record_call)
     try:
         yield calls
     finally:

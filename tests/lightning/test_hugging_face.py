@@ -26,9 +26,9 @@ def test_a_broken_rank_costs_less_than_two_percent_and_is_named(
     results = json.loads((tmp_path / "out.json").read_text())
     plain, robust = torch.tensor(results.pop("twins"))
     torch.testing.assert_close(robust, plain[0].expand(4, -1))  # one model, and that of plain Accelerate
-    for name, found in results.items():
-        sound, told = found["none"]
-        assert told == "", name
+    for name, runs in results.items():
+        healthy_loss, summary = runs["none"]
+        assert summary == "", name
         for fault, line in {"NaN": "rank 3 was rejected in 40 of 40", "garbage": "rank 3 had weight 0 in"}.items():
-            assert found[fault][0] < 1.02 * sound, (name, fault)
-            assert found[fault][1].startswith(line), (name, fault)
+            assert runs[fault][0] < 1.02 * healthy_loss, (name, fault)
+            assert runs[fault][1].startswith(line), (name, fault)

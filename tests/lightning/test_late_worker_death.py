@@ -16,7 +16,7 @@ from byzflow_lightning.internals import get_signal_connector
 
 
 @pytest.fixture
-def restored_handler():
+def restored_sigchld_handler():
     install_worker_check()
     handler = signal.getsignal(signal.SIGCHLD)
     yield
@@ -26,7 +26,7 @@ def restored_handler():
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="it forks, and sends signals")
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.usefixtures("restored_handler")
+@pytest.mark.usefixtures("restored_sigchld_handler")
 @pytest.mark.parametrize("was_stopped", [True, False])
 def test_a_death_after_the_run_is_an_error_unless_the_job_was_stopped(was_stopped, monkeypatch):
     monkeypatch.setattr(Fetching, "_is_stopping", lambda _: was_stopped)

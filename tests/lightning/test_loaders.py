@@ -9,8 +9,8 @@ import pytest
 from torch._utils import ExceptionWrapper
 
 from byzflow.errors import format_error
-from tests.lightning.endings import CASES, RANKS, STEP, check_failure, run_cases
-from tests.lightning.mishaps import ERROR_TEXT
+from tests.lightning.launcher_faults import ERROR_TEXT
+from tests.lightning.shutdowns import CASES, EVENT_STEP, RANKS, assert_all_ranks_failed, run_shutdown_cases
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="it forks, and sends signals")
 # A CombinedLoader's wrapper of [1, 2], as version 0.4 pickled it
@@ -22,26 +22,28 @@ OLD_WRAPPER = (
 
 
 @pytest.fixture
-def loaders(on_ranks, monkeypatch):
+def loader_reports(run_on_ranks, monkeypatch):
     if not (Path(sys.prefix, "loaders").is_dir() or find_spec("torchdata")):
         pytest.skip("torchdata and datasets are not there: make .venv/ready-dev")
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
-    return on_ranks(RANKS, "loaders")
+    return run_on_ranks(RANKS, "loaders")
 
 
 @pytest.fixture(scope="module")
-def endings(tmp_path_factory):
-    return run_cases(tmp_path_factory.mktemp("endings"), CASES)
+def shutdown_reports(tmp_path_factory):
+    return run_shutdown_cases(tmp_path_factory.mktemp("shutdowns"), CASES)
 
 
 @pytest.mark.slow
-def test_a_resumed_rank_sees_the_samples_of_plain_ddp(loaders):
-    for name, runs in loaders["resumed"].items():
+def test_a_resumed_rank_sees_the_samples_of_plain_ddp(loader_reports):
+    for name, runs in loader_reports["resumed"].items():
         assert runs["robust"] == runs["plain"], name
-    first_epochs = [batch for seen in loaders["resumed"]["stateful"]["robust"]["seen"] for batch in seen[:10]]
+    first_epochs = [
+        batch for batches in loader_reports["resumed"]["stateful"]["robust"]["batches"] for batch in batches[:10]
+    ]
     assert sorted(first_epochs) == [[sample] for sample in range(30)]
-    for seen in loaders["resumed"]["streaming"]["robust"]["seen"]:
-        assert seen[4]["sample"] > seen[3]["sample"]
+    for batches in loader_reports["resumed"]["streaming"]["robust"]["batches"]:
+        assert batches[4]["sample"] > batches[3]["sample"]
 
 
 @pytest.mark.slow
@@ -55,31 +57,31 @@ def test_a_resumed_rank_sees_the_samples_of_plain_ddp(loaders):
         ("only validation gathers", [0, 1]),
     ],
 )
-def test_a_rank_skips_only_the_batches_that_it_lacks(loaders, case, seen):
-    report = loaders["survived"][case]
-    assert (report["steps"], report["seen"]) == (5, seen)
+def test_a_rank_skips_only_the_batches_that_it_lacks(loader_reports, case, seen):
+    report = loader_reports["survived"][case]
+    assert (report["steps"], report["batches"]) == (5, seen)
     assert ("OSError: cannot read the file" in report["faults"]) == (len(seen) == 4)
 
 
 @pytest.mark.slow
-def test_the_user_keeps_the_loader(loaders):
-    assert list(loaders["untouched"].values()) == [True] * 5, loaders["untouched"]
+def test_the_user_keeps_the_loader(loader_reports):
+    assert list(loader_reports["untouched"].values()) == [True] * 5, loader_reports["untouched"]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", ["error in the exchange", "functional collective", "compiled collective"])
-def test_an_error_for_which_others_wait_ends_all_ranks(endings, case):
-    check_failure(endings[case], f"ValueError: {ERROR_TEXT}")
+def test_an_error_for_which_others_wait_ends_all_ranks(shutdown_reports, case):
+    assert_all_ranks_failed(shutdown_reports[case], f"ValueError: {ERROR_TEXT}")
 
 
 @pytest.mark.slow
-def test_a_killed_worker_ends_all_ranks(endings):
-    check_failure(endings["killed worker"], "RuntimeError: DataLoader worker")
+def test_a_killed_worker_ends_all_ranks(shutdown_reports):
+    assert_all_ranks_failed(shutdown_reports["killed worker"], "RuntimeError: DataLoader worker")
 
 
 @pytest.mark.slow
-def test_a_stuck_worker_ends_with_its_rank(endings):
-    report = endings["stuck worker"]
+def test_a_stuck_worker_ends_with_its_rank(shutdown_reports):
+    report = shutdown_reports["stuck worker"]
     assert (report["all processes ended"], report["codes"]) == (True, [0] * RANKS), report["log"]
     assert "timed out" in report["log"]
 
@@ -88,15 +90,15 @@ def test_a_stuck_worker_ends_with_its_rank(endings):
 @pytest.mark.parametrize(
     ("case", "step", "is_resumable"),
     [
-        ("with a subclass", STEP + 1, True),
-        ("with earlier workers", STEP + 1, False),
-        ("while all fetch", STEP, True),
-        ("while one fetches", STEP + 1, True),
+        ("with a subclass", EVENT_STEP + 1, True),
+        ("with earlier workers", EVENT_STEP + 1, False),
+        ("while all fetch", EVENT_STEP, True),
+        ("while one fetches", EVENT_STEP + 1, True),
         ("in validation", 2, False),
     ],
 )
-def test_ranks_save_a_checkpoint_after_sigterm_has_killed_their_workers(endings, case, step, is_resumable):
-    report = endings[f"SIGTERM {case}"]
+def test_ranks_save_a_checkpoint_after_sigterm_has_killed_their_workers(shutdown_reports, case, step, is_resumable):
+    report = shutdown_reports[f"SIGTERM {case}"]
     assert report["all processes ended"], report["log"]
     assert set(report["codes"]) <= {0, 143}, report["log"]
     assert (report["step"], report["has state"], report["validated"]) == (step, True, False)

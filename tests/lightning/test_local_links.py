@@ -25,48 +25,48 @@ def connect_ranks(stack, prefixes):
 
 
 @pytest.fixture
-def prefix(tmp_path):
+def address_prefix(tmp_path):
     return f"\0byzflow/test/{os.getpid()}/{tmp_path.name}"
 
 
 @pytest.fixture
-def sockets(prefix):
+def rank_sockets(address_prefix):
     with ExitStack() as stack:
-        yield connect_ranks(stack, 3 * [prefix])
+        yield connect_ranks(stack, 3 * [address_prefix])
 
 
 @pytest.mark.parametrize("receiver", [None, 1])
 @pytest.mark.parametrize("size", [0, 1, 1_000_001])
-def test_ranks_get_the_rows_of_all_in_each_exchange(sockets, size, receiver):
+def test_ranks_get_the_rows_of_all_in_each_exchange(rank_sockets, size, receiver):
     expected = torch.randn(4, 3, size, generator=torch.Generator().manual_seed(0)).bfloat16()
 
-    def run_rank(rank):
-        links = LocalLinks(rank, sockets[rank], 300)
+    def gather_on_rank(rank):
+        links = LocalLinks(rank, rank_sockets[rank], 300)
         return links, torch.stack([links.gather(torch.zeros_like(rows), rows[rank], receiver) for rows in expected])
 
     with ThreadPoolExecutor(3) as pool:
-        for rank, (_, rows) in enumerate(list(pool.map(run_rank, range(3)))):
+        for rank, (_, rows) in enumerate(list(pool.map(gather_on_rank, range(3)))):
             assert rows.equal(expected if receiver in (None, rank) else torch.zeros_like(rows))
 
 
 @pytest.mark.parametrize(
-    ("act", "timeout_s", "reason"),
+    ("break_link", "timeout_s", "reason"),
     [
         (lambda link: link.shutdown(socket.SHUT_WR), 300, "a rank has ended"),
         (lambda link: link.send((1 << 60).to_bytes(8)), 300, "different points of their programs"),
         (lambda link: link.send((8).to_bytes(8) + b"half"), 0.01, "not answered in 0.01 s"),
     ],
 )
-def test_a_failed_exchange_raises_and_ends_the_links(sockets, act, timeout_s, reason):
-    links = LocalLinks(0, sockets[0], timeout_s)
-    act(sockets[2][0])
+def test_a_failed_exchange_raises_and_ends_the_links(rank_sockets, break_link, timeout_s, reason):
+    links = LocalLinks(0, rank_sockets[0], timeout_s)
+    break_link(rank_sockets[2][0])
     for text in (reason, "an earlier exchange has failed"):
         with pytest.raises(dist.DistNetworkError, match=text):
             links.gather(torch.zeros(3, 2), torch.ones(2))
 
 
-def test_ranks_of_another_machine_or_user_get_no_links(prefix):
+def test_ranks_of_another_machine_or_user_get_no_links(address_prefix):
     with ExitStack() as stack:
-        assert connect_ranks(stack, [prefix, prefix, f"{prefix}/other machine"]) is None
+        assert connect_ranks(stack, [address_prefix, address_prefix, f"{address_prefix}/other machine"]) is None
     with ExitStack() as stack, mock.patch.object(os, "geteuid", return_value=os.geteuid() + 1):
-        assert connect_ranks(stack, 3 * [f"{prefix}/again"]) is None
+        assert connect_ranks(stack, 3 * [f"{address_prefix}/again"]) is None

@@ -25,7 +25,7 @@ WITH_MOMENTUM = "momentum(beta=0.95) | nnm | caf"
 TASKS = [task for tasks in rare_signals.TASKS.values() for task in tasks]
 
 
-class Observer:
+class SuspectCollector:
     """Shows simulated ranks to the statistics of `RobustReducer` and of `RankWatch`."""
 
     def __init__(self, n, rule):
@@ -48,13 +48,13 @@ class Observer:
         self.warning = self.warning or self.cuts.add_step(table.numpy()[:, 1:], audit)
 
 
-def observe(task, rule, seed, steps, fault=None):
-    observer = Observer(task.ranks, rule)
+def train_and_collect_suspects(task, rule, seed, steps, fault=None):
+    observer = SuspectCollector(task.ranks, rule)
     rare_signals.train(task, rule, seed, steps, fault, observer)
     return observer
 
 
-def make_spikes(ratio, period):
+def make_periodic_spike_fault(ratio, period):
     factors = cycle([1] * (period - 1) + [ratio])
     return lambda gradient, _: gradient * next(factors)
 
@@ -63,20 +63,22 @@ def make_spikes(ratio, period):
 @pytest.mark.parametrize("rule", [DEFAULT, "accidents", WITH_MOMENTUM], ids=str)
 @pytest.mark.parametrize("task", weekly_except(TASKS, TASKS[:1]), ids=str)
 def test_no_healthy_rank_is_named(task, rule):
-    observer = observe(task, rule, 22, 200)
+    observer = train_and_collect_suspects(task, rule, 22, 200)
     assert observer.named_by_reducer == observer.named_by_watch == set()
 
 
 @pytest.mark.slow
 def test_a_rank_without_rare_samples_has_no_steady_difference():
-    assert not observe(TASKS[3], "momentum | nnm | caf", 9, 300).named_by_reducer
+    assert not train_and_collect_suspects(TASKS[3], "momentum | nnm | caf", 9, 300).named_by_reducer
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", [DEFAULT, weekly_case(WITH_MOMENTUM)])
 @pytest.mark.parametrize("fault", ["scaled", "noise", "NaN", "now and then"])
 def test_a_faulty_rank_is_named_among_rare_samples(rule, fault):
-    observer = observe(TASKS[0], rule, 0, 60, rare_signals.FAULTS.get(fault) or make_spikes(1e5, 25))
+    observer = train_and_collect_suspects(
+        TASKS[0], rule, 0, 60, rare_signals.FAULTS.get(fault) or make_periodic_spike_fault(1e5, 25)
+    )
     assert observer.named_by_reducer == observer.named_by_watch == {0}
 
 
@@ -119,7 +121,7 @@ def test_a_rank_that_misses_moderately_rare_samples_has_no_steady_difference():
 
 
 def test_the_default_warns_of_rare_samples():
-    assert '"auto"' in observe(TASKS[0], DEFAULT, 0, 110).warning
+    assert '"auto"' in train_and_collect_suspects(TASKS[0], DEFAULT, 0, 110).warning
 
 
 @pytest.mark.parametrize(
@@ -142,7 +144,7 @@ def test_equal_gradients_give_no_warning(value):
     assert not any(cuts.add_step(np.full((4, 8), value), StepAudit(DEFAULT, (0.0,) * 4, (3,))) for _ in range(30))
 
 
-def list_reports(n, spikes):
+def list_spike_findings(n, spikes):
     """Return the steps and ranks of the findings. `spikes` maps a step to a rank and its size; other sizes are 1."""
     statistics, sizes = RankStatistics(n), np.ones((130, n))
     for step, (rank, size) in spikes.items():
@@ -164,7 +166,7 @@ def list_reports(n, spikes):
     ],
 )
 def test_a_size_is_no_fault_if_other_ranks_have_it_too(n, spikes, reports):
-    assert list_reports(n, spikes) == reports
+    assert list_spike_findings(n, spikes) == reports
 
 
 def test_with_momentum_a_rank_must_be_ignored_for_longer():

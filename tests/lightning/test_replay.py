@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import pickle
+import re
 import threading
 from collections import OrderedDict, UserDict
 from types import SimpleNamespace
@@ -27,7 +28,7 @@ from byzflow_lightning.reducer.replay.operations import CHUNK_SIZE, sketch_tenso
 from byzflow_lightning.reducer.replay.passes import Replay
 from byzflow_lightning.reducer.replay.replay_check import _limit_sizes
 from tests.lightning.conftest import ROOT, run_python
-from tests.lightning.replays import LASTING_FAULTS, LOOPS, SHARDED, TRAINERS, VOTES
+from tests.lightning.replays import DEVICE_VARIANTS, LASTING_FAULTS, LOOPS, NOTICES, SHARDED_SETUPS, TRAINERS
 from tests.tiers import weekly_except
 
 CPU = torch.device("cpu")
@@ -35,52 +36,44 @@ USUAL_LOOPS = ["side effects", "nested inputs", "collective", "one rank's progra
 USUAL_FAULTS = ["normalizations, backward: 32 zeros"]
 USUAL = {"loops": USUAL_LOOPS, "trainers": ["failed steps"], "faults": USUAL_FAULTS, "rounding": ["routing"]}
 WHOLE_SCENARIOS = ("exclusion", "votes", "coverage", "stopping", "sharded")  # all their cases are usual
-NOTICES = {
-    "side effects": "has other values than most ranks",  # `max_norm` changes each rank's embedding in its own way
-    "iterator": "HasIterator cannot be replayed, because it holds an iterator",
-    "collective": "Communicates cannot be replayed, because it communicates",
-    "barrier": "Waits cannot be replayed, because it communicates",
-    "error on one rank": "rank 1 could not replay FailsOnOneRank",
-    "one rank's program differs": "rank 1 has other values than most ranks",
-}
 
 
 @pytest.fixture
-def run_case(on_ranks):
+def get_scenario_report(run_on_ranks):
     """Return the result of a scenario. The usual cases share one start of three ranks, and the others another one."""
 
-    def run(scenario, case=None):
+    def get_report(scenario, case=None):
         if case in USUAL.get(scenario, ()) or scenario in WHOLE_SCENARIOS:
             arguments = [f"{name}={';'.join(cases)}" for name, cases in USUAL.items()]
-            found = on_ranks(3, "replays", *arguments, *WHOLE_SCENARIOS)[scenario]
+            report = run_on_ranks(3, "replays", *arguments, *WHOLE_SCENARIOS)[scenario]
         else:
-            found = on_ranks(3, "replays", *USUAL, "alert", "resume", "refusals", "compiled")[scenario]
-        return found if case is None else found[case]
+            report = run_on_ranks(3, "replays", *USUAL, "alert", "resume", "refusals", "compiled")[scenario]
+        return report if case is None else report[case]
 
-    return run
+    return get_report
 
 
-def list_named(found):
-    return [(step, rank) for step, rank, _ in found["reports"]]
+def list_reported_steps_and_ranks(report):
+    return [(step, rank) for step, rank, _ in report["reports"]]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", weekly_except([*LOOPS, *TRAINERS], [*USUAL_LOOPS, "failed steps"]))
-def test_the_training_stays_the_same_and_only_a_faulty_device_is_named(run_case, name):
-    found = run_case("loops" if name in LOOPS else "trainers", name)
-    assert found["is_equal"]
-    assert found["replays"] >= 2
-    assert found["reports"] == []
-    assert [NOTICES[name] in line for line in found["notices"]] == ([True] if name in NOTICES else [])
-    assert found["named"] == ([] if name == "one rank's program differs" else [2])  # it leaves no majority of three
+def test_the_training_stays_the_same_and_only_a_faulty_device_is_named(get_scenario_report, name):
+    report = get_scenario_report("loops" if name in LOOPS else "trainers", name)
+    assert report["is_equal"]
+    assert report["replays"] >= 2
+    assert report["reports"] == []
+    assert [bool(re.search(NOTICES[name], line)) for line in report["notices"]] == ([True] if name in NOTICES else [])
+    assert report["named"] == ([] if name == "one rank's program differs" else [2])  # it leaves no majority of three
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", weekly_except(LASTING_FAULTS, USUAL_FAULTS))
-def test_a_lasting_fault_is_found_at_the_first_replay(run_case, name):
-    found = run_case("faults", name)
-    assert list_named(found) == [(1, found["rank"])]
-    assert [suspect.split(" (")[0] for suspect in found["suspects"]] == [f"rank {found['rank']}"]
+def test_a_lasting_fault_is_found_at_the_first_replay(get_scenario_report, name):
+    report = get_scenario_report("faults", name)
+    assert list_reported_steps_and_ranks(report) == [(1, report["rank"])]
+    assert [suspect.split(" (")[0] for suspect in report["suspects"]] == [f"rank {report['rank']}"]
     layers = {
         "products, forward": "block.self_attn (mm, forward)",
         "products, backward": "head.1 (mm, backward)",
@@ -91,109 +84,113 @@ def test_a_lasting_fault_is_found_at_the_first_replay(run_case, name):
         "activations": "convolutions.2 (relu, forward)",
         "NaN": "head.1 (mm, backward), with NaN",
     }
-    assert layers[name.partition(":")[0]] in found["reports"][0][2]
-    assert "last agreed at global_step 0" in found["reports"][0][2]
+    assert layers[name.partition(":")[0]] in report["reports"][0][2]
+    assert "last agreed at global_step 0" in report["reports"][0][2]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "name", weekly_except(["routing", "float32", "bfloat16", "float32, one rank", "bfloat16, one rank"], ["routing"])
 )
-def test_rounding_accuses_nobody(run_case, name):
-    found = run_case("rounding", name)
-    assert (found["reports"], found["replays"]) == ([], 4)
+def test_rounding_accuses_nobody(get_scenario_report, name):
+    report = get_scenario_report("rounding", name)
+    assert (report["reports"], report["replays"]) == ([], 4)
 
 
 @pytest.mark.slow
-def test_auto_excludes_a_device_at_its_second_difference(run_case):
-    found = run_case("exclusion")
-    assert list_named(found["auto"]) == list_named(found["median"]) == [(20, 0), (22, 0), (24, 0)]
-    assert (found["auto"]["rejected"], found["median"]["rejected"]) == ([0], [])
-    assert sum("step 22: rank 0" in line and "excluded" in line for line in found["auto"]["lines"]) == 1
-    assert "excluded for the rest of the run" in found["auto"]["verdict"][1]
-    assert "checkpoint of step 0" in found["auto"]["verdict"][2]
-
-
-@pytest.mark.slow
-@pytest.mark.weekly
-def test_any_report_makes_replays_more_frequent(run_case):
-    assert run_case("alert") == 3  # in the steps 0, 6 and 8
+def test_auto_excludes_a_device_at_its_second_difference(get_scenario_report):
+    report = get_scenario_report("exclusion")
+    assert (
+        list_reported_steps_and_ranks(report["auto"])
+        == list_reported_steps_and_ranks(report["median"])
+        == [(20, 0), (22, 0), (24, 0)]
+    )
+    assert (report["auto"]["rejected"], report["median"]["rejected"]) == ([0], [])
+    assert sum("step 22: rank 0" in line and "excluded" in line for line in report["auto"]["lines"]) == 1
+    assert "excluded for the rest of the run" in report["auto"]["verdict"][1]
+    assert "checkpoint of step 0" in report["auto"]["verdict"][2]
 
 
 @pytest.mark.slow
 @pytest.mark.weekly
-def test_a_resumed_run_replays_its_first_step(run_case):
-    (fault,) = map(json.loads, run_case("resume"))
+def test_any_report_makes_replays_more_frequent(get_scenario_report):
+    assert get_scenario_report("alert") == 3  # in the steps 0, 6 and 8
+
+
+@pytest.mark.slow
+@pytest.mark.weekly
+def test_a_resumed_run_replays_its_first_step(get_scenario_report):
+    (fault,) = map(json.loads, get_scenario_report("resume"))
     assert (fault["step"], fault["rank"], fault["kind"], fault["device"]) == (4, 1, "replay", "cpu")
     assert "agreed in no replay" in fault["evidence"]
 
 
 @pytest.mark.slow
 @pytest.mark.weekly
-def test_a_second_replay_every_is_refused(run_case):
-    assert "both got replay_every" in run_case("refusals", "twice")
+def test_a_second_replay_every_is_refused(get_scenario_report):
+    assert "both got replay_every" in get_scenario_report("refusals", "twice")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", VOTES)
-def test_other_bits_make_a_rank_unusual_and_never_suspect(run_case, name):
-    found, place = run_case("votes", name), VOTES[name][1]
-    assert (found["suspects"], found["rejected"]) == (0, [])
-    assert found["findings"] == ([[1, "unusual"]] if place else [])
+@pytest.mark.parametrize("name", DEVICE_VARIANTS)
+def test_other_bits_make_a_rank_unusual_and_never_suspect(get_scenario_report, name):
+    report, place = get_scenario_report("votes", name), DEVICE_VARIANTS[name][1]
+    assert (report["suspects"], report["rejected"]) == (0, [])
+    assert report["findings"] == ([[1, "unusual"]] if place else [])
     if place:
-        assert place in found["verdict"]
-        assert "UUID abc-1" in found["verdict"]
+        assert place in report["verdict"]
+        assert "UUID abc-1" in report["verdict"]
 
 
 @pytest.mark.slow
-def test_the_verdict_says_what_was_compared(run_case):
-    found = run_case("coverage")
-    assert "Warning: 2 replays compared no operation" in found["nothing"]["verdict"]
-    assert ["compared nothing" in line for line in found["nothing"]["notices"]] == [True]
-    assert "1 replay compared 3 forward and 4 backward operations, 7 bit for bit." in found["without DDP"]["verdict"]
-    assert "\n2 replays compared" in found["second fit"]["verdict"]
+def test_the_verdict_says_what_was_compared(get_scenario_report):
+    report = get_scenario_report("coverage")
+    assert "Warning: 2 replays compared no operation" in report["nothing"]["verdict"]
+    assert ["compared nothing" in line for line in report["nothing"]["notices"]] == [True]
+    assert "1 replay compared 3 forward and 4 backward operations, 7 bit for bit." in report["without DDP"]["verdict"]
+    assert "\n2 replays compared" in report["second fit"]["verdict"]
 
 
 @pytest.mark.slow
-def test_early_stopping_ends_the_epoch_of_the_first_suspect(run_case):
-    assert run_case("stopping") == 4
+def test_early_stopping_ends_the_epoch_of_the_first_suspect(get_scenario_report):
+    assert get_scenario_report("stopping") == 4
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", SHARDED)
-def test_fsdp_multiplies_seeded_matrices_in_the_precision_of_the_training(run_case, name):
-    found = run_case("sharded", name)
-    assert (found["is_equal"], found["healthy"]["findings"]) == (True, [])
-    assert f"seeded matrices in {SHARDED[name][2]}," in found["healthy"]["verdict"]
-    assert found["faulty"]["findings"] == [[2, "suspect"]]
-    assert found["rejected"] == (None if SHARDED[name][1] is RankWatch else [2])
+@pytest.mark.parametrize("name", SHARDED_SETUPS)
+def test_fsdp_multiplies_seeded_matrices_in_the_precision_of_the_training(get_scenario_report, name):
+    report = get_scenario_report("sharded", name)
+    assert (report["is_equal"], report["healthy"]["findings"]) == (True, [])
+    assert f"seeded matrices in {SHARDED_SETUPS[name][2]}," in report["healthy"]["verdict"]
+    assert report["faulty"]["findings"] == [[2, "suspect"]]
+    assert report["rejected"] == (None if SHARDED_SETUPS[name][1] is RankWatch else [2])
 
 
 @pytest.mark.slow
 @pytest.mark.weekly
-def test_hybrid_sharding_reports_a_rank_of_another_replica(on_ranks):
-    found = on_ranks(6, "replays", "hybrid")["hybrid"]
-    assert (found["is_equal"], found["healthy"]["findings"]) == (True, [])
-    assert (found["faulty"]["findings"], found["rejected"]) == ([[5, "suspect"]], [5])
+def test_hybrid_sharding_reports_a_rank_of_another_replica(run_on_ranks):
+    report = run_on_ranks(6, "replays", "hybrid")["hybrid"]
+    assert (report["is_equal"], report["healthy"]["findings"]) == (True, [])
+    assert (report["faulty"]["findings"], report["rejected"]) == ([[5, "suspect"]], [5])
 
 
 @pytest.mark.slow
 @pytest.mark.weekly
 @pytest.mark.parametrize(("name", "graphs"), [("child", 1), ("in place", 1), ("module", 2)])
-def test_replays_do_not_compile_again(run_case, name, graphs):
-    found = run_case("compiled", name)
-    assert (found["is_equal"], found["replays"], found["graphs"], found["notices"]) == (True, 5, [1, graphs], [])
+def test_replays_do_not_compile_again(get_scenario_report, name, graphs):
+    report = get_scenario_report("compiled", name)
+    assert (report["is_equal"], report["replays"], report["graphs"], report["notices"]) == (True, 5, [1, graphs], [])
 
 
 @pytest.mark.slow
 @pytest.mark.weekly
-def test_of_two_ranks_the_one_that_differs_from_itself_is_named_else_both(on_ranks):
-    found = on_ranks(2, "replays", "two_ranks")["two_ranks"]
-    assert list_named(found["healthy"]) == []
-    assert list_named(found["unsteady"]) == [(2, 0)]
-    assert list_named(found["RankWatch"]) == [(2, 1)]
-    assert list_named(found["lasting"]) == [(2, 0), (2, 1)]
-    assert (found["auto"]["rejected"], found["auto, lasting"]["rejected"]) == ([0], [])
+def test_of_two_ranks_the_one_that_differs_from_itself_is_named_else_both(run_on_ranks):
+    report = run_on_ranks(2, "replays", "two_ranks")["two_ranks"]
+    assert list_reported_steps_and_ranks(report["healthy"]) == []
+    assert list_reported_steps_and_ranks(report["unsteady"]) == [(2, 0)]
+    assert list_reported_steps_and_ranks(report["RankWatch"]) == [(2, 1)]
+    assert list_reported_steps_and_ranks(report["lasting"]) == [(2, 0), (2, 1)]
+    assert (report["auto"]["rejected"], report["auto, lasting"]["rejected"]) == ([0], [])
 
 
 @pytest.mark.slow
@@ -224,12 +221,12 @@ def test_a_process_that_spawns_ranks_can_pickle_the_callbacks():
         assert getattr(copied, "reducer", copied)._replay_log.every == 7
 
 
-def test_one_rank_is_refused(one_rank):
+def test_one_rank_is_refused(single_rank_group):
     with pytest.raises(SpecError, match=r"replay_every .* got 1"):
         RobustReducer("mean", replay_every=1).attach(nn.parallel.DistributedDataParallel(nn.Linear(1, 1)))
 
 
-def send_value(value, own):
+def pack_and_rebuild_value(value, own):
     """Return a value as a rank rebuilds it whose own call had `own`."""
     sent = inputs.Inputs(value)
     layouts = list(map(inputs.describe_tensor, sent.tensors))
@@ -248,11 +245,11 @@ def test_tensors_keep_values_dtypes_layout_and_identity():
         torch.zeros(0, 3),
         torch.ones(1).expand(3),
     ]
-    *received, again = send_value([*tensors, pictures], None)
+    *received, repeated_tensor = pack_and_rebuild_value([*tensors, pictures], None)
     torch.testing.assert_close(received, tensors, rtol=0, atol=0)
-    assert again is received[1]
+    assert repeated_tensor is received[1]
     assert received[-1].stride() == (0,)
-    assert again.stride() == pictures.stride()
+    assert repeated_tensor.stride() == pictures.stride()
 
 
 def test_classes_and_other_objects_are_those_of_the_receiver():
@@ -262,12 +259,12 @@ def test_classes_and_other_objects_are_those_of_the_receiver():
         x=torch.ones(2), lock=threading.Lock(), text="a\nb", huge=2**70, more=OrderedDict(k=1), cycle=cycle
     )
     own = UserDict(x=torch.zeros(5), lock=own_lock, text="", huge=2**71, more=OrderedDict(k=2), cycle=cycle)
-    received = send_value(value, own)
+    received = pack_and_rebuild_value(value, own)
     assert (type(received), type(received["more"])) == (UserDict, OrderedDict)
     assert (received["x"].tolist(), received["text"], received["more"]["k"]) == ([1, 1], "a\nb", 1)
     assert (received["lock"], received["huge"], len(own["x"])) == (own_lock, 2**71, 5)
     with pytest.raises(KeyError):
-        send_value(value, None)
+        pack_and_rebuild_value(value, None)
 
 
 def test_one_rank_cannot_announce_any_size():
@@ -296,7 +293,7 @@ def test_a_sketch_shows_the_last_bit_of_one_value(dtype):
     assert not torch.equal(sketch_tensor(changed, CPU), sketch_tensor(values, CPU))
 
 
-class ThreePasses(nn.Sequential):
+class ThreePassWrapper(nn.Sequential):
     """Only the second one has gradients."""
 
     def forward(self, x):
@@ -330,11 +327,11 @@ def test_another_algorithm_of_a_kernel_is_no_difference():
 
 
 def test_a_gradient_never_reaches_the_graph_of_the_training():
-    class Conditioned(nn.Linear):
+    class LayerWithHiddenWeight(nn.Linear):
         def forward(self, x):
             return checkpoint(lambda x: x @ self.held[0], super().forward(x), use_reentrant=True)
 
-    model = Conditioned(8, 8)
+    model = LayerWithHiddenWeight(8, 8)
     model.held = [model.weight]
     replay = record_replay(model, torch.randn(4, 8))
     replay.run(CPU, True)
@@ -343,7 +340,7 @@ def test_a_gradient_never_reaches_the_graph_of_the_training():
 
 
 def test_a_call_with_gradients_is_preferred():
-    record = record_replay(nn.Linear(8, 8), torch.randn(4, 8), ThreePasses).run(CPU, False)
+    record = record_replay(nn.Linear(8, 8), torch.randn(4, 8), ThreePassWrapper).run(CPU, False)
     assert [operation.is_backward for operation in record.operations] == [False, True]
 
 
@@ -362,7 +359,7 @@ def test_the_backward_pass_does_not_underflow_in_float16(head):
     assert differing[:1] == [faulty.operations[2]]  # the gradient of the second layer's input
 
 
-class EfficientAttention(TorchDispatchMode):
+class FakeAttentionKernel(TorchDispatchMode):
     """Stands in for CUDA's kernel, which leaves its seeds and the padding of `logsumexp` uninitialized."""
 
     def __init__(self, leftover, factor=1.0):
@@ -391,10 +388,10 @@ def test_attention_is_compared_despite_leftovers_and_without_a_copy_of_its_mask(
             ]
 
     mask = torch.zeros(250).expand(2, 16, 250, 250)
-    with EfficientAttention(1) as kernel:
+    with FakeAttentionKernel(1) as kernel:
         replay = record_replay(Attention(4, 4), (torch.randn(2, 16, 250, 4), mask))
         healthy = replay.run(CPU, False, measures_sensitivity=True)
-    with EfficientAttention(2, factor=1.1):
+    with FakeAttentionKernel(2, factor=1.1):
         faulty = replay.run(CPU, False)
     rows = faulty.align_rows(healthy.rows)
     differing = faulty.list_operations(faulty.compare(rows, compute_gains([rows])).differs)

@@ -18,20 +18,20 @@ CPU = torch.device("cpu")
 DTYPES = (torch.float64, torch.float32, torch.bfloat16, torch.float8_e4m3fn, torch.complex64, torch.int8, torch.bool)
 
 
-def random_bytes(count):
+def make_random_bytes(count):
     return torch.randint(256, (count,), dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
 
 
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 def test_each_flipped_bit_changes_the_checksum(dtype):
-    memory = random_bytes(4 * dtype.itemsize)
+    memory = make_random_bytes(4 * dtype.itemsize)
     tensors = [memory.view(dtype)[0], torch.empty(0, dtype=dtype), memory.view(dtype)[1:]]
-    sound = compute_checksum(tensors, CPU)
+    healthy = compute_checksum(tensors, CPU)
     for bit in range(8 * len(memory)):
         memory[bit // 8] ^= 1 << bit % 8
-        assert not compute_checksum(tensors, CPU).equal(sound), bit
+        assert not compute_checksum(tensors, CPU).equal(healthy), bit
         memory[bit // 8] ^= 1 << bit % 8
-    assert compute_checksum(tensors, CPU).equal(sound)
+    assert compute_checksum(tensors, CPU).equal(healthy)
 
 
 LAYOUTS = {
@@ -47,13 +47,13 @@ LAYOUTS = {
 def test_large_tensors_count_whole_and_take_bounded_memory(layout, monkeypatch):
     monkeypatch.setattr(checksum, "MAX_JOINED_BYTES", 20_000)
     monkeypatch.setattr(checksum, "MIN_IN_PLACE_BYTES", 10_000)
-    tensor = LAYOUTS[layout](random_bytes(240_000).view(torch.int32))
-    sound = compute_checksum([tensor], CPU)
+    tensor = LAYOUTS[layout](make_random_bytes(240_000).view(torch.int32))
+    healthy = compute_checksum([tensor], CPU)
     for position in (0, 1, 1017, tensor.numel() // 2, tensor.numel() - 1):
         for bit in (1, -(2**31)):
             index = torch.unravel_index(torch.tensor(position), tensor.shape)
             tensor[index] ^= bit
-            assert not compute_checksum([tensor], CPU).equal(sound)
+            assert not compute_checksum([tensor], CPU).equal(healthy)
             tensor[index] ^= bit
     copies = [block for block in checksum._iterate_blocks([tensor]) if block.untyped_storage().nbytes() != 240_000]
     assert max(block.nbytes for block in copies) <= 40_000 + 2 * checksum.ROW_BYTES
@@ -67,7 +67,7 @@ def test_changes_that_keep_the_sum_change_the_checksum():
     assert len({tuple(compute_checksum(tensors, CPU).tolist()) for tensors in variants}) == len(variants)
 
 
-def vote_on(*columns, section=WEIGHTS):
+def vote_on_digests(*columns, section=WEIGHTS):
     """A column has a letter for each rank's digest of one value; "-" is a missing one."""
     replicas = [
         {WEIGHTS: {}} | {section: {str(k): Digest(letter.encode()) for k, letter in enumerate(row) if letter != "-"}}
@@ -93,12 +93,12 @@ def vote_on(*columns, section=WEIGHTS):
     ],
 )
 def test_only_a_minority_of_whole_replicas_is_named(columns, minorities, is_split):
-    assert vote_on(*columns) == (minorities, is_split)
+    assert vote_on_digests(*columns) == (minorities, is_split)
 
 
 def test_the_state_of_an_unknown_optimizer_alone_names_nobody():
-    assert vote_on("baaa", section="torch.optim.adam.Adam w 1") == ([[0]], False)
-    assert vote_on("baaa", section="muon.Muon w 1") == ([], False)
+    assert vote_on_digests("baaa", section="torch.optim.adam.Adam w 1") == ([[0]], False)
+    assert vote_on_digests("baaa", section="muon.Muon w 1") == ([], False)
 
 
 @pytest.mark.parametrize("kind", [RobustDDP, RobustDDPStrategy, RobustReducer])
@@ -108,7 +108,7 @@ def test_the_interval_is_a_positive_int_or_none(kind, every):
         kind(f=1, compare_every=every)
 
 
-class Handler:
+class RecordingSignalHandler:
     def __init__(self):
         self.answers = []
 
@@ -119,7 +119,7 @@ class Handler:
 @pytest.mark.skipif(not hasattr(signal, "SIGUSR2"), reason="needs a signal for users")
 @pytest.mark.parametrize("wrap", [lambda h: h, lambda h: h.__call__, partial, lambda h: lambda *_: h()])
 def test_a_signals_handler_is_recognized(wrap):
-    handler = Handler()
+    handler = RecordingSignalHandler()
     previous = signal.signal(signal.SIGUSR2, wrap(handler))
     try:
         signal.raise_signal(signal.SIGUSR2)
@@ -133,16 +133,16 @@ def test_a_signals_handler_is_recognized(wrap):
 
 
 @pytest.fixture
-def four(on_ranks):
-    return on_ranks(4, "replicas")
+def replica_reports(run_on_ranks):
+    return run_on_ranks(4, "replicas")
 
 
 @pytest.fixture
-def hybrid(on_ranks):
-    return on_ranks(6, "replicas")
+def hybrid_reports(run_on_ranks):
+    return run_on_ranks(6, "replicas")
 
 
-def assert_healed(result, rank, evidence, replicas=1):
+def assert_replica_repaired(result, rank, evidence, replicas=1):
     """One line names the rank, and then there are only as many different replicas as there are shards."""
     (line,) = result["lines"]
     assert all(part in line for part in (f"rank {rank} ", evidence, "repaired")), line
@@ -150,9 +150,9 @@ def assert_healed(result, rank, evidence, replicas=1):
 
 
 @pytest.mark.slow
-def test_a_sound_training_stays_the_same_and_silent(four):
-    assert four["loops"]["sound"] == four["loops"]["sound, never compared"]
-    assert four["loops"]["sound"]["lines"] == four["trainers"]["sound"]["lines"] == []
+def test_a_sound_training_stays_the_same_and_silent(replica_reports):
+    assert replica_reports["loops"]["sound"] == replica_reports["loops"]["sound, never compared"]
+    assert replica_reports["loops"]["sound"]["lines"] == replica_reports["trainers"]["sound"]["lines"] == []
 
 
 @pytest.mark.slow
@@ -167,27 +167,29 @@ def test_a_sound_training_stays_the_same_and_silent(four):
         ("lost state", 0, "state of Adam"),
     ],
 )
-def test_a_fault_in_the_optimizer_that_is_healed_before_its_step_leaves_no_trace(four, fault, evidence, rank):
-    result = four["loops"][f"{fault} on rank {rank}"]
-    assert_healed(result, rank, evidence)
-    assert result["replicas"] == four["loops"]["sound"]["replicas"]
+def test_a_fault_in_the_optimizer_that_is_healed_before_its_step_leaves_no_trace(
+    replica_reports, fault, evidence, rank
+):
+    result = replica_reports["loops"][f"{fault} on rank {rank}"]
+    assert_replica_repaired(result, rank, evidence)
+    assert result["replicas"] == replica_reports["loops"]["sound"]["replicas"]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rank", [0, 2])
 @pytest.mark.parametrize("bit", ["low bit", "exponent"])
-def test_a_flipped_bit_in_a_weight_is_named_and_healed(four, bit, rank):
-    result = four["loops"][f"{bit} of a weight on rank {rank}"]
-    assert_healed(result, rank, "weights (first.weight)")
+def test_a_flipped_bit_in_a_weight_is_named_and_healed(replica_reports, bit, rank):
+    result = replica_reports["loops"][f"{bit} of a weight on rank {rank}"]
+    assert_replica_repaired(result, rank, "weights (first.weight)")
     assert result["finite"]
-    assert len(set(four["loops"]["not compared"]["replicas"])) == 2
+    assert len(set(replica_reports["loops"]["not compared"]["replicas"])) == 2
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", ["NaN", "NaN with overlap"])
-def test_a_rejected_rank_is_compared_at_once(four, case):
-    assert_healed(four["loops"][case], 0, "first.weight")
-    assert four["loops"][case]["rejected"] == 1
+def test_a_rejected_rank_is_compared_at_once(replica_reports, case):
+    assert_replica_repaired(replica_reports["loops"][case], 0, "first.weight")
+    assert replica_reports["loops"][case]["rejected"] == 1
 
 
 @pytest.mark.slow
@@ -201,23 +203,23 @@ def test_a_rejected_rank_is_compared_at_once(four, case):
         ("malformed digests", 1, "weights"),
     ],
 )
-def test_other_faults_are_healed_once_and_for_all(four, case, rank, evidence):
-    assert_healed(four["loops"][case], rank, evidence)
+def test_other_faults_are_healed_once_and_for_all(replica_reports, case, rank, evidence):
+    assert_replica_repaired(replica_reports["loops"][case], rank, evidence)
 
 
 @pytest.mark.slow
-def test_a_rank_that_drifts_is_healed_each_time_and_should_be_replaced(four):
-    first, second = four["loops"]["drift"]["lines"]
+def test_a_rank_that_drifts_is_healed_each_time_and_should_be_replaced(replica_reports):
+    first, second = replica_reports["loops"]["drift"]["lines"]
     assert "rank 3 " in first
     assert all(part in second for part in ("rank 3 ", "2 times", "replace the device"))
-    assert len(set(four["loops"]["drift"]["replicas"])) == 1
+    assert len(set(replica_reports["loops"]["drift"]["replicas"])) == 1
 
 
 @pytest.mark.slow
-def test_bytes_without_the_majoritys_digest_are_never_taken(four):
-    loops, sound = four["loops"], four["loops"]["sound"]["replicas"]
-    assert_healed(loops["lying source"], 2, "exp_avg")
-    assert loops["lying source"]["replicas"] == sound
+def test_bytes_without_the_majoritys_digest_are_never_taken(replica_reports):
+    loops, healthy = replica_reports["loops"], replica_reports["loops"]["sound"]["replicas"]
+    assert_replica_repaired(loops["lying source"], 2, "exp_avg")
+    assert loops["lying source"]["replicas"] == healthy
     (line,) = loops["all sources lie"]["lines"]
     assert "rank 2 " in line
     assert "repair failed" in line
@@ -237,22 +239,22 @@ def test_bytes_without_the_majoritys_digest_are_never_taken(four):
         ("notes in the optimizer", 0),
     ],
 )
-def test_replicas_that_differ_on_purpose_are_left_alone(four, program, lines):
-    compared, twin = four["on_purpose"][program]
-    assert compared["replicas"] == twin["replicas"]
-    assert len(set(twin["replicas"])) > 1
+def test_replicas_that_differ_on_purpose_are_left_alone(replica_reports, program, lines):
+    compared, baseline = replica_reports["on_purpose"][program]
+    assert compared["replicas"] == baseline["replicas"]
+    assert len(set(baseline["replicas"])) > 1
     assert len(compared["lines"]) == lines
 
 
 @pytest.mark.slow
-def test_a_gathering_aggregators_state_is_healed_too(four):
-    assert "state of the reducer" in four["aggregator_state"]["lines"][0]
-    assert len(set(four["aggregator_state"]["replicas"])) == 1
+def test_a_gathering_aggregators_state_is_healed_too(replica_reports):
+    assert "state of the reducer" in replica_reports["aggregator_state"]["lines"][0]
+    assert len(set(replica_reports["aggregator_state"]["replicas"])) == 1
 
 
 @pytest.mark.slow
-def test_a_loop_compares_all_models_before_it_saves_and_one_rank_alone_does_not_hang(four):
-    result = four["fabric_with_two_models"]
+def test_a_loop_compares_all_models_before_it_saves_and_one_rank_alone_does_not_hang(replica_reports):
+    result = replica_reports["fabric_with_two_models"]
     assert result["healed"]
     assert "rank 0 " in result["lines"][0]
     (line,) = result["alone"]
@@ -263,53 +265,53 @@ def test_a_loop_compares_all_models_before_it_saves_and_one_rank_alone_does_not_
 @pytest.mark.parametrize(
     ("fault", "rank"), [("exponent of a weight", 0), ("low bit of a weight", 2), ("exponent of exp_avg_sq", 0)]
 )
-def test_a_checkpoint_after_a_flipped_bit_resumes_as_one_without(four, fault, rank):
-    result = four["trainers"][f"{fault} on rank {rank}"]
-    assert_healed(result, rank, "step 2")
-    assert result["replicas"] == four["trainers"]["sound"]["replicas"]
+def test_a_checkpoint_after_a_flipped_bit_resumes_as_one_without(replica_reports, fault, rank):
+    result = replica_reports["trainers"][f"{fault} on rank {rank}"]
+    assert_replica_repaired(result, rank, "step 2")
+    assert result["replicas"] == replica_reports["trainers"]["sound"]["replicas"]
 
 
 @pytest.mark.slow
-def test_a_checkpoint_has_the_majoritys_loss_scale(four):
-    assert_healed(four["trainers"]["scaler"], 0, "loss scale")
-    assert four["trainers"]["scaler"] | {"lines": []} == four["trainers"]["sound scaler"]
+def test_a_checkpoint_has_the_majoritys_loss_scale(replica_reports):
+    assert_replica_repaired(replica_reports["trainers"]["scaler"], 0, "loss scale")
+    assert replica_reports["trainers"]["scaler"] | {"lines": []} == replica_reports["trainers"]["sound scaler"]
 
 
 @pytest.mark.slow
-def test_fit_ends_with_equal_replicas_and_later_changes_of_the_program_stay(four):
-    assert_healed(four["end_of_fit"], 0, "last.weight")
-    assert four["end_of_fit"]["flip"]
-    assert four["end_of_fit"]["program"]
+def test_fit_ends_with_equal_replicas_and_later_changes_of_the_program_stay(replica_reports):
+    assert_replica_repaired(replica_reports["end_of_fit"], 0, "last.weight")
+    assert replica_reports["end_of_fit"]["flip"]
+    assert replica_reports["end_of_fit"]["program"]
 
 
 @pytest.mark.slow
-def test_checkpoints_on_errors_and_signals_wait_for_no_comparison(four):
-    assert four["emergency_checkpoints"] == {"comparisons": 0, "files": ["error.ckpt", "signal.ckpt"]}
+def test_checkpoints_on_errors_and_signals_wait_for_no_comparison(replica_reports):
+    assert replica_reports["emergency_checkpoints"] == {"comparisons": 0, "files": ["error.ckpt", "signal.ckpt"]}
 
 
 @pytest.mark.slow
-def test_hybrid_sharding_heals_a_shard_from_the_other_replicas(hybrid):
-    assert hybrid["sound"]["lines"] == []
-    assert_healed(hybrid["weight"], 0, "first.weight", replicas=2)
-    assert_healed(hybrid["NaN"], 5, "first.weight", replicas=2)
+def test_hybrid_sharding_heals_a_shard_from_the_other_replicas(hybrid_reports):
+    assert hybrid_reports["sound"]["lines"] == []
+    assert_replica_repaired(hybrid_reports["weight"], 0, "first.weight", replicas=2)
+    assert_replica_repaired(hybrid_reports["NaN"], 5, "first.weight", replicas=2)
     for case in ("state", "lost state"):
-        assert_healed(hybrid[case], 3, "state of Adam", replicas=2)
-        assert hybrid[case]["replicas"] == hybrid["sound"]["replicas"]
-    sound, flipped = hybrid["checkpoints"]
-    assert flipped["checkpoint"] == sound["checkpoint"]
+        assert_replica_repaired(hybrid_reports[case], 3, "state of Adam", replicas=2)
+        assert hybrid_reports[case]["replicas"] == hybrid_reports["sound"]["replicas"]
+    healthy, flipped = hybrid_reports["checkpoints"]
+    assert flipped["checkpoint"] == healthy["checkpoint"]
     assert "rank 1 " in flipped["lines"][0]
 
 
 @pytest.mark.slow
-def test_fsdp_says_once_where_it_has_too_few_copies(hybrid):
-    (two,), (one,) = hybrid["two replicas"]["lines"], hybrid["no copies"]["lines"]
-    assert "ranks 1, 4 differ" in two
-    assert "one copy" in one
+def test_fsdp_says_once_where_it_has_too_few_copies(hybrid_reports):
+    (two_copies_line,), (one_copy_line,) = hybrid_reports["two replicas"]["lines"], hybrid_reports["no copies"]["lines"]
+    assert "ranks 1, 4 differ" in two_copies_line
+    assert "one copy" in one_copy_line
 
 
 @pytest.mark.slow
-def test_the_older_fsdp_is_healed_or_only_watched(hybrid):
+def test_the_older_fsdp_is_healed_or_only_watched(hybrid_reports):
     for case in ("FSDP1", "FSDP1 with original parameters"):
-        assert_healed(hybrid[case], 3, "weights", replicas=2)
-    watched = hybrid["FSDP1 watched"]
+        assert_replica_repaired(hybrid_reports[case], 3, "weights", replicas=2)
+    watched = hybrid_reports["FSDP1 watched"]
     assert (list(watched["suspects"]), len(watched["lines"]), len(set(watched["replicas"]))) == (["3"], 1, 3)

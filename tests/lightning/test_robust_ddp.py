@@ -9,240 +9,257 @@ from typing import Any
 import pytest
 
 ROOT = Path(__file__).parents[2]
-Found = dict[str, Any]
+Report = dict[str, Any]
 pytestmark = pytest.mark.slow
 
 
-def test_the_mean_is_plain_ddp_for_every_feature_and_mechanism(matrix: Found) -> None:
+def test_the_mean_is_plain_ddp_for_every_feature_and_mechanism(feature_reports: Report) -> None:
     """17 features, in up to 3 ways to exchange gradients: equal to 1e-6, with identical replicas."""
-    assert len(matrix) in (3 * 3, 17 * 2 - 4 + 3)
-    for name, found in matrix.items():
-        assert found["difference"] <= 1e-6, name
-        assert found["moved"] > 1e-3, name
-        assert found["identical"], name
+    assert len(feature_reports) in (3 * 3, 17 * 2 - 4 + 3)
+    for name, report in feature_reports.items():
+        assert report["difference"] <= 1e-6, name
+        assert report["moved"] > 1e-3, name
+        assert report["identical"], name
 
 
 @pytest.mark.parametrize("attack", ["foe(tau=10)", "alie(z=40)", "flipped loss"])
-def test_one_attacker_of_four_ruins_the_mean_and_nothing_else(four: Found, attack: str) -> None:
-    found = {name: each for name, each in four["protection"].items() if name.startswith(attack)}
-    assert len(found) >= 2
-    for name, each in found.items():
-        assert each["identical"], name
-        assert (each["accuracy"] < 0.7) == name.endswith("/ mean"), name
+def test_one_attacker_of_four_ruins_the_mean_and_nothing_else(four_rank_reports: Report, attack: str) -> None:
+    report = {name: run for name, run in four_rank_reports["protection"].items() if name.startswith(attack)}
+    assert len(report) >= 2
+    for name, run in report.items():
+        assert run["identical"], name
+        assert (run["accuracy"] < 0.7) == name.endswith("/ mean"), name
 
 
-def test_an_attacker_is_named_though_its_gradients_are_finite(four: Found) -> None:
-    found = four["protection"]["flipped loss / None"]
-    assert found["ignored"]["3"] > 0.9 * found["steps"]
-    (line,) = [line for line in four["uses"]["logged"]["said"] if line.startswith("epoch 1")]
+def test_an_attacker_is_named_though_its_gradients_are_finite(four_rank_reports: Report) -> None:
+    report = four_rank_reports["protection"]["flipped loss / None"]
+    assert report["ignored"]["3"] > 0.9 * report["steps"]
+    (line,) = [
+        line for line in four_rank_reports["scenarios"]["collect_logger_output"]["log"] if line.startswith("epoch 1")
+    ]
     assert line == "epoch 1: so far rank 3 had weight 0 in 100% of the steps"
-    *_, weights, headline, finding, advice = four["uses"]["logged"]["said"]
+    *_, weights, headline, finding, advice = four_rank_reports["scenarios"]["collect_logger_output"]["log"]
     assert weights.startswith("mean aggregation weights in 10 steps, lowest first: rank 3 0.000, ")
     assert headline == "Verdict of steps 1 to 10: 1 of 4 ranks stood out."
     assert finding == "low share: rank 3: 0% of an equal share"
     assert "cannot tell an attacker" in advice
 
 
-def test_rank_watch_warns_of_a_training_that_was_too_short(four: Found) -> None:
-    verdict, line = four["uses"]["watched"]
+def test_rank_watch_warns_of_a_training_that_was_too_short(four_rank_reports: Report) -> None:
+    verdict, line = four_rank_reports["scenarios"]["watch_short_training"]
     assert verdict.startswith("Verdict of steps 1 to ")
     assert line.endswith("in 2 comparisons, but weak faults need 20: train longer, or use RankWatch(every=1)")
 
 
 @pytest.mark.parametrize("case", ["nan / mean", "nan / None", "absent / mean", "absent / median"])
-def test_a_broken_rank_is_rejected_and_named(four: Found, case: str) -> None:
+def test_a_broken_rank_is_rejected_and_named(four_rank_reports: Report, case: str) -> None:
     """By the mean too."""
-    found = four["protection"][case]
-    assert found["accuracy"] > 0.9
-    assert found["identical"]
-    assert found["rejected"] == {"3": found["steps"]}
+    report = four_rank_reports["protection"][case]
+    assert report["accuracy"] > 0.9
+    assert report["identical"]
+    assert report["rejected"] == {"3": report["steps"]}
 
 
-def test_whatever_honest_ranks_do_an_attacker_gets_no_further(four: Found) -> None:
+def test_whatever_honest_ranks_do_an_attacker_gets_no_further(four_rank_reports: Report) -> None:
     """Every aggregator x attack x accident: within what honest gradients and zero span."""
-    found = {name: each for name, each in four["hull"].items() if isinstance(each, dict)}
-    assert {"arc | caf", "nnm | trimmed_mean", "median", "geometric_median"} <= found.keys()
-    assert len(found) > 20
-    for name, each in found.items():
-        assert each["outside"] <= 1, (name, each["at"])  # signs and clipped vectors have a length of their own
-        assert each["identical"], name
+    report = {name: run for name, run in four_rank_reports["bounds"].items() if isinstance(run, dict)}
+    assert {"arc | caf", "nnm | trimmed_mean", "median", "geometric_median"} <= report.keys()
+    assert len(report) > 20
+    for name, run in report.items():
+        assert run["outside"] <= 1, (name, run["at"])  # signs and clipped vectors have a length of their own
+        assert run["identical"], name
 
 
-def test_half_precision_goes_on_with_a_nan_rank(four: Found) -> None:
-    found = four["protection"]["16-mixed nan / median"]
-    assert found["accuracy"] > 0.9
-    assert found["identical"]  # the loss scale too
-    assert found["scale"] == 1024
+def test_half_precision_goes_on_with_a_nan_rank(four_rank_reports: Report) -> None:
+    report = four_rank_reports["protection"]["16-mixed nan / median"]
+    assert report["accuracy"] > 0.9
+    assert report["identical"]  # the loss scale too
+    assert report["scale"] == 1024
 
 
-def test_more_overflows_than_f_lower_the_scale_on_every_rank_to_1_at_most(four: Found) -> None:
+def test_more_overflows_than_f_lower_the_scale_on_every_rank_to_1_at_most(four_rank_reports: Report) -> None:
     """A rank that always has NaN does not stop the run."""
-    found = four["protection"]["16-mixed nan / mean"]  # f = 0
-    assert found["identical"]
-    assert found["scale"] == 1
-    assert found["accuracy"] > 0.5  # after ten steps that lower the scale, and five more
+    report = four_rank_reports["protection"]["16-mixed nan / mean"]  # f = 0
+    assert report["identical"]
+    assert report["scale"] == 1
+    assert report["accuracy"] > 0.5  # after ten steps that lower the scale, and five more
 
 
-def test_buckets_do_not_change_the_rule(four: Found) -> None:
-    assert four["uses"]["overlap"]["difference"] <= 1e-6
-    assert four["uses"]["overlap"]["identical"]
+def test_buckets_do_not_change_the_rule(four_rank_reports: Report) -> None:
+    assert four_rank_reports["scenarios"]["compare_overlap_modes"]["difference"] <= 1e-6
+    assert four_rank_reports["scenarios"]["compare_overlap_modes"]["identical"]
 
 
-def test_large_gradients_need_no_new_torch(four: Found) -> None:
-    assert four["uses"]["large"] == {"equal": True, "identical": True}
+def test_large_gradients_need_no_new_torch(four_rank_reports: Report) -> None:
+    assert four_rank_reports["scenarios"]["exchange_large_gradients"] == {"equal": True, "identical": True}
 
 
 @pytest.mark.parametrize("precision", ["32", "16"])
-def test_a_step_without_a_usable_gradient_changes_nothing(four: Found, precision: str) -> None:
-    found = four["uses"]["skipped"][precision]
-    assert not found["moved"]
-    assert found["skipped"] == 5
-    assert found["rejected"] == {str(rank): 5 for rank in range(4)}
+def test_a_step_without_a_usable_gradient_changes_nothing(four_rank_reports: Report, precision: str) -> None:
+    report = four_rank_reports["scenarios"]["train_with_nan_on_all_ranks"][precision]
+    assert not report["moved"]
+    assert report["skipped"] == 5
+    assert report["rejected"] == {str(rank): 5 for rank in range(4)}
     if precision == "16":
-        assert found["scale"] == 1024 / 2**5
+        assert report["scale"] == 1024 / 2**5
 
 
 @pytest.mark.parametrize(("batches", "rejected"), [("nan", {"0": 15}), ("empty", {})])
-def test_a_batch_of_nan_is_rejected_and_an_empty_one_counts_as_zero(four: Found, batches: str, rejected: Found) -> None:
+def test_a_batch_of_nan_is_rejected_and_an_empty_one_counts_as_zero(
+    four_rank_reports: Report, batches: str, rejected: Report
+) -> None:
     """Also rank 0, whose BatchNorm statistics plain DDP would give to all."""
-    found = four["uses"]["starved"][batches]
-    assert found["accuracy"] > 0.9
-    assert found["finite"]
-    assert found["identical"]
-    assert found["rejected"] == rejected
+    report = four_rank_reports["scenarios"]["train_on_bad_batches"][batches]
+    assert report["accuracy"] > 0.9
+    assert report["finite"]
+    assert report["identical"]
+    assert report["rejected"] == rejected
 
 
-def test_only_gathering_survives_a_rank_that_falsifies_its_share(four: Found) -> None:
+def test_only_gathering_survives_a_rank_that_falsifies_its_share(four_rank_reports: Report) -> None:
     """The threat model, in both directions."""
-    found = four["uses"]["falsified"]
-    assert found["shard"]["largest"] > 100
-    assert found["gather"]["largest"] < 10
-    assert found["gather"]["accuracy"] > 0.9
+    report = four_rank_reports["scenarios"]["train_with_falsified_shard"]
+    assert report["shard"]["largest"] > 100
+    assert report["gather"]["largest"] < 10
+    assert report["gather"]["accuracy"] > 0.9
 
 
-def test_audit_metrics_reach_the_logger(four: Found) -> None:
-    found = four["uses"]["logged"]
+def test_audit_metrics_reach_the_logger(four_rank_reports: Report) -> None:
+    report = four_rank_reports["scenarios"]["collect_logger_output"]
     assert {
         "robust/rejected",
         "robust/suspects",
         "robust/seconds",
         "robust/skipped",
         *(f"robust/weight/{rank}" for rank in range(4)),
-    } <= set(found["header"])
-    assert set(found["bar"]) <= {"robust/suspects"}
-    with_audit, without = found["weighed"]
+    } <= set(report["header"])
+    assert set(report["bar"]) <= {"robust/suspects"}
+    with_audit, without = report["weighed"]
     assert with_audit >= 10
     assert without == 0
 
 
-def test_a_stateful_aggregator_resumes_exactly(four: Found) -> None:
-    assert len(four["uses"]["resumed"]) == 4
-    for name, found in four["uses"]["resumed"].items():
-        assert found.pop("verdict") == "Verdict of steps 6 to 10"
-        assert found == {"exact": True, "went on": True, "identical": True, "remembers": True}, name
-    assert four["uses"]["other_world"] == ("SpecError: the checkpoint has momentum of 5 ranks, and now there are 4")
+def test_a_stateful_aggregator_resumes_exactly(four_rank_reports: Report) -> None:
+    assert len(four_rank_reports["scenarios"]["resume_stateful_aggregators"]) == 4
+    for name, report in four_rank_reports["scenarios"]["resume_stateful_aggregators"].items():
+        assert report.pop("verdict") == "Verdict of steps 6 to 10"
+        assert report == {"exact": True, "went on": True, "identical": True, "remembers": True}, name
+    assert four_rank_reports["scenarios"]["resume_with_other_world_size"] == (
+        "SpecError: the checkpoint has momentum of 5 ranks, and now there are 4"
+    )
 
 
-def test_sigterm_on_any_rank_ends_all_ranks_after_the_same_step(four: Found) -> None:
-    assert [steps for steps, _ in four["uses"]["terminated"]] == [2, 2, 5]
+def test_sigterm_on_any_rank_ends_all_ranks_after_the_same_step(four_rank_reports: Report) -> None:
+    assert [steps for steps, _ in four_rank_reports["scenarios"]["send_sigterm_to_one_rank"]] == [2, 2, 5]
 
 
-def test_sigterm_after_the_last_step_is_not_lost(four: Found) -> None:
-    assert four["uses"]["terminated_late"] == "SIGTERMException"
+def test_sigterm_after_the_last_step_is_not_lost(four_rank_reports: Report) -> None:
+    assert four_rank_reports["scenarios"]["send_sigterm_after_last_step"] == "SIGTERMException"
 
 
-def test_a_rank_that_another_one_stops_does_not_exit_as_after_a_success(four: Found) -> None:
-    assert [code for _, code in four["uses"]["terminated"]] == [None, 143, 143]
+def test_a_rank_that_another_one_stops_does_not_exit_as_after_a_success(four_rank_reports: Report) -> None:
+    assert [code for _, code in four_rank_reports["scenarios"]["send_sigterm_to_one_rank"]] == [None, 143, 143]
 
 
-def test_a_rank_with_unscaled_inputs_is_named_by_its_running_statistics(four: Found) -> None:
-    healthy, lines = four["uses"]["unscaled"]
+def test_a_rank_with_unscaled_inputs_is_named_by_its_running_statistics(four_rank_reports: Report) -> None:
+    healthy, lines = four_rank_reports["scenarios"]["train_on_misscaled_inputs"]
     assert healthy == []
     assert lines[0].startswith("step 15: rank 2 ")
 
 
-def test_one_machine_and_several_give_the_same_bits(four: Found) -> None:
-    assert four["uses"]["several_machines"] == {"links": [sys.platform == "linux", False], "equal": True}
+def test_one_machine_and_several_give_the_same_bits(four_rank_reports: Report) -> None:
+    assert four_rank_reports["scenarios"]["compare_sockets_with_gloo"] == {
+        "links": [sys.platform == "linux", False],
+        "equal": True,
+    }
 
 
-def test_resuming_with_another_aggregator_needs_the_same_kind_of_state(four: Found) -> None:
-    found = four["uses"]["other_aggregator"]
-    assert found.pop("momentum | median -> nnm | trimmed_mean").startswith("the checkpoint was saved with momentum |")
-    assert set(found.values()) == {"10 steps"}
+def test_resuming_with_another_aggregator_needs_the_same_kind_of_state(four_rank_reports: Report) -> None:
+    report = four_rank_reports["scenarios"]["resume_with_other_aggregator"]
+    assert report.pop("momentum | median -> nnm | trimmed_mean").startswith("the checkpoint was saved with momentum |")
+    assert set(report.values()) == {"10 steps"}
 
 
 @pytest.mark.parametrize(("data", "missing"), [("short", 6), ("stream", 6), ("corrupt", 2)])
-def test_ranks_whose_data_end_or_cannot_be_read_make_as_many_steps(four: Found, data: str, missing: int) -> None:
-    found = four["uses"]["uneven"][data]
-    assert found["steps"] == 10
-    assert found["rejected"] == {"3": missing}
-    assert found["identical"]
-    assert found["recommendations"] == 1
+def test_ranks_whose_data_end_or_cannot_be_read_make_as_many_steps(
+    four_rank_reports: Report, data: str, missing: int
+) -> None:
+    report = four_rank_reports["scenarios"]["train_on_uneven_data"][data]
+    assert report["steps"] == 10
+    assert report["rejected"] == {"3": missing}
+    assert report["identical"]
+    assert report["recommendations"] == 1
     if data == "short":
-        assert found["said"].startswith("ranks have [5, 5, 5, 2] batches")
+        assert report["log"].startswith("ranks have [5, 5, 5, 2] batches")
 
 
-def test_the_others_train_on_when_one_rank_runs_out_of_memory(four: Found) -> None:
-    found = four["uses"]["without_memory"]
-    assert len(found) == 5
-    for name, each in found.items():
+def test_the_others_train_on_when_one_rank_runs_out_of_memory(four_rank_reports: Report) -> None:
+    report = four_rank_reports["scenarios"]["run_out_of_memory_on_one_rank"]
+    assert len(report) == 5
+    for name, run in report.items():
         steps = 6 if name == "accumulated" else 10
-        assert each == {"steps": steps, "rejected": {"3": 4}, "identical": True, "learnt": True}, name
+        assert run == {"steps": steps, "rejected": {"3": 4}, "identical": True, "learnt": True}, name
 
 
-def test_an_error_of_all_ranks_ends_the_run(four: Found) -> None:
-    assert four["uses"]["program_error"] == "of the program"
+def test_an_error_of_all_ranks_ends_the_run(four_rank_reports: Report) -> None:
+    assert four_rank_reports["scenarios"]["raise_on_all_ranks"] == "of the program"
 
 
-def test_steps_without_any_gradient_end_the_run(four: Found) -> None:
-    assert four["uses"]["idle"].startswith("no rank had a usable gradient in 3 steps in a row: the loss or")
-    assert four["uses"]["idle_at_first"] == "nothing"
+def test_steps_without_any_gradient_end_the_run(four_rank_reports: Report) -> None:
+    assert four_rank_reports["scenarios"]["train_without_usable_gradients"].startswith(
+        "no rank had a usable gradient in 3 steps in a row: the loss or"
+    )
+    assert four_rank_reports["scenarios"]["skip_first_steps"] == "nothing"
 
 
-def test_averaged_weights_are_right_beside_a_nan_rank(four: Found) -> None:
-    found = four["uses"]["averaged"]
-    assert "StochasticWeightAveraging" in found
-    assert all(found.values()), found
+def test_averaged_weights_are_right_beside_a_nan_rank(four_rank_reports: Report) -> None:
+    report = four_rank_reports["scenarios"]["train_with_weight_averaging"]
+    assert "StochasticWeightAveraging" in report
+    assert all(report.values()), report
 
 
-def test_metrics_of_torchmetrics_are_agreed_upon(four: Found) -> None:
+def test_metrics_of_torchmetrics_are_agreed_upon(four_rank_reports: Report) -> None:
     """One rank of four has wrong labels, and another tells the largest number."""
-    assert four["uses"]["evaluated"]["accuracy"] > 0.9
-    assert four["uses"]["evaluated"]["largest"] == 2
+    assert four_rank_reports["scenarios"]["validate_with_wrong_labels"]["accuracy"] > 0.9
+    assert four_rank_reports["scenarios"]["validate_with_wrong_labels"]["largest"] == 2
 
 
-def test_a_bad_rank_steers_no_callback(four: Found) -> None:
+def test_a_bad_rank_steers_no_callback(four_rank_reports: Report) -> None:
     """Early stopping, checkpoints by epoch and step, plateau schedulers; NaN, lies, errors and a wish to stop."""
-    expected = four["steering"].pop("nobody")
+    expected = four_rank_reports["decisions"].pop("nobody")
     assert expected["epochs"] == 4
     assert expected["kept"] == ["epoch=2.ckpt", "epoch=3.ckpt"]
-    assert len(four["steering"]) == 10
-    for name, found in four["steering"].items():
-        assert found.pop("accuracy") > 0.9, name
-        assert found == {key: value for key, value in expected.items() if key != "accuracy"}, name
+    assert len(four_rank_reports["decisions"]) == 10
+    for name, report in four_rank_reports["decisions"].items():
+        assert report.pop("accuracy") > 0.9, name
+        assert report == {key: value for key, value in expected.items() if key != "accuracy"}, name
 
 
-def test_unfrozen_parameters_are_aggregated(four: Found) -> None:
-    assert four["uses"]["unfrozen"] == {"identical": True, "moved": True}
+def test_unfrozen_parameters_are_aggregated(four_rank_reports: Report) -> None:
+    assert four_rank_reports["scenarios"]["unfreeze_during_training"] == {"identical": True, "moved": True}
 
 
-def test_aggregators_of_whole_gradients_run_with_trust_gather(four: Found) -> None:
-    assert four["uses"]["layerwise"]["identical"]
-    for case, gap in four["uses"]["layerwise"]["gaps"].items():
+def test_aggregators_of_whole_gradients_run_with_trust_gather(four_rank_reports: Report) -> None:
+    assert four_rank_reports["scenarios"]["compare_layerwise_rules"]["identical"]
+    for case, gap in four_rank_reports["scenarios"]["compare_layerwise_rules"]["gaps"].items():
         assert gap < 1e-4, case
 
 
-def test_the_reducer_works_with_fabric(four: Found) -> None:
-    assert four["uses"]["fabric"]["difference"] <= 1e-6
-    assert four["uses"]["fabric"]["identical"]
+def test_the_reducer_works_with_fabric(four_rank_reports: Report) -> None:
+    assert four_rank_reports["scenarios"]["compare_fabric_with_trainer"]["difference"] <= 1e-6
+    assert four_rank_reports["scenarios"]["compare_fabric_with_trainer"]["identical"]
 
 
-def test_the_pytorch_lightning_package_works_too(four: Found) -> None:
-    assert four["uses"]["other_namespace"] == {"identical": True, "steps": 5, "aggregator": "median(f=1)"}
+def test_the_pytorch_lightning_package_works_too(four_rank_reports: Report) -> None:
+    assert four_rank_reports["scenarios"]["fit_with_pytorch_lightning"] == {
+        "identical": True,
+        "steps": 5,
+        "aggregator": "median(f=1)",
+    }
 
 
 @pytest.mark.parametrize(
-    ("what", "message"),
+    ("case", "message"),
     [
         ("too few", "NotEnoughSenders: krum(f=1) needs at least 5 senders, got 4: each rank is one"),
         ("whole rows", "SpecError: the rule looks at coordinates"),
@@ -254,22 +271,22 @@ def test_the_pytorch_lightning_package_works_too(four: Found) -> None:
         ("one device", "SpecError: RobustDDP does not work with SingleDeviceStrategy"),
     ],
 )
-def test_unsupported_settings_raise_before_training(four: Found, what: str, message: str) -> None:
-    assert four["uses"]["refused"][what].startswith(message)
-    assert "\n" not in four["uses"]["refused"][what]
+def test_unsupported_settings_raise_before_training(four_rank_reports: Report, case: str, message: str) -> None:
+    assert four_rank_reports["scenarios"]["collect_refusals"][case].startswith(message)
+    assert "\n" not in four_rank_reports["scenarios"]["collect_refusals"][case]
 
 
-def test_lightnings_own_kinds_of_modules_train_with_one_line(four: Found) -> None:
+def test_lightnings_own_kinds_of_modules_train_with_one_line(four_rank_reports: Report) -> None:
     """An autoencoder, a GAN, a transformer and a classifier of pictures, beside a rank that has NaN."""
-    assert four["modules"].keys() == {"AutoEncoder", "GAN", "Language", "Classifier"}
-    for name, found in four["modules"].items():
-        assert found["identical"], name
-        assert found["moved"] > 0.1, name
-    assert four["modules"]["Classifier"]["metrics"]["val_acc"] > 0.5  # after 20 steps
+    assert four_rank_reports["modules"].keys() == {"AutoEncoder", "GAN", "LanguageModel", "Classifier"}
+    for name, report in four_rank_reports["modules"].items():
+        assert report["identical"], name
+        assert report["moved"] > 0.1, name
+    assert four_rank_reports["modules"]["Classifier"]["metrics"]["val_acc"] > 0.5  # after 20 steps
 
 
-def test_the_example_learns_beside_a_malicious_rank(four: Found) -> None:
-    last = four["example"].splitlines()[-1]
+def test_the_example_learns_beside_a_malicious_rank(four_rank_reports: Report) -> None:
+    last = four_rank_reports["example"].splitlines()[-1]
     assert last.startswith("accuracy ")
     assert int(last.removeprefix("accuracy ").removesuffix("%")) > 80
 

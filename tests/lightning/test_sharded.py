@@ -13,17 +13,17 @@ from byzflow_lightning import RankWatch
 from byzflow_lightning.watch.outliers import Comparison, is_beyond_chance
 from tests.tiers import weekly_case
 
-Found = dict[str, Any]
+Report = dict[str, Any]
 
 
 @pytest.fixture(scope="module")
-def found(on_ranks) -> Found:
-    return on_ranks(4, "sharded")
+def fsdp_reports(run_on_ranks) -> Report:
+    return run_on_ranks(4, "sharded")
 
 
 @pytest.mark.slow
-def test_the_sharded_gradient_is_the_aggregate_of_whole_ones(found: Found) -> None:
-    differences = found["features"]
+def test_the_sharded_gradient_is_the_aggregate_of_whole_ones(fsdp_reports: Report) -> None:
+    differences = fsdp_reports["features"]
     assert differences.pop("bfloat16") < 0.02
     assert len(differences) == 9
     assert set(differences.values()) == {0.0}
@@ -31,71 +31,71 @@ def test_the_sharded_gradient_is_the_aggregate_of_whole_ones(found: Found) -> No
 
 @pytest.mark.parametrize("way", [weekly_case("plain"), weekly_case("ModelParallelStrategy"), "FSDPStrategy"])
 @pytest.mark.slow
-def test_a_broken_rank_costs_less_than_two_percent_and_is_named(on_ranks, way: str) -> None:
-    runs = on_ranks(4, "sharded", "train", way)
-    sound = runs["none"]
-    assert sound["told"] == ""
-    assert sound["loss"] < 1.0  # guessing gives 1.39
-    told = {"NaN": "rank 3 was rejected in 60 of 60 steps", "garbage": "rank 3 had weight 0 in"}
-    for fault, line in told.items():
-        assert runs[fault]["loss"] < 1.02 * sound["loss"], fault
-        assert runs[fault]["told"].startswith(line)
+def test_a_broken_rank_costs_less_than_two_percent_and_is_named(run_on_ranks, way: str) -> None:
+    runs = run_on_ranks(4, "sharded", "train", way)
+    healthy = runs["none"]
+    assert healthy["summary"] == ""
+    assert healthy["loss"] < 1.0  # guessing gives 1.39
+    messages = {"NaN": "rank 3 was rejected in 60 of 60 steps", "garbage": "rank 3 had weight 0 in"}
+    for fault, line in messages.items():
+        assert runs[fault]["loss"] < 1.02 * healthy["loss"], fault
+        assert runs[fault]["summary"].startswith(line)
 
 
 @pytest.mark.slow
-def test_tensor_parallelism_is_refused_wherever_it_is_in_a_block(on_ranks) -> None:
-    errors = on_ranks(6, "sharded")["tensor parallel"]
+def test_tensor_parallelism_is_refused_wherever_it_is_in_a_block(run_on_ranks) -> None:
+    errors = run_on_ranks(6, "sharded")["tensor parallel"]
     assert len(errors) == 2
     assert all(error.startswith("tensor parallelism") and "1.weight" in error for error in errors)
 
 
 @pytest.mark.slow
-def test_replicas_of_three_ranks_each_bear_a_broken_rank(on_ranks) -> None:
-    found = on_ranks(6, "sharded")
-    assert found["difference"] == 0.0
-    assert found["weights"][5] < 0.01
-    assert 0.8 < sum(found["weights"]) < 1.01  # arc shortens long gradients
+def test_replicas_of_three_ranks_each_bear_a_broken_rank(run_on_ranks) -> None:
+    report = run_on_ranks(6, "sharded")
+    assert report["difference"] == 0.0
+    assert report["weights"][5] < 0.01
+    assert 0.8 < sum(report["weights"]) < 1.01  # arc shortens long gradients
 
 
 @pytest.mark.slow
-def test_a_run_resumes_exactly_from_either_kind_of_checkpoint(found: Found) -> None:
-    assert found["resumed"] == {"one file": True, "a folder": True}
+def test_a_run_resumes_exactly_from_either_kind_of_checkpoint(fsdp_reports: Report) -> None:
+    assert fsdp_reports["resumed"] == {"one file": True, "a folder": True}
 
 
 @pytest.mark.slow
-def test_a_rank_whose_data_end_early_makes_as_many_steps(found: Found) -> None:
-    assert 0.5 < found["uneven"].pop("val") < 1.2
-    assert found["uneven"] == {"steps": 60, "rejected": {"3": 20}}
+def test_a_rank_whose_data_end_early_makes_as_many_steps(fsdp_reports: Report) -> None:
+    assert 0.5 < fsdp_reports["uneven"].pop("val") < 1.2
+    assert fsdp_reports["uneven"] == {"steps": 60, "rejected": {"3": 20}}
 
 
 @pytest.mark.slow
-def test_two_optimizers_share_a_gradient(found: Found) -> None:
-    assert found["shared gradient"] is True
+def test_two_optimizers_share_a_gradient(fsdp_reports: Report) -> None:
+    assert fsdp_reports["shared gradient"] is True
 
 
 @pytest.mark.slow
-def test_what_fsdp_cannot_do_is_refused_in_one_line(found: Found) -> None:
-    told = found["refused"]
-    assert told["a plain model"].startswith("Sequential is not distributed")
-    assert "FSDP keeps shards" in told["gather"]
-    assert "remembers earlier steps" in told["momentum"]
-    assert "needs at least 5" in told["too few"]
-    assert told["tensor parallel"] == told["watch tensor parallel"]
-    assert told["tensor parallel"].startswith("tensor parallelism")
-    assert "set_gradient_divide_factor" in told["divide factor"]
-    assert told["an old torch"].startswith("robust FSDP needs torch 2.9 or newer")
-    assert not [line for line in told.values() if "\n" in line]
+def test_what_fsdp_cannot_do_is_refused_in_one_line(fsdp_reports: Report) -> None:
+    messages = fsdp_reports["refused"]
+    assert messages["a plain model"].startswith("Sequential is not distributed")
+    assert "FSDP keeps shards" in messages["gather"]
+    assert "remembers earlier steps" in messages["momentum"]
+    assert "needs at least 5" in messages["too few"]
+    assert messages["tensor parallel"] == messages["watch tensor parallel"]
+    assert messages["tensor parallel"].startswith("tensor parallelism")
+    assert "set_gradient_divide_factor" in messages["divide factor"]
+    assert messages["an old torch"].startswith("robust FSDP needs torch 2.9 or newer")
+    assert not [line for line in messages.values() if "\n" in line]
 
 
 @pytest.mark.parametrize(
     "kind", ["DistributedDataParallel", weekly_case("FullyShardedDataParallel"), weekly_case("fully_shard")]
 )
 @pytest.mark.slow
-def test_the_watch_names_the_rank_and_changes_no_bit(on_ranks, kind: str) -> None:
-    faults = on_ranks(4, "sharded", "watch", kind)
-    assert all(each["same"] for each in faults.values())
+def test_the_watch_names_the_rank_and_changes_no_bit(run_on_ranks, kind: str) -> None:
+    faults = run_on_ranks(4, "sharded", "watch", kind)
+    assert all(run["same"] for run in faults.values())
     assert faults.pop("none")["named"] == {}
-    assert {name: list(each["named"]) for name, each in faults.items()} == {name: ["3"] for name in faults}
+    assert {name: list(run["named"]) for name, run in faults.items()} == {name: ["3"] for name in faults}
     assert faults["NaN"]["named"]["3"].startswith("step 5: NaN")
     assert "hardly any gradient" in faults["zero"]["named"]["3"]
     assert "gradients in another direction" in faults["flipped"]["named"]["3"]
@@ -113,18 +113,18 @@ def test_a_watch_needs_a_process_group_and_a_number() -> None:
 # `Comparison` alone
 
 
-def rows(n: int, steps: int, seed: int = 0) -> list[torch.Tensor]:
-    draw = torch.Generator().manual_seed(seed)
-    shared = torch.randn(40, generator=draw)
-    return [shared + torch.randn(n, 40, generator=draw) for _ in range(steps)]
+def make_healthy_gradients(n: int, steps: int, seed: int = 0) -> list[torch.Tensor]:
+    generator = torch.Generator().manual_seed(seed)
+    shared = torch.randn(40, generator=generator)
+    return [shared + torch.randn(n, 40, generator=generator) for _ in range(steps)]
 
 
 @pytest.mark.slow
 def test_healthy_ranks_are_not_named() -> None:
     for seed in range(3):
         comparison = Comparison(4)
-        for each in rows(4, 300, seed):
-            assert comparison.add_samples(each, [10, 30]) == []
+        for gradients in make_healthy_gradients(4, 300, seed):
+            assert comparison.add_samples(gradients, [10, 30]) == []
 
 
 def test_equal_gradients_and_diverged_trainings_name_no_rank() -> None:

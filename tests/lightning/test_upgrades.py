@@ -20,8 +20,8 @@ from byzflow.errors import ByzflowError, SpecError
 from byzflow.federation.federation import Checkpoint
 from byzflow_lightning import GossipTraining, RobustDDP, RobustReducer, VirtualWorkers
 from byzflow_lightning.ddp import hooks
-from tests.lightning.small import fit, lightning_as_it_is
-from tests.lightning.test_client_app import ArrayRecord, ConfigRecord, LocalGrid, Message, RecordDict, client_app
+from tests.lightning.flower_clients import ArrayRecord, ConfigRecord, LocalGrid, Message, RecordDict, client_app
+from tests.lightning.small_models import fit_module, silence_lightning
 
 SAVED_MODULES = Path(__file__).parents[1] / "data" / "inputs" / "saved_modules"
 
@@ -55,7 +55,7 @@ def check_warning(caplog, *names):
 # client_app
 
 
-class Data(pl.LightningDataModule):
+class TwoSampleDataModule(pl.LightningDataModule):
     def train_dataloader(self):
         return DataLoader(torch.ones(2, 1))
 
@@ -83,7 +83,7 @@ class SlowsInValidation(Validates):
 
 
 def train_client(module, config=None, rounds=1, **options):
-    app = client_app(module=lambda context: module(), datamodule=lambda context: Data(), **options)
+    app = client_app(module=lambda context: module(), datamodule=lambda context: TwoSampleDataModule(), **options)
     content = RecordDict({"arrays": ArrayRecord(module().state_dict()), "config": ConfigRecord(config or {})})
     for _ in range(rounds):
         copy = cloudpickle.loads(cloudpickle.dumps(app))  # as in Flower's simulation
@@ -106,7 +106,7 @@ def test_a_client_that_may_add_the_proximal_term_twice_warns_once(mu, options, w
     check_warning(caplog, *names)
 
 
-def stop_early(monitor, **options):
+def make_early_stopping_options(monitor, **options):
     return {"callbacks": [pl.callbacks.EarlyStopping(monitor, min_delta=9, patience=1, **options)]}
 
 
@@ -119,7 +119,7 @@ def stop_early(monitor, **options):
         ({"max_steps": 2}, -0.2, False),
         ({"min_epochs": 2, "max_steps": 4}, -0.4, True),
         ({"min_epochs": 2, "max_epochs": 1}, -0.2, False),
-        (stop_early("loss"), -0.4, True),
+        (make_early_stopping_options("loss"), -0.4, True),
         ({"max_time": {"days": 1}, "max_epochs": 1}, -0.2, False),
     ],
 )
@@ -136,8 +136,8 @@ def test_a_round_that_outlasts_one_epoch_unasked_warns(trainer, w, warns, caplog
         (AdaptsInValidation, {"limit_val_batches": 0}, -0.2, False),
         (SlowsInValidation, {"max_epochs": 2}, -0.3, True),
         (SlowsInValidation, {}, -0.2, False),
-        (Validates, {"max_epochs": 3, **stop_early("error", strict=False)}, -0.4, True),
-        (Validates, {"max_epochs": 3, **stop_early("error")}, -0.4, False),  # an error in 0.1
+        (Validates, {"max_epochs": 3, **make_early_stopping_options("error", strict=False)}, -0.4, True),
+        (Validates, {"max_epochs": 3, **make_early_stopping_options("error")}, -0.4, False),  # an error in 0.1
         (Validates, {"max_epochs": 2}, -0.4, False),
     ],
 )
@@ -149,24 +149,24 @@ def test_a_validation_that_changes_the_training_warns(module, trainer, w, warns,
 # GossipTraining
 
 
-class DoublesItsLoss(Line):
+class LossDoublingModule(Line):
     def backward(self, loss):
         (2 * loss).backward()
 
 
-class CountsSteps(Line):
+class LossScaledByStep(Line):
     def training_step(self, batch, index):
         return (1 + self.global_step) * self.w.sum()
 
 
-class Scheduled(Line):
+class ModuleWithScheduler(Line):
     def configure_optimizers(self):
         optimizer = super().configure_optimizers()
         return [optimizer], [torch.optim.lr_scheduler.StepLR(optimizer, 100)]
 
 
 def train_peers(module, sampler=None, **options):
-    with lightning_as_it_is():
+    with silence_lightning():
         loaders = [DataLoader(torch.ones(8, 1), sampler=sampler) for _ in range(2)]
         training = GossipTraining(module, loaders, "line", "gossip", **options)
         training.train(rounds=3)
@@ -177,8 +177,8 @@ def train_peers(module, sampler=None, **options):
     ("module", "cause", "old", "new"),
     [
         (Line(momentum=0.9), "optimizer keeps", -0.3, -0.561),
-        (DoublesItsLoss(), "backward", -0.3, -0.6),
-        (CountsSteps(), "global_step", -0.3, -0.6),
+        (LossDoublingModule(), "backward", -0.3, -0.6),
+        (LossScaledByStep(), "global_step", -0.3, -0.6),
     ],
 )
 def test_peers_that_0_1_trained_in_another_way_warn(module, cause, old, new, caplog):
@@ -195,7 +195,7 @@ def test_frozen_modes_and_samplers_with_epochs_warn(caplog):
     check_warning(caplog, "evaluation mode", "set_epoch")
 
 
-@pytest.mark.parametrize("module", [Line(), Line(weight_decay=0.1), Validates(), Scheduled(momentum=0.9)])
+@pytest.mark.parametrize("module", [Line(), Line(weight_decay=0.1), Validates(), ModuleWithScheduler(momentum=0.9)])
 def test_peers_that_train_as_in_0_1_or_were_refused_there_do_not_warn(module, caplog):
     GossipTraining(module, [DataLoader(torch.ones(8, 1))] * 2, "line", "gossip")
     check_warning(caplog)
@@ -221,36 +221,38 @@ def test_an_unknown_choice_is_an_error(kind, name):
 # Modules that are saved during fit
 
 
-def check_is_plain(module):
+def assert_copies_lack_byzflow(module):
     """Pickles and copies have the attributes of a module that byzflow has never seen."""
     data = pickle.dumps(module)
     assert not [text for _, text, _ in pickletools.genops(data) if "byzflow" in str(text)]
-    for twin in (pickle.loads(data), deepcopy(module)):
-        assert not {"training_step", "__getstate__", "log", "log_dict"} & vars(twin).keys()
+    for module_copy in (pickle.loads(data), deepcopy(module)):
+        assert not {"training_step", "__getstate__", "log", "log_dict"} & vars(module_copy).keys()
 
 
-class SavesItself(Line):
+class SelfPicklingModule(Line):
     saves = 0
 
     def training_step(self, batch, index):
-        check_is_plain(self)
-        SavesItself.saves += 1
+        assert_copies_lack_byzflow(self)
+        SelfPicklingModule.saves += 1
         return super().training_step(batch, index)
 
 
 @pytest.mark.parametrize(
     "train",
     [
-        lambda: fit(SavesItself(), DataLoader(torch.ones(4, 1), 4), VirtualWorkers(n=2, f=0, aggregator="mean")),
-        lambda: train_client(SavesItself, attack="label_flip", f=1, poison=lambda batch: batch),
-        lambda: train_peers(SavesItself()),
+        lambda: fit_module(
+            SelfPicklingModule(), DataLoader(torch.ones(4, 1), 4), VirtualWorkers(n=2, f=0, aggregator="mean")
+        ),
+        lambda: train_client(SelfPicklingModule, attack="label_flip", f=1, poison=lambda batch: batch),
+        lambda: train_peers(SelfPicklingModule()),
     ],
     ids=["VirtualWorkers", "client_app", "GossipTraining"],
 )
 def test_a_module_that_is_saved_within_its_step_holds_nothing_of_byzflow(train, monkeypatch):
-    monkeypatch.setattr(SavesItself, "saves", 0)
+    monkeypatch.setattr(SelfPicklingModule, "saves", 0)
     train()
-    assert SavesItself.saves
+    assert SelfPicklingModule.saves
 
 
 class CopiesItsAttributes(Line):
@@ -268,9 +270,9 @@ def test_a_saved_module_has_its_own_methods(kind):
     for name in ("on_train_end", "on_train_start"):
         hooks.wrap_method(module, name, lambda method: "wrapped")
     data = pickle.dumps(module)
-    twin = pickle.loads(data)
+    module_copy = pickle.loads(data)
     assert b"byzflow" not in data
-    assert (module.on_train_end(), twin.on_train_end(), twin.on_train_start()) == ("wrapped", {}, None)
+    assert (module.on_train_end(), module_copy.on_train_end(), module_copy.on_train_start()) == ("wrapped", {}, None)
     hooks.unwrap_methods(module)
     assert vars(module).keys() == {*vars(kind()), "on_train_end"}
 
@@ -282,5 +284,5 @@ def test_a_module_that_a_release_saved_during_fit_opens_and_trains(release):
     assert isinstance(module.on_train_epoch_end, hooks.Hook)
     assert torch.allclose(module(torch.ones(1, 32)), saved["output"], atol=1e-6)
     assert b"byzflow" not in pickle.dumps(module)
-    fit(module, None, max_steps=1)
+    fit_module(module, None, max_steps=1)
     assert not torch.equal(module.layer.weight, before)

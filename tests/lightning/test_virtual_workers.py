@@ -1,4 +1,4 @@
-"""Virtual workers: without lies, ordinary training; with them, the experiment of the literature."""
+"""`VirtualWorkers`: parity with ordinary training, attacks, batch splitting, invalid settings and checkpoints."""
 
 from __future__ import annotations
 
@@ -21,15 +21,24 @@ from byzflow.errors import NewerFormat, NotEnoughSenders, SpecError
 from byzflow_lightning import RobustDDP, VirtualWorkers, batches
 from byzflow_lightning.virtual_workers.callback import split_loaders
 from byzflow_lightning.virtual_workers.checks import check_training
-from tests.lightning.small import PACKAGES, distance, fit, lightning_as_it_is, loader, make_module, network, samples
+from tests.lightning.small_models import (
+    PACKAGES,
+    fit_module,
+    make_loader,
+    make_module,
+    make_network,
+    make_samples,
+    measure_weight_gap,
+    silence_lightning,
+)
 from tests.tiers import weekly_except
 
 
-def without_lies(n: int = 4) -> VirtualWorkers:
+def make_honest_workers(n: int = 4) -> VirtualWorkers:
     return VirtualWorkers(n, aggregator="mean", momentum=0)
 
 
-class Shared(nn.Module):
+class TiedWeightsNet(nn.Module):
     """One matrix, used twice."""
 
     def __init__(self) -> None:
@@ -42,28 +51,28 @@ class Shared(nn.Module):
         return self.last(self.second(self.first(x).tanh()).tanh())  # type: ignore[no-any-return]
 
 
-class Spare(nn.Module):
+class NetWithFrozenAndUnusedLayers(nn.Module):
     """A frozen layer, and one that nothing goes through."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.frozen, self.net, self.unused = nn.Linear(6, 6).requires_grad_(False), network(), nn.Linear(2, 2)
+        self.frozen, self.net, self.unused = nn.Linear(6, 6).requires_grad_(False), make_network(), nn.Linear(2, 2)
 
     def forward(self, x: Tensor) -> Tensor:
         return self.net(self.frozen(x))  # type: ignore[no-any-return]
 
 
-def scheduled(parameters: Any) -> Any:
+def make_adam_with_scheduler(parameters: Any) -> Any:
     optimizer = torch.optim.Adam(parameters, lr=0.05)
     return {"optimizer": optimizer, "lr_scheduler": torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)}
 
 
-def with_extras(module: Any, batch: Any, batch_idx: int) -> dict[str, Any]:
+def compute_loss_dict(module: Any, batch: Any, batch_idx: int) -> dict[str, Any]:
     loss = functional.cross_entropy(module.net(batch[0]), batch[1])
     return {"loss": loss, "size": len(batch[1])}
 
 
-# With no lies, no momentum and the mean
+# With no attack, no momentum and the mean
 
 
 @pytest.mark.parametrize("package", weekly_except(PACKAGES, PACKAGES[:1]))
@@ -74,45 +83,45 @@ def with_extras(module: Any, batch: Any, batch_idx: int) -> dict[str, Any]:
         {"trainer": {"accumulate_grad_batches": 2}},  # of five batches, so the last stands alone
         {"trainer": {"gradient_clip_val": 0.1}},
         {"trainer": {"gradient_clip_val": 0.01, "gradient_clip_algorithm": "value"}},
-        {"module": {"optimizer": scheduled}},
-        {"module": {"step": with_extras}},
-        {"net": Shared},
-        {"net": Spare},
+        {"module": {"optimizer": make_adam_with_scheduler}},
+        {"module": {"step": compute_loss_dict}},
+        {"net": TiedWeightsNet},
+        {"net": NetWithFrozenAndUnusedLayers},
         {"trainer": {"precision": "64-true"}},
     ],
     ids=["plain", "accumulation", "clip-norm", "clip-value", "adam-schedule", "mapping", "shared", "spare", "float64"],
 )
 def test_the_mean_of_workers_is_ordinary_training(package: str, case: dict[str, Any]) -> None:
-    made = case.get("net", network)()
-    start = made.state_dict()
-    start = {name: each.clone() for name, each in start.items()}
+    initial_net = case.get("net", make_network)()
+    start = initial_net.state_dict()
+    start = {name: tensor.clone() for name, tensor in start.items()}
     modules = []
-    for callbacks in ([without_lies()], []):
-        net = case.get("net", network)()
+    for callbacks in ([make_honest_workers()], []):
+        net = case.get("net", make_network)()
         net.load_state_dict(start)
         modules.append(make_module(package, net, **case.get("module", {})))
-        fit(modules[-1], loader(), *callbacks, package=package, **case.get("trainer", {}))
-    assert distance(*modules) < 1e-6
+        fit_module(modules[-1], make_loader(), *callbacks, package=package, **case.get("trainer", {}))
+    assert measure_weight_gap(*modules) < 1e-6
     moved = max(float((a.cpu() - start[name]).abs().max()) for name, a in modules[0].net.state_dict().items())
     assert moved > 0.01
-    if case.get("net") is Spare:
+    if case.get("net") is NetWithFrozenAndUnusedLayers:
         assert modules[0].net.unused.weight.grad is None
         assert modules[0].net.frozen.weight.grad is None
 
 
 def test_bf16_mixed_rounds_as_ordinary_training_does() -> None:
     modules = []
-    for callbacks in ([without_lies(1)], [without_lies(4)], []):
+    for callbacks in ([make_honest_workers(1)], [make_honest_workers(4)], []):
         modules.append(make_module())
-        fit(modules[-1], loader(), *callbacks, precision="bf16-mixed")
-    assert distance(modules[0], modules[2]) == 0
-    assert 0 < distance(modules[1], modules[2]) < 0.02  # parts of a batch round otherwise
+        fit_module(modules[-1], make_loader(), *callbacks, precision="bf16-mixed")
+    assert measure_weight_gap(modules[0], modules[2]) == 0
+    assert 0 < measure_weight_gap(modules[1], modules[2]) < 0.02  # parts of a batch round otherwise
     assert modules[0].net[0].weight.dtype == torch.float32
 
 
-def half_precision(package: str, init_scale: float = 2.0**16) -> dict[str, Any]:
+def make_float16_options(package: str, init_scale: float = 2.0**16) -> dict[str, Any]:
     """16-mixed as on a GPU: Lightning itself takes bf16 on a CPU."""
-    with lightning_as_it_is():
+    with silence_lightning():
         plugins = import_module(f"{package}.plugins")
     scaler = torch.amp.GradScaler("cpu", init_scale=init_scale, growth_interval=1000)
     return {"plugins": [plugins.MixedPrecision("16-mixed", "cpu", scaler=scaler)]}
@@ -121,21 +130,21 @@ def half_precision(package: str, init_scale: float = 2.0**16) -> dict[str, Any]:
 def test_16_mixed_scales_and_skips_as_ordinary_training_does() -> None:
     """From a loss scale that is too large: the first steps are skipped, the scale shrinks, then it trains."""
     modules, scales = [], []
-    for callbacks in ([without_lies(1)], []):
+    for callbacks in ([make_honest_workers(1)], []):
         modules.append(make_module())
-        trainer = fit(modules[-1], loader(), *callbacks, **half_precision(PACKAGES[0], 2.0**22))
+        trainer = fit_module(modules[-1], make_loader(), *callbacks, **make_float16_options(PACKAGES[0], 2.0**22))
         scales.append(trainer.precision_plugin.scaler.get_scale())
-    assert distance(*modules) < 1e-6
-    assert distance(modules[0], make_module()) > 0.01
+    assert measure_weight_gap(*modules) < 1e-6
+    assert measure_weight_gap(modules[0], make_module()) > 0.01
     assert scales[0] == scales[1] < 2.0**22
 
 
 def test_a_nan_from_an_attacker_does_not_stop_training_in_16_mixed() -> None:
     workers = VirtualWorkers(6, 2, "nan", "trimmed_mean")
     module = make_module()
-    trainer = fit(module, loader(), workers, **half_precision(PACKAGES[0], 1024.0))
+    trainer = fit_module(module, make_loader(), workers, **make_float16_options(PACKAGES[0], 1024.0))
     assert trainer.precision_plugin.scaler.get_scale() == 1024  # no step was skipped
-    assert distance(module, make_module()) > 0.01
+    assert measure_weight_gap(module, make_module()) > 0.01
     assert workers.aggregation is not None
     assert workers.aggregation.rejected == (0, 1)
 
@@ -143,75 +152,77 @@ def test_a_nan_from_an_attacker_does_not_stop_training_in_16_mixed() -> None:
 def test_a_model_in_bf16_keeps_momenta_in_float32() -> None:
     workers = VirtualWorkers(4)
     module = make_module()
-    fit(module, loader(), workers, precision="bf16-true")
+    fit_module(module, make_loader(), workers, precision="bf16-true")
     assert module.net[0].weight.dtype == torch.bfloat16
     assert {rows.dtype for rows in workers._momenta.rows.values()} == {torch.float32}
 
 
 def test_momentum_is_each_workers_own() -> None:
     """By hand: two workers, two steps, m = 0.5 m + 0.5 g."""
-    seen: list[Tensor] = []
+    gradients: list[Tensor] = []
 
-    def step(module: Any, batch: Any, batch_idx: int) -> Tensor:
-        seen.append(batch[0].mean(0))
+    def record_gradient_in_step(module: Any, batch: Any, batch_idx: int) -> Tensor:
+        gradients.append(batch[0].mean(0))
         return (module.net(batch[0])).mean()
 
     net = nn.Linear(6, 1, bias=False)
     start = net.weight.detach().clone()
-    module = make_module(net=net, optimizer=lambda p: torch.optim.SGD(p, lr=1.0), step=step)
+    module = make_module(net=net, optimizer=lambda p: torch.optim.SGD(p, lr=1.0), step=record_gradient_in_step)
     workers = VirtualWorkers(2, momentum=0.5)
-    fit(module, loader(batch_size=30), workers, max_epochs=1)
-    first = [0.5 * seen[0], 0.5 * seen[1]]
-    second = [0.5 * first[0] + 0.5 * seen[2], 0.5 * first[1] + 0.5 * seen[3]]
+    fit_module(module, make_loader(batch_size=30), workers, max_epochs=1)
+    first = [0.5 * gradients[0], 0.5 * gradients[1]]
+    second = [0.5 * first[0] + 0.5 * gradients[2], 0.5 * first[1] + 0.5 * gradients[3]]
     moved = (sum(first) + sum(second)) / 2
     torch.testing.assert_close(module.net.weight[0], start[0] - moved)
     torch.testing.assert_close(workers._momenta.rows["net.weight"][:, 0], torch.stack(second))
 
 
 def test_one_graph_is_alive_at_a_time() -> None:
-    alive: list[int] = []
-    born: list[weakref.ref[Tensor]] = []
+    live_counts: list[int] = []
+    activation_refs: list[weakref.ref[Tensor]] = []
 
-    def step(module: Any, batch: Any, batch_idx: int) -> Tensor:
-        alive.append(sum(each() is not None for each in born))
+    def count_live_graphs_in_step(module: Any, batch: Any, batch_idx: int) -> Tensor:
+        live_counts.append(sum(reference() is not None for reference in activation_refs))
         hidden = module.net[0](batch[0])
-        born.append(weakref.ref(hidden))
+        activation_refs.append(weakref.ref(hidden))
         return functional.cross_entropy(module.net[2](hidden.tanh()), batch[1])
 
-    fit(make_module(step=step), loader(), VirtualWorkers(6, 2, "alie", "median"))
-    assert len(alive) == 3 * 5 * 4  # two liars compute nothing: this attack does not look at what they would have
-    assert set(alive) == {0}
+    fit_module(make_module(step=count_live_graphs_in_step), make_loader(), VirtualWorkers(6, 2, "alie", "median"))
+    assert (
+        len(live_counts) == 3 * 5 * 4
+    )  # two attackers compute nothing: this attack does not look at what they would have
+    assert set(live_counts) == {0}
 
 
 def test_the_module_gets_its_training_step_back() -> None:
     module = make_module()
-    fit(module, loader(), without_lies())
+    fit_module(module, make_loader(), make_honest_workers())
     assert "training_step" not in vars(module)
     assert "log" not in vars(module)
 
-    def fails(module: Any, batch: Any, batch_idx: int) -> Tensor:
+    def raise_in_step(module: Any, batch: Any, batch_idx: int) -> Tensor:
         raise ZeroDivisionError
 
-    module = make_module(step=fails)
+    module = make_module(step=raise_in_step)
     with pytest.raises(ZeroDivisionError):
-        fit(module, loader(), VirtualWorkers(4, 1, "sign_flip", poison=lambda batch: batch))
+        fit_module(module, make_loader(), VirtualWorkers(4, 1, "sign_flip", poison=lambda batch: batch))
     assert "training_step" not in vars(module)
     assert "log" not in vars(module)
 
 
-# Liars
+# Attackers
 
 
 def test_rejected_workers_are_named_and_logged() -> None:
     workers = VirtualWorkers(7, 2, "nan", "trimmed_mean")
     module = make_module()
-    trainer = fit(module, loader(), workers, log_every_n_steps=1)
+    trainer = fit_module(module, make_loader(), workers, log_every_n_steps=1)
     assert workers.aggregation is not None
     assert workers.aggregation.rejected == (0, 1)
-    assert all(bool(torch.isfinite(each).all()) for each in module.parameters())
+    assert all(bool(torch.isfinite(tensor).all()) for tensor in module.parameters())
     assert trainer.progress_bar_metrics["rejected"] == 2
     assert trainer.progress_bar_metrics["byzantine_weight"] == 0
-    logged = {name: float(each) for name, each in trainer.logged_metrics.items()}
+    logged = {name: float(tensor) for name, tensor in trainer.logged_metrics.items()}
     assert sum(logged[f"virtual_workers/weight/{i}"] for i in range(7)) == pytest.approx(1)
     assert logged["virtual_workers/aggregation_ms"] > 0
 
@@ -220,27 +231,27 @@ def test_an_honest_worker_whose_gradient_breaks_is_left_out_and_keeps_its_moment
     workers = VirtualWorkers(4, 1, None, "trimmed_mean")
     calls = 0
 
-    def step(module: Any, batch: Any, batch_idx: int) -> Tensor | None:
+    def compute_loss_with_late_failures(module: Any, batch: Any, batch_idx: int) -> Tensor | None:
         nonlocal calls
         calls += 1
         loss = functional.cross_entropy(module.net(batch[0]), batch[1])
         return {19: loss * torch.nan, 20: None}.get(calls, loss)  # the third and the fourth of the last step
 
-    module = make_module(step=step)
-    x, y = samples()
-    fit(module, torch.utils.data.DataLoader(list(zip(x, y, strict=True)), 12), workers, max_epochs=1)
+    module = make_module(step=compute_loss_with_late_failures)
+    x, y = make_samples()
+    fit_module(module, torch.utils.data.DataLoader(list(zip(x, y, strict=True)), 12), workers, max_epochs=1)
     assert workers.aggregation is not None
     assert workers.aggregation.rejected == (2, 3)
     assert calls == 20
     assert all(bool(torch.isfinite(rows).all()) for rows in workers._momenta.rows.values())
     assert all(bool((rows[2] != 0).any()) for rows in workers._momenta.rows.values())
-    assert all(bool(torch.isfinite(each).all()) for each in module.parameters())
+    assert all(bool(torch.isfinite(tensor).all()) for tensor in module.parameters())
 
 
 def test_a_step_that_every_worker_skips_is_skipped() -> None:
     module = make_module(step=lambda module, batch, batch_idx: None)
     before = module.net[0].weight.clone()
-    fit(module, loader(), without_lies())
+    fit_module(module, make_loader(), make_honest_workers())
     assert torch.equal(module.net[0].weight, before)
 
 
@@ -248,22 +259,22 @@ def test_poisoned_forwards_leave_nothing_behind_but_their_gradient() -> None:
     """BatchNorm's statistics, and the logged loss, are those of the honest workers."""
     modules, trainers = [], []
     for poison in (lambda batch: (batch[0] * 1e4, 2 - batch[1]), lambda batch: (batch[0] * 0, batch[1])):
-        net = nn.Sequential(nn.BatchNorm1d(6), network())
+        net = nn.Sequential(nn.BatchNorm1d(6), make_network())
         modules.append(make_module(net=net, optimizer=lambda p: torch.optim.SGD(p, lr=0.0)))
-        trainers.append(fit(modules[-1], loader(), VirtualWorkers(4, 1, None, "median", poison=poison)))
-    assert distance(*modules) == 0
+        trainers.append(fit_module(modules[-1], make_loader(), VirtualWorkers(4, 1, None, "median", poison=poison)))
+    assert measure_weight_gap(*modules) == 0
     assert int(modules[0].net[0].num_batches_tracked) == 3 * 5 * 3
     assert torch.equal(trainers[0].callback_metrics["loss"], trainers[1].callback_metrics["loss"])
 
 
 def test_poison_without_an_attack_moves_the_mean_and_not_the_median() -> None:
-    def poison(batch: Any) -> Any:
+    def scale_inputs(batch: Any) -> Any:
         return batch[0] * 1e3, batch[1]
 
     modules = {}
     for rule in ("mean", "median"):
         modules[rule] = make_module(net=nn.Linear(6, 3))
-        fit(modules[rule], loader(), VirtualWorkers(4, 1, aggregator=rule, momentum=0, poison=poison))
+        fit_module(modules[rule], make_loader(), VirtualWorkers(4, 1, aggregator=rule, momentum=0, poison=scale_inputs))
     size = {rule: float(module.net.weight.detach().abs().max()) for rule, module in modules.items()}
     assert size["mean"] > 10 * size["median"]
 
@@ -271,7 +282,7 @@ def test_poison_without_an_attack_moves_the_mean_and_not_the_median() -> None:
 @pytest.mark.parametrize("attack", ["sign_flip(knowledge=own)", "model_replacement", "sampled(attack=ipm)"])
 def test_attacks_that_start_from_the_attackers_own_rows(attack: str) -> None:
     workers = VirtualWorkers(6, 2, attack, "nnm | median")
-    fit(make_module(), loader(), workers)
+    fit_module(make_module(), make_loader(), workers)
     assert workers.computing == range(6)
     assert workers.aggregation is not None
     assert workers.aggregation.rejected == ()
@@ -280,13 +291,13 @@ def test_attacks_that_start_from_the_attackers_own_rows(attack: str) -> None:
 @pytest.mark.parametrize("f", [0, 2])
 def test_no_attack_or_nobody_to_attack(f: int) -> None:
     modules = [make_module(), make_module()]
-    fit(modules[0], loader(), VirtualWorkers(6, f, "ipm" if not f else None, "trimmed_mean"))
-    fit(modules[1], loader(), VirtualWorkers(6, f, None, "trimmed_mean"))
-    assert distance(*modules) == 0
+    fit_module(modules[0], make_loader(), VirtualWorkers(6, f, "ipm" if not f else None, "trimmed_mean"))
+    fit_module(modules[1], make_loader(), VirtualWorkers(6, f, None, "trimmed_mean"))
+    assert measure_weight_gap(*modules) == 0
 
 
 def test_unfrozen_layers_begin_with_no_momentum() -> None:
-    class Thaw(type(without_lies()).__mro__[1]):  # type: ignore[misc]
+    class UnfreezingCallback(type(make_honest_workers()).__mro__[1]):  # type: ignore[misc]
         def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
             if trainer.current_epoch == 1:
                 pl_module.net[0].requires_grad_(True)
@@ -295,7 +306,7 @@ def test_unfrozen_layers_begin_with_no_momentum() -> None:
     module.net[0].requires_grad_(False)
     before = module.net[0].weight.clone()
     workers = VirtualWorkers(6, 1, "gaussian", "centered_clipping(tau=1)")
-    fit(module, loader(), Thaw(), workers)
+    fit_module(module, make_loader(), UnfreezingCallback(), workers)
     assert set(workers._momenta.rows) == {"net.0.weight", "net.0.bias", "net.2.weight", "net.2.bias"}
     assert not torch.equal(module.net[0].weight, before)
 
@@ -318,18 +329,18 @@ def test_unfrozen_layers_begin_with_no_momentum() -> None:
 def test_an_attack_gets_all_that_it_declares(attack: str) -> None:
     """Such as the aggregator that it is fitted to; an attack that stayed away would make the mean look robust."""
     modules = [make_module(), make_module()]
-    fit(modules[0], loader(), VirtualWorkers(6, 1, attack, "trimmed_mean"))
-    fit(modules[1], loader(), VirtualWorkers(6, 1, None, "trimmed_mean"))
-    assert distance(*modules) > 1e-4
+    fit_module(modules[0], make_loader(), VirtualWorkers(6, 1, attack, "trimmed_mean"))
+    fit_module(modules[1], make_loader(), VirtualWorkers(6, 1, None, "trimmed_mean"))
+    assert measure_weight_gap(*modules) > 1e-4
 
 
 @pytest.mark.parametrize("attack", ["one_answer(target=2)", "small_arrays"])
 def test_an_attack_that_needs_the_model_sends_a_gradient(attack: str) -> None:
     """The mean of two workers shows the attacker's vector, because the honest one is known."""
     module, start = make_module(), make_module()
-    x, y = next(iter(loader()))
+    x, y = next(iter(make_loader()))
     workers = VirtualWorkers(2, 1, attack, "mean", momentum=0)
-    fit(module, torch.utils.data.DataLoader(list(zip(x, y, strict=True)), len(y)), workers, max_epochs=1)
+    fit_module(module, torch.utils.data.DataLoader(list(zip(x, y, strict=True)), len(y)), workers, max_epochs=1)
     parameters = list(start.parameters())
     (own_x, honest_x), (own_y, honest_y) = x.chunk(2), y.chunk(2)
 
@@ -348,7 +359,7 @@ def test_an_attack_that_needs_the_model_sends_a_gradient(attack: str) -> None:
 def test_one_answer_refuses_a_module_without_classes() -> None:
     module = make_module(step=lambda module, batch, index: module.net(batch[0]).square().mean())
     with pytest.raises(SpecError, match="no cross-entropy"):
-        fit(module, loader(), VirtualWorkers(4, 1, "one_answer"))
+        fit_module(module, make_loader(), VirtualWorkers(4, 1, "one_answer"))
 
 
 def test_what_cannot_run_is_an_error_before_training() -> None:
@@ -365,16 +376,16 @@ def test_f_alone_gives_the_default_aggregator() -> None:
     assert str(VirtualWorkers(6).aggregator) == "mean"
 
 
-@pytest.mark.parametrize(("how", "expected"), [("mean", 2.5), ("max", 4.0), ("sum", 10.0)])
-def test_a_step_logs_the_mean_over_honest_workers(how: str, expected: float) -> None:
-    seen = iter([9.0, 1.0, 2.0, 3.0, 4.0])  # of the Byzantine worker first
+@pytest.mark.parametrize(("reduction", "expected"), [("mean", 2.5), ("max", 4.0), ("sum", 10.0)])
+def test_a_step_logs_the_mean_over_honest_workers(reduction: str, expected: float) -> None:
+    numbers = iter([9.0, 1.0, 2.0, 3.0, 4.0])  # of the Byzantine worker first
 
-    def step(module: Any, batch: Any, batch_idx: int) -> Tensor:
-        module.log("number", next(seen), on_step=True, on_epoch=False, reduce_fx=how)
+    def log_number_in_step(module: Any, batch: Any, batch_idx: int) -> Tensor:
+        module.log("number", next(numbers), on_step=True, on_epoch=False, reduce_fx=reduction)
         return functional.cross_entropy(module.net(batch[0]), batch[1])
 
     workers = VirtualWorkers(5, 1, None, "median", poison=lambda batch: batch)
-    trainer = fit(make_module(step=step), loader(), workers, max_steps=1)
+    trainer = fit_module(make_module(step=log_number_in_step), make_loader(), workers, max_steps=1)
     assert trainer.callback_metrics["number"] == expected
 
 
@@ -426,26 +437,26 @@ def test_a_batch_that_cannot_be_split_raises(batch: Any, message: str) -> None:
 
 def test_a_last_batch_that_is_too_small_is_skipped_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     modules = [make_module(), make_module()]
-    fit(modules[0], loader(batch_size=29), VirtualWorkers(4))
+    fit_module(modules[0], make_loader(batch_size=29), VirtualWorkers(4))
     assert "the last batch of each epoch has 2 samples for n=4 workers, and is skipped" in caplog.text
-    fit(modules[1], loader(batch_size=29, drop_last=True), VirtualWorkers(4))
-    assert distance(*modules) == 0
+    fit_module(modules[1], make_loader(batch_size=29, drop_last=True), VirtualWorkers(4))
+    assert measure_weight_gap(*modules) == 0
     with pytest.raises(SpecError, match=r"a batch of 3 samples cannot be shared by n=4 workers.*batch_size"):
-        fit(make_module(step=lambda *_: pytest.fail("it trained")), loader(batch_size=3), VirtualWorkers(4))
+        fit_module(make_module(step=lambda *_: pytest.fail("it trained")), make_loader(batch_size=3), VirtualWorkers(4))
 
 
 def test_a_loader_for_each_worker() -> None:
     """The same as cutting the batches that the loaders' samples make up."""
     modules = [make_module(), make_module()]
-    whole = loader(batch_size=12)
+    joint_loader = make_loader(batch_size=12)
     order = torch.arange(60).view(5, 3, 4).transpose(0, 1).reshape(3, -1)  # each worker's samples
-    x, y = samples()
-    each = [torch.utils.data.DataLoader(torch.utils.data.TensorDataset(x[i], y[i]), 4) for i in order]
-    fit(modules[0], whole, VirtualWorkers(3, momentum=0.5))
-    fit(modules[1], each, VirtualWorkers(3, momentum=0.5, split=split_loaders))
-    assert distance(*modules) == 0
+    x, y = make_samples()
+    worker_loaders = [torch.utils.data.DataLoader(torch.utils.data.TensorDataset(x[i], y[i]), 4) for i in order]
+    fit_module(modules[0], joint_loader, VirtualWorkers(3, momentum=0.5))
+    fit_module(modules[1], worker_loaders, VirtualWorkers(3, momentum=0.5, split=split_loaders))
+    assert measure_weight_gap(*modules) == 0
     with pytest.raises(SpecError, match="a batch for each of n=4 workers, got 3"):
-        fit(make_module(), each, VirtualWorkers(4, split=split_loaders))
+        fit_module(make_module(), worker_loaders, VirtualWorkers(4, split=split_loaders))
 
 
 # Refusals
@@ -479,13 +490,13 @@ def test_training_that_would_be_wrong_is_refused_before_it_starts() -> None:
     manual = make_module(step=lambda module, batch, batch_idx: pytest.fail("it trained"))
     manual.automatic_optimization = False
     with pytest.raises(SpecError, match="automatic optimization"):
-        fit(manual, loader(), without_lies())
+        fit_module(manual, make_loader(), make_honest_workers())
     line_search = make_module(
         optimizer=torch.optim.LBFGS, step=lambda module, batch, batch_idx: pytest.fail("it trained")
     )
     with pytest.raises(SpecError, match="LBFGS"):
-        fit(line_search, loader(), without_lies())
-    with lightning_as_it_is():
+        fit_module(line_search, make_loader(), make_honest_workers())
+    with silence_lightning():
         from lightning.pytorch.strategies import FSDPStrategy
 
         trainer = SimpleNamespace(optimizers=[], strategy=FSDPStrategy(cpu_offload=True))
@@ -494,19 +505,23 @@ def test_training_that_would_be_wrong_is_refused_before_it_starts() -> None:
 
 
 def test_an_optimizer_that_calls_its_closure_twice_is_refused() -> None:
-    class Twice(torch.optim.SGD):
+    class SGDWithTwoClosureCalls(torch.optim.SGD):
         def step(self, closure: Any = None) -> Any:
             closure()
             return super().step(closure)
 
-    module = make_module(optimizer=lambda p: Twice(p, lr=0.1))
+    module = make_module(optimizer=lambda p: SGDWithTwoClosureCalls(p, lr=0.1))
     with pytest.raises(SpecError, match="calls its closure again"):
-        fit(module, loader(), without_lies())
+        fit_module(module, make_loader(), make_honest_workers())
 
 
 def test_a_mapping_without_a_loss() -> None:
     with pytest.raises(SpecError, match="without 'loss': it has error"):
-        fit(make_module(step=lambda module, batch, batch_idx: {"error": torch.ones(())}), loader(), without_lies())
+        fit_module(
+            make_module(step=lambda module, batch, batch_idx: {"error": torch.ones(())}),
+            make_loader(),
+            make_honest_workers(),
+        )
 
 
 # Checkpoints
@@ -523,26 +538,30 @@ def test_a_mapping_without_a_loss() -> None:
     ],
 )
 def test_a_resumed_run_is_the_same_bit_by_bit(package: str, rule: str, attack: str, tmp_path: Path) -> None:
-    def run(epochs: int, ckpt_path: Path | None = None) -> tuple[Any, Any, VirtualWorkers]:
+    def fit_under_attack(epochs: int, ckpt_path: Path | None = None) -> tuple[Any, Any, VirtualWorkers]:
         module = make_module(package, optimizer=lambda p: torch.optim.Adam(p, lr=0.05))
         workers = VirtualWorkers(12, 1, attack, rule)
-        return module, fit(module, loader(), workers, package=package, max_epochs=epochs, ckpt_path=ckpt_path), workers
+        return (
+            module,
+            fit_module(module, make_loader(), workers, package=package, max_epochs=epochs, ckpt_path=ckpt_path),
+            workers,
+        )
 
-    whole, _, workers = run(4)
-    _, trainer, _ = run(2)
-    with lightning_as_it_is():
+    uninterrupted, _, workers = fit_under_attack(4)
+    _, trainer, _ = fit_under_attack(2)
+    with silence_lightning():
         trainer.save_checkpoint(tmp_path / "half.ckpt")
     torch.load(tmp_path / "half.ckpt", weights_only=True)
-    resumed, _, others = run(4, tmp_path / "half.ckpt")
-    assert distance(whole, resumed) == 0
-    assert all(torch.equal(rows, others._momenta.rows[name]) for name, rows in workers._momenta.rows.items())
-    fresh, _, _ = run(2)
-    assert distance(whole, fresh) > 0
+    resumed, _, resumed_workers = fit_under_attack(4, tmp_path / "half.ckpt")
+    assert measure_weight_gap(uninterrupted, resumed) == 0
+    assert all(torch.equal(rows, resumed_workers._momenta.rows[name]) for name, rows in workers._momenta.rows.items())
+    fresh, _, _ = fit_under_attack(2)
+    assert measure_weight_gap(uninterrupted, fresh) > 0
 
 
 def test_a_checkpoint_of_another_set_up_is_refused(tmp_path: Path) -> None:
-    trainer = fit(make_module(), loader(), VirtualWorkers(4, 1, "gaussian", "median"), max_epochs=1)
-    with lightning_as_it_is():
+    trainer = fit_module(make_module(), make_loader(), VirtualWorkers(4, 1, "gaussian", "median"), max_epochs=1)
+    with silence_lightning():
         trainer.save_checkpoint(tmp_path / "a.ckpt")
     for workers, message in (
         (VirtualWorkers(3, 1, "gaussian", "median"), r"n=4, momentum=0.9 on 1 ranks, this run has n=3"),
@@ -551,14 +570,14 @@ def test_a_checkpoint_of_another_set_up_is_refused(tmp_path: Path) -> None:
         (VirtualWorkers(4, 1, "gaussian(knowledge=own)", "median"), r"momenta are of another attack"),
     ):
         with pytest.raises(SpecError, match=message):
-            fit(make_module(), loader(), workers, ckpt_path=tmp_path / "a.ckpt")
+            fit_module(make_module(), make_loader(), workers, ckpt_path=tmp_path / "a.ckpt")
 
 
 def test_a_second_fit_begins_anew() -> None:
     workers, modules = VirtualWorkers(6, 1, "gaussian", "median"), [make_module(), make_module()]
     for module in modules:
-        fit(module, loader(), workers)
-    assert distance(*modules) == 0
+        fit_module(module, make_loader(), workers)
+    assert measure_weight_gap(*modules) == 0
 
 
 def test_states_of_the_first_format_are_read() -> None:
@@ -570,6 +589,6 @@ def test_states_of_the_first_format_are_read() -> None:
     ranks, memories = RobustDDP("momentum | mean"), [{"momentum": [torch.zeros(4), torch.ones(4)]}]
     ranks.load_state_dict({"operator": "momentum | mean", "memories": memories, "times_left_out": {}})
     assert ranks.reducer.state_dict()["memories"] == memories
-    for each in (workers, ranks.reducer):
+    for owner in (workers, ranks.reducer):
         with pytest.raises(NewerFormat, match="upgrade byzflow"):
-            each.load_state_dict({"format": formats.LIGHTNING + 1})
+            owner.load_state_dict({"format": formats.LIGHTNING + 1})

@@ -12,15 +12,15 @@ import torch
 from byzflow.errors import SpecError
 from byzflow_lightning import VirtualWorkers
 from tests.lightning.conftest import run_ranks
-from tests.lightning.small import fit, loader, make_module
+from tests.lightning.small_models import fit_module, make_loader, make_module
 
 ROOT = Path(__file__).parents[2]
-Told = list[dict[str, Any]]
+RankReports = list[dict[str, Any]]
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
-def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def output_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Where two ranks left what they found."""
     home = tmp_path_factory.mktemp("ranks")
     run_ranks(home, 2, "tests.lightning.virtual_ranks", str(home))
@@ -28,23 +28,23 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def told(folder: Path) -> Told:
-    return [json.loads((folder / f"rank{rank}.json").read_text()) for rank in range(2)]
+def rank_reports(output_folder: Path) -> RankReports:
+    return [json.loads((output_folder / f"rank{rank}.json").read_text()) for rank in range(2)]
 
 
 @pytest.mark.parametrize("case", ["plain", "accumulation", "clipping", "static graph", "unused"])
-def test_without_an_attack_it_equals_ddp(told: Told, case: str) -> None:
-    for each in told:
-        assert each[case]["from ddp"] < 1e-6
-        assert each[case]["apart"] == 0
+def test_without_an_attack_it_equals_ddp(rank_reports: RankReports, case: str) -> None:
+    for report in rank_reports:
+        assert report[case]["from ddp"] < 1e-6
+        assert report[case]["apart"] == 0
 
 
-def test_a_resumed_run_is_the_same_on_every_rank(told: Told) -> None:
-    assert [each["resume"] for each in told] == [{"off": 0, "momenta off": 0, "apart": 0}] * 2
+def test_a_resumed_run_is_the_same_on_every_rank(rank_reports: RankReports) -> None:
+    assert [report["resume"] for report in rank_reports] == [{"off": 0, "momenta off": 0, "apart": 0}] * 2
 
 
-def test_the_checkpoint_holds_every_ranks_own_state(told: Told, folder: Path) -> None:
-    checkpoint = torch.load(folder / "half.ckpt", weights_only=True)
+def test_the_checkpoint_holds_every_ranks_own_state(rank_reports: RankReports, output_folder: Path) -> None:
+    checkpoint = torch.load(output_folder / "half.ckpt", weights_only=True)
     first, second = checkpoint["callbacks"]["VirtualWorkers"]["ranks"]
     assert first.keys() == second.keys() == {"momenta", "attack", "aggregator"}
     for name, rows in first["momenta"].items():
@@ -55,15 +55,15 @@ def test_the_checkpoint_holds_every_ranks_own_state(told: Told, folder: Path) ->
         first["aggregator"]["momentum"][5]["net.0.weight"], second["aggregator"]["momentum"][5]["net.0.weight"]
     )
     with pytest.raises(SpecError, match=r"on 2 ranks, this run has n=6, momentum=0\.9 on 1"):
-        fit(
+        fit_module(
             make_module(),
-            loader(),
+            make_loader(),
             VirtualWorkers(6, 2, "gaussian", "momentum | trimmed_mean"),
-            ckpt_path=folder / "half.ckpt",
+            ckpt_path=output_folder / "half.ckpt",
         )
 
 
-def test_the_aggregate_of_each_rank_goes_into_the_rule_of_robust_ddp(told: Told) -> None:
-    for each in told:
-        assert each["RobustDDP"]["from ddp"] < 1e-6
-        assert each["RobustDDP"]["apart"] == 0
+def test_the_aggregate_of_each_rank_goes_into_the_rule_of_robust_ddp(rank_reports: RankReports) -> None:
+    for report in rank_reports:
+        assert report["RobustDDP"]["from ddp"] < 1e-6
+        assert report["RobustDDP"]["apart"] == 0

@@ -1,4 +1,4 @@
-"""Run on two ranks by test_virtual_workers_ddp.py: virtual workers on each rank; what came out, as JSON."""
+"""Run by two ranks: virtual workers on each rank, compared with plain DDP."""
 
 from __future__ import annotations
 
@@ -14,23 +14,30 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from byzflow_lightning import VirtualWorkers
-from tests.lightning.small import distance, fit, lightning_as_it_is, make_module, network, samples
+from tests.lightning.small_models import (
+    fit_module,
+    make_module,
+    make_network,
+    make_samples,
+    measure_weight_gap,
+    silence_lightning,
+)
 
 RANKS, WORKERS, BATCH = 2, 3, 6
 
 
-def shard(rank: int) -> DataLoader[Any]:
+def make_rank_loader(rank: int) -> DataLoader[Any]:
     """This rank's part of each batch of RANKS * BATCH."""
-    x, y = samples()
-    mine = torch.arange(len(y)).view(-1, RANKS, BATCH)[:, rank].flatten()
-    return DataLoader(TensorDataset(x[mine], y[mine]), BATCH)
+    x, y = make_samples()
+    indices = torch.arange(len(y)).view(-1, RANKS, BATCH)[:, rank].flatten()
+    return DataLoader(TensorDataset(x[indices], y[indices]), BATCH)
 
 
-class Spare(nn.Sequential):
+class NetWithUnusedLayer(nn.Sequential):
     """With a layer that nothing goes through."""
 
     def __init__(self) -> None:
-        super().__init__(*network())
+        super().__init__(*make_network())
         torch.manual_seed(3)
         self.spare = nn.Linear(2, 2)
 
@@ -38,68 +45,72 @@ class Spare(nn.Sequential):
         return self[2](self[1](self[0](x)))
 
 
-def spread(module: Any) -> float:
+def measure_replica_gap(module: Any) -> float:
     """How far the replicas are apart."""
-    mine = torch.cat([each.detach().flatten() for each in module.parameters()])
-    found = [torch.empty_like(mine) for _ in range(RANKS)]
-    dist.all_gather(found, mine)
-    return max(float((each - found[0]).abs().max()) for each in found)
+    own_weights = torch.cat([weights.detach().flatten() for weights in module.parameters()])
+    replicas = [torch.empty_like(own_weights) for _ in range(RANKS)]
+    dist.all_gather(replicas, own_weights)
+    return max(float((weights - replicas[0]).abs().max()) for weights in replicas)
 
 
 def main(arguments: list[str]) -> None:
     """Write what each rank found."""
-    home = Path(arguments[0])
-    (home / f"rank{dist.get_rank()}.json").write_text(json.dumps(trained(home)))
+    folder = Path(arguments[0])
+    (folder / f"rank{dist.get_rank()}.json").write_text(json.dumps(run_scenarios(folder)))
 
 
-def trained(folder: Path) -> dict[str, Any]:
+def run_scenarios(folder: Path) -> dict[str, Any]:
     rank = int(os.environ["RANK"])
-    told: dict[str, Any] = {}
+    reports: dict[str, Any] = {}
 
-    def run(workers: Any, *more: Any, net: Any = None, adam: bool = False, **options: Any) -> tuple[Any, Any]:
+    def fit_with_workers(
+        workers: Any, *more: Any, net: Any = None, adam: bool = False, **options: Any
+    ) -> tuple[Any, Any]:
         optimizer = (lambda p: torch.optim.Adam(p, lr=0.05)) if adam else (lambda p: torch.optim.SGD(p, lr=0.3))
         module = make_module(net=net, optimizer=optimizer)
         options = {"strategy": "ddp", "devices": RANKS, "use_distributed_sampler": False, **options}
-        return module, fit(module, shard(rank), *filter(None, [workers]), *more, **options)
+        return module, fit_module(module, make_rank_loader(rank), *filter(None, [workers]), *more, **options)
 
     cases: dict[str, dict[str, Any]] = {
         "plain": {},
         "accumulation": {"accumulate_grad_batches": 2},
         "clipping": {"gradient_clip_val": 0.05},
         "static graph": {"strategy": "static"},
-        "unused": {"strategy": "ddp_find_unused_parameters_true", "net": Spare},
+        "unused": {"strategy": "ddp_find_unused_parameters_true", "net": NetWithUnusedLayer},
     }
     for name, case in cases.items():
         pair = []
         for workers in (VirtualWorkers(WORKERS, momentum=0), None):
             options = {key: value() if key == "net" else value for key, value in case.items()}
             if options.get("strategy") == "static":
-                with lightning_as_it_is():
+                with silence_lightning():
                     from lightning.pytorch.strategies import DDPStrategy
                 options["strategy"] = DDPStrategy(static_graph=True)
-            pair.append(run(workers, **options)[0])
-        told[name] = {"from ddp": distance(*pair), "apart": spread(pair[0])}
+            pair.append(fit_with_workers(workers, **options)[0])
+        reports[name] = {"from ddp": measure_weight_gap(*pair), "apart": measure_replica_gap(pair[0])}
 
-    def attacked() -> VirtualWorkers:
+    def make_attacked_workers() -> VirtualWorkers:
         return VirtualWorkers(6, 2, "gaussian", "momentum | trimmed_mean")
 
-    whole, others = attacked(), attacked()
-    straight, _ = run(whole, adam=True, max_epochs=4)
-    _, half = run(attacked(), adam=True, max_epochs=2)
-    with lightning_as_it_is():
+    uninterrupted_workers, resumed_workers = make_attacked_workers(), make_attacked_workers()
+    straight, _ = fit_with_workers(uninterrupted_workers, adam=True, max_epochs=4)
+    _, half = fit_with_workers(make_attacked_workers(), adam=True, max_epochs=2)
+    with silence_lightning():
         half.save_checkpoint(folder / "half.ckpt")
-    resumed, _ = run(others, adam=True, max_epochs=4, ckpt_path=folder / "half.ckpt")
-    rows = whole._momenta.rows
-    told["resume"] = {
-        "off": distance(straight, resumed),
-        "momenta off": max(float((rows[name] - each).abs().max()) for name, each in others._momenta.rows.items()),
-        "apart": spread(resumed),
+    resumed, _ = fit_with_workers(resumed_workers, adam=True, max_epochs=4, ckpt_path=folder / "half.ckpt")
+    rows = uninterrupted_workers._momenta.rows
+    reports["resume"] = {
+        "off": measure_weight_gap(straight, resumed),
+        "momenta off": max(
+            float((rows[name] - momentum).abs().max()) for name, momentum in resumed_workers._momenta.rows.items()
+        ),
+        "apart": measure_replica_gap(resumed),
     }
 
     if find_spec("byzflow_lightning.ddp.callback"):
         from byzflow_lightning import RobustDDP
 
-        module, _ = run(VirtualWorkers(WORKERS, 1, "ipm", "median"), RobustDDP("mean"))
-        reference, _ = run(VirtualWorkers(WORKERS, 1, "ipm", "median"))
-        told["RobustDDP"] = {"from ddp": distance(module, reference), "apart": spread(module)}
-    return told
+        module, _ = fit_with_workers(VirtualWorkers(WORKERS, 1, "ipm", "median"), RobustDDP("mean"))
+        reference, _ = fit_with_workers(VirtualWorkers(WORKERS, 1, "ipm", "median"))
+        reports["RobustDDP"] = {"from ddp": measure_weight_gap(module, reference), "apart": measure_replica_gap(module)}
+    return reports

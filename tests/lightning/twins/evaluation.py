@@ -1,4 +1,4 @@
-"""Run by three ranks: metrics with the default aggregator, in peace and beside a rank that lies or fails."""
+"""Run by three ranks: metrics with the default aggregator, without attack and with a malicious or failing rank."""
 
 from __future__ import annotations
 
@@ -15,38 +15,49 @@ from lightning.pytorch.strategies import ModelParallelStrategy
 from torch.utils.data import DataLoader, Subset
 
 from byzflow_lightning import RobustDDP
-from tests.lightning.model import CLASSES, blobs
-from tests.lightning.ranks import silence
-from tests.lightning.run import QUIET, fit, flat, fresh, identical, rank, shared_folder, world
+from tests.lightning.model import CLASSES, make_blobs
+from tests.lightning.rank_training import (
+    QUIET_OPTIONS,
+    build_seeded,
+    fit_on_ranks,
+    flatten_parameters,
+    get_rank,
+    get_world_size,
+    is_equal_on_all_ranks,
+    make_shared_folder,
+)
+from tests.lightning.ranks import silence_logs
 from tests.lightning.twins import modules as m
-from tests.lightning.twins.harness import differences, of_all_ranks, own_metrics, run
+from tests.lightning.twins.harness import gather_from_ranks, list_differences, run_program, select_user_metrics
 from tests.lightning.twins.programs import PROGRAMS
 
-FEEDS = ("object", "computed", "derived", "sum")
+METRIC_SOURCES = ("object", "computed", "derived", "sum")
 
 
-def in_peace():
+def compare_metrics_without_attack():
     """Program -> how its metrics with f = 1 differ from those without byzflow, where the weights do not move."""
-    folder, lines = Path(shared_folder()), {}
+    folder, lines = Path(make_shared_folder()), {}
     for name in ("logged sums and extremes", "logged torchmetrics", "computed torchmetrics", "unequal test shards"):
-        program = replace(PROGRAMS[name], make_module=partial(without_steps, PROGRAMS[name].make_module))
+        program = replace(PROGRAMS[name], make_module=partial(make_module_with_zero_lr, PROGRAMS[name].make_module))
         plain, robust = (
-            run(program, "ddp", folder / name, make)["metrics"][program.stages[-1]]
+            run_program(program, "ddp", folder / name, make)["metrics"][program.stages[-1]]
             for make in (list, lambda: [RobustDDP(f=1)])
         )
         trimmed = ("train_loss", "worst", "best") if name == "logged sums and extremes" else ("train_loss",)
-        plain, robust = ({key: each[key] for key in each if not key.startswith(trimmed)} for each in (plain, robust))
-        lines[name] = differences(plain, robust) if plain else ["no metrics"]
+        plain, robust = (
+            {key: metrics[key] for key in metrics if not key.startswith(trimmed)} for metrics in (plain, robust)
+        )
+        lines[name] = list_differences(plain, robust) if plain else ["no metrics"]
     return lines
 
 
-def without_steps(make_module):
+def make_module_with_zero_lr(make_module):
     module = make_module()
     module.make_optimizer = partial(torch.optim.SGD, lr=0.0)
     return module
 
 
-class Scripted(m.Classifier):
+class ScriptedScoreClassifier(m.Classifier):
     """Has 5, 4, 1 and 3 errors in 10 samples. A lying rank 0 claims a perfect first epoch, and no other."""
 
     def __init__(self, feed):
@@ -55,11 +66,11 @@ class Scripted(m.Classifier):
         self.accuracy, self.matrix = torchmetrics.Accuracy("binary"), torchmetrics.ConfusionMatrix("binary")
 
     def val_dataloader(self):
-        return DataLoader(range(world()))
+        return DataLoader(range(get_world_size()))
 
     def validation_step(self, batch, index):
         samples, errors = 10, (5, 4, 1, 3)[self.current_epoch]
-        if rank() == 0:
+        if get_rank() == 0:
             samples, errors = 900, 0 if self.current_epoch == 0 else 900
         guesses, labels = (torch.arange(samples) >= errors).long(), torch.ones(samples).long()
         self.accuracy(guesses, labels)
@@ -81,14 +92,16 @@ class Scripted(m.Classifier):
         self.matrix.reset()
 
 
-def steered():
+def collect_decisions_under_attack():
     """Way to feed the monitored metric -> what the callbacks decided beside a lying rank."""
     decisions = {}
-    for feed in FEEDS:
-        best = ModelCheckpoint(shared_folder(), "{epoch}", monitor="score", mode="max")
+    for feed in METRIC_SOURCES:
+        best = ModelCheckpoint(make_shared_folder(), "{epoch}", monitor="score", mode="max")
         options = {"max_epochs": 4, "limit_train_batches": 1, "enable_checkpointing": True}
-        module = fresh(partial(Scripted, feed))
-        trainer = fit(module, {}, options, RobustDDP(f=1), best, EarlyStopping("score", mode="max", patience=1))
+        module = build_seeded(partial(ScriptedScoreClassifier, feed))
+        trainer = fit_on_ranks(
+            module, {}, options, RobustDDP(f=1), best, EarlyStopping("score", mode="max", patience=1)
+        )
         decisions[feed] = {
             "epochs": trainer.current_epoch,
             "best": Path(best.best_model_path).name,
@@ -98,7 +111,7 @@ def steered():
     return decisions
 
 
-class ComputesInSteps(m.Validates):
+class StepMetricClassifier(m.ValidatingClassifier):
     """Computes a metric within its steps, and on rank 0 alone. Rank 1 may fail before it, in the second batch."""
 
     def __init__(self, fails=False):
@@ -107,43 +120,43 @@ class ComputesInSteps(m.Validates):
         self.count = torchmetrics.SumMetric()
         self.accuracy = torchmetrics.Accuracy("multiclass", num_classes=CLASSES, dist_sync_on_step=True)
 
-    def measure(self, batch, index):
-        if self.fails and rank() == 1 and index == 1:
+    def update_metrics(self, batch, index):
+        if self.fails and get_rank() == 1 and index == 1:
             raise OSError("a corrupt sample")
         self.count.update(len(batch[1]))
         self.seen += [float(self.count.compute()), float(self.accuracy(self(batch[0]), batch[1]))]
 
     def training_step(self, batch, index):
-        self.measure(batch, index)
+        self.update_metrics(batch, index)
         return self.loss(batch)
 
     def validation_step(self, batch, index):
-        self.measure(batch, index)
-        self.log("size", float(len(batch[1]) + rank()), on_step=True, reduce_fx="sum", sync_dist=True)
+        self.update_metrics(batch, index)
+        self.log("size", float(len(batch[1]) + get_rank()), on_step=True, reduce_fx="sum", sync_dist=True)
 
     def on_validation_epoch_end(self):
-        if self.fails and rank() == 0:
+        if self.fails and get_rank() == 0:
             self.count.update(0)
             self.total = float(self.count.compute())
 
 
-def computed_in_steps():
-    folder, program = Path(shared_folder()), replace(PROGRAMS["plain"], make_module=ComputesInSteps)
-    plain, mean = (run(program, "ddp", folder, make) for make in (list, lambda: [RobustDDP("mean")]))
-    module = fresh(lambda: ComputesInSteps(fails=True))
-    fit(module, {}, {"num_sanity_val_steps": 0}, RobustDDP(f=1))
-    return {"differences": differences(plain, mean), "total": getattr(module, "total", None)}
+def compare_metrics_computed_in_steps():
+    folder, program = Path(make_shared_folder()), replace(PROGRAMS["plain"], make_module=StepMetricClassifier)
+    plain, mean = (run_program(program, "ddp", folder, make) for make in (list, lambda: [RobustDDP("mean")]))
+    module = build_seeded(lambda: StepMetricClassifier(fails=True))
+    fit_on_ranks(module, {}, {"num_sanity_val_steps": 0}, RobustDDP(f=1))
+    return {"differences": list_differences(plain, mean), "total": getattr(module, "total", None)}
 
 
-class Shards(m.TransformsBatches):
+class Shards(m.BatchTransformer):
     """Has shards of given sizes, and hooks that need a real batch."""
 
     def __init__(self, sizes):
         super().__init__()
-        self.size, self.count = sizes[rank()], torchmetrics.SumMetric()
+        self.size, self.count = sizes[get_rank()], torchmetrics.SumMetric()
 
     def train_dataloader(self):
-        return DataLoader(Subset(blobs(40, seed=rank()), range(self.size)), batch_size=m.BATCH)
+        return DataLoader(Subset(make_blobs(40, seed=get_rank()), range(self.size)), batch_size=m.BATCH)
 
     test_dataloader = train_dataloader
 
@@ -156,26 +169,35 @@ class Shards(m.TransformsBatches):
         self.log_dict({"counted": self.count, "summed": float(len(batch[1]))}, reduce_fx="sum", sync_dist=True)
 
 
-class ManualShards(Shards, m.Manual):
+class ManualShards(Shards, m.ManualOptimization):
     pass
 
 
-def unequal_shards():
+def run_on_unequal_shards():
     results = {}
     for name, sizes, strategy in (("empty", (29, 12, 0), "ddp"), ("fsdp", (29, 12, 4), ModelParallelStrategy(3, 1))):
-        options = {"accelerator": "cpu", "devices": world(), "use_distributed_sampler": False, **QUIET}
+        options = {"accelerator": "cpu", "devices": get_world_size(), "use_distributed_sampler": False, **QUIET_OPTIONS}
         trainer = pl.Trainer(strategy=strategy, callbacks=[RobustDDP(f=1)], **options)
-        trainer.test(fresh(partial(Shards, sizes)), verbose=False)
-        results[name] = of_all_ranks(own_metrics(trainer.callback_metrics))
+        trainer.test(build_seeded(partial(Shards, sizes)), verbose=False)
+        results[name] = gather_from_ranks(select_user_metrics(trainer.callback_metrics))
     for kind in (Shards, ManualShards):
-        module, robust = fresh(partial(kind, (24, 24, 8))), RobustDDP(f=1)
-        trainer = fit(module, {}, {"use_distributed_sampler": False}, robust)
-        results[kind.__name__] = [trainer.global_step, robust.reducer.record.rejected[2], identical(flat(module))]
+        module, robust = build_seeded(partial(kind, (24, 24, 8))), RobustDDP(f=1)
+        trainer = fit_on_ranks(module, {}, {"use_distributed_sampler": False}, robust)
+        results[kind.__name__] = [
+            trainer.global_step,
+            robust.reducer.record.rejected[2],
+            is_equal_on_all_ranks(flatten_parameters(module)),
+        ]
     return results
 
 
 def main(arguments):
-    silence()
-    reports = {scenario.__name__: scenario() for scenario in (in_peace, steered, computed_in_steps, unequal_shards)}
-    if rank() == 0:
+    silence_logs()
+    reports = {
+        "in_peace": compare_metrics_without_attack(),
+        "steered": collect_decisions_under_attack(),
+        "computed_in_steps": compare_metrics_computed_in_steps(),
+        "unequal_shards": run_on_unequal_shards(),
+    }
+    if get_rank() == 0:
         Path(arguments[0]).write_text(json.dumps(reports, indent=1))

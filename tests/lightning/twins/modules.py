@@ -1,4 +1,4 @@
-"""LightningModules of the twin programs. All classify the points of `blobs`, and bring their own data."""
+"""LightningModules of the twin programs. All classify the points of `make_blobs`, and bring their own data."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
 from torchmetrics.utilities import dim_zero_cat
 
-from tests.lightning.model import CLASSES, FEATURES, blobs
+from tests.lightning.model import CLASSES, FEATURES, make_blobs
 
 SAMPLES, BATCH, HIDDEN = 72, 8, 16  # three steps in an epoch on three ranks
 
 
-def sgd(parameters):
+def make_sgd(parameters):
     return torch.optim.SGD(parameters, lr=0.1, momentum=0.5)
 
 
 class Classifier(pl.LightningModule):
     """Two layers. `seen` collects numbers that hooks observe, which a twin must observe too."""
 
-    def __init__(self, middle=nn.Identity, optimizer=sgd, scheduler=None, **scheduler_config):
+    def __init__(self, middle=nn.Identity, optimizer=make_sgd, scheduler=None, **scheduler_config):
         super().__init__()
         self.first, self.middle, self.last = nn.Linear(FEATURES, HIDDEN), middle(), nn.Linear(HIDDEN, CLASSES)
         self.make_optimizer, self.make_scheduler, self.scheduler_config = optimizer, scheduler, scheduler_config
@@ -57,9 +57,9 @@ class Classifier(pl.LightningModule):
         return {"optimizer": optimizer, "lr_scheduler": scheduler}
 
     def train_dataloader(self):
-        return DataLoader(blobs(SAMPLES), batch_size=BATCH)
+        return DataLoader(make_blobs(SAMPLES), batch_size=BATCH)
 
-    def gradient_norm(self):
+    def compute_gradient_norm(self):
         gradients = [p.grad for p in self.parameters() if p.grad is not None]
         whole = [g.full_tensor() if hasattr(g, "full_tensor") else g for g in gradients]
         return float(torch.cat([g.flatten() for g in whole]).norm())
@@ -68,13 +68,13 @@ class Classifier(pl.LightningModule):
 # The training step and its hooks
 
 
-class WarmsUp(Classifier):
+class LossWarmUp(Classifier):
     def training_step(self, batch, index):
         self.seen.append([self.global_step, self.current_epoch, index])
         return {"loss": self.loss(batch) * min(1.0, self.global_step / 2)}
 
 
-class TransformsBatches(Classifier):
+class BatchTransformer(Classifier):
     def on_before_batch_transfer(self, batch, index):
         return {"x": batch[0], "y": batch[1]}
 
@@ -82,17 +82,17 @@ class TransformsBatches(Classifier):
         return 1.5 * batch["x"], batch["y"]
 
 
-class ReadsGradients(Classifier):
+class GradientReader(Classifier):
     def on_after_backward(self):
-        self.seen.append(self.gradient_norm())
+        self.seen.append(self.compute_gradient_norm())
 
     def on_before_optimizer_step(self, optimizer):
-        self.seen.append(self.gradient_norm())
+        self.seen.append(self.compute_gradient_norm())
 
 
-class NormalizesGradients(Classifier):
+class GradientNormalizer(Classifier):
     def on_after_backward(self):
-        norm = self.gradient_norm()
+        norm = self.compute_gradient_norm()
         for p in self.parameters():
             p.grad /= norm + 1e-6
 
@@ -117,20 +117,20 @@ class OverridesClipping(Classifier):
         self.clip_gradients(optimizer, 0.5 + self.current_epoch, "norm")
 
 
-class SkipsBatches(Classifier):
+class LastBatchSkipper(Classifier):
     """Ends each epoch before its last batch."""
 
     def on_train_batch_start(self, batch, index):
         return -1 if index == 2 else None
 
 
-class StopsItself(Classifier):
+class SelfStoppingClassifier(Classifier):
     def on_train_batch_end(self, *_):
         if self.global_step == 5:
             self.trainer.should_stop = True
 
 
-class Recomputes(Classifier):
+class ActivationCheckpointing(Classifier):
     def forward(self, x):
         return self.last(checkpoint(lambda x: self.first(x).relu(), x, use_reentrant=False))
 
@@ -226,7 +226,7 @@ class ReplacesBuffer(Classifier):
 # Manual optimization
 
 
-class Manual(Classifier):
+class ManualOptimization(Classifier):
     def __init__(self, wrapped=True, **options):
         super().__init__(**options)
         self.automatic_optimization, self.wrapped = False, wrapped
@@ -240,17 +240,17 @@ class Manual(Classifier):
             self.lr_schedulers().step()
 
 
-class ManualClips(Manual):
+class ManualClipping(ManualOptimization):
     def training_step(self, batch, index):
         optimizer = self.optimizers()
         optimizer.zero_grad()
         self.manual_backward(self.loss(batch))
-        self.seen.append(self.gradient_norm())
+        self.seen.append(self.compute_gradient_norm())
         nn.utils.clip_grad_norm_(self.parameters(), 0.8)
         optimizer.step()
 
 
-class ManualAccumulates(Manual):
+class ManualAccumulation(ManualOptimization):
     """Communicates in each backward pass, or with `quiet` in the last one of a step alone."""
 
     def __init__(self, quiet=False):
@@ -266,7 +266,7 @@ class ManualAccumulates(Manual):
         optimizer.zero_grad()
 
 
-class ManualClosure(Manual):
+class ManualClosure(ManualOptimization):
     def training_step(self, batch, index):
         optimizer = self.optimizers()
 
@@ -279,7 +279,7 @@ class ManualClosure(Manual):
         optimizer.step(closure=closure)
 
 
-class TwoPasses(Manual):
+class SharpnessAwareClassifier(ManualOptimization):
     """Sharpness-aware minimisation: climbs along the gradient, and descends by the gradient found there."""
 
     def training_step(self, batch, index):
@@ -287,19 +287,19 @@ class TwoPasses(Manual):
         optimizer.zero_grad()
         self.manual_backward(self.loss(batch))
         climbs = [0.05 * p.grad for p in self.parameters()]
-        self.shift(climbs, 1)
+        self.shift_parameters(climbs, 1)
         optimizer.zero_grad()
         self.manual_backward(self.loss(batch))
-        self.shift(climbs, -1)
+        self.shift_parameters(climbs, -1)
         optimizer.step()
 
     @torch.no_grad()
-    def shift(self, climbs, sign):
+    def shift_parameters(self, climbs, sign):
         for p, climb in zip(self.parameters(), climbs, strict=True):
             p += sign * climb
 
 
-class TwoOptimizers(Manual):
+class TwoOptimizers(ManualOptimization):
     """Steps each layer by its own optimizer, as a GAN does: after a backward pass each, or after a `shared` one."""
 
     def __init__(self, shared=False):
@@ -307,7 +307,7 @@ class TwoOptimizers(Manual):
         self.shared = shared
 
     def configure_optimizers(self):
-        return sgd(self.first.parameters()), torch.optim.Adam(self.last.parameters(), lr=0.05)
+        return make_sgd(self.first.parameters()), torch.optim.Adam(self.last.parameters(), lr=0.05)
 
     def training_step(self, batch, index):
         if self.shared:
@@ -324,27 +324,27 @@ class TwoOptimizers(Manual):
 # Data
 
 
-class Stream(IterableDataset):
+class ShardedStream(IterableDataset):
     def __init__(self, rank, ranks):
-        self.samples = Subset(blobs(SAMPLES), range(rank, SAMPLES, ranks))
+        self.samples = Subset(make_blobs(SAMPLES), range(rank, SAMPLES, ranks))
 
     def __iter__(self):
         return (self.samples[i] for i in range(len(self.samples)))
 
 
-class Streams(Classifier):
+class StreamingClassifier(Classifier):
     def train_dataloader(self):
-        return DataLoader(Stream(self.global_rank, self.trainer.world_size), batch_size=BATCH)
+        return DataLoader(ShardedStream(self.global_rank, self.trainer.world_size), batch_size=BATCH)
 
 
-class Shuffles(Classifier):
+class ShufflingClassifier(Classifier):
     def train_dataloader(self):
-        return DataLoader(blobs(SAMPLES - 5), batch_size=BATCH, shuffle=True)
+        return DataLoader(make_blobs(SAMPLES - 5), batch_size=BATCH, shuffle=True)
 
 
 class HasShortLastBatch(Classifier):
     def train_dataloader(self):
-        return DataLoader(blobs(SAMPLES + 3), batch_size=BATCH)
+        return DataLoader(make_blobs(SAMPLES + 3), batch_size=BATCH)
 
 
 class MasksSamples(Classifier):
@@ -368,7 +368,7 @@ class ChangesShapes(Classifier):
 
 class CombinesLoaders(Classifier):
     def train_dataloader(self):
-        return {"long": super().train_dataloader(), "short": DataLoader(blobs(40, seed=5), batch_size=BATCH)}
+        return {"long": super().train_dataloader(), "short": DataLoader(make_blobs(40, seed=5), batch_size=BATCH)}
 
     def training_step(self, batch, index):
         return (self.loss(batch["long"]) + self.loss(batch["short"])) / 2
@@ -377,7 +377,7 @@ class CombinesLoaders(Classifier):
 # Metrics, evaluation and prediction
 
 
-class Validates(Classifier):
+class ValidatingClassifier(Classifier):
     def training_step(self, batch, index):
         loss = self.loss(batch)
         self.log("train_loss", loss, on_step=True, on_epoch=True, sync_dist=True)
@@ -387,26 +387,26 @@ class Validates(Classifier):
         self.log("val_loss", self.loss(batch), sync_dist=True)
 
     def val_dataloader(self):
-        return DataLoader(blobs(45, seed=2), batch_size=BATCH)
+        return DataLoader(make_blobs(45, seed=2), batch_size=BATCH)
 
     def test_step(self, batch, index):
         self.log("test_loss", self.loss(batch), sync_dist=True)
 
     def test_dataloader(self):
-        return DataLoader(blobs(45, seed=3), batch_size=BATCH)
+        return DataLoader(make_blobs(45, seed=3), batch_size=BATCH)
 
 
-class ValidatesTwice(Validates):
+class TwoValidationLoaders(ValidatingClassifier):
     def val_dataloader(self):
         return [super().val_dataloader(), self.test_dataloader()]
 
 
-class LogsWithoutSync(Validates):
+class LogsWithoutSync(ValidatingClassifier):
     def validation_step(self, batch, index):
         self.log("val_loss", self.loss(batch))
 
 
-class LogsReductions(Validates):
+class LogsReductions(ValidatingClassifier):
     def validation_step(self, batch, index):
         losses = cross_entropy(self(batch[0]), batch[1], reduction="none")
         self.log("samples", float(len(losses)), reduce_fx="sum", sync_dist=True)
@@ -417,7 +417,7 @@ class LogsReductions(Validates):
             self.log("first_rank", losses.mean(), rank_zero_only=True)
 
 
-class GathersOutputs(Validates):
+class GathersOutputs(ValidatingClassifier):
     def on_validation_epoch_start(self):
         self.losses = []
 
@@ -428,7 +428,7 @@ class GathersOutputs(Validates):
         self.log("val_loss", self.all_gather(torch.stack(self.losses)).nanmedian())
 
 
-class LogsMetricObjects(Validates):
+class LogsMetricObjects(ValidatingClassifier):
     """Feeds torchmetrics by a call and by `update`, and lets Lightning compute them."""
 
     def __init__(self):
@@ -451,7 +451,7 @@ class LogsMetricObjects(Validates):
         self.log_dict({"f1": self.f1, "errors": self.errors, "worst": self.worst})
 
 
-class Count(torchmetrics.Metric):
+class ValueCountMetric(torchmetrics.Metric):
     def __init__(self):
         super().__init__()
         self.add_state("values", [], dist_reduce_fx="cat")
@@ -463,12 +463,12 @@ class Count(torchmetrics.Metric):
         return torch.tensor(float(len(dim_zero_cat(self.values))))
 
 
-class ComputesMetrics(Validates):
+class ComputesMetrics(ValidatingClassifier):
     """Computes torchmetrics itself: a collection with a confusion matrix, and AUROC, which keeps all scores."""
 
     def __init__(self):
         super().__init__()
-        self.never_updated = Count()
+        self.never_updated = ValueCountMetric()
         task = {"task": "multiclass", "num_classes": CLASSES}
         self.scores = torchmetrics.MetricCollection(
             {
@@ -490,7 +490,7 @@ class ComputesMetrics(Validates):
             self.log("nothing", self.never_updated.compute())
 
 
-class UnequalShards(Validates):
+class UnequalShards(ValidatingClassifier):
     """Tests on shards of 29, 12 and 4 samples, or on all 45 with one rank."""
 
     def __init__(self):
@@ -499,7 +499,7 @@ class UnequalShards(Validates):
 
     def test_dataloader(self):
         ends = [0, 29, 41, 45] if self.trainer.world_size == 3 else [0, 45]
-        return DataLoader(Subset(blobs(45, seed=3), range(*ends[self.global_rank :][:2])), batch_size=BATCH)
+        return DataLoader(Subset(make_blobs(45, seed=3), range(*ends[self.global_rank :][:2])), batch_size=BATCH)
 
     def test_step(self, batch, index):
         self.count.update(len(batch[1]))
@@ -507,7 +507,7 @@ class UnequalShards(Validates):
         super().test_step(batch, index)
 
 
-class Predicts(Classifier):
+class PredictingClassifier(Classifier):
     """Predicts 49 samples, so that one of three ranks has a batch more."""
 
     def __init__(self, samples=49):
@@ -515,13 +515,13 @@ class Predicts(Classifier):
         self.samples = samples
 
     def predict_dataloader(self):
-        return DataLoader(TensorDataset(blobs(self.samples, seed=4).tensors[0]), batch_size=BATCH)
+        return DataLoader(TensorDataset(make_blobs(self.samples, seed=4).tensors[0]), batch_size=BATCH)
 
     def predict_step(self, batch, index):
         return self(batch[0]) + 0
 
 
-class SavesExtraState(Validates):
+class SavesExtraState(ValidatingClassifier):
     def on_save_checkpoint(self, checkpoint):
         checkpoint["steps_seen"] = self.global_step
 

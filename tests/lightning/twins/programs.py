@@ -16,7 +16,7 @@ from lightning.pytorch.plugins import MixedPrecision
 from torch import nn
 from torch.optim import lr_scheduler
 
-from tests.lightning.run import accelerator, device
+from tests.lightning.rank_training import get_rank_device, make_accelerator
 from tests.lightning.twins import modules as m
 
 DEFAULTS = {
@@ -45,45 +45,45 @@ class Program:
     tolerance: float = 1e-5
     """Of a twin's numbers. In half precision, another order of a sum can change how a weight is rounded."""
 
-    def module(self) -> m.Classifier:
+    def build_module(self) -> m.Classifier:
         """Return a new module, always with the same weights."""
         torch.manual_seed(3)
         return self.make_module()
 
-    def trainer_arguments(self, folder: Path) -> dict[str, Any]:
+    def make_trainer_arguments(self, folder: Path) -> dict[str, Any]:
         """Return new arguments for a Trainer, without strategy and devices."""
         options = self.options(folder) if callable(self.options) else self.options
-        return DEFAULTS | {"accelerator": accelerator()} | options
+        return DEFAULTS | {"accelerator": make_accelerator()} | options
 
 
-def with_callbacks(*makers: Callable[[], pl.Callback], **options: Any) -> Callable[[Path], dict[str, Any]]:
+def make_callback_options(*makers: Callable[[], pl.Callback], **options: Any) -> Callable[[Path], dict[str, Any]]:
     return lambda folder: {"callbacks": [make() for make in makers], **options}
 
 
-def float16(scale: float, **options: Any) -> Callable[[Path], dict[str, Any]]:
-    def arguments(folder: Path) -> dict[str, Any]:
-        scaler = torch.amp.GradScaler(device(), init_scale=scale, growth_interval=4)
+def make_float16_options(scale: float, **options: Any) -> Callable[[Path], dict[str, Any]]:
+    def make_arguments(folder: Path) -> dict[str, Any]:
+        scaler = torch.amp.GradScaler(get_rank_device(), init_scale=scale, growth_interval=4)
         return {"plugins": MixedPrecision("16-mixed", "cpu", scaler), **options}
 
-    return arguments
+    return make_arguments
 
 
-def best_checkpoints(folder: Path) -> dict[str, Any]:
+def make_best_checkpoint_options(folder: Path) -> dict[str, Any]:
     best = callbacks.ModelCheckpoint(folder, "{epoch}-{val_loss:.3f}", monitor="val_loss", save_top_k=2)
     return {"callbacks": [best], "enable_checkpointing": True, "max_epochs": 3}
 
 
-def step_checkpoints(folder: Path) -> dict[str, Any]:
+def make_step_checkpoint_options(folder: Path) -> dict[str, Any]:
     best = callbacks.ModelCheckpoint(folder, "{step}", monitor="train_loss_step", every_n_train_steps=2)
     return {"callbacks": [best], "enable_checkpointing": True}
 
 
-def csv_logger(folder: Path) -> dict[str, Any]:
+def make_csv_logger_options(folder: Path) -> dict[str, Any]:
     monitor = callbacks.LearningRateMonitor("step")
     return {"logger": CSVLogger(folder, version=0), "log_every_n_steps": 1, "callbacks": [monitor]}
 
 
-def optimized_by(kind: type, **options: Any) -> Callable[[], m.Classifier]:
+def bind_classifier_optimizer(kind: type, **options: Any) -> Callable[[], m.Classifier]:
     return partial(m.Classifier, optimizer=partial(kind, **options))
 
 
@@ -91,7 +91,7 @@ BATCH_NORM = partial(nn.BatchNorm1d, m.HIDDEN)
 STEP_LR = partial(lr_scheduler.StepLR, step_size=1, gamma=0.8)
 ONE_CYCLE = partial(lr_scheduler.OneCycleLR, max_lr=0.2, total_steps=100, pct_start=0.03)
 PLATEAU = partial(lr_scheduler.ReduceLROnPlateau, patience=0, threshold=0.9, factor=0.5)
-UNUSED = {"find_unused_parameters": True}
+FIND_UNUSED_PARAMETERS = {"find_unused_parameters": True}
 ACCUMULATION = {"accumulate_grad_batches": 3, "max_epochs": 4}
 
 # Some programs of each group below. The others run once a week.
@@ -103,87 +103,92 @@ TYPICAL_PROGRAMS = (
 PROGRAMS = {
     # Optimizers and schedulers
     "plain": Program(),
-    "adamw": Program(optimized_by(torch.optim.AdamW, lr=0.03)),
+    "adamw": Program(bind_classifier_optimizer(torch.optim.AdamW, lr=0.03)),
     "scheduler by epoch": Program(partial(m.Classifier, scheduler=STEP_LR)),
     "scheduler by step": Program(partial(m.Classifier, scheduler=ONE_CYCLE, interval="step")),
-    "plateau scheduler": Program(partial(m.Validates, scheduler=PLATEAU, monitor="val_loss"), {"max_epochs": 3}),
+    "plateau scheduler": Program(
+        partial(m.ValidatingClassifier, scheduler=PLATEAU, monitor="val_loss"), {"max_epochs": 3}
+    ),
     # Flags of the Trainer
     "accumulation": Program(options={"accumulate_grad_batches": 2, "max_epochs": 3}),
     "clip norm": Program(options={"gradient_clip_val": 0.8}),
     "clip value": Program(options={"gradient_clip_val": 0.1, "gradient_clip_algorithm": "value"}, fsdp=False),
     "max steps": Program(options={"max_steps": 5}),
-    "validation within epochs": Program(m.Validates, {"val_check_interval": 2, "num_sanity_val_steps": 1}),
-    "reloaded loaders": Program(m.Shuffles, {"reload_dataloaders_every_n_epochs": 1}),
+    "validation within epochs": Program(m.ValidatingClassifier, {"val_check_interval": 2, "num_sanity_val_steps": 1}),
+    "reloaded loaders": Program(m.ShufflingClassifier, {"reload_dataloaders_every_n_epochs": 1}),
     # Precision
     "bf16-mixed": Program(options={"precision": "bf16-mixed"}),
     "64-true": Program(options={"precision": "64-true"}, fsdp=False),
-    "16-mixed": Program(m.ReadsGradients, float16(1024.0, gradient_clip_val=1.0), fsdp=False),
-    "16-mixed overflows": Program(options=float16(2.0**20, max_epochs=4), fsdp=False),
-    "16-mixed fused": Program(optimized_by(torch.optim.Adam, lr=0.03, fused=True), float16(1024.0), fsdp=False),
+    "16-mixed": Program(m.GradientReader, make_float16_options(1024.0, gradient_clip_val=1.0), fsdp=False),
+    "16-mixed overflows": Program(options=make_float16_options(2.0**20, max_epochs=4), fsdp=False),
+    "16-mixed fused": Program(
+        bind_classifier_optimizer(torch.optim.Adam, lr=0.03, fused=True), make_float16_options(1024.0), fsdp=False
+    ),
     # Hooks of the module
-    "warm-up by global_step": Program(m.WarmsUp),
-    "batch transfer hooks": Program(m.TransformsBatches),
-    "hooks read gradients": Program(m.ReadsGradients),
-    "hook changes gradients": Program(m.NormalizesGradients),
+    "warm-up by global_step": Program(m.LossWarmUp),
+    "batch transfer hooks": Program(m.BatchTransformer),
+    "hooks read gradients": Program(m.GradientReader),
+    "hook changes gradients": Program(m.GradientNormalizer),
     "own optimizer_step": Program(m.OverridesOptimizerStep),
     "own backward": Program(m.OverridesBackward),
     "own clipping": Program(m.OverridesClipping),
-    "epochs ended early": Program(m.SkipsBatches, {"max_epochs": 3}),
-    "should_stop": Program(m.StopsItself, {"max_epochs": 4}),
+    "epochs ended early": Program(m.LastBatchSkipper, {"max_epochs": 3}),
+    "should_stop": Program(m.SelfStoppingClassifier, {"max_epochs": 4}),
     # Models
     "dropout": Program(partial(m.Classifier, partial(nn.Dropout, 0.1))),
-    "activation checkpointing": Program(m.Recomputes),
+    "activation checkpointing": Program(m.ActivationCheckpointing),
     "gradient penalty": Program(m.PenalizesGradient, fsdp=False),
-    "unused layer": Program(m.HasUnusedLayer, ddp=UNUSED),
+    "unused layer": Program(m.HasUnusedLayer, ddp=FIND_UNUSED_PARAMETERS),
     "frozen layer": Program(m.HasFrozenLayer),
     "tied weights": Program(m.TiesWeights, fsdp=False),
     "teacher": Program(m.HasTeacher),
     "static graph": Program(ddp={"static_graph": True}, fsdp=False),
     "many buckets": Program(ddp={"bucket_cap_mb": 1e-4, "gradient_as_bucket_view": False}, fsdp=False),
     # Buffers
-    "batch norm": Program(partial(m.Validates, BATCH_NORM), fsdp=False),
+    "batch norm": Program(partial(m.ValidatingClassifier, BATCH_NORM), fsdp=False),
     "buffers of inf and nan": Program(m.HasMask, fsdp=False),
     "codebook": Program(m.HasCodebook),
     "replaced buffer": Program(m.ReplacesBuffer, fsdp=False),
     # Manual optimization
-    "manual": Program(partial(m.Manual, scheduler=STEP_LR)),
-    "manual plain optimizer": Program(partial(m.Manual, wrapped=False)),
-    "manual clipping": Program(m.ManualClips),
-    "manual accumulation": Program(m.ManualAccumulates),
-    "manual accumulation without sync": Program(partial(m.ManualAccumulates, quiet=True), fsdp=False),
+    "manual": Program(partial(m.ManualOptimization, scheduler=STEP_LR)),
+    "manual plain optimizer": Program(partial(m.ManualOptimization, wrapped=False)),
+    "manual clipping": Program(m.ManualClipping),
+    "manual accumulation": Program(m.ManualAccumulation),
+    "manual accumulation without sync": Program(partial(m.ManualAccumulation, quiet=True), fsdp=False),
     "manual closure": Program(m.ManualClosure),
-    "manual 16-mixed": Program(m.Manual, float16(1024.0), fsdp=False),
-    "two passes": Program(m.TwoPasses),
-    "two optimizers": Program(m.TwoOptimizers, ddp=UNUSED, fsdp=False),
+    "manual 16-mixed": Program(m.ManualOptimization, make_float16_options(1024.0), fsdp=False),
+    "two passes": Program(m.SharpnessAwareClassifier),
+    "two optimizers": Program(m.TwoOptimizers, ddp=FIND_UNUSED_PARAMETERS, fsdp=False),
     "two optimizers, one backward": Program(partial(m.TwoOptimizers, shared=True)),
     # Data
-    "iterable dataset": Program(m.Streams),
+    "iterable dataset": Program(m.StreamingClassifier),
     "combined loaders": Program(m.CombinesLoaders),
     # Metrics
-    "logged means": Program(m.Validates, stages=("fit", "validate", "test")),
-    "two validation loaders": Program(m.ValidatesTwice),
+    "logged means": Program(m.ValidatingClassifier, stages=("fit", "validate", "test")),
+    "two validation loaders": Program(m.TwoValidationLoaders),
     "logged without sync": Program(m.LogsWithoutSync),
     "logged sums and extremes": Program(m.LogsReductions),
     "all_gather": Program(m.GathersOutputs),
     "logged torchmetrics": Program(m.LogsMetricObjects),
     "computed torchmetrics": Program(m.ComputesMetrics),
     "unequal test shards": Program(m.UnequalShards, {"use_distributed_sampler": False}, ("fit", "test"), fsdp=False),
-    "predict": Program(m.Predicts, stages=("fit", "predict"), fsdp=False),
-    "predict equal shards": Program(partial(m.Predicts, 47), stages=("fit", "predict")),
+    "predict": Program(m.PredictingClassifier, stages=("fit", "predict"), fsdp=False),
+    "predict equal shards": Program(partial(m.PredictingClassifier, 47), stages=("fit", "predict")),
     # Callbacks, loggers and checkpoints
     "early stopping": Program(
-        m.Validates, with_callbacks(partial(callbacks.EarlyStopping, "val_loss", 5.0, patience=2), max_epochs=6)
+        m.ValidatingClassifier,
+        make_callback_options(partial(callbacks.EarlyStopping, "val_loss", 5.0, patience=2), max_epochs=6),
     ),
-    "best checkpoints": Program(m.Validates, best_checkpoints),
-    "checkpoints by step": Program(m.Validates, step_checkpoints, fsdp=False),
+    "best checkpoints": Program(m.ValidatingClassifier, make_best_checkpoint_options),
+    "checkpoints by step": Program(m.ValidatingClassifier, make_step_checkpoint_options, fsdp=False),
     "resume": Program(partial(m.SavesExtraState, scheduler=STEP_LR), stages=("fit", "resume")),
-    "csv logger": Program(partial(m.Validates, scheduler=STEP_LR), csv_logger),
+    "csv logger": Program(partial(m.ValidatingClassifier, scheduler=STEP_LR), make_csv_logger_options),
     "accumulation scheduler": Program(
-        options=with_callbacks(partial(callbacks.GradientAccumulationScheduler, {0: 3, 1: 1}), max_epochs=3)
+        options=make_callback_options(partial(callbacks.GradientAccumulationScheduler, {0: 3, 1: 1}), max_epochs=3)
     ),
     "weight averaging": Program(
         partial(m.Classifier, BATCH_NORM),
-        with_callbacks(partial(callbacks.StochasticWeightAveraging, 0.05, swa_epoch_start=2), max_epochs=3),
+        make_callback_options(partial(callbacks.StochasticWeightAveraging, 0.05, swa_epoch_start=2), max_epochs=3),
         fsdp=False,
     ),
     # Batches that vary

@@ -21,8 +21,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from byzflow.common.torch_internals import allow_sync_batch_norm_on_cpu
 from byzflow_lightning import RobustDDP, RobustReducer
-from tests.lightning.ranks import silence
-from tests.lightning.run import fit, identical, rank, shared_folder
+from tests.lightning.rank_training import fit_on_ranks, get_rank, is_equal_on_all_ranks, make_shared_folder
+from tests.lightning.ranks import silence_logs
 
 CLASSES = 30
 EPOCHS = 4
@@ -62,7 +62,7 @@ class Classifier(pl.LightningModule):
         self.output_keys = []
 
     def training_step(self, batch, index):
-        if self.skips_step and (index, rank()) == (1, 0):
+        if self.skips_step and (index, get_rank()) == (1, 0):
             raise torch.OutOfMemoryError("simulated")
         return {"loss": cross_entropy(self.net(batch[0]), batch[1]), "labels": batch[1]}
 
@@ -94,7 +94,7 @@ class ScoredClassifier(Classifier):
         self.hits = tm.SumMetric()
 
     def validation_step(self, batch, index):
-        if self.fault is not None and rank() == FAULTY_RANK:
+        if self.fault is not None and get_rank() == FAULTY_RANK:
             if self.fault == "absent":
                 raise ValueError("unreadable")
             if self.fault == "perfect":
@@ -105,7 +105,7 @@ class ScoredClassifier(Classifier):
         logits, labels = self.net(batch[0]), batch[1]
         scores = logits.softmax(1)
         self.auroc.update(scores[:, 0], labels == 0)
-        self.auroc_of_two.update(scores[:, 9], (labels == 9) & (rank() > 0))  # one rank has no positives
+        self.auroc_of_two.update(scores[:, 9], (labels == 9) & (get_rank() > 0))  # one rank has no positives
         self.mrr.update(scores[:, 0], labels == 0, 25 * index + torch.arange(100) // 4)
         self.macro.update(logits, labels)
         self.accuracy.update(logits, labels)
@@ -120,7 +120,7 @@ class ScoredClassifier(Classifier):
 
 
 @contextmanager
-def collect_differences():
+def capture_difference_warnings():
     """Yield a list, which finally holds the warnings of a difference from plain DDP."""
     handler, warnings = BufferingHandler(1000), []
     logging.getLogger("byzflow_lightning").addHandler(handler)
@@ -131,24 +131,24 @@ def collect_differences():
 
 def score_training(*callbacks, fault=None):
     """Return the last metrics and the decisions of a training that monitors nearly all of them."""
-    best = ModelCheckpoint(shared_folder(), "{epoch}", monitor="auroc", mode="max")
+    best = ModelCheckpoint(make_shared_folder(), "{epoch}", monitor="auroc", mode="max")
     stoppers = [EarlyStopping("loss", patience=1), EarlyStopping("accuracy", patience=1, mode="max")]
     for name in ("mrr", "macro", "derived", "hits", "rare mean", "rare sum"):
         stoppers.append(EarlyStopping(name, patience=99))
     settings = {"max_epochs": EPOCHS, "enable_checkpointing": True}
-    with collect_differences() as warnings:
-        trainer = fit(ScoredClassifier(fault), {}, settings, best, *stoppers, *callbacks)
+    with capture_difference_warnings() as warnings:
+        trainer = fit_on_ranks(ScoredClassifier(fault), {}, settings, best, *stoppers, *callbacks)
     metrics = {name: float(value) for name, value in sorted(trainer.callback_metrics.items()) if "/" not in name}
     return {
         "metrics": metrics,
         "best": Path(best.best_model_path).name,
         "epochs": trainer.current_epoch,
-        "ranks agree": identical(torch.tensor(list(metrics.values()))),
+        "ranks agree": is_equal_on_all_ranks(torch.tensor(list(metrics.values()))),
         "warnings": warnings,
     }
 
 
-def make_rows(step, reader):
+def make_skewed_features(step, reader):
     """Return a column of large scale, and 60 one-hot ones."""
     generator = torch.Generator().manual_seed(3 * step + reader)
     categories = torch.randint(60, (16,), generator=generator)
@@ -160,12 +160,12 @@ def track_variances(reducer, fault=None, steps=range(50), norm=None):
     model = nn.parallel.DistributedDataParallel(norm)
     reducer.attach(model)
     for step in steps:
-        rows = make_rows(step, rank())
-        if fault is not None and rank() == FAULTY_RANK:
+        rows = make_skewed_features(step, get_rank())
+        if fault is not None and get_rank() == FAULTY_RANK:
             rows = INPUT_FAULTS[fault](rows, step)
         model.zero_grad()
         model(rows).sum().backward()
-    assert identical(norm.running_mean, norm.running_var)
+    assert is_equal_on_all_ranks(norm.running_mean, norm.running_var)
     return {"variances": norm.running_var.tolist(), "means": norm.running_mean.tolist()}
 
 
@@ -177,7 +177,7 @@ def resume_variances():
     return track_variances(copy.deepcopy(second), steps=range(45, 50), norm=copy.deepcopy(norm))
 
 
-class RareFlag(nn.Module):
+class RareFlagModule(nn.Module):
     def __init__(self):
         super().__init__()
         self.norm = nn.SyncBatchNorm(1)
@@ -190,14 +190,14 @@ class RareFlag(nn.Module):
 
 def track_rare_flag(reducer):
     """In each step, one sample of one rank has the flag."""
-    module = RareFlag()
+    module = RareFlagModule()
     with allow_sync_batch_norm_on_cpu():
         model = nn.parallel.DistributedDataParallel(module)
     reducer.attach(model)
-    with collect_differences() as warnings:
+    with capture_difference_warnings() as warnings:
         for step in range(63):
             flags = torch.zeros(16, 1)
-            flags[0] = step % 3 == rank()
+            flags[0] = step % 3 == get_rank()
             model.zero_grad()
             (0 * model(flags)).sum().backward()
     return {"variance": float(module.norm.running_var), "warnings": warnings}
@@ -230,14 +230,14 @@ class OutputReader(pl.Callback):
         self.steps.append([len(outputs), float(outputs["loss"])])
 
 
-def run_hooks():
+def run_lr_finder_with_skipped_step():
     """Search a learning rate and train, with a skipped step in both. Then copy the Trainer."""
     module, reader = Classifier(skips_step=True), OutputReader()
-    settings = {"limit_val_batches": 0, "strategy": OwnStrategy(), "default_root_dir": shared_folder()}
+    settings = {"limit_val_batches": 0, "strategy": OwnStrategy(), "default_root_dir": make_shared_folder()}
     finder = LearningRateFinder(num_training_steps=6, update_attr=False)
-    trainer = fit(module, {}, settings, finder, reader, RobustDDP("auto", f=1))
+    trainer = fit_on_ranks(module, {}, settings, finder, reader, RobustDDP("auto", f=1))
     settings = {"max_steps": 2, "num_sanity_val_steps": 0, "strategy": OwnStrategy()}  # only the search validates
-    short = fit(Classifier(), {}, settings, finder, RobustDDP("auto", f=1))
+    short = fit_on_ranks(Classifier(), {}, settings, finder, RobustDDP("auto", f=1))
     copied = pickle.loads(pickle.dumps(short))
     return {
         "module": module.output_keys,
@@ -260,9 +260,11 @@ def compare_metrics():
 
 
 def main(arguments):
-    silence()
+    silence_logs()
     logging.getLogger("byzflow_lightning").setLevel(logging.WARNING)
     file, part = arguments
-    report = {"metrics": compare_metrics, "statistics": compare_statistics, "hooks": run_hooks}[part]()
-    if rank() == 0:
+    report = {"metrics": compare_metrics, "statistics": compare_statistics, "hooks": run_lr_finder_with_skipped_step}[
+        part
+    ]()
+    if get_rank() == 0:
         Path(file).write_text(json.dumps(report))

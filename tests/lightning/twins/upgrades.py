@@ -19,7 +19,7 @@ from torchmetrics import MeanMetric
 import byzflow_lightning
 from byzflow.errors import SpecError
 from byzflow_lightning import RankWatch, RobustDDP, RobustReducer
-from tests.lightning.run import QUIET, rank, world
+from tests.lightning.rank_training import QUIET_OPTIONS, get_rank, get_world_size
 
 INPUTS = [[1.0, 0.0], [1.0, 0.0], [0.0, 1000.0]]
 
@@ -39,40 +39,40 @@ def collect_warnings():
         logger.setLevel(level)
 
 
-def observe(program, *arguments, **options):
+def run_and_collect_warnings(program, *arguments, **options):
     """The result of a program on this rank, and the warnings of all ranks."""
     with collect_warnings() as lines:
         result = program(*arguments, **options)
-    everyone = [None] * world()
-    torch.distributed.all_gather_object(everyone, lines)
-    return {"result": result, "warnings": [line for lines in everyone for line in lines]}
+    lines_by_rank = [None] * get_world_size()
+    torch.distributed.all_gather_object(lines_by_rank, lines)
+    return {"result": result, "warnings": [line for lines in lines_by_rank for line in lines]}
 
 
-def clip(weight, step, norm=1.0):
+def clip_gradient(weight, step, norm=1.0):
     nn.utils.clip_grad_norm_([weight], norm)
 
 
-def replace(weight, step):
+def replace_gradient_by_sign(weight, step):
     weight.grad = weight.grad.sign()
 
 
-def clamp_data(weight, step):
+def clamp_gradient_data(weight, step):
     weight.grad.data.clamp_(-1, 1)
 
 
 def shift_one_rank_late(weight, step):
-    if rank() == 2 and step == 34:
+    if get_rank() == 2 and step == 34:
         weight.grad.add_(3.0)
 
 
 CHANGES = {
-    "clip": {"change": clip},
-    "clip that the aggregate does not reach": {"change": lambda weight, step: clip(weight, step, 500.0)},
-    "replace": {"change": replace},
-    "data": {"change": clamp_data},
+    "clip": {"change": clip_gradient},
+    "clip that the aggregate does not reach": {"change": lambda weight, step: clip_gradient(weight, step, 500.0)},
+    "replace": {"change": replace_gradient_by_sign},
+    "data": {"change": clamp_gradient_data},
     "one rank, late": {"change": shift_one_rank_late, "steps": 35},
-    "unscale and clip": {"change": clip, "scales": True},
-    "accumulate and clip": {"change": clip, "passes": (False, True)},
+    "unscale and clip": {"change": clip_gradient, "scales": True},
+    "accumulate and clip": {"change": clip_gradient, "passes": (False, True)},
 }
 NO_CHANGES = {
     "nothing": {},
@@ -80,13 +80,15 @@ NO_CHANGES = {
     "unscale": {"scales": True},
     "accumulate": {"passes": (True, False, True)},
     "last pass without sync": {"passes": (True, False)},
-    "clip own gradient without sync": {"passes": (False,), "change": clip},
-    "clip without reduce": {"change": clip, "reduces": False},
-    "clip with overlap": {"change": clip, "overlap": True},
+    "clip own gradient without sync": {"passes": (False,), "change": clip_gradient},
+    "clip without reduce": {"change": clip_gradient, "reduces": False},
+    "clip with overlap": {"change": clip_gradient, "overlap": True},
 }
 
 
-def own_loop(change=None, steps=3, scales=False, passes=(True,), reduces=True, overlap=False, **options):
+def train_with_gradient_change(
+    change=None, steps=3, scales=False, passes=(True,), reduces=True, overlap=False, **options
+):
     """The last gradient of a loop that calls `change` between `backward` and `reduce`."""
     module = nn.Linear(2, 1, bias=False)
     model, optimizer = DistributedDataParallel(module), torch.optim.SGD(module.parameters(), lr=0.0)
@@ -96,7 +98,7 @@ def own_loop(change=None, steps=3, scales=False, passes=(True,), reduces=True, o
         optimizer.zero_grad()
         for syncs in passes:
             with nullcontext() if syncs else model.no_sync():
-                scaler.scale(model(torch.tensor(INPUTS[rank()])).sum()).backward()
+                scaler.scale(model(torch.tensor(INPUTS[get_rank()])).sum()).backward()
         scaler.unscale_(optimizer)
         if change is not None:
             change(module.weight, step)
@@ -107,32 +109,32 @@ def own_loop(change=None, steps=3, scales=False, passes=(True,), reduces=True, o
     return module.weight.grad[0].tolist()
 
 
-def two_optimizers(views, clips_second_early=False):
+def train_with_two_optimizers(views, clips_second_early=False):
     """A loop that clips each gradient after its `reduce`, or the second one before all."""
     module = nn.Linear(2, 1)
     model, reducer = DistributedDataParallel(module, gradient_as_bucket_view=views), RobustReducer("mean")
     optimizers = {p: torch.optim.SGD([p], lr=0.1) for p in module.parameters()}
     reducer.attach(model)
     for step in range(3):
-        model(torch.tensor(INPUTS[rank()])).sum().backward()
+        model(torch.tensor(INPUTS[get_rank()])).sum().backward()
         if clips_second_early and step == 0:
-            clip(module.bias, step, 0.5)
+            clip_gradient(module.bias, step, 0.5)
         for parameter, optimizer in optimizers.items():
             reducer.reduce(optimizer)
-            clip(parameter, step)
+            clip_gradient(parameter, step)
             optimizer.step()
             optimizer.zero_grad(set_to_none=False)
 
 
-def refuse_overlap():
+def catch_overlap_error():
     try:
-        own_loop(overlap=True, aggregate_in="reduce")
+        train_with_gradient_change(overlap=True, aggregate_in="reduce")
     except SpecError as error:
         return str(error)
     return "nothing"
 
 
-class Probe(pl.LightningModule):
+class RankValueModule(pl.LightningModule):
     """The ranks have the values 1, 2 and 2.7, which go where `uses` says."""
 
     def __init__(self, *uses):
@@ -142,7 +144,7 @@ class Probe(pl.LightningModule):
         self.mean, self.custom = MeanMetric(), MeanMetric(dist_sync_fn=gather_nothing)
 
     def training_step(self, batch, index):
-        value = (1.0, 2.0, 2.7)[rank()]
+        value = (1.0, 2.0, 2.7)[get_rank()]
         self.log("own", value)
         if "buffer" in self.uses:
             self.level += value
@@ -152,7 +154,7 @@ class Probe(pl.LightningModule):
             (self.mean.update if "update" in self.uses else self.mean)(value)
             self.log("mean", self.mean, on_step=False, on_epoch=True)
         if "save" in self.uses:
-            self.trainer.traces += list_traces(self)
+            self.trainer.traces += list_byzflow_traces(self)
         return self.net(self.norm(batch * value)).square().mean()
 
     def configure_optimizers(self):
@@ -163,46 +165,50 @@ def gather_nothing(value, group=None):
     return [value]
 
 
-def fit(module, *callbacks, strategy=None):
+def fit_one_epoch(module, *callbacks, strategy=None):
     trainer = pl.Trainer(
         accelerator="cpu",
-        devices=world(),
+        devices=get_world_size(),
         strategy=strategy or DDPStrategy(),
         callbacks=list(callbacks),
         max_epochs=1,
         use_distributed_sampler=False,
-        **QUIET,
+        **QUIET_OPTIONS,
     )
     trainer.traces = []
     trainer.fit(module, DataLoader(torch.arange(16.0).view(8, 2), 4))
     return trainer
 
 
-def train_probe(*uses, **options):
-    module = Probe(*uses)
-    metrics = fit(module, RobustDDP(f=1, **options)).callback_metrics
+def fit_rank_value_module(*uses, **options):
+    module = RankValueModule(*uses)
+    metrics = fit_one_epoch(module, RobustDDP(f=1, **options)).callback_metrics
     return {"level": float(module.level), **{name: float(metrics[name]) for name in ("sum", "mean") if name in metrics}}
 
 
-def list_traces(module):
+def list_byzflow_traces(module):
     """One list for each way to save or copy the module, with all that byzflow has left in the result."""
     file = io.BytesIO()
     torch.save(module, file)
     saved = [file.getvalue(), pickle.dumps(module)]
     traces = [["bytes"] if b"byzflow" in data else [] for data in saved]
-    for twin in (pickle.loads(saved[1]), copy.deepcopy(module)):
-        methods = [name for name in vars(twin) if callable(getattr(type(twin), name, None)) and name != "forward"]
-        switches = ["sync_on_compute"] if hasattr(twin, "custom") and not twin.custom.sync_on_compute else []
+    for module_copy in (pickle.loads(saved[1]), copy.deepcopy(module)):
+        methods = [
+            name for name in vars(module_copy) if callable(getattr(type(module_copy), name, None)) and name != "forward"
+        ]
+        switches = (
+            ["sync_on_compute"] if hasattr(module_copy, "custom") and not module_copy.custom.sync_on_compute else []
+        )
         traces.append(methods + switches)
     return traces
 
 
-class Save(pl.Callback):
+class TraceCollector(pl.Callback):
     def on_train_epoch_end(self, trainer, module):
-        trainer.traces += list_traces(module)
+        trainer.traces += list_byzflow_traces(module)
 
 
-def saved_modules():
+def inspect_saved_modules():
     setups = {
         "callback": ([RobustDDP(f=1)], None),
         "strategy": ([], byzflow_lightning.RobustDDPStrategy(f=1)),
@@ -211,9 +217,9 @@ def saved_modules():
     }
     results = {}
     for name, (callbacks, strategy) in setups.items():
-        module = Probe("save", "torchmetrics")
+        module = RankValueModule("save", "torchmetrics")
         module.norm = nn.Identity()
-        traces = fit(module, *callbacks, Save(), strategy=strategy).traces
+        traces = fit_one_epoch(module, *callbacks, TraceCollector(), strategy=strategy).traces
         results[name] = {"copies": len(traces), "traces": sorted(set().union(*traces))}
         results[name]["left"] = [
             key for key in vars(module) if hasattr(type(module), key) and key[:3] in ("on_", "__g")
@@ -221,18 +227,34 @@ def saved_modules():
     return results
 
 
-def upgrades():
-    results = {"saved": saved_modules(), "overlap": refuse_overlap()}
+def run_upgrade_scenarios():
+    results = {"saved": inspect_saved_modules(), "overlap": catch_overlap_error()}
     for name, case in CHANGES.items():
-        results[name] = {str(way): observe(own_loop, **case, aggregate_in=way) for way in (None, "backward", "reduce")}
-    results["unchanged"] = {name: observe(own_loop, **case)["warnings"] for name, case in NO_CHANGES.items()}
+        results[name] = {
+            str(way): run_and_collect_warnings(train_with_gradient_change, **case, aggregate_in=way)
+            for way in (None, "backward", "reduce")
+        }
+    results["unchanged"] = {
+        name: run_and_collect_warnings(train_with_gradient_change, **case)["warnings"]
+        for name, case in NO_CHANGES.items()
+    }
     for views in (False, True):
-        results["unchanged"][f"two optimizers, {views=}"] = observe(two_optimizers, views)["warnings"]
-    results["unchanged"]["Trainer"] = observe(train_probe)["warnings"]
-    results["unchanged"]["update"] = observe(train_probe, "torchmetrics", "update")["warnings"]
-    results["update"] = train_probe("torchmetrics", "update", metrics="trimmed")["mean"]
-    results["second optimizer"] = observe(two_optimizers, False, True)["warnings"]
-    results["buffer"] = {str(rule): observe(train_probe, "buffer", buffers=rule) for rule in (None, "select", "median")}
+        results["unchanged"][f"two optimizers, {views=}"] = run_and_collect_warnings(train_with_two_optimizers, views)[
+            "warnings"
+        ]
+    results["unchanged"]["Trainer"] = run_and_collect_warnings(fit_rank_value_module)["warnings"]
+    results["unchanged"]["update"] = run_and_collect_warnings(fit_rank_value_module, "torchmetrics", "update")[
+        "warnings"
+    ]
+    results["update"] = fit_rank_value_module("torchmetrics", "update", metrics="trimmed")["mean"]
+    results["second optimizer"] = run_and_collect_warnings(train_with_two_optimizers, False, True)["warnings"]
+    results["buffer"] = {
+        str(rule): run_and_collect_warnings(fit_rank_value_module, "buffer", buffers=rule)
+        for rule in (None, "select", "median")
+    }
     for use in ("sum", "torchmetrics"):
-        results[use] = {str(rule): observe(train_probe, use, metrics=rule) for rule in (None, "pooled", "trimmed")}
+        results[use] = {
+            str(rule): run_and_collect_warnings(fit_rank_value_module, use, metrics=rule)
+            for rule in (None, "pooled", "trimmed")
+        }
     return results

@@ -20,43 +20,48 @@ from lightning.pytorch.strategies import DDPStrategy
 from byzflow_lightning.reducer.host import local_links
 from tests.second_device import NAME
 
-QUIET = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False, "enable_model_summary": False}
+QUIET_OPTIONS = {
+    "logger": False,
+    "enable_checkpointing": False,
+    "enable_progress_bar": False,
+    "enable_model_summary": False,
+}
 
 
-def rank() -> int:
+def get_rank() -> int:
     return dist.get_rank()
 
 
-def world() -> int:
+def get_world_size() -> int:
     return dist.get_world_size()
 
 
-def device() -> str:
+def get_rank_device() -> str:
     """The device of the ranks: the CPU with gloo, else the second one."""
     return NAME if dist.is_initialized() and dist.get_backend() != "gloo" else "cpu"
 
 
-def accelerator() -> Any:
-    return "cpu" if device() == "cpu" else import_module("tests.second_device.lightning").SecondAccelerator()
+def make_accelerator() -> Any:
+    return "cpu" if get_rank_device() == "cpu" else import_module("tests.second_device.lightning").SecondAccelerator()
 
 
-def shared_folder() -> str:
+def make_shared_folder() -> str:
     """A new folder for all ranks, within the test's temporary folder, where they run."""
-    made = [tempfile.mkdtemp(prefix="shared-", dir=os.getcwd()) if rank() == 0 else ""]
-    dist.broadcast_object_list(made, 0)
-    return made[0]
+    paths = [tempfile.mkdtemp(prefix="shared-", dir=os.getcwd()) if get_rank() == 0 else ""]
+    dist.broadcast_object_list(paths, 0)
+    return paths[0]
 
 
-def without_local_links() -> Any:
+def disable_local_links() -> Any:
     """Let small messages go as between several machines."""
     return mock.patch.multiple(local_links, MAX_RANKS=0, _LINKS=WeakKeyDictionary())
 
 
-def half() -> dict[str, Any]:
-    return {"plugins": MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler(device(), init_scale=1024.0))}
+def make_float16_options() -> dict[str, Any]:
+    return {"plugins": MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler(get_rank_device(), init_scale=1024.0))}
 
 
-def fit(
+def fit_on_ranks(
     module: pl.LightningModule,
     ddp: dict[str, Any],
     options: dict[str, Any],
@@ -65,12 +70,12 @@ def fit(
 ) -> pl.Trainer:
     trainer = pl.Trainer(
         **{
-            "accelerator": accelerator(),
-            "devices": world(),
+            "accelerator": make_accelerator(),
+            "devices": get_world_size(),
             "strategy": DDPStrategy(process_group_backend=dist.get_backend(), **ddp),
             "callbacks": list(callbacks),
             "max_epochs": 1,
-            **QUIET,
+            **QUIET_OPTIONS,
             **options,
         }
     )
@@ -78,19 +83,19 @@ def fit(
     return trainer
 
 
-def fresh(make: Callable[[], pl.LightningModule]) -> pl.LightningModule:
+def build_seeded(make: Callable[[], pl.LightningModule]) -> pl.LightningModule:
     torch.manual_seed(3)
     return make()
 
 
-def flat(module: torch.nn.Module) -> torch.Tensor:
+def flatten_parameters(module: torch.nn.Module) -> torch.Tensor:
     return torch.cat([p.detach().flatten() for p in module.parameters()])
 
 
-def identical(*tensors: torch.Tensor) -> bool:
+def is_equal_on_all_ranks(*tensors: torch.Tensor) -> bool:
     """Whether all replicas are the same to the last bit."""
     digest = hashlib.sha256(b"".join(t.detach().numpy().tobytes() for t in tensors)).digest()
-    mine = torch.frombuffer(bytearray(digest), dtype=torch.uint8)
-    everyone = [torch.empty_like(mine) for _ in range(world())]
-    dist.all_gather(everyone, mine)
-    return all(torch.equal(each, mine) for each in everyone)
+    own_digest = torch.frombuffer(bytearray(digest), dtype=torch.uint8)
+    digests = [torch.empty_like(own_digest) for _ in range(get_world_size())]
+    dist.all_gather(digests, own_digest)
+    return all(torch.equal(other_digest, own_digest) for other_digest in digests)

@@ -1,4 +1,4 @@
-"""A round of `client_app` beside its twin: the same module, data and arguments in a plain Trainer."""
+"""A round of `client_app` equals a plain Trainer with the same module, data and arguments."""
 
 from __future__ import annotations
 
@@ -13,8 +13,7 @@ from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
 
 from byzflow.errors import SpecError
-from tests.lightning.small import lightning_as_it_is, network, samples
-from tests.lightning.test_client_app import (
+from tests.lightning.flower_clients import (
     ArrayRecord,
     ConfigRecord,
     FedAvg,
@@ -23,51 +22,54 @@ from tests.lightning.test_client_app import (
     RecordDict,
     Robust,
     client_app,
-    weights,
+    read_reply_weights,
 )
+from tests.lightning.small_models import make_network, make_samples, silence_lightning
 
 pytestmark = pytest.mark.slow
 
 
 class Plain(pl.LightningModule):
+    """A small classifier with SGD and no further feature."""
+
     def __init__(self, lr=0.3):
         super().__init__()
-        self.net, self.lr = network(), lr
+        self.net, self.lr = make_network(), lr
 
-    def loss(self, batch):
+    def compute_loss(self, batch):
         return functional.cross_entropy(self.net(batch[0]), batch[1])
 
     def training_step(self, batch, batch_idx):
-        self.log("loss", loss := self.loss(batch))
+        self.log("loss", loss := self.compute_loss(batch))
         return loss
 
     def validation_step(self, batch, batch_idx):
-        self.log_dict({"val_loss": self.loss(batch), "loss": 99.0})
+        self.log_dict({"val_loss": self.compute_loss(batch), "loss": 99.0})
 
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), lr=self.lr)
 
 
-class Plateau(Plain):
+class PlateauSchedulerModule(Plain):
     def configure_optimizers(self):
         optimizer = super().configure_optimizers()
         scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, mode="max", patience=0)
         return {"optimizer": optimizer, "lr_scheduler": scheduler, "monitor": "val_loss"}
 
 
-class OneCycle(Plain):
+class OneCycleSchedulerModule(Plain):
     def configure_optimizers(self):
         optimizer = super().configure_optimizers()
         scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.3, self.trainer.estimated_stepping_batches)
         return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
 
-class UsesLogger(Plain):
+class LoggerUsingModule(Plain):
     def on_train_epoch_end(self):
         self.logger.log_metrics({"folder": len(self.trainer.log_dir)})
 
 
-class BuiltLate(Plain):
+class LazilyBuiltModule(Plain):
     def __init__(self):
         super().__init__()
         del self.net
@@ -77,25 +79,27 @@ class BuiltLate(Plain):
 
 
 class Manual(Plain):
+    """Uses manual optimization."""
+
     def __init__(self):
         super().__init__()
         self.automatic_optimization = False
 
     def training_step(self, batch, batch_idx):
         self.optimizers().zero_grad()
-        self.manual_backward(self.loss(batch))
+        self.manual_backward(self.compute_loss(batch))
         self.optimizers().step()
 
 
-class HoldsLock(pl.Callback):
+class CallbackWithLock(pl.Callback):
     def __init__(self):
         self.lock = threading.Lock()
 
 
-class Data(pl.LightningDataModule):
+class SampleDataModule(pl.LightningDataModule):
     def __init__(self, count=20, **options):
         super().__init__()
-        self.dataset, self.options = TensorDataset(*samples(count)), options
+        self.dataset, self.options = TensorDataset(*make_samples(count)), options
 
     def train_dataloader(self):
         return DataLoader(self.dataset, 8, **self.options)
@@ -104,30 +108,35 @@ class Data(pl.LightningDataModule):
 
 
 @pytest.fixture(autouse=True)
-def _in_empty_folder(tmp_path, monkeypatch):
+def _empty_working_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def ask(app, kind="train", **config):
+def send_initial_weights(app, kind="train", **config):
     content = RecordDict({"arrays": ArrayRecord(Plain().state_dict()), "config": ConfigRecord(config)})
     return next(iter(LocalGrid({1: app}).send_and_receive([Message(content, 1, kind)])))
 
 
-def fit_twin(module, options, **loader):
-    with lightning_as_it_is():
+def fit_in_plain_trainer(module, options, **loader):
+    with silence_lightning():
         logger = pl.loggers.CSVLogger("twin")
-        pl.Trainer(accelerator="cpu", logger=logger, enable_model_summary=False, **options).fit(module, Data(**loader))
+        pl.Trainer(accelerator="cpu", logger=logger, enable_model_summary=False, **options).fit(
+            module, SampleDataModule(**loader)
+        )
     return {name: array.float() for name, array in module.state_dict().items()}
 
 
-TWINS = {
+TRAINER_CASES = {
     "max_steps": (Plain, lambda: {"max_steps": 8}),
     "max_steps_and_epochs": (Plain, lambda: {"max_steps": 8, "max_epochs": 2}),
     "early_stopping": (Plain, lambda: {"callbacks": callbacks.EarlyStopping("val_loss", mode="max", patience=2)}),
     "min_steps": (Plain, lambda: {"min_steps": 14, "callbacks": [callbacks.EarlyStopping("val_loss", 9, 1)]}),
-    "plateau": (Plateau, lambda: {"max_epochs": 4}),
-    "one_cycle": (OneCycle, lambda: {"max_steps": 7, "accumulate_grad_batches": 2}),
-    "logger": (UsesLogger, lambda: {"max_epochs": 1, "callbacks": [callbacks.LearningRateMonitor(), HoldsLock()]}),
+    "plateau": (PlateauSchedulerModule, lambda: {"max_epochs": 4}),
+    "one_cycle": (OneCycleSchedulerModule, lambda: {"max_steps": 7, "accumulate_grad_batches": 2}),
+    "logger": (
+        LoggerUsingModule,
+        lambda: {"max_epochs": 1, "callbacks": [callbacks.LearningRateMonitor(), CallbackWithLock()]},
+    ),
     "checkpoint_and_bar": (
         Plain,
         lambda: {
@@ -141,44 +150,62 @@ TWINS = {
 }
 
 
-@pytest.mark.parametrize("name", TWINS)
+@pytest.mark.parametrize("name", TRAINER_CASES)
 def test_a_round_equals_a_trainer(name):
-    kind, options = TWINS[name]
-    app = client_app(module=lambda context: kind(), datamodule=lambda context: Data(), trainer=options())
-    torch.testing.assert_close(weights(ask(app)), fit_twin(kind(), options()), rtol=0, atol=0)
+    kind, options = TRAINER_CASES[name]
+    app = client_app(module=lambda context: kind(), datamodule=lambda context: SampleDataModule(), trainer=options())
+    torch.testing.assert_close(
+        read_reply_weights(send_initial_weights(app)), fit_in_plain_trainer(kind(), options()), rtol=0, atol=0
+    )
 
 
 def test_validation_changes_the_shuffling_only_under_a_seed_of_the_user():
-    class Seeds(Plain):
+    class SelfSeedingModule(Plain):
         def on_fit_start(self):
             torch.manual_seed(5)
 
-    def train(kind, **options):
+    def train_one_round(kind, **options):
         trainer = {"max_epochs": 3, **options}
-        return weights(
-            ask(client_app(module=lambda _: kind(), datamodule=lambda _: Data(shuffle=True), trainer=trainer))
+        return read_reply_weights(
+            send_initial_weights(
+                client_app(
+                    module=lambda _: kind(), datamodule=lambda _: SampleDataModule(shuffle=True), trainer=trainer
+                )
+            )
         )
 
-    torch.testing.assert_close(train(Plain), train(Plain, limit_val_batches=0), rtol=0, atol=0)
-    torch.testing.assert_close(train(Seeds), fit_twin(Seeds(), {"max_epochs": 3}, shuffle=True), rtol=0, atol=0)
+    torch.testing.assert_close(train_one_round(Plain), train_one_round(Plain, limit_val_batches=0), rtol=0, atol=0)
+    torch.testing.assert_close(
+        train_one_round(SelfSeedingModule),
+        fit_in_plain_trainer(SelfSeedingModule(), {"max_epochs": 3}, shuffle=True),
+        rtol=0,
+        atol=0,
+    )
 
 
 def test_layers_of_configure_model_get_the_received_arrays():
-    late, plain = (client_app(module=lambda _, k=k: k(), datamodule=lambda _: Data()) for k in (BuiltLate, Plain))
-    torch.testing.assert_close(weights(ask(late)), weights(ask(plain)), rtol=0, atol=0)
-    assert dict(ask(late, "evaluate").content["metrics"]) == dict(ask(plain, "evaluate").content["metrics"])
+    late, plain = (
+        client_app(module=lambda _, k=k: k(), datamodule=lambda _: SampleDataModule())
+        for k in (LazilyBuiltModule, Plain)
+    )
+    torch.testing.assert_close(
+        read_reply_weights(send_initial_weights(late)), read_reply_weights(send_initial_weights(plain)), rtol=0, atol=0
+    )
+    assert dict(send_initial_weights(late, "evaluate").content["metrics"]) == dict(
+        send_initial_weights(plain, "evaluate").content["metrics"]
+    )
 
 
 def test_clients_with_equal_steps_send_equal_metric_names():
     steps = []
 
-    class Counting(Plain):
+    class StepCountingModule(Plain):
         def on_train_end(self):
             steps.append(self.global_step)
 
     app = client_app(
-        module=lambda context: Counting(),
-        datamodule=lambda context: Data((16, 32, 240)[context.node_config["partition-id"]]),
+        module=lambda context: StepCountingModule(),
+        datamodule=lambda context: SampleDataModule((16, 32, 240)[context.node_config["partition-id"]]),
         trainer={"max_steps": 20},
     )
     strategy = Robust(FedAvg(fraction_evaluate=0.0), f=1)
@@ -194,52 +221,62 @@ def test_clients_with_equal_steps_send_equal_metric_names():
 def test_fedprox_equals_its_term_in_the_loss(kind, options):
     start, options = list(Plain().parameters()), {"max_epochs": 3, **options}
 
-    class WithTerm(kind):
-        def loss(self, batch):
+    class ModuleWithProximalTerm(kind):
+        def compute_loss(self, batch):
             distance = sum((p - q.detach()).square().sum() for p, q in zip(self.parameters(), start, strict=True))
-            return super().loss(batch) + 0.8 / 2 * distance
+            return super().compute_loss(batch) + 0.8 / 2 * distance
 
-    def train(**settings):
-        app = client_app(module=lambda _: kind(), datamodule=lambda _: Data(), trainer=options, **settings)
-        return weights(ask(app, **{"proximal-mu": 0.8}))
+    def train_one_round(**settings):
+        app = client_app(module=lambda _: kind(), datamodule=lambda _: SampleDataModule(), trainer=options, **settings)
+        return read_reply_weights(send_initial_weights(app, **{"proximal-mu": 0.8}))
 
-    torch.testing.assert_close(train(), fit_twin(WithTerm(), options))
-    torch.testing.assert_close(train(proximal=False), fit_twin(kind(), options))
+    torch.testing.assert_close(train_one_round(), fit_in_plain_trainer(ModuleWithProximalTerm(), options))
+    torch.testing.assert_close(train_one_round(proximal=False), fit_in_plain_trainer(kind(), options))
 
 
 def test_the_mu_of_flowers_fedprox_holds_clients_back():
     from flwr.serverapp.strategy import FedProx
 
-    def change(mu):
-        app = client_app(module=lambda _: Plain(), datamodule=lambda _: Data())
+    def measure_update_norm(mu):
+        app = client_app(module=lambda _: Plain(), datamodule=lambda _: SampleDataModule())
         strategy, start = Robust(FedProx(fraction_evaluate=0.0, proximal_mu=mu), f=1), Plain().state_dict()
         arrays = strategy.start(LocalGrid(dict.fromkeys(range(3), app)), ArrayRecord(start), num_rounds=1).arrays
         return sum((array - start[name]).norm() for name, array in arrays.to_torch_state_dict().items())
 
-    assert change(3.0) < 0.7 * change(0.0)
+    assert measure_update_norm(3.0) < 0.7 * measure_update_norm(0.0)
 
 
 def test_the_config_of_the_round_reaches_functions_that_require_it():
     app = client_app(
         module=lambda context, config: Plain(config["lr"]),
-        datamodule=lambda context, count=20: Data(count),
+        datamodule=lambda context, count=20: SampleDataModule(count),
         trainer=lambda context, config: {"max_steps": config["steps"]},
     )
-    torch.testing.assert_close(weights(ask(app, lr=0.01, steps=4)), fit_twin(Plain(0.01), {"max_steps": 4}))
+    torch.testing.assert_close(
+        read_reply_weights(send_initial_weights(app, lr=0.01, steps=4)),
+        fit_in_plain_trainer(Plain(0.01), {"max_steps": 4}),
+    )
 
 
 def test_batches_without_a_common_first_dimension_are_counted_by_their_loader():
-    def with_edges(rows):
+    def collate_with_edge_index(rows):
         return *torch.utils.data.default_collate(rows), torch.zeros(2, 5)
 
-    class Unsized(Data):
+    class UnsizedDataModule(SampleDataModule):
         def train_dataloader(self):
             return iter(super().train_dataloader())
 
-    app = client_app(module=lambda _: Plain(), datamodule=lambda _: Data(collate_fn=with_edges))
-    assert [ask(app, kind).content["metrics"]["num-examples"] for kind in ("train", "evaluate")] == [20, 20]
-    app = client_app(module=lambda _: Plain(), datamodule=lambda _: Unsized(collate_fn=with_edges))
-    assert "client_app(count=...)" in ask(app).error.reason
+    app = client_app(
+        module=lambda _: Plain(), datamodule=lambda _: SampleDataModule(collate_fn=collate_with_edge_index)
+    )
+    assert [send_initial_weights(app, kind).content["metrics"]["num-examples"] for kind in ("train", "evaluate")] == [
+        20,
+        20,
+    ]
+    app = client_app(
+        module=lambda _: Plain(), datamodule=lambda _: UnsizedDataModule(collate_fn=collate_with_edge_index)
+    )
+    assert "client_app(count=...)" in send_initial_weights(app).error.reason
 
 
 @pytest.mark.parametrize(
@@ -253,4 +290,4 @@ def test_batches_without_a_common_first_dimension_are_counted_by_their_loader():
 )
 def test_wrong_settings_are_refused_before_a_message(settings, message):
     with pytest.raises(SpecError, match=message):
-        client_app(**{"module": lambda _: Plain(), "datamodule": lambda _: Data(), **settings})
+        client_app(**{"module": lambda _: Plain(), "datamodule": lambda _: SampleDataModule(), **settings})

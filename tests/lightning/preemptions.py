@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader
 
 from byzflow_lightning import RobustDDP
 from tests.lightning.conftest import ROOT
-from tests.lightning.model import Net, blobs
+from tests.lightning.model import Net, make_blobs
 from tests.lightning.ranks import prepare_forks
 from tests.ports import LOOPBACK
 from tests.preloaded import LIGHTNING, preloaded_python
@@ -29,7 +29,7 @@ DEADLINE_S = 300
 CHECKPOINT = "on_exception.ckpt"
 
 
-class Endless(Net):
+class PreemptedNet(Net):
     def on_train_start(self):
         signal.alarm(DEADLINE_S)
         if self.global_rank == 0:
@@ -42,7 +42,7 @@ class Endless(Net):
         self.log("loss", self.training_step(batch, index))
 
     def train_dataloader(self):
-        return DataLoader(blobs(96 * RANKS), 8, num_workers=WORKERS, multiprocessing_context="fork")
+        return DataLoader(make_blobs(96 * RANKS), 8, num_workers=WORKERS, multiprocessing_context="fork")
 
     val_dataloader = train_dataloader
 
@@ -51,7 +51,7 @@ class Endless(Net):
         return super().configure_optimizers()
 
 
-def train():
+def train_until_stopped():
     prepare_forks()
     if os.getpgid(0) != os.getpid():  # torchrun gives each rank a group, but a preloaded Python is not within it
         os.setsid()
@@ -60,17 +60,17 @@ def train():
         callbacks=[RobustDDP("auto", f=1), pl.callbacks.OnExceptionCheckpoint(".")],
         enable_progress_bar=False, enable_model_summary=False,
     )  # fmt: skip
-    trainer.fit(Endless(norm=True, lr=0.01), ckpt_path="previous.ckpt" if Path("previous.ckpt").exists() else None)
+    trainer.fit(PreemptedNet(norm=True, lr=0.01), ckpt_path="previous.ckpt" if Path("previous.ckpt").exists() else None)
 
 
-def _read_groups(pipe):
+def _read_process_groups(pipe):
     text = b""
     while text.count(b"\n") < RANKS and select.select([pipe], [], [], DEADLINE_S)[0]:
         text += os.read(pipe, 100)
     return [int(group) for group in text.split()]
 
 
-def stop_once(folder, delay_s, python=None):
+def launch_and_preempt(folder, delay_s, python=None):
     """Return the steps at the start and in the checkpoint. Another `python` gets its signal from torchrun alone."""
     command = [preloaded_python(LIGHTNING), "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
     command += ["--no-python", f"--nproc-per-node={RANKS}", python or command[0], __file__]
@@ -82,7 +82,7 @@ def stop_once(folder, delay_s, python=None):
         command, cwd=folder, env=os.environ | variables, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
     )
     try:
-        groups = _read_groups(pipe)
+        groups = _read_process_groups(pipe)
         time.sleep(delay_s)
         if python is None:
             for group in groups:
@@ -101,15 +101,15 @@ def stop_once(folder, delay_s, python=None):
     return int((folder / "resumed").read_text()), torch.load(checkpoint, weights_only=False)["global_step"]
 
 
-def check_stops(folder, count, python=None):
+def check_resumes_after_preemptions(folder, count, python=None):
     """Stop a training at `count` random moments. One more run shows that the last checkpoint resumes too."""
     generator, saved = random.Random(0), 0
     for _ in range(count + 1):
-        resumed, step = stop_once(folder, generator.uniform(0, MAX_DELAY_S), python)
+        resumed, step = launch_and_preempt(folder, generator.uniform(0, MAX_DELAY_S), python)
         print(f"resumed at step {resumed}, and saved step {step}", file=sys.stderr)
         assert step > resumed == saved
         saved = step
 
 
 if __name__ == "__main__":
-    train()
+    train_until_stopped()

@@ -20,9 +20,9 @@ def test_the_documented_restart_recipe_works(tmp_path: Path) -> None:
     command += ["--max-restarts=3"]
     environment = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": LOOPBACK, "PYTHONPATH": str(ROOT)}
     environment["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
-    done = subprocess.run(
-        [*command, "-m", "tests.lightning.restarted", str(tmp_path)],
+    process = subprocess.run(
+        [*command, "-m", "tests.lightning.torchrun_restart", str(tmp_path)],
         cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=300,
     )  # fmt: skip
-    assert done.returncode == 0, done.stderr[-4000:]
-    assert (tmp_path / "found").read_text() == "1 20"  # one restart; 4 epochs of 5 steps
+    assert process.returncode == 0, process.stderr[-4000:]
+    assert (tmp_path / "restarts_and_steps").read_text() == "1 20"  # one restart; 4 epochs of 5 steps

@@ -1,4 +1,4 @@
-"""Trainings on three ranks that cannot go on: `python -m tests.lightning.endings CASE ...` writes `endings.json`.
+"""Trainings on three ranks that cannot go on: `python -m tests.lightning.shutdowns CASE ...` writes `shutdowns.json`.
 
 No launcher ends the ranks, so each must end by itself. A case is a name of CASES, and optionally ":" and a seed.
 """
@@ -26,17 +26,17 @@ from torch.utils.data import DataLoader, Dataset
 
 from byzflow_lightning import RobustDDP
 from tests.lightning.conftest import run_python
-from tests.lightning.mishaps import ERROR_TEXT, signal_all_processes
+from tests.lightning.launcher_faults import ERROR_TEXT, signal_all_processes
+from tests.lightning.rank_training import fit_on_ranks, get_rank
 from tests.lightning.ranks import prepare_forks
-from tests.lightning.run import fit, rank
 
-RANKS, STEP = 3, 3
+RANKS, EVENT_STEP = 3, 3
 DEADLINE_S = 120
 MAX_DELAY_S = 0.5
-WORKERS = {"num_workers": 2, "multiprocessing_context": "fork"}
+WORKER_OPTIONS = {"num_workers": 2, "multiprocessing_context": "fork"}
 
 
-class Samples(Dataset):
+class LargeSampleDataset(Dataset):
     """A batch exceeds the buffer of a pipe, so a worker usually dies amid a message."""
 
     def __init__(self, count=10_000, stuck_index=None):
@@ -53,7 +53,7 @@ class Samples(Dataset):
         return torch.ones(1), bytes(100_000)
 
 
-class Resumable(DataLoader):
+class ResumableLoader(DataLoader):
     """Starts its workers without `DataLoader.__iter__`, as torchdata's does. SIGTERM can come while it waits."""
 
     signal_index = None
@@ -74,7 +74,7 @@ class Resumable(DataLoader):
         self.done = state["done"]
 
 
-class Module(pl.LightningModule):
+class ModuleWithEvent(pl.LightningModule):
     def __init__(self, loader, event, step, val_loader):
         super().__init__()
         self.layer = torch.nn.Linear(1, 1)
@@ -101,76 +101,84 @@ class Module(pl.LightningModule):
         return torch.optim.SGD(self.parameters(), 0.01)
 
 
-def train(loader, event=None, step=STEP, val_loader=None, **options):
+def fit_with_event(loader, event=None, step=EVENT_STEP, val_loader=None, **options):
     options |= {"use_distributed_sampler": False, "num_sanity_val_steps": 0, "enable_checkpointing": True}
     options["limit_val_batches"] = float(val_loader is not None)
-    module = Module(loader, event, step if event else None, val_loader)
-    fit(module, {}, options, RobustDDP("auto", f=1), pl.callbacks.OnExceptionCheckpoint("."))
+    module = ModuleWithEvent(loader, event, step if event else None, val_loader)
+    fit_on_ranks(module, {}, options, RobustDDP("auto", f=1), pl.callbacks.OnExceptionCheckpoint("."))
 
 
 def kill_worker():
     os.kill(multiprocessing.active_children()[0].pid, signal.SIGKILL)
 
 
-def kill_at_random_moment():
+def kill_worker_at_random_moment():
     timer = threading.Timer(random.uniform(0, MAX_DELAY_S), kill_worker)
-    is_chosen = random.randrange(RANKS) == rank()
-    train(DataLoader(Samples(), **WORKERS), timer.start if is_chosen else None)
+    is_chosen = random.randrange(RANKS) == get_rank()
+    fit_with_event(DataLoader(LargeSampleDataset(), **WORKER_OPTIONS), timer.start if is_chosen else None)
 
 
 def fail_in_exchange():
     patch = mock.patch.object(dist, "all_to_all_single", side_effect=[ValueError(ERROR_TEXT)])
-    train(DataLoader(Samples(8)), patch.start if rank() == 1 else None)
+    fit_with_event(DataLoader(LargeSampleDataset(8)), patch.start if get_rank() == 1 else None)
 
 
 def miss_functional_collective(is_compiled):
-    def reduce(x):
+    def all_reduce_plus_one(x):
         return functional.all_reduce(x, "sum", dist.group.WORLD) + 1
 
-    def communicate():
-        function = torch.compile(reduce, backend="aot_eager", fullgraph=True) if is_compiled else reduce
+    def fail_between_collectives():
+        function = (
+            torch.compile(all_reduce_plus_one, backend="aot_eager", fullgraph=True)
+            if is_compiled
+            else all_reduce_plus_one
+        )
         assert function(torch.ones(1)).item() == RANKS + 1
-        if rank() == 1:
+        if get_rank() == 1:
             raise ValueError(ERROR_TEXT)
         function(torch.ones(1))
 
-    train(DataLoader(Samples(8)), communicate, step=0)
+    fit_with_event(DataLoader(LargeSampleDataset(8)), fail_between_collectives, step=0)
 
 
-def outlive_stuck_worker():
-    is_stuck = rank() == 1
-    train(DataLoader(Samples(3, 2), timeout=2, **WORKERS) if is_stuck else DataLoader(Samples(3)))
+def fit_with_stuck_worker():
+    is_stuck = get_rank() == 1
+    fit_with_event(
+        DataLoader(LargeSampleDataset(3, 2), timeout=2, **WORKER_OPTIONS)
+        if is_stuck
+        else DataLoader(LargeSampleDataset(3))
+    )
 
 
-def stop_in_step(starts_early):
-    loader = Resumable(Samples(), **WORKERS)
+def send_sigterm_in_step(starts_early):
+    loader = ResumableLoader(LargeSampleDataset(), **WORKER_OPTIONS)
     if starts_early:
-        loader = DataLoader(Samples(), persistent_workers=True, **WORKERS)
+        loader = DataLoader(LargeSampleDataset(), persistent_workers=True, **WORKER_OPTIONS)
         next(iter(loader))
-    train(loader, partial(signal_all_processes, signal.SIGTERM))
+    fit_with_event(loader, partial(signal_all_processes, signal.SIGTERM))
 
 
-def stop_in_fetch(ranks, validates=False):
-    loader = Resumable(Samples(8), **WORKERS)
-    if rank() in ranks:
-        loader.signal_index = STEP
+def send_sigterm_in_fetch(ranks, validates=False):
+    loader = ResumableLoader(LargeSampleDataset(8), **WORKER_OPTIONS)
+    if get_rank() in ranks:
+        loader.signal_index = EVENT_STEP
     if validates:
-        train(DataLoader(Samples(2)), val_loader=loader)
+        fit_with_event(DataLoader(LargeSampleDataset(2)), val_loader=loader)
     else:
-        train(loader)
+        fit_with_event(loader)
 
 
 CASES = {
-    "killed worker": kill_at_random_moment,
-    "stuck worker": outlive_stuck_worker,
+    "killed worker": kill_worker_at_random_moment,
+    "stuck worker": fit_with_stuck_worker,
     "error in the exchange": fail_in_exchange,
     "functional collective": partial(miss_functional_collective, is_compiled=False),
     "compiled collective": partial(miss_functional_collective, is_compiled=True),
-    "SIGTERM with a subclass": partial(stop_in_step, starts_early=False),
-    "SIGTERM with earlier workers": partial(stop_in_step, starts_early=True),
-    "SIGTERM while all fetch": partial(stop_in_fetch, range(RANKS)),
-    "SIGTERM while one fetches": partial(stop_in_fetch, [1]),
-    "SIGTERM in validation": partial(stop_in_fetch, [0, 1], validates=True),
+    "SIGTERM with a subclass": partial(send_sigterm_in_step, starts_early=False),
+    "SIGTERM with earlier workers": partial(send_sigterm_in_step, starts_early=True),
+    "SIGTERM while all fetch": partial(send_sigterm_in_fetch, range(RANKS)),
+    "SIGTERM while one fetches": partial(send_sigterm_in_fetch, [1]),
+    "SIGTERM in validation": partial(send_sigterm_in_fetch, [0, 1], validates=True),
 }
 
 
@@ -209,12 +217,12 @@ def run_case(case, folder):
     return report
 
 
-def run_cases(folder, cases):
-    run_python(folder, "-m", "tests.lightning.endings", *cases)
-    return json.loads((folder / "endings.json").read_text())
+def run_shutdown_cases(folder, cases):
+    run_python(folder, "-m", "tests.lightning.shutdowns", *cases)
+    return json.loads((folder / "shutdowns.json").read_text())
 
 
-def check_failure(report, message):
+def assert_all_ranks_failed(report, message):
     assert report["all processes ended"], report["log"]
     assert report["codes"] == [1] * RANKS, report["log"]
     assert f"it ends the run with {message}" in report["log"] or f"communicates, with {message}" in report["log"]
@@ -225,4 +233,4 @@ if __name__ == "__main__":
     RobustDDP("auto", f=1)  # loads the plugins once
     prepare_forks()
     reports = {case: run_case(case, Path(f"case{index}").absolute()) for index, case in enumerate(sys.argv[1:])}
-    Path("endings.json").write_text(json.dumps(reports))
+    Path("shutdowns.json").write_text(json.dumps(reports))

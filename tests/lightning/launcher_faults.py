@@ -1,6 +1,7 @@
-"""One training on three ranks, with a mishap on one of them: `python mishaps.py FOLDER CELL_AS_JSON`.
+"""One training on three ranks, with a fault on one of them: `python launcher_faults.py FOLDER CASE_AS_JSON`.
 
-`run_cell` starts it as a user would, and says how it ended. Each rank ends itself at a deadline, so none is left over.
+`launch_fault_case` starts it as a user would, and says how it ended.
+Each rank ends itself at a deadline, so none is left over.
 """
 
 from __future__ import annotations
@@ -24,21 +25,21 @@ from torch.utils.data import DataLoader
 from byzflow import make_verdict
 from byzflow_lightning import RobustDDP
 from tests.lightning.conftest import ROOT
-from tests.lightning.model import CLASSES, FEATURES, blobs
+from tests.lightning.model import CLASSES, FEATURES, make_blobs
 from tests.lightning.ranks import prepare_forks
 from tests.ports import LOOPBACK, choose_lightning_port
 from tests.preloaded import LIGHTNING, preloaded_python
 
 RANKS, BATCHES, EPOCHS = 3, 8, 2
 ERROR_TEXT = "caption 17 is empty"
-ROBUST_DEADLINE_S, PLAIN_DEADLINE_S = 120, 15  # after the mishap; plain DDP hangs in some cells
+ROBUST_DEADLINE_S, PLAIN_DEADLINE_S = 120, 15  # after the fault; plain DDP hangs in some cases
 START_DEADLINE_S = 600
 
 
 @dataclass(frozen=True)
-class Cell:
+class FaultCase:
     launcher: str  # ddp, ddp_spawn, ddp_fork or torchrun
-    mishap: str  # NaN, error, dead rank or SIGTERM
+    fault: str  # NaN, error, dead rank or SIGTERM
     workers: int = 0
     communicates: bool = False
     precision: str = "32-true"
@@ -46,7 +47,7 @@ class Cell:
     is_robust: bool = True
 
     def __str__(self):
-        options = [self.launcher, self.mishap, f"{self.workers} workers", self.precision, f"{self.accumulation} passes"]
+        options = [self.launcher, self.fault, f"{self.workers} workers", self.precision, f"{self.accumulation} passes"]
         return ", ".join([*options, "all_gather" if self.communicates else "local"])
 
 
@@ -65,35 +66,35 @@ def signal_all_processes(number):
     subprocess.run(["sh", "-c", f"kill -{int(number)} {' '.join(map(str, pids))}"], check=True)
 
 
-class Unlucky(pl.LightningModule):
-    def __init__(self, cell, folder):
+class FaultyModule(pl.LightningModule):
+    def __init__(self, case, folder):
         super().__init__()
-        self.cell, self.folder = cell, folder
+        self.case, self.folder = case, folder
         self.net = nn.Sequential(nn.Linear(FEATURES, 16), nn.ReLU(), nn.Linear(16, CLASSES))
 
     def training_step(self, batch, index):
         x, y = batch
         if (self.current_epoch, index) == (0, 2):  # all ranks pass this step, and may hang in the next
-            signal.alarm(ROBUST_DEADLINE_S if self.cell.is_robust else PLAIN_DEADLINE_S)
+            signal.alarm(ROBUST_DEADLINE_S if self.case.is_robust else PLAIN_DEADLINE_S)
             (self.folder / "armed").touch()
         if (self.current_epoch, index) == (0, 4):
-            x = self.meet_mishap(x)
+            x = self.inject_fault(x)
         scores = self.net(x)
         loss = nn.functional.cross_entropy(scores, y)
-        if self.cell.communicates:
+        if self.case.communicates:
             loss = loss + 0.01 * self.all_gather(scores.float(), sync_grads=True).square().mean()
         return loss
 
-    def meet_mishap(self, x):
-        if self.cell.mishap == "SIGTERM":
+    def inject_fault(self, x):
+        if self.case.fault == "SIGTERM":
             signal_all_processes(signal.SIGTERM)
         if self.global_rank != 1:
             return x
-        if self.cell.mishap == "error":
+        if self.case.fault == "error":
             raise ValueError(ERROR_TEXT)
-        if self.cell.mishap == "dead rank":
+        if self.case.fault == "dead rank":
             signal.raise_signal(signal.SIGKILL)
-        return x * torch.nan if self.cell.mishap == "NaN" else x
+        return x * torch.nan if self.case.fault == "NaN" else x
 
     def on_train_end(self):
         if all(parameter.isfinite().all() for parameter in self.parameters()):
@@ -103,31 +104,31 @@ class Unlucky(pl.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.1)
 
 
-def train(cell, folder):
+def fit_with_fault(case, folder):
     prepare_forks()
     if "LOCAL_RANK" not in os.environ:  # a spawned rank needs descriptors, which the preloaded Python does not pass on
         multiprocessing.set_executable(os.environ["REAL_PYTHON"])
-    callbacks = [RobustDDP(f=1)] if cell.is_robust else []
-    if cell.mishap == "SIGTERM":
+    callbacks = [RobustDDP(f=1)] if case.is_robust else []
+    if case.fault == "SIGTERM":
         callbacks.append(pl.callbacks.OnExceptionCheckpoint(folder))
     trainer = pl.Trainer(
-        accelerator="cpu", devices=RANKS, strategy="ddp" if cell.launcher == "torchrun" else cell.launcher,
-        precision=cell.precision, accumulate_grad_batches=cell.accumulation, max_epochs=EPOCHS, callbacks=callbacks,
+        accelerator="cpu", devices=RANKS, strategy="ddp" if case.launcher == "torchrun" else case.launcher,
+        precision=case.precision, accumulate_grad_batches=case.accumulation, max_epochs=EPOCHS, callbacks=callbacks,
         default_root_dir=folder, logger=False, enable_progress_bar=False, enable_model_summary=False,
     )  # fmt: skip
-    context = "fork" if cell.workers else None
-    loader = DataLoader(blobs(4 * BATCHES * RANKS), 4, num_workers=cell.workers, multiprocessing_context=context)
-    trainer.fit(Unlucky(cell, folder), loader)
-    if cell.is_robust and trainer.is_global_zero:  # also in a main process that has spawned the ranks
+    context = "fork" if case.workers else None
+    loader = DataLoader(make_blobs(4 * BATCHES * RANKS), 4, num_workers=case.workers, multiprocessing_context=context)
+    trainer.fit(FaultyModule(case, folder), loader)
+    if case.is_robust and trainer.is_global_zero:  # also in a main process that has spawned the ranks
         print(f"the program got: {make_verdict(callbacks[0]).suspects}")
 
 
-def run_cell(cell, folder, *, is_robust):
+def launch_fault_case(case, folder, *, is_robust):
     """Return the outcome and the output. The output ends only when all processes have ended."""
     folder.mkdir()
     python = preloaded_python(LIGHTNING)
-    command = arguments = [__file__, str(folder), json.dumps(asdict(replace(cell, is_robust=is_robust)))]
-    if cell.launcher == "torchrun":
+    command = arguments = [__file__, str(folder), json.dumps(asdict(replace(case, is_robust=is_robust)))]
+    if case.launcher == "torchrun":
         command = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--no-python"]
         command += [f"--nproc-per-node={RANKS}", python, *arguments]
     paths = os.pathsep.join([str(ROOT), str(ROOT / "plugins"), str(ROOT / "strategies")])
@@ -147,7 +148,7 @@ def run_cell(cell, folder, *, is_robust):
     assert (folder / "armed").exists(), output
     if is_late:
         return Outcome.HANGS, output
-    return _judge_end(cell, folder, process.returncode, output), output
+    return _classify_outcome(case, folder, process.returncode, output), output
 
 
 def _read_output(process, armed, deadline_s):
@@ -165,7 +166,7 @@ def _read_output(process, armed, deadline_s):
     return process.communicate(timeout=START_DEADLINE_S)[0], True
 
 
-def _judge_end(cell, folder, code, output):
+def _classify_outcome(case, folder, code, output):
     if code == 0 and len(list(folder.glob("trained?"))) == RANKS:
         return Outcome.TRAINS_ON
     is_clean = {
@@ -174,23 +175,23 @@ def _judge_end(cell, folder, code, output):
         "dead rank": code != 0 and "INTERNAL ASSERT" not in output,
         "SIGTERM": (folder / "on_exception.ckpt").exists() and "DataLoader worker" not in output,
     }
-    return Outcome.ENDS_CLEANLY if is_clean[cell.mishap] else Outcome.LOSES_WORK
+    return Outcome.ENDS_CLEANLY if is_clean[case.fault] else Outcome.LOSES_WORK
 
 
-def check_cell(cell, folder, *, has_twin=True):
+def check_fault_outcome(case, folder, *, runs_baseline=True):
     """Assert the outcome that the manual promises, and that it is no worse than plain DDP's. Return the output."""
-    robust, output = run_cell(cell, folder / "robust", is_robust=True)
-    trains_on = cell.mishap == "NaN" or (cell.mishap == "error" and not cell.communicates)
+    robust, output = launch_fault_case(case, folder / "robust", is_robust=True)
+    trains_on = case.fault == "NaN" or (case.fault == "error" and not case.communicates)
     assert robust == (Outcome.TRAINS_ON if trains_on else Outcome.ENDS_CLEANLY), output[-6000:]
     if trains_on:
         # all_gather takes a NaN into each rank's loss, but only into this rank's gradient
         assert "the program got: ['rank 1 (" in output, output[-6000:]
-    if has_twin and not trains_on:  # no outcome is better than that
-        plain, _ = run_cell(cell, folder / "plain", is_robust=False)
-        print(f"{cell}: plain DDP {plain.name}, RobustDDP {robust.name}")
+    if runs_baseline and not trains_on:  # no outcome is better than that
+        plain, _ = launch_fault_case(case, folder / "plain", is_robust=False)
+        print(f"{case}: plain DDP {plain.name}, RobustDDP {robust.name}")
         assert robust >= plain
     return output
 
 
 if __name__ == "__main__":
-    train(Cell(**json.loads(sys.argv[2])), Path(sys.argv[1]))
+    fit_with_fault(FaultCase(**json.loads(sys.argv[2])), Path(sys.argv[1]))

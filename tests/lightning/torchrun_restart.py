@@ -1,4 +1,4 @@
-"""Run under torchrun by test_restarted.py: the last rank dies once, in the third epoch."""
+"""Run under torchrun by test_torchrun_restart.py: the last rank dies once, in the third epoch."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from byzflow_lightning import RobustDDP
 from tests.lightning.model import Net
 
 
-class Mortal(Net):
+class NetThatCrashesOnce(Net):
     def on_train_epoch_start(self) -> None:
         first = os.environ["TORCHELASTIC_RESTART_COUNT"] == "0"
         if first and self.current_epoch == 2 and self.global_rank == self.trainer.world_size - 1:
@@ -26,6 +26,6 @@ if __name__ == "__main__":
         accelerator="cpu", strategy="ddp", devices=int(os.environ["WORLD_SIZE"]), max_epochs=4, logger=False,
         callbacks=[RobustDDP("mean"), ModelCheckpoint(folder, save_last=True)], enable_progress_bar=False,
     )  # fmt: skip
-    trainer.fit(Mortal(), ckpt_path="last")
+    trainer.fit(NetThatCrashesOnce(), ckpt_path="last")
     if trainer.is_global_zero:
-        (folder / "found").write_text(f"{os.environ['TORCHELASTIC_RESTART_COUNT']} {trainer.global_step}")
+        (folder / "restarts_and_steps").write_text(f"{os.environ['TORCHELASTIC_RESTART_COUNT']} {trainer.global_step}")

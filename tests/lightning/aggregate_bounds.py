@@ -1,4 +1,4 @@
-"""Run by four ranks: every aggregator, honest ranks that fail, and one rank that attacks."""
+"""Run by four ranks: how far one attacker moves each aggregate while some honest ranks fail."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from torch.nn.parallel import DistributedDataParallel
 from byzflow.errors import ByzflowError, NotEnoughSenders
 from byzflow.registry.plugins import installed
 from byzflow_lightning import RobustReducer
-from tests.lightning.run import identical, rank, world
+from tests.lightning.rank_training import get_rank, get_world_size, is_equal_on_all_ranks
 
 CHAINS = ("arc | caf", "nnm | trimmed_mean", "arc | nnm | median", "momentum | median")
 ATTACKS = {"far": 1e6, "farther": -1e30, "near": 0.7}  # the attacker's gradient in each coordinate
-ACCIDENTS = (("", 0), ("nan", 1), ("absent", 2), ("inf", 3), ("nan loss", 3))  # and of how many ranks
+HONEST_FAILURES = (("", 0), ("nan", 1), ("absent", 2), ("inf", 3), ("nan loss", 3))  # and of how many ranks
 
 
-def everything() -> dict[str, Any]:
+def measure_all_aggregators() -> dict[str, Any]:
     """Aggregator -> why it is refused, or how far the worst result was from what honest gradients and 0 span."""
-    names = [each.operator.name for each in installed().of_kind("aggregator")]
-    return {name: tried(name) for name in (*names, *CHAINS)}
+    names = [plugin.operator.name for plugin in installed().of_kind("aggregator")]
+    return {name: measure_worst_deviation(name) for name in (*names, *CHAINS)}
 
 
-def tried(name: str) -> Any:
+def measure_worst_deviation(name: str) -> Any:
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(3, 4), nn.Linear(4, 2))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -34,23 +34,25 @@ def tried(name: str) -> Any:
         reducer.attach(DistributedDataParallel(model))
     except (NotEnoughSenders, ByzflowError) as error:
         return str(error)
-    if reducer.aggregator.bounds(world(), 1, None).breakdown == 0:
+    if reducer.aggregator.bounds(get_world_size(), 1, None).breakdown == 0:
         return "nothing bounds it"
     worst = {"outside": 0.0, "at": "", "identical": True}
-    for attack, (accident, failing) in product(ATTACKS, ACCIDENTS):
-        honest = [torch.full((26,), 1.0 + each / 10) for each in range(world() - 1)]  # the last rank attacks
-        mine = torch.full((26,), ATTACKS[attack]) if rank() == world() - 1 else honest[rank()]
-        send(model, mine, accident if rank() < failing else "", reducer)
+    for attack, (accident, failing) in product(ATTACKS, HONEST_FAILURES):
+        honest = [
+            torch.full((26,), 1.0 + honest_rank / 10) for honest_rank in range(get_world_size() - 1)
+        ]  # the last rank attacks
+        own_gradient = torch.full((26,), ATTACKS[attack]) if get_rank() == get_world_size() - 1 else honest[get_rank()]
+        set_gradient(model, own_gradient, accident if get_rank() < failing else "", reducer)
         reducer.reduce(optimizer)
         result = torch.cat([torch.zeros(p.numel()) if p.grad is None else p.grad.flatten() for p in model.parameters()])
         outside = float(torch.relu(result - 1.2).max() + torch.relu(-result).max())
         if not outside <= worst["outside"]:
             worst |= {"outside": outside, "at": f"{attack}, {accident} on {failing} ranks"}
-        worst["identical"] = worst["identical"] and identical(result)
+        worst["identical"] = worst["identical"] and is_equal_on_all_ranks(result)
     return worst
 
 
-def send(model: nn.Module, gradient: Tensor, accident: str, reducer: RobustReducer) -> None:
+def set_gradient(model: nn.Module, gradient: Tensor, accident: str, reducer: RobustReducer) -> None:
     """Set this rank's gradient, or what an accident leaves of it."""
     bad = {"nan": torch.nan, "inf": torch.inf}.get(accident, 0.0)
     parts = gradient.split_with_sizes([p.numel() for p in model.parameters()])
@@ -60,7 +62,7 @@ def send(model: nn.Module, gradient: Tensor, accident: str, reducer: RobustReduc
 
 
 def main(arguments: list[str]) -> None:
-    """Print what was found, for a look by eye."""
-    found = everything()
-    if rank() == 0:
-        print(*(f"{name}: {each}" for name, each in found.items()), sep="\n")
+    """Print the reports, for debugging."""
+    reports = measure_all_aggregators()
+    if get_rank() == 0:
+        print(*(f"{name}: {report}" for name, report in reports.items()), sep="\n")

@@ -1,4 +1,4 @@
-"""A peer of `GossipTraining` beside its twin, a plain Trainer; and runs that resume beside runs that never stopped."""
+"""A peer of `GossipTraining` equals a plain Trainer, and a resumed run equals an uninterrupted one."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from byzflow.learning.trainer_needs import list_trainer_needs
 from byzflow_lightning import GossipTraining
 from byzflow_lightning.gossip_training import Peer
 from byzflow_lightning.peers.state_tree import decode_state_tree, encode_state_tree
-from tests.lightning.model import CLASSES, FEATURES, blobs
-from tests.lightning.small import PACKAGES, lightning_as_it_is, loader, make_module
+from tests.lightning.model import CLASSES, FEATURES, make_blobs
+from tests.lightning.small_models import PACKAGES, make_loader, make_module, silence_lightning
 from tests.lightning.twins import modules
 from tests.lightning.twins.programs import PROGRAMS, STEP_LR, TYPICAL_PROGRAMS, Program
 from tests.tiers import weekly_case, weekly_except
@@ -35,28 +35,28 @@ pytestmark = pytest.mark.slow
 assert_equal = partial(torch.testing.assert_close, rtol=0, atol=0, equal_nan=True)
 
 
-async def train_alone(node):
+async def train_without_mixing(node):
     """A program without mixing, so that each peer is its own twin."""
     while (t := await node.turn()) is not None:
         if node.contributes:
             await node.adopt(await node.train(t), t)
 
 
-def peers_of(module, data=(None, None), **settings):
+def make_single_peer_training(module, data=(None, None), **settings):
     """Return a training in which only peer 0 trains."""
-    return GossipTraining(module, list(data), f=0, program=train_alone, roles={1: "eval"}, **settings)
+    return GossipTraining(module, list(data), f=0, program=train_without_mixing, roles={1: "eval"}, **settings)
 
 
-def train(training, rounds):
-    with lightning_as_it_is():
+def train_and_get_first_module(training, rounds):
+    with silence_lightning():
         history = training.train(rounds)
     assert [report.errors for report in history if report.errors] == []
     return training[0].learner.module
 
 
-def fit_twin(module, data=None, **arguments):
-    with lightning_as_it_is(), seed_global_rngs(0):
-        trainer = pl.Trainer(**{**Program().trainer_arguments(Path()), "max_epochs": None, **arguments})
+def fit_in_plain_trainer(module, data=None, **arguments):
+    with silence_lightning(), seed_global_rngs(0):
+        trainer = pl.Trainer(**{**Program().make_trainer_arguments(Path()), "max_epochs": None, **arguments})
         trainer.fit(module, data)
     return trainer
 
@@ -64,18 +64,25 @@ def fit_twin(module, data=None, **arguments):
 @pytest.mark.parametrize("name", weekly_except(PROGRAMS, TYPICAL_PROGRAMS))
 def test_a_peer_equals_a_trainer(name, tmp_path):
     program = PROGRAMS[name]
-    twin = program.module()
-    trainer = fit_twin(twin, **program.trainer_arguments(tmp_path / "twin"))
-    module = train(peers_of(program.module(), steps=4, trainer=program.trainer_arguments(tmp_path / "peer")), 16)
-    assert_equal(module.state_dict(), twin.state_dict())
-    assert_equal(module.seen, twin.seen)
+    baseline = program.build_module()
+    trainer = fit_in_plain_trainer(baseline, **program.make_trainer_arguments(tmp_path / "twin"))
+    module = train_and_get_first_module(
+        make_single_peer_training(
+            program.build_module(), steps=4, trainer=program.make_trainer_arguments(tmp_path / "peer")
+        ),
+        16,
+    )
+    assert_equal(module.state_dict(), baseline.state_dict())
+    assert_equal(module.seen, baseline.seen)
     assert_equal(dict(module.trainer.callback_metrics), dict(trainer.callback_metrics))
-    assert (module.global_step, module.current_epoch) == (twin.global_step, twin.current_epoch)
+    assert (module.global_step, module.current_epoch) == (baseline.global_step, baseline.current_epoch)
     files = [sorted(path.name for path in (tmp_path / folder).rglob("*")) for folder in ("peer", "twin")]
     assert files[0] == files[1]
 
 
 class Plain(pl.LightningModule):
+    """A linear classifier that needs no Trainer. `options` go to SGD."""
+
     def __init__(self, **options):
         super().__init__()
         with seed_global_rngs(1):
@@ -85,26 +92,28 @@ class Plain(pl.LightningModule):
         return self.net(x)
 
     def training_step(self, batch, index):
-        loss = self.loss(batch)
+        loss = self.compute_loss(batch)
         self.log("loss", loss)
         return loss
 
-    def loss(self, batch):
+    def compute_loss(self, batch):
         return cross_entropy(self(batch[0].to(self.device)), batch[1])
 
     def validation_step(self, batch, index):
-        self.log("val_loss", self.loss(batch) + 0 * self.global_step)
+        self.log("val_loss", self.compute_loss(batch) + 0 * self.global_step)
 
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), lr=0.1, **self.options)
 
 
 class WarmsUp(Plain):
-    def loss(self, batch):
+    def compute_loss(self, batch):
         return cross_entropy(self(batch[0]), batch[1]) * min(1.0, self.global_step / 3)
 
 
 class ReadsLength(Plain):
+    """Its schedulers read the number of steps and of epochs from the Trainer."""
+
     def configure_optimizers(self):
         optimizer = torch.optim.SGD(self.parameters(), lr=0.1)
         schedulers = torch.optim.lr_scheduler
@@ -120,90 +129,95 @@ class BuiltInSetup(Plain):
 
 class Data(pl.LightningDataModule):
     def train_dataloader(self):
-        return DataLoader(blobs(40), 8, shuffle=True)
+        return DataLoader(make_blobs(40), 8, shuffle=True)
 
     def val_dataloader(self):
-        return DataLoader(blobs(16), 8)
+        return DataLoader(make_blobs(16), 8)
 
     def on_after_batch_transfer(self, batch, index):
         return batch[0] + torch.randn_like(batch[0]), batch[1]
 
 
-def batches(**options):
-    return DataLoader(blobs(40), 8, **options)
+def make_blob_loader(**options):
+    return DataLoader(make_blobs(40), 8, **options)
 
 
 @pytest.mark.parametrize(
     ("make_module", "make_data", "quick"),
     [
-        (Plain, batches, True),
-        (partial(Plain, momentum=0.9), batches, False),
-        (WarmsUp, batches, False),
-        (ReadsLength, batches, False),
-        (BuiltInSetup, batches, False),
+        (Plain, make_blob_loader, True),
+        (partial(Plain, momentum=0.9), make_blob_loader, False),
+        (WarmsUp, make_blob_loader, False),
+        (ReadsLength, make_blob_loader, False),
+        (BuiltInSetup, make_blob_loader, False),
         (Plain, Data, False),
-        (Plain, lambda: batches(sampler=DistributedSampler(blobs(40), 1, 0)), False),
+        (Plain, lambda: make_blob_loader(sampler=DistributedSampler(make_blobs(40), 1, 0)), False),
     ],
+    ids={make_blob_loader: "batches"}.get,
 )
 def test_rounds_are_the_steps_of_one_fit(make_module, make_data, quick):
     threads = set(threading.enumerate())
-    training = peers_of(make_module(), [make_data(), make_data()], steps=3)
-    module, twin = train(training, 4), make_module()
-    fit_twin(twin, make_data(), max_steps=12, max_epochs=3)
+    training = make_single_peer_training(make_module(), [make_data(), make_data()], steps=3)
+    module, baseline = train_and_get_first_module(training, 4), make_module()
+    fit_in_plain_trainer(baseline, make_data(), max_steps=12, max_epochs=3)
     assert isinstance(training[0], Peer) == quick
-    torch.testing.assert_close(module.state_dict(), twin.state_dict())
+    torch.testing.assert_close(module.state_dict(), baseline.state_dict())
     assert not [thread for thread in set(threading.enumerate()) - threads if thread.name == "byzflow-peer"]
 
 
 @pytest.mark.parametrize("steps", [5, 7])
 def test_every_hook_runs_as_in_a_trainer(steps):
-    def recorder(name):
+    def make_recording_hook(name):
         return lambda self, trainer, module, *arguments, **keywords: module.calls.append((name, trainer.global_step))
 
     hooks = [name for name in vars(pl.Callback) if name.startswith("on_") or name in ("setup", "teardown")]
-    callback = type("Recorder", (pl.Callback,), {name: recorder(name) for name in hooks})
-    module, twin = Plain(), Plain()
-    module.calls, twin.calls = [], []
-    module = train(peers_of(module, [Data(), Data()], trainer={"callbacks": [callback()]}), steps)
-    fit_twin(twin, Data(), max_steps=steps, callbacks=[callback()])
-    assert module.calls == twin.calls
+    callback = type("Recorder", (pl.Callback,), {name: make_recording_hook(name) for name in hooks})
+    module, baseline = Plain(), Plain()
+    module.calls, baseline.calls = [], []
+    module = train_and_get_first_module(
+        make_single_peer_training(module, [Data(), Data()], trainer={"callbacks": [callback()]}), steps
+    )
+    fit_in_plain_trainer(baseline, Data(), max_steps=steps, callbacks=[callback()])
+    assert module.calls == baseline.calls
 
 
 def test_only_the_first_peer_writes_files(tmp_path):
     arguments = {"logger": pl.loggers.CSVLogger(tmp_path), "callbacks": [pl.callbacks.ModelCheckpoint(tmp_path)]}
-    train(GossipTraining(Plain(), [Data(), Data()], f=0, steps=5, trainer=arguments), 2)
+    train_and_get_first_module(GossipTraining(Plain(), [Data(), Data()], f=0, steps=5, trainer=arguments), 2)
     files = sorted(path.name for path in tmp_path.rglob("*") if path.suffix in (".ckpt", ".csv"))
     assert files == ["epoch=1-step=10.ckpt", "metrics.csv"]
 
 
 @pytest.mark.parametrize("package", PACKAGES)
 def test_a_warm_up_learns_beside_an_attacker(package):
-    def step(module, batch, index):
+    def compute_warm_up_loss(module, batch, index):
         return cross_entropy(module.net(batch[0]), batch[1]) * min(1.0, module.global_step / 5)
 
-    module, test = make_module(package, step=step), loader()
+    module, test = make_module(package, step=compute_warm_up_loss), make_loader()
     type(module).forward = lambda self, x: self.net(x)
     attackers = [AttackNode("dissensus")]
-    training = GossipTraining(module, [loader()] * 3, aggregator="ubar", f=1, steps=8, test=test, attackers=attackers)
+    training = GossipTraining(
+        module, [make_loader()] * 3, aggregator="ubar", f=1, steps=8, test=test, attackers=attackers
+    )
     assert training.train(5)[-1].metrics["accuracy"] > 0.8
 
 
-class Noisy(modules.SavesExtraState):
+class ModuleWithDropoutAndShuffling(modules.SavesExtraState):
     def __init__(self):
         super().__init__(partial(nn.Dropout, 0.3), partial(torch.optim.Adam, lr=0.03), STEP_LR)
 
     def train_dataloader(self):
-        return batches(shuffle=True)
+        return make_blob_loader(shuffle=True)
 
 
-def own_generator():
-    return batches(shuffle=True, generator=torch.Generator().manual_seed(4))
+def make_loader_with_generator():
+    return make_blob_loader(shuffle=True, generator=torch.Generator().manual_seed(4))
 
 
-RESUMED = [
-    *((Program(Noisy), lambda: None, stop) for stop in (2, 5, 7)),
-    *((Program(partial(Plain, momentum=0.5)), own_generator, stop) for stop in (2, 5, 7)),
-    (Program(Plain), lambda: batches(sampler=DistributedSampler(blobs(40), 1, 0)), 7),
+RESUME_CASES = [
+    *((Program(ModuleWithDropoutAndShuffling), lambda: None, stop) for stop in (2, 5, 7)),
+    *((Program(partial(Plain, momentum=0.5)), make_loader_with_generator, stop) for stop in (2, 5, 7)),
+    (Program(Plain), lambda: make_blob_loader(sampler=DistributedSampler(make_blobs(40), 1, 0)), 7),
     (PROGRAMS["plateau scheduler"], lambda: None, 4),
     *(
         weekly_case(PROGRAMS[name], lambda: None, 4)
@@ -217,48 +231,63 @@ RESUMED = [
 ]
 
 
-@pytest.mark.parametrize(("program", "make_data", "stop"), RESUMED)
+@pytest.mark.parametrize(
+    ("program", "make_data", "stop"),
+    RESUME_CASES,
+    ids=lambda value: "own_generator" if value is make_loader_with_generator else None,
+)
 def test_a_resumed_run_equals_one_that_never_stopped(program, make_data, stop, tmp_path):
-    def run(rounds, **settings):
-        arguments = program.trainer_arguments(tmp_path) | {"max_epochs": None}
-        training = GossipTraining(program.module(), [make_data(), make_data()], f=0, trainer=arguments, **settings)
-        return train(training, rounds)
+    def train_peers(rounds, **settings):
+        arguments = program.make_trainer_arguments(tmp_path) | {"max_epochs": None}
+        training = GossipTraining(
+            program.build_module(), [make_data(), make_data()], f=0, trainer=arguments, **settings
+        )
+        return train_and_get_first_module(training, rounds)
 
-    run(stop, checkpoint=Checkpoint(tmp_path, every=stop))
-    resumed, whole = run(20 - stop, checkpoint=Checkpoint(tmp_path, every=99, resume=True)), run(20)
-    assert_equal(resumed.state_dict(), whole.state_dict())
-    assert (resumed.global_step, resumed.current_epoch) == (whole.global_step, whole.current_epoch)
+    train_peers(stop, checkpoint=Checkpoint(tmp_path, every=stop))
+    resumed, uninterrupted = (
+        train_peers(20 - stop, checkpoint=Checkpoint(tmp_path, every=99, resume=True)),
+        train_peers(20),
+    )
+    assert_equal(resumed.state_dict(), uninterrupted.state_dict())
+    assert (resumed.global_step, resumed.current_epoch) == (uninterrupted.global_step, uninterrupted.current_epoch)
 
 
 @pytest.mark.parametrize("stop", [5, 7])
 def test_a_checkpoint_of_peers_without_trainers_opens_with_its_counters(stop, tmp_path):
     """Version 0.1 wrote these states for all modules."""
-    data = [batches(), batches()]
-    train(GossipTraining(Plain(), data, f=0, checkpoint=Checkpoint(tmp_path, every=stop)), stop)
-    resumed = train(GossipTraining(WarmsUp(), data, f=0, checkpoint=Checkpoint(tmp_path, resume=True)), 12 - stop)
-    torch.testing.assert_close(resumed.state_dict(), train(GossipTraining(Plain(), data, f=0), 12).state_dict())
+    data = [make_blob_loader(), make_blob_loader()]
+    train_and_get_first_module(GossipTraining(Plain(), data, f=0, checkpoint=Checkpoint(tmp_path, every=stop)), stop)
+    resumed = train_and_get_first_module(
+        GossipTraining(WarmsUp(), data, f=0, checkpoint=Checkpoint(tmp_path, resume=True)), 12 - stop
+    )
+    torch.testing.assert_close(
+        resumed.state_dict(), train_and_get_first_module(GossipTraining(Plain(), data, f=0), 12).state_dict()
+    )
     assert (resumed.global_step, resumed.trainer.max_steps, resumed.current_epoch) == (12, 12, 3)
 
 
 def test_peers_in_subprocesses_train_as_local_ones(tmp_path):
     supervision = Supervision(backend="process:", workers=1, period=0, start_timeout=300)
     checkpoint = Checkpoint(model=tmp_path / "model.safetensors")
-    history = GossipTraining(WarmsUp(), [batches()] * 2, f=0, supervision=supervision, checkpoint=checkpoint).train(7)
+    history = GossipTraining(
+        WarmsUp(), [make_blob_loader()] * 2, f=0, supervision=supervision, checkpoint=checkpoint
+    ).train(7)
     assert not any(report.errors or report.events for report in history)
     from safetensors.torch import load_file
 
-    here = train(GossipTraining(WarmsUp(), [batches()] * 2, f=0), 7)
-    assert_equal(load_file(checkpoint.model), dict(here.state_dict()))
+    local_module = train_and_get_first_module(GossipTraining(WarmsUp(), [make_blob_loader()] * 2, f=0), 7)
+    assert_equal(load_file(checkpoint.model), dict(local_module.state_dict()))
 
 
 def test_bad_batches_cost_their_step_alone():
-    class Fails(Plain):
+    class ModuleWithBadBatches(Plain):
         def training_step(self, batch, index):
             if self.trainer.fit_loop.total_batch_idx == 3:
                 raise KeyError("label")
-            return self.loss(batch) * (torch.nan if index == 1 else 1.0)
+            return self.compute_loss(batch) * (torch.nan if index == 1 else 1.0)
 
-    training = peers_of(Fails(momentum=0.9), [batches(), batches()])
+    training = make_single_peer_training(ModuleWithBadBatches(momentum=0.9), [make_blob_loader(), make_blob_loader()])
     history = training.train(8)
     assert [report.round for report in history if report.errors] == [3]
     state = training[0].learner.module.trainer.optimizers[0].state
@@ -275,24 +304,24 @@ def test_unsupported_modules_and_trainers_raise(tmp_path):
         def on_train_epoch_end(self):
             raise KeyError("val_loss")
 
-    class Hides(nn.Linear):
+    class LayerReadingGlobalStep(nn.Linear):
         def forward(self, x):
             return super().forward(x) * self.owner[0].global_step
 
-    async def start(training):
+    async def start_training(training):
         await training.start()
 
-    data, hidden = [batches(), batches()], Plain()
-    hidden.net = Hides(FEATURES, CLASSES)
+    data, hidden = [make_blob_loader(), make_blob_loader()], Plain()
+    hidden.net = LayerReadingGlobalStep(FEATURES, CLASSES)
     hidden.net.owner = [hidden]
     with pytest.raises(SpecError, match=r"trainer.estimated_stepping_batches.*'max_steps'"):
-        asyncio.run(start(GossipTraining(ReadsLength(), data, f=0)))
+        asyncio.run(start_training(GossipTraining(ReadsLength(), data, f=0)))
     with pytest.raises(CheckpointError, match=r"checkpoint\['vocabulary'\] is a object"):
         GossipTraining(SavesObject(), data, f=0, checkpoint=Checkpoint(tmp_path)).train(1)
     with pytest.raises(SpecError, match="one device, got DDPStrategy"):
         GossipTraining(Plain(), data, f=0, trainer={"devices": 2}).train(1)
     with pytest.raises(SpecError, match=r"ubar.*manual optimization"):
-        GossipTraining(modules.Manual(), [None] * 4, aggregator="ubar", f=1)
+        GossipTraining(modules.ManualOptimization(), [None] * 4, aggregator="ubar", f=1)
     with pytest.raises(FederationError, match=r"no peer can train in round 5.*val_loss"):
         GossipTraining(FailsAfterEpoch(), data, f=0).train(9)
     with pytest.raises(FederationError, match=r"trainer.global_step.*trainer=\{\}"):
@@ -300,32 +329,32 @@ def test_unsupported_modules_and_trainers_raise(tmp_path):
 
 
 def test_the_needs_of_a_module_are_read_from_its_code():
-    class Escapes(Plain):
-        def loss(self, batch):
+    class ModuleWithDynamicGetattr(Plain):
+        def compute_loss(self, batch):
             return getattr(self, "global_" + "step")
 
     assert list_trainer_needs(Plain()) == list_trainer_needs(nn.Linear(1, 1)) == []
     assert list_trainer_needs(WarmsUp()) == ["global_step"]
     assert list_trainer_needs(BuiltInSetup()) == ["setup"]
-    assert list_trainer_needs(Escapes()) == ["loss"]
-    assert "automatic_optimization" in list_trainer_needs(modules.Manual())
+    assert list_trainer_needs(ModuleWithDynamicGetattr()) == ["compute_loss"]
+    assert "automatic_optimization" in list_trainer_needs(modules.ManualOptimization())
 
 
 def test_a_node_without_a_trainer_refuses_or_names_what_it_would_skip(caplog):
-    LearnerNode(WarmsUp(), batches())
+    LearnerNode(WarmsUp(), make_blob_loader())
     assert "keeps global_step of WarmsUp at 0" in caplog.text
     with pytest.raises(ModelError, match="on_after_batch_transfer"):
-        LearnerNode(modules.TransformsBatches(), batches())
+        LearnerNode(modules.BatchTransformer(), make_blob_loader())
 
-    class Reports(Plain):
+    class EpochEndLogger(Plain):
         def on_train_epoch_end(self):
             self.log("done", 1.0)
 
-    LearnerNode(Reports(), batches())
-    assert "does not call on_train_epoch_end of Reports" in caplog.text
+    LearnerNode(EpochEndLogger(), make_blob_loader())
+    assert "on_train_epoch_end of EpochEndLogger" in caplog.text
 
 
-@pytest.mark.parametrize("data", [blobs(70).tensors, list(batches())], ids=["pair", "list"])
+@pytest.mark.parametrize("data", [make_blobs(70).tensors, list(make_blob_loader())], ids=["pair", "list"])
 def test_a_trainer_reads_the_data_that_peers_without_one_read(data):
     training = GossipTraining(Plain(), [data] * 2, f=0, steps=6, test=data, trainer={"precision": "64-true"})
     assert training.train(3)[-1].metrics["accuracy"] > 0.8
@@ -333,7 +362,7 @@ def test_a_trainer_reads_the_data_that_peers_without_one_read(data):
 
 def test_a_state_keeps_its_types():
     state = {3: Counter({2: 1}), "a": OrderedDict(b=(1.5, [None, {"x"}])), (1, 2): deque([Path("p")], 4)}
-    again = decode_state_tree(encode_state_tree(state))
-    assert again == state
-    assert list(map(type, again.values())) == [Counter, OrderedDict, deque]
+    decoded = decode_state_tree(encode_state_tree(state))
+    assert decoded == state
+    assert list(map(type, decoded.values())) == [Counter, OrderedDict, deque]
     assert decode_state_tree(encode_state_tree([np.arange(3)]))[0].tolist() == [0, 1, 2]

@@ -15,7 +15,7 @@ from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
-QUIET = {
+QUIET_OPTIONS = {
     "accelerator": "cpu",
     "logger": False,
     "enable_checkpointing": False,
@@ -25,7 +25,7 @@ QUIET = {
 
 
 @contextmanager
-def lightning_as_it_is() -> Any:
+def silence_lightning() -> Any:
     """What Lightning says about workers of loaders and pytrees is no failure of ours."""
     for name in PACKAGES:
         logging.getLogger(name).setLevel(logging.ERROR)
@@ -34,17 +34,17 @@ def lightning_as_it_is() -> Any:
         yield
 
 
-def samples(count: int = 60, features: int = 6, classes: int = 3) -> tuple[Tensor, Tensor]:
+def make_samples(count: int = 60, features: int = 6, classes: int = 3) -> tuple[Tensor, Tensor]:
     generator = torch.Generator().manual_seed(5)
     x = torch.randn(count, features, generator=generator)
     return x, (x @ torch.randn(features, classes, generator=generator)).argmax(1)
 
 
-def loader(batch_size: int = 12, count: int = 60, **options: Any) -> DataLoader[tuple[Tensor, ...]]:
-    return DataLoader(TensorDataset(*samples(count)), batch_size=batch_size, **options)
+def make_loader(batch_size: int = 12, count: int = 60, **options: Any) -> DataLoader[tuple[Tensor, ...]]:
+    return DataLoader(TensorDataset(*make_samples(count)), batch_size=batch_size, **options)
 
 
-def network() -> nn.Module:
+def make_network() -> nn.Module:
     with torch.random.fork_rng():
         torch.manual_seed(7)
         return nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 3))
@@ -58,10 +58,10 @@ def make_module(
 ) -> Any:
     """A LightningModule around a network, its loss the cross entropy unless `step(module, batch, index)` says else."""
 
-    class Small(import_module(package).LightningModule):  # type: ignore[misc]
+    class SmallModule(import_module(package).LightningModule):  # type: ignore[misc]
         def __init__(self) -> None:
             super().__init__()
-            self.net = network() if net is None else net
+            self.net = make_network() if net is None else net
 
         def training_step(self, batch: Any, batch_idx: int) -> Any:
             if step is not None:
@@ -73,20 +73,22 @@ def make_module(
         def configure_optimizers(self) -> Any:
             return optimizer(self.parameters())
 
-    return Small()
+    return SmallModule()
 
 
-def fit(
+def fit_module(
     module: Any, data: Any, *callbacks: Any, package: str = PACKAGES[0], ckpt_path: Any = None, **options: Any
 ) -> Any:
     """Train; the trainer."""
-    with lightning_as_it_is():
-        trainer = import_module(package).Trainer(**{**QUIET, "max_epochs": 3, "callbacks": list(callbacks), **options})
+    with silence_lightning():
+        trainer = import_module(package).Trainer(
+            **{**QUIET_OPTIONS, "max_epochs": 3, "callbacks": list(callbacks), **options}
+        )
         trainer.fit(module, data, **({"ckpt_path": ckpt_path} if ckpt_path else {}))
     return trainer
 
 
-def distance(one: Any, other: Any) -> float:
+def measure_weight_gap(module: Any, other: Any) -> float:
     """The largest difference between the weights of two modules, buffers included."""
-    pairs = zip(one.state_dict().items(), other.state_dict().items(), strict=True)
+    pairs = zip(module.state_dict().items(), other.state_dict().items(), strict=True)
     return max(float((a - b).abs().max()) for (_, a), (_, b) in pairs)

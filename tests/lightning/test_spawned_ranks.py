@@ -1,4 +1,4 @@
-"""Ranks that the Trainer spawns: the main process is told of them afterwards."""
+"""The main process gets the record and the verdict of the ranks that its Trainer has spawned."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from byzflow import make_verdict
 from byzflow_lightning import RobustDDPStrategy
 
 
-class Line(pl.LightningModule):
+class RegressionWithNaNRank(pl.LightningModule):
     """Learns a line; the last rank's samples are NaN."""
 
     def __init__(self) -> None:
@@ -42,7 +42,7 @@ def test_the_record_of_spawned_ranks_reaches_the_main_process(tmp_path: Path) ->
         enable_progress_bar=False,
         default_root_dir=tmp_path,
     )
-    module = Line()
+    module = RegressionWithNaNRank()
     trainer.fit(module, torch.utils.data.DataLoader(data, batch_size=4))
     record = trainer.strategy.reducer.record  # type: ignore[attr-defined]
     assert record.steps == 2

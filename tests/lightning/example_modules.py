@@ -18,7 +18,15 @@ from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
 
 from byzflow_lightning import RobustDDP, RobustDDPStrategy
-from tests.lightning.run import fit, flat, fresh, identical, rank, shared_folder, world
+from tests.lightning.rank_training import (
+    build_seeded,
+    fit_on_ranks,
+    flatten_parameters,
+    get_rank,
+    get_world_size,
+    is_equal_on_all_ranks,
+    make_shared_folder,
+)
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "lightning_ddp.py"
 
@@ -57,14 +65,14 @@ class GAN(pl.LightningModule):
         self.toggle_optimizer(for_generator)
         loss = functional.binary_cross_entropy_with_logits(self.discriminator(self.generator(noise)), ones)
         self.log("g_loss", loss, prog_bar=True)
-        self.step(for_generator, loss)
+        self.backward_and_step(for_generator, loss)
         self.toggle_optimizer(for_discriminator)
         real = functional.binary_cross_entropy_with_logits(self.discriminator(x), ones)
         fake = functional.binary_cross_entropy_with_logits(self.discriminator(self.generator(noise).detach()), 1 - ones)
         self.log("d_loss", (real + fake) / 2, prog_bar=True)
-        self.step(for_discriminator, (real + fake) / 2)
+        self.backward_and_step(for_discriminator, (real + fake) / 2)
 
-    def step(self, optimizer: Any, loss: Tensor) -> None:
+    def backward_and_step(self, optimizer: Any, loss: Tensor) -> None:
         self.manual_backward(loss)
         optimizer.step()
         optimizer.zero_grad()
@@ -75,7 +83,7 @@ class GAN(pl.LightningModule):
         return [torch.optim.Adam(part.parameters(), lr=2e-4, betas=(0.5, 0.999)) for part in parts]
 
 
-class Language(pl.LightningModule):
+class LanguageModel(pl.LightningModule):
     """Lightning's own small transformer."""
 
     def __init__(self) -> None:
@@ -116,47 +124,47 @@ class Classifier(pl.LightningModule):
         return [optimizer], [torch.optim.lr_scheduler.StepLR(optimizer, step_size=1, gamma=0.7)]
 
 
-MODULES: tuple[Callable[[], pl.LightningModule], ...] = (AutoEncoder, GAN, Language, Classifier)
+MODULES: tuple[Callable[[], pl.LightningModule], ...] = (AutoEncoder, GAN, LanguageModel, Classifier)
 
 
-def everything() -> dict[str, Any]:
+def train_all_modules() -> dict[str, Any]:
     """Module -> whether it trained, its replicas equal, with our one line and nothing else."""
     from sklearn.datasets import load_digits
 
     digits = load_digits()
     x, y = torch.tensor(digits.images / 16, dtype=torch.float32).unsqueeze(1), torch.tensor(digits.target)
-    mine = x[:320] * (torch.nan if rank() == world() - 1 else 1)
-    data = DataLoader(TensorDataset(mine, y[:320]), batch_size=8, shuffle=True)
-    found: dict[str, Any] = {}
+    own_images = x[:320] * (torch.nan if get_rank() == get_world_size() - 1 else 1)
+    data = DataLoader(TensorDataset(own_images, y[:320]), batch_size=8, shuffle=True)
+    reports: dict[str, Any] = {}
     for make in MODULES:
-        module = fresh(make)
-        start = flat(module)
+        module = build_seeded(make)
+        start = flatten_parameters(module)
         module.train_dataloader = lambda: data  # type: ignore[method-assign]
-        module.val_dataloader = lambda: DataLoader(TensorDataset(mine, y[:320]), 40)  # type: ignore[method-assign]
+        module.val_dataloader = lambda: DataLoader(TensorDataset(own_images, y[:320]), 40)  # type: ignore[method-assign]
         options: dict[str, Any] = {"max_epochs": 2}
         if make is GAN:  # in the other way
             strategy = RobustDDPStrategy(f=1, process_group_backend="gloo", find_unused_parameters=True)
-            trainer = fit(module, {}, options | {"strategy": strategy})
+            trainer = fit_on_ranks(module, {}, options | {"strategy": strategy})
         else:
-            trainer = fit(module, {}, options, RobustDDP(f=1))
-        found[make.__name__] = {
-            "moved": float((flat(module) - start).norm()),
-            "identical": identical(flat(module), *module.buffers()),
+            trainer = fit_on_ranks(module, {}, options, RobustDDP(f=1))
+        reports[make.__name__] = {
+            "moved": float((flatten_parameters(module) - start).norm()),
+            "identical": is_equal_on_all_ranks(flatten_parameters(module), *module.buffers()),
             "metrics": {name: float(value) for name, value in trainer.callback_metrics.items()},
         }
-    return found
+    return reports
 
 
-def example() -> str:
+def run_ddp_example() -> str:
     """What examples/lightning_ddp.py prints."""
-    said = io.StringIO()
-    with chdir(shared_folder()), redirect_stdout(said):
+    output = io.StringIO()
+    with chdir(make_shared_folder()), redirect_stdout(output):
         runpy.run_path(str(EXAMPLE), run_name="__main__")
-    return said.getvalue().strip()
+    return output.getvalue().strip()
 
 
 def main(arguments: list[str]) -> None:
-    """Print what was found, for a look by eye."""
-    found = {**everything(), "example": example()}
-    if rank() == 0:
-        print(*(f"{name}: {each}" for name, each in found.items()), sep="\n")
+    """Print the reports, for debugging."""
+    reports = {**train_all_modules(), "example": run_ddp_example()}
+    if get_rank() == 0:
+        print(*(f"{name}: {report}" for name, report in reports.items()), sep="\n")

@@ -1,0 +1,134 @@
+"""With "auto", healthy ranks get DDP's metrics and statistics on skewed data, and one faulty rank changes little."""
+
+import numpy as np
+import pytest
+import torch
+
+from byzflow_lightning.reducer.statistics_mean import MAX_GAP_RATIO, StatisticsMean
+from tests.lightning.twins.skewed import EPOCHS, FAULTS, INPUT_FAULTS, make_skewed_features
+
+
+@pytest.fixture
+def metric_reports(run_on_ranks):
+    return run_on_ranks(3, "twins.skewed", "metrics")
+
+
+@pytest.fixture
+def batch_norm_reports(run_on_ranks):
+    return run_on_ranks(3, "twins.skewed", "statistics")
+
+
+@pytest.fixture
+def hook_report(run_on_ranks):
+    return run_on_ranks(3, "twins.skewed", "hooks")
+
+
+def average_variances(ranks):
+    """Return the mean of the running variances that these ranks would have without communication."""
+    variances = []
+    for rank in ranks:
+        norm = torch.nn.BatchNorm1d(61)
+        for step in range(50):
+            norm(make_skewed_features(step, rank))
+        variances.append(norm.running_var.numpy())
+    return np.mean(variances, 0)
+
+
+@pytest.mark.slow
+def test_healthy_ranks_get_the_metrics_and_the_checkpoint_of_plain_ddp(metric_reports):
+    plain = metric_reports["plain"]
+    assert min(plain["metrics"][name] for name in ("auroc", "mrr")) > 0.9
+    assert metric_reports["auto"] == plain | {"metrics": pytest.approx(plain["metrics"], rel=1e-5)}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["pooled", "named"])
+def test_an_option_or_a_named_aggregator_trims_monitored_scores(metric_reports, name):
+    assert (metric_reports[name]["metrics"]["auroc"], metric_reports[name]["best"]) == (0, "epoch=0.ckpt")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", FAULTS)
+def test_corrupt_validation_data_are_left_out_with_a_warning(metric_reports, fault):
+    run = metric_reports[fault]
+    assert (run["epochs"], run["ranks agree"]) == (EPOCHS, True)
+    for name in ("loss", "mean_loss", "accuracy", "macro", "derived"):
+        assert run["metrics"][name] == pytest.approx(metric_reports["absent"]["metrics"][name]), name
+    assert any("accuracy" in line and "rank 2" in line for line in run["warnings"])
+
+
+@pytest.mark.slow
+def test_a_rank_that_claims_perfect_predictions_moves_the_accuracy_by_its_share(metric_reports):
+    honest = metric_reports["absent"]["metrics"]["accuracy"]
+    assert metric_reports["perfect"]["metrics"]["accuracy"] == pytest.approx(honest + (1 - honest) / 3)
+
+
+@pytest.mark.slow
+def test_an_excluded_rank_does_not_enter_the_metrics(metric_reports):
+    for name in ("loss", "accuracy", "auroc"):
+        assert metric_reports["excluded"]["metrics"][name] == pytest.approx(
+            metric_reports["excluded, absent"]["metrics"][name]
+        )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "ranks"), [("auto", 3), ("excluded", 2)])
+def test_rare_columns_get_the_mean_variance_of_the_included_ranks(batch_norm_reports, name, ranks):
+    assert batch_norm_reports[name]["variances"] == pytest.approx(average_variances(range(ranks)), rel=0.1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", INPUT_FAULTS)
+def test_a_faulty_rank_does_not_ruin_the_statistics(batch_norm_reports, fault):
+    ratios = batch_norm_reports[fault]["variances"] / average_variances(range(2))
+    limit = MAX_GAP_RATIO if fault == "misscaled" else 2  # one tripled value looks like several rare samples
+    assert 0.5 < ratios.min() < ratios.max() < limit
+    assert np.median(ratios) == pytest.approx(1, abs=0.3)
+    assert max(batch_norm_reports[fault]["means"][1:]) < 0.1
+
+
+@pytest.mark.slow
+def test_options_named_aggregators_and_earlier_runs_keep_the_median(batch_norm_reports):
+    assert batch_norm_reports["select"] == batch_norm_reports["named"] == batch_norm_reports["earlier release"]
+    assert np.median(batch_norm_reports["select"]["variances"] / average_variances(range(3))) < 0.7
+
+
+@pytest.mark.slow
+def test_a_resumed_run_gets_the_same_statistics(batch_norm_reports):
+    assert batch_norm_reports["resumed"]["variances"] == pytest.approx(
+        batch_norm_reports["auto"]["variances"], rel=1e-5
+    )
+
+
+@pytest.mark.slow
+def test_sync_batch_norm_keeps_a_rare_flag_and_another_buffer_warns(batch_norm_reports):
+    assert batch_norm_reports["flag"]["variance"] == pytest.approx(1 / 48, rel=0.1)
+    (warning,) = batch_norm_reports["flag"]["warnings"]
+    assert "buffer rate" in warning
+
+
+@pytest.mark.parametrize("offset", [-3.9, 3.9, 50.0, 1e300])
+def test_f_ranks_move_a_variance_within_the_bound_and_never_below_zero(offset):
+    mean = StatisticsMean(5, 2, {})
+    columns = mean.find_columns(["running_var"], [1])
+    offsets = np.array([[0.0], [0.0], [1.0], [offset], [offset]])
+    for _ in range(30):
+        variance = mean.average_rows(torch.tensor([0.1]).double(), offsets, columns, [True] * 5)
+        assert 0 < variance <= 0.1 + (1 + 2 * MAX_GAP_RATIO) / 5
+
+
+@pytest.mark.slow
+def test_hooks_get_empty_outputs_after_a_skipped_step(hook_report):
+    assert hook_report["module"][:3] == [["labels", "loss"], [], ["labels", "loss"]]
+    assert [size for size, _ in hook_report["callback"]] == [2, 0, 2, 2]
+    assert hook_report["callback"][1] == [0, 0.0]
+
+
+@pytest.mark.slow
+def test_a_search_for_the_learning_rate_needs_no_validation(hook_report):
+    assert hook_report["steps"] == [4, 2]
+
+
+@pytest.mark.slow
+def test_a_trainer_with_its_own_strategy_can_be_pickled(hook_report):
+    assert hook_report["copy"] == [True, 2]
