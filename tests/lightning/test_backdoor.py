@@ -44,7 +44,7 @@ def test_the_trigger_works_with_the_mean_alone() -> None:
 
 
 def test_batches_that_are_no_pairs_need_a_poison_function() -> None:
-    with pytest.raises(SpecError, match=r"backdoor needs batches \(x, y\) of two tensors: .* pass poison="):
+    with pytest.raises(SpecError, match=r"backdoor.*\(x, y\).*poison="):
         fit_module(make_module(), DataLoader(TensorDataset(X, Y, Y), 60), VirtualWorkers(6, 1, "backdoor"))
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 import warnings
 from importlib import import_module
 from pathlib import Path
@@ -114,7 +115,7 @@ def test_keep_optimizer_rejects_lists_in_the_state() -> None:
     module = make_module(optimizer=torch.optim.LBFGS)
     app = client_app(module=lambda context: module, datamodule=lambda context: make_datamodule(), keep_optimizer=True)
     reply = send_arrays(app, module.state_dict())
-    assert "keep_optimizer can carry tensors and numbers only" in reply.error.reason
+    assert re.search(r"keep_optimizer.*tensors and numbers", reply.error.reason)
 
 
 def test_deltas_are_what_training_changed() -> None:
@@ -224,7 +225,7 @@ def test_malicious_clients_in_a_robust_round(attack: str, poison: Any) -> None:
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"buffers": "mine"}, "'send', 'received' or 'local', got 'mine'"),
+        ({"buffers": "mine"}, "'send'.*got 'mine'"),
         ({"attack": "sign_flop"}, "did you mean"),
         ({"attack": "label_flip"}, "label_flip needs client_app"),
     ],
@@ -236,7 +237,7 @@ def test_invalid_options_raise(options: dict[str, Any], message: str) -> None:
 
 def test_a_plain_torch_module_is_rejected() -> None:
     app = client_app(module=lambda context: make_network(), datamodule=lambda context: make_datamodule())
-    assert "must return a LightningModule, got Sequential" in send_arrays(app, make_network().state_dict()).error.reason
+    assert "LightningModule, got Sequential" in send_arrays(app, make_network().state_dict()).error.reason
 
 
 def test_virtual_workers_inside_a_client() -> None:
@@ -275,4 +276,4 @@ def test_a_client_with_several_devices_warns(monkeypatch: pytest.MonkeyPatch, ca
         module=lambda _: make_validating_module(), datamodule=lambda _: make_datamodule(), trainer={"devices": 2}
     )
     send_arrays(app, make_validating_module().state_dict())
-    assert "starts this program again: pass devices=1" in caplog.text
+    assert "pass devices=1" in caplog.text

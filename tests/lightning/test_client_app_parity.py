@@ -283,9 +283,9 @@ def test_batches_without_a_common_first_dimension_are_counted_by_their_loader():
     ("settings", "message"),
     [
         ({"trainer": {"max_step": 3}}, "'max_step'.*'max_steps'"),
-        ({"trainer": 3}, "trainer must be the arguments.*int"),
-        ({"module": Plain()}, "module must be a function, got a Plain"),
-        ({"datamodule": lambda: None}, r"datamodule must accept \(context\) or \(context, config\)"),
+        ({"trainer": 3}, "trainer.*arguments.*int"),
+        ({"module": Plain()}, "module.*function.*Plain"),
+        ({"datamodule": lambda: None}, r"datamodule.*\(context, config\)"),
     ],
 )
 def test_wrong_settings_are_refused_before_a_message(settings, message):

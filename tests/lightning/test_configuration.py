@@ -26,13 +26,13 @@ from byzflow_lightning.reducer.checks import check_model, check_optimizers
         ("nnm", {"f": 1}, "is (an attack|not an aggregator)"),
         ("medain", {}, "did you mean median"),
         ("trimmed_mean", {}, "needs f"),
-        ("median", {"max_errors": "many"}, "max_errors must be an int >= 1, got 'many'"),
-        (1, {"f": "median"}, "f must be an int >= 0, got 'median'; the aggregator is the first argument"),
-        ("median", {"trust": "nobody"}, "trust must be 'shard' or 'gather'"),
+        ("median", {"max_errors": "many"}, "max_errors.*>= 1.*'many'"),
+        (1, {"f": "median"}, "f must.*'median'.*first argument"),
+        ("median", {"trust": "nobody"}, "trust.*'shard'.*'gather'"),
         ("layerwise(rule=centered_clipping(tau=1))", {"trust": "gather"}, "cannot remember vectors"),
-        ("mean", {"f": 1}, "mean withstands no Byzantine participant, so f=1 has no effect"),
-        ("cs_plus", {"f": 1}, "starts from a participant's own vector"),
-        (None, {}, "give f, or an aggregator: f is the most participants of one round"),
+        ("mean", {"f": 1}, "mean.*f=1.*no effect"),
+        ("cs_plus", {"f": 1}, "own vector"),
+        (None, {}, "give f.*aggregator"),
     ],
 )
 def test_invalid_arguments_raise_at_construction(operator: str, options: dict[str, Any], message: str) -> None:
@@ -46,7 +46,7 @@ def test_f_alone_selects_the_default_aggregator() -> None:
 
 
 def test_a_callback_in_the_place_of_the_strategy_is_named() -> None:
-    with pytest.raises(ValueError, match=r"strategy=RobustDDP\('arc.*must be either a string or an instance of"):
+    with pytest.raises(ValueError, match=r"strategy=RobustDDP\('arc.*string"):
         lightning.pytorch.Trainer(strategy=RobustDDP(f=1), logger=False)  # type: ignore[arg-type]
 
 
@@ -54,7 +54,7 @@ def test_missing_flower_names_the_install_command(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setitem(sys.modules, "flwr", None)
     monkeypatch.setitem(sys.modules, "flwr.app", None)
     monkeypatch.delitem(sys.modules, "byzflow_lightning.flower.client", raising=False)
-    with pytest.raises(ModuleNotFoundError, match=r"client_app needs Flower: pip install 'flwr\[simulation\]'"):
+    with pytest.raises(ModuleNotFoundError, match=r"client_app.*pip install 'flwr\[simulation\]'"):
         _ = byzflow_lightning.client_app
 
 

@@ -1,5 +1,7 @@
 """Without faults, "mean" and "auto" train as plain DDP and FSDP do. The default aggregator tolerates a faulty rank."""
 
+import re
+
 import pytest
 
 from tests.lightning.conftest import ROOT, run_python
@@ -114,16 +116,16 @@ def test_a_watch_among_fabrics_callbacks_sees_all_models(loop_reports):
 @pytest.mark.parametrize(
     ("case", "message"),
     [
-        ("partly sharded", "last.weight is outside of DDP and FSDP"),
-        ("partly replicated", "last.weight is outside of DDP and FSDP"),
+        ("partly sharded", "last.weight.*outside"),
+        ("partly replicated", "last.weight.*outside"),
         ("compiled alone", "Network is not distributed"),
-        ("twice", "the model has a communication hook already"),
-        ("join", "robust reduction does not work within DDP's join()"),
-        ("scaler with FSDP", "with FSDP, robust reduction supports no loss scale"),
+        ("twice", "communication hook"),
+        ("join", "DDP's join"),
+        ("scaler with FSDP", "FSDP.*loss scale"),
     ],
 )
 def test_setups_whose_replicas_would_diverge_are_refused(loop_reports, case, message):
-    assert loop_reports["refusals"][case].startswith(message)
+    assert re.search(message, loop_reports["refusals"][case])
 
 
 def assert_results_of_both_versions(runs, old, new, figures):

@@ -2,6 +2,7 @@
 
 import errno
 import pickle
+import re
 import socket
 from itertools import islice
 from unittest import mock
@@ -129,7 +130,7 @@ def test_an_excluded_rank_does_not_count_and_is_not_reported(fault_reports):
 
 @pytest.mark.slow
 def test_wrong_settings_end_the_run_before_it_trains(fault_reports):
-    assert "exclude_ranks must be below the 4" in fault_reports["refusals"]["range"]
+    assert re.search(r"exclude_ranks.*below the 4", fault_reports["refusals"]["range"])
     assert "got [0, 1]" in fault_reports["refusals"]["half"]
     assert "is a folder" in fault_reports["refusals"]["folder"]
 

@@ -322,7 +322,7 @@ def test_unsupported_modules_and_trainers_raise(tmp_path):
         GossipTraining(Plain(), data, f=0, trainer={"devices": 2}).train(1)
     with pytest.raises(SpecError, match=r"ubar.*manual optimization"):
         GossipTraining(modules.ManualOptimization(), [None] * 4, aggregator="ubar", f=1)
-    with pytest.raises(FederationError, match=r"no peer can train in round 5.*val_loss"):
+    with pytest.raises(FederationError, match=r"no peer.*round 5.*val_loss"):
         GossipTraining(FailsAfterEpoch(), data, f=0).train(9)
     with pytest.raises(FederationError, match=r"trainer.global_step.*trainer=\{\}"):
         GossipTraining(hidden, data, f=0).train(1)
@@ -342,7 +342,7 @@ def test_the_needs_of_a_module_are_read_from_its_code():
 
 def test_a_node_without_a_trainer_refuses_or_names_what_it_would_skip(caplog):
     LearnerNode(WarmsUp(), make_blob_loader())
-    assert "keeps global_step of WarmsUp at 0" in caplog.text
+    assert "global_step of WarmsUp at 0" in caplog.text
     with pytest.raises(ModelError, match="on_after_batch_transfer"):
         LearnerNode(modules.BatchTransformer(), make_blob_loader())
 

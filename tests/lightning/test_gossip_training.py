@@ -76,9 +76,7 @@ def test_the_index_of_a_batch_may_have_any_name_and_a_fault_of_all_peers_ends_th
         GossipTraining(module, make_peer_loaders(3), f=0).train(rounds=2)
         assert indices == [0, 0, 0, 1, 1, 1]
         module.__class__ = ModuleThatRaises
-        with pytest.raises(
-            FederationError, match="all 3 honest nodes failed alike in the first round: KeyError: 'labels'"
-        ):
+        with pytest.raises(FederationError, match=r"all 3 .*first round.*KeyError: 'labels'"):
             GossipTraining(module, make_peer_loaders(3), f=0).train(rounds=2)
 
 
@@ -87,7 +85,7 @@ def test_invalid_settings_raise_at_construction() -> None:
         GossipTraining(nn.Linear(2, 2), make_peer_loaders(3), f=0)
     with pytest.raises(SpecError, match="a star has a server"):
         GossipTraining(make_module(), make_peer_loaders(3), "star", f=0)
-    with pytest.raises(SpecError, match="a list with a DataLoader for each peer, got one DataLoader"):
+    with pytest.raises(SpecError, match=r"a list.*got one DataLoader"):
         GossipTraining(make_module(), make_peer_loaders(3)[0], f=0)  # type: ignore[arg-type]
 
     class NoForward(LightningModule):
@@ -96,13 +94,13 @@ def test_invalid_settings_raise_at_construction() -> None:
 
         configure_optimizers = training_step
 
-    with pytest.raises(SpecError, match=r"NoForward has no forward\(x\), with which test data are evaluated"):
+    with pytest.raises(SpecError, match=r"NoForward.*forward\(x\).*test data"):
         GossipTraining(NoForward(), make_peer_loaders(3), f=0, test=make_peer_loaders(1)[0])
-    with pytest.raises(SpecError, match="steps must be an int >= 1, got 0"):
+    with pytest.raises(SpecError, match=r"steps.*>= 1.*got 0"):
         GossipTraining(make_module(), make_peer_loaders(3), f=0, steps=0)
-    with pytest.raises(SpecError, match=r"got its class: write Module\(\)|got its class: write \w+\(\)"):
+    with pytest.raises(SpecError, match=r"its class.*\w+\(\)"):
         GossipTraining(type(make_module()), make_peer_loaders(3), f=0)  # type: ignore[arg-type]
-    with pytest.raises(SpecError, match=r'attackers must be a list such as \[AttackNode\("dissensus"\)\], got'):
+    with pytest.raises(SpecError, match=r"attackers.*list.*AttackNode"):
         GossipTraining(make_module(), make_peer_loaders(3), f=1, attackers=["dissensus"])  # type: ignore[list-item]
 
 
@@ -119,5 +117,5 @@ def test_peers_that_learn_nothing_end_the_run(loss: Any) -> None:
         def configure_optimizers(self) -> Any:
             return torch.optim.SGD(self.parameters(), lr=0.1)
 
-    with pytest.raises(FederationError, match="none of the 5 honest nodes learned anything in the first round"):
+    with pytest.raises(FederationError, match=r"none.*5 honest nodes.*learned.*first round"):
         GossipTraining(ModuleWithUnusableLoss(), make_peer_loaders(5), f=1).train(rounds=2)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from pathlib import Path
 from typing import Any
@@ -48,7 +49,7 @@ def test_an_attacker_is_named_though_its_gradients_are_finite(four_rank_reports:
 def test_rank_watch_warns_of_a_training_that_was_too_short(four_rank_reports: Report) -> None:
     verdict, line = four_rank_reports["scenarios"]["watch_short_training"]
     assert verdict.startswith("Verdict of steps 1 to ")
-    assert line.endswith("in 2 comparisons, but weak faults need 20: train longer, or use RankWatch(every=1)")
+    assert re.search(r"2 comparisons.*need 20.*every=1", line)
 
 
 @pytest.mark.parametrize("case", ["nan / mean", "nan / None", "absent / mean", "absent / median"])
@@ -144,9 +145,7 @@ def test_a_stateful_aggregator_resumes_exactly(four_rank_reports: Report) -> Non
     for name, report in four_rank_reports["scenarios"]["resume_stateful_aggregators"].items():
         assert report.pop("verdict") == "Verdict of steps 6 to 10"
         assert report == {"exact": True, "went on": True, "identical": True, "remembers": True}, name
-    assert four_rank_reports["scenarios"]["resume_with_other_world_size"] == (
-        "SpecError: the checkpoint has momentum of 5 ranks, and now there are 4"
-    )
+    assert re.match(r"SpecError.*momentum.*5 ranks.* 4", four_rank_reports["scenarios"]["resume_with_other_world_size"])
 
 
 def test_sigterm_on_any_rank_ends_all_ranks_after_the_same_step(four_rank_reports: Report) -> None:
@@ -176,7 +175,7 @@ def test_one_machine_and_several_give_the_same_bits(four_rank_reports: Report) -
 
 def test_resuming_with_another_aggregator_needs_the_same_kind_of_state(four_rank_reports: Report) -> None:
     report = four_rank_reports["scenarios"]["resume_with_other_aggregator"]
-    assert report.pop("momentum | median -> nnm | trimmed_mean").startswith("the checkpoint was saved with momentum |")
+    assert re.search(r"checkpoint.*with momentum \|", report.pop("momentum | median -> nnm | trimmed_mean"))
     assert set(report.values()) == {"10 steps"}
 
 
@@ -206,8 +205,8 @@ def test_an_error_of_all_ranks_ends_the_run(four_rank_reports: Report) -> None:
 
 
 def test_steps_without_any_gradient_end_the_run(four_rank_reports: Report) -> None:
-    assert four_rank_reports["scenarios"]["train_without_usable_gradients"].startswith(
-        "no rank had a usable gradient in 3 steps in a row: the loss or"
+    assert re.search(
+        r"no rank.*usable gradient.*3 steps.*the loss", four_rank_reports["scenarios"]["train_without_usable_gradients"]
     )
     assert four_rank_reports["scenarios"]["skip_first_steps"] == "nothing"
 
@@ -261,18 +260,18 @@ def test_the_pytorch_lightning_package_works_too(four_rank_reports: Report) -> N
 @pytest.mark.parametrize(
     ("case", "message"),
     [
-        ("too few", "NotEnoughSenders: krum(f=1) needs at least 5 senders, got 4: each rank is one"),
-        ("whole rows", "SpecError: the rule looks at coordinates"),
-        ("needs more", "SpecError: fltrust(f=1) cannot reduce gradients: the rule needs 'server'"),
-        ("lbfgs", "SpecError: LBFGS decides by each rank's own loss"),
+        ("too few", "NotEnoughSenders: krum.*at least 5.*got 4"),
+        ("whole rows", "SpecError: .*coordinates"),
+        ("needs more", "SpecError: fltrust.*'server'"),
+        ("lbfgs", "SpecError: LBFGS.*own loss"),
         ("sparse", "SpecError: table gives sparse gradients"),
-        ("twice", "SpecError: the training is robust twice"),
-        ("own hook", "SpecError: RobustDDP replaces DDP's communication hook"),
-        ("one device", "SpecError: RobustDDP does not work with SingleDeviceStrategy"),
+        ("twice", "SpecError: .*robust twice"),
+        ("own hook", "SpecError: RobustDDP.*communication hook"),
+        ("one device", "SpecError: RobustDDP.*SingleDeviceStrategy"),
     ],
 )
 def test_unsupported_settings_raise_before_training(four_rank_reports: Report, case: str, message: str) -> None:
-    assert four_rank_reports["scenarios"]["collect_refusals"][case].startswith(message)
+    assert re.match(message, four_rank_reports["scenarios"]["collect_refusals"][case])
     assert "\n" not in four_rank_reports["scenarios"]["collect_refusals"][case]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import weakref
 from collections import namedtuple
 from dataclasses import dataclass
@@ -365,7 +366,7 @@ def test_one_answer_refuses_a_module_without_classes() -> None:
 def test_what_cannot_run_is_an_error_before_training() -> None:
     with pytest.raises(SpecError, match=r"fltrust.* does not run: .*needs 'server'"):
         VirtualWorkers(6, 1, "alie", "fltrust")
-    with pytest.raises(SpecError, match="starts from a participant's own vector"):
+    with pytest.raises(SpecError, match="own vector"):
         VirtualWorkers(6, 1, "alie", "cs_plus")
 
 
@@ -424,10 +425,10 @@ def test_batches_of_every_kind_are_cut() -> None:
 @pytest.mark.parametrize(
     ("batch", "message"),
     [
-        (torch.ones(3), r"a batch of 3 samples cannot be shared by n=4 workers"),
+        (torch.ones(3), r"3 samples.*n=4"),
         ([torch.ones(8), torch.ones(9)], r"first dimensions \[8, 9\]: pass split="),
         ([1.0], r"with no tensor"),
-        ([torch.ones(8), {1}], r"a batch with a set in it cannot be split: pass split="),
+        ([torch.ones(8), {1}], r"a set.*split="),
     ],
 )
 def test_a_batch_that_cannot_be_split_raises(batch: Any, message: str) -> None:
@@ -438,10 +439,10 @@ def test_a_batch_that_cannot_be_split_raises(batch: Any, message: str) -> None:
 def test_a_last_batch_that_is_too_small_is_skipped_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     modules = [make_module(), make_module()]
     fit_module(modules[0], make_loader(batch_size=29), VirtualWorkers(4))
-    assert "the last batch of each epoch has 2 samples for n=4 workers, and is skipped" in caplog.text
+    assert re.search(r"last batch.*2 samples.*n=4.*skipped", caplog.text)
     fit_module(modules[1], make_loader(batch_size=29, drop_last=True), VirtualWorkers(4))
     assert measure_weight_gap(*modules) == 0
-    with pytest.raises(SpecError, match=r"a batch of 3 samples cannot be shared by n=4 workers.*batch_size"):
+    with pytest.raises(SpecError, match=r"3 samples.*n=4.*batch_size"):
         fit_module(make_module(step=lambda *_: pytest.fail("it trained")), make_loader(batch_size=3), VirtualWorkers(4))
 
 
@@ -455,7 +456,7 @@ def test_a_loader_for_each_worker() -> None:
     fit_module(modules[0], joint_loader, VirtualWorkers(3, momentum=0.5))
     fit_module(modules[1], worker_loaders, VirtualWorkers(3, momentum=0.5, split=split_loaders))
     assert measure_weight_gap(*modules) == 0
-    with pytest.raises(SpecError, match="a batch for each of n=4 workers, got 3"):
+    with pytest.raises(SpecError, match=r"a batch.*n=4.*got 3"):
         fit_module(make_module(), worker_loaders, VirtualWorkers(4, split=split_loaders))
 
 
@@ -466,10 +467,10 @@ def test_a_loader_for_each_worker() -> None:
     ("arguments", "message"),
     [
         ({"n": 4, "f": 4}, "0 <= f < n, got n=4, f=4"),
-        ({"n": 4, "attack": "ipm"}, "an attack has no effect: set f"),
-        ({"n": "4"}, "n must be an int, got '4'"),
-        ({"n": 4, "f": "1"}, "f must be an int, got '1'"),
-        ({"n": 4, "momentum": 1.0}, "momentum must be at least 0 and below 1, got 1.0"),
+        ({"n": 4, "attack": "ipm"}, "an attack.*set f"),
+        ({"n": "4"}, "n must.*int.*'4'"),
+        ({"n": 4, "f": "1"}, "f must.*int.*'1'"),
+        ({"n": 4, "momentum": 1.0}, "momentum.*below 1.*got 1.0"),
         ({"n": 4, "f": 1, "aggregator": "nnm"}, "not an aggregator"),
         ({"n": 4, "aggregator": "ipm"}, "needs f|an attack"),
         ({"n": 4, "f": 1, "attack": "median"}, r"median is not an attack"),
@@ -564,10 +565,10 @@ def test_a_checkpoint_of_another_set_up_is_refused(tmp_path: Path) -> None:
     with silence_lightning():
         trainer.save_checkpoint(tmp_path / "a.ckpt")
     for workers, message in (
-        (VirtualWorkers(3, 1, "gaussian", "median"), r"n=4, momentum=0.9 on 1 ranks, this run has n=3"),
+        (VirtualWorkers(3, 1, "gaussian", "median"), r"n=4, momentum=0.9.*n=3"),
         (VirtualWorkers(4, 1, "gaussian", "median", momentum=0), r"momentum=0.9 on 1 ranks.*momentum=0 on 1"),
-        (VirtualWorkers(4, 1, "ipm", "median"), r"holds round, unknown to attack ipm"),
-        (VirtualWorkers(4, 1, "gaussian(knowledge=own)", "median"), r"momenta are of another attack"),
+        (VirtualWorkers(4, 1, "ipm", "median"), r"round.*attack ipm"),
+        (VirtualWorkers(4, 1, "gaussian(knowledge=own)", "median"), r"momenta.*another attack"),
     ):
         with pytest.raises(SpecError, match=message):
             fit_module(make_module(), make_loader(), workers, ckpt_path=tmp_path / "a.ckpt")

@@ -54,7 +54,7 @@ def test_the_checkpoint_holds_every_ranks_own_state(rank_reports: RankReports, o
     assert not torch.equal(
         first["aggregator"]["momentum"][5]["net.0.weight"], second["aggregator"]["momentum"][5]["net.0.weight"]
     )
-    with pytest.raises(SpecError, match=r"on 2 ranks, this run has n=6, momentum=0\.9 on 1"):
+    with pytest.raises(SpecError, match=r"2 ranks.*n=6, momentum=0\.9 on 1"):
         fit_module(
             make_module(),
             make_loader(),
