@@ -9,24 +9,26 @@ from dataclasses import replace
 from typing import Any
 
 from byzflow.federation.processes.peer_process import Peer
-from tests.federation.remote_runs import eventually, network, setup
+from tests.federation.remote_runs import deploy_settings, make_gossip_settings, wait_until
 
 
-def make_file(rounds: int = 1000, byzantine: int = 0, **more: Any) -> dict[str, Any]:
-    """Return the file of five asynchronous peers with "auto"."""
-    federation = {"rounds": rounds, "staleness": 10, "deadline": None, "patience": 300.0} | more.pop("federation", {})
+def make_async_settings(rounds: int = 1000, byzantine: int = 0, **overrides: Any) -> dict[str, Any]:
+    """Return the settings of five asynchronous peers with "auto"."""
+    federation = {"rounds": rounds, "staleness": 10, "deadline": None, "patience": 300.0} | overrides.pop(
+        "federation", {}
+    )
     defaults = {"aggregation": {"aggregator": "auto"}, "training": {"momentum": 0.0}, "metrics": {"every": 10**6}}
-    sections = {name: defaults.get(name, {}) | more.get(name, {}) for name in {*defaults, *more}}
-    return network(5 - byzantine, byzantine, federation=federation, **sections)
+    sections = {name: defaults.get(name, {}) | overrides.get(name, {}) for name in {*defaults, *overrides}}
+    return make_gossip_settings(5 - byzantine, byzantine, federation=federation, **sections)
 
 
 class PacedPeers:
-    """Each peer stops in its local step until `step` lets it finish the round."""
+    """Each peer stops in its local step until `step_peers` lets it finish the round."""
 
-    def __init__(self, plain: dict[str, Any]) -> None:
-        made = setup(plain)
-        self._make_node = made.node
-        self._deployment = replace(made, node=self._make_paced_node)
+    def __init__(self, settings: dict[str, Any]) -> None:
+        deployment = deploy_settings(settings)
+        self._make_node = deployment.node
+        self._deployment = replace(deployment, node=self._make_paced_node)
         self._loop = asyncio.get_running_loop()
         self._gates: dict[int, asyncio.Future[None]] = {}
         self.is_paced = True
@@ -48,19 +50,19 @@ class PacedPeers:
         setattr(node, method, step_at_gate)
         return node
 
-    async def start(self, ids: Sequence[int], resume: bool = False, waits_for_step: bool = True) -> None:
+    async def start_peers(self, ids: Sequence[int], resume: bool = False, waits_for_step: bool = True) -> None:
         checkpoint = replace(self._deployment.checkpoint, resume=resume)
         for id in ids:
             opened = asyncio.Event()
             self.peers[id] = Peer(replace(self._deployment, checkpoint=checkpoint), id, on_open=opened.set)
             self.runs[id] = asyncio.create_task(self.peers[id].run())
-            await eventually(lambda: opened.is_set() or self.runs[id].done())  # noqa: B023
-        await eventually(lambda: all(len(peer.network.lines) == len(self.peers) - 1 for peer in self.peers.values()))
-        await eventually(self._is_quiet)
+            await wait_until(lambda: opened.is_set() or self.runs[id].done())  # noqa: B023
+        await wait_until(lambda: all(len(peer.network.lines) == len(self.peers) - 1 for peer in self.peers.values()))
+        await wait_until(self._are_links_idle)
         if waits_for_step:
-            await eventually(lambda: all(map(self.is_in_step, ids)))
+            await wait_until(lambda: all(map(self.is_in_step, ids)))
 
-    async def kill(self, id: int) -> None:
+    async def kill_peer(self, id: int) -> None:
         del self.peers[id]
         run = self.runs.pop(id)
         run.cancel()
@@ -71,26 +73,26 @@ class PacedPeers:
             self.runs[id].result()
         return id in self._gates and not self._gates[id].done()
 
-    async def step(self, *ids: int) -> None:
+    async def step_peers(self, *ids: int) -> None:
         """Let these peers finish a round, one after the other, each until all have its messages."""
         for id in ids:
             self.open_gate(id)
-            await eventually(lambda: self.is_in_step(id) and self._is_quiet())  # noqa: B023
+            await wait_until(lambda: self.is_in_step(id) and self._are_links_idle())  # noqa: B023
 
     def open_gate(self, id: int) -> None:
         self._gates[id].set_result(None)
 
-    async def run_at(self, periods: Sequence[int], ticks: int) -> None:
+    async def run_with_periods(self, periods: Sequence[int], ticks: int) -> None:
         """Let peer k finish a round every `periods[k]` ticks."""
         for tick in range(1, ticks + 1):
-            await self.step(*(id for id, period in enumerate(periods) if (tick + 3 * id) % period == 0))
+            await self.step_peers(*(id for id, period in enumerate(periods) if (tick + 3 * id) % period == 0))
 
-    def release(self) -> None:
+    def stop_pacing(self) -> None:
         self.is_paced = False
         for id in filter(self.is_in_step, self.runs):
             self.open_gate(id)
 
-    def _is_quiet(self) -> bool:
+    def _are_links_idle(self) -> bool:
         for id, peer in self.peers.items():
             for other, line in peer.network.lines.items():
                 far_end = self.peers[other].network.lines.get(id) if other in self.peers else None
@@ -102,11 +104,11 @@ class PacedPeers:
 
 
 @asynccontextmanager
-async def start_paced(plain: dict[str, Any], resume: bool = False) -> AsyncIterator[PacedPeers]:
-    paced = PacedPeers(plain)
+async def start_paced_peers(settings: dict[str, Any], resume: bool = False) -> AsyncIterator[PacedPeers]:
+    paced = PacedPeers(settings)
     try:
-        await paced.start(range(plain["nodes"]["count"]), resume)
+        await paced.start_peers(range(settings["nodes"]["count"]), resume)
         yield paced
     finally:
         for id in list(paced.runs):
-            await paced.kill(id)
+            await paced.kill_peer(id)

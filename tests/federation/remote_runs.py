@@ -26,7 +26,7 @@ from tests.ports import free_port
 from tests.preloaded import preloaded_python
 
 ROOT = Path(__file__).parents[2]
-NODE = [sys.executable, "-c", "from byzflow.cli import main; main()", "node"]
+NODE_COMMAND = [sys.executable, "-c", "from byzflow.cli import main; main()", "node"]
 ENVIRONMENT = os.environ | {
     "PYTHONPATH": os.pathsep.join([str(ROOT), *filter(None, sys.path)]),
     "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]),
@@ -35,9 +35,9 @@ ENVIRONMENT = os.environ | {
 }
 
 
-def nodes(port: int, honest: int = 3, byzantine: int = 0, **more: Any) -> dict[str, Any]:
-    """A file of a star, as plain data, whose nodes exchange gradients; further keys are added to what is there."""
-    plain: dict[str, Any] = {
+def make_star_settings(port: int, honest: int = 3, byzantine: int = 0, **sections: Any) -> dict[str, Any]:
+    """Return the settings of a star whose nodes exchange gradients. `sections` add or replace keys."""
+    settings: dict[str, Any] = {
         "federation": {"rounds": 4, "deadline": 5.0, "patience": 20.0, "exchange": "gradients"},
         "server": {"host": "127.0.0.1", "port": port, "bind_host": "127.0.0.1"},
         "nodes": {"count": honest + byzantine, "byzantine": byzantine},
@@ -47,15 +47,15 @@ def nodes(port: int, honest: int = 3, byzantine: int = 0, **more: Any) -> dict[s
         "aggregation": {"aggregator": "median", "f": 1},
         "attack": {"name": "ipm(tau=1)", "knowledge": "own"},
     }
-    for section, values in more.items():
-        plain[section] = plain.get(section, {}) | values
-    return plain
+    for section, values in sections.items():
+        settings[section] = settings.get(section, {}) | values
+    return settings
 
 
-def network(honest: int = 4, byzantine: int = 0, **more: Any) -> dict[str, Any]:
-    """A file of a graph without a server, as plain data; further keys are added to what is there."""
+def make_gossip_settings(honest: int = 4, byzantine: int = 0, **sections: Any) -> dict[str, Any]:
+    """Return the settings of a graph without a server. `sections` add or replace keys."""
     count = honest + byzantine
-    plain: dict[str, Any] = {
+    settings: dict[str, Any] = {
         "federation": {"topology": "full", "rounds": 5, "deadline": 5.0, "patience": 20.0},
         "nodes": {
             "count": count,
@@ -68,86 +68,87 @@ def network(honest: int = 4, byzantine: int = 0, **more: Any) -> dict[str, Any]:
         "aggregation": {"aggregator": "median", "f": 1},
         "attack": {"knowledge": "own"},
     }
-    for section, values in more.items():
-        plain[section] = plain.get(section, {}) | values
-    return plain
+    for section, values in sections.items():
+        settings[section] = settings.get(section, {}) | values
+    return settings
 
 
-def keyring(folder: Path, *names: str) -> dict[str, Path]:
+def create_trusted_keys(folder: Path, *names: str) -> dict[str, Path]:
     """The folder of keys of each node; all of them trust each other."""
-    made = {name: Keys.new(name, folder / name) for name in names}
-    for one in made.values():
-        for name, other in made.items():
-            if other is not one:
-                one.trust(name, other.certificate)
-    return {name: each.folder for name, each in made.items()}
+    keys_by_name = {name: Keys.new(name, folder / name) for name in names}
+    for own_keys in keys_by_name.values():
+        for name, other_keys in keys_by_name.items():
+            if other_keys is not own_keys:
+                own_keys.trust(name, other_keys.certificate)
+    return {name: keys.folder for name, keys in keys_by_name.items()}
 
 
-def setup(plain: dict[str, Any]) -> Deployment:
-    """The run of a file."""
-    config = convert_to_struct(plain, Config, "the file")
+def deploy_settings(settings: dict[str, Any]) -> Deployment:
+    config = convert_to_struct(settings, Config, "the file")
     return deploy(config, schemas.resolve_topology(config))
 
 
-async def star(
-    plain: dict[str, Any], workers: Sequence[int] | None = None, sinks: Sequence[Sink] = ()
+async def run_star(
+    settings: dict[str, Any], workers: Sequence[int] | None = None, sinks: Sequence[Sink] = ()
 ) -> tuple[Server, list[Outcome]]:
-    """A whole run; `workers` take part, all of the file unless said. The server's reports go to the sinks."""
-    made = setup(plain)
-    server = Server(made, sinks=sinks)
-    ids = range(plain["nodes"]["count"]) if workers is None else workers
+    """Run the server and `workers`, by default all. The server's reports go to the sinks."""
+    deployment = deploy_settings(settings)
+    server = Server(deployment, sinks=sinks)
+    ids = range(settings["nodes"]["count"]) if workers is None else workers
     async with asyncio.timeout(300), asyncio.TaskGroup() as group:
         group.create_task(server.run())
-        outcomes = [group.create_task(Worker(made, id).run()) for id in ids]
-    return server, [each.result() for each in outcomes]
+        outcomes = [group.create_task(Worker(deployment, id).run()) for id in ids]
+    return server, [task.result() for task in outcomes]
 
 
-def equal(report: RoundReport) -> bool:
-    """If all who told their model's digest had the same."""
+def has_equal_digests(report: RoundReport) -> bool:
+    """Return whether all nodes that reported a digest have the same model."""
     return len(report.digests) == 1
 
 
-def write(plain: dict[str, Any], path: Path) -> Path:
-    """A file of nodes, as JSON."""
-    path.write_text(json.dumps(plain))
+def write_settings(settings: dict[str, Any], path: Path) -> Path:
+    """Write the settings as JSON."""
+    path.write_text(json.dumps(settings))
     return path
 
 
 @contextmanager
-def process(*arguments: Any, output: int = subprocess.PIPE) -> Iterator[subprocess.Popen[str]]:
+def start_node_process(*arguments: Any, output: int = subprocess.PIPE) -> Iterator[subprocess.Popen[str]]:
     """A node in a process of its own, killed in the end. It stops once a pipe is full that nobody reads."""
-    command = [preloaded_python(), *NODE[1:], *map(str, arguments)]
-    with subprocess.Popen(command, env=ENVIRONMENT, stdout=output, stderr=subprocess.STDOUT, text=True) as running:
+    command = [preloaded_python(), *NODE_COMMAND[1:], *map(str, arguments)]
+    with subprocess.Popen(command, env=ENVIRONMENT, stdout=output, stderr=subprocess.STDOUT, text=True) as child:
         try:
-            yield running
+            yield child
         finally:
-            running.kill()
+            child.kill()
 
 
-def rounds_in(file: Path) -> list[dict[str, Any]]:
+def read_rounds(file: Path) -> list[dict[str, Any]]:
     """The lines of a metrics file that are whole."""
     text = file.read_text() if file.exists() else ""
     return [json.loads(line) for line in text.splitlines(keepends=True) if line.endswith("\n")]
 
 
-def until(true: Any, seconds: float = 300) -> None:
-    """Wait for it."""
+def block_until(condition: Any, seconds: float = 300) -> None:
+    """Block until `condition()` is true."""
     end = time.monotonic() + seconds
-    while not true():
+    while not condition():
         assert time.monotonic() < end, "it did not come true"
         time.sleep(0.02)
 
 
-async def eventually(true: Any) -> None:
-    """Wait for it, while the other tasks run."""
+async def wait_until(condition: Any) -> None:
+    """Wait until `condition()` is true, while the other tasks run."""
     async with asyncio.timeout(300):
-        while not true():
+        while not condition():
             await asyncio.sleep(0.001)
 
 
-def in_one_process(plain: dict[str, Any]) -> str:
+def compute_simulated_digest(settings: dict[str, Any]) -> str:
     """The digest to which `byzflow run` brings all nodes of the same file."""
-    config = convert_to_struct(plain | {"metrics": plain.get("metrics", {}) | {"digests": True}}, Config, "the file")
+    config = convert_to_struct(
+        settings | {"metrics": settings.get("metrics", {}) | {"digests": True}}, Config, "the file"
+    )
     history = schemas.find_schema(config)(config).train(config.federation.rounds)
     (digest,) = history[-1].digests
     return digest

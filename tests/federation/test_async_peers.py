@@ -21,15 +21,24 @@ from byzflow.federation.network.tcp import _Connection
 from byzflow.federation.processes.peer_process import Peer
 from byzflow.transport.link import Frame
 from byzflow.verdicts.files import make_verdict
-from tests.federation.paced_peers import PacedPeers, make_file, start_paced
-from tests.federation.remote_runs import ENVIRONMENT, NODE, ROOT, eventually, rounds_in, setup, until, write
+from tests.federation.paced_peers import PacedPeers, make_async_settings, start_paced_peers
+from tests.federation.remote_runs import (
+    ENVIRONMENT,
+    NODE_COMMAND,
+    ROOT,
+    block_until,
+    deploy_settings,
+    read_rounds,
+    wait_until,
+    write_settings,
+)
 from tests.ports import free_port
 from tests.preloaded import preloaded_python
 
 DIGITS = {"data": {"name": "digits"}, "training": {"lr": 0.5, "batch_size": 32}}
 
 
-def list_findings(paced: PacedPeers, ids: range, kinds: tuple[str, ...] = ("suspect", "low share")) -> set[str]:
+def list_flagged_nodes(paced: PacedPeers, ids: range, kinds: tuple[str, ...] = ("suspect", "low share")) -> set[str]:
     findings = [finding for id in ids for finding in make_verdict(paced.peers[id].history).findings]
     return {finding.participant for finding in findings if finding.kind in kinds}
 
@@ -40,9 +49,11 @@ def test_a_model_ages_with_the_rounds_of_its_receiver_whatever_its_sender_claims
         inbox.put(Message("half", value, "flood", 10**9))
     inbox.put(Message("half", -1, "modest", 0))
     heard = [inbox.collect("half", ["flood", "modest"]) for _ in range(4)]
-    assert [each.values for each in heard] == [{"flood": 99, "modest": -1}] * 3 + [{}]
+    assert [received.values for received in heard] == [{"flood": 99, "modest": -1}] * 3 + [{}]
     assert (
-        [each.ages.get("flood") for each in heard] == [each.ages.get("modest") for each in heard] == [None, 1, 2, None]
+        [received.ages.get("flood") for received in heard]
+        == [received.ages.get("modest") for received in heard]
+        == [None, 1, 2, None]
     )
     assert heard[-1].failed == ("flood", "modest")
     assert not all(inbox.put(Message(f"type {k}", 0, "flood", 0)) for k in range(100))
@@ -66,7 +77,7 @@ def test_a_newer_model_replaces_an_unsent_one() -> None:
         sending = asyncio.create_task(connection.send_queued())
         for number in range(100):
             connection.enqueue(Frame("message", number, torch.zeros(1000)), "half")
-            await eventually(lambda: link.sent)
+            await wait_until(lambda: link.sent)
             assert connection.queued_bytes < 3 * 4000
         link.reads.set()
         await connection.outbox.join()
@@ -77,10 +88,10 @@ def test_a_newer_model_replaces_an_unsent_one() -> None:
 
 
 def test_the_file_of_a_simulation_is_deployed_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    asynchronous = setup(make_file(federation={"latency": 0.5}))
+    asynchronous = deploy_settings(make_async_settings(federation={"latency": 0.5}))
     assert "federation.latency" in caplog.text
     assert not asynchronous.run.rounds.simulated
-    synchronous = setup(make_file(federation={"staleness": 0}))
+    synchronous = deploy_settings(make_async_settings(federation={"staleness": 0}))
     with pytest.raises(ActorError, match=r"federation\.staleness"):
         asynchronous.contract.check_registration(synchronous.contract.make_registration(1))
 
@@ -98,17 +109,19 @@ def test_three_go_on_without_two_which_then_catch_up_and_all_end(topology: str, 
     aggregation = {"aggregator": aggregator, "f": int(aggregator != "gossip")}
 
     async def main() -> None:
-        async with start_paced(make_file(45, federation={"topology": topology}, aggregation=aggregation)) as paced:
-            await paced.run_at([1, 1, 1], 25)
+        async with start_paced_peers(
+            make_async_settings(45, federation={"topology": topology}, aggregation=aggregation)
+        ) as paced:
+            await paced.run_with_periods([1, 1, 1], 25)
             assert [len(peer.history) for peer in paced.peers.values()] == [25, 25, 25, 0, 0]
             assert {3, 4} <= {node for report in paced.peers[0].history[12:] for node in report.missing}
-            await paced.run_at([1] * 5, 6)
+            await paced.run_with_periods([1] * 5, 6)
             models = [node.get_parameters() for node in paced.nodes.values()]
             assert (models[4] - models[0]).norm() < 0.3 * models[0].norm()
             assert paced.peers[4].history[-1].round > 25
-            assert not list_findings(paced, range(5), ("suspect",))
+            assert not list_flagged_nodes(paced, range(5), ("suspect",))
             assert not any(peer.network.traffic.refused for peer in paced.peers.values())
-            paced.release()
+            paced.stop_pacing()
             outcomes = await asyncio.gather(*paced.runs.values())
             assert [peer.history[-1].round for peer in paced.peers.values()] == [44] * 5
             assert min(outcome.metrics["accuracy"] for outcome in outcomes) > 0.8
@@ -122,12 +135,12 @@ def test_the_classes_of_a_slow_peer_are_learned_and_it_is_not_suspect() -> None:
     data = {"name": "digits", "partition": "label_skew", "per_node": 2}
 
     async def main() -> None:
-        async with start_paced(make_file(**DIGITS | {"data": data})) as paced:
-            await paced.run_at([1, 1, 1, 1, 10], 60)
+        async with start_paced_peers(make_async_settings(**DIGITS | {"data": data})) as paced:
+            await paced.run_with_periods([1, 1, 1, 1, 10], 60)
             metrics = paced.nodes[0].evaluate()
             classes = paced.nodes[4].learner.batches.y.unique().tolist()
             assert sum(metrics[f"recall/{label}"] for label in classes) / 2 > 0.5
-            assert not list_findings(paced, range(5))
+            assert not list_flagged_nodes(paced, range(5))
 
     asyncio.run(main())
 
@@ -135,9 +148,9 @@ def test_the_classes_of_a_slow_peer_are_learned_and_it_is_not_suspect() -> None:
 @pytest.mark.slow
 def test_the_fastest_peer_attacks_and_is_the_only_suspect() -> None:
     async def main() -> None:
-        async with start_paced(make_file(byzantine=1, attack={"name": "sign_flip"}, **DIGITS)) as paced:
-            await paced.run_at([2, 2, 20, 20, 1], 100)
-            assert list_findings(paced, range(4)) == {"node 4"}
+        async with start_paced_peers(make_async_settings(byzantine=1, attack={"name": "sign_flip"}, **DIGITS)) as paced:
+            await paced.run_with_periods([2, 2, 20, 20, 1], 100)
+            assert list_flagged_nodes(paced, range(4)) == {"node 4"}
             assert min(paced.nodes[id].evaluate()["accuracy"] for id in range(2)) > 0.8
 
     asyncio.run(main())
@@ -148,20 +161,20 @@ def test_a_peer_behind_a_slow_link_is_not_suspect() -> None:
     def delay_messages(peer: Peer) -> None:
         queues: defaultdict[Any, deque[Message]] = defaultdict(deque)
 
-        def receive(message: Message) -> None:
+        def receive_with_delay(message: Message) -> None:
             queue = queues[message.sender]
             queue.append(message)
             if 4 not in (peer.id, message.sender) or len(queue) > 3:
                 peer._keep_latest_vector(queue.popleft())
 
-        peer.network.handlers["half"] = receive
+        peer.network.handlers["half"] = receive_with_delay
 
     async def main() -> None:
-        async with start_paced(make_file(**DIGITS)) as paced:
+        async with start_paced_peers(make_async_settings(**DIGITS)) as paced:
             for peer in paced.peers.values():
                 delay_messages(peer)
-            await paced.run_at([1] * 5, 30)
-            assert not list_findings(paced, range(5), ("suspect",))
+            await paced.run_with_periods([1] * 5, 30)
+            assert not list_flagged_nodes(paced, range(5), ("suspect",))
 
     asyncio.run(main())
 
@@ -169,14 +182,14 @@ def test_a_peer_behind_a_slow_link_is_not_suspect() -> None:
 @pytest.mark.slow
 def test_one_fast_peer_moves_no_round_and_stays_until_the_others_end() -> None:
     async def main() -> None:
-        async with start_paced(make_file(8)) as paced:
-            await paced.run_at([1], 7)
+        async with start_paced_peers(make_async_settings(8)) as paced:
+            await paced.run_with_periods([1], 7)
             paced.open_gate(0)
-            await eventually(lambda: paced.peers[1]._inbox.claimed_rounds[0] == 7)
-            await paced.step(1, 2)
-            await eventually(lambda: paced.is_in_step(0))  # it repeats its last round
+            await wait_until(lambda: paced.peers[1]._inbox.claimed_rounds[0] == 7)
+            await paced.step_peers(1, 2)
+            await wait_until(lambda: paced.is_in_step(0))  # it repeats its last round
             assert [report.round for report in paced.peers[1].history] == [0]
-            paced.release()
+            paced.stop_pacing()
             await asyncio.gather(*paced.runs.values())
             assert [report.round for report in paced.peers[0].history] == list(range(8))
 
@@ -190,26 +203,30 @@ def test_processes_go_on_with_level_memory_while_two_are_frozen_and_one_resumes(
 
     federation = {"checkpoint": "saved", "checkpoint_every": 20}
     data = {"features": 5000, "classes": 50, "train": 500, "test": 50}  # a model of 1 MB
-    file = write(make_file(10**6, federation=federation, data=data, metrics={"file": "r.jsonl"}), tmp_path / "a.json")
+    file = write_settings(
+        make_async_settings(10**6, federation=federation, data=data, metrics={"file": "r.jsonl"}), tmp_path / "a.json"
+    )
 
     def list_rounds(id: int) -> list[dict[str, Any]]:
-        return rounds_in(tmp_path / f"r-{id}.jsonl")
+        return read_rounds(tmp_path / f"r-{id}.jsonl")
 
     def wait_for_rounds(count: int) -> list[int]:
         goals = [len(list_rounds(id)) + count for id in range(3)]
-        until(lambda: all(len(list_rounds(id)) >= goal for id, goal in enumerate(goals)), 900)
+        block_until(lambda: all(len(list_rounds(id)) >= goal for id, goal in enumerate(goals)), 900)
         return [psutil.Process(process.pid).memory_info().rss >> 20 for process in running[:3]]
 
     with ExitStack() as stack:
 
-        def start(id: int) -> subprocess.Popen[bytes]:
-            command = [*NODE, file, "--id", str(id), "--resume"]
+        def start_peer(id: int) -> subprocess.Popen[bytes]:
+            command = [*NODE_COMMAND, file, "--id", str(id), "--resume"]
             process = stack.enter_context(subprocess.Popen(command, env=ENVIRONMENT, cwd=tmp_path))
             stack.callback(process.kill)
             return process
 
-        running = [start(id) for id in range(5)]
-        until(lambda: all((tmp_path / f"saved/node-{id}/federation.safetensors").exists() for id in range(5)), 900)
+        running = [start_peer(id) for id in range(5)]
+        block_until(
+            lambda: all((tmp_path / f"saved/node-{id}/federation.safetensors").exists() for id in range(5)), 900
+        )
         for process in running[3:]:
             process.send_signal(signal.SIGSTOP)
         before = wait_for_rounds(30)
@@ -221,8 +238,8 @@ def test_processes_go_on_with_level_memory_while_two_are_frozen_and_one_resumes(
         running[4].kill()
         running[4].wait()
         first_report = list_rounds(4)[0]
-        start(4)
-        until(lambda: all(list_rounds(id)[-1]["round"] > reached for id in (3, 4)), 900)
+        start_peer(4)
+        block_until(lambda: all(list_rounds(id)[-1]["round"] > reached for id in (3, 4)), 900)
         assert list_rounds(4)[0] == first_report
     assert not any(report["suspects"] for id in range(5) for report in list_rounds(id))
 

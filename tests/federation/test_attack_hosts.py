@@ -33,13 +33,13 @@ from byzflow.registry.spec import parse_attack
 from byzflow_flower import AttackedGrid, LocalGrid, Robust
 from byzflow_flower.mods import send
 from byzflow_lightning.virtual_workers.attack_step import AttackStep
-from tests.federation.small import Fixed
+from tests.federation.stub_nodes import FixedGradientNode
 
-H, F, D, ROUNDS, STOP = 6, 2, 5, 4, 2
+H, F, D, ROUNDS, RESUME_ROUND = 6, 2, 5, 4, 2
 RULE = "momentum(beta=0.5) | centered_clipping(tau=1.5)"
 HONEST = torch.randn(ROUNDS, H, D, generator=torch.Generator().manual_seed(0), dtype=torch.float64) + 0.5
-NO_TESTS = Reports(evaluate_every=0)
-STATEFUL = [
+NO_EVALUATION = Reports(evaluate_every=0)
+STATEFUL_ATTACKS = [
     "rop",
     "poisoned_fl(window=2)",
     "mimic_adaptive(warmup=2)",
@@ -49,7 +49,7 @@ STATEFUL = [
 ]
 
 
-def list_catalogue():
+def list_star_attacks():
     """Return the attacks on the vectors of a star. The others need a model, or gossip."""
     specs = ["mixture(first=rop, second=gaussian)", "sampled(attack=opt_ipm(evaluations=20), low=1)"]
     for entry in installed().of_kind("attack"):
@@ -62,20 +62,20 @@ def list_catalogue():
     return specs
 
 
-def make_own(attack, honest):
+def make_attacker_vectors(attack, honest):
     """Return the attackers' own vectors. Without data, they take these in a federation."""
     return list(honest[:F]) if attack.knowledge != "omniscient" else [honest.mean(0)] * F
 
 
 @cache
-def run_own_loop(spec, has_own):
+def run_reference_loop(spec, has_own):
     """Return the sum of the aggregates in a loop that passes all arguments, as the manual describes them."""
     attack, rule = parse_attack(spec, F), byzflow.parse(RULE)
     total, attack_state, rule_state = 0, {}, {}
     for honest in HONEST:
         offers = {"against": rule, "against_state": rule_state, "center": rule_state.get("center")}
         if has_own or attack.knowledge != "omniscient":
-            offers["own"] = make_own(attack, honest)
+            offers["own"] = make_attacker_vectors(attack, honest)
         extras = {name: value for name, value in offers.items() if name in attack.accepts and value is not None}
         sent = attack.explain(list(honest), **extras, **attack_state)
         result = aggregate_round(rule, [*honest, *sent.value], f=F, extras=rule_state)
@@ -83,7 +83,7 @@ def run_own_loop(spec, has_own):
     return total
 
 
-class Scripted(Fixed):
+class ScriptedNode(FixedGradientNode):
     """Sends its vector of `HONEST` in each round."""
 
     def __init__(self, index):
@@ -106,9 +106,9 @@ class Scripted(Fixed):
 
 def run_federation(spec, folder, stops, graph="star", rule=RULE):
     for done, rounds in pairwise((0, *stops)):
-        nodes = [*map(Scripted, range(H)), *(AttackNode(spec) for _ in range(F))]
-        checkpoint = Checkpoint(folder, every=STOP, resume=done > 0)
-        federation = Federation(nodes, graph, rule, F, reports=NO_TESTS, checkpoint=checkpoint)
+        nodes = [*map(ScriptedNode, range(H)), *(AttackNode(spec) for _ in range(F))]
+        checkpoint = Checkpoint(folder, every=RESUME_ROUND, resume=done > 0)
+        federation = Federation(nodes, graph, rule, F, reports=NO_EVALUATION, checkpoint=checkpoint)
         history = federation.train(rounds - done)
         assert not any(report.errors for report in history)
     return -nodes[0].x
@@ -118,9 +118,9 @@ def run_flower(spec, folder, stops):
     app = ClientApp()
 
     @app.train()
-    def train(message, context):
+    def send_scripted_update(message, context):
         honest = HONEST[message.content["config"]["server-round"] - 1]
-        update = [*honest, *make_own(parse_attack(spec, F), honest)][context.node_id - 10]
+        update = [*honest, *make_attacker_vectors(parse_attack(spec, F), honest)][context.node_id - 10]
         arrays = ArrayRecord([message.content["arrays"].to_numpy_ndarrays()[0] + update.numpy()])
         return Message(RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})}), reply_to=message)
 
@@ -139,7 +139,7 @@ def run_lightning(spec, folder, stops):
         step = AttackStep(byzflow.parse(RULE), attack, H + F, F)
         step.load_state_dict(*saved)
         for honest in HONEST[first:last]:
-            own = [{"w": row} for row in make_own(attack, honest)]
+            own = [{"w": row} for row in make_attacker_vectors(attack, honest)]
             total = total + step.aggregate(own, [{"w": row} for row in honest], audit=False).value["w"]
         saved = step.state_dict({"w": torch.zeros(D, dtype=torch.float64)}), step.list_per_row_names()
     return total
@@ -148,9 +148,9 @@ def run_lightning(spec, folder, stops):
 HOSTS = {"federation": run_federation, "flower": run_flower, "lightning": run_lightning}
 
 
-def check_host(host, spec, folder, stops):
+def assert_host_matches_reference(host, spec, folder, stops):
     uses_own = spec.startswith(("hide_in_noise", "sampled"))  # attackers without data replace it by honest vectors
-    expected = run_own_loop(spec, has_own=uses_own and host != "federation")
+    expected = run_reference_loop(spec, has_own=uses_own and host != "federation")
     torch.testing.assert_close(
         HOSTS[host](spec, folder, stops), expected, rtol=1e-5, atol=1e-5, msg=lambda text: f"{spec}: {text}"
     )
@@ -160,31 +160,31 @@ def check_host(host, spec, folder, stops):
 @pytest.mark.filterwarnings("ignore:alie")
 @pytest.mark.parametrize("host", HOSTS)
 def test_each_attack_sends_the_vectors_of_an_own_loop(host):
-    specs = list_catalogue()
+    specs = list_star_attacks()
     assert len(specs) > 25
     for spec in specs:
-        check_host(host, spec, None, (ROUNDS,))
+        assert_host_matches_reference(host, spec, None, (ROUNDS,))
 
 
 @pytest.mark.parametrize("host", HOSTS)
-@pytest.mark.parametrize("spec", STATEFUL)
+@pytest.mark.parametrize("spec", STATEFUL_ATTACKS)
 def test_an_attack_keeps_its_state_over_a_resume(host, spec, tmp_path):
-    check_host(host, spec, tmp_path, (STOP, ROUNDS))
+    assert_host_matches_reference(host, spec, tmp_path, (RESUME_ROUND, ROUNDS))
 
 
 @dataclass(frozen=True)
-class Spy(byzflow.Attack, byzflow.Mixing):
+class RecordingAttack(byzflow.Attack, byzflow.Mixing):
     """Send the honest mean, and record the arguments."""
 
     name: ClassVar[str] = "spy"
     vectors: ClassVar[tuple[str, ...]] = ("center",)
-    seen: ClassVar[list[Any]] = []
+    recorded_extras: ClassVar[list[Any]] = []
 
     def weights(self, gram, *, calls=0, round=0, against=None, against_state=None):
         return gram.mean_of(range(gram.n))
 
     def run(self, rows, **extras):
-        self.seen.append(extras)
+        self.recorded_extras.append(extras)
         return super().run(rows, **extras)
 
     def remember(self, step):
@@ -192,12 +192,14 @@ class Spy(byzflow.Attack, byzflow.Mixing):
 
 
 def test_in_gossip_an_attack_knows_each_receiver_and_has_a_memory_of_each():
-    Spy.seen.clear()
-    nodes = [*map(Scripted, range(3)), AttackNode(Spy(f=1))]
-    federation = Federation(nodes, "full", "centered_clipping(tau=1)", 1, reports=NO_TESTS)
+    RecordingAttack.recorded_extras.clear()
+    nodes = [*map(ScriptedNode, range(3)), AttackNode(RecordingAttack(f=1))]
+    federation = Federation(nodes, "full", "centered_clipping(tau=1)", 1, reports=NO_EVALUATION)
     federation.train(2)
-    assert [(extras.get("calls", 0), extras["round"]) for extras in Spy.seen] == 3 * [(0, 0)] + 3 * [(1, 1)]
-    for extras in Spy.seen[3:]:
+    assert [(extras.get("calls", 0), extras["round"]) for extras in RecordingAttack.recorded_extras] == 3 * [
+        (0, 0)
+    ] + 3 * [(1, 1)]
+    for extras in RecordingAttack.recorded_extras[3:]:
         assert torch.equal(extras["center"], extras["against_state"]["center"])
 
 
@@ -205,27 +207,27 @@ def test_in_gossip_an_attack_knows_each_receiver_and_has_a_memory_of_each():
 @pytest.mark.parametrize("spec", ["rop", "mimic_adaptive(warmup=3)"])
 def test_gossip_resumes_with_the_same_attack(spec, tmp_path):
     whole = run_federation(spec, tmp_path / "whole", (ROUNDS,), "full")
-    torch.testing.assert_close(run_federation(spec, tmp_path / "parts", (STOP, ROUNDS), "full"), whole)
+    torch.testing.assert_close(run_federation(spec, tmp_path / "parts", (RESUME_ROUND, ROUNDS), "full"), whole)
 
 
 @pytest.mark.parametrize(("graph", "tau"), [("star", 2), ("full", 3)])
 def test_an_attacker_with_only_its_own_data_gets_a_warning_in_place_of_the_state(graph, tau, caplog):
-    def train(rule):
-        nodes = [*map(Scripted, range(3)), AttackNode(Spy(f=1), Scripted(3))]
-        history = Federation(nodes, graph, rule, 1, reports=NO_TESTS).train(2)
+    def train_with_aggregator(rule):
+        nodes = [*map(ScriptedNode, range(3)), AttackNode(RecordingAttack(f=1), ScriptedNode(3))]
+        history = Federation(nodes, graph, rule, 1, reports=NO_EVALUATION).train(2)
         assert not any(report.errors for report in history)
 
-    train("median")
+    train_with_aggregator("median")
     assert "too weak" not in caplog.text
-    Spy.seen.clear()
-    train(f"centered_clipping(tau={tau})")
+    RecordingAttack.recorded_extras.clear()
+    train_with_aggregator(f"centered_clipping(tau={tau})")
     assert caplog.text.count("spy may be too weak without the state of centered_clipping") == 1
-    assert not any("against_state" in extras for extras in Spy.seen)
-    assert "center" in Spy.seen[-1]
+    assert not any("against_state" in extras for extras in RecordingAttack.recorded_extras)
+    assert "center" in RecordingAttack.recorded_extras[-1]
 
 
 @dataclass(frozen=True)
-class NeedsState(byzflow.Attack, byzflow.Mixing):
+class StateRequiringAttack(byzflow.Attack, byzflow.Mixing):
     """Send the honest mean. The aggregator's state has no default."""
 
     name: ClassVar[str] = "needs_state"
@@ -235,43 +237,43 @@ class NeedsState(byzflow.Attack, byzflow.Mixing):
 
 
 @dataclass(frozen=True)
-class NeedsStateAndCounts(NeedsState):
+class StateRequiringAttackWithMemory(StateRequiringAttack):
     def remember(self, step):
         return {}
 
 
 @dataclass(frozen=True)
-class BringsState(NeedsState):
+class DefaultStateAttack(StateRequiringAttack):
     def run(self, rows, **extras):
         return super().run(rows, **{"against_state": {}, **extras})
 
 
 @pytest.mark.parametrize("graph", ["star", "full"])
 def test_an_argument_that_the_attacker_lacks_ends_the_run(graph):
-    def train(attack):
-        nodes = [*map(Scripted, range(3)), AttackNode(attack, Scripted(3))]
-        return Federation(nodes, graph, "centered_clipping(tau=1)", 1, reports=NO_TESTS).train(1)
+    def train_with_attack(attack):
+        nodes = [*map(ScriptedNode, range(3)), AttackNode(attack, ScriptedNode(3))]
+        return Federation(nodes, graph, "centered_clipping(tau=1)", 1, reports=NO_EVALUATION).train(1)
 
-    for attack in NeedsState(f=1), NeedsStateAndCounts(f=1):
+    for attack in StateRequiringAttack(f=1), StateRequiringAttackWithMemory(f=1):
         with pytest.raises(FederationError, match="needs_state needs against_state, which this attacker lacks"):
-            train(attack)
-    assert not train(BringsState(f=1))[0].errors
+            train_with_attack(attack)
+    assert not train_with_attack(DefaultStateAttack(f=1))[0].errors
 
 
 @dataclass(frozen=True)
-class BringsStateAndFails(BringsState):
+class FailingDefaultStateAttack(DefaultStateAttack):
     def weights(self, gram, *, against_state):
         raise TypeError("another mistake")
 
 
 def test_another_type_error_of_an_attack_keeps_its_message():
-    nodes = [*map(Scripted, range(3)), AttackNode(BringsStateAndFails(f=1), Scripted(3))]
-    (report,) = Federation(nodes, "star", "centered_clipping(tau=1)", 1, reports=NO_TESTS).train(1)
+    nodes = [*map(ScriptedNode, range(3)), AttackNode(FailingDefaultStateAttack(f=1), ScriptedNode(3))]
+    (report,) = Federation(nodes, "star", "centered_clipping(tau=1)", 1, reports=NO_EVALUATION).train(1)
     assert report.errors == {3: "TypeError: another mistake"}
 
 
 @dataclass(frozen=True)
-class Listing(byzflow.Attack, byzflow.Mixing):
+class ListMemoryAttack(byzflow.Attack, byzflow.Mixing):
     """Send the honest mean backwards, and remember a list, which no checkpoint holds."""
 
     name: ClassVar[str] = "listing"
@@ -285,15 +287,17 @@ class Listing(byzflow.Attack, byzflow.Mixing):
 
 @pytest.mark.parametrize("run", [run_federation, run_flower])
 def test_a_memory_that_cannot_be_saved_does_not_cost_the_checkpoint(run, tmp_path):
-    torch.testing.assert_close(run(Listing(f=F), tmp_path, (STOP, ROUNDS)), run(Listing(f=F), None, (ROUNDS,)))
+    torch.testing.assert_close(
+        run(ListMemoryAttack(f=F), tmp_path, (RESUME_ROUND, ROUNDS)), run(ListMemoryAttack(f=F), None, (ROUNDS,))
+    )
     assert list(tmp_path.glob("*.safetensors"))
 
 
 def test_the_mod_of_one_client_attacks_with_a_memory_that_cannot_be_saved():
-    app = ClientApp(mods=[send(Listing(f=1))])
+    app = ClientApp(mods=[send(ListMemoryAttack(f=1))])
 
     @app.train()
-    def train(message, context):
+    def add_one_to_model(message, context):
         arrays = ArrayRecord([message.content["arrays"].to_numpy_ndarrays()[0] + 1])
         return Message(RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})}), reply_to=message)
 
@@ -301,7 +305,7 @@ def test_the_mod_of_one_client_attacks_with_a_memory_that_cannot_be_saved():
     assert result.arrays.to_numpy_ndarrays()[0] == pytest.approx(-2)
 
 
-class Delegating(ByzantineNode):
+class DelegatingAttackNode(ByzantineNode):
     """Passes its work on to an `AttackNode`."""
 
     def __init__(self, spec):
@@ -315,8 +319,8 @@ class Delegating(ByzantineNode):
 
 @pytest.mark.parametrize("graph", ["star", "full"])
 def test_a_node_that_holds_an_attack_node_needs_no_method_for_the_target(graph):
-    nodes = [*map(Scripted, range(3)), Delegating("mixture(first=zero, second=ipm)")]
-    history = Federation(nodes, graph, "median", 1, reports=NO_TESTS).train(2)
+    nodes = [*map(ScriptedNode, range(3)), DelegatingAttackNode("mixture(first=zero, second=ipm)")]
+    history = Federation(nodes, graph, "median", 1, reports=NO_EVALUATION).train(2)
     assert not any(report.errors for report in history)
 
 
@@ -324,18 +328,18 @@ def test_the_mod_of_one_client_keeps_the_centre():
     app = ClientApp(mods=[send("rop(z=0)")])
 
     @app.train()
-    def train(message, context):
+    def add_one_to_model(message, context):
         arrays = ArrayRecord([message.content["arrays"].to_numpy_ndarrays()[0] + 1])
         return Message(RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})}), reply_to=message)
 
     honest = ClientApp()
-    honest.train()(train)
+    honest.train()(add_one_to_model)
     result = FedAvg(fraction_evaluate=0.0).start(LocalGrid({10: app, 11: honest}), ArrayRecord([np.zeros(2)]), 3)
     assert result.arrays.to_numpy_ndarrays()[0] == pytest.approx(1 / 2 + 3 / 4 + 7 / 8)
 
 
 @dataclass(frozen=True)
-class Counting(byzflow.Mixing):
+class CallCountingMean(byzflow.Mixing):
     """Take the mean, and count the calls in a mapping."""
 
     name: ClassVar[str] = "counting"
@@ -352,11 +356,11 @@ def test_flower_resumes_with_a_mapping_of_numbers_in_the_state(tmp_path):
     app = ClientApp()
 
     @app.train()
-    def train(message, context):
+    def add_one_to_model(message, context):
         arrays = ArrayRecord([message.content["arrays"].to_numpy_ndarrays()[0] + 1])
         return Message(RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})}), reply_to=message)
 
-    first, second = (Robust(FedAvg(fraction_evaluate=0.0), Counting(f=1), f=1) for _ in range(2))
+    first, second = (Robust(FedAvg(fraction_evaluate=0.0), CallCountingMean(f=1), f=1) for _ in range(2))
     grid = LocalGrid(dict.fromkeys(range(10, 14), app))
     model = first.start(grid, ArrayRecord([np.zeros(3)]), num_rounds=2).arrays
     first.save_state(tmp_path / "state")

@@ -17,13 +17,13 @@ from byzflow.federation.clusters import Clusters
 from byzflow.federation.runtime.checkpoint import Checkpoint
 from byzflow.registry.auto import ADVISED, expand_auto
 from byzflow_compat.byzpy.runners import ParameterServer, PeerToPeer
-from tests.federation.both_ways import make_config, make_deployment, make_processes, run_processes
-from tests.federation.test_server_update import learners
+from tests.federation.linear_learners import make_linear_learners
+from tests.federation.loopback_nodes import make_config, make_deployment, make_processes, run_processes
 
-SERVER = ADVISED["server"]
-WITH_F = expand_auto("auto(f=1)", SERVER, None)
+SERVER_RULE = ADVISED["server"]
+SERVER_RULE_WITH_F = expand_auto("auto(f=1)", SERVER_RULE, None)
 AUTO = {"aggregation.aggregator": "auto", "aggregation.f": 1}
-FILE = """
+RUN_TOML = """
 federation.rounds = 1
 nodes.count = 5
 data = {name = "synthetic", train = 100, test = 20, features = 4}
@@ -32,8 +32,8 @@ aggregation.f = 1
 """
 
 
-def invoke(*words: Any) -> str:
-    result = CliRunner().invoke(group, list(map(str, words)))
+def invoke_cli(*arguments: Any) -> str:
+    result = CliRunner().invoke(group, list(map(str, arguments)))
     assert result.exit_code == 0, result.output
     return result.output
 
@@ -41,8 +41,8 @@ def invoke(*words: Any) -> str:
 @pytest.mark.parametrize(
     ("graph", "values", "expected"),
     [
-        ("star", {}, WITH_F),
-        ("star", {"aggregation.f": None, "nodes.byzantine": 1, "attack.name": "sign_flip"}, WITH_F),
+        ("star", {}, SERVER_RULE_WITH_F),
+        ("star", {"aggregation.f": None, "nodes.byzantine": 1, "attack.name": "sign_flip"}, SERVER_RULE_WITH_F),
         ("star", {"aggregation.f": None}, "mean"),
         ("star", {"model.name": "linear"}, "arc(f=1) | bounded_mean(f=1)"),
         ("complete", {}, "screened_gossip(f=1, damp_drift=true)"),
@@ -67,42 +67,46 @@ def test_heads_of_clusters_have_no_advised_rule() -> None:
 def test_a_resumed_federation_keeps_its_rule(
     graph: str, kind: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def make(f: int, resume: bool) -> Federation:
-        return Federation(learners(5), graph, "auto", f, checkpoint=Checkpoint(tmp_path, resume=resume))
+    def make_federation(f: int, resume: bool) -> Federation:
+        return Federation(make_linear_learners(5), graph, "auto", f, checkpoint=Checkpoint(tmp_path, resume=resume))
 
     first = expand_auto("auto(f=1)", ADVISED[kind], None)
     with caplog.at_level("INFO", "byzflow"):
-        make(1, resume=False).train(1)
+        make_federation(1, resume=False).train(1)
     assert f'"auto" selects {first}' in caplog.text
     monkeypatch.setitem(ADVISED, kind, "trimmed_mean")
     for rounds in (2, 3):
-        resumed = make(1, resume=True)
+        resumed = make_federation(1, resume=True)
         assert (resumed.aggregator, len(resumed.train(1))) == (first, rounds)
     with pytest.raises(FederationError, match="aggregator"):
-        make(2, resume=True).train(1)
-    assert make(1, resume=False).aggregator == "trimmed_mean(f=1)"
+        make_federation(2, resume=True).train(1)
+    assert make_federation(1, resume=False).aggregator == "trimmed_mean(f=1)"
 
 
 def test_the_runners_of_byzpy_take_and_keep_their_rule(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def make(resume: bool) -> Federation:
+    def make_federation(resume: bool) -> Federation:
         return PeerToPeer(
-            learners(5), [], "complete", "auto", f=1, checkpoint=Checkpoint(tmp_path, 1, resume)
+            make_linear_learners(5), [], "complete", "auto", f=1, checkpoint=Checkpoint(tmp_path, 1, resume)
         ).federation
 
-    assert ParameterServer(learners(5), [], "auto", f=1).federation.aggregator == WITH_F
-    make(resume=False).train(1)
+    assert ParameterServer(make_linear_learners(5), [], "auto", f=1).federation.aggregator == SERVER_RULE_WITH_F
+    make_federation(resume=False).train(1)
     monkeypatch.setitem(ADVISED, "gossip", "median")
-    assert make(resume=True).aggregator == "screened_gossip(f=1, damp_drift=true)"
+    assert make_federation(resume=True).aggregator == "screened_gossip(f=1, damp_drift=true)"
 
 
 def test_byzflow_run_resumes_with_its_rule(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (file := tmp_path / "run.toml").write_text(f'{FILE}aggregation.aggregator = "auto"\nfederation.checkpoint = "run"')
-    assert f'"auto" selects {WITH_F}' in invoke("run", file)
+    (file := tmp_path / "run.toml").write_text(
+        f'{RUN_TOML}aggregation.aggregator = "auto"\nfederation.checkpoint = "run"'
+    )
+    assert f'"auto" selects {SERVER_RULE_WITH_F}' in invoke_cli("run", file)
     monkeypatch.setitem(ADVISED, "server", "trimmed_mean")
     for rounds in (2, 3):
-        assert f"{WITH_F}, as when" in invoke("run", file, "--resume", "--set", f"federation.rounds={rounds}")
-    assert WITH_F in invoke("run", file, "--resume", "--check")
-    assert "trimmed_mean" in invoke("run", file, "--check")
+        assert f"{SERVER_RULE_WITH_F}, as when" in invoke_cli(
+            "run", file, "--resume", "--set", f"federation.rounds={rounds}"
+        )
+    assert SERVER_RULE_WITH_F in invoke_cli("run", file, "--resume", "--check")
+    assert "trimmed_mean" in invoke_cli("run", file, "--check")
 
 
 def test_a_server_among_processes_resumes_with_its_rule(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -110,19 +114,19 @@ def test_a_server_among_processes_resumes_with_its_rule(tmp_path: Path, monkeypa
     for rounds in (1, 2, 3):
         deployment = make_deployment(make_config(values | {"federation.rounds": rounds}))
         outcomes = asyncio.run(run_processes(make_processes(deployment).values()))
-        assert (str(deployment.operator), outcomes["server"].rounds) == (WITH_F, rounds)
+        assert (str(deployment.operator), outcomes["server"].rounds) == (SERVER_RULE_WITH_F, rounds)
         monkeypatch.setitem(ADVISED, "server", "trimmed_mean")
 
 
 def test_a_sweep_goes_on_with_its_rule(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     axes = '[sweep.each]\n"aggregation.aggregator" = ["auto", "median"]\n[sweep.mean]\n"federation.seed" = [0]'
-    (file := tmp_path / "sweep.toml").write_text(FILE + axes)
+    (file := tmp_path / "sweep.toml").write_text(RUN_TOML + axes)
     sweep = ("sweep", file, "--on", "thread:", "--jobs", "1")
-    assert f'"auto" selects {SERVER}' in invoke(*sweep)
-    table = invoke("report", file)
+    assert f'"auto" selects {SERVER_RULE}' in invoke_cli(*sweep)
+    table = invoke_cli("report", file)
     monkeypatch.setitem(ADVISED, "server", "krum")
-    invoke(*sweep, "--set", "aggregation.aggregator=trimmed_mean")  # a part without "auto" does not end the choice
-    assert invoke("report", file) == table
-    assert "4 runs, 2 done" in invoke(*sweep, "--set", "federation.seed=[0, 1]")
-    named = ("--set", f"aggregation.aggregator={SERVER}", "--set", "federation.seed=[0, 1]")
-    assert "2 runs, 2 done" in invoke(*sweep, *named, "--check")
+    invoke_cli(*sweep, "--set", "aggregation.aggregator=trimmed_mean")  # a part without "auto" does not end the choice
+    assert invoke_cli("report", file) == table
+    assert "4 runs, 2 done" in invoke_cli(*sweep, "--set", "federation.seed=[0, 1]")
+    named = ("--set", f"aggregation.aggregator={SERVER_RULE}", "--set", "federation.seed=[0, 1]")
+    assert "2 runs, 2 done" in invoke_cli(*sweep, *named, "--check")

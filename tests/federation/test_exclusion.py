@@ -24,7 +24,7 @@ def make_nodes(count=6, faulty=5):
     return nodes
 
 
-def train(graph, count=8, **options):
+def train_with_auto(graph, count=8, **options):
     nodes = make_nodes()
     history = Federation(nodes, graph, "auto", f=1, **options).train(count)
     return history, nodes[0].get_parameters()
@@ -32,7 +32,7 @@ def train(graph, count=8, **options):
 
 @pytest.mark.parametrize("graph", ["star", "k_regular:4"])
 def test_the_node_is_excluded_and_reported_and_the_ledger_repeats_that(graph, tmp_path):
-    history, _ = train(graph, reports=Reports(ledger=tmp_path))
+    history, _ = train_with_auto(graph, reports=Reports(ledger=tmp_path))
     weights = history[-1].weights if graph == "star" else history[-1].moved[0]
     assert weights[5] == 0
     assert byzflow.make_verdict(history).suspects == ["node 5"]
@@ -43,8 +43,8 @@ def test_the_node_is_excluded_and_reported_and_the_ledger_repeats_that(graph, tm
 
 @pytest.mark.parametrize("graph", ["k_regular:4", "random_regular_each:4"])
 def test_lockstep_has_the_same_exclusions(graph):
-    history, model = train(graph)
-    stepped_history, stepped_model = train(graph, rounds=Rounds(lockstep=True))
+    history, model = train_with_auto(graph)
+    stepped_history, stepped_model = train_with_auto(graph, rounds=Rounds(lockstep=True))
     torch.testing.assert_close(stepped_model, model)
     assert [set(report.suspects) for report in stepped_history] == [set(report.suspects) for report in history]
     assert set(history[-1].suspects) == {5}
@@ -52,10 +52,10 @@ def test_lockstep_has_the_same_exclusions(graph):
 
 @pytest.mark.parametrize("graph", ["star", "k_regular:4"])
 def test_a_resumed_run_keeps_its_evidence(graph, tmp_path):
-    train(graph, 4, checkpoint=Checkpoint(tmp_path))
-    history, resumed = train(graph, 4, checkpoint=Checkpoint(tmp_path, resume=True))
+    train_with_auto(graph, 4, checkpoint=Checkpoint(tmp_path))
+    history, resumed = train_with_auto(graph, 4, checkpoint=Checkpoint(tmp_path, resume=True))
     assert len(history) == 8
-    assert torch.equal(resumed, train(graph)[1])
+    assert torch.equal(resumed, train_with_auto(graph)[1])
 
 
 def test_a_server_loss_selects_the_validated_rule():
@@ -77,7 +77,7 @@ def test_only_links_between_clusters_are_bridges():
 
 @pytest.mark.parametrize("lockstep", [False, True])
 def test_two_clusters_with_different_data_stay_linked(lockstep):
-    class Drifting:
+    class DriftingNode:
         def __init__(self, step):
             self.step = step
             self.model = torch.zeros_like(step)
@@ -92,7 +92,7 @@ def test_two_clusters_with_different_data_stay_linked(lockstep):
             return self.model + self.step - 0.1 * self.model
 
     noise = torch.randn(12, 2000, generator=torch.Generator().manual_seed(0))
-    nodes = [Drifting(noise[k] + noise[10 + k // 5]) for k in range(10)]
+    nodes = [DriftingNode(noise[k] + noise[10 + k // 5]) for k in range(10)]
     rounds = Rounds(lockstep=lockstep)
     history = Federation(nodes, "clusters(sizes=5+5, links=1)", "auto", f=1, rounds=rounds).train(12)
     assert not any(report.suspects or report.unusual for report in history)

@@ -11,7 +11,7 @@ from byzflow.cli import group
 from byzflow.errors import FederationError, InvalidRun
 from byzflow.federation import Checkpoint, Federation, LearnerNode
 from byzflow.learning import load, make_model
-from tests.sites.runs import SITES, Sites
+from tests.sites.site_runs import SITES_FOLDER, SiteRun
 
 
 def make_federation(folder, topology="star", **settings):
@@ -41,19 +41,19 @@ def test_nodes_that_all_fail_after_they_resumed(tmp_path):
 @pytest.mark.slow
 def test_a_server_without_any_result_has_the_exit_code_1(tmp_path):
     description = tmp_path / "description.toml"
-    CliRunner().invoke(group, ["describe", str(SITES / "sites.toml"), "-o", str(description)])
+    CliRunner().invoke(group, ["describe", str(SITES_FOLDER / "sites.toml"), "-o", str(description)])
     settings = [f"data.description={description}", f"federation.checkpoint={tmp_path}"]
     settings += ["aggregation.aggregator=momentum | median", "server.bind_host=127.0.0.1"]
-    Sites(tmp_path, *settings, "federation.rounds=1").run(dict.fromkeys(["server", 0, 1], "right.csv"))
+    SiteRun(tmp_path, *settings, "federation.rounds=1").run(dict.fromkeys(["server", 0, 1], "right.csv"))
     saved = load_state(file := Checkpoint(tmp_path).file)
     saved["memory"]["momentum"][0] = torch.zeros(7)
     save_state(file, saved)
 
-    sites = Sites(tmp_path, *settings, "federation.rounds=3")
+    sites = SiteRun(tmp_path, *settings, "federation.rounds=3")
     workers = {node: sites.process(node, "right.csv") for node in (0, 1)}
     with ThreadPoolExecutor(1) as thread:
         outcomes = thread.submit(sites.finish, workers)
-        arguments = ["node", str(SITES / "sites.toml"), "--id", "server", "--resume"]
+        arguments = ["node", str(SITES_FOLDER / "sites.toml"), "--id", "server", "--resume"]
         result = CliRunner().invoke(group, [*arguments, *(f"--set={setting}" for setting in sites.overrides)])
         outcomes.result()
     assert result.exit_code == 1

@@ -1,4 +1,4 @@
-"""Attackers in gossip know what a receiver hears and how it mixes, and tell each one something else."""
+"""Attacks in gossip: on single receivers, whose neighbours and weights they know, and on the protocol."""
 
 from __future__ import annotations
 
@@ -15,30 +15,30 @@ from byzflow import AttackNode, Federation
 from byzflow.config import config, schemas
 from byzflow.errors import FederationError, SpecError
 from byzflow.federation import Adversary, Reports, Rounds
-from tests.federation.small import Valued
+from tests.federation.stub_nodes import FixedModelNode
 
-QUICK: Any = {"begin": "own", "rounds": Rounds(patience=20.0), "reports": Reports(evaluate_every=0)}
+GOSSIP_OPTIONS: Any = {"begin": "own", "rounds": Rounds(patience=20.0), "reports": Reports(evaluate_every=0)}
 
 
-class Watching(AttackNode):
+class RecordingAttackNode(AttackNode):
     """Keeps what it is shown."""
 
     def __init__(self, attack: str) -> None:
         super().__init__(attack)
-        self.shown: list[tuple[list[float], int, int, Mapping[str, Sequence[float]]]] = []
+        self.recorded_calls: list[tuple[list[float], int, int, Mapping[str, Sequence[float]]]] = []
 
     def half_lie(
         self, honest: Sequence[Tensor], place: int, f: int, about: Mapping[str, Sequence[float]] | None = None
     ) -> Tensor | None:
-        self.shown.append(([float(x[0]) for x in honest], place, f, about or {}))
+        self.recorded_calls.append(([float(x[0]) for x in honest], place, f, about or {}))
         return super().half_lie(honest, place, f, about)
 
 
 def test_an_attack_on_edges_sees_each_receiver_its_neighbours_and_its_weights() -> None:
-    nodes = [*map(Valued, range(4)), Watching("dissensus")]
+    nodes = [*map(FixedModelNode, range(4)), RecordingAttackNode("dissensus")]
     edges = [(0, 1), (1, 2), (2, 3), (0, 4), (1, 4)]
-    Federation(nodes, edges, "gossip", f=0, **QUICK).train(1)
-    first, second = nodes[4].shown  # type: ignore[union-attr]
+    Federation(nodes, edges, "gossip", f=0, **GOSSIP_OPTIONS).train(1)
+    first, second = nodes[4].recorded_calls  # type: ignore[union-attr]
     assert first[:3] == ([0.0, 1.0], 0, 1)
     assert first[3]["weights"] == pytest.approx([1 - 1 / 4 - 1 / 3, 1 / 4])
     assert second[:3] == ([1.0, 0.0, 2.0], 0, 1)
@@ -48,26 +48,26 @@ def test_an_attack_on_edges_sees_each_receiver_its_neighbours_and_its_weights() 
 
 
 def test_other_attacks_are_made_once_for_all_who_hear_the_same() -> None:
-    nodes = [*map(Valued, range(4)), Watching("ipm"), AttackNode("ipm")]
-    Federation(nodes, "full", "median", **QUICK).train(1)
-    assert nodes[4].shown == [([0.0, 1.0, 2.0, 3.0], 0, 2, {})]  # type: ignore[union-attr]
+    nodes = [*map(FixedModelNode, range(4)), RecordingAttackNode("ipm"), AttackNode("ipm")]
+    Federation(nodes, "full", "median", **GOSSIP_OPTIONS).train(1)
+    assert nodes[4].recorded_calls == [([0.0, 1.0, 2.0, 3.0], 0, 2, {})]  # type: ignore[union-attr]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("aggregator", ["cs_plus", "ios"])
 @pytest.mark.parametrize("attack", ["dissensus", "isolation", "spectral", "sparse_alie", "sparse_ipm", "opt_alie"])
 def test_each_attack_takes_place_and_moves_nobody_out_of_bounds(attack: str, aggregator: str) -> None:
-    nodes = [*map(Valued, range(7)), AttackNode(attack)]
-    history = Federation(nodes, "full", aggregator, f=1, **QUICK).train(3)
+    nodes = [*map(FixedModelNode, range(7)), AttackNode(attack)]
+    history = Federation(nodes, "full", aggregator, f=1, **GOSSIP_OPTIONS).train(3)
     assert not any(report.errors or report.missing or report.problem for report in history)
     assert all(-1 <= float(node.x[0]) <= 7 for node in nodes[:7])  # type: ignore[union-attr]
 
 
 def test_a_star_has_no_receiver_to_start_from() -> None:
     with pytest.raises(SpecError, match="needs gossip"):
-        Federation([*map(Valued, range(4)), AttackNode("dissensus")], "star", f=1)
+        Federation([*map(FixedModelNode, range(4)), AttackNode("dissensus")], "star", f=1)
     with pytest.raises(SpecError, match="needs gossip"):
-        AttackNode("dissensus", Valued(1.0))
+        AttackNode("dissensus", FixedModelNode(1.0))
     with pytest.raises(SpecError, match="needs gossip"):
         AttackNode("dissensus").lie([torch.ones(2)], 0, 1)
 
@@ -77,13 +77,13 @@ def test_label_flip_is_an_attack_by_name(graph: str, tmp_path: Path) -> None:
     file = tmp_path / "run.toml"
     file.write_text("nodes.count = 4\nnodes.byzantine = 1\naggregation.aggregator = 'mean'\nmodel.name = 'softmax'\n")
 
-    def attacker(*attack: str) -> tuple[Federation, Any]:
-        found = config.load(file, [f"federation.topology={graph}", *attack])
-        made = schemas.find_schema(found)(found)
-        return made, made[3].learner.learner
+    def build_federation_and_attacker(*attack: str) -> tuple[Federation, Any]:
+        settings = config.load(file, [f"federation.topology={graph}", *attack])
+        attacked_federation = schemas.find_schema(settings)(settings)
+        return attacked_federation, attacked_federation[3].learner.learner
 
-    federation, poisoned = attacker("attack.name=label_flip")
-    _, clean = attacker("attack.name=ipm", "attack.knowledge=own")
+    federation, poisoned = build_federation_and_attacker("attack.name=label_flip")
+    _, clean = build_federation_and_attacker("attack.name=ipm", "attack.knowledge=own")
     assert torch.equal(poisoned.batches.y, 9 - clean.batches.y)
     before = poisoned.model.get().clone()
     assert not federation.train(1)[0].errors
@@ -104,7 +104,7 @@ def test_clipped_gossip_joins_two_groups_that_attackers_tear_apart() -> None:
 
 @pytest.mark.parametrize("misconduct", ["equivocate", "selective_silence", "replay", "flood", "delay"])
 def test_attacks_on_the_protocol_gain_nothing(misconduct: str) -> None:
-    nodes: list[Any] = [*map(Valued, range(5)), AttackNode("sign_flip(scale=100)")]
+    nodes: list[Any] = [*map(FixedModelNode, range(5)), AttackNode("sign_flip(scale=100)")]
     federation = Federation(
         nodes,
         "full",
@@ -133,7 +133,7 @@ def test_misconduct_that_has_no_effect_is_an_error() -> None:
     ]:
         with pytest.raises(FederationError, match=message):
             Federation(
-                [*map(Valued, range(4))],
+                [*map(FixedModelNode, range(4))],
                 graph,
                 "median",
                 f=1,

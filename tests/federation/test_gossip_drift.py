@@ -12,7 +12,7 @@ D = 600
 PUSHER = 6
 
 
-class Noisy:
+class NoisyStepNode:
     """Takes noisy steps towards zero. The pusher's steps have their norm, but one direction."""
 
     def __init__(self, index, pushes):
@@ -39,22 +39,22 @@ class Noisy:
         vars(self).update(state)
 
 
-def train(rule="auto", graph="complete", count=16, pushes=range(100), **options):
-    nodes = [Noisy(k, pushes if k == PUSHER else ()) for k in range(7)]
+def train_noisy_nodes(rule="auto", graph="complete", count=16, pushes=range(100), **options):
+    nodes = [NoisyStepNode(k, pushes if k == PUSHER else ()) for k in range(7)]
     options.setdefault("rounds", Rounds(lockstep=True))
     history = byzflow.Federation(nodes, graph, rule, f=1, **options).train(count)
     return history, nodes[0].model
 
 
-def measure_push(model):
+def measure_drift(model):
     return model @ torch.randn(D, generator=torch.Generator().manual_seed(0)) / D
 
 
 @pytest.mark.parametrize("first", [0, 30])
 def test_a_steady_push_is_damped_and_unusual_but_never_suspect(first):
     options = {"count": first + 20, "pushes": range(first, 100)}
-    history, model = train(**options)
-    assert measure_push(model) < 0.5 * measure_push(train("screened_gossip", **options)[1])
+    history, model = train_noisy_nodes(**options)
+    assert measure_drift(model) < 0.5 * measure_drift(train_noisy_nodes("screened_gossip", **options)[1])
     assert list(history[-1].unusual) == [PUSHER]
     assert not any(report.suspects for report in history)
     assert "earlier steps" in str(byzflow.make_verdict(history))
@@ -62,14 +62,14 @@ def test_a_steady_push_is_damped_and_unusual_but_never_suspect(first):
 
 @pytest.mark.parametrize("options", [{"pushes": ()}, {"pushes": (1, 2)}, {"graph": "ring"}])
 def test_noise_a_single_repetition_and_rings_are_not_damped(options):
-    torch.testing.assert_close(train(**options)[1], train("screened_gossip", **options)[1])
+    torch.testing.assert_close(train_noisy_nodes(**options)[1], train_noisy_nodes("screened_gossip", **options)[1])
 
 
 @pytest.mark.parametrize(("graph", "churn"), [("complete", 0.2), ("random_regular_each:4", 0)])
 def test_a_stack_damps_as_single_nodes_do(graph, churn, monkeypatch):
-    history, model = train(graph=graph, rounds=Rounds(churn=churn))
+    history, model = train_noisy_nodes(graph=graph, rounds=Rounds(churn=churn))
     monkeypatch.setattr("byzflow.engine.screening._sample_models", None)
-    stacked_history, stacked_model = train(graph=graph, rounds=Rounds(churn=churn, lockstep=True))
+    stacked_history, stacked_model = train_noisy_nodes(graph=graph, rounds=Rounds(churn=churn, lockstep=True))
     torch.testing.assert_close(stacked_model, model, atol=1e-3, rtol=0)
     assert [report.unusual for report in stacked_history] == [report.unusual for report in history]
 
@@ -78,13 +78,13 @@ def test_a_stack_damps_as_single_nodes_do(graph, churn, monkeypatch):
 def test_a_resumed_run_keeps_its_rule_and_its_drift(rule, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setitem(ADVISED, "gossip", rule)
-        train(count=8, checkpoint=Checkpoint(tmp_path))
-    _, resumed = train(count=8, checkpoint=Checkpoint(tmp_path, resume=True))
-    assert torch.equal(resumed, train(rule)[1])
+        train_noisy_nodes(count=8, checkpoint=Checkpoint(tmp_path))
+    _, resumed = train_noisy_nodes(count=8, checkpoint=Checkpoint(tmp_path, resume=True))
+    assert torch.equal(resumed, train_noisy_nodes(rule)[1])
 
 
 def test_a_ledger_repeats_the_damping(tmp_path):
-    history, _ = train(count=5, rounds=Rounds(), reports=Reports(ledger=tmp_path))
+    history, _ = train_noisy_nodes(count=5, rounds=Rounds(), reports=Reports(ledger=tmp_path))
     assert history[-1].moved[0][PUSHER] < 0.02
     assert [bool(check(file, tmp_path / "inputs")) for file in tmp_path.glob("*.jsonl")] == [False] * 7
 

@@ -34,7 +34,7 @@ class DropFarthest(DropLongest):
         return gram.squared_distances.sum(1)
 
 
-def train(aggregator, graph="complete", count=3, **options):
+def train_with_gaussian_attacker(aggregator, graph="complete", count=3, **options):
     torch.manual_seed(0)
     nodes = [byzflow.LearnerNode(torch.nn.Linear(4, 4), (torch.eye(4), torch.arange(4))) for _ in range(3)]
     nodes.append(byzflow.AttackNode("gaussian(sigma=5)"))
@@ -44,14 +44,14 @@ def train(aggregator, graph="complete", count=3, **options):
 @pytest.mark.parametrize("lockstep", [False, True])
 def test_only_a_lasting_exclusion_makes_a_suspect_also_across_a_resume(lockstep, tmp_path):
     options = {"rounds": Rounds(lockstep=lockstep), "checkpoint": Checkpoint(tmp_path, resume=True)}
-    assert not train(DropLongest(), count=2, **options)[-1].suspects
-    history = train(DropLongest(), count=1, **options)
+    assert not train_with_gaussian_attacker(DropLongest(), count=2, **options)[-1].suspects
+    history = train_with_gaussian_attacker(DropLongest(), count=1, **options)
     assert history[-1].suspects == {3: "it stands out"}
     assert byzflow.make_verdict(history).suspects == ["node 3"]
 
 
 def test_a_weak_exclusion_is_only_unusual():
-    report = train(DropLongest(is_strong=False))[-1]
+    report = train_with_gaussian_attacker(DropLongest(is_strong=False))[-1]
     assert (list(report.suspects), list(report.unusual)) == ([], [3])
 
 
@@ -65,5 +65,5 @@ def test_a_weak_exclusion_is_only_unusual():
     ],
 )
 def test_a_plugin_for_updates_is_told_that_it_gets_models(aggregator, graph, count, caplog):
-    train(aggregator, graph)
+    train_with_gaussian_attacker(aggregator, graph)
     assert caplog.text.count("shift_invariant") == count

@@ -10,7 +10,7 @@ from safetensors import safe_open
 from byzflow.federation.processes import process_roles, worker_process
 from byzflow.federation.processes.process_roles import Server, Worker
 from byzflow.federation.processes.site_waits import WaitBudget
-from tests.federation.remote_runs import eventually, free_port, nodes, setup
+from tests.federation.remote_runs import deploy_settings, free_port, make_star_settings, wait_until
 
 X = torch.randn(400, 4, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] + X[:, 1] > 0).long()
@@ -21,7 +21,7 @@ def load_site():
     return X[:300], Y[:300], X[300:], Y[300:]
 
 
-def load_nothing():
+def load_empty_site():
     return X[:0], Y[:0], X[:0], Y[:0]
 
 
@@ -32,31 +32,33 @@ class LyingWorker(Worker):
         return await super()._test_model(rounds_done) | {"accuracy": float(rounds_done == 1)}
 
 
-class GatedWorker(Worker):
+class LateReportingWorker(Worker):
     """Reports each round only when the server has gone on, or at the end."""
 
     server: Server
 
     async def _test_model(self, rounds_done):
-        await eventually(lambda: len(self.server.history) >= rounds_done or rounds_done == ROUNDS)
+        await wait_until(lambda: len(self.server.history) >= rounds_done or rounds_done == ROUNDS)
         return await super()._test_model(rounds_done)
 
 
-def make_star(tmp_path, roles, warnings):
+def make_server_and_workers(tmp_path, roles, warnings):
     port = free_port()
 
-    def deploy(load):
+    def deploy_with_loader(load):
         data = {"name": f"{__name__}:{load.__name__}", "partition": "own", "classes": 2}
         federation = {"rounds": ROUNDS, "deadline": 300.0, "exchange": "updates"}
         model = {"file": str(tmp_path / "model.safetensors"), "keep": "best"}
-        plain = nodes(port, len(roles), data=data, federation=federation, model=model, training={"lr": 0.02})
-        return setup(plain | {"aggregation": {"aggregator": "median", "f": 1}})
+        settings = make_star_settings(
+            port, len(roles), data=data, federation=federation, model=model, training={"lr": 0.02}
+        )
+        return deploy_settings(settings | {"aggregation": {"aggregator": "median", "f": 1}})
 
-    server = Server(deploy(load_nothing), warn=warnings.append)
-    return server, [role(deploy(load_site), node) for node, role in enumerate(roles)]
+    server = Server(deploy_with_loader(load_empty_site), warn=warnings.append)
+    return server, [role(deploy_with_loader(load_site), node) for node, role in enumerate(roles)]
 
 
-def read_rounds(file):
+def read_saved_round(file):
     with safe_open(file, "pt") as model:
         return int(model.metadata()["rounds"])
 
@@ -66,49 +68,49 @@ def read_rounds(file):
 def test_a_dead_site_and_a_liar_do_not_hand_out_the_first_round(tmp_path, monkeypatch, num_honest):
     warnings = []
     monkeypatch.setattr(Server, "_notify_cut_off_workers", lambda self: asyncio.sleep(0))
-    monkeypatch.setattr(process_roles.NodeProcess, "_wait_for_quorum", wait_for_all)
-    server, workers = make_star(tmp_path, [Worker] * num_honest + [LyingWorker], warnings)
+    monkeypatch.setattr(process_roles.NodeProcess, "_wait_for_quorum", wait_for_all_workers)
+    server, workers = make_server_and_workers(tmp_path, [Worker] * num_honest + [LyingWorker], warnings)
 
-    async def run():
+    async def run_nodes():
         tasks = [asyncio.create_task(worker.run()) for worker in workers]
         server.sinks = (lambda report: tasks[0].cancel(),)
         async with asyncio.timeout(300):
             await server.run()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    asyncio.run(run())
+    asyncio.run(run_nodes())
     accuracies = [report.sites[1]["accuracy"] for report in server.history]
-    kept = read_rounds(tmp_path / "model.safetensors")
-    assert accuracies[kept - 1] >= accuracies[-1] > accuracies[0]
+    saved_round = read_saved_round(tmp_path / "model.safetensors")
+    assert accuracies[saved_round - 1] >= accuracies[-1] > accuracies[0]
     cannot_compare = [line for line in warnings if "cannot be compared" in line]
     if num_honest == 2:  # two sites are left, and one of them may lie
-        assert (kept, read_rounds(tmp_path / "model-round-1.safetensors")) == (ROUNDS, 1)
+        assert (saved_round, read_saved_round(tmp_path / "model-round-1.safetensors")) == (ROUNDS, 1)
         assert "model-round-1.safetensors" in cannot_compare[0]
     else:
         assert not cannot_compare
 
 
-async def wait_for_all(self):
+async def wait_for_all_workers(self):
     await self._wait_until(lambda: len(self.network.lines) == len(self.common.contributors), None)
 
 
 @pytest.mark.slow
 def test_a_slow_site_sets_no_pace_and_a_liar_no_metric(tmp_path, monkeypatch):
     """The slow site reports only after the server's round, so a server that waits for it never ends."""
-    monkeypatch.setattr(process_roles.NodeProcess, "_wait_for_quorum", wait_for_all)
-    server, workers = make_star(tmp_path, [Worker, Worker, LyingWorker, GatedWorker], [])
+    monkeypatch.setattr(process_roles.NodeProcess, "_wait_for_quorum", wait_for_all_workers)
+    server, workers = make_server_and_workers(tmp_path, [Worker, Worker, LyingWorker, LateReportingWorker], [])
     workers[3].server, server._waits = server, WaitBudget(1, 0.01)
 
-    async def run():
+    async def run_nodes():
         async with asyncio.timeout(200):
             await asyncio.gather(server.run(), *(worker.run() for worker in workers))
 
-    asyncio.run(run())
+    asyncio.run(run_nodes())
     assert not any(3 in report.sites for report in server.history[:-1])
     for report in (report for report in server.history if report.metrics):
         assert report.metrics["accuracy"] == report.sites[0]["accuracy"]
     assert server.history[-1].metrics
-    assert read_rounds(tmp_path / "model.safetensors") > 1
+    assert read_saved_round(tmp_path / "model.safetensors") > 1
 
 
 def test_the_last_sites_cost_a_tenth_of_the_time_at_most():
@@ -131,7 +133,7 @@ def test_a_site_whose_test_misses_a_round_pauses_its_tests(monkeypatch):
             clock[0] += 1
             return {"accuracy": 1.0}
 
-    worker = Worker(setup(nodes(free_port(), 3)), 0)
+    worker = Worker(deploy_settings(make_star_settings(free_port(), 3)), 0)
     worker.node, worker._total = SlowNode(), 100
     monkeypatch.setattr(worker_process, "time", type("Clock", (), {"monotonic": staticmethod(lambda: clock[0])}))
     monkeypatch.setattr(worker.network.mailbox(0), "has_message", lambda type, round: round == 2)

@@ -1,4 +1,4 @@
-"""Aggregators that need layers get them in every kind of federation. The twin is `byzflow.aggregate` on state dicts."""
+"""Layer-wise aggregators give the result of `byzflow.aggregate` on state dicts in every kind of federation."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def make_nodes(trigger: bool = False) -> list[LearnerNode]:
     return [make_node(seed, trigger) for seed in range(N)]
 
 
-def make_flat_nodes() -> list[LearnerNode]:
+def make_nodes_without_layers() -> list[LearnerNode]:
     """Return nodes that do not tell their layers, as users' own nodes and those of earlier releases."""
     nodes = make_nodes()
     for node in nodes:
@@ -112,12 +112,12 @@ def test_an_attacker_searches_against_the_layers() -> None:
 
 
 def test_a_malicious_node_does_not_choose_the_layers() -> None:
-    class Liar(AttackNode):
+    class FalseLayersAttacker(AttackNode):
         def describe_layers(self) -> dict[str, tuple[int, ...]]:
             return {"all": (53,)}
 
     models = []
-    for attacker in (AttackNode("ipm"), Liar("ipm")):
+    for attacker in (AttackNode("ipm"), FalseLayersAttacker("ipm")):
         nodes = make_nodes()
         Federation([attacker, *nodes], "star", LAYERWISE, f=1).train(2)
         models.append(nodes[0].get_parameters())
@@ -140,7 +140,7 @@ def test_a_resumed_run_equals_an_unbroken_one(spec: str, tmp_path: Path) -> None
 
 
 def test_a_checkpoint_of_a_run_with_one_layer_resumes_with_layers(tmp_path: Path) -> None:
-    spec, before, after = "layerwise(rule=centered_clipping(tau=0.05))", make_flat_nodes(), make_nodes()
+    spec, before, after = "layerwise(rule=centered_clipping(tau=0.05))", make_nodes_without_layers(), make_nodes()
     Federation(before, "star", spec, f=1, checkpoint=Checkpoint(tmp_path)).train(1)
     center = as_state_dict(load_state(tmp_path / "federation.safetensors")["memory"]["server"]["center"])
     start = before[0].trained()
@@ -150,19 +150,24 @@ def test_a_checkpoint_of_a_run_with_one_layer_resumes_with_layers(tmp_path: Path
 
 
 def test_direction_filter_has_the_weights_and_the_memory_of_plain_calls() -> None:
-    nodes, twins, operator, state = make_nodes(trigger=True), make_nodes(trigger=True), byzflow.parse(FILTER, f=1), {}
+    nodes, reference_nodes, operator, state = (
+        make_nodes(trigger=True),
+        make_nodes(trigger=True),
+        byzflow.parse(FILTER, f=1),
+        {},
+    )
     for report in Federation(nodes, "star", FILTER, f=1).train(3):
-        result = operator.explain([as_state_dict(node.local_update()) for node in twins], **state)
+        result = operator.explain([as_state_dict(node.local_update()) for node in reference_nodes], **state)
         state = dict(result.state)
-        for node in twins:
+        for node in reference_nodes:
             node.apply_server_update(join_layers(result.value))
         assert report.weights[0] == 0
         assert [*report.weights.values()] == pytest.approx(result.weights.tolist())
-    assert torch.equal(nodes[1].get_parameters(), twins[1].get_parameters())
+    assert torch.equal(nodes[1].get_parameters(), reference_nodes[1].get_parameters())
 
 
 def test_direction_filter_resumes_with_sampled_nodes(tmp_path: Path) -> None:
-    def train(rounds: int, folder: Path) -> dict[str, Any]:
+    def train_and_load_state(rounds: int, folder: Path) -> dict[str, Any]:
         options = {"rounds": Rounds(fraction=0.7), "checkpoint": Checkpoint(folder, resume=folder.exists())}
         Federation(make_nodes(trigger=True), "star", FILTER, f=1, **options).train(rounds)
         saved = load_state(folder / "federation.safetensors")
@@ -173,9 +178,9 @@ def test_direction_filter_resumes_with_sampled_nodes(tmp_path: Path) -> None:
         }
         return {"model": saved["nodes"][1]["vector"], "evidence": scores, **saved["memory"]["server"]}
 
-    unbroken = train(4, tmp_path / "unbroken")
-    assert len(train(1, tmp_path / "resumed")["moments"]) < N
-    torch.testing.assert_close(train(3, tmp_path / "resumed"), unbroken, rtol=0, atol=0)
+    unbroken = train_and_load_state(4, tmp_path / "unbroken")
+    assert len(train_and_load_state(1, tmp_path / "resumed")["moments"]) < N
+    torch.testing.assert_close(train_and_load_state(3, tmp_path / "resumed"), unbroken, rtol=0, atol=0)
     assert unbroken["drop_counts"][0] > 0
 
 
@@ -214,7 +219,7 @@ def test_runs_that_cannot_work_are_refused_before_they_train(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     options = {"aggregator": FILTER, "f": 1} | options
-    nodes = make_flat_nodes() if options.pop("flat", False) else make_nodes()
+    nodes = make_nodes_without_layers() if options.pop("flat", False) else make_nodes()
     with pytest.raises(ByzflowError, match=message) as error:
         Federation(nodes, **options).train(1)
     assert "\n" not in str(error.value)
@@ -223,7 +228,7 @@ def test_runs_that_cannot_work_are_refused_before_they_train(
 
 def test_the_server_of_processes_has_the_layers_of_its_model() -> None:
     aggregation, federation = {"aggregator": "direction_filter | layerwise(rule=medoid)"}, {"rounds": 2, "quorum": 4}
-    plain = remote_runs.nodes(free_port(), honest=4, aggregation=aggregation, federation=federation)
-    server, _ = asyncio.run(remote_runs.star(plain))
+    settings = remote_runs.make_star_settings(free_port(), honest=4, aggregation=aggregation, federation=federation)
+    server, _ = asyncio.run(remote_runs.run_star(settings))
     assert len(server.aggregator.state["moments"]) == 4
-    assert server.model.digest() == remote_runs.in_one_process(plain)
+    assert server.model.digest() == remote_runs.compute_simulated_digest(settings)

@@ -12,98 +12,55 @@ import pytest
 import torch
 from torch import Tensor
 
-from byzflow import AttackNode, Federation
+from byzflow import Federation
 from byzflow.cli.run_view import list_statuses
 from byzflow.config.build import build_federation
 from byzflow.config.config import load
 from byzflow.errors import FederationError, QuorumLost
 from byzflow.federation import Checkpoint, Supervision
-from byzflow.federation.nodes import HonestNode
 from byzflow.federation.rounds.node_context import NodeContext
 from byzflow.federation.rounds.schedule import Rounds
 from byzflow.federation.runtime.lifecycle import Program
 from byzflow.operators import Operator
+from tests.federation.lockstep_runs import TargetSeekingNode, assert_lockstep_changes_nothing, train_gossip
 from tests.operators.test_row_arguments import Grudge, Trusting
-
-
-class Moving(HonestNode):
-    """Steps towards a target of its own."""
-
-    def __init__(self, k: int, d: int = 20) -> None:
-        generator = torch.Generator().manual_seed(k)
-        self.x, self.target = torch.zeros(d), torch.randn(d, generator=generator)
-
-    def next_batch(self) -> tuple[Tensor, Tensor]:
-        return self.x, self.x
-
-    def honest_gradient(self, x: Tensor, y: Tensor) -> Tensor:
-        return self.x - self.target
-
-    def apply_server_gradient(self, gradient: Tensor) -> None:
-        self.x = self.x - gradient
-
-    def get_parameters(self) -> Tensor:
-        return self.x.clone()
-
-    def set_parameters(self, vector: Tensor) -> None:
-        self.x = vector.clone()
-
-
-def trained(lockstep: bool, graph: Any, rule: str, attacks: tuple[str, ...] = (), **more: Any) -> Federation:
-    nodes = [*(Moving(k) for k in range(12)), *map(AttackNode, attacks)]
-    rounds = Rounds(lockstep=lockstep, **more.pop("rounds", {}))
-    count = more.pop("count", 4)
-    federation = Federation(nodes, graph, rule, f=more.pop("f", 1), rounds=rounds, **more)
-    federation.train(count)
-    return federation
-
-
-def check_same(*arguments: Any, **more: Any) -> None:
-    alone, together = (trained(lockstep, *arguments, **more) for lockstep in (False, True))
-    for k in range(12):
-        torch.testing.assert_close(together[k].x, alone[k].x)
-    for one, other in zip(alone.history, together.history, strict=True):
-        assert (one.rejected, one.votes, one.problem) == (other.rejected, other.votes, other.problem)
-        assert set(one.missing) == set(other.missing)
-        if other.weights:  # there are none of coordinate-wise aggregators
-            assert other.weights == pytest.approx(one.weights, abs=1e-6)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", ["cs_plus", "ios", "monna", "arc | caf", "trimmed_mean", "bridge", "balance", "dnc"])
 def test_the_models_are_those_of_nodes_that_run_alone(rule: str) -> None:
-    check_same("full", rule, ("sign_flip(scale=10)",), f=None if rule == "balance" else 1)
+    assert_lockstep_changes_nothing("full", rule, ("sign_flip(scale=10)",), f=None if rule == "balance" else 1)
 
 
 @pytest.mark.parametrize("rule", ["ios", "cs_plus", "arc | caf", "geometric_median", "median", "auto"])
 def test_one_operation_serves_all_nodes(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(NodeContext, "aggregate")
-    assert trained(True, "full", rule, ("ipm",))[0].x.any()
+    assert train_gossip(True, "full", rule, ("ipm",))[0].x.any()
 
 
 def test_nodes_that_aggregate_one_after_the_other_hear_the_same_vectors(monkeypatch: pytest.MonkeyPatch) -> None:
     """Thousands of nodes do, a few at a time, so that not all results need memory at once."""
     monkeypatch.setattr("byzflow.federation.runtime.lockstep_batches.MAX_BATCH_NUMBERS", 1)
     monkeypatch.setattr("byzflow.federation.runtime.lockstep_batches.MIN_BATCH_NODES", 5)
-    check_same("random_regular:6", "ios", ("ipm", "sign_flip"))
+    assert_lockstep_changes_nothing("random_regular:6", "ios", ("ipm", "sign_flip"))
 
 
 @pytest.mark.parametrize("attack", ["alie(z=1.5)", "nan", "ipm", "dissensus"])
 def test_attack_vectors_equal_those_without_lockstep(attack: str) -> None:
-    check_same("random_regular:6", "clipped_gossip", (attack, "gaussian"))
+    assert_lockstep_changes_nothing("random_regular:6", "clipped_gossip", (attack, "gaussian"))
 
 
 @pytest.mark.parametrize("graph", ["random_regular_each:6", "small_world(k=6, beta=0.3)", "exponential"])
 def test_lockstep_runs_on_graphs_of_all_kinds(graph: str) -> None:
-    check_same(graph, "cs_plus", rounds={"fraction": 0.9})
+    assert_lockstep_changes_nothing(graph, "cs_plus", rounds={"fraction": 0.9})
 
 
 @pytest.mark.parametrize("rule", [Grudge(), Trusting()], ids=str)
 def test_an_aggregator_with_arguments_of_single_rows(rule: Operator) -> None:
-    check_same("random_regular:6", rule, ("nan",), rounds={"fraction": 0.9})
+    assert_lockstep_changes_nothing("random_regular:6", rule, ("nan",), rounds={"fraction": 0.9})
 
 
-async def clipping(node: NodeContext) -> None:
+async def clip_on_odd_nodes(node: NodeContext) -> None:
     """Every second node clips what it sends, and node 3 mixes on its own in odd rounds."""
     while (t := await node.turn()) is not None:
         own = await node.train(t)
@@ -117,7 +74,7 @@ async def clipping(node: NodeContext) -> None:
             await node.adopt(await node.aggregate(t, heard, own * 0.5 if node.id == 4 else own), t)
 
 
-async def twice(node: NodeContext) -> None:
+async def exchange_in_two_phases(node: NodeContext) -> None:
     """First the even nodes speak, then the odd ones answer."""
     while (t := await node.turn()) is not None:
         own = await node.train(t)
@@ -132,71 +89,73 @@ async def twice(node: NodeContext) -> None:
         await node.adopt(await node.aggregate(t, heard, own), t)
 
 
-@pytest.mark.parametrize("program", [clipping, twice])
+@pytest.mark.parametrize("program", [clip_on_odd_nodes, exchange_in_two_phases], ids=["clipping", "twice"])
 def test_programs_may_branch(program: Program) -> None:
-    check_same("full", "cs_plus", program=program)
+    assert_lockstep_changes_nothing("full", "cs_plus", program=program)
 
 
-async def impatient(node: NodeContext) -> None:
+async def sleep_after_turn(node: NodeContext) -> None:
     await node.turn()
     await asyncio.sleep(0.001)
 
 
-async def mute(node: NodeContext) -> None:
+async def receive_without_sending(node: NodeContext) -> None:
     while (t := await node.turn()) is not None:
         await node.recv("half", t, node.senders(t))
 
 
-async def failing(node: NodeContext) -> None:
+async def raise_after_turn(node: NodeContext) -> None:
     await node.turn()
     raise ValueError("no more")
 
 
 def test_a_stuck_or_failing_program_ends_the_run() -> None:
     with pytest.raises(FederationError, match="awaits nothing but the steps of its own node"):
-        trained(True, "full", "cs_plus", program=impatient)
+        train_gossip(True, "full", "cs_plus", program=sleep_after_turn)
     with pytest.raises(QuorumLost, match="0 of 11 sent 'half'; 10 are needed"):
-        trained(True, "full", "cs_plus", program=mute)
+        train_gossip(True, "full", "cs_plus", program=receive_without_sending)
     with pytest.raises(FederationError, match="node 0: ValueError: no more"):
-        trained(True, "full", "cs_plus", program=failing)
+        train_gossip(True, "full", "cs_plus", program=raise_after_turn)
 
 
 def test_settings_that_do_not_fit_are_refused(tmp_path: Any) -> None:
     for graph in ("star", "cluster:2"):
         with pytest.raises(FederationError, match="needs a graph without a server"):
-            trained(True, graph, "median")
+            train_gossip(True, graph, "median")
     with pytest.raises(FederationError, match="lockstep or deadline=1"):
         Rounds(lockstep=True, deadline=1.0)
     with pytest.raises(FederationError, match="runs without"):
-        trained(True, "full", "median", supervision=Supervision(pool=object()))  # type: ignore[arg-type]
+        train_gossip(True, "full", "median", supervision=Supervision(pool=object()))  # type: ignore[arg-type]
 
 
 def test_nodes_join_and_leave_and_the_run_resumes(tmp_path: Any) -> None:
-    async def changing(lockstep: bool) -> Tensor:
-        nodes, rounds = {k: Moving(k) for k in range(8)}, Rounds(lockstep=lockstep)
+    async def train_with_leave_and_join(lockstep: bool) -> Tensor:
+        nodes, rounds = {k: TargetSeekingNode(k) for k in range(8)}, Rounds(lockstep=lockstep)
         async with Federation(nodes, "full", "cs_plus", f=1, rounds=rounds) as run:
             await run.run(2)
             await run.remove(2)
-            await run.add(9, Moving(9))
+            await run.add(9, TargetSeekingNode(9))
             await run.run(2)
             return torch.stack([run[k].x for k in run.members])
 
-    torch.testing.assert_close(asyncio.run(changing(True)), asyncio.run(changing(False)))
-    trained(True, "full", "cs_plus", checkpoint=Checkpoint(tmp_path))
-    resumed = trained(True, "full", "cs_plus", checkpoint=Checkpoint(tmp_path, resume=True))
-    torch.testing.assert_close(resumed[0].x, trained(False, "full", "cs_plus", count=8)[0].x)
+    torch.testing.assert_close(
+        asyncio.run(train_with_leave_and_join(True)), asyncio.run(train_with_leave_and_join(False))
+    )
+    train_gossip(True, "full", "cs_plus", checkpoint=Checkpoint(tmp_path))
+    resumed = train_gossip(True, "full", "cs_plus", checkpoint=Checkpoint(tmp_path, resume=True))
+    torch.testing.assert_close(resumed[0].x, train_gossip(False, "full", "cs_plus", count=8)[0].x)
 
 
 def test_a_program_ends_with_the_run() -> None:
-    ended = []
+    ended_nodes = []
 
-    async def counting(node: NodeContext) -> None:
+    async def record_program_end(node: NodeContext) -> None:
         while await node.turn() is not None:
             pass
-        ended.append(node.id)
+        ended_nodes.append(node.id)
 
-    trained(True, "full", "cs_plus", program=counting)
-    assert ended == list(range(12))
+    train_gossip(True, "full", "cs_plus", program=record_program_end)
+    assert ended_nodes == list(range(12))
 
 
 def test_a_configuration_can_enable_lockstep(tmp_path: Any) -> None:
@@ -210,12 +169,12 @@ def test_a_configuration_can_enable_lockstep(tmp_path: Any) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", ["cs_plus", "gts", "ios", "nnm | trimmed_mean", "median"])
 def test_churn_and_loss_are_the_same_events_for_nodes_that_run_alone(rule: str) -> None:
-    check_same("random_senders:8", rule, ("sign_flip",), f=3, rounds={"churn": 0.3, "loss": 0.2})
+    assert_lockstep_changes_nothing("random_senders:8", rule, ("sign_flip",), f=3, rounds={"churn": 0.3, "loss": 0.2})
 
 
 def test_the_seed_decides_who_is_away_and_malicious_nodes_never_are() -> None:
     rounds = {"churn": 0.5, "loss": 0.3}
-    runs = [trained(True, "full", "cs_plus", ("ipm",), rounds=rounds, seed=seed) for seed in (1, 1, 2)]
+    runs = [train_gossip(True, "full", "cs_plus", ("ipm",), rounds=rounds, seed=seed) for seed in (1, 1, 2)]
     away = [[run.state.run.find_away_nodes(t) for t in range(20)] for run in runs]
     lost = [[run.state.run.find_lost_senders(0, t) for t in range(20)] for run in runs]
     assert away[0] == away[1] != away[2]
@@ -223,11 +182,14 @@ def test_the_seed_decides_who_is_away_and_malicious_nodes_never_are() -> None:
     assert runs[0][0].x.equal(runs[1][0].x)
     assert not runs[0][0].x.equal(runs[2][0].x)
     assert 0.3 < sum(map(len, away[0])) / (20 * 12) < 0.7
-    assert all(there - {0} <= gone and 12 not in gone for there, gone in zip(away[0], lost[0], strict=True))
+    assert all(
+        away_nodes - {0} <= lost_senders and 12 not in lost_senders
+        for away_nodes, lost_senders in zip(away[0], lost[0], strict=True)
+    )
 
 
 def test_a_node_that_is_away_keeps_its_model() -> None:
-    federation = trained(True, "full", "cs_plus", rounds={"churn": 0.5}, count=1)
+    federation = train_gossip(True, "full", "cs_plus", rounds={"churn": 0.5}, count=1)
     away = federation.state.run.find_away_nodes(0)
     assert 0 < len(away) < 12
     assert {k for k in range(12) if not federation[k].x.any()} == away
@@ -235,7 +197,7 @@ def test_a_node_that_is_away_keeps_its_model() -> None:
 
 @pytest.mark.parametrize("lockstep", [True, False])
 def test_a_report_tells_away_nodes_and_calls_no_lost_message_a_missing_node(lockstep: bool) -> None:
-    federation = trained(lockstep, "full", "ios", rounds={"churn": 0.3, "loss": 0.3}, count=1)
+    federation = train_gossip(lockstep, "full", "ios", rounds={"churn": 0.3, "loss": 0.3}, count=1)
     report, away = federation.history[0], sorted(federation.state.run.find_away_nodes(0))
     assert away
     assert (list(report.away), report.missing) == (away, ())
@@ -246,11 +208,11 @@ def test_a_report_tells_away_nodes_and_calls_no_lost_message_a_missing_node(lock
 
 def test_weights_of_single_nodes_are_those_of_all_or_none() -> None:
     for lockstep, nodes in ((True, 0), (False, 12)):
-        report = trained(lockstep, "k_regular:4", "ios", ("nan",), f=1, count=1).history[0]
+        report = train_gossip(lockstep, "k_regular:4", "ios", ("nan",), f=1, count=1).history[0]
         assert len(report.moved) == nodes, "some nodes hear NaN, and are computed one by one"
 
 
-async def reads(node: NodeContext) -> None:
+async def average_received_values(node: NodeContext) -> None:
     """Mixes what it reads itself, in the ways in which dictionaries are read."""
     while (t := await node.turn()) is not None:
         own = await node.train(t)
@@ -263,80 +225,91 @@ async def reads(node: NodeContext) -> None:
 
 
 def test_a_program_reads_messages_like_a_dictionary() -> None:
-    check_same("k_regular:4", "cs_plus", program=reads)
+    assert_lockstep_changes_nothing("k_regular:4", "cs_plus", program=average_received_values)
 
 
 def test_reports_are_data_and_share_the_names_of_nodes() -> None:
-    history = trained(True, "k_regular:4", "cs_plus").history
-    told = json.loads(msgspec.json.encode(history[0].as_dict()))["weights"]
-    assert told == {str(node): weight for node, weight in history[0].weights.items()}
-    assert len(told) == len(history[0].weights) == 12
+    history = train_gossip(True, "k_regular:4", "cs_plus").history
+    json_weights = json.loads(msgspec.json.encode(history[0].as_dict()))["weights"]
+    assert json_weights == {str(node): weight for node, weight in history[0].weights.items()}
+    assert len(json_weights) == len(history[0].weights) == 12
     assert "nobody" not in history[0].weights
     assert history[0].connected is history[1].connected
 
 
-def seconds(seed: int = 0, **rounds: Any) -> list[float]:
+def measure_virtual_seconds(seed: int = 0, **rounds: Any) -> list[float]:
     """The virtual time at the end of each of 30 rounds, in which 12 honest nodes and a malicious one take part."""
-    federation = trained(True, "full", "cs_plus", ("ipm",), rounds=rounds, count=30, seed=seed, f=3)
+    federation = train_gossip(True, "full", "cs_plus", ("ipm",), rounds=rounds, count=30, seed=seed, f=3)
     run = federation.state.run
     late = [run.find_lost_senders(node, t) for node in range(12) for t in range(27, 30)]
     assert any(late) == (run.rounds.deadline is not None)
-    assert not any(12 in each for each in late), "malicious nodes are in time"
+    assert not any(12 in senders for senders in late), "malicious nodes are in time"
     return [report.virtual_seconds or 0.0 for report in federation.history]
 
 
 def test_late_messages_are_the_same_for_nodes_that_run_alone() -> None:
     rounds = {"latency": 0.5, "stragglers": 0.2, "deadline": 1.0, "churn": 0.1, "loss": 0.1}
-    check_same("random_senders:8", "ios", ("sign_flip",), f=3, rounds=rounds | {"cuts": 0.5, "bandwidth": 10.0})
+    assert_lockstep_changes_nothing(
+        "random_senders:8", "ios", ("sign_flip",), f=3, rounds=rounds | {"cuts": 0.5, "bandwidth": 10.0}
+    )
 
 
 def test_a_deadline_saves_the_virtual_time_of_waiting_for_stragglers() -> None:
-    patient, hasty = seconds(stragglers=0.1, latency=0.1), seconds(stragglers=0.1, latency=0.1, deadline=1.0)
-    assert 30 < hasty[-1] < patient[-1] / 2
-    assert hasty == sorted(hasty)
+    without_deadline, with_deadline = (
+        measure_virtual_seconds(stragglers=0.1, latency=0.1),
+        measure_virtual_seconds(stragglers=0.1, latency=0.1, deadline=1.0),
+    )
+    assert 30 < with_deadline[-1] < without_deadline[-1] / 2
+    assert with_deadline == sorted(with_deadline)
 
 
 def test_the_seed_decides_who_is_late() -> None:
-    same, again, other = (seconds(latency=0.5, deadline=0.5, seed=seed) for seed in (1, 1, 2))
+    same, again, other = (measure_virtual_seconds(latency=0.5, deadline=0.5, seed=seed) for seed in (1, 1, 2))
     assert same == again != other
 
 
 def test_a_step_takes_a_virtual_second_and_the_slowest_message_ends_the_round() -> None:
-    assert seconds(latency=1e-9) == pytest.approx(range(1, 31))
-    assert 30 * 2.5 < seconds(latency=1.0)[-1] < 30 * 7, "a second, and the longest of 12 delays of a second on average"
+    assert measure_virtual_seconds(latency=1e-9) == pytest.approx(range(1, 31))
+    assert 30 * 2.5 < measure_virtual_seconds(latency=1.0)[-1] < 30 * 7, (
+        "a second, and the longest of 12 delays of a second on average"
+    )
 
 
 def test_a_node_sends_its_models_one_after_the_other() -> None:
     """Half of 12 honest nodes have a vector from all after 6.5 of 24 parts of a second, and the last one after 11."""
-    assert seconds(bandwidth=24.0) == pytest.approx([1 + 6.5 / 24 + t * (1 + 11 / 24) for t in range(30)])
+    assert measure_virtual_seconds(bandwidth=24.0) == pytest.approx(
+        [1 + 6.5 / 24 + t * (1 + 11 / 24) for t in range(30)]
+    )
 
 
 def test_a_network_in_two_parts_stays_so_for_five_rounds_and_spares_malicious_nodes() -> None:
-    run = trained(True, "full", "ios", ("ipm",), rounds={"cuts": 0.5}).state.run
+    run = train_gossip(True, "full", "ios", ("ipm",), rounds={"cuts": 0.5}).state.run
     parts = [[run.find_lost_senders(node, t) for node in range(12)] for t in range(200)]
     assert all(parts[t] == parts[t - t % 5] for t in range(200))
     cut = [lost for lost in parts[::5] if any(lost)]
     assert 10 < len(cut) < 30
     assert all(other in lost[node] for lost in cut for node in range(12) for other in range(12) if node in lost[other])
-    assert not any(12 in each for lost in parts for each in lost)
+    assert not any(12 in senders for lost in parts for senders in lost)
     assert len({tuple(lost) for lost in cut}) == len(cut), "the halves are always others"
 
 
-UNHURRIED = {"staleness": 2, "latency": 0.7, "stragglers": 0.05, "loss": 0.1}
+ASYNC_ROUNDS = {"staleness": 2, "latency": 0.7, "stragglers": 0.05, "loss": 0.1}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", ["ios", "cs_plus", "trimmed_mean"])
 @pytest.mark.parametrize("graph", ["random_regular:6", "random_senders:8"])
 def test_old_models_are_the_same_for_nodes_that_run_alone(graph: str, rule: str) -> None:
-    check_same(graph, rule, ("sign_flip",), rounds=UNHURRIED | {"churn": 0.1, "bandwidth": 20.0}, count=8)
+    assert_lockstep_changes_nothing(
+        graph, rule, ("sign_flip",), rounds=ASYNC_ROUNDS | {"churn": 0.1, "bandwidth": 20.0}, count=8
+    )
 
 
 @pytest.mark.parametrize("lockstep", [False, True])
 def test_nodes_that_wait_for_nobody_hear_the_newest_models_and_weigh_them_by_age(lockstep: bool) -> None:
-    seen: dict[int, int] = {}
+    age_counts: dict[int, int] = {}
 
-    async def program(node: NodeContext) -> None:
+    async def check_age_weighted_mixing(node: NodeContext) -> None:
         while (t := await node.turn()) is not None:
             own = torch.full((3,), float(t))
             await node.send(node.receivers(t), "half", own, t)
@@ -345,15 +318,15 @@ def test_nodes_that_wait_for_nobody_hear_the_newest_models_and_weigh_them_by_age
             for sender, value in heard.values.items():
                 age = heard.ages.get(sender, 0)
                 assert value.tolist() == [t - age] * 3
-                seen[age] = seen.get(age, 0) + 1
+                age_counts[age] = age_counts.get(age, 0) + 1
                 mixed += weights[sender] / (1 + age) * (value - own)
             torch.testing.assert_close(await node.aggregate(t, heard, own), mixed.float())
 
-    nodes = [Moving(k) for k in range(12)]
-    rounds = Rounds(lockstep=lockstep, **UNHURRIED)
-    federation = Federation(nodes, "random_regular:6", "gossip", rounds=rounds, program=program)
+    nodes = [TargetSeekingNode(k) for k in range(12)]
+    rounds = Rounds(lockstep=lockstep, **ASYNC_ROUNDS)
+    federation = Federation(nodes, "random_regular:6", "gossip", rounds=rounds, program=check_age_weighted_mixing)
     federation.train(40)
-    assert seen.keys() == {0, 1, 2}
+    assert age_counts.keys() == {0, 1, 2}
     assert [report.virtual_seconds for report in federation.history] == list(range(1, 41)), "nobody waits"
     away = sum(len(report.away) for report in federation.history) / 40 / 12
     assert 0.1 < away < 0.5, "a slow step keeps a node away for 9 rounds: on average 0.45 / 1.45"
@@ -361,7 +334,7 @@ def test_nodes_that_wait_for_nobody_hear_the_newest_models_and_weigh_them_by_age
 
 @pytest.mark.slow
 def test_without_waiting_nodes_learn_in_less_than_half_of_the_time(tmp_path: Path) -> None:
-    def time(rounds: int, staleness: int) -> float:
+    def measure_time_to_accuracy(rounds: int, staleness: int) -> float:
         """Return the virtual seconds after which the nodes read 80 % of the digits."""
         network = f"latency = 0.5, stragglers = 0.1, staleness = {staleness}"
         (tmp_path / "run.toml").write_text(
@@ -374,21 +347,21 @@ def test_without_waiting_nodes_learn_in_less_than_half_of_the_time(tmp_path: Pat
         learned = (report for report in federation.history if report.metrics.get("accuracy", 0) > 0.8)
         return next(learned).virtual_seconds or 0
 
-    assert time(60, staleness=3) < time(40, staleness=0) / 2
+    assert measure_time_to_accuracy(60, staleness=3) < measure_time_to_accuracy(40, staleness=0) / 2
 
 
 @pytest.mark.parametrize("lockstep", [False, True])
 def test_with_staleness_a_vector_is_for_all_neighbours(lockstep: bool) -> None:
-    async def program(node: NodeContext) -> None:
+    async def send_to_one_neighbour(node: NodeContext) -> None:
         while (t := await node.turn()) is not None:
             await node.send(node.receivers(t)[:1], "half", torch.ones(3), t)
 
     with pytest.raises(FederationError, match=r"sends each vector to all receivers\(t\)"):
-        trained(lockstep, "full", "ios", rounds=UNHURRIED, program=program)
+        train_gossip(lockstep, "full", "ios", rounds=ASYNC_ROUNDS, program=send_to_one_neighbour)
 
 
 def test_too_many_malicious_neighbours_and_a_memory_of_updates_warn(caplog: pytest.LogCaptureFixture) -> None:
-    trained(True, "full", "momentum | ios", ("ipm", "ipm"), count=1)
+    train_gossip(True, "full", "momentum | ios", ("ipm", "ipm"), count=1)
     assert "node 0 has 2 malicious among its neighbours, more than f=1" in caplog.text
     assert "remembers updates, and in gossip nodes send models" in caplog.text
 
@@ -401,13 +374,13 @@ def test_staleness_is_refused_where_it_means_nothing() -> None:
     with pytest.raises(FederationError, match="staleness must be >= 0 rounds, got -1"):
         Rounds(staleness=-1, latency=0.5)
     with pytest.raises(FederationError, match="staleness or the checkpoint"):
-        trained(False, "full", "ios", rounds=UNHURRIED, checkpoint=Checkpoint("saved"))
+        train_gossip(False, "full", "ios", rounds=ASYNC_ROUNDS, checkpoint=Checkpoint("saved"))
 
 
 def test_churn_and_loss_are_refused_where_they_mean_nothing() -> None:
     for graph in ("star", "cluster:2"):
         with pytest.raises(FederationError, match="only a graph without a server has loss"):
-            trained(False, graph, "median", rounds={"loss": 0.1})
+            train_gossip(False, graph, "median", rounds={"loss": 0.1})
     with pytest.raises(FederationError, match="churn must be >= 0 and < 1, got 1"):
         Rounds(churn=1)
     with pytest.raises(FederationError, match="latency must be a finite number >= 0, got inf"):

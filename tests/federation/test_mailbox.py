@@ -18,20 +18,20 @@ from byzflow.federation.network.local import MAX_QUEUED_PER_SENDER, NodeMailbox,
 from tests.tiers import weekly_case
 
 
-def half(sender: Any, value: Any = 1, round: int | None = 0, type: str = "half") -> Message:
+def make_message(sender: Any, value: Any = 1, round: int | None = 0, type: str = "half") -> Message:
     return Message(type, value, sender, round)
 
 
 def test_collect_waits_for_live_senders_and_keeps_their_order() -> None:
     async def main() -> None:
-        box = NodeMailbox()
-        waiting = asyncio.create_task(box.collect("half", 0, ["a", "b", "c"], quorum=1))
-        box.deliver(half("c", 3))
+        mailbox = NodeMailbox()
+        waiting = asyncio.create_task(mailbox.collect("half", 0, ["a", "b", "c"], quorum=1))
+        mailbox.deliver(make_message("c", 3))
         await asyncio.sleep(0)
-        box.deliver(half("a", 1))
+        mailbox.deliver(make_message("a", 1))
         await asyncio.sleep(0)
         assert not waiting.done()
-        box.mark_down("b")
+        mailbox.mark_down("b")
         heard = await waiting
         assert list(heard.values.items()) == [("a", 1), ("c", 3)]
         assert heard.missing == ("b",)
@@ -41,40 +41,40 @@ def test_collect_waits_for_live_senders_and_keeps_their_order() -> None:
 
 def test_other_types_and_rounds_stay_in_their_place() -> None:
     async def main() -> None:
-        box = NodeMailbox()
-        for each in (half("a", "later", 1), half("a", "other", 0, "step"), half("a", "now")):
-            assert box.deliver(each)
-        assert (await box.collect("half", 0, ["a"], 1)).values == {"a": "now"}
-        assert (await box.collect("step", 0, ["a"], 1)).values == {"a": "other"}
-        box.begin_round(1)
-        assert (await box.collect("half", 1, ["a"], 1)).values == {"a": "later"}
+        mailbox = NodeMailbox()
+        for message in (make_message("a", "later", 1), make_message("a", "other", 0, "step"), make_message("a", "now")):
+            assert mailbox.deliver(message)
+        assert (await mailbox.collect("half", 0, ["a"], 1)).values == {"a": "now"}
+        assert (await mailbox.collect("step", 0, ["a"], 1)).values == {"a": "other"}
+        mailbox.begin_round(1)
+        assert (await mailbox.collect("half", 1, ["a"], 1)).values == {"a": "later"}
 
     asyncio.run(main())
 
 
 def test_the_deadline_ends_the_wait_only_with_the_quorum() -> None:
     async def main() -> None:
-        box = NodeMailbox()
-        box.deliver(half("a"))
-        heard = await box.collect("half", 0, ["a", "b"], quorum=1, deadline=0.01)
+        mailbox = NodeMailbox()
+        mailbox.deliver(make_message("a"))
+        heard = await mailbox.collect("half", 0, ["a", "b"], quorum=1, deadline=0.01)
         assert heard.missing == ("b",)
-        box.deliver(half("a"))
+        mailbox.deliver(make_message("a"))
         with pytest.raises(QuorumLost, match=r"1 of 2 sent 'half' for round 0 .* 2 are needed; missing: b"):
-            await box.collect("half", 0, ["a", "b"], quorum=2, deadline=0.01, patience=0.05)
+            await mailbox.collect("half", 0, ["a", "b"], quorum=2, deadline=0.01, patience=0.05)
 
     asyncio.run(main())
 
 
 def test_waiting_for_a_new_worker_costs_no_patience() -> None:
     async def main() -> None:
-        box, other = NodeMailbox(), NodeMailbox()
-        box.mark_replacing("b")
-        waiting = asyncio.create_task(box.collect("half", 0, ["a", "b"], quorum=2, patience=0.05))
+        mailbox, other = NodeMailbox(), NodeMailbox()
+        mailbox.mark_replacing("b")
+        waiting = asyncio.create_task(mailbox.collect("half", 0, ["a", "b"], quorum=2, patience=0.05))
         for _ in range(3):  # each is as long as the patience
             with pytest.raises(QuorumLost):
                 await other.collect("half", 0, ["a", "b"], quorum=2, patience=0.05)
         assert not waiting.done()
-        box.mark_replacing("b", over=True)
+        mailbox.mark_replacing("b", over=True)
         with pytest.raises(QuorumLost, match="missing: a, b"):
             await waiting
 
@@ -83,9 +83,9 @@ def test_waiting_for_a_new_worker_costs_no_patience() -> None:
 
 def test_a_silent_sender_ends_no_run_that_has_its_quorum() -> None:
     async def main() -> None:
-        box = NodeMailbox()
-        box.deliver(half("a"))
-        heard = await box.collect("half", 0, ["a", "b"], quorum=1, deadline=None, patience=0.01)
+        mailbox = NodeMailbox()
+        mailbox.deliver(make_message("a"))
+        heard = await mailbox.collect("half", 0, ["a", "b"], quorum=1, deadline=None, patience=0.01)
         assert (heard.missing, heard.silent) == (("b",), ("b",))
 
     asyncio.run(main())
@@ -112,17 +112,17 @@ def test_a_stuck_mailbox_says_for_whom_it_waits(
     monkeypatch.setattr("byzflow.federation.network.local.FIRST_WAIT_WARNING_S", 0.0)
 
     async def main() -> None:
-        box = NodeMailbox(owner="a")
-        waiting = asyncio.create_task(box.collect("half", 3, ["b", "c"], quorum=2))
+        mailbox = NodeMailbox(owner="a")
+        waiting = asyncio.create_task(mailbox.collect("half", 3, ["b", "c"], quorum=2))
         await asyncio.sleep(0)
-        box.deliver(half("c", round=3))
-        box.begin_round(3)
-        assert repr(box) == "<mailbox of node a: waits for 'half' of round 3 from b, c>"
-        box.deliver(half("c", round=3))
+        mailbox.deliver(make_message("c", round=3))
+        mailbox.begin_round(3)
+        assert repr(mailbox) == "<mailbox of node a: waits for 'half' of round 3 from b, c>"
+        mailbox.deliver(make_message("c", round=3))
         await asyncio.sleep(0)
-        box.deliver(half("b", round=3))
+        mailbox.deliver(make_message("b", round=3))
         await waiting
-        assert repr(box) == "<mailbox of node a: waits for nobody>"
+        assert repr(mailbox) == "<mailbox of node a: waits for nobody>"
 
     asyncio.run(main())
     assert "waits for 'half' of round 3 from b, c" in caplog.text
@@ -130,10 +130,10 @@ def test_a_stuck_mailbox_says_for_whom_it_waits(
 
 def test_a_sender_of_none_is_not_waited_for() -> None:
     async def main() -> None:
-        box = NodeMailbox()
-        box.deliver(half("a", None))
-        box.deliver(half("b"))
-        heard = await box.collect("half", 0, ["a", "b"], quorum=2)
+        mailbox = NodeMailbox()
+        mailbox.deliver(make_message("a", None))
+        mailbox.deliver(make_message("b"))
+        heard = await mailbox.collect("half", 0, ["a", "b"], quorum=2)
         assert heard.values == {"b": 1}
         assert heard.missing == ("a",)
 
@@ -143,79 +143,79 @@ def test_a_sender_of_none_is_not_waited_for() -> None:
 @pytest.mark.parametrize(
     ("message", "reason"),
     [
-        (half("stranger"), "not a neighbour"),
-        (half("a", round=2), "late: its round is over"),
-        (half("a", round=6), "too far ahead"),
-        (half("b", round=3), "sent twice"),
+        (make_message("stranger"), "not a neighbour"),
+        (make_message("a", round=2), "late: its round is over"),
+        (make_message("a", round=6), "too far ahead"),
+        (make_message("b", round=3), "sent twice"),
     ],
 )
 def test_refusals_are_counted_against_their_sender(message: Message, reason: str) -> None:
     async def main() -> None:
-        box = NodeMailbox(lambda message: message.sender != "stranger", ahead=2)
-        box.begin_round(3)
-        assert box.deliver(half("b", round=3))
-        assert not box.deliver(message)
-        assert box.refused == {message.sender: {reason: 1}}
+        mailbox = NodeMailbox(lambda message: message.sender != "stranger", ahead=2)
+        mailbox.begin_round(3)
+        assert mailbox.deliver(make_message("b", round=3))
+        assert not mailbox.deliver(message)
+        assert mailbox.refused == {message.sender: {reason: 1}}
 
     asyncio.run(main())
 
 
 def test_a_flood_costs_its_author_alone_and_bounded_memory() -> None:
     async def main() -> None:
-        box = NodeMailbox()
+        mailbox = NodeMailbox()
         for number in range(10_000):
-            box.deliver(half("flood", number, None, f"t{number % 7}"))
-            box.deliver(half("flood", number, number % 50, f"t{number}"))
-        assert box.deliver(half("honest", "loose", None, "news"))
-        assert box.deliver(half("honest"))
-        kept = len(box) + sum(map(len, box._rounds.values()))
-        assert kept <= MAX_QUEUED_PER_SENDER + 3 * 32 + 2
-        assert sum(box.refused["flood"].values()) >= 19_000
-        assert (await box.take("news")).value == "loose"
-        assert (await box.collect("half", 0, ["honest"], 1)).values == {"honest": 1}
+            mailbox.deliver(make_message("flood", number, None, f"t{number % 7}"))
+            mailbox.deliver(make_message("flood", number, number % 50, f"t{number}"))
+        assert mailbox.deliver(make_message("honest", "loose", None, "news"))
+        assert mailbox.deliver(make_message("honest"))
+        stored_count = len(mailbox) + sum(map(len, mailbox._rounds.values()))
+        assert stored_count <= MAX_QUEUED_PER_SENDER + 3 * 32 + 2
+        assert sum(mailbox.refused["flood"].values()) >= 19_000
+        assert (await mailbox.take("news")).value == "loose"
+        assert (await mailbox.collect("half", 0, ["honest"], 1)).values == {"honest": 1}
 
     asyncio.run(main())
 
 
 def test_large_messages_of_one_sender_are_bounded_by_their_bytes() -> None:
     async def main() -> None:
-        box = NodeMailbox(room=10_000)
+        mailbox = NodeMailbox(room=10_000)
         large = torch.zeros(1000)  # 4000 bytes, and a little for the rest
-        assert [box.deliver(half("a", large, None)) for _ in range(5)] == [True, True, True, False, False]
-        assert box.deliver(half("b", [large, {"x": large}], None))
-        assert box.refused == {"a": {"too many messages": 2}}
+        assert [mailbox.deliver(make_message("a", large, None)) for _ in range(5)] == [True, True, True, False, False]
+        assert mailbox.deliver(make_message("b", [large, {"x": large}], None))
+        assert mailbox.refused == {"a": {"too many messages": 2}}
         with pytest.raises(
             MailboxFull, match=r"messages of a of \d+ bytes wait and the limit is 10000; none .* within 0\.01 s"
         ):
-            await box.until_room("a", 0.01)
-        waiting = asyncio.create_task(box.until_room("a", 5))
-        assert (await box.take()).sender == "a"
+            await mailbox.until_room("a", 0.01)
+        waiting = asyncio.create_task(mailbox.until_room("a", 5))
+        assert (await mailbox.take()).sender == "a"
         await waiting
-        assert box.deliver(half("a", large, None))
+        assert mailbox.deliver(make_message("a", large, None))
 
     asyncio.run(main())
 
 
 def test_loose_messages_come_in_order_and_by_type_and_time_out() -> None:
     async def main() -> None:
-        box = NodeMailbox()
+        mailbox = NodeMailbox()
         for value in ("one", "two"):
-            box.deliver(half("a", value, None, "news"))
-        box.deliver(half("a", "other", None, "metrics"))
-        assert (await box.take("metrics")).value == "other"
-        assert [(await box.take()).value for _ in range(2)] == ["one", "two"]
+            mailbox.deliver(make_message("a", value, None, "news"))
+        mailbox.deliver(make_message("a", "other", None, "metrics"))
+        assert (await mailbox.take("metrics")).value == "other"
+        assert [(await mailbox.take()).value for _ in range(2)] == ["one", "two"]
         with pytest.raises(MessageTimeout, match=r"'news' came within 0\.01 s"):
-            await box.take("news", timeout=0.01)
+            await mailbox.take("news", timeout=0.01)
 
     asyncio.run(main())
 
 
 def test_a_stop_ends_every_wait() -> None:
     async def main() -> None:
-        box = NodeMailbox()
-        waits = [asyncio.create_task(box.collect("half", 0, ["a"], 1)), asyncio.create_task(box.take())]
+        mailbox = NodeMailbox()
+        waits = [asyncio.create_task(mailbox.collect("half", 0, ["a"], 1)), asyncio.create_task(mailbox.take())]
         await asyncio.sleep(0)
-        box.stop()
+        mailbox.stop()
         for wait in waits:
             with pytest.raises(Stopped):
                 await wait
@@ -223,7 +223,7 @@ def test_a_stop_ends_every_wait() -> None:
     asyncio.run(main())
 
 
-class _NoWait(selectors.DefaultSelector):
+class _VirtualTimeSelector(selectors.DefaultSelector):
     """Lets the time pass at once instead of waiting for it."""
 
     now = 0.0
@@ -233,72 +233,74 @@ class _NoWait(selectors.DefaultSelector):
         return super().select(0)
 
 
-class VirtualLoop(asyncio.SelectorEventLoop):
+class VirtualTimeLoop(asyncio.SelectorEventLoop):
     """An event loop whose clock jumps to the next event."""
 
     def __init__(self) -> None:
-        self._selected = _NoWait()
+        self._selected = _VirtualTimeSelector()
         super().__init__(self._selected)
 
     def time(self) -> float:
         return self._selected.now
 
 
-def waited(rounds: int, f: int, times: Callable[[int], dict[str, float]]) -> tuple[float, Counter[str]]:
+def simulate_round_waits(rounds: int, f: int, times: Callable[[int], dict[str, float]]) -> tuple[float, Counter[str]]:
     """The seconds of these rounds with a deadline of 10 s, and how often each sender was missing.
 
     `times` gives the second of the round in which each sender speaks; inf for one that does not.
     """
 
     async def main() -> tuple[float, Counter[str]]:
-        loop, box, missing = asyncio.get_running_loop(), NodeMailbox(), Counter[str]()
+        loop, mailbox, missing = asyncio.get_running_loop(), NodeMailbox(), Counter[str]()
         for round in range(rounds):
-            box.begin_round(round)
+            mailbox.begin_round(round)
             senders = times(round)
             for sender, seconds in senders.items():
                 if seconds < math.inf:
-                    loop.call_later(seconds, box.deliver, half(sender, round=round))
-            heard = await box.collect("half", round, [*senders], len(senders) - f, 10.0, 60.0, f)
+                    loop.call_later(seconds, mailbox.deliver, make_message(sender, round=round))
+            heard = await mailbox.collect("half", round, [*senders], len(senders) - f, 10.0, 60.0, f)
             missing.update(map(str, heard.missing))
         return loop.time(), missing
 
-    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         return runner.run(main())
 
 
-HONEST = {"a": 0.9, "b": 0.95, "c": 1.0, "d": 1.0}
+HONEST_SEND_TIMES_S = {"a": 0.9, "b": 0.95, "c": 1.0, "d": 1.0}
 
 
 @pytest.mark.parametrize("f", [weekly_case(1), 2])
 @pytest.mark.parametrize("late", [1.5, 9.0, math.inf])
 def test_late_senders_make_rounds_ten_percent_longer_at_most(f: int, late: float) -> None:
     turns = [{f"liar {k}": late if round % f == k else 0.5 for k in range(f)} for round in range(f)]
-    seconds, missing = waited(1000, f, lambda round: HONEST | turns[round % f])
+    seconds, missing = simulate_round_waits(1000, f, lambda round: HONEST_SEND_TIMES_S | turns[round % f])
     assert 1000 < seconds < 1.1 * 1000 + 10 * f
-    assert not missing.keys() & HONEST.keys()
+    assert not missing.keys() & HONEST_SEND_TIMES_S.keys()
 
 
 def test_fast_attackers_do_not_exclude_an_honest_sender_that_is_slow_once() -> None:
     """A quorum of fast liars and half of the honest ones is there early, and the rest are waited for."""
     liars = {"x": 0.0, "y": 0.0}
-    _, missing = waited(60, 2, lambda round: liars | HONEST | {"d": 9.0 if round == 30 else 1.0})
+    _, missing = simulate_round_waits(
+        60, 2, lambda round: liars | HONEST_SEND_TIMES_S | {"d": 9.0 if round == 30 else 1.0}
+    )
     assert not missing
 
 
 def test_a_repeatedly_late_sender_counts_when_it_is_in_time() -> None:
-    _, missing = waited(100, 1, lambda round: HONEST | {"late": 9.0 if round < 50 else 1.0})
+    _, missing = simulate_round_waits(100, 1, lambda round: HONEST_SEND_TIMES_S | {"late": 9.0 if round < 50 else 1.0})
     assert 40 < missing["late"] < 50
 
 
 def test_without_a_deadline_all_active_senders_are_waited_for() -> None:
     async def main() -> int:
-        loop, box, heard = asyncio.get_running_loop(), NodeMailbox(), 0
+        loop, mailbox, heard = asyncio.get_running_loop(), NodeMailbox(), 0
         for round in range(50):
-            box.begin_round(round)
-            box.deliver(half("a", round=round))
-            loop.call_later(30, box.deliver, half("b", round=round))
-            heard += len((await box.collect("half", round, ["a", "b"], 1, None, 60.0)).values)
+            mailbox.begin_round(round)
+            mailbox.deliver(make_message("a", round=round))
+            loop.call_later(30, mailbox.deliver, make_message("b", round=round))
+            heard += len((await mailbox.collect("half", round, ["a", "b"], 1, None, 60.0)).values)
         return heard
 
-    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         assert runner.run(main()) == 100

@@ -16,12 +16,12 @@ from byzflow.errors import ByzflowError, CheckpointError
 from byzflow.federation import Checkpoint, VirtualNode
 from byzflow.federation.processes.process_roles import Peer
 from byzflow.learning import load
-from tests.federation.remote_runs import free_port, network, nodes, setup, star
+from tests.federation.remote_runs import deploy_settings, free_port, make_gossip_settings, make_star_settings, run_star
 
 DATA = load("synthetic", train=120, test=30, features=8, classes=8)
 
 
-class Tied(nn.Module):
+class TiedWeightsModel(nn.Module):
     """The last layer has the weights of the first one, and BatchNorm has buffers of two types."""
 
     def __init__(self) -> None:
@@ -33,7 +33,7 @@ class Tied(nn.Module):
         return self.last(self.norm(self.first(x)))
 
 
-class Remembers(nn.Linear):
+class LinearWithExtraState(nn.Linear):
     """It has a state that is no array."""
 
     def get_extra_state(self) -> dict[str, int]:
@@ -43,12 +43,14 @@ class Remembers(nn.Linear):
         pass
 
 
-def learner(id: int, kind: type[nn.Module] = Tied) -> LearnerNode:
+def make_learner(id: int, kind: type[nn.Module] = TiedWeightsModel) -> LearnerNode:
     torch.manual_seed(0)
-    return LearnerNode(kind() if kind is Tied else kind(8, 8), (DATA.train_x, DATA.train_y), lr=0.1, seed=id, test=DATA)
+    return LearnerNode(
+        kind() if kind is TiedWeightsModel else kind(8, 8), (DATA.train_x, DATA.train_y), lr=0.1, seed=id, test=DATA
+    )
 
 
-def accuracy(module: nn.Module) -> float:
+def measure_accuracy(module: nn.Module) -> float:
     """The accuracy that a plain PyTorch script measures."""
     with torch.no_grad():
         return float((module.eval()(DATA.test_x).argmax(1) == DATA.test_y).float().mean())
@@ -57,24 +59,24 @@ def accuracy(module: nn.Module) -> float:
 @pytest.mark.parametrize("graph", ["star", "full"])
 def test_plain_pytorch_loads_a_tied_model_with_buffers(tmp_path: Path, graph: str) -> None:
     file = tmp_path / "new" / "model.safetensors"
-    federation = Federation([learner(id) for id in range(3)], graph, "median", checkpoint=Checkpoint(model=file))
+    federation = Federation([make_learner(id) for id in range(3)], graph, "median", checkpoint=Checkpoint(model=file))
     history = federation.train(2)
-    module = Tied()
+    module = TiedWeightsModel()
     module.load_state_dict(load_file(file))
     assert {"first.weight", "last.weight", "norm.num_batches_tracked"} <= load_file(file).keys()
     own = federation[0].learner.module.state_dict()
-    assert all(torch.equal(each, own[name]) for name, each in module.state_dict().items())
-    assert federation[0].evaluate()["accuracy"] == pytest.approx(accuracy(module))
+    assert all(torch.equal(tensor, own[name]) for name, tensor in module.state_dict().items())
+    assert federation[0].evaluate()["accuracy"] == pytest.approx(measure_accuracy(module))
     assert len(history) == 2
 
 
 def test_the_model_of_nodes_on_workers_is_written_at_each_checkpoint(tmp_path: Path) -> None:
     file = tmp_path / "model.safetensors"
-    kept = Checkpoint(tmp_path / "kept", every=2, model=file)
-    virtual = [VirtualNode(learner, id, "train-eval") for id in range(3)]
+    checkpoint = Checkpoint(tmp_path / "kept", every=2, model=file)
+    virtual = [VirtualNode(make_learner, id, "train-eval") for id in range(3)]
 
     async def main() -> None:
-        async with Federation(virtual, "star", "median", checkpoint=kept) as federation:
+        async with Federation(virtual, "star", "median", checkpoint=checkpoint) as federation:
             await federation.round()
             assert not file.exists()
             await federation.round()
@@ -83,18 +85,24 @@ def test_the_model_of_nodes_on_workers_is_written_at_each_checkpoint(tmp_path: P
             assert not torch.equal(first["last.weight"], load_file(file)["last.weight"])
 
     asyncio.run(main())
-    assert [each.name for each in tmp_path.iterdir() if "model" in each.name] == ["model.safetensors"]
+    assert [path.name for path in tmp_path.iterdir() if "model" in path.name] == ["model.safetensors"]
 
 
 def test_a_model_that_cannot_be_saved_ends_the_run_before_its_first_round(tmp_path: Path) -> None:
     checkpoint = Checkpoint(model=tmp_path / "model.safetensors")
-    federation = Federation([learner(id, Remembers) for id in range(3)], "star", "median", checkpoint=checkpoint)
+    federation = Federation(
+        [make_learner(id, LinearWithExtraState) for id in range(3)], "star", "median", checkpoint=checkpoint
+    )
     with pytest.raises(ByzflowError, match="_extra_state of the model is a dict"):
         federation.train(1)
     assert not federation.history
     (tmp_path / "file").write_text("")
-    for wrong, why in (("model.pt", "must end in"), ("file/model.safetensors", "cannot be written"), (".", "must end")):
-        with pytest.raises(ByzflowError, match=why):
+    for wrong, message in (
+        ("model.pt", "must end in"),
+        ("file/model.safetensors", "cannot be written"),
+        (".", "must end"),
+    ):
+        with pytest.raises(ByzflowError, match=message):
             Checkpoint(model=tmp_path / wrong)
 
 
@@ -105,39 +113,39 @@ def test_a_run_without_safetensors_ends_before_it_trains(
     monkeypatch.setitem(sys.modules, "safetensors", None)
     settings = {argument: tmp_path / "saved.safetensors"}
     with pytest.raises(ByzflowError, match="pip install safetensors"):
-        Federation([learner(id) for id in range(3)], "star", "median", checkpoint=Checkpoint(**settings)).train(1)
+        Federation([make_learner(id) for id in range(3)], "star", "median", checkpoint=Checkpoint(**settings)).train(1)
 
 
 def test_the_server_of_processes_writes_the_model_and_workers_write_none(tmp_path: Path) -> None:
     file = tmp_path / "model.safetensors"
-    server, _ = asyncio.run(star(nodes(free_port(), model={"file": str(file)})))
+    server, _ = asyncio.run(run_star(make_star_settings(free_port(), model={"file": str(file)})))
     module = nn.Sequential(nn.Flatten(), nn.Linear(32, 10))
     module.load_state_dict(load_file(file))
     assert torch.equal(load_file(file)["1.weight"], server.model.model.module.state_dict()["1.weight"])
-    assert [each.name for each in tmp_path.iterdir()] == ["model.safetensors"]
+    assert [path.name for path in tmp_path.iterdir()] == ["model.safetensors"]
 
 
 def test_a_server_that_could_not_write_the_model_does_so_when_it_is_resumed(tmp_path: Path) -> None:
     file = tmp_path / "out" / "model.safetensors"
-    given = {"rounds": 2, "checkpoint": str(tmp_path / "kept"), "resume": True}
-    plain = nodes(free_port(), federation=given, model={"file": str(file)})
+    federation_keys = {"rounds": 2, "checkpoint": str(tmp_path / "kept"), "resume": True}
+    settings = make_star_settings(free_port(), federation=federation_keys, model={"file": str(file)})
     file.with_name(".model.safetensors.new").mkdir(parents=True)  # in the way
     with pytest.raises(ExceptionGroup) as raised:
-        asyncio.run(star(plain))
+        asyncio.run(run_star(settings))
     assert raised.group_contains(CheckpointError, match="no model was written")
     file.with_name(".model.safetensors.new").rmdir()
-    second, _ = asyncio.run(star(plain))
+    second, _ = asyncio.run(run_star(settings))
     assert len(second.history) == 0
     assert load_file(file)
 
 
 def test_each_peer_writes_its_own_model(tmp_path: Path) -> None:
-    made = setup(network(honest=3, model={"file": str(tmp_path / "model.safetensors")}))
+    deployment = deploy_settings(make_gossip_settings(honest=3, model={"file": str(tmp_path / "model.safetensors")}))
 
     async def main() -> None:
         async with asyncio.timeout(300), asyncio.TaskGroup() as group:
             for id in range(3):
-                group.create_task(Peer(made, id).run())
+                group.create_task(Peer(deployment, id).run())
 
     asyncio.run(main())
-    assert sorted(each.name for each in tmp_path.iterdir()) == [f"model-{id}.safetensors" for id in range(3)]
+    assert sorted(path.name for path in tmp_path.iterdir()) == [f"model-{id}.safetensors" for id in range(3)]

@@ -26,11 +26,11 @@ from byzflow.federation import monitors
 from byzflow.federation.monitors import Monitors
 from byzflow.federation.processes.process_roles import Worker
 from byzflow.federation.round_report import RoundReport
-from tests.federation.remote_runs import free_port, nodes, setup, until, write
-from tests.federation.test_ends import started
+from tests.federation.cli_signals import invoke_cli_with_signal
+from tests.federation.remote_runs import block_until, deploy_settings, free_port, make_star_settings, write_settings
 
 
-def page(port: int) -> str:
+def fetch_metrics_page(port: int) -> str:
     """Return the page for Prometheus; an empty one if nobody listens."""
     try:
         with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=60) as answer:
@@ -39,49 +39,53 @@ def page(port: int) -> str:
         return ""
 
 
-def numbers(text: str) -> dict[str, float]:
+def parse_metrics(text: str) -> dict[str, float]:
     """The samples of a page."""
     return {name: float(value) for name, value in re.findall(r"^byzflow_(\w+) (\S+)$", text, re.MULTILINE)}
 
 
-def report(round: int, **metrics: float) -> RoundReport:
+def make_report(round: int, **metrics: float) -> RoundReport:
     return RoundReport(round, 0.5, (0, 1, 2), metrics, rejected={2: "NaN"}, received_bytes=100, sent_bytes=10)
 
 
 def test_prometheus_reads_a_server_while_it_runs(tmp_path: Path) -> None:
     port = free_port()
-    given = {"rounds": 100_000, "patience": 60.0}
-    plain = nodes(free_port(), honest=3, federation=given, metrics={"monitors": [f"prometheus:{port}"]})
-    made, seen = setup(plain), list[str]()
+    federation_keys = {"rounds": 100_000, "patience": 60.0}
+    settings = make_star_settings(
+        free_port(), honest=3, federation=federation_keys, metrics={"monitors": [f"prometheus:{port}"]}
+    )
+    deployment, pages = deploy_settings(settings), list[str]()
 
     is_over = threading.Event()
 
-    async def work() -> None:
-        workers = [asyncio.create_task(Worker(made, id).run()) for id in range(3)]
+    async def run_workers() -> None:
+        workers = [asyncio.create_task(Worker(deployment, id).run()) for id in range(3)]
         await asyncio.to_thread(is_over.wait)
         for worker in workers:  # else they wait for the server to return
             worker.cancel()
 
-    def advanced() -> bool:
-        if numbers(text := page(port)).get("round", 0) > 2:
-            seen.append(text)
-        return bool(seen)
+    def capture_page_after_round_two() -> bool:
+        if parse_metrics(text := fetch_metrics_page(port)).get("round", 0) > 2:
+            pages.append(text)
+        return bool(pages)
 
-    file = write(plain, tmp_path / "n.json")
-    thread = threading.Thread(target=lambda: asyncio.run(work()))
+    file = write_settings(settings, tmp_path / "n.json")
+    thread = threading.Thread(target=lambda: asyncio.run(run_workers()))
     thread.start()
     try:
-        ended = started("node", file, "--id", "server", when=advanced, signals=signal.SIGTERM)
+        result = invoke_cli_with_signal(
+            "node", file, "--id", "server", when=capture_page_after_round_two, signals=signal.SIGTERM
+        )
     finally:
         is_over.set()
         thread.join()
-    assert ended.exit_code == 75, ended.output
-    found = numbers(seen[0])
-    assert (found["connected"], found["missing"], found["rejected"]) == (3, 0, 0)
-    assert found["received_bytes_total"] > found["round"] * 3 * 100
-    assert found["sent_bytes_total"] > 0
-    assert 0 <= found["accuracy"] <= 1
-    assert page(port) == ""  # it ends with the run
+    assert result.exit_code == 75, result.output
+    metrics = parse_metrics(pages[0])
+    assert (metrics["connected"], metrics["missing"], metrics["rejected"]) == (3, 0, 0)
+    assert metrics["received_bytes_total"] > metrics["round"] * 3 * 100
+    assert metrics["sent_bytes_total"] > 0
+    assert 0 <= metrics["accuracy"] <= 1
+    assert fetch_metrics_page(port) == ""  # it ends with the run
 
 
 @pytest.mark.weekly
@@ -93,15 +97,15 @@ def test_real_mlflow_and_tensorboard_get_each_round_and_the_status(tmp_path: Pat
     command = [sys.executable, "-P", str(script)]
     process = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=600)
     assert process.returncode == 0, process.stderr
-    seen = json.loads((tmp_path / "seen.json").read_text())
+    recorded = json.loads((tmp_path / "recorded.json").read_text())
     for monitor in ("mlflow", "tensorboard"):
-        assert [step for step, _ in seen[monitor]] == list(range(1, 301))
-    assert dict(seen["mlflow"]) == pytest.approx(dict(seen["tensorboard"]))
-    assert seen["rounds"] == "300"
-    assert seen["statuses"] == ["FINISHED", "FAILED", "KILLED", "KILLED"]
-    assert seen["metrics"].items() >= {"recall/__50K": 0.25, "recall/__50K_2": 0.5, "recall/_.": 0.75}.items()
-    assert seen["params"] == {"sizes.St. Mary_s": "3"}
-    code, message = seen["server_off"]
+        assert [step for step, _ in recorded[monitor]] == list(range(1, 301))
+    assert dict(recorded["mlflow"]) == pytest.approx(dict(recorded["tensorboard"]))
+    assert recorded["rounds"] == "300"
+    assert recorded["statuses"] == ["FINISHED", "FAILED", "KILLED", "KILLED"]
+    assert recorded["metrics"].items() >= {"recall/__50K": 0.25, "recall/__50K_2": 0.5, "recall/_.": 0.75}.items()
+    assert recorded["params"] == {"sizes.St. Mary_s": "3"}
+    code, message = recorded["server_off"]
     assert code == 2
     assert "no MLflow server answers at http://127.0.0.1:" in message
     assert "secret" not in message
@@ -121,10 +125,10 @@ def test_an_invalid_monitor_fails_before_the_run(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, place: str, message: str
 ) -> None:
     monkeypatch.setattr(monitors, "find_spec", lambda name: None)
-    file = write(nodes(free_port(), metrics={"monitors": [place]}), tmp_path / "run.json")
-    ended = CliRunner().invoke(group, ["run", str(file)])
-    assert ended.exit_code == 2
-    assert re.search(f"metrics.monitors: .*{message}", " ".join(ended.output.split()))
+    file = write_settings(make_star_settings(free_port(), metrics={"monitors": [place]}), tmp_path / "run.json")
+    result = CliRunner().invoke(group, ["run", str(file)])
+    assert result.exit_code == 2
+    assert re.search(f"metrics.monitors: .*{message}", " ".join(result.output.split()))
 
 
 def test_a_port_that_is_taken_is_an_error() -> None:
@@ -136,39 +140,41 @@ def test_a_port_that_is_taken_is_an_error() -> None:
 def test_a_failing_monitor_warns_once_and_blocks_nothing(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    at_work, go_on = threading.Event(), threading.Event()
+    is_writing, may_continue = threading.Event(), threading.Event()
 
-    class Broken(monitors.KINDS["tensorboard"]):  # type: ignore[name-defined, misc]
+    class FailingMonitor(monitors.KINDS["tensorboard"]):  # type: ignore[name-defined, misc]
         def __init__(self, place: str, settings: Any, done: int) -> None: ...
         def write(self, rounds: Any) -> None:
-            at_work.set()
-            assert go_on.wait(300)
+            is_writing.set()
+            assert may_continue.wait(300)
             raise ConnectionError("gone")
 
         def close(self, status: str) -> None:
             raise ConnectionError("still gone")
 
     port = free_port()
-    monkeypatch.setattr(monitors, "KINDS", {**monitors.KINDS, "tensorboard": Broken})
+    monkeypatch.setattr(monitors, "KINDS", {**monitors.KINDS, "tensorboard": FailingMonitor})
     monkeypatch.setattr(monitors, "find_spec", lambda name: name)
     with closing(Monitors(["tensorboard:here", f"prometheus:{port}"])) as sink:
-        sink(report(0))
-        assert at_work.wait(300)
+        sink(make_report(0))
+        assert is_writing.wait(300)
         for round in range(1, 4):
-            sink(report(round, accuracy=0.25))  # returns though the monitor hangs
-        until(lambda: numbers(page(port)).get("sent_bytes_total") == 40)  # nor does the other monitor wait
-        until(lambda: "accuracy" in numbers(page(port)))
-        text = page(port)
-        go_on.set()
-    assert [each.getMessage() for each in caplog.records] == [
+            sink(make_report(round, accuracy=0.25))  # returns though the monitor hangs
+        block_until(
+            lambda: parse_metrics(fetch_metrics_page(port)).get("sent_bytes_total") == 40
+        )  # nor does the other monitor wait
+        block_until(lambda: "accuracy" in parse_metrics(fetch_metrics_page(port)))
+        text = fetch_metrics_page(port)
+        may_continue.set()
+    assert [record.getMessage() for record in caplog.records] == [
         "tensorboard:here lacks round 1: ConnectionError: gone; the run continues"
     ]
-    assert numbers(text) | {"received_bytes_total": 400, "accuracy": 0.25, "rejected": 1} == numbers(text)
+    assert parse_metrics(text) | {"received_bytes_total": 400, "accuracy": 0.25, "rejected": 1} == parse_metrics(text)
 
 
 def test_a_monitor_that_cannot_be_opened_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
-    flow = ModuleType("mlflow")
-    monkeypatch.setitem(sys.modules, "mlflow", flow)  # has none of the functions
+    empty_mlflow = ModuleType("mlflow")
+    monkeypatch.setitem(sys.modules, "mlflow", empty_mlflow)  # has none of the functions
     monkeypatch.setattr(monitors, "find_spec", lambda name: name)
     with pytest.raises(SpecError, match=r"^mlflow:http://127\.0\.0\.1:5000 cannot be opened: AttributeError: "):
         Monitors([f"prometheus:{free_port()}", "mlflow:http://127.0.0.1:5000"])
@@ -179,16 +185,16 @@ def test_the_end_of_a_run_does_not_wait_for_a_monitor_that_hangs(
 ) -> None:
     release = threading.Event()
 
-    class Hanging(monitors.KINDS["tensorboard"]):  # type: ignore[name-defined, misc]
+    class HangingMonitor(monitors.KINDS["tensorboard"]):  # type: ignore[name-defined, misc]
         def __init__(self, place: str, settings: Any, done: int) -> None: ...
         def close(self, status: str) -> None: ...
         def write(self, rounds: Any) -> None:
             release.wait(300)
 
-    monkeypatch.setattr(monitors, "KINDS", {"tensorboard": Hanging})
+    monkeypatch.setattr(monitors, "KINDS", {"tensorboard": HangingMonitor})
     monkeypatch.setattr(monitors, "STALL_TIMEOUT_S", 0.01)
     with Monitors(["tensorboard:here"]) as sink:
-        sink(report(0))
+        sink(make_report(0))
     release.set()
     assert "tensorboard:here gave no answer for 0.01 s" in caplog.text
 
@@ -196,6 +202,6 @@ def test_the_end_of_a_run_does_not_wait_for_a_monitor_that_hangs(
 def test_names_that_differ_in_signs_alone_stay_apart_in_prometheus() -> None:
     port = free_port()
     with Monitors([f"prometheus:{port}"]) as sink:
-        sink(report(0, **{"recall/+": 0.25, "recall/-": 0.5}))
-        until(lambda: numbers(page(port)).get("recall___2") == 0.5)
-        assert numbers(page(port))["recall__"] == 0.25
+        sink(make_report(0, **{"recall/+": 0.25, "recall/-": 0.5}))
+        block_until(lambda: parse_metrics(fetch_metrics_page(port)).get("recall___2") == 0.5)
+        assert parse_metrics(fetch_metrics_page(port))["recall__"] == 0.25

@@ -13,12 +13,12 @@ import torch
 from byzflow.config.deployment import select_own_checkpoint
 from byzflow.errors import FederationError
 from byzflow.federation.processes.process_roles import make_process
-from tests.federation.both_ways import make_config, make_deployment, make_processes, run_processes
-from tests.federation.paced_peers import make_file, start_paced
-from tests.federation.remote_runs import eventually
+from tests.federation.loopback_nodes import make_config, make_deployment, make_processes, run_processes
+from tests.federation.paced_peers import make_async_settings, start_paced_peers
+from tests.federation.remote_runs import wait_until
 
 
-def train(folder: Path, rounds: int, **keys: Any) -> tuple[dict[Any, Any], dict[Any, Any]]:
+def train_resumable_peers(folder: Path, rounds: int, **keys: Any) -> tuple[dict[Any, Any], dict[Any, Any]]:
     values = {"federation.topology": "full", "federation.checkpoint": str(folder), "federation.resume": True}
     values |= {
         "federation.rounds": rounds,
@@ -33,23 +33,23 @@ def train(folder: Path, rounds: int, **keys: Any) -> tuple[dict[Any, Any], dict[
 
 @pytest.mark.slow
 def test_resumed_peers_end_as_if_they_had_never_stopped(tmp_path: Path) -> None:
-    _, whole = train(tmp_path / "whole", 8)
-    train(tmp_path / "parts", 6)
-    peers, parts = train(tmp_path / "parts", 8)
+    _, whole = train_resumable_peers(tmp_path / "whole", 8)
+    train_resumable_peers(tmp_path / "parts", 6)
+    peers, parts = train_resumable_peers(tmp_path / "parts", 8)
     assert parts == whole
     assert [(report.round, [*report.suspects]) for report in peers[0].history] == [(6, [4]), (7, [4])]
-    peers, again = train(tmp_path / "parts", 8)
+    peers, again = train_resumable_peers(tmp_path / "parts", 8)
     assert again == whole
     assert not peers[0].history
 
 
 @pytest.mark.slow
 def test_peers_that_stopped_in_different_rounds_go_on(tmp_path: Path) -> None:
-    train(tmp_path, 4)
+    train_resumable_peers(tmp_path, 4)
     for id in range(3):
         file = tmp_path / f"node-{id}" / "federation.safetensors"
         shutil.copy(f"{file}.previous", file)
-    peers, _ = train(tmp_path, 6)
+    peers, _ = train_resumable_peers(tmp_path, 6)
     assert [len(peer.history) for peer in peers.values()] == [3, 3, 3, 2, 2]
 
     shutil.copy(tmp_path / "node-0" / "federation.safetensors", tmp_path / "node-1")
@@ -81,16 +81,18 @@ def test_peers_with_their_own_files_resume_with_their_schema(tmp_path: Path) -> 
 
 @pytest.mark.slow
 def test_an_asynchronous_peer_keeps_its_model_and_its_exclusions(tmp_path: Path) -> None:
-    plain = make_file(byzantine=1, attack={"name": "gaussian(sigma=100)"}, federation={"checkpoint": str(tmp_path)})
+    settings = make_async_settings(
+        byzantine=1, attack={"name": "gaussian(sigma=100)"}, federation={"checkpoint": str(tmp_path)}
+    )
 
     async def main() -> None:
-        async with start_paced(plain) as paced:
-            await paced.run_at([1] * 5, 8)
+        async with start_paced_peers(settings) as paced:
+            await paced.run_with_periods([1] * 5, 8)
             model = paced.nodes[3].get_parameters()
-            await paced.kill(3)
-            await paced.start([3], resume=True)
+            await paced.kill_peer(3)
+            await paced.start_peers([3], resume=True)
             assert torch.equal(paced.nodes[3].get_parameters(), model)
-            await paced.step(3)
+            await paced.step_peers(3)
             (report,) = paced.peers[3].history
             assert (report.round, [*report.suspects], report.weights.get(4, 0)) == (8, [4], 0)
 
@@ -100,25 +102,25 @@ def test_an_asynchronous_peer_keeps_its_model_and_its_exclusions(tmp_path: Path)
 @pytest.mark.slow
 def test_a_synchronous_peer_keeps_its_exclusions_when_it_jumps(tmp_path: Path) -> None:
     federation = {"checkpoint": str(tmp_path), "staleness": 0, "deadline": 300.0}
-    plain = make_file(byzantine=1, attack={"name": "gaussian(sigma=100)"}, federation=federation)
+    settings = make_async_settings(byzantine=1, attack={"name": "gaussian(sigma=100)"}, federation=federation)
 
     async def main() -> None:
-        async with start_paced(plain) as paced:
+        async with start_paced_peers(settings) as paced:
 
             async def run_rounds(count: int) -> None:
                 for _ in range(count):
-                    await eventually(lambda: all(map(paced.is_in_step, paced.runs)))
+                    await wait_until(lambda: all(map(paced.is_in_step, paced.runs)))
                     for id in paced.runs:
                         paced.open_gate(id)
-                await eventually(lambda: all(map(paced.is_in_step, paced.runs)))
+                await wait_until(lambda: all(map(paced.is_in_step, paced.runs)))
 
             await run_rounds(8)
-            await paced.kill(3)
+            await paced.kill_peer(3)
             await run_rounds(4)
-            await paced.start([3], resume=True, waits_for_step=False)
+            await paced.start_peers([3], resume=True, waits_for_step=False)
             assert [*paced.peers[3]._aggregator.list_exclusions(range(5))] == [4]
-            paced.release()
-            await eventually(lambda: len(paced.peers[3].history) > 1)
+            paced.stop_pacing()
+            await wait_until(lambda: len(paced.peers[3].history) > 1)
             for report in paced.peers[3].history[:2]:
                 assert report.round > 8
                 assert ([*report.suspects], report.weights.get(4, 0)) == ([4], 0)

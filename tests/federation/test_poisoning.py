@@ -2,68 +2,49 @@
 
 from __future__ import annotations
 
-import asyncio
-
-import msgspec
 import pytest
 import torch
 
 import byzflow
-from byzflow.config.build import build_federation, run_rounds
-from byzflow.config.config import Config
 from byzflow.errors import SpecError
 from byzflow.federation import AttackNode
 from byzflow.federation.network.messages import Heard
 from byzflow.federation.rounds.aggregation import NodeAggregator
+from tests.federation.attacked_runs import train_under_attack
 
-FILTERED = "arc | direction_filter | caf"
-
-
-def train(name, aggregator="mean", rounds=2, graph="star", **sections):
-    """Return the reports of a run in which nodes 4 and 5 attack."""
-    tables = {
-        "federation": {"rounds": rounds},
-        "nodes": {"count": 6, "byzantine": 2},
-        "model": {"name": "softmax"},
-        "attack": {"name": name},
-        "aggregation": {"aggregator": aggregator},
-    }
-    config = msgspec.convert(tables | {key: tables.get(key, {}) | table for key, table in sections.items()}, Config)
-
-    async def run():
-        async with build_federation(config, graph) as federation:
-            return [report async for report in run_rounds(federation, config)]
-
-    return asyncio.run(run())
+FILTER_AGGREGATOR = "arc | direction_filter | caf"
 
 
 @pytest.fixture
-def received(monkeypatch):
+def server_inputs(monkeypatch):
     """The vectors that the server gets in each round, by node. Previews of attackers do not count."""
     rounds, aggregate = {}, NodeAggregator.aggregate
 
-    def record(self, heard, *arguments, **keywords):
+    def record_and_aggregate(self, heard, *arguments, **keywords):
         if arguments:
             rounds[len(rounds)] = dict(heard.values)
         return aggregate(self, heard, *arguments, **keywords)
 
-    monkeypatch.setattr(NodeAggregator, "aggregate", record)
+    monkeypatch.setattr(NodeAggregator, "aggregate", record_and_aggregate)
     return rounds
 
 
-def test_neurotoxin_masks_each_step_and_has_the_median_length(received):
-    train("neurotoxin(length=median, masked=0.2)", rounds=1)
-    honest, sent = torch.stack([received[0][node] for node in range(4)]), received[0][4]
+def test_neurotoxin_masks_each_step_and_has_the_median_length(server_inputs):
+    train_under_attack("neurotoxin(length=median, masked=0.2)", rounds=1)
+    honest, sent = torch.stack([server_inputs[0][node] for node in range(4)]), server_inputs[0][4]
     assert float(sent.norm()) == pytest.approx(float(honest.norm(dim=1).median()))
     assert not sent[honest.mean(0).abs().topk(130).indices].any()
-    train("backdoor(length=median)", rounds=1)
-    masked_once = received[1][4] * (sent != 0)
+    train_under_attack("backdoor(length=median)", rounds=1)
+    masked_once = server_inputs[1][4] * (sent != 0)
     assert 0.5 < torch.cosine_similarity(sent, masked_once, dim=0) < 0.9999
 
 
 def test_a_backdoor_fades_after_its_attackers_have_left():
     staying, leaving = (
-        [report.metrics["attack_success"] for report in train(f"backdoor(length=median, until={until})", rounds=12)]
+        [
+            report.metrics["attack_success"]
+            for report in train_under_attack(f"backdoor(length=median, until={until})", rounds=12)
+        ]
         for until in (12, 4)
     )
     assert staying[:4] == leaving[:4]
@@ -71,9 +52,9 @@ def test_a_backdoor_fades_after_its_attackers_have_left():
     assert staying[-1] > leaving[-1] + 0.3
 
 
-def test_adaptive_attackers_send_one_update_that_the_filter_keeps(received):
-    reports = train("adaptive_backdoor", FILTERED, rounds=3)
-    assert all(torch.equal(vectors[4], vectors[5]) for vectors in received.values())
+def test_adaptive_attackers_send_one_update_that_the_filter_keeps(server_inputs):
+    reports = train_under_attack("adaptive_backdoor", FILTER_AGGREGATOR, rounds=3)
+    assert all(torch.equal(vectors[4], vectors[5]) for vectors in server_inputs.values())
     assert all(report.weights[4] > 0 for report in reports)
 
 
@@ -85,12 +66,14 @@ def test_a_preview_leaves_the_memory_of_the_server_as_it_is():
     assert torch.equal(preview.value, server.aggregate(heard).value)
 
 
-def test_an_adaptive_attacker_resumes_bit_by_bit(received, tmp_path):
-    train("adaptive_backdoor", FILTERED, rounds=3)
-    train("adaptive_backdoor", FILTERED, rounds=2, federation={"checkpoint": str(tmp_path)})
-    train("adaptive_backdoor", FILTERED, rounds=3, federation={"checkpoint": str(tmp_path), "resume": True})
-    assert len(received) == 6
-    assert torch.equal(received[5][4], received[2][4])
+def test_an_adaptive_attacker_resumes_bit_by_bit(server_inputs, tmp_path):
+    train_under_attack("adaptive_backdoor", FILTER_AGGREGATOR, rounds=3)
+    train_under_attack("adaptive_backdoor", FILTER_AGGREGATOR, rounds=2, federation={"checkpoint": str(tmp_path)})
+    train_under_attack(
+        "adaptive_backdoor", FILTER_AGGREGATOR, rounds=3, federation={"checkpoint": str(tmp_path), "resume": True}
+    )
+    assert len(server_inputs) == 6
+    assert torch.equal(server_inputs[5][4], server_inputs[2][4])
 
 
 @pytest.mark.parametrize(
@@ -102,12 +85,15 @@ def test_an_adaptive_attacker_resumes_bit_by_bit(received, tmp_path):
         ("adaptive_backdoor(pieces=2)", "mean", {"federation": {"fraction": 0.34, "rounds": 8}}),
         ("backdoor(pieces=2, until=1, scale=2)", "mean", {"graph": "mesh"}),
         pytest.param(
-            "adaptive_backdoor", FILTERED, {"nodes": {"backend": "process:", "workers": 1}}, marks=pytest.mark.slow
+            "adaptive_backdoor",
+            FILTER_AGGREGATOR,
+            {"nodes": {"backend": "process:", "workers": 1}},
+            marks=pytest.mark.slow,
         ),
     ],
 )
 def test_other_kinds_of_run_hear_the_attackers(name, aggregator, settings):
-    reports = train(name, aggregator, **settings)
+    reports = train_under_attack(name, aggregator, **settings)
     assert not any(report.errors or report.rejected or report.missing for report in reports)
     assert "attack_success" in reports[-1].metrics
 
@@ -129,7 +115,7 @@ def test_other_kinds_of_run_hear_the_attackers(name, aggregator, settings):
 )
 def test_an_attack_that_cannot_work_is_refused_before_the_first_round(name, settings, message):
     with pytest.raises(SpecError, match=f"attack.name: .*{message}"):
-        train(name, **settings)
+        train_under_attack(name, **settings)
 
 
 def test_a_node_without_data_cannot_steer_its_training():

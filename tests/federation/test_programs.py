@@ -1,4 +1,4 @@
-"""Programs are coroutines over a node's context: what provides it decides where and when they run."""
+"""Node programs: the calls that they make, and the context, network and barrier that serve them."""
 
 from __future__ import annotations
 
@@ -17,35 +17,35 @@ from byzflow.federation.programs import peer, server, worker
 from byzflow.federation.rounds.node_context import NodeContext, Participant
 from byzflow.federation.rounds.schedule import RoundBarrier, Rounds, Run
 from byzflow.topology.topology import Topology, topology
-from tests.federation.small import Fixed, Valued
+from tests.federation.stub_nodes import FixedGradientNode, FixedModelNode
 
 STEPS = ("train", "send", "recv", "aggregate", "apply", "adopt")
 
 
-def run_of(graph: Any = "ring", n: int = 4, centre: Any = None, **settings: Any) -> Run:
-    read = topology(graph, n)
-    assert isinstance(read, Topology)
-    return Run(lambda: read, frozenset(range(n)) - {centre}, centre=centre, **settings)
+def make_run(graph: Any = "ring", n: int = 4, centre: Any = None, **settings: Any) -> Run:
+    fixed_graph = topology(graph, n)
+    assert isinstance(fixed_graph, Topology)
+    return Run(lambda: fixed_graph, frozenset(range(n)) - {centre}, centre=centre, **settings)
 
 
-class Traced(NodeContext):
+class PatchableContext(NodeContext):
     """A context whose steps can be replaced."""
 
 
-def traced(program: Any, id: Any, run: Run, answers: Mapping[str, Any]) -> list[tuple[Any, ...]]:
+def trace_program_calls(program: Any, id: Any, run: Run, answers: Mapping[str, Any]) -> list[tuple[Any, ...]]:
     """What a program asks for in one round, when it is answered from a table."""
-    asked: list[tuple[Any, ...]] = []
-    context = Traced(Participant(id, object()), run, LocalNetwork(run.graph()), RoundBarrier(1))
+    calls: list[tuple[Any, ...]] = []
+    context = PatchableContext(Participant(id, object()), run, LocalNetwork(run.graph()), RoundBarrier(1))
 
-    def step(name: str) -> Any:
-        async def answer(*arguments: Any, **options: Any) -> Any:
-            asked.append((name, *arguments))
+    def make_recording_step(name: str) -> Any:
+        async def record_and_answer(*arguments: Any, **options: Any) -> Any:
+            calls.append((name, *arguments))
             return answers.get(name)
 
-        return answer
+        return record_and_answer
 
     for name in STEPS:
-        setattr(context, name, step(name))
+        setattr(context, name, make_recording_step(name))
 
     async def main() -> None:
         context.barrier.join(id)
@@ -55,13 +55,13 @@ def traced(program: Any, id: Any, run: Run, answers: Mapping[str, Any]) -> list[
         await task
 
     asyncio.run(main())
-    return asked
+    return calls
 
 
 def test_a_peer_trains_sends_listens_and_mixes() -> None:
     heard = Heard({1: "one", 3: "three"})
-    asked = traced(peer, 0, run_of(f=1), {"train": "own", "recv": heard, "aggregate": "mixed"})
-    assert asked == [
+    calls = trace_program_calls(peer, 0, make_run(f=1), {"train": "own", "recv": heard, "aggregate": "mixed"})
+    assert calls == [
         ("train", 0),
         ("send", (1, 3), "half", "own", 0),
         ("recv", "half", 0, (1, 3)),
@@ -71,26 +71,26 @@ def test_a_peer_trains_sends_listens_and_mixes() -> None:
 
 
 def test_a_server_aggregates_and_a_worker_follows() -> None:
-    star = run_of("star", centre=0)
-    assert [each[0] for each in traced(server, 0, star, {"aggregate": "step"})] == [
+    star = make_run("star", centre=0)
+    assert [call[0] for call in trace_program_calls(server, 0, star, {"aggregate": "step"})] == [
         "recv",
         "aggregate",
         "apply",
         "send",
     ]
-    asked = traced(worker, 2, star, {"recv": Heard({0: "step"}), "train": "mine"})
-    assert [each[0] for each in asked] == ["train", "send", "recv", "apply"]
-    assert asked[-1] == ("apply", "step", 0)
+    calls = trace_program_calls(worker, 2, star, {"recv": Heard({0: "step"}), "train": "mine"})
+    assert [call[0] for call in calls] == ["train", "send", "recv", "apply"]
+    assert calls[-1] == ("apply", "step", 0)
 
 
 def test_a_node_that_does_not_contribute_or_was_not_sampled_sends_nothing() -> None:
     star = topology("star", 4)
     assert isinstance(star, Topology)
-    asked = traced(worker, 2, Run(lambda: star, frozenset({1, 3}), centre=0), {"recv": Heard({0: "step"})})
-    assert [each[0] for each in asked] == ["recv", "apply"]
-    few = Run(lambda: star, frozenset({1, 2, 3}), centre=0, rounds=Rounds(fraction=0.34), seed=7)
-    drawn = [few.sampled(t) for t in range(30)]
-    assert all(len(each) == 1 for each in drawn)
+    calls = trace_program_calls(worker, 2, Run(lambda: star, frozenset({1, 3}), centre=0), {"recv": Heard({0: "step"})})
+    assert [call[0] for call in calls] == ["recv", "apply"]
+    sampled_run = Run(lambda: star, frozenset({1, 2, 3}), centre=0, rounds=Rounds(fraction=0.34), seed=7)
+    drawn = [sampled_run.sampled(t) for t in range(30)]
+    assert all(len(sample) == 1 for sample in drawn)
     assert len(set(drawn)) == 3
     assert drawn == [
         Run(lambda: star, frozenset({3, 2, 1}), centre=0, rounds=Rounds(fraction=0.34), seed=7).sampled(t)
@@ -99,7 +99,7 @@ def test_a_node_that_does_not_contribute_or_was_not_sampled_sends_nothing() -> N
 
 
 def test_a_ring_has_no_centre() -> None:
-    context = NodeContext(Participant(0, object()), run_of(), LocalNetwork(topology("ring", 4)), RoundBarrier())
+    context = NodeContext(Participant(0, object()), make_run(), LocalNetwork(topology("ring", 4)), RoundBarrier())
     with pytest.raises(FederationError, match="no centre"):
         _ = context.centre
 
@@ -151,12 +151,12 @@ def test_rounds_begin_when_the_owner_lets_them() -> None:
         barrier.join("a")
         turns: list[int | None] = []
 
-        async def run() -> None:
+        async def record_turns() -> None:
             while (turn := await barrier.wait_for_turn("a")) is not None:
                 turns.append(turn)
             turns.append(None)
 
-        task = asyncio.create_task(run())
+        task = asyncio.create_task(record_turns())
         await asyncio.sleep(0)
         assert turns == []
         await barrier.allow_rounds(2)
@@ -171,7 +171,9 @@ def test_rounds_begin_when_the_owner_lets_them() -> None:
 
 def test_time_and_samples_come_from_the_context_too() -> None:
     async def main() -> None:
-        context = NodeContext(Participant(0, object()), run_of(n=6), LocalNetwork(topology("ring", 6)), RoundBarrier())
+        context = NodeContext(
+            Participant(0, object()), make_run(n=6), LocalNetwork(topology("ring", 6)), RoundBarrier()
+        )
         before = asyncio.get_running_loop().time()
         await context.sleep(0.0)
         assert before <= context.now() <= asyncio.get_running_loop().time()
@@ -185,7 +187,7 @@ def test_time_and_samples_come_from_the_context_too() -> None:
 
 @pytest.mark.parametrize(("graph", "model"), [("star", 1.5), ("full", -1.5)])
 def test_attackers_take_part_in_a_program_of_a_user_s_own(graph: str, model: float) -> None:
-    async def mine(node: NodeContext) -> None:
+    async def train_with_custom_messages(node: NodeContext) -> None:
         while (t := await node.turn()) is not None:
             if graph == "full":
                 await node.send(node.receivers(t), "mine", own := await node.train(t), t)
@@ -197,13 +199,15 @@ def test_attackers_take_part_in_a_program_of_a_user_s_own(graph: str, model: flo
                 await node.send([node.centre], "mine", await node.train(t), t)
                 await node.apply((await node.recv("ours", t, [node.centre], quorum=1)).values[node.centre], t)
 
-    honest = [Valued(1.0) if graph == "full" else Fixed([1.0]) for _ in range(3)]  # with the attack the mean is -1.5
+    honest = [
+        FixedModelNode(1.0) if graph == "full" else FixedGradientNode([1.0]) for _ in range(3)
+    ]  # with the attack the mean is -1.5
     nodes = [*honest, AttackNode("sign_flip(scale=9)")]
-    Federation(nodes, graph, "mean", program=mine).train(1)
+    Federation(nodes, graph, "mean", program=train_with_custom_messages).train(1)
     assert float(honest[0].x[0]) == pytest.approx(model)
 
 
-async def with_an_opinion(node: NodeContext) -> None:
+async def gossip_with_extra_message(node: NodeContext) -> None:
     """A program in which one honest node of four and the attacker send a further type, and the others listen to it."""
     while (t := await node.turn()) is not None:
         own = await node.train(t)
@@ -220,11 +224,13 @@ def test_an_attacker_does_not_wait_for_vectors_that_honest_nodes_never_send() ->
     """Else the attacker waits for them, and the honest nodes for the attacker, until the patience ends."""
 
     async def main() -> None:
-        nodes = [*map(Valued, range(4)), AttackNode("sign_flip")]
+        nodes = [*map(FixedModelNode, range(4)), AttackNode("sign_flip")]
         rounds = Rounds(patience=None)
         async with (
             asyncio.timeout(60),
-            Federation(nodes, "full", "median", 1, program=with_an_opinion, begin="own", rounds=rounds) as federation,
+            Federation(
+                nodes, "full", "median", 1, program=gossip_with_extra_message, begin="own", rounds=rounds
+            ) as federation,
         ):
             await federation.run(3)
 

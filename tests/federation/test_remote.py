@@ -1,4 +1,4 @@
-"""A star whose nodes are processes: what is observed when all goes well, and when somebody lies, dies or is late."""
+"""A server and its workers over TCP: healthy runs, stragglers, invalid messages and authentication."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from byzflow.transport.link import Frame
 from byzflow.transport.socket_link import SocketLink
 from byzflow.transport.wire import PREFIX, Limits, decode_frame, encode_frame, read_header, read_lengths
 from tests.federation.remote_runs import (
-    equal,
-    eventually,
+    compute_simulated_digest,
+    create_trusted_keys,
+    deploy_settings,
     free_port,
-    in_one_process,
-    keyring,
-    nodes,
-    setup,
-    star,
+    has_equal_digests,
+    make_star_settings,
+    run_star,
+    wait_until,
 )
 
 # ---------------------------------------------------------------------- a run in which all goes well
@@ -39,19 +39,19 @@ from tests.federation.remote_runs import (
 
 def test_server_and_workers_end_each_round_with_the_same_model_and_it_learns() -> None:
     """The configured lr and momentum count at the server, too."""
-    plain = nodes(free_port(), honest=3, byzantine=1, federation={"rounds": 10, "quorum": 4})
-    server, outcomes = asyncio.run(star(plain))
+    settings = make_star_settings(free_port(), honest=3, byzantine=1, federation={"rounds": 10, "quorum": 4})
+    server, outcomes = asyncio.run(run_star(settings))
     assert [report.round for report in server.history] == list(range(10))
-    assert all(equal(report) for report in server.history)
+    assert all(has_equal_digests(report) for report in server.history)
     assert set(server.history[-1].digests[server.model.digest()]) == {"server", 0, 1, 2, 3}
-    assert {each.digest for each in outcomes} == {server.model.digest()}
-    assert {each.rounds for each in outcomes} == {10}
+    assert {outcome.digest for outcome in outcomes} == {server.model.digest()}
+    assert {outcome.rounds for outcome in outcomes} == {10}
     losses = server.history.metric("loss")
     assert losses[-1] < 0.8 * losses[0]
-    assert all(each.metrics["loss"] == pytest.approx(losses[-1]) for each in outcomes)
+    assert all(outcome.metrics["loss"] == pytest.approx(losses[-1]) for outcome in outcomes)
 
 
-async def clipped_twice(node: NodeContext) -> None:
+async def aggregate_twice_per_round(node: NodeContext) -> None:
     """A program of a user's own for a star: the server asks for a second opinion on the step that it would take."""
     while (t := await node.turn()) is not None:
         if node.id == node.centre:
@@ -70,18 +70,22 @@ async def clipped_twice(node: NodeContext) -> None:
 
 
 @pytest.mark.parametrize("exchange", ["gradients", "updates"])
-@pytest.mark.parametrize("program", [None, "clipped_twice"])
+@pytest.mark.parametrize("program", [None, pytest.param("aggregate_twice_per_round", id="clipped_twice")])
 def test_processes_make_the_same_model_bit_by_bit_as_one_process(exchange: str, program: str | None) -> None:
-    given = {"rounds": 5, "quorum": 4, "exchange": exchange, "program": program and f"{__name__}:{program}"}
-    plain = nodes(free_port(), honest=3, byzantine=1, federation=given, training={"weight_decay": 0.01})
-    server, _ = asyncio.run(star(plain))
-    assert server.model.digest() == in_one_process(plain)
+    federation_keys = {"rounds": 5, "quorum": 4, "exchange": exchange, "program": program and f"{__name__}:{program}"}
+    settings = make_star_settings(
+        free_port(), honest=3, byzantine=1, federation=federation_keys, training={"weight_decay": 0.01}
+    )
+    server, _ = asyncio.run(run_star(settings))
+    assert server.model.digest() == compute_simulated_digest(settings)
 
 
 def test_the_server_tells_how_often_a_backdoor_works() -> None:
-    train = {"training": {"lr": 0.3, "local_steps": 5}, "federation": {"exchange": "updates"}}
-    plain = nodes(free_port(), 4, 1, attack={"name": "backdoor"}, aggregation={"aggregator": "mean", "f": 0}, **train)
-    server, _ = asyncio.run(star(plain))
+    sections = {"training": {"lr": 0.3, "local_steps": 5}, "federation": {"exchange": "updates"}}
+    settings = make_star_settings(
+        free_port(), 4, 1, attack={"name": "backdoor"}, aggregation={"aggregator": "mean", "f": 0}, **sections
+    )
+    server, _ = asyncio.run(run_star(settings))
     assert server.history[-1].metrics["attack_success"] > 0.7
     assert server.history[-1].metrics["accuracy"] > 0.7
 
@@ -89,144 +93,144 @@ def test_the_server_tells_how_often_a_backdoor_works() -> None:
 @pytest.mark.slow
 def test_workers_may_come_before_their_server_and_one_may_come_late() -> None:
     async def main() -> None:
-        made = setup(nodes(free_port(), honest=3, federation={"rounds": 200, "quorum": 2}))
-        server = Server(made)
+        deployment = deploy_settings(make_star_settings(free_port(), honest=3, federation={"rounds": 200, "quorum": 2}))
+        server = Server(deployment)
         async with asyncio.timeout(300):
-            early = [asyncio.create_task(Worker(made, id).run()) for id in (0, 1)]
+            early = [asyncio.create_task(Worker(deployment, id).run()) for id in (0, 1)]
             await asyncio.sleep(0.3)
             running = asyncio.create_task(server.run())
             while len(server.history) < 3:
                 await asyncio.sleep(0.01)
             assert server.history[-1].absent[2].startswith("never came")
-            late = asyncio.create_task(Worker(made, 2).run())
+            late = asyncio.create_task(Worker(deployment, 2).run())
             while 2 not in server.network.lines or 2 in server.history[-1].missing:
                 await asyncio.sleep(0.01)
             outcomes = await asyncio.gather(*early, late)
             await running
-        assert {each.digest for each in outcomes} == {server.model.digest()}
-        assert all(equal(report) for report in server.history)
+        assert {outcome.digest for outcome in outcomes} == {server.model.digest()}
+        assert all(has_equal_digests(report) for report in server.history)
 
     asyncio.run(main())
 
 
 def test_a_worker_that_is_too_slow_costs_its_own_vectors_alone() -> None:
     async def main() -> None:
-        plain = nodes(free_port(), honest=3, federation={"rounds": 8, "quorum": 2, "deadline": 0.05})
-        made = setup(plain)
-        server, said = Server(made), []
+        settings = make_star_settings(free_port(), honest=3, federation={"rounds": 8, "quorum": 2, "deadline": 0.05})
+        deployment = deploy_settings(settings)
+        server, log_lines = Server(deployment), []
 
-        class Slow(LearnerNode):
+        class SlowLearnerNode(LearnerNode):
             def honest_gradient_for_next_batch(self) -> torch.Tensor:
                 late = min(len(server.history) + 4, 8)  # rounds go on without it
                 while len(server.history) < late:
                     time.sleep(0.01)
                 return super().honest_gradient_for_next_batch()
 
-        slow = Worker(made, 2, say=said.append)
-        node = made.node(2)
-        node.__class__ = Slow
-        slow.deployment = with_node(made, node)
+        slow = Worker(deployment, 2, say=log_lines.append)
+        node = deployment.node(2)
+        node.__class__ = SlowLearnerNode
+        slow.deployment = replace_node(deployment, node)
         async with asyncio.timeout(300), asyncio.TaskGroup() as group:
             group.create_task(server.run())
-            outcomes = [group.create_task(each.run()) for each in (Worker(made, 0), Worker(made, 1), slow)]
-        assert {each.result().digest for each in outcomes} == {server.model.digest()}
-        assert any("rounds behind" in line for line in said)  # it jumped
+            outcomes = [group.create_task(role.run()) for role in (Worker(deployment, 0), Worker(deployment, 1), slow)]
+        assert {task.result().digest for task in outcomes} == {server.model.digest()}
+        assert any("rounds behind" in line for line in log_lines)  # it jumped
         assert sum(2 in report.missing for report in server.history) >= 5
         assert all(2 not in report.weights for report in server.history if 2 in report.missing)
 
     asyncio.run(main())
 
 
-def with_node(made: Deployment, node: Any) -> Deployment:
+def replace_node(deployment: Deployment, node: Any) -> Deployment:
     """The same run, but for the node that it makes."""
-    return replace(made, node=lambda id: node)
+    return replace(deployment, node=lambda id: node)
 
 
 # ---------------------------------------------------------------------- who lies, and is refused
 
 
-class Gated(Server):
+class GatedStartServer(Server):
     """A server that begins once `may_begin()` holds."""
 
     def may_begin(self) -> Any:
         return False
 
     async def _wait_for_quorum(self) -> None:
-        await eventually(lambda: self.may_begin())
+        await wait_until(lambda: self.may_begin())
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(node_process, "CONNECT_GRACE_S", 0.0)
             await super()._wait_for_quorum()
 
 
-class Stranger:
-    """A peer that says what it likes: `await Stranger.register(server, 3)`."""
+class ScriptedClient:
+    """A client that sends arbitrary frames: `await ScriptedClient.register(server, 3)`."""
 
-    def __init__(self, hub: Hub, link: SocketLink, server: Gated) -> None:
+    def __init__(self, hub: Hub, link: SocketLink, server: GatedStartServer) -> None:
         self.hub, self.link, self.server = hub, link, server
         self.heard: list[Frame] = []
 
     @classmethod
-    async def register(cls, server: Any, node: Any, **other: Any) -> Stranger:
+    async def register(cls, server: Any, node: Any, **overrides: Any) -> ScriptedClient:
         terms = server.deployment.contract
         hub = Hub(purpose=f"federation:{terms.run}", limits=Limits())
         link = await hub.dial(server.network.hub.url, "x", attempts=20)
         frame = terms.make_registration(node)
-        for place, value in other.items():
+        for place, value in overrides.items():
             frame.body[("node", "run", "schema", "terms").index(place)] = value
         await link.send(frame)
         return cls(hub, link, server)
 
-    async def answer(self) -> Frame:
+    async def receive_frame(self) -> Frame:
         async with asyncio.timeout(300):
             return await self.link.recv()
 
-    async def listen(self, on: Any = None) -> None:
-        """Until it is told to stop; `on(type, round)` is awaited for each message. The rounds begin now."""
-        self.server.may_begin = self.is_heard
+    async def receive_until_stop(self, on_message: Any = None) -> None:
+        """Start the rounds, and receive until "stop". `on_message(type, round)` is awaited for each message."""
+        self.server.may_begin = self.are_all_frames_handled
         while (frame := await self.link.recv()).kind != "message" or frame.body[2] != "stop":
-            if on is not None and frame.kind == "message":
-                await on(frame.body[2], frame.body[3])
+            if on_message is not None and frame.kind == "message":
+                await on_message(frame.body[2], frame.body[3])
         await self.link.close()
 
-    def is_heard(self) -> bool:
-        """Return whether the server has handled all that the stranger has sent."""
+    def are_all_frames_handled(self) -> bool:
+        """Return whether the server has handled all that this client has sent."""
         line = self.server.network.lines.get(3)
         return not self.link.open or (
             line is not None and line.link._taken == self.link._sent and not line.link._frames
         )
 
-    async def say(self, type: str, value: Any, round: int | None, server: Server, **other: Any) -> None:
+    async def send_message(self, type: str, value: Any, round: int | None, server: Server, **overrides: Any) -> None:
         frame = server.deployment.contract.message(type, value, round, 0)
-        for place, each in other.items():
-            frame.body[("run", "schema", "type", "round", "version").index(place)] = each
+        for place, replacement in overrides.items():
+            frame.body[("run", "schema", "type", "round", "version").index(place)] = replacement
         await self.link.send(frame)
 
 
-async def listening(server: Server) -> None:
+async def wait_until_listening(server: Server) -> None:
     while server.network.hub._server is None:
         await asyncio.sleep(0.001)
 
 
-def with_stranger(act: Any, **federation: Any) -> Server:
-    """Three honest workers and a stranger, who does `act(server)`, as the fourth; the server, after its rounds."""
+def run_star_with_client(client_script: Any, **federation: Any) -> Server:
+    """Run three honest workers beside `client_script(server)`, which acts as the fourth. Return the server."""
 
     async def main() -> Server:
-        given = {"rounds": 6, "quorum": 3, "deadline": 0.02} | federation
-        made = setup(nodes(free_port(), honest=4, federation=given))
-        server = Gated(made)
+        federation_keys = {"rounds": 6, "quorum": 3, "deadline": 0.02} | federation
+        deployment = deploy_settings(make_star_settings(free_port(), honest=4, federation=federation_keys))
+        server = GatedStartServer(deployment)
 
-        async def acting() -> None:
+        async def run_script_then_begin() -> None:
             with suppress(LinkClosed):
-                await act(server)
+                await client_script(server)
             server.may_begin = lambda: True
 
         async with asyncio.timeout(300), asyncio.TaskGroup() as group:
             group.create_task(server.run())
-            await listening(server)
-            group.create_task(acting())
-            outcomes = [group.create_task(Worker(made, id).run()) for id in (0, 1, 2)]
-        assert {each.result().digest for each in outcomes} == {server.model.digest()}
-        assert len(server.history) == given["rounds"]
+            await wait_until_listening(server)
+            group.create_task(run_script_then_begin())
+            outcomes = [group.create_task(Worker(deployment, id).run()) for id in (0, 1, 2)]
+        assert {task.result().digest for task in outcomes} == {server.model.digest()}
+        assert len(server.history) == federation_keys["rounds"]
         return server
 
     return asyncio.run(main())
@@ -234,11 +238,11 @@ def with_stranger(act: Any, **federation: Any) -> Server:
 
 def test_a_silent_worker_costs_one_deadline_a_round_and_is_named() -> None:
 
-    async def silent(server: Server) -> None:
-        stranger = await Stranger.register(server, 3)
-        await stranger.listen()
+    async def register_and_stay_silent(server: Server) -> None:
+        client = await ScriptedClient.register(server, 3)
+        await client.receive_until_stop()
 
-    server = with_stranger(silent)
+    server = run_star_with_client(register_and_stay_silent)
     assert all(report.missing == (3,) for report in server.history)
     assert all("connected, but silent" in report.absent[3] for report in server.history)
     assert max(report.seconds for report in server.history) < server.common.rounds.patience
@@ -265,17 +269,17 @@ def test_a_silent_worker_costs_one_deadline_a_round_and_is_named() -> None:
 )
 def test_invalid_messages_are_refused_and_attributed(said: dict[str, Any], reason: str) -> None:
     """The honest go on, and nobody waits for a vector that is refused."""
-    said = dict(said)
-    if said["value"] == "float64":
-        said["value"] = torch.zeros(330, dtype=torch.float64)
-    type, value, round = said.pop("type"), said.pop("value"), said.pop("round", 0)
+    fields = dict(said)
+    if fields["value"] == "float64":
+        fields["value"] = torch.zeros(330, dtype=torch.float64)
+    type, value, round = fields.pop("type"), fields.pop("value"), fields.pop("round", 0)
 
-    async def act(server: Server) -> None:
-        stranger = await Stranger.register(server, 3)
-        await stranger.say(type, value, round, server, **said)
-        await stranger.listen()
+    async def send_invalid_message(server: Server) -> None:
+        client = await ScriptedClient.register(server, 3)
+        await client.send_message(type, value, round, server, **fields)
+        await client.receive_until_stop()
 
-    server = with_stranger(act, rounds=2)
+    server = run_star_with_client(send_invalid_message, rounds=2)
     assert server.network.mailbox("server").refused[3][reason] == 1
     if reason != "too far ahead":
         assert any(reason in reasons for peer, reasons in server.network.refused.items() if "127.0.0.1" in peer)
@@ -284,28 +288,28 @@ def test_invalid_messages_are_refused_and_attributed(said: dict[str, Any], reaso
 
 def test_a_late_vector_does_not_count_in_the_next_round() -> None:
 
-    async def late(server: Server) -> None:
-        stranger = await Stranger.register(server, 3)
+    async def send_late_updates(server: Server) -> None:
+        client = await ScriptedClient.register(server, 3)
 
-        async def answer(type: str, round: int) -> None:
+        async def reply_to_finished_rounds(type: str, round: int) -> None:
             for late in (round - 1, round) if type == "step" and round else ():
-                await stranger.say("update", torch.full((330,), 1e3), late, server)
+                await client.send_message("update", torch.full((330,), 1e3), late, server)
 
-        await stranger.listen(answer)
+        await client.receive_until_stop(reply_to_finished_rounds)
 
-    server = with_stranger(late)
+    server = run_star_with_client(send_late_updates)
     assert server.network.mailbox("server").refused[3]["late: its round is over"] >= 5
     assert all(3 in report.missing and 3 not in report.weights for report in server.history)
 
 
 def test_a_vector_of_nan_is_rejected_and_one_sent_twice_counts_once() -> None:
-    async def act(server: Server) -> None:
-        stranger = await Stranger.register(server, 3)
+    async def send_nan_twice(server: Server) -> None:
+        client = await ScriptedClient.register(server, 3)
         for _ in range(2):
-            await stranger.say("update", torch.full((330,), torch.nan), 1, server)
-        await stranger.listen()
+            await client.send_message("update", torch.full((330,), torch.nan), 1, server)
+        await client.receive_until_stop()
 
-    server = with_stranger(act, rounds=2)
+    server = run_star_with_client(send_nan_twice, rounds=2)
     assert server.history[1].rejected == {3: "NaN or Inf"}
     assert server.network.mailbox("server").refused[3]["sent twice"] == 1
 
@@ -313,27 +317,27 @@ def test_a_vector_of_nan_is_rejected_and_one_sent_twice_counts_once() -> None:
 def test_a_second_registration_is_refused_and_blocks_nobody_and_a_dead_one_is_replaced() -> None:
     """A node cannot register the id of another, from another connection."""
 
-    async def act(server: Server) -> None:
+    async def register_taken_and_freed_ids(server: Server) -> None:
         while 0 not in server.network.lines:
             await asyncio.sleep(0.01)
-        thief = await Stranger.register(server, 0)
-        answer = await thief.answer()
-        assert answer.kind == "busy"
-        assert "registered already" in answer.body
-        stranger = await Stranger.register(server, 3)
-        assert (await stranger.answer()).kind == "registered"
-        carried = server.network.total_bytes
-        await stranger.link.close()
+        duplicate = await ScriptedClient.register(server, 0)
+        reply = await duplicate.receive_frame()
+        assert reply.kind == "busy"
+        assert "registered already" in reply.body
+        client = await ScriptedClient.register(server, 3)
+        assert (await client.receive_frame()).kind == "registered"
+        bytes_before = server.network.total_bytes
+        await client.link.close()
         while 3 in server.network.lines:
             await asyncio.sleep(0.01)
-        assert all(now >= before > 0 for now, before in zip(server.network.total_bytes, carried, strict=True))
-        again = await Stranger.register(server, 3)
-        assert (await again.answer()).kind == "registered"
-        await again.listen()
+        assert all(now >= before > 0 for now, before in zip(server.network.total_bytes, bytes_before, strict=True))
+        again = await ScriptedClient.register(server, 3)
+        assert (await again.receive_frame()).kind == "registered"
+        await again.receive_until_stop()
 
-    server = with_stranger(act)
-    counted = [reason for reasons in server.network.refused.values() for reason in reasons]
-    assert counted == ["0 is registered already, over another connection that is alive"]
+    server = run_star_with_client(register_taken_and_freed_ids)
+    refusals = [reason for reasons in server.network.refused.values() for reason in reasons]
+    assert refusals == ["0 is registered already, over another connection that is alive"]
     assert all(0 not in report.missing for report in server.history)
 
 
@@ -352,22 +356,22 @@ def test_a_second_registration_is_refused_and_blocks_nobody_and_a_dead_one_is_re
     ],
 )
 def test_a_node_of_another_run_cannot_register(other: dict[str, Any], reason: str) -> None:
-    async def act(server: Server) -> None:
-        stranger = await Stranger.register(server, **({"node": 3} | other))
-        answer = await stranger.answer()
-        assert answer.kind == "refused"
-        assert reason in answer.body
+    async def assert_registration_refused(server: Server) -> None:
+        client = await ScriptedClient.register(server, **({"node": 3} | other))
+        reply = await client.receive_frame()
+        assert reply.kind == "refused"
+        assert reason in reply.body
 
-    server = with_stranger(act, rounds=1)
-    assert sum(sum(each.values()) for each in server.network.refused.values()) == 1
+    server = run_star_with_client(assert_registration_refused, rounds=1)
+    assert sum(sum(counts.values()) for counts in server.network.refused.values()) == 1
 
 
 def test_a_worker_with_another_file_ends_with_the_reason() -> None:
     async def main() -> None:
         port = free_port()
-        server = Server(setup(nodes(port)))
+        server = Server(deploy_settings(make_star_settings(port)))
         running = asyncio.create_task(server.run())
-        other = setup(nodes(port, training={"lr": 0.5}))
+        other = deploy_settings(make_star_settings(port, training={"lr": 0.5}))
         with pytest.raises(FederationError, match=r"training.lr is 0.5 there, 0.05 here"):
             await Worker(other, 0).run()
         running.cancel()
@@ -377,12 +381,12 @@ def test_a_worker_with_another_file_ends_with_the_reason() -> None:
 
 
 def test_a_frame_longer_than_the_model_is_refused_before_it_is_read() -> None:
-    async def act(server: Server) -> None:
-        stranger = await Stranger.register(server, 3)
-        await stranger.say("update", torch.zeros(10_000), 0, server)
-        await stranger.listen()
+    async def send_oversized_update(server: Server) -> None:
+        client = await ScriptedClient.register(server, 3)
+        await client.send_message("update", torch.zeros(10_000), 0, server)
+        await client.receive_until_stop()
 
-    server = with_stranger(act, rounds=2)
+    server = run_star_with_client(send_oversized_update, rounds=2)
     assert any("the limit is" in reason for reasons in server.network.refused.values() for reason in reasons)
     assert "sent an invalid frame" in server.history[0].absent[3]
 
@@ -390,42 +394,42 @@ def test_a_frame_longer_than_the_model_is_refused_before_it_is_read() -> None:
 def test_a_worker_that_asks_again_and_again_is_sent_the_model_once_a_round() -> None:
     inits: list[int] = []
 
-    async def act(server: Server) -> None:
-        stranger = await Stranger.register(server, 3)
+    async def request_model_repeatedly(server: Server) -> None:
+        client = await ScriptedClient.register(server, 3)
         for _ in range(50):
-            await stranger.say("sync", None, 0, server)
+            await client.send_message("sync", None, 0, server)
 
-        async def note(type: str, round: int) -> None:
+        async def record_init_round(type: str, round: int) -> None:
             if type == "init":
                 inits.append(round)
 
-        await stranger.listen(note)
+        await client.receive_until_stop(record_init_round)
 
-    with_stranger(act, rounds=3)
+    run_star_with_client(request_model_repeatedly, rounds=3)
     assert len(inits) <= 1 + 4
 
 
 def test_a_worker_whose_model_differs_is_reported_and_sent_the_right_one() -> None:
     async def main() -> None:
-        made = setup(nodes(free_port(), honest=3, federation={"rounds": 60}))
-        said: list[str] = []
-        server, worker = Server(made, say=said.append), Worker(made, 2)
-        node = made.node(2)
+        deployment = deploy_settings(make_star_settings(free_port(), honest=3, federation={"rounds": 60}))
+        log_lines: list[str] = []
+        server, worker = Server(deployment, say=log_lines.append), Worker(deployment, 2)
+        node = deployment.node(2)
         assert isinstance(node, LearnerNode)
-        worker.deployment = with_node(made, node)
+        worker.deployment = replace_node(deployment, node)
         async with asyncio.timeout(300), asyncio.TaskGroup() as group:
             group.create_task(server.run())
-            tasks = [group.create_task(each.run()) for each in (Worker(made, 0), Worker(made, 1), worker)]
+            tasks = [group.create_task(role.run()) for role in (Worker(deployment, 0), Worker(deployment, 1), worker)]
             while len(server.history) < 5:
                 await asyncio.sleep(0.005)
             # Until the server sees it: a late worker gets the whole model, which mends a flipped bit unseen.
             # A late digest is told of too, but it is in no report.
-            while all(map(equal, server.history)) and len(server.history) < 50:
+            while all(map(has_equal_digests, server.history)) and len(server.history) < 50:
                 node.learner.model.get().add_(1.0)
                 await asyncio.sleep(0.02)
-        assert any("2 has another model" in line for line in said)
-        assert any(not equal(report) for report in server.history)
-        assert equal(server.history[-1])
+        assert any("2 has another model" in line for line in log_lines)
+        assert any(not has_equal_digests(report) for report in server.history)
+        assert has_equal_digests(server.history[-1])
         assert tasks[2].result().digest == server.model.digest()
 
     asyncio.run(main())
@@ -434,8 +438,8 @@ def test_a_worker_whose_model_differs_is_reported_and_sent_the_right_one() -> No
 def test_too_few_workers_is_an_error_that_names_who_is_missing() -> None:
     async def main() -> None:
         port = free_port()
-        worker = asyncio.create_task(Worker(setup(nodes(port, honest=3)), 0).run())
-        server = Gated(setup(nodes(port, honest=3, federation={"patience": 0.05})))
+        worker = asyncio.create_task(Worker(deploy_settings(make_star_settings(port, honest=3)), 0).run())
+        server = GatedStartServer(deploy_settings(make_star_settings(port, honest=3, federation={"patience": 0.05})))
         server.may_begin = lambda: server.network.lines
         with pytest.raises(QuorumLost, match=r"1 of 2 needed nodes came in 0.05 s; missing: .*1 \(never came"):
             await asyncio.wait_for(server.run(), 300)
@@ -451,15 +455,15 @@ def test_too_few_workers_is_an_error_that_names_who_is_missing() -> None:
 
 def test_the_key_of_one_worker_does_not_register_another(tmp_path: Path) -> None:
     async def main() -> None:
-        folders = keyring(tmp_path, "server", "node-0", "node-1")
-        plain = nodes(free_port(), honest=2, federation={"quorum": 2}, aggregation={"f": 0})
-        plain["server"] |= {"keys": str(folders["server"])}
-        plain["nodes"]["addresses"] = {id: {"keys": str(folders["node-1"])} for id in range(2)}
-        made = setup(plain)
-        server = Server(made)
+        folders = create_trusted_keys(tmp_path, "server", "node-0", "node-1")
+        settings = make_star_settings(free_port(), honest=2, federation={"quorum": 2}, aggregation={"f": 0})
+        settings["server"] |= {"keys": str(folders["server"])}
+        settings["nodes"]["addresses"] = {id: {"keys": str(folders["node-1"])} for id in range(2)}
+        deployment = deploy_settings(settings)
+        server = Server(deployment)
         running = asyncio.create_task(server.run())
         with pytest.raises(FederationError, match="the key of node-1 is not that of node 0"):
-            await Worker(made, 0).run()
+            await Worker(deployment, 0).run()
         assert server.network.refused == {
             "node-1": {"the key of node-1 is not that of node 0, which is trusted as 'node-0'": 1}
         }
@@ -472,7 +476,7 @@ def test_the_key_of_one_worker_does_not_register_another(tmp_path: Path) -> None
 def test_a_secret_for_all_is_refused_where_there_are_no_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("BYZPY_HMAC_SECRET", "hush")
     with pytest.raises(FederationError, match="BYZPY_HMAC_SECRET is set, but one secret for all"):
-        Server(setup(nodes(free_port())))
+        Server(deploy_settings(make_star_settings(free_port())))
 
 
 @pytest.mark.slow
@@ -482,7 +486,7 @@ def test_a_hundred_thousand_messages_are_encoded_and_decoded_and_none_is_refused
     rng = np.random.default_rng(0)
     values = rng.integers(0, 256, (1000, 8), dtype=np.uint8)
     values[::3, -3:] = 0  # trailing zero bytes
-    messages = [bytes(each) for each in values]
+    messages = [bytes(row) for row in values]
     for sequence in range(100_000):
         value = messages[sequence % 1000]
         head, bodies, _ = encode_frame(Frame("message", 1, value), sequence, limits)
@@ -497,23 +501,23 @@ def test_a_hundred_thousand_messages_are_encoded_and_decoded_and_none_is_refused
 
 def test_no_message_on_an_authenticated_link_is_refused_and_a_replayed_one_ends_it(tmp_path: Path) -> None:
     """The link has TLS, with a key for each side."""
-    folders, count = keyring(tmp_path, "server", "worker-0"), 5_000
-    got: list[Any] = []
+    folders, count = create_trusted_keys(tmp_path, "server", "worker-0"), 5_000
+    received: list[Any] = []
 
     async def main() -> None:
         served: list[SocketLink] = []
 
-        async def serve(link: SocketLink) -> None:
+        async def record_frames(link: SocketLink) -> None:
             served.append(link)
             while True:
-                got.append((await link.recv()).body)
+                received.append((await link.recv()).body)
 
-        async with Hub("tcp://127.0.0.1:0", serve, keys=folders["server"]) as hub:
+        async with Hub("tcp://127.0.0.1:0", record_frames, keys=folders["server"]) as hub:
             link = await Hub(keys=folders["worker-0"]).dial(hub.url)
             for number in range(count):
                 await link.send(Frame("message", number, [number, bytes(8), torch.zeros(4)]))
             async with asyncio.timeout(300):
-                while len(got) < count:
+                while len(received) < count:
                     await asyncio.sleep(0.01)
             assert served[0].peer == "worker-0"
             assert served[0].refused == {}
@@ -525,6 +529,6 @@ def test_no_message_on_an_authenticated_link_is_refused_and_a_replayed_one_ends_
             assert any("replayed or lost" in reason for reason in hub.refused["worker-0"])
 
     asyncio.run(main())
-    assert [each[0] for each in got] == list(range(count))
+    assert [payload[0] for payload in received] == list(range(count))
     with pytest.raises(WireError):
         read_lengths(b"\0" * PREFIX.size, Limits())

@@ -16,18 +16,22 @@ import byzflow
 from byzflow.federation.network.protocol import Contract
 from byzflow.federation.processes.buffers import BUFFERS, SharedBuffers
 from byzflow.federation.processes.process_roles import Server, Worker
-from tests.federation.both_ways import make_config, make_deployment, make_processes, run_processes
+from tests.federation.loopback_nodes import make_config, make_deployment, make_processes, run_processes
 
-MEAN, COUNT = "0.running_mean", "0.num_batches_tracked"
+MEAN_KEY, COUNT_KEY = "0.running_mean", "0.num_batches_tracked"
 CONTRACT = Contract("run", "schema", 23)
 
 
-def make_net() -> nn.Module:
+def make_batchnorm_model() -> nn.Module:
     return nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 3))
 
 
-def deploy_net(folder: Path, **more: Any) -> Any:
-    keys = {"model.name": f"{__name__}:make_net", "model.file": str(folder / "m.safetensors"), "aggregation.f": 1}
+def deploy_batchnorm_model(folder: Path, **more: Any) -> Any:
+    keys = {
+        "model.name": f"{__name__}:make_batchnorm_model",
+        "model.file": str(folder / "m.safetensors"),
+        "aggregation.f": 1,
+    }
     return make_deployment(make_config(keys | {key.replace("__", "."): value for key, value in more.items()}))
 
 
@@ -35,8 +39,8 @@ def get_buffers(worker: Any) -> dict[str, torch.Tensor]:
     return dict(worker._buffers._module.named_buffers())
 
 
-def pack(**values: float) -> Any:
-    net = make_net()
+def pack_filled_buffers(**values: float) -> Any:
+    net = make_batchnorm_model()
     for name, value in values.items():
         getattr(net[0], name).fill_(value)
     return SharedBuffers(net, CONTRACT).pack()
@@ -45,14 +49,14 @@ def pack(**values: float) -> Any:
 @pytest.mark.parametrize("more", [{}, {"federation__bits": 16, "model__keep": "best", "federation__rounds": 1}])
 def test_the_server_tests_and_saves_the_median(tmp_path: Path, more: Any) -> None:
     warnings: list[str] = []
-    processes = make_processes(deploy_net(tmp_path, **more), warn=warnings.append)
+    processes = make_processes(deploy_batchnorm_model(tmp_path, **more), warn=warnings.append)
     outcomes = asyncio.run(run_processes(processes.values()))
     server, *workers = processes.values()
     saved = load_file(tmp_path / "m.safetensors")
-    for name in (MEAN, "0.running_var"):
+    for name in (MEAN_KEY, "0.running_var"):
         torch.testing.assert_close(saved[name], byzflow.aggregate("median", [get_buffers(w)[name] for w in workers]))
-    assert saved[COUNT] == 5 * outcomes["server"].rounds
-    net = make_net().eval()
+    assert saved[COUNT_KEY] == 5 * outcomes["server"].rounds
+    net = make_batchnorm_model().eval()
     net.load_state_dict(saved)
     loss = nn.functional.cross_entropy(net(server.model.test.test_x), server.model.test.test_y)
     assert server.history[-1].metrics["loss"] == pytest.approx(loss.item())
@@ -61,28 +65,34 @@ def test_the_server_tests_and_saves_the_median(tmp_path: Path, more: Any) -> Non
 
 def test_a_resumed_run_and_its_new_workers_go_on_from_the_saved_buffers(tmp_path: Path) -> None:
     more = {"federation__checkpoint": str(tmp_path / "saved"), "federation__resume": True}
-    asyncio.run(run_processes(make_processes(deploy_net(tmp_path, **more)).values()))
+    asyncio.run(run_processes(make_processes(deploy_batchnorm_model(tmp_path, **more)).values()))
     saved = load_file(tmp_path / "m.safetensors")
     warnings: list[str] = []
-    assert Server(deploy_net(tmp_path, **more), warn=warnings.append).model.trained()[MEAN].equal(saved[MEAN])
+    assert (
+        Server(deploy_batchnorm_model(tmp_path, **more), warn=warnings.append)
+        .model.trained()[MEAN_KEY]
+        .equal(saved[MEAN_KEY])
+    )
     assert not warnings
-    asyncio.run(run_processes(make_processes(deploy_net(tmp_path, federation__rounds=3, **more)).values()))
-    assert load_file(tmp_path / "m.safetensors")[COUNT] == 15
+    asyncio.run(run_processes(make_processes(deploy_batchnorm_model(tmp_path, federation__rounds=3, **more)).values()))
+    assert load_file(tmp_path / "m.safetensors")[COUNT_KEY] == 15
 
 
-class WrongWorker(Worker):
+class CorruptBuffersWorker(Worker):
     def _send_buffers(self, round: int) -> None:
-        self.network.post(["server"], BUFFERS, pack(running_mean=1e9, running_var=-1, num_batches_tracked=-7), round)
+        self.network.post(
+            ["server"], BUFFERS, pack_filled_buffers(running_mean=1e9, running_var=-1, num_batches_tracked=-7), round
+        )
 
 
-class OldWorker(Worker):
+class WorkerWithoutBuffers(Worker):
     """A worker that knows no buffers, as in version 0.2."""
 
     def _list_message_checks(self, check_vector: Any) -> Any:
         return {type: rule for type, rule in super()._list_message_checks(check_vector).items() if type != BUFFERS}
 
 
-class OldServer(Server):
+class ServerWithoutBuffers(Server):
     """A server that knows no buffers, as in version 0.2."""
 
     def __init__(self, *arguments: Any) -> None:
@@ -91,43 +101,43 @@ class OldServer(Server):
 
 
 def test_a_wrong_worker_cannot_choose_them_while_an_honest_one_is_gone(tmp_path: Path, monkeypatch: Any) -> None:
-    monkeypatch.setattr("byzflow.federation.processes.process_roles.Server._wait_for_quorum", wait_for_two)
-    deployment = deploy_net(tmp_path, nodes__count=3, federation__rounds=1)
+    monkeypatch.setattr("byzflow.federation.processes.process_roles.Server._wait_for_quorum", wait_for_two_workers)
+    deployment = deploy_batchnorm_model(tmp_path, nodes__count=3, federation__rounds=1)
     server, honest = Server(deployment), Worker(deployment, 0)
-    asyncio.run(run_processes([server, honest, WrongWorker(deployment, 1)]))
+    asyncio.run(run_processes([server, honest, CorruptBuffersWorker(deployment, 1)]))
     saved, own = server.model.trained(), get_buffers(honest)
-    assert saved[MEAN].equal(own[MEAN].clamp(min=0))  # between the honest value and the last one
+    assert saved[MEAN_KEY].equal(own[MEAN_KEY].clamp(min=0))  # between the honest value and the last one
     assert saved["0.running_var"].equal(own["0.running_var"].clamp(max=1))
-    assert saved[COUNT] == 0
+    assert saved[COUNT_KEY] == 0
 
 
-async def wait_for_two(server: Server) -> None:
+async def wait_for_two_workers(server: Server) -> None:
     await server._wait_until(lambda: len(server.network.lines) == 2, None)
 
 
 @pytest.mark.parametrize(("old", "count"), [(1, 10), (3, 0)])
 def test_workers_without_buffers_take_part(tmp_path: Path, old: int, count: int) -> None:
-    deployment, warnings = deploy_net(tmp_path), []
+    deployment, warnings = deploy_batchnorm_model(tmp_path), []
     server = Server(deployment, warn=warnings.append)
-    workers = [(OldWorker if id < old else Worker)(deployment, id) for id in range(4)]
+    workers = [(WorkerWithoutBuffers if id < old else Worker)(deployment, id) for id in range(4)]
     outcomes = asyncio.run(run_processes([server, *workers]))
     assert len({outcome.digest for outcome in outcomes.values()}) == 1
-    assert server.model.trained()[COUNT] == count
+    assert server.model.trained()[COUNT_KEY] == count
     assert ["need 2 workers, and 1 sent theirs" in line for line in warnings] == ([] if count else [True])
 
 
 def test_workers_send_no_buffers_to_a_server_that_does_not_ask(tmp_path: Path) -> None:
-    deployment = deploy_net(tmp_path)
-    server = OldServer(deployment)
+    deployment = deploy_batchnorm_model(tmp_path)
+    server = ServerWithoutBuffers(deployment)
     asyncio.run(run_processes([server, *(Worker(deployment, id) for id in range(4))]))
     assert not server.network.traffic.refused
 
 
 @pytest.mark.parametrize("wrong", [math.nan, math.inf])
 def test_nan_and_inf_do_not_count(wrong: float) -> None:
-    claims = [pack(running_mean=value) for value in (wrong, 2, 4)]
-    medians = SharedBuffers(make_net(), CONTRACT).compute_medians(claims, 0)
-    assert medians[f"buffer/{MEAN}"].tolist() == [3] * 4
+    claims = [pack_filled_buffers(running_mean=value) for value in (wrong, 2, 4)]
+    medians = SharedBuffers(make_batchnorm_model(), CONTRACT).compute_medians(claims, 0)
+    assert medians[f"buffer/{MEAN_KEY}"].tolist() == [3] * 4
 
 
 def test_masks_and_large_integers_stay_exact_and_large_buffers_stay_at_home() -> None:
@@ -143,4 +153,4 @@ def test_masks_and_large_integers_stay_exact_and_large_buffers_stay_at_home() ->
 
 @pytest.mark.parametrize("value", [None, [], [None], [torch.zeros(40)], [torch.zeros(39, dtype=torch.uint8)]])
 def test_malformed_buffers_are_refused(value: Any) -> None:
-    assert SharedBuffers(make_net(), CONTRACT).check(CONTRACT, value)
+    assert SharedBuffers(make_batchnorm_model(), CONTRACT).check(CONTRACT, value)

@@ -24,24 +24,31 @@ from byzflow.federation.processes.process_roles import Peer
 from byzflow.federation.rounds.node_context import NodeContext
 from byzflow.transport.hub import Hub
 from byzflow.transport.wire import Limits
-from tests.federation.remote_runs import network, process, rounds_in, setup, until, write
+from tests.federation.remote_runs import (
+    block_until,
+    deploy_settings,
+    make_gossip_settings,
+    read_rounds,
+    start_node_process,
+    write_settings,
+)
 
-DEADLINE = 4.0  # of the rounds that a node delays
+DEADLINE_S = 4.0  # of the rounds that a node delays
 
 
-def peers_of(plain: dict[str, Any]) -> list[Peer]:
+def make_peers(settings: dict[str, Any]) -> list[Peer]:
     """All nodes of a file."""
-    made = setup(plain)
-    return [Peer(made, id) for id in range(plain["nodes"]["count"])]
+    deployment = deploy_settings(settings)
+    return [Peer(deployment, id) for id in range(settings["nodes"]["count"])]
 
 
-async def together(peers: Sequence[Peer]) -> list[Any]:
+async def run_peers(peers: Sequence[Peer]) -> list[Any]:
     """All at once, to the end."""
     async with asyncio.timeout(300):
         return await asyncio.gather(*(peer.run() for peer in peers))
 
 
-async def averaged_twice(node: NodeContext) -> None:
+async def mix_twice_per_round(node: NodeContext) -> None:
     """A program of a user's own: neighbours exchange their models, and what they made of them, too."""
     while (t := await node.turn()) is not None:
         model = await node.train(t)
@@ -52,7 +59,7 @@ async def averaged_twice(node: NodeContext) -> None:
         await node.adopt(model, t)
 
 
-async def one_delays(node: NodeContext) -> None:
+async def gossip_with_delaying_peer(node: NodeContext) -> None:
     """The program of all nodes, of which the last one sends just before the deadline."""
     while (t := await node.turn()) is not None:
         own = await node.train(t)
@@ -68,7 +75,7 @@ async def one_delays(node: NodeContext) -> None:
         ("full", "median", None),
         ("ring", "median", None),
         ("grid(rows=2)", "gossip", None),
-        ("ring", "median", "averaged_twice"),
+        pytest.param("ring", "median", "mix_twice_per_round", id="ring-median-averaged_twice"),
         ("full", "layerwise(rule=medoid)", None),
         ("full", "auto", None),
     ],
@@ -76,67 +83,71 @@ async def one_delays(node: NodeContext) -> None:
 def test_one_file_gives_the_same_models_in_one_process_and_in_many(
     topology: str, aggregator: str, program: str | None
 ) -> None:
-    plain = network(
+    settings = make_gossip_settings(
         honest=3,
         byzantine=1,
         federation={"topology": topology, "quorum": 2, "deadline": 300, "program": program and f"{__name__}:{program}"},
         aggregation={"aggregator": aggregator, "f": 0 if aggregator == "gossip" else 1},
     )
-    outcomes = asyncio.run(together(peers_of(plain)))
-    config = convert_to_struct(plain, Config, "the file")
-    here = schemas.find_schema(config)(config)
-    here.train(config.federation.rounds)
-    assert [each.digest for each in outcomes] == [here[id].digest() for id in range(4)]
+    outcomes = asyncio.run(run_peers(make_peers(settings)))
+    config = convert_to_struct(settings, Config, "the file")
+    simulation = schemas.find_schema(config)(config)
+    simulation.train(config.federation.rounds)
+    assert [outcome.digest for outcome in outcomes] == [simulation[id].digest() for id in range(4)]
     if aggregator != "auto":  # it never clips the own model
-        assert len({each.digest for each in outcomes[:3]}) == (1 if topology == "full" else 3)
+        assert len({outcome.digest for outcome in outcomes[:3]}) == (1 if topology == "full" else 3)
 
 
 @pytest.mark.parametrize(("own", "jumps"), [(0, [2]), (1, [])])
 def test_a_node_that_hears_that_others_are_done_jumps_to_the_last_round_at_most(own: int, jumps: list[int]) -> None:
-    made = setup(network(honest=4, federation={"rounds": 3}))
-    begun: list[int] = []
+    deployment = deploy_settings(make_gossip_settings(honest=4, federation={"rounds": 3}))
+    start_rounds: list[int] = []
 
     async def main() -> None:
-        peer = Peer(made, 0)
-        peer._run_program_from = lambda round, jumped=False: begun.append(round)  # type: ignore[method-assign]
+        peer = Peer(deployment, 0)
+        peer._run_program_from = lambda round, jumped=False: start_rounds.append(round)  # type: ignore[method-assign]
         peer._over = asyncio.get_running_loop().create_future()
         peer.network.mailbox(0).begin_round(own)
         peer.network.rounds.update({1: 3, 2: 3, 3: 2})  # two of them are done
-        peer._handle_vector(Message("half", torch.zeros(made.contract.numbers), 3, 2))
+        peer._handle_vector(Message("half", torch.zeros(deployment.contract.numbers), 3, 2))
 
     asyncio.run(main())
-    assert begun == jumps
+    assert start_rounds == jumps
 
 
 def test_a_node_that_jumps_has_the_vectors_that_came_before_it_knew_the_round() -> None:
     """A neighbour sends its last vectors once, when it connects. Two nodes that restart together need them."""
-    made = setup(network(honest=5))
+    deployment = deploy_settings(make_gossip_settings(honest=5))
 
     async def main() -> Any:
-        peer = Peer(made, 1)
+        peer = Peer(deployment, 1)
         peer._run_program_from = lambda round, jumped=False: None  # type: ignore[method-assign]
         peer._over = asyncio.get_running_loop().create_future()
         for sender in (0, 2, 4):
             peer.network.mailbox(1).mark_up(sender)
             for round in (1, 2, 3):
                 peer.network.rounds[sender] = round
-                peer._handle_vector(Message("half", torch.full((made.contract.numbers,), float(sender)), sender, round))
+                peer._handle_vector(
+                    Message("half", torch.full((deployment.contract.numbers,), float(sender)), sender, round)
+                )
         return await peer.network.mailbox(1).collect("half", 3, [0, 2, 3, 4], quorum=3, patience=60.0)
 
     assert [*asyncio.run(main()).values] == [0, 2, 4]
 
 
 def test_peers_learn_beside_an_attacker() -> None:
-    outcomes = asyncio.run(together(peers_of(network(honest=4, byzantine=1, federation={"rounds": 15}))))
-    assert min(each.metrics["accuracy"] for each in outcomes[:4]) > 0.8
+    outcomes = asyncio.run(
+        run_peers(make_peers(make_gossip_settings(honest=4, byzantine=1, federation={"rounds": 15})))
+    )
+    assert min(outcome.metrics["accuracy"] for outcome in outcomes[:4]) > 0.8
 
 
 def test_a_killed_peer_stops_nobody_and_catches_up_after_a_restart() -> None:
-    made = setup(network(honest=4, federation={"rounds": 120}, metrics={"every": 200}))
+    deployment = deploy_settings(make_gossip_settings(honest=4, federation={"rounds": 120}, metrics={"every": 200}))
 
     async def main() -> None:
-        said: list[str] = []
-        peers = [Peer(made, id) for id in range(4)]
+        log_lines: list[str] = []
+        peers = [Peer(deployment, id) for id in range(4)]
         async with asyncio.timeout(300):
             tasks = [asyncio.create_task(peer.run()) for peer in peers]
             while len(peers[0].history) < 10:
@@ -147,11 +158,11 @@ def test_a_killed_peer_stops_nobody_and_catches_up_after_a_restart() -> None:
                 await asyncio.sleep(0.005)
             assert 3 in peers[0].history[-1].missing
             assert "ago" in peers[0].history[-1].absent[3]
-            again = Peer(made, 3, say=said.append)
-            outcome, *others = await asyncio.gather(again.run(), *tasks[:3])
-        assert any("rounds behind 2 neighbours" in line for line in said)
-        assert again.history[0].round >= 38
-        assert again.history[-1].round == 119
+            restarted = Peer(deployment, 3, say=log_lines.append)
+            outcome, *others = await asyncio.gather(restarted.run(), *tasks[:3])
+        assert any("rounds behind 2 neighbours" in line for line in log_lines)
+        assert restarted.history[0].round >= 38
+        assert restarted.history[-1].round == 119
         assert outcome.metrics["accuracy"] > 0.8
         assert outcome.metrics["loss"] == pytest.approx(others[0].metrics["loss"], rel=0.1)
 
@@ -160,41 +171,43 @@ def test_a_killed_peer_stops_nobody_and_catches_up_after_a_restart() -> None:
 
 def test_a_silent_neighbour_is_waited_for_until_the_deadline_alone() -> None:
     """The aggregation waits for its quorum, not for one neighbour."""
-    made = setup(network(honest=4, federation={"deadline": 0.05, "rounds": 4}))
+    deployment = deploy_settings(make_gossip_settings(honest=4, federation={"deadline": 0.05, "rounds": 4}))
 
     async def main() -> None:
-        peers = [Peer(made, id) for id in range(3)]
-        hubs = [Hub(purpose=f"federation:{made.contract.run}", limits=Limits()) for _ in peers]
+        peers = [Peer(deployment, id) for id in range(3)]
+        hubs = [Hub(purpose=f"federation:{deployment.contract.run}", limits=Limits()) for _ in peers]
 
-        async def silent(peer: Peer, hub: Hub) -> None:
+        async def register_and_stay_silent(peer: Peer, hub: Hub) -> None:
             link = await hub.dial(peer.network.hub.url, "3", attempts=20)
-            await link.send(made.contract.make_registration(3))
+            await link.send(deployment.contract.make_registration(3))
             while True:
                 await link.recv()
 
-        strangers = [asyncio.create_task(silent(*each)) for each in zip(peers, hubs, strict=True)]
-        outcomes = await together(peers)
+        silent_tasks = [asyncio.create_task(register_and_stay_silent(*pair)) for pair in zip(peers, hubs, strict=True)]
+        outcomes = await run_peers(peers)
         assert len(outcomes) == 3
         assert all(3 in report.missing for peer in peers for report in peer.history)
-        for each in strangers:
-            each.cancel()
-        await asyncio.gather(*strangers, return_exceptions=True)
+        for task in silent_tasks:
+            task.cancel()
+        await asyncio.gather(*silent_tasks, return_exceptions=True)
 
     asyncio.run(main())
 
 
 def test_messages_of_a_non_neighbour_are_refused() -> None:
-    made = setup(network(honest=4, federation={"topology": "ring", "quorum": 2, "rounds": 3}))
+    deployment = deploy_settings(
+        make_gossip_settings(honest=4, federation={"topology": "ring", "quorum": 2, "rounds": 3})
+    )
 
     async def main() -> Peer:
-        peers = [Peer(made, id) for id in range(4)]
-        opposite = Hub(purpose=f"federation:{made.contract.run}", limits=Limits())
+        peers = [Peer(deployment, id) for id in range(4)]
+        opposite = Hub(purpose=f"federation:{deployment.contract.run}", limits=Limits())
 
-        async def intrude() -> None:
+        async def send_as_non_neighbour() -> None:
             link = await opposite.dial(peers[0].network.hub.url, "2", attempts=20)
-            await link.send(made.contract.make_registration(2))
+            await link.send(deployment.contract.make_registration(2))
             await link.recv()
-            await link.send(made.contract.message("half", torch.zeros(made.contract.numbers), 0, 0))
+            await link.send(deployment.contract.message("half", torch.zeros(deployment.contract.numbers), 0, 0))
             while not peers[0].network.mailbox(0).refused:
                 await asyncio.sleep(0.005)
             await link.close()
@@ -203,7 +216,7 @@ def test_messages_of_a_non_neighbour_are_refused() -> None:
             group.create_task(peers[0].run())
             while peers[0].network.hub._server is None:
                 await asyncio.sleep(0.001)
-            await intrude()
+            await send_as_non_neighbour()
             for peer in peers[1:]:
                 group.create_task(peer.run())
         return peers[0]
@@ -214,76 +227,93 @@ def test_messages_of_a_non_neighbour_are_refused() -> None:
 
 
 def test_too_few_neighbours_are_an_error_that_names_them() -> None:
-    made = setup(network(honest=3, federation={"patience": 0.05}))
+    deployment = deploy_settings(make_gossip_settings(honest=3, federation={"patience": 0.05}))
     with pytest.raises(QuorumLost, match=r"0 of 1 needed nodes came in 0.05 s; missing: 1 \(never came"):
-        asyncio.run(Peer(made, 0).run())
+        asyncio.run(Peer(deployment, 0).run())
 
 
 def test_a_peer_needs_an_address() -> None:
-    plain = network(honest=3)
-    del plain["nodes"]["addresses"][1]
+    settings = make_gossip_settings(honest=3)
+    del settings["nodes"]["addresses"][1]
     with pytest.raises(FederationError, match="node 1 needs host and port"):
-        Peer(setup(plain), 2)
+        Peer(deploy_settings(settings), 2)
 
 
 @pytest.mark.slow
 def test_eight_processes_of_which_two_are_killed_and_one_comes_learn_on(tmp_path: Path) -> None:
     """The loss falls from the deaths to the newcomer, and from then on."""
-    plain = network(honest=9, federation={"rounds": 1_000_000, "patience": 300.0, "deadline": 1.0})
-    plain |= {"aggregation": {"f": 3}, "training": {"lr": 0.001, "momentum": 0.0}}
-    plain["metrics"] = {"every": 10, "file": str(tmp_path / "rounds.jsonl")}
-    config = write(plain, tmp_path / "nodes.json")
+    settings = make_gossip_settings(honest=9, federation={"rounds": 1_000_000, "patience": 300.0, "deadline": 1.0})
+    settings |= {"aggregation": {"f": 3}, "training": {"lr": 0.001, "momentum": 0.0}}
+    settings["metrics"] = {"every": 10, "file": str(tmp_path / "rounds.jsonl")}
+    config = write_settings(settings, tmp_path / "nodes.json")
 
-    def last(node: int = 0) -> dict[str, Any]:
+    def read_last_evaluation(node: int = 0) -> dict[str, Any]:
         """The last evaluated round of a node."""
-        return next((each for each in reversed(rounds_in(tmp_path / f"rounds-{node}.jsonl")) if each["metrics"]), {})
+        return next(
+            (report for report in reversed(read_rounds(tmp_path / f"rounds-{node}.jsonl")) if report["metrics"]), {}
+        )
 
-    def falls() -> None:
-        before = last()["metrics"]["loss"]
-        until(lambda: last()["metrics"]["loss"] < before - 0.001)
+    def wait_until_loss_falls() -> None:
+        before = read_last_evaluation()["metrics"]["loss"]
+        block_until(lambda: read_last_evaluation()["metrics"]["loss"] < before - 0.001)
 
     with ExitStack() as stack:
-        running = [stack.enter_context(process(config, "--id", id, output=DEVNULL)) for id in range(8)]
-        until(lambda: len(last().get("connected", ())) == 7)
+        running = [stack.enter_context(start_node_process(config, "--id", id, output=DEVNULL)) for id in range(8)]
+        block_until(lambda: len(read_last_evaluation().get("connected", ())) == 7)
         for killed in (6, 7):
             os.kill(running[killed].pid, signal.SIGKILL)
-        until(lambda: last()["connected"] == [1, 2, 3, 4, 5])
-        falls()
-        stack.enter_context(process(config, "--id", 8, output=DEVNULL))
-        until(lambda: last()["connected"] == [1, 2, 3, 4, 5, 8] and last()["missing"] == [6, 7] and last(8))
-        falls()
-        assert last(8)["metrics"]["loss"] == pytest.approx(last()["metrics"]["loss"], rel=0.1)
+        block_until(lambda: read_last_evaluation()["connected"] == [1, 2, 3, 4, 5])
+        wait_until_loss_falls()
+        stack.enter_context(start_node_process(config, "--id", 8, output=DEVNULL))
+        block_until(
+            lambda: (
+                read_last_evaluation()["connected"] == [1, 2, 3, 4, 5, 8]
+                and read_last_evaluation()["missing"] == [6, 7]
+                and read_last_evaluation(8)
+            )
+        )
+        wait_until_loss_falls()
+        assert read_last_evaluation(8)["metrics"]["loss"] == pytest.approx(
+            read_last_evaluation()["metrics"]["loss"], rel=0.1
+        )
 
 
 @pytest.mark.weekly
 @pytest.mark.slow
 def test_a_process_that_delays_its_messages_makes_the_rounds_of_seven_others_a_tenth_longer(tmp_path: Path) -> None:
     """The waits take a tenth of the time at most, and one deadline more."""
-    given = {"rounds": 10**6, "patience": 300.0, "deadline": 3.0, "program": f"{__name__}:one_delays"}
+    federation_keys = {
+        "rounds": 10**6,
+        "patience": 300.0,
+        "deadline": 3.0,
+        "program": f"{__name__}:gossip_with_delaying_peer",
+    }
     metrics = {"every": 10**6, "file": str(tmp_path / "rounds.jsonl")}
-    config = write(network(honest=8, federation=given, metrics=metrics), tmp_path / "nodes.json")
+    config = write_settings(
+        make_gossip_settings(honest=8, federation=federation_keys, metrics=metrics), tmp_path / "nodes.json"
+    )
 
-    def found() -> list[dict[str, Any]]:
+    def read_fully_connected_rounds() -> list[dict[str, Any]]:
         """The rounds of a node since all others are there."""
-        rounds = rounds_in(tmp_path / "rounds-0.jsonl")
-        return rounds[next((k for k, each in enumerate(rounds) if len(each["connected"]) == 7), len(rounds)) :]
+        rounds = read_rounds(tmp_path / "rounds-0.jsonl")
+        return rounds[next((k for k, report in enumerate(rounds) if len(report["connected"]) == 7), len(rounds)) :]
 
     with ExitStack() as stack:
         for id in range(8):
-            stack.enter_context(process(config, "--id", id, output=DEVNULL))
-        until(lambda: sum(each["seconds"] for each in found()) > 30, 900)
-        rounds = found()
-    seconds = [each["seconds"] for each in rounds]
-    waits = [each - median(seconds) for each in seconds if each > 1.5]
+            stack.enter_context(start_node_process(config, "--id", id, output=DEVNULL))
+        block_until(lambda: sum(report["seconds"] for report in read_fully_connected_rounds()) > 30, 900)
+        rounds = read_fully_connected_rounds()
+    seconds = [report["seconds"] for report in rounds]
+    waits = [duration - median(seconds) for duration in seconds if duration > 1.5]
     print(f"{len(seconds)} rounds in {sum(seconds):.1f} s, {median(seconds):.3f} s each; waits: {waits}")
-    assert [each["missing"] for each in rounds].count([7]) > len(rounds) / 2, "it was not late"
+    assert [report["missing"] for report in rounds].count([7]) > len(rounds) / 2, "it was not late"
     assert sum(waits) < 0.1 * sum(seconds) + 3.0
 
 
 @pytest.mark.slow
 def test_a_delaying_peer_does_not_hold_up_seven_others() -> None:
-    given = {"rounds": 12, "deadline": DEADLINE, "program": f"{__name__}:one_delays"}
-    peers = peers_of(network(honest=8, federation=given, metrics={"every": 100}))
+    federation_keys = {"rounds": 12, "deadline": DEADLINE_S, "program": f"{__name__}:gossip_with_delaying_peer"}
+    peers = make_peers(make_gossip_settings(honest=8, federation=federation_keys, metrics={"every": 100}))
 
     async def main() -> None:
         running = [asyncio.create_task(peer.run()) for peer in peers]
@@ -293,4 +323,4 @@ def test_a_delaying_peer_does_not_hold_up_seven_others() -> None:
         await asyncio.gather(running[7], return_exceptions=True)
 
     asyncio.run(main())
-    assert median(report.seconds for report in peers[0].history) < 0.8 * DEADLINE
+    assert median(report.seconds for report in peers[0].history) < 0.8 * DEADLINE_S

@@ -25,17 +25,17 @@ from byzflow.transport import socket_link
 from byzflow.transport.keys import Keys
 from tests.federation.remote_runs import (
     ENVIRONMENT,
-    NODE,
+    NODE_COMMAND,
     ROOT,
+    block_until,
+    compute_simulated_digest,
+    deploy_settings,
     free_port,
-    in_one_process,
-    nodes,
-    process,
-    rounds_in,
-    setup,
-    star,
-    until,
-    write,
+    make_star_settings,
+    read_rounds,
+    run_star,
+    start_node_process,
+    write_settings,
 )
 from tests.namespaces import hosts, unavailable
 from tests.preloaded import preloaded_python
@@ -44,64 +44,73 @@ from tests.preloaded import preloaded_python
 @pytest.mark.smoke
 @pytest.mark.slow
 def test_the_local_script_runs_over_tls_and_exits_with_0() -> None:
-    done = subprocess.run(
+    result = subprocess.run(
         ["bash", str(ROOT / "examples" / "remote_tcp" / "test_local.sh")],
         env=ENVIRONMENT | {"PYTHON": preloaded_python(), "ROUNDS": "15", "PORT": str(free_port())},
         capture_output=True,
         text=True,
         timeout=900,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "15 rounds, loss" in done.stdout
-    assert "models different in rounds none" in done.stdout
-    assert "TLS" in done.stdout
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "15 rounds, loss" in result.stdout
+    assert "models different in rounds none" in result.stdout
+    assert "TLS" in result.stdout
 
 
 @pytest.mark.slow
 def test_a_killed_worker_a_silent_one_and_a_killed_server_do_not_end_the_run(tmp_path: Path) -> None:
     """Kill -9 of one honest worker while another is silent, and then of the server: the others rejoin it."""
-    metrics, kept = tmp_path / "rounds.jsonl", tmp_path / "kept"
-    plain = nodes(
+    metrics, checkpoint_folder = tmp_path / "rounds.jsonl", tmp_path / "kept"
+    settings = make_star_settings(
         free_port(),
         honest=4,
         byzantine=1,
-        federation={"rounds": 10_000, "quorum": 2, "deadline": 1.0, "patience": 60.0, "checkpoint": str(kept)},
+        federation={
+            "rounds": 10_000,
+            "quorum": 2,
+            "deadline": 1.0,
+            "patience": 60.0,
+            "checkpoint": str(checkpoint_folder),
+        },
         aggregation={"f": 2},
         metrics={"file": str(metrics), "every": 50},
     )
-    config = write(plain, tmp_path / "nodes.json")
+    config = write_settings(settings, tmp_path / "nodes.json")
     server = (config, "--id", "server", "--resume")
     with ExitStack() as stack:
-        first = stack.enter_context(process(*server))
-        workers = [stack.enter_context(process(config, "--id", id)) for id in (0, 1, 2)]
-        until(lambda: len(rounds_in(metrics)) > 5 and 2 in rounds_in(metrics)[-1]["connected"])
+        first = stack.enter_context(start_node_process(*server))
+        workers = [stack.enter_context(start_node_process(config, "--id", id)) for id in (0, 1, 2)]
+        block_until(lambda: len(read_rounds(metrics)) > 5 and 2 in read_rounds(metrics)[-1]["connected"])
         os.kill(workers[2].pid, signal.SIGKILL)
-        before = len(rounds_in(metrics))
-        until(lambda: len(rounds_in(metrics)) > before + 5)
-        assert 2 in rounds_in(metrics)[-1]["missing"]
+        before = len(read_rounds(metrics))
+        block_until(lambda: len(read_rounds(metrics)) > before + 5)
+        assert 2 in read_rounds(metrics)[-1]["missing"]
         os.kill(first.pid, signal.SIGKILL)
         first.wait()
-        done = rounds_in(metrics)
-        assert [each["round"] for each in done] == list(range(len(done)))
-        second = stack.enter_context(process(*server, "--set", f"federation.rounds={len(done) + 30}"))
+        earlier_rounds = read_rounds(metrics)
+        assert [report["round"] for report in earlier_rounds] == list(range(len(earlier_rounds)))
+        second = stack.enter_context(
+            start_node_process(*server, "--set", f"federation.rounds={len(earlier_rounds) + 30}")
+        )
         assert second.stdout is not None
-        told = second.stdout.read()
-        assert second.wait(300) == 0, told
+        output = second.stdout.read()
+        assert second.wait(300) == 0, output
         assert [worker.wait(300) for worker in workers[:2]] == [0, 0]
-    all_rounds = rounds_in(metrics)
-    numbers = [each["round"] for each in all_rounds]
-    missing = {*range(len(done) + 30)} - {*numbers}
-    assert missing <= {len(done)}  # it may have been in the checkpoint, but not yet in the metrics
+    all_rounds = read_rounds(metrics)
+    numbers = [report["round"] for report in all_rounds]
+    missing = {*range(len(earlier_rounds) + 30)} - {*numbers}
+    assert missing <= {len(earlier_rounds)}  # it may have been in the checkpoint, but not yet in the metrics
     assert sorted(numbers) == numbers
-    assert f"resumed from {kept / 'federation.safetensors'}: {len(done) + len(missing)} rounds are done" in told
+    saved_rounds = len(earlier_rounds) + len(missing)
+    assert f"resumed from {checkpoint_folder / 'federation.safetensors'}: {saved_rounds} rounds are done" in output
     assert {0, 1} <= set(all_rounds[-1]["connected"])
-    assert all(len(each["digests"]) == 1 for each in all_rounds)
+    assert all(len(report["digests"]) == 1 for report in all_rounds)
 
 
 @pytest.mark.parametrize("aggregator", ["median", "centered_clipping(tau=0.1)"])
 def test_a_restarted_server_ends_with_the_model_of_a_run_without_a_crash(tmp_path: Path, aggregator: str) -> None:
     """No round is applied twice or lost, though the checkpoint is three rounds old: bit by bit."""
-    plain = nodes(
+    settings = make_star_settings(
         free_port(),
         honest=3,
         federation={"rounds": 20, "quorum": 3, "checkpoint": str(tmp_path), "checkpoint_every": 3, "resume": True},
@@ -109,63 +118,63 @@ def test_a_restarted_server_ends_with_the_model_of_a_run_without_a_crash(tmp_pat
     )
 
     async def main() -> str:
-        made = setup(plain)
-        workers = [asyncio.create_task(Worker(made, id).run()) for id in range(3)]
-        crashed = Server(made)
+        deployment = deploy_settings(settings)
+        workers = [asyncio.create_task(Worker(deployment, id).run()) for id in range(3)]
+        crashed = Server(deployment)
         running = asyncio.create_task(crashed.run())
         while len(crashed.history) < 8:
             await asyncio.sleep(0.001)
         for link in [line.link for line in crashed.network.lines.values()]:
             link.refuse("a crash")
-        crashed.network.post = lambda *told: None  # type: ignore[method-assign]
+        crashed.network.post = lambda *arguments: None  # type: ignore[method-assign]
         crashed._saved = 20  # nor does a crash save anything
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
-        server = Server(made)
+        server = Server(deployment)
         assert 6 <= server.next < 20
         assert server.next % 3 == 0
         assert bool(server.aggregator.state.keys() - {"node evidence"}) == aggregator.startswith("centered")
         async with asyncio.timeout(300):
             await server.run()
             outcomes = await asyncio.gather(*workers)
-        assert {each.digest for each in outcomes} == {server.model.digest()}
+        assert {outcome.digest for outcome in outcomes} == {server.model.digest()}
         return server.model.digest()
 
     digest = asyncio.run(main())
-    plain["federation"] |= {"checkpoint": None, "checkpoint_every": 1, "resume": False}
-    assert digest == in_one_process(plain)
+    settings["federation"] |= {"checkpoint": None, "checkpoint_every": 1, "resume": False}
+    assert digest == compute_simulated_digest(settings)
 
 
 def test_an_unwritable_checkpoint_is_reported_and_the_run_goes_on(tmp_path: Path) -> None:
     disk = tmp_path / "disk"
 
-    def lose(report: RoundReport) -> None:
+    def replace_folder_with_file(report: RoundReport) -> None:
         """After the first round, a file is where the folder was."""
         if report.round == 0:
             shutil.rmtree(disk)
             disk.write_text("no folder")
 
-    plain = nodes(free_port(), federation={"checkpoint": str(disk / "kept")})
-    server, outcomes = asyncio.run(star(plain, sinks=[lose]))
+    settings = make_star_settings(free_port(), federation={"checkpoint": str(disk / "kept")})
+    server, outcomes = asyncio.run(run_star(settings, sinks=[replace_folder_with_file]))
     assert "server" not in server.history[0].errors
     assert all("no checkpoint was written" in report.errors["server"] for report in server.history[1:])
-    assert {each.digest for each in outcomes} == {server.model.digest()}
+    assert {outcome.digest for outcome in outcomes} == {server.model.digest()}
 
 
 def test_a_slow_disk_stalls_no_link_and_the_file_is_the_round_s_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(socket_link, "HEARTBEAT_INTERVAL_S", 0.02)
-    given = {"rounds": 3, "quorum": 3, "checkpoint": str(tmp_path), "resume": True}
-    made = setup(nodes(free_port(), honest=3, federation=given))
-    server, said = Server(made), list[str]()
-    server.say = said.append
+    federation_keys = {"rounds": 3, "quorum": 3, "checkpoint": str(tmp_path), "resume": True}
+    deployment = deploy_settings(make_star_settings(free_port(), honest=3, federation=federation_keys))
+    server, log_lines = Server(deployment), list[str]()
+    server.say = log_lines.append
     before, rounds, beats, writing = [server.model.digest()], list[int](), list[int](), list[int]()
 
-    def beaten() -> int:
+    def count_received_frames() -> int:
         return sum(line.link._taken for line in server.network.lines.values())
 
-    async def asked(done: int) -> None:
+    async def assert_saved_model_is_served(done: int) -> None:
         """A worker that asks for the model meanwhile gets what the disk already has, and the round that it begins."""
         assert (server.next, server.model.digest()) == (done, before[done])
         assert server._send_again(done)
@@ -173,33 +182,35 @@ def test_a_slow_disk_stalls_no_link_and_the_file_is_the_round_s_state(
     async def main() -> None:
         loop = asyncio.get_running_loop()
 
-        def slow(path: Any, state: dict[str, Any]) -> None:
+        def save_state_slowly(path: Any, state: dict[str, Any]) -> None:
             writing.append(1)
             assert len(writing) == 1
-            asyncio.run_coroutine_threadsafe(asked(len(rounds)), loop).result(300)  # the loop goes on
-            began = beaten()
-            while beaten() < began + 3:  # signs of life, or the test hangs
+            asyncio.run_coroutine_threadsafe(assert_saved_model_is_served(len(rounds)), loop).result(
+                300
+            )  # the loop goes on
+            frames_before = count_received_frames()
+            while count_received_frames() < frames_before + 3:  # signs of life, or the test hangs
                 time.sleep(0.01)
-            beats.append(beaten() - began)
+            beats.append(count_received_frames() - frames_before)
             save(path, state)
             rounds.append(memory.load_state(path)["rounds"])
-            again = Server(made)
+            again = Server(deployment)
             assert again.next == rounds[-1]
             before.append(again.model.digest())
             writing.clear()
 
-        monkeypatch.setattr(memory, "save_state", slow)
+        monkeypatch.setattr(memory, "save_state", save_state_slowly)
         async with asyncio.timeout(300), asyncio.TaskGroup() as group:
             group.create_task(server.run())
-            outcomes = [group.create_task(Worker(made, id).run()) for id in range(3)]
-        assert {each.result().digest for each in outcomes} == {server.model.digest()}
+            outcomes = [group.create_task(Worker(deployment, id).run()) for id in range(3)]
+        assert {task.result().digest for task in outcomes} == {server.model.digest()}
 
     save = memory.save_state
     asyncio.run(main())
     assert rounds == [1, 2, 3]
     assert [digest for report in server.history for digest in report.digests] == before[1:]  # one model in each round
     assert min(beats) >= 3
-    assert not [line for line in said if "another model" in line]
+    assert not [line for line in log_lines if "another model" in line]
     state = memory.load_state(tmp_path / checkpoint.FILE_NAME)["server"]
     assert torch.equal(state["vector"], server.model.model.get())
     assert server.model.velocity is not None
@@ -208,50 +219,53 @@ def test_a_slow_disk_stalls_no_link_and_the_file_is_the_round_s_state(
 
 def test_a_server_that_finds_all_rounds_done_tells_its_workers(tmp_path: Path) -> None:
     """The server is killed after its last step, before it says stop."""
-    plain = nodes(free_port(), federation={"rounds": 2, "checkpoint": str(tmp_path), "resume": True})
-    first, _ = asyncio.run(star(plain))
-    second, outcomes = asyncio.run(star(plain))
+    settings = make_star_settings(free_port(), federation={"rounds": 2, "checkpoint": str(tmp_path), "resume": True})
+    first, _ = asyncio.run(run_star(settings))
+    second, outcomes = asyncio.run(run_star(settings))
     assert len(second.history) == 0
-    assert {each.digest for each in outcomes} == {first.model.digest()}
-    assert {each.rounds for each in outcomes} == {2}
+    assert {outcome.digest for outcome in outcomes} == {first.model.digest()}
+    assert {outcome.rounds for outcome in outcomes} == {2}
 
 
 def test_a_checkpoint_of_another_run_is_refused(tmp_path: Path) -> None:
-    kept = {"rounds": 2, "checkpoint": str(tmp_path), "resume": True}
-    asyncio.run(star(nodes(free_port(), federation=kept)))
+    federation_keys = {"rounds": 2, "checkpoint": str(tmp_path), "resume": True}
+    asyncio.run(run_star(make_star_settings(free_port(), federation=federation_keys)))
     with pytest.raises(FederationError, match="the checkpoint was made with seed 0, this federation has 1"):
-        Server(setup(nodes(free_port(), federation=kept | {"seed": 1})))
+        Server(deploy_settings(make_star_settings(free_port(), federation=federation_keys | {"seed": 1})))
     with pytest.raises(FederationError, match="another model"):
-        Server(setup(nodes(free_port(), federation=kept, model={"name": "mlp"})))
-    assert Server(setup(nodes(free_port(), federation=kept))).next == 2
-    assert Server(setup(nodes(free_port(), federation=kept | {"resume": False}))).next == 0
+        Server(deploy_settings(make_star_settings(free_port(), federation=federation_keys, model={"name": "mlp"})))
+    assert Server(deploy_settings(make_star_settings(free_port(), federation=federation_keys))).next == 2
+    assert (
+        Server(deploy_settings(make_star_settings(free_port(), federation=federation_keys | {"resume": False}))).next
+        == 0
+    )
 
 
 @pytest.mark.slow
 def test_a_worker_whose_settings_cannot_work_ends_at_once(tmp_path: Path) -> None:
     """It said "10.1.2.3 is not this host: give keys=" and tried again, for ever."""
-    plain = nodes(free_port(), federation={"patience": 1e6})
-    plain["server"]["host"] = "10.1.2.3"
-    with process(write(plain, tmp_path / "n.json"), "--id", 0) as worker:
+    settings = make_star_settings(free_port(), federation={"patience": 1e6})
+    settings["server"]["host"] = "10.1.2.3"
+    with start_node_process(write_settings(settings, tmp_path / "n.json"), "--id", 0) as worker:
         assert worker.stdout is not None
-        told = worker.stdout.read()
+        output = worker.stdout.read()
         assert worker.wait(300) == 2
-    assert "10.1.2.3 is not this host: give keys=DIR" in told
-    assert "Traceback" not in told
+    assert "10.1.2.3 is not this host: give keys=DIR" in output
+    assert "Traceback" not in output
 
 
 @pytest.mark.slow
 def test_a_worker_without_a_server_says_where_it_looked_and_gives_up(tmp_path: Path) -> None:
     port = free_port()
-    config = write(nodes(port, federation={"patience": 1.0}), tmp_path / "nodes.json")
-    with process(config, "--id", 0) as worker:
+    config = write_settings(make_star_settings(port, federation={"patience": 1.0}), tmp_path / "nodes.json")
+    with start_node_process(config, "--id", 0) as worker:
         assert worker.stdout is not None
-        told = worker.stdout.read()
+        output = worker.stdout.read()
         assert worker.wait(300) == 75  # the server may come later
-    assert f"127.0.0.1:{port}" in told
+    assert f"127.0.0.1:{port}" in output
     for hint in ("is the other side started?", "firewall", "the right address in the file?"):
-        assert hint in told
-    assert "Traceback" not in told
+        assert hint in output
+    assert "Traceback" not in output
 
 
 @pytest.mark.weekly
@@ -264,18 +278,18 @@ def test_a_server_and_three_workers_on_hosts_that_share_nothing(tmp_path: Path) 
         for name in names[1:]:
             keys["server"].trust(name, keys[name].certificate)
             keys[name].trust("server", keys["server"].certificate)
-        plain = nodes(9000, honest=3, federation={"rounds": 5, "quorum": 3, "patience": 60.0})
-        plain["server"] |= {"host": machines[0].address, "bind_host": "0.0.0.0"}
-        config = write(plain, tmp_path / "nodes.json")
+        settings = make_star_settings(9000, honest=3, federation={"rounds": 5, "quorum": 3, "patience": 60.0})
+        settings["server"] |= {"host": machines[0].address, "bind_host": "0.0.0.0"}
+        config = write_settings(settings, tmp_path / "nodes.json")
         running = []
         for place, (machine, name) in enumerate(zip(machines, names, strict=True)):
             id = "server" if name == "server" else str(place - 1)
             arguments = [str(config), "--keys", str(tmp_path / name), "--json", "--id", id]
             running.append(
-                stack.enter_context(machine.popen([*NODE, *arguments], env=ENVIRONMENT, stderr=subprocess.PIPE))
+                stack.enter_context(machine.popen([*NODE_COMMAND, *arguments], env=ENVIRONMENT, stderr=subprocess.PIPE))
             )
-        told = [process.communicate(timeout=900) for process in running]
-        assert [process.returncode for process in running] == [0] * 4, told
-    ends = [json.loads(out.splitlines()[-1]) for out, _ in told]
-    assert len({each["digest"] for each in ends}) == 1
-    assert all(len(json.loads(line)["digests"]) == 1 for line in told[0][0].splitlines()[:-1])
+        outputs = [process.communicate(timeout=900) for process in running]
+        assert [process.returncode for process in running] == [0] * 4, outputs
+    ends = [json.loads(out.splitlines()[-1]) for out, _ in outputs]
+    assert len({outcome["digest"] for outcome in ends}) == 1
+    assert all(len(json.loads(line)["digests"]) == 1 for line in outputs[0][0].splitlines()[:-1])

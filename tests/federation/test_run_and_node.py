@@ -23,18 +23,18 @@ from byzflow.federation.processes.process_roles import make_process
 from byzflow.federation.rounds.node_context import NodeContext
 from byzflow.federation.rounds.schedule import SIMULATED
 from byzflow.registry.plugins import installed
-from tests.federation.both_ways import TINY, make_config, make_deployment, make_processes, run_processes
+from tests.federation.loopback_nodes import TINY_SETTINGS, make_config, make_deployment, make_processes, run_processes
 
 Keys = Mapping[str, Any]
 GRAPH = {"federation.topology": "full"}
 ATTACKED = {"nodes.byzantine": 1}
 GRADIENTS = {"federation.exchange": "gradients"}
 SCHEDULE = {"training.milestones": [1], "training.lr_decay": 0.1}
-NAMED = dict.fromkeys(("data.train", "data.test", "data.features", "data.classes"))
-TABLE = NAMED | {"data.name": "table.csv", "data.label": "y"}
-IMAGES = NAMED | {"data.name": "tests.config.images:load"}
+NO_SYNTHETIC_KEYS = dict.fromkeys(("data.train", "data.test", "data.features", "data.classes"))
+TABLE = NO_SYNTHETIC_KEYS | {"data.name": "table.csv", "data.label": "y"}
+IMAGES = NO_SYNTHETIC_KEYS | {"data.name": "tests.config.images:load"}
 SERVER_DATA = {"data.server_share": 0.2}
-BOTH: list[Keys] = [
+SHARED_CASES: list[Keys] = [
     {},
     {"federation.name": "other", "federation.seed": 3, "federation.rounds": 3},
     {"federation.fraction": 0.75},
@@ -65,7 +65,7 @@ BOTH: list[Keys] = [
     {"training.optimizer": "adam", "training.lr_schedule": "inverse_sqrt", "model.init_std": 0.5},
     IMAGES | {"data.standardize": True, "training.augment": ["crop", "flip"], "model.name": "cnn_dropout"},
 ]
-STAR: list[Keys] = [
+STAR_CASES: list[Keys] = [
     {"federation.bits": 16, "federation.schema": "star"},
     {"federation.checkpoint": "saved", "federation.checkpoint_every": 2, "federation.resume": True},
     {"nodes.sizes": [10, 20, 30, 20], "aggregation.f": 1},
@@ -76,19 +76,19 @@ STAR: list[Keys] = [
     SERVER_DATA | SCHEDULE | {"aggregation.aggregator": "fltrust"},
     SERVER_DATA | SCHEDULE | GRADIENTS | {"aggregation.aggregator": "loss_selection", "aggregation.f": 1},
 ]
-WARNED: list[Keys] = [
+WARNING_CASES: list[Keys] = [
     {"federation.topology": "ring", "nodes.count": 5, "aggregation.aggregator": "ios", "aggregation.f": 1},
     GRAPH | {"aggregation.aggregator": "momentum | median"},
     GRAPH | {"nodes.count": 5, "nodes.byzantine": 2, "aggregation.f": 1},
 ]
-GRAPHS: list[Keys] = [
-    *WARNED,
-    GRAPH | {"federation.program": f"{__name__}:step_last"},
+GRAPH_CASES: list[Keys] = [
+    *WARNING_CASES,
+    GRAPH | {"federation.program": f"{__name__}:mix_then_step"},
     GRAPH | {"federation.checkpoint": "saved"},
     GRAPH | {"model.own_start": True, "model.name": "mlp"},
 ]
-CASES = [*BOTH, *(GRAPH | keys for keys in BOTH), *STAR, *GRAPHS]
-REQUIRED = {
+CASES = [*SHARED_CASES, *(GRAPH | keys for keys in SHARED_CASES), *STAR_CASES, *GRAPH_CASES]
+REQUIRED_PARAMETERS = {
     "centered_clipping": "tau=1",
     "gas": "rule=median, p=3",
     "huber": "threshold=1",
@@ -97,7 +97,7 @@ REQUIRED = {
 }
 """The parameters of aggregators that have no default."""
 
-ONE_PROCESS = "simulates a network; nodes in processes have a real one"
+SIMULATION_ONLY_REASON = "simulates a network; nodes in processes have a real one"
 REFUSED: Mapping[str, tuple[Keys, str]] = {
     "federation.topology": ({"federation.topology": "cluster"}, "one owner of all nodes forms the clusters"),
     "federation.ledger": ({"federation.ledger": "kept"}, "a ledger needs each round, and a peer that catches up skips"),
@@ -107,7 +107,7 @@ REFUSED: Mapping[str, tuple[Keys, str]] = {
     ),
     "federation.deadline": (GRAPH | {"federation.staleness": 1}, "asynchronous peers wait for nobody"),
     "federation.lockstep": ({"federation.lockstep": True}, "joins the steps of nodes in one process"),
-    **{f"federation.{name}": ({f"federation.{name}": 0.5}, ONE_PROCESS) for name in SIMULATED},
+    **{f"federation.{name}": ({f"federation.{name}": 0.5}, SIMULATION_ONLY_REASON) for name in SIMULATED},
     "federation.staleness": ({"federation.staleness": 1}, "a server waits for each round"),
     "federation.min_nodes": ({"federation.min_nodes": 2}, "a lost node may return, so the quorum decides"),
     "nodes.backend": ({"nodes.backend": "thread:"}, "each node is a process already"),
@@ -131,18 +131,18 @@ NOT_COMPARED = {
 }
 
 
-async def step_last(node: NodeContext) -> None:
+async def mix_then_step(node: NodeContext) -> None:
     await programs.mix_then_step(node)
 
 
 @pytest.fixture
-def compare(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Any:
+def compare_run_and_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Any:
     """Return a function that trains both ways, asserts equal results, and returns the warnings at the start."""
     monkeypatch.setattr(build, "STACKABLE_MODELS", ())  # a stack of models rounds differently
     caplog.set_level(logging.WARNING, "byzflow")
 
-    def prepare(way: str, config: Config) -> None:
-        folder = tmp_path / f"{way}-{len([*tmp_path.iterdir()])}"
+    def enter_new_data_folder(command: str, config: Config) -> None:
+        folder = tmp_path / f"{command}-{len([*tmp_path.iterdir()])}"
         folder.mkdir()
         monkeypatch.chdir(folder)
         rows = (f"{k % 7 / 2},{k * k % 11},{k % 13 / 4},{k % 2}\n" for k in range(120))
@@ -154,33 +154,35 @@ def compare(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogC
             description = describe_data(make_config(TABLE), ["table.csv"])
             Path(config.data.description).write_bytes(description.to_json())
 
-    async def train_both_ways(keys: Keys) -> set[str]:
+    async def train_with_both_commands(keys: Keys) -> set[str]:
         config = make_config(keys)
-        prepare("run", config)
+        enter_new_data_folder("run", config)
         federation = schemas.build_on_topology(config)
         async with federation:
             warnings = set(caplog.messages)
             reports = [report async for report in build.run_rounds(federation, config)]
             models = {id: member.node.digest() for id, member in federation.members.items()}
 
-        prepare("node", config)
+        enter_new_data_folder("node", config)
         processes = make_processes(make_deployment(config), warn=logging.getLogger("byzflow").warning)
         assert set(caplog.messages) == warnings, keys
         outcomes = await run_processes(processes.values())
         assert {id: outcomes[id].digest for id in models} == models, keys
         if server := processes.get("server"):
             assert outcomes["server"].digest == models[0], keys
-            for ours, theirs in zip(server.history, reports, strict=True):
-                assert ours.weights == theirs.weights, keys
-                assert ours.sites == theirs.sites, keys
-                assert config.data.own_test or ours.metrics == theirs.metrics, keys  # else `run` tests at the sites
+            for node_report, run_report in zip(server.history, reports, strict=True):
+                assert node_report.weights == run_report.weights, keys
+                assert node_report.sites == run_report.sites, keys
+                assert config.data.own_test or node_report.metrics == run_report.metrics, (
+                    keys
+                )  # else `run` tests at the sites
         return warnings
 
-    return lambda keys: asyncio.run(train_both_ways(keys))
+    return lambda keys: asyncio.run(train_with_both_commands(keys))
 
 
 def test_each_key_is_compared_or_has_a_reason() -> None:
-    compared = {key for keys in (TINY, *CASES) for key in keys} | {"server.port", "nodes.addresses"}
+    compared = {key for keys in (TINY_SETTINGS, *CASES) for key in keys} | {"server.port", "nodes.addresses"}
     assert compared | REFUSED.keys() | NOT_COMPARED.keys() == {key for key, *_ in key_table.describe_keys()}
 
 
@@ -191,21 +193,21 @@ def test_node_refuses_a_listed_key(key: str) -> None:
 
 
 @pytest.mark.slow
-def test_each_key_gives_the_same_run(compare: Any) -> None:
+def test_each_key_gives_the_same_run(compare_run_and_node: Any) -> None:
     for keys in CASES:
-        warnings = compare(keys)
-        assert warnings or keys not in WARNED, keys
+        warnings = compare_run_and_node(keys)
+        assert warnings or keys not in WARNING_CASES, keys
 
 
 @pytest.mark.weekly
 @pytest.mark.slow
-def test_each_aggregator_gives_the_same_run(compare: Any) -> None:
+def test_each_aggregator_gives_the_same_run(compare_run_and_node: Any) -> None:
     for name in (entry.operator.name for entry in installed().of_kind("aggregator")):
-        spec = f"{name}({REQUIRED[name]})" if name in REQUIRED else name
+        spec = f"{name}({REQUIRED_PARAMETERS[name]})" if name in REQUIRED_PARAMETERS else name
         fitting = [keys for graph in (SERVER_DATA, GRAPH) if (keys := find_fewest_nodes(graph, spec))]
-        assert fitting, f"{name} fits neither a star nor a graph: add its parameters to REQUIRED"
+        assert fitting, f"{name} fits neither a star nor a graph: add its parameters to REQUIRED_PARAMETERS"
         for keys in fitting:
-            compare(keys)
+            compare_run_and_node(keys)
 
 
 def find_fewest_nodes(graph: Keys, aggregator: str) -> Keys | None:
@@ -219,21 +221,21 @@ def find_fewest_nodes(graph: Keys, aggregator: str) -> Keys | None:
 
 
 def test_a_resumed_server_and_new_workers_take_the_rate_of_their_round(tmp_path: Path) -> None:
-    def train(rounds: int, **more: Any) -> str:
+    def train_to_digest(rounds: int, **more: Any) -> str:
         config = make_config(GRADIENTS | SCHEDULE | {"federation.rounds": rounds, "nodes.count": 2} | more)
         outcomes = asyncio.run(run_processes(make_processes(make_deployment(config)).values()))
         (digest,) = {outcome.digest for outcome in outcomes.values()}
         return digest
 
     saved = {"federation.checkpoint": str(tmp_path), "federation.resume": True}
-    train(2, **saved)
-    assert train(3, **saved) == train(3) != train(3, **dict.fromkeys(SCHEDULE))
+    train_to_digest(2, **saved)
+    assert train_to_digest(3, **saved) == train_to_digest(3) != train_to_digest(3, **dict.fromkeys(SCHEDULE))
 
 
 def test_bridge_mixes_the_old_models_and_then_steps() -> None:
     keys = GRAPH | {"aggregation.aggregator": "bridge", "aggregation.f": 1, "training.momentum": 0.0}
-    federation, twin = (schemas.build_on_topology(make_config(keys)) for _ in range(2))
-    nodes = [member.node for member in twin.members.values()]
+    federation, reference = (schemas.build_on_topology(make_config(keys)) for _ in range(2))
+    nodes = [member.node for member in reference.members.values()]
     for _ in range(2):
         models = [node.get_parameters() for node in nodes]
         steps = [-0.1 * node.honest_gradient_for_next_batch() for node in nodes]
@@ -284,6 +286,8 @@ def test_sites_with_their_own_data_report_their_validation(tmp_path: Path) -> No
     server = msgspec.structs.replace(site, data=msgspec.structs.replace(site.data, name="absent.csv"))
     description, lines = describe_data(site, [str(file)]), []
     configs = {"server": server, 0: site, 1: site}
-    processes = [make_process(deploy(each, "star", description), id, say=lines.append) for id, each in configs.items()]
+    processes = [
+        make_process(deploy(config, "star", description), id, say=lines.append) for id, config in configs.items()
+    ]
     asyncio.run(run_processes(processes))
     assert any("round 1 is the best, with validation" in line for line in lines)

@@ -25,9 +25,9 @@ from byzflow.config import config, schemas
 from byzflow.federation.nodes import AttackNode
 from byzflow.verdicts.rounds import convert_report
 
-DIGESTS = "--set=metrics.digests=true"
+DIGESTS_OPTION = "--set=metrics.digests=true"
 EXAMPLE = Path(__file__).parents[2] / "examples" / "federation.toml"
-SMALL = """
+SMALL_RUN_TOML = """
 [federation]
 rounds = 3
 [nodes]
@@ -40,7 +40,7 @@ test = 50
 """
 
 
-class OnlyRun(Commands):
+class RunOnlyCommands(Commands):
     """The command line, whatever is installed."""
 
     def points(self) -> dict[str, Any]:
@@ -50,168 +50,177 @@ class OnlyRun(Commands):
         return command if cmd_name == "run" else None
 
 
-def run(*arguments: str) -> Any:
-    return CliRunner().invoke(OnlyRun("byzflow"), ["run", *arguments])
+def invoke_run(*arguments: str) -> Any:
+    return CliRunner().invoke(RunOnlyCommands("byzflow"), ["run", *arguments])
 
 
 @pytest.fixture
-def file(tmp_path: Path) -> str:
+def config_file(tmp_path: Path) -> str:
     path = tmp_path / "run.toml"
-    path.write_text(SMALL)
+    path.write_text(SMALL_RUN_TOML)
     return str(path)
 
 
 def test_the_example_learns_with_three_of_ten_malicious() -> None:
-    result = run(str(EXAMPLE), "--json")
+    result = invoke_run(str(EXAMPLE), "--json")
     assert result.exit_code == 0, result.output
     assert json.loads(result.stdout)["metrics"]["accuracy"] >= 0.88  # the plain mean has 0.09
 
 
 def test_the_default_aggregator_gives_the_attackers_of_the_example_little_weight() -> None:
-    result = run(str(EXAMPLE), "--json", DIGESTS, "--set=aggregation.aggregator=arc | caf")
+    result = invoke_run(str(EXAMPLE), "--json", DIGESTS_OPTION, "--set=aggregation.aggregator=arc | caf")
     assert result.exit_code == 0, result.output
-    found = json.loads(result.stdout)
-    assert found["rounds"] == 60
-    assert found["metrics"]["accuracy"] >= 0.88
-    assert found["digests_equal"] is True
-    assert found["byzantine_weight"] < 0.2
+    summary = json.loads(result.stdout)
+    assert summary["rounds"] == 60
+    assert summary["metrics"]["accuracy"] >= 0.88
+    assert summary["digests_equal"] is True
+    assert summary["byzantine_weight"] < 0.2
 
 
 @pytest.mark.slow
 def test_the_gossip_example_learns_only_with_protection() -> None:
     file = str(EXAMPLE.with_name("gossip.toml"))
-    safe, open_to_all = (
-        json.loads(run(file, "--json", *more).stdout)["metrics"]["accuracy"]
+    robust_accuracy, plain_accuracy = (
+        json.loads(invoke_run(file, "--json", *more).stdout)["metrics"]["accuracy"]
         for more in ((), ("--set", "aggregation.aggregator=gossip"))
     )
-    assert safe > 0.85
-    assert open_to_all < 0.5
+    assert robust_accuracy > 0.85
+    assert plain_accuracy < 0.5
 
 
-def test_without_a_terminal_a_line_a_round(file: str) -> None:
-    result = run(file, DIGESTS)
+def test_without_a_terminal_a_line_a_round(config_file: str) -> None:
+    result = invoke_run(config_file, DIGESTS_OPTION)
     assert result.exit_code == 0, result.output
     lines = result.stdout.splitlines()
     assert [line.split(" | ")[0] for line in lines[:3]] == ["round 1", "round 2", "round 3"]
     assert "models equal after every round" in lines
 
 
-def test_json_with_rounds_is_an_object_a_line(file: str) -> None:
-    found = [json.loads(line) for line in run(file, "--json", "--rounds").stdout.splitlines()]
-    assert [each.get("round") for each in found] == [0, 1, 2, None]
-    assert found[-1]["rounds"] == 3
+def test_json_with_rounds_is_an_object_a_line(config_file: str) -> None:
+    records = [json.loads(line) for line in invoke_run(config_file, "--json", "--rounds").stdout.splitlines()]
+    assert [record.get("round") for record in records] == [0, 1, 2, None]
+    assert records[-1]["rounds"] == 3
 
 
-def test_a_run_that_proves_nothing_ends_with_its_reason_and_no_figure(file: str, tmp_path: Path) -> None:
+def test_a_run_that_proves_nothing_ends_with_its_reason_and_no_figure(config_file: str, tmp_path: Path) -> None:
     """An attack, and a model, that raise in the second round."""
-    (tmp_path / "broken_by_test.py").write_text(BROKEN)
+    (tmp_path / "broken_by_test.py").write_text(FAILING_MODEL_SOURCE)
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(tmp_path)
-        result = run(file, "--json", "--set", "model.name=broken_by_test:Tired")
+        result = invoke_run(config_file, "--json", "--set", "model.name=broken_by_test:FailingModel")
     assert (result.exit_code, result.stdout) == (1, "")
     warning, reason = result.stderr.splitlines()
     assert "no aggregator is set" in warning
     assert reason == "byzflow: round 2: node 0 failed: RuntimeError: tired"
 
 
-def test_rounds_go_to_a_file_and_the_last_is_evaluated(file: str, tmp_path: Path) -> None:
+def test_rounds_go_to_a_file_and_the_last_is_evaluated(config_file: str, tmp_path: Path) -> None:
     out = tmp_path / "m.csv"
-    result = run(file, "--set", f"metrics.file={out}", "--set", "metrics.every=2")
+    result = invoke_run(config_file, "--set", f"metrics.file={out}", "--set", "metrics.every=2")
     assert result.exit_code == 0, result.output
     rows = [line.split(",") for line in out.read_text().splitlines()]
     assert [row[0] for row in rows] == ["round", "1", "2", "3"]
     assert [bool(row[6]) for row in rows[1:]] == [False, True, True]
 
 
-def test_the_rounds_of_a_gossip_run_make_a_picture(file: str, tmp_path: Path) -> None:
+def test_the_rounds_of_a_gossip_run_make_a_picture(config_file: str, tmp_path: Path) -> None:
     rounds = tmp_path / "rounds.jsonl"
 
-    def page(topology: str, *more: str) -> Any:
-        done = run(file, "--set", f"federation.topology={topology}", "--set", f"metrics.file={rounds}", *more)
-        assert done.exit_code == 0, done.output
+    def run_and_render_html(topology: str, *more: str) -> Any:
+        run_result = invoke_run(
+            config_file, "--set", f"federation.topology={topology}", "--set", f"metrics.file={rounds}", *more
+        )
+        assert run_result.exit_code == 0, run_result.output
         return CliRunner().invoke(group, ["report", str(rounds), "--format", "html"])
 
-    told = page("complete")
-    assert told.exit_code == 0, told.output
-    assert re.findall(r'rx="(\d+)"', told.stdout) == ["13"] * 4 + ["0"], "the malicious node is a square"
-    assert told.stdout.count("<title>4 to ") == 4, "the malicious node reached four honest ones"
-    assert "polyline" in told.stdout
+    result = run_and_render_html("complete")
+    assert result.exit_code == 0, result.output
+    assert re.findall(r'rx="(\d+)"', result.stdout) == ["13"] * 4 + ["0"], "the malicious node is a square"
+    assert result.stdout.count("<title>4 to ") == 4, "the malicious node reached four honest ones"
+    assert "polyline" in result.stdout
     last = json.loads(rounds.read_text().splitlines()[-1])
     assert last["apart"] >= 0
     assert all(sum(weights.values()) == pytest.approx(1) for weights in last["moved"].values())
-    star = page("star").stdout
+    star = run_and_render_html("star").stdout
     assert star.count("<rect") == 5 * 3, "a share for each node and round"
     assert star.count("polyline") == 4, "accuracy, loss, balanced accuracy and AUC"
-    assert "The file has no shares of participants" in page("star", "--set", "metrics.audit=false").stdout
+    assert (
+        "The file has no shares of participants" in run_and_render_html("star", "--set", "metrics.audit=false").stdout
+    )
     text = unescape(star.partition("<pre>")[2].partition("</pre>")[0])
     (tmp_path / "again.toml").write_text(text)
     before = rounds.read_text()
-    again = run(str(tmp_path / "again.toml"), "--json")
+    again = invoke_run(str(tmp_path / "again.toml"), "--json")
     assert json.loads(again.stdout)["metrics"] == json.loads(before.splitlines()[-1])["metrics"]
 
 
 @pytest.mark.slow
-def test_nodes_live_on_workers_if_the_file_says_so(file: str) -> None:
-    here = json.loads(run(file, "--json").stdout)
-    away = run(file, "--json", *(f"--set={each}" for each in ("nodes.backend=process:", "nodes.workers=2")), DIGESTS)
-    assert away.exit_code == 0, away.output
-    found = json.loads(away.stdout)
-    assert found["digests_equal"] is True
-    assert found["metrics"]["accuracy"] == pytest.approx(here["metrics"]["accuracy"], abs=0.03)
+def test_nodes_live_on_workers_if_the_file_says_so(config_file: str) -> None:
+    local_summary = json.loads(invoke_run(config_file, "--json").stdout)
+    worker_result = invoke_run(
+        config_file,
+        "--json",
+        *(f"--set={setting}" for setting in ("nodes.backend=process:", "nodes.workers=2")),
+        DIGESTS_OPTION,
+    )
+    assert worker_result.exit_code == 0, worker_result.output
+    summary = json.loads(worker_result.stdout)
+    assert summary["digests_equal"] is True
+    assert summary["metrics"]["accuracy"] == pytest.approx(local_summary["metrics"]["accuracy"], abs=0.03)
 
 
-ROUND = '{"round": 0, "moved": {"a": {"b": 0.4}}, "apart": 1.5}\n'
+ROUND_LINE = '{"round": 0, "moved": {"a": {"b": 0.4}}, "apart": 1.5}\n'
 
 
 @pytest.mark.parametrize(
-    ("name", "text", "told"),
+    ("name", "text", "message"),
     [
         ("none.jsonl", None, "none.jsonl cannot be read: No such file"),
         ("m.jsonl", "", "m.jsonl is empty"),
-        ("m.jsonl", ROUND + '{"moved": {}}\n', "line 2 is malformed (Object missing required field `round`"),
-        ("m.jsonl", ROUND.replace("}\n", ', "metrics": [1]}\n'), "line 1 is malformed (Expected `object`"),
-        ("m.jsonl", '{"rou\n' + ROUND, "line 1 is malformed"),
+        ("m.jsonl", ROUND_LINE + '{"moved": {}}\n', "line 2 is malformed (Object missing required field `round`"),
+        ("m.jsonl", ROUND_LINE.replace("}\n", ', "metrics": [1]}\n'), "line 1 is malformed (Expected `object`"),
+        ("m.jsonl", '{"rou\n' + ROUND_LINE, "line 1 is malformed"),
         ("m.csv", "round\n1\n", "let metrics.file end in .jsonl"),
     ],
 )
-def test_plotting_a_file_without_rounds_is_an_error(tmp_path: Path, name: str, text: str | None, told: str) -> None:
+def test_plotting_a_file_without_rounds_is_an_error(tmp_path: Path, name: str, text: str | None, message: str) -> None:
     if text is not None:
         (tmp_path / name).write_text(text)
     result = CliRunner().invoke(group, ["report", str(tmp_path / name), "--format", "html"])
     assert (result.exit_code, result.stderr.count("\n")) == (2, 1)
-    assert told in result.stderr
+    assert message in result.stderr
     other = CliRunner().invoke(group, ["report", str(tmp_path / name)])
-    assert told in other.stderr
+    assert message in other.stderr
 
 
 def test_the_rounds_before_a_crash_make_a_picture(tmp_path: Path) -> None:
     path = tmp_path / "m.jsonl"
-    path.write_text(ROUND + ROUND[:30])
+    path.write_text(ROUND_LINE + ROUND_LINE[:30])
     with pytest.warns(UserWarning, match="m.jsonl is cut, so it is skipped"):
         result = CliRunner().invoke(group, ["report", str(path), "--format", "html"])
     assert "<title>b to a: 0.400</title>" in result.stdout
 
 
-def test_a_loss_that_is_no_number_is_null_in_json(file: str) -> None:
-    result = run(file, "--json", "--set", "training.lr=1e30", "--set", "aggregation.aggregator=mean")
+def test_a_loss_that_is_no_number_is_null_in_json(config_file: str) -> None:
+    result = invoke_run(config_file, "--json", "--set", "training.lr=1e30", "--set", "aggregation.aggregator=mean")
     assert ":NaN" not in result.stdout
     assert json.loads(result.stdout)["metrics"]["loss"] is None
 
 
-def test_check_runs_nothing(file: str) -> None:
-    result = run(file, "--check")
+def test_check_runs_nothing(config_file: str) -> None:
+    result = invoke_run(config_file, "--check")
     assert result.stdout == (
         "star: 5 nodes, 1 Byzantine (sign_flip); arc(f=1) | caf(f=1); mlp on synthetic, iid; 3 rounds\n"
     )
-    assert json.loads(run(file, "--check", "--json").stdout)["nodes"]["count"] == 5
+    assert json.loads(invoke_run(config_file, "--check", "--json").stdout)["nodes"]["count"] == 5
     changes = ("federation.topology=ring", "nodes.byzantine=2", "federation.churn=0.3", "federation.loss=0.2")
-    ring = run(file, "--check", *(f"--set={each}" for each in changes)).stdout
+    ring = invoke_run(config_file, "--check", *(f"--set={setting}" for setting in changes)).stdout
     assert ring.startswith("ring: 5 nodes, 2 Byzantine (sign_flip); ios(f=1)"), "no node hears both"
     assert ring.endswith("; 3 rounds, churn 0.3, loss 0.2\n")
 
 
 @pytest.mark.parametrize(
-    ("arguments", "told"),
+    ("arguments", "message"),
     [
         (("--set", "nodes.cuont=3"), "byzflow: --set nodes.cuont: unknown key; did you mean nodes.count"),
         (("--set", "nodes.count=1"), "nodes.count: must be >= 2 and <= 10000, got 1"),
@@ -223,18 +232,20 @@ def test_check_runs_nothing(file: str) -> None:
         (("--resume",), "federation.resume: has no effect without a folder: set federation.checkpoint"),
     ],
 )
-def test_a_mistake_is_one_line_and_exit_code_2_before_any_run(file: str, arguments: tuple[str, ...], told: str) -> None:
-    result = run(file, *arguments)
+def test_a_mistake_is_one_line_and_exit_code_2_before_any_run(
+    config_file: str, arguments: tuple[str, ...], message: str
+) -> None:
+    result = invoke_run(config_file, *arguments)
     assert result.exit_code == 2
-    assert told in result.stderr
+    assert message in result.stderr
     assert result.stderr.count("\n") == 1
     assert result.stdout == ""
 
 
-BROKEN = """
+FAILING_MODEL_SOURCE = """
 from torch import nn
 
-class Tired(nn.Sequential):
+class FailingModel(nn.Sequential):
     def __init__(self):
         super().__init__(nn.Linear(32, 10))
         self.steps = 0
@@ -245,17 +256,17 @@ class Tired(nn.Sequential):
             raise RuntimeError("tired")
         return super().forward(x)
 """
-KILLED = """
+KILLED_RUN_SCRIPT = """
 import os, signal, sys
 from byzflow.cli import run
 from byzflow.aggregation import state as memory
 
 save, saved = memory.save_state, []
 
-def killed(*given):  # in the sixth round, when the ledger has it and the checkpoint does not
-    saved.append(save(*given) if len(saved) < 2 else os.kill(os.getpid(), signal.SIGKILL))
+def save_or_kill(*arguments):  # in the sixth round, when the ledger has it and the checkpoint does not
+    saved.append(save(*arguments) if len(saved) < 2 else os.kill(os.getpid(), signal.SIGKILL))
 
-memory.save_state = killed
+memory.save_state = save_or_kill
 run.command(sys.argv[1:])
 """
 
@@ -263,30 +274,34 @@ run.command(sys.argv[1:])
 @pytest.mark.slow
 @pytest.mark.parametrize("graph", ["star", "ring"])
 def test_a_killed_run_goes_on_and_ends_as_one_without_a_break(tmp_path: Path, graph: str) -> None:
-    def written(name: str) -> str:
+    def write_config(name: str) -> str:
         (tmp_path / name).mkdir()
         path = tmp_path / name / "run.toml"
-        kept = f"topology = '{graph}'\ncheckpoint = 'kept'\ncheckpoint_every = 2\nledger = 'ledger'\nrounds = 7\n"
+        federation_keys = (
+            f"topology = '{graph}'\ncheckpoint = 'kept'\ncheckpoint_every = 2\nledger = 'ledger'\nrounds = 7\n"
+        )
         metrics = f"[metrics]\nfile = '{path.with_name('m.jsonl')}'\n[aggregation]\naggregator = 'median'\n"
-        path.write_text(SMALL.replace("rounds = 3\n", kept) + metrics)
+        path.write_text(SMALL_RUN_TOML.replace("rounds = 3\n", federation_keys) + metrics)
         return str(path)
 
-    def rounds(file: str) -> list[dict[str, Any]]:
+    def read_untimed_rounds(file: str) -> list[dict[str, Any]]:
         lines = Path(file).with_name("m.jsonl").read_text().splitlines()
         return [{**json.loads(line), "seconds": None, "time": None, "settings": None} for line in lines]
 
-    whole, broken = written("whole"), written("broken")
-    assert run(whole, "--json").exit_code == 0
-    process = subprocess.run([sys.executable, "-c", KILLED, broken], capture_output=True, text=True, timeout=900)
+    whole, broken = write_config("whole"), write_config("broken")
+    assert invoke_run(whole, "--json").exit_code == 0
+    process = subprocess.run(
+        [sys.executable, "-c", KILLED_RUN_SCRIPT, broken], capture_output=True, text=True, timeout=900
+    )
     assert process.returncode == -signal.SIGKILL, process.stderr
-    assert len(rounds(broken)) == 5
-    refused = run(broken)
+    assert len(read_untimed_rounds(broken)) == 5
+    refused = invoke_run(broken)
     assert (refused.exit_code, refused.stderr.count("\n")) == (2, 1)
     assert "holds rounds of an earlier run: resume that one" in refused.stderr
-    result = run(broken, "--json", "--resume")
+    result = invoke_run(broken, "--json", "--resume")
     assert result.exit_code == 0, result.output
     assert result.stderr == f"byzflow: resumed from {tmp_path / 'broken' / 'kept'}: 4 rounds are done\n"
-    assert rounds(broken) == rounds(whole)  # digests and metrics
+    assert read_untimed_rounds(broken) == read_untimed_rounds(whole)  # digests and metrics
     assert json.loads(result.stdout)["rounds"] == 7
     for file in (tmp_path / "whole" / "ledger").glob("*.jsonl"):
         assert file.read_bytes() == (tmp_path / "broken" / "ledger" / file.name).read_bytes()
@@ -295,23 +310,23 @@ def test_a_killed_run_goes_on_and_ends_as_one_without_a_break(tmp_path: Path, gr
     assert checked.stdout.startswith(
         "1 ledgers, 7 rounds:" if graph == "star" else "5 ledgers, 28 rounds:"
     )  # a liar's is empty
-    again = run(broken, "--json", "--resume")  # all is done: told again, nothing is made or lost
+    again = invoke_run(broken, "--json", "--resume")  # all is done: told again, nothing is made or lost
     assert json.loads(again.stdout)["metrics"] == json.loads(result.stdout)["metrics"]
-    assert rounds(broken) == rounds(whole)
+    assert read_untimed_rounds(broken) == read_untimed_rounds(whole)
 
 
-def test_a_schema_of_one_s_own_runs_from_a_file(file: str) -> None:
+def test_a_schema_of_one_s_own_runs_from_a_file(config_file: str) -> None:
     @schemas.schema.register("test_run_command_half")
-    def half(given: config.Config) -> dict[str, int]:
-        return {"half": given.nodes.count // 2}
+    def halve_node_count(settings: config.Config) -> dict[str, int]:
+        return {"half": settings.nodes.count // 2}
 
-    result = run(file, "--json", "--set", "federation.schema=test-run-command-half")
+    result = invoke_run(config_file, "--json", "--set", "federation.schema=test-run-command-half")
     assert json.loads(result.stdout)["result"] == {"half": 2}
 
 
-def test_the_live_view_shows_rounds_curves_and_who_was_refused_and_why(file: str) -> None:
-    found = config.load(file, ["federation.rounds=4", "federation.deadline=5"])
-    federation = schemas.find_schema(found)(found)
+def test_the_live_view_shows_rounds_curves_and_who_was_refused_and_why(config_file: str) -> None:
+    settings = config.load(config_file, ["federation.rounds=4", "federation.deadline=5"])
+    federation = schemas.find_schema(settings)(settings)
     federation.members[4].node = AttackNode("nan")
     console = Console(record=True, width=100, file=io.StringIO())
     console.print(render_live_view([], 4, "star, median"))

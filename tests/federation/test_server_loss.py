@@ -15,19 +15,25 @@ from byzflow.federation import Adversary, Checkpoint, Federation, LearnerNode, R
 from byzflow.federation.nodes import AttackNode
 from byzflow.learning.learner import Learner
 from byzflow.learning.sample_loss import SampleLoss
-from tests.federation.remote_runs import free_port, in_one_process, nodes, setup, star
-from tests.federation.small import Fixed
-from tests.federation.test_server_update import learners
+from tests.federation.linear_learners import make_linear_learners
+from tests.federation.remote_runs import (
+    compute_simulated_digest,
+    deploy_settings,
+    free_port,
+    make_star_settings,
+    run_star,
+)
+from tests.federation.stub_nodes import FixedGradientNode
 from tests.operators.test_loss_selection import OwnMeaning
 
 
 def make_server_loss():
-    learner = learners(6)[5].learner
+    learner = make_linear_learners(6)[5].learner
     return lambda vector: learner.loss(learner.batches.x, learner.batches.y, at=vector)
 
 
 def make_federation(members=None, **options):
-    members = members or [AttackNode("sign_flip(scale=3)"), AttackNode("sign_flip(scale=3)"), *learners(3)]
+    members = members or [AttackNode("sign_flip(scale=3)"), AttackNode("sign_flip(scale=3)"), *make_linear_learners(3)]
     options = {"server_loss": make_server_loss(), "adversary": Adversary([0, 1])} | options
     return Federation(members, "star", "loss_selection", **options)
 
@@ -47,14 +53,14 @@ def test_the_function_sees_the_next_model_and_changes_nothing(exchange):
         settings = {"momentum": 0.5, "weight_decay": 0.1, "server_lr": 0.7, "server_momentum": 0.5}
         return [LearnerNode(deepcopy(model), (part, part[:, :3].argmax(1)), **settings) for part in x.split(30)]
 
-    def equal_loss(vector):
+    def record_model_with_zero_loss(vector):
         models.append(vector)
         return 0 * torch.rand(())
 
-    models, members, twins = [], make_members(), make_members()
-    make_federation(members, exchange=exchange, server_loss=equal_loss, adversary=Adversary()).train(3)
-    Federation(twins, "star", "mean", exchange=exchange).train(3)
-    torch.testing.assert_close(members[0].state(), twins[0].state())
+    models, members, reference_nodes = [], make_members(), make_members()
+    make_federation(members, exchange=exchange, server_loss=record_model_with_zero_loss, adversary=Adversary()).train(3)
+    Federation(reference_nodes, "star", "mean", exchange=exchange).train(3)
+    torch.testing.assert_close(members[0].state(), reference_nodes[0].state())
     assert any(torch.allclose(model, members[0].get_parameters(), atol=1e-6) for model in models[-9:])
 
 
@@ -72,17 +78,17 @@ def test_settings_that_cannot_work_are_refused_before_the_first_round(tmp_path):
     for build, message in (
         (lambda: make_federation(server_loss=None), "pass server_loss="),
         (lambda: make_federation(server_loss=0.5), "server_loss must be a function"),
-        (lambda: make_federation([Fixed([1.0]) for _ in range(5)]), "pass server=LearnerNode"),
+        (lambda: make_federation([FixedGradientNode([1.0]) for _ in range(5)]), "pass server=LearnerNode"),
         (lambda: make_federation(reports=Reports(ledger=tmp_path)), "a ledger cannot store"),
-        (lambda: Federation(learners(5), "ring", "loss_selection", server_loss=loss), "has no server"),
-        (lambda: Federation(learners(5), f=1, server_loss=loss), "remove server_loss"),
+        (lambda: Federation(make_linear_learners(5), "ring", "loss_selection", server_loss=loss), "has no server"),
+        (lambda: Federation(make_linear_learners(5), f=1, server_loss=loss), "remove server_loss"),
     ):
         with pytest.raises(ByzflowError, match=message):
             build()
 
 
 def test_a_plugins_own_extra_of_this_name_needs_no_function():
-    assert Federation(learners(3), "star", OwnMeaning()).train(1)[0].weights[0] == 1
+    assert Federation(make_linear_learners(3), "star", OwnMeaning()).train(1)[0].weights[0] == 1
 
 
 def test_the_loss_of_samples_depends_on_the_model_alone():
@@ -97,38 +103,40 @@ def test_the_loss_of_samples_depends_on_the_model_alone():
     assert first == pytest.approx(nn.functional.cross_entropy(module(x), y).item())
 
 
-def make_file(**sections):
-    return nodes(free_port(), honest=3, byzantine=1, aggregation={"aggregator": "loss_selection"}, **sections)
+def make_loss_selection_settings(**sections):
+    return make_star_settings(
+        free_port(), honest=3, byzantine=1, aggregation={"aggregator": "loss_selection"}, **sections
+    )
 
 
 @pytest.mark.parametrize("exchange", ["gradients", "updates"])
 def test_a_file_gives_the_same_model_in_one_process_and_in_many(exchange):
-    file = make_file(data={"server_share": 0.1}, federation={"quorum": 4, "exchange": exchange})
-    server, _ = asyncio.run(star(file))
+    settings = make_loss_selection_settings(data={"server_share": 0.1}, federation={"quorum": 4, "exchange": exchange})
+    server, _ = asyncio.run(run_star(settings))
     assert server.history[0].weights[3] == 0
     assert server.history[-1].metrics["accuracy"] > server.history[0].metrics["accuracy"]
-    assert server.model.digest() == in_one_process(file)
+    assert server.model.digest() == compute_simulated_digest(settings)
 
 
 @pytest.mark.parametrize("aggregator", ["loss_selection", "fltrust"])
 def test_the_server_follows_a_schedule_of_step_sizes(aggregator):
-    file = {"federation": {"rounds": 3}, "nodes": {"count": 3}, "training": {"milestones": [1]}}
-    file |= {"data": {"server_share": 0.1}, "aggregation": {"aggregator": aggregator}}
-    config = convert_to_struct(file, Config, "the file")
+    settings = {"federation": {"rounds": 3}, "nodes": {"count": 3}, "training": {"milestones": [1]}}
+    settings |= {"data": {"server_share": 0.1}, "aggregation": {"aggregator": aggregator}}
+    config = convert_to_struct(settings, Config, "the file")
 
-    async def run():
+    async def train_federation():
         async with build_federation(config, "star") as federation:
             assert len([report async for report in run_rounds(federation, config)]) == 3
             return federation
 
-    federation = asyncio.run(run())
+    federation = asyncio.run(train_federation())
     assert federation.state.server.digest() == federation[0].digest()
 
 
 def test_a_file_without_samples_for_the_server_is_an_error():
     with pytest.raises(ByzflowError, match=r"data\.server_share: loss_selection needs a loss of the server"):
-        setup(make_file())
+        deploy_settings(make_loss_selection_settings())
     with pytest.raises(ByzflowError, match=r"data\.server_share: 1e-05 of"):
-        setup(make_file(data={"server_share": 0.00001}))
+        deploy_settings(make_loss_selection_settings(data={"server_share": 0.00001}))
     with pytest.raises(ByzflowError, match=r"aggregation\.aggregator: loss_selection.* star"):
-        in_one_process({**make_file(), "federation": {"topology": "full", "rounds": 1}})
+        compute_simulated_digest({**make_loss_selection_settings(), "federation": {"topology": "full", "rounds": 1}})

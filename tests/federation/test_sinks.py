@@ -50,18 +50,18 @@ def test_json_lines_hold_the_whole_report(tmp_path: Path) -> None:
 def test_a_full_disk_costs_rounds_and_no_run(tmp_path: Path, name: str, caplog: pytest.LogCaptureFixture) -> None:
     """A limit on the size of files stands for the disk. It ends within a line."""
     file = tmp_path / name
-    usual = resource.getrlimit(resource.RLIMIT_FSIZE)
+    original_limit = resource.getrlimit(resource.RLIMIT_FSIZE)
     with closing(RoundFile(file)) as sink:
         sink(REPORTS[0])
         try:
-            resource.setrlimit(resource.RLIMIT_FSIZE, (file.stat().st_size + 7, usual[1]))
+            resource.setrlimit(resource.RLIMIT_FSIZE, (file.stat().st_size + 7, original_limit[1]))
             sink(REPORTS[1])
             sink(REPORTS[1])
         finally:
-            resource.setrlimit(resource.RLIMIT_FSIZE, usual)
+            resource.setrlimit(resource.RLIMIT_FSIZE, original_limit)
         whole = file.read_bytes()
         sink(REPORTS[1])
-    assert [each.getMessage() for each in caplog.records] == [
+    assert [record.getMessage() for record in caplog.records] == [
         f"{file} lacks round 2 and later ones: File too large; the run continues"
     ]
     assert whole.endswith(b"\n")
@@ -79,7 +79,7 @@ def test_an_invalid_suffix_or_path_is_an_error(tmp_path: Path) -> None:
 def test_a_function_gets_each_round_s_numbers() -> None:
     stored: list[tuple[str, Any]] = []
 
-    class Node:
+    class MetricsLoggingNode:
         """As Red's DatabaseIntegratedNode."""
 
         id = "node_1"
@@ -90,9 +90,9 @@ def test_a_function_gets_each_round_s_numbers() -> None:
     from byzflow.config import schemas
 
     federation = schemas.build_on_topology(small("star"))
-    federation.sinks = (lambda report: Node().log_metrics(flatten_report(report)),)
+    federation.sinks = (lambda report: MetricsLoggingNode().log_metrics(flatten_report(report)),)
     federation.train(2)
-    assert [(who, metrics["round"], metrics["connected"]) for who, metrics in stored] == [
+    assert [(node_id, metrics["round"], metrics["connected"]) for node_id, metrics in stored] == [
         ("node_1", 1, 6),
         ("node_1", 2, 6),
     ]
@@ -106,58 +106,60 @@ def test_a_monitor_collects_what_red_s_monitored_federation_does() -> None:
     monitor = Monitor(federation)
     assert monitor.collect_federation_metrics()["message_throughput"]["sent"] == 0
     federation.train(2)
-    found = monitor.collect_federation_metrics()
-    assert found["active_nodes"] == 6
-    assert found["message_throughput"]["delivered"] == 2 * 6 * 5
-    assert found["message_throughput"]["per_second"] > 0
-    assert found["resource_utilization"]["memory"] > 1e6
+    metrics = monitor.collect_federation_metrics()
+    assert metrics["active_nodes"] == 6
+    assert metrics["message_throughput"]["delivered"] == 2 * 6 * 5
+    assert metrics["message_throughput"]["per_second"] > 0
+    assert metrics["resource_utilization"]["memory"] > 1e6
 
 
 def test_the_summary_tells_who_moved_the_model_and_who_was_refused() -> None:
-    found = summarize_run(History(REPORTS), {1})
-    assert found.metrics == {"accuracy": 0.25}
-    assert (found.honest_weight, found.byzantine_weight) == (0.625, 0.375)
-    assert found.heaviest == (0, 0.625)
-    assert (found.rejected, found.missing, found.errors) == ({2: 1}, {2: 1}, {1: 1})
-    assert found.digests_equal is False
-    assert found.seconds_per_round == 1.0
-    text = "\n".join(found.lines())
+    summary = summarize_run(History(REPORTS), {1})
+    assert summary.metrics == {"accuracy": 0.25}
+    assert (summary.honest_weight, summary.byzantine_weight) == (0.625, 0.375)
+    assert summary.heaviest == (0, 0.625)
+    assert (summary.rejected, summary.missing, summary.errors) == ({2: 1}, {2: 1}, {1: 1})
+    assert summary.digests_equal is False
+    assert summary.seconds_per_round == 1.0
+    text = "\n".join(summary.lines())
     assert "rejected: node 2: NaN or Inf (1 round)" in text
     assert "models differed" in text
     assert "weight: honest 0.625, Byzantine 0.375; heaviest: node 0 with 0.625" in text
     assert "largest weight: node 0 with 0.625" in summarize_run(History(REPORTS)).lines()
-    json.dumps(found.as_dict())
+    json.dumps(summary.as_dict())
 
 
 def test_an_empty_history_has_a_summary() -> None:
-    found = summarize_run(History())
-    assert (found.rounds, found.honest_weight, found.digests_equal) == (0, None, None)
+    summary = summarize_run(History())
+    assert (summary.rounds, summary.honest_weight, summary.digests_equal) == (0, None, None)
 
 
 @pytest.mark.parametrize("name", ["m.csv", "m.jsonl"])
 def test_a_run_that_goes_on_keeps_the_lines_of_the_rounds_that_are_done(tmp_path: Path, name: str) -> None:
     file = tmp_path / name
 
-    def write(reports: Iterable[RoundReport], done: int = 0) -> bytes:
+    def write_reports(reports: Iterable[RoundReport], done: int = 0) -> bytes:
         with closing(RoundFile(file, done=done)) as sink:
             for report in reports:
                 sink(report)
         return file.read_bytes()
 
     rounds = [RoundReport(k, 0.5, (0, 1), {"accuracy": k / 10}) for k in range(12)]
-    whole = write(rounds)
+    whole = write_reports(rounds)
     for done in (1, 9, 12):
         file.write_bytes(whole[:-3])  # torn by a crash
-        assert write(rounds[done:] if done < 12 else rounds[11:], done) == whole
+        assert write_reports(rounds[done:] if done < 12 else rounds[11:], done) == whole
     file.unlink()
-    assert write(rounds[3:], 3) == b"".join(whole.splitlines(keepends=True)[k] for k in kept(name))
-    assert write(rounds) == whole  # a new run begins anew
+    assert write_reports(rounds[3:], 3) == b"".join(
+        whole.splitlines(keepends=True)[k] for k in list_kept_line_numbers(name)
+    )
+    assert write_reports(rounds) == whole  # a new run begins anew
     file.write_bytes(b"something else\n")
     with pytest.raises(SpecError, match="than the rounds of a run"):
         RoundFile(file, done=3)
     assert file.read_bytes() == b"something else\n"
 
 
-def kept(name: str) -> list[int]:
+def list_kept_line_numbers(name: str) -> list[int]:
     """The places of the lines of rounds 3 to 11 and of the head, if there is one."""
     return [0, *range(4, 13)] if name == "m.csv" else list(range(3, 12))

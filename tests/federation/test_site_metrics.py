@@ -25,9 +25,9 @@ from byzflow.federation.site_metrics import (
     encode_metrics,
     median_over_sites,
 )
-from tests.federation.remote_runs import free_port, nodes, setup
+from tests.federation.remote_runs import deploy_settings, free_port, make_star_settings
 
-NAMES = ("samples", "accuracy", "loss", "r2")
+METRIC_NAMES = ("samples", "accuracy", "loss", "r2")
 X = np.random.default_rng(0).normal(size=(400, 4)).astype(np.float32)
 Y = (X[:, 0] > 0).astype(int)
 
@@ -40,12 +40,12 @@ Y = (X[:, 0] > 0).astype(int)
     ],
 )  # fmt: skip
 def test_invalid_claims_are_refused(values):
-    assert SiteInbox(NAMES).check(values)
+    assert SiteInbox(METRIC_NAMES).check(values)
 
 
 def test_an_honest_site_sends_only_valid_claims():
-    values = encode_metrics({"samples": 9, "loss": math.nan, "r2": -3.0, "other": 1.0}, NAMES)
-    assert (values, SiteInbox(NAMES).check(values)) == ([9, None, None, -3], None)
+    values = encode_metrics({"samples": 9, "loss": math.nan, "r2": -3.0, "other": 1.0}, METRIC_NAMES)
+    assert (values, SiteInbox(METRIC_NAMES).check(values)) == ([9, None, None, -3], None)
 
 
 def test_a_silent_site_is_awaited_once_and_a_claim_counts_for_its_round_alone():
@@ -62,13 +62,13 @@ def test_a_silent_site_is_awaited_once_and_a_claim_counts_for_its_round_alone():
 
 
 def test_f_sites_decide_neither_the_median_nor_the_best_round():
-    draw = random.Random(0)
+    rng = random.Random(0)
     for _ in range(500):
-        f = draw.randint(0, 3)
-        honest = {node: draw.random() for node in range(draw.randint(f + 1, 7))}
-        sign = draw.choice([-1, 1])
+        f = rng.randint(0, 3)
+        honest = {node: rng.random() for node in range(rng.randint(f + 1, 7))}
+        sign = rng.choice([-1, 1])
         best = {node: {"auc": value} for node, value in honest.items()}
-        now = {node: {"auc": value + sign * draw.uniform(1e-4, 0.01)} for node, value in honest.items()}
+        now = {node: {"auc": value + sign * rng.uniform(1e-4, 0.01)} for node, value in honest.items()}
         for node in range(10, 10 + f):
             best[node], now[node] = {"auc": float(sign > 0)}, {"auc": float(sign < 0)}
         assert min(honest.values()) <= median_over_sites(best, f)["auc"] <= max(honest.values())
@@ -78,15 +78,15 @@ def test_f_sites_decide_neither_the_median_nor_the_best_round():
     assert compute_robust_gain({0: {"loss": 0.5}}, two, "loss", 0) == 0.5
 
 
-def honest_site():
+def load_honest_site():
     return X[:300], Y[:300], X[300:], Y[300:]
 
 
-def site_with_swapped_labels():
+def load_site_with_swapped_labels():
     return X[:300], 1 - Y[:300], X[360:], 1 - Y[360:]
 
 
-def no_samples():
+def load_empty_site():
     return X[:0], Y[:0], X[:0], Y[:0]
 
 
@@ -94,22 +94,28 @@ def no_samples():
 def test_a_server_without_test_data_has_the_metrics_of_its_sites():
     port, names = free_port(), ["north", "south", "east", "swapped", "private"]
 
-    def deployment(function, **more):
+    def deploy_with_loader(function, **more):
         data = {"name": f"{__name__}:{function.__name__}", "partition": "own", "classes": 2}
         addresses = {"addresses": {node: {"name": name} for node, name in enumerate(names)}}
         federation = {"rounds": 12, "quorum": 5, "deadline": 60.0, "exchange": "updates"}
-        plain = nodes(port, 5, data=data, nodes=addresses, federation=federation, metrics={"every": 5, **more})
-        return setup(plain | {"aggregation": {"f": 1}})
+        settings = make_star_settings(
+            port, 5, data=data, nodes=addresses, federation=federation, metrics={"every": 5, **more}
+        )
+        return deploy_settings(settings | {"aggregation": {"f": 1}})
 
     lines, warnings = [], []
-    server = Server(deployment(no_samples), SERVER, say=lines.append, warn=warnings.append)
-    sites = [*[deployment(honest_site)] * 3, deployment(site_with_swapped_labels), deployment(honest_site, sites=False)]
+    server = Server(deploy_with_loader(load_empty_site), SERVER, say=lines.append, warn=warnings.append)
+    sites = [
+        *[deploy_with_loader(load_honest_site)] * 3,
+        deploy_with_loader(load_site_with_swapped_labels),
+        deploy_with_loader(load_honest_site, sites=False),
+    ]
 
-    async def run():
+    async def run_nodes():
         async with asyncio.timeout(300):
             return await asyncio.gather(server.run(), *(Worker(site, node).run() for node, site in enumerate(sites)))
 
-    outcome, north, *_, swapped, _ = asyncio.run(run())
+    outcome, north, *_, swapped, _ = asyncio.run(run_nodes())
     assert [report.round + 1 for report in server.history if report.sites] == [5, 10, 12]
     assert max(report.seconds for report in server.history) < 60
     last = server.history[-1]
@@ -128,7 +134,7 @@ def test_a_server_without_test_data_has_the_metrics_of_its_sites():
 def test_a_run_shows_each_site_by_name_in_its_summary_and_page(tmp_path):
     (tmp_path / "run.toml").write_text(
         "federation.rounds = 2\nnodes.count = 3\nnodes.addresses.1.name = '<b>south'\ndata.own_test = 0.25\n"
-        f"data.name = '{__name__}:honest_site'\nmetrics.file = '{tmp_path / 'rounds.jsonl'}'"
+        f"data.name = '{__name__}:load_honest_site'\nmetrics.file = '{tmp_path / 'rounds.jsonl'}'"
     )
     sites = json.loads(CliRunner().invoke(group, ["run", str(tmp_path / "run.toml"), "--json"]).stdout)["sites"]
     assert list(sites) == ["node-0", "<b>south", "node-2"]
@@ -142,30 +148,30 @@ def test_a_run_shows_each_site_by_name_in_its_summary_and_page(tmp_path):
 def test_check_names_the_attacks_of_byzantine_nodes_alone(tmp_path):
     (tmp_path / "run.toml").write_text("nodes.count = 5\nattack.name = {0 = 'ipm', 1 = 'ipm', 4 = 'alie'}")
 
-    def checked(byzantine):
-        words = ["run", str(tmp_path / "run.toml"), "--check", "--set", f"nodes.byzantine={byzantine}"]
-        return CliRunner().invoke(group, words).stdout
+    def invoke_run_check(byzantine):
+        arguments = ["run", str(tmp_path / "run.toml"), "--check", "--set", f"nodes.byzantine={byzantine}"]
+        return CliRunner().invoke(group, arguments).stdout
 
-    assert "5 nodes, 2 Byzantine (node 3: sign_flip, node 4: alie);" in checked(2)
-    assert "5 nodes, 0 Byzantine;" in checked(0)
+    assert "5 nodes, 2 Byzantine (node 3: sign_flip, node 4: alie);" in invoke_run_check(2)
+    assert "5 nodes, 0 Byzantine;" in invoke_run_check(0)
 
 
 def test_new_columns_follow_the_old_ones_and_a_resumed_table_keeps_its_own(tmp_path):
     path, empty = tmp_path / "rounds.csv", RoundReport(0, 1.0, (0,), time="noon")
     measured = replace(empty, round=1, metrics={"loss": 2.0, 'recall/a,"b': 0.5}, sites={0: {"auc": 1}}, names={0: "n"})
 
-    def write(done, *reports):
+    def write_reports(done, *reports):
         with closing(RoundFile(path, done=done, extend=True)) as file:
             for report in reports:
                 file(report)
         return list(csv.reader(path.read_text().splitlines()))
 
-    write(0, empty)
-    rows = write(1, measured)
+    write_reports(0, empty)
+    rows = write_reports(1, measured)
     assert [row[6:] for row in rows] == [
         ["accuracy", "loss", "time", 'recall/a,"b', "site/n/auc"],
         ["", "", "noon", "", ""],
         ["", "2.0", "noon", "0.5", "1"],
     ]
-    assert write(2, replace(measured, round=2, metrics={"loss": 1.0, "new": 1.0}))[:3] == rows
+    assert write_reports(2, replace(measured, round=2, metrics={"loss": 1.0, "new": 1.0}))[:3] == rows
     assert [file.name for file in tmp_path.iterdir()] == ["rounds.csv"]

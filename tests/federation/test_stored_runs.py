@@ -1,4 +1,4 @@
-"""Checkpoints grow with the rounds, are never replaced in silence, and a full disk loses no best round."""
+"""Stored history, backups of earlier checkpoints, and the choice of the best round, also on a full disk."""
 
 import asyncio
 
@@ -19,7 +19,7 @@ from byzflow.federation.runtime.checkpoint import FILE_NAME
 from byzflow.federation.runtime.model_writer import ModelWriter
 from byzflow.federation.runtime.stored_history import StoredHistory
 from byzflow.learning.linear_solver import LinearSolver
-from tests.federation.remote_runs import free_port, nodes, setup, star
+from tests.federation.remote_runs import deploy_settings, free_port, make_star_settings, run_star
 
 X = torch.randn(40, 2, generator=torch.Generator().manual_seed(0))
 DATA = X, (X[:, 0] > 0).long()
@@ -30,14 +30,14 @@ def short_checkpoints(monkeypatch):
     monkeypatch.setattr(stored_history, "MAX_HELD_REPORTS", 2)
 
 
-def train(rounds, folder, **options):
+def train_with_checkpoint(rounds, folder, **options):
     torch.manual_seed(0)
     node = LearnerNode(torch.nn.Linear(2, 2), DATA, lr=0.1, test=DATA)
     return Federation([node], "star", "mean", checkpoint=Checkpoint(folder, **options)).train(rounds)
 
 
 def test_the_bytes_of_all_checkpoints_grow_with_the_rounds(tmp_path):
-    def count_bytes(rounds):
+    def count_written_bytes(rounds):
         stored, history = StoredHistory(tmp_path / str(rounds)), []
         written = 0
         for round in range(rounds):
@@ -45,19 +45,19 @@ def test_the_bytes_of_all_checkpoints_grow_with_the_rounds(tmp_path):
             written += len(str(stored.store_reports(history)))
         return written + (tmp_path / f"{rounds}.history").stat().st_size
 
-    assert count_bytes(90) < 3.3 * count_bytes(30)
+    assert count_written_bytes(90) < 3.3 * count_written_bytes(30)
 
 
 @pytest.mark.parametrize("damage", ["none", "newest checkpoint", "history", "no history"])
 def test_a_resumed_run_has_its_reports_or_says_that_it_lacks_them(tmp_path, caplog, recwarn, damage):
-    whole = train(13, None).metric("loss")
-    train(6, tmp_path)
+    whole = train_with_checkpoint(13, None).metric("loss")
+    train_with_checkpoint(6, tmp_path)
     if damage == "no history":
         (tmp_path / f"{FILE_NAME}.history").unlink()
     elif damage != "none":
         (tmp_path / (f"{FILE_NAME}.history" if damage == "history" else FILE_NAME)).write_bytes(b"[]\n")
-    train(5 if damage == "newest checkpoint" else 4, tmp_path, resume=True)
-    later = train(3, tmp_path, resume=True)
+    train_with_checkpoint(5 if damage == "newest checkpoint" else 4, tmp_path, resume=True)
+    later = train_with_checkpoint(3, tmp_path, resume=True)
     assert [report.round for report in later] == list(range(13))
     assert later.metric("loss") == whole[6 if "history" in damage else 0 :]
     assert caplog.text.count("has no metrics of its first 6 rounds") == ("history" in damage)
@@ -65,44 +65,46 @@ def test_a_resumed_run_has_its_reports_or_says_that_it_lacks_them(tmp_path, capl
 
 @pytest.mark.parametrize(("lost_bytes", "lost_rounds"), [(1, []), (10, [5])])
 def test_a_history_that_is_cut_short_gives_its_whole_reports_and_is_kept(tmp_path, caplog, lost_bytes, lost_rounds):
-    whole = train(10, None).metric("loss")
-    train(6, tmp_path)
+    whole = train_with_checkpoint(10, None).metric("loss")
+    train_with_checkpoint(6, tmp_path)
     history = tmp_path / f"{FILE_NAME}.history"
     history.write_bytes(damaged := history.read_bytes()[:-lost_bytes])
     (tmp_path / f"{history.name}.damaged").write_bytes(b"of an earlier accident")
-    train(1, tmp_path, resume=True)
-    later = train(3, tmp_path, resume=True)
+    train_with_checkpoint(1, tmp_path, resume=True)
+    later = train_with_checkpoint(3, tmp_path, resume=True)
     assert later.metric("loss") == [loss for round, loss in enumerate(whole) if round not in lost_rounds]
     assert {file.read_bytes() for file in tmp_path.glob("*.damaged*")} == {damaged, b"of an earlier accident"}
     assert caplog.text.count("rounds 6 to 6") == len(lost_rounds)
 
 
 def test_a_run_that_starts_anew_keeps_the_earlier_checkpoint(tmp_path, caplog):
-    whole = train(9, None).metric("loss")
-    train(7, tmp_path)
+    whole = train_with_checkpoint(9, None).metric("loss")
+    train_with_checkpoint(7, tmp_path)
     assert not caplog.text
     for _ in range(2):
-        train(4, tmp_path)
-    kept = tmp_path / f"{FILE_NAME}.after-7-rounds"
+        train_with_checkpoint(4, tmp_path)
+    backup = tmp_path / f"{FILE_NAME}.after-7-rounds"
     assert "without --resume" in caplog.text
-    assert kept.name in caplog.text
-    assert train(2, kept, resume=True).metric("loss") == whole
+    assert backup.name in caplog.text
+    assert train_with_checkpoint(2, backup, resume=True).metric("loss") == whole
 
 
 @pytest.mark.slow
 def test_each_command_refuses_the_checkpoint_of_the_other(tmp_path):
-    def configure(folder, resume):
-        return nodes(free_port(), 3, federation={"rounds": 2, "checkpoint": str(tmp_path / folder), "resume": resume})
+    def make_settings(folder, resume):
+        return make_star_settings(
+            free_port(), 3, federation={"rounds": 2, "checkpoint": str(tmp_path / folder), "resume": resume}
+        )
 
-    asyncio.run(star(configure("node", False)))
-    build_federation(parse_config(configure("run", False), "file"), "star").train(2)
+    asyncio.run(run_star(make_settings("node", False)))
+    build_federation(parse_config(make_settings("run", False), "file"), "star").train(2)
     with pytest.raises(FederationError, match=r"written by the server of `byzflow node`.*folder of its own"):
-        build_federation(parse_config(configure("node", True), "file"), "star")
+        build_federation(parse_config(make_settings("node", True), "file"), "star")
     with pytest.raises(FederationError, match=r"written by the server of `byzflow node`"):
-        train(1, tmp_path / "node", resume=True)
+        train_with_checkpoint(1, tmp_path / "node", resume=True)
     with pytest.raises(FederationError, match=r"written by `byzflow run`.*folder of its own"):
-        make_process(setup(configure("run", True)), "server")
-    asyncio.run(star(configure("node", False)))
+        make_process(deploy_settings(make_settings("run", True)), "server")
+    asyncio.run(run_star(make_settings("node", False)))
     assert memory.load_state(tmp_path / "node" / f"{FILE_NAME}.after-2-rounds")["rounds"] == 2
 
 
@@ -117,7 +119,7 @@ def test_the_settings_of_a_resumed_run_read_its_checkpoint_once(tmp_path, monkey
     assert len(loaded) == 1
 
 
-class Training:
+class ModelWriterHarness:
     """A writer whose model is the number of its round, on a disk that can be full."""
 
     def __init__(self, file, monkeypatch):
@@ -147,56 +149,60 @@ class Training:
             self.model += 1
             asyncio.run(self.writer.add_round(report, is_evaluated=True))
 
-    def finish(self):
+    def save_and_read_round(self):
         asyncio.run(self.writer.save(9, is_end=True))
         with safe_open(self.file, "pt") as file:
             return int(file.get_tensor("round"))
 
 
 @pytest.fixture
-def training(tmp_path, monkeypatch):
-    return Training(tmp_path / "model.safetensors", monkeypatch)
+def writer_harness(tmp_path, monkeypatch):
+    return ModelWriterHarness(tmp_path / "model.safetensors", monkeypatch)
 
 
-def test_a_best_round_that_the_disk_refused_is_written_later(training):
-    training.add_rounds(0.4)
-    training.is_full = True
-    training.add_rounds(0.8, 0.9, 0.7)
+def test_a_best_round_that_the_disk_refused_is_written_later(writer_harness):
+    writer_harness.add_rounds(0.4)
+    writer_harness.is_full = True
+    writer_harness.add_rounds(0.8, 0.9, 0.7)
     with pytest.raises(NotWritten):
-        training.finish()
-    training.is_full = False
-    assert (training.finish(), len(training.warnings)) == (3, 1)
+        writer_harness.save_and_read_round()
+    writer_harness.is_full = False
+    assert (writer_harness.save_and_read_round(), len(writer_harness.warnings)) == (3, 1)
 
 
-def test_a_restart_after_a_full_disk_does_not_hand_out_the_old_round(training):
-    training.add_rounds(0.4)
-    training.is_full = True
-    training.add_rounds(0.9)
-    was_outdated, training.writer, training.is_full = training.writer.is_outdated, training.make_writer(), False
-    training.writer.resume(was_outdated)
-    assert training.finish() == 2
+def test_a_restart_after_a_full_disk_does_not_hand_out_the_old_round(writer_harness):
+    writer_harness.add_rounds(0.4)
+    writer_harness.is_full = True
+    writer_harness.add_rounds(0.9)
+    was_outdated, writer_harness.writer, writer_harness.is_full = (
+        writer_harness.writer.is_outdated,
+        writer_harness.make_writer(),
+        False,
+    )
+    writer_harness.writer.resume(was_outdated)
+    assert writer_harness.save_and_read_round() == 2
 
 
 @pytest.mark.parametrize(
-    ("later", "sites", "kept"),
+    ("later", "sites", "saved_round"),
     [([0.9], [0, 1, 2], 2), ([0.3], [0, 1, 2], 1), ([0.3], [1, 2, 3], 2), ([None], [], 2), ([None, 0.3], [0, 1, 2], 1)],
 )
-def test_a_round_that_cannot_be_compared_is_not_worse(training, later, sites, kept):
-    training.add_rounds(0.4, sites=[0, 1, 2])
-    training.add_rounds(*later, sites=sites)
-    assert training.finish() == kept
+def test_a_round_that_cannot_be_compared_is_not_worse(writer_harness, later, sites, saved_round):
+    writer_harness.add_rounds(0.4, sites=[0, 1, 2])
+    writer_harness.add_rounds(*later, sites=sites)
+    assert writer_harness.save_and_read_round() == saved_round
 
 
-@pytest.mark.parametrize(("last_loss", "kept"), [(0.503, 3), (0.52, 2)])
-def test_the_last_round_is_preferred_if_its_loss_is_nearly_the_lowest(training, last_loss, kept):
-    writer = training.writer = training.make_writer("loss", LinearSolver(is_robust=True))
+@pytest.mark.parametrize(("last_loss", "saved_round"), [(0.503, 3), (0.52, 2)])
+def test_the_last_round_is_preferred_if_its_loss_is_nearly_the_lowest(writer_harness, last_loss, saved_round):
+    writer = writer_harness.writer = writer_harness.make_writer("loss", LinearSolver(is_robust=True))
     for round, loss in enumerate([0.7, 0.5, last_loss]):
-        training.model += 1
+        writer_harness.model += 1
         asyncio.run(writer.add_round(RoundReport(round, 0, (), {"loss": loss})))
-    assert training.finish() == kept
+    assert writer_harness.save_and_read_round() == saved_round
 
 
-def test_a_model_with_nan_never_replaces_the_best_one(training):
-    training.add_rounds(0.4, None, sites=[0, 1, 2])
-    training.model = torch.nan
-    assert training.finish() == 1
+def test_a_model_with_nan_never_replaces_the_best_one(writer_harness):
+    writer_harness.add_rounds(0.4, None, sites=[0, 1, 2])
+    writer_harness.model = torch.nan
+    assert writer_harness.save_and_read_round() == 1

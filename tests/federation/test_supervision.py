@@ -1,4 +1,4 @@
-"""Nodes on workers that die, hang, freeze, come and go: what is left learns on, to the bit where that was promised."""
+"""Supervision restarts or removes nodes whose workers crash or hang. Nodes can join and leave a run."""
 
 from __future__ import annotations
 
@@ -18,40 +18,42 @@ from byzflow.federation.runtime.members import VirtualNode
 from byzflow.federation.runtime.supervision import PhiAccrual, Supervision, Timeout
 from byzflow.topology.repair import add_node, remove_node
 from byzflow.topology.topology import Topology, topology
-from tests.federation.mortal import Mortal, descriptors
+from tests.federation.crashable_node import CrashableNode, count_open_files
 from tests.forked import forked
 
-NO_BEATS = Supervision(period=0)
+NO_HEARTBEATS = Supervision(period=0)
 
 
-def virtual(n: int, backend: str, folder: Any, deaths: dict[int, tuple[str, ...]], **more: Any) -> list[VirtualNode]:
+def make_virtual_nodes(
+    n: int, backend: str, folder: Any, crash_points: dict[int, tuple[str, ...]], **more: Any
+) -> list[VirtualNode]:
     return [
         VirtualNode(
-            Mortal,
+            CrashableNode,
             k,
             "train-eval",
-            kwargs={"folder": str(folder), "deaths": deaths.get(k, ()), **more},
+            kwargs={"folder": str(folder), "crash_points": crash_points.get(k, ()), **more},
             backend=backend,
         )
         for k in range(n)
     ]
 
 
-async def straight(n: int, graph: str, rounds: int, defence: str = "mean") -> list[dict[str, Any]]:
+async def compute_undisturbed_states(n: int, graph: str, rounds: int, defence: str = "mean") -> list[dict[str, Any]]:
     """The states that an undisturbed run ends with."""
-    nodes = [Mortal(k) for k in range(n)]
+    nodes = [CrashableNode(k) for k in range(n)]
     async with Federation(nodes, graph, defence) as federation:
         await federation.run(rounds)
     return [node.state() for node in nodes]
 
 
-async def states(federation: Federation) -> list[dict[str, Any]]:
+async def fetch_states(federation: Federation) -> list[dict[str, Any]]:
     return [await call_node(federation[id], "state") for id in federation.members]
 
 
-def same(one: list[dict[str, Any]], other: list[dict[str, Any]]) -> bool:
-    return [{k: str(v) for k, v in each.items()} for each in one] == [
-        {k: str(v) for k, v in each.items()} for each in other
+def are_states_equal(actual: list[dict[str, Any]], expected: list[dict[str, Any]]) -> bool:
+    return [{k: str(v) for k, v in state.items()} for state in actual] == [
+        {k: str(v) for k, v in state.items()} for state in expected
     ]
 
 
@@ -62,11 +64,14 @@ def same(one: list[dict[str, Any]], other: list[dict[str, Any]]) -> bool:
 )
 def test_a_killed_worker_of_a_star_leaves_no_trace_in_the_models(tmp_path: Any, moment: str) -> None:
     async def main() -> None:
-        nodes = virtual(2, "inline", tmp_path, {}) + virtual(3, "process:", tmp_path, {2: (moment,)})[2:]
-        async with Federation(nodes, "star", "mean", supervision=NO_BEATS) as federation:
+        nodes = (
+            make_virtual_nodes(2, "inline", tmp_path, {})
+            + make_virtual_nodes(3, "process:", tmp_path, {2: (moment,)})[2:]
+        )
+        async with Federation(nodes, "star", "mean", supervision=NO_HEARTBEATS) as federation:
             history = await federation.run(4)
             assert federation.members[2].restarts == 1
-            assert same(await states(federation), await straight(3, "star", 4))
+            assert are_states_equal(await fetch_states(federation), await compute_undisturbed_states(3, "star", 4))
         assert all(len(report.digests) == 1 for report in history)
         assert next(report.events for report in history if report.events).keys() == {2}
 
@@ -78,12 +83,15 @@ def test_a_killed_worker_of_a_star_leaves_no_trace_in_the_models(tmp_path: Any, 
 @pytest.mark.parametrize("moment", ["honest_gradient:2", "set_parameters:2", "state:3"])
 def test_a_killed_peer_leaves_no_trace_in_the_models(tmp_path: Any, moment: str) -> None:
     async def main() -> None:
-        nodes = virtual(3, "inline", tmp_path, {}) + virtual(4, "process:", tmp_path, {3: (moment,)})[3:]
-        async with Federation(nodes, "ring", "centered_clipping(tau=1)", supervision=NO_BEATS) as federation:
+        nodes = (
+            make_virtual_nodes(3, "inline", tmp_path, {})
+            + make_virtual_nodes(4, "process:", tmp_path, {3: (moment,)})[3:]
+        )
+        async with Federation(nodes, "ring", "centered_clipping(tau=1)", supervision=NO_HEARTBEATS) as federation:
             await federation.run(4)
             assert federation.members[3].restarts == 1
-            expected = await straight(4, "ring", 4, "centered_clipping(tau=1)")
-            assert same(await states(federation), expected)
+            expected = await compute_undisturbed_states(4, "ring", 4, "centered_clipping(tau=1)")
+            assert are_states_equal(await fetch_states(federation), expected)
 
     asyncio.run(main())
 
@@ -93,20 +101,20 @@ def test_kill_9_of_one_of_five_process_nodes(tmp_path: Any) -> None:
     """By somebody else, in the middle of a round: noticed, made again, and the models are those of a quiet run."""
 
     async def main() -> None:
-        before = descriptors()
-        nodes = virtual(5, "process:", tmp_path, {})
-        watched = Supervision(period=0.2, detector=lambda period: Timeout(period, 50))
-        async with Federation(nodes, "star", "mean", supervision=watched) as federation:
+        before = count_open_files()
+        nodes = make_virtual_nodes(5, "process:", tmp_path, {})
+        supervision = Supervision(period=0.2, detector=lambda period: Timeout(period, 50))
+        async with Federation(nodes, "star", "mean", supervision=supervision) as federation:
             await federation.run(2)
-            pid = await federation[3].pid()
+            pid = await federation[3].get_pid()
             running = asyncio.create_task(federation.run(3))
             os.kill(pid, signal.SIGKILL)
             await running
             assert len(federation.history) == 5
             assert federation.members[3].restarts == 1
-            assert await federation[3].pid() != pid
-            assert same(await states(federation), await straight(5, "star", 5))
-        assert descriptors() <= before + 1
+            assert await federation[3].get_pid() != pid
+            assert are_states_equal(await fetch_states(federation), await compute_undisturbed_states(5, "star", 5))
+        assert count_open_files() <= before + 1
         assert asyncio.all_tasks() == {asyncio.current_task()}
 
     asyncio.run(main())
@@ -116,12 +124,12 @@ def test_kill_9_of_one_of_five_process_nodes(tmp_path: Any) -> None:
 @pytest.mark.slow
 def test_a_death_between_rounds_is_noticed_before_the_next(tmp_path: Any) -> None:
     async def main() -> None:
-        nodes = virtual(2, "inline", tmp_path, {}) + virtual(3, "process:", tmp_path, {})[2:]
-        watched = Supervision(period=0.5, detector=lambda period: Timeout(period, 10_000))  # silence proves nothing
-        async with Federation(nodes, supervision=watched, f=0) as federation:
+        nodes = make_virtual_nodes(2, "inline", tmp_path, {}) + make_virtual_nodes(3, "process:", tmp_path, {})[2:]
+        supervision = Supervision(period=0.5, detector=lambda period: Timeout(period, 10_000))  # silence proves nothing
+        async with Federation(nodes, supervision=supervision, f=0) as federation:
             await federation.run(1)
             member = federation.members[2]
-            os.kill(await member.node.pid(), signal.SIGKILL)
+            os.kill(await member.node.get_pid(), signal.SIGKILL)
             async with asyncio.timeout(300):
                 while not member.died:
                     await asyncio.sleep(0.005)
@@ -134,14 +142,14 @@ def test_a_death_between_rounds_is_noticed_before_the_next(tmp_path: Any) -> Non
 @pytest.mark.slow
 def test_a_frozen_worker_counts_as_dead(tmp_path: Any) -> None:
     async def main() -> None:
-        nodes = virtual(2, "inline", tmp_path, {}) + virtual(3, "process:", tmp_path, {})[2:]
-        watched = Supervision(period=0.2, detector=lambda period: Timeout(period, 8))
-        async with Federation(nodes, supervision=watched, f=0) as federation:
+        nodes = make_virtual_nodes(2, "inline", tmp_path, {}) + make_virtual_nodes(3, "process:", tmp_path, {})[2:]
+        supervision = Supervision(period=0.2, detector=lambda period: Timeout(period, 8))
+        async with Federation(nodes, supervision=supervision, f=0) as federation:
             await federation.run(1)
-            os.kill(await federation[2].pid(), signal.SIGSTOP)
+            os.kill(await federation[2].get_pid(), signal.SIGSTOP)
             await federation.run(3)
             assert federation.members[2].restarts >= 1
-            assert same(await states(federation), await straight(3, "star", 4))
+            assert are_states_equal(await fetch_states(federation), await compute_undisturbed_states(3, "star", 4))
 
     asyncio.run(main())
     assert not forked()
@@ -151,25 +159,27 @@ def test_a_frozen_worker_counts_as_dead(tmp_path: Any) -> None:
 @pytest.mark.parametrize("backend", ["process:", "thread:"])
 def test_a_call_that_never_returns_counts_as_a_death(tmp_path: Any, backend: str) -> None:
     async def main() -> None:
-        nodes = virtual(2, "inline", tmp_path, {})
-        nodes += virtual(3, backend, tmp_path, {2: ("apply_server_gradient:2",)}, hangs=backend == "process:")[2:]
+        nodes = make_virtual_nodes(2, "inline", tmp_path, {})
+        nodes += make_virtual_nodes(
+            3, backend, tmp_path, {2: ("apply_server_gradient:2",)}, hangs=backend == "process:"
+        )[2:]
         if backend == "thread:":
-            nodes[2] = VirtualNode(Sleeper, 2, "train-eval", kwargs={"folder": str(tmp_path)}, backend=backend)
+            nodes[2] = VirtualNode(OnceHangingNode, 2, "train-eval", kwargs={"folder": str(tmp_path)}, backend=backend)
         policy = Supervision(period=0, call_timeout=4.0)
         async with Federation(nodes, supervision=policy, f=0) as federation:
             await federation.run(3)
             assert federation.members[2].restarts == 1
-            assert same(await states(federation), await straight(3, "star", 3))
+            assert are_states_equal(await fetch_states(federation), await compute_undisturbed_states(3, "star", 3))
 
     asyncio.run(main())
     assert not forked()
 
 
-class Sleeper(Mortal):
+class OnceHangingNode(CrashableNode):
     """Hangs once, where it can be let go: threads cannot be killed."""
 
     async def apply_server_gradient(self, gradient: Any) -> None:  # type: ignore[override]
-        self.deaths = ()
+        self.crash_points = ()
         self.calls["apply"] = self.calls.get("apply", 0) + 1
         try:
             (__import__("pathlib").Path(self.folder) / "slept").touch(exist_ok=False)
@@ -181,8 +191,8 @@ class Sleeper(Mortal):
 @pytest.mark.slow
 def test_a_star_without_kept_versions_takes_the_majoritys_model(tmp_path: Any) -> None:
     async def main() -> None:
-        nodes = virtual(3, "inline", tmp_path, {})
-        nodes += virtual(4, "process:", tmp_path, {3: ("honest_gradient:3",)})[3:]
+        nodes = make_virtual_nodes(3, "inline", tmp_path, {})
+        nodes += make_virtual_nodes(4, "process:", tmp_path, {3: ("honest_gradient:3",)})[3:]
         policy = Supervision(period=0, keep_every=0)
         async with Federation(nodes, supervision=policy, f=0) as federation:
             history = await federation.run(5)
@@ -197,8 +207,8 @@ def test_a_star_without_kept_versions_takes_the_majoritys_model(tmp_path: Any) -
 @pytest.mark.slow
 def test_two_of_five_peers_are_lost_and_the_others_go_on(tmp_path: Any) -> None:
     async def main() -> None:
-        nodes = virtual(3, "inline", tmp_path, {})
-        nodes += virtual(5, "process:", tmp_path, {3: ("honest_gradient:2",), 4: ("set_parameters:3",)})[3:]
+        nodes = make_virtual_nodes(3, "inline", tmp_path, {})
+        nodes += make_virtual_nodes(5, "process:", tmp_path, {3: ("honest_gradient:2",), 4: ("set_parameters:3",)})[3:]
         policy = Supervision(period=0, max_restarts=0, min_nodes=3)
         async with Federation(nodes, "ring", "mean", supervision=policy, rounds=Rounds(patience=10)) as federation:
             history = await federation.run(5)
@@ -215,8 +225,8 @@ def test_two_of_five_peers_are_lost_and_the_others_go_on(tmp_path: Any) -> None:
 @pytest.mark.slow
 def test_below_min_nodes_the_run_stops_and_says_so(tmp_path: Any) -> None:
     async def main() -> None:
-        nodes = virtual(2, "inline", tmp_path, {})
-        nodes += virtual(3, "process:", tmp_path, {2: ("honest_gradient:3",)})[2:]
+        nodes = make_virtual_nodes(2, "inline", tmp_path, {})
+        nodes += make_virtual_nodes(3, "process:", tmp_path, {2: ("honest_gradient:3",)})[2:]
         policy = Supervision(period=0, max_restarts=0, min_nodes=3)
         federation = Federation(nodes, supervision=policy, f=0)
         with pytest.raises(FederationError, match=r"2 is lost .* 2 training nodes are left, of at least 3") as error:
@@ -237,17 +247,20 @@ def test_below_min_nodes_the_run_stops_and_says_so(tmp_path: Any) -> None:
 def test_a_node_that_keeps_dying_is_lost(tmp_path: Any) -> None:
     async def main() -> None:
         moments = tuple(f"honest_gradient:{k}" for k in range(1, 9))
-        for policy, restarts, why in [
+        for policy, restarts, reason in [
             (Supervision(period=0, max_restarts=1, max_task_retries=5), 1, "max_restarts"),
             (Supervision(period=0, max_restarts=5, max_task_retries=0), 0, "max_task_retries is 0"),
         ]:
-            folder = tmp_path / why
+            folder = tmp_path / reason
             folder.mkdir()
-            nodes = virtual(2, "inline", folder, {}) + virtual(3, "process:", folder, {2: moments})[2:]
+            nodes = (
+                make_virtual_nodes(2, "inline", folder, {})
+                + make_virtual_nodes(3, "process:", folder, {2: moments})[2:]
+            )
             async with Federation(nodes, supervision=policy, f=0) as federation:
                 history = await federation.run(2)
                 assert federation.members[2].restarts == restarts
-                assert why in federation.members[2].lost
+                assert reason in federation.members[2].lost
                 assert history[-1].connected == (0, 1)
 
     asyncio.run(main())
@@ -256,15 +269,17 @@ def test_a_node_that_keeps_dying_is_lost(tmp_path: Any) -> None:
 @pytest.mark.slow
 def test_nodes_that_share_a_worker_die_and_come_back_together(tmp_path: Any) -> None:
     async def main() -> None:
-        nodes = [VirtualNode(Mortal, k, "train-eval") for k in range(6)]
-        async with Federation(nodes, supervision=replace(NO_BEATS, backend="process:", workers=2), f=0) as federation:
+        nodes = [VirtualNode(CrashableNode, k, "train-eval") for k in range(6)]
+        async with Federation(
+            nodes, supervision=replace(NO_HEARTBEATS, backend="process:", workers=2), f=0
+        ) as federation:
             await federation.run(2)
-            pids = [await federation[k].pid() for k in range(6)]
+            pids = [await federation[k].get_pid() for k in range(6)]
             assert len(set(pids)) == 2
             os.kill(pids[0], signal.SIGKILL)
             await federation.run(2)
             assert [federation.members[k].restarts for k in range(6)] == [int(pid == pids[0]) for pid in pids]
-            assert same(await states(federation), await straight(6, "star", 4))
+            assert are_states_equal(await fetch_states(federation), await compute_undisturbed_states(6, "star", 4))
 
     asyncio.run(main())
     assert not forked()
@@ -272,11 +287,11 @@ def test_nodes_that_share_a_worker_die_and_come_back_together(tmp_path: Any) -> 
 
 def test_nodes_come_and_go_in_a_star() -> None:
     async def main() -> None:
-        async with Federation([Mortal(0), Mortal(1)], f=0) as federation:
+        async with Federation([CrashableNode(0), CrashableNode(1)], f=0) as federation:
             await federation.run(2)
             running = asyncio.create_task(federation.run(4))
             await asyncio.sleep(0)
-            await federation.add("late", Mortal(2))
+            await federation.add("late", CrashableNode(2))
             await federation.remove(0)
             history = await running
             assert len(history) == 6
@@ -285,7 +300,7 @@ def test_nodes_come_and_go_in_a_star() -> None:
             assert history[-1].weights == {1: 0.5, "late": 0.5}
             assert [*federation.members] == [1, "late"]
             with pytest.raises(FederationError, match="already"):
-                await federation.add("late", Mortal(2))
+                await federation.add("late", CrashableNode(2))
             with pytest.raises(FederationError, match="unknown node 0"):
                 await federation.remove(0)
             await federation.remove(1)
@@ -298,11 +313,11 @@ def test_nodes_come_and_go_in_a_star() -> None:
 
 def test_nodes_come_and_go_in_a_ring_and_edges_change_in_mid_run() -> None:
     async def main() -> None:
-        nodes = [Mortal(k) for k in range(5)]
+        nodes = [CrashableNode(k) for k in range(5)]
         async with Federation(nodes, "ring", "mean", rounds=Rounds(patience=5)) as federation:
             running = asyncio.create_task(federation.run(12))
             await asyncio.sleep(0)
-            await federation.add(5, Mortal(5))
+            await federation.add(5, CrashableNode(5))
             assert set(federation.topology.neighbours(5)) == {0, 4}
             await federation.remove(2)
             assert {federation.topology.degree(id) for id in federation.members} == {2}
@@ -320,10 +335,10 @@ def test_nodes_come_and_go_in_a_ring_and_edges_change_in_mid_run() -> None:
 
 def test_a_newcomer_of_gossip_starts_from_its_neighbours_models() -> None:
     async def main() -> None:
-        for node in (nodes := [Mortal(0) for _ in range(4)]):
+        for node in (nodes := [CrashableNode(0) for _ in range(4)]):
             node.lr = 0.0
             node.x += 7.0
-        newcomer = Mortal(0)
+        newcomer = CrashableNode(0)
         newcomer.lr = 0.0
         async with Federation(nodes, "full", "median") as federation:
             await federation.run(1)
@@ -337,18 +352,18 @@ def test_a_newcomer_of_gossip_starts_from_its_neighbours_models() -> None:
 
 def test_a_federations_state_in_all_its_states() -> None:
     async def main() -> None:
-        federation = Federation([VirtualNode(Mortal, k) for k in range(3)], f=0)
+        federation = Federation([VirtualNode(CrashableNode, k) for k in range(3)], f=0)
         assert (federation.running, [*federation.members]) == (False, [0, 1, 2])
         assert not federation[1].built
         await federation.run(1)
         assert federation.running
-        assert isinstance(federation[1], Mortal)
+        assert isinstance(federation[1], CrashableNode)
         await federation.stop()
         assert not federation.running
         await federation.stop()
         with pytest.raises(FederationError, match="was stopped; make another"):
             await federation.round()
-        early = Federation([Mortal(0)], f=0)
+        early = Federation([CrashableNode(0)], f=0)
         await early.stop()
         await early.stop()
         assert not early.running
@@ -359,9 +374,9 @@ def test_a_federations_state_in_all_its_states() -> None:
 @pytest.mark.slow
 def test_a_frozen_worker_does_not_hold_up_the_end(tmp_path: Any) -> None:
     async def main() -> None:
-        federation = Federation(virtual(2, "process:", tmp_path, {}), supervision=NO_BEATS, f=0)
+        federation = Federation(make_virtual_nodes(2, "process:", tmp_path, {}), supervision=NO_HEARTBEATS, f=0)
         await federation.run(1)
-        os.kill(await federation[1].pid(), signal.SIGSTOP)
+        os.kill(await federation[1].get_pid(), signal.SIGSTOP)
         running = asyncio.create_task(federation.run(1))
         await asyncio.sleep(0.1)
         await federation.stop()
@@ -378,14 +393,14 @@ def test_a_frozen_worker_does_not_hold_up_the_end(tmp_path: Any) -> None:
 @pytest.mark.slow
 def test_if_one_node_cannot_be_built_none_stays(tmp_path: Any) -> None:
     async def main() -> None:
-        nodes = [*virtual(2, "process:", tmp_path, {}), VirtualNode(Unborn, 2, backend="process:")]
+        nodes = [*make_virtual_nodes(2, "process:", tmp_path, {}), VirtualNode(UnbuildableNode, 2, backend="process:")]
         federation = Federation(nodes, f=0)
         with pytest.raises(OSError, match="no data"):
             await federation.run(1)
         assert not any(node.built for node in nodes)
         assert not forked()
         await federation.stop()
-        shared = [VirtualNode(Mortal, 0), VirtualNode(Unborn, 1)]
+        shared = [VirtualNode(CrashableNode, 0), VirtualNode(UnbuildableNode, 1)]
         with pytest.raises(OSError, match="no data"):
             await Federation(shared, supervision=Supervision(backend="process:", workers=1), f=0).run(1)
         assert not forked()
@@ -394,26 +409,26 @@ def test_if_one_node_cannot_be_built_none_stays(tmp_path: Any) -> None:
     assert not forked()
 
 
-class Unborn(Mortal):
+class UnbuildableNode(CrashableNode):
     def __init__(self) -> None:
         raise OSError("no data")
 
 
 def test_a_stop_while_the_nodes_are_built_leaves_none(tmp_path: Any) -> None:
     async def main() -> None:
-        nodes = virtual(2, "thread:", tmp_path, {})
+        nodes = make_virtual_nodes(2, "thread:", tmp_path, {})
         federation = Federation(nodes, f=0)
-        build, may = federation.state.supervisor.build_nodes, asyncio.Event()
+        build, may_build = federation.state.supervisor.build_nodes, asyncio.Event()
 
-        async def slow(members: Any) -> None:
-            await may.wait()
+        async def build_when_allowed(members: Any) -> None:
+            await may_build.wait()
             await build(members)
 
-        federation.state.supervisor.build_nodes = slow  # type: ignore[method-assign]
+        federation.state.supervisor.build_nodes = build_when_allowed  # type: ignore[method-assign]
         starting = asyncio.create_task(federation.start())
         await asyncio.sleep(0)
         await federation.stop()
-        may.set()
+        may_build.set()
         with pytest.raises(Stopped):
             await starting
         assert not any(node.built for node in nodes)

@@ -13,9 +13,9 @@ def test_declared_sizes_reach_the_pooled_model_also_when_a_small_site_attacks():
     sites = draw_sites(data, [1000, 200, 100, 40], seed=0)
     pooled = pooled_accuracy(data, sites)
 
-    def accuracy(declared, attack=None):
+    def measure_accuracy(declared, attack=None):
         return federated_accuracy(data, sites, declared, attack, rounds=40, lr=2.0)
 
-    assert accuracy(declared=False, attack="sign_flip(scale=10)") < pooled - 2.5
-    assert accuracy(declared=True) > pooled - 1.5
-    assert accuracy(declared=True, attack="sign_flip(scale=10)") > pooled - 2.5
+    assert measure_accuracy(declared=False, attack="sign_flip(scale=10)") < pooled - 2.5
+    assert measure_accuracy(declared=True) > pooled - 1.5
+    assert measure_accuracy(declared=True, attack="sign_flip(scale=10)") > pooled - 2.5

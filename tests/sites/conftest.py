@@ -1,3 +1,3 @@
 """Fixtures for the tests of sites."""
 
-from tests.federation.conftest import _patient_nodes  # noqa: F401 (a fixture)
+from tests.federation.conftest import _quick_tier_timeouts  # noqa: F401 (a fixture)

@@ -15,26 +15,28 @@ from byzflow.config.config import parse_config
 from byzflow.federation.network.messages import Heard
 from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.registry.spec import parse_aggregator
-from tests.federation.remote_runs import nodes, star
+from tests.federation.remote_runs import make_star_settings, run_star
 from tests.ports import free_port
 
 SIZES = [20000, 600, 100, 40]
 
 
-def federation(sizes: Any = SIZES, **sections: Any) -> Federation:
-    plain = {"nodes": {"count": 4, "sizes": sizes}, "data": {"name": "synthetic"}, "model": {"name": "softmax"}}
-    config = parse_config({name: plain.get(name, {}) | sections.get(name, {}) for name in plain | sections}, "the file")
+def make_federation(sizes: Any = SIZES, **sections: Any) -> Federation:
+    settings = {"nodes": {"count": 4, "sizes": sizes}, "data": {"name": "synthetic"}, "model": {"name": "softmax"}}
+    config = parse_config(
+        {name: settings.get(name, {}) | sections.get(name, {}) for name in settings | sections}, "the file"
+    )
     return schemas.find_schema(config)(config)
 
 
 def test_the_mean_weighs_nodes_by_their_sizes(tmp_path: Path) -> None:
-    report = federation(federation={"ledger": str(tmp_path)}).train(1)[0]
+    report = make_federation(federation={"ledger": str(tmp_path)}).train(1)[0]
     assert [*report.weights.values()] == pytest.approx([size / sum(SIZES) for size in SIZES])
     assert '"sizes"' in (tmp_path / "server.jsonl").read_text()
 
 
 def test_a_simulation_takes_the_true_sizes() -> None:
-    run = federation("samples", data={"partition": "quantity_skew"})
+    run = make_federation("samples", data={"partition": "quantity_skew"})
     samples = [run[node].samples() for node in range(4)]
     assert [*run.train(1)[0].weights.values()] == pytest.approx([count / 2000 for count in samples])
 
@@ -47,13 +49,15 @@ def test_sizes_follow_their_nodes_when_some_are_missing_or_rejected() -> None:
 
 
 def test_the_remaining_protection_is_reported(caplog: pytest.LogCaptureFixture) -> None:
-    federation(aggregation={"f": 1})
+    make_federation(aggregation={"f": 1})
     assert "site 0 has 96 % of the weight: you trust it" in caplog.text
 
 
 def test_a_server_process_uses_declared_sizes() -> None:
-    plain = nodes(free_port(), honest=4, nodes={"sizes": SIZES}, aggregation={"aggregator": "arc | caf"})
-    server, _ = asyncio.run(star(plain))
+    settings = make_star_settings(
+        free_port(), honest=4, nodes={"sizes": SIZES}, aggregation={"aggregator": "arc | caf"}
+    )
+    server, _ = asyncio.run(run_star(settings))
     assert server.history[-1].weights[0] > 0.9
 
 
@@ -70,4 +74,4 @@ def test_a_server_process_uses_declared_sizes() -> None:
 )
 def test_sizes_that_cannot_work_are_refused(sizes: Any, sections: dict[str, Any], message: str) -> None:
     with pytest.raises(ByzflowError, match=message):
-        federation(sizes, **sections)
+        make_federation(sizes, **sections)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from typing import Any
 
 import numpy as np
@@ -14,56 +13,23 @@ from msgspec.structs import replace
 from byzflow.errors import DataError
 from byzflow.learning.description.claims import merge_claims
 from byzflow.learning.description.encoding import encode_inputs, encode_labels
-from byzflow.learning.description.inference import describe_site
 from byzflow.learning.description.schema import Array, Description, Input, Label
-from byzflow.learning.samples import Numbers, Samples, Words
-
-Row = dict[str, Any]
-COLUMNS = ("age", "pulse", "smoker", "ward")
-
-
-def make_rows(seed: int, count: int = 30) -> list[Row]:
-    rng = np.random.default_rng(seed)
-    return [
-        {
-            "age": rng.normal(50 + seed % 7, 10),
-            "pulse": math.nan if row % 7 == 0 else rng.normal(80, 5),
-            "smoker": ("no", "yes", "former")[row % 3],
-            "ward": ("A", "B", "C", "D")[row % 4],
-            "outcome": ("well", "mild", "severe")[row // 3 % 3],
-        }
-        for row in range(count)
-    ]
+from tests.sites.site_claims import (
+    COLUMNS,
+    HONEST_CLAIMS,
+    Row,
+    as_samples,
+    describe_rows,
+    get_column,
+    make_rows,
+    replace_column,
+)
 
 
-def as_samples(rows: list[Row], names: Any = COLUMNS) -> Samples:
-    def column(name: str) -> Numbers | Words:
-        cells = [row[name] for row in rows]
-        return Words.from_cells(cells) if isinstance(cells[0], str) else Numbers(np.array(cells))
-
-    return Samples(column("outcome"), "outcome", {name: column(name) for name in names})
-
-
-def claim(rows: list[Row], names: Any = COLUMNS) -> Description:
-    return describe_site(as_samples(rows, names), None, None)
-
-
-def encode(description: Description, rows: list[Row], names: Any = COLUMNS) -> list[tuple[Any, ...]]:
+def encode_rows(description: Description, rows: list[Row], names: Any = COLUMNS) -> list[tuple[Any, ...]]:
     samples = as_samples(rows, names)
     inputs, labels = encode_inputs(description, samples)[0], encode_labels(description.label, samples.labels)[0]
     return [(*x, y) for x, y in zip(inputs.tolist(), labels.tolist(), strict=True)]
-
-
-def with_column(description: Description, name: str, **fields: Any) -> Description:
-    columns = (replace(column, **fields) if column.name == name else column for column in description.columns)
-    return replace(description, columns=tuple(columns))
-
-
-def column_of(description: Description, name: str) -> Input:
-    return next(column for column in description.columns if column.name == name)
-
-
-HONEST = [claim(make_rows(seed)) for seed in range(3)]
 
 
 @settings(max_examples=40, deadline=None, derandomize=True)
@@ -78,51 +44,62 @@ HONEST = [claim(make_rows(seed)) for seed in range(3)]
 def test_each_row_is_encoded_as_before(seed: int, f: int, site: int, order: Any, names: Any, taken: str) -> None:
     """One site shuffles its rows and columns, and then loses a word or a class."""
     sites = [make_rows(seed + other) for other in range(4)]
-    others = [claim(rows) for other, rows in enumerate(sites) if other != site]
-    description = merge_claims([claim(rows) for rows in sites], f)
-    before = encode(description, sites[site])
+    others = [describe_rows(rows) for other, rows in enumerate(sites) if other != site]
+    description = merge_claims([describe_rows(rows) for rows in sites], f)
+    before = encode_rows(description, sites[site])
 
     shuffled = [sites[site][row] for row in order]
-    assert merge_claims([claim(shuffled, names), *others], f) == description
-    assert encode(description, shuffled, names) == [before[row] for row in order]
+    assert merge_claims([describe_rows(shuffled, names), *others], f) == description
+    assert encode_rows(description, shuffled, names) == [before[row] for row in order]
 
-    kept = [row for row in order if taken not in sites[site][row].values()]
-    fewer = [sites[site][row] for row in kept]
-    assert encode(description, fewer, names) == [before[row] for row in kept]
-    agreed_anew = merge_claims([claim(fewer, names), *others], f)  # other rows have other means, and the same words
-    assert [row[2:] for row in encode(agreed_anew, fewer, names)] == [before[row][2:] for row in kept]
+    kept_rows = [row for row in order if taken not in sites[site][row].values()]
+    fewer = [sites[site][row] for row in kept_rows]
+    assert encode_rows(description, fewer, names) == [before[row] for row in kept_rows]
+    agreed_anew = merge_claims(
+        [describe_rows(fewer, names), *others], f
+    )  # other rows have other means, and the same words
+    assert [row[2:] for row in encode_rows(agreed_anew, fewer, names)] == [before[row][2:] for row in kept_rows]
 
 
 @pytest.mark.parametrize(("centre", "scale"), [(1e100, 1e100), (-1e100, 0.0), (50.0, 1e-300), (None, None)])
 def test_a_false_claim_leaves_the_scale_among_the_honest_ones(centre: Any, scale: Any) -> None:
-    age = column_of(merge_claims([*HONEST, with_column(HONEST[0], "age", centre=centre, scale=scale)], 1), "age")
-    honest = [column_of(site, "age") for site in HONEST]
+    age = get_column(
+        merge_claims([*HONEST_CLAIMS, replace_column(HONEST_CLAIMS[0], "age", centre=centre, scale=scale)], 1), "age"
+    )
+    honest = [get_column(site, "age") for site in HONEST_CLAIMS]
     assert min(site.centre for site in honest) <= age.centre <= max(site.centre for site in honest)
     assert min(site.scale for site in honest) <= age.scale <= 1.1 * max(site.scale for site in honest)
 
 
 def test_a_false_claim_never_makes_the_inputs_of_a_rare_column_large() -> None:
-    empty = [with_column(site, "age", centre=None, scale=None) for site in HONEST[1:]]
-    description = merge_claims([HONEST[0], *empty, with_column(HONEST[0], "age", centre=-1e6, scale=0.0)], 1)
-    assert max(abs(row[0]) for row in encode(description, make_rows(0))) < 2
+    empty = [replace_column(site, "age", centre=None, scale=None) for site in HONEST_CLAIMS[1:]]
+    description = merge_claims(
+        [HONEST_CLAIMS[0], *empty, replace_column(HONEST_CLAIMS[0], "age", centre=-1e6, scale=0.0)], 1
+    )
+    assert max(abs(row[0]) for row in encode_rows(description, make_rows(0))) < 2
 
 
 def test_a_false_claim_does_not_blow_up_the_width() -> None:
     words = tuple(f"w{number}" for number in range(2000))
     columns = tuple(Input(name=word, kind="number", centre=0.0, scale=1.0) for word in words)
-    false = with_column(with_column(HONEST[0], "smoker", words=words), "age", kind="word", words=words)
-    false = replace(false, label=Label(classes=words), columns=(*false.columns, *columns, *columns))
-    honest = merge_claims(HONEST, 1)
-    for lie in (false, Description(label=Label(centre=0.0, scale=1.0), array=Array(shape=(9999,), low=0, high=1))):
-        description = merge_claims([*HONEST, lie], 1)
+    false_claim = replace_column(
+        replace_column(HONEST_CLAIMS[0], "smoker", words=words), "age", kind="word", words=words
+    )
+    false_claim = replace(false_claim, label=Label(classes=words), columns=(*false_claim.columns, *columns, *columns))
+    honest = merge_claims(HONEST_CLAIMS, 1)
+    for lie in (
+        false_claim,
+        Description(label=Label(centre=0.0, scale=1.0), array=Array(shape=(9999,), low=0, high=1)),
+    ):
+        description = merge_claims([*HONEST_CLAIMS, lie], 1)
         assert (description.shape, description.label) == (honest.shape, honest.label) == ((9,), honest.label)
 
 
 def test_a_word_and_a_class_of_one_site_count() -> None:
     rows = make_rows(3)
     rows[0] |= {"smoker": "pipe", "outcome": "dead"}
-    description = merge_claims([*HONEST, claim(rows)], 1, trusted_classes=["unborn"])
-    assert "pipe" in column_of(description, "smoker").words
+    description = merge_claims([*HONEST_CLAIMS, describe_rows(rows)], 1, trusted_classes=["unborn"])
+    assert "pipe" in get_column(description, "smoker").words
     assert description.label.classes == ("dead", "mild", "severe", "unborn", "well")
 
 
@@ -133,29 +110,36 @@ def test_sites_may_spell_words_codes_and_names_differently() -> None:
         for row in rows
     ]
     names, other_names = ("age", "smoker", "ward"), ("Age", "smoker", "ward")
-    description = merge_claims([claim(rows, names), claim(other, other_names), claim(other, other_names)], 0)
+    description = merge_claims(
+        [describe_rows(rows, names), describe_rows(other, other_names), describe_rows(other, other_names)], 0
+    )
     assert description.shape == (6,)
-    assert encode(description, rows, names) == encode(description, other, other_names)
+    assert encode_rows(description, rows, names) == encode_rows(description, other, other_names)
 
 
 def test_a_column_that_is_constant_at_each_site_keeps_its_spread() -> None:
-    sites = [with_column(site, "age", centre=10.0 * place, scale=0.0) for place, site in enumerate(HONEST)]
-    assert column_of(merge_claims(sites, 0), "age").scale == pytest.approx(np.std([0, 10, 20]), rel=1e-3)
-    sites = [with_column(site, "age", centre=0.1, scale=0.0) for site in HONEST]
-    assert column_of(merge_claims(sites, 0), "age").kind == "unused"
+    sites = [replace_column(site, "age", centre=10.0 * place, scale=0.0) for place, site in enumerate(HONEST_CLAIMS)]
+    assert get_column(merge_claims(sites, 0), "age").scale == pytest.approx(np.std([0, 10, 20]), rel=1e-3)
+    sites = [replace_column(site, "age", centre=0.1, scale=0.0) for site in HONEST_CLAIMS]
+    assert get_column(merge_claims(sites, 0), "age").kind == "unused"
 
 
 def test_images_get_an_honest_size_and_range() -> None:
-    def images(shape: tuple[int, ...], high: float) -> Description:
-        return Description(label=HONEST[0].label, array=Array(shape=shape, low=0, high=high, images=True))
+    def make_image_claim(shape: tuple[int, ...], high: float) -> Description:
+        return Description(label=HONEST_CLAIMS[0].label, array=Array(shape=shape, low=0, high=high, images=True))
 
-    claims = [images((1, 8, 8), 3000), images((3, 16, 12), 3700), images((3, 32, 32), 4095), images((99, 9999, 1), 1e9)]
+    claims = [
+        make_image_claim((1, 8, 8), 3000),
+        make_image_claim((3, 16, 12), 3700),
+        make_image_claim((3, 32, 32), 4095),
+        make_image_claim((99, 9999, 1), 1e9),
+    ]
     assert merge_claims(claims, 1).array == Array(shape=(3, 16, 8), low=0, high=4095, images=True)
 
 
 def test_one_class_at_all_sites_is_an_error() -> None:
     with pytest.raises(DataError, match="only the class 'well'"):
-        merge_claims([replace(site, label=Label(classes=("well",))) for site in HONEST], 0)
+        merge_claims([replace(site, label=Label(classes=("well",))) for site in HONEST_CLAIMS], 0)
 
 
 @pytest.mark.parametrize(

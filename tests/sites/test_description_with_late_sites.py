@@ -12,12 +12,12 @@ from msgspec.structs import replace
 from byzflow.errors import DataError, QuorumLost, SpecError
 from byzflow.learning.description.claims import merge_claims
 from byzflow.learning.description.schema import Array, Description, Label
-from tests.federation.remote_runs import eventually
-from tests.sites.runs import SITES, Sites
-from tests.sites.test_description import HONEST, column_of, with_column
+from tests.federation.remote_runs import wait_until
+from tests.sites.site_claims import HONEST_CLAIMS, get_column, replace_column
+from tests.sites.site_runs import SITES_FOLDER, SiteRun
 
-RIGHT, NO_FILE, PATIENCE_S = "right.csv", "nowhere.csv", 300
-TABLE = HONEST[0]
+CLEAN_CSV, NO_FILE, PATIENCE_S = "right.csv", "nowhere.csv", 300
+TABLE = HONEST_CLAIMS[0]
 IMAGES = Description(label=TABLE.label, array=Array(shape=(3, 32, 32), low=0, high=255, images=True))
 TARGET = replace(TABLE, label=Label(name="outcome", centre=5.0, scale=2.0))
 
@@ -26,15 +26,15 @@ def rename_age(claim: Description) -> Description:
     return Description.from_json(claim.to_json().replace(b'"age"', b'"years"'))
 
 
-LIES = {
+HONEST_AND_FALSE_CLAIMS = {
     "name of a column": (TABLE, rename_age(TABLE)),
-    "kind": (TABLE, with_column(TABLE, "age", kind="word", words=("old",), centre=None, scale=None)),
-    "unused": (TABLE, with_column(TABLE, "age", kind="unused", centre=None, scale=None)),
-    "centre": (TABLE, with_column(TABLE, "age", centre=1e6)),
-    "scale": (TABLE, with_column(TABLE, "age", scale=1e6)),
-    "words": (TABLE, with_column(TABLE, "ward", words=("Z",))),
-    "no words": (TABLE, with_column(TABLE, "ward", words=())),
-    "missing values": (with_column(TABLE, "age", missing=("-1",)), TABLE),
+    "kind": (TABLE, replace_column(TABLE, "age", kind="word", words=("old",), centre=None, scale=None)),
+    "unused": (TABLE, replace_column(TABLE, "age", kind="unused", centre=None, scale=None)),
+    "centre": (TABLE, replace_column(TABLE, "age", centre=1e6)),
+    "scale": (TABLE, replace_column(TABLE, "age", scale=1e6)),
+    "words": (TABLE, replace_column(TABLE, "ward", words=("Z",))),
+    "no words": (TABLE, replace_column(TABLE, "ward", words=())),
+    "missing values": (replace_column(TABLE, "age", missing=("-1",)), TABLE),
     "classes": (TABLE, replace(TABLE, label=Label(name="outcome", classes=("mild",)))),
     "name of the label": (TABLE, replace(TABLE, label=replace(TABLE.label, name="age"))),
     "task": (TARGET, TABLE),
@@ -46,118 +46,125 @@ LIES = {
 }
 
 
-def make_sites(folder: Path, count: int, *settings: str, f: int = 1, peers: int = 0) -> Sites:
-    return Sites(folder, f"nodes.count={count}", f"aggregation.f={f}", "federation.rounds=2", *settings, peers=peers)
+def make_sites(folder: Path, count: int, *settings: str, f: int = 1, peers: int = 0) -> SiteRun:
+    return SiteRun(folder, f"nodes.count={count}", f"aggregation.f={f}", "federation.rounds=2", *settings, peers=peers)
 
 
-def end_patience_after(process: Any, claims: int) -> None:
+def time_out_after_claims(process: Any, claims: int) -> None:
     """Let the patience of a node end when it has so many claims."""
     wait = process._wait_until
 
-    async def wait_until(condition: Any, seconds: float | None) -> bool:
+    async def wait_until_claim_count(condition: Any, seconds: float | None) -> bool:
         await wait(lambda: condition() or (seconds == PATIENCE_S and len(process._claims) >= claims), seconds)
         return bool(condition())
 
-    process._wait_until = wait_until
+    process._wait_until = wait_until_claim_count
 
 
-def decide(folder: Path, count: int, claims: list[Description | bytes], f: int = 1) -> Description:
+def merge_claims_at_timeout(folder: Path, count: int, claims: list[Description | bytes], f: int = 1) -> Description:
     """Return the description of a server that has only these claims when its patience ends."""
     server = make_sites(folder, count, f=f).process("server", NO_FILE)
-    server._claims = {node: each if isinstance(each, bytes) else each.to_json() for node, each in enumerate(claims)}
-    end_patience_after(server, len(claims))
+    server._claims = {node: claim if isinstance(claim, bytes) else claim.to_json() for node, claim in enumerate(claims)}
+    time_out_after_claims(server, len(claims))
     return asyncio.run(server._collect_claims())
 
 
-def write_wrong_table(folder: Path) -> Path:
-    (path := folder / "wrong.csv").write_text((SITES / RIGHT).read_text().replace("age,pulse", "years,beats"))
+def write_table_with_renamed_columns(folder: Path) -> Path:
+    (path := folder / "wrong.csv").write_text(
+        (SITES_FOLDER / CLEAN_CSV).read_text().replace("age,pulse", "years,beats")
+    )
     return path
 
 
-def list_columns(process: Any) -> list[str]:
+def list_used_columns(process: Any) -> list[str]:
     return [column.name for column in process.deployment.description.columns if column.width]
 
 
-@pytest.mark.parametrize("lie", LIES)
+@pytest.mark.parametrize("lie", HONEST_AND_FALSE_CLAIMS)
 def test_a_lie_decides_nothing_while_an_honest_claim_is_missing(tmp_path: Path, lie: str) -> None:
-    honest, wrong = LIES[lie]
+    honest, wrong = HONEST_AND_FALSE_CLAIMS[lie]
     with pytest.raises(QuorumLost, match=r"^too few nodes described their data .*missing: 2; start the missing nodes"):
-        decide(tmp_path, 3, [honest, wrong])
-    assert decide(tmp_path, 4, [honest, honest, wrong]) == merge_claims([honest] * 3 + [wrong], 1)
+        merge_claims_at_timeout(tmp_path, 3, [honest, wrong])
+    assert merge_claims_at_timeout(tmp_path, 4, [honest, honest, wrong]) == merge_claims([honest] * 3 + [wrong], 1)
 
 
-@pytest.mark.parametrize("claims", [HONEST[:2], [IMAGES] * 2, [TARGET] * 2], ids=["table", "images", "regression"])
+@pytest.mark.parametrize(
+    "claims", [HONEST_CLAIMS[:2], [IMAGES] * 2, [TARGET] * 2], ids=["table", "images", "regression"]
+)
 def test_two_sites_that_agree_need_no_third(tmp_path: Path, claims: list[Description]) -> None:
-    assert decide(tmp_path, 3, claims) == merge_claims(claims, 1)
+    assert merge_claims_at_timeout(tmp_path, 3, claims) == merge_claims(claims, 1)
 
 
 def test_a_malformed_claim_and_a_dead_site_do_not_end_the_agreement(tmp_path: Path) -> None:
-    assert decide(tmp_path, 4, [*HONEST[:2], b"{"]) == merge_claims(HONEST[:2], 1)
+    assert merge_claims_at_timeout(tmp_path, 4, [*HONEST_CLAIMS[:2], b"{"]) == merge_claims(HONEST_CLAIMS[:2], 1)
 
 
 def test_a_malformed_claim_is_not_waited_for_like_a_late_one(tmp_path: Path) -> None:
-    assert decide(tmp_path, 3, [TABLE, with_column(TABLE, "age", scale=1e3), b"{"]).shape == TABLE.shape
+    assert (
+        merge_claims_at_timeout(tmp_path, 3, [TABLE, replace_column(TABLE, "age", scale=1e3), b"{"]).shape
+        == TABLE.shape
+    )
 
 
 def test_two_wrong_sites_cannot_flatten_a_column_while_two_honest_ones_are_dead(tmp_path: Path) -> None:
-    wrong = [rename_age(TABLE), with_column(TABLE, "age", scale=1e6)]
-    assert column_of(decide(tmp_path, 7, [*HONEST, *wrong], f=2), "age").scale < 15
+    wrong = [rename_age(TABLE), replace_column(TABLE, "age", scale=1e6)]
+    assert get_column(merge_claims_at_timeout(tmp_path, 7, [*HONEST_CLAIMS, *wrong], f=2), "age").scale < 15
 
 
 def test_data_without_a_second_class_are_an_error_only_if_no_site_is_missing(tmp_path: Path) -> None:
     claims = [replace(TABLE, label=Label(classes=("well",)))] * 3
     with pytest.raises(DataError, match="only the class"):
-        decide(tmp_path, 3, claims)
+        merge_claims_at_timeout(tmp_path, 3, claims)
     with pytest.raises(QuorumLost, match=r"only the class.*missing: 3"):
-        decide(tmp_path, 4, claims)
+        merge_claims_at_timeout(tmp_path, 4, claims)
 
 
 @pytest.mark.parametrize("peers", [0, 3], ids=["star", "peers"])
 @pytest.mark.parametrize("fault", ["dead", "slow"])
 def test_of_three_sites_the_wrong_one_removes_no_column(tmp_path: Path, peers: int, fault: str) -> None:
     sites = make_sites(tmp_path, 3, *(["federation.topology=full"] if peers else []), peers=peers)
-    files = {0: RIGHT, 1: write_wrong_table(tmp_path)} | ({} if peers else {"server": NO_FILE})
+    files = {0: CLEAN_CSV, 1: write_table_with_renamed_columns(tmp_path)} | ({} if peers else {"server": NO_FILE})
     processes = {node: sites.process(node, file) for node, file in files.items()}
-    judge = processes[0 if peers else "server"]
+    deciding_node = processes[0 if peers else "server"]
     if fault == "dead":
-        end_patience_after(judge, 2)
+        time_out_after_claims(deciding_node, 2)
 
-    async def agree() -> Any:
+    async def agree_on_description() -> Any:
         tasks = {process: asyncio.create_task(process.make_successor()) for process in processes.values()}
         try:
-            await eventually(lambda: len(judge._claims) == 2)
+            await wait_until(lambda: len(deciding_node._claims) == 2)
             if fault == "slow":
-                tasks["slow"] = asyncio.create_task(sites.process(2, RIGHT).make_successor())
-            return await tasks[judge]
+                tasks["slow"] = asyncio.create_task(sites.process(2, CLEAN_CSV).make_successor())
+            return await tasks[deciding_node]
         finally:
             for task in tasks.values():
                 task.cancel()
             await asyncio.gather(*tasks.values(), return_exceptions=True)
 
     if fault == "slow":
-        assert list_columns(asyncio.run(agree())) == ["age", "pulse", "smoker"]
+        assert list_used_columns(asyncio.run(agree_on_description())) == ["age", "pulse", "smoker"]
     else:
         with pytest.raises(QuorumLost, match=r"must agree on age, beats, pulse, years\); missing: 2;"):
-            asyncio.run(agree())
+            asyncio.run(agree_on_description())
 
 
 def test_of_four_sites_the_late_one_joins_and_the_wrong_one_removes_no_column(tmp_path: Path) -> None:
     sites = make_sites(tmp_path, 4)
-    processes = {node: sites.process(node, RIGHT) for node in ("server", 0, 1, 2)}
+    processes = {node: sites.process(node, CLEAN_CSV) for node in ("server", 0, 1, 2)}
     processes[2]._own = rename_age(processes[2]._own)
-    end_patience_after(processes["server"], 3)
+    time_out_after_claims(processes["server"], 3)
 
-    async def run() -> list[Any]:
+    async def run_with_late_site() -> list[Any]:
         async with asyncio.timeout(PATIENCE_S):
             nodes = await asyncio.gather(*(process.make_successor() for process in processes.values()))
-            assert list_columns(nodes[0]) == ["age", "pulse", "smoker"]
-            return await asyncio.gather(*(node.run() for node in (*nodes, sites.process(3, RIGHT))))
+            assert list_used_columns(nodes[0]) == ["age", "pulse", "smoker"]
+            return await asyncio.gather(*(node.run() for node in (*nodes, sites.process(3, CLEAN_CSV))))
 
-    assert len({(outcome.rounds, outcome.digest) for outcome in asyncio.run(run())}) == 1
+    assert len({(outcome.rounds, outcome.digest) for outcome in asyncio.run(run_with_late_site())}) == 1
 
 
 def write_pulse_in_words(folder: Path) -> Path:
-    names, *rows = (line.split(",") for line in (SITES / RIGHT).read_text().split())
+    names, *rows = (line.split(",") for line in (SITES_FOLDER / CLEAN_CSV).read_text().split())
     rows = [[age, "high" if int(pulse) > 80 else "low", *rest] for age, pulse, *rest in rows]
     (path := folder / "words.csv").write_text("".join(",".join(row) + "\n" for row in (names, *rows)))
     return path
@@ -168,7 +175,7 @@ def test_one_vote_on_a_tied_column_ends_neither_a_site_nor_the_server(
 ) -> None:
     """Site 0 has numbers, site 1 and the server have words, and site 2 votes for numbers."""
     words = write_pulse_in_words(tmp_path)
-    outcomes = make_sites(tmp_path, 3).run({"server": words, 0: RIGHT, 1: words, 2: RIGHT})
+    outcomes = make_sites(tmp_path, 3).run({"server": words, 0: CLEAN_CSV, 1: words, 2: CLEAN_CSV})
     assert [outcome.rounds for outcome in outcomes.values()] == [2] * 4
     assert "the columns pulse have another kind at most sites" in caplog.text
 
@@ -179,4 +186,4 @@ def test_words_among_the_numbers_of_a_written_description_stay_an_error(tmp_path
         + "".join(f'[[columns]]\nname = "{n}"\nkind = "number"\ncentre = 50\nscale = 20\n' for n in ("age", "pulse"))
     )
     with pytest.raises(SpecError, match="pulse"):
-        Sites(tmp_path, f"data.description={file}").process(0, write_pulse_in_words(tmp_path))
+        SiteRun(tmp_path, f"data.description={file}").process(0, write_pulse_in_words(tmp_path))

@@ -23,53 +23,15 @@ from byzflow.federation.processes.process_roles import make_process
 from byzflow.learning import load_model
 from byzflow.learning.data_files import _split_train_test
 from byzflow.learning.linear_solver import CONVERGED, LinearSolver
-from tests.federation.both_ways import make_config, make_deployment, make_processes, run_processes
+from tests.federation.loopback_nodes import make_config, make_deployment, make_processes, run_processes
+from tests.sites.linear_runs import LABEL_GENERATORS, draw_sites, invoke_run, write_table_and_config
 from tests.tiers import weekly_case
 
-SIZES = (300, 120, 60, 4)
-LABELS = {
-    "regression": lambda score, random: f"{100 + 20 * score + 5 * random.normal():.2f}",
-    "two classes": lambda score, random: "yes" if score + random.logistic() > 2 else "no",
-    "three classes": lambda score, random: "abc"[int(np.digitize(score + random.logistic(), [-1, 1]))],
-}
 
-
-def draw_sites(kind, seed=0):
-    """Return sites that differ in age, with two columns that are nearly equal. The smallest site is unusual."""
-    random, sites = np.random.default_rng(seed), []
-    for place, size in enumerate(SIZES):
-        rows = []
-        for age, dose in random.normal([place - 1, 0], 1, (size, 2)):
-            ward = random.choice(["east", "north", "west"])
-            score = age - dose + (ward == "west") + 6 * (size == 4)
-            cells = f"{50 + 10 * age:.1f}", f"{dose:.3f}", f"{dose + 0.02 * random.normal():.3f}", ward
-            rows.append(
-                dict(zip(("age", "dose", "again", "ward"), cells, strict=True)) | {"y": LABELS[kind](score, random)}
-            )
-        sites.append(rows)
-    return sites
-
-
-def write_run(folder, kind, **sections):
-    rows = [row | {"site": f"site {place}"} for place, site in enumerate(draw_sites(kind)) for row in site]
-    data = {"name": site_tables.write_rows(folder / "all.csv", rows), "label": "y", "partition": "column:site"}
-    data["task"] = "regression" if kind == "regression" else "classification"
-    model = {"name": "linear", "file": str(folder / "model.safetensors")}
-    settings = {"nodes": {"count": len(SIZES)}, "data": data, "model": model} | sections
-    (folder / "run.json").write_text(json.dumps(settings))
-    return settings
-
-
-def run_command(folder, *words):
-    done = CliRunner().invoke(group, ["run", str(folder / "run.json"), *words])
-    assert done.exit_code == 0, done.output
-    return done
-
-
-@pytest.mark.parametrize("kind", LABELS)
+@pytest.mark.parametrize("kind", LABEL_GENERATORS)
 def test_it_is_the_pooled_fit_and_its_coefficients_give_its_predictions(tmp_path, kind):
-    split = load_split(parse_config(write_run(tmp_path, kind), "file"))
-    result = json.loads(run_command(tmp_path, "--json").stdout)
+    split = load_split(parse_config(write_table_and_config(tmp_path, kind), "file"))
+    result = json.loads(invoke_run(tmp_path, "--json").stdout)
     model = load_model(tmp_path / "model.safetensors")
     x, y, scores = split.train_x.double().numpy(), split.train_y.numpy(), model.module(split.test_x).detach()
     assert set(np.unique(x[:, 3:])) == {0, 1}
@@ -93,16 +55,18 @@ def test_it_is_the_pooled_fit_and_its_coefficients_give_its_predictions(tmp_path
 
 
 def test_the_run_prints_the_coefficients_by_name(tmp_path):
-    write_run(tmp_path, "two classes")
-    lines = run_command(tmp_path).stdout.partition("Verdict")[0].splitlines()
+    write_table_and_config(tmp_path, "two classes")
+    lines = invoke_run(tmp_path).stdout.partition("Verdict")[0].splitlines()
     names = ["(intercept)", "again", "age", "dose", "ward = east", "ward = north", "ward = west"]
     assert sorted(line[:12].strip() for line in lines[-7:]) == names
     assert lines[-8].split() == ["column", "yes", "odds", "ratio"]
 
 
 def test_softmax_says_that_a_tiny_site_counts_in_full_and_that_it_has_not_ended(tmp_path, caplog):
-    write_run(tmp_path, "two classes", model={"name": "softmax"}, training={"lr": 0.002}, federation={"rounds": 20})
-    printed = run_command(tmp_path).stdout
+    write_table_and_config(
+        tmp_path, "two classes", model={"name": "softmax"}, training={"lr": 0.002}, federation={"rounds": 20}
+    )
+    printed = invoke_run(tmp_path).stdout
     assert "The model is still improving" in printed
     assert "class_weights" not in printed
     assert 'model.name = "linear"' in caplog.text
@@ -110,21 +74,21 @@ def test_softmax_says_that_a_tiny_site_counts_in_full_and_that_it_has_not_ended(
 
 @pytest.mark.parametrize("f", [0, 1])
 def test_a_resumed_run_ends_with_the_same_model(tmp_path, f):
-    def train(rounds, **federation):
-        settings = write_run(tmp_path, "two classes", federation=federation, aggregation={"f": f})
-        made = build_federation(parse_config(settings, "file"), "star")
-        made.train(rounds)
-        return made[0].digest()
+    def train_to_digest(rounds, **federation):
+        settings = write_table_and_config(tmp_path, "two classes", federation=federation, aggregation={"f": f})
+        run = build_federation(parse_config(settings, "file"), "star")
+        run.train(rounds)
+        return run[0].digest()
 
-    train(4, checkpoint=str(tmp_path / "saved"))
-    assert train(4, checkpoint=str(tmp_path / "saved"), resume=True) == train(8)
+    train_to_digest(4, checkpoint=str(tmp_path / "saved"))
+    assert train_to_digest(4, checkpoint=str(tmp_path / "saved"), resume=True) == train_to_digest(8)
 
 
 @pytest.mark.parametrize("attack", ["sign_flip(scale=10)", "label_flip", "huge", "nan"])
 def test_a_wrong_site_leaves_a_model_better_than_a_constant(tmp_path, attack):
     nodes, attack = {"count": 4, "byzantine": [0]}, {"name": attack, "knowledge": "own"}
-    write_run(tmp_path, "two classes", nodes=nodes, attack=attack, federation={"rounds": 25})
-    run_command(tmp_path)
+    write_table_and_config(tmp_path, "two classes", nodes=nodes, attack=attack, federation={"rounds": 25})
+    invoke_run(tmp_path)
     rows = [row for site in draw_sites("two classes", seed=1)[:3] for row in site]
     y = [row["y"] == "yes" for row in rows]
     probabilities = load_model(tmp_path / "model.safetensors").predict_proba(rows)[:, 1]
@@ -132,12 +96,12 @@ def test_a_wrong_site_leaves_a_model_better_than_a_constant(tmp_path, attack):
 
 
 def test_wrong_test_cells_of_one_site_do_not_choose_the_round(tmp_path):
-    settings = write_run(tmp_path, "regression", aggregation={"f": 1}, federation={"rounds": 25})
+    settings = write_table_and_config(tmp_path, "regression", aggregation={"f": 1}, federation={"rounds": 25})
     rows = [*csv.DictReader((tmp_path / "all.csv").read_text().splitlines())]
     for index in _split_train_test(len(rows), 0, 0.25)[1]:
         rows[index]["dose"] = "9999" if rows[index]["site"] == "site 2" else rows[index]["dose"]
     site_tables.write_rows(Path(settings["data"]["name"]), rows)
-    result = json.loads(run_command(tmp_path, "--json").stdout)
+    result = json.loads(invoke_run(tmp_path, "--json").stdout)
     assert result["metrics"]["r2"] < 0
     assert result["coefficients"]["y"]["columns"]["age"] == pytest.approx(2, abs=0.3)
     assert not result["ignored"]
@@ -161,8 +125,8 @@ def test_a_key_that_it_would_ignore_is_refused(key, value):
 @pytest.mark.parametrize("f", [0, weekly_case(1)])
 def test_the_rounds_that_measure_the_curvature_report_the_fit(tmp_path, f):
     metrics = {"file": str(tmp_path / "rounds.jsonl"), "mean_of_last": 5}
-    write_run(tmp_path, "two classes", metrics=metrics, aggregation={"f": f})
-    result = json.loads(run_command(tmp_path, "--json").stdout)
+    write_table_and_config(tmp_path, "two classes", metrics=metrics, aggregation={"f": f})
+    result = json.loads(invoke_run(tmp_path, "--json").stdout)
     lines = [json.loads(line) for line in (tmp_path / "rounds.jsonl").read_text().splitlines()]
     fit = pytest.approx(result["metrics"]["loss"], abs=1e-6)
     assert [line["metrics"]["loss"] for line in lines if "metrics" in line][-6:] == [fit] * 6
@@ -211,22 +175,24 @@ def test_a_site_that_swaps_two_of_three_classes_is_reported(tmp_path, oddity, re
         if site == "c":
             scores = scores[::-1] if oddity == "swapped" else scores + np.array([0, 2, 4.5])
         rows.append({"site": site, "debt": f"{debt:.3f}", "y": "xyz"[np.argmax(scores + random.gumbel(size=3))]})
-    write_run(tmp_path, "three classes", nodes={"count": 5}, aggregation={"f": 1}, federation={"rounds": 40})
+    write_table_and_config(
+        tmp_path, "three classes", nodes={"count": 5}, aggregation={"f": 1}, federation={"rounds": 40}
+    )
     site_tables.write_rows(tmp_path / "all.csv", rows)
-    verdict = json.loads(run_command(tmp_path, "--json").stdout)["verdict"]
+    verdict = json.loads(invoke_run(tmp_path, "--json").stdout)["verdict"]
     assert [finding["participant"] for finding in verdict["findings"]] == reported
     assert "constant" not in verdict["training"]
 
 
 def test_a_sweep_spends_no_round_on_standard_errors(tmp_path, monkeypatch):
     monkeypatch.setattr("byzflow.learning.linear_rounds.start_plain_probes", None)
-    write_run(
+    write_table_and_config(
         tmp_path,
         "regression",
         model={"name": "linear"},
         federation={"rounds": 60},
         sweep={"mean": {"federation.seed": [0]}},
     )
-    words = str(tmp_path / "run.json"), "--on", "thread:", "--jobs", "1"
-    done = CliRunner().invoke(group, ["sweep", *words])
-    assert done.exit_code == 0, done.output
+    arguments = str(tmp_path / "run.json"), "--on", "thread:", "--jobs", "1"
+    result = CliRunner().invoke(group, ["sweep", *arguments])
+    assert result.exit_code == 0, result.output

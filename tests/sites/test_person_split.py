@@ -10,11 +10,11 @@ from byzflow.config.data import load_split, load_with_holdouts, make_claim
 from byzflow.config.learners import Learners
 from byzflow.errors import SpecError
 from byzflow.learning.description.claims import merge_claims
-from tests.sites.test_private_cells import configure, invoke, write_site
+from tests.sites.site_files import invoke_with_site_config, load_site_config, write_site_csv
 
 PERSON = "data.person=patient_id"
 BY_FILE = "data.partition=column:file"
-OVERLAP = "same people are in the training and test sets"
+OVERLAP_WARNING = "same people are in the training and test sets"
 
 
 def write_patients(folder, ids_by_site, visits=6):
@@ -22,7 +22,9 @@ def write_patients(folder, ids_by_site, visits=6):
     for site, ids in enumerate(ids_by_site):
         people = [person for person in ids for _ in range(visits)]
         columns = {"age": [20.5 + person for person in people], "patient_id": [f"P{person}" for person in people]}
-        write_site(folder / f"{site}.csv", len(people), **{name: cells.__getitem__ for name, cells in columns.items()})
+        write_site_csv(
+            folder / f"{site}.csv", len(people), **{name: cells.__getitem__ for name, cells in columns.items()}
+        )
 
 
 def find_people(x):
@@ -34,16 +36,21 @@ def find_people(x):
 def test_each_person_is_in_one_set(tmp_path, caplog, partition, seed):
     write_patients(tmp_path, [range(40), range(30, 79), [79]])  # ten people visit two sites
     settings = f"data.partition={partition}", f"federation.seed={seed}", "data.validation=0.2"
-    split, held = load_with_holdouts(configure(tmp_path, PERSON, *settings))
-    train, validation, test = map(find_people, (split.train_x, held["validation"][0], split.test_x))
-    assert (len(train), len(validation), len(test), len(train | validation | test)) == (48, 12, 20, 80)
+    split, held = load_with_holdouts(load_site_config(tmp_path, PERSON, *settings))
+    train_to_metrics, validation, test = map(find_people, (split.train_x, held["validation"][0], split.test_x))
+    assert (len(train_to_metrics), len(validation), len(test), len(train_to_metrics | validation | test)) == (
+        48,
+        12,
+        20,
+        80,
+    )
     assert split.groups is None or set(split.groups.tolist()) == {0, 1, 2}
-    assert OVERLAP not in caplog.text
+    assert OVERLAP_WARNING not in caplog.text
 
 
 def test_no_node_trains_on_the_local_test_people_of_another(tmp_path):
     write_patients(tmp_path, [range(60)])
-    config = configure(tmp_path, PERSON, "data.partition=iid", "data.own_test=0.2")
+    config = load_site_config(tmp_path, PERSON, "data.partition=iid", "data.own_test=0.2")
     nodes = [make.keywords for make in Learners.load(resolve_config(config, "star")).makers.values()]
     trained = find_people(torch.cat([node["data"][0] for node in nodes]))
     for node in nodes:
@@ -53,7 +60,7 @@ def test_no_node_trains_on_the_local_test_people_of_another(tmp_path):
 
 def test_a_deployed_site_splits_by_person(tmp_path):
     write_patients(tmp_path, [range(20)])
-    config = configure(tmp_path / "0.csv", PERSON)
+    config = load_site_config(tmp_path / "0.csv", PERSON)
     agreed = merge_claims([make_claim(config, config.data.name)], 0)
     split = Learners.load(resolve_config(config, "star", agreed)).split
     assert (len(find_people(split.train_x)), len(find_people(split.test_x))) == (15, 5)
@@ -61,7 +68,7 @@ def test_a_deployed_site_splits_by_person(tmp_path):
 
 def test_people_with_one_row_keep_the_split_of_rows(tmp_path, caplog):
     write_patients(tmp_path, [range(40), range(40, 80)], visits=1)
-    by_person, by_rows = (load_split(configure(tmp_path, BY_FILE, *keys)) for keys in ([PERSON], []))
+    by_person, by_rows = (load_split(load_site_config(tmp_path, BY_FILE, *keys)) for keys in ([PERSON], []))
     assert by_person.train_x.equal(by_rows.train_x)
     assert not caplog.text
 
@@ -76,9 +83,9 @@ def test_people_with_one_row_keep_the_split_of_rows(tmp_path, caplog):
 )
 def test_a_split_of_rows_warns_of_people_in_both_sets(tmp_path, caplog, settings, step):
     write_patients(tmp_path, [range(20), range(20, 40)])
-    split = load_split(configure(tmp_path, *settings))
+    split = load_split(load_site_config(tmp_path, *settings))
     assert find_people(split.train_x) & find_people(split.test_x)
-    assert any(OVERLAP in line and step in line for line in caplog.messages)
+    assert any(OVERLAP_WARNING in line and step in line for line in caplog.messages)
 
 
 @pytest.mark.parametrize(("split", "other"), [("person", "rows"), ("rows", "person")])
@@ -88,18 +95,18 @@ def test_a_run_keeps_its_split_over_two_restarts(tmp_path, split, other):
     common.append(f"model.file={tmp_path / 'model.safetensors'}")
     saved = f"federation.checkpoint={tmp_path / 'saved'}", "federation.resume=true"
 
-    def train(rounds, *settings):
-        result = invoke("run", "--json", settings=[*common, f"federation.rounds={rounds}", *settings])
+    def train_to_metrics(rounds, *settings):
+        result = invoke_with_site_config("run", "--json", settings=[*common, f"federation.rounds={rounds}", *settings])
         return json.loads(result.stdout)["metrics"]
 
-    train(1, *saved, f"data.split={split}")
-    train(2, *saved)
-    assert train(3, *saved) == pytest.approx(train(3, f"data.split={split}"))
+    train_to_metrics(1, *saved, f"data.split={split}")
+    train_to_metrics(2, *saved)
+    assert train_to_metrics(3, *saved) == pytest.approx(train_to_metrics(3, f"data.split={split}"))
     with pytest.raises(SpecError, match=f"the checkpoint has {split}"):
-        resolve_config(configure(tmp_path, *common, *saved, f"data.split={other}"), "star")
+        resolve_config(load_site_config(tmp_path, *common, *saved, f"data.split={other}"), "star")
 
 
 @pytest.mark.parametrize("setting", ["data.split=rows", "data.screening=sites"])
 def test_a_key_without_an_effect_is_refused(tmp_path, setting):
     with pytest.raises(SpecError, match=setting.partition("=")[0]):
-        load_split(configure(write_site(tmp_path / "a.csv", 40), "data.partition=iid", setting))
+        load_split(load_site_config(write_site_csv(tmp_path / "a.csv", 40), "data.partition=iid", setting))

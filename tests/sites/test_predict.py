@@ -26,14 +26,14 @@ from byzflow.learning import load_model
 from byzflow.learning.layers import ARGUMENTS, build_layers, describe_layers
 from byzflow.learning.own_layers import ChannelsLast, PaddedShortcut, Residual
 from byzflow.learning.trained_model import read_model_file
-from tests.sites.runs import SITES, Sites
+from tests.sites.site_runs import SITES_FOLDER, SiteRun
 
-RUN = "[federation]\nrounds = 20\n[nodes]\ncount = 2\n[data]\nname = 'right.csv'\nlabel = 'outcome'\n"
-RUN += "[model]\nfile = 'model.safetensors'\n"
+RUN_TOML = "[federation]\nrounds = 20\n[nodes]\ncount = 2\n[data]\nname = 'right.csv'\nlabel = 'outcome'\n"
+RUN_TOML += "[model]\nfile = 'model.safetensors'\n"
 ROW = {"age": 70, "pulse": 80, "smoker": "no"}
 
 
-class OwnCode(nn.Module):
+class CustomModel(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.linear = nn.LazyLinear(3)
@@ -42,26 +42,26 @@ class OwnCode(nn.Module):
         return self.linear(x)
 
 
-def byzflow(*words: Any, code: int = 0, **settings: Any) -> Result:
+def invoke_cli(*arguments: Any, code: int = 0, **settings: Any) -> Result:
     overrides = [word for key, value in settings.items() for word in ("--set", f"{key.replace('_', '.', 1)}={value}")]
-    result = CliRunner().invoke(group, [*map(str, words), *overrides], catch_exceptions=False)
+    result = CliRunner().invoke(group, [*map(str, arguments), *overrides], catch_exceptions=False)
     assert result.exit_code == code, result.output
     return result
 
 
 @pytest.fixture(autouse=True)
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    shutil.copyfile(SITES / "right.csv", tmp_path / "right.csv")
-    (tmp_path / "run.toml").write_text(RUN)
+def run_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    shutil.copyfile(SITES_FOLDER / "right.csv", tmp_path / "right.csv")
+    (tmp_path / "run.toml").write_text(RUN_TOML)
     monkeypatch.chdir(tmp_path)
     return tmp_path
 
 
-def test_the_file_alone_predicts_raw_rows_in_any_form(folder: Path) -> None:
-    byzflow("run", "run.toml", federation_rounds=40)
-    (folder / "right.csv").unlink()
-    (folder / "new.csv").write_text("note;SMOKER;pulse;age\nx;No;80;70\ny;pipe;;30\n")
-    rows = list(csv.DictReader(byzflow("predict", "model.safetensors", "new.csv").stdout.splitlines()))
+def test_the_file_alone_predicts_raw_rows_in_any_form(run_folder: Path) -> None:
+    invoke_cli("run", "run.toml", federation_rounds=40)
+    (run_folder / "right.csv").unlink()
+    (run_folder / "new.csv").write_text("note;SMOKER;pulse;age\nx;No;80;70\ny;pipe;;30\n")
+    rows = list(csv.DictReader(invoke_cli("predict", "model.safetensors", "new.csv").stdout.splitlines()))
     assert [row["row"] for row in rows] == ["1", "2"]
     assert rows[0]["prediction"] == "mild"
     model = load_model("model.safetensors")
@@ -76,33 +76,35 @@ def test_the_file_alone_predicts_raw_rows_in_any_form(folder: Path) -> None:
     ):
         with pytest.raises(DataError, match=message):
             model.predict(data)
-    (folder / "usual").touch()
-    assert (folder / "model.safetensors").stat().st_mode == (folder / "usual").stat().st_mode
+    (run_folder / "usual").touch()
+    assert (run_folder / "model.safetensors").stat().st_mode == (run_folder / "usual").stat().st_mode
 
 
-def test_predict_gives_the_figures_of_the_server(folder: Path) -> None:
-    sites = Sites(folder, "federation.rounds=2")
+def test_predict_gives_the_figures_of_the_server(run_folder: Path) -> None:
+    sites = SiteRun(run_folder, "federation.rounds=2")
     processes = {node: sites.process(node, "lacks_a_word.csv") for node in (0, 1)}
     processes["server"] = sites.process("server", "right.csv", "data.test_share=1")
     metrics = sites.finish(processes)["server"].metrics
-    result = byzflow("predict", sites.model, SITES / "columns_in_another_order.csv", "--json")
+    result = invoke_cli("predict", sites.model, SITES_FOLDER / "columns_in_another_order.csv", "--json")
     assert metrics["accuracy"] < 1
     assert json.loads(result.stdout)["metrics"] == pytest.approx(metrics)
 
 
-def test_a_regression_predicts_in_the_units_of_its_target(folder: Path) -> None:
+def test_a_regression_predicts_in_the_units_of_its_target(run_folder: Path) -> None:
     rows = "".join(f"{x},{x % 7},{1000.5 + 20 * x}\n" for x in np.random.default_rng(0).integers(0, 50, 80))
-    (folder / "right.csv").write_text("size,noise,outcome\n" + rows)
-    assert 'data.task = "regression"' in byzflow("run", "run.toml", code=2).output
-    byzflow("run", "run.toml", data_task="regression", model_name="softmax", training_lr=0.1, training_momentum=0.5)
+    (run_folder / "right.csv").write_text("size,noise,outcome\n" + rows)
+    assert 'data.task = "regression"' in invoke_cli("run", "run.toml", code=2).output
+    invoke_cli("run", "run.toml", data_task="regression", model_name="softmax", training_lr=0.1, training_momentum=0.5)
     assert load_model("model.safetensors").predict({"size": 10, "noise": 3})[0] == pytest.approx(1200.5, abs=10)
-    assert "needs classes" in byzflow("run", "run.toml", code=2, data_task="regression", data_partition="gamma").output
+    assert (
+        "needs classes" in invoke_cli("run", "run.toml", code=2, data_task="regression", data_partition="gamma").output
+    )
 
 
 def test_the_best_round_is_kept_also_over_a_resume() -> None:
     settings = {"model_keep": "best", "federation_checkpoint": "saved", "metrics_file": "m.jsonl"}
-    byzflow("run", "run.toml", federation_rounds=6, **settings)
-    byzflow("run", "run.toml", "--resume", federation_rounds=9, training_lr=100, **settings)
+    invoke_cli("run", "run.toml", federation_rounds=6, **settings)
+    invoke_cli("run", "run.toml", "--resume", federation_rounds=9, training_lr=100, **settings)
     reports = [json.loads(line) for line in Path("m.jsonl").read_text().splitlines()]
     accuracies = [report["metrics"]["accuracy"] for report in reports]
     best = int(np.argmax(accuracies)) + 1
@@ -111,73 +113,82 @@ def test_the_best_round_is_kept_also_over_a_resume() -> None:
     assert read_model_file(Path("model.safetensors"))[1]["rounds"] == str(best)
 
 
-def test_a_server_without_data_keeps_the_best_round_of_the_sites(folder: Path) -> None:
-    sites = Sites(folder, "model.keep=best", "federation.rounds=30", f"federation.checkpoint={folder / 'saved'}")
+def test_a_server_without_data_keeps_the_best_round_of_the_sites(run_folder: Path) -> None:
+    sites = SiteRun(
+        run_folder, "model.keep=best", "federation.rounds=30", f"federation.checkpoint={run_folder / 'saved'}"
+    )
     files = {"server": "nowhere.csv", 0: "right.csv", 1: "right.csv"}
     reports: list[Any] = []
     sites.finish({id: sites.process(id, files[id], sinks=[reports.append] * (id == "server")) for id in files})
-    kept, lines = int(read_model_file(sites.model)[1]["rounds"]), sites.lines["server"]
-    assert 1 < kept < 30
+    saved_round, lines = int(read_model_file(sites.model)[1]["rounds"]), sites.lines["server"]
+    assert 1 < saved_round < 30
     assert any("is the best, with accuracy" in line for line in lines)
-    assert f"loss {reports[kept - 1].sites[0]['loss']:.4g}," in lines[lines.index(f"the sites in round {kept}:") + 1]
+    assert (
+        f"loss {reports[saved_round - 1].sites[0]['loss']:.4g},"
+        in lines[lines.index(f"the sites in round {saved_round}:") + 1]
+    )
 
     sites.run(files, "federation.resume=true", "federation.rounds=31")
-    unknown = f"the model's file has round {kept}: its overall metrics are not known here"
+    unknown = f"the model's file has round {saved_round}: its overall metrics are not known here"
     assert lines[lines.index("the sites in round 31:") - 1] == unknown
 
 
-def test_a_resumed_run_uses_the_stored_description(folder: Path) -> None:
-    byzflow("run", "run.toml", federation_rounds=2, federation_checkpoint="saved")
+def test_a_resumed_run_uses_the_stored_description(run_folder: Path) -> None:
+    invoke_cli("run", "run.toml", federation_rounds=2, federation_checkpoint="saved")
     stored = load_model("model.safetensors").description
-    shutil.copyfile(SITES / "rows_in_another_order.csv", folder / "right.csv")
-    byzflow("run", "run.toml", "--resume", federation_rounds=3, federation_checkpoint="saved")
+    shutil.copyfile(SITES_FOLDER / "rows_in_another_order.csv", run_folder / "right.csv")
+    invoke_cli("run", "run.toml", "--resume", federation_rounds=3, federation_checkpoint="saved")
     assert load_model("model.safetensors").description == stored
-    byzflow("describe", "run.toml", "-o", "data.toml")
-    result = byzflow("run", "run.toml", "--resume", code=2, federation_checkpoint="saved", data_description="data.toml")
+    invoke_cli("describe", "run.toml", "-o", "data.toml")
+    result = invoke_cli(
+        "run", "run.toml", "--resume", code=2, federation_checkpoint="saved", data_description="data.toml"
+    )
     assert "made with another description" in result.output
 
 
-def test_a_checkpoint_of_version_0_1_keeps_its_encoding(folder: Path) -> None:
+def test_a_checkpoint_of_version_0_1_keeps_its_encoding(run_folder: Path) -> None:
     """That release stored no description, and took a column of ids as an input. The expected row is from its code."""
-    lines = (SITES / "right.csv").read_text().splitlines()
+    lines = (SITES_FOLDER / "right.csv").read_text().splitlines()
     rows = [f"{3 * number + number % 2},{line}" for number, line in enumerate(lines[1:])]
-    (folder / "right.csv").write_text("\n".join([f"patient_id,{lines[0]}", *rows]))
-    (folder / "saved").mkdir()
-    memory.save_state(folder / "saved" / "federation.safetensors", {"rounds": 1})
+    (run_folder / "right.csv").write_text("\n".join([f"patient_id,{lines[0]}", *rows]))
+    (run_folder / "saved").mkdir()
+    memory.save_state(run_folder / "saved" / "federation.safetensors", {"rounds": 1})
     settings = config.load("run.toml", ["federation.checkpoint=saved", "federation.resume=true"])
     assert make_plan(settings, "star").learners.split.train_x[0].tolist() == pytest.approx(
         [0.2799, 0.7718, -0.9483, -0.7884, -0.7338, 1.6583], abs=1e-4
     )
 
 
-def test_a_checkpoint_of_version_0_1_on_a_misread_file_names_the_key_for_nodes(folder: Path) -> None:
-    (folder / "saved").mkdir()
-    memory.save_state(folder / "saved" / "federation.safetensors", {"rounds": 1, "server": {"vector": torch.zeros(7)}})
+def test_a_checkpoint_of_version_0_1_on_a_misread_file_names_the_key_for_nodes(run_folder: Path) -> None:
+    (run_folder / "saved").mkdir()
+    memory.save_state(
+        run_folder / "saved" / "federation.safetensors", {"rounds": 1, "server": {"vector": torch.zeros(7)}}
+    )
     with pytest.raises(ByzflowError, match=r'set data\.reader = "legacy" at all nodes'):
         make_plan(config.load("run.toml", ["federation.checkpoint=saved", "federation.resume=true"]), "star")
 
 
-def test_an_edited_description_is_used(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_edited_description_is_used(run_folder: Path, caplog: pytest.LogCaptureFixture) -> None:
     rows = "".join(
         f"{row % 3 + 1},{(-9, 200, 220, 240)[row % 4]},{row * 7 % 11},{'ab'[row % 2]}\n" for row in range(40)
     )
-    (folder / "right.csv").write_text("pain,chol,bed,outcome\n" + rows)
-    byzflow("describe", "run.toml", "-o", "data.toml")
-    assert "exists: add --update" in byzflow("describe", "run.toml", "-o", "data.toml", code=2).output
-    text = (folder / "data.toml").read_text()
+    (run_folder / "right.csv").write_text("pain,chol,bed,outcome\n" + rows)
+    invoke_cli("describe", "run.toml", "-o", "data.toml")
+    assert "exists: add --update" in invoke_cli("describe", "run.toml", "-o", "data.toml", code=2).output
+    text = (run_folder / "data.toml").read_text()
     for old, new in (
         ('"pain"\nkind = "number"', '"pain"\nkind = "word"'),
         ('"bed"\nkind = "number"', '"bed"\nkind = "unused"'),
         ('"chol"\n', '"chol"\nmissing = [-9]\n'),
     ):
         text = text.replace(old, new)
-    (folder / "data.toml").write_text(text)
-    byzflow("describe", "run.toml", "-o", "data.toml", "--update")
-    columns = {column["name"]: column for column in tomllib.loads((folder / "data.toml").read_text())["columns"]}
+    (run_folder / "data.toml").write_text(text)
+    invoke_cli("describe", "run.toml", "-o", "data.toml", "--update")
+    columns = {column["name"]: column for column in tomllib.loads((run_folder / "data.toml").read_text())["columns"]}
     assert (columns["chol"]["centre"], columns["chol"]["missing"], columns["bed"]["kind"]) == (220, ["-9"], "unused")
     learners._log_once.cache_clear()  # an earlier test may have logged the same lines
     with caplog.at_level("INFO", "byzflow.data"):
-        byzflow("run", "run.toml", federation_rounds=1, data_description="data.toml")
+        invoke_cli("run", "run.toml", federation_rounds=1, data_description="data.toml")
     for line in ("pain: one-hot, 3 categories", "bed: not used", "scale 16.33; 10 missing", "a: 20, b: 20"):
         assert line in caplog.text
     assert load_model("model.safetensors").encode({"pain": 2, "chol": -9}).tolist() == [[0, 0, 1, 0]]
@@ -196,16 +207,19 @@ def test_an_edited_description_is_used(folder: Path, caplog: pytest.LogCaptureFi
     ids=["one class", "no spread", "one target", "exclude", "share", "description"],
 )
 def test_data_without_usable_inputs_or_classes_are_an_error(
-    folder: Path, table: str, settings: dict[str, Any], message: str
+    run_folder: Path, table: str, settings: dict[str, Any], message: str
 ) -> None:
-    (folder / "right.csv").write_text(table)
-    assert message in byzflow("run", "run.toml", code=2, **settings).output
+    (run_folder / "right.csv").write_text(table)
+    assert message in invoke_cli("run", "run.toml", code=2, **settings).output
 
 
 def test_a_model_with_its_own_code_needs_its_module() -> None:
-    byzflow("run", "run.toml", model_name=f"{__name__}:OwnCode")
-    assert "--model" in byzflow("predict", "model.safetensors", "right.csv", code=2).output
-    assert "accuracy" in byzflow("predict", "model.safetensors", "right.csv", "--model", f"{__name__}:OwnCode").output
+    invoke_cli("run", "run.toml", model_name=f"{__name__}:CustomModel")
+    assert "--model" in invoke_cli("predict", "model.safetensors", "right.csv", code=2).output
+    assert (
+        "accuracy"
+        in invoke_cli("predict", "model.safetensors", "right.csv", "--model", f"{__name__}:CustomModel").output
+    )
     with pytest.raises(ModelError, match="does not fit"):
         load_model("model.safetensors", nn.Linear(2, 2))
 

@@ -19,7 +19,7 @@ ROWS = [["Patient ID", "age"], ["007", "-5"], ["", ""], ["=1+1", "5"], ["", "-5"
 
 
 @pytest.fixture(autouse=True)
-def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def model_and_table_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     module = nn.Sequential(nn.Linear(1, 2, bias=False))
     module[0].weight.data[:, 0] = module[0].weight.new_tensor([-1.0, 1.0])
@@ -30,8 +30,8 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("new.csv").write_text("".join(",".join(row) + "\n" for row in ROWS))
 
 
-def predict(*words: str) -> Result:
-    return CliRunner().invoke(group, ["predict", "model.safetensors", *words])
+def invoke_predict(*arguments: str) -> Result:
+    return CliRunner().invoke(group, ["predict", "model.safetensors", *arguments])
 
 
 @pytest.mark.parametrize("name", ["new.csv", "new.xlsx", "new.parquet"])
@@ -45,28 +45,30 @@ def test_each_id_stays_with_its_prediction(name: str) -> None:
     elif name == "new.parquet":
         rows = [{"Patient ID": id or None, "age": int(age)} for id, age in ROWS[1:] if age]
         pytest.importorskip("pyarrow.parquet").write_table(pytest.importorskip("pyarrow").Table.from_pylist(rows), name)
-    result = predict(name, "--keep", "patient id", "--keep", "age", "--json")
-    found = [(row["Patient ID"], row["age"], row["prediction"]) for row in json.loads(result.stdout)["predictions"]]
-    assert found == [("007", "-5", "no"), ("=1+1", "5", "yes"), ("", "-5", "no"), ("NA", "5", "yes")]
+    result = invoke_predict(name, "--keep", "patient id", "--keep", "age", "--json")
+    predictions = [
+        (row["Patient ID"], row["age"], row["prediction"]) for row in json.loads(result.stdout)["predictions"]
+    ]
+    assert predictions == [("007", "-5", "no"), ("=1+1", "5", "yes"), ("", "-5", "no"), ("NA", "5", "yes")]
     assert ("1 empty row is skipped" in result.stderr) == (name != "new.parquet")
     assert "--keep" not in result.stderr
 
 
 def test_kept_cells_and_names_are_no_formulas() -> None:
     Path("new.csv").write_text("age,=note\n5,=1+1\n6,007\n")
-    rows = csv.reader(predict("new.csv", "--keep", "=note").stdout.splitlines())
+    rows = csv.reader(invoke_predict("new.csv", "--keep", "=note").stdout.splitlines())
     assert [row[:2] for row in rows] == [["row", "'=note"], ["1", "'=1+1"], ["2", "007"]]
 
 
 def test_the_option_is_suggested_only_for_ids_that_the_table_has() -> None:
-    assert 'add --keep "Patient ID"' in predict("new.csv").stderr
+    assert 'add --keep "Patient ID"' in invoke_predict("new.csv").stderr
     Path("new.csv").write_text("age,note\n5,a\n6,b\n")
-    assert "--keep" not in predict("new.csv").stderr
+    assert "--keep" not in invoke_predict("new.csv").stderr
 
 
 @pytest.mark.parametrize(("name", "message"), [("ward", "no column 'ward' to keep"), ("prediction", "its own column")])
 def test_a_column_that_cannot_be_kept_is_an_error(name: str, message: str) -> None:
     Path("new.csv").write_text("age,prediction\n5,a\n6,b\n")
-    result = predict("new.csv", "--keep", name)
+    result = invoke_predict("new.csv", "--keep", name)
     assert result.exit_code
     assert message in result.output + str(result.exception)

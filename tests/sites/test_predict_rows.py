@@ -22,25 +22,25 @@ from byzflow.learning.readers import text_rows, text_tables
 from byzflow.learning.trained_model import detect_decimal, make_metadata, read_model_file
 from tests.tiers import weekly_case
 
-NUMBERS = tuple(Input(name=name, kind="number", centre=0, scale=1) for name in ("pay", "rate"))
-WORDS = Input(name="sex", kind="word", words=("f", "F", "True", "1"))
+NUMBER_COLUMNS = tuple(Input(name=name, kind="number", centre=0, scale=1) for name in ("pay", "rate"))
+WORD_COLUMN = Input(name="sex", kind="word", words=("f", "F", "True", "1"))
 COMMA, POINT = ",", "."
 CELLS = ["72.500", "72,500", "\t1.250", "0,2", "0.25", "1.234,5", "7", "0", "", "NA", "12%", "71 kg", "<5", "true"]
 
 
 @pytest.fixture(autouse=True)
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-def make_model(form: str | None, columns: tuple[Input, ...] = NUMBERS) -> TrainedModel:
+def make_model(form: str | None, columns: tuple[Input, ...] = NUMBER_COLUMNS) -> TrainedModel:
     description = Description(label=Label(name="ill", classes=("no", "yes")), columns=columns)
     module = nn.Sequential(nn.Linear(*description.shape, 2))
     save_file(module.state_dict(), "model.safetensors", make_metadata(module, description, form))
     return load_model("model.safetensors")
 
 
-def write(text: str) -> str:
+def write_csv(text: str) -> str:
     Path("new.csv").write_text(text)
     return "new.csv"
 
@@ -52,9 +52,9 @@ def test_a_row_alone_has_the_inputs_that_it_has_among_others(
 ) -> None:
     monkeypatch.setattr(text_rows, "CHUNK_CHARS", 1)
     monkeypatch.setattr(text_rows, "MIN_CHUNK_ROWS", 2)
-    model, rng, compared = make_model(form, (*NUMBERS, WORDS)), random.Random(0), 0
+    model, rng, compared = make_model(form, (*NUMBER_COLUMNS, WORD_COLUMN)), random.Random(0), 0
 
-    def encode(rows: list[dict[str, Any]]) -> torch.Tensor | None:
+    def encode_or_none(rows: list[dict[str, Any]]) -> torch.Tensor | None:
         if separator != "Python":
             with Path("new.csv").open("w", newline="") as file:
                 csv.writer(file, delimiter=separator).writerows([["pay", "rate", "sex"], *map(dict.values, rows)])
@@ -69,10 +69,10 @@ def test_a_row_alone_has_the_inputs_that_it_has_among_others(
             {rng.choice(["pay", "Pay"]): rng.choice(cells), "rate": rng.choice(cells), "sex": sex}
             for sex in rng.sample(["f", "F", "other", True, 1, 1.0], 3)
         ]
-        if (together := encode(rows)) is not None:
+        if (together := encode_or_none(rows)) is not None:
             compared += 1
             for row, inputs in zip(rows, together, strict=True):
-                assert encode([row]).tolist() == [inputs.tolist()], rows
+                assert encode_or_none([row]).tolist() == [inputs.tolist()], rows
     assert compared >= 10
 
 
@@ -83,7 +83,7 @@ def test_a_run_stores_the_form_of_its_numbers() -> None:
     assert CliRunner().invoke(group, ["run", "run.toml"]).exit_code == 0
     assert read_model_file(Path("model.safetensors"))[1]["decimal"] == COMMA
     model = load_model("model.safetensors")
-    for data in (write("pay;rate\n22.500;0\n"), {"pay": "22.500", "rate": 0}):
+    for data in (write_csv("pay;rate\n22.500;0\n"), {"pay": "22.500", "rate": 0}):
         assert torch.equal(model.encode(data), model.encode({"pay": 22500, "rate": 0}))
 
 
@@ -91,7 +91,7 @@ def test_the_form_is_only_what_the_file_shows() -> None:
     description = make_model(None).description
     assert not detect_decimal(description, Path("absent.csv"), None)
     for row, mark in (("1;2", ""), ("1,5;2.5", ""), ("1.125;2", "."), ("1.125;2,5", ",")):
-        assert detect_decimal(description, Path(write(f"pay;rate;ill\n{row};no\n")), None) == mark
+        assert detect_decimal(description, Path(write_csv(f"pay;rate;ill\n{row};no\n")), None) == mark
     with pytest.raises(ModelError, match="decimal must be"):
         make_model("x")
 
@@ -100,7 +100,7 @@ def test_the_form_is_only_what_the_file_shows() -> None:
 def test_a_cell_with_two_meanings_asks_for_the_option(form: str | None, rows: str) -> None:
     model = make_model(form)
     with pytest.raises(DataError, match=r"column pay has '72\.500'.*--decimal"):
-        model.encode(write(f"pay;rate\n{rows}\n"))
+        model.encode(write_csv(f"pay;rate\n{rows}\n"))
     assert model.encode(model.read("new.csv", decimal=","))[-1, 0] == 72500
     assert model.encode(model.read("new.csv", decimal="."))[-1, 0] == 72.5
 
@@ -118,51 +118,55 @@ def test_a_cell_with_two_meanings_asks_for_the_option(form: str | None, rows: st
 )
 def test_a_model_without_a_mark_reads_its_own_table(separator: str, cells: list[str], values: list[float]) -> None:
     pay = Input(name="pay", kind="number", centre=statistics.mean(values), scale=statistics.pstdev(values))
-    model = make_model(None, (pay, NUMBERS[1]))
+    model = make_model(None, (pay, NUMBER_COLUMNS[1]))
 
-    def read(rows: list[str]) -> list[float]:
+    def read_pay_column(rows: list[str]) -> list[float]:
         text = "".join(f"{cell}{separator}0\n" for cell in rows)
-        return model.read(write(f"pay{separator}rate\n{text}")).columns["pay"].values.tolist()
+        return model.read(write_csv(f"pay{separator}rate\n{text}")).columns["pay"].values.tolist()
 
-    assert read(cells) == values
-    assert [read([cell])[0] for cell in cells] == values
+    assert read_pay_column(cells) == values
+    assert [read_pay_column([cell])[0] for cell in cells] == values
 
 
 def test_a_guessed_fraction_among_whole_numbers_asks_for_the_option() -> None:
-    model = make_model(None, (Input(name="pay", kind="number", centre=20, scale=50), NUMBERS[1]))
+    model = make_model(None, (Input(name="pay", kind="number", centre=20, scale=50), NUMBER_COLUMNS[1]))
     with pytest.raises(DataError, match="--decimal"):
-        model.read(write("pay\trate\n" + "".join(f"{cell}\t0\n" for cell in ("7", "1,638", "1,200", "1,010"))))
+        model.read(write_csv("pay\trate\n" + "".join(f"{cell}\t0\n" for cell in ("7", "1,638", "1,200", "1,010"))))
 
 
 def test_the_option_holds_after_a_chunk_with_the_other_mark(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(text_rows, "CHUNK_CHARS", 1)
     model = make_model(None)
-    assert model.encode(model.read(write("pay;rate\n" + "0.5;0\n" * 40 + "72.500;0\n"), decimal=","))[-1, 0] == 72500
+    assert (
+        model.encode(model.read(write_csv("pay;rate\n" + "0.5;0\n" * 40 + "72.500;0\n"), decimal=","))[-1, 0] == 72500
+    )
 
 
 def test_other_conventions_and_old_models_keep_working(caplog: pytest.LogCaptureFixture) -> None:
-    assert make_model(COMMA).encode(write("pay,rate\n1.5,0.25\n")).tolist() == [[1.5, 0.25]]
-    assert make_model(POINT).encode(write("pay,rate\n1.125,0\n")).tolist() == [[1.125, 0]]
+    assert make_model(COMMA).encode(write_csv("pay,rate\n1.5,0.25\n")).tolist() == [[1.5, 0.25]]
+    assert make_model(POINT).encode(write_csv("pay,rate\n1.125,0\n")).tolist() == [[1.125, 0]]
     assert not caplog.text
-    assert make_model(None).encode(write("pay,rate\n1.125,0\n")).tolist() == [[1.125, 0]]
+    assert make_model(None).encode(write_csv("pay,rate\n1.125,0\n")).tolist() == [[1.125, 0]]
     assert "1.125 is read as a fraction: if not, pass --decimal" in caplog.text
 
 
 def test_neither_other_columns_nor_the_size_of_a_file_count(monkeypatch: pytest.MonkeyPatch) -> None:
     notes = "".join(f"1,2,{cell}\n" for cell in [*range(20), "late"])
-    assert len(make_model(None).encode(write(f"pay,rate,note\n{notes}"))) == 21
+    assert len(make_model(None).encode(write_csv(f"pay,rate,note\n{notes}"))) == 21
     monkeypatch.setattr(text_tables, "FLOAT64_CELLS", 0)
-    assert make_model(None).read(write("pay,rate\n0.1,0\n9,0\n")).columns["pay"].values.tolist() == [0.1, 9]
+    assert make_model(None).read(write_csv("pay,rate\n0.1,0\n9,0\n")).columns["pay"].values.tolist() == [0.1, 9]
 
 
 def test_numbers_in_another_unit_give_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     glucose = Input(name="glucose", kind="number", centre=5.5, scale=1.3)
-    model = make_model(None, (WORDS, glucose, Input(name="rare", kind="number", centre=0.001, scale=0.03)))
-    model.predict(write("sex,glucose,rare\nf,4.5,1\nf,14,0\nf,,0\n"))
+    model = make_model(None, (WORD_COLUMN, glucose, Input(name="rare", kind="number", centre=0.001, scale=0.03)))
+    model.predict(write_csv("sex,glucose,rare\nf,4.5,1\nf,14,0\nf,,0\n"))
     assert not caplog.text
     model.predict([{"sex": "f", "glucose": value, "rare": 0} for value in [5] * 500 + [81]])
     assert "column glucose is far outside the training's range in 1 of 501 rows, first in row 501" in caplog.text
-    result = CliRunner().invoke(group, ["predict", "model.safetensors", write("sex,glucose,rare\nf,81,0\nf,90,0\n")])
+    result = CliRunner().invoke(
+        group, ["predict", "model.safetensors", write_csv("sex,glucose,rare\nf,81,0\nf,90,0\n")]
+    )
     assert "glucose is far outside the training's range in 2 of 2 rows" in result.stderr + caplog.text
 
 
@@ -178,8 +182,8 @@ def test_kilograms_among_grams_give_a_warning(
 
 
 def test_the_long_tail_of_the_own_table_gives_no_warning(caplog: pytest.LogCaptureFixture) -> None:
-    draw = random.Random(0)
-    values = [draw.lognormvariate(0, 1.5) for _ in range(2000)]
+    rng = random.Random(0)
+    values = [rng.lognormvariate(0, 1.5) for _ in range(2000)]
     column = Input(name="cost", kind="number", centre=statistics.mean(values), scale=statistics.pstdev(values))
     model = make_model(None, (column,))
     assert model.encode({"cost": values}).max() > 10
@@ -190,17 +194,17 @@ def test_the_long_tail_of_the_own_table_gives_no_warning(caplog: pytest.LogCaptu
 
 def test_ids_that_a_spreadsheet_would_compute_are_escaped() -> None:
     make_model(None)
-    write("id,pay,rate\n" + "".join(f"{cell},1,1\n" for cell in ["+49-30-1234", "-2+3", "=1+1", "-1", "+"]))
+    write_csv("id,pay,rate\n" + "".join(f"{cell},1,1\n" for cell in ["+49-30-1234", "-2+3", "=1+1", "-1", "+"]))
     output = CliRunner().invoke(group, ["predict", "model.safetensors", "new.csv", "--keep", "id"]).stdout
     assert [row["id"] for row in csv.DictReader(output.splitlines())] == ["'+49-30-1234", "'-2+3", "'=1+1", "-1", "+"]
 
 
 def test_a_fraction_is_no_guess_if_other_numbers_prove_the_mark(caplog: pytest.LogCaptureFixture) -> None:
     for form, text in ((None, "pay,rate\n9.423,0.25\n"), (POINT, "pay;rate\n9.423;0.25\n")):
-        assert make_model(form).read(write(text)).columns["pay"].values.tolist() == [9.423]
+        assert make_model(form).read(write_csv(text)).columns["pay"].values.tolist() == [9.423]
     make_model(None).encode({"pay": ["9.423", "0.25"], "rate": [0, 0]})
     assert not caplog.text
-    make_model(None).read(write('pay,rate\n"9,423",0.25\n'))
+    make_model(None).read(write_csv('pay,rate\n"9,423",0.25\n'))
     assert "9,423 is read as 9423" in caplog.text
     make_model(None).encode({"pay": ["9.423", "0.25", "0,25"], "rate": [0, 0, 0]})
     assert "'9.423' is read as 9.423" in caplog.text
@@ -212,7 +216,7 @@ def test_a_missing_column_suggests_an_unused_one_that_is_close(name: str, caplog
     model, ending = make_model(None, columns), "" if name == "weight" else f"; if {name!r} is 'mean radius', rename it"
     rows = "".join(f"{k / 7:.2f},{k % 5},{'yes' if k % 2 else 'no'}\n" for k in range(60))
     with pytest.raises(DataError, match=f"even if they are empty{ending}$"):
-        model.encode(write(f"{name},mean radius 2,ill\n{rows}"))
+        model.encode(write_csv(f"{name},mean radius 2,ill\n{rows}"))
     Path("data.json").write_bytes(model.description.to_json())
     Path("run.toml").write_text("data.name = 'new.csv'\ndata.description = 'data.json'")
     output = CliRunner().invoke(group, ["run", "run.toml", "--check"]).output + caplog.text

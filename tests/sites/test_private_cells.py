@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
-import random
-import re
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -14,11 +12,8 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from click.testing import CliRunner
 
 from byzflow import LearnerNode
-from byzflow.cli import group
-from byzflow.config import config
 from byzflow.config.build import make_plan
 from byzflow.config.data import load_split, make_claim
 from byzflow.errors import DataError
@@ -31,29 +26,22 @@ from byzflow.learning.description.odd_sites import list_odd_classes, list_odd_un
 from byzflow.learning.readers.personal_columns import explain_if_personal
 from byzflow.learning.samples import Numbers, Words
 from byzflow.transport.socket_link import SocketLink
-from tests.sites.runs import SITES, Sites
+from tests.sites.site_files import (
+    find_private_markers,
+    invoke_with_site_config,
+    load_site_config,
+    read_files,
+    write_site_csv,
+)
+from tests.sites.site_runs import SITES_FOLDER, SiteRun
 
-MARKERS = re.compile(rb"zqzq|(?<![\w.])(7654|8642\d)(?!\w)")  # no chance part of weights or digests
 SETTINGS = ("federation.rounds=2", "model.name=softmax", "nodes.count=3")
 
 
-def write_site(path: Path, rows: int, **columns: Callable[[int], Any]) -> Path:
-    draw = random.Random(path.name)
-    cells = {
-        "age": lambda row: round(draw.gauss(55, 12), 1),
-        "ward": lambda row: ("east", "west")[row // 2 % 2],
-        "outcome": lambda row: ("no", "yes")[row % 2],
-    } | columns
-    lines = [",".join(cells), *(",".join(str(cell(row)) for cell in cells.values()) for row in range(rows))]
-    path.parent.mkdir(exist_ok=True)
-    path.write_text("\n".join(lines) + "\n")
-    return path
-
-
-def write_marked_sites(folder: Path) -> list[Path]:
-    """Return two sites and a tiny one. Each cell that must stay has one of `MARKERS`."""
+def write_sites_with_private_cells(folder: Path) -> list[Path]:
+    """Return two sites and a tiny one. Each cell that must stay has one of `PRIVATE_MARKERS`."""
     return [
-        write_site(
+        write_site_csv(
             folder / f"{site}.csv",
             rows,
             patient_id=lambda row: f"zqzq{'abcdef'[row // 20]}",
@@ -67,24 +55,6 @@ def write_marked_sites(folder: Path) -> list[Path]:
         )
         for site, rows in enumerate((60, 60, 3))
     ]
-
-
-def find_markers(*texts: bytes | str) -> list[bytes]:
-    data = b"\n".join(text.encode() if isinstance(text, str) else text for text in texts).lower()
-    return sorted({match[0] for match in MARKERS.finditer(data)})
-
-
-def read_files(folder: Path) -> list[bytes]:
-    return [file.read_bytes() for file in folder.rglob("*") if file.is_file()]
-
-
-def configure(file: Path, *overrides: str) -> config.Config:
-    return config.load(SITES / "sites.toml", [f"data.name={file}", *overrides])
-
-
-def invoke(command: str, *words: Any, settings: Sequence[str] = ()) -> Any:
-    options = [word for setting in settings for word in ("--set", setting)]
-    return CliRunner().invoke(group, [command, str(SITES / "sites.toml"), *map(str, words), *options])
 
 
 @pytest.mark.parametrize(("peers", "f"), [(0, 0), (0, 1), (3, 0)])
@@ -101,42 +71,46 @@ def test_no_marker_leaves_a_node(
     monkeypatch.setattr(SocketLink, "connection_made", record_writes)
     monkeypatch.setattr(description_agreement, "SEND_INTERVAL_S", 0.01)
     caplog.set_level(logging.INFO, "byzflow")
-    files: dict[Any, Any] = dict(enumerate(write_marked_sites(tmp_path / "data")))
+    files: dict[Any, Any] = dict(enumerate(write_sites_with_private_cells(tmp_path / "data")))
     (out := tmp_path / "out").mkdir()
     more = ["federation.topology=full"] if peers else [f"federation.checkpoint={out}", "aggregation.aggregator=median"]
-    sites = Sites(out, *SETTINGS, f"aggregation.f={f}", *more, peers=peers)
+    sites = SiteRun(out, *SETTINGS, f"aggregation.f={f}", *more, peers=peers)
     outcomes = sites.run(files if peers else files | {"server": "nowhere.csv"})
-    said = [line for lines in sites.lines.values() for line in lines]
+    log_lines = [line for lines in sites.lines.values() for line in lines]
     assert outcomes[2].rounds == 2
     assert b"clerk" in sent
     assert any(b"clerk" in data for data in read_files(out))
     assert any(line.startswith("will send") and "clerk" in line for line in sites.lines[0])
-    assert find_markers(bytes(sent), caplog.text, *said, *read_files(out)) == []
+    assert find_private_markers(bytes(sent), caplog.text, *log_lines, *read_files(out)) == []
 
 
 def test_no_marker_enters_the_output_of_run_or_describe(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "byzflow")
-    files, out = write_marked_sites(tmp_path / "data"), tmp_path / "out"
+    files, out = write_sites_with_private_cells(tmp_path / "data"), tmp_path / "out"
     out.mkdir()
     settings = [*SETTINGS, f"data.name={files[0].parent}", f"model.file={out / 'm.safetensors'}"]
     settings += [f"metrics.file={out / 'rounds.jsonl'}"]
     results = [
-        invoke("run", settings=[*settings, "data.partition=column:patient_id"]),
-        invoke("run", settings=[*settings, "data.partition=column:file", f"federation.checkpoint={out / 'saved'}"]),
-        invoke("describe", *files),
-        invoke("describe", files[0], "--claim"),
+        invoke_with_site_config("run", settings=[*settings, "data.partition=column:patient_id"]),
+        invoke_with_site_config(
+            "run", settings=[*settings, "data.partition=column:file", f"federation.checkpoint={out / 'saved'}"]
+        ),
+        invoke_with_site_config("describe", *files),
+        invoke_with_site_config("describe", files[0], "--claim"),
     ]
     assert [result.exit_code for result in results] == [0] * 4, [result.output for result in results]
     assert load_model(out / "m.safetensors").description.label.classes == ("no", "yes", "(rare)")
-    assert find_markers(caplog.text, *(result.output for result in results), *read_files(out)) == []
+    assert find_private_markers(caplog.text, *(result.output for result in results), *read_files(out)) == []
 
 
 def test_describe_prints_the_bytes_of_the_claim_and_the_key_sets_the_rows(tmp_path: Path) -> None:
-    file = write_marked_sites(tmp_path)[0]
-    process = Sites(tmp_path).process(0, file)
-    assert invoke("describe", file, "--claim", "--json").stdout.strip().encode() == process._own.to_json()
-    claim = invoke("describe", file, "--claim", "--json", settings=["data.min_rows=1"]).stdout
-    assert find_markers(claim) == [b"7654", b"zqzq"]
+    file = write_sites_with_private_cells(tmp_path)[0]
+    process = SiteRun(tmp_path).process(0, file)
+    assert (
+        invoke_with_site_config("describe", file, "--claim", "--json").stdout.strip().encode() == process._own.to_json()
+    )
+    claim = invoke_with_site_config("describe", file, "--claim", "--json", settings=["data.min_rows=1"]).stdout
+    assert find_private_markers(claim) == [b"7654", b"zqzq"]
     assert "zqzqclass" in json.loads(claim)["label"]["classes"]
 
 
@@ -144,12 +118,12 @@ def test_describe_prints_the_bytes_of_the_claim_and_the_key_sets_the_rows(tmp_pa
 @pytest.mark.parametrize("task", ["classification", "regression"])
 def test_tiny_sites_take_the_description_of_one_large_site(tmp_path: Path, f: int, task: str) -> None:
     label = {"outcome": lambda row: 1.5 * row} if task == "regression" else {}
-    files = [write_site(tmp_path / f"{site}.csv", rows, **label) for site, rows in enumerate((40, 3, 3))]
-    claims = [make_claim(configure(file, f"data.task={task}"), str(file)) for file in files]
+    files = [write_site_csv(tmp_path / f"{site}.csv", rows, **label) for site, rows in enumerate((40, 3, 3))]
+    claims = [make_claim(load_site_config(file, f"data.task={task}"), str(file)) for file in files]
     assert not any(part.centre or getattr(part, "words", ()) for part in (claims[1].label, *claims[1].columns))
     description = merge_claims(claims, f)
     assert description == merge_claims(claims[:1], 0)
-    split = load_split(configure(files[1], f"data.task={task}", "data.test_share=0"), description)
+    split = load_split(load_site_config(files[1], f"data.task={task}", "data.test_share=0"), description)
     assert split.train_x[:, 1:].sum(1).tolist() == [1, 1, 1]
     with pytest.raises(DataError, match=r"data\.min_rows"):
         merge_claims(claims[1:], f)
@@ -165,26 +139,26 @@ def test_tiny_sites_take_the_description_of_one_large_site(tmp_path: Path, f: in
     ],
 )
 def test_a_common_class_tells_the_name_of_its_opposite(tmp_path: Path, rows, common, rare, claimed) -> None:
-    file = write_site(tmp_path / "a.csv", rows, outcome=lambda row: rare if row < 2 else common)
-    assert make_claim(configure(file), str(file)).label.classes == claimed
+    file = write_site_csv(tmp_path / "a.csv", rows, outcome=lambda row: rare if row < 2 else common)
+    assert make_claim(load_site_config(file), str(file)).label.classes == claimed
 
 
 def test_a_site_of_two_rows_trains_on_both(tmp_path: Path) -> None:
-    large, tiny = write_site(tmp_path / "a.csv", 40), write_site(tmp_path / "b.csv", 2)
-    description = merge_claims([make_claim(configure(large), str(large))], 0)
-    split = load_split(configure(tiny), description)
+    large, tiny = write_site_csv(tmp_path / "a.csv", 40), write_site_csv(tmp_path / "b.csv", 2)
+    description = merge_claims([make_claim(load_site_config(large), str(large))], 0)
+    split = load_split(load_site_config(tiny), description)
     assert (len(split.train_y), len(split.test_y)) == (2, 0)
 
 
 def test_a_class_that_is_rare_at_all_sites_keeps_its_rows(tmp_path: Path) -> None:
-    file = write_site(tmp_path / "a.csv", 40, outcome=lambda row: "ill" if row < 3 else "well")
-    settings = configure(file, "data.test_share=0")
+    file = write_site_csv(tmp_path / "a.csv", 40, outcome=lambda row: "ill" if row < 3 else "well")
+    settings = load_site_config(file, "data.test_share=0")
     description = merge_claims([make_claim(settings, str(file))] * 3, 1)
     assert description.label.classes == ("well", "(rare)")
     assert load_split(settings, description).train_y.bincount().tolist() == [37, 3]
 
 
-def repeat(cells: Sequence[Any], times: int = 20) -> Words | Numbers:
+def make_repeated_column(cells: Sequence[Any], times: int = 20) -> Words | Numbers:
     if not isinstance(cells[0], str):
         return Numbers(np.repeat(cells, times).astype(float))
     words = tuple(cell for cell in cells if cell)
@@ -214,7 +188,7 @@ def repeat(cells: Sequence[Any], times: int = 20) -> Words | Numbers:
     ],
 )
 def test_ids_names_and_text_are_found(name: str, cells: list[Any]) -> None:
-    assert explain_if_personal(name, repeat(cells))
+    assert explain_if_personal(name, make_repeated_column(cells))
 
 
 @pytest.mark.parametrize(
@@ -235,39 +209,39 @@ def test_ids_names_and_text_are_found(name: str, cells: list[Any]) -> None:
     ],
 )
 def test_ordinary_columns_are_used(name: str, cells: list[Any]) -> None:
-    assert not explain_if_personal(name, repeat(cells))
+    assert not explain_if_personal(name, make_repeated_column(cells))
 
 
 def test_a_site_has_no_metrics_of_very_few_test_rows(tmp_path: Path) -> None:
     x, y = torch.zeros(5, 2), torch.arange(5) % 2
     assert LearnerNode(torch.nn.Linear(2, 2), (x, y), site_test=(x[:1], y[:1])).evaluate_site()
     for rows, reports in ((16, False), (20, True)):  # a quarter of them is for the test
-        plan = make_plan(configure(write_site(tmp_path / f"{rows}.csv", rows)), "star")
+        plan = make_plan(load_site_config(write_site_csv(tmp_path / f"{rows}.csv", rows)), "star")
         assert bool(plan.learners.makers[0]().evaluate_site()) is reports
 
 
 def test_stored_runs_change_only_with_ids_or_rare_values(tmp_path: Path) -> None:
     files = [
-        write_site(tmp_path / "plain.csv", 40),
-        write_site(tmp_path / "rare.csv", 40, job=lambda row: "cook" if row else "pilot"),
-        write_site(tmp_path / "ids.csv", 40, patient_id=lambda row: "abcd"[row // 10] * 2),
+        write_site_csv(tmp_path / "plain.csv", 40),
+        write_site_csv(tmp_path / "rare.csv", 40, job=lambda row: "cook" if row else "pilot"),
+        write_site_csv(tmp_path / "ids.csv", 40, patient_id=lambda row: "abcd"[row // 10] * 2),
     ]
     runs: Any = [
-        SimpleNamespace(config=configure(file, "data.partition=iid"), find_entry=lambda results: results[""])
+        SimpleNamespace(config=load_site_config(file, "data.partition=iid"), find_entry=lambda results: results[""])
         for file in files
     ]
-    told = "\n".join(describe_corrected_runs(runs, {"": Result([], 1.0, "", "0.2.0")}))
-    assert [file.name in told for file in files] == [False, True, True]
+    corrections = "\n".join(describe_corrected_runs(runs, {"": Result([], 1.0, "", "0.2.0")}))
+    assert [file.name in corrections for file in files] == [False, True, True]
     assert not describe_corrected_runs(runs, {"": Result([], 1.0, "")})
 
 
 def test_whole_prices_name_the_task(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    load_split(configure(write_site(tmp_path / "a.csv", 200, outcome=lambda row: 500 + 7 * (row % 40))))
+    load_split(load_site_config(write_site_csv(tmp_path / "a.csv", 200, outcome=lambda row: 500 + 7 * (row % 40))))
     assert "data.task" in caplog.text
 
 
 def test_describe_says_that_a_file_has_no_rows() -> None:
-    assert "names_alone.csv has no rows" in invoke("describe", SITES / "names_alone.csv").output
+    assert "names_alone.csv has no rows" in invoke_with_site_config("describe", SITES_FOLDER / "names_alone.csv").output
 
 
 def test_run_and_node_name_the_site_with_another_unit_or_other_classes(
@@ -275,9 +249,9 @@ def test_run_and_node_name_the_site_with_another_unit_or_other_classes(
 ) -> None:
     odd = {"glucose": lambda row: 18 * (4 + row % 7 / 2), "outcome": lambda row: row % 2}
     usual = {"glucose": lambda row: 4 + row % 7 / 2}
-    files = [write_site(tmp_path / "data" / f"{name}.csv", 40, **(odd if name == "c" else usual)) for name in "abc"]
-    load_split(configure(files[0].parent, "data.partition=column:file"))
-    sites = Sites(tmp_path, *SETTINGS)
+    files = [write_site_csv(tmp_path / "data" / f"{name}.csv", 40, **(odd if name == "c" else usual)) for name in "abc"]
+    load_split(load_site_config(files[0].parent, "data.partition=column:file"))
+    sites = SiteRun(tmp_path, *SETTINGS)
     sites.run({"server": "nowhere.csv", **dict(enumerate(files))})
     for site, lines in (("site c", caplog.messages), ("node 2", sites.lines["server"])):
         for finding in ("in column glucose", "shares no class"):

@@ -26,15 +26,15 @@ from byzflow.learning.linear_rounds import MISSING_LEVELS, take_server_step
 from byzflow.learning.linear_solver import CONVERGED, LinearSolver
 from byzflow.learning.missing_levels import name_missing_levels
 from byzflow.learning.robust_fit import SHORT_STEP_ROUNDS, read_fit
-from tests.federation.both_ways import make_config, make_deployment, make_processes, run_processes
-from tests.sites.test_linear_model import run_command
+from tests.federation.loopback_nodes import make_config, make_deployment, make_processes, run_processes
+from tests.sites.linear_runs import invoke_run
 
 NUMBERS = tuple(Input(name=name, kind="number", centre=0.0, scale=1.0) for name in "abc")
 REGRESSION = Description(label=Label(name="y", centre=0.0, scale=1.0), columns=NUMBERS)
 RIDGE = torch.tensor([1.0, 1.0, 1.0, 0.0], dtype=torch.float64)
 
 
-class Sites:
+class RegressionSites:
     """Four sites of a regression, and their server after the short steps. They ended at the fit of sites 1 to 3."""
 
     def __init__(self, shift=0.0, likeness=0.0, noise=0.5, rounds=500):
@@ -45,9 +45,9 @@ class Sites:
         self.y = 0.8 * self.x[..., 0] + noise * torch.randn(4, 100, generator=random, dtype=torch.float64)
         self.y[0] += shift * self.x[0, :, 2]
         self.solver, self.state, self.round = LinearSolver(True, 4, rounds), {}, SHORT_STEP_ROUNDS
-        self.model = self.protected = self.solve([1, 2, 3])
+        self.model = self.protected = self.solve_pooled_fit([1, 2, 3])
 
-    def solve(self, sites):
+    def solve_pooled_fit(self, sites):
         x, y = self.x[sites].flatten(0, 1), self.y[sites].flatten()
         return torch.linalg.solve(x.T @ x + RIDGE.diag() * len(sites) / 4, x.T @ y)
 
@@ -64,51 +64,55 @@ class Sites:
             self.round += 1
         return self
 
-    def mark(self, test_loss, kept=None):
-        kept = self.model if kept is None else kept
-        return mark_lines(REGRESSION, (), kept[None], self.model[None], self.solver, self.state, test_loss)
+    def mark_coefficients(self, test_loss, saved_model=None):
+        saved_model = self.model if saved_model is None else saved_model
+        return mark_lines(REGRESSION, (), saved_model[None], self.model[None], self.solver, self.state, test_loss)
 
 
 def test_sites_that_agree_end_at_the_pooled_fit_without_a_mark():
-    sites = Sites().train()
-    torch.testing.assert_close(sites.model, sites.solve([0, 1, 2, 3]), atol=1e-4, rtol=0)
-    assert sites.mark(0.125) == {}
-    assert sites.mark(0.125, kept=sites.model + torch.tensor([0, 0.1, 0, 0])) == {"b": "early"}
+    sites = RegressionSites().train()
+    torch.testing.assert_close(sites.model, sites.solve_pooled_fit([0, 1, 2, 3]), atol=1e-4, rtol=0)
+    assert sites.mark_coefficients(0.125) == {}
+    assert sites.mark_coefficients(0.125, saved_model=sites.model + torch.tensor([0, 0.1, 0, 0])) == {"b": "early"}
 
 
 @pytest.mark.parametrize("f", [0, 1])  # 0 is a rule such as the median
 def test_the_coefficients_that_the_protection_moved_are_marked(f):
-    sites = Sites(shift=1.0).train(f=f)
+    sites = RegressionSites(shift=1.0).train(f=f)
     x, y = sites.x.flatten(0, 1), sites.y.flatten()
     distances = (sites.model - torch.linalg.solve(x.T @ x, x.T @ y)).abs() / (0.25 * (x.T @ x).inverse().diag()).sqrt()
     moved = [name for name, distance in zip([*"abc", "(intercept)"], distances, strict=True) if distance > 0.8]
-    assert sites.mark(0.125) == dict.fromkeys(moved, "moved")
+    assert sites.mark_coefficients(0.125) == dict.fromkeys(moved, "moved")
     assert "c" in moved
     assert "b" not in moved
-    assert abs(sites.model[2]) < 0.5 * sites.solve([0, 1, 2, 3])[2]
+    assert abs(sites.model[2]) < 0.5 * sites.solve_pooled_fit([0, 1, 2, 3])[2]
 
 
 @pytest.mark.parametrize("test_loss", [0.005, None])
 def test_coefficients_that_the_ridge_term_moved_are_marked(test_loss):
-    sites = Sites(likeness=0.97, noise=0.08)
+    sites = RegressionSites(likeness=0.97, noise=0.08)
     sites.y /= sites.y.std()
-    sites.model = sites.solve([1, 2, 3])
-    assert sites.train().mark(test_loss) == {"a": "shrunk", "b": "shrunk"}
+    sites.model = sites.solve_pooled_fit([1, 2, 3])
+    assert sites.train().mark_coefficients(test_loss) == {"a": "shrunk", "b": "shrunk"}
 
 
 def test_the_plain_mean_gets_the_same_marks_and_always_ends_at_its_fit():
-    def train(rounds=500, probes=True, absent=()):
-        sites = Sites(likeness=0.97, noise=0.08)
+    def fit_with_plain_mean(rounds=500, probes=True, absent=()):
+        sites = RegressionSites(likeness=0.97, noise=0.08)
         sites.solver = LinearSolver(False, 4, rounds, probes_plain_fit=probes)
         return sites.train(lambda sent, round: {"0": sent["0"]} if round in absent else sent, f=0)
 
-    fit = train(probes=False)
+    fit = fit_with_plain_mean(probes=False)
     end = fit.round
-    marked = [train(), train(rounds=end + 5), train(absent=[end + 2])]
-    unmarked = [train(rounds=end + 4), train(absent=range(end + 2, 500)), train(rounds=end + 5, absent=[end + 2])]
+    marked = [fit_with_plain_mean(), fit_with_plain_mean(rounds=end + 5), fit_with_plain_mean(absent=[end + 2])]
+    unmarked = [
+        fit_with_plain_mean(rounds=end + 4),
+        fit_with_plain_mean(absent=range(end + 2, 500)),
+        fit_with_plain_mean(rounds=end + 5, absent=[end + 2]),
+    ]
     for sites in (*marked, *unmarked):
         torch.testing.assert_close(sites.model, fit.model)
-        assert sites.mark(0.003) == ({"a": "shrunk", "b": "shrunk"} if sites in marked else {})
+        assert sites.mark_coefficients(0.003) == ({"a": "shrunk", "b": "shrunk"} if sites in marked else {})
 
 
 ATTACKS = {
@@ -123,32 +127,32 @@ ATTACKS = {
 @pytest.mark.parametrize("rounds", [61, 63, 66, 75, 160])
 @pytest.mark.parametrize("attack", ATTACKS)
 def test_whenever_the_run_ends_an_attacker_has_cost_the_honest_sites_little(attack, rounds):
-    sites = Sites(rounds=rounds)
+    sites = RegressionSites(rounds=rounds)
     sites.train(lambda gradients, round: gradients | {"0": ATTACKS[attack](gradients["0"], round)})
     cost = (sites.measure_losses(sites.model) - sites.measure_losses(sites.protected))[1:].sum()
     assert cost <= robust_fit.LOSS_TOLERANCE * 300 + robust_fit.Shape(4, 1).chance_loss
 
 
 def test_a_fit_that_was_cut_short_is_marked_and_resumes():
-    sites = Sites(rounds=63).train()
-    assert sites.mark(0.125) == dict.fromkeys(["(intercept)", *"abc"], "unfinished")
+    sites = RegressionSites(rounds=63).train()
+    assert sites.mark_coefficients(0.125) == dict.fromkeys(["(intercept)", *"abc"], "unfinished")
     sites.solver = LinearSolver(True, 4, 500)
-    torch.testing.assert_close(sites.train().model, Sites().train().model)
+    torch.testing.assert_close(sites.train().model, RegressionSites().train().model)
 
 
 @pytest.mark.parametrize(("absent", "fitted"), [([62, 63, 66], [0, 1, 2, 3]), (range(63, 500), [0, 1, 2])])
 def test_the_fit_waits_a_little_for_a_missing_site(absent, fitted):
-    def send(gradients, round):
+    def drop_absent_site(gradients, round):
         return {name: value for name, value in gradients.items() if name != "3" or round not in absent}
 
-    sites = Sites().train(send)
-    torch.testing.assert_close(sites.model, sites.solve(fitted), atol=1e-4, rtol=0)
+    sites = RegressionSites().train(drop_absent_site)
+    torch.testing.assert_close(sites.model, sites.solve_pooled_fit(fitted), atol=1e-4, rtol=0)
 
 
 def test_without_the_curvature_each_line_of_a_refused_fit_is_marked(monkeypatch):
     monkeypatch.setattr(robust_fit, "MAX_PROBES", 3)
-    assert Sites().train().mark(0.125) == {}
-    assert [*Sites(shift=1.0).train().mark(0.125).values()] == ["moved"] * 4
+    assert RegressionSites().train().mark_coefficients(0.125) == {}
+    assert [*RegressionSites(shift=1.0).train().mark_coefficients(0.125).values()] == ["moved"] * 4
 
 
 @pytest.mark.parametrize("shares", [(), (0.2, 0.5)])
@@ -178,7 +182,7 @@ def test_a_missing_cell_is_a_level_and_the_reference_of_a_ticked_column():
     assert lines[-1].startswith("moved: ")
 
 
-def write_trial(folder, flipped="", **sections):
+def write_clinical_trial(folder, flipped="", **sections):
     """A trial with a ticked column, and columns without an effect, for which an early round tests best."""
     random, rows = np.random.default_rng(1), []
     for site in "abcd" * 60:
@@ -195,11 +199,15 @@ def write_trial(folder, flipped="", **sections):
 
 @pytest.mark.slow
 def test_a_trial_gets_the_pooled_coefficients_and_not_those_of_an_early_round(tmp_path):
-    def run(*settings):
-        return json.loads(run_command(tmp_path, "--json", *(f"--set={each}" for each in settings)).stdout)
+    def invoke_run_as_json(*settings):
+        return json.loads(invoke_run(tmp_path, "--json", *(f"--set={setting}" for setting in settings)).stdout)
 
-    write_trial(tmp_path)
-    short, pooled, result = run("federation.rounds=30"), run("aggregation.f=0"), run()
+    write_clinical_trial(tmp_path)
+    short, pooled, result = (
+        invoke_run_as_json("federation.rounds=30"),
+        invoke_run_as_json("aggregation.f=0"),
+        invoke_run_as_json(),
+    )
     assert short["kept"]["round"] < 30
     assert set(short["coefficients"]["yes"]["marks"].values()) == {"unfinished"}
     assert result["kept"] is None
@@ -215,24 +223,24 @@ def test_a_trial_gets_the_pooled_coefficients_and_not_those_of_an_early_round(tm
 
 @pytest.mark.slow
 def test_a_model_on_trial_never_reaches_the_file_and_its_run_resumes(tmp_path):
-    def train(rounds, **federation):
-        settings = write_trial(tmp_path, "a", federation=federation, metrics={"every": 100})
+    def train_and_load_models(rounds, **federation):
+        settings = write_clinical_trial(tmp_path, "a", federation=federation, metrics={"every": 100})
         settings["model"]["keep"] = "last"
-        made = build_federation(parse_config(settings, "file"), "star")
-        made.train(rounds)
-        return made[0].digest(), made[0].trained(), load_file(tmp_path / "model.safetensors")
+        trial_federation = build_federation(parse_config(settings, "file"), "star")
+        trial_federation.train(rounds)
+        return trial_federation[0].digest(), trial_federation[0].trained(), load_file(tmp_path / "model.safetensors")
 
     saved = {"checkpoint": str(tmp_path / "saved"), "checkpoint_every": 20, "resume": True}
-    _, protected, _ = train(SHORT_STEP_ROUNDS, **saved)
-    _, on_trial, written = train(2, **saved | {"checkpoint_every": 2})
+    _, protected, _ = train_and_load_models(SHORT_STEP_ROUNDS, **saved)
+    _, on_trial, written = train_and_load_models(2, **saved | {"checkpoint_every": 2})
     assert (on_trial["1.weight"] - protected["1.weight"]).norm() > 0.3
     torch.testing.assert_close(written, dict(protected))
-    assert train(4, **saved)[0] == train(SHORT_STEP_ROUNDS + 6)[0]
+    assert train_and_load_models(4, **saved)[0] == train_and_load_models(SHORT_STEP_ROUNDS + 6)[0]
 
 
 @pytest.mark.slow
 def test_nodes_settle_and_mark_as_a_run_does(tmp_path):
-    data = write_trial(tmp_path)["data"]
+    data = write_clinical_trial(tmp_path)["data"]
     values = {f"data.{key}": data.get(key) for key in ("name", "label", "partition", "train", "test", "features")}
     values |= {"data.classes": None, "training.batch_size": None, "federation.rounds": None, "federation.quorum": 4}
     config = make_config(values | {"model.name": "linear", "aggregation.f": 1, "metrics.every": 10})
@@ -240,10 +248,10 @@ def test_nodes_settle_and_mark_as_a_run_does(tmp_path):
     asyncio.run(run_processes(processes.values()))
     server = processes["server"]
     state = server.aggregator.state[SOLVER_STATE]
-    found = find_coefficients(config, server.common, server.model.trained(), state, server.history)["yes"]
-    expected = json.loads(run_command(tmp_path, "--json", "--set=aggregation.f=0").stdout)["coefficients"]["yes"]
-    assert (read_fit(state).is_pooled, found["marks"]) == (True, {})
-    assert found["columns"]["tick"] == pytest.approx(expected["columns"]["tick"], abs=0.005)
+    coefficients = find_coefficients(config, server.common, server.model.trained(), state, server.history)["yes"]
+    expected = json.loads(invoke_run(tmp_path, "--json", "--set=aggregation.f=0").stdout)["coefficients"]["yes"]
+    assert (read_fit(state).is_pooled, coefficients["marks"]) == (True, {})
+    assert coefficients["columns"]["tick"] == pytest.approx(expected["columns"]["tick"], abs=0.005)
 
 
 @pytest.mark.slow
@@ -260,10 +268,10 @@ def test_the_file_keeps_an_early_round_if_the_fit_tests_far_worse(tmp_path):
     model = {"name": "linear", "file": str(tmp_path / "model.safetensors")}
     settings = {"nodes": {"count": 4}, "aggregation": {"f": 1}, "data": data, "model": model}
     (tmp_path / "run.json").write_text(json.dumps(settings))
-    done = run_command(tmp_path, "--json")
-    result = json.loads(done.stdout)
+    invocation = invoke_run(tmp_path, "--json")
+    result = json.loads(invocation.stdout)
     assert result["kept"]["metrics"]["r2"] > 0 > result["metrics"]["r2"]
-    assert "the settled fit tests far worse" in done.stderr
+    assert "the settled fit tests far worse" in invocation.stderr
     assert "constant" not in result["verdict"]["training"]
 
 

@@ -1,4 +1,4 @@
-"""The adviser: its proof holds for the aggregators as they are, and its verdicts for graphs that one can judge."""
+"""`advise` and `byzflow advise`: the robustness bound, and the verdicts on known graphs."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from byzflow.errors import SpecError
 from byzflow.federation import Reports
 from byzflow.topology.advice import advise
 from byzflow.topology.topology import Topology, topology
-from tests.federation.small import Valued
+from tests.federation.stub_nodes import FixedModelNode
 
 
 @pytest.mark.parametrize("aggregator", ["cs_plus", "gts"])
@@ -32,9 +32,9 @@ def test_attackers_move_a_node_no_further_than_rho_says(aggregator: str) -> None
             * 5
         )
         size = 10 ** (3 * torch.rand(1, generator=generator) - 1.5)
-        lies = x[0] + size * torch.randn(1, 3, generator=generator, dtype=torch.float64).expand(f, -1)
+        attack_rows = x[0] + size * torch.randn(1, 3, generator=generator, dtype=torch.float64).expand(f, -1)
         rule = byzflow.parse(aggregator, f=f)
-        moved = rule(torch.cat([x, lies])) - (x[0] + (x[1:] - x[0]).sum(0) / n)
+        moved = rule(torch.cat([x, attack_rows])) - (x[0] + (x[1:] - x[0]).sum(0) / n)
         rho = rule.bounds(n, f, None).rho
         assert rho is not None
         assert float(moved.norm()) <= math.sqrt(rho * f / n * float((x[1:] - x[0]).square().sum()) / n) * (1 + 1e-9)
@@ -65,7 +65,7 @@ def test_verdicts(graph: str, n: int, aggregator: str | None, byzantine: int, ve
 def test_nodes_agree_on_a_graph_that_is_certified(attack: str) -> None:
     graph = topology("full", 9)
     assert advise(graph, "cs_plus").verdict == "certified"
-    nodes: list[Any] = [*map(Valued, range(8)), AttackNode(attack)]
+    nodes: list[Any] = [*map(FixedModelNode, range(8)), AttackNode(attack)]
     Federation(nodes, graph, "cs_plus", f=1, begin="own", reports=Reports(evaluate_every=0)).train(15)
     values = [float(node.x[0]) for node in nodes[:8]]
     assert max(values) - min(values) < 0.01
@@ -95,22 +95,24 @@ def test_advise_rejects_unsupported_input() -> None:
 
 
 @pytest.mark.parametrize(
-    ("graph", "n", "byzantine", "told"),
+    ("graph", "n", "byzantine", "reason"),
     [
         ("k_regular:4", 10, 2, "less than a third of the neighbourhood, and here they can weigh 0.4"),
         ("k_regular:8", 16, 1, "nothing is proven on this graph for ios, cs_plus or gts"),
         ("k_regular:12", 16, 1, "use cs_plus, which is certified on this graph"),
     ],
 )
-def test_the_advice_names_an_aggregator_only_if_it_is_certified(graph: str, n: int, byzantine: int, told: str) -> None:
+def test_the_advice_names_an_aggregator_only_if_it_is_certified(
+    graph: str, n: int, byzantine: int, reason: str
+) -> None:
     advice = advise(topology(graph, n), byzantine=byzantine)
-    assert told in advice.reason
-    assert (advise(topology(graph, n), "cs_plus", byzantine).verdict == "certified") == ("use cs_plus" in told)
+    assert reason in advice.reason
+    assert (advise(topology(graph, n), "cs_plus", byzantine).verdict == "certified") == ("use cs_plus" in reason)
     assert not advice.weakest, "all nodes are equal"
 
 
 def test_a_run_warns_where_f_neighbours_weigh_too_much_for_ios(caplog: pytest.LogCaptureFixture) -> None:
-    nodes = [*map(Valued, range(10))]
+    nodes = [*map(FixedModelNode, range(10))]
     Federation(nodes, "k_regular:6", "ios", f=2)
     assert not caplog.text
     Federation(nodes, "k_regular:4", f=2)
@@ -118,22 +120,22 @@ def test_a_run_warns_where_f_neighbours_weigh_too_much_for_ios(caplog: pytest.Lo
 
 
 def test_the_command() -> None:
-    def told(*arguments: str) -> str:
+    def invoke_advise(*arguments: str) -> str:
         result = CliRunner().invoke(group, ["advise", *arguments])
         assert result.exit_code == 0, result.output
         return result.stdout
 
-    assert told("full", "--nodes", "20", "--rule", "cs_plus", "--byzantine", "3").startswith("certified: ")
-    found = json.loads(told("ring", "--nodes", "12", "--byzantine", "2", "--json"))
-    assert (found["verdict"], found["f"]) == ("broken", 2)
+    assert invoke_advise("full", "--nodes", "20", "--rule", "cs_plus", "--byzantine", "3").startswith("certified: ")
+    advice = json.loads(invoke_advise("ring", "--nodes", "12", "--byzantine", "2", "--json"))
+    assert (advice["verdict"], advice["f"]) == ("broken", 2)
 
 
 def test_random_senders_draws_the_neighbours_of_each_node() -> None:
     graph = topology("random_senders:3", 10, seed=4)
     assert not isinstance(graph, Topology)
     rounds = [graph.at(t) for t in range(200)]
-    assert all(each.degree(node) == 3 for each in rounds for node in each.nodes)
-    counts = [sum(other in each.in_neighbours(0) for each in rounds) for other in range(1, 10)]
+    assert all(round_graph.degree(node) == 3 for round_graph in rounds for node in round_graph.nodes)
+    counts = [sum(other in round_graph.in_neighbours(0) for round_graph in rounds) for other in range(1, 10)]
     assert min(counts) > 40, "all are heard, about as often"
     assert rounds[5].edges == topology("random_senders:3", 10, seed=4).at(5).edges  # type: ignore[union-attr]
 

@@ -1,4 +1,4 @@
-"""Graphs: what they are, what is refused and why."""
+"""Named, custom and time-varying graphs, and the errors for invalid ones."""
 
 from __future__ import annotations
 
@@ -11,20 +11,8 @@ import pytest
 
 from byzflow.errors import SpecError
 from byzflow.topology.mixing_weights import metropolis_hastings
-from byzflow.topology.topology import Source, Topology, topology
-from byzflow.topology.varying import Varying
-
-
-def read(spec: Source, nodes: Any = None, seed: int = 0) -> Topology:
-    graph = topology(spec, nodes, seed)
-    assert isinstance(graph, Topology)
-    return graph
-
-
-def changing(spec: Source, nodes: Any, seed: int = 0) -> Varying:
-    graph = topology(spec, nodes, seed)
-    assert isinstance(graph, Varying)
-    return graph
+from byzflow.topology.topology import Topology, topology
+from tests.topology.graphs import make_static_graph, make_varying_graph
 
 
 @pytest.mark.parametrize(
@@ -54,7 +42,7 @@ def changing(spec: Source, nodes: Any, seed: int = 0) -> Varying:
     ],
 )
 def test_named_graphs(spec: str, n: int, degrees: set[int], edges: int) -> None:
-    graph = read(spec, n)
+    graph = make_static_graph(spec, n)
     assert {graph.degree(node) for node in graph.nodes} == degrees
     assert (len(graph), len(graph.edges)) == (n, edges)
     assert graph.connected
@@ -62,11 +50,11 @@ def test_named_graphs(spec: str, n: int, degrees: set[int], edges: int) -> None:
 
 @pytest.mark.parametrize("spec", ["ring", "k_regular:4", "star", "random_regular:4"])
 def test_ten_thousand_nodes(spec: str) -> None:
-    graph = read(spec, 10_000)
+    graph = make_static_graph(spec, 10_000)
     assert len(graph.neighbours(7)) in (1, 2, 4)
 
 
-REFUSED: list[tuple[Any, Any, str]] = [
+INVALID_GRAPHS: list[tuple[Any, Any, str]] = [
     ("ring", 1, "2 to 10000 nodes, got 1"),
     ("ring", 10_001, "got 10001"),
     ("ring", None, "number of nodes is missing"),
@@ -115,7 +103,7 @@ REFUSED: list[tuple[Any, Any, str]] = [
 ]
 
 
-@pytest.mark.parametrize(("spec", "nodes", "message"), REFUSED, ids=[message for *_, message in REFUSED])
+@pytest.mark.parametrize(("spec", "nodes", "message"), INVALID_GRAPHS, ids=[message for *_, message in INVALID_GRAPHS])
 def test_invalid_graphs_raise_one_line_errors(spec: Any, nodes: Any, message: str) -> None:
     with pytest.raises(SpecError, match=message) as refused:
         topology(spec, nodes)
@@ -123,7 +111,7 @@ def test_invalid_graphs_raise_one_line_errors(spec: Any, nodes: Any, message: st
 
 
 def test_an_unknown_node_is_an_error_with_a_name() -> None:
-    graph = read("ring", ["a", "b", "c"])
+    graph = make_static_graph("ring", ["a", "b", "c"])
     for call in (graph.neighbours, graph.in_neighbours, graph.degree, graph.place):
         with pytest.raises(SpecError, match="unknown node 'd' in a graph of 3: its nodes are 'a', 'b', 'c'"):
             call("d")
@@ -132,33 +120,37 @@ def test_an_unknown_node_is_an_error_with_a_name() -> None:
 
 
 def test_equal_content_is_equal_whatever_the_order() -> None:
-    one, other = read([(0, 1), (1, 2)], 3), read([(2, 1), (1, 0)], 3)
-    assert one == other
-    assert hash(one) == hash(other)
-    assert one != one.with_edges(one.edges)
-    assert one != read("ring", 3)
-    assert read("line", 3) == one
-    assert read("random_regular:4", 50, 1) == read("random_regular:4", 50, 1) != read("random_regular:4", 50, 2)
+    graph, reordered = make_static_graph([(0, 1), (1, 2)], 3), make_static_graph([(2, 1), (1, 0)], 3)
+    assert graph == reordered
+    assert hash(graph) == hash(reordered)
+    assert graph != graph.with_edges(graph.edges)
+    assert graph != make_static_graph("ring", 3)
+    assert make_static_graph("line", 3) == graph
+    assert (
+        make_static_graph("random_regular:4", 50, 1)
+        == make_static_graph("random_regular:4", 50, 1)
+        != make_static_graph("random_regular:4", 50, 2)
+    )
 
 
 def test_a_change_is_the_next_version() -> None:
-    graph = read("line", ["a", "b", "c"])
+    graph = make_static_graph("line", ["a", "b", "c"])
     ring = graph.changed(add=[("c", "a")])
     assert (ring.version, ring.neighbours("a")) == (1, ("b", "c"))
     assert graph.neighbours("a") == ("b",)
-    back = ring.changed(remove=[("a", "c")])
-    assert (back.version, back.edges) == (2, graph.edges)
-    assert not back.changed(remove=[("b", "a")]).connected
+    restored = ring.changed(remove=[("a", "c")])
+    assert (restored.version, restored.edges) == (2, graph.edges)
+    assert not restored.changed(remove=[("b", "a")]).connected
     with pytest.raises(SpecError, match="no edge joins 'a' and 'c'"):
         graph.changed(remove=[("a", "c")])
     with pytest.raises(SpecError, match="both join"):
         graph.changed(add=[("b", "a")])
-    more = graph.with_edges([*graph.edges, ("c", "d")], nodes=["a", "b", "c", "d"])
-    assert (len(more), more.version) == (4, 1)
+    extended = graph.with_edges([*graph.edges, ("c", "d")], nodes=["a", "b", "c", "d"])
+    assert (len(extended), extended.version) == (4, 1)
 
 
 def test_directed_edges_have_a_sender_and_a_receiver() -> None:
-    graph = read(nx.DiGraph([("a", "b"), ("b", "c"), ("c", "a")]))
+    graph = make_static_graph(nx.DiGraph([("a", "b"), ("b", "c"), ("c", "a")]))
     assert graph.neighbours("a") == ("b",)
     assert graph.in_neighbours("a") == ("c",)
     assert graph.changed(remove=[("a", "b")], add=[("b", "a")]).in_neighbours("a") == ("b", "c")
@@ -166,56 +158,56 @@ def test_directed_edges_have_a_sender_and_a_receiver() -> None:
 
 def test_graphs_from_user_sources(tmp_path: Path) -> None:
     names = ["a", "b", "c"]
-    line = read([("a", "b"), ("b", "c")])
-    assert read(nx.path_graph(names)) == line
-    assert read(nx.to_numpy_array(nx.path_graph(names)), names) == line
-    assert read(line.graph()) == line == read(line)
+    line = make_static_graph([("a", "b"), ("b", "c")])
+    assert make_static_graph(nx.path_graph(names)) == line
+    assert make_static_graph(nx.to_numpy_array(nx.path_graph(names)), names) == line
+    assert make_static_graph(line.graph()) == line == make_static_graph(line)
     file = tmp_path / "edges.txt"
     file.write_text("a b  # the first\n\nb c\n")
-    assert read(file) == line
+    assert make_static_graph(file) == line
     file.write_text("0 1 0.5\n1 2 0.25\n")
-    assert read(file) == read([(0, 1, 0.5), (1, 2, 0.25)])
-    assert read(file).weights == (0.5, 0.25)
+    assert make_static_graph(file) == make_static_graph([(0, 1, 0.5), (1, 2, 0.25)])
+    assert make_static_graph(file).weights == (0.5, 0.25)
     file.write_text("0 1\n1\n")
     with pytest.raises(SpecError, match="line 2: '1' is not"):
-        read(file)
+        make_static_graph(file)
     w = np.array([[0.5, 0.5, 0], [0.5, 0.25, 0.25], [0, 0.25, 0.75]])
-    assert read(w, names).weights == (0.5, 0.25)
-    assert read(nx.grid_2d_graph(2, 2)).nodes == (0, 1, 2, 3)
+    assert make_static_graph(w, names).weights == (0.5, 0.25)
+    assert make_static_graph(nx.grid_2d_graph(2, 2)).nodes == (0, 1, 2, 3)
 
 
 def test_a_function_of_the_round() -> None:
-    graph = changing(lambda t: "star" if t % 2 else "ring", ["a", "b", "c", "d"])
+    graph = make_varying_graph(lambda t: "star" if t % 2 else "ring", ["a", "b", "c", "d"])
     assert [graph.at(t).degree("a") for t in range(3)] == [2, 3, 2]
     assert [graph.at(t).version for t in range(3)] == [0, 1, 2]
     assert graph.at(5) == graph.at(5)
     with pytest.raises(SpecError, match=">= 0, got -1"):
         graph.at(-1)
     with pytest.raises(SpecError, match="same 3 nodes"):
-        changing(lambda t: Topology(("a", "b"), (("a", "b"),)), ["a", "b", "c"]).at(0)
+        make_varying_graph(lambda t: Topology(("a", "b"), (("a", "b"),)), ["a", "b", "c"]).at(0)
     with pytest.raises(SpecError, match="4 nodes, expected 3"):
-        changing(lambda t: nx.path_graph(4), ["a", "b", "c"]).at(0)
+        make_varying_graph(lambda t: nx.path_graph(4), ["a", "b", "c"]).at(0)
 
 
 @pytest.mark.parametrize("spec", ["random_regular_each:4", "random_matchings", "one_peer_exponential", "exponential"])
 @pytest.mark.parametrize("n", [8, 9, 64])
 def test_graphs_of_each_round_come_from_the_seed_alone(spec: str, n: int) -> None:
     if spec == "random_regular_each:4" or n != 9:
-        graph = changing(spec, n, 3)
-        again = changing(spec, n, 3)
+        graph = make_varying_graph(spec, n, 3)
+        again = make_varying_graph(spec, n, 3)
         assert [graph.at(t) for t in (4, 2)] == [again.at(4), again.at(2)]
-    graph = changing(spec, n)
+    graph = make_varying_graph(spec, n)
     degrees = [graph.at(t).degree(node) for t in range(6) for node in range(n)]
     expected = {"random_regular_each:4": 4, "exponential": (n - 1).bit_length()}.get(spec, 1)
     assert set(degrees) == ({0, 1} if spec == "random_matchings" and n % 2 else {expected})
     if spec.startswith("random"):
         assert graph.at(0).edges != graph.at(1).edges
-        assert graph.at(0) != changing(spec, n, 1).at(0)
+        assert graph.at(0) != make_varying_graph(spec, n, 1).at(0)
 
 
 @pytest.mark.parametrize("n", [2, 8, 64])
 def test_one_peer_exponential_agrees_after_log_n_rounds(n: int) -> None:
-    graph = changing("one_peer_exponential", n)
+    graph = make_varying_graph("one_peer_exponential", n)
     x = np.arange(float(n))
     for t in range(n.bit_length() - 1):
         x = (x + nx.to_numpy_array(graph.at(t).graph()).T @ x) / 2
@@ -223,12 +215,12 @@ def test_one_peer_exponential_agrees_after_log_n_rounds(n: int) -> None:
 
 
 def test_fed_dec_mixes_all_nodes_in_each_fourth_round() -> None:
-    graph, x = changing("fed_dec(k=2, every=4)", 5), np.array([0.0, 1.0, 5.0, 2.0, 12.0])
-    near = x
+    graph, x = make_varying_graph("fed_dec(k=2, every=4)", 5), np.array([0.0, 1.0, 5.0, 2.0, 12.0])
+    expected = x
     for t in range(3):
-        near = (np.roll(near, 1) + near + np.roll(near, -1)) / 3
+        expected = (np.roll(expected, 1) + expected + np.roll(expected, -1)) / 3
         x = metropolis_hastings(graph.at(t)).matrix @ x
-    np.testing.assert_allclose(x, near, rtol=1e-12)
+    np.testing.assert_allclose(x, expected, rtol=1e-12)
     np.testing.assert_allclose(metropolis_hastings(graph.at(3)).matrix @ x, 4.0, rtol=1e-12)
     assert [graph.at(t).degree(0) for t in range(4, 9)] == [2, 2, 2, 4, 2]
     with pytest.raises(SpecError, match=r"every >= 1.*got 0"):

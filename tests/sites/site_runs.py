@@ -13,11 +13,11 @@ from byzflow.federation.processes.node_process import NodeProcess, Outcome
 from byzflow.federation.processes.process_roles import make_process
 from tests.ports import free_port
 
-SITES = Path(__file__).parents[1] / "data" / "inputs" / "tables" / "sites"
+SITES_FOLDER = Path(__file__).parents[1] / "data" / "inputs" / "tables" / "sites"
 
 
-class Sites:
-    """The run of sites.toml with further settings. `lines` has what each node has said."""
+class SiteRun:
+    """The run of sites.toml with further settings. `lines` has the log of each node."""
 
     def __init__(self, folder: Path, *overrides: str, peers: int = 0) -> None:
         self.model = folder / "model.safetensors"
@@ -28,18 +28,23 @@ class Sites:
         self.lines: dict[Any, list[str]] = {}
 
     def process(self, node: Any, file: str | Path, *overrides: str, **options: Any) -> NodeProcess:
-        settings = config.load(SITES / "sites.toml", [*self.overrides, f"data.name={SITES / file}", *overrides])
+        """Return the process of a node that reads this data file, without starting it."""
+        settings = config.load(
+            SITES_FOLDER / "sites.toml", [*self.overrides, f"data.name={SITES_FOLDER / file}", *overrides]
+        )
         deployment = deploy(settings, schemas.resolve_topology(settings))
         return make_process(deployment, node, say=self.lines.setdefault(node, []).append, **options)
 
     def run(self, files: Mapping[Any, str | Path], *overrides: str) -> dict[Any, Outcome]:
+        """Run one node for each data file, and return their outcomes."""
         return self.finish({node: self.process(node, file, *overrides) for node, file in files.items()})
 
     def finish(self, processes: Mapping[Any, NodeProcess]) -> dict[Any, Outcome]:
-        return asyncio.run(finish(processes))
+        """Run these processes to their end, and return their outcomes."""
+        return asyncio.run(run_to_end(processes))
 
 
-async def finish(processes: Mapping[Any, NodeProcess]) -> dict[Any, Outcome]:
+async def run_to_end(processes: Mapping[Any, NodeProcess]) -> dict[Any, Outcome]:
     async with asyncio.timeout(300):
         outcomes = await asyncio.gather(*(process.run() for process in processes.values()))
     return dict(zip(processes, outcomes, strict=True))

@@ -18,39 +18,46 @@ from byzflow.federation.network.messages import Heard
 from byzflow.federation.network.protocol import Contract, check_vector
 from byzflow.federation.rounds.aggregation import NodeAggregator
 from tests.allocations import measure_largest_allocation
-from tests.federation.remote_runs import free_port, in_one_process, network, nodes, setup, star
-from tests.federation.small import Fixed, Shouting, Valued
+from tests.federation.remote_runs import (
+    compute_simulated_digest,
+    deploy_settings,
+    free_port,
+    make_gossip_settings,
+    make_star_settings,
+    run_star,
+)
+from tests.federation.stub_nodes import FixedGradientNode, FixedModelNode, ReversedMeanAttacker
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("exchange", ["gradients", "updates"])
 def test_16_bits_halve_the_traffic_and_all_models_stay_equal(exchange: str) -> None:
-    def file(**more: Any) -> dict[str, Any]:
-        given = {"rounds": 20, "quorum": 4, "exchange": exchange, **more}
-        return nodes(free_port(), honest=3, byzantine=1, federation=given, model={"name": "mlp"})
+    def make_settings(**more: Any) -> dict[str, Any]:
+        federation_keys = {"rounds": 20, "quorum": 4, "exchange": exchange, **more}
+        return make_star_settings(free_port(), honest=3, byzantine=1, federation=federation_keys, model={"name": "mlp"})
 
-    whole, _ = asyncio.run(star(file()))
-    small, workers = asyncio.run(star(plain := file(bits=16)))
-    assert {each.digest for each in workers} == {small.model.digest()} == {in_one_process(plain)}
-    assert small.model.digest() != whole.model.digest()
+    server_32, _ = asyncio.run(run_star(make_settings()))
+    server_16, workers = asyncio.run(run_star(settings := make_settings(bits=16)))
+    assert {worker.digest for worker in workers} == {server_16.model.digest()} == {compute_simulated_digest(settings)}
+    assert server_16.model.digest() != server_32.model.digest()
     for name in ("received_bytes", "sent_bytes"):
-        half, all_bits = (sum(getattr(each, name) for each in server.history) for server in (small, whole))
+        half, all_bits = (sum(getattr(report, name) for report in server.history) for server in (server_16, server_32))
         assert 0.4 < half / all_bits < 0.6
-    assert abs(small.history[-1].metrics["loss"] - whole.history[-1].metrics["loss"]) < 0.01
+    assert abs(server_16.history[-1].metrics["loss"] - server_32.history[-1].metrics["loss"]) < 0.01
 
 
 def test_models_of_peers_do_not_travel_in_16_bits() -> None:
     with pytest.raises(ByzflowError, match=r"federation\.bits: needs a server"):
-        setup(network(federation={"bits": 16}))
+        deploy_settings(make_gossip_settings(federation={"bits": 16}))
     with pytest.raises(ByzflowError, match=r"federation\.bits: must be 16, got 8"):
-        setup(nodes(free_port(), federation={"bits": 8}))
+        deploy_settings(make_star_settings(free_port(), federation={"bits": 8}))
     with pytest.raises(FederationError, match=r"bits=16 is for gradients and updates"):
-        Federation([Valued(0), Valued(1), Valued(2)], "ring", "mean", bits=16)
+        Federation([FixedModelNode(0), FixedModelNode(1), FixedModelNode(2)], "ring", "mean", bits=16)
     with pytest.raises(FederationError, match=r"bits must be 16, or None to send numbers as they are, got 8"):
-        Federation([Valued(0), Valued(1), Valued(2)], "star", "mean", bits=8)
+        Federation([FixedModelNode(0), FixedModelNode(1), FixedModelNode(2)], "star", "mean", bits=8)
 
 
-def receive(vectors: list[Tensor], missing: int = 0) -> Heard:
+def receive_in_16_bits(vectors: list[Tensor], missing: int = 0) -> Heard:
     """Return the vectors as a server gets them from frames with 16 bits."""
     contract, mailbox = Contract("run", "schema", len(vectors[0]), bits=16), NodeMailbox()
     for sender, vector in enumerate([*vectors, *[None] * missing]):
@@ -65,7 +72,7 @@ def draw_vectors(n: int, d: int) -> list[Tensor]:
 
 def test_a_server_aggregates_16_bits_without_a_float32_copy_of_any_vector() -> None:
     vectors, aggregator = draw_vectors(7, 1 << 19), NodeAggregator(resolve_aggregator(None, 2), 2)
-    assert measure_largest_allocation(lambda: aggregator.aggregate(receive(vectors))) < vectors[0].nbytes
+    assert measure_largest_allocation(lambda: aggregator.aggregate(receive_in_16_bits(vectors))) < vectors[0].nbytes
 
 
 @pytest.mark.parametrize("d", [50, 30_000])
@@ -78,21 +85,21 @@ def test_the_aggregate_has_the_bits_of_that_of_float32_copies(spec: str, d: int)
     narrow, wide = (NodeAggregator(resolve_aggregator(spec, 2), 2) for _ in range(2))
     for _ in range(2):  # the second round has a state, and the length of the first
         copies = Heard(dict(enumerate(vector.bfloat16().float() for vector in vectors)), (7, 8))
-        found, expected = narrow.aggregate(receive(vectors, missing=2)), wide.aggregate(copies)
-        assert found.value.dtype == torch.float32
-        assert torch.equal(found.value, expected.value)
-        assert (found.weights, found.rejected, found.votes) == (expected.weights, expected.rejected, expected.votes)
-        assert found.rejected.keys() == {3, 5}
+        actual, expected = narrow.aggregate(receive_in_16_bits(vectors, missing=2)), wide.aggregate(copies)
+        assert actual.value.dtype == torch.float32
+        assert torch.equal(actual.value, expected.value)
+        assert (actual.weights, actual.rejected, actual.votes) == (expected.weights, expected.rejected, expected.votes)
+        assert actual.rejected.keys() == {3, 5}
 
 
 def test_programs_and_ledgers_get_float32() -> None:
     vectors, aggregator = draw_vectors(3, 5), NodeAggregator(resolve_aggregator("median", 1), 1)
-    heard = receive(vectors)
+    heard = receive_in_16_bits(vectors)
     assert heard.values[1].dtype == torch.float32
     assert torch.equal(heard.values[1], vectors[1].bfloat16().float())
     value = aggregator.aggregate(heard).value  # one vector is wide by now
     aggregator.recorded = True
-    record = aggregator.aggregate(receive(vectors)).record
+    record = aggregator.aggregate(receive_in_16_bits(vectors)).record
     assert record is not None
     assert {vector.dtype for vector in (value, record["output"], *record["inputs"].values())} == {torch.float32}
     assert torch.equal(value, record["output"])
@@ -109,10 +116,12 @@ def test_a_vector_in_16_bits_needs_the_length_of_the_model(dtype: torch.dtype) -
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.float16])
 @pytest.mark.parametrize("attackers", [0, 1])
 def test_nodes_get_a_rounded_step_in_their_own_dtype(dtype: torch.dtype, attackers: int) -> None:
-    honest = [Fixed([0.1 * k], dtype) for k in range(1, 4 + attackers)]
+    honest = [FixedGradientNode([0.1 * k], dtype) for k in range(1, 4 + attackers)]
 
     async def run_round() -> None:
-        async with Federation([*honest, *[Shouting() for _ in range(attackers)]], "star", "median", bits=16) as run:
+        async with Federation(
+            [*honest, *[ReversedMeanAttacker() for _ in range(attackers)]], "star", "median", bits=16
+        ) as run:
             await run.round()
 
     asyncio.run(run_round())

@@ -14,7 +14,7 @@ from byzflow.federation.processes.node_process import NodeProcess, Outcome
 from byzflow.federation.processes.process_roles import make_process
 from tests.ports import free_port
 
-TINY = {
+TINY_SETTINGS = {
     "federation.rounds": 2, "federation.deadline": 200.0, "federation.patience": 200.0, "nodes.count": 4,
     "model.name": "softmax", "data.name": "synthetic", "data.train": 120, "data.test": 40, "data.features": 4,
     "data.classes": 3, "training.batch_size": 8, "attack.knowledge": "own", "server.host": "127.0.0.1",
@@ -23,9 +23,9 @@ TINY = {
 
 
 def make_config(values: Mapping[str, Any]) -> Config:
-    """Return TINY with these dotted keys, and with free ports. None removes a key."""
+    """Return TINY_SETTINGS with these dotted keys, and with free ports. None removes a key."""
     data: dict[str, dict[str, Any]] = {}
-    for key, value in {**TINY, "server.port": free_port(), **values}.items():
+    for key, value in {**TINY_SETTINGS, "server.port": free_port(), **values}.items():
         section, name = key.split(".")
         if value is not None:
             data.setdefault(section, {})[name] = value

@@ -12,7 +12,7 @@ from torch import Tensor
 from byzflow.federation.nodes import ByzantineNode, HonestNode
 
 
-class Fixed(HonestNode):
+class FixedGradientNode(HonestNode):
     """Sends the same gradient in each round, `delay` seconds after it was asked."""
 
     def __init__(self, gradient: Sequence[float], dtype: torch.dtype = torch.float32, delay: float = 0.0) -> None:
@@ -44,7 +44,7 @@ class Fixed(HonestNode):
         return str(self.x.tolist())
 
 
-class Valued(Fixed):
+class FixedModelNode(FixedGradientNode):
     """Has a model of one value, and learns nothing: what gossip makes of it is mixing alone."""
 
     def __init__(self, value: float, d: int = 2) -> None:
@@ -55,7 +55,7 @@ class Valued(Fixed):
         return self.x.clone()
 
 
-class Shouting(ByzantineNode):
+class ReversedMeanAttacker(ByzantineNode):
     """Sends a large multiple of the honest mean, reversed, and remembers what it was given."""
 
     def __init__(self) -> None:
@@ -67,3 +67,37 @@ class Shouting(ByzantineNode):
 
     def apply_server_gradient(self, gradient: Tensor) -> None:
         self.given.append(gradient)
+
+
+class ConstantGradientNode(HonestNode):
+    """Its gradient is always the same; its model is what came of the steps."""
+
+    def __init__(self, gradient: float, start: float = 0.0, delay: float = 0.0) -> None:
+        self.gradient, self.x, self.delay = gradient, torch.tensor([start, start], dtype=torch.float64), delay
+        self.lr, self.step_count = 0.0, 0
+
+    def next_batch(self) -> tuple[Tensor, Tensor]:
+        return torch.zeros(0), torch.zeros(0)
+
+    def honest_gradient(self, x: Tensor, y: Tensor) -> Tensor:
+        return torch.full((2,), self.gradient, dtype=torch.float64)
+
+    def apply_server_gradient(self, gradient: Tensor) -> None:
+        self.x = self.x - gradient
+
+    def get_parameters(self) -> Tensor:
+        return self.x.clone()
+
+    def set_parameters(self, vector: Tensor) -> None:
+        self.x = vector.clone()
+
+    def evaluate(self) -> dict[str, float]:
+        return {"x": float(self.x[0])}
+
+    def digest(self) -> str:
+        return str(self.x.tolist())
+
+
+class WrongLengthNode(ConstantGradientNode):
+    def honest_gradient(self, x: Tensor, y: Tensor) -> Tensor:
+        return torch.zeros(5)

@@ -9,11 +9,11 @@ from byzflow.aggregation.layers import join_layers
 from byzflow.aggregation.state import decode_state, encode_state
 from byzflow.errors import SpecError
 from byzflow.federation import AttackNode, Federation, LearnerNode
-from tests.federation.test_poisoning import train
+from tests.federation.attacked_runs import train_under_attack
 
 X = torch.randn(12, 5, generator=torch.Generator().manual_seed(0))
 Y = torch.arange(12) % 3
-STEPS = ["honest_gradient_for_next_batch", "local_update", "half_step"]
+STEP_METHODS = ["honest_gradient_for_next_batch", "local_update", "half_step"]
 
 
 def make_learner():
@@ -27,30 +27,30 @@ def to_update(vector, step):
     return vector if step == "local_update" else -vector
 
 
-def run_attacker(attack, step):
+def compute_attack_and_honest_updates(attack, step):
     """Return the attacker's vector and the honest one, as updates."""
     node = AttackNode(attack, make_learner())
     node.attack_against("mean", step)
     return to_update(node.lie([], 0, 1), step), to_update(getattr(make_learner(), step)(), step)
 
 
-@pytest.mark.parametrize("step", STEPS)
+@pytest.mark.parametrize("step", STEP_METHODS)
 def test_one_answer_descends_towards_its_class_in_each_exchange(step):
-    sent, honest = run_attacker("one_answer(target=2)", step)
+    sent, honest = compute_attack_and_honest_updates("one_answer(target=2)", step)
     module = make_learner().learner.module
     gradients = torch.autograd.grad(cross_entropy(module(X), torch.full_like(Y, 2)), list(module.parameters()))
     descent = -torch.cat([gradient.flatten() for gradient in gradients])
     torch.testing.assert_close(sent, descent * honest.norm() / descent.norm())
 
 
-@pytest.mark.parametrize("step", STEPS)
+@pytest.mark.parametrize("step", STEP_METHODS)
 def test_small_arrays_shrinks_the_bias_in_each_exchange(step):
-    sent, honest = run_attacker("small_arrays(max_size=3)", step)
+    sent, honest = compute_attack_and_honest_updates("small_arrays(max_size=3)", step)
     bias = make_learner().get_parameters()[15:]
     torch.testing.assert_close(sent, torch.cat([honest[:15], -bias * honest.norm() / bias.norm()]))
 
 
-@pytest.mark.parametrize("step", STEPS)
+@pytest.mark.parametrize("step", STEP_METHODS)
 def test_covert_push_covers_with_the_global_step_also_after_a_resume(step):
     def make_node():
         node = AttackNode("covert_push", make_learner())
@@ -88,8 +88,8 @@ def test_a_node_keeps_the_course_also_in_its_state(aggregator):
 
 @pytest.mark.parametrize("attack", ["one_answer(length=3)", "small_arrays(length=9)", "undo_progress", "undo_site"])
 def test_a_configuration_needs_only_the_name(attack):
-    peace, attacked = (train(name, rounds=4)[-1] for name in ("none", attack))
-    assert attacked.metrics["accuracy"] < peace.metrics["accuracy"] - 0.05
+    unattacked, attacked = (train_under_attack(name, rounds=4)[-1] for name in ("none", attack))
+    assert attacked.metrics["accuracy"] < unattacked.metrics["accuracy"] - 0.05
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_a_configuration_needs_only_the_name(attack):
 )
 def test_a_run_that_cannot_serve_the_attack_refuses(attack, options, message):
     with pytest.raises(SpecError, match=message):
-        train(attack, **options)
+        train_under_attack(attack, **options)
 
 
 def test_a_federation_refuses_what_it_cannot_serve():

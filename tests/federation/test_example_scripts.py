@@ -30,7 +30,7 @@ def test_the_defence_learns_where_the_mean_does_not(example: str, options: list[
         check=False,
     )
     assert run.returncode == 0, run.stderr
-    mean, defended = (float(found) for found in re.findall(r": accuracy (\d\.\d+)", run.stdout))
+    mean, defended = (float(accuracy) for accuracy in re.findall(r": accuracy (\d\.\d+)", run.stdout))
     assert mean < 0.4
     assert defended > 0.6
 

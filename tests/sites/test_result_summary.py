@@ -8,7 +8,7 @@ import pytest
 from byzflow.federation.result_text import format_metrics
 from byzflow.learning.coefficients import format_coefficients
 from byzflow.learning.trained_model import read_model_file
-from tests.sites.test_linear_model import run_command, write_run
+from tests.sites.linear_runs import invoke_run, write_table_and_config
 
 
 def read_site_losses(lines, heading):
@@ -21,12 +21,12 @@ def list_site_losses(result):
 
 def test_a_run_prints_the_results_of_the_kept_round_or_names_the_other_round(tmp_path):
     model = {"name": "softmax", "file": str(tmp_path / "model.safetensors"), "keep": "best"}
-    write_run(tmp_path, "two classes", model=model, federation={"rounds": 3}, metrics={"score": "auc"})
+    write_table_and_config(tmp_path, "two classes", model=model, federation={"rounds": 3}, metrics={"score": "auc"})
     saved = ("--set", f"federation.checkpoint={tmp_path / 'saved'}")
-    lines, last = run_command(tmp_path).stdout.splitlines(), json.loads(run_command(tmp_path, "--json").stdout)
+    lines, last = invoke_run(tmp_path).stdout.splitlines(), json.loads(invoke_run(tmp_path, "--json").stdout)
     assert read_model_file(Path(model["file"]))[1]["rounds"] == "2"
-    best = json.loads(run_command(tmp_path, "--json", "--set", "federation.rounds=2", *saved).stdout)
-    resumed = run_command(tmp_path, "--resume", *saved).stdout.splitlines()
+    best = json.loads(invoke_run(tmp_path, "--json", "--set", "federation.rounds=2", *saved).stdout)
+    resumed = invoke_run(tmp_path, "--resume", *saved).stdout.splitlines()
 
     assert read_site_losses(lines, "the sites in round 2:") == list_site_losses(best) != list_site_losses(last)
     assert read_site_losses(resumed, "the sites in round 3:") == list_site_losses(last)  # a checkpoint has no sites

@@ -1,4 +1,4 @@
-"""The server of `byzflow node` sets a worker aside, and goes back to a kept checkpoint."""
+"""The server of `byzflow node` excludes a worker, and rolls back to a kept checkpoint."""
 
 from __future__ import annotations
 
@@ -17,23 +17,23 @@ from byzflow.errors import CutShort, SpecError
 from byzflow.federation.processes.process_roles import make_process
 from byzflow.federation.round_report import RoundFile
 from byzflow.learning.trained_model import read_model_file
-from tests.federation.both_ways import make_config, make_deployment, make_processes, run_processes
+from tests.federation.loopback_nodes import make_config, make_deployment, make_processes, run_processes
 from tests.ports import free_port
 
-RUN = {
+RUN_SETTINGS = {
     "federation.rounds": 6, "aggregation.f": 1, "aggregation.aggregator": "momentum | trimmed_mean",
     "training.server_momentum": 0.5,
 }  # fmt: skip
 
 
-def train(keys, absent=()):
+def run_server_and_workers(keys, absent=()):
     """Return the server after a run, and the digests of all nodes."""
-    processes = make_processes(make_deployment(make_config(RUN | keys)))
+    processes = make_processes(make_deployment(make_config(RUN_SETTINGS | keys)))
     outcomes = asyncio.run(run_processes(process for id, process in processes.items() if id not in absent))
     return processes["server"], {outcome.digest for outcome in outcomes.values()}
 
 
-def rewind(*arguments):
+def invoke_rewind(*arguments):
     result = CliRunner().invoke(group, ["rewind", *map(str, arguments)])
     assert result.exit_code == 0, result.output
     return result.output
@@ -44,12 +44,18 @@ def test_going_back_without_a_worker_equals_a_run_that_lost_it(tmp_path, monkeyp
     monkeypatch.setattr("byzflow.federation.processes.node_process.CONNECT_GRACE_S", 0)
     saved = {"federation.checkpoint": str(tmp_path / "run"), "federation.keep_checkpoints": True}
     saved |= {"federation.quorum": 4, "model.file": str(tmp_path / "model.safetensors"), "model.keep": "best"}
-    train(saved)
+    run_server_and_workers(saved)
     old_model = (tmp_path / "model.safetensors").read_bytes()
     assert int(read_model_file(tmp_path / "model.safetensors")[1]["rounds"]) > 1
-    assert f"--resume --set federation.checkpoint={tmp_path}/run-from-1" in rewind(tmp_path / "run", "--round", 1)
-    back = {"federation.checkpoint": str(tmp_path / "run-from-1"), "federation.resume": True, "federation.quorum": 3}
-    server, digests = train(saved | back | {"federation.exclude_nodes": [2]})
+    assert f"--resume --set federation.checkpoint={tmp_path}/run-from-1" in invoke_rewind(
+        tmp_path / "run", "--round", 1
+    )
+    rollback_keys = {
+        "federation.checkpoint": str(tmp_path / "run-from-1"),
+        "federation.resume": True,
+        "federation.quorum": 3,
+    }
+    server, digests = run_server_and_workers(saved | rollback_keys | {"federation.exclude_nodes": [2]})
     assert (tmp_path / "model-abandoned-2-to-6.safetensors").read_bytes() == old_model
     assert (tmp_path / "model.safetensors").read_bytes() != old_model
     assert [report.abandoned for report in server.history] == [(2, 6), (), (), (), ()]
@@ -57,56 +63,56 @@ def test_going_back_without_a_worker_equals_a_run_that_lost_it(tmp_path, monkeyp
     assert "2 to 6. Excluded: node 2 in rounds 2 to 6" in byzflow.make_verdict(server.history).training["recovered"]
 
     lost = {"federation.checkpoint": str(tmp_path / "lost"), "federation.resume": True}
-    train(lost | {"federation.rounds": 1, "federation.quorum": 4})
-    assert train(lost | {"federation.deadline": 0.01}, absent=[2])[1] == digests
+    run_server_and_workers(lost | {"federation.rounds": 1, "federation.quorum": 4})
+    assert run_server_and_workers(lost | {"federation.deadline": 0.01}, absent=[2])[1] == digests
     assert len(digests) == 1  # the worker that is aside follows the model
 
 
 @pytest.mark.slow
 def test_workers_that_keep_running_follow_a_server_that_goes_back(tmp_path):
-    keys = RUN | {"server.port": free_port(), "federation.keep_checkpoints": True, "federation.resume": True}
+    keys = RUN_SETTINGS | {"server.port": free_port(), "federation.keep_checkpoints": True, "federation.resume": True}
     keys |= {"metrics.file": str(tmp_path / "rounds.jsonl"), "federation.quorum": 4}
 
-    async def serve(folder, last_round):
+    async def serve_until_round(folder, last_round):
         deployment = make_deployment(make_config(keys | {"federation.checkpoint": str(tmp_path / folder)}))
         server = make_process(deployment, "server")
         files = []
 
-        def open_file():
+        def open_round_file():
             files.append(RoundFile(tmp_path / "rounds.jsonl", done=server.done))
             server.sinks = (files[0], lambda report: report.round + 1 == last_round and server.leave())
 
-        server.on_open = open_file
+        server.on_open = open_round_file
         with suppress(CutShort):
             await server.run()
         with closing(files[0]):
             return server.model.digest()
 
-    async def run_all():
+    async def run_with_rollback():
         deployment = make_deployment(make_config(keys | {"federation.checkpoint": str(tmp_path / "run")}))
         async with asyncio.timeout(300), asyncio.TaskGroup() as tasks:
             workers = [tasks.create_task(make_process(deployment, id).run()) for id in range(4)]
-            await serve("run", 5)
-            rewind(tmp_path / "run", "--round", 2)
-            digest = await serve("run-from-2", 6)
+            await serve_until_round("run", 5)
+            invoke_rewind(tmp_path / "run", "--round", 2)
+            digest = await serve_until_round("run-from-2", 6)
         return {digest, *(worker.result().digest for worker in workers)}
 
-    assert asyncio.run(run_all()) == train({"federation.quorum": 4})[1]
+    assert asyncio.run(run_with_rollback()) == run_server_and_workers({"federation.quorum": 4})[1]
     for name, rounds in (("rounds-abandoned-3-to-5.jsonl", 5), ("rounds.jsonl", 6)):
         assert [json.loads(line)["round"] for line in (tmp_path / name).read_text().splitlines()] == [*range(rounds)]
-    assert "abandoned the earlier rounds 3 to 5" in rewind(tmp_path / "run-from-2")
+    assert "abandoned the earlier rounds 3 to 5" in invoke_rewind(tmp_path / "run-from-2")
 
 
 @pytest.mark.slow
 def test_the_verdict_has_the_commands_and_a_new_start_keeps_the_earlier_rounds(tmp_path):
     keys = {"federation.checkpoint": str(tmp_path), "federation.keep_checkpoints": True, "nodes.count": 5}
-    server, _ = train(keys | {"nodes.byzantine": 1, "attack.name": "sign_flip(scale=20)"})
+    server, _ = run_server_and_workers(keys | {"nodes.byzantine": 1, "attack.name": "sign_flip(scale=20)"})
     advice = byzflow.make_verdict(server.history).training["recovery"]
     assert {report.weights[4] for report in server.history} == {0}
     assert "needs no rollback" in advice
     assert advice.endswith('--set "federation.exclude_nodes=[4]"')
-    assert advice in rewind(tmp_path)  # from the checkpoint alone
-    train(keys | {"federation.rounds": 1})
+    assert advice in invoke_rewind(tmp_path)  # from the checkpoint alone
+    run_server_and_workers(keys | {"federation.rounds": 1})
     assert list(list_kept_rounds(tmp_path / "federation.safetensors")) == [0, 1]
     assert len([*(tmp_path / "federation.safetensors.after-6-rounds.kept").iterdir()]) == 7
 

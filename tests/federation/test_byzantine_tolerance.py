@@ -1,4 +1,4 @@
-"""Up to f malicious nodes never lead a federation away, whatever happens to the honest ones."""
+"""Up to f malicious nodes cannot control the model, even if honest nodes crash or send invalid vectors."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from byzflow.errors import FederationError, NotEnoughSenders, SpecError
 from byzflow.federation.nodes import ByzantineNode
 from byzflow.federation.round_report import Reports
 from byzflow.federation.rounds.schedule import Rounds
-from tests.federation.small import Fixed, Valued
+from tests.federation.stub_nodes import FixedGradientNode, FixedModelNode
 from tests.tiers import weekly_except
 
 N, F = 10, 2
 AGGREGATORS = (None, "auto", "trimmed_mean", "median", "krum", "geometric_median", "nnm | trimmed_mean")
 
 
-class Liar(ByzantineNode):
+class ConstantVectorAttacker(ByzantineNode):
     """Sends the same vector far away, or just outside."""
 
     def __init__(self, value: float) -> None:
@@ -33,33 +33,40 @@ class Liar(ByzantineNode):
         return torch.full((2,), self.value)
 
 
-def broken(kind: type[Fixed], accident: str) -> type[Fixed]:
-    """A node of this kind to which it happens."""
+def make_faulty_node_class(kind: type[FixedGradientNode], accident: str) -> type[FixedGradientNode]:
+    """Return a subclass of `kind` whose vectors have this fault."""
 
-    def vector(self: Any) -> Any:
-        made = self.gradient if kind is Fixed else self.x.clone()
+    def make_faulty_vector(self: Any) -> Any:
+        honest_vector = self.gradient if kind is FixedGradientNode else self.x.clone()
         if accident == "crash":
             raise OSError("the disk is gone")
         if accident == "NaN":
-            return made * torch.nan
-        return {"longer": torch.ones(5), "float64": made.double(), "no vector": "words"}[accident]
+            return honest_vector * torch.nan
+        return {"longer": torch.ones(5), "float64": honest_vector.double(), "no vector": "words"}[accident]
 
-    async def gradient(self: Any) -> Any:
-        return vector(self)
+    async def compute_faulty_gradient(self: Any) -> Any:
+        return make_faulty_vector(self)
 
-    return type("Broken", (kind,), {"honest_gradient_for_next_batch": gradient, "half_step": vector})
+    return type(
+        "Broken", (kind,), {"honest_gradient_for_next_batch": compute_faulty_gradient, "half_step": make_faulty_vector}
+    )
 
 
 @pytest.mark.parametrize("accident", ["crash", "NaN", "longer", "float64", "no vector"])
 @pytest.mark.parametrize("aggregator", weekly_except(AGGREGATORS, AGGREGATORS[:3]))
 def test_a_star_moves_between_the_honest_steps_and_none(aggregator: str | None, accident: str) -> None:
-    ends = {"crash": N - F, "no vector": N - F, "longer": N // 2}  # so many end the run: then the app is wrong
+    fatal_counts = {"crash": N - F, "no vector": N - F, "longer": N // 2}  # so many end the run: then the app is wrong
     for count in (0, 1, 3, 6, 7, 8):
-        if count >= ends.get(accident, N):
+        if count >= fatal_counts.get(accident, N):
             continue
         for lie in (-1e6, -0.1):
-            honest: list[Any] = [Fixed([1.0, 1.0]) for _ in range(N - F - count)]
-            nodes = [Liar(lie), *(broken(Fixed, accident)([1.0, 1.0]) for _ in range(count)), *honest, Liar(lie)]
+            honest: list[Any] = [FixedGradientNode([1.0, 1.0]) for _ in range(N - F - count)]
+            nodes = [
+                ConstantVectorAttacker(lie),
+                *(make_faulty_node_class(FixedGradientNode, accident)([1.0, 1.0]) for _ in range(count)),
+                *honest,
+                ConstantVectorAttacker(lie),
+            ]
             report = Federation(nodes, "star", aggregator, f=F, reports=Reports(evaluate_every=0)).train(1)[0]
             moved = -float(nodes[1].x[0])
             assert -0.3 <= moved <= 1.3, (count, lie, report)
@@ -69,7 +76,11 @@ def test_a_star_moves_between_the_honest_steps_and_none(aggregator: str | None, 
 
 
 def test_a_fault_that_all_honest_nodes_share_ends_the_first_round() -> None:
-    nodes = [Liar(-1.0), *(broken(Fixed, "crash")([1.0]) for _ in range(N - F)), Liar(-1.0)]
+    nodes = [
+        ConstantVectorAttacker(-1.0),
+        *(make_faulty_node_class(FixedGradientNode, "crash")([1.0]) for _ in range(N - F)),
+        ConstantVectorAttacker(-1.0),
+    ]
     with pytest.raises(FederationError, match=f"all {N - F} honest nodes failed alike in the first round: "):
         Federation(nodes, "star", f=F).train(3)
 
@@ -80,8 +91,13 @@ def test_a_fault_that_all_honest_nodes_share_ends_the_first_round() -> None:
 )
 def test_a_node_of_a_graph_stays_among_the_honest_models(aggregator: str | None, accident: str) -> None:
     for count in (0, 1, 3, 6):
-        honest: list[Any] = [Valued(1.0 + k / 100) for k in range(N - F - count)]
-        nodes = [Liar(-1e6), *(broken(Valued, accident)(1.0) for _ in range(count)), *honest, Liar(-1e6)]
+        honest: list[Any] = [FixedModelNode(1.0 + k / 100) for k in range(N - F - count)]
+        nodes = [
+            ConstantVectorAttacker(-1e6),
+            *(make_faulty_node_class(FixedModelNode, accident)(1.0) for _ in range(count)),
+            *honest,
+            ConstantVectorAttacker(-1e6),
+        ]
         history = Federation(nodes, "full", aggregator, f=F, begin="own", reports=Reports(evaluate_every=0)).train(2)
         for node in honest:
             assert 0.8 <= float(node.x[0]) <= 1.2, (count, history[-1])
@@ -89,7 +105,11 @@ def test_a_node_of_a_graph_stays_among_the_honest_models(aggregator: str | None,
 
 def test_a_late_honest_node_makes_no_room_for_a_malicious_one(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
-        nodes: list[Any] = [Fixed([1.0]), Fixed([1.0], delay=3600.0), Liar(-1e6)]
+        nodes: list[Any] = [
+            FixedGradientNode([1.0]),
+            FixedGradientNode([1.0], delay=3600.0),
+            ConstantVectorAttacker(-1e6),
+        ]
         nodes[2].byzantine_gradient = lambda *_: torch.full((1,), -1e6)
         async with Federation(
             nodes, "star", f=1, rounds=Rounds(deadline=0.05), reports=Reports(evaluate_every=0)
@@ -105,16 +125,16 @@ def test_a_late_honest_node_makes_no_room_for_a_malicious_one(caplog: pytest.Log
 
 
 def test_settings_that_protect_nobody_are_errors() -> None:
-    def federation(*arguments: Any, **options: Any) -> Federation:
-        return Federation([Fixed([1.0]) for _ in range(7)], *arguments, **options)
+    def make_federation(*arguments: Any, **options: Any) -> Federation:
+        return Federation([FixedGradientNode([1.0]) for _ in range(7)], *arguments, **options)
 
-    assert federation(f=2).aggregator == "arc(f=2) | caf(f=2)"
-    assert federation("ring", f=1).aggregator == "ios(f=1)"
+    assert make_federation(f=2).aggregator == "arc(f=2) | caf(f=2)"
+    assert make_federation("ring", f=1).aggregator == "ios(f=1)"
     for aggregator in (None, "geometric_median"):
         with pytest.raises(
             NotEnoughSenders, match="a node has 2 neighbours, and f=2 of them may be malicious: add edges"
         ):
-            federation("ring", aggregator, f=2)
+            make_federation("ring", aggregator, f=2)
     for arguments, message in [
         ((), "give f, or an aggregator: f is the most participants of one round"),
         (("ring",), "give f, or an aggregator: f is the most neighbours of one node"),
@@ -124,12 +144,14 @@ def test_settings_that_protect_nobody_are_errors() -> None:
         (("ring", "cs_plus"), "needs f"),
     ]:
         with pytest.raises(SpecError, match=message):
-            federation(*arguments)
+            make_federation(*arguments)
 
 
 @pytest.mark.parametrize("attack", ["opt_alie", "opt_ipm", "dyn_opt", "hidden_vulnerability", "fang_krum"])
 def test_attacks_that_are_fitted_to_the_aggregator_take_place(attack: str) -> None:
-    nodes: list[Any] = [Fixed([1.0 + k / 9, 1.0, k % 3]) for k in range(7)] + [AttackNode(attack) for _ in range(2)]
+    nodes: list[Any] = [FixedGradientNode([1.0 + k / 9, 1.0, k % 3]) for k in range(7)] + [
+        AttackNode(attack) for _ in range(2)
+    ]
     report = Federation(nodes, "star", "krum", f=2, reports=Reports(evaluate_every=0)).train(1)[0]
     assert not report.errors
     assert not report.missing
@@ -137,7 +159,7 @@ def test_attacks_that_are_fitted_to_the_aggregator_take_place(attack: str) -> No
 
 
 def test_an_invalid_attack_setting_ends_the_run() -> None:
-    nodes: list[Any] = [Fixed([1.0, 2.0]) for _ in range(4)] + [AttackNode("rop(z=0.5)")]
+    nodes: list[Any] = [FixedGradientNode([1.0, 2.0]) for _ in range(4)] + [AttackNode("rop(z=0.5)")]
     nodes[4].attack_against = None  # an attacker that is not told
     nodes[4].attack = "opt_alie"
     with pytest.raises(FederationError, match="against="):
@@ -145,12 +167,12 @@ def test_an_invalid_attack_setting_ends_the_run() -> None:
 
 
 def test_nodes_that_begin_with_different_models_are_refused_or_made_equal() -> None:
-    def nodes() -> list[Any]:
-        return [Valued(float(k)) for k in range(4)]
+    def make_unequal_nodes() -> list[Any]:
+        return [FixedModelNode(float(k)) for k in range(4)]
 
     for graph in ("ring", "star"):
         with pytest.raises(FederationError, match="begin with 4 different models"):
-            Federation(nodes(), graph, f=0).train(1)
-    equal = nodes()
+            Federation(make_unequal_nodes(), graph, f=0).train(1)
+    equal = make_unequal_nodes()
     Federation(equal, "ring", f=0, begin="copy").train(1)
     assert [float(node.x[0]) for node in equal] == [0.0] * 4

@@ -1,4 +1,4 @@
-"""A node that leaves takes nothing away that another one still needs, and leaves no socket open."""
+"""A node that shuts down delivers its last messages first, and leaves no socket open."""
 
 from __future__ import annotations
 
@@ -22,27 +22,34 @@ from byzflow.federation.processes.process_roles import Peer, Server, Worker
 from byzflow.topology.topology import Topology
 from byzflow.transport.hub import Hub
 from byzflow.transport.socket_link import SocketLink
-from tests.federation.remote_runs import eventually, free_port, keyring, network, nodes, setup
+from tests.federation.remote_runs import (
+    create_trusted_keys,
+    deploy_settings,
+    free_port,
+    make_gossip_settings,
+    make_star_settings,
+    wait_until,
+)
 
-LARGE = 4 << 20  # bytes
+LARGE_MESSAGE_BYTES = 4 << 20  # bytes
 
 
-def run(main: Callable[[], Coroutine[Any, Any, None]]) -> None:
+def run_with_timeout(main: Callable[[], Coroutine[Any, Any, None]]) -> None:
     asyncio.run(asyncio.wait_for(main(), 300))
 
 
-async def let_others_run() -> None:
+async def yield_to_other_tasks() -> None:
     """Let all tasks do what needs no clock."""
     for _ in range(200):
         await asyncio.sleep(0)
 
 
-def make_pair(
+def make_network_pair(
     contracts: list[Contract], received: list[Message], folder: Path | None = None, **options: Any
 ) -> list[TcpNetwork]:
     """Return the networks of node 0, which listens, and of node 1, which dials. With a folder they use TLS."""
     url, graph = f"tcp://127.0.0.1:{free_port()}", Topology((0, 1), ((0, 1),))
-    keys = {} if folder is None else keyring(folder, "0", "1")
+    keys = {} if folder is None else create_trusted_keys(folder, "0", "1")
     accepts = {"bytes": (check_bytes, received.append)}
     options |= {"loose": True, "names": {"0": 0, "1": 1}}
     return [
@@ -58,50 +65,50 @@ CONTRACTS = [make_pending_contract("run", {})] * 2
 def test_a_node_leaves_after_its_last_message_has_arrived(tmp_path: Path, tls: bool) -> None:
     async def main() -> None:
         received: list[Message] = []
-        listener, dialler = make_pair(CONTRACTS, received, tmp_path if tls else None, linger=300)
+        listener, dialler = make_network_pair(CONTRACTS, received, tmp_path if tls else None, linger=300)
         async with listener:
             async with dialler:
                 watching = asyncio.create_task(dialler.run())
-                await eventually(lambda: dialler.lines)
-                dialler.post([0], "bytes", torch.ones(LARGE, dtype=torch.uint8))
+                await wait_until(lambda: dialler.lines)
+                dialler.post([0], "bytes", torch.ones(LARGE_MESSAGE_BYTES, dtype=torch.uint8))
                 watching.cancel()  # the links that the node has dialled must stay open
-            await eventually(lambda: not listener.lines)
-        assert [len(message.value) for message in received] == [LARGE]
+            await wait_until(lambda: not listener.lines)
+        assert [len(message.value) for message in received] == [LARGE_MESSAGE_BYTES]
         assert not listener.refused
 
-    run(main)
+    run_with_timeout(main)
 
 
 def test_a_node_that_reads_nothing_holds_the_other_only_for_a_limited_time() -> None:
     async def main() -> None:
-        listener, dialler = make_pair(CONTRACTS, [], linger=0.01)
+        listener, dialler = make_network_pair(CONTRACTS, [], linger=0.01)
         async with listener, dialler:
-            await eventually(lambda: dialler.lines)
+            await wait_until(lambda: dialler.lines)
             listener.lines[1].link._transport.pause_reading()
             link = dialler.lines[0].link
-            dialler.post([0], "bytes", torch.ones(LARGE, dtype=torch.uint8))
+            dialler.post([0], "bytes", torch.ones(LARGE_MESSAGE_BYTES, dtype=torch.uint8))
         assert not link.open
 
-    run(main)
+    run_with_timeout(main)
 
 
 def test_a_sender_waits_no_longer_for_room_in_a_link_that_has_ended() -> None:
     async def main() -> None:
-        listener, dialler = make_pair(CONTRACTS, [])
+        listener, dialler = make_network_pair(CONTRACTS, [])
         async with listener, dialler:
-            await eventually(lambda: dialler.lines)
+            await wait_until(lambda: dialler.lines)
             dialler.lines[0].link.pause_writing()
             for _ in range(8):
                 dialler.post([0], "bytes", torch.ones(1, dtype=torch.uint8))
             dialler.most = 1
             waiting = asyncio.create_task(dialler.wait_for_room(1, 0))
-            await let_others_run()
+            await yield_to_other_tasks()
             assert not waiting.done()
             dialler.disconnect(0, "cut off")
-            await let_others_run()
+            await yield_to_other_tasks()
             assert waiting.done()
 
-    run(main)
+    run_with_timeout(main)
 
 
 @pytest.mark.parametrize("giver", [0, 1], ids=["listens", "dials"])
@@ -115,35 +122,35 @@ def test_the_link_that_carries_a_description_stays_until_it_is_read(
     async def main() -> None:
         contracts = [*CONTRACTS]
         contracts[giver] = Contract("run", "model", 1, terms={"data.description": "agreed"})
-        pair, taken = make_pair(contracts, []), list[bytes]()
-        taker = pair[1 - giver]
+        pair, descriptions = make_network_pair(contracts, []), list[bytes]()
+        receiver = pair[1 - giver]
         pair[giver].description = b"description"
-        taker.on_description = lambda node, data: taken.append(data)
+        receiver.on_description = lambda node, data: descriptions.append(data)
         held: list[SocketLink] = []
         enqueue = SocketLink._enqueue_frame
 
-        def hold(link: SocketLink, frame: Any, size: int) -> None:
+        def hold_description_frame(link: SocketLink, frame: Any, size: int) -> None:
             if frame.kind == "description" and not held:
                 held.extend([link, *chain(*pair[giver].hub.links.values())])
                 link._transport.pause_reading()
             else:
                 enqueue(link, frame, size)
 
-        monkeypatch.setattr(SocketLink, "_enqueue_frame", hold)
+        monkeypatch.setattr(SocketLink, "_enqueue_frame", hold_description_frame)
         async with pair[0], pair[1]:
-            await eventually(lambda: held)
-            await let_others_run()
+            await wait_until(lambda: held)
+            await yield_to_other_tasks()
             assert [link.open for link in held] == [True, True]
             held[0]._transport.resume_reading()
-            await eventually(lambda: taken)
-        assert taken[0] == b"description"
+            await wait_until(lambda: descriptions)
+        assert descriptions[0] == b"description"
 
-    run(main)
+    run_with_timeout(main)
 
 
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
 def test_a_hub_that_closes_leaves_no_connection_open_that_has_just_come(tmp_path: Path, tls: bool) -> None:
-    keys = keyring(tmp_path, "hub", "other")["hub"] if tls else None
+    keys = create_trusted_keys(tmp_path, "hub", "other")["hub"] if tls else None
 
     async def is_closed_with_the_hub(steps: int) -> bool:
         with socket.socket() as client:
@@ -163,10 +170,10 @@ def test_a_hub_that_closes_leaves_no_connection_open_that_has_just_come(tmp_path
     async def main() -> None:
         assert [steps for steps in range(8) if not await is_closed_with_the_hub(steps)] == []
 
-    run(main)
+    run_with_timeout(main)
 
 
-class HoldsLastStep(Server):
+class LastStepStallingServer(Server):
     """A server whose link to worker 2 takes no more bytes from the last step on, until `held` resumes."""
 
     held: SocketLink
@@ -179,47 +186,55 @@ class HoldsLastStep(Server):
 
 
 @pytest.fixture
-def _hasty_server(monkeypatch: pytest.MonkeyPatch) -> None:
+def _zero_server_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("DIGEST_TIMEOUT_S", "DISCONNECT_TIMEOUT_S"):
         monkeypatch.setattr(process_roles, name, 0.0)
 
 
-@pytest.mark.usefixtures("_hasty_server")
+@pytest.mark.usefixtures("_zero_server_timeouts")
 def test_the_server_stays_until_the_last_step_has_crossed_a_slow_link() -> None:
     async def main() -> None:
-        made, lines = setup(nodes(free_port(), federation={"rounds": 1, "quorum": 3})), list[str]()
-        server = HoldsLastStep(made, say=lines.append)
+        deployment, lines = (
+            deploy_settings(make_star_settings(free_port(), federation={"rounds": 1, "quorum": 3})),
+            list[str](),
+        )
+        server = LastStepStallingServer(deployment, say=lines.append)
         serving = asyncio.create_task(server.run())
-        working = asyncio.gather(*(Worker(made, id).run() for id in range(3)))
-        await eventually(lambda: serving.done() or any("waiting up to" in line for line in lines))
+        working = asyncio.gather(*(Worker(deployment, id).run() for id in range(3)))
+        await wait_until(lambda: serving.done() or any("waiting up to" in line for line in lines))
         assert not serving.done()
         server.held.resume_writing()
         assert {outcome.digest for outcome in await working} == {(await serving).digest}
 
-    run(main)
+    run_with_timeout(main)
 
 
-@pytest.mark.usefixtures("_hasty_server")
+@pytest.mark.usefixtures("_zero_server_timeouts")
 def test_a_worker_that_takes_no_last_step_holds_the_server_only_for_its_patience() -> None:
     async def main() -> None:
-        port, given = free_port(), {"rounds": 1, "quorum": 3}
-        made, hasty = setup(nodes(port, federation=given)), setup(nodes(port, federation=given | {"patience": 0.01}))
-        server = HoldsLastStep(made, sinks=[lambda report: setattr(server, "common", hasty.run)])
+        port, federation_keys = free_port(), {"rounds": 1, "quorum": 3}
+        deployment, short_patience = (
+            deploy_settings(make_star_settings(port, federation=federation_keys)),
+            deploy_settings(make_star_settings(port, federation=federation_keys | {"patience": 0.01})),
+        )
+        server = LastStepStallingServer(
+            deployment, sinks=[lambda report: setattr(server, "common", short_patience.run)]
+        )
         server.network._linger = 0.0
-        working = asyncio.gather(*(Worker(made, id).run() for id in range(3)))
+        working = asyncio.gather(*(Worker(deployment, id).run() for id in range(3)))
         assert (await server.run()).rounds == 1
         assert not working.done()
         working.cancel()
         await asyncio.gather(working, return_exceptions=True)
 
-    run(main)
+    run_with_timeout(main)
 
 
-@pytest.mark.usefixtures("_hasty_server")
+@pytest.mark.usefixtures("_zero_server_timeouts")
 def test_a_worker_takes_the_model_that_it_asked_for_just_before_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker_process, "LAST_STEPS_TIMEOUT_S", 10.0)
 
-    class Behind(Worker):
+    class StepIgnoringWorker(Worker):
         """It misses the last step. Its request for the model crosses the server's "stop"."""
 
         def _handle_step(self, message: Message) -> None:
@@ -230,16 +245,21 @@ def test_a_worker_takes_the_model_that_it_asked_for_just_before_the_end(monkeypa
             self.network.post(["server"], "sync", None, 0)
 
     async def main() -> None:
-        made = setup(nodes(free_port(), federation={"rounds": 1, "quorum": 3}))
-        processes = [Server(made), Worker(made, 0), Worker(made, 1), Behind(made, 2)]
+        deployment = deploy_settings(make_star_settings(free_port(), federation={"rounds": 1, "quorum": 3}))
+        processes = [
+            Server(deployment),
+            Worker(deployment, 0),
+            Worker(deployment, 1),
+            StepIgnoringWorker(deployment, 2),
+        ]
         outcomes = await asyncio.gather(*(process.run() for process in processes))
         assert len({(outcome.rounds, outcome.digest) for outcome in outcomes}) == 1
 
-    run(main)
+    run_with_timeout(main)
 
 
 def test_a_peer_that_is_cut_off_in_the_last_round_gets_the_last_vector() -> None:
-    class CutsOff(Peer):
+    class DisconnectingPeer(Peer):
         """Its last vector does not leave, and the link ends after its last round."""
 
         def _on_connect(self, node: Any) -> None:
@@ -253,9 +273,11 @@ def test_a_peer_that_is_cut_off_in_the_last_round_gets_the_last_vector() -> None
             await self._wait_until(lambda: not self.network.lines, None)
 
     async def main() -> None:
-        given = {"rounds": 1, "deadline": 300.0}
-        made = setup(network(honest=2, federation=given, aggregation={"aggregator": "mean", "f": 0}))
-        outcomes = await asyncio.gather(Peer(made, 0).run(), CutsOff(made, 1).run())
+        federation_keys = {"rounds": 1, "deadline": 300.0}
+        deployment = deploy_settings(
+            make_gossip_settings(honest=2, federation=federation_keys, aggregation={"aggregator": "mean", "f": 0})
+        )
+        outcomes = await asyncio.gather(Peer(deployment, 0).run(), DisconnectingPeer(deployment, 1).run())
         assert [outcome.rounds for outcome in outcomes] == [1, 1]
 
-    run(main)
+    run_with_timeout(main)

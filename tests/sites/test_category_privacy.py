@@ -1,4 +1,4 @@
-"""A word needs different people to leave a site. Categories stay, however they are spelt, or a warning names them."""
+"""A site shares a category only if enough different people have it, and warns of withheld columns."""
 
 from __future__ import annotations
 
@@ -21,8 +21,14 @@ from byzflow.errors import ByzflowError
 from byzflow.learning import load_model
 from byzflow.learning.description.claims import merge_claims
 from byzflow.learning.description.schema import Description
-from tests.sites.runs import Sites
-from tests.sites.test_private_cells import configure, find_markers, invoke, read_files, write_site
+from tests.sites.site_files import (
+    find_private_markers,
+    invoke_with_site_config,
+    load_site_config,
+    read_files,
+    write_site_csv,
+)
+from tests.sites.site_runs import SiteRun
 
 HEADERS = {
     "English": ("patient_id", "pt_name", "NHS number", "BRTHDT", "postcode", "job"),
@@ -35,37 +41,37 @@ MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", 
 SITES_BY_FILE = ("data.partition=column:file", "model.name=linear")
 
 
-def spell(number: int) -> str:
+def encode_as_letters(number: int) -> str:
     return "".join("abcdefghij"[int(digit)] for digit in str(number))
 
 
 def write_visits(path: Path, header: Sequence[str], visits: int, people: int = 30, columns: slice = slice(6)) -> Path:
     """Write the visits of some people. `columns` chooses among those of `header`, whose private cells have a marker."""
-    draw = random.Random(path.name)
+    rng = random.Random(path.name)
     rows = []
     for person in range(people):
-        tag = path.stem + spell(person)
+        tag = path.stem + encode_as_letters(person)
         job = f"zqzq{tag}" if person == 0 else ("cook", "clerk")[person % 2]
         cells = [f"zqzq-{tag}", f"Zqzq{tag}", f"{tag} zqzq", f"{tag}JULzqzq", f"zqzq {path.stem}{person // 2}", job]
         for _ in range(visits):
-            rows.append([*cells[columns], draw.randint(900, 1800) / 10, draw.choice(["no", "yes"])])
-    draw.shuffle(rows)
+            rows.append([*cells[columns], rng.randint(900, 1800) / 10, rng.choice(["no", "yes"])])
+    rng.shuffle(rows)
     path.parent.mkdir(exist_ok=True)
     with path.open("w", newline="", encoding="utf-8") as file:
         csv.writer(file).writerows([[*header[columns], "pressure", "outcome"], *rows])
     return path
 
 
-def get_words(description: Description) -> dict[str, tuple[str, ...]]:
+def get_categories(description: Description) -> dict[str, tuple[str, ...]]:
     return {column.name: column.words for column in description.columns if column.words}
 
 
-def claim(file: Path, *overrides: str) -> Description:
-    return make_claim(configure(file, *overrides), str(file))
+def make_site_claim(file: Path, *overrides: str) -> Description:
+    return make_claim(load_site_config(file, *overrides), str(file))
 
 
-def describe_run(path: Path, *overrides: str) -> Description:
-    return load_split(configure(path, "data.partition=iid", *overrides)).description
+def describe_simulated_data(path: Path, *overrides: str) -> Description:
+    return load_split(load_site_config(path, "data.partition=iid", *overrides)).description
 
 
 @pytest.mark.slow
@@ -76,11 +82,11 @@ def test_no_marker_enters_a_description(
 ) -> None:
     header = HEADERS[language]
     files = [write_visits(tmp_path / f"{site}.csv", header, visits, 16, columns) for site in "ab"]
-    agreed = merge_claims([claim(file) for file in files], 0)
-    rehearsed = describe_run(tmp_path, *SITES_BY_FILE)
-    pooled = describe_run(files[0])
-    assert find_markers(agreed.to_json(), rehearsed.to_json(), pooled.to_json(), caplog.text) == []
-    assert get_words(agreed) == get_words(rehearsed) == {header[5]: ("clerk", "cook")}
+    agreed = merge_claims([make_site_claim(file) for file in files], 0)
+    simulated = describe_simulated_data(tmp_path, *SITES_BY_FILE)
+    pooled = describe_simulated_data(files[0])
+    assert find_private_markers(agreed.to_json(), simulated.to_json(), pooled.to_json(), caplog.text) == []
+    assert get_categories(agreed) == get_categories(simulated) == {header[5]: ("clerk", "cook")}
 
 
 @pytest.mark.parametrize(
@@ -99,7 +105,7 @@ def test_no_marker_enters_the_claim_of_an_unusual_site(
     tmp_path: Path, language: str, people: int, visits: int, columns: slice
 ) -> None:
     file = write_visits(tmp_path / "a.csv", HEADERS[language], visits, people, columns)
-    assert find_markers(claim(file).to_json()) == []
+    assert find_private_markers(make_site_claim(file).to_json()) == []
 
 
 @pytest.mark.parametrize(("language", "columns"), [("English", slice(6)), ("Russian", slice(1, 6))], ids=str)
@@ -110,14 +116,14 @@ def test_no_marker_leaves_by_node_or_run(
     files = [write_visits(tmp_path / "data" / f"{site}.csv", HEADERS[language], 5, 30, columns) for site in "abc"]
     (out := tmp_path / "out").mkdir()
     settings = ["federation.rounds=2", "model.name=softmax", "nodes.count=3"]
-    sites = Sites(out, *settings, f"federation.checkpoint={out / 'saved'}")
+    sites = SiteRun(out, *settings, f"federation.checkpoint={out / 'saved'}")
     sites.run({"server": "nowhere.csv", **dict(enumerate(files))})
     settings += [f"data.name={files[0].parent}", "data.partition=column:file", f"model.file={out / 'run.safetensors'}"]
-    result = invoke("run", settings=settings)
+    result = invoke_with_site_config("run", settings=settings)
     assert result.exit_code == 0, result.output
-    said = [line for lines in sites.lines.values() for line in lines]
-    assert find_markers(result.output, caplog.text, *said, *read_files(out)) == []
-    assert get_words(load_model(sites.model).description) == {HEADERS[language][5]: ("clerk", "cook")}
+    log_lines = [line for lines in sites.lines.values() for line in lines]
+    assert find_private_markers(result.output, caplog.text, *log_lines, *read_files(out)) == []
+    assert get_categories(load_model(sites.model).description) == {HEADERS[language][5]: ("clerk", "cook")}
     if columns.start:
         assert any("withhold" in line and HEADERS[language][1] in line for line in sites.lines["server"])
     assert any(HEADERS[language][1] in message for message in caplog.messages if "withheld" in message)
@@ -135,15 +141,15 @@ def test_no_marker_leaves_by_node_or_run(
 def test_an_unused_id_counts_the_people(tmp_path: Path, ending: str, id_name: str, setting: str) -> None:
     jobs = ["zqzq"] * 4 + ["pilot"] * 5 + ["cook"] * 1100
     columns = {id_name: lambda row: f"p{row // 3}", "job": lambda row: jobs[row // 3]}
-    file = write_site(tmp_path / "a.csv", 3 * len(jobs), **columns)
+    file = write_site_csv(tmp_path / "a.csv", 3 * len(jobs), **columns)
     if ending == "parquet":
         parquet.write_table(arrow_csv.read_csv(file), file := tmp_path / "a.parquet")
-    assert get_words(claim(file, setting))["job"] == ("cook", "pilot")
-    assert get_words(describe_run(file, setting))["job"] == ("pilot", "cook")
+    assert get_categories(make_site_claim(file, setting))["job"] == ("cook", "pilot")
+    assert get_categories(describe_simulated_data(file, setting))["job"] == ("pilot", "cook")
 
 
 def test_classes_and_means_need_people_too(tmp_path: Path) -> None:
-    file = write_site(
+    file = write_site_csv(
         tmp_path / "a.csv",
         300,
         patient_id=lambda row: row // 10,
@@ -152,7 +158,7 @@ def test_classes_and_means_need_people_too(tmp_path: Path) -> None:
         dose=lambda row: 7654.25 if row < 20 else "",
         outcome=lambda row: "zqzq" if row < 20 else ("no", "yes")[row % 2],
     )
-    for description in (claim(file), describe_run(file)):
+    for description in (make_site_claim(file), describe_simulated_data(file)):
         assert description.label.classes == ("no", "yes", "(rare)")
         assert {column.name for column in description.columns if column.centre} == {"age", "height"}
 
@@ -173,28 +179,34 @@ def test_classes_and_means_need_people_too(tmp_path: Path) -> None:
     ids=lambda words: words[0],
 )
 def test_a_word_of_many_people_is_a_category(tmp_path: Path, caplog: pytest.LogCaptureFixture, words: Any) -> None:
-    def choose(row: int) -> str:
+    def choose_word(row: int) -> str:
         return words[row % len(words)]
 
-    large = write_site(tmp_path / "large.csv", 50 * len(words), x=choose)
-    small = write_site(tmp_path / "small.csv", 5 * len(words), x=choose, patient_id=lambda row: f"P{row:04}")
+    large = write_site_csv(tmp_path / "large.csv", 50 * len(words), x=choose_word)
+    small = write_site_csv(tmp_path / "small.csv", 5 * len(words), x=choose_word, patient_id=lambda row: f"P{row:04}")
     for file in (large, small):
-        assert set(get_words(claim(file))["x"]) == set(get_words(describe_run(file))["x"]) == set(words)
+        assert (
+            set(get_categories(make_site_claim(file))["x"])
+            == set(get_categories(describe_simulated_data(file))["x"])
+            == set(words)
+        )
     assert not caplog.text
 
 
 def test_a_site_withholds_what_it_cannot_tell_and_a_key_keeps_it(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    file = write_site(tmp_path / "a.csv", 120, town=lambda row: f"town {spell(row % 12)}", visit_id=lambda row: row)
-    assert "town" not in get_words(claim(file))
+    file = write_site_csv(
+        tmp_path / "a.csv", 120, town=lambda row: f"town {encode_as_letters(row % 12)}", visit_id=lambda row: row
+    )
+    assert "town" not in get_categories(make_site_claim(file))
     (warning,) = caplog.messages
     assert "column town" in warning
     assert "data.inputs" in warning
-    assert len(get_words(describe_run(file))["town"]) == 12  # no site is simulated
+    assert len(get_categories(describe_simulated_data(file))["town"]) == 12  # no site is simulated
     assert "column town" in caplog.messages[-1]
     caplog.clear()
-    listed = claim(file, 'data.inputs=["Town", "age"]')
+    listed = make_site_claim(file, 'data.inputs=["Town", "age"]')
     assert {column.name: column.width for column in listed.columns} == {"age": 1, "town": 12, "visit_id": 0, "ward": 0}
     assert not caplog.text
 
@@ -202,7 +214,7 @@ def test_a_site_withholds_what_it_cannot_tell_and_a_key_keeps_it(
 @pytest.mark.parametrize(
     ("name", "cell"),
     [
-        ("state", lambda row: spell(row % 60)),
+        ("state", lambda row: encode_as_letters(row % 60)),
         ("slot", lambda row: f"0{row % 4}:15"),
         ("notes", lambda row: ("urgent", "stable")[row % 2]),
         ("x", lambda row: ("Anna Miller", "Okon Udo")[row % 2]),
@@ -213,8 +225,8 @@ def test_a_site_withholds_what_it_cannot_tell_and_a_key_keeps_it(
 def test_a_dropped_category_gives_a_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, name: str, cell: Callable[[int], Any]
 ) -> None:
-    file = write_site(tmp_path / "a.csv", 600, **{name: cell})
-    for describe in (claim, describe_run):
+    file = write_site_csv(tmp_path / "a.csv", 600, **{name: cell})
+    for describe in (make_site_claim, describe_simulated_data):
         caplog.clear()
         assert not {column.name: column.width for column in describe(file).columns}[name]
         assert f"column {name} is withheld" in caplog.text
@@ -224,19 +236,21 @@ def test_a_dropped_category_gives_a_warning(
 
 @pytest.mark.parametrize("people", [1, 3])
 def test_a_site_of_few_clients_still_describes_their_visits(tmp_path: Path, people: int) -> None:
-    description = claim(write_site(tmp_path / "a.csv", 60, client_id=lambda row: 1 + row * people // 60))
+    description = make_site_claim(write_site_csv(tmp_path / "a.csv", 60, client_id=lambda row: 1 + row * people // 60))
     assert description.label.classes == ("no", "yes")
     assert [column.name for column in description.columns if column.centre or column.words] == ["age", "ward"]
 
 
 def test_run_takes_the_words_and_the_reference_of_the_nodes(tmp_path: Path) -> None:
-    def write(site: str, start: int) -> Path:
+    def write_trial_site(site: str, start: int) -> Path:
         arms = ["zqzq"] * 3 + ["placebo", "drug"] * 600
-        columns = {"arm": arms.__getitem__, "town": lambda row: spell(start + row % 30)}
-        return write_site(tmp_path / f"{site}.csv", len(arms), **columns)
+        columns = {"arm": arms.__getitem__, "town": lambda row: encode_as_letters(start + row % 30)}
+        return write_site_csv(tmp_path / f"{site}.csv", len(arms), **columns)
 
-    agreed = get_words(merge_claims([claim(write("a", 0)), claim(write("b", 25))], 0))
-    assert get_words(describe_run(tmp_path, *SITES_BY_FILE, "data.screening=sites")) == agreed
+    agreed = get_categories(
+        merge_claims([make_site_claim(write_trial_site("a", 0)), make_site_claim(write_trial_site("b", 25))], 0)
+    )
+    assert get_categories(describe_simulated_data(tmp_path, *SITES_BY_FILE, "data.screening=sites")) == agreed
     assert (agreed["arm"], len(agreed["town"])) == (("drug", "placebo"), 50)
 
 
@@ -254,7 +268,7 @@ def test_run_takes_the_words_and_the_reference_of_the_nodes(tmp_path: Path) -> N
 )
 def test_a_wrong_column_is_an_error(tmp_path: Path, settings: list[str], message: str) -> None:
     with pytest.raises(ByzflowError, match=message):
-        claim(write_site(tmp_path / "a.csv", 40), *settings)
+        make_site_claim(write_site_csv(tmp_path / "a.csv", 40), *settings)
 
 
 @pytest.mark.parametrize(
@@ -269,32 +283,32 @@ def test_a_wrong_column_is_an_error(tmp_path: Path, settings: list[str], message
 def test_sites_keep_their_names_or_a_warning_says_why(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, column: str, cells: list[str], is_renamed: bool
 ) -> None:
-    file = write_site(tmp_path / "a.csv", 200, **{column: lambda row: cells[row // 4 % len(cells)]})
-    names = load_split(configure(file, f"data.partition=column:{column}")).group_names
+    file = write_site_csv(tmp_path / "a.csv", 200, **{column: lambda row: cells[row // 4 % len(cells)]})
+    names = load_split(load_site_config(file, f"data.partition=column:{column}")).group_names
     assert names == (("part-0", "part-1") if is_renamed else tuple(cells))
     assert ("part-0" in caplog.text) is is_renamed
 
 
 def test_a_resumed_table_of_metrics_gets_columns_for_renamed_sites(tmp_path: Path) -> None:
-    file, metrics = write_site(tmp_path / "a.csv", 200, client_id=lambda row: 1 + row // 100), tmp_path / "m.csv"
+    file, metrics = write_site_csv(tmp_path / "a.csv", 200, client_id=lambda row: 1 + row // 100), tmp_path / "m.csv"
     settings = [f"data.name={file}", "data.partition=column:client_id", "nodes.count=2", "model.name=softmax"]
     settings += [
         f"metrics.file={metrics}",
         f"federation.checkpoint={tmp_path / 's'}",
         f"model.file={tmp_path / 'm.safetensors'}",
     ]
-    assert invoke("run", settings=[*settings, "federation.rounds=1"]).exit_code == 0
+    assert invoke_with_site_config("run", settings=[*settings, "federation.rounds=1"]).exit_code == 0
     metrics.write_text(metrics.read_text().replace("site/2/", "site/part-1/"))
-    assert invoke("run", "--resume", settings=[*settings, "federation.rounds=2"]).exit_code == 0
+    assert invoke_with_site_config("run", "--resume", settings=[*settings, "federation.rounds=2"]).exit_code == 0
     first, second = csv.DictReader(metrics.read_text().splitlines())
     assert all([first["site/part-1/accuracy"], second["site/1/accuracy"], second["site/2/accuracy"]])
 
 
 def test_a_tiny_site_always_has_rows_to_train_on(tmp_path: Path) -> None:
     for site, rows in (("a", 40), ("b", 40), ("c", 1)):
-        write_site(tmp_path / f"{site}.csv", rows)
+        write_site_csv(tmp_path / f"{site}.csv", rows)
     for seed in range(12):
-        split = load_split(configure(tmp_path, "data.partition=column:file", f"federation.seed={seed}"))
+        split = load_split(load_site_config(tmp_path, "data.partition=column:file", f"federation.seed={seed}"))
         assert split.group_names == ("a", "b", "c")
         assert len(split.train_y) + len(split.test_y) == 81
 
@@ -305,7 +319,7 @@ def test_a_table_with_outdated_files_is_refused(tmp_path: Path, log_file: str) -
     (tmp_path / log_file).parent.mkdir()
     (tmp_path / log_file).write_text(json.dumps({}))
     with pytest.raises(ByzflowError, match="outdated rows"):
-        describe_run(tmp_path)
+        describe_simulated_data(tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -313,10 +327,10 @@ def test_a_table_with_outdated_files_is_refused(tmp_path: Path, log_file: str) -
     ["metadata/a.metadata.json", "raw/_delta_log/00000000000000000000.json", "raw/metadata/v1.metadata.json"],
 )
 def test_a_table_beside_metadata_or_a_versioned_table_is_read(tmp_path: Path, other_file: str) -> None:
-    write_site(tmp_path / "a.csv", 40)
+    write_site_csv(tmp_path / "a.csv", 40)
     (tmp_path / other_file).parent.mkdir(parents=True)
     (tmp_path / other_file).write_text("{}")
-    assert describe_run(tmp_path).label.classes == ("no", "yes")
+    assert describe_simulated_data(tmp_path).label.classes == ("no", "yes")
 
 
 def test_a_versioned_table_in_a_subfolder_is_refused(tmp_path: Path) -> None:
@@ -325,16 +339,16 @@ def test_a_versioned_table_in_a_subfolder_is_refused(tmp_path: Path) -> None:
     parquet.write_table(pa.table({"x": [1.5, 2.5], "outcome": ["a", "b"]}), tmp_path / "table/data/part-0.parquet")
     (tmp_path / "table/metadata/00001-5f2f8166-244c-4eae-ac36-384ecdec81fc.gz.metadata.json").write_text("{}")
     with pytest.raises(ByzflowError, match="outdated rows"):
-        describe_run(tmp_path)
+        describe_simulated_data(tmp_path)
 
 
 def test_sites_that_can_name_no_class_are_simulated_together(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     for site in range(4):
         columns = {"patient_id": lambda row, site=site: f"P{site}-{min(row, 40)}"}
-        write_site(
+        write_site_csv(
             tmp_path / f"{site}.csv", 44, outcome=lambda row: MONTHS[row % 10] if row < 40 else "zqzq", **columns
         )
-    label = describe_run(tmp_path, "data.partition=column:file").label
+    label = describe_simulated_data(tmp_path, "data.partition=column:file").label
     assert label.classes == (*sorted(MONTHS[:10]), "(rare)")  # 4 people have the last class
     assert "no site alone" in caplog.text
 
@@ -342,32 +356,35 @@ def test_sites_that_can_name_no_class_are_simulated_together(tmp_path: Path, cap
 @pytest.mark.parametrize("columns", [slice(None, None, 5), slice(5, 6)], ids=["with an id", "without"])
 def test_a_raised_min_rows_counts_rows_unless_the_person_is_named(tmp_path: Path, columns: slice) -> None:
     file = write_visits(tmp_path / "a.csv", HEADERS["English"], visits=10, columns=columns)
-    assert set(get_words(claim(file, "data.min_rows=50"))["job"]) == {"cook", "clerk"}
+    assert set(get_categories(make_site_claim(file, "data.min_rows=50"))["job"]) == {"cook", "clerk"}
 
 
 def test_min_rows_counts_the_people_of_a_named_column(tmp_path: Path) -> None:
     file = write_visits(tmp_path / "a.csv", HEADERS["English"], visits=10)
-    described = claim(file, "data.min_rows=15", "data.person=patient_id")
-    assert get_words(described)["job"] == ("clerk",)  # 14 people are cooks
+    described = make_site_claim(file, "data.min_rows=15", "data.person=patient_id")
+    assert get_categories(described)["job"] == ("clerk",)  # 14 people are cooks
 
 
 def test_sites_of_one_patient_each_are_simulated_together(tmp_path: Path) -> None:
     for site in range(5):
         columns = {"patient_id": lambda row, site=site: f"P{site}", "outcome": lambda row, site=site: 1.5 * site}
-        write_site(tmp_path / f"{site}.csv", 20, **columns)
+        write_site_csv(tmp_path / f"{site}.csv", 20, **columns)
     settings = ("data.partition=column:file", "data.task=regression")
-    assert describe_run(tmp_path, *settings).label.centre == pytest.approx(3, abs=0.5)
+    assert describe_simulated_data(tmp_path, *settings).label.centre == pytest.approx(3, abs=0.5)
     (tmp_path / "4.csv").unlink()
     with pytest.raises(ByzflowError, match="min_rows"):
-        describe_run(tmp_path, *settings)
+        describe_simulated_data(tmp_path, *settings)
 
 
 def test_a_warning_tells_of_a_class_that_is_rare_at_each_site(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     for site in range(3):
-        write_site(tmp_path / f"{site}.csv", 40, outcome=lambda row: "fraud" if row < 4 else "usual")
-    assert describe_run(tmp_path, *SITES_BY_FILE).label.classes == ("fraud", "usual")
+        write_site_csv(tmp_path / f"{site}.csv", 40, outcome=lambda row: "fraud" if row < 4 else "usual")
+    assert describe_simulated_data(tmp_path, *SITES_BY_FILE).label.classes == ("fraud", "usual")
     assert "column outcome that deployed sites would withhold" in caplog.text
-    assert describe_run(tmp_path, *SITES_BY_FILE, "data.screening=sites").label.classes == ("usual", "(rare)")
+    assert describe_simulated_data(tmp_path, *SITES_BY_FILE, "data.screening=sites").label.classes == (
+        "usual",
+        "(rare)",
+    )
     assert "column outcome is withheld" in caplog.text
 
 
@@ -381,25 +398,32 @@ def test_a_warning_tells_of_a_class_that_is_rare_at_each_site(tmp_path: Path, ca
     ids=["in order", "seldom", "misspelt"],
 )
 def test_one_client_names_the_classes_between_which_it_changes(tmp_path: Path, outcome: Any, classes: Any) -> None:
-    assert claim(write_site(tmp_path / "a.csv", 200, client_id=lambda row: 3, outcome=outcome)).label.classes == classes
+    assert (
+        make_site_claim(write_site_csv(tmp_path / "a.csv", 200, client_id=lambda row: 3, outcome=outcome)).label.classes
+        == classes
+    )
 
 
 def test_run_uses_what_sites_withhold_for_few_rows_alone(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     for site in "abcd":
         columns = {"month": lambda row: MONTHS[row % 12], "dose": lambda row: row + 0.5 if row < 4 else ""}
-        write_site(tmp_path / f"{site}.csv", 120, **columns)
-    assert describe_run(tmp_path, *SITES_BY_FILE).shape == (16,)
+        write_site_csv(tmp_path / f"{site}.csv", 120, **columns)
+    assert describe_simulated_data(tmp_path, *SITES_BY_FILE).shape == (16,)
     assert "column month, dose that deployed sites would withhold" in caplog.text
     assert "is withheld" not in caplog.text
-    assert describe_run(tmp_path, *SITES_BY_FILE, "data.screening=sites").shape == (3,)
+    assert describe_simulated_data(tmp_path, *SITES_BY_FILE, "data.screening=sites").shape == (3,)
 
 
 def test_a_long_list_of_names_is_dropped_and_not_cut(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     for site in "abcd":
-        write_site(tmp_path / f"{site}.csv", 600, Resident=lambda row, site=site: f"Zqzq{site} M{spell(row // 30)}")
-    assert find_markers(describe_run(tmp_path, *SITES_BY_FILE).to_json(), caplog.text) == []
+        write_site_csv(
+            tmp_path / f"{site}.csv", 600, Resident=lambda row, site=site: f"Zqzq{site} M{encode_as_letters(row // 30)}"
+        )
+    assert find_private_markers(describe_simulated_data(tmp_path, *SITES_BY_FILE).to_json(), caplog.text) == []
     assert "deployed sites would share them" in caplog.text
-    assert "Resident" in get_words(describe_run(tmp_path, *SITES_BY_FILE, 'data.inputs=["age", "Resident"]'))
+    assert "Resident" in get_categories(
+        describe_simulated_data(tmp_path, *SITES_BY_FILE, 'data.inputs=["age", "Resident"]')
+    )
 
 
 @pytest.mark.parametrize(
@@ -416,22 +440,30 @@ def test_a_long_category_is_used_unless_it_shows_people(
     name: str, spelling: str, is_used: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     for site in "ABCD":
-        values = [spelling.format(site=site, word=spell(number), number=number) for number in range(14)]
-        write_site(tmp_path / f"{site}.csv", 420, **{name: lambda row, values=values: values[row // 30]})
-    assert (name in get_words(describe_run(tmp_path, *SITES_BY_FILE))) == is_used
+        values = [spelling.format(site=site, word=encode_as_letters(number), number=number) for number in range(14)]
+        write_site_csv(tmp_path / f"{site}.csv", 420, **{name: lambda row, values=values: values[row // 30]})
+    assert (name in get_categories(describe_simulated_data(tmp_path, *SITES_BY_FILE))) == is_used
     if is_used:
         setting = caplog.text.partition("set data.exclude = ")[2].splitlines()[0]
-        assert name not in get_words(describe_run(tmp_path, *SITES_BY_FILE, f"data.exclude={setting}"))
+        assert name not in get_categories(describe_simulated_data(tmp_path, *SITES_BY_FILE, f"data.exclude={setting}"))
 
 
 def test_a_changed_reference_warns_and_a_schema_chooses_it(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     folder, schema = tmp_path / "data", tmp_path / "schema.toml"
     for site in "ab":
-        write_site(folder / f"{site}.csv", 60, arm=lambda row: ("placebo", "drug")[row // 30])
-    assert get_words(describe_run(folder, *SITES_BY_FILE))["arm"] == ("drug", "placebo")
+        write_site_csv(folder / f"{site}.csv", 60, arm=lambda row: ("placebo", "drug")[row // 30])
+    assert get_categories(describe_simulated_data(folder, *SITES_BY_FILE))["arm"] == ("drug", "placebo")
     (warning,) = caplog.messages
     assert "order: arm = drug (was placebo);" in warning
-    assert invoke("describe", "-o", str(schema), settings=[f"data.name={folder}", *SITES_BY_FILE]).exit_code == 0
+    assert (
+        invoke_with_site_config(
+            "describe", "-o", str(schema), settings=[f"data.name={folder}", *SITES_BY_FILE]
+        ).exit_code
+        == 0
+    )
     schema.write_text(schema.read_text().replace('"drug", "placebo"', '"placebo", "drug"'))
-    assert get_words(describe_run(folder, *SITES_BY_FILE, f"data.description={schema}"))["arm"] == ("placebo", "drug")
+    assert get_categories(describe_simulated_data(folder, *SITES_BY_FILE, f"data.description={schema}"))["arm"] == (
+        "placebo",
+        "drug",
+    )
     assert caplog.messages == [warning]
