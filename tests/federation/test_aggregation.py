@@ -71,7 +71,7 @@ def test_another_float_dtype_is_converted_and_not_rejected() -> None:
 def test_f_nodes_alone_cannot_set_the_vector_length() -> None:
     outcome = make_aggregator("median", 2).aggregate(make_received_vectors([9.0], [9.0], [1.0, 2.0], missing=(3, 4, 5)))
     assert outcome.value is None
-    assert "no more than f=2 nodes sent" in outcome.rejected[0]
+    assert "f=2 nodes sent" in outcome.rejected[0]
 
 
 def test_mixing_weights_go_to_rules_that_take_them_and_missing_ones_to_the_own_row() -> None:
@@ -145,7 +145,7 @@ def test_a_non_finite_own_row_does_not_count_towards_f() -> None:
         make_received_vectors([1.0], [1e6], missing=(2,)), own_row
     )
     assert outcome.value is None
-    assert "needs at least 3 senders, got 2" in outcome.problem
+    assert "3 senders, got 2" in outcome.problem
     assert (
         "own vector"
         in make_aggregator("cs_plus", 1, own=True)

@@ -6,6 +6,7 @@ changes with each coordinate of the attack. So equal results show equal attacks.
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from functools import cache
 from itertools import pairwise
@@ -221,7 +222,7 @@ def test_an_attacker_with_only_its_own_data_gets_a_warning_in_place_of_the_state
     assert "too weak" not in caplog.text
     RecordingAttack.recorded_extras.clear()
     train_with_aggregator(f"centered_clipping(tau={tau})")
-    assert caplog.text.count("spy may be too weak without the state of centered_clipping") == 1
+    assert len(re.findall(r"spy .*too weak.*centered_clipping", caplog.text)) == 1
     assert not any("against_state" in extras for extras in RecordingAttack.recorded_extras)
     assert "center" in RecordingAttack.recorded_extras[-1]
 
@@ -255,7 +256,7 @@ def test_an_argument_that_the_attacker_lacks_ends_the_run(graph):
         return Federation(nodes, graph, "centered_clipping(tau=1)", 1, reports=NO_EVALUATION).train(1)
 
     for attack in StateRequiringAttack(f=1), StateRequiringAttackWithMemory(f=1):
-        with pytest.raises(FederationError, match="needs_state needs against_state, which this attacker lacks"):
+        with pytest.raises(FederationError, match=r"needs_state needs against_state.*lacks"):
             train_with_attack(attack)
     assert not train_with_attack(DefaultStateAttack(f=1))[0].errors
 

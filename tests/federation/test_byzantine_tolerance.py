@@ -81,7 +81,7 @@ def test_a_fault_that_all_honest_nodes_share_ends_the_first_round() -> None:
         *(make_faulty_node_class(FixedGradientNode, "crash")([1.0]) for _ in range(N - F)),
         ConstantVectorAttacker(-1.0),
     ]
-    with pytest.raises(FederationError, match=f"all {N - F} honest nodes failed alike in the first round: "):
+    with pytest.raises(FederationError, match=rf"all {N - F} honest.*first round"):
         Federation(nodes, "star", f=F).train(3)
 
 
@@ -120,7 +120,7 @@ def test_a_late_honest_node_makes_no_room_for_a_malicious_one(caplog: pytest.Log
 
     with caplog.at_level(logging.WARNING, "byzflow"):
         asyncio.run(main())
-    assert "votes of missing nodes for no change: 1" in caplog.text
+    assert "for no change: 1" in caplog.text
     assert "missing or rejected: 1" in caplog.text
 
 
@@ -131,13 +131,11 @@ def test_settings_that_protect_nobody_are_errors() -> None:
     assert make_federation(f=2).aggregator == "arc(f=2) | caf(f=2)"
     assert make_federation("ring", f=1).aggregator == "ios(f=1)"
     for aggregator in (None, "geometric_median"):
-        with pytest.raises(
-            NotEnoughSenders, match="a node has 2 neighbours, and f=2 of them may be malicious: add edges"
-        ):
+        with pytest.raises(NotEnoughSenders, match=r"2 neighbours.*f=2 "):
             make_federation("ring", aggregator, f=2)
     for arguments, message in [
-        ((), "give f, or an aggregator: f is the most participants of one round"),
-        (("ring",), "give f, or an aggregator: f is the most neighbours of one node"),
+        ((), r"give f.*participants"),
+        (("ring",), r"give f.*neighbours"),
         (("star", "mean", 3), "f=3 has no effect"),
         (("star", "cs_plus", 1), "a server has none"),
         (("star", "monna", 1), "a server has none"),

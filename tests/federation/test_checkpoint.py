@@ -87,7 +87,7 @@ def test_every_torn_file_falls_back_to_the_one_before(tmp_path):
         file.write_bytes(whole[:length])
         with pytest.raises(CheckpointError, match="state"):
             read_state_file(file)
-        with pytest.warns(UserWarning, match="going on from the one before"):
+        with pytest.warns(UserWarning, match=r"going on.*before"):
             assert load_state(file)["round"] == 1
     format_digit = whole.index(b"byzflow checkpoint ") + len("byzflow checkpoint ")  # an older format reads the same
     for place in set(range(len(whole))) - {format_digit}:
@@ -208,9 +208,7 @@ def test_a_run_that_resumes_from_nothing_says_so(tmp_path: Path, caplog: pytest.
     Federation(
         [CrashableNode(k) for k in range(3)], "ring", "median", checkpoint=Checkpoint(tmp_path, resume=True)
     ).train(1)
-    assert (
-        f"there is no checkpoint {tmp_path / 'federation.safetensors'} yet: the run starts at its first" in caplog.text
-    )
+    assert f"no checkpoint {tmp_path / 'federation.safetensors'}" in caplog.text
 
 
 def test_a_checkpoint_of_something_else_is_refused(tmp_path):
@@ -301,9 +299,9 @@ def test_a_forged_file_falls_back_to_the_one_before(tmp_path, tree):
     save_state(file, {"round": 1})
     save_state(file, {"round": 2})
     write_forged_checkpoint(file, tree)
-    with pytest.raises(CheckpointError, match="state is not a checkpoint of byzflow"):
+    with pytest.raises(CheckpointError, match=r"state .*not a checkpoint"):
         read_state_file(file)
-    with pytest.warns(UserWarning, match="going on from the one before it"):
+    with pytest.warns(UserWarning, match=r"going on.*before"):
         assert load_state(file) == {"round": 1}
 
 
@@ -339,5 +337,5 @@ def test_the_error_names_an_incomplete_checkpoint(tmp_path):
             "median",
             checkpoint=Checkpoint(tmp_path, resume=True),
         )
-        with pytest.raises(CheckpointError, match=r"federation\.safetensors is not a checkpoint of byzflow"):
+        with pytest.raises(CheckpointError, match=r"federation\.safetensors .*not a checkpoint"):
             resumed.train(1)

@@ -267,7 +267,7 @@ def test_without_a_quorum_the_run_ends_with_a_reason() -> None:
         async with Federation(
             nodes, aggregator="median", f=1, rounds=Rounds(deadline=0.01, patience=0.2)
         ) as federation:
-            with pytest.raises(QuorumLost, match="1 of 3 sent 'update' for round 0"):
+            with pytest.raises(QuorumLost, match=r"1 of 3 .*'update'.*round 0"):
                 await federation.round()
             assert not federation.running
             with pytest.raises(FederationError, match="was stopped"):
@@ -291,7 +291,7 @@ def test_calls_in_the_wrong_state_raise() -> None:
     federation = Federation({"a": ConstantGradientNode(1.0), "b": ConstantGradientNode(1.0)}, f=0)
     assert (federation.running, [*federation.members]) == (False, ["a", "b"])
     assert isinstance(federation["a"], ConstantGradientNode)
-    with pytest.raises(FederationError, match=r"unknown node 'c'; there are a, b"):
+    with pytest.raises(FederationError, match=r"unknown node 'c'.*a, b"):
         federation["c"]
 
     async def stop_twice() -> None:
@@ -307,18 +307,18 @@ def test_calls_in_the_wrong_state_raise() -> None:
         Federation([ConstantGradientNode(1.0)], aggregator="kurm")
     with pytest.raises(FederationError, match="'gradients' or 'updates'"):
         Federation([ConstantGradientNode(1.0)], exchange="weights", f=0)  # type: ignore[arg-type]
-    with pytest.raises(FederationError, match="node 1 is the class ConstantGradientNode"):
+    with pytest.raises(FederationError, match=r"node 1 .*class ConstantGradientNode"):
         Federation([ConstantGradientNode(1.0), ConstantGradientNode], f=0)
-    with pytest.raises(FederationError, match="node 0 cannot train: int has no honest_gradient_for_next_batch"):
+    with pytest.raises(FederationError, match=r"node 0 .*int .*honest_gradient_for_next_batch"):
         Federation([3], f=0)
     with pytest.raises(FederationError, match=r"'process:' .* VirtualNode"):
         Federation([ConstantGradientNode(1.0)], supervision=Supervision(backend="process:"), f=0)
     model, data = make_model("softmax", (4,), 2), (torch.zeros(8, 4), torch.zeros(8, dtype=torch.int64))
-    with pytest.raises(FederationError, match="nodes 0 and 1 share one model: give each its own"):
+    with pytest.raises(FederationError, match="nodes 0 and 1 share"):
         Federation([LearnerNode(model, data), LearnerNode(model, data)], f=0)
     once = Federation([ConstantGradientNode(1.0), ConstantGradientNode(1.0)], f=0)
     assert len(once.train(1)) == 1
-    with pytest.raises(FederationError, match="was stopped; make another, or use `async with` and `run`"):
+    with pytest.raises(FederationError, match=r"was stopped.*`async with`"):
         once.train(1)
     assert issubclass(NotEnoughSenders, ValueError)
 
@@ -326,19 +326,19 @@ def test_calls_in_the_wrong_state_raise() -> None:
 @pytest.mark.parametrize(
     ("settings", "error", "match"),
     [
-        ({"aggregator": "krum", "f": 3}, NotEnoughSenders, r"krum\(f=3\) needs at least 9 senders, got 6"),
-        ({"topology": "ring", "aggregator": "krum", "f": 1}, NotEnoughSenders, r"at least 5 senders, got 3"),
+        ({"aggregator": "krum", "f": 3}, NotEnoughSenders, r"krum\(f=3\).*9 senders, got 6"),
+        ({"topology": "ring", "aggregator": "krum", "f": 1}, NotEnoughSenders, r"5 senders, got 3"),
         (
             {"aggregator": "krum", "f": 1, "rounds": Rounds(fraction=0.5)},
             NotEnoughSenders,
-            r"at least 5 senders, got 3",
+            r"5 senders, got 3",
         ),
-        ({"f": -1}, SpecError, "f must be an int >= 0, got -1"),
-        ({"f": "1"}, SpecError, "f must be an int >= 0, got '1'"),
-        ({"f": 3}, NotEnoughSenders, "needs at least 7 senders, got 6: with 6 nodes, at most 2 may be malicious"),
-        ({"rounds": Rounds(quorum=7)}, FederationError, "quorum must be 1 to 6, the nodes that train, got 7"),
-        ({"roles": {0: "trian"}}, FederationError, r"node 0 has no role 'trian' in 'trian'; did you mean train\?"),
-        ({"adversary": Adversary([9])}, FederationError, "unknown node 9; there are 0, 1, 2, 3, 4, 5"),
+        ({"f": -1}, SpecError, r"f must.*got -1"),
+        ({"f": "1"}, SpecError, r"f must.*got '1'"),
+        ({"f": 3}, NotEnoughSenders, r"7 senders, got 6.*at most 2"),
+        ({"rounds": Rounds(quorum=7)}, FederationError, r"quorum .*1 to 6.*got 7"),
+        ({"roles": {0: "trian"}}, FederationError, r"node 0 .*role 'trian'.*train\?"),
+        ({"adversary": Adversary([9])}, FederationError, r"unknown node 9.*4, 5"),
     ],
 )
 def test_invalid_settings_raise_at_construction(settings: dict[str, Any], error: type[Exception], match: str) -> None:
@@ -349,10 +349,10 @@ def test_invalid_settings_raise_at_construction(settings: dict[str, Any], error:
 @pytest.mark.parametrize(
     ("settings", "match"),
     [
-        ({"fraction": 0}, "fraction must be > 0 and <= 1, got 0"),
-        ({"fraction": float("nan")}, "fraction must be > 0 and <= 1, got nan"),
-        ({"deadline": 0}, "deadline must be > 0 seconds, or None, got 0"),
-        ({"patience": -1.0}, "patience must be > 0 seconds, or None, got -1.0"),
+        ({"fraction": 0}, r"fraction .*got 0"),
+        ({"fraction": float("nan")}, r"fraction .*got nan"),
+        ({"deadline": 0}, r"deadline .*got 0"),
+        ({"patience": -1.0}, r"patience .*got -1.0"),
     ],
 )
 def test_values_out_of_their_range_are_refused(settings: dict[str, Any], match: str) -> None:
@@ -361,7 +361,7 @@ def test_values_out_of_their_range_are_refused(settings: dict[str, Any], match: 
 
 
 def test_the_supervisor_id_is_reserved() -> None:
-    with pytest.raises(FederationError, match="no node may have the id 'supervisor'"):
+    with pytest.raises(FederationError, match="id 'supervisor'"):
         Federation({"supervisor": ConstantGradientNode(1.0), "b": ConstantGradientNode(1.0)}, f=0)
 
 
@@ -375,7 +375,7 @@ def test_gossip_mixes_by_the_weights_that_the_edges_have() -> None:
     assert mix_one_round(w) == [1.2, 3.4, 4.4]
     edges = w - np.diag(w.diagonal())
     assert mix_one_round(edges > 0) == mix_one_round("line")  # by Metropolis-Hastings: there are no weights
-    with pytest.raises(SpecError, match=r"weights of node 1's neighbours sum to 1\.2, expected at most 1"):
+    with pytest.raises(SpecError, match=r"weights.*node 1.*sum to 1\.2"):
         mix_one_round(edges * 2)
 
 

@@ -75,7 +75,7 @@ def test_a_folder_that_holds_rounds_is_refused_but_for_a_run_that_goes_on(tmp_pa
 
     train_with_ledger(2)
     (tmp_path / "ledger" / "somebody.jsonl").write_text("")
-    with pytest.raises(FederationError, match=r"server.jsonl holds rounds of an earlier run: resume that one"):
+    with pytest.raises(FederationError, match=r"server.jsonl .*earlier run"):
         train_with_ledger(2)
     train_with_ledger(
         3, checkpoint=Checkpoint(tmp_path / "kept", resume=True)

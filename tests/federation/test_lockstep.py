@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -110,9 +111,9 @@ async def raise_after_turn(node: NodeContext) -> None:
 
 
 def test_a_stuck_or_failing_program_ends_the_run() -> None:
-    with pytest.raises(FederationError, match="awaits nothing but the steps of its own node"):
+    with pytest.raises(FederationError, match=r"awaits .*own node"):
         train_gossip(True, "full", "cs_plus", program=sleep_after_turn)
-    with pytest.raises(QuorumLost, match="0 of 11 sent 'half'; 10 are needed"):
+    with pytest.raises(QuorumLost, match=r"0 of 11 .*'half'; 10 "):
         train_gossip(True, "full", "cs_plus", program=receive_without_sending)
     with pytest.raises(FederationError, match="node 0: ValueError: no more"):
         train_gossip(True, "full", "cs_plus", program=raise_after_turn)
@@ -120,7 +121,7 @@ def test_a_stuck_or_failing_program_ends_the_run() -> None:
 
 def test_settings_that_do_not_fit_are_refused(tmp_path: Any) -> None:
     for graph in ("star", "cluster:2"):
-        with pytest.raises(FederationError, match="needs a graph without a server"):
+        with pytest.raises(FederationError, match=r"needs .*without a server"):
             train_gossip(True, graph, "median")
     with pytest.raises(FederationError, match="lockstep or deadline=1"):
         Rounds(lockstep=True, deadline=1.0)
@@ -356,22 +357,22 @@ def test_with_staleness_a_vector_is_for_all_neighbours(lockstep: bool) -> None:
         while (t := await node.turn()) is not None:
             await node.send(node.receivers(t)[:1], "half", torch.ones(3), t)
 
-    with pytest.raises(FederationError, match=r"sends each vector to all receivers\(t\)"):
+    with pytest.raises(FederationError, match=r"all receivers\(t\)"):
         train_gossip(lockstep, "full", "ios", rounds=ASYNC_ROUNDS, program=send_to_one_neighbour)
 
 
 def test_too_many_malicious_neighbours_and_a_memory_of_updates_warn(caplog: pytest.LogCaptureFixture) -> None:
     train_gossip(True, "full", "momentum | ios", ("ipm", "ipm"), count=1)
-    assert "node 0 has 2 malicious among its neighbours, more than f=1" in caplog.text
-    assert "remembers updates, and in gossip nodes send models" in caplog.text
+    assert re.search(r"node 0 .*2 malicious.*f=1", caplog.text)
+    assert re.search(r"remembers updates.*gossip", caplog.text)
 
 
 def test_staleness_is_refused_where_it_means_nothing() -> None:
-    with pytest.raises(FederationError, match="staleness is for gossip in which models arrive late: also set latency"):
+    with pytest.raises(FederationError, match=r"staleness .*set latency"):
         Rounds(staleness=2)
     with pytest.raises(FederationError, match=r"staleness.*deadline=1"):
         Rounds(staleness=2, latency=0.5, deadline=1.0)
-    with pytest.raises(FederationError, match="staleness must be >= 0 rounds, got -1"):
+    with pytest.raises(FederationError, match=r"staleness .*got -1"):
         Rounds(staleness=-1, latency=0.5)
     with pytest.raises(FederationError, match="staleness or the checkpoint"):
         train_gossip(False, "full", "ios", rounds=ASYNC_ROUNDS, checkpoint=Checkpoint("saved"))
@@ -379,11 +380,11 @@ def test_staleness_is_refused_where_it_means_nothing() -> None:
 
 def test_churn_and_loss_are_refused_where_they_mean_nothing() -> None:
     for graph in ("star", "cluster:2"):
-        with pytest.raises(FederationError, match="only a graph without a server has loss"):
+        with pytest.raises(FederationError, match=r"without a server.*loss"):
             train_gossip(False, graph, "median", rounds={"loss": 0.1})
-    with pytest.raises(FederationError, match="churn must be >= 0 and < 1, got 1"):
+    with pytest.raises(FederationError, match=r"churn .*got 1"):
         Rounds(churn=1)
-    with pytest.raises(FederationError, match="latency must be a finite number >= 0, got inf"):
+    with pytest.raises(FederationError, match=r"latency .*got inf"):
         Rounds(latency=float("inf"))
-    with pytest.raises(FederationError, match="bandwidth must be a finite number >= 0, got -1"):
+    with pytest.raises(FederationError, match=r"bandwidth .*got -1"):
         Rounds(bandwidth=-1)

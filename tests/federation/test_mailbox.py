@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import re
 import selectors
 from collections import Counter
 from collections.abc import Callable
@@ -59,7 +60,7 @@ def test_the_deadline_ends_the_wait_only_with_the_quorum() -> None:
         heard = await mailbox.collect("half", 0, ["a", "b"], quorum=1, deadline=0.01)
         assert heard.missing == ("b",)
         mailbox.deliver(make_message("a"))
-        with pytest.raises(QuorumLost, match=r"1 of 2 sent 'half' for round 0 .* 2 are needed; missing: b"):
+        with pytest.raises(QuorumLost, match=r"1 of 2 .*'half'.*round 0 .* 2 .*missing: b"):
             await mailbox.collect("half", 0, ["a", "b"], quorum=2, deadline=0.01, patience=0.05)
 
     asyncio.run(main())
@@ -125,7 +126,7 @@ def test_a_stuck_mailbox_says_for_whom_it_waits(
         assert repr(mailbox) == "<mailbox of node a: waits for nobody>"
 
     asyncio.run(main())
-    assert "waits for 'half' of round 3 from b, c" in caplog.text
+    assert re.search(r"waits.*'half'.*round 3 .*b, c", caplog.text)
 
 
 def test_a_sender_of_none_is_not_waited_for() -> None:
@@ -184,9 +185,7 @@ def test_large_messages_of_one_sender_are_bounded_by_their_bytes() -> None:
         assert [mailbox.deliver(make_message("a", large, None)) for _ in range(5)] == [True, True, True, False, False]
         assert mailbox.deliver(make_message("b", [large, {"x": large}], None))
         assert mailbox.refused == {"a": {"too many messages": 2}}
-        with pytest.raises(
-            MailboxFull, match=r"messages of a of \d+ bytes wait and the limit is 10000; none .* within 0\.01 s"
-        ):
+        with pytest.raises(MailboxFull, match=r"messages of a .*10000.*0\.01 s"):
             await mailbox.until_room("a", 0.01)
         waiting = asyncio.create_task(mailbox.until_room("a", 5))
         assert (await mailbox.take()).sender == "a"

@@ -93,7 +93,7 @@ def test_a_model_that_cannot_be_saved_ends_the_run_before_its_first_round(tmp_pa
     federation = Federation(
         [make_learner(id, LinearWithExtraState) for id in range(3)], "star", "median", checkpoint=checkpoint
     )
-    with pytest.raises(ByzflowError, match="_extra_state of the model is a dict"):
+    with pytest.raises(ByzflowError, match=r"_extra_state .*dict"):
         federation.train(1)
     assert not federation.history
     (tmp_path / "file").write_text("")

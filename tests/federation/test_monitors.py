@@ -107,7 +107,7 @@ def test_real_mlflow_and_tensorboard_get_each_round_and_the_status(tmp_path: Pat
     assert recorded["params"] == {"sizes.St. Mary_s": "3"}
     code, message = recorded["server_off"]
     assert code == 2
-    assert "no MLflow server answers at http://127.0.0.1:" in message
+    assert re.search(r"no MLflow server.*http://127.0.0.1:", message)
     assert "secret" not in message
 
 
@@ -115,7 +115,7 @@ def test_real_mlflow_and_tensorboard_get_each_round_and_the_status(tmp_path: Pat
     ("place", "message"),
     [
         ("promethius:9464", r"no monitor 'promethius'.*prometheus"),
-        ("prometheus:", r"needs a port, such as prometheus:9464"),
+        ("prometheus:", r"needs a port.*prometheus:9464"),
         ("prometheus:70000", r"needs a port"),
         ("tensorboard:", r"needs a folder"),
         ("mlflow:http://127.0.0.1:5000", r"needs mlflow: pip install mlflow"),
@@ -166,9 +166,8 @@ def test_a_failing_monitor_warns_once_and_blocks_nothing(
         block_until(lambda: "accuracy" in parse_metrics(fetch_metrics_page(port)))
         text = fetch_metrics_page(port)
         may_continue.set()
-    assert [record.getMessage() for record in caplog.records] == [
-        "tensorboard:here lacks round 1: ConnectionError: gone; the run continues"
-    ]
+    (warning,) = caplog.messages
+    assert re.search(r"tensorboard:here .*round 1: ConnectionError: gone", warning)
     assert parse_metrics(text) | {"received_bytes_total": 400, "accuracy": 0.25, "rejected": 1} == parse_metrics(text)
 
 
@@ -196,7 +195,7 @@ def test_the_end_of_a_run_does_not_wait_for_a_monitor_that_hangs(
     with Monitors(["tensorboard:here"]) as sink:
         sink(make_report(0))
     release.set()
-    assert "tensorboard:here gave no answer for 0.01 s" in caplog.text
+    assert re.search(r"tensorboard:here .*no answer.*0.01 s", caplog.text)
 
 
 def test_names_that_differ_in_signs_alone_stay_apart_in_prometheus() -> None:

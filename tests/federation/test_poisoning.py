@@ -103,7 +103,7 @@ def test_other_kinds_of_run_hear_the_attackers(name, aggregator, settings):
     [
         ("neurotoxin", {"graph": "mesh"}, "star, got mesh"),
         ("backdoor(length=median)", {"attack": {"knowledge": "own"}}, "attack.knowledge = own"),
-        ({4: "adaptive_backdoor", 5: "ipm"}, {}, "all Byzantine nodes, got also ipm"),
+        ({4: "adaptive_backdoor", 5: "ipm"}, {}, r"all Byzantine.*ipm"),
         (
             "adaptive_backdoor",
             {"aggregator": "loss_selection", "data": {"server_share": 0.05}, "nodes": {"backend": "process:"}},

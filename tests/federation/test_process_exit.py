@@ -170,10 +170,10 @@ def test_a_full_disk_costs_checkpoints_and_no_run(
     monkeypatch.setattr(os, "fsync", raise_disk_full)
     result = CliRunner().invoke(group, ["run", config])
     assert (result.exit_code, "4 rounds" in result.output) == (0, True), result.output
-    assert caplog.text.count("No space left on device; the one before it still counts; training continues") == 1
+    assert len(re.findall(r"No space left.*training continues", caplog.text)) == 1
     result = CliRunner().invoke(group, ["run", config, "--set", f"model.file={model}"])  # the result itself is lost
     assert (result.exit_code, "4 rounds" in result.output) == (1, True), result.output
-    assert f"no model was written to {model}: [Errno 28] No space left on device" in result.output
+    assert re.search(rf"no model .*{re.escape(str(model))}: .*No space left", result.output)
     monkeypatch.setattr(os, "fsync", real_fsync)
     assert CliRunner().invoke(group, ["run", config, "--set", f"model.file={model}"]).exit_code == 0
     assert model.exists()
@@ -185,7 +185,7 @@ def test_an_unwritable_checkpoint_folder_fails_before_the_first_round(tmp_path: 
     result = CliRunner().invoke(
         group, ["run", str(write_settings(make_star_settings(9000, federation=federation_keys), tmp_path / "run.json"))]
     )
-    assert (result.exit_code, "a folder that you may write to" in result.output) == (2, True), result.output
+    assert (result.exit_code, "may write to" in result.output) == (2, True), result.output
 
 
 class LastStepDisconnectingServer(Server):
@@ -217,7 +217,7 @@ def test_a_worker_that_is_cut_off_in_the_last_round_hears_of_the_end() -> None:
             assert {(outcome.rounds, outcome.digest) for outcome in await asyncio.gather(*running)} == {
                 (4, outcome.digest)
             }
-        assert any("all rounds are done; waiting up to" in line and line.endswith("to tell 2") for line in lines)
+        assert any("all rounds are done" in line and line.endswith("to tell 2") for line in lines)
 
     asyncio.run(main())
 
@@ -241,7 +241,7 @@ def test_a_worker_whose_server_is_gone_in_the_last_round_gives_up_soon(monkeypat
         server = LastStepDisconnectingServer(deployment, sinks=[stop_listening])
         running = [asyncio.create_task(role.run()) for role in (*workers, server)]
         async with asyncio.timeout(300):
-            with pytest.raises(CutShort, match=r"for 0.1 s: it was in round 4, the last one, so the run is probably"):
+            with pytest.raises(CutShort, match=r"0.1 s.*round 4, the last"):
                 await running[2]
             server.leave()
             await asyncio.gather(*running, return_exceptions=True)

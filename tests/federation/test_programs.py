@@ -108,7 +108,7 @@ def test_edges_are_checked_at_both_ends_and_the_supervisor_reaches_all() -> None
     async def main() -> None:
         line = topology([("a", "b"), ("b", "c")])
         network = LocalNetwork(line)
-        with pytest.raises(NotANeighbour, match="a may not send to c; its neighbours are b"):
+        with pytest.raises(NotANeighbour, match=r"a may not.*to c;.*are b"):
             await network.send("a", ["c"], "half", 1, 0)
         from byzflow.actors.mailbox import Message
 

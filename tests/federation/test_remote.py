@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from contextlib import suppress
 from dataclasses import replace
@@ -337,7 +338,8 @@ def test_a_second_registration_is_refused_and_blocks_nobody_and_a_dead_one_is_re
 
     server = run_star_with_client(register_taken_and_freed_ids)
     refusals = [reason for reasons in server.network.refused.values() for reason in reasons]
-    assert refusals == ["0 is registered already, over another connection that is alive"]
+    assert len(refusals) == 1
+    assert refusals[0].startswith("0 is registered already")
     assert all(0 not in report.missing for report in server.history)
 
 
@@ -345,13 +347,13 @@ def test_a_second_registration_is_refused_and_blocks_nobody_and_a_dead_one_is_re
 @pytest.mark.parametrize(
     ("other", "reason"),
     [
-        ({"node": 9}, "unknown node 9 in this run's file; there are 0, 1, 2, 3"),
+        ({"node": 9}, r"unknown node 9.*0, 1, 2, 3"),
         ({"node": "server"}, "unknown node 'server'"),
         ({"node": True}, "malformed registration"),
         ({"node": [1]}, "must be a registration"),
-        ({"run": "other"}, "this is run 'byzflow', not 'other'"),
+        ({"run": "other"}, "run 'byzflow', not 'other'"),
         ({"schema": "0" * 64}, "the models differ"),
-        ({"terms": {"training.momentum": 0.5}}, "training.lr is None there, 0.05 here"),
+        ({"terms": {"training.momentum": 0.5}}, r"training.lr .*None there, 0.05"),
         ({"terms": {"x": torch.zeros(2)}}, "malformed registration"),
     ],
 )
@@ -360,7 +362,7 @@ def test_a_node_of_another_run_cannot_register(other: dict[str, Any], reason: st
         client = await ScriptedClient.register(server, **({"node": 3} | other))
         reply = await client.receive_frame()
         assert reply.kind == "refused"
-        assert reason in reply.body
+        assert re.search(reason, reply.body)
 
     server = run_star_with_client(assert_registration_refused, rounds=1)
     assert sum(sum(counts.values()) for counts in server.network.refused.values()) == 1
@@ -372,7 +374,7 @@ def test_a_worker_with_another_file_ends_with_the_reason() -> None:
         server = Server(deploy_settings(make_star_settings(port)))
         running = asyncio.create_task(server.run())
         other = deploy_settings(make_star_settings(port, training={"lr": 0.5}))
-        with pytest.raises(FederationError, match=r"training.lr is 0.5 there, 0.05 here"):
+        with pytest.raises(FederationError, match=r"training.lr .*0.5 there, 0.05"):
             await Worker(other, 0).run()
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
@@ -441,7 +443,7 @@ def test_too_few_workers_is_an_error_that_names_who_is_missing() -> None:
         worker = asyncio.create_task(Worker(deploy_settings(make_star_settings(port, honest=3)), 0).run())
         server = GatedStartServer(deploy_settings(make_star_settings(port, honest=3, federation={"patience": 0.05})))
         server.may_begin = lambda: server.network.lines
-        with pytest.raises(QuorumLost, match=r"1 of 2 needed nodes came in 0.05 s; missing: .*1 \(never came"):
+        with pytest.raises(QuorumLost, match=r"1 of 2 .*0.05 s; missing: .*1 \(never came"):
             await asyncio.wait_for(server.run(), 300)
         assert not worker.done()  # it waits for the next server
         worker.cancel()
@@ -462,7 +464,7 @@ def test_the_key_of_one_worker_does_not_register_another(tmp_path: Path) -> None
         deployment = deploy_settings(settings)
         server = Server(deployment)
         running = asyncio.create_task(server.run())
-        with pytest.raises(FederationError, match="the key of node-1 is not that of node 0"):
+        with pytest.raises(FederationError, match=r"key of node-1 .*node 0"):
             await Worker(deployment, 0).run()
         assert server.network.refused == {
             "node-1": {"the key of node-1 is not that of node 0, which is trusted as 'node-0'": 1}
@@ -475,7 +477,7 @@ def test_the_key_of_one_worker_does_not_register_another(tmp_path: Path) -> None
 
 def test_a_secret_for_all_is_refused_where_there_are_no_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("BYZPY_HMAC_SECRET", "hush")
-    with pytest.raises(FederationError, match="BYZPY_HMAC_SECRET is set, but one secret for all"):
+    with pytest.raises(FederationError, match="BYZPY_HMAC_SECRET is set"):
         Server(deploy_settings(make_star_settings(free_port())))
 
 

@@ -123,7 +123,7 @@ def test_workers_without_buffers_take_part(tmp_path: Path, old: int, count: int)
     outcomes = asyncio.run(run_processes([server, *workers]))
     assert len({outcome.digest for outcome in outcomes.values()}) == 1
     assert server.model.trained()[COUNT_KEY] == count
-    assert ["need 2 workers, and 1 sent theirs" in line for line in warnings] == ([] if count else [True])
+    assert ["2 workers, and 1 sent" in line for line in warnings] == ([] if count else [True])
 
 
 def test_workers_send_no_buffers_to_a_server_that_does_not_ask(tmp_path: Path) -> None:

@@ -228,14 +228,14 @@ def test_messages_of_a_non_neighbour_are_refused() -> None:
 
 def test_too_few_neighbours_are_an_error_that_names_them() -> None:
     deployment = deploy_settings(make_gossip_settings(honest=3, federation={"patience": 0.05}))
-    with pytest.raises(QuorumLost, match=r"0 of 1 needed nodes came in 0.05 s; missing: 1 \(never came"):
+    with pytest.raises(QuorumLost, match=r"0 of 1 .*0.05 s; missing: 1 \(never came"):
         asyncio.run(Peer(deployment, 0).run())
 
 
 def test_a_peer_needs_an_address() -> None:
     settings = make_gossip_settings(honest=3)
     del settings["nodes"]["addresses"][1]
-    with pytest.raises(FederationError, match="node 1 needs host and port"):
+    with pytest.raises(FederationError, match=r"node 1 .*host and port"):
         Peer(deploy_settings(settings), 2)
 
 

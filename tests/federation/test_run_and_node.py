@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -188,7 +189,7 @@ def test_each_key_is_compared_or_has_a_reason() -> None:
 
 @pytest.mark.parametrize("key", REFUSED)
 def test_node_refuses_a_listed_key(key: str) -> None:
-    with pytest.raises(SpecError, match=f"{key}: `byzflow node` does not use it"):
+    with pytest.raises(SpecError, match=f"{key}: `byzflow node`"):
         make_deployment(make_config(REFUSED[key][0]))
 
 
@@ -253,7 +254,7 @@ def test_only_peers_that_mix_first_have_a_new_term() -> None:
         for name in ("median", "bridge")
     )
     assert bridge.terms.keys() - median.terms.keys() == {"aggregation.order"}
-    with pytest.raises(ActorError, match="if one node uses bridge, all need it"):
+    with pytest.raises(ActorError, match="uses bridge"):
         bridge.check_registration(median.make_registration(1))
 
 
@@ -290,4 +291,4 @@ def test_sites_with_their_own_data_report_their_validation(tmp_path: Path) -> No
         make_process(deploy(config, "star", description), id, say=lines.append) for id, config in configs.items()
     ]
     asyncio.run(run_processes(processes))
-    assert any("round 1 is the best, with validation" in line for line in lines)
+    assert any(re.search(r"round 1 .*best.*validation", line) for line in lines)

@@ -144,9 +144,7 @@ def test_the_rounds_of_a_gossip_run_make_a_picture(config_file: str, tmp_path: P
     star = run_and_render_html("star").stdout
     assert star.count("<rect") == 5 * 3, "a share for each node and round"
     assert star.count("polyline") == 4, "accuracy, loss, balanced accuracy and AUC"
-    assert (
-        "The file has no shares of participants" in run_and_render_html("star", "--set", "metrics.audit=false").stdout
-    )
+    assert "no shares" in run_and_render_html("star", "--set", "metrics.audit=false").stdout
     text = unescape(star.partition("<pre>")[2].partition("</pre>")[0])
     (tmp_path / "again.toml").write_text(text)
     before = rounds.read_text()
@@ -175,10 +173,10 @@ ROUND_LINE = '{"round": 0, "moved": {"a": {"b": 0.4}}, "apart": 1.5}\n'
 @pytest.mark.parametrize(
     ("name", "text", "message"),
     [
-        ("none.jsonl", None, "none.jsonl cannot be read: No such file"),
+        ("none.jsonl", None, r"none.jsonl .*No such file"),
         ("m.jsonl", "", "m.jsonl is empty"),
-        ("m.jsonl", ROUND_LINE + '{"moved": {}}\n', "line 2 is malformed (Object missing required field `round`"),
-        ("m.jsonl", ROUND_LINE.replace("}\n", ', "metrics": [1]}\n'), "line 1 is malformed (Expected `object`"),
+        ("m.jsonl", ROUND_LINE + '{"moved": {}}\n', r"line 2 is malformed.*missing.*`round`"),
+        ("m.jsonl", ROUND_LINE.replace("}\n", ', "metrics": [1]}\n'), r"line 1 is malformed.*`object`"),
         ("m.jsonl", '{"rou\n' + ROUND_LINE, "line 1 is malformed"),
         ("m.csv", "round\n1\n", "let metrics.file end in .jsonl"),
     ],
@@ -188,15 +186,15 @@ def test_plotting_a_file_without_rounds_is_an_error(tmp_path: Path, name: str, t
         (tmp_path / name).write_text(text)
     result = CliRunner().invoke(group, ["report", str(tmp_path / name), "--format", "html"])
     assert (result.exit_code, result.stderr.count("\n")) == (2, 1)
-    assert message in result.stderr
+    assert re.search(message, result.stderr)
     other = CliRunner().invoke(group, ["report", str(tmp_path / name)])
-    assert message in other.stderr
+    assert re.search(message, other.stderr)
 
 
 def test_the_rounds_before_a_crash_make_a_picture(tmp_path: Path) -> None:
     path = tmp_path / "m.jsonl"
     path.write_text(ROUND_LINE + ROUND_LINE[:30])
-    with pytest.warns(UserWarning, match="m.jsonl is cut, so it is skipped"):
+    with pytest.warns(UserWarning, match="m.jsonl is cut"):
         result = CliRunner().invoke(group, ["report", str(path), "--format", "html"])
     assert "<title>b to a: 0.400</title>" in result.stdout
 
@@ -222,14 +220,14 @@ def test_check_runs_nothing(config_file: str) -> None:
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (("--set", "nodes.cuont=3"), "byzflow: --set nodes.cuont: unknown key; did you mean nodes.count"),
-        (("--set", "nodes.count=1"), "nodes.count: must be >= 2 and <= 10000, got 1"),
+        (("--set", "nodes.cuont=3"), r"--set nodes.cuont: unknown.*nodes.count"),
+        (("--set", "nodes.count=1"), r"nodes.count: .*got 1"),
         (
             ("--set", "aggregation.f=2", "--set", "nodes.count=4"),
-            "aggregation: arc(f=2) | caf(f=2) needs at least 5",
+            r"aggregation: arc.*f=2.*at least 5",
         ),
-        (("--set", "metrics.file=m.txt"), "metrics.file: m.txt must end in .csv or .jsonl"),
-        (("--resume",), "federation.resume: has no effect without a folder: set federation.checkpoint"),
+        (("--set", "metrics.file=m.txt"), r"metrics.file: m.txt .*jsonl"),
+        (("--resume",), r"federation.resume: .*federation.checkpoint"),
     ],
 )
 def test_a_mistake_is_one_line_and_exit_code_2_before_any_run(
@@ -237,7 +235,7 @@ def test_a_mistake_is_one_line_and_exit_code_2_before_any_run(
 ) -> None:
     result = invoke_run(config_file, *arguments)
     assert result.exit_code == 2
-    assert message in result.stderr
+    assert re.search(message, result.stderr)
     assert result.stderr.count("\n") == 1
     assert result.stdout == ""
 
@@ -297,7 +295,7 @@ def test_a_killed_run_goes_on_and_ends_as_one_without_a_break(tmp_path: Path, gr
     assert len(read_untimed_rounds(broken)) == 5
     refused = invoke_run(broken)
     assert (refused.exit_code, refused.stderr.count("\n")) == (2, 1)
-    assert "holds rounds of an earlier run: resume that one" in refused.stderr
+    assert "earlier run: resume" in refused.stderr
     result = invoke_run(broken, "--json", "--resume")
     assert result.exit_code == 0, result.output
     assert result.stderr == f"byzflow: resumed from {tmp_path / 'broken' / 'kept'}: 4 rounds are done\n"

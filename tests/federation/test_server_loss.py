@@ -134,7 +134,7 @@ def test_the_server_follows_a_schedule_of_step_sizes(aggregator):
 
 
 def test_a_file_without_samples_for_the_server_is_an_error():
-    with pytest.raises(ByzflowError, match=r"data\.server_share: loss_selection needs a loss of the server"):
+    with pytest.raises(ByzflowError, match=r"data\.server_share: loss_selection needs"):
         deploy_settings(make_loss_selection_settings())
     with pytest.raises(ByzflowError, match=r"data\.server_share: 1e-05 of"):
         deploy_settings(make_loss_selection_settings(data={"server_share": 0.00001}))

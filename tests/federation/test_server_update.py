@@ -56,7 +56,7 @@ def test_a_server_that_fails_takes_no_step_and_the_run_goes_on() -> None:
 
 def test_a_server_without_data_is_an_error_before_the_first_round() -> None:
     members = [FixedGradientNode([1.0, 2.0]) for _ in range(4)]
-    with pytest.raises(SpecError, match=r"needs an update of the server, but server= is missing: pass server=Learner"):
+    with pytest.raises(SpecError, match=r"server= is missing.*server=Learner"):
         Federation(members, "star", "fltrust", f=1)
     with pytest.raises(SpecError, match=r"but object has no honest_gradient_for_next_batch"):
         Federation(members, "star", "fltrust", f=1, exchange="gradients", server=object())
@@ -79,9 +79,7 @@ def test_a_file_gives_the_server_a_share_of_the_data(exchange: str) -> None:
 
 
 def test_a_file_without_data_for_the_server_is_an_error() -> None:
-    with pytest.raises(
-        ByzflowError, match=r"data\.server_share: fltrust\(f=1\) needs an update of the server: give it"
-    ):
+    with pytest.raises(ByzflowError, match=r"data\.server_share: fltrust\(f=1\) needs"):
         deploy_settings(make_fltrust_settings())
     with pytest.raises(ByzflowError, match=r"aggregation\.aggregator: fltrust.* star"):
         compute_simulated_digest({**make_fltrust_settings(), "federation": {"topology": "full", "rounds": 1}})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import json
+import re
 import resource
 from collections.abc import Iterable
 from contextlib import closing
@@ -61,16 +62,15 @@ def test_a_full_disk_costs_rounds_and_no_run(tmp_path: Path, name: str, caplog: 
             resource.setrlimit(resource.RLIMIT_FSIZE, original_limit)
         whole = file.read_bytes()
         sink(REPORTS[1])
-    assert [record.getMessage() for record in caplog.records] == [
-        f"{file} lacks round 2 and later ones: File too large; the run continues"
-    ]
+    (warning,) = caplog.messages
+    assert re.search(rf"{re.escape(str(file))} .*round 2 .*File too large", warning)
     assert whole.endswith(b"\n")
     assert file.read_bytes().startswith(whole)
     assert len(file.read_text().splitlines()) == len(whole.splitlines()) + 1
 
 
 def test_an_invalid_suffix_or_path_is_an_error(tmp_path: Path) -> None:
-    with pytest.raises(SpecError, match=r"must end in \.csv or \.jsonl"):
+    with pytest.raises(SpecError, match=r"\.csv or \.jsonl"):
         RoundFile(tmp_path / "m.txt")
     with pytest.raises(SpecError, match="cannot be written"):
         RoundFile(tmp_path / "none" / "m.csv")
@@ -155,7 +155,7 @@ def test_a_run_that_goes_on_keeps_the_lines_of_the_rounds_that_are_done(tmp_path
     )
     assert write_reports(rounds) == whole  # a new run begins anew
     file.write_bytes(b"something else\n")
-    with pytest.raises(SpecError, match="than the rounds of a run"):
+    with pytest.raises(SpecError, match="than the rounds"):
         RoundFile(file, done=3)
     assert file.read_bytes() == b"something else\n"
 

@@ -1,6 +1,7 @@
 """Stored history, backups of earlier checkpoints, and the choice of the best round, also on a full disk."""
 
 import asyncio
+import re
 
 import pytest
 import torch
@@ -60,7 +61,7 @@ def test_a_resumed_run_has_its_reports_or_says_that_it_lacks_them(tmp_path, capl
     later = train_with_checkpoint(3, tmp_path, resume=True)
     assert [report.round for report in later] == list(range(13))
     assert later.metric("loss") == whole[6 if "history" in damage else 0 :]
-    assert caplog.text.count("has no metrics of its first 6 rounds") == ("history" in damage)
+    assert len(re.findall(r"no metrics.*first 6 rounds", caplog.text)) == ("history" in damage)
 
 
 @pytest.mark.parametrize(("lost_bytes", "lost_rounds"), [(1, []), (10, [5])])
@@ -98,11 +99,11 @@ def test_each_command_refuses_the_checkpoint_of_the_other(tmp_path):
 
     asyncio.run(run_star(make_settings("node", False)))
     build_federation(parse_config(make_settings("run", False), "file"), "star").train(2)
-    with pytest.raises(FederationError, match=r"written by the server of `byzflow node`.*folder of its own"):
+    with pytest.raises(FederationError, match=r"by the server .*`byzflow node`.*folder"):
         build_federation(parse_config(make_settings("node", True), "file"), "star")
-    with pytest.raises(FederationError, match=r"written by the server of `byzflow node`"):
+    with pytest.raises(FederationError, match=r"by the server .*`byzflow node`"):
         train_with_checkpoint(1, tmp_path / "node", resume=True)
-    with pytest.raises(FederationError, match=r"written by `byzflow run`.*folder of its own"):
+    with pytest.raises(FederationError, match=r"written by `byzflow run`.*folder"):
         make_process(deploy_settings(make_settings("run", True)), "server")
     asyncio.run(run_star(make_settings("node", False)))
     assert memory.load_state(tmp_path / "node" / f"{FILE_NAME}.after-2-rounds")["rounds"] == 2

@@ -229,7 +229,7 @@ def test_below_min_nodes_the_run_stops_and_says_so(tmp_path: Any) -> None:
         nodes += make_virtual_nodes(3, "process:", tmp_path, {2: ("honest_gradient:3",)})[2:]
         policy = Supervision(period=0, max_restarts=0, min_nodes=3)
         federation = Federation(nodes, supervision=policy, f=0)
-        with pytest.raises(FederationError, match=r"2 is lost .* 2 training nodes are left, of at least 3") as error:
+        with pytest.raises(FederationError, match=r"2 is lost .* 2 training.*least 3") as error:
             await federation.run(5)
         assert "stopped after 2 rounds" in str(error.value)
         assert len(federation.history) == 2

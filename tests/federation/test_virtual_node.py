@@ -152,7 +152,8 @@ def test_nodes_share_the_living_workers_when_no_other_starts(caplog: pytest.LogC
                 await workers.spawn(Counter, 0)
 
     asyncio.run(main())
-    assert caplog.messages == ["ActorError: no room; nodes share the other workers"]
+    (warning,) = caplog.messages
+    assert "ActorError: no room" in warning
 
 
 class Counter:

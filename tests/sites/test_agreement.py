@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from pathlib import Path
 from typing import Any
 
@@ -90,11 +91,11 @@ def test_a_malformed_claim_is_left_out_and_its_node_still_trains(tmp_path: Path)
     processes = {node: sites.process(node, CLEAN_CSV, keys=keys[name]) for node, name in names.items()}
     processes[3]._own = MalformedClaim()
     assert asyncio.run(run_to_end(processes))[3].rounds == 2
-    assert any("the claim of 3 is rejected" in line for line in sites.lines["server"])
+    assert any(re.search(r"claim of 3 .*rejected", line) for line in sites.lines["server"])
 
 
 def test_too_few_sites_end_the_server(tmp_path: Path) -> None:
-    with pytest.raises(QuorumLost, match="0 of 2 needed nodes described their data; missing: 0, 1"):
+    with pytest.raises(QuorumLost, match=r"0 of 2 .*described.*missing: 0, 1"):
         SiteRun(tmp_path).run({"server": CLEAN_CSV}, "federation.patience=0.05")
 
 

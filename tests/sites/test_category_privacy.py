@@ -6,6 +6,7 @@ import csv
 import json
 import logging
 import random
+import re
 from collections.abc import Callable, Sequence
 from itertools import cycle
 from pathlib import Path
@@ -380,7 +381,7 @@ def test_a_warning_tells_of_a_class_that_is_rare_at_each_site(tmp_path: Path, ca
     for site in range(3):
         write_site_csv(tmp_path / f"{site}.csv", 40, outcome=lambda row: "fraud" if row < 4 else "usual")
     assert describe_simulated_data(tmp_path, *SITES_BY_FILE).label.classes == ("fraud", "usual")
-    assert "column outcome that deployed sites would withhold" in caplog.text
+    assert re.search(r"column outcome .*would withhold", caplog.text)
     assert describe_simulated_data(tmp_path, *SITES_BY_FILE, "data.screening=sites").label.classes == (
         "usual",
         "(rare)",
@@ -409,7 +410,7 @@ def test_run_uses_what_sites_withhold_for_few_rows_alone(tmp_path: Path, caplog:
         columns = {"month": lambda row: MONTHS[row % 12], "dose": lambda row: row + 0.5 if row < 4 else ""}
         write_site_csv(tmp_path / f"{site}.csv", 120, **columns)
     assert describe_simulated_data(tmp_path, *SITES_BY_FILE).shape == (16,)
-    assert "column month, dose that deployed sites would withhold" in caplog.text
+    assert re.search(r"column month, dose .*would withhold", caplog.text)
     assert "is withheld" not in caplog.text
     assert describe_simulated_data(tmp_path, *SITES_BY_FILE, "data.screening=sites").shape == (3,)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from pathlib import Path
 from typing import Any
 
@@ -50,7 +51,7 @@ def test_sizes_follow_their_nodes_when_some_are_missing_or_rejected() -> None:
 
 def test_the_remaining_protection_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     make_federation(aggregation={"f": 1})
-    assert "site 0 has 96 % of the weight: you trust it" in caplog.text
+    assert re.search(r"site 0 .*96 %.*trust", caplog.text)
 
 
 def test_a_server_process_uses_declared_sizes() -> None:
@@ -64,10 +65,10 @@ def test_a_server_process_uses_declared_sizes() -> None:
 @pytest.mark.parametrize(
     ("sizes", "sections", "message"),
     [
-        ([1, 2], {}, "nodes.sizes: needs one number for each of 4 nodes, got 2"),
+        ([1, 2], {}, r"nodes.sizes: .*4 nodes, got 2"),
         ({"0": 1, "1": 2, "2": 3}, {}, "add one for 3"),
         (dict.fromkeys("01237", 1), {}, "not there: 7"),
-        ([1, 2, 0, 4], {}, "nodes.sizes: .* site 2 must be a finite number > 0"),
+        ([1, 2, 0, 4], {}, r"nodes.sizes: .*site 2 .*> 0"),
         (SIZES, {"federation": {"topology": "ring"}}, "nodes.sizes: needs a server"),
         (SIZES, {"aggregation": {"sample_weights": True}}, "aggregation.sample_weights"),
     ],

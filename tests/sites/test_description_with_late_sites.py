@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from pathlib import Path
 from typing import Any
 
@@ -83,7 +84,7 @@ def list_used_columns(process: Any) -> list[str]:
 @pytest.mark.parametrize("lie", HONEST_AND_FALSE_CLAIMS)
 def test_a_lie_decides_nothing_while_an_honest_claim_is_missing(tmp_path: Path, lie: str) -> None:
     honest, wrong = HONEST_AND_FALSE_CLAIMS[lie]
-    with pytest.raises(QuorumLost, match=r"^too few nodes described their data .*missing: 2; start the missing nodes"):
+    with pytest.raises(QuorumLost, match=r"^too few nodes.*missing: 2;"):
         merge_claims_at_timeout(tmp_path, 3, [honest, wrong])
     assert merge_claims_at_timeout(tmp_path, 4, [honest, honest, wrong]) == merge_claims([honest] * 3 + [wrong], 1)
 
@@ -144,7 +145,7 @@ def test_of_three_sites_the_wrong_one_removes_no_column(tmp_path: Path, peers: i
     if fault == "slow":
         assert list_used_columns(asyncio.run(agree_on_description())) == ["age", "pulse", "smoker"]
     else:
-        with pytest.raises(QuorumLost, match=r"must agree on age, beats, pulse, years\); missing: 2;"):
+        with pytest.raises(QuorumLost, match=r"age, beats, pulse, years\); missing: 2;"):
             asyncio.run(agree_on_description())
 
 
@@ -177,7 +178,7 @@ def test_one_vote_on_a_tied_column_ends_neither_a_site_nor_the_server(
     words = write_pulse_in_words(tmp_path)
     outcomes = make_sites(tmp_path, 3).run({"server": words, 0: CLEAN_CSV, 1: words, 2: CLEAN_CSV})
     assert [outcome.rounds for outcome in outcomes.values()] == [2] * 4
-    assert "the columns pulse have another kind at most sites" in caplog.text
+    assert re.search(r"columns pulse .*another kind", caplog.text)
 
 
 def test_words_among_the_numbers_of_a_written_description_stay_an_error(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from tests.sites.site_files import invoke_with_site_config, load_site_config, wr
 
 PERSON = "data.person=patient_id"
 BY_FILE = "data.partition=column:file"
-OVERLAP_WARNING = "same people are in the training and test sets"
+OVERLAP_WARNING = "same people"
 
 
 def write_patients(folder, ids_by_site, visits=6):

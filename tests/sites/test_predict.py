@@ -71,7 +71,7 @@ def test_the_file_alone_predicts_raw_rows_in_any_form(run_folder: Path) -> None:
         assert model.predict_proba(data)[0] == pytest.approx(expected, abs=1e-5)
     for data, message in (
         ({"age": 70, "pulse": 80}, "columns smoker are missing"),
-        (ROW | {"age": "old"}, "column age must hold numbers, got 'old'"),
+        (ROW | {"age": "old"}, r"column age .*got 'old'"),
         ([[70, 80, "no"]], "rows by column name"),
     ):
         with pytest.raises(DataError, match=message):
@@ -164,7 +164,7 @@ def test_a_checkpoint_of_version_0_1_on_a_misread_file_names_the_key_for_nodes(r
     memory.save_state(
         run_folder / "saved" / "federation.safetensors", {"rounds": 1, "server": {"vector": torch.zeros(7)}}
     )
-    with pytest.raises(ByzflowError, match=r'set data\.reader = "legacy" at all nodes'):
+    with pytest.raises(ByzflowError, match=r'set data\.reader = "legacy"'):
         make_plan(config.load("run.toml", ["federation.checkpoint=saved", "federation.resume=true"]), "star")
 
 

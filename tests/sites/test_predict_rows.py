@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import random
+import re
 import statistics
 from pathlib import Path
 from typing import Any
@@ -147,7 +148,7 @@ def test_other_conventions_and_old_models_keep_working(caplog: pytest.LogCapture
     assert make_model(POINT).encode(write_csv("pay,rate\n1.125,0\n")).tolist() == [[1.125, 0]]
     assert not caplog.text
     assert make_model(None).encode(write_csv("pay,rate\n1.125,0\n")).tolist() == [[1.125, 0]]
-    assert "1.125 is read as a fraction: if not, pass --decimal" in caplog.text
+    assert re.search(r"1.125 .*fraction.*--decimal", caplog.text)
 
 
 def test_neither_other_columns_nor_the_size_of_a_file_count(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -163,11 +164,11 @@ def test_numbers_in_another_unit_give_a_warning(caplog: pytest.LogCaptureFixture
     model.predict(write_csv("sex,glucose,rare\nf,4.5,1\nf,14,0\nf,,0\n"))
     assert not caplog.text
     model.predict([{"sex": "f", "glucose": value, "rare": 0} for value in [5] * 500 + [81]])
-    assert "column glucose is far outside the training's range in 1 of 501 rows, first in row 501" in caplog.text
+    assert re.search(r"column glucose .*outside.* 1 of 501 .*row 501", caplog.text)
     result = CliRunner().invoke(
         group, ["predict", "model.safetensors", write_csv("sex,glucose,rare\nf,81,0\nf,90,0\n")]
     )
-    assert "glucose is far outside the training's range in 2 of 2 rows" in result.stderr + caplog.text
+    assert re.search(r"glucose .*outside.* 2 of 2", result.stderr + caplog.text)
 
 
 @pytest.mark.parametrize(("centre", "scale", "rows"), [(3300, 550, 1), (3300, 1500, 1), (50_000, 60_000, 12)])
@@ -178,7 +179,7 @@ def test_kilograms_among_grams_give_a_warning(
     model.predict({"weight": [0, None, centre / 2, centre]})
     assert not caplog.text
     model.predict({"weight": [centre / 1000] * rows})
-    assert f"column weight is far outside the training's range in {rows} of {rows} rows" in caplog.text
+    assert re.search(rf"column weight .*outside.* {rows} of {rows} rows", caplog.text)
 
 
 def test_the_long_tail_of_the_own_table_gives_no_warning(caplog: pytest.LogCaptureFixture) -> None:

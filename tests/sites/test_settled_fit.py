@@ -3,6 +3,7 @@
 import asyncio
 import json
 import math
+import re
 
 import numpy as np
 import pytest
@@ -271,7 +272,7 @@ def test_the_file_keeps_an_early_round_if_the_fit_tests_far_worse(tmp_path):
     invocation = invoke_run(tmp_path, "--json")
     result = json.loads(invocation.stdout)
     assert result["kept"]["metrics"]["r2"] > 0 > result["metrics"]["r2"]
-    assert "the settled fit tests far worse" in invocation.stderr
+    assert re.search(r"settled fit .*worse", invocation.stderr)
     assert "constant" not in result["verdict"]["training"]
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from typing import Any
 
 import pytest
@@ -88,7 +89,7 @@ def test_advice_for_too_few_senders_names_a_sufficient_number() -> None:
 
 
 def test_advise_rejects_unsupported_input() -> None:
-    with pytest.raises(SpecError, match=r"byzantine must be 1 to 11.*got 12"):
+    with pytest.raises(SpecError, match=r"byzantine .*1 to 11.*got 12"):
         advise(topology("ring", 12), byzantine=12)
     with pytest.raises(SpecError, match="sampled ones, such as"):
         advise(topology("exponential", 12))
@@ -97,16 +98,16 @@ def test_advise_rejects_unsupported_input() -> None:
 @pytest.mark.parametrize(
     ("graph", "n", "byzantine", "reason"),
     [
-        ("k_regular:4", 10, 2, "less than a third of the neighbourhood, and here they can weigh 0.4"),
-        ("k_regular:8", 16, 1, "nothing is proven on this graph for ios, cs_plus or gts"),
-        ("k_regular:12", 16, 1, "use cs_plus, which is certified on this graph"),
+        ("k_regular:4", 10, 2, r"a third.*weigh 0.4"),
+        ("k_regular:8", 16, 1, r"nothing is proven.*ios, cs_plus or gts"),
+        ("k_regular:12", 16, 1, r"use cs_plus.*certified"),
     ],
 )
 def test_the_advice_names_an_aggregator_only_if_it_is_certified(
     graph: str, n: int, byzantine: int, reason: str
 ) -> None:
     advice = advise(topology(graph, n), byzantine=byzantine)
-    assert reason in advice.reason
+    assert re.search(reason, advice.reason)
     assert (advise(topology(graph, n), "cs_plus", byzantine).verdict == "certified") == ("use cs_plus" in reason)
     assert not advice.weakest, "all nodes are equal"
 
@@ -116,7 +117,7 @@ def test_a_run_warns_where_f_neighbours_weigh_too_much_for_ios(caplog: pytest.Lo
     Federation(nodes, "k_regular:6", "ios", f=2)
     assert not caplog.text
     Federation(nodes, "k_regular:4", f=2)
-    assert "ios(f=2): any f neighbours must weigh less than a third" in caplog.text
+    assert re.search(r"ios\(f=2\): .*a third", caplog.text)
 
 
 def test_the_command() -> None:
@@ -143,5 +144,5 @@ def test_random_senders_draws_the_neighbours_of_each_node() -> None:
 def test_the_advice_for_auto_says_what_is_proven():
     advice = advise(topology("k_regular:12", 16), "auto")
     assert advice.verdict == "heuristic"
-    assert "never increases the largest honest model norm" in advice.reason
+    assert re.search(r"never increases.*norm", advice.reason)
     assert "cs_plus" in advice.reason

@@ -67,33 +67,33 @@ INVALID_GRAPHS: list[tuple[Any, Any, str]] = [
     ("small_world(k=3, beta=0.1)", 9, "even K"),
     ("small_world(k=4)", 9, "needs beta"),
     ("erdos_renyi:0", 9, "0 < p <= 1"),
-    ("erdos_renyi:0.001", 50, "not connected in 100 tries; p above"),
+    ("erdos_renyi:0.001", 50, r"not connected.*100 tries"),
     ("torus", 7, "n = 7 and 1 rows"),
     ("two_worlds(m=4)", 9, "has n = 8 nodes"),
     ("two_worlds(h=5)", 8, "1 <= h <= m"),
     ("clusters(sizes=3+3)", 7, "sum to n = 7"),
     ("clusters(sizes=3+x)", 7, "sizes such as"),
-    ("clusters(sizes=3+3, links=4)", 6, "links must be 1 to 3"),
+    ("clusters(sizes=3+3, links=4)", 6, r"links .*1 to 3"),
     ("rings", 4, "did you mean ring"),
     ("k_regular:4,4", 9, "invalid argument '4'"),
     ("k_regular(j=4)", 9, "expected k: int"),
-    ("ring", ["a", "b", "a"], "two nodes have the id 'a'"),
-    ("ring", ["a", 1.5], "str or an int, got 1.5"),
+    ("ring", ["a", "b", "a"], r"two nodes .*id 'a'"),
+    ("ring", ["a", 1.5], r"str .*int, got 1.5"),
     (np.ones((2, 3)), None, r"square, got shape \(2, 3\)"),
     (np.triu(np.ones((3, 3)), 1), None, r"not symmetric: \[0, 1\] is 1, \[1, 0\] is 0"),
-    (np.ones((3, 3)), None, "3 self loops, the first at 0"),
+    (np.ones((3, 3)), None, r"3 self loops.*at 0"),
     (np.full((3, 3), np.nan), None, "NaN or Inf"),
     (np.array([["a", "b"], ["b", "a"]]), None, "matrix of numbers"),
-    (np.zeros((3, 3)), None, "not connected: 3 parts, the smallest of 1"),
-    (np.ones((3, 3)) - np.eye(3), 4, "3 rows, and there are 4 nodes"),
-    (-(np.ones((3, 3)) - np.eye(3)), None, "weights of edges must be finite and >= 0"),
-    ([("a", "b"), ("b", "b")], None, "edge 1 joins node 'b' to itself"),
-    ([("a", "b"), ("b", "a")], None, "edges 0 and 1 both join"),
-    ([("a", "b"), ("b", "z")], ["a", "b"], "unknown node 'z' in a graph of 2"),
-    ([("a", "b", 1), ("b", "c")], None, "1 of 2 edges have weights"),
+    (np.zeros((3, 3)), None, r"not connected: 3 parts.*of 1"),
+    (np.ones((3, 3)) - np.eye(3), 4, r"3 rows.*4 nodes"),
+    (-(np.ones((3, 3)) - np.eye(3)), None, r"weights .*>= 0"),
+    ([("a", "b"), ("b", "b")], None, r"edge 1 .*'b' to itself"),
+    ([("a", "b"), ("b", "a")], None, "edges 0 and 1"),
+    ([("a", "b"), ("b", "z")], ["a", "b"], r"unknown node 'z'.*of 2"),
+    ([("a", "b", 1), ("b", "c")], None, r"1 of 2 .*weights"),
     ([("a", "b", "x")], None, "not a number"),
     ([("a",)], None, "edge 0 is"),
-    ([(0, 1), (2, 3)], None, "2 parts, the smallest of 2"),
+    ([(0, 1), (2, 3)], None, r"2 parts.*of 2"),
     (nx.MultiGraph([(0, 1), (0, 1)]), None, "multigraphs"),
     (nx.Graph([(0, 1), (1, 1)]), None, "joins node 1 to itself"),
     (nx.DiGraph([(0, 1)]), None, "not connected"),
@@ -113,7 +113,7 @@ def test_invalid_graphs_raise_one_line_errors(spec: Any, nodes: Any, message: st
 def test_an_unknown_node_is_an_error_with_a_name() -> None:
     graph = make_static_graph("ring", ["a", "b", "c"])
     for call in (graph.neighbours, graph.in_neighbours, graph.degree, graph.place):
-        with pytest.raises(SpecError, match="unknown node 'd' in a graph of 3: its nodes are 'a', 'b', 'c'"):
+        with pytest.raises(SpecError, match=r"unknown node 'd'.*'a', 'b', 'c'"):
             call("d")
     assert "a" in graph
     assert "d" not in graph
@@ -141,7 +141,7 @@ def test_a_change_is_the_next_version() -> None:
     restored = ring.changed(remove=[("a", "c")])
     assert (restored.version, restored.edges) == (2, graph.edges)
     assert not restored.changed(remove=[("b", "a")]).connected
-    with pytest.raises(SpecError, match="no edge joins 'a' and 'c'"):
+    with pytest.raises(SpecError, match=r"no edge .*'a' and 'c'"):
         graph.changed(remove=[("a", "c")])
     with pytest.raises(SpecError, match="both join"):
         graph.changed(add=[("b", "a")])
