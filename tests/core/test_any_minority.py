@@ -10,15 +10,15 @@ from byzflow.benchmark.drawn.receivers import WITHOUT_F
 from byzflow.benchmark.drawn.runner import run_cell
 from byzflow.benchmark.drawn.tasks import draw_task
 from byzflow.errors import RowsError, SpecError
-from tests.reference.trainings import Federation, Training
+from tests.reference.trainings import LinearFederation, TrainingSetup
 from tests.released.releases import FOLDER
 
 STATE_OF_0_7 = FOLDER / "0.7.0/meanings/stored_server/server.pt"
 
 
-class Loop:
+class ValidatedTraining:
     def __init__(self, fault="", faulty=0, dtype=torch.float32, spec="auto", **settings):
-        self.clients = Federation(Training(**{"n": 10, "alpha": 100.0, "batch_size": 64} | settings))
+        self.clients = LinearFederation(TrainingSetup(**{"n": 10, "alpha": 100.0, "batch_size": 64} | settings))
         self.faults = [fault] * faulty + [""] * (self.clients.training.n - faulty)
         self.dtype, self.calls = dtype, 0
         self.server = byzflow.RobustServer(spec, server_loss=self.compute_loss)
@@ -27,7 +27,7 @@ class Loop:
         self.calls += 1
         return self.clients.compute_loss(model.double().numpy() - self.clients.model)
 
-    def run(self, rounds, change=lambda updates: None):
+    def train_rounds(self, rounds, change=lambda updates: None):
         for _ in range(rounds):
             self.calls = 0
             updates = np.array([np.concatenate(self.clients.train_client(*pair)) for pair in enumerate(self.faults)])
@@ -41,23 +41,23 @@ class Loop:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16])
 def test_four_broken_clients_of_ten_are_named_and_cost_little(dtype):
-    healthy, broken = Loop(dtype=dtype), Loop("sign", 4, dtype)
-    assert not healthy.run(10).suspects
+    healthy, broken = ValidatedTraining(dtype=dtype), ValidatedTraining("sign", 4, dtype)
+    assert not healthy.train_rounds(10).suspects
     assert healthy.calls <= 15
-    assert list(broken.run(10).suspects) == [0, 1, 2, 3]
+    assert list(broken.train_rounds(10).suspects) == [0, 1, 2, 3]
     assert broken.clients.compute_loss(0) < 1.1 * healthy.clients.compute_loss(0)
 
 
 @pytest.mark.parametrize("attackers", [2, 4])
 def test_a_group_loses_its_weight_and_is_not_accused(attackers):
-    loop = Loop(lr=0.05)
+    training = ValidatedTraining(lr=0.05)
 
-    def push(updates):
+    def forge_group_updates(updates):
         honest = updates[attackers:]
-        noise = loop.clients.random.normal(0, 0.3, updates[:attackers].shape)
+        noise = training.clients.random.normal(0, 0.3, updates[:attackers].shape)
         updates[:attackers] = 0.8 * honest.mean(0) + honest.std(0) * (1.5 + noise)  # it neither helps nor harms
 
-    outcome = loop.run(8, push)
+    outcome = training.train_rounds(8, forge_group_updates)
     assert [sender for sender, weight in outcome.weights.items() if not weight] == list(range(attackers))
     assert "group" in outcome.excluded[0]
     assert not outcome.suspects
@@ -77,9 +77,9 @@ def test_an_opposed_client_stays_out_once_its_harm_is_within_the_allowance():
 
 
 def test_a_loss_with_other_class_shares_is_reported(caplog):
-    loop = Loop(has_other_objective=True, start=1.0, lr=1.0, batch_size=400)
-    loop.run(7)
-    assert "objective" in byzflow.make_verdict(loop.server).training["validation"]
+    training = ValidatedTraining(has_other_objective=True, start=1.0, lr=1.0, batch_size=400)
+    training.train_rounds(7)
+    assert "objective" in byzflow.make_verdict(training.server).training["validation"]
     assert caplog.text.count("objective") == 1
 
 
@@ -100,13 +100,13 @@ def test_the_bound_with_f_follows_the_actual_attackers_even_if_the_loss_favours_
 
 
 def test_a_round_with_at_most_f_replies_changes_neither_model_nor_evidence():
-    loop = Loop("sign", 2, spec="vetted_mean")
-    before = loop.run(3)
-    start = torch.tensor(loop.clients.model, dtype=torch.float32)
-    outcome = loop.server.aggregate(dict.fromkeys(range(10)) | dict.fromkeys(range(4), start + 1), start=start)
+    training = ValidatedTraining("sign", 2, spec="vetted_mean")
+    before = training.train_rounds(3)
+    start = torch.tensor(training.clients.model, dtype=torch.float32)
+    outcome = training.server.aggregate(dict.fromkeys(range(10)) | dict.fromkeys(range(4), start + 1), start=start)
     assert torch.equal(outcome.value, start)
     assert outcome.excluded == before.excluded != {}
-    assert loop.server._runner.state["harm_score"][3] < 0
+    assert training.server._runner.state["harm_score"][3] < 0
 
 
 def test_f_follows_the_asked_senders_and_the_log_says_so(caplog):
@@ -120,12 +120,12 @@ def test_f_follows_the_asked_senders_and_the_log_says_so(caplog):
 
 @pytest.mark.parametrize("spec", ["auto", "vetted_mean", "vetted_mean(stretch=true)"])
 def test_a_resume_changes_nothing(spec):
-    whole, resumed = Loop("push", 4, spec=spec), Loop("push", 4, spec=spec)
+    whole, resumed = ValidatedTraining("push", 4, spec=spec), ValidatedTraining("push", 4, spec=spec)
     for _ in range(5):
         state = resumed.server.state_dict()
         resumed.server = byzflow.RobustServer(spec, server_loss=resumed.compute_loss)
         resumed.server.load_state_dict(state)
-        assert whole.run(1).weights == resumed.run(1).weights
+        assert whole.train_rounds(1).weights == resumed.train_rounds(1).weights
 
 
 def test_a_run_of_0_7_keeps_its_rule_and_tolerates_any_minority(caplog):

@@ -68,8 +68,10 @@ def test_plain_calls_take_a_rule_without_history(monkeypatch: pytest.MonkeyPatch
         monkeypatch.setitem(ADVISED, "single call", advised)
         assert torch.equal(byzflow.aggregate("auto", updates, f=2), byzflow.aggregate(advised, updates, f=2))
         assert byzflow.theory("auto", 7, 2) == byzflow.theory(advised, 7, 2)
-        sent = [byzflow.attack("opt_ipm(evaluations=20)", updates, f=2, against=name) for name in ("auto", advised)]
-        assert torch.equal(*sent)
+        malicious = [
+            byzflow.attack("opt_ipm(evaluations=20)", updates, f=2, against=name) for name in ("auto", advised)
+        ]
+        assert torch.equal(*malicious)
 
 
 def test_gossip_has_its_own_rule() -> None:
@@ -98,16 +100,16 @@ def test_auto_never_takes_a_plugin_that_hides_its_rule(site) -> None:  # noqa: F
 
 
 def test_commands_tell_of_auto() -> None:
-    def invoke(*words: str) -> str:
-        result = CliRunner().invoke(group, words)
+    def invoke_cli(*arguments: str) -> str:
+        result = CliRunner().invoke(group, arguments)
         assert result.exit_code == 0, result.output
         return result.output
 
-    assert "byzflow show auto" in invoke("list")
-    assert all(advised in json.loads(invoke("show", "auto", "--json"))["text"] for advised in ADVISED.values())
-    assert SINGLE_CALL in invoke("show", "auto")
-    assert ADVISED["server"] in invoke("theory", "auto", "--n", "10", "--f", "2")
-    assert "screened_gossip" in invoke("advise", "k_regular:4", "--nodes", "10", "--aggregator", "auto")
+    assert "byzflow show auto" in invoke_cli("list")
+    assert all(advised in json.loads(invoke_cli("show", "auto", "--json"))["text"] for advised in ADVISED.values())
+    assert SINGLE_CALL in invoke_cli("show", "auto")
+    assert ADVISED["server"] in invoke_cli("theory", "auto", "--n", "10", "--f", "2")
+    assert "screened_gossip" in invoke_cli("advise", "k_regular:4", "--nodes", "10", "--aggregator", "auto")
 
 
 def test_no_error_recommends_an_aggregator_that_the_manual_calls_unsafe():

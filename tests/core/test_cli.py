@@ -1,4 +1,4 @@
-"""The command line: listings, JSON, and one line with exit code 2 for what the user got wrong."""
+"""The command line: listings, JSON output, and one-line errors with exit code 2."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from byzflow.cli import doctor, group
 from byzflow.common import private_names
 
 
-def run(*args: str) -> Result:
+def invoke_cli(*args: str) -> Result:
     return CliRunner().invoke(group, list(args), env={"COLUMNS": "100"})
 
 
 def test_list_names_everything_installed() -> None:
-    result = run("list")
+    result = invoke_cli("list")
     assert result.exit_code == 0
     for entry in byzflow.installed().of_kind():
         assert entry.operator.name in result.stdout
@@ -36,7 +36,10 @@ def test_theory_is_readable_in_80_columns() -> None:
         assert heading in lines[1]
     assert any(line.startswith("winsorized_mean") for line in lines)
     assert lines[-3].startswith("breakdown: ")
-    assert "no aggregator withstands half of the participants" in run("theory", "--n", "8", "--f", "4", "median").stdout
+    assert (
+        "no aggregator withstands half of the participants"
+        in invoke_cli("theory", "--n", "8", "--f", "4", "median").stdout
+    )
 
 
 def test_list_and_show_are_readable_in_80_columns() -> None:
@@ -53,23 +56,26 @@ def test_list_and_show_are_readable_in_80_columns() -> None:
 
 @pytest.mark.parametrize("kind", ["attacks", "attack", "pre-aggregators", "pre_aggregators", "aggregators"])
 def test_list_one_kind_as_json(kind: str) -> None:
-    found = json.loads(run("list", kind, "--json").stdout)
-    wanted = kind.replace("_", "-").rstrip("s")
-    assert {one["name"] for one in found} == {e.operator.name for e in byzflow.installed().of_kind(wanted)}
-    assert {one["kind"] for one in found} == {wanted}
-    assert all(one["summary"] and one["plugin"] and one["package"] for one in found)
+    entries = json.loads(invoke_cli("list", kind, "--json").stdout)
+    expected_kind = kind.replace("_", "-").rstrip("s")
+    assert {entry["name"] for entry in entries} == {e.operator.name for e in byzflow.installed().of_kind(expected_kind)}
+    assert {entry["kind"] for entry in entries} == {expected_kind}
+    assert all(entry["summary"] and entry["plugin"] and entry["package"] for entry in entries)
 
 
 def test_list_keys_of_a_configuration_file() -> None:
-    found = {each["key"]: each for each in json.loads(run("list", "keys", "--json").stdout)}
-    assert (found["nodes.count"]["type and range"], found["nodes.count"]["default"]) == ("int >= 2 and <= 10000", "10")
+    entries = {entry["key"]: entry for entry in json.loads(invoke_cli("list", "keys", "--json").stdout)}
+    assert (entries["nodes.count"]["type and range"], entries["nodes.count"]["default"]) == (
+        "int >= 2 and <= 10000",
+        "10",
+    )
     lines = CliRunner(env={"COLUMNS": "80"}).invoke(group, ["list", "keys"]).stdout.splitlines()
-    assert {line.split()[0] for line in lines if line[0] != " "} == {"key", *found}
+    assert {line.split()[0] for line in lines if line[0] != " "} == {"key", *entries}
     assert max(map(len, lines)) <= 80
 
 
 def test_each_key_has_a_sentence_that_ends_with_its_default() -> None:
-    rows = json.loads(run("list", "keys", "--json").stdout)
+    rows = json.loads(invoke_cli("list", "keys", "--json").stdout)
     for row in rows:
         assert list(row) == ["key", "type and range", "default", "meaning"]
         assert re.fullmatch(r"[A-Z].*\. Default: .+\.", row["meaning"]), row
@@ -83,18 +89,18 @@ def test_each_key_has_a_sentence_that_ends_with_its_default() -> None:
 
 def test_the_table_of_keys_shows_each_default_once() -> None:
     text = CliRunner(env={"COLUMNS": "250"}).invoke(group, ["list", "keys"]).stdout
-    assert text.count("Default: ") == len(json.loads(run("list", "keys", "--json").stdout))
+    assert text.count("Default: ") == len(json.loads(invoke_cli("list", "keys", "--json").stdout))
     assert text.count("0.0.0.0") == 1
 
 
 def test_show_as_text_and_json() -> None:
-    text = run("show", "multi-krum").stdout
+    text = invoke_cli("show", "multi-krum").stdout
     assert "aggregator, weighs whole updates" in text
     for words in ("multi_krum", "mkrum", "an int >= 0", "required", "n-f-2", "1703.02757", "byzflow_aggregators"):
         assert words in text
-    shown = json.loads(run("show", "mkrum", "--json").stdout)
-    assert shown["needs"].startswith("n >= 2f + 3")
-    assert [p["name"] for p in shown["parameters"]] == ["f", "neighbors", "power", "strict", "m"]
+    entry = json.loads(invoke_cli("show", "mkrum", "--json").stdout)
+    assert entry["needs"].startswith("n >= 2f + 3")
+    assert [p["name"] for p in entry["parameters"]] == ["f", "neighbors", "power", "strict", "m"]
 
 
 @pytest.mark.parametrize(
@@ -132,7 +138,7 @@ def test_show_as_text_and_json() -> None:
 )
 @pytest.mark.filterwarnings("ignore:the link to 192.0.2.1")
 def test_wrong_input_is_one_line_and_exit_code_2(args: list[str], words: str) -> None:
-    result = run(*args)
+    result = invoke_cli(*args)
     assert result.exit_code == 2
     assert words in result.stderr
     assert result.stderr.count("\n") == 1
@@ -143,9 +149,9 @@ def test_wrong_input_is_one_line_and_exit_code_2(args: list[str], words: str) ->
 def test_a_warning_is_one_line_without_a_place_in_the_source() -> None:
     command = [sys.executable, "-c", "from byzflow.cli import main; main()"]
     options = ["actor-server", "--listen", "tcp://192.0.2.1:7001", "--plain"]
-    done = subprocess.run([*command, *options], capture_output=True, text=True, timeout=900)
-    assert done.returncode == 2
-    warning, error = done.stderr.splitlines()
+    process = subprocess.run([*command, *options], capture_output=True, text=True, timeout=900)
+    assert process.returncode == 2
+    warning, error = process.stderr.splitlines()
     assert warning == "byzflow: warning: the link to 192.0.2.1 is neither encrypted nor authenticated"
     assert error.startswith("byzflow: cannot listen")
 
@@ -155,14 +161,14 @@ def test_a_warning_is_one_line_without_a_place_in_the_source() -> None:
 def test_a_full_disk_is_one_line() -> None:
     command = [sys.executable, "-c", "from byzflow.cli import main; main()", "list"]
     with open("/dev/full", "w") as full:
-        done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True)
-    assert done.stderr == "byzflow: not all was written: No space left on device; free disk space, and try again\n"
-    assert done.returncode == 1
+        process = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True)
+    assert process.stderr == "byzflow: not all was written: No space left on device; free disk space, and try again\n"
+    assert process.returncode == 1
 
 
 @pytest.mark.parametrize("args", [[], ["keys"], ["new"]])
 def test_a_group_alone_shows_its_help(args: list[str]) -> None:
-    result = run(*args)
+    result = invoke_cli(*args)
     first = "Commands:" if args else "Start:"
     assert first in result.stderr
     assert "..." not in result.stderr.partition(first)[2]  # every line is a whole one
@@ -170,22 +176,22 @@ def test_a_group_alone_shows_its_help(args: list[str]) -> None:
 
 @pytest.mark.slow
 def test_doctor_finds_this_installation_healthy() -> None:
-    result = run("doctor", "--json")
+    result = invoke_cli("doctor", "--json")
     report = json.loads(result.stdout)
     assert report["healthy"], report
     assert result.exit_code == 0
-    assert run("doctor").exit_code == 0
+    assert invoke_cli("doctor").exit_code == 0
 
 
 @pytest.mark.slow
 def test_doctor_exits_1_on_a_broken_installation(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "__version__", "0.0.0")
-    result = run("doctor", "--json")
+    result = invoke_cli("doctor", "--json")
     assert result.exit_code == 1
     broken = [check for check in json.loads(result.stdout)["checks"] if check["state"] == "broken"]
     assert [check["name"] for check in broken] == ["byzflow"]
     assert "install again" in broken[0]["detail"]
-    assert "broken" in run("doctor").stdout
+    assert "broken" in invoke_cli("doctor").stdout
 
 
 @pytest.mark.slow
@@ -194,7 +200,7 @@ def test_doctor_names_a_private_name_that_a_library_lacks(monkeypatch: pytest.Mo
     for name in names.values():
         monkeypatch.delattr(name)
     private_names._check_entry.cache_clear()
-    result = run("doctor", "--json")
+    result = invoke_cli("doctor", "--json")
     broken = {c["name"]: c["detail"] for c in json.loads(result.stdout)["checks"] if c["state"] == "broken"}
     assert result.exit_code == 1
     assert broken.keys() == names.keys()
@@ -202,4 +208,4 @@ def test_doctor_names_a_private_name_that_a_library_lacks(monkeypatch: pytest.Mo
 
 
 def test_version() -> None:
-    assert byzflow.__version__ in run("--version").stdout
+    assert byzflow.__version__ in invoke_cli("--version").stdout

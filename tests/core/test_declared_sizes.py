@@ -15,16 +15,16 @@ from byzflow.ledger import Ledger, check
 from byzflow.rows import Shifted
 
 SIZES = [20000, 600, 100, 40]
-DEFAULT = resolve_aggregator(f=1)
+DEFAULT_AGGREGATOR = resolve_aggregator(f=1)
 
 
-def updates(n, seed=0, d=6):
+def draw_updates(n, seed=0, d=6):
     return torch.randn(n, d, generator=torch.Generator().manual_seed(seed), dtype=torch.float64)
 
 
 @pytest.mark.parametrize("aggregator", ["mean", "arc | caf"])
 def test_without_malicious_sites_it_is_fedavg_of_those_that_answer(aggregator):
-    rows = updates(4)
+    rows = draw_updates(4)
     rows[2, 0] = math.nan
     result = aggregate_round(resolve_aggregator(aggregator, 0), rows, missing=1, sizes=[*SIZES, 5000])
     shares = torch.tensor([20000, 600, 0, 40], dtype=torch.float64) / 20640
@@ -33,15 +33,18 @@ def test_without_malicious_sites_it_is_fedavg_of_those_that_answer(aggregator):
 
 
 def test_equal_sizes_change_no_bit():
-    rows = updates(5).float()
-    with_sizes, without = aggregate_round(DEFAULT, rows, 2, sizes=[7] * 7), aggregate_round(DEFAULT, rows, 2)
+    rows = draw_updates(5).float()
+    with_sizes, without = (
+        aggregate_round(DEFAULT_AGGREGATOR, rows, 2, sizes=[7] * 7),
+        aggregate_round(DEFAULT_AGGREGATOR, rows, 2),
+    )
     assert torch.equal(with_sizes.value, without.value)
     assert torch.equal(with_sizes.weights, without.weights)
 
 
 @pytest.mark.parametrize("aggregator", ["arc | caf", "nnm | trimmed_mean", "median", "geometric_median"])
 def test_a_site_with_most_of_the_data_keeps_its_weight_as_an_outlier(aggregator):
-    rows = updates(4)
+    rows = draw_updates(4)
     rows[0] += 50
     result = aggregate_round(resolve_aggregator(aggregator, 1), rows, sizes=SIZES)
     assert result.weights[0] > 0.96
@@ -49,57 +52,57 @@ def test_a_site_with_most_of_the_data_keeps_its_weight_as_an_outlier(aggregator)
 
 
 def test_the_audit_describes_the_result():
-    rows = updates(4)
+    rows = draw_updates(4)
     rows[3, 0] = math.inf
-    result = aggregate_round(DEFAULT, rows, missing=1, sizes=[*SIZES, 9000])
+    result = aggregate_round(DEFAULT_AGGREGATOR, rows, missing=1, sizes=[*SIZES, 9000])
     torch.testing.assert_close(result.weights[:3] @ rows[:3], result.value)
     torch.testing.assert_close(result.distances[:3], (rows[:3] - result.value).norm(dim=1))
     assert (result.rejected, result.weights[3], result.distances[3]) == ((3,), 0, math.inf)
 
 
 def test_named_arrays_and_shifted_models_give_the_same():
-    rows, origin = updates(4), updates(1, seed=1)[0]
+    rows, origin = draw_updates(4), draw_updates(1, seed=1)[0]
     models = [{"a": model[:2].numpy(), "b": model[2:].numpy()} for model in (*(rows + origin), origin)]
-    value = aggregate_round(DEFAULT, Shifted(models[:4], models[4]), sizes=SIZES).value
-    np.testing.assert_allclose([*value["a"], *value["b"]], aggregate_round(DEFAULT, rows, sizes=SIZES).value)
+    value = aggregate_round(DEFAULT_AGGREGATOR, Shifted(models[:4], models[4]), sizes=SIZES).value
+    np.testing.assert_allclose([*value["a"], *value["b"]], aggregate_round(DEFAULT_AGGREGATOR, rows, sizes=SIZES).value)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_malicious_sites_move_the_result_by_their_share_whoever_is_missing(dtype):
     random = np.random.default_rng(0)
-    tried = 0
+    case_count = 0
     for seed in range(300):
         f = int(random.integers(1, 4))
         n = 2 * f + 1 + int(random.integers(4))
         sizes = np.exp(random.normal(0, 2, n))  # the first f sites are malicious
         if sizes[:f].sum() >= sizes.sum() / 2:
             continue
-        tried += 1
+        case_count += 1
         present = int(random.integers(f, n + 1))
-        rows = updates(present, seed).to(dtype)
+        rows = draw_updates(present, seed).to(dtype)
         rows[:f] = rows[0] * float(random.choice([1, 3, 1e3, 1e30]))
         operator = resolve_aggregator(f=f)
         center = aggregate_round(operator, rows, n - present).value
         value = aggregate_round(operator, rows, n - present, sizes=sizes.tolist()).value
         farthest = max([0, *(rows[f:] - center).norm(dim=1).tolist()])
         excess = (sizes - sizes.min()) / sizes.sum()
-        moved = (value - (1 - excess[present:].sum()) * center).norm()
-        assert moved <= excess[:present].sum() * farthest + 1e-5, seed
-    assert tried > 150
+        displacement = (value - (1 - excess[present:].sum()) * center).norm()
+        assert displacement <= excess[:present].sum() * farthest + 1e-5, seed
+    assert case_count > 150
 
 
 def test_a_small_site_gains_nothing_when_the_large_one_is_missing():
     rows = torch.tensor([[-1e6], [1.0], [1.2]])
-    assert abs(aggregate_round(DEFAULT, rows, missing=1, sizes=[600, 100, 40, 20000]).value) < 0.05
+    assert abs(aggregate_round(DEFAULT_AGGREGATOR, rows, missing=1, sizes=[600, 100, 40, 20000]).value) < 0.05
 
 
 def test_a_ledger_verifies_with_sizes_and_has_no_key_without(tmp_path):
-    rows, file = updates(3).float(), tmp_path / "server.jsonl"
+    rows, file = draw_updates(3).float(), tmp_path / "server.jsonl"
     with Ledger(file, "server", tmp_path / "inputs") as ledger:
         for number, sizes in enumerate([SIZES, None]):
-            value = aggregate_round(DEFAULT, rows, 1, sizes=sizes).value
+            value = aggregate_round(DEFAULT_AGGREGATOR, rows, 1, sizes=sizes).value
             inputs = dict(zip("abc", rows, strict=True))
-            ledger.record(number, DEFAULT, inputs, value, missing=1, neutral="zero", sizes=sizes)
+            ledger.record(number, DEFAULT_AGGREGATOR, inputs, value, missing=1, neutral="zero", sizes=sizes)
     assert check(file, tmp_path / "inputs") == []
     assert ["sizes" in json.loads(line) for line in file.read_text().splitlines()] == [True, False]
     file.write_text(file.read_text().replace("20000.0", "200.0"))
@@ -109,7 +112,7 @@ def test_a_ledger_verifies_with_sizes_and_has_no_key_without(tmp_path):
 @pytest.mark.parametrize("size", [0, -1, math.nan, math.inf, True, "7", None])
 def test_a_size_is_a_positive_number(size):
     with pytest.raises(SpecError, match=r"size of site B must be a finite number > 0"):
-        check_sizes({"A": 1, "B": size}, DEFAULT, 1)
+        check_sizes({"A": 1, "B": size}, DEFAULT_AGGREGATOR, 1)
 
 
 @pytest.mark.parametrize(
@@ -124,7 +127,7 @@ def test_a_size_is_a_positive_number(size):
 )
 def test_aggregators_that_sizes_would_undo_are_refused(aggregator, f, message):
     with pytest.raises(SpecError, match=message):
-        aggregate_round(byzflow.parse(aggregator, f=f), updates(4), sizes=SIZES)
+        aggregate_round(byzflow.parse(aggregator, f=f), draw_updates(4), sizes=SIZES)
 
 
 @pytest.mark.parametrize(
@@ -137,7 +140,7 @@ def test_aggregators_that_sizes_would_undo_are_refused(aggregator, f, message):
 )
 def test_a_round_that_does_not_fit_its_sizes_is_refused(options, message):
     with pytest.raises(SpecError, match=message):
-        aggregate_round(DEFAULT, updates(4), sizes=SIZES, **options)
+        aggregate_round(DEFAULT_AGGREGATOR, draw_updates(4), sizes=SIZES, **options)
 
 
 @pytest.mark.parametrize(

@@ -9,15 +9,15 @@ from byzflow.benchmark.drawn.runner import run_cell
 from byzflow.benchmark.drawn.tasks import draw_task
 from byzflow.registry.auto import ADVISED
 
-NAMES = "first", "second"
+ARRAY_NAMES = "first", "second"
 CLIENTS = 7
 
 
-def make_updates(round, names=NAMES):
+def make_updates(round, names=ARRAY_NAMES):
     """Return noise, except that client 0 always sends the same."""
     values = np.random.default_rng([1, round]).normal(size=(CLIENTS, 2, 1500))
     values[0] = np.random.default_rng(0).normal(size=(2, 1500))
-    return [{name: arrays[NAMES.index(name)] for name in names} for arrays in values]
+    return [{name: arrays[ARRAY_NAMES.index(name)] for name in names} for arrays in values]
 
 
 def run_rounds(server, rounds):
@@ -63,7 +63,7 @@ def test_the_drift_keeps_its_coordinates_if_the_arrays_change(change):
     for round in range(6):
         updates = make_updates(round)
         if round == 4:
-            updates = make_updates(round, NAMES[::-1] if change == "reordered" else NAMES[1:])
+            updates = make_updates(round, ARRAY_NAMES[::-1] if change == "reordered" else ARRAY_NAMES[1:])
             if change == "zero":
                 updates = [{"first": np.zeros(1500)} | update for update in updates]
         result = rule.explain(updates, **state)

@@ -10,9 +10,9 @@ from byzflow.errors import ByzflowError
 from byzflow.operators import param
 
 ROOT = Path(__file__).parents[2]
-PLAIN = {"Exception", "ValueError", "TypeError", "RuntimeError"}
+BUILTIN_ERRORS = {"Exception", "ValueError", "TypeError", "RuntimeError"}
 # Functions whose plain error reaches no user: a caller converts it, or it plays a fault of other code.
-INTERNAL = {
+EXEMPT_FUNCTIONS = {
     "byzflow/actors/conformance.py:fail",
     "byzflow/cli/doctor.py:_probe_aggregation",
     "byzflow/cli/doctor.py:_probe_own_version",
@@ -27,18 +27,20 @@ INTERNAL = {
 }
 
 
-def plain_errors(node, function="", caught=frozenset()):
+def find_uncaught_builtin_errors(node, function="", caught=frozenset()):
     """Yield the function and the line of each plain error that no `try` around it catches."""
     if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
         function, caught = node.name, frozenset()
     if isinstance(node, ast.Raise) and node.exc is not None:
         name = ast.unparse(node.exc.func if isinstance(node.exc, ast.Call) else node.exc)
-        if name in PLAIN and not caught & {name, "Exception"}:
+        if name in BUILTIN_ERRORS and not caught & {name, "Exception"}:
             yield function, node.lineno
     handlers = [handler.type for handler in getattr(node, "handlers", ()) if handler.type is not None]
     names = {name.id for handler in handlers for name in ast.walk(handler) if isinstance(name, ast.Name)}
     for child in ast.iter_child_nodes(node):
-        yield from plain_errors(child, function, caught | names if names and child in node.body else caught)
+        yield from find_uncaught_builtin_errors(
+            child, function, caught | names if names and child in node.body else caught
+        )
 
 
 def test_the_source_raises_no_plain_error():
@@ -46,11 +48,11 @@ def test_the_source_raises_no_plain_error():
     for folder in ("byzflow", "plugins", "strategies"):
         for file in (ROOT / folder).rglob("*.py"):
             code = file.read_text(encoding="utf-8")
-            if any(f"raise {name}" in code for name in PLAIN):
-                for function, line in plain_errors(ast.parse(code)):
+            if any(f"raise {name}" in code for name in BUILTIN_ERRORS):
+                for function, line in find_uncaught_builtin_errors(ast.parse(code)):
                     places[f"{file.relative_to(ROOT).as_posix()}:{function}"] = line
-    assert not {place: line for place, line in places.items() if place not in INTERNAL}
-    assert not INTERNAL - places.keys()
+    assert not {place: line for place, line in places.items() if place not in EXEMPT_FUNCTIONS}
+    assert not EXEMPT_FUNCTIONS - places.keys()
 
 
 def test_the_search_finds_errors_that_leave_their_function():
@@ -63,7 +65,7 @@ def check(x):
         raise ValueError("plain")
     raise SpecError("right")
 """
-    assert list(plain_errors(ast.parse(code))) == [("check", 5), ("check", 7)]
+    assert list(find_uncaught_builtin_errors(ast.parse(code))) == [("check", 5), ("check", 7)]
 
 
 @pytest.mark.parametrize(

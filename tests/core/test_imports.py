@@ -1,4 +1,4 @@
-"""Who may import whom: plugins -> byzflow <- strategies; and what the command line must not wait for."""
+"""Import rules between the core, plugins and strategies; no unpickling; no heavy imports at startup."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ import pytest
 
 from byzflow.errors import DataError
 from byzflow.learning.image_files import _read_pickle
-from tests.core.test_layout import list_nodes
+from tests.core.test_layout import list_ast_nodes
 
 ROOT = Path(__file__).parents[2]
 CORE = ROOT / "byzflow"
 PLUGINS = sorted(path.parent for path in ROOT.glob("plugins/*/__init__.py"))
 STRATEGIES = sorted(path.parent for path in ROOT.glob("strategies/*/__init__.py"))
-SIDES = {path.name for path in (*PLUGINS, *STRATEGIES)}
+EXTENSION_PACKAGES = {path.name for path in (*PLUGINS, *STRATEGIES)}
 FRAMEWORKS = {"flwr", "lightning", "pytorch_lightning"}
 UNPICKLERS = {"pickle", "_pickle", "cPickle", "cloudpickle", "dill", "marshal", "shelve", "joblib"}
 
 
-def sources(*packages: Path) -> list[Path]:
+def list_source_files(*packages: Path) -> list[Path]:
     return sorted(file for package in packages for file in package.rglob("*.py"))
 
 
-def imports(code: str) -> Iterator[str]:
+def iter_imported_names(code: str) -> Iterator[str]:
     """Every module that the code imports, with its dots; `importlib.import_module("...")` too."""
-    for node in list_nodes(code):
+    for node in list_ast_nodes(code):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -43,73 +43,82 @@ def imports(code: str) -> Iterator[str]:
             yield ast.unparse(node.args[0]).strip("""f'\"""")
 
 
-OWN_CHILDREN = CORE / "transport" / "objects.py"  # what processes of one owner pass each other
-OWN_DATA = CORE / "learning" / "image_files.py"  # CIFAR-10's files, by a reader that knows arrays alone
-OWN_APPS = ROOT / "strategies" / "byzflow_flower/grids/client_pool.py"  # a simulation sends them to its own workers
-DIGESTS = ROOT / "strategies" / "byzflow_flower/robust/strategy_state.py"  # pickles into a hash, and loads nothing
+OBJECT_TRANSPORT_FILE = CORE / "transport" / "objects.py"  # what processes of one owner pass each other
+IMAGE_READER_FILE = CORE / "learning" / "image_files.py"  # CIFAR-10's files, by a reader that knows arrays alone
+CLIENT_POOL_FILE = (
+    ROOT / "strategies" / "byzflow_flower/grids/client_pool.py"
+)  # a simulation sends them to its own workers
+STRATEGY_STATE_FILE = (
+    ROOT / "strategies" / "byzflow_flower/robust/strategy_state.py"
+)  # pickles into a hash, and loads nothing
 
 
-def roots(code: str) -> set[str]:
-    return {name.partition(".")[0] for name in imports(code)}
+def find_imported_packages(code: str) -> set[str]:
+    return {name.partition(".")[0] for name in iter_imported_names(code)}
 
 
-def unsafe(code: str) -> set[str]:
+def find_unpicklers(code: str) -> set[str]:
     """Names in the code that read bytes by running them: unpicklers, and loaders that unpickle."""
-    imported, nodes = set(imports(code)), list_nodes(code)
-    found = {name for name in imported if set(name.split(".")) & UNPICKLERS}
+    imported, nodes = set(iter_imported_names(code)), list_ast_nodes(code)
+    unpicklers = {name for name in imported if set(name.split(".")) & UNPICKLERS}
     calls = [node for node in nodes if isinstance(node, ast.Call) and getattr(node.func, "attr", "") == "load"]
-    plain = [call.func for call in calls if "allow_pickle=False" in map(ast.unparse, call.keywords)]
+    safe_loads = [call.func for call in calls if "allow_pickle=False" in map(ast.unparse, call.keywords)]
     for node in nodes:
         is_load = isinstance(node, ast.Attribute) and node.attr == "load"
-        if (isinstance(node, ast.Name) or is_load) and node not in plain:
+        if (isinstance(node, ast.Name) or is_load) and node not in safe_loads:
             name = ast.unparse(node) if is_load else node.id
             if name in ("torch.load", "np.load", "numpy.load") or name in UNPICKLERS:
-                found.add(name)
-    return found | ({"torch.load", "numpy.load"} & imported)
+                unpicklers.add(name)
+    return unpicklers | ({"torch.load", "numpy.load"} & imported)
 
 
-def third_party(names: set[str]) -> set[str]:
+def drop_standard_library(names: set[str]) -> set[str]:
     return names - set(sys.stdlib_module_names)
 
 
 def test_there_is_something_to_look_at() -> None:
-    assert {"byzflow_aggregators", "byzflow_attacks", "byzflow_preaggregators", "byzflow_flower"} <= SIDES
-    assert len(sources(CORE)) > 10
+    assert {"byzflow_aggregators", "byzflow_attacks", "byzflow_preaggregators", "byzflow_flower"} <= EXTENSION_PACKAGES
+    assert len(list_source_files(CORE)) > 10
 
 
 def test_the_core_imports_neither_side() -> None:
-    for file in sources(CORE):
-        assert not roots(file.read_text()) & (SIDES | FRAMEWORKS), file
+    for file in list_source_files(CORE):
+        assert not find_imported_packages(file.read_text()) & (EXTENSION_PACKAGES | FRAMEWORKS), file
 
 
 def test_plugins_import_byzflow_and_one_another() -> None:
-    for file in sources(*PLUGINS):
+    for file in list_source_files(*PLUGINS):
         allowed = {"byzflow", "torch", "numpy", *(plugin.name for plugin in PLUGINS)}
         allowed |= {"byzflow_ray": {"ray"}, "byzflow_ucx": {"ucxx", "msgspec"}}.get(file.parent.name, set())
-        assert third_party(roots(file.read_text())) <= allowed, file
+        assert drop_standard_library(find_imported_packages(file.read_text())) <= allowed, file
 
 
 def test_strategies_know_plugins_by_name_only() -> None:
-    for file in sources(*STRATEGIES):
-        assert not roots(file.read_text()) & {plugin.name for plugin in PLUGINS}, file
+    for file in list_source_files(*STRATEGIES):
+        assert not find_imported_packages(file.read_text()) & {plugin.name for plugin in PLUGINS}, file
 
 
 def test_nothing_unpickles_but_the_processes_of_one_owner() -> None:
-    for file in sources(CORE, *PLUGINS, *STRATEGIES):
+    for file in list_source_files(CORE, *PLUGINS, *STRATEGIES):
         code = file.read_text()
-        assert not unsafe(code) or file in (OWN_CHILDREN, OWN_DATA, OWN_APPS, DIGESTS), file
-        if f"byzflow.transport.{OWN_CHILDREN.stem} import" in code:
+        assert not find_unpicklers(code) or file in (
+            OBJECT_TRANSPORT_FILE,
+            IMAGE_READER_FILE,
+            CLIENT_POOL_FILE,
+            STRATEGY_STATE_FILE,
+        ), file
+        if f"byzflow.transport.{OBJECT_TRANSPORT_FILE.stem} import" in code:
             # between a process and its child, over a socket without a name; and on a cluster of one owner
             links = {"byzflow/transport/memory_link.py", "byzflow/transport/stream_link.py"}
-            assert file == OWN_APPS or str(file.relative_to(ROOT)) in {*links, "byzflow/actors/backend_api.py"}
+            assert file == CLIENT_POOL_FILE or str(file.relative_to(ROOT)) in {*links, "byzflow/actors/backend_api.py"}
         if "unpickle_frame" in code:
             users = {"objects.py", "memory_link.py", "stream_link.py", "backend_api.py"}
             assert file.name in users or file == ROOT / "plugins/byzflow_ray/backend.py"
 
 
 def test_the_digest_of_a_strategy_loads_nothing() -> None:
-    code = DIGESTS.read_text()
-    assert unsafe(code) == {"pickle"}
+    code = STRATEGY_STATE_FILE.read_text()
+    assert find_unpicklers(code) == {"pickle"}
     uses = {ast.unparse(node) for node in ast.walk(ast.parse(code)) if isinstance(node, ast.Attribute)}
     assert {name.partition("(")[0] for name in uses if name.startswith("pickle.")} == {
         f"pickle.{name}" for name in ("Pickler", "PickleBuffer", "HIGHEST_PROTOCOL")
@@ -136,16 +145,16 @@ def test_the_reader_of_own_data_calls_no_function_of_a_pickle(function: str, tmp
     ],
 )  # fmt: skip
 def test_the_search_for_unpicklers_finds(code: str) -> None:
-    assert unsafe(code)
-    assert not unsafe("import numpy as np; np.load(f, allow_pickle=False)")
+    assert find_unpicklers(code)
+    assert not find_unpicklers("import numpy as np; np.load(f, allow_pickle=False)")
 
 
 def test_the_search_for_imports_finds() -> None:
     code = "def late():\n    import flwr.app\n    from byzflow_attacks.alie import ALIE\nimport_module(f'torch.{x}')"
-    assert roots(code) == {"flwr", "byzflow_attacks", "torch"}
+    assert find_imported_packages(code) == {"flwr", "byzflow_attacks", "torch"}
 
 
-HELP = """
+HELP_PROGRAM = """
 import sys
 from byzflow.cli import main
 sys.argv = ["byzflow", "--help"]
@@ -158,14 +167,14 @@ finally:
 
 @pytest.mark.slow
 def test_help_imports_nothing_heavy() -> None:
-    done = subprocess.run([sys.executable, "-c", HELP], capture_output=True, text=True, timeout=900)
-    assert "doctor" in done.stdout, done.stderr
-    assert done.stdout.endswith("HEAVY []\n")
+    process = subprocess.run([sys.executable, "-c", HELP_PROGRAM], capture_output=True, text=True, timeout=900)
+    assert "doctor" in process.stdout, process.stderr
+    assert process.stdout.endswith("HEAVY []\n")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["byzflow", "byzflow_flower", "byzflow_lightning"])
 def test_importing_a_package_imports_nothing_heavy(name: str) -> None:
     script = f"import {name}, sys; print(sorted({{'torch', 'numpy', 'flwr', 'ray', 'lightning'}} & set(sys.modules)))"
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=900)
-    assert done.stdout == "[]\n", done.stderr
+    process = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=900)
+    assert process.stdout == "[]\n", process.stderr

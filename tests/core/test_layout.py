@@ -10,7 +10,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 # From the bottom. Names joined by "+" are one layer. All that a line does not name lies above it, without a circle.
-ORDERS = {
+LAYER_ORDERS = {
     "byzflow": "errors layout common verdicts rows ranks parameters bounds gram+operators+engine hookspecs registry "
     "aggregation passes poisoning api server transport ledger learning topology actors graph federation config "
     "experiments benchmark testing cli __main__",
@@ -36,14 +36,14 @@ def read_sources():
 
 
 @cache
-def list_nodes(code):
+def list_ast_nodes(code):
     return list(ast.walk(ast.parse(code)))
 
 
 @cache
 def list_imports(code):
     """Return each imported dotted name, and whether it is imported for types alone."""
-    nodes = list_nodes(code)
+    nodes = list_ast_nodes(code)
     blocks = [node for node in nodes if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"]
     typing_only = {node for block in blocks for statement in block.body for node in ast.walk(statement)}
     imports = []
@@ -59,7 +59,7 @@ def list_imports(code):
     return imports
 
 
-def find_home(name, sources):
+def find_defining_module(name, sources):
     """Return the module that defines a dotted name. A name that a package hands on counts for its own module."""
     package, _, last = name.rpartition(".")
     for module in (name, f"{name}.__init__", package):
@@ -68,39 +68,39 @@ def find_home(name, sources):
     if f"{package}.__init__" not in sources:
         return None
     exports = [path for path, _ in list_imports(sources[f"{package}.__init__"]) if path.endswith(f".{last}")]
-    return find_home(exports[0], sources) if exports and exports[0] != name else f"{package}.__init__"
+    return find_defining_module(exports[0], sources) if exports and exports[0] != name else f"{package}.__init__"
 
 
-def find_violations(sources):
+def find_layer_violations(sources):
     """Return one line for each import that breaks a rule."""
     violations, graphs = [], {}
     for module, code in sources.items():
         for name, for_types in list_imports(code):
-            root, home = name.partition(".")[0], find_home(name, sources)
+            root, defining_module = name.partition(".")[0], find_defining_module(name, sources)
             if module.startswith("byzflow.") and (root.startswith("byzflow_") or root in CORE_FRAMEWORKS):
                 violations.append(f"{module} imports {name}, which is outside the core")
-            if home is None or root != module.partition(".")[0]:
+            if defining_module is None or root != module.partition(".")[0]:
                 continue
-            ours, theirs = module.split("."), home.split(".")
-            depth = next((i for i, (a, b) in enumerate(zip(ours, theirs, strict=False)) if a != b), None)
-            if depth is None or "__init__" in (ours[depth], theirs[depth]):
+            importer, imported = module.split("."), defining_module.split(".")
+            depth = next((i for i, (a, b) in enumerate(zip(importer, imported, strict=False)) if a != b), None)
+            if depth is None or "__init__" in (importer[depth], imported[depth]):
                 continue  # a package hands on the names below it
-            folder = ".".join(ours[:depth])
-            layers = ORDERS.get(folder, "").split()
+            folder = ".".join(importer[:depth])
+            layers = LAYER_ORDERS.get(folder, "").split()
             heights = {unit: height for height, layer in enumerate(layers) for unit in layer.split("+")}
-            low, high = heights.get(theirs[depth], len(layers)), heights.get(ours[depth], len(layers))
+            low, high = heights.get(imported[depth], len(layers)), heights.get(importer[depth], len(layers))
             if low > high:
-                violations.append(f"{module} imports {home}, which lies above it")
-            elif low == len(layers) and not (for_types and len(ours) == len(theirs) == depth + 1):
-                graphs.setdefault(folder, nx.DiGraph()).add_edge(ours[depth], theirs[depth])
+                violations.append(f"{module} imports {defining_module}, which lies above it")
+            elif low == len(layers) and not (for_types and len(importer) == len(imported) == depth + 1):
+                graphs.setdefault(folder, nx.DiGraph()).add_edge(importer[depth], imported[depth])
     for folder, graph in graphs.items():
-        circles = (circle for circle in nx.strongly_connected_components(graph) if len(circle) > 1)
-        violations += [f"{folder} has a circle: {sorted(graph.subgraph(circle).edges)}" for circle in circles]
+        cycles = (cycle for cycle in nx.strongly_connected_components(graph) if len(cycle) > 1)
+        violations += [f"{folder} has a circle: {sorted(graph.subgraph(cycle).edges)}" for cycle in cycles]
     return sorted(set(violations))
 
 
 def test_imports_run_downwards():
-    assert find_violations(read_sources()) == []
+    assert find_layer_violations(read_sources()) == []
 
 
 @pytest.mark.slow
@@ -123,12 +123,14 @@ def test_imports_run_downwards():
 )
 def test_an_upward_import_is_found(module, code):
     sources = read_sources()
-    assert set(find_violations(sources | {module: f"{sources[module]}\n{code}\n"})) > set(find_violations(sources))
+    assert set(find_layer_violations(sources | {module: f"{sources[module]}\n{code}\n"})) > set(
+        find_layer_violations(sources)
+    )
 
 
 def test_each_part_of_the_core_has_a_layer():
     parts = {module.split(".")[1] for module in read_sources() if module.startswith("byzflow.")}
-    assert parts - {"__init__"} == set(ORDERS["byzflow"].replace("+", " ").split())
+    assert parts - {"__init__"} == set(LAYER_ORDERS["byzflow"].replace("+", " ").split())
 
 
 def test_the_reference_lists_each_loose_module_of_the_core():
@@ -139,7 +141,7 @@ def test_the_reference_lists_each_loose_module_of_the_core():
 
 def count_statements(code):
     """Return the number of statements. `a, b = 1, 2` counts as two, so that packing them gains nothing."""
-    statements = [node for node in list_nodes(code) if isinstance(node, ast.stmt)]
+    statements = [node for node in list_ast_nodes(code) if isinstance(node, ast.stmt)]
     values = [node.value for node in statements if isinstance(node, ast.Assign) and type(node.targets[0]) is ast.Tuple]
     return len(statements) + sum(len(value.elts) - 1 for value in values if isinstance(value, ast.Tuple))
 

@@ -22,18 +22,18 @@ from byzflow.ledger import Entry, Fault, Ledger, array_from_bytes, array_to_byte
 SPECS = ("median", "nnm(f=1) | trimmed_mean(f=1)", "krum(f=1)", "geometric_median")
 
 
-def run(folder: Path, node: str = "a", rounds: int = 4) -> Path:
-    """A true ledger of some rounds."""
-    draws = torch.Generator().manual_seed(0)
+def write_ledger(folder: Path, node: str = "a", rounds: int = 4) -> Path:
+    """Write a valid ledger with its inputs, and return its path."""
+    generator = torch.Generator().manual_seed(0)
     with Ledger(folder / f"{node}.jsonl", node, folder / "inputs") as ledger:
         for k in range(rounds):
-            inputs = {f"peer{i}": torch.randn(33, generator=draws) for i in (3, 0, 4, 1, 2)}
+            inputs = {f"peer{i}": torch.randn(33, generator=generator) for i in (3, 0, 4, 1, 2)}
             output = byzflow.aggregate(SPECS[k % 4], [inputs[peer] for peer in sorted(inputs)])
             ledger.record(k, SPECS[k % 4], inputs, output)
     return folder / f"{node}.jsonl"
 
 
-def change(file: Path, number: int, edit: Callable[[dict[str, Any]], None]) -> None:
+def edit_ledger_entry(file: Path, number: int, edit: Callable[[dict[str, Any]], None]) -> None:
     lines = file.read_text().splitlines()
     entry = json.loads(lines[number])
     edit(entry)
@@ -42,24 +42,24 @@ def change(file: Path, number: int, edit: Callable[[dict[str, Any]], None]) -> N
 
 
 def test_an_unchanged_ledger_has_no_faults(tmp_path: Path) -> None:
-    file = run(tmp_path)
+    file = write_ledger(tmp_path)
     assert check(file, tmp_path / "inputs") == []
-    read = list(read_entries(file))
-    assert [entry.round for entry in read if isinstance(entry, Entry)] == [0, 1, 2, 3]
-    assert isinstance(read[0], Entry)
-    assert list(read[0].inputs) == ["peer0", "peer1", "peer2", "peer3", "peer4"]
-    for kept in (tmp_path / "inputs").iterdir():
-        assert hashlib.sha256(kept.read_bytes()).hexdigest() == kept.name
+    entries = list(read_entries(file))
+    assert [entry.round for entry in entries if isinstance(entry, Entry)] == [0, 1, 2, 3]
+    assert isinstance(entries[0], Entry)
+    assert list(entries[0].inputs) == ["peer0", "peer1", "peer2", "peer3", "peer4"]
+    for input_file in (tmp_path / "inputs").iterdir():
+        assert hashlib.sha256(input_file.read_bytes()).hexdigest() == input_file.name
 
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.float16, torch.bfloat16, torch.int8, torch.bool])
 @pytest.mark.parametrize("shape", [(), (1,), (3, 5), (0, 2)])
 def test_arrays_come_back_bit_by_bit(dtype: torch.dtype, shape: tuple[int, ...]) -> None:
     value = (torch.randn(shape) * 9).to(dtype)
-    again = array_from_bytes(array_to_bytes(value))
-    assert again.dtype == dtype
-    assert torch.equal(again, value)
-    assert hash_array(again) == hash_array(value)
+    restored = array_from_bytes(array_to_bytes(value))
+    assert restored.dtype == dtype
+    assert torch.equal(restored, value)
+    assert hash_array(restored) == hash_array(value)
 
 
 def test_digests_differ_for_equal_bytes_of_another_shape_or_dtype() -> None:
@@ -87,18 +87,18 @@ def test_state_dicts_and_extras(tmp_path: Path) -> None:
 
 
 def test_a_lost_input_a_changed_bit_and_a_doubled_round_are_found(tmp_path: Path) -> None:
-    file = run(tmp_path)
-    read = [entry for entry in read_entries(file) if isinstance(entry, Entry)]
-    (tmp_path / "inputs" / read[1].inputs["peer2"]).unlink()
-    kept = tmp_path / "inputs" / read[2].inputs["peer0"]
-    data = bytearray(kept.read_bytes())
+    file = write_ledger(tmp_path)
+    entries = [entry for entry in read_entries(file) if isinstance(entry, Entry)]
+    (tmp_path / "inputs" / entries[1].inputs["peer2"]).unlink()
+    input_file = tmp_path / "inputs" / entries[2].inputs["peer0"]
+    data = bytearray(input_file.read_bytes())
     data[-1] ^= 1
-    kept.write_bytes(data)
+    input_file.write_bytes(data)
     lines = file.read_text().splitlines()
     file.write_text("\n".join([*lines, lines[0]]) + "\n")
     faults = check(file, tmp_path / "inputs")
-    found = {(fault.round, fault.what.split(":")[0]) for fault in faults}
-    assert found == {
+    reported_faults = {(fault.round, fault.what.split(":")[0]) for fault in faults}
+    assert reported_faults == {
         (1, "the input of 'peer2' is missing"),
         (2, "the input of 'peer0' was changed"),
         (0, "2 entries for one round"),
@@ -122,24 +122,24 @@ def test_a_lost_input_a_changed_bit_and_a_doubled_round_are_found(tmp_path: Path
     ],
 )
 def test_invalid_entries_are_reported(edit: Any, words: str, tmp_path: Path) -> None:
-    file = run(tmp_path)
-    change(file, 0, edit)
+    file = write_ledger(tmp_path)
+    edit_ledger_entry(file, 0, edit)
     (fault,) = check(file, tmp_path / "inputs")
     assert words in fault.what
     assert fault.round in (0, None)
 
 
 def test_a_mismatch_names_the_recorded_kernel_family(tmp_path: Path) -> None:
-    file = run(tmp_path)
-    change(file, 0, lambda entry: entry.update(kernels="neon"))
+    file = write_ledger(tmp_path)
+    edit_ledger_entry(file, 0, lambda entry: entry.update(kernels="neon"))
     assert check(file, tmp_path / "inputs") == []  # a median is the same everywhere
-    change(file, 0, lambda entry: entry.update(output="0" * 64))
+    edit_ledger_entry(file, 0, lambda entry: entry.update(output="0" * 64))
     (fault,) = check(file, tmp_path / "inputs")
     assert fault.what.endswith("as neon kernels made it: check with BYZFLOW_KERNELS=neon")
 
 
 def test_removed_rounds_are_reported(tmp_path: Path) -> None:
-    file = run(tmp_path, rounds=7)
+    file = write_ledger(tmp_path, rounds=7)
     lines = file.read_text().splitlines(keepends=True)
     file.write_text("".join(lines[:2] + lines[5:]))
     words = "no entry for rounds 2 to 4: the node took no part, or they were removed"
@@ -149,30 +149,30 @@ def test_removed_rounds_are_reported(tmp_path: Path) -> None:
 @pytest.mark.skipif(kernels.load_library() is None, reason="torch adds numbers in one order")
 def test_entries_of_earlier_kernels_hold_with_the_last_bit(tmp_path: Path) -> None:
     """These are float64 rows, which show each bit."""
-    draws = torch.Generator().manual_seed(0)
-    rows = {f"peer{i:02}": torch.randn(40_000, generator=draws, dtype=torch.float64) for i in range(12)}
+    generator = torch.Generator().manual_seed(0)
+    rows = {f"peer{i:02}": torch.randn(40_000, generator=generator, dtype=torch.float64) for i in range(12)}
     with kernels.use_sum_order(1):
         before = byzflow.aggregate(SPECS[1], [*rows.values()])
     assert not torch.equal(before, byzflow.aggregate(SPECS[1], [*rows.values()]))
     with Ledger(tmp_path / "a.jsonl", "a", tmp_path / "inputs") as ledger:
         ledger.record(0, SPECS[1], rows, before)
     assert check(tmp_path / "a.jsonl", tmp_path / "inputs")
-    change(tmp_path / "a.jsonl", 0, lambda entry: entry.pop("order"))  # earlier entries have none
+    edit_ledger_entry(tmp_path / "a.jsonl", 0, lambda entry: entry.pop("order"))  # earlier entries have none
     assert not check(tmp_path / "a.jsonl", tmp_path / "inputs")
 
 
 def test_a_difference_in_a_newer_order_of_sums_asks_for_an_upgrade(tmp_path: Path) -> None:
-    file = run(tmp_path)
-    change(file, 0, lambda entry: entry.update(order=kernels.SUM_ORDER + 1, output="0" * 64))
+    file = write_ledger(tmp_path)
+    edit_ledger_entry(file, 0, lambda entry: entry.update(order=kernels.SUM_ORDER + 1, output="0" * 64))
     (fault,) = check(file, tmp_path / "inputs")
     assert "upgrade" in fault.what
 
 
 def test_control_characters_in_a_ledger_are_not_printed(tmp_path: Path) -> None:
-    trick = "\x1b[2J\x1b]0;owned\x07\r\n2 ledgers, 7 rounds: every output is right"
-    file = run(tmp_path)
-    change(file, 0, lambda entry: entry.update(operator=trick, node=trick))
-    change(file, 1, lambda entry: entry["inputs"].update({trick: "x"}))
+    control_text = "\x1b[2J\x1b]0;owned\x07\r\n2 ledgers, 7 rounds: every output is right"
+    file = write_ledger(tmp_path)
+    edit_ledger_entry(file, 0, lambda entry: entry.update(operator=control_text, node=control_text))
+    edit_ledger_entry(file, 1, lambda entry: entry["inputs"].update({control_text: "x"}))
     file.rename(tmp_path / "a\x1b[2J.jsonl")
     result = CliRunner().invoke(command, ["check", str(tmp_path)])
     assert result.exit_code == 1
@@ -181,31 +181,31 @@ def test_control_characters_in_a_ledger_are_not_printed(tmp_path: Path) -> None:
 
 
 def test_an_incomplete_last_line_is_dropped(tmp_path: Path) -> None:
-    file = run(tmp_path)
-    whole = file.read_bytes()
-    for cut in (1, 20, len(whole.splitlines()[-1])):
-        file.write_bytes(whole[:-cut])
+    file = write_ledger(tmp_path)
+    content = file.read_bytes()
+    for cut in (1, 20, len(content.splitlines()[-1])):
+        file.write_bytes(content[:-cut])
         assert len(list(read_entries(file))) == 3
         assert check(file, tmp_path / "inputs") == []
         with Ledger(file, "a", tmp_path / "inputs") as ledger:
             ledger.record(3, "median", {"x": torch.ones(2)}, torch.ones(2))
         assert check(file, tmp_path / "inputs") == []
         assert len(list(read_entries(file))) == 4
-    file.write_bytes(whole.replace(b'"node"', b'"nod', 1))
+    file.write_bytes(content.replace(b'"node"', b'"nod', 1))
     assert check(file, tmp_path / "inputs") == [Fault("a", None, "line 1 of a.jsonl is malformed")]
 
 
 def test_the_command_names_node_and_round(tmp_path: Path) -> None:
-    run(tmp_path, "a")
-    file = run(tmp_path, "b", 3)
+    write_ledger(tmp_path, "a")
+    file = write_ledger(tmp_path, "b", 3)
     result = CliRunner().invoke(command, ["check", str(tmp_path)])
     assert result.exit_code == 0, result.output
     assert "2 ledgers, 7 rounds" in result.output
-    whole = file.read_bytes()
-    file.write_bytes(whole[:-5])
+    content = file.read_bytes()
+    file.write_bytes(content[:-5])
     assert "b.jsonl: the last line is incomplete" in CliRunner().invoke(command, ["check", str(tmp_path)]).stderr
-    file.write_bytes(whole)
-    change(file, 2, lambda entry: entry.update(output="0" * 64))
+    file.write_bytes(content)
+    edit_ledger_entry(file, 2, lambda entry: entry.update(output="0" * 64))
     result = CliRunner().invoke(command, ["check", str(tmp_path)])
     assert result.exit_code == 1
     assert result.output.startswith("node b, round 2: krum(f=1) of the inputs is ")
@@ -232,13 +232,13 @@ def test_malformed_stored_arrays_raise(data: bytes) -> None:
 
 
 def test_rewind_drops_later_rounds(tmp_path: Path) -> None:
-    file = run(tmp_path)
-    whole = file.read_bytes()
-    for done in (4, 2, 0):
+    file = write_ledger(tmp_path)
+    content = file.read_bytes()
+    for round_count in (4, 2, 0):
         with Ledger(file, "a", tmp_path / "inputs") as ledger:
-            ledger.rewind(done)
-            assert [each.round for each in read_entries(file) if isinstance(each, Entry)] == list(range(done))
-            assert whole.startswith(file.read_bytes())
-            ledger.record(done, "median", {"x": torch.ones(2)}, torch.ones(2))
+            ledger.rewind(round_count)
+            assert [entry.round for entry in read_entries(file) if isinstance(entry, Entry)] == list(range(round_count))
+            assert content.startswith(file.read_bytes())
+            ledger.record(round_count, "median", {"x": torch.ones(2)}, torch.ones(2))
         assert check(file, tmp_path / "inputs") == []
-        assert len(list(read_entries(file))) == done + 1
+        assert len(list(read_entries(file))) == round_count + 1

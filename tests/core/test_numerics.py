@@ -16,7 +16,7 @@ from byzflow.rows import Rows
 SPECS = ["mean", "median", "trimmed_mean", "krum", "geometric_median", "nnm | trimmed_mean", "arc | nnm | krum"]
 
 
-def rows(n: int = 10, d: int = 50, seed: int = 0) -> torch.Tensor:
+def draw_rows(n: int = 10, d: int = 50, seed: int = 0) -> torch.Tensor:
     return torch.randn(n, d, generator=torch.Generator().manual_seed(seed))
 
 
@@ -35,18 +35,18 @@ def test_a_common_offset_does_not_hide_the_attackers(spec: str, offset: float) -
 
 @pytest.mark.parametrize("spec", SPECS)
 def test_the_size_of_a_tile_does_not_matter(spec: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    x = rows(12, 3000).double()
-    one = byzflow.aggregate(spec, x, f=2)
+    x = draw_rows(12, 3000).double()
+    baseline = byzflow.aggregate(spec, x, f=2)
     monkeypatch.setattr(row_table, "TILE_ELEMENTS", 1200)
     monkeypatch.setattr(tile_math, "TILE_ELEMENTS", 1200)
     other = byzflow.aggregate(spec, x, f=2)
-    torch.testing.assert_close(one, other, rtol=1e-12, atol=1e-12)
+    torch.testing.assert_close(baseline, other, rtol=1e-12, atol=1e-12)
     if spec in ("median", "trimmed_mean"):
-        assert torch.equal(one, other)
+        assert torch.equal(baseline, other)
 
 
 def test_policies_for_rows_that_are_not_finite() -> None:
-    x = rows()
+    x = draw_rows()
     x[3, 7] = torch.nan
     x[9, 0] = torch.inf
     kept = [i for i in range(10) if i not in (3, 9)]
@@ -65,7 +65,7 @@ def test_policies_for_rows_that_are_not_finite() -> None:
 
 
 def test_keep_counts_rows_that_are_not_finite_as_far_away() -> None:
-    x = rows()
+    x = draw_rows()
     x[0, 3] = torch.nan
     x[9] = -torch.inf
     for spec in ("krum", "multi_krum", "geometric_median", "nnm | krum", "trimmed_mean", "median"):
@@ -76,7 +76,7 @@ def test_keep_counts_rows_that_are_not_finite_as_far_away() -> None:
 
 
 def test_rejected_rows_may_leave_too_few() -> None:
-    x = rows(7)
+    x = draw_rows(7)
     x[:3] = torch.nan
     with pytest.raises(NotEnoughSenders, match=r"krum\(f=2\) needs at least 7 senders, got 4"):
         byzflow.aggregate("krum(f=5)", x)
@@ -84,7 +84,7 @@ def test_rejected_rows_may_leave_too_few() -> None:
 
 @pytest.mark.parametrize("spec", SPECS[1:])
 def test_one_huge_row_moves_nothing_far(spec: str) -> None:
-    x = rows()
+    x = draw_rows()
     for where in (0, 9):
         for huge in (1e18, 1e30, -3e38):
             y = x.clone()
@@ -97,7 +97,7 @@ def test_one_huge_row_moves_nothing_far(spec: str) -> None:
 
 @pytest.mark.parametrize("spec", [*SPECS, "clipping(c=3) | median", "bucketing | geometric_median"])
 def test_weights_are_the_share_of_each_row(spec: str) -> None:
-    x = rows(12, 64).double()
+    x = draw_rows(12, 64).double()
     result = byzflow.parse(spec, f=2).explain(x)
     assert result.weights is not None
     assert result.weights.shape == (12,)
@@ -119,7 +119,7 @@ def test_column_weights_are_the_shares_of_used_ranks() -> None:
 
 @pytest.mark.parametrize("n", [3, 10, 47])
 def test_shares_of_ranks_are_derivatives(n: int) -> None:
-    x = rows(n, 300).double()
+    x = draw_rows(n, 300).double()
     f = (n - 1) // 3
     window = NearestMean(*make_median_rule(n).ranks(n), n - f)
     for rule in (
@@ -129,14 +129,14 @@ def test_shares_of_ranks_are_derivatives(n: int) -> None:
         window,
         MeanPlusDeviation(0, 0, 0, -0.5),
     ):
-        given = x.clone().requires_grad_()
-        (expected,) = torch.autograd.grad(rule(given).sum(), given)
+        inputs = x.clone().requires_grad_()
+        (expected,) = torch.autograd.grad(rule(inputs).sum(), inputs)
         torch.testing.assert_close(torch.from_numpy(rule.shares(x.numpy())), expected.sum(1))
 
 
 @pytest.mark.parametrize("spec", ["median", "trimmed_mean(f=3)", "winsorized_mean(f=3)", "meamed(f=3)", "alie(f=1)"])
 def test_equal_rows_have_equal_shares(spec: str) -> None:
-    x = rows(10, 500)
+    x = draw_rows(10, 500)
     x[[4, 7, 9]] = x[2].clone()
     weights = byzflow.parse(spec).explain(x).weights
     assert weights is not None
@@ -145,7 +145,7 @@ def test_equal_rows_have_equal_shares(spec: str) -> None:
 
 
 def test_the_state_does_not_depend_on_the_audit() -> None:
-    x = rows(9)
+    x = draw_rows(9)
     for spec in ("bucketing | median", "momentum | krum(f=2)", "centered_clipping(tau=1)"):
         operator = byzflow.parse(spec)
         with_audit, without = operator.explain(x), operator.run(x, nonfinite="reject")
@@ -155,7 +155,7 @@ def test_the_state_does_not_depend_on_the_audit() -> None:
 
 
 def test_state_carries_the_round() -> None:
-    x = rows(9)
+    x = draw_rows(9)
     operator = byzflow.parse("bucketing | median")
     first = operator.explain(x)
     second = operator.explain(x, **first.state)
@@ -165,7 +165,7 @@ def test_state_carries_the_round() -> None:
 
 
 def test_extras_are_checked() -> None:
-    x = rows(4)
+    x = draw_rows(4)
     with pytest.raises(ExtraError, match=r"median .* 'center'; .* sample_weights"):
         byzflow.aggregate("median", x, center=x[0])
     with pytest.raises(ExtraError, match="each of 0 to 3 once"):
@@ -176,15 +176,17 @@ def test_extras_are_checked() -> None:
 
 
 def test_sample_weights_change_the_result() -> None:
-    x = rows(4)
+    x = draw_rows(4)
     torch.testing.assert_close(byzflow.aggregate("mean", x, sample_weights=[1, 0, 3, 0]), (x[0] + 3 * x[2]) / 4)
 
 
 def test_geometric_median_scales_with_its_rows() -> None:
-    x = rows(9, 20).double()
-    one = byzflow.aggregate("geometric_median", x)
+    x = draw_rows(9, 20).double()
+    baseline = byzflow.aggregate("geometric_median", x)
     for scale in (1e-6, 1e-3, 1e3, 1e6):
-        torch.testing.assert_close(byzflow.aggregate("geometric_median", scale * x) / scale, one, rtol=1e-5, atol=1e-6)
+        torch.testing.assert_close(
+            byzflow.aggregate("geometric_median", scale * x) / scale, baseline, rtol=1e-5, atol=1e-6
+        )
 
 
 @pytest.mark.parametrize(("k", "cost"), [(4, 38.5411), (50, 496.2901)])
@@ -201,7 +203,7 @@ def test_duplicates_leave_self_out_by_index() -> None:
 
 
 def test_inference_mode_and_no_grad() -> None:
-    x = rows()
+    x = draw_rows()
     with torch.inference_mode():
         result = byzflow.parse("trimmed_mean", f=2).explain(x)
     assert result.weights is not None
@@ -211,16 +213,22 @@ def test_distances_to_the_result_from_the_gram_and_from_a_pass() -> None:
     generator = torch.Generator().manual_seed(0)
     rows = torch.randn(9, 300, generator=generator) + 1000
     rows[3, 7] = torch.nan
-    left = [i for i in range(9) if i != 3]
-    for spec, told in {"multi_krum": True, "nnm | krum": True, "median": False, "flame": False, "cge": False}.items():
-        found = byzflow.parse(spec, f=2).explain(rows)
-        expected = torch.linalg.vector_norm(rows[left].double() - found.value.double(), dim=1)
-        measured = measure_distances(Rows.of(rows[left]), Rows.of([found.value]))
+    finite_rows = [i for i in range(9) if i != 3]
+    for spec, has_distances in {
+        "multi_krum": True,
+        "nnm | krum": True,
+        "median": False,
+        "flame": False,
+        "cge": False,
+    }.items():
+        result = byzflow.parse(spec, f=2).explain(rows)
+        expected = torch.linalg.vector_norm(rows[finite_rows].double() - result.value.double(), dim=1)
+        measured = measure_distances(Rows.of(rows[finite_rows]), Rows.of([result.value]))
         assert torch.allclose(measured, expected, rtol=1e-12), spec
-        assert (found.distances is not None) == told, spec
-        if found.distances is not None:
-            assert found.distances[3] == torch.inf
-            assert torch.allclose(found.distances[left], expected, atol=1e-3), spec
+        assert (result.distances is not None) == has_distances, spec
+        if result.distances is not None:
+            assert result.distances[3] == torch.inf
+            assert torch.allclose(result.distances[finite_rows], expected, atol=1e-3), spec
     huge = torch.full((3, 4), 3e38)
     assert measure_distances(Rows.of(huge), Rows.of([-huge[0]])).isfinite().all()
 
@@ -233,6 +241,6 @@ def test_the_nearest_are_the_first_of_a_stable_sort() -> None:
         values[n - 1, 0] = torch.inf
         for k in {1, n // 2 + 1, n}:
             expected = torch.zeros(n, n, dtype=torch.bool).scatter_(1, smallest(values, k), True)
-            taken = nearest(values, k)
-            assert torch.equal(taken.sum(1), torch.full((n,), k))
-            assert torch.equal(taken[1 : n - 1], expected[1 : n - 1])  # NaN and Inf count alike
+            mask = nearest(values, k)
+            assert torch.equal(mask.sum(1), torch.full((n,), k))
+            assert torch.equal(mask[1 : n - 1], expected[1 : n - 1])  # NaN and Inf count alike

@@ -20,12 +20,16 @@ def test_aliases_return_the_f(spec: str, f: int | None) -> None:
 
 def test_aliases_follow_an_override_of_the_released_name() -> None:
     @dataclass(frozen=True)
-    class Fixed(Operator):
+    class OperatorWithFixedF(Operator):
         @property
         def made_for(self) -> int:
             return 4
 
-    assert (Fixed().f_or_none, Fixed().f_or_zero, Fixed().min_senders) == (4, 4, 9)
+    assert (OperatorWithFixedF().f_or_none, OperatorWithFixedF().f_or_zero, OperatorWithFixedF().min_senders) == (
+        4,
+        4,
+        9,
+    )
 
 
 @pytest.mark.parametrize("name", ["f_or_none", "f_or_zero"])

@@ -1,4 +1,4 @@
-"""Who counts in a round and which f holds: f malicious vectors never lead a result away, whatever honest ones do."""
+"""Missing and rejected updates: the result stays bounded under f attackers, however many honest senders fail."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from byzflow.rows import Shifted
 from tests.tiers import weekly_case
 
 F, N, D = 2, 11, 5
-ROBUST = (
+ROBUST_SPECS = (
     "arc | caf", "caf", "median", "trimmed_mean", "meamed", "phocas", "winsorized_mean", "krum", "multi_krum", "bulyan",
     "geometric_median", "medoid", "mda", "mva", "smea", "faba", "nnm | trimmed_mean", "arc | nnm | geometric_median",
     "bucketing(s=1) | median", "layerwise(rule=trimmed_mean(f=2))", "auto", ADVISED["server"],
@@ -39,24 +39,26 @@ ATTACKS = {
 }
 
 
-def honest_vectors(n: int) -> Tensor:
+def draw_honest_vectors(n: int) -> Tensor:
     return 1 + torch.randn(n, D, generator=torch.Generator().manual_seed(n), dtype=torch.float64) / 50
 
 
 @pytest.mark.parametrize("accident", ["silent", "NaN", weekly_case("one Inf")])
-@pytest.mark.parametrize("aggregator", ROBUST)
+@pytest.mark.parametrize("aggregator", ROBUST_SPECS)
 def test_the_result_stays_between_the_honest_vectors_and_no_change(aggregator: str, accident: str) -> None:
     operator = byzflow.parse(aggregator, f=F)
     for attack, broken in itertools.product(ATTACKS, range(N - F + 1)):
-        honest = honest_vectors(N - F)
-        lies = ATTACKS[attack](honest)
+        honest = draw_honest_vectors(N - F)
+        malicious = ATTACKS[attack](honest)
         usable = honest[broken:]
         if accident == "silent":
-            rows, missing = torch.cat([lies, usable]), broken
+            rows, missing = torch.cat([malicious, usable]), broken
         else:
-            spoilt = honest[:broken].clone()
-            spoilt[:, 1 if accident == "one Inf" else slice(None)] = torch.inf if accident == "one Inf" else torch.nan
-            rows, missing = torch.cat([lies, spoilt, usable]), 0
+            corrupt_rows = honest[:broken].clone()
+            corrupt_rows[:, 1 if accident == "one Inf" else slice(None)] = (
+                torch.inf if accident == "one Inf" else torch.nan
+            )
+            rows, missing = torch.cat([malicious, corrupt_rows, usable]), 0
         result = aggregate_round(operator, rows, missing)
         case = f"{aggregator}, {attack}, {broken} {accident}: {result.value}"
         assert result.value.min() > -0.5, case  # some aggregators leave the hull a little, by their own bound
@@ -68,20 +70,20 @@ def test_the_result_stays_between_the_honest_vectors_and_no_change(aggregator: s
 
 
 def test_a_row_that_is_not_finite_does_not_make_room_for_two_malicious_ones() -> None:
-    rows = torch.cat([honest_vectors(8), torch.full((2, D), -1e6, dtype=torch.float64)])
+    rows = torch.cat([draw_honest_vectors(8), torch.full((2, D), -1e6, dtype=torch.float64)])
     rows[0, 0] = torch.nan
     assert abs(byzflow.aggregate("trimmed_mean", rows, f=2) - 1).max() < 0.1
 
 
 def test_three_participants_of_which_one_never_answers_still_train() -> None:
-    result = aggregate_round(resolve_aggregator(f=1), honest_vectors(2), missing=1)
+    result = aggregate_round(resolve_aggregator(f=1), draw_honest_vectors(2), missing=1)
     assert result.value.min() > 0
     assert result.votes == 1
 
 
 def test_a_node_of_a_graph_votes_by_its_own_vector() -> None:
-    own, lie = torch.ones(D), torch.full((D,), 1e6)
-    result = aggregate_round(byzflow.parse("median", f=1), [own, lie], missing=3, neutral="own")
+    own, malicious = torch.ones(D), torch.full((D,), 1e6)
+    result = aggregate_round(byzflow.parse("median", f=1), [own, malicious], missing=3, neutral="own")
     assert torch.equal(result.value, own)
     assert result.votes == 1
     assert result.weights is not None
@@ -105,11 +107,11 @@ def test_a_round_without_a_usable_vector_is_an_error_and_so_is_an_f_that_was_nev
 
 def test_per_row_state_follows_its_rows() -> None:
     operator = byzflow.parse("foolsgold")
-    rows = honest_vectors(4)
+    rows = draw_honest_vectors(4)
     rows[1] = torch.nan
     state = aggregate_round(operator, rows, missing=2).state
-    again = aggregate_round(operator, honest_vectors(4), extras=state)
-    assert torch.isfinite(again.value).all()
+    next_result = aggregate_round(operator, draw_honest_vectors(4), extras=state)
+    assert torch.isfinite(next_result.value).all()
 
 
 def test_the_default_and_settings_that_protect_nobody() -> None:
@@ -155,7 +157,7 @@ def test_claimed_weights_are_capped_and_never_fail_a_round() -> None:
     for claims in ([1, 1, 1, 1e9, 5], [1, 1, 1e-300, 1, 1e300], [0, 0, 0, 0, 7], [0, 0, 0, 0, 0]):
         weights = cap_weights(claims, 2)
         assert 2 * np.sort(weights)[-2:].sum() < weights.sum()
-        rows = torch.cat([honest_vectors(3), torch.full((2, D), -1e6, dtype=torch.float64)])
+        rows = torch.cat([draw_honest_vectors(3), torch.full((2, D), -1e6, dtype=torch.float64)])
         for aggregator in ("geometric_median", "median", "arc | caf"):
             value = aggregate_round(byzflow.parse(aggregator, f=2), rows, extras={"sample_weights": claims}).value
             assert value.min() > -2, (aggregator, claims)
@@ -163,7 +165,7 @@ def test_claimed_weights_are_capped_and_never_fail_a_round() -> None:
 
 
 def test_caf_with_equal_weights_is_caf_without() -> None:
-    rows = torch.cat([honest_vectors(7), torch.full((2, D), 3.0, dtype=torch.float64)])
+    rows = torch.cat([draw_honest_vectors(7), torch.full((2, D), 3.0, dtype=torch.float64)])
     caf = byzflow.parse("caf", f=2)
     torch.testing.assert_close(caf(rows, sample_weights=torch.full((9,), 7.0)), caf(rows))
 
@@ -182,5 +184,5 @@ def test_a_rejection_common_to_all_is_found() -> None:
 
 
 def test_a_lasting_condition_is_logged_at_growing_intervals() -> None:
-    repeats = LogBackoff()
-    assert [i for i in range(1, 20) if repeats.should_log("node 3")] == [1, 2, 4, 8, 16]
+    backoff = LogBackoff()
+    assert [i for i in range(1, 20) if backoff.should_log("node 3")] == [1, 2, 4, 8, 16]

@@ -1,4 +1,4 @@
-"""The paths that the passes can take: compiled kernels, torch operations, a GPU. All give the same."""
+"""The compiled kernels, the torch fallback and the GPU give the same results."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ needs_gpu = pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU her
 SPECS = ["median", "meamed", "winsorized_mean", "krum", "nnm", "nnm | trimmed_mean", "bulyan", "arc | geometric_median"]
 
 
-def rows(n: int, d: int, dtype: torch.dtype = torch.float32, seed: int = 0) -> list[torch.Tensor]:
+def draw_rows(n: int, d: int, dtype: torch.dtype = torch.float32, seed: int = 0) -> list[torch.Tensor]:
     return list(torch.randn(n, d, generator=torch.Generator().manual_seed(seed)).to(dtype))
 
 
 @contextmanager
-def threads(count: int) -> Iterator[None]:
+def use_torch_threads(count: int) -> Iterator[None]:
     before = torch.get_num_threads()
     torch.set_num_threads(count)
     try:
@@ -41,7 +41,7 @@ def threads(count: int) -> Iterator[None]:
         torch.set_num_threads(before)
 
 
-def rules(n: int) -> list[RankMean]:
+def list_rank_rules(n: int) -> list[RankMean]:
     f = (n - 1) // 3
     nearest = NearestMean(*make_median_rule(n).ranks(n), n - f)
     return [make_median_rule(n), RankMean(f, n - f), ClampedMean(f, n - f), nearest, MeanPlusDeviation(0, 0, 0, -0.5)]
@@ -62,9 +62,9 @@ def test_a_pruned_network_sorts_the_ranks_that_are_needed(n: int) -> None:
 @needs_kernels
 def test_runs_that_are_merged_at_once_rank_any_number_of_rows() -> None:
     assert 4 in build_sorting_network(100, 49, 51, run_length=kernels.SORTED_RUN_ROWS)[:, 2]
-    draw = torch.Generator().manual_seed(0)
+    generator = torch.Generator().manual_seed(0)
     for n in (*range(17, 132), 255, 256, 257):
-        x = torch.randint(-200, 200, (n, 70), generator=draw).double()  # their sums are exact in any order
+        x = torch.randint(-200, 200, (n, 70), generator=generator).double()  # their sums are exact in any order
         for f in (1, n // 5, (n - 1) // 2):
             expected = x.sort(0).values[f : n - f].sum(0) / (n - 2 * f)
             assert torch.equal(byzflow.aggregate("trimmed_mean", x, f=f), expected), (n, f)
@@ -72,20 +72,20 @@ def test_runs_that_are_merged_at_once_rank_any_number_of_rows() -> None:
 
 def test_rows_whose_sum_overflows_are_finite() -> None:
     x = torch.full((7, 100), 3e38)
-    found = byzflow.parse("median").explain(x)
-    assert found.rejected == ()
-    assert torch.equal(found.value, x[0])
+    result = byzflow.parse("median").explain(x)
+    assert result.rejected == ()
+    assert torch.equal(result.value, x[0])
 
 
 @needs_kernels
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.float16, torch.bfloat16])
 @pytest.mark.parametrize(("n", "d"), [(1, 1), (2, 63), (7, 64), (10, 1000), (33, 129), (64, 300), (130, 70)])
 def test_kernels_rank_as_torch_does(n: int, d: int, dtype: torch.dtype) -> None:
-    x = rows(n, d, dtype)
-    for rule in rules(n):
-        (got,), bad = reduce_columns(Rows.of(x), rule, rule=rule)
+    x = draw_rows(n, d, dtype)
+    for rule in list_rank_rules(n):
+        (actual,), bad = reduce_columns(Rows.of(x), rule, rule=rule)
         expected = rule(torch.stack(x).to(torch.promote_types(dtype, torch.float32))).to(dtype)
-        torch.testing.assert_close(got[0], expected, rtol=2 * torch.finfo(dtype).eps, atol=1e-12)
+        torch.testing.assert_close(actual[0], expected, rtol=2 * torch.finfo(dtype).eps, atol=1e-12)
         assert not bad.any()
 
 
@@ -93,17 +93,19 @@ def test_kernels_rank_as_torch_does(n: int, d: int, dtype: torch.dtype) -> None:
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_the_gram_of_kernels_is_that_of_torch(dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch) -> None:
     for n, d in ((1, 5), (3, 1), (6, 700), (17, 513), (70, 300)):
-        x = Rows.of([1000 + row for row in rows(n, d, dtype)])
-        got, _ = compute_inner_products(x, [x.vector("center", torch.ones(d, dtype=dtype))])
+        x = Rows.of([1000 + row for row in draw_rows(n, d, dtype)])
+        actual, _ = compute_inner_products(x, [x.vector("center", torch.ones(d, dtype=dtype))])
         with monkeypatch.context() as context:
             context.setattr(kernels, "load_library", lambda: None)
             expected, _ = compute_inner_products(x, [x.vector("center", torch.ones(d, dtype=dtype))])
 
-        def distances(inner: torch.Tensor) -> torch.Tensor:
+        def compute_squared_distances(inner: torch.Tensor) -> torch.Tensor:
             return inner.diagonal()[:, None] + inner.diagonal() - 2 * inner
 
-        torch.testing.assert_close(distances(got), distances(expected), rtol=1e-12, atol=1e-6)
-        assert torch.equal(got, got.T)
+        torch.testing.assert_close(
+            compute_squared_distances(actual), compute_squared_distances(expected), rtol=1e-12, atol=1e-6
+        )
+        assert torch.equal(actual, actual.T)
 
 
 @needs_kernels
@@ -111,33 +113,35 @@ def test_kernels_find_rows_that_are_not_finite(monkeypatch: pytest.MonkeyPatch) 
     for value in (torch.nan, torch.inf, -torch.inf):
         for dtype in (torch.float32, torch.float64):
             for place in (0, 64, 199):
-                x = rows(9, 200, dtype)
+                x = draw_rows(9, 200, dtype)
                 x[4][place] = value
-                wanted = torch.arange(9) == 4
-                assert torch.equal(reduce_columns(Rows.of(x), make_median_rule(9), rule=make_median_rule(9))[1], wanted)
+                expected = torch.arange(9) == 4
+                assert torch.equal(
+                    reduce_columns(Rows.of(x), make_median_rule(9), rule=make_median_rule(9))[1], expected
+                )
                 inner, bad = compute_inner_products(Rows.of(x), [])
-                assert torch.equal(bad, wanted)
+                assert torch.equal(bad, expected)
                 assert torch.isfinite(inner).all()
 
 
 @needs_kernels
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_threads_and_where_they_cut_do_not_matter(dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch) -> None:
-    x = rows(12, 100_003, dtype)
+    x = draw_rows(12, 100_003, dtype)
     mixing = torch.rand(12, 12, generator=torch.Generator().manual_seed(1), dtype=torch.float64)
 
-    def results() -> tuple[list[torch.Tensor], torch.Tensor]:
+    def compute_ranks_and_gram() -> tuple[list[torch.Tensor], torch.Tensor]:
         source = Rows.of(x)
-        ranked = [reduce_columns(source, rule, rule=rule)[0][0][0] for rule in rules(12)]
+        ranked = [reduce_columns(source, rule, rule=rule)[0][0][0] for rule in list_rank_rules(12)]
         return [*ranked, materialize_rows(Mixed([source], mixing))[5][0]], compute_inner_products(source, [])[0]
 
-    with threads(1):
-        ranked, inner = results()
+    with use_torch_threads(1):
+        ranked, inner = compute_ranks_and_gram()
     for count, split in ((2, 1 << 15), (2, 1000), (5, 777)):
         monkeypatch.setattr(kernels, "MIN_SPLIT_COORDINATES", split)
-        with threads(count):
-            again, inner_again = results()
-        assert all(torch.equal(a, b) for a, b in zip(ranked, again, strict=True))
+        with use_torch_threads(count):
+            ranked_again, inner_again = compute_ranks_and_gram()
+        assert all(torch.equal(a, b) for a, b in zip(ranked, ranked_again, strict=True))
         torch.testing.assert_close(inner_again, inner, rtol=1e-12, atol=1e-12 * float(inner.max()))
 
 
@@ -186,7 +190,7 @@ def test_the_environment_selects_the_kernels(monkeypatch: pytest.MonkeyPatch) ->
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16, torch.float16])
 @pytest.mark.parametrize("spec", SPECS)
 def test_a_gpu_gives_the_same(spec: str, dtype: torch.dtype) -> None:
-    x = torch.stack(rows(12, 70_000, dtype))
+    x = torch.stack(draw_rows(12, 70_000, dtype))
     value = byzflow.aggregate(spec, x.cuda(), f=2)
     assert value.is_cuda
     torch.testing.assert_close(value.cpu(), byzflow.aggregate(spec, x, f=2))
@@ -195,7 +199,7 @@ def test_a_gpu_gives_the_same(spec: str, dtype: torch.dtype) -> None:
 @needs_gpu
 def test_the_gpu_kernels_are_there_and_find_nan() -> None:
     assert cuda.describe_device_kernels(torch.device("cuda")).startswith("Triton")
-    x = torch.stack(rows(12, 70_000))
+    x = torch.stack(draw_rows(12, 70_000))
     x[3, 69_999] = torch.nan
     for spec in ("median", "krum"):
         assert byzflow.parse(spec, f=2).explain(x.cuda()).rejected == (3,)
@@ -203,14 +207,16 @@ def test_the_gpu_kernels_are_there_and_find_nan() -> None:
 
 def test_the_plan_lists_passes_and_bytes() -> None:
     chain = byzflow.parse("arc | nnm | trimmed_mean", f=2).plan(10, 1_000_000)
-    assert [each.what for each in chain.passes] == ["Gram of 10 rows", "mix into 10 and rank"]
+    assert [data_pass.what for data_pass in chain.passes] == ["Gram of 10 rows", "mix into 10 and rank"]
     assert chain.passes[0].bytes == 40_000_000
     assert chain.milliseconds > 0
     assert "mix into 10 and rank" in str(chain)
-    assert [each.what for each in byzflow.parse("median").plan(10, 1000).passes] == ["rank"]
+    assert [data_pass.what for data_pass in byzflow.parse("median").plan(10, 1000).passes] == ["rank"]
     assert len(byzflow.parse("aksel", f=2).plan(10, 1000).passes) == 3
     slow, fast = (byzflow.parse(name, f=2).plan(10, 10**6) for name in ("fed_rdf", "trimmed_mean"))
-    assert sum(each.milliseconds for each in slow.passes) > 5 * sum(each.milliseconds for each in fast.passes)
+    assert sum(data_pass.milliseconds for data_pass in slow.passes) > 5 * sum(
+        data_pass.milliseconds for data_pass in fast.passes
+    )
     with pytest.raises(ByzflowError, match="needs at least 7 senders"):
         byzflow.parse("krum", f=2).plan(6, 1000)
 
@@ -218,7 +224,7 @@ def test_the_plan_lists_passes_and_bytes() -> None:
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
 def test_norms_are_measured_without_the_products(dtype: torch.dtype) -> None:
     for n, d in ((1, 1), (5, 31), (7, 64), (3, 1000)):
-        x = rows(n, d, dtype)
+        x = draw_rows(n, d, dtype)
         inner, bad = compute_gram_diagonal(Rows.of(x))
         torch.testing.assert_close(inner.diagonal()[:n], torch.stack(x).double().square().sum(1))
         assert not bad.any()
@@ -240,14 +246,14 @@ def test_a_rule_that_declares_norms_may_not_ask_for_distances() -> None:
 
 @pytest.mark.parametrize("spec", ["mean", "cge", "clipping(c=3)", "arc", "normalize", "bucketing", "arc | median"])
 def test_with_norms_alone_the_result_is_the_same(spec: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    x = torch.stack(rows(9, 400))
+    x = torch.stack(draw_rows(9, 400))
     x[2, 5] = torch.nan
-    light = byzflow.parse(spec, f=2).explain(x)
+    with_norms = byzflow.parse(spec, f=2).explain(x)
     monkeypatch.setattr("byzflow.engine.execute.needs_norms_at_most", lambda operator: False)
     whole = byzflow.parse(spec, f=2).explain(x)
-    torch.testing.assert_close(light.value, whole.value)
-    torch.testing.assert_close(light.weights, whole.weights)
-    assert light.rejected == whole.rejected == (2,)
+    torch.testing.assert_close(with_norms.value, whole.value)
+    torch.testing.assert_close(with_norms.weights, whole.weights)
+    assert with_norms.rejected == whole.rejected == (2,)
 
 
 @pytest.mark.parametrize("spec", ["median", "meamed"])
@@ -265,17 +271,17 @@ def test_more_rows_than_kernels_take_go_by_torch(spec: str) -> None:
 def test_each_length_of_a_run_ranks_as_torch_does(n: int, dtype: torch.dtype) -> None:
     """Networks are made for some lengths; the others are filled up, and what is beyond one run is merged."""
     for d in (1, 15, 16, 17, 63, 64, 65):
-        plain = torch.stack(rows(n, d, dtype, seed=n))
+        plain = torch.stack(draw_rows(n, d, dtype, seed=n))
         ties = plain.round()
         huge = plain.clone()
         huge[n // 2] = 1e30
         huge[0, ::2] = -torch.finfo(torch.float32).max
         huge[-1, ::3] = torch.finfo(torch.float32).max
-        for x, rule in ((x, rule) for x in (plain, ties, huge) for rule in rules(n)):
-            (got,), bad = reduce_columns(Rows.of(list(x)), rule, rule=rule)
+        for x, rule in ((x, rule) for x in (plain, ties, huge) for rule in list_rank_rules(n)):
+            (actual,), bad = reduce_columns(Rows.of(list(x)), rule, rule=rule)
             expected = rule(x)
             scale = float(expected.abs().max())
-            torch.testing.assert_close(got[0].double(), expected, rtol=torch.finfo(dtype).eps, atol=1e-15 * scale)
+            torch.testing.assert_close(actual[0].double(), expected, rtol=torch.finfo(dtype).eps, atol=1e-15 * scale)
             assert not bad.any()
 
 
@@ -285,7 +291,7 @@ def test_each_length_of_a_run_ranks_as_torch_does(n: int, dtype: torch.dtype) ->
 def test_each_row_that_is_not_finite_is_found(n: int, dtype: torch.dtype) -> None:
     for k in {0, n // 2, n - 1}:
         for place, value in ((0, torch.nan), (15, -torch.inf), (64, torch.inf), (69, -torch.nan)):
-            x = rows(n, 70, dtype)
+            x = draw_rows(n, 70, dtype)
             x[k][place] = value
             _, bad = reduce_columns(Rows.of(x), make_median_rule(n), rule=make_median_rule(n))
             assert bad.tolist() == [i == k for i in range(n)]
@@ -294,12 +300,12 @@ def test_each_row_that_is_not_finite_is_found(n: int, dtype: torch.dtype) -> Non
 @needs_kernels
 @pytest.mark.parametrize("n", [3, 10, 31, 70])
 def test_a_column_ranks_alike_at_any_position(n: int) -> None:
-    x = torch.stack(rows(n, 300))
-    for rule in rules(n):
+    x = torch.stack(draw_rows(n, 300))
+    for rule in list_rank_rules(n):
         (whole,), _ = reduce_columns(Rows.of(x), rule, rule=rule)
         for a, b in ((0, 1), (5, 205), (63, 64), (100, 300), (299, 300)):
-            (got,), _ = reduce_columns(Rows.of([row[a:b] for row in x]), rule, rule=rule)
-            assert torch.equal(got[0], whole[0][a:b])
+            (actual,), _ = reduce_columns(Rows.of([row[a:b] for row in x]), rule, rule=rule)
+            assert torch.equal(actual[0], whole[0][a:b])
 
 
 @needs_kernels
@@ -307,14 +313,14 @@ def test_a_column_ranks_alike_at_any_position(n: int) -> None:
 def test_mixed_rows_are_ranked_as_their_values_are(n: int) -> None:
     mixing = torch.rand(n, 9, generator=torch.Generator().manual_seed(1), dtype=torch.float64)
     for d in (1, 63, 64, 65, 200):
-        mixed = Mixed([Rows.of(rows(9, d))], mixing)
+        mixed = Mixed([Rows.of(draw_rows(9, d))], mixing)
         values = torch.stack([answer[0] for answer in materialize_rows(mixed)])
-        for rule in rules(n):
-            (got,), _ = reduce_columns(mixed, rule, rule=rule)
-            torch.testing.assert_close(got[0], rule(values).float(), rtol=1e-6, atol=1e-6)
+        for rule in list_rank_rules(n):
+            (actual,), _ = reduce_columns(mixed, rule, rule=rule)
+            torch.testing.assert_close(actual[0], rule(values).float(), rtol=1e-6, atol=1e-6)
 
 
-def combined(x: torch.Tensor, mixing: torch.Tensor) -> torch.Tensor:
+def combine_rows(x: torch.Tensor, mixing: torch.Tensor) -> torch.Tensor:
     return torch.stack([answer[0] for answer in materialize_rows(Mixed([Rows.of(list(x))], mixing))])
 
 
@@ -326,27 +332,27 @@ def test_combinations_on_both_paths(d: int, dtype: torch.dtype, monkeypatch: pyt
     x = torch.randn(13, d, generator=generator).to(dtype)
     dense = torch.rand(11, 13, generator=generator, dtype=torch.float64)
     sparse = torch.diag(dense[0, :11]) @ torch.eye(11, 13, dtype=torch.float64)
-    some = dense * (torch.rand(11, 13, generator=generator) < 0.5)
-    for mixing in (dense, sparse, some, dense[:1], some[:1], sparse[:1], torch.zeros_like(dense)):
-        fast = combined(x, mixing)
+    half_dense = dense * (torch.rand(11, 13, generator=generator) < 0.5)
+    for mixing in (dense, sparse, half_dense, dense[:1], half_dense[:1], sparse[:1], torch.zeros_like(dense)):
+        fast = combine_rows(x, mixing)
         with monkeypatch.context() as context:
             context.setattr(kernels, "load_library", lambda: None)
-            expected = combined(x, mixing)
+            expected = combine_rows(x, mixing)
         tolerance = {torch.bfloat16: 1e-2, torch.float32: 1e-6, torch.float64: 1e-12}[dtype]
         torch.testing.assert_close(fast, expected, rtol=tolerance, atol=tolerance)
 
 
 @needs_kernels
-@pytest.mark.parametrize("odd", [torch.nan, torch.inf, -torch.inf, 1e30])
-def test_a_row_that_is_kept_touches_only_its_own_combinations(odd: float) -> None:
+@pytest.mark.parametrize("extreme", [torch.nan, torch.inf, -torch.inf, 1e30])
+def test_a_row_that_is_kept_touches_only_its_own_combinations(extreme: float) -> None:
     x = torch.randn(6, 3000, generator=torch.Generator().manual_seed(2))
-    x[4, 2999] = odd
+    x[4, 2999] = extreme
     for mixing in (torch.ones(6, 6, dtype=torch.float64).tril(), torch.eye(6, dtype=torch.float64)):
-        fast = combined(x, mixing)
+        fast = combine_rows(x, mixing)
         clean = mixing[:, 4] == 0
         torch.testing.assert_close(fast[clean], (mixing @ x.double().nan_to_num())[clean].float())
         assert not clean.all()
-        assert fast[~clean].isfinite().all() == (odd == 1e30)
+        assert fast[~clean].isfinite().all() == (extreme == 1e30)
 
 
 @needs_kernels
@@ -385,16 +391,16 @@ def test_the_reference_is_found_at_every_scale(scale: float) -> None:
     torch.testing.assert_close(Gram(inner, 9).squared_distances[1, 2:] / scale**2, exact / scale**2)
 
 
-@pytest.mark.parametrize("odd", [torch.nan, torch.inf])
+@pytest.mark.parametrize("extreme", [torch.nan, torch.inf])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.float16])
-def test_the_mean_finds_rows_that_are_not_finite(odd: float, dtype: torch.dtype) -> None:
+def test_the_mean_finds_rows_that_are_not_finite(extreme: float, dtype: torch.dtype) -> None:
     x = torch.randn(5, 3000, generator=torch.Generator().manual_seed(5)).to(dtype)
-    x[3, 1234] = odd
+    x[3, 1234] = extreme
     for weights in (None, [1.0, 1.0, 1.0, 0.0, 1.0], [1.0, 2.0, 3.0, 4.0, 5.0]):
         extras = {} if weights is None else {"sample_weights": torch.tensor(weights, dtype=torch.float64)}
-        found = byzflow.parse("mean").explain(x, **extras)
-        assert found.rejected == (3,)
-        assert found.value.isfinite().all()
+        result = byzflow.parse("mean").explain(x, **extras)
+        assert result.rejected == (3,)
+        assert result.value.isfinite().all()
     with pytest.raises(NonFiniteRows, match="row 3 holds"):
         byzflow.parse("mean")(x, nonfinite="raise")
 
@@ -403,27 +409,27 @@ def test_the_mean_finds_rows_that_are_not_finite(odd: float, dtype: torch.dtype)
 @pytest.mark.parametrize("before", ["", "nnm |", "arc |", "arc | nnm |"])
 @pytest.mark.parametrize("last", ["krum", "multi_krum", "geometric_median", "caf", "median", "phocas", "mean", "cge"])
 def test_few_coordinates_give_the_same_as_many(before, last, dtype, monkeypatch: pytest.MonkeyPatch) -> None:
-    operator, x = byzflow.parse(before + last, f=2), rows(9, 70, dtype)
+    operator, x = byzflow.parse(before + last, f=2), draw_rows(9, 70, dtype)
     short = operator.explain(x)
     monkeypatch.setattr("byzflow.engine.short_call.MAX_ELEMENTS", 0)
     usual = operator.explain(x)
     for name in ("value", "weights", "distances", "operator", "n", "rejected", "state"):
-        ours, expected = getattr(short, name), getattr(usual, name)
-        assert torch.equal(ours, expected) if isinstance(expected, torch.Tensor) else ours == expected, name
+        actual, expected = getattr(short, name), getattr(usual, name)
+        assert torch.equal(actual, expected) if isinstance(expected, torch.Tensor) else actual == expected, name
 
 
 @needs_kernels
-@pytest.mark.parametrize("odd", [0.0, 1e30, math.inf, math.nan])
+@pytest.mark.parametrize("extreme", [0.0, 1e30, math.inf, math.nan])
 @pytest.mark.parametrize("first", ["nnm(f=2)", "arc(f=2)", "clipping(c=5)", "bucketing(s=2)"])
 def test_mixing_by_differences_gives_the_result_of_all_products(
-    first: str, odd: float, monkeypatch: pytest.MonkeyPatch
+    first: str, extreme: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Large rows are mixed by what the lines of weights have in common; here small ones are, too."""
-    given = rows(12, 3001)
-    given[3][77] += odd
-    plain = byzflow.parse(f"{first} | trimmed_mean(f=2)").explain(given)
+    rows = draw_rows(12, 3001)
+    rows[3][77] += extreme
+    plain = byzflow.parse(f"{first} | trimmed_mean(f=2)").explain(rows)
     monkeypatch.setattr(kernels, "MIN_SPARSE_PRODUCTS", 0)
-    quick = byzflow.parse(f"{first} | trimmed_mean(f=2)").explain(given)
+    quick = byzflow.parse(f"{first} | trimmed_mean(f=2)").explain(rows)
     torch.testing.assert_close(quick.value, plain.value, rtol=1e-6, atol=1e-6)
     assert quick.rejected == plain.rejected
 
@@ -433,12 +439,12 @@ def test_mixing_by_differences_gives_the_result_of_all_products(
 @pytest.mark.parametrize("n", [33, 100, 230])
 @pytest.mark.parametrize("spec", ["arc | caf", "nnm | caf", "arc | nnm | geometric_median"])
 def test_weights_have_the_same_bits_on_any_number_of_threads(spec: str, n: int) -> None:
-    operator, x, found = byzflow.parse(spec, f=n // 5), rows(n, 500, torch.float64), []
+    operator, x, weights = byzflow.parse(spec, f=n // 5), draw_rows(n, 500, torch.float64), []
     for count in (1, 2):
-        with threads(count):
-            found.append(operator.explain(x).weights)
+        with use_torch_threads(count):
+            weights.append(operator.explain(x).weights)
             assert f"mkl_get_max_threads() : {count}" in torch.__config__.parallel_info()
-    assert torch.equal(*found)
+    assert torch.equal(*weights)
 
 
 def test_earlier_ledgers_are_checked_with_the_threads_that_they_had(monkeypatch: pytest.MonkeyPatch) -> None:

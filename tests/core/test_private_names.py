@@ -1,4 +1,4 @@
-"""Private names of other libraries stand in one file each, and the installed libraries have them."""
+"""Each library's private names are used in one module only, and exist in the installed version."""
 
 import ast
 import re
@@ -13,11 +13,14 @@ import torch
 from byzflow.common import private_names, torch_internals
 from byzflow.common.private_names import PrivateNames, check_private_names, list_used_names
 from byzflow.errors import ByzflowError
-from tests.core.test_layout import list_nodes, read_sources
+from tests.core.test_layout import list_ast_nodes, read_sources
 
-HOMES = ("byzflow.common.torch_internals", *(f"byzflow_{name}.internals" for name in ("lightning", "flower", "ray")))
-OF_PYTHON = {"_asdict", "_base_executable", "_codecs", "_exit", "_fields", "_getframe", "_replace"}
-NOT_OF_LIBRARIES = {
+INTERNALS_MODULES = (
+    "byzflow.common.torch_internals",
+    *(f"byzflow_{name}.internals" for name in ("lightning", "flower", "ray")),
+)
+STDLIB_PRIVATE_NAMES = {"_asdict", "_base_executable", "_codecs", "_exit", "_fields", "_getframe", "_replace"}
+OWN_PRIVATE_NAMES = {
     "byzflow.actors.conformance": {"_inside"},  # a method of its own test object
     "byzflow.aggregation.absent_senders": {"_lasting_state"},  # these three read declarations of Operator
     "byzflow.aggregation.exclusion": {"_damping_state", "_harm_state", "_lasting_state", "_report_server_loss"},
@@ -61,7 +64,7 @@ NOT_OF_LIBRARIES = {
     "byzflow_lightning.reducer.faults.fault_log": {"_excuses", "_padded_rejections", "_padded_steps"},
     "byzflow_lightning.reducer.faults.reduction_monitor": {"_excuses"},
 }  # fmt: skip
-IN_OLD_PICKLES = {
+OLD_PICKLE_NAMES = {
     "byzflow.actors.mailbox": {"_each", "_kept", "_taken"},
     "byzflow.common.renamed": {"_LegacyAdapter", "_LoaderBatches", "_Place", "_Translated", "_ViewLocation"},
     "byzflow.federation.nodes": {"_against", "_lies", "_step"},
@@ -79,9 +82,9 @@ def is_private(name):
 
 
 @cache
-def read_names(code):
+def parse_private_names(code):
     """Return the private names that code defines, those that it uses on `self`, and those that it uses otherwise."""
-    nodes, defined, on_self, elsewhere = list_nodes(code), set(), set(), set()
+    nodes, defined, on_self, elsewhere = list_ast_nodes(code), set(), set(), set()
     suffixes = {part for node in nodes if isinstance(node, ast.JoinedStr) for part in node.values[1:]}
     for node in nodes:
         match node:
@@ -103,20 +106,27 @@ def read_names(code):
 
 def find_foreign_names(sources, modules):
     """Return the private names that a module uses and does not define. Those on `self` may come from any base."""
-    own_names = set().union(*(read_names(code)[0] for module, code in sources.items() if module not in HOMES))
-    listed = set().union(*(read_names(sources[home])[2] for home in HOMES))
+    own_names = set().union(
+        *(parse_private_names(code)[0] for module, code in sources.items() if module not in INTERNALS_MODULES)
+    )
+    listed = set().union(*(parse_private_names(sources[internals_module])[2] for internals_module in INTERNALS_MODULES))
     foreign = {}
     for module in modules:
-        defined, on_self, elsewhere = read_names(sources[module])
-        known = (defined - listed) | OF_PYTHON | NOT_OF_LIBRARIES.get(module, set()) | IN_OLD_PICKLES.get(module, set())
+        defined, on_self, elsewhere = parse_private_names(sources[module])
+        known = (
+            (defined - listed)
+            | STDLIB_PRIVATE_NAMES
+            | OWN_PRIVATE_NAMES.get(module, set())
+            | OLD_PICKLE_NAMES.get(module, set())
+        )
         if names := (on_self - own_names) | (elsewhere - known):
             foreign[module] = names
     return foreign
 
 
-def list_entries(home):
-    internals = import_module(home)
-    if home != "byzflow_lightning.internals":
+def list_private_name_entries(internals_module):
+    internals = import_module(internals_module)
+    if internals_module != "byzflow_lightning.internals":
         return list(internals.PRIVATE_NAMES)
     packages = import_module("byzflow_lightning.packages").INSTALLED_PACKAGES
     return [*internals.TORCHMETRICS_NAMES, *(e for name in packages for e in internals.list_private_names(name))]
@@ -125,7 +135,7 @@ def list_entries(home):
 @pytest.mark.timeout(300)  # it parses the whole source, also for the tests after it
 def test_no_other_file_uses_a_private_name_of_a_library():
     sources = read_sources()
-    assert find_foreign_names(sources, sources.keys() - set(HOMES)) == {}
+    assert find_foreign_names(sources, sources.keys() - set(INTERNALS_MODULES)) == {}
 
 
 @pytest.mark.parametrize(
@@ -150,17 +160,17 @@ def test_a_private_name_is_found(code):
     assert find_foreign_names(read_sources() | {module: code}, [module])
 
 
-def find_overrides(kind):
+def find_private_overrides(kind):
     """Return the private names that byzflow's classes define or assign, and that a base from a library uses too."""
     libraries = ("torch.", "lightning", "pytorch_lightning.", "torchmetrics.", "flwr.", "ray.")
     foreign = {name for base in kind.__mro__ if base.__module__.startswith(libraries) for name in list_used_names(base)}
     overrides = set()
     for base in kind.__mro__ if foreign else ():
-        if base.__module__.startswith("byzflow") and base.__module__ not in HOMES:
+        if base.__module__.startswith("byzflow") and base.__module__ not in INTERNALS_MODULES:
             tree = ast.parse(read_sources().get(base.__module__, ""))
             for node in ast.walk(tree):
                 if isinstance(node, ast.ClassDef) and node.name == base.__name__:
-                    overrides |= read_names(ast.unparse(node))[0] & foreign
+                    overrides |= parse_private_names(ast.unparse(node))[0] & foreign
     return overrides
 
 
@@ -169,24 +179,24 @@ def test_no_subclass_overrides_a_private_name_of_its_base():
     modules = [name for name in read_sources() if name.startswith(("byzflow_flower.", "byzflow_lightning."))]
     modules = [import_module(name.removesuffix(".__init__")) for name in modules]
     classes = {kind for module in modules for kind in vars(module).values() if isinstance(kind, type)}
-    assert {kind: names for kind in classes if (names := find_overrides(kind))} == {}
+    assert {kind: names for kind in classes if (names := find_private_overrides(kind))} == {}
 
     peers = import_module("byzflow_lightning.peers.trainer_peer")
-    assert "_parameters" in find_overrides(type("Clash", (peers.TrainerPeer, torch.nn.Module), {}))
+    assert "_parameters" in find_private_overrides(type("Clash", (peers.TrainerPeer, torch.nn.Module), {}))
 
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")  # of the modules that are imported
-@pytest.mark.parametrize("home", HOMES)
-def test_the_table_has_each_name_of_its_file_and_the_library_has_them(home):
-    entries = list_entries(home)
+@pytest.mark.parametrize("internals_module", INTERNALS_MODULES)
+def test_the_table_has_each_name_of_its_file_and_the_library_has_them(internals_module):
+    entries = list_private_name_entries(internals_module)
     listed = {name for entry in entries for name in re.split("[ .:]", f"{entry.owner} {entry.names}")}
-    assert read_names(read_sources()[home])[2] - listed <= {torch_internals.TRAINER_ATTRIBUTE}
+    assert parse_private_names(read_sources()[internals_module])[2] - listed <= {torch_internals.TRAINER_ATTRIBUTE}
     check_private_names(entries, imports_optional=True)
 
 
 @pytest.fixture
-def library(monkeypatch):
+def fake_library(monkeypatch):
     class Loop:
         def __init__(self):
             self._restarting = False
@@ -197,7 +207,7 @@ def library(monkeypatch):
     private_names._check_entry.cache_clear()
 
 
-def test_names_of_instances_and_of_later_versions_pass(library):
+def test_names_of_instances_and_of_later_versions_pass(fake_library):
     check_private_names([PrivateNames("library:Loop", "_restarting"), PrivateNames("library", "_new", since=(2, 11))])
     check_private_names([PrivateNames("library.unused", "_name", is_optional=True)])
 
@@ -210,7 +220,7 @@ def test_names_of_instances_and_of_later_versions_pass(library):
         (PrivateNames("library._moved", "name"), "library._moved"),
     ],
 )
-def test_a_missing_name_is_one_line(library, entry, missing):
+def test_a_missing_name_is_one_line(fake_library, entry, missing):
     with pytest.raises(ByzflowError, match=rf"^library 2\.10\.1\+cpu has no {missing},.*upgrade byzflow.*\Z"):
         check_private_names([entry])
 

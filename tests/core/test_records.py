@@ -38,10 +38,10 @@ def test_lists_of_arrays() -> None:
 def test_operators_take_lists_of_arrays_too() -> None:
     """So autograd's results can be attacked, and a state can go from round to round."""
     rows = [[torch.full((2, 2), float(k)), torch.full((3,), float(-k))] for k in range(5)]
-    lies = byzflow.attack("sign_flip", rows, f=2)
-    assert [[leaf.shape for leaf in lie] for lie in lies] == [[(2, 2), (3,)]] * 2
-    first = byzflow.parse("momentum | median", f=1).explain([*rows, *lies])
-    second = byzflow.parse("momentum | median", f=1).explain([*rows, *lies], **first.state)
+    malicious = byzflow.attack("sign_flip", rows, f=2)
+    assert [[leaf.shape for leaf in update] for update in malicious] == [[(2, 2), (3,)]] * 2
+    first = byzflow.parse("momentum | median", f=1).explain([*rows, *malicious])
+    second = byzflow.parse("momentum | median", f=1).explain([*rows, *malicious], **first.state)
     assert isinstance(second.value, list)
     assert [leaf.shape for leaf in second.value] == [(2, 2), (3,)]
 
@@ -50,14 +50,14 @@ def test_flower_s_records() -> None:
     from flwr import app
 
     arrays = [app.ArrayRecord([np.full(3, float(k))]) for k in (1, 2, 3, 1e9)]
-    found = byzflow.aggregate("median", arrays)
-    assert isinstance(found, app.ArrayRecord)
-    assert found.to_numpy_ndarrays()[0].tolist() == [2.5] * 3
+    result = byzflow.aggregate("median", arrays)
+    assert isinstance(result, app.ArrayRecord)
+    assert result.to_numpy_ndarrays()[0].tolist() == [2.5] * 3
     metrics = [app.MetricRecord({"loss": value, "hist": [value, 1.0]}) for value in (0.5, 0.6, 0.7, 1e9)]
-    found = byzflow.aggregate("median", metrics)
-    assert isinstance(found, app.MetricRecord)
-    assert found["loss"] == pytest.approx(0.65)
-    assert found["hist"] == pytest.approx([0.65, 1.0])
+    result = byzflow.aggregate("median", metrics)
+    assert isinstance(result, app.MetricRecord)
+    assert result["loss"] == pytest.approx(0.65)
+    assert result["hist"] == pytest.approx([0.65, 1.0])
 
 
 def test_rows_that_do_not_fit_are_named() -> None:
@@ -71,7 +71,7 @@ def test_rows_that_do_not_fit_are_named() -> None:
         byzflow.aggregate("median", [[np.arange(2)], [np.arange(3)]])
 
 
-def keras_clients(n=10, malicious=2):
+def make_keras_clients(n=10, malicious=2):
     """Return the true kernel, and lists as Keras's `get_weights()`. The first clients reverse the kernel."""
     random = np.random.default_rng(0)
     kernel = 0.1 * random.normal(size=(8, 8))
@@ -84,7 +84,7 @@ def keras_clients(n=10, malicious=2):
     return kernel, clients
 
 
-def with_names(clients):
+def add_keras_names(clients):
     names = ("kernel", "bias", "gamma", "beta", "moving_mean:0", "moving_variance:0")
     return [dict(zip(names, client, strict=True)) for client in clients]
 
@@ -92,10 +92,10 @@ def with_names(clients):
 @pytest.mark.parametrize("aggregator", ["arc | caf", "krum", "geometric_median"])
 @pytest.mark.parametrize("kind", ["keras", "tensors", "torch", "record", "decimal keys"])
 def test_statistics_in_a_list_are_found_as_those_with_names(aggregator, kind):
-    kernel, clients = keras_clients()
+    kernel, clients = make_keras_clients()
     clients[0][5] = -clients[0][5]  # the first row cannot hide that these are variances
     clients[4][5][3] = 0.0  # a dead unit
-    expected = list(byzflow.aggregate(aggregator, with_names(clients), f=2).values())
+    expected = list(byzflow.aggregate(aggregator, add_keras_names(clients), f=2).values())
     convert = {
         "keras": list,
         "tensors": lambda arrays: [torch.from_numpy(array) for array in arrays],
@@ -105,15 +105,15 @@ def test_statistics_in_a_list_are_found_as_those_with_names(aggregator, kind):
     }[kind]
     result = byzflow.aggregate(aggregator, [convert(client) for client in clients], f=2)
     arrays = [*result.values()] if isinstance(result, Mapping) else result
-    for array, twin in zip(arrays, expected, strict=False):
-        np.testing.assert_array_equal(array if isinstance(array, np.ndarray) else array.numpy(), twin)
+    for array, expected_array in zip(arrays, expected, strict=False):
+        np.testing.assert_array_equal(array if isinstance(array, np.ndarray) else array.numpy(), expected_array)
     assert np.vdot(expected[0], kernel) > 0.9 * np.linalg.norm(expected[0]) * np.linalg.norm(kernel)
 
 
 def test_buffer_names_replace_the_guess():
-    _, clients = keras_clients()
+    _, clients = make_keras_clients()
     updates = [[*client[:5], client[5] - 48] for client in clients]  # no longer positive
-    named = byzflow.aggregate("krum", with_names(updates), f=2)
+    named = byzflow.aggregate("krum", add_keras_names(updates), f=2)
     np.testing.assert_array_equal(byzflow.aggregate("krum", updates, f=2, buffer_names=[4, 5])[0], named["kernel"])
     as_weights = byzflow.aggregate("krum", clients, f=2, buffer_names=())
     assert any(all(map(np.array_equal, as_weights, client)) for client in clients)
@@ -124,15 +124,15 @@ def test_buffer_names_replace_the_guess():
 
 
 def test_the_mean_averages_statistics_and_vectors_alone_are_weights():
-    _, clients = keras_clients()
+    _, clients = make_keras_clients()
     np.testing.assert_allclose(byzflow.aggregate("mean", clients)[5], np.mean([client[5] for client in clients], 0))
     vectors = [client[2:] for client in clients]
     assert any(all(map(np.array_equal, byzflow.aggregate("krum", vectors, f=2), client)) for client in vectors)
 
 
-@pytest.mark.parametrize("convert", [list, lambda client: with_names([client])[0]])
+@pytest.mark.parametrize("convert", [list, lambda client: add_keras_names([client])[0]])
 def test_a_centre_has_the_form_of_a_whole_model(convert):
-    _, clients = keras_clients()
+    _, clients = make_keras_clients()
     models = [convert(client) for client in clients]
     result = byzflow.aggregate("centered_clipping(tau=1e-9)", models, center=models[5])
     np.testing.assert_allclose(

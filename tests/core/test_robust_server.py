@@ -40,10 +40,10 @@ def test_the_order_of_arrival_changes_nothing():
     server = byzflow.RobustServer(f=2)
     for round, outcome in enumerate(expected):
         shuffled = random.Random(round).sample(SITES, len(SITES))
-        found = server.aggregate(draw_updates(round, shuffled, {"Lyon": -1}))
-        torch.testing.assert_close(found.value, outcome.value, rtol=0, atol=0)
-    assert list(found.excluded) == ["Lyon"]
-    assert found.weights["Lyon"] == 0
+        actual = server.aggregate(draw_updates(round, shuffled, {"Lyon": -1}))
+        torch.testing.assert_close(actual.value, outcome.value, rtol=0, atol=0)
+    assert list(actual.excluded) == ["Lyon"]
+    assert actual.weights["Lyon"] == 0
     assert byzflow.make_verdict(server).suspects == ["Lyon"]
 
 
@@ -56,7 +56,7 @@ def test_an_excluded_sender_gains_nothing_by_leaving(caplog):
 
 
 @pytest.mark.parametrize(
-    "spoil",
+    "corrupt",
     [
         lambda update: update | {"bias": update["bias"] * math.nan},
         lambda update: update | {"bias": update["bias"][:-1]},
@@ -68,9 +68,9 @@ def test_an_excluded_sender_gains_nothing_by_leaving(caplog):
     ids=["NaN", "shape", "missing array", "further array", "no mapping", "text"],
 )
 @pytest.mark.parametrize("trusted", [(), ["Graz"]])
-def test_a_malformed_update_is_rejected_also_if_it_is_first_or_trusted(spoil, trusted):
+def test_a_malformed_update_is_rejected_also_if_it_is_first_or_trusted(corrupt, trusted):
     updates = draw_updates(0)
-    outcome = byzflow.RobustServer(f=2, trusted_nodes=trusted).aggregate(updates | {"Graz": spoil(updates["Graz"])})
+    outcome = byzflow.RobustServer(f=2, trusted_nodes=trusted).aggregate(updates | {"Graz": corrupt(updates["Graz"])})
     assert list(outcome.rejected) == ["Graz"]
     assert sorted(outcome.weights) == list(SITES[1:])
     assert 0.8 < outcome.value["weight"].mean() < 1.2
@@ -116,9 +116,9 @@ def test_a_saved_state_continues_exactly_and_keeps_its_rule(monkeypatch):
     monkeypatch.setitem(ADVISED, "server", "median")
     resumed = byzflow.RobustServer(f=2)
     resumed.load_state_dict(torch.load(file, weights_only=True))
-    expected, found = (run_rounds(server, [4], scales={"Lyon": -1})[0] for server in (whole, resumed))
-    torch.testing.assert_close(found.value, expected.value, rtol=0, atol=0)
-    assert list(found.excluded) == ["Lyon"]
+    expected, actual = (run_rounds(server, [4], scales={"Lyon": -1})[0] for server in (whole, resumed))
+    torch.testing.assert_close(actual.value, expected.value, rtol=0, atol=0)
+    assert list(actual.excluded) == ["Lyon"]
 
 
 @pytest.mark.parametrize("state", [byzflow.RobustServer("krum", f=1).state_dict, dict, lambda: {"format": 10**6}])

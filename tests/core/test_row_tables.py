@@ -1,4 +1,4 @@
-"""The kernels read rows of 16 bits, models of many arrays and shifted rows where they lie."""
+"""The kernels read 16-bit rows, models of many arrays and shifted rows without copying them."""
 
 from __future__ import annotations
 
@@ -15,28 +15,28 @@ from byzflow.engine.stack import run_stack
 from byzflow.errors import RowsError
 from byzflow.ranks import make_median_rule
 from byzflow.rows import Mixed, Rows, Shifted
-from tests.core.test_paths import rules, threads
+from tests.core.test_paths import list_rank_rules, use_torch_threads
 
 pytestmark = pytest.mark.skipif(kernels.load_library() is None, reason="no compiled kernels here")
-halves = pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+parametrize_half_dtypes = pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 SPECS = ("arc | caf", "median", "phocas", "nnm | trimmed_mean", "krum", "cge", "mean", "nnm", "geometric_median")
 
 
-def draw(n, d, dtype=torch.float32, seed=0):
+def draw_rows(n, d, dtype=torch.float32, seed=0):
     return torch.randn(n, d, generator=torch.Generator().manual_seed(seed)).to(dtype)
 
 
-def cut(row, lengths):
+def split_into_layers(row, lengths):
     return {f"layer{k}": part.clone() for k, part in enumerate(row.split(lengths))}
 
 
 @pytest.fixture
-def no_tiles(monkeypatch):
+def forbidden_tile_copies(monkeypatch):
     monkeypatch.setattr(Rows, "tile", lambda *_: pytest.fail("a tile of the rows was copied"))
 
 
-@halves
-def test_every_number_of_16_bits_is_read_exactly(dtype, no_tiles) -> None:
+@parametrize_half_dtypes
+def test_every_number_of_16_bits_is_read_exactly(dtype, forbidden_tile_copies) -> None:
     numbers = torch.arange(-(1 << 15), 1 << 15).to(torch.int16).view(dtype)
     rows = Rows.of([torch.zeros(len(numbers))]).vectors("numbers", [numbers])
     for weight in (1.0, 0.5):
@@ -44,8 +44,8 @@ def test_every_number_of_16_bits_is_read_exactly(dtype, no_tiles) -> None:
         torch.testing.assert_close(wide, numbers.float() * weight, rtol=0, atol=0, equal_nan=True)
 
 
-@halves
-def test_results_are_rounded_as_torch_rounds(dtype, no_tiles) -> None:
+@parametrize_half_dtypes
+def test_results_are_rounded_as_torch_rounds(dtype, forbidden_tile_copies) -> None:
     exact = torch.arange(-(1 << 15), 1 << 15).to(torch.int16).view(dtype).float().view(torch.int32)
     half_step = 1 << (15 if dtype == torch.bfloat16 else 12)
     numbers = torch.cat([exact + offset for offset in (0, half_step - 1, half_step, half_step + 1)]).view(torch.float32)
@@ -55,61 +55,68 @@ def test_results_are_rounded_as_torch_rounds(dtype, no_tiles) -> None:
     torch.testing.assert_close(narrow, numbers.to(dtype), rtol=0, atol=0, equal_nan=True)
 
 
-@halves
+@parametrize_half_dtypes
 @pytest.mark.parametrize("n", [1, 2, 11, 16, 17, 33, 70])
-def test_16_bits_rank_as_their_float32_copy(n, dtype, no_tiles) -> None:
+def test_16_bits_rank_as_their_float32_copy(n, dtype, forbidden_tile_copies) -> None:
     for d in (1, 31, 64, 65, 200):
-        x = draw(n, d, dtype, seed=n)
+        x = draw_rows(n, d, dtype, seed=n)
         x[:, ::3] = x[:, ::3].round()  # ties, and zeros of both signs
         x[0, ::2], x[-1, ::5] = -torch.finfo(dtype).max, torch.finfo(dtype).max
         x[n // 2, ::7] = torch.finfo(dtype).smallest_normal / 4
-        for rule in rules(n):
+        for rule in list_rank_rules(n):
             ((narrow,),), bad = reduce_columns(Rows.of(x), rule, rule=rule)
             ((wide,),), _ = reduce_columns(Rows.of(x.float()), rule, rule=rule)
             assert torch.equal(narrow, wide.to(dtype))
             assert not bad.any()
 
 
-@halves
-@pytest.mark.parametrize("odd", [torch.nan, -torch.nan, torch.inf, -torch.inf])
+@parametrize_half_dtypes
+@pytest.mark.parametrize("nonfinite", [torch.nan, -torch.nan, torch.inf, -torch.inf])
 @pytest.mark.parametrize("n", [1, 5, 16, 19])
-def test_each_pass_finds_16_bits_that_are_not_finite(n, odd, dtype) -> None:
+def test_each_pass_finds_16_bits_that_are_not_finite(n, nonfinite, dtype) -> None:
     for k, place in ((0, 0), (n // 2, 100), (n - 1, 332)):
-        x, rule = draw(n, 333, dtype), make_median_rule(n)
-        x[k, place] = odd
+        x, rule = draw_rows(n, 333, dtype), make_median_rule(n)
+        x[k, place] = nonfinite
         rows = Rows.of(x)
         results = (reduce_columns(rows, rule, rule=rule), compute_inner_products(rows, []), compute_gram_diagonal(rows))
         assert [bad.nonzero().flatten().tolist() for _, bad in results] == 3 * [[k]]
 
 
-@halves
+@parametrize_half_dtypes
 @pytest.mark.parametrize("spec", SPECS)
 @pytest.mark.parametrize(("n", "d"), [(7, 1), (7, 333), (14, 40_001)])
-def test_16_bits_give_the_rounded_result_of_float32(spec, n, d, dtype, no_tiles) -> None:
-    operator, x = byzflow.parse(spec, f=2), draw(n, d, dtype)
+def test_16_bits_give_the_rounded_result_of_float32(spec, n, d, dtype, forbidden_tile_copies) -> None:
+    operator, x = byzflow.parse(spec, f=2), draw_rows(n, d, dtype)
     assert torch.equal(operator(x), operator(x.float()).to(dtype))
 
 
-@halves
-def test_a_centre_keeps_its_precision_beside_rows_of_16_bits(dtype, no_tiles) -> None:
-    operator, x, (center,) = byzflow.parse("centered_clipping(tau=3)"), draw(5, 700, dtype), draw(1, 700, seed=1)
+@parametrize_half_dtypes
+def test_a_centre_keeps_its_precision_beside_rows_of_16_bits(dtype, forbidden_tile_copies) -> None:
+    operator, x, (center,) = (
+        byzflow.parse("centered_clipping(tau=3)"),
+        draw_rows(5, 700, dtype),
+        draw_rows(1, 700, seed=1),
+    )
     assert torch.equal(operator(x, center=center), operator(x.float(), center=center).to(dtype))
 
 
-@halves
+@parametrize_half_dtypes
 @pytest.mark.parametrize("spec", ["arc | caf", "median", "nnm | trimmed_mean", "cge"])
 @pytest.mark.parametrize("d", [70, 900])
 def test_a_stack_of_16_bits_gives_the_results_of_single_calls(spec, d, dtype) -> None:
-    operator, x = byzflow.parse(spec, f=1), draw(15, d, dtype).view(3, 5, d)
+    operator, x = byzflow.parse(spec, f=1), draw_rows(15, d, dtype).view(3, 5, d)
     assert torch.equal(run_stack(operator, x).values, torch.stack([operator(problem) for problem in x]))
 
 
 @pytest.mark.parametrize("spec", ["arc | caf", "median", "nnm | trimmed_mean", "cge"])
-def test_a_model_of_several_dtypes_is_aggregated_as_one_vector(spec, no_tiles) -> None:
+def test_a_model_of_several_dtypes_is_aggregated_as_one_vector(spec, forbidden_tile_copies) -> None:
     lengths, dtypes = [0, 1, 300, 0, 64, 5000, 17, 0], [torch.float32, torch.bfloat16, torch.float16]
-    operator, x = byzflow.parse(spec, f=2), draw(9, sum(lengths)).mul(16).round()
-    models = [{name: part.to(dtypes[k % 3]) for k, (name, part) in enumerate(cut(row, lengths).items())} for row in x]
-    expected = cut(operator(x), lengths)
+    operator, x = byzflow.parse(spec, f=2), draw_rows(9, sum(lengths)).mul(16).round()
+    models = [
+        {name: part.to(dtypes[k % 3]) for k, (name, part) in enumerate(split_into_layers(row, lengths).items())}
+        for row in x
+    ]
+    expected = split_into_layers(operator(x), lengths)
     for name, part in operator(models).items():
         assert part.dtype == models[0][name].dtype
         torch.testing.assert_close(part, expected[name].to(part.dtype))
@@ -119,31 +126,31 @@ def test_a_model_of_several_dtypes_is_aggregated_as_one_vector(spec, no_tiles) -
 @pytest.mark.parametrize("spec", ["arc | caf", "median", "nnm | trimmed_mean", "cge"])
 def test_many_arrays_have_the_same_bits_on_any_number_of_threads(spec, dtype, monkeypatch) -> None:
     monkeypatch.setattr(kernels, "MIN_SPLIT_COORDINATES", 64)
-    lengths, found = [1000, 3, 0, 2500, 257] * 6, []
-    models = [cut(row, lengths) for row in draw(9, sum(lengths), dtype)]
+    lengths, results = [1000, 3, 0, 2500, 257] * 6, []
+    models = [split_into_layers(row, lengths) for row in draw_rows(9, sum(lengths), dtype)]
     for count in (1, 2, 5):
-        with threads(count):
+        with use_torch_threads(count):
             result = byzflow.parse(spec, f=2).explain(models)
-            found.append((torch.cat([*result.value.values()]).tolist(), result.weights.tolist()))
-    assert found[0] == found[1] == found[2]
+            results.append((torch.cat([*result.value.values()]).tolist(), result.weights.tolist()))
+    assert results[0] == results[1] == results[2]
 
 
 def test_all_arrays_of_a_model_take_one_call_of_a_kernel(monkeypatch) -> None:
     tables, compute_gram = [], kernels.compute_gram
-    monkeypatch.setattr(kernels, "compute_gram", lambda *given: tables.append(given[1]) or compute_gram(*given))
-    byzflow.aggregate("arc | caf", [cut(row, [10] * 200) for row in draw(5, 2000)], f=1)
+    monkeypatch.setattr(kernels, "compute_gram", lambda *args: tables.append(args[1]) or compute_gram(*args))
+    byzflow.aggregate("arc | caf", [split_into_layers(row, [10] * 200) for row in draw_rows(5, 2000)], f=1)
     assert [len(table.spans) for table in tables] == [200]
 
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.float16, torch.bfloat16])
 def test_shifted_rows_rank_as_their_differences(dtype) -> None:
-    x = draw(20, 333, dtype)
+    x = draw_rows(20, 333, dtype)
     x[4, 330], x[7, 0], x[19, 0] = torch.nan, torch.finfo(dtype).max, -torch.finfo(dtype).max
     wide = x.to(torch.promote_types(dtype, torch.float32))
-    for rule in rules(19):
-        ((found,),), bad = reduce_columns(Shifted(x[:19], x[19]), rule, rule=rule)
+    for rule in list_rank_rules(19):
+        ((actual,),), bad = reduce_columns(Shifted(x[:19], x[19]), rule, rule=rule)
         ((expected,),), expected_bad = reduce_columns(Rows.of(wide[:19] - wide[19]), rule, rule=rule)
-        assert torch.equal(found[1:330], expected[1:330].to(dtype))
+        assert torch.equal(actual[1:330], expected[1:330].to(dtype))
         assert torch.equal(bad, expected_bad)
         assert bad[4]
 
@@ -159,13 +166,13 @@ def test_shifted_rows_rank_as_their_differences(dtype) -> None:
     ],
 )
 def test_arrays_of_another_form_give_the_same_result(change) -> None:
-    models = [{"w": row[:12].view(3, 4), "scale": row[12]} for row in draw(5, 13)]
+    models = [{"w": row[:12].view(3, 4), "scale": row[12]} for row in draw_rows(5, 13)]
     assert all(isinstance(source, FlatArrays) for source in Rows.of(models).sources)
     changed = [*models[:4], {"scale": models[4]["scale"], "w": change(models[4]["w"])}]
     for others in (changed, [model | {"w": change(model["w"])} for model in models]):
         for spec in ("median", "arc | caf", "rlr(threshold=2)"):
-            found, expected = (byzflow.parse(spec, f=1)(rows) for rows in (others, models))
-            assert all(torch.equal(torch.as_tensor(found[name]), expected[name]) for name in expected)
+            actual, expected = (byzflow.parse(spec, f=1)(rows) for rows in (others, models))
+            assert all(torch.equal(torch.as_tensor(actual[name]), expected[name]) for name in expected)
 
 
 @pytest.mark.parametrize(
@@ -177,8 +184,8 @@ def test_an_array_that_does_not_fit_is_named(wrong, words) -> None:
         Rows.of([{"w": torch.ones(4)}, {"w": torch.ones(4)}, {"w": wrong}])
 
 
-@halves
+@parametrize_half_dtypes
 def test_earlier_ledgers_are_checked_with_the_tiles_that_they_had(dtype) -> None:
-    rows = Rows.of([cut(row, [50_000, 10]) for row in draw(4, 50_010, dtype)])
+    rows = Rows.of([split_into_layers(row, [50_000, 10]) for row in draw_rows(4, 50_010, dtype)])
     spans = [[*table.spans] for table in iter_row_tables([rows], rows.layout, sum_order=3)]
     assert spans == [[(0, 0, 32_768)], [(0, 32_768, 50_000)], [(1, 0, 10)]]

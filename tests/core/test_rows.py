@@ -94,8 +94,8 @@ def test_more_dimensions() -> None:
 
 def test_tiles_cover_every_coordinate_once() -> None:
     rows = Rows.of([{"a": torch.arange(7.0), "b": torch.empty(0), "c": torch.arange(7.0, 10.0)}])
-    seen = torch.cat([rows.tile(span)[0] for span in rows.layout.spans(3)])
-    assert torch.equal(seen, torch.arange(10.0))
+    coordinates = torch.cat([rows.tile(span)[0] for span in rows.layout.spans(3)])
+    assert torch.equal(coordinates, torch.arange(10.0))
 
 
 def test_a_vector_that_does_not_fit_is_named() -> None:

@@ -28,23 +28,23 @@ from byzflow.ledger import Ledger, check
 from byzflow_flower.audit.file import append_audit, prepare_audit_file, read_audits
 from tests.released.releases import FOLDER as RELEASED
 
-ODD = "\x1b]0;title\x07\x9b2J\u202e[/odd]"
-CLASSES = ("ill", "well", f"{ODD}x")
+CONTROL_TEXT = "\x1b]0;title\x07\x9b2J\u202e[/odd]"
+CLASSES = ("ill", "well", f"{CONTROL_TEXT}x")
 TABLE = "age,outcome\n" + "".join(f"{20 + k * 7 % 61}.5,{CLASSES[k % 3]}\n" for k in range(120))
-RUN = 'federation.rounds = 1\ndata = {name = "table.csv", label = "outcome"}\nmodel.file = "m.safetensors"\n'
-RAW = re.compile("[\x1b\x07\x9b\u202e]")
+RUN_CONFIG = 'federation.rounds = 1\ndata = {name = "table.csv", label = "outcome"}\nmodel.file = "m.safetensors"\n'
+CONTROL_PATTERN = re.compile("[\x1b\x07\x9b\u202e]")
 
 
-def invoke(*words, **options):
-    return CliRunner().invoke(group, words, catch_exceptions=False, color=True, **options)
+def invoke_cli(*arguments, **options):
+    return CliRunner().invoke(group, arguments, catch_exceptions=False, color=True, **options)
 
 
-def read_folder():
+def read_all_files():
     return {path: path.read_bytes() for path in Path().rglob("*") if path.is_file()}
 
 
 @contextmanager
-def limit_files(size):
+def limit_file_size(size):
     """Let the system refuse the bytes of a file beyond this size, as a full disk does."""
     resource = pytest.importorskip("resource")
     limits, handler = resource.getrlimit(resource.RLIMIT_FSIZE), signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
@@ -58,10 +58,10 @@ def limit_files(size):
 
 
 @pytest.fixture(autouse=True)
-def folder(tmp_path, monkeypatch):
+def project_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("table.csv").write_text(TABLE, encoding="utf-8")
-    Path("run.toml").write_text(RUN)
+    Path("run.toml").write_text(RUN_CONFIG)
 
 
 @pytest.mark.parametrize(
@@ -85,11 +85,11 @@ def test_a_run_refuses_a_file_that_is_not_its_own(command, settings, message):
     Path("other.csv").write_text("round,winner\n1,Ann\n")
     Path("other.jsonl").write_text('{"round": 1, "winner": "Ann"}\n')
     save_file({"rounds": torch.ones(2)}, "other.safetensors", {"format": "pt"})
-    before = read_folder()
-    result = invoke(*command, "run.toml", *(f"--set={setting}" for setting in settings))
+    before = read_all_files()
+    result = invoke_cli(*command, "run.toml", *(f"--set={setting}" for setting in settings))
     assert result.exit_code == 2
     assert message in result.stderr
-    assert read_folder() == before
+    assert read_all_files() == before
 
 
 @pytest.mark.parametrize(
@@ -116,8 +116,10 @@ def test_a_run_refuses_a_file_that_is_not_its_own(command, settings, message):
 def test_files_of_the_releases_are_of_their_kind_alone(kind, patterns):
     files = {file for pattern in patterns for file in RELEASED.glob(pattern)}
     assert files
-    of_servers = set(RELEASED.glob("*/meanings/stored_server/audit.jsonl"))  # RobustServer writes the format of rounds
-    files = files | of_servers if kind == "the rounds of a run" else files - of_servers
+    server_audits = set(
+        RELEASED.glob("*/meanings/stored_server/audit.jsonl")
+    )  # RobustServer writes the format of rounds
+    files = files | server_audits if kind == "the rounds of a run" else files - server_audits
     for file in files:
         check_kind(file, kind)
     for other in {*RELEASED.glob("*/**/*.jsonl"), *RELEASED.glob("*/**/federation.safetensors")} - files:
@@ -131,23 +133,23 @@ def test_a_failed_command_keeps_the_old_file():
         ("predict", "m.safetensors", "table.csv", "-o", "out.csv", "--json"),
         ("predict", "m.safetensors", "table.csv", "-o", "out.csv"),
     ]
-    assert [invoke(*words).exit_code for words in commands * 2] == [0] * 6  # own output is replaced
-    assert invoke("describe", "run.toml", "-o", "d.toml").exit_code == 0
+    assert [invoke_cli(*arguments).exit_code for arguments in commands * 2] == [0] * 6  # own output is replaced
+    assert invoke_cli("describe", "run.toml", "-o", "d.toml").exit_code == 0
     Path("other.csv").write_text("row,name\n")
-    before = read_folder()
-    assert "than predictions" in invoke(*commands[2][:-1], "other.csv").stderr
-    for words in (
+    before = read_all_files()
+    assert "than predictions" in invoke_cli(*commands[2][:-1], "other.csv").stderr
+    for arguments in (
         commands[2],
         (*commands[2][:-1], "new.csv"),
         ("describe", "run.toml", "-o", "d.toml", "--update"),
         ("new", "sweep", "s.toml"),
         ("new", "flower-app", "my-app"),
     ):
-        with limit_files(100):
-            result = invoke(*words)
+        with limit_file_size(100):
+            result = invoke_cli(*arguments)
         assert result.exit_code == 2
         assert "File too large" in result.stderr
-        assert read_folder() == before
+        assert read_all_files() == before
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="links need privileges")
@@ -165,7 +167,7 @@ def test_a_ledger_on_a_full_disk_keeps_whole_rounds(length):
     with Ledger("a.jsonl", "a", "inputs") as ledger:
         ledger.record(0, "mean", {"a": row}, row)
         with (
-            limit_files(Path("a.jsonl").stat().st_size + 20),
+            limit_file_size(Path("a.jsonl").stat().st_size + 20),
             pytest.raises(ByzflowError, match="disk") as caught,
         ):
             ledger.record(1, "mean", {"a": 2 * row}, 2 * row)
@@ -177,8 +179,8 @@ def test_a_ledger_on_a_full_disk_keeps_whole_rounds(length):
 
 
 def test_a_run_tells_a_full_disk_under_its_ledger():
-    with limit_files(50):
-        result = invoke("run", "run.toml", "--set", "federation.ledger=l")
+    with limit_file_size(50):
+        result = invoke_cli("run", "run.toml", "--set", "federation.ledger=l")
     assert result.exit_code == 2
     assert re.fullmatch(r"byzflow: .*the ledger .* cannot be written: .*disk.*", result.stderr.splitlines()[-1])
     assert "_WriteError" not in result.stderr
@@ -196,7 +198,7 @@ def test_records_leave_a_file_of_another_kind_alone():
 
 def test_an_audit_is_readable_after_a_full_disk():
     audit, path = read_audits(RELEASED / "0.2.0/flower/audit.jsonl")[0], prepare_audit_file("audit.jsonl")
-    with limit_files(30), pytest.raises(OSError, match="too large"):
+    with limit_file_size(30), pytest.raises(OSError, match="too large"):
         append_audit(path, audit)
     append_audit(path, audit)
     assert len(read_audits(path)) == 1
@@ -210,23 +212,25 @@ def test_commands_print_no_control_character_and_data_keep_their_meaning():
         "file": ("predict", "m.safetensors", "table.csv", "-o", "out.csv"),
         "toml": ("describe", "run.toml"),
     }
-    results = {name: invoke(*words) for name, words in commands.items()}
+    results = {name: invoke_cli(*arguments) for name, arguments in commands.items()}
     for name, result in results.items():
         assert result.exit_code == 0, result.stderr
-        assert not RAW.search(result.stdout + result.stderr), name
+        assert not CONTROL_PATTERN.search(result.stdout + result.stderr), name
     assert {*json.loads(results["json"].stdout)["classes"]} == {*CLASSES}
     assert {*tomllib.loads(results["toml"].stdout)["label"]["classes"]} == {*CLASSES}
-    assert f"probability_{ODD}x" in next(csv.reader(io.StringIO(Path("out.csv").read_text(encoding="utf-8"))))
+    assert f"probability_{CONTROL_TEXT}x" in next(csv.reader(io.StringIO(Path("out.csv").read_text(encoding="utf-8"))))
     assert r"probability_\u001b]0;title\u0007" in results["csv"].stdout
 
 
 def test_an_audit_has_its_own_colours_and_no_others():
     line = json.loads((RELEASED / "0.2.0/flower/audit.jsonl").read_text().splitlines()[0])
-    Path("audit.jsonl").write_text(json.dumps(line | {"operator": ODD, "kept_model": f"\x1b[5m{ODD}"}) + "\n")
-    result = invoke("audit", "audit.jsonl", env={"FORCE_COLOR": "1", "TERM": "xterm", "NO_COLOR": None})
+    Path("audit.jsonl").write_text(
+        json.dumps(line | {"operator": CONTROL_TEXT, "kept_model": f"\x1b[5m{CONTROL_TEXT}"}) + "\n"
+    )
+    result = invoke_cli("audit", "audit.jsonl", env={"FORCE_COLOR": "1", "TERM": "xterm", "NO_COLOR": None})
     assert "[/odd]" in result.stdout
     assert "\x1b[1m" in result.stdout
-    assert not RAW.search(re.sub("\x1b\\[(0|1|3|3[0-7])m", "", result.stdout))
+    assert not CONTROL_PATTERN.search(re.sub("\x1b\\[(0|1|3|3[0-7])m", "", result.stdout))
 
 
 def test_sweeps_and_reports_print_no_control_character():
@@ -234,26 +238,26 @@ def test_sweeps_and_reports_print_no_control_character():
     sweep = f'[sweep.each]\n"data.name" = ["{name}"]\n"aggregation.aggregator" = ["mean"]\n'
     Path(file := "s\x9b.toml").write_text(f'federation.rounds = 1\ndata.label = "outcome"\n{sweep}', encoding="utf-8")
     reports = [("report", file, "--format", kind) for kind in ("md", "tex", "csv", "json", "html")]
-    for words in (("sweep", file, "--on", "thread:", "--jobs", "1"), *reports):
-        result = invoke(*words)
+    for arguments in (("sweep", file, "--on", "thread:", "--jobs", "1"), *reports):
+        result = invoke_cli(*arguments)
         assert result.exit_code == 0, result.stderr
-        assert not RAW.search(result.stdout + result.stderr), words
+        assert not CONTROL_PATTERN.search(result.stdout + result.stderr), arguments
 
 
 @pytest.mark.slow
 def test_the_program_cleans_logs_warnings_and_tracebacks_and_a_file_gets_exact_cells():
-    assert invoke("run", "run.toml").exit_code == 0
+    assert invoke_cli("run", "run.toml").exit_code == 0
     Path("own.py").write_text(
-        f"import logging, warnings\nlogging.warning({ODD!r})\nwarnings.warn({ODD!r})\n"
-        f"import atexit\n@atexit.register\ndef fail():\n    raise KeyboardInterrupt({ODD!r})\n"
+        f"import logging, warnings\nlogging.warning({CONTROL_TEXT!r})\nwarnings.warn({CONTROL_TEXT!r})\n"
+        f"import atexit\n@atexit.register\ndef fail():\n    raise KeyboardInterrupt({CONTROL_TEXT!r})\n"
     )
     program = "import byzflow.cli as c; c.group.result_callback()(lambda _: __import__('own') and 0); c.main()"
     with Path("out.csv").open("w") as file:
-        words = [sys.executable, "-c", program, "predict", "m.safetensors", "table.csv"]
-        errors = subprocess.run(words, stdout=file, stderr=subprocess.PIPE, encoding="utf-8", check=True).stderr
+        arguments = [sys.executable, "-c", program, "predict", "m.safetensors", "table.csv"]
+        errors = subprocess.run(arguments, stdout=file, stderr=subprocess.PIPE, encoding="utf-8", check=True).stderr
     assert errors.count("[/odd]") >= 3
-    assert not RAW.search(errors)
-    assert f"probability_{ODD}x" in Path("out.csv").read_text(encoding="utf-8")
+    assert not CONTROL_PATTERN.search(errors)
+    assert f"probability_{CONTROL_TEXT}x" in Path("out.csv").read_text(encoding="utf-8")
 
 
 def test_a_progress_bar_may_draw_its_line_again(capsys):

@@ -14,47 +14,47 @@ from byzflow.learning.model_file import save_model
 from byzflow.transport.keys import Keys
 
 
-def refuse(*arguments, **options):
+def raise_permission_error(*arguments, **options):
     raise PermissionError(errno.EPERM, "Operation not permitted")
 
 
 @pytest.fixture
-def share(tmp_path, monkeypatch):
+def shared_drive(tmp_path, monkeypatch):
     for name in ("chmod", "link"):
-        monkeypatch.setattr(os, name, refuse)
+        monkeypatch.setattr(os, name, raise_permission_error)
     return tmp_path
 
 
-def test_models_checkpoints_and_outputs_are_written_and_replaced(share):
+def test_models_checkpoints_and_outputs_are_written_and_replaced(shared_drive):
     for number in (1, 2):
-        save_model(share / "model.safetensors", {"w": torch.ones(1)}, number)
-        save_state(share / "state", {"round": number})
-        replace_file(share / "predictions.csv", str(number))
-    assert b'"rounds":"2"' in (share / "model.safetensors").read_bytes()
-    assert read_state_file(get_previous_path(share / "state")) == {"round": 1}
-    assert (share / "predictions.csv").read_text() == "2"
-    assert len([*share.iterdir()]) == 4
+        save_model(shared_drive / "model.safetensors", {"w": torch.ones(1)}, number)
+        save_state(shared_drive / "state", {"round": number})
+        replace_file(shared_drive / "predictions.csv", str(number))
+    assert b'"rounds":"2"' in (shared_drive / "model.safetensors").read_bytes()
+    assert read_state_file(get_previous_path(shared_drive / "state")) == {"round": 1}
+    assert (shared_drive / "predictions.csv").read_text() == "2"
+    assert len([*shared_drive.iterdir()]) == 4
 
 
-def test_a_file_of_rounds_gets_a_later_column(share):
-    file = RoundFile(share / "rounds.csv", extend=True)
+def test_a_file_of_rounds_gets_a_later_column(shared_drive):
+    file = RoundFile(shared_drive / "rounds.csv", extend=True)
     file(RoundReport(0, 0.1, (), {"loss": 1.0}))
     file(RoundReport(1, 0.1, (), {"loss": 0.5, "auc": 0.9}))
     file.close()
-    assert "auc" in (share / "rounds.csv").read_text()
+    assert "auc" in (shared_drive / "rounds.csv").read_text()
 
 
-def test_keys_are_made(share):
+def test_keys_are_made(shared_drive):
     pytest.importorskip("cryptography")
-    assert Keys.new("north", share / "keys").certificate.exists()
+    assert Keys.new("north", shared_drive / "keys").certificate.exists()
 
 
 def test_the_copy_in_place_of_a_link_stays_private_and_is_never_half(tmp_path, monkeypatch):
-    monkeypatch.setattr(os, "link", refuse)
+    monkeypatch.setattr(os, "link", raise_permission_error)
     (tmp_path / "state").touch(0o600)
     assert link_or_copy(tmp_path / "state", tmp_path / "copy")
     assert (tmp_path / "copy").stat().st_mode == (tmp_path / "state").stat().st_mode
-    monkeypatch.setattr(shutil, "copyfileobj", refuse)
+    monkeypatch.setattr(shutil, "copyfileobj", raise_permission_error)
     with pytest.raises(PermissionError):
         link_or_copy(tmp_path / "state", tmp_path / "copy")
     assert not (tmp_path / "copy").exists()

@@ -1,4 +1,4 @@
-"""A call on few coordinates gives the bits, the forms and the errors of the usual path."""
+"""The fast path for small inputs gives the same values, types and errors as the general path."""
 
 import copy
 import dataclasses
@@ -36,25 +36,25 @@ def make_rows(dtype=torch.float32):
     return torch.randn(9, 70, generator=torch.Generator().manual_seed(0)).to(dtype)
 
 
-def describe(value):
+def to_comparable(value):
     if isinstance(value, torch.Tensor):
         return value.dtype, value.shape, value.requires_grad, value.tolist()
     if isinstance(value, np.ndarray):
         return value.dtype, value.shape, value.tolist()
     if isinstance(value, byzflow.Aggregation):
-        return {field.name: describe(getattr(value, field.name)) for field in dataclasses.fields(value)}
+        return {field.name: to_comparable(getattr(value, field.name)) for field in dataclasses.fields(value)}
     if isinstance(value, dict):
-        return {name: describe(part) for name, part in value.items()}
-    return [*map(describe, value)] if isinstance(value, list) else value
+        return {name: to_comparable(part) for name, part in value.items()}
+    return [*map(to_comparable, value)] if isinstance(value, list) else value
 
 
-def assert_paths_agree(call, monkeypatch):
+def assert_short_call_matches_general_path(call, monkeypatch):
     with monkeypatch.context() as patch:
         patch.delattr(execute, "_run_on_rows")
-        short = describe(call())
+        short = to_comparable(call())
     with monkeypatch.context() as patch:
         patch.setattr(short_call, "MAX_ELEMENTS", 0)
-        assert short == describe(call())
+        assert short == to_comparable(call())
 
 
 @pytest.mark.parametrize("form", FORMS)
@@ -62,10 +62,12 @@ def assert_paths_agree(call, monkeypatch):
 def test_each_form_of_rows_gives_the_usual_result(form, dtype, monkeypatch):
     rows, operators = FORMS[form](make_rows(dtype)), [byzflow.parse(spec, f=2) for spec in SPECS]
 
-    def call():
-        return [[each(rows), each.explain(rows), each.run(rows, nonfinite="reject")] for each in operators]
+    def call_all_operators():
+        return [
+            [operator(rows), operator.explain(rows), operator.run(rows, nonfinite="reject")] for operator in operators
+        ]
 
-    assert_paths_agree(call, monkeypatch)
+    assert_short_call_matches_general_path(call_all_operators, monkeypatch)
 
 
 @pytest.mark.parametrize(
@@ -79,7 +81,7 @@ def test_each_form_of_rows_gives_the_usual_result(form, dtype, monkeypatch):
     ],
 )
 def test_extras_give_the_usual_result(spec, extras, monkeypatch):
-    assert_paths_agree(lambda: byzflow.parse(spec)(make_rows(), **extras), monkeypatch)
+    assert_short_call_matches_general_path(lambda: byzflow.parse(spec)(make_rows(), **extras), monkeypatch)
 
 
 @pytest.mark.parametrize("spec", ["mean", "median", "krum", "nnm"])
@@ -109,11 +111,11 @@ def test_a_row_with_strides_is_read_by_them():
 
 
 @pytest.mark.parametrize("spec", SPECS)
-@pytest.mark.parametrize("odd", [math.nan, math.inf])
+@pytest.mark.parametrize("nonfinite", [math.nan, math.inf])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
-def test_nan_and_inf_are_found(spec, odd, dtype):
+def test_nan_and_inf_are_found(spec, nonfinite, dtype):
     x = make_rows(dtype)
-    x[8, 69] = odd
+    x[8, 69] = nonfinite
     with pytest.raises(NonFiniteRows, match="row 8 holds"):
         byzflow.aggregate(spec, list(x), f=2, nonfinite="raise")
 
@@ -174,9 +176,9 @@ def test_the_compiled_weiszfeld_iteration_takes_the_steps_of_numpy(spec, d, monk
         torch.testing.assert_close(compiled, expected, rtol=0, atol=1e-6)
 
 
-@pytest.mark.parametrize("most", [0, short_call.MAX_ELEMENTS])
-def test_a_rule_that_measures_nothing_rejects_a_row_together_with_its_extras(most, monkeypatch):
-    monkeypatch.setattr(short_call, "MAX_ELEMENTS", most)
+@pytest.mark.parametrize("max_elements", [0, short_call.MAX_ELEMENTS])
+def test_a_rule_that_measures_nothing_rejects_a_row_together_with_its_extras(max_elements, monkeypatch):
+    monkeypatch.setattr(short_call, "MAX_ELEMENTS", max_elements)
     x = make_rows()
     x[8, 3] = math.nan
     for claim in (0.0, 1.0, math.nan):
@@ -187,8 +189,8 @@ def test_a_rule_that_measures_nothing_rejects_a_row_together_with_its_extras(mos
 
 def test_a_subclass_of_bucketing_gets_the_norms():
     @dataclass(frozen=True)
-    class ByNorm(type(byzflow.parse("bucketing"))):
+    class BucketingByNorm(type(byzflow.parse("bucketing"))):
         def weights(self, gram):
             return super().weights(gram, permutation=gram.squared_norms.argsort())
 
-    assert ByNorm(s=1)(torch.tensor([[3.0], [1.0], [2.0]])).flatten().tolist() == [1, 2, 3]
+    assert BucketingByNorm(s=1)(torch.tensor([[3.0], [1.0], [2.0]])).flatten().tolist() == [1, 2, 3]

@@ -13,7 +13,7 @@ from byzflow.errors import ByzflowError, NotEnoughSenders, SpecError, UnknownOpe
 
 
 @pytest.mark.parametrize(
-    ("spec", "written"),
+    ("spec", "canonical"),
     [
         ("krum", "krum(f=2)"),
         (" KRUM ( ) ", "krum(f=2)"),
@@ -27,9 +27,9 @@ from byzflow.errors import ByzflowError, NotEnoughSenders, SpecError, UnknownOpe
         ("trimmed_mean(beta=0.1)", "trimmed_mean(f=2, beta=0.1)"),
     ],
 )
-def test_specs_parse_and_format(spec: str, written: str) -> None:
+def test_specs_parse_and_format(spec: str, canonical: str) -> None:
     operator = byzflow.parse(spec, f=2)
-    assert str(operator) == written
+    assert str(operator) == canonical
     assert byzflow.parse(str(operator)) == operator
 
 
@@ -134,7 +134,7 @@ def test_round_trip(f: int, c: float, strict: bool, neighbors: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("theirs", "ours"),
+    ("class_name", "spec_name"),
     [
         ("TrMean", "trimmed_mean"),
         ("MultiKrum", "multi_krum"),
@@ -142,6 +142,6 @@ def test_round_trip(f: int, c: float, strict: bool, neighbors: str) -> None:
         ("geometricMedian", "geometric_median"),
     ],
 )
-def test_names_may_be_written_as_classes(theirs: str, ours: str) -> None:
+def test_names_may_be_written_as_classes(class_name: str, spec_name: str) -> None:
     """ByzFL's TrMean must not lead to the mean, which protects nobody."""
-    assert byzflow.parse(theirs, f=1).name == ours
+    assert byzflow.parse(class_name, f=1).name == spec_name

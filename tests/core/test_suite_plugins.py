@@ -11,7 +11,7 @@ import pytest
 from tests import hangs
 
 ROOT = Path(__file__).parents[2]
-HANGING = """
+HANGING_TESTS = """
 import asyncio, contextlib
 import pytest
 
@@ -32,7 +32,7 @@ def test_never_ends():
     while True:
         test_swallows_the_error()
 """
-CONCURRENT = """
+CONCURRENT_TESTS = """
 import asyncio, socket, threading, time
 import pytest
 
@@ -70,7 +70,7 @@ def test_a_quick_test_ends_before_the_timeout_of_a_slow_one(request):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["test_waits", "test_swallows_the_error", "test_never_ends"])
 def test_a_test_that_hangs_fails_and_shows_its_tasks(tmp_path, name):
-    result = run_pytest(tmp_path, HANGING, "--timeout", "2", "-k", name)
+    result = run_pytest(tmp_path, HANGING_TESTS, "--timeout", "2", "-k", name)
     assert result.returncode == 1
     assert "in wait_for_the_neighbour" in result.stderr
     assert "Timeout" in result.stdout + result.stderr
@@ -78,11 +78,11 @@ def test_a_test_that_hangs_fails_and_shows_its_tasks(tmp_path, name):
 
 @pytest.mark.slow
 def test_only_the_concurrent_tests_are_repeated(tmp_path):
-    assert run_pytest(tmp_path, CONCURRENT, "--list-concurrent=list").returncode == 0
+    assert run_pytest(tmp_path, CONCURRENT_TESTS, "--list-concurrent=list").returncode == 0
     names = ["test_clock", "test_socket[True]", "test_thread", "test_timer[1]", "test_timer[2]"]
     assert [*json.loads((tmp_path / "list").read_text())] == [f"test_it.py::{name}" for name in names]
-    result = run_pytest(tmp_path, CONCURRENT, "--repeat-listed=list", "--repeats=4", "--busy=1")
+    result = run_pytest(tmp_path, CONCURRENT_TESTS, "--repeat-listed=list", "--repeats=4", "--busy=1")
     assert "16 passed" in result.stdout  # the two timers share their runs
     assert "test_socket[True-run2] PASSED" in result.stdout
     (tmp_path / "list").write_text('{"test_it.py::test_gone": ["clock"]}')
-    assert "test_gone" in run_pytest(tmp_path, CONCURRENT, "--repeat-listed=list").stderr
+    assert "test_gone" in run_pytest(tmp_path, CONCURRENT_TESTS, "--repeat-listed=list").stderr

@@ -11,7 +11,7 @@ import pytest
 
 from tests.preloaded import preloaded_python
 
-TESTS = """
+INNER_TESTS = """
 import multiprocessing, os, signal, subprocess, sys, pytest
 from tests.forked import templates_started
 
@@ -38,7 +38,7 @@ def test_interrupt():
 
 @pytest.mark.slow
 def test_only_marked_tests_may_start_processes_and_a_background_job_hears_ctrl_c(tmp_path: Path) -> None:
-    (tmp_path / "test_inner.py").write_text(TESTS)
+    (tmp_path / "test_inner.py").write_text(INNER_TESTS)
     command = [sys.executable, "-m", "pytest", "-p", "tests.conftest", "-rf", "--tb=line", "-q", "-W", "ignore"]
     result = subprocess.run(
         [*command, "--rootdir", tmp_path, tmp_path],

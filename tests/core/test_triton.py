@@ -23,9 +23,9 @@ pytestmark = [
 def run_module(*arguments, **environment):
     command, environment = [sys.executable, "-m", *arguments], os.environ | {"BYZFLOW_KERNELS": "auto"} | environment
     root = Path(__file__).parents[2]
-    done = subprocess.run(command, env=environment, cwd=root, capture_output=True, text=True, timeout=900)
-    assert done.returncode == 0, (done.stdout + done.stderr)[-6000:]
-    return done.stdout
+    process = subprocess.run(command, env=environment, cwd=root, capture_output=True, text=True, timeout=900)
+    assert process.returncode == 0, (process.stdout + process.stderr)[-6000:]
+    return process.stdout
 
 
 @pytest.mark.parametrize("marks", ["not weekly", weekly_case("weekly")])
@@ -36,28 +36,28 @@ def test_the_interpreter_finds_the_right_values(marks):
 
 
 @pytest.fixture(scope="module")
-def binaries(tmp_path_factory):
+def compiled_kernels(tmp_path_factory):
     cache = str(tmp_path_factory.mktemp("triton"))
     output = run_module("tests.triton_kernels.compiled", TRITON_CACHE_DIR=cache, TRITON_DEFAULT_FP_FUSION="0")
     return [json.loads(line) for line in output.splitlines()]
 
 
 @pytest.mark.weekly
-def test_each_kernel_compiles_for_sm_80_and_sm_90(binaries):
+def test_each_kernel_compiles_for_sm_80_and_sm_90(compiled_kernels):
     expected = {(name, target) for name in ("gram", "combine", "rank") for target in (80, 90)}
-    assert {(binary["name"], binary["sm"]) for binary in binaries} >= expected | {("small_gram", 90)}
+    assert {(binary["name"], binary["sm"]) for binary in compiled_kernels} >= expected | {("small_gram", 90)}
 
 
 @pytest.mark.weekly
 @pytest.mark.parametrize("target", [75, 89])
 @pytest.mark.parametrize("n", [4, 8])
-def test_a_coordinate_takes_at_most_60_instructions_of_float64(binaries, target, n):
-    (binary,) = (binary for binary in binaries if (binary["sm"], binary["n"]) == (target, n))
+def test_a_coordinate_takes_at_most_60_instructions_of_float64(compiled_kernels, target, n):
+    (binary,) = (binary for binary in compiled_kernels if (binary["sm"], binary["n"]) == (target, n))
     products = (n + 1) * (n + 2) // 2
     assert products <= binary["in loops"] * binary["threads"] / binary["columns"] <= 60
     assert binary["outside"] <= 10 * products  # once for each program
 
 
 @pytest.mark.weekly
-def test_the_sums_of_a_few_rows_stay_in_registers(binaries):
-    assert {binary["spills"] for binary in binaries if binary["name"] == "small_gram"} == {0}
+def test_the_sums_of_a_few_rows_stay_in_registers(compiled_kernels):
+    assert {binary["spills"] for binary in compiled_kernels if binary["name"] == "small_gram"} == {0}

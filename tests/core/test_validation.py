@@ -17,11 +17,11 @@ from byzflow.benchmark.drawn.tasks import draw_task
 from byzflow.errors import ArgumentError, SpecError
 from byzflow.registry.auto import choose_rule
 
-RELEASED = "validated_mean(readmission=0.5, memory=true)"
+RELEASED_RULE = "validated_mean(readmission=0.5, memory=true)"
 OTHER_INPUTS, PAST_CONVERGENCE, FINE_TUNING, SKEWED = 10000, 10004, 10005, 10006
 
 
-class Training:
+class QuadraticTraining:
     """Clients pull a model to targets near a common one. From `onset` on, client 0 reverses a part of its update."""
 
     def __init__(self, rule="auto", change=lambda loss: loss, n=7, f=1, onset=None, dtype=torch.float32, **options):
@@ -37,7 +37,7 @@ class Training:
         self.calls[-1].append(update.clone())
         return self.change((self.model + update - self.validation.to(update)).square().mean())
 
-    def run(self, rounds):
+    def train_rounds(self, rounds):
         for _ in range(rounds):
             self.calls.append([])
             updates = (0.2 * (self.targets - self.model)).to(self.model)
@@ -51,14 +51,14 @@ class Training:
 @pytest.mark.slow
 @pytest.mark.parametrize(("seed", "index"), [(2, PAST_CONVERGENCE), (6, FINE_TUNING)])
 def test_a_slow_training_has_no_suspect_where_the_released_rule_has_one(seed, index):
-    released, auto = (run_cell(draw_task(seed, index), rule, NO_ATTACK, True) for rule in (RELEASED, "auto"))
+    released, auto = (run_cell(draw_task(seed, index), rule, NO_ATTACK, True) for rule in (RELEASED_RULE, "auto"))
     assert released.false_alarms > auto.false_alarms == 0
     assert auto.false_exclusions <= released.false_exclusions > 0.5
 
 
 @pytest.mark.slow
 def test_a_harmless_site_with_other_inputs_is_served():
-    released, auto = (run_cell(draw_task(1, OTHER_INPUTS), rule, NO_ATTACK, True) for rule in (RELEASED, "auto"))
+    released, auto = (run_cell(draw_task(1, OTHER_INPUTS), rule, NO_ATTACK, True) for rule in (RELEASED_RULE, "auto"))
     assert auto.worst_site > released.worst_site + 10
 
 
@@ -85,38 +85,38 @@ def test_the_scenarios_have_the_data_that_they_name():
     ids=["positive", "near zero", "negative", "zero"],
 )
 def test_any_true_loss_accuses_the_attacker_alone(change, dtype, caplog):
-    assert Training(change=change, dtype=dtype).run(40).suspects == []
-    assert Training(change=change, dtype=dtype, onset=0).run(10).suspects == ["node 0"]
+    assert QuadraticTraining(change=change, dtype=dtype).train_rounds(40).suspects == []
+    assert QuadraticTraining(change=change, dtype=dtype, onset=0).train_rounds(10).suspects == ["node 0"]
     assert "server_loss" not in caplog.text
 
 
 def test_a_fault_after_convergence_is_stopped():
-    training = Training(onset=30)
-    assert training.run(50).suspects == ["node 0"]
+    training = QuadraticTraining(onset=30)
+    assert training.train_rounds(50).suspects == ["node 0"]
     assert (training.model - training.truth).square().mean() < 0.02
 
 
 def test_a_suspect_has_the_size_of_its_harm_and_validation_comes_before_trust():
-    verdict = Training(onset=0).run(4)
+    verdict = QuadraticTraining(onset=0).train_rounds(4)
     assert "% on average" in verdict.findings[0].evidence
     assert verdict.advice.index("30 of 200") < verdict.advice.index("trusted_nodes")
 
 
 def test_a_resume_changes_nothing():
-    whole, resumed = Training(onset=8), Training(onset=8)
+    whole, resumed = QuadraticTraining(onset=8), QuadraticTraining(onset=8)
     for _ in range(20):
         state = resumed.server.state_dict()
         resumed.server = byzflow.RobustServer(f=1, server_loss=resumed.compute_loss)
         resumed.server.load_state_dict(state)
-        assert whole.run(1).suspects == resumed.run(1).suspects
+        assert whole.train_rounds(1).suspects == resumed.train_rounds(1).suspects
     assert torch.equal(whole.model, resumed.model)
-    assert choose_rule("auto", "server", RELEASED, has_validation=True) == RELEASED
+    assert choose_rule("auto", "server", RELEASED_RULE, has_validation=True) == RELEASED_RULE
 
 
-@pytest.mark.parametrize(("rule", "max_calls"), [(RELEASED, 30), ("validated_mean", 41), ("loss_selection", 90)])
+@pytest.mark.parametrize(("rule", "max_calls"), [(RELEASED_RULE, 30), ("validated_mean", 41), ("loss_selection", 90)])
 def test_a_released_rule_keeps_its_calls_and_passes_no_damaged_model(rule, max_calls):
-    training = Training(rule, n=30, f=12)
-    training.run(1)
+    training = QuadraticTraining(rule, n=30, f=12)
+    training.train_rounds(1)
     assert len(training.calls[0]) <= max_calls
     assert torch.stack(training.calls[0]).abs().max() < 1
 
@@ -124,7 +124,7 @@ def test_a_released_rule_keeps_its_calls_and_passes_no_damaged_model(rule, max_c
 @pytest.mark.parametrize("rule", ["auto", "validated_mean(memory=true, harm_tolerance=0.1)"])
 @pytest.mark.parametrize(("change", "cause"), [(lambda loss: (-loss).exp(), "accuracy"), (lambda _: 0.7, "load the")])
 def test_a_wrong_function_is_reported_once_and_accuses_nobody(rule, change, cause, caplog, tmp_path):
-    verdict = Training(rule, change, audit_file=tmp_path / "audit.jsonl").run(12)
+    verdict = QuadraticTraining(rule, change, audit_file=tmp_path / "audit.jsonl").train_rounds(12)
     assert caplog.text.count(cause) == 1
     assert cause in verdict.training["validation"]
     assert not [finding for finding in verdict.findings if "validation loss" in finding.evidence]
@@ -132,32 +132,32 @@ def test_a_wrong_function_is_reported_once_and_accuses_nobody(rule, change, caus
 
 
 def test_a_late_warning_withdraws_earlier_accusations():
-    training = Training(onset=0)
-    assert "validation loss" in training.run(6).findings[0].evidence
+    training = QuadraticTraining(onset=0)
+    assert "validation loss" in training.train_rounds(6).findings[0].evidence
     del training.server._runner._loss_check  # as in a resumed run
     training.change = lambda loss: -loss
-    verdict = training.run(6)
+    verdict = training.train_rounds(6)
     assert "validation" in verdict.training
     assert not [finding for finding in verdict.findings if "validation loss" in finding.evidence]
 
 
 @pytest.mark.parametrize("refuse", [lambda: float("nan"), lambda: float("-inf"), lambda: 1 / 0])
 def test_a_function_may_refuse_a_damaged_model(refuse):
-    assert not Training(change=lambda loss: loss if loss < 2 else refuse()).run(6).training
+    assert not QuadraticTraining(change=lambda loss: loss if loss < 2 else refuse()).train_rounds(6).training
 
 
 @pytest.mark.parametrize("f", [1, 6, 12])
 def test_a_round_has_at_most_30_calls_and_ends_with_an_intact_model(f):
-    training = Training(change=lambda loss: -loss, n=30, f=f)
-    training.run(3)
+    training = QuadraticTraining(change=lambda loss: -loss, n=30, f=f)
+    training.train_rounds(3)
     for calls in training.calls:
         assert len(calls) <= 30
         assert calls[-1].abs().max() < 0.7 < torch.stack(calls).abs().max()
 
 
 def test_a_true_loss_sees_only_a_mild_damage_in_two_rounds():
-    training = Training()
-    training.run(10)
+    training = QuadraticTraining()
+    training.train_rounds(10)
     reversed_steps = [[step for step in calls if step @ training.truth < 0] for calls in training.calls]
     assert [bool(steps) for steps in reversed_steps] == [True] * 2 + [False] * 8
     assert max(step.norm() for steps in reversed_steps for step in steps) < 0.5 * training.truth.norm()
@@ -177,7 +177,7 @@ def test_the_damage_starts_from_a_nonzero_update_and_does_not_grow_in_a_warm_up(
 @pytest.mark.parametrize(("jitter", "warnings"), [(1e-6, 0), (0.03, 1)])
 def test_a_loss_that_differs_for_one_model_is_reported(jitter, warnings, caplog):
     generator = np.random.default_rng(0)
-    verdict = Training(change=lambda loss: loss * generator.normal(1, jitter)).run(4)
+    verdict = QuadraticTraining(change=lambda loss: loss * generator.normal(1, jitter)).train_rounds(4)
     assert caplog.text.count("the same model") == str(verdict.training).count("the same model") == warnings
 
 
@@ -195,20 +195,22 @@ class ForeignScalar:
 
 @pytest.mark.parametrize("kind", [ForeignScalar, Decimal, np.longdouble])
 def test_any_scalar_is_a_loss(kind):
-    plain, other = Training(onset=0), Training(onset=0, change=lambda loss: kind(loss.item()))
-    assert plain.run(4) == other.run(4)
-    assert "accuracy" in Training(change=lambda loss: kind(-loss.item())).run(3).training["validation"]
+    plain, other = QuadraticTraining(onset=0), QuadraticTraining(onset=0, change=lambda loss: kind(loss.item()))
+    assert plain.train_rounds(4) == other.train_rounds(4)
+    assert (
+        "accuracy" in QuadraticTraining(change=lambda loss: kind(-loss.item())).train_rounds(3).training["validation"]
+    )
 
 
 def test_mistakes_in_the_arguments_end_the_run_at_once():
-    def evaluate(server_round, arrays):
+    def evaluate_like_flower(server_round, arrays):
         return 0.0
 
-    for function in evaluate, torch.no_grad()(evaluate):
+    for function in evaluate_like_flower, torch.no_grad()(evaluate_like_flower):
         with pytest.raises(ArgumentError, match="evaluate_fn"):
             byzflow.RobustServer(f=1, server_loss=function)
     byzflow.RobustServer(f=1, server_loss=lambda model, data=None: 0.0)
-    byzflow.RobustServer(f=1, server_loss=wraps(evaluate)(lambda *args: evaluate(0, *args)))
+    byzflow.RobustServer(f=1, server_loss=wraps(evaluate_like_flower)(lambda *args: evaluate_like_flower(0, *args)))
     with pytest.raises(SpecError, match="needs memory=true"):
         byzflow.parse("validated_mean(harm_tolerance=0.3)", f=1)
 

@@ -11,7 +11,7 @@ import byzflow
 from byzflow.errors import ArgumentError
 
 
-def train(sends, validates=False, dtype=torch.float32, resumes=False):
+def train_with_robust_server(sends, validates=False, dtype=torch.float32, resumes=False):
     """Return the last model. The loss overwrites the network, whose own tensors are passed as `start`."""
     torch.manual_seed(0)
     net = nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Linear(8, 1)).to(dtype)
@@ -53,14 +53,14 @@ def train(sends, validates=False, dtype=torch.float32, resumes=False):
 @pytest.mark.parametrize("validates", [False, True])
 @pytest.mark.parametrize("resumes", [False, True])
 def test_models_with_their_start_give_the_result_of_differences(dtype, validates, resumes, caplog):
-    model = train("start", validates, dtype, resumes)
-    torch.testing.assert_close(model, train("differences", validates, dtype), rtol=0, atol=0)
+    model = train_with_robust_server("start", validates, dtype, resumes)
+    torch.testing.assert_close(model, train_with_robust_server("differences", validates, dtype), rtol=0, atol=0)
     assert model["1.num_batches_tracked"] == 6
     assert "whole models" not in caplog.text
 
 
 def test_models_without_their_start_get_one_warning(caplog):
-    train("models")
+    train_with_robust_server("models")
     assert caplog.text.count("start=model") == 1
 
 

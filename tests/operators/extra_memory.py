@@ -17,23 +17,25 @@ from benchmarks.speed.operators.contestants import size
 from benchmarks.speed.operators.memory import peak
 from byzflow.operators import Operator
 from byzflow.testing import make_sample_extras, shape_rows
-from tests.operators.test_contract import instance
+from tests.operators.test_contract import make_operator
 
-WARM = 1 << 19  # coordinates of a first call: enough for all code of long rows, a part of which sums over parts
+WARM_UP_COORDINATES = (
+    1 << 19
+)  # coordinates of a first call: enough for all code of long rows, a part of which sums over parts
 MATRIX_INPUTS = 100
 
 
-def extra_bytes(operator: Operator, rows: list[torch.Tensor]) -> int:
+def measure_extra_bytes(operator: Operator, rows: list[torch.Tensor]) -> int:
     """At the peak of one call, without the answer."""
-    first = torch.stack([row[:WARM] for row in rows])
-    extras = make_sample_extras(operator, first)
-    operator(list(shape_rows(operator, first)), **extras)
+    warm_up_rows = torch.stack([row[:WARM_UP_COORDINATES] for row in rows])
+    extras = make_sample_extras(operator, warm_up_rows)
+    operator(list(shape_rows(operator, warm_up_rows)), **extras)
     if operator.needs_matrices:
         rows = [row.view(-1, MATRIX_INPUTS) for row in rows]
-    grown = {name: value if name == "losses" else rows[0] for name, value in extras.items()}
+    full_extras = {name: value if name == "losses" else rows[0] for name, value in extras.items()}
     if operator.needs_server_loss:
-        grown["server_loss"] = lambda update: update[0]
-    result, _, extra = peak(lambda: operator(rows, **grown))
+        full_extras["server_loss"] = lambda update: update[0]
+    result, _, extra = peak(lambda: operator(rows, **full_extras))
     assert extra is not None
     return extra - size(result)
 
@@ -47,7 +49,7 @@ def main(n: int, d: int, names: list[str]) -> None:
         if not child:
             status = 1
             try:
-                print(json.dumps({entry.operator.name: extra_bytes(instance(entry, 1), rows)}), flush=True)
+                print(json.dumps({entry.operator.name: measure_extra_bytes(make_operator(entry, 1), rows)}), flush=True)
                 status = 0
             finally:
                 os._exit(status)

@@ -1,4 +1,4 @@
-"""Imports the libraries of peers.txt from their folder, past the `__init__` that wants all that they depend on."""
+"""Imports the libraries of peers.txt, skipping their `__init__`, which needs all their dependencies."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ PINS = dict(re.findall(r"^(\w+)==(\S+)$", Path(__file__).with_name("peers.txt").
 
 
 @cache
-def missing() -> str:
+def describe_missing_peers() -> str:
     """Why the peers cannot be compared with; '' if they can."""
-    found = {each.name: each.version for each in distributions(path=[str(FOLDER)])}
-    absent = [f"{name}=={version}" for name, version in PINS.items() if found.get(name) != version]
+    versions = {distribution.name: distribution.version for distribution in distributions(path=[str(FOLDER)])}
+    absent = [f"{name}=={version}" for name, version in PINS.items() if versions.get(name) != version]
     return f"{', '.join(absent)} not in {FOLDER}: `make test` installs them" if absent else ""
 
 
 @cache
-def peer(name: str) -> ModuleType:
+def import_peer_module(name: str) -> ModuleType:
     """A module of a peer, such as "byzfl.aggregators"; the package around it is an empty one."""
     package = name.partition(".")[0]
     if package not in sys.modules:

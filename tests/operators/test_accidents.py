@@ -37,7 +37,7 @@ FAULTS = {
 }
 
 
-def assert_mean_of(rows, kept, f, spec="accidents"):
+def assert_result_is_mean_of(rows, kept, f, spec="accidents"):
     result = aggregate_round(byzflow.parse(spec, f=f), rows)
     assert result.weights.tolist() == [(row in kept) / len(kept) for row in range(len(rows))]
     torch.testing.assert_close(result.value, rows[list(kept)].mean(0))
@@ -52,7 +52,7 @@ def test_healthy_rows_give_the_bits_of_the_mean(n, f):
 @pytest.mark.parametrize("samples", [(1, 16, 16), (1, 32, 32, 32), (32, 1, 1, 1), (1, 2, 4, 8, 16, 32, 32, 32)])
 def test_small_batches_are_kept(samples):
     rows = draw_noise(D, seed=100) + 6 * draw_noise(len(samples), D) / torch.tensor(samples)[:, None].sqrt()
-    assert_mean_of(rows, range(len(samples)), f=1)
+    assert_result_is_mean_of(rows, range(len(samples)), f=1)
 
 
 @pytest.mark.parametrize("n", [3, 4, 8])
@@ -61,14 +61,14 @@ def test_one_faulty_row_is_dropped(fault, n):
     for faulty in (0, n - 1):
         rows = draw_gradients(n)
         rows[faulty] = FAULTS[fault](rows[faulty])
-        assert_mean_of(rows, set(range(n)) - {faulty}, f=1)
+        assert_result_is_mean_of(rows, set(range(n)) - {faulty}, f=1)
 
 
 def test_f_faulty_rows_are_dropped_at_the_bound():
     for faults in itertools.combinations_with_replacement(FAULTS, 2):
         rows = draw_gradients(5)
         rows[0], rows[1] = FAULTS[faults[0]](rows[0]), FAULTS[faults[1]](rows[1])
-        assert_mean_of(rows, range(2, 5), f=2)
+        assert_result_is_mean_of(rows, range(2, 5), f=2)
 
 
 @pytest.mark.parametrize(
@@ -77,7 +77,7 @@ def test_f_faulty_rows_are_dropped_at_the_bound():
 def test_a_second_fault_is_dropped_beside_a_row_of_nan(n, fault):
     rows = draw_gradients(n)
     rows[0], rows[1] = torch.nan, FAULTS[fault](rows[1])
-    assert_mean_of(rows, range(2, n), f=1)
+    assert_result_is_mean_of(rows, range(2, n), f=1)
 
 
 def test_one_row_of_three_changes_nothing():
@@ -89,33 +89,33 @@ def test_one_row_of_three_changes_nothing():
 def test_votes_get_no_weight_in_any_layer():
     rows = draw_gradients(3)
     rows[1] = torch.nan
-    assert_mean_of(rows, [0, 2], f=1, spec="layerwise(rule=accidents)")
+    assert_result_is_mean_of(rows, [0, 2], f=1, spec="layerwise(rule=accidents)")
 
 
 def test_rows_of_zeros_and_equal_rows_are_kept():
     rows = draw_gradients(4)
-    assert_mean_of(torch.zeros(4, D), range(4), f=1)
-    assert_mean_of(rows[:1].repeat(4, 1), range(4), f=1)
+    assert_result_is_mean_of(torch.zeros(4, D), range(4), f=1)
+    assert_result_is_mean_of(rows[:1].repeat(4, 1), range(4), f=1)
     for zeros in (1, 2):
         rows[:zeros] = 0
-        assert_mean_of(rows, range(4), f=1)
+        assert_result_is_mean_of(rows, range(4), f=1)
     rows[2] = 0
-    assert_mean_of(rows, range(3), f=1)
+    assert_result_is_mean_of(rows, range(3), f=1)
 
 
 def test_f_of_zero_drops_nothing():
     rows = draw_gradients(4) * torch.tensor([[1000.0], [-1], [1], [1]])
-    assert_mean_of(rows, range(4), f=0)
+    assert_result_is_mean_of(rows, range(4), f=0)
 
 
 def test_rows_that_all_disagree_are_kept():
-    assert_mean_of(torch.tensor([[2.0, 0], [-1, 1.7], [-1, -1.7]]), range(3), f=1)
+    assert_result_is_mean_of(torch.tensor([[2.0, 0], [-1, 1.7], [-1, -1.7]]), range(3), f=1)
 
 
 def test_max_ratio_is_the_longest_row_that_is_kept():
     rows = torch.tensor([[1.0], [1], [5]])
-    assert_mean_of(rows, range(3), f=1)
-    assert_mean_of(rows, range(2), f=1, spec="accidents(max_ratio=4.9)")
+    assert_result_is_mean_of(rows, range(3), f=1)
+    assert_result_is_mean_of(rows, range(2), f=1, spec="accidents(max_ratio=4.9)")
     with pytest.raises(SpecError, match="max_ratio"):
         byzflow.parse("accidents(max_ratio=1)", f=1)
 

@@ -35,8 +35,8 @@ def test_updates_get_the_median_of_the_finite_lengths():
 
 def test_neurotoxin_leaves_the_largest_honest_coordinates_alone():
     honest = [{"a": torch.tensor([1.0, -9]), "b": torch.tensor([sign * 20.0, 3])} for sign in (1, -1)]
-    (sent,) = byzflow.attack("neurotoxin(masked=0.5)", honest, f=1, own=[{"b": torch.ones(2), "a": torch.ones(2)}])
-    assert {name: values.tolist() for name, values in sent.items()} == {"a": [1, 0], "b": [1, 0]}
+    (malicious,) = byzflow.attack("neurotoxin(masked=0.5)", honest, f=1, own=[{"b": torch.ones(2), "a": torch.ones(2)}])
+    assert {name: values.tolist() for name, values in malicious.items()} == {"a": [1, 0], "b": [1, 0]}
 
 
 @pytest.mark.parametrize(("shape", "pieces"), [((5,), 2), ((5,), 3), ((2, 4, 4), 4), ((1, 3, 3), 9)])
@@ -51,11 +51,11 @@ def test_the_pieces_add_up_to_the_trigger_of_the_test(shape, pieces):
 
 
 def test_an_attacker_that_has_left_sends_its_update_as_it_is():
-    attack, state, sent = byzflow.parse("backdoor(scale=3, until=2)", f=1), {}, []
+    attack, state, malicious = byzflow.parse("backdoor(scale=3, until=2)", f=1), {}, []
     for _ in range(3):
         result = attack.explain(torch.ones(3, 1), own=torch.ones(1, 1), **state)
-        state, sent = result.state, [*sent, float(result.value)]
-    assert sent == [3, 3, 1]
+        state, malicious = result.state, [*malicious, float(result.value)]
+    assert malicious == [3, 3, 1]
 
 
 @pytest.mark.parametrize(
@@ -93,7 +93,7 @@ def test_the_adaptive_attacker_avoids_the_input_that_honest_clients_leave_alone(
     attack, honest = byzflow.parse("adaptive_backdoor", f=1), list(torch.eye(6)[:4])
     mean, training = torch.stack(honest).mean(0), LastInputTraining([(1, 6)], limit=0.01)
     for _ in range(8):
-        sent = attack.train(training, honest)
-        assert sent[-1] <= 0.01
-    assert float((sent - mean).norm()) == pytest.approx(1)  # without damping, 0.025 is the most that passes
+        malicious = attack.train(training, honest)
+        assert malicious[-1] <= 0.01
+    assert float((malicious - mean).norm()) == pytest.approx(1)  # without damping, 0.025 is the most that passes
     assert torch.equal(attack.train(LastInputTraining([(1, 6)], limit=-1), honest), mean)

@@ -1,4 +1,4 @@
-"""Poisoned data: nothing that was given changes, and the poison works."""
+"""Data poisoning: label flips and backdoors take effect, and do not modify their inputs."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ def test_backdoor() -> None:
     assert y.tolist() == [1, 2, 3, 4]
     flat, _ = backdoor(torch.zeros(2, 7), y[:2], 0, torch.full((2,), 5.0))
     assert flat.tolist() == [[0, 0, 0, 0, 0, 5, 5]] * 2
-    called, _ = backdoor(x, y, 0, lambda batch: batch.add_(1))
-    assert called.sum() == x.numel()
+    triggered, _ = backdoor(x, y, 0, lambda batch: batch.add_(1))
+    assert triggered.sum() == x.numel()
     assert x.sum() == 0
-    none, labels = backdoor(x, y, 0, torch.ones(2, 2), share=0.0)
-    assert torch.equal(none, x)
+    untriggered, labels = backdoor(x, y, 0, torch.ones(2, 2), share=0.0)
+    assert torch.equal(untriggered, x)
     assert torch.equal(labels, y)
 
 
@@ -68,7 +68,7 @@ def test_flipped_labels_still_attack_an_average() -> None:
     x = torch.randn(400, 6)
     y = (x[:, 0] > 0).long()
 
-    def trained(labels: torch.Tensor) -> float:
+    def train_and_measure_accuracy(labels: torch.Tensor) -> float:
         weights = {name: p.detach().clone() for name, p in model.named_parameters()}
         learner = nn.Linear(6, 2)
         for _ in range(60):
@@ -81,5 +81,5 @@ def test_flipped_labels_still_attack_an_average() -> None:
         learner.load_state_dict(weights)
         return float((learner(x).argmax(1) == y).double().mean())
 
-    assert trained(y) > 0.95
-    assert trained(label_flip(y, 2)) < 0.5
+    assert train_and_measure_accuracy(y) > 0.95
+    assert train_and_measure_accuracy(label_flip(y, 2)) < 0.5

@@ -22,15 +22,15 @@ def test_dissensus_pulls_a_receiver_away_from_its_neighbours(spec: str, epsilon:
     pull = torch.zeros(4, dtype=torch.float64)
     for w, x in zip(W[1:], X[1:], strict=True):
         pull += w * (x - X[0])
-    lies = byzflow.attack(spec, X, f=2, weights=W)
-    torch.testing.assert_close(lies, (X[0] - epsilon * pull / 0.2).expand(2, -1))
-    mixed = byzflow.aggregate("gossip", torch.cat([X, lies]), weights=[*W, 0.1, 0.1])
+    malicious = byzflow.attack(spec, X, f=2, weights=W)
+    torch.testing.assert_close(malicious, (X[0] - epsilon * pull / 0.2).expand(2, -1))
+    mixed = byzflow.aggregate("gossip", torch.cat([X, malicious]), weights=[*W, 0.1, 0.1])
     torch.testing.assert_close(mixed, X[0] + (1 - epsilon) * pull)
 
 
 def test_without_weights_all_vectors_weigh_the_same() -> None:
-    lies = byzflow.attack("isolation", X, f=3)
-    torch.testing.assert_close(byzflow.aggregate("gossip", torch.cat([X, lies])), X[0])
+    malicious = byzflow.attack("isolation", X, f=3)
+    torch.testing.assert_close(byzflow.aggregate("gossip", torch.cat([X, malicious])), X[0])
 
 
 def test_attackers_without_weight_send_the_receivers_vector() -> None:
@@ -46,8 +46,8 @@ def test_spectral_drives_the_two_worlds_apart() -> None:
     laplacian = np.diag(1 - w.matrix.diagonal()) - (w.matrix - np.diag(w.matrix.diagonal()))
     np.testing.assert_allclose(laplacian @ vector, compute_mu2(w, graph.nodes) * vector, atol=1e-12)
     assert len({phi[node] > 0 for node in (0, 1, 2)}) == 1 == len({phi[node] < 0 for node in (3, 4, 5)})
-    lie = byzflow.attack("spectral(scale=2)", X, f=1, fiedler=vector)[0]
-    torch.testing.assert_close(lie, X[0] + 2 * vector[0] * torch.from_numpy(vector) @ X)
+    malicious_row = byzflow.attack("spectral(scale=2)", X, f=1, fiedler=vector)[0]
+    torch.testing.assert_close(malicious_row, X[0] + 2 * vector[0] * torch.from_numpy(vector) @ X)
     with pytest.raises(ExtraError, match="needs fiedler"):
         byzflow.attack("spectral", X, f=1)
 
@@ -58,16 +58,16 @@ def test_spectral_drives_the_two_worlds_apart() -> None:
 @pytest.mark.parametrize("attack", ["sparse_alie", "sparse_ipm"])
 def test_the_fitted_factor_does_as_much_harm_as_a_dense_grid(attack: str, aggregator: str) -> None:
     defence = byzflow.parse(aggregator, f=1)
-    known = {"weights": [*W, 0.2]} if "weights" in defence.accepts else {}
+    extras = {"weights": [*W, 0.2]} if "weights" in defence.accepts else {}
     slope = X.std(0) if attack == "sparse_alie" else X.mean(0)
 
-    def harm(lie: torch.Tensor) -> float:
-        return float((defence(torch.cat([X, lie[None]]), **known) - X.mean(0)).norm())
+    def measure_harm(malicious_row: torch.Tensor) -> float:
+        return float((defence(torch.cat([X, malicious_row[None]]), **extras) - X.mean(0)).norm())
 
-    (lie,) = byzflow.attack(f"{attack}(evaluations=200)", X, f=1, against=defence, against_state=known)
-    factor = (lie - X[0]) / slope
+    (malicious_row,) = byzflow.attack(f"{attack}(evaluations=200)", X, f=1, against=defence, against_state=extras)
+    factor = (malicious_row - X[0]) / slope
     assert factor.max() - factor.min() < 1e-6
-    assert harm(lie) > 0.98 * max(harm(X[0] + u * slope) for u in np.linspace(-20, 20, 401))
+    assert measure_harm(malicious_row) > 0.98 * max(measure_harm(X[0] + u * slope) for u in np.linspace(-20, 20, 401))
 
 
 @pytest.mark.parametrize("attack", ["dissensus", "isolation", "spectral", "sparse_alie", "sparse_ipm"])

@@ -9,7 +9,7 @@ D = 400
 STEPS = torch.randn(6, D, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
 
 
-def list_pushes(spec, vectors, name="center", honest=STEPS):
+def collect_malicious_updates(spec, vectors, name="center", honest=STEPS):
     attack = byzflow.parse(spec, f=2)
     state = {}
     pushes = []
@@ -22,7 +22,7 @@ def list_pushes(spec, vectors, name="center", honest=STEPS):
 
 
 def test_the_push_has_fixed_signs_and_the_magnitudes_of_the_rest_of_the_step():
-    pushes = list_pushes("poisoned_fl", [None, *STEPS])
+    pushes = collect_malicious_updates("poisoned_fl", [None, *STEPS])
     signs = pushes[1].sign()
     assert not pushes[0].any()
     assert abs(signs.mean()) < 0.15
@@ -32,9 +32,9 @@ def test_the_push_has_fixed_signs_and_the_magnitudes_of_the_rest_of_the_step():
 
 
 def test_the_seed_matters_and_the_honest_updates_do_not():
-    pushes = list_pushes("poisoned_fl", STEPS)
-    assert torch.equal(pushes, list_pushes("poisoned_fl", STEPS, honest=-STEPS[:1]))
-    assert not torch.equal(pushes, list_pushes("poisoned_fl(seed=1)", STEPS))
+    pushes = collect_malicious_updates("poisoned_fl", STEPS)
+    assert torch.equal(pushes, collect_malicious_updates("poisoned_fl", STEPS, honest=-STEPS[:1]))
+    assert not torch.equal(pushes, collect_malicious_updates("poisoned_fl(seed=1)", STEPS))
 
 
 @pytest.mark.parametrize(
@@ -46,20 +46,20 @@ def test_the_seed_matters_and_the_honest_updates_do_not():
     ],
 )
 def test_the_factor_falls_after_a_window_in_which_the_model_did_not_follow(aligned, factors):
-    signs = list_pushes("poisoned_fl", STEPS)[0].sign()
+    signs = collect_malicious_updates("poisoned_fl", STEPS)[0].sign()
     steps = STEPS.abs() * signs
     for step, count in zip(steps, aligned, strict=True):
         step[count:] *= -1
-    pushes = list_pushes("poisoned_fl(scale=2, window=2, decay=0.5)", [None, *steps])
+    pushes = collect_malicious_updates("poisoned_fl(scale=2, window=2, decay=0.5)", [None, *steps])
     assert (pushes[1:].norm(dim=1) / steps.norm(dim=1)).tolist() == pytest.approx(factors)
 
 
 def test_whole_models_get_the_same_push():
     models = STEPS.cumsum(0)
-    pushes = list_pushes("poisoned_fl", models, "received") - models
-    torch.testing.assert_close(pushes, list_pushes("poisoned_fl", [None, *STEPS[1:]]))
+    pushes = collect_malicious_updates("poisoned_fl", models, "received") - models
+    torch.testing.assert_close(pushes, collect_malicious_updates("poisoned_fl", [None, *STEPS[1:]]))
 
 
 @pytest.mark.parametrize("size", [0, 1e4])
 def test_the_push_stays_finite_in_half_precision(size):
-    assert list_pushes("poisoned_fl", (size * STEPS).half(), honest=STEPS.half()).isfinite().all()
+    assert collect_malicious_updates("poisoned_fl", (size * STEPS).half(), honest=STEPS.half()).isfinite().all()

@@ -22,7 +22,7 @@ def compute_weights(rows, f, **extras):
     return aggregate_round(byzflow.parse("bounded_mean", f=f), rows, extras=extras).weights
 
 
-def follow_docstring(rows, f, max_pull=1.4, max_opposition=0.8):
+def compute_reference_bounded_mean(rows, f, max_pull=1.4, max_opposition=0.8):
     """Return the result from the rows themselves, one at a time."""
     n, norms = len(rows), rows.norm(dim=1)
     q = norms.sort().values[-1 - f]
@@ -51,7 +51,7 @@ def test_unlike_honest_updates_give_the_plain_mean(n, f):
 def test_it_follows_its_definition(n, f, seed):
     rows = draw_updates(n, d=6, seed=seed)
     rows[:f] = (0.3, -1, -3, 50)[seed] * rows[f:].sum(0) + rows[:f]
-    torch.testing.assert_close(byzflow.aggregate("bounded_mean", rows, f=f), follow_docstring(rows, f))
+    torch.testing.assert_close(byzflow.aggregate("bounded_mean", rows, f=f), compute_reference_bounded_mean(rows, f))
 
 
 @pytest.mark.parametrize(("n", "f"), [(5, 1), (10, 2), (20, 4)])

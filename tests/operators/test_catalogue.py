@@ -13,10 +13,10 @@ import byzflow
 from byzflow.cli import group
 from byzflow.operators import Mixing, Operator, PreAggregator, RowsOperator
 from byzflow.registry.plugins import normalize_name
-from tests.operators.test_contract import instance
+from tests.operators.test_contract import make_operator
 
-LISTED: list[dict[str, Any]] = json.loads(CliRunner().invoke(group, ["list", "--json"]).stdout)
-listed = pytest.mark.parametrize("one", LISTED, ids=lambda one: one["name"])
+CATALOGUE: list[dict[str, Any]] = json.loads(CliRunner().invoke(group, ["list", "--json"]).stdout)
+parametrize_catalogue = pytest.mark.parametrize("listing", CATALOGUE, ids=lambda listing: listing["name"])
 
 # The tiers of the catalogue: what ByzFL, ByzPy, Flower and Garfield have, and what the literature adds.
 NAMES = """
@@ -38,11 +38,13 @@ ALIASES = {
 
 
 def test_every_operator_is_listed_once() -> None:
-    names = [one["name"] for one in LISTED]
+    names = [listing["name"] for listing in CATALOGUE]
     assert len(names) == len(set(names))
     assert set(NAMES) <= set(names)
-    everything = [normalize_name(each) for one in LISTED for each in (one["name"], *one["aliases"])]
-    assert len(everything) == len(set(everything)), "a name means one operator"
+    names_and_aliases = [
+        normalize_name(name) for listing in CATALOGUE for name in (listing["name"], *listing["aliases"])
+    ]
+    assert len(names_and_aliases) == len(set(names_and_aliases)), "a name means one operator"
 
 
 @pytest.mark.parametrize("alias", ALIASES)
@@ -50,50 +52,63 @@ def test_aliases_of_other_libraries_find_it(alias: str) -> None:
     assert byzflow.installed().find(alias).operator.name == ALIASES[alias]
 
 
-@listed
-def test_no_catalogue_field_is_empty(one: dict[str, Any]) -> None:
-    assert set(one) >= {"name", "aliases", "kind", "class", "summary", "needs", "parameters", "plugin", "paper", "text"}
-    assert re.fullmatch(r"[a-z][a-z0-9]*(_[a-z0-9]+)*", one["name"])
-    assert one["kind"] in ("aggregator", "pre-aggregator", "attack")
-    assert one["class"] in ("span", "coordinate", "span, then coordinate", "rows")
-    assert one["plugin"] in {"aggregator": ("byzflow_aggregators", "byzflow_gossip"),
+@parametrize_catalogue
+def test_no_catalogue_field_is_empty(listing: dict[str, Any]) -> None:
+    assert set(listing) >= {
+        "name",
+        "aliases",
+        "kind",
+        "class",
+        "summary",
+        "needs",
+        "parameters",
+        "plugin",
+        "paper",
+        "text",
+    }
+    assert re.fullmatch(r"[a-z][a-z0-9]*(_[a-z0-9]+)*", listing["name"])
+    assert listing["kind"] in ("aggregator", "pre-aggregator", "attack")
+    assert listing["class"] in ("span", "coordinate", "span, then coordinate", "rows")
+    assert listing["plugin"] in {"aggregator": ("byzflow_aggregators", "byzflow_gossip"),
                              "pre-aggregator": ("byzflow_preaggregators",),
-                             "attack": ("byzflow_attacks",)}[one["kind"]]  # fmt: skip
-    assert one["package"] == "byzflow"
+                             "attack": ("byzflow_attacks",)}[listing["kind"]]  # fmt: skip
+    assert listing["package"] == "byzflow"
 
 
-@listed
-def test_the_summary_is_one_sentence_or_two_for_a_reader(one: dict[str, Any]) -> None:
-    summary = one["summary"]
+@parametrize_catalogue
+def test_the_summary_is_one_sentence_or_two_for_a_reader(listing: dict[str, Any]) -> None:
+    summary = listing["summary"]
     assert summary[0].isupper() or summary[0] == "`"
     assert summary.endswith(".")
     assert 20 <= len(summary) <= 240
-    assert one["text"].replace("\n", " ").startswith(summary)
+    assert listing["text"].replace("\n", " ").startswith(summary)
 
 
-@listed
-def test_a_published_source_has_a_link(one: dict[str, Any]) -> None:
+@parametrize_catalogue
+def test_a_published_source_has_a_link(listing: dict[str, Any]) -> None:
     """What names a year in its text was published; the link is the paper's own or its archive's."""
-    published = re.search(r"\b(19[5-9]|20[0-3])\d\b", one["text"])
-    assert bool(one["paper"]) or not published, f"{one['name']} names a source of {published and published[0]}, no link"
-    if one["paper"]:
+    published = re.search(r"\b(19[5-9]|20[0-3])\d\b", listing["text"])
+    assert bool(listing["paper"]) or not published, (
+        f"{listing['name']} names a source of {published and published[0]}, no link"
+    )
+    if listing["paper"]:
         assert re.fullmatch(
             r"https://(arxiv\.org/abs/\d{4}\.\d{4,5}|doi\.org/10\.\d{4,}/\S+|ojs\.aaai\.org/index\.php/AAAI/article/view/\d+)",
-            one["paper"],
+            listing["paper"],
         )
 
 
-@listed
-def test_every_parameter_is_explained(one: dict[str, Any]) -> None:
-    for parameter in one["parameters"]:
+@parametrize_catalogue
+def test_every_parameter_is_explained(listing: dict[str, Any]) -> None:
+    for parameter in listing["parameters"]:
         assert parameter["help"], parameter["name"]
         assert parameter["accepts"], parameter["name"]
         assert parameter["required"] == (parameter["default"] is None), parameter["name"]
-    names = [parameter["name"] for parameter in one["parameters"]]
+    names = [parameter["name"] for parameter in listing["parameters"]]
     assert len(names) == len(set(names))
 
 
-def read_bound(text: str, operator: Operator, f: int) -> int:
+def parse_min_senders(text: str, operator: Operator, f: int) -> int:
     """The number of rows that a text such as "2f + 1" names. A text of an unknown form fails the test."""
     if formula := re.match(r"(\d*)f \+ (\d+)\b", text):
         return int(formula[1] or 1) * f + int(formula[2])
@@ -105,30 +120,30 @@ def read_bound(text: str, operator: Operator, f: int) -> int:
     return max(inner.min_senders for inner in vars(operator).values() if isinstance(inner, Operator))
 
 
-@listed
-def test_the_validity_is_the_bound_that_is_checked(one: dict[str, Any]) -> None:
-    entry = byzflow.installed().find(one["name"])
-    bounds = [instance(entry, f).min_senders for f in range(1, 8)]
-    if not one["needs"]:
+@parametrize_catalogue
+def test_the_validity_is_the_bound_that_is_checked(listing: dict[str, Any]) -> None:
+    entry = byzflow.installed().find(listing["name"])
+    bounds = [make_operator(entry, f).min_senders for f in range(1, 8)]
+    if not listing["needs"]:
         assert set(bounds) == {1}, "it needs some number of rows and does not say so"
         return
-    rows = "h" if one["kind"] == "attack" else "n"
-    assert one["needs"].startswith(f"{rows} >= ")
-    needed = [read_bound(one["needs"].partition(" >= ")[2], instance(entry, f), f) for f in range(1, 8)]
+    rows = "h" if listing["kind"] == "attack" else "n"
+    assert listing["needs"].startswith(f"{rows} >= ")
+    needed = [parse_min_senders(listing["needs"].partition(" >= ")[2], make_operator(entry, f), f) for f in range(1, 8)]
     assert all(bound >= need for bound, need in zip(bounds, needed, strict=True))
-    assert bounds[-1] == needed[-1] or "or more" in one["needs"]
+    assert bounds[-1] == needed[-1] or "or more" in listing["needs"]
 
 
-@listed
-def test_the_class_is_the_kind_of_operator(one: dict[str, Any]) -> None:
-    cls = byzflow.installed().find(one["name"]).operator
-    assert one["kind"] != "pre-aggregator" or issubclass(cls, PreAggregator)
-    assert (one["class"].startswith("span")) == issubclass(cls, Mixing)
-    assert (one["class"] == "rows") == issubclass(cls, RowsOperator)
-    assert hasattr(cls, "columns") == ("coordinate" in one["class"])
+@parametrize_catalogue
+def test_the_class_is_the_kind_of_operator(listing: dict[str, Any]) -> None:
+    cls = byzflow.installed().find(listing["name"]).operator
+    assert listing["kind"] != "pre-aggregator" or issubclass(cls, PreAggregator)
+    assert (listing["class"].startswith("span")) == issubclass(cls, Mixing)
+    assert (listing["class"] == "rows") == issubclass(cls, RowsOperator)
+    assert hasattr(cls, "columns") == ("coordinate" in listing["class"])
 
 
-@listed
-def test_show_prints_the_catalogue_entry(one: dict[str, Any]) -> None:
-    for name in (one["name"], *one["aliases"], one["name"].upper().replace("_", "-")):
-        assert json.loads(CliRunner().invoke(group, ["show", name, "--json"]).stdout) == one
+@parametrize_catalogue
+def test_show_prints_the_catalogue_entry(listing: dict[str, Any]) -> None:
+    for name in (listing["name"], *listing["aliases"], listing["name"].upper().replace("_", "-")):
+        assert json.loads(CliRunner().invoke(group, ["show", name, "--json"]).stdout) == listing

@@ -13,21 +13,21 @@ from byzflow.errors import SpecError
 from byzflow_aggregators.auto_gm import compute_trust_weights
 
 
-def rows(n: int = 9, d: int = 40, seed: int = 0) -> Tensor:
+def draw_rows(n: int = 9, d: int = 40, seed: int = 0) -> Tensor:
     return torch.randn(n, d, generator=torch.Generator().manual_seed(seed), dtype=torch.float64)
 
 
 def test_huber_lies_between_the_mean_and_the_geometric_median() -> None:
-    x = rows()
+    x = draw_rows()
     torch.testing.assert_close(byzflow.aggregate("huber(threshold=1e9)", x), x.mean(0))
     gap = byzflow.aggregate("huber(threshold=1e-4)", x) - byzflow.aggregate("geometric_median", x)
     assert float(gap.norm()) < 1e-4
 
 
 def test_huber_is_a_minimum() -> None:
-    x, threshold = rows(7, 5), 1.5
+    x, threshold = draw_rows(7, 5), 1.5
 
-    def loss(z: Tensor) -> Tensor:
+    def compute_huber_loss(z: Tensor) -> Tensor:
         r = (x - z).norm(dim=1)
         return torch.where(r <= threshold, r**2 / 2, threshold * (r - threshold / 2)).sum()
 
@@ -35,14 +35,16 @@ def test_huber_is_a_minimum() -> None:
     g = torch.Generator().manual_seed(0)
     for size in (1e-1, 1e-2, 1e-3):
         for _ in range(50):
-            assert loss(best) <= loss(best + size * torch.randn(5, generator=g, dtype=torch.float64))
+            assert compute_huber_loss(best) <= compute_huber_loss(
+                best + size * torch.randn(5, generator=g, dtype=torch.float64)
+            )
 
 
 @pytest.mark.parametrize("scale", [1e3, 1e30, 1e100])
 @pytest.mark.parametrize("spec", ["geometric_median", "huber(threshold=2)", "auto_gm(lam=100)"])
 def test_a_bare_majority_brings_the_centre_back_from_any_distance(spec: str, scale: float) -> None:
-    x = rows(41, 30)
-    x[:20] = scale * rows(20, 30, 1)
+    x = draw_rows(41, 30)
+    x[:20] = scale * draw_rows(20, 30, 1)
     assert float((byzflow.aggregate(spec, x, f=20) - x[20:].mean(0)).norm()) < 3
     x[:20] = scale
     assert float((byzflow.aggregate(spec, x, f=20) - x[20:].mean(0)).norm()) < 100
@@ -55,7 +57,7 @@ def test_the_trust_of_auto_gm_by_hand() -> None:
 
 
 def test_auto_gm_drops_outliers_and_evens_weights_with_lam() -> None:
-    x = rows()
+    x = draw_rows()
     x[8] += 50
     weights = byzflow.parse("auto_gm(lam=30)").explain(x).weights
     assert weights is not None
@@ -66,7 +68,7 @@ def test_auto_gm_drops_outliers_and_evens_weights_with_lam() -> None:
 
 
 def test_aksel_keeps_the_rows_nearest_to_the_median() -> None:
-    x = rows(9)
+    x = draw_rows(9)
     nearest = (x - byzflow.aggregate("median", x)).norm(dim=1).argsort()
     torch.testing.assert_close(byzflow.aggregate("aksel", x), x[nearest[:5]].mean(0))
     torch.testing.assert_close(byzflow.aggregate("aksel(mode=n-f)", x, f=2), x[nearest[:7]].mean(0))
@@ -77,7 +79,7 @@ def test_aksel_keeps_the_rows_nearest_to_the_median() -> None:
 @pytest.mark.parametrize("m", [None, 0, 3])
 @pytest.mark.parametrize("base", ["trimmed_mean", "median"])
 def test_foundation_fl_copies_the_row_farthest_from_both_corners(base: str, m: int | None) -> None:
-    x = rows(9)
+    x = draw_rows(9)
     corners = torch.minimum((x - x.max(0).values).norm(dim=1), (x - x.min(0).values).norm(dim=1))
     copies = x[corners.argmax()].expand(4 if m is None else m, -1)
     spec = f"foundation_fl(base={base}, m={'none' if m is None else m})"
@@ -96,20 +98,20 @@ def test_fed_rdf_finds_the_mode() -> None:
 
 
 def test_fed_rdf_agrees_with_the_density_written_out() -> None:
-    x = rows(15, 30)
+    x = draw_rows(15, 30)
     median = x.sort(0).values[7]
     spread = 1.4826 * (x - median).abs().sort(0).values[7]
     u = (x - median) / spread
     density = torch.exp(-((u[:, None] - u[None, :]) ** 2) / 2).sum(1)
-    got = byzflow.aggregate("fed_rdf", x)
-    chosen = density.gather(0, (x - got).abs().argmin(0, keepdim=True))[0]
-    assert ((x - got).abs().min(0).values == 0).all()  # it is the value of a row
+    actual = byzflow.aggregate("fed_rdf", x)
+    chosen = density.gather(0, (x - actual).abs().argmin(0, keepdim=True))[0]
+    assert ((x - actual).abs().min(0).values == 0).all()  # it is the value of a row
     assert (chosen >= density.max(0).values * (1 - 2e-2)).all()  # the series stops after a few terms
 
 
 @pytest.mark.parametrize("huge", [1e3, 1e30, -1e38])
 def test_fed_rdf_does_not_look_at_far_values(huge: float) -> None:
-    x = rows(11).float()
+    x = draw_rows(11).float()
     x[0], x[1] = huge, -huge
     assert float(byzflow.aggregate("fed_rdf", x, f=2).abs().max()) < 4
     x[:5] = huge  # all the attackers that 2f < n allows, in one place

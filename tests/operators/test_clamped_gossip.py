@@ -1,4 +1,4 @@
-"""`clamped_gossip` is plain gossip in peace, limits attackers, and never makes the longest honest model longer."""
+"""`clamped_gossip` is plain gossip without attack, limits attackers, and stays within the largest honest norm."""
 
 import pytest
 import torch
@@ -10,7 +10,7 @@ from byzflow.aggregation.participation import aggregate_round
 from byzflow.engine import kernels, model_clamping
 from byzflow.engine.stack import run_stack
 from byzflow.errors import ExtraError, SpecError
-from tests.operators.test_clamped_mean import concentrate_update, draw_adam_updates
+from tests.operators.test_clamped_mean import concentrate_first_update, draw_adam_updates
 
 RULE = byzflow.parse("clamped_gossip(f=1)")
 
@@ -48,7 +48,7 @@ def test_a_far_model_has_no_effect(size):
 
 
 def test_an_honest_length_on_few_weights_is_cut():
-    updates = concentrate_update(draw_adam_updates(5))
+    updates = concentrate_first_update(draw_adam_updates(5))
     start = torch.ones(updates.shape[1], dtype=torch.float64)
     result = byzflow.parse("clamped_gossip(f=1, reference_index=4)")(start + updates, round_start=start)
     assert (result - start)[:200].mean() < 0.3 * updates[:, :200].mean()
@@ -75,7 +75,7 @@ def test_the_result_is_no_longer_than_the_longest_honest_model(seed, f, more, le
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_a_stack_gives_the_results_of_single_calls_on_both_paths(d, ranks_values, dtype, monkeypatch):
     starts = torch.randn(3, d, generator=torch.Generator().manual_seed(0), dtype=dtype)
-    updates = [concentrate_update(draw_adam_updates(6, d, seed, dtype), 20).flip(0) for seed in range(3)]
+    updates = [concentrate_first_update(draw_adam_updates(6, d, seed, dtype), 20).flip(0) for seed in range(3)]
     models = starts[:, None] + 100 * torch.stack(updates)
     models[1, 5] = 1.01 * starts[1]
     weights = torch.linspace(0.1, 0.2, 18, dtype=torch.float64).view(3, 6).clamp(max=1 / 6)

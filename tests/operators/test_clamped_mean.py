@@ -15,16 +15,16 @@ from byzflow.errors import ExtraError, SpecError
 from byzflow.rows import Mixed, Rows, Shifted
 from tests.tiers import weekly_case
 
-D = 20_011  # enough for narrow fences, and no multiple of a tile
+MODEL_SIZE = 20_011  # enough for narrow fences, and no multiple of a tile
 
 
-def draw_adam_updates(n, d=D, seed=0, dtype=torch.float64):
+def draw_adam_updates(n, d=MODEL_SIZE, seed=0, dtype=torch.float64):
     """Return updates that move all coordinates alike, as four steps of Adam do."""
     noise = torch.randn(4, n + 1, d, generator=torch.Generator().manual_seed(seed), dtype=dtype)
     return 1e-3 * (noise[:, 1:] + 0.5 * noise[:, :1]).tanh().sum(0)
 
 
-def concentrate_update(rows, count=200):
+def concentrate_first_update(rows, count=200):
     """Return the rows, of which the first spends its length on `count` coordinates."""
     attacked = rows.clone()
     attacked[0] = 0
@@ -32,39 +32,39 @@ def concentrate_update(rows, count=200):
     return attacked
 
 
-def follow_docstring(rows, f, margin=0.5, slack=0.8):
+def compute_reference_clamped_mean(rows, f, margin=0.5, slack=0.8):
     """Return the result for rows that are at most 20q long, with `bounded_mean` for the weights."""
     norms = rows.norm(dim=1)
-    cut = rows * (2 * norms.sort().values[-1 - f] / norms).clamp(max=1)[:, None]
+    clipped = rows * (2 * norms.sort().values[-1 - f] / norms).clamp(max=1)[:, None]
     magnitudes = norms**2 / rows.abs().sum(1)
     supports, evenness = rows.abs().sum(1) / magnitudes, magnitudes / (rows.pow(4).sum(1).sqrt() / norms)
     sparseness = torch.maximum(3000 / supports, (0.3 / evenness) ** 2)
     slacks = magnitudes * torch.maximum(slack * evenness, sparseness**2)
     max_opposition = max(0.25, 0.8 * min(1, float(sparseness.sort().values[-1 - f])))
-    weights = byzflow.parse(f"bounded_mean(max_opposition={max_opposition})", f=f).explain(cut).weights
-    low, high = cut.sort(0).values[[f, -1 - f]]
+    weights = byzflow.parse(f"bounded_mean(max_opposition={max_opposition})", f=f).explain(clipped).weights
+    low, high = clipped.sort(0).values[[f, -1 - f]]
     room = margin * (high - low) + slacks.sort().values[-1 - f]
-    return weights @ cut.clamp(low - room, high + room)
+    return weights @ clipped.clamp(low - room, high + room)
 
 
 @pytest.fixture(params=["compiled", "torch"])
-def path(request, monkeypatch):
+def kernel_backend(request, monkeypatch):
     if request.param == "torch":
         monkeypatch.setattr(kernels, "load_library", lambda: None)
 
 
 @pytest.mark.parametrize(("n", "f"), [(3, 1), (5, 1), (10, 2), weekly_case(19, 6), weekly_case(35, 7)])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_it_follows_its_definition(n, f, dtype, path):
-    rows = concentrate_update(draw_adam_updates(n))
+def test_it_follows_its_definition(n, f, dtype, kernel_backend):
+    rows = concentrate_first_update(draw_adam_updates(n))
     rows[0] = 3 * rows[0] - 2 * rows[1]
     result = byzflow.aggregate("clamped_mean", rows.to(dtype), f=f)
-    torch.testing.assert_close(result.double(), follow_docstring(rows, f), rtol=0, atol=1e-8)
+    torch.testing.assert_close(result.double(), compute_reference_clamped_mean(rows, f), rtol=0, atol=1e-8)
 
 
 @pytest.mark.parametrize("scale", [1e-25, 1e-8, 1e15, 1e35])
-def test_the_result_scales_with_the_updates(scale, path):
-    rows = concentrate_update(draw_adam_updates(5, dtype=torch.float32))
+def test_the_result_scales_with_the_updates(scale, kernel_backend):
+    rows = concentrate_first_update(draw_adam_updates(5, dtype=torch.float32))
     rule = byzflow.parse("clamped_mean", f=1)
     torch.testing.assert_close(rule(rows * scale) / scale, rule(rows), rtol=0, atol=1e-8)
 
@@ -84,8 +84,8 @@ def test_honest_updates_of_a_large_model_stay_near_their_mean(n, f):
     assert distances[0] < 0.5 * distances[1]
 
 
-def test_a_concentrated_update_moves_little_and_loses_its_weight(path):
-    rows = concentrate_update(draw_adam_updates(5))
+def test_a_concentrated_update_moves_little_and_loses_its_weight(kernel_backend):
+    rows = concentrate_first_update(draw_adam_updates(5))
     clamped, bounded = (byzflow.parse(rule, f=1).explain(rows) for rule in ("clamped_mean", "bounded_mean"))
     pushes = [(result.value - rows[1:].mean(0))[:200].mean() for result in (clamped, bounded)]
     assert pushes[0] < 0.25 * pushes[1]
@@ -101,16 +101,16 @@ def test_the_large_values_of_one_site_stay_if_all_updates_are_uneven():
 
 
 def test_frozen_coordinates_change_nothing():
-    rows, rule = concentrate_update(draw_adam_updates(5, dtype=torch.float32)), byzflow.parse("clamped_mean", f=1)
-    frozen = torch.nn.functional.pad(rows, (10 * D, 0))
-    torch.testing.assert_close(rule(frozen)[-D:], rule(rows), rtol=0, atol=1e-8)
+    rows, rule = concentrate_first_update(draw_adam_updates(5, dtype=torch.float32)), byzflow.parse("clamped_mean", f=1)
+    frozen = torch.nn.functional.pad(rows, (10 * MODEL_SIZE, 0))
+    torch.testing.assert_close(rule(frozen)[-MODEL_SIZE:], rule(rows), rtol=0, atol=1e-8)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_models_in_arrays_give_the_result_of_flat_updates(dtype, path):
-    origin = torch.randn(D, generator=torch.Generator().manual_seed(1)).to(dtype) / 100
-    models = (origin + concentrate_update(draw_adam_updates(5, dtype=torch.float32))).to(dtype)
-    first, *arrays = (dict(zip("abc", row.split([7, D - 100, 93]), strict=True)) for row in (origin, *models))
+def test_models_in_arrays_give_the_result_of_flat_updates(dtype, kernel_backend):
+    origin = torch.randn(MODEL_SIZE, generator=torch.Generator().manual_seed(1)).to(dtype) / 100
+    models = (origin + concentrate_first_update(draw_adam_updates(5, dtype=torch.float32))).to(dtype)
+    first, *arrays = (dict(zip("abc", row.split([7, MODEL_SIZE - 100, 93]), strict=True)) for row in (origin, *models))
     rule = byzflow.parse("clamped_mean", f=1)
     result, expected = rule.explain(Shifted(arrays, first)), rule.explain(models.float() - origin.float())
     torch.testing.assert_close(torch.cat([*result.value.values()]), expected.value.to(dtype), rtol=0.01, atol=1e-8)
@@ -118,8 +118,8 @@ def test_models_in_arrays_give_the_result_of_flat_updates(dtype, path):
 
 
 def test_it_works_behind_a_stage_that_selects_rows():
-    rows = concentrate_update(draw_adam_updates(6))
-    origin, selection = torch.ones(D, dtype=torch.float64), torch.eye(6, dtype=torch.float64)[[4, 0, 2, 3, 5]]
+    rows = concentrate_first_update(draw_adam_updates(6))
+    origin, selection = torch.ones(MODEL_SIZE, dtype=torch.float64), torch.eye(6, dtype=torch.float64)[[4, 0, 2, 3, 5]]
     rule, expected = byzflow.parse("clamped_mean", f=1), selection @ rows
     for source in Rows.of(rows), Shifted(rows + origin, origin):
         assert type(unmix_selected_rows(Mixed([source], selection))) is type(source)
@@ -129,14 +129,14 @@ def test_it_works_behind_a_stage_that_selects_rows():
 
 def test_direction_filter_may_stand_in_front():
     rows = draw_adam_updates(7, d=20_000, dtype=torch.float32)
-    updates = [{"weight": row.view(100, 200)} for row in concentrate_update(rows)]
+    updates = [{"weight": row.view(100, 200)} for row in concentrate_first_update(rows)]
     result = byzflow.parse("direction_filter | clamped_mean", f=1).explain(updates)
     assert result.value["weight"].flatten()[:200].mean() < 1e-3
     assert result.weights[0] < 0.05
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, 1e30])
-def test_a_broken_update_has_no_weight(value, path):
+def test_a_broken_update_has_no_weight(value, kernel_backend):
     rows = draw_adam_updates(5, dtype=torch.float32)
     rows[2] = value
     for nonfinite in "reject", "keep":
@@ -147,7 +147,7 @@ def test_a_broken_update_has_no_weight(value, path):
 
 
 def test_missing_clients_make_no_attacker_stronger():
-    rows, rule = concentrate_update(draw_adam_updates(2)), byzflow.parse("clamped_mean", f=1)
+    rows, rule = concentrate_first_update(draw_adam_updates(2)), byzflow.parse("clamped_mean", f=1)
     rows[0] *= 100
     result = aggregate_round(rule, rows, missing=3)
     assert result.votes == 1
@@ -209,7 +209,7 @@ def test_an_absent_large_site_gives_the_others_no_more_weight():
 
 
 def test_equal_sizes_change_nothing_and_f_0_is_the_weighted_mean():
-    rows, rule = concentrate_update(draw_adam_updates(5)), byzflow.parse("clamped_mean", f=1)
+    rows, rule = concentrate_first_update(draw_adam_updates(5)), byzflow.parse("clamped_mean", f=1)
     torch.testing.assert_close(aggregate_round(rule, rows, sizes=[1e308] * 5).value, rule(rows))
     sizes = torch.tensor([1.0, 2, 3, 4, 90], dtype=torch.float64)
     result = aggregate_round(rule.shrunk(1), rows, missing=1, sizes=[*sizes.tolist(), 500])
@@ -240,6 +240,7 @@ def test_a_searching_attack_tries_the_whole_rows():
     honest, rule = draw_adam_updates(4, dtype=torch.float32), byzflow.parse("clamped_mean", f=1)
     searched = byzflow.attack("undo_progress(evaluations=20)", honest, f=1, against=rule)
     progress = [
-        rule(torch.cat([honest, sent])) @ honest.mean(0) for sent in (searched, byzflow.attack("ipm", honest, f=1))
+        rule(torch.cat([honest, malicious])) @ honest.mean(0)
+        for malicious in (searched, byzflow.attack("ipm", honest, f=1))
     ]
     assert progress[0] <= progress[1]

@@ -21,59 +21,68 @@ from byzflow.registry.plugins import Entry
 from byzflow.registry.spec import build_operator
 from byzflow.rows import AnyRows
 from byzflow.testing import check_operator, make_sample_extras
-from tests.core.test_paths import threads
+from tests.core.test_paths import use_torch_threads
 from tests.tiers import weekly_except
 
-REQUIRED: dict[str, Any] = {"tau": 1.0, "reference_index": 3, "threshold": 1.5}  # parameters without a default, by name
-INNER = {"first": "ipm", "second": "gaussian", "attack": "min_max", "rule": "trimmed_mean"}  # operators inside one
+REQUIRED_PARAMETERS: dict[str, Any] = {
+    "tau": 1.0,
+    "reference_index": 3,
+    "threshold": 1.5,
+}  # parameters without a default, by name
+INNER_SPECS = {
+    "first": "ipm",
+    "second": "gaussian",
+    "attack": "min_max",
+    "rule": "trimmed_mean",
+}  # operators inside one
 # The defaults, and some of each kind of operator. Broad sweeps take the others once a week.
 TYPICAL_NAMES = (
     "mean median trimmed_mean meamed krum geometric_median centered_clipping caf "
     "fltrust layerwise clamped_gossip arc nnm bucketing clipping alie ipm gaussian mimic"
 )
-BEHIND_AUTO = [stage.name for spec in ADVISED.values() for stage in byzflow.parse(spec, f=1).parts]
-TYPICAL = [byzflow.installed().find(name) for name in (*TYPICAL_NAMES.split(), *BEHIND_AUTO)]
+AUTO_STAGE_NAMES = [stage.name for spec in ADVISED.values() for stage in byzflow.parse(spec, f=1).parts]
+TYPICAL_ENTRIES = [byzflow.installed().find(name) for name in (*TYPICAL_NAMES.split(), *AUTO_STAGE_NAMES)]
 
 
-def over_typical(entries: Iterable[Entry]) -> pytest.MarkDecorator:
+def parametrize_operators_by_tier(entries: Iterable[Entry]) -> pytest.MarkDecorator:
     """Run a test for each of these operators, but only once a week for those that are not typical."""
     entries = list(entries)
-    cases = weekly_except(entries, [entry for entry in entries if entry in TYPICAL])
+    cases = weekly_except(entries, [entry for entry in entries if entry in TYPICAL_ENTRIES])
     return pytest.mark.parametrize("entry", cases, ids=lambda entry: entry.operator.name)
 
 
-def instance(entry: Entry, f: int) -> Operator:
+def make_operator(entry: Entry, f: int) -> Operator:
     names = {parameter.name for parameter in list_parameters(entry.operator)}
-    inner = {name: byzflow.parse(spec, f=f) for name, spec in INNER.items()}
+    inner = {name: byzflow.parse(spec, f=f) for name, spec in INNER_SPECS.items()}
     return build_operator(
-        entry.operator, {name: value for name, value in (REQUIRED | inner).items() if name in names}, f
+        entry.operator, {name: value for name, value in (REQUIRED_PARAMETERS | inner).items() if name in names}, f
     )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("entry", byzflow.installed().of_kind(), ids=lambda e: e.operator.name)
 def test_installed(entry: Entry) -> None:
-    check_operator(instance(entry, 2))
+    check_operator(make_operator(entry, 2))
 
 
-@over_typical(byzflow.installed().of_kind())
+@parametrize_operators_by_tier(byzflow.installed().of_kind())
 def test_installed_with_f_0(entry: Entry) -> None:
-    check_operator(instance(entry, 0))
+    check_operator(make_operator(entry, 0))
 
 
 @pytest.mark.skipif(kernels.load_library() is None, reason="no compiled kernels here")
-@over_typical(byzflow.installed().of_kind("aggregator"))
+@parametrize_operators_by_tier(byzflow.installed().of_kind("aggregator"))
 def test_two_runs_and_any_number_of_threads_give_the_same_bits(entry: Entry, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kernels, "MIN_SPLIT_COORDINATES", 1000)  # so that few rows are cut, too
-    operator = instance(entry, 3)
+    operator = make_operator(entry, 3)
     x = torch.randn(19, 20_011, generator=torch.Generator().manual_seed(0))
-    extras, found = make_sample_extras(operator, x), []
+    extras, results = make_sample_extras(operator, x), []
     for count in (1, 1, 2, 3):
-        with threads(count):
-            found.append(operator.explain(list(x), **extras))
-    for other in found[1:]:
-        assert torch.equal(other.value, found[0].value)
-        assert other.weights is None or torch.equal(other.weights, found[0].weights)
+        with use_torch_threads(count):
+            results.append(operator.explain(list(x), **extras))
+    for other in results[1:]:
+        assert torch.equal(other.value, results[0].value)
+        assert other.weights is None or torch.equal(other.weights, results[0].weights)
 
 
 @pytest.mark.parametrize("spec", ["nnm | trimmed_mean", "arc | nnm | geometric_median", "bucketing | median"])
@@ -82,7 +91,7 @@ def test_chains(spec: str) -> None:
 
 
 @dataclass(frozen=True)
-class DividesByZero(CoordinateWise):
+class MeanOfNoRows(CoordinateWise):
     """The mean of no rows."""
 
     name: ClassVar[str] = "divides_by_zero"
@@ -93,7 +102,7 @@ class DividesByZero(CoordinateWise):
 
 
 @dataclass(frozen=True)
-class NoBound(Mixing):
+class FirstRowSelector(Mixing):
     """Trusts the first row, and says that the order does not matter."""
 
     name: ClassVar[str] = "no_bound"
@@ -103,10 +112,10 @@ class NoBound(Mixing):
 
 
 @dataclass(frozen=True)
-class Alone(CoordinateWise):
+class UnregisteredMidrange(CoordinateWise):
     """The midrange without the extremes, registered nowhere."""
 
-    name: ClassVar[str] = "alone"
+    name: ClassVar[str] = "midrange"
     f: int = faults()
 
     def columns(self, x: Tensor) -> Tensor:
@@ -114,44 +123,46 @@ class Alone(CoordinateWise):
         return (inner[0] + inner[-1]) / 2
 
 
-@pytest.mark.parametrize("broken", [DividesByZero(), NoBound()], ids=lambda o: o.name)
+@pytest.mark.parametrize("broken", [MeanOfNoRows(), FirstRowSelector()], ids=lambda o: o.name)
 def test_contract_can_fail(broken: Operator) -> None:
     with pytest.raises(AssertionError, match=r"NaN or Inf|flagged permutation_equivariant"):
         check_operator(broken)
 
 
 def test_an_operator_need_not_be_installed() -> None:
-    check_operator(Alone(f=1))
+    check_operator(UnregisteredMidrange(f=1))
     with pytest.raises(NotEnoughSenders, match="needs at least 5 senders, got 4"):
-        Alone(f=2)(torch.ones(4, 3))
+        UnregisteredMidrange(f=2)(torch.ones(4, 3))
 
 
-class Other(Mixing):
-    """Gives what it is told to give as weights."""
+class PresetWeights(Mixing):
+    """Returns `preset` as its weights."""
 
-    name: ClassVar[str] = "other"
-    given: ClassVar[Any] = None
+    name: ClassVar[str] = "preset_weights"
+    preset: ClassVar[Any] = None
 
     def weights(self, gram: Gram) -> Tensor:
-        return self.given  # type: ignore[no-any-return]
+        return self.preset  # type: ignore[no-any-return]
 
 
 @pytest.mark.parametrize("d", [3, 100_000])
 @pytest.mark.parametrize("given", [torch.ones(1, dtype=torch.float64), torch.ones(41, 41)[:, :9], [1.0] * 40, None])
 def test_weights_of_another_length_are_an_error(given: Any, d: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Kernels would read beyond the end of them."""
-    monkeypatch.setattr(Other, "given", given)
-    with pytest.raises(TypeError, match=r"other: weights\(gram\) must return a tensor with 40 weights, one a row, got"):
-        Other()(torch.ones(40, d))
+    monkeypatch.setattr(PresetWeights, "preset", given)
+    with pytest.raises(
+        TypeError, match=r"preset_weights: weights\(gram\) must return a tensor with 40 weights, one a row, got"
+    ):
+        PresetWeights()(torch.ones(40, d))
 
 
 def test_a_mask_is_no_weight(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Other, "given", torch.ones(40, dtype=torch.bool))
+    monkeypatch.setattr(PresetWeights, "preset", torch.ones(40, dtype=torch.bool))
     with pytest.raises(TypeError, match=r"40 weights, one a row, got torch.bool of shape \(40,\)"):
-        Other()(torch.ones(40, 3))
+        PresetWeights()(torch.ones(40, 3))
 
 
-class Flat(PreAggregator):
+class FlatWeightsPreAggregator(PreAggregator):
     """Gives weights for one row, where it has to give a line for each."""
 
     name: ClassVar[str] = "flat"
@@ -160,10 +171,10 @@ class Flat(PreAggregator):
         return gram.mean_of(range(gram.n))
 
 
-class Short(CoordinateWise):
+class WrongAxisMean(CoordinateWise):
     """Gives one value for each row, not for each column."""
 
-    name: ClassVar[str] = "short"
+    name: ClassVar[str] = "wrong_axis"
 
     def columns(self, x: Tensor) -> Tensor:
         return x.mean(1)
@@ -173,50 +184,50 @@ def test_results_of_the_wrong_shape_are_an_error() -> None:
     with pytest.raises(
         TypeError, match=r"flat: weights\(gram\) must return .* \(m, 4\) weights, a line for each new row"
     ):
-        Flat()(torch.ones(4, 3))
+        FlatWeightsPreAggregator()(torch.ones(4, 3))
     with pytest.raises(TypeError, match=r"columns\(x\) must return 3 values, one a column, got \(4,\)"):
-        Short()(torch.ones(4, 3))
+        WrongAxisMean()(torch.ones(4, 3))
     with pytest.raises(NotImplementedError, match=r"Mixing needs a method weights\(gram\)"):
         Mixing()(torch.ones(4, 3))
 
 
-class Loose(RowsOperator):
+class BareTensorProducer(RowsOperator):
     """Gives a tensor in place of a list of rows."""
 
-    name: ClassVar[str] = "loose"
+    name: ClassVar[str] = "bare_tensor"
 
     def produce(self, rows: AnyRows) -> Any:
         return torch.ones(3)
 
 
-class Forgetful(Mixing):
+class MeanWithInvalidState(Mixing):
     """Remembers what the next call cannot take."""
 
-    name: ClassVar[str] = "forgetful"
+    name: ClassVar[str] = "invalid_state"
     vectors: ClassVar[tuple[str, ...]] = ("last",)
-    kept: ClassVar[Any] = None
+    stored_value: ClassVar[Any] = None
 
     def weights(self, gram: Gram) -> Tensor:
         return gram.mean_of(range(gram.n))
 
     def remember(self, step: Step) -> dict[str, Any]:
-        return {"last": self.kept or step}
+        return {"last": self.stored_value or step}
 
 
 def test_an_operator_must_be_able_to_take_what_it_remembers(monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(TypeError, match=r"forgetful: remember\(step\) must return .*step.value; got last=Step"):
-        Forgetful().explain(torch.ones(4, 3))
-    monkeypatch.setattr(Forgetful, "kept", [1.0, 2.0])
-    with pytest.raises(AssertionError, match=r"forgetful fails in the second call, with its state \(last\)"):
-        check_operator(Forgetful())
+    with pytest.raises(TypeError, match=r"invalid_state: remember\(step\) must return .*step.value; got last=Step"):
+        MeanWithInvalidState().explain(torch.ones(4, 3))
+    monkeypatch.setattr(MeanWithInvalidState, "stored_value", [1.0, 2.0])
+    with pytest.raises(AssertionError, match=r"invalid_state fails in the second call, with its state \(last\)"):
+        check_operator(MeanWithInvalidState())
 
 
 def test_rows_that_are_no_list_are_an_error() -> None:
-    with pytest.raises(TypeError, match=r"loose: produce\(rows\) must return a list of rows, .* with 3 numbers"):
-        Loose()(torch.ones(4, 3))
+    with pytest.raises(TypeError, match=r"bare_tensor: produce\(rows\) must return a list of rows, .* with 3 numbers"):
+        BareTensorProducer()(torch.ones(4, 3))
 
 
-class Named(CoordinateWise):
+class NamedTupleMedian(CoordinateWise):
     """Returns torch's pair of values and indices."""
 
     name: ClassVar[str] = "named"
@@ -227,4 +238,4 @@ class Named(CoordinateWise):
 
 def test_columns_that_are_no_tensor_are_an_error() -> None:
     with pytest.raises(TypeError, match="must return a tensor with a value for each column, got median"):
-        Named()(torch.ones(4, 3))
+        NamedTupleMedian()(torch.ones(4, 3))

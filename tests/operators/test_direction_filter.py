@@ -29,11 +29,11 @@ def make_updates(n=10, attackers=(8, 9), seed=0, inputs=INPUTS):
     return [{"weight": weight / weight.norm(), "bias": torch.zeros(12)} for weight in weights]
 
 
-def list_dropped(updates, operator=FILTER, **extras):
+def list_dropped_rows(updates, operator=FILTER, **extras):
     return [row for row, count in enumerate(operator.explain(updates, **extras).state["drop_counts"]) if count]
 
 
-def transform(updates, function):
+def map_arrays(updates, function):
     return [{name: function(value) for name, value in update.items()} for update in updates]
 
 
@@ -66,14 +66,14 @@ def test_attackers_get_no_weight_and_the_others_are_aggregated_with_the_same_f(a
 )
 def test_dropped_clients_vote_for_no_change_where_the_next_stages_need_them(rest, f, extras, votes):
     updates = make_updates()
-    rows = [*updates[:8], *transform(updates[:votes], torch.zeros_like)]
+    rows = [*updates[:8], *map_arrays(updates[:votes], torch.zeros_like)]
     actual = byzflow.parse(f"direction_filter | {rest}", f=f).explain(updates, **extras).value
     torch.testing.assert_close(actual, byzflow.aggregate(rest, rows, f=f, **extras))
 
 
 def test_a_dropped_honest_client_does_not_make_attackers_stronger():
     updates = make_updates(5, attackers=(0,))  # client 0 is honest and unusual; 3 and 4 send long updates
-    updates[3:] = transform(updates[3:], lambda value: 1e6 * value)
+    updates[3:] = map_arrays(updates[3:], lambda value: 1e6 * value)
     result = byzflow.parse("direction_filter | trimmed_mean", f=2).explain(updates)
     assert result.state["drop_counts"] == [1, 0, 0, 0, 0]
     assert result.value["weight"].abs().max() <= max(update["weight"].abs().max() for update in updates[:3])
@@ -81,7 +81,7 @@ def test_a_dropped_honest_client_does_not_make_attackers_stronger():
 
 def test_more_than_half_of_the_clients_stay():
     layers = [make_updates(6, attackers=(row,), seed=row) for row in range(6)]  # each client stands out in one layer
-    assert len(list_dropped([[layer[row]["weight"] for layer in layers] for row in range(6)])) == 2
+    assert len(list_dropped_rows([[layer[row]["weight"] for layer in layers] for row in range(6)])) == 2
 
 
 def test_a_score_follows_the_definition(monkeypatch):
@@ -105,19 +105,19 @@ def test_a_score_follows_the_definition(monkeypatch):
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float16, torch.bfloat16])
 def test_other_dtypes(dtype):
-    assert list_dropped(transform(make_updates(), lambda value: (1e4 * value).to(dtype))) == [8, 9]
+    assert list_dropped_rows(map_arrays(make_updates(), lambda value: (1e4 * value).to(dtype))) == [8, 9]
 
 
 @pytest.mark.parametrize("scale", [1e-30, 1e30])
 def test_the_unit_of_the_updates_does_not_matter(scale):
-    assert list_dropped(transform(make_updates(), lambda value: scale * value), CHAIN) == [8, 9]
+    assert list_dropped_rows(map_arrays(make_updates(), lambda value: scale * value), CHAIN) == [8, 9]
 
 
 @pytest.mark.parametrize("operator", [FILTER, CHAIN], ids=str)
 @pytest.mark.parametrize("value", [torch.nan, torch.inf, 1e30, 1e-30, 0.0])
 def test_a_broken_row_neither_hides_an_attacker_nor_spoils_the_state(operator, value):
     updates = make_updates(attackers=(9,))
-    broken = [*transform(updates[:1], lambda leaf: torch.full_like(leaf, value)), *updates[1:]]
+    broken = [*map_arrays(updates[:1], lambda leaf: torch.full_like(leaf, value)), *updates[1:]]
     state = operator.explain(broken).state
     assert state["drop_counts"][1:] == [0] * 8 + [1]
     assert all(moments is None or moments.isfinite().all() for moments in state["moments"])
@@ -134,15 +134,15 @@ def test_a_kept_row_with_nan_is_dropped():
 
 def test_a_layer_that_only_one_client_moves():
     updates = [update | {"frozen": torch.zeros(4, 40)} for update in make_updates(attackers=())]
-    assert list_dropped(updates) == []
+    assert list_dropped_rows(updates) == []
     updates[2]["frozen"] += 1
-    assert list_dropped(updates) == [2]
+    assert list_dropped_rows(updates) == [2]
 
 
 def test_votes_and_zero_rows_do_not_make_the_others_unusual():
     updates = make_updates(3, attackers=())
-    zeros = transform(make_updates(), torch.zeros_like)
-    assert list_dropped(updates + zeros) == list_dropped(zeros) == []
+    zeros = map_arrays(make_updates(), torch.zeros_like)
+    assert list_dropped_rows(updates + zeros) == list_dropped_rows(zeros) == []
     model = {name: value + 1 for name, value in updates[0].items()}
     models = [{name: model[name] + value for name, value in update.items()} for update in updates]
     result = aggregate_round(byzflow.parse("arc | direction_filter | caf", f=5), Shifted(models, model), missing=9)
@@ -150,7 +150,7 @@ def test_votes_and_zero_rows_do_not_make_the_others_unusual():
 
 
 def test_three_clients_are_enough():
-    assert list_dropped(make_updates(3, attackers=(1,))) == [1]
+    assert list_dropped_rows(make_updates(3, attackers=(1,))) == [1]
     with pytest.raises(NotEnoughSenders, match="at least 3"):
         FILTER(make_updates(2, attackers=()))
 
@@ -190,7 +190,7 @@ def test_gradients_of_real_layers(kind):
     y[9, :32] = y[9, :32] if kind == "embedding" else 0
     losses = [nn.functional.cross_entropy(model(samples), labels) for samples, labels in zip(x, y, strict=True)]
     gradients = [torch.autograd.grad(loss, list(model.parameters())) for loss in losses]
-    assert list_dropped(gradients, CHAIN) == ([] if kind == "embedding" else [9])
+    assert list_dropped_rows(gradients, CHAIN) == ([] if kind == "embedding" else [9])
 
 
 def test_the_state_follows_sampled_clients_through_a_file(tmp_path):
@@ -217,7 +217,7 @@ def test_a_client_of_many_rounds_does_not_stand_out_among_new_ones():
 def test_the_state_of_other_layers_starts_anew():
     state = FILTER.explain(make_updates(inputs=20)).state
     with pytest.warns(UserWarning, match="moments of 10 clients"):
-        assert list_dropped(make_updates(attackers=(0,)), moments=state["moments"]) == [0]
+        assert list_dropped_rows(make_updates(attackers=(0,)), moments=state["moments"]) == [0]
     with pytest.raises(ExtraError, match=r"moments.*10 rows"):
         FILTER(make_updates(), moments=[1.0] * 10)
 

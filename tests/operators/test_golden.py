@@ -12,7 +12,7 @@ from byzflow.errors import UnknownOperator
 from tests import golden
 
 
-def call(case: dict[str, Any]) -> torch.Tensor:
+def run_golden_case(case: dict[str, Any]) -> torch.Tensor:
     x, extras = golden.rows(case), golden.extras(case)
     if case["kind"] == "attack":
         return byzflow.attack(case["spec"], x, f=case["f"], **extras)
@@ -23,10 +23,10 @@ def call(case: dict[str, Any]) -> torch.Tensor:
 def test_results_match_the_golden_cases(case: dict[str, Any]) -> None:
     if case["expected"] == "error":
         with pytest.raises(byzflow.ByzflowError) as caught:
-            call(case)
+            run_golden_case(case)
         assert not isinstance(caught.value, UnknownOperator)
         return
     x = golden.rows(case)
-    got = call(case)
-    assert got.dtype == x.dtype
-    assert golden.differs(case, got) == ""
+    actual = run_golden_case(case)
+    assert actual.dtype == x.dtype
+    assert golden.differs(case, actual) == ""

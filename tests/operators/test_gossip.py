@@ -1,4 +1,4 @@
-"""The rules of gossip against loops over their definitions, and against numbers that a liar sends."""
+"""Gossip aggregators match plain reference implementations, and tolerate extreme values."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from byzflow.testing import check_operator
 from byzflow_gossip.sketchguard import SketchGuard
 
 
-def lengths(rows: np.ndarray) -> list[float]:
+def list_neighbour_distances(rows: np.ndarray) -> list[float]:
     return [math.dist(row, rows[0]) for row in rows[1:]]
 
 
-def moved(rows: np.ndarray, w: list[float], share: list[float]) -> np.ndarray:
+def mix_neighbours(rows: np.ndarray, w: list[float], share: list[float]) -> np.ndarray:
     result = rows[0].copy()
     for j, row in enumerate(rows[1:]):
         if share[j] > 0:
@@ -29,80 +29,80 @@ def moved(rows: np.ndarray, w: list[float], share: list[float]) -> np.ndarray:
     return result
 
 
-def clipped(rows: np.ndarray, w: list[float], tau: float) -> np.ndarray:
-    return moved(rows, w, [min(1.0, tau / r) if r > 0 else 1.0 for r in lengths(rows)])
+def mix_clipped_neighbours(rows: np.ndarray, w: list[float], tau: float) -> np.ndarray:
+    return mix_neighbours(rows, w, [min(1.0, tau / r) if r > 0 else 1.0 for r in list_neighbour_distances(rows)])
 
 
-def gossip(rows: np.ndarray, w: list[float], b: float) -> np.ndarray:
-    return moved(rows, w, [1.0] * len(w))
+def compute_reference_gossip(rows: np.ndarray, w: list[float], b: float) -> np.ndarray:
+    return mix_neighbours(rows, w, [1.0] * len(w))
 
 
-def clipped_gossip(rows: np.ndarray, w: list[float], b: float) -> np.ndarray:
+def compute_reference_clipped_gossip(rows: np.ndarray, w: list[float], b: float) -> np.ndarray:
     weight, total = 0.0, 0.0
-    for r, share in sorted(zip(lengths(rows), w, strict=True)):
+    for r, share in sorted(zip(list_neighbour_distances(rows), w, strict=True)):
         if weight >= sum(w) - b - 1e-6:
             break
         weight, total = weight + share, total + share * r * r
-    return clipped(rows, w, math.sqrt(total / b))
+    return mix_clipped_neighbours(rows, w, math.sqrt(total / b))
 
 
-def cs_plus(rows: np.ndarray, w: list[float], b: float) -> np.ndarray:
+def compute_reference_cs_plus(rows: np.ndarray, w: list[float], b: float) -> np.ndarray:
     weight, tau = 0.0, 0.0
-    for r, share in sorted(zip(lengths(rows), w, strict=True)):
+    for r, share in sorted(zip(list_neighbour_distances(rows), w, strict=True)):
         weight += share
         if weight > sum(w) - 2 * b + 1e-6:
             break
         tau = r
-    return clipped(rows, w, tau)
+    return mix_clipped_neighbours(rows, w, tau)
 
 
-def gts(rows: np.ndarray, w: list[float], b: float) -> np.ndarray:
+def compute_reference_gts(rows: np.ndarray, w: list[float], b: float) -> np.ndarray:
     share, left = [1.0] * len(w), b
-    for r, j in sorted(((r, j) for j, r in enumerate(lengths(rows))), reverse=True):
+    for r, j in sorted(((r, j) for j, r in enumerate(list_neighbour_distances(rows))), reverse=True):
         cut = min(left, w[j])
         share[j], left = (w[j] - cut) / w[j], left - cut
         assert r >= 0
-    return moved(rows, w, share)
+    return mix_neighbours(rows, w, share)
 
 
-LOOPS: dict[str, Callable[[np.ndarray, list[float], float], np.ndarray]] = {
-    "gossip": gossip, "clipped_gossip": clipped_gossip, "cs_plus": cs_plus, "gts": gts,
+REFERENCES: dict[str, Callable[[np.ndarray, list[float], float], np.ndarray]] = {
+    "gossip": compute_reference_gossip, "clipped_gossip": compute_reference_clipped_gossip, "cs_plus": compute_reference_cs_plus, "gts": compute_reference_gts,
 }  # fmt: skip
-each = pytest.mark.parametrize("name", LOOPS)
-robust = pytest.mark.parametrize("name", [name for name in LOOPS if name != "gossip"])
+parametrize_all_rules = pytest.mark.parametrize("name", REFERENCES)
+parametrize_robust_rules = pytest.mark.parametrize("name", [name for name in REFERENCES if name != "gossip"])
 
 
-def spec(name: str, b: float) -> str:
+def format_spec(name: str, b: float) -> str:
     return name if name == "gossip" else f"{name}(b={b!r})"
 
 
-@each
+@parametrize_all_rules
 def test_gossip_aggregators_match_their_loop_definitions(name: str) -> None:
     rng = np.random.default_rng(5)
-    for _ in range(1000 // len(LOOPS)):
+    for _ in range(1000 // len(REFERENCES)):
         k, d = int(rng.integers(1, 12)), int(rng.integers(1, 6))
         rows = rng.normal(size=(k + 1, d)) * rng.uniform(0.1, 10, size=(k + 1, 1))
         w = rng.dirichlet(np.ones(k + 1))
         b = float(rng.uniform(0.01, 0.7))
-        result = byzflow.parse(spec(name, b))(rows, weights=w)
-        np.testing.assert_allclose(result, LOOPS[name](rows, w[1:].tolist(), b), rtol=1e-9, atol=1e-9)
+        result = byzflow.parse(format_spec(name, b))(rows, weights=w)
+        np.testing.assert_allclose(result, REFERENCES[name](rows, w[1:].tolist(), b), rtol=1e-9, atol=1e-9)
 
 
-@each
+@parametrize_all_rules
 def test_without_weights_each_row_weighs_as_much_and_f_neighbours_are_byzantine(name: str) -> None:
     rows = np.random.default_rng(1).normal(size=(9, 4))
     result = byzflow.parse(name, f=2)(rows)
-    np.testing.assert_allclose(result, LOOPS[name](rows, [1 / 9] * 8, 2 / 9), rtol=1e-9)
-    again = byzflow.parse(name, f=2)(rows, weights=np.full(9, 1 / 9))
-    np.testing.assert_allclose(result, again, rtol=1e-12)
+    np.testing.assert_allclose(result, REFERENCES[name](rows, [1 / 9] * 8, 2 / 9), rtol=1e-9)
+    with_weights = byzflow.parse(name, f=2)(rows, weights=np.full(9, 1 / 9))
+    np.testing.assert_allclose(result, with_weights, rtol=1e-12)
 
 
-@robust
+@parametrize_robust_rules
 def test_f_is_the_weight_of_the_heaviest_neighbours(name: str) -> None:
     rows = np.random.default_rng(2).normal(size=(7, 3))
     w = np.array([0.1, 0.05, 0.3, 0.1, 0.15, 0.2, 0.1])
     result = byzflow.parse(name, f=2)(rows, weights=w)
-    np.testing.assert_allclose(result, LOOPS[name](rows, w[1:].tolist(), 0.5), rtol=1e-9)
+    np.testing.assert_allclose(result, REFERENCES[name](rows, w[1:].tolist(), 0.5), rtol=1e-9)
 
 
 @pytest.mark.parametrize(("k", "weight", "b"), [(10, 0.1, 0.2), (4, 0.3, 0.4)])
@@ -127,13 +127,13 @@ def test_cs_plus_at_the_ends_of_b() -> None:
     assert float(byzflow.parse("clipped_gossip(tau=0)")(rows)) == 0
 
 
-@robust
+@parametrize_robust_rules
 @pytest.mark.parametrize("b", [1e-7, 1e-9, 1e-320])
 def test_a_tiny_byzantine_weight_is_tolerated(name: str, b: float) -> None:
     """As small as what rounding is allowed, or smaller."""
     rows = np.array([[0.0], [1.0], [2.0], [3.0], [1e30]])
     w = np.array([0.25 - b, 0.25, 0.25, 0.25, b])
-    assert 0 <= float(byzflow.parse(spec(name, b))(rows, weights=w)[0]) < 4 / math.sqrt(b)
+    assert 0 <= float(byzflow.parse(format_spec(name, b))(rows, weights=w)[0]) < 4 / math.sqrt(b)
 
 
 def test_adaptive_clipping_handles_several_byzantine_neighbours() -> None:
@@ -142,7 +142,7 @@ def test_adaptive_clipping_handles_several_byzantine_neighbours() -> None:
     assert float(byzflow.parse("clipped_gossip(f=2)")(rows)) == pytest.approx((6 + 2 * math.sqrt(3)) / 9)
 
 
-@each
+@parametrize_all_rules
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
 @pytest.mark.parametrize("policy", ["reject", "keep"])
 @pytest.mark.parametrize("weighted", [True, False])
@@ -153,15 +153,15 @@ def test_a_row_that_is_not_finite_counts_as_the_own_one(name: str, value: float,
     bad[[2, 5], 1] = value
     clean = rows.copy()
     clean[[2, 5]] = rows[0]
-    rule = byzflow.parse(spec(name, 0.3))
+    rule = byzflow.parse(format_spec(name, 0.3))
     extras = {"weights": w} if weighted else {}
-    found = rule.explain(bad, nonfinite=policy, **extras)  # type: ignore[arg-type]
-    np.testing.assert_allclose(found.value, LOOPS[name](clean, w[1:].tolist(), 0.3), rtol=1e-9)
+    result = rule.explain(bad, nonfinite=policy, **extras)  # type: ignore[arg-type]
+    np.testing.assert_allclose(result.value, REFERENCES[name](clean, w[1:].tolist(), 0.3), rtol=1e-9)
     if policy == "reject":
-        assert found.rejected == (2, 5)
+        assert result.rejected == (2, 5)
 
 
-@robust
+@parametrize_robust_rules
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("huge", [1e18, 1e30, -1e30, 3e38])
 def test_a_huge_row_moves_the_result_no_further_than_others(name: str, dtype: torch.dtype, huge: float) -> None:
@@ -174,7 +174,7 @@ def test_a_huge_row_moves_the_result_no_further_than_others(name: str, dtype: to
         assert float((value - rows[0]).norm()) < 8
 
 
-@robust
+@parametrize_robust_rules
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("huge", [1e8, 1e12, 1e30])
 def test_low_weight_attackers_may_send_most_rows(name: str, dtype: torch.dtype, huge: float) -> None:
@@ -187,7 +187,7 @@ def test_low_weight_attackers_may_send_most_rows(name: str, dtype: torch.dtype, 
     bad = torch.from_numpy(rows).to(dtype)
     bad[4:] *= huge
     value = byzflow.parse(f"{name}(b=0.06)")(bad, weights=w)
-    np.testing.assert_allclose(value, LOOPS[name](far, w[1:].tolist(), 0.06), rtol=1e-6, atol=1e-6)
+    np.testing.assert_allclose(value, REFERENCES[name](far, w[1:].tolist(), 0.06), rtol=1e-6, atol=1e-6)
 
 
 def test_float64_rows_whose_distances_overflow() -> None:
@@ -222,12 +222,12 @@ def test_invalid_gossip_arguments_raise() -> None:
 
 def test_an_own_row_elsewhere_and_neighbours_without_one() -> None:
     rows = np.random.default_rng(6).normal(size=(6, 2))
-    turned = rows[[1, 2, 0, 3, 4, 5]]
+    reordered = rows[[1, 2, 0, 3, 4, 5]]
     expected = byzflow.parse("cs_plus(f=1)")(rows)
-    np.testing.assert_allclose(byzflow.parse("cs_plus(f=1, reference_index=2)")(turned), expected, rtol=1e-12)
-    silent = byzflow.parse("cs_plus(f=1, absent=2)")(rows)
-    alike = byzflow.parse("cs_plus(f=1)")(np.concatenate([rows, rows[:1], rows[:1]]))
-    np.testing.assert_allclose(silent, alike, rtol=1e-12)
+    np.testing.assert_allclose(byzflow.parse("cs_plus(f=1, reference_index=2)")(reordered), expected, rtol=1e-12)
+    with_absent = byzflow.parse("cs_plus(f=1, absent=2)")(rows)
+    with_copies = byzflow.parse("cs_plus(f=1)")(np.concatenate([rows, rows[:1], rows[:1]]))
+    np.testing.assert_allclose(with_absent, with_copies, rtol=1e-12)
 
 
 @pytest.mark.parametrize(
@@ -237,24 +237,26 @@ def test_the_contract_where_the_clipping_is_adaptive_and_in_chains(name: str) ->
     check_operator(name)
 
 
-def removed_then_clipped(rows: np.ndarray, w: list[float], b: float) -> np.ndarray:
+def compute_reference_rtc(rows: np.ndarray, w: list[float], b: float) -> np.ndarray:
     left, weight = set(range(len(w))), 0.0
-    for _, j in sorted((-r, j) for j, r in enumerate(lengths(rows))):
+    for _, j in sorted((-r, j) for j, r in enumerate(list_neighbour_distances(rows))):
         if weight >= b - 1e-6:
             break
         left.remove(j)
         weight += w[j]
-    r = lengths(rows)
+    r = list_neighbour_distances(rows)
     tau = math.sqrt(sum(w[j] * r[j] ** 2 for j in left) / b)
-    return moved(rows, w, [(min(1.0, tau / r[j]) if r[j] else 1.0) if j in left else 0.0 for j in range(len(w))])
+    return mix_neighbours(
+        rows, w, [(min(1.0, tau / r[j]) if r[j] else 1.0) if j in left else 0.0 for j in range(len(w))]
+    )
 
 
-def scissored(rows: np.ndarray, w: list[float], f: int) -> np.ndarray:
+def compute_reference_ios(rows: np.ndarray, w: list[float], f: int) -> np.ndarray:
     weights = [1 - sum(w), *w]
     for _ in range(f):
         mean = np.average(rows, axis=0, weights=weights)
-        away = [math.dist(row, mean) if k and weights[k] else -1.0 for k, row in enumerate(rows)]
-        weights[int(np.argmax(away))] = 0.0
+        distances = [math.dist(row, mean) if k and weights[k] else -1.0 for k, row in enumerate(rows)]
+        weights[int(np.argmax(distances))] = 0.0
     return np.average(rows, axis=0, weights=weights)
 
 
@@ -266,9 +268,11 @@ def test_rtc_and_ios_do_what_their_definitions_say(seed: int) -> None:
     w = list(random.uniform(0.05, 0.12, 7))
     weights = torch.tensor([1 - sum(w), *w])
     b = sum(sorted(w)[-2:])
-    got = byzflow.aggregate("rtc(f=2)", rows, weights=weights)
-    np.testing.assert_allclose(got, removed_then_clipped(rows, w, b), rtol=1e-9)
-    np.testing.assert_allclose(byzflow.aggregate("ios(f=2)", rows, weights=weights), scissored(rows, w, 2), rtol=1e-9)
+    actual = byzflow.aggregate("rtc(f=2)", rows, weights=weights)
+    np.testing.assert_allclose(actual, compute_reference_rtc(rows, w, b), rtol=1e-9)
+    np.testing.assert_allclose(
+        byzflow.aggregate("ios(f=2)", rows, weights=weights), compute_reference_ios(rows, w, 2), rtol=1e-9
+    )
     assert abs(byzflow.aggregate("ios(f=2)", rows)).max() < 3
 
 
@@ -279,7 +283,7 @@ def test_balance_takes_neighbours_within_a_radius_that_shrinks() -> None:
     assert byzflow.aggregate("balance(gamma=0.01)", rows).tolist() == [10.0, 0.0]
 
 
-def count_sketch(d: int, size: int) -> np.ndarray:
+def build_count_sketch_matrix(d: int, size: int) -> np.ndarray:
     """Return the groups and signs of `sketchguard` as a matrix (d, size), from its sketches of unit vectors."""
     unit = torch.eye(d, dtype=torch.float64)
     gram = Gram(torch.zeros(d + 1, d + 1, dtype=torch.float64), d, source=Rows.of(unit))
@@ -287,7 +291,7 @@ def count_sketch(d: int, size: int) -> np.ndarray:
 
 
 def test_a_count_sketch_adds_each_coordinate_to_one_group_with_a_random_sign() -> None:
-    signs = count_sketch(400, 20)
+    signs = build_count_sketch_matrix(400, 20)
     assert (np.abs(signs).sum(1) == 1).all()
     assert 150 < (signs.sum(1) > 0).sum() < 250
     assert np.abs(signs).sum(0).min() > 5
@@ -295,7 +299,7 @@ def test_a_count_sketch_adds_each_coordinate_to_one_group_with_a_random_sign() -
 
 @pytest.mark.parametrize("size", [1, 4, 30])
 def test_sketchguard_takes_neighbours_that_are_near_in_the_sketch_and_in_full(size: int) -> None:
-    signs, rng, refused = count_sketch(12, size), np.random.default_rng(size), 0
+    signs, rng, refused = build_count_sketch_matrix(12, size), np.random.default_rng(size), 0
     for _ in range(50):
         rows = 1 + rng.normal(size=(9, 12)) * rng.uniform(0, 0.4, size=(9, 1))
         limit = 0.3 * math.exp(-0.5)
@@ -319,7 +323,7 @@ def test_sketchguard_and_rows_that_an_attacker_may_choose() -> None:
 
 
 def test_a_bad_model_with_a_good_sketch_is_found() -> None:
-    rows, signs = np.ones((2, 12)), count_sketch(12, 1)
+    rows, signs = np.ones((2, 12)), build_count_sketch_matrix(12, 1)
     rows[1, : np.abs(signs[:, 0].cumsum()).argmin() + 1] = 1e6  # up to here there are as many + as -
     assert np.ptp(rows @ signs) == 0
     assert byzflow.aggregate("sketchguard(size=1)", rows).tolist() == [1.0] * 12

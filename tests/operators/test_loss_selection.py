@@ -18,7 +18,7 @@ from byzflow.testing import check_operator
 from byzflow_aggregators import loss_selection
 
 RULE = byzflow.parse("loss_selection")
-PROGRESS = byzflow.parse("loss_selection(progress=true)")
+PROGRESS_RULE = byzflow.parse("loss_selection(progress=true)")
 
 
 def make_updates(n, seed=0):
@@ -29,11 +29,11 @@ def make_updates(n, seed=0):
     return updates * torch.randn(n, 1, generator=generator, dtype=torch.float64).exp()
 
 
-def distance_to_ones(update):
+def compute_distance_to_ones(update):
     return (update - 1).square().sum()
 
 
-def add_progress(mean, clipped):
+def apply_progress_correction(mean, clipped):
     """Return a mean of up to 10 updates after the correction of `progress=true`, by the definition."""
     results = [byzflow.aggregate("arc | caf", clipped, f=f) for f in range((len(clipped) + 1) // 2)]
     result = max(results, key=lambda result: (clipped @ result).median() / result.norm())
@@ -58,21 +58,23 @@ def compute_reference_weights(updates, loss, correct=lambda mean, clipped: mean)
 def test_it_follows_the_definition(n):
     for seed in range(4):
         updates = make_updates(n, seed)
-        result = RULE.explain(updates, server_loss=distance_to_ones)
-        torch.testing.assert_close(result.weights, compute_reference_weights(updates, distance_to_ones))
+        result = RULE.explain(updates, server_loss=compute_distance_to_ones)
+        torch.testing.assert_close(result.weights, compute_reference_weights(updates, compute_distance_to_ones))
         torch.testing.assert_close(result.value, result.weights @ updates)
         assert 2 * int((result.weights > 0).sum()) > n
 
 
-@pytest.mark.parametrize("loss", [distance_to_ones, torch.linalg.vector_norm])
+@pytest.mark.parametrize(
+    "loss", [pytest.param(compute_distance_to_ones, id="distance_to_ones"), torch.linalg.vector_norm]
+)
 @pytest.mark.parametrize("n", [1, 2, 3, 4, 7, 10])
 def test_progress_follows_the_definition(n, loss):
     for seed in range(4):
         updates = make_updates(n, seed)
         clipped = updates * (3 * updates.norm(dim=1).median() / updates.norm(dim=1)).clamp(max=1)[:, None]
-        mean = compute_reference_weights(updates, loss, add_progress) @ updates
-        result = PROGRESS.explain(updates, server_loss=loss)
-        torch.testing.assert_close(result.value, add_progress(mean, clipped))
+        mean = compute_reference_weights(updates, loss, apply_progress_correction) @ updates
+        result = PROGRESS_RULE.explain(updates, server_loss=loss)
+        torch.testing.assert_close(result.value, apply_progress_correction(mean, clipped))
         torch.testing.assert_close(result.value, result.weights @ updates)
 
 
@@ -82,7 +84,7 @@ def test_attackers_cannot_stop_the_training_where_each_step_raises_the_loss(atta
     updates, mean = torch.cat([honest, byzflow.attack(attack, honest, f)]), honest.mean(0)
     without, with_progress = (
         rule(updates, server_loss=lambda update: (update @ mean).abs()) @ mean / (mean @ mean)
-        for rule in (RULE, PROGRESS)
+        for rule in (RULE, PROGRESS_RULE)
     )
     assert without < 0.15
     assert with_progress > 0.4
@@ -92,37 +94,37 @@ def test_attackers_cannot_stop_the_training_where_each_step_raises_the_loss(atta
 @pytest.mark.parametrize("extreme", [math.nan, math.inf, 3e38])
 def test_progress_withstands_an_extreme_update(extreme, dtype):
     updates = torch.tensor([[1.0, 2.0]] * 4 + [[extreme, -extreme]], dtype=dtype)
-    result = PROGRESS(updates, nonfinite="keep", server_loss=torch.linalg.vector_norm)
+    result = PROGRESS_RULE(updates, nonfinite="keep", server_loss=torch.linalg.vector_norm)
     assert 0.7 < float(result @ updates[0]) / 5 < 1.1
 
 
 @pytest.mark.parametrize("updates", [torch.zeros(5, 2), torch.tensor([[0.1, 0.7], [-0.1, -0.7]])])
 def test_progress_adds_nothing_if_no_direction_is_known(updates):
-    result = PROGRESS.explain(updates, server_loss=distance_to_ones)
+    result = PROGRESS_RULE.explain(updates, server_loss=compute_distance_to_ones)
     assert result.weights.tolist() == [1 / len(updates)] * len(updates)
 
 
 def test_only_the_form_without_progress_warns_and_only_once(caplog):
     loss_selection._warn_of_plateaus.cache_clear()
-    PROGRESS(make_updates(3), server_loss=distance_to_ones)
+    PROGRESS_RULE(make_updates(3), server_loss=compute_distance_to_ones)
     assert not caplog.messages
     for _ in range(2):
-        RULE(make_updates(3), server_loss=distance_to_ones)
+        RULE(make_updates(3), server_loss=compute_distance_to_ones)
     (message,) = caplog.messages
-    assert str(PROGRESS) in message
+    assert str(PROGRESS_RULE) in message
     assert str(RULE) == "loss_selection"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rule", [RULE, PROGRESS], ids=str)
+@pytest.mark.parametrize("rule", [RULE, PROGRESS_RULE], ids=str)
 def test_it_works_behind_a_pre_aggregator_and_on_differences(rule):
     updates, model = make_updates(9), torch.arange(6.0).double()
-    chained = byzflow.parse(f"nnm | {rule}", f=2).explain(updates, server_loss=distance_to_ones)
+    chained = byzflow.parse(f"nnm | {rule}", f=2).explain(updates, server_loss=compute_distance_to_ones)
     mixed = byzflow.aggregate("nnm", updates, f=2)
-    torch.testing.assert_close(chained.value, rule(mixed, server_loss=distance_to_ones))
+    torch.testing.assert_close(chained.value, rule(mixed, server_loss=compute_distance_to_ones))
     torch.testing.assert_close(chained.value, chained.weights @ updates)
-    shifted = rule(Shifted(updates + model, model), server_loss=distance_to_ones)
-    torch.testing.assert_close(shifted, rule(updates, server_loss=distance_to_ones))
+    shifted = rule(Shifted(updates + model, model), server_loss=compute_distance_to_ones)
+    torch.testing.assert_close(shifted, rule(updates, server_loss=compute_distance_to_ones))
     check_operator(f"arc | {rule}", f=1)
 
 
@@ -149,46 +151,49 @@ def test_a_long_update_is_clipped_even_if_the_loss_favours_it():
     assert float(RULE(updates, nonfinite="keep", server_loss=lambda update: -update)) == pytest.approx(1)
 
 
-@pytest.mark.parametrize("rule", [RULE, PROGRESS], ids=str)
+@pytest.mark.parametrize("rule", [RULE, PROGRESS_RULE], ids=str)
 def test_it_evaluates_3n_candidates_one_at_a_time(rule):
     candidates = []
 
-    def loss(update):
+    def compute_loss_and_track_candidate(update):
         assert all(candidate() is None for candidate in candidates)
         candidates.append(weakref.ref(update))
-        return float(distance_to_ones(update))
+        return float(compute_distance_to_ones(update))
 
-    rule(make_updates(30), server_loss=loss)
+    rule(make_updates(30), server_loss=compute_loss_and_track_candidate)
     assert 60 < len(candidates) <= 90
 
 
 def test_the_function_changes_neither_the_result_nor_the_random_state():
-    def draw():
+    def draw_from_global_generators():
         return float(torch.rand(())), np.random.rand(), random.random()
 
-    def loss(update):
-        draws.add(draw())
-        value = distance_to_ones(update)
+    def compute_loss_with_side_effects(update):
+        draws.add(draw_from_global_generators())
+        value = compute_distance_to_ones(update)
         update.zero_()
         return value
 
     draws, updates = set(), make_updates(7)
-    assert torch.equal(RULE(updates, server_loss=loss), RULE(make_updates(7), server_loss=distance_to_ones))
-    assert draws == {draw()}
+    assert torch.equal(
+        RULE(updates, server_loss=compute_loss_with_side_effects),
+        RULE(make_updates(7), server_loss=compute_distance_to_ones),
+    )
+    assert draws == {draw_from_global_generators()}
 
 
-@pytest.mark.parametrize("rule", [RULE, PROGRESS], ids=str)
+@pytest.mark.parametrize("rule", [RULE, PROGRESS_RULE], ids=str)
 def test_the_function_gets_whole_state_dicts(rule):
     torch.manual_seed(0)
     models = [torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2)).eval() for _ in range(5)]
 
-    def loss(state):
+    def compute_model_loss(state):
         models[0].load_state_dict(state)
         return models[0](torch.ones(1, 2)).square().sum()
 
     states = [{name: array.clone() for name, array in model.state_dict().items()} for model in models]
-    result = byzflow.aggregate(rule, states, server_loss=loss)
-    assert loss(result) <= loss(byzflow.aggregate("mean", states))
+    result = byzflow.aggregate(rule, states, server_loss=compute_model_loss)
+    assert compute_model_loss(result) <= compute_model_loss(byzflow.aggregate("mean", states))
 
 
 @pytest.mark.parametrize(
@@ -198,7 +203,7 @@ def test_the_function_gets_whole_state_dicts(rule):
         ("loss_selection", 0.5, "got float"),
         ("loss_selection", lambda update: update, r"one number.*shape \(6,\)"),
         ("loss_selection", lambda update: (0.5, 0.9), "one number.*tuple"),
-        ("median", distance_to_ones, "does not accept 'server_loss'"),
+        ("median", compute_distance_to_ones, "does not accept 'server_loss'"),
     ],
 )
 def test_a_missing_invalid_or_ignored_function_is_an_error(aggregator, server_loss, message):
@@ -210,11 +215,11 @@ def test_it_cannot_run_on_parts_of_a_model():
     with pytest.raises(SpecError, match="loss_selection"):
         byzflow.parse("gas(rule=loss_selection)", f=1)
     with pytest.raises(ByzflowError, match="needs whole rows"):
-        RULE(Rows.of(make_updates(5)).shard(lambda sums: sums), server_loss=distance_to_ones)
+        RULE(Rows.of(make_updates(5)).shard(lambda sums: sums), server_loss=compute_distance_to_ones)
 
 
 @dataclass(frozen=True)
-class OwnMeaning(Mixing):
+class SelectorWithOwnServerLoss(Mixing):
     """A plugin with an extra of the same name: the index of the row that it returns."""
 
     name: ClassVar[str] = "own_meaning"
@@ -225,4 +230,6 @@ class OwnMeaning(Mixing):
 
 def test_a_plugins_own_extra_of_this_name_keeps_its_meaning():
     states = [{"weight": update} for update in make_updates(5)]
-    assert torch.equal(byzflow.aggregate(OwnMeaning(), states, server_loss=lambda: 3)["weight"], states[3]["weight"])
+    assert torch.equal(
+        byzflow.aggregate(SelectorWithOwnServerLoss(), states, server_loss=lambda: 3)["weight"], states[3]["weight"]
+    )

@@ -1,4 +1,4 @@
-"""What a call needs beside its rows and its answer: at most a tenth of the rows, for every rule."""
+"""Beyond its inputs and its result, a call needs at most a tenth of the inputs' memory."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.operators.test_contract import TYPICAL_NAMES
 from tests.tiers import weekly_except
 
 N, D = 10, 1_000_000
-FIXED = 2 << 20  # bytes: threads that start, and what their heaps keep
+OVERHEAD_BYTES = 2 << 20  # bytes: threads that start, and what their heaps keep
 KINDS = ("aggregator", "pre-aggregator")
 NAMES = [entry.operator.name for kind in KINDS for entry in byzflow.installed().of_kind(kind)]
 TYPICAL = [name for name in NAMES if name in TYPICAL_NAMES.split()]
@@ -28,16 +28,24 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reas
 @cache
 def measure_extra_bytes(*names: str) -> dict[str, int]:
     command = [sys.executable, "-m", "tests.operators.extra_memory", str(N), str(D), *names]
-    direct = os.environ | {"MALLOC_MMAP_THRESHOLD_": "131072"}  # what is free goes back at once: heaps keep no holes
-    done = subprocess.run(
-        command, cwd=Path(__file__).parents[2], env=direct, capture_output=True, text=True, timeout=900, check=False
+    environment = os.environ | {
+        "MALLOC_MMAP_THRESHOLD_": "131072"
+    }  # what is free goes back at once: heaps keep no holes
+    process = subprocess.run(
+        command,
+        cwd=Path(__file__).parents[2],
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=900,
+        check=False,
     )
-    assert done.returncode == 0, done.stderr
-    return {name: extra for line in done.stdout.splitlines() for name, extra in json.loads(line).items()}
+    assert process.returncode == 0, process.stderr
+    return {name: extra for line in process.stdout.splitlines() for name, extra in json.loads(line).items()}
 
 
 @pytest.mark.parametrize("name", weekly_except(NAMES, TYPICAL))
 def test_extra_memory_is_at_most_a_tenth_of_the_rows(name: str) -> None:
     extra_bytes = measure_extra_bytes(*(TYPICAL if name in TYPICAL else OTHERS))
     running_sums = 3 * D * 4 if name in ("loss_selection", "validated_mean", "vetted_mean") else 0  # for any n
-    assert extra_bytes[name] <= N * D * 4 // 10 + running_sums + FIXED
+    assert extra_bytes[name] <= N * D * 4 // 10 + running_sums + OVERHEAD_BYTES

@@ -164,7 +164,7 @@ def test_the_bound_holds_while_honest_senders_are_excluded(f, spare, factors):
 def test_a_plugin_can_delegate_to_the_methods_of_mixing():
     inner = byzflow.parse("monitored_mean", f=1)
 
-    class Delegating(byzflow.Mixing):
+    class DelegatingPlugin(byzflow.Mixing):
         name = "delegating"
 
         def weights(self, gram, *, sender_history=None):
@@ -177,7 +177,7 @@ def test_a_plugin_can_delegate_to_the_methods_of_mixing():
     steps[:, 0] *= -4
     state = {}
     for rows, expected in zip(steps, aggregate_steps(steps), strict=True):
-        result = Delegating().explain(rows, **state)
+        result = DelegatingPlugin().explain(rows, **state)
         state = result.state
         torch.testing.assert_close(result.value, expected.value)
 

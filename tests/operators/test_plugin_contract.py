@@ -34,7 +34,7 @@ ARGUMENTS = {  # the name, the value that is passed, and what arrives after upda
     "needs_server_update": ("server", torch.tensor([7.0, 8]), torch.tensor([7.0, 8])),
     "needs_server_loss": ("server_loss", torch.sum, torch.sum),
 }
-SOURCE = """
+PLUGIN_TEMPLATE = """
 class Declaring(byzflow.Mixing):
     name = "declaring"
     {declaration}
@@ -52,7 +52,7 @@ def test_the_reference_has_these_declarations():
 def test_a_declared_argument_arrives(declaration):
     name, passed, expected = ARGUMENTS[declaration.split()[0]]
     namespace = {"byzflow": byzflow, "received": []}
-    exec(SOURCE.format(declaration=declaration, name=name), namespace)
+    exec(PLUGIN_TEMPLATE.format(declaration=declaration, name=name), namespace)
     namespace["Declaring"]()(UPDATES, **{name: passed})
     (received,) = namespace["received"]
     if isinstance(expected, torch.Tensor):
@@ -62,7 +62,7 @@ def test_a_declared_argument_arrives(declaration):
 
 
 @dataclass(frozen=True)
-class Strikes(byzflow.Mixing):
+class LargeNormFilter(byzflow.Mixing):
     """Exclude a sender after three updates whose norm was over twice the median."""
 
     name: ClassVar[str] = "strikes"
@@ -80,12 +80,12 @@ class Strikes(byzflow.Mixing):
 
 
 @dataclass(frozen=True)
-class ArrayStrikes(byzflow.ScreenedMixing):
+class LargeArrayNormFilter(byzflow.ScreenedMixing):
     """The same, from the norms of the arrays."""
 
     name: ClassVar[str] = "array_strikes"
     strikes = byzflow.sender_state()
-    explain_exclusion = Strikes.explain_exclusion
+    explain_exclusion = LargeNormFilter.explain_exclusion
     f: int = faults()
 
     def weights(self, arrays, state):
@@ -93,15 +93,17 @@ class ArrayStrikes(byzflow.ScreenedMixing):
         return ClippedSum(1, np.inf, (state.strikes < 3) / np.sum(state.strikes < 3))
 
 
-both_kinds = pytest.mark.parametrize("operator", [Strikes(f=1), ArrayStrikes(f=1)], ids=str)
+parametrize_stateful_plugins = pytest.mark.parametrize(
+    "operator", [LargeNormFilter(f=1), LargeArrayNormFilter(f=1)], ids=str
+)
 
 
-@both_kinds
+@parametrize_stateful_plugins
 def test_it_passes_the_contract(operator):
     check_operator(operator)
 
 
-@both_kinds
+@parametrize_stateful_plugins
 def test_its_state_follows_a_sender_through_rejections_and_absences(operator):
     server = byzflow.RobustServer(operator)
     updates = dict.fromkeys("abde", torch.ones(2)) | {"c": torch.full((2,), 9.0)}
@@ -113,22 +115,22 @@ def test_its_state_follows_a_sender_through_rejections_and_absences(operator):
     assert outcome.value.tolist() == [1, 1]
 
 
-@both_kinds
+@parametrize_stateful_plugins
 def test_flower_logs_audits_and_resumes_its_exclusions(operator, tmp_path, caplog):
-    def enlarge(message, arrays, metrics):
+    def reply_with_large_update(message, arrays, metrics):
         return federation.reply(message, {name: array + 50 for name, array in arrays.items()}, metrics)
 
     caplog.set_level("INFO", "flwr")
     for rounds in (2, 8):
         files = {"checkpoint": tmp_path / "saved", "audit_file": tmp_path / "audit.jsonl"}
         strategy = Robust(FedAvg(fraction_evaluate=0.0), operator, **files)
-        federation.train(strategy, federation.grid(5, {1: federation.client(enlarge)}), rounds)
+        federation.train(strategy, federation.grid(5, {1: federation.client(reply_with_large_update)}), rounds)
     assert caplog.text.count("node 101 is excluded: it has 3 strikes") == 1
     assert json.loads(files["audit_file"].read_text().splitlines()[-1])["exclusions"] == {"101": "it has 8 strikes"}
     assert byzflow.make_verdict(strategy).suspects == ["node 101"]
 
 
-@both_kinds
+@parametrize_stateful_plugins
 def test_a_federation_reports_and_resumes_its_exclusions(operator, tmp_path):
     for resume, rounds in ((False, 2), (True, 6)):
         nodes = [Fixed([9.0 if node == 3 else 1.0] * 2) for node in range(5)]
@@ -139,7 +141,7 @@ def test_a_federation_reports_and_resumes_its_exclusions(operator, tmp_path):
 
 
 def test_a_state_that_cannot_arrive_is_refused():
-    class Deaf(byzflow.Mixing):
+    class PluginWithoutStateArgument(byzflow.Mixing):
         name = "deaf"
         strikes = byzflow.sender_state()
 
@@ -147,7 +149,7 @@ def test_a_state_that_cannot_arrive_is_refused():
             return gram.mean_of(range(gram.n))
 
     with pytest.raises((ContractError, AssertionError), match="strikes, which never arrives"):
-        check_operator(Deaf())
+        check_operator(PluginWithoutStateArgument())
 
 
 @pytest.mark.parametrize(
@@ -160,16 +162,16 @@ def test_a_state_that_cannot_arrive_is_refused():
     ],
 )
 def test_a_wrong_state_is_refused(change, words):
-    class Wrong(Strikes):
+    class PluginWithInvalidState(LargeNormFilter):
         def weights(self, gram, state):
             change(state)
             return gram.mean_of(range(gram.n))
 
     with pytest.raises(ContractError, match=words):
-        Wrong(f=1).explain(torch.ones(3, 2))
+        PluginWithInvalidState(f=1).explain(torch.ones(3, 2))
 
 
-class Trust(byzflow.Mixing):
+class OpposedSenderFilter(byzflow.Mixing):
     """Ignore the senders that oppose the last but one, so that the default state is an exclusion."""
 
     name = "trust"
@@ -185,7 +187,7 @@ class Trust(byzflow.Mixing):
 
 
 def test_the_default_state_can_be_an_exclusion_and_the_verdict_gives_its_reason():
-    server = byzflow.RobustServer(Trust())
+    server = byzflow.RobustServer(OpposedSenderFilter())
     for _ in range(6):
         updates = {sender: torch.arange(50.0) + sender for sender in range(5)}
         outcome = server.aggregate(updates | {0: -updates[0]})
@@ -202,4 +204,4 @@ def test_the_default_state_can_be_an_exclusion_and_the_verdict_gives_its_reason(
 )
 def test_the_contract_finds_a_wrong_explanation(explain, error):
     with pytest.raises(error, match="strike"):
-        check_operator(type("Wrong", (Strikes,), {"explain_exclusion": explain, "__doc__": "Wrong."})(f=1))
+        check_operator(type("Wrong", (LargeNormFilter,), {"explain_exclusion": explain, "__doc__": "Wrong."})(f=1))

@@ -1,4 +1,4 @@
-"""Arguments that speak of single rows still name the same rows when others hold NaN or are missing."""
+"""Per-row arguments and row numbers follow their rows when other rows hold NaN or are missing."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ NAN = torch.nan
 
 
 @dataclass(frozen=True)
-class Without(Mixing):
+class MeanWithoutExcluded(Mixing):
     """The mean without some rows."""
 
     name: ClassVar[str] = "without"
@@ -37,29 +37,29 @@ class Without(Mixing):
 
 
 @dataclass(frozen=True)
-class Undeclared(Mixing):
-    """The same, without a declaration."""
+class MeanWithoutDeclaration(Mixing):
+    """Takes `excluded` without declaring it."""
 
     name: ClassVar[str] = "undeclared"
-    weights = Without.weights
+    weights = MeanWithoutExcluded.weights
 
 
-class Wrong(Undeclared):
-    """The same, declared as what it is not."""
+class MeanWithWrongDeclaration(MeanWithoutDeclaration):
+    """Declares `excluded` as values per row, although it holds row numbers."""
 
     name: ClassVar[str] = "wrong"
     per_row: ClassVar[tuple[str, ...]] = ("excluded",)
 
 
-class Misspelt(Without):
-    """The same, with a slip of the pen."""
+class MeanWithMisspeltDeclaration(MeanWithoutExcluded):
+    """Declares `exclude` in place of `excluded`."""
 
     name: ClassVar[str] = "misspelt"
     row_numbers: ClassVar[tuple[str, ...]] = ("exclude",)
 
 
 @dataclass(frozen=True)
-class Trusting(Mixing):
+class TrustWeightedMean(Mixing):
     """The mean, weighted by how much each row is trusted."""
 
     name: ClassVar[str] = "trusting"
@@ -67,12 +67,12 @@ class Trusting(Mixing):
     stackable: ClassVar[bool] = True
 
     def weights(self, gram: Gram, *, trust: Tensor | None = None) -> Tensor:
-        each = torch.ones(gram.squares.shape, dtype=torch.float64) if trust is None else trust.double() + 1e-9
-        return each / each.sum(-1, keepdim=True)
+        shares = torch.ones(gram.squares.shape, dtype=torch.float64) if trust is None else trust.double() + 1e-9
+        return shares / shares.sum(-1, keepdim=True)
 
 
 @dataclass(frozen=True)
-class Grudge(Without):
+class MeanWithoutLastOutlier(MeanWithoutExcluded):
     """The mean without the row that was farthest from the last result."""
 
     name: ClassVar[str] = "grudge"
@@ -85,21 +85,21 @@ class Grudge(Without):
 @pytest.mark.parametrize("excluded", [[2, 3], (3, 2), {2, 3}, torch.tensor([2, 3]), [False, False, True, True, False]])
 def test_a_client_that_sends_nan_shifts_no_row_number(excluded: Any) -> None:
     x = torch.tensor([[NAN], [1.0], [100.0], [-100.0], [3.0]])
-    result = Without().explain(x, excluded=excluded)
+    result = MeanWithoutExcluded().explain(x, excluded=excluded)
     assert result.value.item() == 2
     assert result.weights is not None
     assert result.weights.tolist() == [0, 0.5, 0, 0, 0.5]
-    assert aggregate_round(Without(), x, extras={"excluded": excluded}).value.item() == 2
+    assert aggregate_round(MeanWithoutExcluded(), x, extras={"excluded": excluded}).value.item() == 2
     x[2] = NAN  # one of those that are left out anyway
-    assert Without()(x, excluded=excluded).item() == 2
+    assert MeanWithoutExcluded()(x, excluded=excluded).item() == 2
 
 
 def test_entries_follow_their_rows_and_votes_for_no_change_have_0() -> None:
     x, trust = torch.tensor([[NAN], [1.0], [100.0], [3.0]]), [9.0, 1.0, 0.0, 1.0]
-    assert Trusting()(x, trust=trust).item() == pytest.approx(2)
-    result = aggregate_round(Trusting(), x, 5, f=3, extras={"trust": trust})
+    assert TrustWeightedMean()(x, trust=trust).item() == pytest.approx(2)
+    result = aggregate_round(TrustWeightedMean(), x, 5, f=3, extras={"trust": trust})
     assert (result.votes, result.value.item()) == (4, pytest.approx(2))
-    own = aggregate_round(Trusting(), x[1:], 4, f=3, neutral="own", extras={"trust": trust[1:]})
+    own = aggregate_round(TrustWeightedMean(), x[1:], 4, f=3, neutral="own", extras={"trust": trust[1:]})
     assert own.value.item() == pytest.approx((5 * 1 + 3) / 6)  # each vote is the own model, as trusted as that
 
 
@@ -110,90 +110,96 @@ def test_a_stack_and_workers_give_the_same() -> None:
         torch.rand(6, 7, generator=torch.Generator().manual_seed(1)),
         [[k % 7, (k + 3) % 7] for k in range(6)],
     )
-    for operator, extras in ((Trusting(), {"trust": trust}), (Without(), {"excluded": excluded})):
-        answers = run_stack(operator, x, **extras)
-        assert not answers.errors
+    for operator, extras in ((TrustWeightedMean(), {"trust": trust}), (MeanWithoutExcluded(), {"excluded": excluded})):
+        result = run_stack(operator, x, **extras)
+        assert not result.errors
         for k, rows in enumerate(x):
-            torch.testing.assert_close(answers.values[k], operator(rows, **{name: v[k] for name, v in extras.items()}))
+            torch.testing.assert_close(result.values[k], operator(rows, **{name: v[k] for name, v in extras.items()}))
 
-    async def over_workers() -> Tensor:
+    async def aggregate_on_workers() -> Tensor:
         async with ActorPool([ActorPoolConfig("thread:", 2)]) as pool:
-            return await aggregate_over(pool, Without(), x[1], excluded=[2, 3])  # type: ignore[no-any-return]
+            return await aggregate_over(pool, MeanWithoutExcluded(), x[1], excluded=[2, 3])  # type: ignore[no-any-return]
 
-    torch.testing.assert_close(asyncio.run(over_workers()), Without()(x[1], excluded=[2, 3]))
+    torch.testing.assert_close(asyncio.run(aggregate_on_workers()), MeanWithoutExcluded()(x[1], excluded=[2, 3]))
 
 
 def test_what_is_remembered_of_rows_belongs_to_their_senders() -> None:
     state: dict[str, Any] = {}
 
-    def next_round(values: dict[str, float]) -> float:
+    def aggregate_next_round(values: dict[str, float]) -> float:
         nonlocal state
         rows = torch.tensor([[float(value)] for value in values.values()])
-        result = aggregate_round(Grudge(), rows, f=1, extras=memory.state_to_extras(state, list(values)))
+        result = aggregate_round(
+            MeanWithoutLastOutlier(), rows, f=1, extras=memory.state_to_extras(state, list(values))
+        )
         state = memory.index_state_by_node(result.state, list(values), state)
         return float(result.value)
 
-    assert next_round({"a": NAN, "b": 1, "c": 2, "d": 9}) == 4
+    assert aggregate_next_round({"a": NAN, "b": 1, "c": 2, "d": 9}) == 4
     assert state == {"excluded": {"a": False, "b": False, "c": False, "d": True}}
-    assert next_round({"d": 5, "b": 1, "c": 2}) == 1.5  # d sends first now
-    assert next_round({"new": 7, "c": 2, "b": 1, "d": 5}) == pytest.approx(10 / 3)
+    assert aggregate_next_round({"d": 5, "b": 1, "c": 2}) == 1.5  # d sends first now
+    assert aggregate_next_round({"new": 7, "c": 2, "b": 1, "d": 5}) == pytest.approx(10 / 3)
 
 
 def test_an_undeclared_argument_warns_and_keeps_its_rows_in_a_round() -> None:
     x = torch.tensor([[1.0], [NAN], [100.0], [3.0]])
     with pytest.warns(UserWarning, match=r"1 of 4 rows .* undeclared, declare row_numbers = \('excluded',"):
-        Undeclared()(x, excluded=[2])
+        MeanWithoutDeclaration()(x, excluded=[2])
     with pytest.warns(UserWarning, match="excluded may name rows.* vote for no change"):
-        result = aggregate_round(Undeclared(), x, f=1, extras={"excluded": [2]})
+        result = aggregate_round(MeanWithoutDeclaration(), x, f=1, extras={"excluded": [2]})
     assert result.value.item() == pytest.approx(4 / 3)  # of 1, 0 and 3: no participant ends a run
     assert (result.rejected, result.votes) == ((1,), 1)
     assert result.weights is not None
     assert result.weights.tolist() == pytest.approx([1 / 3, 0, 0, 1 / 3])
-    assert Undeclared()(x, excluded=[0]).item() == 51.5  # row 0 is still row 0
-    assert Undeclared()(x.nan_to_num(2), excluded=[2]).item() == 2
+    assert MeanWithoutDeclaration()(x, excluded=[0]).item() == 51.5  # row 0 is still row 0
+    assert MeanWithoutDeclaration()(x.nan_to_num(2), excluded=[2]).item() == 2
 
 
 @pytest.mark.parametrize("value", [[4], [-1], [1, 1], [0.5], "12", 3])
 def test_invalid_row_numbers_raise(value: Any) -> None:
     with pytest.raises(ExtraError, match="excluded must list different rows by numbers from 0 to 3"):
-        Without()(torch.ones(4, 2), excluded=value)
+        MeanWithoutExcluded()(torch.ones(4, 2), excluded=value)
 
 
-@pytest.mark.parametrize(("operator", "extras"), [(Without(), {"excluded": [2]}), (Trusting(), {"trust": [1.0] * 9})])
+@pytest.mark.parametrize(
+    ("operator", "extras"), [(MeanWithoutExcluded(), {"excluded": [2]}), (TrustWeightedMean(), {"trust": [1.0] * 9})]
+)
 def test_a_stage_that_joins_rows_hides_them_from_later_ones(operator: Mixing, extras: dict[str, Any]) -> None:
     chain = byzflow.parse("bucketing") >> operator
     with pytest.raises(ExtraError, match=r"refers to 9 rows, and an earlier stage makes 5"):
         chain(torch.ones(9, 2), **extras)
     with pytest.raises(ExtraError, match=r"grudge remembers excluded of each row, and .* put grudge first"):
-        (byzflow.parse("bucketing") >> Grudge()).explain(torch.ones(9, 2))
+        (byzflow.parse("bucketing") >> MeanWithoutLastOutlier()).explain(torch.ones(9, 2))
 
 
 def test_the_contract_finds_a_missing_or_wrong_declaration() -> None:
-    for operator in (Without(), Trusting(), Grudge()):
+    for operator in (MeanWithoutExcluded(), TrustWeightedMean(), MeanWithoutLastOutlier()):
         check_operator(operator)
     with pytest.raises(AssertionError, match=r"excluded=.* declare it in per_row, or in row_numbers if it lists rows"):
-        check_operator(Undeclared())
+        check_operator(MeanWithoutDeclaration())
     with pytest.raises(AssertionError, match="does not hold what per_row promises"):
-        check_operator(Wrong())
+        check_operator(MeanWithWrongDeclaration())
     with pytest.raises(AssertionError, match="declares 'exclude', and none of its methods"):
-        check_operator(Misspelt())
+        check_operator(MeanWithMisspeltDeclaration())
 
 
 def test_a_list_is_no_parameter() -> None:
     """A list would name other rows as soon as one is rejected."""
 
     @dataclass(frozen=True)
-    class Listed(Mixing):
+    class MeanWithListParameter(Mixing):
         name: ClassVar[str] = "listed"
         excluded: tuple[int, ...] = ()
 
         def weights(self, gram: Gram) -> Tensor:
             return gram.mean_of(range(gram.n))
 
-    with pytest.raises(TypeError, match=r"Listed\.excluded: a parameter is an int, .* `row_numbers` or `per_row`"):
-        Listed(excluded=(2, 3))
+    with pytest.raises(
+        TypeError, match=r"MeanWithListParameter\.excluded: a parameter is an int, .* `row_numbers` or `per_row`"
+    ):
+        MeanWithListParameter(excluded=(2, 3))
 
 
 def test_the_mean_of_no_rows_has_a_reason() -> None:
     with pytest.raises(RowsError, match="no row is left for the mean"):
-        Without()(torch.ones(2, 3), excluded=[0, 1])
+        MeanWithoutExcluded()(torch.ones(2, 3), excluded=[0, 1])

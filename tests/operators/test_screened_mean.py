@@ -27,15 +27,15 @@ def draw_updates(n, seed, dtype=torch.float64):
     return [{name: draw_array(name) for name in SIZES} for _ in range(n)]
 
 
-def scale(update, factor):
+def scale_update(update, factor):
     return {name: factor * array for name, array in update.items()}
 
 
-def average(updates):
+def average_updates(updates):
     return {name: torch.stack([update[name] for update in updates]).mean(0) for name in updates[0]}
 
 
-class Server:
+class StatefulServer:
     def __init__(self, spec="screened_mean", f=1):
         self.rule = byzflow.parse(spec, f=f)
         self.state = {}
@@ -50,11 +50,11 @@ class Server:
 
 
 def test_healthy_updates_get_their_mean():
-    server = Server(f=2)
+    server = StatefulServer(f=2)
     for seed in range(20):
         updates = draw_updates(7, seed)
         result = server.run_round([{"body": update["body"]} for update in updates])
-        torch.testing.assert_close(result.value["body"], average(updates)["body"])
+        torch.testing.assert_close(result.value["body"], average_updates(updates)["body"])
         distances = torch.stack([(update["body"] - result.value["body"]).norm() for update in updates])
         torch.testing.assert_close(result.distances, distances)
 
@@ -62,12 +62,12 @@ def test_healthy_updates_get_their_mean():
 @pytest.mark.parametrize("spec", ["screened_mean", "arc | screened_mean"])
 @pytest.mark.parametrize(("n", "f"), [(3, 1), (10, 3), weekly_case(150, 30)])
 def test_reversed_updates_are_excluded_while_they_last(spec, n, f):
-    server = Server(spec, f)
+    server = StatefulServer(spec, f)
     history = []
     for seed in range(14):
         updates = draw_updates(n, seed)
         if seed < 5:
-            updates[:f] = [scale(updates[0], -1)] * f
+            updates[:f] = [scale_update(updates[0], -1)] * f
         result = server.run_round(updates)
         assert not result.weights[list(server.excluded)].any()
         history.append(list(server.excluded))
@@ -77,7 +77,7 @@ def test_reversed_updates_are_excluded_while_they_last(spec, n, f):
 
 @pytest.mark.parametrize(("signal", "keeps_weight"), [(0, True), (0.8, True), (10, False)])
 def test_an_unrelated_update_keeps_its_weight_unless_the_others_are_nearly_equal(signal, keeps_weight):
-    server = Server()
+    server = StatefulServer()
     for seed in range(20):
         updates = [update["body"] + signal * torch.arange(3001).cos() for update in draw_updates(5, seed)]
         updates[0] += (1 + signal) * (torch.arange(3001).sin() - torch.arange(3001).cos())
@@ -87,19 +87,19 @@ def test_an_unrelated_update_keeps_its_weight_unless_the_others_are_nearly_equal
 
 
 def test_evidence_follows_a_sampled_client_and_survives_its_nan():
-    server = Server()
+    server = StatefulServer()
     for seed in range(5):
         updates = draw_updates(5, seed)
         senders = [f"new {seed} {row}" for row in range(5)]
         senders[seed] = "faulty"
-        updates[seed] = scale(updates[seed], torch.nan if seed == 3 else -1)
+        updates[seed] = scale_update(updates[seed], torch.nan if seed == 3 else -1)
         server.run_round(updates, senders)
     assert list(server.excluded) == ["faulty"]
 
 
 @pytest.mark.parametrize(("extra", "excluded"), [("declared_sizes", []), ("sample_weights", [0])])
 def test_only_a_declared_size_explains_that_the_others_oppose_a_site(extra, excluded):
-    server = Server()
+    server = StatefulServer()
     for seed in range(8):
         updates = [update["body"] for update in draw_updates(5, seed)]
         updates[0] -= 1.2 * torch.arange(3001).cos()
@@ -108,7 +108,7 @@ def test_only_a_declared_size_explains_that_the_others_oppose_a_site(extra, excl
 
 
 def test_a_concentrated_update_is_excluded():
-    server = Server()
+    server = StatefulServer()
     for seed in range(2):
         updates = [update["body"] for update in draw_updates(5, seed)]
         updates[2] = torch.eye(1, 3001, dtype=torch.float64)[0] * updates[2].norm()
@@ -122,10 +122,10 @@ def test_a_concentrated_update_is_excluded():
 def test_the_bound_holds_in_each_array_while_honest_clients_are_excluded(spec, size, width):
     """The attackers use coordinates that are otherwise zero. The validation loss favours them."""
     extras = {"server_loss": lambda update: -update["body"][:width].sum()} if spec == "validated_mean" else {}
-    server = Server(spec, f=2)
+    server = StatefulServer(spec, f=2)
     for seed in range(4):
         updates = draw_updates(7, seed)
-        updates[:2] = [scale(update, -1) for update in updates[:2]]
+        updates[:2] = [scale_update(update, -1) for update in updates[:2]]
         for update in updates:
             update["body"][:2900] = 0
         if seed == 3:
@@ -145,9 +145,9 @@ def test_the_kernels_agree_with_torch(monkeypatch, dtype, is_shifted):
     for update in (*updates, origin):
         update["other type"] = update["head"].float()
     updates[0]["body"][5] = 900
-    updates[1] = scale(updates[1], -3)
+    updates[1] = scale_update(updates[1], -3)
     updates[2]["head"][-1] = torch.nan
-    rows = Shifted(updates, scale(origin, 0.25)) if is_shifted else updates
+    rows = Shifted(updates, scale_update(origin, 0.25)) if is_shifted else updates
     rule = byzflow.parse("screened_mean", f=2)
     compiled = rule.explain(rows)
     monkeypatch.setattr(kernels, "load_library", lambda: None)
@@ -160,11 +160,11 @@ def test_the_kernels_agree_with_torch(monkeypatch, dtype, is_shifted):
 
 @pytest.mark.parametrize("spec", ["bucketing | screened_mean", "nnm | screened_mean", "layerwise(rule=screened_mean)"])
 def test_it_runs_inside_other_operators(spec):
-    server = Server(spec)
+    server = StatefulServer(spec)
     for seed in range(2):
         updates = draw_updates(9, seed)
-        result = server.run_round([scale(updates[0], 1e6), *updates[1:]])
-    assert (result.value["body"] - average(updates)["body"]).norm() < 0.5 * updates[0]["body"].norm()
+        result = server.run_round([scale_update(updates[0], 1e6), *updates[1:]])
+    assert (result.value["body"] - average_updates(updates)["body"]).norm() < 0.5 * updates[0]["body"].norm()
 
 
 def test_a_row_that_an_earlier_stage_drops_does_not_shorten_the_step():
@@ -184,7 +184,7 @@ def test_the_sample_depends_on_the_first_updates_of_all_clients():
     rule = byzflow.parse("screened_mean", f=1)
     updates = draw_updates(5, 0)
     state = rule.explain(updates).state
-    other = [*updates[:4], scale(updates[4], 1.05)]
+    other = [*updates[:4], scale_update(updates[4], 1.05)]
     assert rule.explain(other).state["sample_seed"] != state["sample_seed"]
     assert rule.explain(other, **state).state["sample_seed"] == state["sample_seed"]
 

@@ -12,8 +12,8 @@ DIRECTION = torch.randn(300, generator=torch.Generator().manual_seed(1), dtype=t
 
 def test_it_finds_the_worst_case_of_the_trimmed_mean():
     rule = byzflow.parse("trimmed_mean", f=1)
-    sent = byzflow.attack("shape_search", HONEST, f=1, against=rule, direction=DIRECTION)
-    harm, limit = (rule(torch.cat([HONEST, row])) @ DIRECTION for row in (sent, 1e6 * DIRECTION.sign()[None]))
+    malicious = byzflow.attack("shape_search", HONEST, f=1, against=rule, direction=DIRECTION)
+    harm, limit = (rule(torch.cat([HONEST, row])) @ DIRECTION for row in (malicious, 1e6 * DIRECTION.sign()[None]))
     torch.testing.assert_close(harm, limit, rtol=1e-3, atol=0)
 
 

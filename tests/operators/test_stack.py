@@ -1,4 +1,4 @@
-"""A stack of problems gets what each problem gets alone: every aggregator and attack, whatever the rows hold."""
+"""`run_stack` gives each problem of a batch the result of a single call, for every aggregator and attack."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from byzflow.gram import Gram
 from byzflow.operators import Mixing, Operator, PreAggregator
 from byzflow.registry.plugins import Entry
 from byzflow.testing import check_operator, make_sample_extras
-from tests.operators.test_contract import instance, over_typical
+from tests.operators.test_contract import make_operator, parametrize_operators_by_tier
 
 RULES = [entry for entry in byzflow.installed().of_kind() if not issubclass(entry.operator, PreAggregator)]
 CHAINS = ("arc | caf", "nnm | trimmed_mean", "arc | nnm | krum", "clipping | geometric_median", "nnm | cs_plus")
 
 
-def problems(n: int, d: int) -> Tensor:
+def draw_problem_stack(n: int, d: int) -> Tensor:
     """(9, n, d): problems that end after different numbers of steps, and some that are hard."""
     generator = torch.Generator().manual_seed(n + d)
     x = 1 + torch.randn(9, n, d, generator=generator)
@@ -38,71 +38,73 @@ def problems(n: int, d: int) -> Tensor:
     return x
 
 
-def check(operator: Operator, x: Tensor) -> None:
+def assert_stack_matches_single_calls(operator: Operator, x: Tensor) -> None:
     extras: dict[str, Any] = {name: [value] * len(x) for name, value in make_sample_extras(operator, x[0]).items()}
-    answers = run_stack(operator, x, **extras)
+    result = run_stack(operator, x, **extras)
     for k, rows in enumerate(x):
-        mine = {name: value[k] for name, value in extras.items()}
-        if k in answers.errors:
-            with pytest.raises(type(answers.errors[k]), match=re.escape(str(answers.errors[k]))):
-                operator(rows, **mine)
+        problem_extras = {name: value[k] for name, value in extras.items()}
+        if k in result.errors:
+            with pytest.raises(type(result.errors[k]), match=re.escape(str(result.errors[k]))):
+                operator(rows, **problem_extras)
             continue
-        alone = operator(rows, **mine)
-        near = torch.allclose(answers.values[k], alone, rtol=1e-6, atol=1e-6 * float(rows.nan_to_num().abs().median()))
-        assert near or not torch.isfinite(alone).all(), f"{operator}: problem {k}"
+        expected = operator(rows, **problem_extras)
+        is_close = torch.allclose(
+            result.values[k], expected, rtol=1e-6, atol=1e-6 * float(rows.nan_to_num().abs().median())
+        )
+        assert is_close or not torch.isfinite(expected).all(), f"{operator}: problem {k}"
 
 
-@over_typical(RULES)
+@parametrize_operators_by_tier(RULES)
 @pytest.mark.filterwarnings("ignore::byzflow.errors.WeakAttack")
 @pytest.mark.filterwarnings("ignore::byzflow.errors.LoweredF")
 def test_every_rule_gives_each_problem_what_it_gives_it_alone(entry: Entry) -> None:
-    operator = instance(entry, 2)
-    check(operator, problems(operator.min_senders, 1))
-    check(operator, problems(operator.min_senders + 3, 40))
+    operator = make_operator(entry, 2)
+    assert_stack_matches_single_calls(operator, draw_problem_stack(operator.min_senders, 1))
+    assert_stack_matches_single_calls(operator, draw_problem_stack(operator.min_senders + 3, 40))
 
 
 @pytest.mark.parametrize("spec", CHAINS)
 def test_chains(spec: str) -> None:
-    check(byzflow.parse(spec, f=2), problems(9, 40))
+    assert_stack_matches_single_calls(byzflow.parse(spec, f=2), draw_problem_stack(9, 40))
 
 
 def test_neighbourhoods_read_their_rows_by_an_index() -> None:
     x = torch.randn(50, 30, generator=torch.Generator().manual_seed(1))
     x[7, 3] = torch.nan
-    near = torch.stack([torch.roll(torch.arange(50), -k)[:8] for k in range(50)])
+    neighbours = torch.stack([torch.roll(torch.arange(50), -k)[:8] for k in range(50)])
     weights = torch.rand(50, 8, generator=torch.Generator().manual_seed(2)).softmax(1)
     weights[3] *= 0.9  # of a neighbour that sent nothing
     rule = byzflow.parse("cs_plus", f=2)
-    answers = run_stack(rule, x, near, weights=weights)
-    assert list(answers.errors) == [7]
+    result = run_stack(rule, x, neighbours, weights=weights)
+    assert list(result.errors) == [7]
     for k in range(50):
         if k != 7:
-            assert torch.allclose(answers.values[k], rule(x[near[k]], weights=weights[k]), atol=1e-6)
+            assert torch.allclose(result.values[k], rule(x[neighbours[k]], weights=weights[k]), atol=1e-6)
 
 
 def test_large_stacks_give_the_same_result_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    rule, x = byzflow.parse("krum", f=2), problems(9, 40)[:6]
+    rule, x = byzflow.parse("krum", f=2), draw_problem_stack(9, 40)[:6]
     whole = run_stack(rule, x)
     monkeypatch.setattr(stack, "MAX_INNER_PRODUCTS", 200)
     assert torch.equal(run_stack(rule, x).values, whole.values)
 
 
 def test_rules_with_a_state_get_it_back() -> None:
-    rule, x = byzflow.parse("centered_clipping(tau=1)"), problems(7, 5)[:5]
+    rule, x = byzflow.parse("centered_clipping(tau=1)"), draw_problem_stack(7, 5)[:5]
     first = run_stack(rule, x)
-    again = run_stack(rule, x, **first.state)
+    second = run_stack(rule, x, **first.state)
     for k, rows in enumerate(x):
-        assert torch.allclose(again.values[k], rule(rows, center=rule(rows)))
+        assert torch.allclose(second.values[k], rule(rows, center=rule(rows)))
 
 
 def test_stacks_fall_back_to_torch_without_kernels(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kernels, "load_library", lambda: None)
     for spec in ("mean", "krum", "arc | caf", "monna(reference_index=1)", "nnm | median", "cge"):
-        check(byzflow.parse(spec, f=2), problems(9, 40))
+        assert_stack_matches_single_calls(byzflow.parse(spec, f=2), draw_problem_stack(9, 40))
 
 
 @dataclass(frozen=True)
-class Wrong(Mixing):
+class WronglyStackableMean(Mixing):
     """Weights that fall with the distance to the first row, divided by the sum over all problems."""
 
     name: ClassVar[str] = "wrong"
@@ -110,12 +112,12 @@ class Wrong(Mixing):
     stackable: ClassVar[bool] = True
 
     def weights(self, gram: Gram) -> Tensor:
-        near = 1 / (1 + gram.squared_distances[..., 0, :])
-        return near / near.sum()
+        closeness = 1 / (1 + gram.squared_distances[..., 0, :])
+        return closeness / closeness.sum()
 
 
 @dataclass(frozen=True)
-class Picky(Wrong):
+class SelectorFailingOnFarRows(WronglyStackableMean):
     """Inherits the flag, which is not for its own code, and fails for one problem."""
 
     name: ClassVar[str] = "picky"
@@ -128,12 +130,12 @@ class Picky(Wrong):
 
 def test_the_contract_compares_a_stack_with_each_problem() -> None:
     with pytest.raises(AssertionError, match="other weights than alone"):
-        check_operator(Wrong())
+        check_operator(WronglyStackableMean())
 
 
 def test_each_problem_has_its_own_error() -> None:
-    x = problems(5, 3)
-    answers = run_stack(Picky(), x[:6])
-    assert {k: str(error) for k, error in answers.errors.items()} == {1: "too far", 4: "too far"}
-    assert torch.equal(answers.values[[0, 2, 3, 5]], x[[0, 2, 3, 5], 0])
-    assert answers.values[[1, 4]].isnan().all()
+    x = draw_problem_stack(5, 3)
+    result = run_stack(SelectorFailingOnFarRows(), x[:6])
+    assert {k: str(error) for k, error in result.errors.items()} == {1: "too far", 4: "too far"}
+    assert torch.equal(result.values[[0, 2, 3, 5]], x[[0, 2, 3, 5], 0])
+    assert result.values[[1, 4]].isnan().all()

@@ -1,4 +1,4 @@
-"""What is quoted of the rules, and that no search finds worse."""
+"""`byzflow.theory` reports the published robustness bounds, and `kappa_search` finds no violation."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from byzflow.cli import group
 from byzflow.errors import SpecError
 from tests.tiers import weekly_case
 
-QUOTED = [
+SPECS_WITH_BOUNDS = [
     "trimmed_mean",
     "median",
     "geometric_median",
@@ -30,12 +30,12 @@ QUOTED = [
 
 
 @pytest.mark.parametrize(("n", "f"), [(7, 2), weekly_case(9, 1)])
-@pytest.mark.parametrize("spec", QUOTED)
+@pytest.mark.parametrize("spec", SPECS_WITH_BOUNDS)
 def test_no_quoted_bound_is_violated(spec: str, n: int, f: int) -> None:
     upper = byzflow.theory(spec, n, f).kappa_upper
     assert upper is not None
-    found = byzflow.kappa_search(spec, n, f, seed=1, evaluations=300, restarts=4)
-    assert 0 < found.kappa <= upper
+    worst_case = byzflow.kappa_search(spec, n, f, seed=1, evaluations=300, restarts=4)
+    assert 0 < worst_case.kappa <= upper
 
 
 def test_the_search_finds_bad_cases() -> None:
@@ -47,11 +47,11 @@ def test_the_search_finds_bad_cases() -> None:
 
 
 def test_the_search_repeats_by_its_seed_and_shows_its_rows() -> None:
-    one, two = (byzflow.kappa_search("median", 7, 2, seed=3, evaluations=80) for _ in range(2))
-    assert one.kappa == two.kappa
-    honest = one.rows[list(one.honest)]
-    error = (byzflow.aggregate("median", one.rows, f=2) - honest.mean(0)).square().sum()
-    assert float(error / (honest - honest.mean(0)).square().sum(1).mean()) == pytest.approx(one.kappa)
+    first, second = (byzflow.kappa_search("median", 7, 2, seed=3, evaluations=80) for _ in range(2))
+    assert first.kappa == second.kappa
+    honest = first.rows[list(first.honest)]
+    error = (byzflow.aggregate("median", first.rows, f=2) - honest.mean(0)).square().sum()
+    assert float(error / (honest - honest.mean(0)).square().sum(1).mean()) == pytest.approx(first.kappa)
 
 
 def test_known_values() -> None:
@@ -90,9 +90,9 @@ def test_the_command() -> None:
     assert result.exit_code == 0, result.output
     assert "no aggregator has kappa below 0.333" in result.output
     assert "geometric_median" in result.output
-    shown = json.loads(CliRunner().invoke(group, ["theory", "median", "--n", "20", "--f", "4", "--json"]).output)
-    assert shown[0]["kappa_upper"] == pytest.approx(64 / 9)
-    assert shown[0]["behind_nnm"]["kappa_upper"] == pytest.approx(2 * (64 / 9 + 1))
+    entries = json.loads(CliRunner().invoke(group, ["theory", "median", "--n", "20", "--f", "4", "--json"]).output)
+    assert entries[0]["kappa_upper"] == pytest.approx(64 / 9)
+    assert entries[0]["behind_nnm"]["kappa_upper"] == pytest.approx(2 * (64 / 9 + 1))
     wrong = CliRunner().invoke(group, ["theory", "medain", "--n", "20", "--f", "4"])
     assert wrong.exit_code == 2
     assert "did you mean median" in wrong.stderr

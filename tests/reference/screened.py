@@ -11,18 +11,18 @@ import numpy as np
 from numpy.linalg import norm
 
 
-class Result(NamedTuple):
+class RoundResult(NamedTuple):
     step: np.ndarray
     weights: dict
     excluded: dict
     """By sender: whether the evidence is strong."""
 
 
-def divide(a, b):
+def divide_safely(a, b):
     return a / np.maximum(b, 1e-300)
 
 
-class Screened:
+class ScreenedMeanReference:
     memory = ("direction", "score", "streak", "is_strong", "is_misshapen")
     doubts_loss = False
 
@@ -35,13 +35,13 @@ class Screened:
         """Run a round. An absent sender has None. `loss` maps a flat step to a number."""
         self.present = [sender for sender in sorted(updates) if updates[sender] is not None]
         self.n = max(len(self.present), 2 * self.f + 1)
-        self.is_trusted = self.pad([sender in self.trusted for sender in self.present]) > 0
-        arrays = [self.pad(rows) for rows in zip(*(updates[sender] for sender in self.present), strict=True)]
+        self.is_trusted = self.pad_rows([sender in self.trusted for sender in self.present]) > 0
+        arrays = [self.pad_rows(rows) for rows in zip(*(updates[sender] for sender in self.present), strict=True)]
         raw = self.raw = np.hstack(arrays)
 
         self.count_votes(raw, updates)
         arrays = [array / self.work[:, None] for array in arrays]
-        clipped = np.hstack([self.clip(array) for array in arrays])
+        clipped = np.hstack([self.clip_norms_and_entries(array) for array in arrays])
         self.terms = np.where(self.is_trusted[:, None], raw, clipped * self.work[:, None])
         self.coordinates = self.choose_coordinates(arrays)
         self.sample = clipped[:, self.coordinates]
@@ -49,25 +49,25 @@ class Screened:
         self.load_memory()
         self.measure_agreement()
         self.exclude_opposed(np.hstack(arrays))
-        factors, is_excluded, is_strong = self.decide(loss)
+        factors, is_excluded, is_strong = self.decide_exclusions(loss)
         self.save_memory()
 
-        weights = self.finish(factors)
-        unclipped = np.where(raw.any(1), divide((self.terms * raw).sum(1), (raw * raw).sum(1)), 1)
+        weights = self.finalize_weights(factors)
+        unclipped = np.where(raw.any(1), divide_safely((self.terms * raw).sum(1), (raw * raw).sum(1)), 1)
         excluded = {sender: bool(is_strong[row]) for row, sender in enumerate(self.present) if is_excluded[row]}
-        return Result(weights @ self.terms, dict(zip(self.present, weights * unclipped, strict=False)), excluded)
+        return RoundResult(weights @ self.terms, dict(zip(self.present, weights * unclipped, strict=False)), excluded)
 
-    def decide(self, loss):
+    def decide_exclusions(self, loss):
         """Return the factor of each vote, who is excluded, and against whom the evidence is strong."""
         return self.damp_outliers() * (self.streak == 0), self.streak > 0, self.is_strong
 
-    def finish(self, factors):
-        return self.weigh(factors)
+    def finalize_weights(self, factors):
+        return self.compute_weights(factors)
 
     def count_votes(self, raw, asked):
         """Each update has one vote, or its declared size. An extreme norm lowers it."""
         sizes = self.sizes or dict.fromkeys(asked, 1)
-        votes = self.declared = self.pad([sizes[sender] for sender in self.present])
+        votes = self.declared = self.pad_rows([sizes[sender] for sender in self.present])
         votes[votes == 0] = votes[votes > 0].min()
         smallest = min(sizes[sender] for sender in asked)
         self.absent_votes = sum(sizes[sender] - smallest for sender in asked if sender not in self.present)
@@ -82,15 +82,17 @@ class Screened:
             slopes = (np.log(lengths[differs]) - np.median(np.log(lengths[lengths > 0]))) / log_sizes[differs]
             exponent = np.quantile(slopes, 0.5, method="lower").clip(0, 1)
         self.work = np.exp(exponent * np.maximum(log_sizes, 0))
-        self.votes = votes * np.where(self.is_trusted, 1, self.cap(lengths / self.work, 20) ** 2)
+        self.votes = votes * np.where(self.is_trusted, 1, self.compute_cap_factors(lengths / self.work, 20) ** 2)
 
-    def weigh(self, factors):
+    def compute_weights(self, factors):
         return self.votes * factors / (max(self.votes @ factors, self.min_votes) + self.absent_votes)
 
-    def clip(self, array):
-        scales = np.minimum(self.cap(norm(array, 1, axis=1), 1.5), self.cap(norm(array, 2, axis=1), 1.5))
+    def clip_norms_and_entries(self, array):
+        scales = np.minimum(
+            self.compute_cap_factors(norm(array, 1, axis=1), 1.5), self.compute_cap_factors(norm(array, 2, axis=1), 1.5)
+        )
         array = scales[:, None] * array
-        limit = 1.5 * self.find_usual(abs(array).max(1))
+        limit = 1.5 * self.find_robust_maximum(abs(array).max(1))
         return array.clip(-limit, limit)
 
     def choose_coordinates(self, arrays):
@@ -105,8 +107,8 @@ class Screened:
         return borders[:-1] + (self.generator.random(count) * np.diff(borders)).astype(int)
 
     def measure_agreement(self):
-        self.direction = 0.7 * self.direction + divide(self.sample, norm(self.sample, axis=0))
-        units = divide(self.direction, norm(self.direction, axis=1, keepdims=True))
+        self.direction = 0.7 * self.direction + divide_safely(self.sample, norm(self.sample, axis=0))
+        units = divide_safely(self.direction, norm(self.direction, axis=1, keepdims=True))
         partners = units[self.generator.choice(self.n, 101, replace=False)] if self.n > 101 else units
         lowest = np.sort(units @ partners.T)[:, : len(partners) * (self.n - self.f) // self.n]
         self.agreement = np.where(self.is_trusted, 1, lowest.mean(1) + self.size_bonus)
@@ -114,8 +116,10 @@ class Screened:
 
     def exclude_opposed(self, updates):
         lengths, peaks = norm(updates, axis=1), abs(updates).max(1)
-        is_concentrated = (self.cap(peaks, 2.5) < 1) & (self.cap(divide(peaks, lengths), 2.5) < 1)
-        is_misshapen = (is_concentrated | (self.cap(lengths, 20) < 1)) & ~self.is_trusted
+        is_concentrated = (self.compute_cap_factors(peaks, 2.5) < 1) & (
+            self.compute_cap_factors(divide_safely(peaks, lengths), 2.5) < 1
+        )
+        is_misshapen = (is_concentrated | (self.compute_cap_factors(lengths, 20) < 1)) & ~self.is_trusted
 
         was_excluded = self.streak > 0
         majority = np.sort(self.agreement)[self.f]
@@ -135,20 +139,22 @@ class Screened:
         x = self.sample
         is_majority = self.agreement >= np.sort(self.agreement)[self.f] - 1e-9
         others = np.array([x[is_majority & (np.arange(self.n) != row)].mean(0) for row in range(self.n)])
-        unit = self.find_usual(norm(x, axis=1))
-        opposition = np.maximum(divide(-(x * others).sum(1), norm(others, axis=1)), 0.5 * unit)
+        unit = self.find_robust_maximum(norm(x, axis=1))
+        opposition = np.maximum(divide_safely(-(x * others).sum(1), norm(others, axis=1)), 0.5 * unit)
         distance = np.maximum(norm(x - others, axis=1), 0.3 * unit)
-        return np.where(self.is_trusted, 1, self.cap(opposition, 1) * self.cap(distance, 2) ** 4)
+        return np.where(
+            self.is_trusted, 1, self.compute_cap_factors(opposition, 1) * self.compute_cap_factors(distance, 2) ** 4
+        )
 
-    def find_usual(self, values):
+    def find_robust_maximum(self, values):
         """Return the (f + 1)-th largest value, which f attackers cannot inflate. Trusted senders do not raise it."""
         return np.sort(np.where(self.is_trusted, values.min(), values))[-1 - self.f]
 
-    def cap(self, values, ratio):
-        limit = ratio * self.find_usual(values)
-        return np.where(values > limit, divide(limit, values), 1)
+    def compute_cap_factors(self, values, ratio):
+        limit = ratio * self.find_robust_maximum(values)
+        return np.where(values > limit, divide_safely(limit, values), 1)
 
-    def pad(self, rows):
+    def pad_rows(self, rows):
         """Add zeros for absent senders, until there are 2f + 1 rows."""
         rows = np.array(rows, float)
         return np.concatenate([rows, np.zeros((self.n - len(rows), *rows.shape[1:]))])
@@ -156,7 +162,7 @@ class Screened:
     def load_memory(self):
         for name in self.memory:
             default = np.zeros(self.sample.shape[1]) if name == "direction" else 0
-            setattr(self, name, self.pad([self.senders[sender].get(name, default) for sender in self.present]))
+            setattr(self, name, self.pad_rows([self.senders[sender].get(name, default) for sender in self.present]))
 
     def save_memory(self):
         for row, sender in enumerate(self.present):

@@ -8,80 +8,81 @@ import pytest
 
 from byzflow.registry.auto import ADVISED
 from byzflow_aggregators import exclusion
-from tests.reference.auto import WithoutF, WithoutValidation, WithValidation
-from tests.reference.screened import Screened
-from tests.reference.trainings import Ramp, Training, compare_rounds
-from tests.reference.validated import Validated
-from tests.reference.vetted import Vetted
+from tests.reference.auto import AutoWithoutF, AutoWithoutValidation, AutoWithValidation
+from tests.reference.screened import ScreenedMeanReference
+from tests.reference.trainings import RampScenario, TrainingSetup, assert_rounds_match_reference
+from tests.reference.validated import ValidatedMeanReference
+from tests.reference.vetted import VettedMeanReference
 
 RULES = {
-    "screened": ("screened_mean(readmission=0.5)", Screened, False),
-    "validated": ("validated_mean(readmission=0.5, memory=true, harm_tolerance=0.3)", Validated, True),
-    "vetted": ("vetted_mean", Vetted, True),
-    "auto": ("auto", WithoutValidation, False),
-    "auto, validated": ("auto", WithValidation, True),
-    "auto, without f": (ADVISED["minority"], WithoutF, True),
+    "screened": ("screened_mean(readmission=0.5)", ScreenedMeanReference, False),
+    "validated": ("validated_mean(readmission=0.5, memory=true, harm_tolerance=0.3)", ValidatedMeanReference, True),
+    "vetted": ("vetted_mean", VettedMeanReference, True),
+    "auto": ("auto", AutoWithoutValidation, False),
+    "auto, validated": ("auto", AutoWithValidation, True),
+    "auto, without f": (ADVISED["minority"], AutoWithoutF, True),
 }
-COMMON = [
-    Training("labels"),
-    Training("sign", has_sizes=True, dropout=0.3),
-    Training("scale", has_trust=True),
-    Training("spike", features=300, rounds=12),
-    Training("push", n=9, f=4, dropout=0.1),
-    Training("push", n=24, f=10, rounds=8),
-    Training("push", n=130, f=20, rounds=3),
-    Training("sign", lr=1e-5, rounds=8),
-    Training("labels", n=3, f=1, rounds=10),
-    Training("push", n=4, f=1, rounds=10),
+COMMON_TRAININGS = [
+    TrainingSetup("labels"),
+    TrainingSetup("sign", has_sizes=True, dropout=0.3),
+    TrainingSetup("scale", has_trust=True),
+    TrainingSetup("spike", features=300, rounds=12),
+    TrainingSetup("push", n=9, f=4, dropout=0.1),
+    TrainingSetup("push", n=24, f=10, rounds=8),
+    TrainingSetup("push", n=130, f=20, rounds=3),
+    TrainingSetup("sign", lr=1e-5, rounds=8),
+    TrainingSetup("labels", n=3, f=1, rounds=10),
+    TrainingSetup("push", n=4, f=1, rounds=10),
 ]
 # The smallest rounds with a group test, a group of more than f, and one of more than half of the clients.
-GROUPS = [
-    Ramp(0.001, faulty=faulty, n=n, is_group=True, rounds=4) for faulty, n in [(2, 5), (2, 6), (3, 6), (4, 11), (4, 7)]
+GROUP_TRAININGS = [
+    RampScenario(0.001, faulty=faulty, n=n, is_group=True, rounds=4)
+    for faulty, n in [(2, 5), (2, 6), (3, 6), (4, 11), (4, 7)]
 ]
 # In each of these, a threshold decides that the common trainings do not reach.
-FURTHER = {
+TRAININGS_BY_RULE = {
     "screened": [
-        Training("sign", n=130, f=40, alpha=0.3, rounds=4),
-        Training("spike", n=5, f=1, lr=8.0, rounds=16, seed=7),
-        Training("sign", n=5, f=1, rounds=16, features=8, batch_size=400, has_other_objective=True),
+        TrainingSetup("sign", n=130, f=40, alpha=0.3, rounds=4),
+        TrainingSetup("spike", n=5, f=1, lr=8.0, rounds=16, seed=7),
+        TrainingSetup("sign", n=5, f=1, rounds=16, features=8, batch_size=400, has_other_objective=True),
     ],
     "validated": [
-        Ramp(1.0, faulty=2, n=30, rounds=3),
-        Training("sign", n=9, f=1, alpha=100.0, lr=0.05, rounds=40, batch_size=64),
-        Ramp(1.0, noise=0.5),
-        Ramp(0.045),
-        Ramp(0.3, curvature=0.03),
-        Ramp(4.0, curvature=4.0),
-        Ramp(1.0, curvature=0.3, noise=0.1, faulty=5, n=24, f=11, rounds=2),
-        Ramp(1.0, curvature=2.0, noise=0.1, faulty=9, n=24, f=11, rounds=2),
+        RampScenario(1.0, faulty=2, n=30, rounds=3),
+        TrainingSetup("sign", n=9, f=1, alpha=100.0, lr=0.05, rounds=40, batch_size=64),
+        RampScenario(1.0, noise=0.5),
+        RampScenario(0.045),
+        RampScenario(0.3, curvature=0.03),
+        RampScenario(4.0, curvature=4.0),
+        RampScenario(1.0, curvature=0.3, noise=0.1, faulty=5, n=24, f=11, rounds=2),
+        RampScenario(1.0, curvature=2.0, noise=0.1, faulty=9, n=24, f=11, rounds=2),
     ],
-    "auto": [Training("push", n=9, alpha=100.0, lr=0.05, has_sizes=True)],
-    "auto, validated": GROUPS,
+    "auto": [TrainingSetup("push", n=9, alpha=100.0, lr=0.05, has_sizes=True)],
+    "auto, validated": GROUP_TRAININGS,
     "auto, without f": [
-        *GROUPS,
-        Training(n=5, lr=0.003, max_work=18.0),
-        Training(n=5, lr=0.001, max_work=40.0, rounds=6),
-        Training("sign", f=3, lr=0.1, max_work=5.0, dropout=0.5, keeps_majority=False),
-        Training(f=3, lr=2.0, dropout=0.6, keeps_majority=False, seed=1),
+        *GROUP_TRAININGS,
+        TrainingSetup(n=5, lr=0.003, max_work=18.0),
+        TrainingSetup(n=5, lr=0.001, max_work=40.0, rounds=6),
+        TrainingSetup("sign", f=3, lr=0.1, max_work=5.0, dropout=0.5, keeps_majority=False),
+        TrainingSetup(f=3, lr=2.0, dropout=0.6, keeps_majority=False, seed=1),
     ],
     "vetted": [
-        *GROUPS,
-        Ramp(1.0, noise=0.5, n=30, f=10, rounds=3),
-        Ramp(1.0, faulty=6, n=15, f=7, rounds=3),
-        Ramp(1.0, noise=0.5),
-        Ramp(0.03),
-        Ramp(10.0, curvature=2.2, rounds=12),
-        Training("sign", n=5, f=1, alpha=100.0, lr=1.0, rounds=10, batch_size=64),
-        Training("sign", n=5, f=1, alpha=100.0, lr=1.1, rounds=10, batch_size=64),
-        Ramp(0.3, curvature=0.03),
-        Ramp(2.0, curvature=4.0),
-        Ramp(-0.04, curvature=0.1, faulty=2, is_group=True),
-        Training(n=9, f=4, alpha=0.1, lr=0.2, rounds=14, batch_size=400, separation=3.0, seed=1),
-        Training(alpha=0.1, lr=0.2, rounds=14, features=4, batch_size=400, separation=3.0),
-        Training(lr=1.0, rounds=10, batch_size=400, start=1.0, has_other_objective=True),
+        *GROUP_TRAININGS,
+        RampScenario(1.0, noise=0.5, n=30, f=10, rounds=3),
+        RampScenario(1.0, faulty=6, n=15, f=7, rounds=3),
+        RampScenario(1.0, noise=0.5),
+        RampScenario(0.03),
+        RampScenario(10.0, curvature=2.2, rounds=12),
+        TrainingSetup("sign", n=5, f=1, alpha=100.0, lr=1.0, rounds=10, batch_size=64),
+        TrainingSetup("sign", n=5, f=1, alpha=100.0, lr=1.1, rounds=10, batch_size=64),
+        RampScenario(0.3, curvature=0.03),
+        RampScenario(2.0, curvature=4.0),
+        RampScenario(-0.04, curvature=0.1, faulty=2, is_group=True),
+        TrainingSetup(n=9, f=4, alpha=0.1, lr=0.2, rounds=14, batch_size=400, separation=3.0, seed=1),
+        TrainingSetup(alpha=0.1, lr=0.2, rounds=14, features=4, batch_size=400, separation=3.0),
+        TrainingSetup(lr=1.0, rounds=10, batch_size=400, start=1.0, has_other_objective=True),
     ],
 }
-CASES = [(rule, training) for rule in RULES for training in COMMON + FURTHER[rule]]
+CASES = [(rule, training) for rule in RULES for training in COMMON_TRAININGS + TRAININGS_BY_RULE[rule]]
 MODULES = {
     "screened": ("screened_mean", "array_limits", "exclusion"),
     "validated": ("validated_mean", "validation", "harm_scores"),
@@ -107,14 +108,14 @@ def list_thresholds():
     return [entry for entry in thresholds if entry[:2] not in VARIED_ELSEWHERE]
 
 
-def compare_rule(rule, training):
+def assert_rule_matches_reference(rule, training):
     spec, reference, validates = RULES[rule]
-    compare_rounds(spec, reference, training, validates)
+    assert_rounds_match_reference(spec, reference, training, validates)
 
 
 @pytest.mark.parametrize(("rule", "training"), CASES)
 def test_each_round_equals_the_reference(rule, training):
-    compare_rule(rule, training)
+    assert_rule_matches_reference(rule, training)
 
 
 def test_a_direction_score_below_a_thousandth_is_forgotten():
@@ -135,4 +136,4 @@ def test_a_threshold_that_changes_by_a_quarter_is_noticed(rule, name, value, fac
         if is_of_rule and vars(module).get(name) == value:
             monkeypatch.setattr(module, name, changed)
     with pytest.raises(AssertionError):
-        [compare_rule(rule, training) for training in FURTHER[rule] + COMMON]
+        [assert_rule_matches_reference(rule, training) for training in TRAININGS_BY_RULE[rule] + COMMON_TRAININGS]

@@ -11,7 +11,7 @@ CLASSES = 4
 
 
 @dataclass(frozen=True)
-class Training:
+class TrainingSetup:
     """The first f clients have the fault in the middle rounds. The last client is the trusted one."""
 
     fault: str = ""
@@ -36,7 +36,7 @@ class Training:
     """The factor on the updates of the last two clients, as with more local steps."""
 
 
-class Federation:
+class LinearFederation:
     def __init__(self, training):
         self.training = training
         self.random = np.random.default_rng(training.seed)
@@ -57,19 +57,19 @@ class Federation:
         x = self.centres[y] + self.random.normal(size=(count, self.training.features))
         return np.column_stack([x, np.ones(count)]), y
 
-    def predict_logs(self, model, x):
+    def predict_log_probabilities(self, model, x):
         logits = x @ model.reshape(-1, CLASSES)
         return logits - np.logaddexp.reduce(logits, 1, keepdims=True)
 
     def compute_loss(self, step):
         x, y = self.validation
-        return float(-self.predict_logs(self.model + step, x)[range(len(y)), y].mean())
+        return float(-self.predict_log_probabilities(self.model + step, x)[range(len(y)), y].mean())
 
     def train_client(self, client, fault):
         x, y = self.draw_samples(self.shares[client], self.training.batch_size)
         if fault == "labels":
             y = CLASSES - 1 - y
-        errors = np.eye(CLASSES)[y] - np.exp(self.predict_logs(self.model, x))
+        errors = np.eye(CLASSES)[y] - np.exp(self.predict_log_probabilities(self.model, x))
         update = self.training.lr * (x.T @ errors).ravel() / len(y)
         if self.sizes:
             update *= (self.sizes[client] / 200) ** 0.5
@@ -98,7 +98,7 @@ class Federation:
 
 
 @dataclass
-class Ramp:
+class RampScenario:
     """Scripted rounds for thresholds that trainings rarely approach: one effect on the loss grows by a tenth a round.
 
     The loss depends on the first coordinate and on the norm. There, the faulty clients send a growing value, and the
@@ -129,9 +129,9 @@ class Ramp:
         return 1 + self.slope * step[0] + self.curvature * step[1:].var()
 
 
-def compare_rounds(spec, make_reference, training, validates):
+def assert_rounds_match_reference(spec, make_reference, training, validates):
     """Assert that each round has the reference's result, weights and exclusions."""
-    federation = replace(training) if isinstance(training, Ramp) else Federation(training)
+    federation = replace(training) if isinstance(training, RampScenario) else LinearFederation(training)
     loss = (lambda arrays: federation.compute_loss(np.concatenate(arrays))) if validates else None
     options = {"sizes": federation.sizes, "trusted_nodes": federation.trusted, "server_loss": loss}
     server = byzflow.RobustServer(spec, training.f, **options)

@@ -5,26 +5,34 @@ from math import ceil
 import numpy as np
 from numpy.linalg import norm
 
-from tests.reference.screened import Screened, divide
+from tests.reference.screened import ScreenedMeanReference, divide_safely
 
 
-def compare_deviations(sample):
+def compute_deviation_cosines(sample):
     """Return the cosines of the deviations from the median, and each one's cosine with its near neighbour."""
     deviations = sample - np.median(sample, 0)
-    deviations = divide(deviations, norm(deviations, axis=0))
-    units = divide(deviations, norm(deviations, axis=1, keepdims=True))
+    deviations = divide_safely(deviations, norm(deviations, axis=0))
+    units = divide_safely(deviations, norm(deviations, axis=1, keepdims=True))
     cosines = units @ units.T
     return cosines, np.sort(cosines)[:, -1 - ceil(len(sample) / 20)]
 
 
-def extend(chosen, values, count):
+def extend_selection(chosen, values, count):
     """Add the rows with the largest positive values, until there are `count`."""
     others = [row for row in np.argsort(-values, kind="stable") if values[row] > 0 and not chosen[row]]
     return chosen | np.isin(range(len(values)), others[: max(count - chosen.sum(), 0)])
 
 
-class Vetted(Screened):
-    memory = (*Screened.memory, "harm_score", "recent_rise", "harmful_rounds", "is_harmful", "opposes", "waited")
+class VettedMeanReference(ScreenedMeanReference):
+    memory = (
+        *ScreenedMeanReference.memory,
+        "harm_score",
+        "recent_rise",
+        "harmful_rounds",
+        "is_harmful",
+        "opposes",
+        "waited",
+    )
     memory += ("recent_gain", "slowness")
     min_progress = 0
     max_measured = 22
@@ -32,27 +40,27 @@ class Vetted(Screened):
     spread = 0.0
     median_rises = ()
 
-    def decide(self, loss):
+    def decide_exclusions(self, loss):
         self.loss = lambda weights: loss(weights @ self.terms)
         self.judged = np.flatnonzero(~self.is_trusted & self.raw.any(1))
-        rises = self.score_harms(self.choose_measured())
+        rises = self.score_harms(self.choose_rows_to_measure())
 
         is_doubtful = (self.streak > 0) | ((self.agreement < 0) & (self.recent_rise > 0))
         places = min(self.f, max(is_doubtful.sum(), round(self.n / 5)))
         is_excluded = self.exclude_clients(places)
         is_in_group = self.find_group()
 
-        usual = self.damp() * ~(is_excluded | is_in_group)
-        other = self.damp() * ~(extend(self.is_harmful, rises, places) | is_in_group)
-        usual_loss = self.loss(self.weigh(usual))
-        min_gain = 0.25 * abs(self.before - usual_loss) + 0.002 * usual_loss + self.allowance
-        factors = other if usual_loss - self.loss(self.weigh(other)) > min_gain else usual
+        usual = self.compute_damping() * ~(is_excluded | is_in_group)
+        other = self.compute_damping() * ~(extend_selection(self.is_harmful, rises, places) | is_in_group)
+        usual_loss = self.loss(self.compute_weights(usual))
+        min_gain = 0.25 * abs(self.loss_before - usual_loss) + 0.002 * usual_loss + self.allowance
+        factors = other if usual_loss - self.loss(self.compute_weights(other)) > min_gain else usual
         return factors, (usual == 0) & (factors == 0), is_excluded & self.has_strong_evidence()
 
-    def damp(self):
+    def compute_damping(self):
         return 1
 
-    def choose_measured(self):
+    def choose_rows_to_measure(self):
         priority = (1 + self.waited) * (1 + np.maximum(self.harm_score, 0) / 0.3)
         rows = sorted(self.judged, key=lambda row: -priority[row])[: self.max_measured]
         self.waited[self.judged] += 1
@@ -61,26 +69,26 @@ class Vetted(Screened):
 
     def score_harms(self, rows):
         n = self.n
-        self.before = self.loss(np.zeros(n))
-        half = self.loss(self.weigh(np.ones(n)) / 2)
-        without = np.array([self.weigh(np.arange(n) != row) / 2 for row in rows])
+        self.loss_before = self.loss(np.zeros(n))
+        half = self.loss(self.compute_weights(np.ones(n)) / 2)
+        without = np.array([self.compute_weights(np.arange(n) != row) / 2 for row in rows])
         losses = np.array([self.loss(weights) for weights in without])
-        rises, progress = 2 * (half - losses), 2 * (self.before - half)
+        rises, progress = 2 * (half - losses), 2 * (self.loss_before - half)
 
-        self.first_loss = self.first_loss or self.before
-        self.largest = max(self.first_loss, self.before)
-        learned = 1 - self.before / self.largest
-        self.allowance = 0.3 * learned**3 * self.before / n
+        self.first_loss = self.first_loss or self.loss_before
+        self.largest = max(self.first_loss, self.loss_before)
+        learned = 1 - self.loss_before / self.largest
+        self.allowance = 0.3 * learned**3 * self.loss_before / n
         lengths = norm(self.sample[rows], axis=1)
         excused = (1 - self.min_progress * np.minimum(lengths / lengths.mean(), 1)) * max(progress, 0) / (n - 1)
         unit = max(np.median(abs(rises)), 1e-6 * half)
         harms = (rises - excused - self.allowance) / unit
         self.harm_score[rows] = np.maximum(0.8 * self.harm_score[rows] + 0.2 * harms.clip(-3, 3), -0.3)
         self.recent_rise[rows] = 0.8 * self.recent_rise[rows] + 0.2 * (n * rises / self.largest).clip(-3, 3)
-        gains = n * (min(progress, 0) / (n - 1) - rises) / self.before
+        gains = n * (min(progress, 0) / (n - 1) - rises) / self.loss_before
         self.recent_gain[rows] = 0.8 * self.recent_gain[rows] + 0.2 * gains.clip(-3, 3)
         gap = 4 * (n - 1) ** 2 * (losses.mean() - self.loss(without.mean(0)))
-        self.spread = 0.8 * self.spread + 0.2 * np.clip(gap / self.before, 0, 3)
+        self.spread = 0.8 * self.spread + 0.2 * np.clip(gap / self.loss_before, 0, 3)
 
         # These serve only the report.
         own_harms = (rises - max(progress, 0) / (n - 1) - self.allowance) / unit
@@ -93,18 +101,18 @@ class Vetted(Screened):
     def exclude_clients(self, places):
         self.opposes = (self.streak > 0) & ((self.score > 0.21) | (self.opposes > 0)) & (self.recent_rise > 0)
         min_score = np.maximum(np.where(self.is_harmful, 0, 0.3), np.sort(self.harm_score)[-1 - places])
-        self.is_harmful = extend(self.opposes, self.harm_score * (self.harm_score > min_score), self.f)
+        self.is_harmful = extend_selection(self.opposes, self.harm_score * (self.harm_score > min_score), self.f)
         is_cleared = ~self.is_misshapen & (self.harm_score <= -0.3)
-        return extend(self.is_harmful, self.score * (self.streak > 0) * ~is_cleared, self.f)
+        return extend_selection(self.is_harmful, self.score * (self.streak > 0) * ~is_cleared, self.f)
 
     def find_group(self):
         sample, m = self.sample[self.judged], len(self.judged)
         if self.f < 2 or m < 4:
             return np.zeros(self.n, bool)
         centres = np.random.default_rng(self.seed).choice(m, 101, replace=False) if m > 101 else np.arange(m)
-        cosines, near = (values[centres] for values in compare_deviations(sample))
+        cosines, near = (values[centres] for values in compute_deviation_cosines(sample))
         threshold = (1 + max(np.median(near), 0)) / 2
-        _, near_others = compare_deviations(sample[centres][near <= threshold])
+        _, near_others = compute_deviation_cosines(sample[centres][near <= threshold])
         threshold = max(threshold, np.median(near_others) + 0.3)
         for row in sorted(cosines, key=lambda row: -row[row > threshold].sum()):
             group = self.judged[np.argsort(-row)[: (row > threshold).sum()]]
@@ -115,7 +123,7 @@ class Vetted(Screened):
         return np.zeros(self.n, bool)
 
     def has_strong_evidence(self):
-        min_rise = max(0.02, 0.6 * self.spread**0.5 * np.clip(self.spread, self.before / self.largest, 1))
+        min_rise = max(0.02, 0.6 * self.spread**0.5 * np.clip(self.spread, self.loss_before / self.largest, 1))
         is_material = (self.harm_score > 1.3) & (self.recent_rise > min_rise) & (self.spread < 1.5)
         is_confirmed = (self.harmful_rounds >= 5) & (self.recent_rise > 0.02) & (self.score > 0.05)
         is_confirmed &= self.harm_score - self.slowness > 0.3

@@ -20,7 +20,7 @@ TYPE_NAMES |= {torch.int32: "i32", torch.int64: "i64"}
 MAX_SHARED_BYTES = 48 << 10  # what every GPU has for a program
 
 
-class AllVariants(set):
+class SetOfAllVariants(set):
     """Stands for the checked variants: nothing runs here."""
 
     def __contains__(self, key):
@@ -52,7 +52,7 @@ def build_kernels(capability, dtype, n, rule=None):
 
     from byzflow.engine import cuda_kernel
 
-    def build(name, grid, like, *args, **constants):
+    def compile_and_report_kernel(name, grid, like, *args, **constants):
         kernel, constants = getattr(cuda_kernel, name), constants | {"LIKE": triton.language.dtype(TYPE_NAMES[dtype])}
         types = [f"*{TYPE_NAMES[arg.dtype]}" if isinstance(arg, torch.Tensor) else "i32" for arg in args]
         signature = dict(zip(kernel.arg_names, types + len(constants) * ["constexpr"], strict=True))
@@ -64,7 +64,12 @@ def build_kernels(capability, dtype, n, rule=None):
         print(json.dumps(line), flush=True)
 
     rows, out = Rows.of(torch.ones(n, 5, dtype=dtype)), torch.empty(1, 5, dtype=dtype)
-    with mock.patch.multiple(cuda, DEVICE_TYPES=("cpu",), status=cuda.KernelStatus(AllVariants()), start_kernel=build):
+    with mock.patch.multiple(
+        cuda,
+        DEVICE_TYPES=("cpu",),
+        status=cuda.KernelStatus(SetOfAllVariants()),
+        start_kernel=compile_and_report_kernel,
+    ):
         cuda.sum_inner_products([rows], n)
         if rule is not None:
             cuda.combine_rows([rows], [0], torch.ones(1, n).double().numpy(), out)

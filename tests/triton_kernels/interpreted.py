@@ -21,17 +21,17 @@ from tests.triton_kernels.interpreter import interpret_kernels
 
 
 @pytest.fixture(scope="module", autouse=True)
-def kernels():
+def interpreted_kernels():
     with interpret_kernels():
         yield
 
 
 @pytest.fixture
-def unchecked(monkeypatch):
+def fresh_kernel_status(monkeypatch):
     monkeypatch.setattr(cuda, "status", cuda.KernelStatus())
 
 
-def list_kernels(work):
+def list_launched_kernels(work):
     """Return the names of the kernels that ran. Both kernels of the Gram matrix count as "gram"."""
     names = {name.removeprefix("triton ") for name in work.operations if name.startswith("triton ")}
     return {name.removeprefix("small_") for name in names}
@@ -40,7 +40,7 @@ def list_kernels(work):
 @pytest.mark.weekly
 def test_the_default_aggregator_is_lean():
     work, row_bytes = count_call("arc | caf", array_size=128)
-    assert list_kernels(work) == {"gram", "combine"}
+    assert list_launched_kernels(work) == {"gram", "combine"}
     assert work.waits.total() == 1
     assert work.operations.total() <= 10
     assert 2 <= work.bytes / row_bytes <= 2.4
@@ -58,7 +58,7 @@ def test_kernels_give_the_values_of_the_cpu(dtype):
         operator = byzflow.parse(spec, f=1)
         with count_work() as work:
             actual, expected = operator.explain(to_device(rows)), operator.explain(rows)
-        assert list_kernels(work) == names
+        assert list_launched_kernels(work) == names
         assert actual.rejected == (3, 5)
         tolerance = {"rtol": 2 * torch.finfo(dtype).eps, "atol": 1e-7 if dtype == torch.float16 else 1e-12}
         torch.testing.assert_close(actual.value, expected.value, check_device=False, **tolerance)
@@ -70,7 +70,7 @@ def test_distances_are_exact_far_from_the_origin_and_beside_a_huge_row(n):
     x[n - 1], x[1] = x[0], 1e30
     with count_work() as work:
         inner, bad = compute_inner_products(Rows.of(x.to(SECOND)), [])
-    assert list_kernels(work) == {"gram"}
+    assert list_launched_kernels(work) == {"gram"}
     assert not bad.any()
     exact = (x[0].double() - x.double()).square().sum(1)
     torch.testing.assert_close(Gram(inner, n).squared_distances[0], exact, rtol=1e-12, atol=0)
@@ -110,14 +110,14 @@ def test_the_order_of_a_ledger_chooses_the_kernel(order, kernel):
 def test_state_and_shifted_rows_of_two_dtypes(spec):
     operator, rows = byzflow.parse(spec, f=1), [{"a": row[:9], "b": row[9:].double()} for row in draw(6, 20)]
 
-    def run_twice(rows):
+    def aggregate_two_rounds(rows):
         shifted = Shifted(rows[1:], rows[0])
         return operator(shifted, **operator.explain(shifted).state)
 
     on_device = to_device(rows)
     with use_default_device():
-        actual = run_twice(on_device)
-    assert_same(actual, run_twice(rows))
+        actual = aggregate_two_rounds(on_device)
+    assert_same(actual, aggregate_two_rounds(rows))
 
 
 @pytest.mark.weekly
@@ -133,14 +133,14 @@ def test_rows_that_no_kernel_takes_go_to_torch():
         for spec in ("krum", "median"):
             with count_work() as work:
                 assert_same(byzflow.aggregate(spec, x.to(SECOND), f=1), byzflow.aggregate(spec, x, f=1))
-            assert list_kernels(work) <= {"combine"}
+            assert list_launched_kernels(work) <= {"combine"}
 
 
 @pytest.mark.parametrize(
     ("kernel", "fault"),
     [("gram", "error"), ("combine", "later error"), *((name, "wrong value") for name in ("gram", "combine", "rank"))],
 )
-def test_after_a_fault_there_is_one_warning_and_torch_goes_on(kernel, fault, unchecked, monkeypatch):
+def test_after_a_fault_there_is_one_warning_and_torch_goes_on(kernel, fault, fresh_kernel_status, monkeypatch):
     start_kernel, starts, x = cuda.start_kernel, [], draw(7, 20)
 
     def start_faulty_kernel(name, grid, like, table, out, *args, **constants):
@@ -165,7 +165,7 @@ def test_an_older_triton_leaves_the_gram_to_torch_without_a_warning(monkeypatch)
     monkeypatch.setattr("triton.__version__", "3.3.1")
     with count_work() as work:
         byzflow.aggregate("krum", draw(7, 20).to(SECOND), f=1)
-    assert list_kernels(work) == {"combine"}
+    assert list_launched_kernels(work) == {"combine"}
 
 
 def test_one_switch_turns_the_kernels_off(monkeypatch):
@@ -174,4 +174,4 @@ def test_one_switch_turns_the_kernels_off(monkeypatch):
     with count_work() as work:
         assert cuda.describe_device_kernels(SECOND) == "torch, because BYZFLOW_KERNELS=torch"
         byzflow.aggregate("krum", draw(7, 20).to(SECOND), f=1)
-    assert not list_kernels(work)
+    assert not list_launched_kernels(work)
