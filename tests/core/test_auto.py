@@ -16,7 +16,7 @@ from byzflow.errors import BrokenPlugin, SpecError, UnknownOperator
 from byzflow.ledger import _format_operator
 from byzflow.registry.auto import ADVISED, names_auto
 from byzflow.registry.spec import parse_stored
-from tests.core.test_layout import read_sources
+from tests.core.source_code import read_sources
 from tests.packaging.test_broken_plugins import install, rule, site  # noqa: F401 (a fixture)
 
 SINGLE_CALL = ADVISED["single call"]

@@ -5,17 +5,14 @@ from __future__ import annotations
 import ast
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from byzflow.errors import DataError
 from byzflow.learning.image_files import _read_pickle
-from tests.core.test_layout import list_ast_nodes
+from tests.core.source_code import CORE, OBJECT_TRANSPORT_FILE, ROOT, iter_imported_names, list_ast_nodes
 
-ROOT = Path(__file__).parents[2]
-CORE = ROOT / "byzflow"
 PLUGINS = sorted(path.parent for path in ROOT.glob("plugins/*/__init__.py"))
 STRATEGIES = sorted(path.parent for path in ROOT.glob("strategies/*/__init__.py"))
 EXTENSION_PACKAGES = {path.name for path in (*PLUGINS, *STRATEGIES)}
@@ -27,23 +24,6 @@ def list_source_files(*packages: Path) -> list[Path]:
     return sorted(file for package in packages for file in package.rglob("*.py"))
 
 
-def iter_imported_names(code: str) -> Iterator[str]:
-    """Every module that the code imports, with its dots; `importlib.import_module("...")` too."""
-    for node in list_ast_nodes(code):
-        if isinstance(node, ast.Import):
-            yield from (alias.name for alias in node.names)
-        elif isinstance(node, ast.ImportFrom):
-            assert node.level == 0, "imports are absolute here"
-            yield from (f"{node.module}.{alias.name}" for alias in node.names)
-        elif (
-            isinstance(node, ast.Call)
-            and getattr(node.func, "attr", getattr(node.func, "id", "")).endswith(("import_module", "__import__"))
-            and not isinstance(node.args[0], ast.Name)  # a name that is only known when it runs
-        ):
-            yield ast.unparse(node.args[0]).strip("""f'\"""")
-
-
-OBJECT_TRANSPORT_FILE = CORE / "transport" / "objects.py"  # what processes of one owner pass each other
 IMAGE_READER_FILE = CORE / "learning" / "image_files.py"  # CIFAR-10's files, by a reader that knows arrays alone
 CLIENT_POOL_FILE = (
     ROOT / "strategies" / "byzflow_flower/grids/client_pool.py"

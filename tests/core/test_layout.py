@@ -3,12 +3,12 @@
 import ast
 import re
 from functools import cache
-from pathlib import Path
 
 import networkx as nx
 import pytest
 
-ROOT = Path(__file__).parents[2]
+from tests.core.source_code import ROOT, list_ast_nodes, read_sources
+
 # From the bottom. Names joined by "+" are one layer. All that a line does not name lies above it, without a circle.
 LAYER_ORDERS = {
     "byzflow": "errors layout common verdicts rows ranks parameters bounds gram+operators+engine hookspecs registry "
@@ -21,23 +21,6 @@ LAYER_ORDERS = {
 }
 CORE_FRAMEWORKS = {"flwr", "lightning", "pytorch_lightning"}
 MAX_STATEMENTS = 430
-
-
-@cache
-def read_sources():
-    """Return the code of each module by its dotted name. The name of a package ends in `__init__`."""
-    packages = [ROOT / "byzflow", *ROOT.glob("plugins/byzflow_*"), *ROOT.glob("strategies/byzflow_*")]
-    return {
-        ".".join(file.relative_to(package.parent).with_suffix("").parts): file.read_text(encoding="utf-8")
-        for package in packages
-        for file in package.rglob("*.py")
-        if "templates" not in file.parts
-    }
-
-
-@cache
-def list_ast_nodes(code):
-    return list(ast.walk(ast.parse(code)))
 
 
 @cache

@@ -13,7 +13,7 @@ import torch
 from byzflow.common import private_names, torch_internals
 from byzflow.common.private_names import PrivateNames, check_private_names, list_used_names
 from byzflow.errors import ByzflowError
-from tests.core.test_layout import list_ast_nodes, read_sources
+from tests.core.source_code import list_ast_nodes, read_sources
 
 INTERNALS_MODULES = (
     "byzflow.common.torch_internals",

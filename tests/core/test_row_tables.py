@@ -15,7 +15,7 @@ from byzflow.engine.stack import run_stack
 from byzflow.errors import RowsError
 from byzflow.ranks import make_median_rule
 from byzflow.rows import Mixed, Rows, Shifted
-from tests.core.test_paths import list_rank_rules, use_torch_threads
+from tests.core.kernel_settings import list_rank_rules, use_torch_threads
 
 pytestmark = pytest.mark.skipif(kernels.load_library() is None, reason="no compiled kernels here")
 parametrize_half_dtypes = pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])

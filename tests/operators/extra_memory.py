@@ -17,7 +17,7 @@ from benchmarks.speed.operators.contestants import size
 from benchmarks.speed.operators.memory import peak
 from byzflow.operators import Operator
 from byzflow.testing import make_sample_extras, shape_rows
-from tests.operators.test_contract import make_operator
+from tests.operators.installed_operators import make_operator
 
 WARM_UP_COORDINATES = (
     1 << 19

@@ -13,7 +13,7 @@ import byzflow
 from byzflow.cli import group
 from byzflow.operators import Mixing, Operator, PreAggregator, RowsOperator
 from byzflow.registry.plugins import normalize_name
-from tests.operators.test_contract import make_operator
+from tests.operators.installed_operators import make_operator
 
 CATALOGUE: list[dict[str, Any]] = json.loads(CliRunner().invoke(group, ["list", "--json"]).stdout)
 parametrize_catalogue = pytest.mark.parametrize("listing", CATALOGUE, ids=lambda listing: listing["name"])

@@ -10,7 +10,7 @@ from byzflow.aggregation.participation import aggregate_round
 from byzflow.engine import kernels, model_clamping
 from byzflow.engine.stack import run_stack
 from byzflow.errors import ExtraError, SpecError
-from tests.operators.test_clamped_mean import concentrate_first_update, draw_adam_updates
+from tests.operators.adam_updates import concentrate_first_update, draw_adam_updates
 
 RULE = byzflow.parse("clamped_gossip(f=1)")
 

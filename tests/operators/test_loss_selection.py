@@ -3,8 +3,6 @@
 import math
 import random
 import weakref
-from dataclasses import dataclass
-from typing import ClassVar
 
 import numpy as np
 import pytest
@@ -12,10 +10,10 @@ import torch
 
 import byzflow
 from byzflow.errors import ByzflowError, ExtraError, RowsError, SpecError
-from byzflow.operators import Mixing
 from byzflow.rows import Rows, Shifted
 from byzflow.testing import check_operator
 from byzflow_aggregators import loss_selection
+from tests.operators.example_plugins import SelectorWithOwnServerLoss
 
 RULE = byzflow.parse("loss_selection")
 PROGRESS_RULE = byzflow.parse("loss_selection(progress=true)")
@@ -216,16 +214,6 @@ def test_it_cannot_run_on_parts_of_a_model():
         byzflow.parse("gas(rule=loss_selection)", f=1)
     with pytest.raises(ByzflowError, match="needs whole rows"):
         RULE(Rows.of(make_updates(5)).shard(lambda sums: sums), server_loss=compute_distance_to_ones)
-
-
-@dataclass(frozen=True)
-class SelectorWithOwnServerLoss(Mixing):
-    """A plugin with an extra of the same name: the index of the row that it returns."""
-
-    name: ClassVar[str] = "own_meaning"
-
-    def weights(self, gram, *, server_loss=lambda: 0):
-        return gram.unit(server_loss())
 
 
 def test_a_plugins_own_extra_of_this_name_keeps_its_meaning():

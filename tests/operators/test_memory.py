@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import byzflow
-from tests.operators.test_contract import TYPICAL_NAMES
+from tests.operators.installed_operators import TYPICAL_NAMES
 from tests.tiers import weekly_except
 
 N, D = 10, 1_000_000

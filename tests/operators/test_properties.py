@@ -22,7 +22,7 @@ from byzflow.parameters import Parameter, get_union_members, list_parameters
 from byzflow.registry.plugins import Entry
 from byzflow.registry.spec import build_operator
 from byzflow.testing import make_equal_losses, make_sample_extras, shape_rows
-from tests.operators.test_contract import INNER_SPECS, make_operator, parametrize_operators_by_tier
+from tests.operators.installed_operators import INNER_SPECS, make_operator, parametrize_operators_by_tier
 
 ENTRIES = byzflow.installed().of_kind()
 AGGREGATORS = byzflow.installed().of_kind("aggregator")

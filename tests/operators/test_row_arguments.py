@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
@@ -19,21 +18,11 @@ from byzflow.aggregation.participation import aggregate_round
 from byzflow.engine.stack import run_stack
 from byzflow.errors import ExtraError, RowsError
 from byzflow.gram import Gram
-from byzflow.operators import Mixing, Step
+from byzflow.operators import Mixing
 from byzflow.testing import check_operator
+from tests.operators.example_plugins import MeanWithoutExcluded, MeanWithoutLastOutlier, TrustWeightedMean
 
 NAN = torch.nan
-
-
-@dataclass(frozen=True)
-class MeanWithoutExcluded(Mixing):
-    """The mean without some rows."""
-
-    name: ClassVar[str] = "without"
-    row_numbers: ClassVar[tuple[str, ...]] = ("excluded",)
-
-    def weights(self, gram: Gram, *, excluded: Sequence[int] = ()) -> Tensor:
-        return gram.mean_of([row for row in range(gram.n) if row not in excluded])
 
 
 @dataclass(frozen=True)
@@ -56,30 +45,6 @@ class MeanWithMisspeltDeclaration(MeanWithoutExcluded):
 
     name: ClassVar[str] = "misspelt"
     row_numbers: ClassVar[tuple[str, ...]] = ("exclude",)
-
-
-@dataclass(frozen=True)
-class TrustWeightedMean(Mixing):
-    """The mean, weighted by how much each row is trusted."""
-
-    name: ClassVar[str] = "trusting"
-    per_row: ClassVar[tuple[str, ...]] = ("trust",)
-    stackable: ClassVar[bool] = True
-
-    def weights(self, gram: Gram, *, trust: Tensor | None = None) -> Tensor:
-        shares = torch.ones(gram.squares.shape, dtype=torch.float64) if trust is None else trust.double() + 1e-9
-        return shares / shares.sum(-1, keepdim=True)
-
-
-@dataclass(frozen=True)
-class MeanWithoutLastOutlier(MeanWithoutExcluded):
-    """The mean without the row that was farthest from the last result."""
-
-    name: ClassVar[str] = "grudge"
-
-    def remember(self, step: Step) -> Mapping[str, Any]:
-        assert step.gram is not None
-        return {"excluded": [int(step.gram.squared_distances_to(step.gram.mean_of(range(step.gram.n))).argmax())]}
 
 
 @pytest.mark.parametrize("excluded", [[2, 3], (3, 2), {2, 3}, torch.tensor([2, 3]), [False, False, True, True, False]])

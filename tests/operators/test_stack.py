@@ -17,7 +17,7 @@ from byzflow.gram import Gram
 from byzflow.operators import Mixing, Operator, PreAggregator
 from byzflow.registry.plugins import Entry
 from byzflow.testing import check_operator, make_sample_extras
-from tests.operators.test_contract import make_operator, parametrize_operators_by_tier
+from tests.operators.installed_operators import make_operator, parametrize_operators_by_tier
 
 RULES = [entry for entry in byzflow.installed().of_kind() if not issubclass(entry.operator, PreAggregator)]
 CHAINS = ("arc | caf", "nnm | trimmed_mean", "arc | nnm | krum", "clipping | geometric_median", "nnm | cs_plus")

@@ -5,8 +5,6 @@ from __future__ import annotations
 import math
 import os
 import subprocess
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -17,8 +15,9 @@ from byzflow.engine import cuda, kernels
 from byzflow.engine.passes import compute_gram_diagonal, compute_inner_products, materialize_rows, reduce_columns
 from byzflow.errors import ByzflowError, NonFiniteRows
 from byzflow.gram import Gram
-from byzflow.ranks import ClampedMean, MeanPlusDeviation, NearestMean, RankMean, build_sorting_network, make_median_rule
+from byzflow.ranks import build_sorting_network, make_median_rule
 from byzflow.rows import Mixed, Rows
+from tests.core.kernel_settings import list_rank_rules, use_torch_threads
 from tests.preloaded import preloaded_python
 from tests.tiers import weekly_except
 
@@ -29,22 +28,6 @@ SPECS = ["median", "meamed", "winsorized_mean", "krum", "nnm", "nnm | trimmed_me
 
 def draw_rows(n: int, d: int, dtype: torch.dtype = torch.float32, seed: int = 0) -> list[torch.Tensor]:
     return list(torch.randn(n, d, generator=torch.Generator().manual_seed(seed)).to(dtype))
-
-
-@contextmanager
-def use_torch_threads(count: int) -> Iterator[None]:
-    before = torch.get_num_threads()
-    torch.set_num_threads(count)
-    try:
-        yield
-    finally:
-        torch.set_num_threads(before)
-
-
-def list_rank_rules(n: int) -> list[RankMean]:
-    f = (n - 1) // 3
-    nearest = NearestMean(*make_median_rule(n).ranks(n), n - f)
-    return [make_median_rule(n), RankMean(f, n - f), ClampedMean(f, n - f), nearest, MeanPlusDeviation(0, 0, 0, -0.5)]
 
 
 @pytest.mark.parametrize("n", [1, 2, 3, 5, 8, 13, 32, 100])

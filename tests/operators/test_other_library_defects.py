@@ -25,7 +25,7 @@ from byzflow.registry.plugins import Entry
 from byzflow.rows import Rows
 from byzflow.testing import DTYPES, call_with_sample_extras, make_sample_extras, shape_rows
 from byzflow_attacks.poisoned_data import gradient, label_flip
-from tests.operators.test_contract import make_operator, parametrize_operators_by_tier
+from tests.operators.installed_operators import make_operator, parametrize_operators_by_tier
 from tests.tiers import weekly_case
 
 ENTRIES = byzflow.installed().of_kind()
