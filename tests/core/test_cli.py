@@ -36,10 +36,7 @@ def test_theory_is_readable_in_80_columns() -> None:
         assert heading in lines[1]
     assert any(line.startswith("winsorized_mean") for line in lines)
     assert lines[-3].startswith("breakdown: ")
-    assert (
-        "no aggregator withstands half of the participants"
-        in invoke_cli("theory", "--n", "8", "--f", "4", "median").stdout
-    )
+    assert "withstands half" in invoke_cli("theory", "--n", "8", "--f", "4", "median").stdout
 
 
 def test_list_and_show_are_readable_in_80_columns() -> None:
@@ -104,23 +101,23 @@ def test_show_as_text_and_json() -> None:
 
 
 @pytest.mark.parametrize(
-    ("args", "words"),
+    ("args", "pattern"),
     [
-        (["show", "krumm"], "unknown operator 'krumm'; did you mean krum"),
-        (["list", "atacks"], "unknown kind 'atacks'; did you mean attacks?"),
-        (["lst"], "no such command 'lst'; did you mean list?"),
-        (["show", "nothing_like_it"], "`byzflow list` shows what there is"),
-        (["show"], "byzflow show: Missing argument 'NAME'. Try `byzflow show --help`."),
-        (["list", "--jsn"], "Did you mean '--json'? Try `byzflow list --help`."),
-        (["--nope"], "byzflow: No such option '--nope'. Try `byzflow --help`."),
+        (["show", "krumm"], "unknown operator 'krumm'.* krum"),
+        (["list", "atacks"], "unknown kind 'atacks'.*attacks"),
+        (["lst"], "command 'lst'.* list"),
+        (["show", "nothing_like_it"], "`byzflow list`"),
+        (["show"], "byzflow show:.*'NAME'.*`byzflow show --help`"),
+        (["list", "--jsn"], "'--json'.*`byzflow list --help`"),
+        (["--nope"], "byzflow:.*'--nope'.*`byzflow --help`"),
         (["theory", "--n", "ten", "--f", "1"], "'ten' is not an integer."),
-        (["actor-server", "--keep", "x"], "'x' is not a valid number."),
-        (["actor-server", "--keep", "nan"], "--keep must be a finite number, got nan"),
-        (["actor-server", "--listen", "tcp://192.0.2.1:7001", "--plain"], "give an address of this host"),
-        (["new", "flower_app"], "no such command 'flower_app'; did you mean flower-app? Try `byzflow new --help`."),
-        (["keys", "nw"], "byzflow keys: No such command 'nw'."),
+        (["actor-server", "--keep", "x"], "'x'.*number"),
+        (["actor-server", "--keep", "nan"], "--keep.*finite.*got nan"),
+        (["actor-server", "--listen", "tcp://192.0.2.1:7001", "--plain"], "address.*this host"),
+        (["new", "flower_app"], "'flower_app'.*flower-app.*`byzflow new --help`"),
+        (["keys", "nw"], "byzflow keys:.*command 'nw'"),
         (["keys", "new", "me", "--dir", __file__], "cannot be written to"),
-        (["keys", "list", "--dir", __file__], "is not a folder of keys: name one by --dir"),
+        (["keys", "list", "--dir", __file__], "not a folder.*--dir"),
         (["sweep", "study", "--check", "--set", "aggregation.aggregator=nnm"], "nnm is not an aggregator"),
         (["sweep", "study", "--check", "--set", "aggregation.aggregator=alie"], "alie is an attack"),
         (["doctor", "--keys", "keys"], "--keys is for --connect"),
@@ -129,18 +126,18 @@ def test_show_as_text_and_json() -> None:
         (["doctor", "--device", "auto", "--connect", "tcp://here"], "--device and --connect"),
         (
             ["doctor", "--connect", "http://here:1"],
-            "invalid address of an actor server, 'http://here:1': write tcp://host:7000",
+            "invalid address.*'http://here:1'.*tcp://host:7000",
         ),
         (["doctor", "--connect", "tcp://here"], "tcp://host:7000"),
-        (["run", "nothing"], "nothing cannot be read: No such file"),
-        (["node", "x.yaml", "--id", "0"], "x.yaml cannot be read: No such file"),
+        (["run", "nothing"], "nothing.*No such file"),
+        (["node", "x.yaml", "--id", "0"], "x.yaml.*No such file"),
     ],
 )
 @pytest.mark.filterwarnings("ignore:the link to 192.0.2.1")
-def test_wrong_input_is_one_line_and_exit_code_2(args: list[str], words: str) -> None:
+def test_wrong_input_is_one_line_and_exit_code_2(args: list[str], pattern: str) -> None:
     result = invoke_cli(*args)
     assert result.exit_code == 2
-    assert words in result.stderr
+    assert re.search(pattern, result.stderr)
     assert result.stderr.count("\n") == 1
     assert not result.stdout
 

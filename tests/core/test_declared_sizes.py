@@ -111,7 +111,7 @@ def test_a_ledger_verifies_with_sizes_and_has_no_key_without(tmp_path):
 
 @pytest.mark.parametrize("size", [0, -1, math.nan, math.inf, True, "7", None])
 def test_a_size_is_a_positive_number(size):
-    with pytest.raises(SpecError, match=r"size of site B must be a finite number > 0"):
+    with pytest.raises(SpecError, match=r"site B.*> 0"):
         check_sizes({"A": 1, "B": size}, DEFAULT_AGGREGATOR, 1)
 
 

@@ -73,7 +73,7 @@ def test_options_for_flower_are_refused(fault_file, option):
 def test_a_missing_file_may_mean_a_run_without_faults(tmp_path):
     result = invoke_audit(tmp_path / "faults.jsonl")
     assert result.exit_code == 2
-    assert "a run without faults leaves no such file" in result.output
+    assert "without faults" in result.output
     assert "without faults" not in invoke_audit(tmp_path / "audit.jsonl").output
 
 

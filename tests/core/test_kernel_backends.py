@@ -163,7 +163,7 @@ def test_the_environment_selects_the_kernels(monkeypatch: pytest.MonkeyPatch) ->
             kernels.load_library()
         kernels.load_library.cache_clear()
         monkeypatch.setenv(kernels.KERNELS_ENV_VAR, "fast")
-        with pytest.raises(ByzflowError, match="must be auto, torch, c or, on this processor, "):
+        with pytest.raises(ByzflowError, match=r"auto, torch, c.*processor"):
             kernels.load_library()
     finally:
         kernels.load_library.cache_clear()

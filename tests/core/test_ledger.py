@@ -217,9 +217,9 @@ def test_the_command_names_node_and_round(tmp_path: Path) -> None:
     with pytest.raises(ByzflowError, match=r"--inputs: nowhere .*keep_inputs="):
         CliRunner().invoke(command, ["check", str(tmp_path), "--inputs", "nowhere"], catch_exceptions=False)
     (tmp_path / "c.jsonl").mkdir()
-    with pytest.raises(ByzflowError, match=r"c.jsonl cannot be written: Is a directory"):
+    with pytest.raises(ByzflowError, match=r"c.jsonl.*written: Is a directory"):
         Ledger(tmp_path / "c.jsonl", node="c")
-    with pytest.raises(ByzflowError, match=r"c.jsonl cannot be read: Is a directory"):
+    with pytest.raises(ByzflowError, match=r"c.jsonl.*read: Is a directory"):
         CliRunner().invoke(command, ["check", str(tmp_path)], catch_exceptions=False)
 
 

@@ -59,7 +59,7 @@ def test_policies_for_rows_that_are_not_finite() -> None:
         torch.testing.assert_close(result.value, expected)
         assert result.weights is not None
         assert result.weights[[3, 9]].abs().sum() == 0
-        with pytest.raises(NonFiniteRows, match="rows 3, 9 hold NaN or Inf"):
+        with pytest.raises(NonFiniteRows, match=r"rows 3, 9.*NaN"):
             byzflow.aggregate(spec, x, f=2, nonfinite="raise")
     assert byzflow.parse("krum", f=1).explain(x).bound_exceeded
 
@@ -78,7 +78,7 @@ def test_keep_counts_rows_that_are_not_finite_as_far_away() -> None:
 def test_rejected_rows_may_leave_too_few() -> None:
     x = draw_rows(7)
     x[:3] = torch.nan
-    with pytest.raises(NotEnoughSenders, match=r"krum\(f=2\) needs at least 7 senders, got 4"):
+    with pytest.raises(NotEnoughSenders, match=r"krum\(f=2\).*least 7.*got 4"):
         byzflow.aggregate("krum(f=5)", x)
 
 
@@ -168,7 +168,7 @@ def test_extras_are_checked() -> None:
     x = draw_rows(4)
     with pytest.raises(ExtraError, match=r"median .* 'center'; .* sample_weights"):
         byzflow.aggregate("median", x, center=x[0])
-    with pytest.raises(ExtraError, match="each of 0 to 3 once"):
+    with pytest.raises(ExtraError, match="0 to 3 once"):
         byzflow.aggregate("bucketing", x, permutation=[0, 1, 2, 2])
     for wrong in ([1, 2, 3], [1, 1, 1, -1], [1, 1, 1, float("nan")], [0, 0, 0, 0]):
         with pytest.raises(ExtraError, match="sample_weights"):

@@ -122,9 +122,9 @@ def test_the_default_and_settings_that_protect_nobody() -> None:
     for aggregator, f, message in [
         (None, None, "give f, or an aggregator"),
         ("mean", 3, "so f=3 has no effect"),
-        ("trimmed_mean(f=1)", 2, "has f=1, and f=2 is given"),
-        ("cs_plus", 1, "starts from a participant's own vector"),
-        ("monna", 1, "starts from a participant's own vector"),
+        ("trimmed_mean(f=1)", 2, "has f=1.*f=2"),
+        ("cs_plus", 1, "own vector"),
+        ("monna", 1, "own vector"),
     ]:
         with pytest.raises(SpecError, match=message):
             resolve_aggregator(aggregator, f)

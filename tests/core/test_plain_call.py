@@ -17,7 +17,7 @@ AGGREGATORS = ["arc | caf", "trimmed_mean", "median", "nnm | geometric_median", 
 def test_a_lowered_f_warns_once_at_the_callers_line(aggregator):
     operator = byzflow.parse(aggregator, f=2)
     for call in (operator, operator.explain, lambda rows: byzflow.aggregate(aggregator, rows.tolist(), f=2)):
-        with pytest.warns(LoweredF, match="1 of 5 rows .* from 2 to 1.*nonfinite='vote'") as caught:
+        with pytest.warns(LoweredF, match=r"1 of 5 rows .* from 2 to 1.*nonfinite='vote'") as caught:
             call(torch.tensor(ROWS))
         assert [warning.filename for warning in caught] == [__file__]
 

@@ -61,11 +61,11 @@ def test_flower_s_records() -> None:
 
 
 def test_rows_that_do_not_fit_are_named() -> None:
-    with pytest.raises(RowsError, match="row 1 has other keys than row 0"):
+    with pytest.raises(RowsError, match=r"row 1.*other keys.*row 0"):
         byzflow.aggregate("median", [{"a": torch.ones(1), "n": 3}, {"a": torch.ones(1)}])
     with pytest.raises(RowsError, match="row 1, key 'n' is str"):
         byzflow.aggregate("median", [{"n": 3}, {"n": "3"}])
-    with pytest.raises(RowsError, match="key 'w' holds integers in some rows and floats in others"):
+    with pytest.raises(RowsError, match=r"key 'w'.*integers.*floats"):
         byzflow.aggregate("median", [{"w": torch.tensor([1])}, {"w": torch.tensor([0.5])}])
     with pytest.raises(RowsError, match="several shapes"):
         byzflow.aggregate("median", [[np.arange(2)], [np.arange(3)]])

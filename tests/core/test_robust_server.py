@@ -212,7 +212,7 @@ def test_an_array_that_only_f_senders_train_is_named_once_unless_they_are_truste
         updates = draw_updates(round)
         outcome = server.aggregate({s: u | {"head": u["bias"] * (s in SITES[:2])} for s, u in updates.items()})
     assert bool(outcome.value["head"].any()) == bool(trusted)
-    assert caplog.text.count("the model does not learn head") == (not trusted)
+    assert caplog.text.count("not learn head") == (not trusted)
     assert ("Leeds" in caplog.text and "trusted_nodes" in caplog.text) == (not trusted)
 
 

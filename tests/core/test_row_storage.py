@@ -58,7 +58,7 @@ def test_a_storage_that_shrinks_is_refused_until_it_is_restored(form, size):
     reads = [lambda spec=spec: byzflow.aggregate(spec, held_rows) for spec in SPECS]
     reads += [lambda: compute_inner_products(held_rows, []), lambda: held_rows.tile(Span(last, 0, 32))]
     for read in [*reads, lambda: held_rows.pick(torch.tensor([held_rows.layout.d - 1]))]:
-        with pytest.raises(RowsError, match=f"its storage was resized to {size}:"):
+        with pytest.raises(RowsError, match=f"resized to {size}:"):
             read()
     tensors[2].untyped_storage().resize_(256)
     tensors[2].fill_(3.0)

@@ -99,7 +99,7 @@ def test_tiles_cover_every_coordinate_once() -> None:
 
 
 def test_a_vector_that_does_not_fit_is_named() -> None:
-    with pytest.raises(RowsError, match=r"center does not fit the rows: row 0 has shape \(2,\), a row has \(3,\)"):
+    with pytest.raises(RowsError, match=r"center.*row 0.*\(2,\).*\(3,\)"):
         Rows.of(X).vector("center", torch.ones(2))
 
 

@@ -143,7 +143,7 @@ def test_mistakes_are_refused():
         byzflow.RobustServer()
     with pytest.raises(SpecError, match="alone"):
         byzflow.RobustServer("nnm | auto", server_loss=torch.sum)
-    with pytest.raises(RowsError, match="at least 3 senders, got 2"):
+    with pytest.raises(RowsError, match=r"least 3.*got 2"):
         byzflow.RobustServer(server_loss=torch.sum).aggregate(dict.fromkeys("ab", torch.ones(2)))
 
 

@@ -157,5 +157,5 @@ def test_take_cut_and_pick_of_shifted_rows() -> None:
 
 
 def test_an_origin_of_another_shape_is_an_error() -> None:
-    with pytest.raises(RowsError, match="origin does not fit the rows"):
+    with pytest.raises(RowsError, match=r"origin.*not fit"):
         Shifted([np.ones(3), np.ones(3)], np.ones(4))

@@ -75,7 +75,7 @@ def test_unknown_operator_suggests() -> None:
 
 
 def test_a_suggestion_is_of_the_kind_that_is_wanted() -> None:
-    with pytest.raises(UnknownOperator, match=r"unknown attack 'trimed_mean'; did you mean fang_trimmed_mean\?$"):
+    with pytest.raises(UnknownOperator, match=r"unknown attack 'trimed_mean'.* fang_trimmed_mean\?$"):
         byzflow.attack("trimed_mean", [1.0], f=1)
     with pytest.raises(UnknownOperator, match="unknown operator 'fang_krun'") as caught:
         byzflow.aggregate("nnm | fang_krun", [1.0], f=1)

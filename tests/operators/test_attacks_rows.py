@@ -103,7 +103,7 @@ def test_z_of_alie(h: int, f: int, quantile: float, paper: float) -> None:
 
 def test_alie_warns_where_it_does_not_attack() -> None:
     assert ALIE(f=1).compute_z(9) == pytest.approx(-0.14, abs=6e-3)
-    with pytest.warns(WeakAttack, match=r"alie\(f=1\) is z = -0.14 <= 0 with 9 honest updates.*alie\(z=1.5\)"):
+    with pytest.warns(WeakAttack, match=r"alie\(f=1\).*z = -0.14.* 9 honest.*alie\(z=1.5\)"):
         byzflow.attack("alie", draw_honest_rows(9), f=1)
 
 

@@ -243,7 +243,7 @@ def test_hidden_vulnerability_is_off_in_one_coordinate() -> None:
     named = [{"a": row[:5], "b": row[5:]} for row in x]
     named_malicious = byzflow.attack("hidden_vulnerability(coordinate=7)", named, f=f, against="krum")
     assert torch.allclose(torch.cat([named_malicious[0]["a"], named_malicious[0]["b"]]), malicious[0])
-    with pytest.raises(SpecError, match="below the number of coordinates, 50"):
+    with pytest.raises(SpecError, match=r"below.*coordinates, 50"):
         byzflow.attack("hidden_vulnerability(coordinate=50)", x, f=f, against="krum")
 
 

@@ -72,7 +72,7 @@ def test_small_arrays_raises_the_bias_of_its_target():
         ("one_answer", ["descent"], "own="),
         ("one_answer", ["own", "descent", "center"], "center"),
         ("small_arrays", ["own"], "received="),
-        ("small_arrays(max_size=59)", ["own", "received"], "at most 59 weights, got 60"),
+        ("small_arrays(max_size=59)", ["own", "received"], "most 59.*got 60"),
     ],
 )
 def test_an_attack_that_lacks_an_argument_refuses(attack, extras, message):

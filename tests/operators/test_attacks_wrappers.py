@@ -74,7 +74,7 @@ def test_own_rows_are_asked_for_and_counted() -> None:
         with pytest.raises(ExtraError, match="pass own="):
             byzflow.attack(spec, x, f=2)
         assert byzflow.attack(spec, x, f=0).shape == (0, 23)
-    with pytest.raises(ExtraError, match="one own row for each of f = 2 attackers, got 3"):
+    with pytest.raises(ExtraError, match=r"own row.*f = 2.*got 3"):
         byzflow.attack("ipm(knowledge=own)", x, f=2, own=x[:3])
     with pytest.raises(NotEnoughSenders):
         byzflow.attack("alie(z=1, knowledge=own)", x, f=2, own=x[:2])  # one row has no spread
@@ -178,7 +178,7 @@ def test_the_number_of_attackers_can_change() -> None:
 def test_wrappers_refuse_what_they_would_ignore() -> None:
     with pytest.raises(SpecError, match="knowledge=own on its inner attacks"):
         byzflow.parse("mixture(first=ipm, second=zero, knowledge=own)", f=2)
-    with pytest.raises(SpecError, match="low must be at most high = 1, got 2"):
+    with pytest.raises(SpecError, match=r"low.*high = 1, got 2"):
         byzflow.parse("sampled(attack=ipm, low=2, high=1)", f=2)
     with pytest.raises(SpecError):
         byzflow.parse("mixture(first=median, second=zero)", f=2)

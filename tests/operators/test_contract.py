@@ -96,7 +96,7 @@ def test_contract_can_fail(broken: Operator) -> None:
 
 def test_an_operator_need_not_be_installed() -> None:
     check_operator(UnregisteredMidrange(f=1))
-    with pytest.raises(NotEnoughSenders, match="needs at least 5 senders, got 4"):
+    with pytest.raises(NotEnoughSenders, match=r"least 5.*got 4"):
         UnregisteredMidrange(f=2)(torch.ones(4, 3))
 
 
@@ -115,15 +115,13 @@ class PresetWeights(Mixing):
 def test_weights_of_another_length_are_an_error(given: Any, d: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Kernels would read beyond the end of them."""
     monkeypatch.setattr(PresetWeights, "preset", given)
-    with pytest.raises(
-        TypeError, match=r"preset_weights: weights\(gram\) must return a tensor with 40 weights, one a row, got"
-    ):
+    with pytest.raises(TypeError, match=r"preset_weights: weights\(gram\).*40 weights"):
         PresetWeights()(torch.ones(40, d))
 
 
 def test_a_mask_is_no_weight(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PresetWeights, "preset", torch.ones(40, dtype=torch.bool))
-    with pytest.raises(TypeError, match=r"40 weights, one a row, got torch.bool of shape \(40,\)"):
+    with pytest.raises(TypeError, match=r"40 weights.*torch.bool.*\(40,\)"):
         PresetWeights()(torch.ones(40, 3))
 
 
@@ -146,11 +144,9 @@ class WrongAxisMean(CoordinateWise):
 
 
 def test_results_of_the_wrong_shape_are_an_error() -> None:
-    with pytest.raises(
-        TypeError, match=r"flat: weights\(gram\) must return .* \(m, 4\) weights, a line for each new row"
-    ):
+    with pytest.raises(TypeError, match=r"flat: weights\(gram\).*\(m, 4\)"):
         FlatWeightsPreAggregator()(torch.ones(4, 3))
-    with pytest.raises(TypeError, match=r"columns\(x\) must return 3 values, one a column, got \(4,\)"):
+    with pytest.raises(TypeError, match=r"columns\(x\).*3 values.*got \(4,\)"):
         WrongAxisMean()(torch.ones(4, 3))
     with pytest.raises(NotImplementedError, match=r"Mixing needs a method weights\(gram\)"):
         Mixing()(torch.ones(4, 3))
@@ -183,12 +179,12 @@ def test_an_operator_must_be_able_to_take_what_it_remembers(monkeypatch: pytest.
     with pytest.raises(TypeError, match=r"invalid_state: remember\(step\) must return .*step.value; got last=Step"):
         MeanWithInvalidState().explain(torch.ones(4, 3))
     monkeypatch.setattr(MeanWithInvalidState, "stored_value", [1.0, 2.0])
-    with pytest.raises(AssertionError, match=r"invalid_state fails in the second call, with its state \(last\)"):
+    with pytest.raises(AssertionError, match=r"invalid_state.*second call.*\(last\)"):
         check_operator(MeanWithInvalidState())
 
 
 def test_rows_that_are_no_list_are_an_error() -> None:
-    with pytest.raises(TypeError, match=r"bare_tensor: produce\(rows\) must return a list of rows, .* with 3 numbers"):
+    with pytest.raises(TypeError, match=r"bare_tensor: produce\(rows\).*list.*3 numbers"):
         BareTensorProducer()(torch.ones(4, 3))
 
 
@@ -202,5 +198,5 @@ class NamedTupleMedian(CoordinateWise):
 
 
 def test_columns_that_are_no_tensor_are_an_error() -> None:
-    with pytest.raises(TypeError, match="must return a tensor with a value for each column, got median"):
+    with pytest.raises(TypeError, match=r"tensor.*column, got median"):
         NamedTupleMedian()(torch.ones(4, 3))

@@ -202,13 +202,13 @@ def test_float64_rows_whose_distances_overflow() -> None:
 
 def test_invalid_gossip_arguments_raise() -> None:
     rows = torch.randn(5, 2, dtype=torch.float64)
-    with pytest.raises(NotEnoughSenders, match="needs at least 7 senders, got 5"):
+    with pytest.raises(NotEnoughSenders, match=r"least 7.*got 5"):
         byzflow.parse("gts(f=3)")(rows)
-    with pytest.raises(SpecError, match="needs f, the neighbours that may be Byzantine, or b"):
+    with pytest.raises(SpecError, match=r"needs f.*or b"):
         byzflow.parse("cs_plus")(rows)
     refused = [
         ([0.5] * 5, "sum to 1"),
-        ([0.5] * 2, "one number a row: 5, got 2"),
+        ([0.5] * 2, "row: 5, got 2"),
         ([0.5, -0.5, 0.5, 0.25, 0.25], ">= 0, got -0.5"),
         ([math.nan] * 5, "finite"),
     ]

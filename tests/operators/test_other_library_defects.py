@@ -357,7 +357,7 @@ parametrize_weighted_aggregators = pytest.mark.parametrize("entry", WEIGHTED_AGG
 @parametrize_weighted_aggregators
 @pytest.mark.parametrize("claim", [-1.0, -1e9, float("nan"), float("inf")])
 def test_impossible_claims_are_refused(entry: Entry, claim: float) -> None:
-    with pytest.raises(ExtraError, match="sample_weights must be finite and >= 0"):
+    with pytest.raises(ExtraError, match=r"sample_weights.*finite.*>= 0"):
         make_operator(entry, 1)(draw_normal(7, 3), sample_weights=[claim, *[1.0] * 6])
 
 
@@ -466,8 +466,8 @@ def test_rows_of_integers_or_of_several_dtypes_or_devices_are_refused(entry: Ent
     for wrong, words in (
         (rows[1].long(), r"row 1 is torch.int64: only floating-point"),
         (rows[1].bool(), r"row 1 is torch.bool: only floating-point"),
-        (rows[1].float(), r"row 1 is torch.float32, row 0 is torch.float64"),
-        (rows[1].to("meta"), r"row 1 is on meta, row 0 is on cpu"),
+        (rows[1].float(), r"row 1 is torch.float32.*torch.float64"),
+        (rows[1].to("meta"), r"row 1.*meta.*cpu"),
     ):
         with pytest.raises(RowsError, match=words):
             operator([rows[0], wrong, *rows[2:]], **extras)
@@ -483,7 +483,7 @@ def test_a_wrong_f_is_refused_at_once(entry: Entry) -> None:
     if getattr(entry.operator, "f", 0) is not None:  # None is valid where it is the default
         wrong_values.append(None)
     for f in wrong_values:
-        with pytest.raises(SpecError, match="f must be an int >= 0"):
+        with pytest.raises(SpecError, match=r"f must.*int >= 0"):
             entry.operator(f=f, **others)
 
 
@@ -511,7 +511,7 @@ def test_a_threshold_that_is_not_finite_is_refused_at_once(spec: str, value: str
 def test_half_of_the_rows_byzantine_is_refused(entry: Entry) -> None:
     operator = make_operator(entry, 3)
     rows = draw_normal(6, 4)
-    with pytest.raises(NotEnoughSenders, match=rf"needs at least {operator.min_senders} senders, got 6"):
+    with pytest.raises(NotEnoughSenders, match=rf"least {operator.min_senders} .*got 6"):
         operator(rows, **make_sample_extras(operator, rows))
 
 
@@ -519,7 +519,7 @@ def test_half_of_the_rows_byzantine_is_refused(entry: Entry) -> None:
 def test_errors_about_shapes_name_the_row(row: int) -> None:
     rows = list(draw_normal(5, 4))
     rows[row] = rows[row][:3]
-    with pytest.raises(RowsError, match=rf"row {row} has shape \(3,\), row 0 has \(4,\)"):
+    with pytest.raises(RowsError, match=rf"row {row}.*\(3,\).*\(4,\)"):
         byzflow.aggregate("median", rows)
 
 

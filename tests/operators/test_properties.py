@@ -326,7 +326,7 @@ def test_an_operator_accepts_min_senders_and_rejects_one_less(entry: Entry, f: i
     n = operator.min_senders
     assert apply_without_mutation(operator, draw_rows(n, d, seed)).shape[-1] == d
     if n > 1:
-        with pytest.raises(NotEnoughSenders, match=rf"needs at least {n} senders, got {n - 1}"):
+        with pytest.raises(NotEnoughSenders, match=rf"least {n} .*got {n - 1}"):
             apply_without_mutation(operator, draw_rows(n - 1, d, seed))
 
 

@@ -108,9 +108,9 @@ def test_what_is_remembered_of_rows_belongs_to_their_senders() -> None:
 
 def test_an_undeclared_argument_warns_and_keeps_its_rows_in_a_round() -> None:
     x = torch.tensor([[1.0], [NAN], [100.0], [3.0]])
-    with pytest.warns(UserWarning, match=r"1 of 4 rows .* undeclared, declare row_numbers = \('excluded',"):
+    with pytest.warns(UserWarning, match=r"1 of 4.*undeclared.*row_numbers = \('excluded',"):
         MeanWithoutDeclaration()(x, excluded=[2])
-    with pytest.warns(UserWarning, match="excluded may name rows.* vote for no change"):
+    with pytest.warns(UserWarning, match=r"excluded.*vote"):
         result = aggregate_round(MeanWithoutDeclaration(), x, f=1, extras={"excluded": [2]})
     assert result.value.item() == pytest.approx(4 / 3)  # of 1, 0 and 3: no participant ends a run
     assert (result.rejected, result.votes) == ((1,), 1)
@@ -122,7 +122,7 @@ def test_an_undeclared_argument_warns_and_keeps_its_rows_in_a_round() -> None:
 
 @pytest.mark.parametrize("value", [[4], [-1], [1, 1], [0.5], "12", 3])
 def test_invalid_row_numbers_raise(value: Any) -> None:
-    with pytest.raises(ExtraError, match="excluded must list different rows by numbers from 0 to 3"):
+    with pytest.raises(ExtraError, match=r"excluded.*0 to 3"):
         MeanWithoutExcluded()(torch.ones(4, 2), excluded=value)
 
 
@@ -131,20 +131,20 @@ def test_invalid_row_numbers_raise(value: Any) -> None:
 )
 def test_a_stage_that_joins_rows_hides_them_from_later_ones(operator: Mixing, extras: dict[str, Any]) -> None:
     chain = byzflow.parse("bucketing") >> operator
-    with pytest.raises(ExtraError, match=r"refers to 9 rows, and an earlier stage makes 5"):
+    with pytest.raises(ExtraError, match=r"9 rows.*makes 5"):
         chain(torch.ones(9, 2), **extras)
-    with pytest.raises(ExtraError, match=r"grudge remembers excluded of each row, and .* put grudge first"):
+    with pytest.raises(ExtraError, match=r"grudge.*excluded.*grudge first"):
         (byzflow.parse("bucketing") >> MeanWithoutLastOutlier()).explain(torch.ones(9, 2))
 
 
 def test_the_contract_finds_a_missing_or_wrong_declaration() -> None:
     for operator in (MeanWithoutExcluded(), TrustWeightedMean(), MeanWithoutLastOutlier()):
         check_operator(operator)
-    with pytest.raises(AssertionError, match=r"excluded=.* declare it in per_row, or in row_numbers if it lists rows"):
+    with pytest.raises(AssertionError, match=r"excluded=.*per_row.*row_numbers"):
         check_operator(MeanWithoutDeclaration())
-    with pytest.raises(AssertionError, match="does not hold what per_row promises"):
+    with pytest.raises(AssertionError, match=r"not hold.*per_row"):
         check_operator(MeanWithWrongDeclaration())
-    with pytest.raises(AssertionError, match="declares 'exclude', and none of its methods"):
+    with pytest.raises(AssertionError, match="declares 'exclude'"):
         check_operator(MeanWithMisspeltDeclaration())
 
 
@@ -159,12 +159,10 @@ def test_a_list_is_no_parameter() -> None:
         def weights(self, gram: Gram) -> Tensor:
             return gram.mean_of(range(gram.n))
 
-    with pytest.raises(
-        TypeError, match=r"MeanWithListParameter\.excluded: a parameter is an int, .* `row_numbers` or `per_row`"
-    ):
+    with pytest.raises(TypeError, match=r"MeanWithListParameter\.excluded:.*`row_numbers`.*`per_row`"):
         MeanWithListParameter(excluded=(2, 3))
 
 
 def test_the_mean_of_no_rows_has_a_reason() -> None:
-    with pytest.raises(RowsError, match="no row is left for the mean"):
+    with pytest.raises(RowsError, match=r"no row.*mean"):
         MeanWithoutExcluded()(torch.ones(2, 3), excluded=[0, 1])

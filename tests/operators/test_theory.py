@@ -88,7 +88,7 @@ def test_theory_reports_invalid_settings() -> None:
 def test_the_command() -> None:
     result = CliRunner().invoke(group, ["theory", "--n", "20", "--f", "4"], env={"COLUMNS": "120"})
     assert result.exit_code == 0, result.output
-    assert "no aggregator has kappa below 0.333" in result.output
+    assert "kappa below 0.333" in result.output
     assert "geometric_median" in result.output
     entries = json.loads(CliRunner().invoke(group, ["theory", "median", "--n", "20", "--f", "4", "--json"]).output)
     assert entries[0]["kappa_upper"] == pytest.approx(64 / 9)

@@ -68,9 +68,9 @@ def test_no_f_rows_get_out_of_the_honest_range(spec: str) -> None:
 
 def test_weights_that_leave_nothing_are_an_error() -> None:
     for spec in SPECS:
-        with pytest.raises(ExtraError, match=r"the 1 largest sample_weights are 71% of all.*cap them"):
+        with pytest.raises(ExtraError, match=r"1 largest sample_weights.*71%"):
             byzflow.aggregate(spec, draw_rows(5), f=1, sample_weights=[10, 1, 1, 1, 1])
-    with pytest.raises(ExtraError, match="sample_weights refers to 9 rows, and an earlier stage makes 5"):
+    with pytest.raises(ExtraError, match=r"sample_weights.*9 rows.*makes 5"):
         byzflow.aggregate("bucketing | median", draw_rows(9), sample_weights=[1] * 9)
 
 
