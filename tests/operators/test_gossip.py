@@ -66,8 +66,11 @@ def compute_reference_gts(rows: np.ndarray, w: list[float], b: float) -> np.ndar
 
 
 REFERENCES: dict[str, Callable[[np.ndarray, list[float], float], np.ndarray]] = {
-    "gossip": compute_reference_gossip, "clipped_gossip": compute_reference_clipped_gossip, "cs_plus": compute_reference_cs_plus, "gts": compute_reference_gts,
-}  # fmt: skip
+    "gossip": compute_reference_gossip,
+    "clipped_gossip": compute_reference_clipped_gossip,
+    "cs_plus": compute_reference_cs_plus,
+    "gts": compute_reference_gts,
+}
 parametrize_all_rules = pytest.mark.parametrize("name", REFERENCES)
 parametrize_robust_rules = pytest.mark.parametrize("name", [name for name in REFERENCES if name != "gossip"])
 

@@ -312,8 +312,11 @@ def test_flowers_second_bulyan_is_the_one_that_picks_at_once() -> None:
     for n, f, seed in ((15, 3, 0), (16, 3, 1), (19, 4, 2), (21, 4, 3)):
         x = draw_rows(n, 20, seed)
         chosen = select_with_flower_multikrum(x, f, n - 2 * f)
-        expected = aggregate_n_closest_weights([chosen.median(0).values.numpy() if len(chosen) % 2 else np.median(chosen.numpy(), 0)],
-                         [[row.numpy()] for row in chosen], n - 4 * f)[0]  # fmt: skip
+        expected = aggregate_n_closest_weights(
+            [chosen.median(0).values.numpy() if len(chosen) % 2 else np.median(chosen.numpy(), 0)],
+            [[row.numpy()] for row in chosen],
+            n - 4 * f,
+        )[0]
         ours = byzflow.aggregate("bulyan", x, f=f, preset="flower")
         torch.testing.assert_close(ours, torch.from_numpy(expected))
         others += not torch.allclose(byzflow.aggregate("bulyan", x, f=f), ours)
