@@ -39,6 +39,7 @@ from tests.campaigns.frames import MAGIC
 from tests.campaigns.fuzz import ALLOW
 from tests.campaigns.proxy import Proxy
 from tests.core.test_imports import OWN_CHILDREN, ROOT, imports
+from tests.graph.aggregator_arguments import NEEDED
 
 PATIENCE = 300  # seconds after which something that must happen has not
 linux = pytest.mark.skipif(sys.platform != "linux", reason="memory file descriptors are Linux's")
@@ -522,8 +523,6 @@ def test_calls_on_one_object_of_a_gpu_worker_are_serial() -> None:
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU here")
 @pytest.mark.parametrize("name", [entry.operator.name for entry in installed().of_kind("aggregator")])
 def test_rows_on_a_device_give_a_result_there(name: str) -> None:
-    from tests.graph.test_byzpy_defects import NEEDED
-
     rows = torch.randn(12, 30, device="cuda")
     operator = byzflow.parse(f"{name}({NEEDED[name]})" if name in NEEDED else name, f=1)
     assert operator(rows, **make_sample_extras(operator, rows)).device == rows.device

@@ -15,8 +15,9 @@ from byzflow.actors.tcp import ActorServer, TcpBackend
 from byzflow.transport import hub, socket_link
 from byzflow.transport.keys import Keys
 from byzflow.transport.wire import PREFIX
-from tests.actors.test_tcp import ALLOW, served
+from tests.actors.tcp_server import served
 from tests.campaigns import siege
+from tests.campaigns.fuzz import ALLOW
 
 
 async def ended(reader: asyncio.StreamReader) -> None:

@@ -14,7 +14,7 @@ from byzflow.actors import tiles as tiles_module
 from byzflow.actors.tcp import ActorServer
 from byzflow.actors.tiles import hold
 from byzflow.errors import ActorError
-from tests.actors.test_tiles import Made
+from tests.actors.seeded_tiles import Made
 
 
 class Liar(Made):

@@ -15,6 +15,7 @@ from byzflow.actors.conformance import CHECKS, Account, _run_check, echo
 from byzflow.actors.thread import ThreadBackend
 from byzflow.errors import ActorError, MessageTimeout, WorkerDied
 from byzflow.graph import NodeScheduler, make_single_operator_graph
+from tests.graph.sample_steps import Total
 
 
 @pytest.mark.slow
@@ -257,8 +258,6 @@ def test_here_raises_outside_of_workers() -> None:
 
 
 def test_a_graph_over_a_pool() -> None:
-    from tests.graph.test_graphs import Total
-
     graph = make_single_operator_graph(node_name="sum", operator=Total(), input_keys=["x"])
 
     async def main() -> Any:

@@ -20,8 +20,15 @@ from byzflow.transport.link import Frame
 from byzflow.transport.quota import Budget
 from byzflow.transport.socket_link import SocketLink
 from byzflow.transport.wire import Limits
-from tests.actors.test_tcp import ALLOW, served
-from tests.transport.test_hub import folders, until  # noqa: F401
+from tests.actors.tcp_server import served
+from tests.campaigns.fuzz import ALLOW
+from tests.transport.certificates import make_trusted_key_folders
+from tests.transport.hub_links import until
+
+
+@pytest.fixture(scope="module")
+def folders(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+    return make_trusted_key_folders(tmp_path_factory.mktemp("keys"))
 
 
 def cut(server: ActorServer) -> None:
@@ -49,7 +56,7 @@ class Slow:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("encrypted", [False, True], ids=["plain", "TLS"])
-def test_objects_survive_a_reconnection(encrypted: bool, folders: dict[str, Path]) -> None:  # noqa: F811
+def test_objects_survive_a_reconnection(encrypted: bool, folders: dict[str, Path]) -> None:
     async def main() -> None:
         async with served(keep=5.0, keys=folders["server"] if encrypted else None) as server:
             worker: Any = resolve(server.url, keep=5.0, **({"keys": folders["one"]} if encrypted else {}))
@@ -123,7 +130,7 @@ def test_a_lost_session_raises() -> None:
 
 
 @pytest.mark.slow
-def test_a_token_is_of_use_to_its_owner_alone(folders: dict[str, Path]) -> None:  # noqa: F811
+def test_a_token_is_of_use_to_its_owner_alone(folders: dict[str, Path]) -> None:
     async def main() -> None:
         async with served(keep=5.0, keys=folders["server"]) as server:
             one: Any = TcpBackend(server.host, server.port, keys=folders["one"], keep=5.0)

@@ -7,8 +7,8 @@ import os
 import random
 import ssl
 import struct
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +26,7 @@ from byzflow.errors import ActorError, WireError, WorkerDied
 from byzflow.transport.keys import Keys
 from byzflow.transport.link import Frame
 from byzflow.transport.wire import PREFIX, Header, Limits
+from tests.actors.tcp_server import served
 from tests.campaigns import fuzz
 from tests.campaigns.frames import parsed, raw, whole
 from tests.campaigns.fuzz import ALLOW
@@ -40,12 +41,6 @@ def folders(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     for name in ("client", "stranger"):
         keys[name].trust("server", keys["server"].certificate)
     return {name: each.folder for name, each in keys.items()}
-
-
-@asynccontextmanager
-async def served(**options: Any) -> AsyncIterator[ActorServer]:
-    async with ActorServer("tcp://127.0.0.1:0", allow=ALLOW, **options) as server:
-        yield server
 
 
 @pytest.mark.slow

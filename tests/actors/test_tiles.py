@@ -37,6 +37,7 @@ from byzflow.errors import (
 from byzflow.graph import RobustOp, run_operator
 from byzflow.operators import CoordinateWise
 from byzflow.rows import Rows
+from tests.actors.seeded_tiles import Made, normal
 from tests.tiers import weekly_except
 
 COLUMN = ["mean", "median", "trimmed_mean(f=2)", "meamed(f=2)", "phocas(f=2)"]
@@ -54,10 +55,6 @@ def here_too(x: Any, spec: str, **extras: Any) -> Any:
     return byzflow.parse(spec)(x, **extras)
 
 
-def normal(n: int, d: int, seed: int = 0) -> Tensor:
-    return torch.randn(n, d, generator=torch.Generator().manual_seed(seed)) + 3
-
-
 @asynccontextmanager
 async def pool_of(kind: str) -> AsyncIterator[ActorPool]:
     async with ActorServer("tcp://127.0.0.1:0", allow=[Made]) as server:
@@ -67,13 +64,6 @@ async def pool_of(kind: str) -> AsyncIterator[ActorPool]:
         kinds = {"thread": [threads], "process": [processes], "tcp": [remote], "mixed": [remote, processes, threads]}
         async with asyncio.timeout(300), ActorPool(kinds[kind]) as pool:
             yield pool
-
-
-class Made(Tile):
-    """Rows that the worker makes by itself: some columns of what everybody can make."""
-
-    def __init__(self, n: int, d: int, start: int, stop: int) -> None:
-        super().__init__(normal(n, d)[:, start:stop])
 
 
 async def all_rules(pool: ActorPool) -> None:

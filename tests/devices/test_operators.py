@@ -1,8 +1,6 @@
 """Every operator gives the CPU's results on a device: as it is, without float64, and as torch's default device."""
 
 import warnings
-from collections.abc import Mapping
-from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import ClassVar
 
@@ -22,61 +20,13 @@ from byzflow.passes import compute_inner_products
 from byzflow.rows import Rows, Shifted
 from byzflow.testing import make_sample_extras
 from tests import golden
+from tests.devices.operator_checks import SETTINGS, assert_same, draw, split, to_device, use_default_device, use_setting
 from tests.operators.test_contract import instance
 from tests.second_device import DEVICE, NAME
 
 CHAINS = ["arc | caf", "nnm | trimmed_mean", "momentum | median", "bucketing | centered_clipping(tau=1)"]
 OPERATORS = {entry.operator.name: instance(entry, 2) for entry in byzflow.installed().of_kind()}
 OPERATORS |= {spec: byzflow.parse(spec, f=2) for spec in CHAINS}
-SETTINGS = ["plain", "no float64", "default device"]
-
-
-@contextmanager
-def use_default_device():
-    torch.set_default_device(DEVICE)
-    try:
-        yield
-    finally:
-        torch.set_default_device(None)
-
-
-def use_setting(setting):
-    if setting == "no float64" and DEVICE == NAME:
-        from tests.second_device.device import refuse_float64
-
-        return refuse_float64()
-    return use_default_device() if setting == "default device" else nullcontext()
-
-
-def draw(*shape):
-    return 1 + torch.randn(*shape, generator=torch.Generator().manual_seed(0))
-
-
-def to_device(value):
-    if isinstance(value, Mapping):
-        return {name: to_device(entry) for name, entry in value.items()}
-    if isinstance(value, list):
-        return [to_device(entry) for entry in value]
-    return value.to(DEVICE) if isinstance(value, torch.Tensor) else value
-
-
-def split(row):
-    return {"weight": row[:30].view(5, 6), "empty": row[:0], "bias": row[30:]}
-
-
-def assert_same(actual, expected, device=DEVICE):
-    """Compare values on the device with those of the CPU."""
-    if isinstance(expected, Mapping):
-        assert actual.keys() == expected.keys()
-        actual, expected = list(actual.values()), list(expected.values())
-    if isinstance(expected, list):
-        for pair in zip(actual, expected, strict=True):
-            assert_same(*pair, device)
-    elif isinstance(expected, torch.Tensor):
-        assert actual.device.type == torch.device(device).type
-        torch.testing.assert_close(actual.cpu(), expected, rtol=2e-5, atol=2e-5, equal_nan=True)
-    else:
-        assert actual == expected
 
 
 def run_two_rounds(operator, rows, extras):

@@ -6,7 +6,7 @@ import torch
 import byzflow
 from byzflow.aggregation.participation import aggregate_round
 from byzflow.rows import Rows
-from tests.devices.test_operators import SETTINGS, assert_same, draw, split, to_device, use_setting
+from tests.devices.operator_checks import SETTINGS, assert_same, draw, split, to_device, use_setting
 from tests.second_device import DEVICE, NAME
 
 if DEVICE != NAME:

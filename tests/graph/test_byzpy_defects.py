@@ -27,7 +27,8 @@ from byzflow.graph import (
 )
 from byzflow.registry.plugins import installed
 from byzflow_compat.byzpy.steps import MessageAwareNodeScheduler, MessageTriggerOp
-from tests.graph.test_graphs import add
+from tests.graph.aggregator_arguments import NEEDED
+from tests.graph.sample_steps import add
 
 PACKAGE = Path(byzflow.__file__).parent
 PATIENCE = 300  # seconds after which something that must happen has not
@@ -193,12 +194,6 @@ def test_a_step_that_raises_stop_iteration_fails() -> None:
 
     with pytest.raises(RuntimeError, match="raised StopIteration"):
         run(ComputationGraph([GraphNode("a", exhausted)]))
-
-
-NEEDED = {  # what some rules cannot do without
-    "centered_clipping": "tau=1.0", "gas": "rule=median", "huber": "threshold=1.0", "layerwise": "rule=median",
-    "monna": "reference_index=0", "rlr": "threshold=1.0",
-}  # fmt: skip
 
 
 @pytest.mark.parametrize("name", [entry.operator.name for entry in installed().of_kind("aggregator")])

@@ -32,10 +32,7 @@ from byzflow.graph import (
 )
 from byzflow.graph.session import hash_content
 from byzflow_compat.byzpy.steps import MessageAwareNodeScheduler, MessageTriggerOp, RemoteCallableOp
-
-
-def add(a: int, b: int = 1) -> int:
-    return a + b
+from tests.graph.sample_steps import Total, add
 
 
 def run(graph: ComputationGraph, inputs: Mapping[str, Any] | None = None, **options: Any) -> dict[str, Any]:
@@ -121,22 +118,6 @@ def test_a_cancelled_run_waits_for_its_threads() -> None:
         assert ended.is_set()
 
     asyncio.run(main())
-
-
-class Total(Operator):
-    """Sums a list; in pieces over a pool."""
-
-    name = "total"
-
-    def compute(self, inputs: Mapping[str, Any], *, context: OpContext) -> int:
-        return sum(inputs["x"])
-
-    def create_subtasks(self, inputs: Mapping[str, Any], *, context: OpContext) -> Any:
-        return (SubTask(sum, ([value],)) for value in inputs["x"])
-
-    def reduce_subtasks(self, partials: Any, inputs: Mapping[str, Any], *, context: OpContext) -> int:
-        assert list(partials) == list(inputs["x"])  # in order
-        return sum(partials)
 
 
 def test_subtasks_fan_out_and_in() -> None:

@@ -7,7 +7,6 @@ import datetime
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,10 +14,9 @@ import pytest
 from byzflow.actors.tcp import ActorServer
 from byzflow.cli import doctor
 from byzflow.transport import handshake
-from byzflow.transport import keys as keys_module
 from byzflow.transport.keys import Keys
 from byzflow.transport.link import Frame
-from tests.transport.test_hub import folders  # noqa: F401
+from tests.transport.certificates import expired
 
 Folders = dict[str, Path]
 
@@ -35,17 +33,6 @@ def looked(url: str | None, own: Path | None, **server: Any) -> doctor.Check:
     return asyncio.run(main())
 
 
-def expired(monkeypatch: pytest.MonkeyPatch, folder: Path, days: int = 20 * 365) -> Keys:
-    """Keys whose certificate was made so many days ago."""
-    then = datetime.datetime.now(datetime.UTC) - datetime.timedelta(days=days)
-    fake = SimpleNamespace(
-        datetime=SimpleNamespace(now=lambda zone: then), timedelta=datetime.timedelta, UTC=datetime.UTC
-    )
-    with monkeypatch.context() as patched:
-        patched.setattr(keys_module, "datetime", fake)
-        return Keys.new(folder.name, folder)
-
-
 def two(server: Keys, client: Keys) -> tuple[Path, Path]:
     server.trust("client", client.certificate)
     client.trust("server", server.certificate)
@@ -53,7 +40,7 @@ def two(server: Keys, client: Keys) -> tuple[Path, Path]:
 
 
 @pytest.mark.slow
-def test_a_working_connection_is_ok(folders: Folders) -> None:  # noqa: F811
+def test_a_working_connection_is_ok(folders: Folders) -> None:
     found = looked(None, folders["one"], keys=folders["server"])
     assert found.state == "ok", found
     assert "answers in" in found.detail
@@ -67,7 +54,7 @@ def test_no_server_listens() -> None:
     assert "is `byzflow actor-server` running there, and the port open?" in found.detail
 
 
-def test_the_other_side_has_an_untrusted_certificate(folders: Folders, tmp_path: Path) -> None:  # noqa: F811
+def test_the_other_side_has_an_untrusted_certificate(folders: Folders, tmp_path: Path) -> None:
     here = Keys.new("here", tmp_path / "here")
     here.trust("server", folders["two"] / "own.crt")
     found = looked(None, here.folder, keys=folders["server"])
@@ -76,7 +63,7 @@ def test_the_other_side_has_an_untrusted_certificate(folders: Folders, tmp_path:
     assert "in trusted/ here? (byzflow keys trust)" in found.detail
 
 
-def test_the_other_side_does_not_trust_this_one(folders: Folders, tmp_path: Path) -> None:  # noqa: F811
+def test_the_other_side_does_not_trust_this_one(folders: Folders, tmp_path: Path) -> None:
     here = Keys.new("here", tmp_path / "here")
     here.trust("server", folders["server"] / "own.crt")
     found = looked(None, here.folder, keys=folders["server"])
@@ -84,7 +71,7 @@ def test_the_other_side_does_not_trust_this_one(folders: Folders, tmp_path: Path
     assert "may not trust this side's key (byzflow keys trust NAME own.crt, there)" in found.detail
 
 
-def test_only_one_side_has_keys(folders: Folders) -> None:  # noqa: F811
+def test_only_one_side_has_keys(folders: Folders) -> None:
     found = looked(None, folders["one"])
     assert found.state == "broken"
     assert "does not speak TLS 1.3" in found.detail
@@ -158,7 +145,7 @@ def test_a_certificate_that_is_not_valid_now(
     assert words in found.detail
 
 
-def test_a_certificate_signed_by_a_trusted_key_is_not_trusted(folders: Folders, tmp_path: Path) -> None:  # noqa: F811
+def test_a_certificate_signed_by_a_trusted_key_is_not_trusted(folders: Folders, tmp_path: Path) -> None:
     """Trust is in the certificate itself: a trusted peer cannot let others in."""
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization

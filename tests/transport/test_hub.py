@@ -18,47 +18,15 @@ import pytest
 from byzflow.errors import ActorError, LinkClosed, WireError
 from byzflow.transport import socket_link
 from byzflow.transport.hub import Hub, iter_backoff_delays
-from byzflow.transport.keys import Keys
 from byzflow.transport.link import Frame
 from byzflow.transport.quota import Accounts, Budget
 from byzflow.transport.socket_link import SocketLink
 from byzflow.transport.wire import Limits
-from tests.actors.test_tcp import whole
+from tests.campaigns.frames import whole
 from tests.ports import free_port
+from tests.transport.hub_links import HERE, Seen, until
 
 MB = 1 << 20
-HERE = "tcp://127.0.0.1:0"
-
-
-@pytest.fixture(scope="module")
-def folders(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    """A server and two others that trust it and are trusted by it."""
-    root = tmp_path_factory.mktemp("keys")
-    keys = {name: Keys.new(name, root / name) for name in ("server", "one", "two")}
-    for name in ("one", "two"):
-        keys["server"].trust(name, keys[name].certificate)
-        keys[name].trust("server", keys["server"].certificate)
-    return {name: each.folder for name, each in keys.items()}
-
-
-class Seen:
-    """Links that a hub was to serve; each is held until the hub ends it."""
-
-    def __init__(self) -> None:
-        self.links: dict[str, SocketLink] = {}
-        self.came = asyncio.Event()
-
-    async def __call__(self, link: SocketLink) -> None:
-        self.links[link.said] = link
-        self.came.set()
-        while link.open:
-            await asyncio.sleep(0.01)
-
-
-async def until(true: Any, seconds: float = 300) -> None:
-    async with asyncio.timeout(seconds):
-        while not true():
-            await asyncio.sleep(0.01)
 
 
 def test_both_sides_know_each_other_and_their_clocks(folders: dict[str, Path]) -> None:

@@ -14,8 +14,8 @@ from byzflow.cli import group
 from byzflow.errors import ActorError
 from byzflow.transport.hub import Hub
 from byzflow.transport.keys import Keys
-from tests.transport.test_doctor import expired
-from tests.transport.test_hub import HERE, Seen, until
+from tests.transport.certificates import expired
+from tests.transport.hub_links import HERE, Seen, until
 
 Certificate = Callable[[str], str]
 

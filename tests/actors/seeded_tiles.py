@@ -1,0 +1,19 @@
+"""Seeded random rows, and tiles that generate their own columns of those rows."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from byzflow.actors.tile import Tile
+
+
+def normal(n: int, d: int, seed: int = 0) -> Tensor:
+    return torch.randn(n, d, generator=torch.Generator().manual_seed(seed)) + 3
+
+
+class Made(Tile):
+    """Rows that the worker makes by itself: some columns of what everybody can make."""
+
+    def __init__(self, n: int, d: int, start: int, stop: int) -> None:
+        super().__init__(normal(n, d)[:, start:stop])

@@ -1,0 +1,16 @@
+"""An actor server on loopback that allows the functions of the conformance checks."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+from byzflow.actors.tcp import ActorServer
+from tests.campaigns.fuzz import ALLOW
+
+
+@asynccontextmanager
+async def served(**options: Any) -> AsyncIterator[ActorServer]:
+    async with ActorServer("tcp://127.0.0.1:0", allow=ALLOW, **options) as server:
+        yield server
