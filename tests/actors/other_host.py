@@ -1,4 +1,4 @@
-"""What a program does with workers on another host: `python -m tests.actors.other_host WHAT URL KEYS`, answers JSON.
+"""Use workers on another host: `python -m tests.actors.other_host SCENARIO URL KEYS` prints JSON.
 
 It may use nothing of this host but its network and the keys: see tests/namespaces.py.
 """
@@ -23,36 +23,36 @@ DTYPES = (torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int
 SPECS = ("median", "nnm(f=2) | trimmed_mean(f=2)", "krum(f=2)", "geometric_median", "alie(f=2)")
 
 
-async def back_and_forth(worker: Backend) -> dict[str, Any]:
+async def round_trip_tensors(worker: Backend) -> dict[str, Any]:
     """Tensors of every kind to the other host and back."""
-    wrong = []
+    mismatches = []
     for dtype in DTYPES:
         for shape in ((), (0,), (3,), (4, 5), (1000, 1001)):
             sent = torch.randn(shape).mul(50).to(dtype)
             await worker.deliver(Message("tensor", sent, "here"))
-            got = (await worker.receive("tensor", 20)).value
-            if (got.dtype, got.shape) != (sent.dtype, sent.shape) or not torch.equal(got, sent):
-                wrong.append(f"{dtype} {shape}")
+            received = (await worker.receive("tensor", 20)).value
+            if (received.dtype, received.shape) != (sent.dtype, sent.shape) or not torch.equal(received, sent):
+                mismatches.append(f"{dtype} {shape}")
     rows = torch.randn(9, 1000)
-    there = await worker.call(byzflow.aggregate, ("median", rows))
-    return {"wrong": wrong, "aggregate": torch.equal(there, byzflow.aggregate("median", rows))}
+    remote_median = await worker.call(byzflow.aggregate, ("median", rows))
+    return {"wrong": mismatches, "aggregate": torch.equal(remote_median, byzflow.aggregate("median", rows))}
 
 
-async def large_then_small(worker: Backend) -> dict[str, Any]:
-    """80 MB, and two messages on its heels."""
+async def send_large_then_small(worker: Backend) -> dict[str, Any]:
+    """80 MB, directly followed by two small messages."""
     start = time.perf_counter()
     sent = [torch.randn(20_000_000), torch.tensor(1), torch.tensor(2)]
-    await asyncio.gather(*(worker.deliver(Message("tensor", each, "here")) for each in sent))
+    await asyncio.gather(*(worker.deliver(Message("tensor", tensor, "here")) for tensor in sent))
     seconds = time.perf_counter() - start
-    got = [(await worker.receive("tensor", 60)).value for _ in sent]
-    return {"seconds": seconds, "came": [torch.equal(a, b) for a, b in zip(got, sent, strict=True)]}
+    received = [(await worker.receive("tensor", 60)).value for _ in sent]
+    return {"seconds": seconds, "received": [torch.equal(a, b) for a, b in zip(received, sent, strict=True)]}
 
 
-async def tiles(url: str, keys: str) -> dict[str, Any]:
+async def aggregate_remote_tiles(url: str, keys: str) -> dict[str, Any]:
     """Two thirds of the coordinates are held by the other host, the others by a process of this one."""
     x = torch.randn(9, 300_000)
     x[4, 250_000] = torch.nan  # there alone
-    gaps, sent, came = {}, {}, {}
+    gaps, sent, received = {}, {}, {}
     remote = ActorPoolConfig(url, 1, name="there", options={"keys": keys})
     async with ActorPool([ActorPoolConfig("process:", 1, name="here"), remote]) as pool:
         held = await hold(pool, {"here-0": (x[:, :100_000],), "there-0": (x[:, 100_000:],)})
@@ -62,15 +62,15 @@ async def tiles(url: str, keys: str) -> dict[str, Any]:
         link = backend._rpc.link
         for spec in SPECS:
             before = (link.bytes_out, link.bytes_in)
-            found = await held.explain(spec)
-            sent[spec], came[spec] = link.bytes_out - before[0], link.bytes_in - before[1]
+            result = await held.explain(spec)
+            sent[spec], received[spec] = link.bytes_out - before[0], link.bytes_in - before[1]
             expected = byzflow.parse(spec).explain(x)
-            assert found.rejected == expected.rejected == (4,)
-            gaps[spec] = float((found.value - expected.value).abs().max())
-    return {"gaps": gaps, "sent": sent, "came": came}
+            assert result.rejected == expected.rejected == (4,)
+            gaps[spec] = float((result.value - expected.value).abs().max())
+    return {"gaps": gaps, "sent": sent, "received": received}
 
 
-async def lost(url: str, keys: str) -> dict[str, Any]:
+async def aggregate_after_host_loss(url: str, keys: str) -> dict[str, Any]:
     """The other host falls silent while both hold tiles; this one says when it may."""
     x = torch.randn(9, 1000)
     remote = ActorPoolConfig(url, 1, name="there", options={"keys": keys})
@@ -87,14 +87,14 @@ async def lost(url: str, keys: str) -> dict[str, Any]:
     return {"error": ""}
 
 
-async def main(what: str, url: str, keys: str) -> dict[str, Any]:
-    """One of the above."""
-    if what in ("tiles", "lost"):
-        return await (tiles if what == "tiles" else lost)(url, keys)
+async def main(scenario: str, url: str, keys: str) -> dict[str, Any]:
+    """Run the named scenario."""
+    if scenario in ("tiles", "lost"):
+        return await (aggregate_remote_tiles if scenario == "tiles" else aggregate_after_host_loss)(url, keys)
     worker = resolve(url, keys=keys)
     await worker.start("guest")
     try:
-        return await (back_and_forth if what == "back_and_forth" else large_then_small)(worker)
+        return await (round_trip_tensors if scenario == "back_and_forth" else send_large_then_small)(worker)
     finally:
         await worker.close()
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tests.metadata_mock import MetadataMock
 
-NODES = """
+CLUSTER_PROGRAM = """
 import sys
 from contextlib import suppress
 from ray.cluster_utils import Cluster
@@ -25,22 +25,22 @@ print(other.unique_id, flush=True)
 for line in sys.stdin:
     running = psutil.Process(other.all_processes["raylet"][0].process.pid).children(recursive=True)
     cluster.remove_node(other, allow_graceful=False)
-    for each in running:  # they would live on until they notice, and could end their work
+    for child in running:  # they would live on until they notice, and could end their work
         with suppress(psutil.NoSuchProcess):
-            each.kill()
+            child.kill()
     psutil.wait_procs(running)
     print("killed", flush=True)
 cluster.shutdown()
 """
 
 
-class TwoNodes:
+class TwoNodeCluster:
     """The cluster. Programs with this `environment` find it as they find one that `ray start` made."""
 
     def __init__(self, process: subprocess.Popen[str], environment: dict[str, str]) -> None:
         self.environment, self._process = environment, process
 
-    def kill_one(self) -> None:
+    def kill_worker_node(self) -> None:
         """Kill the node that is not the head, with its processes."""
         print(file=self._process.stdin, flush=True)
         assert self._process.stdout is not None
@@ -48,7 +48,7 @@ class TwoNodes:
 
 
 @contextmanager
-def two_nodes(folder: Path) -> Iterator[TwoNodes]:
+def run_two_node_cluster(folder: Path) -> Iterator[TwoNodeCluster]:
     """Start the cluster, which listens on 127.0.0.1 only and wants a token, and end it after the block.
 
     The block fails if a process has asked a cloud's metadata address.
@@ -67,12 +67,12 @@ def two_nodes(folder: Path) -> Iterator[TwoNodes]:
     metadata.name_no_cloud()
     environment |= metadata.variables
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen([sys.executable, "-c", NODES], env=environment, text=True, **pipes) as process:
+    with subprocess.Popen([sys.executable, "-c", CLUSTER_PROGRAM], env=environment, text=True, **pipes) as process:
         assert process.stdin is not None
         assert process.stdout is not None
         try:
             assert process.stdout.readline().strip(), "the cluster did not start"
-            yield TwoNodes(process, environment)
+            yield TwoNodeCluster(process, environment)
         finally:
             process.stdin.close()
             process.wait(300)

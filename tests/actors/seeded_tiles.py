@@ -8,12 +8,12 @@ from torch import Tensor
 from byzflow.actors.tile import Tile
 
 
-def normal(n: int, d: int, seed: int = 0) -> Tensor:
+def make_normal_rows(n: int, d: int, seed: int = 0) -> Tensor:
     return torch.randn(n, d, generator=torch.Generator().manual_seed(seed)) + 3
 
 
-class Made(Tile):
+class SeededTile(Tile):
     """Rows that the worker makes by itself: some columns of what everybody can make."""
 
     def __init__(self, n: int, d: int, start: int, stop: int) -> None:
-        super().__init__(normal(n, d)[:, start:stop])
+        super().__init__(make_normal_rows(n, d)[:, start:stop])

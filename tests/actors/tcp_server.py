@@ -7,10 +7,10 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from byzflow.actors.tcp import ActorServer
-from tests.campaigns.fuzz import ALLOW
+from tests.campaigns.fuzz import ALLOWLIST
 
 
 @asynccontextmanager
-async def served(**options: Any) -> AsyncIterator[ActorServer]:
-    async with ActorServer("tcp://127.0.0.1:0", allow=ALLOW, **options) as server:
+async def run_actor_server(**options: Any) -> AsyncIterator[ActorServer]:
+    async with ActorServer("tcp://127.0.0.1:0", allow=ALLOWLIST, **options) as server:
         yield server

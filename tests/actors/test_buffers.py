@@ -55,12 +55,12 @@ def test_all_ways_give_one_result(kind, spec):
     operator = byzflow.parse(spec, f=2 if spec == "auto" else None)
     expected = byzflow.aggregate(operator, updates)
 
-    async def compare(pool):
+    async def compare_with_local_result(pool):
         assert_close(await aggregate_over(pool, operator, updates), expected)
         assert_close(await run_operator(operator, {"rows": updates}), expected)
         assert_close(await run_operator(RobustOp(operator, spread=True), {"rows": updates}, pool=pool), expected)
 
-    run_on_pool(compare)
+    run_on_pool(compare_with_local_result)
 
 
 @pytest.mark.parametrize("buffer_names", [None, (), ["*.bias"]])
@@ -69,14 +69,14 @@ def test_buffer_names_and_a_centre(buffer_names):
     call = "centered_clipping(tau=1.0)", states
     options = {"buffer_names": buffer_names, "center": states[0]}
 
-    async def compare(pool):
+    async def compare_with_local_result(pool):
         assert_close(await aggregate_over(pool, *call, **options), byzflow.aggregate(*call, **options))
 
-    run_on_pool(compare)
+    run_on_pool(compare_with_local_result)
 
 
 def test_an_attack_changes_all_arrays_and_mistakes_are_refused():
-    async def check(pool):
+    async def check_attack_and_errors(pool):
         states = make_states(counters=False)
         assert_close(await aggregate_over(pool, "alie(f=2)", states), byzflow.attack("alie(f=2)", states))
         with pytest.raises(RowsError, match="floating-point"):
@@ -84,7 +84,7 @@ def test_an_attack_changes_all_arrays_and_mistakes_are_refused():
         with pytest.raises(SpecError, match="buffer_names"):
             await spread(pool, torch.ones(3, 2), buffer_names=[0])
 
-    run_on_pool(check)
+    run_on_pool(check_attack_and_errors)
 
 
 @pytest.mark.slow

@@ -34,22 +34,22 @@ from byzflow.registry.plugins import installed
 from byzflow.testing import make_sample_extras
 from byzflow.transport import socket_link
 from byzflow.transport.wire import PREFIX
-from tests.campaigns.faults import holdings
+from tests.campaigns.faults import count_held_resources
 from tests.campaigns.frames import MAGIC
-from tests.campaigns.fuzz import ALLOW
+from tests.campaigns.fuzz import ALLOWLIST
 from tests.campaigns.proxy import Proxy
 from tests.core.test_imports import OWN_CHILDREN, ROOT, imports
-from tests.graph.aggregator_arguments import NEEDED
+from tests.graph.aggregator_arguments import REQUIRED_ARGUMENTS
 
-PATIENCE = 300  # seconds after which something that must happen has not
-linux = pytest.mark.skipif(sys.platform != "linux", reason="memory file descriptors are Linux's")
-KINDS = ["thread", pytest.param("process", marks=linux), "tcp"]
+TIMEOUT_S = 300  # seconds after which something that must happen has not
+needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="memory file descriptors are Linux's")
+WORKER_KINDS = ["thread", pytest.param("process", marks=needs_linux), "tcp"]
 
 
 @asynccontextmanager
-async def worker_of(kind: str, **allow: Any) -> AsyncIterator[Backend]:
+async def open_worker(kind: str, **allow: Any) -> AsyncIterator[Backend]:
     """A started worker of one of KINDS."""
-    async with ActorServer("tcp://127.0.0.1:0", allow=[*ALLOW, *allow.values()]) as server:
+    async with ActorServer("tcp://127.0.0.1:0", allow=[*ALLOWLIST, *allow.values()]) as server:
         worker = resolve(server.url if kind == "tcp" else f"{kind}:")
         await worker.start("w")
         try:
@@ -58,18 +58,18 @@ async def worker_of(kind: str, **allow: Any) -> AsyncIterator[Backend]:
             await worker.close()
 
 
-def threads(count: int, **options: Any) -> ActorPool:
+def make_thread_pool(count: int, **options: Any) -> ActorPool:
     return ActorPool([ActorPoolConfig("thread:", count)], **options)
 
 
-async def until(what: Any) -> None:
-    """Until what() holds."""
-    async with asyncio.timeout(PATIENCE):
-        while not what():
+async def wait_until(condition: Any) -> None:
+    """Wait until the condition holds."""
+    async with asyncio.timeout(TIMEOUT_S):
+        while not condition():
             await asyncio.sleep(0.01)
 
 
-class Trap:
+class FileWritingPickle:
     """Writes a file where it is unpickled."""
 
     def __init__(self, file: Path) -> None:
@@ -79,12 +79,12 @@ class Trap:
         return Path.write_text, (self.file, "run")
 
 
-async def told_nothing(server: ActorServer, data: bytes) -> None:
-    """Say this as a stranger, and wait to be cut off."""
+async def send_bytes_and_await_close(server: ActorServer, data: bytes) -> None:
+    """Send the bytes without a handshake, and wait until the server closes the connection."""
     reader, writer = await asyncio.open_connection(server.host, server.port)
     writer.write(data)
     with suppress(ConnectionError):
-        await asyncio.wait_for(reader.read(), PATIENCE)
+        await asyncio.wait_for(reader.read(), TIMEOUT_S)
     writer.close()
 
 
@@ -92,25 +92,25 @@ def test_an_untrusted_peer_runs_and_allocates_nothing(tmp_path: Path) -> None:
     """A stranger's pickle runs no code, and a length header of 4 GiB reserves no memory."""
 
     async def main() -> None:
-        async with ActorServer("tcp://127.0.0.1:0", allow=ALLOW) as server:
-            pickled = pickle.dumps(Trap(tmp_path / "trap"))
+        async with ActorServer("tcp://127.0.0.1:0", allow=ALLOWLIST) as server:
+            pickled = pickle.dumps(FileWritingPickle(tmp_path / "trap"))
             for data in (
                 pickled.ljust(16, b"."),
                 len(pickled).to_bytes(4, "big") + pickled,  # as ByzPy's wire has it
                 PREFIX.pack(MAGIC, len(pickled), 0) + pickled,
             ):
-                await told_nothing(server, data)
-            held = holdings_of_memory()
+                await send_bytes_and_await_close(server, data)
+            bytes_before = measure_address_space()
             for length in (PREFIX.pack(MAGIC, 2**32 - 1, 0), PREFIX.pack(MAGIC, 16, 2**32)):
-                await told_nothing(server, length)
-            assert holdings_of_memory() - held < 1 << 20
+                await send_bytes_and_await_close(server, length)
+            assert measure_address_space() - bytes_before < 1 << 20
             assert not list(tmp_path.iterdir())
-            assert sum(sum(each.values()) for each in server.refused.values()) == 5
+            assert sum(sum(reasons.values()) for reasons in server.refused.values()) == 5
 
     asyncio.run(main())
 
 
-def holdings_of_memory() -> int:
+def measure_address_space() -> int:
     """Bytes of address space: what was reserved counts, touched or not."""
     return int(Path("/proc/self/statm").read_text().split()[0]) * os.sysconf("SC_PAGE_SIZE")
 
@@ -119,23 +119,23 @@ def holdings_of_memory() -> int:
 def test_nobody_reads_anothers_mailbox_or_sends_in_anothers_name() -> None:
 
     async def main() -> None:
-        async with ActorServer("tcp://127.0.0.1:0", allow=ALLOW) as server:
-            seen: list[Any] = []
+        async with ActorServer("tcp://127.0.0.1:0", allow=ALLOWLIST) as server:
+            routes: list[Any] = []
 
-            async def route(to: str, message: Message) -> None:
-                seen.append((to, message.sender))
+            async def record_route(to: str, message: Message) -> None:
+                routes.append((to, message.sender))
 
             alice, mallory = TcpBackend(server.host, server.port), TcpBackend(server.host, server.port)
-            await alice.start("alice", route)
-            await mallory.start("alice", route)  # in the other's name
+            await alice.start("alice", record_route)
+            await mallory.start("alice", record_route)  # in the other's name
             await alice.deliver(Message("news", "for alice", "bob"))
             with pytest.raises(MessageTimeout):
                 await mallory.receive("news", 0.05)
-            assert (await alice.receive("news", PATIENCE)).value == "for alice"
+            assert (await alice.receive("news", TIMEOUT_S)).value == "for alice"
             for forged in (("bob", "news", 1, "carol"), ("bob", "news", 1)):
                 with pytest.raises(ActorError, match="no such request: 'route'"):
                     await mallory._send_request("route", *forged)
-            assert seen == []
+            assert routes == []
             await alice.close()
             await mallory.close()
 
@@ -159,27 +159,29 @@ def test_modules_that_read_peer_bytes_reach_no_unpickler() -> None:
         if name in reached or not file.exists():
             continue
         reached.add(name)
-        found = {each for each in imports(file.read_text()) if each.startswith(("byzflow.", "byzflow_ucx."))}
-        found = {homes.get(each, each) for each in found}
-        waiting += found | {each.rpartition(".")[0] for each in found}
+        imported_names = {
+            module for module in imports(file.read_text()) if module.startswith(("byzflow.", "byzflow_ucx."))
+        }
+        imported_names = {homes.get(module, module) for module in imported_names}
+        waiting += imported_names | {module.rpartition(".")[0] for module in imported_names}
     assert {"byzflow.transport.wire", "byzflow.actors.rpc", "byzflow_ucx.ucx_link"} <= reached
     assert not {f"byzflow.transport.{OWN_CHILDREN.stem}", "byzflow.actors.backend_api"} & reached
 
 
-class Counted(Account):
+class CountedAccount(Account):
     """An account of which the server's side knows how many there are."""
 
-    alive: ClassVar[WeakSet[Counted]] = WeakSet()
+    alive: ClassVar[WeakSet[CountedAccount]] = WeakSet()
 
     def __init__(self, balance: float = 0.0) -> None:
         super().__init__(balance)
         self.alive.add(self)
 
 
-def alive() -> int:
+def count_live_accounts() -> int:
     """How many accounts there are."""
     gc.collect()
-    return len(Counted.alive)
+    return len(CountedAccount.alive)
 
 
 @pytest.mark.slow
@@ -187,10 +189,10 @@ def test_an_error_of_a_call_costs_neither_the_connection_nor_its_objects() -> No
     """A lost connection is made again, and the objects of a closed one are freed."""
 
     async def main() -> None:
-        async with ActorServer("tcp://127.0.0.1:0", allow=[*ALLOW, Counted, alive]) as server:
+        async with ActorServer("tcp://127.0.0.1:0", allow=[*ALLOWLIST, CountedAccount, count_live_accounts]) as server:
             worker = TcpBackend(server.host, server.port)
             await worker.start("w")
-            number, _ = await worker.create(f"{__name__}:Counted", (5.0,), {})
+            number, _ = await worker.create(f"{__name__}:CountedAccount", (5.0,), {})
             with pytest.raises(ValueError, match="no good"):
                 await worker.call(fail, ("no good",))
             for k in range(100):
@@ -207,30 +209,30 @@ def test_an_error_of_a_call_costs_neither_the_connection_nor_its_objects() -> No
             assert await pool.run_subtask(SubTask(echo, (2,))) == 2  # connected again
             assert pool.workers["tcp-0"].restarts == 1
             await pool.shutdown()
-            await until(lambda: server.serving == 0)
+            await wait_until(lambda: server.serving == 0)
             other = TcpBackend(server.host, server.port)  # without keys it is served by the same process
             await other.start("other")
-            assert await other.call(alive) == 0
+            assert await other.call(count_live_accounts) == 0
             await other.close()
 
     asyncio.run(main())
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", WORKER_KINDS)
 def test_two_consumers_of_a_workers_channel_lose_no_message(kind: str) -> None:
 
     async def main() -> None:
-        async with worker_of(kind) as worker:
+        async with open_worker(kind) as worker:
 
-            async def consume() -> list[Any]:
-                return [(await worker.receive("numbers", PATIENCE)).value for _ in range(100)]
+            async def receive_hundred_values() -> list[Any]:
+                return [(await worker.receive("numbers", TIMEOUT_S)).value for _ in range(100)]
 
-            both = [asyncio.create_task(consume()) for _ in range(2)]
+            consumers = [asyncio.create_task(receive_hundred_values()) for _ in range(2)]
             for k in range(200):
                 await worker.deliver(Message("numbers", k))
-            one, other = await asyncio.gather(*both)
-            assert sorted(one + other) == list(range(200))
+            first_values, second_values = await asyncio.gather(*consumers)
+            assert sorted(first_values + second_values) == list(range(200))
 
     asyncio.run(main())
 
@@ -247,17 +249,17 @@ def test_a_body_that_takes_long_does_not_lose_what_follows(monkeypatch: pytest.M
             await worker.start("w")
             large = torch.randn(100_000)  # 400 KB: more than a second, and longer than any silence is borne
             began = time.perf_counter()
-            await asyncio.gather(*(worker.deliver(Message("news", each)) for each in (large, "second", "third")))
+            await asyncio.gather(*(worker.deliver(Message("news", value)) for value in (large, "second", "third")))
             assert time.perf_counter() - began > 2 * socket_link.SILENCE_TIMEOUT_S
-            assert torch.equal((await worker.receive("news", PATIENCE)).value, large)  # and all the way back
-            assert [(await worker.receive("news", PATIENCE)).value for _ in range(2)] == ["second", "third"]
+            assert torch.equal((await worker.receive("news", TIMEOUT_S)).value, large)  # and all the way back
+            assert [(await worker.receive("news", TIMEOUT_S)).value for _ in range(2)] == ["second", "third"]
             assert not server.refused
             await worker.close()
 
     asyncio.run(main())
 
 
-WORKERS = ["byzflow-thread-0_0", "byzflow-thread-1_0"]
+WORKER_THREAD_NAMES = ["byzflow-thread-0_0", "byzflow-thread-1_0"]
 
 
 def test_workers_start_once_however_many_ask_at_once() -> None:
@@ -265,11 +267,11 @@ def test_workers_start_once_however_many_ask_at_once() -> None:
 
     async def main() -> list[threading.Thread]:
         before = set(threading.enumerate())  # threads of other tests may still end
-        pool = threads(2)
+        pool = make_thread_pool(2)
         assert set(threading.enumerate()) <= before
         await asyncio.gather(*(pool.run_subtask(SubTask(echo, (k,))) for k in range(8)))
         started = [thread for thread in set(threading.enumerate()) - before if "-thread-" in thread.name]
-        assert sorted(thread.name for thread in started) == WORKERS
+        assert sorted(thread.name for thread in started) == WORKER_THREAD_NAMES
         await pool.shutdown()
         await pool.shutdown()
         with pytest.raises(ActorError, match="was shut down"):
@@ -277,7 +279,7 @@ def test_workers_start_once_however_many_ask_at_once() -> None:
         return started
 
     for thread in asyncio.run(main()):
-        thread.join(PATIENCE)
+        thread.join(TIMEOUT_S)
         assert not thread.is_alive()
 
 
@@ -287,31 +289,31 @@ def test_configurations_without_a_name_do_not_collide() -> None:
 
 
 @pytest.mark.slow
-@linux
+@needs_linux
 def test_a_dead_worker_does_not_return_to_the_queue() -> None:
     """Later tasks succeed, whether the worker dies at work or idle."""
 
     async def main() -> None:
         async with ActorPool([ActorPoolConfig("process:", 2)]) as pool:
             dying = asyncio.create_task(pool.run_subtask(SubTask(doze, (3600.0,), affinity="process-0", require=True)))
-            await until(lambda: at_work(pool, "process-0"))
-            kill(pool, "process-0")  # at work
+            await wait_until(lambda: has_pending_call(pool, "process-0"))
+            kill_worker(pool, "process-0")  # at work
             with pytest.raises(WorkerDied):
                 await dying
             assert await pool.run_many([SubTask(echo, (k,)) for k in range(10)]) == list(range(10))
-            await kill(pool, "process-1")  # idle
+            await kill_worker(pool, "process-1")  # idle
             assert await pool.run_many([SubTask(echo, (k,)) for k in range(10)]) == list(range(10))
 
     asyncio.run(main())
 
 
-def at_work(pool: ActorPool, name: str) -> bool:
+def has_pending_call(pool: ActorPool, name: str) -> bool:
     """If a call is on its way to the worker."""
     worker = pool.workers[name].backend
     return isinstance(worker, ProcessBackend) and worker._rpc is not None and bool(worker._rpc._pending_answers)
 
 
-def kill(pool: ActorPool, name: str) -> asyncio.Future[Any]:
+def kill_worker(pool: ActorPool, name: str) -> asyncio.Future[Any]:
     """kill -9; what it returns is done once this side has noticed."""
     worker = pool.workers[name].backend
     assert isinstance(worker, ProcessBackend)
@@ -325,41 +327,44 @@ def kill(pool: ActorPool, name: str) -> asyncio.Future[Any]:
 def test_calls_that_wait_for_a_lost_worker_raise() -> None:
     """No call waits for a replacement that fails."""
 
-    class Once(ProcessBackend):
-        made = 0
+    class BackendThatStartsOnce(ProcessBackend):
+        start_count = 0
 
-        async def start(self, name: str, route: Any = None) -> None:
-            Once.made += 1
-            if Once.made > 1:
+        async def start(self, name: str, record_route: Any = None) -> None:
+            BackendThatStartsOnce.start_count += 1
+            if BackendThatStartsOnce.start_count > 1:
                 raise OSError("no memory left")
-            await super().start(name, route)
+            await super().start(name, record_route)
 
     async def main() -> None:
-        configs = [ActorPoolConfig(Once, name="only", capabilities=["rare"]), ActorPoolConfig("thread:")]
+        configs = [
+            ActorPoolConfig(BackendThatStartsOnce, name="only", capabilities=["rare"]),
+            ActorPoolConfig("thread:"),
+        ]
         async with ActorPool(configs, max_restarts=2) as pool:
             task = SubTask(doze, (3600.0,), affinity="rare", require=True)
-            both = [asyncio.create_task(pool.run_subtask(task)) for _ in range(2)]
-            await until(lambda: at_work(pool, "only-0"))
-            kill(pool, "only-0")
-            outcomes = await asyncio.gather(*both, return_exceptions=True)
-            assert all(isinstance(each, WorkerDied) for each in outcomes), outcomes
-            assert Once.made == 3  # the first, and max_restarts more
+            calls = [asyncio.create_task(pool.run_subtask(task)) for _ in range(2)]
+            await wait_until(lambda: has_pending_call(pool, "only-0"))
+            kill_worker(pool, "only-0")
+            outcomes = await asyncio.gather(*calls, return_exceptions=True)
+            assert all(isinstance(outcome, WorkerDied) for outcome in outcomes), outcomes
+            assert BackendThatStartsOnce.start_count == 3  # the first, and max_restarts more
             assert await pool.run_subtask(SubTask(echo, (1,))) == 1
 
-    asyncio.run(asyncio.wait_for(main(), 3 * PATIENCE))
+    asyncio.run(asyncio.wait_for(main(), 3 * TIMEOUT_S))
 
 
 def test_a_call_goes_to_the_first_worker_that_is_free() -> None:
     third = threading.Event()
-    both = threading.Barrier(2, timeout=PATIENCE)
+    barrier = threading.Barrier(2, timeout=TIMEOUT_S)
 
-    def long() -> bool:
-        both.wait()
-        return third.wait(PATIENCE)  # ends only after the third has run, on the other worker
+    def wait_for_third_task() -> bool:
+        barrier.wait()
+        return third.wait(TIMEOUT_S)  # ends only after the third has run, on the other worker
 
     async def main() -> None:
-        async with threads(2) as pool:
-            tasks = [SubTask(long), SubTask(both.wait), SubTask(third.set)]
+        async with make_thread_pool(2) as pool:
+            tasks = [SubTask(wait_for_third_task), SubTask(barrier.wait), SubTask(third.set)]
             long_ended, _, _ = await pool.run_many(tasks)
             assert long_ended
 
@@ -368,60 +373,66 @@ def test_a_call_goes_to_the_first_worker_that_is_free() -> None:
 
 def test_the_first_failure_cancels_the_rest() -> None:
     """Unfinished subtasks are cancelled and awaited."""
-    ran: list[int] = []
+    finished_calls: list[int] = []
 
-    def note(k: int) -> None:
+    def record_call(k: int) -> None:
         time.sleep(0.02)
-        ran.append(k)
+        finished_calls.append(k)
 
     async def main() -> None:
-        async with threads(2) as pool:
-            tasks = [SubTask(note, (0,)), SubTask(fail, ("boom",)), *(SubTask(note, (k,)) for k in range(1, 200))]
+        async with make_thread_pool(2) as pool:
+            tasks = [
+                SubTask(record_call, (0,)),
+                SubTask(fail, ("boom",)),
+                *(SubTask(record_call, (k,)) for k in range(1, 200)),
+            ]
             before = asyncio.all_tasks()
             with pytest.raises(ValueError, match="boom"):
                 await pool.run_many(tasks)
             assert asyncio.all_tasks() == before
-            count = len(ran)
+            count = len(finished_calls)
             await asyncio.sleep(0.1)
-            assert len(ran) == count < 20
+            assert len(finished_calls) == count < 20
             assert await pool.run_subtask(SubTask(echo, ("still there",))) == "still there"
 
     asyncio.run(main())
 
 
-def holds(x: torch.Tensor) -> None:
+def hold_tensor_forever(x: torch.Tensor) -> None:
     time.sleep(3600)
 
 
-def fails_with(x: torch.Tensor) -> None:
+def raise_value_error(x: torch.Tensor) -> None:
     raise ValueError(f"{len(x)} are too many")
 
 
 @pytest.mark.slow
-@linux
+@needs_linux
 def test_no_memory_or_descriptor_is_left_after_an_error_or_a_death() -> None:
     """Shared memory is freed when a call raises, or when its receiver dies."""
-    before = holdings()
+    before = count_held_resources()
 
     async def main() -> None:
         x = torch.ones(300_000)
         async with ActorPool([ActorPoolConfig("process:", 2)]) as pool:
             for _ in range(5):
                 with pytest.raises(ValueError, match="too many"):
-                    await pool.run_many([SubTask(fails_with, (x,))] * 4)
-            dying = [asyncio.create_task(pool.run_subtask(SubTask(holds, (x,)))) for _ in range(2)]
-            await until(lambda: at_work(pool, "process-0") and at_work(pool, "process-1"))
-            kill(pool, "process-0")
-            kill(pool, "process-1")
-            assert all(isinstance(each, WorkerDied) for each in await asyncio.gather(*dying, return_exceptions=True))
+                    await pool.run_many([SubTask(raise_value_error, (x,))] * 4)
+            dying = [asyncio.create_task(pool.run_subtask(SubTask(hold_tensor_forever, (x,)))) for _ in range(2)]
+            await wait_until(lambda: has_pending_call(pool, "process-0") and has_pending_call(pool, "process-1"))
+            kill_worker(pool, "process-0")
+            kill_worker(pool, "process-1")
+            assert all(
+                isinstance(outcome, WorkerDied) for outcome in await asyncio.gather(*dying, return_exceptions=True)
+            )
             assert torch.equal(await pool.run_subtask(SubTask(echo, (x,))), x)
         assert asyncio.all_tasks() == {asyncio.current_task()}
 
     asyncio.run(main())
-    deadline = time.monotonic() + PATIENCE
-    while (after := holdings()) != before and time.monotonic() < deadline:
+    deadline = time.monotonic() + TIMEOUT_S
+    while (after := count_held_resources()) != before and time.monotonic() < deadline:
         time.sleep(0.05)
-    assert {what: count for what, count in after.items() if count > before[what]} == {}
+    assert {resource: count for resource, count in after.items() if count > before[resource]} == {}
 
 
 Pair = namedtuple("Pair", "one other")
@@ -450,49 +461,49 @@ VALUES: dict[str, Any] = {
 }  # fmt: skip
 
 
-def same(one: Any, other: Any) -> bool:
+def is_identical_value(first: Any, second: Any) -> bool:
     """Equal in kind, dtype, shape, device and content."""
-    if type(one) is not type(other):
+    if type(first) is not type(second):
         return False
-    if isinstance(one, torch.Tensor):
-        marks = [(each.dtype, each.shape, each.device, each.requires_grad) for each in (one, other)]
-        return marks[0] == marks[1] and torch.equal(one, other)
-    if isinstance(one, np.ndarray):
-        return (one.dtype, one.shape) == (other.dtype, other.shape) and np.array_equal(one, other)
-    if isinstance(one, dict):
-        return list(one) == list(other) and all(same(one[key], other[key]) for key in one)
-    if isinstance(one, list | tuple):
-        return len(one) == len(other) and all(map(same, one, other))
-    return bool(one == other)
+    if isinstance(first, torch.Tensor):
+        properties = [(tensor.dtype, tensor.shape, tensor.device, tensor.requires_grad) for tensor in (first, second)]
+        return properties[0] == properties[1] and torch.equal(first, second)
+    if isinstance(first, np.ndarray):
+        return (first.dtype, first.shape) == (second.dtype, second.shape) and np.array_equal(first, second)
+    if isinstance(first, dict):
+        return list(first) == list(second) and all(is_identical_value(first[key], second[key]) for key in first)
+    if isinstance(first, list | tuple):
+        return len(first) == len(second) and all(map(is_identical_value, first, second))
+    return bool(first == second)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", WORKER_KINDS)
 def test_every_type_comes_back_as_it_was(kind: str) -> None:
     """Arrays stay arrays. Dtypes, 0-d and empty shapes, gradient flags, devices and named tuples are kept."""
 
     async def main() -> dict[str, Any]:
-        async with worker_of(kind) as worker:
+        async with open_worker(kind) as worker:
             return {name: await worker.call(echo, (value,)) for name, value in VALUES.items()}
 
-    got = asyncio.run(main())
+    results = asyncio.run(main())
     gc.collect()
     for name, value in VALUES.items():  # after the worker's end: what was received stays readable
         expected = tuple(value) if kind == "tcp" and name == "named tuple" else value  # plain data has no classes
-        assert same(got[name], expected), f"{name}: {got[name]!r}"
+        assert is_identical_value(results[name], expected), f"{name}: {results[name]!r}"
         if isinstance(value, np.ndarray):
-            assert got[name].flags.writeable, name
+            assert results[name].flags.writeable, name
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS[1:])  # on a thread nothing travels
+@pytest.mark.parametrize("kind", WORKER_KINDS[1:])  # on a thread nothing travels
 def test_an_unpicklable_value_raises_and_the_worker_survives(kind: str) -> None:
-    values: list[Any] = [threading.Lock(), (each for each in ()), np.array([threading.Lock()], dtype=object)]
+    values: list[Any] = [threading.Lock(), (item for item in ()), np.array([threading.Lock()], dtype=object)]
     if kind == "tcp":
         values += [np.array([None]), np.array(["a"]), torch.ones(2).to_sparse(), 1j, {1}]
 
     async def main() -> None:
-        async with worker_of(kind) as worker:
+        async with open_worker(kind) as worker:
             for value in values:
                 with pytest.raises(WireError if kind == "tcp" else TypeError, match="cannot"):
                     await worker.call(echo, (value,))
@@ -510,11 +521,11 @@ def test_calls_on_one_object_of_a_gpu_worker_are_serial() -> None:
     async def main() -> None:
         worker = resolve("cuda:0")
 
-        async def start(name: str = "w", route: Any = None) -> Backend:
-            await worker.start(name, route)
+        async def start_worker(name: str = "w", record_route: Any = None) -> Backend:
+            await worker.start(name, record_route)
             return worker
 
-        await _check_calls_on_one_object_are_serial(start)
+        await _check_calls_on_one_object_are_serial(start_worker)
         await worker.close()
 
     asyncio.run(main())
@@ -524,37 +535,37 @@ def test_calls_on_one_object_of_a_gpu_worker_are_serial() -> None:
 @pytest.mark.parametrize("name", [entry.operator.name for entry in installed().of_kind("aggregator")])
 def test_rows_on_a_device_give_a_result_there(name: str) -> None:
     rows = torch.randn(12, 30, device="cuda")
-    operator = byzflow.parse(f"{name}({NEEDED[name]})" if name in NEEDED else name, f=1)
+    operator = byzflow.parse(f"{name}({REQUIRED_ARGUMENTS[name]})" if name in REQUIRED_ARGUMENTS else name, f=1)
     assert operator(rows, **make_sample_extras(operator, rows)).device == rows.device
 
 
-async def later(value: Any) -> Any:
+async def echo_with_worker_name(value: Any) -> Any:
     """A coroutine function."""
     await asyncio.sleep(0)
     return [here().name, value]
 
 
-class Waiting:
+class AsyncEcho:
     """An object with a coroutine method."""
 
-    remote_methods = ("later",)
+    remote_methods = ("echo_value",)
 
-    async def later(self, value: Any) -> Any:
+    async def echo_value(self, value: Any) -> Any:
         """Its argument."""
         await asyncio.sleep(0)
         return value
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", WORKER_KINDS)
 def test_coroutines_are_awaited_and_waiting_blocks_nobody(kind: str) -> None:
     """An async method returns its result, and `receive` without a timeout does not block the worker."""
 
     async def main() -> None:
-        async with worker_of(kind, later=later, Waiting=Waiting) as worker:
-            assert await worker.call(later, (1,)) == ["w", 1]
-            number, _ = await worker.create(Waiting, (), {})
-            assert await worker.invoke(number, "later", (2,), {}) == 2
+        async with open_worker(kind, function=echo_with_worker_name, actor_class=AsyncEcho) as worker:
+            assert await worker.call(echo_with_worker_name, (1,)) == ["w", 1]
+            number, _ = await worker.create(AsyncEcho, (), {})
+            assert await worker.invoke(number, "echo_value", (2,), {}) == 2
             inside = asyncio.create_task(worker.call(wait_for, ("news",)))
             outside = asyncio.create_task(worker.receive("other news"))  # no timeout
             for k in range(10):
@@ -566,13 +577,13 @@ def test_coroutines_are_awaited_and_waiting_blocks_nobody(kind: str) -> None:
             assert await inside == ["in", "a"]
             assert await outside == Message("other news", "out", "b")
 
-    asyncio.run(asyncio.wait_for(main(), 3 * PATIENCE))
+    asyncio.run(asyncio.wait_for(main(), 3 * TIMEOUT_S))
 
 
 def test_a_broadcast_returns_the_errors_of_unreached_workers() -> None:
 
     async def main() -> None:
-        async with threads(4) as pool:
+        async with make_thread_pool(4) as pool:
             channel = await pool.open_channel("news")
             for k in range(1024):
                 await channel.send("thread-0", "thread-1", k)
@@ -583,25 +594,27 @@ def test_a_broadcast_returns_the_errors_of_unreached_workers() -> None:
             assert list(errors) == ["thread-1", "thread-2"]
             assert isinstance(errors["thread-1"], MailboxFull)
             assert isinstance(errors["thread-2"], WorkerDied)
-            assert await channel.recv("thread-3", timeout=PATIENCE) == "hello"
+            assert await channel.recv("thread-3", timeout=TIMEOUT_S) == "hello"
 
     asyncio.run(main())
 
 
 def test_two_pools_in_one_process_share_no_messages() -> None:
 
-    async def speak(pool: ActorPool, word: str) -> list[Any]:
+    async def exchange_messages(pool: ActorPool, word: str) -> list[Any]:
         channel = await pool.open_channel("news")
         for k in range(20):
             await channel.send("thread-0", "thread-1", [word, k])
-        return [await channel.recv("thread-1", timeout=PATIENCE) for _ in range(20)]
+        return [await channel.recv("thread-1", timeout=TIMEOUT_S) for _ in range(20)]
 
     async def main() -> None:
-        async with threads(2) as one, threads(2) as other:
-            assert list(one.workers) == list(other.workers)
-            said = await asyncio.gather(speak(one, "one"), speak(other, "other"))
-            assert said == [[[word, k] for k in range(20)] for word in ("one", "other")]
-            await one.shutdown()
-            assert await other.run_subtask(SubTask(echo, ("still there",))) == "still there"
+        async with make_thread_pool(2) as first_pool, make_thread_pool(2) as second_pool:
+            assert list(first_pool.workers) == list(second_pool.workers)
+            messages = await asyncio.gather(
+                exchange_messages(first_pool, "one"), exchange_messages(second_pool, "other")
+            )
+            assert messages == [[[word, k] for k in range(20)] for word in ("one", "other")]
+            await first_pool.shutdown()
+            assert await second_pool.run_subtask(SubTask(echo, ("still there",))) == "still there"
 
     asyncio.run(main())

@@ -29,12 +29,12 @@ sweep.each."aggregation.aggregator" = ["median"]
 """
 
 
-def run(*arguments: str) -> Result:
+def invoke_cli(*arguments: str) -> Result:
     return CliRunner().invoke(group, arguments)
 
 
 @contextmanager
-def server(*options: str) -> Iterator[tuple[str, subprocess.Popen[str]]]:
+def run_server_process(*options: str) -> Iterator[tuple[str, subprocess.Popen[str]]]:
     program = "from byzflow.cli import main; main()"
     command = [sys.executable, "-c", program, "actor-server", "--listen", "tcp://127.0.0.1:0", *options]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
@@ -48,26 +48,28 @@ def server(*options: str) -> Iterator[tuple[str, subprocess.Popen[str]]]:
 
 @pytest.mark.slow
 def test_client_and_server_authenticate_by_keys(tmp_path: Path) -> None:
-    here, there = str(tmp_path / "here"), str(tmp_path / "there")
-    for name in (here, there):
-        assert run("keys", "new", Path(name).name, "--dir", name).exit_code == 0
-    assert run("keys", "trust", "lab", f"{there}/own.crt", "--dir", here).exit_code == 0
-    with server("--keys", there) as (url, _):  # which does not trust this side yet
-        result = run("doctor", "--connect", url, "--keys", here)
+    client_keys, server_keys = str(tmp_path / "here"), str(tmp_path / "there")
+    for name in (client_keys, server_keys):
+        assert invoke_cli("keys", "new", Path(name).name, "--dir", name).exit_code == 0
+    assert invoke_cli("keys", "trust", "lab", f"{server_keys}/own.crt", "--dir", client_keys).exit_code == 0
+    with run_server_process("--keys", server_keys) as (url, _):  # which does not trust this side yet
+        result = invoke_cli("doctor", "--connect", url, "--keys", client_keys)
         assert result.exit_code == 1
         assert "may not trust this side's key" in " ".join(result.output.split())
-    assert run("keys", "trust", "desk", f"{here}/own.crt", "--dir", there).exit_code == 0
-    assert json.loads(run("keys", "list", "--dir", there, "--json").stdout).keys() == {"desk"}
+    assert invoke_cli("keys", "trust", "desk", f"{client_keys}/own.crt", "--dir", server_keys).exit_code == 0
+    assert json.loads(invoke_cli("keys", "list", "--dir", server_keys, "--json").stdout).keys() == {"desk"}
     for folder in ("open", "private"):
         (tmp_path / folder).mkdir()
         (tmp_path / folder / "table.csv").write_text("x,label\n" + "".join(f"{k % 7}.5,{k % 2}\n" for k in range(80)))
-    with server("--keys", there, "--data-folder", str(tmp_path / "open"), "--data-folder", here) as (url, process):
-        result = run("doctor", "--connect", url, "--keys", here, "--json")
+    with run_server_process(
+        "--keys", server_keys, "--data-folder", str(tmp_path / "open"), "--data-folder", client_keys
+    ) as (url, process):
+        result = invoke_cli("doctor", "--connect", url, "--keys", client_keys, "--json")
         assert result.exit_code == 0, result.output
         assert "answers in" in json.loads(result.stdout)["checks"][0]["detail"]
 
         async def main() -> torch.Tensor:
-            worker = resolve(url, keys=here)
+            worker = resolve(url, keys=client_keys)
             await worker.start("w")
             rows = torch.arange(15.0).reshape(5, 3)
             try:
@@ -78,15 +80,19 @@ def test_client_and_server_authenticate_by_keys(tmp_path: Path) -> None:
 
         assert torch.equal(asyncio.run(main()), byzflow.aggregate("krum", torch.arange(15.0).reshape(5, 3), f=1))
         (tmp_path / "sweep.toml").write_text(SWEEP)
-        swept = run("sweep", str(tmp_path / "sweep.toml"), "--on", url, "--keys", here, "--jobs", "1", "--json")
-        assert swept.exit_code == 0, swept.output
-        assert json.loads(swept.stdout)["accuracy"] > 0
+        sweep_result = invoke_cli(
+            "sweep", str(tmp_path / "sweep.toml"), "--on", url, "--keys", client_keys, "--jobs", "1", "--json"
+        )
+        assert sweep_result.exit_code == 0, sweep_result.output
+        assert json.loads(sweep_result.stdout)["accuracy"] > 0
         for folder in ("open", "private"):
             settings = [line for line in SWEEP.splitlines() if not line.startswith("data")]
             (tmp_path / folder / "sweep.toml").write_text("\n".join(['data.name = "table.csv"', *settings]))
-            swept = run("sweep", str(tmp_path / folder / "sweep.toml"), "--on", url, "--keys", here, "--jobs", "1")
-            assert ("does not let clients read" in swept.output) == (folder == "private"), swept.output
-            assert (swept.exit_code == 0) == (folder == "open"), swept.output
+            sweep_result = invoke_cli(
+                "sweep", str(tmp_path / folder / "sweep.toml"), "--on", url, "--keys", client_keys, "--jobs", "1"
+            )
+            assert ("does not let clients read" in sweep_result.output) == (folder == "private"), sweep_result.output
+            assert (sweep_result.exit_code == 0) == (folder == "open"), sweep_result.output
         process.send_signal(signal.SIGINT)
         assert process.wait(300) == 0
 
@@ -114,7 +120,7 @@ def test_client_and_server_authenticate_by_keys(tmp_path: Path) -> None:
 )
 def test_usage_errors_are_one_line(arguments: tuple[str, ...], words: str, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
-    result = run(*arguments)
+    result = invoke_cli(*arguments)
     assert result.exit_code == 2
     assert words in result.stderr
     assert result.stderr.count("\n") == 1

@@ -16,13 +16,13 @@ from byzflow.actors.cuda import _run_on_stream
 from byzflow.actors.thread import ThreadBackend
 from byzflow.errors import ActorError
 
-PRESENT = torch.cuda.is_available()
+HAS_GPU = torch.cuda.is_available()
 
 
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
 def test_contract(check: Any) -> None:
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore" if not PRESENT else "error")
+        warnings.simplefilter("ignore" if not HAS_GPU else "error")
         asyncio.run(_run_check(check, "cuda:0", {}))
 
 
@@ -39,21 +39,21 @@ def test_without_a_gpu_it_says_so_and_counts_as_cpu() -> None:
     asyncio.run(main())
 
 
-class Where:
-    def stream(self) -> int:
+class StreamReporter:
+    def get_stream_id(self) -> int:
         return int(torch.cuda.current_stream().cuda_stream)
 
 
-@pytest.mark.skipif(not PRESENT, reason="no GPU here")
+@pytest.mark.skipif(not HAS_GPU, reason="no GPU here")
 def test_work_stays_on_the_device() -> None:
     async def main() -> None:
         worker = resolve("cuda:0", share=0.5)
         await worker.start("w")
-        made = await worker.call(lambda: torch.ones(3, device="cuda") * 2)
-        assert made.device == torch.device("cuda", 0)
-        assert made.tolist() == [2, 2, 2]
-        number, _ = await worker.create(Where, (), {})  # objects live there too
-        assert await worker.invoke(number, "stream", (), {}) not in (0, torch.cuda.default_stream().cuda_stream)
+        tensor = await worker.call(lambda: torch.ones(3, device="cuda") * 2)
+        assert tensor.device == torch.device("cuda", 0)
+        assert tensor.tolist() == [2, 2, 2]
+        number, _ = await worker.create(StreamReporter, (), {})  # objects live there too
+        assert await worker.invoke(number, "get_stream_id", (), {}) not in (0, torch.cuda.default_stream().cuda_stream)
         await worker.close()
 
     asyncio.run(main())
@@ -66,14 +66,14 @@ def test_a_call_begins_after_its_arguments_were_made_and_ends_after_its_work(
     """The order of what is asked of the GPU, which also holds where there is none."""
     order: list[Any] = []
 
-    class Stream:
+    class RecordingStream:
         def wait_stream(self, other: Any) -> None:
             order.append(("waits for", other))
 
         def synchronize(self) -> None:
             order.append("is done")
 
-    def call() -> None:
+    def record_run_or_raise() -> None:
         order.append("runs")
         if error is not None:
             raise error
@@ -82,11 +82,11 @@ def test_a_call_begins_after_its_arguments_were_made_and_ends_after_its_work(
     monkeypatch.setattr(torch.cuda, "stream", lambda stream: nullcontext())
     monkeypatch.setattr(torch.cuda, "default_stream", lambda device: f"the default of {device}")
     with nullcontext() if error is None else pytest.raises(ValueError, match="no good"):
-        _run_on_stream(torch.device("cuda", 1), Stream(), call)  # type: ignore[arg-type]
+        _run_on_stream(torch.device("cuda", 1), RecordingStream(), record_run_or_raise)  # type: ignore[arg-type]
     assert order == [("waits for", "the default of cuda:1"), "runs", "is done"]
 
 
-@pytest.mark.skipif(not PRESENT, reason="no GPU here")
+@pytest.mark.skipif(not HAS_GPU, reason="no GPU here")
 def test_a_call_waits_for_kernels_that_compute_its_arguments() -> None:
     async def main() -> None:
         worker = resolve("cuda:0")
@@ -108,15 +108,15 @@ def test_wrong_options_are_refused() -> None:
 
 
 def test_the_around_hook_also_wraps_methods_of_objects() -> None:
-    seen = []
+    wrapped_functions = []
 
-    def around(fn: Any) -> Any:
-        seen.append(fn.func)
+    def record_and_call(fn: Any) -> Any:
+        wrapped_functions.append(fn.func)
         return fn()
 
     async def main() -> None:
         worker = ThreadBackend()
-        worker.around = around
+        worker.around = record_and_call
         await worker.start("w")
         number, _ = await worker.create(Account, (), {})
         await worker.invoke(number, "add", (1.0,), {})
@@ -124,8 +124,8 @@ def test_the_around_hook_also_wraps_methods_of_objects() -> None:
         await worker.close()
 
     asyncio.run(main())
-    assert len(seen) == 3
-    assert seen[-1] is echo
+    assert len(wrapped_functions) == 3
+    assert wrapped_functions[-1] is echo
 
 
 def test_torch_gets_the_whole_share_as_a_float(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,7 +19,7 @@ TABLE = "x,label\n" + "".join(f"{row % 7}.5,{row % 2}\n" for row in range(40))
 
 
 @pytest.fixture
-def host(tmp_path, monkeypatch):
+def server_folder(tmp_path, monkeypatch):
     """A working folder with open/ and private/. A worker of this process may read only open/."""
     for folder in ("open", "open-not", "private"):
         (tmp_path / folder).mkdir()
@@ -37,7 +37,7 @@ def host(tmp_path, monkeypatch):
     return tmp_path
 
 
-def train(settings):
+def train_and_get_error(settings):
     """Return the error of a small run with these dotted keys."""
     config = {"federation": {"rounds": 1}, "nodes": {"count": 3}, "model": {"name": "softmax"}}
     for key, value in settings.items():
@@ -60,21 +60,21 @@ def train(settings):
         "open/nested/deep/table.csv",
     ],
 )
-def test_a_file_outside_is_refused_alike_whether_it_exists_or_not(host, key, path):
+def test_a_file_outside_is_refused_alike_whether_it_exists_or_not(server_folder, key, path):
     with pytest.raises(SpecError, match=f"{key}: the server does not let clients read") as existing:
-        train({key: path.format(host=host)})
+        train_and_get_error({key: path.format(host=server_folder)})
     for folder in ("private", "open-not"):
-        (host / folder / "table.csv").unlink()
-        (host / folder).rmdir()
+        (server_folder / folder / "table.csv").unlink()
+        (server_folder / folder).rmdir()
     with pytest.raises(SpecError) as missing:
-        train({key: path.format(host=host)})
+        train_and_get_error({key: path.format(host=server_folder)})
     assert str(existing.value) == str(missing.value)
 
 
 @pytest.mark.parametrize("name", ["private", "missing", "", ".", "open/nested", "*/table.csv", "mnist", "CIFAR-10"])
-def test_a_folder_outside_or_with_a_link_that_leads_out_is_refused(host, name):
+def test_a_folder_outside_or_with_a_link_that_leads_out_is_refused(server_folder, name):
     with pytest.raises(SpecError, match="does not let clients read"):
-        train({"data.name": name})
+        train_and_get_error({"data.name": name})
 
 
 @pytest.mark.parametrize(
@@ -86,16 +86,16 @@ def test_a_folder_outside_or_with_a_link_that_leads_out_is_refused(host, name):
         {"data.name": "missing/../open/table.csv"},
     ],
 )
-def test_a_file_inside_is_read(host, settings):
-    assert train(settings) == ""
+def test_a_file_inside_is_read(server_folder, settings):
+    assert train_and_get_error(settings) == ""
 
 
-def test_a_folder_with_the_name_of_a_data_set_is_read_only_if_it_is_allowed(host):
-    (host / "Synthetic").mkdir()
-    (host / "Synthetic/table.csv").write_text("not a table")
-    assert train({"data.name": "Synthetic"}) == ""
+def test_a_folder_with_the_name_of_a_data_set_is_read_only_if_it_is_allowed(server_folder):
+    (server_folder / "Synthetic").mkdir()
+    (server_folder / "Synthetic/table.csv").write_text("not a table")
+    assert train_and_get_error({"data.name": "Synthetic"}) == ""
     data_folders.set_data_folders(data_folders.resolve_data_folders("Synthetic"))
-    assert "Synthetic" in train({"data.name": "Synthetic"})
+    assert "Synthetic" in train_and_get_error({"data.name": "Synthetic"})
 
 
 def test_each_key_with_a_path_is_checked_or_dropped():
@@ -106,12 +106,12 @@ def test_each_key_with_a_path_is_checked_or_dropped():
 
 @pytest.mark.parametrize(("folders", "warnings"), [(None, 1), ([], 0), ([Path()], 0)])
 def test_a_server_without_data_folders_warns(caplog, folders, warnings):
-    async def start():
+    async def start_and_stop_server():
         async with ActorServer("tcp://127.0.0.1:0", data_folders=folders):
             pass
 
     with caplog.at_level(logging.WARNING, "byzflow"):
-        asyncio.run(start())
+        asyncio.run(start_and_stop_server())
     assert caplog.text.count("--data-folder") == warnings
 
 

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.campaigns.faults import FAULTS, repeat
+from tests.campaigns.faults import FAULTS, repeat_fault
 from tests.tiers import weekly_except
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="processes are killed, and /proc says what is left")
@@ -15,6 +15,6 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="processes are k
 @pytest.mark.slow
 @pytest.mark.parametrize("name", weekly_except(FAULTS, set(FAULTS) - {"a_server_is_killed"}))
 def test_after_a_fault_everything_works_and_nothing_is_left(name: str) -> None:
-    record = repeat(name, 2)
+    record = repeat_fault(name, 2)
     assert not record.failures
     assert not record.left

@@ -13,7 +13,7 @@ import pytest
 from tests.metadata_mock import MetadataMock
 
 pytestmark = pytest.mark.slow
-ASK = """
+DIRECT_REQUEST_PROGRAM = """
 import socket, sys, urllib.request
 
 port = int(sys.argv[1])
@@ -26,7 +26,7 @@ for ask in (
     except OSError as error:
         print(error)
 """
-ASK_PROXY = """
+PROXY_REQUEST_PROGRAM = """
 import http.client, socket, sys
 
 connection = http.client.HTTPConnection("proxy")
@@ -40,7 +40,9 @@ assert proxy.recv(1) == b""
 """
 
 
-@pytest.mark.parametrize(("program", "count"), [(ASK, 2), (ASK_PROXY, 1)], ids=["direct", "proxy"])
+@pytest.mark.parametrize(
+    ("program", "count"), [(DIRECT_REQUEST_PROGRAM, 2), (PROXY_REQUEST_PROGRAM, 1)], ids=["direct", "proxy"]
+)
 @pytest.mark.parametrize("is_counting", [True, False])
 def test_no_request_reaches_the_stand_in(tmp_path: Path, program: str, count: int, is_counting: bool) -> None:
     """Where no test counts, the environment of the suite protects the scripts in Ray's folder."""
@@ -51,10 +53,10 @@ def test_no_request_reaches_the_stand_in(tmp_path: Path, program: str, count: in
     environment = os.environ | (mock.variables if is_counting else {}) | {"METADATA_MOCK_STAND_IN": "127.0.0.1"}
     with socket.create_server(("127.0.0.1", 0)) as server:
         command = [sys.executable, str(script), str(server.getsockname()[1])]
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300, check=True)
+        process = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300, check=True)
         server.setblocking(False)
         with pytest.raises(BlockingIOError):
             server.accept()
-    assert done.stdout.count("tests send no request to 127.0.0.1") == count
+    assert process.stdout.count("tests send no request to 127.0.0.1") == count
     assert mock.list_requests() == ["127.0.0.1"] * count * is_counting
     assert mock.has_watched("ask.py") == is_counting

@@ -1,4 +1,4 @@
-"""The pool: lazy, routed, and whole again when a worker dies."""
+"""Actor pools: lazy start, routing by affinity, channels, and replacement of dead workers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from byzflow.actors.conformance import CHECKS, Account, _run_check, echo
 from byzflow.actors.thread import ThreadBackend
 from byzflow.errors import ActorError, MessageTimeout, WorkerDied
 from byzflow.graph import NodeScheduler, make_single_operator_graph
-from tests.graph.sample_steps import Total
+from tests.graph.sample_steps import SumOperator
 
 
 @pytest.mark.slow
@@ -25,11 +25,11 @@ def test_contract(url: str, check: Any) -> None:
     asyncio.run(_run_check(check, url, {}))
 
 
-def who() -> str:
+def get_worker_name() -> str:
     return here().name
 
 
-def threads(count: int, **options: Any) -> ActorPool:
+def make_thread_pool(count: int, **options: Any) -> ActorPool:
     return ActorPool([ActorPoolConfig("thread:", count)], **options)
 
 
@@ -73,24 +73,24 @@ def test_calls_follow_their_affinity() -> None:
             ActorPoolConfig("thread:", 1, capabilities=["gpu"], name="fast"),
         ]
         async with ActorPool(configs) as pool:
-            assert await pool.run_subtask(SubTask(who, affinity="gpu")) == "fast-0"
-            assert await pool.run_subtask(SubTask(who, affinity="plain-1", require=True)) == "plain-1"
-            names = await pool.run_many([SubTask(who, affinity="gpu", require=True) for _ in range(6)])
+            assert await pool.run_subtask(SubTask(get_worker_name, affinity="gpu")) == "fast-0"
+            assert await pool.run_subtask(SubTask(get_worker_name, affinity="plain-1", require=True)) == "plain-1"
+            names = await pool.run_many([SubTask(get_worker_name, affinity="gpu", require=True) for _ in range(6)])
             assert set(names) == {"fast-0"}
-            assert await pool.run_subtask(SubTask(who, affinity="tpu")) in pool.workers  # preferred only
+            assert await pool.run_subtask(SubTask(get_worker_name, affinity="tpu")) in pool.workers  # preferred only
             with pytest.raises(
                 ActorError, match="no worker for 'tpu'; the pool has: cpu, fast-0, gpu, plain-0, plain-1"
             ):
-                await pool.run_subtask(SubTask(who, affinity="tpu", require=True))
+                await pool.run_subtask(SubTask(get_worker_name, affinity="tpu", require=True))
             # one that waits for a busy worker does not hold up those behind it
             begun, end = threading.Event(), threading.Event()
             work = SubTask(lambda: begun.set() or end.wait(), affinity="gpu", require=True)
             blocked = asyncio.create_task(pool.run_subtask(work))
             while not begun.is_set():
                 await asyncio.sleep(0.01)
-            behind = asyncio.create_task(pool.run_subtask(SubTask(who, affinity="gpu", require=True)))
+            behind = asyncio.create_task(pool.run_subtask(SubTask(get_worker_name, affinity="gpu", require=True)))
             await asyncio.sleep(0)
-            assert (await pool.run_subtask(SubTask(who))).startswith("plain")
+            assert (await pool.run_subtask(SubTask(get_worker_name))).startswith("plain")
             assert not behind.done()
             end.set()
             await asyncio.gather(blocked, behind)
@@ -98,16 +98,16 @@ def test_calls_follow_their_affinity() -> None:
     asyncio.run(main())
 
 
-class Mortal(ThreadBackend):
+class BackendWithCallLimit(ThreadBackend):
     """Dies at its n-th call."""
 
-    def __init__(self, lives: int) -> None:
+    def __init__(self, calls_left: int) -> None:
         super().__init__()
-        self.lives = lives
+        self.calls_left = calls_left
 
     async def call(self, fn: Any, args: Any = (), kwargs: Any = None) -> Any:
-        self.lives -= 1
-        if self.lives < 0:
+        self.calls_left -= 1
+        if self.calls_left < 0:
             await self.close()
             raise WorkerDied("it died during the call")
         return await super().call(fn, args, kwargs)
@@ -115,16 +115,16 @@ class Mortal(ThreadBackend):
 
 def test_a_dead_worker_is_replaced_and_its_call_tried_again_if_it_may() -> None:
     async def main() -> None:
-        made = []
+        backends = []
 
-        def make() -> Mortal:
-            made.append(Mortal(3))
-            return made[-1]
+        def make_backend() -> BackendWithCallLimit:
+            backends.append(BackendWithCallLimit(3))
+            return backends[-1]
 
-        async with ActorPool([ActorPoolConfig(make, 2)], max_restarts=100) as pool:
+        async with ActorPool([ActorPoolConfig(make_backend, 2)], max_restarts=100) as pool:
             tasks = [SubTask(echo, (k,), max_retries=20) for k in range(100)]
             assert await pool.run_many(tasks) == list(range(100))
-            assert len(made) > 30
+            assert len(backends) > 30
             with pytest.raises(
                 WorkerDied, match=r"ended with its worker 'worker-\d' .*; tried 1 times, allowed retries: 0"
             ):
@@ -136,7 +136,7 @@ def test_a_dead_worker_is_replaced_and_its_call_tried_again_if_it_may() -> None:
 
 def test_calls_that_are_cancelled_at_once_end_at_once() -> None:
     async def main() -> None:
-        async with threads(1) as pool:
+        async with make_thread_pool(1) as pool:
             for _ in range(200):
                 task = asyncio.create_task(pool.run_subtask(SubTask(echo, (1,))))
                 await asyncio.sleep(0)
@@ -150,7 +150,7 @@ def test_calls_that_are_cancelled_at_once_end_at_once() -> None:
 
 def test_a_worker_that_does_not_answer_in_time_is_replaced() -> None:
     async def main() -> None:
-        async with threads(2) as pool:
+        async with make_thread_pool(2) as pool:
             end = threading.Event()
             with pytest.raises(WorkerDied, match=r"no answer within 0\.05 s"):
                 await pool.run_subtask(SubTask(end.wait, (300,), timeout=0.05))
@@ -163,7 +163,7 @@ def test_a_worker_that_does_not_answer_in_time_is_replaced() -> None:
 
 def test_workers_beyond_max_restarts_are_not_replaced() -> None:
     async def main() -> None:
-        async with ActorPool([ActorPoolConfig(lambda: Mortal(0), 2)], max_restarts=2) as pool:
+        async with ActorPool([ActorPoolConfig(lambda: BackendWithCallLimit(0), 2)], max_restarts=2) as pool:
             outcomes = await asyncio.gather(
                 *(pool.run_subtask(SubTask(echo, (k,), max_retries=100)) for k in range(10)), return_exceptions=True
             )
@@ -176,7 +176,7 @@ def test_workers_beyond_max_restarts_are_not_replaced() -> None:
 
 def test_shutdown_fails_waiting_calls() -> None:
     async def main() -> None:
-        pool = threads(1)
+        pool = make_thread_pool(1)
         begun, end = threading.Event(), threading.Event()
         running = [
             asyncio.create_task(pool.run_subtask(SubTask(lambda: begun.set() or end.wait(300)))) for _ in range(5)
@@ -192,21 +192,21 @@ def test_shutdown_fails_waiting_calls() -> None:
 
 
 def test_channels_carry_messages_between_workers() -> None:
-    async def ask(peer: str) -> Any:
+    async def send_number_and_await_reply(peer: str) -> Any:
         await here().send(peer, "numbers", 20)
         return (await here().receive("answers", 5)).value
 
-    async def answer() -> None:
+    async def reply_with_increment() -> None:
         message = await here().receive("numbers", 5)
         await here().send(message.sender or "", "answers", message.value + 1)
 
     async def main() -> None:
-        async with threads(3) as pool:
-            both = [
-                SubTask(ask, ("thread-1",), affinity="thread-0", require=True),
-                SubTask(answer, affinity="thread-1", require=True),
+        async with make_thread_pool(3) as pool:
+            tasks = [
+                SubTask(send_number_and_await_reply, ("thread-1",), affinity="thread-0", require=True),
+                SubTask(reply_with_increment, affinity="thread-1", require=True),
             ]
-            assert await pool.run_many(both) == [21, None]
+            assert await pool.run_many(tasks) == [21, None]
             channel = await pool.open_channel("news")
             await channel.send("thread-0", "thread-1", None)
             message = await channel.receive("thread-1", timeout=300)
@@ -235,17 +235,17 @@ def test_objects_on_workers() -> None:
             await spawn(Account, 1, 2, 3)
         worker = resolve("thread:")
         await worker.start("shared")
-        one, other = await spawn(Account, backend=worker), await spawn(Account, backend=worker)
-        await one.add(1.0)
-        await one.aclose()
-        assert await other.add(2.0) == 2.0
+        first_account, second_account = await spawn(Account, backend=worker), await spawn(Account, backend=worker)
+        await first_account.add(1.0)
+        await first_account.aclose()
+        assert await second_account.add(2.0) == 2.0
         await worker.close()
 
     asyncio.run(main())
 
 
 def test_a_pool_belongs_to_one_loop() -> None:
-    pool = threads(1)
+    pool = make_thread_pool(1)
     asyncio.run(pool.start())
     with pytest.raises(ActorError, match="another event loop"):
         asyncio.run(pool.start())
@@ -258,10 +258,10 @@ def test_here_raises_outside_of_workers() -> None:
 
 
 def test_a_graph_over_a_pool() -> None:
-    graph = make_single_operator_graph(node_name="sum", operator=Total(), input_keys=["x"])
+    graph = make_single_operator_graph(node_name="sum", operator=SumOperator(), input_keys=["x"])
 
     async def main() -> Any:
-        async with threads(3) as pool:
+        async with make_thread_pool(3) as pool:
             return await NodeScheduler(graph, pool=pool).run({"x": range(100)})
 
     assert asyncio.run(main()) == {"sum": 4950}
@@ -269,7 +269,7 @@ def test_a_graph_over_a_pool() -> None:
 
 def test_subtasks_on_tensors_wait_their_turn() -> None:
     async def main() -> list[float]:
-        async with threads(2) as pool:
+        async with make_thread_pool(2) as pool:
             return await pool.run_many([SubTask(torch.sum, (torch.full((3,), float(k)),)) for k in range(40)])
 
-    assert [float(each) for each in asyncio.run(main())] == [3.0 * k for k in range(40)]
+    assert [float(total) for total in asyncio.run(main())] == [3.0 * k for k in range(40)]

@@ -19,13 +19,13 @@ from byzflow.actors import ActorPool, ActorPoolConfig, SubTask, spawn
 from byzflow.actors.conformance import doze, echo
 from byzflow.actors.process import ProcessBackend
 from byzflow.errors import ActorError, WorkerDied
-from tests.campaigns.faults import abandoned
+from tests.campaigns.faults import list_abandoned_shared_memory
 from tests.forked import templates_started
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="memory file descriptors are Linux's")
 
 
-def mapped(tensor: torch.Tensor) -> str:
+def find_memory_mapping(tensor: torch.Tensor) -> str:
     """What the memory of a tensor is a mapping of."""
     for line in Path("/proc/self/maps").read_text().splitlines():
         low, _, high = line.split()[0].partition("-")
@@ -34,7 +34,7 @@ def mapped(tensor: torch.Tensor) -> str:
     return ""
 
 
-def state(pid: int) -> str:
+def read_process_state(pid: int) -> str:
     """The letter that Linux has for what a process does; none once it is gone."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
@@ -42,17 +42,17 @@ def state(pid: int) -> str:
         return ""
 
 
-def open_files() -> int:
+def count_open_files() -> int:
     return len(os.listdir("/proc/self/fd"))
 
 
-async def started(**options: Any) -> ProcessBackend:
+async def start_process_worker(**options: Any) -> ProcessBackend:
     worker = ProcessBackend(**options)
     await worker.start("w")
     return worker
 
 
-async def asked(worker: ProcessBackend) -> None:
+async def wait_for_pending_call(worker: ProcessBackend) -> None:
     """Until a call is on its way to the worker."""
     while worker._rpc is None or not worker._rpc._pending_answers:
         await asyncio.sleep(0)
@@ -61,22 +61,24 @@ async def asked(worker: ProcessBackend) -> None:
 @pytest.mark.slow
 def test_tensors_use_shared_memory_and_slots_are_reused() -> None:
     async def main() -> None:
-        worker = await started()
+        worker = await start_process_worker()
         x = torch.randn(300_000)
-        assert "memfd:byzflow" in await worker.call(mapped, (x,))
+        assert "memfd:byzflow" in await worker.call(find_memory_mapping, (x,))
         for _ in range(20):
-            got = await worker.call(echo, (x,))
-            assert torch.equal(got, x)
-            assert "memfd:byzflow" in mapped(got)
-            del got
+            result = await worker.call(echo, (x,))
+            assert torch.equal(result, x)
+            assert "memfd:byzflow" in find_memory_mapping(result)
+            del result
             gc.collect()
             await asyncio.sleep(0.01)
         assert worker._rpc is not None
         assert len(worker._rpc.link._arena.slots) <= 2  # type: ignore[attr-defined]
-        kept = [await worker.call(echo, (x + k,)) for k in range(5)]  # as long as they are held they stay as they are
-        assert all(torch.equal(each, x + k) for k, each in enumerate(kept))
+        results = [
+            await worker.call(echo, (x + k,)) for k in range(5)
+        ]  # as long as they are held they stay as they are
+        assert all(torch.equal(tensor, x + k) for k, tensor in enumerate(results))
         await worker.close()
-        assert all(torch.equal(each, x + k) for k, each in enumerate(kept))
+        assert all(torch.equal(tensor, x + k) for k, tensor in enumerate(results))
 
     asyncio.run(main())
 
@@ -86,14 +88,14 @@ def test_lambdas_closures_and_local_classes_can_be_sent() -> None:
     factor = 3
 
     class Adder:
-        def add(self, x: int) -> int:
+        def add_factor(self, x: int) -> int:
             return x + factor
 
     async def main() -> None:
-        worker = await started()
+        worker = await start_process_worker()
         assert await worker.call(lambda x: x * factor, (2,)) == 6
         async with await spawn(Adder, backend=worker) as adder:
-            assert await adder.add(1) == 4
+            assert await adder.add_factor(1) == 4
         with pytest.raises(TypeError):
             await worker.call(echo, (open,), {"lock": asyncio.Lock().__class__, "f": (x for x in ())})
         assert await worker.call(echo, (1,)) == 1
@@ -110,13 +112,13 @@ class OwnError(Exception):
 
 @pytest.mark.smoke
 def test_errors_keep_their_own_type() -> None:
-    def fails() -> None:
+    def raise_own_error() -> None:
         raise OwnError(1, 2)
 
     async def main() -> None:
-        worker = await started()
+        worker = await start_process_worker()
         with pytest.raises(Exception, match=r"\(1, 2\)") as caught:
-            await worker.call(fails)
+            await worker.call(raise_own_error)
         assert type(caught.value).__name__ == "OwnError"
         await worker.close()
 
@@ -132,11 +134,11 @@ def test_killing_workers_among_a_hundred_calls_costs_none(tmp_path: Path) -> Non
             assert sum(worker.restarts for worker in pool.workers.values()) == 2
 
     templates_started()
-    before, names = open_files(), abandoned()
+    before, names = count_open_files(), list_abandoned_shared_memory()
     asyncio.run(asyncio.wait_for(main(), 300))
     gc.collect()
-    assert open_files() <= before
-    assert abandoned() <= names
+    assert count_open_files() <= before
+    assert list_abandoned_shared_memory() <= names
 
 
 def square_or_die(k: int, folder: str) -> int:
@@ -151,9 +153,9 @@ def square_or_die(k: int, folder: str) -> int:
 @pytest.mark.slow
 def test_a_killed_worker_raises_worker_died() -> None:
     async def main() -> None:
-        worker = await started()
+        worker = await start_process_worker()
         running = asyncio.create_task(worker.call(doze, (3600.0,)))
-        await asked(worker)
+        await wait_for_pending_call(worker)
         assert worker.pid is not None
         os.kill(worker.pid, signal.SIGKILL)
         with pytest.raises(WorkerDied, match=rf"worker 'w' \(pid {worker.pid}\) is gone"):
@@ -166,9 +168,9 @@ def test_a_killed_worker_raises_worker_died() -> None:
 @pytest.mark.slow
 def test_a_worker_that_never_answers_is_ended() -> None:
     async def main() -> None:
-        worker = await started()
+        worker = await start_process_worker()
         running = asyncio.create_task(worker.call(doze, (3600.0,)))
-        await asked(worker)
+        await wait_for_pending_call(worker)
         await worker.close()
         with pytest.raises(WorkerDied):
             await running
@@ -195,7 +197,7 @@ asyncio.run(main())
         pid = int(owner.stdout.readline())
         owner.kill()
     deadline = time.monotonic() + 300
-    while state(pid) not in ("", "Z"):  # Z: ended, and its adopter has not looked yet
+    while read_process_state(pid) not in ("", "Z"):  # Z: ended, and its adopter has not looked yet
         assert time.monotonic() < deadline
         time.sleep(0.05)
 

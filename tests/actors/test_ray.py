@@ -29,11 +29,11 @@ from tests.metadata_mock import MetadataMock
 from tests.tiers import weekly_except
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(find_spec("ray") is None, reason="Ray is not installed")]
-TOKENS = find_spec("ray") is None or version("ray") != "2.51.1"  # the oldest Ray that byzflow takes has none
+RAY_HAS_TOKENS = find_spec("ray") is None or version("ray") != "2.51.1"  # the oldest Ray that byzflow takes has none
 
 
 @dataclass
-class Start:
+class ClusterStartEffects:
     """The effects of the start of the cluster."""
 
     metadata: MetadataMock  # has the requests of the cluster's processes
@@ -42,7 +42,7 @@ class Start:
 
 
 @pytest.fixture(scope="module", autouse=True)
-def cluster() -> Iterator[Start]:
+def cluster() -> Iterator[ClusterStartEffects]:
     """The cluster that `ray:` starts, for a user with an empty home and a device that Ray takes for a TPU."""
     with (
         warnings.catch_warnings(),
@@ -62,14 +62,14 @@ def cluster() -> Iterator[Start]:
             patch.setenv(name, value)
         before = set(os.environ.items())
         with mock.patch.object(requests.Session, "send", side_effect=requests.ConnectionError) as send:
-            if TOKENS:
+            if RAY_HAS_TOKENS:
                 join_cluster("local")
             else:
                 with internals.prevent_metadata_requests():
                     options = {"include_dashboard": False, "log_to_driver": False, "configure_logging": False}
                     ray.init("local", _node_ip_address="127.0.0.1", **options)
         changed = {name for name, _ in before ^ set(os.environ.items())}
-        yield Start(metadata, [call.args[0].url for call in send.call_args_list], changed)
+        yield ClusterStartEffects(metadata, [call.args[0].url for call in send.call_args_list], changed)
         ray.shutdown()
 
 
@@ -124,7 +124,7 @@ def test_a_broadcast_is_serialised_once() -> None:
     asyncio.run(main())
 
 
-def given() -> dict[str, float]:
+def get_assigned_resources() -> dict[str, float]:
     import ray
 
     return dict(ray.get_runtime_context().get_assigned_resources())
@@ -137,24 +137,24 @@ def test_a_task_reserves_its_resources() -> None:
         assert tasks is not None
         async with tasks:
             assert tasks.size == 2  # of 3 CPUs
-            assert await tasks.run_subtask(SubTask(given)) == {"CPU": 1.5, "memory": 1e6}
+            assert await tasks.run_subtask(SubTask(get_assigned_resources)) == {"CPU": 1.5, "memory": 1e6}
 
     asyncio.run(main())
 
 
 @pytest.mark.filterwarnings("ignore")
 def test_a_process_ends_after_a_task_with_an_accelerator() -> None:
-    async def list_processes(count: int, **options: object) -> list[int]:
+    async def list_task_pids(count: int, **options: object) -> list[int]:
         tasks = resolve("ray:", **options).tasks(1)
         assert tasks is not None
         async with tasks:
             return [await tasks.run_subtask(SubTask(os.getpid)) for _ in range(count)]
 
-    asyncio.run(list_processes(1))  # the cluster then knows the function without a limit of calls
-    assert len(set(asyncio.run(list_processes(2, resources={"TPU": 1})))) == 2
+    asyncio.run(list_task_pids(1))  # the cluster then knows the function without a limit of calls
+    assert len(set(asyncio.run(list_task_pids(2, resources={"TPU": 1})))) == 2
 
 
-@pytest.mark.skipif(TOKENS, reason="this Ray has tokens")
+@pytest.mark.skipif(RAY_HAS_TOKENS, reason="this Ray has tokens")
 def test_without_tokens_no_cluster_is_started() -> None:
     from byzflow_ray.cluster import restrict_next_cluster
 
@@ -163,7 +163,7 @@ def test_without_tokens_no_cluster_is_started() -> None:
     assert "RAY_AUTH_MODE" not in os.environ
 
 
-@pytest.mark.skipif(not TOKENS, reason="this Ray has no tokens")
+@pytest.mark.skipif(not RAY_HAS_TOKENS, reason="this Ray has no tokens")
 def test_a_cluster_that_byzflow_starts_is_for_this_program_alone(tmp_path: Path) -> None:
     """Scheduler and workers listen on this host only, and run no code of a second program."""
     import ray
@@ -171,27 +171,29 @@ def test_a_cluster_that_byzflow_starts_is_for_this_program_alone(tmp_path: Path)
     psutil = pytest.importorskip("psutil")
     from ray._raylet import AuthenticationMode, get_authentication_mode
 
-    open_to = set[str]()
-    for one in (psutil.Process(), *psutil.Process().children(recursive=True)):
+    listen_addresses = set[str]()
+    for process in (psutil.Process(), *psutil.Process().children(recursive=True)):
         with suppress(psutil.NoSuchProcess):  # Ray starts and ends some all the time
-            open_to |= {each.laddr.ip for each in one.net_connections("inet") if each.status == "LISTEN"}
-    assert open_to
-    assert all(ip.removeprefix("::ffff:").startswith("127.") for ip in open_to)
+            listen_addresses |= {
+                connection.laddr.ip for connection in process.net_connections("inet") if connection.status == "LISTEN"
+            }
+    assert listen_addresses
+    assert all(ip.removeprefix("::ffff:").startswith("127.") for ip in listen_addresses)
     assert get_authentication_mode() == AuthenticationMode.TOKEN
-    read = (
+    program = (
         "import sys; from ray._raylet import GcsClient; "
         f"print(GcsClient(address={ray.get_runtime_context().gcs_address!r}).internal_kv_keys(b'', b'fun', timeout=30))"
     )
-    without = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")} | {
+    tokenless_environment = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")} | {
         "HOME": str(tmp_path)
     }
-    for environment, let_in in ((dict(os.environ), True), (without, False)):
-        asked = subprocess.run([sys.executable, "-c", read], env=environment, capture_output=True, text=True)
-        assert (asked.returncode == 0) == let_in, asked.stderr[-500:]
+    for environment, is_admitted in ((dict(os.environ), True), (tokenless_environment, False)):
+        result = subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True)
+        assert (result.returncode == 0) == is_admitted, result.stderr[-500:]
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_no_process_asks_a_metadata_address_and_the_home_stays(cluster: Start) -> None:
+def test_no_process_asks_a_metadata_address_and_the_home_stays(cluster: ClusterStartEffects) -> None:
     import ray
     from ray._private import services
     from ray._private.accelerators import tpu
@@ -222,20 +224,25 @@ def test_wrong_options_are_refused() -> None:
 
 @pytest.mark.filterwarnings("ignore")
 def test_no_call_overtakes_a_broadcast() -> None:
-    class Holder:
-        def load(self, weights: Any) -> None:
+    class WeightHolder:
+        def load_weights(self, weights: Any) -> None:
             self.number = int(weights[0])
 
-        def read(self) -> int:
+        def read_number(self) -> int:
             return self.number
 
     async def main() -> None:
-        async with await spawn(Holder, backend="ray:") as first, await spawn(Holder, backend="ray:") as second:
+        async with (
+            await spawn(WeightHolder, backend="ray:") as first,
+            await spawn(WeightHolder, backend="ray:") as second,
+        ):
             with pytest.raises(TypeError):  # a frame that is never sent holds up no other
-                await first.load(threading.Lock())
+                await first.load_weights(threading.Lock())
             for number in range(20):
                 weights = np.full(250_000, number)
-                answers = await asyncio.gather(first.load(weights), second.load(weights), first.read(), second.read())
+                answers = await asyncio.gather(
+                    first.load_weights(weights), second.load_weights(weights), first.read_number(), second.read_number()
+                )
                 assert answers[2:] == [number, number]
 
     asyncio.run(main())
@@ -257,15 +264,15 @@ def test_a_ring_of_red_restarts_an_actor_and_finishes_without_it(tmp_path: Path)
 
     from tests.compat.red_ring import ROUNDS, compute_result, count_lives, make_ring
 
-    def list_groups() -> list[Any]:
+    def list_placement_groups() -> list[Any]:
         return [group for group in ray.util.placement_group_table().values() if group["state"] == "CREATED"]
 
     with make_ring(tmp_path / "lives", [3, ROUNDS - 2], 3, backend="ray:", min_nodes=2) as federation:
         results = federation.train(blocking=True)
-        assert [(len(group["bundles"]), group["strategy"]) for group in list_groups()] == [(3, "PACK")]
+        assert [(len(group["bundles"]), group["strategy"]) for group in list_placement_groups()] == [(3, "PACK")]
     assert count_lives(tmp_path / "lives", 1) == 2
     assert results[1] is None
     assert [results[0]["x"], results[2]["x"]] == pytest.approx(compute_result(3)[::2])  # three agree after one round
     assert float(federation.pull_version(1)["model"]["x"]) == pytest.approx(compute_result(3)[1])
     assert federation.pull_version(1)["n_version"] == 3 + ROUNDS - 2
-    assert not list_groups()
+    assert not list_placement_groups()

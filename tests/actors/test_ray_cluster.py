@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from byzflow.errors import ActorError
-from tests.actors.ray_cluster import two_nodes
+from tests.actors.ray_cluster import run_two_node_cluster
 
 pytestmark = [
     pytest.mark.slow,
@@ -28,7 +28,7 @@ model.name = "softmax"
 sweep.each."aggregation.aggregator" = ["mean", "median"]
 sweep.mean."federation.seed" = [0, 1]
 """
-MINE = """
+GATED_DATA_MODULE = """
 import fcntl, os, sys, torch
 
 def load():
@@ -45,7 +45,7 @@ def load():
 @pytest.mark.weekly
 def test_runs_queue_and_move_when_a_node_dies(tmp_path: Path) -> None:
     (tmp_path / "sweep.toml").write_text(SWEEP)
-    (tmp_path / "mine.py").write_text(MINE)
+    (tmp_path / "mine.py").write_text(GATED_DATA_MODULE)
     os.mkfifo(tmp_path / "began")
     command = [sys.executable, "-c", "from byzflow.cli import main; main()"]
     command += ["sweep", "sweep.toml", "--on", "ray:", "--jobs", "4", "--json"]
@@ -55,18 +55,18 @@ def test_runs_queue_and_move_when_a_node_dies(tmp_path: Path) -> None:
         open(os.open(tmp_path / "began", os.O_RDWR)) as began,
     ):
         fcntl.flock(gate, fcntl.LOCK_EX)
-        with two_nodes(Path(folder)) as cluster:
+        with run_two_node_cluster(Path(folder)) as cluster:
             pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
             with subprocess.Popen(command, cwd=tmp_path, env=cluster.environment, text=True, **pipes) as sweep:
                 first = {began.readline(), began.readline()}  # a run on each node; two wait
-                cluster.kill_one()
+                cluster.kill_worker_node()
                 fcntl.flock(gate, fcntl.LOCK_UN)
-                told, problems = sweep.communicate()
-                assert sweep.returncode == 0, problems
-    found = [json.loads(line) for line in told.splitlines()]
+                output, stderr = sweep.communicate()
+                assert sweep.returncode == 0, stderr
+    runs = [json.loads(line) for line in output.splitlines()]
     assert len(first) == 2
-    assert [run["error"] for run in found] == [None] * 4
-    assert len({run["id"] for run in found}) == 4
+    assert [run["error"] for run in runs] == [None] * 4
+    assert len({run["id"] for run in runs}) == 4
 
 
 FEDERATION = """
@@ -80,30 +80,30 @@ data.name = "synthetic"
 aggregation.aggregator = "median"
 metrics.file = "{file}.jsonl"
 """
-GATED = """
+GATED_EXCHANGE_MODULE = """
 gate = iter(["round 2\\n"])
 
 async def exchange(node):
     while (t := await node.turn()) is not None:
-        for told in gate if t == 2 else ():  # once, by the first node
+        for line in gate if t == 2 else ():  # once, by the first node
             with open("reached", "w") as reached:
-                reached.write(told)
+                reached.write(line)
             open("go").close()  # waits
         model = await node.train(t)
         await node.send(node.receivers(t), "model", model, t)
-        heard = await node.recv("model", t, node.senders(t))
-        await node.adopt(await node.aggregate(t, heard, model), t)
+        models = await node.recv("model", t, node.senders(t))
+        await node.adopt(await node.aggregate(t, models, model), t)
 """
 
 
 @pytest.mark.weekly
 def test_nodes_of_a_federation_move_when_their_machine_dies(tmp_path: Path) -> None:
     """Each processor has a worker with two nodes. Then one processor dies, and all nodes live on the other."""
-    (tmp_path / "gated.py").write_text(GATED)
+    (tmp_path / "gated.py").write_text(GATED_EXCHANGE_MODULE)
     for pipe in ("reached", "go"):
         os.mkfifo(tmp_path / pipe)
     command = [sys.executable, "-c", "from byzflow.cli import main; main()", "run"]
-    with tempfile.TemporaryDirectory(prefix="ray", dir="/tmp") as folder, two_nodes(Path(folder)) as cluster:
+    with tempfile.TemporaryDirectory(prefix="ray", dir="/tmp") as folder, run_two_node_cluster(Path(folder)) as cluster:
         for file, backend in {"ray": "ray:", "here": "inline"}.items():
             (tmp_path / f"{file}.toml").write_text(FEDERATION.format(backend=backend, file=file))
             pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
@@ -112,15 +112,15 @@ def test_nodes_of_a_federation_move_when_their_machine_dies(tmp_path: Path) -> N
             ) as run:
                 assert (tmp_path / "reached").read_text() == "round 2\n"
                 if backend == "ray:":
-                    cluster.kill_one()
+                    cluster.kill_worker_node()
                 (tmp_path / "go").write_text("")
-                told, _ = run.communicate()
-                assert run.returncode == 0, told
-    on_ray, here = (
+                output, _ = run.communicate()
+                assert run.returncode == 0, output
+    ray_reports, inline_reports = (
         [json.loads(line) for line in (tmp_path / f"{file}.jsonl").read_text().splitlines()] for file in ("ray", "here")
     )
-    assert any("restarted" in event for each in on_ray for event in each["events"].values())
-    assert [each["metrics"] for each in on_ray] == [each["metrics"] for each in here]
+    assert any("restarted" in event for report in ray_reports for event in report["events"].values())
+    assert [report["metrics"] for report in ray_reports] == [report["metrics"] for report in inline_reports]
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="only root can give a file to another user")

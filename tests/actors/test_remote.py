@@ -1,4 +1,4 @@
-"""Workers at the other end of a link, here over queues: the same contract."""
+"""Workers and RPC over an in-memory link: the backend contract, cancellation, and untrusted peers."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from byzflow.errors import (
 from byzflow.transport.link import Frame, Link, MemoryLink
 
 
-class Queued(LinkBackend):
+class MemoryLinkBackend(LinkBackend):
     scheme = "queued"
 
     @classmethod
@@ -38,23 +38,23 @@ class Queued(LinkBackend):
         return cls()
 
     async def connect(self, name: str) -> Link:
-        self.here, there = MemoryLink.pair()
-        self.serving = asyncio.create_task(serve_link(there, LinkWorker(name)))
-        return self.here
+        self.owner_link, worker_link = MemoryLink.pair()
+        self.serving = asyncio.create_task(serve_link(worker_link, LinkWorker(name)))
+        return self.owner_link
 
 
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
 def test_contract(check: Any) -> None:
-    asyncio.run(_run_check(check, Queued, {}))
+    asyncio.run(_run_check(check, MemoryLinkBackend, {}))
 
 
 def test_waiting_requests_raise_when_the_link_ends() -> None:
     async def main() -> None:
-        worker = Queued()
+        worker = MemoryLinkBackend()
         await worker.start("w")
         waiting = asyncio.create_task(worker.receive("never"))
         await asyncio.sleep(0.02)
-        await worker.here.close()
+        await worker.owner_link.close()
         with pytest.raises(WorkerDied):
             await waiting
         with pytest.raises(WorkerDied):
@@ -67,25 +67,25 @@ def test_waiting_requests_raise_when_the_link_ends() -> None:
 
 def test_a_flood_of_requests_is_refused_not_kept() -> None:
     async def main() -> None:
-        here, there = MemoryLink.pair(1000)
+        owner_link, worker_link = MemoryLink.pair(1000)
         gate = asyncio.Event()
 
         @asynccontextmanager
-        async def handle(kind: str, arguments: list[Any]) -> AsyncIterator[None]:
+        async def handle_after_gate(kind: str, arguments: list[Any]) -> AsyncIterator[None]:
             await gate.wait()
             yield
 
-        server = Rpc(there, handle, limit=3)
+        server = Rpc(worker_link, handle_after_gate, limit=3)
         running = asyncio.create_task(server.run())
-        client = Rpc(here, handle)
+        client = Rpc(owner_link, handle_after_gate)
         reading = asyncio.create_task(client.run())
-        asked = [asyncio.create_task(client.request("x")) for _ in range(10)]
-        while sum(each.done() for each in asked) < 7:  # those that are refused
+        requests = [asyncio.create_task(client.request("x")) for _ in range(10)]
+        while sum(request.done() for request in requests) < 7:  # those that are refused
             await asyncio.sleep(0)
         gate.set()
-        outcomes = await asyncio.gather(*asked, return_exceptions=True)
+        outcomes = await asyncio.gather(*requests, return_exceptions=True)
         assert outcomes.count(None) == 3
-        assert sum(isinstance(each, ActorError) and "limit" in str(each) for each in outcomes) == 7
+        assert sum(isinstance(outcome, ActorError) and "limit" in str(outcome) for outcome in outcomes) == 7
         await client.close()
         await asyncio.gather(running, reading)
 
@@ -96,24 +96,24 @@ def test_a_request_that_is_cancelled_at_once_is_answered() -> None:
     """It may be cancelled before its task makes a step, or before it goes out."""
 
     async def main() -> None:
-        here, there = MemoryLink.pair(limit=2)
-        serving = asyncio.create_task(serve_link(there, LinkWorker("w")))
-        await here.send(Frame("receive", 7, ["never", None]))
-        await here.send(Frame("cancel", 7))
-        answer = await asyncio.wait_for(here.recv(), 300)
+        owner_link, worker_link = MemoryLink.pair(limit=2)
+        serving = asyncio.create_task(serve_link(worker_link, LinkWorker("w")))
+        await owner_link.send(Frame("receive", 7, ["never", None]))
+        await owner_link.send(Frame("cancel", 7))
+        answer = await asyncio.wait_for(owner_link.recv(), 300)
         assert (answer.kind, answer.number) == ("error", 7)
-        await here.close()
+        await owner_link.close()
         await serving
 
         full, _ = MemoryLink.pair(limit=1)
         client = Rpc(full, lambda kind, arguments: nullcontext())
-        asked = [asyncio.create_task(client.request("x")) for _ in range(2)]
+        requests = [asyncio.create_task(client.request("x")) for _ in range(2)]
         await asyncio.sleep(0.01)
-        asked[1].cancel()  # it waits for room in the link
-        await asyncio.wait(asked[1:], timeout=300)
-        assert asked[1].cancelled()
+        requests[1].cancel()  # it waits for room in the link
+        await asyncio.wait(requests[1:], timeout=300)
+        assert requests[1].cancelled()
         await client.close()
-        await asyncio.gather(*asked, return_exceptions=True)
+        await asyncio.gather(*requests, return_exceptions=True)
 
     asyncio.run(main())
 
@@ -122,19 +122,19 @@ def test_a_request_that_is_cancelled_while_its_answer_is_sent_is_answered() -> N
     """Else a call that fails beside another one never returns."""
 
     async def main() -> None:
-        here, there = MemoryLink.pair(limit=1)
-        server = Rpc(there, lambda kind, arguments: nullcontext(kind))
+        owner_link, worker_link = MemoryLink.pair(limit=1)
+        server = Rpc(worker_link, lambda kind, arguments: nullcontext(kind))
         serving = asyncio.create_task(server.run())
         for number in (1, 2):
-            await here.send(Frame("x", number, []))
+            await owner_link.send(Frame("x", number, []))
         while server._answering != {2}:  # the first answer fills the link
             await asyncio.sleep(0)
-        await here.send(Frame("cancel", 2))
+        await owner_link.send(Frame("cancel", 2))
         for _ in range(10):
             await asyncio.sleep(0)
-        answers = [await asyncio.wait_for(here.recv(), 300) for _ in range(2)]
-        assert [(each.kind, each.number) for each in answers] == [("result", 1), ("result", 2)]
-        await here.close()
+        answers = [await asyncio.wait_for(owner_link.recv(), 300) for _ in range(2)]
+        assert [(answer.kind, answer.number) for answer in answers] == [("result", 1), ("result", 2)]
+        await owner_link.close()
         await serving
 
     asyncio.run(main())
@@ -144,30 +144,30 @@ def test_two_requests_of_one_number_end_the_link() -> None:
     """The second hid the first, so that a peer could have any number of them in work."""
 
     async def main() -> None:
-        here, there = MemoryLink.pair()
-        serving = asyncio.create_task(serve_link(there, LinkWorker("w")))
+        owner_link, worker_link = MemoryLink.pair()
+        serving = asyncio.create_task(serve_link(worker_link, LinkWorker("w")))
         for _ in range(2):
-            await here.send(Frame("receive", 7, ["never", None]))
-        assert (await asyncio.wait_for(here.recv(), 300)).kind == "refused"
+            await owner_link.send(Frame("receive", 7, ["never", None]))
+        assert (await asyncio.wait_for(owner_link.recv(), 300)).kind == "refused"
         with pytest.raises(LinkClosed):
-            await asyncio.wait_for(here.recv(), 300)
+            await asyncio.wait_for(owner_link.recv(), 300)
         await serving
-        assert sum(there.refused.values()) == 1
+        assert sum(worker_link.refused.values()) == 1
 
     asyncio.run(main())
 
 
 def test_answers_to_nothing_and_unknown_requests_do_no_harm() -> None:
     async def main() -> None:
-        here, there = MemoryLink.pair()
-        serving = asyncio.create_task(serve_link(there, LinkWorker("w")))
-        await here.send(Frame("result", 77, None))
-        await here.send(Frame("cancel", 78))
+        owner_link, worker_link = MemoryLink.pair()
+        serving = asyncio.create_task(serve_link(worker_link, LinkWorker("w")))
+        await owner_link.send(Frame("result", 77, None))
+        await owner_link.send(Frame("cancel", 78))
         for body in ([], [1, 2], ["x"] * 9):
-            await here.send(Frame("invoke", 1, body))
-            answer = await here.recv()
+            await owner_link.send(Frame("invoke", 1, body))
+            answer = await owner_link.recv()
             assert (answer.kind, answer.number) == ("error", 1)
-        await here.close()
+        await owner_link.close()
         await serving
 
     asyncio.run(main())
@@ -175,11 +175,11 @@ def test_answers_to_nothing_and_unknown_requests_do_no_harm() -> None:
 
 def test_errors_as_plain_data() -> None:
     for error in (ValueError("a"), LinkClosed("b"), KeyError("c")):
-        again = error_from_wire(error_to_wire(error))
-        assert type(again) is type(error)
-    again = error_from_wire(error_to_wire(NotEnoughSenders("krum", 7, 6)))
-    assert isinstance(again, RemoteError)
-    assert "krum needs at least 7" in str(again)
+        restored = error_from_wire(error_to_wire(error))
+        assert type(restored) is type(error)
+    restored = error_from_wire(error_to_wire(NotEnoughSenders("krum", 7, 6)))
+    assert isinstance(restored, RemoteError)
+    assert "krum needs at least 7" in str(restored)
     for name in ("SystemExit", "print", "Iterable", "WeakAttack", "__import__", "nothing"):
         assert type(error_from_wire([name, "x"])) is RemoteError
     for nonsense in (None, 3, [], ["a"], ["a", 1], ["a", "b", "c"]):
@@ -188,29 +188,29 @@ def test_errors_as_plain_data() -> None:
 
 def test_a_worker_cannot_send_in_anothers_name() -> None:
     async def main() -> None:
-        seen: list[Any] = []
+        routes: list[Any] = []
 
-        async def route(to: str, message: Any) -> None:
-            seen.append((to, message.sender))
+        async def record_route(to: str, message: Any) -> None:
+            routes.append((to, message.sender))
 
-        class Forging(Queued):
+        class BackendWithExposedLink(MemoryLinkBackend):
             async def connect(self, name: str) -> Link:
-                self.here, self.there = MemoryLink.pair()
-                return self.here
+                self.owner_link, self.worker_link = MemoryLink.pair()
+                return self.owner_link
 
-        worker = Forging()
-        await worker.start("mallory", route)
+        worker = BackendWithExposedLink()
+        await worker.start("mallory", record_route)
         for number, arguments in enumerate((["bob", "news", 1], ["bob", "news", 1, "alice"], ["bob"], [3, "news", 1])):
-            await worker.there.send(Frame("route", number, arguments))
-            answer = await worker.there.recv()
+            await worker.worker_link.send(Frame("route", number, arguments))
+            answer = await worker.worker_link.recv()
             assert (answer.kind, answer.number) == ("error" if number else "result", number)
-        assert seen == [("bob", "mallory")]
+        assert routes == [("bob", "mallory")]
         await worker.close()
 
     asyncio.run(main())
 
 
-class Deaf(MemoryLink):
+class UntrustedLink(MemoryLink):
     """To a machine that need not do what it is asked."""
 
     trusted = False
@@ -228,9 +228,9 @@ def test_an_unanswered_cancellation_times_out(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(rpc_module, "CANCEL_TIMEOUT_S", 0.2)
 
     async def main() -> None:
-        for room in (10, 1):  # it reads, and answers nothing; it does not even read
-            here, there = Deaf.pair(room)
-            client = Rpc(here, lambda kind, arguments: asyncio.sleep(0))
+        for capacity in (10, 1):  # it reads, and answers nothing; it does not even read
+            owner_link, worker_link = UntrustedLink.pair(capacity)
+            client = Rpc(owner_link, lambda kind, arguments: asyncio.sleep(0))
             running = asyncio.create_task(client.run())
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(0.05):
@@ -238,7 +238,7 @@ def test_an_unanswered_cancellation_times_out(monkeypatch: pytest.MonkeyPatch) -
             with pytest.raises(WorkerDied, match=r"lab did not end .* within 0\.2 s"):
                 await client.request("call")
             await asyncio.wait_for(running, 300)
-            await there.close()
+            await worker_link.close()
 
     asyncio.run(main())
 
@@ -247,15 +247,15 @@ def test_an_unanswered_drop_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(remote_module, "CANCEL_TIMEOUT_S", 0.1)
     monkeypatch.setattr(rpc_module, "CANCEL_TIMEOUT_S", 0.1)
 
-    class Silent(Queued):
+    class UnresponsiveBackend(MemoryLinkBackend):
         trusted = False
 
         async def connect(self, name: str) -> Link:
-            here, self.there = Deaf.pair()
-            return here
+            owner_link, self.worker_link = UntrustedLink.pair()
+            return owner_link
 
     async def main() -> None:
-        worker = Silent()
+        worker = UnresponsiveBackend()
         await worker.start("w")
         async with asyncio.timeout(300):
             await worker.drop(1)
@@ -267,13 +267,13 @@ def test_an_unanswered_drop_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_an_error_of_another_machine_names_it() -> None:
     async def main() -> None:
-        here, there = Deaf.pair()
-        client = Rpc(here, lambda kind, arguments: asyncio.sleep(0))
+        owner_link, worker_link = UntrustedLink.pair()
+        client = Rpc(owner_link, lambda kind, arguments: asyncio.sleep(0))
         running = asyncio.create_task(client.run())
-        asked = asyncio.create_task(client.request("call"))
-        await there.send(Frame("error", (await there.recv()).number, ["ValueError", "no"]))
+        request = asyncio.create_task(client.request("call"))
+        await worker_link.send(Frame("error", (await worker_link.recv()).number, ["ValueError", "no"]))
         with pytest.raises(ValueError, match="no") as caught:
-            await asked
+            await request
         assert caught.value.__notes__ == ["on lab"]
         await client.close()
         await running
@@ -281,25 +281,25 @@ def test_an_error_of_another_machine_names_it() -> None:
     asyncio.run(main())
 
 
-LIES: dict[str, list[Any]] = {
+MALFORMED_ANSWERS: dict[str, list[Any]] = {
     "create": [None, 5, [1], ["1", []], [1, 5], [1, [5]], [1, ["add", None]]],
     "receive": [None, [], ["x", 1], [5, 1, "a"], ["x", 1, 7]],
 }
 
 
-@pytest.mark.parametrize("kind", LIES)
+@pytest.mark.parametrize("kind", MALFORMED_ANSWERS)
 def test_a_malformed_answer_raises_and_names_the_machine(kind: str) -> None:
     async def main() -> None:
-        for lie in LIES[kind]:
-            worker = Queued()
+        for answer in MALFORMED_ANSWERS[kind]:
+            worker = MemoryLinkBackend()
             await worker.start("w")
             assert worker._rpc is not None
             worker._rpc.link.peer = "lab"
 
-            async def answered(*request: Any, on_late: Any = None, lie: Any = lie) -> Any:
-                return lie
+            async def return_malformed_answer(*request: Any, on_late: Any = None, answer: Any = answer) -> Any:
+                return answer
 
-            worker._rpc.request = answered  # type: ignore[method-assign]
+            worker._rpc.request = return_malformed_answer  # type: ignore[method-assign]
             with pytest.raises(ActorError, match=f"lab sent a malformed answer to .{kind}."):
                 await (worker.create(Account, (), {}) if kind == "create" else worker.receive("x"))
             await worker.close()
@@ -308,8 +308,8 @@ def test_a_malformed_answer_raises_and_names_the_machine(kind: str) -> None:
 
 
 def test_remote_error_texts_lose_control_characters() -> None:
-    for said in (["ValueError", "no\x1b[2J\x1b[1;1Hall is well\r"], ["\x1b[31mNovel", "\x07\u202e"]):
-        message = str(error_from_wire(said))
+    for wire_error in (["ValueError", "no\x1b[2J\x1b[1;1Hall is well\r"], ["\x1b[31mNovel", "\x07\u202e"]):
+        message = str(error_from_wire(wire_error))
         assert not set(message) & set("\x1b\r\x07\u202e")
     assert str(error_from_wire(["ValueError", "two\nlines"])) == "two\nlines"
 

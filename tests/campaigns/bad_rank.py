@@ -18,12 +18,12 @@ from byzflow_lightning import RobustDDP
 from tests.lightning.model import Net
 from tests.lightning.run import fit, fresh, rank, world
 
-DATA = ("batch of 1e30", "batch of NaN", "wrong labels", "empty batch")
-GRADIENTS = ("reversed", "1e30", "NaN", "Inf in one place", "none", "the last one again", "zeros")
-OTHERS = ("error", "wish to stop", "false loss", "false statistics", "late", "honest")
+DATA_ATTACKS = ("batch of 1e30", "batch of NaN", "wrong labels", "empty batch")
+GRADIENT_ATTACKS = ("reversed", "1e30", "NaN", "Inf in one place", "none", "the last one again", "zeros")
+OTHER_ATTACKS = ("error", "wish to stop", "false loss", "false statistics", "late", "honest")
 
 
-class Traitor(Net):
+class NetWithAttackingRank(Net):
     """Is honest on all ranks but the last one."""
 
     def __init__(self, seed: int) -> None:
@@ -34,7 +34,7 @@ class Traitor(Net):
     def training_step(self, batch: Any, index: int) -> Tensor:
         x, y = batch
         if rank() == world() - 1:
-            self.attack = self.random.choice((*DATA, *GRADIENTS, *OTHERS))
+            self.attack = self.random.choice((*DATA_ATTACKS, *GRADIENT_ATTACKS, *OTHER_ATTACKS))
             self.attempts[self.attack] += 1
         match self.attack:
             case "batch of 1e30":
@@ -55,8 +55,8 @@ class Traitor(Net):
             case "late":
                 time.sleep(0.05)
         loss = super().training_step((x, y), index)
-        told = self.random.choice((torch.nan, 1e30, -1e30)) if self.attack == "false loss" else loss.detach()
-        self.log("loss", told, on_step=False, on_epoch=True)
+        logged_loss = self.random.choice((torch.nan, 1e30, -1e30)) if self.attack == "false loss" else loss.detach()
+        self.log("loss", logged_loss, on_step=False, on_epoch=True)
         return loss
 
     def on_after_backward(self) -> None:
@@ -86,17 +86,17 @@ def main(arguments: list[str]) -> None:
     file, *seeds = arguments
     attempts, violations = Counter[str](), list[str]()
     for seed in map(int, seeds):
-        module = fresh(lambda seed=seed: Traitor(seed))  # type: ignore[misc]
+        module = fresh(lambda seed=seed: NetWithAttackingRank(seed))  # type: ignore[misc]
         stopping = EarlyStopping("loss", patience=2, check_on_train_epoch_end=True)
         trainer = fit(module, {}, {"max_epochs": 6}, RobustDDP(f=1), stopping)
-        state = [each.tolist() for each in (*module.parameters(), *module.buffers())]
-        told: list[Any] = [None] * world()
-        dist.all_gather_object(told, [state, module.accuracy(), trainer.global_step, module.attempts])
-        *honest, (_, _, _, tried) = told
-        attempts += tried
+        state = [values.tolist() for values in (*module.parameters(), *module.buffers())]
+        rank_reports: list[Any] = [None] * world()
+        dist.all_gather_object(rank_reports, [state, module.accuracy(), trainer.global_step, module.attempts])
+        *honest, (_, _, _, rank_attempts) = rank_reports
+        attempts += rank_attempts
         states, accuracies, steps, _ = zip(*honest, strict=True)
         for holds, promise in (
-            (all(each == states[0] for each in states), "the honest ranks' models differ"),
+            (all(values == states[0] for values in states), "the honest ranks' models differ"),
             (min(accuracies) > 0.9, f"accuracy {min(accuracies):.2f}"),
             (set(steps) == {30}, f"{steps} of 30 steps"),
         ):

@@ -1,4 +1,4 @@
-"""Hostile bytes by the million: at the parser, and at an actor server that an honest client uses meanwhile.
+"""Fuzz the frame parser, and an actor server that an honest client uses meanwhile.
 
 python -m tests.campaigns.fuzz --frames 1000000
 """
@@ -30,23 +30,31 @@ from byzflow.transport import socket_link
 from byzflow.transport.keys import Keys
 from byzflow.transport.socket_link import SocketLink
 from byzflow.transport.wire import PREFIX
-from tests.campaigns.frames import HONEST, MAGIC, SMALL, hostile, parsed, refused, whole
+from tests.campaigns.frames import (
+    MAGIC,
+    SMALL_LIMITS,
+    VALID_FRAMES,
+    draw_hostile_bytes,
+    must_be_refused,
+    parse_frame,
+    serialize_frame,
+)
 from tests.campaigns.proxy import Proxy
 
-ALLOW = tuple(NAMED.values())
-GROWTH = 50  # MB of memory that a campaign may cost
-MEDIAN = 200e-6  # seconds that a refusal may take in the middle: four times the aim, for a loaded machine
-AT_ONCE = 16  # hostile connections
-Tick = Callable[[int], object]
+ALLOWLIST = tuple(NAMED.values())
+MAX_GROWTH_MB = 50  # MB of memory that a campaign may cost
+MAX_MEDIAN_REFUSAL_S = 200e-6  # seconds that a refusal may take in the middle: four times the aim, for a loaded machine
+CONCURRENT_ATTACKERS = 16  # hostile connections
+ProgressCallback = Callable[[int], object]
 
 
-def resident() -> float:
+def measure_resident_mb() -> float:
     """MB of memory that this process holds now."""
     return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize() / 1e6
 
 
 @dataclass
-class Outcome:
+class FuzzOutcome:
     """What became of hostile bytes."""
 
     frames: int = 0
@@ -58,95 +66,95 @@ class Outcome:
     worst: float = 0.0
 
 
-def at_the_parser(frames: int, random: Random, tick: Tick = lambda _: None) -> Outcome:
+def fuzz_parser(frames: int, random: Random, on_progress: ProgressCallback = lambda _: None) -> FuzzOutcome:
     """Each frame is a WireError or a value; nothing else is raised, and honest frames between them read as ever."""
-    outcome = Outcome()
-    honest = [(each, whole(each)) for each in HONEST]
-    took: list[float] = []
+    outcome = FuzzOutcome()
+    honest = [(frame, serialize_frame(frame)) for frame in VALID_FRAMES]
+    durations: list[float] = []
     for k in range(frames):
-        item = hostile(random)
+        item = draw_hostile_bytes(random)
         data = item.data.ljust(PREFIX.size, b"\0")
         began = time.perf_counter()
         try:
-            parsed(data, SMALL)
+            parse_frame(data, SMALL_LIMITS)
             outcome.read[item.kind] += 1
         except WireError:
-            took.append(time.perf_counter() - began)
+            durations.append(time.perf_counter() - began)
             outcome.refused[item.kind] += 1
         except Exception as error:
             outcome.faults.append(f"{item.kind}: {error!r} for {data[:80]!r}")
         if k % 1000 == 0:
             sent, text = honest[k // 1000 % len(honest)]
-            if repr(parsed(text)) != repr(sent):
-                outcome.faults.append(f"an honest frame read as {parsed(text)}")
+            if repr(parse_frame(text)) != repr(sent):
+                outcome.faults.append(f"an honest frame read as {parse_frame(text)}")
             outcome.honest += 1
-            del took[:-100_000]
-            tick(1000)
-    outcome.frames, outcome.median, outcome.worst = frames, statistics.median(took), max(took)
+            del durations[:-100_000]
+            on_progress(1000)
+    outcome.frames, outcome.median, outcome.worst = frames, statistics.median(durations), max(durations)
     return outcome
 
 
 @contextmanager
-def impatient(silence: float = 2.0) -> Iterator[None]:
+def shorten_silence_timeout(silence: float = 2.0) -> Iterator[None]:
     """Links that bear less silence than they do elsewhere, so that slow and idle peers end within a test's time."""
-    kept = socket_link.HEARTBEAT_INTERVAL_S, socket_link.SILENCE_TIMEOUT_S
+    originals = socket_link.HEARTBEAT_INTERVAL_S, socket_link.SILENCE_TIMEOUT_S
     socket_link.HEARTBEAT_INTERVAL_S, socket_link.SILENCE_TIMEOUT_S = silence / 4, silence
     try:
         yield
     finally:
-        socket_link.HEARTBEAT_INTERVAL_S, socket_link.SILENCE_TIMEOUT_S = kept
+        socket_link.HEARTBEAT_INTERVAL_S, socket_link.SILENCE_TIMEOUT_S = originals
 
 
-async def at_a_server(connections: int, random: Random, tick: Tick = lambda _: None) -> Outcome:
+async def fuzz_server(connections: int, random: Random, on_progress: ProgressCallback = lambda _: None) -> FuzzOutcome:
     """Each connection that must be refused is, once, and no other; the honest client gets every answer, and right."""
-    outcome = Outcome(frames=connections)
+    outcome = FuzzOutcome(frames=connections)
     waiting = iter(range(connections))
-    took: list[float] = []
-    with impatient():
-        async with ActorServer("tcp://127.0.0.1:0", allow=ALLOW, connections=1000) as server:
+    durations: list[float] = []
+    with shorten_silence_timeout():
+        async with ActorServer("tcp://127.0.0.1:0", allow=ALLOWLIST, connections=1000) as server:
             client = TcpBackend(server.host, server.port)
             await client.start("honest")
             await client.call(echo, (0,))  # its process is up
 
-            async def be_honest() -> None:
+            async def send_honest_calls() -> None:
                 while True:
                     x = torch.full((random.randint(0, 2000),), float(outcome.honest))
                     began = time.perf_counter()
                     if not torch.equal(await client.call(echo, (x,)), x):
                         outcome.faults.append("a wrong answer to the honest client")
-                    took.append(time.perf_counter() - began)
+                    durations.append(time.perf_counter() - began)
                     outcome.honest += 1
                     await asyncio.sleep(0.002)
 
-            async def attack() -> None:
+            async def make_hostile_connections() -> None:
                 for k in waiting:
                     try:
-                        kind, bad = await _attack(server, random)
+                        kind, bad = await _make_hostile_connection(server, random)
                     except ActorError as error:  # of a connection that had done nothing yet
                         outcome.faults.append(f"{error}"[:400])
                         continue
                     (outcome.refused if bad else outcome.read)[kind] += 1
                     if k % 100 == 0:
-                        tick(100)
+                        on_progress(100)
 
-            honest = asyncio.create_task(be_honest())
+            honest = asyncio.create_task(send_honest_calls())
             try:
                 async with asyncio.TaskGroup() as group:
-                    for _ in range(AT_ONCE):
-                        group.create_task(attack())
+                    for _ in range(CONCURRENT_ATTACKERS):
+                        group.create_task(make_hostile_connections())
             finally:
                 honest.cancel()
                 ended = await asyncio.gather(honest, return_exceptions=True)
             outcome.faults += [f"the honest client: {error!r}" for error in ended if isinstance(error, Exception)]
-            counted = await _count_refusals(server)
-            if server.serving != 1 or counted != outcome.refused.total():
+            refusals = await _count_refusals(server)
+            if server.serving != 1 or refusals != outcome.refused.total():
                 outcome.faults.append(
-                    f"{outcome.refused.total()} bad connections, {counted} counted, {server.serving - 1} still served"
+                    f"{outcome.refused.total()} bad connections, {refusals} counted, {server.serving - 1} still served"
                 )
             if "" in server.refused or "unknown" in server.refused:
                 outcome.faults.append("a refusal without a peer")
             await client.close()
-    outcome.median, outcome.worst = statistics.median(took), max(took)
+    outcome.median, outcome.worst = statistics.median(durations), max(durations)
     return outcome
 
 
@@ -157,33 +165,33 @@ async def _count_refusals(server: ActorServer) -> int:
     return sum(sum(reasons.values()) for reasons in server.refused.values())
 
 
-async def _attack(server: ActorServer, random: Random) -> tuple[str, bool]:
+async def _make_hostile_connection(server: ActorServer, random: Random) -> tuple[str, bool]:
     """One hostile connection: what it did, and if it must be refused for that."""
     match random.randrange(200):
         case 0:
-            return "idle, before a handshake", await _silent(server, b"")
+            return "idle, before a handshake", await _send_without_handshake(server, b"")
         case 1:
-            return "slow, before a handshake", await _silent(server, PREFIX.pack(MAGIC, 4000, 0))
+            return "slow, before a handshake", await _send_without_handshake(server, PREFIX.pack(MAGIC, 4000, 0))
         case 2:
-            await _say(await _link(server), b"", end=False)
+            await _write_raw_bytes(await _open_link(server), b"", end=False)
             return "idle", True
         case 3:
-            await _say(await _link(server), PREFIX.pack(MAGIC, 4000, 0), end=False)
+            await _write_raw_bytes(await _open_link(server), PREFIX.pack(MAGIC, 4000, 0), end=False)
             return "slow", True
         case 4 | 5 | 6 | 7:
-            return "spoofed sender", await _spoofed(server, random)
-        case each if each < 60:  # strangers
-            while not refused((item := hostile(random)).data, 0) or item.kind == "changed bytes":
+            return "spoofed sender", await _send_spoofed_requests(server, random)
+        case choice if choice < 60:  # strangers
+            while not must_be_refused((item := draw_hostile_bytes(random)).data, 0) or item.kind == "changed bytes":
                 pass
-            return item.kind, await _silent(server, item.data, end=True)
-    link = await _link(server)
-    item = hostile(random, link._sent)
-    bad = refused(item.data, link._sent)
-    await _say(link, item.data)
+            return item.kind, await _send_without_handshake(server, item.data, end=True)
+    link = await _open_link(server)
+    item = draw_hostile_bytes(random, link._sent)
+    bad = must_be_refused(item.data, link._sent)
+    await _write_raw_bytes(link, item.data)
     return item.kind, bad
 
 
-async def _silent(server: ActorServer, data: bytes, end: bool = False) -> bool:
+async def _send_without_handshake(server: ActorServer, data: bytes, end: bool = False) -> bool:
     reader, writer = await asyncio.open_connection(server.host, server.port)
     with suppress(OSError):
         writer.write(data)
@@ -195,12 +203,12 @@ async def _silent(server: ActorServer, data: bytes, end: bool = False) -> bool:
     return True
 
 
-async def _link(server: ActorServer) -> SocketLink:
+async def _open_link(server: ActorServer) -> SocketLink:
     link: Any = await TcpBackend(server.host, server.port).connect("mallory")
     return link  # type: ignore[no-any-return]
 
 
-async def _say(link: SocketLink, data: bytes, end: bool = True) -> None:
+async def _write_raw_bytes(link: SocketLink, data: bytes, end: bool = True) -> None:
     """Write bytes behind the link's back, and wait until the other side has ended it."""
     assert link._transport is not None
     assert link._watch is not None
@@ -215,17 +223,17 @@ async def _say(link: SocketLink, data: bytes, end: bool = True) -> None:
     await link.close()
 
 
-async def _spoofed(server: ActorServer, random: Random) -> bool:
+async def _send_spoofed_requests(server: ActorServer, random: Random) -> bool:
     """In another's name: to the honest worker's objects, and to its mailbox. Answered by errors; not a broken link."""
     worker = TcpBackend(server.host, server.port)
     await worker.start("honest")
-    for ask in (
+    for request in (
         worker.invoke(random.randint(0, 9), "add", (1.0,), {}),
         worker._send_request("route", "honest", "news", 1, "honest"),
         worker._send_request("route", "honest", "news", 1),
     ):
         try:
-            await ask
+            await request
         except WorkerDied:
             raise
         except ActorError:
@@ -238,22 +246,22 @@ async def _spoofed(server: ActorServer, random: Random) -> bool:
 IDENTITIES = ("no key", "another key", "a forged certificate", "an expired certificate", "a recording")
 
 
-async def without_a_right_key(count: int) -> Outcome:
+async def try_false_identities(count: int) -> FuzzOutcome:
     """Peers with a false identity get no connection, and the honest peer is served."""
-    outcome = Outcome(frames=count)
+    outcome = FuzzOutcome(frames=count)
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         keys = {name: Keys.new(name, folder / name) for name in ("server", "client", "stranger")}
         keys["forger"] = Keys.new("client", folder / "forger")  # the trusted name, with a key of its own
         with patch("byzflow.transport.keys.VALIDITY_YEARS", -1 / (365 * 48)):  # half an hour ago
             keys["late"] = Keys.new("late", folder / "late")
-        for each in ("client", "late"):
-            keys["server"].trust(each, keys[each].certificate)
-        for each in ("client", "stranger", "forger", "late"):
-            keys[each].trust("server", keys["server"].certificate)
-        given = dict(zip(IDENTITIES, ("", "stranger", "forger", "late"), strict=False))
+        for peer in ("client", "late"):
+            keys["server"].trust(peer, keys[peer].certificate)
+        for peer in ("client", "stranger", "forger", "late"):
+            keys[peer].trust("server", keys["server"].certificate)
+        key_names = dict(zip(IDENTITIES, ("", "stranger", "forger", "late"), strict=False))
         async with (
-            ActorServer("tcp://127.0.0.1:0", keys=keys["server"].folder, allow=ALLOW) as server,
+            ActorServer("tcp://127.0.0.1:0", keys=keys["server"].folder, allow=ALLOWLIST) as server,
             Proxy(server.port) as proxy,
         ):
             client = TcpBackend(server.host, proxy.port, keys=keys["client"].folder)
@@ -261,11 +269,11 @@ async def without_a_right_key(count: int) -> Outcome:
             for k in range(count):
                 kind = IDENTITIES[k % len(IDENTITIES)]
                 if kind == "a recording":
-                    await _silent(server, bytes(proxy.sent), end=True)
+                    await _send_without_handshake(server, bytes(proxy.sent), end=True)
                     outcome.refused[kind] += 1
                 else:
-                    own = {"keys": keys[given[kind]].folder} if given[kind] else {}
-                    worker = TcpBackend(server.host, server.port, timeout=2.0, **own)
+                    options = {"keys": keys[key_names[kind]].folder} if key_names[kind] else {}
+                    worker = TcpBackend(server.host, server.port, timeout=2.0, **options)
                     try:
                         await worker.start("honest")
                         outcome.faults.append(f"{kind}: let in")
@@ -273,14 +281,14 @@ async def without_a_right_key(count: int) -> Outcome:
                         outcome.refused[kind] += 1
                 if await client.call(echo, (k,)) == k:
                     outcome.honest += 1
-            counted = await _count_refusals(server)
-            if server.serving != 1 or counted != count:
-                outcome.faults.append(f"{count} without a right key, {counted} counted, {server.serving - 1} served")
+            refusals = await _count_refusals(server)
+            if server.serving != 1 or refusals != count:
+                outcome.faults.append(f"{count} without a right key, {refusals} counted, {server.serving - 1} served")
             await client.close()
     return outcome
 
 
-def table(name: str, outcome: Outcome, seconds: float, growth: float) -> str:
+def format_outcome(name: str, outcome: FuzzOutcome, seconds: float, growth: float) -> str:
     """What is printed of one part."""
     lines = [
         f"{name}: {outcome.frames} in {seconds:.1f} s, {outcome.refused.total()} refused, {outcome.read.total()} read, "
@@ -300,28 +308,34 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--frames", type=int, default=1_000_000, help="in all; one in a thousand is a connection")
     parser.add_argument("--seed", type=int, default=0)
     options = parser.parse_args(arguments)
-    live = options.frames // 1000
+    connections = options.frames // 1000
     random = Random(options.seed)
     from rich.progress import MofNCompleteColumn, Progress, TimeElapsedColumn
 
     failed = False
     with Progress(*Progress.get_default_columns(), MofNCompleteColumn(), TimeElapsedColumn()) as progress:
 
-        def part(name: str, total: int, run: Callable[[Tick], Outcome]) -> None:
+        def run_and_print_stage(name: str, total: int, run: Callable[[ProgressCallback], FuzzOutcome]) -> None:
             nonlocal failed
             task = progress.add_task(name, total=total)
-            before, began = resident(), time.perf_counter()
+            before, began = measure_resident_mb(), time.perf_counter()
             outcome = run(lambda count: progress.advance(task, count))
-            growth = resident() - before
+            growth = measure_resident_mb() - before
             progress.update(task, completed=total)
-            progress.console.print(table(name, outcome, time.perf_counter() - began, growth), highlight=False)
-            failed |= bool(outcome.faults) or growth > GROWTH
+            progress.console.print(format_outcome(name, outcome, time.perf_counter() - began, growth), highlight=False)
+            failed |= bool(outcome.faults) or growth > MAX_GROWTH_MB
 
-        at_the_parser(2000, random)  # so that what is loaded once is not counted as growth
-        asyncio.run(at_a_server(200, random))
-        part("at the parser", options.frames - live, lambda tick: at_the_parser(options.frames - live, random, tick))
-        part("at a server", live, lambda tick: asyncio.run(at_a_server(live, random, tick)))
-        part("without a right key", 200, lambda _: asyncio.run(without_a_right_key(200)))
+        fuzz_parser(2000, random)  # so that what is loaded once is not counted as growth
+        asyncio.run(fuzz_server(200, random))
+        run_and_print_stage(
+            "at the parser",
+            options.frames - connections,
+            lambda on_progress: fuzz_parser(options.frames - connections, random, on_progress),
+        )
+        run_and_print_stage(
+            "at a server", connections, lambda on_progress: asyncio.run(fuzz_server(connections, random, on_progress))
+        )
+        run_and_print_stage("without a right key", 200, lambda _: asyncio.run(try_false_identities(200)))
     return int(failed)
 
 

@@ -1,4 +1,4 @@
-"""Faults of federations: a killed server, a network in pieces, slow workers, and disks that keep half of a checkpoint.
+"""Inject faults into federations: server kills, network partitions, slow workers and damaged checkpoints.
 
 Each campaign repeats its fault `count` times, and returns the violations. `python -m tests.campaigns` runs them all.
 """
@@ -33,7 +33,7 @@ from byzflow.federation.processes.process_roles import DIGEST_TIMEOUT_S, Peer, S
 from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.federation.rounds.node_context import NodeEvent
 from byzflow.ledger import hash_array
-from tests.campaigns.fuzz import resident
+from tests.campaigns.fuzz import measure_resident_mb
 from tests.campaigns.proxy import Proxy
 from tests.federation.remote_runs import (
     free_port,
@@ -45,46 +45,46 @@ from tests.federation.remote_runs import (
 )
 from tests.namespaces import Host, hosts
 
-ENDLESS = {"rounds": 10**6, "patience": 600.0}
-SELDOM = {"every": 10**6, "audit": False}  # no evaluation: rounds are quick
-PATIENCE = 300.0  # seconds for what must happen after a fault
-HEALING = 5.0  # seconds after which all nodes of a healed network have made a round
+ENDLESS_RUN = {"rounds": 10**6, "patience": 600.0}
+NO_EVALUATION = {"every": 10**6, "audit": False}  # no evaluation: rounds are quick
+TIMEOUT_S = 300.0  # seconds for what must happen after a fault
+RECOVERY_TIMEOUT_S = 5.0  # seconds after which all nodes of a healed network have made a round
 
 
 @contextmanager
-def killed(target: Callable[..., Any], *arguments: Any) -> Iterator[BaseProcess]:
+def run_process_then_kill(target: Callable[..., Any], *arguments: Any) -> Iterator[BaseProcess]:
     """A process that calls `target`, until the block ends by kill -9. It is forked, for a new one takes seconds."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload([__name__])
-    process = context.Process(target=_owned, args=(target, *arguments), daemon=True)
+    process = context.Process(target=_call_until_parent_exits, args=(target, *arguments), daemon=True)
     process.start()
     try:
         yield process
     finally:
         process.kill()
-        process.join(PATIENCE)
+        process.join(TIMEOUT_S)
 
 
-def _owned(target: Callable[..., Any], *arguments: Any) -> None:
+def _call_until_parent_exits(target: Callable[..., Any], *arguments: Any) -> None:
     """Call `target`, and end with the process that wants it, also if that is killed."""
 
-    def watch() -> None:
+    def exit_with_parent() -> None:
         multiprocessing.parent_process().join()  # type: ignore[union-attr]
         os._exit(1)
 
-    threading.Thread(target=watch, daemon=True).start()
+    threading.Thread(target=exit_with_parent, daemon=True).start()
     target(*arguments)
 
 
-def be(role: type[NodeProcess], plain: dict[str, Any], id: NodeId) -> None:
+def run_node(role: type[NodeProcess], settings: dict[str, Any], id: NodeId) -> None:
     """Be one node of a file."""
-    asyncio.run(role(setup(plain), id).run())
+    asyncio.run(role(setup(settings), id).run())
 
 
-async def comes(true: Callable[[], Any], seconds: float = PATIENCE) -> bool:
+async def wait_for_condition(condition: Callable[[], Any], seconds: float = TIMEOUT_S) -> bool:
     """Whether it becomes true in time."""
     end = time.monotonic() + seconds
-    while not true():
+    while not condition():
         if time.monotonic() > end:
             return False
         await asyncio.sleep(0.01)
@@ -94,56 +94,65 @@ async def comes(true: Callable[[], Any], seconds: float = PATIENCE) -> bool:
 # ---------------------------------------------------------------------------------------- the coordinator
 
 
-async def killed_server(count: int, seed: int) -> list[str]:
+async def inject_server_kills(count: int, seed: int) -> list[str]:
     """kill -9 of a star's server in any moment: the run ends with the model of a run without a fault, bit by bit."""
     random = Random(seed)
     with tempfile.TemporaryDirectory() as folder:
-        given = ENDLESS | {"quorum": 3, "checkpoint": folder, "checkpoint_every": random.choice((1, 3)), "resume": True}
-        plain = nodes(free_port(), federation=given, metrics=SELDOM)
-        made = setup(plain)
-        workers = [Worker(made, id) for id in range(3)]
+        options = ENDLESS_RUN | {
+            "quorum": 3,
+            "checkpoint": folder,
+            "checkpoint_every": random.choice((1, 3)),
+            "resume": True,
+        }
+        settings = nodes(free_port(), federation=options, metrics=NO_EVALUATION)
+        deployment = setup(settings)
+        workers = [Worker(deployment, id) for id in range(3)]
         running = [asyncio.create_task(worker.run()) for worker in workers]
         try:
             for k in range(count):
-                with killed(be, Server, plain, SERVER):
+                with run_process_then_kill(run_node, Server, settings, SERVER):
                     goal = workers[0]._rounds + random.randint(1, 20)
-                    if not await comes(lambda goal=goal: min(each._rounds for each in workers) >= goal):
+                    if not await wait_for_condition(
+                        lambda goal=goal: min(worker._rounds for worker in workers) >= goal
+                    ):
                         return [f"kill {k}: the restarted server got no further than round {workers[0]._rounds}"]
                     await asyncio.sleep(random.uniform(0, 0.02))
             total = workers[0]._rounds + 20
-            plain["federation"] |= {"rounds": total}
-            with killed(be, Server, plain, SERVER):
-                async with asyncio.timeout(PATIENCE):
-                    ends = await asyncio.gather(*running)
+            settings["federation"] |= {"rounds": total}
+            with run_process_then_kill(run_node, Server, settings, SERVER):
+                async with asyncio.timeout(TIMEOUT_S):
+                    outcomes = await asyncio.gather(*running)
         finally:
-            for each in running:
-                each.cancel()
+            for task in running:
+                task.cancel()
             await asyncio.gather(*running, return_exceptions=True)
-    plain["federation"] |= {"checkpoint": None, "checkpoint_every": 1, "resume": False}
-    right = (total, await asyncio.to_thread(in_one_process, plain))
-    return [f"a model after {end.rounds} rounds differs" for end in ends if (end.rounds, end.digest) != right]
+    settings["federation"] |= {"checkpoint": None, "checkpoint_every": 1, "resume": False}
+    expected = (total, await asyncio.to_thread(in_one_process, settings))
+    return [f"a model after {end.rounds} rounds differs" for end in outcomes if (end.rounds, end.digest) != expected]
 
 
 # ---------------------------------------------------------------------------------------- slow workers
 
 
-async def slow_workers(count: int, seed: int) -> list[str]:
+async def inject_worker_slowdowns(count: int, seed: int) -> list[str]:
     """A stopped process, or one behind a slow link, makes no round longer than the deadline, and takes no memory."""
     random, deadline, violations = Random(seed), 0.3, list[str]()
-    given, port = ENDLESS | {"quorum": 3, "deadline": deadline}, free_port()
-    made = setup(nodes(port, 4, federation=given, metrics=SELDOM))
-    server = Server(made)
-    running = [asyncio.create_task(each.run()) for each in (server, *(Worker(made, id) for id in range(3)))]
+    options, port = ENDLESS_RUN | {"quorum": 3, "deadline": deadline}, free_port()
+    deployment = setup(nodes(port, 4, federation=options, metrics=NO_EVALUATION))
+    server = Server(deployment)
+    running = [asyncio.create_task(node.run()) for node in (server, *(Worker(deployment, id) for id in range(3)))]
     try:
         async with Proxy(port) as proxy:
-            with killed(be, Worker, nodes(proxy.port, 4, federation=given, metrics=SELDOM), 3) as slow:
+            with run_process_then_kill(
+                run_node, Worker, nodes(proxy.port, 4, federation=options, metrics=NO_EVALUATION), 3
+            ) as slow:
                 before = 0.0
                 rounds = server.history.rounds
                 for k in range(count):
                     rounds.clear()
-                    if not await comes(lambda: any(3 in report.weights for report in rounds)):
+                    if not await wait_for_condition(lambda: any(3 in report.weights for report in rounds)):
                         return [*violations, f"fault {k}: the slow worker does not come back"]
-                    before = before or resident()
+                    before = before or measure_resident_mb()
                     rounds.clear()
                     if stopped := random.random() < 0.5:
                         os.kill(slow.pid, signal.SIGSTOP)
@@ -152,16 +161,16 @@ async def slow_workers(count: int, seed: int) -> list[str]:
                     await asyncio.sleep(random.uniform(2, 5))
                     os.kill(slow.pid, signal.SIGCONT)
                     proxy.rate, ended = None, len(rounds)
-                    await comes(lambda ended=ended: len(rounds) > ended)  # the one that was under way
-                    longest = max((report.seconds for report in rounds), default=PATIENCE)
+                    await wait_for_condition(lambda ended=ended: len(rounds) > ended)  # the one that was under way
+                    longest = max((report.seconds for report in rounds), default=TIMEOUT_S)
                     if longest > deadline + DIGEST_TIMEOUT_S + 0.5:
-                        how = "stopped" if stopped else "slow"
-                        violations.append(f"fault {k}: a round took {longest:.1f} s beside a {how} worker")
+                        fault_kind = "stopped" if stopped else "slow"
+                        violations.append(f"fault {k}: a round took {longest:.1f} s beside a {fault_kind} worker")
     finally:
-        for each in running:
-            each.cancel()
+        for task in running:
+            task.cancel()
         await asyncio.gather(*running, return_exceptions=True)
-    if (growth := resident() - before) > 64:
+    if (growth := measure_resident_mb() - before) > 64:
         violations.append(f"the server grew by {growth:.0f} MB")
     return violations
 
@@ -169,11 +178,11 @@ async def slow_workers(count: int, seed: int) -> list[str]:
 # ---------------------------------------------------------------------------------------- the network in pieces
 
 
-class _Recording(Peer):
+class _RecordingPeer(Peer):
     """A peer that remembers the inputs and the output of each aggregation."""
 
-    def __init__(self, *given: Any, **options: Any) -> None:
-        super().__init__(*given, **options)
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
         self.outputs: dict[Any, str] = {}
 
     def _make_context(self, barrier: Any, aggregator: NodeAggregator) -> Any:
@@ -182,35 +191,35 @@ class _Recording(Peer):
 
     def _record_event(self, event: NodeEvent) -> None:
         super()._record_event(event)
-        if event.outcome is not None and (made := event.outcome.record) is not None:
+        if event.outcome is not None and (record := event.outcome.record) is not None:
             own = self.id if event.outcome.votes else None  # missing nodes then vote for this node's model
-            self.outputs[frozenset(map(hash_array, made["inputs"].values())), made["missing"], own] = hash_array(
+            self.outputs[frozenset(map(hash_array, record["inputs"].values())), record["missing"], own] = hash_array(
                 event.outcome.value
             )
 
 
-def _cut(machines: list[Host], random: Random) -> str:
+def _break_network(machines: list[Host], random: Random) -> str:
     """Break the network in one of three ways, and return which."""
-    some = random.sample(machines, random.randint(1, len(machines) // 2))
-    others = [each for each in machines if each not in some]
-    match how := random.choice(("in two parts", "one way", "half open")):
+    minority = random.sample(machines, random.randint(1, len(machines) // 2))
+    others = [machine for machine in machines if machine not in minority]
+    match fault_kind := random.choice(("in two parts", "one way", "half open")):
         case "half open":
-            some[0].run(["ip", "link", "set", "eth0", "down"])
+            minority[0].run(["ip", "link", "set", "eth0", "down"])
         case _:
-            for each in some:
-                each.deafen(*others)
-            for each in others if how == "in two parts" else ():
-                each.deafen(*some)
-    return how
+            for machine in minority:
+                machine.deafen(*others)
+            for machine in others if fault_kind == "in two parts" else ():
+                machine.deafen(*minority)
+    return fault_kind
 
 
-def _healed(machines: list[Host]) -> None:
-    for each in machines:
-        each.run(["ip", "link", "set", "eth0", "up"])
-        each.deafen()
+def _restore_network(machines: list[Host]) -> None:
+    for machine in machines:
+        machine.run(["ip", "link", "set", "eth0", "up"])
+        machine.deafen()
 
 
-async def partitions(count: int, seed: int) -> list[str]:
+async def inject_network_partitions(count: int, seed: int) -> list[str]:
     """Five to seven peers on hosts of their own, whose network breaks and heals again and again.
 
     All go on within 5 s of healing, and no two make different outputs of the same inputs.
@@ -218,56 +227,63 @@ async def partitions(count: int, seed: int) -> list[str]:
     random, violations = Random(seed), list[str]()
     for done in range(0, count, 10):
         with hosts(random.randint(5, 7)) as machines, tempfile.TemporaryDirectory() as folder:
-            violations += await _in_pieces(machines, Path(folder), range(done, min(count, done + 10)), random)
+            violations += await _run_partitioned_peers(
+                machines, Path(folder), range(done, min(count, done + 10)), random
+            )
     return violations
 
 
-async def _in_pieces(machines: list[Host], folder: Path, faults: range, random: Random) -> list[str]:
-    plain = network(len(machines), federation=ENDLESS | {"deadline": 0.5}, metrics=SELDOM)
-    plain["nodes"]["addresses"] = {id: {"host": each.address, "port": 7000} for id, each in enumerate(machines)}
-    made, keys = setup(plain), keyring(folder, *(f"node-{id}" for id in range(len(machines))))
-    peers = [_Recording(made, id, keys=keys[f"node-{id}"]) for id in range(len(machines))]
-    over, violations = threading.Event(), list[str]()
+async def _run_partitioned_peers(machines: list[Host], folder: Path, faults: range, random: Random) -> list[str]:
+    settings = network(len(machines), federation=ENDLESS_RUN | {"deadline": 0.5}, metrics=NO_EVALUATION)
+    settings["nodes"]["addresses"] = {id: {"host": host.address, "port": 7000} for id, host in enumerate(machines)}
+    deployment, keys = setup(settings), keyring(folder, *(f"node-{id}" for id in range(len(machines))))
+    peers = [_RecordingPeer(deployment, id, keys=keys[f"node-{id}"]) for id in range(len(machines))]
+    stop_event, violations = threading.Event(), list[str]()
 
-    async def life(peer: Peer) -> None:
+    async def run_peer_until_stopped(peer: Peer) -> None:
         running = asyncio.create_task(peer.run())
-        while not over.is_set() and not running.done():
+        while not stop_event.is_set() and not running.done():
             await asyncio.wait([running], timeout=0.1)
         if running.done():
             violations.append(f"peer {peer.id} ended: {running.exception()!r}")
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
 
-    def live(machine: Host, peer: Peer) -> None:
+    def run_peer_on_host(machine: Host, peer: Peer) -> None:
         machine.enter_network()  # this thread alone
-        asyncio.run(life(peer))
+        asyncio.run(run_peer_until_stopped(peer))
 
-    async def all_go_on(seconds: float) -> bool:
+    async def wait_for_progress(seconds: float) -> bool:
         before = [len(peer.history) for peer in peers]
 
-        def done() -> bool:
+        def have_all_advanced() -> bool:
             return all(len(peer.history) > start + 1 for peer, start in zip(peers, before, strict=True))
 
-        return await comes(lambda: done() or any(life.done() for life in lives), seconds) and done()
+        return (
+            await wait_for_condition(lambda: have_all_advanced() or any(future.done() for future in futures), seconds)
+            and have_all_advanced()
+        )
 
     with ThreadPoolExecutor(len(peers)) as threads:
-        lives = [threads.submit(live, *each) for each in zip(machines, peers, strict=True)]
+        futures = [threads.submit(run_peer_on_host, *pair) for pair in zip(machines, peers, strict=True)]
         try:
             for k in faults:
                 began = time.monotonic()
-                if not await all_go_on(PATIENCE):
-                    return [*violations, f"fault {k}: the peers did not go on within {PATIENCE:g} s of the last one"]
-                usual = time.monotonic() - began  # as long as two rounds take here without a fault
-                how = _cut(machines, random)
+                if not await wait_for_progress(TIMEOUT_S):
+                    return [*violations, f"fault {k}: the peers did not go on within {TIMEOUT_S:g} s of the last one"]
+                usual_seconds = time.monotonic() - began  # as long as two rounds take here without a fault
+                fault_kind = _break_network(machines, random)
                 seconds = 20.0 if k % 10 == 9 else random.uniform(0.1, 3.0)  # connections die after 15 s
                 await asyncio.sleep(seconds)
-                _healed(machines)
-                if not await all_go_on(limit := HEALING + 2 * usual):
-                    violations.append(f"fault {k}: {how} for {seconds:.1f} s, no round within {limit:.1f} s of healing")
+                _restore_network(machines)
+                if not await wait_for_progress(limit := RECOVERY_TIMEOUT_S + 2 * usual_seconds):
+                    violations.append(
+                        f"fault {k}: {fault_kind} for {seconds:.1f} s, no round within {limit:.1f} s of healing"
+                    )
         finally:
-            over.set()
-    for each in lives:
-        each.result()
+            stop_event.set()
+    for future in futures:
+        future.result()
     outputs: dict[Any, str] = {}
     for peer in peers:
         for inputs, output in peer.outputs.items():
@@ -281,17 +297,17 @@ async def _in_pieces(machines: list[Host], folder: Path, faults: range, random: 
 # ---------------------------------------------------------------------------------------- checkpoints
 
 
-def _saves(file: Path, first: int, told: Connection) -> None:
+def _save_checkpoints_forever(file: Path, first: int, sender: Connection) -> None:
     for k in itertools.count(first):
-        _save(file, k)
-        told.send(k)
+        _save_checkpoint(file, k)
+        sender.send(k)
 
 
-def _save(file: Path, k: int) -> None:
+def _save_checkpoint(file: Path, k: int) -> None:
     memory.save_state(file, {"k": k, "x": torch.full((20_000,), float(k))})
 
 
-async def checkpoints(count: int, seed: int) -> list[str]:
+async def inject_checkpoint_faults(count: int, seed: int) -> list[str]:
     """kill -9 while checkpoints are written, a full disk, and a torn file: a whole checkpoint always loads."""
     random, violations = Random(seed), list[str]()
     with hosts(1) as (host,), warnings.catch_warnings():
@@ -299,18 +315,18 @@ async def checkpoints(count: int, seed: int) -> list[str]:
         host.run(["mount", "-o", "remount,size=400k", "/dev/shm"])  # room for the three files of 80 KB
         file = Path(f"/proc/{host.pid}/root/dev/shm/state")
         last = 0
-        _save(file, last)
+        _save_checkpoint(file, last)
         for fault in range(count):
             lost = 0
-            match how := random.choice(("killed", "full", "torn")):
+            match fault_kind := random.choice(("killed", "full", "torn")):
                 case "killed":
-                    heard, told = multiprocessing.Pipe(duplex=False)
-                    with told, killed(_saves, file, last + 1, told):
-                        heard.poll(PATIENCE)
+                    receiver, sender = multiprocessing.Pipe(duplex=False)
+                    with sender, run_process_then_kill(_save_checkpoints_forever, file, last + 1, sender):
+                        receiver.poll(TIMEOUT_S)
                         time.sleep(random.uniform(0, 0.05))
-                    with heard, suppress(EOFError):
+                    with receiver, suppress(EOFError):
                         while True:
-                            last = heard.recv()
+                            last = receiver.recv()
                 case "full":
                     try:
                         memory.save_state(file, {"k": -1, "x": torch.zeros(10**6)})
@@ -318,15 +334,21 @@ async def checkpoints(count: int, seed: int) -> list[str]:
                     except CheckpointError:
                         pass
                 case "torn":
-                    whole, lost = file.read_bytes(), 2
-                    at = random.randrange(len(whole))
-                    file.write_bytes(random.choice((whole[:at], whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :])))
+                    content, lost = file.read_bytes(), 2
+                    offset = random.randrange(len(content))
+                    file.write_bytes(
+                        random.choice(
+                            (content[:offset], content[:offset] + bytes([content[offset] ^ 1]) + content[offset + 1 :])
+                        )
+                    )
             try:
-                found = memory.load_state(file)
+                state = memory.load_state(file)
             except CheckpointError as error:
-                return [*violations, f"fault {fault}, {how}: {error}"]
-            if not last - lost <= found["k"] <= last + 1 or not bool((found["x"] == found["k"]).all()):
-                violations.append(f"fault {fault}, {how}: checkpoint {found['k']} was loaded, {last} was the last one")
-            for last in (found["k"] + 1, found["k"] + 2):  # both files are whole again
-                _save(file, last)
+                return [*violations, f"fault {fault}, {fault_kind}: {error}"]
+            if not last - lost <= state["k"] <= last + 1 or not bool((state["x"] == state["k"]).all()):
+                violations.append(
+                    f"fault {fault}, {fault_kind}: checkpoint {state['k']} was loaded, {last} was the last one"
+                )
+            for last in (state["k"] + 1, state["k"] + 2):  # both files are whole again
+                _save_checkpoint(file, last)
     return violations

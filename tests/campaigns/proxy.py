@@ -7,7 +7,7 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Self
 
-RECORDED = 1 << 16  # bytes
+MAX_RECORDED_BYTES = 1 << 16  # bytes
 
 
 class Proxy:
@@ -27,45 +27,45 @@ class Proxy:
         self._server: asyncio.Server | None = None
 
     async def __aenter__(self) -> Self:
-        self._server = await asyncio.start_server(self._connected, "127.0.0.1", 0)
+        self._server = await asyncio.start_server(self._handle_connection, "127.0.0.1", 0)
         self.port = self._server.sockets[0].getsockname()[1]
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         assert self._server is not None
         self._server.close()
-        self._cut_all()
+        self._close_connections()
         await self._server.wait_closed()
 
-    async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
-            inner, out = await asyncio.open_connection("127.0.0.1", self.target)
+            target_reader, target_writer = await asyncio.open_connection("127.0.0.1", self.target)
         except OSError:
             writer.transport.abort()
             return
-        self._writers |= {writer, out}
+        self._writers |= {writer, target_writer}
         try:
             async with asyncio.TaskGroup() as group:
-                group.create_task(self._pass(reader, out, self.sent))
-                group.create_task(self._pass(inner, writer))
+                group.create_task(self._forward_bytes(reader, target_writer, self.sent))
+                group.create_task(self._forward_bytes(target_reader, writer))
         finally:
-            self._writers -= {writer, out}
+            self._writers -= {writer, target_writer}
 
-    async def _pass(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, kept: bytearray | None = None
+    async def _forward_bytes(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, recording: bytearray | None = None
     ) -> None:
         with suppress(ConnectionError):
             while data := await reader.read(1 << 14):
-                if kept is not None and len(kept) < RECORDED:
-                    kept += data
+                if recording is not None and len(recording) < MAX_RECORDED_BYTES:
+                    recording += data
                 if self.cut is not None:
                     last, self.cut = data[: self.cut], self.cut - len(data)
                     if self.cut <= 0:
                         writer.write(last)
                         self.cut, self.cuts = None, self.cuts + 1
-                        self._cut_all()
+                        self._close_connections()
                         return
                 writer.write(data)
                 await writer.drain()
@@ -73,6 +73,6 @@ class Proxy:
                     await asyncio.sleep(len(data) / self.rate)
         writer.close()
 
-    def _cut_all(self) -> None:
+    def _close_connections(self) -> None:
         for writer in self._writers:
             writer.close()

@@ -10,10 +10,10 @@ from tests.campaigns import attackers
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("surface", "needs"), [("flower", "flwr"), ("ddp", "lightning")])
-def test_an_attacker_breaks_no_promise(surface: str, needs: str) -> None:
-    pytest.importorskip(needs)
-    found = attackers.Found()
-    attackers.SURFACES[surface](Random(1), found)
-    assert found.attempts
-    assert not found.violations
+@pytest.mark.parametrize(("surface", "package"), [("flower", "flwr"), ("ddp", "lightning")])
+def test_an_attacker_breaks_no_promise(surface: str, package: str) -> None:
+    pytest.importorskip(package)
+    report = attackers.AttackReport()
+    attackers.SURFACES[surface](Random(1), report)
+    assert report.attempts
+    assert not report.violations

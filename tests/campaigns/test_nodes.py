@@ -13,7 +13,9 @@ from tests.namespaces import unavailable
 
 @pytest.mark.slow
 @pytest.mark.skipif(bool(unavailable()), reason=unavailable() or "available")
-@pytest.mark.parametrize("campaign", [nodes.partitions, nodes.checkpoints])
+@pytest.mark.parametrize(
+    "campaign", [nodes.inject_network_partitions, nodes.inject_checkpoint_faults], ids=["partitions", "checkpoints"]
+)
 def test_after_each_fault_all_goes_on(campaign: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(nodes, "HEALING", 100.0)  # the machine may be slow
+    monkeypatch.setattr(nodes, "RECOVERY_TIMEOUT_S", 100.0)  # the machine may be slow
     assert asyncio.run(campaign(4, 1)) == []

@@ -7,7 +7,7 @@ import torch
 
 from tests.second_device import DEVICE, NAME
 
-SETTINGS = ["plain", "no float64", "default device"]
+TORCH_SETTINGS = ["plain", "no float64", "default device"]
 
 
 @contextmanager
@@ -19,7 +19,7 @@ def use_default_device():
         torch.set_default_device(None)
 
 
-def use_setting(setting):
+def use_torch_setting(setting):
     if setting == "no float64" and DEVICE == NAME:
         from tests.second_device.device import refuse_float64
 
@@ -27,7 +27,7 @@ def use_setting(setting):
     return use_default_device() if setting == "default device" else nullcontext()
 
 
-def draw(*shape):
+def draw_normal_tensor(*shape):
     return 1 + torch.randn(*shape, generator=torch.Generator().manual_seed(0))
 
 
@@ -39,18 +39,18 @@ def to_device(value):
     return value.to(DEVICE) if isinstance(value, torch.Tensor) else value
 
 
-def split(row):
+def split_into_state_dict(row):
     return {"weight": row[:30].view(5, 6), "empty": row[:0], "bias": row[30:]}
 
 
-def assert_same(actual, expected, device=DEVICE):
+def assert_matches_cpu(actual, expected, device=DEVICE):
     """Compare values on the device with those of the CPU."""
     if isinstance(expected, Mapping):
         assert actual.keys() == expected.keys()
         actual, expected = list(actual.values()), list(expected.values())
     if isinstance(expected, list):
         for pair in zip(actual, expected, strict=True):
-            assert_same(*pair, device)
+            assert_matches_cpu(*pair, device)
     elif isinstance(expected, torch.Tensor):
         assert actual.device.type == torch.device(device).type
         torch.testing.assert_close(actual.cpu(), expected, rtol=2e-5, atol=2e-5, equal_nan=True)

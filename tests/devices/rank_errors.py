@@ -9,7 +9,7 @@ from unittest import mock
 from torch.utils.data import DataLoader
 
 from byzflow_lightning import RankWatch, RobustDDP
-from tests.devices.rank_waits import Logs, shard
+from tests.devices.rank_waits import LoggingClassifier, make_fsdp2_options
 from tests.lightning.model import CLASSES, blobs
 from tests.lightning.run import fit, fresh, rank, world
 from tests.second_device import work
@@ -17,14 +17,14 @@ from tests.second_device import work
 CUDA_ERROR = "CUDA error: device-side assert triggered"
 
 
-class BadLabel(Logs):
+class ClassifierWithBadLabel(LoggingClassifier):
     """Has a label out of range in its third batch. `on_bad_label` takes the place of the kernel's assertion."""
 
     def __init__(self, ranks, on_bad_label=None, validates=False):
         super().__init__()
         self.ranks, self.on_bad_label, self.validates = ranks, on_bad_label, validates
 
-    def spoil(self, batch, is_due):
+    def corrupt_labels(self, batch, is_due):
         if not (is_due and rank() in self.ranks):
             return batch
         if self.on_bad_label is None:
@@ -33,10 +33,10 @@ class BadLabel(Logs):
         return batch
 
     def training_step(self, batch, index):
-        return super().training_step(self.spoil(batch, index == 2 and not self.validates), index)
+        return super().training_step(self.corrupt_labels(batch, index == 2 and not self.validates), index)
 
     def validation_step(self, batch, index):
-        self.loss(self.spoil(batch, self.validates)).item()
+        self.loss(self.corrupt_labels(batch, self.validates)).item()
 
     def val_dataloader(self):
         return DataLoader(blobs(8 * world()), batch_size=8)
@@ -47,16 +47,16 @@ def run_with_lasting_error(name, ranks, tool, *, is_late=False, validates=False,
     folder = Path(f"{name}-{rank()}")
     with ExitStack() as patches:
 
-        def fail(*_):
-            patches.enter_context(mock.patch.object(work, "record_operation", fail))
+        def raise_cuda_error(*_):
+            patches.enter_context(mock.patch.object(work, "record_operation", raise_cuda_error))
             raise RuntimeError(CUDA_ERROR)
 
         def break_device():
-            patches.enter_context(mock.patch.object(work, "wait_for_device", fail))
+            patches.enter_context(mock.patch.object(work, "wait_for_device", raise_cuda_error))
             if not is_late:
-                fail()
+                raise_cuda_error()
 
-        module, errors = fresh(lambda: BadLabel(ranks, break_device, validates)), []
+        module, errors = fresh(lambda: ClassifierWithBadLabel(ranks, break_device, validates)), []
         try:
             fit(module, {}, {"default_root_dir": folder, "num_sanity_val_steps": 0} | options(), tool)
         except Exception as error:  # Lightning's teardown uses the device again
@@ -68,15 +68,15 @@ def run_with_lasting_error(name, ranks, tool, *, is_late=False, validates=False,
     return {"errors": errors, "faults": faults}
 
 
-def bad_labels():
+def train_with_bad_labels():
     """Each rank has the lasting error here, so that the group can be used again."""
     robust, everyone = RobustDDP(f=1), range(world())
-    steps = fit(fresh(lambda: BadLabel([1])), {}, {}, robust).global_step
+    steps = fit(fresh(lambda: ClassifierWithBadLabel([1])), {}, {}, robust).global_step
     return {
         "passing": {"steps": steps, "rejected": robust.reducer.record.rejected},
         "in the step": run_with_lasting_error("step", everyone, RobustDDP(f=1)),
         "in validation": run_with_lasting_error("validation", everyone, RobustDDP(f=1), validates=True),
-        "FSDP": run_with_lasting_error("fsdp", everyone, RobustDDP(f=1), options=shard),
+        "FSDP": run_with_lasting_error("fsdp", everyone, RobustDDP(f=1), options=make_fsdp2_options),
         "RankWatch": run_with_lasting_error("watch", everyone, RankWatch(), is_late=True),
     }
 

@@ -35,12 +35,12 @@ def compare_healthy_runs(dtype):
 
 def main(arguments):
     silence()
-    found = replays.loops(["side effects", "SyncBatchNorm"]) | replays.trainers(["failed steps"])
+    reports = replays.loops(["side effects", "SyncBatchNorm"]) | replays.trainers(["failed steps"])
     reducer = RobustReducer("mean", replay_every=1)
-    with replays.observe() as seen, Device(rank(), rounds=True):
+    with replays.observe() as observations, Device(rank(), rounds=True):
         replays.train_loop(replays.Net, reducer, 50)
-    found["healthy"] = seen | {"replays": replays.count_replays(reducer)}
-    found["sharded"] = replays.sharded(["float32", "policy"])
-    found["dtypes"] = [list(compare_healthy_runs(dtype)) for dtype in (torch.float32, torch.bfloat16, torch.float16)]
+    reports["healthy"] = observations | {"replays": replays.count_replays(reducer)}
+    reports["sharded"] = replays.sharded(["float32", "policy"])
+    reports["dtypes"] = [list(compare_healthy_runs(dtype)) for dtype in (torch.float32, torch.bfloat16, torch.float16)]
     if rank() == 0:
-        Path(arguments[0]).write_text(json.dumps(found))
+        Path(arguments[0]).write_text(json.dumps(reports))

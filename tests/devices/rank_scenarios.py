@@ -25,8 +25,8 @@ from byzflow_lightning import RankWatch, RobustDDP, RobustReducer
 from byzflow_lightning.reducer import collectives
 from byzflow_lightning.reducer.buffers import BufferAgreement
 from byzflow_lightning.reducer.host import side_group
-from tests.devices.rank_errors import bad_labels, lose_one_device
-from tests.devices.rank_waits import HasBuffers, Logs, count_waits, shard
+from tests.devices.rank_errors import lose_one_device, train_with_bad_labels
+from tests.devices.rank_waits import ClassifierWithBuffers, LoggingClassifier, count_waits, make_fsdp2_options
 from tests.lightning import replicas
 from tests.lightning.joined import sync_batch_norm_gaps, sync_batch_norm_trainings
 from tests.lightning.ranks import silence
@@ -36,18 +36,18 @@ from tests.lightning.twins.harness import of_all_ranks
 from tests.lightning.twins.loops import Network, batches, sgd
 from tests.lightning.twins.programs import PROGRAMS
 from tests.second_device.device import SECOND, count_work, refuse_float64
-from tests.second_device.process_group import BACKEND, as_gloo
+from tests.second_device.process_group import BACKEND, report_backend_as_gloo
 
-__all__ = ["BACKEND", "sync_batch_norm_trainings"]
+__all__ = ["BACKEND"]
 
-TWINS = {
+COMPARED_PROGRAMS = {
     "ddp": ["batch norm", "logged torchmetrics", "resume"],
     "fsdp": ["codebook"],
     "loop": ["accumulation in bucket views"],
 }
 
 
-def twins(names=TWINS):
+def compare_with_baselines(names=COMPARED_PROGRAMS):
     folder, reports = Path(shared_folder()), {}
     pairs = [(kind, name) for kind in names for name in names[kind]]
     for k, (kind, name) in enumerate(pairs):
@@ -59,15 +59,15 @@ def twins(names=TWINS):
     return reports
 
 
-def all_twins():
+def compare_all_with_baselines():
     """All but those that this device cannot run: DDP's search for unused parameters pins memory."""
     usable = [name for name, program in PROGRAMS.items() if "find_unused_parameters" not in program.ddp]
     names = {"ddp": usable, "fsdp": harness.programs_of("fsdp")}
-    return twins(names | {"loop": [name for name in loops.LOOPS if "Fabric" not in name]})
+    return compare_with_baselines(names | {"loop": [name for name in loops.LOOPS if "Fabric" not in name]})
 
 
 @contextmanager
-def capture_lines():
+def capture_log_lines():
     lines, logger, handler = [], logging.getLogger("byzflow_lightning"), logging.Handler()
     handler.emit = lambda record: lines.append(record.getMessage())
     handler.addFilter(lambda record: not record.name.endswith("verdict"))  # it repeats the faults
@@ -100,7 +100,7 @@ WRAPPERS = {
 }
 
 
-def train(wrap, tool, data):
+def train_wrapped_model(wrap, tool, data):
     """Return the outputs for one batch after a training."""
     model = wrap(Network(counts=True))
     optimizer = sgd(model)
@@ -123,17 +123,17 @@ def compare_outputs(expected, actual):
     return [line for lines in of_all_ranks(harness.differences(expected, actual)) for line in lines]
 
 
-def wrappers():
+def compare_wrappers():
     """Each way to distribute a model: with the mean, with the default beside NaN, and watched."""
-    reports, sound, faulty = {}, batches(2), make_faulty_data()
-    expected = train(DistributedDataParallel, RobustReducer(f=1), faulty)
+    reports, healthy, faulty = {}, batches(2), make_faulty_data()
+    expected = train_wrapped_model(DistributedDataParallel, RobustReducer(f=1), faulty)
     for name, wrap in WRAPPERS.items():
-        plain, reducer, watch = train(wrap, None, sound), RobustReducer(f=1), RankWatch(every=2)
-        with capture_lines() as lines:
-            robust = train(wrap, reducer, faulty)
-        train(wrap, watch, faulty[:3])
+        plain, reducer, watch = train_wrapped_model(wrap, None, healthy), RobustReducer(f=1), RankWatch(every=2)
+        with capture_log_lines() as lines:
+            robust = train_wrapped_model(wrap, reducer, faulty)
+        train_wrapped_model(wrap, watch, faulty[:3])
         reports[name] = {
-            "mean": compare_outputs(plain, train(wrap, RobustReducer("mean"), sound)),
+            "mean": compare_outputs(plain, train_wrapped_model(wrap, RobustReducer("mean"), healthy)),
             "robust": compare_outputs(expected, robust),
             "rejected": reducer.record.rejected,
             "lines": lines,
@@ -143,7 +143,7 @@ def wrappers():
 
 
 @contextmanager
-def default_device():
+def use_default_device():
     torch.set_default_device(SECOND)
     try:
         yield
@@ -152,7 +152,7 @@ def default_device():
 
 
 @contextmanager
-def without_gloo():
+def break_gloo_side_group():
     """Rank 2 cannot open a side group, and the others wait for it in vain."""
     names = vars(dist) | {"ProcessGroupGloo": mock.Mock(side_effect=RuntimeError("no route"))}
     refusal = mock.patch.object(side_group, "dist", SimpleNamespace(**names))
@@ -165,16 +165,16 @@ def without_gloo():
 
 
 @contextmanager
-def only_gloo():
+def use_only_gloo():
     """The group is gloo, and each message counts as a large one."""
-    with as_gloo(), mock.patch.object(collectives, "MAX_SMALL_BYTES", 0):
+    with report_backend_as_gloo(), mock.patch.object(collectives, "MAX_SMALL_BYTES", 0):
         yield
 
 
 OWN_DATA = {"use_distributed_sampler": False}
 
 
-class Preloaded(HasBuffers):
+class ClassifierWithPreloadedData(ClassifierWithBuffers):
     """Makes its data before the default device changes: their generator is one of the CPU."""
 
     def __init__(self):
@@ -185,44 +185,51 @@ class Preloaded(HasBuffers):
         return DataLoader(self.data, batch_size=None)
 
 
-def environments():
+def compare_environments():
     """The same trainings without float64, with the device as the default one, and on each path for small messages."""
     data, reports = make_faulty_data(), {}
 
-    def run(context):
-        module, watch = fresh(Preloaded), RankWatch(every=1)
-        with capture_lines() as lines, context():
+    def train_in_context(context):
+        module, watch = fresh(ClassifierWithPreloadedData), RankWatch(every=1)
+        with capture_log_lines() as lines, context():
             outputs = [
-                train(WRAPPERS[name], RobustReducer(aggregator, 1, compare_every=2), data)
+                train_wrapped_model(WRAPPERS[name], RobustReducer(aggregator, 1, compare_every=2), data)
                 for name, aggregator in (("DDP", "accidents"), ("FSDP1", "median"), ("FSDP2, hybrid", None))
             ]
-            train(DistributedDataParallel, watch, data[:3])
+            train_wrapped_model(DistributedDataParallel, watch, data[:3])
             options = {} if context is refuse_float64 else half()  # torch's scaler needs float64
             trainer = fit(module, {}, options | OWN_DATA, RobustDDP(f=1), RankWatch(every=1))
             outputs += [harness.whole(module.state_dict()), harness.own_metrics(trainer.callback_metrics)]
             suspects = watch.suspects()
         return [outputs, suspects], lines
 
-    expected, _ = run(nullcontext)
-    for context in (refuse_float64, default_device, without_local_links, without_gloo, only_gloo):
-        actual, lines = run(context)
+    expected, _ = train_in_context(nullcontext)
+    contexts = {
+        "refuse_float64": refuse_float64,
+        "default_device": use_default_device,
+        "without_local_links": without_local_links,
+        "without_gloo": break_gloo_side_group,
+        "only_gloo": use_only_gloo,
+    }
+    for name, context in contexts.items():
+        actual, lines = train_in_context(context)
         notices = [line for line in lines if "GLOO_SOCKET_IFNAME" in line]
-        reports[context.__name__] = {"differences": compare_outputs(expected, actual), "notices": len(notices)}
+        reports[name] = {"differences": compare_outputs(expected, actual), "notices": len(notices)}
     return reports
 
 
-def healing():
+def train_with_corrupt_replicas():
     results = {"sound": replicas.train()}
     for name in ("exponent of a weight", "low bit of exp_avg", "lost state"):
         results[name] = replicas.train(replicas.FAULTS[name], ranks=[0])
     results["scaler"] = replicas.resume(lambda _, t: replicas.flip(t.precision_plugin.scaler._scale, 29), options=half)
     for name in ("FSDP1, NO_SHARD", "FSDP1, NO_SHARD, CPU offload"):
-        flip = lambda module, _: replicas.flip(next(module.parameters()), replicas.LOW_BIT)  # noqa: E731
-        results[name] = replicas.train(flip, ranks=[2], wrap=WRAPPERS[name])
+        flip_low_bit = lambda module, _: replicas.flip(next(module.parameters()), replicas.LOW_BIT)  # noqa: E731
+        results[name] = replicas.train(flip_low_bit, ranks=[2], wrap=WRAPPERS[name])
     return results | {"state resumes": loops.resumes_without_reduce()}
 
 
-class EmptyBatch(Logs):
+class ClassifierWithEmptyBatch(LoggingClassifier):
     """On rank 1, the second loss is the mean of nothing: it is NaN, and its gradient is zero."""
 
     def loss(self, batch):
@@ -232,18 +239,23 @@ class EmptyBatch(Logs):
         return loss
 
 
-def nan_losses():
+def count_nan_loss_rejections():
     """The rejections where only the loss shows the fault."""
     reports = {}
     accumulate = partial(dict, accumulate_grad_batches=2)
-    for name, options in {"overlap": dict, "loss scale": half, "accumulation": accumulate, "FSDP": shard}.items():
+    for name, options in {
+        "overlap": dict,
+        "loss scale": half,
+        "accumulation": accumulate,
+        "FSDP": make_fsdp2_options,
+    }.items():
         robust = RobustDDP(f=1)
-        fit(fresh(EmptyBatch), {}, options(), robust)
+        fit(fresh(ClassifierWithEmptyBatch), {}, options(), robust)
         reports[name] = robust.reducer.record.rejected
     return reports
 
 
-def large_buffers():
+def synchronize_large_buffer():
     """A buffer that is compared on the device: its value on all ranks, and the waits, after each change."""
     module = nn.Linear(1, 1)
     module.register_buffer("codes", torch.zeros(200, 200))
@@ -257,14 +269,14 @@ def large_buffers():
     return reports
 
 
-def late_reports():
+def capture_late_reports():
     """The log of a watched loop that never waits: right after the faulty step, and after each way to go on."""
     reports, data = {}, make_faulty_data()
     for end in ("suspects", "a later step", "an error", "exit"):
         model, watch = DistributedDataParallel(Network()), RankWatch()
         optimizer = sgd(model)
         watch.attach(model)
-        with capture_lines() as lines:
+        with capture_log_lines() as lines:
             for x, y in data[:3]:
                 (loss := cross_entropy(model(x), y)).backward()
                 optimizer.step()
@@ -284,14 +296,29 @@ def late_reports():
     return reports
 
 
-SCENARIOS = (count_waits, wrappers, healing, nan_losses, large_buffers, late_reports, sync_batch_norm_gaps, bad_labels)
+SCENARIOS = {
+    "count_waits": count_waits,
+    "wrappers": compare_wrappers,
+    "healing": train_with_corrupt_replicas,
+    "nan_losses": count_nan_loss_rejections,
+    "large_buffers": synchronize_large_buffer,
+    "late_reports": capture_late_reports,
+    "sync_batch_norm_gaps": sync_batch_norm_gaps,
+    "bad_labels": train_with_bad_labels,
+}
+LONG_SCENARIOS = {
+    "twins": compare_with_baselines,
+    "all_twins": compare_all_with_baselines,
+    "environments": compare_environments,
+    "sync_batch_norm_trainings": sync_batch_norm_trainings,
+}
 
 
 def main(arguments):
     silence()
     file, *names = arguments
-    scenarios = [globals()[name] for name in names] or SCENARIOS
-    reports = {scenario.__name__: scenario() for scenario in scenarios}
+    scenarios = SCENARIOS | LONG_SCENARIOS
+    reports = {name: scenarios[name]() for name in names or SCENARIOS}
     if rank() == 0:
         Path(file).write_text(json.dumps(reports, indent=1))
     if not names:

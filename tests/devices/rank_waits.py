@@ -25,7 +25,7 @@ COMPARED_STEP, LOGGED_STEP = 3, 4  # from 0; the first step sets things up
 OPTIONS = {"f": 1, "compare_every": COMPARED_STEP + 1}
 
 
-class Logs(modules.Classifier):
+class LoggingClassifier(modules.Classifier):
     def training_step(self, batch, index):
         loss = self.loss(batch)
         self.log_dict({"loss": loss, "root": loss.sqrt(), "square": loss.square()})
@@ -35,13 +35,13 @@ class Logs(modules.Classifier):
         return DataLoader(blobs(8 * STEPS * world()), batch_size=8)
 
 
-class HasBuffers(Logs):
+class ClassifierWithBuffers(LoggingClassifier):
     def __init__(self):
         super().__init__(lambda: nn.Sequential(*(nn.BatchNorm1d(modules.HIDDEN) for _ in range(3))))
         self.register_buffer("mask", torch.ones(200, 200).tril())
 
 
-class Manual(Logs):
+class ManuallyOptimizedClassifier(LoggingClassifier):
     def __init__(self):
         super().__init__()
         self.automatic_optimization = False
@@ -52,7 +52,7 @@ class Manual(Logs):
         self.optimizers().step()
 
 
-class HasNaN(Logs):
+class ClassifierWithNanLoss(LoggingClassifier):
     def loss(self, batch):
         return super().loss(batch) * (torch.nan if rank() == 1 else 1)
 
@@ -66,7 +66,7 @@ class WaitCounter(pl.Callback):
         self.work.waits.clear()
 
 
-def count_in_trainer(make_module, make_callbacks, options=dict):
+def count_waits_in_trainer(make_module, make_callbacks, options=dict):
     """Return the waits by line from the start of each step to that of the next one."""
     with count_work() as work:
         counter = WaitCounter(work)
@@ -74,7 +74,7 @@ def count_in_trainer(make_module, make_callbacks, options=dict):
     return counter.steps[1:]
 
 
-def count_in_fsdp1(make_tools):
+def count_waits_in_fsdp1(make_tools):
     policy = ModuleWrapPolicy([nn.Linear])
     model = FullyShardedDataParallel(Network(), device_id=SECOND, auto_wrap_policy=policy, limit_all_gathers=False)
     optimizer, steps = sgd(model), []
@@ -89,36 +89,42 @@ def count_in_fsdp1(make_tools):
     return steps
 
 
-def shard():
+def make_fsdp2_options():
     return {"strategy": ModelParallelStrategy(world(), 1, process_group_backend=BACKEND)}
 
 
 def count_waits():
     """Case -> the waits of each step without byzflow, and with it."""
 
-    def protect(*aggregator):
+    def make_robust_factory(*aggregator):
         return lambda: [RobustDDP(*aggregator, **OPTIONS)]
 
-    def watch():
+    def make_watch_callbacks():
         return [RankWatch()]
 
-    logs, scaled = partial(count_in_trainer, Logs), partial(count_in_trainer, Logs, options=half)
-    sharded = partial(count_in_trainer, Logs, options=shard)
+    count_default, count_scaled = (
+        partial(count_waits_in_trainer, LoggingClassifier),
+        partial(count_waits_in_trainer, LoggingClassifier, options=half),
+    )
+    count_sharded = partial(count_waits_in_trainer, LoggingClassifier, options=make_fsdp2_options)
     cases = {
-        "RobustDDP": (logs, protect()),
-        "accidents": (logs, protect("accidents")),
-        "auto": (logs, protect("auto")),
-        "median": (logs, protect("median")),
-        "buffers": (partial(count_in_trainer, HasBuffers), protect()),
-        "loss scale": (scaled, protect()),
-        "buffers and loss scale": (partial(count_in_trainer, HasBuffers, options=half), protect()),
-        "manual optimization": (partial(count_in_trainer, Manual), protect()),
-        "a rank with NaN": (partial(count_in_trainer, HasNaN), protect()),
-        "RankWatch, loss scale": (scaled, watch),
-        "RobustDDP and RankWatch": (logs, lambda: protect()() + watch()),
-        "FSDP2, 2 modules": (sharded, protect()),
-        "FSDP2, RankWatch": (sharded, watch),
-        "FSDP1, 2 modules": (count_in_fsdp1, lambda: [RobustReducer(**OPTIONS)]),
+        "RobustDDP": (count_default, make_robust_factory()),
+        "accidents": (count_default, make_robust_factory("accidents")),
+        "auto": (count_default, make_robust_factory("auto")),
+        "median": (count_default, make_robust_factory("median")),
+        "buffers": (partial(count_waits_in_trainer, ClassifierWithBuffers), make_robust_factory()),
+        "loss scale": (count_scaled, make_robust_factory()),
+        "buffers and loss scale": (
+            partial(count_waits_in_trainer, ClassifierWithBuffers, options=half),
+            make_robust_factory(),
+        ),
+        "manual optimization": (partial(count_waits_in_trainer, ManuallyOptimizedClassifier), make_robust_factory()),
+        "a rank with NaN": (partial(count_waits_in_trainer, ClassifierWithNanLoss), make_robust_factory()),
+        "RankWatch, loss scale": (count_scaled, make_watch_callbacks),
+        "RobustDDP and RankWatch": (count_default, lambda: make_robust_factory()() + make_watch_callbacks()),
+        "FSDP2, 2 modules": (count_sharded, make_robust_factory()),
+        "FSDP2, RankWatch": (count_sharded, make_watch_callbacks),
+        "FSDP1, 2 modules": (count_waits_in_fsdp1, lambda: [RobustReducer(**OPTIONS)]),
     }
     count_plain = cache(lambda count: count(list))
     return {name: {"plain": count_plain(count), "byzflow": count(tools)} for name, (count, tools) in cases.items()}

@@ -13,7 +13,7 @@ from byzflow.engine import cuda
 from tests.second_device import DEVICE, NAME
 from tests.tiers import weekly_case
 
-needs_second = pytest.mark.skipif(DEVICE != NAME, reason="real hardware cannot be made wrong")
+needs_simulation = pytest.mark.skipif(DEVICE != NAME, reason="real hardware cannot be made wrong")
 
 
 def run_doctor():
@@ -23,7 +23,7 @@ def run_doctor():
     return result, checks
 
 
-def select_names(checks, state):
+def select_checks_by_state(checks, state):
     return {name for name, check in checks.items() if check["state"] == state}
 
 
@@ -50,12 +50,12 @@ def test_a_right_device_is_healthy(monkeypatch, request, has_all_operators):
         monkeypatch.delitem(doctor_device.TOLERANCES, torch.float64)
     result, checks = run_doctor()
     assert result.exit_code == 0, result.stderr
-    assert select_names(checks, "ok") >= checks.keys() - {"kernels", "float64"}
+    assert select_checks_by_state(checks, "ok") >= checks.keys() - {"kernels", "float64"}
     assert checks["bfloat16"]["detail"].startswith(f"{len(doctor_device.list_operators())} operators agree")
     assert "copies" in checks["arc | caf"]["detail"]
 
 
-@needs_second
+@needs_simulation
 @pytest.mark.parametrize(
     ("operation", "broken"), [("minimum", {"float32", "median"}), weekly_case("tanh", {"training"})]
 )
@@ -71,12 +71,12 @@ def test_a_wrong_kernel_of_the_device_is_found(operation, broken, few_operators,
     monkeypatch.setattr(work, "record_operation", shift_results)
     result, checks = run_doctor()
     assert result.exit_code == 1
-    assert broken <= select_names(checks, "broken")
+    assert broken <= select_checks_by_state(checks, "broken")
     assert all("differs from the CPU" in checks[name]["detail"] for name in broken)
     assert checks["mean"]["state"] == "ok"
 
 
-@needs_second
+@needs_simulation
 @pytest.mark.weekly
 def test_a_device_without_float64_is_healthy(few_operators):
     from tests.second_device.device import refuse_float64
@@ -84,14 +84,14 @@ def test_a_device_without_float64_is_healthy(few_operators):
     with refuse_float64():
         result, checks = run_doctor()
     assert result.exit_code == 0, result.stderr
-    assert select_names(checks, "absent") == {"float64", "kernels"}
+    assert select_checks_by_state(checks, "absent") == {"float64", "kernels"}
 
 
 def test_nothing_counts_as_checked_after_the_time_limit(monkeypatch):
     monkeypatch.setattr(doctor_device, "TIME_LIMIT_S", -1)
     _, checks = run_doctor()
-    assert select_names(checks, "ok") <= {"versions", "device", "kernels"}
-    assert not select_names(checks, "broken")
+    assert select_checks_by_state(checks, "ok") <= {"versions", "device", "kernels"}
+    assert not select_checks_by_state(checks, "broken")
 
 
 def test_a_failed_kernel_is_reported_without_private_data(monkeypatch):

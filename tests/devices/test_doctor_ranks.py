@@ -19,7 +19,7 @@ def run_doctor(device="cpu"):
 
 
 @pytest.fixture
-def processes(monkeypatch):
+def started_processes(monkeypatch):
     """The processes that the test starts. All must have ended after it."""
     started, start = [], subprocess.Popen.__init__
 
@@ -70,7 +70,7 @@ def test_nccl_needs_a_gpu_for_each_rank(name, gpus, has_nccl, backend, numbers, 
 
 @pytest.mark.slow
 @pytest.mark.skipif(DEVICE.partition(":")[0] not in ("cpu", "cuda", NAME), reason="DDP does not run on this device")
-def test_three_ranks_are_healthy(processes):
+def test_three_ranks_are_healthy(started_processes):
     code, checks = run_doctor("cpu" if DEVICE == NAME else DEVICE)
     assert code == 0, checks
     assert {check["state"] for check in checks.values()} == {"ok"}
@@ -85,7 +85,7 @@ def test_three_ranks_are_healthy(processes):
 
 
 @pytest.mark.slow
-def test_the_time_limit_ends_all_ranks(processes, monkeypatch):
+def test_the_time_limit_ends_all_ranks(started_processes, monkeypatch):
     monkeypatch.setattr(doctor_ranks, "TIME_LIMIT_S", 0)
     code, checks = run_doctor()
     assert code == 1
@@ -93,7 +93,7 @@ def test_the_time_limit_ends_all_ranks(processes, monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_rank_that_dies_is_named_and_ends_the_others(processes, monkeypatch, tmp_path):
+def test_a_rank_that_dies_is_named_and_ends_the_others(started_processes, monkeypatch, tmp_path):
     program = "import sys\nif sys.argv[3] != '1': sys.stdin.read()\nsys.exit('no driver in /secret/lib')"
     (tmp_path / "dying_rank.py").write_text(program)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
@@ -107,6 +107,6 @@ def test_a_rank_that_dies_is_named_and_ends_the_others(processes, monkeypatch, t
 def test_a_rank_ends_when_the_command_is_gone(tmp_path):
     """The rank would wait for a second one. Its input is at its end, as after the command was killed."""
     command = [sys.executable, "-m", doctor_ranks.PROGRAM, str(tmp_path), "gloo", "0", "cpu", "cpu"]
-    done = subprocess.run(command, input=b"", capture_output=True, timeout=120)
-    assert (done.returncode, done.stdout) == (1, b"")
-    assert b"Traceback" not in done.stderr
+    process = subprocess.run(command, input=b"", capture_output=True, timeout=120)
+    assert (process.returncode, process.stdout) == (1, b"")
+    assert b"Traceback" not in process.stderr

@@ -1,4 +1,4 @@
-"""Federations, checkpoints, deployments, sweeps and predictions on a GPU equal their twins on the CPU."""
+"""Federations, checkpoints, deployments, sweeps and predictions on a GPU equal the same runs on the CPU."""
 
 import asyncio
 import json
@@ -19,12 +19,12 @@ from byzflow.federation import AttackNode, Federation, LearnerNode
 from byzflow.learning import load, load_model, make_model
 from byzflow.transport.link import Frame
 from byzflow.transport.objects import pickle_frame, unpickle_frame
-from tests.devices.twins import GPU, assert_close, needs_simulation, without_float64
+from tests.devices.cpu_comparison import GPU, assert_close, needs_simulation, refuse_float64
 from tests.second_device import DEVICE
 from tests.sites.runs import SITES, Sites
 from tests.tiers import weekly_except
 
-FILE = """
+RUN_CONFIG = """
 federation = {rounds = 3}
 nodes = {count = 6, byzantine = 1}
 data = {name = "synthetic", train = 240, test = 40, features = 4, classes = 3}
@@ -52,51 +52,51 @@ RUNS = {
 
 
 @pytest.fixture
-def file(tmp_path):
-    (tmp_path / "run.toml").write_text(FILE)
+def config_file(tmp_path):
+    (tmp_path / "run.toml").write_text(RUN_CONFIG)
     return str(tmp_path / "run.toml")
 
 
 @pytest.fixture
-def described(tmp_path):
+def description_file(tmp_path):
     """The file with the description of the sites' data."""
-    byzflow("describe", SITES / "sites.toml", "-o", tmp_path / "description.toml")
+    invoke_cli("describe", SITES / "sites.toml", "-o", tmp_path / "description.toml")
     return tmp_path / "description.toml"
 
 
-def train(file, device, *overrides):
+def train_federation(file, device, *overrides):
     """Return the model of node 0, and the metrics and weights of the last round."""
     settings = config.load(file, overrides).on_device(device)
 
-    async def run():
+    async def run_all_rounds():
         async with schemas.find_schema(settings)(settings) as federation:
             reports = [report async for report in run_rounds(federation, settings)]
             model = federation[0].get_parameters()
             return model if isinstance(model, torch.Tensor) else await model, reports[-1]
 
-    model, report = asyncio.run(run())
+    model, report = asyncio.run(run_all_rounds())
     assert model.device.type == (device or "cpu")
     return model, dict(report.metrics), dict(report.weights)
 
 
-def byzflow(*arguments):
+def invoke_cli(*arguments):
     result = CliRunner().invoke(group, list(map(str, arguments)), catch_exceptions=False)
     assert result.exit_code == 0, result.stderr
     return result
 
 
 @pytest.mark.parametrize("name", RUNS)
-def test_a_run_equals_its_twin(file, name):
-    assert_close(train(file, DEVICE, *RUNS[name]), train(file, None, *RUNS[name]))
+def test_a_run_equals_its_twin(config_file, name):
+    assert_close(train_federation(config_file, DEVICE, *RUNS[name]), train_federation(config_file, None, *RUNS[name]))
 
 
 @needs_simulation
 @pytest.mark.parametrize("name", weekly_except(["updates", "sizes", "gossip", "lockstep", "clusters"], ["updates"]))
-@pytest.mark.parametrize("context", [without_float64, lambda: GPU], ids=["no float64", "default device"])
-def test_a_run_equals_its_twin_in_another_setting_of_torch(file, name, context):
+@pytest.mark.parametrize("context", [refuse_float64, lambda: GPU], ids=["no float64", "default device"])
+def test_a_run_equals_its_twin_in_another_setting_of_torch(config_file, name, context):
     with context():
-        results = train(file, DEVICE, *RUNS[name])
-    assert_close(results[:2], train(file, None, *RUNS[name])[:2])
+        results = train_federation(config_file, DEVICE, *RUNS[name])
+    assert_close(results[:2], train_federation(config_file, None, *RUNS[name])[:2])
 
 
 @pytest.mark.parametrize(
@@ -109,17 +109,17 @@ def test_a_run_equals_its_twin_in_another_setting_of_torch(file, name, context):
     ],
     ids=lambda overrides: overrides[-1],
 )
-def test_a_checkpoint_resumes_on_either_device(file, tmp_path, overrides):
-    twin = train(file, None, *overrides)
+def test_a_checkpoint_resumes_on_either_device(config_file, tmp_path, overrides):
+    baseline = train_federation(config_file, None, *overrides)
     for number, (first, second) in enumerate([(DEVICE, DEVICE), (DEVICE, None), (None, DEVICE)]):
         saved = (*overrides, f"federation.checkpoint={tmp_path / str(number)}")
-        train(file, first, *saved, "federation.rounds=1")
-        assert_close(train(file, second, *saved, "federation.resume=true"), twin)
+        train_federation(config_file, first, *saved, "federation.rounds=1")
+        assert_close(train_federation(config_file, second, *saved, "federation.resume=true"), baseline)
 
 
 @pytest.mark.parametrize(("topology", "aggregator"), [("star", None), ("full", None), ("full", "trimmed_mean")])
 def test_the_nodes_of_one_federation_may_have_different_devices(topology, aggregator):
-    def run(*devices):
+    def train_on_devices(*devices):
         split = load("synthetic", train=80, test=20, features=4)
         data = split.train_x, split.train_y
         nodes = [LearnerNode(make_model("softmax", (4,), 10), data, seed=k, device=devices[k % 2]) for k in range(4)]
@@ -127,103 +127,105 @@ def test_the_nodes_of_one_federation_may_have_different_devices(topology, aggreg
         assert not any(report.rejected or report.errors for report in history)
         return [node.get_parameters() for node in nodes]
 
-    assert_close(run("cpu", DEVICE), run("cpu", "cpu"))
+    assert_close(train_on_devices("cpu", DEVICE), train_on_devices("cpu", "cpu"))
 
 
-def test_a_run_names_its_device(file, tmp_path):
-    assert "training on" not in byzflow("run", file, "--set", f"model.file={tmp_path}/cpu.safetensors").stderr
-    result = byzflow("run", file, "--set", "training.device=auto", "--set", f"model.file={tmp_path}/gpu.safetensors")
+def test_a_run_names_its_device(config_file, tmp_path):
+    assert "training on" not in invoke_cli("run", config_file, "--set", f"model.file={tmp_path}/cpu.safetensors").stderr
+    result = invoke_cli(
+        "run", config_file, "--set", "training.device=auto", "--set", f"model.file={tmp_path}/gpu.safetensors"
+    )
     assert f"training on {GPU}" in result.stderr
     assert_close(load_file(tmp_path / "gpu.safetensors"), load_file(tmp_path / "cpu.safetensors"))
 
 
-def test_each_site_of_a_deployment_chooses_its_device(tmp_path, described):
-    def run(folder, device, *overrides):
+def test_each_site_of_a_deployment_chooses_its_device(tmp_path, description_file):
+    def train_deployment(folder, device, *overrides):
         sites = Sites(
             tmp_path / folder, f"federation.checkpoint={tmp_path / folder}", "federation.rounds=3", *overrides
         )
         devices = {"server": device, 0: device, 1: "cpu"}
-        description = f"data.description={described}"
+        description = f"data.description={description_file}"
         processes = {n: sites.process(n, files[n], description, f"training.device={devices[n]}") for n in files}
         outcomes = sites.finish(processes)
         assert len({outcome.digest for outcome in outcomes.values()}) == 1
         return sites.model
 
     files = SITE_FILES
-    twin = run("cpu", "cpu")
-    run("gpu", DEVICE, "federation.rounds=1")
-    model = run("gpu", DEVICE, "federation.resume=true")
-    assert_close(load_file(model), load_file(twin))
+    baseline = train_deployment("cpu", "cpu")
+    train_deployment("gpu", DEVICE, "federation.rounds=1")
+    model = train_deployment("gpu", DEVICE, "federation.resume=true")
+    assert_close(load_file(model), load_file(baseline))
 
     table, on_gpu = SITES / files[0], load_model(model, device="auto")
     assert next(on_gpu.module.parameters()).device == GPU
-    assert_close(on_gpu.predict_proba(table), load_model(twin).predict_proba(table))
+    assert_close(on_gpu.predict_proba(table), load_model(baseline).predict_proba(table))
     outputs = [
-        json.loads(byzflow("predict", model, table, "--json", "--device", name).stdout) for name in (DEVICE, "cpu")
+        json.loads(invoke_cli("predict", model, table, "--json", "--device", name).stdout) for name in (DEVICE, "cpu")
     ]
     assert_close(outputs[0]["metrics"], outputs[1]["metrics"])
 
 
-def test_peers_over_tcp_have_different_devices(tmp_path, described):
-    def run(device):
+def test_peers_over_tcp_have_different_devices(tmp_path, description_file):
+    def train_peers(device):
         files = {node: file for node, file in SITE_FILES.items() if node != "server"}
         sites = Sites(
             tmp_path / device,
             "federation.topology=full",
             "federation.rounds=2",
-            f"data.description={described}",
+            f"data.description={description_file}",
             peers=len(files),
         )
         devices = {node: f"training.device={device if node % 2 else 'cpu'}" for node in files}
         outcomes = sites.finish({node: sites.process(node, files[node], devices[node]) for node in files})
         return {node: outcome.metrics["loss"] for node, outcome in outcomes.items()}
 
-    assert_close(run(DEVICE), run("cpu"))
+    assert_close(train_peers(DEVICE), train_peers("cpu"))
 
 
 @pytest.mark.parametrize("exchange", [(), (*GRADIENTS, "training.worker_momentum=0.9")], ids=["updates", "gradients"])
-def test_a_fleet_equals_its_twin(file, exchange, monkeypatch):
-    def run(device, context):
+def test_a_fleet_equals_its_twin(config_file, exchange, monkeypatch):
+    def train_fleet(device, context):
         points = [
             ("aggregation.aggregator=median", "attack.name=opt_ipm", "training.class_weights=balanced"),
             ("attack.name=alie", "training.weight_decay=0.01"),
             ("aggregation.aggregator=centered_clipping(tau=0.1)", "attack.name=gaussian"),
         ]
-        configs = [config.load(file, [*exchange, *point]).on_device(device) for point in points]
+        configs = [config.load(config_file, [*exchange, *point]).on_device(device) for point in points]
         assert len({fleet.get_fleet_key(settings) for settings in configs} - {None}) == 1
         with context:
             return [[value for *_, value in metrics] for metrics in fleet.train_fleets(configs)]
 
     devices, run_stack = set(), fleet.run_stack
-    twin = run(None, nullcontext())
+    baseline = train_fleet(None, nullcontext())
     monkeypatch.setattr(fleet, "run_stack", lambda *args: devices.add(args[1][0].device) or run_stack(*args))
-    assert_close(run(DEVICE, nullcontext()), twin)
-    assert_close(run(DEVICE, GPU), twin)
+    assert_close(train_fleet(DEVICE, nullcontext()), baseline)
+    assert_close(train_fleet(DEVICE, GPU), baseline)
     assert devices == {GPU}
 
 
-def test_a_sweep_names_its_device_and_keeps_its_ids(file, tmp_path):
-    def sweep(*arguments):
-        result = byzflow("sweep", file, "--on", "thread:", "--json", *arguments)
+def test_a_sweep_names_its_device_and_keeps_its_ids(config_file, tmp_path):
+    def run_sweep(*arguments):
+        result = invoke_cli("sweep", config_file, "--on", "thread:", "--json", *arguments)
         return result.stderr, {run["id"]: run["loss"] for run in map(json.loads, result.stdout.splitlines())}
 
-    (tmp_path / "run.toml").write_text(FILE + '[sweep.each]\n"attack.name" = ["alie", "label_flip"]\n')
-    (_, twin), (text, losses) = sweep(), sweep("--again", "--set", "training.device=auto")
+    (tmp_path / "run.toml").write_text(RUN_CONFIG + '[sweep.each]\n"attack.name" = ["alie", "label_flip"]\n')
+    (_, baseline), (text, losses) = run_sweep(), run_sweep("--again", "--set", "training.device=auto")
     assert f"training on {GPU}" in text
-    assert len(twin) == 2
-    assert_close(losses, twin)
+    assert len(baseline) == 2
+    assert_close(losses, baseline)
 
 
 @pytest.mark.parametrize("aggregator", ["median", "nnm | geometric_median", "centered_clipping(tau=1.0)"])
 def test_workers_aggregate_their_parts_of_rows_on_the_gpu(aggregator):
-    async def run(rows):
+    async def aggregate_on_pool(rows):
         async with ActorPool(ActorPoolConfig("thread:", 2)) as pool:
             return await aggregate_over(pool, aggregator, rows, 1)
 
     rows = torch.randn(5, 9, generator=torch.Generator().manual_seed(0))
-    result = asyncio.run(run(rows.to(GPU)))
+    result = asyncio.run(aggregate_on_pool(rows.to(GPU)))
     assert result.device == GPU
-    assert_close(result, asyncio.run(run(rows)))
+    assert_close(result, asyncio.run(aggregate_on_pool(rows)))
 
 
 def test_a_tensor_reaches_a_worker_on_its_device_or_else_on_the_cpu(monkeypatch):

@@ -1,4 +1,4 @@
-"""Flower with Lightning clients, VirtualWorkers and gossiping Trainers on a GPU equal their twins on the CPU."""
+"""Flower with Lightning clients, VirtualWorkers and gossiping Trainers on a GPU equal the same runs on the CPU."""
 
 import copy
 from contextlib import nullcontext
@@ -11,7 +11,7 @@ from torch import nn
 
 from byzflow.federation import AttackNode, Checkpoint
 from byzflow_lightning import GossipTraining, VirtualWorkers
-from tests.devices.twins import GPU, Recurrent, assert_close, needs_simulation, without_float64
+from tests.devices.cpu_comparison import GPU, LstmClassifier, assert_close, needs_simulation, refuse_float64
 from tests.flower import federation as flower
 from tests.lightning.small import fit, lightning_as_it_is, loader, make_module, network
 from tests.lightning.test_client_app import ArrayRecord, FedAvg, LocalGrid, Robust, ask, client_app, data, validating
@@ -19,11 +19,11 @@ from tests.second_device import DEVICE, NAME
 
 CONTEXTS = [
     pytest.param(nullcontext, id="plain"),
-    pytest.param(without_float64, id="no float64", marks=needs_simulation),
+    pytest.param(refuse_float64, id="no float64", marks=needs_simulation),
 ]
 
 
-def choose_trainer(on_gpu):
+def make_trainer_options(on_gpu):
     """Return the arguments of a Trainer for one device."""
     if not on_gpu or DEVICE != NAME:
         return {"accelerator": DEVICE if on_gpu else "cpu", "devices": 1}
@@ -32,24 +32,26 @@ def choose_trainer(on_gpu):
 
 
 @pytest.fixture
-def devices(monkeypatch):
+def loss_devices(monkeypatch):
     """The devices on which losses were computed."""
-    seen, compute = set(), nn.functional.cross_entropy
-    monkeypatch.setattr(nn.functional, "cross_entropy", lambda x, *rest: seen.add(x.device) or compute(x, *rest))
+    used_devices, cross_entropy = set(), nn.functional.cross_entropy
+    monkeypatch.setattr(
+        nn.functional, "cross_entropy", lambda x, *rest: used_devices.add(x.device) or cross_entropy(x, *rest)
+    )
     with lightning_as_it_is():
-        yield seen
+        yield used_devices
 
 
-def make_normalized_network():
+def make_batch_norm_network():
     layers = network()
     return nn.Sequential(layers[0], layers[1], nn.BatchNorm1d(8), layers[2])
 
 
 def make_clients(on_gpu, **options):
     return client_app(
-        module=lambda context: validating(net=make_normalized_network(), adam=True),
+        module=lambda context: validating(net=make_batch_norm_network(), adam=True),
         datamodule=lambda context: data(context.node_config["partition-id"] % 3, shuffle=True),
-        trainer=lambda context: choose_trainer(on_gpu) | {"max_steps": 2, "num_sanity_val_steps": 0},
+        trainer=lambda context: make_trainer_options(on_gpu) | {"max_steps": 2, "num_sanity_val_steps": 0},
         **options,
     )
 
@@ -62,47 +64,47 @@ def make_clients(on_gpu, **options):
     ],
     ids=lambda options: options["attack"],
 )
-def test_lightning_clients_of_flower(devices, options):
-    def run(on_gpu):
+def test_lightning_clients_of_flower(loss_devices, options):
+    def train_with_fedprox(on_gpu):
         grid = LocalGrid(dict.fromkeys(range(1, 4), make_clients(on_gpu, f=1, **options)))
         strategy = Robust(import_module("flwr.serverapp.strategy").FedProx(proximal_mu=0.1), "median", f=1)
-        module = validating(net=make_normalized_network()).to(GPU if on_gpu else "cpu")
+        module = validating(net=make_batch_norm_network()).to(GPU if on_gpu else "cpu")
         result = strategy.start(grid, ArrayRecord(module.state_dict()), num_rounds=2)
         return dict(result.arrays.to_torch_state_dict()), dict(result.evaluate_metrics_clientapp[2])
 
-    results = run(True)
-    assert devices == {GPU}
-    assert_close(results, run(False))
+    results = train_with_fedprox(True)
+    assert loss_devices == {GPU}
+    assert_close(results, train_with_fedprox(False))
 
 
-def test_lightning_clients_that_gossip_over_flower(devices):
-    def run(on_gpu):
+def test_lightning_clients_that_gossip_over_flower(loss_devices):
+    def train_with_gossip(on_gpu):
         app, package = make_clients(on_gpu), import_module("byzflow_flower")
         package.gossip_client(app, "median", f=1)
         strategy = package.GossipStrategy("complete", nodes=3)
-        arrays = ArrayRecord(validating(net=make_normalized_network()).state_dict())
+        arrays = ArrayRecord(validating(net=make_batch_norm_network()).state_dict())
         strategy.start(LocalGrid(dict.fromkeys(range(1, 4), app)), arrays, num_rounds=1)
         return [dict(model.to_torch_state_dict()) for model in strategy.models.values()]
 
-    results = run(True)
-    assert devices == {GPU}
-    assert_close(results, run(False))
+    results = train_with_gossip(True)
+    assert loss_devices == {GPU}
+    assert_close(results, train_with_gossip(False))
 
 
 @pytest.mark.parametrize("aggregator", ["arc | caf", "momentum | median"])
 def test_flowers_server_and_mods_with_a_default_device(aggregator):
-    def run():
+    def train_with_attack_mods():
         mods = import_module("byzflow_flower.mods")
         grid = flower.grid(hostile={0: flower.client(mods=[mods.gaussian]), 1: flower.client(mods=[mods.nan])})
         return flower.numpy(flower.train(Robust(FedAvg(), aggregator, f=2), grid).arrays)
 
     with GPU:
-        results = run()
-    assert_close(results, run())
+        results = train_with_attack_mods()
+    assert_close(results, train_with_attack_mods())
 
 
 def test_the_tensors_of_a_strategy_resume_on_its_device(tmp_path):
-    class Smoothed(FedAvg):
+    class SmoothingFedAvg(FedAvg):
         def __init__(self, device):
             super().__init__()
             self.device, self.scale, self.mean = device, torch.ones(4, device=device), None
@@ -114,11 +116,11 @@ def test_the_tensors_of_a_strategy_resume_on_its_device(tmp_path):
             self.scale, self.mean = self.scale * 0.9, bias if self.mean is None else (self.mean + bias) / 2
             return ArrayRecord(state | {"layer.bias": self.mean * self.scale}), metrics
 
-    def run(device, rounds, **options):
-        return flower.numpy(flower.train(Robust(Smoothed(device), f=1, **options), flower.grid(), rounds).arrays)
+    def train_with_smoothing(device, rounds, **options):
+        return flower.numpy(flower.train(Robust(SmoothingFedAvg(device), f=1, **options), flower.grid(), rounds).arrays)
 
-    run(GPU, 1, checkpoint=tmp_path)
-    assert_close(run(GPU, 3, checkpoint=tmp_path), run(torch.device("cpu"), 3))
+    train_with_smoothing(GPU, 1, checkpoint=tmp_path)
+    assert_close(train_with_smoothing(GPU, 3, checkpoint=tmp_path), train_with_smoothing(torch.device("cpu"), 3))
 
 
 @pytest.mark.parametrize("context", CONTEXTS)
@@ -127,27 +129,27 @@ def test_the_tensors_of_a_strategy_resume_on_its_device(tmp_path):
     [{"attack": "alie"}, {"attack": "gaussian", "aggregator": "centered_clipping(tau=0.1)"}, {"attack": "backdoor"}],
     ids=lambda options: options["attack"],
 )
-def test_virtual_workers_and_their_checkpoints(devices, tmp_path, options, context):
-    def run(on_gpu, epochs, checkpoint=None):
+def test_virtual_workers_and_their_checkpoints(loss_devices, tmp_path, options, context):
+    def fit_and_save_checkpoint(on_gpu, epochs, checkpoint=None):
         module, workers = make_module(), VirtualWorkers(n=6, f=1, **options)
         trainer = fit(
-            module, loader(12, 24), workers, max_epochs=epochs, ckpt_path=checkpoint, **choose_trainer(on_gpu)
+            module, loader(12, 24), workers, max_epochs=epochs, ckpt_path=checkpoint, **make_trainer_options(on_gpu)
         )
         trainer.save_checkpoint(tmp_path / f"{on_gpu}-{epochs}.ckpt")
         return module.state_dict()
 
     with context():
-        run(True, 1)
-        assert devices == {GPU}
-        run(False, 1)
-        twin = run(False, 2)
+        fit_and_save_checkpoint(True, 1)
+        assert loss_devices == {GPU}
+        fit_and_save_checkpoint(False, 1)
+        baseline = fit_and_save_checkpoint(False, 2)
         for first, second in [(True, True), (True, False), (False, True)]:
-            assert_close(run(second, 2, tmp_path / f"{first}-1.ckpt"), twin)
+            assert_close(fit_and_save_checkpoint(second, 2, tmp_path / f"{first}-1.ckpt"), baseline)
 
 
 @pytest.mark.parametrize("with_trainer", [False, True])
-def test_lightning_peers_and_their_checkpoints(devices, tmp_path, with_trainer):
-    class Peer(type(make_module())):
+def test_lightning_peers_and_their_checkpoints(loss_devices, tmp_path, with_trainer):
+    class PeerModule(type(make_module())):
         def forward(self, x):
             return self.net(x)
 
@@ -157,14 +159,14 @@ def test_lightning_peers_and_their_checkpoints(devices, tmp_path, with_trainer):
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), 0.1, momentum=0.9 * with_trainer)
 
-    def run(on_gpu, rounds, folder):
-        module, loaders = Peer(), [loader(4 + k, 24, shuffle=True) for k in range(3)]
+    def train_or_resume_peers(on_gpu, rounds, folder):
+        module, loaders = PeerModule(), [loader(4 + k, 24, shuffle=True) for k in range(3)]
         training = GossipTraining(
             module if with_trainer else copy.deepcopy(module).to(GPU if on_gpu else "cpu"),
             loaders,
             aggregator="momentum | median",
             f=1,
-            trainer=choose_trainer(on_gpu) | {"max_steps": 9} if with_trainer else None,
+            trainer=make_trainer_options(on_gpu) | {"max_steps": 9} if with_trainer else None,
             test=loader(),
             attackers=[AttackNode("sign_flip")],
             checkpoint=Checkpoint(tmp_path / folder, resume=True),
@@ -173,10 +175,10 @@ def test_lightning_peers_and_their_checkpoints(devices, tmp_path, with_trainer):
         assert not report.errors
         return training[0].get_parameters(), dict(report.metrics)
 
-    run(True, 1, "a")
-    assert devices == {GPU}
-    run(False, 1, "a")
-    assert_close(run(True, 1, "a"), run(False, 3, "twin"))
+    train_or_resume_peers(True, 1, "a")
+    assert loss_devices == {GPU}
+    train_or_resume_peers(False, 1, "a")
+    assert_close(train_or_resume_peers(True, 1, "a"), train_or_resume_peers(False, 3, "twin"))
 
 
 def train_virtual_workers(module, options):
@@ -196,16 +198,16 @@ def train_client(module, options):
 
 
 @pytest.mark.parametrize("train", [train_virtual_workers, train_peers, train_client])
-def test_an_lstm_may_flatten_its_weights(devices, train):
-    results = train(validating(net=Recurrent()), choose_trainer(True))
-    assert devices == {GPU}
-    assert_close(results, train(validating(net=Recurrent()), choose_trainer(False)))
+def test_an_lstm_may_flatten_its_weights(loss_devices, train):
+    results = train(validating(net=LstmClassifier()), make_trainer_options(True))
+    assert loss_devices == {GPU}
+    assert_close(results, train(validating(net=LstmClassifier()), make_trainer_options(False)))
 
 
 @needs_simulation
 @pytest.mark.parametrize("train", [train_virtual_workers, train_peers, train_client])
-def test_a_trainer_on_the_cpu_does_not_start_the_gpu(devices, train):
+def test_a_trainer_on_the_cpu_does_not_start_the_gpu(loss_devices, train):
     module = validating()
     with getattr(torch, DEVICE).before_start() as gpu:
-        train(module, choose_trainer(False))
+        train(module, make_trainer_options(False))
         assert not gpu.is_initialized()

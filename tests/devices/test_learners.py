@@ -1,4 +1,4 @@
-"""A learner on a GPU equals its twin on the CPU, wherever its data are."""
+"""A learner on a GPU equals the same learner on the CPU, wherever its data are."""
 
 from collections import OrderedDict, namedtuple
 from contextlib import nullcontext
@@ -18,7 +18,7 @@ from byzflow.learning.learner import Learner
 from byzflow.learning.placement import move_batch
 from byzflow.learning.randomness import seed_global_rngs
 from byzflow.learning.task import Task
-from tests.devices.twins import GPU, Recurrent, assert_close, needs_simulation, without_float64
+from tests.devices.cpu_comparison import GPU, LstmClassifier, assert_close, needs_simulation, refuse_float64
 from tests.second_device import DEVICE
 
 X = torch.randn(40, 6, generator=torch.Generator().manual_seed(0))
@@ -30,7 +30,7 @@ def make_network(outputs=3):
     return nn.Sequential(nn.Linear(6, 8, bias=False), nn.BatchNorm1d(8), nn.ReLU(), nn.Linear(8, outputs))
 
 
-def exercise(node):
+def run_each_kind_of_step(node):
     """Return the results of all kinds of step."""
     results = [node.honest_gradient_for_next_batch(), node.honest_gradient(X, Y), node.half_step(), node.local_update()]
     node.apply_server_gradient(results[0].cpu())
@@ -58,18 +58,20 @@ def test_model_and_data_may_be_on_either_device(settings, model, x, y):
         tests = {"test": data, "validation": data, "site_test": data, "aim": data}
         return LearnerNode(make_network().to(model), data, batch_size=16, **tests, **SETTINGS[settings])
 
-    results = exercise(make_node(model, x, y))
+    results = run_each_kind_of_step(make_node(model, x, y))
     assert results[0].device == torch.device(model)
-    assert_close(results, exercise(make_node("cpu", "cpu", "cpu")))
+    assert_close(results, run_each_kind_of_step(make_node("cpu", "cpu", "cpu")))
 
 
 @pytest.mark.parametrize("settings", ["momenta", "optimizer"])
 def test_an_lstm_may_flatten_its_weights(settings):
-    def train(device):
+    def train_lstm(device):
         tests = dict.fromkeys(("test", "validation", "site_test"), (X, Y))
-        return exercise(LearnerNode(Recurrent(), (X, Y), device=device, **tests, **SETTINGS[settings]))
+        return run_each_kind_of_step(
+            LearnerNode(LstmClassifier(), (X, Y), device=device, **tests, **SETTINGS[settings])
+        )
 
-    assert_close(train(DEVICE), train("cpu"))
+    assert_close(train_lstm(DEVICE), train_lstm("cpu"))
 
 
 @needs_simulation
@@ -93,7 +95,7 @@ def test_a_gpu_that_starts_in_a_seeded_block_has_that_seed_only_there():
         assert gpu.last_seed == 7
 
 
-class Records(nn.Module):
+class DictBatchModule(nn.Module):
     """A module with the methods of a LightningModule, for batches that are mappings."""
 
     def __init__(self):
@@ -108,15 +110,15 @@ class Records(nn.Module):
 
 
 def test_batches_of_loaders_are_moved():
-    def train(device):
+    def train_from_loaders(device):
         pairs = DataLoader(TensorDataset(X, Y), 8, shuffle=True)
         records = DataLoader([{"inputs": [x], "label": y, "name": "a"} for x, y in zip(X, Y, strict=True)], 8, True)
         node = LearnerNode(make_network(), pairs, test=DataLoader(TensorDataset(X, Y), 8), device=device)
-        return exercise(node), Learner(Records(), records, device=device).train(7).update
+        return run_each_kind_of_step(node), Learner(DictBatchModule(), records, device=device).train(7).update
 
-    results = train("auto")
+    results = train_from_loaders("auto")
     assert results[1].device == GPU
-    assert_close(results, train(None))
+    assert_close(results, train_from_loaders(None))
 
 
 def test_containers_keep_their_type_and_are_not_modified():
@@ -137,8 +139,8 @@ def test_containers_keep_their_type_and_are_not_modified():
 def test_a_module_may_move_its_outputs_itself():
     module = make_network().to(GPU)
     module.register_forward_hook(lambda module, inputs, outputs: outputs.cpu())
-    node, twin = LearnerNode(module, (X, Y), test=(X, Y)), LearnerNode(make_network(), (X, Y), test=(X, Y))
-    assert_close([node.local_update(), node.evaluate()], [twin.local_update(), twin.evaluate()])
+    node, cpu_node = LearnerNode(module, (X, Y), test=(X, Y)), LearnerNode(make_network(), (X, Y), test=(X, Y))
+    assert_close([node.local_update(), node.evaluate()], [cpu_node.local_update(), cpu_node.evaluate()])
 
 
 def test_dropout_repeats_and_leaves_the_global_generators():
@@ -154,19 +156,19 @@ def test_dropout_repeats_and_leaves_the_global_generators():
 @needs_simulation
 @pytest.mark.filterwarnings("ignore:An output with one or more elements")  # of mse_loss on the simulated device
 def test_a_device_without_float64():
-    def train(device):
+    def train_on_float64_targets(device):
         data = X, X[:, 0].double()
         node = LearnerNode(make_network(1), data, test=data, task=Task(regression=True), device=device)
         return node.local_update(), node.evaluate()
 
-    with without_float64():
-        assert_close(train(DEVICE), train("cpu"))
+    with refuse_float64():
+        assert_close(train_on_float64_targets(DEVICE), train_on_float64_targets("cpu"))
         with pytest.raises(ModelError, match=r"0\.weight is float64"):
             Learner(make_network().double(), (X, Y), device=DEVICE)
 
 
 def test_data_and_first_weights_do_not_depend_on_the_default_device():
-    def train(context):
+    def train_in_context(context):
         with context:
             split, module = load("synthetic", train=60, test=20), make_model("mlp", (32,), 10)
             part = partition("dirichlet", split.train_y.to(torch.get_default_device()), 2)[0]
@@ -175,9 +177,9 @@ def test_data_and_first_weights_do_not_depend_on_the_default_device():
             node = LearnerNode(module, (split.train_x, split.train_y), batch_size=8, test=split, task=task)
             return node.local_update(), node.evaluate(), part.tolist()
 
-    results = train(GPU)
+    results = train_in_context(GPU)
     assert results[0].device == GPU
-    assert_close(results, train(nullcontext()))
+    assert_close(results, train_in_context(nullcontext()))
 
 
 def test_a_device_that_cannot_be_used_is_an_error():

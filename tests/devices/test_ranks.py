@@ -77,9 +77,9 @@ def test_each_kind_of_sharding_is_protected_and_watched(reports, name):
 @pytest.mark.weekly
 def test_twins_have_their_results_on_the_device(weekly_reports):
     assert weekly_reports["twins"]
-    for name, twin in weekly_reports["twins"].items():
-        assert twin["differences"] == twin["disagreements"] == twin["not finite"] == [], name
-        untrained, plain, attacked = twin["losses"]
+    for name, comparison in weekly_reports["twins"].items():
+        assert comparison["differences"] == comparison["disagreements"] == comparison["not finite"] == [], name
+        untrained, plain, attacked = comparison["losses"]
         assert untrained - attacked > 0.6 * (untrained - plain) > 0.1, name
 
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 
-from tests.devices.twins import Recurrent
+from tests.devices.cpu_comparison import LstmClassifier
 from tests.second_device import DEVICE, NAME
 
 if DEVICE != NAME:
@@ -15,12 +15,12 @@ if DEVICE != NAME:
 
 from tests.second_device.device import count_work, refuse_float64
 
-REFUSED = {
+REFUSED_CALLS = {
     "two devices": lambda x: x + torch.ones(3),
     "numpy": lambda x: x.numpy(),
     "generator of the CPU": lambda x: x.normal_(generator=torch.Generator()),
 }
-WAITING = {
+SYNCHRONIZING_CALLS = {
     "item": lambda x: x.sum().item(),
     "to the host": lambda x: x.cpu(),
     "to the device": lambda x: torch.ones(3).to(x.device),
@@ -30,7 +30,7 @@ WAITING = {
 }
 
 
-@pytest.mark.parametrize("call", REFUSED.values(), ids=REFUSED)
+@pytest.mark.parametrize("call", REFUSED_CALLS.values(), ids=REFUSED_CALLS)
 def test_refuses_a_call_that_cuda_refuses(call):
     with pytest.raises((RuntimeError, TypeError), match=NAME):
         call(torch.ones(3, device=DEVICE))
@@ -43,7 +43,7 @@ def test_refuses_float64_within_the_block():
     assert x.double().dtype == torch.float64
 
 
-@pytest.mark.parametrize("call", WAITING.values(), ids=WAITING)
+@pytest.mark.parametrize("call", SYNCHRONIZING_CALLS.values(), ids=SYNCHRONIZING_CALLS)
 def test_counts_a_wait(call):
     x = torch.ones(3, device=DEVICE)
     with count_work() as work:
@@ -67,19 +67,19 @@ def test_a_non_blocking_copy_arrives_after_a_wait():
 
 def test_a_network_trains_and_is_stored_as_on_the_cpu():
     torch.manual_seed(0)
-    twin = nn.Sequential(nn.Conv2d(1, 2, 3), nn.BatchNorm2d(2), nn.ReLU(), nn.Flatten(), nn.Linear(8, 2))
-    model, x = copy.deepcopy(twin).to(DEVICE), torch.randn(5, 1, 4, 4)
-    for network, inputs in ((twin, x), (model, x.to(DEVICE))):
+    cpu_model = nn.Sequential(nn.Conv2d(1, 2, 3), nn.BatchNorm2d(2), nn.ReLU(), nn.Flatten(), nn.Linear(8, 2))
+    model, x = copy.deepcopy(cpu_model).to(DEVICE), torch.randn(5, 1, 4, 4)
+    for network, inputs in ((cpu_model, x), (model, x.to(DEVICE))):
         network(inputs).square().mean().backward()
         torch.optim.SGD(network.parameters(), lr=0.1).step()
-    torch.testing.assert_close(model.state_dict(), twin.state_dict(), check_device=False)
+    torch.testing.assert_close(model.state_dict(), cpu_model.state_dict(), check_device=False)
     torch.save(copy.deepcopy(model).state_dict(), file := io.BytesIO())
     file.seek(0)
     torch.testing.assert_close(torch.load(file), model.state_dict())
 
 
 def test_an_lstm_gets_new_memory():
-    model, x = Recurrent().to(DEVICE), torch.ones(2, 2, device=DEVICE)
+    model, x = LstmClassifier().to(DEVICE), torch.ones(2, 2, device=DEVICE)
     old = model.lstm.weight_hh_l0.detach()
     model(x).sum().backward()
     assert model.lstm.weight_hh_l0.data_ptr() != old.data_ptr()

@@ -16,7 +16,7 @@ def add(a: int, b: int = 1) -> int:
     return a + b
 
 
-class Total(Operator):
+class SumOperator(Operator):
     """Sums a list; in pieces over a pool."""
 
     name = "total"

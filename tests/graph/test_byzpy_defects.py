@@ -27,35 +27,35 @@ from byzflow.graph import (
 )
 from byzflow.registry.plugins import installed
 from byzflow_compat.byzpy.steps import MessageAwareNodeScheduler, MessageTriggerOp
-from tests.graph.aggregator_arguments import NEEDED
+from tests.graph.aggregator_arguments import REQUIRED_ARGUMENTS
 from tests.graph.sample_steps import add
 
 PACKAGE = Path(byzflow.__file__).parent
-PATIENCE = 300  # seconds after which something that must happen has not
+TIMEOUT_S = 300  # seconds after which something that must happen has not
 
 
-def run(graph: ComputationGraph, inputs: dict[str, Any] | None = None) -> dict[str, Any]:
-    return asyncio.run(asyncio.wait_for(NodeScheduler(graph).run(inputs), PATIENCE))
+def run_graph(graph: ComputationGraph, inputs: dict[str, Any] | None = None) -> dict[str, Any]:
+    return asyncio.run(asyncio.wait_for(NodeScheduler(graph).run(inputs), TIMEOUT_S))
 
 
 def test_two_consumers_of_one_queue_lose_no_message() -> None:
 
     async def main() -> None:
         mailbox = Mailbox(limit=500)
-        got: list[Any] = []
+        values: list[Any] = []
 
-        async def consume(count: int) -> None:
+        async def take_messages(count: int) -> None:
             for _ in range(count):
-                got.append((await mailbox.take("gradient", 10)).value)
+                values.append((await mailbox.take("gradient", 10)).value)
 
         async with asyncio.TaskGroup() as group:
             for _ in range(2):
-                group.create_task(consume(100))
+                group.create_task(take_messages(100))
             for k in range(200):
                 mailbox.put(Message("gradient", k))
                 if k % 7 == 0:
                     await asyncio.sleep(0)
-        assert sorted(got) == list(range(200))
+        assert sorted(values) == list(range(200))
         assert len(mailbox) == 0
 
     for _ in range(100):
@@ -68,10 +68,10 @@ def test_a_message_is_delivered_exactly_once() -> None:
 
     async def main() -> None:
         scheduler = MessageAwareNodeScheduler(graph)
-        both = [asyncio.create_task(scheduler.wait_for_message("news", timeout=0.2)) for _ in range(2)]
+        waiters = [asyncio.create_task(scheduler.wait_for_message("news", timeout=0.2)) for _ in range(2)]
         await asyncio.sleep(0)
         scheduler.deliver_message("news", "one")
-        outcomes = await asyncio.gather(*both, return_exceptions=True)
+        outcomes = await asyncio.gather(*waiters, return_exceptions=True)
         assert outcomes[0] == "one"  # who has waited longest
         assert isinstance(outcomes[1], MessageTimeout)
         assert len(scheduler.mailbox) == 0
@@ -99,53 +99,59 @@ def test_results_are_kept_by_graph_and_content() -> None:
     """Another graph, or other inputs, do not get the cached value of a node with the same name."""
     calls: list[int] = []
 
-    def plus(term: int) -> ComputationGraph:
-        def op(a: Any) -> Any:
+    def make_addition_graph(term: int) -> ComputationGraph:
+        def add_term(a: Any) -> Any:
             calls.append(term)
             return a + term
 
-        return ComputationGraph([GraphNode("out", op, {"a": GraphInput("x")})])
+        return ComputationGraph([GraphNode("out", add_term, {"a": GraphInput("x")})])
 
-    one, hundred = plus(1), plus(100)
+    plus_one, plus_hundred = make_addition_graph(1), make_addition_graph(100)
     with ExecutionSession(cache=8) as session:
-        for graph, x, expected in ((one, 1, 2), (one, 50, 51), (hundred, 1, 101), (one, 1, 2), (hundred, 1, 101)):
-            assert session.submit(graph, {"x": x}).result(PATIENCE) == {"out": expected}
+        for graph, x, expected in (
+            (plus_one, 1, 2),
+            (plus_one, 50, 51),
+            (plus_hundred, 1, 101),
+            (plus_one, 1, 2),
+            (plus_hundred, 1, 101),
+        ):
+            assert session.submit(graph, {"x": x}).result(TIMEOUT_S) == {"out": expected}
         assert calls == [1, 1, 100]
         changing = torch.ones(3)
-        assert session.submit(one, {"x": changing}).result(PATIENCE)["out"].tolist() == [2, 2, 2]
+        assert session.submit(plus_one, {"x": changing}).result(TIMEOUT_S)["out"].tolist() == [2, 2, 2]
         changing += 1  # the same object with another content
-        assert session.submit(one, {"x": changing}).result(PATIENCE)["out"].tolist() == [3, 3, 3]
+        assert session.submit(plus_one, {"x": changing}).result(TIMEOUT_S)["out"].tolist() == [3, 3, 3]
 
 
 def test_a_node_waits_for_its_own_inputs_only() -> None:
     """Nodes do not run level by level."""
     begun = asyncio.Event()
 
-    async def slow() -> None:  # of the first level, and ends only after one of the second has begun
-        await asyncio.wait_for(begun.wait(), PATIENCE)
+    async def wait_for_second_level() -> None:  # of the first level, and ends only after one of the second has begun
+        await asyncio.wait_for(begun.wait(), TIMEOUT_S)
 
-    async def quick() -> None:
+    async def do_nothing() -> None:
         pass
 
-    async def after_quick(a: None) -> None:
+    async def signal_second_level(a: None) -> None:
         begun.set()
 
-    async def end(a: None, b: None) -> str:
+    async def return_done(a: None, b: None) -> str:
         return "done"
 
     nodes = [
-        GraphNode("slow", slow),
-        GraphNode("quick", quick),
-        GraphNode("after_quick", after_quick, {"a": "quick"}),
-        GraphNode("end", end, {"a": "slow", "b": "after_quick"}),
+        GraphNode("slow", wait_for_second_level),
+        GraphNode("quick", do_nothing),
+        GraphNode("after_quick", signal_second_level, {"a": "quick"}),
+        GraphNode("end", return_done, {"a": "slow", "b": "after_quick"}),
     ]
-    assert run(ComputationGraph(nodes)) == {"end": "done"}
+    assert run_graph(ComputationGraph(nodes)) == {"end": "done"}
 
 
 def test_plain_functions_overlap_and_do_not_hold_up_the_loop() -> None:
-    barrier = threading.Barrier(2, timeout=PATIENCE)
+    barrier = threading.Barrier(2, timeout=TIMEOUT_S)
     graph = ComputationGraph([GraphNode("a", barrier.wait), GraphNode("b", barrier.wait)], outputs=["a", "b"])
-    assert sorted(run(graph).values()) == [0, 1]  # each waits for the other
+    assert sorted(run_graph(graph).values()) == [0, 1]  # each waits for the other
 
 
 def test_three_mistakes_have_three_errors() -> None:
@@ -165,16 +171,18 @@ def test_a_failure_names_its_node_and_leaves_nothing_running() -> None:
     """Unfinished nodes are cancelled and awaited."""
     ended: list[str] = []
 
-    async def slow() -> None:
+    async def sleep_until_cancelled() -> None:
         try:
             await asyncio.sleep(60)
         finally:
             ended.append("slow")
 
-    def fails() -> None:
+    def raise_zero_division() -> None:
         raise ZeroDivisionError("boom")
 
-    graph = ComputationGraph([GraphNode("slow", slow), GraphNode("bad", fails)], outputs=["slow", "bad"])
+    graph = ComputationGraph(
+        [GraphNode("slow", sleep_until_cancelled), GraphNode("bad", raise_zero_division)], outputs=["slow", "bad"]
+    )
 
     async def main() -> None:
         with pytest.raises(ZeroDivisionError, match="boom") as caught:
@@ -189,17 +197,17 @@ def test_a_failure_names_its_node_and_leaves_nothing_running() -> None:
 def test_a_step_that_raises_stop_iteration_fails() -> None:
     """A future does not take StopIteration: the run would wait for ever."""
 
-    def exhausted() -> None:
+    def raise_stop_iteration() -> None:
         next(iter(()))
 
     with pytest.raises(RuntimeError, match="raised StopIteration"):
-        run(ComputationGraph([GraphNode("a", exhausted)]))
+        run_graph(ComputationGraph([GraphNode("a", raise_stop_iteration)]))
 
 
 @pytest.mark.parametrize("name", [entry.operator.name for entry in installed().of_kind("aggregator")])
 def test_numpy_rows_are_taken_by_the_one_implementation(name: str) -> None:
     rows = torch.randn(12, 30, generator=torch.Generator().manual_seed(0))
-    operator = byzflow.parse(f"{name}({NEEDED[name]})" if name in NEEDED else name, f=1)
+    operator = byzflow.parse(f"{name}({REQUIRED_ARGUMENTS[name]})" if name in REQUIRED_ARGUMENTS else name, f=1)
     extras = {"server": rows.mean(0)} if "server" in operator.accepts else {}
     losses = {"losses": [1.0] * len(rows)} if "losses" in operator.accepts else {}
     if operator.needs_server_loss:
@@ -211,23 +219,23 @@ def test_numpy_rows_are_taken_by_the_one_implementation(name: str) -> None:
     np.testing.assert_array_equal(value, expected.numpy())
 
 
-def sleeps(code: str) -> Iterator[str]:
+def find_sleeping_functions(code: str) -> Iterator[str]:
     """Names of the functions that pause, as Class.method; a pause of nothing, which only yields, is none."""
 
-    def walk(node: ast.AST, where: str) -> Iterator[str]:
+    def find_sleeps_in_node(node: ast.AST, scope: str) -> Iterator[str]:
         for child in ast.iter_child_nodes(node):
             if isinstance(child, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
-                yield from walk(child, f"{where}.{child.name}".strip("."))
+                yield from find_sleeps_in_node(child, f"{scope}.{child.name}".strip("."))
                 continue
             pause = isinstance(child, ast.Call) and ast.unparse(child.func) in ("asyncio.sleep", "time.sleep", "sleep")
             if pause and ast.unparse(child.args[0]) != "0":  # type: ignore[attr-defined]
-                yield where
-            yield from walk(child, where)
+                yield scope
+            yield from find_sleeps_in_node(child, scope)
 
-    return walk(ast.parse(code), "")
+    return find_sleeps_in_node(ast.parse(code), "")
 
 
-PAUSES = {
+ALLOWED_SLEEPS = {
     "transport/hub.py": {"Hub.dial", "Hub.keep", "Hub._handshake_and_serve"},  # backoff; a refusal is to be read
     "actors/tcp.py": {"TcpBackend._reconnect_when_lost"},  # a link that broke as it came is dialled again
     "actors/pool.py": {"Worker.call.close_after_timeout"},  # the timeout itself
@@ -242,10 +250,10 @@ PAUSES = {
 def test_nothing_waits_by_sleeping(folder: str) -> None:
     """Code waits for events. Only the functions listed above may sleep."""
     for file in sorted((PACKAGE / folder).glob("*.py")):
-        found = set(sleeps(file.read_text()))
-        assert found <= PAUSES.get(f"{folder}/{file.name}", set()), f"{file.name} sleeps in {found}"
+        functions = set(find_sleeping_functions(file.read_text()))
+        assert functions <= ALLOWED_SLEEPS.get(f"{folder}/{file.name}", set()), f"{file.name} sleeps in {functions}"
 
 
 def test_the_sleep_detector_finds_sleeps() -> None:
     code = "class A:\n async def b(self):\n  await asyncio.sleep(0)\n  await asyncio.sleep(x)\ndef c():\n time.sleep(1)"
-    assert list(sleeps(code)) == ["A.b", "c"]
+    assert list(find_sleeping_functions(code)) == ["A.b", "c"]

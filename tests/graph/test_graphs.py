@@ -1,4 +1,4 @@
-"""Computation graphs: what is refused, what runs when, and messages."""
+"""Computation graphs: validation, scheduling, messages and sessions."""
 
 from __future__ import annotations
 
@@ -32,25 +32,25 @@ from byzflow.graph import (
 )
 from byzflow.graph.session import hash_content
 from byzflow_compat.byzpy.steps import MessageAwareNodeScheduler, MessageTriggerOp, RemoteCallableOp
-from tests.graph.sample_steps import Total, add
+from tests.graph.sample_steps import SumOperator, add
 
 
-def run(graph: ComputationGraph, inputs: Mapping[str, Any] | None = None, **options: Any) -> dict[str, Any]:
+def run_graph(graph: ComputationGraph, inputs: Mapping[str, Any] | None = None, **options: Any) -> dict[str, Any]:
     return asyncio.run(NodeScheduler(graph, **options).run(inputs))
 
 
-class Here:
-    """A pool of workers that are not there: calls run in place, and are counted."""
+class InlineCountingPool:
+    """A pool without workers: calls run in place, and are counted."""
 
     size = 2
 
     def __init__(self) -> None:
-        self.running = self.most = self.calls = 0
+        self.running = self.max_running = self.calls = 0
 
     async def run_subtask(self, subtask: SubTask) -> Any:
         self.calls += 1
         self.running += 1
-        self.most = max(self.most, self.running)
+        self.max_running = max(self.max_running, self.running)
         await asyncio.sleep(0.001)
         self.running -= 1
         return subtask.fn(*subtask.args, **subtask.kwargs)
@@ -66,19 +66,20 @@ def test_a_graph_runs_its_nodes_in_order_and_returns_what_is_asked() -> None:
     graph = ComputationGraph(nodes)
     assert list(graph.nodes) == ["b", "c", "d"]
     assert graph.required_inputs == {"x"}
-    assert run(graph, {"x": 1}) == {"d": 5}
-    assert run(ComputationGraph(nodes, outputs=["b", "c"]), {"x": 1}) == {"b": 2, "c": 4}
+    assert run_graph(graph, {"x": 1}) == {"d": 5}
+    assert run_graph(ComputationGraph(nodes, outputs=["b", "c"]), {"x": 1}) == {"b": 2, "c": 4}
 
 
 def test_nodes_that_no_output_needs_are_not_run() -> None:
-    def never(a: int) -> int:
+    def fail_if_called(a: int) -> int:
         raise AssertionError
 
     graph = ComputationGraph(
-        [GraphNode("a", add, {"a": GraphInput("x")}), GraphNode("b", never, {"a": GraphInput("y")})], outputs=["a"]
+        [GraphNode("a", add, {"a": GraphInput("x")}), GraphNode("b", fail_if_called, {"a": GraphInput("y")})],
+        outputs=["a"],
     )
     assert graph.required_inputs == {"x"}
-    assert run(graph, {"x": 1}) == {"a": 2}
+    assert run_graph(graph, {"x": 1}) == {"a": 2}
 
 
 def test_graphs_that_cannot_run_are_refused_by_name() -> None:
@@ -92,7 +93,7 @@ def test_graphs_that_cannot_run_are_refused_by_name() -> None:
     with pytest.raises(GraphError, match="expected an operator or a function, got 3"):
         GraphNode("a", 3)
     with pytest.raises(GraphError, match="missing graph inputs: x; got: y"):
-        run(ComputationGraph([GraphNode("a", add, {"a": x})]), {"y": 1})
+        run_graph(ComputationGraph([GraphNode("a", add, {"a": x})]), {"y": 1})
     with pytest.raises(TypeError):
         GraphNode("a", add, {"a": x}).inputs["a"] = x  # type: ignore[index]
 
@@ -100,13 +101,13 @@ def test_graphs_that_cannot_run_are_refused_by_name() -> None:
 def test_a_cancelled_run_waits_for_its_threads() -> None:
     begun, end, ended = threading.Event(), threading.Event(), threading.Event()
 
-    def slow() -> None:
+    def block_until_released() -> None:
         begun.set()
         end.wait()
         ended.set()
 
     async def main() -> None:
-        task = asyncio.create_task(NodeScheduler(ComputationGraph([GraphNode("slow", slow)])).run())
+        task = asyncio.create_task(NodeScheduler(ComputationGraph([GraphNode("slow", block_until_released)])).run())
         while not begun.is_set():
             await asyncio.sleep(0.01)
         task.cancel()
@@ -121,26 +122,26 @@ def test_a_cancelled_run_waits_for_its_threads() -> None:
 
 
 def test_subtasks_fan_out_and_in() -> None:
-    graph = make_single_operator_graph(node_name="sum", operator=Total(), input_keys=["x"])
-    pool = Here()
-    assert run(graph, {"x": range(100)}, pool=pool) == run(graph, {"x": range(100)}) == {"sum": 4950}
+    graph = make_single_operator_graph(node_name="sum", operator=SumOperator(), input_keys=["x"])
+    pool = InlineCountingPool()
+    assert run_graph(graph, {"x": range(100)}, pool=pool) == run_graph(graph, {"x": range(100)}) == {"sum": 4950}
     assert pool.calls == 100
-    assert pool.most == 16
-    assert run(graph, {"x": []}, pool=pool) == {"sum": 0}
+    assert pool.max_running == 16
+    assert run_graph(graph, {"x": []}, pool=pool) == {"sum": 0}
 
 
 def test_subtasks_in_rounds() -> None:
-    class Twice(Operator):
+    class TwoRoundIncrement(Operator):
         async def run_barriered_subtasks(self, inputs: Mapping[str, Any], *, context: OpContext, pool: Any) -> int:
             first = await pool.run_subtask(SubTask(add, (inputs["x"],)))
             return await pool.run_subtask(SubTask(add, (first,)))
 
-    assert asyncio.run(run_operator(Twice(), {"x": 1}, pool=Here())) == 3
+    assert asyncio.run(run_operator(TwoRoundIncrement(), {"x": 1}, pool=InlineCountingPool())) == 3
 
 
 def test_functions_as_steps() -> None:
     assert asyncio.run(run_operator(CallableOp(add, input_mapping={"a": "x"}), {"x": 1})) == 2
-    pool = Here()
+    pool = InlineCountingPool()
     assert asyncio.run(run_operator(RemoteCallableOp(add), {"a": 1, "b": 2}, pool=pool)) == 3
     assert pool.calls == 1
     assert asyncio.run(run_operator(RemoteCallableOp(add), {"a": 1})) == 2
@@ -154,7 +155,7 @@ def test_operators_of_byzflow_are_steps(spec: str) -> None:
     expected = byzflow.aggregate(spec, rows)
     builder = GraphBuilder()
     graph = builder.build(builder.input("gradients").apply(byzflow.parse(spec)))
-    (value,) = run(graph, {"gradients": rows}).values()
+    (value,) = run_graph(graph, {"gradients": rows}).values()
     assert torch.equal(value, expected)
     array = asyncio.run(run_operator(spec, {"whatever": np.stack([row.numpy() for row in rows])}))
     np.testing.assert_array_equal(array, expected.numpy())
@@ -164,10 +165,10 @@ def test_extras_are_further_inputs() -> None:
     rows, weights = torch.randn(4, 5), torch.tensor([1.0, 0, 0, 0])
     builder = GraphBuilder()
     result = builder.node("mean", rows=builder.input("x"), sample_weights=builder.input("w"))
-    (value,) = run(builder.build(result), {"x": rows, "w": weights}).values()
+    (value,) = run_graph(builder.build(result), {"x": rows, "w": weights}).values()
     torch.testing.assert_close(value, rows[0])
     with pytest.raises(GraphError, match="needs rows"):
-        run(ComputationGraph([GraphNode("a", "mean")]))
+        run_graph(ComputationGraph([GraphNode("a", "mean")]))
 
 
 def test_the_builder_tells_where_parameters_belong() -> None:
@@ -181,7 +182,7 @@ def test_the_builder_names_nodes_and_rejects_foreign_inputs() -> None:
     x = builder.input("x")
     y = x.apply(add, key="a").apply(add, key="a")
     assert list(builder.build(y).nodes) == ["add", "add_2"]
-    assert run(builder.build(y), {"x": 1}) == {"add_2": 3}
+    assert run_graph(builder.build(y), {"x": 1}) == {"add_2": 3}
     with pytest.raises(GraphError, match="belong to another builder"):
         builder.node(add, a=other.input("x"))
     with pytest.raises(GraphError, match="not an input"):
@@ -258,9 +259,9 @@ def test_nodes_wait_for_messages() -> None:
 
     asyncio.run(main())
     with pytest.raises(GraphError, match="MessageAwareNodeScheduler"):
-        run(graph)
+        run_graph(graph)
     with pytest.raises(GraphError, match="'bias': pass a mailbox"):
-        run(ComputationGraph([GraphNode("same", lambda a: a, {"a": GraphInput.from_message("bias")})]))
+        run_graph(ComputationGraph([GraphNode("same", lambda a: a, {"a": GraphInput.from_message("bias")})]))
 
 
 # -------------------------------------------------------------------------------------------------- sessions
@@ -269,41 +270,41 @@ def test_nodes_wait_for_messages() -> None:
 def test_a_session_runs_in_and_out_of_a_loop_and_keeps_results_by_content() -> None:
     calls = []
 
-    def times(factor: int) -> Any:
-        def op(a: Any) -> Any:
+    def make_multiplier(factor: int) -> Any:
+        def multiply_by_factor(a: Any) -> Any:
             calls.append(factor)
             return a * factor
 
-        return op
+        return multiply_by_factor
 
-    def graph(factor: int) -> ComputationGraph:
-        return ComputationGraph([GraphNode("out", times(factor), {"a": GraphInput("x")})])
+    def make_product_graph(factor: int) -> ComputationGraph:
+        return ComputationGraph([GraphNode("out", make_multiplier(factor), {"a": GraphInput("x")})])
 
-    two, hundred = graph(2), graph(100)
+    times_two, times_hundred = make_product_graph(2), make_product_graph(100)
     with ExecutionSession(cache=8) as session:
-        assert session.submit(two, {"x": 1}).result(10) == {"out": 2}
-        assert session.submit(two, {"x": 50}).result(10) == {"out": 100}
-        assert session.submit(hundred, {"x": 1}).result(10) == {"out": 100}  # same node name, another graph
-        assert session.submit(two, {"x": 1}).result(10) == {"out": 2}
+        assert session.submit(times_two, {"x": 1}).result(10) == {"out": 2}
+        assert session.submit(times_two, {"x": 50}).result(10) == {"out": 100}
+        assert session.submit(times_hundred, {"x": 1}).result(10) == {"out": 100}  # same node name, another graph
+        assert session.submit(times_two, {"x": 1}).result(10) == {"out": 2}
         assert len(calls) == 3
         x = torch.ones(3)
-        assert session.submit(two, {"x": x}).result(10)["out"].tolist() == [2, 2, 2]
+        assert session.submit(times_two, {"x": x}).result(10)["out"].tolist() == [2, 2, 2]
         x += 1  # the same object, another content
-        assert session.submit(two, {"x": x}).result(10)["out"].tolist() == [4, 4, 4]
+        assert session.submit(times_two, {"x": x}).result(10)["out"].tolist() == [4, 4, 4]
 
-        async def inside() -> dict[str, Any]:
-            return await asyncio.wrap_future(session.submit(two, {"x": 7}))
+        async def submit_from_event_loop() -> dict[str, Any]:
+            return await asyncio.wrap_future(session.submit(times_two, {"x": 7}))
 
-        assert asyncio.run(inside()) == {"out": 14}
+        assert asyncio.run(submit_from_event_loop()) == {"out": 14}
     session.close()  # twice does no harm
 
 
 def test_closing_a_session_ends_what_runs() -> None:
-    async def forever() -> None:
+    async def sleep_forever() -> None:
         await asyncio.sleep(3600)
 
     earlier, session = set(threading.enumerate()), ExecutionSession()  # other tests may have left sessions open
-    future = session.submit(ComputationGraph([GraphNode("a", forever)]))
+    future = session.submit(ComputationGraph([GraphNode("a", sleep_forever)]))
     time.sleep(0.05)
     session.close()
     assert future.done()

@@ -15,7 +15,7 @@ from byzflow.graph import CallableOp, GraphBuilder, NodeScheduler, run_operator
 from byzflow.graph.scheduler import _warn_of_unused_pool
 
 
-def run_twice(*steps):
+def run_steps_twice_on_pool(*steps):
     _warn_of_unused_pool.cache_clear()
     builder = GraphBuilder()
     graph = builder.build(*(builder.input("rows").apply(step) for step in steps))
@@ -31,7 +31,7 @@ def run_twice(*steps):
 
 def test_functions_run_on_the_workers_and_other_steps_draw_no_warning(caplog):
     step = CallableOp(lambda rows: here().name, on_pool=True)
-    assert sorted(run_twice(step, step, "median", lambda rows: 1)[:2]) == ["thread-0", "thread-1"]
+    assert sorted(run_steps_twice_on_pool(step, step, "median", lambda rows: 1)[:2]) == ["thread-0", "thread-1"]
     assert not caplog.text
 
 
@@ -41,26 +41,26 @@ def test_the_same_step_runs_without_a_pool():
 
 @pytest.mark.parametrize(("on_pool", "lines"), [(None, 1), (False, 0)])
 def test_an_unused_pool_is_reported_once(on_pool, lines, caplog):
-    assert run_twice(CallableOp(lambda rows: len(rows), on_pool=on_pool)) == [3]
+    assert run_steps_twice_on_pool(CallableOp(lambda rows: len(rows), on_pool=on_pool)) == [3]
     assert caplog.text.count("on_pool=True") == lines
 
 
 def test_a_result_lives_until_its_last_consumer_or_as_an_output():
     results = []
 
-    async def add(a, b):
+    async def add_and_track_result(a, b):
         total = a + b
         results.append(weakref.ref(total))
         return total
 
-    def list_alive(early, last):
+    def list_live_results(early, last):
         return [k for k, result in enumerate(results) if result() is not None]
 
     builder = GraphBuilder()
     chain = [builder.input("x")]
     for _ in range(6):
-        chain.append(builder.node(add, a=chain[-1], b=chain[-1]))
-    graph = builder.build(chain[3], builder.node(list_alive, early=chain[1], last=chain[-1]))
+        chain.append(builder.node(add_and_track_result, a=chain[-1], b=chain[-1]))
+    graph = builder.build(chain[3], builder.node(list_live_results, early=chain[1], last=chain[-1]))
     third, alive = asyncio.run(NodeScheduler(graph).run({"x": torch.ones(1)})).values()
     assert third.item() == 8
     assert alive == [0, 2, 5]
@@ -87,7 +87,7 @@ def test_a_function_is_retried_after_its_worker_is_lost(tmp_path):
 
 def test_a_function_can_require_a_kind_of_worker():
     with pytest.raises(ActorError, match="tpu"):
-        run_twice(CallableOp(lambda rows: 1, on_pool=True, affinity="tpu", require=True))
+        run_steps_twice_on_pool(CallableOp(lambda rows: 1, on_pool=True, affinity="tpu", require=True))
 
 
 @pytest.mark.parametrize(

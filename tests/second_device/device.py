@@ -23,7 +23,7 @@ SECOND, CPU = torch.device(NAME, 0), torch.device("cpu")
 aten = torch.ops.aten
 CPU_KERNELS = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU)
 # The shape of their result depends on the values, or they return a value or an error to the host.
-SYNCHRONOUS = {
+SYNCHRONOUS_OPERATIONS = {
     *("_local_scalar_dense", "equal", "nonzero", "masked_select", "bincount", "repeat_interleave", "histc"),
     *("_unique", "_unique2", "unique_dim", "unique_consecutive", "_linalg_eigh", "_linalg_svd", "linalg_eig"),
 }
@@ -104,7 +104,7 @@ def _run_on_host(operation, *args, **kwargs):
     indices = [index for index in args[1] if index is not None] if name in INDEXING else []
     _check_arguments(operation, arguments, indices)
     has_slow_index = any(index.dtype == torch.bool or not is_on_device(index) for index in indices)
-    if name in SYNCHRONOUS or (has_slow_index and name != "index"):  # `index` has converted them, and waited
+    if name in SYNCHRONOUS_OPERATIONS or (has_slow_index and name != "index"):  # `index` has converted them, and waited
         work.wait_for_device()
 
     tensors = {id(argument): argument for argument in arguments if is_on_device(argument)}
@@ -126,7 +126,7 @@ def _run_on_host(operation, *args, **kwargs):
     return _map_leaves(lambda leaf: originals[id(leaf)] if id(leaf) in originals else _alias_on_device(leaf), result)
 
 
-def _copy(source, target, non_blocking=False):
+def _copy_tensor(source, target, non_blocking=False):
     if not target.numel():
         return target
     work.record_operation("copy", [tensor for tensor in (source, target) if is_on_device(tensor)])
@@ -139,24 +139,24 @@ def _copy(source, target, non_blocking=False):
     return target
 
 
-def _convert(source, non_blocking=False, **options):
+def _convert_tensor(source, non_blocking=False, **options):
     """Run `Tensor.to`. torch would pin the target of a non-blocking copy to the host, which it cannot do here."""
     if non_blocking and options.get("device") == CPU:
         target = torch.empty(source.shape, dtype=options.get("dtype") or source.dtype, device=CPU)
-        return _copy(source, target, non_blocking=True)
+        return _copy_tensor(source, target, non_blocking=True)
     kernel = torch._C.DispatchKey.CompositeExplicitAutograd
     return aten._to_copy.default._op_dk(kernel, source, non_blocking=non_blocking, **options)
 
 
-def _empty(size, dtype=None, memory_format=None, **placement):
+def _allocate_empty(size, dtype=None, memory_format=None, **placement):
     return _alias_on_device(torch.empty(size, dtype=dtype, memory_format=memory_format, device=CPU))
 
 
-def _empty_strided(size, stride, dtype=None, **placement):
+def _allocate_empty_strided(size, stride, dtype=None, **placement):
     return _alias_on_device(torch.empty_strided(size, stride, dtype=dtype, device=CPU))
 
 
-def _resize(tensor, size, memory_format=None):
+def _resize_tensor(tensor, size, memory_format=None):
     if tensor.shape == tuple(size):
         return tensor
     needed_bytes = (tensor.storage_offset() + torch.Size(size).numel()) * tensor.itemsize
@@ -196,23 +196,23 @@ def _replace_storage_copy(name, get_target):
     """Let `deepcopy`, `torch.save` and `torch.load` copy from and to the device."""
     original = getattr(torch.UntypedStorage, name)
 
-    def copy(storage, **options):
+    def copy_to_target(storage, **options):
         target = torch.device(get_target(storage, **options))
         is_involved = NAME in (storage.device.type, target.type)
         return _copy_storage(storage, target) if is_involved else original(storage, **options)
 
-    setattr(torch.UntypedStorage, name, copy)
+    setattr(torch.UntypedStorage, name, copy_to_target)
 
 
 _fallback = torch.library.Library("_", "IMPL")
 _fallback.fallback(_run_on_host, "PrivateUse1")
 _kernels = torch.library.Library("aten", "IMPL")
 for _operation, _kernel in {
-    "empty.memory_format": _empty,
-    "empty_strided": _empty_strided,
-    "_copy_from": _copy,
-    "_to_copy": _convert,
-    "resize_": _resize,
+    "empty.memory_format": _allocate_empty,
+    "empty_strided": _allocate_empty_strided,
+    "_copy_from": _copy_tensor,
+    "_to_copy": _convert_tensor,
+    "resize_": _resize_tensor,
     "convolution_overrideable": lambda *args: _run_on_host(aten.convolution.default, *args),
     "convolution_backward_overrideable": _convolve_backward,
     "record_stream": lambda tensor, stream: None,
@@ -226,7 +226,7 @@ with warnings.catch_warnings(action="ignore"):  # `module.to(device)` keeps its 
         "_has_compatible_shallow_copy_type", lambda *_: True, "CompositeImplicitAutograd", allow_override=True
     )
 
-recurrent.register(_kernels)
+recurrent.register_lstm_kernels(_kernels)
 _replace_storage_copy("clone", lambda storage: storage.device)
 _replace_storage_copy("cpu", lambda storage: CPU)
 _replace_storage_copy("to", lambda storage, device, **options: device)

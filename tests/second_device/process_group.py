@@ -23,7 +23,7 @@ def _check_message(name, tensor):
 
 
 def _delegate_to_gloo(name):
-    def communicate(group, *args, **options):
+    def run_collective(group, *args, **options):
         tensors = [leaf for leaf in pytree.tree_leaves(args) if isinstance(leaf, Tensor)]
         for tensor in tensors:
             _check_message(name, tensor)
@@ -33,7 +33,7 @@ def _delegate_to_gloo(name):
         future.set_result(tensors[:1])
         return torch._C._distributed_c10d._create_work_from_future(future)
 
-    return communicate
+    return run_collective
 
 
 def _all_reduce(group, tensors, opts):
@@ -56,7 +56,7 @@ def _refuse_message_to_one_rank(group, *args, **options):
     raise RuntimeError(f"gloo has no send and no recv for tensors of {NAME}")
 
 
-def as_gloo():
+def report_backend_as_gloo():
     """Let a named group tell within the block that it is gloo, as on Windows or with several ranks on one GPU."""
     return mock.patch.object(dist, "get_backend", lambda group=None: BACKEND if group is None else "gloo")
 

@@ -26,7 +26,7 @@ def _flatten_parameters(layer):
             weight.set_(part.view_as(weight))
 
 
-def register(kernels):
+def register_lstm_kernels(kernels):
     for key in ("PrivateUse1", "AutogradPrivateUse1"):
         kernels.impl("_thnn_fused_lstm_cell", _run_lstm_cell, key)
     nn.RNNBase.flatten_parameters = _flatten_parameters

@@ -47,7 +47,7 @@ class Stream(nullcontext):
         work.wait_for_device()
 
 
-def _return(value):
+def _make_constant_method(value):
     return staticmethod(lambda *args, **options: value)
 
 
@@ -55,14 +55,14 @@ class DeviceModule:
     """As CUDA, it starts with its first tensor or random state. Until then, it keeps a seed in a queue."""
 
     Event, Stream = Event, Stream
-    current_stream = default_stream = _return(Stream())
-    stream = device = _return(nullcontext())
-    is_available = _return(True)
-    _is_in_bad_fork = _return(False)
-    current_device, device_count = _return(0), _return(1)
-    get_device_name = _return("host memory")
-    get_amp_supported_dtype = _return([torch.float16, torch.bfloat16])
-    set_device = empty_cache = _return(None)
+    current_stream = default_stream = _make_constant_method(Stream())
+    stream = device = _make_constant_method(nullcontext())
+    is_available = _make_constant_method(True)
+    _is_in_bad_fork = _make_constant_method(False)
+    current_device, device_count = _make_constant_method(0), _make_constant_method(1)
+    get_device_name = _make_constant_method("host memory")
+    get_amp_supported_dtype = _make_constant_method([torch.float16, torch.bfloat16])
+    set_device = empty_cache = _make_constant_method(None)
     has_started = True
     last_seed = None  # only noted: random numbers come from the host's generator
 

@@ -12,14 +12,14 @@ from byzflow.transport import keys as keys_module
 from byzflow.transport.keys import Keys
 
 
-def expired(monkeypatch: pytest.MonkeyPatch, folder: Path, days: int = 20 * 365) -> Keys:
+def make_backdated_keys(monkeypatch: pytest.MonkeyPatch, folder: Path, days: int = 20 * 365) -> Keys:
     """Keys whose certificate was made so many days ago."""
-    then = datetime.datetime.now(datetime.UTC) - datetime.timedelta(days=days)
-    fake = SimpleNamespace(
-        datetime=SimpleNamespace(now=lambda zone: then), timedelta=datetime.timedelta, UTC=datetime.UTC
+    issue_time = datetime.datetime.now(datetime.UTC) - datetime.timedelta(days=days)
+    fake_datetime = SimpleNamespace(
+        datetime=SimpleNamespace(now=lambda zone: issue_time), timedelta=datetime.timedelta, UTC=datetime.UTC
     )
     with monkeypatch.context() as patched:
-        patched.setattr(keys_module, "datetime", fake)
+        patched.setattr(keys_module, "datetime", fake_datetime)
         return Keys.new(folder.name, folder)
 
 
@@ -29,4 +29,4 @@ def make_trusted_key_folders(root: Path) -> dict[str, Path]:
     for name in ("one", "two"):
         keys["server"].trust(name, keys[name].certificate)
         keys[name].trust("server", keys["server"].certificate)
-    return {name: each.folder for name, each in keys.items()}
+    return {name: peer_keys.folder for name, peer_keys in keys.items()}

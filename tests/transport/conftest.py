@@ -8,5 +8,5 @@ from tests.transport.certificates import make_trusted_key_folders
 
 
 @pytest.fixture(scope="module")
-def folders(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+def key_folders(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     return make_trusted_key_folders(tmp_path_factory.mktemp("keys"))

@@ -7,24 +7,24 @@ from typing import Any
 
 from byzflow.transport.socket_link import SocketLink
 
-HERE = "tcp://127.0.0.1:0"
+LOOPBACK_URL = "tcp://127.0.0.1:0"
 
 
-class Seen:
+class LinkRecorder:
     """Links that a hub was to serve; each is held until the hub ends it."""
 
     def __init__(self) -> None:
         self.links: dict[str, SocketLink] = {}
-        self.came = asyncio.Event()
+        self.link_arrived = asyncio.Event()
 
     async def __call__(self, link: SocketLink) -> None:
         self.links[link.said] = link
-        self.came.set()
+        self.link_arrived.set()
         while link.open:
             await asyncio.sleep(0.01)
 
 
-async def until(true: Any, seconds: float = 300) -> None:
+async def wait_until(condition: Any, seconds: float = 300) -> None:
     async with asyncio.timeout(seconds):
-        while not true():
+        while not condition():
             await asyncio.sleep(0.01)

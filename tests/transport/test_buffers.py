@@ -1,4 +1,4 @@
-"""What was received is given back at once when it is dropped, without waiting for the collector of cycles."""
+"""Receive buffers are freed or reused as soon as they are dropped, without the garbage collector."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from byzflow.transport.wire import PREFIX, Limits, decode_frame, encode_frame, r
 
 
 @pytest.fixture(autouse=True)
-def _no_collector() -> Iterator[None]:
+def _disabled_garbage_collector() -> Iterator[None]:
     gc.disable()
     yield
     gc.enable()
@@ -27,38 +27,38 @@ def test_a_frame_that_is_dropped_keeps_nothing() -> None:
     head, bodies, offsets = encode_frame(Frame("call", 1, value), 0, Limits())
     size = PREFIX.unpack(head[: PREFIX.size])[2]
     body = np.empty(size, np.uint8)
-    for each, at in zip(bodies, offsets, strict=True):
-        body[at : at + each.nbytes] = np.frombuffer(each, np.uint8)
-    seen = weakref.ref(body)
+    for part, offset in zip(bodies, offsets, strict=True):
+        body[offset : offset + part.nbytes] = np.frombuffer(part, np.uint8)
+    body_reference = weakref.ref(body)
     frame = decode_frame(read_header(head[PREFIX.size :], size, Limits()), body)
     del body
-    assert seen() is not None
+    assert body_reference() is not None
     del frame
-    assert seen() is None
+    assert body_reference() is None
 
 
 def test_a_buffer_comes_back_when_its_last_view_goes() -> None:
     buffers = BufferPool()
     array = buffers.take(MIN_POOLED_BYTES)
-    where, tensor = array.ctypes.data, torch.from_numpy(array[64:128]).view(torch.float32)
+    address, tensor = array.ctypes.data, torch.from_numpy(array[64:128]).view(torch.float32)
     del array
     assert buffers.free == 0
     del tensor
     assert buffers.free == MIN_POOLED_BYTES
-    assert buffers.take(MIN_POOLED_BYTES).ctypes.data == where
+    assert buffers.take(MIN_POOLED_BYTES).ctypes.data == address
 
 
 def test_live_buffers_do_not_overlap() -> None:
     buffers = BufferPool()
-    one, other = buffers.take(MIN_POOLED_BYTES), buffers.take(MIN_POOLED_BYTES)
-    one[:], other[:] = 1, 2
-    assert one.min() == one.max() == 1
+    first, second = buffers.take(MIN_POOLED_BYTES), buffers.take(MIN_POOLED_BYTES)
+    first[:], second[:] = 1, 2
+    assert first.min() == first.max() == 1
 
 
 def test_free_buffers_are_bounded_and_reused_by_size() -> None:
     buffers = BufferPool(keep=3 * MIN_POOLED_BYTES)
-    taken = [buffers.take(MIN_POOLED_BYTES) for _ in range(5)]
-    del taken
+    arrays = [buffers.take(MIN_POOLED_BYTES) for _ in range(5)]
+    del arrays
     assert buffers.free == 3 * MIN_POOLED_BYTES
     assert buffers.take(3 * MIN_POOLED_BYTES).nbytes == 3 * MIN_POOLED_BYTES  # none of those
     assert buffers.free == 3 * MIN_POOLED_BYTES

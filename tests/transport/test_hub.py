@@ -1,4 +1,4 @@
-"""Hubs: what a handshake says, what a peer may cost, who stays when it is full, and dialling that does not give up."""
+"""Hubs: handshakes, memory budgets of peers, eviction by score, and reconnection."""
 
 from __future__ import annotations
 
@@ -22,26 +22,34 @@ from byzflow.transport.link import Frame
 from byzflow.transport.quota import Accounts, Budget
 from byzflow.transport.socket_link import SocketLink
 from byzflow.transport.wire import Limits
-from tests.campaigns.frames import whole
+from tests.campaigns.frames import serialize_frame
 from tests.ports import free_port
-from tests.transport.hub_links import HERE, Seen, until
+from tests.transport.hub_links import LOOPBACK_URL, LinkRecorder, wait_until
 
 MB = 1 << 20
 
 
-def test_both_sides_know_each_other_and_their_clocks(folders: dict[str, Path]) -> None:
+def test_both_sides_know_each_other_and_their_clocks(key_folders: dict[str, Path]) -> None:
     async def main() -> None:
-        seen = Seen()
-        async with Hub(HERE, seen, keys=folders["server"]) as hub, Hub(keys=folders["one"]) as other:
+        recorder = LinkRecorder()
+        async with (
+            Hub(LOOPBACK_URL, recorder, keys=key_folders["server"]) as hub,
+            Hub(keys=key_folders["one"]) as other,
+        ):
             link = await other.dial(hub.url, "a name of its own choice")
-            await until(lambda: seen.links)
-            ((said, served),) = seen.links.items()
-            assert (link.peer, served.peer, said, served.said) == ("server", "one", said, "a name of its own choice")
+            await wait_until(lambda: recorder.links)
+            ((claimed_name, served),) = recorder.links.items()
+            assert (link.peer, served.peer, claimed_name, served.said) == (
+                "server",
+                "one",
+                claimed_name,
+                "a name of its own choice",
+            )
             assert max(abs(link.skew), abs(served.skew)) < 30
             assert list(hub.links) == ["one"]
             assert list(other.links) == ["server"]
             await link.close()
-            await until(lambda: not hub.links)
+            await wait_until(lambda: not hub.links)
             assert not hub.refused
 
     asyncio.run(main())
@@ -49,7 +57,7 @@ def test_both_sides_know_each_other_and_their_clocks(folders: dict[str, Path]) -
 
 def test_another_purpose_is_refused_by_name() -> None:
     async def main() -> None:
-        async with Hub(HERE, Seen(), purpose="federation:one") as hub:
+        async with Hub(LOOPBACK_URL, LinkRecorder(), purpose="federation:one") as hub:
             with pytest.raises(ActorError, match="serves 'federation:one', not 'actors'"):
                 await Hub().dial(hub.url)
             assert sum(next(iter(hub.refused.values())).values()) == 1
@@ -59,17 +67,17 @@ def test_another_purpose_is_refused_by_name() -> None:
 
 def test_a_clock_that_is_wrong_is_seen_and_one_that_is_no_number_does_not_matter() -> None:
     async def main() -> None:
-        seen = Seen()
-        async with Hub(HERE, seen) as hub:
+        recorder = LinkRecorder()
+        async with Hub(LOOPBACK_URL, recorder) as hub:
             for clock in (time.time() + 3600.0, float("nan"), 1e308):
                 _, writer = await asyncio.open_connection(hub.host, hub.port)
-                writer.write(whole(Frame("handshake", 1, ["0.1.0", f"{clock}", "actors", clock, b"n"])))
-                await until(lambda: hub.links)
+                writer.write(serialize_frame(Frame("handshake", 1, ["0.1.0", f"{clock}", "actors", clock, b"n"])))
+                await wait_until(lambda: hub.links)
                 link = hub.links[next(iter(hub.links))][0]
-                await until(lambda link=link: link.said)
+                await wait_until(lambda link=link: link.said)
                 assert link.skew > 3500
                 writer.close()
-                await until(lambda: not hub.links)
+                await wait_until(lambda: not hub.links)
 
     asyncio.run(main())
 
@@ -79,31 +87,31 @@ def test_a_recorded_connection_is_not_served_again() -> None:
         served = []
         recorded = bytearray()
 
-        async def serve(link: SocketLink) -> None:
+        async def receive_one_frame(link: SocketLink) -> None:
             served.append(await link.recv())
 
-        async with Hub(HERE, serve) as hub:
+        async with Hub(LOOPBACK_URL, receive_one_frame) as hub:
 
-            async def between(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-                there, onwards = await asyncio.open_connection(hub.host, hub.port)
+            async def forward_and_record(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+                hub_reader, hub_writer = await asyncio.open_connection(hub.host, hub.port)
 
-                async def back() -> None:
-                    while data := await there.read(1000):
+                async def forward_replies() -> None:
+                    while data := await hub_reader.read(1000):
                         writer.write(data)
 
-                backwards = asyncio.create_task(back())
+                reply_task = asyncio.create_task(forward_replies())
                 while data := await reader.read(1000):
                     recorded.extend(data)
-                    onwards.write(data)
-                onwards.close()
+                    hub_writer.write(data)
+                hub_writer.close()
                 writer.close()
                 with suppress(ConnectionError):
-                    await backwards
+                    await reply_task
 
-            proxy = await asyncio.start_server(between, "127.0.0.1", 0)
+            proxy = await asyncio.start_server(forward_and_record, "127.0.0.1", 0)
             link = await Hub().dial(f"tcp://127.0.0.1:{proxy.sockets[0].getsockname()[1]}", "honest")
             await link.send(Frame("pay", 1, "again"))
-            await until(lambda: served)
+            await wait_until(lambda: served)
             await link.close()
             proxy.close()
             reader, writer = await asyncio.open_connection(hub.host, hub.port)
@@ -111,36 +119,36 @@ def test_a_recorded_connection_is_not_served_again() -> None:
             with suppress(ConnectionError):
                 await asyncio.wait_for(reader.read(), 300)
             writer.close()
-            await until(lambda: hub.refused)
+            await wait_until(lambda: hub.refused)
             assert len(served) == 1
             assert "a recording is not served" in str(hub.refused)
 
     asyncio.run(main())
 
 
-def test_a_peer_has_one_budget_for_all_its_links_and_others_their_own(folders: dict[str, Path]) -> None:
+def test_a_peer_has_one_budget_for_all_its_links_and_others_their_own(key_folders: dict[str, Path]) -> None:
     """Two links of one peer send what only one may have here; the second is read on once the first is taken."""
 
     async def main() -> None:
-        seen = Seen()
+        recorder = LinkRecorder()
         limits = Limits(body=4 * MB)
         async with (
-            Hub(HERE, seen, keys=folders["server"], limits=limits, budget=4 * MB) as hub,
-            Hub(keys=folders["one"]) as one,
-            Hub(keys=folders["two"]) as two,
+            Hub(LOOPBACK_URL, recorder, keys=key_folders["server"], limits=limits, budget=4 * MB) as hub,
+            Hub(keys=key_folders["one"]) as client,
+            Hub(keys=key_folders["two"]) as second_client,
         ):
-            links = {name: await one.dial(hub.url, name) for name in ("a", "b")}
-            links["c"] = await two.dial(hub.url, "c")
-            await until(lambda: len(seen.links) == 3)
+            links = {name: await client.dial(hub.url, name) for name in ("a", "b")}
+            links["c"] = await second_client.dial(hub.url, "c")
+            await wait_until(lambda: len(recorder.links) == 3)
             array = np.ones(3 * MB, np.uint8)
             sends = [asyncio.create_task(links[name].send(Frame("x", 1, array))) for name in "abc"]
-            await until(lambda: seen.links["c"].frames_in == 3)
-            await until(lambda: seen.links["a"].frames_in + seen.links["b"].frames_in == 5)
-            await until(lambda: seen.links["a"]._awaits_budget or seen.links["b"]._awaits_budget)
-            first, second = sorted((seen.links["a"], seen.links["b"]), key=lambda link: -link.frames_in)
+            await wait_until(lambda: recorder.links["c"].frames_in == 3)
+            await wait_until(lambda: recorder.links["a"].frames_in + recorder.links["b"].frames_in == 5)
+            await wait_until(lambda: recorder.links["a"]._awaits_budget or recorder.links["b"]._awaits_budget)
+            first, second = sorted((recorder.links["a"], recorder.links["b"]), key=lambda link: -link.frames_in)
             assert (first.frames_in, second.frames_in) == (3, 2)
             assert second.bytes_in < 2 * MB  # not read on
-            for link in (first, second, seen.links["c"]):
+            for link in (first, second, recorder.links["c"]):
                 async with asyncio.timeout(300):
                     assert np.array_equal((await link.recv()).body, array)
             await asyncio.gather(*sends)
@@ -150,29 +158,29 @@ def test_a_peer_has_one_budget_for_all_its_links_and_others_their_own(folders: d
     asyncio.run(main())
 
 
-def test_a_frame_larger_than_the_budget_is_refused_and_links_that_end_give_back(folders: dict[str, Path]) -> None:
+def test_a_frame_larger_than_the_budget_is_refused_and_links_that_end_give_back(key_folders: dict[str, Path]) -> None:
     async def main() -> None:
-        seen = Seen()
+        recorder = LinkRecorder()
         async with (
-            Hub(HERE, seen, keys=folders["server"], budget=2 * MB) as hub,
-            Hub(keys=folders["one"]) as one,
+            Hub(LOOPBACK_URL, recorder, keys=key_folders["server"], budget=2 * MB) as hub,
+            Hub(keys=key_folders["one"]) as client,
         ):
-            link = await one.dial(hub.url, "a")
+            link = await client.dial(hub.url, "a")
             with suppress(LinkClosed):
                 await link.send(Frame("x", 1, np.ones(3 * MB, np.uint8)))
-            await until(lambda: hub.refused)
+            await wait_until(lambda: hub.refused)
             assert "a peer may have 2097152 on their way" in str(hub.refused["one"])
-            half = await one.dial(hub.url, "half")
-            head = whole(Frame("x", 1, np.ones(2 * MB, np.uint8)), sequence=half._sent)[:MB]
+            half = await client.dial(hub.url, "half")
+            head = serialize_frame(Frame("x", 1, np.ones(2 * MB, np.uint8)), sequence=half._sent)[:MB]
             assert half._transport is not None
             half._transport.write(head)
-            await until(lambda: hub._quotas["one"].budget.used)
-            next_one = await one.dial(hub.url, "next")
-            sending = asyncio.create_task(next_one.send(Frame("x", 1, np.ones(MB, np.uint8))))
-            await until(lambda: "next" in seen.links and seen.links["next"]._awaits_budget)
-            assert seen.links["next"].frames_in == 2
+            await wait_until(lambda: hub._quotas["one"].budget.used)
+            next_link = await client.dial(hub.url, "next")
+            sending = asyncio.create_task(next_link.send(Frame("x", 1, np.ones(MB, np.uint8))))
+            await wait_until(lambda: "next" in recorder.links and recorder.links["next"]._awaits_budget)
+            assert recorder.links["next"].frames_in == 2
             await half.close()  # in the middle of its frame
-            await until(lambda: seen.links["next"].frames_in == 3)
+            await wait_until(lambda: recorder.links["next"].frames_in == 3)
             await sending
 
     asyncio.run(main())
@@ -193,66 +201,72 @@ def test_budget_serves_in_order_and_drops_cancelled_requests() -> None:
         budget.acquire(11, callbacks[3])
 
 
-def test_a_full_hub_ends_the_worst_peer_for_a_better_one(folders: dict[str, Path]) -> None:
+def test_a_full_hub_ends_the_worst_peer_for_a_better_one(key_folders: dict[str, Path]) -> None:
     async def main() -> None:
-        seen = Seen()
+        recorder = LinkRecorder()
         async with (
-            Hub(HERE, seen, keys=folders["server"], connections=2) as hub,
-            Hub(keys=folders["one"]) as bad,
-            Hub(keys=folders["two"]) as good,
+            Hub(LOOPBACK_URL, recorder, keys=key_folders["server"], connections=2) as hub,
+            Hub(keys=key_folders["one"]) as bad,
+            Hub(keys=key_folders["two"]) as good,
         ):
             link = await good.dial(hub.url, "good")
             for k in range(5):
                 await link.send(Frame("x", k))
-            await until(lambda: hub.score("two") >= 7)
+            await wait_until(lambda: hub.score("two") >= 7)
             await link.close()
             for _ in range(3):
                 link = await bad.dial(hub.url, "bad")
                 assert link._transport is not None
                 link._transport.write(b"GET / HTTP/1.1\r\n\r\n")
-                await until(lambda link=link: not link.open)
+                await wait_until(lambda link=link: not link.open)
             assert hub.score("one") < -20
             idle = [await bad.dial(hub.url, f"idle {k}") for k in range(2)]
-            again = await good.dial(hub.url, "good again")
-            await until(lambda: sum(link.open for link in idle) == 1)
+            new_link = await good.dial(hub.url, "good again")
+            await wait_until(lambda: sum(link.open for link in idle) == 1)
             assert hub.refused["one"]["ended in favour of a peer with a higher score"] == 1
             with pytest.raises(ActorError, match="ended the connection"):
                 await bad.dial(hub.url, "one too many")
-            assert again.open
+            assert new_link.open
             assert hub.serving == 2
 
     asyncio.run(main())
 
 
-def test_scores_are_bounded(folders: dict[str, Path]) -> None:
+def test_scores_are_bounded(key_folders: dict[str, Path]) -> None:
     async def main() -> None:
-        async with Hub(HERE, Seen(), keys=folders["server"]) as hub, Hub(keys=folders["one"]) as one:
-            link = await one.dial(hub.url, "flatterer")
+        async with (
+            Hub(LOOPBACK_URL, LinkRecorder(), keys=key_folders["server"]) as hub,
+            Hub(keys=key_folders["one"]) as client,
+        ):
+            link = await client.dial(hub.url, "flatterer")
             hub._quotas["one"].links[0].frames_in = 10**6
             assert hub.score("one") == 100
             assert hub.score("nobody") == 0
             assert link._transport is not None
             link._transport.write(b"GET / HTTP/1.1\r\n\r\n")
-            await until(lambda: not hub.links)
+            await wait_until(lambda: not hub.links)
             assert hub.score("one") == 90
 
     asyncio.run(main())
 
 
-def test_a_link_that_ends_within_a_frame_costs_what_a_dead_link_does(folders: dict[str, Path]) -> None:
+def test_a_link_that_ends_within_a_frame_costs_what_a_dead_link_does(key_folders: dict[str, Path]) -> None:
     async def main() -> None:
-        seen = Seen()
-        async with Hub(HERE, seen, keys=folders["server"]) as hub, Hub(keys=folders["one"]) as other:
+        recorder = LinkRecorder()
+        async with (
+            Hub(LOOPBACK_URL, recorder, keys=key_folders["server"]) as hub,
+            Hub(keys=key_folders["one"]) as other,
+        ):
             for k in range(2):
                 link = await other.dial(hub.url, f"{k}")
-                await until(lambda k=k: f"{k}" in seen.links)
+                await wait_until(lambda k=k: f"{k}" in recorder.links)
                 before = hub.score("one")
                 assert link._transport is not None
-                link._transport.write(whole(Frame("x", 1, list(range(100))))[:50])
+                link._transport.write(serialize_frame(Frame("x", 1, list(range(100))))[:50])
                 link._transport.close()
-                await until(lambda: not hub.links)
+                await wait_until(lambda: not hub.links)
                 assert hub.score("one") == before - 5
-            await until(lambda: hub.refused == {"one": {"the connection ended within a frame": 2}})
+            await wait_until(lambda: hub.refused == {"one": {"the connection ended within a frame": 2}})
 
     asyncio.run(main())
 
@@ -263,7 +277,7 @@ def test_a_blocked_event_loop_does_not_count_the_peer_as_silent(monkeypatch: pyt
     monkeypatch.setattr(socket_link, "SILENCE_TIMEOUT_S", 0.4)
 
     async def main() -> None:
-        async with Hub(HERE, Seen()) as hub, Hub() as other:
+        async with Hub(LOOPBACK_URL, LinkRecorder()) as hub, Hub() as other:
             link = await other.dial(hub.url)
             for _ in range(3):
                 time.sleep(0.8)  # the event loop of both
@@ -272,51 +286,51 @@ def test_a_blocked_event_loop_does_not_count_the_peer_as_silent(monkeypatch: pyt
             assert hub.links
             assert link._watch is not None
             link._watch.cancel()  # no more signs of life: that is noticed as ever
-            await until(lambda: not hub.links)
-            await until(lambda: hub.refused)
+            await wait_until(lambda: not hub.links)
+            await wait_until(lambda: hub.refused)
             assert list(hub.refused.values()) == [{"silent": 1}]
 
     asyncio.run(main())
 
 
-def test_any_start_order_and_a_restart(folders: dict[str, Path]) -> None:
+def test_any_start_order_and_a_restart(key_folders: dict[str, Path]) -> None:
     async def main() -> None:
         troubles: list[tuple[str, str, float]] = []
-        got: list[Any] = []
+        messages: list[Any] = []
         port = free_port()
 
-        async def work(link: SocketLink) -> bool:
+        async def receive_and_check_for_end(link: SocketLink) -> bool:
             frame = await link.recv()
-            got.append(frame.body)
+            messages.append(frame.body)
             return frame.body == "enough"
 
-        def say(words: str) -> Any:
-            async def serve(link: SocketLink) -> None:
+        def make_text_sender(text: str) -> Any:
+            async def send_text(link: SocketLink) -> None:
                 assert link.said == "worker"
-                await link.send(Frame("say", 1, words))
+                await link.send(Frame("say", 1, text))
                 await link.recv()  # until the other side closes the link
 
-            return serve
+            return send_text
 
         async with Hub(random=random.Random(0)) as hub:
             keeping = asyncio.create_task(
                 hub.keep(
                     f"tcp://127.0.0.1:{port}",
-                    work,
+                    receive_and_check_for_end,
                     "worker",
-                    on_trouble=lambda *each: troubles.append(each),
+                    on_trouble=lambda *trouble: troubles.append(trouble),
                     longest=0.03,
                 )
             )
-            await until(lambda: len(troubles) >= 3)
+            await wait_until(lambda: len(troubles) >= 3)
             assert not keeping.done()
-            async with Hub(f"tcp://127.0.0.1:{port}", say("more")):
-                await until(lambda: got)
-            async with Hub(f"tcp://127.0.0.1:{port}", say("enough")):
+            async with Hub(f"tcp://127.0.0.1:{port}", make_text_sender("more")):
+                await wait_until(lambda: messages)
+            async with Hub(f"tcp://127.0.0.1:{port}", make_text_sender("enough")):
                 async with asyncio.timeout(300):
                     await keeping
-            assert got[-1] == "enough"
-            assert all(where == f"127.0.0.1:{port}" and 0 < pause <= 0.03 for where, _, pause in troubles)
+            assert messages[-1] == "enough"
+            assert all(address == f"127.0.0.1:{port}" and 0 < pause <= 0.03 for address, _, pause in troubles)
             assert "cannot be reached" in troubles[0][1]
             assert "is the other side" not in troubles[0][1]  # of a pool, so the server's program is named
             assert not hub.links
@@ -332,7 +346,7 @@ def test_pauses_double_up_to_their_bound_and_follow_the_seed() -> None:
 
 def test_a_hub_that_only_dials_has_nothing_to_serve() -> None:
     with pytest.raises(ActorError, match="a hub that listens needs `serve`"):
-        Hub(HERE)
+        Hub(LOOPBACK_URL)
 
 
 def test_refusals_of_a_known_peer_stay_counted_under_its_name() -> None:
@@ -349,7 +363,7 @@ def test_refusals_of_a_known_peer_stay_counted_under_its_name() -> None:
     assert sum(accounts.refused["a"].values()) == 2003
 
 
-CROWDED = """
+FEW_DESCRIPTORS_PROGRAM = """
 import asyncio, resource, sys
 resource.setrlimit(resource.RLIMIT_NOFILE, (128, 128))
 from byzflow.transport.hub import Hub
@@ -369,10 +383,10 @@ asyncio.run(main())
 
 
 @pytest.mark.slow
-def test_unfinished_handshakes_keep_no_trusted_peer_out(folders: dict[str, Path], tmp_path: Path) -> None:
+def test_unfinished_handshakes_keep_no_trusted_peer_out(key_folders: dict[str, Path], tmp_path: Path) -> None:
     """Members come in even with few descriptors, and the log gets no tracebacks."""
 
-    async def stranger(port: int) -> None:
+    async def hold_idle_connection(port: int) -> None:
         while True:
             with suppress(OSError):
                 reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -384,24 +398,24 @@ def test_unfinished_handshakes_keep_no_trusted_peer_out(folders: dict[str, Path]
 
     async def main() -> None:
         server = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-c", CROWDED, str(folders["server"]), f"{tmp_path}/"),
+            *(sys.executable, "-c", FEW_DESCRIPTORS_PROGRAM, str(key_folders["server"]), f"{tmp_path}/"),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
         )
         assert server.stdout is not None
         port = int(await server.stdout.readline())
-        strangers = [asyncio.create_task(stranger(port)) for _ in range(300)]
+        strangers = [asyncio.create_task(hold_idle_connection(port)) for _ in range(300)]
         await asyncio.sleep(1.0)
-        async with Hub(keys=folders["one"]) as one:
+        async with Hub(keys=key_folders["one"]) as client:
             for k in range(6):
                 while not (tmp_path / f"member {k}").exists():  # members dial until they are in
                     with suppress(ActorError):
-                        link = await one.dial(f"tcp://127.0.0.1:{port}", f"member {k}", attempts=1)
-                        await until(lambda link=link, k=k: (tmp_path / f"member {k}").exists() or not link.open)
+                        link = await client.dial(f"tcp://127.0.0.1:{port}", f"member {k}", attempts=1)
+                        await wait_until(lambda link=link, k=k: (tmp_path / f"member {k}").exists() or not link.open)
         _, log = await server.communicate(b"")
-        for each in strangers:
-            each.cancel()
+        for task in strangers:
+            task.cancel()
         await asyncio.gather(*strangers, return_exceptions=True)
         lines = log.decode().splitlines()
         assert "Traceback" not in log.decode()

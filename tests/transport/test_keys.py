@@ -1,4 +1,4 @@
-"""Keys of many machines: equal names, one command for all, and certificates whose time is over or has not come."""
+"""`byzflow keys trust`: keys with equal names, many certificates at once, and expired certificates."""
 
 from __future__ import annotations
 
@@ -14,82 +14,84 @@ from byzflow.cli import group
 from byzflow.errors import ActorError
 from byzflow.transport.hub import Hub
 from byzflow.transport.keys import Keys
-from tests.transport.certificates import expired
-from tests.transport.hub_links import HERE, Seen, until
+from tests.transport.certificates import make_backdated_keys
+from tests.transport.hub_links import LOOPBACK_URL, LinkRecorder, wait_until
 
-Certificate = Callable[[str], str]
+CertificateFactory = Callable[[str], str]
 
 
 @pytest.fixture
-def certificate(tmp_path: Path) -> Certificate:
+def certificate_factory(tmp_path: Path) -> CertificateFactory:
     """Makes the key of a machine, always as `worker`, and copies its certificate to a file of its own name."""
 
-    def made(machine: str) -> str:
+    def make_certificate_file(machine: str) -> str:
         Keys.new("worker", tmp_path / machine)
         copy = tmp_path / f"{machine}.crt"
         copy.write_bytes((tmp_path / machine / "own.crt").read_bytes())
         return str(copy)
 
-    return made
+    return make_certificate_file
 
 
-def trust(*arguments: str | Path) -> Result:
+def invoke_keys_trust(*arguments: str | Path) -> Result:
     """`byzflow keys trust ARGUMENTS`, in this process."""
     return CliRunner().invoke(group, ["keys", "trust", *map(str, arguments)])
 
 
-def test_machines_whose_keys_have_the_same_name_know_each_other(certificate: Certificate, tmp_path: Path) -> None:
+def test_machines_whose_keys_have_the_same_name_know_each_other(
+    certificate_factory: CertificateFactory, tmp_path: Path
+) -> None:
     machines = ("server", "a", "b", "c")
-    files = [certificate(name) for name in machines]
+    files = [certificate_factory(name) for name in machines]
     for name in machines:  # one command on each machine
-        done = trust(*files, "--dir", tmp_path / name)
-        assert done.exit_code == 0, done.output
-    certificate("stranger")
-    assert trust(files[0], "--dir", tmp_path / "stranger").exit_code == 0
-    certificate("impostor")
-    assert trust(*files, "--dir", tmp_path / "impostor").exit_code == 0
+        result = invoke_keys_trust(*files, "--dir", tmp_path / name)
+        assert result.exit_code == 0, result.output
+    certificate_factory("stranger")
+    assert invoke_keys_trust(files[0], "--dir", tmp_path / "stranger").exit_code == 0
+    certificate_factory("impostor")
+    assert invoke_keys_trust(*files, "--dir", tmp_path / "impostor").exit_code == 0
 
     async def main() -> None:
-        seen = Seen()
-        async with Hub(HERE, seen, keys=tmp_path / "server") as server:
+        recorder = LinkRecorder()
+        async with Hub(LOOPBACK_URL, recorder, keys=tmp_path / "server") as server:
             for name in machines[1:]:
                 async with Hub(keys=tmp_path / name) as hub:
                     assert (await hub.dial(server.url, name)).peer == "server"
-                    await until(lambda name=name: name in seen.links)
-                    assert seen.links[name].peer == name
+                    await wait_until(lambda name=name: name in recorder.links)
+                    assert recorder.links[name].peer == name
             async with Hub(keys=tmp_path / "stranger") as hub:
                 with pytest.raises(ActorError, match="may not trust this side's key"):
                     await hub.dial(server.url)
-        async with Hub(HERE, seen, keys=tmp_path / "impostor") as server, Hub(keys=tmp_path / "a") as hub:
+        async with Hub(LOOPBACK_URL, recorder, keys=tmp_path / "impostor") as server, Hub(keys=tmp_path / "a") as hub:
             with pytest.raises(ActorError, match="untrusted certificate"):
                 await hub.dial(server.url)
-        assert len(seen.links) == 3
+        assert len(recorder.links) == 3
 
     asyncio.run(main())
 
 
-def test_trusting_many_is_all_or_nothing(certificate: Certificate, tmp_path: Path) -> None:
+def test_trusting_many_is_all_or_nothing(certificate_factory: CertificateFactory, tmp_path: Path) -> None:
     keys = Keys.new("here", tmp_path / "here")
-    one, two = certificate("one"), certificate("two")
+    first_file, second_file = certificate_factory("one"), certificate_factory("two")
     torn = tmp_path / "torn.crt"
     torn.write_text("-----BEGIN CERTIFICATE-----\nMIIB\n-----END CERTIFICATE-----\n")
     (tmp_path / "other").mkdir()
-    again, same = tmp_path / "again.crt", tmp_path / "other" / "one.crt"
-    again.write_bytes(Path(one).read_bytes())
-    same.write_bytes(Path(two).read_bytes())
+    duplicate, same_name_file = tmp_path / "again.crt", tmp_path / "other" / "one.crt"
+    duplicate.write_bytes(Path(first_file).read_bytes())
+    same_name_file.write_bytes(Path(second_file).read_bytes())
     for files, words in (
-        ((one, torn), "torn.crt is not a valid certificate"),
-        ((one, tmp_path / "three.crt"), "three.crt cannot be read"),
-        ((one, again), "again.crt is trusted already, as one"),
-        ((one, same), "have the same name: rename one after its host"),
-        ((one, keys.certificate), "write `byzflow keys trust NAME"),
+        ((first_file, torn), "torn.crt is not a valid certificate"),
+        ((first_file, tmp_path / "three.crt"), "three.crt cannot be read"),
+        ((first_file, duplicate), "again.crt is trusted already, as one"),
+        ((first_file, same_name_file), "have the same name: rename one after its host"),
+        ((first_file, keys.certificate), "write `byzflow keys trust NAME"),
     ):
-        done = trust(*files, "--dir", keys.folder)
-        assert (done.exit_code, done.stderr.count("\n")) == (2, 1), done.output
-        assert words in done.stderr
+        result = invoke_keys_trust(*files, "--dir", keys.folder)
+        assert (result.exit_code, result.stderr.count("\n")) == (2, 1), result.output
+        assert words in result.stderr
         assert not keys.names()
-    assert trust(one, "--dir", keys.folder).exit_code == 0
-    assert trust("second", two, "--dir", keys.folder).exit_code == 0
+    assert invoke_keys_trust(first_file, "--dir", keys.folder).exit_code == 0
+    assert invoke_keys_trust("second", second_file, "--dir", keys.folder).exit_code == 0
     listed = CliRunner().invoke(group, ["keys", "list", "--json", "--dir", str(keys.folder)])
     assert json.loads(listed.stdout).keys() == {"one", "second"}
 
@@ -98,19 +100,23 @@ def test_an_expired_certificate_evicts_no_peer(tmp_path: Path, monkeypatch: pyte
     server, good, old = (
         Keys.new("server", tmp_path / "server"),
         Keys.new("good", tmp_path / "good"),
-        expired(monkeypatch, tmp_path / "old"),
+        make_backdated_keys(monkeypatch, tmp_path / "old"),
     )
-    for each in (good, old):
-        each.trust("server", server.certificate)
-        server.trust(each.folder.name, each.certificate)
+    for peer_keys in (good, old):
+        peer_keys.trust("server", server.certificate)
+        server.trust(peer_keys.folder.name, peer_keys.certificate)
 
     async def main() -> None:
-        async with Hub(HERE, Seen(), keys=server, connections=1) as hub, Hub(keys=good) as one, Hub(keys=old) as other:
+        async with (
+            Hub(LOOPBACK_URL, LinkRecorder(), keys=server, connections=1) as hub,
+            Hub(keys=good) as valid_peer,
+            Hub(keys=old) as expired_peer,
+        ):
             monkeypatch.setattr(hub, "score", lambda peer: float(peer == "old"))
-            link = await one.dial(hub.url)
-            await until(lambda: "good" in hub.links)
+            link = await valid_peer.dial(hub.url)
+            await wait_until(lambda: "good" in hub.links)
             with pytest.raises(ActorError, match="ended the connection"):
-                await other.dial(hub.url)
+                await expired_peer.dial(hub.url)
             assert link.open
             assert hub.refused == {"old": {"too many connections": 1}}
 

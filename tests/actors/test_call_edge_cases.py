@@ -1,4 +1,4 @@
-"""Calls, objects and values that are not as one would wish, on workers of every kind."""
+"""Edge cases of calls on thread and process workers: unusual exceptions, cancellation, pickling and leaks."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from byzflow.actors.thread import ThreadBackend
 from byzflow.errors import ActorError, RemoteError
 from tests.tiers import weekly_case
 
-KINDS = ["thread:", "process:"]
-linux = pytest.mark.skipif(sys.platform != "linux", reason="/proc and memory file descriptors are Linux's")
+WORKER_KINDS = ["thread:", "process:"]
+needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="/proc and memory file descriptors are Linux's")
 
 
-def within(seconds: float, main: Callable[[], Any]) -> Any:
+def run_with_timeout(seconds: float, main: Callable[[], Any]) -> Any:
     return asyncio.run(asyncio.wait_for(main(), seconds))
 
 
@@ -37,10 +37,10 @@ def within(seconds: float, main: Callable[[], Any]) -> Any:
 
 
 class Halt(BaseException):
-    """What is no error."""
+    """A BaseException that is not an Exception."""
 
 
-ENDS: dict[str, Callable[[], BaseException]] = {
+BASE_EXCEPTIONS: dict[str, Callable[[], BaseException]] = {
     "SystemExit": lambda: SystemExit(3),
     "KeyboardInterrupt": KeyboardInterrupt,
     "CancelledError": asyncio.CancelledError,
@@ -49,43 +49,45 @@ ENDS: dict[str, Callable[[], BaseException]] = {
 }
 
 
-def ends_plainly(name: str) -> None:
-    raise ENDS[name]()
+def raise_base_exception(name: str) -> None:
+    raise BASE_EXCEPTIONS[name]()
 
 
-async def ends(name: str) -> None:
-    raise ENDS[name]()
+async def raise_base_exception_async(name: str) -> None:
+    raise BASE_EXCEPTIONS[name]()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", WORKER_KINDS)
 def test_base_exceptions_reach_the_caller_and_the_worker_survives(kind: str) -> None:
     async def main() -> None:
         async with ActorPool(ActorPoolConfig(kind)) as pool:
-            for name in ENDS:
-                for fn in (ends_plainly, ends):
+            for name in BASE_EXCEPTIONS:
+                for fn in (raise_base_exception, raise_base_exception_async):
                     with pytest.raises(RuntimeError, match=f"raised {name}"):
                         await pool.run_many([SubTask(fn, (name,)), SubTask(echo, (1,))])
                     assert await pool.run_subtask(SubTask(echo, (name,))) == name
 
-    within(300, main)
+    run_with_timeout(300, main)
 
 
-class Odd(Exception):
+class UnpicklableError(Exception):
     """Cannot be made again from its arguments."""
 
-    def __init__(self, one: int, other: int) -> None:
-        super().__init__(f"{one} and {other}")
+    def __init__(self, first: int, second: int) -> None:
+        super().__init__(f"{first} and {second}")
 
 
-def fails_with_a_lock() -> None:
+def raise_error_with_lock() -> None:
     error = ValueError("the point")
     error.lock = threading.Lock()  # type: ignore[attr-defined]
     raise error
 
 
-def fails_in_many_ways() -> None:
-    raise ExceptionGroup("many", [ValueError("one"), Odd(1, 2), ExceptionGroup("inner", [Odd(3, 4)])])
+def raise_exception_group() -> None:
+    raise ExceptionGroup(
+        "many", [ValueError("one"), UnpicklableError(1, 2), ExceptionGroup("inner", [UnpicklableError(3, 4)])]
+    )
 
 
 @pytest.mark.slow
@@ -93,43 +95,46 @@ def test_unpicklable_errors_keep_their_message() -> None:
     async def main() -> None:
         async with ActorPool(ActorPoolConfig("process:")) as pool:
             with pytest.raises(ValueError, match="the point"):
-                await pool.run_subtask(SubTask(fails_with_a_lock))
+                await pool.run_subtask(SubTask(raise_error_with_lock))
             with pytest.raises(ExceptionGroup, match="many") as caught:
-                await pool.run_subtask(SubTask(fails_in_many_ways))
-            one, odd, inner = caught.value.exceptions
-            assert isinstance(one, ValueError)
-            assert isinstance(odd, RemoteError)
+                await pool.run_subtask(SubTask(raise_exception_group))
+            plain_error, remote_error, inner = caught.value.exceptions
+            assert isinstance(plain_error, ValueError)
+            assert isinstance(remote_error, RemoteError)
             assert isinstance(inner, ExceptionGroup)
-            assert (str(odd), str(inner.exceptions[0])) == ("Odd: 1 and 2", "Odd: 3 and 4")
+            assert (str(remote_error), str(inner.exceptions[0])) == (
+                "UnpicklableError: 1 and 2",
+                "UnpicklableError: 3 and 4",
+            )
 
-    within(300, main)
+    run_with_timeout(300, main)
 
 
-def fails_late() -> None:
+def raise_after_delay() -> None:
     time.sleep(1.0)
     raise ValueError("late")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", WORKER_KINDS)
 def test_an_error_after_a_call_was_cancelled_is_not_logged(kind: str, caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         async with ActorPool(ActorPoolConfig(kind)) as pool:
             await pool.run_subtask(SubTask(echo, (1,)))
-            call = asyncio.create_task(pool.run_subtask(SubTask(fails_late)))
+            call = asyncio.create_task(pool.run_subtask(SubTask(raise_after_delay)))
             await asyncio.sleep(0.03)
             call.cancel()
             await asyncio.wait([call])
             assert call.cancelled()
 
     with caplog.at_level(logging.WARNING):
-        within(300, main)
+        run_with_timeout(300, main)
         gc.collect()
     assert [line for line in caplog.messages if not line.startswith("waiting up to")] == []
 
 
-class Leaves:
-    """Ends the program when it is made again, or put away."""
+class ValueThatExitsInPickle:
+    """Ends the program when it is pickled ("here") or unpickled."""
 
     def __init__(self, when: str) -> None:
         self.when = when
@@ -145,52 +150,52 @@ def test_values_that_end_the_program_end_only_their_call() -> None:
     async def main() -> None:
         async with ActorPool(ActorPoolConfig("process:")) as pool:
             for when, words in (("here", "cannot be sent"), ("there", "cannot be unpickled")):
-                for call in (SubTask(echo, (Leaves(when),)), SubTask(Leaves, (when,))):
+                for call in (SubTask(echo, (ValueThatExitsInPickle(when),)), SubTask(ValueThatExitsInPickle, (when,))):
                     with pytest.raises(TypeError, match=f"{words}.* SystemExit: 3"):
                         await pool.run_subtask(call)
             assert await pool.run_subtask(SubTask(echo, (1,))) == 1
             assert pool.workers["process-0"].restarts == 0
 
-    within(300, main)
+    run_with_timeout(300, main)
 
 
 # -------------------------------------------------------------------------------------------------- messages
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", WORKER_KINDS)
 def test_a_receiver_that_is_cancelled_at_the_last_moment_loses_no_message(kind: str) -> None:
     async def main() -> None:
         async with ActorPool(ActorPoolConfig(kind)) as pool:
             channel = await pool.open_channel("news")
             (name,) = pool.workers
-            got = []
+            messages = []
             for k in range(100):
-                taking = asyncio.create_task(channel.recv(name))
+                receiver = asyncio.create_task(channel.recv(name))
                 await asyncio.sleep(0.001)
                 await channel.send(name, name, k)
-                taking.cancel()
-                await asyncio.wait([taking])
-                got.append(await channel.recv(name, timeout=300) if taking.cancelled() else taking.result())
-            assert got == list(range(100))
+                receiver.cancel()
+                await asyncio.wait([receiver])
+                messages.append(await channel.recv(name, timeout=300) if receiver.cancelled() else receiver.result())
+            assert messages == list(range(100))
 
-    within(300, main)
+    run_with_timeout(300, main)
 
 
 # -------------------------------------------------------------------------------------------------- objects
 
 
-class Model:
+class InPlaceModel:
     """Gives out its own memory, which it changes in place."""
 
     def __init__(self) -> None:
         self.x = np.zeros(1_000_000)
 
-    def get(self) -> Any:
+    def get_weights(self) -> Any:
         """Not a copy."""
         return self.x
 
-    def fill(self, k: float) -> None:
+    def fill_weights(self, k: float) -> None:
         """In place."""
         self.x[:] = k
 
@@ -200,16 +205,16 @@ def test_later_calls_do_not_change_a_result() -> None:
     """The next call on the object waits until the result is on its way."""
 
     async def main() -> None:
-        async with await spawn(Model, backend="process:") as model:
+        async with await spawn(InPlaceModel, backend="process:") as model:
             for turn in range(10):
-                calls = [call for k in range(4) for call in (model.fill(10.0 * turn + k), model.get())]
-                for k, got in enumerate((await asyncio.gather(*calls))[1::2]):
-                    assert (got.min(), got.max()) == (10 * turn + k, 10 * turn + k)
+                calls = [call for k in range(4) for call in (model.fill_weights(10.0 * turn + k), model.get_weights())]
+                for k, result in enumerate((await asyncio.gather(*calls))[1::2]):
+                    assert (result.min(), result.max()) == (10 * turn + k, 10 * turn + k)
 
-    within(300, main)
+    run_with_timeout(300, main)
 
 
-def changes(x: Any) -> Any:
+def increment_in_place(x: Any) -> Any:
     x += 1
     return x
 
@@ -219,14 +224,16 @@ def test_changes_in_a_process_do_not_reach_the_owner() -> None:
     async def main() -> None:
         for x in (np.zeros(100_000), np.zeros((200, 1000))[::2, ::2], torch.zeros(100_000), torch.zeros(3)):
             async with ActorPool(ActorPoolConfig("process:", 2)) as pool:
-                for got in await pool.run_many([SubTask(changes, (x,)), SubTask(changes, (x,))]):
-                    assert got.min() == got.max() == 1
+                for result in await pool.run_many(
+                    [SubTask(increment_in_place, (x,)), SubTask(increment_in_place, (x,))]
+                ):
+                    assert result.min() == result.max() == 1
             assert x.min() == x.max() == 0
 
-    within(300, main)
+    run_with_timeout(300, main)
 
 
-class Unready:
+class ObjectWithFailingProperty:
     """Has properties that are no methods, and cannot be had yet."""
 
     @property
@@ -234,37 +241,34 @@ class Unready:
         """Raises."""
         raise RuntimeError("not ready")
 
-    def go(self) -> int:
-        """Works."""
+    def return_one(self) -> int:
         return 1
 
     @staticmethod
-    def stand() -> int:
-        """Works."""
+    def return_two() -> int:
         return 2
 
     @classmethod
-    def make(cls) -> int:
-        """Works."""
+    def return_three(cls) -> int:
         return 3
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", WORKER_KINDS)
 def test_properties_are_never_evaluated(kind: str) -> None:
     async def main() -> None:
-        async with await spawn(Unready, backend=kind) as unready:
-            assert [await unready.go(), await unready.stand(), await unready.make()] == [1, 2, 3]
-            with pytest.raises(AttributeError, match="Unready has no method 'state'"):
-                unready.state  # noqa: B018
+        async with await spawn(ObjectWithFailingProperty, backend=kind) as actor:
+            assert [await actor.return_one(), await actor.return_two(), await actor.return_three()] == [1, 2, 3]
+            with pytest.raises(AttributeError, match="ObjectWithFailingProperty has no method 'state'"):
+                actor.state  # noqa: B018
             with pytest.raises(AttributeError):
-                copy.copy(unready)._nothing  # noqa: B018
+                copy.copy(actor)._nothing  # noqa: B018
 
-    within(300, main)
+    run_with_timeout(300, main)
 
 
 def test_a_failed_constructor_leaves_no_worker() -> None:
-    class Lame(ThreadBackend):
+    class BackendThatFailsToStart(ThreadBackend):
         async def start(self, name: str, route: Any = None) -> None:
             await super().start(name, route)
             raise ActorError("lame")
@@ -277,10 +281,10 @@ def test_a_failed_constructor_leaves_no_worker() -> None:
         with pytest.raises(ActorError, match="object has no public method"):
             await spawn(object)
         with pytest.raises(ActorError, match="lame"):
-            await spawn(dict, backend=Lame)  # type: ignore[arg-type]
+            await spawn(dict, backend=BackendThatFailsToStart)  # type: ignore[arg-type]
 
     before, end = threading.active_count(), time.monotonic() + 300
-    within(300, main)
+    run_with_timeout(300, main)
     while threading.active_count() > before:  # an idle thread ends soon after its worker
         assert time.monotonic() < end
         time.sleep(0.01)
@@ -295,55 +299,55 @@ def test_parameters_and_models_keep_their_type() -> None:
         worker = ProcessBackend()
         await worker.start("w")
         for parameter in (torch.nn.Parameter(torch.ones(2)), torch.nn.Parameter(torch.ones(9000), requires_grad=False)):
-            got = await worker.call(echo, (parameter,))
-            assert type(got) is torch.nn.Parameter
-            assert torch.equal(got, parameter)
-            assert got.requires_grad == parameter.requires_grad
+            result = await worker.call(echo, (parameter,))
+            assert type(result) is torch.nn.Parameter
+            assert torch.equal(result, parameter)
+            assert result.requires_grad == parameter.requires_grad
         model = await worker.call(echo, (torch.nn.Linear(2, 2),))
-        assert all(type(each) is torch.nn.Parameter for each in model.parameters())
+        assert all(type(weight) is torch.nn.Parameter for weight in model.parameters())
         await worker.close()
 
-    within(300, main)
+    run_with_timeout(300, main)
 
 
 @pytest.mark.slow
-@linux
+@needs_linux
 def test_results_that_are_held_cost_no_descriptors() -> None:
     """Else 300 results use up 1024 descriptors, a common limit."""
 
-    class Keeper:
+    class ValueStore:
         def __init__(self) -> None:
-            self.kept: list[Any] = []
+            self.values: list[Any] = []
 
-        def keep(self, x: Any) -> int:
-            self.kept.append(x)
-            return len(self.kept)
+        def store_value(self, x: Any) -> int:
+            self.values.append(x)
+            return len(self.values)
 
     async def main() -> None:
         before = len(os.listdir("/proc/self/fd"))
         async with ActorPool(ActorPoolConfig("process:")) as pool:
             results = await pool.run_many([SubTask(np.full, (3000, float(k))) for k in range(200)])
-            there = await pool.run_subtask(SubTask(os.listdir, ("/proc/self/fd",)))
-            assert [each[0] for each in results] == list(range(200))
+            worker_descriptors = await pool.run_subtask(SubTask(os.listdir, ("/proc/self/fd",)))
+            assert [array[0] for array in results] == list(range(200))
             worker = pool.workers["process-0"].backend
             assert worker is not None
-            async with await spawn(Keeper, backend=worker) as keeper:
-                assert [await keeper.keep(each) for each in results] == list(range(1, 201))
-                there += await pool.run_subtask(SubTask(os.listdir, ("/proc/self/fd",)))
-            assert len(there) < 100
+            async with await spawn(ValueStore, backend=worker) as keeper:
+                assert [await keeper.store_value(array) for array in results] == list(range(1, 201))
+                worker_descriptors += await pool.run_subtask(SubTask(os.listdir, ("/proc/self/fd",)))
+            assert len(worker_descriptors) < 100
             assert len(os.listdir("/proc/self/fd")) < before + 20
 
-    within(300, main)
+    run_with_timeout(300, main)
 
 
-@linux
+@needs_linux
 def test_a_failed_allocation_leaks_no_descriptor(monkeypatch: pytest.MonkeyPatch) -> None:
     from byzflow.transport.arena import Arena
 
-    def no(fd: int) -> Any:
+    def raise_no_memory(fd: int) -> Any:
         raise OSError("no memory")
 
-    monkeypatch.setattr("byzflow.transport.arena.map_shared_file", no)
+    monkeypatch.setattr("byzflow.transport.arena.map_shared_file", raise_no_memory)
     gc.collect()  # else a file of another test could close now, and hide a leak
     before = os.listdir("/proc/self/fd")
     with pytest.raises(OSError, match="no memory"):
@@ -352,7 +356,7 @@ def test_a_failed_allocation_leaks_no_descriptor(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.slow
-@linux
+@needs_linux
 def test_a_pool_of_processes_ends_also_from_another_loop() -> None:
     pool = ActorPool(ActorPoolConfig("process:"))
     asyncio.run(pool.start())
@@ -362,8 +366,8 @@ def test_a_pool_of_processes_ends_also_from_another_loop() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("how", ["stdin", weekly_case("file")])
-def test_functions_classes_and_errors_of_a_script_cross(how: str, tmp_path: Any) -> None:
+@pytest.mark.parametrize("source", ["stdin", weekly_case("file")])
+def test_functions_classes_and_errors_of_a_script_cross(source: str, tmp_path: Any) -> None:
     script = """
 import asyncio
 from dataclasses import dataclass
@@ -395,9 +399,9 @@ asyncio.run(main())
 """
     file = tmp_path / "script.py"
     file.write_text(script)
-    arguments = ["-"] if how == "stdin" else [str(file)]
-    done = subprocess.run([sys.executable, *arguments], input=script, capture_output=True, text=True, timeout=900)
-    assert (done.stdout, done.stderr) == ("own mine\n", "")
+    arguments = ["-"] if source == "stdin" else [str(file)]
+    process = subprocess.run([sys.executable, *arguments], input=script, capture_output=True, text=True, timeout=900)
+    assert (process.stdout, process.stderr) == ("own mine\n", "")
 
 
 @pytest.mark.slow
@@ -408,4 +412,4 @@ def test_a_process_that_cannot_start_raises(monkeypatch: pytest.MonkeyPatch) -> 
         with pytest.raises(ActorError, match="could not be started"):
             await ActorPool(ActorPoolConfig("process:")).run_subtask(SubTask(echo, (1,), max_retries=2))
 
-    within(300, main)
+    run_with_timeout(300, main)

@@ -27,7 +27,7 @@ from byzflow.transport.objects import pickle_code, pickle_frame, unpickle_frame
 from byzflow.transport.stream_link import StreamLink
 
 # Names that conda's Python or macOS lack. Child processes import this file too.
-LACKING = """
+REMOVE_LINUX_APIS = """
 import os, select, socket
 for name in ("pidfd_open", "memfd_create", "MFD_CLOEXEC", "sched_getaffinity", "eventfd"):
     if hasattr(os, name):
@@ -41,7 +41,7 @@ def socketpair(family=None, type=socket.SOCK_STREAM, proto=0):
     return pair(family, type, proto)
 socket.socketpair = socketpair
 """
-RUNS = """
+RUN_CONFIG = """
 [federation]
 rounds = 2
 [nodes]
@@ -54,7 +54,7 @@ test = 50
 [model]
 name = "softmax"
 """
-SWEEP = f"""{RUNS}
+SWEEP = f"""{RUN_CONFIG}
 [sweep.each]
 "aggregation.aggregator" = ["mean", "median"]
 """
@@ -69,7 +69,7 @@ from byzflow.cli import group
 
 assert not hasattr(os, "memfd_create") and not system.can_fork()
 
-async def served():
+async def call_actor_server():
     async with ActorServer("tcp://127.0.0.1:0") as server:
         worker = resolve(server.url)
         await worker.start("w")
@@ -79,11 +79,11 @@ async def served():
 for command in (["doctor"], ["run", "run.toml"], ["sweep", "sweep.toml", "--jobs", "1"]):
     result = CliRunner().invoke(group, command)
     print(result.output, result.exit_code)
-asyncio.run(served())
+asyncio.run(call_actor_server())
 """
 
 
-class Streamed(LinkBackend):
+class StreamLinkBackend(LinkBackend):
     """A worker in this process, over a link that shares no memory."""
 
     scheme = "streamed"
@@ -93,32 +93,32 @@ class Streamed(LinkBackend):
         return cls()
 
     async def connect(self, name: str) -> Link:
-        here, there = socket.socketpair()
+        owner_socket, worker_socket = socket.socketpair()
         self.serving = asyncio.create_task(
-            serve_link(await StreamLink.from_socket(there, "the owner"), LinkWorker(name))
+            serve_link(await StreamLink.from_socket(worker_socket, "the owner"), LinkWorker(name))
         )
-        return await StreamLink.from_socket(here, "the worker")
+        return await StreamLink.from_socket(owner_socket, "the worker")
 
 
 def test_the_contract_holds_over_a_link_without_shared_memory() -> None:
-    check_backend(Streamed)
+    check_backend(StreamLinkBackend)
 
 
 @pytest.mark.weekly
 @pytest.mark.slow
 def test_the_main_commands_run_without_the_names_that_other_systems_lack(tmp_path: Path) -> None:
-    for name, text in (("sitecustomize.py", LACKING), ("run.toml", RUNS), ("sweep.toml", SWEEP)):
+    for name, text in (("sitecustomize.py", REMOVE_LINUX_APIS), ("run.toml", RUN_CONFIG), ("sweep.toml", SWEEP)):
         (tmp_path / name).write_text(text)
     environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(tmp_path), *sys.path])}
-    done = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-c", PROGRAM], cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=900
     )
-    assert done.returncode == 0, done.stderr
-    assert "so does each other one" in done.stdout
-    assert "2 rounds" in done.stdout
-    assert "| median " in done.stdout
-    assert "tensor([1., 1.])" in done.stdout
-    assert "broken" not in done.stdout
+    assert process.returncode == 0, process.stderr
+    assert "so does each other one" in process.stdout
+    assert "2 rounds" in process.stdout
+    assert "| median " in process.stdout
+    assert "tensor([1., 1.])" in process.stdout
+    assert "broken" not in process.stdout
 
 
 def test_windows_shares_the_socket_with_the_interpreter_and_not_with_its_launcher(
@@ -135,23 +135,27 @@ def test_windows_shares_the_socket_with_the_interpreter_and_not_with_its_launche
 def test_a_function_of_a_notebook_may_use_the_modules_of_torch_backends() -> None:
     scope: dict[str, Any] = {}
     exec("import torch\ndef ask(): return torch.backends.cudnn.is_available(), torch.backends.mps.is_built()", scope)
-    ask = scope["ask"]
-    assert pickle.loads(pickle_code(ask))() == unpickle_frame(*pickle_frame(Frame("call", 0, ask))).body() == ask()
+    query_backends = scope["ask"]
+    assert (
+        pickle.loads(pickle_code(query_backends))()
+        == unpickle_frame(*pickle_frame(Frame("call", 0, query_backends))).body()
+        == query_backends()
+    )
 
 
 def test_a_sweep_goes_on_threads_where_no_process_starts(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def no(*_: Any, **__: Any) -> None:
+    def raise_permission_error(*_: Any, **__: Any) -> None:
         raise PermissionError(1, "Operation not permitted")
 
-    monkeypatch.setattr("byzflow.actors.process.start_child", no)
+    monkeypatch.setattr("byzflow.actors.process.start_child", raise_permission_error)
     (tmp_path / "sweep.toml").write_text(SWEEP)
-    found = []
+    errors = []
     with Store(tmp_path / "sweep.db") as store:
         runs = read_plan(tmp_path / "sweep.toml").runs
-        asyncio.run(trainer.run_sweep(runs, store, "process:", 1, lambda run, result: found.append(result.error)))
-        assert found == ["", ""]
+        asyncio.run(trainer.run_sweep(runs, store, "process:", 1, lambda run, result: errors.append(result.error)))
+        assert errors == ["", ""]
         with pytest.raises(ActorError):
             asyncio.run(trainer.run_sweep(runs, store, "tcp://nowhere", 1, lambda *_: None))
     assert "the runs train on threads of this one" in caplog.text

@@ -1,4 +1,4 @@
-"""What a peer of an actor server may run, and what its calls may take: a hostile peer's own attempts."""
+"""The allowlist of an actor server, and its limits on the memory and time of a peer's calls."""
 
 from __future__ import annotations
 
@@ -28,50 +28,50 @@ from byzflow.transport.link import Frame
 from byzflow.transport.socket_link import SocketLink
 from byzflow.transport.wire import Limits
 
-HERE = "tcp://127.0.0.1:0"
+LOOPBACK_URL = "tcp://127.0.0.1:0"
 MB = 1 << 20
 
 
-class Notes:
+class ClassWithOneRemoteMethod:
     """Can do more than it offers."""
 
-    remote_methods = ("count",)
+    remote_methods = ("count_lines",)
 
     def __init__(self) -> None:
         self.lines = np.arange(3.0)
         self.count_again = self.lines.tofile
 
-    def count(self) -> int:
+    def count_lines(self) -> int:
         return len(self.lines)
 
-    def save(self, path: str) -> None:
+    def write_file(self, path: str) -> None:
         self.lines.tofile(path)
 
 
-class Silent:
+class ClassWithoutRemoteMethods:
     """Offers nothing."""
 
-    def save(self, path: str) -> None:
+    def write_file(self, path: str) -> None:
         Path(path).write_text("x")
 
 
-def array() -> Any:
+def make_array() -> Any:
     """What it returns can write files."""
     return np.arange(3.0)
 
 
-def hold(size: int) -> int:
+def allocate_bytes(size: int) -> int:
     """Take so many bytes."""
     return int(np.ones(size, np.uint8)[-1])
 
 
-def spin() -> int:
+def hold_gil_forever() -> int:
     """Never let any other thread of this process run."""
     return sum(range(10**15))
 
 
 @asynccontextmanager
-async def worker_of(server: ActorServer, **options: Any) -> AsyncIterator[Any]:
+async def connect_worker(server: ActorServer, **options: Any) -> AsyncIterator[Any]:
     worker = resolve(server.url, **options)
     await worker.start("w")
     try:
@@ -86,35 +86,43 @@ def test_rights_come_from_the_class_that_was_named_and_not_from_an_object(tmp_pa
     target = str(tmp_path / "written")
 
     async def main() -> None:
-        async with ActorServer(HERE, allow=[array, Notes]) as server, worker_of(server) as worker:
-            for name, arguments in (("byzflow.api:aggregate", ("mean", np.ones((3, 4)))), (f"{__name__}:array", ())):
+        async with (
+            ActorServer(LOOPBACK_URL, allow=[make_array, ClassWithOneRemoteMethod]) as server,
+            connect_worker(server) as worker,
+        ):
+            for name, arguments in (
+                ("byzflow.api:aggregate", ("mean", np.ones((3, 4)))),
+                (f"{__name__}:make_array", ()),
+            ):
                 with pytest.raises(ActorError, match="is a function, not a class"):
                     await worker.create(name, arguments, {})
             with pytest.raises(ActorError, match="is a class, not a function"):
-                await worker.call(Notes)
-            number, methods = await worker.create(Notes, (), {})
-            assert methods == ["count"]
-            assert await worker.invoke(number, "count", (), {}) == 3
-            for method in ("save", "count_again", "lines", "__init__", "__class__", "__reduce__"):
+                await worker.call(ClassWithOneRemoteMethod)
+            number, methods = await worker.create(ClassWithOneRemoteMethod, (), {})
+            assert methods == ["count_lines"]
+            assert await worker.invoke(number, "count_lines", (), {}) == 3
+            for method in ("write_file", "count_again", "lines", "__init__", "__class__", "__reduce__"):
                 with pytest.raises(ActorError, match="has no method"):
                     await worker.invoke(number, method, (target,), {})
-            assert isinstance(await worker.call(array), np.ndarray)  # a value, and nothing stays there
+            assert isinstance(await worker.call(make_array), np.ndarray)  # a value, and nothing stays there
             assert not Path(target).exists()
 
     asyncio.run(main())
 
 
 def test_a_class_must_declare_remote_methods() -> None:
-    with pytest.raises(ActorError, match=r"Silent has no remote_methods: write remote_methods = "):
-        ActorServer(HERE, allow=[Silent])
+    with pytest.raises(ActorError, match=r"ClassWithoutRemoteMethods.*no remote_methods"):
+        ActorServer(LOOPBACK_URL, allow=[ClassWithoutRemoteMethods])
     with pytest.raises(ActorError, match="has no name that another machine could import"):
-        ActorServer(HERE, allow=[lambda: 1])
-    other = type("Notes", (Notes,), {"__module__": __name__})
+        ActorServer(LOOPBACK_URL, allow=[lambda: 1])
+    other = type(ClassWithOneRemoteMethod.__name__, (ClassWithOneRemoteMethod,), {"__module__": __name__})
     with pytest.raises(ActorError, match="is another object"):
-        ActorServer(HERE, allow=[other])
+        ActorServer(LOOPBACK_URL, allow=[other])
     for name in Allowlist()._loaders:  # what byzflow itself and its plugins let in
-        found = Allowlist()._load_allowed(name)
-        assert Allowlist().load_class(name)[1] if isinstance(found, type) else Allowlist().load_function(name) is found
+        target = Allowlist()._load_allowed(name)
+        assert (
+            Allowlist().load_class(name)[1] if isinstance(target, type) else Allowlist().load_function(name) is target
+        )
 
 
 def test_the_budget_of_a_call_is_released_when_it_ends() -> None:
@@ -124,17 +132,17 @@ def test_the_budget_of_a_call_is_released_when_it_ends() -> None:
         working, may_end = 0, asyncio.Event()
 
         @asynccontextmanager
-        async def answer(kind: str, arguments: list[Any]) -> AsyncIterator[Any]:
+        async def answer_when_released(kind: str, arguments: list[Any]) -> AsyncIterator[Any]:
             nonlocal working
             working += 1
             await may_end.wait()
             yield arguments[0].nbytes
 
-        async def serve(link: SocketLink) -> None:
-            await Rpc(link, answer).run()
+        async def serve_rpc(link: SocketLink) -> None:
+            await Rpc(link, answer_when_released).run()
 
-        async with Hub(HERE, serve, limits=Limits(body=4 * MB), budget=8 * MB) as hub, Hub() as other:
-            rpc = Rpc(await other.dial(hub.url), answer)
+        async with Hub(LOOPBACK_URL, serve_rpc, limits=Limits(body=4 * MB), budget=8 * MB) as hub, Hub() as other:
+            rpc = Rpc(await other.dial(hub.url), answer_when_released)
             running = asyncio.create_task(rpc.run())
             calls = [asyncio.create_task(rpc.request("x", np.ones(3 * MB, np.uint8))) for _ in range(6)]
             async with asyncio.timeout(300):
@@ -155,13 +163,16 @@ def test_the_budget_of_a_call_is_released_when_it_ends() -> None:
 @pytest.mark.slow
 def test_a_call_that_takes_too_much_memory_fails_alone() -> None:
     async def main() -> None:
-        async with ActorServer(HERE, allow=[hold, echo], memory=256 * MB) as server, worker_of(server) as worker:
+        async with (
+            ActorServer(LOOPBACK_URL, allow=[allocate_bytes, echo], memory=256 * MB) as server,
+            connect_worker(server) as worker,
+        ):
             for _ in range(3):
                 with pytest.raises(MemoryError):
-                    await worker.call(hold, (1 << 40,))
+                    await worker.call(allocate_bytes, (1 << 40,))
                 with pytest.raises(MemoryError):
-                    await worker.call(hold, (300 * MB,))
-                assert await worker.call(hold, (100 * MB,)) == 1
+                    await worker.call(allocate_bytes, (300 * MB,))
+                assert await worker.call(allocate_bytes, (100 * MB,)) == 1
             assert await worker.call(echo, ("still there",)) == "still there"
 
     asyncio.run(main())
@@ -172,16 +183,16 @@ def test_a_small_message_cannot_ask_for_endless_rows() -> None:
     """`sign_flip(f=100000000)` would take gigabytes."""
 
     async def main() -> None:
-        async with ActorServer(HERE) as server, worker_of(server) as worker:
+        async with ActorServer(LOOPBACK_URL) as server, connect_worker(server) as worker:
             with pytest.raises(SpecError, match=r"f must be an int >= 0 and <= 1000000, got 100000000"):
                 await worker.call("byzflow.api:attack", ("sign_flip(f=100000000)", torch.ones(3, 1)))
 
     asyncio.run(main())
 
 
-COSTLY = {"pieces", "f", "steps", "limit", "evaluations", "iterations", "iters", "size"}
+COSTLY_PARAMETERS = {"pieces", "f", "steps", "limit", "evaluations", "iterations", "iters", "size"}
 """Numbers of a spec that memory or time grows with."""
-FREE = {
+CHEAP_PARAMETERS = {
     "max_size",
     "target",
     "seed",
@@ -206,16 +217,20 @@ FREE = {
 
 def test_numbers_of_a_spec_that_cost_something_have_an_upper_bound() -> None:
     for entry in installed().entries:
-        for each in list_parameters(entry.operator):
-            if int in get_union_members(each.type):
-                what = f"{each.name} of {entry.operator.name}"
-                assert each.name in COSTLY | FREE, f"{what}: does memory or time grow with it? Say so here"
-                free = each.name in FREE or (each.name == "f" and entry.kind != "attack")  # no rule bears more than n
-                assert free or each.bounds.keys() & {"le", "lt"}, f"{what} has no upper bound"
+        for parameter in list_parameters(entry.operator):
+            if int in get_union_members(parameter.type):
+                label = f"{parameter.name} of {entry.operator.name}"
+                assert parameter.name in COSTLY_PARAMETERS | CHEAP_PARAMETERS, (
+                    f"{label}: does memory or time grow with it? Say so here"
+                )
+                is_cheap = parameter.name in CHEAP_PARAMETERS or (
+                    parameter.name == "f" and entry.kind != "attack"
+                )  # no rule bears more than n
+                assert is_cheap or parameter.bounds.keys() & {"le", "lt"}, f"{label} has no upper bound"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("endless", [spin, time.sleep], ids=["busy", "asleep"])
+@pytest.mark.parametrize("endless", [hold_gil_forever, time.sleep], ids=["busy", "asleep"])
 def test_an_endless_call_ends_with_its_process_and_others_go_on(endless: Any, tmp_path: Path) -> None:
     keys = {name: Keys.new(name, tmp_path / name) for name in ("server", "honest", "endless")}
     for name in ("honest", "endless"):
@@ -223,20 +238,20 @@ def test_an_endless_call_ends_with_its_process_and_others_go_on(endless: Any, tm
         keys[name].trust("server", keys["server"].certificate)
 
     async def main() -> None:
-        allow = [echo, Account, spin, time.sleep]
+        allow = [echo, Account, hold_gil_forever, time.sleep]
         async with (
-            ActorServer(HERE, keys=keys["server"].folder, allow=allow, call_seconds=2.0) as server,
-            worker_of(server, keys=keys["honest"].folder) as honest,
+            ActorServer(LOOPBACK_URL, keys=keys["server"].folder, allow=allow, call_seconds=2.0) as server,
+            connect_worker(server, keys=keys["honest"].folder) as honest,
         ):
             number, _ = await honest.create(Account, (5.0,), {})
-            async with worker_of(server, keys=keys["endless"].folder) as worker:
-                call = asyncio.create_task(worker.call(endless, () if endless is spin else (3600,)))
+            async with connect_worker(server, keys=keys["endless"].folder) as worker:
+                call = asyncio.create_task(worker.call(endless, () if endless is hold_gil_forever else (3600,)))
                 while not call.done():
                     assert await honest.call(echo, (1,)) == 1
                 with pytest.raises(WorkerDied, match=r"ran for more than 2 s, which is this server's limit"):
                     await call
-            async with worker_of(server, keys=keys["endless"].folder) as again:
-                assert await again.call(echo, (2,)) == 2
+            async with connect_worker(server, keys=keys["endless"].folder) as new_worker:
+                assert await new_worker.call(echo, (2,)) == 2
             assert await honest.invoke(number, "add", (1.0,), {}) == 6.0
 
     asyncio.run(main())
@@ -245,11 +260,11 @@ def test_an_endless_call_ends_with_its_process_and_others_go_on(endless: Any, tm
 @pytest.mark.slow
 def test_a_peer_cannot_delay_the_shutdown_of_the_server() -> None:
     async def main() -> None:
-        async with ActorServer(HERE, allow=[spin, echo]) as server:
+        async with ActorServer(LOOPBACK_URL, allow=[hold_gil_forever, echo]) as server:
             worker: Any = resolve(server.url)
             await worker.start("w")
             assert await worker.call(echo, (1,)) == 1
-            call = asyncio.create_task(worker.call(spin))
+            call = asyncio.create_task(worker.call(hold_gil_forever))
             await asyncio.sleep(0.1)
         with pytest.raises(WorkerDied):
             await call
@@ -263,7 +278,7 @@ def test_a_peer_cannot_end_its_own_connection_by_a_word_of_the_server(tmp_path: 
     """A frame that says "refused" ends the link of who sent it, and is counted."""
 
     async def main() -> None:
-        async with ActorServer(HERE, allow=[echo]) as server, worker_of(server) as worker:
+        async with ActorServer(LOOPBACK_URL, allow=[echo]) as server, connect_worker(server) as worker:
             assert await worker.call(echo, (1,)) == 1
             await worker._rpc.link.send(Frame("refused", 1, "\x1b[2J"))
             async with asyncio.timeout(300):
@@ -274,15 +289,15 @@ def test_a_peer_cannot_end_its_own_connection_by_a_word_of_the_server(tmp_path: 
     asyncio.run(main())
 
 
-def touch_and_spin(file: str) -> int:
+def touch_file_and_hold_gil(file: str) -> int:
     Path(file).touch()
-    return spin()
+    return hold_gil_forever()
 
 
-async def until_blocked(server: ActorServer) -> None:
+async def call_until_worker_dies(server: ActorServer) -> None:
     """Call until the call that blocks the process has begun."""
     while True:
-        async with worker_of(server) as worker:
+        async with connect_worker(server) as worker:
             await worker.call(echo, (2,))
 
 
@@ -291,18 +306,18 @@ def test_a_blocked_process_does_not_keep_the_next_client_waiting(monkeypatch, tm
     started = tmp_path / "started"
 
     async def main() -> None:
-        async with ActorServer(HERE, allow=[touch_and_spin, echo]) as server:
-            async with worker_of(server) as first:
+        async with ActorServer(LOOPBACK_URL, allow=[touch_file_and_hold_gil, echo]) as server:
+            async with connect_worker(server) as first:
                 assert await first.call(echo, (1,)) == 1
-                running = asyncio.create_task(first.call(touch_and_spin, (str(started),)))
+                running = asyncio.create_task(first.call(touch_file_and_hold_gil, (str(started),)))
                 while not started.exists():
                     await asyncio.sleep(0.05)
             await asyncio.gather(running, return_exceptions=True)
             with monkeypatch.context() as patched:  # links keep their own timeout
                 patched.setattr("byzflow.actors.peer_process.socket_link", SimpleNamespace(SILENCE_TIMEOUT_S=1.0))
                 with pytest.raises(WorkerDied, match="did not answer any more"):
-                    await until_blocked(server)
-            async with worker_of(server) as third:
+                    await call_until_worker_dies(server)
+            async with connect_worker(server) as third:
                 assert await third.call(echo, (3,)) == 3
 
     asyncio.run(asyncio.wait_for(main(), 300))

@@ -12,7 +12,7 @@ GPU = torch.device(DEVICE, 0)
 needs_simulation = pytest.mark.skipif(DEVICE != NAME, reason="needs the simulated device")
 
 
-class Recurrent(nn.Module):
+class LstmClassifier(nn.Module):
     """Reads each feature as one step of a sequence. It flattens its weights, as torch's warning advises."""
 
     def __init__(self, classes=3):
@@ -25,7 +25,7 @@ class Recurrent(nn.Module):
         return self.head(self.lstm(x[:, :2, None])[0][:, -1])
 
 
-def without_float64():
+def refuse_float64():
     return import_module("tests.second_device.device").refuse_float64()
 
 

@@ -6,7 +6,14 @@ import torch
 import byzflow
 from byzflow.aggregation.participation import aggregate_round
 from byzflow.rows import Rows
-from tests.devices.operator_checks import SETTINGS, assert_same, draw, split, to_device, use_setting
+from tests.devices.operator_checks import (
+    TORCH_SETTINGS,
+    assert_matches_cpu,
+    draw_normal_tensor,
+    split_into_state_dict,
+    to_device,
+    use_torch_setting,
+)
 from tests.second_device import DEVICE, NAME
 
 if DEVICE != NAME:
@@ -30,21 +37,23 @@ def test_rows_far_from_the_origin_take_one_more_wait():
     assert work.bytes / row_bytes <= 22.5
 
 
-@pytest.mark.parametrize("setting", SETTINGS)
+@pytest.mark.parametrize("setting", TORCH_SETTINGS)
 @pytest.mark.parametrize("spec", ["arc | caf", "mean", "cge", "median", "nnm | trimmed_mean"])
 def test_a_round_on_a_shard_waits_once(spec, setting):
-    rows = Rows.of(to_device([split(row) for row in draw(7, 37)])).shard(lambda sums: sums)
+    rows = Rows.of(to_device([split_into_state_dict(row) for row in draw_normal_tensor(7, 37)])).shard(
+        lambda sums: sums
+    )
     operator = byzflow.parse(spec, f=0 if spec == "mean" else 2)
     for audit in (False, True):
-        with use_setting(setting), count_work() as work:
+        with use_torch_setting(setting), count_work() as work:
             aggregate_round(operator, rows, audit=audit)
         samples_columns = audit and "coordinate" in operator.kind and setting != "no float64"
         assert work.waits.total() == 1 + samples_columns, work.waits
 
 
 def test_picking_coordinates_does_not_wait():
-    x, coordinates = draw(7, 37), torch.tensor([36, 0, 30, 29])
-    rows = Rows.of(to_device([split(row) for row in x]))
+    x, coordinates = draw_normal_tensor(7, 37), torch.tensor([36, 0, 30, 29])
+    rows = Rows.of(to_device([split_into_state_dict(row) for row in x]))
     with count_work() as work:
         values = rows.pick(coordinates)
     assert not work.waits
@@ -52,12 +61,12 @@ def test_picking_coordinates_does_not_wait():
 
 
 def test_all_statistics_of_a_model_take_one_more_wait():
-    x = draw(7, 21, 5)
+    x = draw_normal_tensor(7, 21, 5)
     models = [{"weight": row[20]} | {f"bn{k}.running_mean": row[k] for k in range(20)} for row in x]
     on_device = to_device(models)
     with count_work() as work:
         value = byzflow.aggregate("arc | caf", on_device, f=2)
     assert work.waits.total() == 2
-    assert_same(value, byzflow.aggregate("arc | caf", models, f=2))
+    assert_matches_cpu(value, byzflow.aggregate("arc | caf", models, f=2))
     x[0, 3, 0] = torch.nan
-    assert_same(byzflow.aggregate("krum", to_device(models), f=2), byzflow.aggregate("krum", models, f=2))
+    assert_matches_cpu(byzflow.aggregate("krum", to_device(models), f=2), byzflow.aggregate("krum", models, f=2))

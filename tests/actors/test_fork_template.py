@@ -24,28 +24,28 @@ from tests.forked import forked, list_templates
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="/proc tells the processes")
 
 
-def answers(*functions: Any) -> list[Any]:
+def call_on_new_workers(*functions: Any) -> list[Any]:
     """What each function returns on a new worker."""
 
     async def main() -> list[Any]:
-        found = []
+        results = []
         for function in functions:
             worker = ProcessBackend()
             await worker.start("w")
-            found.append(await worker.call(function))
+            results.append(await worker.call(function))
             await worker.close()
-        return found
+        return results
 
     return asyncio.run(main())
 
 
 @pytest.mark.slow
 def test_a_worker_gets_the_current_environment_and_folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    answers(os.getpid)  # the template has started
+    call_on_new_workers(os.getpid)  # the template has started
     monkeypatch.setenv("BYZFLOW_OF_NOW", "yes")
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend("elsewhere")
-    assert answers(lambda: os.environ["BYZFLOW_OF_NOW"], os.getcwd, lambda: sys.path[0]) == [
+    assert call_on_new_workers(lambda: os.environ["BYZFLOW_OF_NOW"], os.getcwd, lambda: sys.path[0]) == [
         "yes",
         str(tmp_path),
         "elsewhere",
@@ -56,41 +56,41 @@ def test_a_worker_gets_the_current_environment_and_folder(monkeypatch: pytest.Mo
 def test_an_environment_may_be_longer_than_a_message(monkeypatch: pytest.MonkeyPatch) -> None:
     for k in range(300):
         monkeypatch.setenv(f"BYZFLOW_LONG_{k}", "x" * 1000)
-    assert answers(lambda: len(os.environ["BYZFLOW_LONG_299"])) == [1000]
+    assert call_on_new_workers(lambda: len(os.environ["BYZFLOW_LONG_299"])) == [1000]
 
 
 @pytest.mark.slow
 def test_workers_do_not_draw_the_same_numbers() -> None:
-    def drawn() -> tuple[float, ...]:
+    def draw_random_numbers() -> tuple[float, ...]:
         return random.random(), np.random.rand(), torch.rand((), dtype=torch.float64).item()
 
-    one, other = answers(drawn, drawn)
-    assert not set(one) & set(other)
+    first_numbers, second_numbers = call_on_new_workers(draw_random_numbers, draw_random_numbers)
+    assert not set(first_numbers) & set(second_numbers)
 
 
 @pytest.mark.slow
 def test_a_killed_template_is_replaced() -> None:
-    answers(os.getpid)
+    call_on_new_workers(os.getpid)
     templates = list_templates()
     assert templates
     for pid in templates:
         os.kill(pid, signal.SIGKILL)
         _, status = os.waitpid(pid, 0)
         assert os.WIFSIGNALED(status)
-    assert answers(os.getpid)
+    assert call_on_new_workers(os.getpid)
     assert not forked()
 
 
 @pytest.mark.slow
 def test_files_that_a_library_left_open_are_not_kept_open(monkeypatch: pytest.MonkeyPatch) -> None:
-    here, there = socket.socketpair()
-    there.set_inheritable(True)
+    reader, inheritable_end = socket.socketpair()
+    inheritable_end.set_inheritable(True)
     _start_template.cache_clear()
-    answers(os.getpid)
-    there.close()
-    here.settimeout(300)
-    assert here.recv(1) == b""
-    here.close()
+    call_on_new_workers(os.getpid)
+    inheritable_end.close()
+    reader.settimeout(300)
+    assert reader.recv(1) == b""
+    reader.close()
 
 
 @pytest.mark.slow
@@ -107,7 +107,7 @@ def test_a_template_that_cannot_load_is_an_error(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(sys, "executable", "/bin/false")
     _start_template.cache_clear()
     with pytest.raises(ActorError, match="a process could not be started"):
-        answers(os.getpid)
+        call_on_new_workers(os.getpid)
     _start_template.cache_clear()
     gone, other = socket.socketpair()
     with gone, other:

@@ -1,4 +1,4 @@
-"""What slow, idle and flooding peers can do: cost themselves."""
+"""Slow, idle and flooding peers of an actor server do not disturb an honest peer."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from byzflow.actors.tcp import ActorServer, TcpBackend
 from byzflow.transport import hub, socket_link
 from byzflow.transport.keys import Keys
 from byzflow.transport.wire import PREFIX
-from tests.actors.tcp_server import served
-from tests.campaigns import siege
-from tests.campaigns.fuzz import ALLOW
+from tests.actors.tcp_server import run_actor_server
+from tests.campaigns import overload
+from tests.campaigns.fuzz import ALLOWLIST
 
 
-async def ended(reader: asyncio.StreamReader) -> None:
+async def wait_for_close(reader: asyncio.StreamReader) -> None:
     with suppress(ConnectionError):
         await asyncio.wait_for(reader.read(), 300)
 
@@ -31,14 +31,14 @@ def test_slow_and_silent_peers_are_closed_and_the_honest_served(monkeypatch: pyt
     monkeypatch.setattr(socket_link, "SILENCE_TIMEOUT_S", 1.0)
 
     async def main() -> None:
-        async with served() as server:
+        async with run_actor_server() as server:
             honest = TcpBackend(server.host, server.port)
             await honest.start("honest")
             monkeypatch.setattr(hub, "HANDSHAKE_TIMEOUT_S", 1.0)  # of those who come now
 
-            async def drip() -> None:  # a byte now and then, for as long as it may
+            async def send_header_slowly() -> None:  # a byte now and then, for as long as it may
                 reader, writer = await asyncio.open_connection(server.host, server.port)
-                reading = asyncio.create_task(ended(reader))
+                reading = asyncio.create_task(wait_for_close(reader))
                 writer.write(PREFIX.pack(b"bzf1", 4000, 0))
                 while not reading.done():
                     writer.write(b"\0")
@@ -46,12 +46,14 @@ def test_slow_and_silent_peers_are_closed_and_the_honest_served(monkeypatch: pyt
                 writer.close()
                 await reading
 
-            async def silent() -> None:
+            async def connect_and_stay_silent() -> None:
                 reader, writer = await asyncio.open_connection(server.host, server.port)
-                await ended(reader)
+                await wait_for_close(reader)
                 writer.close()
 
-            await asyncio.gather(*(drip() for _ in range(20)), *(silent() for _ in range(20)))
+            await asyncio.gather(
+                *(send_header_slowly() for _ in range(20)), *(connect_and_stay_silent() for _ in range(20))
+            )
             assert await honest.call(echo, ("served",)) == "served"
             while server.serving > 1:
                 await asyncio.sleep(0.01)
@@ -64,7 +66,7 @@ def test_slow_and_silent_peers_are_closed_and_the_honest_served(monkeypatch: pyt
 @pytest.mark.slow
 def test_a_thousand_idle_connections_cost_little(tmp_path: Path) -> None:
     async def main() -> None:
-        async with ActorServer("tcp://127.0.0.1:0", allow=ALLOW, connections=64) as server:
+        async with ActorServer("tcp://127.0.0.1:0", allow=ALLOWLIST, connections=64) as server:
             honest = TcpBackend(server.host, server.port)
             await honest.start("honest")
             before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
@@ -74,7 +76,7 @@ def test_a_thousand_idle_connections_cost_little(tmp_path: Path) -> None:
                 writers.append(writer)
                 assert server.serving <= 64
             assert await honest.call(echo, (1,)) == 1
-            assert sum(sum(each.values()) for each in server.refused.values()) >= 900
+            assert sum(sum(reasons.values()) for reasons in server.refused.values()) >= 900
             assert len(server.refused) <= 1001
             assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before < 50_000  # KB, both ends
             for writer in writers:
@@ -92,10 +94,10 @@ def test_half_a_handshake_is_closed(monkeypatch: pytest.MonkeyPatch, tmp_path: P
     keys = Keys.new("server", tmp_path)
 
     async def main() -> None:
-        async with served(keys=keys.folder) as server:
+        async with run_actor_server(keys=keys.folder) as server:
             reader, writer = await asyncio.open_connection(server.host, server.port)
             writer.write(b"\x16\x03\x01")
-            await ended(reader)
+            await wait_for_close(reader)
             writer.close()
             assert server.serving == 0
 
@@ -107,7 +109,7 @@ def test_a_flood_of_frames_is_read_no_faster_than_it_is_answered() -> None:
     """The peer never takes an answer: it is closed or has to wait, and memory stays."""
 
     async def main() -> None:
-        async with served() as server:
+        async with run_actor_server() as server:
             honest = TcpBackend(server.host, server.port)
             await honest.start("honest")
             flooder: Any = TcpBackend(server.host, server.port)
@@ -127,6 +129,6 @@ def test_a_flood_of_frames_is_read_no_faster_than_it_is_answered() -> None:
 
 @pytest.mark.slow
 def test_an_honest_peer_is_served_while_everything_hostile_happens_at_once() -> None:
-    """Strangers, a flood, a silent peer and an endless call; the long form is `python -m tests.campaigns.siege`."""
-    found = asyncio.run(siege.siege(seconds=2.0, strangers=200))
-    assert not found.faults
+    """Strangers, a flood, a silent peer and an endless call; the long form is `python -m tests.campaigns.overload`."""
+    report = asyncio.run(overload.measure_server_under_attack(seconds=2.0, strangers=200))
+    assert not report.faults

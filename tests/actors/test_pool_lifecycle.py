@@ -1,4 +1,4 @@
-"""Pools that start, are cancelled and shut down at awkward moments, and configurations that mean something else."""
+"""Start, cancellation and shutdown of a pool in any order, and ambiguous configurations."""
 
 from __future__ import annotations
 
@@ -17,40 +17,40 @@ from byzflow.actors.thread import ThreadBackend
 from byzflow.errors import ActorError, WorkerDied
 
 
-class Slow(ThreadBackend):
-    """Its second worker does not come while `held`; those that are there are counted."""
+class SlowStartBackend(ThreadBackend):
+    """Its second worker does not start while `is_blocked`. It counts the live workers."""
 
-    there = 0
-    held = False
+    live_count = 0
+    is_blocked = False
 
     async def start(self, name: str, route: Route | None = None) -> None:
-        while name.endswith("1") and Slow.held:
+        while name.endswith("1") and SlowStartBackend.is_blocked:
             await asyncio.sleep(0.01)
         await super().start(name, route)
-        Slow.there += 1
+        SlowStartBackend.live_count += 1
 
     async def close(self) -> None:
         if self._host is not None:
-            Slow.there -= 1
+            SlowStartBackend.live_count -= 1
         await super().close()
 
 
 @pytest.fixture(autouse=True)
-def _counted() -> Any:
-    Slow.there, Slow.held = 0, True
+def _worker_leak_check() -> Any:
+    SlowStartBackend.live_count, SlowStartBackend.is_blocked = 0, True
     yield
-    assert Slow.there == 0
+    assert SlowStartBackend.live_count == 0
 
 
 def test_shutting_down_while_the_pool_starts_leaves_no_worker() -> None:
     async def main() -> None:
-        pool = ActorPool(ActorPoolConfig(Slow, 2))
+        pool = ActorPool(ActorPoolConfig(SlowStartBackend, 2))
         calls = [asyncio.create_task(pool.run_subtask(SubTask(echo, (k,)))) for k in range(3)]
         await asyncio.sleep(0.05)
         await pool.shutdown()
-        assert Slow.there == 0
+        assert SlowStartBackend.live_count == 0
         outcomes = await asyncio.gather(*calls, return_exceptions=True)
-        assert [type(each) for each in outcomes] == [WorkerDied] * 3
+        assert [type(outcome) for outcome in outcomes] == [WorkerDied] * 3
         with pytest.raises(ActorError, match="this pool was shut down; make another"):
             await pool.start()
 
@@ -59,7 +59,7 @@ def test_shutting_down_while_the_pool_starts_leaves_no_worker() -> None:
 
 def test_a_start_that_is_cancelled_leaves_no_worker_and_may_be_made_again() -> None:
     async def main() -> None:
-        pool = ActorPool(ActorPoolConfig(Slow, 2))
+        pool = ActorPool(ActorPoolConfig(SlowStartBackend, 2))
         first = asyncio.create_task(pool.run_subtask(SubTask(echo, (1,))))
         await asyncio.sleep(0.05)
         second = asyncio.create_task(pool.run_subtask(SubTask(echo, (2,))))
@@ -67,15 +67,15 @@ def test_a_start_that_is_cancelled_leaves_no_worker_and_may_be_made_again() -> N
         first.cancel()
         await asyncio.wait([first])
         assert first.cancelled()
-        Slow.held = False
+        SlowStartBackend.is_blocked = False
         assert await second == 2  # who waited for the start as well begins anew
-        assert Slow.there == 2
+        assert SlowStartBackend.live_count == 2
         await pool.shutdown()
-        Slow.held = True
+        SlowStartBackend.is_blocked = True
         with pytest.raises(TimeoutError):
-            async with asyncio.timeout(0.05), ActorPool(ActorPoolConfig(Slow, 2)):
+            async with asyncio.timeout(0.05), ActorPool(ActorPoolConfig(SlowStartBackend, 2)):
                 pass
-        assert Slow.there == 0
+        assert SlowStartBackend.live_count == 0
 
     asyncio.run(asyncio.wait_for(main(), 300))
 
@@ -86,11 +86,11 @@ def test_a_call_that_gets_its_worker_during_shutdown_raises() -> None:
         await pool.start()
         end = threading.Event()
 
-        async def one_call() -> None:
+        async def call_then_shut_down() -> None:
             await pool.run_subtask(SubTask(end.wait))
             await pool.shutdown()
 
-        first = asyncio.create_task(one_call())
+        first = asyncio.create_task(call_then_shut_down())
         await asyncio.sleep(0.02)
         asyncio.get_running_loop().call_soon(end.set)  # once the next call waits
         with pytest.raises(WorkerDied, match=r"no worker is left for echo: .* the pool was shut down"):
@@ -101,21 +101,21 @@ def test_a_call_that_gets_its_worker_during_shutdown_raises() -> None:
 
 
 def test_a_shutdown_that_is_cancelled_still_ends_the_workers() -> None:
-    class Lingers(Slow):
+    class SlowCloseBackend(SlowStartBackend):
         async def close(self) -> None:
             await asyncio.sleep(0.1)
             await super().close()
 
     async def main() -> None:
-        Slow.held = False
-        pool = ActorPool(ActorPoolConfig(Lingers, 2))
+        SlowStartBackend.is_blocked = False
+        pool = ActorPool(ActorPoolConfig(SlowCloseBackend, 2))
         await pool.start()
         ending = asyncio.create_task(pool.shutdown())
         await asyncio.sleep(0.01)
         ending.cancel()
         await asyncio.wait([ending])
         await pool.shutdown()  # waits for the same end
-        assert Slow.there == 0
+        assert SlowStartBackend.live_count == 0
 
     asyncio.run(asyncio.wait_for(main(), 300))
 
@@ -153,7 +153,7 @@ def test_sixty_four_workers_work_at_once() -> None:
     asyncio.run(main())
 
 
-def compute(started: str, end: str) -> None:
+def block_until_file_exists(started: str, end: str) -> None:
     """Be busy until there is a file. This is a plain function, which hears no cancellation."""
     Path(started).touch()
     while not Path(end).exists():
@@ -170,15 +170,15 @@ def test_a_cancelled_call_does_not_wait_for_ever_for_a_busy_worker(
 
     async def main() -> None:
         async with ActorPool(ActorPoolConfig(kind, 2)) as pool:
-            call = asyncio.create_task(pool.run_subtask(SubTask(compute, (str(started), str(end)))))
+            call = asyncio.create_task(pool.run_subtask(SubTask(block_until_file_exists, (str(started), str(end)))))
             while not started.exists():
                 await asyncio.sleep(0.01)
             call.cancel()
             await asyncio.wait([call])
             assert call.cancelled()
             assert await pool.run_many([SubTask(echo, (k,)) for k in range(4)]) == [*range(4)]  # on the other worker
-            same = SubTask(echo, (1,), affinity=f"{kind[:-1]}-0", require=True)
-            waiting = asyncio.create_task(pool.run_subtask(same))
+            pinned_task = SubTask(echo, (1,), affinity=f"{kind[:-1]}-0", require=True)
+            waiting = asyncio.create_task(pool.run_subtask(pinned_task))
             await asyncio.sleep(0.05)
             assert not waiting.done()
             end.touch()
@@ -195,7 +195,9 @@ def test_a_pool_ends_while_a_cancelled_call_still_runs(tmp_path: Path, monkeypat
 
     async def main() -> None:
         async with ActorPool(ActorPoolConfig("process:")) as pool:
-            call = asyncio.create_task(pool.run_subtask(SubTask(compute, (str(started), str(tmp_path / "never")))))
+            call = asyncio.create_task(
+                pool.run_subtask(SubTask(block_until_file_exists, (str(started), str(tmp_path / "never"))))
+            )
             while not started.exists():
                 await asyncio.sleep(0.01)
             call.cancel()
@@ -214,7 +216,9 @@ def test_the_wait_for_cancelled_calls_is_logged_once(
 
     async def main() -> None:
         async with ActorPool(ActorPoolConfig(kind, 2)) as pool:
-            work = asyncio.create_task(pool.run_many(SubTask(compute, (str(start), str(end))) for start in starts))
+            work = asyncio.create_task(
+                pool.run_many(SubTask(block_until_file_exists, (str(start), str(end))) for start in starts)
+            )
             while not all(start.exists() for start in starts):
                 await asyncio.sleep(0.01)
             work.cancel()

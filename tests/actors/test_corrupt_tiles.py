@@ -1,4 +1,4 @@
-"""Workers that lie about the tiles that they hold are refused by name, and everybody else goes on."""
+"""An invalid shape, partial sum or result of a tile raises an error that names its worker."""
 
 from __future__ import annotations
 
@@ -14,39 +14,41 @@ from byzflow.actors import tiles as tiles_module
 from byzflow.actors.tcp import ActorServer
 from byzflow.actors.tiles import hold
 from byzflow.errors import ActorError
-from tests.actors.seeded_tiles import Made
+from tests.actors.seeded_tiles import SeededTile
 
 
-class Liar(Made):
-    """Sends what no tile would: `lies` are applied to what it says of its shape, its sums, and its result."""
+class CorruptTile(SeededTile):
+    """Applies the named corruption to its shape, its partial sums or its result."""
 
-    def __init__(self, n: int, d: int, start: int, stop: int, lie: str) -> None:
+    def __init__(self, n: int, d: int, start: int, stop: int, corruption: str) -> None:
         super().__init__(n, d, start, stop)
-        self.lie = lie
+        self.corruption = corruption
 
     def shape(self) -> list[Any]:
         n, leaves = super().shape()
-        return SHAPES[self.lie](n, leaves) if self.lie in SHAPES else [n, leaves]
+        return SHAPE_CORRUPTIONS[self.corruption](n, leaves) if self.corruption in SHAPE_CORRUPTIONS else [n, leaves]
 
     async def turn(self, total: Tensor | None) -> Any:
-        if self.lie == "endless sums":
+        if self.corruption == "endless sums":
             return torch.zeros(1, dtype=torch.float64)
         part = await super().turn(total)
-        return part if part is None or self.lie not in SUMS else SUMS[self.lie](part)
+        return (
+            part if part is None or self.corruption not in SUM_CORRUPTIONS else SUM_CORRUPTIONS[self.corruption](part)
+        )
 
     async def run(self, *arguments: Any) -> Any:
         part = await super().run(*arguments)
-        return RESULTS[self.lie](part) if self.lie in RESULTS else part
+        return RESULT_CORRUPTIONS[self.corruption](part) if self.corruption in RESULT_CORRUPTIONS else part
 
 
-SHAPES: dict[str, Any] = {
+SHAPE_CORRUPTIONS: dict[str, Any] = {
     "a leaf that is no list": lambda n, leaves: [n, [5]],
     "a leaf of words": lambda n, leaves: [n, [["long", "float32"]]],
     "a dtype that is a list": lambda n, leaves: [n, [[5, ["float32"]]]],
     "no rows": lambda n, leaves: [0, leaves],
     "no shape": lambda n, leaves: None,
 }
-SUMS: dict[str, Any] = {
+SUM_CORRUPTIONS: dict[str, Any] = {
     "NaN in a sum": lambda part: part.index_fill(0, torch.tensor([3]), torch.nan),
     "Inf in a sum": lambda part: part.index_fill(0, torch.tensor([0]), -torch.inf),
     "a sum of float32": lambda part: part.float(),
@@ -54,7 +56,7 @@ SUMS: dict[str, Any] = {
     "a sum with a gradient": lambda part: part.index_fill(0, torch.tensor([3]), torch.nan).requires_grad_(),
     "words for a sum": lambda part: "no",
 }
-RESULTS: dict[str, Any] = {
+RESULT_CORRUPTIONS: dict[str, Any] = {
     "no result": lambda part: None,
     "a result that lacks a part": lambda part: {name: part[name] for name in part if name != "rejected"},
     "values of another dtype": lambda part: part | {"value": [leaf.double() for leaf in part["value"]]},
@@ -74,23 +76,25 @@ RESULTS: dict[str, Any] = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("liar", [0, 1, 2])
-def test_an_invalid_tile_result_raises_and_names_the_worker(liar: int) -> None:
+@pytest.mark.parametrize("corrupt_index", [0, 1, 2])
+def test_an_invalid_tile_result_raises_and_names_the_worker(corrupt_index: int) -> None:
     async def main() -> None:
         async with (
             asyncio.timeout(300),
-            ActorServer("tcp://127.0.0.1:0", allow=[Made, Liar]) as server,
+            ActorServer("tcp://127.0.0.1:0", allow=[SeededTile, CorruptTile]) as server,
             ActorPool([ActorPoolConfig(server.url, 3)]) as pool,
         ):
-            for lie in [*SHAPES, *SUMS, *RESULTS]:
-                tiles = {f"tcp-{k}": (9, 30, 10 * k, 10 * k + 10, lie if k == liar else "") for k in range(3)}
+            for corruption in [*SHAPE_CORRUPTIONS, *SUM_CORRUPTIONS, *RESULT_CORRUPTIONS]:
+                tiles = {
+                    f"tcp-{k}": (9, 30, 10 * k, 10 * k + 10, corruption if k == corrupt_index else "") for k in range(3)
+                }
                 with pytest.raises(ActorError) as caught:
-                    async with await hold(pool, tiles, Liar) as held:
+                    async with await hold(pool, tiles, CorruptTile) as held:
                         await held.explain("krum(f=2)")
-                said = " ".join([str(caught.value), *getattr(caught.value, "__notes__", [])])
-                assert f"'tcp-{liar}'" in said, (lie, said)
-                assert "\n" not in said
-            async with await hold(pool, tiles | {f"tcp-{liar}": (9, 30, 0, 10, "")}, Liar) as held:
+                message = " ".join([str(caught.value), *getattr(caught.value, "__notes__", [])])
+                assert f"'tcp-{corrupt_index}'" in message, (corruption, message)
+                assert "\n" not in message
+            async with await hold(pool, tiles | {f"tcp-{corrupt_index}": (9, 30, 0, 10, "")}, CorruptTile) as held:
                 await held.explain("krum(f=2)")  # and the pool is whole
 
     asyncio.run(main())
@@ -99,7 +103,7 @@ def test_an_invalid_tile_result_raises_and_names_the_worker(liar: int) -> None:
 def test_a_worker_alone_that_sends_no_sum_is_named() -> None:
     async def main() -> None:
         async with asyncio.timeout(300), ActorPool([ActorPoolConfig("thread:", 1)]) as pool:
-            held = await hold(pool, {"thread-0": (9, 30, 0, 30, "words for a sum")}, Liar)
+            held = await hold(pool, {"thread-0": (9, 30, 0, 30, "words for a sum")}, CorruptTile)
             with pytest.raises(ActorError, match="worker 'thread-0' sent an invalid part of a sum: 'no'"):
                 await held.aggregate("krum(f=2)")
 
@@ -111,7 +115,7 @@ def test_one_worker_alone_cannot_have_sums_added_for_ever(monkeypatch: pytest.Mo
 
     async def main() -> None:
         async with asyncio.timeout(300), ActorPool([ActorPoolConfig("thread:", 1)]) as pool:
-            held = await hold(pool, {"thread-0": (9, 30, 0, 30, "endless sums")}, Liar)
+            held = await hold(pool, {"thread-0": (9, 30, 0, 30, "endless sums")}, CorruptTile)
             with pytest.raises(ActorError, match=r"\['thread-0'\] ask for more than 50 sums"):
                 await held.aggregate("krum(f=2)")
 
