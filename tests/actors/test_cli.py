@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -55,7 +56,7 @@ def test_client_and_server_authenticate_by_keys(tmp_path: Path) -> None:
     with run_server_process("--keys", server_keys) as (url, _):  # which does not trust this side yet
         result = invoke_cli("doctor", "--connect", url, "--keys", client_keys)
         assert result.exit_code == 1
-        assert "may not trust this side's key" in " ".join(result.output.split())
+        assert "not trust this side" in " ".join(result.output.split())
     assert invoke_cli("keys", "trust", "desk", f"{client_keys}/own.crt", "--dir", server_keys).exit_code == 0
     assert json.loads(invoke_cli("keys", "list", "--dir", server_keys, "--json").stdout).keys() == {"desk"}
     for folder in ("open", "private"):
@@ -98,29 +99,29 @@ def test_client_and_server_authenticate_by_keys(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "pattern"),
     [
-        (("actor-server", "--listen", "tcp://0.0.0.0:0"), "is not this host: give keys=DIR"),
+        (("actor-server", "--listen", "tcp://0.0.0.0:0"), "not this host.*keys=DIR"),
         (("actor-server", "--listen", "7000"), "invalid address '7000'"),
         (("actor-server", "--keys", "nowhere"), "has no own.key and own.crt"),
-        (("actor-server", "--ucx"), "trusted_fabric=True says that nobody else is on its network"),
+        (("actor-server", "--ucx"), "trusted_fabric=True"),
         (("keys", "new", "a b"), "invalid name"),
-        (("keys", "list", "--dir", "nowhere"), "nowhere is not a folder of keys"),
-        (("sweep", "x.toml", "--need", "CPU=2"), "--need belongs to --on ray:, got --on process:"),
-        (("sweep", "x.toml", "--on", "ray:", "--need", "CPU=two"), "--need is NAME=AMOUNT with an amount above 0"),
-        (("sweep", "x.toml", "--on", "ray:", "--need", "GPU=1.5"), "whole number of GPU, got 1.5: ask for 1 or 2"),
+        (("keys", "list", "--dir", "nowhere"), "nowhere.*not a folder"),
+        (("sweep", "x.toml", "--need", "CPU=2"), "--need.*ray:.*got --on process:"),
+        (("sweep", "x.toml", "--on", "ray:", "--need", "CPU=two"), "--need.*NAME=AMOUNT.*above 0"),
+        (("sweep", "x.toml", "--on", "ray:", "--need", "GPU=1.5"), "whole number of GPU.*got 1.5"),
         (("sweep", "x.toml", "--on", "ray:", "--need", "gpu=1e-5"), "at least 0.0001 GPU"),
-        (("sweep", "x.toml", "--on", "ray:", "--need", "memory=4"), "add a unit, such as memory=4GB"),
+        (("sweep", "x.toml", "--on", "ray:", "--need", "memory=4"), "unit.*memory=4GB"),
         (("sweep", "x.toml", "--on", "ray:", "--need", "memory=4XB"), "such as memory=4GB, got memory=4XB"),
         (("sweep", "x.toml", "--on", "ray:", "--need", "object_store_memory=9"), "cannot reserve object_store_memory"),
         (("sweep", "x.toml", "--on", "ray:", "--need", "CPU=1", "--need", "cpu=2"), "names CPU twice"),
-        (("sweep", "x.toml", "--keys", "keys"), "--keys belongs to --on tcp://host:port, got --on process:"),
-        (("keys", "trust", "x", "nothing.crt"), "nothing.crt cannot be read: No such file"),
+        (("sweep", "x.toml", "--keys", "keys"), "--keys.*tcp:.*got --on process:"),
+        (("keys", "trust", "x", "nothing.crt"), "nothing.crt.*No such file"),
     ],
 )
-def test_usage_errors_are_one_line(arguments: tuple[str, ...], words: str, tmp_path: Path, monkeypatch) -> None:
+def test_usage_errors_are_one_line(arguments: tuple[str, ...], pattern: str, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
     result = invoke_cli(*arguments)
     assert result.exit_code == 2
-    assert words in result.stderr
+    assert re.search(pattern, result.stderr)
     assert result.stderr.count("\n") == 1

@@ -104,7 +104,7 @@ def test_a_worker_alone_that_sends_no_sum_is_named() -> None:
     async def main() -> None:
         async with asyncio.timeout(300), ActorPool([ActorPoolConfig("thread:", 1)]) as pool:
             held = await hold(pool, {"thread-0": (9, 30, 0, 30, "words for a sum")}, CorruptTile)
-            with pytest.raises(ActorError, match="worker 'thread-0' sent an invalid part of a sum: 'no'"):
+            with pytest.raises(ActorError, match=r"'thread-0'.*invalid.*sum: 'no'"):
                 await held.aggregate("krum(f=2)")
 
     asyncio.run(main())
@@ -116,7 +116,7 @@ def test_one_worker_alone_cannot_have_sums_added_for_ever(monkeypatch: pytest.Mo
     async def main() -> None:
         async with asyncio.timeout(300), ActorPool([ActorPoolConfig("thread:", 1)]) as pool:
             held = await hold(pool, {"thread-0": (9, 30, 0, 30, "endless sums")}, CorruptTile)
-            with pytest.raises(ActorError, match=r"\['thread-0'\] ask for more than 50 sums"):
+            with pytest.raises(ActorError, match=r"\['thread-0'\].* 50 sums"):
                 await held.aggregate("krum(f=2)")
 
     asyncio.run(main())

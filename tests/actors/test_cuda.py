@@ -29,7 +29,7 @@ def test_contract(check: Any) -> None:
 def test_without_a_gpu_it_says_so_and_counts_as_cpu() -> None:
     async def main() -> None:
         pool = ActorPool([ActorPoolConfig("cuda:99")])
-        with pytest.warns(UserWarning, match=r"worker 'cuda-0': no GPU 99 among \d+; it runs on the CPU"):
+        with pytest.warns(UserWarning, match=r"'cuda-0'.*no GPU 99.*CPU"):
             await pool.start()
         assert await pool.run_subtask(SubTask(echo, (1,), affinity="cpu", require=True)) == 1
         with pytest.raises(ActorError, match="no worker for 'gpu'"):

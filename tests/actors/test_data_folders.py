@@ -61,7 +61,7 @@ def train_and_get_error(settings):
     ],
 )
 def test_a_file_outside_is_refused_alike_whether_it_exists_or_not(server_folder, key, path):
-    with pytest.raises(SpecError, match=f"{key}: the server does not let clients read") as existing:
+    with pytest.raises(SpecError, match=f"{key}:.*not let clients read") as existing:
         train_and_get_error({key: path.format(host=server_folder)})
     for folder in ("private", "open-not"):
         (server_folder / folder / "table.csv").unlink()

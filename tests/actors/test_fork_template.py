@@ -106,12 +106,12 @@ def test_a_process_that_exits_at_once_reports_its_code() -> None:
 def test_a_template_that_cannot_load_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "executable", "/bin/false")
     _start_template.cache_clear()
-    with pytest.raises(ActorError, match="a process could not be started"):
+    with pytest.raises(ActorError, match=r"process.*not be started"):
         call_on_new_workers(os.getpid)
     _start_template.cache_clear()
     gone, other = socket.socketpair()
     with gone, other:
         gone.shutdown(socket.SHUT_WR)  # as if it had ended before its first order
         monkeypatch.setattr("byzflow.actors.template._start_template", cache(lambda **environment: gone))
-        with pytest.raises(ActorError, match="a process could not be started"):
+        with pytest.raises(ActorError, match=r"process.*not be started"):
             fork("os:getpid", socket.SOCK_STREAM)

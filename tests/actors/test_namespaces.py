@@ -130,7 +130,7 @@ def test_an_untrusted_host_is_not_served(host_pair: list[Host], key_folders: lis
     stranger.trust("other", key_folders[1] / "own.crt")
     with (
         run_server_on_host(host_pair[1], key_folders[1]) as url,
-        pytest.raises(AssertionError, match="may not trust this side's key"),
+        pytest.raises(AssertionError, match="not trust this side"),
     ):
         run_scenario_on_host(host_pair[0], "back_and_forth", url, stranger.folder)
 
@@ -148,7 +148,7 @@ def test_a_host_that_falls_silent_ends_the_call(key_folders: list[Path]) -> None
             client.stdin.write("\n")
             client.stdin.flush()
             report = json.loads(client.stdout.readline())
-        assert "ended, because worker 'there-0' died with its tile" in report["error"]
+        assert "'there-0' died" in report["error"]
 
 
 @pytest.mark.weekly

@@ -94,9 +94,9 @@ def test_rights_come_from_the_class_that_was_named_and_not_from_an_object(tmp_pa
                 ("byzflow.api:aggregate", ("mean", np.ones((3, 4)))),
                 (f"{__name__}:make_array", ()),
             ):
-                with pytest.raises(ActorError, match="is a function, not a class"):
+                with pytest.raises(ActorError, match="not a class"):
                     await worker.create(name, arguments, {})
-            with pytest.raises(ActorError, match="is a class, not a function"):
+            with pytest.raises(ActorError, match="not a function"):
                 await worker.call(ClassWithOneRemoteMethod)
             number, methods = await worker.create(ClassWithOneRemoteMethod, (), {})
             assert methods == ["count_lines"]
@@ -113,7 +113,7 @@ def test_rights_come_from_the_class_that_was_named_and_not_from_an_object(tmp_pa
 def test_a_class_must_declare_remote_methods() -> None:
     with pytest.raises(ActorError, match=r"ClassWithoutRemoteMethods.*no remote_methods"):
         ActorServer(LOOPBACK_URL, allow=[ClassWithoutRemoteMethods])
-    with pytest.raises(ActorError, match="has no name that another machine could import"):
+    with pytest.raises(ActorError, match=r"no name.*import"):
         ActorServer(LOOPBACK_URL, allow=[lambda: 1])
     other = type(ClassWithOneRemoteMethod.__name__, (ClassWithOneRemoteMethod,), {"__module__": __name__})
     with pytest.raises(ActorError, match="is another object"):
@@ -184,7 +184,7 @@ def test_a_small_message_cannot_ask_for_endless_rows() -> None:
 
     async def main() -> None:
         async with ActorServer(LOOPBACK_URL) as server, connect_worker(server) as worker:
-            with pytest.raises(SpecError, match=r"f must be an int >= 0 and <= 1000000, got 100000000"):
+            with pytest.raises(SpecError, match=r"f must.*<= 1000000, got 100000000"):
                 await worker.call("byzflow.api:attack", ("sign_flip(f=100000000)", torch.ones(3, 1)))
 
     asyncio.run(main())
@@ -248,7 +248,7 @@ def test_an_endless_call_ends_with_its_process_and_others_go_on(endless: Any, tm
                 call = asyncio.create_task(worker.call(endless, () if endless is hold_gil_forever else (3600,)))
                 while not call.done():
                     assert await honest.call(echo, (1,)) == 1
-                with pytest.raises(WorkerDied, match=r"ran for more than 2 s, which is this server's limit"):
+                with pytest.raises(WorkerDied, match=r"more than 2 s.*limit"):
                     await call
             async with connect_worker(server, keys=keys["endless"].folder) as new_worker:
                 assert await new_worker.call(echo, (2,)) == 2

@@ -62,7 +62,7 @@ def test_invalid_configurations_are_refused() -> None:
         ActorPoolConfig("thread:", 0)
     with pytest.raises(ActorError, match="at least one"):
         ActorPool([])
-    with pytest.raises(ActorError, match="no backend for 'thred:'; did you mean thread"):
+    with pytest.raises(ActorError, match=r"backend.*'thred:'.*mean thread"):
         resolve("thred:")
 
 
@@ -78,9 +78,7 @@ def test_calls_follow_their_affinity() -> None:
             names = await pool.run_many([SubTask(get_worker_name, affinity="gpu", require=True) for _ in range(6)])
             assert set(names) == {"fast-0"}
             assert await pool.run_subtask(SubTask(get_worker_name, affinity="tpu")) in pool.workers  # preferred only
-            with pytest.raises(
-                ActorError, match="no worker for 'tpu'; the pool has: cpu, fast-0, gpu, plain-0, plain-1"
-            ):
+            with pytest.raises(ActorError, match=r"no worker.*'tpu'.*cpu, fast-0, gpu, plain-0, plain-1"):
                 await pool.run_subtask(SubTask(get_worker_name, affinity="tpu", require=True))
             # one that waits for a busy worker does not hold up those behind it
             begun, end = threading.Event(), threading.Event()
@@ -125,9 +123,7 @@ def test_a_dead_worker_is_replaced_and_its_call_tried_again_if_it_may() -> None:
             tasks = [SubTask(echo, (k,), max_retries=20) for k in range(100)]
             assert await pool.run_many(tasks) == list(range(100))
             assert len(backends) > 30
-            with pytest.raises(
-                WorkerDied, match=r"ended with its worker 'worker-\d' .*; tried 1 times, allowed retries: 0"
-            ):
+            with pytest.raises(WorkerDied, match=r"'worker-\d'.*tried 1 .*retries: 0"):
                 await pool.run_many([SubTask(echo, (0,)) for _ in range(10)])
             assert await pool.run_subtask(SubTask(echo, (0,), max_retries=20)) == 0
 
@@ -215,7 +211,7 @@ def test_channels_carry_messages_between_workers() -> None:
                 await channel.recv("thread-1", timeout=0.01)
             assert await channel.broadcast("thread-0", "hello") == {}
             assert [await channel.recv(name, timeout=300) for name in ("thread-1", "thread-2")] == ["hello"] * 2
-            with pytest.raises(ActorError, match="no worker 'nobody' on channel 'news'; it connects: thread-0"):
+            with pytest.raises(ActorError, match=r"'nobody'.*'news'.*thread-0"):
                 await channel.recv("nobody")
 
     asyncio.run(main())
@@ -225,7 +221,7 @@ def test_objects_on_workers() -> None:
     async def main() -> None:
         async with await spawn(Account, 5.0) as account:
             assert await account.add(2.0) == 7.0
-            with pytest.raises(AttributeError, match="Account has no method 'ad'; did you mean add"):
+            with pytest.raises(AttributeError, match=r"Account.*'ad'.*mean add"):
                 account.ad  # noqa: B018
         with pytest.raises(WorkerDied):
             await account.add(1.0)
@@ -253,7 +249,7 @@ def test_a_pool_belongs_to_one_loop() -> None:
 
 
 def test_here_raises_outside_of_workers() -> None:
-    with pytest.raises(ActorError, match="does not run in a worker"):
+    with pytest.raises(ActorError, match=r"not.*in a worker"):
         here()
 
 

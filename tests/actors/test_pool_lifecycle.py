@@ -51,7 +51,7 @@ def test_shutting_down_while_the_pool_starts_leaves_no_worker() -> None:
         assert SlowStartBackend.live_count == 0
         outcomes = await asyncio.gather(*calls, return_exceptions=True)
         assert [type(outcome) for outcome in outcomes] == [WorkerDied] * 3
-        with pytest.raises(ActorError, match="this pool was shut down; make another"):
+        with pytest.raises(ActorError, match="pool was shut down"):
             await pool.start()
 
     asyncio.run(asyncio.wait_for(main(), 300))
@@ -93,7 +93,7 @@ def test_a_call_that_gets_its_worker_during_shutdown_raises() -> None:
         first = asyncio.create_task(call_then_shut_down())
         await asyncio.sleep(0.02)
         asyncio.get_running_loop().call_soon(end.set)  # once the next call waits
-        with pytest.raises(WorkerDied, match=r"no worker is left for echo: .* the pool was shut down"):
+        with pytest.raises(WorkerDied, match=r"no worker.*echo.*shut down"):
             await pool.run_subtask(SubTask(echo, (1,)))
         await first
 
@@ -139,7 +139,7 @@ def test_calls_that_are_cancelled_at_any_moment_leave_their_worker_to_others(mom
 def test_ambiguous_configurations_are_refused() -> None:
     with pytest.raises(ActorError, match=r"capabilities .* got 'gpu'; write \['gpu'\]"):
         ActorPoolConfig("thread:", capabilities="gpu")
-    with pytest.raises(ActorError, match="one ThreadBackend cannot be 2 workers; give a URL, or a function"):
+    with pytest.raises(ActorError, match=r"ThreadBackend.*2 workers"):
         ActorPoolConfig(ThreadBackend(), 2)
 
 

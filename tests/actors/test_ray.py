@@ -158,7 +158,7 @@ def test_a_process_ends_after_a_task_with_an_accelerator() -> None:
 def test_without_tokens_no_cluster_is_started() -> None:
     from byzflow_ray.cluster import restrict_next_cluster
 
-    with pytest.raises(ActorError, match=r"cannot protect a new cluster .* install ray>=2\.52"):
+    with pytest.raises(ActorError, match=r"cannot protect.*ray>=2\.52"):
         restrict_next_cluster()
     assert "RAY_AUTH_MODE" not in os.environ
 

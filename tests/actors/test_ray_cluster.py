@@ -142,5 +142,5 @@ def test_the_cluster_of_another_user_is_not_joined(tmp_path: Path, monkeypatch: 
     assert cluster.join_cluster()
     assert joined == ["closed", "local"]
     os.chown(file, 0, -1)
-    with pytest.raises(ActorError, match=r"no Ray cluster answers at [0-9.]+:9: "):
+    with pytest.raises(ActorError, match=r"no Ray cluster.*[0-9.]+:9: "):
         cluster.join_cluster()

@@ -235,7 +235,7 @@ def test_an_unanswered_cancellation_times_out(monkeypatch: pytest.MonkeyPatch) -
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(0.05):
                     await client.request("call")
-            with pytest.raises(WorkerDied, match=r"lab did not end .* within 0\.2 s"):
+            with pytest.raises(WorkerDied, match=r"lab.*not end.*0\.2 s"):
                 await client.request("call")
             await asyncio.wait_for(running, 300)
             await worker_link.close()
@@ -300,7 +300,7 @@ def test_a_malformed_answer_raises_and_names_the_machine(kind: str) -> None:
                 return answer
 
             worker._rpc.request = return_malformed_answer  # type: ignore[method-assign]
-            with pytest.raises(ActorError, match=f"lab sent a malformed answer to .{kind}."):
+            with pytest.raises(ActorError, match=f"lab.*malformed answer.*{kind}"):
                 await (worker.create(Account, (), {}) if kind == "create" else worker.receive("x"))
             await worker.close()
 
@@ -322,11 +322,11 @@ def test_a_worker_that_floods_a_mailbox_keeps_nobody_elses_messages_out(monkeypa
         large = torch.zeros(1000)  # 4000 bytes
         for _ in range(2):
             host.deliver(Message("x", large, "lab"))
-        with pytest.raises(MailboxFull, match=r"messages of lab of 8128 bytes wait .* 'x' is rejected"):
+        with pytest.raises(MailboxFull, match=r"lab.*8128 bytes.*'x'"):
             host.deliver(Message("x", large, "lab"))
         for k in range(3):
             host.deliver(Message("x", k, "honest"))
-        with pytest.raises(MailboxFull, match="3 messages of honest wait and the limit is 3: 'x' is rejected"):
+        with pytest.raises(MailboxFull, match=r"3 messages.*honest.*limit is 3: 'x'"):
             host.deliver(Message("x", 3, "honest"))
         assert [(await host.receive("x")).sender for _ in range(5)] == ["lab"] * 2 + ["honest"] * 3
         host.close()

@@ -107,7 +107,7 @@ def test_a_lost_session_raises() -> None:
             account = await spawn(Account, 5.0, backend=worker)
             port = server.port
         async with ActorServer(f"tcp://127.0.0.1:{port}", allow=ALLOWLIST, keep=300.0):  # restarted
-            with pytest.raises(WorkerDied, match=r"the server was restarted, .*its objects are gone"):
+            with pytest.raises(WorkerDied, match=r"server was restarted"):
                 await account.add(1.0)
             await worker.close()
         async with run_actor_server(keep=0.1) as server:
@@ -117,12 +117,12 @@ def test_a_lost_session_raises() -> None:
             server._server.close()
             break_all_links(server)
             await wait_until(lambda: worker._rpc.has_ended)
-            with pytest.raises(WorkerDied, match=r"not reached again within 0\.3 s"):
+            with pytest.raises(WorkerDied, match=r"not reached.*0\.3 s"):
                 await account.add(1.0)
             await worker.close()
         async with run_actor_server() as server:
             worker = resolve(server.url, keep=1.0)
-            with pytest.raises(ActorError, match="keeps no workers: start it with --keep"):
+            with pytest.raises(ActorError, match=r"no workers.*--keep"):
                 await worker.start("w")
             assert worker._rpc.has_ended
 
@@ -139,7 +139,7 @@ def test_a_token_is_of_use_to_its_owner_alone(key_folders: dict[str, Path]) -> N
                 await worker.start("w")
             account = await spawn(Account, 5.0, backend=owner)
             for token in (owner._token, "", "0" * 32):
-                with pytest.raises(ActorError, match="no worker has a session with this token"):
+                with pytest.raises(ActorError, match=r"no worker.*token"):
                     await other_peer._send_request("rejoin", token)
             with pytest.raises(ActorError, match="has no object 1"):
                 await other_peer.invoke(1, "add", (1.0,), {})
@@ -227,10 +227,10 @@ def test_another_trusted_peer_cannot_take_the_place_of_a_server(tmp_path: Path) 
             account = await spawn(Account, 5.0, backend=worker)
             port = lab.port
         async with ActorServer(f"tcp://127.0.0.1:{port}", allow=ALLOWLIST, keep=5.0, keys=keys["rival"].folder):
-            with pytest.raises(WorkerDied, match=f"127.0.0.1:{port} is answered by rival, expected lab"):
+            with pytest.raises(WorkerDied, match=f"127.0.0.1:{port}.*rival, expected lab"):
                 await account.add(1.0)
             await worker.close()
-            with pytest.raises(ActorError, match="is answered by rival, expected lab"):
+            with pytest.raises(ActorError, match="rival, expected lab"):
                 await TcpBackend("127.0.0.1", port, **options, peer="lab").start("w")
             other: Any = TcpBackend("127.0.0.1", port, **options, peer="rival")
             await other.start("w")

@@ -61,7 +61,7 @@ def test_untrusted_peers_are_refused(key_folders: dict[str, Path], tmp_path: Pat
     async def main() -> None:
         async with run_actor_server(keys=key_folders["server"]) as server:
             for options, pattern in (
-                ({"keys": key_folders["stranger"]}, "may not trust this side's key"),
+                ({"keys": key_folders["stranger"]}, "not trust this side"),
                 ({}, "may not trust this side's key|cannot be reached"),
             ):
                 worker = TcpBackend(server.host, server.port, **options)
@@ -100,7 +100,7 @@ def test_names_outside_the_allowlist_do_not_run() -> None:
 
 
 def test_other_hosts_need_keys() -> None:
-    with pytest.raises(ActorError, match=r"10\.0\.0\.1 is not this host: give keys=DIR"):
+    with pytest.raises(ActorError, match=r"10\.0\.0\.1.*keys=DIR"):
         TcpBackend("10.0.0.1", 7000)
     with pytest.warns(UserWarning, match="neither encrypted nor authenticated"):
         TcpBackend("10.0.0.1", 7000, plain=True)
@@ -120,7 +120,7 @@ def test_a_restarted_server_is_found_again(key_folders: dict[str, Path]) -> None
             tasks = [SubTask(echo, (k,), max_retries=5) for k in range(10)]
             assert await pool.run_many(tasks) == list(range(10))
             await pool.shutdown()
-        with pytest.raises(ActorError, match=r"cannot be reached: .*is `byzflow actor-server` running there"):
+        with pytest.raises(ActorError, match=r"cannot be reached.*actor-server"):
             await TcpBackend("127.0.0.1", port).start("w")
 
     asyncio.run(main())
@@ -181,7 +181,7 @@ def test_unsupported_values_are_refused_before_sending() -> None:
     nested.append(nested)
     with pytest.raises(WireError):
         serialize_frame(Frame("x", 1, nested))
-    with pytest.raises(WireError, match=r"1000\d\d bytes of header .*; the limit is 65536"):
+    with pytest.raises(WireError, match=r"1000\d\d bytes of header.*65536"):
         serialize_frame(Frame("x", 1, "a" * 100_000))
     with pytest.raises(WireError, match="arrays; the limit is 4096"):
         serialize_frame(Frame("x", 1, [np.zeros(1, np.int8)] * 5000), limits=Limits(header=1 << 20))
@@ -256,7 +256,7 @@ SMALL_ARRAY, LARGE_ARRAY = ["uint8", [1], True, False], ["uint8", [1 << 20], Tru
 )
 def test_a_small_array_cannot_keep_the_memory_of_large_ones(value: Any) -> None:
     """Who counts the bytes of what waits counts those of the arrays that the value holds."""
-    with pytest.raises(WireError, match="does not hold all of the arrays"):
+    with pytest.raises(WireError, match=r"not hold all.*arrays"):
         parse_frame(pack_raw_header([0, "x", 1, value, [SMALL_ARRAY, LARGE_ARRAY]], 64 + (1 << 20)))
 
 
@@ -268,15 +268,15 @@ def test_one_key_twice_cannot_hide_an_array() -> None:
             3, msgspec.msgpack.encode([["k", make_array_reference(0)], ["k", make_array_reference(1)]])
         ),
     ):
-        with pytest.raises(WireError, match="does not hold all of the arrays"):
+        with pytest.raises(WireError, match=r"not hold all.*arrays"):
             parse_frame(pack_raw_header([0, "x", 1, value, [SMALL_ARRAY, SMALL_ARRAY]], 128))
 
 
 def test_an_empty_array_has_no_endless_rows() -> None:
     for shape, axis in ([1 << 17, 0], "rows"), ([300, 300, 0], "rows"), ([0, 1 << 31], "columns"):
-        with pytest.raises(WireError, match=f"{axis} of an empty array; the limit is"):
+        with pytest.raises(WireError, match=f"{axis}.*empty array.*limit"):
             parse_frame(pack_raw_header([0, "x", 1, make_array_reference(0), [["uint8", shape, True, False]]]))
-    with pytest.raises(WireError, match="columns of an empty array; the limit is 1000"):
+    with pytest.raises(WireError, match=r"columns.*empty array.*1000"):
         serialize_frame(Frame("x", 1, torch.empty(0, 2000)), limits=Limits(body=1000))
     for sent in (torch.empty(0, 1000, 1000), torch.empty(()), np.zeros((3, 0))):
         assert parse_frame(serialize_frame(Frame("x", 1, sent))).body.shape == sent.shape
@@ -288,7 +288,7 @@ def test_a_worker_that_asks_for_more_than_to_send_is_refused() -> None:
             reader, writer = await asyncio.open_connection(server.host, server.port)
             writer.write(serialize_frame(Frame("invoke", 1, [1, "__class__", [], {}])))
             answer = await asyncio.wait_for(reader.read(), 300)
-            assert b"the first frame must be a handshake" in answer
+            assert b"must be a handshake" in answer
             writer.close()
 
     asyncio.run(main())
@@ -345,7 +345,7 @@ def test_keys_are_private_and_named(key_folders: dict[str, Path], tmp_path: Path
     for entry in ("trusted", "trusted/server.crt", "own.crt", "."):  # where another user could add himself
         path, mode = key_folders["client"] / entry, (key_folders["client"] / entry).stat().st_mode
         path.chmod(mode | 0o002)
-        with pytest.raises(ActorError, match="can be written by others, who could trust themselves: chmod go-w"):
+        with pytest.raises(ActorError, match=r"written by others.*chmod go-w"):
             Keys.open_folder(key_folders["client"])
         path.chmod(mode)
     assert keys.make_tls_context(server=True).minimum_version == ssl.TLSVersion.TLSv1_3

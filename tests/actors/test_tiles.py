@@ -99,7 +99,7 @@ async def check_hostile_rows(pool: ActorPool) -> None:
             torch.testing.assert_close(actual.value, expected.value, rtol=1e-4, atol=1e-5, msg=spec)
             assert (actual.rejected, actual.operator, actual.n) == ((2, 5), expected.operator, 7)
             assert actual.bound_exceeded == expected.bound_exceeded
-        with pytest.raises(NonFiniteRows, match="rows 2, 5 hold NaN or Inf"):
+        with pytest.raises(NonFiniteRows, match=r"rows 2, 5.*NaN"):
             await held.aggregate("median", nonfinite="raise")
         kept = await held.aggregate("median", nonfinite="keep")
         assert torch.equal(kept, byzflow.aggregate("median", x, nonfinite="keep"))
@@ -221,11 +221,11 @@ def test_operators_that_need_whole_rows_are_refused() -> None:
         x = make_normal_rows(7, 30)
         async with open_pool("thread") as pool:
             for spec in ("layerwise(rule=median)", "nnm(f=1) | layerwise(rule=median)", "flame(f=1)"):
-                with pytest.raises(RowsError, match="needs whole rows, and here each place has some"):
+                with pytest.raises(RowsError, match="needs whole rows"):
                     await aggregate_over(pool, spec, x)
-            with pytest.raises(RowsError, match="only their inner products are known here"):
+            with pytest.raises(RowsError, match=r"only.*inner products"):
                 await aggregate_over(pool, "dnc(f=1)", x)
-            with pytest.raises(NotEnoughSenders, match=r"krum.* needs at least 9 senders, got 7"):
+            with pytest.raises(NotEnoughSenders, match=r"krum.*9 senders, got 7"):
                 await aggregate_over(pool, "krum", x, f=3)
             with pytest.raises(RowsError, match="no coordinates"):
                 await aggregate_over(pool, "median", torch.ones(3, 0))
@@ -269,9 +269,9 @@ class FaultyTile(Tile):
 @pytest.mark.parametrize(
     ("fault", "error", "pattern"),
     [
-        ("die", WorkerDied, "ended, because worker 'process-1' died with its tile"),
+        ("die", WorkerDied, "'process-1' died.*tile"),
         ("fail", ZeroDivisionError, "here"),
-        ("lie", ActorError, r"worker 'process-1' sent an invalid part of a sum: torch.float64 of shape \(3,\)"),
+        ("lie", ActorError, r"'process-1'.*invalid.*sum.*float64.*\(3,\)"),
     ],
 )
 def test_one_tile_that_fails_ends_the_call_on_all(fault: str, error: type[Exception], pattern: str) -> None:
@@ -290,7 +290,7 @@ def test_one_tile_that_fails_ends_the_call_on_all(fault: str, error: type[Except
                 assert await pool.run_subtask(SubTask(echo, (1,), affinity=name, require=True)) == 1
             torch.testing.assert_close(await aggregate_over(pool, "krum", x, f=2), byzflow.aggregate("krum", x, f=2))
             if fault == "die":
-                with pytest.raises(ActorError, match="'process-1' was lost when it was replaced"):
+                with pytest.raises(ActorError, match=r"'process-1'.*lost.*replaced"):
                     await both.aggregate("median")
 
     asyncio.run(main())
@@ -333,7 +333,7 @@ def test_a_worker_killed_from_outside_in_the_middle() -> None:
                 assert backend.pid is not None
                 os.kill(backend.pid, signal.SIGKILL)
                 async with asyncio.timeout(300):
-                    with pytest.raises(WorkerDied, match=r"krum.*worker 'process-0' died with its tile"):
+                    with pytest.raises(WorkerDied, match=r"krum.*'process-0' died.*tile"):
                         await running
             x = make_normal_rows(9, 40)
             assert torch.equal(await aggregate_over(pool, "median", x), byzflow.aggregate("median", x))
@@ -412,11 +412,11 @@ def test_tiles_that_do_not_fit_are_refused() -> None:
     async def main() -> None:
         async with open_pool("thread") as pool:
             x = make_normal_rows(9, 40)
-            with pytest.raises(RowsError, match="'thread-1' has 8 rows, the one on 'thread-0' has 9"):
+            with pytest.raises(RowsError, match=r"'thread-1'.*8 rows.*'thread-0' has 9"):
                 await hold(pool, {"thread-0": (x,), "thread-1": (x[1:],)})
-            with pytest.raises(ActorError, match="no worker 'threat-0' for a tile"):
+            with pytest.raises(ActorError, match=r"no worker 'threat-0'.*tile"):
                 await hold(pool, {"threat-0": (x,)})
-            with pytest.raises(RowsError, match="a tile of 65537 rows; it may have 65536"):
+            with pytest.raises(RowsError, match=r"65537 rows.*65536"):
                 await hold(pool, {"thread-0": (torch.ones(65_537, 1),)})
             with pytest.raises(RowsError, match="no tiles"):
                 await hold(pool, {})

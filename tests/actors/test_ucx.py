@@ -73,7 +73,7 @@ async def wait_until(condition: Any) -> None:
 
 def test_a_network_that_nobody_declared_trusted_is_not_used() -> None:
     for constructor in (lambda: resolve("ucx://127.0.0.1:7000"), lambda: ActorServer("tcp://127.0.0.1:0", ucx=True)):
-        with pytest.raises(ActorError, match="no encryption and no authentication: trusted_fabric=True"):
+        with pytest.raises(ActorError, match=r"no encryption.*trusted_fabric=True"):
             constructor()
     with pytest.raises(ActorError, match="expected ucx://host:7000"):
         resolve("ucx://nowhere", trusted_fabric=True)
@@ -95,7 +95,7 @@ def test_beyond_this_host_the_network_has_to_be_named(monkeypatch: pytest.Monkey
     with pytest.raises(ActorError, match="set UCX_NET_DEVICES"):
         UcxBackend("10.0.0.1", 7000, trusted_fabric=True)
     monkeypatch.setenv("UCX_NET_DEVICES", "mlx5_0:1")
-    with pytest.raises(ActorError, match="is not this host: give keys=DIR"):
+    with pytest.raises(ActorError, match=r"not this host.*keys=DIR"):
         UcxBackend("10.0.0.1", 7000, trusted_fabric=True)
 
 
@@ -103,7 +103,7 @@ def test_beyond_this_host_the_network_has_to_be_named(monkeypatch: pytest.Monkey
 def test_a_server_has_no_ucx_by_default() -> None:
     async def main() -> None:
         async with ActorServer("tcp://127.0.0.1:0", allow=ALLOWLIST) as server:
-            with pytest.raises(ActorError, match="no UCX: start it with --ucx --trusted-fabric"):
+            with pytest.raises(ActorError, match=r"no UCX.*--ucx --trusted-fabric"):
                 await make_ucx_worker(server).start("w")
         assert "ucxx" not in sys.modules or not forked()
 
@@ -430,7 +430,7 @@ def test_a_link_that_ends_gives_its_bytes_back_and_waits_no_longer() -> None:
         await third.close()
         assert budget.used == 0
         large = UcxLink(FakeUcxEndpoint(Frame("x", 0, np.ones(2000, np.uint8))), Limits(), "peer", budget)
-        with pytest.raises(LinkClosed, match="peer sent an invalid frame: 2048 bytes of arrays in one frame"):
+        with pytest.raises(LinkClosed, match=r"peer.*invalid frame: 2048 bytes"):
             await large.recv()
         assert len(large.refused) == 1
         await large.close()

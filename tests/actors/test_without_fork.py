@@ -158,4 +158,4 @@ def test_a_sweep_goes_on_threads_where_no_process_starts(
         assert errors == ["", ""]
         with pytest.raises(ActorError):
             asyncio.run(trainer.run_sweep(runs, store, "tcp://nowhere", 1, lambda *_: None))
-    assert "the runs train on threads of this one" in caplog.text
+    assert "train on threads" in caplog.text

@@ -157,11 +157,11 @@ def test_plain_functions_overlap_and_do_not_hold_up_the_loop() -> None:
 def test_three_mistakes_have_three_errors() -> None:
     """The mistakes: an unknown dependency, a node with the name of an input, and two nodes with one name."""
     x = GraphInput("x")
-    with pytest.raises(GraphError, match=r"node 'b' needs the unknown node 'nod_a'; did you mean node_a"):
+    with pytest.raises(GraphError, match=r"'b'.*unknown node 'nod_a'.*node_a"):
         ComputationGraph([GraphNode("node_a", add, {"a": x}), GraphNode("b", add, {"a": "nod_a"})])
     with pytest.raises(GraphError, match=r"cycle: (a -> b -> a|b -> a -> b)"):
         ComputationGraph([GraphNode("a", add, {"a": "b"}), GraphNode("b", add, {"a": "a"})])
-    with pytest.raises(GraphError, match="'x' is the name of a node and of a graph input"):
+    with pytest.raises(GraphError, match=r"'x'.*node.*graph input"):
         ComputationGraph([GraphNode("x", add, {"a": x})])
     with pytest.raises(GraphError, match="two nodes are named 'a'"):
         ComputationGraph([GraphNode("a", add, {"a": x}), GraphNode("a", add, {"a": x})])

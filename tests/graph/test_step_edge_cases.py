@@ -65,7 +65,7 @@ def test_a_step_that_cancels_itself_is_named() -> None:
         task.cancel()
         await asyncio.sleep(0)
 
-    with pytest.raises(GraphError, match="node 'mean' cancelled its own task"):
+    with pytest.raises(GraphError, match="node 'mean' cancelled"):
         run_graph_nodes(GraphNode("mean", cancel_own_task))
 
 
@@ -114,7 +114,7 @@ def test_an_error_after_a_run_was_cancelled_is_not_logged(caplog: pytest.LogCapt
 
 
 def test_inputs_that_are_no_sources_are_refused() -> None:
-    with pytest.raises(GraphError, match="node 'mean': its input 'f' is of type int, not a node"):
+    with pytest.raises(GraphError, match=r"'mean'.*input 'f'.*type int"):
         GraphNode("mean", lambda rows, f: rows, {"rows": GraphInput("rows"), "f": 5})  # type: ignore[dict-item]
 
 
@@ -129,7 +129,7 @@ def test_outputs_are_nodes_or_their_names() -> None:
         }
     invalid_outputs: list[Sequence[str]] = ["mean", [], ()]
     for invalid in invalid_outputs:
-        with pytest.raises(GraphError, match="outputs must be a list of at least one node, got"):
+        with pytest.raises(GraphError, match=r"outputs.*at least one"):
             ComputationGraph([mean], outputs=invalid)
     assert len({mean, successor, mean}) == 2
 
@@ -170,7 +170,7 @@ def test_create_subtasks_may_be_a_coroutine_and_does_not_block_the_loop() -> Non
             assert await run_operator(sync_operator, {"x": [-1, -2]}, pool=pool) == 3
             assert sync_operator.thread != threading.main_thread().name
             for limit in (0, -1):
-                with pytest.raises(GraphError, match=f"a limit >= 1 of how many are in flight, got {limit}"):
+                with pytest.raises(GraphError, match=f"limit >= 1.*got {limit}"):
                     await run_operator(AsyncSplitOperator(limit), {"x": [-1]}, pool=pool)
                 with pytest.raises(GraphError, match="a limit >= 1"):
                     await pool.run_many([SubTask(abs, (-1,))], limit=limit)

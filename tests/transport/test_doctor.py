@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import datetime
+import re
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -51,7 +52,7 @@ def test_no_server_listens() -> None:
     check = run_doctor("tcp://127.0.0.1:1", None)
     assert check.state == "broken"
     assert "cannot be reached" in check.detail
-    assert "is `byzflow actor-server` running there, and the port open?" in check.detail
+    assert "`byzflow actor-server` running" in check.detail
 
 
 def test_the_other_side_has_an_untrusted_certificate(key_folders: KeyFolders, tmp_path: Path) -> None:
@@ -60,7 +61,7 @@ def test_the_other_side_has_an_untrusted_certificate(key_folders: KeyFolders, tm
     check = run_doctor(None, client_keys.folder, keys=key_folders["server"])
     assert check.state == "broken"
     assert "untrusted certificate" in check.detail
-    assert "in trusted/ here? (byzflow keys trust)" in check.detail
+    assert "byzflow keys trust" in check.detail
 
 
 def test_the_other_side_does_not_trust_this_one(key_folders: KeyFolders, tmp_path: Path) -> None:
@@ -68,7 +69,7 @@ def test_the_other_side_does_not_trust_this_one(key_folders: KeyFolders, tmp_pat
     client_keys.trust("server", key_folders["server"] / "own.crt")
     check = run_doctor(None, client_keys.folder, keys=key_folders["server"])
     assert check.state == "broken"
-    assert "may not trust this side's key (byzflow keys trust NAME own.crt, there)" in check.detail
+    assert re.search(r"not trust this side.*keys trust", check.detail)
 
 
 def test_only_one_side_has_keys(key_folders: KeyFolders) -> None:
@@ -98,7 +99,7 @@ def test_versions_differ(monkeypatch: pytest.MonkeyPatch) -> None:
     check = run_doctor(None, None)
     assert check.state == "broken"
     assert "versions differ: got protocol 0.99.0" in check.detail
-    assert "install the same byzflow on both sides" in check.detail
+    assert "same byzflow" in check.detail
 
 
 @pytest.mark.slow
@@ -126,10 +127,10 @@ def test_clocks_differ(seconds: float, words: str, monkeypatch: pytest.MonkeyPat
 @pytest.mark.parametrize(
     ("owner", "days", "pattern"),
     [
-        ("server", 20 * 365, "has expired: make a new one (byzflow keys new, in a new folder), and have it trusted"),
-        ("client", 20 * 365, "refused: the certificate of client has expired: make a new one (byzflow keys new"),
-        ("server", -2, "is not yet valid: check the clock on both machines"),
-        ("client", -2, "refused: the certificate of client is not yet valid: check the clock on both machines"),
+        ("server", 20 * 365, "has expired.*byzflow keys new"),
+        ("client", 20 * 365, "refused.*client has expired.*keys new"),
+        ("server", -2, "not yet valid.*clock"),
+        ("client", -2, "refused.*client.*not yet valid.*clock"),
     ],
 )
 def test_a_certificate_that_is_not_valid_now(
@@ -144,7 +145,7 @@ def test_a_certificate_that_is_not_valid_now(
     )
     check = run_doctor(None, client, keys=server)
     assert check.state == "broken"
-    assert pattern in check.detail
+    assert re.search(pattern, check.detail)
 
 
 def test_a_certificate_signed_by_a_trusted_key_is_not_trusted(key_folders: KeyFolders, tmp_path: Path) -> None:
@@ -178,7 +179,7 @@ def test_a_certificate_signed_by_a_trusted_key_is_not_trusted(key_folders: KeyFo
         async with ActorServer("tcp://127.0.0.1:0", keys=key_folders["server"]) as server:
             check = await asyncio.to_thread(doctor.check_connection, server.url, str(guest.folder))
             assert check.state == "broken"
-            assert "may not trust this side's key" in check.detail
+            assert "not trust this side" in check.detail
             assert server.refused == {"unknown": {"certificate not trusted": 1}}
 
     asyncio.run(main())

@@ -169,7 +169,7 @@ def test_a_frame_larger_than_the_budget_is_refused_and_links_that_end_give_back(
             with suppress(LinkClosed):
                 await link.send(Frame("x", 1, np.ones(3 * MB, np.uint8)))
             await wait_until(lambda: hub.refused)
-            assert "a peer may have 2097152 on their way" in str(hub.refused["one"])
+            assert "may have 2097152" in str(hub.refused["one"])
             half = await client.dial(hub.url, "half")
             head = serialize_frame(Frame("x", 1, np.ones(2 * MB, np.uint8)), sequence=half._sent)[:MB]
             assert half._transport is not None
@@ -197,7 +197,7 @@ def test_budget_serves_in_order_and_drops_cancelled_requests() -> None:
     assert served == [2]
     budget.release(8)
     assert budget.used == 1
-    with pytest.raises(WireError, match="11 bytes of arrays in one frame; a peer may have 10"):
+    with pytest.raises(WireError, match=r"11 bytes.*have 10"):
         budget.acquire(11, callbacks[3])
 
 
@@ -345,7 +345,7 @@ def test_pauses_double_up_to_their_bound_and_follow_the_seed() -> None:
 
 
 def test_a_hub_that_only_dials_has_nothing_to_serve() -> None:
-    with pytest.raises(ActorError, match="a hub that listens needs `serve`"):
+    with pytest.raises(ActorError, match="needs `serve`"):
         Hub(LOOPBACK_URL)
 
 

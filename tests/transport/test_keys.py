@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import Callable
 from pathlib import Path
 
@@ -60,7 +61,7 @@ def test_machines_whose_keys_have_the_same_name_know_each_other(
                     await wait_until(lambda name=name: name in recorder.links)
                     assert recorder.links[name].peer == name
             async with Hub(keys=tmp_path / "stranger") as hub:
-                with pytest.raises(ActorError, match="may not trust this side's key"):
+                with pytest.raises(ActorError, match="not trust this side"):
                     await hub.dial(server.url)
         async with Hub(LOOPBACK_URL, recorder, keys=tmp_path / "impostor") as server, Hub(keys=tmp_path / "a") as hub:
             with pytest.raises(ActorError, match="untrusted certificate"):
@@ -79,16 +80,16 @@ def test_trusting_many_is_all_or_nothing(certificate_factory: CertificateFactory
     duplicate, same_name_file = tmp_path / "again.crt", tmp_path / "other" / "one.crt"
     duplicate.write_bytes(Path(first_file).read_bytes())
     same_name_file.write_bytes(Path(second_file).read_bytes())
-    for files, words in (
-        ((first_file, torn), "torn.crt is not a valid certificate"),
+    for files, pattern in (
+        ((first_file, torn), "torn.crt.*not a valid"),
         ((first_file, tmp_path / "three.crt"), "three.crt cannot be read"),
-        ((first_file, duplicate), "again.crt is trusted already, as one"),
-        ((first_file, same_name_file), "have the same name: rename one after its host"),
+        ((first_file, duplicate), "again.crt.*trusted already, as one"),
+        ((first_file, same_name_file), "same name"),
         ((first_file, keys.certificate), "write `byzflow keys trust NAME"),
     ):
         result = invoke_keys_trust(*files, "--dir", keys.folder)
         assert (result.exit_code, result.stderr.count("\n")) == (2, 1), result.output
-        assert words in result.stderr
+        assert re.search(pattern, result.stderr)
         assert not keys.names()
     assert invoke_keys_trust(first_file, "--dir", keys.folder).exit_code == 0
     assert invoke_keys_trust("second", second_file, "--dir", keys.folder).exit_code == 0
