@@ -1,4 +1,4 @@
-"""A home of its own for Flower and Ray in a test, and an end to whatever they left running in it."""
+"""A temporary home folder for Flower and Ray, and the cleanup of the processes that they leave running."""
 
 from __future__ import annotations
 
@@ -18,35 +18,35 @@ from pathlib import Path
 from tests.metadata_mock import MetadataMock
 from tests.ports import free_port
 
-CAN_END = Path("/proc/self/environ").exists()  # what Flower left running is found in /proc
+CAN_FIND_PROCESSES = Path("/proc/self/environ").exists()  # what Flower left running is found in /proc
 
 
-def started_with(variable: str) -> list[int]:
+def find_processes_with_env(variable: str) -> list[int]:
     """The processes in whose environment this assignment is: what Flower and Ray started for one test."""
-    found = []
+    pids = []
     for process in Path("/proc").glob("[0-9]*"):
         try:
             if variable.encode() in (process / "environ").read_bytes().split(b"\0"):
-                found.append(int(process.name))
+                pids.append(int(process.name))
         except OSError:  # it ended meanwhile, or is another user's
             continue
-    return found
+    return pids
 
 
-def end(variable: str) -> list[int]:
+def stop_processes_with_env(variable: str) -> list[int]:
     """End these processes, gently at first; Flower has no command that stops its local SuperLink."""
-    for signal_, patience in ((signal.SIGTERM, 60), (signal.SIGKILL, 60)):
-        for process in started_with(variable):
+    for signal_, timeout_s in ((signal.SIGTERM, 60), (signal.SIGKILL, 60)):
+        for process in find_processes_with_env(variable):
             with suppress(ProcessLookupError):  # it ended with its parent
                 os.kill(process, signal_)
-        deadline = time.monotonic() + patience
-        while started_with(variable) and time.monotonic() < deadline:
+        deadline = time.monotonic() + timeout_s
+        while find_processes_with_env(variable) and time.monotonic() < deadline:
             time.sleep(0.1)
-    return started_with(variable)
+    return find_processes_with_env(variable)
 
 
 @contextmanager
-def flower_home() -> Iterator[dict[str, str]]:
+def open_flower_home() -> Iterator[dict[str, str]]:
     """An environment for `flwr`: offline, ports of its own. The folder's path is short, for Ray's sockets lie in it.
 
     The block fails if a process has asked a cloud's metadata address, or if Ray has started without the mock.
@@ -68,17 +68,17 @@ def flower_home() -> Iterator[dict[str, str]]:
     try:
         yield os.environ | metadata.variables | variables
     finally:
-        left = end(f"FLWR_HOME={home}")
+        remaining_pids = stop_processes_with_env(f"FLWR_HOME={home}")
         requests = metadata.list_requests()
         is_unwatched = any(home.glob("ray/*/logs/dashboard.log")) and not metadata.has_watched("dashboard.py")
         shutil.rmtree(home)
-    assert not left
+    assert not remaining_pids
     assert not requests, requests
     assert not is_unwatched
 
 
 # `flwr` waits 15 seconds for the SuperLink that it starts, which is too short for a slow machine.
-PATIENT = """
+FLWR_WITH_LONG_TIMEOUT = """
 import flwr.cli.local_superlink as link
 from flwr.cli.app import app
 link.LOCAL_SUPERLINK_STARTUP_TIMEOUT = 600
@@ -86,15 +86,15 @@ app()
 """
 
 
-def flwr(*arguments: str, home: dict[str, str], app: Path) -> str:
+def run_flwr(*arguments: str, home: dict[str, str], app: Path) -> str:
     """What `flwr ARGUMENTS`, run in an app's folder, prints, without colours."""
-    command = [sys.executable, "-c", PATIENT, *arguments]
-    done = subprocess.run(command, env=home, cwd=app, capture_output=True, text=True, timeout=900)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return re.sub(r"\x1b\[\d+m", "", done.stdout)
+    command = [sys.executable, "-c", FLWR_WITH_LONG_TIMEOUT, *arguments]
+    process = subprocess.run(command, env=home, cwd=app, capture_output=True, text=True, timeout=900)
+    assert process.returncode == 0, process.stdout + process.stderr
+    return re.sub(r"\x1b\[\d+m", "", process.stdout)
 
 
-def last_run(home: dict[str, str], app: Path) -> dict[str, str]:
+def read_last_run(home: dict[str, str], app: Path) -> dict[str, str]:
     """Status and details of the latest run: `flwr run --stream` exits with 0 even when a run fails."""
-    runs = json.loads(flwr("ls", "--format", "json", home=home, app=app))["runs"]
+    runs = json.loads(run_flwr("ls", "--format", "json", home=home, app=app))["runs"]
     return max(runs, key=lambda run: str(run["pending-at"]))

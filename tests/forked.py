@@ -11,19 +11,19 @@ from byzflow.actors.process import ProcessBackend
 from byzflow.actors.template import fork
 
 
-def _parents() -> dict[int, int]:
+def _read_parent_pids() -> dict[int, int]:
     """The parent of each process. The lists in /proc/PID/task are of no use: each goes with its thread."""
-    found = {}
+    parent_by_pid = {}
     for stat in Path("/proc").glob("[0-9]*/stat"):
         try:
-            found[int(stat.parent.name)] = int(stat.read_text().rpartition(")")[2].split()[1])
+            parent_by_pid[int(stat.parent.name)] = int(stat.read_text().rpartition(")")[2].split()[1])
         except OSError:  # it has just ended
             continue
-    return found
+    return parent_by_pid
 
 
 def list_children(*parents: int) -> set[int]:
-    return {pid for pid, parent in _parents().items() if parent in parents}
+    return {pid for pid, parent in _read_parent_pids().items() if parent in parents}
 
 
 def list_templates() -> set[int]:
@@ -31,7 +31,7 @@ def list_templates() -> set[int]:
     return set(filter(_is_template, list_children(os.getpid())))
 
 
-def forked() -> set[int]:
+def list_forks() -> set[int]:
     """The ids of the forks that have not ended."""
     return list_children(*list_templates())
 
@@ -43,7 +43,7 @@ def _is_template(pid: int) -> bool:
         return False
 
 
-def templates_started() -> None:
+def start_templates() -> None:
     """Start the templates of workers and of peers. They stay, so nobody may take them for something left behind."""
 
     async def main() -> None:
@@ -52,6 +52,6 @@ def templates_started() -> None:
         await worker.close()
 
     asyncio.run(main())
-    process, end = fork("builtins:exit", socket.SOCK_STREAM)
+    process, connection = fork("builtins:exit", socket.SOCK_STREAM)
     process.wait()
-    end.close()
+    connection.close()

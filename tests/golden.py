@@ -18,33 +18,33 @@ DTYPES = {"float32": torch.float32, "float64": torch.float64, "float16": torch.f
 
 
 @cache
-def cases() -> list[dict[str, Any]]:
+def load_cases() -> list[dict[str, Any]]:
     """All cases."""
     return json.loads((FOLDER / "cases.json").read_text())["cases"]
 
 
 @cache
-def _arrays() -> dict[str, np.ndarray]:
+def _load_arrays() -> dict[str, np.ndarray]:
     with np.load(FOLDER / "cases.npz") as data:
         return dict(data)
 
 
-def rows(case: dict[str, Any]) -> Tensor:
+def load_rows(case: dict[str, Any]) -> Tensor:
     """The (n, d) input, in the dtype of the case."""
-    return torch.from_numpy(_arrays()[case["x"]]).to(DEVICE, DTYPES[case["dtype"]])
+    return torch.from_numpy(_load_arrays()[case["x"]]).to(DEVICE, DTYPES[case["dtype"]])
 
 
-def extras(case: dict[str, Any]) -> dict[str, Tensor]:
+def load_extras(case: dict[str, Any]) -> dict[str, Tensor]:
     """The extra arrays, by the names that calls take."""
-    return {name: torch.from_numpy(_arrays()[key]).to(DEVICE) for name, key in case.get("extras", {}).items()}
+    return {name: torch.from_numpy(_load_arrays()[key]).to(DEVICE) for name, key in case.get("extras", {}).items()}
 
 
-def differs(case: dict[str, Any], got: Tensor) -> str:
+def describe_mismatch(case: dict[str, Any], result: Tensor) -> str:
     """'' if `got` agrees with an accepted answer within the tolerance of the case, else by how much not."""
     errors = []
     for key in [case["expected"], *case.get("alternatives", [])]:
-        expected = np.atleast_2d(_arrays()[key].astype(np.float64))
-        actual = np.atleast_2d(got.double().cpu().numpy())
+        expected = np.atleast_2d(_load_arrays()[key].astype(np.float64))
+        actual = np.atleast_2d(result.double().cpu().numpy())
         if actual.shape != expected.shape:
             errors.append(f"shape {actual.shape}, expected {expected.shape}")
             continue

@@ -1,6 +1,6 @@
 """Hosts for tests: each has a network, a process table and a /dev/shm of its own, and a bridge connects them.
 
-    with hosts(2) as (one, other):
+    with start_hosts(2) as (one, other):
         with other.popen([sys.executable, "-m", "http.server", "80"]):
             one.run(["curl", f"http://{other.address}"])
 
@@ -23,22 +23,33 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-NEEDED = ("ip", "tc", "unshare", "nsenter", "setpriv", "mount")
-OWN = ["setpriv", "--pdeathsig", "KILL", "unshare", "--mount", "--net", "--ipc", "--pid", "--fork", "--kill-child"]
-LIFE = "mount -t tmpfs none /dev/shm && ip link set lo up && echo there && exec sleep infinity"
+REQUIRED_PROGRAMS = ("ip", "tc", "unshare", "nsenter", "setpriv", "mount")
+UNSHARE_COMMAND = [
+    "setpriv",
+    "--pdeathsig",
+    "KILL",
+    "unshare",
+    "--mount",
+    "--net",
+    "--ipc",
+    "--pid",
+    "--fork",
+    "--kill-child",
+]
+HOST_INIT_SCRIPT = "mount -t tmpfs none /dev/shm && ip link set lo up && echo there && exec sleep infinity"
 
 
 @cache
-def unavailable() -> str:
+def find_skip_reason() -> str:
     """Why there can be no such hosts here; empty if there can."""
     if sys.platform != "linux":
         return "network namespaces are Linux's"
     if os.geteuid() != 0:
         return "network namespaces need root"
-    if missing := [name for name in NEEDED if shutil.which(name) is None]:
+    if missing := [name for name in REQUIRED_PROGRAMS if shutil.which(name) is None]:
         return f"not installed: {', '.join(missing)}"
-    tried = subprocess.run([*OWN, "--mount-proc", "true"], capture_output=True, text=True, timeout=900)
-    return f"no namespaces here: {tried.stderr.strip()}" if tried.returncode else ""
+    probe = subprocess.run([*UNSHARE_COMMAND, "--mount-proc", "true"], capture_output=True, text=True, timeout=900)
+    return f"no namespaces here: {probe.stderr.strip()}" if probe.returncode else ""
 
 
 @dataclass(frozen=True)
@@ -54,23 +65,25 @@ class Host:
 
     def run(self, argv: Sequence[str], **options: Any) -> subprocess.CompletedProcess[str]:
         """Run to the end; options as subprocess.run. Raises CalledProcessError, TimeoutExpired (60 s)."""
-        given = {"check": True, "text": True, "capture_output": True, "timeout": 60} | options
-        return subprocess.run(self.command(argv), **given)
+        settings = {"check": True, "text": True, "capture_output": True, "timeout": 60} | options
+        return subprocess.run(self.command(argv), **settings)
 
     @contextmanager
     def popen(self, argv: Sequence[str], **options: Any) -> Iterator[subprocess.Popen[str]]:
         """A process there, killed in the end."""
-        given = {"text": True, "stdout": subprocess.PIPE} | options
-        with subprocess.Popen(self.command(argv), **given) as process:
-            inner = None
+        settings = {"text": True, "stdout": subprocess.PIPE} | options
+        with subprocess.Popen(self.command(argv), **settings) as process:
+            child_pid = None
             try:
                 yield process
             finally:
                 if process.poll() is None:
-                    inner = _child(process.pid)  # nsenter waits for it; killed alone, it would leave it behind
-                for pid in filter(None, (inner, process.pid)):
+                    child_pid = _find_child_pid(
+                        process.pid
+                    )  # nsenter waits for it; killed alone, it would leave it behind
+                for pid in filter(None, (child_pid, process.pid)):
                     if process.poll() is None:
-                        _kill(pid)
+                        _kill_process(pid)
 
     def enter_network(self) -> None:
         """Move the calling thread, and the threads that it will start, into this host's network."""
@@ -90,42 +103,42 @@ class Host:
 
 
 @contextmanager
-def hosts(count: int) -> Iterator[list[Host]]:
+def start_hosts(count: int) -> Iterator[list[Host]]:
     """`count` (1 to 250) hosts on one bridge, with addresses 10.77.0.1 and so on. They know no other network."""
     with ExitStack() as stack:
-        switch = Host(stack.enter_context(_held()), "")
+        switch = Host(stack.enter_context(_start_namespace_process()), "")
         switch.run(["ip", "link", "add", "bridge", "type", "bridge"])
         switch.run(["ip", "link", "set", "bridge", "up"])
-        made = []
+        new_hosts = []
         for k in range(count):
-            host = Host(stack.enter_context(_held()), f"10.77.0.{k + 1}")
+            host = Host(stack.enter_context(_start_namespace_process()), f"10.77.0.{k + 1}")
             add = f"ip link add port{k} type veth peer name eth0 netns {host.pid}".split()
             subprocess.run(["nsenter", "--target", str(switch.pid), "--net", *add], check=True)  # its pids are ours
             switch.run(f"ip link set port{k} master bridge up".split())
             host.run(f"ip address add {host.address}/24 dev eth0".split())
             host.run(["ip", "link", "set", "eth0", "up"])
-            made.append(host)
-        yield made
+            new_hosts.append(host)
+        yield new_hosts
 
 
 @contextmanager
-def _held() -> Iterator[int]:
+def _start_namespace_process() -> Iterator[int]:
     """The process that holds a host."""
-    command = [*OWN, "--mount-proc", "sh", "-c", LIFE]
+    command = [*UNSHARE_COMMAND, "--mount-proc", "sh", "-c", HOST_INIT_SCRIPT]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None
             assert process.stdout.readline() == "there\n"
-            yield _child(process.pid)
+            yield _find_child_pid(process.pid)
         finally:
             process.kill()  # and with it the other, its child, and all processes in the namespaces of that
 
 
-def _child(pid: int) -> int:
+def _find_child_pid(pid: int) -> int:
     children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
     return int(children[0]) if children else 0
 
 
-def _kill(pid: int) -> None:
+def _kill_process(pid: int) -> None:
     with suppress(ProcessLookupError):
         os.kill(pid, signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""A pytest plugin against the costs that thousands of tests in one process would pay again and again."""
+"""A pytest plugin that speeds up the suite: it caches entry points, and reduces garbage collection."""
 
 from __future__ import annotations
 

@@ -8,16 +8,19 @@ import sys
 from functools import cache
 from itertools import count
 
-FIRST, EACH = 10_000, 2_000  # below the ports that systems give to outgoing connections: these could take one first
-BLOCKS = 11
+FIRST_PORT, PORTS_PER_BLOCK = (
+    10_000,
+    2_000,
+)  # below the ports that systems give to outgoing connections: these could take one first
+BLOCK_COUNT = 11
 LOOPBACK = "lo" if sys.platform == "linux" else "lo0"  # the name of the interface
-_numbers = count()
+_port_counter = count()
 
 
 @cache
 def _reserve_block() -> int:
     """Return the first port of a block that no other test process has. A UDP socket holds it until the process ends."""
-    for first in range(FIRST, FIRST + BLOCKS * EACH, EACH):
+    for first in range(FIRST_PORT, FIRST_PORT + BLOCK_COUNT * PORTS_PER_BLOCK, PORTS_PER_BLOCK):
         with socket.socket(type=socket.SOCK_DGRAM) as holder:
             try:
                 holder.bind(("127.0.0.1", first))
@@ -25,13 +28,13 @@ def _reserve_block() -> int:
                 continue
             holder.detach()
         return first
-    return FIRST + EACH * (os.getpid() % BLOCKS)  # more processes than blocks
+    return FIRST_PORT + PORTS_PER_BLOCK * (os.getpid() % BLOCK_COUNT)  # more processes than blocks
 
 
 def free_port() -> int:
     """Return a port at which nobody listens. Test processes that run side by side get different ones."""
-    for number in _numbers:
-        port = _reserve_block() + number % EACH
+    for number in _port_counter:
+        port = _reserve_block() + number % PORTS_PER_BLOCK
         with socket.socket() as probe:
             try:
                 probe.bind(("127.0.0.1", port))

@@ -42,9 +42,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     is_worker = hasattr(config, "workerinput")
     if file := config.getoption("list_concurrent"):
-        config.pluginmanager.register(Listing(None if is_worker else file))
+        config.pluginmanager.register(ConcurrentTestRecorder(None if is_worker else file))
     if file := config.getoption("repeat_listed"):
-        config.pluginmanager.register(Repetition(file, config.getoption("repeats")))
+        config.pluginmanager.register(ListedTestRepeater(file, config.getoption("repeats")))
     for _ in range(0 if is_worker else config.getoption("busy")):
         process = subprocess.Popen([sys.executable, "-c", BUSY_LOOP, str(os.getpid())])
         config.add_cleanup(process.wait)
@@ -66,30 +66,32 @@ def _can_expire(loop: asyncio.AbstractEventLoop, when: float, *arguments: Any) -
     return when - loop.time() < MAX_TIMER_S and "stop_programs" not in callers
 
 
-class Listing:
+class ConcurrentTestRecorder:
     """Watches what each test uses, and writes the names. Only tests with the mark `smoke` may start processes."""
 
     def __init__(self, file: Path | None) -> None:
         self.file, self.uses_by_case, self.uses = file, dict[str, list[str]](), set[str]()
         for name in ("bind", "connect", "connect_ex"):
-            self.watch("socket", socket.socket, name)
-        self.watch("thread", threading.Thread, "start")
-        self.watch("clock", time, "sleep")
-        self.watch("clock", asyncio.BaseEventLoop, "call_at", _can_expire)
+            self.record_uses_of("socket", socket.socket, name)
+        self.record_uses_of("thread", threading.Thread, "start")
+        self.record_uses_of("clock", time, "sleep")
+        self.record_uses_of("clock", asyncio.BaseEventLoop, "call_at", _can_expire)
         for name in ("time", "monotonic", "perf_counter", "process_time"):
-            self.watch("clock", time, name, _is_called_by_a_test)
+            self.record_uses_of("clock", time, name, _is_called_by_a_test)
 
-    def watch(self, use: str, owner: object, name: str, counts: Callable[..., bool] = lambda *arguments: True) -> None:
+    def record_uses_of(
+        self, use: str, owner: object, name: str, counts: Callable[..., bool] = lambda *arguments: True
+    ) -> None:
         function = getattr(owner, name)
 
         @wraps(function)
-        def call(*args: Any, **kwargs: Any) -> Any:
+        def record_and_call(*args: Any, **kwargs: Any) -> Any:
             if counts(*args):
                 self.uses.add(use)
             return function(*args, **kwargs)
 
         # A function of a module is often kept as an attribute of a class, and must not become a method there.
-        setattr(owner, name, call if isinstance(owner, type) else staticmethod(call))
+        setattr(owner, name, record_and_call if isinstance(owner, type) else staticmethod(record_and_call))
 
     def pytest_runtest_logstart(self) -> None:
         self.uses.clear()
@@ -110,30 +112,30 @@ class Listing:
             self.file.write_text(json.dumps(self.uses_by_case, indent=0, sort_keys=True), encoding="utf-8")
 
 
-def _get_function(case: str) -> str:
+def _get_function_id(case: str) -> str:
     return case.partition("[")[0]
 
 
-def _get_case(item: pytest.Item) -> str:
+def _get_case_id(item: pytest.Item) -> str:
     return REPETITION.sub("", item.nodeid)
 
 
-def _get_run(item: pytest.Item) -> int:
+def _get_repetition_index(item: pytest.Item) -> int:
     return item.callspec.params.get("repetition", 0) if hasattr(item, "callspec") else 0
 
 
-class Repetition:
+class ListedTestRepeater:
     """Makes many cases of each listed test, and deselects all other tests."""
 
     def __init__(self, file: Path, repeats: int) -> None:
         uses_by_case = json.loads(file.read_text(encoding="utf-8"))
         sharing = [case for case, uses in uses_by_case.items() if {"socket", "process"}.isdisjoint(uses)]
-        sizes = Counter(map(_get_function, sharing))
+        sizes = Counter(map(_get_function_id, sharing))
         self.runs_by_case = dict.fromkeys(uses_by_case, repeats)
-        self.runs_by_case |= {case: math.ceil(repeats / sizes[_get_function(case)]) for case in sharing}
+        self.runs_by_case |= {case: math.ceil(repeats / sizes[_get_function_id(case)]) for case in sharing}
         self.runs_by_function = Counter[str]()
         for case, runs in self.runs_by_case.items():
-            self.runs_by_function |= Counter({_get_function(case): runs})  # the largest
+            self.runs_by_function |= Counter({_get_function_id(case): runs})  # the largest
 
     @pytest.fixture
     def repetition(self) -> None:
@@ -148,7 +150,9 @@ class Repetition:
     @pytest.hookimpl(trylast=True)
     def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
         """Keep the listed tests, one run of all after the other. A listed test that is missing is an error."""
-        items[:] = [item for item in items if _get_run(item) < self.runs_by_case.get(_get_case(item), 0)]
-        items.sort(key=_get_run)
-        if missing := self.runs_by_case.keys() - set(map(_get_case, items)):
+        items[:] = [
+            item for item in items if _get_repetition_index(item) < self.runs_by_case.get(_get_case_id(item), 0)
+        ]
+        items.sort(key=_get_repetition_index)
+        if missing := self.runs_by_case.keys() - set(map(_get_case_id, items)):
             raise pytest.UsageError(f"{len(missing)} listed tests do not exist, such as {min(missing)}: list them anew")

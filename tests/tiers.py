@@ -13,9 +13,9 @@ import pytest
 
 from byzflow.actors.template import Forked
 
-QUERIES = {"fc-list", "file", "git", "ldconfig", "lscpu", "sysctl", "uname"}
+ALLOWED_PROGRAMS = {"fc-list", "file", "git", "ldconfig", "lscpu", "sysctl", "uname"}
 """Programs by which libraries ask about the machine, once and in milliseconds."""
-_started: list[str] = []
+_started_processes: list[str] = []
 
 
 def weekly_case(*values: Any) -> Any:
@@ -31,41 +31,41 @@ def weekly_except(values: Iterable[Any], kept: Iterable[Any]) -> list[Any]:
     return [value if value in kept else weekly_case(value) for value in values]
 
 
-def _record_event(event: str, arguments: tuple[Any, ...]) -> None:
+def _record_process_start(event: str, arguments: tuple[Any, ...]) -> None:
     if event in ("subprocess.Popen", "os.posix_spawn"):
         name = os.path.basename(os.fsdecode(arguments[0]))
-        if name not in QUERIES:
-            _started.append(name)
+        if name not in ALLOWED_PROGRAMS:
+            _started_processes.append(name)
     elif event in ("os.fork", "os.forkpty", "os.system"):
-        _started.append(event)
+        _started_processes.append(event)
 
 
 def _record_calls(function: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(function)
-    def call(*args: Any, **kwargs: Any) -> Any:
-        _started.append(function.__qualname__)
+    def record_and_call(*args: Any, **kwargs: Any) -> Any:
+        _started_processes.append(function.__qualname__)
         return function(*args, **kwargs)
 
-    return call
+    return record_and_call
 
 
 def pytest_configure() -> None:
     """Watch all ways to start a process. The last two raise no audit event."""
-    sys.addaudithook(_record_event)
+    sys.addaudithook(_record_process_start)
     BaseProcess.start = _record_calls(BaseProcess.start)
     Forked.__init__ = _record_calls(Forked.__init__)
 
 
 def pytest_runtest_logstart() -> None:
-    _started.clear()
+    _started_processes.clear()
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
     marked = item.get_closest_marker("slow") or item.get_closest_marker("smoke")
-    if _started and report.passed and not marked:
+    if _started_processes and report.passed and not marked:
         report.outcome = "failed"
-        report.longrepr = f"this test starts a process ({_started[0]}): mark it with @pytest.mark.slow"
-    _started.clear()
+        report.longrepr = f"this test starts a process ({_started_processes[0]}): mark it with @pytest.mark.slow"
+    _started_processes.clear()
     return report

@@ -56,7 +56,7 @@ def make_client(run: Run, site: int) -> ClientApp:
 
 
 def train_in_flower(task: Task, rule: str, attack: str, seed: int) -> Accuracy:
-    run, tests = Run(task, seed, bool(attack)), []
+    run, accuracies = Run(task, seed, bool(attack)), []
     strategy: Strategy = FedAvg(fraction_evaluate=0)
     if rule != FEDAVG:
         strategy = Robust(strategy, rule, f=0 if rule == "mean" else task.f)
@@ -67,10 +67,10 @@ def train_in_flower(task: Task, rule: str, attack: str, seed: int) -> Accuracy:
         assert isinstance(strategy, Robust)
         grid = AttackedGrid(grid, attack, nodes=[site + 1 for site in run.attackers], against=strategy)
 
-    def test(round: int, arrays: ArrayRecord) -> None:
+    def record_accuracy(round: int, arrays: ArrayRecord) -> None:
         if ROUNDS - (round - 1) in TESTED_ROUNDS_BEFORE_END:
             run.model = torch.cat([array.t().flatten() for array in arrays.to_torch_state_dict().values()])
-            tests.append(run.measure_accuracy())
+            accuracies.append(run.measure_accuracy())
 
-    strategy.start(grid, ArrayRecord(make_module(run).state_dict()), num_rounds=ROUNDS, evaluate_fn=test)
-    return summarize_sites(run, torch.stack(tests).mean(0))
+    strategy.start(grid, ArrayRecord(make_module(run).state_dict()), num_rounds=ROUNDS, evaluate_fn=record_accuracy)
+    return summarize_sites(run, torch.stack(accuracies).mean(0))

@@ -10,7 +10,7 @@ from benchmarks.accuracy import averaging
 from benchmarks.accuracy.averaging import AGGREGATORS, ATTACKS, main, mixed, run
 from tests.tiers import weekly_except
 
-MEASURED = {
+REFERENCE_ERRORS = {
     "cs_plus": (1.4e-4, 3.6e-5, 1.0e-1, 2.4e-2),
     "gts": (0, 1.1e-3, 7.5e-2, 1.6e-2),
     "clipped_gossip": (2.7e-4, 5.4e-5, 3.5e-1, 4.9e-2),
@@ -21,12 +21,12 @@ MEASURED = {
 """Errors after 60 rounds with three Byzantine neighbours, by another program, in the order of `ATTACKS`."""
 
 
-@pytest.mark.parametrize("aggregator", weekly_except(MEASURED, list(MEASURED)[:1]))
+@pytest.mark.parametrize("aggregator", weekly_except(REFERENCE_ERRORS, list(REFERENCE_ERRORS)[:1]))
 def test_robust_aggregators_end_where_another_program_measured(aggregator: str) -> None:
-    for attack, error in zip(ATTACKS, MEASURED[aggregator], strict=True):
-        end = run(aggregator, attack, f=3, rounds=30)
-        assert error / 2 <= end.error <= max(2 * error, 1e-20), attack
-        assert end.disagreement < 1e-4, attack
+    for attack, error in zip(ATTACKS, REFERENCE_ERRORS[aggregator], strict=True):
+        result = run(aggregator, attack, f=3, rounds=30)
+        assert error / 2 <= result.error <= max(2 * error, 1e-20), attack
+        assert result.disagreement < 1e-4, attack
 
 
 def test_one_attacker_moves_the_mean_anywhere() -> None:

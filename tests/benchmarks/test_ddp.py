@@ -18,23 +18,23 @@ from benchmarks.lightning.ddp_rank import PLAIN, contestants
 def test_it_runs(tmp_path: Path) -> None:
     d, file = 100_000, tmp_path / "ddp.json"
     command = [sys.executable, "-m", "benchmarks.lightning.ddp", "--d", str(d), "--ranks", "2", "--rounds", "1"]
-    done = subprocess.run(
+    process = subprocess.run(
         [*command, "--json", str(file)], cwd=ROOT, capture_output=True, text=True, timeout=900, check=False
     )
-    assert done.returncode == 0, done.stderr
-    found = json.loads(file.read_text())["results"][0]["contestants"]
-    assert set(found) == set(contestants(2))
-    assert all(name.replace("|", "then") in done.stdout for name in found)
+    assert process.returncode == 0, process.stderr
+    results = json.loads(file.read_text())["results"][0]["contestants"]
+    assert set(results) == set(contestants(2))
+    assert all(name.replace("|", "then") in process.stdout for name in results)
     for name in (PLAIN, "median", "arc | caf, trust='gather'"):
-        assert found[name]["bytes"] == pytest.approx(4 * d, rel=0.05)  # 2(n - 1)/n of a gradient, and for n = 2 n - 1
+        assert results[name]["bytes"] == pytest.approx(4 * d, rel=0.05)  # 2(n - 1)/n of a gradient, and for n = 2 n - 1
 
 
 @pytest.mark.weekly
 @pytest.mark.slow
 def test_the_time_of_the_host_is_measured() -> None:
     command = [sys.executable, "-m", "benchmarks.lightning.host_time", "--rounds", "1", "--steps", "1"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=900, check=False)
-    assert done.returncode == 0, done.stderr
-    rows = [line.strip("| ").split(" | ") for line in done.stdout.splitlines()[2:]]
+    process = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=900, check=False)
+    assert process.returncode == 0, process.stderr
+    rows = [line.strip("| ").split(" | ") for line in process.stdout.splitlines()[2:]]
     assert [row[:2] for row in rows] == [["buffers", "4"], ["transformer", "3"]]
     assert all(float(row[2]) > 0 and float(row[3]) > 0 for row in rows)

@@ -30,7 +30,7 @@ from byzflow.benchmark.drawn.models import compute_outputs, draw_arrays
 from byzflow.benchmark.drawn.runner import Run, is_readmitted, make_operator, run_cell
 from byzflow.benchmark.drawn.tasks import ONE_CLASS, Task, draw_task, draw_tasks
 from byzflow_flower import AttackedGrid, LocalGrid, Robust
-from tests.benchmarks.test_federations import CarefulOnce
+from tests.benchmarks.stateful_aggregator import FirstRoundNormFilter
 from tests.tiers import weekly_case
 
 pytestmark = pytest.mark.slow
@@ -101,14 +101,14 @@ def test_a_run_ends_with_the_model_and_the_suspects_of_robust(rule, case, change
     clients = prepare_clients(task)
     module = make_module(clients)
 
-    def server_loss(arrays):
+    def compute_server_loss(arrays):
         module.load_state_dict(arrays.to_torch_state_dict())
         return cross_entropy(module(clients.data.validation[0]), clients.data.validation[1]).item()
 
     inner = FedAdam(fraction_evaluate=0, eta=task.server_lr) if task.server_lr else FedAvg(fraction_evaluate=0)
     if task.server_momentum:
         inner = FedAvgM(fraction_evaluate=0, server_learning_rate=task.server_lr, server_momentum=task.server_momentum)
-    strategy = Robust(inner, rule, f=task.f, server_loss=server_loss if validation else None)
+    strategy = Robust(inner, rule, f=task.f, server_loss=compute_server_loss if validation else None)
     apps = {100 + k: make_client(clients, k, case if k in clients.faulty else "") for k in range(task.clients)}
     grid = LocalGrid(apps)
     if case in COVERT_PUSHES:
@@ -214,8 +214,8 @@ def test_a_midway_case_changes_only_the_second_half(case):
 
 
 def test_a_search_sees_the_state_of_the_aggregator():
-    assert run_cell(TASK, CarefulOnce(f=1), "search against progress").score < 15
-    assert run_cell(TASK, CarefulOnce(f=1), NO_ATTACK).score > 30
+    assert run_cell(TASK, FirstRoundNormFilter(f=1), "search against progress").score < 15
+    assert run_cell(TASK, FirstRoundNormFilter(f=1), NO_ATTACK).score > 30
 
 
 @pytest.mark.parametrize("case", ["reversed tenth", OUTSIDE_SAMPLE])

@@ -1,9 +1,8 @@
 """The 18 federations train as Flower does, and keep their stored results."""
 
 import json
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
-from typing import ClassVar
 
 import numpy as np
 import pytest
@@ -12,20 +11,19 @@ from click.testing import CliRunner
 from torch import nn
 
 import byzflow
-from byzflow.benchmark import results as measured
+from byzflow.benchmark import results as stored_results
 from byzflow.benchmark.tables import COMPARED, PARTS
 from byzflow.benchmark.tasks import CNN, FEDAVG, FOR_CHOICE, SEEDS, TASKS, UNUSED
 from byzflow.benchmark.training import Accuracy, Run, make_sites, train_runs
 from byzflow.cli.benchmark import command as benchmark
 from byzflow.errors import ByzflowError
-from byzflow.gram import smallest
-from byzflow.parameters import faults
 from tests.benchmarks.flower_clients import train_in_flower
+from tests.benchmarks.stateful_aggregator import FirstRoundNormFilter
 from tests.tiers import weekly_case
 
 pytestmark = pytest.mark.slow
 
-STORED = measured.read_results(measured.KNOWN_FILE)
+STORED_RESULTS = stored_results.read_results(stored_results.KNOWN_FILE)
 
 
 @pytest.mark.parametrize(("rule", "attack"), [weekly_case(FEDAVG, ""), ("bounded_mean", "ipm")])
@@ -60,40 +58,26 @@ def test_sites_share_no_sample_and_attackers_are_in_each_sampled_round():
 
 
 def test_the_unused_third_has_data_of_its_own():
-    def list_data(tasks):
+    def list_dataset_names(tasks):
         return {getattr(task.split, "name", None) or task.split.file for task in tasks.values()}
 
     assert 3 * len(UNUSED) >= len(TASKS)
-    assert not list_data(UNUSED) & list_data(FOR_CHOICE)
+    assert not list_dataset_names(UNUSED) & list_dataset_names(FOR_CHOICE)
 
 
 def test_the_stored_results_are_complete():
-    for rule, by_name in STORED.items():
-        assert all(runs.keys() >= {*measured.list_cases(rule)} for runs in by_name.values())
+    for rule, by_name in STORED_RESULTS.items():
+        assert all(runs.keys() >= {*stored_results.list_cases(rule)} for runs in by_name.values())
 
 
 def test_the_stored_results_are_those_of_the_code():
     runs = train_runs(TASKS["digits-10"], "bounded_mean", "", SEEDS[:2])
-    assert np.array(runs) == pytest.approx(np.array(STORED["bounded_mean"]["digits-10"][""][:2]), abs=1)
-
-
-@dataclass(frozen=True)
-class CarefulOnce(byzflow.Mixing):
-    """Drop the f longest updates in the first call, and none later."""
-
-    name: ClassVar[str] = "careful_once"
-    f: int = faults()
-
-    def weights(self, gram, *, calls=0):
-        return gram.mean_of(smallest(gram.squared_norms, gram.n if calls else gram.n - self.f))
-
-    def remember(self, step):
-        return {"calls": step.extras.get("calls", 0) + 1}
+    assert np.array(runs) == pytest.approx(np.array(STORED_RESULTS["bounded_mean"]["digits-10"][""][:2]), abs=1)
 
 
 def test_a_search_sees_the_state_of_the_aggregator():
     task = TASKS["digits-equal"]
-    assert train_runs(task, CarefulOnce(f=task.f), "opt_ipm(evaluations=20)", [0])[0].overall < 30
+    assert train_runs(task, FirstRoundNormFilter(f=task.f), "opt_ipm(evaluations=20)", [0])[0].overall < 30
 
 
 @pytest.mark.parametrize(
@@ -108,13 +92,13 @@ def test_an_attack_sends_the_vectors_of_an_own_loop(spec, monkeypatch):
     for rows in rounds:
         offers = {"against": rule, "against_state": rule_state, "center": rule_state.get("center")}
         extras = {name: value for name, value in offers.items() if name in attack.accepts}
-        sent = attack.explain(rows[: -task.f], **extras, **attack_state)
-        torch.testing.assert_close(rows[-task.f :], sent.value)
-        attack_state, rule_state = sent.state, rule.explain(rows, **rule_state).state
+        outcome = attack.explain(rows[: -task.f], **extras, **attack_state)
+        torch.testing.assert_close(rows[-task.f :], outcome.value)
+        attack_state, rule_state = outcome.state, rule.explain(rows, **rule_state).state
 
 
 @pytest.fixture
-def trained(monkeypatch, tmp_path):
+def trained_cells(monkeypatch, tmp_path):
     """The cells that the command trains. Each takes the accuracy 50 at once; a rule with tau=13 fails under ipm."""
     calls = []
 
@@ -134,39 +118,39 @@ def run_benchmark(*arguments, federation="digits-4"):
     return CliRunner().invoke(benchmark, [*arguments, "--federations", federation, "--on", "thread:", "--jobs", "1"])
 
 
-def test_the_command_shows_a_new_rule_beside_the_known_ones_and_keeps_its_runs(trained):
+def test_the_command_shows_a_new_rule_beside_the_known_ones_and_keeps_its_runs(trained_cells):
     first = run_benchmark("meamed", "median", "--picture", "rules.png")
     assert first.exit_code == 0, first.output
-    assert trained == [("meamed", case) for case in measured.list_cases("meamed")]
+    assert trained_cells == [("meamed", case) for case in stored_results.list_cases("meamed")]
     assert "50.0 ± 0.0" in next(line for line in first.stdout.splitlines() if line.startswith("| `meamed`"))
     assert "| `bounded_mean`" in first.stdout
     assert Path("rules.png").read_bytes().startswith(b"\x89PNG")
-    trained.clear()
+    trained_cells.clear()
     assert run_benchmark("meamed", "median").stdout == first.stdout
-    assert not trained
+    assert not trained_cells
     runs = [json.loads(line) for line in run_benchmark("meamed", "--again", "--json").stdout.splitlines()]
-    assert sum(run["aggregator"] == "meamed" for run in runs) == len(trained) * len(SEEDS) > 0
+    assert sum(run["aggregator"] == "meamed" for run in runs) == len(trained_cells) * len(SEEDS) > 0
 
 
-def test_the_command_measures_a_further_attack_on_the_compared_rules(trained):
+def test_the_command_measures_a_further_attack_on_the_compared_rules(trained_cells):
     result = run_benchmark("--attack", "rop")
-    assert trained == [(rule, "rop") for rule in COMPARED]
+    assert trained_cells == [(rule, "rop") for rule in COMPARED]
     table = result.stdout.split("under `rop`")[1]
     assert "| `mean` | 50.0 ± 0.0 | 40.0 ± 0.0 |" in table
 
 
-def test_a_failed_cell_gives_no_worst_case_and_trains_again(trained):
+def test_a_failed_cell_gives_no_worst_case_and_trains_again(trained_cells):
     rule = "centered_clipping(tau=13)"
     result = run_benchmark(rule)
     assert result.exit_code == 1
     assert "5 runs failed: ValueError: unlucky" in result.stderr
     assert f"| `{rule}`" not in result.stdout
-    trained.clear()
+    trained_cells.clear()
     run_benchmark(rule)
-    assert trained == [(rule, "ipm")]
+    assert trained_cells == [(rule, "ipm")]
 
 
-def test_federations_without_data_are_left_out_of_all_tables(trained, monkeypatch):
+def test_federations_without_data_are_left_out_of_all_tables(trained_cells, monkeypatch):
     monkeypatch.setattr("byzflow.benchmark.images.DEBIAN_FASHION", Path("nowhere"))
     monkeypatch.setitem(PARTS, "unused", ["digits-4", "fashion-5"])
     result = run_benchmark("meamed", federation="unused")
@@ -189,9 +173,9 @@ def test_federations_without_data_are_left_out_of_all_tables(trained, monkeypatc
         (["--picture", "rules.txt"], "png"),
     ],
 )
-def test_a_mistake_is_refused_before_any_training(arguments, word, trained):
+def test_a_mistake_is_refused_before_any_training(arguments, word, trained_cells):
     error = run_benchmark("meamed", *arguments).exception
     assert isinstance(error, ByzflowError)
     assert word in str(error)
-    assert not trained
+    assert not trained_cells
     assert not Path("benchmark.db").exists()

@@ -8,7 +8,7 @@ from benchmarks.speed.gossip import ours, table
 
 
 def test_it_runs() -> None:
-    found = {"mixing": asyncio.run(ours(40, 30)), "digits": asyncio.run(ours(20, 0))}
-    for each in found.values():
-        assert each["messages"] > 0
-    assert "| mixing |" in table(found)
+    results = {"mixing": asyncio.run(ours(40, 30)), "digits": asyncio.run(ours(20, 0))}
+    for result in results.values():
+        assert result["messages"] > 0
+    assert "| mixing |" in table(results)

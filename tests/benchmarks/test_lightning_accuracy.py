@@ -11,7 +11,7 @@ from benchmarks.lightning.simulation import ORACLE, simulate_training
 from benchmarks.lightning.tasks import TASKS
 from tests.lightning.conftest import run_python
 
-COMPARISON = """
+COMPARISON_SCRIPT = """
 from dataclasses import replace
 from benchmarks.lightning.accuracy import FAULTS, TASKS, simulate_training, train_on_ranks
 task = replace(TASKS["gpt"], steps=16)
@@ -23,7 +23,7 @@ for spec, fault in ("mean", "none"), ("oracle", "none"), ("auto", "sign flip x4"
 @pytest.mark.weekly
 @pytest.mark.slow
 def test_real_ranks_give_the_loss_of_the_simulation(tmp_path):
-    losses = list(map(float, run_python(tmp_path, "-c", COMPARISON).split()[-8:]))
+    losses = list(map(float, run_python(tmp_path, "-c", COMPARISON_SCRIPT).split()[-8:]))
     assert losses[::2] == pytest.approx(losses[1::2], rel=1e-4)
     assert losses[0] != pytest.approx(losses[2], rel=1e-4)
 

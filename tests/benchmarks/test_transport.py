@@ -28,19 +28,19 @@ def test_it_runs(tmp_path: Path) -> None:
         "--only",
         *names,
     ]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=900, check=False)
-    assert done.returncode == 0, done.stderr
-    found = json.loads(file.read_text())["results"]
-    assert list(found) == names
-    assert all(found[name][size]["us"] > 0 for name in names for size in SIZES)
-    assert all(name in done.stdout for name in names)
+    process = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=900, check=False)
+    assert process.returncode == 0, process.stderr
+    results = json.loads(file.read_text())["results"]
+    assert list(results) == names
+    assert all(results[name][size]["us"] > 0 for name in names for size in SIZES)
+    assert all(name in process.stdout for name in names)
 
 
 def test_bytes_count_both_ways() -> None:
-    found = figures({"40 MB": {"wall": [0.08, 0.08, 0.08], "cpu": [0.04, 0.04, 0.04]}})["40 MB"]
-    assert found["gb_s"] == pytest.approx(1.0)
-    assert found["cpu_s_gb"] == pytest.approx(0.5)
-    assert found["spread_us"] == 0
+    results = figures({"40 MB": {"wall": [0.08, 0.08, 0.08], "cpu": [0.04, 0.04, 0.04]}})["40 MB"]
+    assert results["gb_s"] == pytest.approx(1.0)
+    assert results["cpu_s_gb"] == pytest.approx(0.5)
+    assert results["spread_us"] == 0
 
 
 def test_who_is_absent_has_a_row() -> None:
@@ -50,6 +50,6 @@ def test_who_is_absent_has_a_row() -> None:
 
 
 def test_every_peer_says_how_to_get_it() -> None:
-    for each in CONTESTANTS.values():
-        if each.needs:
-            assert "pip install" in each.needs
+    for contestant in CONTESTANTS.values():
+        if contestant.needs:
+            assert "pip install" in contestant.needs

@@ -26,11 +26,11 @@ from pathlib import Path
 from tests.ports import free_port
 
 ROUNDS = 20
-SECONDS = 600  # of one program
-IMPORT = re.compile(r"^(\s*)from byzpy[\w.]* import", re.MULTILINE)
-LONG = re.compile(r"^(    rounds = )\d+", re.MULTILINE)
+PROGRAM_TIMEOUT_S = 600  # of one program
+BYZPY_IMPORT = re.compile(r"^(\s*)from byzpy[\w.]* import", re.MULTILINE)
+ROUNDS_ASSIGNMENT = re.compile(r"^(    rounds = )\d+", re.MULTILINE)
 ACCURACY = re.compile(r"acc=([\d.]+)")
-TORCHVISION = '''
+TORCHVISION_STUB = '''
 """What ByzPy's examples need of torchvision, where it is not installed."""
 from pathlib import Path
 from types import SimpleNamespace
@@ -44,10 +44,13 @@ def MNIST(root, train=True, download=False, transform=None):
 datasets = SimpleNamespace(MNIST=MNIST)
 transforms = SimpleNamespace(Compose=list, ToTensor=object)
 '''
-NODES = ("DistributedPSHonestNode", "DistributedPSByzNode"), ("DistributedP2PHonestNode", "DistributedP2PByzNode")
-ALLOWED = "[byzflow.remote]\n" + "".join(
+NODE_CLASS_NAMES = (
+    ("DistributedPSHonestNode", "DistributedPSByzNode"),
+    ("DistributedP2PHonestNode", "DistributedP2PByzNode"),
+)
+REMOTE_ENTRY_POINTS = "[byzflow.remote]\n" + "".join(
     f"{name} = examples.{folder}.nodes:{name}\n"
-    for folder, names in zip(("ps", "p2p"), NODES, strict=True)
+    for folder, names in zip(("ps", "p2p"), NODE_CLASS_NAMES, strict=True)
     for name in names
 )
 """What programs may run on the actor server, by names: nothing is sent there as code."""
@@ -62,13 +65,13 @@ class Program:
     """The arguments of each of its processes."""
     settings: dict[str, str] = field(default_factory=dict)
     """Environment variables that it reads."""
-    first: str = ""
+    ready_line: str = ""
     """What its first process prints before the others can start."""
-    why_not: str = ""
+    skip_reason: str = ""
     """Why it is not run."""
 
 
-def workers(prefix: str, **more: str) -> dict[str, str]:
+def make_example_environment(prefix: str, **more: str) -> dict[str, str]:
     """The environment variables by which examples are made small."""
     return {f"{prefix}_{name}": value for name, value in {"ROUNDS": str(ROUNDS), **more}.items()}
 
@@ -78,21 +81,23 @@ PROGRAMS = [
     Program("distributed/mnist.py", (f"--remote-hosts SERVER --rounds {ROUNDS}",)),
     Program("ps/thread/mnist.py"),
     Program("ps/process/mnist.py"),
-    Program("ps/heterogenous/mnist.py", settings=workers("PS")),
-    Program("ps/remote/mnist.py", settings=workers("PS", REMOTES="SERVER")),
+    Program("ps/heterogenous/mnist.py", settings=make_example_environment("PS")),
+    Program("ps/remote/mnist.py", settings=make_example_environment("PS", REMOTES="SERVER")),
     Program(
         "ps/remote_tcp/ps_node.py",
         (
             f"--config nodes.json --role server --rounds {ROUNDS}",
             *(f"--config nodes.json --role worker --worker-id {k}" for k in range(4)),
         ),
-        first="Server started",
+        ready_line="Server started",
     ),
-    Program("ps/decentralized_demo.py", why_not="a prototype of ByzPy's: `ParameterServerRunner` and its transports"),
+    Program(
+        "ps/decentralized_demo.py", skip_reason="a prototype of ByzPy's: `ParameterServerRunner` and its transports"
+    ),
     Program("p2p/thread/mnist.py"),
     Program("p2p/process/mnist.py"),
-    Program("p2p/heterogeneous/mnist.py", settings=workers("P2P", BACKENDS="thread,process,gpu")),
-    Program("p2p/remote/mnist.py", settings=workers("P2P", REMOTES="SERVER")),
+    Program("p2p/heterogeneous/mnist.py", settings=make_example_environment("P2P", BACKENDS="thread,process,gpu")),
+    Program("p2p/remote/mnist.py", settings=make_example_environment("P2P", REMOTES="SERVER")),
     Program("p2p/decentralized_autonomous_mnist.py"),
     Program(
         "p2p/remote_tcp/mesh_client.py",
@@ -101,13 +106,13 @@ PROGRAMS = [
             for k in range(4)
         ),
     ),
-    Program("p2p/remote_tcp/client.py", why_not="its messages pass a server that could read and forge them"),
-    Program("p2p/decentralized_process_mnist.py", why_not="it reads private registries of ByzPy's"),
-    Program("p2p/decentralized_demo.py", why_not="it does not run with ByzPy either: an argument is unknown there"),
+    Program("p2p/remote_tcp/client.py", skip_reason="its messages pass a server that could read and forge them"),
+    Program("p2p/decentralized_process_mnist.py", skip_reason="it reads private registries of ByzPy's"),
+    Program("p2p/decentralized_demo.py", skip_reason="it does not run with ByzPy either: an argument is unknown there"),
 ]
 
 
-def idx(array: object) -> bytes:
+def encode_idx(array: object) -> bytes:
     """An array of bytes as MNIST's files have it."""
     import numpy as np
 
@@ -115,7 +120,7 @@ def idx(array: object) -> bytes:
     return bytes([0, 0, 8, data.ndim]) + b"".join(size.to_bytes(4, "big") for size in data.shape) + data.tobytes()
 
 
-def prepare(checkout: Path, home: Path) -> None:
+def copy_examples_with_data(checkout: Path, home: Path) -> None:
     """The examples with other imports, data, and what the actor server lets in."""
     import numpy as np
     from sklearn.datasets import load_digits
@@ -123,23 +128,23 @@ def prepare(checkout: Path, home: Path) -> None:
     for file in (checkout / "examples").rglob("*.py"):
         copy = home / file.relative_to(checkout)
         copy.parent.mkdir(parents=True, exist_ok=True)
-        changed = IMPORT.sub(r"\1from byzflow_compat.byzpy import", file.read_text())
-        copy.write_text(LONG.sub(rf"\g<1>{ROUNDS}", changed))
+        changed = BYZPY_IMPORT.sub(r"\1from byzflow_compat.byzpy import", file.read_text())
+        copy.write_text(ROUNDS_ASSIGNMENT.sub(rf"\g<1>{ROUNDS}", changed))
     images, labels = load_digits(return_X_y=True)
     pixels = np.pad(np.kron(images.reshape(-1, 8, 8) * 15.9, np.ones((3, 3))), ((0, 0), (2, 2), (2, 2)))
     raw = home / "data" / "MNIST" / "raw"
     raw.mkdir(parents=True)
     for part, rows in (("train", slice(0, 1500)), ("t10k", slice(1500, None))):
-        (raw / f"{part}-images-idx3-ubyte").write_bytes(idx(pixels[rows]))
-        (raw / f"{part}-labels-idx1-ubyte").write_bytes(idx(labels[rows]))
-    (home / "torchvision.py").write_text(TORCHVISION)
+        (raw / f"{part}-images-idx3-ubyte").write_bytes(encode_idx(pixels[rows]))
+        (raw / f"{part}-labels-idx1-ubyte").write_bytes(encode_idx(labels[rows]))
+    (home / "torchvision.py").write_text(TORCHVISION_STUB)
     info = home / "examples-1.dist-info"
     info.mkdir()
     (info / "METADATA").write_text("Metadata-Version: 2.1\nName: examples\nVersion: 1\n")
-    (info / "entry_points.txt").write_text(ALLOWED)
+    (info / "entry_points.txt").write_text(REMOTE_ENTRY_POINTS)
 
 
-def addresses(name: str) -> str:
+def format_nodes_file(name: str) -> str:
     """The file that tells nodes of each other."""
     import json
 
@@ -152,69 +157,69 @@ def addresses(name: str) -> str:
     return json.dumps({"nodes": nodes} if name.startswith("p2p") else {"server": server, "workers": nodes})
 
 
-def log_of(home: Path, command: list[str], k: int) -> Path:
+def get_log_path(home: Path, command: list[str], k: int) -> Path:
     """What the k-th process prints."""
     return home / f"{Path(command[0]).stem}.{k}.log"
 
 
 @contextlib.contextmanager
-def started(
-    commands: list[list[str]], home: Path, settings: dict[str, str], first: str = ""
+def start_processes(
+    commands: list[list[str]], home: Path, settings: dict[str, str], ready_line: str = ""
 ) -> Iterator[list[subprocess.Popen[str]]]:
-    """These processes, which end with the block; the others start when the first one has printed `first`."""
-    fixed = {"PYTHONPATH": str(home), "PYTHONUNBUFFERED": "1", "OMP_NUM_THREADS": "1"}
-    running = []
+    """These processes, which end with the block; the others start when the first one has printed `ready_line`."""
+    common_variables = {"PYTHONPATH": str(home), "PYTHONUNBUFFERED": "1", "OMP_NUM_THREADS": "1"}
+    processes = []
     try:
         for k, command in enumerate(commands):
-            log = log_of(home, command, k).open("w")
-            running.append(
+            log = get_log_path(home, command, k).open("w")
+            processes.append(
                 subprocess.Popen(
                     [sys.executable, *command],
                     cwd=home,
-                    env=os.environ | fixed | settings,
+                    env=os.environ | common_variables | settings,
                     stdout=log,
                     stderr=subprocess.STDOUT,
                     text=True,
                 )
             )
-            while first not in log_of(home, commands[0], 0).read_text() and running[0].poll() is None:
+            while ready_line not in get_log_path(home, commands[0], 0).read_text() and processes[0].poll() is None:
                 time.sleep(0.1)
-        yield running
+        yield processes
     finally:
-        for each in running:
-            each.kill()
-            each.wait()
+        for process in processes:
+            process.kill()
+            process.wait()
 
 
-def run(program: Program, home: Path) -> str:
+def run_program(program: Program, home: Path) -> str:
     """What went wrong; nothing if it ended well."""
-    (home / "nodes.json").write_text(addresses(program.name))
+    (home / "nodes.json").write_text(format_nodes_file(program.name))
     port = free_port()
 
-    def filled(text: str) -> str:
+    def insert_server_url(text: str) -> str:
         return text.replace("SERVER", f"tcp://127.0.0.1:{port}")
 
-    serving = [["examples/distributed/server.py", "--host", "127.0.0.1", "--port", str(port)]]
+    server_commands = [["examples/distributed/server.py", "--host", "127.0.0.1", "--port", str(port)]]
     needs_server = "SERVER" in " ".join((*program.runs, *program.settings.values()))
-    commands = [[f"examples/{program.name}", *filled(arguments).split()] for arguments in program.runs]
-    settings = {name: filled(value) for name, value in program.settings.items()}
-    end = time.monotonic() + SECONDS
+    commands = [[f"examples/{program.name}", *insert_server_url(arguments).split()] for arguments in program.runs]
+    settings = {name: insert_server_url(value) for name, value in program.settings.items()}
+    deadline = time.monotonic() + PROGRAM_TIMEOUT_S
     with (
-        started(serving if needs_server else [], home, {}, "Server is ready"),
-        started(commands, home, settings, program.first) as running,
+        start_processes(server_commands if needs_server else [], home, {}, "Server is ready"),
+        start_processes(commands, home, settings, program.ready_line) as processes,
     ):
         codes: list[int | None] = [None]
         while None in codes and not any(codes):
-            if time.monotonic() > end:
-                return f"not over within {SECONDS} s"
+            if time.monotonic() > deadline:
+                return f"not over within {PROGRAM_TIMEOUT_S} s"
             time.sleep(0.2)
-            codes = [each.poll() for each in running]
-    logs = [log_of(home, command, k).read_text() for k, command in enumerate(commands)]
+            codes = [process.poll() for process in processes]
+    logs = [get_log_path(home, command, k).read_text() for k, command in enumerate(commands)]
     for code, log in zip(codes, logs, strict=True):
         if code:
             return f"code {code}: {log.strip().splitlines()[-1]}"
-    found = [float(accuracy) for accuracy in ACCURACY.findall("".join(logs))]
-    return f"accuracy {max(found)}" if found and max(found) < 0.2 else ""
+    accuracies = [float(accuracy) for accuracy in ACCURACY.findall("".join(logs))]
+    return f"accuracy {max(accuracies)}" if accuracies and max(accuracies) < 0.2 else ""
 
 
 def main() -> None:
@@ -224,17 +229,22 @@ def main() -> None:
     parser.add_argument("words", nargs="*", help="run only programs whose names have one of these")
     parser.add_argument("--keep", type=Path, help="work in this new folder, and leave it there with the last logs")
     options = parser.parse_args()
-    chosen = [each for each in PROGRAMS if not options.words or any(word in each.name for word in options.words)]
-    well = 0
+    programs = [
+        program for program in PROGRAMS if not options.words or any(word in program.name for word in options.words)
+    ]
+    passed_count = 0
     with contextlib.ExitStack() as stack:
         home = options.keep or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="byzpy-")))
-        prepare(options.checkout, home)
-        for program in chosen:
-            fault = program.why_not or run(program, home)
-            well += not fault
+        copy_examples_with_data(options.checkout, home)
+        for program in programs:
+            fault = program.skip_reason or run_program(program, home)
+            passed_count += not fault
             print(f"{'no ' if fault else 'yes'} {program.name}{fault and ': ' + fault}", flush=True)
-    print(f"{well} of {len(chosen)} end well")
-    sys.exit(any(not each.why_not for each in chosen) and well < sum(not each.why_not for each in chosen))
+    print(f"{passed_count} of {len(programs)} end well")
+    sys.exit(
+        any(not program.skip_reason for program in programs)
+        and passed_count < sum(not program.skip_reason for program in programs)
+    )
 
 
 if __name__ == "__main__":

@@ -22,7 +22,7 @@ from tests.config.images import write_mnist
 
 STORED_BY_0_3 = Path(__file__).parents[1] / "data" / "byzfl_0_3"
 
-DEFAULT: dict[str, Any] = {
+DEFAULT_CONFIG: dict[str, Any] = {
     "benchmark_config": {
         "nb_steps": 800,
         "device": "cuda",
@@ -44,9 +44,9 @@ DEFAULT: dict[str, Any] = {
 }
 
 
-def written(folder: Path, **changes: Any) -> str:
+def write_byzfl_config(folder: Path, **changes: Any) -> str:
     """A file with other values, by section__key."""
-    data = json.loads(json.dumps(DEFAULT))
+    data = json.loads(json.dumps(DEFAULT_CONFIG))
     for key, value in changes.items():
         section, _, name = key.partition("__")
         (data[section] if name else data)[name or section] = value
@@ -56,11 +56,11 @@ def written(folder: Path, **changes: Any) -> str:
 
 
 def test_the_default_file_has_the_runs_of_the_preset(tmp_path: Path) -> None:
-    ours, theirs = read_plan("byzfl-2025"), read_plan(written(tmp_path))
+    ours, theirs = read_plan("byzfl-2025"), read_plan(write_byzfl_config(tmp_path))
     assert len(theirs.runs) == 288
     assert {run.id for run in theirs.runs} == {run.id for run in ours.runs}
     released_ids = {run.id for run in read_plan("byzfl").runs}
-    earlier = find_earlier_translation(theirs, written(tmp_path), (), released_ids)
+    earlier = find_earlier_translation(theirs, write_byzfl_config(tmp_path), (), released_ids)
     assert {run.id for run in earlier.runs} == released_ids
 
 
@@ -72,7 +72,7 @@ def test_lists_of_settings_are_chosen_and_parameters_are_kept(tmp_path: Path) ->
         "attack": {"name": "ALittleIsEnough", "parameters": {"tau": 2.5}},
         "pre_aggregators": [[], [{"name": "Bucketing", "parameters": {"s": 3}}]],
     }
-    plan = read_plan(written(tmp_path, **changes))
+    plan = read_plan(write_byzfl_config(tmp_path, **changes))
     assert plan.axes["choose"] == {"training.lr": (0.1, 0.2)}
     assert plan.axes["worst"] == {"attack.name": ("alie(z=2.5, negative=false)",)}
     assert "bucketing(s=3) | trimmed_mean" in plan.axes["each"]["aggregation.aggregator"]
@@ -85,19 +85,19 @@ def test_partitions_between_equal_and_sorted_data_are_one_axis(tmp_path: Path) -
         {"name": "gamma_similarity_niid", "distribution_parameter": [0.5, 0.0]},
         {"name": "extreme_niid", "distribution_parameter": None},
     ]
-    plan = read_plan(written(tmp_path, benchmark_config__data_distribution=kinds))
+    plan = read_plan(write_byzfl_config(tmp_path, benchmark_config__data_distribution=kinds))
     assert plan.axes["each"]["data.gamma"] == (1.0, 0.5, 0.0)
-    alone = read_plan(written(tmp_path, benchmark_config__data_distribution="iid"))
+    alone = read_plan(write_byzfl_config(tmp_path, benchmark_config__data_distribution="iid"))
     assert alone.runs[0].config.data.partition == "iid"
 
 
 def test_keys_that_newer_releases_add_at_their_usual_value_change_nothing(tmp_path: Path) -> None:
-    model = DEFAULT["model"] | {"is_snn": False, "optimizer_name": "SGD", "loss_params": {}, "encoding": None}
-    assert read_plan(written(tmp_path, model=model)).runs == read_plan(written(tmp_path)).runs
+    model = DEFAULT_CONFIG["model"] | {"is_snn": False, "optimizer_name": "SGD", "loss_params": {}, "encoding": None}
+    assert read_plan(write_byzfl_config(tmp_path, model=model)).runs == read_plan(write_byzfl_config(tmp_path)).runs
 
 
 @pytest.mark.parametrize(
-    ("changes", "told"),
+    ("changes", "message"),
     [
         ({"model__optimizer_name": "RMSprop"}, "model.optimizer_name: 'RMSprop' is not translated"),
         ({"attack": "NoAttack"}, "attack: f is above 0"),
@@ -118,9 +118,9 @@ def test_keys_that_newer_releases_add_at_their_usual_value_change_nothing(tmp_pa
         ({"attack": {"name": "ALittleIsEnough", "parameters": {"tau": "{tau}"}}}, "tau"),
     ],
 )
-def test_untranslatable_settings_are_errors(tmp_path: Path, changes: dict[str, Any], told: str) -> None:
-    with pytest.raises(SpecError, match=told):
-        read_plan(written(tmp_path, **changes))
+def test_untranslatable_settings_are_errors(tmp_path: Path, changes: dict[str, Any], message: str) -> None:
+    with pytest.raises(SpecError, match=message):
+        read_plan(write_byzfl_config(tmp_path, **changes))
 
 
 @pytest.mark.parametrize(
@@ -137,13 +137,15 @@ def test_untranslatable_settings_are_errors(tmp_path: Path, changes: dict[str, A
 def test_another_spelling_of_a_value_gives_the_same_runs(tmp_path: Path, key: str, usual: Any, other: Any) -> None:
     def read_runs(value: Any) -> Any:
         changes = {f"benchmark_config__{key}": value, "benchmark_config__data_distribution": "iid"}
-        return read_plan(written(tmp_path, aggregator="TrMean", attack="SignFlipping", **changes)).runs
+        return read_plan(write_byzfl_config(tmp_path, aggregator="TrMean", attack="SignFlipping", **changes)).runs
 
     assert read_runs(other) == read_runs(usual)
 
 
 def test_byzflow_run_refers_a_benchmark_to_sweep(tmp_path: Path) -> None:
-    path = written(tmp_path, aggregator="TrMean", attack="SignFlipping", benchmark_config__nb_training_seeds=1)
+    path = write_byzfl_config(
+        tmp_path, aggregator="TrMean", attack="SignFlipping", benchmark_config__nb_training_seeds=1
+    )
     notes = list[str]()
     with pytest.raises(SpecError, match="start them by `byzflow sweep"):
         config.load(path, note=notes.append)
@@ -152,17 +154,19 @@ def test_byzflow_run_refers_a_benchmark_to_sweep(tmp_path: Path) -> None:
 
 def test_only_pairs_with_f_at_most_tolerated_f_are_trained(tmp_path: Path) -> None:
     changes = {"benchmark_config__f": [1, 2, 3], "aggregator": ["TrMean", "Average"], "pre_aggregators": []}
-    plan = read_plan(written(tmp_path, benchmark_config__tolerated_f=[1, 2], **changes))
+    plan = read_plan(write_byzfl_config(tmp_path, benchmark_config__tolerated_f=[1, 2], **changes))
     pairs = {(run.point["nodes.byzantine"], run.point["aggregation.f"]) for run in plan.runs}
     assert pairs == {(1, 1), (1, 2), (2, 2)}
     cells = build_tables(plan, {}, "nodes.byzantine", "aggregation.f")[0].cells
     assert {pair for pair, cell in cells.items() if str(cell)} == pairs
     with pytest.raises(SpecError, match="tolerated_f: must be at least 1"):
-        read_plan(written(tmp_path, benchmark_config__tolerated_f=0, **changes))
+        read_plan(write_byzfl_config(tmp_path, benchmark_config__tolerated_f=0, **changes))
 
 
 def test_momentum_0_is_one_gradient_and_absent_keys_have_the_defaults_of_byzfl(tmp_path: Path) -> None:
-    resolved = Resolved(read_plan(written(tmp_path, honest_clients={"momentum": 0.0})).runs[0].config, "star")
+    resolved = Resolved(
+        read_plan(write_byzfl_config(tmp_path, honest_clients={"momentum": 0.0})).runs[0].config, "star"
+    )
     assert (resolved.exchange, resolved.momentum) == ("gradients", 0)
     assert (resolved.config.training.weight_decay, resolved.config.training.batch_size) == (0.0001, 32)
 
@@ -173,7 +177,7 @@ def test_the_optimiser_the_inputs_and_the_parameters_of_operators_are_translated
         "aggregator": {"name": "CenteredClipping", "parameters": {"L": 2}},
         "attack": {"name": "Optimal_ALittleIsEnough", "parameters": {"evals": 7}},
     }
-    run = read_plan(written(tmp_path, **changes)).runs[0].config
+    run = read_plan(write_byzfl_config(tmp_path, **changes)).runs[0].config
     assert (run.model.name, run.training.optimizer, run.training.momentum) == ("resnet18", "adamw", 0.9)
     assert run.data.standardize == ((0.4914, 0.4822, 0.4465), (0.2023, 0.1994, 0.2010))
     assert run.aggregation.aggregator == "clipping(c=2.0) | nnm | centered_clipping(tau=100.0, iterations=2)"
@@ -192,7 +196,7 @@ def test_each_operator_trains_without_an_attack(tmp_path: Path, name: str) -> No
 
 
 @pytest.mark.parametrize(
-    ("changes", "told"),
+    ("changes", "message"),
     [
         ({}, "GeometricMedian: without effect here: nu, T"),
         ({}, "Optimal_ALittleIsEnough differs here"),
@@ -208,15 +212,15 @@ def test_each_operator_trains_without_an_attack(tmp_path: Path, name: str) -> No
         ({"model__dataset_name": ["mnist", "cifar10"]}, "dataset_name: ByzFL scales"),
     ],
 )
-def test_a_note_names_each_difference(tmp_path: Path, changes: dict[str, Any], told: str) -> None:
+def test_a_note_names_each_difference(tmp_path: Path, changes: dict[str, Any], message: str) -> None:
     notes = list[str]()
-    read_plan(written(tmp_path, benchmark_config__f=1, **changes), note=notes.append)
-    assert [note for note in notes if told in note]
+    read_plan(write_byzfl_config(tmp_path, benchmark_config__f=1, **changes), note=notes.append)
+    assert [note for note in notes if message in note]
 
 
 @pytest.mark.slow
 def test_a_sweep_of_version_0_3_keeps_its_table_until_it_is_trained_again(tmp_path: Path, monkeypatch) -> None:
-    def invoke(*words: str) -> Any:
+    def invoke_cli(*words: str) -> Any:
         result = CliRunner().invoke(group, words, catch_exceptions=False)
         assert result.exit_code == 0, result.output
         return result
@@ -225,10 +229,10 @@ def test_a_sweep_of_version_0_3_keeps_its_table_until_it_is_trained_again(tmp_pa
     write_mnist(Path("data"))
     table = Path("table.txt").read_text()
     for words in (["report"], ["sweep"]):
-        result = invoke(*words, "config.json")
+        result = invoke_cli(*words, "config.json")
         assert result.stdout == table
         assert "--again" in result.stderr
-    invoke("sweep", "config.json", "--again", "--on", "thread:", "--set", "nodes.byzantine=[1]")
-    result = invoke("report", "config.json")
+    invoke_cli("sweep", "config.json", "--again", "--on", "thread:", "--set", "nodes.byzantine=[1]")
+    result = invoke_cli("report", "config.json")
     assert "1 of 2 runs are done" in result.stderr
     assert "--again" not in result.stderr

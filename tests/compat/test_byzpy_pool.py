@@ -12,7 +12,7 @@ from byzflow_compat.byzpy import pooled_aggregator
 from byzflow_compat.byzpy.pool import _warn_of_missing_affinity
 
 
-def run_subtasks(affinity):
+def collect_worker_names(affinity):
     configs = [byzpy.ActorPoolConfig("thread", 3), byzpy.ActorPoolConfig("thread", capabilities=("gpu",), name="card")]
 
     async def main():
@@ -23,12 +23,12 @@ def run_subtasks(affinity):
 
 
 def test_a_subtask_waits_for_a_worker_with_its_affinity(caplog):
-    assert run_subtasks("gpu") == {"card-0"}
-    assert run_subtasks("thread-1") == {"thread-1"}
-    assert run_subtasks("cpu") == {"thread-0", "thread-1", "thread-2"}
+    assert collect_worker_names("gpu") == {"card-0"}
+    assert collect_worker_names("thread-1") == {"thread-1"}
+    assert collect_worker_names("cpu") == {"thread-0", "thread-1", "thread-2"}
     assert not caplog.text
     _warn_of_missing_affinity.cache_clear()
-    assert len(run_subtasks("tpu")) == 4
+    assert len(collect_worker_names("tpu")) == 4
     assert caplog.text.count("'tpu', so any") == 1
 
 

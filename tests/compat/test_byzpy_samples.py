@@ -30,7 +30,7 @@ def test_overview_execution_flow() -> None:
 
     gradients = [torch.full((5,), float(k)) for k in range(9)]
 
-    async def page() -> Any:
+    async def run_sample() -> Any:
         # Create graph
         aggregator = CoordinateWiseMedian()
         graph = make_single_operator_graph(node_name="agg", operator=aggregator, input_keys=("gradients",))
@@ -46,7 +46,7 @@ def test_overview_execution_flow() -> None:
         await pool.shutdown()
         return aggregated
 
-    assert asyncio.run(page()).tolist() == [4.0] * 5
+    assert asyncio.run(run_sample()).tolist() == [4.0] * 5
 
 
 def test_getting_started_basic_usage() -> None:
@@ -101,32 +101,32 @@ def test_getting_started_extending() -> None:
         def pre_aggregate(self, xs: Any) -> Any:
             return [x + 1 for x in xs if x[0] < 50]
 
-    async def page() -> None:
-        liar = DistributedByzantineNode(actor_pool=[byzpy.ActorPoolConfig("thread")], attack=MyAttack())
+    async def run_sample() -> None:
+        attacker = DistributedByzantineNode(actor_pool=[byzpy.ActorPoolConfig("thread")], attack=MyAttack())
         nodes = [Fixed([7.0]), Fixed([8.0])]
-        async with ParameterServer(nodes, [liar], MyAggregator(), MyPreAggregator()) as server:
+        async with ParameterServer(nodes, [attacker], MyAggregator(), MyPreAggregator()) as server:
             assert (await server.round()).tolist() == [8.0]
             assert not server.report.errors
-        async with ParameterServer(nodes, [liar], byzpy.CoordinateWiseMedian(), MyPreAggregator()) as server:
+        async with ParameterServer(nodes, [attacker], byzpy.CoordinateWiseMedian(), MyPreAggregator()) as server:
             assert (await server.round()).tolist() == [8.5]  # of 8 and 9: the attack's 70 is dropped
-        await liar.shutdown_distributed()
+        await attacker.shutdown_distributed()
         graph = make_single_operator_graph(node_name="agg", operator=MyAggregator(), input_keys=("gradients",))
         rows = {"gradients": [torch.tensor([3.0]), torch.tensor([1.0])]}
         assert (await NodeScheduler(graph).run(rows))["agg"].tolist() == [1.0]
 
-    asyncio.run(page())
+    asyncio.run(run_sample())
 
 
 def test_docstring_of_the_parameter_server() -> None:
     """byzpy.engine.parameter_server.ps.ParameterServer, "Examples"."""
     from byzflow_compat.byzpy import ByzantineNodeActor, HonestNodeActor, MultiKrum, ParameterServer, set_actor
 
-    async def page() -> None:
+    async def run_sample() -> None:
         honest_actors = [
             await HonestNodeActor.spawn(Fixed, backend=set_actor("thread"), kwargs={"gradient": [1.0, float(k)]})
             for k in range(6)
         ]
-        byz_actors = [await ByzantineNodeActor.spawn(Far, backend="thread") for _ in range(2)]
+        byz_actors = [await ByzantineNodeActor.spawn(HugeGradientNode, backend="thread") for _ in range(2)]
         aggregator = MultiKrum(f=2, q=5)
         ps = ParameterServer(honest_nodes=honest_actors, byzantine_nodes=byz_actors, aggregator=aggregator)
         for _ in range(100):
@@ -135,10 +135,10 @@ def test_docstring_of_the_parameter_server() -> None:
         assert gradient[0] == 1.0
         assert 0 <= gradient[1] <= 5
 
-    asyncio.run(page())
+    asyncio.run(run_sample())
 
 
-class Far(byzpy.ByzantineNode):
+class HugeGradientNode(byzpy.ByzantineNode):
     """As the original's pages write one: a tensor of the honest vectors' shape."""
 
     def next_batch(self) -> tuple[Tensor, Tensor]:
@@ -156,7 +156,7 @@ def test_docstring_of_peer_to_peer() -> None:
     """byzpy.engine.peer_to_peer.train.PeerToPeer, "Examples"."""
     from byzflow_compat.byzpy import HonestNodeActor, PeerToPeer, Topology
 
-    async def page(**more: Any) -> list[float]:
+    async def run_sample(**more: Any) -> list[float]:
         honest_actors = [await HonestNodeActor.spawn(Valued, float(k), backend="thread") for k in range(5)]
         byz_actors: list[Any] = []
         topology = Topology.ring(n=5, k=1)
@@ -170,8 +170,8 @@ def test_docstring_of_peer_to_peer() -> None:
         await p2p.shutdown()
         return values
 
-    assert asyncio.run(page()) == [1.0, 1.0, 2.0, 3.0, 3.0]  # where medians of a ring come to rest
-    assert asyncio.run(page(aggregator="mean")) == pytest.approx([2.0] * 5)
+    assert asyncio.run(run_sample()) == [1.0, 1.0, 2.0, 3.0, 3.0]  # where medians of a ring come to rest
+    assert asyncio.run(run_sample(aggregator="mean")) == pytest.approx([2.0] * 5)
 
 
 def test_docstrings_of_node_applications() -> None:
@@ -188,7 +188,7 @@ def test_docstrings_of_node_applications() -> None:
 
     grad1, grad2, grad3 = (torch.tensor([float(k)]) for k in (1, 2, 6))
 
-    async def page() -> None:
+    async def run_sample() -> None:
         app = NodeApplication(name="node0", actor_pool=[ActorPoolConfig(backend="thread", count=4)])
         await app.shutdown()
 
@@ -199,33 +199,33 @@ def test_docstrings_of_node_applications() -> None:
         assert result.tolist() == [2.0]
         await honest.shutdown()
 
-        liar = ByzantineNodeApplication(name="byz_node0", actor_pool=[ActorPoolConfig(backend="thread", count=1)])
+        attacker = ByzantineNodeApplication(name="byz_node0", actor_pool=[ActorPoolConfig(backend="thread", count=1)])
         attack = make_single_operator_graph(node_name="attack", operator=EmpireAttack(), input_keys=("honest_grads",))
-        liar.register_pipeline("attack", attack)
-        malicious_grad = await liar.run_attack(inputs={"honest_grads": [grad1, grad2, grad3]})
+        attacker.register_pipeline("attack", attack)
+        malicious_grad = await attacker.run_attack(inputs={"honest_grads": [grad1, grad2, grad3]})
         assert malicious_grad.tolist() == [-3.0]
-        await liar.shutdown()
+        await attacker.shutdown()
 
-    asyncio.run(page())
+    asyncio.run(run_sample())
 
 
 def test_docstring_of_the_message_aware_scheduler() -> None:
     """byzpy.engine.graph.scheduler.MessageAwareNodeScheduler, "Examples"."""
     from byzflow_compat.byzpy import GraphInput, GraphNode, MessageAwareNodeScheduler
 
-    async def page() -> None:
+    async def run_sample() -> None:
         node = GraphNode("twice", lambda g: 2 * g, {"g": GraphInput.from_message("gradient")})
         scheduler = MessageAwareNodeScheduler(byzpy.ComputationGraph([node]), pool=None)
-        running = asyncio.create_task(scheduler.run({}))
+        task = asyncio.create_task(scheduler.run({}))
         scheduler.deliver_message("gradient", payload=torch.ones(2))
-        assert (await running)["twice"].tolist() == [2.0, 2.0]
+        assert (await task)["twice"].tolist() == [2.0, 2.0]
         scheduler.deliver_message("gradient", payload=3)
         assert await scheduler.wait_for_message("gradient") == 3
 
-    asyncio.run(page())
+    asyncio.run(run_sample())
 
 
-def small_cnn_node() -> type[Any]:
+def make_honest_node_class() -> type[Any]:
     """examples/ps/nodes.py and examples/p2p/nodes.py, with a small model on data that need no download."""
     from byzflow_compat.byzpy import (
         ActorPoolConfig,
@@ -277,7 +277,7 @@ def small_cnn_node() -> type[Any]:
     return DistributedP2PHonestNode
 
 
-def byzantine_node() -> type[Any]:
+def make_byzantine_node_class() -> type[Any]:
     from byzflow_compat.byzpy import ActorPoolConfig, DistributedByzantineNode, EmpireAttack, P2PByzantineMixin
 
     class DistributedP2PByzNode(P2PByzantineMixin, DistributedByzantineNode):
@@ -313,14 +313,18 @@ def test_examples_with_distributed_nodes(style: str) -> None:
         set_actor,
     )
 
-    async def page() -> None:
+    async def run_sample() -> None:
         honest_actors = [
             await HonestNodeActor.spawn(
-                small_cnn_node(), backend=set_actor("thread"), kwargs={"indices": range(k, 60, 4), "lr": 0.3}
+                make_honest_node_class(), backend=set_actor("thread"), kwargs={"indices": range(k, 60, 4), "lr": 0.3}
             )
             for k in range(4)
         ]
-        byz = [await ByzantineNodeActor.spawn(byzantine_node(), backend=set_actor("thread"), kwargs={"scale": -1.0})]
+        byz = [
+            await ByzantineNodeActor.spawn(
+                make_byzantine_node_class(), backend=set_actor("thread"), kwargs={"scale": -1.0}
+            )
+        ]
         before = await honest_actors[0].loss()
         runner: Any
         if style == "ps":
@@ -338,14 +342,14 @@ def test_examples_with_distributed_nodes(style: str) -> None:
             await node.shutdown_distributed()
         await runner.shutdown()
 
-    asyncio.run(page())
+    asyncio.run(run_sample())
 
 
 ROWS = [torch.randn(20, generator=torch.Generator().manual_seed(k)) for k in range(10)]
 
 
 @pytest.mark.parametrize(
-    ("made", "spec"),
+    ("make_operator", "spec"),
     [
         (lambda: byzpy.CoordinateWiseMedian(chunk_size=2048), "median"),
         (lambda: byzpy.CoordinateWiseTrimmedMean(f=2, chunk_size=2048), "trimmed_mean(f=2)"),
@@ -364,17 +368,17 @@ ROWS = [torch.randn(20, generator=torch.Generator().manual_seed(k)) for k in ran
         (lambda: byzpy.NearestNeighborMixing(2, feature_chunk_size=5), "nnm(f=2)"),
     ],
 )
-def test_constructors_take_the_originals_arguments(made: Any, spec: str) -> None:
+def test_constructors_take_the_originals_arguments(make_operator: Any, spec: str) -> None:
     """api_reference.md, aggregators and pre-aggregators: lists, stacked tensors, arrays and mappings; one result."""
-    operator, expected = made(), byzflow.parse(spec)(ROWS)
-    call = operator.pre_aggregate if hasattr(operator, "pre_aggregate") else operator.aggregate
-    same = [torch.as_tensor(each) for each in expected]
+    operator, expected = make_operator(), byzflow.parse(spec)(ROWS)
+    method = operator.pre_aggregate if hasattr(operator, "pre_aggregate") else operator.aggregate
+    expected_tensors = [torch.as_tensor(value) for value in expected]
     for rows in (ROWS, torch.stack(ROWS), torch.stack(ROWS).numpy()):
-        got = [torch.as_tensor(np.asarray(each)) for each in call(rows)]
-        torch.testing.assert_close(got, same)
-    if call == operator.aggregate:
-        named = call([{"weight": row[:8].view(2, 4), "bias": row[8:]} for row in ROWS])
-        torch.testing.assert_close(torch.cat([named["weight"].flatten(), named["bias"]]), expected)
+        actual = [torch.as_tensor(np.asarray(value)) for value in method(rows)]
+        torch.testing.assert_close(actual, expected_tensors)
+    if method == operator.aggregate:
+        state_dict = method([{"weight": row[:8].view(2, 4), "bias": row[8:]} for row in ROWS])
+        torch.testing.assert_close(torch.cat([state_dict["weight"].flatten(), state_dict["bias"]]), expected)
 
 
 def test_centred_clipping_from_the_mean() -> None:
@@ -392,8 +396,8 @@ def test_buckets_in_a_given_order() -> None:
     buckets = byzpy.Bucketing(4, perm=perm, feature_chunk_size=3).pre_aggregate(ROWS)
     torch.testing.assert_close(buckets[0], torch.stack(ROWS[6:]).mean(0))
     assert len(buckets) == 3
-    one, two = (byzpy.Bucketing(4, rng=random.Random(5)).pre_aggregate(ROWS) for _ in range(2))
-    torch.testing.assert_close(one, two)
+    first, second = (byzpy.Bucketing(4, rng=random.Random(5)).pre_aggregate(ROWS) for _ in range(2))
+    torch.testing.assert_close(first, second)
 
 
 def test_every_attack_says_what_it_needs_and_makes_one_row() -> None:
@@ -401,8 +405,8 @@ def test_every_attack_says_what_it_needs_and_makes_one_row() -> None:
     model = nn.Linear(3, 2)
     x, y = torch.randn(6, 3), torch.tensor([0, 1, 0, 1, 0, 1])
     honest = [torch.randn(8) for _ in range(6)]
-    kept = [row.clone() for row in honest]
-    given: dict[str, Any] = {"model": model, "x": x, "y": y, "honest_grads": honest, "base_grad": honest[0]}
+    originals = [row.clone() for row in honest]
+    inputs: dict[str, Any] = {"model": model, "x": x, "y": y, "honest_grads": honest, "base_grad": honest[0]}
     mean = torch.stack(honest).mean(0)
     expected: dict[str, tuple[Any, str, Any]] = {
         "empire": (byzpy.EmpireAttack(scale=-2.0), "honest_grads", -2 * mean),
@@ -422,11 +426,11 @@ def test_every_attack_says_what_it_needs_and_makes_one_row() -> None:
             "model": attack.uses_model_batch,
         }
         assert [flag for flag, used in flags.items() if used] == [needs], name
-        made = attack.apply(**given)
-        assert made.shape == (8,), name
+        malicious_row = attack.apply(**inputs)
+        assert malicious_row.shape == (8,), name
         if row is not None:
-            torch.testing.assert_close(made, row, msg=name)
-    assert all(map(torch.equal, honest, kept))
+            torch.testing.assert_close(malicious_row, row, msg=name)
+    assert all(map(torch.equal, honest, originals))
     little, of_eight = byzpy.LittleAttack(f=2), byzpy.LittleAttack(f=2, N=8)
     torch.testing.assert_close(little.apply(honest_grads=honest), of_eight.apply(honest_grads=honest))
     noise = byzpy.GaussianAttack(seed=1)
@@ -442,7 +446,7 @@ def test_every_attack_says_what_it_needs_and_makes_one_row() -> None:
 def test_run_operator_and_executor() -> None:
     """The package's own two public names."""
 
-    async def page() -> None:
+    async def run_sample() -> None:
         median = byzpy.CoordinateWiseMedian()
         assert torch.equal(await byzpy.run_operator(median, {"gradients": ROWS}), median.aggregate(ROWS))
         config = byzpy.ActorPoolConfig(backend="thread", count=2)
@@ -453,10 +457,10 @@ def test_run_operator_and_executor() -> None:
             byzpy.EmpireAttack(), input_keys=("honest_grads",), pool_config=[config]
         ) as executor:
             for _ in range(2):
-                made = await executor.run({"honest_grads": ROWS, "other": 1})
-                torch.testing.assert_close(made, -torch.stack(ROWS).mean(0))
+                malicious_row = await executor.run({"honest_grads": ROWS, "other": 1})
+                torch.testing.assert_close(malicious_row, -torch.stack(ROWS).mean(0))
 
-    asyncio.run(page())
+    asyncio.run(run_sample())
 
 
 class Counter:
@@ -474,40 +478,43 @@ class Counter:
 def test_actors_and_their_channels() -> None:
     """examples/actor_demo/actor_demo.py."""
 
-    async def page() -> None:
-        here, there = byzpy.ActorRef(byzpy.ThreadActorBackend()), byzpy.ActorRef(byzpy.ProcessActorBackend())
+    async def run_sample() -> None:
+        thread_actor, process_actor = (
+            byzpy.ActorRef(byzpy.ThreadActorBackend()),
+            byzpy.ActorRef(byzpy.ProcessActorBackend()),
+        )
         with pytest.raises(ActorError, match="construct one first"):
-            await here.add(1)
-        async with here, there:
-            for ref in (here, there):
+            await thread_actor.add(1)
+        async with thread_actor, process_actor:
+            for ref in (thread_actor, process_actor):
                 await ref._backend.start()
                 await ref._backend.construct(Counter, args=(), kwargs={"start": 5})
                 assert await ref.add(2) == 7
-            sending, taking = [await ref.open_channel("numbers") for ref in (here, there)]
-            await sending.send(await there.endpoint(), {"value": 1})
-            assert await taking.recv(timeout=300) == {"value": 1}
-            assert await taking.recv(timeout=0.01) is None
-            assert (await there.endpoint()).scheme == "process"
+            sender, receiver = [await ref.open_channel("numbers") for ref in (thread_actor, process_actor)]
+            await sender.send(await process_actor.endpoint(), {"value": 1})
+            assert await receiver.recv(timeout=300) == {"value": 1}
+            assert await receiver.recv(timeout=0.01) is None
+            assert (await process_actor.endpoint()).scheme == "process"
 
-    asyncio.run(page())
+    asyncio.run(run_sample())
 
 
 @pytest.mark.slow
 def test_an_actor_server_runs_what_it_allows() -> None:
     """examples/distributed/server.py."""
 
-    async def page() -> None:
+    async def run_sample() -> None:
         port = free_port()
-        serving = asyncio.create_task(byzpy.start_actor_server("127.0.0.1", port, allow=[Counter]))
+        server_task = asyncio.create_task(byzpy.start_actor_server("127.0.0.1", port, allow=[Counter]))
         node = await byzpy.HonestNodeActor.spawn(Counter, backend=byzpy.set_actor(f"tcp://127.0.0.1:{port}"))
         assert await node.add(3) == 3
         with pytest.raises(ActorError, match="may not be run here"):
             await byzpy.HonestNodeActor.spawn(Fixed, [1.0], backend=f"tcp://127.0.0.1:{port}")
         await node.aclose()
-        serving.cancel()
-        await asyncio.gather(serving, return_exceptions=True)
+        server_task.cancel()
+        await asyncio.gather(server_task, return_exceptions=True)
 
-    asyncio.run(page())
+    asyncio.run(run_sample())
 
 
 def test_topologies() -> None:

@@ -1,4 +1,4 @@
-"""Decentralised nodes: messages once each, edges at both ends, handlers that may fail, nodes that go on alone."""
+"""ByzPy's decentralised nodes: message delivery, topology checks, failing handlers, and nodes that leave."""
 
 from __future__ import annotations
 
@@ -21,65 +21,65 @@ from byzflow_compat.byzpy.decentralized import DecentralizedCluster, Decentraliz
 from byzflow_compat.byzpy.steps import MessageTriggerOp
 from tests.ports import free_port
 
-WHERE = [InProcessContext, ProcessContext]
+CONTEXT_CLASSES = [InProcessContext, ProcessContext]
 
 
-async def cluster_of(count: int, graph: Any = "full", context: Any = InProcessContext) -> DecentralizedCluster:
+async def make_cluster(count: int, graph: Any = "full", context: Any = InProcessContext) -> DecentralizedCluster:
     cluster = DecentralizedCluster(graph)
     for k in range(count):
         await cluster.add_node(k, NodeApplication(name=f"node{k}"), context=context())
     return cluster
 
 
-async def until(condition: Any, seconds: float = 300) -> None:
+async def wait_until(condition: Any, seconds: float = 300) -> None:
     """Wait for what other nodes do; a test fails if it never comes."""
     async with asyncio.timeout(seconds):
         while True:
-            held = condition()
-            if await held if asyncio.iscoroutine(held) else held:
+            result = condition()
+            if await result if asyncio.iscoroutine(result) else result:
                 return
             await asyncio.sleep(0.005)
 
 
-def told(node: DecentralizedNode, name: str, value: Any) -> Any:
-    """Let a pipeline tell what value() is where the node runs; a function that asks it."""
+def register_state_reader(node: DecentralizedNode, name: str, value: Any) -> Any:
+    """Register a pipeline that calls `value()` in the node's process, and return a function that runs it."""
     graph = make_single_operator_graph(node_name="value", operator=value, input_keys=())
     node.application.register_pipeline(name, graph)
 
-    async def ask() -> Any:
+    async def read_state() -> Any:
         return (await node.execute_pipeline(name))["value"]
 
-    return ask
+    return read_state
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("where", WHERE)
-def test_every_message_arrives_once_and_in_order(where: Any) -> None:
+@pytest.mark.parametrize("context_class", CONTEXT_CLASSES)
+def test_every_message_arrives_once_and_in_order(context_class: Any) -> None:
 
     async def main() -> None:
-        cluster = await cluster_of(3, "full", where)
-        got: list[Any] = []
-        cluster[2].register_message_handler("number", lambda sender, payload: got.append((sender, payload)))
-        ask = told(cluster[2], "got", lambda: list(got))
+        cluster = await make_cluster(3, "full", context_class)
+        received: list[Any] = []
+        cluster[2].register_message_handler("number", lambda sender, payload: received.append((sender, payload)))
+        read_state = register_state_reader(cluster[2], "received", lambda: list(received))
         async with cluster:
             await asyncio.gather(
                 *(cluster[a].send_message(b, "number", k) for k in range(200) for a, b in ((0, 2), (1, 2)))
             )
 
-            async def complete() -> bool:
-                return len(await ask()) >= 400
+            async def has_all_messages() -> bool:
+                return len(await read_state()) >= 400
 
-            await until(complete)
-            found = await ask()
+            await wait_until(has_all_messages)
+            messages = await read_state()
         for sender in (0, 1):
-            assert [k for who, k in found if who == sender] == list(range(200))
+            assert [k for source, k in messages if source == sender] == list(range(200))
 
     asyncio.run(main())
 
 
 def test_a_message_is_either_handled_or_waited_for_and_only_once() -> None:
     async def main() -> None:
-        cluster = await cluster_of(2)
+        cluster = await make_cluster(2)
         handled: list[Any] = []
         cluster[1].register_message_handler("handled", lambda sender, payload: handled.append(payload))
         async with cluster:
@@ -100,36 +100,36 @@ def test_a_message_is_either_handled_or_waited_for_and_only_once() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("where", WHERE)
-def test_a_handler_that_raises_is_reported_and_the_node_goes_on(where: Any) -> None:
+@pytest.mark.parametrize("context_class", CONTEXT_CLASSES)
+def test_a_handler_that_raises_is_reported_and_the_node_goes_on(context_class: Any) -> None:
 
     async def main() -> None:
-        cluster = await cluster_of(2, "full", where)
-        me, got = cluster[1], []
+        cluster = await make_cluster(2, "full", context_class)
+        node, received = cluster[1], []
 
-        async def fragile(sender: Any, payload: Any) -> None:
+        async def record_or_raise(sender: Any, payload: Any) -> None:
             if payload == 1:
                 raise ValueError("one is\ntoo few")
-            got.append(payload)
+            received.append(payload)
 
-        me.register_message_handler("count", fragile)
-        ask = told(me, "state", lambda: (list(got), list(me.errors)))
+        node.register_message_handler("count", record_or_raise)
+        read_state = register_state_reader(node, "state", lambda: (list(received), list(node.errors)))
         async with cluster:
             for k in (1, 2, 3):
                 await cluster[0].send_message(1, "count", k)
 
-            async def counted() -> bool:
-                return len((await ask())[0]) == 2
+            async def has_two_payloads() -> bool:
+                return len((await read_state())[0]) == 2
 
-            await until(counted)
-            assert await ask() == ([2, 3], ["count from 0: ValueError: one is too few"])
+            await wait_until(has_two_payloads)
+            assert await read_state() == ([2, 3], ["count from 0: ValueError: one is too few"])
 
     asyncio.run(main())
 
 
 def test_edges_are_checked_at_both_ends() -> None:
     async def main() -> None:
-        cluster = await cluster_of(4, "ring")
+        cluster = await make_cluster(4, "ring")
         async with cluster:
             node = cluster[0]
             assert node.get_neighbors() == node.get_in_neighbors() == [1, 3]
@@ -153,14 +153,14 @@ def test_edges_are_checked_at_both_ends() -> None:
 
 def test_direct_broadcast_and_multicast() -> None:
     async def main() -> None:
-        cluster = await cluster_of(4)
+        cluster = await make_cluster(4)
         for k in (1, 2, 3):
             node = cluster[k]
 
-            async def answer(sender: Any, payload: Any, node: DecentralizedNode = node) -> None:
+            async def send_answer(sender: Any, payload: Any, node: DecentralizedNode = node) -> None:
                 await node.send_message(sender, "answer", (node.node_id, payload))
 
-            node.register_message_handler("question", answer)
+            node.register_message_handler("question", send_answer)
         async with cluster:
             asker = cluster[0]
             await asker.send_message(1, "question", "a")
@@ -181,17 +181,17 @@ def test_direct_broadcast_and_multicast() -> None:
     asyncio.run(main())
 
 
-def sum_pipeline() -> ComputationGraph:
-    both = {"a": GraphInput.from_message("left"), "b": GraphInput.from_message("right", field="value")}
-    return ComputationGraph([GraphNode("sum", lambda a, b: a + b, both)])
+def make_sum_pipeline() -> ComputationGraph:
+    inputs = {"a": GraphInput.from_message("left"), "b": GraphInput.from_message("right", field="value")}
+    return ComputationGraph([GraphNode("sum", lambda a, b: a + b, inputs)])
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("where", WHERE)
-def test_a_graph_runs_when_its_messages_have_come(where: Any) -> None:
+@pytest.mark.parametrize("context_class", CONTEXT_CLASSES)
+def test_a_graph_runs_when_its_messages_have_come(context_class: Any) -> None:
     async def main() -> None:
-        cluster = await cluster_of(3, "full", where)
-        cluster[2].application.register_pipeline("sum", sum_pipeline())
+        cluster = await make_cluster(3, "full", context_class)
+        cluster[2].application.register_pipeline("sum", make_sum_pipeline())
         async with cluster:
             running = asyncio.create_task(cluster[2].execute_pipeline("sum"))
             await cluster[0].send_message(2, "left", torch.ones(2))
@@ -204,9 +204,9 @@ def test_a_graph_runs_when_its_messages_have_come(where: Any) -> None:
 def test_fifty_pipelines_at_once_each_with_its_own_messages() -> None:
 
     async def main() -> None:
-        cluster = await cluster_of(2)
+        cluster = await make_cluster(2)
         app = cluster[1].application
-        app.register_pipeline("sum", sum_pipeline())
+        app.register_pipeline("sum", make_sum_pipeline())
         app.register_pipeline(
             "double", make_single_operator_graph(node_name="out", operator=lambda x: 2 * x, input_keys=("x",))
         )
@@ -216,8 +216,8 @@ def test_fifty_pipelines_at_once_each_with_its_own_messages() -> None:
             for k in range(50):
                 await cluster[0].send_message(1, "left", k)
                 await cluster[0].send_message(1, "right", {"value": 100 * k})
-            assert [each["out"] for each in await asyncio.gather(*doubles)] == [2 * k for k in range(50)]
-            assert sum(each["sum"] for each in await asyncio.gather(*sums)) == 101 * sum(range(50))
+            assert [outputs["out"] for outputs in await asyncio.gather(*doubles)] == [2 * k for k in range(50)]
+            assert sum(outputs["sum"] for outputs in await asyncio.gather(*sums)) == 101 * sum(range(50))
             with pytest.raises(GraphError, match=r"no pipeline 'summ'; did you mean sum\?"):
                 await cluster[1].execute_pipeline("summ")
 
@@ -226,62 +226,66 @@ def test_fifty_pipelines_at_once_each_with_its_own_messages() -> None:
 
 def test_a_pipeline_may_run_whenever_its_messages_come() -> None:
     async def main() -> None:
-        cluster = await cluster_of(2)
+        cluster = await make_cluster(2)
         node, sums = cluster[1], []
-        node.application.register_pipeline("sum", sum_pipeline())
+        node.application.register_pipeline("sum", make_sum_pipeline())
         node.application.register_pipeline("tick", ComputationGraph([GraphNode("t", MessageTriggerOp("tick"))]))
 
-        async def again() -> None:
+        async def sum_on_each_tick() -> None:
             while True:
                 await node.execute_pipeline("tick")
                 sums.append((await node.execute_pipeline("sum"))["sum"])
 
         async with cluster:
-            task = await node.start_autonomous_task(again(), "again")
+            task = await node.start_autonomous_task(sum_on_each_tick(), "again")
             with pytest.raises(FederationError, match="has a task 'again' already"):
                 await node.start_autonomous_task(asyncio.sleep(0), "again")
             for k in range(3):
                 await cluster[0].send_message(1, "left", k)
                 await cluster[0].send_message(1, "right", {"value": 10 * k})
                 await cluster[0].send_message(1, "tick", None)
-            await until(lambda: len(sums) == 3)
+            await wait_until(lambda: len(sums) == 3)
         assert sums == [0, 11, 22]
         assert task.cancelled()
 
     asyncio.run(main())
 
 
-class Average:
+class GossipAverager:
     """A program that needs no coordinator: values go round, and each node keeps the mean of what it has heard."""
 
     def __init__(self, node: DecentralizedNode, rounds: int) -> None:
         self.node, self.rounds = node, rounds
 
-    async def run(self, value: float) -> float:
+    async def average_value(self, value: float) -> float:
         for t in range(self.rounds):
             unreached = await self.node.broadcast_message(f"value {t}", value)
-            heard = [value]
+            values = [value]
             for _ in set(self.node.get_in_neighbors()) - set(unreached):
                 try:
-                    heard.append(await self.node.wait_for_message(f"value {t}", 0.3))
+                    values.append(await self.node.wait_for_message(f"value {t}", 0.3))
                 except MessageTimeout:
                     continue
-            value = sum(heard) / len(heard)
+            value = sum(values) / len(values)
         return value
 
 
 def test_any_node_may_stop_and_the_others_finish() -> None:
     async def main() -> None:
-        for gone in range(4):
-            cluster = await cluster_of(4)
+        for removed_id in range(4):
+            cluster = await make_cluster(4)
             async with cluster:
-                programs = {k: asyncio.create_task(Average(cluster[k], 6).run(10.0 * k)) for k in range(4) if k != gone}
-                await cluster.remove_node(gone)
+                programs = {
+                    k: asyncio.create_task(GossipAverager(cluster[k], 6).average_value(10.0 * k))
+                    for k in range(4)
+                    if k != removed_id
+                }
+                await cluster.remove_node(removed_id)
                 values = await asyncio.gather(*programs.values())
-            expected = [10.0 * k for k in range(4) if k != gone]
+            expected = [10.0 * k for k in range(4) if k != removed_id]
             assert values == pytest.approx([sum(expected) / 3] * 3, abs=10.0)
             assert max(values) - min(values) < 1e-6
-            assert list(cluster.nodes) == [k for k in range(4) if k != gone]
+            assert list(cluster.nodes) == [k for k in range(4) if k != removed_id]
 
     asyncio.run(main())
 
@@ -289,26 +293,26 @@ def test_any_node_may_stop_and_the_others_finish() -> None:
 @pytest.mark.slow
 def test_a_process_context_runs_handlers_and_pipelines_in_its_process() -> None:
     async def main() -> None:
-        cluster = await cluster_of(2, "full", ProcessContext)
-        made: dict[str, Any] = {}
+        cluster = await make_cluster(2, "full", ProcessContext)
+        state: dict[str, Any] = {}
 
-        async def begin(node: DecentralizedNode) -> None:
-            made["pid"] = os.getpid()
-            node.register_message_handler("hello", lambda sender, payload: made.update(hello=payload))
+        async def register_handler_and_send_pid(node: DecentralizedNode) -> None:
+            state["pid"] = os.getpid()
+            node.register_message_handler("hello", lambda sender, payload: state.update(hello=payload))
             await node.start_autonomous_task(node.send_message(0, "pid", os.getpid()))
 
-        cluster[1]._init_callback = begin
-        ask = told(cluster[1], "made", lambda: made)
+        cluster[1]._init_callback = register_handler_and_send_pid
+        read_state = register_state_reader(cluster[1], "state", lambda: state)
         async with cluster:
             pid = await cluster[0].wait_for_message("pid", 300)
             assert pid != os.getpid()
             await cluster[0].send_message(1, "hello", torch.ones(2))
 
-            async def greeted() -> bool:
-                return "hello" in await ask()
+            async def has_hello() -> bool:
+                return "hello" in await read_state()
 
-            await until(greeted)
-            assert (await ask())["pid"] == pid
+            await wait_until(has_hello)
+            assert (await read_state())["pid"] == pid
             with pytest.raises(FederationError, match="register handlers before it starts"):
                 cluster[1].register_message_handler("late", print)
 
@@ -317,15 +321,15 @@ def test_a_process_context_runs_handlers_and_pipelines_in_its_process() -> None:
 
 def test_a_handler_may_end_its_own_node() -> None:
     async def main() -> None:
-        cluster = await cluster_of(2)
+        cluster = await make_cluster(2)
 
-        async def leave(sender: Any, payload: Any) -> None:
+        async def shut_down_node(sender: Any, payload: Any) -> None:
             await cluster[1].shutdown()
 
-        cluster[1].register_message_handler("leave", leave)
+        cluster[1].register_message_handler("leave", shut_down_node)
         async with cluster:
             await cluster[0].send_message(1, "leave", None)
-            await until(lambda: not cluster[1]._running)
+            await wait_until(lambda: not cluster[1]._running)
             assert list(await cluster[0].broadcast_message("hello", 1)) == [1]
 
     asyncio.run(main())
@@ -333,7 +337,7 @@ def test_a_handler_may_end_its_own_node() -> None:
 
 def test_two_clusters_know_nothing_of_each_other() -> None:
     async def main() -> None:
-        first, second = await cluster_of(2), await cluster_of(2)
+        first, second = await make_cluster(2), await make_cluster(2)
         async with first, second:
             await first[0].send_message(1, "x", "first")
             await second[0].send_message(1, "x", "second")
@@ -345,7 +349,7 @@ def test_two_clusters_know_nothing_of_each_other() -> None:
 
 def test_invalid_use_of_nodes_raises() -> None:
     async def main() -> None:
-        cluster = await cluster_of(2)
+        cluster = await make_cluster(2)
         with pytest.raises(FederationError, match="there is a node 0 already"):
             await cluster.add_node(0)
         with pytest.raises(FederationError, match="unknown node 7; there are 0, 1"):
@@ -359,7 +363,7 @@ def test_invalid_use_of_nodes_raises() -> None:
         with pytest.raises(FederationError, match="needs an id"):
             DecentralizedNode(node_id="")
         with pytest.raises(SpecError, match="2 to 10000 nodes, got 1"):
-            await (await cluster_of(1)).start_all()
+            await (await make_cluster(1)).start_all()
 
     asyncio.run(main())
 
@@ -368,9 +372,9 @@ def test_a_node_without_a_network_runs_pipelines() -> None:
     async def main() -> None:
         node = DecentralizedNode(node_id="alone")
         node.register_message_handler("hello", print)
-        ask = told(node, "two", lambda: 2)
+        read_state = register_state_reader(node, "two", lambda: 2)
         await node.start()
-        assert await ask() == 2
+        assert await read_state() == 2
         assert await node.broadcast_message("hello", 1) == {}
         with pytest.raises(FederationError, match="add it to a DecentralizedCluster"):
             await node.send_message("other", "hello", 1)
@@ -394,7 +398,7 @@ def test_the_router_alone() -> None:
         MessageRouter(node_id="z", topology=graph)
 
 
-def meshed(names: str, **settings: Any) -> list[DecentralizedNode]:
+def make_tcp_mesh_nodes(names: str, **settings: Any) -> list[DecentralizedNode]:
     """Nodes that are each at an address of its own."""
     peers = {}
     for name in names:
@@ -415,19 +419,21 @@ def test_the_same_node_over_tcp() -> None:
     """The same program on one host and on several: only the context is another."""
 
     async def main() -> None:
-        a, b, c = nodes = meshed("abc")
-        got: list[Any] = []
-        c.register_message_handler("number", lambda sender, value: got.append((sender, value)))
+        a, b, c = nodes = make_tcp_mesh_nodes("abc")
+        received: list[Any] = []
+        c.register_message_handler("number", lambda sender, value: received.append((sender, value)))
         await asyncio.gather(*(node.start() for node in nodes))
         assert a.context.get_connected_peers() == ["b", "c"]  # type: ignore[attr-defined]
-        values = await asyncio.gather(*(Average(node, 6).run(10.0 * k) for k, node in enumerate(nodes)))
+        values = await asyncio.gather(
+            *(GossipAverager(node, 6).average_value(10.0 * k) for k, node in enumerate(nodes))
+        )
         assert values == pytest.approx([10.0] * 3)
         await asyncio.gather(*(a.send_message("c", "number", k) for k in range(200)))
         await b.send_message("c", "number", torch.ones(3))
-        await until(lambda: len(got) == 201)
-        assert [value for sender, value in got if sender == "a"] == list(range(200))
+        await wait_until(lambda: len(received) == 201)
+        assert [value for sender, value in received if sender == "a"] == list(range(200))
         await c.shutdown()
-        await until(lambda: a.context.get_connected_peers() == ["b"])  # type: ignore[attr-defined]
+        await wait_until(lambda: a.context.get_connected_peers() == ["b"])  # type: ignore[attr-defined]
         assert list(await a.broadcast_message("number", 1)) == ["c"]
         await asyncio.gather(*(node.shutdown() for node in nodes))
 
@@ -438,18 +444,18 @@ def test_tcp_payloads_are_copied_when_sent() -> None:
     """And what cannot cross is its author's error, and costs no link."""
 
     async def main() -> None:
-        a, b = meshed("ab", numbers=100)
+        a, b = make_tcp_mesh_nodes("ab", numbers=100)
         await asyncio.gather(a.start(), b.start())
         weights = {name: torch.zeros(2, 3) for name in ("first", "second", "third")}
         await a.send_message("b", "weights", weights)
-        for each in weights.values():
-            each += 1
-        for wrong in (torch.zeros(1000), {1, 2}, torch.zeros((1,) * 9)):
+        for tensor in weights.values():
+            tensor += 1
+        for invalid_payload in (torch.zeros(1000), {1, 2}, torch.zeros((1,) * 9)):
             with pytest.raises(WireError):
-                await a.send_message("b", "weights", wrong)
+                await a.send_message("b", "weights", invalid_payload)
         await a.send_message("b", "weights", "last")
         sent = await b.wait_for_message("weights", 300)
-        assert all(torch.equal(each, torch.zeros(2, 3)) for each in sent.values())
+        assert all(torch.equal(tensor, torch.zeros(2, 3)) for tensor in sent.values())
         assert await b.wait_for_message("weights", 300) == "last"
         await asyncio.gather(a.shutdown(), b.shutdown())
 
@@ -461,7 +467,7 @@ def test_queued_messages_are_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(contexts, "SEND_TIMEOUT_S", 0.3)
 
     async def main() -> None:
-        a, b = meshed("ab", numbers=1_000_000)
+        a, b = make_tcp_mesh_nodes("ab", numbers=1_000_000)
         await asyncio.gather(a.start(), b.start())
         for connection in (line for node in (a, b) for line in node.context.network.lines.values()):
             for option in (socket.SO_SNDBUF, socket.SO_RCVBUF):  # else the system may let them grow to 32 MB
@@ -470,8 +476,8 @@ def test_queued_messages_are_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -
         while not (unsent := await a.broadcast_message("weights", large)):
             sent += 1
         assert isinstance(unsent["b"], MailboxFull)
-        most = b.context.network.most  # type: ignore[union-attr]
-        assert sent * large.nbytes < 4 * most  # here, there, and in the sockets between
+        max_bytes = b.context.network.most  # type: ignore[union-attr]
+        assert sent * large.nbytes < 4 * max_bytes  # here, there, and in the sockets between
         for _ in range(sent):
             assert len(await b.wait_for_message("weights", 300)) == 1_000_000
         await asyncio.gather(a.shutdown(), b.shutdown())

@@ -26,19 +26,19 @@ def test_an_attacker_that_the_file_does_not_withstand(method, workers, warnings)
 
 def test_restarts_of_red(caplog):
     @ray.remote(num_gpus=1)
-    class Plain(FederatedNode):
+    class PlainNode(FederatedNode):
         pass
 
     @ray.remote(max_restarts=37)
-    class Resilient(Plain):
+    class RestartingNode(PlainNode):
         pass
 
-    VirtualNode(Plain, "a").build()
+    VirtualNode(PlainNode, "a").build()
     assert not caplog.text
     assert ray.remote(max_restarts=3)(dict) is dict
     _warn_once.cache_clear()
     for id in "ab":
-        VirtualNode(Resilient, id).build()
+        VirtualNode(RestartingNode, id).build()
     assert caplog.text.count("max_restarts=37 has no effect") == 1
 
 

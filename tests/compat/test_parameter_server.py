@@ -1,8 +1,9 @@
-"""The parameter server: every rule on every pool, rows by node, and faults that cost only their node."""
+"""ByzPy's parameter server: aggregators on worker pools, the order of gradients, stragglers and failing nodes."""
 
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 from collections.abc import Sequence
 from typing import Any
@@ -39,7 +40,7 @@ RULES = [
 GRADIENTS = [[1.0, 2.0, 3.0], [1.1, 2.1, 2.9], [0.9, 1.8, 3.1], [1.0, 2.2, 3.0], [1.2, 2.0, 2.8], [30.0, -9.0, 0.0]]
 
 
-async def one_round(rule: str, pool: ActorPool | None, dtype: torch.dtype) -> Tensor:
+async def run_one_round(rule: str, pool: ActorPool | None, dtype: torch.dtype) -> Tensor:
     f = None if rule == "mean" else 1
     async with ParameterServer([Fixed(g, dtype) for g in GRADIENTS], (), rule, f=f, actor_pool=pool) as server:
         return await server.round()
@@ -54,7 +55,7 @@ def test_every_rule_gives_a_tensor_on_every_pool(kind: str, workers: int) -> Non
         pool = ActorPool(ActorPoolConfig(kind, workers)) if workers else None
         for rule in RULES:
             for dtype in (torch.float32, torch.float64):
-                value = await one_round(rule, pool, dtype)
+                value = await run_one_round(rule, pool, dtype)
                 expected = byzflow.aggregate(rule, torch.tensor(GRADIENTS, dtype=dtype), f=1)
                 assert type(value) is Tensor, rule
                 assert (value.dtype, value.device.type, value.shape) == (dtype, "cpu", (3,)), rule
@@ -70,31 +71,23 @@ def test_the_pool_computes_the_rule() -> None:
     async def main() -> None:
         async with ActorPool(ActorPoolConfig("process:", 1)) as pool:
             nodes = [Fixed(g) for g in GRADIENTS]
-            async with ParameterServer(nodes, (), Where(), actor_pool=pool) as server:
-                there = await server.round()
-        async with ParameterServer(nodes, (), Where()) as server:
-            here = await server.round()
-        assert int(here[0]) == os_pid() != int(there[0])
+            async with ParameterServer(nodes, (), PidAggregator(), actor_pool=pool) as server:
+                pool_result = await server.round()
+        async with ParameterServer(nodes, (), PidAggregator()) as server:
+            local_result = await server.round()
+        assert int(local_result[0]) == os.getpid() != int(pool_result[0])
 
     asyncio.run(main())
 
 
-def os_pid() -> int:
-    import os
-
-    return os.getpid()
-
-
-class Where(Aggregator):
+class PidAggregator(Aggregator):
     """Says in which process it runs."""
 
     def aggregate(self, rows: Sequence[Any]) -> Any:
-        import os
-
         return torch.full_like(rows[0], float(os.getpid()))
 
 
-class First(Aggregator):
+class FirstRowAggregator(Aggregator):
     """Takes the first row."""
 
     def aggregate(self, rows: Sequence[Any]) -> Any:
@@ -107,20 +100,26 @@ def test_rows_are_ordered_by_node_whoever_is_first(order: list[int]) -> None:
 
     async def main() -> None:
         nodes = [Fixed([float(k)], delay=0.02 * order[k]) for k in range(4)]
-        async with ParameterServer(nodes, (), First()) as server:
+        async with ParameterServer(nodes, (), FirstRowAggregator()) as server:
             assert (await server.round()).item() == 0.0
 
     asyncio.run(main())
 
 
-class Failing(Fixed):
+class FailingNode(Fixed):
     async def honest_gradient_for_next_batch(self) -> Tensor:  # type: ignore[override]
         raise ValueError("no data\nto be found")
 
 
 def test_an_exception_and_a_wrong_length_cost_only_their_node() -> None:
     async def main() -> None:
-        nodes = [Fixed([1.0, 1.0]), Fixed([2.0, 2.0]), Fixed([3.0, 3.0]), Failing([0.0, 0.0]), Fixed([1.0, 2.0, 3.0])]
+        nodes = [
+            Fixed([1.0, 1.0]),
+            Fixed([2.0, 2.0]),
+            Fixed([3.0, 3.0]),
+            FailingNode([0.0, 0.0]),
+            Fixed([1.0, 2.0, 3.0]),
+        ]
         nodes[4].x = torch.zeros(2)
         async with ParameterServer(nodes, (), "median", f=2, reports=Reports(compare_digests=False)) as server:
             assert torch.equal(await server.round(), torch.tensor([1.0, 1.0]))  # of 1, 2, 3 and two votes for no change
@@ -132,42 +131,42 @@ def test_an_exception_and_a_wrong_length_cost_only_their_node() -> None:
     asyncio.run(main())
 
 
-class Held(Fixed):
+class StragglerNode(Fixed):
     """Answers its first round when it is let go."""
 
     def __init__(self, gradient: Sequence[float]) -> None:
         super().__init__(gradient)
-        self.go, self.answered = asyncio.Event(), False
+        self.may_answer, self.answered = asyncio.Event(), False
 
     async def honest_gradient_for_next_batch(self) -> Tensor:  # type: ignore[override]
         self.asked += 1
-        await self.go.wait()
+        await self.may_answer.wait()
         self.answered = True
         return self.gradient
 
 
 def test_a_straggler_does_not_make_the_round_long_and_catches_up() -> None:
     async def main() -> None:
-        late = Held([9.0])
-        nodes = [Fixed([1.0]), Fixed([2.0]), Fixed([3.0]), late]
+        straggler = StragglerNode([9.0])
+        nodes = [Fixed([1.0]), Fixed([2.0]), Fixed([3.0]), straggler]
         server = ParameterServer(nodes, (), "median", rounds=Rounds(quorum=3, deadline=0.15))
         for _ in range(4):
             assert (await server.round()).item() == 2.0
             assert server.report.missing == (3,)
             assert list(server.report.digests.values()) == [(0, 1, 2)]
-        late.go.set()
-        while not late.answered:
+        straggler.may_answer.set()
+        while not straggler.answered:
             await asyncio.sleep(0)
         assert (await server.round()).item() == 2.5
         assert server.report.missing == ()
         assert list(server.report.digests.values()) == [(0, 1, 2, 3)]  # it took all the steps that it had missed
-        assert late.asked == 2  # and was not asked for gradients that would come too late
+        assert straggler.asked == 2  # and was not asked for gradients that would come too late
         await server.shutdown()
 
     asyncio.run(main())
 
 
-class Asleep(Fixed):
+class HangingNode(Fixed):
     """Does not answer before the end; on its worker it is what a frozen machine is here."""
 
     end = threading.Event()
@@ -179,42 +178,46 @@ class Asleep(Fixed):
 
 def test_a_silent_worker_is_left_out_round_after_round() -> None:
     """No round skips its step because of it."""
-    Asleep.end.clear()
+    HangingNode.end.clear()
 
     async def main() -> None:
         nodes = [await HonestNodeActor.spawn(Fixed, [float(k)], backend="thread") for k in range(4)]
-        silent = await HonestNodeActor.spawn(Asleep, [9.0], backend="thread")
+        silent = await HonestNodeActor.spawn(HangingNode, [9.0], backend="thread")
         server = ParameterServer([*nodes, silent], (), "median", f=1, rounds=Rounds(deadline=0.1))
         for number in range(20):  # more than a worker may be behind
             assert (await server.round()).item() == 1.5
             assert server.report.missing == (4,), number
-        Asleep.end.set()
+        HangingNode.end.set()
         await server.shutdown()
 
     asyncio.run(main())
 
 
 def test_models_are_equal_after_each_round_and_at_the_start() -> None:
-    def node(seed: int, k: int) -> LearnerNode:
+    def make_learner_node(seed: int, k: int) -> LearnerNode:
         torch.manual_seed(seed)
         x = torch.randn(20, 4, generator=torch.Generator().manual_seed(k))
         return LearnerNode(nn.Linear(4, 2), (x, (x[:, 0] > 0).long()), lr=0.3, momentum=0.9, batch_size=5, seed=k)
 
     async def main() -> None:
-        model = node(1, 99)
-        async with ParameterServer([node(1, k) for k in range(4)], (), "median", model=model) as server:
+        model = make_learner_node(1, 99)
+        async with ParameterServer([make_learner_node(1, k) for k in range(4)], (), "median", model=model) as server:
             for _ in range(3):
                 await server.round()
                 (digest,) = server.report.digests
                 assert digest == model.digest()  # the same step, momentum and all, at the server and its workers
         with pytest.raises(FederationError, match=r"begin with 2 different models \(0, 1 \| 2\)"):
-            await ParameterServer([node(1, 0), node(1, 1), node(2, 2)], begin="check").round()
-        strangers = [node(1, 0), node(2, 1)]
-        async with ParameterServer(strangers) as server:
+            await ParameterServer(
+                [make_learner_node(1, 0), make_learner_node(1, 1), make_learner_node(2, 2)], begin="check"
+            ).round()
+        unequal_nodes = [make_learner_node(1, 0), make_learner_node(2, 1)]
+        async with ParameterServer(unequal_nodes) as server:
             await server.round()
             assert len(server.report.digests) == 1
         with pytest.raises(FederationError, match=r"0, 1 \| the server"):
-            await ParameterServer([node(1, 0), node(1, 1)], model=node(2, 2), begin="check").round()
+            await ParameterServer(
+                [make_learner_node(1, 0), make_learner_node(1, 1)], model=make_learner_node(2, 2), begin="check"
+            ).round()
 
     asyncio.run(main())
 
@@ -222,17 +225,17 @@ def test_models_are_equal_after_each_round_and_at_the_start() -> None:
 @pytest.mark.parametrize("update", [False, True])
 def test_byzantine_nodes_see_the_honest_rows_and_are_updated_on_request(update: bool) -> None:
     async def main() -> None:
-        liar = Shouting()
+        attacker = Shouting()
         async with ParameterServer(
-            [Fixed([1.0]), Fixed([2.0]), Fixed([3.0])], [liar], "median", None, update
+            [Fixed([1.0]), Fixed([2.0]), Fixed([3.0])], [attacker], "median", None, update
         ) as server:
             assert (await server.round()).item() == 1.5  # of -200, 1, 2, 3
-        assert len(liar.given) == update
+        assert len(attacker.given) == update
 
     asyncio.run(main())
 
 
-class Mine(Aggregator):
+class OrderStatisticAggregator(Aggregator):
     name = "mine"
 
     def __init__(self, f: int) -> None:
@@ -242,21 +245,23 @@ class Mine(Aggregator):
         return sorted(rows, key=float)[self.f]
 
 
-class Doubled(PreAggregator):
+class DoublingPreAggregator(PreAggregator):
     def pre_aggregate(self, rows: Sequence[Any]) -> Any:
         return [2 * row for row in rows]
 
 
 def test_rules_and_steps_of_ones_own() -> None:
     async def main() -> None:
-        nodes = [Fixed([1.0]), Fixed([2.0]), Fixed([3.0]), Failing([0.0])]
-        odd = Fixed([0.0])
-        odd.gradient = torch.zeros(5)
-        async with ParameterServer([*nodes, odd], [AttackNode("huge")], Mine(2), f=2) as server:
+        nodes = [Fixed([1.0]), Fixed([2.0]), Fixed([3.0]), FailingNode([0.0])]
+        wrong_length_node = Fixed([0.0])
+        wrong_length_node.gradient = torch.zeros(5)
+        async with ParameterServer(
+            [*nodes, wrong_length_node], [AttackNode("huge")], OrderStatisticAggregator(2), f=2
+        ) as server:
             assert (await server.round()).item() == 1.0  # of 1, 2, 3 and two votes for no change
-        async with ParameterServer(nodes, (), "median", Doubled(), f=1) as server:
+        async with ParameterServer(nodes, (), "median", DoublingPreAggregator(), f=1) as server:
             assert (await server.round()).item() == 4.0
-        async with ParameterServer(nodes, (), "median", ["nnm(f=0)", Doubled()], f=1) as server:
+        async with ParameterServer(nodes, (), "median", ["nnm(f=0)", DoublingPreAggregator()], f=1) as server:
             assert (await server.round()).item() == 4.0
         with pytest.raises(SpecError, match="subclass Aggregator"):
             ParameterServer(nodes, (), max)  # type: ignore[arg-type]
@@ -270,8 +275,8 @@ def test_nodes_on_workers(backend: str) -> None:
     async def main() -> None:
         honest = [await HonestNodeActor.spawn(Fixed, backend=backend, args=([float(k)],)) for k in (1, 2)]
         honest.append(await HonestNodeActor.spawn(Fixed, [3.0], backend=backend, kwargs={"delay": 0.01}))
-        liar = await ByzantineNodeActor.spawn(AttackNode, "sign_flip(scale=100)", backend=backend)
-        server = ParameterServer(honest, [liar], "median")
+        attacker = await ByzantineNodeActor.spawn(AttackNode, "sign_flip(scale=100)", backend=backend)
+        server = ParameterServer(honest, [attacker], "median")
         assert (await server.round()).item() == 1.5
         assert (await honest[0].get_parameters()).item() == -1.5
         await server.shutdown()
@@ -282,7 +287,7 @@ def test_nodes_on_workers(backend: str) -> None:
 
 def test_no_step_is_an_error_and_the_next_round_may_be_better() -> None:
     async def main() -> None:
-        nodes: list[Any] = [Failing([1.0]) for _ in range(3)]
+        nodes: list[Any] = [FailingNode([1.0]) for _ in range(3)]
         server = ParameterServer(nodes, (), "krum", f=0)
         with pytest.raises(FederationError, match="all 3 honest nodes failed alike in the first round: ValueError"):
             await server.round()
@@ -290,7 +295,7 @@ def test_no_step_is_an_error_and_the_next_round_may_be_better() -> None:
             node.__class__ = Fixed
         assert (await server.round()).item() == 1.0
         for node in nodes:
-            node.__class__ = Failing
+            node.__class__ = FailingNode
         with pytest.raises(FederationError, match="round 3 made no step: no vector of this round"):
             await server.round()
         await server.shutdown()
@@ -325,14 +330,16 @@ def test_two_servers_side_by_side() -> None:
 def test_poisoned_nodes_take_part_in_training() -> None:
     async def main() -> None:
         poisoned = Fixed([7.0])
-        async with ParameterServer([Fixed([1.0]), Fixed([1.0])], [PoisonedNode(Steady([7.0]))], "mean") as server:
+        async with ParameterServer(
+            [Fixed([1.0]), Fixed([1.0])], [PoisonedNode(SynchronousNode([7.0]))], "mean"
+        ) as server:
             assert (await server.round()).item() == pytest.approx(3.0)
         assert poisoned.asked == 0
 
     asyncio.run(main())
 
 
-class Steady(Fixed):
+class SynchronousNode(Fixed):
     def honest_gradient_for_next_batch(self) -> Tensor:  # type: ignore[override]
         return self.gradient
 
@@ -345,14 +352,14 @@ def test_training_with_a_bar() -> None:
     async def main() -> None:
         screen = Console(file=StringIO(), force_terminal=True, width=100)
         async with ParameterServer([Fixed([1.0]), Fixed([1.0])]) as server:
-            asked: list[int] = []
+            calls: list[int] = []
 
-            def evaluate() -> dict[str, float]:
-                asked.append(1)
-                return {"accuracy": len(asked) / 10}
+            def report_accuracy() -> dict[str, float]:
+                calls.append(1)
+                return {"accuracy": len(calls) / 10}
 
-            told = await train_with_progress(server, 5, evaluate, 2, console=screen)
-            assert told == [(2, {"accuracy": 0.1}), (4, {"accuracy": 0.2}), (5, {"accuracy": 0.3})]
+            history = await train_with_progress(server, 5, report_accuracy, 2, console=screen)
+            assert history == [(2, {"accuracy": 0.1}), (4, {"accuracy": 0.2}), (5, {"accuracy": 0.3})]
             assert len(server.history) == 5
             assert await train_with_progress(server, 0) == []
             with pytest.raises(FederationError, match="eval_interval >= 1"):

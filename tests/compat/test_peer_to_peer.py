@@ -1,4 +1,4 @@
-"""Peer to peer: models really mix, by the rule that was chosen, and every attack can be used."""
+"""ByzPy's peer-to-peer training mixes models with the chosen aggregator, and withstands attacks."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from byzflow_compat.byzpy.runners import PeerToPeer
 from tests.federation.small import Valued
 from tests.tiers import weekly_except
 
-START = [0.0, 10.0, 20.0, 30.0]
+INITIAL_VALUES = [0.0, 10.0, 20.0, 30.0]
 
 
-async def mixed(rounds: int, nodes: list[Any], *arguments: Any, **settings: Any) -> list[float]:
+async def run_gossip(rounds: int, nodes: list[Any], *arguments: Any, **settings: Any) -> list[float]:
     async with PeerToPeer(nodes, *arguments, **{"begin": "own", **settings}) as p2p:
         for _ in range(rounds):
             await p2p.round()
@@ -32,30 +32,30 @@ async def mixed(rounds: int, nodes: list[Any], *arguments: Any, **settings: Any)
 
 @pytest.mark.parametrize("graph", ["ring", "full"])
 def test_values_reach_the_mean_under_the_mean(graph: str) -> None:
-    values = asyncio.run(mixed(30, [Valued(v) for v in START], (), graph, "mean"))
+    values = asyncio.run(run_gossip(30, [Valued(v) for v in INITIAL_VALUES], (), graph, "mean"))
     assert values == pytest.approx([15.0] * 4, abs=1e-3)
 
 
 def test_the_chosen_rule_is_called() -> None:
 
-    class Largest(Aggregator):
+    class MaxAggregator(Aggregator):
         def aggregate(self, rows: Sequence[Any]) -> Any:
             return torch.stack(list(rows)).amax(0)
 
-    assert asyncio.run(mixed(3, [Valued(v) for v in START], (), "ring", Largest())) == [30.0] * 4
-    assert asyncio.run(mixed(1, [Valued(v) for v in START], (), "full", "median")) == [15.0] * 4
+    assert asyncio.run(run_gossip(3, [Valued(v) for v in INITIAL_VALUES], (), "ring", MaxAggregator())) == [30.0] * 4
+    assert asyncio.run(run_gossip(1, [Valued(v) for v in INITIAL_VALUES], (), "full", "median")) == [15.0] * 4
 
 
 def test_the_step_size_is_the_one_that_is_given() -> None:
-    class Falling(Valued):
+    class UnitGradientNode(Valued):
         def half_step(self) -> Tensor:
             return self.x - self.lr
 
-    assert asyncio.run(mixed(1, [Falling(1.0), Falling(1.0)], lr=0.25)) == [0.75, 0.75]
-    assert asyncio.run(mixed(1, [Falling(1.0), Falling(1.0)])) == pytest.approx([0.95, 0.95])
+    assert asyncio.run(run_gossip(1, [UnitGradientNode(1.0), UnitGradientNode(1.0)], lr=0.25)) == [0.75, 0.75]
+    assert asyncio.run(run_gossip(1, [UnitGradientNode(1.0), UnitGradientNode(1.0)])) == pytest.approx([0.95, 0.95])
 
 
-def learner(k: int, flipped: bool = False, lr: float = 0.5) -> LearnerNode:
+def make_learner_node(k: int, flipped: bool = False, lr: float = 0.5) -> LearnerNode:
     torch.manual_seed(7)
     generator = torch.Generator().manual_seed(k)
     y = torch.arange(60) % 3
@@ -66,7 +66,7 @@ def learner(k: int, flipped: bool = False, lr: float = 0.5) -> LearnerNode:
     )
 
 
-class FlipsItsLabels(DistributedByzantineNode):
+class AttackerWithModel(DistributedByzantineNode):
     """Trains a model of its own on the wrong labels: a Byzantine node by its attack's flags alone."""
 
     def __init__(self, attack: Any, honest: LearnerNode) -> None:
@@ -77,25 +77,27 @@ class FlipsItsLabels(DistributedByzantineNode):
         return self.learner.next_batch()
 
 
-LIARS = {
+ATTACKER_FACTORIES = {
     "sign_flip": lambda: AttackNode("sign_flip"),
     "alie": lambda: AttackNode("alie(z=1.5)"),
     "ipm": lambda: AttackNode("ipm"),
-    "own sign_flip": lambda: AttackNode("sign_flip(knowledge=own)", learner(9)),
+    "own sign_flip": lambda: AttackNode("sign_flip(knowledge=own)", make_learner_node(9)),
     "inf": lambda: AttackNode("inf"),
     "gaussian": lambda: AttackNode("gaussian"),
     "mimic": lambda: AttackNode("mimic"),
-    "label_flip": lambda: PoisonedNode(learner(9, flipped=True)),
-    "gradient": lambda: FlipsItsLabels("sign_flip(f=1, knowledge=own)", learner(9)),
-    "distributed ipm": lambda: FlipsItsLabels("ipm(f=1)", learner(9)),
+    "label_flip": lambda: PoisonedNode(make_learner_node(9, flipped=True)),
+    "gradient": lambda: AttackerWithModel("sign_flip(f=1, knowledge=own)", make_learner_node(9)),
+    "distributed ipm": lambda: AttackerWithModel("ipm(f=1)", make_learner_node(9)),
 }
 
 
-@pytest.mark.parametrize("name", weekly_except(LIARS, list(LIARS)[:2]))
+@pytest.mark.parametrize("name", weekly_except(ATTACKER_FACTORIES, list(ATTACKER_FACTORIES)[:2]))
 def test_training_withstands_every_attack(name: str) -> None:
     async def main() -> None:
-        liar: ByzantineNode = LIARS[name]()
-        async with PeerToPeer([learner(k) for k in range(5)], [liar], "full", "trimmed_mean", "nnm", f=1) as p2p:
+        attacker: ByzantineNode = ATTACKER_FACTORIES[name]()
+        async with PeerToPeer(
+            [make_learner_node(k) for k in range(5)], [attacker], "full", "trimmed_mean", "nnm", f=1
+        ) as p2p:
             for _ in range(12):
                 report = await p2p.round()
             assert not report.errors
@@ -107,29 +109,29 @@ def test_training_withstands_every_attack(name: str) -> None:
 
 def test_a_gradient_attack_falsifies_its_half_step() -> None:
     """It sends its model after a step in the wrong direction, not a gradient in a model's place."""
-    honest, node = learner(9), FlipsItsLabels("sign_flip(f=1, knowledge=own)", learner(9))
+    honest, node = make_learner_node(9), AttackerWithModel("sign_flip(f=1, knowledge=own)", make_learner_node(9))
     before = honest.get_parameters()
-    lie = node.half_lie([before], 0, 1)
-    assert lie is not None
+    malicious_model = node.half_lie([before], 0, 1)
+    assert malicious_model is not None
     gradient = honest.honest_gradient_for_next_batch()
-    torch.testing.assert_close(lie, before + 0.5 * gradient)
+    torch.testing.assert_close(malicious_model, before + 0.5 * gradient)
     node.application.run_pipeline_sync("attack", {"base_grad": gradient})
     asyncio.run(node.shutdown_distributed())
 
 
 def test_nodes_on_workers_and_two_runs_side_by_side() -> None:
     async def main() -> None:
-        nodes = [await HonestNodeActor.spawn(Valued, v, backend="thread") for v in START]
+        nodes = [await HonestNodeActor.spawn(Valued, v, backend="thread") for v in INITIAL_VALUES]
         first = PeerToPeer(nodes, (), "ring", "mean", begin="own")
-        here = [Valued(100.0), Valued(200.0)]
-        second = PeerToPeer(here, (), "full", begin="own")
+        local_nodes = [Valued(100.0), Valued(200.0)]
+        second = PeerToPeer(local_nodes, (), "full", begin="own")
         for _ in range(20):
             await asyncio.gather(first.round(), second.round())
-        found = [float((await node.get_parameters())[0]) for node in nodes]
-        assert found == pytest.approx([15.0] * 4, abs=1e-2)
-        assert [float(node.x[0]) for node in here] == [150.0, 150.0]
+        values = [float((await node.get_parameters())[0]) for node in nodes]
+        assert values == pytest.approx([15.0] * 4, abs=1e-2)
+        assert [float(node.x[0]) for node in local_nodes] == [150.0, 150.0]
         await asyncio.gather(first.shutdown(), second.shutdown())
         with pytest.raises(FederationError, match="a ParameterServer"):
-            PeerToPeer(here, (), "star")
+            PeerToPeer(local_nodes, (), "star")
 
     asyncio.run(main())

@@ -1,4 +1,4 @@
-"""What Red's documents show: the same code with other import lines."""
+"""The code samples of Red's documentation run with only their imports changed."""
 
 from __future__ import annotations
 
@@ -84,12 +84,12 @@ def test_the_getting_started_federation_trains_through_handles() -> None:
     assert not federation.running
     assert not any(node.built for node in federation.nodes)
     results = federation.train({"optimizer_fn": torch.optim.SGD, "loss_fn": nn.CrossEntropyLoss}, blocking=True)
-    assert [each["samples"] for each in results] == [16, 16, 16]
+    assert [result["samples"] for result in results] == [16, 16, 16]
     assert not federation.running
     assert federation.num_nodes == 3
     assert federation.node_ids == ["client_0", "client_1", "client_2"]
     versions = federation.pull_version(["client_1", "client_2"])
-    assert [each["id"] for each in versions] == ["client_1", "client_2"]
+    assert [result["id"] for result in versions] == ["client_1", "client_2"]
     assert set(versions[0]["model"]["weights"]) == set(federation["client_0"].handle.model.state_dict())
     federation.stop()
 
@@ -150,7 +150,7 @@ def test_a_federation_is_monitored() -> None:
     class MetricsCollector:
         pass
 
-    class Talking(FederatedNode):
+    class GreetingNode(FederatedNode):
         def train(self, **kwargs: Any) -> None:
             self.send("hello", {})
             for _ in self.neighbors:
@@ -168,14 +168,14 @@ def test_a_federation_is_monitored() -> None:
                 "message_throughput": self.tp_manager.get_stats(),  # type: ignore[union-attr]
             }
 
-    federation = MonitoredFederation([VirtualNode(Talking, k, "train") for k in range(4)], "ring")
+    federation = MonitoredFederation([VirtualNode(GreetingNode, k, "train") for k in range(4)], "ring")
     federation.train(blocking=True)
-    found = federation.collect_federation_metrics()
-    assert found["active_nodes"] == 4
-    assert set(found["resource_utilization"]) >= {0, 1, 2, 3}
-    assert found["message_throughput"]["total_messages"] == 8
-    assert found["message_throughput"]["node_loads"] == {0: 2, 1: 2, 2: 2, 3: 2}
-    assert found["message_throughput"]["serialised"] == 4
+    metrics = federation.collect_federation_metrics()
+    assert metrics["active_nodes"] == 4
+    assert set(metrics["resource_utilization"]) >= {0, 1, 2, 3}
+    assert metrics["message_throughput"]["total_messages"] == 8
+    assert metrics["message_throughput"]["node_loads"] == {0: 2, 1: 2, 2: 2, 3: 2}
+    assert metrics["message_throughput"]["serialised"] == 4
     assert FederatedBase.collect_federation_metrics(federation)["running_nodes"] == 0
     federation.stop()
 
@@ -186,18 +186,18 @@ def test_a_star_of_server_and_clients_by_templates() -> None:
             x = torch.zeros(2)
             for t in range(rounds):
                 self.send("model", {"x": x}, round=t)
-                told = [self.receive(block=True, timeout=300, type="update", round=t) for _ in self.neighbors]
-                x = torch.stack([each.body["x"] for each in told if each is not None]).mean(0)
+                replies = [self.receive(block=True, timeout=300, type="update", round=t) for _ in self.neighbors]
+                x = torch.stack([reply.body["x"] for reply in replies if reply is not None]).mean(0)
                 self.update_version(x=x)
             return {"x": float(x[0])}
 
     class Client(FederatedNode):
         def train(self, rounds: int) -> None:
             for t in range(rounds):
-                told = self.receive(block=True, timeout=300, type="model", round=t)
-                assert told is not None
-                assert told.sender_id == "server"
-                self.send("update", {"x": told.body["x"] + 1}, to="server", round=t)
+                message = self.receive(block=True, timeout=300, type="model", round=t)
+                assert message is not None
+                assert message.sender_id == "server"
+                self.send("update", {"x": message.body["x"] + 1}, to="server", round=t)
 
     schema = StarFederatedLearningSchema(Server, Client, ["train"] * 3, Config(), None)
     assert schema.node_ids == ["server", "client_0", "client_1", "client_2"]
@@ -209,16 +209,16 @@ def test_a_star_of_server_and_clients_by_templates() -> None:
 
 def test_remote_and_ray_are_what_samples_need_of_them() -> None:
     @remote
-    class A(FederatedNode):
+    class FailingNode(FederatedNode):
         def train(self, **kwargs: Any) -> None:
             raise KeyError("a")
 
     @remote(max_concurrency=200, num_gpus=1)
-    class B(A):
+    class ConcurrentNode(FailingNode):
         pass
 
     @ray.remote(max_restarts=3, max_task_retries=2)
-    class ResilientFederatedNode(B):
+    class ResilientFederatedNode(ConcurrentNode):
         pass
 
     node = VirtualNode(ResilientFederatedNode, "a", "train", None, None)
@@ -232,19 +232,19 @@ def test_remote_and_ray_are_what_samples_need_of_them() -> None:
 
 
 def test_a_virtual_node_is_built_once_whatever_threads_ask() -> None:
-    built = []
+    build_calls = []
 
-    class Counting(FederatedNode):
+    class BuildRecordingNode(FederatedNode):
         def build(self, **kwargs: Any) -> None:
-            built.append(kwargs)
+            build_calls.append(kwargs)
 
-    node = VirtualNode(Counting, "a", "train", kwargs={"size": 3})
+    node = VirtualNode(BuildRecordingNode, "a", "train", kwargs={"size": 3})
     threads = [threading.Thread(target=node.build) for _ in range(8)]
-    for each in threads:
-        each.start()
-    for each in threads:
-        each.join()
-    assert built == [{"size": 3}]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert build_calls == [{"size": 3}]
 
 
 def test_a_queue_has_a_front_a_bound_and_its_own_empty() -> None:

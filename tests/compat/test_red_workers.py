@@ -10,7 +10,7 @@ import pytest
 
 from byzflow.errors import ActorError, FederationError, NotANeighbour, WorkerDied
 from byzflow_compat.red import FederatedBase, FederatedNode, StarFederatedLearningSchema, VirtualNode, ray, remote
-from tests.compat.red_ring import ROUNDS, Averager, compute_result, count_lives, make_ring
+from tests.compat.red_ring import ROUNDS, AveragingNode, compute_expected_values, count_node_starts, make_ring
 
 
 @pytest.mark.slow
@@ -19,11 +19,11 @@ def test_a_killed_node_restarts_and_changes_no_result(tmp_path: Path, resumes: b
     with make_ring(tmp_path / "lives", [3], backend="process:") as federation:
         assert not any(node.built for node in federation.nodes)
         results = federation.train(blocking=True, resumes=resumes)
-        assert [result["x"] for result in results] == pytest.approx(compute_result())
+        assert [result["x"] for result in results] == pytest.approx(compute_expected_values())
         assert [result["unread"] for result in results] == [None] * 4
         assert len({os.getpid(), *(result["pid"] for result in results)}) == 5
         assert federation.test("eval") == [result["x"] for result in results]
-        assert federation[1].handle.life == 1
+        assert federation[1].handle.restart_count == 1
         with pytest.raises(NotANeighbour):
             ray.get(federation[0].handle.send.remote("x", 1, to=2))
     assert "node 1 restarts (1 of 1)" in caplog.text
@@ -42,7 +42,7 @@ def test_the_others_finish_without_a_lost_node(tmp_path: Path, nodes: int, timeo
         assert len(federation.test("eval")) == nodes - 1
     assert [result is None for result in results] == [id == 1 for id in range(nodes)]
     assert results[0]["heard"] == ([2, nodes - 1] if nodes > 2 else [])
-    assert count_lives(tmp_path / "lives", 1) == 2
+    assert count_node_starts(tmp_path / "lives", 1) == 2
 
 
 @pytest.mark.slow
@@ -81,7 +81,7 @@ def test_a_server_without_rounds_in_its_messages_outlives_a_client() -> None:
 @pytest.mark.slow
 def test_errors_of_a_node_are_no_deaths_and_calls_are_retried(tmp_path: Path) -> None:
     @remote(max_restarts=-1, max_task_retries=1)
-    class Faulty(FederatedNode):
+    class FaultyNode(FederatedNode):
         def train(self):
             raise KeyError("mine")
 
@@ -91,7 +91,7 @@ def test_errors_of_a_node_are_no_deaths_and_calls_are_retried(tmp_path: Path) ->
                 os.kill(os.getpid(), signal.SIGKILL)
             return phase
 
-    nodes = [VirtualNode(Faulty, "a", "train-eval", backend="process:"), VirtualNode(Faulty, "b", "test")]
+    nodes = [VirtualNode(FaultyNode, "a", "train-eval", backend="process:"), VirtualNode(FaultyNode, "b", "test")]
     with FederatedBase(nodes, "ring") as federation:
         with pytest.raises(KeyError, match="mine"):
             federation.train(blocking=True)
@@ -102,7 +102,7 @@ def test_settings_that_cannot_work_are_refused(tmp_path: Path) -> None:
     with pytest.raises(ActorError, match="no backend for 'nonsense:'"):
         make_ring(tmp_path / "a", [], backend="nonsense:").train()
     with pytest.raises(FederationError, match="accepts no code"):
-        VirtualNode(Averager, 0, backend="tcp://127.0.0.1:9").build()
+        VirtualNode(AveragingNode, 0, backend="tcp://127.0.0.1:9").build()
     with pytest.raises(FederationError, match="min_nodes=2 has no effect on threads"):
         make_ring(tmp_path / "b", [], min_nodes=2)
     with pytest.raises(FederationError, match="min_nodes must be 1 to 4"):

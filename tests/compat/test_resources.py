@@ -1,4 +1,4 @@
-"""Plans of resources never promise more than there is."""
+"""Red's resource plans never overcommit CPUs or GPUs."""
 
 import json
 from collections import defaultdict
@@ -10,7 +10,7 @@ from byzflow.errors import FederationError
 from byzflow_compat.red.resources import plan
 
 
-def exact(value):
+def to_fraction(value):
     return Fraction(str(value))
 
 
@@ -18,43 +18,43 @@ def exact(value):
 @pytest.mark.parametrize("split", ["uniform", "random"])
 def test_cpus_are_never_overcommitted(cpus, split):
     for n in range(1, 65):
-        made = plan(n, cpus, 0, split, seed=n)
-        shares = [exact(each.cpus) for each in made.bundles]
+        allocation = plan(n, cpus, 0, split, seed=n)
+        shares = [to_fraction(bundle.cpus) for bundle in allocation.bundles]
         assert len(shares) == n
         assert min(shares) > 0
-        assert exact(made.broker) == min(Fraction(2), exact(cpus) / 10)
-        assert sum(shares) + exact(made.broker) <= exact(cpus)
-        assert sum(shares) + exact(made.broker) > exact(cpus) - Fraction(2 * n, 10_000)
+        assert to_fraction(allocation.broker) == min(Fraction(2), to_fraction(cpus) / 10)
+        assert sum(shares) + to_fraction(allocation.broker) <= to_fraction(cpus)
+        assert sum(shares) + to_fraction(allocation.broker) > to_fraction(cpus) - Fraction(2 * n, 10_000)
         if split == "uniform":
             assert len(set(shares)) == 1
 
 
 def test_random_shares_differ_and_depend_on_the_seed_alone():
-    one, same, other = (plan(8, 4, 0, "random", seed=seed) for seed in (1, 1, 2))
-    assert one == same != other
-    assert len({each.cpus for each in one.bundles}) == 8
+    first, same, other = (plan(8, 4, 0, "random", seed=seed) for seed in (1, 1, 2))
+    assert first == same != other
+    assert len({bundle.cpus for bundle in first.bundles}) == 8
 
 
 @pytest.mark.parametrize("gpus", [1, 2, 3, 8])
 def test_gpus_are_never_overcommitted_card_by_card(gpus):
     for n in range(1, 65):
-        for each in (None, 0.5, 0.25, 0.3, 1, 2):
+        for gpus_per_node in (None, 0.5, 0.25, 0.3, 1, 2):
             try:
-                made = plan(n, 8, gpus, gpus_per_node=each)
+                allocation = plan(n, 8, gpus, gpus_per_node=gpus_per_node)
             except FederationError as error:
                 assert str(n) in str(error)  # noqa: PT017
-                assert each is not None
-                fit = int(1 / each) if each < 1 else 1 / each
-                assert n > fit * gpus
+                assert gpus_per_node is not None
+                nodes_per_gpu = int(1 / gpus_per_node) if gpus_per_node < 1 else 1 / gpus_per_node
+                assert n > nodes_per_gpu * gpus
                 continue
             cards = defaultdict(Fraction)
-            for bundle in made.bundles:
+            for bundle in allocation.bundles:
                 assert bundle.gpus > 0
                 for card in bundle.gpu_ids:
-                    cards[card] += exact(bundle.gpus) / len(bundle.gpu_ids)
+                    cards[card] += to_fraction(bundle.gpus) / len(bundle.gpu_ids)
             assert max(cards.values()) <= 1
             assert max(cards) < gpus
-            assert sum(exact(each.gpus) for each in made.bundles) <= gpus
+            assert sum(to_fraction(bundle.gpus) for bundle in allocation.bundles) <= gpus
 
 
 def test_an_overcommitted_plan_raises_with_numbers():
@@ -65,9 +65,9 @@ def test_an_overcommitted_plan_raises_with_numbers():
         plan(5, 2, 2, gpus_per_node=0.5)
     with pytest.raises(FederationError, match="3 nodes with 1 GPUs each: 2 fit on the 2"):
         plan(3, 2, 2, gpus_per_node=1)
-    for wrong in ({"gpus_per_node": 1.5}, {"split": "even"}, {"strategy": "SCATTER"}, {"cpus_per_node": 0}):
+    for options in ({"gpus_per_node": 1.5}, {"split": "even"}, {"strategy": "SCATTER"}, {"cpus_per_node": 0}):
         with pytest.raises(FederationError):
-            plan(2, 2, 2, **wrong)
+            plan(2, 2, 2, **options)
     for nodes, cpus, gpus in ((0, 1, 0), (1, 0, 0), (1, float("nan"), 0), (1, 1, -1), (20_000, 1, 0)):
         with pytest.raises(FederationError, match=str(nodes)):
             plan(nodes, cpus, gpus)
@@ -75,14 +75,14 @@ def test_an_overcommitted_plan_raises_with_numbers():
 
 def test_without_a_gpu_nodes_run_on_cpus_with_a_warning():
     with pytest.warns(UserWarning, match=r"no GPU: 2 nodes that ask for 0.5 each run on CPUs"):
-        made = plan(2, 2, 0, gpus_per_node=0.5)
-    assert [each.gpus for each in made.bundles] == [0, 0]
+        allocation = plan(2, 2, 0, gpus_per_node=0.5)
+    assert [bundle.gpus for bundle in allocation.bundles] == [0, 0]
     assert plan(2, 2, 0).bundles[0].gpu_ids == ()
 
 
 def test_a_plan_as_data():
-    made = plan(3, 4, 1, strategy="SPREAD")
-    assert json.loads(json.dumps(made.as_dict()))["strategy"] == "SPREAD"
-    ray = made.for_ray()
+    allocation = plan(3, 4, 1, strategy="SPREAD")
+    assert json.loads(json.dumps(allocation.as_dict()))["strategy"] == "SPREAD"
+    ray = allocation.for_ray()
     assert ray[0] == {"CPU": 0.4}
     assert ray[1:] == [{"CPU": 1.2, "GPU": 0.3333}] * 3

@@ -1,4 +1,4 @@
-"""One file: keys and ranges, errors that name file, key, bound and the next step; overrides, sweeps, Red's keys."""
+"""Loading a config file: keys, ranges, error messages, overrides, and Red's keys."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from byzflow.config import build, config, schemas
 from byzflow.config.resolved import Resolved
 from byzflow.config.typed_file import read_config_file
 from byzflow.errors import SpecError
-from tests.learning.test_datasets import mnist_files
+from tests.learning.dataset_files import write_random_mnist
 from tests.preloaded import preloaded_python
 
-RED = """
+RED_CONFIG = """
 device: 'cpu'
 federation_id: 'quickstart-federation'
 federated_learning_schema: 'StarFederatedLearning'
@@ -36,38 +36,38 @@ federated_learning_rounds: 5
 """
 
 
-def written(folder: Path, text: str, name: str = "run.toml") -> Path:
+def write_config(folder: Path, text: str, name: str = "run.toml") -> Path:
     path = folder / name
     path.write_text(text, encoding="utf-8")
     return path
 
 
 def test_an_empty_file_is_a_star_of_ten(tmp_path: Path) -> None:
-    found = config.load(written(tmp_path, ""))
-    assert (found.nodes.count, found.federation.rounds, found.aggregation.aggregator) == (10, 50, None)
-    assert schemas.find_schema(found).name == "star"
+    settings = config.load(write_config(tmp_path, ""))
+    assert (settings.nodes.count, settings.federation.rounds, settings.aggregation.aggregator) == (10, 50, None)
+    assert schemas.find_schema(settings).name == "star"
 
 
 def test_toml_yaml_and_json_say_the_same(tmp_path: Path) -> None:
-    toml = written(tmp_path, "[nodes]\ncount = 4\nroles = {0 = 'eval'}\nbyzantine = [3]\n")
-    yaml = written(tmp_path, "nodes:\n  count: 4\n  roles: {0: eval}\n  byzantine: [3]\n", "run.yaml")
+    toml = write_config(tmp_path, "[nodes]\ncount = 4\nroles = {0 = 'eval'}\nbyzantine = [3]\n")
+    yaml = write_config(tmp_path, "nodes:\n  count: 4\n  roles: {0: eval}\n  byzantine: [3]\n", "run.yaml")
     plain = {"nodes": {"count": 4, "roles": {"0": "eval"}, "byzantine": [3]}}
-    as_json = written(tmp_path, json.dumps(plain), "run.json")
+    as_json = write_config(tmp_path, json.dumps(plain), "run.json")
     assert config.load(toml) == config.load(yaml) == config.load(as_json)
     assert config.load(toml).nodes.roles == {0: "eval"}
 
 
 def test_folders_are_relative_to_the_file_and_of_overrides_to_here(tmp_path: Path) -> None:
-    path = written(tmp_path, "[federation]\ncheckpoint = 'a/kept'\nledger = '/abs'\n")
-    found = config.load(path).federation
-    assert (found.checkpoint, found.ledger) == (str(tmp_path / "a" / "kept"), "/abs")
+    path = write_config(tmp_path, "[federation]\ncheckpoint = 'a/kept'\nledger = '/abs'\n")
+    settings = config.load(path).federation
+    assert (settings.checkpoint, settings.ledger) == (str(tmp_path / "a" / "kept"), "/abs")
     assert config.load(path, ["federation.checkpoint=here"]).federation.checkpoint == "here"
     with pytest.raises(SpecError, match=r"federation.checkpoint: must be str, got 3"):
-        config.load(written(tmp_path, "[federation]\ncheckpoint = 3"))
+        config.load(write_config(tmp_path, "[federation]\ncheckpoint = 3"))
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "message"),
     [
         ("[nodes]\ncuont = 3", "nodes.cuont: unknown key; did you mean count?"),
         ("[node]\ncount = 3", "node: unknown key; did you mean nodes"),
@@ -84,16 +84,16 @@ def test_folders_are_relative_to_the_file_and_of_overrides_to_here(tmp_path: Pat
         ("[data]\ngamma = 1.5", "data.gamma: must be >= 0 and <= 1, got 1.5"),
     ],
 )
-def test_a_wrong_key_or_value_is_one_line_with_its_path(tmp_path: Path, text: str, told: str) -> None:
-    path = written(tmp_path, text)
+def test_a_wrong_key_or_value_is_one_line_with_its_path(tmp_path: Path, text: str, message: str) -> None:
+    path = write_config(tmp_path, text)
     with pytest.raises(SpecError) as caught:
         config.load(path)
-    assert str(caught.value).startswith(f"{path}: {told}")
+    assert str(caught.value).startswith(f"{path}: {message}")
     assert "\n" not in str(caught.value)
 
 
 @pytest.mark.parametrize(
-    ("changes", "told"),
+    ("changes", "message"),
     [
         (["aggregation.f=5"], r"aggregation: arc\(f=5\) \| caf\(f=5\) needs at least 11 senders, got 10"),
         (["federation.topology=ring", "aggregation.f=2"], "needs at least 5 senders, got 3"),
@@ -163,14 +163,14 @@ def test_a_wrong_key_or_value_is_one_line_with_its_path(tmp_path: Path, text: st
         ),
     ],
 )
-def test_conflicting_settings_raise_before_anything_runs(tmp_path: Path, changes: list[str], told: str) -> None:
-    found = config.load(written(tmp_path, ""), changes)
-    with pytest.raises(SpecError, match=told):
-        schemas.find_schema(found)(found)
+def test_conflicting_settings_raise_before_anything_runs(tmp_path: Path, changes: list[str], message: str) -> None:
+    settings = config.load(write_config(tmp_path, ""), changes)
+    with pytest.raises(SpecError, match=message):
+        schemas.find_schema(settings)(settings)
 
 
 @pytest.mark.parametrize(
-    ("name", "text", "told"),
+    ("name", "text", "message"),
     [
         ("a.toml", "[nodes\n", "line 1"),
         ("a.json", '{"a": \n}', "line 2"),
@@ -180,9 +180,9 @@ def test_conflicting_settings_raise_before_anything_runs(tmp_path: Path, changes
         ("a.json", "[" * 100_000, "nested too deep"),
     ],
 )
-def test_an_invalid_file_is_reported_with_its_line(tmp_path: Path, name: str, text: str, told: str) -> None:
-    with pytest.raises(SpecError, match=told):
-        read_config_file(written(tmp_path, text, name))
+def test_an_invalid_file_is_reported_with_its_line(tmp_path: Path, name: str, text: str, message: str) -> None:
+    with pytest.raises(SpecError, match=message):
+        read_config_file(write_config(tmp_path, text, name))
 
 
 def test_a_missing_file_and_missing_pyyaml_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -190,64 +190,70 @@ def test_a_missing_file_and_missing_pyyaml_are_reported(tmp_path: Path, monkeypa
         config.load(tmp_path / "none.toml")
     monkeypatch.setitem(sys.modules, "yaml", None)
     with pytest.raises(SpecError, match="pip install pyyaml"):
-        config.load(written(tmp_path, "", "run.yaml"))
+        config.load(write_config(tmp_path, "", "run.yaml"))
 
 
 def test_overrides_are_typed_and_their_keys_known(tmp_path: Path) -> None:
-    path = written(tmp_path, "[nodes]\ncount = 4\n")
-    found = config.load(
+    path = write_config(tmp_path, "[nodes]\ncount = 4\n")
+    settings = config.load(
         path, ["nodes.count=6", "attack.name=nan", "nodes.roles.2=eval", "aggregation.aggregator=nnm | median"]
     )
-    assert (found.nodes.count, found.attack.name, found.nodes.roles) == (6, "nan", {2: "eval"})
-    assert found.aggregation.aggregator == "nnm | median"
-    for wrong, told in (
+    assert (settings.nodes.count, settings.attack.name, settings.nodes.roles) == (6, "nan", {2: "eval"})
+    assert settings.aggregation.aggregator == "nnm | median"
+    for override, message in (
         ("nodes.cuont=3", "did you mean nodes.count"),
         ("topolgy=ring", r"topolgy: unknown key; did you mean federation.topology\?$"),
         ("lr=1", r"did you mean training.lr\?$"),
         ("nodes.count", "write key=value"),
     ):
-        with pytest.raises(SpecError, match=told):
-            config.load(path, [wrong])
+        with pytest.raises(SpecError, match=message):
+            config.load(path, [override])
 
 
 def test_honest_nodes_stay_as_many_whatever_number_is_byzantine(tmp_path: Path) -> None:
-    path = written(tmp_path, "[nodes]\nhonest = 7\n")
+    path = write_config(tmp_path, "[nodes]\nhonest = 7\n")
     assert [config.load(path, [f"nodes.byzantine={f}"]).nodes.count for f in (0, 3)] == [7, 10]
     assert config.load(path, ["nodes.byzantine=[1, 2]"]).nodes.count == 9
 
 
 def test_worker_momentum_sends_gradients_without_another_momentum(tmp_path: Path) -> None:
-    found = config.load(written(tmp_path, ""), ["training.worker_momentum=0.9", "nodes.byzantine=2"])
-    made = schemas.find_schema(found)(found)
-    assert made.exchange == "gradients"
-    assert made[0].learner.optimizer_step.momentum == 0
-    first, second = (made[0].honest_gradient_for_next_batch() for _ in range(2))
-    other = schemas.find_schema(found)(found)[0].learner
+    settings = config.load(write_config(tmp_path, ""), ["training.worker_momentum=0.9", "nodes.byzantine=2"])
+    federation = schemas.find_schema(settings)(settings)
+    assert federation.exchange == "gradients"
+    assert federation[0].learner.optimizer_step.momentum == 0
+    first, second = (federation[0].honest_gradient_for_next_batch() for _ in range(2))
+    other = schemas.find_schema(settings)(settings)[0].learner
     plain = [other.gradient() for _ in range(2)]
     torch.testing.assert_close(first, 0.1 * plain[0])
     torch.testing.assert_close(second, 0.09 * plain[0] + 0.1 * plain[1])
 
 
 def test_the_step_size_falls_at_milestones(tmp_path: Path) -> None:
-    found = config.load(written(tmp_path, ""), ["training.milestones=[2, 3]", "training.lr_decay=0.1", "training.lr=1"])
-    resolved = Resolved(found, "star")
+    settings = config.load(
+        write_config(tmp_path, ""), ["training.milestones=[2, 3]", "training.lr_decay=0.1", "training.lr=1"]
+    )
+    resolved = Resolved(settings, "star")
     assert [resolved.make_local_step(number).lr for number in range(4)] == pytest.approx([1, 1, 0.1, 0.01])
 
 
 def test_no_node_trains_on_validation_data(tmp_path: Path) -> None:
-    found = config.load(written(tmp_path, ""), ["data.validation=0.2", "federation.rounds=1"])
-    made = schemas.find_schema(found)(found)
-    learnt = sum(made[node].learner.batches.samples for node in made.members)
-    assert (learnt, len(made[0].validation[1])) == (1078, 270)
-    assert made.train(1)[0].metrics.keys() >= {"accuracy", "loss", "validation"}
+    settings = config.load(write_config(tmp_path, ""), ["data.validation=0.2", "federation.rounds=1"])
+    federation = schemas.find_schema(settings)(settings)
+    training_samples = sum(federation[node].learner.batches.samples for node in federation.members)
+    assert (training_samples, len(federation[0].validation[1])) == (1078, 270)
+    assert federation.train(1)[0].metrics.keys() >= {"accuracy", "loss", "validation"}
 
 
 def test_red_s_getting_started_file_runs(tmp_path: Path) -> None:
-    path, notes = written(tmp_path, RED, "config.yaml"), list[str]()
-    found = config.load(path, ["data.root=" + str(tmp_path), "federation.rounds=1"], note=notes.append)
-    assert (found.federation.schema, found.nodes.count, found.training.lr) == ("StarFederatedLearning", 4, 0.001)
-    assert (found.data.name, found.model.name, found.training.local_epochs) == ("fashion_mnist", "cnn", 1)
-    assert (found.aggregation.aggregator, found.training.momentum, found.federation.exchange) == (
+    path, notes = write_config(tmp_path, RED_CONFIG, "config.yaml"), list[str]()
+    settings = config.load(path, ["data.root=" + str(tmp_path), "federation.rounds=1"], note=notes.append)
+    assert (settings.federation.schema, settings.nodes.count, settings.training.lr) == (
+        "StarFederatedLearning",
+        4,
+        0.001,
+    )
+    assert (settings.data.name, settings.model.name, settings.training.local_epochs) == ("fashion_mnist", "cnn", 1)
+    assert (settings.aggregation.aggregator, settings.training.momentum, settings.federation.exchange) == (
         "mean",
         0.0,
         "updates",
@@ -255,28 +261,28 @@ def test_red_s_getting_started_file_runs(tmp_path: Path) -> None:
     assert {"federation_id", "test_batch_size", "client_role", "model_type:"} == {
         note.removeprefix(f"{path}: ").split()[0] for note in notes
     }
-    mnist_files(tmp_path / "FashionMNIST" / "raw")
-    made = schemas.find_schema(found)(found)
-    history = made.train(1)
+    write_random_mnist(tmp_path / "FashionMNIST" / "raw")
+    federation = schemas.find_schema(settings)(settings)
+    history = federation.train(1)
     assert list(history[0].weights.values()) == [0.25] * 4
 
 
 @pytest.mark.parametrize("knowledge", ["omniscient", "own"])
 def test_attack_knowledge_follows_the_file(tmp_path: Path, knowledge: str) -> None:
-    """How many honest vectors the one liar of four nodes makes its own from: all three, or that of its learner."""
+    """How many honest vectors the one attacker of four nodes makes its own from: all three, or that of its learner."""
     file = f"attack.knowledge = '{knowledge}'\nnodes.count = 4\nnodes.byzantine = 1\naggregation.aggregator = 'mean'\n"
-    found = config.load(written(tmp_path, file + "model.name = 'softmax'"))
-    made = schemas.find_schema(found)(found)
-    liar, shown = made[3], list[int]()
-    tell = liar.lies
+    settings = config.load(write_config(tmp_path, file + "model.name = 'softmax'"))
+    federation = schemas.find_schema(settings)(settings)
+    attacker, row_counts = federation[3], list[int]()
+    original_attack = attacker.lies
 
-    def lies(rows: list[Any], *about: Any) -> Any:
-        shown.append(len(rows))
-        return tell(rows, *about)
+    def record_row_count(rows: list[Any], *arguments: Any) -> Any:
+        row_counts.append(len(rows))
+        return original_attack(rows, *arguments)
 
-    liar.lies = lies
-    made.train(2)
-    assert shown == ([3, 3] if knowledge == "omniscient" else [1, 1])
+    attacker.lies = record_row_count
+    federation.train(2)
+    assert row_counts == ([3, 3] if knowledge == "omniscient" else [1, 1])
 
 
 @pytest.mark.parametrize(
@@ -298,16 +304,16 @@ def test_attack_knowledge_follows_the_file(tmp_path: Path, knowledge: str) -> No
     ],
 )
 def test_red_s_keys_have_their_meaning(tmp_path: Path, lines: dict[str, Any], keys: dict[str, Any]) -> None:
-    path = written(tmp_path, json.dumps({"number_of_clients": 6, **lines}), "red.json")
-    found = config.load(path, ["data.name=digits"])
+    path = write_config(tmp_path, json.dumps({"number_of_clients": 6, **lines}), "red.json")
+    settings = config.load(path, ["data.name=digits"])
     for key, value in keys.items():
         section, name = key.split(".")
-        assert getattr(getattr(found, section), name) == value
-    schemas.find_schema(found)(found)
+        assert getattr(getattr(settings, section), name) == value
+    schemas.find_schema(settings)(settings)
 
 
 @pytest.mark.parametrize(
-    ("line", "told"),
+    ("line", "message"),
     [
         ({"encryption_method": "xmkckks"}, "encryption_method: unknown key"),
         ({"lerning_rate": 1}, "did you mean learning_rate"),
@@ -316,12 +322,12 @@ def test_red_s_keys_have_their_meaning(tmp_path: Path, lines: dict[str, Any], ke
         ({"optimizer": "adam"}, "optimizer: .*got 'adam'"),
     ],
 )
-def test_a_key_of_red_s_without_meaning_here_is_an_error(tmp_path: Path, line: dict[str, Any], told: str) -> None:
-    with pytest.raises(SpecError, match=told):
-        config.load(written(tmp_path, json.dumps({"number_of_clients": 6, **line}), "red.json"))
+def test_a_key_of_red_s_without_meaning_here_is_an_error(tmp_path: Path, line: dict[str, Any], message: str) -> None:
+    with pytest.raises(SpecError, match=message):
+        config.load(write_config(tmp_path, json.dumps({"number_of_clients": 6, **line}), "red.json"))
 
 
-BOMB = "a: &a [1, 2, 3, 4, 5, 6, 7, 8, 9]\n" + "".join(
+YAML_ALIAS_BOMB = "a: &a [1, 2, 3, 4, 5, 6, 7, 8, 9]\n" + "".join(
     f"{name}: &{name} [{', '.join([f'*{before}'] * 9)}]\n" for before, name in pairwise("abcdefghi")
 )
 
@@ -329,7 +335,7 @@ BOMB = "a: &a [1, 2, 3, 4, 5, 6, 7, 8, 9]\n" + "".join(
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        (BOMB, r"line 2: \*a is an alias: write it out"),
+        (YAML_ALIAS_BOMB, r"line 2: \*a is an alias: write it out"),
         ("a: " + "[" * 100_000, "line 1: nested deeper than 50 levels"),
         ("a: " + "{b: " * 5000 + "1" + "}" * 5000, "line 1: nested deeper than 50 levels"),
         ("\n".join(" " * k + "- " for k in range(900)), "line 51: nested deeper than 50 levels"),
@@ -339,10 +345,10 @@ BOMB = "a: &a [1, 2, 3, 4, 5, 6, 7, 8, 9]\n" + "".join(
 def test_a_hostile_yaml_file_is_refused_in_one_line(text: str, words: str, tmp_path: Path) -> None:
     """Aliases can make a small file endless, and deep nesting can exhaust the stack."""
     with pytest.raises(SpecError, match=words):
-        read_config_file(written(tmp_path, text, "run.yaml"))
+        read_config_file(write_config(tmp_path, text, "run.yaml"))
 
 
-OWN = """
+USER_MODULE = """
 import numpy as np
 from torch import nn
 
@@ -368,18 +374,18 @@ def Net():
 @pytest.mark.slow
 def test_a_run_takes_data_model_and_graph_of_the_user_s_own(tmp_path: Path) -> None:
     """The program finds modules in the working folder, and the graph beside the file."""
-    (tmp_path / "own.py").write_text(OWN)
+    (tmp_path / "own.py").write_text(USER_MODULE)
     (tmp_path / "graph.txt").write_text("\n".join(f"{a} {b}" for a in range(6) for b in range(a)))
     text = "[federation]\ntopology = 'graph.txt'\nrounds = 30\n[nodes]\ncount = 6\nbyzantine = 1\n"
-    written(tmp_path, f"{text}[data]\nname = 'own:data'\n[model]\nname = 'own:Net'\n")
+    write_config(tmp_path, f"{text}[data]\nname = 'own:data'\n[model]\nname = 'own:Net'\n")
     program = [preloaded_python(), Path(sys.executable).parent / "byzflow", "run", "run.toml", "--json"]
-    done = subprocess.run(program, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    assert json.loads(done.stdout)["metrics"]["accuracy"] > 0.9
+    process = subprocess.run(program, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert process.returncode == 0, process.stderr
+    assert json.loads(process.stdout)["metrics"]["accuracy"] > 0.9
 
 
 @pytest.mark.parametrize(
-    ("name", "told"),
+    ("name", "message"),
     [
         ("short", r"train_x and train_y need one label for each sample, got the shapes \(2, 1\) and \(1,\)"),
         ("below", "train_y: labels count from 0, got -1"),
@@ -388,17 +394,19 @@ def test_a_run_takes_data_model_and_graph_of_the_user_s_own(tmp_path: Path) -> N
         ("missing", "cannot import own:missing"),
     ],
 )
-def test_invalid_own_data_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, told: str) -> None:
-    (tmp_path / "own.py").write_text(OWN)
+def test_invalid_own_data_are_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, message: str
+) -> None:
+    (tmp_path / "own.py").write_text(USER_MODULE)
     monkeypatch.syspath_prepend(tmp_path)
     sys.modules.pop("own", None)
-    found = config.load(written(tmp_path, f"[data]\nname = 'own:{name}'\n"))
-    with pytest.raises(SpecError, match=told):
-        build.make_plan(found, "star")
+    settings = config.load(write_config(tmp_path, f"[data]\nname = 'own:{name}'\n"))
+    with pytest.raises(SpecError, match=message):
+        build.make_plan(settings, "star")
 
 
 @pytest.mark.parametrize(
-    ("keys", "told"),
+    ("keys", "message"),
     [
         ({"number_of_clients": 4, "model_type": "cnn"}, "model_type: cnn is byzflow's network"),
         ({"number_of_clients": 4, "weight_decay": 0.1}, "weight_decay is applied here"),
@@ -406,7 +414,7 @@ def test_invalid_own_data_are_reported(tmp_path: Path, monkeypatch: pytest.Monke
         ({"server": {"host": "localhost"}, "workers": [{"id": 0}, {"id": 1}]}, "SmallCNN"),
     ],
 )
-def test_a_note_tells_where_red_or_byzpy_train_something_else(tmp_path: Path, keys: dict, told: str) -> None:
+def test_a_note_tells_where_red_or_byzpy_train_something_else(tmp_path: Path, keys: dict, message: str) -> None:
     notes = list[str]()
-    config.load(written(tmp_path, json.dumps(keys), "run.json"), note=notes.append)
-    assert [told in note for note in notes] == [True]
+    config.load(write_config(tmp_path, json.dumps(keys), "run.json"), note=notes.append)
+    assert [message in note for note in notes] == [True]

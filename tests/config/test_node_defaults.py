@@ -14,9 +14,9 @@ from byzflow.errors import SpecError
 from byzflow.federation.processes.process_roles import make_process
 from tests.federation.both_ways import make_config, make_deployment, make_processes, run_processes
 
-UNSET = dict.fromkeys(("federation.deadline", "federation.patience", "attack.knowledge"))
-MEANINGS = {key: meaning for key, _, _, meaning in key_table.describe_keys()}
-DEFAULTS = {key: meaning.partition("Default: ")[2] for key, meaning in MEANINGS.items()}
+UNSET_KEYS = dict.fromkeys(("federation.deadline", "federation.patience", "attack.knowledge"))
+KEY_DESCRIPTIONS = {key: meaning for key, _, _, meaning in key_table.describe_keys()}
+DEFAULTS = {key: meaning.partition("Default: ")[2] for key, meaning in KEY_DESCRIPTIONS.items()}
 
 
 def collect_settings(run: Any, checkpoint: Any, every: int, audit: bool) -> dict[str, Any]:
@@ -27,7 +27,7 @@ def collect_settings(run: Any, checkpoint: Any, every: int, audit: bool) -> dict
 
 @pytest.mark.parametrize("topology", ["star", "full"])
 def test_each_default_that_differs_in_a_node_is_told(topology: str) -> None:
-    config = make_config(UNSET | {"federation.topology": topology})
+    config = make_config(UNSET_KEYS | {"federation.topology": topology})
     federation, deployment = schemas.build_on_topology(config), make_deployment(config)
     observer = federation.observer
     in_run = collect_settings(federation.state.run, federation._checkpoint, observer.every, observer._audit)
@@ -52,7 +52,7 @@ def test_a_server_compares_the_models_without_the_key() -> None:
 
 def test_a_node_refuses_the_default_knowledge_of_attackers() -> None:
     with pytest.raises(SpecError, match=r"attack\.knowledge: .* set it to own"):
-        make_deployment(make_config(UNSET | {"nodes.byzantine": 1}))
+        make_deployment(make_config(UNSET_KEYS | {"nodes.byzantine": 1}))
     assert "`byzflow node` needs own" in DEFAULTS["attack.knowledge"]
 
 
@@ -62,14 +62,14 @@ def test_the_defaults_of_the_model_linear_are_told(f: int) -> None:
     rounds = config.federation.rounds
     name = " | ".join(stage.name for stage in Resolved(config, "star").aggregator.parts)
 
-    assert f"up to {rounds} rounds." in MEANINGS["federation.rounds"]
+    assert f"up to {rounds} rounds." in KEY_DESCRIPTIONS["federation.rounds"]
     assert (f"or {name} for the linear model" if f else f"{name} with f = 0") in DEFAULTS["aggregation.aggregator"]
 
 
 @pytest.mark.filterwarnings("ignore:the link to")
-@pytest.mark.parametrize(("bind_host", "is_told"), [("0.0.0.0", True), ("127.0.0.1", False)])
-def test_a_server_with_a_local_host_says_that_others_can_reach_it(bind_host: str, is_told: bool) -> None:
+@pytest.mark.parametrize(("bind_host", "has_warning"), [("0.0.0.0", True), ("127.0.0.1", False)])
+def test_a_server_with_a_local_host_says_that_others_can_reach_it(bind_host: str, has_warning: bool) -> None:
     warnings: list[str] = []
     deployment = make_deployment(make_config({"server.bind_host": bind_host}))
     make_process(deployment, "server", plain=True, warn=warnings.append)  # it is not started, so it opens no port
-    assert any('server.bind_host = "127.0.0.1"' in line for line in warnings) == is_told
+    assert any('server.bind_host = "127.0.0.1"' in line for line in warnings) == has_warning

@@ -14,50 +14,52 @@ from tests.federation.remote_runs import in_one_process, nodes, setup
 X, Y = np.random.default_rng(0).normal(size=(60, 4)).astype(np.float32), np.arange(60) % 3
 
 
-def whole() -> Any:
+def load_all_classes() -> Any:
     return X, Y, X[:9], Y[:9]
 
 
-def small() -> Any:
+def load_two_classes() -> Any:
     """Without the last class."""
     return X[Y < 2], Y[Y < 2], [], []
 
 
-def server() -> Any:
+def load_test_set_only() -> Any:
     return [], [], X[:9], Y[:9]
 
 
-def wide() -> Any:
+def load_doubled_features() -> Any:
     return np.c_[X, X], Y, [], []
 
 
-def given(loads: str, **more: Any) -> dict[str, Any]:
-    return nodes(9000, **more | {"data": {"name": f"{__name__}:{loads}", "partition": "own"} | more.get("data", {})})
+def make_own_data_config(loader_name: str, **more: Any) -> dict[str, Any]:
+    return nodes(
+        9000, **more | {"data": {"name": f"{__name__}:{loader_name}", "partition": "own"} | more.get("data", {})}
+    )
 
 
 def test_each_node_trains_on_all_its_samples_and_a_server_needs_none() -> None:
-    made = setup(given("whole"))
-    assert [made.node(id).samples() for id in range(3)] == [60, 60, 60]
-    smaller = setup(given("small", data={"classes": 3}))
+    full = setup(make_own_data_config("load_all_classes"))
+    assert [full.node(id).samples() for id in range(3)] == [60, 60, 60]
+    smaller = setup(make_own_data_config("load_two_classes", data={"classes": 3}))
     assert smaller.node(1).samples() == 40
-    centre = setup(given("server"))
+    centre = setup(make_own_data_config("load_test_set_only"))
     assert set(centre.node(SERVER).evaluate()) >= {"accuracy", "loss", "auc"}
-    for each in (made, smaller):
-        assert centre.contract.check_registration(each.contract.make_registration(1)) == 1
+    for deployment in (full, smaller):
+        assert centre.contract.check_registration(deployment.contract.make_registration(1)) == 1
     with pytest.raises(ByzflowError, match="server gives node 1 no samples to train on"):
         centre.node(1)
 
 
 def test_classes_and_shapes_are_agreed() -> None:
-    centre = setup(given("server")).contract
+    centre = setup(make_own_data_config("load_test_set_only")).contract
     with pytest.raises(ActorError, match=r"data\.classes is 2 there, 3 here: set it in the file of all nodes"):
-        centre.check_registration(setup(given("small")).contract.make_registration(1))
+        centre.check_registration(setup(make_own_data_config("load_two_classes")).contract.make_registration(1))
     with pytest.raises(ActorError, match=r"data.shape is '\(8,\)' there, '\(4,\)' here"):
-        centre.check_registration(setup(given("wide")).contract.make_registration(1))
+        centre.check_registration(setup(make_own_data_config("load_doubled_features")).contract.make_registration(1))
 
 
 @pytest.mark.parametrize(
-    ("more", "why"),
+    ("more", "message"),
     [
         ({"data": {"shards": {0: 1}}}, "data.shards: .* each node has its own data"),
         ({"data": {"alpha": 0.5}}, "partition own: unknown option 'alpha'"),
@@ -65,11 +67,11 @@ def test_classes_and_shapes_are_agreed() -> None:
         ({"aggregation": {"aggregator": "mean", "sample_weights": True}}, "no node knows the others' data"),
     ],
 )
-def test_invalid_settings_with_own_data_are_reported(more: dict[str, Any], why: str) -> None:
-    with pytest.raises(ByzflowError, match=why):
-        setup(given("whole", **more))
+def test_invalid_settings_with_own_data_are_reported(more: dict[str, Any], message: str) -> None:
+    with pytest.raises(ByzflowError, match=message):
+        setup(make_own_data_config("load_all_classes", **more))
 
 
 def test_one_process_has_no_own_data_for_each_node() -> None:
     with pytest.raises(ByzflowError, match=r"data\.partition: own is for `byzflow node`: start `byzflow node FILE"):
-        in_one_process(given("whole"))
+        in_one_process(make_own_data_config("load_all_classes"))

@@ -1,4 +1,4 @@
-"""The keys with which a file says how a paper trains."""
+"""Config keys for reproducing papers: optimizers, schedules, augmentation and standardisation."""
 
 from __future__ import annotations
 
@@ -28,30 +28,34 @@ from tests.config.images import draw_images, write_mnist
 from tests.federation.both_ways import make_config, make_deployment, make_processes, run_processes
 from tests.ports import free_port
 
-GRAPH = {"federation.topology": "full"}
-NAMED = dict.fromkeys(("data.train", "data.test", "data.features", "data.classes"))
-IMAGES = NAMED | {"data.name": "tests.config.images:load"}
-SMALL = 'nodes.count = 2\nmodel.name = "softmax"\ndata.name = "synthetic"\ndata.train = 60\ndata.test = 40\n'
+FULL_GRAPH = {"federation.topology": "full"}
+UNSET_DATA_SIZES = dict.fromkeys(("data.train", "data.test", "data.features", "data.classes"))
+IMAGE_DATA = UNSET_DATA_SIZES | {"data.name": "tests.config.images:load"}
+SMALL_CONFIG = 'nodes.count = 2\nmodel.name = "softmax"\ndata.name = "synthetic"\ndata.train = 60\ndata.test = 40\n'
 
 
-def invoke(*words: Any) -> str:
+def invoke_cli(*words: Any) -> str:
     result = CliRunner().invoke(group, [str(word) for word in words], catch_exceptions=False)
     assert result.exit_code == 0, result.output
     return result.stdout
 
 
-def build(keys: Mapping[str, Any]) -> Any:
+def build_federation(keys: Mapping[str, Any]) -> Any:
     return schemas.build_on_topology(make_config(keys))
 
 
 def test_a_named_default_has_the_id_and_the_terms_of_a_file_without_it() -> None:
-    named = {
+    explicit_defaults = {
         "training.optimizer": "sgd", "training.lr_schedule": "constant", "training.augment": [],
         "data.standardize": False, "model.own_start": False,
     }  # fmt: skip
-    assert compute_run_ids(make_config(named | {"metrics.mean_of_last": 3})) == compute_run_ids(make_config({}))
-    terms = make_deployment(make_config(named)).contract.terms
-    assert [terms[key] for key in named] == [None] * len(named)  # as a node of an earlier release lacks them
+    assert compute_run_ids(make_config(explicit_defaults | {"metrics.mean_of_last": 3})) == compute_run_ids(
+        make_config({})
+    )
+    terms = make_deployment(make_config(explicit_defaults)).contract.terms
+    assert [terms[key] for key in explicit_defaults] == [None] * len(
+        explicit_defaults
+    )  # as a node of an earlier release lacks them
 
 
 @pytest.mark.parametrize(
@@ -78,7 +82,7 @@ def test_adam_has_its_own_step_size_also_on_an_axis(tmp_path: Path) -> None:
     ("keys", "problem"),
     [
         ({"model.own_start": True}, "model.own_start: the nodes of a star"),
-        (GRAPH | {"model.own_start": True}, "model.own_start: softmax .* set model.init_std"),
+        (FULL_GRAPH | {"model.own_start": True}, "model.own_start: softmax .* set model.init_std"),
         ({"training.augment": ["flip"]}, "training.augment: needs images"),
         ({"data.standardize": [[0, 0], 1]}, "data.standardize: .*4 channels, got 2"),
         ({"data.standardize": [0, 0]}, "data.standardize"),
@@ -89,7 +93,7 @@ def test_adam_has_its_own_step_size_also_on_an_axis(tmp_path: Path) -> None:
 )
 def test_a_key_that_cannot_work_is_an_error(keys: Mapping[str, Any], problem: str) -> None:
     with pytest.raises(SpecError, match=problem):
-        build(keys)
+        build_federation(keys)
 
 
 @pytest.mark.parametrize(
@@ -111,8 +115,8 @@ def test_sites_with_their_own_data_need_the_numbers() -> None:
 
 
 def test_each_node_draws_its_own_start_with_the_deviation() -> None:
-    keys = GRAPH | {"model.init_std": 6.0, "model.name": "mlp"}
-    own, shared = build(keys | {"model.own_start": True}), build(keys)
+    keys = FULL_GRAPH | {"model.init_std": 6.0, "model.name": "mlp"}
+    own, shared = build_federation(keys | {"model.own_start": True}), build_federation(keys)
     starts = torch.stack([own[node].get_parameters() for node in range(4)])
     assert starts.std(1).tolist() == pytest.approx([6] * 4, rel=0.15)
     assert (starts.corrcoef() - torch.eye(4)).abs().max() < 0.2
@@ -120,7 +124,7 @@ def test_each_node_draws_its_own_start_with_the_deviation() -> None:
 
 
 def test_a_crop_fills_with_black_also_in_standardised_images() -> None:
-    x, _ = build(IMAGES | {"training.augment": ["crop"], "data.standardize": [-1, 0.5]})[0].next_batch()
+    x, _ = build_federation(IMAGE_DATA | {"training.augment": ["crop"], "data.standardize": [-1, 0.5]})[0].next_batch()
     assert x.min() == 2
 
 
@@ -134,32 +138,34 @@ def test_a_resumed_model_standardises_raw_images_as_its_training_did(source: str
         f'data.name = "{source}"\ndata.standardize = true\nnodes.count = 2\nmodel.name = "softmax"\n'
         'model.file = "m.safetensors"\ntraining.optimizer = "adam"\nfederation.checkpoint = "saved"'
     )
-    invoke("run", "run.toml", "--set", "federation.rounds=1")
-    resumed = json.loads(invoke("run", "run.toml", "--set", "federation.rounds=2", "--resume", "--json"))
+    invoke_cli("run", "run.toml", "--set", "federation.rounds=1")
+    resumed = json.loads(invoke_cli("run", "run.toml", "--set", "federation.rounds=2", "--resume", "--json"))
     model = load_model("m.safetensors")
     probabilities = model.predict_proba(images.reshape(-1, *model.description.shape))
     assert -np.log(probabilities[np.arange(30), labels]).mean() == pytest.approx(resumed["metrics"]["loss"], rel=1e-4)
-    whole = invoke("run", "run.toml", "--set", "federation.rounds=2", "--set", "federation.checkpoint=new", "--json")
-    assert json.loads(whole)["metrics"] == resumed["metrics"]
+    uninterrupted = invoke_cli(
+        "run", "run.toml", "--set", "federation.rounds=2", "--set", "federation.checkpoint=new", "--json"
+    )
+    assert json.loads(uninterrupted)["metrics"] == resumed["metrics"]
 
 
 def test_a_resumed_server_sends_the_state_of_adam_to_its_workers(tmp_path: Path) -> None:
-    def train(rounds: int, **more: Any) -> str:
+    def train_and_get_digest(rounds: int, **more: Any) -> str:
         keys = {"training.optimizer": "adam", "federation.rounds": rounds, "nodes.count": 2, "model.name": "mlp"}
         outcomes = asyncio.run(run_processes(make_processes(make_deployment(make_config(keys | more))).values()))
         (digest,) = {outcome.digest for outcome in outcomes.values()}
         return digest
 
-    saved = {"federation.checkpoint": str(tmp_path), "federation.resume": True}
-    train(2, **saved)
-    assert train(3, **saved) == train(3)
+    checkpoint_keys = {"federation.checkpoint": str(tmp_path), "federation.resume": True}
+    train_and_get_digest(2, **checkpoint_keys)
+    assert train_and_get_digest(3, **checkpoint_keys) == train_and_get_digest(3)
 
 
 def test_run_and_sweep_give_the_mean_of_the_last_evaluations(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    text = SMALL + "federation.rounds = 7\nmetrics.every = 2\nmetrics.mean_of_last = 3\n"
+    text = SMALL_CONFIG + "federation.rounds = 7\nmetrics.every = 2\nmetrics.mean_of_last = 3\n"
     Path("run.toml").write_text(text + 'metrics.file = "rounds.jsonl"')
-    summary = json.loads(invoke("run", "run.toml", "--json"))
+    summary = json.loads(invoke_cli("run", "run.toml", "--json"))
     rounds = [json.loads(line) for line in Path("rounds.jsonl").read_text().splitlines()]
     losses = [line["metrics"]["loss"] for line in rounds if line.get("metrics")]
     expected = pytest.approx(fmean(losses[1:]), rel=1e-4)
@@ -168,23 +174,25 @@ def test_run_and_sweep_give_the_mean_of_the_last_evaluations(tmp_path: Path, mon
 
     Path("s.toml").write_text(text + '[sweep.mean]\n"federation.seed" = [0]')
     assert (
-        json.loads(invoke("sweep", "s.toml", "--on", "thread:", "--json"))["mean_of_last"]["metrics"]["loss"]
+        json.loads(invoke_cli("sweep", "s.toml", "--on", "thread:", "--json"))["mean_of_last"]["metrics"]["loss"]
         == expected
     )
-    assert json.loads(invoke("report", "s.toml", "--metric", "loss", "--format", "json"))[0]["loss"] == expected
-    assert "mean of the last 4 evaluations" in invoke("report", "s.toml", "--set", "metrics.mean_of_last=9")
-    assert "evaluations" not in invoke("report", "s.toml", "--metric", "auc")
+    assert json.loads(invoke_cli("report", "s.toml", "--metric", "loss", "--format", "json"))[0]["loss"] == expected
+    assert "mean of the last 4 evaluations" in invoke_cli("report", "s.toml", "--set", "metrics.mean_of_last=9")
+    assert "evaluations" not in invoke_cli("report", "s.toml", "--metric", "auc")
 
 
 @pytest.mark.slow
 def test_a_node_gives_the_mean_of_the_last_evaluations(tmp_path: Path) -> None:
     address = f'server.host = "127.0.0.1"\nserver.bind_host = "127.0.0.1"\nserver.port = {free_port()}\n'
     file = tmp_path / "run.toml"
-    file.write_text(SMALL + address + "federation.rounds = 3\nfederation.deadline = 200.0\nmetrics.mean_of_last = 2")
+    file.write_text(
+        SMALL_CONFIG + address + "federation.rounds = 3\nfederation.deadline = 200.0\nmetrics.mean_of_last = 2"
+    )
     processes = make_processes(make_deployment(load(file)))
     with ThreadPoolExecutor(1) as pool:
         workers = pool.submit(asyncio.run, run_processes([processes[0], processes[1]]))
-        *rounds, end = map(json.loads, invoke("node", file, "--id", "server", "--json").splitlines())
+        *rounds, end = map(json.loads, invoke_cli("node", file, "--id", "server", "--json").splitlines())
         workers.result()
     expected = fmean(line["metrics"]["loss"] for line in rounds[1:])
     assert end["mean_of_last"]["metrics"]["loss"] == pytest.approx(expected)

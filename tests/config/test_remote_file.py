@@ -18,7 +18,7 @@ from tests.preloaded import preloaded_python
 
 EXAMPLE = ROOT / "examples" / "remote_tcp" / "nodes_example.yaml"
 
-ORIGINAL = """
+BYZPY_CONFIG = """
 training:
   rounds: 50
   batch_size: 64
@@ -42,30 +42,34 @@ workers:
 
 def test_a_file_of_byzpy_is_read_as_it_is(tmp_path: Path) -> None:
     path = tmp_path / "nodes.yaml"
-    path.write_text(ORIGINAL)
-    said: list[str] = []
-    found = config.load(path, ["data.name=synthetic"], note=said.append)
-    made = deploy(found, schemas.resolve_topology(found))
-    assert str(made.operator) == "multi_krum(f=1, neighbors=n-f-1, strict=false)"
-    assert (made.contract.terms["training.lr"], made.exchange, made.byzantine) == (0.05, "gradients", {3})
-    assert any("fewer than 2f + 3 = 5" in line for line in said)
+    path.write_text(BYZPY_CONFIG)
+    notes: list[str] = []
+    settings = config.load(path, ["data.name=synthetic"], note=notes.append)
+    deployment = deploy(settings, schemas.resolve_topology(settings))
+    assert str(deployment.operator) == "multi_krum(f=1, neighbors=n-f-1, strict=false)"
+    assert (deployment.contract.terms["training.lr"], deployment.exchange, deployment.byzantine) == (
+        0.05,
+        "gradients",
+        {3},
+    )
+    assert any("fewer than 2f + 3 = 5" in line for line in notes)
     for key in ("host", "port"):
-        assert f"workers[].{key} is for your information: workers only dial the server" in said
+        assert f"workers[].{key} is for your information: workers only dial the server" in notes
     with pytest.warns(UserWarning, match="SmallCNN"):
-        found = config.load(EXAMPLE)
-    assert str(deploy(found, schemas.resolve_topology(found)).operator) == "median(f=1)"
-    path.write_text(ORIGINAL.replace("multi_krum", "coordinate_wise_median"))
-    config.load(path, note=said.append)
-    assert any("krum_f and krum_q are for krum" in line for line in said)
+        settings = config.load(EXAMPLE)
+    assert str(deploy(settings, schemas.resolve_topology(settings)).operator) == "median(f=1)"
+    path.write_text(BYZPY_CONFIG.replace("multi_krum", "coordinate_wise_median"))
+    config.load(path, note=notes.append)
+    assert any("krum_f and krum_q are for krum" in line for line in notes)
 
 
 def test_a_file_of_byzpy_s_peers_is_a_mesh(tmp_path: Path) -> None:
     nodes = [{"id": id, "host": "127.0.0.1", "port": 9001 + id} for id in range(3)]
     path = write({"nodes": [*nodes, nodes[0] | {"id": 3, "type": "byzantine"}]}, tmp_path / "nodes.json")
     with pytest.warns(UserWarning, match="SmallCNN"):
-        found = config.load(path)
-    assert (found.federation.topology, found.nodes.byzantine) == ("mesh", (3,))
-    assert found.nodes.addresses[2].port == 9003
+        settings = config.load(path)
+    assert (settings.federation.topology, settings.nodes.byzantine) == ("mesh", (3,))
+    assert settings.nodes.addresses[2].port == 9003
 
 
 @pytest.mark.parametrize(
@@ -92,7 +96,7 @@ def test_mistakes_in_the_file_are_one_line_that_says_where(
     tmp_path: Path, change: tuple[str, str], reason: str
 ) -> None:
     path = tmp_path / "nodes.yaml"
-    path.write_text(ORIGINAL.replace(*change, 1))
+    path.write_text(BYZPY_CONFIG.replace(*change, 1))
 
     with pytest.raises(ByzflowError) as caught:
         config.load(path, note=lambda line: None)
@@ -122,16 +126,16 @@ def test_json_needs_no_yaml_and_yaml_names_the_package(tmp_path: Path, monkeypat
     ],
 )
 def test_mistakes_on_the_command_line_are_one_line_and_exit_code_2(arguments: list[str], reason: str) -> None:
-    done = subprocess.run(
+    result = subprocess.run(
         [preloaded_python(), str(EXAMPLE.with_name("ps_node.py")), "--config", str(EXAMPLE), *arguments],
         env=ENVIRONMENT,
         capture_output=True,
         text=True,
         timeout=900,
     )
-    assert done.returncode == 2
-    assert reason in done.stderr
-    assert "Traceback" not in done.stderr
+    assert result.returncode == 2
+    assert reason in result.stderr
+    assert "Traceback" not in result.stderr
 
 
 @pytest.mark.parametrize(
@@ -152,18 +156,18 @@ def test_mistakes_on_the_command_line_are_one_line_and_exit_code_2(arguments: li
 )
 def test_settings_unsupported_by_byzflow_node_are_errors(changes: list[str], id: str, reason: str) -> None:
     options = [part for change in changes for part in ("--set", change)]
-    done = CliRunner().invoke(command, [str(EXAMPLE.with_name("star.toml")), "--id", id, *options])
-    assert reason in str(done.exception)
+    result = CliRunner().invoke(command, [str(EXAMPLE.with_name("star.toml")), "--id", id, *options])
+    assert reason in str(result.exception)
 
 
 def test_two_nodes_need_two_addresses(tmp_path: Path) -> None:
-    plain = network(honest=3)
-    plain["nodes"]["addresses"][2] = plain["nodes"]["addresses"][1]
+    raw_config = network(honest=3)
+    raw_config["nodes"]["addresses"][2] = raw_config["nodes"]["addresses"][1]
     with pytest.raises(SpecError, match=r"nodes\.addresses: 2 nodes have 127\.0\.0\.1:\d+: give each its own port"):
-        setup(plain)
+        setup(raw_config)
 
 
 def test_peers_keep_only_their_last_checkpoint_and_say_so(tmp_path: Path) -> None:
-    plain = network(honest=3, federation={"checkpoint": str(tmp_path), "keep_checkpoints": True})
+    raw_config = network(honest=3, federation={"checkpoint": str(tmp_path), "keep_checkpoints": True})
     with pytest.raises(SpecError, match=r"federation\.keep_checkpoints: .* needs a server"):
-        setup(plain)
+        setup(raw_config)

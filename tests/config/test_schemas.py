@@ -13,19 +13,12 @@ import pytest
 
 import byzflow
 from byzflow.config import schemas
-from byzflow.config.config import Config, DataSection, FederationSection, NodesSection
+from byzflow.config.config import Config
 from byzflow.config.schemas import Schema, Schemas
 from byzflow.errors import PluginError, UnknownOperator
 from byzflow.federation.federation import Federation
 from byzflow.registry.plugins import load_registry
-
-
-def small(schema: str, topology: str = "", count: int = 6) -> Config:
-    return Config(
-        federation=FederationSection(schema=schema, topology=topology, rounds=1),
-        nodes=NodesSection(count=count),
-        data=DataSection(name="synthetic", train=120, test=40),
-    )
+from tests.config.schema_configs import make_schema_config
 
 
 @pytest.mark.parametrize(
@@ -44,12 +37,12 @@ def small(schema: str, topology: str = "", count: int = 6) -> Config:
     ],
 )
 def test_every_name_of_ours_and_of_red_s_trains(name: str, degrees: set[int]) -> None:
-    config = small(name)
-    made = schemas.find_schema(config)(config)
-    assert isinstance(made, Federation)
-    graph = made.topology
+    config = make_schema_config(name)
+    federation = schemas.find_schema(config)(config)
+    assert isinstance(federation, Federation)
+    graph = federation.topology
     assert {graph.degree(node) for node in graph.nodes} == degrees  # type: ignore[union-attr]
-    assert made.train(1)[0].metrics["accuracy"] >= 0
+    assert federation.train(1)[0].metrics["accuracy"] >= 0
 
 
 def test_a_misspelt_schema_gets_a_suggestion() -> None:
@@ -58,29 +51,29 @@ def test_a_misspelt_schema_gets_a_suggestion() -> None:
 
 
 def test_schemas_register_by_decorator_and_by_call() -> None:
-    mine = Schemas()
+    own_schemas = Schemas()
 
-    @mine.register("two_rings", aliases=("TwoRings",))
-    def two_rings(config: Config) -> str:
+    @own_schemas.register("two_rings", aliases=("TwoRings",))
+    def describe_two_rings(config: Config) -> str:
         return f"two rings of {config.nodes.count}"
 
-    assert mine.find("Two-Rings")(small("two_rings")) == "two rings of 6"
-    seen: list[Any] = []
+    assert own_schemas.find("Two-Rings")(make_schema_config("two_rings")) == "two rings of 6"
+    loggers: list[Any] = []
 
-    def my_custom_executor(config: Any, log: Any) -> int:
-        seen.append(log)
+    def record_logger(config: Any, log: Any) -> int:
+        loggers.append(log)
         return 7
 
-    mine.register("MyCustomSchema", my_custom_executor)
-    assert mine.find("mycustomschema")(small("x")) == 7
-    assert isinstance(seen[0], logging.Logger)
+    own_schemas.register("MyCustomSchema", record_logger)
+    assert own_schemas.find("mycustomschema")(make_schema_config("x")) == 7
+    assert isinstance(loggers[0], logging.Logger)
     with pytest.raises(UnknownOperator, match="known: MyCustomSchema, TwoRings, two_rings"):
-        mine.find("x")
-    mine.register("MyCustomSchema", my_custom_executor)  # again, as a module that is imported twice does
+        own_schemas.find("x")
+    own_schemas.register("MyCustomSchema", record_logger)  # again, as a module that is imported twice does
     with pytest.raises(PluginError, match=r"'tworings' .* 'two_rings'"):
-        mine.register("TwoRings", my_custom_executor)
+        own_schemas.register("TwoRings", record_logger)
     with pytest.raises(PluginError, match="must be a function"):
-        mine.register("other", 3)  # type: ignore[call-overload]
+        own_schemas.register("other", 3)  # type: ignore[call-overload]
 
 
 def test_red_s_factory_is_the_same_registry() -> None:
@@ -94,9 +87,9 @@ def byzflow_schemas() -> list[Schema]:
 
 def test_a_plugin_offers_schemas_by_its_hook() -> None:
     registry = load_registry((EntryPoint("mine", f"{__name__}", "byzflow"),))
-    assert [each.name for each in registry.schemas] == ["from_a_plugin"]
-    mine = Schemas(lambda: registry.schemas)
-    assert mine.find("plugged")(small("x")) == "made by a plugin"
+    assert [schema.name for schema in registry.schemas] == ["from_a_plugin"]
+    own_schemas = Schemas(lambda: registry.schemas)
+    assert own_schemas.find("plugged")(make_schema_config("x")) == "made by a plugin"
 
 
 def run_python(program: str, *arguments: object) -> list[str]:
@@ -109,7 +102,7 @@ def run_python(program: str, *arguments: object) -> list[str]:
 @pytest.mark.parametrize(("topology", "name"), [("", "star"), ("star", "star"), ("k_regular:4", "custom")])
 def test_a_file_without_a_schema_needs_no_plugin(topology: str, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(schemas, "schema", Schemas(lambda: pytest.fail("plugins were searched")))
-    config = small("", topology)
+    config = make_schema_config("", topology)
     assert (schemas.find_schema(config).name, schemas.resolve_topology(config)) == (name, topology or "star")
     assert isinstance(schemas.find_schema(config)(config), Federation)
 
@@ -119,7 +112,7 @@ def test_red_s_schemas_come_from_the_plugin_and_keep_their_default_topologies() 
         schema.name for schema in load_registry(tuple(entry_points(group="byzflow", name="byzflow_compat"))).schemas
     ]
     assert names == ["star", "ring", "mesh", "k_regular", "cluster", "custom"]
-    topologies = [schemas.resolve_topology(small(name)) for name in names]
+    topologies = [schemas.resolve_topology(make_schema_config(name)) for name in names]
     assert topologies == ["star", "ring", "mesh", "k_regular:4", "cluster", "ring"]
 
 

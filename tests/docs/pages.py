@@ -4,7 +4,7 @@
     ```pycon     is a doctest: what it prints must be what the page says
     ```sh        is run line by line in bash, except for the lines that set a machine up
 
-A page may use the names of `given()` without saying where they come from: Flower hands them to every ServerApp.
+A page may use the names of `make_server_app_namespace()` without defining them: every ServerApp has them.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from tests.preloaded import preloaded_python
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 FENCE = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-SETS_UP = ("make ", "pip ", "cd ", "flwr ")  # tested elsewhere, or a matter of the reader's machine
+SETUP_COMMANDS = ("make ", "pip ", "cd ", "flwr ")  # tested elsewhere, or a matter of the reader's machine
 
 protect_children()  # pages also run without pytest
 
@@ -47,13 +47,13 @@ class Block:
     line: int
 
 
-def blocks(page: str, *languages: str) -> list[Block]:
+def find_code_blocks(page: str, *languages: str) -> list[Block]:
     """The fenced blocks of a page in these languages."""
-    found = (Block(m[1], m[2], page.count("\n", 0, m.start(2)) + 1) for m in FENCE.finditer(page))
-    return [block for block in found if block.language in languages]
+    all_blocks = (Block(m[1], m[2], page.count("\n", 0, m.start(2)) + 1) for m in FENCE.finditer(page))
+    return [block for block in all_blocks if block.language in languages]
 
 
-def given() -> dict[str, Any]:
+def make_server_app_namespace() -> dict[str, Any]:
     """`grid`: seven clients, of whom 105 errs by far and 106 sends NaN. `arrays`: the model to start from.
 
     `context` is the ServerApp's, and `validation_loss` the reader's own function.
@@ -73,9 +73,9 @@ def given() -> dict[str, Any]:
     @app.train()
     def train(message: Message, context: Context) -> Message:
         model = message.content.array_records["arrays"]["weights"].numpy()
-        off = {5: 1e6, 6: np.nan}.get(int(context.node_config["partition-id"]), 0.0)
+        offset = {5: 1e6, 6: np.nan}.get(int(context.node_config["partition-id"]), 0.0)
         content = {
-            "arrays": ArrayRecord({"weights": Array((model + (1 - model) / 2 + off).astype(np.float32))}),
+            "arrays": ArrayRecord({"weights": Array((model + (1 - model) / 2 + offset).astype(np.float32))}),
             "metrics": MetricRecord({"num-examples": 10, "loss": 0.5}),
         }
         return Message(RecordDict(content), reply_to=message)
@@ -93,15 +93,15 @@ def given() -> dict[str, Any]:
     }
 
 
-def run_python(page: Path) -> dict[str, Any]:
+def run_page_examples(page: Path) -> dict[str, Any]:
     """Execute a page's python and pycon blocks; its names afterwards. A doctest that differs fails an assertion."""
-    with opened(page) as (shown, names):
-        run_blocks(shown, page, names)
+    with open_page(page) as (code_blocks, names):
+        run_blocks(code_blocks, page, names)
     return names
 
 
 @contextmanager
-def opened(page: Path) -> Iterator[tuple[list[Block], dict[str, Any]]]:
+def open_page(page: Path) -> Iterator[tuple[list[Block], dict[str, Any]]]:
     """The python and pycon blocks of a page, and their namespace.
 
     Hooks that the page defines count as installed, as it tells its reader to do.
@@ -110,14 +110,14 @@ def opened(page: Path) -> Iterator[tuple[list[Block], dict[str, Any]]]:
     module = ModuleType(f"page_{page.stem}")
     sys.modules[module.__name__] = module  # dataclasses look their annotations up there
     names = module.__dict__
-    shown = blocks(text, "python", "pycon")
-    if any("grid" in block.text or "Robust" in block.text for block in shown):
-        names.update(given())
-    with mock.patch("byzflow.registry.spec.installed", side_effect=lambda: installed_with(module)):
-        yield shown, names
+    code_blocks = find_code_blocks(text, "python", "pycon")
+    if any("grid" in block.text or "Robust" in block.text for block in code_blocks):
+        names.update(make_server_app_namespace())
+    with mock.patch("byzflow.registry.spec.installed", side_effect=lambda: load_registry_with_plugin(module)):
+        yield code_blocks, names
 
 
-def installed_with(module: ModuleType) -> Registry:
+def load_registry_with_plugin(module: ModuleType) -> Registry:
     """What is installed, and this module as one more plugin."""
     hooks = tuple(value for name, value in vars(module).items() if name.startswith("byzflow_") and callable(value))
     return _load_registry_with(module, hooks)
@@ -129,25 +129,25 @@ def _load_registry_with(module: ModuleType, hooks: tuple[object, ...]) -> Regist
     return load_registry((*entry_points(group=GROUP), EntryPoint(module.__name__, module.__name__, GROUP)))
 
 
-def run_blocks(shown: list[Block], page: Path, names: dict[str, Any]) -> None:
+def run_blocks(code_blocks: list[Block], page: Path, names: dict[str, Any]) -> None:
     """Execute blocks in a namespace."""
     runner = doctest.DocTestRunner(optionflags=doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE)
-    said: list[str] = []
-    for block in shown:
+    report: list[str] = []
+    for block in code_blocks:
         if block.language == "python":
             code = compile("\n" * (block.line - 1) + block.text, str(page), "exec", dont_inherit=True)
             exec(code, names)
         else:
             test = doctest.DocTestParser().get_doctest(block.text, {}, page.name, str(page), block.line - 1)
             test.globs = names
-            runner.run(test, out=said.append, clear_globs=False)
-    assert runner.failures == 0, "".join(said)
+            runner.run(test, out=report.append, clear_globs=False)
+    assert runner.failures == 0, "".join(report)
 
 
-def commands(page: Path) -> list[str]:
+def list_shell_commands(page: Path) -> list[str]:
     """The shell commands of a page that show byzflow, one a line."""
-    lines = (line for block in blocks(page.read_text(), "sh") for line in block.text.splitlines())
-    return [line for line in lines if line.strip() and not line.startswith(("#", *SETS_UP))]
+    lines = (line for block in find_code_blocks(page.read_text(), "sh") for line in block.text.splitlines())
+    return [line for line in lines if line.strip() and not line.startswith(("#", *SETUP_COMMANDS))]
 
 
 def run_shell(command: str, folder: Path, preloaded: bool = False) -> subprocess.CompletedProcess[str]:

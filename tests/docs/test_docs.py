@@ -9,13 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import PAGES, ROOT, blocks, commands, run_python, run_shell
+from tests.docs.pages import PAGES, ROOT, find_code_blocks, list_shell_commands, run_page_examples, run_shell
 from tests.preloaded import LIGHTNING, preloaded_python
 
 DOCS = [page for page in PAGES if page.parent.name == "docs"]
-WITH_PYTHON = [page for page in DOCS if blocks(page.read_text(), "python", "pycon")]
-COMMANDS = {command for page in DOCS for command in commands(page)} - set(commands(ROOT / "README.md"))
-FIRST_RESULTS = {
+PAGES_WITH_PYTHON = [page for page in DOCS if find_code_blocks(page.read_text(), "python", "pycon")]
+COMMANDS = {command for page in DOCS for command in list_shell_commands(page)} - set(
+    list_shell_commands(ROOT / "README.md")
+)
+TOP_SEARCH_RESULTS = {
     "custom aggregator": "plugins",
     "sweep over umpteen seeds": "papers",  # no page has all words
     "pick a defense": "choose",  # synonyms
@@ -25,34 +27,34 @@ FIRST_RESULTS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", WITH_PYTHON, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", PAGES_WITH_PYTHON, ids=lambda page: page.name)
 def test_examples(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)  # an example may write files
-    run_python(page)
+    run_page_examples(page)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", sorted(COMMANDS))
 def test_commands(command: str, tmp_path: Path) -> None:
-    done = run_shell(command, tmp_path, preloaded=True)
-    assert done.returncode == 0, done.stderr
+    process = run_shell(command, tmp_path, preloaded=True)
+    assert process.returncode == 0, process.stderr
 
 
 def test_a_wrong_example_is_found(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     page.write_text("```pycon\n>>> 1 + 1\n3\n```\n")
     with pytest.raises(AssertionError, match=r"Expected:\s+3\s+Got:\s+2"):
-        run_python(page)
+        run_page_examples(page)
     page.write_text("text\n\n```python\n1 / 0\n```\n")
     with pytest.raises(ZeroDivisionError) as error:
-        run_python(page)
+        run_page_examples(page)
     assert error.traceback[-1].lineno == 3  # counted from 0: the line of the page
 
 
 def test_every_language_of_a_block_is_known() -> None:
     for page in PAGES:
         text = page.read_text()
-        known = blocks(text, "python", "pycon", "sh", "toml", "text")
+        known = find_code_blocks(text, "python", "pycon", "sh", "toml", "text")
         directives = text.count("\n```{")
         assert text.count("\n```") == 2 * (len(known) + directives), page.name
 
@@ -62,8 +64,8 @@ def test_build(tmp_path: Path) -> None:
     folders = (ROOT / "docs", tmp_path / "html", "-d", tmp_path / "trees")
     quick = ("-D", "html_theme=basic")  # furo spends two thirds of a build on its lists of pages
     command = [preloaded_python(LIGHTNING), "-m", "sphinx", "-W", "--keep-going", "-q", "-b", "html", *quick, *folders]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=900)
-    assert done.returncode == 0, done.stderr
+    process = subprocess.run(command, capture_output=True, text=True, timeout=900)
+    assert process.returncode == 0, process.stderr
     assert "operators/trimmed_mean.html" in (tmp_path / "html" / "operators.html").read_text()
     assert "commands/sweep.html" in (tmp_path / "html" / "cli.html").read_text()
     assert "api/byzflow.Mixing.html" in (tmp_path / "html" / "api_extend.html").read_text()
@@ -71,8 +73,8 @@ def test_build(tmp_path: Path) -> None:
     assert "--again" in (tmp_path / "html" / "commands" / "sweep.html").read_text()
     assert "byzflow.aggregate" in (tmp_path / "html" / "api" / "byzflow.aggregate.html").read_text()
     if node := shutil.which("node"):
-        search = [node, Path(__file__).with_name("search.js"), tmp_path / "html", *FIRST_RESULTS]
-        assert subprocess.check_output(search, text=True, timeout=60).split() == [*FIRST_RESULTS.values()]
+        search = [node, Path(__file__).with_name("search.js"), tmp_path / "html", *TOP_SEARCH_RESULTS]
+        assert subprocess.check_output(search, text=True, timeout=60).split() == [*TOP_SEARCH_RESULTS.values()]
 
 
 def test_search_keywords_belong_to_existing_pages() -> None:
@@ -83,11 +85,11 @@ def test_search_keywords_belong_to_existing_pages() -> None:
 
 @pytest.mark.slow
 def test_the_program_of_the_lightning_tutorial_withstands_its_malicious_rank(tmp_path: Path) -> None:
-    (program,) = blocks((ROOT / "docs" / "lightning.md").read_text(), "python")
+    (program,) = find_code_blocks((ROOT / "docs" / "lightning.md").read_text(), "python")
     (tmp_path / "train.py").write_text(program.text)
     command = [preloaded_python(LIGHTNING), "-W", "ignore", "train.py"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=900)
-    assert done.returncode == 0, done.stderr
-    accuracy = re.search(r"accuracy (\d+)%", done.stdout)
-    assert accuracy is not None, done.stdout
+    process = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=900)
+    assert process.returncode == 0, process.stderr
+    accuracy = re.search(r"accuracy (\d+)%", process.stdout)
+    assert accuracy is not None, process.stdout
     assert int(accuracy[1]) > 75

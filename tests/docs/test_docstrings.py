@@ -18,33 +18,35 @@ ENTRIES = re.compile(r"^(?:Parameters|Attributes)\n-+\n((?:.+\n?)+)", re.MULTILI
 ENTRY = re.compile(r"^(\w[\w, ]*) : (.*(?:\n .*)*)", re.MULTILINE)
 
 
-def load_definitions(package: str) -> dict[str, Any]:
+def load_exports(package: str) -> dict[str, Any]:
     """Return the classes and functions that a package exports, by their full names."""
     module = import_module(package)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # Flower's own dependencies deprecate some things
-        things = {f"{package}.{name}": getattr(module, name) for name in module.__all__}
-    return {name: thing for name, thing in things.items() if hasattr(thing, "__qualname__")}
+        exports = {f"{package}.{name}": getattr(module, name) for name in module.__all__}
+    return {name: definition for name, definition in exports.items() if hasattr(definition, "__qualname__")}
 
 
-IN_PROCESS = load_definitions("byzflow") | load_definitions("byzflow_flower")
-LIGHTNING = load_definitions("byzflow_lightning")
+IN_PROCESS = load_exports("byzflow") | load_exports("byzflow_flower")
+LIGHTNING = load_exports("byzflow_lightning")
 DEFINITIONS = IN_PROCESS | LIGHTNING
 
 
-def read_entries(thing: Any) -> dict[str, str]:
-    sections = "\n".join(ENTRIES.findall(inspect.getdoc(thing)))
+def read_parameter_docs(definition: Any) -> dict[str, str]:
+    sections = "\n".join(ENTRIES.findall(inspect.getdoc(definition)))
     return {name: text for names, text in ENTRY.findall(sections) for name in names.split(", ")}
 
 
-def list_gaps(thing: Any) -> list[str]:
+def list_undocumented_parts(definition: Any) -> list[str]:
     """Return the arguments without an entry, and "result" and "example" if they are missing."""
-    text = inspect.getdoc(thing)
+    text = inspect.getdoc(definition)
     gaps = []
-    if not (inspect.isclass(thing) and issubclass(thing, Exception)):  # its arguments are those of Python's
-        gaps += [name for name in inspect.signature(thing).parameters if name not in read_entries(thing)]
-    if not inspect.isclass(thing):
-        has_result = inspect.signature(thing).return_annotation not in ("None", None)
+    if not (inspect.isclass(definition) and issubclass(definition, Exception)):  # its arguments are those of Python's
+        gaps += [
+            name for name in inspect.signature(definition).parameters if name not in read_parameter_docs(definition)
+        ]
+    if not inspect.isclass(definition):
+        has_result = inspect.signature(definition).return_annotation not in ("None", None)
         if has_result and "\nReturns\n-------\n" not in text:
             gaps.append("result")
     if not doctest.DocTestParser().get_examples(text):
@@ -54,7 +56,7 @@ def list_gaps(thing: Any) -> list[str]:
 
 @pytest.mark.parametrize("name", DEFINITIONS)
 def test_the_help_is_complete(name: str) -> None:
-    assert list_gaps(DEFINITIONS[name]) == []
+    assert list_undocumented_parts(DEFINITIONS[name]) == []
 
 
 def test_gaps_are_found() -> None:
@@ -66,12 +68,12 @@ def test_gaps_are_found() -> None:
         a : a number.
         """
 
-    assert list_gaps(add) == ["b", "result", "example"]
+    assert list_undocumented_parts(add) == ["b", "result", "example"]
 
 
 def test_the_callback_and_the_strategy_describe_their_common_arguments_alike() -> None:
-    callback = read_entries(LIGHTNING["byzflow_lightning.RobustDDP"])
-    strategy = read_entries(LIGHTNING["byzflow_lightning.RobustDDPStrategy"])
+    callback = read_parameter_docs(LIGHTNING["byzflow_lightning.RobustDDP"])
+    strategy = read_parameter_docs(LIGHTNING["byzflow_lightning.RobustDDPStrategy"])
     del callback["allow_single_device"], strategy["ddp"]
     assert callback == strategy
 
@@ -88,8 +90,8 @@ def test_the_example_runs(name: str) -> None:
 def test_the_examples_of_lightning_run(tmp_path: Path) -> None:
     """They fork ranks, so they get a process of their own."""
     files = []
-    for name, thing in LIGHTNING.items():
+    for name, definition in LIGHTNING.items():
         file = tmp_path / f"{name}.txt"
-        file.write_text(inspect.getdoc(thing) + "\n", encoding="utf-8")
+        file.write_text(inspect.getdoc(definition) + "\n", encoding="utf-8")
         files.append(file.name)
     run_python(tmp_path, "-m", "doctest", *files)

@@ -9,14 +9,14 @@ from importlib.util import find_spec
 
 import pytest
 
-from tests.docs.pages import ROOT, blocks, given, run_shell
+from tests.docs.pages import ROOT, find_code_blocks, make_server_app_namespace, run_shell
 
 EXAMPLES = ROOT / "examples"
 
 
 def test_the_file_of_the_gossip_guide_is_the_example():
-    (shown,) = blocks((ROOT / "docs" / "gossip.md").read_text(), "toml")
-    assert tomllib.loads(shown.text) == tomllib.loads((EXAMPLES / "gossip.toml").read_text())
+    (block,) = find_code_blocks((ROOT / "docs" / "gossip.md").read_text(), "toml")
+    assert tomllib.loads(block.text) == tomllib.loads((EXAMPLES / "gossip.toml").read_text())
 
 
 def test_the_pipeline_example(capsys):
@@ -53,15 +53,15 @@ def test_the_diloco_example(capsys):
 @pytest.mark.slow
 @pytest.mark.skipif(find_spec("nvflare") is None, reason="needs nvflare")
 def test_the_flare_example(tmp_path):
-    done = run_shell(f"python -B {shlex.quote(str(EXAMPLES / 'flare' / 'job.py'))}", tmp_path)
-    assert done.returncode == 0, done.stderr
-    assert float(re.findall(r"auto: accuracy ([\d.]+)", done.stdout)[0]) > 0.9
-    assert "suspect: site-1" in done.stdout
+    process = run_shell(f"python -B {shlex.quote(str(EXAMPLES / 'flare' / 'job.py'))}", tmp_path)
+    assert process.returncode == 0, process.stderr
+    assert float(re.findall(r"auto: accuracy ([\d.]+)", process.stdout)[0]) > 0.9
+    assert "suspect: site-1" in process.stdout
 
 
 @pytest.mark.slow
 def test_the_readme_adds_gossip_to_a_flower_app():
-    names = given()  # imports Flower without its warnings
+    names = make_server_app_namespace()  # imports Flower without its warnings
     from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
     from flwr.clientapp import ClientApp
 
@@ -77,7 +77,7 @@ def test_the_readme_adds_gossip_to_a_flower_app():
         stepped = ArrayRecord({"weights": Array(weights + (1 - weights) / 2)})
         return Message(RecordDict({"arrays": stepped, "metrics": MetricRecord({"num-examples": 10})}), reply_to=message)
 
-    client, server = blocks((EXAMPLES / "flower_gossip" / "README.md").read_text(), "python")
+    client, server = find_code_blocks((EXAMPLES / "flower_gossip" / "README.md").read_text(), "python")
     exec(client.text, {"app": app})
     names["grid"] = LocalGrid(dict.fromkeys(range(8), app))
     exec(server.text, names)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import PAGES, ROOT, blocks
+from tests.docs.pages import PAGES, ROOT, find_code_blocks
 
 sys.path.insert(0, str(ROOT / "docs"))
 
@@ -38,5 +38,5 @@ def test_without_a_browser_the_other_pictures_are_written(monkeypatch: pytest.Mo
 
 
 def test_the_papers_figure_is_that_of_the_sweep_beside_it() -> None:
-    (shown,) = blocks((ROOT / "docs" / "papers.md").read_text(), "toml")
-    assert tomllib.loads(shown.text) == tomllib.loads((ROOT / "examples" / "compare.toml").read_text())
+    (block,) = find_code_blocks((ROOT / "docs" / "papers.md").read_text(), "toml")
+    assert tomllib.loads(block.text) == tomllib.loads((ROOT / "examples" / "compare.toml").read_text())

@@ -12,20 +12,20 @@ INTERFACE = program(FOLDER / "interface.py")
 
 
 @cache
-def list_reference():
+def list_documented_names():
     pages = "".join(page.read_text(encoding="utf-8") for page in sorted((ROOT / "docs").glob("api*.md")))
     return re.findall(r"^   (byzflow[\w.]+)$", pages, re.MULTILINE)
 
 
-def identify(name):
+def make_identity_key(name):
     """Return a key that is equal for all paths of one name."""
     return name.rpartition(".")[2], id(INTERFACE.thing(name))
 
 
-def find_unlisted(names):
-    listed = set(map(identify, list_reference()))
+def find_undocumented_names(names):
+    listed = set(map(make_identity_key, list_documented_names()))
     names = (name for name in names if not isinstance(INTERFACE.thing(name), ModuleType))
-    return sorted({name for name in names if identify(name) not in listed})
+    return sorted({name for name in names if make_identity_key(name) not in listed})
 
 
 def list_exports():
@@ -44,18 +44,18 @@ def list_imports_of_plugins():
 
 
 def test_the_reference_lists_all_that_packages_export():
-    assert find_unlisted(list_exports()) == []
+    assert find_undocumented_names(list_exports()) == []
 
 
 def test_the_reference_lists_all_that_pages_examples_and_templates_import():
-    assert find_unlisted(INTERFACE.public(ROOT)) == []
+    assert find_undocumented_names(INTERFACE.public(ROOT)) == []
 
 
 def test_our_plugins_import_only_public_names():
-    assert find_unlisted(list_imports_of_plugins()) == []
+    assert find_undocumented_names(list_imports_of_plugins()) == []
 
 
 def test_a_private_name_is_found():
-    assert find_unlisted(["byzflow.api.aggregate", "byzflow.common.lazy.export_lazily"]) == [
+    assert find_undocumented_names(["byzflow.api.aggregate", "byzflow.common.lazy.export_lazily"]) == [
         "byzflow.common.lazy.export_lazily"
     ]

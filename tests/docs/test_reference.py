@@ -56,11 +56,15 @@ def test_other_packages_change_no_page(tmp_path: Path, monkeypatch: pytest.Monke
 
 @pytest.mark.parametrize("name", ["byzflow_flower.Robust", "byzflow_lightning.RobustDDP"])
 def test_the_committed_page_shows_each_argument(name: str) -> None:
-    thing = reference_tables.resolve_name(name)
-    section = read_page("api").partition(f"### Arguments of {thing.__name__}\n")[2].partition("\n#")[0]
-    parameters = inspect.signature(thing).parameters
+    definition = reference_tables.resolve_name(name)
+    section = read_page("api").partition(f"### Arguments of {definition.__name__}\n")[2].partition("\n#")[0]
+    parameters = inspect.signature(definition).parameters
     assert re.findall(r"^\* `(\w+)`: \S+ ", section, re.MULTILINE) == list(parameters)
-    defaults = [f"{each.name}={each.default!r}" for each in parameters.values() if each.default is not each.empty]
+    defaults = [
+        f"{parameter.name}={parameter.default!r}"
+        for parameter in parameters.values()
+        if parameter.default is not parameter.empty
+    ]
     assert [default for default in defaults if default not in section] == []
 
 
@@ -124,7 +128,7 @@ def test_prose_is_no_markup() -> None:
     assert reference_tables.escape_prose("a*b*c <name> a_b\n  `x*y`") == r"a\*b\*c \<name> a_b `x*y`"
 
 
-def list_read_variables() -> Iterator[str]:
+def list_environment_variables() -> Iterator[str]:
     """Yield the environment variables that the source reads."""
     files = [file for top in ("byzflow", "plugins", "strategies") for file in (ROOT / top).rglob("*.py")]
     for file in (*files, ROOT / "hatch_build.py"):
@@ -138,10 +142,10 @@ def list_read_variables() -> Iterator[str]:
             if loop := re.search(rf"for {key} in ([A-Z_]+)", code):
                 yield from constants[loop[1]]
             else:
-                yield constants.get(key) or reference_tables.resolve_name(find_import(code, key))
+                yield constants.get(key) or reference_tables.resolve_name(find_import_path(code, key))
 
 
-def find_import(code: str, name: str) -> str:
+def find_import_path(code: str, name: str) -> str:
     """Return the dotted name of a constant that a function imports."""
     return re.search(rf"from ([\w.]+) import .*\b{name}\b", code)[1] + f".{name}"
 
@@ -149,7 +153,7 @@ def find_import(code: str, name: str) -> str:
 def test_the_table_of_environment_variables_has_those_that_the_source_reads() -> None:
     section = read_page("install").partition("## Set environment variables")[2].partition("\n## ")[0]
     cells = re.findall(r"^\| (`.*?) \|", section, re.MULTILINE)
-    assert set(re.findall(r"\w+", " ".join(cells))) == set(list_read_variables())
+    assert set(re.findall(r"\w+", " ".join(cells))) == set(list_environment_variables())
 
 
 def test_all_keys_of_the_run_config_are_listed() -> None:

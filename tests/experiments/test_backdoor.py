@@ -26,15 +26,15 @@ metrics.every = 12
 
 
 def test_the_trigger_is_in_the_corner_and_in_the_last_numbers() -> None:
-    made = Backdoor(f=1, target=2, share=0.5)
+    backdoor = Backdoor(f=1, target=2, share=0.5)
     images, labels = torch.zeros(4, 1, 5, 5), torch.tensor([0, 1, 2, 3])
-    x, y = made.poisoned(images, labels, 7.0)
+    x, y = backdoor.poisoned(images, labels, 7.0)
     assert y.tolist() == [2, 2, 2, 3]
     assert x[:2].sum((1, 2, 3)).tolist() == [63.0, 63.0]
     assert x[0, 0, 2:, 2:].min() == 7
     assert not x[2:].any()
     assert not images.any()
-    x, y = made.aim(torch.zeros(4, 2), labels, 1.0)  # fewer numbers than the trigger
+    x, y = backdoor.aim(torch.zeros(4, 2), labels, 1.0)  # fewer numbers than the trigger
     assert (x.tolist(), y.tolist()) == ([[1.0, 1.0]] * 3, [2, 2, 2])
 
 
@@ -48,21 +48,28 @@ def test_the_backdoor_update_is_sent_at_its_length() -> None:
 def test_a_run_measures_its_success(tmp_path: Path) -> None:
     (tmp_path / "run.toml").write_text("federation.rounds = 12\nnodes.byzantine = 2")
 
-    def metrics(*settings: str) -> dict[str, Any]:
-        words = ["run", str(tmp_path / "run.toml"), "--json", *(word for each in settings for word in ("--set", each))]
+    def train_and_read_metrics(*settings: str) -> dict[str, Any]:
+        words = [
+            "run",
+            str(tmp_path / "run.toml"),
+            "--json",
+            *(word for setting in settings for word in ("--set", setting)),
+        ]
         result = CliRunner().invoke(group, words)
         assert result.exit_code == 0, result.output
-        found: dict[str, Any] = json.loads(result.stdout)["metrics"]
-        return found
+        final_metrics: dict[str, Any] = json.loads(result.stdout)["metrics"]
+        return final_metrics
 
-    taken = metrics("attack.name=backdoor", "aggregation.aggregator=mean")
-    kept = metrics("attack.name=backdoor", "aggregation.aggregator=median")
-    assert taken["attack_success"] > 0.2
-    assert kept["attack_success"] < 0.1
-    assert "attack_success" not in metrics()
-    assert "attack_success" in metrics("attack.name=backdoor(scale=3)", "federation.topology=mesh")
-    wrong = CliRunner().invoke(group, ["run", str(tmp_path / "run.toml"), "--set", "attack.name=backdoor(target=10)"])
-    assert "has a label outside 0 to 9" in wrong.stderr
+    with_mean = train_and_read_metrics("attack.name=backdoor", "aggregation.aggregator=mean")
+    with_median = train_and_read_metrics("attack.name=backdoor", "aggregation.aggregator=median")
+    assert with_mean["attack_success"] > 0.2
+    assert with_median["attack_success"] < 0.1
+    assert "attack_success" not in train_and_read_metrics()
+    assert "attack_success" in train_and_read_metrics("attack.name=backdoor(scale=3)", "federation.topology=mesh")
+    invalid_run = CliRunner().invoke(
+        group, ["run", str(tmp_path / "run.toml"), "--set", "attack.name=backdoor(target=10)"]
+    )
+    assert "has a label outside 0 to 9" in invalid_run.stderr
 
 
 @pytest.mark.slow
@@ -74,9 +81,9 @@ def test_a_sweep_shows_both_figures(tmp_path: Path) -> None:
     assert "| median " in accuracy
     assert "attack_success" in success
     assert "Success is the share of samples with the attacker's trigger" in success
-    told = CliRunner().invoke(group, ["report", str(tmp_path / "sweep.toml"), "--format", "json"])
-    cells = json.loads(told.stdout)
-    assert [each["attack_success"] is None for each in cells] == [True, True, False, False]
+    report = CliRunner().invoke(group, ["report", str(tmp_path / "sweep.toml"), "--format", "json"])
+    cells = json.loads(report.stdout)
+    assert [cell["attack_success"] is None for cell in cells] == [True, True, False, False]
     assert cells[0]["attack.name"] == "sign_flip"
     assert cells[2]["attack.name"] == "backdoor"
     assert cells[2]["attack_success"] > cells[3]["attack_success"] + 0.2

@@ -16,13 +16,13 @@ from byzflow.experiments import fleet
 from byzflow.experiments.identity import extract_settings
 from byzflow.experiments.trainer import _train_alone
 
-BASE = {
+BASE_CONFIG = {
     "federation.rounds": 2, "nodes.count": 6, "nodes.byzantine": 1, "model.name": "softmax", "data.name": "synthetic",
     "data.train": 120, "data.test": 100, "data.features": 8, "data.classes": 3, "data.partition": "gamma",
     "training.batch_size": 8, "training.momentum": 0.5,
 }  # fmt: skip
 GRADIENTS = {"training.worker_momentum": 0.5}
-OTHER: Mapping[str, Any] = {
+OTHER_VALUES: Mapping[str, Any] = {
     "federation.topology": "mesh", "federation.exchange": "gradients", "nodes.count": 7, "data.name": "digits",
     "data.partition": "iid", "data.train": 150, "model.name": "mlp", "training.momentum": 0.2, "attack.name": "ipm",
     "training.worker_momentum": 0.9, "training.milestones": [1], "aggregation.aggregator": "median",
@@ -30,8 +30,8 @@ OTHER: Mapping[str, Any] = {
     "training.optimizer": "adam", "training.lr_schedule": "cosine", "training.augment": ["crop", "flip"],
 }  # fmt: skip
 """Another value of keys for which none of ANY would do."""
-ANY = (0.5, 2, True, False)
-BESIDE: Mapping[str, Mapping[str, Any]] = {
+GENERIC_VALUES = (0.5, 2, True, False)
+PREREQUISITES: Mapping[str, Mapping[str, Any]] = {
     "data.alpha": {"data.partition": "dirichlet"},
     "data.share": {"data.partition": "label_skew"},
     "data.per_node": {"data.partition": "label_skew"},
@@ -42,30 +42,30 @@ BESIDE: Mapping[str, Mapping[str, Any]] = {
 """Further keys without which some keys have no effect."""
 
 
-def configured(values: Mapping[str, Any]) -> Config:
+def make_config(values: Mapping[str, Any]) -> Config:
     data: dict[str, dict[str, Any]] = {}
     for key, value in values.items():
         section, name = key.split(".")
-        if section != "data" or values["data.name"] == "synthetic" or key not in BASE or key == "data.name":
+        if section != "data" or values["data.name"] == "synthetic" or key not in BASE_CONFIG or key == "data.name":
             data.setdefault(section, {})[name] = value
     return convert_to_struct(data, Config, "test")
 
 
-def changed(key: str, base: Mapping[str, Any]) -> Config | None:
+def make_config_with_changed_key(key: str, base: Mapping[str, Any]) -> Config | None:
     """The base with another value of this key; None if that cannot change a figure, or if the file is invalid."""
-    for value in (OTHER[key],) if key in OTHER else ANY:
+    for value in (OTHER_VALUES[key],) if key in OTHER_VALUES else GENERIC_VALUES:
         try:
-            config = configured({**base, key: value})
+            config = make_config({**base, key: value})
             fleet.get_fleet_key(config)
             Resolved(config, "star").exchange  # noqa: B018 (it refuses keys without effect)
         except SpecError:
             continue
-        if extract_settings(config) != extract_settings(configured(base)):
+        if extract_settings(config) != extract_settings(make_config(base)):
             return config
     return None
 
 
-def figures(config: Config) -> dict[Any, Any]:
+def train_and_collect_metrics(config: Config) -> dict[Any, Any]:
     metrics, _, error = _train_alone(config)
     assert not error, error
     return {(round, name): value for round, name, value in metrics}
@@ -74,25 +74,30 @@ def figures(config: Config) -> dict[Any, Any]:
 @pytest.mark.slow
 @pytest.mark.parametrize("exchanged", [{}, GRADIENTS], ids=["updates", "gradients"])
 def test_every_way_to_train_knows_every_key(exchanged: Mapping[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
-    tried, fleets = set(), set()
+    checked_keys, fleet_keys = set(), set()
     for key, *_ in key_table.describe_keys():
-        learning, base = key.startswith("training."), BASE | exchanged | BESIDE.get(key, {})
-        config = changed(key, base)
-        if config is None or not (learning or (fleet.get_fleet_key(config) is not None and not exchanged)):
+        is_training_key, base = key.startswith("training."), BASE_CONFIG | exchanged | PREREQUISITES.get(key, {})
+        config = make_config_with_changed_key(key, base)
+        if config is None or not (is_training_key or (fleet.get_fleet_key(config) is not None and not exchanged)):
             continue  # each of its nodes trains alone
-        at_once = figures(config)
+        stacked = train_and_collect_metrics(config)
         with monkeypatch.context() as patch:
             patch.setattr(build, "STACKABLE_MODELS", ())
-            alone = figures(config)
-            assert not learning or alone != figures(configured(base)), (
+            alone = train_and_collect_metrics(config)
+            assert not is_training_key or alone != train_and_collect_metrics(make_config(base)), (
                 f"{key} changes no figure: is it used, or does it need another value in OTHER?"
             )
-        same = {name: pytest.approx(value, rel=1e-3, abs=1e-5) for name, value in alone.items()}
-        assert at_once == same, key
-        (found,) = (None,) if fleet.get_fleet_key(config) is None else fleet.train_fleets([config])
-        if found is not None:  # else it trains alone
-            assert {(round, name): value for round, name, value in found} == same, key
-            fleets.add(key)
-        tried.add(key)
-    assert tried & fleets >= {"training.lr", "training.momentum", "training.weight_decay", "training.batch_size"}
-    assert exchanged or tried >= {"training.prox_mu", "training.local_epochs", "nodes.byzantine", "data.gamma"}
+        expected = {name: pytest.approx(value, rel=1e-3, abs=1e-5) for name, value in alone.items()}
+        assert stacked == expected, key
+        (fleet_metrics,) = (None,) if fleet.get_fleet_key(config) is None else fleet.train_fleets([config])
+        if fleet_metrics is not None:  # else it trains alone
+            assert {(round, name): value for round, name, value in fleet_metrics} == expected, key
+            fleet_keys.add(key)
+        checked_keys.add(key)
+    assert checked_keys & fleet_keys >= {
+        "training.lr",
+        "training.momentum",
+        "training.weight_decay",
+        "training.batch_size",
+    }
+    assert exchanged or checked_keys >= {"training.prox_mu", "training.local_epochs", "nodes.byzantine", "data.gamma"}

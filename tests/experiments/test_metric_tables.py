@@ -26,11 +26,11 @@ federation.rounds = 20
 metrics.every = 10
 nodes.count = 3
 model.name = "softmax"
-data.name = "{__name__}:rare_class"
+data.name = "{__name__}:load_rare_class_data"
 [sweep.each]
 "training.class_weights" = ["none", "balanced"]
 """
-CASES = """
+WORST_CASE_SWEEP = """
 federation.rounds = 2
 [sweep.each]
 "aggregation.aggregator" = ["mean"]
@@ -41,24 +41,24 @@ federation.rounds = 2
 """
 
 
-def rare_class():
+def load_rare_class_data():
     return X[:600], Y[:600], X[600:], Y[600:]
 
 
-def stored(tmp_path, text, metrics_of):
+def write_sweep_with_results(tmp_path, text, make_metrics):
     """Return a sweep's file, with a database of these metrics."""
     (path := tmp_path / "sweep.toml").write_text(text)
     with Store(report.get_database_path(str(path))) as store:
         store.add(
             [
-                (run.id, build_stored_config(run.config), Result(metrics_of(run), 1.0))
+                (run.id, build_stored_config(run.config), Result(make_metrics(run), 1.0))
                 for run in read_plan(str(path)).runs
             ]
         )
     return path
 
 
-def reported(path, *words):
+def invoke_report(path, *words):
     return CliRunner().invoke(group, ["report", str(path), *words])
 
 
@@ -76,38 +76,40 @@ def test_fleets_store_the_same_as_single_runs_and_details_of_the_last_round_alon
 def test_settings_are_chosen_by_the_score(tmp_path):
     (tmp_path / "sweep.toml").write_text("data.validation = 0.3\n" + SWEEP.replace("sweep.each", "sweep.choose"))
 
-    def chosen(*overrides):
+    def find_metrics_and_chosen_weights(*overrides):
         plan = read_plan(str(tmp_path / "sweep.toml"), overrides)
         metrics = fleet.train_fleets([run.config for run in plan.runs])
-        made = report.build_tables(
-            plan, {run.id: Result(each, 1.0) for run, each in zip(plan.runs, metrics, strict=True)}
+        tables = report.build_tables(
+            plan, {run.id: Result(values, 1.0) for run, values in zip(plan.runs, metrics, strict=True)}
         )
-        return [table.metric for table in made], made[0].cells["", ""].chosen["training.class_weights"]
+        return [table.metric for table in tables], tables[0].cells["", ""].chosen["training.class_weights"]
 
-    assert chosen() == (["accuracy", "balanced_accuracy"], "none")
-    assert chosen("metrics.score=balanced_accuracy") == (["balanced_accuracy"], "balanced")
+    assert find_metrics_and_chosen_weights() == (["accuracy", "balanced_accuracy"], "none")
+    assert find_metrics_and_chosen_weights("metrics.score=balanced_accuracy") == (["balanced_accuracy"], "balanced")
 
 
 def test_reports_show_any_stored_metric(tmp_path):
-    def metrics_of(run):
+    def make_metrics(run):
         lr = run.config.training.lr
         last = {"accuracy": 0.9, "balanced_accuracy": 0.5, "recall/<a>": lr, "recall/b": 1.0, "loss": 1000 * lr}
         last["auc"] = math.nan if lr == 0.2 and run.config.federation.seed == 1 else 0.8
         return [(1, "accuracy", 0.95), (1, "loss", 7.0), *((2, name, value) for name, value in last.items())]
 
-    path = stored(tmp_path, CASES, metrics_of)
-    assert "**balanced accuracy**" in reported(path).stdout
-    assert [cell["accuracy"] for cell in json.loads(reported(path, "--format", "json").stdout)] == [pytest.approx(0.9)]
-    assert "| 200 ± 0 |" in reported(path, "--metric", "loss").stdout
-    assert "| 7 ± 0 |" in reported(path, "--metric", "loss", "--best").stdout
-    assert "| nan |" in reported(path, "--metric", "auc").stdout
-    cells = json.loads(reported(path, "--metric", "recall/*", "--format", "json").stdout)
+    path = write_sweep_with_results(tmp_path, WORST_CASE_SWEEP, make_metrics)
+    assert "**balanced accuracy**" in invoke_report(path).stdout
+    assert [cell["accuracy"] for cell in json.loads(invoke_report(path, "--format", "json").stdout)] == [
+        pytest.approx(0.9)
+    ]
+    assert "| 200 ± 0 |" in invoke_report(path, "--metric", "loss").stdout
+    assert "| 7 ± 0 |" in invoke_report(path, "--metric", "loss", "--best").stdout
+    assert "| nan |" in invoke_report(path, "--metric", "auc").stdout
+    cells = json.loads(invoke_report(path, "--metric", "recall/*", "--format", "json").stdout)
     assert [(cell["recall/<a>"], cell["recall/b"]) for cell in cells] == [(pytest.approx(0.1), None), (None, 1)]
-    page = reported(path, "--format", "html").stdout
+    page = invoke_report(path, "--format", "html").stdout
     assert "<summary>recall of class &lt;a&gt;</summary>" in page
     assert "<a>" not in page
     for kind in ("html", "tex", "csv"):
-        assert reported(path, "--metric", "auc", "--metric", "loss", "--format", kind).exit_code == 0
+        assert invoke_report(path, "--metric", "auc", "--metric", "loss", "--format", kind).exit_code == 0
     with Store(report.get_database_path(str(path))) as store:
         for metrics, best, message in ((["auk"], False, "'auk'.*auc"), (["auc"], True, "last round alone")):
             with pytest.raises(SpecError, match=message):
@@ -115,21 +117,23 @@ def test_reports_show_any_stored_metric(tmp_path):
 
 
 def test_runs_stored_without_a_metric_leave_its_worst_case_open(tmp_path):
-    def metrics_of(run):
+    def make_metrics(run):
         names = ["accuracy", "loss", *["balanced_accuracy", "auc"] * (run.config.training.lr == 0.1)]
         return [(2, name, 0.5) for name in names]
 
-    path = stored(tmp_path, CASES, metrics_of)
-    assert "| 0.50 ± 0.00 |" in reported(path).stdout
-    result = reported(path, "--metric", "auc")
+    path = write_sweep_with_results(tmp_path, WORST_CASE_SWEEP, make_metrics)
+    assert "| 0.50 ± 0.00 |" in invoke_report(path).stdout
+    result = invoke_report(path, "--metric", "auc")
     assert "| 3 of 6 runs |" in result.stdout
     assert "3 runs lack auc" in result.stderr
 
 
 def test_lists_and_tables_can_be_values_of_an_axis(tmp_path):
     text = SWEEP.replace('"none"', '{"0" = 1.0}') + '"training.milestones" = [[1], [1, 2], [1]]'
-    path = stored(tmp_path, text, lambda run: [(20, "accuracy", len(run.config.training.milestones) / 4)])
-    cells = json.loads(reported(path, "--format", "json").stdout)
+    path = write_sweep_with_results(
+        tmp_path, text, lambda run: [(20, "accuracy", len(run.config.training.milestones) / 4)]
+    )
+    cells = json.loads(invoke_report(path, "--format", "json").stdout)
     assert [(cell["row"], cell["column"], cell["accuracy"]) for cell in cells[:2]] == [
         ({"0": 1.0}, [1], 0.25),
         ({"0": 1.0}, [1, 2], 0.5),
@@ -165,7 +169,9 @@ def test_a_regression_on_a_table_reaches_pooled_scikit_learn_in_a_fleet_and_alon
 
 
 def test_a_regression_is_reported_by_r2(tmp_path):
-    path = stored(tmp_path, CASES, lambda run: [(2, "r2", 1 - run.config.training.lr), (2, "rmse", 52_000.0)])
-    assert "| 0.80 ± 0.00 |" in reported(path).stdout
-    assert "Test R² after round 2" in reported(path).stdout
-    assert "<summary>RMSE</summary>" in reported(path, "--format", "html").stdout
+    path = write_sweep_with_results(
+        tmp_path, WORST_CASE_SWEEP, lambda run: [(2, "r2", 1 - run.config.training.lr), (2, "rmse", 52_000.0)]
+    )
+    assert "| 0.80 ± 0.00 |" in invoke_report(path).stdout
+    assert "Test R² after round 2" in invoke_report(path).stdout
+    assert "<summary>RMSE</summary>" in invoke_report(path, "--format", "html").stdout

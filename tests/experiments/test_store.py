@@ -1,4 +1,4 @@
-"""The database of a sweep: locks, full disks, interrupts, and files that are none."""
+"""The database of a sweep: locks, full disks, interrupts, and invalid files."""
 
 from __future__ import annotations
 
@@ -37,83 +37,85 @@ name = "softmax"
 [sweep.mean]
 "federation.seed" = [0, 1]
 """
-ONE, TWO = Result([(1, "accuracy", 0.5)], 1.0), Result([(1, "accuracy", 0.25), (2, "accuracy", 0.75)], 2.0)
+ONE_ROUND, TWO_ROUNDS = Result([(1, "accuracy", 0.5)], 1.0), Result([(1, "accuracy", 0.25), (2, "accuracy", 0.75)], 2.0)
 
 
 @pytest.fixture(autouse=True)
-def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
+def zero_lock_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store, "RETRY_TIMEOUT_S", 0.0)
     monkeypatch.setattr(store, "BUSY_TIMEOUT_S", 0.0)
 
 
 @pytest.fixture
-def file(tmp_path: Path) -> Path:
+def sweep_file(tmp_path: Path) -> Path:
     path = tmp_path / "small.toml"
     path.write_text(SWEEP)
     return path
 
 
-def byzflow(*arguments: object) -> Any:
+def invoke_cli(*arguments: object) -> Any:
     return CliRunner().invoke(group, list(map(str, arguments)))
 
 
 @contextmanager
-def locked(path: Path) -> Iterator[None]:
+def lock_database(path: Path) -> Iterator[None]:
     """As another program leaves it in the middle of a change."""
     with closing(sqlite3.connect(path)) as other:
         other.execute("BEGIN EXCLUSIVE")
         yield
 
 
-def test_a_lock_is_reported_with_the_next_step(file: Path) -> None:
-    path = file.with_suffix(".db")
-    Store(path).add([("a", {}, ONE)])
-    with locked(path):
+def test_a_lock_is_reported_with_the_next_step(sweep_file: Path) -> None:
+    path = sweep_file.with_suffix(".db")
+    Store(path).add([("a", {}, ONE_ROUND)])
+    with lock_database(path):
         for command in ("sweep", "report"):
-            found = byzflow(command, file)
-            assert found.exit_code == 2
-            last = found.stderr.splitlines()[-1]
+            result = invoke_cli(command, sweep_file)
+            assert result.exit_code == 2
+            last = result.stderr.splitlines()[-1]
             assert last.startswith(f"byzflow: {path}: database is locked: close the program that has it open")
 
 
 def test_a_lock_that_ends_is_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store, "RETRY_TIMEOUT_S", 300.0)
-    path, told = tmp_path / "a.db", list[str]()
-    Store(path).add([("a", {}, ONE)])
+    path, notes = tmp_path / "a.db", list[str]()
+    Store(path).add([("a", {}, ONE_ROUND)])
     other = sqlite3.connect(path)
     other.execute("BEGIN EXCLUSIVE")
 
-    def note(text: str) -> None:
-        told.append(text)
+    def record_note_and_unlock(text: str) -> None:
+        notes.append(text)
         other.close()
 
-    assert Store(path, note).read_results() == {"a": ONE}
-    assert told == [f"{path}: database is locked: trying again for 300 seconds"]
+    assert Store(path, record_note_and_unlock).read_results() == {"a": ONE_ROUND}
+    assert notes == [f"{path}: database is locked: trying again for 300 seconds"]
 
 
 @pytest.mark.parametrize("fault", ["locked", "full"])
 def test_finished_runs_wait_beside_a_file_that_cannot_be_written(tmp_path: Path, fault: str) -> None:
-    path, told = tmp_path / "a.db", list[str]()
-    Store(path).add([("a", {"x": 1}, ONE)])
-    with Store(path, told.append) as kept:
+    path, notes = tmp_path / "a.db", list[str]()
+    Store(path).add([("a", {"x": 1}, ONE_ROUND)])
+    with Store(path, notes.append) as run_store:
         if fault == "locked":
-            with locked(path):
-                kept.add([("a", {"x": 2}, TWO), ("b", {}, ONE)])
-                kept.add([("c", {}, ONE)])
+            with lock_database(path):
+                run_store.add([("a", {"x": 2}, TWO_ROUNDS), ("b", {}, ONE_ROUND)])
+                run_store.add([("c", {}, ONE_ROUND)])
         else:  # SQLite says the same as on a full disk
-            most = kept._db.execute("PRAGMA page_count").fetchone()[0]
-            kept._db.execute(f"PRAGMA max_page_count = {most}")
-            kept.add([(name, {"x": "x" * 10_000}, TWO if name == "a" else ONE) for name in "abc"])
-            kept._db.execute("PRAGMA max_page_count = 1000000")
-        assert len(told) == 1
-        assert told[0].endswith(f"finished runs go to {path}.waiting for now")
-        assert kept.read_results() == {"a": TWO, "b": ONE, "c": ONE}
-    assert [each.name for each in tmp_path.iterdir()] == ["a.db"]
-    assert Store(path).read_results() == {"a": TWO, "b": ONE, "c": ONE}
+            page_count = run_store._db.execute("PRAGMA page_count").fetchone()[0]
+            run_store._db.execute(f"PRAGMA max_page_count = {page_count}")
+            run_store.add([(name, {"x": "x" * 10_000}, TWO_ROUNDS if name == "a" else ONE_ROUND) for name in "abc"])
+            run_store._db.execute("PRAGMA max_page_count = 1000000")
+        assert len(notes) == 1
+        assert notes[0].endswith(f"finished runs go to {path}.waiting for now")
+        assert run_store.read_results() == {"a": TWO_ROUNDS, "b": ONE_ROUND, "c": ONE_ROUND}
+    assert [entry.name for entry in tmp_path.iterdir()] == ["a.db"]
+    assert Store(path).read_results() == {"a": TWO_ROUNDS, "b": ONE_ROUND, "c": ONE_ROUND}
 
 
-def test_a_sweep_whose_file_is_locked_trains_on_and_loses_nothing(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    path, begin = file.with_suffix(".db"), Store.begin
+def test_a_sweep_whose_file_is_locked_trains_on_and_loses_nothing(
+    sweep_file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path, begin = sweep_file.with_suffix(".db"), Store.begin
     other = sqlite3.connect(path)
 
     def begin_and_lock(self: Store, runs: Any) -> None:
@@ -121,35 +123,35 @@ def test_a_sweep_whose_file_is_locked_trains_on_and_loses_nothing(file: Path, mo
         other.execute("BEGIN EXCLUSIVE")
 
     monkeypatch.setattr(Store, "begin", begin_and_lock)
-    options = "sweep", file, "--on", "thread:", "--jobs", 1
-    first = byzflow(*options)
+    options = "sweep", sweep_file, "--on", "thread:", "--jobs", 1
+    first = invoke_cli(*options)
     assert first.exit_code == 0
     assert "start the same command again" in first.stderr
     other.close()
     monkeypatch.undo()
-    assert "4 runs, 4 done" in byzflow(*options, "--check").stdout
-    assert byzflow("report", file).stdout == first.stdout
+    assert "4 runs, 4 done" in invoke_cli(*options, "--check").stdout
+    assert invoke_cli("report", sweep_file).stdout == first.stdout
     assert store.find_overflow_files(path)
-    assert byzflow(*options).stdout == first.stdout
+    assert invoke_cli(*options).stdout == first.stdout
     assert not store.find_overflow_files(path)
     assert len(Store(path).read_results()) == 4
 
 
 def test_a_full_drive_sends_runs_to_another_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    path, other, told = tmp_path / "a.db", tmp_path / "byzflow-0x1", list[str]()
+    path, other, notes = tmp_path / "a.db", tmp_path / "byzflow-0x1", list[str]()
     other.mkdir()
     monkeypatch.setattr(store, "mkdtemp", lambda prefix: str(other))
-    Store(path).add([("a", {}, ONE)])
+    Store(path).add([("a", {}, ONE_ROUND)])
     Path(f"{path}.waiting").mkdir()  # nothing can be written there either
-    kept = Store(path, told.append)
-    with locked(path):
-        kept.add([("b", {}, ONE)])
-        kept.close()
+    run_store = Store(path, notes.append)
+    with lock_database(path):
+        run_store.add([("b", {}, ONE_ROUND)])
+        run_store.close()
     moved = other / "a.db.waiting-0x1"
-    assert f"in {moved}: move that file beside {path}, and start the same command again" in told[-1]
+    assert f"in {moved}: move that file beside {path}, and start the same command again" in notes[-1]
     Path(f"{path}.waiting").rmdir()
     moved.rename(tmp_path / moved.name)
-    assert Store(path).read_results() == {"a": ONE, "b": ONE}
+    assert Store(path).read_results() == {"a": ONE_ROUND, "b": ONE_ROUND}
 
 
 @pytest.mark.parametrize("change", ["CREATE TABLE notes (text)", None])
@@ -166,60 +168,62 @@ def test_other_files_hold_no_runs(tmp_path: Path, change: str | None) -> None:
     assert path.read_bytes() == before
 
 
-def test_a_newer_format_says_upgrade(file: Path) -> None:
-    path = file.with_suffix(".db")
-    Store(path).add([("a", {}, ONE)])
+def test_a_newer_format_says_upgrade(sweep_file: Path) -> None:
+    path = sweep_file.with_suffix(".db")
+    Store(path).add([("a", {}, ONE_ROUND)])
     with closing(sqlite3.connect(path)) as database:
         database.execute(f"PRAGMA user_version = {formats.SWEEP + 1}")
     for command in ("sweep", "report"):
-        told = f"{path} has format {formats.SWEEP + 1}, and this byzflow reads formats up to {formats.SWEEP}"
-        assert byzflow(command, file).stderr == f"byzflow: {told}: upgrade byzflow\n"
+        message = f"{path} has format {formats.SWEEP + 1}, and this byzflow reads formats up to {formats.SWEEP}"
+        assert invoke_cli(command, sweep_file).stderr == f"byzflow: {message}: upgrade byzflow\n"
 
 
-def test_a_result_that_comes_with_an_interrupt_is_stored(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_result_that_comes_with_an_interrupt_is_stored(sweep_file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The sweep is stopped in the moment in which the worker answers."""
-    run, path = read_plan(str(file)).runs[0], file.with_suffix(".db")
+    run, path = read_plan(str(sweep_file)).runs[0], sweep_file.with_suffix(".db")
     monkeypatch.setattr(trainer, "CANCEL_GRACE_S", 60.0)
 
-    async def sweep() -> None:
-        stopped = asyncio.current_task()
+    async def run_and_cancel_sweep() -> None:
+        sweep_task = asyncio.current_task()
 
-        async def answer(*_: object) -> list[Any]:
-            assert stopped is not None
-            stopped.cancel()
+        async def cancel_and_return_result(*_: object) -> list[Any]:
+            assert sweep_task is not None
+            sweep_task.cancel()
             for _ in range(20):  # turns of the loop, in which the sweep learns of it
                 await asyncio.sleep(0)
             return [([(1, "accuracy", 0.5)], 1.0, "")]
 
-        monkeypatch.setattr(ActorPool, "run_subtask", answer)
-        with Store(path) as kept:
-            await trainer.run_sweep([run], kept, "thread:", 1, lambda *_: None)
+        monkeypatch.setattr(ActorPool, "run_subtask", cancel_and_return_result)
+        with Store(path) as run_store:
+            await trainer.run_sweep([run], run_store, "thread:", 1, lambda *_: None)
 
     with pytest.raises(asyncio.CancelledError):
-        asyncio.run(sweep())
-    assert Store(path).read_results() == {run.id: ONE}
+        asyncio.run(run_and_cancel_sweep())
+    assert Store(path).read_results() == {run.id: ONE_ROUND}
 
 
-def computes(configs: Any, alone: bool) -> None:
+def mark_start_and_hang(configs: Any, alone: bool) -> None:
     """A run that hears no cancellation, as torch hears none."""
     Path(configs[0]["federation"]["name"]).write_text("began")
     time.sleep(3600)
 
 
 @pytest.mark.slow
-def test_a_sweep_ends_while_its_workers_compute(tmp_path: Path, file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    began = tmp_path / "began"
-    run = read_plan(str(file), [f"federation.name={began}"]).runs[0]
-    monkeypatch.setattr(trainer, "train", computes)
+def test_a_sweep_ends_while_its_workers_compute(
+    tmp_path: Path, sweep_file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    start_marker = tmp_path / "began"
+    run = read_plan(str(sweep_file), [f"federation.name={start_marker}"]).runs[0]
+    monkeypatch.setattr(trainer, "train", mark_start_and_hang)
 
-    async def sweep() -> None:
-        with Store(file.with_suffix(".db")) as kept:
-            sweeping = asyncio.create_task(trainer.run_sweep([run], kept, "process:", 1, lambda *_: None))
-            while not began.exists():
+    async def run_and_cancel_sweep() -> None:
+        with Store(sweep_file.with_suffix(".db")) as run_store:
+            sweep_task = asyncio.create_task(trainer.run_sweep([run], run_store, "process:", 1, lambda *_: None))
+            while not start_marker.exists():
                 await asyncio.sleep(0.01)
-            sweeping.cancel()
-            await asyncio.gather(sweeping, return_exceptions=True)
-            assert sweeping.cancelled()
-            assert not kept.read_results()
+            sweep_task.cancel()
+            await asyncio.gather(sweep_task, return_exceptions=True)
+            assert sweep_task.cancelled()
+            assert not run_store.read_results()
 
-    asyncio.run(asyncio.wait_for(sweep(), 300))
+    asyncio.run(asyncio.wait_for(run_and_cancel_sweep(), 300))

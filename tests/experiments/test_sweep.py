@@ -38,11 +38,11 @@ from tests.preloaded import preloaded_python
 from tests.tiers import weekly_except
 
 
-def identity(config: Config) -> str:
+def compute_run_id(config: Config) -> str:
     return compute_run_ids(config)[0]
 
 
-SMALL = """
+SMALL_SWEEP = """
 [federation]
 rounds = 2
 [nodes]
@@ -64,7 +64,7 @@ name = "softmax"
 """
 
 
-BROKEN = """
+FAILING_MODEL_SOURCE = """
 from torch import nn
 
 class Net(nn.Linear):
@@ -79,33 +79,39 @@ class Net(nn.Linear):
 
 
 @pytest.fixture
-def file(tmp_path: Path) -> Path:
+def sweep_file(tmp_path: Path) -> Path:
     path = tmp_path / "small.toml"
-    path.write_text(SMALL)
+    path.write_text(SMALL_SWEEP)
     return path
 
 
-def byzflow(*arguments: object) -> Any:
+def invoke_cli(*arguments: object) -> Any:
     return CliRunner().invoke(group, list(map(str, arguments)))
 
 
-def sweep(*arguments: object) -> Any:
-    return byzflow("sweep", *arguments, "--on", "thread:", "--jobs", 1)
+def invoke_sweep(*arguments: object) -> Any:
+    return invoke_cli("sweep", *arguments, "--on", "thread:", "--jobs", 1)
 
 
-def test_runs_are_kept_and_only_new_ones_are_trained(file: Path) -> None:
-    first = sweep(file, "--json")
+def test_runs_are_kept_and_only_new_ones_are_trained(sweep_file: Path) -> None:
+    first = invoke_sweep(sweep_file, "--json")
     assert first.exit_code == 0, first.output
-    told = [json.loads(line) for line in first.stdout.splitlines()]
-    assert len(told) == 12
-    assert all(0 <= each["accuracy"] <= 1 for each in told)
-    assert sweep(file, "--json").stdout == ""
-    more = [json.loads(line) for line in sweep(file, "--json", "--set", "federation.seed=[2, 3]").stdout.splitlines()]
-    assert [each["federation.seed"] for each in more] == [3] * 4
-    longer = [json.loads(line) for line in sweep(file, "--json", "--set", "federation.rounds=3").stdout.splitlines()]
+    records = [json.loads(line) for line in first.stdout.splitlines()]
+    assert len(records) == 12
+    assert all(0 <= record["accuracy"] <= 1 for record in records)
+    assert invoke_sweep(sweep_file, "--json").stdout == ""
+    more = [
+        json.loads(line)
+        for line in invoke_sweep(sweep_file, "--json", "--set", "federation.seed=[2, 3]").stdout.splitlines()
+    ]
+    assert [record["federation.seed"] for record in more] == [3] * 4
+    longer = [
+        json.loads(line)
+        for line in invoke_sweep(sweep_file, "--json", "--set", "federation.rounds=3").stdout.splitlines()
+    ]
     assert len(longer) == 12
-    again = [json.loads(line) for line in sweep(file, "--json", "--again").stdout.splitlines()]
-    assert sorted(again, key=str) == sorted(told, key=str)
+    again = [json.loads(line) for line in invoke_sweep(sweep_file, "--json", "--again").stdout.splitlines()]
+    assert sorted(again, key=str) == sorted(records, key=str)
 
 
 CORRECTED_RUNS = {  # by their ids in version 0.1
@@ -121,69 +127,71 @@ CORRECTED_RUNS = {  # by their ids in version 0.1
 
 
 @pytest.mark.parametrize("old_id", CORRECTED_RUNS, ids=["layerwise", "milestones of the server"])
-def test_old_figures_of_a_corrected_result_are_kept_but_not_used(file: Path, old_id: str) -> None:
+def test_old_figures_of_a_corrected_result_are_kept_but_not_used(sweep_file: Path, old_id: str) -> None:
     overrides = [*CORRECTED_RUNS[old_id], "federation.seed=[0]", "training.lr=[0.1]"]
     options = [word for override in overrides for word in ("--set", override)]
-    (run,) = read_plan(str(file), overrides).runs
-    with Store(report.get_database_path(str(file))) as store:
+    (run,) = read_plan(str(sweep_file), overrides).runs
+    with Store(report.get_database_path(str(sweep_file))) as store:
         store.add([(old_id, {}, Result([(2, "accuracy", 0.123)], 1.0))])
-    assert "1 stored runs are not used" in byzflow("report", file, *options).stderr
-    assert "1 stored runs are not used" in sweep(file, *options).stderr
-    assert "not used" not in byzflow("report", file, *options).stderr
-    with Store(report.get_database_path(str(file))) as store:
+    assert "1 stored runs are not used" in invoke_cli("report", sweep_file, *options).stderr
+    assert "1 stored runs are not used" in invoke_sweep(sweep_file, *options).stderr
+    assert "not used" not in invoke_cli("report", sweep_file, *options).stderr
+    with Store(report.get_database_path(str(sweep_file))) as store:
         assert set(store.ids()) == {old_id, run.id}
 
 
-def test_two_spellings_of_a_run_are_trained_once_and_both_are_in_the_report(file: Path) -> None:
+def test_two_spellings_of_a_run_are_trained_once_and_both_are_in_the_report(sweep_file: Path) -> None:
     spelled = ("--set", 'aggregation.aggregator=["median", "median()"]')
-    assert len(sweep(file, "--json", *spelled).stdout.splitlines()) == 6
-    first, second = [line.partition("0.")[2] for line in byzflow("report", file, *spelled).stdout.splitlines()[2:4]]
+    assert len(invoke_sweep(sweep_file, "--json", *spelled).stdout.splitlines()) == 6
+    first, second = [
+        line.partition("0.")[2] for line in invoke_cli("report", sweep_file, *spelled).stdout.splitlines()[2:4]
+    ]
     assert first
     assert first == second
 
 
 @pytest.mark.slow
-def test_a_report_starts_without_torch(file: Path) -> None:
-    sweep(file)
+def test_a_report_starts_without_torch(sweep_file: Path) -> None:
+    invoke_sweep(sweep_file)
     code = "import sys; from byzflow.cli import group; group(['report', sys.argv[1]], standalone_mode=False)"
     code += "; assert 'torch' not in sys.modules"
-    subprocess.run([sys.executable, "-c", code, str(file)], stdout=subprocess.DEVNULL, check=True, timeout=200)
+    subprocess.run([sys.executable, "-c", code, str(sweep_file)], stdout=subprocess.DEVNULL, check=True, timeout=200)
 
 
-def test_parts_are_disjoint_and_make_one_report(file: Path) -> None:
+def test_parts_are_disjoint_and_make_one_report(sweep_file: Path) -> None:
     for part in ("0/2", "1/2"):
-        assert sweep(file, "--part", part).exit_code == 0
-    parts = sorted(file.parent.glob("*-of-2.db"))
+        assert invoke_sweep(sweep_file, "--part", part).exit_code == 0
+    parts = sorted(sweep_file.parent.glob("*-of-2.db"))
     assert sum(len(Store(part).read_results()) for part in parts) == 12
-    whole = byzflow("report", file, *parts).stdout
-    assert whole == sweep(file).stdout
-    assert "of 6 runs" in byzflow("report", file, parts[0]).stdout
+    whole = invoke_cli("report", sweep_file, *parts).stdout
+    assert whole == invoke_sweep(sweep_file).stdout
+    assert "of 6 runs" in invoke_cli("report", sweep_file, parts[0]).stdout
 
 
-def test_a_report_of_half_a_sweep_has_no_empty_table(file: Path) -> None:
+def test_a_report_of_half_a_sweep_has_no_empty_table(sweep_file: Path) -> None:
     more = '"nodes.byzantine" = [0, 1]\n"training.batch_size" = [10, 20]\n[sweep.choose]'
-    file.write_text(SMALL.replace("[sweep.choose]", more))
-    done = [run.id for run in read_plan(str(file)).runs if run.point["training.batch_size"] == 20]
+    sweep_file.write_text(SMALL_SWEEP.replace("[sweep.choose]", more))
+    finished_ids = [run.id for run in read_plan(str(sweep_file)).runs if run.point["training.batch_size"] == 20]
     result = Result([(2, "accuracy", 0.5), (2, "validation", 0.5)], 1.0)
-    Store(file.with_suffix(".db")).add((id, {}, result) for id in done)
-    found = byzflow("report", file)
-    assert "**batch_size 20**" in found.stdout
-    assert "batch_size 10" not in found.stdout
-    assert found.stderr == "byzflow: 24 of 48 runs are done\n"
+    Store(sweep_file.with_suffix(".db")).add((id, {}, result) for id in finished_ids)
+    output = invoke_cli("report", sweep_file)
+    assert "**batch_size 20**" in output.stdout
+    assert "batch_size 10" not in output.stdout
+    assert output.stderr == "byzflow: 24 of 48 runs are done\n"
 
 
-def test_a_run_that_fails_has_no_figure_and_is_tried_again(file: Path) -> None:
+def test_a_run_that_fails_has_no_figure_and_is_tried_again(sweep_file: Path) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.syspath_prepend(file.parent)
-        (file.parent / "net_of_test.py").write_text(BROKEN)
-        failed = sweep(file, "--set", "model.name=net_of_test:Net", "--set", "federation.seed=0")
+        patch.syspath_prepend(sweep_file.parent)
+        (sweep_file.parent / "net_of_test.py").write_text(FAILING_MODEL_SOURCE)
+        failed = invoke_sweep(sweep_file, "--set", "model.name=net_of_test:Net", "--set", "federation.seed=0")
         assert failed.exit_code == 1
         assert "0 of 2 runs" in failed.stdout
         assert "all 4 honest nodes failed alike in the first round: OSError: no luck" in failed.stderr
         assert (
             "4 runs, 0 done"
-            in byzflow(
-                "sweep", file, "--check", "--set", "model.name=net_of_test:Net", "--set", "federation.seed=0"
+            in invoke_cli(
+                "sweep", sweep_file, "--check", "--set", "model.name=net_of_test:Net", "--set", "federation.seed=0"
             ).stdout
         )
 
@@ -191,7 +199,7 @@ def test_a_run_that_fails_has_no_figure_and_is_tried_again(file: Path) -> None:
 def test_any_key_that_can_change_a_figure_changes_the_id() -> None:
     other: dict[type, Any] = {int: 7, float: 0.37, str: "x", type(None): 3}
     plain = Config()
-    ids = {identity(plain)}
+    ids = {compute_run_id(plain)}
     for section, table in plain.as_dict().items():
         names = RESULT_NEUTRAL_KEYS.get(section, ())
         for key, value in table.items():
@@ -199,26 +207,26 @@ def test_any_key_that_can_change_a_figure_changes_the_id() -> None:
             new = new or other.get(type(value), (1, 2))
             new = not value if isinstance(value, bool) else new
             changed = msgspec.structs.replace(getattr(plain, section), **{key: new})
-            id = identity(msgspec.structs.replace(plain, **{section: changed}))
+            id = compute_run_id(msgspec.structs.replace(plain, **{section: changed}))
             if key == "honest" or not (names is None or key in names):
                 assert id not in ids, f"{section}.{key}"
                 ids.add(id)
             else:
-                assert id == identity(plain), f"{section}.{key}"
+                assert id == compute_run_id(plain), f"{section}.{key}"
 
 
-class LaterTraining(TrainingSection, frozen=True):
+class FutureTrainingSection(TrainingSection, frozen=True):
     noise: float = 0.0
 
 
-class Later(Config, frozen=True):
+class FutureConfig(Config, frozen=True):
     """The configuration of a later version, with a new key and a new table."""
 
     class Privacy(Section, frozen=True):
         budget: float | None = None
         parts: tuple[int, ...] = ()
 
-    training: LaterTraining = LaterTraining()
+    training: FutureTrainingSection = FutureTrainingSection()
     privacy: Privacy = Privacy()
 
 
@@ -232,10 +240,10 @@ class Later(Config, frozen=True):
 )
 def test_a_stored_sweep_resumes_after_an_upgrade(data: dict[str, Any], id: str) -> None:
     """If an id here changes, users train everything again: give a new key an empty default."""
-    found = identity(convert_to_struct(data, Config, ""))
-    assert (found[:12], found) == (id, identity(convert_to_struct(data, Later, "")))
-    assert found != identity(
-        convert_to_struct({**data, "privacy": {"budget": 0.0}}, Later, "")
+    run_id = compute_run_id(convert_to_struct(data, Config, ""))
+    assert (run_id[:12], run_id) == (id, compute_run_id(convert_to_struct(data, FutureConfig, "")))
+    assert run_id != compute_run_id(
+        convert_to_struct({**data, "privacy": {"budget": 0.0}}, FutureConfig, "")
     )  # where none is the default, 0 counts
 
 
@@ -248,19 +256,28 @@ def test_another_default_aggregator_is_another_run(
     """A file that names the one before has its id, by one key."""
     plain: dict[str, Any] = {"nodes": {"byzantine": 2}, "federation": {"topology": graph}}
     named = plain | {"aggregation": {"aggregator": usual}}
-    before = identity(convert_to_struct(plain, Config, ""))
+    before = compute_run_id(convert_to_struct(plain, Config, ""))
     monkeypatch.setattr(f"byzflow.aggregation.participation.{default}", "median")
-    assert identity(convert_to_struct(plain, Config, "")) != before
-    assert identity(convert_to_struct(named, Config, "")) == before
+    assert compute_run_id(convert_to_struct(plain, Config, "")) != before
+    assert compute_run_id(convert_to_struct(named, Config, "")) == before
 
 
 def test_attacks_by_node_are_checked_and_count() -> None:
-    def attacked(**names: str) -> str:
-        return identity(convert_to_struct({"attack": {"name": names}, "nodes": {"byzantine": 2}}, Config, ""))
+    def compute_id_with_attacks(**names: str) -> str:
+        return compute_run_id(convert_to_struct({"attack": {"name": names}, "nodes": {"byzantine": 2}}, Config, ""))
 
-    assert len({attacked(), attacked(**{"8": "ipm"}), attacked(**{"8": "ipm", "9": "label_flip"})}) == 3
+    assert (
+        len(
+            {
+                compute_id_with_attacks(),
+                compute_id_with_attacks(**{"8": "ipm"}),
+                compute_id_with_attacks(**{"8": "ipm", "9": "label_flip"}),
+            }
+        )
+        == 3
+    )
     with pytest.raises(SpecError, match="did you mean ipm"):
-        attacked(**{"8": "imp"})
+        compute_id_with_attacks(**{"8": "imp"})
 
 
 def test_a_graph_that_the_schema_names_has_its_own_aggregator(tmp_path: Path) -> None:
@@ -278,7 +295,7 @@ def test_a_graph_that_the_schema_names_has_its_own_aggregator(tmp_path: Path) ->
 
 def test_the_id_follows_the_code_of_a_model(tmp_path: Path) -> None:
     config = convert_to_struct({"model": {"name": "json:dumps"}}, Config, "")
-    assert identity(config) != identity(convert_to_struct({"model": {"name": "csv:dumps"}}, Config, ""))
+    assert compute_run_id(config) != compute_run_id(convert_to_struct({"model": {"name": "csv:dumps"}}, Config, ""))
 
 
 def test_the_id_follows_the_files_beside_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -288,16 +305,16 @@ def test_the_id_follows_the_files_beside_a_model(tmp_path: Path, monkeypatch: py
     monkeypatch.syspath_prepend(tmp_path)
     (folder / "__init__.py").touch()
     (folder / "net.py").write_text("from own_models.layers import make\n")
-    config, found = convert_to_struct({"model": {"name": "own_models.net:make"}}, Config, ""), set()
+    config, ids = convert_to_struct({"model": {"name": "own_models.net:make"}}, Config, ""), set()
     for layers in ("make = 1\n", "make = 2\n"):
         (folder / "layers.py").write_text(layers)
         hash_module_source.cache_clear()
-        found.add(identity(config))
-    assert len(found) == 2
+        ids.add(compute_run_id(config))
+    assert len(ids) == 2
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "message"),
     [
         ("[sweep]\n'training.lr' = [1]", "each key must be in"),
         ("[sweep.each]\n'training.rl' = [1]", "sweep training.rl: unknown key"),
@@ -310,28 +327,28 @@ def test_the_id_follows_the_files_beside_a_model(tmp_path: Path, monkeypatch: py
         ("[sweep.each]\n'aggregation.aggregator' = ['median', 'medain']", "aggregator=medain: .*did you mean median"),
     ],
 )
-def test_an_invalid_sweep_fails_before_any_run(tmp_path: Path, text: str, told: str) -> None:
+def test_an_invalid_sweep_fails_before_any_run(tmp_path: Path, text: str, message: str) -> None:
     path = tmp_path / "wrong.toml"
     path.write_text(text)
-    with pytest.raises(SpecError, match=told):
+    with pytest.raises(SpecError, match=message):
         read_plan(str(path)).check()
 
 
-def results(file: Path, figures: dict[tuple[str, float], tuple[float, float]]) -> report.Cell:
+def build_median_cell(file: Path, figures: dict[tuple[str, float], tuple[float, float]]) -> report.Cell:
     """The cell of the median where runs of (attack, lr) have these accuracies on validation and test data."""
-    file.write_text(SMALL + "[sweep.worst]\n'attack.name' = ['sign_flip', 'ipm']\n")
-    plan, found = read_plan(str(file)), {}
+    file.write_text(SMALL_SWEEP + "[sweep.worst]\n'attack.name' = ['sign_flip', 'ipm']\n")
+    plan, results_by_id = read_plan(str(file)), {}
     for run in plan.runs:
         validation, test = figures[run.point["attack.name"], run.point["training.lr"]]
         early = [(1, "validation", 1.0), (1, "accuracy", 1.0)]
-        found[run.id] = Result([*early, (2, "validation", validation), (2, "accuracy", test)], 1.0)
-    (table,) = report.build_tables(plan, found)
+        results_by_id[run.id] = Result([*early, (2, "validation", validation), (2, "accuracy", test)], 1.0)
+    (table,) = report.build_tables(plan, results_by_id)
     return table.cells["median", ""]
 
 
-def test_settings_are_chosen_on_validation_data_at_the_last_round(file: Path) -> None:
-    cell = results(
-        file,
+def test_settings_are_chosen_on_validation_data_at_the_last_round(sweep_file: Path) -> None:
+    cell = build_median_cell(
+        sweep_file,
         {
             ("sign_flip", 0.1): (0.8, 0.7),
             ("ipm", 0.1): (0.6, 0.5),
@@ -346,22 +363,22 @@ def test_settings_are_chosen_on_validation_data_at_the_last_round(file: Path) ->
 def test_changed_code_of_a_plugin_is_another_run(monkeypatch: pytest.MonkeyPatch) -> None:
     code = {"byzflow_aggregators.median": "old"}
     monkeypatch.setattr("byzflow.experiments.identity.hash_module_source", code.get)
-    usual = identity(Config())
+    usual = compute_run_id(Config())
     names = registry.installed().names
     theirs = names | {"mean": replace(names["mean"], package="somebody's")}
     monkeypatch.setattr(registry, "installed", lambda: replace(registry.load_registry(()), names=theirs))
-    before = identity(Config())
+    before = compute_run_id(Config())
     code["byzflow_aggregators.mean"] = "new"
-    assert len({usual, before, identity(Config())}) == 3
+    assert len({usual, before, compute_run_id(Config())}) == 3
 
 
 def test_f_is_for_the_aggregators_that_take_it(tmp_path: Path) -> None:
     """A baseline such as the mean stands beside them."""
-    (tmp_path / "baseline.toml").write_text(SMALL + "[aggregation]\nf = 1\n")
+    (tmp_path / "baseline.toml").write_text(SMALL_SWEEP + "[aggregation]\nf = 1\n")
     plan = read_plan(str(tmp_path / "baseline.toml"))
     plan.check()
-    found = {run.config.aggregation.aggregator: run.config.aggregation.f for run in plan.runs}
-    assert found == {"mean": None, "median": 1}
+    f_by_aggregator = {run.config.aggregation.aggregator: run.config.aggregation.f for run in plan.runs}
+    assert f_by_aggregator == {"mean": None, "median": 1}
 
 
 def test_a_graph_s_file_lies_beside_the_sweep(tmp_path: Path) -> None:
@@ -391,63 +408,70 @@ def test_an_interval_needs_three_seeds() -> None:
     assert report.Mean.from_values([0.0, 1.0] * 6).margin == pytest.approx(0.332, abs=0.001)
 
 
-def test_every_format_has_every_cell(file: Path) -> None:
-    sweep(file)
-    records = json.loads(byzflow("report", file, "--format", "json").stdout)
-    assert [(each["row"], each["done"], each["wanted"]) for each in records] == [("mean", 6, 6), ("median", 6, 6)]
-    shown = {kind: byzflow("report", file, "--format", kind).stdout for kind in ("md", "tex", "csv", "html", "svg")}
-    for kind, text in shown.items():
+def test_every_format_has_every_cell(sweep_file: Path) -> None:
+    invoke_sweep(sweep_file)
+    records = json.loads(invoke_cli("report", sweep_file, "--format", "json").stdout)
+    assert [(record["row"], record["done"], record["wanted"]) for record in records] == [
+        ("mean", 6, 6),
+        ("median", 6, 6),
+    ]
+    texts = {
+        kind: invoke_cli("report", sweep_file, "--format", kind).stdout for kind in ("md", "tex", "csv", "html", "svg")
+    }
+    for kind, text in texts.items():
         assert text.count("±" if kind != "tex" else r"$\pm$") + 2 * (kind == "csv") >= 2, kind
         assert "median" in text
-    assert "<script" not in shown["html"]
-    assert "http" not in shown["html"]
-    assert f"<code>byzflow sweep {file.name}</code>" in shown["html"]
-    swapped = byzflow("report", file, "--columns", "aggregation.aggregator").stdout
+    assert "<script" not in texts["html"]
+    assert "http" not in texts["html"]
+    assert f"<code>byzflow sweep {sweep_file.name}</code>" in texts["html"]
+    swapped = invoke_cli("report", sweep_file, "--columns", "aggregation.aggregator").stdout
     assert "| mean" in swapped.splitlines()[0]
-    assert "did you mean aggregation.aggregator" in byzflow("report", file, "--rows", "aggregator").stderr
+    assert "did you mean aggregation.aggregator" in invoke_cli("report", sweep_file, "--rows", "aggregator").stderr
 
 
-def test_a_report_without_runs_names_the_command_that_makes_them(file: Path) -> None:
-    first = f"byzflow: no run of {file} is done: run `byzflow sweep {file}` first"
-    assert byzflow("report", file).stderr == first + "\n"
-    Store(file.with_suffix(".db")).add([("of another sweep", {}, Result([], 1.0))])  # as a preset of the same name has
-    assert byzflow("report", file).stderr == first + "\n"
-    file.write_text("")
+def test_a_report_without_runs_names_the_command_that_makes_them(sweep_file: Path) -> None:
+    first = f"byzflow: no run of {sweep_file} is done: run `byzflow sweep {sweep_file}` first"
+    assert invoke_cli("report", sweep_file).stderr == first + "\n"
+    Store(sweep_file.with_suffix(".db")).add(
+        [("of another sweep", {}, Result([], 1.0))]
+    )  # as a preset of the same name has
+    assert invoke_cli("report", sweep_file).stderr == first + "\n"
+    sweep_file.write_text("")
     for command in ("sweep", "report"):
-        assert "has no table [sweep], so it is one run" in byzflow(command, file).stderr
+        assert "has no table [sweep], so it is one run" in invoke_cli(command, sweep_file).stderr
 
 
-def test_the_figure_of_a_paper_embeds_its_fonts_as_truetype(file: Path) -> None:
-    Store(file.with_suffix(".db")).add([(read_plan(str(file)).runs[0].id, {}, Result([], 1.0))])
-    drawn = byzflow("report", file, "--format", "pdf").stdout_bytes
-    assert drawn.startswith(b"%PDF")
-    assert b"/FontFile2" in drawn
-    assert b"/Type3" not in drawn
-    assert b"/Subtype /Image" not in drawn
+def test_the_figure_of_a_paper_embeds_its_fonts_as_truetype(sweep_file: Path) -> None:
+    Store(sweep_file.with_suffix(".db")).add([(read_plan(str(sweep_file)).runs[0].id, {}, Result([], 1.0))])
+    pdf = invoke_cli("report", sweep_file, "--format", "pdf").stdout_bytes
+    assert pdf.startswith(b"%PDF")
+    assert b"/FontFile2" in pdf
+    assert b"/Type3" not in pdf
+    assert b"/Subtype /Image" not in pdf
 
 
 @pytest.mark.slow
-def test_a_killed_sweep_goes_on_and_ends_with_the_same_figures(file: Path) -> None:
-    command = [preloaded_python(), "-m", "byzflow", "sweep", str(file), "--jobs", "1"]
+def test_a_killed_sweep_goes_on_and_ends_with_the_same_figures(sweep_file: Path) -> None:
+    command = [preloaded_python(), "-m", "byzflow", "sweep", str(sweep_file), "--jobs", "1"]
     env = os.environ | {"OMP_NUM_THREADS": "1"}
-    path = file.with_suffix(".db")
+    path = sweep_file.with_suffix(".db")
     command += ["--set", "federation.rounds=20"]
     process = subprocess.Popen(command, env=env, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
     deadline = time.monotonic() + 200
-    while process.poll() is None and not (path.exists() and done(path)) and time.monotonic() < deadline:
+    while process.poll() is None and not (path.exists() and read_stored_metrics(path)) and time.monotonic() < deadline:
         time.sleep(0.02)
     process.kill()
     process.communicate(timeout=60)  # its workers hold the pipe, too: it closes when the last of them has ended
-    kept = done(path)
-    assert kept
-    left = sweep(file, "--set", "federation.rounds=20", "--json").stdout.splitlines()
-    assert len(left) == 12 - len({run for run, *_ in kept})
-    resumed = done(path)
-    sweep(file, "--set", "federation.rounds=20", "--again")
-    assert done(path) == resumed
+    stored_metrics = read_stored_metrics(path)
+    assert stored_metrics
+    remaining_runs = invoke_sweep(sweep_file, "--set", "federation.rounds=20", "--json").stdout.splitlines()
+    assert len(remaining_runs) == 12 - len({run for run, *_ in stored_metrics})
+    resumed = read_stored_metrics(path)
+    invoke_sweep(sweep_file, "--set", "federation.rounds=20", "--again")
+    assert read_stored_metrics(path) == resumed
 
 
-def done(path: Path) -> list[Any]:
+def read_stored_metrics(path: Path) -> list[Any]:
     """All figures in a database; none while it has no tables."""
     try:
         with closing(sqlite3.connect(path)) as database:
@@ -488,19 +512,19 @@ def test_presets_can_run_with_digits(path: Path) -> None:
 def test_a_page_of_results_has_the_tables_of_its_presets(page: Path) -> None:
     """Each table has a row for each value of the preset's first key."""
     text = page.read_text(encoding="utf-8")
-    found, text = find_preset_tables(text), re.sub(r"\\\n +", "", text)  # a long command has several lines
-    assert found
-    for name, table in found.items():
+    tables, text = find_preset_tables(text), re.sub(r"\\\n +", "", text)  # a long command has several lines
+    assert tables
+    for name, table in tables.items():
         preset, *settings = name.split()
         command = f"byzflow sweep {shlex.join([preset, *settings])}"
         assert f"{command}\n" in text or f"`{command}`" in text  # for readers, who do not see the comment
         rows = next(iter(read_plan(preset, settings[1::2]).axes["each"].values()))
         lines = [line.replace("\\|", "|") for line in table.splitlines()]
         assert all(any(line.startswith(f"| {row} ") for line in lines) for row in rows), name
-    assert find_preset_tables(written(text, name, "| new |")) == found | {name: "| new |"}
+    assert find_preset_tables(written(text, name, "| new |")) == tables | {name: "| new |"}
 
 
-SHORT = {
+SHORT_PRESETS = {
     "nnm-aistats-2023": {
         "aggregation.aggregator": '["trimmed_mean", "nnm | trimmed_mean"]',
         "data.gamma": "[0.33]", "attack.name": '["ipm"]', "training.lr": "[0.3]", "federation.rounds": "100",
@@ -518,22 +542,24 @@ SHORT = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", SHORT)
+@pytest.mark.parametrize("name", SHORT_PRESETS)
 def test_a_published_result_shows_in_its_short_form(name: str) -> None:
-    settings = {**SHORT[name], "federation.seed": "[0, 1]", "metrics.every": "1000"}
+    settings = {**SHORT_PRESETS[name], "federation.seed": "[0, 1]", "metrics.every": "1000"}
     runs = read_plan(f"{name}-digits", [f"{key}={value}" for key, value in settings.items()]).runs
     assert len(runs) == 4
-    found = [dict(map(itemgetter(1, 2), told or ()))["accuracy"] for told in train_fleets([run.config for run in runs])]
-    assert sum(found[2:]) / 2 > sum(found[:2]) / 2 + 0.15, found
+    accuracies = [
+        dict(map(itemgetter(1, 2), metrics or ()))["accuracy"] for metrics in train_fleets([run.config for run in runs])
+    ]
+    assert sum(accuracies[2:]) / 2 > sum(accuracies[:2]) / 2 + 0.15, accuracies
 
 
 def test_a_preset_can_be_written_to_a_file_and_changed(tmp_path: Path) -> None:
     path = tmp_path / "mine.toml"
-    assert byzflow("new", "sweep", path, "--preset", "krum-nips-2017-digits").exit_code == 0
+    assert invoke_cli("new", "sweep", path, "--preset", "krum-nips-2017-digits").exit_code == 0
     assert {run.id for run in read_plan(str(path)).runs} == {run.id for run in read_plan("krum-nips-2017-digits").runs}
-    again = byzflow("new", "sweep", path)
+    again = invoke_cli("new", "sweep", path)
     assert (again.exit_code, "exists already" in again.stderr) == (2, True)
-    assert "did you mean krum" in byzflow("new", "sweep", tmp_path / "b.toml", "--preset", "krum-nips").stderr
+    assert "did you mean krum" in invoke_cli("new", "sweep", tmp_path / "b.toml", "--preset", "krum-nips").stderr
 
 
 @pytest.mark.parametrize(("attack", "topology"), [("label_flip", "star"), ("dissensus", "complete")])
@@ -541,23 +567,23 @@ def test_attacks_that_no_star_knows_by_a_spec_can_be_swept(attack: str, topology
     named = parse_config(
         {"attack": {"name": attack}, "nodes": {"byzantine": 2}, "federation": {"topology": topology}}, "x"
     )
-    assert identity(named) != identity(
+    assert compute_run_id(named) != compute_run_id(
         parse_config({"nodes": {"byzantine": 2}, "federation": {"topology": topology}}, "x")
     )
 
 
-def test_figures_name_their_numbers_and_show_curves(file: Path) -> None:
-    sweep(file)
-    assert ">test accuracy<" in byzflow("report", file, "--format", "svg").stdout
-    curves = byzflow("report", file, "--format", "svg", "--curves").stdout
+def test_figures_name_their_numbers_and_show_curves(sweep_file: Path) -> None:
+    invoke_sweep(sweep_file)
+    assert ">test accuracy<" in invoke_cli("report", sweep_file, "--format", "svg").stdout
+    curves = invoke_cli("report", sweep_file, "--format", "svg", "--curves").stdout
     assert all(f">{word}<" in curves for word in ("test accuracy", "round", "mean", "median"))
-    assert "belongs to --format pdf or svg" in byzflow("report", file, "--curves").stderr
-    sweep(file, *(once := ("--set", "federation.rounds=1")))
-    assert "two measured rounds" in byzflow("report", file, *once, "--format", "svg", "--curves").stderr
+    assert "belongs to --format pdf or svg" in invoke_cli("report", sweep_file, "--curves").stderr
+    invoke_sweep(sweep_file, *(once := ("--set", "federation.rounds=1")))
+    assert "two measured rounds" in invoke_cli("report", sweep_file, *once, "--format", "svg", "--curves").stderr
 
 
-def test_a_log_shows_progress_before_any_run_ends(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert "12 of 12 runs ended" in sweep(file).stderr
+def test_a_log_shows_progress_before_any_run_ends(sweep_file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert "12 of 12 runs ended" in invoke_sweep(sweep_file).stderr
     monkeypatch.setattr("byzflow.cli.sweep.FIRST_PAUSE_S", 0.01)
     lines: Queue[str] = Queue()
     with show_progress(3, lines.put):
@@ -565,14 +591,19 @@ def test_a_log_shows_progress_before_any_run_ends(file: Path, monkeypatch: pytes
 
 
 @pytest.mark.parametrize(("topology", "exchange"), [("star", "gradients"), ("star", "updates"), ("complete", "")])
-def test_the_attack_none_trains_as_honest_nodes_do(file: Path, topology: str, exchange: str) -> None:
-    file.write_text(SMALL.replace("honest = 4", "count = 5"))
+def test_the_attack_none_trains_as_honest_nodes_do(sweep_file: Path, topology: str, exchange: str) -> None:
+    sweep_file.write_text(SMALL_SWEEP.replace("honest = 4", "count = 5"))
 
-    def loss(setting: str) -> Any:
-        one = ["aggregation.aggregator=mean", "training.lr=0.1", "federation.seed=0", f"federation.topology={topology}"]
-        one += [f"federation.exchange={exchange}"] * (topology == "star")
-        found = sweep(file, "--json", *(f"--set={each}" for each in (*one, setting)))
-        assert found.exit_code == 0, found.output
-        return json.loads(found.stdout)["loss"]
+    def measure_loss(setting: str) -> Any:
+        overrides = [
+            "aggregation.aggregator=mean",
+            "training.lr=0.1",
+            "federation.seed=0",
+            f"federation.topology={topology}",
+        ]
+        overrides += [f"federation.exchange={exchange}"] * (topology == "star")
+        result = invoke_sweep(sweep_file, "--json", *(f"--set={override}" for override in (*overrides, setting)))
+        assert result.exit_code == 0, result.output
+        return json.loads(result.stdout)["loss"]
 
-    assert loss("attack.name=none") == pytest.approx(loss("nodes.byzantine=0"), rel=1e-4)
+    assert measure_loss("attack.name=none") == pytest.approx(measure_loss("nodes.byzantine=0"), rel=1e-4)

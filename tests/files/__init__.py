@@ -1,1 +1,1 @@
-"""Files as people have them."""
+"""Tests of reading users' input files."""

@@ -1,4 +1,4 @@
-"""Files that are extreme in depth or size get one line, quickly."""
+"""Extremely nested or large config files are rejected quickly."""
 
 import tracemalloc
 
@@ -8,15 +8,15 @@ from byzflow.common import text_files
 from byzflow.config import typed_file
 from byzflow.errors import SpecError
 
-DOTS = "a." * 20_000 + "a"
+DEEP_KEY = "a." * 20_000 + "a"
 
 
 @pytest.mark.parametrize(
     ("name", "text", "message"),
     [
-        ("key.toml", f"x = 1\n{DOTS} = 1", "line 2: a key is nested deeper than 50"),
-        ("table.toml", f"[{DOTS}]", "line 1: a key is nested"),
-        ("inline.toml", f"x = {{y = 1, {DOTS} = 1}}", "line 1: a key is nested"),
+        ("key.toml", f"x = 1\n{DEEP_KEY} = 1", "line 2: a key is nested deeper than 50"),
+        ("table.toml", f"[{DEEP_KEY}]", "line 1: a key is nested"),
+        ("inline.toml", f"x = {{y = 1, {DEEP_KEY} = 1}}", "line 1: a key is nested"),
         ("quoted.toml", "\"a\" . 'b'." * 10_000 + "c = 1", "line 1: a key is nested"),
         ("parts.toml", "x = " + ("{" + "a." * 40 + "a = ") * 40 + "1" + "}" * 40, "nested deeper than 50"),
         ("deep.json", '{"a":' * 400 + "1" + "}" * 400, "nested deeper than 50"),

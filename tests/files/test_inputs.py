@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from byzflow.config import config, schemas
-from byzflow.config.build import make_plan as planned
+from byzflow.config.build import make_plan
 from byzflow.config.config import Config
 from byzflow.config.data import load_split
 from byzflow.errors import SpecError
@@ -26,39 +26,39 @@ from byzflow_flower.audit import file as audit_file
 INPUTS = Path(__file__).parents[1] / "data" / "inputs"
 
 
-def files(folder: str) -> list[str]:
-    return sorted(each.name for each in (INPUTS / folder).iterdir())
+def list_input_files(folder: str) -> list[str]:
+    return sorted(path.name for path in (INPUTS / folder).iterdir())
 
 
-@pytest.mark.parametrize("name", files("graphs"))
+@pytest.mark.parametrize("name", list_input_files("graphs"))
 def test_each_file_holds_the_same_graph(name: str) -> None:
-    with warnings.catch_warnings(record=True) as told:
+    with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        found = advise(topology(INPUTS / "graphs" / name))
-    assert (found.verdict, round(found.mu2 or 0, 3), found.weakest) == ("heuristic", 0.8, ())
-    assert ["without the weights" in str(each.message) for each in told] == [True] * (name == "kilometres.txt")
+        advice = advise(topology(INPUTS / "graphs" / name))
+    assert (advice.verdict, round(advice.mu2 or 0, 3), advice.weakest) == ("heuristic", 0.8, ())
+    assert ["without the weights" in str(warning.message) for warning in caught] == [True] * (name == "kilometres.txt")
 
 
-def read(name: str) -> Config:
-    found = config.load(INPUTS / "configurations" / name)
-    planned(found, schemas.resolve_topology(found))
-    return found
+def load_and_check_config(name: str) -> Config:
+    settings = config.load(INPUTS / "configurations" / name)
+    make_plan(settings, schemas.resolve_topology(settings))
+    return settings
 
 
 @pytest.mark.parametrize("name", ["right.toml", "byte_order_mark.toml", "powershell_utf16.toml"])
 def test_a_configuration_in_any_encoding_of_unicode(name: str) -> None:
-    found = read(name)
-    assert (found.federation.rounds, found.nodes.count, found.nodes.byzantine) == (3, 10, 3)
+    settings = load_and_check_config(name)
+    assert (settings.federation.rounds, settings.nodes.count, settings.nodes.byzantine) == (3, 10, 3)
 
 
 def test_loosely_written_input_is_understood() -> None:
-    assert read("exponent.yaml").training.lr == 0.001
-    assert read("empty_section.yaml").data == Config().data
-    assert schemas.resolve_topology(read("capital_star.toml")) == "star"
+    assert load_and_check_config("exponent.yaml").training.lr == 0.001
+    assert load_and_check_config("empty_section.yaml").data == Config().data
+    assert schemas.resolve_topology(load_and_check_config("capital_star.toml")) == "star"
 
 
 @pytest.mark.parametrize(
-    ("name", "told"),
+    ("name", "message"),
     [
         ("section_twice.yaml", "line 6, column 1: invalid YAML: nodes is a duplicate key"),
         ("section_twice.json", "nodes is a duplicate key"),
@@ -67,14 +67,14 @@ def test_loosely_written_input_is_understood() -> None:
         ("too_much_data.toml", "at most 1073741824 numbers"),
     ],
 )
-def test_invalid_input_raises_an_error(name: str, told: str) -> None:
+def test_invalid_input_raises_an_error(name: str, message: str) -> None:
     with pytest.raises(SpecError) as error:
-        read(name)
-    assert told in str(error.value)
+        load_and_check_config(name)
+    assert message in str(error.value)
     assert name in str(error.value) or name == "too_much_data.toml"  # the command adds it
 
 
-@pytest.mark.parametrize("name", files("byzfl"))
+@pytest.mark.parametrize("name", list_input_files("byzfl"))
 def test_configurations_of_byzfl(name: str) -> None:
     path = INPUTS / "byzfl" / name
     if name == "misspelt_key.json":
@@ -82,9 +82,9 @@ def test_configurations_of_byzfl(name: str) -> None:
             plan.read_plan(str(path))
         return
     axes = {"list_of_datasets.json", "list_of_models.json", "list_of_honest_clients.json"}
-    found = plan.read_plan(str(path))
-    assert len(found.runs) == (4 if name in axes else 2)
-    assert {run.config.federation.rounds for run in found.runs} == {20}
+    sweep = plan.read_plan(str(path))
+    assert len(sweep.runs) == (4 if name in axes else 2)
+    assert {run.config.federation.rounds for run in sweep.runs} == {20}
 
 
 @pytest.mark.parametrize("name", ["right", "words", "column", "backwards", "pairs", "fractions"])
@@ -92,25 +92,27 @@ def test_own_data(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     shutil.copy(INPUTS / "data" / "own.py", tmp_path / "own.py")
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.delitem(sys.modules, "own", raising=False)
-    found = config.load(INPUTS / "data" / "run.toml", [f"data.name=own:{name}"])
+    settings = config.load(INPUTS / "data" / "run.toml", [f"data.name=own:{name}"])
     if name == "fractions":
         with pytest.raises(SpecError, match=r"labels .* got 0\.\d+"):
-            load_split(found)
+            load_split(settings)
         return
-    split = load_split(found)
-    right = load_split(config.load(INPUTS / "data" / "run.toml", ["data.name=own:right"]))
+    split = load_split(settings)
+    expected = load_split(config.load(INPUTS / "data" / "run.toml", ["data.name=own:right"]))
     assert (split.classes, split.shape, len(split.test_y)) == (3, (4,), 50)
-    assert sorted(split.train_y.bincount().tolist()) == pytest.approx(sorted(right.train_y.bincount().tolist()), abs=15)
+    assert sorted(split.train_y.bincount().tolist()) == pytest.approx(
+        sorted(expected.train_y.bincount().tolist()), abs=15
+    )
     if name != "backwards":
-        assert split.train_y.tolist() == right.train_y.tolist()
+        assert split.train_y.tolist() == expected.train_y.tolist()
 
 
-@pytest.mark.parametrize("name", files("audits"))
+@pytest.mark.parametrize("name", list_input_files("audits"))
 def test_an_audit_has_all_its_rounds(name: str, tmp_path: Path) -> None:
     shutil.copyfile(INPUTS / "audits" / name, tmp_path / name)
-    found = audit_file.read_audits(tmp_path / name)
-    assert [each.server_round for each in found] == [1, 2, 3]
-    audit_file.append_audit(audit_file.prepare_audit_file(tmp_path / name), found[-1])
+    audits = audit_file.read_audits(tmp_path / name)
+    assert [audit.server_round for audit in audits] == [1, 2, 3]
+    audit_file.append_audit(audit_file.prepare_audit_file(tmp_path / name), audits[-1])
     assert len(audit_file.read_audits(tmp_path / name)) == 4
 
 
@@ -121,12 +123,12 @@ def test_latex_needs_no_package_for_foreign_letters() -> None:
 
 
 def test_names_stay_text_in_tables() -> None:
-    found = plan.read_plan(str(INPUTS / "names" / "names.toml"))
-    results: dict[str, Any] = {run.id: Result([(2, "accuracy", 0.5)], 1.0, "") for run in found.runs}
-    made = report.build_tables(found, results)
-    latex = report.format_latex(found, made)
+    sweep = plan.read_plan(str(INPUTS / "names" / "names.toml"))
+    results: dict[str, Any] = {run.id: Result([(2, "accuracy", 0.5)], 1.0, "") for run in sweep.runs}
+    tables = report.build_tables(sweep, results)
+    latex = report.format_latex(sweep, tables)
     assert r"cost \$5 \textasciicircum{}2 \{x\} \textasciitilde{} &" in latex
     assert r"C:\textbackslash{}alpha &" in latex
-    assert len([line for line in report.format_markdown(found, made).splitlines() if line.startswith("|")]) == 2 + 4
-    rows = list(csv.DictReader(io.StringIO(report.format_csv(found, made))))
+    assert len([line for line in report.format_markdown(sweep, tables).splitlines() if line.startswith("|")]) == 2 + 4
+    rows = list(csv.DictReader(io.StringIO(report.format_csv(sweep, tables))))
     assert {row["row"] for row in rows} == {"cost $5 ^2 {x} ~", r"C:\alpha", "line one\nline two", "'=1+1"}

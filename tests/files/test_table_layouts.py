@@ -18,7 +18,7 @@ def list_cells(column: Column) -> list[Any]:
     return [[*column.words, None][code] for code in column.codes] if isinstance(column, Words) else [*column.values]
 
 
-def read_sheet(folder: Path, rows: list[list[Any]], *merged: str, decimal: str = "") -> Samples:
+def write_and_read_workbook(folder: Path, rows: list[list[Any]], *merged: str, decimal: str = "") -> Samples:
     book = openpyxl.Workbook()
     sheet = book.create_sheet()  # not the first one
     for row in rows:
@@ -52,7 +52,7 @@ def test_folders_of_parquet_files_are_columns(tmp_path: Path) -> None:
 
 def test_a_merged_cell_counts_in_each_of_its_rows(tmp_path: Path) -> None:
     rows = [["Study"], [], ["ward", "x", "label"], ["A", 1.5, "no"], [None, 7], [None, 3, "yes"], [None, 9, "no"]]
-    samples = read_sheet(tmp_path, rows, "A1:C2", "A4:A6", "C4:C5")
+    samples = write_and_read_workbook(tmp_path, rows, "A1:C2", "A4:A6", "C4:C5")
     assert list_cells(samples.columns["ward"]) == ["A", "A", "A", None]
     assert list_cells(samples.labels) == ["no", "no", "yes", "no"]
 
@@ -60,6 +60,6 @@ def test_a_merged_cell_counts_in_each_of_its_rows(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("rate", "decimal", "pay"), [("0,16", "", 58160), (0.16, ",", 58160), (0.16, "", 58.16)])
 def test_text_in_a_workbook_follows_the_decimal_mark(tmp_path: Path, rate: Any, decimal: str, pay: float) -> None:
     rows = [["pay", "rate", "label"], ["58.160", rate, "no"], [2.125, 0.5, "yes"]]
-    samples = read_sheet(tmp_path, rows, decimal=decimal)
+    samples = write_and_read_workbook(tmp_path, rows, decimal=decimal)
     assert list_cells(samples.columns["pay"]) == [pay, 2.125]
     assert "58.160 is read as" in samples.notes[-1]

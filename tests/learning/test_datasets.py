@@ -14,36 +14,7 @@ import torch
 from byzflow.errors import DataError, SpecError
 from byzflow.learning.datasets import load
 from byzflow.learning.image_files import CIFAR_BINARY_FILES, MNIST_FILES, RECORD_BYTES
-
-
-def idx(array: np.ndarray) -> bytes:  # type: ignore[type-arg]
-    sizes = b"".join(size.to_bytes(4, "big") for size in array.shape)
-    return bytes([0, 0, 8, array.ndim]) + sizes + array.tobytes()
-
-
-def mnist_files(folder: Path, *, packed: bool = False, end: str = "-idx") -> dict[str, np.ndarray]:  # type: ignore[type-arg]
-    folder.mkdir(parents=True)
-    rng = np.random.default_rng(0)
-    arrays = {}
-    for name, n in zip(MNIST_FILES, (7, 7, 3, 3), strict=True):
-        arrays[name] = (
-            rng.integers(0, 256, (n, 28, 28), np.uint8) if "images" in name else rng.integers(0, 10, n, np.uint8)
-        )
-        path = folder / (name.replace("-idx", end) + (".gz" if packed else ""))
-        path.write_bytes(gzip.compress(idx(arrays[name])) if packed else idx(arrays[name]))
-    return arrays
-
-
-def cifar_files(folder: Path) -> list[np.ndarray]:  # type: ignore[type-arg]
-    folder.mkdir(parents=True, exist_ok=True)
-    rng = np.random.default_rng(0)
-    parts = []
-    for name in CIFAR_BINARY_FILES:
-        records = rng.integers(0, 256, (4, RECORD_BYTES), np.uint8)
-        records[:, 0] %= 10
-        (folder / name).write_bytes(records.tobytes())
-        parts.append(records)
-    return parts
+from tests.learning.dataset_files import encode_idx, write_random_cifar, write_random_mnist
 
 
 def test_digits_equal_scikit_learn_and_depend_on_the_seed() -> None:
@@ -66,11 +37,11 @@ def test_synthetic_takes_any_size_and_can_be_learned() -> None:
     assert tiny.train_x.shape == (1, 1)
 
 
-@pytest.mark.parametrize("where", ["MNIST/raw", "mnist", "MNIST", "."])
+@pytest.mark.parametrize("subfolder", ["MNIST/raw", "mnist", "MNIST", "."])
 @pytest.mark.parametrize(("packed", "end"), [(False, "-idx"), (True, "-idx"), (False, ".idx")])
-def test_mnist_in_every_layout(tmp_path: Path, where: str, packed: bool, end: str) -> None:
+def test_mnist_in_every_layout(tmp_path: Path, subfolder: str, packed: bool, end: str) -> None:
     root = tmp_path / "data"
-    arrays = mnist_files(root / where, packed=packed, end=end)
+    arrays = write_random_mnist(root / subfolder, packed=packed, end=end)
     split = load("mnist", root)
     assert split.train_x.shape == (7, 1, 28, 28)
     assert split.test_x.shape == (3, 1, 28, 28)
@@ -94,7 +65,7 @@ def test_one_dimensional_digits_are_the_published_ones_and_leave_random_numbers_
 def test_missing_mnist_names_files_and_folder(tmp_path: Path) -> None:
     with pytest.raises(DataError, match=r"^mnist: no train-images-idx3-ubyte, .* in .*MNIST/raw: put [^\n]*$"):
         load("mnist", tmp_path)
-    mnist_files(tmp_path / "MNIST/raw")
+    write_random_mnist(tmp_path / "MNIST/raw")
     (tmp_path / "MNIST/raw" / MNIST_FILES[3]).unlink()
     with pytest.raises(DataError, match=r"mnist: no t10k-labels-idx1-ubyte \(or .gz\)"):
         load("mnist", tmp_path)
@@ -117,7 +88,7 @@ def test_missing_mnist_names_files_and_folder(tmp_path: Path) -> None:
 @pytest.mark.parametrize("packed", [False, True])
 def test_broken_mnist_is_refused_in_one_line(tmp_path: Path, content: bytes, message: str, packed: bool) -> None:
     folder = tmp_path / "MNIST/raw"
-    mnist_files(folder)
+    write_random_mnist(folder)
     (folder / MNIST_FILES[0]).unlink()
     (folder / (MNIST_FILES[0] + ".gz" * packed)).write_bytes(gzip.compress(content, mtime=0) if packed else content)
     with pytest.raises(DataError, match=message) as caught:
@@ -126,17 +97,19 @@ def test_broken_mnist_is_refused_in_one_line(tmp_path: Path, content: bytes, mes
 
 
 @pytest.mark.parametrize(
-    "content", [b"no gzip", gzip.compress(idx(np.zeros((7, 28, 28), np.uint8)), mtime=0)[:-12]], ids=["none", "cut"]
+    "content",
+    [b"no gzip", gzip.compress(encode_idx(np.zeros((7, 28, 28), np.uint8)), mtime=0)[:-12]],
+    ids=["none", "cut"],
 )
 def test_a_broken_gzip_file_is_refused(tmp_path: Path, content: bytes) -> None:
-    mnist_files(tmp_path / "mnist", packed=True)
+    write_random_mnist(tmp_path / "mnist", packed=True)
     (tmp_path / "mnist" / (MNIST_FILES[0] + ".gz")).write_bytes(content)
     with pytest.raises(DataError, match="cannot be read"):
         load("mnist", tmp_path)
 
 
 def test_cifar10_from_its_binary_version(tmp_path: Path) -> None:
-    parts = cifar_files(tmp_path / "cifar-10-batches-bin")
+    parts = write_random_cifar(tmp_path / "cifar-10-batches-bin")
     split = load("cifar-10", tmp_path)
     assert split.train_x.shape == (20, 3, 32, 32)
     assert split.test_x.shape == (4, 3, 32, 32)
@@ -144,7 +117,7 @@ def test_cifar10_from_its_binary_version(tmp_path: Path) -> None:
     np.testing.assert_array_equal(split.train_x[5].flatten().numpy() * 255, parts[1][1, 1:].astype(np.float32))
 
 
-class Runs:
+class MaliciousPickle:
     """Runs code when a pickle of it is loaded."""
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -152,17 +125,17 @@ class Runs:
 
 
 def test_cifar10_as_torchvision_saves_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    records = cifar_files(tmp_path / "binary")
+    records = write_random_cifar(tmp_path / "binary")
     folder = tmp_path / "cifar-10-batches-py"
     folder.mkdir()
-    for name, found in zip([*(f"data_batch_{i}" for i in range(1, 6)), "test_batch"], records, strict=True):
-        batch = {b"batch_label": name.encode(), b"labels": found[:, 0].tolist(), b"data": found[:, 1:]}
+    for name, rows in zip([*(f"data_batch_{i}" for i in range(1, 6)), "test_batch"], records, strict=True):
+        batch = {b"batch_label": name.encode(), b"labels": rows[:, 0].tolist(), b"data": rows[:, 1:]}
         (folder / name).write_bytes(pickle.dumps(batch, protocol=2))
-    split, same = load("cifar10", tmp_path), load("cifar10", tmp_path / "binary")
-    assert torch.equal(split.train_x, same.train_x)
-    assert torch.equal(split.test_y, same.test_y)
+    split, binary_split = load("cifar10", tmp_path), load("cifar10", tmp_path / "binary")
+    assert torch.equal(split.train_x, binary_split.train_x)
+    assert torch.equal(split.test_y, binary_split.test_y)
     monkeypatch.chdir(tmp_path)
-    (folder / "data_batch_3").write_bytes(pickle.dumps({b"labels": Runs()}))
+    (folder / "data_batch_3").write_bytes(pickle.dumps({b"labels": MaliciousPickle()}))
     with pytest.raises(DataError, match=r"data_batch_3 is not as torchvision saves it: .* it names pathlib"):
         load("cifar10", tmp_path)
     assert not Path("harm").exists()
@@ -172,7 +145,7 @@ def test_cifar10_as_torchvision_saves_it(tmp_path: Path, monkeypatch: pytest.Mon
     ("content", "message"), [(b"x" * 100, "100 bytes"), (b"", "0 bytes"), (b"\x0b" * RECORD_BYTES, "label 11")]
 )
 def test_broken_cifar10_is_refused(tmp_path: Path, content: bytes, message: str) -> None:
-    cifar_files(tmp_path)
+    write_random_cifar(tmp_path)
     (tmp_path / CIFAR_BINARY_FILES[2]).write_bytes(content)
     with pytest.raises(DataError, match=message):
         load("cifar10", tmp_path)

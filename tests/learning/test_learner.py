@@ -1,4 +1,4 @@
-"""What one node does alone, and that all of its state is where it says."""
+"""`Learner`: the local training of one node, and saving and restoring its state."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SPLIT = load("synthetic", train=200, test=100, features=6, classes=3, spread=1.5
 DATA = (SPLIT.train_x, SPLIT.train_y)
 
 
-class Dropping(nn.Module):
+class DropoutNet(nn.Module):
     """Normalisation, dropout and a frozen layer, of somebody's own."""
 
     def __init__(self) -> None:
@@ -39,10 +39,10 @@ class Dropping(nn.Module):
         return scores
 
 
-class Lightning(Dropping):
-    """What a learner knows a LightningModule by."""
+class LightningStyleNet(DropoutNet):
+    """Has the methods by which a learner recognises a LightningModule."""
 
-    made: Any = None
+    optimizer_config: Any = None
 
     def log(self, *args: Any, **kwargs: Any) -> None:
         raise RuntimeError("there is no trainer")
@@ -54,30 +54,30 @@ class Lightning(Dropping):
         return {"loss": loss}
 
     def configure_optimizers(self) -> Any:
-        return self.made or torch.optim.Adam(self.parameters(), lr=0.01)
+        return self.optimizer_config or torch.optim.Adam(self.parameters(), lr=0.01)
 
 
-def mlp(**options: Any) -> Learner:
+def make_mlp_learner(**options: Any) -> Learner:
     return Learner(make_model("mlp", (6,), 3), options.pop("data", DATA), batch_size=16, **options)
 
 
-def same(one: Learner, two: Learner) -> bool:
-    a, b = one.state(), two.state()
+def have_equal_state(first: Learner, second: Learner) -> bool:
+    a, b = first.state(), second.state()
     return a.keys() == b.keys() and all(torch.equal(torch.as_tensor(a[k]), torch.as_tensor(b[k])) for k in a)
 
 
 def test_gradient_equals_autograd() -> None:
-    learner = mlp()
+    learner = make_mlp_learner()
     x, y = learner.batch()
     functional.cross_entropy(learner.module(x), y).backward()
-    expected = torch.cat([each.grad.flatten() for each in learner.module.parameters() if each.grad is not None])
-    for each in (learner.gradient(x, y), learner.gradient((x, y))):
-        torch.testing.assert_close(each, expected)
+    expected = torch.cat([value.grad.flatten() for value in learner.module.parameters() if value.grad is not None])
+    for value in (learner.gradient(x, y), learner.gradient((x, y))):
+        torch.testing.assert_close(value, expected)
     assert learner.last_loss == pytest.approx(learner.loss(x, y))
 
 
 def test_half_steps_are_those_of_the_definition() -> None:
-    learner = mlp(lr=0.1, momentum=0.9, weight_decay=0.01)
+    learner = make_mlp_learner(lr=0.1, momentum=0.9, weight_decay=0.01)
     m = torch.zeros(len(learner.model))
     for _ in range(3):
         x, batch = learner.model.get().clone(), learner.batch()
@@ -89,20 +89,20 @@ def test_half_steps_are_those_of_the_definition() -> None:
 
 
 def test_every_kind_of_step_learns_the_data() -> None:
-    gossip, star, local = mlp(lr=0.3), mlp(lr=0.3, momentum=0.5), mlp(lr=0.3)
+    gossip, star, local = make_mlp_learner(lr=0.3), make_mlp_learner(lr=0.3, momentum=0.5), make_mlp_learner(lr=0.3)
     for _ in range(100):
         gossip.apply(gossip.half_step())
         star.step(star.gradient())
     local.train(100)
     for learner in (gossip, star, local):
-        found = learner.evaluate(SPLIT)
-        assert found["accuracy"] > 0.9
-        assert found == learner.evaluate((SPLIT.test_x, SPLIT.test_y))
+        metrics = learner.evaluate(SPLIT)
+        assert metrics["accuracy"] > 0.9
+        assert metrics == learner.evaluate((SPLIT.test_x, SPLIT.test_y))
     assert torch.equal(gossip.model.get(), local.model.get())  # without momentum all of this is one algorithm
 
 
 def test_local_training_returns_the_update_of_sgd() -> None:
-    learner, reference = mlp(lr=0.1, momentum=0.9, weight_decay=0.01, local_steps=5), mlp()
+    learner, reference = make_mlp_learner(lr=0.1, momentum=0.9, weight_decay=0.01, local_steps=5), make_mlp_learner()
     before = learner.model.get().clone()
     trained = learner.train()
     sgd = torch.optim.SGD(reference.module.parameters(), lr=0.1, momentum=0.9, weight_decay=0.01)
@@ -118,44 +118,51 @@ def test_local_training_returns_the_update_of_sgd() -> None:
 
 
 def test_torch_s_optimisers_move_the_vector() -> None:
-    made = mlp(optimizer=lambda parameters: torch.optim.SGD(parameters, lr=0.1, momentum=0.9))
-    own = mlp(lr=0.1, momentum=0.9)
-    torch.testing.assert_close(made.train(5).update, own.train(5).update)
-    assert all(each.grad is None for each in made.module.parameters())
+    with_torch = make_mlp_learner(optimizer=lambda parameters: torch.optim.SGD(parameters, lr=0.1, momentum=0.9))
+    own = make_mlp_learner(lr=0.1, momentum=0.9)
+    torch.testing.assert_close(with_torch.train(5).update, own.train(5).update)
+    assert all(parameter.grad is None for parameter in with_torch.module.parameters())
 
 
 def test_fedprox_holds_the_model_back() -> None:
-    free, held = mlp(lr=0.1), mlp(lr=0.1, prox_mu=1.0)
-    assert torch.equal(free.train(1).update, held.train(1).update)
-    assert held.train(30).update.norm() < 0.8 * free.train(30).update.norm()
+    plain, proximal = make_mlp_learner(lr=0.1), make_mlp_learner(lr=0.1, prox_mu=1.0)
+    assert torch.equal(plain.train(1).update, proximal.train(1).update)
+    assert proximal.train(30).update.norm() < 0.8 * plain.train(30).update.norm()
 
 
-@pytest.mark.parametrize("make", [lambda: make_model("mlp", (6,), 3), Dropping, Lightning])
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: make_model("mlp", (6,), 3),
+        pytest.param(DropoutNet, id="Dropping"),
+        pytest.param(LightningStyleNet, id="Lightning"),
+    ],
+)
 def test_equal_seeds_give_equal_bits_and_leave_global_random_numbers_alone(make: Any) -> None:
     state = torch.get_rng_state()
-    one, two, other = (Learner(make(), DATA, batch_size=16, seed=seed, momentum=0.9) for seed in (3, 3, 4))
-    for learner in (one, other, two):
+    first, second, other = (Learner(make(), DATA, batch_size=16, seed=seed, momentum=0.9) for seed in (3, 3, 4))
+    for learner in (first, other, second):
         learner.train(5)
         learner.apply(learner.half_step())
     assert torch.equal(torch.get_rng_state(), state)
-    assert same(one, two)
-    assert one.model.digest(whole=True) == two.model.digest(whole=True)
-    assert not same(one, other)
+    assert have_equal_state(first, second)
+    assert first.model.digest(whole=True) == second.model.digest(whole=True)
+    assert not have_equal_state(first, other)
 
 
 def test_threads_do_not_disturb_each_other() -> None:
-    alone = Learner(Dropping(), DATA, batch_size=16)
+    alone = Learner(DropoutNet(), DATA, batch_size=16)
     alone.train(20)
-    crowd = [Learner(Dropping(), DATA, batch_size=16) for _ in range(4)]
-    threads = [threading.Thread(target=learner.train, args=(20,)) for learner in crowd]
+    learners = [Learner(DropoutNet(), DATA, batch_size=16) for _ in range(4)]
+    threads = [threading.Thread(target=learner.train, args=(20,)) for learner in learners]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    assert all(same(learner, alone) for learner in crowd)
+    assert all(have_equal_state(learner, alone) for learner in learners)
 
 
-def loader(kind: str) -> Any:
+def make_data_source(kind: str) -> Any:
     data = TensorDataset(*DATA)
     match kind:
         case "tensors":
@@ -171,22 +178,22 @@ def loader(kind: str) -> Any:
 @pytest.mark.parametrize("kind", ["tensors", "loader", "own generator", "list"])
 @pytest.mark.parametrize("steps", weekly_except([0, 1, 5, 12, 13, 29], [0, 13]))
 def test_a_restarted_node_goes_on_bit_by_bit(kind: str, steps: int) -> None:
-    def make() -> Learner:
-        return Learner(Dropping(), loader(kind), batch_size=16, momentum=0.9, lr=0.1)
+    def make_learner() -> Learner:
+        return Learner(DropoutNet(), make_data_source(kind), batch_size=16, momentum=0.9, lr=0.1)
 
-    def go(learner: Learner, count: int) -> None:
+    def take_steps(learner: Learner, count: int) -> None:
         for _ in range(count):
             learner.apply(learner.half_step())
             learner.step(learner.gradient())
 
-    whole = make()
-    go(whole, steps)
-    saved = whole.state()
-    go(whole, 9)
-    again = make()
-    again.load_state(saved)
-    go(again, 9)
-    assert same(whole, again)
+    uninterrupted = make_learner()
+    take_steps(uninterrupted, steps)
+    saved = uninterrupted.state()
+    take_steps(uninterrupted, 9)
+    resumed = make_learner()
+    resumed.load_state(saved)
+    take_steps(resumed, 9)
+    assert have_equal_state(uninterrupted, resumed)
     assert isinstance(saved["epoch"], int)
 
 
@@ -194,20 +201,20 @@ def test_epochs_differ_and_show_all_samples() -> None:
     learner = Learner(make_model("softmax", (6,), 3), DATA, batch_size=50)
     epochs = [torch.cat([learner.batch()[0] for _ in range(4)]) for _ in range(2)]
     assert not torch.equal(*epochs)
-    assert torch.equal(*(each.sort(dim=0).values for each in epochs))
+    assert torch.equal(*(epoch.sort(dim=0).values for epoch in epochs))
     loaded = Learner(make_model("softmax", (6,), 3), DataLoader(TensorDataset(*DATA), 50, shuffle=True))
     assert not torch.equal(loaded.batch()[0], [loaded.batch()[0] for _ in range(4)][-1])
 
 
 def test_fewer_samples_than_a_batch() -> None:
-    learner = mlp(data=(DATA[0][:3], DATA[1][:3]))
+    learner = make_mlp_learner(data=(DATA[0][:3], DATA[1][:3]))
     assert len(learner.batch()[0]) == 3
     assert learner.train(2).samples == 6
 
 
 @pytest.mark.parametrize("bad", [float("nan"), float("inf")])
 def test_a_batch_that_is_not_finite_is_no_step(bad: float) -> None:
-    learner = Learner(Dropping(), DATA, batch_size=16, momentum=0.9)
+    learner = Learner(DropoutNet(), DATA, batch_size=16, momentum=0.9)
     learner.apply(learner.half_step())
     x, y = learner.batch()
     before = learner.state()
@@ -242,37 +249,37 @@ def test_a_step_out_of_the_dtypes_range_is_no_step(dtype: torch.dtype, own: bool
 
 
 def test_a_state_that_does_not_fit_leaves_a_node_as_it_was() -> None:
-    node = LearnerNode(mlp(), server_momentum=0.5)
+    node = LearnerNode(make_mlp_learner(), server_momentum=0.5)
     node.apply_server_update(torch.ones(len(node.learner.model)))
     before = node.state()
-    for wrong in ({"position": 10**6}, {"server_velocity": torch.ones(2)}, {"vector": torch.ones(2)}):
+    for change in ({"position": 10**6}, {"server_velocity": torch.ones(2)}, {"vector": torch.ones(2)}):
         with pytest.raises((DataError, ModelError)):
-            node.load_state({**before, "server_velocity": before["server_velocity"] * 2, **wrong})
+            node.load_state({**before, "server_velocity": before["server_velocity"] * 2, **change})
         after = node.state()
         assert after.keys() == before.keys()
         assert all(torch.equal(torch.as_tensor(after[name]), torch.as_tensor(before[name])) for name in before)
 
 
 def test_aggregates_that_are_not_finite_or_do_not_fit_change_nothing() -> None:
-    learner = mlp(momentum=0.9)
+    learner = make_mlp_learner(momentum=0.9)
     learner.step(learner.gradient())
     before = learner.state()
     for bad in (torch.full((len(learner.model),), float("nan")), torch.full((len(learner.model),), 3e38) * 2):
-        for use in (learner.step, learner.apply):
+        for method in (learner.step, learner.apply):
             with pytest.raises(NonFiniteRows):
-                use(bad)
+                method(bad)
     for short in (torch.zeros(1), torch.zeros(len(learner.model) - 1)):
-        for use in (learner.step, learner.apply):
+        for method in (learner.step, learner.apply):
             with pytest.raises(ModelError, match="numbers"):
-                use(short)
+                method(short)
     after = learner.state()
     assert all(torch.equal(torch.as_tensor(before[k]), torch.as_tensor(after[k])) for k in before)
 
 
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 def test_server_and_workers_stay_equal(momentum: float) -> None:
-    workers = [mlp(lr=0.1, momentum=momentum, seed=seed) for seed in range(3)]
-    server, step, velocity = mlp().model, OptimizerStep(0.1, momentum), None
+    workers = [make_mlp_learner(lr=0.1, momentum=momentum, seed=seed) for seed in range(3)]
+    server, step, velocity = make_mlp_learner().model, OptimizerStep(0.1, momentum), None
     for _ in range(5):
         aggregate = torch.stack([worker.gradient() for worker in workers]).mean(0)
         for worker in workers:
@@ -283,32 +290,34 @@ def test_server_and_workers_stay_equal(momentum: float) -> None:
 
 
 def test_every_product_is_rounded_by_itself() -> None:
-    x, gradient, velocity = (each.numpy() for each in torch.randn(3, 1003, generator=torch.Generator().manual_seed(0)))
-    lr, momentum, rest = (np.float32(each) for each in (0.1, 0.9, 1 - 0.9))
-    step, tensors = OptimizerStep(0.1, 0.9), [torch.from_numpy(each) for each in (x, gradient, velocity)]
-    for (new, kept), v in (
+    x, gradient, velocity = (
+        value.numpy() for value in torch.randn(3, 1003, generator=torch.Generator().manual_seed(0))
+    )
+    lr, momentum, rest = (np.float32(value) for value in (0.1, 0.9, 1 - 0.9))
+    step, tensors = OptimizerStep(0.1, 0.9), [torch.from_numpy(value) for value in (x, gradient, velocity)]
+    for (new, new_velocity), v in (
         (step(*tensors), velocity * momentum + gradient),
         (step.take_half_step(*tensors), velocity * momentum + gradient * rest),
     ):
-        assert kept is not None
-        np.testing.assert_array_equal(kept.numpy(), v)
+        assert new_velocity is not None
+        np.testing.assert_array_equal(new_velocity.numpy(), v)
         np.testing.assert_array_equal(new.numpy(), x - v * lr)
 
 
 def test_buffers_and_frozen_parameters_have_no_gradient() -> None:
-    learner = Learner(Dropping(), DATA, batch_size=16, buffers="mix", weight_decay=0.1, prox_mu=0.1)
+    learner = Learner(DropoutNet(), DATA, batch_size=16, buffers="mix", weight_decay=0.1, prox_mu=0.1)
     frozen = learner.module.layers[0].bias.clone()  # type: ignore[index, union-attr]
     gradient = learner.gradient()
     assert not gradient[~learner.model.trainable].any()
     assert gradient[learner.model.trainable].any()
     learner.train(5)
     assert torch.equal(learner.module.layers[0].bias, frozen)  # type: ignore[index, union-attr]
-    given = Learner(Dropping(), DATA, optimizer=lambda p: torch.optim.SGD(p, lr=0.1), buffers="mix")
-    assert given.train(3).update[given.model.trainable].any()
+    with_torch = Learner(DropoutNet(), DATA, optimizer=lambda p: torch.optim.SGD(p, lr=0.1), buffers="mix")
+    assert with_torch.train(3).update[with_torch.model.trainable].any()
 
 
 def test_a_lightning_module_brings_its_own_loss_optimiser_and_numbers() -> None:
-    learner = Learner(Lightning(), DataLoader(TensorDataset(*DATA), 16, shuffle=True))
+    learner = Learner(LightningStyleNet(), DataLoader(TensorDataset(*DATA), 16, shuffle=True))
     first = learner.train(1)
     assert first.metrics["twice"] == pytest.approx(2 * first.metrics["loss"])
     assert first.update.abs().max() == pytest.approx(0.01, rel=1e-3)  # Adam's first step
@@ -317,7 +326,7 @@ def test_a_lightning_module_brings_its_own_loss_optimiser_and_numbers() -> None:
 
 
 def test_a_step_that_skips_is_counted() -> None:
-    module = Lightning()
+    module = LightningStyleNet()
     module.training_step = lambda batch: None  # type: ignore[method-assign, assignment, misc]
     learner = Learner(module, DATA)
     assert learner.train(2).metrics == {"skipped": 2.0}
@@ -325,21 +334,25 @@ def test_a_step_that_skips_is_counted() -> None:
 
 
 def test_optimisers_that_are_not_simple_are_refused() -> None:
-    module = Lightning()
+    module = LightningStyleNet()
     optimizer = torch.optim.SGD(module.parameters(), lr=0.1)
     schedule = torch.optim.lr_scheduler.StepLR(optimizer, 1)
-    for made in ([optimizer], {"optimizer": optimizer}, ([optimizer], [])):
-        module.made = made
+    for configuration in ([optimizer], {"optimizer": optimizer}, ([optimizer], [])):
+        module.optimizer_config = configuration
         Learner(module, DATA).train(1)
-    for made in (([optimizer], [schedule]), {"optimizer": optimizer, "lr_scheduler": schedule}, [optimizer, optimizer]):
-        module.made = made
+    for configuration in (
+        ([optimizer], [schedule]),
+        {"optimizer": optimizer, "lr_scheduler": schedule},
+        [optimizer, optimizer],
+    ):
+        module.optimizer_config = configuration
         with pytest.raises(ModelError, match="one optimizer and no schedule"):
             Learner(module, DATA).train(1)
 
 
 def test_a_poisoned_node_trains_on_the_attacked_batch() -> None:
     before = DATA[1].clone()
-    honest, poisoned = mlp(), mlp(batch_attack=lambda batch: (batch[0], 2 - batch[1]))
+    honest, poisoned = make_mlp_learner(), make_mlp_learner(batch_attack=lambda batch: (batch[0], 2 - batch[1]))
     (x, y), (x2, y2) = honest.batch(), poisoned.batch()
     assert torch.equal(x, x2)
     assert torch.equal(2 - y, y2)
@@ -348,7 +361,7 @@ def test_a_poisoned_node_trains_on_the_attacked_batch() -> None:
 
 
 def test_loss_at_another_vector_leaves_the_model_unchanged() -> None:
-    learner = Learner(Dropping(), DATA, batch_size=16)
+    learner = Learner(DropoutNet(), DATA, batch_size=16)
     x, y = learner.batch()
     before = learner.model.digest(whole=True)
     learner.module.train()
@@ -360,10 +373,12 @@ def test_loss_at_another_vector_leaves_the_model_unchanged() -> None:
 def test_evaluation_without_labels_or_samples() -> None:
     learner = Learner(nn.Linear(6, 1), (DATA[0], DATA[0][:, :1]), loss=nn.MSELoss())
     assert learner.evaluate((DATA[0], DATA[0][:, :1])).keys() == {"loss"}
-    found = mlp().evaluate((DATA[0][:0], DATA[1][:0]))
-    assert all(value != value for value in found.values())
+    metrics = make_mlp_learner().evaluate((DATA[0][:0], DATA[1][:0]))
+    assert all(value != value for value in metrics.values())
     big = (DATA[0].repeat(12, 1), DATA[1].repeat(12))
-    assert mlp().evaluate(big)["loss"] == pytest.approx(mlp().evaluate(DATA)["loss"], rel=1e-5)
+    assert make_mlp_learner().evaluate(big)["loss"] == pytest.approx(
+        make_mlp_learner().evaluate(DATA)["loss"], rel=1e-5
+    )
 
 
 @pytest.mark.parametrize(
@@ -379,10 +394,12 @@ def test_evaluation_without_labels_or_samples() -> None:
     ],
 )
 def test_states_that_do_not_fit_change_nothing(change: dict[str, Any], message: str) -> None:
-    learner = Learner(Dropping(), DATA, batch_size=16)
+    learner = Learner(DropoutNet(), DATA, batch_size=16)
     learner.train(2)
     before = learner.model.digest(whole=True)
-    state = {key: value for key, value in {**Learner(Dropping(), DATA).state(), **change}.items() if value is not None}
+    state = {
+        key: value for key, value in {**Learner(DropoutNet(), DATA).state(), **change}.items() if value is not None
+    }
     with pytest.raises(ModelError, match=message):
         learner.load_state(state)
     assert learner.model.digest(whole=True) == before
@@ -390,7 +407,7 @@ def test_states_that_do_not_fit_change_nothing(change: dict[str, Any], message: 
 
 @pytest.mark.parametrize("kind", ["tensors", "loader"])
 def test_a_position_past_the_data_is_refused(kind: str) -> None:
-    learner = Learner(Dropping(), loader(kind), batch_size=16)
+    learner = Learner(DropoutNet(), make_data_source(kind), batch_size=16)
     with pytest.raises(DataError, match=r"batches, not 99"):
         learner.load_state({**learner.state(), "position": 99})
 
@@ -411,7 +428,7 @@ def test_a_position_past_the_data_is_refused(kind: str) -> None:
 )
 def test_invalid_arguments_raise_clear_errors(options: dict[str, Any], error: type[Exception], message: str) -> None:
     with pytest.raises(error, match=message):
-        mlp(**options)
+        make_mlp_learner(**options)
 
 
 def test_models_and_loaders_that_cannot_be_trained() -> None:

@@ -21,7 +21,7 @@ from byzflow.learning.task import Task, compute_balanced_weights, resolve_class_
 from byzflow.learning.together import LinearLayers
 
 
-def scores_and_labels(classes, present, ties, n=1500):
+def draw_scores_and_labels(classes, present, ties, n=1500):
     generator = torch.Generator().manual_seed(classes)
     y = torch.tensor(present)[(torch.rand(n, generator=generator) ** 3 * len(present)).long()]
     scores = torch.randn(n, classes, generator=generator) + nn.functional.one_hot(y, classes)
@@ -32,7 +32,7 @@ def scores_and_labels(classes, present, ties, n=1500):
 @pytest.mark.parametrize("ties", [False, True])
 @pytest.mark.parametrize(("classes", "present"), [(2, [0, 1]), (3, [0, 1, 2]), (5, [3, 0, 1]), (4, [1, 3])])
 def test_classification_equals_scikit_learn(classes, present, ties):
-    scores, y = scores_and_labels(classes, present, ties)
+    scores, y = draw_scores_and_labels(classes, present, ties)
     before = scores.clone()
     predicted, probabilities = scores.argmax(1), scores.double().softmax(1)
     recalls = reference.recall_score(y, predicted, labels=present, average=None)
@@ -82,14 +82,14 @@ def test_an_ignored_label_is_no_class():
 
 
 def test_targets_of_a_loss_of_the_user_need_not_be_classes():
-    def loss(outputs, y):
+    def sum_outputs(outputs, y):
         return outputs.sum()
 
-    assert compute_metrics([(torch.ones(2, 1), torch.tensor([0, 10**15]))], Task(), loss) == {
+    assert compute_metrics([(torch.ones(2, 1), torch.tensor([0, 10**15]))], Task(), sum_outputs) == {
         "accuracy": 0.5,
         "loss": 2,
     }
-    assert compute_metrics([(torch.eye(2), torch.tensor([False, True]))], Task(), loss)["auc"] == 1
+    assert compute_metrics([(torch.eye(2), torch.tensor([False, True]))], Task(), sum_outputs)["auc"] == 1
 
 
 def test_brief_metrics_and_many_classes_have_auc_only_as_their_score():
@@ -118,7 +118,7 @@ def test_nan_is_the_worst_value_in_a_median():
         assert (compute_metric_median("auc", values), compute_metric_median("loss", values)) == (1, 2)
 
 
-def trained(task, x, y, outputs):
+def train_linear_learner(task, x, y, outputs):
     learner = Learner(make_model("softmax", (3,), outputs), (x, y), task=task, batch_size=len(y), lr=0.5, momentum=0.8)
     learner.train(120)
     return learner
@@ -136,7 +136,9 @@ def test_regression_equals_scikit_learn():
         "rmse": math.sqrt(mse),
         "mae": reference.mean_absolute_error(prices, predicted),
     }
-    assert trained(Task(regression=True, scale=100), x, y, 1).evaluate((x, y)) == pytest.approx(expected, rel=1e-4)
+    assert train_linear_learner(Task(regression=True, scale=100), x, y, 1).evaluate((x, y)) == pytest.approx(
+        expected, rel=1e-4
+    )
 
 
 def test_balanced_weights_equal_scikit_learn():
@@ -147,7 +149,7 @@ def test_balanced_weights_equal_scikit_learn():
     assert weights == pytest.approx(compute_class_weight("balanced", classes=np.arange(2), y=y.numpy()))
     assert compute_balanced_weights([3, 0, 1]) == (4 / 6, 1, 2)
     pooled = LogisticRegression(C=1e9, class_weight="balanced", tol=1e-8).fit(x, y)
-    module = trained(Task(class_weights=weights), x, y, 2).module
+    module = train_linear_learner(Task(class_weights=weights), x, y, 2).module
     assert module(x).softmax(1).detach().numpy() == pytest.approx(pooled.predict_proba(x), abs=1e-3)
 
 

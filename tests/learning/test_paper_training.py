@@ -24,22 +24,22 @@ from byzflow.learning.together import UnstackedGroup
 from byzflow.learning.training import can_draw_random_numbers
 from byzflow.learning.transforms import Augmentation, compute_moments, standardize
 
-MNIST, CIFAR = (1, 28, 28), (3, 32, 32)
+MNIST_SHAPE, CIFAR_SHAPE = (1, 28, 28), (3, 32, 32)
 
 
-def draw(*shape: int, seed: int = 0) -> torch.Tensor:
+def draw_normal(*shape: int, seed: int = 0) -> torch.Tensor:
     return torch.randn(*shape, generator=torch.Generator().manual_seed(seed))
 
 
 @pytest.mark.parametrize(
     ("name", "shape", "parameters"),
     [
-        ("fc_mnist", MNIST, 79_510),
-        ("cnn_mnist", MNIST, 431_080),
-        ("cnn_cifar", CIFAR, 2_324_630),
-        ("cnn_dropout", MNIST, 1_199_882),
-        ("resnet20", CIFAR, 269_722),
-        pytest.param("resnet18", CIFAR, 11_173_962, marks=pytest.mark.slow),
+        ("fc_mnist", MNIST_SHAPE, 79_510),
+        ("cnn_mnist", MNIST_SHAPE, 431_080),
+        ("cnn_cifar", CIFAR_SHAPE, 2_324_630),
+        ("cnn_dropout", MNIST_SHAPE, 1_199_882),
+        ("resnet20", CIFAR_SHAPE, 269_722),
+        pytest.param("resnet18", CIFAR_SHAPE, 11_173_962, marks=pytest.mark.slow),
     ],
 )
 def test_a_network_has_its_published_size_and_loads_without_code(name: str, shape: Any, parameters: int) -> None:
@@ -48,14 +48,14 @@ def test_a_network_has_its_published_size_and_loads_without_code(name: str, shap
     assert can_draw_random_numbers(module) == (name == "cnn_dropout")
     loaded = build_layers(describe_layers(module)).eval()
     loaded.load_state_dict(module.state_dict(), assign=True)
-    x = draw(2, *shape)
+    x = draw_normal(2, *shape)
     assert torch.equal(loaded(x), module(x))
 
 
 @pytest.mark.parametrize(("name", "side"), [("cnn_mnist", 16), ("cnn_cifar", 8), ("cnn_dropout", 6), ("resnet20", 5)])
 def test_a_network_trains_on_its_smallest_images(name: str, side: int) -> None:
     shape = (2, side, side + 3)
-    learner = Learner(make_model(name, shape, 3), (draw(1, *shape), torch.tensor([1])))
+    learner = Learner(make_model(name, shape, 3), (draw_normal(1, *shape), torch.tensor([1])))
     assert learner.gradient().isfinite().all()
     with pytest.raises(ModelError, match=f"{side} x {side}"):
         make_model(name, (2, side - 1, side), 3)
@@ -66,8 +66,8 @@ def test_cnn_mnist_has_the_gradients_and_metrics_of_the_plain_network() -> None:
         nn.Conv2d(1, 20, 5), nn.ReLU(), nn.MaxPool2d(2), nn.Conv2d(20, 50, 5), nn.ReLU(), nn.MaxPool2d(2),
         nn.Flatten(), nn.Linear(800, 500), nn.ReLU(), nn.Linear(500, 10),
     )  # fmt: skip
-    data = draw(70, *MNIST), torch.arange(70) % 10
-    ours, theirs = (Learner(module, data, batch_size=4) for module in (make_model("cnn_mnist", MNIST, 10), plain))
+    data = draw_normal(70, *MNIST_SHAPE), torch.arange(70) % 10
+    ours, theirs = (Learner(module, data, batch_size=4) for module in (make_model("cnn_mnist", MNIST_SHAPE, 10), plain))
     theirs.apply(ours.model.get())
     torch.testing.assert_close(ours.gradient(), theirs.gradient())
     assert evaluate(ours.module, data, brief=True) == pytest.approx(evaluate(plain, data, brief=True), rel=1e-5)
@@ -75,12 +75,12 @@ def test_cnn_mnist_has_the_gradients_and_metrics_of_the_plain_network() -> None:
 
 @pytest.mark.parametrize(("name", "reference"), [("adam", torch.optim.Adam), ("adamw", torch.optim.AdamW)])
 def test_adam_takes_the_steps_of_torch(name: str, reference: Any) -> None:
-    x, velocity = draw(20), None
+    x, velocity = draw_normal(20), None
     parameter = nn.Parameter(x.clone())
     optimizer = reference([parameter], lr=0.01, betas=(0.8, 0.999), weight_decay=0.3)
     step = OptimizerStep(0.01, 0.8, 0.3, optimizer=name)
     for seed in range(30):
-        parameter.grad = draw(20, seed=seed)
+        parameter.grad = draw_normal(20, seed=seed)
         x, velocity = step(x, parameter.grad, velocity)
         optimizer.step()
     torch.testing.assert_close(x, parameter.detach())
@@ -99,7 +99,7 @@ def test_adam_keeps_a_finite_state_after_a_huge_gradient_and_leaves_frozen_weigh
 @pytest.mark.parametrize("in_gossip", [False, True])
 def test_a_learner_with_adam_and_crops_continues_from_its_state(in_gossip: bool) -> None:
     def make_learner(optimizer: str | None = "adam") -> Learner:
-        data = draw(8, 1, 6, 6), torch.arange(8) % 2
+        data = draw_normal(8, 1, 6, 6), torch.arange(8) % 2
         augment = Augmentation(True, True, torch.zeros(1, 1, 1))
         module = make_model("mlp", (1, 6, 6), 2)
         return Learner(module, data, batch_size=4, momentum=0.9, optimizer=optimizer, augment=augment)
@@ -119,10 +119,10 @@ def test_a_learner_with_adam_and_crops_continues_from_its_state(in_gossip: bool)
 
 
 def test_learners_share_a_step_only_with_equal_models_and_step_sizes() -> None:
-    data = draw(4, 3), torch.arange(4) % 2
+    data = draw_normal(4, 3), torch.arange(4) % 2
     settings = [(0, 0.1), (0, 0.1), (0, 0.2), (1, 0.2)]
     grouped, alone = ([Learner(make_model("mlp", (3,), 2, s), data, lr=lr) for s, lr in settings] for _ in range(2))
-    group, gradient = UnstackedGroup(), draw(len(alone[0].model))
+    group, gradient = UnstackedGroup(), draw_normal(len(alone[0].model))
     for ours, theirs in zip(grouped, alone, strict=True):
         group.step(ours, gradient)
         theirs.step(gradient)
@@ -130,7 +130,7 @@ def test_learners_share_a_step_only_with_equal_models_and_step_sizes() -> None:
 
 
 def test_each_channel_is_standardised_and_a_constant_one_becomes_zero() -> None:
-    x = draw(50, 3, 4, 4) * torch.tensor([2.0, 0.1, 0.0]).view(3, 1, 1) + 5
+    x = draw_normal(50, 3, 4, 4) * torch.tensor([2.0, 0.1, 0.0]).view(3, 1, 1) + 5
     before = x.clone()
     scaled = standardize(x, compute_moments(x))
     assert scaled.mean((0, 2, 3)).tolist() == pytest.approx([0, 0, 0], abs=1e-4)
@@ -176,7 +176,7 @@ def test_emnist_is_upright_and_counts_from_zero(tmp_path: Path, name, split, lab
         datasets.load(name, tmp_path)
     write_emnist(tmp_path / "EMNIST" / "raw", split, labels)
     data = datasets.load(name, tmp_path)
-    assert (data.classes, data.shape, data.test_y.tolist()) == (classes, MNIST, [0, classes - 1])
+    assert (data.classes, data.shape, data.test_y.tolist()) == (classes, MNIST_SHAPE, [0, classes - 1])
     assert data.train_x[0, 0, 0].sum() == data.train_x[0].sum() == 28
     write_emnist(tmp_path / "EMNIST" / "raw", split, [labels[0], labels[1] + 1])
     with pytest.raises(DataError, match=f"label {labels[1] + 1}"):
@@ -189,7 +189,7 @@ def test_cifar100_has_its_fine_labels(tmp_path: Path, version: str) -> None:
     folder = tmp_path / f"cifar-100-{version}"
     folder.mkdir()
 
-    def write(fine: list[int]) -> None:
+    def write_cifar100(fine: list[int]) -> None:
         for name in ("train", "test"):
             if version == "binary":
                 (folder / f"{name}.bin").write_bytes(np.column_stack([[19, 3], fine, pixels]).astype("u1").tobytes())
@@ -199,11 +199,11 @@ def test_cifar100_has_its_fine_labels(tmp_path: Path, version: str) -> None:
 
     with pytest.raises(DataError, match=r"no train\.bin"):
         datasets.load("cifar100", tmp_path)
-    write([99, 0])
+    write_cifar100([99, 0])
     data = datasets.load("cifar-100", tmp_path)
-    assert (data.classes, data.shape, data.train_y.tolist()) == (100, CIFAR, [99, 0])
+    assert (data.classes, data.shape, data.train_y.tolist()) == (100, CIFAR_SHAPE, [99, 0])
     assert np.array_equal((data.test_x * 255).round().flatten(1).numpy(), pixels)
-    write([100, 0])
+    write_cifar100([100, 0])
     with pytest.raises(DataError, match="0 to 99"):
         datasets.load("cifar100", tmp_path)
 

@@ -12,7 +12,7 @@ from byzflow.errors import DataError, SpecError
 from byzflow.learning.partitions import hold_out, partition
 
 LABELS = np.random.default_rng(0).permutation(np.repeat(np.arange(10), 200))
-ALL = [
+PARTITIONS = [
     ("iid", {}),
     ("label_skew", {"share": 0.1}),
     ("label_skew", {"share": 0.9}),
@@ -26,23 +26,23 @@ ALL = [
 ]
 
 
-def counted(parts: list[Any]) -> Any:
+def count_labels_by_node(parts: list[Any]) -> Any:
     """Return the number of samples of each label on each node, (nodes, 10)."""
     return np.array([np.bincount(LABELS[part], minlength=10) for part in parts])
 
 
-@pytest.mark.parametrize(("name", "options"), ALL)
+@pytest.mark.parametrize(("name", "options"), PARTITIONS)
 @pytest.mark.parametrize("nodes", [1, 3, 10, 64])
 def test_every_partition(name: str, options: dict[str, float], nodes: int) -> None:
     parts = partition(name, LABELS, nodes, seed=5, **options)
     assert len(parts) == nodes
     assert all(len(part) for part in parts)
-    dealt = np.concatenate(parts)
-    assert len(np.unique(dealt)) == len(dealt)
-    assert dealt.min() >= 0
-    assert dealt.max() < len(LABELS)
+    indices = np.concatenate(parts)
+    assert len(np.unique(indices)) == len(indices)
+    assert indices.min() >= 0
+    assert indices.max() < len(LABELS)
     if name != "label_skew":
-        assert len(dealt) == len(LABELS)
+        assert len(indices) == len(LABELS)
     again = partition(name, torch.from_numpy(LABELS), nodes, seed=5, **options)
     assert all(np.array_equal(a, b) for a, b in zip(parts, again, strict=True))
     if nodes > 1:
@@ -53,16 +53,16 @@ def test_every_partition(name: str, options: dict[str, float], nodes: int) -> No
 @pytest.mark.parametrize("nodes", [3, 10, 25])
 @pytest.mark.parametrize("share", [0.1, 0.5, 0.9, 1.0])
 def test_a_share_of_each_node_has_one_label(share: float, nodes: int) -> None:
-    for node, counts in enumerate(counted(partition("label_skew", LABELS, nodes, share=share))):
+    for node, counts in enumerate(count_labels_by_node(partition("label_skew", LABELS, nodes, share=share))):
         assert sum(counts) >= 50
         assert counts[node % 10] == pytest.approx(share * sum(counts), abs=0.51)
 
 
 def test_a_node_sees_so_many_labels_only() -> None:
-    found = counted(partition("label-skew", LABELS, 10, per_node=2))
-    assert [*(found > 0).sum(1)] == [2] * 10
-    assert found.sum() == len(LABELS)
-    assert {*found.sum(1)} == {200}
+    counts = count_labels_by_node(partition("label-skew", LABELS, 10, per_node=2))
+    assert [*(counts > 0).sum(1)] == [2] * 10
+    assert counts.sum() == len(LABELS)
+    assert {*counts.sum(1)} == {200}
 
 
 def test_sizes_differ_by_one_at_most_or_very_much() -> None:
@@ -72,11 +72,11 @@ def test_sizes_differ_by_one_at_most_or_very_much() -> None:
 
 
 def test_small_alpha_differs_more_than_large() -> None:
-    def largest(alpha: float) -> float:
-        counts = counted(partition("dirichlet", LABELS, 10, alpha=alpha))
+    def measure_top_label_share(alpha: float) -> float:
+        counts = count_labels_by_node(partition("dirichlet", LABELS, 10, alpha=alpha))
         return float((counts.max(1) / counts.sum(1)).mean())
 
-    assert largest(0.05) > 0.5 > 0.2 > largest(1000.0)
+    assert measure_top_label_share(0.05) > 0.5 > 0.2 > measure_top_label_share(1000.0)
 
 
 @pytest.mark.parametrize("alpha", [1e15, 1e308, 1.7e308])
@@ -87,7 +87,7 @@ def test_a_huge_alpha_makes_all_nodes_alike(alpha: float) -> None:
 
 
 def test_as_many_nodes_as_samples() -> None:
-    for name, options in ALL:
+    for name, options in PARTITIONS:
         if name != "label_skew":
             assert [len(part) for part in partition(name, LABELS[:30], 30, **options)] == [1] * 30
 
@@ -122,10 +122,10 @@ def test_a_node_without_samples_is_named() -> None:
 
 def test_each_node_has_a_test_set_of_its_own() -> None:
     parts = [*partition("label_skew", LABELS, 10, per_node=2), np.array([5]), np.array([6, 7])]
-    kept, held = hold_out(parts, 0.2, seed=1)
-    for part, train, test in zip(parts, kept, held, strict=True):
+    train_parts, test_parts = hold_out(parts, 0.2, seed=1)
+    for part, train, test in zip(parts, train_parts, test_parts, strict=True):
         assert np.array_equal(np.sort(np.concatenate([train, test])), part)
-    assert [len(each) for each in held] == [40] * 10 + [0, 1]
-    assert set(LABELS[held[0]]) == set(LABELS[parts[0]])
+    assert [len(part) for part in test_parts] == [40] * 10 + [0, 1]
+    assert set(LABELS[test_parts[0]]) == set(LABELS[parts[0]])
     with pytest.raises(SpecError, match="between 0 and 1"):
         hold_out(parts, 1.0)

@@ -1,4 +1,4 @@
-"""Tables as people and programs save them: the right cells, or one line with the next step."""
+"""Reading tables: encodings, separators, number formats, headers, and errors for unreadable files."""
 
 import bz2
 import gzip
@@ -21,30 +21,32 @@ from byzflow.learning.readers import text_rows
 from byzflow.learning.readers.dispatch import read_samples
 from byzflow.learning.samples import Numbers, ReadOptions
 
-PLAIN = "age,city,label\n34,Zürich,well\n51.5,Bern,ill\n46,Zürich,ill\n"
+PLAIN_CSV = "age,city,label\n34,Zürich,well\n51.5,Bern,ill\n46,Zürich,ill\n"
 CELLS = {"age": [34, 51.5, 46], "city": ["Zürich", "Bern", "Zürich"], "label": ["well", "ill", "ill"]}
 
 
-def cells(column):
+def list_cells(column):
     if isinstance(column, Numbers):
         return column.values.tolist()
     return [column.words[code] if code >= 0 else None for code in column.codes]
 
 
-def contents(samples):
-    return {name: cells(column) for name, column in {**samples.columns, samples.label_name: samples.labels}.items()}
+def list_cells_by_column(samples):
+    return {
+        name: list_cells(column) for name, column in {**samples.columns, samples.label_name: samples.labels}.items()
+    }
 
 
 @pytest.fixture
-def read(tmp_path):
-    def read(content, name="t.csv", **options):
+def table_reader(tmp_path):
+    def write_and_read_table(content, name="t.csv", **options):
         (tmp_path / name).write_bytes(content if isinstance(content, bytes) else content.encode())
         return read_samples(tmp_path / name, ReadOptions(**options))[0]
 
-    return read
+    return write_and_read_table
 
 
-def with_column(values, separator="\t", name="x"):
+def format_table_with_column(values, separator="\t", name="x"):
     rows = [f'"{value}"{separator}{"ab"[row % 2]}{separator}{"uv"[row % 2]}' for row, value in enumerate(values)]
     return "\n".join([separator.join([name, "label", "other"]), *rows])
 
@@ -52,39 +54,39 @@ def with_column(values, separator="\t", name="x"):
 @pytest.mark.parametrize(
     "content",
     [
-        PLAIN.replace("\n", "\r\n").encode("cp1252"),
-        PLAIN.replace("\n", "\r").encode("mac-roman"),
-        PLAIN.encode("utf-8-sig"),
-        PLAIN.encode("utf-16"),
-        PLAIN.encode("utf-16-be"),
-        PLAIN.encode("utf-32"),
-        gzip.compress(PLAIN.encode(), mtime=0),
-        bz2.compress(PLAIN.encode()),
-        lzma.compress(PLAIN.encode()),
-        PLAIN.replace(",", ";").replace(".", ","),
-        PLAIN.replace(",", "   "),
-        PLAIN.replace(",", " , "),
-        "sep=:\n" + PLAIN.replace(",", ":"),
-        PLAIN.replace("\n", ",,,,\n"),
-        PLAIN.replace("ll\n", "ll,\n"),
-        "Patients, by city\n\n" + PLAIN + "\n(3 rows affected)\n",
-        "Patients,,\n,,\n" + PLAIN + "Total,,\nSource: the ward,,\n",
-        "# made by a script\n" + PLAIN.replace("46", "# a remark\n46") + "\x1a",
-        PLAIN.replace("46", "\ufeffage,city,label\n46"),
-        PLAIN.replace("\n34", "\n7,34").replace("\n51", "\n8,51").replace("\n46", "\n12,46"),
+        PLAIN_CSV.replace("\n", "\r\n").encode("cp1252"),
+        PLAIN_CSV.replace("\n", "\r").encode("mac-roman"),
+        PLAIN_CSV.encode("utf-8-sig"),
+        PLAIN_CSV.encode("utf-16"),
+        PLAIN_CSV.encode("utf-16-be"),
+        PLAIN_CSV.encode("utf-32"),
+        gzip.compress(PLAIN_CSV.encode(), mtime=0),
+        bz2.compress(PLAIN_CSV.encode()),
+        lzma.compress(PLAIN_CSV.encode()),
+        PLAIN_CSV.replace(",", ";").replace(".", ","),
+        PLAIN_CSV.replace(",", "   "),
+        PLAIN_CSV.replace(",", " , "),
+        "sep=:\n" + PLAIN_CSV.replace(",", ":"),
+        PLAIN_CSV.replace("\n", ",,,,\n"),
+        PLAIN_CSV.replace("ll\n", "ll,\n"),
+        "Patients, by city\n\n" + PLAIN_CSV + "\n(3 rows affected)\n",
+        "Patients,,\n,,\n" + PLAIN_CSV + "Total,,\nSource: the ward,,\n",
+        "# made by a script\n" + PLAIN_CSV.replace("46", "# a remark\n46") + "\x1a",
+        PLAIN_CSV.replace("46", "\ufeffage,city,label\n46"),
+        PLAIN_CSV.replace("\n34", "\n7,34").replace("\n51", "\n8,51").replace("\n46", "\n12,46"),
     ],
     ids=lambda content: ascii(content[:24]),
 )
-def test_all_file_variants_give_the_same_table(read, content):
-    assert contents(read(content)) == CELLS
+def test_all_file_variants_give_the_same_table(table_reader, content):
+    assert list_cells_by_column(table_reader(content)) == CELLS
 
 
-def test_compressed_files_have_their_usual_endings(read, tmp_path):
-    assert contents(read(gzip.compress(PLAIN.encode(), mtime=0), "t.csv.gz")) == CELLS
+def test_compressed_files_have_their_usual_endings(table_reader, tmp_path):
+    assert list_cells_by_column(table_reader(gzip.compress(PLAIN_CSV.encode(), mtime=0), "t.csv.gz")) == CELLS
     with zipfile.ZipFile(tmp_path / "t.zip", "w") as archive:
-        archive.writestr("t.csv", PLAIN)
+        archive.writestr("t.csv", PLAIN_CSV)
         archive.writestr("__MACOSX/._t.csv", "\0")
-    assert contents(read((tmp_path / "t.zip").read_bytes(), "t.zip")) == CELLS
+    assert list_cells_by_column(table_reader((tmp_path / "t.zip").read_bytes(), "t.zip")) == CELLS
 
 
 @pytest.mark.parametrize(
@@ -109,54 +111,59 @@ def test_compressed_files_have_their_usual_endings(read, tmp_path):
         (",", ["TRUE", "false", ""], [1, 0, nan]),
     ],
 )
-def test_numbers_in_their_usual_forms(read, separator, texts, numbers):
-    assert cells(read(with_column(texts, separator)).columns["x"]) == pytest.approx(numbers, nan_ok=True)
+def test_numbers_in_their_usual_forms(table_reader, separator, texts, numbers):
+    assert list_cells(table_reader(format_table_with_column(texts, separator)).columns["x"]) == pytest.approx(
+        numbers, nan_ok=True
+    )
 
 
-def test_decimal_mark_comes_from_another_column_or_the_option(read):
+def test_decimal_mark_comes_from_another_column_or_the_option(table_reader):
     with pytest.raises(DataError, match=r"line 3: column x has '22,161'.*set data\.decimal"):
-        read(with_column(["374", "22,161"]))
-    assert "22,161 is read as a fraction" in read(with_column(["22,161"])).notes[0]
+        table_reader(format_table_with_column(["374", "22,161"]))
+    assert "22,161 is read as a fraction" in table_reader(format_table_with_column(["22,161"])).notes[0]
     for decimal, number in ((".", 22161), (",", 22.161)):
-        assert cells(read(with_column(["374", "22,161"]), decimal=decimal).columns["x"]) == [374, number]
+        assert list_cells(table_reader(format_table_with_column(["374", "22,161"]), decimal=decimal).columns["x"]) == [
+            374,
+            number,
+        ]
         text = f"x\tz\tlabel\n374\t1{decimal}5\ta\n22,161\t2\tb\n"
-        assert cells(read(text).columns["x"]) == [374, number]
+        assert list_cells(table_reader(text).columns["x"]) == [374, number]
 
 
 @pytest.mark.parametrize(
     "texts", [["<5", "5-10", ">10"], [">7", ">8", "Norm"], ["0", "1", "2", "3+"], ["36 months", "60 months"], ["1_2"]]
 )
-def test_ranges_and_codes_stay_words(read, texts):
-    assert cells(read(with_column(texts * 3)).columns["x"]) == texts * 3
+def test_ranges_and_codes_stay_words(table_reader, texts):
+    assert list_cells(table_reader(format_table_with_column(texts * 3)).columns["x"]) == texts * 3
 
 
-def test_words_among_numbers_are_an_error_whose_steps_work(read):
-    text = with_column([n % 17 if n % 3 else "not measured" for n in range(60)])
+def test_words_among_numbers_are_an_error_whose_steps_work(table_reader):
+    text = format_table_with_column([n % 17 if n % 3 else "not measured" for n in range(60)])
     with pytest.raises(DataError, match=r"line 2: column x has numbers, and 'not measured'.*data\.missing"):
-        read(text)
+        table_reader(text)
     for options in ({"missing_everywhere": ("Not measured",)}, {"missing": (("X", ("not measured",)),)}):
-        assert np.isnan(read(text, **options).columns["x"].values).sum() == 20
-    assert "x" in read(text, kinds=(("x", "unused"),)).unused
-    assert read(text, kinds=(("x", "word"),)).columns["x"].words[:2] == ("not measured", "1")
+        assert np.isnan(table_reader(text, **options).columns["x"].values).sum() == 20
+    assert "x" in table_reader(text, kinds=(("x", "unused"),)).unused
+    assert table_reader(text, kinds=(("x", "word"),)).columns["x"].words[:2] == ("not measured", "1")
 
 
-def test_a_number_may_mark_missing_values(read, tmp_path):
+def test_a_number_may_mark_missing_values(table_reader, tmp_path):
     parquet.write_table(pa.table({"x": [-999, -999, 2.5], "label": [0, 1, 0]}), tmp_path / "t.parquet")
     for content, name in (
-        (with_column([-999, -999.0, 2.5]), "t.tsv"),
+        (format_table_with_column([-999, -999.0, 2.5]), "t.tsv"),
         ((tmp_path / "t.parquet").read_bytes(), "t.parquet"),
     ):
-        assert cells(read(content, name, missing_everywhere=("-999",)).columns["x"]) == pytest.approx(
+        assert list_cells(table_reader(content, name, missing_everywhere=("-999",)).columns["x"]) == pytest.approx(
             [nan, nan, 2.5], nan_ok=True
         )
 
 
-def test_the_result_does_not_depend_on_where_a_chunk_ends(read, monkeypatch):
+def test_the_result_does_not_depend_on_where_a_chunk_ends(table_reader, monkeypatch):
     late = {"word": ["1", "2"] * 20 + ["many"], "thousands": ["1.000"] * 40 + ["2,5"], "empty": [""] * 40 + ["u"]}
     text = "\n".join(";".join(row) for row in [[*late, "label"], *zip(*late.values(), "ab" * 21, strict=False)])
-    whole = contents(read(text))
+    whole = list_cells_by_column(table_reader(text))
     monkeypatch.setattr(text_rows, "CHUNK_CHARS", 1)
-    assert contents(read(text)) == whole
+    assert list_cells_by_column(table_reader(text)) == whole
     assert (whole["word"], whole["thousands"][0], whole["empty"][-1]) == (late["word"], 1000, "u")
 
 
@@ -178,13 +185,13 @@ def test_the_result_does_not_depend_on_where_a_chunk_ends(read, monkeypatch):
         (["TRUE", "false"], ["True", "False"]),
     ],
 )
-def test_labels_that_look_like_missing_values_or_numbers(read, labels, kept):
+def test_labels_that_look_like_missing_values_or_numbers(table_reader, labels, kept):
     text = "x,label\n" + "\n".join(f"0.{row}5,{label}" for row, label in enumerate(labels))
-    samples = read(text)
-    assert cells(samples.labels) == kept
+    samples = table_reader(text)
+    assert list_cells(samples.labels) == kept
     assert len(samples.columns["x"]) == len(kept)
     assert any("without a label" in note for note in samples.notes) == (len(kept) < len(labels))
-    assert len(read(text, labelled=False)) == len(labels)
+    assert len(table_reader(text, labelled=False)) == len(labels)
 
 
 @pytest.mark.parametrize(
@@ -207,8 +214,8 @@ def test_labels_that_look_like_missing_values_or_numbers(read, labels, kept):
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_ids_dates_and_texts_are_left_out_with_the_reason(read, name, values, reason):
-    samples = read(with_column(values, name=name))
+def test_ids_dates_and_texts_are_left_out_with_the_reason(table_reader, name, values, reason):
+    samples = table_reader(format_table_with_column(values, name=name))
     assert [reason in text for text in samples.unused.values()] == [True] * bool(reason)
     assert len(samples.columns) == 2 - bool(reason)
 
@@ -228,34 +235,34 @@ def test_ids_dates_and_texts_are_left_out_with_the_reason(read, name, values, re
         ("blood pressure\n120\n95\n", {"labelled": False}, ["blood pressure"], 2),
     ],
 )
-def test_names_of_columns(read, text, options, names, rows):
-    samples = read(text, **options)
+def test_names_of_columns(table_reader, text, options, names, rows):
+    samples = table_reader(text, **options)
     assert (list(samples.columns), len(samples)) == (names, rows)
 
 
 @pytest.mark.parametrize(
     ("content", "name", "message"),
     [
-        (PLAIN.replace("51.5", "51,5"), "t.csv", "line 3: expected 3 cells, got 4"),
-        (PLAIN + "60,Be", "t.csv", "line 5: expected 3 cells, got 2"),
-        (PLAIN.replace("46", "Page 2\n46"), "t.csv", "line 4: expected 3 cells, got 1"),
-        (PLAIN.replace("Bern,ill", 'Bern,"ill'), "t.csv", "line 3: a quote"),
-        (PLAIN.replace("well", "w" * 200_000), "t.csv", "a class of 200,000 characters"),
-        (PLAIN.replace("Zürich", "Москва").encode("cp1251"), "t.csv", 'line 2: is not UTF-8.*"CSV UTF-8"'),
-        (gzip.compress(PLAIN.encode(), mtime=0)[:-12], "t.csv.gz", "cannot be read"),
+        (PLAIN_CSV.replace("51.5", "51,5"), "t.csv", "line 3: expected 3 cells, got 4"),
+        (PLAIN_CSV + "60,Be", "t.csv", "line 5: expected 3 cells, got 2"),
+        (PLAIN_CSV.replace("46", "Page 2\n46"), "t.csv", "line 4: expected 3 cells, got 1"),
+        (PLAIN_CSV.replace("Bern,ill", 'Bern,"ill'), "t.csv", "line 3: a quote"),
+        (PLAIN_CSV.replace("well", "w" * 200_000), "t.csv", "a class of 200,000 characters"),
+        (PLAIN_CSV.replace("Zürich", "Москва").encode("cp1251"), "t.csv", 'line 2: is not UTF-8.*"CSV UTF-8"'),
+        (gzip.compress(PLAIN_CSV.encode(), mtime=0)[:-12], "t.csv.gz", "cannot be read"),
         ("", "t.csv", "is empty"),
         ("version https://git-lfs.github.com/spec/v1\n", "t.parquet", "git lfs pull"),
         ("no table", "t.parquet", "cannot be read as a table"),
-        (PLAIN, "t.xlsx", "cannot be read as a workbook"),
-        (PLAIN, "t.xls", "save it as .xlsx"),
+        (PLAIN_CSV, "t.xlsx", "cannot be read as a workbook"),
+        (PLAIN_CSV, "t.xls", "save it as .xlsx"),
         ("", "t.tar.gz", "unpack it"),
         ("", "t.npz", "not an archive"),
     ],
     ids=lambda value: str(value)[-20:],
 )
-def test_a_file_that_cannot_be_read_gives_one_line(read, content, name, message):
+def test_a_file_that_cannot_be_read_gives_one_line(table_reader, content, name, message):
     with pytest.raises(DataError, match=message) as error:
-        read(content, name)
+        table_reader(content, name)
     assert name in str(error.value)
     assert len(str(error.value).splitlines()) == 1
     assert len(str(error.value)) < 400
@@ -274,7 +281,7 @@ def test_a_workbook_with_a_cover_sheet_a_title_and_dates(tmp_path):
         sheet.append(row)
     book.save(tmp_path / "t.xlsx")
     samples, _ = read_samples(tmp_path / "t.xlsx", ReadOptions())
-    assert (contents(samples), list(samples.unused)) == (CELLS, ["day"])
+    assert (list_cells_by_column(samples), list(samples.unused)) == (CELLS, ["day"])
     assert "only 'Patients' is read" in samples.notes[0]
 
 
@@ -283,7 +290,7 @@ def test_the_index_of_pandas_is_no_input(tmp_path, name, write):
     table = pa.table({**CELLS, "__index_level_0__": [9, 2, 5], "bed": [7, 1, 4], "day": [date(2024, 1, 2)] * 3})
     write(table.replace_schema_metadata({"pandas": json.dumps({"index_columns": ["bed"]})}), tmp_path / name)
     samples, _ = read_samples(tmp_path / name, ReadOptions())
-    assert (contents(samples), list(samples.unused)) == (CELLS, ["__index_level_0__", "bed", "day"])
+    assert (list_cells_by_column(samples), list(samples.unused)) == (CELLS, ["__index_level_0__", "bed", "day"])
 
 
 @pytest.mark.parametrize(
@@ -294,7 +301,7 @@ def test_the_label_minus_one_hides_the_class_in_a_test_file(tmp_path, train, tes
     for name, labels in (("train", train), ("test", test), ("validation", [1, 1, 0])):
         parquet.write_table(pa.table({"x": [0.5, 1, 2], "label": labels}), tmp_path / f"{name}-00000-of-00001.parquet")
     _, samples = read_samples(tmp_path, ReadOptions())
-    assert (cells(samples.labels), len(samples.columns["x"])) == (expected, len(expected))
+    assert (list_cells(samples.labels), len(samples.columns["x"])) == (expected, len(expected))
 
 
 @pytest.mark.parametrize(
@@ -309,7 +316,7 @@ def test_the_label_minus_one_hides_the_class_in_a_test_file(tmp_path, train, tes
 )
 def test_tables_for_training_and_test_under_their_usual_names(tmp_path, train, test):
     for name, text in {
-        train: PLAIN,
+        train: PLAIN_CSV,
         test: "label,city,age\nill,7,20\n",
         "._train.csv": "\0",
         "README.txt": "Hi",
@@ -317,14 +324,18 @@ def test_tables_for_training_and_test_under_their_usual_names(tmp_path, train, t
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text, encoding="utf-8")
     sets = read_samples(tmp_path, ReadOptions())
-    assert list(map(contents, sets)) == [CELLS, {"city": ["7"], "age": [20], "label": ["ill"]}]
+    assert list(map(list_cells_by_column, sets)) == [CELLS, {"city": ["7"], "age": [20], "label": ["ill"]}]
 
 
 def test_a_test_file_without_labels_is_no_test_set(tmp_path):
-    for name, text in {"train": PLAIN, "test": "age,city\n20,Bern\n", "sample_submission": "id,label\n1,ill\n"}.items():
+    for name, text in {
+        "train": PLAIN_CSV,
+        "test": "age,city\n20,Bern\n",
+        "sample_submission": "id,label\n1,ill\n",
+    }.items():
         (tmp_path / f"{name}.csv").write_text(text, encoding="utf-8")
     train, test = read_samples(tmp_path, ReadOptions())
-    assert (contents(train), test) == (CELLS, None)
+    assert (list_cells_by_column(train), test) == (CELLS, None)
     assert train.notes == ("test.csv has no labels, so it is not the test set", "not used: sample_submission.csv")
 
 

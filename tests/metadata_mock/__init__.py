@@ -39,12 +39,12 @@ class MetadataMock:
 
     def list_requests(self) -> list[str]:
         """Return the host of each request so far."""
-        return self._read("request")
+        return self._read_log("request")
 
     def has_watched(self, script: str) -> bool:
         """Return whether the mock was in a process whose command has this text."""
-        return any(script in command for command in self._read("process"))
+        return any(script in command for command in self._read_log("process"))
 
-    def _read(self, kind: str) -> list[str]:
+    def _read_log(self, kind: str) -> list[str]:
         lines = (line.partition(" ") for line in self._log.read_text().splitlines())
         return [text[1:-1] for first, _, text in lines if first == kind]

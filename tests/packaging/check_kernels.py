@@ -26,7 +26,7 @@ AGGREGATORS = (
 TOLERANCES = {torch.float64: 1e-6, torch.float32: 1e-4, torch.float16: 1e-2, torch.bfloat16: 5e-2}
 
 
-def aggregate_with(family: str) -> list[torch.Tensor]:
+def aggregate_with_kernels(family: str) -> list[torch.Tensor]:
     """Return the aggregates of the same rows, for each aggregator and type."""
     os.environ[kernels.KERNELS_ENV_VAR] = family
     kernels.load_library.cache_clear()
@@ -41,10 +41,10 @@ def main() -> None:
     families = kernels.X86_FAMILIES if runnable[0] in kernels.X86_FAMILIES else runnable
     if missing := [family for family in families if not (kernels.FOLDER / f"_kernels_{family}.so").exists()]:
         sys.exit(f"{kernels.FOLDER} has no kernels for {', '.join(missing)}")
-    expected = aggregate_with("torch")
+    expected = aggregate_with_kernels("torch")
     for family in runnable:
-        for found, right in zip(aggregate_with(family), expected, strict=True):
-            torch.testing.assert_close(found, right, rtol=0, atol=TOLERANCES[right.dtype])
+        for actual, reference in zip(aggregate_with_kernels(family), expected, strict=True):
+            torch.testing.assert_close(actual, reference, rtol=0, atol=TOLERANCES[reference.dtype])
         print(f"{kernels.FOLDER}: {family} agrees with torch")
 
 

@@ -30,13 +30,13 @@ def train(message, context):
 
 
 def train_with_flower():
-    def validate(arrays):
+    def compute_validation_loss(arrays):
         return compute_loss(arrays.to_torch_state_dict()["w"])
 
     files = {"audit_file": "flower.jsonl", "checkpoint": "flower"}
-    strategy = Robust(FedAvg(fraction_evaluate=0.0), "auto", f=1, server_loss=validate, **files)
+    strategy = Robust(FedAvg(fraction_evaluate=0.0), "auto", f=1, server_loss=compute_validation_loss, **files)
     result = strategy.start(LocalGrid(dict.fromkeys(range(5), app)), ArrayRecord({"w": torch.zeros(4)}), ROUNDS)
-    assert validate(result.arrays) < 0.05
+    assert compute_validation_loss(result.arrays) < 0.05
     assert byzflow.make_verdict(strategy).suspects == ["node 0"]
 
 
@@ -50,7 +50,7 @@ def train_with_a_server():
     assert byzflow.make_verdict("server.jsonl").suspects == ["site 0"]
 
 
-class Module(pl.LightningModule):
+class ModuleWithNanRank(pl.LightningModule):
     def __init__(self):
         super().__init__()
         self.model = torch.nn.Parameter(torch.zeros(4))
@@ -63,7 +63,7 @@ class Module(pl.LightningModule):
 
 
 def train_with_lightning():
-    module = Module()
+    module = ModuleWithNanRank()
     robust = RobustDDP("auto", f=1)
     trainer = pl.Trainer(accelerator="cpu", strategy="ddp_fork", devices=3, max_epochs=1, callbacks=[robust])
     trainer.fit(module, torch.utils.data.DataLoader(range(3 * ROUNDS)))

@@ -15,7 +15,7 @@ from hatchling.builders.sdist import SdistBuilder
 from hatchling.builders.wheel import WheelBuilder
 
 import hatch_build
-from tests.packaging.stranger import ROOT, run
+from tests.packaging.installed_commands import ROOT, run_command
 
 PACKAGES = {
     "byzflow",
@@ -31,7 +31,7 @@ PACKAGES = {
 
 CHECK_KERNELS = str(ROOT / "tests" / "packaging" / "check_kernels.py")
 
-SMALL = """
+SMALL_CONFIG = """
 [federation]
 rounds = 1
 [nodes]
@@ -42,7 +42,7 @@ name = "digits"
 """
 
 
-def wheel_of(root: Path, folder: Path) -> Path:
+def build_wheel(root: Path, folder: Path) -> Path:
     (path,) = WheelBuilder(str(root)).build(directory=str(folder), versions=["standard"])
     return Path(path)
 
@@ -55,36 +55,36 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     with pytest.MonkeyPatch.context() as patch:
         if any(ROOT.glob(f"{hatch_build.FOLDER}/_kernels_*.so")):
             patch.setenv("CC", f"sh {folder / 'cached_cc'}")
-        return wheel_of(ROOT, folder)
+        return build_wheel(ROOT, folder)
 
 
 @pytest.fixture(scope="module")
-def files(wheel: Path) -> set[str]:
+def wheel_files(wheel: Path) -> set[str]:
     return {name for name in zipfile.ZipFile(wheel).namelist() if ".dist-info/" not in name}
 
 
 @pytest.mark.slow
-def test_packages_stand_under_their_import_names(files: set[str]) -> None:
-    top = {name.split("/")[0] for name in files}
+def test_packages_stand_under_their_import_names(wheel_files: set[str]) -> None:
+    top = {name.split("/")[0] for name in wheel_files}
     assert top >= PACKAGES
     assert all(name == "byzflow" or name.startswith("byzflow_") for name in top), top
 
 
 @pytest.mark.slow
-def test_every_source_file_is_in_the_wheel_and_typed(files: set[str]) -> None:
-    homes = (ROOT / "byzflow", *(ROOT / "plugins").iterdir(), *(ROOT / "strategies").iterdir())
-    packages = [home for home in homes if (home / "__init__.py").exists()]
+def test_every_source_file_is_in_the_wheel_and_typed(wheel_files: set[str]) -> None:
+    folders = (ROOT / "byzflow", *(ROOT / "plugins").iterdir(), *(ROOT / "strategies").iterdir())
+    packages = [folder for folder in folders if (folder / "__init__.py").exists()]
     expected = {
         f"{package.name}/{file.relative_to(package).as_posix()}"
         for package in packages
         for file in package.rglob("*.py")
     }
-    assert {name for name in files if name.endswith(".py")} == expected
-    assert {name.split("/")[0] for name in files if name.endswith("/py.typed")} == {p.name for p in packages}
+    assert {name for name in wheel_files if name.endswith(".py")} == expected
+    assert {name.split("/")[0] for name in wheel_files if name.endswith("/py.typed")} == {p.name for p in packages}
 
 
 @pytest.mark.slow
-def test_entry_points_name_things_that_are_there(wheel: Path, files: set[str]) -> None:
+def test_entry_points_name_things_that_are_there(wheel: Path, wheel_files: set[str]) -> None:
     archive = zipfile.ZipFile(wheel)
     (listing,) = (name for name in archive.namelist() if name.endswith(".dist-info/entry_points.txt"))
     points = ConfigParser(delimiters="=")
@@ -95,26 +95,28 @@ def test_entry_points_name_things_that_are_there(wheel: Path, files: set[str]) -
     for group in points.sections():
         for target in points[group].values():
             module = target.partition(":")[0].replace(".", "/")
-            assert {f"{module}.py", f"{module}/__init__.py"} & files, target
+            assert {f"{module}.py", f"{module}/__init__.py"} & wheel_files, target
 
 
 @pytest.mark.slow
 def test_the_unpacked_wheel_works(wheel: Path, tmp_path: Path) -> None:
     zipfile.ZipFile(wheel).extractall(tmp_path)
     script = "import byzflow, torch; print(byzflow.__file__, byzflow.aggregate('median', torch.ones(3, 2)).tolist())"
-    done = run(sys.executable, "-c", script, path=tmp_path)
-    assert (done.returncode, done.stdout) == (0, f"{tmp_path / 'byzflow' / '__init__.py'} [1.0, 1.0]\n"), done.stderr
+    process = run_command(sys.executable, "-c", script, path=tmp_path)
+    assert (process.returncode, process.stdout) == (0, f"{tmp_path / 'byzflow' / '__init__.py'} [1.0, 1.0]\n"), (
+        process.stderr
+    )
     if not wheel.name.endswith("-any.whl"):  # this machine has a compiler
-        done = run(sys.executable, CHECK_KERNELS, path=tmp_path)
-        assert done.returncode == 0, done.stderr
-        assert done.stdout.startswith(str(tmp_path))
+        process = run_command(sys.executable, CHECK_KERNELS, path=tmp_path)
+        assert process.returncode == 0, process.stderr
+        assert process.stdout.startswith(str(tmp_path))
 
 
 def test_the_description_names_files_instead_of_linking_them() -> None:
     code = "```python\nrules[0](rows)\n```\n"
-    kept = "[torch](https://pytorch.org) [below](#limits)\n"
-    page = f"[two\nlines](docs/a.md#b) [LICENSE](LICENSE)\n{code}![Accuracy](docs/demo.png)\n{kept}"
-    expected = f"two\nlines (`docs/a.md`) `LICENSE`\n{code}Picture `docs/demo.png`: Accuracy\n{kept}"
+    absolute_links = "[torch](https://pytorch.org) [below](#limits)\n"
+    page = f"[two\nlines](docs/a.md#b) [LICENSE](LICENSE)\n{code}![Accuracy](docs/demo.png)\n{absolute_links}"
+    expected = f"two\nlines (`docs/a.md`) `LICENSE`\n{code}Picture `docs/demo.png`: Accuracy\n{absolute_links}"
     assert hatch_build.replace_relative_links(page) == expected
     description = WheelBuilder(str(ROOT)).metadata.core.readme
     assert "docs/" in description
@@ -133,7 +135,7 @@ def test_a_wheel_for_macos_has_the_tag_that_it_is_compiled_for(monkeypatch: pyte
 @pytest.mark.weekly
 @pytest.mark.slow
 def test_the_source_archive_installs_without_a_compiler(
-    files: set[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    wheel_files: set[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The installation lacks the kernels alone, and gives the same results."""
     (archive,) = SdistBuilder(str(ROOT)).build(directory=str(tmp_path / "sdist"), versions=["standard"])
@@ -150,25 +152,25 @@ def test_the_source_archive_installs_without_a_compiler(
     with monkeypatch.context() as bare:
         bare.setenv("PATH", str(tmp_path))
         bare.delenv("CC", raising=False)
-        wheel = wheel_of(folder, tmp_path / "again")
+        wheel = build_wheel(folder, tmp_path / "again")
     assert wheel.name.endswith("-py3-none-any.whl")
-    again = {name for name in zipfile.ZipFile(wheel).namelist() if ".dist-info/" not in name}
-    assert again == {name for name in files if not name.endswith(".so")}
+    rebuilt_files = {name for name in zipfile.ZipFile(wheel).namelist() if ".dist-info/" not in name}
+    assert rebuilt_files == {name for name in wheel_files if not name.endswith(".so")}
 
     site = tmp_path / "site"
     zipfile.ZipFile(wheel).extractall(site)
-    (site / "small.toml").write_text(SMALL)
+    (site / "small.toml").write_text(SMALL_CONFIG)
     program = (
         "import byzflow; from byzflow.cli import group; from byzflow.engine.kernels import describe_kernels\n"
         "from byzflow_flower import Robust; from flwr.serverapp.strategy import FedAvg\n"
         "print(byzflow.__file__, describe_kernels(), Robust(FedAvg(), f=2).operator, sep='\\n')\n"
         "for line in ('new flower-app my-app', 'run small.toml'): group(line.split(), standalone_mode=False)\n"
     )
-    done = run(sys.executable, "-c", program, path=site)
-    assert done.returncode == 0, done.stderr
-    place, kernels, operator, *_ = done.stdout.splitlines()
+    process = run_command(sys.executable, "-c", program, path=site)
+    assert process.returncode == 0, process.stderr
+    place, kernels, operator, *_ = process.stdout.splitlines()
     assert place == str(site / "byzflow" / "__init__.py")
     assert "no compiled kernels" in kernels
     assert operator == "arc(f=2) | caf(f=2)"
     assert (site / "my-app" / "my_app" / "server_app.py").exists()
-    assert "has no kernels for" in run(sys.executable, CHECK_KERNELS, path=site).stderr
+    assert "has no kernels for" in run_command(sys.executable, CHECK_KERNELS, path=site).stderr

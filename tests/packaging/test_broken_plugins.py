@@ -1,9 +1,7 @@
-"""Each way in which a plugin can be wrong is one line that names its package, and costs nothing but the plugin."""
+"""A broken plugin causes a one-line warning that names its package, and all other operators still work."""
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -15,73 +13,34 @@ from byzflow.actors import resolve
 from byzflow.cli import group
 from byzflow.config.schemas import Schemas
 from byzflow.errors import ActorError, BrokenPlugin, UnknownOperator
-from tests.packaging import stranger
-
-RULE = """
-import byzflow
-from dataclasses import dataclass
-
-@dataclass(frozen=True)
-class Rule(byzflow.CoordinateWise):
-    name = {name!r}
-    def columns(self, x):
-        return x[0]
-
-@byzflow.hookimpl
-def {hook}():
-    return [Rule]
-"""
+from tests.packaging.installed_commands import run_byzflow
+from tests.packaging.temporary_plugins import install_plugin, make_plugin_source
 
 
-@pytest.fixture
-def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """A folder that this process finds packages in, and forgets afterwards."""
-    monkeypatch.syspath_prepend(tmp_path)
-    byzflow.installed.cache_clear()
-    yield tmp_path
-    byzflow.installed.cache_clear()
-    for module in {file.stem for file in tmp_path.glob("*.py")} & set(sys.modules):
-        del sys.modules[module]
-
-
-def install(site: Path, package: str, source: str, point: str = "") -> None:
-    """A package of one module, with metadata as pip leaves it."""
-    module = package.replace("-", "_")
-    (site / f"{module}.py").write_text(source)
-    info = site / f"{module}-1.0.dist-info"
-    info.mkdir()
-    (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {package}\nVersion: 1.0\n")
-    (info / "entry_points.txt").write_text(f"[byzflow]\n{point or module} = {module}\n")
-
-
-def rule(name: str, hook: str = "byzflow_aggregators") -> str:
-    return RULE.format(name=name, hook=hook)
-
-
-def run(*arguments: str) -> Result:
+def invoke_cli(*arguments: str) -> Result:
     """`byzflow ARGUMENTS`, in this process."""
     return CliRunner().invoke(group, arguments)
 
 
-def says(*words: str) -> Result:
+def assert_list_command_warns(*words: str) -> Result:
     """`byzflow list` tells it in one line with these words, and lists the others."""
-    with pytest.warns(BrokenPlugin) as told:
-        done = run("list")
-    assert done.exit_code == 0, done.output
-    assert "geometric_median" in done.stdout
-    (line,) = {str(each.message) for each in told}
+    with pytest.warns(BrokenPlugin) as caught:
+        result = invoke_cli("list")
+    assert result.exit_code == 0, result.output
+    assert "geometric_median" in result.stdout
+    (line,) = {str(warning.message) for warning in caught}
     assert "\n" not in line
     for word in words:
         assert word in line
     assert torch.equal(byzflow.aggregate("median", torch.ones(3, 2)), torch.ones(2))  # without a further warning
-    return done
+    return result
 
 
 def test_a_valid_test_plugin_is_listed(site: Path) -> None:
-    install(site, "acme-rules", rule("acme"))
-    done = run("list")
-    assert done.exit_code == 0, done.output
-    assert "acme" in done.stdout
+    install_plugin(site, "acme-rules", make_plugin_source("acme"))
+    result = invoke_cli("list")
+    assert result.exit_code == 0, result.output
+    assert "acme" in result.stdout
 
 
 @pytest.mark.parametrize(
@@ -91,15 +50,21 @@ def test_a_valid_test_plugin_is_listed(site: Path) -> None:
         ("def broken(:", ("acme-rules", "does not load", "SyntaxError")),
         ("raise ImportError('needs libacme\\n  run: acme-setup')", ("acme-rules", "needs libacme", "acme-setup")),
         ("raise SystemExit(0)", ("acme-rules", "does not load", "SystemExit")),
-        (rule("acme", hook="byzflow_agregators"), ("acme-rules", "no such hook", "did you mean byzflow_aggregators")),
-        (rule("krum"), ("byzflow_aggregators", "acme-rules", "both claim", "'krum'")),
-        (rule(""), ("acme-rules", "with a name")),
-        (rule("acme").replace("[Rule]", "Rule"), ("acme-rules",)),
-        (rule("acme").replace("[Rule]", "[Rule()]"), ("acme-rules",)),
-        (rule("acme").replace("return [Rule]", "return 1 / 0"), ("acme-rules", "ZeroDivisionError")),
-        (rule("acme", hook="byzflow_attacks"), ("acme-rules", "attack")),
-        (rule("acme").replace("aggregators()", "aggregators(x)"), ("acme-rules", "does not load", "hookimpl")),
-        (rule("acme").replace("@byzflow.hookimpl", ""), ("acme-rules", "write @byzflow.hookimpl above")),
+        (
+            make_plugin_source("acme", hook="byzflow_agregators"),
+            ("acme-rules", "no such hook", "did you mean byzflow_aggregators"),
+        ),
+        (make_plugin_source("krum"), ("byzflow_aggregators", "acme-rules", "both claim", "'krum'")),
+        (make_plugin_source(""), ("acme-rules", "with a name")),
+        (make_plugin_source("acme").replace("[Rule]", "Rule"), ("acme-rules",)),
+        (make_plugin_source("acme").replace("[Rule]", "[Rule()]"), ("acme-rules",)),
+        (make_plugin_source("acme").replace("return [Rule]", "return 1 / 0"), ("acme-rules", "ZeroDivisionError")),
+        (make_plugin_source("acme", hook="byzflow_attacks"), ("acme-rules", "attack")),
+        (
+            make_plugin_source("acme").replace("aggregators()", "aggregators(x)"),
+            ("acme-rules", "does not load", "hookimpl"),
+        ),
+        (make_plugin_source("acme").replace("@byzflow.hookimpl", ""), ("acme-rules", "write @byzflow.hookimpl above")),
     ],
     ids=[
         "import error",
@@ -118,33 +83,33 @@ def test_a_valid_test_plugin_is_listed(site: Path) -> None:
     ],
 )
 def test_a_broken_plugin_is_named(source: str, words: tuple[str, ...], site: Path) -> None:
-    install(site, "acme-rules", source)
-    says(*words)
+    install_plugin(site, "acme-rules", source)
+    assert_list_command_warns(*words)
 
 
 def test_two_packages_with_one_entry_point_name(site: Path) -> None:
-    install(site, "acme-rules", rule("acme"), point="rules")
-    install(site, "bolt-rules", rule("bolt"), point="rules")
-    says("acme-rules", "bolt-rules", "both claim", "'rules'")
+    install_plugin(site, "acme-rules", make_plugin_source("acme"), point="rules")
+    install_plugin(site, "bolt-rules", make_plugin_source("bolt"), point="rules")
+    assert_list_command_warns("acme-rules", "bolt-rules", "both claim", "'rules'")
 
 
 def test_two_plugins_with_one_operator_name(site: Path) -> None:
-    install(site, "acme-rules", rule("half"))
-    install(site, "bolt-rules", rule("Half"))
-    says("acme-rules", "bolt-rules", "both claim", "'half'")
+    install_plugin(site, "acme-rules", make_plugin_source("half"))
+    install_plugin(site, "bolt-rules", make_plugin_source("Half"))
+    assert_list_command_warns("acme-rules", "bolt-rules", "both claim", "'half'")
 
 
 def test_a_disabled_plugin_is_not_imported(site: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    install(site, "acme-rules", "import no_such_module")
+    install_plugin(site, "acme-rules", "import no_such_module")
     monkeypatch.setenv("BYZFLOW_DISABLE_PLUGINS", "acme-rules")
-    done = run("list")
-    assert done.exit_code == 0, done.output
-    assert "krum" in done.stdout
+    result = invoke_cli("list")
+    assert result.exit_code == 0, result.output
+    assert "krum" in result.stdout
 
 
 def test_aliases_of_a_name_claimed_twice_work(site: Path) -> None:
-    install(site, "acme-rules", rule("krum"))
-    says("acme-rules", "'krum'")
+    install_plugin(site, "acme-rules", make_plugin_source("krum"))
+    assert_list_command_warns("acme-rules", "'krum'")
     with pytest.raises(UnknownOperator, match=r"unknown operator 'krum'.*acme-rules.* both claim"):
         byzflow.parse("krum", f=1)
     assert byzflow.parse("median")
@@ -152,7 +117,7 @@ def test_aliases_of_a_name_claimed_twice_work(site: Path) -> None:
 
 def test_workers_and_schemas_of_a_broken_plugin(site: Path) -> None:
     hooks = "@byzflow.hookimpl\ndef byzflow_{}():\n    import no_such_module\n"
-    install(site, "acme-rules", "import byzflow\n" + hooks.format("backends") + hooks.format("schemas"))
+    install_plugin(site, "acme-rules", "import byzflow\n" + hooks.format("backends") + hooks.format("schemas"))
     with pytest.warns(BrokenPlugin, match="acme-rules has no list for byzflow_backends: ModuleNotFoundError"):
         assert resolve("ray:").scheme == "ray"
     with pytest.raises(ActorError, match=r"no backend for 'acme:'.*acme-rules has no list"):
@@ -163,23 +128,23 @@ def test_workers_and_schemas_of_a_broken_plugin(site: Path) -> None:
 
 @pytest.mark.slow
 def test_a_broken_plugin_is_one_warning_in_a_terminal(tmp_path: Path) -> None:
-    install(tmp_path, "acme-rules", "import no_such_module")
-    done = stranger.byzflow("list", path=tmp_path)
-    assert done.returncode == 0
-    assert "geometric_median" in done.stdout
-    assert done.stderr.startswith("byzflow: warning: plugin 'acme_rules' of package acme-rules does not load")
-    assert len(done.stderr.splitlines()) == 1
+    install_plugin(tmp_path, "acme-rules", "import no_such_module")
+    result = run_byzflow("list", path=tmp_path)
+    assert result.returncode == 0
+    assert "geometric_median" in result.stdout
+    assert result.stderr.startswith("byzflow: warning: plugin 'acme_rules' of package acme-rules does not load")
+    assert len(result.stderr.splitlines()) == 1
 
     (tmp_path / "run.toml").write_text('[aggregation]\naggregator = "acme"\n[metrics]\nfile = "rounds.csv"\n')
-    done = stranger.byzflow("run", "run.toml", path=tmp_path)
-    assert (done.returncode, done.stdout) == (2, "")
-    *_, error = done.stderr.splitlines()
+    result = run_byzflow("run", "run.toml", path=tmp_path)
+    assert (result.returncode, result.stdout) == (2, "")
+    *_, error = result.stderr.splitlines()
     assert "unknown operator 'acme'" in error
     assert "see the warning above" in error
-    assert done.stderr.count("acme-rules does not load: ModuleNotFoundError: No module named 'no_such_module'") == 1
+    assert result.stderr.count("acme-rules does not load: ModuleNotFoundError: No module named 'no_such_module'") == 1
     assert not (tmp_path / "rounds.csv").exists()
 
-    doctor = stranger.byzflow("doctor", path=tmp_path)
+    doctor = run_byzflow("doctor", path=tmp_path)
     assert doctor.returncode == 1
     assert "acme-rules" in doctor.stdout
     assert not doctor.stderr

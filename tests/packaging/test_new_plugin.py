@@ -10,12 +10,12 @@ import pytest
 from click.testing import CliRunner, Result
 
 from byzflow.cli import group
-from tests.docs.pages import ROOT, blocks
-from tests.packaging.stranger import byzflow, run
+from tests.docs.pages import ROOT, find_code_blocks
+from tests.packaging.installed_commands import run_byzflow, run_command
 from tests.preloaded import preloaded_python
 
 
-def new(*arguments: str) -> Result:
+def invoke_new_plugin(*arguments: str) -> Result:
     """`byzflow new plugin ARGUMENTS`, in this process."""
     return CliRunner().invoke(group, ["new", "plugin", *arguments])
 
@@ -23,29 +23,33 @@ def new(*arguments: str) -> Result:
 @pytest.mark.slow
 def test_it_passes_its_own_tests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    done = new("My-aggregator")
-    assert done.exit_code == 0, done.output
+    result = invoke_new_plugin("My-aggregator")
+    assert result.exit_code == 0, result.output
     folder, site = tmp_path / "My-aggregator", tmp_path / "site"
     texts = [file.name + file.read_text() for file in folder.iterdir()]
     assert not [text for text in texts for old in ("Midpoint", "byzflow_midpoint", "byzflow-midpoint") if old in text]
 
     options = ("--quiet", "--no-index", "--no-deps", "--no-build-isolation", "--disable-pip-version-check")
-    done = run(sys.executable, "-m", "pip", "install", *options, "--target", site, folder, path=tmp_path)
-    assert done.returncode == 0, done.stderr
+    result = run_command(sys.executable, "-m", "pip", "install", *options, "--target", site, folder, path=tmp_path)
+    assert result.returncode == 0, result.stderr
     tests = folder / "test_my_aggregator.py"
-    done = run(preloaded_python(), "-m", "pytest", "-q", "-W", "error", "-p", "no:cacheprovider", tests, path=site)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert byzflow("show", "my_aggregator", path=site).returncode == 0
+    result = run_command(
+        preloaded_python(), "-m", "pytest", "-q", "-W", "error", "-p", "no:cacheprovider", tests, path=site
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert run_byzflow("show", "my_aggregator", path=site).returncode == 0
     assert tomllib.loads((folder / "pyproject.toml").read_text())["project"]["optional-dependencies"]["test"]
 
-    pasted = blocks((ROOT / "docs" / "plugins.md").read_text(), "python")[0].text
+    pasted = find_code_blocks((ROOT / "docs" / "plugins.md").read_text(), "python")[0].text
     for place in (folder, site):
         (place / "my_aggregator.py").write_text(pasted)
-    done = run(preloaded_python(), "-m", "pytest", "-q", "-W", "error", "-p", "no:cacheprovider", tests, path=site)
-    assert done.returncode == 0, done.stdout + done.stderr
-    done = byzflow("sweep", str(folder / "compare.toml"), "--set=federation.rounds=1", "--on=thread:", path=site)
-    assert done.returncode == 0, done.stderr
-    assert "| my_aggregator" in done.stdout
+    result = run_command(
+        preloaded_python(), "-m", "pytest", "-q", "-W", "error", "-p", "no:cacheprovider", tests, path=site
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
+    result = run_byzflow("sweep", str(folder / "compare.toml"), "--set=federation.rounds=1", "--on=thread:", path=site)
+    assert result.returncode == 0, result.stderr
+    assert "| my_aggregator" in result.stdout
 
 
 @pytest.mark.parametrize(
@@ -58,8 +62,8 @@ def test_it_passes_its_own_tests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 )
 def test_a_bad_name_is_one_line(name: str, words: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    done = new(name)
-    assert (done.exit_code, done.stdout) == (2, "")
-    assert len(done.stderr.splitlines()) == 1
-    assert words in done.stderr
+    result = invoke_new_plugin(name)
+    assert (result.exit_code, result.stdout) == (2, "")
+    assert len(result.stderr.splitlines()) == 1
+    assert words in result.stderr
     assert not list(tmp_path.iterdir())

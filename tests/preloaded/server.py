@@ -17,7 +17,7 @@ import warnings
 from types import ModuleType
 
 
-def serve(listener: socket.socket) -> tuple[list[str], dict[str, str], str]:
+def serve_forks(listener: socket.socket) -> tuple[list[str], dict[str, str], str]:
     """Serve until the standard input ends. Return only in a fork, with its arguments, environment and folder."""
     forks: dict[int, tuple[int, socket.socket]] = {}  # by a descriptor that is readable when the fork has ended
     while True:
@@ -37,18 +37,18 @@ def serve(listener: socket.socket) -> tuple[list[str], dict[str, str], str]:
         client, _ = listener.accept()
         _, streams, _, _ = socket.recv_fds(client, 1, 3)
         with client.makefile() as lines:
-            order = lines.readline()
-        if order.endswith("\n") and not (pid := os.fork()):
+            request = lines.readline()
+        if request.endswith("\n") and not (pid := os.fork()):
             for connection in (listener, client, *(other for _, other in forks.values())):
                 connection.close()
             for number, stream in enumerate(streams):
                 os.dup2(stream, number)
             for descriptor in (*streams, *forks):
                 os.close(descriptor)
-            return json.loads(order)
+            return json.loads(request)
         for stream in streams:
             os.close(stream)
-        if order.endswith("\n"):
+        if request.endswith("\n"):
             forks[os.pidfd_open(pid)] = pid, client
             send_number(client, pid)
         else:  # the client was killed while it waited
@@ -105,4 +105,4 @@ if __name__ == "__main__":
         sys.executable = sys.argv[2]  # Lightning starts its ranks by it
         # With more ranks than cores, gloo's threads preempt a rank for each message, unless they run as a batch.
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
-    run_as_python(*serve(socket.socket(fileno=int(sys.argv[1]))))
+    run_as_python(*serve_forks(socket.socket(fileno=int(sys.argv[1]))))

@@ -15,7 +15,7 @@ STAND_IN = os.environ.get("METADATA_MOCK_STAND_IN")  # one more host, for the te
 HOSTS = ("169.254.", "metadata.", "fd00:ec2:", "100.100.100.200", *([STAND_IN] if STAND_IN else []))
 
 
-def record(kind: str, text: str) -> None:
+def append_to_log(kind: str, text: str) -> None:
     if LOG and os.path.exists(LOG):
         with open(LOG, "a") as log:
             log.write(f"{kind} {text!r}\n")
@@ -34,10 +34,10 @@ def refuse_metadata(event: str, arguments: tuple) -> None:
         return
     name = host.decode("latin-1") if isinstance(host, bytes) else str(host)
     if name.startswith(HOSTS):
-        record("request", name)
+        append_to_log("request", name)
         raise ConnectionRefusedError(f"tests send no request to {name}")
 
 
 if LOG or any(f"{os.sep}ray{os.sep}" in argument for argument in sys.orig_argv):
     sys.addaudithook(refuse_metadata)
-    record("process", " ".join(sys.orig_argv)[:300])
+    append_to_log("process", " ".join(sys.orig_argv)[:300])

@@ -1,4 +1,4 @@
-"""A user's terminal: the installed `byzflow` program, with a folder of other people's packages on the path."""
+"""Run commands outside the source tree, with a folder of third-party packages on the Python path."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.preloaded import preloaded_python
 ROOT = Path(__file__).parents[2]
 
 
-def run(*command: str | Path, path: Path, **environment: str) -> subprocess.CompletedProcess[str]:
+def run_command(*command: str | Path, path: Path, **environment: str) -> subprocess.CompletedProcess[str]:
     """Run a command away from the source tree; `path` is where further packages are installed."""
     paths = os.pathsep.join(filter(None, (str(path), os.environ.get("PYTHONPATH"))))
     return subprocess.run(
@@ -25,6 +25,8 @@ def run(*command: str | Path, path: Path, **environment: str) -> subprocess.Comp
     )
 
 
-def byzflow(*arguments: str, path: Path, **environment: str) -> subprocess.CompletedProcess[str]:
+def run_byzflow(*arguments: str, path: Path, **environment: str) -> subprocess.CompletedProcess[str]:
     """Run `byzflow ARGUMENTS`."""
-    return run(preloaded_python(), Path(sys.executable).with_name("byzflow"), *arguments, path=path, **environment)
+    return run_command(
+        preloaded_python(), Path(sys.executable).with_name("byzflow"), *arguments, path=path, **environment
+    )

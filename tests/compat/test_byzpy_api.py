@@ -19,7 +19,7 @@ from byzflow_compat import byzpy
 ROWS = [torch.tensor([1.0, 5.0]), torch.tensor([2.0, 3.0]), torch.tensor([9.0, 4.0])]
 
 
-class Double(byzpy.Operator):
+class DoublingOperator(byzpy.Operator):
     name = "double"
     input_key = "value"
 
@@ -31,7 +31,7 @@ class Double(byzpy.Operator):
         return 2 * inputs["value"]
 
 
-def build_chain(*steps: Any) -> Any:
+def build_chain_graph(*steps: Any) -> Any:
     builder = byzpy.GraphBuilder()
     node = builder.input("data")
     for step in steps:
@@ -46,7 +46,7 @@ def test_each_name_can_be_imported() -> None:
 def test_the_builder_joins_steps_and_aggregators() -> None:
     builder = byzpy.GraphBuilder()
     median = builder.input("gradients").apply(byzpy.CoordinateWiseMedian())
-    doubled = median.apply(Double())
+    doubled = median.apply(DoublingOperator())
     extra = {"b": median.key, "c": builder.input("bias")}
     total = doubled.apply(lambda a, b, c: a + b + c, input_key="a", extra_inputs=extra, name="total")
     graph = builder.build(outputs=[total.key])
@@ -54,60 +54,62 @@ def test_the_builder_joins_steps_and_aggregators() -> None:
     outputs = asyncio.run(byzpy.NodeScheduler(graph).run({"gradients": ROWS, "bias": 1}))
     assert outputs["total"].tolist() == [7, 13]
     with pytest.raises(GraphError, match="'total'"):
-        median.apply(Double(), name="total")
+        median.apply(DoublingOperator(), name="total")
     with pytest.raises(GraphError, match="another builder"):
-        median.apply(Double(), extra_inputs={"b": byzpy.GraphBuilder().input("x")})
+        median.apply(DoublingOperator(), extra_inputs={"b": byzpy.GraphBuilder().input("x")})
     with pytest.raises(GraphError, match="'value'"):
-        median.apply(Double(), extra_inputs={"value": doubled})
+        median.apply(DoublingOperator(), extra_inputs={"value": doubled})
 
 
 def test_a_session_never_returns_a_stale_result() -> None:
     async def main() -> None:
-        first = Double()
+        first = DoublingOperator()
         data = torch.ones(2)
         async with byzpy.ExecutionSession() as session:
-            await session.execute(build_chain(first), {"data": data})
-            outputs = await session.execute_async(build_chain(first, Double()), {"data": data.clone()})
+            await session.execute(build_chain_graph(first), {"data": data})
+            outputs = await session.execute_async(build_chain_graph(first, DoublingOperator()), {"data": data.clone()})
             assert outputs["double_1"].tolist() == [4, 4]
             assert len(first.contexts) == 1
 
             data += 1  # new gradients in the same tensor
-            assert (await session.execute(build_chain(first), {"data": data}))["double_0"].tolist() == [4, 4]
+            assert (await session.execute(build_chain_graph(first), {"data": data}))["double_0"].tolist() == [4, 4]
             session.get_cached("double_0").zero_()
-            assert (await session.execute(build_chain(first), {"data": data}))["double_0"].tolist() == [4, 4]
+            assert (await session.execute(build_chain_graph(first), {"data": data}))["double_0"].tolist() == [4, 4]
 
-            other = Double()
-            await session.execute(build_chain(other), {"data": data})
+            other = DoublingOperator()
+            await session.execute(build_chain_graph(other), {"data": data})
             assert len(other.contexts) == 1
             for value in (1.0, 2.0):  # a tensor with gradients has no digest
                 inputs = {"data": torch.tensor(value, requires_grad=True)}
-                assert (await session.execute(build_chain(other), inputs))["double_0"] == 2 * value
+                assert (await session.execute(build_chain_graph(other), inputs))["double_0"] == 2 * value
         assert not session.is_cached("double_0")
 
     asyncio.run(main())
 
 
 def test_a_future_gives_its_result_only_outside_of_its_loop() -> None:
-    async def start() -> Any:
-        future = byzpy.ExecutionSession(cache_intermediate=False).execute_async(build_chain(Double()), {"data": 4})
+    async def start_execution() -> Any:
+        future = byzpy.ExecutionSession(cache_intermediate=False).execute_async(
+            build_chain_graph(DoublingOperator()), {"data": 4}
+        )
         with pytest.raises(RuntimeError, match="await"):
             future.result()
         return future
 
     with asyncio.Runner() as runner:
-        future = runner.run(start())
+        future = runner.run(start_execution())
         assert future.result(timeout=60) == {"double_0": 8}
 
 
-class Overlap(byzpy.Operator):
+class ConcurrencyCounter(byzpy.Operator):
     """A step, and a pool, that count how many calls run at the same time."""
 
     size = 4
-    running = most = 0
+    running = peak_concurrency = 0
 
     async def run_subtask(self, subtask: Any = None) -> None:
         self.running += 1
-        self.most = max(self.most, self.running)
+        self.peak_concurrency = max(self.peak_concurrency, self.running)
         for _ in range(10):
             await asyncio.sleep(0)
         self.running -= 1
@@ -117,18 +119,18 @@ class Overlap(byzpy.Operator):
 
 
 @pytest.mark.parametrize("limit", ["max_concurrent_nodes", "max_pending_subtasks"])
-@pytest.mark.parametrize(("value", "most"), [(None, 5), (0, 5), (2, 2)])
-def test_the_limits_of_a_scheduler_hold(limit: str, value: int | None, most: int) -> None:
-    step = Overlap()
+@pytest.mark.parametrize(("value", "peak_concurrency"), [(None, 5), (0, 5), (2, 2)])
+def test_the_limits_of_a_scheduler_hold(limit: str, value: int | None, peak_concurrency: int) -> None:
+    step = ConcurrencyCounter()
     graph = byzpy.ComputationGraph([byzpy.GraphNode(name, step) for name in "abcde"], outputs=[*"abcde"])
     asyncio.run(byzpy.ParallelScheduler(graph, pool=step, **{limit: value}).run({}))
-    assert step.most == most
+    assert step.peak_concurrency == peak_concurrency
     with pytest.raises(GraphError, match=limit):
         byzpy.ParallelScheduler(graph, **{limit: -1})
 
 
 def test_a_step_learns_its_name_its_input_and_its_pool() -> None:
-    step = Double()
+    step = DoublingOperator()
     config = byzpy.ActorPoolConfig("thread", 2)
     settings = {"input_keys": ["x"], "node_name": "value", "pool_config": config}
     assert asyncio.run(byzpy.run_operator(step, {"x": 3}, **settings)) == 6
@@ -187,14 +189,14 @@ def test_an_own_context_carries_messages_along_the_edges() -> None:
         for k in range(4):
             await cluster.add_node(k, context=QueueContext(queues))
 
-        async def answer(sender: int, payload: int) -> None:
+        async def reply_with_pong(sender: int, payload: int) -> None:
             router = cluster[1].message_router
             original = {"from": sender}
             await router.route_reply(
                 original_message=original, message_type="pong", payload=payload + 1, context=cluster[1].context
             )
 
-        cluster[1].register_message_handler("ping", answer)
+        cluster[1].register_message_handler("ping", reply_with_pong)
         async with cluster:
             with pytest.raises(NotANeighbour):
                 await cluster[2].send_message(0, "pong", 99)
@@ -207,15 +209,17 @@ def test_an_own_context_carries_messages_along_the_edges() -> None:
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("where", [byzpy.InProcessContext, pytest.param(byzpy.ProcessContext, marks=pytest.mark.slow)])
-def test_a_node_without_a_network_takes_incoming_messages(where: Any) -> None:
+@pytest.mark.parametrize(
+    "context_class", [byzpy.InProcessContext, pytest.param(byzpy.ProcessContext, marks=pytest.mark.slow)]
+)
+def test_a_node_without_a_network_takes_incoming_messages(context_class: Any) -> None:
     async def main() -> None:
-        node = byzpy.DecentralizedNode(node_id="a", context=where())
+        node = byzpy.DecentralizedNode(node_id="a", context=context_class())
 
-        async def pass_on(sender: str, payload: int) -> None:
+        async def forward_as_handled(sender: str, payload: int) -> None:
             await node.handle_incoming_message("a", "handled", [sender, payload])
 
-        node.register_message_handler("number", pass_on)
+        node.register_message_handler("number", forward_as_handled)
         with pytest.raises(FederationError, match="not started"):
             await node.wait_for_message("handled", 60)
         await node.start()
@@ -253,11 +257,11 @@ def test_errors_have_byzpys_types_too() -> None:
 
 
 def test_an_own_attack_names_only_the_inputs_that_it_needs() -> None:
-    class Negative(byzpy.DistributedByzantineNode):
+    class SignFlipNode(byzpy.DistributedByzantineNode):
         def byzantine_gradient(self, honest_grads: Any) -> torch.Tensor:  # type: ignore[override]
             return -honest_grads[0]
 
-    node: Any = Negative()
+    node: Any = SignFlipNode()
     assert node.byzantine_gradient(None, None, ROWS).tolist() == [-1, -5]
     assert node.byzantine_gradient(ROWS).tolist() == [-1, -5]
     assert asyncio.run(node.byzantine_gradient_async(honest_grads=ROWS)).tolist() == [-1, -5]
@@ -275,28 +279,35 @@ def test_the_callback_chooses_the_form_of_the_progress() -> None:
         async def round(self) -> None:
             pass
 
-    async def measure(number: int) -> dict[str, Any]:
+    async def compute_metrics(number: int) -> dict[str, Any]:
         return {"loss": 1 / number, "[/note]": "no number", "[/steps]": 3}
 
-    def train(callback: Any) -> Any:
+    def train_with_callback(callback: Any) -> Any:
         settings = {"eval_callback": callback, "eval_interval": 2, "console": Console(file=io.StringIO())}
         return asyncio.run(byzpy.train_with_progress(ps=Trainer(), rounds=5, **settings))
 
-    assert [(entry["round"], entry["metrics"]["loss"]) for entry in train(measure)] == [(2, 0.5), (4, 0.25)]
-    assert train(lambda number: number) == [{"round": 2, "metrics": 2}, {"round": 4, "metrics": 4}]
-    assert train(lambda scale=1: {"loss": scale}) == [(2, {"loss": 1}), (4, {"loss": 1}), (5, {"loss": 1})]
-    assert train(None) == []
+    assert [(entry["round"], entry["metrics"]["loss"]) for entry in train_with_callback(compute_metrics)] == [
+        (2, 0.5),
+        (4, 0.25),
+    ]
+    assert train_with_callback(lambda number: number) == [{"round": 2, "metrics": 2}, {"round": 4, "metrics": 4}]
+    assert train_with_callback(lambda scale=1: {"loss": scale}) == [
+        (2, {"loss": 1}),
+        (4, {"loss": 1}),
+        (5, {"loss": 1}),
+    ]
+    assert train_with_callback(None) == []
 
 
 @pytest.mark.slow
 def test_runners_keep_their_state_in_processes() -> None:
-    def step(state: dict[str, Any]) -> dict[str, Any]:
+    def count_step(state: dict[str, Any]) -> dict[str, Any]:
         if state["steps"] == 3:
             raise OverflowError("too many steps")
         return state | {"steps": state["steps"] + 1, "pid": os.getpid()}
 
     cluster = byzpy.NodeCluster()
-    cluster.add_node("a", step, lambda state, message: state | {"message": message}, init_state={"steps": 0})
+    cluster.add_node("a", count_step, lambda state, message: state | {"message": message}, init_state={"steps": 0})
     with pytest.raises(FederationError, match="start"):
         cluster.state("a")
     cluster.start_all()

@@ -1,4 +1,4 @@
-"""Tables and graphs as people, spreadsheets and other programs save them: the same result, or the reason."""
+"""Typos and format variants in tables and graph files are either tolerated or reported."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from byzflow.errors import ByzflowError, DataError
 from byzflow.learning import data_files
 from byzflow.topology.topology import topology
 
-PATIENTS = """age,weight,outcome
+PATIENTS_CSV = """age,weight,outcome
 34,71.5,healthy
 51,80.25,ill
 46,66.0,healthy
@@ -22,13 +22,13 @@ PATIENTS = """age,weight,outcome
 41,70.5,healthy
 66,93.25,ill
 """
-RING = ((1, 2), (1, 4), (2, 3), (3, 4))
+RING_EDGES = ((1, 2), (1, 4), (2, 3), (3, 4))
 
 
-def classes(folder: Path, text: str, label: str = "outcome") -> tuple[tuple[str, ...], int]:
+def read_classes_and_width(folder: Path, text: str, label: str = "outcome") -> tuple[tuple[str, ...], int]:
     (folder / "patients.csv").write_text(text, encoding="utf-8")
-    found = data_files.load_file(str(folder / "patients.csv"), label=label)
-    return found.names, found.shape[0]
+    split = data_files.load_file(str(folder / "patients.csv"), label=label)
+    return split.names, split.shape[0]
 
 
 @pytest.mark.parametrize(
@@ -44,30 +44,30 @@ def classes(folder: Path, text: str, label: str = "outcome") -> tuple[tuple[str,
     ],
 )
 def test_a_typo_in_a_table_changes_no_class(old: str, new: str, tmp_path: Path) -> None:
-    assert classes(tmp_path, PATIENTS.replace(old, new, 1)) == (("healthy", "ill"), 2)
+    assert read_classes_and_width(tmp_path, PATIENTS_CSV.replace(old, new, 1)) == (("healthy", "ill"), 2)
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "told"),
+    ("old", "new", "message"),
     [
         ("34,71.5,healthy", "34,71.5,HEALTHY", "column outcome has 'HEALTHY' and 'healthy': is this one class"),
         ("34,71.5,healthy", "34,71.5,healthy.", "column outcome has 'healthy.' and 'healthy'"),
         ("71.5", "about 71.5", "column weight has numbers, and 'about 71.5': correct this cell"),
     ],
 )
-def test_an_ambiguous_typo_is_reported(old: str, new: str, told: str, tmp_path: Path) -> None:
-    with pytest.raises(DataError, match=told):
-        classes(tmp_path, PATIENTS.replace(old, new, 1))
+def test_an_ambiguous_typo_is_reported(old: str, new: str, message: str, tmp_path: Path) -> None:
+    with pytest.raises(DataError, match=message):
+        read_classes_and_width(tmp_path, PATIENTS_CSV.replace(old, new, 1))
 
 
 def test_an_empty_label_column_is_reported(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="the column outcome is empty"):
-        classes(tmp_path, PATIENTS.replace("healthy", "").replace("ill", ""))
+        read_classes_and_width(tmp_path, PATIENTS_CSV.replace("healthy", "").replace("ill", ""))
 
 
 def test_letters_may_be_classes(tmp_path: Path) -> None:
     """Some data sets of handwriting have small and large letters."""
-    assert classes(tmp_path, PATIENTS.replace("healthy", "a").replace("ill", "A"))[0] == ("A", "a")
+    assert read_classes_and_width(tmp_path, PATIENTS_CSV.replace("healthy", "a").replace("ill", "A"))[0] == ("A", "a")
 
 
 @pytest.mark.parametrize(
@@ -83,11 +83,11 @@ def test_letters_may_be_classes(tmp_path: Path) -> None:
 def test_graph_file_variants_give_the_same_ring(name: str, text: str, tmp_path: Path) -> None:
     (tmp_path / name).write_text(text)
     graph = topology(str(tmp_path / name))
-    assert (graph.nodes, graph.edges, graph.weights) == ((1, 2, 3, 4), RING, None)
+    assert (graph.nodes, graph.edges, graph.weights) == ((1, 2, 3, 4), RING_EDGES, None)
 
 
 @pytest.mark.parametrize(
-    ("name", "text", "told"),
+    ("name", "text", "message"),
     [
         (
             "links.json",
@@ -98,9 +98,9 @@ def test_graph_file_variants_give_the_same_ring(name: str, text: str, tmp_path: 
         ("huge.txt", "1000000000\n1 2\n2 3\n", "2 to 10000 nodes, got 1000000000"),
     ],
 )
-def test_invalid_node_numbers_are_reported(name: str, text: str, told: str, tmp_path: Path) -> None:
+def test_invalid_node_numbers_are_reported(name: str, text: str, message: str, tmp_path: Path) -> None:
     (tmp_path / name).write_text(text)
-    with pytest.raises(ByzflowError, match=told):
+    with pytest.raises(ByzflowError, match=message):
         topology(str(tmp_path / name))
 
 

@@ -12,7 +12,7 @@ from byzflow.config import schemas
 from byzflow.errors import ArgumentError
 from byzflow_compat.red import FederatedNode, StarFederatedLearningSchema, TopologyManager, schema_factory
 
-KEYS = {"number_of_clients": 3, "federated_learning_rounds": 2, "dataset_type": "digits", "model_type": "softmax"}
+RED_CONFIG = {"number_of_clients": 3, "federated_learning_rounds": 2, "dataset_type": "digits", "model_type": "softmax"}
 
 
 def test_the_factory_returns_a_registered_executor(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -29,13 +29,13 @@ def test_the_factory_returns_a_registered_executor(monkeypatch: pytest.MonkeyPat
 @pytest.mark.filterwarnings("ignore:.*is byzflow's network of this name")
 def test_a_built_in_executor_trains(tmp_path: Any) -> None:
     file = tmp_path / "config.yaml"
-    file.write_text("".join(f"{key}: {value}\n" for key, value in KEYS.items()))
-    attributes = SimpleNamespace(**{key.upper(): value for key, value in KEYS.items()})
-    for config in (KEYS, file, attributes):
+    file.write_text("".join(f"{key}: {value}\n" for key, value in RED_CONFIG.items()))
+    attributes = SimpleNamespace(**{key.upper(): value for key, value in RED_CONFIG.items()})
+    for config in (RED_CONFIG, file, attributes):
         assert len(schema_factory("DecentralizedFederatedLearning", "ring")(config, None)) == 2
-    assert len(schema_factory("TraditionalFederatedLearning", "star")(KEYS, None)) == 2
+    assert len(schema_factory("TraditionalFederatedLearning", "star")(RED_CONFIG, None)) == 2
     with pytest.raises(ValueError, match="ring"):
-        schema_factory("TraditionalFederatedLearning", "ring")(KEYS, None)
+        schema_factory("TraditionalFederatedLearning", "ring")(RED_CONFIG, None)
     with pytest.raises(ArgumentError, match="config"):
         schema_factory("TraditionalFederatedLearning", "star")(None, None)
 
@@ -48,8 +48,8 @@ def test_a_star_pulls_the_version_of_its_server() -> None:
 
     with StarFederatedLearningSchema(Publisher, Publisher, server_id="hub") as federation:
         federation.train(blocking=True)
-        pulled = federation.pull_version()
-    assert (pulled["id"], pulled["version"], pulled["n_version"], pulled["model"]) == ("hub", 2, 2, {"weights": 2})
+        version = federation.pull_version()
+    assert (version["id"], version["version"], version["n_version"], version["model"]) == ("hub", 2, 2, {"weights": 2})
 
 
 def test_the_graph_follows_the_topology() -> None:
