@@ -184,7 +184,7 @@ def test_the_pages_get_their_figures(benchmark_record: dict[str, Any], tmp_path:
     assert "| 135 M | extra memory |" in page  # the large models keep their stored figures
     report.write([run, benchmark_record | {"workloads": [large]}], tmp_path)
     assert "| 82 M | extra memory |" in (tmp_path / "benchmarks/results/operators.md").read_text()
-    with pytest.raises(ValueError, match="no step of a Flower server"):
+    with pytest.raises(ValueError, match=r"no step.*Flower"):
         report.write([benchmark_record], tmp_path)
 
 

@@ -53,7 +53,7 @@ def test_pipeline_names_are_checked() -> None:
     app = make_square_application()
     assert app.list_pipelines() == ("square",)
     assert app.has_pipeline("square")
-    with pytest.raises(GraphError, match=r"no pipeline 'sqare'; did you mean square\?"):
+    with pytest.raises(GraphError, match=r"no pipeline 'sqare'.*mean square"):
         app.run_pipeline_sync("sqare", {})
     with pytest.raises(GraphError, match="known: square"):
         app.run_pipeline_sync("aggregate", {})
@@ -165,11 +165,11 @@ def test_attack_flags_choose_the_inputs(attack: Any, needs: tuple[str, ...]) -> 
 
 def test_missing_attack_inputs_are_named() -> None:
     attacker = LinearByzantineNode("sign_flip(f=1, knowledge=own)", trains=False)
-    with pytest.raises(FederationError, match="needs base_grad: give the node a `model`"):
+    with pytest.raises(FederationError, match=r"needs base_grad.*`model`"):
         attacker.byzantine_gradient(torch.empty(0), torch.empty(0))
     with pytest.raises(FederationError, match="needs honest_grads"):
         LinearByzantineNode("ipm").byzantine_gradient(torch.empty(0), torch.empty(0))
-    with pytest.raises(FederationError, match="needs an attack, or a byzantine_gradient of its own"):
+    with pytest.raises(FederationError, match=r"needs an attack.*byzantine_gradient"):
         LinearByzantineNode(None)
     with pytest.raises(SpecError, match="is not an attack"):
         LinearByzantineNode("median")

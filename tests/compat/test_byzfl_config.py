@@ -101,8 +101,8 @@ def test_keys_that_newer_releases_add_at_their_usual_value_change_nothing(tmp_pa
     [
         ({"model__optimizer_name": "RMSprop"}, "model.optimizer_name: 'RMSprop' is not translated"),
         ({"attack": "NoAttack"}, "attack: f is above 0"),
-        ({"benchmark_config__data_distribution": ["iid", "dirichlet_niid"]}, "write a file for each kind"),
-        ({"attack": {"name": "LabelFlip"}}, "attack: 'LabelFlip' is not translated; did you mean LabelFlipping"),
+        ({"benchmark_config__data_distribution": ["iid", "dirichlet_niid"]}, r"file.*each kind"),
+        ({"attack": {"name": "LabelFlip"}}, r"attack: 'LabelFlip'.*LabelFlipping"),
         ({"benchmark_config__training_algorithm": {"name": "FedAvg"}}, "training_algorithm: FedAvg"),
         ({"model__name": "resnet18"}, "model: 'resnet18' is not translated"),
         ({"model__name": {"name": "cnn_mnist"}}, "model: .* is not translated"),

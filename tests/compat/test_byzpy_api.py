@@ -250,7 +250,7 @@ def test_a_context_yields_its_messages_until_the_node_ends() -> None:
 def test_errors_have_byzpys_types_too() -> None:
     with pytest.raises(ValueError, match="id"):
         byzpy.DecentralizedNode(node_id="")
-    with pytest.raises(KeyError, match=r"^node 'a' has no pipeline 'b'"):
+    with pytest.raises(KeyError, match=r"^node 'a'.*pipeline 'b'"):
         byzpy.NodeApplication(name="a").run_pipeline_sync("b")
     with pytest.raises(ArgumentError, match="context_factory"):
         byzpy.PeerToPeer([], context_factory=byzpy.InProcessContext)

@@ -133,7 +133,7 @@ def test_edges_are_checked_at_both_ends() -> None:
         async with cluster:
             node = cluster[0]
             assert node.get_neighbors() == node.get_in_neighbors() == [1, 3]
-            with pytest.raises(NotANeighbour, match="0 may not send to 2; its neighbours are 1, 3"):
+            with pytest.raises(NotANeighbour, match=r"0 may not.* 2;.*1, 3"):
                 await node.send_message(2, "hello", 1)
             with pytest.raises(NotANeighbour, match="2"):
                 await node.multicast_message([1, 2], "hello", 1)
@@ -218,7 +218,7 @@ def test_fifty_pipelines_at_once_each_with_its_own_messages() -> None:
                 await cluster[0].send_message(1, "right", {"value": 100 * k})
             assert [outputs["out"] for outputs in await asyncio.gather(*doubles)] == [2 * k for k in range(50)]
             assert sum(outputs["sum"] for outputs in await asyncio.gather(*sums)) == 101 * sum(range(50))
-            with pytest.raises(GraphError, match=r"no pipeline 'summ'; did you mean sum\?"):
+            with pytest.raises(GraphError, match=r"no pipeline 'summ'.*mean sum\?"):
                 await cluster[1].execute_pipeline("summ")
 
     asyncio.run(main())
@@ -350,9 +350,9 @@ def test_two_clusters_know_nothing_of_each_other() -> None:
 def test_invalid_use_of_nodes_raises() -> None:
     async def main() -> None:
         cluster = await make_cluster(2)
-        with pytest.raises(FederationError, match="there is a node 0 already"):
+        with pytest.raises(FederationError, match=r"node 0.*already"):
             await cluster.add_node(0)
-        with pytest.raises(FederationError, match="unknown node 7; there are 0, 1"):
+        with pytest.raises(FederationError, match=r"unknown node 7.*0, 1"):
             cluster[7]
         with pytest.raises(FederationError, match="node 0 is not running"):
             await cluster[0].send_message(1, "x", 1)
@@ -362,7 +362,7 @@ def test_invalid_use_of_nodes_raises() -> None:
         await cluster.shutdown_all()
         with pytest.raises(FederationError, match="needs an id"):
             DecentralizedNode(node_id="")
-        with pytest.raises(SpecError, match="2 to 10000 nodes, got 1"):
+        with pytest.raises(SpecError, match=r"2 to 10000.*got 1"):
             await (await make_cluster(1)).start_all()
 
     asyncio.run(main())

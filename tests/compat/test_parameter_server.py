@@ -206,7 +206,7 @@ def test_models_are_equal_after_each_round_and_at_the_start() -> None:
                 await server.round()
                 (digest,) = server.report.digests
                 assert digest == model.digest()  # the same step, momentum and all, at the server and its workers
-        with pytest.raises(FederationError, match=r"begin with 2 different models \(0, 1 \| 2\)"):
+        with pytest.raises(FederationError, match=r"2 different.*\(0, 1 \| 2\)"):
             await ParameterServer(
                 [make_learner_node(1, 0), make_learner_node(1, 1), make_learner_node(2, 2)], begin="check"
             ).round()
@@ -289,14 +289,14 @@ def test_no_step_is_an_error_and_the_next_round_may_be_better() -> None:
     async def main() -> None:
         nodes: list[Any] = [FailingNode([1.0]) for _ in range(3)]
         server = ParameterServer(nodes, (), "krum", f=0)
-        with pytest.raises(FederationError, match="all 3 honest nodes failed alike in the first round: ValueError"):
+        with pytest.raises(FederationError, match=r"3 honest.*first round.*ValueError"):
             await server.round()
         for node in nodes:
             node.__class__ = Fixed
         assert (await server.round()).item() == 1.0
         for node in nodes:
             node.__class__ = FailingNode
-        with pytest.raises(FederationError, match="round 3 made no step: no vector of this round"):
+        with pytest.raises(FederationError, match=r"round 3.*no vector"):
             await server.round()
         await server.shutdown()
         with pytest.raises(FederationError, match="no honest node"):

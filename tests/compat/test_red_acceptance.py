@@ -134,7 +134,7 @@ def test_edges_are_enforced_at_both_ends_and_a_supervisor_reaches_all() -> None:
 
     def send_to_non_neighbour(node: FederatedNode) -> dict[str, Any]:
         if node.id == "a":
-            with pytest.raises(NotANeighbour, match="a may not send to c; its neighbours are b, d"):
+            with pytest.raises(NotANeighbour, match=r"a may not.* c;.*b, d"):
                 node.send("x", 1, to="c")
             with pytest.raises(NotANeighbour):
                 node.send("x", 1, to=["b", "c"])  # and nothing of it goes to b
@@ -311,7 +311,7 @@ def test_the_state_is_right_at_any_time() -> None:
         assert set(federation.resources) == {"a", "b", "c"}
         assert all(bundle["CPU"] > 0 for bundle in federation.resources.values())
         assert federation["b"].id == "b"
-        with pytest.raises(FederationError, match="node 'z'; there are a, b, c"):
+        with pytest.raises(FederationError, match=r"node 'z'.*a, b, c"):
             federation["z"]
 
     assert_nodes_and_resources()

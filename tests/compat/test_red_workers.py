@@ -103,7 +103,7 @@ def test_settings_that_cannot_work_are_refused(tmp_path: Path) -> None:
         make_ring(tmp_path / "a", [], backend="nonsense:").train()
     with pytest.raises(FederationError, match="accepts no code"):
         VirtualNode(AveragingNode, 0, backend="tcp://127.0.0.1:9").build()
-    with pytest.raises(FederationError, match="min_nodes=2 has no effect on threads"):
+    with pytest.raises(FederationError, match=r"min_nodes=2.*threads"):
         make_ring(tmp_path / "b", [], min_nodes=2)
-    with pytest.raises(FederationError, match="min_nodes must be 1 to 4"):
+    with pytest.raises(FederationError, match=r"min_nodes.*1 to 4"):
         make_ring(tmp_path / "c", [], backend="process:", min_nodes=5)

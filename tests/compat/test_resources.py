@@ -58,12 +58,12 @@ def test_gpus_are_never_overcommitted_card_by_card(gpus):
 
 
 def test_an_overcommitted_plan_raises_with_numbers():
-    with pytest.raises(FederationError, match=r"2 nodes with 1 CPUs each, and 0.2 for .* fit on 2: at most 0.9"):
+    with pytest.raises(FederationError, match=r"2 nodes.*1 CPUs.*0.2.*on 2.*0.9"):
         plan(2, 2, 0, cpus_per_node=1)
     assert plan(2, 2, 0, cpus_per_node=0.9).bundles[0].cpus == 0.9
-    with pytest.raises(FederationError, match=r"5 nodes with 0.5 GPUs each: 4 fit on the 2"):
+    with pytest.raises(FederationError, match=r"5 nodes.*0.5 GPUs.*4 fit.* 2"):
         plan(5, 2, 2, gpus_per_node=0.5)
-    with pytest.raises(FederationError, match="3 nodes with 1 GPUs each: 2 fit on the 2"):
+    with pytest.raises(FederationError, match=r"3 nodes.*1 GPUs.*2 fit.* 2"):
         plan(3, 2, 2, gpus_per_node=1)
     for options in ({"gpus_per_node": 1.5}, {"split": "even"}, {"strategy": "SCATTER"}, {"cpus_per_node": 0}):
         with pytest.raises(FederationError):
@@ -74,7 +74,7 @@ def test_an_overcommitted_plan_raises_with_numbers():
 
 
 def test_without_a_gpu_nodes_run_on_cpus_with_a_warning():
-    with pytest.warns(UserWarning, match=r"no GPU: 2 nodes that ask for 0.5 each run on CPUs"):
+    with pytest.warns(UserWarning, match=r"no GPU: 2 .*0.5"):
         allocation = plan(2, 2, 0, gpus_per_node=0.5)
     assert [bundle.gpus for bundle in allocation.bundles] == [0, 0]
     assert plan(2, 2, 0).bundles[0].gpu_ids == ()

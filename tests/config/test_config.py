@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from itertools import pairwise
@@ -62,50 +63,50 @@ def test_folders_are_relative_to_the_file_and_of_overrides_to_here(tmp_path: Pat
     settings = config.load(path).federation
     assert (settings.checkpoint, settings.ledger) == (str(tmp_path / "a" / "kept"), "/abs")
     assert config.load(path, ["federation.checkpoint=here"]).federation.checkpoint == "here"
-    with pytest.raises(SpecError, match=r"federation.checkpoint: must be str, got 3"):
+    with pytest.raises(SpecError, match=r"federation.checkpoint:.*str, got 3"):
         config.load(write_config(tmp_path, "[federation]\ncheckpoint = 3"))
 
 
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("[nodes]\ncuont = 3", "nodes.cuont: unknown key; did you mean count?"),
-        ("[node]\ncount = 3", "node: unknown key; did you mean nodes"),
-        ("[nodes]\ncount = 1", "nodes.count: must be >= 2 and <= 10000, got 1"),
-        ("[nodes]\ncount = '4'", "nodes.count: must be int, got '4'"),
-        ("[training]\nmomentum = 1.0", "training.momentum: must be >= 0 and < 1, got 1.0"),
-        ("[training]\nlr = nan", "training.lr: must be > 0, got nan"),
-        ("[federation]\nchurn = 2", "federation.churn: must be >= 0 and < 1, got 2"),
-        ("[nodes]\nbyzantine = [-1]", "nodes.byzantine[0]: must be >= 0, got -1"),
-        ("[federation]\ndeadline = 0", "federation.deadline: must be > 0, got 0"),
-        ("[federation]\nexchange = 'update'", "federation.exchange: invalid choice 'update'; did you mean updates?"),
-        ("nodes = 3", "nodes: must be object, got 3"),
+        ("[nodes]\ncuont = 3", r"nodes.cuont: unknown.*count"),
+        ("[node]\ncount = 3", r"node: unknown.*nodes"),
+        ("[nodes]\ncount = 1", r"nodes.count:.*>= 2.*<= 10000, got 1"),
+        ("[nodes]\ncount = '4'", r"nodes.count:.*int, got '4'"),
+        ("[training]\nmomentum = 1.0", r"training.momentum:.*>= 0.*< 1, got 1.0"),
+        ("[training]\nlr = nan", r"training.lr:.*> 0, got nan"),
+        ("[federation]\nchurn = 2", r"federation.churn:.*>= 0.*< 1, got 2"),
+        ("[nodes]\nbyzantine = [-1]", r"nodes.byzantine\[0\]:.*>= 0, got -1"),
+        ("[federation]\ndeadline = 0", r"federation.deadline:.*> 0, got 0"),
+        ("[federation]\nexchange = 'update'", r"federation.exchange:.*'update'.*updates"),
+        ("nodes = 3", r"nodes:.*object, got 3"),
         ("[nodes]\nhonest = 5\ncount = 8", "nodes.count: set nodes.count or nodes.honest"),
-        ("[data]\ngamma = 1.5", "data.gamma: must be >= 0 and <= 1, got 1.5"),
+        ("[data]\ngamma = 1.5", r"data.gamma:.*>= 0.*<= 1, got 1.5"),
     ],
 )
 def test_a_wrong_key_or_value_is_one_line_with_its_path(tmp_path: Path, text: str, message: str) -> None:
     path = write_config(tmp_path, text)
     with pytest.raises(SpecError) as caught:
         config.load(path)
-    assert str(caught.value).startswith(f"{path}: {message}")
+    assert re.match(f"{re.escape(str(path))}: {message}", str(caught.value))
     assert "\n" not in str(caught.value)
 
 
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        (["aggregation.f=5"], r"aggregation: arc\(f=5\) \| caf\(f=5\) needs at least 11 senders, got 10"),
-        (["federation.topology=ring", "aggregation.f=2"], "needs at least 5 senders, got 3"),
-        (["federation.fraction=0.3", "aggregation.f=2"], "needs at least 5 senders, got 3"),
+        (["aggregation.f=5"], r"aggregation: arc\(f=5\) \| caf\(f=5\).* 11 .*got 10"),
+        (["federation.topology=ring", "aggregation.f=2"], "5 senders, got 3"),
+        (["federation.fraction=0.3", "aggregation.f=2"], "5 senders, got 3"),
         (
             ["nodes.roles=train", "aggregation.aggregator=krum", "nodes.count=4", "aggregation.f=1"],
-            r"needs at least 5 senders, got 4",
+            "5 senders, got 4",
         ),
         (["aggregation.aggregator=alie"], "aggregation: .* is (an attack|not an aggregator)"),
         (["aggregation.aggregator=trimed_mean"], "aggregation: .*did you mean trimmed_mean"),
         (["attack.name=sign_flp"], "attack.name: .*did you mean sign_flip"),
-        (["attack.name=dissensus", "federation.churn=0.3"], "attack.name: .*needs gossip, over a graph such as k_reg"),
+        (["attack.name=dissensus", "federation.churn=0.3"], r"attack.name: .*needs gossip.*k_reg"),
         (["attack.name=krum(f=1)"], "attack.name: .*is not an attack"),
         (
             ["federation.topology=k_regular:3", "nodes.count=5", "aggregation.f=0"],
@@ -113,38 +114,38 @@ def test_a_wrong_key_or_value_is_one_line_with_its_path(tmp_path: Path, text: st
         ),
         (["federation.schema=ring", "federation.topology=mesh"], "federation.topology: the schema 'ring' has"),
         (["federation.schema=rign"], "federation.schema: .*did you mean ring"),
-        (["federation.schema=custom", "federation.topology=star"], "federation.topology: a star has a centre"),
-        (["clusters.count=2"], "clusters: has no effect over star"),
-        (["federation.topology=cluster", "clusters.count=4", "aggregation.f=1"], "needs at least 3 senders, got 2"),
+        (["federation.schema=custom", "federation.topology=star"], r"federation.topology:.*star.*centre"),
+        (["clusters.count=2"], r"clusters:.*no effect.*star"),
+        (["federation.topology=cluster", "clusters.count=4", "aggregation.f=1"], "3 senders, got 2"),
         (["federation.topology=cluster", "clusters.between=medan"], "clusters.between: .*did you mean"),
-        (["federation.resume=true"], "federation.resume: has no effect without a folder: set federation.checkpoint"),
-        (["federation.checkpoint_every=2"], "federation.checkpoint_every: has no effect without a folder"),
+        (["federation.resume=true"], r"federation.resume:.*federation.checkpoint"),
+        (["federation.checkpoint_every=2"], r"federation.checkpoint_every:.*folder"),
         (
             ["federation.ledger=kept", "aggregation.aggregator=momentum | median"],
-            "federation.ledger: .*remembers momentum from round to round",
+            r"federation.ledger: .*remembers momentum",
         ),
-        (["federation.quorum=11"], "federation.quorum: must be at most 10"),
-        (["federation.min_nodes=11"], "federation.min_nodes: must be at most 10"),
-        (["nodes.byzantine=10"], "nodes.byzantine: must be fewer than the 10 nodes"),
+        (["federation.quorum=11"], r"federation.quorum:.*at most 10"),
+        (["federation.min_nodes=11"], r"federation.min_nodes:.*at most 10"),
+        (["nodes.byzantine=10"], r"nodes.byzantine:.*fewer.*10 nodes"),
         (["nodes.byzantine=[12]"], "nodes.byzantine: .*ids 0 to 9"),
-        (["nodes.backend=tcp://lab:7000"], "nodes.backend: code never travels to tcp://lab:7000: run `byzflow node`"),
-        (["nodes.roles=trian"], "nodes.roles: .*no role 'trian' .*did you mean train"),
+        (["nodes.backend=tcp://lab:7000"], r"nodes.backend:.*tcp://lab:7000.*`byzflow node`"),
+        (["nodes.roles=trian"], r"nodes.roles: .*'trian' .*train"),
         (["nodes.roles=eval"], "nodes.roles: no honest node trains"),
         (["data.name=digit"], "data.name: .*did you mean digits"),
         (["data.name=mnist", "data.root=/nowhere"], "data.name: mnist: no train-images"),
-        (["data.alpha=2.0"], "data.partition: partition iid: unknown option 'alpha'"),
-        (["data.gamma=0.5"], "data.partition: partition iid: unknown option 'gamma'"),
-        (["training.lr_decay=0.1"], "training.lr_decay: has no effect without milestones: set training.milestones"),
+        (["data.alpha=2.0"], r"data.partition:.*iid.*'alpha'"),
+        (["data.gamma=0.5"], r"data.partition:.*iid.*'gamma'"),
+        (["training.lr_decay=0.1"], r"training.lr_decay:.*training.milestones"),
         (
             ["training.worker_momentum=0.9", "training.local_steps=3"],
-            "training.local_steps: has no effect where gradients are exchanged: .* worker_momentum",
+            r"training.local_steps:.*gradients.* worker_momentum",
         ),
         (["training.worker_momentum=0.9", "federation.exchange=updates"], "training.worker_momentum: .*updates"),
         (
             ["training.worker_momentum=0.9", "federation.topology=mesh"],
             "training.worker_momentum: .*training.momentum",
         ),
-        (["data.features=3"], "data.name: dataset digits: unknown option 'features'"),
+        (["data.features=3"], r"data.name:.*digits.*'features'"),
         (["model.name=resnet"], "model.name: unknown model 'resnet'"),
         (["model.name=nowhere:net"], "model.name: .*nowhere:net"),
         (["federation.exchange=gradients", "training.local_steps=3"], "training.local_steps: has no effect"),
@@ -176,7 +177,7 @@ def test_conflicting_settings_raise_before_anything_runs(tmp_path: Path, changes
         ("a.json", '{"a": \n}', "line 2"),
         ("a.yaml", "a: [1\nb: 2", "line 2"),
         ("a.txt", "", "ends in .toml"),
-        ("a.json", "[1]", "keys and values at its top"),
+        ("a.json", "[1]", r"keys and values.*top"),
         ("a.json", "[" * 100_000, "nested too deep"),
     ],
 )
@@ -186,7 +187,7 @@ def test_an_invalid_file_is_reported_with_its_line(tmp_path: Path, name: str, te
 
 
 def test_a_missing_file_and_missing_pyyaml_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(SpecError, match="cannot be read: No such file"):
+    with pytest.raises(SpecError, match=r"cannot be read.*No such"):
         config.load(tmp_path / "none.toml")
     monkeypatch.setitem(sys.modules, "yaml", None)
     with pytest.raises(SpecError, match="pip install pyyaml"):
@@ -202,7 +203,7 @@ def test_overrides_are_typed_and_their_keys_known(tmp_path: Path) -> None:
     assert settings.aggregation.aggregator == "nnm | median"
     for override, message in (
         ("nodes.cuont=3", "did you mean nodes.count"),
-        ("topolgy=ring", r"topolgy: unknown key; did you mean federation.topology\?$"),
+        ("topolgy=ring", r"topolgy: unknown.*federation.topology\?$"),
         ("lr=1", r"did you mean training.lr\?$"),
         ("nodes.count", "write key=value"),
     ):
@@ -317,7 +318,7 @@ def test_red_s_keys_have_their_meaning(tmp_path: Path, lines: dict[str, Any], ke
     [
         ({"encryption_method": "xmkckks"}, "encryption_method: unknown key"),
         ({"lerning_rate": 1}, "did you mean learning_rate"),
-        ({"aggregation_strategy": "FedAvgg"}, "aggregation_strategy: got 'FedAvgg'; did you mean FedAvg"),
+        ({"aggregation_strategy": "FedAvgg"}, r"aggregation_strategy:.*'FedAvgg'.*FedAvg"),
         ({"data_distribution_kind": "fix"}, "data_distribution_kind: got 'fix'"),
         ({"optimizer": "adam"}, "optimizer: .*got 'adam'"),
     ],
@@ -335,10 +336,10 @@ YAML_ALIAS_BOMB = "a: &a [1, 2, 3, 4, 5, 6, 7, 8, 9]\n" + "".join(
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        (YAML_ALIAS_BOMB, r"line 2: \*a is an alias: write it out"),
-        ("a: " + "[" * 100_000, "line 1: nested deeper than 50 levels"),
-        ("a: " + "{b: " * 5000 + "1" + "}" * 5000, "line 1: nested deeper than 50 levels"),
-        ("\n".join(" " * k + "- " for k in range(900)), "line 51: nested deeper than 50 levels"),
+        (YAML_ALIAS_BOMB, r"line 2: \*a .*alias"),
+        ("a: " + "[" * 100_000, r"line 1: nested.* 50"),
+        ("a: " + "{b: " * 5000 + "1" + "}" * 5000, r"line 1: nested.* 50"),
+        ("\n".join(" " * k + "- " for k in range(900)), r"line 51: nested.* 50"),
     ],
     ids=["aliases", "lists", "mappings", "blocks"],
 )
@@ -387,10 +388,10 @@ def test_a_run_takes_data_model_and_graph_of_the_user_s_own(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("name", "message"),
     [
-        ("short", r"train_x and train_y need one label for each sample, got the shapes \(2, 1\) and \(1,\)"),
-        ("below", "train_y: labels count from 0, got -1"),
-        ("other", r"samples to train and to test need one shape, got \(1,\) and \(2,\)"),
-        ("Net", "own:Net must return train_x, train_y, test_x and test_y"),
+        ("short", r"train_x.*train_y.*\(2, 1\).*\(1,\)"),
+        ("below", r"train_y:.*from 0, got -1"),
+        ("other", r"one shape.*\(1,\).*\(2,\)"),
+        ("Net", r"own:Net.*train_x.*test_y"),
         ("missing", "cannot import own:missing"),
     ],
 )

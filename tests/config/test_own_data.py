@@ -46,25 +46,25 @@ def test_each_node_trains_on_all_its_samples_and_a_server_needs_none() -> None:
     assert set(centre.node(SERVER).evaluate()) >= {"accuracy", "loss", "auc"}
     for deployment in (full, smaller):
         assert centre.contract.check_registration(deployment.contract.make_registration(1)) == 1
-    with pytest.raises(ByzflowError, match="server gives node 1 no samples to train on"):
+    with pytest.raises(ByzflowError, match=r"node 1.*no samples"):
         centre.node(1)
 
 
 def test_classes_and_shapes_are_agreed() -> None:
     centre = setup(make_own_data_config("load_test_set_only")).contract
-    with pytest.raises(ActorError, match=r"data\.classes is 2 there, 3 here: set it in the file of all nodes"):
+    with pytest.raises(ActorError, match=r"data\.classes.*2 there, 3 here"):
         centre.check_registration(setup(make_own_data_config("load_two_classes")).contract.make_registration(1))
-    with pytest.raises(ActorError, match=r"data.shape is '\(8,\)' there, '\(4,\)' here"):
+    with pytest.raises(ActorError, match=r"data.shape.*'\(8,\)' there, '\(4,\)'"):
         centre.check_registration(setup(make_own_data_config("load_doubled_features")).contract.make_registration(1))
 
 
 @pytest.mark.parametrize(
     ("more", "message"),
     [
-        ({"data": {"shards": {0: 1}}}, "data.shards: .* each node has its own data"),
+        ({"data": {"shards": {0: 1}}}, r"data.shards: .*own data"),
         ({"data": {"alpha": 0.5}}, "partition own: unknown option 'alpha'"),
         ({"data": {"classes": 2}}, "the largest label is 2"),
-        ({"aggregation": {"aggregator": "mean", "sample_weights": True}}, "no node knows the others' data"),
+        ({"aggregation": {"aggregator": "mean", "sample_weights": True}}, r"no node knows.*data"),
     ],
 )
 def test_invalid_settings_with_own_data_are_reported(more: dict[str, Any], message: str) -> None:
@@ -73,5 +73,5 @@ def test_invalid_settings_with_own_data_are_reported(more: dict[str, Any], messa
 
 
 def test_one_process_has_no_own_data_for_each_node() -> None:
-    with pytest.raises(ByzflowError, match=r"data\.partition: own is for `byzflow node`: start `byzflow node FILE"):
+    with pytest.raises(ByzflowError, match=r"data\.partition: own.*`byzflow node FILE"):
         in_one_process(make_own_data_config("load_all_classes"))

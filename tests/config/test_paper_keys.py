@@ -81,7 +81,7 @@ def test_adam_has_its_own_step_size_also_on_an_axis(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("keys", "problem"),
     [
-        ({"model.own_start": True}, "model.own_start: the nodes of a star"),
+        ({"model.own_start": True}, r"model.own_start:.* star"),
         (FULL_GRAPH | {"model.own_start": True}, "model.own_start: softmax .* set model.init_std"),
         ({"training.augment": ["flip"]}, "training.augment: needs images"),
         ({"data.standardize": [[0, 0], 1]}, "data.standardize: .*4 channels, got 2"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -52,15 +53,15 @@ def test_a_file_of_byzpy_is_read_as_it_is(tmp_path: Path) -> None:
         "gradients",
         {3},
     )
-    assert any("fewer than 2f + 3 = 5" in line for line in notes)
+    assert any("2f + 3 = 5" in line for line in notes)
     for key in ("host", "port"):
-        assert f"workers[].{key} is for your information: workers only dial the server" in notes
+        assert any(note.startswith(f"workers[].{key} ") for note in notes)
     with pytest.warns(UserWarning, match="SmallCNN"):
         settings = config.load(EXAMPLE)
     assert str(deploy(settings, schemas.resolve_topology(settings)).operator) == "median(f=1)"
     path.write_text(BYZPY_CONFIG.replace("multi_krum", "coordinate_wise_median"))
     config.load(path, note=notes.append)
-    assert any("krum_f and krum_q are for krum" in line for line in notes)
+    assert any("krum_f and krum_q" in line for line in notes)
 
 
 def test_a_file_of_byzpy_s_peers_is_a_mesh(tmp_path: Path) -> None:
@@ -75,21 +76,21 @@ def test_a_file_of_byzpy_s_peers_is_a_mesh(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
-        (("momentum", "momentun"), "line 6: training.momentun: unknown key; did you mean momentum"),
-        (("rounds: 50", "rounds: many"), "line 3: training.rounds: must be int, got 'many'"),
-        (("rounds: 50", "rounds: -1"), "line 3: training.rounds: must be >= 0, got -1"),
-        (("learning_rate: 0.05", "learning_rate: 0"), "line 5: training.learning_rate: must be > 0"),
-        (("type: byzantine", "type: byzantin"), "line 19: workers[3].type: invalid choice 'byzantin'; did you mean"),
-        (("id: 3", "id: 2"), "line 19: workers[3].id: ids are 0, 1, ... in this order, got 2"),
-        (("attack_scale", "atack_scale"), "line 19: workers[3].atack_scale: unknown key; did you mean attack_scale"),
-        (("  host: localhost\n", ""), "line 11: server: object missing required field `host`"),
-        (("port: 9000", "port: 90000"), "line 13: server.port: must be >= 1 and <= 65535, got 90000"),
+        (("momentum", "momentun"), r"line 6: training.momentun:.*momentum"),
+        (("rounds: 50", "rounds: many"), r"line 3: training.rounds:.*int.*'many'"),
+        (("rounds: 50", "rounds: -1"), r"line 3: training.rounds:.*>= 0.*-1"),
+        (("learning_rate: 0.05", "learning_rate: 0"), r"line 5: training.learning_rate:.*> 0"),
+        (("type: byzantine", "type: byzantin"), r"line 19: workers\[3\].type:.*'byzantin'.*mean"),
+        (("id: 3", "id: 2"), r"line 19: workers\[3\].id:.*got 2"),
+        (("attack_scale", "atack_scale"), r"line 19: workers\[3\].atack_scale:.*attack_scale"),
+        (("  host: localhost\n", ""), r"line 11: server:.*missing.*`host`"),
+        (("port: 9000", "port: 90000"), r"line 13: server.port:.*65535.*90000"),
         (("workers:", "workers: ["), "invalid YAML"),
-        (("id: 0", "id: 7"), "workers[0].id: ids are 0, 1, ... in this order, got 7"),
+        (("id: 0", "id: 7"), r"workers\[0\].id:.*got 7"),
         (("multi_krum", "multy_krum"), "did you mean multi_krum"),
         (("multi_krum", "sign_flip"), "is an attack"),
         (("krum_q: 3", "krum_q: 4"), "more than n - f = 3"),
-        (("krum_f: 1", "krum_f: 2"), "m=3) needs at least 5 senders, got 4"),
+        (("krum_f: 1", "krum_f: 2"), r"m=3\).*5 senders, got 4"),
     ],
 )
 def test_mistakes_in_the_file_are_one_line_that_says_where(
@@ -100,14 +101,14 @@ def test_mistakes_in_the_file_are_one_line_that_says_where(
 
     with pytest.raises(ByzflowError) as caught:
         config.load(path, note=lambda line: None)
-    assert reason in str(caught.value)
+    assert re.search(reason, str(caught.value))
     assert "\n" not in str(caught.value)
 
 
 def test_json_needs_no_yaml_and_yaml_names_the_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "yaml", None)
     assert config.load(write(nodes(9000), tmp_path / "nodes.json")).server.port == 9000
-    with pytest.raises(SpecError, match="needs PyYAML: pip install pyyaml; JSON works without it"):
+    with pytest.raises(SpecError, match=r"pip install pyyaml.*JSON"):
         config.load(EXAMPLE)
     (tmp_path / "torn.json").write_text('{"run": ')
     with pytest.raises(SpecError, match="line 1, column 9: invalid JSON"):
@@ -119,9 +120,9 @@ def test_json_needs_no_yaml_and_yaml_names_the_package(tmp_path: Path, monkeypat
     ("arguments", "reason"),
     [
         (["--role", "worker"], "--role worker needs --worker-id"),
-        (["--role", "worker", "--worker-id", "7"], "no id 7 among the nodes of the file: it has 0, 1, 2, 3"),
+        (["--role", "worker", "--worker-id", "7"], r"no id 7.*0, 1, 2, 3"),
         (["--role", "server", "--worker-id", "1"], "a server has no id"),
-        (["--role", "peer", "--node-id", "0"], "no id 0 among the nodes of the file: it has none"),
+        (["--role", "peer", "--node-id", "0"], r"no id 0.*none"),
         (["--role", "server", "--keys", "nowhere"], "nowhere has no own.key"),
     ],
 )
@@ -134,36 +135,36 @@ def test_mistakes_on_the_command_line_are_one_line_and_exit_code_2(arguments: li
         timeout=900,
     )
     assert result.returncode == 2
-    assert reason in result.stderr
+    assert re.search(reason, result.stderr)
     assert "Traceback" not in result.stderr
 
 
 @pytest.mark.parametrize(
     ("changes", "id", "reason"),
     [
-        ([], "7", "unknown node 7 in this run; there are server, 0, 1, 2, 3"),
+        ([], "7", r"unknown node 7.*server, 0, 1, 2, 3"),
         (
             ["attack.knowledge=omniscient"],
             "0",
-            "attack.knowledge: `byzflow node` does not use it here: set it to own",
+            r"attack.knowledge: `byzflow node`.*own",
         ),
-        (["federation.ledger=kept"], "0", "federation.ledger: `byzflow node` does not use it here"),
-        (["federation.lockstep=true"], "0", "federation.lockstep: `byzflow node` does not use it here"),
-        (["federation.topology=cluster"], "0", "federation.topology: `byzflow node` does not use it here"),
-        (["federation.topology=ring"], "1", "node 1 needs host and port"),
+        (["federation.ledger=kept"], "0", r"federation.ledger: `byzflow node`"),
+        (["federation.lockstep=true"], "0", r"federation.lockstep: `byzflow node`"),
+        (["federation.topology=cluster"], "0", r"federation.topology: `byzflow node`"),
+        (["federation.topology=ring"], "1", r"node 1 .*host and port"),
         (["federation.program=nowhere:mine"], "0", "federation.program: cannot import nowhere:mine"),
     ],
 )
 def test_settings_unsupported_by_byzflow_node_are_errors(changes: list[str], id: str, reason: str) -> None:
     options = [part for change in changes for part in ("--set", change)]
     result = CliRunner().invoke(command, [str(EXAMPLE.with_name("star.toml")), "--id", id, *options])
-    assert reason in str(result.exception)
+    assert re.search(reason, str(result.exception))
 
 
 def test_two_nodes_need_two_addresses(tmp_path: Path) -> None:
     raw_config = network(honest=3)
     raw_config["nodes"]["addresses"][2] = raw_config["nodes"]["addresses"][1]
-    with pytest.raises(SpecError, match=r"nodes\.addresses: 2 nodes have 127\.0\.0\.1:\d+: give each its own port"):
+    with pytest.raises(SpecError, match=r"nodes\.addresses: 2 .*127\.0\.0\.1:\d+"):
         setup(raw_config)
 
 

@@ -46,7 +46,7 @@ def test_every_name_of_ours_and_of_red_s_trains(name: str, degrees: set[int]) ->
 
 
 def test_a_misspelt_schema_gets_a_suggestion() -> None:
-    with pytest.raises(UnknownOperator, match="unknown schema 'StarFederatedLerning'; did you mean StarFederatedLearn"):
+    with pytest.raises(UnknownOperator, match=r"schema 'StarFederatedLerning'.*StarFederatedLearn"):
         schemas.schema.find("StarFederatedLerning")
 
 

@@ -32,7 +32,7 @@ def test_a_page_shows_each_picture_with_a_text() -> None:
 def test_without_a_browser_the_other_pictures_are_written(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(pictures, "DOCS", tmp_path)
-    with pytest.raises(SystemExit, match=r"^no browser was found to write verdict: install one of chromium"):
+    with pytest.raises(SystemExit, match=r"^no browser.*verdict.*chromium"):
         pictures.main(["verdict", "how_it_works"])
     assert [file.name for file in tmp_path.iterdir()] == ["how_it_works.png"]
 

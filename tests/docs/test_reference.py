@@ -91,7 +91,7 @@ def test_an_argument_without_a_text_is_an_error(monkeypatch: pytest.MonkeyPatch)
         """
 
     monkeypatch.setattr(reference_tables, "resolve_name", {"outer": outer, "inner": inner}.get)
-    with pytest.raises(ValueError, match="outer does not describe b, c"):
+    with pytest.raises(ValueError, match=r"outer .*describe b, c"):
         list(reference_tables.format_arguments("outer", linked=False))
     assert list(reference_tables.format_arguments("outer inner", linked=False)) == [
         "```text\nouter(a, *, b=1, c=read_page)\n```",

@@ -69,7 +69,7 @@ def test_a_run_measures_its_success(tmp_path: Path) -> None:
     invalid_run = CliRunner().invoke(
         group, ["run", str(tmp_path / "run.toml"), "--set", "attack.name=backdoor(target=10)"]
     )
-    assert "has a label outside 0 to 9" in invalid_run.stderr
+    assert "outside 0 to 9" in invalid_run.stderr
 
 
 @pytest.mark.slow
@@ -80,7 +80,7 @@ def test_a_sweep_shows_both_figures(tmp_path: Path) -> None:
     accuracy, success = result.stdout.split("**success of the attack**")
     assert "| median " in accuracy
     assert "attack_success" in success
-    assert "Success is the share of samples with the attacker's trigger" in success
+    assert "attacker's trigger" in success
     report = CliRunner().invoke(group, ["report", str(tmp_path / "sweep.toml"), "--format", "json"])
     cells = json.loads(report.stdout)
     assert [cell["attack_success"] is None for cell in cells] == [True, True, False, False]

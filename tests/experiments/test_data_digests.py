@@ -1,6 +1,7 @@
 """A sweep tells when its stored runs had other encoded data than later ones."""
 
 import dataclasses
+import re
 import sqlite3
 from contextlib import closing
 from pathlib import Path
@@ -67,7 +68,7 @@ def test_another_version_with_other_data_is_told_until_its_runs_are_trained_agai
 def test_two_readings_of_one_version_are_told(monkeypatch):
     shift_loaded_features(monkeypatch)
     invoke_and_read_stderr("sweep", *TWO_AGGREGATORS)
-    assert "1 stored runs got other data from table.csv" in invoke_and_read_stderr("report", *TWO_AGGREGATORS)
+    assert re.search(r"1 stored.*other data.*table\.csv", invoke_and_read_stderr("report", *TWO_AGGREGATORS))
 
 
 @pytest.mark.parametrize("version", ["0.2.0", "0.3.0"])

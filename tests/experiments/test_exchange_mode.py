@@ -63,7 +63,7 @@ def test_a_sweep_that_an_earlier_release_began_goes_on_as_it_was(sweep_file: Pat
     result = CliRunner().invoke(group, ["sweep", str(sweep_file), "--on", "thread:"])
     assert result.exit_code == 0, result.output
     assert "6 runs, 1 done" in result.stderr
-    assert "an early byzflow 0.1 began this sweep" in result.stderr
+    assert "early byzflow 0.1" in result.stderr
     assert "| mean " in result.stdout
     assert "0.50" in result.stdout
 

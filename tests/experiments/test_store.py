@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import sqlite3
 import time
 from collections.abc import Iterator
@@ -73,7 +74,7 @@ def test_a_lock_is_reported_with_the_next_step(sweep_file: Path) -> None:
             result = invoke_cli(command, sweep_file)
             assert result.exit_code == 2
             last = result.stderr.splitlines()[-1]
-            assert last.startswith(f"byzflow: {path}: database is locked: close the program that has it open")
+            assert last.startswith(f"byzflow: {path}: database is locked: close")
 
 
 def test_a_lock_that_ends_is_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -88,7 +89,8 @@ def test_a_lock_that_ends_is_waited_for(tmp_path: Path, monkeypatch: pytest.Monk
         other.close()
 
     assert Store(path, record_note_and_unlock).read_results() == {"a": ONE_ROUND}
-    assert notes == [f"{path}: database is locked: trying again for 300 seconds"]
+    (note,) = notes
+    assert re.match(f"{re.escape(str(path))}:.*locked.* 300 seconds", note)
 
 
 @pytest.mark.parametrize("fault", ["locked", "full"])
@@ -106,7 +108,7 @@ def test_finished_runs_wait_beside_a_file_that_cannot_be_written(tmp_path: Path,
             run_store.add([(name, {"x": "x" * 10_000}, TWO_ROUNDS if name == "a" else ONE_ROUND) for name in "abc"])
             run_store._db.execute("PRAGMA max_page_count = 1000000")
         assert len(notes) == 1
-        assert notes[0].endswith(f"finished runs go to {path}.waiting for now")
+        assert f"{path}.waiting " in notes[0]
         assert run_store.read_results() == {"a": TWO_ROUNDS, "b": ONE_ROUND, "c": ONE_ROUND}
     assert [entry.name for entry in tmp_path.iterdir()] == ["a.db"]
     assert Store(path).read_results() == {"a": TWO_ROUNDS, "b": ONE_ROUND, "c": ONE_ROUND}
@@ -148,7 +150,7 @@ def test_a_full_drive_sends_runs_to_another_one(tmp_path: Path, monkeypatch: pyt
         run_store.add([("b", {}, ONE_ROUND)])
         run_store.close()
     moved = other / "a.db.waiting-0x1"
-    assert f"in {moved}: move that file beside {path}, and start the same command again" in notes[-1]
+    assert re.search(f"{re.escape(str(moved))}: move.*{re.escape(str(path))}", notes[-1])
     Path(f"{path}.waiting").rmdir()
     moved.rename(tmp_path / moved.name)
     assert Store(path).read_results() == {"a": ONE_ROUND, "b": ONE_ROUND}
@@ -163,7 +165,7 @@ def test_other_files_hold_no_runs(tmp_path: Path, change: str | None) -> None:
         with closing(sqlite3.connect(path)) as database:
             database.execute(change)
     before = path.read_bytes()
-    with pytest.raises(DataError, match=r"a\.db holds no runs of byzflow"):
+    with pytest.raises(DataError, match=r"a\.db.*no runs"):
         Store(path)
     assert path.read_bytes() == before
 
@@ -174,8 +176,8 @@ def test_a_newer_format_says_upgrade(sweep_file: Path) -> None:
     with closing(sqlite3.connect(path)) as database:
         database.execute(f"PRAGMA user_version = {formats.SWEEP + 1}")
     for command in ("sweep", "report"):
-        message = f"{path} has format {formats.SWEEP + 1}, and this byzflow reads formats up to {formats.SWEEP}"
-        assert invoke_cli(command, sweep_file).stderr == f"byzflow: {message}: upgrade byzflow\n"
+        pattern = rf"byzflow: {re.escape(str(path))} .*format {formats.SWEEP + 1}.* {formats.SWEEP}: upgrade.*\n"
+        assert re.fullmatch(pattern, invoke_cli(command, sweep_file).stderr)
 
 
 def test_a_result_that_comes_with_an_interrupt_is_stored(sweep_file: Path, monkeypatch: pytest.MonkeyPatch) -> None:

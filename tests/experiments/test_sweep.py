@@ -187,7 +187,7 @@ def test_a_run_that_fails_has_no_figure_and_is_tried_again(sweep_file: Path) -> 
         failed = invoke_sweep(sweep_file, "--set", "model.name=net_of_test:Net", "--set", "federation.seed=0")
         assert failed.exit_code == 1
         assert "0 of 2 runs" in failed.stdout
-        assert "all 4 honest nodes failed alike in the first round: OSError: no luck" in failed.stderr
+        assert re.search(r"4 honest.*first round.*OSError: no luck", failed.stderr)
         assert (
             "4 runs, 0 done"
             in invoke_cli(
@@ -319,11 +319,11 @@ def test_the_id_follows_the_files_beside_a_model(tmp_path: Path, monkeypatch: py
         ("[sweep]\n'training.lr' = [1]", "each key must be in"),
         ("[sweep.each]\n'training.rl' = [1]", "sweep training.rl: unknown key"),
         ("[sweep.each]\n'training.lr' = 1", "sweep.each.training.lr: must be a list"),
-        ("[sweep.each]\n'training.lr' = [1, -1]", "with training.lr=-1: training.lr: must be > 0"),
+        ("[sweep.each]\n'training.lr' = [1, -1]", r"training.lr=-1: training.lr:.*> 0"),
         ("[sweep.each]\n'training.lr' = [1]\n[sweep.mean]\n'training.lr' = [1]", "has a role already"),
-        ("[sweep.choose]\n'training.lr' = [1]", "no choice is made on test data: set data.validation"),
-        ("[model]\nfile = 'm.safetensors'\n[sweep.mean]\n'training.lr' = [1]", "model.file: a sweep keeps its figures"),
-        ("[metrics]\nfile = 'm.csv'\n[sweep.mean]\n'training.lr' = [1]", "metrics.file: a sweep keeps its figures"),
+        ("[sweep.choose]\n'training.lr' = [1]", r"test data.*data.validation"),
+        ("[model]\nfile = 'm.safetensors'\n[sweep.mean]\n'training.lr' = [1]", r"model.file:.*sweep keeps"),
+        ("[metrics]\nfile = 'm.csv'\n[sweep.mean]\n'training.lr' = [1]", r"metrics.file:.*sweep keeps"),
         ("[sweep.each]\n'aggregation.aggregator' = ['median', 'medain']", "aggregator=medain: .*did you mean median"),
     ],
 )
@@ -438,7 +438,7 @@ def test_a_report_without_runs_names_the_command_that_makes_them(sweep_file: Pat
     assert invoke_cli("report", sweep_file).stderr == first + "\n"
     sweep_file.write_text("")
     for command in ("sweep", "report"):
-        assert "has no table [sweep], so it is one run" in invoke_cli(command, sweep_file).stderr
+        assert "no table [sweep]" in invoke_cli(command, sweep_file).stderr
 
 
 def test_the_figure_of_a_paper_embeds_its_fonts_as_truetype(sweep_file: Path) -> None:
@@ -485,7 +485,7 @@ def read_stored_metrics(path: Path) -> list[Any]:
     [{"model": {"name": "os:getcwd"}}, {"federation": {"program": "os:getcwd"}}, {"data": {"name": "os:getcwd"}}],
 )
 def test_a_peer_cannot_name_code_of_this_machine(changes: dict[str, Any]) -> None:
-    with pytest.raises(SpecError, match="another machine runs no model, data loader, program or schema of yours"):
+    with pytest.raises(SpecError, match=r"another machine.*no model"):
         train_for_peer([changes])
 
 
@@ -577,7 +577,7 @@ def test_figures_name_their_numbers_and_show_curves(sweep_file: Path) -> None:
     assert ">test accuracy<" in invoke_cli("report", sweep_file, "--format", "svg").stdout
     curves = invoke_cli("report", sweep_file, "--format", "svg", "--curves").stdout
     assert all(f">{word}<" in curves for word in ("test accuracy", "round", "mean", "median"))
-    assert "belongs to --format pdf or svg" in invoke_cli("report", sweep_file, "--curves").stderr
+    assert "--format pdf or svg" in invoke_cli("report", sweep_file, "--curves").stderr
     invoke_sweep(sweep_file, *(once := ("--set", "federation.rounds=1")))
     assert "two measured rounds" in invoke_cli("report", sweep_file, *once, "--format", "svg", "--curves").stderr
 

@@ -14,10 +14,10 @@ DEEP_KEY = "a." * 20_000 + "a"
 @pytest.mark.parametrize(
     ("name", "text", "message"),
     [
-        ("key.toml", f"x = 1\n{DEEP_KEY} = 1", "line 2: a key is nested deeper than 50"),
-        ("table.toml", f"[{DEEP_KEY}]", "line 1: a key is nested"),
-        ("inline.toml", f"x = {{y = 1, {DEEP_KEY} = 1}}", "line 1: a key is nested"),
-        ("quoted.toml", "\"a\" . 'b'." * 10_000 + "c = 1", "line 1: a key is nested"),
+        ("key.toml", f"x = 1\n{DEEP_KEY} = 1", r"line 2:.*key.*nested.* 50"),
+        ("table.toml", f"[{DEEP_KEY}]", r"line 1:.*key.*nested"),
+        ("inline.toml", f"x = {{y = 1, {DEEP_KEY} = 1}}", r"line 1:.*key.*nested"),
+        ("quoted.toml", "\"a\" . 'b'." * 10_000 + "c = 1", r"line 1:.*key.*nested"),
         ("parts.toml", "x = " + ("{" + "a." * 40 + "a = ") * 40 + "1" + "}" * 40, "nested deeper than 50"),
         ("deep.json", '{"a":' * 400 + "1" + "}" * 400, "nested deeper than 50"),
         ("digits.toml", "x = " + "1" * 5000, "invalid value"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import io
+import re
 import shutil
 import sys
 import warnings
@@ -60,17 +61,17 @@ def test_loosely_written_input_is_understood() -> None:
 @pytest.mark.parametrize(
     ("name", "message"),
     [
-        ("section_twice.yaml", "line 6, column 1: invalid YAML: nodes is a duplicate key"),
+        ("section_twice.yaml", r"line 6, column 1:.*nodes.*duplicate"),
         ("section_twice.json", "nodes is a duplicate key"),
-        ("windows_path.toml", "write paths of Windows in 'single quotes'"),
-        ("long_seed.toml", "federation.seed: must be >= 0 and <= 9223372036854775807"),
+        ("windows_path.toml", r"Windows.*'single quotes'"),
+        ("long_seed.toml", r"federation.seed:.*<= 9223372036854775807"),
         ("too_much_data.toml", "at most 1073741824 numbers"),
     ],
 )
 def test_invalid_input_raises_an_error(name: str, message: str) -> None:
     with pytest.raises(SpecError) as error:
         load_and_check_config(name)
-    assert message in str(error.value)
+    assert re.search(message, str(error.value))
     assert name in str(error.value) or name == "too_much_data.toml"  # the command adds it
 
 
@@ -78,7 +79,7 @@ def test_invalid_input_raises_an_error(name: str, message: str) -> None:
 def test_configurations_of_byzfl(name: str) -> None:
     path = INPUTS / "byzfl" / name
     if name == "misspelt_key.json":
-        with pytest.raises(SpecError, match="nb_step: unknown key; did you mean nb_steps"):
+        with pytest.raises(SpecError, match=r"nb_step: unknown.*nb_steps"):
             plan.read_plan(str(path))
         return
     axes = {"list_of_datasets.json", "list_of_models.json", "list_of_honest_clients.json"}

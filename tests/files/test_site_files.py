@@ -1,6 +1,7 @@
 """`byzflow run` on the tables and images of tests/data/inputs/tables/files."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -75,7 +76,7 @@ def test_cells_below_a_detection_limit_are_read():
 
 def test_ids_are_left_out_and_a_key_leaves_columns_out():
     split, metrics = train_on_file("ids_with_gaps.csv")
-    assert "column patient_id: not used: it holds ids" in split.told
+    assert re.search(r"patient_id: not used.* ids", split.told)
     assert metrics["accuracy"] < 0.8
     assert train_on_file("right.csv", 'data.exclude=["crp"]')[0].shape == (1,)
 

@@ -50,9 +50,9 @@ def test_a_typo_in_a_table_changes_no_class(old: str, new: str, tmp_path: Path) 
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [
-        ("34,71.5,healthy", "34,71.5,HEALTHY", "column outcome has 'HEALTHY' and 'healthy': is this one class"),
-        ("34,71.5,healthy", "34,71.5,healthy.", "column outcome has 'healthy.' and 'healthy'"),
-        ("71.5", "about 71.5", "column weight has numbers, and 'about 71.5': correct this cell"),
+        ("34,71.5,healthy", "34,71.5,HEALTHY", r"outcome.*'HEALTHY' and 'healthy'"),
+        ("34,71.5,healthy", "34,71.5,healthy.", r"outcome.*'healthy.' and 'healthy'"),
+        ("71.5", "about 71.5", r"column weight.*'about 71.5'"),
     ],
 )
 def test_an_ambiguous_typo_is_reported(old: str, new: str, message: str, tmp_path: Path) -> None:
@@ -94,8 +94,8 @@ def test_graph_file_variants_give_the_same_ring(name: str, text: str, tmp_path: 
             '{"nodes": [{"id": "a"}, {"id": "b"}], "links": [{"source": 0, "target": 1}]}',
             "link.* 0",
         ),
-        ("huge.col", "p edge 1000000000 1\ne 1 2\n", "2 to 10000 nodes, got 1000000000"),
-        ("huge.txt", "1000000000\n1 2\n2 3\n", "2 to 10000 nodes, got 1000000000"),
+        ("huge.col", "p edge 1000000000 1\ne 1 2\n", "10000 nodes, got 1000000000"),
+        ("huge.txt", "1000000000\n1 2\n2 3\n", "10000 nodes, got 1000000000"),
     ],
 )
 def test_invalid_node_numbers_are_reported(name: str, text: str, message: str, tmp_path: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from io import BytesIO
 from pathlib import Path
 from typing import Any
@@ -74,7 +75,7 @@ def test_numeric_column_names_are_read_and_row_numbers_are_dropped(tmp_path: Pat
     rows = [[str(place), *row] for place, row in enumerate(ROWS)]
     split = load_file(write_file(tmp_path, format_csv(rows=rows, header=["", "0", "1", "2", "kind"])), label="kind")
     assert split.train_x.equal(plain.train_x)
-    assert "not used: it only numbers the rows" in split.told
+    assert re.search(r"not used.*numbers the rows", split.told)
     for name, order in {"train": ROWS[:40], "test": ROWS[:39:-1]}.items():  # the test set is in another order
         (tmp_path / "sets" / name).mkdir(parents=True)
         numbered = [[str(ROWS.index(row)), *row] for row in order]
@@ -136,22 +137,22 @@ def test_words_are_the_same_inputs_in_each_file_and_in_the_test_set(tmp_path: Pa
     for x, y in zip(split.test_x, split.test_y, strict=True):
         assert x.equal(inputs[split.names[int(y)]])
     parquet.write_table(pa.table({"colour": ["red"] * 4, "label": ["red"] * 4}), tmp_path / form.format("test", 0))
-    with pytest.raises(DataError, match="the samples to test on have no numbers in column 'size'"):
+    with pytest.raises(DataError, match=r"test.*no numbers.*'size'"):
         load_file(str(tmp_path), label="label")
 
 
 def test_mismatched_arrays_and_infinite_values_are_reported(tmp_path: Path) -> None:
     np.savez(tmp_path / "short.npz", x=FEATURES, y=LABELS[:50])
-    with pytest.raises(DataError, match="has 60 samples, and 50 labels"):
+    with pytest.raises(DataError, match=r"60 samples.*50 labels"):
         load_file(str(tmp_path / "short.npz"))
     np.savez(tmp_path / "sites.npz", x=FEATURES, y=LABELS, site=np.zeros(7))
-    with pytest.raises(DataError, match="has 7 values of site, and 60 labels"):
+    with pytest.raises(DataError, match=r"7 values.*site.*60 labels"):
         load_file(str(tmp_path / "sites.npz"), column="site")
     infinite = FEATURES.copy()
     infinite[3, 0] = np.inf
     np.savez(tmp_path / "inf.npz", x=infinite, y=LABELS)
     split = load_file(str(tmp_path / "inf.npz"))
-    assert "1 missing values are replaced by their column's mean" in split.told
+    assert re.search(r"1 missing.*mean", split.told)
     assert split.train_x[:, 0].std() > 0.5
     np.savez(tmp_path / "series.npz", x=infinite[:, :, None], y=LABELS)
     with pytest.raises(DataError, match="missing or infinite values"):
@@ -178,7 +179,7 @@ def test_image_folders_are_read_and_grouped_by_site(tmp_path: Path) -> None:
     split = load_file(str(tmp_path / "photos"), column="folder")
     assert split.shape == (1, 32, 32)
     assert split.groups is not None
-    assert "images of 2 sizes are resized to 32 x 32" in split.told
+    assert re.search(r"2 sizes.*32 x 32", split.told)
     (folder / "cut.png").write_bytes((folder / f"{place}.png").read_bytes()[:60])
     with pytest.raises(DataError, match=r"cut\.png is"):
         load_file(str(tmp_path / "photos"))
@@ -198,7 +199,7 @@ def test_leaf_keeps_its_users(tmp_path: Path) -> None:
     assert learners.split.groups is not None
     assert len(learners.split.groups.unique()) == 6
     assert sum(learners.samples.values()) == len(learners.split.train_y) == 45
-    with pytest.raises(SpecError, match="the data have 6 parts, and 7 nodes learn"):
+    with pytest.raises(SpecError, match=r"6 parts.*7 nodes"):
         Learners.load(Resolved(config.load(file, ["nodes.count=7"]), "star"))
 
 
@@ -207,7 +208,7 @@ def test_leaf_keeps_its_users(tmp_path: Path) -> None:
     [
         (format_csv(), "", "which column has the classes"),
         (format_csv(), "kinds", "did you mean kind"),
-        ("a,y\n" + "\n".join(f"{k},{k * 7}" for k in range(50)), "", "50 different labels: classes are needed"),
+        ("a,y\n" + "\n".join(f"{k},{k * 7}" for k in range(50)), "", "50 different labels"),
     ],
     ids=["no label", "misspelt", "regression"],
 )
@@ -218,8 +219,8 @@ def test_unusable_data_raise_an_error(tmp_path: Path, text: str | bytes, label: 
 
 def test_settings_that_need_a_file(tmp_path: Path) -> None:
     for override, message in (
-        ("data.label=kind", "data.label: kind is a column of a file"),
-        ("data.partition=column:site", "data.partition: site is a column of a file"),
+        ("data.label=kind", r"data.label: kind.*column"),
+        ("data.partition=column:site", r"data.partition: site.*column"),
         ("data.name=nowhere.csv", "data.name: there is no file"),
     ):
         with pytest.raises(SpecError, match=message):

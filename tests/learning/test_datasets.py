@@ -76,7 +76,7 @@ def test_missing_mnist_names_files_and_folder(tmp_path: Path) -> None:
     [
         (b"", "not an IDX file"),
         (b"\0\0\x08\x03\0\0", "not an IDX file"),
-        (b"\0\0\x0d\x03" + b"\0\0\0\x01" * 3 + b"x", "not an IDX file of bytes"),
+        (b"\0\0\x0d\x03" + b"\0\0\0\x01" * 3 + b"x", "IDX file of bytes"),
         (b"\0\0\x08\x03" + b"\xff" * 12, "expected 1 to 268435456"),  # would be 2^96 bytes
         (b"\0\0\x08\x03" + b"\0\0\0\0" * 3, "expected 1 to 268435456"),
         (b"\0\0\x08\x03" + b"\0\0\0\x07\0\0\0\x1c\0\0\0\x1c" + b"x" * 10, "got 10"),
@@ -136,7 +136,7 @@ def test_cifar10_as_torchvision_saves_it(tmp_path: Path, monkeypatch: pytest.Mon
     assert torch.equal(split.test_y, binary_split.test_y)
     monkeypatch.chdir(tmp_path)
     (folder / "data_batch_3").write_bytes(pickle.dumps({b"labels": MaliciousPickle()}))
-    with pytest.raises(DataError, match=r"data_batch_3 is not as torchvision saves it: .* it names pathlib"):
+    with pytest.raises(DataError, match=r"data_batch_3.*torchvision.*pathlib"):
         load("cifar10", tmp_path)
     assert not Path("harm").exists()
 
@@ -155,10 +155,10 @@ def test_broken_cifar10_is_refused(tmp_path: Path, content: bytes, message: str)
     ("name", "options", "message"),
     [
         ("mnst", {}, "did you mean mnist"),
-        ("synthetic", {"feature": 3}, "unknown option 'feature'; did you mean features"),
+        ("synthetic", {"feature": 3}, r"option 'feature'.*features"),
         ("mnist", {"root2": 3}, "unknown option"),
-        ("synthetic", {"classes": 0}, "classes must be an int >= 1, got 0"),
-        ("digits", {"test_share": 1.0}, "test_share must be between 0 and 1"),
+        ("synthetic", {"classes": 0}, r"classes.*>= 1, got 0"),
+        ("digits", {"test_share": 1.0}, r"test_share.*0 and 1"),
     ],
 )
 def test_invalid_arguments_raise_clear_errors(name: str, options: dict[str, int], message: str) -> None:

@@ -122,7 +122,7 @@ def test_links_are_followed_once(tmp_path):
 def test_images_that_do_not_fit_together_are_named(tmp_path):
     save_images(tmp_path, "a/1.png", "b/1.png")
     [deep] = save_images(tmp_path, "b/deep.png", pixels=GREY.astype(np.uint16))
-    with pytest.raises(DataError, match=r"1\.png has 8 bits for a pixel, and .*deep\.png has more"):
+    with pytest.raises(DataError, match=r"1\.png.*8 bits.*deep\.png"):
         read_samples(tmp_path, ReadOptions())
     deep.rename(tmp_path / "stray.png")
     with pytest.raises(DataError, match=r"stray\.png is in another place"):

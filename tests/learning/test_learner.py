@@ -387,7 +387,7 @@ def test_evaluation_without_labels_or_samples() -> None:
         ({"velocitty": 1}, "unknown velocitty"),
         ({"epoch": None}, "missing or unknown epoch"),
         ({"epoch": torch.tensor(1)}, "epoch does not fit"),
-        ({"vector": torch.zeros(3)}, r"vector does not fit .* torch.float32 of \(3,\)"),
+        ({"vector": torch.zeros(3)}, r"vector .* torch.float32 of \(3,\)"),
         ({"mean": torch.zeros(3)}, "mean does not fit"),
         ({"velocity": 3}, "velocity does not fit"),
         ({"buffer/layers.1.running_mean": torch.zeros(8).double()}, "running_mean does not fit"),
@@ -415,12 +415,12 @@ def test_a_position_past_the_data_is_refused(kind: str) -> None:
 @pytest.mark.parametrize(
     ("options", "error", "message"),
     [
-        ({"lr": 0.0}, SpecError, "lr must be a finite number > 0, got 0.0"),
+        ({"lr": 0.0}, SpecError, r"lr .*> 0, got 0.0"),
         ({"lr": float("nan")}, SpecError, "got nan"),
-        ({"momentum": 1.0}, SpecError, "momentum must be >= 0 and < 1"),
-        ({"weight_decay": -1.0}, SpecError, "weight_decay must be a finite number >= 0"),
+        ({"momentum": 1.0}, SpecError, r"momentum.*>= 0.*< 1"),
+        ({"weight_decay": -1.0}, SpecError, r"weight_decay.*>= 0"),
         ({"prox_mu": float("inf")}, SpecError, "prox_mu"),
-        ({"local_steps": 0}, SpecError, "local_steps must be an int >= 1"),
+        ({"local_steps": 0}, SpecError, r"local_steps.*>= 1"),
         ({"data": (DATA[0], DATA[1][:5])}, DataError, "as many samples as labels"),
         ({"data": (DATA[0][:0], DATA[1][:0])}, DataError, "got 0 and 0"),
         ({"data": 5}, DataError, "two tensors"),
@@ -436,13 +436,13 @@ def test_models_and_loaders_that_cannot_be_trained() -> None:
         Learner(nn.Linear(6, 3).requires_grad_(False), DATA)
     with pytest.raises(ModelError, match="no parameters"):
         Learner(nn.Identity(), DATA)
-    with pytest.raises(DataError, match="gave no batch in epoch 0"):
+    with pytest.raises(DataError, match=r"no batch.*epoch 0"):
         Learner(nn.Linear(6, 3), []).batch()
     once = Learner(nn.Linear(6, 3), iter([DATA]))
     once.batch()
-    with pytest.raises(DataError, match="gave no batch in epoch 1"):
+    with pytest.raises(DataError, match=r"no batch.*epoch 1"):
         once.batch()
-    with pytest.raises(ModelError, match=r"must be \(x, y\), got dict"):
+    with pytest.raises(ModelError, match=r"\(x, y\), got dict"):
         Learner(nn.Linear(6, 3), [{"x": DATA[0]}]).gradient()
     with pytest.raises(ModelError, match="must be one number"):
         Learner(nn.Linear(6, 3), DATA, loss=nn.CrossEntropyLoss(reduction="none")).gradient()

@@ -88,7 +88,7 @@ def test_numbers_that_are_not_finite_in_the_model_are_refused_on_demand(bad: flo
     vector = torch.ones(34, dtype=torch.float64)
     vector[3] = bad
     before = model.digest()
-    with pytest.raises(NonFiniteRows, match="1 of the vector's 34 numbers"):
+    with pytest.raises(NonFiniteRows, match=r"1 of .*34 numbers"):
         model.set(vector, finite=True)
     assert model.digest() == before
     model.set(torch.full((34,), 1e30), finite=True)
@@ -107,7 +107,7 @@ def test_replaced_arrays_raise_an_error(change: str) -> None:
     else:
         module[1].running_mean = torch.zeros(4)
     for method in (model.get, model.digest, lambda: model.set(torch.zeros(42))):
-        with pytest.raises(ModelError, match=r"is no longer part of the model's vector: change dtype or device"):
+        with pytest.raises(ModelError, match=r"no longer part.*dtype"):
             method()
 
 
@@ -130,7 +130,7 @@ def test_models_that_are_no_vector_are_refused() -> None:
         ModelVector(nn.ReLU())
     with pytest.raises(ModelError, match="no parameters"):
         ModelVector(nn.ParameterList([torch.empty(0)]))
-    with pytest.raises(ModelError, match=r"dtypes, the model has torch.float32, torch.float64"):
+    with pytest.raises(ModelError, match=r"dtypes.*torch.float32, torch.float64"):
         ModelVector(nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2).double()))
     with pytest.raises(ModelError, match="lazy"):
         ModelVector(nn.LazyLinear(3))

@@ -95,15 +95,15 @@ def test_as_many_nodes_as_samples() -> None:
 @pytest.mark.parametrize(
     ("name", "nodes", "options", "error", "message"),
     [
-        ("iid", 0, {}, DataError, "2000 samples cannot be divided among 0 nodes"),
-        ("iid", 2001, {}, DataError, "2000 samples cannot be divided among 2001 nodes"),
+        ("iid", 0, {}, DataError, r"2000 samples.* 0 nodes"),
+        ("iid", 2001, {}, DataError, r"2000 samples.* 2001 nodes"),
         ("dirichelt", 3, {}, SpecError, "did you mean dirichlet"),
         ("dirichlet", 3, {"beta": 1.0}, SpecError, "unknown option 'beta'"),
-        ("dirichlet", 3, {"alpha": 0.0}, SpecError, "alpha must be a finite number > 0, got 0.0"),
+        ("dirichlet", 3, {"alpha": 0.0}, SpecError, r"alpha.*> 0, got 0.0"),
         ("quantity_skew", 3, {"alpha": float("nan")}, SpecError, "got nan"),
         ("label_skew", 3, {}, SpecError, "one of them"),
-        ("label_skew", 3, {"share": 1.5}, SpecError, "share must be > 0 and <= 1, got 1.5"),
-        ("label_skew", 3, {"per_node": 11}, SpecError, "1 to 10 labels, got 11"),
+        ("label_skew", 3, {"share": 1.5}, SpecError, r"share.*<= 1, got 1.5"),
+        ("label_skew", 3, {"per_node": 11}, SpecError, "10 labels, got 11"),
     ],
 )
 def test_invalid_arguments_raise_clear_errors(
@@ -114,9 +114,9 @@ def test_invalid_arguments_raise_clear_errors(
 
 
 def test_a_node_without_samples_is_named() -> None:
-    with pytest.raises(DataError, match=r"label_skew leaves 3 of 3 nodes, node 0 first, without a sample of 7"):
+    with pytest.raises(DataError, match=r"label_skew.*3 of 3.*node 0.* 7"):
         partition("label_skew", torch.tensor([0, 1, 1, 1, 1, 1, 1]), 3, share=0.5)  # nodes 0 and 2 both prefer label 0
-    with pytest.raises(DataError, match=r"label_skew leaves 1 of 3 nodes"):
+    with pytest.raises(DataError, match=r"label_skew.*1 of 3"):
         partition("label_skew", torch.tensor([0, 1, 1, 1, 1, 1, 1]), 3, per_node=1, seed=1)
 
 

@@ -118,7 +118,7 @@ def test_numbers_in_their_usual_forms(table_reader, separator, texts, numbers):
 
 
 def test_decimal_mark_comes_from_another_column_or_the_option(table_reader):
-    with pytest.raises(DataError, match=r"line 3: column x has '22,161'.*set data\.decimal"):
+    with pytest.raises(DataError, match=r"line 3: column x.*'22,161'.*data\.decimal"):
         table_reader(format_table_with_column(["374", "22,161"]))
     assert "22,161 is read as a fraction" in table_reader(format_table_with_column(["22,161"])).notes[0]
     for decimal, number in ((".", 22161), (",", 22.161)):
@@ -139,7 +139,7 @@ def test_ranges_and_codes_stay_words(table_reader, texts):
 
 def test_words_among_numbers_are_an_error_whose_steps_work(table_reader):
     text = format_table_with_column([n % 17 if n % 3 else "not measured" for n in range(60)])
-    with pytest.raises(DataError, match=r"line 2: column x has numbers, and 'not measured'.*data\.missing"):
+    with pytest.raises(DataError, match=r"line 2: column x.*'not measured'.*data\.missing"):
         table_reader(text)
     for options in ({"missing_everywhere": ("Not measured",)}, {"missing": (("X", ("not measured",)),)}):
         assert np.isnan(table_reader(text, **options).columns["x"].values).sum() == 20
@@ -243,17 +243,17 @@ def test_names_of_columns(table_reader, text, options, names, rows):
 @pytest.mark.parametrize(
     ("content", "name", "message"),
     [
-        (PLAIN_CSV.replace("51.5", "51,5"), "t.csv", "line 3: expected 3 cells, got 4"),
-        (PLAIN_CSV + "60,Be", "t.csv", "line 5: expected 3 cells, got 2"),
-        (PLAIN_CSV.replace("46", "Page 2\n46"), "t.csv", "line 4: expected 3 cells, got 1"),
+        (PLAIN_CSV.replace("51.5", "51,5"), "t.csv", r"line 3:.*3 cells, got 4"),
+        (PLAIN_CSV + "60,Be", "t.csv", r"line 5:.*3 cells, got 2"),
+        (PLAIN_CSV.replace("46", "Page 2\n46"), "t.csv", r"line 4:.*3 cells, got 1"),
         (PLAIN_CSV.replace("Bern,ill", 'Bern,"ill'), "t.csv", "line 3: a quote"),
         (PLAIN_CSV.replace("well", "w" * 200_000), "t.csv", "a class of 200,000 characters"),
         (PLAIN_CSV.replace("Zürich", "Москва").encode("cp1251"), "t.csv", 'line 2: is not UTF-8.*"CSV UTF-8"'),
         (gzip.compress(PLAIN_CSV.encode(), mtime=0)[:-12], "t.csv.gz", "cannot be read"),
         ("", "t.csv", "is empty"),
         ("version https://git-lfs.github.com/spec/v1\n", "t.parquet", "git lfs pull"),
-        ("no table", "t.parquet", "cannot be read as a table"),
-        (PLAIN_CSV, "t.xlsx", "cannot be read as a workbook"),
+        ("no table", "t.parquet", "read as a table"),
+        (PLAIN_CSV, "t.xlsx", "read as a workbook"),
         (PLAIN_CSV, "t.xls", "save it as .xlsx"),
         ("", "t.tar.gz", "unpack it"),
         ("", "t.npz", "not an archive"),

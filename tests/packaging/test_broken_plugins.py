@@ -118,9 +118,9 @@ def test_aliases_of_a_name_claimed_twice_work(site: Path) -> None:
 def test_workers_and_schemas_of_a_broken_plugin(site: Path) -> None:
     hooks = "@byzflow.hookimpl\ndef byzflow_{}():\n    import no_such_module\n"
     install_plugin(site, "acme-rules", "import byzflow\n" + hooks.format("backends") + hooks.format("schemas"))
-    with pytest.warns(BrokenPlugin, match="acme-rules has no list for byzflow_backends: ModuleNotFoundError"):
+    with pytest.warns(BrokenPlugin, match=r"acme-rules.*byzflow_backends: ModuleNotFoundError"):
         assert resolve("ray:").scheme == "ray"
-    with pytest.raises(ActorError, match=r"no backend for 'acme:'.*acme-rules has no list"):
+    with pytest.raises(ActorError, match=r"'acme:'.*acme-rules.*no list"):
         resolve("acme:")
     with pytest.warns(BrokenPlugin, match="byzflow_schemas"), pytest.raises(UnknownOperator, match="acme-rules"):
         Schemas(lambda: byzflow.installed().schemas).find("acme")

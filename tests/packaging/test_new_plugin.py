@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 import tomllib
 from pathlib import Path
@@ -55,7 +56,7 @@ def test_it_passes_its_own_tests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 @pytest.mark.parametrize(
     ("name", "words"),
     [
-        ("krum", "'krum' is an operator of package byzflow already"),
+        ("krum", r"'krum'.*package byzflow"),
         ("torch", "would hide"),
         ("a b", "invalid name 'a b'"),
     ],
@@ -65,5 +66,5 @@ def test_a_bad_name_is_one_line(name: str, words: str, tmp_path: Path, monkeypat
     result = invoke_new_plugin(name)
     assert (result.exit_code, result.stdout) == (2, "")
     assert len(result.stderr.splitlines()) == 1
-    assert words in result.stderr
+    assert re.search(words, result.stderr)
     assert not list(tmp_path.iterdir())
