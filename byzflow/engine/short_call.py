@@ -31,6 +31,8 @@ from byzflow.rows import Rows, check_first_leaves
 
 MAX_ELEMENTS = 16 * kernels.MIN_SPLIT_COORDINATES - 1  # coordinates of all rows together; more would get threads
 MAX_RECIPES = 256
+_PackedRows = tuple[bytes, int, int, torch.dtype]  # addresses, n, d and dtype; a named tuple would cost a call
+_Table = tuple[bytes, bytes, bytes, int, int, int]  # the kernels' first arguments: addresses, sizes, kinds, n, 0 and d
 
 
 class _Recipe:
@@ -95,7 +97,34 @@ def run_small_call(
 
     Return None for all that execute.py has to do or to refuse, such as NaN, rows that do not fit, or too few rows.
     """
-    lib, layout = kernels.load_library(), None
+    lib = kernels.load_library()
+    small_rows = _read_small_rows(rows)
+    if lib is None or small_rows is None:
+        return None
+    tensors, layout, kind, (addresses, n, d, dtype) = small_rows
+    recipe = _recipes.get((id(operator), n)) or _prepare_recipe(operator, n)
+    if recipe is None or (recipe.has_state and audit is not None) or (extras and extras.keys() - recipe.extra_names):
+        return None
+    table, kernel_dtype = (addresses, pack("n", d), recipe.kinds[kind], n, 0, d), torch.float32 if kind else dtype
+
+    gram = mixing = None
+    if recipe.mixes:
+        gram, mixing = _weigh_rows(lib, recipe, table, kernel_dtype, rows, extras)
+        if mixing is None:
+            return None
+    value = _compute_value(lib, recipe, table, kernel_dtype, kind, tensors, mixing)
+    if value is None:
+        return None
+    if layout is not None:
+        value = layout.restore_all([[row] for row in value]) if recipe.makes_rows else layout.restore([value])
+    if not audit:
+        return wrap_value(value, "" if audit is None else recipe.spec, n)
+    return Aggregation(value, recipe.spec, n, *_compute_audit(recipe, _LazyRows(rows), gram, mixing))
+
+
+def _read_small_rows(rows: Rows | list[Any] | Tensor) -> tuple[Any, Layout | None, int, _PackedRows] | None:
+    """Return the tensors, the layout of `Rows`, the kind of dtype and the addresses; None if no kernel takes them."""
+    layout = None
     tensors: Any = rows
     if type(rows) is not list and isinstance(rows, Rows):
         layout = rows.layout
@@ -104,83 +133,101 @@ def run_small_call(
         if not layout.arrays:  # torch cannot resize the memory of numpy
             check_first_leaves(rows)
         tensors = [source[0] for source in rows.sources]
-    is_list = type(tensors) is list
     try:
-        addresses = _pack_listed_rows(tensors) if is_list else _pack_stacked_rows(tensors)
+        packed = _pack_listed_rows(tensors) if type(tensors) is list else _pack_stacked_rows(tensors)
     except RuntimeError:  # sparse tensors have no address
         return None
-    if lib is None or addresses is None:
+    if packed is None:
         return None
-    n, dtype = (len(tensors), tensors[0].dtype) if is_list else (tensors.shape[0], tensors.dtype)
-    d, kind = tensors[0].numel() if is_list else tensors.numel() // n, KINDS.get(dtype)
+    dtype = packed[3]
+    kind = KINDS.get(dtype)
     if kind is None or (kind and kernels.get_sum_order() < 4) or (layout and dtype != layout.leaves[0].dtype):
         return None
-    recipe = _recipes.get((id(operator), n)) or _prepare_recipe(operator, n)
-    if recipe is None or (recipe.has_state and audit is not None) or (extras and extras.keys() - recipe.extra_names):
-        return None
-    table, kernel_dtype = (addresses, pack("n", d), recipe.kinds[kind], n, 0, d), torch.float32 if kind else dtype
+    return tensors, layout, kind, packed
 
+
+def _weigh_rows(
+    lib: kernels.Library, recipe: _Recipe, table: _Table, dtype: torch.dtype, rows: Any, extras: Mapping[str, Any]
+) -> tuple[Gram | None, Floats | None]:
+    """Return the Gram, if it was needed, and the weights of the mixing stages; no weights if execute.py must run."""
     gram = mixing = None
     if recipe.measures_nothing and dtype is not torch.float64:  # combinations of float64 clamp Inf, and so hide it
         mixing = recipe.fixed
         if mixing is None or extras:
             mixing = _compute_blind_mixing(recipe, _LazyRows(rows), extras)
-    if recipe.mixes and mixing is None:
-        if (gram := _compute_finite_gram(lib, recipe, table, kernel_dtype, _LazyRows(rows))) is None:
-            return None
-        mixing = _compute_mixing(operator, gram, extras)
+    if mixing is None:
+        if (gram := _compute_finite_gram(lib, recipe, table, dtype, _LazyRows(rows))) is None:
+            return None, None
+        mixing = _compute_mixing(recipe.operator, gram, extras)
         if recipe.makes_rows and not _uses_all_rows(mixing):
-            return None  # execute.py leaves such rows out, which may change the order of sums
+            return None, None  # execute.py leaves such rows out, which may change the order of sums
+    return gram, mixing
+
+
+def _compute_value(
+    lib: kernels.Library,
+    recipe: _Recipe,
+    table: _Table,
+    dtype: torch.dtype,
+    kind: int,
+    tensors: Any,
+    mixing: Floats | None,
+) -> Any:
+    """Return the weighted sums or the order statistics of the rows; None if execute.py must run."""
+    n, d = recipe.n, table[5]
     m, lines = (n, None) if mixing is None else (len(mixing), mixing.tobytes())
     if lines is not None and not 0 < m * n * d < kernels.MIN_SPARSE_PRODUCTS:
         return None  # in so large a mixing, rows without weight would change the order of sums
 
-    value: Any
+    is_list = type(tensors) is list
+    value: Any  # torch parses `size` faster as a keyword
     if recipe.makes_rows:
-        value = _allocate_rows(tensors[0], m) if is_list else tensors.new_empty((m, *tensors.shape[1:]))
-        targets = pack(f"{m}P", *map(Tensor.data_ptr, value)) if is_list else _pack_row_addresses(value)
+        value = _allocate_rows(tensors[0], m) if is_list else tensors.new_empty(size=(m, *tensors.shape[1:]))
+        targets = pack(f"{m}P", *map(Tensor.data_ptr, value)) if is_list else _pack_row_addresses(value, m)
     else:
-        value = torch.empty_like(tensors[0]) if is_list else tensors.new_empty(tensors.shape[1:])
+        value = torch.empty_like(tensors[0]) if is_list else tensors.new_empty(size=tensors.shape[1:])
         targets = pack("P", value.data_ptr())
     if recipe.ranks is None:
-        if lib.combine[kernel_dtype](*table, lines, None, m if recipe.makes_rows else 1, targets, kind):
+        if lib.combine[dtype](*table, lines, None, m if recipe.makes_rows else 1, targets, kind):
             return None  # a result is not finite: without a Gram, this is the search for NaN and Inf
     else:
         rule, bad = recipe.ranks.rule(m), recipe.flags()
         if rule is None or m > kernels.MAX_RANKED_ROWS:
             return None
         program, _ = kernels.compile_rule(rule, m, kernels.get_sum_order() == 1)
-        if lib.ranked[kernel_dtype](*table, lines, None, m, ctypes.byref(program), targets, kind, bad) or 1 in bad.raw:
+        if lib.ranked[dtype](*table, lines, None, m, ctypes.byref(program), targets, kind, bad) or 1 in bad.raw:
             return None
-    if layout is not None:
-        value = layout.restore_all([[row] for row in value]) if recipe.makes_rows else layout.restore([value])
-    if not audit:
-        return wrap_value(value, "" if audit is None else recipe.spec, n)
-    return Aggregation(value, recipe.spec, n, *_compute_audit(recipe, _LazyRows(rows), gram, mixing))
+    return value
 
 
-def _pack_listed_rows(rows: list[Any]) -> bytes | None:
+def _pack_listed_rows(rows: list[Any]) -> _PackedRows | None:
     """Return the addresses of the rows; None unless they are short and alike, and the kernels can read them."""
     first, n = rows[0], len(rows)
-    if not 0 < n * first.numel() <= MAX_ELEMENTS:
+    d = first.numel()
+    if not 0 < n * d <= MAX_ELEMENTS:
         return None
     shape, dtype = first.shape, first.dtype
-    addresses = [
-        row.data_ptr()
-        for row in rows
-        if type(row) is Tensor and row.dtype is dtype and row.shape == shape and row.is_cpu and row.is_contiguous()
-    ]
-    return pack(f"{n}P", *addresses) if len(addresses) == n and all(addresses) else None  # 0 if it was freed
+    addresses = []
+    for row in rows:
+        if not (type(row) is Tensor and row.dtype is dtype and (row is first or row.shape == shape)):
+            return None
+        if not (row.is_cpu and row.is_contiguous() and (address := row.data_ptr())):  # 0 if it was freed
+            return None
+        addresses.append(address)
+    return pack(f"{n}P", *addresses), n, d, dtype
 
 
-def _pack_stacked_rows(rows: Tensor) -> bytes | None:
+def _pack_stacked_rows(rows: Tensor) -> _PackedRows | None:
     """Return the same as `_pack_listed_rows`, for one tensor (n, ...)."""
-    is_small = rows.ndim >= 2 and 0 < rows.numel() <= MAX_ELEMENTS and rows.is_cpu and rows.data_ptr()
-    return _pack_row_addresses(rows) if is_small and (rows.is_contiguous() or rows[0].is_contiguous()) else None
+    is_small = rows.ndim >= 2 and 0 < (size := rows.numel()) <= MAX_ELEMENTS and rows.is_cpu and rows.data_ptr()
+    if not is_small or not (rows.is_contiguous() or rows[0].is_contiguous()):
+        return None
+    n = rows.shape[0]
+    return _pack_row_addresses(rows, n), n, size // n, rows.dtype
 
 
-def _pack_row_addresses(rows: Tensor) -> bytes:
-    n, start, step = rows.shape[0], rows.data_ptr(), rows.stride(0) * rows.itemsize
+def _pack_row_addresses(rows: Tensor, n: int) -> bytes:
+    start, step = rows.data_ptr(), rows.stride(0) * rows.itemsize
     return pack(f"{n}P", *[start + i * step for i in range(n)])
 
 
@@ -238,7 +285,7 @@ def _uses_all_rows(mixing: Floats) -> bool:
 
 
 def _compute_finite_gram(
-    lib: kernels.Library, recipe: _Recipe, table: tuple[Any, ...], dtype: torch.dtype, source: Rows
+    lib: kernels.Library, recipe: _Recipe, table: _Table, dtype: torch.dtype, source: Rows
 ) -> Gram | None:
     """Return the Gram of the rows; None if one holds NaN or Inf."""
     n, bad = recipe.n, recipe.flags()
