@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 import sys
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import ExitStack, closing, suppress
 from logging import INFO, WARNING, Logger
 from pathlib import Path
@@ -22,7 +22,9 @@ from byzflow.common.metric_names import drop_recalls
 from byzflow.errors import CheckpointError, CutShort
 
 if TYPE_CHECKING:
-    from byzflow.federation.processes.node_process import NodeProcess
+    from byzflow.config.config import Config
+    from byzflow.federation.processes.deployment import Deployment
+    from byzflow.federation.processes.node_process import NodeProcess, Outcome
     from byzflow.verdicts.verdict import Verdict
 
 Result = TypeVar("Result")
@@ -76,23 +78,14 @@ async def _run_until_sigterm(process: NodeProcess, work: Coroutine[Any, Any, Res
 def run_node(
     file: str | Path, id: str, overrides: Sequence[str], keys: Path | None, plain: bool, as_json: bool, log: Logger
 ) -> None:
-    from byzflow.aggregation.participation import describe_default_aggregator
-    from byzflow.common.last_evaluations import average_last_evaluations, format_last_evaluations
     from byzflow.config import config, schemas
     from byzflow.config.deployment import deploy, list_earlier_reading, select_own_checkpoint
-    from byzflow.config.device import describe_choice
-    from byzflow.config.linear_model import find_coefficients
     from byzflow.config.typed_file import prefix_errors
     from byzflow.federation import monitors
     from byzflow.federation.network.protocol import OtherReading
     from byzflow.federation.processes.description_agreement import Agreement
-    from byzflow.federation.processes.process_roles import Server, make_process
+    from byzflow.federation.processes.process_roles import make_process
     from byzflow.federation.round_report import RoundFile, has_failed_with_all_vectors
-    from byzflow.federation.rounds.aggregation import SOLVER_STATE
-    from byzflow.federation.setup import is_default_weaker
-    from byzflow.learning.coefficients import format_coefficients
-    from byzflow.registry import auto
-    from byzflow.verdicts.files import make_verdict
 
     node = int(id) if id.isdecimal() else id
     run_config = config.load(file, overrides, note=log.warning)
@@ -100,45 +93,12 @@ def run_node(
         graph = schemas.resolve_topology(run_config)
         run_config = select_own_checkpoint(run_config, graph, node)
         deployment = deploy(run_config, graph)
-    if choice := describe_choice(run_config):
-        log.info("%s", choice)
-    if deployment.run.centre in (None, id):  # a worker does not aggregate
-        if deployment.run.auto_rule:
-            log.info("%s", auto.describe_choice(deployment.operator, deployment.run.auto_rule))
-        elif run_config.aggregation.aggregator is None and is_default_weaker(deployment.run):
-            log.warning("%s", describe_default_aggregator(deployment.operator))
-    round_filter = RoundLogFilter(deployment.total, is_asynchronous=bool(deployment.staleness))
-
-    def judge_run() -> Verdict | None:
-        return make_verdict(process.history) if process.writes_metrics else None  # a worker sees no other node
-
-    def log_verdict() -> None:
-        verdict = judge_run()
-        for line in verdict.lines() if verdict else ():
-            log.info("%s", line)
-
-    def log_round(report: Any) -> None:
-        if as_json:
-            click.echo(json_text(report.as_dict()))
-            return
-        if not round_filter.should_log(report):
-            return
-        names = ", ".join(map(str, report.connected))
-        line = report.line().replace(" connected", f" connected: {names}", 1)
-        if len(report.digests) == 1:
-            line += f" | all models equal: {next(iter(report.digests))[:12]}"
-        log.log(WARNING if report.problem or report.rejected or report.errors else INFO, "%s", line)
-
+    _log_choices(run_config, deployment, id, log)
+    log_round = _make_round_logger(deployment, as_json, log)
     with ExitStack() as stack:
 
         def open_sinks() -> None:  # only once the node listens: else the file may belong to a running process
-            if (path := process.resolve_own_path(run_config.metrics.file)) is not None:
-                rounds = RoundFile(path, done=process.done, extend=True)
-                process.sinks = (*process.sinks, stack.enter_context(closing(rounds)))
-            if run_config.metrics.monitors and process.writes_metrics:
-                settings = dict(config.flatten_keys(run_config.as_dict()))
-                live_monitors = monitors.Monitors(run_config.metrics.monitors, settings, process.done)
-                process.sinks = (*process.sinks, stack.enter_context(live_monitors))
+            _open_sinks(process, run_config, stack)
 
         if run_config.metrics.file is not None:
             with prefix_errors("metrics.file"):
@@ -159,14 +119,87 @@ def run_node(
             log.info("the server reads the data differently; trying %s, as in byzflow 0.4", " and ".join(earlier))
             return run_node(file, id, (*overrides, *earlier), keys, plain, as_json, log)
         except KeyboardInterrupt:
-            log_verdict()
+            _log_verdict(process, log)
             log.info("interrupted by Ctrl-C")
             sys.exit(EXIT_INTERRUPTED)
         except (CutShort, CheckpointError) as error:
-            log_verdict()
+            _log_verdict(process, log)
             has_checkpoint = process.writes_metrics and deployment.checkpoint.folder is not None
             log.error("%s; start this node again%s to go on", error, " with --resume" if has_checkpoint else "")
             sys.exit(EXIT_RETRY)
+    _report_outcome(process, outcome, run_config, as_json, log)
+    if len(process.history) and all(map(has_failed_with_all_vectors, process.history)):
+        log.error("no round since this node started gave a result: %s", process.history[-1].problem)
+        sys.exit(1)
+
+
+def _log_choices(run_config: Config, deployment: Deployment, id: str, log: Logger) -> None:
+    """Log the device and the aggregator, if byzflow chose them."""
+    from byzflow.aggregation.participation import describe_default_aggregator
+    from byzflow.config.device import describe_choice
+    from byzflow.federation.setup import is_default_weaker
+    from byzflow.registry import auto
+
+    if choice := describe_choice(run_config):
+        log.info("%s", choice)
+    if deployment.run.centre in (None, id):  # a worker does not aggregate
+        if deployment.run.auto_rule:
+            log.info("%s", auto.describe_choice(deployment.operator, deployment.run.auto_rule))
+        elif run_config.aggregation.aggregator is None and is_default_weaker(deployment.run):
+            log.warning("%s", describe_default_aggregator(deployment.operator))
+
+
+def _make_round_logger(deployment: Deployment, as_json: bool, log: Logger) -> Callable[[Any], None]:
+    round_filter = RoundLogFilter(deployment.total, is_asynchronous=bool(deployment.staleness))
+
+    def log_round(report: Any) -> None:
+        if as_json:
+            click.echo(json_text(report.as_dict()))
+            return
+        if not round_filter.should_log(report):
+            return
+        names = ", ".join(map(str, report.connected))
+        line = report.line().replace(" connected", f" connected: {names}", 1)
+        if len(report.digests) == 1:
+            line += f" | all models equal: {next(iter(report.digests))[:12]}"
+        log.log(WARNING if report.problem or report.rejected or report.errors else INFO, "%s", line)
+
+    return log_round
+
+
+def _open_sinks(process: NodeProcess, run_config: Config, stack: ExitStack) -> None:
+    from byzflow.config import config
+    from byzflow.federation import monitors
+    from byzflow.federation.round_report import RoundFile
+
+    if (path := process.resolve_own_path(run_config.metrics.file)) is not None:
+        rounds = RoundFile(path, done=process.done, extend=True)
+        process.sinks = (*process.sinks, stack.enter_context(closing(rounds)))
+    if run_config.metrics.monitors and process.writes_metrics:
+        settings = dict(config.flatten_keys(run_config.as_dict()))
+        live_monitors = monitors.Monitors(run_config.metrics.monitors, settings, process.done)
+        process.sinks = (*process.sinks, stack.enter_context(live_monitors))
+
+
+def _judge_run(process: NodeProcess) -> Verdict | None:
+    from byzflow.verdicts.files import make_verdict
+
+    return make_verdict(process.history) if process.writes_metrics else None  # a worker sees no other node
+
+
+def _log_verdict(process: NodeProcess, log: Logger) -> None:
+    if verdict := _judge_run(process):
+        for line in verdict.lines():
+            log.info("%s", line)
+
+
+def _report_outcome(process: NodeProcess, outcome: Outcome, run_config: Config, as_json: bool, log: Logger) -> None:
+    from byzflow.common.last_evaluations import average_last_evaluations, format_last_evaluations
+    from byzflow.config.linear_model import find_coefficients
+    from byzflow.federation.processes.process_roles import Server
+    from byzflow.federation.rounds.aggregation import SOLVER_STATE
+    from byzflow.learning.coefficients import format_coefficients
+
     coefficients = None
     if isinstance(process, Server) and process.common.solver is not None:
         solver_state = process.aggregator.state.get(SOLVER_STATE, {})
@@ -177,7 +210,7 @@ def run_node(
         result = {"end": True, "rounds": outcome.rounds, "digest": outcome.digest, "metrics": outcome.metrics}
         if mean is not None:
             result["mean_of_last"] = mean
-        result["verdict"] = verdict.as_dict() if (verdict := judge_run()) else None
+        result["verdict"] = verdict.as_dict() if (verdict := _judge_run(process)) else None
         click.echo(json_text(result | ({"coefficients": coefficients} if coefficients else {})))
     else:
         for line in format_coefficients(coefficients, isinstance(process, Server) and process.model.task.regression):
@@ -186,7 +219,4 @@ def run_node(
         log.info("done after %d rounds%s; model %s", outcome.rounds, numbers, outcome.digest[:12])
         if mean is not None:
             log.info("%s", format_last_evaluations(mean))
-        log_verdict()
-    if len(process.history) and all(map(has_failed_with_all_vectors, process.history)):
-        log.error("no round since this node started gave a result: %s", process.history[-1].problem)
-        sys.exit(1)
+        _log_verdict(process, log)

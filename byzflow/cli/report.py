@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import sys
+from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
@@ -11,6 +13,20 @@ from byzflow.cli.outputs import print_data
 from byzflow.common.json_text import json_text
 from byzflow.common.output_files import check_kind, replace_file
 from byzflow.errors import ByzflowError
+
+if TYPE_CHECKING:
+    from byzflow.experiments.plan import Plan
+    from byzflow.experiments.report import Style, Table
+    from byzflow.experiments.store import Result
+
+
+@dataclass(frozen=True)
+class _StoredSweep:
+    plan: Plan
+    results: dict[str, Result]
+    done: list[Result]  # the results that belong to the plan
+    versions: set[str]
+    corrections: list[str]
 
 
 @click.command(name="report", short_help="Write the tables of a sweep, or the page of one run.")
@@ -62,22 +78,14 @@ def command(
     prints the verdict alone.
     """
 
-    from byzflow.experiments import paper, report
-    from byzflow.experiments.corrections import describe_corrected_runs
-    from byzflow.experiments.fairness import describe_differences
+    from byzflow.experiments import report
     from byzflow.experiments.figure import render_figure
-    from byzflow.experiments.latex_text import ENGINE_TEST
-    from byzflow.experiments.page import render_folded_maps, render_repeat_section, render_sweep_page
-    from byzflow.experiments.plan import AGGREGATOR, EARLIER_TRANSLATION, find_earlier_translation, read_plan
-    from byzflow.experiments.store import Result, Store
     from byzflow.verdicts.files import is_run_file
 
-    if curves and kind not in ("pdf", "svg"):
-        raise click.UsageError(f"--curves belongs to --format pdf or svg, got --format {kind}")
-    if per_line and not curves:
-        raise click.UsageError("--per-line belongs to --curves: add it")
+    _check_curve_options(kind, curves, per_line)
+    has_table_options = any((parts, rows, columns, metrics, best, spread, percent, seeds, setting))
     if is_run_file(Path(file)):
-        if parts or overrides or rows or columns or metrics or best or spread or percent or seeds or setting:
+        if overrides or has_table_options:
             raise click.UsageError(
                 "the page of one run accepts no PARTS, --set, --rows, --columns, --metric, --best or table options: "
                 "remove them"
@@ -85,21 +93,75 @@ def command(
         is_default = click.get_current_context().get_parameter_source("kind") is click.core.ParameterSource.DEFAULT
         _report_run(Path(file), None if is_default else kind)
         return
+    _check_format(file, kind, seeds, percent, has_table_options)
+    if kind == "bib":
+        _print_references(file, overrides)
+        return
+    sweep = _read_sweep(file, parts, overrides)
+    plan = sweep.plan
+    if (spread or seeds) and not plan.axes["mean"]:
+        raise ByzflowError(f"--spread and --seeds need seeds: add a table [sweep.mean] to {file}")
+    style = report.Style(spread or "interval", percent)
+    notes = _list_notes(sweep, kind, setting)
+    if kind == "booktabs" and not rows:
+        rows = _choose_booktabs_rows(plan, columns)
+    tables = report.build_tables(
+        plan, sweep.results, rows, columns, best=best, metrics=metrics, imbalance=kind in ("md", "html"), style=style
+    )
+    caption = report.format_caption(plan, tables, best=best)
+    _warn_of_lacking_metrics(tables, sweep.done)
+    if kind == "html":
+        maps = "" if metrics else _render_further_metrics(sweep, tables, rows, columns, style)
+        _print_sweep_page(sweep, tables, caption, notes, maps, file, overrides)
+        return
+    if kind in ("pdf", "svg"):
+        figure = render_figure(tables, kind, curves=curves, note=" ".join(notes), per_line=per_line)
+        click.echo(figure if kind == "pdf" else figure.decode(), nl=False)
+    else:
+        _print_tables(plan, tables, kind, caption, notes, best, seeds)
+    if len(sweep.done) < len(plan.runs):
+        click.echo(f"byzflow: {len(sweep.done)} of {len(plan.runs)} runs are done", err=True)
+    if len(sweep.versions) > 1:
+        click.echo(f"byzflow: the runs are from byzflow {' and '.join(sorted(sweep.versions))}", err=True)
+
+
+def _check_curve_options(kind: str, curves: bool, per_line: int | None) -> None:
+    if curves and kind not in ("pdf", "svg"):
+        raise click.UsageError(f"--curves belongs to --format pdf or svg, got --format {kind}")
+    if per_line and not curves:
+        raise click.UsageError("--per-line belongs to --curves: add it")
+
+
+def _check_format(file: str, kind: str, seeds: bool, percent: bool, has_table_options: bool) -> None:
     if seeds and kind not in ("csv", "json"):
         raise click.UsageError(f"--seeds belongs to --format csv or json, got --format {kind}")
     if percent and kind in ("csv", "json"):
         raise click.UsageError(f"--format {kind} has exact shares: remove --percent")
-    if kind == "bib":
-        if parts or rows or columns or metrics or best or spread or percent or setting:
-            raise click.UsageError("--format bib accepts only --set: remove the other options")
-        plan = read_plan(file, overrides)
-        if (database := report.get_database_path(file)).exists():
-            with Store(database) as store:
-                plan = plan.expand_auto(store.read_auto_rules())
-        print_data(paper.format_references(plan) + "\n")
-        return
+    if kind == "bib" and has_table_options:
+        raise click.UsageError("--format bib accepts only --set: remove the other options")
     if kind == "pdf" and sys.stdout.isatty():
         raise ByzflowError(f"--format pdf: a terminal shows no PDF: add `> {Path(file).stem}.pdf`")
+
+
+def _print_references(file: str, overrides: tuple[str, ...]) -> None:
+    from byzflow.experiments import paper, report
+    from byzflow.experiments.plan import read_plan
+    from byzflow.experiments.store import Store
+
+    plan = read_plan(file, overrides)
+    if (database := report.get_database_path(file)).exists():
+        with Store(database) as store:
+            plan = plan.expand_auto(store.read_auto_rules())
+    print_data(paper.format_references(plan) + "\n")
+
+
+def _read_sweep(file: str, parts: tuple[Path, ...], overrides: tuple[str, ...]) -> _StoredSweep:
+    """Read the plan and its results, and warn of outdated ones. Raises ByzflowError if no run is done."""
+    from byzflow.experiments import report
+    from byzflow.experiments.corrections import describe_corrected_runs
+    from byzflow.experiments.plan import EARLIER_TRANSLATION, find_earlier_translation, read_plan
+    from byzflow.experiments.store import Store
+
     plan = read_plan(file, overrides)
     results: dict[str, Result] = {}
     versions: set[str] = set()
@@ -121,54 +183,82 @@ def command(
     done = [result for run in plan.runs if (result := run.find_entry(results)) is not None]
     if not done:
         raise ByzflowError(f"no run of {file} is done: run `byzflow sweep {file}` first")
-    if (spread or seeds) and not plan.axes["mean"]:
-        raise ByzflowError(f"--spread and --seeds need seeds: add a table [sweep.mean] to {file}")
-    style, notes = report.Style(spread or "interval", percent), describe_differences(plan)
+    return _StoredSweep(plan, results, done, versions, corrections)
+
+
+def _list_notes(sweep: _StoredSweep, kind: str, setting: bool) -> list[str]:
+    from byzflow.experiments import fairness, paper
+
+    notes = fairness.describe_differences(sweep.plan)
     if setting or kind in ("html", "booktabs"):
-        notes.insert(0, paper.describe_setting(plan, versions))
-    note = " ".join(notes)
-    if kind == "booktabs" and not rows and AGGREGATOR in plan.axes["each"] and columns != AGGREGATOR:
-        is_shown = AGGREGATOR in list(plan.axes["each"])[: 1 if columns else 2]
-        rows = "" if is_shown else AGGREGATOR  # the bold values compare the aggregators
-    tables = report.build_tables(
-        plan, results, rows, columns, best=best, metrics=metrics, imbalance=kind in ("md", "html"), style=style
-    )
-    caption = report.format_caption(plan, tables, best=best)
+        notes.insert(0, paper.describe_setting(sweep.plan, sweep.versions))
+    return notes
+
+
+def _choose_booktabs_rows(plan: Plan, columns: str) -> str:
+    from byzflow.experiments.plan import AGGREGATOR
+
+    if AGGREGATOR not in plan.axes["each"] or columns == AGGREGATOR:
+        return ""
+    is_shown = AGGREGATOR in list(plan.axes["each"])[: 1 if columns else 2]
+    return "" if is_shown else AGGREGATOR  # the bold values compare the aggregators
+
+
+def _warn_of_lacking_metrics(tables: list[Table], done: list[Result]) -> None:
+    from byzflow.experiments import report
+
     for metric in dict.fromkeys(t.metric for t in tables if t.metric not in (report.METRIC, report.SUCCESS)):
         stored = [{name for _, name, _ in result.metrics} for result in done if not result.error]
         if lacking := sum(not names & {metric, "balanced_accuracy", "rmse"} for names in stored):
             click.echo(f"byzflow: {lacking} runs lack {metric}; {report.EARLIER_RUNS}", err=True)
-    if kind == "html":
-        text = f"{caption} {len(done)} of {len(plan.runs)} runs. {note}"
-        text += "".join(f" {line}." for line in corrections)
-        failed = sorted({result.error for result in done if result.error})
-        words = ["byzflow", "sweep", Path(file).name, *(word for override in overrides for word in ("--set", override))]
-        appendix = render_repeat_section(words)
-        if not metrics and (names := report.list_further_metrics(plan, results, tables)):
-            further = report.build_tables(plan, results, rows, columns, metrics=names, style=style)
-            appendix = render_folded_maps(report.format_caption(plan, further), further) + appendix
-        click.echo(
-            render_sweep_page(plan.name, text, tables, failed, report.compute_value_range(tables), appendix), nl=False
-        )
-        return
-    if kind in ("pdf", "svg"):
-        figure = render_figure(tables, kind, curves=curves, note=note, per_line=per_line)
-        click.echo(figure if kind == "pdf" else figure.decode(), nl=False)
-    else:
-        formatters = {
-            "md": lambda: report.format_markdown(plan, tables, best=best, notes=notes),
-            "tex": lambda: report.format_latex(plan, tables, best=best, notes=notes),
-            "booktabs": lambda: paper.format_booktabs(plan, tables, f"{caption} The best values are bold. {note}"),
-            "csv": lambda: report.format_csv(plan, tables, note, seeds),
-            "json": lambda: report.format_json(plan, tables, note, seeds),
-        }
-        print_data((text := formatters[kind]()) + "\n")
-        if kind in ("tex", "booktabs") and ENGINE_TEST in text:
-            click.echo("byzflow: pdfLaTeX lacks some characters, and prints their codes: use LuaLaTeX", err=True)
-    if len(done) < len(plan.runs):
-        click.echo(f"byzflow: {len(done)} of {len(plan.runs)} runs are done", err=True)
-    if len(versions) > 1:
-        click.echo(f"byzflow: the runs are from byzflow {' and '.join(sorted(versions))}", err=True)
+
+
+def _render_further_metrics(sweep: _StoredSweep, tables: list[Table], rows: str, columns: str, style: Style) -> str:
+    from byzflow.experiments import page, report
+
+    if not (names := report.list_further_metrics(sweep.plan, sweep.results, tables)):
+        return ""
+    further = report.build_tables(sweep.plan, sweep.results, rows, columns, metrics=names, style=style)
+    return page.render_folded_maps(report.format_caption(sweep.plan, further), further)
+
+
+def _print_sweep_page(
+    sweep: _StoredSweep,
+    tables: list[Table],
+    caption: str,
+    notes: list[str],
+    maps: str,
+    file: str,
+    overrides: tuple[str, ...],
+) -> None:
+    from byzflow.experiments import page, report
+
+    text = f"{caption} {len(sweep.done)} of {len(sweep.plan.runs)} runs. {' '.join(notes)}"
+    text += "".join(f" {line}." for line in sweep.corrections)
+    failed = sorted({result.error for result in sweep.done if result.error})
+    words = ["byzflow", "sweep", Path(file).name, *(word for override in overrides for word in ("--set", override))]
+    appendix = maps + page.render_repeat_section(words)
+    value_range = report.compute_value_range(tables)
+    click.echo(page.render_sweep_page(sweep.plan.name, text, tables, failed, value_range, appendix), nl=False)
+
+
+def _print_tables(
+    plan: Plan, tables: list[Table], kind: str, caption: str, notes: list[str], best: bool, seeds: bool
+) -> None:
+    from byzflow.experiments import paper, report
+    from byzflow.experiments.latex_text import ENGINE_TEST
+
+    note = " ".join(notes)
+    formatters = {
+        "md": lambda: report.format_markdown(plan, tables, best=best, notes=notes),
+        "tex": lambda: report.format_latex(plan, tables, best=best, notes=notes),
+        "booktabs": lambda: paper.format_booktabs(plan, tables, f"{caption} The best values are bold. {note}"),
+        "csv": lambda: report.format_csv(plan, tables, note, seeds),
+        "json": lambda: report.format_json(plan, tables, note, seeds),
+    }
+    print_data((text := formatters[kind]()) + "\n")
+    if kind in ("tex", "booktabs") and ENGINE_TEST in text:
+        click.echo("byzflow: pdfLaTeX lacks some characters, and prints their codes: use LuaLaTeX", err=True)
 
 
 def _escape_markup(text: str) -> str:

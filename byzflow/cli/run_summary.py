@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from statistics import fmean
@@ -18,7 +18,7 @@ from byzflow.federation.result_text import (
     format_site_table,
     get_site_results,
 )
-from byzflow.federation.round_report import History
+from byzflow.federation.round_report import History, RoundReport
 from byzflow.learning.coefficients import Coefficients, format_coefficients
 from byzflow.verdicts.files import make_verdict
 from byzflow.verdicts.rounds import convert_report, find_ignored, name_node
@@ -101,35 +101,75 @@ class Summary:
 def summarize_run(history: History, byzantine: Collection[NodeId] = ()) -> Summary:
     """Return the summary of a run with these Byzantine nodes."""
     rounds = list(history)
-    names = dict.fromkeys(name for report in rounds for name in report.metrics)
-    series = {name: history.metric(name) for name in names}
-    shares, judged = compute_mean_weights(rounds), [convert_report(vars(report)) for report in rounds]
+    last_metrics, best_metrics = _find_last_and_best_metrics(history)
+    shares = compute_mean_weights(rounds)
     verdict = make_verdict(history)
-    ignored_names = find_ignored(judged) if rounds and not rounds[-1].moved else []  # a graph has no single model
-    ignored = {node for node in shares if name_node(node, rounds[-1].names.get(node)) in ignored_names}
     digests = [report.digests for report in rounds if report.digests]
     problems = [report.problem for report in rounds if report.problem]
-    heaviest = max(shares.items(), key=lambda item: item[1]) if shares and not rounds[-1].solver else None
-    site_names = {node: name for report in rounds for node, name in report.names.items()}
+    honest_weight, byzantine_weight = _sum_honest_and_byzantine(shares, byzantine)
+    heaviest, heaviest_name = _find_heaviest_node(rounds, shares)
     return Summary(
         rounds=len(rounds),
-        metrics={name: values[-1] for name, values in series.items()},
-        best={name: max(values, key=partial(compute_sort_key, name)) for name, values in series.items()},
+        metrics=last_metrics,
+        best=best_metrics,
         seconds_per_round=fmean(report.seconds for report in rounds) if rounds else 0.0,
-        honest_weight=sum(share for node, share in shares.items() if node not in byzantine) if shares else None,
-        byzantine_weight=sum(share for node, share in shares.items() if node in byzantine) if shares else None,
+        honest_weight=honest_weight,
+        byzantine_weight=byzantine_weight,
         heaviest=heaviest,
-        rejected=dict(Counter(node for report in rounds for node in report.rejected)),
+        rejected=_count_rounds_by_node(report.rejected for report in rounds),
         reasons={node: reason for report in rounds for node, reason in report.rejected.items()},
-        missing=dict(Counter(node for report in rounds for node in report.missing)),
-        errors=dict(Counter(node for report in rounds for node in report.errors)),
+        missing=_count_rounds_by_node(report.missing for report in rounds),
+        errors=_count_rounds_by_node(report.errors for report in rounds),
         digests_equal=all(len(values) == 1 for values in digests) if digests else None,
         idle_rounds=len(problems),
         problem=problems[-1] if problems else "",
         sites=get_site_results(rounds),
-        ignored=tuple(rounds[-1].site_name(node) for node in shares if node in ignored and node not in byzantine),
+        ignored=_name_ignored_sites(rounds, shares, byzantine),
         attacked=bool(byzantine),
-        heaviest_name="" if heaviest is None else site_names.get(heaviest[0], ""),
+        heaviest_name=heaviest_name,
         unfinished="" if verdict is None else verdict.training.get("improving", ""),
         verdict=verdict,
     )
+
+
+def _find_last_and_best_metrics(history: History) -> tuple[dict[str, float], dict[str, float]]:
+    last, best = {}, {}
+    for name in dict.fromkeys(name for report in history for name in report.metrics):
+        values = history.metric(name)
+        last[name] = values[-1]
+        best[name] = max(values, key=partial(compute_sort_key, name))
+    return last, best
+
+
+def _sum_honest_and_byzantine(
+    shares: Mapping[NodeId, float], byzantine: Collection[NodeId]
+) -> tuple[float | None, float | None]:
+    if not shares:
+        return None, None
+    honest_weight = sum(share for node, share in shares.items() if node not in byzantine)
+    return honest_weight, sum(share for node, share in shares.items() if node in byzantine)
+
+
+def _find_heaviest_node(
+    rounds: list[RoundReport], shares: Mapping[NodeId, float]
+) -> tuple[tuple[NodeId, float] | None, str]:
+    """Return the node with its weight, and the name of its site."""
+    if not shares or rounds[-1].solver:
+        return None, ""
+    heaviest = max(shares.items(), key=lambda item: item[1])
+    site_names = {node: name for report in rounds for node, name in report.names.items()}
+    return heaviest, site_names.get(heaviest[0], "")
+
+
+def _count_rounds_by_node(nodes_by_round: Iterable[Iterable[NodeId]]) -> dict[NodeId, int]:
+    return dict(Counter(node for nodes in nodes_by_round for node in nodes))
+
+
+def _name_ignored_sites(
+    rounds: list[RoundReport], nodes: Iterable[NodeId], byzantine: Collection[NodeId]
+) -> tuple[str, ...]:
+    if not rounds or rounds[-1].moved:  # a graph has no single model
+        return ()
+    ignored_names = find_ignored([convert_report(vars(report)) for report in rounds])
+    ignored = [node for node in nodes if name_node(node, rounds[-1].names.get(node)) in ignored_names]
+    return tuple(rounds[-1].site_name(node) for node in ignored if node not in byzantine)

@@ -22,7 +22,7 @@ from byzflow.common.last_evaluations import average_last_evaluations
 from byzflow.errors import SpecError
 
 if TYPE_CHECKING:
-    from byzflow.experiments.plan import PlannedRun
+    from byzflow.experiments.plan import Plan, PlannedRun
     from byzflow.experiments.store import Result
 
 MAX_PARTS_PROBED = 16  # their files show how the sweep was divided
@@ -110,65 +110,122 @@ def command(
 
     from byzflow.experiments.corrections import describe_corrected_runs
     from byzflow.experiments.fairness import describe_differences, describe_failing_attacks
-    from byzflow.experiments.plan import EARLIER_TRANSLATION, find_earlier_translation, read_plan
+    from byzflow.experiments.plan import read_plan
     from byzflow.experiments.report import build_tables, format_markdown, get_database_path
-    from byzflow.experiments.store import Store, find_overflow_files
-    from byzflow.experiments.trainer import run_sweep
-    from byzflow.registry.auto import describe_choice
-
-    def note(text: str) -> None:
-        click.echo(f"byzflow: {text}", err=True)
+    from byzflow.experiments.store import Store
 
     options = parse_worker_options(on, needs, keys, plain)
-    plan = read_plan(file, overrides, note)
+    plan = read_plan(file, overrides, _log_note)
     plan.check()
     part_index, parts = _parse_part(part)
-    trained = {}
-    auto_rules: dict[str, str] = {}
-    for number in {part_index, *range(min(parts, MAX_PARTS_PROBED))} if part else ():
-        if (part_path := get_database_path(file, f".{number}-of-{parts}")).exists():
-            with Store(part_path, note) as store:
-                trained[number] = store.ids()
-                auto_rules |= store.read_auto_rules()
+    trained, auto_rules = _read_parts(file, part_index, parts) if part else ({}, {})
     path = get_database_path(file, f".{part_index}-of-{parts}" if part else "")
     results: dict[str, Result] = {}
     if path.exists():
-        with Store(path, note) as store:
+        with Store(path, _log_note) as store:
             results = store.read_results()
             auto_rules |= store.read_auto_rules()
     stored_ids = {*results}.union(*trained.values())
+    written_plan = _resolve_plan(plan, file, overrides, stored_ids, auto_rules, again)
+    plan = written_plan.match_stored_runs(stored_ids)
+    runs = plan.select_part(part_index, parts, trained)
+    pending, status = _find_pending_runs(runs, results, path, again)
+    click.echo(status, err=not check)
+    if outdated := plan.describe_outdated_runs(results):
+        _log_note(outdated)
+    if not again:
+        _log_notes(describe_corrected_runs(runs, results))
+    if pending and plan is not written_plan:
+        _log_note(
+            "an early byzflow 0.1 began this sweep, so aggregators without an f go on with single gradients; "
+            "federation.exchange = 'updates' trains all alike"
+        )
+    _log_notes(describe_failing_attacks(pending))
+    differences = describe_differences(plan)
+    prints_tables = not as_json and not part
+    if check or pending or not prints_tables:  # before the time is spent
+        _log_notes(differences)
+    if check:
+        return
+    failed = _train_pending_runs(plan, pending, results, path, on, jobs, options, as_json)
+    if prints_tables:
+        click.echo(format_markdown(plan, build_tables(plan, results), notes=differences))
+    if pending and prints_tables:
+        _log_note(_suggest_report_command(file, overrides))
+    for error, count in failed.items():
+        _log_note(f"{count} run{'s' * (count != 1)} failed: {error}")
+    if failed:
+        raise click.exceptions.Exit(1)
+
+
+def _log_note(text: str) -> None:
+    click.echo(f"byzflow: {text}", err=True)
+
+
+def _log_notes(lines: Sequence[str]) -> None:
+    for line in lines:
+        _log_note(line)
+
+
+def _read_parts(file: str, part_index: int, parts: int) -> tuple[dict[int, list[str]], dict[str, str]]:
+    """Return the ids of the stored runs of each part, and the rules for which "auto" stands there."""
+    from byzflow.experiments.report import get_database_path
+    from byzflow.experiments.store import Store
+
+    trained = {}
+    auto_rules: dict[str, str] = {}
+    for number in {part_index, *range(min(parts, MAX_PARTS_PROBED))}:
+        if (part_path := get_database_path(file, f".{number}-of-{parts}")).exists():
+            with Store(part_path, _log_note) as store:
+                trained[number] = store.ids()
+                auto_rules |= store.read_auto_rules()
+    return trained, auto_rules
+
+
+def _resolve_plan(
+    plan: Plan, file: str, overrides: Sequence[str], stored_ids: set[str], auto_rules: dict[str, str], again: bool
+) -> Plan:
+    """Return the plan with the translation and the rules for "auto" with which its sweep began."""
+    from byzflow.experiments.plan import EARLIER_TRANSLATION, find_earlier_translation
+    from byzflow.registry.auto import describe_choice
+
     earlier = None if again else find_earlier_translation(plan, file, overrides, stored_ids)
     if earlier is not None:
-        note(EARLIER_TRANSLATION)
+        _log_note(EARLIER_TRANSLATION)
         plan = earlier
     plan = plan.expand_auto(auto_rules)
     for rule in sorted({run.auto_rule[1] for run in plan.runs if run.auto_rule is not None}):
-        note(describe_choice(rule, rule))
-    written_plan, plan = plan, plan.match_stored_runs(stored_ids)
-    runs = plan.select_part(part_index, parts, trained)
+        _log_note(describe_choice(rule, rule))
+    return plan
+
+
+def _find_pending_runs(
+    runs: Sequence[PlannedRun], results: Mapping[str, Result], path: Path, again: bool
+) -> tuple[list[PlannedRun], str]:
+    """Return the runs to train, and a line with their number and duration."""
     stored = {run.id: result for run in runs if (result := run.find_entry(results)) is not None}
     pending = [run for run in runs if again or run.id not in stored or stored[run.id].error]
     times = [result.seconds for result in stored.values()]
     status = f"{len(runs)} run{'s' * (len(runs) != 1)}, {len(runs) - len(pending)} done in {path}"
     if times and pending:
         status += f"; the others take about {_format_duration(len(pending) * sum(times) / len(times))} of one core"
-    click.echo(status, err=not check)
-    if outdated := plan.describe_outdated_runs(results):
-        note(outdated)
-    for line in () if again else describe_corrected_runs(runs, results):
-        note(line)
-    if pending and plan is not written_plan:
-        note(
-            "an early byzflow 0.1 began this sweep, so aggregators without an f go on with single gradients; "
-            "federation.exchange = 'updates' trains all alike"
-        )
-    for line in describe_failing_attacks(pending):
-        note(line)
-    differences = describe_differences(plan)
-    for line in differences if check or pending or as_json or part else ():  # before the time is spent
-        note(line)
-    if check:
-        return
+    return pending, status
+
+
+def _train_pending_runs(
+    plan: Plan,
+    pending: list[PlannedRun],
+    results: dict[str, Result],
+    path: Path,
+    on: str,
+    jobs: int | None,
+    options: dict[str, Any],
+    as_json: bool,
+) -> dict[str, int]:
+    """Train the runs, and add them to `results` and the database. Return the number of failed runs by error."""
+    from byzflow.experiments.store import Store, find_overflow_files
+    from byzflow.experiments.trainer import run_sweep
+
     failed: dict[str, int] = {}
     output = sys.stdout
 
@@ -182,22 +239,23 @@ def command(
 
     if pending or find_overflow_files(path):
         # Ray and the user's code may print; standard output is for results alone.
-        with Store(path, note) as store, show_progress(len(pending), note) as count_run, redirect_stdout(sys.stderr):
+        with (
+            Store(path, _log_note) as store,
+            show_progress(len(pending), _log_note) as count_run,
+            redirect_stdout(sys.stderr),
+        ):
             store.begin(plan.runs)
             try:
-                asyncio.run(run_sweep(pending, store, on, jobs, record_result, options, note=note))
+                asyncio.run(run_sweep(pending, store, on, jobs, record_result, options, note=_log_note))
             except KeyboardInterrupt:
-                note("stopped; the same command goes on")
+                _log_note("stopped; the same command goes on")
                 raise click.exceptions.Exit(EXIT_INTERRUPTED) from None
-    if not as_json and not part:
-        click.echo(format_markdown(plan, build_tables(plan, results), notes=differences))
-    if pending and not as_json and not part:
-        words = ["byzflow", "report", file, *(word for override in overrides for word in ("--set", override))]
-        note(f"for a page, a figure or a table for a paper: {shlex.join(words)} --format html (or pdf, booktabs)")
-    for error, count in failed.items():
-        note(f"{count} run{'s' * (count != 1)} failed: {error}")
-    if failed:
-        raise click.exceptions.Exit(1)
+    return failed
+
+
+def _suggest_report_command(file: str, overrides: Sequence[str]) -> str:
+    words = ["byzflow", "report", file, *(word for override in overrides for word in ("--set", override))]
+    return f"for a page, a figure or a table for a paper: {shlex.join(words)} --format html (or pdf, booktabs)"
 
 
 def _parse_part(text: str | None) -> tuple[int, int]:
