@@ -138,83 +138,48 @@ class Federation(deprecated.Federation):
         trusted_nodes: Collection[NodeId] = (),
     ) -> None:
         nodes_by_id = dict(nodes) if isinstance(nodes, Mapping) else index_nodes_by_id(nodes)
-        check_names(nodes_by_id, adversary.nodes, roles or {})
-        backend = supervision.backend
-        if backend is not None and not any(isinstance(node, VirtualNode) for node in nodes_by_id.values()):
-            raise FederationError(f"backend={backend!r} applies only to a VirtualNode, and none of the nodes is one")
-        count = supervision.workers or len(nodes_by_id)
-        self._workers = None if backend is None else Workers(backend, count, **supervision.worker_options)
+        roles = roles or {}
+        check_names(nodes_by_id, adversary.nodes, roles)
+        self._workers = _make_workers(supervision, nodes_by_id)
         members = {
-            id: Member.from_node(id, node, (roles or {}).get(id, ""), id in adversary.nodes, self._workers)
+            id: Member.from_node(id, node, roles.get(id, ""), id in adversary.nodes, self._workers)
             for id, node in nodes_by_id.items()
         }
         self.centre = SERVER if isinstance(topology, str) and topology == "star" else None
         self._adversary, self._program, self._weights = adversary, program, dict(rounds.weights)
-        if unknown := [str(id) for id in self._weights if id not in nodes_by_id]:
-            raise FederationError(f"weights are set for nodes that are not there: {', '.join(unknown)}")
+        _check_known_nodes(self._weights, nodes_by_id, "weights are set for")
         if exchange not in ("gradients", "updates", None):
             raise FederationError(f"exchange must be 'gradients' or 'updates', got {exchange!r}")
-        auto_rule = choose_run_rule(
-            aggregator, "server" if self.centre else "gossip", checkpoint, server_loss is not None
-        )
-        operator = resolve_aggregator(replace_auto(aggregator, auto_rule, f), f, own=self.centre is None)
-        if auto_rule:
-            log.info("%s", describe_choice(operator, auto_rule))
-        elif aggregator is None and f:
-            log.warning("%s", describe_default_aggregator(operator))
+        operator, auto_rule = _resolve_operator(aggregator, f, self.centre, checkpoint, server_loss is not None)
         f = operator.declared if f is None else f
-        honest = [member for member in members.values() if not member.byzantine]
-        can_update = all(m.virtual is None and has_method(m.node, "local_update") for m in honest if m.is_trainer())
-        prefers_updates = can_update and (bool(f) or len(honest) < len(members) or operator.needs_server_loss)
-        if self.centre and exchange is None:
-            stored = checkpoint.exchange() if prefers_updates and not f else ""
-            exchange = "updates" if prefers_updates and stored != "gradients" else "gradients"
-        self.exchange = "models" if self.centre is None else exchange or "gradients"
+        self.exchange = _choose_exchange(exchange, self.centre, members, operator, f, checkpoint)
         if begin not in ("check", "copy", "own"):
             raise FederationError(f"begin must be 'check', 'copy' or 'own', got {begin!r}")
         self._begin = begin
         check_nodes(members.values(), STEPS[self.exchange][0])
         check_round_starts(operator, members.values())
         ids = tuple(nodes_by_id)
-        plan = Clusters.read(topology) if isinstance(topology, str) else topology
         trainers = [member.id for member in members.values() if member.is_trainer()]
-        self.grouping = Grouping(plan, ids, trainers, f) if isinstance(plan, Clusters) else None
-        graph = (
-            make_star(ids)
-            if self.centre
-            else build_graph(self.grouping.groups.graph(ids) if self.grouping else topology, ids, seed)
-        )
-        network = LocalNetwork(graph, MAX_WORKER_LAG_ROUNDS if self.centre else MAX_ROUNDS_AHEAD)
+        network, self.grouping = _build_network(topology, self.centre, ids, trainers, f, seed)
         settings = {} if self.grouping is None else {GROUPS_SETTING: self.grouping.groups}
         run = Run(lambda: network.topology, frozenset(trainers), f, self.centre, rounds, seed, bits=bits)
         run.aggregator, run.settings, run.exchange = str(operator), settings, self.exchange
         run.auto_rule = auto_rule
         run.trusted = check_trusted_nodes(operator, trusted_nodes, run)
-        takes_server = self.centre is not None and SERVER in operator.vector_names
-        run.server_trains = takes_server and has_method(server, STEPS[self.exchange][0])
+        run.server_trains = _can_server_train(operator, server, run)
         check_server(operator, server, run)
         self._step_loss = make_step_loss(operator, server_loss, server, members, run)
         check_misconduct(adversary.misconduct, run)
-        for warning in check_run(operator, run, [member.id for member in honest], reports.sites):
+        honest = [member.id for member in members.values() if not member.byzantine]
+        for warning in check_run(operator, run, honest, reports.sites):
             log.warning("%s", warning)
-        self.ledgers = None if reports.ledger is None else Ledgers(reports.ledger, [SERVER] if self.centre else ids)
-        if self.ledgers is not None:
-            check_recordable(operator)
-            if not checkpoint.resume:
-                self.ledgers.check_unused()
-        if rounds.simulated and (self.centre is not None or self.grouping is not None):
-            names = " and ".join(rounds.simulated)
-            raise FederationError(f"only a graph without a server has {names}: remove it, or use k_regular:4")
-        if rounds.staleness and checkpoint.folder is not None:
-            raise FederationError("a checkpoint has no models of earlier rounds: remove staleness or the checkpoint")
-        if rounds.lockstep:
-            check_lockstep(members.values(), supervision, self.centre is None and self.grouping is None, self.ledgers)
+        self.ledgers = _make_ledgers(reports, self.centre, ids, operator, checkpoint)
+        self._check_round_options(rounds, members.values(), supervision, checkpoint)
         self.state = RunState(run, operator, members, network, supervision, server)
         self.sinks = tuple(reports.sinks)
         compares_digests = reports.compare_digests and self.centre is not None
         self.observer = Observer(self.state, self.grouping, reports.evaluate_every, compares_digests, reports.audit)
-        if unknown := [str(id) for id in reports.sites if id not in nodes_by_id]:
-            raise FederationError(f"Reports(sites=...) names nodes that are not there: {', '.join(unknown)}")
+        _check_known_nodes(reports.sites, nodes_by_id, "Reports(sites=...) names")
         self.observer.site_names = dict(reports.sites)
         self._checkpoint, self._save_failed = checkpoint, False
         self._stored_history = None if checkpoint.file is None else StoredHistory(checkpoint.file)
@@ -226,6 +191,18 @@ class Federation(deprecated.Federation):
         self._membership = Membership(self.state, self._lifecycle, self.observer)
         self._round_lock = asyncio.Lock()
         self._probes = ProbeRounds()
+
+    def _check_round_options(
+        self, rounds: Rounds, members: Collection[Member], supervision: Supervision, checkpoint: Checkpoint
+    ) -> None:
+        is_gossip = self.centre is None and self.grouping is None
+        if rounds.simulated and not is_gossip:
+            names = " and ".join(rounds.simulated)
+            raise FederationError(f"only a graph without a server has {names}: remove it, or use k_regular:4")
+        if rounds.staleness and checkpoint.folder is not None:
+            raise FederationError("a checkpoint has no models of earlier rounds: remove staleness or the checkpoint")
+        if rounds.lockstep:
+            check_lockstep(members, supervision, is_gossip, self.ledgers)
 
     @property
     def members(self) -> dict[NodeId, Member]:
@@ -530,6 +507,77 @@ def get_solver_state(federation: Federation) -> Mapping[str, Any]:
 def has_converged(federation: Federation) -> bool:
     """Return whether the server of the model "linear" has found the optimum."""
     return has_solver_converged(federation._lifecycle.get_aggregator_states().get(SERVER, {}))
+
+
+def _make_workers(supervision: Supervision, nodes_by_id: Mapping[NodeId, Any]) -> Workers | None:
+    backend = supervision.backend
+    if backend is not None and not any(isinstance(node, VirtualNode) for node in nodes_by_id.values()):
+        raise FederationError(f"backend={backend!r} applies only to a VirtualNode, and none of the nodes is one")
+    count = supervision.workers or len(nodes_by_id)
+    return None if backend is None else Workers(backend, count, **supervision.worker_options)
+
+
+def _check_known_nodes(ids: Iterable[NodeId], known: Collection[NodeId], message_start: str) -> None:
+    if unknown := [str(id) for id in ids if id not in known]:
+        raise FederationError(f"{message_start} nodes that are not there: {', '.join(unknown)}")
+
+
+def _resolve_operator(
+    aggregator: str | Operator | None, f: int | None, centre: str | None, checkpoint: Checkpoint, has_validation: bool
+) -> tuple[Operator, str]:
+    """Return the aggregator, and the rule for which "auto" stands. Log a choice that the user left open."""
+    auto_rule = choose_run_rule(aggregator, "server" if centre else "gossip", checkpoint, has_validation)
+    operator = resolve_aggregator(replace_auto(aggregator, auto_rule, f), f, own=centre is None)
+    if auto_rule:
+        log.info("%s", describe_choice(operator, auto_rule))
+    elif aggregator is None and f:
+        log.warning("%s", describe_default_aggregator(operator))
+    return operator, auto_rule
+
+
+def _choose_exchange(
+    exchange: str | None,
+    centre: str | None,
+    members: Mapping[NodeId, Member],
+    operator: Operator,
+    f: int,
+    checkpoint: Checkpoint,
+) -> str:
+    honest = [member for member in members.values() if not member.byzantine]
+    can_update = all(m.virtual is None and has_method(m.node, "local_update") for m in honest if m.is_trainer())
+    prefers_updates = can_update and (bool(f) or len(honest) < len(members) or operator.needs_server_loss)
+    if centre and exchange is None:
+        stored = checkpoint.exchange() if prefers_updates and not f else ""
+        exchange = "updates" if prefers_updates and stored != "gradients" else "gradients"
+    return "models" if centre is None else exchange or "gradients"
+
+
+def _build_network(
+    source: Source | Clusters, centre: str | None, ids: tuple[NodeId, ...], trainers: list[NodeId], f: int, seed: int
+) -> tuple[LocalNetwork, Grouping | None]:
+    plan = Clusters.read(source) if isinstance(source, str) else source
+    grouping = Grouping(plan, ids, trainers, f) if isinstance(plan, Clusters) else None
+    if centre:
+        return LocalNetwork(make_star(ids), MAX_WORKER_LAG_ROUNDS), grouping
+    graph = build_graph(grouping.groups.graph(ids) if grouping else source, ids, seed)
+    return LocalNetwork(graph, MAX_ROUNDS_AHEAD), grouping
+
+
+def _can_server_train(operator: Operator, server: Any, run: Run) -> bool:
+    takes_server = run.centre is not None and SERVER in operator.vector_names
+    return takes_server and has_method(server, STEPS[run.exchange][0])
+
+
+def _make_ledgers(
+    reports: Reports, centre: str | None, ids: tuple[NodeId, ...], operator: Operator, checkpoint: Checkpoint
+) -> Ledgers | None:
+    if reports.ledger is None:
+        return None
+    ledgers = Ledgers(reports.ledger, [SERVER] if centre else ids)
+    check_recordable(operator)
+    if not checkpoint.resume:
+        ledgers.check_unused()
+    return ledgers
 
 
 def build_graph(source: Source, ids: tuple[NodeId, ...], seed: int) -> Topology | Varying:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from logging import getLogger
 from typing import Any
@@ -59,6 +59,21 @@ def compute_wait_end(
     if not delays or min(delays) >= max_wait:
         return now
     return min(max_wait, complete_at + max_wait - min(delays))
+
+
+def _measure_delays(
+    senders: Sequence[NodeId],
+    silent: Sequence[NodeId],
+    arrivals: Mapping[NodeId, float],
+    complete_at: float,
+    now: float,
+    deadline: float | None,
+) -> dict[NodeId, float]:
+    """Return the seconds that a wait spent on each late sender. Without a deadline, only silent ones are late."""
+    late = dict.fromkeys(silent, now - complete_at if complete_at < math.inf else now)
+    if deadline is not None:
+        late |= {node: arrivals[node] - complete_at for node in senders if arrivals.get(node, 0.0) > complete_at}
+    return late
 
 
 class NodeMailbox(Mailbox):
@@ -194,7 +209,7 @@ class NodeMailbox(Mailbox):
         patience = math.inf if patience is None else patience
         max_wait = patience if deadline is None else min(deadline, patience)
         warn_at = FIRST_WAIT_WARNING_S
-        self._delays = {sender: delay for sender, delay in self._delays.items() if delay.expires_at > began}
+        self._forget_expired_delays(began)
         while True:
             self._changed.clear()
             self._raise_if_stopped()
@@ -202,24 +217,22 @@ class NodeMailbox(Mailbox):
             now = loop.time() - began
             for sender in inbox:
                 arrivals.setdefault(sender, now)
-            if lost := [sender for sender in senders if sender in self._lost and sender not in inbox]:
-                senders, quorum = [node for node in senders if node not in lost], quorum - len(lost)
-            present = [sender for sender in senders if sender in inbox and inbox[sender].value is not None]
-            silent = [sender for sender in senders if sender not in inbox and sender not in self._down]
+            senders, quorum = self._drop_lost_senders(senders, quorum, inbox)
+            present, missing, silent = self._classify_senders(senders, inbox)
             has_quorum = len(present) >= quorum or all(sender in inbox for sender in senders)
             if has_quorum and len(silent) <= slowest:
                 complete_at = min(complete_at, now)
             delays = [self._delays[node].seconds if node in self._delays else 0.0 for node in silent]
             paused = now if self._replacing else max(0.0, self._replaced_at - began)
             end = compute_wait_end(now, has_quorum, delays, complete_at, max_wait, paused + patience)
-            if now >= end and has_quorum:
-                break
             if now >= end:
+                if has_quorum:
+                    break
                 raise QuorumLost(
                     f"{len(present)} of {len(senders)} sent {type!r} for round {round} within {patience:g} s, "
-                    f"{quorum} are needed; missing: {', '.join(str(s) for s in senders if s not in present)}"
+                    f"{quorum} are needed; missing: {', '.join(map(str, missing))}"
                 )
-            self._awaited[type, round] = silent or [node for node in senders if node not in present]
+            self._awaited[type, round] = silent or missing
             if now >= warn_at:
                 log.warning("%r for %.0f s", self, now)
                 warn_at = 2 * now
@@ -227,15 +240,38 @@ class NodeMailbox(Mailbox):
                 await self._wait_for_change(min(end, warn_at) - now)
             finally:
                 self._awaited.pop((type, round), None)
-        late = dict.fromkeys(silent, now - complete_at if complete_at < math.inf else now)
-        if deadline is not None:
-            late |= {node: arrivals[node] - complete_at for node in senders if arrivals.get(node, 0.0) > complete_at}
-        for sender, seconds in late.items():
-            expires_at = began + DELAY_MEMORY_DEADLINES * slowest * max_wait
-            self._delays.setdefault(sender, _Delay(expires_at)).seconds += seconds
+        late = _measure_delays(senders, silent, arrivals, complete_at, now, deadline)
+        self._add_delays(late, began + DELAY_MEMORY_DEADLINES * slowest * max_wait)
         messages = self._rounds.pop((type, round), {})
         values = wrap_values({sender: messages[sender].value for sender in present})
-        return Heard(values, tuple(sender for sender in senders if sender not in present), tuple(silent))
+        return Heard(values, tuple(missing), tuple(silent))
+
+    def _drop_lost_senders(
+        self, senders: Sequence[NodeId], quorum: int, inbox: Mapping[NodeId, Message]
+    ) -> tuple[Sequence[NodeId], int]:
+        """Return the senders and the quorum without the nodes that were lost before they sent."""
+        if lost := [sender for sender in senders if sender in self._lost and sender not in inbox]:
+            return [node for node in senders if node not in lost], quorum - len(lost)
+        return senders, quorum
+
+    def _classify_senders(
+        self, senders: Sequence[NodeId], inbox: Mapping[NodeId, Message]
+    ) -> tuple[list[NodeId], list[NodeId], list[NodeId]]:
+        """Return the senders with a value, those without one, and those of the latter that may still send."""
+        present, missing = [], []
+        for sender in senders:
+            if sender in inbox and inbox[sender].value is not None:
+                present.append(sender)
+            else:
+                missing.append(sender)
+        return present, missing, [sender for sender in missing if sender not in inbox and sender not in self._down]
+
+    def _forget_expired_delays(self, now: float) -> None:
+        self._delays = {sender: delay for sender, delay in self._delays.items() if delay.expires_at > now}
+
+    def _add_delays(self, late: Mapping[NodeId, float], expires_at: float) -> None:
+        for sender, seconds in late.items():
+            self._delays.setdefault(sender, _Delay(expires_at)).seconds += seconds
 
     def _find_refusal_reason(self, message: Message, sender: NodeId) -> str | None:
         if not self._may_send(message):

@@ -251,6 +251,26 @@ class NodeAggregator(RoundRunner):
         start: Any,
         keeps_bits: bool = False,
     ) -> _Call:
+        rows, rejected, is_narrow = self._select_rows(heard, own, server, keeps_bits)
+        if own is not None and own[0] not in rows:
+            own = None
+        neutral: Neutral = self.neutral if own is not None or self.neutral != "own" else "none"
+        extras = self._collect_call_extras(rows, own, weights, losses, server, start)
+        options: dict[str, Any] = {"f": self.f, "neutral": neutral, "audit": self.audit, "extras": extras}
+        absent = [*heard.missing, *(node for node in rejected if node in heard.values)]
+        if self.sizes is not None:
+            options["sizes"] = [self.sizes[node] for node in (*rows, *absent)]
+        inputs: Any = list(rows.values())
+        if is_narrow and inputs:
+            inputs = _view_as_float32(inputs)
+        elif self.needs_layers and inputs:
+            inputs, options["extras"] = self._split_into_layers(inputs, extras)
+        return _Call((self.operator, inputs, len(absent)), options, rows, rejected, heard.failed)
+
+    def _select_rows(
+        self, heard: Heard, own: OwnRow, server: Any, keeps_bits: bool
+    ) -> tuple[dict[NodeId, Tensor], dict[NodeId, str], bool]:
+        """Return the usable vectors, the reasons to reject the others, and whether the vectors keep their 16 bits."""
         reference = own[1] if own is not None else self._last_result if server is None else server
         narrow = self._get_bfloat16_vectors(heard, reference) if keeps_bits else None
         vectors = narrow or ({own[0]: own[1]} if own is not None else {}) | dict(heard.values)
@@ -258,9 +278,11 @@ class NodeAggregator(RoundRunner):
         if own is not None and own[0] in rows and not is_finite(rows[own[0]]):
             del rows[own[0]]
             rejected[own[0]] = NOT_FINITE
-        if own is not None and own[0] not in rows:
-            own = None
-        neutral: Neutral = self.neutral if own is not None or self.neutral != "own" else "none"
+        return rows, rejected, bool(narrow)
+
+    def _collect_call_extras(
+        self, rows: Mapping[NodeId, Tensor], own: OwnRow, weights: PerNode, losses: PerNode, server: Any, start: Any
+    ) -> dict[str, Any]:
         extras = self.collect_extras(list(rows), self.server_loss)
         if weights is not None and "weights" in self.operator.accepts:
             shares = [weights.get(node, 0.0) for node in rows]
@@ -275,20 +297,16 @@ class NodeAggregator(RoundRunner):
             extras[ROUND_START] = start.to(own[1])
         if self.sample_weights and "sample_weights" in self.operator.accepts:
             extras["sample_weights"] = [self.sample_weights.get(node, 1.0) for node in rows]
-        options: dict[str, Any] = {"f": self.f, "neutral": neutral, "audit": self.audit, "extras": extras}
-        absent = [*heard.missing, *(node for node in rejected if node in heard.values)]
-        if self.sizes is not None:
-            options["sizes"] = [self.sizes[node] for node in (*rows, *absent)]
-        inputs: Any = list(rows.values())
-        if narrow and inputs:
-            inputs = _view_as_float32(inputs)
-        elif self.needs_layers and inputs:
-            if self.layers and count_coordinates(self.layers) == len(inputs[0]):
-                inputs = [split_layers(vector, self.layers) for vector in inputs]
-                options["extras"] = split_extras(self.operator, extras, self.layers)
-            elif not (self.layers and self.operator.needs_matrices):  # else the operator fails, in this round only
-                check_single_layer(self.operator)
-        return _Call((self.operator, inputs, len(absent)), options, rows, rejected, heard.failed)
+        return extras
+
+    def _split_into_layers(self, vectors: list[Tensor], extras: dict[str, Any]) -> tuple[list[Any], Mapping[str, Any]]:
+        """Return the vectors and extras by layer, or unchanged if this node's layers do not fit them."""
+        if self.layers and count_coordinates(self.layers) == len(vectors[0]):
+            inputs = [split_layers(vector, self.layers) for vector in vectors]
+            return inputs, split_extras(self.operator, extras, self.layers)
+        if not (self.layers and self.operator.needs_matrices):  # else the operator fails, in this round only
+            check_single_layer(self.operator)
+        return vectors, extras
 
     def _finish_call(self, call: _Call, result: Aggregation) -> Outcome:
         record = self._make_ledger_record(call) | {"output": result.value} if self.recorded else None

@@ -47,6 +47,17 @@ class WeightTotals:
     suspects: dict[NodeId, str] | None = None
     unusual: dict[NodeId, str] = field(default_factory=dict)
 
+    def add_absences(self, contexts: Sequence[SteppedContext], missing: int, votes: int) -> None:
+        self.votes = max(self.votes, votes)
+        if missing:
+            for context in contexts:
+                self.missing |= dict.fromkeys(context.heard.failed)
+
+    def add_weights(self, weights: Tensor, senders: NDArray[np.int64], num_rows: int) -> None:
+        """Add the weights that a batch gave to its senders, (nodes, n). The columns from `num_rows` on are votes."""
+        self.weights += np.bincount(senders.ravel(), weights.cpu().numpy().ravel(), len(self.weights))
+        self.receivers += np.bincount(senders[:, :num_rows].ravel(), minlength=len(self.weights))
+
     def to_outcome(self, graph: Topology) -> Outcome:
         counts = np.where(self.receivers > 0, self.receivers, np.nan)
         means: Mapping[NodeId, float] = _NodeNumbers(graph, self.weights / counts)
@@ -135,8 +146,40 @@ def aggregate_in_batches(
     if exchange.stacked is None:
         exchange.stacked = *_stack_vectors(exchange.vectors), np.array(exchange.senders)
     vectors, invalid, senders = exchange.stacked
-    groups: dict[tuple[int, int, bool], list[int]] = defaultdict(list)
     starts = [context.get_round_start(t) for context in contexts] if takes_round_start(operator) else []
+    groups = _group_batchable_nodes(operator, exchange, contexts, starts, invalid)
+    results: dict[int, Any] = {}
+    if (totals := exchange.totals) is None:
+        n = len(contexts[0].get_neighbourhood(t).graph)
+        exchange.totals = totals = WeightTotals(contexts[0].tell, str(operator), np.zeros(n), np.zeros(n))
+    audited = contexts[0].audits(t)
+    for (num_rows, missing, byzantine), group in groups.items():
+        votes = 0 if byzantine else count_neutral_votes(operator, contexts[0].run.f, num_rows, missing)
+        if byzantine and operator.starts_from_own:
+            results |= {k: None for k in group if not is_training_attacker(contexts[k].participant)}
+            continue
+        members = [contexts[k] for k in group]
+        table = _stack_slots(members, votes, byzantine)
+        extras: dict[str, Any] = {ROUND_START: [starts[k] for k in group]} if starts else {}
+        batch = _run_batch(operator, vectors, table, extras, members, votes, totals)
+        if batch is None:
+            continue
+        values = batch.values.unbind()
+        results |= zip(group, values, strict=True)
+        for i in batch.errors:  # such a node aggregates alone, and reports its error
+            del results[group[i]]
+        if not byzantine:
+            totals.add_absences(members, missing, votes)
+            if batch.weights is not None and audited:
+                totals.add_weights(batch.weights, senders[table.numpy()], num_rows)
+    return results
+
+
+def _group_batchable_nodes(
+    operator: Operator, exchange: Exchange, contexts: Sequence[SteppedContext], starts: Sequence[Any], invalid: set[int]
+) -> dict[tuple[int, int, bool], list[int]]:
+    """Return indices of contexts, by their numbers of rows and of missing senders, and whether they are Byzantine."""
+    groups: dict[tuple[int, int, bool], list[int]] = defaultdict(list)
     bridges = contexts[0].run.find_bridges() if takes_bridges(operator) else {}
     for k, context in enumerate(contexts):
         if context.id in bridges:
@@ -148,42 +191,29 @@ def aggregate_in_batches(
             continue
         if is_batchable and not (invalid and invalid & set(slots[byzantine:])):
             groups[len(slots), len(heard.missing), byzantine].append(k)
-    results: dict[int, Any] = {}
-    if (totals := exchange.totals) is None:
-        n = len(contexts[0].get_neighbourhood(t).graph)
-        exchange.totals = totals = WeightTotals(contexts[0].tell, str(operator), np.zeros(n), np.zeros(n))
-    audited = contexts[0].audits(t)
-    for (num_rows, missing, byzantine), group in groups.items():
-        votes = 0 if byzantine else count_neutral_votes(operator, contexts[0].run.f, num_rows, missing)
-        if byzantine and operator.starts_from_own:
-            results |= {k: None for k in group if not is_training_attacker(contexts[k].participant)}
-            continue
-        table = _stack_rows([contexts[k].slots for k in group], np.int64)
-        table = torch.cat([table, table[:, :1].expand(-1, votes)], 1)[:, byzantine:]  # such a node has no own row
-        extras: dict[str, Any] = {ROUND_START: [starts[k] for k in group]} if starts else {}
-        if "weights" in operator.accepts:
-            weights = _stack_rows([contexts[k].weights for k in group], np.float64)
-            extras["weights"] = torch.cat([weights, weights.new_zeros(len(group), votes)], 1)
-        if is_screened_stackable(operator):
-            batch = _screen_batch(operator, vectors, table, extras, [contexts[k] for k in group], totals)
-        else:
-            batch = run_stack(operator.starting_from(0), vectors, table, **extras)
-        if batch is None:
-            continue
-        values = batch.values.unbind()
-        results |= zip(group, values, strict=True)
-        for i in batch.errors:  # such a node aggregates alone, and reports its error
-            del results[group[i]]
-        if byzantine:
-            continue
-        totals.votes = max(totals.votes, votes)
-        if batch.weights is not None and audited:
-            heard = senders[table.numpy()]
-            totals.weights += np.bincount(heard.ravel(), batch.weights.cpu().numpy().ravel(), len(totals.weights))
-            totals.receivers += np.bincount(heard[:, :num_rows].ravel(), minlength=len(totals.weights))
-        for k in group if missing else ():
-            totals.missing |= dict.fromkeys(contexts[k].heard.failed)
-    return results
+    return groups
+
+
+def _stack_slots(contexts: Sequence[SteppedContext], votes: int, byzantine: bool) -> Tensor:
+    table = _stack_rows([context.slots for context in contexts], np.int64)
+    return torch.cat([table, table[:, :1].expand(-1, votes)], 1)[:, byzantine:]  # a Byzantine node has no own row
+
+
+def _run_batch(
+    operator: Operator,
+    vectors: Vectors,
+    table: Tensor,
+    extras: dict[str, Any],
+    contexts: Sequence[SteppedContext],
+    votes: int,
+    totals: WeightTotals,
+) -> StackResult | None:
+    if "weights" in operator.accepts:
+        weights = _stack_rows([context.weights for context in contexts], np.float64)
+        extras = extras | {"weights": torch.cat([weights, weights.new_zeros(len(contexts), votes)], 1)}
+    if is_screened_stackable(operator):
+        return _screen_batch(operator, vectors, table, extras, contexts, totals)
+    return run_stack(operator.starting_from(0), vectors, table, **extras)
 
 
 def _screen_batch(
