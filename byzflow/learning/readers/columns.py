@@ -203,15 +203,41 @@ def as_input(column: Words, kind: Kind | None) -> Column | str:
 
 def to_samples(table: Table, files: Sequence[Path]) -> Samples:
     """Return the samples of a table that was read from these files. Raises DataError if it has no input."""
-    layout, notes = table.layout, table.notes
-    path, columns, images = layout.path, dict(table.columns), table.images
-    labels = None if layout.label is None else _validate_classes(layout, layout.label, columns[layout.label])
-    groups = None if layout.group is None else _validate_classes(layout, layout.group, columns[layout.group])
-    if layout.groups_by_file:
-        groups = _make_file_column(files, table.rows_by_file)
+    layout, images = table.layout, table.images
+    labels, groups = _read_labels_and_groups(table, files)
     hidden = dict(table.hidden)
     if layout.group is not None and groups is not None:
         hidden[layout.group] = groups
+    inputs, unused = _split_columns(table)
+    ids = _find_identifiers(layout, inputs, len(files))
+    if len(ids) < len(inputs) or unused:  # else there is nothing else to learn from
+        unused |= ids
+    for name in list(inputs):
+        if name in unused:
+            hidden[name] = inputs.pop(name)
+    if labels is not None and layout.options.labelled:
+        labelled = _find_labelled_rows(table, labels)
+        if not labelled.all():
+            for name, column in inputs.items():
+                inputs[name] = select_rows(column, labelled)
+            hidden = {name: select_rows(column, labelled) for name, column in hidden.items()}
+            labels, groups = select_rows(labels, labelled), None if groups is None else select_rows(groups, labelled)
+            images = None if images is None else images[labelled]
+    return _build_samples(table, labels, groups, images, inputs, unused, hidden)
+
+
+def _read_labels_and_groups(table: Table, files: Sequence[Path]) -> tuple[Column | None, Column | None]:
+    layout = table.layout
+    labels = None if layout.label is None else _validate_classes(layout, layout.label, table.columns[layout.label])
+    groups = None if layout.group is None else _validate_classes(layout, layout.group, table.columns[layout.group])
+    if layout.groups_by_file:
+        groups = _make_file_column(files, table.rows_by_file)
+    return labels, groups
+
+
+def _split_columns(table: Table) -> tuple[dict[str, Column], dict[str, str]]:
+    """Return the possible inputs, and the reason for each unused column. Labels and groups are neither."""
+    layout, columns = table.layout, dict(table.columns)
     for name in (layout.label, layout.group):
         columns.pop(name or "", None)
     unused = {name: EXCLUDED_REASON for name in layout.names if layout.get_kind(name) == "unused"}
@@ -223,28 +249,42 @@ def to_samples(table: Table, files: Sequence[Path]) -> Samples:
     for name in [name for name in inputs if name.startswith("Unnamed: ") and layout.get_kind(name) is None]:
         if isinstance(column := inputs[name], Numbers) and np.isnan(column.values).all():
             del inputs[name]  # rows that end with a separator
-    ids = {
+    return inputs, unused
+
+
+def _find_identifiers(layout: Layout, inputs: Mapping[str, Column], files: int) -> dict[str, str]:
+    return {
         name: reason
         for name, column in inputs.items()
-        if not layout.is_chosen(name) and (reason := _explain_if_identifier(name, column, len(files)))
+        if not layout.is_chosen(name) and (reason := _explain_if_identifier(name, column, files))
     }
-    if len(ids) < len(inputs) or unused:  # else there is nothing else to learn from
-        unused |= ids
-    hidden |= {name: column for name, column in inputs.items() if name in unused}
-    inputs = {name: column for name, column in inputs.items() if name not in unused}
-    if labels is not None and layout.options.labelled:
-        labelled = labels.codes >= 0 if isinstance(labels, Words) else ~np.isnan(labels.values)
-        if dropped := table.unlabelled.total() + sum(table.rows_by_file) - int(labelled.sum()):
-            if not labelled.any():
-                raise MissingLabels(f"{path}: the column {layout.label} is empty: set data.label to the class column")
-            cells = ", ".join(map(repr, sorted(table.unlabelled.keys() - {""})))
-            notes.append(f"{dropped:,} rows without a label are not used" + f" ({cells})" * bool(cells))
-        if not labelled.all():
-            for name, column in inputs.items():
-                inputs[name] = select_rows(column, labelled)
-            hidden = {name: select_rows(column, labelled) for name, column in hidden.items()}
-            labels, groups = select_rows(labels, labelled), None if groups is None else select_rows(groups, labelled)
-            images = None if images is None else images[labelled]
+
+
+def _find_labelled_rows(table: Table, labels: Column) -> NDArray[np.bool_]:
+    """Return which rows have a label, and add a note on the others. Raises MissingLabels if none has one."""
+    layout = table.layout
+    labelled: NDArray[np.bool_] = labels.codes >= 0 if isinstance(labels, Words) else ~np.isnan(labels.values)
+    if dropped := table.unlabelled.total() + sum(table.rows_by_file) - int(labelled.sum()):
+        if not labelled.any():
+            raise MissingLabels(
+                f"{layout.path}: the column {layout.label} is empty: set data.label to the class column"
+            )
+        cells = ", ".join(map(repr, sorted(table.unlabelled.keys() - {""})))
+        table.notes.append(f"{dropped:,} rows without a label are not used" + f" ({cells})" * bool(cells))
+    return labelled
+
+
+def _build_samples(
+    table: Table,
+    labels: Column | None,
+    groups: Column | None,
+    images: NDArray[Any] | None,
+    inputs: dict[str, Column],
+    unused: Mapping[str, str],
+    hidden: Mapping[str, Column],
+) -> Samples:
+    """Return samples of the images, or else of the input columns. Raises DataError if there are neither."""
+    layout, path = table.layout, table.layout.path
     if images is None and not inputs:
         shown = list(unused.items())[:3]
         reasons = "".join(f"; {name} is not used, as {format_reason(reason)}" for name, reason in shown)
@@ -259,7 +299,7 @@ def to_samples(table: Table, files: Sequence[Path]) -> Samples:
         array=images,
         images=images is not None,
         groups=None if groups is None else _as_array(groups),
-        notes=tuple(notes),
+        notes=tuple(table.notes),
         kept=table.kept,
         empty_rows=table.empty_rows,
         hidden=tuple(hidden.items()) if layout.counts_people and images is None else (),
