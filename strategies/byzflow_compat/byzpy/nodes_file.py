@@ -97,27 +97,63 @@ def translate(data: Mapping[str, Any], path: str | Path, note: Callable[[str], N
 
     `note` is called for keys without an effect. Raises SpecError, with line and key, for values that are not valid.
     """
-    sections = {
-        key: dict(value) for key, value in data.items() if key in BYZFLOW_SECTIONS and isinstance(value, Mapping)
-    }
-    if isinstance(data.get("metrics"), str):
-        sections["metrics"] = {"file": data["metrics"]}
+    sections = _read_byzflow_sections(data)
     file = convert_to_struct(
         {key: value for key, value in data.items() if key not in BYZFLOW_SECTIONS}, NodesFile, Path(path)
     )
     group = "workers" if file.workers else "nodes"
     members = file.workers or file.nodes
+    _check_members(file, group, members, path, note)
+    config = _translate_training(file, group, members)
+    with prefix_errors(f"{path}: aggregation"):
+        config["aggregation"] = _translate_aggregation(file.aggregation, len(members), note)
+    if group == "workers":
+        _warn_of_too_many_attackers(config, note)
+    if file.server is not None:
+        config["server"] = msgspec.to_builtins(file.server)
+    if group == "nodes" or any(node.name or node.keys for node in members):
+        names = ("host", "port", "bind_host", "name", "keys") if group == "nodes" else ("name", "keys")
+        config["nodes"]["addresses"] = {node.id: {name: getattr(node, name) for name in names} for node in members}
+    if file.checkpoint is not None:
+        config["federation"] |= {
+            "checkpoint": file.checkpoint.path,
+            "checkpoint_every": file.checkpoint.every,
+            "resume": file.checkpoint.resume,
+        }
+    for section, values in sections.items():
+        config[section] = config.get(section, {}) | values
+    if "name" not in config["model"]:
+        note("the file names no model, and ByzPy's SmallCNN is not built in: for it, set model.name to module:attr")
+    return config
+
+
+def _read_byzflow_sections(data: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
+    sections = {
+        key: dict(value) for key, value in data.items() if key in BYZFLOW_SECTIONS and isinstance(value, Mapping)
+    }
+    if isinstance(data.get("metrics"), str):
+        sections["metrics"] = {"file": data["metrics"]}
+    return sections
+
+
+def _check_members(
+    file: NodesFile, group: str, members: tuple[Member, ...], path: str | Path, note: Callable[[str], None]
+) -> None:
     if group == "workers" and file.server is None:
         raise SpecError(f"{path}: workers need a server: write its host below server:")
     for index, member in enumerate(members):
         if member.id != index:
             raise make_key_error(Path(path), [group, index, "id"], f"ids are 0, 1, ... in this order, got {member.id}")
-    for key in ("host", "port", "bind_host") if group == "workers" else ():
-        if any(getattr(node, key) not in (None, "0.0.0.0") for node in members):
-            note(f"workers[].{key} is for your information: workers only dial the server")
+    if group == "workers":
+        for key in ("host", "port", "bind_host"):
+            if any(getattr(node, key) not in (None, "0.0.0.0") for node in members):
+                note(f"workers[].{key} is for your information: workers only dial the server")
+
+
+def _translate_training(file: NodesFile, group: str, members: tuple[Member, ...]) -> dict[str, Any]:
     byzantine = [node.id for node in members if node.type == "byzantine"]
     training, count = file.training, len(members)
-    config: dict[str, Any] = {
+    return {
         "federation": {
             "topology": "star" if group == "workers" else file.topology,
             "exchange": "gradients" if group == "workers" else "",
@@ -138,29 +174,15 @@ def translate(data: Mapping[str, Any], path: str | Path, note: Callable[[str], N
             "knowledge": "own",
         },
     }
-    with prefix_errors(f"{path}: aggregation"):
-        config["aggregation"] = _translate_aggregation(file.aggregation, count, note)
+
+
+def _warn_of_too_many_attackers(config: Mapping[str, Any], note: Callable[[str], None]) -> None:
+    count, byzantine = config["nodes"]["count"], config["nodes"]["byzantine"]
     f = config["aggregation"].get("f", (count - 1) // 2)
-    if group == "workers" and len(byzantine) > f and "mean" not in config["aggregation"]["aggregator"].split():
+    if len(byzantine) > f and "mean" not in config["aggregation"]["aggregator"].split():
         attackers = f"{len(byzantine)} of the {count} workers are byzantine"
         needed = f"use {2 * len(byzantine) + 1} workers or more, and aggregation.f = {len(byzantine)}"
         note(f"warning: {attackers}, and {config['aggregation']['aggregator']} withstands {f}: {needed}")
-    if file.server is not None:
-        config["server"] = msgspec.to_builtins(file.server)
-    if group == "nodes" or any(node.name or node.keys for node in members):
-        names = ("host", "port", "bind_host", "name", "keys") if group == "nodes" else ("name", "keys")
-        config["nodes"]["addresses"] = {node.id: {name: getattr(node, name) for name in names} for node in members}
-    if file.checkpoint is not None:
-        config["federation"] |= {
-            "checkpoint": file.checkpoint.path,
-            "checkpoint_every": file.checkpoint.every,
-            "resume": file.checkpoint.resume,
-        }
-    for section, values in sections.items():
-        config[section] = config.get(section, {}) | values
-    if "name" not in config["model"]:
-        note("the file names no model, and ByzPy's SmallCNN is not built in: for it, set model.name to module:attr")
-    return config
 
 
 def _drop_none(**values: Any) -> dict[str, Any]:

@@ -112,8 +112,7 @@ def client_app(
     make_module, make_datamodule = _adapt_factory("module", module), _adapt_factory("datamodule", datamodule)
     make_options = _adapt_factory("trainer", trainer) if callable(trainer) else None
     fixed_trainers = None if callable(trainer) else _make_cpu_trainers({} if trainer is None else trainer)
-    attack_mods = [] if attack is None else [byzantine(_resolve_attack_mod(attack, poison), f)]
-    app = ClientApp(mods=[*mods, *([_reply_with_deltas] if deltas else []), *attack_mods])
+    app = ClientApp(mods=_list_mods(mods, deltas, attack, f, poison))
     warn_once = partial(upgrade_warnings.warn_once, uuid4())
 
     def get_trainers(context: Context, config: Config) -> TrainerFactory:
@@ -125,13 +124,7 @@ def client_app(
         local_trainer = trainers.make_trainer(net)
         if _starts_program_again(local_trainer):
             warn_once(SEVERAL_DEVICES)
-        arrays = get_only_record(message, ArrayRecord)[1].to_torch_state_dict()
-        if buffers == "local" and BUFFERS_RECORD in context.state:
-            arrays |= context.state.array_records[BUFFERS_RECORD].to_torch_state_dict()
-        if arrays.keys() - net.state_dict().keys():  # `setup` or `configure_model` may still add these layers
-            local_trainer.callbacks.insert(0, LoadArrays(arrays))
-        else:
-            net.load_state_dict(arrays)
+        _load_arrays(net, local_trainer, message, context, buffers)
         counter = SampleCounter(count)
         local_trainer.callbacks.append(counter)
         return net, local_trainer, counter
@@ -151,10 +144,7 @@ def client_app(
             local_trainer.callbacks.append(training_metrics)
             if keep_optimizer and OPTIMIZER_RECORD in context.state:
                 local_trainer.callbacks.append(LoadOptimizers(context.state.array_records[OPTIMIZER_RECORD]))
-            if (proximal or proximal is None) and (mu := config.get("proximal-mu", config.get("proximal_mu", 0.0))):
-                local_trainer.callbacks.append(ProximalTerm(mu))
-                if proximal is None:
-                    warn_once(upgrade_warnings.PROXIMAL_TERM)
+            _add_proximal_term(local_trainer, config, proximal, warn_once)
             if "max_epochs" not in trainers.options:
                 local_trainer.callbacks.append(upgrade_warnings.SecondEpochWarning(warn_once))
             if not asks_for_validation:
@@ -164,14 +154,7 @@ def client_app(
             local_trainer.fit(net, datamodule=make_datamodule(context, config))
             if keep_optimizer:
                 context.state[OPTIMIZER_RECORD] = optimizer_state.save_optimizer_states(local_trainer.optimizers)
-        received = record.to_torch_state_dict()
-        # A precision such as "bf16-true" converts the module, but the server expects its own dtypes.
-        arrays = {name: t.detach().to("cpu", received.get(name, t).dtype) for name, t in net.state_dict().items()}
-        if buffers != "send":
-            names = arrays.keys() - dict(net.named_parameters(remove_duplicate=False)).keys()
-            if buffers == "local":
-                context.state[BUFFERS_RECORD] = ArrayRecord({name: arrays[name] for name in arrays if name in names})
-            arrays |= {name: array for name, array in received.items() if name in names}
+        arrays = _collect_reply_arrays(net, record, context, buffers)
         metrics = _make_metric_record(training_metrics.collect_metrics(local_trainer), counter.training_samples)
         return Message(RecordDict({record_name: ArrayRecord(arrays), "metrics": metrics}), reply_to=message)
 
@@ -185,6 +168,41 @@ def client_app(
         return Message(RecordDict({"metrics": metrics}), reply_to=message)
 
     return app
+
+
+def _list_mods(mods: Sequence[Mod], deltas: bool, attack: str | Mod | None, f: int | str, poison: Any) -> list[Mod]:
+    attack_mods = [] if attack is None else [byzantine(_resolve_attack_mod(attack, poison), f)]
+    return [*mods, *([_reply_with_deltas] if deltas else []), *attack_mods]
+
+
+def _load_arrays(net: Any, trainer: Any, message: Message, context: Context, buffers: BufferPolicy) -> None:
+    arrays = get_only_record(message, ArrayRecord)[1].to_torch_state_dict()
+    if buffers == "local" and BUFFERS_RECORD in context.state:
+        arrays |= context.state.array_records[BUFFERS_RECORD].to_torch_state_dict()
+    if arrays.keys() - net.state_dict().keys():  # `setup` or `configure_model` may still add these layers
+        trainer.callbacks.insert(0, LoadArrays(arrays))
+    else:
+        net.load_state_dict(arrays)
+
+
+def _add_proximal_term(trainer: Any, config: Config, proximal: bool | None, warn_once: Callable[[str], None]) -> None:
+    if (proximal or proximal is None) and (mu := config.get("proximal-mu", config.get("proximal_mu", 0.0))):
+        trainer.callbacks.append(ProximalTerm(mu))
+        if proximal is None:
+            warn_once(upgrade_warnings.PROXIMAL_TERM)
+
+
+def _collect_reply_arrays(net: Any, record: ArrayRecord, context: Context, buffers: BufferPolicy) -> dict[str, Tensor]:
+    """Return the arrays that answer the received `record`. Local buffers go to the context instead."""
+    received = record.to_torch_state_dict()
+    # A precision such as "bf16-true" converts the module, but the server expects its own dtypes.
+    arrays = {name: t.detach().to("cpu", received.get(name, t).dtype) for name, t in net.state_dict().items()}
+    if buffers != "send":
+        names = arrays.keys() - dict(net.named_parameters(remove_duplicate=False)).keys()
+        if buffers == "local":
+            context.state[BUFFERS_RECORD] = ArrayRecord({name: arrays[name] for name in arrays if name in names})
+        arrays |= {name: array for name, array in received.items() if name in names}
+    return arrays
 
 
 def _adapt_factory(name: str, function: Callable[..., Any]) -> Callable[[Context, Config], Any]:

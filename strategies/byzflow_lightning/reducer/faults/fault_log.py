@@ -382,11 +382,38 @@ def judge_ranks(
     excuses = {reason: count_excused(record, reason) for _, reason in record._excuses}
     excused = sum(excuses.values(), Counter(fault_log._common_rejections))
     joint_rejections = count_joint_rejections(record)
-    findings = [
+    findings = _find_rejected_ranks(record, excused, joint_rejections, excluded)
+    low = _find_low_shares(record, excused, joint_rejections, excluded)
+    for finding in findings:
+        low.pop(finding.participant, None)
+    findings += [Finding(name, LOW_SHARE, f"{share:.0%} of an equal share") for name, share in low.items()]
+    advice = ADVICE[LOW_SHARE] if low else ""
+    reported = {fault.rank for fault in fault_log._faults if fault.kind != REPLAY_BITS}
+    for rank, evidence in (jumps or {}).items():
+        if rank not in reported:
+            findings.insert(0, Finding(name_rank(rank, *fault_log._places[rank]), SUSPECT, evidence))
+            advice = f"Next, for rank {rank}: look for a rare sample in its data; {CHECK_DEVICE}."
+    training = _describe_training(fault_log, record, excuses)
+    is_compared = is_compared and len(fault_log._places) >= min_compared_ranks
+    start, n = fault_log._resumed_step or 0, len(fault_log._places.keys() - excluded)
+    verdict = Verdict(start + 1, start + record.steps, n, tuple(findings), is_compared, unit="step")
+    verdict = replace(verdict, advice=advice, training=training)
+    return judge_faults(fault_log._faults, verdict)
+
+
+def _find_rejected_ranks(
+    record: Record, excused: Counter[int], joint_rejections: int, excluded: Collection[int]
+) -> list[Finding]:
+    return [
         Finding(f"rank {rank}", REJECTED, f"no usable gradient in {count} of {record.steps} steps")
         for rank, count in sorted(record.rejected.items())
         if count > joint_rejections + excused[rank] and rank not in excluded
     ]
+
+
+def _find_low_shares(
+    record: Record, excused: Counter[int], joint_rejections: int, excluded: Collection[int]
+) -> dict[str, float]:
     selects = 2 * record.ignored.total() >= record.weighed * len(record.weights)  # as krum: a low share is chance
     weights = record.weights if record.weighed >= MIN_WEIGHED_STEPS and not selects else {}
     presence = {}
@@ -396,15 +423,10 @@ def judge_ranks(
     weights = {k: weights[k] / share for k, share in presence.items() if share * record.weighed >= MIN_WEIGHED_STEPS}
     named_weights = {f"rank {rank}": weight for rank, weight in weights.items() if rank not in excluded}
     shares = Round(record.steps, weights=named_weights).compute_shares()
-    low = {name: share for name, share in shares.items() if share < MAX_LOW_SHARE}
-    low = {name: share for name, share in low.items() if all(name != finding.participant for finding in findings)}
-    findings += [Finding(name, LOW_SHARE, f"{share:.0%} of an equal share") for name, share in low.items()]
-    advice = ADVICE[LOW_SHARE] if low else ""
-    reported = {fault.rank for fault in fault_log._faults if fault.kind != REPLAY_BITS}
-    for rank, evidence in (jumps or {}).items():
-        if rank not in reported:
-            findings.insert(0, Finding(name_rank(rank, *fault_log._places[rank]), SUSPECT, evidence))
-            advice = f"Next, for rank {rank}: look for a rare sample in its data; {CHECK_DEVICE}."
+    return {name: share for name, share in shares.items() if share < MAX_LOW_SHARE}
+
+
+def _describe_training(fault_log: FaultLog, record: Record, excuses: Mapping[str, Counter[int]]) -> dict[str, str]:
     training = {}
     if fault_log._common_failure:
         training["data"] = describe_common_failure(fault_log._common_failure)
@@ -422,11 +444,7 @@ def judge_ranks(
         training["ended early"] = fault_log._ending
     if fault_log._replay_coverage is not None:
         training["replays"] = fault_log._replay_coverage.describe()
-    is_compared = is_compared and len(fault_log._places) >= min_compared_ranks
-    start, n = fault_log._resumed_step or 0, len(fault_log._places.keys() - excluded)
-    verdict = Verdict(start + 1, start + record.steps, n, tuple(findings), is_compared, unit="step")
-    verdict = replace(verdict, advice=advice, training=training)
-    return judge_faults(fault_log._faults, verdict)
+    return training
 
 
 def _format_counts(counts: Counter[int]) -> str:
