@@ -73,7 +73,7 @@ test-all: $(VENV)/ready-dev  ## run the quick, slow and weekly tests
 	$(PYTEST) -n 3 $(TEST)
 
 # What every path must agree on: the definitions, their properties, and the passes themselves.
-CORE := $(patsubst %,tests/core/test_%.py,numerics paths row_tables rows shards shifted streamed)
+CORE := $(patsubst %,tests/core/test_%.py,numerics kernel_backends row_tables rows shards shifted streamed)
 NUMBERS := $(patsubst %,tests/operators/test_%.py,golden golden_search properties spectrum) $(CORE)
 MARKS := not weekly
 # With MARKS=weekly, all tests run on all other families of kernels. Otherwise, the quick ones run on the next family.
@@ -107,7 +107,7 @@ release-record: $(VENV)/ready-dev  ## write this version's interface, pages and 
 # setuptools.
 OLDEST := build/oldest
 MAIN := tests/flower/test_robust.py tests/flower/test_state.py tests/flower/test_try.py tests/lightning/test_robust_ddp.py \
-	tests/lightning/test_virtual_workers.py tests/actors/test_ray.py tests/core/test_paths.py tests/packaging/test_broken_plugins.py \
+	tests/lightning/test_virtual_workers.py tests/actors/test_ray.py tests/core/test_kernel_backends.py tests/packaging/test_broken_plugins.py \
 	tests/core/test_private_names.py
 
 test-oldest: export OMP_NUM_THREADS := 1

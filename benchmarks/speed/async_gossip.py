@@ -25,7 +25,7 @@ from typing import Any
 import torch
 
 from byzflow.learning import load, make_model, partition
-from tests.federation.remote_runs import ENVIRONMENT, keyring
+from tests.federation.remote_runs import ENVIRONMENT, create_trusted_keys
 from tests.ports import free_port
 from tests.preloaded import preloaded_python
 
@@ -101,7 +101,7 @@ def run_peers(case: Case, step_s: float, seed: int) -> list[list[dict[str, Any]]
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         file = write_config(case, seed, folder)
-        keys = keyring(folder, *(f"node-{id}" for id in range(PEERS)))
+        keys = create_trusted_keys(folder, *(f"node-{id}" for id in range(PEERS)))
         running = []
         for id, factor in enumerate(case.step_factors):
             command = [preloaded_python(), "-m", "byzflow", "node", file, "--id", str(id), "--json"]

@@ -19,7 +19,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from tests.flower_home import flower_home, flwr, last_run
+from tests.flower_home import open_flower_home, read_last_run, run_flwr
 
 ROOT = Path(__file__).parents[2]
 CLIENTS = 10
@@ -58,12 +58,12 @@ def time_flwr_run(rounds: int) -> float:
     run_config = " ".join(f"{key}={value!r}" for key, value in (RUN_CONFIG | {"num-server-rounds": rounds}).items())
     federation = f"num-supernodes={CLIENTS} client-resources-num-cpus=1 init-args-num-cpus=2"
     arguments = ("run", ".", "local", "--stream", "--federation-config", federation, "--run-config", run_config)
-    with flower_home() as home:
+    with open_flower_home() as home:
         app = shutil.copytree(ROOT / "examples" / "flower_digits", Path(home["FLWR_HOME"]) / "app")
         start = time.perf_counter()
-        log = flwr(*arguments, home=home, app=app)
+        log = run_flwr(*arguments, home=home, app=app)
         seconds = time.perf_counter() - start
-        if last_run(home, app)["status"] != "finished:completed":
+        if read_last_run(home, app)["status"] != "finished:completed":
             sys.exit(log)
     return seconds
 

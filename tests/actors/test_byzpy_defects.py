@@ -38,7 +38,7 @@ from tests.campaigns.faults import count_held_resources
 from tests.campaigns.frames import MAGIC
 from tests.campaigns.fuzz import ALLOWLIST
 from tests.campaigns.proxy import Proxy
-from tests.core.test_imports import OWN_CHILDREN, ROOT, imports
+from tests.core.source_code import OBJECT_TRANSPORT_FILE, ROOT, iter_imported_names
 from tests.graph.aggregator_arguments import REQUIRED_ARGUMENTS
 
 TIMEOUT_S = 300  # seconds after which something that must happen has not
@@ -160,12 +160,14 @@ def test_modules_that_read_peer_bytes_reach_no_unpickler() -> None:
             continue
         reached.add(name)
         imported_names = {
-            module for module in imports(file.read_text()) if module.startswith(("byzflow.", "byzflow_ucx."))
+            module
+            for module in iter_imported_names(file.read_text())
+            if module.startswith(("byzflow.", "byzflow_ucx."))
         }
         imported_names = {homes.get(module, module) for module in imported_names}
         waiting += imported_names | {module.rpartition(".")[0] for module in imported_names}
     assert {"byzflow.transport.wire", "byzflow.actors.rpc", "byzflow_ucx.ucx_link"} <= reached
-    assert not {f"byzflow.transport.{OWN_CHILDREN.stem}", "byzflow.actors.backend_api"} & reached
+    assert not {f"byzflow.transport.{OBJECT_TRANSPORT_FILE.stem}", "byzflow.actors.backend_api"} & reached
 
 
 class CountedAccount(Account):

@@ -19,7 +19,7 @@ import torch
 from byzflow.actors.process import ProcessBackend
 from byzflow.actors.template import _start_template, fork
 from byzflow.errors import ActorError
-from tests.forked import forked, list_templates
+from tests.forked import list_forks, list_templates
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="/proc tells the processes")
 
@@ -78,7 +78,7 @@ def test_a_killed_template_is_replaced() -> None:
         _, status = os.waitpid(pid, 0)
         assert os.WIFSIGNALED(status)
     assert call_on_new_workers(os.getpid)
-    assert not forked()
+    assert not list_forks()
 
 
 @pytest.mark.slow

@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 from byzflow.transport.keys import Keys
-from tests.namespaces import Host, hosts, unavailable
+from tests.namespaces import Host, find_skip_reason, start_hosts
 
-pytestmark = pytest.mark.skipif(bool(unavailable()), reason=unavailable() or "available")
+pytestmark = pytest.mark.skipif(bool(find_skip_reason()), reason=find_skip_reason() or "available")
 
 ROOT = Path(__file__).parents[2]
 ENVIRONMENT = os.environ | {"PYTHONPATH": os.pathsep.join([str(ROOT), *filter(None, sys.path)])}
@@ -25,7 +25,7 @@ BYZFLOW = [sys.executable, "-c", "from byzflow.cli import main; main()"]
 
 @pytest.fixture(scope="module")
 def host_pair() -> Iterator[list[Host]]:
-    with hosts(2) as machines:
+    with start_hosts(2) as machines:
         yield machines
 
 
@@ -81,8 +81,8 @@ def test_hosts_share_nothing_but_their_network(host_pair: list[Host]) -> None:
 @pytest.mark.weekly
 @pytest.mark.slow
 def test_hosts_end_when_their_creator_is_killed() -> None:
-    work = "import time\nfrom tests.namespaces import hosts\n"
-    code = work + "with hosts(2) as made: print(made[0].pid, flush=True); time.sleep(99)"
+    work = "import time\nfrom tests.namespaces import start_hosts\n"
+    code = work + "with start_hosts(2) as made: print(made[0].pid, flush=True); time.sleep(99)"
     with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True, cwd=ROOT) as process:
         assert process.stdout is not None
         pid = int(process.stdout.readline())
@@ -138,7 +138,7 @@ def test_an_untrusted_host_is_not_served(host_pair: list[Host], key_folders: lis
 @pytest.mark.weekly
 @pytest.mark.slow
 def test_a_host_that_falls_silent_ends_the_call(key_folders: list[Path]) -> None:
-    with hosts(2) as (first_host, second_host), run_server_on_host(second_host, key_folders[1]) as url:
+    with start_hosts(2) as (first_host, second_host), run_server_on_host(second_host, key_folders[1]) as url:
         pipes = {"stdin": subprocess.PIPE, "env": ENVIRONMENT, "cwd": ROOT}
         with first_host.popen(make_scenario_command("lost", url, key_folders[0]), **pipes) as client:
             assert client.stdout is not None
@@ -154,7 +154,7 @@ def test_a_host_that_falls_silent_ends_the_call(key_folders: list[Path]) -> None
 @pytest.mark.weekly
 @pytest.mark.slow
 def test_frames_after_a_slow_body_arrive(key_folders: list[Path]) -> None:
-    with hosts(2) as (first_host, second_host), run_server_on_host(second_host, key_folders[1]) as url:
+    with start_hosts(2) as (first_host, second_host), run_server_on_host(second_host, key_folders[1]) as url:
         first_host.slow_down(100)
         report = run_scenario_on_host(first_host, "large_then_small", url, key_folders[0])
     assert report["seconds"] > 5

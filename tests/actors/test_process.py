@@ -20,7 +20,7 @@ from byzflow.actors.conformance import doze, echo
 from byzflow.actors.process import ProcessBackend
 from byzflow.errors import ActorError, WorkerDied
 from tests.campaigns.faults import list_abandoned_shared_memory
-from tests.forked import templates_started
+from tests.forked import start_templates
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="memory file descriptors are Linux's")
 
@@ -133,7 +133,7 @@ def test_killing_workers_among_a_hundred_calls_costs_none(tmp_path: Path) -> Non
             assert await pool.run_many(tasks) == [k * k for k in range(100)]
             assert sum(worker.restarts for worker in pool.workers.values()) == 2
 
-    templates_started()
+    start_templates()
     before, names = count_open_files(), list_abandoned_shared_memory()
     asyncio.run(asyncio.wait_for(main(), 300))
     gc.collect()

@@ -250,11 +250,11 @@ def test_no_call_overtakes_a_broadcast() -> None:
 
 @pytest.mark.filterwarnings("ignore")
 def test_flower_clients_keep_their_state_when_an_actor_dies() -> None:
-    from tests.flower.test_grid_workers import ask, make_grid
+    from tests.flower.call_counting_grid import make_call_counting_grid, request_call_counts
 
-    with make_grid(on="ray:", jobs=1) as grid:
-        assert ask(grid, [1, 2, 3], kill=2) == [(1, 1), (3, 1)]
-        assert ask(grid, [1, 2, 3]) == [(1, 2), (2, 1), (3, 2)]
+    with make_call_counting_grid(on="ray:", jobs=1) as grid:
+        assert request_call_counts(grid, [1, 2, 3], kill=2) == [(1, 1), (3, 1)]
+        assert request_call_counts(grid, [1, 2, 3]) == [(1, 2), (2, 1), (3, 2)]
 
 
 @pytest.mark.weekly
@@ -262,7 +262,7 @@ def test_flower_clients_keep_their_state_when_an_actor_dies() -> None:
 def test_a_ring_of_red_restarts_an_actor_and_finishes_without_it(tmp_path: Path) -> None:
     import ray
 
-    from tests.compat.red_ring import ROUNDS, compute_result, count_lives, make_ring
+    from tests.compat.red_ring import ROUNDS, compute_expected_values, count_node_starts, make_ring
 
     def list_placement_groups() -> list[Any]:
         return [group for group in ray.util.placement_group_table().values() if group["state"] == "CREATED"]
@@ -270,9 +270,11 @@ def test_a_ring_of_red_restarts_an_actor_and_finishes_without_it(tmp_path: Path)
     with make_ring(tmp_path / "lives", [3, ROUNDS - 2], 3, backend="ray:", min_nodes=2) as federation:
         results = federation.train(blocking=True)
         assert [(len(group["bundles"]), group["strategy"]) for group in list_placement_groups()] == [(3, "PACK")]
-    assert count_lives(tmp_path / "lives", 1) == 2
+    assert count_node_starts(tmp_path / "lives", 1) == 2
     assert results[1] is None
-    assert [results[0]["x"], results[2]["x"]] == pytest.approx(compute_result(3)[::2])  # three agree after one round
-    assert float(federation.pull_version(1)["model"]["x"]) == pytest.approx(compute_result(3)[1])
+    assert [results[0]["x"], results[2]["x"]] == pytest.approx(
+        compute_expected_values(3)[::2]
+    )  # three agree after one round
+    assert float(federation.pull_version(1)["model"]["x"]) == pytest.approx(compute_expected_values(3)[1])
     assert federation.pull_version(1)["n_version"] == 3 + ROUNDS - 2
     assert not list_placement_groups()

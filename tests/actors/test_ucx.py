@@ -31,7 +31,7 @@ from byzflow.transport.quota import Budget
 from byzflow.transport.wire import PREFIX, Limits, encode_frame
 from byzflow_ucx.ucx import UcxBackend
 from byzflow_ucx.ucx_link import HEAD_BYTES, UcxLink, load_ucxx
-from tests.forked import forked
+from tests.forked import list_forks
 
 ALLOWLIST = tuple(NAMED.values())
 needs_ucxx = pytest.mark.skipif(importlib.util.find_spec("ucxx") is None, reason="ucxx is not installed")
@@ -105,7 +105,7 @@ def test_a_server_has_no_ucx_by_default() -> None:
         async with ActorServer("tcp://127.0.0.1:0", allow=ALLOWLIST) as server:
             with pytest.raises(ActorError, match=r"no UCX.*--ucx --trusted-fabric"):
                 await make_ucx_worker(server).start("w")
-        assert "ucxx" not in sys.modules or not forked()
+        assert "ucxx" not in sys.modules or not list_forks()
 
     asyncio.run(main())
 
@@ -124,7 +124,7 @@ def test_contract(key_folders: dict[str, Path]) -> None:
             assert not server.refused
 
     asyncio.run(main())
-    assert not forked()
+    assert not list_forks()
 
 
 @pytest.mark.slow
@@ -187,7 +187,7 @@ def test_nothing_is_left_behind() -> None:
     before = count_open_files()
     asyncio.run(main())
     assert count_open_files() <= before
-    assert not forked()
+    assert not list_forks()
     assert not [thread for thread in threading.enumerate() if "UCX" in thread.name]
 
 
@@ -296,9 +296,9 @@ def test_the_death_of_a_process_leaves_the_server_and_the_others() -> None:
         async with run_ucx_server() as server:
             plain = await start_worker(TcpBackend(server.host, server.port))
             other = await start_worker(make_ucx_worker(server))
-            earlier_pids = set(forked())
+            earlier_pids = set(list_forks())
             worker = await start_worker(make_ucx_worker(server))
-            (pid,) = set(forked()) - earlier_pids
+            (pid,) = set(list_forks()) - earlier_pids
             number, _ = await worker.create(Account, (), {})
             waiting = asyncio.create_task(worker.invoke(number, "wait", (), {}))
             await asyncio.sleep(0.1)
@@ -319,7 +319,7 @@ def test_the_death_of_a_process_leaves_the_server_and_the_others() -> None:
             assert refusals == ["the UCX process of a worker died, with code -9"]
 
     asyncio.run(main())
-    assert not forked()
+    assert not list_forks()
 
 
 @pytest.mark.slow

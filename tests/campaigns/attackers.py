@@ -31,7 +31,13 @@ from byzflow.transport.link import Frame
 from byzflow.transport.socket_link import SocketLink
 from byzflow.transport.wire import Limits
 from tests.campaigns.frames import draw_hostile_bytes
-from tests.federation.remote_runs import free_port, keyring, network, nodes, setup
+from tests.federation.remote_runs import (
+    create_trusted_keys,
+    deploy_settings,
+    free_port,
+    make_gossip_settings,
+    make_star_settings,
+)
 
 ROUNDS = 40
 MIN_ACCURACY = 0.8  # accuracy that honest nodes reach without an attacker
@@ -210,13 +216,13 @@ async def _attack_federation(random: Random, findings: AttackReport, is_star: bo
     honest = 3 if is_star else 4
     limits = {"rounds": ROUNDS, "deadline": 5.0, "patience": 60.0}
     settings = (
-        nodes(free_port(), honest + 1, federation=limits | {"quorum": 3})
+        make_star_settings(free_port(), honest + 1, federation=limits | {"quorum": 3})
         if is_star
-        else network(honest + 1, federation=limits)
+        else make_gossip_settings(honest + 1, federation=limits)
     )
-    deployment = setup(settings)
+    deployment = deploy_settings(settings)
     with tempfile.TemporaryDirectory() as folder:
-        keys = keyring(Path(folder), *["server"] * is_star, *(f"node-{id}" for id in range(honest + 1)))
+        keys = create_trusted_keys(Path(folder), *["server"] * is_star, *(f"node-{id}" for id in range(honest + 1)))
         honest_nodes = [(Worker if is_star else Peer)(deployment, id, keys=keys[f"node-{id}"]) for id in range(honest)]
         listening: list[NodeProcess] = [Server(deployment, keys=keys["server"])] if is_star else [*honest_nodes]
         vector = "update" if is_star else "half"
@@ -272,14 +278,23 @@ def attack_flower(random: Random, findings: AttackReport) -> None:
     from flwr.serverapp.strategy import FedAvg
 
     from byzflow_flower import Robust
-    from tests.flower.federation import BATCH_NORM, client, distance, grid, initial, numpy, reply, train
-    from tests.flower.test_hostile_replies import CASES
+    from tests.flower.federation import (
+        BATCH_NORM,
+        make_client,
+        make_grid,
+        make_initial_model,
+        make_reply,
+        measure_target_distance,
+        run_strategy,
+        to_numpy,
+    )
+    from tests.flower.hostile_replies import CASES
 
     earlier_replies: list[tuple[dict[str, Any], dict[str, Any]]] = []
 
     def scale_update(message: Any, arrays: dict[str, Any], factor: float) -> dict[str, Any]:
         """Return the honest update, times a factor."""
-        sent = numpy(message.content["arrays"])
+        sent = to_numpy(message.content["arrays"])
         return {name: (sent[name] + (arrays[name] - sent[name]) * factor).astype(sent[name].dtype) for name in sent}
 
     def make_hostile_train_reply(message: Any, arrays: dict[str, Any], metrics: dict[str, Any]) -> Message:
@@ -289,19 +304,19 @@ def attack_flower(random: Random, findings: AttackReport) -> None:
         findings.attempts[name] += 1
         match name:
             case "against":
-                return reply(message, scale_update(message, arrays, -random.choice((1, 10, 1e6))), metrics)
+                return make_reply(message, scale_update(message, arrays, -random.choice((1, 10, 1e6))), metrics)
             case "huge claim":
-                return reply(
+                return make_reply(
                     message,
                     scale_update(message, arrays, -3),
                     metrics | {"num-examples": random.choice((1e300, 10**15))},
                 )
             case "little by little":
-                return reply(message, scale_update(message, arrays, 1 - random.random()), metrics)
+                return make_reply(message, scale_update(message, arrays, 1 - random.random()), metrics)
             case "earlier reply":
-                return reply(message, *random.choice(earlier_replies))
+                return make_reply(message, *random.choice(earlier_replies))
             case "false metrics":
-                return reply(message, arrays, metrics | {"loss": random.choice((-1e300, 1e300))})
+                return make_reply(message, arrays, metrics | {"loss": random.choice((-1e300, 1e300))})
         return CASES[name].answer(message, arrays, metrics)
 
     def make_false_evaluate_reply(message: Any, metrics: dict[str, Any]) -> Message:
@@ -310,12 +325,14 @@ def attack_flower(random: Random, findings: AttackReport) -> None:
         false_metrics = metrics | {"accuracy": random.choice((1e30, -1e30, float("nan"))), "num-examples": 10**12}
         return Message(RecordDict({"metrics": MetricRecord(false_metrics)}), reply_to=message)
 
-    malicious = client(make_hostile_train_reply, make_false_evaluate_reply)
+    malicious = make_client(make_hostile_train_reply, make_false_evaluate_reply)
     robust = Robust(FedAvg(), f=2)
     places = random.sample(range(10), 2)
-    arrays = initial(**BATCH_NORM) if random.random() < 0.5 else initial()
-    result = train(robust, grid(10, dict.fromkeys(places, malicious)), 8, arrays)
-    findings.check_promise((off := distance(result.arrays)) < 0.5, f"the model is {off:.2g} from its target")
+    arrays = make_initial_model(**BATCH_NORM) if random.random() < 0.5 else make_initial_model()
+    result = run_strategy(robust, make_grid(10, dict.fromkeys(places, malicious)), 8, arrays)
+    findings.check_promise(
+        (off := measure_target_distance(result.arrays)) < 0.5, f"the model is {off:.2g} from its target"
+    )
     findings.check_promise(len(robust.audit) == 8, f"{len(robust.audit)} of 8 rounds")
     for round_audit in robust.audit:
         honest = {rejection.node_id for rejection in round_audit.rejected} - {100 + place for place in places}
@@ -371,7 +388,7 @@ async def attack_actor_server(random: Random, findings: AttackReport, requests: 
         folder = Path(name)
         canary = folder / "written"
         (folder / "canary.py").write_text(f"open({str(canary)!r}, 'w')\ndef run(*_): ...\n")
-        keys = keyring(folder / "keys", "server", "honest", "hostile")
+        keys = create_trusted_keys(folder / "keys", "server", "honest", "hostile")
         stranger = Keys.new("stranger", folder / "keys" / "stranger")
         stranger.trust("server", Keys.open_folder(keys["server"]).certificate)
         sys.path.append(name)  # so that the server's processes could import the canary

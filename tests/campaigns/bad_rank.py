@@ -16,7 +16,7 @@ from torch import Tensor
 
 from byzflow_lightning import RobustDDP
 from tests.lightning.model import Net
-from tests.lightning.run import fit, fresh, rank, world
+from tests.lightning.rank_training import build_seeded, fit_on_ranks, get_rank, get_world_size
 
 DATA_ATTACKS = ("batch of 1e30", "batch of NaN", "wrong labels", "empty batch")
 GRADIENT_ATTACKS = ("reversed", "1e30", "NaN", "Inf in one place", "none", "the last one again", "zeros")
@@ -33,7 +33,7 @@ class NetWithAttackingRank(Net):
 
     def training_step(self, batch: Any, index: int) -> Tensor:
         x, y = batch
-        if rank() == world() - 1:
+        if get_rank() == get_world_size() - 1:
             self.attack = self.random.choice((*DATA_ATTACKS, *GRADIENT_ATTACKS, *OTHER_ATTACKS))
             self.attempts[self.attack] += 1
         match self.attack:
@@ -60,7 +60,7 @@ class NetWithAttackingRank(Net):
         return loss
 
     def on_after_backward(self) -> None:
-        if rank() != world() - 1:
+        if get_rank() != get_world_size() - 1:
             return
         grads = [p.grad for p in self.parameters() if p.grad is not None]
         for place, grad in enumerate(grads):
@@ -86,11 +86,11 @@ def main(arguments: list[str]) -> None:
     file, *seeds = arguments
     attempts, violations = Counter[str](), list[str]()
     for seed in map(int, seeds):
-        module = fresh(lambda seed=seed: NetWithAttackingRank(seed))  # type: ignore[misc]
+        module = build_seeded(lambda seed=seed: NetWithAttackingRank(seed))  # type: ignore[misc]
         stopping = EarlyStopping("loss", patience=2, check_on_train_epoch_end=True)
-        trainer = fit(module, {}, {"max_epochs": 6}, RobustDDP(f=1), stopping)
+        trainer = fit_on_ranks(module, {}, {"max_epochs": 6}, RobustDDP(f=1), stopping)
         state = [values.tolist() for values in (*module.parameters(), *module.buffers())]
-        rank_reports: list[Any] = [None] * world()
+        rank_reports: list[Any] = [None] * get_world_size()
         dist.all_gather_object(rank_reports, [state, module.accuracy(), trainer.global_step, module.attempts])
         *honest, (_, _, _, rank_attempts) = rank_reports
         attempts += rank_attempts
@@ -102,5 +102,5 @@ def main(arguments: list[str]) -> None:
         ):
             if not holds:
                 violations.append(f"seed {seed}: {promise}")
-    if rank() == 0:
+    if get_rank() == 0:
         Path(file).write_text(json.dumps([attempts, violations]))

@@ -29,7 +29,7 @@ from byzflow.actors.tcp import ActorServer, TcpBackend
 from byzflow.errors import WorkerDied
 from byzflow.graph import CallableOp, ComputationGraph, GraphNode, NodeScheduler
 from tests.campaigns.proxy import Proxy
-from tests.forked import forked, list_children, templates_started
+from tests.forked import list_children, list_forks, start_templates
 from tests.ports import free_port
 
 ALLOWLIST = tuple(NAMED.values())
@@ -254,7 +254,7 @@ def count_held_resources() -> dict[str, int]:
     """What this process holds that a fault might leave behind."""
     free_port()  # the first call opens a socket that stays
     gc.collect()
-    children = forked() | list_children(os.getpid())
+    children = list_forks() | list_children(os.getpid())
     segments = sum("memfd:byzflow" in line for line in Path("/proc/self/maps").read_text().splitlines())
     return {
         "open files": len(os.listdir("/proc/self/fd")),
@@ -282,7 +282,7 @@ def repeat_fault(
 ) -> FaultRecord:
     """One fault, so many times."""
     record = FaultRecord()
-    templates_started()
+    start_templates()
     before = count_held_resources()
     asyncio.run(_record_trials(record, name, repeats, seed, on_progress))
     deadline = time.monotonic() + 5  # what was told to end needs a moment

@@ -36,14 +36,14 @@ from byzflow.ledger import hash_array
 from tests.campaigns.fuzz import measure_resident_mb
 from tests.campaigns.proxy import Proxy
 from tests.federation.remote_runs import (
+    compute_simulated_digest,
+    create_trusted_keys,
+    deploy_settings,
     free_port,
-    in_one_process,
-    keyring,
-    network,
-    nodes,
-    setup,
+    make_gossip_settings,
+    make_star_settings,
 )
-from tests.namespaces import Host, hosts
+from tests.namespaces import Host, start_hosts
 
 ENDLESS_RUN = {"rounds": 10**6, "patience": 600.0}
 NO_EVALUATION = {"every": 10**6, "audit": False}  # no evaluation: rounds are quick
@@ -78,7 +78,7 @@ def _call_until_parent_exits(target: Callable[..., Any], *arguments: Any) -> Non
 
 def run_node(role: type[NodeProcess], settings: dict[str, Any], id: NodeId) -> None:
     """Be one node of a file."""
-    asyncio.run(role(setup(settings), id).run())
+    asyncio.run(role(deploy_settings(settings), id).run())
 
 
 async def wait_for_condition(condition: Callable[[], Any], seconds: float = TIMEOUT_S) -> bool:
@@ -104,8 +104,8 @@ async def inject_server_kills(count: int, seed: int) -> list[str]:
             "checkpoint_every": random.choice((1, 3)),
             "resume": True,
         }
-        settings = nodes(free_port(), federation=options, metrics=NO_EVALUATION)
-        deployment = setup(settings)
+        settings = make_star_settings(free_port(), federation=options, metrics=NO_EVALUATION)
+        deployment = deploy_settings(settings)
         workers = [Worker(deployment, id) for id in range(3)]
         running = [asyncio.create_task(worker.run()) for worker in workers]
         try:
@@ -127,7 +127,7 @@ async def inject_server_kills(count: int, seed: int) -> list[str]:
                 task.cancel()
             await asyncio.gather(*running, return_exceptions=True)
     settings["federation"] |= {"checkpoint": None, "checkpoint_every": 1, "resume": False}
-    expected = (total, await asyncio.to_thread(in_one_process, settings))
+    expected = (total, await asyncio.to_thread(compute_simulated_digest, settings))
     return [f"a model after {end.rounds} rounds differs" for end in outcomes if (end.rounds, end.digest) != expected]
 
 
@@ -138,13 +138,13 @@ async def inject_worker_slowdowns(count: int, seed: int) -> list[str]:
     """A stopped process, or one behind a slow link, makes no round longer than the deadline, and takes no memory."""
     random, deadline, violations = Random(seed), 0.3, list[str]()
     options, port = ENDLESS_RUN | {"quorum": 3, "deadline": deadline}, free_port()
-    deployment = setup(nodes(port, 4, federation=options, metrics=NO_EVALUATION))
+    deployment = deploy_settings(make_star_settings(port, 4, federation=options, metrics=NO_EVALUATION))
     server = Server(deployment)
     running = [asyncio.create_task(node.run()) for node in (server, *(Worker(deployment, id) for id in range(3)))]
     try:
         async with Proxy(port) as proxy:
             with run_process_then_kill(
-                run_node, Worker, nodes(proxy.port, 4, federation=options, metrics=NO_EVALUATION), 3
+                run_node, Worker, make_star_settings(proxy.port, 4, federation=options, metrics=NO_EVALUATION), 3
             ) as slow:
                 before = 0.0
                 rounds = server.history.rounds
@@ -226,7 +226,7 @@ async def inject_network_partitions(count: int, seed: int) -> list[str]:
     """
     random, violations = Random(seed), list[str]()
     for done in range(0, count, 10):
-        with hosts(random.randint(5, 7)) as machines, tempfile.TemporaryDirectory() as folder:
+        with start_hosts(random.randint(5, 7)) as machines, tempfile.TemporaryDirectory() as folder:
             violations += await _run_partitioned_peers(
                 machines, Path(folder), range(done, min(count, done + 10)), random
             )
@@ -234,9 +234,12 @@ async def inject_network_partitions(count: int, seed: int) -> list[str]:
 
 
 async def _run_partitioned_peers(machines: list[Host], folder: Path, faults: range, random: Random) -> list[str]:
-    settings = network(len(machines), federation=ENDLESS_RUN | {"deadline": 0.5}, metrics=NO_EVALUATION)
+    settings = make_gossip_settings(len(machines), federation=ENDLESS_RUN | {"deadline": 0.5}, metrics=NO_EVALUATION)
     settings["nodes"]["addresses"] = {id: {"host": host.address, "port": 7000} for id, host in enumerate(machines)}
-    deployment, keys = setup(settings), keyring(folder, *(f"node-{id}" for id in range(len(machines))))
+    deployment, keys = (
+        deploy_settings(settings),
+        create_trusted_keys(folder, *(f"node-{id}" for id in range(len(machines)))),
+    )
     peers = [_RecordingPeer(deployment, id, keys=keys[f"node-{id}"]) for id in range(len(machines))]
     stop_event, violations = threading.Event(), list[str]()
 
@@ -310,7 +313,7 @@ def _save_checkpoint(file: Path, k: int) -> None:
 async def inject_checkpoint_faults(count: int, seed: int) -> list[str]:
     """kill -9 while checkpoints are written, a full disk, and a torn file: a whole checkpoint always loads."""
     random, violations = Random(seed), list[str]()
-    with hosts(1) as (host,), warnings.catch_warnings():
+    with start_hosts(1) as (host,), warnings.catch_warnings():
         warnings.simplefilter("ignore")  # load() tells of each torn file
         host.run(["mount", "-o", "remount,size=400k", "/dev/shm"])  # room for the three files of 80 KB
         file = Path(f"/proc/{host.pid}/root/dev/shm/state")

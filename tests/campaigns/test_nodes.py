@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from tests.campaigns import nodes
-from tests.namespaces import unavailable
+from tests.namespaces import find_skip_reason
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(bool(unavailable()), reason=unavailable() or "available")
+@pytest.mark.skipif(bool(find_skip_reason()), reason=find_skip_reason() or "available")
 @pytest.mark.parametrize(
     "campaign", [nodes.inject_network_partitions, nodes.inject_checkpoint_faults], ids=["partitions", "checkpoints"]
 )

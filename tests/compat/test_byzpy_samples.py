@@ -14,7 +14,7 @@ from torch import Tensor, nn
 import byzflow
 from byzflow.errors import ActorError, SpecError
 from byzflow_compat import byzpy
-from tests.federation.small import Fixed, Valued
+from tests.federation.stub_nodes import FixedGradientNode, FixedModelNode
 from tests.ports import free_port
 
 
@@ -103,7 +103,7 @@ def test_getting_started_extending() -> None:
 
     async def run_sample() -> None:
         attacker = DistributedByzantineNode(actor_pool=[byzpy.ActorPoolConfig("thread")], attack=MyAttack())
-        nodes = [Fixed([7.0]), Fixed([8.0])]
+        nodes = [FixedGradientNode([7.0]), FixedGradientNode([8.0])]
         async with ParameterServer(nodes, [attacker], MyAggregator(), MyPreAggregator()) as server:
             assert (await server.round()).tolist() == [8.0]
             assert not server.report.errors
@@ -123,7 +123,9 @@ def test_docstring_of_the_parameter_server() -> None:
 
     async def run_sample() -> None:
         honest_actors = [
-            await HonestNodeActor.spawn(Fixed, backend=set_actor("thread"), kwargs={"gradient": [1.0, float(k)]})
+            await HonestNodeActor.spawn(
+                FixedGradientNode, backend=set_actor("thread"), kwargs={"gradient": [1.0, float(k)]}
+            )
             for k in range(6)
         ]
         byz_actors = [await ByzantineNodeActor.spawn(HugeGradientNode, backend="thread") for _ in range(2)]
@@ -157,7 +159,7 @@ def test_docstring_of_peer_to_peer() -> None:
     from byzflow_compat.byzpy import HonestNodeActor, PeerToPeer, Topology
 
     async def run_sample(**more: Any) -> list[float]:
-        honest_actors = [await HonestNodeActor.spawn(Valued, float(k), backend="thread") for k in range(5)]
+        honest_actors = [await HonestNodeActor.spawn(FixedModelNode, float(k), backend="thread") for k in range(5)]
         byz_actors: list[Any] = []
         topology = Topology.ring(n=5, k=1)
         p2p = PeerToPeer(
@@ -509,7 +511,7 @@ def test_an_actor_server_runs_what_it_allows() -> None:
         node = await byzpy.HonestNodeActor.spawn(Counter, backend=byzpy.set_actor(f"tcp://127.0.0.1:{port}"))
         assert await node.add(3) == 3
         with pytest.raises(ActorError, match="may not be run here"):
-            await byzpy.HonestNodeActor.spawn(Fixed, [1.0], backend=f"tcp://127.0.0.1:{port}")
+            await byzpy.HonestNodeActor.spawn(FixedGradientNode, [1.0], backend=f"tcp://127.0.0.1:{port}")
         await node.aclose()
         server_task.cancel()
         await asyncio.gather(server_task, return_exceptions=True)

@@ -21,7 +21,7 @@ from byzflow.federation.rounds.schedule import Rounds
 from byzflow_compat.byzpy.actors import ByzantineNodeActor, HonestNodeActor
 from byzflow_compat.byzpy.custom import Aggregator, PreAggregator
 from byzflow_compat.byzpy.runners import ParameterServer, train_with_progress
-from tests.federation.small import Fixed, Shouting
+from tests.federation.stub_nodes import FixedGradientNode, ReversedMeanAttacker
 
 RULES = [
     "median",
@@ -42,7 +42,9 @@ GRADIENTS = [[1.0, 2.0, 3.0], [1.1, 2.1, 2.9], [0.9, 1.8, 3.1], [1.0, 2.2, 3.0],
 
 async def run_one_round(rule: str, pool: ActorPool | None, dtype: torch.dtype) -> Tensor:
     f = None if rule == "mean" else 1
-    async with ParameterServer([Fixed(g, dtype) for g in GRADIENTS], (), rule, f=f, actor_pool=pool) as server:
+    async with ParameterServer(
+        [FixedGradientNode(g, dtype) for g in GRADIENTS], (), rule, f=f, actor_pool=pool
+    ) as server:
         return await server.round()
 
 
@@ -70,7 +72,7 @@ def test_every_rule_gives_a_tensor_on_every_pool(kind: str, workers: int) -> Non
 def test_the_pool_computes_the_rule() -> None:
     async def main() -> None:
         async with ActorPool(ActorPoolConfig("process:", 1)) as pool:
-            nodes = [Fixed(g) for g in GRADIENTS]
+            nodes = [FixedGradientNode(g) for g in GRADIENTS]
             async with ParameterServer(nodes, (), PidAggregator(), actor_pool=pool) as server:
                 pool_result = await server.round()
         async with ParameterServer(nodes, (), PidAggregator()) as server:
@@ -99,14 +101,14 @@ def test_rows_are_ordered_by_node_whoever_is_first(order: list[int]) -> None:
     """Else a rule that trusts the first row trusts the fastest node."""
 
     async def main() -> None:
-        nodes = [Fixed([float(k)], delay=0.02 * order[k]) for k in range(4)]
+        nodes = [FixedGradientNode([float(k)], delay=0.02 * order[k]) for k in range(4)]
         async with ParameterServer(nodes, (), FirstRowAggregator()) as server:
             assert (await server.round()).item() == 0.0
 
     asyncio.run(main())
 
 
-class FailingNode(Fixed):
+class FailingNode(FixedGradientNode):
     async def honest_gradient_for_next_batch(self) -> Tensor:  # type: ignore[override]
         raise ValueError("no data\nto be found")
 
@@ -114,11 +116,11 @@ class FailingNode(Fixed):
 def test_an_exception_and_a_wrong_length_cost_only_their_node() -> None:
     async def main() -> None:
         nodes = [
-            Fixed([1.0, 1.0]),
-            Fixed([2.0, 2.0]),
-            Fixed([3.0, 3.0]),
+            FixedGradientNode([1.0, 1.0]),
+            FixedGradientNode([2.0, 2.0]),
+            FixedGradientNode([3.0, 3.0]),
             FailingNode([0.0, 0.0]),
-            Fixed([1.0, 2.0, 3.0]),
+            FixedGradientNode([1.0, 2.0, 3.0]),
         ]
         nodes[4].x = torch.zeros(2)
         async with ParameterServer(nodes, (), "median", f=2, reports=Reports(compare_digests=False)) as server:
@@ -131,7 +133,7 @@ def test_an_exception_and_a_wrong_length_cost_only_their_node() -> None:
     asyncio.run(main())
 
 
-class StragglerNode(Fixed):
+class StragglerNode(FixedGradientNode):
     """Answers its first round when it is let go."""
 
     def __init__(self, gradient: Sequence[float]) -> None:
@@ -148,7 +150,7 @@ class StragglerNode(Fixed):
 def test_a_straggler_does_not_make_the_round_long_and_catches_up() -> None:
     async def main() -> None:
         straggler = StragglerNode([9.0])
-        nodes = [Fixed([1.0]), Fixed([2.0]), Fixed([3.0]), straggler]
+        nodes = [FixedGradientNode([1.0]), FixedGradientNode([2.0]), FixedGradientNode([3.0]), straggler]
         server = ParameterServer(nodes, (), "median", rounds=Rounds(quorum=3, deadline=0.15))
         for _ in range(4):
             assert (await server.round()).item() == 2.0
@@ -166,7 +168,7 @@ def test_a_straggler_does_not_make_the_round_long_and_catches_up() -> None:
     asyncio.run(main())
 
 
-class HangingNode(Fixed):
+class HangingNode(FixedGradientNode):
     """Does not answer before the end; on its worker it is what a frozen machine is here."""
 
     end = threading.Event()
@@ -181,7 +183,7 @@ def test_a_silent_worker_is_left_out_round_after_round() -> None:
     HangingNode.end.clear()
 
     async def main() -> None:
-        nodes = [await HonestNodeActor.spawn(Fixed, [float(k)], backend="thread") for k in range(4)]
+        nodes = [await HonestNodeActor.spawn(FixedGradientNode, [float(k)], backend="thread") for k in range(4)]
         silent = await HonestNodeActor.spawn(HangingNode, [9.0], backend="thread")
         server = ParameterServer([*nodes, silent], (), "median", f=1, rounds=Rounds(deadline=0.1))
         for number in range(20):  # more than a worker may be behind
@@ -225,9 +227,13 @@ def test_models_are_equal_after_each_round_and_at_the_start() -> None:
 @pytest.mark.parametrize("update", [False, True])
 def test_byzantine_nodes_see_the_honest_rows_and_are_updated_on_request(update: bool) -> None:
     async def main() -> None:
-        attacker = Shouting()
+        attacker = ReversedMeanAttacker()
         async with ParameterServer(
-            [Fixed([1.0]), Fixed([2.0]), Fixed([3.0])], [attacker], "median", None, update
+            [FixedGradientNode([1.0]), FixedGradientNode([2.0]), FixedGradientNode([3.0])],
+            [attacker],
+            "median",
+            None,
+            update,
         ) as server:
             assert (await server.round()).item() == 1.5  # of -200, 1, 2, 3
         assert len(attacker.given) == update
@@ -252,8 +258,8 @@ class DoublingPreAggregator(PreAggregator):
 
 def test_rules_and_steps_of_ones_own() -> None:
     async def main() -> None:
-        nodes = [Fixed([1.0]), Fixed([2.0]), Fixed([3.0]), FailingNode([0.0])]
-        wrong_length_node = Fixed([0.0])
+        nodes = [FixedGradientNode([1.0]), FixedGradientNode([2.0]), FixedGradientNode([3.0]), FailingNode([0.0])]
+        wrong_length_node = FixedGradientNode([0.0])
         wrong_length_node.gradient = torch.zeros(5)
         async with ParameterServer(
             [*nodes, wrong_length_node], [AttackNode("huge")], OrderStatisticAggregator(2), f=2
@@ -273,8 +279,8 @@ def test_rules_and_steps_of_ones_own() -> None:
 @pytest.mark.parametrize("backend", ["thread", "process"])
 def test_nodes_on_workers(backend: str) -> None:
     async def main() -> None:
-        honest = [await HonestNodeActor.spawn(Fixed, backend=backend, args=([float(k)],)) for k in (1, 2)]
-        honest.append(await HonestNodeActor.spawn(Fixed, [3.0], backend=backend, kwargs={"delay": 0.01}))
+        honest = [await HonestNodeActor.spawn(FixedGradientNode, backend=backend, args=([float(k)],)) for k in (1, 2)]
+        honest.append(await HonestNodeActor.spawn(FixedGradientNode, [3.0], backend=backend, kwargs={"delay": 0.01}))
         attacker = await ByzantineNodeActor.spawn(AttackNode, "sign_flip(scale=100)", backend=backend)
         server = ParameterServer(honest, [attacker], "median")
         assert (await server.round()).item() == 1.5
@@ -292,7 +298,7 @@ def test_no_step_is_an_error_and_the_next_round_may_be_better() -> None:
         with pytest.raises(FederationError, match=r"3 honest.*first round.*ValueError"):
             await server.round()
         for node in nodes:
-            node.__class__ = Fixed
+            node.__class__ = FixedGradientNode
         assert (await server.round()).item() == 1.0
         for node in nodes:
             node.__class__ = FailingNode
@@ -308,7 +314,7 @@ def test_no_step_is_an_error_and_the_next_round_may_be_better() -> None:
 def test_weights_count_in_rules_that_take_them() -> None:
     async def main() -> None:
         async with ParameterServer(
-            [Fixed([1.0]), Fixed([4.0])], (), "mean", rounds=Rounds(weights={0: 2.0, 1: 1.0})
+            [FixedGradientNode([1.0]), FixedGradientNode([4.0])], (), "mean", rounds=Rounds(weights={0: 2.0, 1: 1.0})
         ) as server:
             assert (await server.round()).item() == 2.0
 
@@ -319,7 +325,12 @@ def test_two_servers_side_by_side() -> None:
     """Two runs in one process share no state."""
 
     async def main() -> None:
-        servers = [ParameterServer([Fixed([value]), Fixed([value])], [Shouting()], "median") for value in (1.0, 5.0)]
+        servers = [
+            ParameterServer(
+                [FixedGradientNode([value]), FixedGradientNode([value])], [ReversedMeanAttacker()], "median"
+            )
+            for value in (1.0, 5.0)
+        ]
         for _ in range(5):
             assert [g.item() for g in await asyncio.gather(*(s.round() for s in servers))] == [1.0, 5.0]
         await asyncio.gather(*(server.shutdown() for server in servers))
@@ -329,9 +340,9 @@ def test_two_servers_side_by_side() -> None:
 
 def test_poisoned_nodes_take_part_in_training() -> None:
     async def main() -> None:
-        poisoned = Fixed([7.0])
+        poisoned = FixedGradientNode([7.0])
         async with ParameterServer(
-            [Fixed([1.0]), Fixed([1.0])], [PoisonedNode(SynchronousNode([7.0]))], "mean"
+            [FixedGradientNode([1.0]), FixedGradientNode([1.0])], [PoisonedNode(SynchronousNode([7.0]))], "mean"
         ) as server:
             assert (await server.round()).item() == pytest.approx(3.0)
         assert poisoned.asked == 0
@@ -339,7 +350,7 @@ def test_poisoned_nodes_take_part_in_training() -> None:
     asyncio.run(main())
 
 
-class SynchronousNode(Fixed):
+class SynchronousNode(FixedGradientNode):
     def honest_gradient_for_next_batch(self) -> Tensor:  # type: ignore[override]
         return self.gradient
 
@@ -351,7 +362,7 @@ def test_training_with_a_bar() -> None:
 
     async def main() -> None:
         screen = Console(file=StringIO(), force_terminal=True, width=100)
-        async with ParameterServer([Fixed([1.0]), Fixed([1.0])]) as server:
+        async with ParameterServer([FixedGradientNode([1.0]), FixedGradientNode([1.0])]) as server:
             calls: list[int] = []
 
             def report_accuracy() -> dict[str, float]:

@@ -17,7 +17,7 @@ from byzflow_compat.byzpy.actors import HonestNodeActor
 from byzflow_compat.byzpy.custom import Aggregator
 from byzflow_compat.byzpy.nodes import DistributedByzantineNode
 from byzflow_compat.byzpy.runners import PeerToPeer
-from tests.federation.small import Valued
+from tests.federation.stub_nodes import FixedModelNode
 from tests.tiers import weekly_except
 
 INITIAL_VALUES = [0.0, 10.0, 20.0, 30.0]
@@ -32,7 +32,7 @@ async def run_gossip(rounds: int, nodes: list[Any], *arguments: Any, **settings:
 
 @pytest.mark.parametrize("graph", ["ring", "full"])
 def test_values_reach_the_mean_under_the_mean(graph: str) -> None:
-    values = asyncio.run(run_gossip(30, [Valued(v) for v in INITIAL_VALUES], (), graph, "mean"))
+    values = asyncio.run(run_gossip(30, [FixedModelNode(v) for v in INITIAL_VALUES], (), graph, "mean"))
     assert values == pytest.approx([15.0] * 4, abs=1e-3)
 
 
@@ -42,12 +42,15 @@ def test_the_chosen_rule_is_called() -> None:
         def aggregate(self, rows: Sequence[Any]) -> Any:
             return torch.stack(list(rows)).amax(0)
 
-    assert asyncio.run(run_gossip(3, [Valued(v) for v in INITIAL_VALUES], (), "ring", MaxAggregator())) == [30.0] * 4
-    assert asyncio.run(run_gossip(1, [Valued(v) for v in INITIAL_VALUES], (), "full", "median")) == [15.0] * 4
+    assert (
+        asyncio.run(run_gossip(3, [FixedModelNode(v) for v in INITIAL_VALUES], (), "ring", MaxAggregator()))
+        == [30.0] * 4
+    )
+    assert asyncio.run(run_gossip(1, [FixedModelNode(v) for v in INITIAL_VALUES], (), "full", "median")) == [15.0] * 4
 
 
 def test_the_step_size_is_the_one_that_is_given() -> None:
-    class UnitGradientNode(Valued):
+    class UnitGradientNode(FixedModelNode):
         def half_step(self) -> Tensor:
             return self.x - self.lr
 
@@ -121,9 +124,9 @@ def test_a_gradient_attack_falsifies_its_half_step() -> None:
 
 def test_nodes_on_workers_and_two_runs_side_by_side() -> None:
     async def main() -> None:
-        nodes = [await HonestNodeActor.spawn(Valued, v, backend="thread") for v in INITIAL_VALUES]
+        nodes = [await HonestNodeActor.spawn(FixedModelNode, v, backend="thread") for v in INITIAL_VALUES]
         first = PeerToPeer(nodes, (), "ring", "mean", begin="own")
-        local_nodes = [Valued(100.0), Valued(200.0)]
+        local_nodes = [FixedModelNode(100.0), FixedModelNode(200.0)]
         second = PeerToPeer(local_nodes, (), "full", begin="own")
         for _ in range(20):
             await asyncio.gather(first.round(), second.round())

@@ -33,7 +33,7 @@ from byzflow_compat.red import (
     RingFederatedLearningSchema,
     VirtualNode,
 )
-from tests.federation.small import Fixed, Valued
+from tests.federation.stub_nodes import FixedGradientNode, FixedModelNode
 from tests.tiers import weekly_except
 
 TIMEOUT_S = 300
@@ -282,7 +282,10 @@ def test_versions_are_read_as_often_as_one_likes() -> None:
 def test_roles_are_honoured(digits: Split) -> None:
     """10. Role combinations are honoured, incl. eval-only nodes that receive and never contribute."""
     for topology in ("star", "mesh", "cluster:2"):
-        nodes = {name: Fixed([1.0, 0.0]) if topology == "star" else Valued(k) for k, name in enumerate("abcdef")}
+        nodes = {
+            name: FixedGradientNode([1.0, 0.0]) if topology == "star" else FixedModelNode(k)
+            for k, name in enumerate("abcdef")
+        }
         roles = {"a": "train", "b": "train-eval", "c": "eval", "d": "train-test", "e": "train-eval-test", "f": "train"}
         history = Federation(nodes, topology, roles=roles, begin="own", f=0).train(2)
         assert topology != "star" or "c" not in history[-1].weights  # in gossip its own model counts for itself
@@ -393,7 +396,7 @@ def test_the_topology_changes_in_the_middle_of_a_run() -> None:
         assert result["more"] is None
 
     async def change_topology_each_round() -> None:
-        nodes = [Valued(k) for k in range(6)]
+        nodes = [FixedModelNode(k) for k in range(6)]
         async with Federation(nodes, "ring", f=0, begin="own") as federation:
             for shape in ("full", "star", "ring", "full"):
                 await federation.round()
@@ -456,7 +459,7 @@ def test_averaging_of_models_with_batch_norm(buffers: Any, digits: Split) -> Non
     assert history[-1].metrics["accuracy"] >= 0.8
 
 
-class NodeWithSampleCount(Fixed):
+class NodeWithSampleCount(FixedGradientNode):
     def __init__(self, gradient: Sequence[float], claim: Any) -> None:
         super().__init__(gradient)
         self.claim = claim
@@ -473,7 +476,10 @@ def test_claimed_samples_count_up_to_a_cap() -> None:
     expected = np.array([10, 30, 60, 60, 1, 1, 1]) / 163
     assert [history[0].weights[k] for k in range(7)] == pytest.approx(expected.tolist())
     attacked = Federation(
-        [Fixed([1.0]), Fixed([1.0]), AttackNode("sign_flip")], "star", "mean", rounds=Rounds(sample_cap=1.0)
+        [FixedGradientNode([1.0]), FixedGradientNode([1.0]), AttackNode("sign_flip")],
+        "star",
+        "mean",
+        rounds=Rounds(sample_cap=1.0),
     ).train(1)
     assert attacked[0].weights[2] == pytest.approx(1 / 3)
     with pytest.raises(FederationError, match="sample_cap"):
@@ -525,7 +531,7 @@ def test_clusters_form_by_what_their_nodes_send() -> None:
     """Two kinds of data, dealt out in turns: they end up apart, attackers or not."""
     target = {0: torch.tensor([4.0, 0.0, 0.0]), 1: torch.tensor([0.0, 4.0, 0.0])}
 
-    class NodeWithTarget(Valued):
+    class NodeWithTarget(FixedModelNode):
         def __init__(self, kind: int, k: int) -> None:
             super().__init__(0.0, d=3)
             self.target = target[kind] + 0.1 * torch.randn(3, generator=torch.Generator().manual_seed(k))
@@ -549,7 +555,7 @@ def test_clusters_form_by_what_their_nodes_send() -> None:
 
 
 def test_clusters_are_checked_before_anything_runs() -> None:
-    nodes = [Valued(k) for k in range(4)]
+    nodes = [FixedModelNode(k) for k in range(4)]
     for clusters in (Clusters([[0, 1], [2]]), Clusters([[0, 1], [2, 3], []]), Clusters(count=9)):
         with pytest.raises(SpecError):
             Federation(nodes, clusters, f=0)

@@ -12,7 +12,7 @@ from byzflow.config import key_table, schemas
 from byzflow.config.resolved import Resolved
 from byzflow.errors import SpecError
 from byzflow.federation.processes.process_roles import make_process
-from tests.federation.both_ways import make_config, make_deployment, make_processes, run_processes
+from tests.federation.loopback_nodes import make_config, make_deployment, make_processes, run_processes
 
 UNSET_KEYS = dict.fromkeys(("federation.deadline", "federation.patience", "attack.knowledge"))
 KEY_DESCRIPTIONS = {key: meaning for key, _, _, meaning in key_table.describe_keys()}

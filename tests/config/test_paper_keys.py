@@ -25,7 +25,7 @@ from byzflow.experiments.identity import compute_run_ids
 from byzflow.experiments.plan import read_plan
 from byzflow.learning import load_model
 from tests.config.images import draw_images, write_mnist
-from tests.federation.both_ways import make_config, make_deployment, make_processes, run_processes
+from tests.federation.loopback_nodes import make_config, make_deployment, make_processes, run_processes
 from tests.ports import free_port
 
 FULL_GRAPH = {"federation.topology": "full"}

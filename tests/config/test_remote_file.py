@@ -14,7 +14,14 @@ from byzflow.cli.node import command
 from byzflow.config import config, schemas
 from byzflow.config.deployment import deploy
 from byzflow.errors import ByzflowError, SpecError
-from tests.federation.remote_runs import ENVIRONMENT, ROOT, network, nodes, setup, write
+from tests.federation.remote_runs import (
+    ENVIRONMENT,
+    ROOT,
+    deploy_settings,
+    make_gossip_settings,
+    make_star_settings,
+    write_settings,
+)
 from tests.preloaded import preloaded_python
 
 EXAMPLE = ROOT / "examples" / "remote_tcp" / "nodes_example.yaml"
@@ -66,7 +73,7 @@ def test_a_file_of_byzpy_is_read_as_it_is(tmp_path: Path) -> None:
 
 def test_a_file_of_byzpy_s_peers_is_a_mesh(tmp_path: Path) -> None:
     nodes = [{"id": id, "host": "127.0.0.1", "port": 9001 + id} for id in range(3)]
-    path = write({"nodes": [*nodes, nodes[0] | {"id": 3, "type": "byzantine"}]}, tmp_path / "nodes.json")
+    path = write_settings({"nodes": [*nodes, nodes[0] | {"id": 3, "type": "byzantine"}]}, tmp_path / "nodes.json")
     with pytest.warns(UserWarning, match="SmallCNN"):
         settings = config.load(path)
     assert (settings.federation.topology, settings.nodes.byzantine) == ("mesh", (3,))
@@ -107,7 +114,7 @@ def test_mistakes_in_the_file_are_one_line_that_says_where(
 
 def test_json_needs_no_yaml_and_yaml_names_the_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "yaml", None)
-    assert config.load(write(nodes(9000), tmp_path / "nodes.json")).server.port == 9000
+    assert config.load(write_settings(make_star_settings(9000), tmp_path / "nodes.json")).server.port == 9000
     with pytest.raises(SpecError, match=r"pip install pyyaml.*JSON"):
         config.load(EXAMPLE)
     (tmp_path / "torn.json").write_text('{"run": ')
@@ -162,13 +169,13 @@ def test_settings_unsupported_by_byzflow_node_are_errors(changes: list[str], id:
 
 
 def test_two_nodes_need_two_addresses(tmp_path: Path) -> None:
-    raw_config = network(honest=3)
+    raw_config = make_gossip_settings(honest=3)
     raw_config["nodes"]["addresses"][2] = raw_config["nodes"]["addresses"][1]
     with pytest.raises(SpecError, match=r"nodes\.addresses: 2 .*127\.0\.0\.1:\d+"):
-        setup(raw_config)
+        deploy_settings(raw_config)
 
 
 def test_peers_keep_only_their_last_checkpoint_and_say_so(tmp_path: Path) -> None:
-    raw_config = network(honest=3, federation={"checkpoint": str(tmp_path), "keep_checkpoints": True})
+    raw_config = make_gossip_settings(honest=3, federation={"checkpoint": str(tmp_path), "keep_checkpoints": True})
     with pytest.raises(SpecError, match=r"federation\.keep_checkpoints: .* needs a server"):
-        setup(raw_config)
+        deploy_settings(raw_config)

@@ -17,7 +17,11 @@ from byzflow.ledger import _format_operator
 from byzflow.registry.auto import ADVISED, names_auto
 from byzflow.registry.spec import parse_stored
 from tests.core.source_code import read_sources
-from tests.packaging.test_broken_plugins import install, rule, site  # noqa: F401 (a fixture)
+from tests.packaging.temporary_plugins import (
+    install_plugin,
+    make_plugin_source,
+    site,  # noqa: F401 (a fixture)
+)
 
 SINGLE_CALL = ADVISED["single call"]
 
@@ -87,14 +91,14 @@ def test_files_hold_the_rule_and_never_the_name() -> None:
 
 
 def test_a_plugin_keeps_the_name(site) -> None:  # noqa: F811
-    install(site, "acme-rules", rule("auto"))
+    install_plugin(site, "acme-rules", make_plugin_source("auto"))
     with pytest.warns(BrokenPlugin, match="hides byzflow's own 'auto'"):
         assert type(byzflow.parse("auto")).__module__ == "acme_rules"
     assert "acme-rules" in CliRunner().invoke(group, ["show", "auto"]).output
 
 
 def test_auto_never_takes_a_plugin_that_hides_its_rule(site) -> None:  # noqa: F811
-    install(site, "acme-rules", rule(SINGLE_CALL))
+    install_plugin(site, "acme-rules", make_plugin_source(SINGLE_CALL))
     with pytest.warns(BrokenPlugin), pytest.raises(SpecError, match="acme-rules hides it"):
         byzflow.parse("auto", 1)
 

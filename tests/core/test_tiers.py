@@ -13,14 +13,14 @@ from tests.preloaded import preloaded_python
 
 INNER_TESTS = """
 import multiprocessing, os, signal, subprocess, sys, pytest
-from tests.forked import templates_started
+from tests.forked import start_templates
 
 @pytest.mark.slow
 def test_marked():
-    templates_started()
+    start_templates()
 
 def test_template_that_runs_already():
-    templates_started()
+    start_templates()
 
 def test_subprocess():
     subprocess.run([sys.executable, "-c", ""])

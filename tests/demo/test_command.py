@@ -15,7 +15,7 @@ from byzflow_flower.cli.demo import command
 from byzflow_flower.cli.runs import Cell, Outcome, Plan
 from byzflow_flower.cli.verdict import describe_default
 from byzflow_flower.digits.settings import VALIDATED, Settings
-from tests.docs.pages import ROOT, blocks
+from tests.docs.pages import ROOT, find_code_blocks
 from tests.preloaded import preloaded_python
 
 
@@ -146,7 +146,7 @@ def test_the_demo_confirms_the_claims_of_the_readme(tmp_path: Path) -> None:
     assert lowest["mean"] < 0.2
     assert lowest.pop("auto + validation") > max(0.92, max(lowest.values()) + 0.01)
     assert (report["audit"]["attack"], report["audit"]["aggregator"]) == ("covert_push", "auto + validation")
-    (readme_block,) = blocks((ROOT / "README.md").read_text(), "text")
+    (readme_block,) = find_code_blocks((ROOT / "README.md").read_text(), "text")
     for line, printed in zip(readme_block.text.splitlines(), report["verdict"]["lines"], strict=False):
         assert printed.startswith(line.removesuffix(" ..."))
     beyond_f = {run["aggregator"]: run["accuracy"] for run in report["more_than_f"]}

@@ -13,17 +13,20 @@ from byzflow_flower import LocalGrid
 from byzflow_flower.digits.client_app import app
 from byzflow_flower.digits.server_app import run_federation
 from byzflow_flower.digits.settings import Settings
-from tests.flower_home import CAN_END, flower_home, flwr, last_run
+from tests.flower_home import CAN_FIND_PROCESSES, open_flower_home, read_last_run, run_flwr
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "flower_digits"
 SETTINGS = Settings(aggregator="nnm | trimmed_mean", f=3, attack="alie(z=1.5)", num_server_rounds=3)
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not CAN_END, reason="finds what Flower left running in /proc")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not CAN_FIND_PROCESSES, reason="finds what Flower left running in /proc"),
+]
 
 
 @pytest.fixture(scope="module")
 def flower_environment() -> Iterator[dict[str, str]]:
-    with flower_home() as environment:
+    with open_flower_home() as environment:
         yield environment
 
 
@@ -37,7 +40,7 @@ def example_copy(flower_environment: dict[str, str]) -> Path:
 
 
 def test_the_example_runs_in_flowers_simulation(flower_environment: dict[str, str], example_copy: Path) -> None:
-    log = flwr(
+    log = run_flwr(
         *("run", ".", "local", "--stream"),
         *("--federation-config", "num-supernodes=10 client-resources-num-cpus=1"),
         "--run-config",
@@ -45,7 +48,7 @@ def test_the_example_runs_in_flowers_simulation(flower_environment: dict[str, st
         home=flower_environment,
         app=example_copy,
     )
-    assert last_run(flower_environment, example_copy)["status"] == "finished:completed", log
+    assert read_last_run(flower_environment, example_copy)["status"] == "finished:completed", log
 
     assert "configure_train: Sampled 10 nodes (out of 10)" in log
     assert "Robust aggregation: nnm(f=3) | trimmed_mean(f=3)" in log
@@ -66,7 +69,7 @@ def test_the_example_runs_in_flowers_simulation(flower_environment: dict[str, st
 def test_two_nodes_which_are_flowers_default_are_one_clear_line(
     flower_environment: dict[str, str], example_copy: Path
 ) -> None:
-    log = flwr(
+    log = run_flwr(
         "run",
         ".",
         "local",
@@ -76,7 +79,7 @@ def test_two_nodes_which_are_flowers_default_are_one_clear_line(
         home=flower_environment,
         app=example_copy,
     )
-    run = last_run(flower_environment, example_copy)
+    run = read_last_run(flower_environment, example_copy)
     line = (
         "2 nodes are connected, screened_mean(f=3, readmission=0.5, damp_drift=true) needs 7: "
         "start more, in a simulation with "

@@ -19,7 +19,7 @@ from byzflow_flower.cli.progress import Progress
 from byzflow_flower.cli.run_graph import Run, start_runs
 from tests.flower.polling import wait_until
 from tests.flower.unprotected_app import app_folder as app_folder
-from tests.flower_home import CAN_END, started_with
+from tests.flower_home import CAN_FIND_PROCESSES, find_processes_with_env
 
 PLAN = runs.Plan(runs.ATTACKS, runs.AGGREGATORS, f=3, rounds=25, clients=10, seed=0)
 
@@ -72,7 +72,7 @@ def train_fn(*args, **kwargs):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not CAN_END, reason="/proc tells the processes")
+@pytest.mark.skipif(not CAN_FIND_PROCESSES, reason="/proc tells the processes")
 def test_ctrl_c_leaves_no_process_and_no_copy_of_the_app(app_folder, tmp_path):
     marker = tmp_path / "training"
     client = app_folder / "tried_app" / "client_app.py"
@@ -91,5 +91,5 @@ def test_ctrl_c_leaves_no_process_and_no_copy_of_the_app(app_folder, tmp_path):
             process.kill()
     assert process.returncode == 130
     assert output.splitlines()[1:] == ["", "byzflow: stopped"]
-    wait_until(lambda: not started_with(f"TMPDIR={scratch}"))
+    wait_until(lambda: not find_processes_with_env(f"TMPDIR={scratch}"))
     assert not list(scratch.rglob("tried_app"))

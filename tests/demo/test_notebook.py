@@ -6,11 +6,13 @@ import tempfile
 
 import pytest
 
-from tests.docs.pages import PAGES, ROOT, blocks
+from tests.docs.pages import PAGES, ROOT, find_code_blocks
 from tests.tiers import weekly_except
 
 pytestmark = pytest.mark.slow
-MANUAL = [page for page in PAGES if page.parent.name == "docs" and blocks(page.read_text(), "python", "pycon")]
+MANUAL = [
+    page for page in PAGES if page.parent.name == "docs" and find_code_blocks(page.read_text(), "python", "pycon")
+]
 
 
 class JupyterKernel:
@@ -78,7 +80,7 @@ RUN_PAGE = """
 from tests.docs import pages
 
 page = pages.Path({page!r})
-with pages.opened(page) as (shown, names):
+with pages.open_page(page) as (shown, names):
     for block in shown:
         try:
             pages.run_blocks([block], page, names)

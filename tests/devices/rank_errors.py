@@ -10,8 +10,8 @@ from torch.utils.data import DataLoader
 
 from byzflow_lightning import RankWatch, RobustDDP
 from tests.devices.rank_waits import LoggingClassifier, make_fsdp2_options
-from tests.lightning.model import CLASSES, blobs
-from tests.lightning.run import fit, fresh, rank, world
+from tests.lightning.model import CLASSES, make_blobs
+from tests.lightning.rank_training import build_seeded, fit_on_ranks, get_rank, get_world_size
 from tests.second_device import work
 
 CUDA_ERROR = "CUDA error: device-side assert triggered"
@@ -25,7 +25,7 @@ class ClassifierWithBadLabel(LoggingClassifier):
         self.ranks, self.on_bad_label, self.validates = ranks, on_bad_label, validates
 
     def corrupt_labels(self, batch, is_due):
-        if not (is_due and rank() in self.ranks):
+        if not (is_due and get_rank() in self.ranks):
             return batch
         if self.on_bad_label is None:
             return batch[0], batch[1] + CLASSES
@@ -39,12 +39,12 @@ class ClassifierWithBadLabel(LoggingClassifier):
         self.loss(self.corrupt_labels(batch, self.validates)).item()
 
     def val_dataloader(self):
-        return DataLoader(blobs(8 * world()), batch_size=8)
+        return DataLoader(make_blobs(8 * get_world_size()), batch_size=8)
 
 
 def run_with_lasting_error(name, ranks, tool, *, is_late=False, validates=False, options=dict):
     """Return the error that ends `fit`, and this rank's faults. If it `is_late`, kernels are queued until a wait."""
-    folder = Path(f"{name}-{rank()}")
+    folder = Path(f"{name}-{get_rank()}")
     with ExitStack() as patches:
 
         def raise_cuda_error(*_):
@@ -56,9 +56,9 @@ def run_with_lasting_error(name, ranks, tool, *, is_late=False, validates=False,
             if not is_late:
                 raise_cuda_error()
 
-        module, errors = fresh(lambda: ClassifierWithBadLabel(ranks, break_device, validates)), []
+        module, errors = build_seeded(lambda: ClassifierWithBadLabel(ranks, break_device, validates)), []
         try:
-            fit(module, {}, {"default_root_dir": folder, "num_sanity_val_steps": 0} | options(), tool)
+            fit_on_ranks(module, {}, {"default_root_dir": folder, "num_sanity_val_steps": 0} | options(), tool)
         except Exception as error:  # Lightning's teardown uses the device again
             while error is not None:
                 errors.append(f"{type(error).__name__}: {error}")
@@ -70,8 +70,8 @@ def run_with_lasting_error(name, ranks, tool, *, is_late=False, validates=False,
 
 def train_with_bad_labels():
     """Each rank has the lasting error here, so that the group can be used again."""
-    robust, everyone = RobustDDP(f=1), range(world())
-    steps = fit(fresh(lambda: ClassifierWithBadLabel([1])), {}, {}, robust).global_step
+    robust, everyone = RobustDDP(f=1), range(get_world_size())
+    steps = fit_on_ranks(build_seeded(lambda: ClassifierWithBadLabel([1])), {}, {}, robust).global_step
     return {
         "passing": {"steps": steps, "rejected": robust.reducer.record.rejected},
         "in the step": run_with_lasting_error("step", everyone, RobustDDP(f=1)),
@@ -84,5 +84,5 @@ def train_with_bad_labels():
 def lose_one_device(file):
     """End the ranks by a late, lasting error of rank 1. No launcher stops the others: they must end by themselves."""
     report = run_with_lasting_error("one", [1], RobustDDP(f=1), is_late=True)
-    Path(f"{file}.{rank()}").write_text(json.dumps(report))
+    Path(f"{file}.{get_rank()}").write_text(json.dumps(report))
     os._exit(0)

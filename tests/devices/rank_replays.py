@@ -11,8 +11,8 @@ from torch import nn
 from benchmarks.lightning.faulty_device import Device, SplitConvolution
 from byzflow_lightning import RobustReducer
 from tests.lightning import replays
-from tests.lightning.ranks import silence
-from tests.lightning.run import rank
+from tests.lightning.rank_training import get_rank
+from tests.lightning.ranks import silence_logs
 from tests.second_device.process_group import BACKEND
 
 __all__ = ["BACKEND"]
@@ -26,21 +26,23 @@ def make_cnn(dtype):
 def compare_healthy_runs(dtype):
     """Rank 1 has another algorithm for convolutions."""
     ddp = partial(replays.train_loop, partial(make_cnn, dtype), call=lambda model, x: model(x.to(dtype)))
-    for train in (ddp, partial(replays.train_sharded, partial(replays.shard, dtype=dtype))):
-        reducer = replays.AUTO(replay_every=1)
-        with SplitConvolution() if rank() == 1 else nullcontext():
-            is_equal = replays.agree_on(train(reducer, steps=10) == train(replays.AUTO(), steps=10))
+    for train in (ddp, partial(replays.train_sharded, partial(replays.shard_by_fsdp2, dtype=dtype))):
+        reducer = replays.make_auto_reducer(replay_every=1)
+        with SplitConvolution() if get_rank() == 1 else nullcontext():
+            is_equal = replays.is_true_on_all_ranks(
+                train(reducer, steps=10) == train(replays.make_auto_reducer(), steps=10)
+            )
         yield is_equal, replays.count_replays(reducer), replays.summarize_run(reducer).get("suspects")
 
 
 def main(arguments):
-    silence()
-    reports = replays.loops(["side effects", "SyncBatchNorm"]) | replays.trainers(["failed steps"])
+    silence_logs()
+    reports = replays.compare_loops(["side effects", "SyncBatchNorm"]) | replays.compare_trainers(["failed steps"])
     reducer = RobustReducer("mean", replay_every=1)
-    with replays.observe() as observations, Device(rank(), rounds=True):
+    with replays.capture_replay_reports() as observations, Device(get_rank(), rounds=True):
         replays.train_loop(replays.Net, reducer, 50)
     reports["healthy"] = observations | {"replays": replays.count_replays(reducer)}
-    reports["sharded"] = replays.sharded(["float32", "policy"])
+    reports["sharded"] = replays.compare_sharded_setups(["float32", "policy"])
     reports["dtypes"] = [list(compare_healthy_runs(dtype)) for dtype in (torch.float32, torch.bfloat16, torch.float16)]
-    if rank() == 0:
+    if get_rank() == 0:
         Path(arguments[0]).write_text(json.dumps(reports))

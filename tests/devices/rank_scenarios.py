@@ -28,12 +28,20 @@ from byzflow_lightning.reducer.host import side_group
 from tests.devices.rank_errors import lose_one_device, train_with_bad_labels
 from tests.devices.rank_waits import ClassifierWithBuffers, LoggingClassifier, count_waits, make_fsdp2_options
 from tests.lightning import replicas
-from tests.lightning.joined import sync_batch_norm_gaps, sync_batch_norm_trainings
-from tests.lightning.ranks import silence
-from tests.lightning.run import fit, fresh, half, rank, shared_folder, without_local_links, world
+from tests.lightning.rank_training import (
+    build_seeded,
+    disable_local_links,
+    fit_on_ranks,
+    get_rank,
+    get_world_size,
+    make_float16_options,
+    make_shared_folder,
+)
+from tests.lightning.ranks import silence_logs
+from tests.lightning.step_collectives import measure_sync_batch_norm_gaps, train_with_sync_batch_norm
 from tests.lightning.twins import harness, loops
-from tests.lightning.twins.harness import of_all_ranks
-from tests.lightning.twins.loops import Network, batches, sgd
+from tests.lightning.twins.harness import gather_from_ranks
+from tests.lightning.twins.loops import Network, make_batches, make_sgd
 from tests.lightning.twins.programs import PROGRAMS
 from tests.second_device.device import SECOND, count_work, refuse_float64
 from tests.second_device.process_group import BACKEND, report_backend_as_gloo
@@ -48,21 +56,21 @@ COMPARED_PROGRAMS = {
 
 
 def compare_with_baselines(names=COMPARED_PROGRAMS):
-    folder, reports = Path(shared_folder()), {}
+    folder, reports = Path(make_shared_folder()), {}
     pairs = [(kind, name) for kind in names for name in names[kind]]
     for k, (kind, name) in enumerate(pairs):
-        fault = harness.FAULTS[k % 2], k // 2 % world()
+        fault = harness.FAULTS[k % 2], k // 2 % get_world_size()
         if kind == "loop":
-            reports[f"{kind}: {name}"] = loops.compare(loops.LOOPS[name], *fault)
+            reports[f"{kind}: {name}"] = loops.compare_with_baseline(loops.LOOPS[name], *fault)
         else:
-            reports[f"{kind}: {name}"] = harness.compare(PROGRAMS[name], kind, folder / str(k), *fault)
+            reports[f"{kind}: {name}"] = harness.compare_with_baseline(PROGRAMS[name], kind, folder / str(k), *fault)
     return reports
 
 
 def compare_all_with_baselines():
     """All but those that this device cannot run: DDP's search for unused parameters pins memory."""
     usable = [name for name, program in PROGRAMS.items() if "find_unused_parameters" not in program.ddp]
-    names = {"ddp": usable, "fsdp": harness.programs_of("fsdp")}
+    names = {"ddp": usable, "fsdp": harness.list_programs("fsdp")}
     return compare_with_baselines(names | {"loop": [name for name in loops.LOOPS if "Fabric" not in name]})
 
 
@@ -74,7 +82,7 @@ def capture_log_lines():
     logger.setLevel(logging.WARNING)
     with mock.patch.object(logger, "handlers", [handler]), mock.patch.object(logger, "propagate", False):
         yield lines
-    silence()
+    silence_logs()
 
 
 def wrap_fsdp1(module, **options):
@@ -82,7 +90,7 @@ def wrap_fsdp1(module, **options):
 
 
 def wrap_fsdp2(module, is_hybrid=False, **options):
-    shape = {"replica": world() // 3, "shard": 3} if is_hybrid else {"shard": world()}
+    shape = {"replica": get_world_size() // 3, "shard": 3} if is_hybrid else {"shard": get_world_size()}
     mesh = dist.init_device_mesh(SECOND.type, tuple(shape.values()), mesh_dim_names=tuple(shape))
     return fsdp.fully_shard(module, mesh=mesh, **options)
 
@@ -103,7 +111,7 @@ WRAPPERS = {
 def train_wrapped_model(wrap, tool, data):
     """Return the outputs for one batch after a training."""
     model = wrap(Network(counts=True))
-    optimizer = sgd(model)
+    optimizer = make_sgd(model)
     if tool is not None:
         tool.attach(model)
     for x, y in data:
@@ -116,16 +124,16 @@ def train_wrapped_model(wrap, tool, data):
 
 def make_faulty_data():
     """Return four batches. Rank 1 has NaN in the last two."""
-    return batches(2) + batches(2, "nan" if rank() == 1 else None)
+    return make_batches(2) + make_batches(2, "nan" if get_rank() == 1 else None)
 
 
 def compare_outputs(expected, actual):
-    return [line for lines in of_all_ranks(harness.differences(expected, actual)) for line in lines]
+    return [line for lines in gather_from_ranks(harness.list_differences(expected, actual)) for line in lines]
 
 
 def compare_wrappers():
     """Each way to distribute a model: with the mean, with the default beside NaN, and watched."""
-    reports, healthy, faulty = {}, batches(2), make_faulty_data()
+    reports, healthy, faulty = {}, make_batches(2), make_faulty_data()
     expected = train_wrapped_model(DistributedDataParallel, RobustReducer(f=1), faulty)
     for name, wrap in WRAPPERS.items():
         plain, reducer, watch = train_wrapped_model(wrap, None, healthy), RobustReducer(f=1), RankWatch(every=2)
@@ -157,8 +165,8 @@ def break_gloo_side_group():
     names = vars(dist) | {"ProcessGroupGloo": mock.Mock(side_effect=RuntimeError("no route"))}
     refusal = mock.patch.object(side_group, "dist", SimpleNamespace(**names))
     with (
-        without_local_links(),
-        refusal if rank() == 2 else nullcontext(),
+        disable_local_links(),
+        refusal if get_rank() == 2 else nullcontext(),
         mock.patch.multiple(side_group, CONNECT_TIMEOUT=timedelta(seconds=0.2), _SIDE_GROUPS=WeakKeyDictionary()),
     ):
         yield
@@ -190,16 +198,19 @@ def compare_environments():
     data, reports = make_faulty_data(), {}
 
     def train_in_context(context):
-        module, watch = fresh(ClassifierWithPreloadedData), RankWatch(every=1)
+        module, watch = build_seeded(ClassifierWithPreloadedData), RankWatch(every=1)
         with capture_log_lines() as lines, context():
             outputs = [
                 train_wrapped_model(WRAPPERS[name], RobustReducer(aggregator, 1, compare_every=2), data)
                 for name, aggregator in (("DDP", "accidents"), ("FSDP1", "median"), ("FSDP2, hybrid", None))
             ]
             train_wrapped_model(DistributedDataParallel, watch, data[:3])
-            options = {} if context is refuse_float64 else half()  # torch's scaler needs float64
-            trainer = fit(module, {}, options | OWN_DATA, RobustDDP(f=1), RankWatch(every=1))
-            outputs += [harness.whole(module.state_dict()), harness.own_metrics(trainer.callback_metrics)]
+            options = {} if context is refuse_float64 else make_float16_options()  # torch's scaler needs float64
+            trainer = fit_on_ranks(module, {}, options | OWN_DATA, RobustDDP(f=1), RankWatch(every=1))
+            outputs += [
+                harness.gather_full_tensors(module.state_dict()),
+                harness.select_user_metrics(trainer.callback_metrics),
+            ]
             suspects = watch.suspects()
         return [outputs, suspects], lines
 
@@ -207,7 +218,7 @@ def compare_environments():
     contexts = {
         "refuse_float64": refuse_float64,
         "default_device": use_default_device,
-        "without_local_links": without_local_links,
+        "without_local_links": disable_local_links,
         "without_gloo": break_gloo_side_group,
         "only_gloo": use_only_gloo,
     }
@@ -219,21 +230,23 @@ def compare_environments():
 
 
 def train_with_corrupt_replicas():
-    results = {"sound": replicas.train()}
+    results = {"sound": replicas.train_with_replica_change()}
     for name in ("exponent of a weight", "low bit of exp_avg", "lost state"):
-        results[name] = replicas.train(replicas.FAULTS[name], ranks=[0])
-    results["scaler"] = replicas.resume(lambda _, t: replicas.flip(t.precision_plugin.scaler._scale, 29), options=half)
+        results[name] = replicas.train_with_replica_change(replicas.FAULTS[name], ranks=[0])
+    results["scaler"] = replicas.resume_after_fault(
+        lambda _, t: replicas.flip_bit(t.precision_plugin.scaler._scale, 29), options=make_float16_options
+    )
     for name in ("FSDP1, NO_SHARD", "FSDP1, NO_SHARD, CPU offload"):
-        flip_low_bit = lambda module, _: replicas.flip(next(module.parameters()), replicas.LOW_BIT)  # noqa: E731
-        results[name] = replicas.train(flip_low_bit, ranks=[2], wrap=WRAPPERS[name])
-    return results | {"state resumes": loops.resumes_without_reduce()}
+        flip_low_bit = lambda module, _: replicas.flip_bit(next(module.parameters()), replicas.LOW_BIT)  # noqa: E731
+        results[name] = replicas.train_with_replica_change(flip_low_bit, ranks=[2], wrap=WRAPPERS[name])
+    return results | {"state resumes": loops.resume_without_reduce()}
 
 
 class ClassifierWithEmptyBatch(LoggingClassifier):
     """On rank 1, the second loss is the mean of nothing: it is NaN, and its gradient is zero."""
 
     def loss(self, batch):
-        count = 0 if rank() == 1 and self.trainer.fit_loop.epoch_loop.batch_idx == 2 else None
+        count = 0 if get_rank() == 1 and self.trainer.fit_loop.epoch_loop.batch_idx == 2 else None
         loss = cross_entropy(self(batch[0]), batch[1], reduction="none")[:count].mean()
         self.trainer.strategy.reducer.note_loss(loss)
         return loss
@@ -245,12 +258,12 @@ def count_nan_loss_rejections():
     accumulate = partial(dict, accumulate_grad_batches=2)
     for name, options in {
         "overlap": dict,
-        "loss scale": half,
+        "loss scale": make_float16_options,
         "accumulation": accumulate,
         "FSDP": make_fsdp2_options,
     }.items():
         robust = RobustDDP(f=1)
-        fit(fresh(ClassifierWithEmptyBatch), {}, options(), robust)
+        fit_on_ranks(build_seeded(ClassifierWithEmptyBatch), {}, options(), robust)
         reports[name] = robust.reducer.record.rejected
     return reports
 
@@ -260,12 +273,12 @@ def synchronize_large_buffer():
     module = nn.Linear(1, 1)
     module.register_buffer("codes", torch.zeros(200, 200))
     agreement, reports = BufferAgreement(module.to(SECOND), 1, dist.group.WORLD, shared=True), {}
-    changes = {"all": 1 + 0.01 * rank(), "none": 0, "rank 0": 50 * (rank() == 0), "none again": 0}
+    changes = {"all": 1 + 0.01 * get_rank(), "none": 0, "rank 0": 50 * (get_rank() == 0), "none again": 0}
     for name, change in changes.items():
         module.codes.data += change
         with count_work() as work:
             agreement.agree_on_values()
-        reports[name] = {"values": of_all_ranks(float(module.codes.mean())), "waits": work.waits.total()}
+        reports[name] = {"values": gather_from_ranks(float(module.codes.mean())), "waits": work.waits.total()}
     return reports
 
 
@@ -274,7 +287,7 @@ def capture_late_reports():
     reports, data = {}, make_faulty_data()
     for end in ("suspects", "a later step", "an error", "exit"):
         model, watch = DistributedDataParallel(Network()), RankWatch()
-        optimizer = sgd(model)
+        optimizer = make_sgd(model)
         watch.attach(model)
         with capture_log_lines() as lines:
             for x, y in data[:3]:
@@ -303,23 +316,23 @@ SCENARIOS = {
     "nan_losses": count_nan_loss_rejections,
     "large_buffers": synchronize_large_buffer,
     "late_reports": capture_late_reports,
-    "sync_batch_norm_gaps": sync_batch_norm_gaps,
+    "sync_batch_norm_gaps": measure_sync_batch_norm_gaps,
     "bad_labels": train_with_bad_labels,
 }
 LONG_SCENARIOS = {
     "twins": compare_with_baselines,
     "all_twins": compare_all_with_baselines,
     "environments": compare_environments,
-    "sync_batch_norm_trainings": sync_batch_norm_trainings,
+    "sync_batch_norm_trainings": train_with_sync_batch_norm,
 }
 
 
 def main(arguments):
-    silence()
+    silence_logs()
     file, *names = arguments
     scenarios = SCENARIOS | LONG_SCENARIOS
     reports = {name: scenarios[name]() for name in names or SCENARIOS}
-    if rank() == 0:
+    if get_rank() == 0:
         Path(file).write_text(json.dumps(reports, indent=1))
     if not names:
         lose_one_device(file)

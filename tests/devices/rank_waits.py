@@ -13,10 +13,10 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader
 
 from byzflow_lightning import RankWatch, RobustDDP, RobustReducer
-from tests.lightning.model import blobs
-from tests.lightning.run import fit, fresh, half, rank, world
+from tests.lightning.model import make_blobs
+from tests.lightning.rank_training import build_seeded, fit_on_ranks, get_rank, get_world_size, make_float16_options
 from tests.lightning.twins import modules
-from tests.lightning.twins.loops import Network, batches, sgd
+from tests.lightning.twins.loops import Network, make_batches, make_sgd
 from tests.second_device.device import SECOND, count_work
 from tests.second_device.process_group import BACKEND
 
@@ -32,7 +32,7 @@ class LoggingClassifier(modules.Classifier):
         return loss
 
     def train_dataloader(self):
-        return DataLoader(blobs(8 * STEPS * world()), batch_size=8)
+        return DataLoader(make_blobs(8 * STEPS * get_world_size()), batch_size=8)
 
 
 class ClassifierWithBuffers(LoggingClassifier):
@@ -54,7 +54,7 @@ class ManuallyOptimizedClassifier(LoggingClassifier):
 
 class ClassifierWithNanLoss(LoggingClassifier):
     def loss(self, batch):
-        return super().loss(batch) * (torch.nan if rank() == 1 else 1)
+        return super().loss(batch) * (torch.nan if get_rank() == 1 else 1)
 
 
 class WaitCounter(pl.Callback):
@@ -70,17 +70,23 @@ def count_waits_in_trainer(make_module, make_callbacks, options=dict):
     """Return the waits by line from the start of each step to that of the next one."""
     with count_work() as work:
         counter = WaitCounter(work)
-        fit(fresh(make_module), {}, {"log_every_n_steps": LOGGED_STEP + 1} | options(), counter, *make_callbacks())
+        fit_on_ranks(
+            build_seeded(make_module),
+            {},
+            {"log_every_n_steps": LOGGED_STEP + 1} | options(),
+            counter,
+            *make_callbacks(),
+        )
     return counter.steps[1:]
 
 
 def count_waits_in_fsdp1(make_tools):
     policy = ModuleWrapPolicy([nn.Linear])
     model = FullyShardedDataParallel(Network(), device_id=SECOND, auto_wrap_policy=policy, limit_all_gathers=False)
-    optimizer, steps = sgd(model), []
+    optimizer, steps = make_sgd(model), []
     for tool in make_tools():
         tool.attach(model)
-    for x, y in batches(STEPS - 1):
+    for x, y in make_batches(STEPS - 1):
         with count_work() as work:
             cross_entropy(model(x), y).backward()
             optimizer.step()
@@ -90,7 +96,7 @@ def count_waits_in_fsdp1(make_tools):
 
 
 def make_fsdp2_options():
-    return {"strategy": ModelParallelStrategy(world(), 1, process_group_backend=BACKEND)}
+    return {"strategy": ModelParallelStrategy(get_world_size(), 1, process_group_backend=BACKEND)}
 
 
 def count_waits():
@@ -104,7 +110,7 @@ def count_waits():
 
     count_default, count_scaled = (
         partial(count_waits_in_trainer, LoggingClassifier),
-        partial(count_waits_in_trainer, LoggingClassifier, options=half),
+        partial(count_waits_in_trainer, LoggingClassifier, options=make_float16_options),
     )
     count_sharded = partial(count_waits_in_trainer, LoggingClassifier, options=make_fsdp2_options)
     cases = {
@@ -115,7 +121,7 @@ def count_waits():
         "buffers": (partial(count_waits_in_trainer, ClassifierWithBuffers), make_robust_factory()),
         "loss scale": (count_scaled, make_robust_factory()),
         "buffers and loss scale": (
-            partial(count_waits_in_trainer, ClassifierWithBuffers, options=half),
+            partial(count_waits_in_trainer, ClassifierWithBuffers, options=make_float16_options),
             make_robust_factory(),
         ),
         "manual optimization": (partial(count_waits_in_trainer, ManuallyOptimizedClassifier), make_robust_factory()),

@@ -21,7 +21,7 @@ from byzflow.transport.link import Frame
 from byzflow.transport.objects import pickle_frame, unpickle_frame
 from tests.devices.cpu_comparison import GPU, assert_close, needs_simulation, refuse_float64
 from tests.second_device import DEVICE
-from tests.sites.runs import SITES, Sites
+from tests.sites.site_runs import SITES_FOLDER, SiteRun
 from tests.tiers import weekly_except
 
 RUN_CONFIG = """
@@ -60,7 +60,7 @@ def config_file(tmp_path):
 @pytest.fixture
 def description_file(tmp_path):
     """The file with the description of the sites' data."""
-    invoke_cli("describe", SITES / "sites.toml", "-o", tmp_path / "description.toml")
+    invoke_cli("describe", SITES_FOLDER / "sites.toml", "-o", tmp_path / "description.toml")
     return tmp_path / "description.toml"
 
 
@@ -141,7 +141,7 @@ def test_a_run_names_its_device(config_file, tmp_path):
 
 def test_each_site_of_a_deployment_chooses_its_device(tmp_path, description_file):
     def train_deployment(folder, device, *overrides):
-        sites = Sites(
+        sites = SiteRun(
             tmp_path / folder, f"federation.checkpoint={tmp_path / folder}", "federation.rounds=3", *overrides
         )
         devices = {"server": device, 0: device, 1: "cpu"}
@@ -157,7 +157,7 @@ def test_each_site_of_a_deployment_chooses_its_device(tmp_path, description_file
     model = train_deployment("gpu", DEVICE, "federation.resume=true")
     assert_close(load_file(model), load_file(baseline))
 
-    table, on_gpu = SITES / files[0], load_model(model, device="auto")
+    table, on_gpu = SITES_FOLDER / files[0], load_model(model, device="auto")
     assert next(on_gpu.module.parameters()).device == GPU
     assert_close(on_gpu.predict_proba(table), load_model(baseline).predict_proba(table))
     outputs = [
@@ -169,7 +169,7 @@ def test_each_site_of_a_deployment_chooses_its_device(tmp_path, description_file
 def test_peers_over_tcp_have_different_devices(tmp_path, description_file):
     def train_peers(device):
         files = {node: file for node, file in SITE_FILES.items() if node != "server"}
-        sites = Sites(
+        sites = SiteRun(
             tmp_path / device,
             "federation.topology=full",
             "federation.rounds=2",

@@ -13,8 +13,17 @@ from byzflow.federation import AttackNode, Checkpoint
 from byzflow_lightning import GossipTraining, VirtualWorkers
 from tests.devices.cpu_comparison import GPU, LstmClassifier, assert_close, needs_simulation, refuse_float64
 from tests.flower import federation as flower
-from tests.lightning.small import fit, lightning_as_it_is, loader, make_module, network
-from tests.lightning.test_client_app import ArrayRecord, FedAvg, LocalGrid, Robust, ask, client_app, data, validating
+from tests.lightning.flower_clients import (
+    ArrayRecord,
+    FedAvg,
+    LocalGrid,
+    Robust,
+    client_app,
+    make_datamodule,
+    make_validating_module,
+    send_arrays,
+)
+from tests.lightning.small_models import fit_module, make_loader, make_module, make_network, silence_lightning
 from tests.second_device import DEVICE, NAME
 
 CONTEXTS = [
@@ -38,19 +47,19 @@ def loss_devices(monkeypatch):
     monkeypatch.setattr(
         nn.functional, "cross_entropy", lambda x, *rest: used_devices.add(x.device) or cross_entropy(x, *rest)
     )
-    with lightning_as_it_is():
+    with silence_lightning():
         yield used_devices
 
 
 def make_batch_norm_network():
-    layers = network()
+    layers = make_network()
     return nn.Sequential(layers[0], layers[1], nn.BatchNorm1d(8), layers[2])
 
 
 def make_clients(on_gpu, **options):
     return client_app(
-        module=lambda context: validating(net=make_batch_norm_network(), adam=True),
-        datamodule=lambda context: data(context.node_config["partition-id"] % 3, shuffle=True),
+        module=lambda context: make_validating_module(net=make_batch_norm_network(), adam=True),
+        datamodule=lambda context: make_datamodule(context.node_config["partition-id"] % 3, shuffle=True),
         trainer=lambda context: make_trainer_options(on_gpu) | {"max_steps": 2, "num_sanity_val_steps": 0},
         **options,
     )
@@ -68,7 +77,7 @@ def test_lightning_clients_of_flower(loss_devices, options):
     def train_with_fedprox(on_gpu):
         grid = LocalGrid(dict.fromkeys(range(1, 4), make_clients(on_gpu, f=1, **options)))
         strategy = Robust(import_module("flwr.serverapp.strategy").FedProx(proximal_mu=0.1), "median", f=1)
-        module = validating(net=make_batch_norm_network()).to(GPU if on_gpu else "cpu")
+        module = make_validating_module(net=make_batch_norm_network()).to(GPU if on_gpu else "cpu")
         result = strategy.start(grid, ArrayRecord(module.state_dict()), num_rounds=2)
         return dict(result.arrays.to_torch_state_dict()), dict(result.evaluate_metrics_clientapp[2])
 
@@ -82,7 +91,7 @@ def test_lightning_clients_that_gossip_over_flower(loss_devices):
         app, package = make_clients(on_gpu), import_module("byzflow_flower")
         package.gossip_client(app, "median", f=1)
         strategy = package.GossipStrategy("complete", nodes=3)
-        arrays = ArrayRecord(validating(net=make_batch_norm_network()).state_dict())
+        arrays = ArrayRecord(make_validating_module(net=make_batch_norm_network()).state_dict())
         strategy.start(LocalGrid(dict.fromkeys(range(1, 4), app)), arrays, num_rounds=1)
         return [dict(model.to_torch_state_dict()) for model in strategy.models.values()]
 
@@ -95,8 +104,10 @@ def test_lightning_clients_that_gossip_over_flower(loss_devices):
 def test_flowers_server_and_mods_with_a_default_device(aggregator):
     def train_with_attack_mods():
         mods = import_module("byzflow_flower.mods")
-        grid = flower.grid(hostile={0: flower.client(mods=[mods.gaussian]), 1: flower.client(mods=[mods.nan])})
-        return flower.numpy(flower.train(Robust(FedAvg(), aggregator, f=2), grid).arrays)
+        grid = flower.make_grid(
+            hostile={0: flower.make_client(mods=[mods.gaussian]), 1: flower.make_client(mods=[mods.nan])}
+        )
+        return flower.to_numpy(flower.run_strategy(Robust(FedAvg(), aggregator, f=2), grid).arrays)
 
     with GPU:
         results = train_with_attack_mods()
@@ -117,7 +128,9 @@ def test_the_tensors_of_a_strategy_resume_on_its_device(tmp_path):
             return ArrayRecord(state | {"layer.bias": self.mean * self.scale}), metrics
 
     def train_with_smoothing(device, rounds, **options):
-        return flower.numpy(flower.train(Robust(SmoothingFedAvg(device), f=1, **options), flower.grid(), rounds).arrays)
+        return flower.to_numpy(
+            flower.run_strategy(Robust(SmoothingFedAvg(device), f=1, **options), flower.make_grid(), rounds).arrays
+        )
 
     train_with_smoothing(GPU, 1, checkpoint=tmp_path)
     assert_close(train_with_smoothing(GPU, 3, checkpoint=tmp_path), train_with_smoothing(torch.device("cpu"), 3))
@@ -132,8 +145,13 @@ def test_the_tensors_of_a_strategy_resume_on_its_device(tmp_path):
 def test_virtual_workers_and_their_checkpoints(loss_devices, tmp_path, options, context):
     def fit_and_save_checkpoint(on_gpu, epochs, checkpoint=None):
         module, workers = make_module(), VirtualWorkers(n=6, f=1, **options)
-        trainer = fit(
-            module, loader(12, 24), workers, max_epochs=epochs, ckpt_path=checkpoint, **make_trainer_options(on_gpu)
+        trainer = fit_module(
+            module,
+            make_loader(12, 24),
+            workers,
+            max_epochs=epochs,
+            ckpt_path=checkpoint,
+            **make_trainer_options(on_gpu),
         )
         trainer.save_checkpoint(tmp_path / f"{on_gpu}-{epochs}.ckpt")
         return module.state_dict()
@@ -160,14 +178,14 @@ def test_lightning_peers_and_their_checkpoints(loss_devices, tmp_path, with_trai
             return torch.optim.SGD(self.parameters(), 0.1, momentum=0.9 * with_trainer)
 
     def train_or_resume_peers(on_gpu, rounds, folder):
-        module, loaders = PeerModule(), [loader(4 + k, 24, shuffle=True) for k in range(3)]
+        module, loaders = PeerModule(), [make_loader(4 + k, 24, shuffle=True) for k in range(3)]
         training = GossipTraining(
             module if with_trainer else copy.deepcopy(module).to(GPU if on_gpu else "cpu"),
             loaders,
             aggregator="momentum | median",
             f=1,
             trainer=make_trainer_options(on_gpu) | {"max_steps": 9} if with_trainer else None,
-            test=loader(),
+            test=make_loader(),
             attackers=[AttackNode("sign_flip")],
             checkpoint=Checkpoint(tmp_path / folder, resume=True),
         )
@@ -182,32 +200,32 @@ def test_lightning_peers_and_their_checkpoints(loss_devices, tmp_path, with_trai
 
 
 def train_virtual_workers(module, options):
-    fit(module, loader(12, 24), VirtualWorkers(n=3, f=1, attack="sign_flip"), max_epochs=1, **options)
+    fit_module(module, make_loader(12, 24), VirtualWorkers(n=3, f=1, attack="sign_flip"), max_epochs=1, **options)
     return module.state_dict()
 
 
 def train_peers(module, options):
-    training = GossipTraining(module, [loader(12, 12)] * 3, "complete", "median", f=1, trainer=options)
+    training = GossipTraining(module, [make_loader(12, 12)] * 3, "complete", "median", f=1, trainer=options)
     training.train(rounds=2)
     return training[0].get_parameters()
 
 
 def train_client(module, options):
-    app = client_app(module=lambda _: copy.deepcopy(module), datamodule=lambda _: data(), trainer=options)
-    return dict(ask(app, module.state_dict()).content["arrays"].to_torch_state_dict())
+    app = client_app(module=lambda _: copy.deepcopy(module), datamodule=lambda _: make_datamodule(), trainer=options)
+    return dict(send_arrays(app, module.state_dict()).content["arrays"].to_torch_state_dict())
 
 
 @pytest.mark.parametrize("train", [train_virtual_workers, train_peers, train_client])
 def test_an_lstm_may_flatten_its_weights(loss_devices, train):
-    results = train(validating(net=LstmClassifier()), make_trainer_options(True))
+    results = train(make_validating_module(net=LstmClassifier()), make_trainer_options(True))
     assert loss_devices == {GPU}
-    assert_close(results, train(validating(net=LstmClassifier()), make_trainer_options(False)))
+    assert_close(results, train(make_validating_module(net=LstmClassifier()), make_trainer_options(False)))
 
 
 @needs_simulation
 @pytest.mark.parametrize("train", [train_virtual_workers, train_peers, train_client])
 def test_a_trainer_on_the_cpu_does_not_start_the_gpu(loss_devices, train):
-    module = validating()
+    module = make_validating_module()
     with getattr(torch, DEVICE).before_start() as gpu:
         train(module, make_trainer_options(False))
         assert not gpu.is_initialized()

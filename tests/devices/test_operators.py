@@ -29,11 +29,11 @@ from tests.devices.operator_checks import (
     use_default_device,
     use_torch_setting,
 )
-from tests.operators.test_contract import instance
+from tests.operators.installed_operators import make_operator
 from tests.second_device import DEVICE, NAME
 
 CHAINS = ["arc | caf", "nnm | trimmed_mean", "momentum | median", "bucketing | centered_clipping(tau=1)"]
-OPERATORS = {entry.operator.name: instance(entry, 2) for entry in byzflow.installed().of_kind()}
+OPERATORS = {entry.operator.name: make_operator(entry, 2) for entry in byzflow.installed().of_kind()}
 OPERATORS |= {spec: byzflow.parse(spec, f=2) for spec in CHAINS}
 
 
@@ -70,14 +70,14 @@ def test_an_operator_gives_the_results_of_the_cpu(name):
 
 
 def test_golden_cases_pass_without_float64():
-    cases = [case for case in golden.cases() if case["kind"] != "attack-search" and case["expected"] != "error"]
+    cases = [case for case in golden.load_cases() if case["kind"] != "attack-search" and case["expected"] != "error"]
     for case in (case for case in cases if case["dtype"] != "float64"):
-        x, extras = golden.rows(case), {name: value.cpu() for name, value in golden.extras(case).items()}
+        x, extras = golden.load_rows(case), {name: value.cpu() for name, value in golden.load_extras(case).items()}
         call = byzflow.attack if case["kind"] == "attack" else byzflow.aggregate
         with use_torch_setting("no float64"):
             value = call(case["spec"], x, f=case["f"], **extras)
         assert value.device == x.device
-        assert golden.differs(case, value.cpu()) == "", case["id"]
+        assert golden.describe_mismatch(case, value.cpu()) == "", case["id"]
 
 
 @pytest.mark.skipif(DEVICE != NAME, reason="needs a device whose float64 can be taken away")

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from tests.lightning.conftest import run_ranks
-from tests.lightning.test_replay import NOTICES
+from tests.lightning.replays import NOTICES
 from tests.second_device import DEVICE, NAME
 
 

@@ -29,7 +29,7 @@ from byzflow.federation.processes.process_roles import make_process
 from byzflow.learning import load_model, make_model
 from byzflow.learning.task import Task
 from tests.docs.pages import ROOT, find_code_blocks
-from tests.federation.both_ways import make_config, make_deployment, run_processes
+from tests.federation.loopback_nodes import make_config, make_deployment, run_processes
 from tests.federation.remote_runs import ENVIRONMENT, free_port
 from tests.preloaded import preloaded_python
 

@@ -24,7 +24,7 @@ from byzflow.federation.rounds.schedule import Rounds
 from byzflow.federation.runtime.lifecycle import Program
 from byzflow.operators import Operator
 from tests.federation.lockstep_runs import TargetSeekingNode, assert_lockstep_changes_nothing, train_gossip
-from tests.operators.test_row_arguments import Grudge, Trusting
+from tests.operators.example_plugins import MeanWithoutLastOutlier, TrustWeightedMean
 
 
 @pytest.mark.slow
@@ -56,7 +56,7 @@ def test_lockstep_runs_on_graphs_of_all_kinds(graph: str) -> None:
     assert_lockstep_changes_nothing(graph, "cs_plus", rounds={"fraction": 0.9})
 
 
-@pytest.mark.parametrize("rule", [Grudge(), Trusting()], ids=str)
+@pytest.mark.parametrize("rule", [MeanWithoutLastOutlier(), TrustWeightedMean()], ids=str)
 def test_an_aggregator_with_arguments_of_single_rows(rule: Operator) -> None:
     assert_lockstep_changes_nothing("random_regular:6", rule, ("nan",), rounds={"fraction": 0.9})
 

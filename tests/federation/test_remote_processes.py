@@ -38,7 +38,7 @@ from tests.federation.remote_runs import (
     start_node_process,
     write_settings,
 )
-from tests.namespaces import hosts, unavailable
+from tests.namespaces import find_skip_reason, start_hosts
 from tests.preloaded import preloaded_python
 
 
@@ -271,9 +271,9 @@ def test_a_worker_without_a_server_says_where_it_looked_and_gives_up(tmp_path: P
 
 @pytest.mark.weekly
 @pytest.mark.slow
-@pytest.mark.skipif(bool(unavailable()), reason=unavailable() or "available")
+@pytest.mark.skipif(bool(find_skip_reason()), reason=find_skip_reason() or "available")
 def test_a_server_and_three_workers_on_hosts_that_share_nothing(tmp_path: Path) -> None:
-    with hosts(4) as machines, ExitStack() as stack:
+    with start_hosts(4) as machines, ExitStack() as stack:
         names = ["server", "node-0", "node-1", "node-2"]
         keys = {name: Keys.new(name, tmp_path / name) for name in names}
         for name in names[1:]:

@@ -24,7 +24,7 @@ from tests.federation.remote_runs import (
     run_star,
 )
 from tests.federation.stub_nodes import FixedGradientNode
-from tests.operators.test_loss_selection import OwnMeaning
+from tests.operators.example_plugins import SelectorWithOwnServerLoss
 
 
 def make_server_loss():
@@ -88,7 +88,7 @@ def test_settings_that_cannot_work_are_refused_before_the_first_round(tmp_path):
 
 
 def test_a_plugins_own_extra_of_this_name_needs_no_function():
-    assert Federation(make_linear_learners(3), "star", OwnMeaning()).train(1)[0].weights[0] == 1
+    assert Federation(make_linear_learners(3), "star", SelectorWithOwnServerLoss()).train(1)[0].weights[0] == 1
 
 
 def test_the_loss_of_samples_depends_on_the_model_alone():

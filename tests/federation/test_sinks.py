@@ -17,7 +17,7 @@ from byzflow.cli.run_summary import summarize_run
 from byzflow.errors import SpecError
 from byzflow.federation.round_report import History, RoundFile, RoundReport, flatten_report
 from byzflow_compat.red.monitor import Monitor
-from tests.config.test_schemas import small
+from tests.config.schema_configs import make_schema_config
 
 REPORTS = (
     RoundReport(0, 0.5, (0, 1, 2), {"accuracy": 0.25}, {0: 0.5, 1: 0.5, 2: 0.0}, {2: "NaN or Inf"}),
@@ -89,7 +89,7 @@ def test_a_function_gets_each_round_s_numbers() -> None:
 
     from byzflow.config import schemas
 
-    federation = schemas.build_on_topology(small("star"))
+    federation = schemas.build_on_topology(make_schema_config("star"))
     federation.sinks = (lambda report: MetricsLoggingNode().log_metrics(flatten_report(report)),)
     federation.train(2)
     assert [(node_id, metrics["round"], metrics["connected"]) for node_id, metrics in stored] == [
@@ -102,7 +102,7 @@ def test_a_function_gets_each_round_s_numbers() -> None:
 def test_a_monitor_collects_what_red_s_monitored_federation_does() -> None:
     from byzflow.config import schemas
 
-    federation = schemas.build_on_topology(small("mesh"))
+    federation = schemas.build_on_topology(make_schema_config("mesh"))
     monitor = Monitor(federation)
     assert monitor.collect_federation_metrics()["message_throughput"]["sent"] == 0
     federation.train(2)

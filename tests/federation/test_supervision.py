@@ -19,7 +19,7 @@ from byzflow.federation.runtime.supervision import PhiAccrual, Supervision, Time
 from byzflow.topology.repair import add_node, remove_node
 from byzflow.topology.topology import Topology, topology
 from tests.federation.crashable_node import CrashableNode, count_open_files
-from tests.forked import forked
+from tests.forked import list_forks
 
 NO_HEARTBEATS = Supervision(period=0)
 
@@ -76,7 +76,7 @@ def test_a_killed_worker_of_a_star_leaves_no_trace_in_the_models(tmp_path: Any, 
         assert next(report.events for report in history if report.events).keys() == {2}
 
     asyncio.run(main())
-    assert not forked()
+    assert not list_forks()
 
 
 @pytest.mark.slow
@@ -118,7 +118,7 @@ def test_kill_9_of_one_of_five_process_nodes(tmp_path: Any) -> None:
         assert asyncio.all_tasks() == {asyncio.current_task()}
 
     asyncio.run(main())
-    assert not forked()
+    assert not list_forks()
 
 
 @pytest.mark.slow
@@ -152,7 +152,7 @@ def test_a_frozen_worker_counts_as_dead(tmp_path: Any) -> None:
             assert are_states_equal(await fetch_states(federation), await compute_undisturbed_states(3, "star", 4))
 
     asyncio.run(main())
-    assert not forked()
+    assert not list_forks()
 
 
 @pytest.mark.slow
@@ -172,7 +172,7 @@ def test_a_call_that_never_returns_counts_as_a_death(tmp_path: Any, backend: str
             assert are_states_equal(await fetch_states(federation), await compute_undisturbed_states(3, "star", 3))
 
     asyncio.run(main())
-    assert not forked()
+    assert not list_forks()
 
 
 class OnceHangingNode(CrashableNode):
@@ -219,7 +219,7 @@ def test_two_of_five_peers_are_lost_and_the_others_go_on(tmp_path: Any) -> None:
             assert len(federation.members) == 5
 
     asyncio.run(main())
-    assert not forked()
+    assert not list_forks()
 
 
 @pytest.mark.slow
@@ -240,7 +240,7 @@ def test_below_min_nodes_the_run_stops_and_says_so(tmp_path: Any) -> None:
         assert asyncio.all_tasks() == {asyncio.current_task()}
 
     asyncio.run(main())
-    assert not forked()
+    assert not list_forks()
 
 
 @pytest.mark.slow
@@ -282,7 +282,7 @@ def test_nodes_that_share_a_worker_die_and_come_back_together(tmp_path: Any) -> 
             assert are_states_equal(await fetch_states(federation), await compute_undisturbed_states(6, "star", 4))
 
     asyncio.run(main())
-    assert not forked()
+    assert not list_forks()
 
 
 def test_nodes_come_and_go_in_a_star() -> None:
@@ -387,7 +387,7 @@ def test_a_frozen_worker_does_not_hold_up_the_end(tmp_path: Any) -> None:
         assert asyncio.all_tasks() == {asyncio.current_task()}
 
     asyncio.run(main())
-    assert not forked()
+    assert not list_forks()
 
 
 @pytest.mark.slow
@@ -398,15 +398,15 @@ def test_if_one_node_cannot_be_built_none_stays(tmp_path: Any) -> None:
         with pytest.raises(OSError, match="no data"):
             await federation.run(1)
         assert not any(node.built for node in nodes)
-        assert not forked()
+        assert not list_forks()
         await federation.stop()
         shared = [VirtualNode(CrashableNode, 0), VirtualNode(UnbuildableNode, 1)]
         with pytest.raises(OSError, match="no data"):
             await Federation(shared, supervision=Supervision(backend="process:", workers=1), f=0).run(1)
-        assert not forked()
+        assert not list_forks()
 
     asyncio.run(main())
-    assert not forked()
+    assert not list_forks()
 
 
 class UnbuildableNode(CrashableNode):

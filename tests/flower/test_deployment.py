@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from examples.flower_deployment import deploy
-from tests.flower_home import CAN_END, end, started_with
+from tests.flower_home import CAN_FIND_PROCESSES, find_processes_with_env, stop_processes_with_env
 
 SCRIPT = Path(deploy.__file__)
 FLOWER_VERSION = tuple(map(int, version("flwr").split(".")[:2]))
@@ -54,7 +54,7 @@ def test_a_deployment_needs_a_new_folder(tmp_path: Path) -> None:
 
 @pytest.mark.weekly
 @pytest.mark.slow
-@pytest.mark.skipif(not CAN_END, reason="looks in /proc for what is left running")
+@pytest.mark.skipif(not CAN_FIND_PROCESSES, reason="looks in /proc for what is left running")
 @pytest.mark.skipif(FLOWER_VERSION < (1, 35), reason="older releases have no --port")
 @pytest.mark.skipif(not all(map(shutil.which, ("openssl", "ssh-keygen"))), reason="needs openssl and ssh-keygen")
 def test_a_deployment_completes_names_the_attacker_and_cleans_up(tmp_path: Path) -> None:
@@ -67,11 +67,11 @@ def test_a_deployment_completes_names_the_attacker_and_cleans_up(tmp_path: Path)
     try:
         process = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=900)
         deadline = time.monotonic() + 300  # what the SuperLink started ends by itself when it sees that it is alone
-        while started_with(variable) and time.monotonic() < deadline:
+        while find_processes_with_env(variable) and time.monotonic() < deadline:
             time.sleep(0.2)
-        surviving_processes = started_with(variable)
+        surviving_processes = find_processes_with_env(variable)
     finally:
-        end(variable)
+        stop_processes_with_env(variable)
     assert process.returncode == 0, process.stdout + process.stderr
     assert surviving_processes == []
     assert re.search(r"finished:completed.*names the malicious client", process.stdout)

@@ -17,8 +17,8 @@ from byzflow_flower.digits.server_app import run_federation
 from byzflow_flower.digits.settings import Settings
 from tests.flower.call_counting_grid import make_call_counting_grid, request_call_counts
 from tests.flower.polling import wait_until
-from tests.flower_home import started_with
-from tests.forked import forked
+from tests.flower_home import find_processes_with_env
+from tests.forked import list_forks
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="/proc tells the processes")
 
@@ -37,7 +37,7 @@ def test_seeded_clients_give_the_results_of_one_process():
 
 @pytest.mark.slow
 def test_a_fault_costs_one_reply_and_no_state():
-    before = forked()
+    before = list_forks()
     with make_call_counting_grid(jobs=2) as grid:
         assert request_call_counts(grid, [1, 1, 2, 3], fail=3) == [
             (1, 1),
@@ -50,25 +50,25 @@ def test_a_fault_costs_one_reply_and_no_state():
         assert (
             request_call_counts(grid, [1, 1], hang=1, timeout=0.05) == []
         )  # more replacements than a pool allows by default
-        workers = forked() - before
+        workers = list_forks() - before
         assert len(workers) == 2
         os.kill(min(workers), signal.SIGKILL)  # between two rounds
-        wait_until(lambda: min(workers) not in forked())
+        wait_until(lambda: min(workers) not in list_forks())
         assert request_call_counts(grid, [3, 2, 1]) == [(3, 2), (2, 3), (1, 3)]
         assert grid.contexts[1].state["calls"]["count"] == 3
         with pytest.raises(SpecError, match=r"with workers.*send\('one_answer'\)"):
             AttackedGrid(grid, "one_answer", f=1)
-    assert forked() <= before
+    assert list_forks() <= before
 
 
 @pytest.mark.slow
 def test_an_interrupt_stops_the_workers_and_the_grid_stays_usable(caplog):
-    before = forked()
+    before = list_forks()
     with pytest.warns(UserWarning, match="no GPU 99"):
         grid = make_call_counting_grid(on="cuda:99", jobs=1)
     with pytest.raises(KeyboardInterrupt):
         request_call_counts(grid, [1, 2, 3], interrupt=2, hang=2)
-    assert forked() <= before
+    assert list_forks() <= before
     assert request_call_counts(grid, [1, 2, 3]) == [(1, 2), (2, 1), (3, 1)]
     grid.close()
     assert not caplog.text
@@ -76,9 +76,9 @@ def test_an_interrupt_stops_the_workers_and_the_grid_stays_usable(caplog):
 
 @pytest.mark.slow
 def test_a_grid_that_is_dropped_stops_its_workers():
-    before = forked()
+    before = list_forks()
     assert request_call_counts(make_call_counting_grid(jobs=1), [1]) == [(1, 1)]
-    wait_until(lambda: forked() <= before)
+    wait_until(lambda: list_forks() <= before)
 
 
 @pytest.mark.slow
@@ -90,7 +90,7 @@ def test_a_program_that_never_closes_its_grid_exits_quietly(tmp_path):
     environment = os.environ | {"GRID_TEST": str(tmp_path)}
     process = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, timeout=600)
     assert (process.returncode, process.stdout, process.stderr) == (0, "[(1, 1)]\n", "")
-    wait_until(lambda: not started_with(f"GRID_TEST={tmp_path}"))
+    wait_until(lambda: not find_processes_with_env(f"GRID_TEST={tmp_path}"))
 
 
 GRID_AT_IMPORT = """

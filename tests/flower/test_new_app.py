@@ -18,7 +18,7 @@ from byzflow.cli import group
 from byzflow.errors import ByzflowError
 from byzflow_flower import LocalGrid
 from byzflow_flower.cli.new_app import write_app
-from tests.flower_home import CAN_END, flower_home, flwr, last_run
+from tests.flower_home import CAN_FIND_PROCESSES, open_flower_home, read_last_run, run_flwr
 
 
 def invoke_new_app(*arguments: str) -> Result:
@@ -111,18 +111,18 @@ def test_the_server_reads_its_validation_data_from_outside_the_app(generated_pac
 
 @pytest.mark.weekly
 @pytest.mark.slow
-@pytest.mark.skipif(not CAN_END, reason="finds what Flower left running in /proc")
+@pytest.mark.skipif(not CAN_FIND_PROCESSES, reason="finds what Flower left running in /proc")
 def test_flwr_run_runs_it(tmp_path: Path) -> None:
     write_app("generated-app", tmp_path)
     app = tmp_path / "generated-app"
-    with flower_home() as home:
-        log = flwr(
+    with open_flower_home() as home:
+        log = run_flwr(
             *("run", ".", "local", "--stream"),
             *("--federation-config", "num-supernodes=5 client-resources-num-cpus=1"),
             *("--run-config", "attack='wrong_keys' num-server-rounds=2"),
             home=home,
             app=app,
         )
-        assert last_run(home, app)["status"] == "finished:completed", log
+        assert read_last_run(home, app)["status"] == "finished:completed", log
     assert log.count("rejected: other keys than sent") == 2  # once for each attacker
     assert "Verdict of rounds 1 to 2: 2 of 5 participants" in log

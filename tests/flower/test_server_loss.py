@@ -7,7 +7,7 @@ from flwr.serverapp.strategy import FedAvg
 from byzflow.errors import ByzflowError, ExtraError
 from byzflow_flower import Robust
 from tests.flower.federation import make_grid_from_update, to_record
-from tests.operators.test_loss_selection import OwnMeaning
+from tests.operators.example_plugins import SelectorWithOwnServerLoss
 
 START = {
     "embedding": np.array([0.5, -0.5], np.float32),
@@ -80,7 +80,7 @@ def test_a_loss_that_is_never_finite_keeps_the_model_and_one_that_is_no_number_e
         ("loss_selection", {"server_loss": 3}, "server_loss must be a function"),
         ("loss_selection", {"server_loss": measure_head_distance_to_ten, "per_layer": True}, "layerwise.*loss"),
         ("median", {"server_loss": measure_head_distance_to_ten}, "remove server_loss"),
-        (OwnMeaning(), {"server_loss": measure_head_distance_to_ten}, "remove server_loss"),
+        (SelectorWithOwnServerLoss(), {"server_loss": measure_head_distance_to_ten}, "remove server_loss"),
     ],
 )
 def test_a_missing_or_ignored_function_is_refused(aggregator, options, message):
@@ -89,4 +89,4 @@ def test_a_missing_or_ignored_function_is_refused(aggregator, options, message):
 
 
 def test_a_plugins_own_extra_of_this_name_needs_no_function():
-    assert not train_model(1, OwnMeaning())[0].audit[0].kept_model
+    assert not train_model(1, SelectorWithOwnServerLoss())[0].audit[0].kept_model

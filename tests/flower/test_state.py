@@ -14,7 +14,7 @@ from byzflow.errors import ByzflowError, FederationError
 from byzflow_flower import Robust
 from tests.flower.federation import CLIENTS, make_grid, make_initial_model, run_strategy, to_numpy
 from tests.flower.unreliable_grids import GridWithLostReplies
-from tests.operators.test_row_arguments import Grudge
+from tests.operators.example_plugins import MeanWithoutLastOutlier
 
 STATEFUL_SPECS = [
     "centered_clipping(tau=0.5)",
@@ -94,11 +94,11 @@ def test_an_invalid_or_foreign_state_file_is_refused(tmp_path: Path) -> None:
 
 
 def test_state_per_client_follows_the_node_id(tmp_path: Path) -> None:
-    robust, nodes = Robust(FedAvg(), Grudge(), f=1), sorted(make_grid().get_node_ids())
+    robust, nodes = Robust(FedAvg(), MeanWithoutLastOutlier(), f=1), sorted(make_grid().get_node_ids())
     run_strategy(robust, make_grid(), rounds=1, arrays=make_initial_model())
     (excluded,) = [node for node, out in robust.state["excluded"].items() if out]
     robust.save_state(tmp_path / "memory")
-    again = Robust(FedAvg(), Grudge(), f=1)
+    again = Robust(FedAvg(), MeanWithoutLastOutlier(), f=1)
     again.load_state(tmp_path / "memory")
     lost = next(node for node in nodes if node != excluded)
     run_strategy(again, GridWithLostReplies(make_grid(), {lost}), rounds=1, arrays=make_initial_model())

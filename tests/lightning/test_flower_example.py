@@ -16,7 +16,7 @@ with warnings.catch_warnings():
     from flwr.serverapp.strategy import FedAvg
 
     from byzflow_flower import LocalGrid, Robust
-    from tests.flower_home import CAN_END, flower_home, flwr, last_run
+    from tests.flower_home import CAN_FIND_PROCESSES, open_flower_home, read_last_run, run_flwr
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "flower_lightning"
 IGNORED = shutil.ignore_patterns(".*", "__pycache__")
@@ -53,18 +53,18 @@ def test_it_learns_with_three_of_ten_clients_malicious(monkeypatch: pytest.Monke
 
 @pytest.mark.weekly
 @pytest.mark.slow
-@pytest.mark.skipif(not CAN_END, reason="finds what Flower left running in /proc")
+@pytest.mark.skipif(not CAN_FIND_PROCESSES, reason="finds what Flower left running in /proc")
 def test_it_runs_in_flowers_simulation() -> None:
-    with flower_home() as home:
+    with open_flower_home() as home:
         copy = Path(shutil.copytree(EXAMPLE, Path(home["FLWR_HOME"]) / "app", ignore=IGNORED))
-        log = flwr(
+        log = run_flwr(
             *("run", ".", "local", "--stream"),
             *("--federation-config", "num-supernodes=5 client-resources-num-cpus=1"),
             *("--run-config", "f=1 attack='sign_flip' num-server-rounds=2"),
             home=home,
             app=copy,
         )
-        assert last_run(home, copy)["status"] == "finished:completed", log
+        assert read_last_run(home, copy)["status"] == "finished:completed", log
         assert "Verdict of rounds 1 to 2" in log
         assert "rejected:" not in log
         assert "lightning_logs" not in {path.name for path in copy.rglob("*")}

@@ -11,9 +11,11 @@ import byzflow
 from tests import golden
 
 
-@pytest.mark.parametrize("case", [c for c in golden.cases() if c["kind"] == "attack-search"], ids=lambda c: c["id"])
+@pytest.mark.parametrize(
+    "case", [c for c in golden.load_cases() if c["kind"] == "attack-search"], ids=lambda c: c["id"]
+)
 def test_searching_attacks_match_the_golden_cases(case: dict[str, Any]) -> None:
-    x = golden.rows(case)
+    x = golden.load_rows(case)
     malicious = byzflow.attack(case["spec"], x, f=case["f"], against=case["against"])
     assert malicious.shape == (case["f"], case["d"])
     assert torch.equal(malicious, malicious[:1].expand_as(malicious))

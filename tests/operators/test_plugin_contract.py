@@ -19,7 +19,7 @@ from byzflow.parameters import faults
 from byzflow.passes import ClippedSum
 from byzflow.testing import check_operator
 from byzflow_flower import Robust
-from tests.federation.small import Fixed
+from tests.federation.stub_nodes import FixedGradientNode
 from tests.flower import federation
 
 REFERENCE = (Path(__file__).parents[2] / "docs" / "plugin_details.md").read_text(encoding="utf-8")
@@ -118,13 +118,15 @@ def test_its_state_follows_a_sender_through_rejections_and_absences(operator):
 @parametrize_stateful_plugins
 def test_flower_logs_audits_and_resumes_its_exclusions(operator, tmp_path, caplog):
     def reply_with_large_update(message, arrays, metrics):
-        return federation.reply(message, {name: array + 50 for name, array in arrays.items()}, metrics)
+        return federation.make_reply(message, {name: array + 50 for name, array in arrays.items()}, metrics)
 
     caplog.set_level("INFO", "flwr")
     for rounds in (2, 8):
         files = {"checkpoint": tmp_path / "saved", "audit_file": tmp_path / "audit.jsonl"}
         strategy = Robust(FedAvg(fraction_evaluate=0.0), operator, **files)
-        federation.train(strategy, federation.grid(5, {1: federation.client(reply_with_large_update)}), rounds)
+        federation.run_strategy(
+            strategy, federation.make_grid(5, {1: federation.make_client(reply_with_large_update)}), rounds
+        )
     assert caplog.text.count("node 101 is excluded: it has 3 strikes") == 1
     assert json.loads(files["audit_file"].read_text().splitlines()[-1])["exclusions"] == {"101": "it has 8 strikes"}
     assert byzflow.make_verdict(strategy).suspects == ["node 101"]
@@ -133,7 +135,7 @@ def test_flower_logs_audits_and_resumes_its_exclusions(operator, tmp_path, caplo
 @parametrize_stateful_plugins
 def test_a_federation_reports_and_resumes_its_exclusions(operator, tmp_path):
     for resume, rounds in ((False, 2), (True, 6)):
-        nodes = [Fixed([9.0 if node == 3 else 1.0] * 2) for node in range(5)]
+        nodes = [FixedGradientNode([9.0 if node == 3 else 1.0] * 2) for node in range(5)]
         run = byzflow.Federation(nodes, "star", operator, checkpoint=Checkpoint(tmp_path, resume=resume))
         history = run.train(rounds)
     assert [list(report.excluded) for report in history[1:3]] == [[], [3]]

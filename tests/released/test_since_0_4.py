@@ -19,7 +19,11 @@ from byzflow.registry.auto import choose_rule, describe_choice
 from byzflow_flower import Robust
 from byzflow_lightning import RobustReducer
 from tests.flower import federation as flower
-from tests.packaging.test_broken_plugins import install, rule, site  # noqa: F401 (a fixture)
+from tests.packaging.temporary_plugins import (
+    install_plugin,
+    make_plugin_source,
+    site,  # noqa: F401 (a fixture)
+)
 from tests.released.archives import MEANINGS
 from tests.released.record import TEMPLATE
 from tests.released.releases import FOLDER, program
@@ -37,7 +41,7 @@ tools = program(TEMPLATE / MEANINGS / "tools.py")
     ],
 )
 def test_auto_runs_beside_a_plugin_with_the_name_of_its_rule(name, kind, fallback, site) -> None:  # noqa: F811
-    install(site, "acme-rules", rule(name))
+    install_plugin(site, "acme-rules", make_plugin_source(name))
     with pytest.warns(BrokenPlugin):
         assert choose_rule("auto", kind) == fallback
     assert choose_rule("auto", kind, stored=fallback) == fallback
@@ -140,9 +144,9 @@ def test_an_early_round_of_the_plain_linear_fit_keeps_its_marks(tmp_path) -> Non
 
 @pytest.mark.parametrize(("aggregator", "f"), [("median", 1), ("auto", 0)])
 def test_a_flower_run_with_auto_resumes_with_another_aggregator(aggregator, f, tmp_path) -> None:
-    flower.train(Robust(FedAvg(), "auto", f=1, checkpoint=tmp_path), flower.grid(), rounds=1)
+    flower.run_strategy(Robust(FedAvg(), "auto", f=1, checkpoint=tmp_path), flower.make_grid(), rounds=1)
     resumed = Robust(FedAvg(), aggregator, f=f, checkpoint=tmp_path)
-    flower.train(resumed, flower.grid(), rounds=2)
+    flower.run_strategy(resumed, flower.make_grid(), rounds=2)
     assert [(audit.server_round, audit.kept_model) for audit in resumed.audit] == [(2, "")]
 
 

@@ -14,7 +14,7 @@ from byzflow.errors import KernelFallback
 from byzflow.gram import Gram
 from byzflow.rows import FLOAT_DTYPES, Rows, Shifted
 from tests import golden
-from tests.devices.test_operators import assert_same, draw, to_device, use_default_device
+from tests.devices.operator_checks import assert_matches_cpu, draw_normal_tensor, to_device, use_default_device
 from tests.second_device.device import SECOND, count_work
 from tests.tiers import weekly_except
 from tests.triton_kernels.interpreter import interpret_kernels
@@ -49,7 +49,7 @@ def test_the_default_aggregator_is_lean():
 @pytest.mark.parametrize("dtype", weekly_except(FLOAT_DTYPES, [torch.float32, torch.bfloat16]))
 def test_kernels_give_the_values_of_the_cpu(dtype):
     """With ties, the largest numbers, NaN and Inf, an empty leaf, and a leaf that two programs share."""
-    x = draw(7, 1100).to(dtype)
+    x = draw_normal_tensor(7, 1100).to(dtype)
     x[:, 0], x[0, 1], x[6, 2] = 1, torch.finfo(dtype).max, torch.finfo(dtype).min
     x[3, 1099], x[5, 0] = torch.nan, -torch.inf
     rows = [dict(zip("abcd", row.split([5, 0, 1090, 5]), strict=True)) for row in x]
@@ -66,7 +66,7 @@ def test_kernels_give_the_values_of_the_cpu(dtype):
 
 @pytest.mark.parametrize("n", [3, 4, 8, 16, 63])
 def test_distances_are_exact_far_from_the_origin_and_beside_a_huge_row(n):
-    x = draw(n, 300) * 1e-3 + 100
+    x = draw_normal_tensor(n, 300) * 1e-3 + 100
     x[n - 1], x[1] = x[0], 1e30
     with count_work() as work:
         inner, bad = compute_inner_products(Rows.of(x.to(SECOND)), [])
@@ -80,7 +80,7 @@ def test_distances_are_exact_far_from_the_origin_and_beside_a_huge_row(n):
 @pytest.mark.parametrize("others", [[], [-1.0], [-1e3, -1e3], [torch.nan] * 3])
 def test_a_few_rows_have_exact_distances_at_each_scale(scale, others):
     """Two rows that are alike, beside a reversed one, two huge ones, or a majority with NaN. 1e-44 is subnormal."""
-    x = (draw(2 + len(others), 100).double() * 1e-5 + 1) * scale
+    x = (draw_normal_tensor(2 + len(others), 100).double() * 1e-5 + 1) * scale
     x[2:] *= torch.tensor(others).nan_to_num(-1e3)[:, None]
     x[2:, 7] = torch.tensor(others) * scale
     x = x.float()
@@ -93,14 +93,14 @@ def test_a_few_rows_have_exact_distances_at_each_scale(scale, others):
 @pytest.mark.parametrize("value", [torch.inf, torch.nan])
 def test_a_vector_that_is_not_finite_has_no_finite_square(value):
     vector = torch.tensor([[1.0, value]])
-    inner, bad = compute_inner_products(Rows.of(draw(3, 2).to(SECOND)), [Rows.of(vector.to(SECOND))])
+    inner, bad = compute_inner_products(Rows.of(draw_normal_tensor(3, 2).to(SECOND)), [Rows.of(vector.to(SECOND))])
     assert inner.diagonal().isfinite().tolist() == [True, True, True, False, True]
     assert not bad.any()
 
 
 @pytest.mark.parametrize(("order", "kernel"), [(4, "triton gram"), (5, "triton small_gram")])
 def test_the_order_of_a_ledger_chooses_the_kernel(order, kernel):
-    rows = Rows.of(draw(4, 20).to(SECOND))
+    rows = Rows.of(draw_normal_tensor(4, 20).to(SECOND))
     with use_sum_order(order), count_work() as work:
         compute_inner_products(rows, [])
     assert [name for name in work.operations if name.startswith("triton ")] == [kernel]
@@ -108,7 +108,10 @@ def test_the_order_of_a_ledger_chooses_the_kernel(order, kernel):
 
 @pytest.mark.parametrize("spec", ["momentum | centered_clipping(tau=1)", "nnm", "nnm | median", "aksel"])
 def test_state_and_shifted_rows_of_two_dtypes(spec):
-    operator, rows = byzflow.parse(spec, f=1), [{"a": row[:9], "b": row[9:].double()} for row in draw(6, 20)]
+    operator, rows = (
+        byzflow.parse(spec, f=1),
+        [{"a": row[:9], "b": row[9:].double()} for row in draw_normal_tensor(6, 20)],
+    )
 
     def aggregate_two_rounds(rows):
         shifted = Shifted(rows[1:], rows[0])
@@ -117,22 +120,22 @@ def test_state_and_shifted_rows_of_two_dtypes(spec):
     on_device = to_device(rows)
     with use_default_device():
         actual = aggregate_two_rounds(on_device)
-    assert_same(actual, aggregate_two_rounds(rows))
+    assert_matches_cpu(actual, aggregate_two_rounds(rows))
 
 
 @pytest.mark.weekly
 def test_golden_cases():
-    cases = [case for case in golden.cases() if case["kind"] == "aggregator" and case["expected"] != "error"]
+    cases = [case for case in golden.load_cases() if case["kind"] == "aggregator" and case["expected"] != "error"]
     for case in (case for case in cases if case["spec"].startswith(("caf", "krum", "geometric-median"))):
-        value = byzflow.aggregate(case["spec"], golden.rows(case), f=case["f"], **golden.extras(case))
-        assert golden.differs(case, value.cpu()) == "", case["id"]
+        value = byzflow.aggregate(case["spec"], golden.load_rows(case), f=case["f"], **golden.load_extras(case))
+        assert golden.describe_mismatch(case, value.cpu()) == "", case["id"]
 
 
 def test_rows_that_no_kernel_takes_go_to_torch():
-    for x in (draw(9, 5).T, draw(300, 3)):
+    for x in (draw_normal_tensor(9, 5).T, draw_normal_tensor(300, 3)):
         for spec in ("krum", "median"):
             with count_work() as work:
-                assert_same(byzflow.aggregate(spec, x.to(SECOND), f=1), byzflow.aggregate(spec, x, f=1))
+                assert_matches_cpu(byzflow.aggregate(spec, x.to(SECOND), f=1), byzflow.aggregate(spec, x, f=1))
             assert list_launched_kernels(work) <= {"combine"}
 
 
@@ -141,7 +144,7 @@ def test_rows_that_no_kernel_takes_go_to_torch():
     [("gram", "error"), ("combine", "later error"), *((name, "wrong value") for name in ("gram", "combine", "rank"))],
 )
 def test_after_a_fault_there_is_one_warning_and_torch_goes_on(kernel, fault, fresh_kernel_status, monkeypatch):
-    start_kernel, starts, x = cuda.start_kernel, [], draw(7, 20)
+    start_kernel, starts, x = cuda.start_kernel, [], draw_normal_tensor(7, 20)
 
     def start_faulty_kernel(name, grid, like, table, out, *args, **constants):
         starts.append(name.removeprefix("small_"))
@@ -154,7 +157,7 @@ def test_after_a_fault_there_is_one_warning_and_torch_goes_on(kernel, fault, fre
     monkeypatch.setattr(cuda, "start_kernel", start_faulty_kernel)
     with warnings.catch_warnings(record=True, action="always") as caught:
         for spec in 2 * ["median" if kernel == "rank" else "multi_krum"]:
-            assert_same(byzflow.aggregate(spec, x.to(SECOND), f=1), byzflow.aggregate(spec, x, f=1))
+            assert_matches_cpu(byzflow.aggregate(spec, x.to(SECOND), f=1), byzflow.aggregate(spec, x, f=1))
     assert [warning.category for warning in caught] == [KernelFallback]
     assert repr(kernel) in str(caught[0].message)
     assert starts.count(kernel) == (2 if fault == "later error" else 1)
@@ -164,7 +167,7 @@ def test_after_a_fault_there_is_one_warning_and_torch_goes_on(kernel, fault, fre
 def test_an_older_triton_leaves_the_gram_to_torch_without_a_warning(monkeypatch):
     monkeypatch.setattr("triton.__version__", "3.3.1")
     with count_work() as work:
-        byzflow.aggregate("krum", draw(7, 20).to(SECOND), f=1)
+        byzflow.aggregate("krum", draw_normal_tensor(7, 20).to(SECOND), f=1)
     assert list_launched_kernels(work) == {"combine"}
 
 
@@ -173,5 +176,5 @@ def test_one_switch_turns_the_kernels_off(monkeypatch):
     monkeypatch.setenv("BYZFLOW_KERNELS", "torch")
     with count_work() as work:
         assert cuda.describe_device_kernels(SECOND) == "torch, because BYZFLOW_KERNELS=torch"
-        byzflow.aggregate("krum", draw(7, 20).to(SECOND), f=1)
+        byzflow.aggregate("krum", draw_normal_tensor(7, 20).to(SECOND), f=1)
     assert not list_launched_kernels(work)

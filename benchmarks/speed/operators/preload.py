@@ -21,10 +21,10 @@ PEERS = (
 for name in FLOWER:
     with suppress(ImportError):
         importlib.import_module(name)
-if not peers.missing():
+if not peers.describe_missing_peers():
     for name in PEERS:
         with suppress(ImportError):
-            peers.peer(name)
+            peers.import_peer_module(name)
 byzflow.installed().of_kind(None)  # imports the operators
 benchmarks.speed.operators.timing.make_cache_clearer()
 gc.freeze()  # a collection in a forked process would copy the pages of all these modules
