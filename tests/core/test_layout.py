@@ -137,3 +137,9 @@ def test_packed_statements_count_alike(code):
 def test_files_are_short():
     lengths = {module: count_statements(code) for module, code in read_sources().items()}
     assert {module: length for module, length in lengths.items() if length > MAX_STATEMENTS} == {}
+
+
+def test_no_file_imports_from_a_test_file():
+    pattern = re.compile(r"^ *(from|import) tests\b.*\btest_", re.MULTILINE)
+    files = [file for file in (ROOT / "tests").rglob("*.py") if not file.is_relative_to(ROOT / "tests" / "data")]
+    assert [file.name for file in files if pattern.search(file.read_text(encoding="utf-8"))] == []

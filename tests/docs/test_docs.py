@@ -54,7 +54,7 @@ def test_a_wrong_example_is_found(tmp_path: Path) -> None:
 def test_every_language_of_a_block_is_known() -> None:
     for page in PAGES:
         text = page.read_text()
-        known = find_code_blocks(text, "python", "pycon", "sh", "toml", "text")
+        known = find_code_blocks(text, "python", "pycon", "sh", "toml", "text", "math")
         directives = text.count("\n```{")
         assert text.count("\n```") == 2 * (len(known) + directives), page.name
 
@@ -69,12 +69,21 @@ def test_build(tmp_path: Path) -> None:
     assert "operators/trimmed_mean.html" in (tmp_path / "html" / "operators.html").read_text()
     assert "commands/sweep.html" in (tmp_path / "html" / "cli.html").read_text()
     assert "api/byzflow.Mixing.html" in (tmp_path / "html" / "api_extend.html").read_text()
+    method = (tmp_path / "html" / "method.html").read_text()
+    assert '<div class="math' in method
+    assert '<span class="math' in method
     assert "El Mahdi" in (tmp_path / "html" / "operators" / "krum.html").read_text()
     assert "--again" in (tmp_path / "html" / "commands" / "sweep.html").read_text()
     assert "byzflow.aggregate" in (tmp_path / "html" / "api" / "byzflow.aggregate.html").read_text()
     if node := shutil.which("node"):
         search = [node, Path(__file__).with_name("search.js"), tmp_path / "html", *TOP_SEARCH_RESULTS]
         assert subprocess.check_output(search, text=True, timeout=60).split() == [*TOP_SEARCH_RESULTS.values()]
+
+
+def test_formulas_use_markup_that_github_renders() -> None:
+    text = (ROOT / "docs" / "method.md").read_text()
+    assert r"\operatorname" not in text
+    assert "$" not in re.sub(r"\$`[^`]+`\$", "", text)
 
 
 def test_search_keywords_belong_to_existing_pages() -> None:

@@ -34,5 +34,9 @@ def test_a_changed_copy_is_found() -> None:
     assert count_shared_lines("import os\n\na = 1\nb = 2\nc = 3", "import os\n\na = 1\nb = 5\nc = 3") == 2
 
 
-def test_only_the_readme_and_the_start_have_the_install_line() -> None:
-    assert [name for name, text in PAGE_TEXTS.items() if 'pip install ".[flower' in text] == ["README", "start"]
+def test_only_the_entry_pages_have_the_install_line() -> None:
+    assert [name for name, text in PAGE_TEXTS.items() if 'pip install ".[flower' in text] == [
+        "README",
+        "index",
+        "start",
+    ]

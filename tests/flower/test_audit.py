@@ -171,7 +171,6 @@ def test_without_the_option_nobody_is_excluded() -> None:
 @pytest.mark.parametrize(
     "answer",
     [reply_with_far_model, raise_connection_error, reply_with_extra_metric],
-    ids=["far", "fails", "odd_metric"],
 )
 def test_zero_weight_errors_and_faults_by_comparison_exclude_no_node(answer) -> None:
     robust = Robust(FedAvg(), "krum", f=1, exclude_after=1)

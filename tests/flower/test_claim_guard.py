@@ -232,7 +232,7 @@ class OlderAccuracyListFedAvg(older.FedAvg):
         return None, {}
 
 
-@pytest.mark.parametrize("strategy", [AccuracyListFedAvg, OlderAccuracyListFedAvg], ids=["Listing", "OlderListing"])
+@pytest.mark.parametrize("strategy", [AccuracyListFedAvg, OlderAccuracyListFedAvg])
 def test_plausible_numbers_need_no_call_of_the_base(strategy):
     accuracies = (5.0, 1e9, *ACCURACIES[2:])
     highest_honest = max(ACCURACIES[2:])

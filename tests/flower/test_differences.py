@@ -89,7 +89,6 @@ def test_the_first_round_withstands_a_reply_as_long_as_the_model() -> None:
 @pytest.mark.parametrize(
     "kind",
     [weekly_case(FedAvg), FedAvgSubclass, weekly_case(FedAdamSubclass)],
-    ids=["FedAvg", "Logging", "LoggingAdam"],
 )
 @pytest.mark.parametrize(
     ("first", "fit"),

@@ -34,7 +34,7 @@ class OwnSamplingFedAvg(FedAvg):
         return [Message(RecordDict({"arrays": arrays, "config": config}), node, "train") for node in nodes]
 
 
-@pytest.mark.parametrize("kind", [FedAvg, FedAvgSubclass, OwnSamplingFedAvg], ids=["FedAvg", "Logging", "OwnSample"])
+@pytest.mark.parametrize("kind", [FedAvg, FedAvgSubclass, OwnSamplingFedAvg])
 @pytest.mark.parametrize(
     ("settings", "f", "sampled"),
     [({}, 2, 5), ({"min_available_nodes": 8}, 2, 8), ({"fraction_train": 0.5}, 2, 5), ({}, "auto", 3)],

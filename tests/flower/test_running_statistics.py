@@ -61,9 +61,7 @@ def train_with_flower(answer, rounds, model=START, aggregator="auto", server_los
     return to_numpy(run_strategy(strategy, LocalGrid(dict.fromkeys(BATCHES, app)), rounds, to_record(model)).arrays)
 
 
-on_both_servers = pytest.mark.parametrize(
-    "train_federation", [train_with_robust_server, train_with_flower], ids=["run_server", "run_flower"]
-)
+on_both_servers = pytest.mark.parametrize("train_federation", [train_with_robust_server, train_with_flower])
 
 
 @on_both_servers
@@ -97,7 +95,6 @@ def test_differences_give_the_same_statistics_as_models():
         (train_with_flower, {"aggregator": "screened_mean"}),
         (train_with_flower, {"buffers": "median"}),
     ],
-    ids=["run_server-options0", "run_flower-options1", "run_flower-options2"],
 )
 def test_named_rules_keep_the_median(train_federation, options):
     np.testing.assert_allclose(train_federation(train_site, 1, f=1, **options)[MEAN], train_site(START, 3)[MEAN])

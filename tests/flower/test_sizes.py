@@ -18,7 +18,7 @@ from tests.flower.unreliable_grids import GridWithLostReplies
 SIZES = {100: 20_000, 101: 600, 102: 100, 103: 40}
 
 
-@pytest.mark.parametrize("strategy", [FedAvg, StepNormalizedFedAvg, older.FedAvg], ids=["FedAvg", "PerStep", "FedAvg"])
+@pytest.mark.parametrize("strategy", [FedAvg, StepNormalizedFedAvg, older.FedAvg])
 def test_with_the_mean_declared_sizes_weigh_as_true_claims_do(strategy):
     def fit_with_false_count(arrays, config, client):
         trained, _, metrics = comparison.fit_client(arrays, config, client)

@@ -58,7 +58,6 @@ def app_writer(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("evaluate_fn", "f"),
     [("measure_loss", 3), ("make_evaluate_fn()", 3), ("None", 2)],
-    ids=["measure-3", "make_measure()-3", "None-2"],
 )
 def test_the_last_line_protects_the_app(app_writer, evaluate_fn, f):
     code = app_writer(evaluate_fn)

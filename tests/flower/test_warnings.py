@@ -44,7 +44,6 @@ def make_delegating_subclass(base):
 @pytest.mark.parametrize(
     "kind",
     [FedAvg, make_delegating_subclass(FedAvg), make_delegating_subclass(FedAdam)],
-    ids=["FedAvg", "Passing", "Passing"],
 )
 def test_a_subclass_that_only_passes_on_gets_no_warning_also_with_a_large_site(kind, caplog):
     large = make_client_reporting({"num-examples": 5000, "accuracy": 0.9})
@@ -149,7 +148,6 @@ def make_traffic_counting_strategy(base, count):
 @pytest.mark.parametrize(
     ("base", "count"),
     [(FedAvg, count_record_bytes), (FedAdam, count_array_bytes)],
-    ids=["FedAvg-count_records", "FedAdam-count_arrays"],
 )
 def test_a_subclass_that_counts_traffic_gets_its_count_and_no_warning(base, count, caplog):
     plain, wrapped = make_traffic_counting_strategy(FedAvg, count), make_traffic_counting_strategy(base, count)

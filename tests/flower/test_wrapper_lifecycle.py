@@ -74,7 +74,6 @@ class FedAvgWithRenamedArguments(FedAvg):
         ),
         (FedAvgWithRenamedArguments, lambda s, n: s.start(make_grid(), make_initial_model(), n)),
     ],
-    ids=["PassesAll-<lambda>"] * 2 + ["PassesRest-<lambda>"] * 2 + ["OwnNames-<lambda>"],
 )
 def test_an_own_start_resumes_with_the_metrics_of_an_unbroken_run(kind, start, tmp_path):
     whole = start(Robust(kind(), f=1), 4)
