@@ -196,7 +196,7 @@ class VettedMean(ScreenedMean):
         shares: Floats = self.min_progress * np.minimum(lengths / max(lengths.mean(), TINY), 1)
         return shares
 
-    def explain_exclusion(self, state: VettedState[float]) -> Exclusion | None:
+    def explain_exclusion(self, state: VettedState[float]) -> Exclusion | None:  # type: ignore[override]
         """The evidence is strong for a material harm, an abnormal shape, or if direction and loss agree."""
         if state.decision == Decision.INCLUDED:
             return None
