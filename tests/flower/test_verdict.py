@@ -92,12 +92,14 @@ def test_nodes_that_leave_or_fail_are_named(tmp_path):
     assert verdict == byzflow.make_verdict(tmp_path / "audit.jsonl")
 
 
-def test_a_model_that_never_changes_is_told():
+@pytest.mark.parametrize(("aggregator", "idle_clients"), [("bounded_mean", CLIENTS), ("median", CLIENTS - 1)])
+def test_a_model_that_never_changes_is_told(aggregator, idle_clients):
     def reply_with_unchanged_model(message, arrays, metrics):
         return make_reply(message, to_numpy(message.content["arrays"]), metrics)
 
-    robust = Robust(FedAvg(), "bounded_mean", f=2)
-    run_strategy(robust, make_grid(hostile=dict.fromkeys(range(CLIENTS), make_client(reply_with_unchanged_model))), 2)
+    robust = Robust(FedAvg(), aggregator, f=2)
+    clients = dict.fromkeys(range(idle_clients), make_client(reply_with_unchanged_model))
+    run_strategy(robust, make_grid(hostile=clients), 2)
     assert "unchanged" in byzflow.make_verdict(robust).training
 
 

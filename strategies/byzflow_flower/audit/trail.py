@@ -93,8 +93,10 @@ class AuditTrail:
         runs = audit_file.split_runs(self.training)
         if not runs:
             return None
-        verdict = judge_rounds(convert_run([*runs[-1], *self.evaluation[self._earlier_evaluations :]]))
-        if self.unchanged_rounds >= len(runs[-1]) and "idle" not in verdict.training:
+        rounds = convert_run([*runs[-1], *self.evaluation[self._earlier_evaluations :]])
+        verdict = judge_rounds(rounds)
+        has_failed_round = any(round.problem for round in rounds)
+        if self.unchanged_rounds >= len(runs[-1]) and not has_failed_round:
             return replace(verdict, training={**verdict.training, "unchanged": UNCHANGED})
         return verdict
 
