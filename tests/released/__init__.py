@@ -1,1 +1,1 @@
-"""Programs and files of released states work on this one."""
+"""Backward compatibility: programs and stored files of earlier releases work with this version."""

@@ -18,7 +18,7 @@ from functools import cache
 from pathlib import Path
 
 from byzflow.errors import format_error
-from tests.docs.pages import ROOT, open_page, run_blocks, run_shell
+from tests.docs.pages import ROOT, opened, run_blocks, run_shell
 from tests.released.archives import PAGES, extract_archive
 from tests.released.releases import FOLDER, RELEASES
 
@@ -38,21 +38,21 @@ ACCEPTED = {
     "0.2.0": {"docs/federation_remote.md": "its programs need the run on several hosts that the page shows"},
 }
 """Release -> program, or page with all its programs -> the reason why it differs."""
-SCRIPT = "python {}"
-TRY = "cd $(dirname {}) && byzflow try . --attack none --run-config num-server-rounds=1"
+SCRIPT_COMMAND = "python {}"
+TRY_COMMAND = "cd $(dirname {}) && byzflow try . --attack none --run-config num-server-rounds=1"
 EXAMPLES = {
     "federation.toml": "byzflow run {} --set federation.rounds=2 --json",
     "gossip.toml": "byzflow run {} --set federation.rounds=2 --json",
     "compare.toml": "byzflow sweep {} --check",
-    "actor_demo.py": SCRIPT,
-    "lightning_*.py": SCRIPT,
-    "own_operators.py": SCRIPT,
-    "parameter_server.py": SCRIPT,
-    "peer_to_peer.py": SCRIPT,
-    "pipeline.py": SCRIPT,
-    "two_cliques.py": SCRIPT,
-    "flower_digits/pyproject.toml": TRY,
-    "flower_lightning/pyproject.toml": TRY,
+    "actor_demo.py": SCRIPT_COMMAND,
+    "lightning_*.py": SCRIPT_COMMAND,
+    "own_operators.py": SCRIPT_COMMAND,
+    "parameter_server.py": SCRIPT_COMMAND,
+    "peer_to_peer.py": SCRIPT_COMMAND,
+    "pipeline.py": SCRIPT_COMMAND,
+    "two_cliques.py": SCRIPT_COMMAND,
+    "flower_digits/pyproject.toml": TRY_COMMAND,
+    "flower_lightning/pyproject.toml": TRY_COMMAND,
     "flower_gossip/pyproject.toml": "cd $(dirname {}) && python -c 'from flower_gossip import server_app, client_app'",
     "flower_deployment/deploy.py": "python {} --help",
     "remote_tcp/test_local.sh": "ROUNDS=4 PYTHON=python bash {}",
@@ -62,15 +62,15 @@ EXAMPLES = {
 """Example -> how its users start it; two that need a SuperLink are only imported."""
 
 
-def unpack(release: str, folder: Path) -> None:
+def extract_manual(release: str, folder: Path) -> None:
     """Write README, docs and examples of a release into a folder."""
     extract_archive(FOLDER / release / PAGES, folder)
 
 
-def page(file: Path, name: str) -> Iterator[tuple[str, str]]:
+def run_page(file: Path, name: str) -> Iterator[tuple[str, str]]:
     """Run the Python blocks of a page in the current folder. Yield each with its error, or with "" if it runs."""
-    with open_page(file) as (shown, names):
-        for block in shown:
+    with opened(file) as (page_blocks, names):
+        for block in page_blocks:
             try:
                 run_blocks([block], file, names)
             except Exception as error:
@@ -82,28 +82,30 @@ def page(file: Path, name: str) -> Iterator[tuple[str, str]]:
 
 def run_example(command: str, file: Path) -> str:
     """Run an example in an empty folder. Return its error, or "" if it runs."""
-    with tempfile.TemporaryDirectory() as at:
-        done = run_shell(command.format(file), Path(at))
-    if done.returncode == 0:
+    with tempfile.TemporaryDirectory() as scratch:
+        process = run_shell(command.format(file), Path(scratch))
+    if process.returncode == 0:
         return ""
-    lines = done.stderr.strip().splitlines()
+    lines = process.stderr.strip().splitlines()
     return lines[-1] if lines else "no message"
 
 
 @cache
 def run_script(name: str, source: bytes) -> str:
     """Run an example that needs no other file. It runs once for all releases that have the same source."""
-    with tempfile.TemporaryDirectory() as at:
-        file = Path(at, name)
+    with tempfile.TemporaryDirectory() as scratch:
+        file = Path(scratch, name)
         file.write_bytes(source)
-        return run_example(SCRIPT, file)
+        return run_example(SCRIPT_COMMAND, file)
 
 
-def examples(folder: Path) -> Iterator[tuple[str, str]]:
+def run_examples(folder: Path) -> Iterator[tuple[str, str]]:
     """Run the examples of a release. Yield each with its error, or with "" if it runs."""
     for pattern, command in EXAMPLES.items():
         for file in sorted((folder / "examples").glob(pattern)):
-            error = run_script(file.name, file.read_bytes()) if command == SCRIPT else run_example(command, file)
+            error = (
+                run_script(file.name, file.read_bytes()) if command == SCRIPT_COMMAND else run_example(command, file)
+            )
             yield str(file.relative_to(folder)), error
 
 
@@ -113,22 +115,22 @@ def main() -> None:
     os.environ["PYTHONWARNINGS"] = "ignore"
     failed = 0
     for release in sys.argv[1:] or RELEASES:
-        with tempfile.TemporaryDirectory() as at:
-            folder = Path(at)
-            unpack(release, folder)
+        with tempfile.TemporaryDirectory() as scratch:
+            folder = Path(scratch)
+            extract_manual(release, folder)
             os.chdir(folder)
-            found = [("README.md", folder / "README.md"), *((f"docs/{p.name}", p) for p in folder.glob("docs/*.md"))]
-            results = [result for name, file in sorted(found) for result in page(file, name)]
+            pages = [("README.md", folder / "README.md"), *((f"docs/{p.name}", p) for p in folder.glob("docs/*.md"))]
+            results = [result for name, file in sorted(pages) for result in run_page(file, name)]
             blocks = len(results)
-            results += examples(folder)
+            results += run_examples(folder)
             accepted = ACCEPTED.get(release, {})
             for name, error in results:
                 if error:
                     reason = accepted.get(name) or accepted.get(name.partition(":")[0])
                     failed += not reason
                     print(f"{release}  {name}  {reason or 'FAILED'}  ({error})", flush=True)
-            fine = sum(not error for _, error in results)
-            print(f"{release}: {fine} of {len(results)} run ({blocks} blocks, and the examples)", flush=True)
+            passed = sum(not error for _, error in results)
+            print(f"{release}: {passed} of {len(results)} run ({blocks} blocks, and the examples)", flush=True)
             os.chdir(ROOT)
     sys.exit(bool(failed))
 

@@ -20,7 +20,7 @@ from typing import get_origin
 
 import byzflow
 from tests.released.archives import DIGESTS, MEANINGS, PAGES, list_digests, pack_record, write_archive
-from tests.released.releases import FOLDER, PACKED, ROOT, program
+from tests.released.releases import FOLDER, PACKED, ROOT, import_program
 
 TEMPLATE = Path(__file__).with_name("template")
 PICKLES = "held_objects.json.gz"
@@ -38,7 +38,7 @@ def find_local_paths(record: Path) -> list[str]:
 
 def remove_python_parameters(listing: Path) -> None:
     """Remove the parameters of type aliases and enums from an interface: they differ between versions of Python."""
-    interface = program(FOLDER / "interface.py")
+    interface = import_program(FOLDER / "interface.py")
     text = listing.read_text(encoding="utf-8")
     prefixes = []
     for name in json.loads(text)["names"]:

@@ -1,4 +1,4 @@
-"""The released states: what programs could use in each, and files that users stored with it."""
+"""The names of the releases, and `FOLDER`, which holds an unpacked copy of their records."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ RELEASES = sorted(path.name for path in FOLDER.iterdir() if path.is_dir() and pa
 LATEST_RELEASE = max((name for name in RELEASES if "." in name), key=lambda name: [*map(int, name.split("."))])
 
 
-def program(file: Path) -> ModuleType:
-    """A program that lies beside the records, as a module."""
+def import_program(file: Path) -> ModuleType:
+    """Import a Python file by its path."""
     spec = spec_from_file_location(f"released_{file.parent.name}_{file.stem}", file)
     assert spec is not None
     assert spec.loader is not None

@@ -22,22 +22,22 @@ from byzflow.federation import Checkpoint, Rounds, Supervision
 from byzflow.graph import Message
 from byzflow_flower import Robust
 from byzflow_lightning import RobustDDP, RobustReducer, VirtualWorkers
-from tests.federation.stub_nodes import FixedGradientNode
+from tests.federation.small import Fixed
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # those beside the one that a test looks for
 
 
-def nodes(n: int) -> list[FixedGradientNode]:
-    return [FixedGradientNode([1.0, 2.0]) for _ in range(n)]
+def make_fixed_nodes(n: int) -> list[Fixed]:
+    return [Fixed([1.0, 2.0]) for _ in range(n)]
 
 
 ROWS = torch.arange(12.0).reshape(4, 3)
 
 
 def test_renamed_arguments() -> None:
-    with pytest.warns(DeprecationWarning, match="spec= of aggregate .* use aggregator=") as found:
+    with pytest.warns(DeprecationWarning, match="spec= of aggregate .* use aggregator=") as warnings:
         assert byzflow.aggregate(spec="median", rows=ROWS).tolist() == byzflow.aggregate("median", ROWS).tolist()
-    assert {each.filename for each in found} == {__file__}  # the warning points to the program
+    assert {warning.filename for warning in warnings} == {__file__}  # the warning points to the program
     with pytest.warns(DeprecationWarning, match="spec= of theory"):
         assert byzflow.theory(spec="median", n=7, f=1) == byzflow.theory("median", 7, 1)
     with pytest.raises(TypeError, match="got spec and aggregator"):
@@ -47,7 +47,7 @@ def test_renamed_arguments() -> None:
 
 
 @pytest.mark.parametrize(
-    "make",
+    "make_integration",
     [
         lambda: Robust(FedAvg(), spec="median", f=1),
         lambda: RobustDDP(operator="median", f=1).reducer,
@@ -55,16 +55,16 @@ def test_renamed_arguments() -> None:
         lambda: VirtualWorkers(5, 1, operator="median"),
     ],
 )
-def test_renamed_arguments_of_strategies_and_callbacks(make: Any) -> None:
+def test_renamed_arguments_of_strategies_and_callbacks(make_integration: Any) -> None:
     with pytest.warns(DeprecationWarning, match="use aggregator="):
-        made = make()
-    assert "median" in str(getattr(made, "rule", None) or made.aggregator)
+        integration = make_integration()
+    assert "median" in str(getattr(integration, "rule", None) or integration.aggregator)
 
 
 def test_arguments_of_a_federation_that_its_parts_have_taken_in(tmp_path: Path) -> None:
     with pytest.warns(DeprecationWarning, match="quorum=.* rounds=Rounds"):
         old = byzflow.Federation(
-            nodes(4), defence="median", f=1, quorum=3, checkpoint=tmp_path, checkpoint_every=2, min_nodes=2,
+            make_fixed_nodes(4), defence="median", f=1, quorum=3, checkpoint=tmp_path, checkpoint_every=2, min_nodes=2,
             sinks=[print], supervision=None, byzantine=(3,), knowledge="own", weights=None,
         )  # fmt: skip
     run = old.state.run
@@ -77,19 +77,21 @@ def test_arguments_of_a_federation_that_its_parts_have_taken_in(tmp_path: Path) 
 
 
 def test_arguments_of_today_are_left_as_they_are(recwarn: pytest.WarningsRecorder, tmp_path: Path) -> None:
-    federation = byzflow.Federation(nodes(4), f=1, checkpoint=Checkpoint(tmp_path), supervision=Supervision())
+    federation = byzflow.Federation(
+        make_fixed_nodes(4), f=1, checkpoint=Checkpoint(tmp_path), supervision=Supervision()
+    )
     assert federation.state.run.rounds == Rounds()
     assert not recwarn.list
 
 
 def test_models_are_pulled() -> None:
-    async def main() -> list[dict[str, Any]]:
-        async with byzflow.Federation(nodes(3), f=0) as federation:
+    async def train_and_pull_models() -> list[dict[str, Any]]:
+        async with byzflow.Federation(make_fixed_nodes(3), f=0) as federation:
             await federation.run(1)
             return await federation.pull_version([2, 0], timeout=60)
 
     with pytest.warns(DeprecationWarning, match="pull_version"):
-        first, second = asyncio.run(main())
+        first, second = asyncio.run(train_and_pull_models())
     assert torch.equal(first["model"], second["model"])
 
 
@@ -109,11 +111,11 @@ def test_the_state_of_a_flower_strategy(tmp_path: Path) -> None:
 
 
 def test_a_wrapped_strategy_keeps_its_own_method(recwarn: pytest.WarningsRecorder) -> None:
-    class Saving(FedAvg):
+    class FedAvgWithSave(FedAvg):
         def save(self) -> str:
             return "its own"
 
-    assert Robust(Saving(), f=1).save() == "its own"
+    assert Robust(FedAvgWithSave(), f=1).save() == "its own"
     assert not recwarn.list
 
 
@@ -128,35 +130,39 @@ def test_a_run_config() -> None:
         assert Robust.from_run_config(FedAvg(), {"byzantine-fraction": 0.25}).rule.fraction == 0.25
 
 
-def written(folder: Path, text: str) -> Path:
+def write_old_config(folder: Path, text: str) -> Path:
     (folder / "old.toml").write_text(text)
     return folder / "old.toml"
 
 
 def test_a_file_with_the_old_section_has_the_defaults_of_its_time(tmp_path: Path) -> None:
-    told: list[str] = []
-    found = config.load(written(tmp_path, "[nodes]\nbyzantine = 2\n[defence]\nf = 2\n"), note=told.append)
-    assert found.aggregation == config.AggregationSection(aggregator="nnm | trimmed_mean", f=2)
-    assert (found.federation.exchange, found.training.momentum, found.training.local_steps) == ("gradients", 0.9, 1)
-    assert "write [aggregation]" in told[0]
-    path = written(tmp_path, '[federation]\ntopology = "ring"\n[defence]\nrule = "median"\n')
-    assert config.load(path, note=told.append).federation.exchange == ""
-    steps = config.load(path, ["federation.topology=star", "training.local_steps=3"], note=told.append)
+    notes: list[str] = []
+    settings = config.load(write_old_config(tmp_path, "[nodes]\nbyzantine = 2\n[defence]\nf = 2\n"), note=notes.append)
+    assert settings.aggregation == config.AggregationSection(aggregator="nnm | trimmed_mean", f=2)
+    assert (settings.federation.exchange, settings.training.momentum, settings.training.local_steps) == (
+        "gradients",
+        0.9,
+        1,
+    )
+    assert "write [aggregation]" in notes[0]
+    path = write_old_config(tmp_path, '[federation]\ntopology = "ring"\n[defence]\nrule = "median"\n')
+    assert config.load(path, note=notes.append).federation.exchange == ""
+    steps = config.load(path, ["federation.topology=star", "training.local_steps=3"], note=notes.append)
     assert steps.federation.exchange == "updates"
-    assert config.load(path, ["defence.rule=krum"], note=told.append).aggregation.aggregator == "krum"
+    assert config.load(path, ["defence.rule=krum"], note=notes.append).aggregation.aggregator == "krum"
 
 
 def test_mistakes_in_the_old_section(tmp_path: Path) -> None:
     with pytest.raises(SpecError, match="keep one of them"):
-        config.load(written(tmp_path, "[defence]\n[aggregation]\n"), note=print)
+        config.load(write_old_config(tmp_path, "[defence]\n[aggregation]\n"), note=print)
     with pytest.raises(SpecError, match="unknown key"):
-        config.load(written(tmp_path, "[defence]\nrulle = 'median'\n"), note=print)
+        config.load(write_old_config(tmp_path, "[defence]\nrulle = 'median'\n"), note=print)
     with pytest.raises(SpecError, match="aggregation"):
-        config.load(written(tmp_path, "defence = 3\n"), note=print)
+        config.load(write_old_config(tmp_path, "defence = 3\n"), note=print)
 
 
 @pytest.mark.parametrize(
-    ("words", "told"),
+    ("words", "message"),
     [
         ("study --jobs 2", "use `byzflow sweep study`"),
         ("run file.toml --sweep training.lr=0.1,0.2", "use `byzflow sweep FILE`"),
@@ -164,10 +170,10 @@ def test_mistakes_in_the_old_section(tmp_path: Path) -> None:
         ("node --config none.yaml --role worker", "--role worker needs --worker-id"),
     ],
 )
-def test_commands(words: str, told: str) -> None:
-    done = CliRunner().invoke(group, words.split())
-    assert done.exit_code == 2
-    assert told in done.stderr
+def test_commands(words: str, message: str) -> None:
+    result = CliRunner().invoke(group, words.split())
+    assert result.exit_code == 2
+    assert message in result.stderr
 
 
 def test_a_file_of_nodes_with_the_keys_of_earlier_releases(tmp_path: Path) -> None:
@@ -182,12 +188,12 @@ def test_a_file_of_nodes_with_the_keys_of_earlier_releases(tmp_path: Path) -> No
     }
     path = tmp_path / "nodes.json"
     path.write_text(json.dumps(file))
-    found = config.load(path, note=print)
-    assert (found.federation.name, found.federation.seed, found.federation.quorum) == ("mine", 3, 2)
-    assert (found.data.name, found.model.name, found.metrics.every) == ("synthetic", "softmax", 4)
-    assert (found.server.name, found.nodes.addresses[0].name, found.aggregation.f) == ("centre", "a", 1)
-    assert (Path(found.federation.checkpoint).name, found.federation.checkpoint_every) == ("folder", 2)
-    assert found.attack.name[2] == "sign_flip"
+    settings = config.load(path, note=print)
+    assert (settings.federation.name, settings.federation.seed, settings.federation.quorum) == ("mine", 3, 2)
+    assert (settings.data.name, settings.model.name, settings.metrics.every) == ("synthetic", "softmax", 4)
+    assert (settings.server.name, settings.nodes.addresses[0].name, settings.aggregation.f) == ("centre", "a", 1)
+    assert (Path(settings.federation.checkpoint).name, settings.federation.checkpoint_every) == ("folder", 2)
+    assert settings.attack.name[2] == "sign_flip"
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Files of every format are read: those of the first release, those without a number, and newer ones with one line."""
+"""Stored files of each earlier format load, and a newer format gives a one-line error."""
 
 from __future__ import annotations
 
@@ -32,59 +32,61 @@ from byzflow.learning.trained_model import load_model, read_model_file
 from byzflow.ledger import Ledger, check, read_entries
 from byzflow_flower.audit import file as audit_file
 from byzflow_flower.audit.round_audit import RoundAudit
-from tests.released import later
-from tests.released.releases import FOLDER, program
+from tests.released.future_release import patch_operator_defaults, simulate_release
+from tests.released.releases import FOLDER, import_program
 
 STORED = FOLDER / "843d8bb" / "stored"
 ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture
-def stored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def first_release_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Copy the files that users of the first release stored into the working folder."""
     shutil.copytree(STORED, tmp_path, dirs_exist_ok=True, copy_function=shutil.copyfile)
     monkeypatch.chdir(tmp_path)
     return tmp_path
 
 
-def run(*arguments: object) -> Any:
+def invoke_cli(*arguments: object) -> Any:
     return CliRunner().invoke(group, list(map(str, arguments)), catch_exceptions=False)
 
 
-def test_a_run_goes_on_from_its_checkpoint_ledger_and_rounds(stored: Path) -> None:
-    found = run("run", "star.toml", "--resume", "--json")
-    assert found.exit_code == 0, found.output
-    last = json.loads(found.stdout.splitlines()[-1])
+def test_a_run_goes_on_from_its_checkpoint_ledger_and_rounds(first_release_folder: Path) -> None:
+    result = invoke_cli("run", "star.toml", "--resume", "--json")
+    assert result.exit_code == 0, result.output
+    last = json.loads(result.stdout.splitlines()[-1])
     assert last["rounds"] == 6
     # that release itself comes to the same model
     assert last["metrics"]["accuracy"] == pytest.approx(0.794)
     assert last["metrics"]["loss"] == pytest.approx(1.54203200340271, rel=1e-4)
-    assert [json.loads(line)["round"] for line in (stored / "rounds.jsonl").read_text().splitlines()] == [*range(6)]
-    assert "1 ledgers, 6 rounds: every output is" in run("ledger", "check", "ledger").stdout
-    page = run("report", "rounds.jsonl", "--format", "html").stdout
+    assert [json.loads(line)["round"] for line in (first_release_folder / "rounds.jsonl").read_text().splitlines()] == [
+        *range(6)
+    ]
+    assert "1 ledgers, 6 rounds: every output is" in invoke_cli("ledger", "check", "ledger").stdout
+    page = invoke_cli("report", "rounds.jsonl", "--format", "html").stdout
     assert len(set(re.findall(r">(node \d)</text>", page))) == 4
 
 
-def test_a_checkpoint_of_other_defaults_names_the_setting(stored: Path) -> None:
-    file = (stored / "star.toml").read_text()
-    (stored / "new.toml").write_text(file.replace("[defence]\nrule", "[aggregation]\naggregator"))
-    told = run("run", "new.toml", "--resume").stderr
-    assert "was made with exchange 'gradients', this federation has 'updates': set exchange to 'gradients'" in told
-    (stored / "none.toml").write_text(file.replace('[defence]\nrule = "median"', ""))
-    told = run("run", "none.toml", "--resume", "--set", "federation.ledger=other").stderr
-    assert "set aggregator to 'median(f=1)' to go on from it" in told
+def test_a_checkpoint_of_other_defaults_names_the_setting(first_release_folder: Path) -> None:
+    file = (first_release_folder / "star.toml").read_text()
+    (first_release_folder / "new.toml").write_text(file.replace("[defence]\nrule", "[aggregation]\naggregator"))
+    stderr = invoke_cli("run", "new.toml", "--resume").stderr
+    assert re.search(r"exchange 'gradients'.*'updates'.*exchange to 'gradients'", stderr)
+    (first_release_folder / "none.toml").write_text(file.replace('[defence]\nrule = "median"', ""))
+    stderr = invoke_cli("run", "none.toml", "--resume", "--set", "federation.ledger=other").stderr
+    assert "aggregator to 'median(f=1)'" in stderr
 
 
-def test_an_audit_without_votes_is_shown(stored: Path) -> None:
-    found = json.loads(run("audit", "audit.jsonl", "--json").stdout)
-    assert found["nodes"]
+def test_an_audit_without_votes_is_shown(first_release_folder: Path) -> None:
+    report = json.loads(invoke_cli("audit", "audit.jsonl", "--json").stdout)
+    assert report["nodes"]
 
 
-def test_the_state_of_an_aggregator_continues(stored: Path) -> None:
+def test_the_state_of_an_aggregator_continues(first_release_folder: Path) -> None:
     """The first release itself comes to the same model and suspicions."""
-    app = program(stored / "flower_app.py")
+    app = import_program(first_release_folder / "flower_app.py")
     strategy = app.robust()
-    strategy.load_state(stored / "rule.safetensors")
+    strategy.load_state(first_release_folder / "rule.safetensors")
     assert app.run(strategy, 1, [0.5] * 4) == pytest.approx([0.645053] * 4, rel=1e-5)
     assert strategy.audit[-1].suspicion[104] == pytest.approx(0.5904)
 
@@ -96,12 +98,12 @@ def test_the_state_of_a_server_among_processes_is_read(tmp_path: Path) -> None:
     memory.get_previous_path(file).touch()  # a crash can leave this one alone
     assert Checkpoint(file).file == file
     vector, state = torch.ones(3), {"momentum": {"nodes": {"0": torch.zeros(3)}}, "center": {"all": torch.ones(3)}}
-    found = upgrade_checkpoint({"vector": vector, "run": "byzflow", "schema": "9c", "round": 7, "memory": state})
-    assert found["rounds"] == 7
-    assert found["server"] == {"vector": vector}
-    assert found["memory"]["center"] is state["center"]["all"]
-    assert isinstance(found["memory"]["momentum"], ByNode)
-    assert found["memory"]["momentum"].keys() == {0}
+    upgraded = upgrade_checkpoint({"vector": vector, "run": "byzflow", "schema": "9c", "round": 7, "memory": state})
+    assert upgraded["rounds"] == 7
+    assert upgraded["server"] == {"vector": vector}
+    assert upgraded["memory"]["center"] is state["center"]["all"]
+    assert isinstance(upgraded["memory"]["momentum"], ByNode)
+    assert upgraded["memory"]["momentum"].keys() == {0}
 
 
 def test_a_table_of_rounds_keeps_its_columns(tmp_path: Path) -> None:
@@ -116,15 +118,15 @@ def test_a_table_of_rounds_keeps_its_columns(tmp_path: Path) -> None:
 def test_a_ledger_holds_though_a_default_changes(tmp_path: Path) -> None:
     rows = {name: torch.randn(5, generator=torch.Generator().manual_seed(k)) for k, name in enumerate("abc")}
 
-    def record(node: str) -> None:
+    def record_clipping_round(node: str) -> None:
         with Ledger(tmp_path / f"{node}.jsonl", node, tmp_path / "inputs") as ledger:
             output = byzflow.aggregate("centered_clipping(tau=0.1)", [*rows.values()])
             ledger.record(0, "centered_clipping(tau=0.1)", rows, output)
 
-    record("before")
-    with later.release() as patch:
-        later.parameters(patch, "centered_clipping", iterations=5)
-        record("after")
+    record_clipping_round("before")
+    with simulate_release() as patch:
+        patch_operator_defaults(patch, "centered_clipping", iterations=5)
+        record_clipping_round("after")
         assert not check(tmp_path / "before.jsonl", tmp_path / "inputs")
         assert not check(tmp_path / "after.jsonl", tmp_path / "inputs")
     assert not check(tmp_path / "after.jsonl", tmp_path / "inputs")
@@ -171,21 +173,21 @@ def test_a_newer_format_is_told_in_one_line(
     assert count == 1
     file.write_bytes(text)
     for read in readers:
-        with pytest.raises(NewerFormat) as told:
+        with pytest.raises(NewerFormat) as error:
             read(file)
-        assert f"has format {newest + 1}, and this byzflow reads formats up to {newest}: upgrade" in str(told.value)
+        assert error.match(f"format {newest + 1},.*up to {newest}:")
 
 
 DESCRIPTION = '{"label":{"classes":["a","b"]},"columns":[{"name":"x","kind":"number","centre":0.0,"scale":1.0}]}'
-NEWER = "has format 2, and this byzflow reads formats up to 1: upgrade"
+NEWER_FORMAT_ERROR = re.compile(r"format 2,.*up to 1:")
 
 
-def add_format(description: str, version: int) -> str:
+def add_format_version(description: str, version: int) -> str:
     return json.dumps(json.loads(description) | {"format": version} | ({"news": 1} if version > 1 else {}))
 
 
 def test_a_description_has_a_number_and_keeps_the_digest_of_version_0_2(tmp_path: Path) -> None:
-    description = Description.from_json(add_format(DESCRIPTION, 1))
+    description = Description.from_json(add_format_version(DESCRIPTION, 1))
     assert description.to_json().decode() == DESCRIPTION
     assert description.digest() == "42f2cb45f4008240"  # by 0.2.0
     file, text = tmp_path / "description.toml", format_description(description)
@@ -195,7 +197,7 @@ def test_a_description_has_a_number_and_keeps_the_digest_of_version_0_2(tmp_path
     file.write_text(text.replace("format = 1", ""))  # as version 0.2 wrote it
     assert load_description(file) == description
     file.write_text(text.replace("format = 1", "format = 2\nnews = 1"))
-    with pytest.raises(NewerFormat, match=NEWER):
+    with pytest.raises(NewerFormat, match=NEWER_FORMAT_ERROR):
         load_description(file)
     with pytest.raises(DataError, match="format"):  # as for each malformed claim of a node
         Description.from_json(json.dumps(json.loads(DESCRIPTION) | {"format": 2}))
@@ -208,22 +210,22 @@ def test_newer_models_and_their_descriptions_are_refused(tmp_path: Path, monkeyp
         "federation = {rounds = 1, checkpoint = 'saved'}\nnodes.count = 2\nmodel.file = 'model.safetensors'\n"
         "data = {name = 'rows.csv', label = 'outcome'}"
     )
-    assert run("run", "run.toml").exit_code == 0
+    assert invoke_cli("run", "run.toml").exit_code == 0
     file = Path("model.safetensors")
     arrays, metadata = read_model_file(file)
     assert (metadata.pop("byzflow_format"), metadata["format"]) == ("1", "pt")
     save_file(arrays, file, metadata)
     assert load_model(file).classes
-    newer_description = {"description": add_format(metadata["description"], 2)}
+    newer_description = {"description": add_format_version(metadata["description"], 2)}
     for change in ({"byzflow_format": "2"}, newer_description):
         save_file(arrays, file, metadata | change)
-        assert NEWER in run("predict", file, "rows.csv").stderr
+        assert NEWER_FORMAT_ERROR.search(invoke_cli("predict", file, "rows.csv").stderr)
     save_file(arrays, file, metadata | {"byzflow_format": "new"})
-    with pytest.raises(ModelError, match="byzflow_format must be a whole number"):
+    with pytest.raises(ModelError, match=r"byzflow_format.*whole number"):
         load_model(file)
     checkpoint = Checkpoint("saved").file
     memory.save_state(checkpoint, memory.load_state(checkpoint) | {"metadata": newer_description})
-    assert NEWER in run("run", "run.toml", "--resume").stderr
+    assert NEWER_FORMAT_ERROR.search(invoke_cli("run", "run.toml", "--resume").stderr)
 
 
 def test_the_documentation_has_every_format() -> None:

@@ -19,7 +19,7 @@ from byzflow.cli import group
 from byzflow.common.renamed import MODULES, NAMES
 from tests.released.members import list_members
 from tests.released.record import remove_python_parameters
-from tests.released.releases import FOLDER, RELEASES, ROOT, program
+from tests.released.releases import FOLDER, RELEASES, ROOT, import_program
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::DeprecationWarning"),
@@ -87,41 +87,41 @@ ACCEPTED = {
 
 
 @pytest.fixture(scope="module")
-def interface() -> ModuleType:
+def interface_tool() -> ModuleType:
     """The program that lists an interface. It asks `byzflow list` in this process, where torch is loaded already."""
-    found = program(FOLDER / "interface.py")
-    found.listed = listed
-    list_calls = found.calls
+    module = import_program(FOLDER / "interface.py")
+    module.listed = read_cli_listing
+    list_calls = module.calls
 
     def list_calls_without_alias_parameters(name: str, function: Any) -> Any:
         """From Python 3.13 on, a type alias such as `Floats` has the signature of its class."""
         entries = list(list_calls(name, function))
         return entries[:1] if isinstance(function, GenericAlias) else entries
 
-    found.calls = list_calls_without_alias_parameters
-    return found
+    module.calls = list_calls_without_alias_parameters
+    return module
 
 
-def listed(*words: str) -> Any:
-    done = CliRunner().invoke(group, ["list", *words, "--json"], catch_exceptions=False)
-    assert done.exit_code == 0, done.output
-    return json.loads(done.stdout)
+def read_cli_listing(*words: str) -> Any:
+    result = CliRunner().invoke(group, ["list", *words, "--json"], catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return json.loads(result.stdout)
 
 
 @pytest.fixture(scope="module")
-def rest(interface: ModuleType) -> dict[str, list[Any]]:
+def commands_keys_and_operators(interface_tool: ModuleType) -> dict[str, list[Any]]:
     """Commands, keys, operators and entry points: the same for all releases."""
-    return dict(interface.rest())
+    return dict(interface_tool.rest())
 
 
-def renamed(found: str) -> bool:
+def is_renamed_argument(difference: str) -> bool:
     """Whether a break is an argument that `accept_old_arguments` translates, or its new name."""
-    match = re.fullmatch(r"([\w.]+)\((\w+)\): is (gone|new and required)", found)
+    match = re.fullmatch(r"([\w.]+)\((\w+)\): is (gone|new and required)", difference)
     try:
-        called: Any = resolve_name(match[1] if match else "")
+        function: Any = resolve_name(match[1] if match else "")
     except (ImportError, AttributeError, ValueError):
         return False
-    names = getattr(called.__init__ if isinstance(called, type) else called, "successors", {})
+    names = getattr(function.__init__ if isinstance(function, type) else function, "successors", {})
     return match is not None and match[2] in (names if match[3] == "gone" else names.values())
 
 
@@ -132,21 +132,31 @@ def follow_moved_class(path):
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_a_release_is_not_broken(release: str, interface: ModuleType, rest: dict[str, list[Any]]) -> None:
+def test_a_release_is_not_broken(
+    release: str, interface_tool: ModuleType, commands_keys_and_operators: dict[str, list[Any]]
+) -> None:
     listing = (FOLDER / release / "interface.json").read_text(encoding="utf-8")
     before = json.loads(re.sub(r"(?<=<class ')[\w.]+", follow_moved_class, listing))
-    now = dict(rest)
+    now = dict(commands_keys_and_operators)
     for name in before["names"]:
         try:
-            now |= dict(interface.named(name))
+            now |= dict(interface_tool.named(name))
         except (ImportError, AttributeError):
             continue  # `breaks` tells it
     listed_twice = {name for name in before["interface"] if f"{name} VALUE" in before["interface"]}
-    found = [each for each in interface.breaks(before["interface"], now) if each.partition(":")[0] not in listed_twice]
-    found = [each for each in found if not renamed(each)]
+    differences = [
+        difference
+        for difference in interface_tool.breaks(before["interface"], now)
+        if difference.partition(":")[0] not in listed_twice
+    ]
+    differences = [difference for difference in differences if not is_renamed_argument(difference)]
     accepted = ACCEPTED.get(release, {})
-    assert [each for each in found if not any(fnmatchcase(each, line) for line in accepted)] == []
-    assert [line for line in accepted if not any(fnmatchcase(each, line) for each in found)] == []  # all are needed
+    assert [
+        difference for difference in differences if not any(fnmatchcase(difference, line) for line in accepted)
+    ] == []
+    assert [
+        line for line in accepted if not any(fnmatchcase(difference, line) for difference in differences)
+    ] == []  # all are needed
 
 
 def test_a_record_lists_the_parameters_of_functions_but_not_of_type_aliases_or_enums(tmp_path):
@@ -176,22 +186,26 @@ def find_unlisted_members(interface: ModuleType, reference: str) -> list[str]:
 
 
 @pytest.fixture(scope="module")
-def reference() -> str:
+def api_reference() -> str:
     return "".join(page.read_text(encoding="utf-8") for page in sorted((ROOT / "docs").glob("api*.md")))
 
 
-def test_the_reference_lists_each_new_member(interface: ModuleType, reference: str) -> None:
-    unlisted = find_unlisted_members(interface, reference)
+def test_the_reference_lists_each_new_member(interface_tool: ModuleType, api_reference: str) -> None:
+    unlisted = find_unlisted_members(interface_tool, api_reference)
     assert unlisted == [], "a release freezes these: make each private, or write `Class.member` into docs/api*.md"
 
 
-@pytest.mark.parametrize("member", [listed, property(listed), 3], ids=["method", "property", "attribute"])
+@pytest.mark.parametrize(
+    "member", [read_cli_listing, property(read_cli_listing), 3], ids=["method", "property", "attribute"]
+)
 def test_a_new_member_is_found(
-    member: Any, interface: ModuleType, reference: str, monkeypatch: pytest.MonkeyPatch
+    member: Any, interface_tool: ModuleType, api_reference: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("byzflow.ledger.Ledger.planted", member, raising=False)
-    assert "byzflow.ledger.Ledger.planted" in find_unlisted_members(interface, reference)
-    assert "byzflow.ledger.Ledger.planted" not in find_unlisted_members(interface, f"{reference} `Ledger.planted`")
+    assert "byzflow.ledger.Ledger.planted" in find_unlisted_members(interface_tool, api_reference)
+    assert "byzflow.ledger.Ledger.planted" not in find_unlisted_members(
+        interface_tool, f"{api_reference} `Ledger.planted`"
+    )
 
 
 def test_an_attribute_of_the_instances_is_a_member() -> None:

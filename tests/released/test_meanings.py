@@ -16,7 +16,7 @@ from packaging.version import Version
 from tests.preloaded import LIGHTNING, preloaded_python
 from tests.released.archives import MEANINGS
 from tests.released.record import TEMPLATE
-from tests.released.releases import FOLDER, program
+from tests.released.releases import FOLDER, import_program
 from tests.tiers import weekly_case
 
 ACCEPTED: dict[tuple[str, ...], tuple[Any, str]] = {
@@ -67,7 +67,7 @@ for group, names in json.loads(sys.argv[1]).items():
     (found[group],) = run_in_forks(lambda _: {name: run_program(module, name) for name in names}, 1)
 print(json.dumps(found))
 """
-list_differences = program(TEMPLATE / MEANINGS / "tools.py").list_differences
+list_differences = import_program(TEMPLATE / MEANINGS / "tools.py").list_differences
 
 
 def is_repeated_later(release: str, group: str, name: str) -> bool:
@@ -88,17 +88,17 @@ def list_cases_without_processes() -> Iterator[Any]:
             yield weekly_case(*case) if is_repeated_later(*case) else case
 
 
-def apply_accepted(figures: Any, *place: str) -> Any:
+def substitute_accepted_figures(figures: Any, *place: str) -> Any:
     """Return the recorded figures at this place, with today's in place of the accepted ones."""
     if place in ACCEPTED:
         return ACCEPTED[place][0]
     if isinstance(figures, dict):
-        return {key: apply_accepted(value, *place, key) for key, value in figures.items()}
+        return {key: substitute_accepted_figures(value, *place, key) for key, value in figures.items()}
     return figures
 
 
 @pytest.fixture
-def package(release: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def meanings_package(release: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Import the programs of one release. Those of all releases have the same name, which their pickles hold."""
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
     # Clients of Flower's older API call np.load, which can fail in parallel threads on Python 3.11.
@@ -111,13 +111,13 @@ def package(release: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("package")
+@pytest.mark.usefixtures("meanings_package")
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize(("release", "group", "name"), [*list_cases_without_processes()])
 def test_a_program_gives_its_figures(release: str, group: str, name: str) -> None:
-    found = import_module(f"{MEANINGS}.tools").run_program(import_module(f"{MEANINGS}.{group}"), name)
-    expected = apply_accepted(FIGURES[release, group][name], release, group, name)
-    assert list_differences(expected, found, name) == []
+    figures = import_module(f"{MEANINGS}.tools").run_program(import_module(f"{MEANINGS}.{group}"), name)
+    expected = substitute_accepted_figures(FIGURES[release, group][name], release, group, name)
+    assert list_differences(expected, figures, name) == []
 
 
 @pytest.mark.slow
@@ -125,15 +125,15 @@ def test_a_program_gives_its_figures(release: str, group: str, name: str) -> Non
 def test_programs_with_processes_give_their_figures(release: str) -> None:
     """A program that several records share runs once, from the latest."""
     groups = {}
-    for (of, group), figures in FIGURES.items():
-        if of == release and group.startswith("slow_"):
+    for (group_release, group), figures in FIGURES.items():
+        if group_release == release and group.startswith("slow_"):
             groups[group] = {name: figures[name] for name in figures if not is_repeated_later(release, group, name)}
     names = {group: list(figures) for group, figures in groups.items()}
     command = [preloaded_python(LIGHTNING), "-B", "-W", "ignore", "-c", RUN_PROGRAMS, json.dumps(names)]
     result = subprocess.run(command, cwd=FOLDER / release, capture_output=True, text=True, timeout=900)
     assert result.returncode == 0, result.stdout + result.stderr
-    found = json.loads(result.stdout.splitlines()[-1])
-    assert list_differences(apply_accepted(groups, release), found, release) == []
+    actual = json.loads(result.stdout.splitlines()[-1])
+    assert list_differences(substitute_accepted_figures(groups, release), actual, release) == []
 
 
 def test_each_accepted_figure_differs_from_a_recorded_one() -> None:

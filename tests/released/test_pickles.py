@@ -18,8 +18,8 @@ import byzflow
 from byzflow.common.renamed import PICKLED_CLASSES
 from byzflow.errors import UnknownOperator
 from byzflow.federation import Supervision
-from byzflow_flower.robust.access import get_claim_guard
-from tests.released.releases import FOLDER, RELEASES, program
+from byzflow_flower.robust.strategy import get_claim_guard
+from tests.released.releases import FOLDER, RELEASES, import_program
 
 ACCEPTED = {
     "they hold a socket, a thread, a lock or an open file, which pickle refuses": (
@@ -37,19 +37,19 @@ ACCEPTED = {
     "pickle calls their constructor": "NonFiniteRows UnknownOperator",
 }
 """Reason -> classes whose pickles need no migration, or are not promised."""
-list_attributes = cache(program(FOLDER / "classes.py").list_attributes)
+list_attributes = cache(import_program(FOLDER / "classes.py").list_attributes)
 
 
 @pytest.fixture(scope="module")
 def held_objects():
-    module = program(FOLDER / "held_objects.py")
+    module = import_program(FOLDER / "held_objects.py")
     with pytest.MonkeyPatch.context() as patch:
         for name in ("held_objects", module.__name__):  # the pickles name its classes
             patch.setitem(sys.modules, name, module)
         yield module
 
 
-def find_fault(name, attributes):
+def describe_unpickling_problem(name, attributes):
     """Return why an instance with these attributes would not open today, or would lack one; "" if it is fine."""
     try:
         cls = resolve_name(name)
@@ -73,7 +73,7 @@ def test_each_released_class_is_found_and_gets_its_new_attributes():
     faults = {}
     for release in RELEASES:
         for name, attributes in json.loads((FOLDER / f"classes_{release}.json").read_text()).items():
-            if fault := find_fault(name, attributes):
+            if fault := describe_unpickling_problem(name, attributes):
                 faults[name] = fault
     accepted = {name for names in ACCEPTED.values() for name in names.split()}
     remaining = [
@@ -89,13 +89,13 @@ def test_each_row_for_pickles_leads_to_a_class():
         assert resolve_name(f"{module}:{name}") is resolve_name(new)
 
 
-def approximate(value):
+def wrap_floats_in_approx(value):
     if isinstance(value, list):
-        return [approximate(part) for part in value]
+        return [wrap_floats_in_approx(part) for part in value]
     return pytest.approx(value, rel=1e-3, abs=1e-5) if isinstance(value, float) else value
 
 
-class PartCollector(pickle.Pickler):
+class ObjectCollectingPickler(pickle.Pickler):
     """Collects all objects of byzflow in a pickle, also the private ones."""
 
     def __init__(self, file):
@@ -111,19 +111,19 @@ class PartCollector(pickle.Pickler):
 def test_pickles_open_without_a_warning_and_work_as_in_their_release(release, held_objects, subtests):
     for name, (data, expected) in held_objects.read_objects(FOLDER / release).items():
         with subtests.test(name), warnings.catch_warnings():
-            held = pickle.loads(data)
+            instance = pickle.loads(data)
             warnings.simplefilter("ignore")
             make, use = held_objects.find_functions(name)
-            repr(held)
-            collector = PartCollector(file := io.BytesIO())
-            collector.dump(held)
+            repr(instance)
+            collector = ObjectCollectingPickler(file := io.BytesIO())
+            collector.dump(instance)
             for part in collector.parts:
                 lacking = {attribute for attribute in list_attributes(type(part)) if not hasattr(part, attribute)}
                 assert not lacking, type(part)
             if name.startswith("operator ") or name in held_objects.CONSTANT:
-                assert held == make()
-            held = pickle.loads(file.getvalue())  # today's pickle of it opens, too
-            assert held_objects.to_plain(use(held)) == approximate(expected)
+                assert instance == make()
+            instance = pickle.loads(file.getvalue())  # today's pickle of it opens, too
+            assert held_objects.to_plain(use(instance)) == wrap_floats_in_approx(expected)
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -142,5 +142,5 @@ def test_a_deprecated_path_warns_in_a_program_and_not_in_a_pickle(load):
 def test_the_error_of_an_unknown_operator_is_pickled():
     with pytest.raises(UnknownOperator) as raised:
         byzflow.parse("mediam")
-    for opened in (pickle.loads(pickle.dumps(raised.value)), copy.copy(raised.value)):
-        assert (type(opened), opened.name, str(opened)) == (UnknownOperator, "mediam", str(raised.value))
+    for error_copy in (pickle.loads(pickle.dumps(raised.value)), copy.copy(raised.value)):
+        assert (type(error_copy), error_copy.name, str(error_copy)) == (UnknownOperator, "mediam", str(raised.value))

@@ -26,9 +26,9 @@ from tests.packaging.temporary_plugins import (
 )
 from tests.released.archives import MEANINGS
 from tests.released.record import TEMPLATE
-from tests.released.releases import FOLDER, program
+from tests.released.releases import FOLDER, import_program
 
-tools = program(TEMPLATE / MEANINGS / "tools.py")
+tools = import_program(TEMPLATE / MEANINGS / "tools.py")
 
 
 @pytest.mark.parametrize(
@@ -53,13 +53,15 @@ def test_auto_runs_beside_a_plugin_with_the_name_of_its_rule(name, kind, fallbac
 
 def test_an_unregistered_class_keeps_a_later_name() -> None:
     @dataclass(frozen=True)
-    class Own(byzflow.CoordinateWise):
+    class UnregisteredMean(byzflow.CoordinateWise):
         name = "screened_mean"
 
         def columns(self, x):
             return x.mean(0)
 
-    assert byzflow.parse("screened_mean", registry=byzflow.installed().including([Own])) == Own()
+    assert (
+        byzflow.parse("screened_mean", registry=byzflow.installed().including([UnregisteredMean])) == UnregisteredMean()
+    )
 
 
 @pytest.mark.parametrize(
@@ -107,31 +109,31 @@ def test_pools_and_graphs_take_state_dicts_with_statistics_and_their_momenta(nam
     spec = "momentum | median"
     graph = make_single_operator_graph(node_name="out", operator=RobustOp(spec), input_keys=["rows", "momentum"])
 
-    async def aggregate():
+    async def aggregate_in_graph_and_pool():
         outputs = await NodeScheduler(graph).run({"rows": rows, "momentum": rows})
         async with ActorPool(ActorPoolConfig("thread:", 2)) as pool:
             return [outputs["out"], await aggregate_over(pool, spec, rows, momentum=rows)]
 
-    torch.testing.assert_close(asyncio.run(aggregate()), [rows[1], rows[1]])
+    torch.testing.assert_close(asyncio.run(aggregate_in_graph_and_pool()), [rows[1], rows[1]])
 
 
 @pytest.mark.parametrize("overlap", [False, True])
 def test_a_reducer_may_override_note_audit(overlap) -> None:
     audits = []
 
-    class Recording(RobustReducer):
+    class AuditRecordingReducer(RobustReducer):
         def note_audit(self, audit, group, loss_scale=1.0):
             audits.append(audit)
             super().note_audit(audit, group, loss_scale)
 
-    def train(rank):
+    def reduce_one_gradient(rank):
         model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
-        reducer = Recording("mean")
+        reducer = AuditRecordingReducer("mean")
         reducer.attach(model, overlap=overlap)
         model(torch.ones(2)).sum().backward()
         reducer.reduce(torch.optim.SGD(model.parameters(), lr=0.1))
 
-    tools.run_on_ranks(train, 1)
+    tools.run_on_ranks(reduce_one_gradient, 1)
     assert audits
 
 

@@ -35,7 +35,7 @@ from tests.released.archives import (
     unpack_record,
 )
 from tests.released.record import PICKLES, find_local_paths, write_record
-from tests.released.releases import FOLDER, LATEST_RELEASE, PACKED, RELEASES, program
+from tests.released.releases import FOLDER, LATEST_RELEASE, PACKED, RELEASES, import_program
 from tests.tiers import weekly_except
 
 WITH_OPENER = [release for release in RELEASES if release != "843d8bb"]  # test_formats.py opens the files of that one
@@ -65,56 +65,56 @@ def test_a_packed_record_can_grow_and_the_tests_then_get_a_new_copy(tmp_path: Pa
         assert [(name, (copy / name).read_bytes()) for name in list_files(copy)] == list(files.items())[:count]
 
 
-def run_in_this_process(folder: Path, *words: str) -> str:
+def invoke_cli_in_folder(folder: Path, *words: str) -> str:
     with contextlib.chdir(folder):
         result = CliRunner().invoke(group, words, catch_exceptions=False)
     assert result.exit_code == 0, result.output
     return result.stdout
 
 
-def drop_wording(values: Any) -> Any:
+def drop_verdict_sentences(values: Any) -> Any:
     """Return recorded values without the sentences of verdicts, which no release promises."""
     if not isinstance(values, dict):
         return values
     if "findings" not in values:
-        return {key: drop_wording(value) for key, value in values.items()}
+        return {key: drop_verdict_sentences(value) for key, value in values.items()}
     fields = {key: value for key, value in values.items() if key not in ("advice", "lines")}
     return fields | {"findings": [{key: item[key] for key in ("participant", "kind")} for item in values["findings"]]}
 
 
-def forget_modules_of_users() -> None:
+def unload_user_modules() -> None:
     hash_module_source.cache_clear()
     for name in ("app", "own_model"):
         sys.modules.pop(name, None)
 
 
 @pytest.fixture
-def restored_process(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def isolated_imports(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Undo what an opener changes: each release has modules with these names."""
     monkeypatch.setattr(sys, "path", [*sys.path])
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
     level = logging.getLogger("flwr").level
-    forget_modules_of_users()
+    unload_user_modules()
     yield
-    forget_modules_of_users()
+    unload_user_modules()
     logging.getLogger("flwr").setLevel(level)
 
 
-@pytest.mark.usefixtures("restored_process")
+@pytest.mark.usefixtures("isolated_imports")
 @pytest.mark.parametrize("part", IN_ONE_PROCESS)
 @pytest.mark.parametrize("release", WITH_OPENER)
 def test_files_give_the_same_values(release: str, part: str, tmp_path: Path) -> None:
-    opener = program(FOLDER / release / "open_all.py")
+    opener = import_program(FOLDER / release / "open_all.py")
     assert {*opener.PARTS} == {*IN_ONE_PROCESS, *WITH_PROCESSES}
-    opener.byzflow = run_in_this_process
+    opener.byzflow = invoke_cli_in_folder
     folder = shutil.copytree(FOLDER / release / part, tmp_path / part)
     sys.path.append(str(folder))  # as the command does with its working folder
     values = opener.PARTS[part](folder)
     expected = json.loads((FOLDER / release / "expected.json").read_text(encoding="utf-8"))[part]
-    assert opener.differences(drop_wording(expected), values, part) == []
+    assert opener.differences(drop_verdict_sentences(expected), values, part) == []
 
 
-def open_in_processes(record: Path, *parts: str) -> None:
+def run_open_all_script(record: Path, *parts: str) -> None:
     command = [preloaded_python(LIGHTNING), "-B", record / "open_all.py", *parts]
     result = subprocess.run(command, capture_output=True, text=True, timeout=550)
     assert result.returncode == 0, result.stdout + result.stderr
@@ -123,7 +123,7 @@ def open_in_processes(record: Path, *parts: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("release", weekly_except(WITH_OPENER, ["7c9663f", "0.3.0", LATEST_RELEASE]))
 def test_files_of_nodes_and_ranks_give_the_same_values(release: str) -> None:
-    open_in_processes(FOLDER / release, *WITH_PROCESSES)
+    run_open_all_script(FOLDER / release, *WITH_PROCESSES)
 
 
 def test_a_path_of_this_machine_is_found_in_files_and_pickles(tmp_path: Path) -> None:
@@ -155,6 +155,6 @@ def test_a_new_record_is_complete_and_is_written_once(tmp_path: Path) -> None:
     assert '"sizes"' in (record / "run/sized_ledger/server.jsonl").read_text()
     assert "  held_objects.json.gz\n" in digests
     assert "byzflow.errors:SpecError" in json.loads((tmp_path / "classes_9.9.9.json").read_text())
-    open_in_processes(record, "run")
+    run_open_all_script(record, "run")
     with pytest.raises(SystemExit, match="raise the version first"):
         write_record(record)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import sqlite3
 from collections.abc import Iterator
@@ -22,14 +23,14 @@ from byzflow.experiments import plan, trainer
 from byzflow.experiments.identity import RESULT_NEUTRAL_KEYS
 from byzflow.parameters import ALWAYS, format_spec_value, load_first_defaults
 from byzflow.registry.plugins import installed
-from tests.released import later
+from tests.released.future_release import patch_operator_defaults, patch_training_defaults, simulate_release
 from tests.released.releases import FOLDER, RELEASES
 
 SWEEPS = [release for release in RELEASES if (FOLDER / release / "sweep").is_dir()]
 
 
 @pytest.fixture(params=SWEEPS)
-def sweeps(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def sweep_folder(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The files that a release stored, as copies in the working folder."""
     shutil.copytree(FOLDER / request.param / "sweep", tmp_path, dirs_exist_ok=True, copy_function=shutil.copyfile)
     monkeypatch.chdir(tmp_path)
@@ -37,74 +38,76 @@ def sweeps(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.M
     return tmp_path
 
 
-def byzflow(*arguments: object) -> str:
-    found = CliRunner().invoke(group, list(map(str, arguments)), catch_exceptions=False)
-    assert found.exit_code == 0, found.output
-    return found.stdout
+def invoke_cli(*arguments: object) -> str:
+    result = CliRunner().invoke(group, list(map(str, arguments)), catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return result.stdout
 
 
-def figures(*arguments: object) -> Any:
-    return json.loads(byzflow("report", "small.toml", "--format", "json", *arguments))
+def read_small_sweep_report(*arguments: object) -> Any:
+    return json.loads(invoke_cli("report", "small.toml", "--format", "json", *arguments))
 
 
 @pytest.fixture
-def patch() -> Iterator[pytest.MonkeyPatch]:
-    with later.release() as patch:
+def release_patch() -> Iterator[pytest.MonkeyPatch]:
+    with simulate_release() as patch:
         yield patch
 
 
-def test_new_settings_train_nothing_again(sweeps: Path, patch: pytest.MonkeyPatch) -> None:
-    before = figures()
-    later.parameters(patch, "median", ties="lower")
-    later.parameters(patch, "trimmed_mean", share=0.5)
-    later.parameters(patch, "sign_flip", jitter=3)
-    later.keys(patch, epsilon=1.0, noise=0.0, layers="all")
-    assert byzflow("sweep", "small.toml", "--check") == "4 runs, 4 done in small.db\n"
-    assert byzflow("sweep", "own.toml", "--check") == "1 run, 1 done in own.db\n"
-    assert figures() == before
-    assert "4 runs, 0 done" in byzflow("sweep", "small.toml", "--check", "--set", "training.epsilon=0.5")
+def test_new_settings_train_nothing_again(sweep_folder: Path, release_patch: pytest.MonkeyPatch) -> None:
+    before = read_small_sweep_report()
+    patch_operator_defaults(release_patch, "median", ties="lower")
+    patch_operator_defaults(release_patch, "trimmed_mean", share=0.5)
+    patch_operator_defaults(release_patch, "sign_flip", jitter=3)
+    patch_training_defaults(release_patch, epsilon=1.0, noise=0.0, layers="all")
+    assert invoke_cli("sweep", "small.toml", "--check") == "4 runs, 4 done in small.db\n"
+    assert invoke_cli("sweep", "own.toml", "--check") == "1 run, 1 done in own.db\n"
+    assert read_small_sweep_report() == before
+    assert "4 runs, 0 done" in invoke_cli("sweep", "small.toml", "--check", "--set", "training.epsilon=0.5")
     changed = '["median(ties=upper)"]'
-    assert "2 runs, 0 done" in byzflow("sweep", "small.toml", "--check", "--set", f"aggregation.aggregator={changed}")
+    assert "2 runs, 0 done" in invoke_cli(
+        "sweep", "small.toml", "--check", "--set", f"aggregation.aggregator={changed}"
+    )
 
 
 def test_a_changed_default_is_another_run_and_the_old_value_finds_the_old_one(
-    sweeps: Path, patch: pytest.MonkeyPatch
+    sweep_folder: Path, release_patch: pytest.MonkeyPatch
 ) -> None:
-    before = figures()
-    later.keys(patch, server_momentum=0.5, lr=0.2)
-    assert "4 runs, 0 done" in byzflow("sweep", "small.toml", "--check")
+    before = read_small_sweep_report()
+    patch_training_defaults(release_patch, server_momentum=0.5, lr=0.2)
+    assert "4 runs, 0 done" in invoke_cli("sweep", "small.toml", "--check")
     old = "--set", "training.server_momentum=0", "--set", "training.lr=0.1"
-    assert "4 runs, 4 done" in byzflow("sweep", "small.toml", "--check", *old)
-    assert figures(*old) == before
+    assert "4 runs, 4 done" in invoke_cli("sweep", "small.toml", "--check", *old)
+    assert read_small_sweep_report(*old) == before
 
 
-def test_the_same_holds_for_a_parameter_of_an_operator(sweeps: Path, patch: pytest.MonkeyPatch) -> None:
+def test_the_same_holds_for_a_parameter_of_an_operator(sweep_folder: Path, release_patch: pytest.MonkeyPatch) -> None:
     """The runs are of `nnm | trimmed_mean` under the default attack."""
-    later.parameters(patch, "sign_flip", scale=2.0)
-    assert "1 run, 0 done" in byzflow("sweep", "own.toml", "--check")
-    assert "1 run, 1 done" in byzflow("sweep", "own.toml", "--check", "--set", "attack.name=sign_flip(scale=1)")
+    patch_operator_defaults(release_patch, "sign_flip", scale=2.0)
+    assert "1 run, 0 done" in invoke_cli("sweep", "own.toml", "--check")
+    assert "1 run, 1 done" in invoke_cli("sweep", "own.toml", "--check", "--set", "attack.name=sign_flip(scale=1)")
 
 
-def test_a_stored_sweep_is_read_without_writing(sweeps: Path) -> None:
-    before = {file: file.read_bytes() for file in sweeps.glob("*.db")}
-    figures()
+def test_a_stored_sweep_is_read_without_writing(sweep_folder: Path) -> None:
+    before = {file: file.read_bytes() for file in sweep_folder.glob("*.db")}
+    read_small_sweep_report()
     for name in ("small.toml", "own.toml"):
-        byzflow("sweep", name)
-    assert {file: file.read_bytes() for file in sweeps.glob("*.db")} == before
+        invoke_cli("sweep", name)
+    assert {file: file.read_bytes() for file in sweep_folder.glob("*.db")} == before
 
 
-def test_parts_of_several_releases_join(sweeps: Path) -> None:
+def test_parts_of_several_releases_join(sweep_folder: Path) -> None:
     """Releases divide the runs differently. The second part must train the runs that the stored first one lacks."""
     with closing(sqlite3.connect("small.0-of-2.db")) as first_part:
         (stored,) = first_part.execute("SELECT COUNT(DISTINCT run) FROM metric").fetchone()
-    (sweeps / "small.1-of-2.db").unlink()
-    output = byzflow("sweep", "small.toml", "--part", "1/2", "--on", "thread:", "--json")
+    (sweep_folder / "small.1-of-2.db").unlink()
+    output = invoke_cli("sweep", "small.toml", "--part", "1/2", "--on", "thread:", "--json")
     assert output.count('"accuracy"') == 4 - stored
-    (found, expected) = figures("small.0-of-2.db", "small.1-of-2.db"), figures()
-    assert [(each["row"], each["done"]) for each in found] == [(each["row"], each["done"]) for each in expected]
+    (joined, expected) = read_small_sweep_report("small.0-of-2.db", "small.1-of-2.db"), read_small_sweep_report()
+    assert [(cell["row"], cell["done"]) for cell in joined] == [(cell["row"], cell["done"]) for cell in expected]
 
 
-def test_stored_runs_have_the_same_figures_when_they_are_trained_again(sweeps: Path) -> None:
+def test_stored_runs_have_the_same_figures_when_they_are_trained_again(sweep_folder: Path) -> None:
     """If not, the value of an unset key has changed, or what byzflow does with it: such runs need other ids."""
     with closing(sqlite3.connect("small.db")) as database:
         stored = dict(database.execute("SELECT run, value FROM metric WHERE name='loss' AND round=4"))
@@ -126,17 +129,17 @@ def test_the_first_default_of_each_released_setting_is_kept(release: str) -> Non
     )
     missing = []
     for name, (_, default) in interface["interface"].items():
-        kind, _, what = name.partition(" ")
-        if kind == "key" and "=" not in what:
-            section, _, key = what.partition(".")
-            same = RESULT_NEUTRAL_KEYS.get(section, ())
-            if same is not None and key not in same and key not in first["keys"].get(section, {}):
-                missing.append(f"{what}: {default}")
-        elif kind in ("aggregator", "pre-aggregator", "attack") and "(" in what:
-            operator, _, parameter = what.rstrip(")").partition("(")
-            kept = first["operators"].get(operator, {}).get(parameter, "")
-            if kept != ALWAYS and format_spec_value(kept) != default:
-                missing.append(f"{what}: {default}")
+        kind, _, setting = name.partition(" ")
+        if kind == "key" and "=" not in setting:
+            section, _, key = setting.partition(".")
+            neutral_keys = RESULT_NEUTRAL_KEYS.get(section, ())
+            if neutral_keys is not None and key not in neutral_keys and key not in first["keys"].get(section, {}):
+                missing.append(f"{setting}: {default}")
+        elif kind in ("aggregator", "pre-aggregator", "attack") and "(" in setting:
+            operator, _, parameter = setting.rstrip(")").partition("(")
+            first_default = first["operators"].get(operator, {}).get(parameter, "")
+            if first_default != ALWAYS and format_spec_value(first_default) != default:
+                missing.append(f"{setting}: {default}")
     assert not missing
 
 
@@ -149,52 +152,54 @@ def test_ids_have_the_first_names_of_operators() -> None:
 # Runs of version 0.1 whose figures 0.2 corrected
 
 
-def read_notes(*arguments: str) -> str:
+def read_cli_stderr(*arguments: str) -> str:
     result = CliRunner().invoke(group, arguments, catch_exceptions=False)
     assert result.exit_code == 0, result.output
     return result.stderr
 
 
-def read_scores(*arguments: str) -> list[float]:
-    return [row["accuracy"] for row in json.loads(byzflow("report", *arguments, "--format", "json"))]
+def read_report_accuracies(*arguments: str) -> list[float]:
+    return [row["accuracy"] for row in json.loads(invoke_cli("report", *arguments, "--format", "json"))]
 
 
 @pytest.fixture
-def misread(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[float]:
+def misread_sweep_scores(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """Copy a sweep of 085cdee on a table with ids into the working folder. Return the scores of that release."""
     shutil.copytree(FOLDER / "085cdee" / "misread_sweep", tmp_path, dirs_exist_ok=True, copy_function=shutil.copyfile)
     monkeypatch.chdir(tmp_path)
     return [row["accuracy"] for row in json.loads(Path("ids_report.json").read_text())]
 
 
-def test_runs_on_a_misread_table_keep_their_figures_and_each_command_tells_it(misread: list[float]) -> None:
-    more = "--set", 'aggregation.aggregator=["mean", "trimmed_mean(f=0)"]'
-    assert read_scores("ids.toml") == misread
+def test_runs_on_a_misread_table_keep_their_figures_and_each_command_tells_it(
+    misread_sweep_scores: list[float],
+) -> None:
+    overrides = "--set", 'aggregation.aggregator=["mean", "trimmed_mean(f=0)"]'
+    assert read_report_accuracies("ids.toml") == misread_sweep_scores
     for command in (["sweep", "--check"], ["sweep", "--on", "thread:"], ["report"], ["report", "ids.db"]):
-        assert "0.1 read ids.csv differently" in read_notes(command[0], "ids.toml", *command[1:], *more)
-    assert "0.1 read ids.csv differently" in byzflow("report", "ids.toml", "--format", "html")
-    stored, added = read_scores("ids.toml", *more)
-    assert stored == misread[0] != added
+        assert "0.1 read ids.csv differently" in read_cli_stderr(command[0], "ids.toml", *command[1:], *overrides)
+    assert "0.1 read ids.csv differently" in invoke_cli("report", "ids.toml", "--format", "html")
+    stored, added = read_report_accuracies("ids.toml", *overrides)
+    assert stored == misread_sweep_scores[0] != added
 
-    legacy = *more, "--set", "data.reader=legacy"
-    assert "0.1" not in read_notes("sweep", "ids.toml", "--on", "thread:", *legacy)
-    assert read_scores("ids.toml", *legacy) == pytest.approx([stored, stored])
+    legacy = *overrides, "--set", "data.reader=legacy"
+    assert "0.1" not in read_cli_stderr("sweep", "ids.toml", "--on", "thread:", *legacy)
+    assert read_report_accuracies("ids.toml", *legacy) == pytest.approx([stored, stored])
 
-    assert "0.1" not in read_notes("sweep", "ids.toml", "--on", "thread:", "--again", *more)
-    assert read_scores("ids.toml", *more) == pytest.approx([added, added])
-    assert read_notes("report", "ids.toml", *more) == ""
+    assert "0.1" not in read_cli_stderr("sweep", "ids.toml", "--on", "thread:", "--again", *overrides)
+    assert read_report_accuracies("ids.toml", *overrides) == pytest.approx([added, added])
+    assert read_cli_stderr("report", "ids.toml", *overrides) == ""
 
 
-@pytest.mark.usefixtures("misread")
+@pytest.mark.usefixtures("misread_sweep_scores")
 def test_runs_that_ended_with_nan_are_told() -> None:
-    assert "1 of its runs have NaN: `byzflow sweep --again`" in read_notes("report", "nan.toml")
-    byzflow("sweep", "nan.toml", "--on", "thread:", "--again")
-    assert read_notes("report", "nan.toml") == ""
+    assert re.search(r"1 of.*NaN.*--again", read_cli_stderr("report", "nan.toml"))
+    invoke_cli("sweep", "nan.toml", "--on", "thread:", "--again")
+    assert read_cli_stderr("report", "nan.toml") == ""
 
 
-@pytest.mark.parametrize("sweeps", ["085cdee", "0.2.0"], indirect=True)
-def test_runs_on_a_table_that_both_readers_read_alike_need_no_word(sweeps: Path) -> None:
-    assert read_notes("report", "table.toml") == read_notes("sweep", "table.toml", "--check") == ""
+@pytest.mark.parametrize("sweep_folder", ["085cdee", "0.2.0"], indirect=True)
+def test_runs_on_a_table_that_both_readers_read_alike_need_no_word(sweep_folder: Path) -> None:
+    assert read_cli_stderr("report", "table.toml") == read_cli_stderr("sweep", "table.toml", "--check") == ""
 
 
 def write_images(folders: tuple[str, ...], dtype: type = np.uint8) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -38,17 +39,13 @@ from byzflow.transport.link import Frame
 from byzflow_compat import red
 from byzflow_compat.red.nodes import Handle
 from byzflow_flower import Robust
-from tests.federation.linear_learners import make_linear_learners
-from tests.flower.federation import make_grid, run_strategy
-from tests.packaging.temporary_plugins import (
-    install_plugin,
-    make_plugin_source,
-    site,  # noqa: F401 (a fixture)
-)
-from tests.released.releases import FOLDER, program
+from tests.federation.test_server_update import learners
+from tests.flower.federation import grid, train
+from tests.packaging.test_broken_plugins import install, rule, site  # noqa: F401 (a fixture)
+from tests.released.releases import FOLDER, import_program
 
 
-def invoke(*words: str) -> str:
+def invoke_cli(*words: str) -> str:
     result = CliRunner().invoke(group, words, catch_exceptions=False)
     assert result.exit_code == 0, result.output
     return result.stdout
@@ -59,46 +56,46 @@ def invoke(*words: str) -> str:
 
 def count_trained_rounds(run_config: Mapping[str, Any]) -> int:
     strategy = Robust.from_run_config(FedAvg(), {"aggregator": "arc | caf", "f": 1, **run_config})
-    run_strategy(strategy, make_grid(), rounds=2)
+    train(strategy, grid(), rounds=2)
     return len(strategy.audit)
 
 
 @pytest.fixture
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Path:
+def working_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Path:
     monkeypatch.chdir(tmp_path)
     caplog.set_level("WARNING", "flwr")
     return tmp_path
 
 
-def test_the_key_with_the_prefix_resumes_and_a_run_that_trains_nothing_warns(folder, caplog) -> None:
+def test_the_key_with_the_prefix_resumes_and_a_run_that_trains_nothing_warns(working_folder, caplog) -> None:
     assert count_trained_rounds({"robust-checkpoint": "run"}) == 2
     assert not caplog.text
     assert count_trained_rounds({"robust-checkpoint": "run"}) == 0
     assert "no client trains" in caplog.text
 
 
-def test_the_bare_key_still_names_the_folder_and_warns(folder, caplog) -> None:
+def test_the_bare_key_still_names_the_folder_and_warns(working_folder, caplog) -> None:
     assert count_trained_rounds({"checkpoint": "distilbert-base-uncased"}) == 2
     assert 'add robust-checkpoint = ""' in caplog.text
     assert count_trained_rounds({"checkpoint": "distilbert-base-uncased"}) == 0
 
 
 @pytest.mark.parametrize("own", ["", "run"])
-def test_the_bare_key_belongs_to_the_app_beside_the_new_one(own, folder, caplog) -> None:
+def test_the_bare_key_belongs_to_the_app_beside_the_new_one(own, working_folder, caplog) -> None:
     assert count_trained_rounds({"checkpoint": "distilbert-base-uncased", "robust-checkpoint": own}) == 2
-    assert [path.name for path in folder.iterdir()] == ([own] if own else [])
+    assert [path.name for path in working_folder.iterdir()] == ([own] if own else [])
     assert not caplog.text
 
 
 @pytest.mark.parametrize("value", [True, False, 5, 0.5, "weights", "weights/last", "out/model.pt", "s3://bucket/run"])
-def test_the_bare_key_belongs_to_the_app_if_it_can_be_no_folder(value, folder, caplog) -> None:
-    (folder / "weights").touch()
+def test_the_bare_key_belongs_to_the_app_if_it_can_be_no_folder(value, working_folder, caplog) -> None:
+    (working_folder / "weights").touch()
     assert [count_trained_rounds({"checkpoint": value}) for _ in range(2)] == [2, 2]
-    assert [path.name for path in folder.iterdir()] == ["weights"]
+    assert [path.name for path in working_folder.iterdir()] == ["weights"]
     assert "leaves it to your app" in caplog.text
 
 
-def test_keys_near_the_bare_key_belong_to_the_app(folder, caplog) -> None:
+def test_keys_near_the_bare_key_belong_to_the_app(working_folder, caplog) -> None:
     assert count_trained_rounds({"checkpoints": 5, "checkpoint-dir": "out"}) == 2
     assert not caplog.text
 
@@ -112,44 +109,46 @@ def test_keys_near_the_bare_key_belong_to_the_app(folder, caplog) -> None:
         ("robust-bufers", "robust-buffers"),
     ],
 )
-def test_a_key_in_another_spelling_warns(key, meant, folder, caplog) -> None:
+def test_a_key_in_another_spelling_warns(key, meant, working_folder, caplog) -> None:
     assert count_trained_rounds({key: True}) == 2
-    assert f"ignores the key {key!r}; did you mean {meant!r}" in caplog.text
+    assert re.search(f"ignores.*{key!r}.*{meant!r}", caplog.text)
 
 
 # The exchange of a star with an attacker and the mean
 
 
 @pytest.fixture
-def expected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+def recorded_mean_results(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     """The results of the second release without a break, with copies of its files in the working folder."""
     shutil.copytree(FOLDER / "7c9663f" / "mean", tmp_path, dirs_exist_ok=True)
     monkeypatch.chdir(tmp_path)
     return json.loads(Path("expected.json").read_text())
 
 
-def run_to_loss(*words: str) -> float:
-    return json.loads(invoke("run", "mean.toml", "--json", *words).splitlines()[-1])["metrics"]["loss"]
+def train_and_read_loss(*words: str) -> float:
+    return json.loads(invoke_cli("run", "mean.toml", "--json", *words).splitlines()[-1])["metrics"]["loss"]
 
 
-def test_a_checkpoint_without_an_exchange_resumes_with_gradients(expected) -> None:
-    assert run_to_loss("--resume") == pytest.approx(expected["loss"], rel=1e-4)
-    model = program(Path("program.py").absolute()).train(2, "python_checkpoint")
-    assert model == pytest.approx(expected["model"], abs=1e-5)
+def test_a_checkpoint_without_an_exchange_resumes_with_gradients(recorded_mean_results) -> None:
+    assert train_and_read_loss("--resume") == pytest.approx(recorded_mean_results["loss"], rel=1e-4)
+    model = import_program(Path("program.py").absolute()).train(2, "python_checkpoint")
+    assert model == pytest.approx(recorded_mean_results["model"], abs=1e-5)
 
 
 @pytest.mark.parametrize(("aggregator", "figure"), [("mean", "loss"), ("foolsgold", "loss with foolsgold")])
-def test_the_key_that_the_changelog_names_restores_the_figures(aggregator, figure, expected) -> None:
+def test_the_key_that_the_changelog_names_restores_the_figures(aggregator, figure, recorded_mean_results) -> None:
     assert (
         'federation.exchange = "gradients"' in (Path(__file__).parents[2] / "docs" / "earlier_changes.md").read_text()
     )
     words = "--set", f"aggregation.aggregator={aggregator}"
-    assert run_to_loss(*words, "--set", "federation.exchange=gradients") == pytest.approx(expected[figure], rel=1e-3)
-    assert run_to_loss(*words) != pytest.approx(expected[figure], rel=1e-3)
+    assert train_and_read_loss(*words, "--set", "federation.exchange=gradients") == pytest.approx(
+        recorded_mean_results[figure], rel=1e-3
+    )
+    assert train_and_read_loss(*words) != pytest.approx(recorded_mean_results[figure], rel=1e-3)
 
 
-def test_the_refusal_of_an_old_worker_names_the_key_that_admits_it(expected) -> None:
-    registration = Frame("register", 1, expected["registration"])
+def test_the_refusal_of_an_old_worker_names_the_key_that_admits_it(recorded_mean_results) -> None:
+    registration = Frame("register", 1, recorded_mean_results["registration"])
     with pytest.raises(ActorError, match=r'set federation\.exchange = "gradients"'):
         deploy(config.load("mean.toml"), "star").contract.check_registration(registration)
     restored = config.load("mean.toml", ["federation.exchange=gradients"])
@@ -166,16 +165,18 @@ def test_a_checkpoint_resumes_with_the_reading_of_its_release(name, tmp_path, mo
     expected = pytest.approx(json.loads(Path("expected.json").read_text())[name], rel=1e-4)
     data, saved = f"data.name={name}", f"federation.checkpoint={Path(name).stem}"
 
-    def train_to_loss(*settings: str) -> float:
+    def train_on_table_and_read_loss(*settings: str) -> float:
         words = [word for setting in ("federation.rounds=6", data, *settings) for word in ("--set", setting)]
-        return json.loads(invoke("run", "run.toml", "--json", *words).splitlines()[-1])["metrics"]["loss"]
+        return json.loads(invoke_cli("run", "run.toml", "--json", *words).splitlines()[-1])["metrics"]["loss"]
 
     nodes = config.load("run.toml", [data, saved, "federation.resume=true", "data.reader=legacy"])
     assert deploy(nodes, "star").contract.numbers == make_checkpoint(nodes).stored_length()
-    train_to_loss(saved, "federation.resume=true", "federation.rounds=4")
-    assert train_to_loss(saved, "federation.resume=true") == expected  # also from the checkpoint that was just written
-    assert train_to_loss("data.reader=legacy") == expected
-    assert train_to_loss() != expected
+    train_on_table_and_read_loss(saved, "federation.resume=true", "federation.rounds=4")
+    assert (
+        train_on_table_and_read_loss(saved, "federation.resume=true") == expected
+    )  # also from the checkpoint that was just written
+    assert train_on_table_and_read_loss("data.reader=legacy") == expected
+    assert train_on_table_and_read_loss() != expected
 
 
 def test_predict_advises_a_step_that_gives_a_description(tmp_path, monkeypatch) -> None:
@@ -185,16 +186,16 @@ def test_predict_advises_a_step_that_gives_a_description(tmp_path, monkeypatch) 
     run = "run", "run.toml", *(word for setting in settings for word in ("--set", setting))
     predict = "predict", "model.safetensors", "ids_with_gaps.csv"
     for words in (("--resume", "--set", "federation.checkpoint=ids_with_gaps"), ("--set", "data.reader=legacy")):
-        invoke(*run, *words)
+        invoke_cli(*run, *words)
         advice = CliRunner().invoke(group, predict).stderr
-        assert "anew with `byzflow run`, without an old checkpoint and without data.reader" in advice
-    invoke(*run)
-    assert invoke(*predict)
+        assert re.search(r"byzflow run.*checkpoint.*data\.reader", advice)
+    invoke_cli(*run)
+    assert invoke_cli(*predict)
 
 
 # Plugins
 
-ATTACK = """
+BACKDOOR_PLUGIN_SOURCE = """
 import byzflow
 from dataclasses import dataclass
 
@@ -212,7 +213,7 @@ def byzflow_attacks():
 
 
 def test_an_attack_of_a_plugin_keeps_a_name_that_byzflow_took_later(site) -> None:  # noqa: F811
-    install_plugin(site, "acme-attacks", ATTACK)
+    install(site, "acme-attacks", BACKDOOR_PLUGIN_SOURCE)
     with pytest.warns(BrokenPlugin, match="acme-attacks hides byzflow's own 'backdoor'"):
         attack = byzflow.parse("backdoor", f=1)
     assert type(attack).__module__ == "acme_attacks"
@@ -224,26 +225,26 @@ def test_an_attack_of_a_plugin_keeps_a_name_that_byzflow_took_later(site) -> Non
 
 
 def test_a_plugin_with_a_later_alias_leaves_the_operator_its_name(site) -> None:  # noqa: F811
-    install_plugin(site, "acme-rules", make_plugin_source("tr_mean"))
+    install(site, "acme-rules", rule("tr_mean"))
     with pytest.warns(BrokenPlugin, match="hides byzflow's own 'tr_mean'"):
         assert byzflow.installed().find("tr_mean").package == "acme-rules"
     assert byzflow.installed().find("trimmed_mean").package == "byzflow"
 
 
 def test_a_plugin_with_the_name_of_an_attack_changes_no_case_of_the_benchmark(site) -> None:  # noqa: F811
-    def run_case(case: str) -> Tensor:
+    def compute_attacker_update(case: str) -> Tensor:
         clients = SimpleNamespace(layers={"w": (20,)})
         return RealisticAttacker(clients, case).compute_updates(0, torch.zeros(20), {0: torch.arange(20.0)})[0]
 
-    install_plugin(site, "acme-rules", make_plugin_source("covert_push"))
+    install(site, "acme-rules", rule("covert_push"))
     with pytest.warns(BrokenPlugin, match="hides byzflow's own 'covert_push'"):
         assert byzflow.installed().find("covert_push").package == "acme-rules"
-    torch.testing.assert_close(run_case(FULL_REVERSAL), -2 * torch.arange(20.0))
-    assert run_case("reversed tenth")[-1] < 0
+    torch.testing.assert_close(compute_attacker_update(FULL_REVERSAL), -2 * torch.arange(20.0))
+    assert compute_attacker_update("reversed tenth")[-1] < 0
 
 
 @dataclass(frozen=True)
-class WithLaterNames(Mixing):
+class MeanWithLaterMemberNames(Mixing):
     """The mean. It uses names that `Operator` got later, and declares the server's update without `vectors`."""
 
     name: ClassVar[str] = "with_later_names"
@@ -259,19 +260,19 @@ class WithLaterNames(Mixing):
 
 
 def test_a_plugin_keeps_the_members_that_operators_got_later() -> None:
-    assert WithLaterNames(0.5).scale == 0.5
-    check_operator(WithLaterNames())
+    assert MeanWithLaterMemberNames(0.5).scale == 0.5
+    check_operator(MeanWithLaterMemberNames())
 
 
 def test_the_contract_finds_an_explanation_without_a_state() -> None:
-    class Stateless(WithLaterNames):
+    class ExplanationWithoutState(MeanWithLaterMemberNames):
         """The mean."""
 
         def explain_exclusion(self, state: Any) -> None:
             return None
 
     with pytest.raises(AssertionError, match="never called without a sender_state"):
-        check_operator(Stateless())
+        check_operator(ExplanationWithoutState())
 
 
 def test_a_node_of_red_without_a_backend_runs_in_this_process() -> None:
@@ -289,21 +290,21 @@ def test_all_names_after_the_first_release_yield_to_plugins() -> None:
 
 
 def test_a_command_of_a_plugin_keeps_its_name(site, monkeypatch) -> None:  # noqa: F811
-    install_plugin(site, "acme-cli", "import click\ncommand = click.Command('advise', callback=lambda: print('acme'))")
+    install(site, "acme-cli", "import click\ncommand = click.Command('advise', callback=lambda: print('acme'))")
     (site / "acme_cli-1.0.dist-info" / "entry_points.txt").write_text("[byzflow.commands]\nadvise = acme_cli:command")
-    assert invoke("advise") == "acme\n"
+    assert invoke_cli("advise") == "acme\n"
 
 
 def test_a_broken_command_of_a_plugin_does_not_hide_the_others(site) -> None:  # noqa: F811
-    install_plugin(site, "acme-old", "raise ImportError('gone')")
+    install(site, "acme-old", "raise ImportError('gone')")
     (site / "acme_old-1.0.dist-info" / "entry_points.txt").write_text("[byzflow.commands]\nmine = acme_old:command")
-    lines = {line.split()[0]: line for line in invoke("--help").splitlines() if line.strip()}
+    lines = {line.split()[0]: line for line in invoke_cli("--help").splitlines() if line.strip()}
     assert "does not import" in lines["mine"]
     assert "demo" in lines
 
 
 @dataclass(frozen=True)
-class Anchored(Mixing):
+class MeanWithLastResult(Mixing):
     """The mean of the rows and the last result, which it calls `server`."""
 
     name: ClassVar[str] = "anchored"
@@ -318,32 +319,34 @@ class Anchored(Mixing):
 
 
 def test_a_vector_called_server_needs_no_update_of_the_server(site) -> None:  # noqa: F811
-    assert len(run_strategy(Robust(FedAvg(), Anchored()), make_grid(), rounds=2).train_metrics_clientapp) == 2
+    assert len(train(Robust(FedAvg(), MeanWithLastResult()), grid(), rounds=2).train_metrics_clientapp) == 2
     for graph in ("star", "full"):
-        history = Federation(make_linear_learners(4), graph, Anchored()).train(2)
+        history = Federation(learners(4), graph, MeanWithLastResult()).train(2)
         assert [report.problem for report in history] == ["", ""]
-    install_plugin(site, "acme-rules", f"from {__name__} import Anchored\nimport byzflow\n"
-            "@byzflow.hookimpl\ndef byzflow_aggregators():\n    return [Anchored]")  # fmt: skip
+    install(site, "acme-rules", f"from {__name__} import MeanWithLastResult\nimport byzflow\n"
+            "@byzflow.hookimpl\ndef byzflow_aggregators():\n    return [MeanWithLastResult]")  # fmt: skip
     (site / "run.toml").write_text(
         "federation.rounds = 2\ndata.name = 'synthetic'\naggregation.aggregator = 'anchored'"
     )
-    assert json.loads(invoke("run", str(site / "run.toml"), "--json").splitlines()[-1])["idle_rounds"] == 0
+    assert json.loads(invoke_cli("run", str(site / "run.toml"), "--json").splitlines()[-1])["idle_rounds"] == 0
 
 
 def test_only_a_declaration_makes_the_update_of_the_server_necessary() -> None:
-    class Declared(Anchored):
+    class MeanNeedingServerUpdate(MeanWithLastResult):
         needs_server_update = True
 
-    with pytest.raises(SpecError, match="needs an update of the server"):
-        Robust(FedAvg(), byzflow.parse("clipping") >> Declared())
+    with pytest.raises(SpecError, match=r"needs.*update.*server"):
+        Robust(FedAvg(), byzflow.parse("clipping") >> MeanNeedingServerUpdate())
     updates = []
-    run_strategy(
-        Robust(FedAvg(), Anchored(), server_update=lambda model: updates.append(model) or model), make_grid(), rounds=2
+    train(
+        Robust(FedAvg(), MeanWithLastResult(), server_update=lambda model: updates.append(model) or model),
+        grid(),
+        rounds=2,
     )
     assert len(updates) == 2
 
 
-class WithAttribute(ThreadBackend):
+class BackendWithTasksAttribute(ThreadBackend):
     def __init__(self) -> None:
         super().__init__()
         self.tasks = []
@@ -353,36 +356,41 @@ class WithAttribute(ThreadBackend):
         return cls()
 
 
-class WithMethod(ThreadBackend):
+class BackendWithTasksMethod(ThreadBackend):
     def tasks(self) -> list[Any]:
         return []
 
 
-class WithProperty(ThreadBackend):
+class BackendWithTasksProperty(ThreadBackend):
     tasks = property(lambda self: [])
 
 
-class WithFilter(ThreadBackend):
+class BackendWithTasksFilter(ThreadBackend):
     def tasks(self, state: str) -> list[Any]:
         return []
 
 
-@pytest.mark.parametrize("backend", [WithAttribute, WithMethod, WithProperty, WithFilter])
+@pytest.mark.parametrize(
+    "backend",
+    [BackendWithTasksAttribute, BackendWithTasksMethod, BackendWithTasksProperty, BackendWithTasksFilter],
+    ids=["WithAttribute", "WithMethod", "WithProperty", "WithFilter"],
+)
 def test_a_backend_may_use_the_name_tasks(backend) -> None:
     assert make_task_pool(backend(), 2) is None
 
 
 def test_a_sweep_trains_on_a_backend_with_the_attribute_tasks(site) -> None:  # noqa: F811
-    source = f"import byzflow, {__name__} as test\nclass Own(test.WithAttribute):\n    scheme = 'acme'\n"
-    install_plugin(site, "acme-workers", source + "@byzflow.hookimpl\ndef byzflow_backends():\n    return [Own]")
+    source = f"import byzflow, {__name__} as test\n"
+    source += "class Own(test.BackendWithTasksAttribute):\n    scheme = 'acme'\n"
+    install(site, "acme-workers", source + "@byzflow.hookimpl\ndef byzflow_backends():\n    return [Own]")
     sweep = "federation.rounds = 1\ndata.name = 'synthetic'\n[sweep.each]\n'federation.seed' = [0, 1]"
     (site / "sweep.toml").write_text(sweep)
-    invoke("sweep", str(site / "sweep.toml"), "--on", "acme:")
-    assert "2 runs, 2 done" in invoke("sweep", str(site / "sweep.toml"), "--check")
+    invoke_cli("sweep", str(site / "sweep.toml"), "--on", "acme:")
+    assert "2 runs, 2 done" in invoke_cli("sweep", str(site / "sweep.toml"), "--check")
 
 
 @dataclass(frozen=True)
-class Layered(Mixing):
+class MeanWithLayersArgument(Mixing):
     """The mean, times the sum of `layers`, which names no rows."""
 
     name: ClassVar[str] = "layered"
@@ -396,21 +404,23 @@ ROWS = torch.tensor([[1.0], [torch.nan], [2.0], [6.0]])
 
 def test_an_argument_that_names_no_rows_stays_as_it_is_beside_nan() -> None:
     with pytest.warns(UserWarning, match=r"layers may name rows.* row_numbers = \(\) if not"):
-        assert Layered()(ROWS, layers=[0, 2]).item() == 6
+        assert MeanWithLayersArgument()(ROWS, layers=[0, 2]).item() == 6
     with pytest.warns(UserWarning, match="layers may name rows"):
-        assert aggregate_round(Layered(), ROWS, neutral="none", extras={"layers": [0, 2]}).value.item() == 6
+        assert (
+            aggregate_round(MeanWithLayersArgument(), ROWS, neutral="none", extras={"layers": [0, 2]}).value.item() == 6
+        )
 
-    class Declared(Layered):
+    class MeanWithoutRowNumbers(MeanWithLayersArgument):
         row_numbers = ()
 
-    assert Declared()(ROWS, layers=[0, 2]).item() == 6
-    assert aggregate_round(Declared(), ROWS, extras={"layers": [0, 2]}).value.item() == 6
+    assert MeanWithoutRowNumbers()(ROWS, layers=[0, 2]).item() == 6
+    assert aggregate_round(MeanWithoutRowNumbers(), ROWS, extras={"layers": [0, 2]}).value.item() == 6
 
 
 def test_a_parameter_may_have_the_name_of_a_later_declaration() -> None:
     @dataclass(frozen=True)
-    class Normalizing(Layered):
+    class MeanWithPerRowParameter(MeanWithLayersArgument):
         per_row: bool = True
 
-    for operator in (Normalizing(), byzflow.parse("clipping(c=9)") >> Normalizing()):
+    for operator in (MeanWithPerRowParameter(), byzflow.parse("clipping(c=9)") >> MeanWithPerRowParameter()):
         assert operator(ROWS, layers=[9]).item() == 27

@@ -1,4 +1,4 @@
-"""A later release for the length of a test: operators and configuration files with more settings, or other defaults."""
+"""Simulates a future release, whose operators and config keys have new settings or other defaults."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from byzflow.registry.plugins import installed
 
 
 @contextmanager
-def release() -> Iterator[pytest.MonkeyPatch]:
+def simulate_release() -> Iterator[pytest.MonkeyPatch]:
     """Undo at the end what the functions below change."""
     try:
         with pytest.MonkeyPatch.context() as patch:
@@ -29,20 +29,20 @@ def release() -> Iterator[pytest.MonkeyPatch]:
         configuration._list_keys.cache_clear()
 
 
-def parameters(patch: pytest.MonkeyPatch, name: str, **defaults: Any) -> None:
+def patch_operator_defaults(patch: pytest.MonkeyPatch, name: str, **defaults: Any) -> None:
     """Give an operator new parameters, or other defaults."""
     entry = installed().names[name]
     fields = [(key, type(value), param("of a test", value)) for key, value in defaults.items()]
-    later = make_dataclass(entry.operator.__name__, fields, bases=(entry.operator,), frozen=True)
-    patch.setitem(installed().names, name, replace(entry, operator=later))
+    future_class = make_dataclass(entry.operator.__name__, fields, bases=(entry.operator,), frozen=True)
+    patch.setitem(installed().names, name, replace(entry, operator=future_class))
     spec._parse_cached.cache_clear()
 
 
-def keys(patch: pytest.MonkeyPatch, **defaults: Any) -> None:
+def patch_training_defaults(patch: pytest.MonkeyPatch, **defaults: Any) -> None:
     """Give the table [training] new keys, or other defaults."""
     fields = [(key, type(value), value) for key, value in defaults.items()]
     training = msgspec.defstruct("Training", fields, bases=(TrainingSection,), frozen=True)
-    later = msgspec.defstruct("Later", [("training", training, training())], bases=(Config,), frozen=True)
+    future_class = msgspec.defstruct("Later", [("training", training, training())], bases=(Config,), frozen=True)
     for module in (configuration, plan):
-        patch.setattr(module, "Config", later)
+        patch.setattr(module, "Config", future_class)
     configuration._list_keys.cache_clear()
