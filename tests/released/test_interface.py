@@ -9,7 +9,7 @@ from fnmatch import fnmatchcase
 from importlib import import_module
 from pathlib import Path
 from pkgutil import resolve_name
-from types import GenericAlias, ModuleType
+from types import ModuleType
 from typing import Any
 
 import pytest
@@ -91,14 +91,6 @@ def interface_tool() -> ModuleType:
     """The program that lists an interface. It asks `byzflow list` in this process, where torch is loaded already."""
     module = import_program(FOLDER / "interface.py")
     module.listed = read_cli_listing
-    list_calls = module.calls
-
-    def list_calls_without_alias_parameters(name: str, function: Any) -> Any:
-        """From Python 3.13 on, a type alias such as `Floats` has the signature of its class."""
-        entries = list(list_calls(name, function))
-        return entries[:1] if isinstance(function, GenericAlias) else entries
-
-    module.calls = list_calls_without_alias_parameters
     return module
 
 

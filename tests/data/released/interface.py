@@ -29,6 +29,7 @@ from importlib.metadata import entry_points
 from importlib.util import find_spec
 from pathlib import Path
 from pkgutil import resolve_name
+from types import GenericAlias
 from typing import Any
 
 import click
@@ -87,6 +88,8 @@ def thing(name: str) -> Any:
 def calls(name: str, function: Callable[..., Any]) -> Iterator[Entry]:
     """A function or class, and its parameters."""
     yield f"{name}()", PLAIN
+    if isinstance(function, GenericAlias):  # from Python 3.13 on, it has the signature of its class
+        return
     try:
         parameters = list(inspect.signature(function).parameters.values())
     except (TypeError, ValueError):
