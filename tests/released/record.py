@@ -24,6 +24,7 @@ from tests.released.releases import FOLDER, PACKED, ROOT, import_program
 
 TEMPLATE = Path(__file__).with_name("template")
 PICKLES = "held_objects.json.gz"
+STEP_TIMEOUT_S = 3600  # only for hangs, since a timeout discards the whole draft
 
 
 def find_local_paths(record: Path) -> list[str]:
@@ -62,14 +63,16 @@ def write_record(record: Path, python: str = sys.executable) -> None:
         interface = [str(FOLDER / "interface.py"), "write", "interface.json", str(ROOT)]
         pickles = [str(FOLDER / "held_objects.py"), "."]
         for command in (["make.py"], ["open_all.py", "--write"], ["-m", MEANINGS, "--write"], interface, pickles):
-            subprocess.run([python, "-B", *command], cwd=draft, check=True, timeout=900)
+            subprocess.run([python, "-B", *command], cwd=draft, check=True, timeout=STEP_TIMEOUT_S)
         remove_python_parameters(draft / "interface.json")
         if local := find_local_paths(draft):
             raise SystemExit(f"a path of this machine is in {', '.join(local)}: store relative paths in the template")
         write_archive(ROOT, names.splitlines(), draft / PAGES)
         (draft / DIGESTS).write_text(list_digests(draft))
         shutil.move(draft, record)
-    subprocess.run([python, "-B", FOLDER / "classes.py", record], check=True, timeout=900)  # a file beside the record
+    subprocess.run(
+        [python, "-B", FOLDER / "classes.py", record], check=True, timeout=STEP_TIMEOUT_S
+    )  # writes beside it
     pack_record(record)
 
 
