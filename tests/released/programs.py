@@ -18,7 +18,7 @@ from functools import cache
 from pathlib import Path
 
 from byzflow.errors import format_error
-from tests.docs.pages import ROOT, opened, run_blocks, run_shell
+from tests.docs.pages import ROOT, open_page, run_blocks, run_shell
 from tests.released.archives import PAGES, extract_archive
 from tests.released.releases import FOLDER, RELEASES
 
@@ -69,7 +69,7 @@ def extract_manual(release: str, folder: Path) -> None:
 
 def run_page(file: Path, name: str) -> Iterator[tuple[str, str]]:
     """Run the Python blocks of a page in the current folder. Yield each with its error, or with "" if it runs."""
-    with opened(file) as (page_blocks, names):
+    with open_page(file) as (page_blocks, names):
         for block in page_blocks:
             try:
                 run_blocks([block], file, names)

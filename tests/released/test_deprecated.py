@@ -22,13 +22,13 @@ from byzflow.federation import Checkpoint, Rounds, Supervision
 from byzflow.graph import Message
 from byzflow_flower import Robust
 from byzflow_lightning import RobustDDP, RobustReducer, VirtualWorkers
-from tests.federation.small import Fixed
+from tests.federation.stub_nodes import FixedGradientNode
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # those beside the one that a test looks for
 
 
-def make_fixed_nodes(n: int) -> list[Fixed]:
-    return [Fixed([1.0, 2.0]) for _ in range(n)]
+def make_fixed_nodes(n: int) -> list[FixedGradientNode]:
+    return [FixedGradientNode([1.0, 2.0]) for _ in range(n)]
 
 
 ROWS = torch.arange(12.0).reshape(4, 3)

@@ -18,7 +18,7 @@ import byzflow
 from byzflow.common.renamed import PICKLED_CLASSES
 from byzflow.errors import UnknownOperator
 from byzflow.federation import Supervision
-from byzflow_flower.robust.strategy import get_claim_guard
+from byzflow_flower.robust.access import get_claim_guard
 from tests.released.releases import FOLDER, RELEASES, import_program
 
 ACCEPTED = {

@@ -39,9 +39,13 @@ from byzflow.transport.link import Frame
 from byzflow_compat import red
 from byzflow_compat.red.nodes import Handle
 from byzflow_flower import Robust
-from tests.federation.test_server_update import learners
-from tests.flower.federation import grid, train
-from tests.packaging.test_broken_plugins import install, rule, site  # noqa: F401 (a fixture)
+from tests.federation.linear_learners import make_linear_learners
+from tests.flower.federation import make_grid, run_strategy
+from tests.packaging.temporary_plugins import (
+    install_plugin,
+    make_plugin_source,
+    site,  # noqa: F401 (a fixture)
+)
 from tests.released.releases import FOLDER, import_program
 
 
@@ -56,7 +60,7 @@ def invoke_cli(*words: str) -> str:
 
 def count_trained_rounds(run_config: Mapping[str, Any]) -> int:
     strategy = Robust.from_run_config(FedAvg(), {"aggregator": "arc | caf", "f": 1, **run_config})
-    train(strategy, grid(), rounds=2)
+    run_strategy(strategy, make_grid(), rounds=2)
     return len(strategy.audit)
 
 
@@ -213,7 +217,7 @@ def byzflow_attacks():
 
 
 def test_an_attack_of_a_plugin_keeps_a_name_that_byzflow_took_later(site) -> None:  # noqa: F811
-    install(site, "acme-attacks", BACKDOOR_PLUGIN_SOURCE)
+    install_plugin(site, "acme-attacks", BACKDOOR_PLUGIN_SOURCE)
     with pytest.warns(BrokenPlugin, match="acme-attacks hides byzflow's own 'backdoor'"):
         attack = byzflow.parse("backdoor", f=1)
     assert type(attack).__module__ == "acme_attacks"
@@ -225,7 +229,7 @@ def test_an_attack_of_a_plugin_keeps_a_name_that_byzflow_took_later(site) -> Non
 
 
 def test_a_plugin_with_a_later_alias_leaves_the_operator_its_name(site) -> None:  # noqa: F811
-    install(site, "acme-rules", rule("tr_mean"))
+    install_plugin(site, "acme-rules", make_plugin_source("tr_mean"))
     with pytest.warns(BrokenPlugin, match="hides byzflow's own 'tr_mean'"):
         assert byzflow.installed().find("tr_mean").package == "acme-rules"
     assert byzflow.installed().find("trimmed_mean").package == "byzflow"
@@ -236,7 +240,7 @@ def test_a_plugin_with_the_name_of_an_attack_changes_no_case_of_the_benchmark(si
         clients = SimpleNamespace(layers={"w": (20,)})
         return RealisticAttacker(clients, case).compute_updates(0, torch.zeros(20), {0: torch.arange(20.0)})[0]
 
-    install(site, "acme-rules", rule("covert_push"))
+    install_plugin(site, "acme-rules", make_plugin_source("covert_push"))
     with pytest.warns(BrokenPlugin, match="hides byzflow's own 'covert_push'"):
         assert byzflow.installed().find("covert_push").package == "acme-rules"
     torch.testing.assert_close(compute_attacker_update(FULL_REVERSAL), -2 * torch.arange(20.0))
@@ -290,13 +294,13 @@ def test_all_names_after_the_first_release_yield_to_plugins() -> None:
 
 
 def test_a_command_of_a_plugin_keeps_its_name(site, monkeypatch) -> None:  # noqa: F811
-    install(site, "acme-cli", "import click\ncommand = click.Command('advise', callback=lambda: print('acme'))")
+    install_plugin(site, "acme-cli", "import click\ncommand = click.Command('advise', callback=lambda: print('acme'))")
     (site / "acme_cli-1.0.dist-info" / "entry_points.txt").write_text("[byzflow.commands]\nadvise = acme_cli:command")
     assert invoke_cli("advise") == "acme\n"
 
 
 def test_a_broken_command_of_a_plugin_does_not_hide_the_others(site) -> None:  # noqa: F811
-    install(site, "acme-old", "raise ImportError('gone')")
+    install_plugin(site, "acme-old", "raise ImportError('gone')")
     (site / "acme_old-1.0.dist-info" / "entry_points.txt").write_text("[byzflow.commands]\nmine = acme_old:command")
     lines = {line.split()[0]: line for line in invoke_cli("--help").splitlines() if line.strip()}
     assert "does not import" in lines["mine"]
@@ -319,11 +323,11 @@ class MeanWithLastResult(Mixing):
 
 
 def test_a_vector_called_server_needs_no_update_of_the_server(site) -> None:  # noqa: F811
-    assert len(train(Robust(FedAvg(), MeanWithLastResult()), grid(), rounds=2).train_metrics_clientapp) == 2
+    assert len(run_strategy(Robust(FedAvg(), MeanWithLastResult()), make_grid(), rounds=2).train_metrics_clientapp) == 2
     for graph in ("star", "full"):
-        history = Federation(learners(4), graph, MeanWithLastResult()).train(2)
+        history = Federation(make_linear_learners(4), graph, MeanWithLastResult()).train(2)
         assert [report.problem for report in history] == ["", ""]
-    install(site, "acme-rules", f"from {__name__} import MeanWithLastResult\nimport byzflow\n"
+    install_plugin(site, "acme-rules", f"from {__name__} import MeanWithLastResult\nimport byzflow\n"
             "@byzflow.hookimpl\ndef byzflow_aggregators():\n    return [MeanWithLastResult]")  # fmt: skip
     (site / "run.toml").write_text(
         "federation.rounds = 2\ndata.name = 'synthetic'\naggregation.aggregator = 'anchored'"
@@ -338,9 +342,9 @@ def test_only_a_declaration_makes_the_update_of_the_server_necessary() -> None:
     with pytest.raises(SpecError, match=r"needs.*update.*server"):
         Robust(FedAvg(), byzflow.parse("clipping") >> MeanNeedingServerUpdate())
     updates = []
-    train(
+    run_strategy(
         Robust(FedAvg(), MeanWithLastResult(), server_update=lambda model: updates.append(model) or model),
-        grid(),
+        make_grid(),
         rounds=2,
     )
     assert len(updates) == 2
@@ -382,7 +386,7 @@ def test_a_backend_may_use_the_name_tasks(backend) -> None:
 def test_a_sweep_trains_on_a_backend_with_the_attribute_tasks(site) -> None:  # noqa: F811
     source = f"import byzflow, {__name__} as test\n"
     source += "class Own(test.BackendWithTasksAttribute):\n    scheme = 'acme'\n"
-    install(site, "acme-workers", source + "@byzflow.hookimpl\ndef byzflow_backends():\n    return [Own]")
+    install_plugin(site, "acme-workers", source + "@byzflow.hookimpl\ndef byzflow_backends():\n    return [Own]")
     sweep = "federation.rounds = 1\ndata.name = 'synthetic'\n[sweep.each]\n'federation.seed' = [0, 1]"
     (site / "sweep.toml").write_text(sweep)
     invoke_cli("sweep", str(site / "sweep.toml"), "--on", "acme:")
