@@ -6,9 +6,9 @@ from importlib import import_module
 from types import ModuleType
 
 from tests.docs.pages import ROOT
-from tests.released.releases import FOLDER, program
+from tests.released.releases import FOLDER, import_program
 
-INTERFACE = program(FOLDER / "interface.py")
+INTERFACE = import_program(FOLDER / "interface.py")
 
 
 @cache
