@@ -70,9 +70,8 @@ def write_record(record: Path, python: str = sys.executable) -> None:
         write_archive(ROOT, names.splitlines(), draft / PAGES)
         (draft / DIGESTS).write_text(list_digests(draft))
         shutil.move(draft, record)
-    subprocess.run(
-        [python, "-B", FOLDER / "classes.py", record], check=True, timeout=STEP_TIMEOUT_S
-    )  # writes beside it
+    # This writes a file beside the record.
+    subprocess.run([python, "-B", FOLDER / "classes.py", record], check=True, timeout=STEP_TIMEOUT_S)
     pack_record(record)
 
 
