@@ -8,7 +8,7 @@ from torch import Tensor
 from byzflow.actors.tile import Tile
 
 
-def make_normal_rows(n: int, d: int, seed: int = 0) -> Tensor:
+def draw_gaussian_rows(n: int, d: int, seed: int = 0) -> Tensor:
     return torch.randn(n, d, generator=torch.Generator().manual_seed(seed)) + 3
 
 
@@ -16,4 +16,4 @@ class SeededTile(Tile):
     """Rows that the worker makes by itself: some columns of what everybody can make."""
 
     def __init__(self, n: int, d: int, start: int, stop: int) -> None:
-        super().__init__(make_normal_rows(n, d)[:, start:stop])
+        super().__init__(draw_gaussian_rows(n, d)[:, start:stop])

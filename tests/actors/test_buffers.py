@@ -14,7 +14,7 @@ from byzflow.federation import Supervision
 from byzflow.graph import RobustOp, run_operator
 
 
-def make_states(counters=True):
+def make_batchnorm_state_dicts(counters=True):
     states = []
     for seed in range(7):
         torch.manual_seed(seed)
@@ -25,8 +25,8 @@ def make_states(counters=True):
     return states
 
 
-def make_hostile_states():
-    states = [state | {7: torch.tensor([0.0, -torch.inf])} for state in make_states()]
+def make_nonfinite_state_dicts():
+    states = [state | {7: torch.tensor([0.0, -torch.inf])} for state in make_batchnorm_state_dicts()]
     states[0]["0.weight"][0] = torch.nan
     states[1]["1.running_var"][0] = torch.nan
     return states
@@ -41,10 +41,10 @@ def run_on_pool(work):
 
 
 UPDATES = {
-    "whole": make_states,
-    "no counters": lambda: make_states(counters=False),
-    "lists": lambda: [[x.numpy() for x in state.values()] for state in make_states()],
-    "mask and NaN": make_hostile_states,
+    "whole": make_batchnorm_state_dicts,
+    "no counters": lambda: make_batchnorm_state_dicts(counters=False),
+    "lists": lambda: [[x.numpy() for x in state.values()] for state in make_batchnorm_state_dicts()],
+    "mask and NaN": make_nonfinite_state_dicts,
 }
 
 
@@ -65,7 +65,7 @@ def test_all_ways_give_one_result(kind, spec):
 
 @pytest.mark.parametrize("buffer_names", [None, (), ["*.bias"]])
 def test_buffer_names_and_a_centre(buffer_names):
-    states = make_states()
+    states = make_batchnorm_state_dicts()
     call = "centered_clipping(tau=1.0)", states
     options = {"buffer_names": buffer_names, "center": states[0]}
 
@@ -77,10 +77,10 @@ def test_buffer_names_and_a_centre(buffer_names):
 
 def test_an_attack_changes_all_arrays_and_mistakes_are_refused():
     async def check_attack_and_errors(pool):
-        states = make_states(counters=False)
+        states = make_batchnorm_state_dicts(counters=False)
         assert_close(await aggregate_over(pool, "alie(f=2)", states), byzflow.attack("alie(f=2)", states))
         with pytest.raises(RowsError, match="floating-point"):
-            await aggregate_over(pool, "alie(f=2)", make_states())
+            await aggregate_over(pool, "alie(f=2)", make_batchnorm_state_dicts())
         with pytest.raises(SpecError, match="buffer_names"):
             await spread(pool, torch.ones(3, 2), buffer_names=[0])
 
@@ -89,7 +89,7 @@ def test_an_attack_changes_all_arrays_and_mistakes_are_refused():
 
 @pytest.mark.slow
 def test_a_tcp_pool_holds_state_dicts_and_is_refused_for_a_federation():
-    states = make_states()
+    states = make_batchnorm_state_dicts()
     expected = byzflow.aggregate("momentum | multi_krum(f=1)", states)
     samples = torch.randn(8, 2), torch.randint(2, (8,))
     nodes = [byzflow.LearnerNode(torch.nn.Linear(2, 2), samples) for _ in range(4)]

@@ -37,7 +37,7 @@ from byzflow.transport.wire import PREFIX
 from tests.campaigns.faults import count_held_resources
 from tests.campaigns.frames import MAGIC
 from tests.campaigns.fuzz import ALLOWLIST
-from tests.campaigns.proxy import Proxy
+from tests.campaigns.proxy import FaultInjectingProxy
 from tests.core.source_code import OBJECT_TRANSPORT_FILE, ROOT, iter_imported_names
 from tests.graph.aggregator_arguments import REQUIRED_ARGUMENTS
 
@@ -246,7 +246,7 @@ def test_a_body_that_takes_long_does_not_lose_what_follows(monkeypatch: pytest.M
     monkeypatch.setattr(socket_link, "SILENCE_TIMEOUT_S", 0.4)
 
     async def main() -> None:
-        async with ActorServer("tcp://127.0.0.1:0") as server, Proxy(server.port, rate=400_000) as proxy:
+        async with ActorServer("tcp://127.0.0.1:0") as server, FaultInjectingProxy(server.port, rate=400_000) as proxy:
             worker = TcpBackend("127.0.0.1", proxy.port)
             await worker.start("w")
             large = torch.randn(100_000)  # 400 KB: more than a second, and longer than any silence is borne

@@ -262,19 +262,19 @@ def test_flower_clients_keep_their_state_when_an_actor_dies() -> None:
 def test_a_ring_of_red_restarts_an_actor_and_finishes_without_it(tmp_path: Path) -> None:
     import ray
 
-    from tests.compat.red_ring import ROUNDS, compute_expected_values, count_node_starts, make_ring
+    from tests.compat.red_ring import ROUNDS, compute_crash_free_averages, count_node_starts, make_ring_federation
 
     def list_placement_groups() -> list[Any]:
         return [group for group in ray.util.placement_group_table().values() if group["state"] == "CREATED"]
 
-    with make_ring(tmp_path / "lives", [3, ROUNDS - 2], 3, backend="ray:", min_nodes=2) as federation:
+    with make_ring_federation(tmp_path / "lives", [3, ROUNDS - 2], 3, backend="ray:", min_nodes=2) as federation:
         results = federation.train(blocking=True)
         assert [(len(group["bundles"]), group["strategy"]) for group in list_placement_groups()] == [(3, "PACK")]
     assert count_node_starts(tmp_path / "lives", 1) == 2
     assert results[1] is None
     assert [results[0]["x"], results[2]["x"]] == pytest.approx(
-        compute_expected_values(3)[::2]
+        compute_crash_free_averages(3)[::2]
     )  # three agree after one round
-    assert float(federation.pull_version(1)["model"]["x"]) == pytest.approx(compute_expected_values(3)[1])
+    assert float(federation.pull_version(1)["model"]["x"]) == pytest.approx(compute_crash_free_averages(3)[1])
     assert federation.pull_version(1)["n_version"] == 3 + ROUNDS - 2
     assert not list_placement_groups()

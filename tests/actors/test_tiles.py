@@ -37,7 +37,7 @@ from byzflow.errors import (
 from byzflow.graph import RobustOp, run_operator
 from byzflow.operators import CoordinateWise
 from byzflow.rows import Rows
-from tests.actors.seeded_tiles import SeededTile, make_normal_rows
+from tests.actors.seeded_tiles import SeededTile, draw_gaussian_rows
 from tests.tiers import weekly_except
 
 COORDINATE_WISE_SPECS = ["mean", "median", "trimmed_mean(f=2)", "meamed(f=2)", "phocas(f=2)"]
@@ -66,8 +66,8 @@ async def open_pool(kind: str) -> AsyncIterator[ActorPool]:
             yield pool
 
 
-async def check_all_rules(pool: ActorPool) -> None:
-    x = make_normal_rows(9, 101)
+async def check_all_operators_on_pool(pool: ActorPool) -> None:
+    x = draw_gaussian_rows(9, 101)
     async with await spread(pool, x) as held:
         for spec in [*COORDINATE_WISE_SPECS, *SPAN_SPECS, *CHAINS, *ATTACKS]:
             actual, expected = await held.aggregate(spec), aggregate_locally(x, spec)
@@ -77,10 +77,10 @@ async def check_all_rules(pool: ActorPool) -> None:
             torch.testing.assert_close(actual, expected, rtol=1e-5, atol=1e-6, msg=spec)
 
 
-async def check_all_sizes(pool: ActorPool) -> None:
+async def check_input_shapes_on_pool(pool: ActorPool) -> None:
     for d in (1, 2, 3, 8, 100):  # also fewer coordinates than workers
         for n, f in ((7, 2), (3, 0)):  # krum's bound
-            x = make_normal_rows(n, d)
+            x = draw_gaussian_rows(n, d)
             for spec in ("krum", "median", "nnm | trimmed_mean"):
                 torch.testing.assert_close(
                     await aggregate_over(pool, spec, x, f=f), byzflow.aggregate(spec, x, f=f), rtol=1e-5, atol=1e-6
@@ -88,7 +88,7 @@ async def check_all_sizes(pool: ActorPool) -> None:
 
 
 async def check_hostile_rows(pool: ActorPool) -> None:
-    x = make_normal_rows(9, 50)
+    x = draw_gaussian_rows(9, 50)
     x[2, 49] = torch.nan  # in the last tile alone
     x[5, 0] = -torch.inf
     x[7] = 1e30
@@ -111,7 +111,7 @@ async def check_returned_state(pool: ActorPool) -> None:
         local_state: Any = {}
         pool_state: Any = {}
         for step in range(3):
-            x = make_normal_rows(6, 40, step)
+            x = draw_gaussian_rows(6, 40, step)
             if step == 1:
                 x[3, 1] = torch.nan  # a row without a memory of its own
             expected = byzflow.parse(spec).explain(x, **local_state)
@@ -123,7 +123,7 @@ async def check_returned_state(pool: ActorPool) -> None:
 
 
 async def check_attacks_with_own_rows(pool: ActorPool) -> None:
-    x, own = make_normal_rows(9, 40), make_normal_rows(2, 40, 1)
+    x, own = draw_gaussian_rows(9, 40), draw_gaussian_rows(2, 40, 1)
     for spec in ("sign_flip(f=2, knowledge=own)", "ipm(f=2, knowledge=colluders)", "alie(f=2, knowledge=colluders)"):
         actual = await aggregate_over(pool, spec, x, own=own)
         torch.testing.assert_close(actual, aggregate_locally(x, spec, own=own), rtol=1e-5, atol=1e-6)
@@ -137,14 +137,14 @@ async def check_tiles_made_on_workers(pool: ActorPool) -> None:
     async with await hold(pool, tiles, SeededTile) as held:
         for spec in ("median", "krum(f=2)", "nnm(f=2) | trimmed_mean(f=2)", "sign_flip(f=2)"):
             actual = await held.aggregate(spec)
-            torch.testing.assert_close(actual, aggregate_locally(make_normal_rows(9, 90), spec), rtol=1e-5, atol=1e-6)
+            torch.testing.assert_close(actual, aggregate_locally(draw_gaussian_rows(9, 90), spec), rtol=1e-5, atol=1e-6)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", weekly_except(["thread", "process", "tcp", "mixed"], ["thread", "mixed"]))
 @pytest.mark.parametrize(
     "check",
-    [check_all_rules, check_hostile_rows, check_tiles_made_on_workers],
+    [check_all_operators_on_pool, check_hostile_rows, check_tiles_made_on_workers],
     ids=["all_rules", "hostile_rows", "made_there"],
 )
 def test_tiles_give_the_local_result_on_every_pool(check: Any, kind: str) -> None:
@@ -159,7 +159,7 @@ def test_tiles_give_the_local_result_on_every_pool(check: Any, kind: str) -> Non
 @pytest.mark.parametrize("kind", ["thread", "tcp"])
 @pytest.mark.parametrize(
     "check",
-    [check_all_sizes, check_returned_state, check_attacks_with_own_rows],
+    [check_input_shapes_on_pool, check_returned_state, check_attacks_with_own_rows],
     ids=["all_sizes", "state_comes_back", "attackers_own_rows"],
 )
 def test_where_values_are_shared_and_where_they_cross(check: Any, kind: str) -> None:
@@ -169,7 +169,7 @@ def test_where_values_are_shared_and_where_they_cross(check: Any, kind: str) -> 
 @pytest.mark.slow
 @pytest.mark.parametrize("spec", ["median", "nnm(f=2) | trimmed_mean(f=2)"])
 def test_rows_of_every_kind(spec: str) -> None:
-    x = make_normal_rows(9, 62)
+    x = draw_gaussian_rows(9, 62)
     split = [{"a": row[:60].reshape(5, 12), "b": row[60:61].double(), "c": row[61].reshape(())} for row in x]
     kinds = [
         x.numpy(),
@@ -205,7 +205,7 @@ def test_rows_of_every_kind(spec: str) -> None:
 
 def test_the_result_does_not_depend_on_the_order_of_workers() -> None:
     async def main() -> None:
-        x = make_normal_rows(9, 3001) * torch.logspace(-6, 6, 3001)
+        x = draw_gaussian_rows(9, 3001) * torch.logspace(-6, 6, 3001)
         async with open_pool("thread") as pool:
             results = [await aggregate_over(pool, "nnm | geometric_median", x, f=2) for _ in range(10)]
             results += await asyncio.gather(
@@ -218,7 +218,7 @@ def test_the_result_does_not_depend_on_the_order_of_workers() -> None:
 
 def test_operators_that_need_whole_rows_are_refused() -> None:
     async def main() -> None:
-        x = make_normal_rows(7, 30)
+        x = draw_gaussian_rows(7, 30)
         async with open_pool("thread") as pool:
             for spec in ("layerwise(rule=median)", "nnm(f=1) | layerwise(rule=median)", "flame(f=1)"):
                 with pytest.raises(RowsError, match="needs whole rows"):
@@ -276,7 +276,7 @@ class FaultyTile(Tile):
 )
 def test_one_tile_that_fails_ends_the_call_on_all(fault: str, error: type[Exception], pattern: str) -> None:
     async def main() -> None:
-        x = make_normal_rows(9, 40)
+        x = draw_gaussian_rows(9, 40)
         configs = [ActorPoolConfig("process:", 2), ActorPoolConfig("thread:", 1)]
         async with asyncio.timeout(300), ActorPool(configs) as pool:
             plain = [str(name) for name in pool.workers if name != "process-1"]
@@ -301,8 +301,8 @@ def test_a_nonfinite_extra_is_blamed_on_the_caller() -> None:
         async with open_pool("thread") as pool:
             center = torch.ones(40).index_fill(0, torch.tensor([39]), torch.nan)
             with pytest.raises(ExtraError, match="center holds NaN or Inf"):
-                await aggregate_over(pool, "centered_clipping(tau=1.0)", make_normal_rows(9, 40), center=center)
-            x = make_normal_rows(9, 40).index_fill(0, torch.tensor([3]), torch.nan)
+                await aggregate_over(pool, "centered_clipping(tau=1.0)", draw_gaussian_rows(9, 40), center=center)
+            x = draw_gaussian_rows(9, 40).index_fill(0, torch.tensor([3]), torch.nan)
             kept = [byzflow.parse("alie(f=2)").explain(x, nonfinite="keep")]
             async with await spread(pool, x) as held:  # sums stay finite where rows are kept that are not
                 kept.append(await held.explain("alie(f=2)", nonfinite="keep"))
@@ -335,7 +335,7 @@ def test_a_worker_killed_from_outside_in_the_middle() -> None:
                 async with asyncio.timeout(300):
                     with pytest.raises(WorkerDied, match=r"krum.*'process-0' died.*tile"):
                         await running
-            x = make_normal_rows(9, 40)
+            x = draw_gaussian_rows(9, 40)
             assert torch.equal(await aggregate_over(pool, "median", x), byzflow.aggregate("median", x))
 
     asyncio.run(main())
@@ -386,7 +386,7 @@ def test_an_owner_that_goes_leaves_no_thread_behind() -> None:
         async with ActorServer("tcp://127.0.0.1:0", allow=[count_threads_awaiting_sum]) as server:
             worker = TcpBackend(server.host, server.port)
             await worker.start("w")
-            number, _ = await worker.create(Tile, (make_normal_rows(9, 40),), {})
+            number, _ = await worker.create(Tile, (draw_gaussian_rows(9, 40),), {})
             running = asyncio.create_task(worker.invoke(number, "run", ("krum(f=2)", "reject", False, {}, {}), {}))
             await asyncio.sleep(0)  # it is asked first
             part = await worker.invoke(number, "turn", (None,), {})
@@ -411,7 +411,7 @@ def test_an_owner_that_goes_leaves_no_thread_behind() -> None:
 def test_tiles_that_do_not_fit_are_refused() -> None:
     async def main() -> None:
         async with open_pool("thread") as pool:
-            x = make_normal_rows(9, 40)
+            x = draw_gaussian_rows(9, 40)
             with pytest.raises(RowsError, match=r"'thread-1'.*8 rows.*'thread-0' has 9"):
                 await hold(pool, {"thread-0": (x,), "thread-1": (x[1:],)})
             with pytest.raises(ActorError, match=r"no worker 'threat-0'.*tile"):
@@ -442,7 +442,7 @@ class CoordinateMinimum(CoordinateWise):
 @pytest.mark.slow
 def test_operators_of_no_plugin_run_where_objects_may_go() -> None:
     async def main() -> None:
-        x = make_normal_rows(5, 40)
+        x = draw_gaussian_rows(5, 40)
         async with open_pool("thread") as pool:
             assert torch.equal(await aggregate_over(pool, CoordinateMinimum(), x), x.amin(0))
         async with open_pool("tcp") as pool:
@@ -455,7 +455,7 @@ def test_operators_of_no_plugin_run_where_objects_may_go() -> None:
 @pytest.mark.slow
 def test_a_step_of_a_graph_may_be_spread() -> None:
     async def main() -> None:
-        x = make_normal_rows(9, 40)
+        x = draw_gaussian_rows(9, 40)
         async with open_pool("process") as pool:
             step = RobustOp("centered_clipping(tau=2.0)", spread=True)
             inputs = {"rows": x, "center": x.mean(0)}

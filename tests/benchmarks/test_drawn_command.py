@@ -15,7 +15,7 @@ from byzflow.registry.auto import ADVISED
 
 
 @pytest.fixture
-def trained_cells(monkeypatch, tmp_path):
+def stubbed_training_calls(monkeypatch, tmp_path):
     """The runs that the command trains. Task 2 does not learn, and `phocas` fails under one fault."""
     calls = []
 
@@ -52,7 +52,7 @@ def benchmark_drawn_tasks(*arguments, tasks="2"):
     return invoke_benchmark(*arguments, "--tasks", tasks, "--seed", "0")
 
 
-def test_the_report_has_each_column_beside_the_baselines(trained_cells):
+def test_the_report_has_each_column_beside_the_baselines(stubbed_training_calls):
     result = benchmark_drawn_tasks("median", "--picture", "cases.png", tasks="3")
     assert result.exit_code == 0, result.output
     assert "| `median` | 90.0 (+0) | 70.0 (-20) | 78.0 (-12) | 45.0 (-50) | 35.0 (-70) |" in result.stdout
@@ -66,24 +66,24 @@ def test_the_report_has_each_column_beside_the_baselines(trained_cells):
     assert "flipped sign: readmits a client" in result.stdout
     assert Path("cases.png").read_bytes().startswith(b"\x89PNG")
     assert "0/2, because it does not learn" in result.stderr
-    assert [call for call in trained_cells if call[0] == 2] == [(2, "mean", NO_ATTACK, False)]
+    assert [call for call in stubbed_training_calls if call[0] == 2] == [(2, "mean", NO_ATTACK, False)]
 
 
-def test_runs_are_trained_once_unless_they_fail_or_are_repeated(trained_cells):
+def test_runs_are_trained_once_unless_they_fail_or_are_repeated(stubbed_training_calls):
     first = benchmark_drawn_tasks("median", "phocas")
     assert first.exit_code == 1
     assert "2 runs failed: ValueError: unlucky" in first.stderr
     assert "phocas" not in first.stdout
-    assert len(set(trained_cells)) == len(trained_cells)
-    trained_cells.clear()
+    assert len(set(stubbed_training_calls)) == len(stubbed_training_calls)
+    stubbed_training_calls.clear()
     assert benchmark_drawn_tasks("median", "phocas").stdout == first.stdout
-    assert {call[1:3] for call in trained_cells} == {("phocas", "flipped sign")}
-    trained_cells.clear()
+    assert {call[1:3] for call in stubbed_training_calls} == {("phocas", "flipped sign")}
+    stubbed_training_calls.clear()
     benchmark_drawn_tasks("median", "--again")
-    assert [call[1] for call in trained_cells] == ["median"] * 56
+    assert [call[1] for call in stubbed_training_calls] == ["median"] * 56
 
 
-def test_auto_is_stored_as_the_aggregator_of_each_kind_of_task(trained_cells, monkeypatch):
+def test_auto_is_stored_as_the_aggregator_of_each_kind_of_task(stubbed_training_calls, monkeypatch):
     monkeypatch.setattr("byzflow.benchmark.drawn.tasks.draw_tasks", lambda *_: [draw_task(0, 0), draw_task(0, 10)])
     runs = map(json.loads, benchmark_drawn_tasks("auto", "--json").stdout.splitlines())
     expected = {("server", rule) for rule in ("mean", "trimmed_mean", "nnm | trimmed_mean", "dnc", ADVISED["server"])}
@@ -93,7 +93,7 @@ def test_auto_is_stored_as_the_aggregator_of_each_kind_of_task(trained_cells, mo
     assert all(f'`{name}` (`"auto"`)' in report for name in ("screened_mean", "screened_gossip"))
 
 
-def test_a_column_counts_only_the_tasks_that_have_its_cases(trained_cells, monkeypatch):
+def test_a_column_counts_only_the_tasks_that_have_its_cases(stubbed_training_calls, monkeypatch):
     monkeypatch.setattr(
         "byzflow.benchmark.drawn.tasks.draw_tasks", lambda *_: [draw_task(0, 10007), draw_task(0, 10009)]
     )
@@ -102,25 +102,25 @@ def test_a_column_counts_only_the_tasks_that_have_its_cases(trained_cells, monke
     assert "| 60.0 (-30) | 70.0 (-20) | 60.0 (-30) |" in report
 
 
-def test_an_aggregator_without_f_has_a_row_of_its_own(trained_cells):
+def test_an_aggregator_without_f_has_a_row_of_its_own(stubbed_training_calls):
     benchmark_drawn_tasks("auto", "--validation", tasks="1")
-    trained_cells.clear()
+    stubbed_training_calls.clear()
     result = benchmark_drawn_tasks("auto", "--validation", "--without-f", tasks="1")
-    assert {validation for *_, validation in trained_cells} == {"without f"}
+    assert {validation for *_, validation in stubbed_training_calls} == {"without f"}
     assert '(`"auto"`) + validation, without f' in result.stdout
 
 
-def test_two_sites_validate_in_a_row_of_their_own(trained_cells):
+def test_two_sites_validate_in_a_row_of_their_own(stubbed_training_calls):
     result = benchmark_drawn_tasks("auto", "--validation", "--client-loss", tasks="1")
-    assert {validation for *_, validation in trained_cells} == {False, "sites"}
+    assert {validation for *_, validation in stubbed_training_calls} == {False, "sites"}
     assert '(`"auto"`) + validation at two sites' in result.stdout
     assert "--validation" in str(benchmark_drawn_tasks("auto", "--client-loss").exception)
 
 
 @pytest.mark.parametrize("attack", ["ipm", "covert_push(strength=3)"])
-def test_only_the_named_aggregator_gets_validation_data_and_all_meet_a_further_attack(trained_cells, attack):
+def test_only_the_named_aggregator_gets_validation_data_and_all_meet_a_further_attack(stubbed_training_calls, attack):
     result = benchmark_drawn_tasks("loss_selection(progress=true)", "--validation", "--attack", attack, tasks="1")
-    assert all(validation == rule.startswith("loss_selection") for _, rule, _, validation in trained_cells)
+    assert all(validation == rule.startswith("loss_selection") for _, rule, _, validation in stubbed_training_calls)
     assert "`loss_selection(progress=true)` + validation" in result.stdout
     assert f"| {attack} | 1 | 90.0 | 90.0 | 90.0 | 90.0 | 90.0 |" in result.stdout
 
@@ -150,7 +150,7 @@ def test_only_the_named_aggregator_gets_validation_data_and_all_meet_a_further_a
         ("--attack backdoor --tasks 1", "byzflow sweep"),
     ],
 )
-def test_a_mistake_is_refused_before_any_training(arguments, word, trained_cells):
+def test_a_mistake_is_refused_before_any_training(arguments, word, stubbed_training_calls):
     error = invoke_benchmark(*arguments.split()).exception
     assert isinstance(error, ByzflowError)
     assert word in str(error)

@@ -38,11 +38,11 @@ pytestmark = pytest.mark.slow
 TASK = Task(0, 0, "test", "digits", "MLP", "SGD", 0.3, clients=5, f=1, alpha=5.0, rounds=8, steps=3, hidden=(16,))
 
 
-def draw_scenario(name):
+def draw_task_for_scenario(name):
     return next(task for task in draw_tasks("all", 0) if task.scenario == name)
 
 
-def train_run(task, rule, case, validation=False):
+def run_all_rounds(task, rule, case, validation=False):
     run = Run(task, make_operator(rule, task, validation), case, validation, None)
     for number in range(task.rounds):
         run.run_round(number)
@@ -114,7 +114,7 @@ def test_a_run_ends_with_the_model_and_the_suspects_of_robust(rule, case, change
     if case in COVERT_PUSHES:
         grid = AttackedGrid(grid, COVERT_PUSHES[case], nodes=[100 + k for k in clients.faulty])
     result = strategy.start(grid, ArrayRecord(module.state_dict()), num_rounds=task.rounds)
-    run = train_run(task, rule, case, validation)
+    run = run_all_rounds(task, rule, case, validation)
     model = parameters_to_vector(result.arrays.to_torch_state_dict().values())
     assert model.dist(run.models[None]) < 0.002 * model.dist(clients.first_model)
     assert set(byzflow.make_verdict(strategy).suspects) == {f"node {100 + k}" for k in run.suspects}
@@ -132,12 +132,12 @@ def test_gossip_ends_with_the_models_of_a_federation(rule):
         options = {"lr": task.lr, "momentum": 0.0, "local_steps": task.steps, "batch_size": task.batch_size}
         nodes.append(byzflow.LearnerNode(modules[k], (clients.data.x[samples], labels[samples]), **options))
     byzflow.Federation(nodes, task.topology, rule, f=task.f).train(task.rounds)
-    for module, model in zip(modules, train_run(task, rule, "flipped labels").models.values(), strict=True):
+    for module, model in zip(modules, run_all_rounds(task, rule, "flipped labels").models.values(), strict=True):
         assert model.dist(parameters_to_vector(module.parameters())) < 0.002 * model.dist(clients.first_model)
 
 
 def test_the_cnn_is_that_of_torch():
-    task, x = draw_scenario("CNN"), torch.randn(3, 1, 14, 14)
+    task, x = draw_task_for_scenario("CNN"), torch.randn(3, 1, 14, 14)
     arrays = draw_arrays(task, 196, torch.Generator())
     module = nn.Sequential(
         nn.Conv2d(1, 8, 4, 2), nn.ReLU(), nn.Flatten(), nn.Linear(288, 32), nn.ReLU(), nn.Linear(32, 10)
@@ -151,7 +151,7 @@ def test_the_cnn_is_that_of_torch():
 @pytest.mark.parametrize("scenario", ["transformer", "LoRA"])
 def test_bert_is_a_transformer_of_torch(scenario):
     pytest.importorskip("huggingface_hub")
-    task, weights = draw_scenario(scenario), bert.load_arrays("encoder.layer")
+    task, weights = draw_task_for_scenario(scenario), bert.load_arrays("encoder.layer")
     x, labels = bert.generate_texts(np.random.default_rng(0))
     assert float(x.double().std(1).mean() + labels.double().mean()) == pytest.approx(
         2.562554, abs=1e-5
@@ -189,7 +189,7 @@ def test_the_names_of_version_0_5_keep_their_tasks():
 
 
 def test_training_validation_and_test_share_no_sample():
-    data = prepare_clients(draw_scenario("regression")).data
+    data = prepare_clients(draw_task_for_scenario("regression")).data
     samples = torch.cat([*(data.x[indices] for indices in data.indices), data.validation[0], data.test[0]])
     assert len(samples.unique(dim=0)) == len(samples)
     assert len(data.validation[0]) == 200
@@ -220,7 +220,7 @@ def test_a_search_sees_the_state_of_the_aggregator():
 
 @pytest.mark.parametrize("case", ["reversed tenth", OUTSIDE_SAMPLE])
 def test_a_covert_attack_does_harm_without_being_reported(case):
-    task = draw_scenario("fast head")
+    task = draw_task_for_scenario("fast head")
     figures = run_cell(task, "screened_mean", case)
     assert figures.hits == 0
     assert figures.score < run_cell(task, "mean", ORACLE).score - 5
@@ -247,13 +247,13 @@ def test_a_site_is_scored_on_its_own_classes():
 
 @pytest.mark.parametrize("scenario", ["other inputs", weekly_case("new site"), "own head"])
 def test_the_worst_site_shows_a_loss_that_the_pooled_score_hides(scenario):
-    task = draw_scenario(scenario)
+    task = draw_task_for_scenario(scenario)
     plain, screened = (run_cell(task, rule, NO_ATTACK) for rule in ("mean", "screened_mean"))
     assert plain.worst_site - screened.worst_site > max(5, 2 * (plain.score - screened.score))
 
 
 def test_a_new_site_is_honest_and_absent_until_it_joins():
-    task = draw_scenario("new site")
+    task = draw_task_for_scenario("new site")
     clients, (site,) = prepare_clients(task), task.unusual_sites
     assert site in clients.honest
     assert [site in plan.senders + plan.missing for plan in clients.plans] == 30 * [False] + 20 * [True]
@@ -267,7 +267,7 @@ def test_a_readmission_needs_a_lasting_exclusion_and_return(rounds, expected):
 
 
 def test_server_momentum_shows_a_readmission():
-    assert run_cell(draw_scenario("server momentum"), "screened_mean", "flipped labels").readmitted
+    assert run_cell(draw_task_for_scenario("server momentum"), "screened_mean", "flipped labels").readmitted
 
 
 @pytest.mark.parametrize(
@@ -282,5 +282,5 @@ def test_server_momentum_shows_a_readmission():
     ],
 )
 def test_a_known_weakness_shows(scenario, case, weak, better):
-    task = draw_scenario(scenario)
+    task = draw_task_for_scenario(scenario)
     assert run_cell(task, weak, case).score < run_cell(task, better, case).score - 5

@@ -98,7 +98,7 @@ def test_an_attack_sends_the_vectors_of_an_own_loop(spec, monkeypatch):
 
 
 @pytest.fixture
-def trained_cells(monkeypatch, tmp_path):
+def stubbed_training_calls(monkeypatch, tmp_path):
     """The cells that the command trains. Each takes the accuracy 50 at once; a rule with tau=13 fails under ipm."""
     calls = []
 
@@ -118,39 +118,39 @@ def run_benchmark(*arguments, federation="digits-4"):
     return CliRunner().invoke(benchmark, [*arguments, "--federations", federation, "--on", "thread:", "--jobs", "1"])
 
 
-def test_the_command_shows_a_new_rule_beside_the_known_ones_and_keeps_its_runs(trained_cells):
+def test_the_command_shows_a_new_rule_beside_the_known_ones_and_keeps_its_runs(stubbed_training_calls):
     first = run_benchmark("meamed", "median", "--picture", "rules.png")
     assert first.exit_code == 0, first.output
-    assert trained_cells == [("meamed", case) for case in stored_results.list_cases("meamed")]
+    assert stubbed_training_calls == [("meamed", case) for case in stored_results.list_cases("meamed")]
     assert "50.0 ± 0.0" in next(line for line in first.stdout.splitlines() if line.startswith("| `meamed`"))
     assert "| `bounded_mean`" in first.stdout
     assert Path("rules.png").read_bytes().startswith(b"\x89PNG")
-    trained_cells.clear()
+    stubbed_training_calls.clear()
     assert run_benchmark("meamed", "median").stdout == first.stdout
-    assert not trained_cells
+    assert not stubbed_training_calls
     runs = [json.loads(line) for line in run_benchmark("meamed", "--again", "--json").stdout.splitlines()]
-    assert sum(run["aggregator"] == "meamed" for run in runs) == len(trained_cells) * len(SEEDS) > 0
+    assert sum(run["aggregator"] == "meamed" for run in runs) == len(stubbed_training_calls) * len(SEEDS) > 0
 
 
-def test_the_command_measures_a_further_attack_on_the_compared_rules(trained_cells):
+def test_the_command_measures_a_further_attack_on_the_compared_rules(stubbed_training_calls):
     result = run_benchmark("--attack", "rop")
-    assert trained_cells == [(rule, "rop") for rule in COMPARED]
+    assert stubbed_training_calls == [(rule, "rop") for rule in COMPARED]
     table = result.stdout.split("under `rop`")[1]
     assert "| `mean` | 50.0 ± 0.0 | 40.0 ± 0.0 |" in table
 
 
-def test_a_failed_cell_gives_no_worst_case_and_trains_again(trained_cells):
+def test_a_failed_cell_gives_no_worst_case_and_trains_again(stubbed_training_calls):
     rule = "centered_clipping(tau=13)"
     result = run_benchmark(rule)
     assert result.exit_code == 1
     assert "5 runs failed: ValueError: unlucky" in result.stderr
     assert f"| `{rule}`" not in result.stdout
-    trained_cells.clear()
+    stubbed_training_calls.clear()
     run_benchmark(rule)
-    assert trained_cells == [(rule, "ipm")]
+    assert stubbed_training_calls == [(rule, "ipm")]
 
 
-def test_federations_without_data_are_left_out_of_all_tables(trained_cells, monkeypatch):
+def test_federations_without_data_are_left_out_of_all_tables(stubbed_training_calls, monkeypatch):
     monkeypatch.setattr("byzflow.benchmark.images.DEBIAN_FASHION", Path("nowhere"))
     monkeypatch.setitem(PARTS, "unused", ["digits-4", "fashion-5"])
     result = run_benchmark("meamed", federation="unused")
@@ -173,9 +173,9 @@ def test_federations_without_data_are_left_out_of_all_tables(trained_cells, monk
         (["--picture", "rules.txt"], "png"),
     ],
 )
-def test_a_mistake_is_refused_before_any_training(arguments, word, trained_cells):
+def test_a_mistake_is_refused_before_any_training(arguments, word, stubbed_training_calls):
     error = run_benchmark("meamed", *arguments).exception
     assert isinstance(error, ByzflowError)
     assert word in str(error)
-    assert not trained_cells
+    assert not stubbed_training_calls
     assert not Path("benchmark.db").exists()

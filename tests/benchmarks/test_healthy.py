@@ -13,7 +13,7 @@ from benchmarks.accuracy.healthy_sites import Federation, Settings, make_model, 
 
 
 @pytest.fixture(autouse=True)
-def restore_global_generator():
+def preserved_random_state():
     state = random.getstate()
     yield
     random.setstate(state)

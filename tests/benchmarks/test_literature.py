@@ -28,7 +28,7 @@ MOMENTUM_TASK, SAMPLING_TASK, RARE_POSITIVES_TASK, SCANNER_TASK, OWN_CLASSES_TAS
 RELEASED_RULE = "validated_mean(readmission=0.5, memory=true, harm_tolerance=0.3)"
 
 
-def record_rounds(task, rule, case, validation=False, rounds=2):
+def run_and_collect_observations(task, rule, case, validation=False, rounds=2):
     observations = []
     run_cell(replace(task, rounds=rounds), rule, case, validation, lambda *pair: observations.append(pair))
     return observations
@@ -56,7 +56,7 @@ def test_free_sampling_varies_the_attackers_of_a_round():
 
 
 def test_rare_positives_are_scored_by_the_auc_and_validated_by_the_unweighted_loss():
-    ((receiver, _),) = record_rounds(RARE_POSITIVES_TASK, RELEASED_RULE, NO_ATTACK, True, rounds=1)
+    ((receiver, _),) = run_and_collect_observations(RARE_POSITIVES_TASK, RELEASED_RULE, NO_ATTACK, True, rounds=1)
     clients = receiver.clients
     model = receiver.start + receiver.vectors[0]
 
@@ -95,15 +95,15 @@ def test_a_group_without_weight_counts_as_excluded_and_has_its_own_score():
 
 @pytest.mark.parametrize("case", PUBLISHED_ATTACKS)
 def test_no_two_clients_send_the_same_update(case):
-    receiver, _ = record_rounds(MOMENTUM_TASK, "mean", NO_ATTACK)[-1]
+    receiver, _ = run_and_collect_observations(MOMENTUM_TASK, "mean", NO_ATTACK)[-1]
     attacks = Attacker(receiver.clients, case).compute_vectors(receiver, receiver.clients.faulty)
     assert len(torch.stack([*receiver.vectors.values(), *attacks.values()]).unique(dim=0)) == 24
 
 
 def test_one_client_too_many_keeps_f_and_a_minority():
-    receiver, _ = record_rounds(SCANNER_TASK, "dnc", ONE_TOO_MANY)[0]
+    receiver, _ = run_and_collect_observations(SCANNER_TASK, "dnc", ONE_TOO_MANY)[0]
     assert (receiver.aggregator.f, len(receiver.clients.faulty)) == (2, 3)
-    assert len(record_rounds(SCANNER_TASK, "mean", get_oracle_case(ONE_TOO_MANY))[0][0].vectors) == 7
+    assert len(run_and_collect_observations(SCANNER_TASK, "mean", get_oracle_case(ONE_TOO_MANY))[0][0].vectors) == 7
     assert [ONE_TOO_MANY in list_cases(task) for task in (SCANNER_TASK, SAMPLING_TASK, RARE_POSITIVES_TASK)] == [
         True,
         False,
@@ -112,7 +112,9 @@ def test_one_client_too_many_keeps_f_and_a_minority():
 
 
 def test_without_f_the_asked_clients_set_it_and_dropouts_do_not():
-    rounds = record_rounds(replace(SCANNER_TASK, join_round=1, dropout=0.9), "auto", NO_ATTACK, WITHOUT_F)
+    rounds = run_and_collect_observations(
+        replace(SCANNER_TASK, join_round=1, dropout=0.9), "auto", NO_ATTACK, WITHOUT_F
+    )
     for (receiver, outcome), f in zip(rounds, (3, 4), strict=True):
         assert f"f={f}" in outcome.aggregator
         assert outcome.votes == 2 * f + 1 - len(receiver.vectors) > 0
@@ -147,7 +149,7 @@ def test_a_published_attack_shows_the_gap_to_dnc(task, case):
 def test_published_attacks_have_both_signs(task, case, z):
     assert task.steps == 1
     assert case in list_cases(task)
-    receiver, _ = record_rounds(task, "mean", NO_ATTACK)[-1]
+    receiver, _ = run_and_collect_observations(task, "mean", NO_ATTACK)[-1]
     attacks = Attacker(receiver.clients, case).compute_vectors(receiver, receiver.clients.faulty)
     honest = torch.stack([vector for sender, vector in receiver.vectors.items() if sender not in attacks])
     shift = next(iter(attacks.values())) - honest.mean(0)

@@ -33,8 +33,8 @@ from byzflow.transport.wire import Limits
 from tests.campaigns.frames import draw_hostile_bytes
 from tests.federation.remote_runs import (
     create_trusted_keys,
-    deploy_settings,
     free_port,
+    make_deployment_from_settings,
     make_gossip_settings,
     make_star_settings,
 )
@@ -220,7 +220,7 @@ async def _attack_federation(random: Random, findings: AttackReport, is_star: bo
         if is_star
         else make_gossip_settings(honest + 1, federation=limits)
     )
-    deployment = deploy_settings(settings)
+    deployment = make_deployment_from_settings(settings)
     with tempfile.TemporaryDirectory() as folder:
         keys = create_trusted_keys(Path(folder), *["server"] * is_star, *(f"node-{id}" for id in range(honest + 1)))
         honest_nodes = [(Worker if is_star else Peer)(deployment, id, keys=keys[f"node-{id}"]) for id in range(honest)]

@@ -28,7 +28,7 @@ from byzflow.actors.process import ProcessBackend
 from byzflow.actors.tcp import ActorServer, TcpBackend
 from byzflow.errors import WorkerDied
 from byzflow.graph import CallableOp, ComputationGraph, GraphNode, NodeScheduler
-from tests.campaigns.proxy import Proxy
+from tests.campaigns.proxy import FaultInjectingProxy
 from tests.forked import list_children, list_forks, start_templates
 from tests.ports import free_port
 
@@ -176,7 +176,7 @@ async def prepare_server_restart() -> AsyncIterator[FaultTrial]:
 @asynccontextmanager
 async def prepare_connection_cut() -> AsyncIterator[FaultTrial]:
     """The connections break within a frame, in whichever direction; the calls are made again."""
-    async with ActorServer("tcp://127.0.0.1:0", allow=ALLOWLIST) as server, Proxy(server.port) as proxy:
+    async with ActorServer("tcp://127.0.0.1:0", allow=ALLOWLIST) as server, FaultInjectingProxy(server.port) as proxy:
         config = ActorPoolConfig(lambda: TcpBackend("127.0.0.1", proxy.port), 2)
         async with ActorPool([config], max_restarts=MAX_RESTARTS) as pool:
 

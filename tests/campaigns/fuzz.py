@@ -39,7 +39,7 @@ from tests.campaigns.frames import (
     parse_frame,
     serialize_frame,
 )
-from tests.campaigns.proxy import Proxy
+from tests.campaigns.proxy import FaultInjectingProxy
 
 ALLOWLIST = tuple(NAMED.values())
 MAX_GROWTH_MB = 50  # MB of memory that a campaign may cost
@@ -129,7 +129,7 @@ async def fuzz_server(connections: int, random: Random, on_progress: ProgressCal
             async def make_hostile_connections() -> None:
                 for k in waiting:
                     try:
-                        kind, bad = await _make_hostile_connection(server, random)
+                        kind, bad = await _run_hostile_connection(server, random)
                     except ActorError as error:  # of a connection that had done nothing yet
                         outcome.faults.append(f"{error}"[:400])
                         continue
@@ -165,7 +165,7 @@ async def _count_refusals(server: ActorServer) -> int:
     return sum(sum(reasons.values()) for reasons in server.refused.values())
 
 
-async def _make_hostile_connection(server: ActorServer, random: Random) -> tuple[str, bool]:
+async def _run_hostile_connection(server: ActorServer, random: Random) -> tuple[str, bool]:
     """One hostile connection: what it did, and if it must be refused for that."""
     match random.randrange(200):
         case 0:
@@ -262,7 +262,7 @@ async def try_false_identities(count: int) -> FuzzOutcome:
         key_names = dict(zip(IDENTITIES, ("", "stranger", "forger", "late"), strict=False))
         async with (
             ActorServer("tcp://127.0.0.1:0", keys=keys["server"].folder, allow=ALLOWLIST) as server,
-            Proxy(server.port) as proxy,
+            FaultInjectingProxy(server.port) as proxy,
         ):
             client = TcpBackend(server.host, proxy.port, keys=keys["client"].folder)
             await client.start("honest")

@@ -34,12 +34,12 @@ from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.federation.rounds.node_context import NodeEvent
 from byzflow.ledger import hash_array
 from tests.campaigns.fuzz import measure_resident_mb
-from tests.campaigns.proxy import Proxy
+from tests.campaigns.proxy import FaultInjectingProxy
 from tests.federation.remote_runs import (
     compute_simulated_digest,
     create_trusted_keys,
-    deploy_settings,
     free_port,
+    make_deployment_from_settings,
     make_gossip_settings,
     make_star_settings,
 )
@@ -78,7 +78,7 @@ def _call_until_parent_exits(target: Callable[..., Any], *arguments: Any) -> Non
 
 def run_node(role: type[NodeProcess], settings: dict[str, Any], id: NodeId) -> None:
     """Be one node of a file."""
-    asyncio.run(role(deploy_settings(settings), id).run())
+    asyncio.run(role(make_deployment_from_settings(settings), id).run())
 
 
 async def wait_for_condition(condition: Callable[[], Any], seconds: float = TIMEOUT_S) -> bool:
@@ -105,7 +105,7 @@ async def inject_server_kills(count: int, seed: int) -> list[str]:
             "resume": True,
         }
         settings = make_star_settings(free_port(), federation=options, metrics=NO_EVALUATION)
-        deployment = deploy_settings(settings)
+        deployment = make_deployment_from_settings(settings)
         workers = [Worker(deployment, id) for id in range(3)]
         running = [asyncio.create_task(worker.run()) for worker in workers]
         try:
@@ -138,11 +138,11 @@ async def inject_worker_slowdowns(count: int, seed: int) -> list[str]:
     """A stopped process, or one behind a slow link, makes no round longer than the deadline, and takes no memory."""
     random, deadline, violations = Random(seed), 0.3, list[str]()
     options, port = ENDLESS_RUN | {"quorum": 3, "deadline": deadline}, free_port()
-    deployment = deploy_settings(make_star_settings(port, 4, federation=options, metrics=NO_EVALUATION))
+    deployment = make_deployment_from_settings(make_star_settings(port, 4, federation=options, metrics=NO_EVALUATION))
     server = Server(deployment)
     running = [asyncio.create_task(node.run()) for node in (server, *(Worker(deployment, id) for id in range(3)))]
     try:
-        async with Proxy(port) as proxy:
+        async with FaultInjectingProxy(port) as proxy:
             with run_process_then_kill(
                 run_node, Worker, make_star_settings(proxy.port, 4, federation=options, metrics=NO_EVALUATION), 3
             ) as slow:
@@ -237,7 +237,7 @@ async def _run_partitioned_peers(machines: list[Host], folder: Path, faults: ran
     settings = make_gossip_settings(len(machines), federation=ENDLESS_RUN | {"deadline": 0.5}, metrics=NO_EVALUATION)
     settings["nodes"]["addresses"] = {id: {"host": host.address, "port": 7000} for id, host in enumerate(machines)}
     deployment, keys = (
-        deploy_settings(settings),
+        make_deployment_from_settings(settings),
         create_trusted_keys(folder, *(f"node-{id}" for id in range(len(machines)))),
     )
     peers = [_RecordingPeer(deployment, id, keys=keys[f"node-{id}"]) for id in range(len(machines))]

@@ -10,7 +10,7 @@ from typing import Self
 MAX_RECORDED_BYTES = 1 << 16  # bytes
 
 
-class Proxy:
+class FaultInjectingProxy:
     """Passes bytes on to a port of this host, at most `rate` bytes a second each way; None is at once.
 
     `cut` bytes after it was set, counted over both ways, all connections are cut; then it is None again.

@@ -57,7 +57,7 @@ REMOTE_ENTRY_POINTS = "[byzflow.remote]\n" + "".join(
 
 
 @dataclass(frozen=True)
-class Program:
+class ExampleProgram:
     """A program, and how it is started. PORT stands for a free port, SERVER for the address of an actor server."""
 
     name: str
@@ -77,13 +77,13 @@ def make_example_environment(prefix: str, **more: str) -> dict[str, str]:
 
 
 PROGRAMS = [
-    Program("actor_demo/actor_demo.py"),
-    Program("distributed/mnist.py", (f"--remote-hosts SERVER --rounds {ROUNDS}",)),
-    Program("ps/thread/mnist.py"),
-    Program("ps/process/mnist.py"),
-    Program("ps/heterogenous/mnist.py", settings=make_example_environment("PS")),
-    Program("ps/remote/mnist.py", settings=make_example_environment("PS", REMOTES="SERVER")),
-    Program(
+    ExampleProgram("actor_demo/actor_demo.py"),
+    ExampleProgram("distributed/mnist.py", (f"--remote-hosts SERVER --rounds {ROUNDS}",)),
+    ExampleProgram("ps/thread/mnist.py"),
+    ExampleProgram("ps/process/mnist.py"),
+    ExampleProgram("ps/heterogenous/mnist.py", settings=make_example_environment("PS")),
+    ExampleProgram("ps/remote/mnist.py", settings=make_example_environment("PS", REMOTES="SERVER")),
+    ExampleProgram(
         "ps/remote_tcp/ps_node.py",
         (
             f"--config nodes.json --role server --rounds {ROUNDS}",
@@ -91,24 +91,28 @@ PROGRAMS = [
         ),
         ready_line="Server started",
     ),
-    Program(
+    ExampleProgram(
         "ps/decentralized_demo.py", skip_reason="a prototype of ByzPy's: `ParameterServerRunner` and its transports"
     ),
-    Program("p2p/thread/mnist.py"),
-    Program("p2p/process/mnist.py"),
-    Program("p2p/heterogeneous/mnist.py", settings=make_example_environment("P2P", BACKENDS="thread,process,gpu")),
-    Program("p2p/remote/mnist.py", settings=make_example_environment("P2P", REMOTES="SERVER")),
-    Program("p2p/decentralized_autonomous_mnist.py"),
-    Program(
+    ExampleProgram("p2p/thread/mnist.py"),
+    ExampleProgram("p2p/process/mnist.py"),
+    ExampleProgram(
+        "p2p/heterogeneous/mnist.py", settings=make_example_environment("P2P", BACKENDS="thread,process,gpu")
+    ),
+    ExampleProgram("p2p/remote/mnist.py", settings=make_example_environment("P2P", REMOTES="SERVER")),
+    ExampleProgram("p2p/decentralized_autonomous_mnist.py"),
+    ExampleProgram(
         "p2p/remote_tcp/mesh_client.py",
         tuple(
             f"--config nodes.json --rounds 60 --lr 0.3 --node-id {k} --node-type {'byzantine' if k == 3 else 'honest'}"
             for k in range(4)
         ),
     ),
-    Program("p2p/remote_tcp/client.py", skip_reason="its messages pass a server that could read and forge them"),
-    Program("p2p/decentralized_process_mnist.py", skip_reason="it reads private registries of ByzPy's"),
-    Program("p2p/decentralized_demo.py", skip_reason="it does not run with ByzPy either: an argument is unknown there"),
+    ExampleProgram("p2p/remote_tcp/client.py", skip_reason="its messages pass a server that could read and forge them"),
+    ExampleProgram("p2p/decentralized_process_mnist.py", skip_reason="it reads private registries of ByzPy's"),
+    ExampleProgram(
+        "p2p/decentralized_demo.py", skip_reason="it does not run with ByzPy either: an argument is unknown there"
+    ),
 ]
 
 
@@ -191,7 +195,7 @@ def start_processes(
             process.wait()
 
 
-def run_program(program: Program, home: Path) -> str:
+def run_and_describe_failure(program: ExampleProgram, home: Path) -> str:
     """What went wrong; nothing if it ended well."""
     (home / "nodes.json").write_text(format_nodes_file(program.name))
     port = free_port()
@@ -237,7 +241,7 @@ def main() -> None:
         home = options.keep or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="byzpy-")))
         copy_examples_with_data(options.checkout, home)
         for program in programs:
-            fault = program.skip_reason or run_program(program, home)
+            fault = program.skip_reason or run_and_describe_failure(program, home)
             passed_count += not fault
             print(f"{'no ' if fault else 'yes'} {program.name}{fault and ': ' + fault}", flush=True)
     print(f"{passed_count} of {len(programs)} end well")

@@ -55,7 +55,7 @@ class AveragingNode(FederatedNode):
         return float(self.x)
 
 
-def make_ring(folder: Path, crash_rounds: list[int], nodes: int = 4, **options: Any) -> FederatedBase:
+def make_ring_federation(folder: Path, crash_rounds: list[int], nodes: int = 4, **options: Any) -> FederatedBase:
     folder.mkdir()
     virtual = [VirtualNode(AveragingNode, id, "train-eval", (str(folder), crash_rounds)) for id in range(nodes)]
     return FederatedBase(virtual, "ring", **options)
@@ -65,7 +65,7 @@ def count_node_starts(folder: Path, node: int) -> int:
     return len(list(folder.glob(f"{node}-*")))
 
 
-def compute_expected_values(nodes: int = 4) -> list[float]:
+def compute_crash_free_averages(nodes: int = 4) -> list[float]:
     """Return the numbers after all rounds without a death."""
     x = torch.arange(float(nodes)) ** 2
     for _ in range(ROUNDS):

@@ -32,7 +32,7 @@ def test_a_subtask_waits_for_a_worker_with_its_affinity(caplog):
     assert caplog.text.count("'tpu', so any") == 1
 
 
-class CountingPool(byzpy.ActorPool):
+class SubtaskCountingPool(byzpy.ActorPool):
     calls = 0
 
     async def run_subtask(self, subtask):
@@ -59,7 +59,7 @@ def test_an_aggregator_uses_the_pool_for_large_inputs_and_is_quiet(
     rows = list(torch.randn(10, length))
     rows[3][0] = torch.nan if has_nan else 0
     graph = byzpy.make_single_operator_graph(node_name="agg", operator=aggregator, input_keys=("gradients",))
-    pool = CountingPool([byzpy.ActorPoolConfig(backend="thread", count=4)])
+    pool = SubtaskCountingPool([byzpy.ActorPoolConfig(backend="thread", count=4)])
 
     async def main():
         async with pool:

@@ -10,16 +10,22 @@ import pytest
 
 from byzflow.errors import ActorError, FederationError, NotANeighbour, WorkerDied
 from byzflow_compat.red import FederatedBase, FederatedNode, StarFederatedLearningSchema, VirtualNode, ray, remote
-from tests.compat.red_ring import ROUNDS, AveragingNode, compute_expected_values, count_node_starts, make_ring
+from tests.compat.red_ring import (
+    ROUNDS,
+    AveragingNode,
+    compute_crash_free_averages,
+    count_node_starts,
+    make_ring_federation,
+)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("resumes", [False, True])
 def test_a_killed_node_restarts_and_changes_no_result(tmp_path: Path, resumes: bool, caplog) -> None:
-    with make_ring(tmp_path / "lives", [3], backend="process:") as federation:
+    with make_ring_federation(tmp_path / "lives", [3], backend="process:") as federation:
         assert not any(node.built for node in federation.nodes)
         results = federation.train(blocking=True, resumes=resumes)
-        assert [result["x"] for result in results] == pytest.approx(compute_expected_values())
+        assert [result["x"] for result in results] == pytest.approx(compute_crash_free_averages())
         assert [result["unread"] for result in results] == [None] * 4
         assert len({os.getpid(), *(result["pid"] for result in results)}) == 5
         assert federation.test("eval") == [result["x"] for result in results]
@@ -37,7 +43,7 @@ def test_a_killed_node_restarts_and_changes_no_result(tmp_path: Path, resumes: b
 @pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "timeout"), [(4, None), (5, 1000.0), (2, None)])
 def test_the_others_finish_without_a_lost_node(tmp_path: Path, nodes: int, timeout: float | None) -> None:
-    with make_ring(tmp_path / "lives", [1, 2], nodes, backend="process:", min_nodes=nodes - 1) as federation:
+    with make_ring_federation(tmp_path / "lives", [1, 2], nodes, backend="process:", min_nodes=nodes - 1) as federation:
         results = federation.train(blocking=True, timeout=timeout)
         assert len(federation.test("eval")) == nodes - 1
     assert [result is None for result in results] == [id == 1 for id in range(nodes)]
@@ -48,7 +54,7 @@ def test_the_others_finish_without_a_lost_node(tmp_path: Path, nodes: int, timeo
 @pytest.mark.slow
 @pytest.mark.parametrize("min_nodes", [None, 3])
 def test_a_lost_node_ends_a_run_that_needs_it(tmp_path: Path, min_nodes: int | None) -> None:
-    with make_ring(tmp_path / "lives", [1, 2], 3, backend="process:", min_nodes=min_nodes) as federation:
+    with make_ring_federation(tmp_path / "lives", [1, 2], 3, backend="process:", min_nodes=min_nodes) as federation:
         with pytest.raises(WorkerDied, match=r"node 1 .*max_restarts=1.*min_nodes"):
             federation.train(blocking=True)
         federation.stop()
@@ -100,10 +106,10 @@ def test_errors_of_a_node_are_no_deaths_and_calls_are_retried(tmp_path: Path) ->
 
 def test_settings_that_cannot_work_are_refused(tmp_path: Path) -> None:
     with pytest.raises(ActorError, match="no backend for 'nonsense:'"):
-        make_ring(tmp_path / "a", [], backend="nonsense:").train()
+        make_ring_federation(tmp_path / "a", [], backend="nonsense:").train()
     with pytest.raises(FederationError, match="accepts no code"):
         VirtualNode(AveragingNode, 0, backend="tcp://127.0.0.1:9").build()
     with pytest.raises(FederationError, match=r"min_nodes=2.*threads"):
-        make_ring(tmp_path / "b", [], min_nodes=2)
+        make_ring_federation(tmp_path / "b", [], min_nodes=2)
     with pytest.raises(FederationError, match=r"min_nodes.*1 to 4"):
-        make_ring(tmp_path / "c", [], backend="process:", min_nodes=5)
+        make_ring_federation(tmp_path / "c", [], backend="process:", min_nodes=5)

@@ -19,7 +19,7 @@ KEY_DESCRIPTIONS = {key: meaning for key, _, _, meaning in key_table.describe_ke
 DEFAULTS = {key: meaning.partition("Default: ")[2] for key, meaning in KEY_DESCRIPTIONS.items()}
 
 
-def collect_settings(run: Any, checkpoint: Any, every: int, audit: bool) -> dict[str, Any]:
+def flatten_run_settings(run: Any, checkpoint: Any, every: int, audit: bool) -> dict[str, Any]:
     settings = asdict(run.rounds) | {"seed": run.seed, "bits": run.bits, "checkpoint_every": checkpoint.every}
     settings = {f"federation.{name}": value for name, value in settings.items()}
     return settings | {"aggregation.f": run.f, "metrics.every": every, "metrics.audit": audit}
@@ -30,8 +30,8 @@ def test_each_default_that_differs_in_a_node_is_told(topology: str) -> None:
     config = make_config(UNSET_KEYS | {"federation.topology": topology})
     federation, deployment = schemas.build_on_topology(config), make_deployment(config)
     observer = federation.observer
-    in_run = collect_settings(federation.state.run, federation._checkpoint, observer.every, observer._audit)
-    in_node = collect_settings(deployment.run, deployment.checkpoint, deployment.evaluate_every, deployment.audit)
+    in_run = flatten_run_settings(federation.state.run, federation._checkpoint, observer.every, observer._audit)
+    in_node = flatten_run_settings(deployment.run, deployment.checkpoint, deployment.evaluate_every, deployment.audit)
 
     differing = {key: value for key, value in in_node.items() if value != in_run[key]}
 

@@ -9,7 +9,7 @@ import pytest
 
 from byzflow.errors import ActorError, ByzflowError
 from byzflow.federation.network.messages import SERVER
-from tests.federation.remote_runs import compute_simulated_digest, deploy_settings, make_star_settings
+from tests.federation.remote_runs import compute_simulated_digest, make_deployment_from_settings, make_star_settings
 
 X, Y = np.random.default_rng(0).normal(size=(60, 4)).astype(np.float32), np.arange(60) % 3
 
@@ -31,18 +31,18 @@ def load_doubled_features() -> Any:
     return np.c_[X, X], Y, [], []
 
 
-def make_own_data_config(loader_name: str, **more: Any) -> dict[str, Any]:
+def make_own_data_settings(loader_name: str, **more: Any) -> dict[str, Any]:
     return make_star_settings(
         9000, **more | {"data": {"name": f"{__name__}:{loader_name}", "partition": "own"} | more.get("data", {})}
     )
 
 
 def test_each_node_trains_on_all_its_samples_and_a_server_needs_none() -> None:
-    full = deploy_settings(make_own_data_config("load_all_classes"))
+    full = make_deployment_from_settings(make_own_data_settings("load_all_classes"))
     assert [full.node(id).samples() for id in range(3)] == [60, 60, 60]
-    smaller = deploy_settings(make_own_data_config("load_two_classes", data={"classes": 3}))
+    smaller = make_deployment_from_settings(make_own_data_settings("load_two_classes", data={"classes": 3}))
     assert smaller.node(1).samples() == 40
-    centre = deploy_settings(make_own_data_config("load_test_set_only"))
+    centre = make_deployment_from_settings(make_own_data_settings("load_test_set_only"))
     assert set(centre.node(SERVER).evaluate()) >= {"accuracy", "loss", "auc"}
     for deployment in (full, smaller):
         assert centre.contract.check_registration(deployment.contract.make_registration(1)) == 1
@@ -51,14 +51,14 @@ def test_each_node_trains_on_all_its_samples_and_a_server_needs_none() -> None:
 
 
 def test_classes_and_shapes_are_agreed() -> None:
-    centre = deploy_settings(make_own_data_config("load_test_set_only")).contract
+    centre = make_deployment_from_settings(make_own_data_settings("load_test_set_only")).contract
     with pytest.raises(ActorError, match=r"data\.classes.*2 there, 3 here"):
         centre.check_registration(
-            deploy_settings(make_own_data_config("load_two_classes")).contract.make_registration(1)
+            make_deployment_from_settings(make_own_data_settings("load_two_classes")).contract.make_registration(1)
         )
     with pytest.raises(ActorError, match=r"data.shape.*'\(8,\)' there, '\(4,\)'"):
         centre.check_registration(
-            deploy_settings(make_own_data_config("load_doubled_features")).contract.make_registration(1)
+            make_deployment_from_settings(make_own_data_settings("load_doubled_features")).contract.make_registration(1)
         )
 
 
@@ -73,9 +73,9 @@ def test_classes_and_shapes_are_agreed() -> None:
 )
 def test_invalid_settings_with_own_data_are_reported(more: dict[str, Any], message: str) -> None:
     with pytest.raises(ByzflowError, match=message):
-        deploy_settings(make_own_data_config("load_all_classes", **more))
+        make_deployment_from_settings(make_own_data_settings("load_all_classes", **more))
 
 
 def test_one_process_has_no_own_data_for_each_node() -> None:
     with pytest.raises(ByzflowError, match=r"data\.partition: own.*`byzflow node FILE"):
-        compute_simulated_digest(make_own_data_config("load_all_classes"))
+        compute_simulated_digest(make_own_data_settings("load_all_classes"))

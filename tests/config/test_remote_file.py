@@ -17,7 +17,7 @@ from byzflow.errors import ByzflowError, SpecError
 from tests.federation.remote_runs import (
     ENVIRONMENT,
     ROOT,
-    deploy_settings,
+    make_deployment_from_settings,
     make_gossip_settings,
     make_star_settings,
     write_settings,
@@ -172,10 +172,10 @@ def test_two_nodes_need_two_addresses(tmp_path: Path) -> None:
     raw_config = make_gossip_settings(honest=3)
     raw_config["nodes"]["addresses"][2] = raw_config["nodes"]["addresses"][1]
     with pytest.raises(SpecError, match=r"nodes\.addresses: 2 .*127\.0\.0\.1:\d+"):
-        deploy_settings(raw_config)
+        make_deployment_from_settings(raw_config)
 
 
 def test_peers_keep_only_their_last_checkpoint_and_say_so(tmp_path: Path) -> None:
     raw_config = make_gossip_settings(honest=3, federation={"checkpoint": str(tmp_path), "keep_checkpoints": True})
     with pytest.raises(SpecError, match=r"federation\.keep_checkpoints: .* needs a server"):
-        deploy_settings(raw_config)
+        make_deployment_from_settings(raw_config)

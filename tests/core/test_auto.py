@@ -20,7 +20,7 @@ from tests.core.source_code import read_sources
 from tests.packaging.temporary_plugins import (
     install_plugin,
     make_plugin_source,
-    site,  # noqa: F401 (a fixture)
+    temp_site_packages,  # noqa: F401 (a fixture)
 )
 
 SINGLE_CALL = ADVISED["single call"]
@@ -90,15 +90,15 @@ def test_files_hold_the_rule_and_never_the_name() -> None:
         parse_stored("auto(f=1)")
 
 
-def test_a_plugin_keeps_the_name(site) -> None:  # noqa: F811
-    install_plugin(site, "acme-rules", make_plugin_source("auto"))
+def test_a_plugin_keeps_the_name(temp_site_packages) -> None:  # noqa: F811
+    install_plugin(temp_site_packages, "acme-rules", make_plugin_source("auto"))
     with pytest.warns(BrokenPlugin, match="hides byzflow's own 'auto'"):
         assert type(byzflow.parse("auto")).__module__ == "acme_rules"
     assert "acme-rules" in CliRunner().invoke(group, ["show", "auto"]).output
 
 
-def test_auto_never_takes_a_plugin_that_hides_its_rule(site) -> None:  # noqa: F811
-    install_plugin(site, "acme-rules", make_plugin_source(SINGLE_CALL))
+def test_auto_never_takes_a_plugin_that_hides_its_rule(temp_site_packages) -> None:  # noqa: F811
+    install_plugin(temp_site_packages, "acme-rules", make_plugin_source(SINGLE_CALL))
     with pytest.warns(BrokenPlugin), pytest.raises(SpecError, match="acme-rules hides it"):
         byzflow.parse("auto", 1)
 

@@ -225,27 +225,27 @@ def test_a_missing_name_is_one_line(fake_library, entry, missing):
         check_private_names([entry])
 
 
-def start_learner():
+def create_learner():
     import_module("byzflow.learning.learner").Learner(torch.nn.Linear(2, 2), (torch.ones(4, 2), torch.ones(4).long()))
 
 
-def start_reducer():
+def attach_reducer():
     import_module("byzflow_lightning").RobustReducer(f=1).attach(torch.nn.Linear(2, 2))
 
 
-def start_watch():
+def attach_rank_watch():
     import_module("byzflow_lightning").RankWatch().attach(torch.nn.Linear(2, 2))
 
 
-def start_strategy():
+def connect_ddp_strategy():
     import_module("byzflow_lightning").RobustDDPStrategy(f=1).connect(import_module("lightning").LightningModule())
 
 
-def start_flower():
+def create_flower_strategy():
     import_module("byzflow_flower").Robust(None)
 
 
-def start_ray():
+def restrict_ray_cluster():
     import_module("byzflow_ray.cluster").restrict_next_cluster()
 
 
@@ -253,12 +253,12 @@ def start_ray():
 @pytest.mark.parametrize(
     ("start", "name"),
     [
-        (start_learner, "torch.nn.modules.dropout._DropoutNd"),
-        (start_reducer, "torch._utils._flatten_dense_tensors"),
-        (start_watch, "torch.nn.modules.batchnorm._NormBase"),
-        (start_strategy, "lightning.pytorch.strategies.launchers._MultiProcessingLauncher"),
-        (start_flower, "flwr.serverapp.strategy.FedAvg"),
-        (start_ray, "ray._private.ray_constants.ENABLE_RAY_CLUSTER"),
+        (create_learner, "torch.nn.modules.dropout._DropoutNd"),
+        (attach_reducer, "torch._utils._flatten_dense_tensors"),
+        (attach_rank_watch, "torch.nn.modules.batchnorm._NormBase"),
+        (connect_ddp_strategy, "lightning.pytorch.strategies.launchers._MultiProcessingLauncher"),
+        (create_flower_strategy, "flwr.serverapp.strategy.FedAvg"),
+        (restrict_ray_cluster, "ray._private.ray_constants.ENABLE_RAY_CLUSTER"),
     ],
 )
 def test_training_does_not_start_without_a_name(start, name, monkeypatch):

@@ -71,7 +71,7 @@ def test_rows_that_do_not_fit_are_named() -> None:
         byzflow.aggregate("median", [[np.arange(2)], [np.arange(3)]])
 
 
-def make_keras_clients(n=10, malicious=2):
+def make_keras_client_weights(n=10, malicious=2):
     """Return the true kernel, and lists as Keras's `get_weights()`. The first clients reverse the kernel."""
     random = np.random.default_rng(0)
     kernel = 0.1 * random.normal(size=(8, 8))
@@ -92,7 +92,7 @@ def add_keras_names(clients):
 @pytest.mark.parametrize("aggregator", ["arc | caf", "krum", "geometric_median"])
 @pytest.mark.parametrize("kind", ["keras", "tensors", "torch", "record", "decimal keys"])
 def test_statistics_in_a_list_are_found_as_those_with_names(aggregator, kind):
-    kernel, clients = make_keras_clients()
+    kernel, clients = make_keras_client_weights()
     clients[0][5] = -clients[0][5]  # the first row cannot hide that these are variances
     clients[4][5][3] = 0.0  # a dead unit
     expected = list(byzflow.aggregate(aggregator, add_keras_names(clients), f=2).values())
@@ -111,7 +111,7 @@ def test_statistics_in_a_list_are_found_as_those_with_names(aggregator, kind):
 
 
 def test_buffer_names_replace_the_guess():
-    _, clients = make_keras_clients()
+    _, clients = make_keras_client_weights()
     updates = [[*client[:5], client[5] - 48] for client in clients]  # no longer positive
     named = byzflow.aggregate("krum", add_keras_names(updates), f=2)
     np.testing.assert_array_equal(byzflow.aggregate("krum", updates, f=2, buffer_names=[4, 5])[0], named["kernel"])
@@ -124,7 +124,7 @@ def test_buffer_names_replace_the_guess():
 
 
 def test_the_mean_averages_statistics_and_vectors_alone_are_weights():
-    _, clients = make_keras_clients()
+    _, clients = make_keras_client_weights()
     np.testing.assert_allclose(byzflow.aggregate("mean", clients)[5], np.mean([client[5] for client in clients], 0))
     vectors = [client[2:] for client in clients]
     assert any(all(map(np.array_equal, byzflow.aggregate("krum", vectors, f=2), client)) for client in vectors)
@@ -132,7 +132,7 @@ def test_the_mean_averages_statistics_and_vectors_alone_are_weights():
 
 @pytest.mark.parametrize("convert", [list, lambda client: add_keras_names([client])[0]])
 def test_a_centre_has_the_form_of_a_whole_model(convert):
-    _, clients = make_keras_clients()
+    _, clients = make_keras_client_weights()
     models = [convert(client) for client in clients]
     result = byzflow.aggregate("centered_clipping(tau=1e-9)", models, center=models[5])
     np.testing.assert_allclose(

@@ -19,34 +19,34 @@ def raise_permission_error(*arguments, **options):
 
 
 @pytest.fixture
-def shared_drive(tmp_path, monkeypatch):
+def folder_without_chmod_or_link(tmp_path, monkeypatch):
     for name in ("chmod", "link"):
         monkeypatch.setattr(os, name, raise_permission_error)
     return tmp_path
 
 
-def test_models_checkpoints_and_outputs_are_written_and_replaced(shared_drive):
+def test_models_checkpoints_and_outputs_are_written_and_replaced(folder_without_chmod_or_link):
     for number in (1, 2):
-        save_model(shared_drive / "model.safetensors", {"w": torch.ones(1)}, number)
-        save_state(shared_drive / "state", {"round": number})
-        replace_file(shared_drive / "predictions.csv", str(number))
-    assert b'"rounds":"2"' in (shared_drive / "model.safetensors").read_bytes()
-    assert read_state_file(get_previous_path(shared_drive / "state")) == {"round": 1}
-    assert (shared_drive / "predictions.csv").read_text() == "2"
-    assert len([*shared_drive.iterdir()]) == 4
+        save_model(folder_without_chmod_or_link / "model.safetensors", {"w": torch.ones(1)}, number)
+        save_state(folder_without_chmod_or_link / "state", {"round": number})
+        replace_file(folder_without_chmod_or_link / "predictions.csv", str(number))
+    assert b'"rounds":"2"' in (folder_without_chmod_or_link / "model.safetensors").read_bytes()
+    assert read_state_file(get_previous_path(folder_without_chmod_or_link / "state")) == {"round": 1}
+    assert (folder_without_chmod_or_link / "predictions.csv").read_text() == "2"
+    assert len([*folder_without_chmod_or_link.iterdir()]) == 4
 
 
-def test_a_file_of_rounds_gets_a_later_column(shared_drive):
-    file = RoundFile(shared_drive / "rounds.csv", extend=True)
+def test_a_file_of_rounds_gets_a_later_column(folder_without_chmod_or_link):
+    file = RoundFile(folder_without_chmod_or_link / "rounds.csv", extend=True)
     file(RoundReport(0, 0.1, (), {"loss": 1.0}))
     file(RoundReport(1, 0.1, (), {"loss": 0.5, "auc": 0.9}))
     file.close()
-    assert "auc" in (shared_drive / "rounds.csv").read_text()
+    assert "auc" in (folder_without_chmod_or_link / "rounds.csv").read_text()
 
 
-def test_keys_are_made(shared_drive):
+def test_keys_are_made(folder_without_chmod_or_link):
     pytest.importorskip("cryptography")
-    assert Keys.new("north", shared_drive / "keys").certificate.exists()
+    assert Keys.new("north", folder_without_chmod_or_link / "keys").certificate.exists()
 
 
 def test_the_copy_in_place_of_a_link_stays_private_and_is_never_half(tmp_path, monkeypatch):

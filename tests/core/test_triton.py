@@ -36,28 +36,28 @@ def test_the_interpreter_finds_the_right_values(marks):
 
 
 @pytest.fixture(scope="module")
-def compiled_kernels(tmp_path_factory):
+def kernel_compile_reports(tmp_path_factory):
     cache = str(tmp_path_factory.mktemp("triton"))
     output = run_module("tests.triton_kernels.compiled", TRITON_CACHE_DIR=cache, TRITON_DEFAULT_FP_FUSION="0")
     return [json.loads(line) for line in output.splitlines()]
 
 
 @pytest.mark.weekly
-def test_each_kernel_compiles_for_sm_80_and_sm_90(compiled_kernels):
+def test_each_kernel_compiles_for_sm_80_and_sm_90(kernel_compile_reports):
     expected = {(name, target) for name in ("gram", "combine", "rank") for target in (80, 90)}
-    assert {(binary["name"], binary["sm"]) for binary in compiled_kernels} >= expected | {("small_gram", 90)}
+    assert {(binary["name"], binary["sm"]) for binary in kernel_compile_reports} >= expected | {("small_gram", 90)}
 
 
 @pytest.mark.weekly
 @pytest.mark.parametrize("target", [75, 89])
 @pytest.mark.parametrize("n", [4, 8])
-def test_a_coordinate_takes_at_most_60_instructions_of_float64(compiled_kernels, target, n):
-    (binary,) = (binary for binary in compiled_kernels if (binary["sm"], binary["n"]) == (target, n))
+def test_a_coordinate_takes_at_most_60_instructions_of_float64(kernel_compile_reports, target, n):
+    (binary,) = (binary for binary in kernel_compile_reports if (binary["sm"], binary["n"]) == (target, n))
     products = (n + 1) * (n + 2) // 2
     assert products <= binary["in loops"] * binary["threads"] / binary["columns"] <= 60
     assert binary["outside"] <= 10 * products  # once for each program
 
 
 @pytest.mark.weekly
-def test_the_sums_of_a_few_rows_stay_in_registers(compiled_kernels):
-    assert {binary["spills"] for binary in compiled_kernels if binary["name"] == "small_gram"} == {0}
+def test_the_sums_of_a_few_rows_stay_in_registers(kernel_compile_reports):
+    assert {binary["spills"] for binary in kernel_compile_reports if binary["name"] == "small_gram"} == {0}

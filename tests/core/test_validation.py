@@ -181,7 +181,7 @@ def test_a_loss_that_differs_for_one_model_is_reported(jitter, warnings, caplog)
     assert caplog.text.count("the same model") == str(verdict.training).count("the same model") == warnings
 
 
-class ForeignScalar:
+class ScalarWithoutItemMethod:
     """Has no `item`, like a tensor of TensorFlow."""
 
     shape = (1,)
@@ -193,7 +193,7 @@ class ForeignScalar:
         return np.array([self.value])
 
 
-@pytest.mark.parametrize("kind", [ForeignScalar, Decimal, np.longdouble])
+@pytest.mark.parametrize("kind", [ScalarWithoutItemMethod, Decimal, np.longdouble])
 def test_any_scalar_is_a_loss(kind):
     plain, other = QuadraticTraining(onset=0), QuadraticTraining(onset=0, change=lambda loss: kind(loss.item()))
     assert plain.train_rounds(4) == other.train_rounds(4)

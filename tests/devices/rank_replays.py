@@ -32,12 +32,14 @@ def compare_healthy_runs(dtype):
             is_equal = replays.is_true_on_all_ranks(
                 train(reducer, steps=10) == train(replays.make_auto_reducer(), steps=10)
             )
-        yield is_equal, replays.count_replays(reducer), replays.summarize_run(reducer).get("suspects")
+        yield is_equal, replays.count_replays(reducer), replays.summarize_verdict(reducer).get("suspects")
 
 
 def main(arguments):
     silence_logs()
-    reports = replays.compare_loops(["side effects", "SyncBatchNorm"]) | replays.compare_trainers(["failed steps"])
+    reports = replays.compare_replays_in_loops(["side effects", "SyncBatchNorm"]) | replays.compare_replays_in_trainers(
+        ["failed steps"]
+    )
     reducer = RobustReducer("mean", replay_every=1)
     with replays.capture_replay_reports() as observations, Device(get_rank(), rounds=True):
         replays.train_loop(replays.Net, reducer, 50)

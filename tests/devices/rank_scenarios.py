@@ -127,7 +127,7 @@ def make_faulty_data():
     return make_batches(2) + make_batches(2, "nan" if get_rank() == 1 else None)
 
 
-def compare_outputs(expected, actual):
+def gather_output_differences(expected, actual):
     return [line for lines in gather_from_ranks(harness.list_differences(expected, actual)) for line in lines]
 
 
@@ -141,8 +141,8 @@ def compare_wrappers():
             robust = train_wrapped_model(wrap, reducer, faulty)
         train_wrapped_model(wrap, watch, faulty[:3])
         reports[name] = {
-            "mean": compare_outputs(plain, train_wrapped_model(wrap, RobustReducer("mean"), healthy)),
-            "robust": compare_outputs(expected, robust),
+            "mean": gather_output_differences(plain, train_wrapped_model(wrap, RobustReducer("mean"), healthy)),
+            "robust": gather_output_differences(expected, robust),
             "rejected": reducer.record.rejected,
             "lines": lines,
             "suspects": watch.suspects(),
@@ -225,7 +225,7 @@ def compare_environments():
     for name, context in contexts.items():
         actual, lines = train_in_context(context)
         notices = [line for line in lines if "GLOO_SOCKET_IFNAME" in line]
-        reports[name] = {"differences": compare_outputs(expected, actual), "notices": len(notices)}
+        reports[name] = {"differences": gather_output_differences(expected, actual), "notices": len(notices)}
     return reports
 
 

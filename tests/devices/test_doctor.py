@@ -28,7 +28,7 @@ def select_checks_by_state(checks, state):
 
 
 @pytest.fixture(autouse=True)
-def small_rows(monkeypatch):
+def small_doctor_workload(monkeypatch):
     monkeypatch.setattr(doctor_device, "LARGE_D", 1003)
     monkeypatch.setattr(doctor_device, "REPEATS", 1)
     monkeypatch.setattr(doctor_device, "TIME_LIMIT_S", 900)

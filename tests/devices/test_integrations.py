@@ -56,7 +56,7 @@ def make_batch_norm_network():
     return nn.Sequential(layers[0], layers[1], nn.BatchNorm1d(8), layers[2])
 
 
-def make_clients(on_gpu, **options):
+def make_client_app(on_gpu, **options):
     return client_app(
         module=lambda context: make_validating_module(net=make_batch_norm_network(), adam=True),
         datamodule=lambda context: make_datamodule(context.node_config["partition-id"] % 3, shuffle=True),
@@ -75,7 +75,7 @@ def make_clients(on_gpu, **options):
 )
 def test_lightning_clients_of_flower(loss_devices, options):
     def train_with_fedprox(on_gpu):
-        grid = LocalGrid(dict.fromkeys(range(1, 4), make_clients(on_gpu, f=1, **options)))
+        grid = LocalGrid(dict.fromkeys(range(1, 4), make_client_app(on_gpu, f=1, **options)))
         strategy = Robust(import_module("flwr.serverapp.strategy").FedProx(proximal_mu=0.1), "median", f=1)
         module = make_validating_module(net=make_batch_norm_network()).to(GPU if on_gpu else "cpu")
         result = strategy.start(grid, ArrayRecord(module.state_dict()), num_rounds=2)
@@ -88,7 +88,7 @@ def test_lightning_clients_of_flower(loss_devices, options):
 
 def test_lightning_clients_that_gossip_over_flower(loss_devices):
     def train_with_gossip(on_gpu):
-        app, package = make_clients(on_gpu), import_module("byzflow_flower")
+        app, package = make_client_app(on_gpu), import_module("byzflow_flower")
         package.gossip_client(app, "median", f=1)
         strategy = package.GossipStrategy("complete", nodes=3)
         arrays = ArrayRecord(make_validating_module(net=make_batch_norm_network()).state_dict())

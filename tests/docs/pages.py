@@ -39,7 +39,7 @@ protect_children()  # pages also run without pytest
 
 
 @dataclass(frozen=True)
-class Block:
+class FencedBlock:
     """A fenced block: its language, its text, and the line of the page on which the text begins."""
 
     language: str
@@ -47,9 +47,9 @@ class Block:
     line: int
 
 
-def find_code_blocks(page: str, *languages: str) -> list[Block]:
+def find_code_blocks(page: str, *languages: str) -> list[FencedBlock]:
     """The fenced blocks of a page in these languages."""
-    all_blocks = (Block(m[1], m[2], page.count("\n", 0, m.start(2)) + 1) for m in FENCE.finditer(page))
+    all_blocks = (FencedBlock(m[1], m[2], page.count("\n", 0, m.start(2)) + 1) for m in FENCE.finditer(page))
     return [block for block in all_blocks if block.language in languages]
 
 
@@ -101,7 +101,7 @@ def run_page_examples(page: Path) -> dict[str, Any]:
 
 
 @contextmanager
-def open_page(page: Path) -> Iterator[tuple[list[Block], dict[str, Any]]]:
+def open_page(page: Path) -> Iterator[tuple[list[FencedBlock], dict[str, Any]]]:
     """The python and pycon blocks of a page, and their namespace.
 
     Hooks that the page defines count as installed, as it tells its reader to do.
@@ -120,16 +120,16 @@ def open_page(page: Path) -> Iterator[tuple[list[Block], dict[str, Any]]]:
 def load_registry_with_plugin(module: ModuleType) -> Registry:
     """What is installed, and this module as one more plugin."""
     hooks = tuple(value for name, value in vars(module).items() if name.startswith("byzflow_") and callable(value))
-    return _load_registry_with(module, hooks)
+    return _load_registry_cached(module, hooks)
 
 
 @cache
-def _load_registry_with(module: ModuleType, hooks: tuple[object, ...]) -> Registry:
+def _load_registry_cached(module: ModuleType, hooks: tuple[object, ...]) -> Registry:
     """Load the plugins anew only if the page has defined other hooks."""
     return load_registry((*entry_points(group=GROUP), EntryPoint(module.__name__, module.__name__, GROUP)))
 
 
-def run_blocks(code_blocks: list[Block], page: Path, names: dict[str, Any]) -> None:
+def run_blocks(code_blocks: list[FencedBlock], page: Path, names: dict[str, Any]) -> None:
     """Execute blocks in a namespace."""
     runner = doctest.DocTestRunner(optionflags=doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE)
     report: list[str] = []

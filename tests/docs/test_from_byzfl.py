@@ -8,9 +8,9 @@ import pytest
 import torch
 
 import byzflow
-from tests.operators.peers import describe_missing_peers, import_peer_module
+from tests.operators.peers import describe_missing_libraries, import_other_library
 
-pytestmark = pytest.mark.skipif(bool(describe_missing_peers()), reason=describe_missing_peers())
+pytestmark = pytest.mark.skipif(bool(describe_missing_libraries()), reason=describe_missing_libraries())
 
 
 @pytest.mark.parametrize(
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.skipif(bool(describe_missing_peers()), reason=describe_
 )
 def test_aggregators(name: str, arguments: dict[str, Any], spec: str) -> None:
     updates = torch.randn(10, 50, generator=torch.Generator().manual_seed(0))
-    theirs = getattr(import_peer_module("byzfl.aggregators"), name)(**arguments)(updates)
+    theirs = getattr(import_other_library("byzfl.aggregators"), name)(**arguments)(updates)
     torch.testing.assert_close(byzflow.aggregate(spec, updates, f=2, preset="byzfl"), theirs)
 
 
@@ -39,7 +39,7 @@ def test_aggregators(name: str, arguments: dict[str, Any], spec: str) -> None:
 )
 def test_attacks(name: str, arguments: dict[str, Any], spec: str) -> None:
     honest = torch.randn(8, 50, generator=torch.Generator().manual_seed(0))
-    theirs = getattr(import_peer_module("byzfl.attacks"), name)(**arguments)(honest)
+    theirs = getattr(import_other_library("byzfl.attacks"), name)(**arguments)(honest)
     ours = byzflow.attack(spec, honest, f=2)
     assert ours.shape == (2, 50)
     torch.testing.assert_close(ours[0], theirs)

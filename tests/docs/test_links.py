@@ -14,7 +14,7 @@ from urllib.parse import unquote
 
 import pytest
 
-from tests.docs.manual import read_contents
+from tests.docs.manual import read_table_of_contents
 from tests.docs.pages import ROOT
 
 FENCED = re.compile(r"^ *```.*?^ *```$", re.MULTILINE | re.DOTALL)
@@ -66,13 +66,13 @@ def test_a_dead_link_is_found(tmp_path: Path) -> None:
 
 
 def test_the_first_page_links_to_each_page_in_the_order_of_the_contents() -> None:
-    contents = [name for names in read_contents().values() for name in names]
+    contents = [name for names in read_table_of_contents().values() for name in names]
     linked = re.findall(r"\]\((\w+)\.md\)", (ROOT / "docs" / "index.md").read_text(encoding="utf-8"))
     assert linked == contents
     assert sorted([*contents, "index"]) == sorted(page.stem for page in (ROOT / "docs").glob("*.md"))
 
 
 def test_each_page_of_the_guide_ends_with_a_link_to_the_next() -> None:
-    for name, following in pairwise(read_contents()["Guide"]):
+    for name, following in pairwise(read_table_of_contents()["Guide"]):
         text = (ROOT / "docs" / f"{name}.md").read_text(encoding="utf-8")
         assert f"]({following}.md)" in text.rstrip().rpartition("\n\n")[2], name

@@ -56,7 +56,7 @@ def find_text_block(start: str) -> list[str]:
     return block.splitlines()
 
 
-def run_command(line: str) -> str:
+def invoke_documented_command(line: str) -> str:
     """Run a line of the page as a shell does, and return its output."""
     words = line.partition("byzflow ")[2].split()
     words = [name for word in words for name in (sorted(glob(word)) if "*" in word else [word])]
@@ -81,15 +81,17 @@ def test_four_csv_files_give_a_prediction(tutorial_folder: Path, caplog: pytest.
     caplog.set_level("INFO", "byzflow.data")
     _log_once.cache_clear()  # another test may have read the same tables
 
-    output = run_command(train) + caplog.text
+    output = invoke_documented_command(train) + caplog.text
 
     assert_printed(summary, output)
     assert "Byzantine" not in output
     assert "byzflow predict model.safetensors DATA" in output
-    assert_printed(predictions, run_command(predict))
+    assert_printed(predictions, invoke_documented_command(predict))
 
-    run_command(f"{train} --set aggregation.f=0")
-    unprotected = [float(row["probability_yes"]) for row in csv.DictReader(run_command(predict).splitlines())]
+    invoke_documented_command(f"{train} --set aggregation.f=0")
+    unprotected = [
+        float(row["probability_yes"]) for row in csv.DictReader(invoke_documented_command(predict).splitlines())
+    ]
     assert '"yes" to {:.2f} and {:.2f}.'.format(*unprotected) in PAGE
 
 
@@ -102,12 +104,12 @@ def test_both_files_of_the_guide_have_the_aggregator_that_it_names(tutorial_fold
 def test_a_site_sees_its_claim(tutorial_folder: Path) -> None:
     shutil.copy("clinics/north.csv", "patients.csv")
     command, *claim = find_text_block("north$ byzflow describe")
-    assert run_command(command).splitlines() == claim
+    assert invoke_documented_command(command).splitlines() == claim
 
 
 def test_the_description_of_the_example_marks_a_missing_age(tutorial_folder: Path) -> None:
     shutil.copy(EXAMPLE / "data.toml", tutorial_folder)
-    run_command("byzflow run clinics.toml --set data.description=data.toml --set federation.rounds=1")
+    invoke_documented_command("byzflow run clinics.toml --set data.description=data.toml --set federation.rounds=1")
     inputs = load_model("model.safetensors").encode([{"age": age, "smoker": "no"} for age in ("0", None)])
     assert inputs[0].equal(inputs[1])
 
@@ -125,13 +127,13 @@ def test_five_machines_give_a_prediction(tutorial_folder: Path) -> None:
         if name in CLINICS:
             shutil.copy(f"clinics/{name}.csv", host / "patients.csv")
         with chdir(host):
-            run_command(new_keys[name])
+            invoke_documented_command(new_keys[name])
     trust, *trusted = find_text_block("$ byzflow keys trust")
     for host in hosts.values():
         for name, other in hosts.items():
             shutil.copy(other / "keys" / "own.crt", host / f"{new_keys[name].split()[-1]}.crt")
         with chdir(host):
-            assert_printed(trusted, run_command(trust))
+            assert_printed(trusted, invoke_documented_command(trust))
 
     environment = ENVIRONMENT | {"PATH": f"{Path(preloaded_python()).parent}{os.pathsep}{ENVIRONMENT['PATH']}"}
     with ExitStack() as stack:
@@ -149,7 +151,7 @@ def test_five_machines_give_a_prediction(tutorial_folder: Path) -> None:
     assert len(header) == len(age), "the odds ratios stand under their heading"
     shutil.copy(hosts["server"] / "model.safetensors", tutorial_folder)
     predict, *predictions = find_text_block("$ byzflow predict")
-    assert_printed(predictions, run_command(predict))
+    assert_printed(predictions, invoke_documented_command(predict))
 
 
 def write_site_npz(count: int, mixture: tuple[float, ...], seed: int) -> None:

@@ -334,7 +334,7 @@ def test_an_invalid_sweep_fails_before_any_run(tmp_path: Path, text: str, messag
         read_plan(str(path)).check()
 
 
-def build_median_cell(file: Path, figures: dict[tuple[str, float], tuple[float, float]]) -> report.Cell:
+def build_median_report_cell(file: Path, figures: dict[tuple[str, float], tuple[float, float]]) -> report.Cell:
     """The cell of the median where runs of (attack, lr) have these accuracies on validation and test data."""
     file.write_text(SMALL_SWEEP + "[sweep.worst]\n'attack.name' = ['sign_flip', 'ipm']\n")
     plan, results_by_id = read_plan(str(file)), {}
@@ -347,7 +347,7 @@ def build_median_cell(file: Path, figures: dict[tuple[str, float], tuple[float, 
 
 
 def test_settings_are_chosen_on_validation_data_at_the_last_round(sweep_file: Path) -> None:
-    cell = build_median_cell(
+    cell = build_median_report_cell(
         sweep_file,
         {
             ("sign_flip", 0.1): (0.8, 0.7),

@@ -9,7 +9,7 @@ from byzflow.transport import hub
 
 
 @pytest.fixture(autouse=True)
-def _quick_tier_timeouts(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+def _quick_test_timeouts(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """In a quick test, a node dials again at once, and no run begins without a node that is merely slow."""
     if not request.node.get_closest_marker("slow"):
         monkeypatch.setattr(hub, "MIN_BACKOFF_S", 0.01)

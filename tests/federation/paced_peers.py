@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 from byzflow.federation.processes.peer_process import Peer
-from tests.federation.remote_runs import deploy_settings, make_gossip_settings, wait_until
+from tests.federation.remote_runs import make_deployment_from_settings, make_gossip_settings, wait_until
 
 
 def make_async_settings(rounds: int = 1000, byzantine: int = 0, **overrides: Any) -> dict[str, Any]:
@@ -26,7 +26,7 @@ class PacedPeers:
     """Each peer stops in its local step until `step_peers` lets it finish the round."""
 
     def __init__(self, settings: dict[str, Any]) -> None:
-        deployment = deploy_settings(settings)
+        deployment = make_deployment_from_settings(settings)
         self._make_node = deployment.node
         self._deployment = replace(deployment, node=self._make_paced_node)
         self._loop = asyncio.get_running_loop()

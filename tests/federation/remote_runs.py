@@ -83,7 +83,7 @@ def create_trusted_keys(folder: Path, *names: str) -> dict[str, Path]:
     return {name: keys.folder for name, keys in keys_by_name.items()}
 
 
-def deploy_settings(settings: dict[str, Any]) -> Deployment:
+def make_deployment_from_settings(settings: dict[str, Any]) -> Deployment:
     config = convert_to_struct(settings, Config, "the file")
     return deploy(config, schemas.resolve_topology(config))
 
@@ -92,7 +92,7 @@ async def run_star(
     settings: dict[str, Any], workers: Sequence[int] | None = None, sinks: Sequence[Sink] = ()
 ) -> tuple[Server, list[Outcome]]:
     """Run the server and `workers`, by default all. The server's reports go to the sinks."""
-    deployment = deploy_settings(settings)
+    deployment = make_deployment_from_settings(settings)
     server = Server(deployment, sinks=sinks)
     ids = range(settings["nodes"]["count"]) if workers is None else workers
     async with asyncio.timeout(300), asyncio.TaskGroup() as group:
@@ -123,7 +123,7 @@ def start_node_process(*arguments: Any, output: int = subprocess.PIPE) -> Iterat
             child.kill()
 
 
-def read_rounds(file: Path) -> list[dict[str, Any]]:
+def read_metrics_lines(file: Path) -> list[dict[str, Any]]:
     """The lines of a metrics file that are whole."""
     text = file.read_text() if file.exists() else ""
     return [json.loads(line) for line in text.splitlines(keepends=True) if line.endswith("\n")]

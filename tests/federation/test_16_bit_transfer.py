@@ -20,8 +20,8 @@ from byzflow.federation.rounds.aggregation import NodeAggregator
 from tests.allocations import measure_largest_allocation
 from tests.federation.remote_runs import (
     compute_simulated_digest,
-    deploy_settings,
     free_port,
+    make_deployment_from_settings,
     make_gossip_settings,
     make_star_settings,
     run_star,
@@ -48,9 +48,9 @@ def test_16_bits_halve_the_traffic_and_all_models_stay_equal(exchange: str) -> N
 
 def test_models_of_peers_do_not_travel_in_16_bits() -> None:
     with pytest.raises(ByzflowError, match=r"federation\.bits: needs a server"):
-        deploy_settings(make_gossip_settings(federation={"bits": 16}))
+        make_deployment_from_settings(make_gossip_settings(federation={"bits": 16}))
     with pytest.raises(ByzflowError, match=r"federation\.bits: .*got 8"):
-        deploy_settings(make_star_settings(free_port(), federation={"bits": 8}))
+        make_deployment_from_settings(make_star_settings(free_port(), federation={"bits": 8}))
     with pytest.raises(FederationError, match=r"bits=16 .*gradients"):
         Federation([FixedModelNode(0), FixedModelNode(1), FixedModelNode(2)], "ring", "mean", bits=16)
     with pytest.raises(FederationError, match=r"bits must be 16.*got 8"):

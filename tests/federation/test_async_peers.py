@@ -27,8 +27,8 @@ from tests.federation.remote_runs import (
     NODE_COMMAND,
     ROOT,
     block_until,
-    deploy_settings,
-    read_rounds,
+    make_deployment_from_settings,
+    read_metrics_lines,
     wait_until,
     write_settings,
 )
@@ -88,10 +88,10 @@ def test_a_newer_model_replaces_an_unsent_one() -> None:
 
 
 def test_the_file_of_a_simulation_is_deployed_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    asynchronous = deploy_settings(make_async_settings(federation={"latency": 0.5}))
+    asynchronous = make_deployment_from_settings(make_async_settings(federation={"latency": 0.5}))
     assert "federation.latency" in caplog.text
     assert not asynchronous.run.rounds.simulated
-    synchronous = deploy_settings(make_async_settings(federation={"staleness": 0}))
+    synchronous = make_deployment_from_settings(make_async_settings(federation={"staleness": 0}))
     with pytest.raises(ActorError, match=r"federation\.staleness"):
         asynchronous.contract.check_registration(synchronous.contract.make_registration(1))
 
@@ -208,7 +208,7 @@ def test_processes_go_on_with_level_memory_while_two_are_frozen_and_one_resumes(
     )
 
     def list_rounds(id: int) -> list[dict[str, Any]]:
-        return read_rounds(tmp_path / f"r-{id}.jsonl")
+        return read_metrics_lines(tmp_path / f"r-{id}.jsonl")
 
     def wait_for_rounds(count: int) -> list[int]:
         goals = [len(list_rounds(id)) + count for id in range(3)]

@@ -69,7 +69,7 @@ def make_attacker_vectors(attack, honest):
 
 
 @cache
-def run_reference_loop(spec, has_own):
+def sum_reference_aggregates(spec, has_own):
     """Return the sum of the aggregates in a loop that passes all arguments, as the manual describes them."""
     attack, rule = parse_attack(spec, F), byzflow.parse(RULE)
     total, attack_state, rule_state = 0, {}, {}
@@ -105,7 +105,7 @@ class ScriptedNode(FixedGradientNode):
         self.x, self.asked = state["x"], state["asked"]
 
 
-def run_federation(spec, folder, stops, graph="star", rule=RULE):
+def sum_federation_aggregates(spec, folder, stops, graph="star", rule=RULE):
     for done, rounds in pairwise((0, *stops)):
         nodes = [*map(ScriptedNode, range(H)), *(AttackNode(spec) for _ in range(F))]
         checkpoint = Checkpoint(folder, every=RESUME_ROUND, resume=done > 0)
@@ -115,7 +115,7 @@ def run_federation(spec, folder, stops, graph="star", rule=RULE):
     return -nodes[0].x
 
 
-def run_flower(spec, folder, stops):
+def sum_flower_aggregates(spec, folder, stops):
     app = ClientApp()
 
     @app.train()
@@ -134,7 +134,7 @@ def run_flower(spec, folder, stops):
     return torch.tensor(arrays.to_numpy_ndarrays()[0])
 
 
-def run_lightning(spec, folder, stops):
+def sum_lightning_aggregates(spec, folder, stops):
     attack, total, saved = parse_attack(spec, F), 0, ({}, [])
     for first, last in pairwise((0, *stops)):
         step = AttackStep(byzflow.parse(RULE), attack, H + F, F)
@@ -146,12 +146,16 @@ def run_lightning(spec, folder, stops):
     return total
 
 
-HOSTS = {"federation": run_federation, "flower": run_flower, "lightning": run_lightning}
+HOSTS = {
+    "federation": sum_federation_aggregates,
+    "flower": sum_flower_aggregates,
+    "lightning": sum_lightning_aggregates,
+}
 
 
 def assert_host_matches_reference(host, spec, folder, stops):
     uses_own = spec.startswith(("hide_in_noise", "sampled"))  # attackers without data replace it by honest vectors
-    expected = run_reference_loop(spec, has_own=uses_own and host != "federation")
+    expected = sum_reference_aggregates(spec, has_own=uses_own and host != "federation")
     torch.testing.assert_close(
         HOSTS[host](spec, folder, stops), expected, rtol=1e-5, atol=1e-5, msg=lambda text: f"{spec}: {text}"
     )
@@ -207,8 +211,10 @@ def test_in_gossip_an_attack_knows_each_receiver_and_has_a_memory_of_each():
 @pytest.mark.slow
 @pytest.mark.parametrize("spec", ["rop", "mimic_adaptive(warmup=3)"])
 def test_gossip_resumes_with_the_same_attack(spec, tmp_path):
-    whole = run_federation(spec, tmp_path / "whole", (ROUNDS,), "full")
-    torch.testing.assert_close(run_federation(spec, tmp_path / "parts", (RESUME_ROUND, ROUNDS), "full"), whole)
+    whole = sum_federation_aggregates(spec, tmp_path / "whole", (ROUNDS,), "full")
+    torch.testing.assert_close(
+        sum_federation_aggregates(spec, tmp_path / "parts", (RESUME_ROUND, ROUNDS), "full"), whole
+    )
 
 
 @pytest.mark.parametrize(("graph", "tau"), [("star", 2), ("full", 3)])
@@ -286,7 +292,7 @@ class ListMemoryAttack(byzflow.Attack, byzflow.Mixing):
         return {"counts": [*step.extras.get("counts", ()), step.rows.n]}
 
 
-@pytest.mark.parametrize("run", [run_federation, run_flower])
+@pytest.mark.parametrize("run", [sum_federation_aggregates, sum_flower_aggregates])
 def test_a_memory_that_cannot_be_saved_does_not_cost_the_checkpoint(run, tmp_path):
     torch.testing.assert_close(
         run(ListMemoryAttack(f=F), tmp_path, (RESUME_ROUND, ROUNDS)), run(ListMemoryAttack(f=F), None, (ROUNDS,))

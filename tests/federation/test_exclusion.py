@@ -13,7 +13,7 @@ from byzflow.topology.bridges import find_bridges
 from byzflow.topology.topology import topology
 
 
-def make_nodes(count=6, faulty=5):
+def make_nodes_with_label_flipper(count=6, faulty=5):
     nodes = []
     for k in range(count):
         torch.manual_seed(0)
@@ -25,7 +25,7 @@ def make_nodes(count=6, faulty=5):
 
 
 def train_with_auto(graph, count=8, **options):
-    nodes = make_nodes()
+    nodes = make_nodes_with_label_flipper()
     history = Federation(nodes, graph, "auto", f=1, **options).train(count)
     return history, nodes[0].get_parameters()
 
@@ -59,13 +59,15 @@ def test_a_resumed_run_keeps_its_evidence(graph, tmp_path):
 
 
 def test_a_server_loss_selects_the_validated_rule():
-    federation = Federation(make_nodes(), "star", "auto", f=1, server_loss=lambda model: model.norm())
+    federation = Federation(
+        make_nodes_with_label_flipper(), "star", "auto", f=1, server_loss=lambda model: model.norm()
+    )
     assert str(federation.aggregator).startswith("vetted_mean(f=1,")
 
 
 @pytest.mark.parametrize(("aggregator", "f", "count"), [(None, 1, 1), (None, 0, 0), ("ios", 1, 0), ("auto", 1, 0)])
 def test_only_a_run_without_an_aggregator_is_told_of_auto(caplog, aggregator, f, count):
-    Federation(make_nodes(), "complete", aggregator, f=f).train(2)
+    Federation(make_nodes_with_label_flipper(), "complete", aggregator, f=f).train(2)
     assert caplog.text.count("no aggregator is set") == count
 
 

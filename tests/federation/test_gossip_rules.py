@@ -17,7 +17,7 @@ from tests.tiers import weekly_except
 
 
 @pytest.fixture(scope="module")
-def split() -> datasets.Split:
+def digits_split() -> datasets.Split:
     return datasets.load("digits", seed=0)
 
 
@@ -55,19 +55,19 @@ def make_learners(split: datasets.Split, n: int) -> list[Any]:
         ["cs_plus", "balance", "ubar(rho=0.7)", "clamped_gossip"],
     ),
 )
-def test_nodes_learn_beside_a_malicious_one(split: datasets.Split, aggregator: str) -> None:
-    nodes = [*make_learners(split, 7), AttackNode("sign_flip(scale=10)")]
+def test_nodes_learn_beside_a_malicious_one(digits_split: datasets.Split, aggregator: str) -> None:
+    nodes = [*make_learners(digits_split, 7), AttackNode("sign_flip(scale=10)")]
     f = None if aggregator.startswith(("balance", "sketchguard", "ubar")) else 1
     history = Federation(nodes, "full", aggregator, f=f, reports=Reports(evaluate_every=12)).train(12)
     assert not history[-1].errors
     assert history[-1].metrics["accuracy"] > 0.7, history[-1]
 
 
-def test_nodes_learn_from_random_others_in_each_round(split: datasets.Split) -> None:
+def test_nodes_learn_from_random_others_in_each_round(digits_split: datasets.Split) -> None:
     """RPEL: each node hears others that nobody chooses, for an f that no sample exceeds."""
     graph = topology("random_senders:8", 12)
     assert advise(graph, byzantine=1, rounds=12).f == 1
-    nodes = [*make_learners(split, 11), AttackNode("sign_flip(scale=10)")]
+    nodes = [*make_learners(digits_split, 11), AttackNode("sign_flip(scale=10)")]
     history = Federation(nodes, graph, "nnm | trimmed_mean", f=1, reports=Reports(evaluate_every=12)).train(12)
     assert not history[-1].errors
     assert history[-1].metrics["accuracy"] > 0.7, history[-1]

@@ -24,8 +24,8 @@ from byzflow.transport.hub import Hub
 from byzflow.transport.socket_link import SocketLink
 from tests.federation.remote_runs import (
     create_trusted_keys,
-    deploy_settings,
     free_port,
+    make_deployment_from_settings,
     make_gossip_settings,
     make_star_settings,
     wait_until,
@@ -44,7 +44,7 @@ async def yield_to_other_tasks() -> None:
         await asyncio.sleep(0)
 
 
-def make_network_pair(
+def make_tcp_network_pair(
     contracts: list[Contract], received: list[Message], folder: Path | None = None, **options: Any
 ) -> list[TcpNetwork]:
     """Return the networks of node 0, which listens, and of node 1, which dials. With a folder they use TLS."""
@@ -65,7 +65,7 @@ CONTRACTS = [make_pending_contract("run", {})] * 2
 def test_a_node_leaves_after_its_last_message_has_arrived(tmp_path: Path, tls: bool) -> None:
     async def main() -> None:
         received: list[Message] = []
-        listener, dialler = make_network_pair(CONTRACTS, received, tmp_path if tls else None, linger=300)
+        listener, dialler = make_tcp_network_pair(CONTRACTS, received, tmp_path if tls else None, linger=300)
         async with listener:
             async with dialler:
                 watching = asyncio.create_task(dialler.run())
@@ -81,7 +81,7 @@ def test_a_node_leaves_after_its_last_message_has_arrived(tmp_path: Path, tls: b
 
 def test_a_node_that_reads_nothing_holds_the_other_only_for_a_limited_time() -> None:
     async def main() -> None:
-        listener, dialler = make_network_pair(CONTRACTS, [], linger=0.01)
+        listener, dialler = make_tcp_network_pair(CONTRACTS, [], linger=0.01)
         async with listener, dialler:
             await wait_until(lambda: dialler.lines)
             listener.lines[1].link._transport.pause_reading()
@@ -94,7 +94,7 @@ def test_a_node_that_reads_nothing_holds_the_other_only_for_a_limited_time() -> 
 
 def test_a_sender_waits_no_longer_for_room_in_a_link_that_has_ended() -> None:
     async def main() -> None:
-        listener, dialler = make_network_pair(CONTRACTS, [])
+        listener, dialler = make_tcp_network_pair(CONTRACTS, [])
         async with listener, dialler:
             await wait_until(lambda: dialler.lines)
             dialler.lines[0].link.pause_writing()
@@ -122,7 +122,7 @@ def test_the_link_that_carries_a_description_stays_until_it_is_read(
     async def main() -> None:
         contracts = [*CONTRACTS]
         contracts[giver] = Contract("run", "model", 1, terms={"data.description": "agreed"})
-        pair, descriptions = make_network_pair(contracts, []), list[bytes]()
+        pair, descriptions = make_tcp_network_pair(contracts, []), list[bytes]()
         receiver = pair[1 - giver]
         pair[giver].description = b"description"
         receiver.on_description = lambda node, data: descriptions.append(data)
@@ -195,7 +195,7 @@ def _zero_server_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_server_stays_until_the_last_step_has_crossed_a_slow_link() -> None:
     async def main() -> None:
         deployment, lines = (
-            deploy_settings(make_star_settings(free_port(), federation={"rounds": 1, "quorum": 3})),
+            make_deployment_from_settings(make_star_settings(free_port(), federation={"rounds": 1, "quorum": 3})),
             list[str](),
         )
         server = LastStepStallingServer(deployment, say=lines.append)
@@ -214,8 +214,8 @@ def test_a_worker_that_takes_no_last_step_holds_the_server_only_for_its_patience
     async def main() -> None:
         port, federation_keys = free_port(), {"rounds": 1, "quorum": 3}
         deployment, short_patience = (
-            deploy_settings(make_star_settings(port, federation=federation_keys)),
-            deploy_settings(make_star_settings(port, federation=federation_keys | {"patience": 0.01})),
+            make_deployment_from_settings(make_star_settings(port, federation=federation_keys)),
+            make_deployment_from_settings(make_star_settings(port, federation=federation_keys | {"patience": 0.01})),
         )
         server = LastStepStallingServer(
             deployment, sinks=[lambda report: setattr(server, "common", short_patience.run)]
@@ -245,7 +245,9 @@ def test_a_worker_takes_the_model_that_it_asked_for_just_before_the_end(monkeypa
             self.network.post(["server"], "sync", None, 0)
 
     async def main() -> None:
-        deployment = deploy_settings(make_star_settings(free_port(), federation={"rounds": 1, "quorum": 3}))
+        deployment = make_deployment_from_settings(
+            make_star_settings(free_port(), federation={"rounds": 1, "quorum": 3})
+        )
         processes = [
             Server(deployment),
             Worker(deployment, 0),
@@ -274,7 +276,7 @@ def test_a_peer_that_is_cut_off_in_the_last_round_gets_the_last_vector() -> None
 
     async def main() -> None:
         federation_keys = {"rounds": 1, "deadline": 300.0}
-        deployment = deploy_settings(
+        deployment = make_deployment_from_settings(
             make_gossip_settings(honest=2, federation=federation_keys, aggregation={"aggregator": "mean", "f": 0})
         )
         outcomes = await asyncio.gather(Peer(deployment, 0).run(), DisconnectingPeer(deployment, 1).run())

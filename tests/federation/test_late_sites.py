@@ -10,7 +10,7 @@ from safetensors import safe_open
 from byzflow.federation.processes import process_roles, worker_process
 from byzflow.federation.processes.process_roles import Server, Worker
 from byzflow.federation.processes.site_waits import WaitBudget
-from tests.federation.remote_runs import deploy_settings, free_port, make_star_settings, wait_until
+from tests.federation.remote_runs import free_port, make_deployment_from_settings, make_star_settings, wait_until
 
 X = torch.randn(400, 4, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] + X[:, 1] > 0).long()
@@ -25,7 +25,7 @@ def load_empty_site():
     return X[:0], Y[:0], X[:0], Y[:0]
 
 
-class LyingWorker(Worker):
+class FalseAccuracyWorker(Worker):
     """Claims that the first round is perfect, and each later one useless."""
 
     async def _test_model(self, rounds_done):
@@ -52,7 +52,7 @@ def make_server_and_workers(tmp_path, roles, warnings):
         settings = make_star_settings(
             port, len(roles), data=data, federation=federation, model=model, training={"lr": 0.02}
         )
-        return deploy_settings(settings | {"aggregation": {"aggregator": "median", "f": 1}})
+        return make_deployment_from_settings(settings | {"aggregation": {"aggregator": "median", "f": 1}})
 
     server = Server(deploy_with_loader(load_empty_site), warn=warnings.append)
     return server, [role(deploy_with_loader(load_site), node) for node, role in enumerate(roles)]
@@ -69,7 +69,7 @@ def test_a_dead_site_and_a_liar_do_not_hand_out_the_first_round(tmp_path, monkey
     warnings = []
     monkeypatch.setattr(Server, "_notify_cut_off_workers", lambda self: asyncio.sleep(0))
     monkeypatch.setattr(process_roles.NodeProcess, "_wait_for_quorum", wait_for_all_workers)
-    server, workers = make_server_and_workers(tmp_path, [Worker] * num_honest + [LyingWorker], warnings)
+    server, workers = make_server_and_workers(tmp_path, [Worker] * num_honest + [FalseAccuracyWorker], warnings)
 
     async def run_nodes():
         tasks = [asyncio.create_task(worker.run()) for worker in workers]
@@ -98,7 +98,7 @@ async def wait_for_all_workers(self):
 def test_a_slow_site_sets_no_pace_and_a_liar_no_metric(tmp_path, monkeypatch):
     """The slow site reports only after the server's round, so a server that waits for it never ends."""
     monkeypatch.setattr(process_roles.NodeProcess, "_wait_for_quorum", wait_for_all_workers)
-    server, workers = make_server_and_workers(tmp_path, [Worker, Worker, LyingWorker, LateReportingWorker], [])
+    server, workers = make_server_and_workers(tmp_path, [Worker, Worker, FalseAccuracyWorker, LateReportingWorker], [])
     workers[3].server, server._waits = server, WaitBudget(1, 0.01)
 
     async def run_nodes():
@@ -133,7 +133,7 @@ def test_a_site_whose_test_misses_a_round_pauses_its_tests(monkeypatch):
             clock[0] += 1
             return {"accuracy": 1.0}
 
-    worker = Worker(deploy_settings(make_star_settings(free_port(), 3)), 0)
+    worker = Worker(make_deployment_from_settings(make_star_settings(free_port(), 3)), 0)
     worker.node, worker._total = SlowNode(), 100
     monkeypatch.setattr(worker_process, "time", type("Clock", (), {"monotonic": staticmethod(lambda: clock[0])}))
     monkeypatch.setattr(worker.network.mailbox(0), "has_message", lambda type, round: round == 2)

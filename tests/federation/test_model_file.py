@@ -16,7 +16,13 @@ from byzflow.errors import ByzflowError, CheckpointError
 from byzflow.federation import Checkpoint, VirtualNode
 from byzflow.federation.processes.process_roles import Peer
 from byzflow.learning import load
-from tests.federation.remote_runs import deploy_settings, free_port, make_gossip_settings, make_star_settings, run_star
+from tests.federation.remote_runs import (
+    free_port,
+    make_deployment_from_settings,
+    make_gossip_settings,
+    make_star_settings,
+    run_star,
+)
 
 DATA = load("synthetic", train=120, test=30, features=8, classes=8)
 
@@ -140,7 +146,9 @@ def test_a_server_that_could_not_write_the_model_does_so_when_it_is_resumed(tmp_
 
 
 def test_each_peer_writes_its_own_model(tmp_path: Path) -> None:
-    deployment = deploy_settings(make_gossip_settings(honest=3, model={"file": str(tmp_path / "model.safetensors")}))
+    deployment = make_deployment_from_settings(
+        make_gossip_settings(honest=3, model={"file": str(tmp_path / "model.safetensors")})
+    )
 
     async def main() -> None:
         async with asyncio.timeout(300), asyncio.TaskGroup() as group:

@@ -27,7 +27,13 @@ from byzflow.federation.monitors import Monitors
 from byzflow.federation.processes.process_roles import Worker
 from byzflow.federation.round_report import RoundReport
 from tests.federation.cli_signals import invoke_cli_with_signal
-from tests.federation.remote_runs import block_until, deploy_settings, free_port, make_star_settings, write_settings
+from tests.federation.remote_runs import (
+    block_until,
+    free_port,
+    make_deployment_from_settings,
+    make_star_settings,
+    write_settings,
+)
 
 
 def fetch_metrics_page(port: int) -> str:
@@ -39,7 +45,7 @@ def fetch_metrics_page(port: int) -> str:
         return ""
 
 
-def parse_metrics(text: str) -> dict[str, float]:
+def parse_prometheus_metrics(text: str) -> dict[str, float]:
     """The samples of a page."""
     return {name: float(value) for name, value in re.findall(r"^byzflow_(\w+) (\S+)$", text, re.MULTILINE)}
 
@@ -54,7 +60,7 @@ def test_prometheus_reads_a_server_while_it_runs(tmp_path: Path) -> None:
     settings = make_star_settings(
         free_port(), honest=3, federation=federation_keys, metrics={"monitors": [f"prometheus:{port}"]}
     )
-    deployment, pages = deploy_settings(settings), list[str]()
+    deployment, pages = make_deployment_from_settings(settings), list[str]()
 
     is_over = threading.Event()
 
@@ -65,7 +71,7 @@ def test_prometheus_reads_a_server_while_it_runs(tmp_path: Path) -> None:
             worker.cancel()
 
     def capture_page_after_round_two() -> bool:
-        if parse_metrics(text := fetch_metrics_page(port)).get("round", 0) > 2:
+        if parse_prometheus_metrics(text := fetch_metrics_page(port)).get("round", 0) > 2:
             pages.append(text)
         return bool(pages)
 
@@ -80,7 +86,7 @@ def test_prometheus_reads_a_server_while_it_runs(tmp_path: Path) -> None:
         is_over.set()
         thread.join()
     assert result.exit_code == 75, result.output
-    metrics = parse_metrics(pages[0])
+    metrics = parse_prometheus_metrics(pages[0])
     assert (metrics["connected"], metrics["missing"], metrics["rejected"]) == (3, 0, 0)
     assert metrics["received_bytes_total"] > metrics["round"] * 3 * 100
     assert metrics["sent_bytes_total"] > 0
@@ -161,14 +167,18 @@ def test_a_failing_monitor_warns_once_and_blocks_nothing(
         for round in range(1, 4):
             sink(make_report(round, accuracy=0.25))  # returns though the monitor hangs
         block_until(
-            lambda: parse_metrics(fetch_metrics_page(port)).get("sent_bytes_total") == 40
+            lambda: parse_prometheus_metrics(fetch_metrics_page(port)).get("sent_bytes_total") == 40
         )  # nor does the other monitor wait
-        block_until(lambda: "accuracy" in parse_metrics(fetch_metrics_page(port)))
+        block_until(lambda: "accuracy" in parse_prometheus_metrics(fetch_metrics_page(port)))
         text = fetch_metrics_page(port)
         may_continue.set()
     (warning,) = caplog.messages
     assert re.search(r"tensorboard:here .*round 1: ConnectionError: gone", warning)
-    assert parse_metrics(text) | {"received_bytes_total": 400, "accuracy": 0.25, "rejected": 1} == parse_metrics(text)
+    assert parse_prometheus_metrics(text) | {
+        "received_bytes_total": 400,
+        "accuracy": 0.25,
+        "rejected": 1,
+    } == parse_prometheus_metrics(text)
 
 
 def test_a_monitor_that_cannot_be_opened_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -202,5 +212,5 @@ def test_names_that_differ_in_signs_alone_stay_apart_in_prometheus() -> None:
     port = free_port()
     with Monitors([f"prometheus:{port}"]) as sink:
         sink(make_report(0, **{"recall/+": 0.25, "recall/-": 0.5}))
-        block_until(lambda: parse_metrics(fetch_metrics_page(port)).get("recall___2") == 0.5)
-        assert parse_metrics(fetch_metrics_page(port))["recall__"] == 0.25
+        block_until(lambda: parse_prometheus_metrics(fetch_metrics_page(port)).get("recall___2") == 0.5)
+        assert parse_prometheus_metrics(fetch_metrics_page(port))["recall__"] == 0.25

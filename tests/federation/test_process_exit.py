@@ -22,10 +22,10 @@ from byzflow.federation.processes.process_roles import Server, Worker
 from tests.federation.cli_signals import invoke_cli_with_signal
 from tests.federation.remote_runs import (
     compute_simulated_digest,
-    deploy_settings,
     free_port,
+    make_deployment_from_settings,
     make_star_settings,
-    read_rounds,
+    read_metrics_lines,
     wait_until,
     write_settings,
 )
@@ -39,7 +39,7 @@ def test_workers_wait_for_a_server_that_was_stopped_and_it_loses_no_round(tmp_pa
     )
 
     async def main() -> str:
-        deployment = deploy_settings(settings)
+        deployment = make_deployment_from_settings(settings)
         workers = [Worker(deployment, id) for id in range(3)]
         running = [asyncio.create_task(worker.run()) for worker in workers]
         first = Server(deployment)
@@ -69,7 +69,7 @@ def test_workers_wait_for_a_server_that_was_stopped_and_it_loses_no_round(tmp_pa
 
 def test_an_error_of_the_server_leaves_its_workers_waiting() -> None:
     async def main() -> None:
-        deployment = deploy_settings(make_star_settings(free_port(), honest=3))
+        deployment = make_deployment_from_settings(make_star_settings(free_port(), honest=3))
         running = [asyncio.create_task(Worker(deployment, id).run()) for id in range(3)]
 
         def raise_sink_error(report: Any) -> None:
@@ -95,7 +95,7 @@ def test_exit_codes_tell_how_the_server_ended(tmp_path: Path) -> None:
     settings = make_star_settings(
         free_port(), honest=3, federation=federation_keys, metrics={"file": str(metrics), "every": 1000}
     )
-    config, deployment = write_settings(settings, tmp_path / "nodes.json"), deploy_settings(settings)
+    config, deployment = write_settings(settings, tmp_path / "nodes.json"), make_deployment_from_settings(settings)
 
     async def run_workers() -> list[Any]:
         return await asyncio.gather(*(Worker(deployment, id).run() for id in range(3)))
@@ -104,24 +104,24 @@ def test_exit_codes_tell_how_the_server_ended(tmp_path: Path) -> None:
     working = threading.Thread(target=lambda: outcomes.extend(asyncio.run(run_workers())), daemon=True)
     working.start()
     server = ("node", config, "--id", "server")
-    result = invoke_cli_with_signal(*server, when=lambda: len(read_rounds(metrics)) > 3, signals=signal.SIGTERM)
+    result = invoke_cli_with_signal(*server, when=lambda: len(read_metrics_lines(metrics)) > 3, signals=signal.SIGTERM)
     assert (result.exit_code, "start this node again" in result.output) == (75, True), result.output
-    done = len(read_rounds(metrics))
+    done = len(read_metrics_lines(metrics))
     assert f" error [server] stopped after {done} of 100000 rounds" in result.output
     line = r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d[+-]\d{4} (info|warning|error) \[server\] .+"
     assert all(re.fullmatch(line, log_line) for log_line in result.output.splitlines())
-    assert datetime.fromisoformat(read_rounds(metrics)[-1]["time"]).tzinfo
+    assert datetime.fromisoformat(read_metrics_lines(metrics)[-1]["time"]).tzinfo
     result = invoke_cli_with_signal(
-        *server, "--resume", when=lambda: len(read_rounds(metrics)) > done + 3, signals=signal.SIGINT
+        *server, "--resume", when=lambda: len(read_metrics_lines(metrics)) > done + 3, signals=signal.SIGINT
     )
     assert result.exit_code == 130, result.output
     assert f"{done} rounds are done" in result.output
-    last = f"federation.rounds={len(read_rounds(metrics)) + 3}"
+    last = f"federation.rounds={len(read_metrics_lines(metrics)) + 3}"
     result = CliRunner().invoke(group, ["node", str(config), "--id", "server", "--resume", "--set", last])
     assert result.exit_code == 0, result.output
     working.join(300)
     assert len({outcome.digest for outcome in outcomes}) == 1
-    numbers = [report["round"] for report in read_rounds(metrics)]
+    numbers = [report["round"] for report in read_metrics_lines(metrics)]
     assert numbers == sorted({*numbers})
     assert len({*range(numbers[-1])} - {*numbers}) <= 1  # Ctrl-C may come between a step and its report
 
@@ -132,9 +132,11 @@ def test_sigterm_ends_a_run_in_one_process_after_a_round_and_saves_it(tmp_path: 
     config = write_settings(
         make_star_settings(9000, federation=federation_keys, metrics={"file": str(metrics)}), tmp_path / "run.json"
     )
-    result = invoke_cli_with_signal("run", config, when=lambda: len(read_rounds(metrics)) > 3, signals=signal.SIGTERM)
+    result = invoke_cli_with_signal(
+        "run", config, when=lambda: len(read_metrics_lines(metrics)) > 3, signals=signal.SIGTERM
+    )
     assert (result.exit_code, "continue with --resume" in result.output) == (75, True), result.output
-    done = len(read_rounds(metrics))
+    done = len(read_metrics_lines(metrics))
     result = CliRunner().invoke(group, ["run", str(config), "--resume", "--set", f"federation.rounds={done + 1}"])
     assert f"{done} rounds are done" in result.output
 
@@ -146,7 +148,7 @@ def test_a_server_that_is_started_twice_leaves_the_metrics_of_the_first(tmp_path
     config = write_settings(settings, tmp_path / "nodes.json")
 
     async def main() -> None:
-        first = Server(deploy_settings(settings))
+        first = Server(make_deployment_from_settings(settings))
         async with first.network:
             second = await asyncio.to_thread(CliRunner().invoke, group, ["node", str(config), "--id", "server"])
         assert second.exit_code == 2
@@ -199,7 +201,7 @@ class LastStepDisconnectingServer(Server):
 
 def test_a_worker_that_is_cut_off_in_the_last_round_hears_of_the_end() -> None:
     async def main() -> None:
-        deployment, lines = deploy_settings(make_star_settings(free_port(), honest=3)), list[str]()
+        deployment, lines = make_deployment_from_settings(make_star_settings(free_port(), honest=3)), list[str]()
         server, workers = (
             LastStepDisconnectingServer(deployment, say=lines.append),
             [Worker(deployment, id) for id in range(3)],
@@ -228,7 +230,7 @@ def test_a_worker_whose_server_is_gone_in_the_last_round_gives_up_soon(monkeypat
     async def main() -> None:
         port = free_port()
         deployment, short_patience = (
-            deploy_settings(make_star_settings(port, federation={"quorum": 3, "patience": seconds}))
+            make_deployment_from_settings(make_star_settings(port, federation={"quorum": 3, "patience": seconds}))
             for seconds in (300, 0.05)
         )
         workers = [Worker(deployment, id) for id in range(3)]

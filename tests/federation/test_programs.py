@@ -22,7 +22,7 @@ from tests.federation.stub_nodes import FixedGradientNode, FixedModelNode
 STEPS = ("train", "send", "recv", "aggregate", "apply", "adopt")
 
 
-def make_run(graph: Any = "ring", n: int = 4, centre: Any = None, **settings: Any) -> Run:
+def make_run_settings(graph: Any = "ring", n: int = 4, centre: Any = None, **settings: Any) -> Run:
     fixed_graph = topology(graph, n)
     assert isinstance(fixed_graph, Topology)
     return Run(lambda: fixed_graph, frozenset(range(n)) - {centre}, centre=centre, **settings)
@@ -60,7 +60,7 @@ def trace_program_calls(program: Any, id: Any, run: Run, answers: Mapping[str, A
 
 def test_a_peer_trains_sends_listens_and_mixes() -> None:
     heard = Heard({1: "one", 3: "three"})
-    calls = trace_program_calls(peer, 0, make_run(f=1), {"train": "own", "recv": heard, "aggregate": "mixed"})
+    calls = trace_program_calls(peer, 0, make_run_settings(f=1), {"train": "own", "recv": heard, "aggregate": "mixed"})
     assert calls == [
         ("train", 0),
         ("send", (1, 3), "half", "own", 0),
@@ -71,7 +71,7 @@ def test_a_peer_trains_sends_listens_and_mixes() -> None:
 
 
 def test_a_server_aggregates_and_a_worker_follows() -> None:
-    star = make_run("star", centre=0)
+    star = make_run_settings("star", centre=0)
     assert [call[0] for call in trace_program_calls(server, 0, star, {"aggregate": "step"})] == [
         "recv",
         "aggregate",
@@ -99,7 +99,9 @@ def test_a_node_that_does_not_contribute_or_was_not_sampled_sends_nothing() -> N
 
 
 def test_a_ring_has_no_centre() -> None:
-    context = NodeContext(Participant(0, object()), make_run(), LocalNetwork(topology("ring", 4)), RoundBarrier())
+    context = NodeContext(
+        Participant(0, object()), make_run_settings(), LocalNetwork(topology("ring", 4)), RoundBarrier()
+    )
     with pytest.raises(FederationError, match="no centre"):
         _ = context.centre
 
@@ -172,7 +174,7 @@ def test_rounds_begin_when_the_owner_lets_them() -> None:
 def test_time_and_samples_come_from_the_context_too() -> None:
     async def main() -> None:
         context = NodeContext(
-            Participant(0, object()), make_run(n=6), LocalNetwork(topology("ring", 6)), RoundBarrier()
+            Participant(0, object()), make_run_settings(n=6), LocalNetwork(topology("ring", 6)), RoundBarrier()
         )
         before = asyncio.get_running_loop().time()
         await context.sleep(0.0)

@@ -27,9 +27,9 @@ from byzflow.transport.wire import PREFIX, Limits, decode_frame, encode_frame, r
 from tests.federation.remote_runs import (
     compute_simulated_digest,
     create_trusted_keys,
-    deploy_settings,
     free_port,
     has_equal_digests,
+    make_deployment_from_settings,
     make_star_settings,
     run_star,
     wait_until,
@@ -94,7 +94,9 @@ def test_the_server_tells_how_often_a_backdoor_works() -> None:
 @pytest.mark.slow
 def test_workers_may_come_before_their_server_and_one_may_come_late() -> None:
     async def main() -> None:
-        deployment = deploy_settings(make_star_settings(free_port(), honest=3, federation={"rounds": 200, "quorum": 2}))
+        deployment = make_deployment_from_settings(
+            make_star_settings(free_port(), honest=3, federation={"rounds": 200, "quorum": 2})
+        )
         server = Server(deployment)
         async with asyncio.timeout(300):
             early = [asyncio.create_task(Worker(deployment, id).run()) for id in (0, 1)]
@@ -117,7 +119,7 @@ def test_workers_may_come_before_their_server_and_one_may_come_late() -> None:
 def test_a_worker_that_is_too_slow_costs_its_own_vectors_alone() -> None:
     async def main() -> None:
         settings = make_star_settings(free_port(), honest=3, federation={"rounds": 8, "quorum": 2, "deadline": 0.05})
-        deployment = deploy_settings(settings)
+        deployment = make_deployment_from_settings(settings)
         server, log_lines = Server(deployment), []
 
         class SlowLearnerNode(LearnerNode):
@@ -130,7 +132,7 @@ def test_a_worker_that_is_too_slow_costs_its_own_vectors_alone() -> None:
         slow = Worker(deployment, 2, say=log_lines.append)
         node = deployment.node(2)
         node.__class__ = SlowLearnerNode
-        slow.deployment = replace_node(deployment, node)
+        slow.deployment = replace_node_factory(deployment, node)
         async with asyncio.timeout(300), asyncio.TaskGroup() as group:
             group.create_task(server.run())
             outcomes = [group.create_task(role.run()) for role in (Worker(deployment, 0), Worker(deployment, 1), slow)]
@@ -142,7 +144,7 @@ def test_a_worker_that_is_too_slow_costs_its_own_vectors_alone() -> None:
     asyncio.run(main())
 
 
-def replace_node(deployment: Deployment, node: Any) -> Deployment:
+def replace_node_factory(deployment: Deployment, node: Any) -> Deployment:
     """The same run, but for the node that it makes."""
     return replace(deployment, node=lambda id: node)
 
@@ -217,7 +219,9 @@ def run_star_with_client(client_script: Any, **federation: Any) -> Server:
 
     async def main() -> Server:
         federation_keys = {"rounds": 6, "quorum": 3, "deadline": 0.02} | federation
-        deployment = deploy_settings(make_star_settings(free_port(), honest=4, federation=federation_keys))
+        deployment = make_deployment_from_settings(
+            make_star_settings(free_port(), honest=4, federation=federation_keys)
+        )
         server = GatedStartServer(deployment)
 
         async def run_script_then_begin() -> None:
@@ -371,9 +375,9 @@ def test_a_node_of_another_run_cannot_register(other: dict[str, Any], reason: st
 def test_a_worker_with_another_file_ends_with_the_reason() -> None:
     async def main() -> None:
         port = free_port()
-        server = Server(deploy_settings(make_star_settings(port)))
+        server = Server(make_deployment_from_settings(make_star_settings(port)))
         running = asyncio.create_task(server.run())
-        other = deploy_settings(make_star_settings(port, training={"lr": 0.5}))
+        other = make_deployment_from_settings(make_star_settings(port, training={"lr": 0.5}))
         with pytest.raises(FederationError, match=r"training.lr .*0.5 there, 0.05"):
             await Worker(other, 0).run()
         running.cancel()
@@ -413,12 +417,12 @@ def test_a_worker_that_asks_again_and_again_is_sent_the_model_once_a_round() -> 
 
 def test_a_worker_whose_model_differs_is_reported_and_sent_the_right_one() -> None:
     async def main() -> None:
-        deployment = deploy_settings(make_star_settings(free_port(), honest=3, federation={"rounds": 60}))
+        deployment = make_deployment_from_settings(make_star_settings(free_port(), honest=3, federation={"rounds": 60}))
         log_lines: list[str] = []
         server, worker = Server(deployment, say=log_lines.append), Worker(deployment, 2)
         node = deployment.node(2)
         assert isinstance(node, LearnerNode)
-        worker.deployment = replace_node(deployment, node)
+        worker.deployment = replace_node_factory(deployment, node)
         async with asyncio.timeout(300), asyncio.TaskGroup() as group:
             group.create_task(server.run())
             tasks = [group.create_task(role.run()) for role in (Worker(deployment, 0), Worker(deployment, 1), worker)]
@@ -440,8 +444,10 @@ def test_a_worker_whose_model_differs_is_reported_and_sent_the_right_one() -> No
 def test_too_few_workers_is_an_error_that_names_who_is_missing() -> None:
     async def main() -> None:
         port = free_port()
-        worker = asyncio.create_task(Worker(deploy_settings(make_star_settings(port, honest=3)), 0).run())
-        server = GatedStartServer(deploy_settings(make_star_settings(port, honest=3, federation={"patience": 0.05})))
+        worker = asyncio.create_task(Worker(make_deployment_from_settings(make_star_settings(port, honest=3)), 0).run())
+        server = GatedStartServer(
+            make_deployment_from_settings(make_star_settings(port, honest=3, federation={"patience": 0.05}))
+        )
         server.may_begin = lambda: server.network.lines
         with pytest.raises(QuorumLost, match=r"1 of 2 .*0.05 s; missing: .*1 \(never came"):
             await asyncio.wait_for(server.run(), 300)
@@ -461,7 +467,7 @@ def test_the_key_of_one_worker_does_not_register_another(tmp_path: Path) -> None
         settings = make_star_settings(free_port(), honest=2, federation={"quorum": 2}, aggregation={"f": 0})
         settings["server"] |= {"keys": str(folders["server"])}
         settings["nodes"]["addresses"] = {id: {"keys": str(folders["node-1"])} for id in range(2)}
-        deployment = deploy_settings(settings)
+        deployment = make_deployment_from_settings(settings)
         server = Server(deployment)
         running = asyncio.create_task(server.run())
         with pytest.raises(FederationError, match=r"key of node-1 .*node 0"):
@@ -478,7 +484,7 @@ def test_the_key_of_one_worker_does_not_register_another(tmp_path: Path) -> None
 def test_a_secret_for_all_is_refused_where_there_are_no_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("BYZPY_HMAC_SECRET", "hush")
     with pytest.raises(FederationError, match="BYZPY_HMAC_SECRET is set"):
-        Server(deploy_settings(make_star_settings(free_port())))
+        Server(make_deployment_from_settings(make_star_settings(free_port())))
 
 
 @pytest.mark.slow

@@ -26,7 +26,7 @@ def make_batchnorm_model() -> nn.Module:
     return nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 3))
 
 
-def deploy_batchnorm_model(folder: Path, **more: Any) -> Any:
+def make_batchnorm_deployment(folder: Path, **more: Any) -> Any:
     keys = {
         "model.name": f"{__name__}:make_batchnorm_model",
         "model.file": str(folder / "m.safetensors"),
@@ -49,7 +49,7 @@ def pack_filled_buffers(**values: float) -> Any:
 @pytest.mark.parametrize("more", [{}, {"federation__bits": 16, "model__keep": "best", "federation__rounds": 1}])
 def test_the_server_tests_and_saves_the_median(tmp_path: Path, more: Any) -> None:
     warnings: list[str] = []
-    processes = make_processes(deploy_batchnorm_model(tmp_path, **more), warn=warnings.append)
+    processes = make_processes(make_batchnorm_deployment(tmp_path, **more), warn=warnings.append)
     outcomes = asyncio.run(run_processes(processes.values()))
     server, *workers = processes.values()
     saved = load_file(tmp_path / "m.safetensors")
@@ -65,16 +65,18 @@ def test_the_server_tests_and_saves_the_median(tmp_path: Path, more: Any) -> Non
 
 def test_a_resumed_run_and_its_new_workers_go_on_from_the_saved_buffers(tmp_path: Path) -> None:
     more = {"federation__checkpoint": str(tmp_path / "saved"), "federation__resume": True}
-    asyncio.run(run_processes(make_processes(deploy_batchnorm_model(tmp_path, **more)).values()))
+    asyncio.run(run_processes(make_processes(make_batchnorm_deployment(tmp_path, **more)).values()))
     saved = load_file(tmp_path / "m.safetensors")
     warnings: list[str] = []
     assert (
-        Server(deploy_batchnorm_model(tmp_path, **more), warn=warnings.append)
+        Server(make_batchnorm_deployment(tmp_path, **more), warn=warnings.append)
         .model.trained()[MEAN_KEY]
         .equal(saved[MEAN_KEY])
     )
     assert not warnings
-    asyncio.run(run_processes(make_processes(deploy_batchnorm_model(tmp_path, federation__rounds=3, **more)).values()))
+    asyncio.run(
+        run_processes(make_processes(make_batchnorm_deployment(tmp_path, federation__rounds=3, **more)).values())
+    )
     assert load_file(tmp_path / "m.safetensors")[COUNT_KEY] == 15
 
 
@@ -102,7 +104,7 @@ class ServerWithoutBuffers(Server):
 
 def test_a_wrong_worker_cannot_choose_them_while_an_honest_one_is_gone(tmp_path: Path, monkeypatch: Any) -> None:
     monkeypatch.setattr("byzflow.federation.processes.process_roles.Server._wait_for_quorum", wait_for_two_workers)
-    deployment = deploy_batchnorm_model(tmp_path, nodes__count=3, federation__rounds=1)
+    deployment = make_batchnorm_deployment(tmp_path, nodes__count=3, federation__rounds=1)
     server, honest = Server(deployment), Worker(deployment, 0)
     asyncio.run(run_processes([server, honest, CorruptBuffersWorker(deployment, 1)]))
     saved, own = server.model.trained(), get_buffers(honest)
@@ -117,7 +119,7 @@ async def wait_for_two_workers(server: Server) -> None:
 
 @pytest.mark.parametrize(("old", "count"), [(1, 10), (3, 0)])
 def test_workers_without_buffers_take_part(tmp_path: Path, old: int, count: int) -> None:
-    deployment, warnings = deploy_batchnorm_model(tmp_path), []
+    deployment, warnings = make_batchnorm_deployment(tmp_path), []
     server = Server(deployment, warn=warnings.append)
     workers = [(WorkerWithoutBuffers if id < old else Worker)(deployment, id) for id in range(4)]
     outcomes = asyncio.run(run_processes([server, *workers]))
@@ -127,7 +129,7 @@ def test_workers_without_buffers_take_part(tmp_path: Path, old: int, count: int)
 
 
 def test_workers_send_no_buffers_to_a_server_that_does_not_ask(tmp_path: Path) -> None:
-    deployment = deploy_batchnorm_model(tmp_path)
+    deployment = make_batchnorm_deployment(tmp_path)
     server = ServerWithoutBuffers(deployment)
     asyncio.run(run_processes([server, *(Worker(deployment, id) for id in range(4))]))
     assert not server.network.traffic.refused

@@ -26,9 +26,9 @@ from byzflow.transport.hub import Hub
 from byzflow.transport.wire import Limits
 from tests.federation.remote_runs import (
     block_until,
-    deploy_settings,
+    make_deployment_from_settings,
     make_gossip_settings,
-    read_rounds,
+    read_metrics_lines,
     start_node_process,
     write_settings,
 )
@@ -38,7 +38,7 @@ DEADLINE_S = 4.0  # of the rounds that a node delays
 
 def make_peers(settings: dict[str, Any]) -> list[Peer]:
     """All nodes of a file."""
-    deployment = deploy_settings(settings)
+    deployment = make_deployment_from_settings(settings)
     return [Peer(deployment, id) for id in range(settings["nodes"]["count"])]
 
 
@@ -100,7 +100,7 @@ def test_one_file_gives_the_same_models_in_one_process_and_in_many(
 
 @pytest.mark.parametrize(("own", "jumps"), [(0, [2]), (1, [])])
 def test_a_node_that_hears_that_others_are_done_jumps_to_the_last_round_at_most(own: int, jumps: list[int]) -> None:
-    deployment = deploy_settings(make_gossip_settings(honest=4, federation={"rounds": 3}))
+    deployment = make_deployment_from_settings(make_gossip_settings(honest=4, federation={"rounds": 3}))
     start_rounds: list[int] = []
 
     async def main() -> None:
@@ -117,7 +117,7 @@ def test_a_node_that_hears_that_others_are_done_jumps_to_the_last_round_at_most(
 
 def test_a_node_that_jumps_has_the_vectors_that_came_before_it_knew_the_round() -> None:
     """A neighbour sends its last vectors once, when it connects. Two nodes that restart together need them."""
-    deployment = deploy_settings(make_gossip_settings(honest=5))
+    deployment = make_deployment_from_settings(make_gossip_settings(honest=5))
 
     async def main() -> Any:
         peer = Peer(deployment, 1)
@@ -143,7 +143,9 @@ def test_peers_learn_beside_an_attacker() -> None:
 
 
 def test_a_killed_peer_stops_nobody_and_catches_up_after_a_restart() -> None:
-    deployment = deploy_settings(make_gossip_settings(honest=4, federation={"rounds": 120}, metrics={"every": 200}))
+    deployment = make_deployment_from_settings(
+        make_gossip_settings(honest=4, federation={"rounds": 120}, metrics={"every": 200})
+    )
 
     async def main() -> None:
         log_lines: list[str] = []
@@ -171,7 +173,9 @@ def test_a_killed_peer_stops_nobody_and_catches_up_after_a_restart() -> None:
 
 def test_a_silent_neighbour_is_waited_for_until_the_deadline_alone() -> None:
     """The aggregation waits for its quorum, not for one neighbour."""
-    deployment = deploy_settings(make_gossip_settings(honest=4, federation={"deadline": 0.05, "rounds": 4}))
+    deployment = make_deployment_from_settings(
+        make_gossip_settings(honest=4, federation={"deadline": 0.05, "rounds": 4})
+    )
 
     async def main() -> None:
         peers = [Peer(deployment, id) for id in range(3)]
@@ -195,7 +199,7 @@ def test_a_silent_neighbour_is_waited_for_until_the_deadline_alone() -> None:
 
 
 def test_messages_of_a_non_neighbour_are_refused() -> None:
-    deployment = deploy_settings(
+    deployment = make_deployment_from_settings(
         make_gossip_settings(honest=4, federation={"topology": "ring", "quorum": 2, "rounds": 3})
     )
 
@@ -227,7 +231,7 @@ def test_messages_of_a_non_neighbour_are_refused() -> None:
 
 
 def test_too_few_neighbours_are_an_error_that_names_them() -> None:
-    deployment = deploy_settings(make_gossip_settings(honest=3, federation={"patience": 0.05}))
+    deployment = make_deployment_from_settings(make_gossip_settings(honest=3, federation={"patience": 0.05}))
     with pytest.raises(QuorumLost, match=r"0 of 1 .*0.05 s; missing: 1 \(never came"):
         asyncio.run(Peer(deployment, 0).run())
 
@@ -236,7 +240,7 @@ def test_a_peer_needs_an_address() -> None:
     settings = make_gossip_settings(honest=3)
     del settings["nodes"]["addresses"][1]
     with pytest.raises(FederationError, match=r"node 1 .*host and port"):
-        Peer(deploy_settings(settings), 2)
+        Peer(make_deployment_from_settings(settings), 2)
 
 
 @pytest.mark.slow
@@ -250,7 +254,8 @@ def test_eight_processes_of_which_two_are_killed_and_one_comes_learn_on(tmp_path
     def read_last_evaluation(node: int = 0) -> dict[str, Any]:
         """The last evaluated round of a node."""
         return next(
-            (report for report in reversed(read_rounds(tmp_path / f"rounds-{node}.jsonl")) if report["metrics"]), {}
+            (report for report in reversed(read_metrics_lines(tmp_path / f"rounds-{node}.jsonl")) if report["metrics"]),
+            {},
         )
 
     def wait_until_loss_falls() -> None:
@@ -295,7 +300,7 @@ def test_a_process_that_delays_its_messages_makes_the_rounds_of_seven_others_a_t
 
     def read_fully_connected_rounds() -> list[dict[str, Any]]:
         """The rounds of a node since all others are there."""
-        rounds = read_rounds(tmp_path / "rounds-0.jsonl")
+        rounds = read_metrics_lines(tmp_path / "rounds-0.jsonl")
         return rounds[next((k for k, report in enumerate(rounds) if len(report["connected"]) == 7), len(rounds)) :]
 
     with ExitStack() as stack:

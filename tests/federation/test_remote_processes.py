@@ -30,10 +30,10 @@ from tests.federation.remote_runs import (
     ROOT,
     block_until,
     compute_simulated_digest,
-    deploy_settings,
     free_port,
+    make_deployment_from_settings,
     make_star_settings,
-    read_rounds,
+    read_metrics_lines,
     run_star,
     start_node_process,
     write_settings,
@@ -81,14 +81,14 @@ def test_a_killed_worker_a_silent_one_and_a_killed_server_do_not_end_the_run(tmp
     with ExitStack() as stack:
         first = stack.enter_context(start_node_process(*server))
         workers = [stack.enter_context(start_node_process(config, "--id", id)) for id in (0, 1, 2)]
-        block_until(lambda: len(read_rounds(metrics)) > 5 and 2 in read_rounds(metrics)[-1]["connected"])
+        block_until(lambda: len(read_metrics_lines(metrics)) > 5 and 2 in read_metrics_lines(metrics)[-1]["connected"])
         os.kill(workers[2].pid, signal.SIGKILL)
-        before = len(read_rounds(metrics))
-        block_until(lambda: len(read_rounds(metrics)) > before + 5)
-        assert 2 in read_rounds(metrics)[-1]["missing"]
+        before = len(read_metrics_lines(metrics))
+        block_until(lambda: len(read_metrics_lines(metrics)) > before + 5)
+        assert 2 in read_metrics_lines(metrics)[-1]["missing"]
         os.kill(first.pid, signal.SIGKILL)
         first.wait()
-        earlier_rounds = read_rounds(metrics)
+        earlier_rounds = read_metrics_lines(metrics)
         assert [report["round"] for report in earlier_rounds] == list(range(len(earlier_rounds)))
         second = stack.enter_context(
             start_node_process(*server, "--set", f"federation.rounds={len(earlier_rounds) + 30}")
@@ -97,7 +97,7 @@ def test_a_killed_worker_a_silent_one_and_a_killed_server_do_not_end_the_run(tmp
         output = second.stdout.read()
         assert second.wait(300) == 0, output
         assert [worker.wait(300) for worker in workers[:2]] == [0, 0]
-    all_rounds = read_rounds(metrics)
+    all_rounds = read_metrics_lines(metrics)
     numbers = [report["round"] for report in all_rounds]
     missing = {*range(len(earlier_rounds) + 30)} - {*numbers}
     assert missing <= {len(earlier_rounds)}  # it may have been in the checkpoint, but not yet in the metrics
@@ -119,7 +119,7 @@ def test_a_restarted_server_ends_with_the_model_of_a_run_without_a_crash(tmp_pat
     )
 
     async def main() -> str:
-        deployment = deploy_settings(settings)
+        deployment = make_deployment_from_settings(settings)
         workers = [asyncio.create_task(Worker(deployment, id).run()) for id in range(3)]
         crashed = Server(deployment)
         running = asyncio.create_task(crashed.run())
@@ -167,7 +167,7 @@ def test_a_slow_disk_stalls_no_link_and_the_file_is_the_round_s_state(
 ) -> None:
     monkeypatch.setattr(socket_link, "HEARTBEAT_INTERVAL_S", 0.02)
     federation_keys = {"rounds": 3, "quorum": 3, "checkpoint": str(tmp_path), "resume": True}
-    deployment = deploy_settings(make_star_settings(free_port(), honest=3, federation=federation_keys))
+    deployment = make_deployment_from_settings(make_star_settings(free_port(), honest=3, federation=federation_keys))
     server, log_lines = Server(deployment), list[str]()
     server.say = log_lines.append
     before, rounds, beats, writing = [server.model.digest()], list[int](), list[int](), list[int]()
@@ -232,12 +232,20 @@ def test_a_checkpoint_of_another_run_is_refused(tmp_path: Path) -> None:
     federation_keys = {"rounds": 2, "checkpoint": str(tmp_path), "resume": True}
     asyncio.run(run_star(make_star_settings(free_port(), federation=federation_keys)))
     with pytest.raises(FederationError, match=r"checkpoint .*seed 0.*has 1"):
-        Server(deploy_settings(make_star_settings(free_port(), federation=federation_keys | {"seed": 1})))
+        Server(make_deployment_from_settings(make_star_settings(free_port(), federation=federation_keys | {"seed": 1})))
     with pytest.raises(FederationError, match="another model"):
-        Server(deploy_settings(make_star_settings(free_port(), federation=federation_keys, model={"name": "mlp"})))
-    assert Server(deploy_settings(make_star_settings(free_port(), federation=federation_keys))).next == 2
+        Server(
+            make_deployment_from_settings(
+                make_star_settings(free_port(), federation=federation_keys, model={"name": "mlp"})
+            )
+        )
+    assert Server(make_deployment_from_settings(make_star_settings(free_port(), federation=federation_keys))).next == 2
     assert (
-        Server(deploy_settings(make_star_settings(free_port(), federation=federation_keys | {"resume": False}))).next
+        Server(
+            make_deployment_from_settings(
+                make_star_settings(free_port(), federation=federation_keys | {"resume": False})
+            )
+        ).next
         == 0
     )
 

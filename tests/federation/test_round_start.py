@@ -24,7 +24,7 @@ class InPlaceStepNode(TargetSeekingNode):
         return self.x
 
 
-def make_nodes(kind=TargetSeekingNode):
+def make_nodes_with_outlier(kind=TargetSeekingNode):
     nodes = [kind(k) for k in range(5)]
     for node in nodes:
         node.target += 1
@@ -35,9 +35,9 @@ def make_nodes(kind=TargetSeekingNode):
 @pytest.mark.parametrize("lockstep", [False, True])
 @pytest.mark.parametrize("kind", [TargetSeekingNode, InPlaceStepNode], ids=["Moving", "MovingInPlace"])
 def test_the_rule_gets_the_model_from_before_the_step(kind, lockstep):
-    federation = Federation(make_nodes(kind), "complete", "auto", f=1, rounds=Rounds(lockstep=lockstep))
+    federation = Federation(make_nodes_with_outlier(kind), "complete", "auto", f=1, rounds=Rounds(lockstep=lockstep))
     federation.train(1)
-    stepped = [node.half_step() for node in make_nodes()]
+    stepped = [node.half_step() for node in make_nodes_with_outlier()]
     rule = byzflow.parse("clamped_gossip", f=1)
     expected = rule(stepped, round_start=torch.zeros(20))
     assert not torch.allclose(expected, rule(stepped), atol=1e-3)
@@ -63,14 +63,14 @@ def test_a_node_that_fails_to_return_its_model_is_reported(lockstep):
         def get_parameters(self):
             raise OSError("the disk is away")
 
-    nodes = [*make_nodes(), FailingParametersNode(5)]
+    nodes = [*make_nodes_with_outlier(), FailingParametersNode(5)]
     history = Federation(nodes, "complete", "auto", f=1, rounds=Rounds(lockstep=lockstep)).train(2)
     assert [list(report.errors) for report in history] == [[5], [5]]
     assert "the disk is away" in history[-1].errors[5]
 
 
 def test_a_ledger_can_be_checked(tmp_path):
-    Federation(make_nodes(), "complete", "auto", f=1, reports=Reports(ledger=tmp_path)).train(2)
+    Federation(make_nodes_with_outlier(), "complete", "auto", f=1, reports=Reports(ledger=tmp_path)).train(2)
     assert len((tmp_path / "0.jsonl").read_text().splitlines()) == 2
     assert check(tmp_path / "0.jsonl", tmp_path / "inputs") == []
 
@@ -79,7 +79,9 @@ def test_a_ledger_can_be_checked(tmp_path):
 @pytest.mark.parametrize("rule", ["auto", "ios", "bridge"])
 def test_an_attacker_that_trains_follows_the_honest_models(rule, lockstep):
     attacker = AttackNode("sign_flip", TargetSeekingNode(9))
-    federation = Federation([*make_nodes(), attacker], "complete", rule, f=1, rounds=Rounds(lockstep=lockstep))
+    federation = Federation(
+        [*make_nodes_with_outlier(), attacker], "complete", rule, f=1, rounds=Rounds(lockstep=lockstep)
+    )
     history = federation.train(10)
     assert not any(report.problem for report in history)
     assert (attacker.learner.x - federation[0].x).norm() < 0.5 * federation[0].x.norm()
@@ -96,7 +98,7 @@ def test_an_attack_that_searches_knows_the_start_of_its_receiver(lockstep, monke
         return run(attack, rows, **extras)
 
     def train_under_search_attack(rounds):
-        nodes = [*make_nodes(), AttackNode("opt_ipm(evaluations=20)")]
+        nodes = [*make_nodes_with_outlier(), AttackNode("opt_ipm(evaluations=20)")]
         history = Federation(nodes, "complete", "auto", f=1, rounds=Rounds(lockstep=lockstep)).train(rounds)
         assert not history[-1].errors
         return [node.x for node in nodes[:5]]

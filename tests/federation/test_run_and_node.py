@@ -137,7 +137,7 @@ async def mix_then_step(node: NodeContext) -> None:
 
 
 @pytest.fixture
-def compare_run_and_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Any:
+def run_vs_node_checker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Any:
     """Return a function that trains both ways, asserts equal results, and returns the warnings at the start."""
     monkeypatch.setattr(build, "STACKABLE_MODELS", ())  # a stack of models rounds differently
     caplog.set_level(logging.WARNING, "byzflow")
@@ -194,24 +194,24 @@ def test_node_refuses_a_listed_key(key: str) -> None:
 
 
 @pytest.mark.slow
-def test_each_key_gives_the_same_run(compare_run_and_node: Any) -> None:
+def test_each_key_gives_the_same_run(run_vs_node_checker: Any) -> None:
     for keys in CASES:
-        warnings = compare_run_and_node(keys)
+        warnings = run_vs_node_checker(keys)
         assert warnings or keys not in WARNING_CASES, keys
 
 
 @pytest.mark.weekly
 @pytest.mark.slow
-def test_each_aggregator_gives_the_same_run(compare_run_and_node: Any) -> None:
+def test_each_aggregator_gives_the_same_run(run_vs_node_checker: Any) -> None:
     for name in (entry.operator.name for entry in installed().of_kind("aggregator")):
         spec = f"{name}({REQUIRED_PARAMETERS[name]})" if name in REQUIRED_PARAMETERS else name
-        fitting = [keys for graph in (SERVER_DATA, GRAPH) if (keys := find_fewest_nodes(graph, spec))]
+        fitting = [keys for graph in (SERVER_DATA, GRAPH) if (keys := find_smallest_valid_settings(graph, spec))]
         assert fitting, f"{name} fits neither a star nor a graph: add its parameters to REQUIRED_PARAMETERS"
         for keys in fitting:
-            compare_run_and_node(keys)
+            run_vs_node_checker(keys)
 
 
-def find_fewest_nodes(graph: Keys, aggregator: str) -> Keys | None:
+def find_smallest_valid_settings(graph: Keys, aggregator: str) -> Keys | None:
     for count in range(4, 8):
         keys = {**graph, **ATTACKED, "nodes.count": count, "aggregation.aggregator": aggregator}
         config = make_config(keys)

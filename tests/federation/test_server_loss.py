@@ -18,8 +18,8 @@ from byzflow.learning.sample_loss import SampleLoss
 from tests.federation.linear_learners import make_linear_learners
 from tests.federation.remote_runs import (
     compute_simulated_digest,
-    deploy_settings,
     free_port,
+    make_deployment_from_settings,
     make_star_settings,
     run_star,
 )
@@ -32,7 +32,7 @@ def make_server_loss():
     return lambda vector: learner.loss(learner.batches.x, learner.batches.y, at=vector)
 
 
-def make_federation(members=None, **options):
+def make_loss_selection_federation(members=None, **options):
     members = members or [AttackNode("sign_flip(scale=3)"), AttackNode("sign_flip(scale=3)"), *make_linear_learners(3)]
     options = {"server_loss": make_server_loss(), "adversary": Adversary([0, 1])} | options
     return Federation(members, "star", "loss_selection", **options)
@@ -40,7 +40,7 @@ def make_federation(members=None, **options):
 
 @pytest.mark.parametrize("exchange", ["gradients", "updates"])
 def test_two_attackers_of_five_get_no_weight_without_f(exchange):
-    history = make_federation(exchange=exchange).train(8)
+    history = make_loss_selection_federation(exchange=exchange).train(8)
     assert history[0].weights[0] == history[0].weights[1] == 0
     assert history[-1].metrics["accuracy"] > 0.8
 
@@ -58,17 +58,19 @@ def test_the_function_sees_the_next_model_and_changes_nothing(exchange):
         return 0 * torch.rand(())
 
     models, members, reference_nodes = [], make_members(), make_members()
-    make_federation(members, exchange=exchange, server_loss=record_model_with_zero_loss, adversary=Adversary()).train(3)
+    make_loss_selection_federation(
+        members, exchange=exchange, server_loss=record_model_with_zero_loss, adversary=Adversary()
+    ).train(3)
     Federation(reference_nodes, "star", "mean", exchange=exchange).train(3)
     torch.testing.assert_close(members[0].state(), reference_nodes[0].state())
     assert any(torch.allclose(model, members[0].get_parameters(), atol=1e-6) for model in models[-9:])
 
 
 def test_a_resumed_run_equals_a_whole_one(tmp_path):
-    whole = make_federation()
+    whole = make_loss_selection_federation()
     whole.train(4)
-    make_federation(checkpoint=Checkpoint(tmp_path)).train(2)
-    resumed = make_federation(checkpoint=Checkpoint(tmp_path, resume=True))
+    make_loss_selection_federation(checkpoint=Checkpoint(tmp_path)).train(2)
+    resumed = make_loss_selection_federation(checkpoint=Checkpoint(tmp_path, resume=True))
     assert len(resumed.train(2)) == 4
     assert resumed[2].digest() == whole[2].digest()
 
@@ -76,10 +78,13 @@ def test_a_resumed_run_equals_a_whole_one(tmp_path):
 def test_settings_that_cannot_work_are_refused_before_the_first_round(tmp_path):
     loss = make_server_loss()
     for build, message in (
-        (lambda: make_federation(server_loss=None), "pass server_loss="),
-        (lambda: make_federation(server_loss=0.5), "server_loss must be a function"),
-        (lambda: make_federation([FixedGradientNode([1.0]) for _ in range(5)]), "pass server=LearnerNode"),
-        (lambda: make_federation(reports=Reports(ledger=tmp_path)), "a ledger cannot store"),
+        (lambda: make_loss_selection_federation(server_loss=None), "pass server_loss="),
+        (lambda: make_loss_selection_federation(server_loss=0.5), "server_loss must be a function"),
+        (
+            lambda: make_loss_selection_federation([FixedGradientNode([1.0]) for _ in range(5)]),
+            "pass server=LearnerNode",
+        ),
+        (lambda: make_loss_selection_federation(reports=Reports(ledger=tmp_path)), "a ledger cannot store"),
         (lambda: Federation(make_linear_learners(5), "ring", "loss_selection", server_loss=loss), "has no server"),
         (lambda: Federation(make_linear_learners(5), f=1, server_loss=loss), "remove server_loss"),
     ):
@@ -135,8 +140,8 @@ def test_the_server_follows_a_schedule_of_step_sizes(aggregator):
 
 def test_a_file_without_samples_for_the_server_is_an_error():
     with pytest.raises(ByzflowError, match=r"data\.server_share: loss_selection needs"):
-        deploy_settings(make_loss_selection_settings())
+        make_deployment_from_settings(make_loss_selection_settings())
     with pytest.raises(ByzflowError, match=r"data\.server_share: 1e-05 of"):
-        deploy_settings(make_loss_selection_settings(data={"server_share": 0.00001}))
+        make_deployment_from_settings(make_loss_selection_settings(data={"server_share": 0.00001}))
     with pytest.raises(ByzflowError, match=r"aggregation\.aggregator: loss_selection.* star"):
         compute_simulated_digest({**make_loss_selection_settings(), "federation": {"topology": "full", "rounds": 1}})

@@ -16,8 +16,8 @@ from byzflow.federation.rounds.adversary import Adversary
 from tests.federation.linear_learners import make_linear_learners
 from tests.federation.remote_runs import (
     compute_simulated_digest,
-    deploy_settings,
     free_port,
+    make_deployment_from_settings,
     make_star_settings,
     run_star,
 )
@@ -80,6 +80,6 @@ def test_a_file_gives_the_server_a_share_of_the_data(exchange: str) -> None:
 
 def test_a_file_without_data_for_the_server_is_an_error() -> None:
     with pytest.raises(ByzflowError, match=r"data\.server_share: fltrust\(f=1\) needs"):
-        deploy_settings(make_fltrust_settings())
+        make_deployment_from_settings(make_fltrust_settings())
     with pytest.raises(ByzflowError, match=r"aggregation\.aggregator: fltrust.* star"):
         compute_simulated_digest({**make_fltrust_settings(), "federation": {"topology": "full", "rounds": 1}})

@@ -25,7 +25,7 @@ from byzflow.federation.site_metrics import (
     encode_metrics,
     median_over_sites,
 )
-from tests.federation.remote_runs import deploy_settings, free_port, make_star_settings
+from tests.federation.remote_runs import free_port, make_deployment_from_settings, make_star_settings
 
 METRIC_NAMES = ("samples", "accuracy", "loss", "r2")
 X = np.random.default_rng(0).normal(size=(400, 4)).astype(np.float32)
@@ -101,7 +101,7 @@ def test_a_server_without_test_data_has_the_metrics_of_its_sites():
         settings = make_star_settings(
             port, 5, data=data, nodes=addresses, federation=federation, metrics={"every": 5, **more}
         )
-        return deploy_settings(settings | {"aggregation": {"f": 1}})
+        return make_deployment_from_settings(settings | {"aggregation": {"f": 1}})
 
     lines, warnings = [], []
     server = Server(deploy_with_loader(load_empty_site), SERVER, say=lines.append, warn=warnings.append)

@@ -20,14 +20,14 @@ from byzflow.federation.runtime.checkpoint import FILE_NAME
 from byzflow.federation.runtime.model_writer import ModelWriter
 from byzflow.federation.runtime.stored_history import StoredHistory
 from byzflow.learning.linear_solver import LinearSolver
-from tests.federation.remote_runs import deploy_settings, free_port, make_star_settings, run_star
+from tests.federation.remote_runs import free_port, make_deployment_from_settings, make_star_settings, run_star
 
 X = torch.randn(40, 2, generator=torch.Generator().manual_seed(0))
 DATA = X, (X[:, 0] > 0).long()
 
 
 @pytest.fixture(autouse=True)
-def short_checkpoints(monkeypatch):
+def two_report_history_limit(monkeypatch):
     monkeypatch.setattr(stored_history, "MAX_HELD_REPORTS", 2)
 
 
@@ -104,7 +104,7 @@ def test_each_command_refuses_the_checkpoint_of_the_other(tmp_path):
     with pytest.raises(FederationError, match=r"by the server .*`byzflow node`"):
         train_with_checkpoint(1, tmp_path / "node", resume=True)
     with pytest.raises(FederationError, match=r"written by `byzflow run`.*folder"):
-        make_process(deploy_settings(make_settings("run", True)), "server")
+        make_process(make_deployment_from_settings(make_settings("run", True)), "server")
     asyncio.run(run_star(make_settings("node", False)))
     assert memory.load_state(tmp_path / "node" / f"{FILE_NAME}.after-2-rounds")["rounds"] == 2
 

@@ -60,7 +60,7 @@ def fit_client(arrays: Arrays, config: Mapping[str, Any], client: int) -> Answer
 
 
 @dataclass(frozen=True)
-class App:
+class StrategyAndClients:
     """A function that makes the strategy, and the clients' two functions. `server` is for the older API."""
 
     strategy: Callable[[], Any]
@@ -70,7 +70,7 @@ class App:
     server: Callable[..., Server] = Server
 
 
-def run_app(app: App, rounds: int = 3, *aggregator: str | None, **options: Any) -> list[dict[str, Any]]:
+def run_app(app: StrategyAndClients, rounds: int = 3, *aggregator: str | None, **options: Any) -> list[dict[str, Any]]:
     """Return model, metrics and the strategy's state after each round: inside `Robust` if it has any argument."""
     random.seed(0)
     np.random.seed(0)
@@ -84,7 +84,7 @@ def run_app(app: App, rounds: int = 3, *aggregator: str | None, **options: Any) 
     return (_run_older_api if is_older_api else _run_message_api)(app, outer, strategy, rounds)
 
 
-def compare_with_robust_mean(app: App, rounds: int = 3) -> list[str]:
+def compare_with_robust_mean(app: StrategyAndClients, rounds: int = 3) -> list[str]:
     """Return where the app differs from its twin inside `Robust` with the plain mean."""
     return list_differences(run_app(app, rounds), run_app(app, rounds, "mean", examples_cap=1000))
 
@@ -102,17 +102,17 @@ def list_differences(alone: Any, wrapped: Any, path: str = "") -> list[str]:
     return [] if type(alone) is type(wrapped) and alone == wrapped else [path]
 
 
-def measure_attacker_influence(app: App, rounds: int = 2) -> float:
+def measure_attacker_influence(app: StrategyAndClients, rounds: int = 2) -> float:
     """Return the most that one client with extreme values moves the model, as a share of the honest clients' range.
 
     That range is the diagonal of the box around the models that the strategy makes alone if all clients are the same
     honest one. The aggregator is the default with f = 1.
     """
 
-    def train_flat_model(variant: App, **options: Any) -> np.ndarray:
+    def train_flat_model(variant: StrategyAndClients, **options: Any) -> np.ndarray:
         return np.concatenate([array.ravel() for array in run_app(variant, rounds, **options)[-1]["model"]])
 
-    def make_clients_identical(client: int) -> App:
+    def make_clients_identical(client: int) -> StrategyAndClients:
         return replace(
             app,
             fit=lambda arrays, config, _: app.fit(arrays, config, client),
@@ -185,7 +185,7 @@ def _to_plain_values(value: Any, depth: int = 0) -> Any:
     )
 
 
-def _run_message_api(app: App, outer: Any, strategy: Any, rounds: int) -> list[dict[str, Any]]:
+def _run_message_api(app: StrategyAndClients, outer: Any, strategy: Any, rounds: int) -> list[dict[str, Any]]:
     def make_metric_records(examples: int, metrics: Mapping[str, Any]) -> dict[str, Any]:
         others = {name: value for name, value in metrics.items() if isinstance(value, bool | str | bytes)}
         numbers = {"num-examples": examples, **{name: value for name, value in metrics.items() if name not in others}}
@@ -222,7 +222,7 @@ def _run_message_api(app: App, outer: Any, strategy: Any, rounds: int) -> list[d
 class _InProcessClient(ClientProxy):
     get_properties = get_parameters = reconnect = None
 
-    def __init__(self, client: int, app: App) -> None:
+    def __init__(self, client: int, app: StrategyAndClients) -> None:
         super().__init__(str(client + 1))
         self.client, self.app = client, app
 
@@ -234,7 +234,7 @@ class _InProcessClient(ClientProxy):
         return EvaluateRes(OK, *self.app.evaluate(parameters_to_ndarrays(ins.parameters), ins.config, self.client))
 
 
-def _run_older_api(app: App, outer: Any, strategy: Any, rounds: int) -> list[dict[str, Any]]:
+def _run_older_api(app: StrategyAndClients, outer: Any, strategy: Any, rounds: int) -> list[dict[str, Any]]:
     clients = SimpleClientManager()
     for client in range(CLIENTS):
         clients.register(_InProcessClient(client, app))

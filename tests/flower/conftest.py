@@ -34,7 +34,7 @@ class FakeClock:
 
 
 @pytest.fixture(autouse=True)
-def wait_clock(monkeypatch: pytest.MonkeyPatch) -> FakeClock:
+def node_wait_clock(monkeypatch: pytest.MonkeyPatch) -> FakeClock:
     """The clock of the wait for nodes, which thus takes no time."""
     clock = FakeClock()
     monkeypatch.setattr("byzflow_flower.robust.waiting.time", clock)

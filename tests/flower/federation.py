@@ -25,7 +25,7 @@ Update = Callable[[dict[str, np.ndarray], int], dict[str, np.ndarray]]
 Answer = Callable[[Message, dict[str, np.ndarray], dict[str, Any]], Message]
 
 
-def make_target(client: int | None = None) -> dict[str, np.ndarray]:
+def make_target_model(client: int | None = None) -> dict[str, np.ndarray]:
     """Where training leads: the common target, or a client's own, a little off."""
     rng = np.random.default_rng(0)
     common = {name: rng.normal(size=shape).astype(np.float32) for name, shape in SHAPES.items()}
@@ -62,7 +62,7 @@ def make_client(
 
     @app.train(mods=mods)
     def handle_train(message: Message, context: Context) -> Message:
-        own = make_target(int(context.node_config["partition-id"]))
+        own = make_target_model(int(context.node_config["partition-id"]))
         arrays = to_numpy(message.content["arrays"])
         for name in SHAPES:
             arrays[name] = (arrays[name] + 0.5 * (own[name] - arrays[name])).astype(np.float32)
@@ -95,10 +95,10 @@ def measure_target_distance(arrays: ArrayRecord) -> float:
     """From the common target; 4.2 before training, about 0.5 after three rounds."""
     model = to_numpy(arrays)
     with np.errstate(all="ignore"):
-        return float(np.sqrt(sum(np.square(model[k].astype(float) - v).sum() for k, v in make_target().items())))
+        return float(np.sqrt(sum(np.square(model[k].astype(float) - v).sum() for k, v in make_target_model().items())))
 
 
-def make_client_reporting(metrics):
+def make_client_with_metrics(metrics):
     return make_client(
         lambda message, arrays, _: make_reply(message, arrays, metrics),
         lambda message, _: Message(RecordDict({"metrics": MetricRecord(metrics)}), reply_to=message),

@@ -6,7 +6,7 @@ import numpy as np
 from flwr.serverapp.strategy import FedAvg, Krum
 
 from byzflow_flower import Robust
-from tests.flower.federation import CLIENTS, make_grid, make_target, run_strategy, to_numpy
+from tests.flower.federation import CLIENTS, make_grid, make_target_model, run_strategy, to_numpy
 
 
 def select_with_flower_krum(hostile, arrays) -> int:
@@ -14,7 +14,7 @@ def select_with_flower_krum(hostile, arrays) -> int:
     bias = to_numpy(run_strategy(Krum(num_malicious_nodes=1), make_grid(hostile=hostile), 1, arrays).arrays)[
         "layer.bias"
     ]
-    return int(np.argmin([np.abs(bias - make_target(place)["layer.bias"] / 2).max() for place in range(CLIENTS)]))
+    return int(np.argmin([np.abs(bias - make_target_model(place)["layer.bias"] / 2).max() for place in range(CLIENTS)]))
 
 
 def select_with_byzflow_krum(hostile, arrays) -> int:

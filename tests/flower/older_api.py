@@ -62,5 +62,5 @@ def run_fit_rounds(
     return parameters_to_ndarrays(parameters), reported
 
 
-def make_fedavg(**more) -> FedAvg:
+def make_fedavg_with_fit_metrics(**more) -> FedAvg:
     return FedAvg(min_fit_clients=2, fit_metrics_aggregation_fn=lambda all_: {"n": len(all_), **all_[0][1]}, **more)

@@ -33,11 +33,11 @@ from tests.flower.custom_strategies import MetricReadingFedAvg
 from tests.flower.faulty_clients import make_grid_attacked_from_round_10
 from tests.flower.federation import (
     make_client,
-    make_client_reporting,
+    make_client_with_metrics,
     make_grid,
     make_initial_model,
     make_reply,
-    make_target,
+    make_target_model,
     measure_target_distance,
     run_strategy,
     to_numpy,
@@ -85,7 +85,7 @@ def parse_restart_options(output):
 
 
 @pytest.fixture(scope="module")
-def attacked_run(tmp_path_factory):
+def attacked_run_folder(tmp_path_factory):
     """A run of two starts, without an audit file. Node 102 attacks from round 10, and node 100 is excluded."""
     folder = tmp_path_factory.mktemp("attacked") / "run"
     for rounds in (11, 16):
@@ -94,12 +94,14 @@ def attacked_run(tmp_path_factory):
 
 
 @pytest.fixture
-def copied_run(attacked_run, tmp_path):
-    return shutil.copytree(attacked_run, tmp_path / "other name")
+def copied_run_folder(attacked_run_folder, tmp_path):
+    return shutil.copytree(attacked_run_folder, tmp_path / "other name")
 
 
-def test_the_checkpoint_alone_gives_the_round_and_the_exclusions(copied_run, caplog):
-    output = invoke_cli(*shlex.split(re.search("`byzflow (.*)`", invoke_cli("rewind", copied_run).output)[1])).output
+def test_the_checkpoint_alone_gives_the_round_and_the_exclusions(copied_run_folder, caplog):
+    output = invoke_cli(
+        *shlex.split(re.search("`byzflow (.*)`", invoke_cli("rewind", copied_run_folder).output)[1])
+    ).output
     options = parse_restart_options(output)
     assert (options["exclude_nodes"], "Warning" in output) == ([100, 102], False)
     keys = re.search("from_run_config: (.*)", output)[1].replace('" ', '"\n')
@@ -111,12 +113,12 @@ def test_the_checkpoint_alone_gives_the_round_and_the_exclusions(copied_run, cap
     assert 4 < strategy.audit[0].server_round <= 10
     assert measure_target_distance(result.arrays) < 0.2
     assert list_warnings(caplog) == []
-    for folder in (copied_run, options["checkpoint"]):
+    for folder in (copied_run_folder, options["checkpoint"]):
         assert parse_restart_options(invoke_cli("rewind", folder, "--round", 0).output)["exclude_nodes"] == [100, 102]
 
 
-def test_a_poisoned_round_gets_a_warning_with_a_clean_one(copied_run):
-    output = invoke_cli("rewind", copied_run, "--round", 15).output
+def test_a_poisoned_round_gets_a_warning_with_a_clean_one(copied_run_folder):
+    output = invoke_cli("rewind", copied_run_folder, "--round", 15).output
     clean = re.search(r"already contains suspect updates of node 102\. .* --round (\d+)", output)[1]
     assert int(clean) < 10
     poisoned = parse_restart_options(output)["checkpoint"]
@@ -124,10 +126,10 @@ def test_a_poisoned_round_gets_a_warning_with_a_clean_one(copied_run):
     assert "Warning" not in invoke_cli("rewind", poisoned, "--round", clean).output
 
 
-def test_a_resume_that_drops_an_exclusion_is_told_the_whole_list(copied_run, caplog):
-    first, second = (copied_run.with_name(name) for name in "ab")
+def test_a_resume_that_drops_an_exclusion_is_told_the_whole_list(copied_run_folder, caplog):
+    first, second = (copied_run_folder.with_name(name) for name in "ab")
     for folder in (first, second):
-        invoke_cli("rewind", copied_run, "--round", 0, "--to", folder)
+        invoke_cli("rewind", copied_run_folder, "--round", 0, "--to", folder)
     train_keeping_checkpoints(make_grid_attacked_from_round_10(), 1, checkpoint=first, exclude_nodes=[100])
     strategy, _ = train_keeping_checkpoints(
         make_grid_attacked_from_round_10(),
@@ -157,10 +159,10 @@ def test_a_checkpoint_of_version_0_4_still_names_its_suspect(tmp_path):
     assert "does not record exclude_nodes" in output
 
 
-def test_an_excluded_site_with_a_new_id_is_not_reported_as_excluded(copied_run, tmp_path):
+def test_an_excluded_site_with_a_new_id_is_not_reported_as_excluded(copied_run_folder, tmp_path):
     nodes = LocalGrid(dict.fromkeys([100, 101, 815, 103, 104], make_client()))
     strategy, _ = train_keeping_checkpoints(
-        nodes, 17, checkpoint=copied_run, exclude_nodes=[100, 102], audit_file=tmp_path / "audit.jsonl"
+        nodes, 17, checkpoint=copied_run_folder, exclude_nodes=[100, 102], audit_file=tmp_path / "audit.jsonl"
     )
     verdict = byzflow.make_verdict(strategy)
     expected = r"Excluded: node 100 in rounds 17 to 17\. exclude_nodes retires node 102: .* New: node 815\."
@@ -200,7 +202,9 @@ def test_the_older_api_is_told_client_ids_to_exclude(tmp_path):
         return replace(result, parameters=ndarrays_to_parameters([first + 100, *others]))
 
     def train_and_make_verdict(**options):
-        strategy = legacy.Robust(older_api.make_fedavg(), RULE, f=1, audit_file=tmp_path / "audit.jsonl", **options)
+        strategy = legacy.Robust(
+            older_api.make_fedavg_with_fit_metrics(), RULE, f=1, audit_file=tmp_path / "audit.jsonl", **options
+        )
         older_api.run_fit_rounds(strategy, 6, {2: shift_first_array}, cids=list("abcdefg"))
         return byzflow.make_verdict(tmp_path / "audit.jsonl")
 
@@ -257,7 +261,9 @@ def test_honest_settings_that_differ_get_no_warning(caplog):
     def find_largest_epsilon(contents, key):
         return MetricRecord({"epsilon": max(content["metrics"]["epsilon"] for content in contents)})
 
-    sites = {place: make_client_reporting({"num-examples": 10, "epsilon": 3.0 + 3 * (place % 2)}) for place in range(5)}
+    sites = {
+        place: make_client_with_metrics({"num-examples": 10, "epsilon": 3.0 + 3 * (place % 2)}) for place in range(5)
+    }
     result = run_strategy(Robust(FedAvg(train_metrics_aggr_fn=find_largest_epsilon), RULE, f=2), make_grid(5, sites), 1)
     assert (result.train_metrics_clientapp[1]["epsilon"], list_warnings(caplog)) == (6, [])
 
@@ -358,7 +364,7 @@ def test_each_remedy_for_a_small_sample_trains_without_a_warning(nodes, fraction
     assert list_warnings(caplog) == []
 
 
-def test_the_older_api_names_its_own_setting_for_a_small_sample(wait_clock):
+def test_the_older_api_names_its_own_setting_for_a_small_sample(node_wait_clock):
     with pytest.raises(TooFewClients, match="min_fit_clients=3"):
         older_api.run_fit_rounds(legacy.Robust(older.FedAvg(fraction_fit=0.1), "auto", f=1), 1)
     older_api.run_fit_rounds(legacy.Robust(older.FedAvg(fraction_fit=0.1, min_fit_clients=3), "auto", f=1), 1)
@@ -368,7 +374,9 @@ def test_the_advised_ties_keep_the_model_also_if_they_are_many(caplog):
     copies = {f"copy{number}": np.arange(4, dtype=np.float32) for number in range(5)}
     model = make_initial_model(**copies, **{"layer.bias": copies["copy0"]})
     site = make_client(
-        lambda message, arrays, metrics: make_reply(message, {name: arrays[name] for name in make_target()}, metrics)
+        lambda message, arrays, metrics: make_reply(
+            message, {name: arrays[name] for name in make_target_model()}, metrics
+        )
     )
     nodes = make_grid(3, dict.fromkeys(range(3), site))
     guessed = run_strategy(Robust(FedAvg(), RULE, f=1), nodes, 1, model)
@@ -386,7 +394,7 @@ def test_a_lower_minimum_keeps_the_sample_large_enough(caplog):
 
 
 def test_the_older_api_is_told_its_own_names_of_minimums(caplog):
-    inner = older_api.make_fedavg()
+    inner = older_api.make_fedavg_with_fit_metrics()
     inner.min_fit_clients = 7
     older_api.run_fit_rounds(legacy.Robust(inner, RULE, f=2), 1)
     assert "min_fit_clients=7" in caplog.text
@@ -411,7 +419,7 @@ def test_an_excluded_client_is_not_to_be_fixed_and_a_larger_sample_helps(caplog)
 def test_unequal_sizes_are_mentioned_once_and_declaring_them_comes_nearer_to_fedavg(caplog):
     sizes = dict(enumerate([1000, 1000, 1000, 10, 10, 10, 10], 100))
     nodes = make_grid(
-        hostile={node - 100: make_client_reporting({"num-examples": size}) for node, size in sizes.items()}
+        hostile={node - 100: make_client_with_metrics({"num-examples": size}) for node, size in sizes.items()}
     )
     options = [(RULE, None), (RULE, sizes), ("momentum | median", None)]  # the last one cannot use sizes
     strategies = [FedAvg(), *(Robust(FedAvg(), rule, f=1, sizes=declared) for rule, declared in options)]
@@ -520,7 +528,9 @@ def test_dropouts_are_quiet_unless_they_last(silent, caplog):
 def test_names_give_no_markup_in_markdown(tmp_path):
     names, audit = {100: "<img src=x> ![a](b)"}, tmp_path / "audit.jsonl"
     run_strategy(
-        Robust(FedAvg(), RULE, f=1, node_names=names, audit_file=audit), make_grid(5, {0: make_client_reporting({})}), 1
+        Robust(FedAvg(), RULE, f=1, node_names=names, audit_file=audit),
+        make_grid(5, {0: make_client_with_metrics({})}),
+        1,
     )
     assert r"&lt;img src=x> ![a]\(b)" in invoke_cli("report", audit, "--format", "md").output
 
@@ -544,6 +554,6 @@ def test_raw_bytes_in_the_older_api_are_refused():
 
 
 def test_the_older_api_passes_reported_losses_on():
-    strategy = legacy.Robust(older_api.make_fedavg(), RULE, f=1)
+    strategy = legacy.Robust(older_api.make_fedavg_with_fit_metrics(), RULE, f=1)
     older_api.run_fit_rounds(strategy, 1, {0: lambda result: replace(result, metrics={"train_loss": np.float32(9)})})
     assert strategy.audit[0].losses[100] == 9

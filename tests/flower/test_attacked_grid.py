@@ -16,7 +16,7 @@ from tests.flower.federation import (
     make_grid,
     make_initial_model,
     make_reply,
-    make_target,
+    make_target_model,
     measure_target_distance,
     run_strategy,
     to_numpy,
@@ -212,7 +212,7 @@ def test_model_replacement_is_made_from_the_attackers_own_updates() -> None:
     honest = np.mean(
         [read_arrays(strategy.replies_by_round[0][node])["layer.bias"] for node in range(101, 107)], axis=0
     )
-    own = make_target(0)["layer.bias"] / 2 + 7
+    own = make_target_model(0)["layer.bias"] / 2 + 7
     np.testing.assert_allclose(to_numpy(result.arrays)["layer.bias"], own + honest * 6 / 7, atol=1e-5)
 
 

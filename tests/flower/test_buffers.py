@@ -14,7 +14,7 @@ from tests.flower.federation import (
     make_grid,
     make_initial_model,
     make_reply,
-    make_target,
+    make_target_model,
     run_strategy,
     to_numpy,
     to_record,
@@ -84,7 +84,9 @@ def test_buffers_do_not_enter_distances() -> None:
 def test_a_client_that_alone_returns_buffers_does_not_set_them() -> None:
     """Honest clients keep their statistics, as in FedBN."""
     honest = make_client(
-        lambda message, arrays, metrics: make_reply(message, {name: arrays[name] for name in make_target()}, metrics)
+        lambda message, arrays, metrics: make_reply(
+            message, {name: arrays[name] for name in make_target_model()}, metrics
+        )
     )
     client_apps = dict.fromkeys(range(1, CLIENTS), honest)
     model = to_numpy(
@@ -109,7 +111,7 @@ def test_half_precision_models_keep_their_dtype() -> None:
     def reply_in_float16(message, arrays, metrics):
         return make_reply(message, {name: values.astype(np.float16) for name, values in arrays.items()}, metrics)
 
-    zeros = to_record({name: np.zeros(values.shape, np.float16) for name, values in make_target().items()})
+    zeros = to_record({name: np.zeros(values.shape, np.float16) for name, values in make_target_model().items()})
     result = run_strategy(
         Robust(FedAdam(), "median"),
         make_grid(hostile=dict.fromkeys(range(CLIENTS), make_client(reply_in_float16))),

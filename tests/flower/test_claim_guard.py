@@ -14,14 +14,14 @@ from byzflow.errors import SpecError
 from byzflow_flower import Robust
 from byzflow_flower.robust.claim_guard import ClaimGuard
 from tests.flower import comparison
-from tests.flower.comparison import App, run_app
+from tests.flower.comparison import StrategyAndClients, run_app
 from tests.flower.federation import CLIENTS, make_client, make_grid, make_reply, run_strategy
 
 HONEST_CLAIM = (100, {"accuracy": 0.9, "correct": 90})
 on_both_apis = pytest.mark.parametrize("api", ["newer", "older"])
 
 
-def summarize_metrics(results):
+def aggregate_metric_tuples(results):
     total = sum(examples for examples, _ in results)
     return {
         "total": total,
@@ -30,21 +30,25 @@ def summarize_metrics(results):
     }
 
 
-def summarize_records(contents, key):
-    return MetricRecord(summarize_metrics([(content["metrics"][key], content["metrics"]) for content in contents]))
+def aggregate_metric_records(contents, key):
+    return MetricRecord(
+        aggregate_metric_tuples([(content["metrics"][key], content["metrics"]) for content in contents])
+    )
 
 
-def aggregate_claimed_metrics(api, claims, rounds=1, **options):
+def run_and_get_eval_metrics(api, claims, rounds=1, **options):
     """Return the function's last result, which must be the same in training and evaluation."""
     claims = [*claims, *[HONEST_CLAIM] * CLIENTS]
     strategy = (
-        FedAvg(train_metrics_aggr_fn=summarize_records, evaluate_metrics_aggr_fn=summarize_records)
+        FedAvg(train_metrics_aggr_fn=aggregate_metric_records, evaluate_metrics_aggr_fn=aggregate_metric_records)
         if api == "newer"
         else older.FedAvg(
-            fit_metrics_aggregation_fn=summarize_metrics, evaluate_metrics_aggregation_fn=summarize_metrics
+            fit_metrics_aggregation_fn=aggregate_metric_tuples, evaluate_metrics_aggregation_fn=aggregate_metric_tuples
         )
     )
-    app = App(lambda: strategy, lambda arrays, _, i: (arrays, *claims[i]), lambda arrays, _, i: (0.3, *claims[i]))
+    app = StrategyAndClients(
+        lambda: strategy, lambda arrays, _, i: (arrays, *claims[i]), lambda arrays, _, i: (0.3, *claims[i])
+    )
     result = run_app(app, rounds, "median", **options)[-1]
     evaluated = result["evaluate"] if api == "newer" else result["evaluate"][1]
     assert evaluated == pytest.approx({name: result["train"][name] for name in evaluated}, nan_ok=True)
@@ -58,7 +62,7 @@ def list_logged_nodes(caplog):
 @on_both_apis
 @pytest.mark.parametrize(("examples", "f"), [(10**9, 1), (2000, 1), (10**9, 2), (1e308, 2)])
 def test_liars_weigh_as_honest_clients_and_are_named_once(api, examples, f, caplog):
-    result = aggregate_claimed_metrics(api, [(examples, {"accuracy": 0.0, "correct": 0})] * f, 2, f=f)
+    result = run_and_get_eval_metrics(api, [(examples, {"accuracy": 0.0, "correct": 0})] * f, 2, f=f)
     assert result == pytest.approx({"total": 700, "mean": 0.9 * (7 - f) / 7, "ratio": 0.9 * (7 - f) / 7})
     assert sorted(list_logged_nodes(caplog)) == ["1", "2"][:f]
     assert 'function_metrics="raw"' in caplog.text
@@ -67,7 +71,7 @@ def test_liars_weigh_as_honest_clients_and_are_named_once(api, examples, f, capl
 @on_both_apis
 @pytest.mark.parametrize(("examples", "correct"), [(2000, 90), (10**9, 90), (10**9, 9 * 10**8)])
 def test_a_count_in_the_metrics_stays_in_proportion_to_the_examples(api, examples, correct):
-    result = aggregate_claimed_metrics(api, [(examples, {"accuracy": 0.9, "correct": correct})], f=1)
+    result = run_and_get_eval_metrics(api, [(examples, {"accuracy": 0.9, "correct": correct})], f=1)
     assert result == pytest.approx({"total": 700, "mean": 0.9, "ratio": 0.9})
 
 
@@ -75,10 +79,10 @@ def test_a_count_in_the_metrics_stays_in_proportion_to_the_examples(api, example
 @pytest.mark.parametrize("value", [1e9, -1e308, math.nan, math.inf])
 def test_a_false_value_is_named_and_medians_withstand_it(api, value, caplog):
     lie = [(100, {"accuracy": value, "correct": 90})]
-    aggregate_claimed_metrics(api, lie, f=1)
+    run_and_get_eval_metrics(api, lie, f=1)
     assert list_logged_nodes(caplog) == ["1"]
     assert "median of its finite values" in caplog.text
-    assert aggregate_claimed_metrics(api, lie, f=1, function_metrics="median") == pytest.approx(
+    assert run_and_get_eval_metrics(api, lie, f=1, function_metrics="median") == pytest.approx(
         {"total": 700, "mean": 0.9, "ratio": 0.9}
     )
 
@@ -86,7 +90,7 @@ def test_a_false_value_is_named_and_medians_withstand_it(api, value, caplog):
 @on_both_apis
 @pytest.mark.parametrize("options", [{"f": 1, "function_metrics": "raw"}, {"f": 0}])
 def test_raw_claims_stay_without_a_warning(api, options, caplog):
-    assert aggregate_claimed_metrics(api, [(10**9, {"accuracy": 0.0, "correct": 0})], **options)["total"] == 10**9 + 600
+    assert run_and_get_eval_metrics(api, [(10**9, {"accuracy": 0.0, "correct": 0})], **options)["total"] == 10**9 + 600
     assert not list_logged_nodes(caplog)
 
 
@@ -94,8 +98,8 @@ def test_raw_claims_stay_without_a_warning(api, options, caplog):
 @pytest.mark.parametrize("sizes", [(50, 100, 400, 1000, 0, 0, -5), (100,) * 6 + (1000,)])
 def test_honest_sites_of_unequal_size_keep_their_figures(api, sizes, caplog):
     claims = [(n, {"accuracy": 0.8 + i / 50, "correct": round(n * (0.8 + i / 50))}) for i, n in enumerate(sizes)]
-    assert aggregate_claimed_metrics(api, claims, f=1) == pytest.approx(
-        summarize_metrics([claim for claim in claims if claim[0] > 0])
+    assert run_and_get_eval_metrics(api, claims, f=1) == pytest.approx(
+        aggregate_metric_tuples([claim for claim in claims if claim[0] > 0])
     )
     assert not list_logged_nodes(caplog)
 
@@ -108,7 +112,7 @@ def test_the_cap_follows_the_strategys_key():
             )
         )
 
-    strategy = FedAvg(fraction_evaluate=0.0, weighted_by_key="rows", train_metrics_aggr_fn=summarize_records)
+    strategy = FedAvg(fraction_evaluate=0.0, weighted_by_key="rows", train_metrics_aggr_fn=aggregate_metric_records)
     clients = make_grid(
         hostile=dict.fromkeys(range(CLIENTS), make_reporting_client(10, 0.9)) | {0: make_reporting_client(10**9, 0.0)}
     )
@@ -153,7 +157,7 @@ class SiteMetricsFedAvg(FedAvg):
 
 
 def run_with_site_accuracies(accuracies=ACCURACIES, strategy=SiteMetricsFedAvg, **options):
-    app = App(strategy, evaluate=lambda arrays, _, i: (0.3, 10, {"site": i, "accuracy": accuracies[i]}))
+    app = StrategyAndClients(strategy, evaluate=lambda arrays, _, i: (0.3, 10, {"site": i, "accuracy": accuracies[i]}))
     return run_app(app, 1, "median", **options)[0]
 
 
@@ -186,13 +190,13 @@ def test_a_false_number_of_examples_does_not_take_over_the_mean_of_a_subclass():
     class WeightedMetricsFedAvg(FedAvg):
         def aggregate_evaluate(self, server_round, replies):
             super().aggregate_evaluate(server_round, replies)
-            return summarize_records([reply.content for reply in replies], "num-examples")
+            return aggregate_metric_records([reply.content for reply in replies], "num-examples")
 
     claims = [(900, {"accuracy": 0.0, "correct": 0}), *[HONEST_CLAIM] * 6]
     assert (
-        run_app(App(WeightedMetricsFedAvg, evaluate=lambda arrays, config, i: (0.3, *claims[i])), 1, f=1)[0][
-            "evaluate"
-        ]["total"]
+        run_app(
+            StrategyAndClients(WeightedMetricsFedAvg, evaluate=lambda arrays, config, i: (0.3, *claims[i])), 1, f=1
+        )[0]["evaluate"]["total"]
         == 700
     )
 
@@ -247,14 +251,14 @@ def test_the_loss_of_the_older_api_stays_in_the_honest_range():
             return super().aggregate_evaluate(*args)
 
     for strategy in (older.FedAvg, OlderFedAvgSubclass):
-        app = App(strategy, evaluate=lambda arrays, config, i: (0.3, 100, {}) if i else (2.0, 10**9, {}))
+        app = StrategyAndClients(strategy, evaluate=lambda arrays, config, i: (0.3, 100, {}) if i else (2.0, 10**9, {}))
         assert run_app(app, 1, f=1)[0]["evaluate"][0] == pytest.approx(0.3)
 
 
 @pytest.mark.parametrize(("choice", "warnings"), [(None, 1), ("own", 0), ("median", 0)])
 @pytest.mark.parametrize("strategy", [FedAvg, older.FedAvg])
 def test_the_plain_mean_tells_once_that_it_reports_means(strategy, choice, warnings, caplog):
-    app = App(strategy, evaluate=lambda arrays, config, i: (ACCURACIES[i], 10, {}))
+    app = StrategyAndClients(strategy, evaluate=lambda arrays, config, i: (ACCURACIES[i], 10, {}))
     result = run_app(app, 2, "mean", strategy_metrics=choice)[0]["evaluate"]
     loss = result["loss"] if strategy is FedAvg else result[0]
     assert loss == pytest.approx(0.82 if choice == "median" else np.mean(ACCURACIES))
@@ -263,7 +267,9 @@ def test_the_plain_mean_tells_once_that_it_reports_means(strategy, choice, warni
 
 def test_the_plain_mean_is_silent_where_means_equal_medians(caplog):
     run_app(
-        App(FedAvg, lambda arrays, c, i: (arrays, *HONEST_CLAIM), lambda arrays, config, i: (0.3, *HONEST_CLAIM)),
+        StrategyAndClients(
+            FedAvg, lambda arrays, c, i: (arrays, *HONEST_CLAIM), lambda arrays, config, i: (0.3, *HONEST_CLAIM)
+        ),
         1,
         "mean",
     )

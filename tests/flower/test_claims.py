@@ -20,7 +20,7 @@ from byzflow.errors import FederationError
 from byzflow_flower import Robust
 from byzflow_flower.robust.claims import protect_claims
 from tests.flower import comparison
-from tests.flower.comparison import App, run_app
+from tests.flower.comparison import StrategyAndClients, run_app
 from tests.flower.federation import (
     CLIENTS,
     make_client,
@@ -95,7 +95,7 @@ def test_metric_functions_get_what_each_client_sent_and_odd_metrics_cost_no_upda
         "older, in a wrapper": older.DifferentialPrivacyClientSideFixedClipping(older.FedAvg(**old), 0.0, 1.0, CLIENTS),
     }[kind]
     (result,) = run_app(
-        App(
+        StrategyAndClients(
             lambda: strategy,
             wrap_with_irregular_metrics(comparison.fit_client),
             wrap_with_irregular_metrics(comparison.evaluate_client),
@@ -109,7 +109,9 @@ def test_metric_functions_get_what_each_client_sent_and_odd_metrics_cost_no_upda
     )
     assert str(calls) == str([sent, sent])  # NaN differs from itself
     assert result["train"]["clients"] == CLIENTS
-    np.testing.assert_allclose(result["model"][0], run_app(App(FedAvg), 1, f=2)[0]["model"][0], atol=1e-6)
+    np.testing.assert_allclose(
+        result["model"][0], run_app(StrategyAndClients(FedAvg), 1, f=2)[0]["model"][0], atol=1e-6
+    )
     assert {record_metrics, record_message_metrics} & set(
         filter(callable, vars(getattr(strategy, "strategy", strategy)).values())
     )
@@ -123,7 +125,9 @@ def test_a_function_that_raises_on_one_clients_metrics_gets_those_of_the_others(
     def sum_correct(results):
         return {"correct": sum(metrics["correct"] for _, metrics in results)}
 
-    app = App(lambda: older.FedAvg(evaluate_metrics_aggregation_fn=sum_correct), evaluate=evaluate_with_one_bad_client)
+    app = StrategyAndClients(
+        lambda: older.FedAvg(evaluate_metrics_aggregation_fn=sum_correct), evaluate=evaluate_with_one_bad_client
+    )
     assert run_app(app, 1, f=1)[0]["evaluate"][1] == {"correct": 21}
     assert "those of the 6 clients" in caplog.text
 
@@ -131,7 +135,10 @@ def test_a_function_that_raises_on_one_clients_metrics_gets_those_of_the_others(
 def test_a_mistake_in_a_metric_function_still_ends_the_run():
     with pytest.raises(KeyError, match="acuracy"):
         run_app(
-            App(lambda: FedAvg(evaluate_metrics_aggr_fn=lambda contents, key: contents[0]["metrics"]["acuracy"])), f=1
+            StrategyAndClients(
+                lambda: FedAvg(evaluate_metrics_aggr_fn=lambda contents, key: contents[0]["metrics"]["acuracy"])
+            ),
+            f=1,
         )
 
 
@@ -259,7 +266,7 @@ def test_without_a_cap_the_plain_mean_ignores_claims_also_for_a_step_of_the_app(
         trained, examples, metrics = comparison.fit_client(arrays, config, client)
         return trained, examples if client else 10**12, metrics
 
-    app = App(type("Own", (FedAvg,), {"aggregate_train": lambda *args: FedAvg.aggregate_train(*args)}))
+    app = StrategyAndClients(type("Own", (FedAvg,), {"aggregate_train": lambda *args: FedAvg.aggregate_train(*args)}))
     assert (
         comparison.list_differences(
             run_app(app, 1, "mean"), run_app(replace(app, fit=fit_with_inflated_count), 1, "mean")

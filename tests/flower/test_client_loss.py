@@ -22,7 +22,7 @@ from tests.flower.federation import make_client, make_initial_model, measure_tar
 VALIDATORS = (5, 6)
 
 
-def compute_loss(model, nodes=VALIDATORS):
+def compute_mean_validator_loss(model, nodes=VALIDATORS):
     """Each node has another scale, so that losses of different nodes cannot be compared."""
     return sum(measure_target_distance(model) * node for node in nodes) / len(nodes)
 
@@ -37,7 +37,7 @@ class ValidatorGrid(LocalGrid):
 
     def report_validation_loss(self, message, metrics):
         node, config = message.metadata.dst_node_id, message.content["config"]
-        metrics["eval_loss"] = compute_loss(message.content["arrays"], [node])
+        metrics["eval_loss"] = compute_mean_validator_loss(message.content["arrays"], [node])
         if config.get("robust-validation"):
             self.configs.append(dict(config))
             key = node, config["server-round"]
@@ -59,7 +59,7 @@ class ValidatorGrid(LocalGrid):
         return in_time
 
 
-def make_validated_strategy(loss=None, strategy=None, **options):
+def make_robust_with_client_loss(loss=None, strategy=None, **options):
     return Robust(strategy or FedAvg(), "auto", f=1, server_loss=loss or ClientLoss(VALIDATORS), **options)
 
 
@@ -70,9 +70,9 @@ def assert_same_result(result, expected):
 
 def test_validators_give_the_run_of_the_same_loss_at_the_server(caplog):
     results = []
-    for loss in compute_loss, None:
+    for loss in compute_mean_validator_loss, None:
         random.seed(0)
-        strategy, sites = make_validated_strategy(loss, FedAvg(fraction_evaluate=0.5)), ValidatorGrid()
+        strategy, sites = make_robust_with_client_loss(loss, FedAvg(fraction_evaluate=0.5)), ValidatorGrid()
         results.append(run_strategy(strategy, sites, 6))
     assert_same_result(*results)
     assert byzflow.make_verdict(strategy).suspects == ["node 1"]
@@ -91,7 +91,7 @@ def test_messages_have_the_config_of_the_strategy_which_notices_nothing():
 
     inner, sites, config = RoundRecordingFedAvg(fraction_evaluate=0.0), ValidatorGrid(), ConfigRecord({"batch": 8})
     inner.rounds = []
-    make_validated_strategy(strategy=inner).start(sites, make_initial_model(), 2, evaluate_config=config)
+    make_robust_with_client_loss(strategy=inner).start(sites, make_initial_model(), 2, evaluate_config=config)
     assert sites.configs[0] == {"batch": 8, "split": "val", "server-round": 1, "robust-validation": True}
     assert inner.rounds == [1, 2]
     assert "robust-validation" not in config
@@ -101,10 +101,10 @@ def test_messages_have_the_config_of_the_strategy_which_notices_nothing():
 @pytest.mark.parametrize("first_call", [1, 5])
 def test_a_validator_that_fails_is_left_out_of_the_whole_round(failure, first_call, caplog):
     sites = ValidatorGrid(lambda node, round, call: node == 6 and round in (2, 3) and call >= first_call and failure)
-    local = make_validated_strategy(
-        lambda model: compute_loss(model, [5] if len(local.audit) in (1, 2) else VALIDATORS)
+    local = make_robust_with_client_loss(
+        lambda model: compute_mean_validator_loss(model, [5] if len(local.audit) in (1, 2) else VALIDATORS)
     )
-    strategy = make_validated_strategy(ClientLoss(VALIDATORS, timeout=77))
+    strategy = make_robust_with_client_loss(ClientLoss(VALIDATORS, timeout=77))
     assert_same_result(run_strategy(strategy, sites, 4), run_strategy(local, ValidatorGrid(), 4))
     assert [replace(audit, validation="") for audit in strategy.audit] == local.audit
     assert re.search(r"2 of 4 rounds.*no loss.*node 6,", str(byzflow.make_verdict(strategy)))
@@ -114,7 +114,7 @@ def test_a_validator_that_fails_is_left_out_of_the_whole_round(failure, first_ca
 
 @pytest.mark.parametrize("failure", ["error", "nan", "late"])
 def test_without_any_validator_the_run_is_that_without_validation(failure, caplog):
-    strategy, plain = make_validated_strategy(), Robust(FedAvg(), "auto", f=1)
+    strategy, plain = make_robust_with_client_loss(), Robust(FedAvg(), "auto", f=1)
     assert_same_result(
         run_strategy(strategy, ValidatorGrid(lambda *_: failure), 6), run_strategy(plain, ValidatorGrid(), 6)
     )
@@ -125,7 +125,7 @@ def test_without_any_validator_the_run_is_that_without_validation(failure, caplo
 
 
 def test_a_round_without_validators_keeps_the_evidence():
-    strategy = make_validated_strategy()
+    strategy = make_robust_with_client_loss()
     run_strategy(strategy, ValidatorGrid(lambda node, round, call: round == 4 and call > 3 and "late"), 5)
     before, during, after = (audit.exclusions[1] for audit in strategy.audit[2:])
     assert before == during
@@ -134,7 +134,7 @@ def test_a_round_without_validators_keeps_the_evidence():
 
 
 def test_a_score_is_noticed_also_while_one_validator_is_down():
-    strategy = make_validated_strategy(ClientLoss(VALIDATORS, "accuracy"))
+    strategy = make_robust_with_client_loss(ClientLoss(VALIDATORS, "accuracy"))
     run_strategy(strategy, ValidatorGrid(lambda node, *_: node == 6 and "late"))
     assert re.search(r"not behave.*loss", byzflow.make_verdict(strategy).training["validation"])
 
@@ -147,17 +147,17 @@ def test_validators_that_draw_new_samples_are_reported(caplog):
             return reply
 
     generator = np.random.default_rng(0)
-    run_strategy(make_validated_strategy(), ValidatorGrid())
+    run_strategy(make_robust_with_client_loss(), ValidatorGrid())
     assert "the same model" not in caplog.text
-    run_strategy(make_validated_strategy(), NoisyLossGrid())
+    run_strategy(make_robust_with_client_loss(), NoisyLossGrid())
     assert "the same model" in caplog.text
 
 
 def test_a_resumed_run_is_the_same(tmp_path):
-    run_strategy(make_validated_strategy(checkpoint=tmp_path), ValidatorGrid(), 2)
+    run_strategy(make_robust_with_client_loss(checkpoint=tmp_path), ValidatorGrid(), 2)
     assert_same_result(
-        run_strategy(make_validated_strategy(checkpoint=tmp_path), ValidatorGrid(), 5),
-        run_strategy(make_validated_strategy(), ValidatorGrid(), 5),
+        run_strategy(make_robust_with_client_loss(checkpoint=tmp_path), ValidatorGrid(), 5),
+        run_strategy(make_robust_with_client_loss(), ValidatorGrid(), 5),
     )
 
 
@@ -168,7 +168,7 @@ def test_round_1_waits_for_the_validators(monkeypatch):
 
     pauses, sites = [], LateValidatorGrid()
     monkeypatch.setattr(waiting.time, "sleep", pauses.append)
-    run_strategy(make_validated_strategy(), sites, 1)
+    run_strategy(make_robust_with_client_loss(), sites, 1)
     assert sites.calls[6, 1] == sites.calls[5, 1] > 7
 
 
@@ -176,7 +176,7 @@ def test_the_run_config_names_the_validators():
     config = {"aggregator": "auto", "f": 1, "robust-client-loss-nodes": "5, 6", "robust-client-loss-metric": ""}
     assert_same_result(
         run_strategy(Robust.from_run_config(FedAvg(), config), ValidatorGrid()),
-        run_strategy(make_validated_strategy(), ValidatorGrid()),
+        run_strategy(make_robust_with_client_loss(), ValidatorGrid()),
     )
 
 
@@ -188,18 +188,18 @@ def wrap_with_server_noise(strategy):
     ("make_strategy", "error", "text"),
     [
         (
-            lambda: make_validated_strategy(ClientLoss([5], "loss")),
+            lambda: make_robust_with_client_loss(ClientLoss([5], "loss")),
             FederationError,
             "'loss'.* num-examples, accuracy, eval_loss",
         ),
-        (lambda: make_validated_strategy(ClientLoss([5, 99])), FederationError, "node 99"),
-        (lambda: make_validated_strategy(exclude_nodes=[5]), SpecError, "node 5 .* exclude_nodes"),
+        (lambda: make_robust_with_client_loss(ClientLoss([5, 99])), FederationError, "node 99"),
+        (lambda: make_robust_with_client_loss(exclude_nodes=[5]), SpecError, "node 5 .* exclude_nodes"),
         (
-            lambda: make_validated_strategy(strategy=wrap_with_server_noise(FedAvg())),
+            lambda: make_robust_with_client_loss(strategy=wrap_with_server_noise(FedAvg())),
             SpecError,
             "ClientLoss .* privacy",
         ),
-        (lambda: wrap_with_server_noise(make_validated_strategy()), SpecError, "ClientLoss .* privacy"),
+        (lambda: wrap_with_server_noise(make_robust_with_client_loss()), SpecError, "ClientLoss .* privacy"),
         (lambda: Robust(FedAvg(), "loss_selection", server_loss=ClientLoss([5])), SpecError, "use 'auto'"),
         (lambda: legacy.Robust(OlderFedAvg(), "auto", f=1, server_loss=ClientLoss([5])), ArgumentError, "Message API"),
         (lambda: byzflow.RobustServer(f=1, server_loss=ClientLoss([5])), ArgumentError, "got ClientLoss"),

@@ -14,7 +14,13 @@ from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM, FedMedian, MultiKr
 
 from byzflow_flower import Robust, legacy
 from tests.flower import comparison
-from tests.flower.comparison import App, compare_with_robust_mean, list_differences, measure_attacker_influence, run_app
+from tests.flower.comparison import (
+    StrategyAndClients,
+    compare_with_robust_mean,
+    list_differences,
+    measure_attacker_influence,
+    run_app,
+)
 from tests.flower.custom_strategies import StepNormalizedFedAvg
 
 pytestmark = pytest.mark.slow
@@ -81,24 +87,27 @@ def compute_pooled_accuracy_of_records(contents, key):
 
 KERAS_ARRAYS = [*comparison.make_initial_arrays(), *(np.full(3, value, np.float32) for value in (1, 0, 0, 1))]
 OWN_STEP = {
-    "steps": App(StepNormalizedFedAvg),
-    "loss of an evaluation": App(lambda: RateFromLossFedAvgM(server_momentum=0.5)),
-    "text and flags": App(
+    "steps": StrategyAndClients(StepNormalizedFedAvg),
+    "loss of an evaluation": StrategyAndClients(lambda: RateFromLossFedAvgM(server_momentum=0.5)),
+    "text and flags": StrategyAndClients(
         lambda: RateFromTextFedAvgM(server_momentum=0.5), make_fit_with_extra_metrics(rate="0.7", diverged=False)
     ),
-    "older, weights by loss": App(OlderLossWeightedFedAvg),
+    "older, weights by loss": StrategyAndClients(OlderLossWeightedFedAvg),
 }
-FLOWERS_OWN_STEP = {"FedMedian": App(FedMedian), "MultiKrum": App(lambda: MultiKrum(num_nodes_to_select=3))}
+FLOWERS_OWN_STEP = {
+    "FedMedian": StrategyAndClients(FedMedian),
+    "MultiKrum": StrategyAndClients(lambda: MultiKrum(num_nodes_to_select=3)),
+}
 AVERAGES = {
-    "FedAvg": App(FedAvg),
-    "FedAdam": App(FedAdam),
-    "metric function": App(lambda: FedAvg(evaluate_metrics_aggr_fn=compute_pooled_accuracy_of_records)),
-    "older": App(lambda: older.FedAvg(evaluate_metrics_aggregation_fn=compute_pooled_accuracy)),
-    "older, attached head": App(
+    "FedAvg": StrategyAndClients(FedAvg),
+    "FedAdam": StrategyAndClients(FedAdam),
+    "metric function": StrategyAndClients(lambda: FedAvg(evaluate_metrics_aggr_fn=compute_pooled_accuracy_of_records)),
+    "older": StrategyAndClients(lambda: older.FedAvg(evaluate_metrics_aggregation_fn=compute_pooled_accuracy)),
+    "older, attached head": StrategyAndClients(
         OlderFedAvgWithHead, lambda arrays, config, client: comparison.fit_client(arrays[:2], config, client)
     ),
-    "statistics in a list": App(FedAvg, fit_with_running_statistics, arrays=KERAS_ARRAYS),
-    "older, statistics in a list": App(older.FedAvg, fit_with_running_statistics, arrays=KERAS_ARRAYS),
+    "statistics in a list": StrategyAndClients(FedAvg, fit_with_running_statistics, arrays=KERAS_ARRAYS),
+    "older, statistics in a list": StrategyAndClients(older.FedAvg, fit_with_running_statistics, arrays=KERAS_ARRAYS),
 }
 APPS = OWN_STEP | FLOWERS_OWN_STEP | AVERAGES
 
@@ -110,7 +119,9 @@ def test_with_the_plain_mean_an_app_equals_its_twin(name, caplog):
 
 
 def test_the_harness_sees_a_difference_in_model_metrics_and_state():
-    places = list_differences(run_app(App(StepNormalizedFedAvg), 1), run_app(App(StepNormalizedFedAvg), 1, f=1))
+    places = list_differences(
+        run_app(StrategyAndClients(StepNormalizedFedAvg), 1), run_app(StrategyAndClients(StepNormalizedFedAvg), 1, f=1)
+    )
     assert {"/0/model/0", "/0/train/steps", "/0/evaluate/loss", "/0/state/mean_steps"} <= set(places)
 
 
@@ -122,7 +133,7 @@ def test_one_extreme_client_moves_the_model_less_than_honest_ones_differ(name):
 def test_without_protection_the_extreme_client_takes_over(monkeypatch):
     monkeypatch.setattr(comparison, "Robust", lambda strategy, f: strategy)
     with warnings.catch_warnings(action="ignore"):
-        assert not measure_attacker_influence(App(StepNormalizedFedAvg)) < 1000
+        assert not measure_attacker_influence(StrategyAndClients(StepNormalizedFedAvg)) < 1000
 
 
 @pytest.mark.parametrize("name", APPS)
@@ -159,7 +170,7 @@ def test_statistics_in_a_list_do_not_hide_reversed_weights(strategy):
             trained[:2] = [sent - 5 * (new - sent) for sent, new in zip(arrays[:2], trained[:2], strict=True)]
         return trained, examples, metrics
 
-    app = App(strategy, fit_with_running_statistics, arrays=KERAS_ARRAYS)
+    app = StrategyAndClients(strategy, fit_with_running_statistics, arrays=KERAS_ARRAYS)
     honest, attacked = (
         run_app(variant, 1, f=2)[0]["model"][0] - KERAS_ARRAYS[0]
         for variant in (app, replace(app, fit=fit_with_two_reversed_updates))

@@ -13,7 +13,7 @@ from tests.flower.federation import make_client, make_reply, run_strategy, to_nu
 FILTER = "arc | direction_filter | caf"
 
 
-def freeze_last_input(message, arrays, metrics):
+def reply_with_last_column_frozen(message, arrays, metrics):
     arrays["layer.weight"][:, -1] = to_numpy(message.content["arrays"])["layer.weight"][:, -1]
     return make_reply(message, arrays, metrics)
 
@@ -24,7 +24,9 @@ def reply_with_bias_only(message, arrays, metrics):
 
 def make_grid_with_one_attacker(attacker=make_reply):
     """Return eight clients. Only node 107 moves the weights of the last input."""
-    return LocalGrid({node: make_client(attacker if node == 107 else freeze_last_input) for node in range(100, 108)})
+    return LocalGrid(
+        {node: make_client(attacker if node == 107 else reply_with_last_column_frozen) for node in range(100, 108)}
+    )
 
 
 def test_a_sampled_attacker_is_dropped_also_after_a_restart(tmp_path):

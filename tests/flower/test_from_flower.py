@@ -16,7 +16,7 @@ from tests.flower.federation import (
     make_grid,
     make_initial_model,
     make_reply,
-    make_target,
+    make_target_model,
     measure_target_distance,
     run_strategy,
     to_numpy,
@@ -42,7 +42,7 @@ def test_trimmed_avg_of_flowers_trims_nobody_of_four() -> None:
 def test_multi_krum_of_flowers_weighs_by_what_clients_claim() -> None:
     best = select_with_flower_krum({}, make_initial_model())
     hostile = {best: make_client(reply_with_inflated_count)}
-    own = {name: values / 2 for name, values in make_target(best).items()}
+    own = {name: values / 2 for name, values in make_target_model(best).items()}
     flower_result = run_strategy(
         MultiKrum(num_malicious_nodes=1, num_nodes_to_select=5), make_grid(hostile=hostile), 1
     ).arrays
@@ -63,7 +63,7 @@ def test_bulyan_of_flowers_selects_once() -> None:
         calls.append((len(contents), keep))
         return select_multikrum(contents, malicious, keep)
 
-    colluding = {name: (values / 2 + 0.05).astype(np.float32) for name, values in make_target().items()}
+    colluding = {name: (values / 2 + 0.05).astype(np.float32) for name, values in make_target_model().items()}
     hostile = dict.fromkeys(
         range(2), make_client(lambda message, arrays, metrics: make_reply(message, colluding, metrics))
     )
@@ -91,8 +91,11 @@ def test_krum_of_flowers_does_not_compare_n_with_f() -> None:
 
 
 def test_krum_of_flowers_loses_its_distances_on_weights_far_from_0() -> None:
-    offset = {name: values + 3000 for name, values in make_target().items()}
-    near = [to_record({k: v + make_target(i)[k] - make_target()[k] for k, v in offset.items()}) for i in range(CLIENTS)]
+    offset = {name: values + 3000 for name, values in make_target_model().items()}
+    near = [
+        to_record({k: v + make_target_model(i)[k] - make_target_model()[k] for k, v in offset.items()})
+        for i in range(CLIENTS)
+    ]
     flower_result = compute_distances(near)
     exact = np.stack([np.concatenate([v.astype(float).ravel() for v in to_numpy(model).values()]) for model in near])
     true = np.square(exact[:, None] - exact[None]).sum(-1)

@@ -28,7 +28,7 @@ from tests.flower.federation import (
     make_client,
     make_initial_model,
     make_reply,
-    make_target,
+    make_target_model,
     measure_target_distance,
     run_strategy,
     to_numpy,
@@ -107,7 +107,7 @@ def test_with_mean_on_the_complete_graph_every_node_has_fedavgs_model() -> None:
 def test_one_round_of_mean_on_a_path_is_the_mean_of_each_neighbourhood() -> None:
     strategy = GossipStrategy(nx.path_graph(["a", "b", "c"]))
     run_gossip(strategy, LocalGrid(dict.fromkeys((5, 6, 7), make_gossip_client(spec="mean", f=None))), rounds=1)
-    stepped = [0.5 * make_target(place)["layer.weight"] for place in range(3)]
+    stepped = [0.5 * make_target_model(place)["layer.weight"] for place in range(3)]
     for node, neighbourhood in {5: (0, 1), 6: (0, 1, 2), 7: (1, 2)}.items():
         expected = np.mean([stepped[place] for place in neighbourhood], axis=0)
         np.testing.assert_allclose(to_numpy(strategy.models[node])["layer.weight"], expected, atol=1e-6)
@@ -332,7 +332,7 @@ def test_for_neighbours_that_cannot_be_used_the_own_model_stands_in() -> None:
     run_gossip(strategy, LocalGrid({1: make_gossip_client(spec="krum", f=0), 2: bad, 3: bad}), rounds=1)
     assert len(strategy.audit[0].dropped[1]) == 2
     np.testing.assert_allclose(
-        to_numpy(strategy.models[1])["layer.weight"], 0.5 * make_target(0)["layer.weight"], atol=1e-6
+        to_numpy(strategy.models[1])["layer.weight"], 0.5 * make_target_model(0)["layer.weight"], atol=1e-6
     )
 
 

@@ -14,14 +14,16 @@ from tests.flower.federation import (
     make_grid,
     make_initial_model,
     make_reply,
-    make_target,
+    make_target_model,
     measure_target_distance,
     run_strategy,
     to_numpy,
     to_record,
 )
 
-LARGE_MODEL = {name: (40 * np.ones_like(v)) for name, v in make_target().items()}  # a model whose norm is about 160
+LARGE_MODEL = {
+    name: (40 * np.ones_like(v)) for name, v in make_target_model().items()
+}  # a model whose norm is about 160
 
 
 def compute_norm(arrays: dict[str, np.ndarray]) -> float:
@@ -37,7 +39,7 @@ def test_label_flipping_attacks_under_plain_fedavg() -> None:
         @client_app.train(mods=list(client_mods))
         def handle_train(message: Message, context: Context) -> Message:
             sign = -1 if wants_label_flip(message) else 1
-            arrays = {k: v + sign * make_target()[k] for k, v in to_numpy(message.content["arrays"]).items()}
+            arrays = {k: v + sign * make_target_model()[k] for k, v in to_numpy(message.content["arrays"]).items()}
             metrics = MetricRecord({"num-examples": 1})
             return Message(RecordDict({"arrays": to_record(arrays), "metrics": metrics}), reply_to=message)
 

@@ -27,50 +27,52 @@ class FedAvgSubclass(FedAvg):
         return super().configure_train(*args)
 
 
-class OwnSamplingFedAvg(FedAvg):
+class CustomSamplingFedAvg(FedAvg):
     def configure_train(self, server_round, arrays, config, grid):
         size = max(int(len(list(grid.get_node_ids())) * self.fraction_train), self.min_train_nodes)
         nodes, _ = sample_nodes(grid, self.min_available_nodes, size)
         return [Message(RecordDict({"arrays": arrays, "config": config}), node, "train") for node in nodes]
 
 
-@pytest.mark.parametrize("kind", [FedAvg, FedAvgSubclass, OwnSamplingFedAvg])
+@pytest.mark.parametrize("kind", [FedAvg, FedAvgSubclass, CustomSamplingFedAvg])
 @pytest.mark.parametrize(
     ("settings", "f", "sampled"),
     [({}, 2, 5), ({"min_available_nodes": 8}, 2, 8), ({"fraction_train": 0.5}, 2, 5), ({}, "auto", 3)],
 )
-def test_the_first_round_waits_and_says_so(kind, settings, f, sampled, wait_clock, caplog):
+def test_the_first_round_waits_and_says_so(kind, settings, f, sampled, node_wait_clock, caplog):
     robust = Robust(kind(fraction_evaluate=0.0, **settings), f=f)
     with caplog.at_level("INFO", "flwr"):
-        run_strategy(robust, make_deployment_grid(lambda: wait_clock.now / 100), 1)
+        run_strategy(robust, make_deployment_grid(lambda: node_wait_clock.now / 100), 1)
     assert count_clients_per_round(robust.audit) == [sampled]
     assert "configure_train: 2 nodes are connected" in caplog.text
 
 
-def test_an_evaluation_waits_before_it_samples(wait_clock):
-    nodes = make_variable_size_grid(lambda: 8 if wait_clock.now > 500 else 1)
+def test_an_evaluation_waits_before_it_samples(node_wait_clock):
+    nodes = make_variable_size_grid(lambda: 8 if node_wait_clock.now > 500 else 1)
     robust = Robust(FedAvg(fraction_train=0.0, min_available_nodes=6), f=2)
     run_strategy(robust, nodes, 1)
     assert len(robust._round_nodes.asked["evaluate"]) == 8
 
 
 @pytest.mark.parametrize(("return_time", "sampled", "seconds"), [(60, 7, 60), (1e9, 3, waiting.RETURN_SECONDS)])
-def test_later_rounds_wait_once_for_nodes_that_have_left(return_time, sampled, seconds, wait_clock):
+def test_later_rounds_wait_once_for_nodes_that_have_left(return_time, sampled, seconds, node_wait_clock):
     robust = Robust(FedAvg(fraction_evaluate=0.0), f=2)
-    run_strategy(robust, make_deployment_grid(lambda: 3 if robust.audit and wait_clock.now < return_time else 7), 3)
-    assert (count_clients_per_round(robust.audit), wait_clock.now) == ([7, sampled, sampled], seconds)
+    run_strategy(
+        robust, make_deployment_grid(lambda: 3 if robust.audit and node_wait_clock.now < return_time else 7), 3
+    )
+    assert (count_clients_per_round(robust.audit), node_wait_clock.now) == ([7, sampled, sampled], seconds)
 
 
-def test_a_resumed_run_waits_for_the_f_that_it_had_and_a_finished_one_for_nobody(tmp_path, wait_clock):
+def test_a_resumed_run_waits_for_the_f_that_it_had_and_a_finished_one_for_nobody(tmp_path, node_wait_clock):
     def resume_and_count_clients(nodes, rounds):
         robust = Robust(FedAvg(fraction_evaluate=0.0), f="auto", checkpoint=tmp_path)
         run_strategy(robust, nodes, rounds)
         return count_clients_per_round(robust.audit)
 
     assert resume_and_count_clients(make_deployment_grid(lambda: 20), 1) == [20]
-    wait_clock.now = 0
-    assert (resume_and_count_clients(make_deployment_grid(lambda: 2), 1), wait_clock.now) == ([], 0)
-    assert resume_and_count_clients(make_deployment_grid(lambda: wait_clock.now), 2) == [9]
+    node_wait_clock.now = 0
+    assert (resume_and_count_clients(make_deployment_grid(lambda: 2), 1), node_wait_clock.now) == ([], 0)
+    assert resume_and_count_clients(make_deployment_grid(lambda: node_wait_clock.now), 2) == [9]
 
 
 @pytest.mark.parametrize(
@@ -85,11 +87,11 @@ def test_a_resumed_run_waits_for_the_f_that_it_had_and_a_finished_one_for_nobody
         (lambda: make_deployment_grid(lambda: 4), 1, waiting.DEPLOYMENT_SECONDS),
     ],
 )
-def test_each_wait_ends(nodes, fraction, seconds, wait_clock, monkeypatch):
+def test_each_wait_ends(nodes, fraction, seconds, node_wait_clock, monkeypatch):
     monkeypatch.setattr(waiting, "POLL_SECONDS", 2 if seconds < 100 else 100)
     with pytest.raises(TooFewClients):
         run_strategy(Robust(FedAvg(fraction_train=fraction), f=2), nodes())
-    assert wait_clock.now == seconds
+    assert node_wait_clock.now == seconds
 
 
 def test_a_resumed_run_bears_a_node_without_a_size_but_not_a_new_federation(tmp_path, caplog):
@@ -104,13 +106,13 @@ def test_a_resumed_run_bears_a_node_without_a_size_but_not_a_new_federation(tmp_
     assert re.search(r"lacks.*new nodes 6", caplog.text)
 
 
-def test_the_older_api_waits_long_for_the_first_client_of_any_strategy(wait_clock):
+def test_the_older_api_waits_long_for_the_first_client_of_any_strategy(node_wait_clock):
     class AllClientsFedAvg(OlderFedAvg):
         def configure_fit(self, server_round, parameters, client_manager):
             return [(client, FitIns(parameters, {})) for client in client_manager.all().values()]
 
     clients, seven = SimpleClientManager(), {str(cid): StubClientProxy(str(cid)) for cid in range(7)}
-    clients.all = lambda: seven if wait_clock.now > 100 else {}
+    clients.all = lambda: seven if node_wait_clock.now > 100 else {}
     assert len(legacy.Robust(AllClientsFedAvg(), f=2).configure_fit(1, ndarrays_to_parameters(START), clients)) == 7
 
 
@@ -120,19 +122,19 @@ def test_a_minimum_that_a_local_grid_never_reaches_is_an_error():
 
 
 @pytest.mark.parametrize(("step", "minimum", "sampled"), [("fit", 2, 5), ("fit", 8, 8), ("evaluate", 8, 8)])
-def test_the_older_api_waits_too(step, minimum, sampled, wait_clock):
+def test_the_older_api_waits_too(step, minimum, sampled, node_wait_clock):
     clients = SimpleClientManager()
-    wait_clock.sleep = lambda seconds: clients.register(StubClientProxy(str(len(clients))))
+    node_wait_clock.sleep = lambda seconds: clients.register(StubClientProxy(str(len(clients))))
     clients.wait_for = lambda count: len(clients) >= count
     robust = legacy.Robust(OlderFedAvg(min_available_clients=minimum), f=2)
     assert len(getattr(robust, f"configure_{step}")(1, ndarrays_to_parameters(START), clients)) == sampled
 
 
-def test_a_share_of_the_nodes_is_taken_when_the_last_one_has_connected(wait_clock):
+def test_a_share_of_the_nodes_is_taken_when_the_last_one_has_connected(node_wait_clock):
     attacker = make_client(
         lambda message, arrays, metrics: make_reply(message, {k: v + 1000 for k, v in arrays.items()}, metrics)
     )
-    members = {"get_node_ids": lambda self: list(range(min(10, 2 + int(wait_clock.now / 2))))}
+    members = {"get_node_ids": lambda self: list(range(min(10, 2 + int(node_wait_clock.now / 2))))}
     nodes = type("Late", (LocalGrid,), members)(
         {node: attacker if node in (0, 2) else make_client() for node in range(10)}
     )
@@ -150,9 +152,9 @@ def test_a_share_of_the_nodes_is_taken_when_the_last_one_has_connected(wait_cloc
         (lambda: make_deployment_grid(lambda: 7), {"min_available_nodes": 5}, waiting.QUIET_SECONDS, False),
     ],
 )
-def test_a_share_warns_where_more_nodes_may_come(nodes, options, seconds, warns, wait_clock, caplog):
+def test_a_share_warns_where_more_nodes_may_come(nodes, options, seconds, warns, node_wait_clock, caplog):
     run_strategy(Robust(FedAvg(**options), f="auto"), nodes(), 2)
-    assert wait_clock.now == seconds
+    assert node_wait_clock.now == seconds
     assert caplog.text.count("set min_available_nodes") == warns
 
 
@@ -162,19 +164,19 @@ def test_a_share_warns_once_when_more_nodes_have_come(caplog):
     assert caplog.text.count("only 4 so far") == caplog.text.count("set min_available_nodes") == 1
 
 
-def test_new_nodes_cannot_put_off_the_first_round_for_ever(wait_clock):
-    assert waiting.wait_for_last_node(lambda: range(int(wait_clock.now)), make_deployment_grid(lambda: 1))
-    assert wait_clock.now == waiting.MAX_ARRIVAL_SECONDS
+def test_new_nodes_cannot_put_off_the_first_round_for_ever(node_wait_clock):
+    assert waiting.wait_for_last_node(lambda: range(int(node_wait_clock.now)), make_deployment_grid(lambda: 1))
+    assert node_wait_clock.now == waiting.MAX_ARRIVAL_SECONDS
 
 
-def test_the_older_api_waits_for_the_last_client_too(wait_clock, caplog):
+def test_the_older_api_waits_for_the_last_client_too(node_wait_clock, caplog):
     clients, ten = SimpleClientManager(), {str(cid): StubClientProxy(str(cid)) for cid in range(10)}
 
     def advance_clock_and_connect(seconds):
-        wait_clock.now += seconds
-        clients.register(ten[str(min(9, int(wait_clock.now)))])
+        node_wait_clock.now += seconds
+        clients.register(ten[str(min(9, int(node_wait_clock.now)))])
 
-    wait_clock.sleep = advance_clock_and_connect
+    node_wait_clock.sleep = advance_clock_and_connect
     robust = legacy.Robust(OlderFedAvg(), f="auto")
     assert len(robust.configure_fit(1, ndarrays_to_parameters(START), clients)) == 10
     assert robust.robust.f == 2

@@ -29,14 +29,14 @@ from tests.flower.older_api import (
     ResultChange,
     StubClientProxy,
     make_client_manager,
-    make_fedavg,
+    make_fedavg_with_fit_metrics,
     make_honest_result,
     run_fit_rounds,
 )
 
 STRATEGIES: dict[str, Callable[[], Strategy]] = {
-    "FedAvg": make_fedavg,
-    "FedAvg not in place": lambda: make_fedavg(inplace=False),
+    "FedAvg": make_fedavg_with_fit_metrics,
+    "FedAvg not in place": lambda: make_fedavg_with_fit_metrics(inplace=False),
     "FedAvgM": lambda: FedAvgM(server_momentum=0.9, initial_parameters=ndarrays_to_parameters(START[:3])),
     "FedAdam": lambda: FedAdam(initial_parameters=ndarrays_to_parameters(START[:3]), eta=0.1),
 }
@@ -52,7 +52,7 @@ def test_with_mean_and_no_attack_it_equals_the_wrapped_strategy(name: str) -> No
 
 
 def test_integers_keep_their_dtype_and_the_function_gets_each_clients_metrics() -> None:
-    strategy = legacy.Robust(make_fedavg(), "nnm | trimmed_mean", f=2)
+    strategy = legacy.Robust(make_fedavg_with_fit_metrics(), "nnm | trimmed_mean", f=2)
     arrays, reported = run_fit_rounds(strategy, rounds=2)
     assert (arrays[2].dtype, arrays[2].tolist()) == (np.int64, [7])
     assert (reported["n"], reported["accuracy"]) == (CLIENTS, 0.5)  # of the first client
@@ -120,7 +120,7 @@ HOSTILE_RESULTS: dict[str, tuple[ResultChange, str]] = {
 @pytest.mark.parametrize("name", HOSTILE_RESULTS)
 def test_a_hostile_result_is_rejected_and_named(name: str) -> None:
     lie, reason = HOSTILE_RESULTS[name]
-    strategy = legacy.Robust(make_fedavg(), "trimmed_mean", f=1)
+    strategy = legacy.Robust(make_fedavg_with_fit_metrics(), "trimmed_mean", f=1)
     arrays, reported = run_fit_rounds(strategy, lies={2: lie})
     for audit in strategy.audit:
         (rejected,) = audit.rejected
@@ -132,7 +132,7 @@ def test_a_hostile_result_is_rejected_and_named(name: str) -> None:
 
 def test_a_pickle_is_never_loaded(tmp_path: Path) -> None:
     trap = np.array([FileCreatingPickle(tmp_path / "was unpickled")] * 12, dtype=object).reshape(3, 4)
-    strategy = legacy.Robust(make_fedavg(), "trimmed_mean", f=1)
+    strategy = legacy.Robust(make_fedavg_with_fit_metrics(), "trimmed_mean", f=1)
     run_fit_rounds(strategy, rounds=1, lies={2: make_tensor_replacer(0, to_npy_bytes(trap, allow_pickle=True))})
     assert [rejection.node_id for rejection in strategy.audit[0].rejected] == [102]
     assert not list(tmp_path.iterdir())
@@ -144,15 +144,17 @@ def test_a_trillion_claimed_examples_and_1e30_move_nothing() -> None:
             OK, ndarrays_to_parameters([np.full((3, 4), 1e30, np.float32), *START[1:]]), 10**12, {"accuracy": 9.0}
         )
 
-    arrays, reported = run_fit_rounds(legacy.Robust(make_fedavg(), "trimmed_mean", f=1), lies={2: make_extreme_result})
+    arrays, reported = run_fit_rounds(
+        legacy.Robust(make_fedavg_with_fit_metrics(), "trimmed_mean", f=1), lies={2: make_extreme_result}
+    )
     assert np.abs(arrays[0] - 1 + 0.5**3).max() < 0.2
     assert 0.5 <= reported["accuracy"] <= 0.56
-    plain, _ = run_fit_rounds(make_fedavg(), lies={2: make_extreme_result})
+    plain, _ = run_fit_rounds(make_fedavg_with_fit_metrics(), lies={2: make_extreme_result})
     assert np.abs(plain[0]).max() > 1e29
 
 
 def test_missing_and_unrequested_results_do_not_end_the_round() -> None:
-    strategy = legacy.Robust(make_fedavg(), "trimmed_mean", f=1)
+    strategy = legacy.Robust(make_fedavg_with_fit_metrics(), "trimmed_mean", f=1)
     clients = make_client_manager()
     instructions = strategy.configure_fit(1, ndarrays_to_parameters(START), clients)
     results = [(client, make_honest_result(ins.parameters, place)) for place, (client, ins) in enumerate(instructions)]
@@ -167,7 +169,7 @@ def test_missing_and_unrequested_results_do_not_end_the_round() -> None:
 
 def test_evaluation_reports_medians_and_names_the_malformed() -> None:
     strategy = legacy.Robust(
-        make_fedavg(evaluate_metrics_aggregation_fn=lambda all_: {"n": len(all_)}), "trimmed_mean", f=1
+        make_fedavg_with_fit_metrics(evaluate_metrics_aggregation_fn=lambda all_: {"n": len(all_)}), "trimmed_mean", f=1
     )
     instructions = strategy.configure_evaluate(1, ndarrays_to_parameters(START), make_client_manager())
     results = [
@@ -186,7 +188,7 @@ def test_evaluation_reports_medians_and_names_the_malformed() -> None:
 
 def test_clients_without_numbers_are_numbered() -> None:
     cids = [f"ipv4:10.0.0.{place}" for place in range(CLIENTS)]
-    strategy = legacy.Robust(make_fedavg(), "trimmed_mean", f=1)
+    strategy = legacy.Robust(make_fedavg_with_fit_metrics(), "trimmed_mean", f=1)
     run_fit_rounds(strategy, lies={2: HOSTILE_RESULTS["nan"][0]}, cids=cids)
     for audit in strategy.audit:
         assert [strategy.clients[rejection.node_id] for rejection in audit.rejected] == [cids[2]]
@@ -194,7 +196,7 @@ def test_clients_without_numbers_are_numbered() -> None:
 
 
 def test_too_few_clients_are_refused_before_anything_is_sent() -> None:
-    strategy = legacy.Robust(make_fedavg(), "krum", f=3)
+    strategy = legacy.Robust(make_fedavg_with_fit_metrics(), "krum", f=3)
     with pytest.raises(FederationError, match=r"7 nodes.*krum.*needs 9"):
         strategy.configure_fit(1, ndarrays_to_parameters(START), make_client_manager())
 
@@ -203,8 +205,8 @@ def test_too_few_clients_are_refused_before_anything_is_sent() -> None:
     ("strategy", "message"),
     [
         (Newer(), r"got FedAvg.*byzflow_flower.Robust"),
-        (type(make_fedavg()), "got the class "),
-        (legacy.Robust(make_fedavg(), f=1), "got Robust"),
+        (type(make_fedavg_with_fit_metrics()), "got the class "),
+        (legacy.Robust(make_fedavg_with_fit_metrics(), f=1), "got Robust"),
     ],
 )
 def test_only_a_strategy_of_the_older_api_is_wrapped(strategy: Any, message: str) -> None:

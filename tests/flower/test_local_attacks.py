@@ -44,7 +44,7 @@ def make_grid(app):
     return LocalGrid({1: app, 2: app})
 
 
-def send_model(grid, state=None):
+def collect_train_replies(grid, state=None):
     content = RecordDict({"arrays": ArrayRecord(state or make_network().state_dict()), "config": ConfigRecord()})
     return grid.send_and_receive([Message(content, node, "train") for node in (1, 2)])
 
@@ -54,17 +54,17 @@ def read_update(reply):
     return torch.cat([(state[name] - start.detach()).flatten() for name, start in make_network().named_parameters()])
 
 
-def attack_by_grid(attack, **options):
-    return send_model(AttackedGrid(make_grid(make_app(**options)), attack, f=1))
+def run_attack_via_grid(attack, **options):
+    return collect_train_replies(AttackedGrid(make_grid(make_app(**options)), attack, f=1))
 
 
-def attack_by_reply(attack, **options):
+def run_attack_via_reply_filter(attack, **options):
     grid = make_grid(make_app(**options))
-    return send_model(AttackedGrid(grid, attack, nodes=lambda reply: reply.metadata.src_node_id == 1))
+    return collect_train_replies(AttackedGrid(grid, attack, nodes=lambda reply: reply.metadata.src_node_id == 1))
 
 
-def attack_by_mod(attack, **options):
-    return send_model(make_grid(make_app(mod=mods.byzantine(mods.send(attack), f=1), **options)))
+def run_attack_via_mod(attack, **options):
+    return collect_train_replies(make_grid(make_app(mod=mods.byzantine(mods.send(attack), f=1), **options)))
 
 
 LOSSES = {
@@ -76,7 +76,7 @@ LOSSES = {
 }
 
 
-@pytest.mark.parametrize("host", [attack_by_grid, attack_by_reply, attack_by_mod])
+@pytest.mark.parametrize("host", [run_attack_via_grid, run_attack_via_reply_filter, run_attack_via_mod])
 @pytest.mark.parametrize("loss", LOSSES)
 def test_one_answer_is_the_gradient_at_the_received_model(host, loss):
     attacker, honest = host("one_answer(target=1)", loss=LOSSES[loss])
@@ -88,7 +88,7 @@ def test_one_answer_is_the_gradient_at_the_received_model(host, loss):
     np.testing.assert_array_equal(*statistics)
 
 
-@pytest.mark.parametrize("host", [attack_by_grid, attack_by_mod])
+@pytest.mark.parametrize("host", [run_attack_via_grid, run_attack_via_mod])
 def test_small_arrays_pushes_against_the_received_model(host):
     attacker, honest = map(read_update, host("small_arrays(max_size=12)"))
     model = torch.cat([parameter.detach().flatten() for parameter in make_network().parameters()])
@@ -105,7 +105,7 @@ def test_covert_push_remembers_the_earlier_rounds_of_its_client(host):
         grid = make_grid(make_app(mod=mods.byzantine(mods.send("covert_push"), f=1)))
     model, state = make_network().state_dict(), {}
     for _ in range(3):
-        sent, trained = (reply.content["arrays"].to_torch_state_dict() for reply in send_model(grid, model))
+        sent, trained = (reply.content["arrays"].to_torch_state_dict() for reply in collect_train_replies(grid, model))
         own = [{name: trained[name] - model[name] for name in names}]
         received = {name: model[name] for name in names}
         expected = byzflow.parse("covert_push", f=1).explain(own, own=own, received=received, **state)
@@ -131,8 +131,8 @@ def test_covert_push_remembers_the_earlier_rounds_of_its_client(host):
 )
 def test_without_the_gradient_no_weaker_attack_runs(attack, loss, message):
     with pytest.raises(SpecError, match=message):
-        attack_by_grid(attack, loss=loss)
-    attacker, _ = attack_by_mod(attack, loss=loss)
+        run_attack_via_grid(attack, loss=loss)
+    attacker, _ = run_attack_via_mod(attack, loss=loss)
     assert message in attacker.error.reason
 
 

@@ -111,25 +111,29 @@ def test_label_flip_needs_no_config_record() -> None:
     assert flips == [True]
 
 
-def list_attacked(answers: list[Message]) -> list[bool]:
+def flag_attacked_replies(answers: list[Message]) -> list[bool]:
     """Return for each reply whether it differs from the honest model."""
     return [not np.array_equal(read_arrays(reply)["w"], TRAINED["w"]) for reply in answers]
 
 
 def test_only_the_first_f_partitions_attack() -> None:
-    assert list_attacked(collect_replies(byzantine(mods.sign_flip, f=2))) == [True, True, False]
-    assert list_attacked(collect_replies(byzantine(mods.sign_flip, f="f"), run_config={"f": 1})) == [True, False, False]
+    assert flag_attacked_replies(collect_replies(byzantine(mods.sign_flip, f=2))) == [True, True, False]
+    assert flag_attacked_replies(collect_replies(byzantine(mods.sign_flip, f="f"), run_config={"f": 1})) == [
+        True,
+        False,
+        False,
+    ]
 
 
 def test_the_run_config_chooses_the_attack() -> None:
     chosen = mods.chosen("attack")
-    assert list_attacked(collect_replies(chosen, run_config={"attack": "sign-flip"})) == [True] * 3
+    assert flag_attacked_replies(collect_replies(chosen, run_config={"attack": "sign-flip"})) == [True] * 3
     assert (
-        list_attacked(collect_replies(chosen, run_config={"attack": "alie"})) == [False] * 3
+        flag_attacked_replies(collect_replies(chosen, run_config={"attack": "alie"})) == [False] * 3
     )  # for AttackedGrid, not for us
     mine = mods.chosen("attack", {"mine": mods.nan})
-    assert list_attacked(collect_replies(mine, run_config={"attack": "mine"})) == [True] * 3
-    assert list_attacked(collect_replies(mine, run_config={"attack": "nan"})) == [False] * 3
+    assert flag_attacked_replies(collect_replies(mine, run_config={"attack": "mine"})) == [True] * 3
+    assert flag_attacked_replies(collect_replies(mine, run_config={"attack": "nan"})) == [False] * 3
 
 
 def test_evaluation_is_honest() -> None:

@@ -74,7 +74,7 @@ def test_an_existing_folder_is_not_overwritten(working_folder: Path) -> None:
 
 
 @pytest.fixture
-def generated_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+def generated_package_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """The name of a generated package that can be imported."""
     write_app("generated-app", tmp_path)
     monkeypatch.syspath_prepend(tmp_path / "generated-app")
@@ -85,13 +85,13 @@ def generated_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterat
 
 @pytest.mark.parametrize(("more", "learns"), [({}, True), ({"f": 0}, False)])
 def test_the_app_learns_under_attack_unless_its_defence_is_taken_away(
-    generated_package: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, more: dict[str, int], learns: bool
+    generated_package_name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, more: dict[str, int], learns: bool
 ) -> None:
     config = tomllib.loads((tmp_path / "generated-app" / "pyproject.toml").read_text())["tool"]["flwr"]["app"]["config"]
     config |= {"attack": "sign_flip(scale=8)", "num-server-rounds": 2, "learning-rate": 0.2} | more
     torch.manual_seed(0)
-    client = import_module(f"{generated_package}.client_app").app
-    server = import_module(f"{generated_package}.server_app")
+    client = import_module(f"{generated_package_name}.client_app").app
+    server = import_module(f"{generated_package_name}.server_app")
     grid = LocalGrid(dict.fromkeys(range(7), client), run_config=config)
     with caplog.at_level("INFO", "flwr"):
         server.app(grid, Context(1, 1, {}, RecordDict(), config))
@@ -100,8 +100,8 @@ def test_the_app_learns_under_attack_unless_its_defence_is_taken_away(
     assert (accuracies[-1] > 0.4) is learns
 
 
-def test_the_server_reads_its_validation_data_from_outside_the_app(generated_package: str, tmp_path: Path) -> None:
-    load_validation = import_module(f"{generated_package}.server_app").load_validation
+def test_the_server_reads_its_validation_data_from_outside_the_app(generated_package_name: str, tmp_path: Path) -> None:
+    load_validation = import_module(f"{generated_package_name}.server_app").load_validation
     save_file({"x": torch.ones(3, 64).double(), "y": torch.tensor([7, 8, 9])}, tmp_path / "secret.safetensors")
     ((x, y),) = load_validation(str(tmp_path / "secret.safetensors"))
     assert (x.dtype, y.tolist()) == (torch.float32, [7, 8, 9])

@@ -14,7 +14,7 @@ from tests.flower.federation import (
     make_grid,
     make_initial_model,
     make_reply,
-    make_target,
+    make_target_model,
     measure_target_distance,
     run_strategy,
     to_numpy,
@@ -22,7 +22,7 @@ from tests.flower.federation import (
 )
 
 BASE = {"base.weight": np.arange(6, dtype=np.float32), "base.count": np.array(2**40, np.int64)}
-ADAPTERS = tuple(make_target())  # what the federation's clients train
+ADAPTERS = tuple(make_target_model())  # what the federation's clients train
 
 
 def reply_with_adapters_only(message, arrays, metrics):
@@ -112,8 +112,8 @@ def test_too_few_senders_of_an_array_move_it_little() -> None:
         range(3, 7), make_client_sending_layers("layer.weight")
     )
     model = to_numpy(run_strategy(Robust(FedAvg(), f=2), make_grid(hostile=client_apps), 5).arrays)
-    assert np.abs(model["layer.bias"]).max() < np.abs(make_target()["layer.bias"]).max()
-    assert np.abs(model["layer.weight"] - make_target()["layer.weight"]).max() < 0.3
+    assert np.abs(model["layer.bias"]).max() < np.abs(make_target_model()["layer.bias"]).max()
+    assert np.abs(model["layer.weight"] - make_target_model()["layer.weight"]).max() < 0.3
 
 
 def test_adapters_are_named_by_patterns() -> None:

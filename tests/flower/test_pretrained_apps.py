@@ -45,7 +45,7 @@ pytestmark = [
 
 
 @pytest.fixture(scope="module")
-def try_outputs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, tuple[int | None, str]]:
+def try_command_results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, tuple[int | None, str]]:
     """The exit code and the output of `byzflow try` for each example. The code is None without its model."""
     common = ["--attack", "sign_flip(scale=4)", "--json", "--out", str(tmp_path_factory.mktemp("try"))]
     common += ["--aggregator", "arc | caf"]
@@ -64,12 +64,12 @@ def read_accuracies_or_skip(code: int | None, output: str) -> list[float]:
     return [cell["accuracy"] for cell in json.loads(output)["cells"]]
 
 
-def test_a_pretrained_image_network(try_outputs: dict[str, Any]) -> None:
-    unprotected, protected = read_accuracies_or_skip(*try_outputs["flower_images"])
+def test_a_pretrained_image_network(try_command_results: dict[str, Any]) -> None:
+    unprotected, protected = read_accuracies_or_skip(*try_command_results["flower_images"])
     assert protected > 0.7
     assert unprotected < 0.3
 
 
-def test_a_language_model_with_lora(try_outputs: dict[str, Any]) -> None:
-    unprotected, protected = read_accuracies_or_skip(*try_outputs["flower_language"])
+def test_a_language_model_with_lora(try_command_results: dict[str, Any]) -> None:
+    unprotected, protected = read_accuracies_or_skip(*try_command_results["flower_language"])
     assert protected > unprotected + 0.2

@@ -25,7 +25,7 @@ EXAMPLE = Path(__file__).parents[2] / "examples" / "flower_private"
 
 
 @pytest.fixture(scope="module")
-def example_app():
+def example_namespace():
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(EXAMPLE)
         names = runpy.run_path(str(EXAMPLE / "simulate.py"))
@@ -58,48 +58,52 @@ def compute_epsilon(steps, noise=1.35):
 
 
 @pytest.mark.weekly
-def test_it_learns_under_attack_within_its_budget(example_app, tmp_path, caplog):
+def test_it_learns_under_attack_within_its_budget(example_namespace, tmp_path, caplog):
     with caplog.at_level(logging.INFO, "flwr"):
-        result = run_private_federation(example_app, tmp_path, rounds=60, attack="hide_in_noise(s=0.7)")
+        result = run_private_federation(example_namespace, tmp_path, rounds=60, attack="hide_in_noise(s=0.7)")
     assert result.evaluate_metrics_serverapp[60]["accuracy"] > 0.6  # a wide margin: the noise has no seed
     assert read_accounted_steps(tmp_path) == 120
     assert float(re.findall(r"epsilon=([\d.]+)", caplog.text)[-1]) == pytest.approx(compute_epsilon(120), abs=1e-3)
 
 
-def test_a_resumed_run_has_the_epsilon_of_a_whole_one_and_ends_at_the_budget(example_app, tmp_path, caplog):
+def test_a_resumed_run_has_the_epsilon_of_a_whole_one_and_ends_at_the_budget(example_namespace, tmp_path, caplog):
     max_epsilon, logs = compute_epsilon(7), {}
     for name, stops in {"whole": [5], "resumed": [2, 5]}.items():
         caplog.clear()
         with caplog.at_level(logging.INFO, "flwr"):
             for rounds in stops:
-                result = run_private_federation(example_app, tmp_path / name, rounds, max_epsilon)
+                result = run_private_federation(example_namespace, tmp_path / name, rounds, max_epsilon)
         logs[name] = re.findall(r"spent epsilon=([\d.]+)", caplog.text)
         assert read_accounted_steps(tmp_path / name) == 6
         assert result.evaluate_metrics_serverapp[5] == result.evaluate_metrics_serverapp[3]
     assert (
         logs["whole"] == logs["resumed"] == [f"{compute_epsilon(steps):.3f}" for steps in (2, 4, 6) for _ in range(10)]
     )
-    config = example_app.DEFAULTS  # a new run, without the server's checkpoint
+    config = example_namespace.DEFAULTS  # a new run, without the server's checkpoint
     with pytest.raises(FederationError, match="would raise epsilon"):
-        example_app.server_app.federate(example_app.make_grid(tmp_path / "whole", config, max_epsilon), config)
+        example_namespace.server_app.federate(
+            example_namespace.make_grid(tmp_path / "whole", config, max_epsilon), config
+        )
 
 
-def test_the_command_ends_with_the_epsilon_of_all_runs_in_its_folder(example_app, tmp_path, monkeypatch, capsys):
+def test_the_command_ends_with_the_epsilon_of_all_runs_in_its_folder(example_namespace, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(logging.getLogger("flwr"), "propagate", True)  # restores the value that the command sets
-    assert example_app.budget.Budget(tmp_path / "site-0.db", 8.0, 1e-5).read_epsilon() == 0
+    assert example_namespace.budget.Budget(tmp_path / "site-0.db", 8.0, 1e-5).read_epsilon() == 0
     for rounds in (1, 2):
         monkeypatch.setattr(sys, "argv", ["simulate.py", str(tmp_path), f"--rounds={rounds}", "--attack=sign_flip"])
-        example_app.main()
+        example_namespace.main()
         last_line = capsys.readouterr().out.splitlines()[-1]
         assert last_line.startswith(f"epsilon {compute_epsilon(2 * rounds):.3f} at delta 1e-05")
 
 
-def test_the_command_refuses_to_exceed_the_budget_and_marks_old_results(example_app, tmp_path, monkeypatch, capsys):
+def test_the_command_refuses_to_exceed_the_budget_and_marks_old_results(
+    example_namespace, tmp_path, monkeypatch, capsys
+):
     monkeypatch.setattr(logging.getLogger("flwr"), "propagate", True)  # restores the value that the command sets
 
     def run_simulate_script(*options):
         monkeypatch.setattr(sys, "argv", ["simulate.py", str(tmp_path), *options])
-        example_app.main()
+        example_namespace.main()
         return capsys.readouterr().out
 
     with pytest.raises(SystemExit, match=rf"0.000 to {compute_epsilon(120):.3f}.*budget of 3:.* 2.69 fits"):
@@ -122,8 +126,11 @@ def test_the_command_refuses_to_exceed_the_budget_and_marks_old_results(example_
             run_simulate_script(option)
 
 
-def test_a_reply_holds_only_noisy_values(example_app, tmp_path):
-    grid, start = example_app.make_grid(tmp_path, example_app.DEFAULTS, 8.0), example_app.task.make_model().state_dict()
+def test_a_reply_holds_only_noisy_values(example_namespace, tmp_path):
+    grid, start = (
+        example_namespace.make_grid(tmp_path, example_namespace.DEFAULTS, 8.0),
+        example_namespace.task.make_model().state_dict(),
+    )
     replies = []
     for _ in range(2):
         with torch.random.fork_rng(devices=[]):
@@ -136,27 +143,30 @@ def test_a_reply_holds_only_noisy_values(example_app, tmp_path):
     assert send_to_site_5(grid, start, "evaluate").has_error()
 
 
-def test_the_noise_is_what_the_accountant_counts_even_for_an_empty_batch(example_app):
-    training = replace(example_app.task.Training.from_run_config(example_app.DEFAULTS), sample_rate=1e-12)
-    model = example_app.task.make_model()
-    example_app.task.train(model, example_app.task.load_site(0, 10), training)
+def test_the_noise_is_what_the_accountant_counts_even_for_an_empty_batch(example_namespace):
+    training = replace(example_namespace.task.Training.from_run_config(example_namespace.DEFAULTS), sample_rate=1e-12)
+    model = example_namespace.task.make_model()
+    example_namespace.task.train(model, example_namespace.task.load_site(0, 10), training)
     assert float(model.weight.detach().std()) == pytest.approx(2**0.5 * 1.35 / 20, rel=0.2)  # 7 standard errors
 
 
-def test_batches_and_noise_follow_from_the_bytes_of_the_system_alone(example_app, monkeypatch):
+def test_batches_and_noise_follow_from_the_bytes_of_the_system_alone(example_namespace, monkeypatch):
     def train_with_urandom_seed(seed):
-        monkeypatch.setattr(example_app.task, "os", SimpleNamespace(urandom=random.Random(seed).randbytes))
-        model, training = example_app.task.make_model(), example_app.task.Training.from_run_config(example_app.DEFAULTS)
-        example_app.task.train(model, example_app.task.load_site(0, 10), training)
+        monkeypatch.setattr(example_namespace.task, "os", SimpleNamespace(urandom=random.Random(seed).randbytes))
+        model, training = (
+            example_namespace.task.make_model(),
+            example_namespace.task.Training.from_run_config(example_namespace.DEFAULTS),
+        )
+        example_namespace.task.train(model, example_namespace.task.load_site(0, 10), training)
         return model.weight
 
     assert torch.equal(train_with_urandom_seed(5), train_with_urandom_seed(5))
     assert not torch.equal(train_with_urandom_seed(5), train_with_urandom_seed(5 + 2**32))
 
 
-def test_weights_that_overflow_reveal_no_record(example_app, tmp_path):
+def test_weights_that_overflow_reveal_no_record(example_namespace, tmp_path):
     start = {"weight": torch.full((10, 64), -3e38), "bias": torch.zeros(10)}
-    reply = send_to_site_5(example_app.make_grid(tmp_path, example_app.DEFAULTS, 8.0), start)
+    reply = send_to_site_5(example_namespace.make_grid(tmp_path, example_namespace.DEFAULTS, 8.0), start)
     assert all(array.isfinite().all() for array in reply.content["arrays"].to_torch_state_dict().values())
 
 
@@ -164,36 +174,37 @@ def test_weights_that_overflow_reveal_no_record(example_app, tmp_path):
     ("key", "value"),
     [("noise-multiplier", 0.0), ("noise-multiplier", float("nan")), ("local-steps", -5), ("sample-rate", 1.5)],
 )
-def test_a_site_refuses_settings_that_its_accountant_cannot_count(example_app, tmp_path, key, value):
+def test_a_site_refuses_settings_that_its_accountant_cannot_count(example_namespace, tmp_path, key, value):
     reply = send_to_site_5(
-        example_app.make_grid(tmp_path, example_app.DEFAULTS | {key: value}, 8.0),
-        example_app.task.make_model().state_dict(),
+        example_namespace.make_grid(tmp_path, example_namespace.DEFAULTS | {key: value}, 8.0),
+        example_namespace.task.make_model().state_dict(),
     )
     assert key in reply.error.reason
 
 
-def test_a_site_does_not_train_without_its_file(example_app, tmp_path):
-    start = example_app.task.make_model().state_dict()
+def test_a_site_does_not_train_without_its_file(example_namespace, tmp_path):
+    start = example_namespace.task.make_model().state_dict()
     (tmp_path / "site-5.db").write_text("damaged " * 100)
     for folder in (tmp_path, tmp_path / "missing"):
         assert (
-            "database" in send_to_site_5(example_app.make_grid(folder, example_app.DEFAULTS, 8.0), start).error.reason
+            "database"
+            in send_to_site_5(example_namespace.make_grid(folder, example_namespace.DEFAULTS, 8.0), start).error.reason
         )
     with pytest.raises(ValueError, match="lacks accountant-file, delta"):
-        example_app.budget.Budget.from_node_config({"max-epsilon": 8})
+        example_namespace.budget.Budget.from_node_config({"max-epsilon": 8})
     with pytest.raises(ValueError, match="absolute"):
-        example_app.budget.Budget.from_node_config({"accountant-file": "a.db", "max-epsilon": 8, "delta": 1e-5})
+        example_namespace.budget.Budget.from_node_config({"accountant-file": "a.db", "max-epsilon": 8, "delta": 1e-5})
 
 
-def test_runs_at_the_same_time_share_the_budget(example_app, tmp_path):
-    budget = example_app.budget.Budget(tmp_path / "site-5.db", compute_epsilon(7), 1e-5)
+def test_runs_at_the_same_time_share_the_budget(example_namespace, tmp_path):
+    budget = example_namespace.budget.Budget(tmp_path / "site-5.db", compute_epsilon(7), 1e-5)
     with ThreadPoolExecutor(4) as pool:
         rounds = [pool.submit(budget.spend, 1.35, 0.15, 2) for _ in range(8)]
-    assert [type(spent.exception()) for spent in rounds].count(example_app.budget.BudgetExceeded) == 5
+    assert [type(spent.exception()) for spent in rounds].count(example_namespace.budget.BudgetExceeded) == 5
     assert read_accounted_steps(tmp_path) == 6
 
 
-def test_the_benchmark_takes_the_step_of_opacus(example_app):
+def test_the_benchmark_takes_the_step_of_opacus(example_namespace):
     generator = torch.Generator().manual_seed(0)
     x, y = torch.randn(30, 4, generator=generator) * 2, torch.randint(3, (30,), generator=generator)
     model = torch.nn.Sequential(torch.nn.Linear(4, 5), torch.nn.ReLU(), torch.nn.Linear(5, 3))
@@ -202,7 +213,7 @@ def test_the_benchmark_takes_the_step_of_opacus(example_app):
         return torch.cat([torch.cat([layer.weight.T, layer.bias[None]]).flatten() for layer in model[::2]]).detach()
 
     start = flatten_parameters()
-    example_app.task.train(model, (x, y), example_app.task.Training(1, 1.0, 1, 0.0, 1.0, 1.0))
+    example_namespace.task.train(model, (x, y), example_namespace.task.Training(1, 1.0, 1, 0.0, 1.0, 1.0))
     gradients = privacy.clipped_gradients(start[None], ((5, 5), (6, 3)), x[None], y[None], torch.ones(1, 30))
     torch.testing.assert_close(gradients[0], start - flatten_parameters(), rtol=1e-4, atol=1e-4)
 

@@ -131,7 +131,9 @@ def test_the_older_api_sets_a_client_aside():
         asked.add(client)
         return comparison.fit_client(arrays, config, client)
 
-    comparison.run_app(comparison.App(older.FedAvg, record_client_and_fit), 1, "median", f=1, exclude_nodes=["1"])
+    comparison.run_app(
+        comparison.StrategyAndClients(older.FedAvg, record_client_and_fit), 1, "median", f=1, exclude_nodes=["1"]
+    )
     assert asked == set(range(1, comparison.CLIENTS))
 
 
@@ -142,10 +144,10 @@ def test_too_few_remaining_nodes_end_the_run_before_a_message_is_sent():
         run_strategy(Robust(FedAvg(), "auto", f=1, exclude_nodes=[100]), nodes)
 
 
-def test_a_server_waits_for_a_node_in_place_of_the_one_that_is_aside(wait_clock):
+def test_a_server_waits_for_a_node_in_place_of_the_one_that_is_aside(node_wait_clock):
     class GridWithLateNode(LocalGrid):
         def get_node_ids(self):
-            return super().get_node_ids()[: 3 if wait_clock.now < 5 else 4]
+            return super().get_node_ids()[: 3 if node_wait_clock.now < 5 else 4]
 
     strategy = Robust(FedAvg(), "auto", f=1, exclude_nodes=[100])
     run_strategy(strategy, GridWithLateNode(dict.fromkeys(range(100, 104), make_client())), rounds=1)

@@ -12,7 +12,7 @@ import byzflow
 from byzflow.errors import ByzflowError, FederationError, SpecError
 from byzflow_flower import AttackedGrid, Robust
 from byzflow_flower.robust.round_settings import RoundSettings
-from tests.flower.federation import make_client, make_grid, make_reply, make_target, run_strategy
+from tests.flower.federation import make_client, make_grid, make_reply, make_target_model, run_strategy
 
 
 def test_a_run_config_sets_all_options(tmp_path) -> None:
@@ -125,8 +125,10 @@ def test_per_layer_aggregates_each_array_separately() -> None:
     """A lie in the small layer hides behind the large one in distances of the whole model."""
 
     def reply_with_shifted_bias(message, arrays, metrics):
-        arrays["layer.weight"] = make_target()["layer.weight"] / 2  # nearer to all others than they are to each other
-        arrays["layer.bias"] = (make_target()["layer.bias"] / 2 + 0.02).astype(np.float32)
+        arrays["layer.weight"] = (
+            make_target_model()["layer.weight"] / 2
+        )  # nearer to all others than they are to each other
+        arrays["layer.bias"] = (make_target_model()["layer.bias"] / 2 + 0.02).astype(np.float32)
         return make_reply(message, arrays, metrics)
 
     whole, layers = Robust(FedAvg(), "krum", f=1), Robust(FedAvg(), "krum", f=1, per_layer=True)

@@ -18,7 +18,7 @@ START = {
 }
 
 
-def train_client_with_two_attackers(sent, place):
+def make_honest_or_attack_arrays(sent, place):
     """Return a part of the model. The clients 0 and 1 go the wrong way, and also send arrays that no other sends."""
     if place < 2:
         return {"embedding": sent["embedding"] - 2, **dict.fromkeys(list(START)[1:], np.full(2, 99, np.float32))}
@@ -32,7 +32,7 @@ def measure_head_distance_to_ten(model):
 def train_model(rounds=2, aggregator="loss_selection", **options):
     strategy = Robust(FedAvg(fraction_evaluate=0.0), aggregator, **options)
     arrays = strategy.start(
-        make_grid_from_update(train_client_with_two_attackers), to_record(START), num_rounds=rounds
+        make_grid_from_update(make_honest_or_attack_arrays), to_record(START), num_rounds=rounds
     ).arrays
     return strategy, {name: array.numpy().tolist() for name, array in arrays.items()}
 

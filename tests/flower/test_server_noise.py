@@ -166,7 +166,7 @@ def test_without_an_accountant_each_wrapper_and_order_is_warned_of(api, side, op
         return comparison.fit_client(arrays, config, client)[0], 10, {"norm_bit": 1}
 
     comparison.run_app(
-        comparison.App(
+        comparison.StrategyAndClients(
             lambda: wrap_with_dp_clipping(side, robust(api.FedAvg(), **options), CLIENTS, api=api), fit_with_norm_bit
         ),
         2,
@@ -270,7 +270,7 @@ def test_clients_that_send_nan_stop_no_round_and_skip_no_noise(broken):
 @pytest.mark.parametrize("side", CLIPPING_SIDES)
 @pytest.mark.parametrize("api", [newer, older], ids=["newer", "older"])
 def test_a_step_of_zero_stops_no_wrapper(api, side):
-    app = comparison.App(
+    app = comparison.StrategyAndClients(
         lambda: wrap_with_dp_clipping(side, api.FedAvg(), CLIENTS, 0.0, api),
         lambda arrays, config, _: (arrays, 5, {"norm_bit": 0}),
     )

@@ -24,9 +24,12 @@ def test_with_the_mean_declared_sizes_weigh_as_true_claims_do(strategy):
         trained, _, metrics = comparison.fit_client(arrays, config, client)
         return trained, 10**9 // (client + 1), metrics
 
-    alone = comparison.run_app(comparison.App(strategy), 2)
+    alone = comparison.run_app(comparison.StrategyAndClients(strategy), 2)
     declared = comparison.run_app(
-        comparison.App(strategy, fit_with_false_count), 2, "mean", sizes=dict(enumerate(comparison.SIZES, 1))
+        comparison.StrategyAndClients(strategy, fit_with_false_count),
+        2,
+        "mean",
+        sizes=dict(enumerate(comparison.SIZES, 1)),
     )
     assert comparison.list_differences(alone[-1]["model"], declared[-1]["model"]) == []
 
@@ -108,8 +111,8 @@ def make_grid_reporting_sizes(sizes):
 
 @pytest.mark.parametrize("strategy", [FedAvg, older.FedAvg])
 def test_the_mean_with_reported_sizes_is_fedavg(strategy):
-    alone = comparison.run_app(comparison.App(strategy), 2)
-    reported = comparison.run_app(comparison.App(strategy), 2, "mean", sizes="reported")
+    alone = comparison.run_app(comparison.StrategyAndClients(strategy), 2)
+    reported = comparison.run_app(comparison.StrategyAndClients(strategy), 2, "mean", sizes="reported")
     assert comparison.list_differences(alone[-1]["model"], reported[-1]["model"]) == []
 
 

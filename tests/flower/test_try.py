@@ -27,7 +27,7 @@ from tests.flower.unprotected_app import app_folder as app_folder
 from tests.packaging.temporary_plugins import (
     install_plugin,
     make_plugin_source,
-    site,  # noqa: F401 (a fixture)
+    temp_site_packages,  # noqa: F401 (a fixture)
 )
 
 CONFIG = "num-server-rounds=3 learning-rate=0.2"
@@ -251,9 +251,9 @@ def test_one_answer_runs_or_is_left_out_with_the_reason(
         assert "no cross-entropy" in result.stderr
 
 
-def test_a_plugin_with_the_name_of_a_default_attack_is_not_run(app_folder, site, monkeypatch) -> None:  # noqa: F811
+def test_a_plugin_with_the_name_of_a_default_attack_is_not_run(app_folder, temp_site_packages, monkeypatch) -> None:  # noqa: F811
     monkeypatch.setattr("byzflow_flower.cli.try_command.ATTACKS", ("none", "covert_push"))
-    install_plugin(site, "acme-rules", make_plugin_source("covert_push"))
+    install_plugin(temp_site_packages, "acme-rules", make_plugin_source("covert_push"))
     with pytest.warns(BrokenPlugin, match="hides byzflow's own 'covert_push'"):
         result = invoke_try(
             str(app_folder), "--json", "--clients", "5", "--run-config", "num-server-rounds=1", *ONLY_DEFAULT

@@ -163,12 +163,12 @@ def test_the_older_api_logs_its_verdict_with_flowers_summary(caplog):
         first, *others = parameters_to_ndarrays(result.parameters)
         return replace(result, parameters=ndarrays_to_parameters([first + 100, *others]))
 
-    named = legacy.Robust(older_api.make_fedavg(), f=2)
+    named = legacy.Robust(older_api.make_fedavg_with_fit_metrics(), f=2)
     older_api.run_fit_rounds(named, 4, {2: shift_first_array}, cids=[f"site {letter}" for letter in "abcdefg"])
     assert [line for line in caplog.messages if "is the client" in line] == [
         "aggregate_fit: node 3 is the client 'site c'"
     ]
-    strategy = legacy.Robust(older_api.make_fedavg(), f=2)
+    strategy = legacy.Robust(older_api.make_fedavg_with_fit_metrics(), f=2)
     older_api.run_fit_rounds(strategy, 3, {0: shift_first_array})
     for _ in range(2):
         logging.getLogger("flwr").info("[SUMMARY]")

@@ -13,7 +13,7 @@ from byzflow_flower import Robust
 from tests.flower.custom_strategies import MetricReadingFedAvg
 from tests.flower.federation import (
     make_client,
-    make_client_reporting,
+    make_client_with_metrics,
     make_grid,
     make_initial_model,
     make_reply,
@@ -46,13 +46,13 @@ def make_delegating_subclass(base):
     [FedAvg, make_delegating_subclass(FedAvg), make_delegating_subclass(FedAdam)],
 )
 def test_a_subclass_that_only_passes_on_gets_no_warning_also_with_a_large_site(kind, caplog):
-    large = make_client_reporting({"num-examples": 5000, "accuracy": 0.9})
+    large = make_client_with_metrics({"num-examples": 5000, "accuracy": 0.9})
     run_strategy(Robust(kind(), "auto", f=2), make_grid(hostile={0: large}), rounds=2)
     assert list_warnings(caplog) == []
 
 
 def test_the_plain_mean_offers_the_old_version_only_to_a_step_that_reads(caplog):
-    alike = dict.fromkeys(range(7), make_client_reporting({"num-examples": 10, "loss": 1.0, "accuracy": 0.5}))
+    alike = dict.fromkeys(range(7), make_client_with_metrics({"num-examples": 10, "loss": 1.0, "accuracy": 0.5}))
     run_strategy(Robust(make_delegating_subclass(FedAvg)(), "mean"), make_grid(hostile=alike), rounds=2)
     assert list_warnings(caplog) == []
     run_strategy(Robust(MetricReadingFedAvg(), "mean"), make_grid(hostile=alike), rounds=2)

@@ -144,7 +144,7 @@ SIZES = [5000, 300, 250, 400, 200]
 ACCURACIES = [0.92, 0.70, 0.74, 0.72, 0.69]
 
 
-def summarize_metrics(contents, key):
+def aggregate_metric_records(contents, key):
     records = [content["metrics"] for content in contents]
     total = sum(record[key] for record in records)
     accuracy = sum(record[key] * record["accuracy"] for record in records) / total
@@ -162,30 +162,32 @@ def make_grid_reporting_metrics(sizes, accuracies=ACCURACIES):
     return make_grid(5, dict(enumerate(map(make_site, sizes, accuracies))))
 
 
-def aggregate_site_metrics(sites):
-    strategy = FedAvg(train_metrics_aggr_fn=summarize_metrics, evaluate_metrics_aggr_fn=summarize_metrics)
+def run_round_and_get_eval_metrics(sites):
+    strategy = FedAvg(train_metrics_aggr_fn=aggregate_metric_records, evaluate_metrics_aggr_fn=aggregate_metric_records)
     result = run_strategy(Robust(strategy, f=1, sizes=dict(enumerate(SIZES, 100))), sites, rounds=1)
     assert result.evaluate_metrics_clientapp[1]["examples"] == result.train_metrics_clientapp[1]["examples"]
     return dict(result.evaluate_metrics_clientapp[1])
 
 
 def test_a_declared_size_is_not_capped_and_not_warned_of(caplog):
-    assert aggregate_site_metrics(make_grid_reporting_metrics(SIZES)) == pytest.approx(
+    assert run_round_and_get_eval_metrics(make_grid_reporting_metrics(SIZES)) == pytest.approx(
         {"examples": 6150, "accuracy": 0.881, "correct": 5421}, 1e-3
     )
     assert not [message for message in caplog.messages if message.startswith("node ")]
 
 
 def test_a_claim_above_the_declared_size_is_capped_and_a_false_value_is_named(caplog):
-    assert aggregate_site_metrics(make_grid_reporting_metrics([10**9, *SIZES[1:]]))["examples"] == 6150
-    aggregate_site_metrics(make_grid_reporting_metrics(SIZES, [1e6, *ACCURACIES[1:]]))
+    assert run_round_and_get_eval_metrics(make_grid_reporting_metrics([10**9, *SIZES[1:]]))["examples"] == 6150
+    run_round_and_get_eval_metrics(make_grid_reporting_metrics(SIZES, [1e6, *ACCURACIES[1:]]))
     assert re.search(r"node 100 alone.*'accuracy'", caplog.text)
 
 
 def test_an_own_evaluation_sees_the_declared_site_as_it_reports():
     class SummarizingFedAvg(FedAvg):
         def aggregate_evaluate(self, server_round, replies):
-            self.summary_metrics = dict(summarize_metrics([message.content for message in replies], "num-examples"))
+            self.summary_metrics = dict(
+                aggregate_metric_records([message.content for message in replies], "num-examples")
+            )
             return super().aggregate_evaluate(server_round, replies)
 
     run_strategy(

@@ -142,7 +142,7 @@ def test_a_closed_session_raises() -> None:
         session.submit(graph)
 
 
-class AsyncSplitOperator(Operator):
+class AsyncSubtaskOperator(Operator):
     """Sums absolute values, and creates its subtasks in a coroutine."""
 
     def __init__(self, max_in_flight: int | None = None) -> None:
@@ -156,7 +156,7 @@ class AsyncSplitOperator(Operator):
         return sum(partials)
 
 
-class SyncSplitOperator(AsyncSplitOperator):
+class SyncSubtaskOperator(AsyncSubtaskOperator):
     def create_subtasks(self, inputs: Any, *, context: Any) -> list[SubTask]:  # type: ignore[override]
         self.thread = threading.current_thread().name
         return [SubTask(abs, (value,)) for value in inputs["x"]]
@@ -165,13 +165,13 @@ class SyncSplitOperator(AsyncSplitOperator):
 def test_create_subtasks_may_be_a_coroutine_and_does_not_block_the_loop() -> None:
     async def main() -> None:
         async with ActorPool(ActorPoolConfig("thread:", 2)) as pool:
-            assert await run_operator(AsyncSplitOperator(), {"x": [-1, -2]}, pool=pool) == 3
-            sync_operator = SyncSplitOperator()
+            assert await run_operator(AsyncSubtaskOperator(), {"x": [-1, -2]}, pool=pool) == 3
+            sync_operator = SyncSubtaskOperator()
             assert await run_operator(sync_operator, {"x": [-1, -2]}, pool=pool) == 3
             assert sync_operator.thread != threading.main_thread().name
             for limit in (0, -1):
                 with pytest.raises(GraphError, match=f"limit >= 1.*got {limit}"):
-                    await run_operator(AsyncSplitOperator(limit), {"x": [-1]}, pool=pool)
+                    await run_operator(AsyncSubtaskOperator(limit), {"x": [-1]}, pool=pool)
                 with pytest.raises(GraphError, match="a limit >= 1"):
                     await pool.run_many([SubTask(abs, (-1,))], limit=limit)
 

@@ -177,7 +177,7 @@ class BatchStream(IterableDataset):
         return iter(self.batches)
 
 
-class Regression(pl.LightningModule):
+class RegressionModule(pl.LightningModule):
     def __init__(self, bad_step=None):
         super().__init__()
         self.net = nn.Linear(4, 1)
@@ -198,7 +198,7 @@ class Regression(pl.LightningModule):
         return torch.optim.SGD(self.parameters(), 0.05)
 
 
-class ManualRegression(Regression):
+class ManualRegression(RegressionModule):
     def __init__(self):
         super().__init__()
         self.automatic_optimization = False
@@ -209,7 +209,7 @@ class ManualRegression(Regression):
         self.optimizers().step()
 
 
-class ScaledLossRegression(Regression):
+class ScaledLossRegression(RegressionModule):
     def __init__(self, factor):
         super().__init__()
         self.factor = factor
@@ -221,7 +221,7 @@ class ScaledLossRegression(Regression):
         return torch.optim.Adam(self.parameters())
 
 
-def fit_with_loader(loader, make_module=Regression, robust=None, ddp=None, ckpt_path=None, **options):
+def fit_with_loader(loader, make_module=RegressionModule, robust=None, ddp=None, ckpt_path=None, **options):
     module = build_seeded(make_module)
     module.train_dataloader = lambda: loader
     with capture_log_lines() as lines:
@@ -249,7 +249,7 @@ def run_trainer_scenarios():
     reports["resumed"] = {"log": lines}
     with mock.patch("byzflow_lightning.reducer.faults.fault_log.QUIET_STEPS", 1):
         robust = RobustDDP("auto", f=1, audit_file=f"{make_shared_folder()}/faults.jsonl")
-        module, trainer, _ = fit_with_loader(shuffled, lambda: Regression(1), robust, log_every_n_steps=4)
+        module, trainer, _ = fit_with_loader(shuffled, lambda: RegressionModule(1), robust, log_every_n_steps=4)
     reports["NaN"] = {"bars": module.bars, "logged": {k: float(v) for k, v in trainer.logged_metrics.items()}}
     reports["static graph"] = [
         flatten_parameters(fit_with_loader(shuffled, ManualRegression, robust, {"static_graph": True})[0]).tolist()
@@ -281,7 +281,7 @@ def run_stream_scenarios():
             15, lambda: ScaledLossRegression(1e6 * 1.3 ** get_rank()), aggregator, 2.0
         )
     steps = 3 if get_rank() == BAD_RANK else 15
-    reports["short"] = [fit_stream(steps, ManualRegression, "auto"), fit_stream(steps, Regression, "mean", 8.0)]
+    reports["short"] = [fit_stream(steps, ManualRegression, "auto"), fit_stream(steps, RegressionModule, "mean", 8.0)]
     return reports
 
 

@@ -47,7 +47,7 @@ class NetWithFailingRanks(ScaledLossNet):
         return None if self.failure is None else self.failure * loss
 
 
-def train_with_padding(way):
+def train_with_one_usable_gradient(way):
     """In the second of three steps, only rank 0 has a usable gradient."""
     wrap = fully_shard if way == "FSDP" else DistributedDataParallel
     model = wrap(nn.Linear(6, 6))
@@ -70,7 +70,7 @@ def train_with_padding(way):
     return {"moved": moved, "skipped": record.skipped, "rejected": record.rejected, "scale": scaler.get_scale()}
 
 
-def judge_failure_pattern(pattern, failure=torch.nan, watches=False, **options):
+def fit_with_failure_pattern(pattern, failure=torch.nan, watches=False, **options):
     file = Path(make_shared_folder(), "faults.jsonl")
     robust = RobustDDP("auto", f=1, max_errors=4, audit_file=file)
     callbacks = [robust, RankWatch()] if watches else [robust]
@@ -91,19 +91,19 @@ def judge_failure_pattern(pattern, failure=torch.nan, watches=False, **options):
     }
 
 
-def judge_failure_patterns():
+def fit_with_each_failure_pattern():
     return {
-        "divergence": judge_failure_pattern(DIVERGENCE),
-        "watched divergence": judge_failure_pattern(DIVERGENCE, watches=True),
-        "divergence without a majority": judge_failure_pattern(["1", "1", "1", "1", "0", "2", "0", "2"]),
-        "divergence that raises": judge_failure_pattern(DIVERGENCE, ValueError),
-        "broken, then divergence": judge_failure_pattern(["1"] * 12 + ["012"] * 4),
-        "divergence, then broken": judge_failure_pattern(["1", "012", "012"] + ["1"] * 12),
-        "one joint step": judge_failure_pattern(["1", "", "012", ""]),
-        "two broken": judge_failure_pattern(["12"] * 6),
-        "two without a loss": judge_failure_pattern(["12"] * 6 + [""] * 10, None),
-        "two without a loss, scaled": judge_failure_pattern(["12", ""], None, **make_float16_options()),
-        "two errors": judge_failure_pattern(["12", ""], ValueError),
+        "divergence": fit_with_failure_pattern(DIVERGENCE),
+        "watched divergence": fit_with_failure_pattern(DIVERGENCE, watches=True),
+        "divergence without a majority": fit_with_failure_pattern(["1", "1", "1", "1", "0", "2", "0", "2"]),
+        "divergence that raises": fit_with_failure_pattern(DIVERGENCE, ValueError),
+        "broken, then divergence": fit_with_failure_pattern(["1"] * 12 + ["012"] * 4),
+        "divergence, then broken": fit_with_failure_pattern(["1", "012", "012"] + ["1"] * 12),
+        "one joint step": fit_with_failure_pattern(["1", "", "012", ""]),
+        "two broken": fit_with_failure_pattern(["12"] * 6),
+        "two without a loss": fit_with_failure_pattern(["12"] * 6 + [""] * 10, None),
+        "two without a loss, scaled": fit_with_failure_pattern(["12", ""], None, **make_float16_options()),
+        "two errors": fit_with_failure_pattern(["12", ""], ValueError),
     }
 
 
@@ -129,7 +129,7 @@ class CallbackCopyingNet(NetWithFailingRanks):
             pickle.dumps(copy.deepcopy(self.trainer.callbacks))
 
 
-def copy_callbacks():
+def fit_with_copied_callbacks():
     robust = RobustDDP("auto", f=1, replay_every=2)
     watch = RankWatch(every=1)
     trainer = pickle.loads(pickle.dumps(fit_on_ranks(CallbackCopyingNet(["1"] * 3), {}, {}, robust, watch)))
@@ -163,7 +163,10 @@ def copy_callbacks():
 def main(arguments):
     silence_logs()
     torch.manual_seed(0)
-    reports = {way: train_with_padding(way) for way in SETUPS}
-    reports |= {"None": accumulate_with_missing_losses(), "copies": copy_callbacks()} | judge_failure_patterns()
+    reports = {way: train_with_one_usable_gradient(way) for way in SETUPS}
+    reports |= {
+        "None": accumulate_with_missing_losses(),
+        "copies": fit_with_copied_callbacks(),
+    } | fit_with_each_failure_pattern()
     if get_rank() == 0:
         Path(arguments[0]).write_text(json.dumps(reports, indent=1))

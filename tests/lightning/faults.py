@@ -85,7 +85,7 @@ class FaultyGPT(pl.LightningModule):
         return DataLoader(range(1000))
 
 
-class LateHook(pl.Callback):
+class LateNaNHookCallback(pl.Callback):
     """Spoils a gradient of the last rank in step START, by a hook that is younger than those of `RankWatch`."""
 
     def on_train_start(self, trainer, module):
@@ -96,9 +96,11 @@ class LateHook(pl.Callback):
         module.requires_grad_(True)
 
 
-def run_late_hook():
+def fit_with_late_nan_hook():
     """Return the faults of such a training, and the refusal of two ranks."""
-    faults = run_trainer("late", "none", RankWatch(), LateHook(), max_steps=FIRST_FAULTY_STEP + 1)[0]["faults"]
+    faults = fit_faulty_gpt("late", "none", RankWatch(), LateNaNHookCallback(), max_steps=FIRST_FAULTY_STEP + 1)[0][
+        "faults"
+    ]
     pair, refusal = dist.new_group([0, 1]), None
     if get_rank() < 2:
         try:
@@ -116,7 +118,7 @@ def choose_step_count(fault):
     return FIRST_FAULTY_STEP + (20 if fault in LASTING_FAULTS else 8 if fault in ("none", "flipped weight") else 1)
 
 
-def run_trainer(name, fault, *callbacks, ckpt_path=None, **options):
+def fit_faulty_gpt(name, fault, *callbacks, ckpt_path=None, **options):
     logger = CSVLogger(name, version=0)
     options = {"max_steps": choose_step_count(fault), "logger": logger, "use_distributed_sampler": False, **options}
     with capture_log_lines() as lines:
@@ -125,7 +127,7 @@ def run_trainer(name, fault, *callbacks, ckpt_path=None, **options):
     return {"log": lines, "faults": list_faults(path), "file": path.exists(), "steps": trainer.global_step}, trainer
 
 
-def run_loop(name, fault, make_tool, host="DDP", passes=1):
+def train_faulty_gpt_in_loop(name, fault, make_tool, host="DDP", passes=1):
     path, module = Path(name, "faults.jsonl"), FaultyGPT(fault)
     tool = make_tool(audit_file=path)
     if host == "FSDP":
@@ -155,19 +157,19 @@ def collect_fault_reports():
     accidents, default = partial(RobustReducer, "accidents", 1), partial(RobustReducer, f=1)
     runs = {}
     for fault in ("none", "NaN", "flipped bits", "garbage", "corrupt shard"):
-        runs[f"RobustDDP/{fault}"] = run_trainer(f"robust {fault}", fault, RobustDDP("accidents", f=1))[0]
-        runs[f"RankWatch/{fault}"] = run_loop(f"watch {fault}", fault, RankWatch)
+        runs[f"RobustDDP/{fault}"] = fit_faulty_gpt(f"robust {fault}", fault, RobustDDP("accidents", f=1))[0]
+        runs[f"RankWatch/{fault}"] = train_faulty_gpt_in_loop(f"watch {fault}", fault, RankWatch)
     for fault in ("error", "error in backward"):
         callbacks = RobustDDP(f=1), RankWatch(every=1)
-        runs[f"both/{fault}"] = run_trainer(fault, fault, *callbacks, max_steps=FIRST_FAULTY_STEP + 3)[0]
-    runs["both/NaN"] = run_trainer("both", "NaN", RankWatch(), RobustDDP(f=1), accumulate_grad_batches=2)[0]
-    runs["RankWatch/flipped weight"] = run_loop("weight", "flipped weight", RankWatch)
-    runs["Fabric/garbage"] = run_loop("fabric", "garbage", default, "Fabric")
-    runs["accumulation/NaN"] = run_loop("accumulation", "NaN", default, passes=2)
+        runs[f"both/{fault}"] = fit_faulty_gpt(fault, fault, *callbacks, max_steps=FIRST_FAULTY_STEP + 3)[0]
+    runs["both/NaN"] = fit_faulty_gpt("both", "NaN", RankWatch(), RobustDDP(f=1), accumulate_grad_batches=2)[0]
+    runs["RankWatch/flipped weight"] = train_faulty_gpt_in_loop("weight", "flipped weight", RankWatch)
+    runs["Fabric/garbage"] = train_faulty_gpt_in_loop("fabric", "garbage", default, "Fabric")
+    runs["accumulation/NaN"] = train_faulty_gpt_in_loop("accumulation", "NaN", default, passes=2)
     for fault in ("NaN", "garbage", "corrupt shard"):
-        runs[f"FSDP/{fault}"] = run_loop(f"fsdp {fault}", fault, accidents, "FSDP")
-    run_trainer("first", "none", max_steps=FIRST_FAULTY_STEP - 2)[1].save_checkpoint("first.ckpt")
-    runs["resumed/NaN"] = run_trainer("resumed", "NaN", RankWatch(), ckpt_path="first.ckpt", max_epochs=2)[0]
+        runs[f"FSDP/{fault}"] = train_faulty_gpt_in_loop(f"fsdp {fault}", fault, accidents, "FSDP")
+    fit_faulty_gpt("first", "none", max_steps=FIRST_FAULTY_STEP - 2)[1].save_checkpoint("first.ckpt")
+    runs["resumed/NaN"] = fit_faulty_gpt("resumed", "NaN", RankWatch(), ckpt_path="first.ckpt", max_epochs=2)[0]
     return runs
 
 
@@ -194,7 +196,7 @@ class RareClassModule(pl.LightningModule):
         return DataLoader(range(1000))
 
 
-def run_rare_samples():
+def collect_rare_sample_logs():
     """Return the lines that speak of rare samples or blame a rank, for each kind of reduction."""
     rules = ("accidents", "layerwise(rule=arc | caf)", RARE_SAMPLES_RULE)
     reducers = {name: RobustReducer(f=1) for name in ("default", "overlap", "FSDP")}
@@ -219,7 +221,7 @@ def run_rare_samples():
     return {name: [line for line in lines if line.startswith("step")] for name, lines in logs.items()}
 
 
-def measure_exclusion():
+def measure_excluded_rank_gaps():
     """Return the distance of the gradient to the mean of the other ranks' gradients, and the faults of the log."""
     own = sharded.make_network()
     sharded.compute_loss(own, sharded.make_batch(0)).backward()
@@ -255,7 +257,7 @@ def list_hybrid_sharding_faults():
     return list_faults(Path("hybrid.jsonl"))
 
 
-class WrongAllGather:
+class CorruptingAllGather:
     def allocate(self, size, *, dtype, device):
         return torch.empty(*size, dtype=dtype, device=device)
 
@@ -268,7 +270,7 @@ def train_with_faulty_shard_owner(fault):
     model, aggregate = fully_shard(sharded.make_network()), reducer_rule.aggregate_round
     RobustReducer("accidents", 1).attach(model)
     if fault == "wrong parameters":
-        model.set_custom_all_gather(WrongAllGather())
+        model.set_custom_all_gather(CorruptingAllGather())
     is_faulty = get_rank() == get_world_size() - 1
 
     def aggregate_wrongly(*args, **kwargs):
@@ -290,20 +292,26 @@ def train_with_faulty_shard_owner(fault):
 def main(arguments):
     silence_logs()
     if arguments[1:] == ["FSDP"]:
-        run_trainer("ended", "error", RobustDDP("accidents", f=1), strategy=ModelParallelStrategy(get_world_size(), 1))
+        fit_faulty_gpt(
+            "ended", "error", RobustDDP("accidents", f=1), strategy=ModelParallelStrategy(get_world_size(), 1)
+        )
     elif arguments[1:] == ["late hook"]:
-        results = run_late_hook()
+        results = fit_with_late_nan_hook()
         if get_rank() == 0:
             Path(arguments[0]).write_text(json.dumps(results))
     elif arguments[1:]:
-        run_trainer("ended", "error", RankWatch())
+        fit_faulty_gpt("ended", "error", RankWatch())
     else:
         owners = ("none", "wrong step", "wrong parameters", "wrong aggregation")
-        results = {"runs": collect_fault_reports(), "exclusion": measure_exclusion(), "refusals": collect_refusals()}
+        results = {
+            "runs": collect_fault_reports(),
+            "exclusion": measure_excluded_rank_gaps(),
+            "refusals": collect_refusals(),
+        }
         results |= {
             "hybrid": list_hybrid_sharding_faults(),
             "owners": {fault: train_with_faulty_shard_owner(fault) for fault in owners},
         }
-        results["rare samples"] = run_rare_samples()
+        results["rare samples"] = collect_rare_sample_logs()
         if get_rank() == 0:
             Path(arguments[0]).write_text(json.dumps(results, indent=1))

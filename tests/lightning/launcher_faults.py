@@ -51,7 +51,7 @@ class FaultCase:
         return ", ".join([*options, "all_gather" if self.communicates else "local"])
 
 
-class Outcome(IntEnum):
+class FaultOutcome(IntEnum):
     """From the worst to the best."""
 
     HANGS = 0
@@ -147,7 +147,7 @@ def launch_fault_case(case, folder, *, is_robust):
     output, is_late = _read_output(process, folder / "armed", deadline_s)
     assert (folder / "armed").exists(), output
     if is_late:
-        return Outcome.HANGS, output
+        return FaultOutcome.HANGS, output
     return _classify_outcome(case, folder, process.returncode, output), output
 
 
@@ -168,21 +168,21 @@ def _read_output(process, armed, deadline_s):
 
 def _classify_outcome(case, folder, code, output):
     if code == 0 and len(list(folder.glob("trained?"))) == RANKS:
-        return Outcome.TRAINS_ON
+        return FaultOutcome.TRAINS_ON
     is_clean = {
         "NaN": False,
         "error": code != 0 and ERROR_TEXT in output and "INTERNAL ASSERT" not in output,
         "dead rank": code != 0 and "INTERNAL ASSERT" not in output,
         "SIGTERM": (folder / "on_exception.ckpt").exists() and "DataLoader worker" not in output,
     }
-    return Outcome.ENDS_CLEANLY if is_clean[case.fault] else Outcome.LOSES_WORK
+    return FaultOutcome.ENDS_CLEANLY if is_clean[case.fault] else FaultOutcome.LOSES_WORK
 
 
 def check_fault_outcome(case, folder, *, runs_baseline=True):
     """Assert the outcome that the manual promises, and that it is no worse than plain DDP's. Return the output."""
     robust, output = launch_fault_case(case, folder / "robust", is_robust=True)
     trains_on = case.fault == "NaN" or (case.fault == "error" and not case.communicates)
-    assert robust == (Outcome.TRAINS_ON if trains_on else Outcome.ENDS_CLEANLY), output[-6000:]
+    assert robust == (FaultOutcome.TRAINS_ON if trains_on else FaultOutcome.ENDS_CLEANLY), output[-6000:]
     if trains_on:
         # all_gather takes a NaN into each rank's loss, but only into this rank's gradient
         assert "the program got: ['rank 1 (" in output, output[-6000:]

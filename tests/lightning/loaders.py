@@ -91,7 +91,7 @@ class DatasetWithUnreadableSample(Dataset):
         return index
 
 
-def stream_files(folder, **options):
+def make_file_stream_loader(folder, **options):
     files = sorted(map(str, folder.glob("*.jsonl")))
     stream = datasets.IterableDataset.from_json(files, cache_dir=str(folder / f"cache{get_rank()}"))
     return StatefulDataLoader(split_dataset_by_node(stream, get_rank(), get_world_size()), 2, **options)
@@ -118,8 +118,8 @@ def resume_with_each_loader():
     makers = {
         "stateful": lambda: StatefulDataLoader(range(30)),
         "stateful with workers": lambda: StatefulDataLoader(range(30), **WORKER_OPTIONS),
-        "streaming": partial(stream_files, folder),
-        "streaming with workers": partial(stream_files, folder, **WORKER_OPTIONS),
+        "streaming": partial(make_file_stream_loader, folder),
+        "streaming with workers": partial(make_file_stream_loader, folder, **WORKER_OPTIONS),
         **{mode: partial(combine_stateful_loaders, mode) for mode in ("min_size", "max_size", "max_size_cycle")},
         "shorter than its length": lambda: DataLoader(ShardedStream()),
         "fewer batches in each epoch": ShrinkingLoader,

@@ -53,24 +53,24 @@ class NetWithNaNSample(Net):
         return DataLoader(rows, batch_size=2, shuffle=True)
 
 
-def judge_training(module, callback, **options):
+def fit_and_get_verdict(module, callback, **options):
     fit_on_ranks(module, {}, options, callback)
     verdict = make_verdict(callback)
     return verdict and verdict.as_dict()
 
 
 def collect_verdicts():
-    reports = {"bad row": judge_training(build_seeded(NetWithNaNSample), RobustDDP(f=1), max_epochs=8)}
+    reports = {"bad row": fit_and_get_verdict(build_seeded(NetWithNaNSample), RobustDDP(f=1), max_epochs=8)}
     makers = {"RobustDDP": lambda: RobustDDP("mean"), "RankWatch": RankWatch}
     for name, make_callback in makers.items():
         callback = make_callback()
-        reports[f"{name}, folds"] = [judge_training(ScaledLossNet(f), callback) for f in ({(1, 4): torch.nan}, {})]
-        reports[f"{name}, jump"] = judge_training(
+        reports[f"{name}, folds"] = [fit_and_get_verdict(ScaledLossNet(f), callback) for f in ({(1, 4): torch.nan}, {})]
+        reports[f"{name}, jump"] = fit_and_get_verdict(
             build_seeded(lambda: ScaledLossNet({(2, 15): 500}, 20)), make_callback()
         )
         rare_samples = build_seeded(lambda: ScaledLossNet({(2, 15): 3000, (0, 18): 600}, 20))
         callback = make_callback()
-        reports[f"{name}, rare samples"] = judge_training(rare_samples, callback)
+        reports[f"{name}, rare samples"] = fit_and_get_verdict(rare_samples, callback)
     reports["suspects after rare samples"] = callback.suspects()
     return reports
 
@@ -150,7 +150,7 @@ class NetWithRequeueSignal(NetWithMetrics):
         return super().configure_optimizers()
 
 
-def requeue_job(place):
+def fit_with_slurm_requeue(place):
     folder = Path(make_shared_folder())
     script = folder / f"bin{get_rank()}" / "scontrol"
     script.parent.mkdir()
@@ -186,8 +186,8 @@ def requeue_job(place):
     return report | {"calls": (folder / "calls").read_text().splitlines(), "in time": module.had_checkpoint}
 
 
-def requeue_jobs():
-    return {place: requeue_job(place) for place in ("step", "evaluation")}
+def collect_requeue_reports():
+    return {place: fit_with_slurm_requeue(place) for place in ("step", "evaluation")}
 
 
 def main(arguments):
@@ -196,7 +196,7 @@ def main(arguments):
     reports = {
         "verdicts": collect_verdicts(),
         "healthy_log": capture_healthy_log(),
-        "requeued_jobs": requeue_jobs(),
+        "requeued_jobs": collect_requeue_reports(),
     }
     if get_rank() == 0:
         Path(arguments[0]).write_text(json.dumps(reports, indent=1))

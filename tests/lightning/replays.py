@@ -96,7 +96,7 @@ def seed_all(seed):
     random.seed(seed)
 
 
-def describe_state(module):
+def snapshot_training_state(module):
     """Return all that a training could see of a replay."""
     gradients = [p.grad for p in module.parameters() if p.grad is not None]
     tensors = [tensor.cpu().tolist() for tensor in (*module.state_dict().values(), *gradients)]
@@ -317,7 +317,7 @@ def train_loop(make_net, tool, steps=3, call=lambda model, x: model(x), wrap=lam
         optimizer.zero_grad()
         functional.mse_loss(call(model, x).float(), x).backward()
         optimizer.step()
-    return describe_state(net)
+    return snapshot_training_state(net)
 
 
 def call_in_bfloat16(model, x):
@@ -366,7 +366,7 @@ def compare_with_and_without_replays(train, make_tool):
     return captured | {"is_equal": is_equal, "replays": count_replays(tool), "named": named}
 
 
-def compare_loops(names=LOOPS):
+def compare_replays_in_loops(names=LOOPS):
     make_tool = partial(RobustReducer, "mean", compare_every=None)
     return {
         name: compare_with_and_without_replays(partial(train_loop, LOOPS[name][0], **LOOPS[name][1]), make_tool)
@@ -452,7 +452,7 @@ def run_two_rank_faults():
     return results | {"RankWatch": train_with_fault(RankWatch(replay_every=1), faults["unsteady"], 1, 3)}
 
 
-def summarize_run(tool):
+def summarize_verdict(tool):
     if get_rank():
         return {}
     verdict = byzflow.make_verdict(tool)
@@ -484,7 +484,7 @@ def train_with_device_variants():
         uuid = mock.patch.object(fault_logs, "read_device_uuid", return_value=f"abc-{get_rank()}")
         with uuid, Device(0), make_device() if get_rank() == 1 else nullcontext():
             train_loop(ConvAttentionNet, reducer, 3, call_in_bfloat16)
-        results[name] = summarize_run(reducer) | {"rejected": reducer.audit.rejected}
+        results[name] = summarize_verdict(reducer) | {"rejected": reducer.audit.rejected}
     return results
 
 
@@ -492,16 +492,16 @@ def collect_coverage_verdicts():
     reducer = RobustReducer("mean", replay_every=1)
     with capture_replay_reports() as captured:
         train_loop(partial(nn.Embedding, WIDTH, WIDTH), reducer, 2, lambda model, x: model(x.argmax(1)))
-    results = {"nothing": captured | summarize_run(reducer)}
+    results = {"nothing": captured | summarize_verdict(reducer)}
     watch = RankWatch(replay_every=1)
     seed_all(0)
     watch.attach(net := Net())
     net(torch.randn(8, WIDTH)).sum().backward()
-    results["without DDP"] = summarize_run(watch)
+    results["without DDP"] = summarize_verdict(watch)
     robust = RobustDDP("mean", replay_every=1)
     for _ in range(2):
         train_module(partial(DistillationModule, 2), {}, robust)
-    return results | {"second fit": summarize_run(robust)}
+    return results | {"second fit": summarize_verdict(robust)}
 
 
 def count_steps_until_early_stop():
@@ -543,10 +543,10 @@ def train_sharded(wrap, tool, call=lambda model, x: model(x), steps=3):
         optimizer.zero_grad()
         functional.mse_loss(call(model, x).float(), x).backward()
         optimizer.step()
-    return describe_shards(model)
+    return snapshot_shards(model)
 
 
-def describe_shards(model):
+def snapshot_shards(model):
     shards = [p.to_local() if hasattr(p, "to_local") else p for p in model.parameters()]
     return [tensor.cpu().tolist() for tensor in shards], torch.rand(1).item()
 
@@ -570,7 +570,7 @@ def fit_sharded(tool):
         {"strategy": ModelParallelStrategy(get_world_size(), 1), "precision": "bf16-mixed"},
         tool,
     )
-    return describe_shards(module)
+    return snapshot_shards(module)
 
 
 make_auto_reducer = partial(RobustReducer, "auto", 1)
@@ -583,22 +583,22 @@ SHARDED_SETUPS = {  # the training, the tool, and the dtype of the products
 }
 
 
-def compare_sharded(train, make_tool):
+def compare_sharded_replays(train, make_tool):
     healthy, faulty = make_tool(replay_every=1), make_tool(replay_every=1)
     is_equal = is_true_on_all_ranks(train(healthy) == train(make_tool()))
     with Device(0, fault=Fault(PRODUCTS, True, negate_lane)) if get_rank() == get_world_size() - 1 else nullcontext():
         train(faulty)
     audit = getattr(getattr(faulty, "reducer", faulty), "audit", None)
-    results = {"healthy": summarize_run(healthy), "faulty": summarize_run(faulty)}
+    results = {"healthy": summarize_verdict(healthy), "faulty": summarize_verdict(faulty)}
     return results | {"is_equal": is_equal, "rejected": audit and audit.rejected}
 
 
 def compare_sharded_setups(names=SHARDED_SETUPS):
-    return {name: compare_sharded(*SHARDED_SETUPS[name][:2]) for name in names}
+    return {name: compare_sharded_replays(*SHARDED_SETUPS[name][:2]) for name in names}
 
 
 def compare_hybrid_sharding():
-    return compare_sharded(partial(train_sharded, partial(shard_by_fsdp2, replicas=(2,))), make_auto_reducer)
+    return compare_sharded_replays(partial(train_sharded, partial(shard_by_fsdp2, replicas=(2,))), make_auto_reducer)
 
 
 def collect_refusals():
@@ -709,7 +709,7 @@ def train_module(make_module, options, tool):
         fit_on_ranks(module, {}, options | {"strategy": tool})
     else:
         fit_on_ranks(module, {}, options, tool)
-    return describe_state(module)
+    return snapshot_training_state(module)
 
 
 make_mean_callback = partial(RobustDDP, "mean", compare_every=None)
@@ -724,7 +724,7 @@ TRAINERS = {
 }
 
 
-def compare_trainers(names=TRAINERS):
+def compare_replays_in_trainers(names=TRAINERS):
     return {
         name: compare_with_and_without_replays(partial(train_module, *TRAINERS[name][:2]), TRAINERS[name][2])
         for name in names
@@ -786,7 +786,7 @@ def count_compilations(backends=("aot_eager",)):
 
 
 SCENARIOS = {
-    "loops": compare_loops,
+    "loops": compare_replays_in_loops,
     "faults": train_with_lasting_faults,
     "rounding": train_with_rounding_noise,
     "exclusion": train_with_recovering_device,
@@ -798,7 +798,7 @@ SCENARIOS = {
     "sharded": compare_sharded_setups,
     "hybrid": compare_hybrid_sharding,
     "refusals": collect_refusals,
-    "trainers": compare_trainers,
+    "trainers": compare_replays_in_trainers,
     "resume": resume_on_faulty_device,
     "compiled": count_compilations,
 }

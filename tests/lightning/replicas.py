@@ -123,7 +123,7 @@ def set_weight_to_nan(module, _):
     get_local_data(module.first.weight).view(-1)[3] = torch.nan
 
 
-def add_noise(module, _):
+def add_weight_noise(module, _):
     get_local_data(module.last.weight).add_(
         torch.randn(4, 16, generator=torch.Generator().manual_seed(get_rank())), alpha=1e-3
     )
@@ -203,7 +203,7 @@ def run_loop_faults():
         set_weight_to_nan, steps=[1], compare_every=1000, overlap=True
     )
     results["skipped step"] = train_with_replica_change(lambda *_: "skip", ranks=[1], steps=[1])
-    results["wrong step"] = train_with_replica_change(add_noise, ranks=[1], steps=[2])
+    results["wrong step"] = train_with_replica_change(add_weight_noise, ranks=[1], steps=[2])
     results["drift"] = train_with_replica_change(nudge_two_weights, ranks=[3], steps=range(4))
     results["frozen"] = train_with_replica_change(
         lambda module, _: flip_bit(module.average, LOW_BIT), make=make_net_with_frozen_copy
@@ -238,9 +238,9 @@ def train_with_intended_differences():
             optimizer.state[module.last.weight]["seen"] = 1
 
     programs = {
-        "noise on each rank": partial(train_with_replica_change, add_noise, ranks=range(4), steps=always),
+        "noise on each rank": partial(train_with_replica_change, add_weight_noise, ranks=range(4), steps=always),
         "half of the ranks": partial(train_with_replica_change, FAULTS["lr"], ranks=[0, 1]),
-        "two ranks": partial(train_with_replica_change, add_noise, group=pair, aggregator="mean", f=None),
+        "two ranks": partial(train_with_replica_change, add_weight_noise, group=pair, aggregator="mean", f=None),
         "average on rank 0": partial(
             train_with_replica_change, update_average, steps=always, make=make_net_with_frozen_copy
         ),
@@ -339,10 +339,10 @@ def change_replica_at_end_of_fit():
     """A wrong last step is healed. Later, a flipped bit is too, but not what the program does to rank 0."""
     folder, module = make_shared_folder(), build_seeded(TwoOptimizerNet)
     with capture_replica_log() as lines:
-        change = ReplicaChangeCallback(lambda _, module: add_noise(module, None), 0, 4)
+        change = ReplicaChangeCallback(lambda _, module: add_weight_noise(module, None), 0, 4)
         trainer = fit_on_ranks(module, {"find_unused_parameters": True}, {"max_steps": 4}, RobustDDP(f=1), change)
     results = {"replicas": gather_from_ranks(hash_replica(module, *trainer.optimizers)), "lines": lines}
-    for name, change in {"flip": partial(flip_weight_bit, EXPONENT_BIT), "program": add_noise}.items():
+    for name, change in {"flip": partial(flip_weight_bit, EXPONENT_BIT), "program": add_weight_noise}.items():
         healthy_weight = module.first.weight.clone()
         if get_rank() == 0:
             change(module, None)

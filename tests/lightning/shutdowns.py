@@ -74,7 +74,7 @@ class ResumableLoader(DataLoader):
         self.done = state["done"]
 
 
-class ModuleWithEvent(pl.LightningModule):
+class ModuleWithInjectedFault(pl.LightningModule):
     def __init__(self, loader, event, step, val_loader):
         super().__init__()
         self.layer = torch.nn.Linear(1, 1)
@@ -101,10 +101,10 @@ class ModuleWithEvent(pl.LightningModule):
         return torch.optim.SGD(self.parameters(), 0.01)
 
 
-def fit_with_event(loader, event=None, step=EVENT_STEP, val_loader=None, **options):
+def fit_with_injected_fault(loader, event=None, step=EVENT_STEP, val_loader=None, **options):
     options |= {"use_distributed_sampler": False, "num_sanity_val_steps": 0, "enable_checkpointing": True}
     options["limit_val_batches"] = float(val_loader is not None)
-    module = ModuleWithEvent(loader, event, step if event else None, val_loader)
+    module = ModuleWithInjectedFault(loader, event, step if event else None, val_loader)
     fit_on_ranks(module, {}, options, RobustDDP("auto", f=1), pl.callbacks.OnExceptionCheckpoint("."))
 
 
@@ -115,12 +115,12 @@ def kill_worker():
 def kill_worker_at_random_moment():
     timer = threading.Timer(random.uniform(0, MAX_DELAY_S), kill_worker)
     is_chosen = random.randrange(RANKS) == get_rank()
-    fit_with_event(DataLoader(LargeSampleDataset(), **WORKER_OPTIONS), timer.start if is_chosen else None)
+    fit_with_injected_fault(DataLoader(LargeSampleDataset(), **WORKER_OPTIONS), timer.start if is_chosen else None)
 
 
 def fail_in_exchange():
     patch = mock.patch.object(dist, "all_to_all_single", side_effect=[ValueError(ERROR_TEXT)])
-    fit_with_event(DataLoader(LargeSampleDataset(8)), patch.start if get_rank() == 1 else None)
+    fit_with_injected_fault(DataLoader(LargeSampleDataset(8)), patch.start if get_rank() == 1 else None)
 
 
 def miss_functional_collective(is_compiled):
@@ -138,12 +138,12 @@ def miss_functional_collective(is_compiled):
             raise ValueError(ERROR_TEXT)
         function(torch.ones(1))
 
-    fit_with_event(DataLoader(LargeSampleDataset(8)), fail_between_collectives, step=0)
+    fit_with_injected_fault(DataLoader(LargeSampleDataset(8)), fail_between_collectives, step=0)
 
 
 def fit_with_stuck_worker():
     is_stuck = get_rank() == 1
-    fit_with_event(
+    fit_with_injected_fault(
         DataLoader(LargeSampleDataset(3, 2), timeout=2, **WORKER_OPTIONS)
         if is_stuck
         else DataLoader(LargeSampleDataset(3))
@@ -155,7 +155,7 @@ def send_sigterm_in_step(starts_early):
     if starts_early:
         loader = DataLoader(LargeSampleDataset(), persistent_workers=True, **WORKER_OPTIONS)
         next(iter(loader))
-    fit_with_event(loader, partial(signal_all_processes, signal.SIGTERM))
+    fit_with_injected_fault(loader, partial(signal_all_processes, signal.SIGTERM))
 
 
 def send_sigterm_in_fetch(ranks, validates=False):
@@ -163,9 +163,9 @@ def send_sigterm_in_fetch(ranks, validates=False):
     if get_rank() in ranks:
         loader.signal_index = EVENT_STEP
     if validates:
-        fit_with_event(DataLoader(LargeSampleDataset(2)), val_loader=loader)
+        fit_with_injected_fault(DataLoader(LargeSampleDataset(2)), val_loader=loader)
     else:
-        fit_with_event(loader)
+        fit_with_injected_fault(loader)
 
 
 CASES = {
@@ -193,7 +193,7 @@ def run_rank(number, case, folder):
         CASES[case.partition(":")[0]]()
 
 
-def run_case(case, folder):
+def run_shutdown_case(case, folder):
     folder.mkdir()
     reader, writer = os.pipe()  # ranks and workers inherit it, so it ends with the last of them
     context = multiprocessing.get_context("fork")
@@ -232,5 +232,7 @@ def assert_all_ranks_failed(report, message):
 if __name__ == "__main__":
     RobustDDP("auto", f=1)  # loads the plugins once
     prepare_forks()
-    reports = {case: run_case(case, Path(f"case{index}").absolute()) for index, case in enumerate(sys.argv[1:])}
+    reports = {
+        case: run_shutdown_case(case, Path(f"case{index}").absolute()) for index, case in enumerate(sys.argv[1:])
+    }
     Path("shutdowns.json").write_text(json.dumps(reports))

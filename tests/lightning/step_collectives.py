@@ -61,7 +61,7 @@ def measure_gap_to_batch_norm(counts, shape=(5, 3, 2), input_factor=1.0, grad_fa
     return max(gather_from_ranks(float(gaps.abs().nan_to_num(1e9).max())))
 
 
-def compare_local_centring():
+def measure_local_centring_gap():
     """Return the gap to the formula: the statistics are those of all ranks, and the gradient's means the rank's own."""
     inputs, grads = torch.randn(2, get_world_size(), 6, 5, generator=torch.Generator().manual_seed(0))
     layer = nn.SyncBatchNorm(5).to(get_rank_device())
@@ -74,7 +74,7 @@ def compare_local_centring():
     return max(gather_from_ranks(float((own.grad.cpu() - expected).abs().max())))
 
 
-def compare_changing_batches():
+def measure_varying_batch_gap():
     """Return the gap to the exact pass for small batches that follow a large one, also before its backward pass."""
     gradients = []
     for settings in (SyncSettings(1), SyncSettings(1, min_local_batch_size=6)):
@@ -123,8 +123,8 @@ def measure_sync_batch_norm_gaps():
         "garbage forwards": measure_gap_to_batch_norm([4, 6, 5], input_factor=100.0),
         "overflow forwards": measure_gap_to_batch_norm([4, 6, 5], input_factor=1e30),
         "an excluded rank": measure_gap_to_batch_norm([4, 6, 5], input_factor=2.0, excludes=True),
-        "local centring": compare_local_centring(),
-        "changing batches": compare_changing_batches(),
+        "local centring": measure_local_centring_gap(),
+        "changing batches": measure_varying_batch_gap(),
         "NaN backwards": measure_gap_to_batch_norm([4, 6, 5], grad_factor=torch.nan),
         "garbage backwards": measure_gap_to_batch_norm([4, 6, 5], grad_factor=100.0),
     }

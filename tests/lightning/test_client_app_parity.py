@@ -29,7 +29,7 @@ from tests.lightning.small_models import make_network, make_samples, silence_lig
 pytestmark = pytest.mark.slow
 
 
-class Plain(pl.LightningModule):
+class BaselineModule(pl.LightningModule):
     """A small classifier with SGD and no further feature."""
 
     def __init__(self, lr=0.3):
@@ -50,26 +50,26 @@ class Plain(pl.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=self.lr)
 
 
-class PlateauSchedulerModule(Plain):
+class PlateauSchedulerModule(BaselineModule):
     def configure_optimizers(self):
         optimizer = super().configure_optimizers()
         scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, mode="max", patience=0)
         return {"optimizer": optimizer, "lr_scheduler": scheduler, "monitor": "val_loss"}
 
 
-class OneCycleSchedulerModule(Plain):
+class OneCycleSchedulerModule(BaselineModule):
     def configure_optimizers(self):
         optimizer = super().configure_optimizers()
         scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.3, self.trainer.estimated_stepping_batches)
         return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
 
-class LoggerUsingModule(Plain):
+class LoggerUsingModule(BaselineModule):
     def on_train_epoch_end(self):
         self.logger.log_metrics({"folder": len(self.trainer.log_dir)})
 
 
-class LazilyBuiltModule(Plain):
+class LazilyBuiltModule(BaselineModule):
     def __init__(self):
         super().__init__()
         del self.net
@@ -78,7 +78,7 @@ class LazilyBuiltModule(Plain):
         self.net = nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 3))
 
 
-class Manual(Plain):
+class ManualOptimizationModule(BaselineModule):
     """Uses manual optimization."""
 
     def __init__(self):
@@ -113,7 +113,7 @@ def _empty_working_folder(tmp_path, monkeypatch):
 
 
 def send_initial_weights(app, kind="train", **config):
-    content = RecordDict({"arrays": ArrayRecord(Plain().state_dict()), "config": ConfigRecord(config)})
+    content = RecordDict({"arrays": ArrayRecord(BaselineModule().state_dict()), "config": ConfigRecord(config)})
     return next(iter(LocalGrid({1: app}).send_and_receive([Message(content, 1, kind)])))
 
 
@@ -127,10 +127,13 @@ def fit_in_plain_trainer(module, options, **loader):
 
 
 TRAINER_CASES = {
-    "max_steps": (Plain, lambda: {"max_steps": 8}),
-    "max_steps_and_epochs": (Plain, lambda: {"max_steps": 8, "max_epochs": 2}),
-    "early_stopping": (Plain, lambda: {"callbacks": callbacks.EarlyStopping("val_loss", mode="max", patience=2)}),
-    "min_steps": (Plain, lambda: {"min_steps": 14, "callbacks": [callbacks.EarlyStopping("val_loss", 9, 1)]}),
+    "max_steps": (BaselineModule, lambda: {"max_steps": 8}),
+    "max_steps_and_epochs": (BaselineModule, lambda: {"max_steps": 8, "max_epochs": 2}),
+    "early_stopping": (
+        BaselineModule,
+        lambda: {"callbacks": callbacks.EarlyStopping("val_loss", mode="max", patience=2)},
+    ),
+    "min_steps": (BaselineModule, lambda: {"min_steps": 14, "callbacks": [callbacks.EarlyStopping("val_loss", 9, 1)]}),
     "plateau": (PlateauSchedulerModule, lambda: {"max_epochs": 4}),
     "one_cycle": (OneCycleSchedulerModule, lambda: {"max_steps": 7, "accumulate_grad_batches": 2}),
     "logger": (
@@ -138,15 +141,18 @@ TRAINER_CASES = {
         lambda: {"max_epochs": 1, "callbacks": [callbacks.LearningRateMonitor(), CallbackWithLock()]},
     ),
     "checkpoint_and_bar": (
-        Plain,
+        BaselineModule,
         lambda: {
             "max_epochs": 2,
             "callbacks": [callbacks.ModelCheckpoint(monitor="val_loss"), callbacks.TQDMProgressBar()],
         },
     ),
-    "weight_averaging": (Plain, lambda: {"max_epochs": 4, "callbacks": [callbacks.StochasticWeightAveraging(0.1, 2)]}),
-    "bfloat16": (Plain, lambda: {"max_epochs": 1, "precision": "bf16-true"}),
-    "manual": (Manual, lambda: {"max_steps": 5}),
+    "weight_averaging": (
+        BaselineModule,
+        lambda: {"max_epochs": 4, "callbacks": [callbacks.StochasticWeightAveraging(0.1, 2)]},
+    ),
+    "bfloat16": (BaselineModule, lambda: {"max_epochs": 1, "precision": "bf16-true"}),
+    "manual": (ManualOptimizationModule, lambda: {"max_steps": 5}),
 }
 
 
@@ -160,7 +166,7 @@ def test_a_round_equals_a_trainer(name):
 
 
 def test_validation_changes_the_shuffling_only_under_a_seed_of_the_user():
-    class SelfSeedingModule(Plain):
+    class SelfSeedingModule(BaselineModule):
         def on_fit_start(self):
             torch.manual_seed(5)
 
@@ -174,7 +180,9 @@ def test_validation_changes_the_shuffling_only_under_a_seed_of_the_user():
             )
         )
 
-    torch.testing.assert_close(train_one_round(Plain), train_one_round(Plain, limit_val_batches=0), rtol=0, atol=0)
+    torch.testing.assert_close(
+        train_one_round(BaselineModule), train_one_round(BaselineModule, limit_val_batches=0), rtol=0, atol=0
+    )
     torch.testing.assert_close(
         train_one_round(SelfSeedingModule),
         fit_in_plain_trainer(SelfSeedingModule(), {"max_epochs": 3}, shuffle=True),
@@ -186,7 +194,7 @@ def test_validation_changes_the_shuffling_only_under_a_seed_of_the_user():
 def test_layers_of_configure_model_get_the_received_arrays():
     late, plain = (
         client_app(module=lambda _, k=k: k(), datamodule=lambda _: SampleDataModule())
-        for k in (LazilyBuiltModule, Plain)
+        for k in (LazilyBuiltModule, BaselineModule)
     )
     torch.testing.assert_close(
         read_reply_weights(send_initial_weights(late)), read_reply_weights(send_initial_weights(plain)), rtol=0, atol=0
@@ -199,7 +207,7 @@ def test_layers_of_configure_model_get_the_received_arrays():
 def test_clients_with_equal_steps_send_equal_metric_names():
     steps = []
 
-    class StepCountingModule(Plain):
+    class StepCountingModule(BaselineModule):
         def on_train_end(self):
             steps.append(self.global_step)
 
@@ -209,17 +217,20 @@ def test_clients_with_equal_steps_send_equal_metric_names():
         trainer={"max_steps": 20},
     )
     strategy = Robust(FedAvg(fraction_evaluate=0.0), f=1)
-    result = strategy.start(LocalGrid(dict.fromkeys(range(3), app)), ArrayRecord(Plain().state_dict()), num_rounds=1)
+    result = strategy.start(
+        LocalGrid(dict.fromkeys(range(3), app)), ArrayRecord(BaselineModule().state_dict()), num_rounds=1
+    )
     assert steps == [20] * 3
     assert "val_loss" not in result.train_metrics_clientapp[1]
     assert result.train_metrics_clientapp[1]["loss"] < 2, "validation logs 99 under the same name"
 
 
 @pytest.mark.parametrize(
-    ("kind", "options"), [(Plain, {"accumulate_grad_batches": 3, "gradient_clip_val": 0.3}), (Manual, {})]
+    ("kind", "options"),
+    [(BaselineModule, {"accumulate_grad_batches": 3, "gradient_clip_val": 0.3}), (ManualOptimizationModule, {})],
 )
 def test_fedprox_equals_its_term_in_the_loss(kind, options):
-    start, options = list(Plain().parameters()), {"max_epochs": 3, **options}
+    start, options = list(BaselineModule().parameters()), {"max_epochs": 3, **options}
 
     class ModuleWithProximalTerm(kind):
         def compute_loss(self, batch):
@@ -238,8 +249,8 @@ def test_the_mu_of_flowers_fedprox_holds_clients_back():
     from flwr.serverapp.strategy import FedProx
 
     def measure_update_norm(mu):
-        app = client_app(module=lambda _: Plain(), datamodule=lambda _: SampleDataModule())
-        strategy, start = Robust(FedProx(fraction_evaluate=0.0, proximal_mu=mu), f=1), Plain().state_dict()
+        app = client_app(module=lambda _: BaselineModule(), datamodule=lambda _: SampleDataModule())
+        strategy, start = Robust(FedProx(fraction_evaluate=0.0, proximal_mu=mu), f=1), BaselineModule().state_dict()
         arrays = strategy.start(LocalGrid(dict.fromkeys(range(3), app)), ArrayRecord(start), num_rounds=1).arrays
         return sum((array - start[name]).norm() for name, array in arrays.to_torch_state_dict().items())
 
@@ -248,13 +259,13 @@ def test_the_mu_of_flowers_fedprox_holds_clients_back():
 
 def test_the_config_of_the_round_reaches_functions_that_require_it():
     app = client_app(
-        module=lambda context, config: Plain(config["lr"]),
+        module=lambda context, config: BaselineModule(config["lr"]),
         datamodule=lambda context, count=20: SampleDataModule(count),
         trainer=lambda context, config: {"max_steps": config["steps"]},
     )
     torch.testing.assert_close(
         read_reply_weights(send_initial_weights(app, lr=0.01, steps=4)),
-        fit_in_plain_trainer(Plain(0.01), {"max_steps": 4}),
+        fit_in_plain_trainer(BaselineModule(0.01), {"max_steps": 4}),
     )
 
 
@@ -267,14 +278,14 @@ def test_batches_without_a_common_first_dimension_are_counted_by_their_loader():
             return iter(super().train_dataloader())
 
     app = client_app(
-        module=lambda _: Plain(), datamodule=lambda _: SampleDataModule(collate_fn=collate_with_edge_index)
+        module=lambda _: BaselineModule(), datamodule=lambda _: SampleDataModule(collate_fn=collate_with_edge_index)
     )
     assert [send_initial_weights(app, kind).content["metrics"]["num-examples"] for kind in ("train", "evaluate")] == [
         20,
         20,
     ]
     app = client_app(
-        module=lambda _: Plain(), datamodule=lambda _: UnsizedDataModule(collate_fn=collate_with_edge_index)
+        module=lambda _: BaselineModule(), datamodule=lambda _: UnsizedDataModule(collate_fn=collate_with_edge_index)
     )
     assert "client_app(count=...)" in send_initial_weights(app).error.reason
 
@@ -284,10 +295,10 @@ def test_batches_without_a_common_first_dimension_are_counted_by_their_loader():
     [
         ({"trainer": {"max_step": 3}}, "'max_step'.*'max_steps'"),
         ({"trainer": 3}, "trainer.*arguments.*int"),
-        ({"module": Plain()}, "module.*function.*Plain"),
+        ({"module": BaselineModule()}, "module.*function.*BaselineModule"),
         ({"datamodule": lambda: None}, r"datamodule.*\(context, config\)"),
     ],
 )
 def test_wrong_settings_are_refused_before_a_message(settings, message):
     with pytest.raises(SpecError, match=message):
-        client_app(**{"module": lambda _: Plain(), "datamodule": lambda _: SampleDataModule(), **settings})
+        client_app(**{"module": lambda _: BaselineModule(), "datamodule": lambda _: SampleDataModule(), **settings})

@@ -31,7 +31,7 @@ class SortedSampler(DistributedSampler):
         return iter(sorted(super().__iter__()))
 
 
-class SortedBatches(BatchSampler):
+class SortedBatchSampler(BatchSampler):
     def __iter__(self):
         return iter(sorted(super().__iter__()))
 
@@ -58,7 +58,7 @@ def test_only_a_shuffling_sampler_over_all_ranks_makes_them_exchangeable():
         DataLoader(SAMPLES, sampler=DistributedSampler(SAMPLES, shuffle=False)),
         DataLoader(SAMPLES, sampler=DistributedSampler(SAMPLES, num_replicas=2, rank=0)),
         DataLoader(SAMPLES, sampler=SortedSampler(SAMPLES)),
-        DataLoader(SAMPLES, batch_sampler=SortedBatches(sampler, 4, False)),
+        DataLoader(SAMPLES, batch_sampler=SortedBatchSampler(sampler, 4, False)),
     ):
         assert hash_samplers([shuffling_loaders[0], loader]) == UNKNOWN
 

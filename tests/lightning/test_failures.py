@@ -14,20 +14,25 @@ from tests.lightning.twins.harness import list_differences
 
 
 @pytest.fixture
-def reports(run_on_ranks):
+def failure_reports(run_on_ranks):
     return run_on_ranks(3, "failures")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", SETUPS)
-def test_a_step_in_which_padding_has_the_majority_is_skipped(reports, way):
+def test_a_step_in_which_padding_has_the_majority_is_skipped(failure_reports, way):
     scale = 8 if way == "loss scale" else 1
-    assert reports[way] == {"moved": [True, False, True], "skipped": 1, "rejected": {"1": 1, "2": 1}, "scale": scale}
+    assert failure_reports[way] == {
+        "moved": [True, False, True],
+        "skipped": 1,
+        "rejected": {"1": 1, "2": 1},
+        "scale": scale,
+    }
 
 
 @pytest.mark.slow
-def test_two_broken_ranks_of_three_end_the_run_and_are_named(reports):
-    report = reports["two broken"]
+def test_two_broken_ranks_of_three_end_the_run_and_are_named(failure_reports):
+    report = failure_reports["two broken"]
     assert "4 steps in a row" in report["ending"]
     assert "ranks 1" in report["ending"]
     assert report["findings"] == ["rejected rank 1", "rejected rank 2"]
@@ -42,17 +47,17 @@ def test_two_broken_ranks_of_three_end_the_run_and_are_named(reports):
         ("two errors", ["suspect rank 1", "suspect rank 2"]),
     ],
 )
-def test_the_run_outlasts_steps_that_most_ranks_leave_out(reports, case, findings):
-    assert reports[case]["ending"] == ""
-    assert reports[case]["findings"] == findings
+def test_the_run_outlasts_steps_that_most_ranks_leave_out(failure_reports, case, findings):
+    assert failure_reports[case]["ending"] == ""
+    assert failure_reports[case]["findings"] == findings
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "case", ["divergence", "watched divergence", "divergence without a majority", "divergence that raises"]
 )
-def test_divergence_is_blamed_on_no_rank(reports, case):
-    report = reports[case]
+def test_divergence_is_blamed_on_no_rank(failure_reports, case):
+    report = failure_reports[case]
     assert report["findings"] == []
     assert report["suspects in the file"] == report["suspects in the logger"] == 0
     assert "learning rate" in report["text"]
@@ -60,26 +65,26 @@ def test_divergence_is_blamed_on_no_rank(reports, case):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", ["broken, then divergence", "divergence, then broken", "one joint step"])
-def test_a_failure_of_all_ranks_does_not_hide_a_broken_one(reports, case):
-    report = reports[case]
+def test_a_failure_of_all_ranks_does_not_hide_a_broken_one(failure_reports, case):
+    report = failure_reports[case]
     assert report["findings"] == ["suspect rank 1"]
     assert report["suspects in the file"] == report["suspects in the logger"] == 1
 
 
 @pytest.mark.slow
-def test_the_verdict_counts_all_its_steps_from_1(reports):
-    assert "steps 1 to 4:" in reports["one joint step"]["text"]
-    assert "in step 1 (global_step 0)" in reports["one joint step"]["text"]
+def test_the_verdict_counts_all_its_steps_from_1(failure_reports):
+    assert "steps 1 to 4:" in failure_reports["one joint step"]["text"]
+    assert "in step 1 (global_step 0)" in failure_reports["one joint step"]["text"]
 
 
 @pytest.mark.slow
-def test_a_micro_batch_without_a_loss_leaves_the_others_their_gradient(reports):
-    assert reports["None"] == {"is as zero": True, "rejected": {"1": 1}}
+def test_a_micro_batch_without_a_loss_leaves_the_others_their_gradient(failure_reports):
+    assert failure_reports["None"] == {"is as zero": True, "rejected": {"1": 1}}
 
 
 @pytest.mark.slow
-def test_copies_of_trained_callbacks_keep_their_results_and_train_again(reports):
-    assert all(reports["copies"].values()), reports["copies"]
+def test_copies_of_trained_callbacks_keep_their_results_and_train_again(failure_reports):
+    assert all(failure_reports["copies"].values()), failure_reports["copies"]
 
 
 @pytest.mark.parametrize("duplicate", [copy.deepcopy, lambda value: pickle.loads(pickle.dumps(value))])

@@ -153,7 +153,7 @@ def test_a_watch_can_be_sent_to_spawned_ranks(tmp_path):
 
 
 @pytest.fixture
-def attached_log(tmp_path, monkeypatch):
+def attached_fault_log(tmp_path, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", LOOPBACK)
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:
@@ -165,19 +165,19 @@ def attached_log(tmp_path, monkeypatch):
         dist.destroy_process_group()
 
 
-def test_repeats_back_off_and_a_later_fault_is_reported_at_once(attached_log):
+def test_repeats_back_off_and_a_later_fault_is_reported_at_once(attached_fault_log):
     for step in (*range(20), 19, 5000):
-        attached_log.step = step
-        attached_log.report(0, "NaN", "evidence", "advice")
-    faults, _ = read_faults(attached_log.file)
+        attached_fault_log.step = step
+        attached_fault_log.report(0, "NaN", "evidence", "advice")
+    faults, _ = read_faults(attached_fault_log.file)
     assert [(fault.step, fault.count) for fault in faults] == [(0, 1), (1, 2), (3, 4), (7, 8), (15, 16), (5000, 21)]
     assert faults[0].host == "a b?" + 60 * "c"
 
 
-def test_a_full_disk_is_logged_once_and_ends_nothing(attached_log, caplog):
+def test_a_full_disk_is_logged_once_and_ends_nothing(attached_fault_log, caplog):
     with mock.patch("os.fsync", side_effect=OSError(errno.ENOSPC, "No space left")):
         for step in range(2):
-            attached_log.report(0, "NaN", "evidence", "advice", step=step)
+            attached_fault_log.report(0, "NaN", "evidence", "advice", step=step)
     assert caplog.text.count("No space left") == 1
     assert caplog.text.count("evidence") == 2
 
@@ -257,9 +257,9 @@ def test_a_rank_whose_huge_gradients_have_ended_is_not_blamed_for_its_data(size)
     assert "steady difference" not in kinds
 
 
-def test_no_claim_of_a_rank_decides_which_rank_logs(attached_log, caplog, monkeypatch):
+def test_no_claim_of_a_rank_decides_which_rank_logs(attached_fault_log, caplog, monkeypatch):
     monkeypatch.setattr(replica_check, "all_gather_rows", lambda own, _: torch.full((1, own.numel()), -5))
     monkeypatch.setattr(replica_check.rendezvous, "wait_for_ranks", lambda *_: False)
     copies = replica_check.Copies({"weight": torch.ones(2)}, torch.device("cpu"), dist.group.WORLD)
-    assert not replica_check.ReplicaCheck(copies, attached_log, every=20, heal=True).compare()
+    assert not replica_check.ReplicaCheck(copies, attached_fault_log, every=20, heal=True).compare()
     assert "not compared" in caplog.text

@@ -80,7 +80,7 @@ def test_a_peer_equals_a_trainer(name, tmp_path):
     assert files[0] == files[1]
 
 
-class Plain(pl.LightningModule):
+class LinearClassifier(pl.LightningModule):
     """A linear classifier that needs no Trainer. `options` go to SGD."""
 
     def __init__(self, **options):
@@ -106,12 +106,12 @@ class Plain(pl.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.1, **self.options)
 
 
-class WarmsUp(Plain):
+class LrWarmupModule(LinearClassifier):
     def compute_loss(self, batch):
         return cross_entropy(self(batch[0]), batch[1]) * min(1.0, self.global_step / 3)
 
 
-class ReadsLength(Plain):
+class RunLengthSchedulerModule(LinearClassifier):
     """Its schedulers read the number of steps and of epochs from the Trainer."""
 
     def configure_optimizers(self):
@@ -122,12 +122,12 @@ class ReadsLength(Plain):
         return [optimizer], [{"scheduler": cycle, "interval": "step"}, cosine]
 
 
-class BuiltInSetup(Plain):
+class ModuleBuiltInSetup(LinearClassifier):
     def setup(self, stage):
         self.net = nn.Linear(FEATURES, CLASSES)
 
 
-class Data(pl.LightningDataModule):
+class NoisyBlobDataModule(pl.LightningDataModule):
     def train_dataloader(self):
         return DataLoader(make_blobs(40), 8, shuffle=True)
 
@@ -145,13 +145,13 @@ def make_blob_loader(**options):
 @pytest.mark.parametrize(
     ("make_module", "make_data", "quick"),
     [
-        (Plain, make_blob_loader, True),
-        (partial(Plain, momentum=0.9), make_blob_loader, False),
-        (WarmsUp, make_blob_loader, False),
-        (ReadsLength, make_blob_loader, False),
-        (BuiltInSetup, make_blob_loader, False),
-        (Plain, Data, False),
-        (Plain, lambda: make_blob_loader(sampler=DistributedSampler(make_blobs(40), 1, 0)), False),
+        (LinearClassifier, make_blob_loader, True),
+        (partial(LinearClassifier, momentum=0.9), make_blob_loader, False),
+        (LrWarmupModule, make_blob_loader, False),
+        (RunLengthSchedulerModule, make_blob_loader, False),
+        (ModuleBuiltInSetup, make_blob_loader, False),
+        (LinearClassifier, NoisyBlobDataModule, False),
+        (LinearClassifier, lambda: make_blob_loader(sampler=DistributedSampler(make_blobs(40), 1, 0)), False),
     ],
     ids={make_blob_loader: "batches"}.get,
 )
@@ -172,18 +172,26 @@ def test_every_hook_runs_as_in_a_trainer(steps):
 
     hooks = [name for name in vars(pl.Callback) if name.startswith("on_") or name in ("setup", "teardown")]
     callback = type("Recorder", (pl.Callback,), {name: make_recording_hook(name) for name in hooks})
-    module, baseline = Plain(), Plain()
+    module, baseline = LinearClassifier(), LinearClassifier()
     module.calls, baseline.calls = [], []
     module = train_and_get_first_module(
-        make_single_peer_training(module, [Data(), Data()], trainer={"callbacks": [callback()]}), steps
+        make_single_peer_training(
+            module, [NoisyBlobDataModule(), NoisyBlobDataModule()], trainer={"callbacks": [callback()]}
+        ),
+        steps,
     )
-    fit_in_plain_trainer(baseline, Data(), max_steps=steps, callbacks=[callback()])
+    fit_in_plain_trainer(baseline, NoisyBlobDataModule(), max_steps=steps, callbacks=[callback()])
     assert module.calls == baseline.calls
 
 
 def test_only_the_first_peer_writes_files(tmp_path):
     arguments = {"logger": pl.loggers.CSVLogger(tmp_path), "callbacks": [pl.callbacks.ModelCheckpoint(tmp_path)]}
-    train_and_get_first_module(GossipTraining(Plain(), [Data(), Data()], f=0, steps=5, trainer=arguments), 2)
+    train_and_get_first_module(
+        GossipTraining(
+            LinearClassifier(), [NoisyBlobDataModule(), NoisyBlobDataModule()], f=0, steps=5, trainer=arguments
+        ),
+        2,
+    )
     files = sorted(path.name for path in tmp_path.rglob("*") if path.suffix in (".ckpt", ".csv"))
     assert files == ["epoch=1-step=10.ckpt", "metrics.csv"]
 
@@ -202,7 +210,7 @@ def test_a_warm_up_learns_beside_an_attacker(package):
     assert training.train(5)[-1].metrics["accuracy"] > 0.8
 
 
-class ModuleWithDropoutAndShuffling(modules.SavesExtraState):
+class ModuleWithDropoutAndShuffling(modules.ExtraCheckpointStateModule):
     def __init__(self):
         super().__init__(partial(nn.Dropout, 0.3), partial(torch.optim.Adam, lr=0.03), STEP_LR)
 
@@ -216,8 +224,8 @@ def make_loader_with_generator():
 
 RESUME_CASES = [
     *((Program(ModuleWithDropoutAndShuffling), lambda: None, stop) for stop in (2, 5, 7)),
-    *((Program(partial(Plain, momentum=0.5)), make_loader_with_generator, stop) for stop in (2, 5, 7)),
-    (Program(Plain), lambda: make_blob_loader(sampler=DistributedSampler(make_blobs(40), 1, 0)), 7),
+    *((Program(partial(LinearClassifier, momentum=0.5)), make_loader_with_generator, stop) for stop in (2, 5, 7)),
+    (Program(LinearClassifier), lambda: make_blob_loader(sampler=DistributedSampler(make_blobs(40), 1, 0)), 7),
     (PROGRAMS["plateau scheduler"], lambda: None, 4),
     *(
         weekly_case(PROGRAMS[name], lambda: None, 4)
@@ -257,12 +265,14 @@ def test_a_resumed_run_equals_one_that_never_stopped(program, make_data, stop, t
 def test_a_checkpoint_of_peers_without_trainers_opens_with_its_counters(stop, tmp_path):
     """Version 0.1 wrote these states for all modules."""
     data = [make_blob_loader(), make_blob_loader()]
-    train_and_get_first_module(GossipTraining(Plain(), data, f=0, checkpoint=Checkpoint(tmp_path, every=stop)), stop)
+    train_and_get_first_module(
+        GossipTraining(LinearClassifier(), data, f=0, checkpoint=Checkpoint(tmp_path, every=stop)), stop
+    )
     resumed = train_and_get_first_module(
-        GossipTraining(WarmsUp(), data, f=0, checkpoint=Checkpoint(tmp_path, resume=True)), 12 - stop
+        GossipTraining(LrWarmupModule(), data, f=0, checkpoint=Checkpoint(tmp_path, resume=True)), 12 - stop
     )
     torch.testing.assert_close(
-        resumed.state_dict(), train_and_get_first_module(GossipTraining(Plain(), data, f=0), 12).state_dict()
+        resumed.state_dict(), train_and_get_first_module(GossipTraining(LinearClassifier(), data, f=0), 12).state_dict()
     )
     assert (resumed.global_step, resumed.trainer.max_steps, resumed.current_epoch) == (12, 12, 3)
 
@@ -271,17 +281,17 @@ def test_peers_in_subprocesses_train_as_local_ones(tmp_path):
     supervision = Supervision(backend="process:", workers=1, period=0, start_timeout=300)
     checkpoint = Checkpoint(model=tmp_path / "model.safetensors")
     history = GossipTraining(
-        WarmsUp(), [make_blob_loader()] * 2, f=0, supervision=supervision, checkpoint=checkpoint
+        LrWarmupModule(), [make_blob_loader()] * 2, f=0, supervision=supervision, checkpoint=checkpoint
     ).train(7)
     assert not any(report.errors or report.events for report in history)
     from safetensors.torch import load_file
 
-    local_module = train_and_get_first_module(GossipTraining(WarmsUp(), [make_blob_loader()] * 2, f=0), 7)
+    local_module = train_and_get_first_module(GossipTraining(LrWarmupModule(), [make_blob_loader()] * 2, f=0), 7)
     assert_equal(load_file(checkpoint.model), dict(local_module.state_dict()))
 
 
 def test_bad_batches_cost_their_step_alone():
-    class ModuleWithBadBatches(Plain):
+    class ModuleWithBadBatches(LinearClassifier):
         def training_step(self, batch, index):
             if self.trainer.fit_loop.total_batch_idx == 3:
                 raise KeyError("label")
@@ -296,11 +306,11 @@ def test_bad_batches_cost_their_step_alone():
 
 
 def test_unsupported_modules_and_trainers_raise(tmp_path):
-    class SavesObject(Plain):
+    class SavesObject(LinearClassifier):
         def on_save_checkpoint(self, checkpoint):
             checkpoint["vocabulary"] = object()
 
-    class FailsAfterEpoch(Plain):
+    class FailsAfterEpoch(LinearClassifier):
         def on_train_epoch_end(self):
             raise KeyError("val_loss")
 
@@ -311,17 +321,17 @@ def test_unsupported_modules_and_trainers_raise(tmp_path):
     async def start_training(training):
         await training.start()
 
-    data, hidden = [make_blob_loader(), make_blob_loader()], Plain()
+    data, hidden = [make_blob_loader(), make_blob_loader()], LinearClassifier()
     hidden.net = LayerReadingGlobalStep(FEATURES, CLASSES)
     hidden.net.owner = [hidden]
     with pytest.raises(SpecError, match=r"trainer.estimated_stepping_batches.*'max_steps'"):
-        asyncio.run(start_training(GossipTraining(ReadsLength(), data, f=0)))
+        asyncio.run(start_training(GossipTraining(RunLengthSchedulerModule(), data, f=0)))
     with pytest.raises(CheckpointError, match=r"checkpoint\['vocabulary'\] is a object"):
         GossipTraining(SavesObject(), data, f=0, checkpoint=Checkpoint(tmp_path)).train(1)
     with pytest.raises(SpecError, match="one device, got DDPStrategy"):
-        GossipTraining(Plain(), data, f=0, trainer={"devices": 2}).train(1)
+        GossipTraining(LinearClassifier(), data, f=0, trainer={"devices": 2}).train(1)
     with pytest.raises(SpecError, match=r"ubar.*manual optimization"):
-        GossipTraining(modules.ManualOptimization(), [None] * 4, aggregator="ubar", f=1)
+        GossipTraining(modules.ManualOptimizationModule(), [None] * 4, aggregator="ubar", f=1)
     with pytest.raises(FederationError, match=r"no peer.*round 5.*val_loss"):
         GossipTraining(FailsAfterEpoch(), data, f=0).train(9)
     with pytest.raises(FederationError, match=r"trainer.global_step.*trainer=\{\}"):
@@ -329,24 +339,24 @@ def test_unsupported_modules_and_trainers_raise(tmp_path):
 
 
 def test_the_needs_of_a_module_are_read_from_its_code():
-    class ModuleWithDynamicGetattr(Plain):
+    class ModuleWithDynamicGetattr(LinearClassifier):
         def compute_loss(self, batch):
             return getattr(self, "global_" + "step")
 
-    assert list_trainer_needs(Plain()) == list_trainer_needs(nn.Linear(1, 1)) == []
-    assert list_trainer_needs(WarmsUp()) == ["global_step"]
-    assert list_trainer_needs(BuiltInSetup()) == ["setup"]
+    assert list_trainer_needs(LinearClassifier()) == list_trainer_needs(nn.Linear(1, 1)) == []
+    assert list_trainer_needs(LrWarmupModule()) == ["global_step"]
+    assert list_trainer_needs(ModuleBuiltInSetup()) == ["setup"]
     assert list_trainer_needs(ModuleWithDynamicGetattr()) == ["compute_loss"]
-    assert "automatic_optimization" in list_trainer_needs(modules.ManualOptimization())
+    assert "automatic_optimization" in list_trainer_needs(modules.ManualOptimizationModule())
 
 
 def test_a_node_without_a_trainer_refuses_or_names_what_it_would_skip(caplog):
-    LearnerNode(WarmsUp(), make_blob_loader())
-    assert "global_step of WarmsUp at 0" in caplog.text
+    LearnerNode(LrWarmupModule(), make_blob_loader())
+    assert "global_step of LrWarmupModule at 0" in caplog.text
     with pytest.raises(ModelError, match="on_after_batch_transfer"):
-        LearnerNode(modules.BatchTransformer(), make_blob_loader())
+        LearnerNode(modules.BatchTransferHookModule(), make_blob_loader())
 
-    class EpochEndLogger(Plain):
+    class EpochEndLogger(LinearClassifier):
         def on_train_epoch_end(self):
             self.log("done", 1.0)
 
@@ -356,7 +366,7 @@ def test_a_node_without_a_trainer_refuses_or_names_what_it_would_skip(caplog):
 
 @pytest.mark.parametrize("data", [make_blobs(70).tensors, list(make_blob_loader())], ids=["pair", "list"])
 def test_a_trainer_reads_the_data_that_peers_without_one_read(data):
-    training = GossipTraining(Plain(), [data] * 2, f=0, steps=6, test=data, trainer={"precision": "64-true"})
+    training = GossipTraining(LinearClassifier(), [data] * 2, f=0, steps=6, test=data, trainer={"precision": "64-true"})
     assert training.train(3)[-1].metrics["accuracy"] > 0.8
 
 

@@ -19,7 +19,7 @@ linux_only = pytest.mark.skipif(sys.platform != "linux", reason="it forks, and s
 
 
 @pytest.fixture
-def run_reports(run_on_ranks):
+def ordinary_run_reports(run_on_ranks):
     if sys.platform != "linux":
         pytest.skip("it forks, and sends signals")
     return run_on_ranks(3, "ordinary_runs")
@@ -27,26 +27,26 @@ def run_reports(run_on_ranks):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CALLBACKS)
-def test_the_verdict_of_a_second_fold_forgets_the_first(run_reports, name):
-    first, second = run_reports["verdicts"][f"{name}, folds"]
+def test_the_verdict_of_a_second_fold_forgets_the_first(ordinary_run_reports, name):
+    first, second = ordinary_run_reports["verdicts"][f"{name}, folds"]
     assert [suspect[:6] for suspect in first["suspects"]] == ["rank 1"]
     assert (second["first_round"], second["last_round"], second["findings"]) == (1, 5, [])
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CALLBACKS)
-def test_a_jump_in_a_short_run_is_told(run_reports, name):
-    assert [suspect[:8] for suspect in run_reports["verdicts"][f"{name}, jump"]["suspects"]] == ["rank 2 ("]
+def test_a_jump_in_a_short_run_is_told(ordinary_run_reports, name):
+    assert [suspect[:8] for suspect in ordinary_run_reports["verdicts"][f"{name}, jump"]["suspects"]] == ["rank 2 ("]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", ["bad row", "RobustDDP, rare samples", "RankWatch, rare samples"])
-def test_bad_or_rare_samples_blame_the_data(run_reports, case):
-    verdict = run_reports["verdicts"][case]
+def test_bad_or_rare_samples_blame_the_data(ordinary_run_reports, case):
+    verdict = ordinary_run_reports["verdicts"][case]
     assert verdict["findings"] == []
     assert "rare sample" in verdict["training"]["data"]
     assert "replace" not in " ".join(verdict["lines"])
-    assert run_reports["verdicts"]["suspects after rare samples"] == {}
+    assert ordinary_run_reports["verdicts"]["suspects after rare samples"] == {}
 
 
 def test_a_jump_after_a_rare_sample_makes_its_rank_suspect_again():
@@ -56,8 +56,8 @@ def test_a_jump_after_a_rare_sample_makes_its_rank_suspect_again():
 
 
 @pytest.mark.slow
-def test_a_healthy_training_with_torchmetrics_logs_only_its_rule_and_its_verdict(run_reports):
-    (level, rule), (_, verdict) = run_reports["healthy_log"]
+def test_a_healthy_training_with_torchmetrics_logs_only_its_rule_and_its_verdict(ordinary_run_reports):
+    (level, rule), (_, verdict) = ordinary_run_reports["healthy_log"]
     assert (level, rule[:21]) == ("INFO", 'the aggregator "auto"')
     assert "none of 3 ranks stood out" in verdict
 
@@ -73,8 +73,8 @@ def test_the_headline_tells_that_a_lost_rank_has_ended_the_run(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("place", "step", "has_state"), [("step", 2, True), ("evaluation", 5, False)])
-def test_slurm_requeues_with_a_checkpoint_that_resumes(run_reports, place, step, has_state):
-    job = run_reports["requeued_jobs"][place]
+def test_slurm_requeues_with_a_checkpoint_that_resumes(ordinary_run_reports, place, step, has_state):
+    job = ordinary_run_reports["requeued_jobs"][place]
     assert set(job["calls"]) == {"requeue 7"}
     assert (job["saved step"], job["has state"], job["in time"]) == (step, has_state, True)
     assert job["first"] == {"steps": 5, "new steps": 5, "equal": True}

@@ -26,7 +26,7 @@ from tests.lightning.small_models import fit_module, silence_lightning
 SAVED_MODULES = Path(__file__).parents[1] / "data" / "inputs" / "saved_modules"
 
 
-class Line(pl.LightningModule):
+class SingleWeightModule(pl.LightningModule):
     """The loss is w, so each step of plain SGD lowers w by 0.1."""
 
     def __init__(self, **options):
@@ -45,7 +45,7 @@ def list_warnings(caplog):
     return [record.getMessage() for record in caplog.records if record.name.startswith("byzflow")]
 
 
-def check_warning(caplog, *names):
+def assert_one_warning_or_none(caplog, *names):
     """There is one warning with all these names, or none without names."""
     lines = list_warnings(caplog)
     assert len(lines) == bool(names), lines
@@ -62,22 +62,22 @@ class TwoSampleDataModule(pl.LightningDataModule):
     val_dataloader = train_dataloader
 
 
-class OwnProximalTerm(Line):
+class ModuleWithProximalTerm(SingleWeightModule):
     def training_step(self, batch, index):
         return (self.w + 0.5 * self.w.square()).sum()
 
 
-class Validates(Line):
+class ModuleWithValidation(SingleWeightModule):
     def validation_step(self, batch, index):
         self.log("error", 1.0)
 
 
-class AdaptsInValidation(Validates):
+class ValidationWeightShiftModule(ModuleWithValidation):
     def on_validation_epoch_end(self):
         self.w.data += 1
 
 
-class SlowsInValidation(Validates):
+class ValidationLrHalvingModule(ModuleWithValidation):
     def on_validation_epoch_end(self):
         self.optimizers().param_groups[0]["lr"] /= 2
 
@@ -102,8 +102,8 @@ def train_client(module, config=None, rounds=1, **options):
     ],
 )
 def test_a_client_that_may_add_the_proximal_term_twice_warns_once(mu, options, w, names, caplog):
-    assert train_client(OwnProximalTerm, {"proximal-mu": mu}, rounds=2, **options) == pytest.approx(w)
-    check_warning(caplog, *names)
+    assert train_client(ModuleWithProximalTerm, {"proximal-mu": mu}, rounds=2, **options) == pytest.approx(w)
+    assert_one_warning_or_none(caplog, *names)
 
 
 def make_early_stopping_options(monitor, **options):
@@ -124,42 +124,47 @@ def make_early_stopping_options(monitor, **options):
     ],
 )
 def test_a_round_that_outlasts_one_epoch_unasked_warns(trainer, w, warns, caplog):
-    assert train_client(Line, trainer=trainer) == pytest.approx(w)
-    check_warning(caplog, *["'max_epochs': 1", "'max_epochs': None"] * warns)
+    assert train_client(SingleWeightModule, trainer=trainer) == pytest.approx(w)
+    assert_one_warning_or_none(caplog, *["'max_epochs': 1", "'max_epochs': None"] * warns)
 
 
 @pytest.mark.parametrize(
     ("module", "trainer", "w", "warns"),
     [
-        (AdaptsInValidation, {}, 0.8, True),
-        (AdaptsInValidation, {"limit_val_batches": 1.0}, 0.8, False),
-        (AdaptsInValidation, {"limit_val_batches": 0}, -0.2, False),
-        (SlowsInValidation, {"max_epochs": 2}, -0.3, True),
-        (SlowsInValidation, {}, -0.2, False),
-        (Validates, {"max_epochs": 3, **make_early_stopping_options("error", strict=False)}, -0.4, True),
-        (Validates, {"max_epochs": 3, **make_early_stopping_options("error")}, -0.4, False),  # an error in 0.1
-        (Validates, {"max_epochs": 2}, -0.4, False),
+        (ValidationWeightShiftModule, {}, 0.8, True),
+        (ValidationWeightShiftModule, {"limit_val_batches": 1.0}, 0.8, False),
+        (ValidationWeightShiftModule, {"limit_val_batches": 0}, -0.2, False),
+        (ValidationLrHalvingModule, {"max_epochs": 2}, -0.3, True),
+        (ValidationLrHalvingModule, {}, -0.2, False),
+        (ModuleWithValidation, {"max_epochs": 3, **make_early_stopping_options("error", strict=False)}, -0.4, True),
+        (
+            ModuleWithValidation,
+            {"max_epochs": 3, **make_early_stopping_options("error")},
+            -0.4,
+            False,
+        ),  # an error in 0.1
+        (ModuleWithValidation, {"max_epochs": 2}, -0.4, False),
     ],
 )
 def test_a_validation_that_changes_the_training_warns(module, trainer, w, warns, caplog):
     assert train_client(module, trainer=trainer) == pytest.approx(w)
-    check_warning(caplog, *["'limit_val_batches': 0"] * warns)
+    assert_one_warning_or_none(caplog, *["'limit_val_batches': 0"] * warns)
 
 
 # GossipTraining
 
 
-class LossDoublingModule(Line):
+class LossDoublingModule(SingleWeightModule):
     def backward(self, loss):
         (2 * loss).backward()
 
 
-class LossScaledByStep(Line):
+class StepScaledLossModule(SingleWeightModule):
     def training_step(self, batch, index):
         return (1 + self.global_step) * self.w.sum()
 
 
-class ModuleWithScheduler(Line):
+class ModuleWithScheduler(SingleWeightModule):
     def configure_optimizers(self):
         optimizer = super().configure_optimizers()
         return [optimizer], [torch.optim.lr_scheduler.StepLR(optimizer, 100)]
@@ -176,38 +181,46 @@ def train_peers(module, sampler=None, **options):
 @pytest.mark.parametrize(
     ("module", "cause", "old", "new"),
     [
-        (Line(momentum=0.9), "optimizer keeps", -0.3, -0.561),
+        (SingleWeightModule(momentum=0.9), "optimizer keeps", -0.3, -0.561),
         (LossDoublingModule(), "backward", -0.3, -0.6),
-        (LossScaledByStep(), "global_step", -0.3, -0.6),
+        (StepScaledLossModule(), "global_step", -0.3, -0.6),
     ],
 )
 def test_peers_that_0_1_trained_in_another_way_warn(module, cause, old, new, caplog):
     assert train_peers(module, trainer=False) == pytest.approx(old)
     assert train_peers(module, trainer={}) == pytest.approx(new)
-    check_warning(caplog)
+    assert_one_warning_or_none(caplog)
     assert train_peers(module) == pytest.approx(new)
-    check_warning(caplog, cause, "trainer=False", "trainer={}")
+    assert_one_warning_or_none(caplog, cause, "trainer=False", "trainer={}")
 
 
 def test_frozen_modes_and_samplers_with_epochs_warn(caplog):
     sampler = DistributedSampler(range(8), 2, 0)
-    GossipTraining(Line().eval(), [DataLoader(torch.ones(8, 1), sampler=sampler)] * 2, "line", "gossip")
-    check_warning(caplog, "evaluation mode", "set_epoch")
+    GossipTraining(SingleWeightModule().eval(), [DataLoader(torch.ones(8, 1), sampler=sampler)] * 2, "line", "gossip")
+    assert_one_warning_or_none(caplog, "evaluation mode", "set_epoch")
 
 
-@pytest.mark.parametrize("module", [Line(), Line(weight_decay=0.1), Validates(), ModuleWithScheduler(momentum=0.9)])
+@pytest.mark.parametrize(
+    "module",
+    [
+        SingleWeightModule(),
+        SingleWeightModule(weight_decay=0.1),
+        ModuleWithValidation(),
+        ModuleWithScheduler(momentum=0.9),
+    ],
+)
 def test_peers_that_train_as_in_0_1_or_were_refused_there_do_not_warn(module, caplog):
     GossipTraining(module, [DataLoader(torch.ones(8, 1))] * 2, "line", "gossip")
-    check_warning(caplog)
+    assert_one_warning_or_none(caplog)
 
 
 def test_peers_without_a_trainer_resume_only_their_own_checkpoints(tmp_path):
     plain, other = (Checkpoint(tmp_path / name, every=1, resume=True) for name in ("plain", "other"))
-    train_peers(Line(momentum=0.9), trainer=False, checkpoint=plain)
-    assert train_peers(Line(momentum=0.9), trainer=False, checkpoint=plain) == pytest.approx(-0.6)
-    train_peers(Line(), trainer={}, checkpoint=other)
+    train_peers(SingleWeightModule(momentum=0.9), trainer=False, checkpoint=plain)
+    assert train_peers(SingleWeightModule(momentum=0.9), trainer=False, checkpoint=plain) == pytest.approx(-0.6)
+    train_peers(SingleWeightModule(), trainer={}, checkpoint=other)
     with pytest.raises(ByzflowError, match="of peers with a Trainer"):
-        train_peers(Line(), trainer=False, checkpoint=other)
+        train_peers(SingleWeightModule(), trainer=False, checkpoint=other)
 
 
 @pytest.mark.parametrize(
@@ -229,7 +242,7 @@ def assert_copies_lack_byzflow(module):
         assert not {"training_step", "__getstate__", "log", "log_dict"} & vars(module_copy).keys()
 
 
-class SelfPicklingModule(Line):
+class SelfPicklingModule(SingleWeightModule):
     saves = 0
 
     def training_step(self, batch, index):
@@ -255,7 +268,7 @@ def test_a_module_that_is_saved_within_its_step_holds_nothing_of_byzflow(train, 
     assert SelfPicklingModule.saves
 
 
-class CopiesItsAttributes(Line):
+class ModuleWithCustomGetstate(SingleWeightModule):
     def __getstate__(self):
         return [dict(vars(self))]
 
@@ -263,7 +276,7 @@ class CopiesItsAttributes(Line):
         vars(self).update(state[0])
 
 
-@pytest.mark.parametrize("kind", [Line, CopiesItsAttributes])
+@pytest.mark.parametrize("kind", [SingleWeightModule, ModuleWithCustomGetstate])
 def test_a_saved_module_has_its_own_methods(kind):
     module = kind()
     module.on_train_end = dict

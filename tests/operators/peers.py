@@ -18,7 +18,7 @@ PINS = dict(re.findall(r"^(\w+)==(\S+)$", Path(__file__).with_name("peers.txt").
 
 
 @cache
-def describe_missing_peers() -> str:
+def describe_missing_libraries() -> str:
     """Why the peers cannot be compared with; '' if they can."""
     versions = {distribution.name: distribution.version for distribution in distributions(path=[str(FOLDER)])}
     absent = [f"{name}=={version}" for name, version in PINS.items() if versions.get(name) != version]
@@ -26,7 +26,7 @@ def describe_missing_peers() -> str:
 
 
 @cache
-def import_peer_module(name: str) -> ModuleType:
+def import_other_library(name: str) -> ModuleType:
     """A module of a peer, such as "byzfl.aggregators"; the package around it is an empty one."""
     package = name.partition(".")[0]
     if package not in sys.modules:

@@ -72,7 +72,7 @@ def test_settings_without_an_effect_are_refused(spec, message):
 
 
 @dataclass
-class LastInputTraining:
+class FakeBackdoorTraining:
     """A poisoned update moves along all inputs. The server drops one that moves the last by more than `limit`."""
 
     shapes: list
@@ -91,9 +91,9 @@ class LastInputTraining:
 def test_the_adaptive_attacker_avoids_the_input_that_honest_clients_leave_alone(max_directions, monkeypatch):
     monkeypatch.setattr(adaptive_backdoor, "MAX_DIRECTIONS", max_directions)
     attack, honest = byzflow.parse("adaptive_backdoor", f=1), list(torch.eye(6)[:4])
-    mean, training = torch.stack(honest).mean(0), LastInputTraining([(1, 6)], limit=0.01)
+    mean, training = torch.stack(honest).mean(0), FakeBackdoorTraining([(1, 6)], limit=0.01)
     for _ in range(8):
         malicious = attack.train(training, honest)
         assert malicious[-1] <= 0.01
     assert float((malicious - mean).norm()) == pytest.approx(1)  # without damping, 0.025 is the most that passes
-    assert torch.equal(attack.train(LastInputTraining([(1, 6)], limit=-1), honest), mean)
+    assert torch.equal(attack.train(FakeBackdoorTraining([(1, 6)], limit=-1), honest), mean)

@@ -13,7 +13,7 @@ from byzflow.errors import ExtraError
 from byzflow_aggregators.monitored_mean import MonitoredMean
 
 
-def draw_steps(steps, n=4, d=400):
+def draw_gradients_per_step(steps, n=4, d=400):
     return 0.7 + torch.randn(steps, n, d, generator=torch.Generator().manual_seed(0))
 
 
@@ -29,27 +29,27 @@ def read_history(result):
     return SenderHistory(stack_entries(result.state[HISTORY]))
 
 
-def list_excluded(results):
+def compute_exclusion_masks(results):
     return np.array([read_history(result).excluded_steps > 0 for result in results])
 
 
 @pytest.mark.parametrize(("n", "f"), [(3, 1), (4, 1), (16, 3), (1, 0)])
 def test_healthy_senders_get_the_exact_mean(n, f):
-    assert all(result.weights.tolist() == [1 / n] * n for result in aggregate_steps(draw_steps(100, n), f))
+    assert all(result.weights.tolist() == [1 / n] * n for result in aggregate_steps(draw_gradients_per_step(100, n), f))
 
 
 @pytest.mark.parametrize("n", [2, 4])
 @pytest.mark.parametrize("factor", [-1, -4, 1e30])
 def test_senders_that_are_not_exchangeable_are_only_clipped(n, factor):
-    steps = draw_steps(40, n)
+    steps = draw_gradients_per_step(40, n)
     steps[:, 0] *= factor
     results = aggregate_steps(steps, exchangeable=False)
-    assert not list_excluded(results).any()
+    assert not compute_exclusion_masks(results).any()
     assert max(result.value.norm() for result in results) <= 3 * steps[:, 1:].norm(dim=2).max()
 
 
 def test_an_exclusion_ends_when_the_senders_are_no_longer_exchangeable():
-    steps = draw_steps(30)
+    steps = draw_gradients_per_step(30)
     steps[:, 0] *= -1
     last = aggregate_steps(steps)[-1]
     assert last.weights[0] == 0
@@ -58,7 +58,7 @@ def test_an_exclusion_ends_when_the_senders_are_no_longer_exchangeable():
 
 @pytest.mark.parametrize("usual", [1.0, 0.0])
 def test_a_rare_sample_counts_fully_once_more_than_f_senders_had_one(usual):
-    steps = usual * draw_steps(200)
+    steps = usual * draw_gradients_per_step(200)
     for event, step in enumerate(range(10, 200, 20)):
         steps[step, event % 4] = -300.0
     weights = [float(result.weights.min()) for result in aggregate_steps(steps)[10::20]]
@@ -68,11 +68,11 @@ def test_a_rare_sample_counts_fully_once_more_than_f_senders_had_one(usual):
 
 def test_heavy_tails_exclude_nobody():
     scales = (3 * torch.randn(500, 4, 1, generator=torch.Generator().manual_seed(1))).exp()
-    assert not list_excluded(aggregate_steps(draw_steps(500, d=3) * scales)).any()
+    assert not compute_exclusion_masks(aggregate_steps(draw_gradients_per_step(500, d=3) * scales)).any()
 
 
 def test_garbage_that_moves_over_the_senders_never_becomes_usual():
-    steps = draw_steps(60)
+    steps = draw_gradients_per_step(60)
     for step in range(60):
         steps[step, step % 4] *= 1e6
     assert max(result.value.norm() for result in aggregate_steps(steps)) < 30
@@ -81,23 +81,23 @@ def test_garbage_that_moves_over_the_senders_never_becomes_usual():
 @pytest.mark.parametrize(("n", "f"), [(3, 1), (7, 2)])
 @pytest.mark.parametrize(("factor", "symptom"), [(10.0, "larger norm"), (-1.0, "against"), (0.0, "unrelated")])
 def test_faulty_senders_are_excluded_and_return(n, f, factor, symptom):
-    steps = draw_steps(150, n)
+    steps = draw_gradients_per_step(150, n)
     steps[10:40, :f] *= factor
     results = aggregate_steps(steps, f)
     assert torch.allclose(results[35].value, steps[35, f:].mean(0), atol=1e-5)
     assert symptom in read_history(results[35]).describe_evidence(0)
-    assert not list_excluded(results)[:, f:].any()
+    assert not compute_exclusion_masks(results)[:, f:].any()
     assert results[-1].weights.tolist() == [1 / n] * n
 
 
 def test_colluders_cannot_hide_each_other():
-    steps = draw_steps(30, 7)
+    steps = draw_gradients_per_step(30, 7)
     steps[:, :3] = -steps[:, :1]
-    assert list_excluded(aggregate_steps(steps, 3))[-1].tolist() == [True] * 3 + [False] * 4
+    assert compute_exclusion_masks(aggregate_steps(steps, 3))[-1].tolist() == [True] * 3 + [False] * 4
 
 
 def test_a_second_exclusion_lasts_twice_as_long():
-    steps = draw_steps(160)
+    steps = draw_gradients_per_step(160)
     steps[:20, 0] *= -1
     steps[140:, 0] *= -1
     results = aggregate_steps(steps)
@@ -105,39 +105,39 @@ def test_a_second_exclusion_lasts_twice_as_long():
 
 
 def test_a_present_fault_replaces_a_past_one_and_gains_nothing_from_its_norms():
-    steps = draw_steps(70)
+    steps = draw_gradients_per_step(70)
     steps[:30, 0] *= -500
     steps[40:, 1] *= -500
     results = aggregate_steps(steps)
-    assert list_excluded(results)[[39, 69]].tolist() == [[1, 0, 0, 0], [0, 1, 0, 0]]
+    assert compute_exclusion_masks(results)[[39, 69]].tolist() == [[1, 0, 0, 0], [0, 1, 0, 0]]
     assert max(result.value.norm() for result in results) < 30
 
 
 def test_pulses_below_the_peak_limit_use_up_a_budget():
-    steps = draw_steps(200)
+    steps = draw_gradients_per_step(200)
     steps[::25, 0] *= 2.9
     results = aggregate_steps(steps)
-    assert not list_excluded(results).any()
+    assert not compute_exclusion_masks(results).any()
     assert results[0].weights[0] > 0.24
     assert results[175].weights[0] < 0.11
 
 
 def test_large_early_norms_give_no_room_to_a_late_strike():
-    steps = draw_steps(100)
+    steps = draw_gradients_per_step(100)
     steps[:5] *= 100
     steps[-1, 0] *= -100
     assert aggregate_steps(steps)[-1].value.norm() < 30
 
 
 def test_a_step_with_nan_does_not_clear_an_exclusion():
-    steps = draw_steps(32, 3)
+    steps = draw_gradients_per_step(32, 3)
     steps[:, 0] *= -1
     steps[30, 0] = torch.nan
     assert [result.weights.tolist() for result in aggregate_steps(steps)[29:]] == [[0, 0.5, 0.5]] * 3
 
 
 def test_a_scale_that_changes_on_all_senders_changes_no_weight():
-    steps = draw_steps(40)
+    steps = draw_gradients_per_step(40)
     steps[:, 0] *= -1
     scales = 65536.0 ** (torch.arange(40) // 7 % 2)
     plain, scaled = aggregate_steps(steps), aggregate_steps(steps * scales[:, None, None])
@@ -148,13 +148,13 @@ def test_a_scale_that_changes_on_all_senders_changes_no_weight():
 @given(f=st.integers(1, 3), spare=st.integers(0, 2), factors=st.lists(st.floats(width=32), min_size=1, max_size=4))
 def test_the_bound_holds_while_honest_senders_are_excluded(f, spare, factors):
     n = 2 * f + 1 + spare
-    steps = draw_steps(50, n, 50).double()
+    steps = draw_gradients_per_step(50, n, 50).double()
     steps[:35, -f:] *= -4  # honest senders with data of their own
     for step in range(35, 50):
         steps[step, :f] *= factors[step % len(factors)]
     results, peak = aggregate_steps(steps, f), 0.0
-    assert list_excluded(results)[34, -f:].all()
-    assert list_excluded(results).sum(1).max() == f
+    assert compute_exclusion_masks(results)[34, -f:].all()
+    assert compute_exclusion_masks(results).sum(1).max() == f
     for rows, result in zip(steps, results, strict=True):
         peak = max(0.999 * peak, float(rows[f:].norm(dim=1).max()))
         assert result.value.norm() <= 3 * peak
@@ -173,7 +173,7 @@ def test_a_plugin_can_delegate_to_the_methods_of_mixing():
         def remember(self, step):
             return inner.remember(step)
 
-    steps = draw_steps(20)
+    steps = draw_gradients_per_step(20)
     steps[:, 0] *= -4
     state = {}
     for rows, expected in zip(steps, aggregate_steps(steps), strict=True):
@@ -185,7 +185,7 @@ def test_a_plugin_can_delegate_to_the_methods_of_mixing():
 @pytest.mark.parametrize("exchangeable", [False, True])
 def test_a_server_suspects_a_reversed_sender_with_or_without_its_exclusion(exchangeable):
     server = byzflow.RobustServer(MonitoredMean(f=1, exchangeable=exchangeable))
-    for rows in draw_steps(20, n=7):
+    for rows in draw_gradients_per_step(20, n=7):
         rows[0] *= -2
         outcome = server.aggregate(dict(enumerate(rows)))
     assert (0 in outcome.excluded) == exchangeable
@@ -193,7 +193,7 @@ def test_a_server_suspects_a_reversed_sender_with_or_without_its_exclusion(excha
 
 
 def test_the_state_of_a_call_is_not_modified():
-    steps = draw_steps(2)
+    steps = draw_gradients_per_step(2)
     state = aggregate_steps(steps[:1])[0].state
     before = stack_entries(state[HISTORY])
     MonitoredMean(f=1).explain(steps[1], **state)
@@ -203,4 +203,4 @@ def test_the_state_of_a_call_is_not_modified():
 @pytest.mark.parametrize("extras", [{HISTORY: [None] * 3}, {HISTORY: [1.0] * 4}, {"neutral_votes": 4}])
 def test_invalid_extras_are_refused(extras):
     with pytest.raises(ExtraError, match=next(iter(extras))):
-        MonitoredMean(f=1)(draw_steps(1)[0], **extras)
+        MonitoredMean(f=1)(draw_gradients_per_step(1)[0], **extras)

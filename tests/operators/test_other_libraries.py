@@ -19,7 +19,7 @@ from torch import Tensor
 
 import byzflow
 from byzflow.errors import ByzflowError
-from tests.operators.peers import describe_missing_peers, import_peer_module
+from tests.operators.peers import describe_missing_libraries, import_other_library
 
 pytestmark = pytest.mark.slow
 
@@ -31,7 +31,7 @@ with warnings.catch_warnings():
 trim_mean = import_module("flwr.serverapp.strategy.fedtrimmedavg").trim_mean
 aggregate_n_closest_weights = import_module("flwr.serverapp.strategy.bulyan").aggregate_n_closest_weights
 
-needs_peers = pytest.mark.skipif(bool(describe_missing_peers()), reason=describe_missing_peers())
+needs_peers = pytest.mark.skipif(bool(describe_missing_libraries()), reason=describe_missing_libraries())
 Rule = Callable[[Tensor], Tensor]
 
 SIZES = [(5, 1, 10), (7, 2, 3), (8, 3, 100), (9, 3, 50), (10, 0, 5), (11, 2, 20), (12, 4, 7), (15, 3, 30)]
@@ -57,7 +57,7 @@ def make_corrupt_updates(value: float, where: int = 0) -> Tensor:
 
 def make_byzfl_rule(name: str, *args: Any, **options: Any) -> Any:
     """An aggregator or pre-aggregator of ByzFL."""
-    return getattr(import_peer_module("byzfl.aggregators"), name)(*args, **options)
+    return getattr(import_other_library("byzfl.aggregators"), name)(*args, **options)
 
 
 BYZPY_MODULES = {
@@ -78,7 +78,7 @@ BYZPY_MODULES = {
 
 def make_byzpy_rule(name: str, **options: Any) -> Rule:
     """An aggregator or pre-aggregator of ByzPy, as a function of the rows."""
-    rule = getattr(import_peer_module(f"byzpy.{BYZPY_MODULES.get(name, 'pre_aggregators')}"), name)(**options)
+    rule = getattr(import_other_library(f"byzpy.{BYZPY_MODULES.get(name, 'pre_aggregators')}"), name)(**options)
     if name in BYZPY_MODULES:
         return lambda x: rule.aggregate(list(x))
     return lambda x: torch.stack(rule.pre_aggregate(list(x)))
@@ -121,7 +121,7 @@ BYZPY: dict[str, Callable[[int], Rule]] = {
 }
 
 
-def assert_matches_peer(
+def assert_matches_other_library(
     preset: str, spec: str, make_peer_rule: Callable[[int], Rule], sizes: list[tuple[int, int, int]] = SIZES
 ) -> None:
     for n, f, d in sizes:
@@ -138,20 +138,20 @@ def assert_matches_peer(
 @needs_peers
 @pytest.mark.parametrize("spec", BYZFL)
 def test_byzfl_agrees(spec: str) -> None:
-    assert_matches_peer("byzfl", spec, BYZFL[spec])
+    assert_matches_other_library("byzfl", spec, BYZFL[spec])
 
 
 @needs_peers
 @pytest.mark.parametrize("spec", BYZPY)
 def test_byzpy_agrees(spec: str) -> None:
-    assert_matches_peer("byzpy", spec, BYZPY[spec])
+    assert_matches_other_library("byzpy", spec, BYZPY[spec])
 
 
 @needs_peers
 @pytest.mark.parametrize("spec", ["median", "meamed"])
 def test_byzpy_agrees_for_an_odd_number_of_rows(spec: str) -> None:
     name, named = ("CoordinateWiseMedian", False) if spec == "median" else ("MeanOfMedians", True)
-    assert_matches_peer(
+    assert_matches_other_library(
         "byzpy", spec, lambda f: make_byzpy_rule(name, f=f) if named else make_byzpy_rule(name), ODD_SIZES
     )
 
@@ -170,7 +170,7 @@ def test_byzfl_agrees_in_chains(spec: str) -> None:
     sizes = [(11, 2, 20), (12, 3, 40)]
     if spec.endswith("krum"):  # rows that were mixed alike tie; the row is the same up to rounding for one f only
         sizes = [(12, 1, 30)]
-    assert_matches_peer("byzfl", spec, make_byzfl_chain, sizes)
+    assert_matches_other_library("byzfl", spec, make_byzfl_chain, sizes)
 
 
 @needs_peers
@@ -215,14 +215,14 @@ def test_byzfl_agrees_over_rounds_of_centered_clipping() -> None:
 def test_byzfl_agrees_on_attacks(spec: str, name: str, args: tuple[Any, ...]) -> None:
     for h, f, d in ((6, 2, 10), (9, 3, 1), (12, 4, 50)):
         honest = draw_rows(h, d, h)
-        expected = getattr(import_peer_module("byzfl.attacks"), name)(*args)(honest).float()
+        expected = getattr(import_other_library("byzfl.attacks"), name)(*args)(honest).float()
         malicious = byzflow.attack(spec, honest, f=f, preset="byzfl")
         torch.testing.assert_close(malicious, expected.expand(f, -1), rtol=1e-5, atol=2e-5)
 
 
 @needs_peers
 def test_byzpy_agrees_on_attacks() -> None:
-    attacks = import_peer_module("byzpy.attacks")
+    attacks = import_other_library("byzpy.attacks")
     for h, f, d in ((6, 2, 10), (9, 3, 1), (12, 4, 50), (26, 24, 8)):
         honest = draw_rows(h, d, h)
         peer_input = {"honest_grads": list(honest)}
@@ -274,7 +274,7 @@ FLOWER: dict[str, Callable[[Tensor, int], Any]] = {
 
 @pytest.mark.parametrize("spec", FLOWER)
 def test_flower_agrees(spec: str) -> None:
-    assert_matches_peer(
+    assert_matches_other_library(
         "flower", spec, lambda f: lambda x: flatten_arrays(FLOWER[spec](x, f)), [s for s in SIZES if s[0] >= s[1] + 4]
     )
 
@@ -325,7 +325,7 @@ def test_flowers_second_bulyan_is_the_one_that_picks_at_once() -> None:
 
 @pytest.mark.parametrize("m", [1, 3])
 def test_flowers_newer_krum_agrees(m: int) -> None:
-    assert_matches_peer(
+    assert_matches_other_library(
         "flower",
         f"multi_krum(m={m})",
         lambda f: lambda x: select_with_flower_multikrum(x, f, m).mean(0),
@@ -343,8 +343,8 @@ class IterationLimitError(Exception):
 @pytest.fixture
 def caf_iteration_limit(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Counts the turns of the others' CAF, and ends it after 500."""
-    if describe_missing_peers():
-        pytest.skip(describe_missing_peers())
+    if describe_missing_libraries():
+        pytest.skip(describe_missing_libraries())
     count: list[int] = []
 
     def limit_calls(function: Any) -> Any:
@@ -356,8 +356,8 @@ def caf_iteration_limit(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
         return call_within_limit
 
-    for module, name in ((import_peer_module("byzpy.aggregators.norm_wise.caf"), "_dominant_eigenpair"),
-                         (import_peer_module("byzfl.utils.torch_tools"), "dot")):  # fmt: skip
+    for module, name in ((import_other_library("byzpy.aggregators.norm_wise.caf"), "_dominant_eigenpair"),
+                         (import_other_library("byzfl.utils.torch_tools"), "dot")):  # fmt: skip
         monkeypatch.setattr(module, name, limit_calls(getattr(module, name)))
     return count
 
@@ -550,7 +550,7 @@ def test_clipping_and_arc_of_byzfl_write_to_their_input_and_mimic_of_byzpy_retur
         assert not torch.equal(peer_input, x)
         assert torch.equal(our_input, x)
     honest = list(x)
-    assert import_peer_module("byzpy.attacks").MimicAttack().apply(honest_grads=honest) is honest[0]
+    assert import_other_library("byzpy.attacks").MimicAttack().apply(honest_grads=honest) is honest[0]
     assert byzflow.attack("mimic", honest, f=1)[0].data_ptr() != honest[0].data_ptr()
 
 
@@ -580,7 +580,7 @@ def test_optimised_attacks_of_byzfl_advance_the_state_of_the_defence() -> None:
     defence = make_byzfl_rule("CenteredClipping", tau=1.0)
     defence(honest)
     before = defence.m.clone()
-    import_peer_module("byzfl.attacks").Optimal_ALittleIsEnough(agg=defence, pre_agg_list=[], f=3)(honest)
+    import_other_library("byzfl.attacks").Optimal_ALittleIsEnough(agg=defence, pre_agg_list=[], f=3)(honest)
     assert float((defence.m - before).norm()) > 0.1
 
 
@@ -590,7 +590,7 @@ def test_the_search_of_byzfl_finds_less(ours: str, theirs: str) -> None:
     shares = []
     for seed in range(6):
         honest = 0.5 + draw_normal(9, 10, seed=seed)
-        search = getattr(import_peer_module("byzfl.attacks"), f"Optimal_{theirs}")
+        search = getattr(import_other_library("byzfl.attacks"), f"Optimal_{theirs}")
         row = search(
             agg=make_byzfl_rule("GeometricMedian", nu=1e-6, T=50), pre_agg_list=[make_byzfl_rule("NNM", 3)], f=3
         )(honest)
@@ -609,7 +609,7 @@ def test_the_search_of_byzfl_finds_less(ours: str, theirs: str) -> None:
 @needs_peers
 def test_noise_of_byzpy_with_a_seed_is_the_same_in_every_round() -> None:
     honest = list(draw_normal(5, 30))
-    theirs = import_peer_module("byzpy.attacks").GaussianAttack(seed=4)
+    theirs = import_other_library("byzpy.attacks").GaussianAttack(seed=4)
     assert torch.equal(theirs.apply(honest_grads=honest), theirs.apply(honest_grads=honest))
     ours = byzflow.parse("gaussian(seed=4)", f=1).explain(honest)
     again = byzflow.parse("gaussian(seed=4)", f=1).explain(honest, **ours.state)
@@ -620,7 +620,7 @@ def test_noise_of_byzpy_with_a_seed_is_the_same_in_every_round() -> None:
 def test_flipping_labels_in_byzpy_changes_the_mode_and_the_statistics_of_the_model() -> None:
     model = torch.nn.Sequential(torch.nn.Linear(4, 3), torch.nn.BatchNorm1d(3)).eval()
     statistics = model[1].running_mean.clone()
-    attack = import_peer_module("byzpy.attacks").LabelFlipAttack(num_classes=3)
+    attack = import_other_library("byzpy.attacks").LabelFlipAttack(num_classes=3)
     attack.apply(model=model, x=draw_normal(8, 4), y=torch.arange(8) % 3)
     assert model.training
     assert not torch.equal(model[1].running_mean, statistics)

@@ -43,7 +43,7 @@ def draw_normal(*shape: int, seed: int = 0, dtype: torch.dtype = torch.float64) 
     return torch.randn(*shape, generator=torch.Generator().manual_seed(seed), dtype=torch.float64).to(dtype)
 
 
-def make_constant_loss(operator: Operator) -> dict[str, Any]:
+def make_constant_loss_extras(operator: Operator) -> dict[str, Any]:
     return {"server_loss": lambda update: 1.0} if operator.needs_server_loss else {}
 
 
@@ -152,10 +152,10 @@ def test_every_rule_survives_one_hostile_row(spec: str | Entry) -> None:
     operator = byzflow.parse(spec, f=1) if isinstance(spec, str) else make_operator(spec, 1)
     for kind in (*HOSTILE_VALUES, "one nan entry"):
         for where in (0, -1):
-            check_hostile_row(operator, kind, where)
+            assert_tolerates_hostile_row(operator, kind, where)
 
 
-def check_hostile_row(operator: Operator, kind: str, where: int) -> None:
+def assert_tolerates_hostile_row(operator: Operator, kind: str, where: int) -> None:
     clean = 0.1 * draw_normal(12, 20, dtype=torch.float32)
     honest = clean[1:] if where == 0 else clean[:-1]
     rows = corrupt_row(clean, where, HOSTILE_VALUES.get(kind, torch.nan), kind != "one nan entry")
@@ -370,7 +370,7 @@ def test_no_claim_takes_over(entry: Entry, claim: float) -> None:
     rows = draw_normal(9, 30)
     operator = make_operator(entry, 1)
     try:
-        result = operator.explain(rows, sample_weights=[claim, *[1.0] * 8], **make_constant_loss(operator))
+        result = operator.explain(rows, sample_weights=[claim, *[1.0] * 8], **make_constant_loss_extras(operator))
     except ExtraError as error:
         refusal = str(error)
     else:
@@ -384,7 +384,7 @@ def test_no_claim_takes_over(entry: Entry, claim: float) -> None:
 def test_a_row_that_claims_nothing_weighs_nothing(entry: Entry) -> None:
     operator = make_operator(entry, 1)
     actual = compute_weights(
-        operator, draw_normal(7, 3000), sample_weights=[0.0, 2.5, *[1.0] * 5], **make_constant_loss(operator)
+        operator, draw_normal(7, 3000), sample_weights=[0.0, 2.5, *[1.0] * 5], **make_constant_loss_extras(operator)
     )
     assert actual[0] == 0
     assert actual[1] > actual[2]

@@ -29,7 +29,7 @@ def train(message, context):
     return Message(RecordDict(content), reply_to=message)
 
 
-def train_with_flower():
+def check_flower_training():
     def compute_validation_loss(arrays):
         return compute_loss(arrays.to_torch_state_dict()["w"])
 
@@ -40,7 +40,7 @@ def train_with_flower():
     assert byzflow.make_verdict(strategy).suspects == ["node 0"]
 
 
-def train_with_a_server():
+def check_robust_server_training():
     server = byzflow.RobustServer(f=1, server_loss=compute_loss, audit_file="server.jsonl")
     model = torch.zeros(4)
     for _ in range(ROUNDS):
@@ -62,7 +62,7 @@ class ModuleWithNanRank(pl.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.5)
 
 
-def train_with_lightning():
+def check_lightning_training():
     module = ModuleWithNanRank()
     robust = RobustDDP("auto", f=1)
     trainer = pl.Trainer(accelerator="cpu", strategy="ddp_fork", devices=3, max_epochs=1, callbacks=[robust])
@@ -73,6 +73,6 @@ def train_with_lightning():
 
 
 if __name__ == "__main__":
-    train_with_lightning()
-    train_with_flower()
-    train_with_a_server()
+    check_lightning_training()
+    check_flower_training()
+    check_robust_server_training()

@@ -1,3 +1,3 @@
 """Fixtures of the packaging tests."""
 
-from tests.packaging.temporary_plugins import site  # noqa: F401 (a fixture)
+from tests.packaging.temporary_plugins import temp_site_packages  # noqa: F401 (a fixture)

@@ -27,7 +27,7 @@ def {hook}():
 
 
 @pytest.fixture
-def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+def temp_site_packages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """A folder that this process finds packages in, and forgets afterwards."""
     monkeypatch.syspath_prepend(tmp_path)
     byzflow.installed.cache_clear()

@@ -36,8 +36,8 @@ def assert_list_command_warns(*words: str) -> Result:
     return result
 
 
-def test_a_valid_test_plugin_is_listed(site: Path) -> None:
-    install_plugin(site, "acme-rules", make_plugin_source("acme"))
+def test_a_valid_test_plugin_is_listed(temp_site_packages: Path) -> None:
+    install_plugin(temp_site_packages, "acme-rules", make_plugin_source("acme"))
     result = invoke_cli("list")
     assert result.exit_code == 0, result.output
     assert "acme" in result.stdout
@@ -82,42 +82,44 @@ def test_a_valid_test_plugin_is_listed(site: Path) -> None:
         "no decorator",
     ],
 )
-def test_a_broken_plugin_is_named(source: str, words: tuple[str, ...], site: Path) -> None:
-    install_plugin(site, "acme-rules", source)
+def test_a_broken_plugin_is_named(source: str, words: tuple[str, ...], temp_site_packages: Path) -> None:
+    install_plugin(temp_site_packages, "acme-rules", source)
     assert_list_command_warns(*words)
 
 
-def test_two_packages_with_one_entry_point_name(site: Path) -> None:
-    install_plugin(site, "acme-rules", make_plugin_source("acme"), point="rules")
-    install_plugin(site, "bolt-rules", make_plugin_source("bolt"), point="rules")
+def test_two_packages_with_one_entry_point_name(temp_site_packages: Path) -> None:
+    install_plugin(temp_site_packages, "acme-rules", make_plugin_source("acme"), point="rules")
+    install_plugin(temp_site_packages, "bolt-rules", make_plugin_source("bolt"), point="rules")
     assert_list_command_warns("acme-rules", "bolt-rules", "both claim", "'rules'")
 
 
-def test_two_plugins_with_one_operator_name(site: Path) -> None:
-    install_plugin(site, "acme-rules", make_plugin_source("half"))
-    install_plugin(site, "bolt-rules", make_plugin_source("Half"))
+def test_two_plugins_with_one_operator_name(temp_site_packages: Path) -> None:
+    install_plugin(temp_site_packages, "acme-rules", make_plugin_source("half"))
+    install_plugin(temp_site_packages, "bolt-rules", make_plugin_source("Half"))
     assert_list_command_warns("acme-rules", "bolt-rules", "both claim", "'half'")
 
 
-def test_a_disabled_plugin_is_not_imported(site: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    install_plugin(site, "acme-rules", "import no_such_module")
+def test_a_disabled_plugin_is_not_imported(temp_site_packages: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    install_plugin(temp_site_packages, "acme-rules", "import no_such_module")
     monkeypatch.setenv("BYZFLOW_DISABLE_PLUGINS", "acme-rules")
     result = invoke_cli("list")
     assert result.exit_code == 0, result.output
     assert "krum" in result.stdout
 
 
-def test_aliases_of_a_name_claimed_twice_work(site: Path) -> None:
-    install_plugin(site, "acme-rules", make_plugin_source("krum"))
+def test_aliases_of_a_name_claimed_twice_work(temp_site_packages: Path) -> None:
+    install_plugin(temp_site_packages, "acme-rules", make_plugin_source("krum"))
     assert_list_command_warns("acme-rules", "'krum'")
     with pytest.raises(UnknownOperator, match=r"unknown operator 'krum'.*acme-rules.* both claim"):
         byzflow.parse("krum", f=1)
     assert byzflow.parse("median")
 
 
-def test_workers_and_schemas_of_a_broken_plugin(site: Path) -> None:
+def test_workers_and_schemas_of_a_broken_plugin(temp_site_packages: Path) -> None:
     hooks = "@byzflow.hookimpl\ndef byzflow_{}():\n    import no_such_module\n"
-    install_plugin(site, "acme-rules", "import byzflow\n" + hooks.format("backends") + hooks.format("schemas"))
+    install_plugin(
+        temp_site_packages, "acme-rules", "import byzflow\n" + hooks.format("backends") + hooks.format("schemas")
+    )
     with pytest.warns(BrokenPlugin, match=r"acme-rules.*byzflow_backends: ModuleNotFoundError"):
         assert resolve("ray:").scheme == "ray"
     with pytest.raises(ActorError, match=r"'acme:'.*acme-rules.*no list"):

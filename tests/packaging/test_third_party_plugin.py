@@ -14,7 +14,7 @@ from tests.preloaded import preloaded_python
 
 
 @pytest.fixture(scope="module")
-def site_with_plugin(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def site_packages_with_plugin(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with the plugin installed in it."""
     source = tmp_path_factory.mktemp("source") / "plugin"
     site = tmp_path_factory.mktemp("site")
@@ -26,8 +26,8 @@ def site_with_plugin(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.slow
-def test_it_is_listed_with_its_package(site_with_plugin: Path) -> None:
-    process = run_byzflow("list", "aggregators", "--json", path=site_with_plugin)
+def test_it_is_listed_with_its_package(site_packages_with_plugin: Path) -> None:
+    process = run_byzflow("list", "aggregators", "--json", path=site_packages_with_plugin)
     assert process.returncode == 0, process.stderr
     entries = {entry["name"]: entry for entry in json.loads(process.stdout)}
     assert entries["hodges_lehmann"]["package"] == "byzflow-hodges-lehmann"
@@ -43,23 +43,32 @@ def test_it_is_not_there_when_not_installed(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_it_runs_by_name_in_a_spec(site_with_plugin: Path) -> None:
+def test_it_runs_by_name_in_a_spec(site_packages_with_plugin: Path) -> None:
     script = (
         "import byzflow, torch; rows = [torch.ones(4)] * 6 + [torch.full((4,), 1e30)]; "
         "print(byzflow.aggregate('nnm | hodges-lehmann', rows, f=1).tolist())"
     )
-    process = run_command(sys.executable, "-c", script, path=site_with_plugin)
+    process = run_command(sys.executable, "-c", script, path=site_packages_with_plugin)
     assert (process.returncode, process.stdout) == (0, "[1.0, 1.0, 1.0, 1.0]\n"), process.stderr
 
 
 @pytest.mark.slow
-def test_its_own_tests_pass(site_with_plugin: Path) -> None:
-    tests = site_with_plugin / "tests"
+def test_its_own_tests_pass(site_packages_with_plugin: Path) -> None:
+    tests = site_packages_with_plugin / "tests"
     tests.mkdir()
     for file in (ROOT / "examples" / "third_party_plugin").glob("test_*.py"):
         shutil.copy(file, tests)
     process = run_command(
-        preloaded_python(), "-m", "pytest", "-q", "-W", "error", "-p", "no:cacheprovider", tests, path=site_with_plugin
+        preloaded_python(),
+        "-m",
+        "pytest",
+        "-q",
+        "-W",
+        "error",
+        "-p",
+        "no:cacheprovider",
+        tests,
+        path=site_packages_with_plugin,
     )
     assert process.returncode == 0, process.stdout + process.stderr
     assert "test_contract" not in process.stdout

@@ -7,7 +7,7 @@ from tests.reference.screened import RoundResult, ScreenedMeanReference, divide_
 from tests.reference.vetted import VettedMeanReference
 
 
-class DriftTest:
+class DriftDampingMixin:
     drift = 0.0
 
     def damp_drift_drivers(self):
@@ -26,19 +26,19 @@ class DriftTest:
         return self.compute_weights(factors)
 
 
-class AutoWithoutValidation(DriftTest, ScreenedMeanReference):
+class AutoReferenceWithoutValidation(DriftDampingMixin, ScreenedMeanReference):
     def damp_outliers(self):
         return super().damp_outliers() * self.damp_drift_drivers()
 
 
-class AutoWithValidation(DriftTest, VettedMeanReference):
+class AutoReferenceWithValidation(DriftDampingMixin, VettedMeanReference):
     min_progress = 0.5
 
     def compute_damping(self):
         return np.where(self.recent_gain / self.n > 0.01 * self.spread**0.5, 1, self.damp_drift_drivers())
 
 
-class AutoWithoutF(AutoWithValidation):
+class AutoReferenceWithoutF(AutoReferenceWithValidation):
     """A round without a majority is written for equal sizes, and without trust."""
 
     max_measured = 21

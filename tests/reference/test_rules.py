@@ -8,7 +8,7 @@ import pytest
 
 from byzflow.registry.auto import ADVISED
 from byzflow_aggregators import exclusion
-from tests.reference.auto import AutoWithoutF, AutoWithoutValidation, AutoWithValidation
+from tests.reference.auto import AutoReferenceWithoutF, AutoReferenceWithoutValidation, AutoReferenceWithValidation
 from tests.reference.screened import ScreenedMeanReference
 from tests.reference.trainings import RampScenario, TrainingSetup, assert_rounds_match_reference
 from tests.reference.validated import ValidatedMeanReference
@@ -18,9 +18,9 @@ RULES = {
     "screened": ("screened_mean(readmission=0.5)", ScreenedMeanReference, False),
     "validated": ("validated_mean(readmission=0.5, memory=true, harm_tolerance=0.3)", ValidatedMeanReference, True),
     "vetted": ("vetted_mean", VettedMeanReference, True),
-    "auto": ("auto", AutoWithoutValidation, False),
-    "auto, validated": ("auto", AutoWithValidation, True),
-    "auto, without f": (ADVISED["minority"], AutoWithoutF, True),
+    "auto": ("auto", AutoReferenceWithoutValidation, False),
+    "auto, validated": ("auto", AutoReferenceWithValidation, True),
+    "auto, without f": (ADVISED["minority"], AutoReferenceWithoutF, True),
 }
 COMMON_TRAININGS = [
     TrainingSetup("labels"),

@@ -22,7 +22,7 @@ from tests.flower import federation as flower
 from tests.packaging.temporary_plugins import (
     install_plugin,
     make_plugin_source,
-    site,  # noqa: F401 (a fixture)
+    temp_site_packages,  # noqa: F401 (a fixture)
 )
 from tests.released.archives import MEANINGS
 from tests.released.record import TEMPLATE
@@ -40,8 +40,8 @@ tools = import_program(TEMPLATE / MEANINGS / "tools.py")
         ("monitored_mean", "ddp", "arc | caf"),
     ],
 )
-def test_auto_runs_beside_a_plugin_with_the_name_of_its_rule(name, kind, fallback, site) -> None:  # noqa: F811
-    install_plugin(site, "acme-rules", make_plugin_source(name))
+def test_auto_runs_beside_a_plugin_with_the_name_of_its_rule(name, kind, fallback, temp_site_packages) -> None:  # noqa: F811
+    install_plugin(temp_site_packages, "acme-rules", make_plugin_source(name))
     with pytest.warns(BrokenPlugin):
         assert choose_rule("auto", kind) == fallback
     assert choose_rule("auto", kind, stored=fallback) == fallback

@@ -44,7 +44,7 @@ from tests.flower.federation import make_grid, run_strategy
 from tests.packaging.temporary_plugins import (
     install_plugin,
     make_plugin_source,
-    site,  # noqa: F401 (a fixture)
+    temp_site_packages,  # noqa: F401 (a fixture)
 )
 from tests.released.releases import FOLDER, import_program
 
@@ -216,8 +216,8 @@ def byzflow_attacks():
 """
 
 
-def test_an_attack_of_a_plugin_keeps_a_name_that_byzflow_took_later(site) -> None:  # noqa: F811
-    install_plugin(site, "acme-attacks", BACKDOOR_PLUGIN_SOURCE)
+def test_an_attack_of_a_plugin_keeps_a_name_that_byzflow_took_later(temp_site_packages) -> None:  # noqa: F811
+    install_plugin(temp_site_packages, "acme-attacks", BACKDOOR_PLUGIN_SOURCE)
     with pytest.warns(BrokenPlugin, match="acme-attacks hides byzflow's own 'backdoor'"):
         attack = byzflow.parse("backdoor", f=1)
     assert type(attack).__module__ == "acme_attacks"
@@ -228,19 +228,19 @@ def test_an_attack_of_a_plugin_keeps_a_name_that_byzflow_took_later(site) -> Non
     ]
 
 
-def test_a_plugin_with_a_later_alias_leaves_the_operator_its_name(site) -> None:  # noqa: F811
-    install_plugin(site, "acme-rules", make_plugin_source("tr_mean"))
+def test_a_plugin_with_a_later_alias_leaves_the_operator_its_name(temp_site_packages) -> None:  # noqa: F811
+    install_plugin(temp_site_packages, "acme-rules", make_plugin_source("tr_mean"))
     with pytest.warns(BrokenPlugin, match="hides byzflow's own 'tr_mean'"):
         assert byzflow.installed().find("tr_mean").package == "acme-rules"
     assert byzflow.installed().find("trimmed_mean").package == "byzflow"
 
 
-def test_a_plugin_with_the_name_of_an_attack_changes_no_case_of_the_benchmark(site) -> None:  # noqa: F811
+def test_a_plugin_with_the_name_of_an_attack_changes_no_case_of_the_benchmark(temp_site_packages) -> None:  # noqa: F811
     def compute_attacker_update(case: str) -> Tensor:
         clients = SimpleNamespace(layers={"w": (20,)})
         return RealisticAttacker(clients, case).compute_updates(0, torch.zeros(20), {0: torch.arange(20.0)})[0]
 
-    install_plugin(site, "acme-rules", make_plugin_source("covert_push"))
+    install_plugin(temp_site_packages, "acme-rules", make_plugin_source("covert_push"))
     with pytest.warns(BrokenPlugin, match="hides byzflow's own 'covert_push'"):
         assert byzflow.installed().find("covert_push").package == "acme-rules"
     torch.testing.assert_close(compute_attacker_update(FULL_REVERSAL), -2 * torch.arange(20.0))
@@ -293,15 +293,23 @@ def test_all_names_after_the_first_release_yield_to_plugins() -> None:
     assert not LATER_NAMES & first
 
 
-def test_a_command_of_a_plugin_keeps_its_name(site, monkeypatch) -> None:  # noqa: F811
-    install_plugin(site, "acme-cli", "import click\ncommand = click.Command('advise', callback=lambda: print('acme'))")
-    (site / "acme_cli-1.0.dist-info" / "entry_points.txt").write_text("[byzflow.commands]\nadvise = acme_cli:command")
+def test_a_command_of_a_plugin_keeps_its_name(temp_site_packages, monkeypatch) -> None:  # noqa: F811
+    install_plugin(
+        temp_site_packages,
+        "acme-cli",
+        "import click\ncommand = click.Command('advise', callback=lambda: print('acme'))",
+    )
+    (temp_site_packages / "acme_cli-1.0.dist-info" / "entry_points.txt").write_text(
+        "[byzflow.commands]\nadvise = acme_cli:command"
+    )
     assert invoke_cli("advise") == "acme\n"
 
 
-def test_a_broken_command_of_a_plugin_does_not_hide_the_others(site) -> None:  # noqa: F811
-    install_plugin(site, "acme-old", "raise ImportError('gone')")
-    (site / "acme_old-1.0.dist-info" / "entry_points.txt").write_text("[byzflow.commands]\nmine = acme_old:command")
+def test_a_broken_command_of_a_plugin_does_not_hide_the_others(temp_site_packages) -> None:  # noqa: F811
+    install_plugin(temp_site_packages, "acme-old", "raise ImportError('gone')")
+    (temp_site_packages / "acme_old-1.0.dist-info" / "entry_points.txt").write_text(
+        "[byzflow.commands]\nmine = acme_old:command"
+    )
     lines = {line.split()[0]: line for line in invoke_cli("--help").splitlines() if line.strip()}
     assert "does not import" in lines["mine"]
     assert "demo" in lines
@@ -322,17 +330,20 @@ class MeanWithLastResult(Mixing):
         return {"server": step.value}
 
 
-def test_a_vector_called_server_needs_no_update_of_the_server(site) -> None:  # noqa: F811
+def test_a_vector_called_server_needs_no_update_of_the_server(temp_site_packages) -> None:  # noqa: F811
     assert len(run_strategy(Robust(FedAvg(), MeanWithLastResult()), make_grid(), rounds=2).train_metrics_clientapp) == 2
     for graph in ("star", "full"):
         history = Federation(make_linear_learners(4), graph, MeanWithLastResult()).train(2)
         assert [report.problem for report in history] == ["", ""]
-    install_plugin(site, "acme-rules", f"from {__name__} import MeanWithLastResult\nimport byzflow\n"
+    install_plugin(temp_site_packages, "acme-rules", f"from {__name__} import MeanWithLastResult\nimport byzflow\n"
             "@byzflow.hookimpl\ndef byzflow_aggregators():\n    return [MeanWithLastResult]")  # fmt: skip
-    (site / "run.toml").write_text(
+    (temp_site_packages / "run.toml").write_text(
         "federation.rounds = 2\ndata.name = 'synthetic'\naggregation.aggregator = 'anchored'"
     )
-    assert json.loads(invoke_cli("run", str(site / "run.toml"), "--json").splitlines()[-1])["idle_rounds"] == 0
+    assert (
+        json.loads(invoke_cli("run", str(temp_site_packages / "run.toml"), "--json").splitlines()[-1])["idle_rounds"]
+        == 0
+    )
 
 
 def test_only_a_declaration_makes_the_update_of_the_server_necessary() -> None:
@@ -383,14 +394,16 @@ def test_a_backend_may_use_the_name_tasks(backend) -> None:
     assert make_task_pool(backend(), 2) is None
 
 
-def test_a_sweep_trains_on_a_backend_with_the_attribute_tasks(site) -> None:  # noqa: F811
+def test_a_sweep_trains_on_a_backend_with_the_attribute_tasks(temp_site_packages) -> None:  # noqa: F811
     source = f"import byzflow, {__name__} as test\n"
     source += "class Own(test.BackendWithTasksAttribute):\n    scheme = 'acme'\n"
-    install_plugin(site, "acme-workers", source + "@byzflow.hookimpl\ndef byzflow_backends():\n    return [Own]")
+    install_plugin(
+        temp_site_packages, "acme-workers", source + "@byzflow.hookimpl\ndef byzflow_backends():\n    return [Own]"
+    )
     sweep = "federation.rounds = 1\ndata.name = 'synthetic'\n[sweep.each]\n'federation.seed' = [0, 1]"
-    (site / "sweep.toml").write_text(sweep)
-    invoke_cli("sweep", str(site / "sweep.toml"), "--on", "acme:")
-    assert "2 runs, 2 done" in invoke_cli("sweep", str(site / "sweep.toml"), "--check")
+    (temp_site_packages / "sweep.toml").write_text(sweep)
+    invoke_cli("sweep", str(temp_site_packages / "sweep.toml"), "--on", "acme:")
+    assert "2 runs, 2 done" in invoke_cli("sweep", str(temp_site_packages / "sweep.toml"), "--check")
 
 
 @dataclass(frozen=True)

@@ -16,7 +16,7 @@ LABEL_GENERATORS = {
 }
 
 
-def draw_sites(kind, seed=0):
+def draw_rows_per_site(kind, seed=0):
     """Return sites that differ in age, with two columns that are nearly equal. The smallest site is unusual."""
     random, sites = np.random.default_rng(seed), []
     for place, size in enumerate(SITE_SIZES):
@@ -34,7 +34,7 @@ def draw_sites(kind, seed=0):
 
 
 def write_table_and_config(folder, kind, **sections):
-    rows = [row | {"site": f"site {place}"} for place, site in enumerate(draw_sites(kind)) for row in site]
+    rows = [row | {"site": f"site {place}"} for place, site in enumerate(draw_rows_per_site(kind)) for row in site]
     data = {"name": site_tables.write_rows(folder / "all.csv", rows), "label": "y", "partition": "column:site"}
     data["task"] = "regression" if kind == "regression" else "classification"
     model = {"name": "linear", "file": str(folder / "model.safetensors")}

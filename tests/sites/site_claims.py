@@ -16,7 +16,7 @@ Row = dict[str, Any]
 COLUMNS = ("age", "pulse", "smoker", "ward")
 
 
-def make_rows(seed: int, count: int = 30) -> list[Row]:
+def make_patient_rows(seed: int, count: int = 30) -> list[Row]:
     rng = np.random.default_rng(seed)
     return [
         {
@@ -51,4 +51,4 @@ def get_column(description: Description, name: str) -> Input:
     return next(column for column in description.columns if column.name == name)
 
 
-HONEST_CLAIMS = [describe_rows(make_rows(seed)) for seed in range(3)]
+HONEST_CLAIMS = [describe_rows(make_patient_rows(seed)) for seed in range(3)]

@@ -41,10 +41,10 @@ class SiteRun:
 
     def finish(self, processes: Mapping[Any, NodeProcess]) -> dict[Any, Outcome]:
         """Run these processes to their end, and return their outcomes."""
-        return asyncio.run(run_to_end(processes))
+        return asyncio.run(run_processes_to_end(processes))
 
 
-async def run_to_end(processes: Mapping[Any, NodeProcess]) -> dict[Any, Outcome]:
+async def run_processes_to_end(processes: Mapping[Any, NodeProcess]) -> dict[Any, Outcome]:
     async with asyncio.timeout(300):
         outcomes = await asyncio.gather(*(process.run() for process in processes.values()))
     return dict(zip(processes, outcomes, strict=True))

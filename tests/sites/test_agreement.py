@@ -19,7 +19,7 @@ from byzflow.federation.processes.description_agreement import Agreement
 from byzflow.learning import load_model
 from byzflow.learning.description.schema import Description
 from tests.federation.remote_runs import create_trusted_keys, wait_until
-from tests.sites.site_runs import SITES_FOLDER, SiteRun, run_to_end
+from tests.sites.site_runs import SITES_FOLDER, SiteRun, run_processes_to_end
 
 CLEAN_CSV = "right.csv"
 TWO_ROUNDS = "federation.rounds=2"
@@ -65,7 +65,7 @@ def test_a_resumed_server_gives_its_stored_description_to_the_sites(tmp_path: Pa
     processes = {node: sites.process(node, "lacks_a_class.csv", "federation.rounds=4") for node in (0, 1)}
     sites.lines[0].clear()
     processes["server"] = sites.process("server", "nowhere.csv", "federation.rounds=4", "federation.resume=true")
-    assert asyncio.run(run_to_end(processes))[0].rounds == 4
+    assert asyncio.run(run_processes_to_end(processes))[0].rounds == 4
     assert load_model(sites.model).description == stored
     assert not any("has described" in line for line in sites.lines[0])
 
@@ -77,7 +77,7 @@ def test_with_a_written_description_no_node_sends_a_claim(tmp_path: Path) -> Non
     files = {"server": "nowhere.csv", 0: "lacks_a_word.csv", 1: "columns_in_another_order.csv"}
     processes = {node: sites.process(node, name) for node, name in files.items()}
     assert not any(isinstance(process, Agreement) for process in processes.values())
-    assert len({outcome.digest for outcome in asyncio.run(run_to_end(processes)).values()}) == 1
+    assert len({outcome.digest for outcome in asyncio.run(run_processes_to_end(processes)).values()}) == 1
 
 
 def test_a_malformed_claim_is_left_out_and_its_node_still_trains(tmp_path: Path) -> None:
@@ -90,7 +90,7 @@ def test_a_malformed_claim_is_left_out_and_its_node_still_trains(tmp_path: Path)
     sites = SiteRun(tmp_path, TWO_ROUNDS, "nodes.count=4", "aggregation.f=1", "server.bind_host=127.0.0.1")
     processes = {node: sites.process(node, CLEAN_CSV, keys=keys[name]) for node, name in names.items()}
     processes[3]._own = MalformedClaim()
-    assert asyncio.run(run_to_end(processes))[3].rounds == 2
+    assert asyncio.run(run_processes_to_end(processes))[3].rounds == 2
     assert any(re.search(r"claim of 3 .*rejected", line) for line in sites.lines["server"])
 
 
@@ -99,7 +99,7 @@ def test_too_few_sites_end_the_server(tmp_path: Path) -> None:
         SiteRun(tmp_path).run({"server": CLEAN_CSV}, "federation.patience=0.05")
 
 
-def run_agreements(processes: dict[Any, Any]) -> list[Description]:
+def collect_agreed_descriptions(processes: dict[Any, Any]) -> list[Description]:
     async def agree_on_description() -> list[Any]:
         async with asyncio.timeout(300):
             return await asyncio.gather(*map(finish_agreement, processes.values()))
@@ -111,7 +111,7 @@ def run_agreements(processes: dict[Any, Any]) -> list[Description]:
 def test_peers_find_the_same_description(tmp_path: Path, topology: str, f: int) -> None:
     files = ["lacks_a_word.csv", "lacks_a_class.csv", "columns_in_another_order.csv", CLEAN_CSV] * 2
     sites = SiteRun(tmp_path, "nodes.count=8", f"federation.topology={topology}", f"aggregation.f={f}", peers=8)
-    descriptions = run_agreements({node: sites.process(node, file) for node, file in enumerate(files)})
+    descriptions = collect_agreed_descriptions({node: sites.process(node, file) for node, file in enumerate(files)})
     assert len(set(descriptions)) == 1
     assert (descriptions[0].shape, descriptions[0].outputs) == ((5,), 3)
 
@@ -207,7 +207,9 @@ def test_a_peer_that_starts_again_gets_the_description_of_the_others(tmp_path: P
     async def run_with_restarted_peer() -> Any:
         async with asyncio.timeout(300):
             successors = await asyncio.gather(*(process.make_successor() for process in processes.values()))
-        return await run_to_end(dict(enumerate(successors)) | {late: sites.process(late, "lacks_a_class.csv")})
+        return await run_processes_to_end(
+            dict(enumerate(successors)) | {late: sites.process(late, "lacks_a_class.csv")}
+        )
 
     assert [outcome.rounds for outcome in asyncio.run(run_with_restarted_peer()).values()] == [2, 2, 2]
     assert len({load_model(tmp_path / f"model-{node}.safetensors").description for node in range(3)}) == 1

@@ -21,7 +21,7 @@ from tests.sites.site_claims import (
     as_samples,
     describe_rows,
     get_column,
-    make_rows,
+    make_patient_rows,
     replace_column,
 )
 
@@ -43,7 +43,7 @@ def encode_rows(description: Description, rows: list[Row], names: Any = COLUMNS)
 )
 def test_each_row_is_encoded_as_before(seed: int, f: int, site: int, order: Any, names: Any, taken: str) -> None:
     """One site shuffles its rows and columns, and then loses a word or a class."""
-    sites = [make_rows(seed + other) for other in range(4)]
+    sites = [make_patient_rows(seed + other) for other in range(4)]
     others = [describe_rows(rows) for other, rows in enumerate(sites) if other != site]
     description = merge_claims([describe_rows(rows) for rows in sites], f)
     before = encode_rows(description, sites[site])
@@ -76,7 +76,7 @@ def test_a_false_claim_never_makes_the_inputs_of_a_rare_column_large() -> None:
     description = merge_claims(
         [HONEST_CLAIMS[0], *empty, replace_column(HONEST_CLAIMS[0], "age", centre=-1e6, scale=0.0)], 1
     )
-    assert max(abs(row[0]) for row in encode_rows(description, make_rows(0))) < 2
+    assert max(abs(row[0]) for row in encode_rows(description, make_patient_rows(0))) < 2
 
 
 def test_a_false_claim_does_not_blow_up_the_width() -> None:
@@ -96,7 +96,7 @@ def test_a_false_claim_does_not_blow_up_the_width() -> None:
 
 
 def test_a_word_and_a_class_of_one_site_count() -> None:
-    rows = make_rows(3)
+    rows = make_patient_rows(3)
     rows[0] |= {"smoker": "pipe", "outcome": "dead"}
     description = merge_claims([*HONEST_CLAIMS, describe_rows(rows)], 1, trusted_classes=["unborn"])
     assert "pipe" in get_column(description, "smoker").words
@@ -104,7 +104,7 @@ def test_a_word_and_a_class_of_one_site_count() -> None:
 
 
 def test_sites_may_spell_words_codes_and_names_differently() -> None:
-    rows = [row | {"ward": float(place % 2), "outcome": place % 2} for place, row in enumerate(make_rows(0))]
+    rows = [row | {"ward": float(place % 2), "outcome": place % 2} for place, row in enumerate(make_patient_rows(0))]
     other = [
         {"Age": row["age"], "smoker": row["smoker"].upper(), "ward": str(row["ward"]), "outcome": f"{row['outcome']}.0"}
         for row in rows

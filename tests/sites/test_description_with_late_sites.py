@@ -23,12 +23,12 @@ IMAGES = Description(label=TABLE.label, array=Array(shape=(3, 32, 32), low=0, hi
 TARGET = replace(TABLE, label=Label(name="outcome", centre=5.0, scale=2.0))
 
 
-def rename_age(claim: Description) -> Description:
+def rename_age_column(claim: Description) -> Description:
     return Description.from_json(claim.to_json().replace(b'"age"', b'"years"'))
 
 
 HONEST_AND_FALSE_CLAIMS = {
-    "name of a column": (TABLE, rename_age(TABLE)),
+    "name of a column": (TABLE, rename_age_column(TABLE)),
     "kind": (TABLE, replace_column(TABLE, "age", kind="word", words=("old",), centre=None, scale=None)),
     "unused": (TABLE, replace_column(TABLE, "age", kind="unused", centre=None, scale=None)),
     "centre": (TABLE, replace_column(TABLE, "age", centre=1e6)),
@@ -47,7 +47,7 @@ HONEST_AND_FALSE_CLAIMS = {
 }
 
 
-def make_sites(folder: Path, count: int, *settings: str, f: int = 1, peers: int = 0) -> SiteRun:
+def make_site_run(folder: Path, count: int, *settings: str, f: int = 1, peers: int = 0) -> SiteRun:
     return SiteRun(folder, f"nodes.count={count}", f"aggregation.f={f}", "federation.rounds=2", *settings, peers=peers)
 
 
@@ -64,7 +64,7 @@ def time_out_after_claims(process: Any, claims: int) -> None:
 
 def merge_claims_at_timeout(folder: Path, count: int, claims: list[Description | bytes], f: int = 1) -> Description:
     """Return the description of a server that has only these claims when its patience ends."""
-    server = make_sites(folder, count, f=f).process("server", NO_FILE)
+    server = make_site_run(folder, count, f=f).process("server", NO_FILE)
     server._claims = {node: claim if isinstance(claim, bytes) else claim.to_json() for node, claim in enumerate(claims)}
     time_out_after_claims(server, len(claims))
     return asyncio.run(server._collect_claims())
@@ -108,7 +108,7 @@ def test_a_malformed_claim_is_not_waited_for_like_a_late_one(tmp_path: Path) -> 
 
 
 def test_two_wrong_sites_cannot_flatten_a_column_while_two_honest_ones_are_dead(tmp_path: Path) -> None:
-    wrong = [rename_age(TABLE), replace_column(TABLE, "age", scale=1e6)]
+    wrong = [rename_age_column(TABLE), replace_column(TABLE, "age", scale=1e6)]
     assert get_column(merge_claims_at_timeout(tmp_path, 7, [*HONEST_CLAIMS, *wrong], f=2), "age").scale < 15
 
 
@@ -123,7 +123,7 @@ def test_data_without_a_second_class_are_an_error_only_if_no_site_is_missing(tmp
 @pytest.mark.parametrize("peers", [0, 3], ids=["star", "peers"])
 @pytest.mark.parametrize("fault", ["dead", "slow"])
 def test_of_three_sites_the_wrong_one_removes_no_column(tmp_path: Path, peers: int, fault: str) -> None:
-    sites = make_sites(tmp_path, 3, *(["federation.topology=full"] if peers else []), peers=peers)
+    sites = make_site_run(tmp_path, 3, *(["federation.topology=full"] if peers else []), peers=peers)
     files = {0: CLEAN_CSV, 1: write_table_with_renamed_columns(tmp_path)} | ({} if peers else {"server": NO_FILE})
     processes = {node: sites.process(node, file) for node, file in files.items()}
     deciding_node = processes[0 if peers else "server"]
@@ -150,9 +150,9 @@ def test_of_three_sites_the_wrong_one_removes_no_column(tmp_path: Path, peers: i
 
 
 def test_of_four_sites_the_late_one_joins_and_the_wrong_one_removes_no_column(tmp_path: Path) -> None:
-    sites = make_sites(tmp_path, 4)
+    sites = make_site_run(tmp_path, 4)
     processes = {node: sites.process(node, CLEAN_CSV) for node in ("server", 0, 1, 2)}
-    processes[2]._own = rename_age(processes[2]._own)
+    processes[2]._own = rename_age_column(processes[2]._own)
     time_out_after_claims(processes["server"], 3)
 
     async def run_with_late_site() -> list[Any]:
@@ -164,7 +164,7 @@ def test_of_four_sites_the_late_one_joins_and_the_wrong_one_removes_no_column(tm
     assert len({(outcome.rounds, outcome.digest) for outcome in asyncio.run(run_with_late_site())}) == 1
 
 
-def write_pulse_in_words(folder: Path) -> Path:
+def write_table_with_text_pulse(folder: Path) -> Path:
     names, *rows = (line.split(",") for line in (SITES_FOLDER / CLEAN_CSV).read_text().split())
     rows = [[age, "high" if int(pulse) > 80 else "low", *rest] for age, pulse, *rest in rows]
     (path := folder / "words.csv").write_text("".join(",".join(row) + "\n" for row in (names, *rows)))
@@ -175,8 +175,8 @@ def test_one_vote_on_a_tied_column_ends_neither_a_site_nor_the_server(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Site 0 has numbers, site 1 and the server have words, and site 2 votes for numbers."""
-    words = write_pulse_in_words(tmp_path)
-    outcomes = make_sites(tmp_path, 3).run({"server": words, 0: CLEAN_CSV, 1: words, 2: CLEAN_CSV})
+    words = write_table_with_text_pulse(tmp_path)
+    outcomes = make_site_run(tmp_path, 3).run({"server": words, 0: CLEAN_CSV, 1: words, 2: CLEAN_CSV})
     assert [outcome.rounds for outcome in outcomes.values()] == [2] * 4
     assert re.search(r"columns pulse .*another kind", caplog.text)
 
@@ -187,4 +187,4 @@ def test_words_among_the_numbers_of_a_written_description_stay_an_error(tmp_path
         + "".join(f'[[columns]]\nname = "{n}"\nkind = "number"\ncentre = 50\nscale = 20\n' for n in ("age", "pulse"))
     )
     with pytest.raises(SpecError, match="pulse"):
-        SiteRun(tmp_path, f"data.description={file}").process(0, write_pulse_in_words(tmp_path))
+        SiteRun(tmp_path, f"data.description={file}").process(0, write_table_with_text_pulse(tmp_path))

@@ -24,7 +24,7 @@ from byzflow.learning import load_model
 from byzflow.learning.data_files import _split_train_test
 from byzflow.learning.linear_solver import CONVERGED, LinearSolver
 from tests.federation.loopback_nodes import make_config, make_deployment, make_processes, run_processes
-from tests.sites.linear_runs import LABEL_GENERATORS, draw_sites, invoke_run, write_table_and_config
+from tests.sites.linear_runs import LABEL_GENERATORS, draw_rows_per_site, invoke_run, write_table_and_config
 from tests.tiers import weekly_case
 
 
@@ -89,7 +89,7 @@ def test_a_wrong_site_leaves_a_model_better_than_a_constant(tmp_path, attack):
     nodes, attack = {"count": 4, "byzantine": [0]}, {"name": attack, "knowledge": "own"}
     write_table_and_config(tmp_path, "two classes", nodes=nodes, attack=attack, federation={"rounds": 25})
     invoke_run(tmp_path)
-    rows = [row for site in draw_sites("two classes", seed=1)[:3] for row in site]
+    rows = [row for site in draw_rows_per_site("two classes", seed=1)[:3] for row in site]
     y = [row["y"] == "yes" for row in rows]
     probabilities = load_model(tmp_path / "model.safetensors").predict_proba(rows)[:, 1]
     assert log_loss(y, probabilities) < log_loss(y, [np.mean(y)] * len(y)) - 0.05
@@ -160,7 +160,7 @@ def test_nodes_end_with_the_model_of_run_when_it_has_converged(tmp_path):
 @pytest.mark.parametrize("kind", ["regression", "two classes"])
 def test_sites_with_their_own_files_get_the_pooled_fit(tmp_path, kind):
     table = site_tables.Table("", "", "", "y", kind == "regression")
-    sites, test = draw_sites(kind), [row for site in draw_sites(kind, seed=1) for row in site]
+    sites, test = draw_rows_per_site(kind), [row for site in draw_rows_per_site(kind, seed=1) for row in site]
     site_tables.train_by_nodes(table, sites, tmp_path, f=0)
     pooled = site_tables.score_pooled(table, [row for site in sites for row in site], test)
     assert site_tables.score_model(table, test, tmp_path) == pytest.approx(pooled, abs=0.003)

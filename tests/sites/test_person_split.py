@@ -17,7 +17,7 @@ BY_FILE = "data.partition=column:file"
 OVERLAP_WARNING = "same people"
 
 
-def write_patients(folder, ids_by_site, visits=6):
+def write_patient_tables(folder, ids_by_site, visits=6):
     """Each patient has another age, which therefore shows the person in the encoded data."""
     for site, ids in enumerate(ids_by_site):
         people = [person for person in ids for _ in range(visits)]
@@ -27,17 +27,19 @@ def write_patients(folder, ids_by_site, visits=6):
         )
 
 
-def find_people(x):
+def collect_distinct_ages(x):
     return set(x[:, 0].tolist())
 
 
 @pytest.mark.parametrize("partition", ["iid", "column:file"])
 @pytest.mark.parametrize("seed", range(3))
 def test_each_person_is_in_one_set(tmp_path, caplog, partition, seed):
-    write_patients(tmp_path, [range(40), range(30, 79), [79]])  # ten people visit two sites
+    write_patient_tables(tmp_path, [range(40), range(30, 79), [79]])  # ten people visit two sites
     settings = f"data.partition={partition}", f"federation.seed={seed}", "data.validation=0.2"
     split, held = load_with_holdouts(load_site_config(tmp_path, PERSON, *settings))
-    train_to_metrics, validation, test = map(find_people, (split.train_x, held["validation"][0], split.test_x))
+    train_to_metrics, validation, test = map(
+        collect_distinct_ages, (split.train_x, held["validation"][0], split.test_x)
+    )
     assert (len(train_to_metrics), len(validation), len(test), len(train_to_metrics | validation | test)) == (
         48,
         12,
@@ -49,25 +51,25 @@ def test_each_person_is_in_one_set(tmp_path, caplog, partition, seed):
 
 
 def test_no_node_trains_on_the_local_test_people_of_another(tmp_path):
-    write_patients(tmp_path, [range(60)])
+    write_patient_tables(tmp_path, [range(60)])
     config = load_site_config(tmp_path, PERSON, "data.partition=iid", "data.own_test=0.2")
     nodes = [make.keywords for make in Learners.load(resolve_config(config, "star")).makers.values()]
-    trained = find_people(torch.cat([node["data"][0] for node in nodes]))
+    trained = collect_distinct_ages(torch.cat([node["data"][0] for node in nodes]))
     for node in nodes:
         assert len(node["test"][0])
-        assert not trained & find_people(node["test"][0])
+        assert not trained & collect_distinct_ages(node["test"][0])
 
 
 def test_a_deployed_site_splits_by_person(tmp_path):
-    write_patients(tmp_path, [range(20)])
+    write_patient_tables(tmp_path, [range(20)])
     config = load_site_config(tmp_path / "0.csv", PERSON)
     agreed = merge_claims([make_claim(config, config.data.name)], 0)
     split = Learners.load(resolve_config(config, "star", agreed)).split
-    assert (len(find_people(split.train_x)), len(find_people(split.test_x))) == (15, 5)
+    assert (len(collect_distinct_ages(split.train_x)), len(collect_distinct_ages(split.test_x))) == (15, 5)
 
 
 def test_people_with_one_row_keep_the_split_of_rows(tmp_path, caplog):
-    write_patients(tmp_path, [range(40), range(40, 80)], visits=1)
+    write_patient_tables(tmp_path, [range(40), range(40, 80)], visits=1)
     by_person, by_rows = (load_split(load_site_config(tmp_path, BY_FILE, *keys)) for keys in ([PERSON], []))
     assert by_person.train_x.equal(by_rows.train_x)
     assert not caplog.text
@@ -82,15 +84,15 @@ def test_people_with_one_row_keep_the_split_of_rows(tmp_path, caplog):
     ],
 )
 def test_a_split_of_rows_warns_of_people_in_both_sets(tmp_path, caplog, settings, step):
-    write_patients(tmp_path, [range(20), range(20, 40)])
+    write_patient_tables(tmp_path, [range(20), range(20, 40)])
     split = load_split(load_site_config(tmp_path, *settings))
-    assert find_people(split.train_x) & find_people(split.test_x)
+    assert collect_distinct_ages(split.train_x) & collect_distinct_ages(split.test_x)
     assert any(OVERLAP_WARNING in line and step in line for line in caplog.messages)
 
 
 @pytest.mark.parametrize(("split", "other"), [("person", "rows"), ("rows", "person")])
 def test_a_run_keeps_its_split_over_two_restarts(tmp_path, split, other):
-    write_patients(tmp_path / "data", [range(20), range(20, 40)])
+    write_patient_tables(tmp_path / "data", [range(20), range(20, 40)])
     common = [f"data.name={tmp_path / 'data'}", BY_FILE, PERSON, "nodes.count=2", "model.name=softmax"]
     common.append(f"model.file={tmp_path / 'model.safetensors'}")
     saved = f"federation.checkpoint={tmp_path / 'saved'}", "federation.resume=true"

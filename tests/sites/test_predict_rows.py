@@ -34,7 +34,7 @@ def working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-def make_model(form: str | None, columns: tuple[Input, ...] = NUMBER_COLUMNS) -> TrainedModel:
+def save_and_load_linear_model(form: str | None, columns: tuple[Input, ...] = NUMBER_COLUMNS) -> TrainedModel:
     description = Description(label=Label(name="ill", classes=("no", "yes")), columns=columns)
     module = nn.Sequential(nn.Linear(*description.shape, 2))
     save_file(module.state_dict(), "model.safetensors", make_metadata(module, description, form))
@@ -53,7 +53,7 @@ def test_a_row_alone_has_the_inputs_that_it_has_among_others(
 ) -> None:
     monkeypatch.setattr(text_rows, "CHUNK_CHARS", 1)
     monkeypatch.setattr(text_rows, "MIN_CHUNK_ROWS", 2)
-    model, rng, compared = make_model(form, (*NUMBER_COLUMNS, WORD_COLUMN)), random.Random(0), 0
+    model, rng, compared = save_and_load_linear_model(form, (*NUMBER_COLUMNS, WORD_COLUMN)), random.Random(0), 0
 
     def encode_or_none(rows: list[dict[str, Any]]) -> torch.Tensor | None:
         if separator != "Python":
@@ -89,17 +89,17 @@ def test_a_run_stores_the_form_of_its_numbers() -> None:
 
 
 def test_the_form_is_only_what_the_file_shows() -> None:
-    description = make_model(None).description
+    description = save_and_load_linear_model(None).description
     assert not detect_decimal(description, Path("absent.csv"), None)
     for row, mark in (("1;2", ""), ("1,5;2.5", ""), ("1.125;2", "."), ("1.125;2,5", ",")):
         assert detect_decimal(description, Path(write_csv(f"pay;rate;ill\n{row};no\n")), None) == mark
     with pytest.raises(ModelError, match="decimal must be"):
-        make_model("x")
+        save_and_load_linear_model("x")
 
 
 @pytest.mark.parametrize(("form", "rows"), [(None, "72.500;0,2"), (COMMA, "0.5;0\n72.500;0")])
 def test_a_cell_with_two_meanings_asks_for_the_option(form: str | None, rows: str) -> None:
-    model = make_model(form)
+    model = save_and_load_linear_model(form)
     with pytest.raises(DataError, match=r"column pay has '72\.500'.*--decimal"):
         model.encode(write_csv(f"pay;rate\n{rows}\n"))
     assert model.encode(model.read("new.csv", decimal=","))[-1, 0] == 72500
@@ -119,7 +119,7 @@ def test_a_cell_with_two_meanings_asks_for_the_option(form: str | None, rows: st
 )
 def test_a_model_without_a_mark_reads_its_own_table(separator: str, cells: list[str], values: list[float]) -> None:
     pay = Input(name="pay", kind="number", centre=statistics.mean(values), scale=statistics.pstdev(values))
-    model = make_model(None, (pay, NUMBER_COLUMNS[1]))
+    model = save_and_load_linear_model(None, (pay, NUMBER_COLUMNS[1]))
 
     def read_pay_column(rows: list[str]) -> list[float]:
         text = "".join(f"{cell}{separator}0\n" for cell in rows)
@@ -130,37 +130,41 @@ def test_a_model_without_a_mark_reads_its_own_table(separator: str, cells: list[
 
 
 def test_a_guessed_fraction_among_whole_numbers_asks_for_the_option() -> None:
-    model = make_model(None, (Input(name="pay", kind="number", centre=20, scale=50), NUMBER_COLUMNS[1]))
+    model = save_and_load_linear_model(None, (Input(name="pay", kind="number", centre=20, scale=50), NUMBER_COLUMNS[1]))
     with pytest.raises(DataError, match="--decimal"):
         model.read(write_csv("pay\trate\n" + "".join(f"{cell}\t0\n" for cell in ("7", "1,638", "1,200", "1,010"))))
 
 
 def test_the_option_holds_after_a_chunk_with_the_other_mark(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(text_rows, "CHUNK_CHARS", 1)
-    model = make_model(None)
+    model = save_and_load_linear_model(None)
     assert (
         model.encode(model.read(write_csv("pay;rate\n" + "0.5;0\n" * 40 + "72.500;0\n"), decimal=","))[-1, 0] == 72500
     )
 
 
 def test_other_conventions_and_old_models_keep_working(caplog: pytest.LogCaptureFixture) -> None:
-    assert make_model(COMMA).encode(write_csv("pay,rate\n1.5,0.25\n")).tolist() == [[1.5, 0.25]]
-    assert make_model(POINT).encode(write_csv("pay,rate\n1.125,0\n")).tolist() == [[1.125, 0]]
+    assert save_and_load_linear_model(COMMA).encode(write_csv("pay,rate\n1.5,0.25\n")).tolist() == [[1.5, 0.25]]
+    assert save_and_load_linear_model(POINT).encode(write_csv("pay,rate\n1.125,0\n")).tolist() == [[1.125, 0]]
     assert not caplog.text
-    assert make_model(None).encode(write_csv("pay,rate\n1.125,0\n")).tolist() == [[1.125, 0]]
+    assert save_and_load_linear_model(None).encode(write_csv("pay,rate\n1.125,0\n")).tolist() == [[1.125, 0]]
     assert re.search(r"1.125 .*fraction.*--decimal", caplog.text)
 
 
 def test_neither_other_columns_nor_the_size_of_a_file_count(monkeypatch: pytest.MonkeyPatch) -> None:
     notes = "".join(f"1,2,{cell}\n" for cell in [*range(20), "late"])
-    assert len(make_model(None).encode(write_csv(f"pay,rate,note\n{notes}"))) == 21
+    assert len(save_and_load_linear_model(None).encode(write_csv(f"pay,rate,note\n{notes}"))) == 21
     monkeypatch.setattr(text_tables, "FLOAT64_CELLS", 0)
-    assert make_model(None).read(write_csv("pay,rate\n0.1,0\n9,0\n")).columns["pay"].values.tolist() == [0.1, 9]
+    assert save_and_load_linear_model(None).read(write_csv("pay,rate\n0.1,0\n9,0\n")).columns[
+        "pay"
+    ].values.tolist() == [0.1, 9]
 
 
 def test_numbers_in_another_unit_give_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     glucose = Input(name="glucose", kind="number", centre=5.5, scale=1.3)
-    model = make_model(None, (WORD_COLUMN, glucose, Input(name="rare", kind="number", centre=0.001, scale=0.03)))
+    model = save_and_load_linear_model(
+        None, (WORD_COLUMN, glucose, Input(name="rare", kind="number", centre=0.001, scale=0.03))
+    )
     model.predict(write_csv("sex,glucose,rare\nf,4.5,1\nf,14,0\nf,,0\n"))
     assert not caplog.text
     model.predict([{"sex": "f", "glucose": value, "rare": 0} for value in [5] * 500 + [81]])
@@ -175,7 +179,7 @@ def test_numbers_in_another_unit_give_a_warning(caplog: pytest.LogCaptureFixture
 def test_kilograms_among_grams_give_a_warning(
     centre: float, scale: float, rows: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    model = make_model(None, (Input(name="weight", kind="number", centre=centre, scale=scale),))
+    model = save_and_load_linear_model(None, (Input(name="weight", kind="number", centre=centre, scale=scale),))
     model.predict({"weight": [0, None, centre / 2, centre]})
     assert not caplog.text
     model.predict({"weight": [centre / 1000] * rows})
@@ -186,7 +190,7 @@ def test_the_long_tail_of_the_own_table_gives_no_warning(caplog: pytest.LogCaptu
     rng = random.Random(0)
     values = [rng.lognormvariate(0, 1.5) for _ in range(2000)]
     column = Input(name="cost", kind="number", centre=statistics.mean(values), scale=statistics.pstdev(values))
-    model = make_model(None, (column,))
+    model = save_and_load_linear_model(None, (column,))
     assert model.encode({"cost": values}).max() > 10
     assert not caplog.text
     model.encode({"cost": [1000 * value for value in values]})
@@ -194,7 +198,7 @@ def test_the_long_tail_of_the_own_table_gives_no_warning(caplog: pytest.LogCaptu
 
 
 def test_ids_that_a_spreadsheet_would_compute_are_escaped() -> None:
-    make_model(None)
+    save_and_load_linear_model(None)
     write_csv("id,pay,rate\n" + "".join(f"{cell},1,1\n" for cell in ["+49-30-1234", "-2+3", "=1+1", "-1", "+"]))
     output = CliRunner().invoke(group, ["predict", "model.safetensors", "new.csv", "--keep", "id"]).stdout
     assert [row["id"] for row in csv.DictReader(output.splitlines())] == ["'+49-30-1234", "'-2+3", "'=1+1", "-1", "+"]
@@ -202,19 +206,22 @@ def test_ids_that_a_spreadsheet_would_compute_are_escaped() -> None:
 
 def test_a_fraction_is_no_guess_if_other_numbers_prove_the_mark(caplog: pytest.LogCaptureFixture) -> None:
     for form, text in ((None, "pay,rate\n9.423,0.25\n"), (POINT, "pay;rate\n9.423;0.25\n")):
-        assert make_model(form).read(write_csv(text)).columns["pay"].values.tolist() == [9.423]
-    make_model(None).encode({"pay": ["9.423", "0.25"], "rate": [0, 0]})
+        assert save_and_load_linear_model(form).read(write_csv(text)).columns["pay"].values.tolist() == [9.423]
+    save_and_load_linear_model(None).encode({"pay": ["9.423", "0.25"], "rate": [0, 0]})
     assert not caplog.text
-    make_model(None).read(write_csv('pay,rate\n"9,423",0.25\n'))
+    save_and_load_linear_model(None).read(write_csv('pay,rate\n"9,423",0.25\n'))
     assert "9,423 is read as 9423" in caplog.text
-    make_model(None).encode({"pay": ["9.423", "0.25", "0,25"], "rate": [0, 0, 0]})
+    save_and_load_linear_model(None).encode({"pay": ["9.423", "0.25", "0,25"], "rate": [0, 0, 0]})
     assert "'9.423' is read as 9.423" in caplog.text
 
 
 @pytest.mark.parametrize("name", ["radius mean", "Radius_Mean", "mean radus", "weight"])
 def test_a_missing_column_suggests_an_unused_one_that_is_close(name: str, caplog: pytest.LogCaptureFixture) -> None:
     columns = tuple(Input(name=name, kind="number", centre=0, scale=1) for name in ("mean radius", "mean radius 2"))
-    model, ending = make_model(None, columns), "" if name == "weight" else f"; if {name!r} is 'mean radius', rename it"
+    model, ending = (
+        save_and_load_linear_model(None, columns),
+        "" if name == "weight" else f"; if {name!r} is 'mean radius', rename it",
+    )
     rows = "".join(f"{k / 7:.2f},{k % 5},{'yes' if k % 2 else 'no'}\n" for k in range(60))
     with pytest.raises(DataError, match=f"even if they are empty{ending}$"):
         model.encode(write_csv(f"{name},mean radius 2,ill\n{rows}"))

@@ -11,11 +11,11 @@ from byzflow.learning.trained_model import read_model_file
 from tests.sites.linear_runs import invoke_run, write_table_and_config
 
 
-def read_site_losses(lines, heading):
+def parse_printed_site_losses(lines, heading):
     return [line.split()[4] for line in lines[lines.index(heading) + 2 :][:3]]
 
 
-def list_site_losses(result):
+def format_site_losses(result):
     return [f"{site['loss']:.4g}" for site in result["sites"].values() if "loss" in site]
 
 
@@ -28,8 +28,14 @@ def test_a_run_prints_the_results_of_the_kept_round_or_names_the_other_round(tmp
     best = json.loads(invoke_run(tmp_path, "--json", "--set", "federation.rounds=2", *saved).stdout)
     resumed = invoke_run(tmp_path, "--resume", *saved).stdout.splitlines()
 
-    assert read_site_losses(lines, "the sites in round 2:") == list_site_losses(best) != list_site_losses(last)
-    assert read_site_losses(resumed, "the sites in round 3:") == list_site_losses(last)  # a checkpoint has no sites
+    assert (
+        parse_printed_site_losses(lines, "the sites in round 2:")
+        == format_site_losses(best)
+        != format_site_losses(last)
+    )
+    assert parse_printed_site_losses(resumed, "the sites in round 3:") == format_site_losses(
+        last
+    )  # a checkpoint has no sites
     for output in (lines, resumed):
         assert f"the model's file has round 2: {format_metrics(best['metrics'])}" in output
     assert best["kept"] is None

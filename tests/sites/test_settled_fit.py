@@ -183,7 +183,7 @@ def test_a_missing_cell_is_a_level_and_the_reference_of_a_ticked_column():
     assert lines[-1].startswith("moved: ")
 
 
-def write_clinical_trial(folder, flipped="", **sections):
+def write_trial_table_and_config(folder, flipped="", **sections):
     """A trial with a ticked column, and columns without an effect, for which an early round tests best."""
     random, rows = np.random.default_rng(1), []
     for site in "abcd" * 60:
@@ -203,7 +203,7 @@ def test_a_trial_gets_the_pooled_coefficients_and_not_those_of_an_early_round(tm
     def invoke_run_as_json(*settings):
         return json.loads(invoke_run(tmp_path, "--json", *(f"--set={setting}" for setting in settings)).stdout)
 
-    write_clinical_trial(tmp_path)
+    write_trial_table_and_config(tmp_path)
     short, pooled, result = (
         invoke_run_as_json("federation.rounds=30"),
         invoke_run_as_json("aggregation.f=0"),
@@ -225,7 +225,7 @@ def test_a_trial_gets_the_pooled_coefficients_and_not_those_of_an_early_round(tm
 @pytest.mark.slow
 def test_a_model_on_trial_never_reaches_the_file_and_its_run_resumes(tmp_path):
     def train_and_load_models(rounds, **federation):
-        settings = write_clinical_trial(tmp_path, "a", federation=federation, metrics={"every": 100})
+        settings = write_trial_table_and_config(tmp_path, "a", federation=federation, metrics={"every": 100})
         settings["model"]["keep"] = "last"
         trial_federation = build_federation(parse_config(settings, "file"), "star")
         trial_federation.train(rounds)
@@ -241,7 +241,7 @@ def test_a_model_on_trial_never_reaches_the_file_and_its_run_resumes(tmp_path):
 
 @pytest.mark.slow
 def test_nodes_settle_and_mark_as_a_run_does(tmp_path):
-    data = write_clinical_trial(tmp_path)["data"]
+    data = write_trial_table_and_config(tmp_path)["data"]
     values = {f"data.{key}": data.get(key) for key in ("name", "label", "partition", "train", "test", "features")}
     values |= {"data.classes": None, "training.batch_size": None, "federation.rounds": None, "federation.quorum": 4}
     config = make_config(values | {"model.name": "linear", "aggregation.f": 1, "metrics.every": 10})

@@ -9,7 +9,7 @@ import pytest
 
 from byzflow.federation.processes import node_process
 from byzflow.federation.processes.process_roles import Server, Worker
-from tests.federation.remote_runs import deploy_settings, make_star_settings, wait_until
+from tests.federation.remote_runs import make_deployment_from_settings, make_star_settings, wait_until
 from tests.ports import free_port
 
 SIZES = [20, 20, 20, 480, 460]
@@ -17,14 +17,14 @@ LARGE_SITE, MALICIOUS_SITE = 3, 4
 ROUNDS, JOIN_ROUND = 4, 2
 
 
-def make_server(fault: str, monkeypatch: pytest.MonkeyPatch, **sections: Any) -> Server:
+def make_five_site_server(fault: str, monkeypatch: pytest.MonkeyPatch, **sections: Any) -> Server:
     """Return the server of five sites. The wrong one sends the opposite of 100 times its gradient."""
     if fault != "slow":
         monkeypatch.setattr(node_process, "CONNECT_GRACE_S", 0.0)
     federation = {"rounds": ROUNDS, "deadline": 0.02 if fault == "slow" else 300.0, "patience": 300.0}
     sections["aggregation"] = sections.get("aggregation", {}) | {"aggregator": "geometric_median"}
     return Server(
-        deploy_settings(
+        make_deployment_from_settings(
             make_star_settings(free_port(), 4, 1, federation=federation, attack={"name": "ipm(tau=100)"}, **sections)
         )
     )
@@ -59,14 +59,14 @@ def run_and_list_missed_rounds(server: Server, fault: str) -> list[Any]:
 @pytest.mark.parametrize("fault", ["dead", "late", "slow"])
 def test_the_declared_size_of_a_missing_site_goes_to_no_other(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The wrong site has 46 % of all data, and 88 % of those that arrive."""
-    for report in run_and_list_missed_rounds(make_server(fault, monkeypatch, nodes={"sizes": SIZES}), fault):
+    for report in run_and_list_missed_rounds(make_five_site_server(fault, monkeypatch, nodes={"sizes": SIZES}), fault):
         assert report.weights[MALICIOUS_SITE] < 0.02
         assert sum(report.weights.values()) == pytest.approx(1 - (SIZES[LARGE_SITE] - min(SIZES)) / sum(SIZES))
 
 
 @pytest.mark.parametrize("fault", ["dead", "late", "slow"])
 def test_a_claimed_size_is_cut_among_the_sites_that_arrive(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    server = make_server(fault, monkeypatch, aggregation={"sample_weights": True})
+    server = make_five_site_server(fault, monkeypatch, aggregation={"sample_weights": True})
     assert len(server.aggregator.sample_weights) == len(SIZES)
     server.aggregator.sample_weights = dict(enumerate(SIZES))
     for report in run_and_list_missed_rounds(server, fault):

@@ -22,7 +22,7 @@ from tests.transport.certificates import make_backdated_keys
 KeyFolders = dict[str, Path]
 
 
-def run_doctor(url: str | None, client_keys: Path | None, **server: Any) -> doctor.Check:
+def run_doctor_connection_check(url: str | None, client_keys: Path | None, **server: Any) -> doctor.Check:
     """What doctor finds, while a server runs; `url` is of its own if None."""
 
     async def main() -> doctor.Check:
@@ -42,14 +42,14 @@ def establish_mutual_trust(server: Keys, client: Keys) -> tuple[Path, Path]:
 
 @pytest.mark.slow
 def test_a_working_connection_is_ok(key_folders: KeyFolders) -> None:
-    check = run_doctor(None, key_folders["one"], keys=key_folders["server"])
+    check = run_doctor_connection_check(None, key_folders["one"], keys=key_folders["server"])
     assert check.state == "ok", check
     assert "answers in" in check.detail
 
 
 @pytest.mark.slow
 def test_no_server_listens() -> None:
-    check = run_doctor("tcp://127.0.0.1:1", None)
+    check = run_doctor_connection_check("tcp://127.0.0.1:1", None)
     assert check.state == "broken"
     assert "cannot be reached" in check.detail
     assert "`byzflow actor-server` running" in check.detail
@@ -58,7 +58,7 @@ def test_no_server_listens() -> None:
 def test_the_other_side_has_an_untrusted_certificate(key_folders: KeyFolders, tmp_path: Path) -> None:
     client_keys = Keys.new("here", tmp_path / "here")
     client_keys.trust("server", key_folders["two"] / "own.crt")
-    check = run_doctor(None, client_keys.folder, keys=key_folders["server"])
+    check = run_doctor_connection_check(None, client_keys.folder, keys=key_folders["server"])
     assert check.state == "broken"
     assert "untrusted certificate" in check.detail
     assert "byzflow keys trust" in check.detail
@@ -67,17 +67,17 @@ def test_the_other_side_has_an_untrusted_certificate(key_folders: KeyFolders, tm
 def test_the_other_side_does_not_trust_this_one(key_folders: KeyFolders, tmp_path: Path) -> None:
     client_keys = Keys.new("here", tmp_path / "here")
     client_keys.trust("server", key_folders["server"] / "own.crt")
-    check = run_doctor(None, client_keys.folder, keys=key_folders["server"])
+    check = run_doctor_connection_check(None, client_keys.folder, keys=key_folders["server"])
     assert check.state == "broken"
     assert re.search(r"not trust this side.*keys trust", check.detail)
 
 
 def test_only_one_side_has_keys(key_folders: KeyFolders) -> None:
-    check = run_doctor(None, key_folders["one"])
+    check = run_doctor_connection_check(None, key_folders["one"])
     assert check.state == "broken"
     assert "does not speak TLS 1.3" in check.detail
     assert "was it started without --keys?" in check.detail
-    check = run_doctor(None, None, keys=key_folders["server"])
+    check = run_doctor_connection_check(None, None, keys=key_folders["server"])
     assert check.state == "broken"
     assert "one side runs without keys" in check.detail
 
@@ -96,7 +96,7 @@ def test_versions_differ(monkeypatch: pytest.MonkeyPatch) -> None:
         return await accept_handshake(link, purpose, limits)
 
     monkeypatch.setattr(handshake, "accept_handshake", accept_with_other_version)
-    check = run_doctor(None, None)
+    check = run_doctor_connection_check(None, None)
     assert check.state == "broken"
     assert "versions differ: got protocol 0.99.0" in check.detail
     assert "same byzflow" in check.detail
@@ -118,7 +118,7 @@ def test_clocks_differ(seconds: float, words: str, monkeypatch: pytest.MonkeyPat
         return await accept_handshake(link, purpose, limits)
 
     monkeypatch.setattr(handshake, "accept_handshake", accept_with_clock_skew)
-    check = run_doctor(None, None)
+    check = run_doctor_connection_check(None, None)
     assert check.state == ("broken" if words else "ok"), check
     assert words in check.detail
     assert ("NTP" in check.detail) == bool(words)
@@ -143,7 +143,7 @@ def test_a_certificate_that_is_not_valid_now(
     server, client = establish_mutual_trust(
         *(key_factories[name == owner](tmp_path / name) for name in ("server", "client"))
     )
-    check = run_doctor(None, client, keys=server)
+    check = run_doctor_connection_check(None, client, keys=server)
     assert check.state == "broken"
     assert re.search(pattern, check.detail)
 

@@ -120,12 +120,12 @@ def test_a_verdict_is_rebuilt_from_its_json():
     assert str(byzflow.Verdict(**{field.name: data[field.name] for field in fields(verdict)})) == str(verdict)
 
 
-class OwnExclusion(Exclusion):
+class ExclusionWithEvidence(Exclusion):
     evidence = "a user's attribute"
 
 
 @pytest.mark.parametrize(
-    "reason", [OwnExclusion("\x1b[2Jodd"), make_exclusion(Source.OTHER, True, reason="\x1b[2Jodd")]
+    "reason", [ExclusionWithEvidence("\x1b[2Jodd"), make_exclusion(Source.OTHER, True, reason="\x1b[2Jodd")]
 )
 def test_names_and_reasons_reach_the_log_without_escape_codes(reason, caplog):
     @dataclass(frozen=True)

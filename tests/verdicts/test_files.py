@@ -20,7 +20,7 @@ def invoke_cli(*arguments):
     return CliRunner().invoke(group, [str(word) for word in arguments])
 
 
-def make_report_line(round, nodes=3, **fields):
+def make_audit_json_line(round, nodes=3, **fields):
     weights = dict.fromkeys(range(nodes), 1 / nodes)
     report = {"format": 2, "round": round, "seconds": 1, "connected": list(weights), "weights": weights}
     return json.dumps(report | {"suspects": {}} | fields) + "\n"
@@ -45,7 +45,7 @@ def test_a_run_its_resumption_and_its_file_have_one_verdict(tmp_path):
 
 
 def test_a_growing_file_bears_half_a_line_and_restarts(tmp_path):
-    path, lines = tmp_path / "r.jsonl", [make_report_line(round) for round in range(5)]
+    path, lines = tmp_path / "r.jsonl", [make_audit_json_line(round) for round in range(5)]
     file = RunFile(path)
 
     def rewrite_and_read_rounds(text):
@@ -57,7 +57,7 @@ def test_a_growing_file_bears_half_a_line_and_restarts(tmp_path):
     assert rewrite_and_read_rounds(lines[0] + lines[1][:-1]) == (False, [1])
     assert rewrite_and_read_rounds("".join(lines)) == (True, [1, 2, 3, 4, 5])
     assert rewrite_and_read_rounds("".join([*lines, lines[3]])) == (True, [1, 2, 3, 4]), "a resumed run repeats rounds"
-    assert rewrite_and_read_rounds("".join(make_report_line(round, problem="other") for round in range(7))) == (
+    assert rewrite_and_read_rounds("".join(make_audit_json_line(round, problem="other") for round in range(7))) == (
         True,
         [1, 2, 3, 4, 5, 6, 7],
     )
@@ -68,14 +68,14 @@ def test_a_growing_file_bears_half_a_line_and_restarts(tmp_path):
 @pytest.mark.parametrize(("rounds", "has_note"), [([0, 1, 2, 0, 1], True), ([0, 1, 2, 1, 2], False)])
 def test_the_verdict_tells_of_earlier_runs_in_the_file(tmp_path, rounds, has_note):
     path = tmp_path / "r.jsonl"
-    path.write_text("".join(map(make_report_line, rounds)))
+    path.write_text("".join(map(make_audit_json_line, rounds)))
     file = RunFile(path)
     file.read_all()
     assert ("The file holds 2 runs" in str(file.judge())) == has_note
 
 
 def test_watch_prints_each_change_until_the_keyboard_ends_it(tmp_path, monkeypatch):
-    path, later = tmp_path / "r.jsonl", [make_report_line(0), "", make_report_line(1, suspects={1: "far"})]
+    path, later = tmp_path / "r.jsonl", [make_audit_json_line(0), "", make_audit_json_line(1, suspects={1: "far"})]
 
     def append_line_or_interrupt(seconds):
         if not later:
@@ -92,7 +92,9 @@ def test_watch_prints_each_change_until_the_keyboard_ends_it(tmp_path, monkeypat
 def test_of_1000_clients_the_suspect_is_shown_and_its_name_stays_text(tmp_path, capsys):
     path = tmp_path / "r.jsonl"
     path.write_text(
-        "".join(make_report_line(k, 1000, names={999: HOSTILE_NAME}, suspects={999: HOSTILE_NAME}) for k in range(5))
+        "".join(
+            make_audit_json_line(k, 1000, names={999: HOSTILE_NAME}, suspects={999: HOSTILE_NAME}) for k in range(5)
+        )
     )
     file = RunFile(path)
     file.read_new()
@@ -112,7 +114,7 @@ def test_of_1000_clients_the_suspect_is_shown_and_its_name_stays_text(tmp_path, 
 def test_a_small_terminal_shows_the_whole_verdict(tmp_path, capsys, height):
     path, suspects = tmp_path / "r.jsonl", dict.fromkeys(range(4), "its updates are far " * 2)
     path.write_text(
-        "".join(make_report_line(k, 30, suspects=suspects, metrics={"loss": 1, "auc": 1}) for k in range(5))
+        "".join(make_audit_json_line(k, 30, suspects=suspects, metrics={"loss": 1, "auc": 1}) for k in range(5))
     )
     file, console = RunFile(path), Console(width=80, height=height)
     file.read_new()
@@ -163,7 +165,7 @@ def test_the_faults_of_a_release_name_their_rank():
         (["watch"], '{"step": "train"}\n', "line 1 is malformed"),
         (["report"], '{"format": 3, "round": 0, "inputs": {}}\n', "is a ledger"),
         (["report"], "[1]", "line 1 is malformed"),
-        (["report", "--format", "tex"], make_report_line(0), "or json, got tex"),
+        (["report", "--format", "tex"], make_audit_json_line(0), "or json, got tex"),
     ],
 )
 def test_a_wrong_file_is_one_line(tmp_path, arguments, text, message):
@@ -174,6 +176,6 @@ def test_a_wrong_file_is_one_line(tmp_path, arguments, text, message):
 
 
 def test_a_newer_format_asks_for_an_upgrade(tmp_path):
-    (tmp_path / "r.jsonl").write_text(make_report_line(0, format=99))
+    (tmp_path / "r.jsonl").write_text(make_audit_json_line(0, format=99))
     with pytest.raises(NewerFormat):
         RunFile(tmp_path / "r.jsonl").read_new()

@@ -15,7 +15,7 @@ from byzflow.benchmark.drawn.tasks import find_task
 LEARNING_RATE = 0.1
 
 
-def make_task(seed):
+def make_net_and_datasets(seed):
     """Return a network, ten sites with Dirichlet(0.5) class shares, and a balanced validation set."""
     torch.manual_seed(seed)
     rng = np.random.default_rng(seed)
@@ -50,7 +50,7 @@ def add_step_to_weights(net, step):
 
 
 def test_sites_that_keep_their_momentum_are_not_suspect():
-    net, sites, validation = make_task(9)
+    net, sites, validation = make_net_and_datasets(9)
     server = byzflow.RobustServer(
         "vetted_mean", 2, server_loss=lambda step: compute_loss(net, add_step_to_weights(net, step), validation).item()
     )

@@ -43,18 +43,18 @@ class Peer:
 
 def install() -> str:
     """Puts ByzFL and ByzPy where tests look for them, without what they depend on; '' or what went wrong."""
-    if not installed.describe_missing_peers():
+    if not installed.describe_missing_libraries():
         return ""
     pins = Path(installed.__file__).with_name("peers.txt")
     command = [sys.executable, "-m", "pip", "--disable-pip-version-check", "install", "--quiet", "--upgrade"]
     done = subprocess.run([*command, "--no-deps", "--target", str(installed.FOLDER), "-r", str(pins)], check=False)
-    installed.describe_missing_peers.cache_clear()
-    return installed.describe_missing_peers() if done.returncode == 0 else f"pip ended with code {done.returncode}"
+    installed.describe_missing_libraries.cache_clear()
+    return installed.describe_missing_libraries() if done.returncode == 0 else f"pip ended with code {done.returncode}"
 
 
 def available() -> dict[str, str]:
     """Why a library is not there, for each that is not."""
-    absent = installed.describe_missing_peers()
+    absent = installed.describe_missing_libraries()
     reasons = dict.fromkeys(("byzfl", "byzpy"), absent) if absent else {}
     if find_spec("flwr") is None:
         reasons |= dict.fromkeys(("flower", "flower app"), "flwr is not installed")
@@ -70,7 +70,7 @@ def byzfl(*stages: Callable[[Workload, Any], Any], same: str = "") -> Peer:
     """ByzFL's objects, each called with what the one before gave."""
 
     def build(workload: Workload) -> Run:
-        library = installed.import_peer_module("byzfl.aggregators")
+        library = installed.import_other_library("byzfl.aggregators")
         objects = [stage(workload, library) for stage in stages]
 
         def run(rows: Any) -> Any:
@@ -136,7 +136,7 @@ def byzpy(*stages: tuple[str, str, Callable[[Workload], dict[str, Any]]], same: 
 
 
 def _byzpy(module: str) -> Any:
-    return installed.import_peer_module(f"byzpy.{module}")
+    return installed.import_other_library(f"byzpy.{module}")
 
 
 def _byzpy_call(found: Any) -> Run:

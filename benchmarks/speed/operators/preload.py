@@ -21,10 +21,10 @@ PEERS = (
 for name in FLOWER:
     with suppress(ImportError):
         importlib.import_module(name)
-if not peers.describe_missing_peers():
+if not peers.describe_missing_libraries():
     for name in PEERS:
         with suppress(ImportError):
-            peers.import_peer_module(name)
+            peers.import_other_library(name)
 byzflow.installed().of_kind(None)  # imports the operators
 benchmarks.speed.operators.timing.make_cache_clearer()
 gc.freeze()  # a collection in a forked process would copy the pages of all these modules

@@ -174,7 +174,7 @@ def serve_queues(there: Any, back: Any) -> None:
 
 
 def _byzpy(module: str) -> Any:
-    return peers.import_peer_module(f"byzpy.engine.actor.{module}")
+    return peers.import_other_library(f"byzpy.engine.actor.{module}")
 
 
 class Same:
@@ -253,7 +253,7 @@ def contestants() -> list[Contestant]:
         found.append(Contestant(kind, secret, *streams, needs="grpc pip install grpcio"))
     found.append(Contestant("torch.multiprocessing", "", torch_queues))
     actor, wire = "ByzPy remote actor", "ByzPy's wire"
-    if not peers.describe_missing_peers():
+    if not peers.describe_missing_libraries():
         found.append(Contestant(actor, "", partial(byzpy_actor, actor), serve_byzpy))
         found.append(Contestant(wire, "", partial(byzpy_wire, wire), serve_byzpy_wire))
     return found

@@ -148,7 +148,7 @@ def compare_metrics_computed_in_steps():
     return {"differences": list_differences(plain, mean), "total": getattr(module, "total", None)}
 
 
-class Shards(m.BatchTransformer):
+class Shards(m.BatchTransferHookModule):
     """Has shards of given sizes, and hooks that need a real batch."""
 
     def __init__(self, sizes):
@@ -169,7 +169,7 @@ class Shards(m.BatchTransformer):
         self.log_dict({"counted": self.count, "summed": float(len(batch[1]))}, reduce_fx="sum", sync_dist=True)
 
 
-class ManualShards(Shards, m.ManualOptimization):
+class ManualShards(Shards, m.ManualOptimizationModule):
     pass
 
 

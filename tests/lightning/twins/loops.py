@@ -102,7 +102,7 @@ def train_with_accumulation(reducers, data, quiet=False, overlap=False, views=Fa
     return [model.module], norms
 
 
-def zero_through_data(optimizer):
+def zero_grads_through_data(optimizer):
     for p in optimizer.param_groups[0]["params"]:
         p.grad.data.zero_()
 
@@ -176,7 +176,7 @@ LOOPS = {
     "accumulation in bucket views": partial(
         train_with_accumulation, views=True, zero=lambda optimizer: optimizer.zero_grad(False)
     ),
-    "accumulation zeroed through data": partial(train_with_accumulation, zero=zero_through_data),
+    "accumulation zeroed through data": partial(train_with_accumulation, zero=zero_grads_through_data),
     "accumulation with no_sync": partial(train_with_accumulation, quiet=True),
     "accumulation with overlap": partial(train_with_accumulation, overlap=True),
     "GradScaler": train_with_grad_scaler,

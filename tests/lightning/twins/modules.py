@@ -68,13 +68,13 @@ class Classifier(pl.LightningModule):
 # The training step and its hooks
 
 
-class LossWarmUp(Classifier):
+class LossWarmUpModule(Classifier):
     def training_step(self, batch, index):
         self.seen.append([self.global_step, self.current_epoch, index])
         return {"loss": self.loss(batch) * min(1.0, self.global_step / 2)}
 
 
-class BatchTransformer(Classifier):
+class BatchTransferHookModule(Classifier):
     def on_before_batch_transfer(self, batch, index):
         return {"x": batch[0], "y": batch[1]}
 
@@ -97,7 +97,7 @@ class GradientNormalizer(Classifier):
             p.grad /= norm + 1e-6
 
 
-class OverridesOptimizerStep(Classifier):
+class CustomOptimizerStepModule(Classifier):
     def optimizer_step(self, epoch, index, optimizer, closure):
         for group in optimizer.param_groups:
             group["lr"] = 0.1 * min(1.0, (self.trainer.global_step + 1) / 3)
@@ -107,12 +107,12 @@ class OverridesOptimizerStep(Classifier):
         optimizer.zero_grad(set_to_none=False)
 
 
-class OverridesBackward(Classifier):
+class CustomBackwardModule(Classifier):
     def backward(self, loss):
         (2 * loss).backward()
 
 
-class OverridesClipping(Classifier):
+class CustomClippingModule(Classifier):
     def configure_gradient_clipping(self, optimizer, gradient_clip_val=None, gradient_clip_algorithm=None):
         self.clip_gradients(optimizer, 0.5 + self.current_epoch, "norm")
 
@@ -130,12 +130,12 @@ class SelfStoppingClassifier(Classifier):
             self.trainer.should_stop = True
 
 
-class ActivationCheckpointing(Classifier):
+class ActivationCheckpointModule(Classifier):
     def forward(self, x):
         return self.last(checkpoint(lambda x: self.first(x).relu(), x, use_reentrant=False))
 
 
-class PenalizesGradient(Classifier):
+class GradientPenaltyModule(Classifier):
     def training_step(self, batch, index):
         x = batch[0].clone().requires_grad_()
         loss = self.loss((x, batch[1]))
@@ -143,7 +143,7 @@ class PenalizesGradient(Classifier):
         return loss + slope.square().sum()
 
 
-class HasUnusedLayer(Classifier):
+class ModuleWithUnusedLayer(Classifier):
     """Uses a layer in every second step alone. Weight decay shows whether its gradient is None or zero."""
 
     def __init__(self):
@@ -154,20 +154,20 @@ class HasUnusedLayer(Classifier):
         return self.loss(batch) + (cross_entropy(self.spare(batch[0]), batch[1]) if index % 2 else 0)
 
 
-class HasFrozenLayer(Classifier):
+class ModuleWithFrozenLayer(Classifier):
     def __init__(self):
         super().__init__(optimizer=lambda parameters: torch.optim.SGD(parameters, lr=0.3))
         self.first.requires_grad_(False)
 
 
-class TiesWeights(Classifier):
+class ModuleWithTiedWeights(Classifier):
     def __init__(self):
         super().__init__(lambda: nn.Sequential(nn.Linear(HIDDEN, HIDDEN), nn.Linear(HIDDEN, HIDDEN)))
         self.middle[1].weight = self.middle[0].weight
         nn.init.eye_(self.middle[0].weight)
 
 
-class HasTeacher(Classifier):
+class ModuleWithEmaTeacher(Classifier):
     """Keeps a running mean of its last layer, as BYOL does."""
 
     def __init__(self):
@@ -183,7 +183,7 @@ class HasTeacher(Classifier):
 # Buffers
 
 
-class HasMask(Classifier):
+class ModuleWithMaskBuffers(Classifier):
     """Has BatchNorm, and buffers that hold -inf, NaN and booleans."""
 
     def __init__(self):
@@ -193,7 +193,7 @@ class HasMask(Classifier):
         self.register_buffer("causal", torch.ones(4, 4, dtype=torch.bool).tril(), persistent=False)
 
 
-class HasCodebook(Classifier):
+class ModuleWithCodebook(Classifier):
     """Takes codes from its first batch, moves them, and counts their uses in an integer buffer."""
 
     def __init__(self):
@@ -210,7 +210,7 @@ class HasCodebook(Classifier):
         return self.loss(batch)
 
 
-class ReplacesBuffer(Classifier):
+class BufferReplacingModule(Classifier):
     """Assigns a new tensor to a buffer in each step, and uses it."""
 
     def __init__(self):
@@ -226,7 +226,7 @@ class ReplacesBuffer(Classifier):
 # Manual optimization
 
 
-class ManualOptimization(Classifier):
+class ManualOptimizationModule(Classifier):
     def __init__(self, wrapped=True, **options):
         super().__init__(**options)
         self.automatic_optimization, self.wrapped = False, wrapped
@@ -240,7 +240,7 @@ class ManualOptimization(Classifier):
             self.lr_schedulers().step()
 
 
-class ManualClipping(ManualOptimization):
+class ManualClippingModule(ManualOptimizationModule):
     def training_step(self, batch, index):
         optimizer = self.optimizers()
         optimizer.zero_grad()
@@ -250,7 +250,7 @@ class ManualClipping(ManualOptimization):
         optimizer.step()
 
 
-class ManualAccumulation(ManualOptimization):
+class ManualAccumulationModule(ManualOptimizationModule):
     """Communicates in each backward pass, or with `quiet` in the last one of a step alone."""
 
     def __init__(self, quiet=False):
@@ -266,7 +266,7 @@ class ManualAccumulation(ManualOptimization):
         optimizer.zero_grad()
 
 
-class ManualClosure(ManualOptimization):
+class ManualClosureModule(ManualOptimizationModule):
     def training_step(self, batch, index):
         optimizer = self.optimizers()
 
@@ -279,7 +279,7 @@ class ManualClosure(ManualOptimization):
         optimizer.step(closure=closure)
 
 
-class SharpnessAwareClassifier(ManualOptimization):
+class SharpnessAwareClassifier(ManualOptimizationModule):
     """Sharpness-aware minimisation: climbs along the gradient, and descends by the gradient found there."""
 
     def training_step(self, batch, index):
@@ -299,7 +299,7 @@ class SharpnessAwareClassifier(ManualOptimization):
             p += sign * climb
 
 
-class TwoOptimizers(ManualOptimization):
+class TwoOptimizerModule(ManualOptimizationModule):
     """Steps each layer by its own optimizer, as a GAN does: after a backward pass each, or after a `shared` one."""
 
     def __init__(self, shared=False):
@@ -342,12 +342,12 @@ class ShufflingClassifier(Classifier):
         return DataLoader(make_blobs(SAMPLES - 5), batch_size=BATCH, shuffle=True)
 
 
-class HasShortLastBatch(Classifier):
+class ModuleWithShortLastBatch(Classifier):
     def train_dataloader(self):
         return DataLoader(make_blobs(SAMPLES + 3), batch_size=BATCH)
 
 
-class MasksSamples(Classifier):
+class LabelMaskingModule(Classifier):
     """Some labels are ignored, and in turn all of one rank: that loss is NaN, and its gradient is zero."""
 
     def training_step(self, batch, index):
@@ -357,7 +357,7 @@ class MasksSamples(Classifier):
         return self.loss((x, y.masked_fill(is_masked, -100)))
 
 
-class ChangesShapes(Classifier):
+class VaryingBatchShapeModule(Classifier):
     """The batch size and the length of the sequences differ by rank and step."""
 
     def training_step(self, batch, index):
@@ -366,7 +366,7 @@ class ChangesShapes(Classifier):
         return cross_entropy(self(x[:, None].repeat(1, length, 1)).mean(1), y)
 
 
-class CombinesLoaders(Classifier):
+class CombinedLoaderModule(Classifier):
     def train_dataloader(self):
         return {"long": super().train_dataloader(), "short": DataLoader(make_blobs(40, seed=5), batch_size=BATCH)}
 
@@ -396,17 +396,17 @@ class ValidatingClassifier(Classifier):
         return DataLoader(make_blobs(45, seed=3), batch_size=BATCH)
 
 
-class TwoValidationLoaders(ValidatingClassifier):
+class TwoValidationLoaderModule(ValidatingClassifier):
     def val_dataloader(self):
         return [super().val_dataloader(), self.test_dataloader()]
 
 
-class LogsWithoutSync(ValidatingClassifier):
+class UnsyncedLoggingModule(ValidatingClassifier):
     def validation_step(self, batch, index):
         self.log("val_loss", self.loss(batch))
 
 
-class LogsReductions(ValidatingClassifier):
+class ReduceFxLoggingModule(ValidatingClassifier):
     def validation_step(self, batch, index):
         losses = cross_entropy(self(batch[0]), batch[1], reduction="none")
         self.log("samples", float(len(losses)), reduce_fx="sum", sync_dist=True)
@@ -417,7 +417,7 @@ class LogsReductions(ValidatingClassifier):
             self.log("first_rank", losses.mean(), rank_zero_only=True)
 
 
-class GathersOutputs(ValidatingClassifier):
+class LossGatheringModule(ValidatingClassifier):
     def on_validation_epoch_start(self):
         self.losses = []
 
@@ -428,7 +428,7 @@ class GathersOutputs(ValidatingClassifier):
         self.log("val_loss", self.all_gather(torch.stack(self.losses)).nanmedian())
 
 
-class LogsMetricObjects(ValidatingClassifier):
+class MetricObjectLoggingModule(ValidatingClassifier):
     """Feeds torchmetrics by a call and by `update`, and lets Lightning compute them."""
 
     def __init__(self):
@@ -463,7 +463,7 @@ class ValueCountMetric(torchmetrics.Metric):
         return torch.tensor(float(len(dim_zero_cat(self.values))))
 
 
-class ComputesMetrics(ValidatingClassifier):
+class MetricComputingModule(ValidatingClassifier):
     """Computes torchmetrics itself: a collection with a confusion matrix, and AUROC, which keeps all scores."""
 
     def __init__(self):
@@ -490,7 +490,7 @@ class ComputesMetrics(ValidatingClassifier):
             self.log("nothing", self.never_updated.compute())
 
 
-class UnequalShards(ValidatingClassifier):
+class UnequalTestShardModule(ValidatingClassifier):
     """Tests on shards of 29, 12 and 4 samples, or on all 45 with one rank."""
 
     def __init__(self):
@@ -521,7 +521,7 @@ class PredictingClassifier(Classifier):
         return self(batch[0]) + 0
 
 
-class SavesExtraState(ValidatingClassifier):
+class ExtraCheckpointStateModule(ValidatingClassifier):
     def on_save_checkpoint(self, checkpoint):
         checkpoint["steps_seen"] = self.global_step
 

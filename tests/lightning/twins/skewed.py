@@ -82,7 +82,7 @@ class Classifier(pl.LightningModule):
         return DataLoader(make_samples(600, 2), 100)
 
 
-class ScoredClassifier(Classifier):
+class ClassifierWithMetrics(Classifier):
     def __init__(self, fault=None):
         super().__init__(fault)
         self.auroc = tm.AUROC("binary")
@@ -129,7 +129,7 @@ def capture_difference_warnings():
     warnings += [record.getMessage() for record in handler.buffer if "plain DDP" in record.getMessage()]
 
 
-def score_training(*callbacks, fault=None):
+def fit_and_collect_metrics(*callbacks, fault=None):
     """Return the last metrics and the decisions of a training that monitors nearly all of them."""
     best = ModelCheckpoint(make_shared_folder(), "{epoch}", monitor="auroc", mode="max")
     stoppers = [EarlyStopping("loss", patience=1), EarlyStopping("accuracy", patience=1, mode="max")]
@@ -137,7 +137,7 @@ def score_training(*callbacks, fault=None):
         stoppers.append(EarlyStopping(name, patience=99))
     settings = {"max_epochs": EPOCHS, "enable_checkpointing": True}
     with capture_difference_warnings() as warnings:
-        trainer = fit_on_ranks(ScoredClassifier(fault), {}, settings, best, *stoppers, *callbacks)
+        trainer = fit_on_ranks(ClassifierWithMetrics(fault), {}, settings, best, *stoppers, *callbacks)
     metrics = {name: float(value) for name, value in sorted(trainer.callback_metrics.items()) if "/" not in name}
     return {
         "metrics": metrics,
@@ -155,7 +155,7 @@ def make_skewed_features(step, reader):
     return torch.cat([1e4 * torch.randn(16, 1, generator=generator), one_hot(categories, 60)], 1)
 
 
-def track_variances(reducer, fault=None, steps=range(50), norm=None):
+def compute_batch_norm_stats(reducer, fault=None, steps=range(50), norm=None):
     norm = norm or nn.BatchNorm1d(61)
     model = nn.parallel.DistributedDataParallel(norm)
     reducer.attach(model)
@@ -169,12 +169,12 @@ def track_variances(reducer, fault=None, steps=range(50), norm=None):
     return {"variances": norm.running_var.tolist(), "means": norm.running_mean.tolist()}
 
 
-def resume_variances():
+def resume_batch_norm_stats():
     norm = nn.BatchNorm1d(61)
     first, second = RobustReducer("auto", f=1), RobustReducer("auto", f=1)
-    track_variances(first, steps=range(45), norm=norm)
+    compute_batch_norm_stats(first, steps=range(45), norm=norm)
     second.load_state_dict(first.state_dict())
-    return track_variances(copy.deepcopy(second), steps=range(45, 50), norm=copy.deepcopy(norm))
+    return compute_batch_norm_stats(copy.deepcopy(second), steps=range(45, 50), norm=copy.deepcopy(norm))
 
 
 class RareFlagModule(nn.Module):
@@ -188,7 +188,7 @@ class RareFlagModule(nn.Module):
         return self.norm(flags)
 
 
-def track_rare_flag(reducer):
+def measure_rare_flag_variance(reducer):
     """In each step, one sample of one rank has the flag."""
     module = RareFlagModule()
     with allow_sync_batch_norm_on_cpu():
@@ -203,26 +203,26 @@ def track_rare_flag(reducer):
     return {"variance": float(module.norm.running_var), "warnings": warnings}
 
 
-def compare_statistics():
+def collect_batch_norm_reports():
     resumed = RobustReducer("auto", f=1)
     resumed.load_state_dict({key: value for key, value in resumed.state_dict().items() if key != "auto_pools_ranks"})
     return {
-        "auto": track_variances(RobustReducer("auto", f=1)),
-        "excluded": track_variances(RobustReducer("auto", f=1, exclude_ranks=[FAULTY_RANK])),
-        "select": track_variances(RobustReducer("auto", f=1, buffers="select")),
-        "named": track_variances(RobustReducer("monitored_mean", f=1)),
-        "earlier release": track_variances(resumed),
-        "flag": track_rare_flag(RobustReducer("auto", f=1)),
-        "resumed": resume_variances(),
-        **{fault: track_variances(RobustReducer("auto", f=1), fault) for fault in INPUT_FAULTS},
+        "auto": compute_batch_norm_stats(RobustReducer("auto", f=1)),
+        "excluded": compute_batch_norm_stats(RobustReducer("auto", f=1, exclude_ranks=[FAULTY_RANK])),
+        "select": compute_batch_norm_stats(RobustReducer("auto", f=1, buffers="select")),
+        "named": compute_batch_norm_stats(RobustReducer("monitored_mean", f=1)),
+        "earlier release": compute_batch_norm_stats(resumed),
+        "flag": measure_rare_flag_variance(RobustReducer("auto", f=1)),
+        "resumed": resume_batch_norm_stats(),
+        **{fault: compute_batch_norm_stats(RobustReducer("auto", f=1), fault) for fault in INPUT_FAULTS},
     }
 
 
-class OwnStrategy(DDPStrategy):
+class DDPStrategySubclass(DDPStrategy):
     pass
 
 
-class OutputReader(pl.Callback):
+class StepOutputRecorder(pl.Callback):
     def __init__(self):
         self.steps = []
 
@@ -232,30 +232,39 @@ class OutputReader(pl.Callback):
 
 def run_lr_finder_with_skipped_step():
     """Search a learning rate and train, with a skipped step in both. Then copy the Trainer."""
-    module, reader = Classifier(skips_step=True), OutputReader()
-    settings = {"limit_val_batches": 0, "strategy": OwnStrategy(), "default_root_dir": make_shared_folder()}
+    module, reader = Classifier(skips_step=True), StepOutputRecorder()
+    settings = {"limit_val_batches": 0, "strategy": DDPStrategySubclass(), "default_root_dir": make_shared_folder()}
     finder = LearningRateFinder(num_training_steps=6, update_attr=False)
     trainer = fit_on_ranks(module, {}, settings, finder, reader, RobustDDP("auto", f=1))
-    settings = {"max_steps": 2, "num_sanity_val_steps": 0, "strategy": OwnStrategy()}  # only the search validates
+    settings = {
+        "max_steps": 2,
+        "num_sanity_val_steps": 0,
+        "strategy": DDPStrategySubclass(),
+    }  # only the search validates
     short = fit_on_ranks(Classifier(), {}, settings, finder, RobustDDP("auto", f=1))
     copied = pickle.loads(pickle.dumps(short))
     return {
         "module": module.output_keys,
         "callback": reader.steps,
         "steps": [trainer.global_step, short.global_step],
-        "copy": [isinstance(copied.strategy, OwnStrategy), copied.global_step],
+        "copy": [isinstance(copied.strategy, DDPStrategySubclass), copied.global_step],
     }
 
 
-def compare_metrics():
+def collect_metric_reports():
     return {
-        "plain": score_training(),
-        "auto": score_training(RobustDDP("auto", f=1)),
-        "pooled": score_training(RobustDDP("auto", f=1, metrics="pooled")),
-        "named": score_training(RobustDDP("monitored_mean", f=1)),
-        "excluded": score_training(RobustDDP("auto", f=1, exclude_ranks=[FAULTY_RANK])),
-        "excluded, absent": score_training(RobustDDP("auto", f=1, exclude_ranks=[FAULTY_RANK]), fault="absent"),
-        **{fault: score_training(RobustDDP("auto", f=1), fault=fault) for fault in ("absent", "perfect", *FAULTS)},
+        "plain": fit_and_collect_metrics(),
+        "auto": fit_and_collect_metrics(RobustDDP("auto", f=1)),
+        "pooled": fit_and_collect_metrics(RobustDDP("auto", f=1, metrics="pooled")),
+        "named": fit_and_collect_metrics(RobustDDP("monitored_mean", f=1)),
+        "excluded": fit_and_collect_metrics(RobustDDP("auto", f=1, exclude_ranks=[FAULTY_RANK])),
+        "excluded, absent": fit_and_collect_metrics(
+            RobustDDP("auto", f=1, exclude_ranks=[FAULTY_RANK]), fault="absent"
+        ),
+        **{
+            fault: fit_and_collect_metrics(RobustDDP("auto", f=1), fault=fault)
+            for fault in ("absent", "perfect", *FAULTS)
+        },
     }
 
 
@@ -263,8 +272,10 @@ def main(arguments):
     silence_logs()
     logging.getLogger("byzflow_lightning").setLevel(logging.WARNING)
     file, part = arguments
-    report = {"metrics": compare_metrics, "statistics": compare_statistics, "hooks": run_lr_finder_with_skipped_step}[
-        part
-    ]()
+    report = {
+        "metrics": collect_metric_reports,
+        "statistics": collect_batch_norm_reports,
+        "hooks": run_lr_finder_with_skipped_step,
+    }[part]()
     if get_rank() == 0:
         Path(file).write_text(json.dumps(report))

@@ -25,7 +25,7 @@ INPUTS = [[1.0, 0.0], [1.0, 0.0], [0.0, 1000.0]]
 
 
 @contextmanager
-def collect_warnings():
+def capture_upgrade_warnings():
     """Collect the lines of this rank that speak of version 0.2."""
     lines, handler, logger = [], logging.Handler(), logging.getLogger("byzflow_lightning")
     handler.emit = lambda record: lines.extend(line for line in [record.getMessage()] if "byzflow 0.2" in line)
@@ -41,7 +41,7 @@ def collect_warnings():
 
 def run_and_collect_warnings(program, *arguments, **options):
     """The result of a program on this rank, and the warnings of all ranks."""
-    with collect_warnings() as lines:
+    with capture_upgrade_warnings() as lines:
         result = program(*arguments, **options)
     lines_by_rank = [None] * get_world_size()
     torch.distributed.all_gather_object(lines_by_rank, lines)
@@ -60,7 +60,7 @@ def clamp_gradient_data(weight, step):
     weight.grad.data.clamp_(-1, 1)
 
 
-def shift_one_rank_late(weight, step):
+def shift_one_rank_gradient_late(weight, step):
     if get_rank() == 2 and step == 34:
         weight.grad.add_(3.0)
 
@@ -70,7 +70,7 @@ CHANGES = {
     "clip that the aggregate does not reach": {"change": lambda weight, step: clip_gradient(weight, step, 500.0)},
     "replace": {"change": replace_gradient_by_sign},
     "data": {"change": clamp_gradient_data},
-    "one rank, late": {"change": shift_one_rank_late, "steps": 35},
+    "one rank, late": {"change": shift_one_rank_gradient_late, "steps": 35},
     "unscale and clip": {"change": clip_gradient, "scales": True},
     "accumulate and clip": {"change": clip_gradient, "passes": (False, True)},
 }
@@ -141,7 +141,7 @@ class RankValueModule(pl.LightningModule):
         super().__init__()
         self.net, self.norm, self.uses = nn.Linear(2, 1), nn.BatchNorm1d(2), uses
         self.register_buffer("level", torch.zeros(1))
-        self.mean, self.custom = MeanMetric(), MeanMetric(dist_sync_fn=gather_nothing)
+        self.mean, self.custom = MeanMetric(), MeanMetric(dist_sync_fn=gather_own_value_only)
 
     def training_step(self, batch, index):
         value = (1.0, 2.0, 2.7)[get_rank()]
@@ -154,14 +154,14 @@ class RankValueModule(pl.LightningModule):
             (self.mean.update if "update" in self.uses else self.mean)(value)
             self.log("mean", self.mean, on_step=False, on_epoch=True)
         if "save" in self.uses:
-            self.trainer.traces += list_byzflow_traces(self)
+            self.trainer.traces += list_byzflow_leftovers(self)
         return self.net(self.norm(batch * value)).square().mean()
 
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), lr=0.01)
 
 
-def gather_nothing(value, group=None):
+def gather_own_value_only(value, group=None):
     return [value]
 
 
@@ -186,7 +186,7 @@ def fit_rank_value_module(*uses, **options):
     return {"level": float(module.level), **{name: float(metrics[name]) for name in ("sum", "mean") if name in metrics}}
 
 
-def list_byzflow_traces(module):
+def list_byzflow_leftovers(module):
     """One list for each way to save or copy the module, with all that byzflow has left in the result."""
     file = io.BytesIO()
     torch.save(module, file)
@@ -203,9 +203,9 @@ def list_byzflow_traces(module):
     return traces
 
 
-class TraceCollector(pl.Callback):
+class ByzflowLeftoverCollector(pl.Callback):
     def on_train_epoch_end(self, trainer, module):
-        trainer.traces += list_byzflow_traces(module)
+        trainer.traces += list_byzflow_leftovers(module)
 
 
 def inspect_saved_modules():
@@ -219,7 +219,7 @@ def inspect_saved_modules():
     for name, (callbacks, strategy) in setups.items():
         module = RankValueModule("save", "torchmetrics")
         module.norm = nn.Identity()
-        traces = fit_one_epoch(module, *callbacks, TraceCollector(), strategy=strategy).traces
+        traces = fit_one_epoch(module, *callbacks, ByzflowLeftoverCollector(), strategy=strategy).traces
         results[name] = {"copies": len(traces), "traces": sorted(set().union(*traces))}
         results[name]["left"] = [
             key for key in vars(module) if hasattr(type(module), key) and key[:3] in ("on_", "__g")
