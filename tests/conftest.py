@@ -19,7 +19,7 @@ pytest_plugins = ["tests.overheads", "tests.tiers", "tests.hangs", "tests.repeat
 pytest.register_assert_rewrite("tests.devices", "tests.federation", "tests.flower", "tests.graph", "tests.sites")
 collect_ignore = ["devices"] if second_device.DEVICE == "cpu" else []
 
-if second_device.DEVICE == second_device.NAME:
+if second_device.DEVICE == second_device.SIMULATED_DEVICE:
     import_module("tests.second_device.device")
 
 os.environ.setdefault("RAY_worker_niceness", "0")

@@ -109,8 +109,11 @@ def test_a_run_refuses_a_file_that_is_not_its_own(command, settings, message):
         ),
         ("a trained model of byzflow", ["*/**/*model*.safetensors"]),
         ("a ledger", ["*/**/*ledger/*.jsonl"]),
-        ("an audit", ["*/**/audit.jsonl", "*/meanings/*/flower.jsonl"]),
-        ("faults of ranks", ["*/**/faults.jsonl", "*/meanings/stored_faults/*.jsonl"]),
+        ("an audit", ["*/**/audit.jsonl", "*/meanings/*/flower.jsonl", "*/meanings/stored_unequal_sites/*.jsonl"]),
+        (
+            "faults of ranks",
+            ["*/**/faults.jsonl", "*/meanings/stored_faults/*.jsonl", "*/meanings/slow_callbacks/*.jsonl"],
+        ),
     ],
 )
 def test_files_of_the_releases_are_of_their_kind_alone(kind, patterns):

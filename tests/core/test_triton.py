@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.second_device import NAME
+from tests.second_device import SIMULATED_DEVICE
 from tests.tiers import weekly_case
 
 pytestmark = [
@@ -31,7 +31,7 @@ def run_module(*arguments, **environment):
 @pytest.mark.parametrize("marks", ["not weekly", weekly_case("weekly")])
 def test_the_interpreter_finds_the_right_values(marks):
     options = "-q", "-m", marks, "--timeout=600"  # the interpreter needs longer than a quick test may take
-    output = run_module("pytest", *options, "tests/triton_kernels/interpreted.py", BYZFLOW_TEST_DEVICE=NAME)
+    output = run_module("pytest", *options, "tests/triton_kernels/interpreted.py", BYZFLOW_TEST_DEVICE=SIMULATED_DEVICE)
     assert " passed" in output
 
 

@@ -6,10 +6,10 @@ import pytest
 import torch
 from torch import nn
 
-from tests.second_device import DEVICE, NAME
+from tests.second_device import DEVICE, SIMULATED_DEVICE
 
 GPU = torch.device(DEVICE, 0)
-needs_simulation = pytest.mark.skipif(DEVICE != NAME, reason="needs the simulated device")
+needs_simulation = pytest.mark.skipif(DEVICE != SIMULATED_DEVICE, reason="needs the simulated device")
 
 
 class LstmClassifier(nn.Module):

@@ -5,7 +5,7 @@ from contextlib import contextmanager, nullcontext
 
 import torch
 
-from tests.second_device import DEVICE, NAME
+from tests.second_device import DEVICE, SIMULATED_DEVICE
 
 TORCH_SETTINGS = ["plain", "no float64", "default device"]
 
@@ -20,7 +20,7 @@ def use_default_device():
 
 
 def use_torch_setting(setting):
-    if setting == "no float64" and DEVICE == NAME:
+    if setting == "no float64" and DEVICE == SIMULATED_DEVICE:
         from tests.second_device.device import refuse_float64
 
         return refuse_float64()

@@ -10,10 +10,10 @@ from click.testing import CliRunner
 
 from byzflow.cli import doctor_device, group
 from byzflow.engine import cuda
-from tests.second_device import DEVICE, NAME
+from tests.second_device import DEVICE, SIMULATED_DEVICE
 from tests.tiers import weekly_case
 
-needs_simulation = pytest.mark.skipif(DEVICE != NAME, reason="real hardware cannot be made wrong")
+needs_simulation = pytest.mark.skipif(DEVICE != SIMULATED_DEVICE, reason="real hardware cannot be made wrong")
 
 
 def run_doctor():
@@ -43,9 +43,9 @@ def few_operators(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("has_all_operators", [False, weekly_case(True)])
 def test_a_right_device_is_healthy(monkeypatch, request, has_all_operators):
-    if DEVICE == NAME and not has_all_operators:
+    if DEVICE == SIMULATED_DEVICE and not has_all_operators:
         request.getfixturevalue("few_operators")
-    if DEVICE == NAME:  # it is slow, and the tests of the operators have these dtypes
+    if DEVICE == SIMULATED_DEVICE:  # it is slow, and the tests of the operators have these dtypes
         monkeypatch.delitem(doctor_device.TOLERANCES, torch.float16)
         monkeypatch.delitem(doctor_device.TOLERANCES, torch.float64)
     result, checks = run_doctor()

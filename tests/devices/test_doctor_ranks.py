@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from byzflow.cli import doctor_ranks, group
 from byzflow.common import devices
-from tests.second_device import DEVICE, NAME
+from tests.second_device import DEVICE, SIMULATED_DEVICE
 
 
 def run_doctor(device="cpu"):
@@ -69,9 +69,11 @@ def test_nccl_needs_a_gpu_for_each_rank(name, gpus, has_nccl, backend, numbers, 
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(DEVICE.partition(":")[0] not in ("cpu", "cuda", NAME), reason="DDP does not run on this device")
+@pytest.mark.skipif(
+    DEVICE.partition(":")[0] not in ("cpu", "cuda", SIMULATED_DEVICE), reason="DDP does not run on this device"
+)
 def test_three_ranks_are_healthy(started_processes):
-    code, checks = run_doctor("cpu" if DEVICE == NAME else DEVICE)
+    code, checks = run_doctor("cpu" if DEVICE == SIMULATED_DEVICE else DEVICE)
     assert code == 0, checks
     assert {check["state"] for check in checks.values()} == {"ok"}
     assert "differ from it by" in checks["plain DDP"]["detail"]

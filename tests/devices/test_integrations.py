@@ -24,7 +24,7 @@ from tests.lightning.flower_clients import (
     send_arrays,
 )
 from tests.lightning.small_models import fit_module, make_loader, make_module, make_network, silence_lightning
-from tests.second_device import DEVICE, NAME
+from tests.second_device import DEVICE, SIMULATED_DEVICE
 
 CONTEXTS = [
     pytest.param(nullcontext, id="plain"),
@@ -34,7 +34,7 @@ CONTEXTS = [
 
 def make_trainer_options(on_gpu):
     """Return the arguments of a Trainer for one device."""
-    if not on_gpu or DEVICE != NAME:
+    if not on_gpu or DEVICE != SIMULATED_DEVICE:
         return {"accelerator": DEVICE if on_gpu else "cpu", "devices": 1}
     accelerator = import_module("tests.second_device.lightning").SecondAccelerator()
     return {"accelerator": accelerator, "devices": 1, "strategy": SingleDeviceStrategy(GPU)}

@@ -14,9 +14,9 @@ from tests.devices.operator_checks import (
     to_device,
     use_torch_setting,
 )
-from tests.second_device import DEVICE, NAME
+from tests.second_device import DEVICE, SIMULATED_DEVICE
 
-if DEVICE != NAME:
+if DEVICE != SIMULATED_DEVICE:
     pytest.skip("only the second device counts its work", allow_module_level=True)
 
 from benchmarks.speed.device_work import count_call

@@ -30,7 +30,7 @@ from tests.devices.operator_checks import (
     use_torch_setting,
 )
 from tests.operators.installed_operators import make_operator
-from tests.second_device import DEVICE, NAME
+from tests.second_device import DEVICE, SIMULATED_DEVICE
 
 CHAINS = ["arc | caf", "nnm | trimmed_mean", "momentum | median", "bucketing | centered_clipping(tau=1)"]
 OPERATORS = {entry.operator.name: make_operator(entry, 2) for entry in byzflow.installed().of_kind()}
@@ -80,7 +80,7 @@ def test_golden_cases_pass_without_float64():
         assert golden.describe_mismatch(case, value.cpu()) == "", case["id"]
 
 
-@pytest.mark.skipif(DEVICE != NAME, reason="needs a device whose float64 can be taken away")
+@pytest.mark.skipif(DEVICE != SIMULATED_DEVICE, reason="needs a device whose float64 can be taken away")
 def test_the_probe_finds_whether_a_device_has_float64():
     assert supports_float64(DEVICE)
     with use_torch_setting("no float64"):

@@ -6,9 +6,12 @@ from pathlib import Path
 import pytest
 
 from tests.lightning.conftest import run_ranks
-from tests.second_device import DEVICE, NAME
+from tests.second_device import DEVICE, SIMULATED_DEVICE
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(DEVICE != NAME, reason="it counts waits, and breaks the device")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(DEVICE != SIMULATED_DEVICE, reason="it counts waits, and breaks the device"),
+]
 
 # More waits than without byzflow: in a step, and in one that compares the replicas
 EXTRA_WAITS = {
@@ -70,7 +73,7 @@ def test_each_kind_of_sharding_is_protected_and_watched(reports, name):
     report = reports["wrappers"][name]
     assert report["mean"] == report["robust"] == []
     assert report["rejected"] == {"1": 2}
-    assert any(line.startswith("step 2: rank 1 (") and f"{NAME}:0" in line for line in report["lines"])
+    assert any(line.startswith("step 2: rank 1 (") and f"{SIMULATED_DEVICE}:0" in line for line in report["lines"])
     assert list(report["suspects"]) == ["1"]
 
 

@@ -6,12 +6,12 @@ import pytest
 
 from tests.lightning.conftest import run_ranks
 from tests.lightning.replays import NOTICES
-from tests.second_device import DEVICE, NAME
+from tests.second_device import DEVICE, SIMULATED_DEVICE
 
 
 @pytest.mark.slow
 @pytest.mark.weekly
-@pytest.mark.skipif(DEVICE != NAME, reason="its ranks share the simulated device")
+@pytest.mark.skipif(DEVICE != SIMULATED_DEVICE, reason="its ranks share the simulated device")
 def test_replays_name_only_a_faulty_device(tmp_path):
     run_ranks(tmp_path, 3, "tests.devices.rank_replays", str(tmp_path / "out.json"))
     reports = json.loads((tmp_path / "out.json").read_text())

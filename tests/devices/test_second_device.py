@@ -8,9 +8,9 @@ import torch
 from torch import nn
 
 from tests.devices.cpu_comparison import LstmClassifier
-from tests.second_device import DEVICE, NAME
+from tests.second_device import DEVICE, SIMULATED_DEVICE
 
-if DEVICE != NAME:
+if DEVICE != SIMULATED_DEVICE:
     pytest.skip("tests of the simulated device", allow_module_level=True)
 
 from tests.second_device.device import count_work, refuse_float64
@@ -32,7 +32,7 @@ SYNCHRONIZING_CALLS = {
 
 @pytest.mark.parametrize("call", REFUSED_CALLS.values(), ids=REFUSED_CALLS)
 def test_refuses_a_call_that_cuda_refuses(call):
-    with pytest.raises((RuntimeError, TypeError), match=NAME):
+    with pytest.raises((RuntimeError, TypeError), match=SIMULATED_DEVICE):
         call(torch.ones(3, device=DEVICE))
 
 
@@ -85,9 +85,11 @@ def test_an_lstm_gets_new_memory():
     assert model.lstm.weight_hh_l0.data_ptr() != old.data_ptr()
 
 
-@pytest.mark.parametrize("use", [lambda: torch.ones(1, device=DEVICE), lambda: getattr(torch, NAME).get_rng_state()])
+@pytest.mark.parametrize(
+    "use", [lambda: torch.ones(1, device=DEVICE), lambda: getattr(torch, SIMULATED_DEVICE).get_rng_state()]
+)
 def test_a_seed_waits_until_the_first_use_starts_the_device(use):
-    with getattr(torch, NAME).before_start() as gpu:
+    with getattr(torch, SIMULATED_DEVICE).before_start() as gpu:
         torch.manual_seed(5)
         assert (gpu.is_initialized(), gpu.last_seed) == (False, None)
         use()

@@ -27,7 +27,7 @@ def compute_mean_validator_loss(model, nodes=VALIDATORS):
     return sum(measure_target_distance(model) * node for node in nodes) / len(nodes)
 
 
-class ValidatorGrid(LocalGrid):
+class AttackedValidatorGrid(LocalGrid):
     """Node 1 attacks. `fail(node, round, call)` returns how a validation fails, or nothing."""
 
     def __init__(self, fail=lambda *_: None):
@@ -72,14 +72,14 @@ def test_validators_give_the_run_of_the_same_loss_at_the_server(caplog):
     results = []
     for loss in compute_mean_validator_loss, None:
         random.seed(0)
-        strategy, sites = make_robust_with_client_loss(loss, FedAvg(fraction_evaluate=0.5)), ValidatorGrid()
+        strategy, sites = make_robust_with_client_loss(loss, FedAvg(fraction_evaluate=0.5)), AttackedValidatorGrid()
         results.append(run_strategy(strategy, sites, 6))
     assert_same_result(*results)
     assert byzflow.make_verdict(strategy).suspects == ["node 1"]
     assert {node for node, _ in sites.calls} == {*VALIDATORS}
     assert sites.calls[5, 6] <= 7 + 1 + 4
     assert "ClientLoss failed" not in caplog.text  # NaN for a damaged model is no failure
-    assert run_strategy(pickle.loads(pickle.dumps(strategy)), ValidatorGrid(), 1).arrays
+    assert run_strategy(pickle.loads(pickle.dumps(strategy)), AttackedValidatorGrid(), 1).arrays
 
 
 def test_messages_have_the_config_of_the_strategy_which_notices_nothing():
@@ -89,7 +89,11 @@ def test_messages_have_the_config_of_the_strategy_which_notices_nothing():
             config["split"] = "val"
             return super().configure_evaluate(server_round, arrays, config, grid)
 
-    inner, sites, config = RoundRecordingFedAvg(fraction_evaluate=0.0), ValidatorGrid(), ConfigRecord({"batch": 8})
+    inner, sites, config = (
+        RoundRecordingFedAvg(fraction_evaluate=0.0),
+        AttackedValidatorGrid(),
+        ConfigRecord({"batch": 8}),
+    )
     inner.rounds = []
     make_robust_with_client_loss(strategy=inner).start(sites, make_initial_model(), 2, evaluate_config=config)
     assert sites.configs[0] == {"batch": 8, "split": "val", "server-round": 1, "robust-validation": True}
@@ -100,12 +104,14 @@ def test_messages_have_the_config_of_the_strategy_which_notices_nothing():
 @pytest.mark.parametrize("failure", ["error", "nan", "late"])
 @pytest.mark.parametrize("first_call", [1, 5])
 def test_a_validator_that_fails_is_left_out_of_the_whole_round(failure, first_call, caplog):
-    sites = ValidatorGrid(lambda node, round, call: node == 6 and round in (2, 3) and call >= first_call and failure)
+    sites = AttackedValidatorGrid(
+        lambda node, round, call: node == 6 and round in (2, 3) and call >= first_call and failure
+    )
     local = make_robust_with_client_loss(
         lambda model: compute_mean_validator_loss(model, [5] if len(local.audit) in (1, 2) else VALIDATORS)
     )
     strategy = make_robust_with_client_loss(ClientLoss(VALIDATORS, timeout=77))
-    assert_same_result(run_strategy(strategy, sites, 4), run_strategy(local, ValidatorGrid(), 4))
+    assert_same_result(run_strategy(strategy, sites, 4), run_strategy(local, AttackedValidatorGrid(), 4))
     assert [replace(audit, validation="") for audit in strategy.audit] == local.audit
     assert re.search(r"2 of 4 rounds.*no loss.*node 6,", str(byzflow.make_verdict(strategy)))
     assert sites.timeouts == ([77, 77] if failure == "late" else [])
@@ -116,7 +122,8 @@ def test_a_validator_that_fails_is_left_out_of_the_whole_round(failure, first_ca
 def test_without_any_validator_the_run_is_that_without_validation(failure, caplog):
     strategy, plain = make_robust_with_client_loss(), Robust(FedAvg(), "auto", f=1)
     assert_same_result(
-        run_strategy(strategy, ValidatorGrid(lambda *_: failure), 6), run_strategy(plain, ValidatorGrid(), 6)
+        run_strategy(strategy, AttackedValidatorGrid(lambda *_: failure), 6),
+        run_strategy(plain, AttackedValidatorGrid(), 6),
     )
     verdict = byzflow.make_verdict(strategy)
     assert verdict.findings == byzflow.make_verdict(plain).findings != ()
@@ -126,7 +133,7 @@ def test_without_any_validator_the_run_is_that_without_validation(failure, caplo
 
 def test_a_round_without_validators_keeps_the_evidence():
     strategy = make_robust_with_client_loss()
-    run_strategy(strategy, ValidatorGrid(lambda node, round, call: round == 4 and call > 3 and "late"), 5)
+    run_strategy(strategy, AttackedValidatorGrid(lambda node, round, call: round == 4 and call > 3 and "late"), 5)
     before, during, after = (audit.exclusions[1] for audit in strategy.audit[2:])
     assert before == during
     assert "validation loss" in after
@@ -135,34 +142,34 @@ def test_a_round_without_validators_keeps_the_evidence():
 
 def test_a_score_is_noticed_also_while_one_validator_is_down():
     strategy = make_robust_with_client_loss(ClientLoss(VALIDATORS, "accuracy"))
-    run_strategy(strategy, ValidatorGrid(lambda node, *_: node == 6 and "late"))
+    run_strategy(strategy, AttackedValidatorGrid(lambda node, *_: node == 6 and "late"))
     assert re.search(r"not behave.*loss", byzflow.make_verdict(strategy).training["validation"])
 
 
 def test_validators_that_draw_new_samples_are_reported(caplog):
-    class NoisyLossGrid(ValidatorGrid):
+    class NoisyLossGrid(AttackedValidatorGrid):
         def report_validation_loss(self, message, metrics):
             reply = super().report_validation_loss(message, metrics)
             reply.content["metrics"]["eval_loss"] *= generator.normal(1, 0.05)
             return reply
 
     generator = np.random.default_rng(0)
-    run_strategy(make_robust_with_client_loss(), ValidatorGrid())
+    run_strategy(make_robust_with_client_loss(), AttackedValidatorGrid())
     assert "the same model" not in caplog.text
     run_strategy(make_robust_with_client_loss(), NoisyLossGrid())
     assert "the same model" in caplog.text
 
 
 def test_a_resumed_run_is_the_same(tmp_path):
-    run_strategy(make_robust_with_client_loss(checkpoint=tmp_path), ValidatorGrid(), 2)
+    run_strategy(make_robust_with_client_loss(checkpoint=tmp_path), AttackedValidatorGrid(), 2)
     assert_same_result(
-        run_strategy(make_robust_with_client_loss(checkpoint=tmp_path), ValidatorGrid(), 5),
-        run_strategy(make_robust_with_client_loss(), ValidatorGrid(), 5),
+        run_strategy(make_robust_with_client_loss(checkpoint=tmp_path), AttackedValidatorGrid(), 5),
+        run_strategy(make_robust_with_client_loss(), AttackedValidatorGrid(), 5),
     )
 
 
 def test_round_1_waits_for_the_validators(monkeypatch):
-    class LateValidatorGrid(ValidatorGrid):
+    class LateValidatorGrid(AttackedValidatorGrid):
         def get_node_ids(self):
             return [node for node in range(1, 8) if node != 6 or len(pauses) > 2]
 
@@ -175,8 +182,8 @@ def test_round_1_waits_for_the_validators(monkeypatch):
 def test_the_run_config_names_the_validators():
     config = {"aggregator": "auto", "f": 1, "robust-client-loss-nodes": "5, 6", "robust-client-loss-metric": ""}
     assert_same_result(
-        run_strategy(Robust.from_run_config(FedAvg(), config), ValidatorGrid()),
-        run_strategy(make_robust_with_client_loss(), ValidatorGrid()),
+        run_strategy(Robust.from_run_config(FedAvg(), config), AttackedValidatorGrid()),
+        run_strategy(make_robust_with_client_loss(), AttackedValidatorGrid()),
     )
 
 
@@ -211,4 +218,4 @@ def wrap_with_server_noise(strategy):
 )
 def test_a_mistake_is_an_error(make_strategy, error, text):
     with pytest.raises(error, match=text):
-        run_strategy(make_strategy(), ValidatorGrid())
+        run_strategy(make_strategy(), AttackedValidatorGrid())

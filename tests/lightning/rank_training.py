@@ -18,7 +18,7 @@ from lightning.pytorch.plugins import MixedPrecision
 from lightning.pytorch.strategies import DDPStrategy
 
 from byzflow_lightning.reducer.host import local_links
-from tests.second_device import NAME
+from tests.second_device import SIMULATED_DEVICE
 
 QUIET_OPTIONS = {
     "logger": False,
@@ -38,7 +38,7 @@ def get_world_size() -> int:
 
 def get_rank_device() -> str:
     """The device of the ranks: the CPU with gloo, else the second one."""
-    return NAME if dist.is_initialized() and dist.get_backend() != "gloo" else "cpu"
+    return SIMULATED_DEVICE if dist.is_initialized() and dist.get_backend() != "gloo" else "cpu"
 
 
 def make_accelerator() -> Any:

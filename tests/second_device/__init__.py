@@ -5,6 +5,6 @@
 
 import os
 
-NAME = "second"
+SIMULATED_DEVICE = "second"
 DEVICE = os.environ.get("BYZFLOW_TEST_DEVICE", "cpu")
 """The device of this run of the tests: "cpu", "second", or real hardware such as "cuda"."""

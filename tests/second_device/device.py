@@ -11,14 +11,14 @@ import torch
 from torch import Tensor
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
-from tests.second_device import NAME, recurrent, work
+from tests.second_device import SIMULATED_DEVICE, recurrent, work
 from tests.second_device.streams import DeviceModule
 from tests.second_device.work import count_work
 
 __all__ = ["SECOND", "alias_on_host", "count_work", "is_on_device", "refuse_float64"]
 
-_setup_privateuseone_for_python_backend(NAME, DeviceModule())
-SECOND, CPU = torch.device(NAME, 0), torch.device("cpu")
+_setup_privateuseone_for_python_backend(SIMULATED_DEVICE, DeviceModule())
+SECOND, CPU = torch.device(SIMULATED_DEVICE, 0), torch.device("cpu")
 
 aten = torch.ops.aten
 CPU_KERNELS = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU)
@@ -45,7 +45,7 @@ def refuse_float64():
 
 
 def is_on_device(value):
-    return isinstance(value, Tensor) and value.device.type == NAME
+    return isinstance(value, Tensor) and value.device.type == SIMULATED_DEVICE
 
 
 def _set_memory(tensor, source, device):
@@ -69,16 +69,18 @@ def alias_on_host(value):
 def _alias_on_device(value):
     if not isinstance(value, Tensor):
         return value
-    getattr(torch, NAME).start()
+    getattr(torch, SIMULATED_DEVICE).start()
     if value.dtype in _refused_dtypes:
-        raise TypeError(f"Cannot convert a tensor to {value.dtype}: the device {NAME} does not support it")
+        raise TypeError(f"Cannot convert a tensor to {value.dtype}: the device {SIMULATED_DEVICE} does not support it")
     return _set_memory(torch._C._acc.create_empty_tensor((0,), value.dtype), value, SECOND)
 
 
 def _check_arguments(operation, arguments, indices):
     for argument in arguments:
         if isinstance(argument, torch.Generator):
-            raise RuntimeError(f"{operation}: expected a '{NAME}' device type for generator but found 'cpu'")
+            raise RuntimeError(
+                f"{operation}: expected a '{SIMULATED_DEVICE}' device type for generator but found 'cpu'"
+            )
         is_host_array = isinstance(argument, Tensor) and not is_on_device(argument) and argument.ndim > 0
         if is_host_array and id(argument) not in map(id, indices):
             raise RuntimeError(f"{operation}: expected all tensors to be on the same device, found {SECOND} and cpu")
@@ -198,7 +200,7 @@ def _replace_storage_copy(name, get_target):
 
     def copy_to_target(storage, **options):
         target = torch.device(get_target(storage, **options))
-        is_involved = NAME in (storage.device.type, target.type)
+        is_involved = SIMULATED_DEVICE in (storage.device.type, target.type)
         return _copy_storage(storage, target) if is_involved else original(storage, **options)
 
     setattr(torch.UntypedStorage, name, copy_to_target)

@@ -7,7 +7,7 @@ Lightning chooses the CPU for an accelerator that it does not know. So name the 
 import torch
 from lightning.pytorch.accelerators import Accelerator
 
-from tests.second_device import NAME
+from tests.second_device import SIMULATED_DEVICE
 from tests.second_device.device import SECOND
 from tests.second_device.streams import DeviceModule
 
@@ -42,4 +42,4 @@ class SecondAccelerator(Accelerator):
 
     @staticmethod
     def name():
-        return NAME
+        return SIMULATED_DEVICE

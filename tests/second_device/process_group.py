@@ -7,7 +7,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.utils import _pytree as pytree
 
-from tests.second_device import NAME, work
+from tests.second_device import SIMULATED_DEVICE, work
 from tests.second_device.device import SECOND, alias_on_host, is_on_device
 
 BACKEND = "strict"
@@ -53,7 +53,7 @@ def _all_gather_many(group, outputs, inputs, *options):
 
 
 def _refuse_message_to_one_rank(group, *args, **options):
-    raise RuntimeError(f"gloo has no send and no recv for tensors of {NAME}")
+    raise RuntimeError(f"gloo has no send and no recv for tensors of {SIMULATED_DEVICE}")
 
 
 def report_backend_as_gloo():
@@ -92,4 +92,4 @@ class StrictGroup(dist.ProcessGroup):
     reduce_scatter_single = _reduce_scatter_base = _delegate_to_gloo("_reduce_scatter_base")
 
 
-dist.Backend.register_backend(BACKEND, StrictGroup, devices=[NAME])
+dist.Backend.register_backend(BACKEND, StrictGroup, devices=[SIMULATED_DEVICE])

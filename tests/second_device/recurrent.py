@@ -3,7 +3,7 @@
 import torch
 from torch import nn
 
-from tests.second_device import NAME
+from tests.second_device import SIMULATED_DEVICE
 
 
 def _add_bias(gates, bias):
@@ -20,7 +20,7 @@ def _run_lstm_cell(input_gates, hidden_gates, cell, input_bias=None, hidden_bias
 @torch.no_grad()
 def _flatten_parameters(layer):
     weights = layer._flat_weights
-    if all(isinstance(weight, torch.Tensor) and weight.device.type == NAME for weight in weights):
+    if all(isinstance(weight, torch.Tensor) and weight.device.type == SIMULATED_DEVICE for weight in weights):
         parts = torch.cat([weight.flatten() for weight in weights]).split([weight.numel() for weight in weights])
         for weight, part in zip(weights, parts, strict=True):
             weight.set_(part.view_as(weight))

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 
 from byzflow.engine import cuda
-from tests.second_device import NAME, work
+from tests.second_device import SIMULATED_DEVICE, work
 from tests.second_device.device import SECOND, alias_on_host, is_on_device
 from tests.triton_kernels import FOLDER
 
@@ -63,7 +63,7 @@ def interpret_kernels():
 
     with (
         mock.patch.object(ReduceOps, "generic_reduce", reduce_bits),
-        mock.patch.multiple(cuda, DEVICE_TYPES=(NAME,), status=cuda.KernelStatus()),
+        mock.patch.multiple(cuda, DEVICE_TYPES=(SIMULATED_DEVICE,), status=cuda.KernelStatus()),
         mock.patch.object(torch.cuda, "device", select_device),
         mock.patch.object(GridExecutor, "__call__", start_on_host),
         mock.patch.multiple(InterpreterBuilder, create_masked_load=count_load, create_masked_store=count_store),

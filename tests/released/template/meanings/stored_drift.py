@@ -34,7 +34,7 @@ def mix_rounds(rule, rounds, model, state):
 
 
 def store():
-    server = byzflow.RobustServer("auto", f=1, audit_file="audit.jsonl")
+    server = byzflow.RobustServer("auto", f=1, audit_file="server.jsonl")
     aggregate_rounds(server, ROUNDS)
     torch.save(server.state_dict(), "server.pt")
     result = mix_rounds("screened_gossip(damp_drift=true)", ROUNDS, torch.zeros_like(NOISE[0, 0]), {})
@@ -68,7 +68,7 @@ def peer_resumes_with_its_drift():
 
 @program
 def audit_has_the_damped_sender():
-    return {finding.participant: finding.kind for finding in byzflow.make_verdict("audit.jsonl").findings}
+    return {finding.participant: finding.kind for finding in byzflow.make_verdict("server.jsonl").findings}
 
 
 def aggregate_with_validation(rule, updates):
