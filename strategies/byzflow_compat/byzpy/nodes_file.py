@@ -153,26 +153,23 @@ def _check_members(
 def _translate_training(file: NodesFile, group: str, members: tuple[Member, ...]) -> dict[str, Any]:
     byzantine = [node.id for node in members if node.type == "byzantine"]
     training, count = file.training, len(members)
+    topology, exchange = ("star", "gradients") if group == "workers" else (file.topology, "")
+    shards = {node.id: node.data_shard % count for node in members if node.data_shard is not None}
+    attacks = {node.id: node.attack or f"ipm(tau={-node.attack_scale})" for node in members}
     return {
         "federation": {
-            "topology": "star" if group == "workers" else file.topology,
-            "exchange": "gradients" if group == "workers" else "",
+            "topology": topology,
+            "exchange": exchange,
             "rounds": training.rounds,
             "patience": training.patience,
             **_drop_none(name=file.run, seed=training.seed, quorum=training.quorum, deadline=training.deadline),
         },
         "nodes": {"count": count, "byzantine": byzantine},
         "training": {"lr": training.learning_rate, "momentum": training.momentum, "batch_size": training.batch_size},
-        "data": {
-            "shards": {node.id: node.data_shard % count for node in members if node.data_shard is not None},
-            **_drop_none(name=training.dataset, partition=training.partition),
-        },
+        "data": {"shards": shards, **_drop_none(name=training.dataset, partition=training.partition)},
         "model": _drop_none(name=training.model),
         "metrics": _drop_none(every=training.evaluate_every),
-        "attack": {
-            "name": {node.id: node.attack or f"ipm(tau={-node.attack_scale})" for node in members},
-            "knowledge": "own",
-        },
+        "attack": {"name": attacks, "knowledge": "own"},
     }
 
 

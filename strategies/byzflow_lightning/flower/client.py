@@ -186,7 +186,9 @@ def _load_arrays(net: Any, trainer: Any, message: Message, context: Context, buf
 
 
 def _add_proximal_term(trainer: Any, config: Config, proximal: bool | None, warn_once: Callable[[str], None]) -> None:
-    if (proximal or proximal is None) and (mu := config.get("proximal-mu", config.get("proximal_mu", 0.0))):
+    mu = config.get("proximal-mu", config.get("proximal_mu", 0.0))
+    is_enabled = proximal or proximal is None
+    if mu and is_enabled:
         trainer.callbacks.append(ProximalTerm(mu))
         if proximal is None:
             warn_once(upgrade_warnings.PROXIMAL_TERM)
