@@ -282,6 +282,7 @@ class RobustServer:
         updates = self._observe(rows.take(usable), list(sent.accepted))
         runner.finish_round(result, senders, updates)
         if statistics is not None:
+            runner.warn_of_high_momentum(statistics)
             unused = {*runner.list_exclusions(senders), *sent.rejected}
             sent.set_statistics(statistics.finish_round(unused, result.value))
         if runner.f and not has_start:

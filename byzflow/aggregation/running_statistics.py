@@ -22,6 +22,12 @@ MOMENTUM = 0.1  # PyTorch's default. With a smaller one, the targets fall short,
 MIN_BLIND_REACH = 2.0  # without a counter; a minority then overshoots by less than half, which decays
 MAX_BLIND_REACH = 6.0
 MIN_VARIANCE_SHARE = 0.1  # of an honest variance, because the model divides by its root
+MAX_VARIANCE_DROP = 1.5  # of a target, relative to the variance; 1 at most with `MOMENTUM`, and from 2 on unstable
+EPSILON = 1e-5  # BatchNorm's default; it covers the rounding of a variance near zero
+HIGH_MOMENTUM = (
+    f"BatchNorm's variances fall faster than a momentum of {MOMENTUM} allows, so an attacker could make its statistics "
+    'diverge: lower the momentum, name the aggregator instead of "auto", or in Flower pass buffers="median"'
+)
 
 
 @dataclass
@@ -70,6 +76,23 @@ class RunningStatistics:
             changes[name] = np.clip(change, lowest, limit)
         if changes and measure_loss(loss, changes) < measure_loss(loss, self.average_changes(excluded)):
             self._validated = changes
+
+    def has_high_momentum(self) -> bool:
+        """Return whether more than f senders have a negative target for a variance, which no data can give."""
+        count = 0
+        for changes in self.changes:
+            batches = self._count_batches(changes)
+            if batches:
+                max_drop = MAX_VARIANCE_DROP * (1 - (1 - MOMENTUM) ** batches)
+                count += self._lowers_variance(changes, max_drop)
+        return count > self.f
+
+    def _lowers_variance(self, changes: Changes, share: float) -> bool:
+        for name in changes.keys() & self.variances:
+            variance = self.start[name] + EPSILON
+            if (changes[name] < -share * variance).any():
+                return True
+        return False
 
     def _average_arrays(self, excluded: Collection[Any], f: int) -> Changes:
         names = dict.fromkeys(name for changes in self.changes for name in changes if name not in self.counters)

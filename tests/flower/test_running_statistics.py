@@ -2,12 +2,13 @@
 
 import numpy as np
 import pytest
+import torch
 from flwr.app import ArrayRecord
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
 from byzflow import RobustServer
-from byzflow.aggregation.running_statistics import RunningStatistics
+from byzflow.aggregation.running_statistics import HIGH_MOMENTUM, RunningStatistics
 from byzflow.registry.auto import ADVISED, SERVER_RULES
 from byzflow_flower import LocalGrid, Robust
 from tests.flower.federation import (
@@ -155,6 +156,35 @@ def test_a_minority_changes_the_statistics_only_with_a_validated_step(train_fede
         assert after == before
     else:
         assert after < 2 < before
+
+
+@on_both_servers
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float16])
+@pytest.mark.parametrize(
+    ("momentum", "sites", "aggregator", "warnings"),
+    [
+        (0.1, BATCHES, "auto", 0),
+        (0.01, BATCHES, "auto", 0),
+        (0.2, BATCHES, "auto", 1),
+        (1.0, BATCHES, "auto", 1),
+        (1.0, [4, 5], "auto", 0),
+        (1.0, BATCHES, "screened_mean", 0),
+    ],
+)
+def test_a_high_momentum_of_more_than_f_sites_warns_once(
+    train_federation, dtype, momentum, sites, aggregator, warnings, caplog
+):
+    def train_batch_norm(model, site, number):
+        layer = torch.nn.BatchNorm1d(3, momentum=momentum if site in sites else 0.1, affine=False, dtype=dtype)
+        layer.load_state_dict({name: torch.tensor(model[f"bn.{name}"]) for name in layer.state_dict()})
+        for _ in range(BATCHES[site]):
+            layer(torch.tensor([[0, 0, 0], [0, 0, 1]], dtype=dtype))
+        statistics = {f"bn.{name}": values.double().numpy() for name, values in layer.state_dict().items()}
+        return train_site(model, site) | {name: statistics[name] for name in (MEAN, VARIANCE)}
+
+    start = START | {VARIANCE: np.array([1e-8, 1, 1])}
+    train_federation(train_batch_norm, 3, start, aggregator=aggregator, f=2)
+    assert caplog.text.count(HIGH_MOMENTUM) == warnings
 
 
 def test_the_bound_holds_whoever_is_excluded_or_missing():

@@ -147,6 +147,7 @@ class RoundAggregator(RoundRunner):
         audit = self._make_audit(number, rejected + faults, weights, distances=distances, votes=step.votes)
         buffers = {}
         if statistics is not None:
+            self.warn_of_high_momentum(statistics)
             unused = {*self.list_exclusions(nodes), *(fault.node_id for fault in faults)}
             buffers = add_changes(self.model.origin, statistics.finish_round(unused, update))
         if updates is None:
