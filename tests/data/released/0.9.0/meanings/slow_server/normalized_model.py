@@ -1,0 +1,7 @@
+"""A model with buffers."""
+
+from torch import nn
+
+
+def make():
+    return nn.Sequential(nn.BatchNorm1d(2), nn.Linear(2, 2))
