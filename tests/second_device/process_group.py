@@ -1,5 +1,6 @@
 """Registers the backend "strict": gloo behind the checks of NCCL, for tensors of the second device."""
 
+import os
 from unittest import mock
 
 import torch
@@ -92,4 +93,6 @@ class StrictGroup(dist.ProcessGroup):
     reduce_scatter_single = _reduce_scatter_base = _delegate_to_gloo("_reduce_scatter_base")
 
 
+# Since 2.16, torch would attach its flight recorder, which needs a backend in C++.
+os.environ["TORCH_FR_BUFFER_SIZE"] = "0"
 dist.Backend.register_backend(BACKEND, StrictGroup, devices=[SIMULATED_DEVICE])
