@@ -29,6 +29,8 @@ class Event:
 
 
 class Stream(nullcontext):
+    stream_id = device_index = device_type = 0  # FSDP2 reads them since torch 2.16
+
     def __init__(self, *args, **options):
         super().__init__(self)
 
