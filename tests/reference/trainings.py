@@ -6,6 +6,7 @@ import numpy as np
 
 import byzflow
 from byzflow.aggregation.exclusion import report_server_loss
+from tests.reference.vetted import VettedMeanReference
 
 CLASSES = 4
 
@@ -148,4 +149,13 @@ def assert_rounds_match_reference(spec, make_reference, training, validates):
         assert np.allclose(np.concatenate(outcome.value), expected.step, 0, 1e-9 * training.lr), round
         report = report_server_loss(server._runner.operator, server._runner.state)
         assert bool(report.warning) == reference.doubts_loss, round
+        if isinstance(reference, VettedMeanReference):  # the cap of these averages seldom changes a decision
+            assert_averages_match_reference(server._runner.state, reference)
         federation.model = federation.model + expected.step
+
+
+def assert_averages_match_reference(state, reference):
+    for name in ("recent_rise", "recent_gain"):
+        for sender, memory in reference.senders.items():
+            average = float(state[name].get(sender) or 0)
+            assert np.isclose(average, memory.get(name, 0), 0, 1e-5), (name, sender)
