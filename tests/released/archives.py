@@ -25,8 +25,10 @@ def list_digests(record: Path, skipped: Iterable[str] = EDITABLE) -> str:
     return "".join(f"{hashlib.sha256((record / name).read_bytes()).hexdigest()}  {name}\n" for name in names)
 
 
-def is_stored_file(name: str) -> bool:
-    """Return whether a file belongs in the archive. Programs, their figures, the interface and READMEs do not."""
+def is_stored_file(name: str, is_newest: bool = True) -> bool:
+    """Return whether a file belongs in the archive. The newest record keeps its programs and figures as text."""
+    if not is_newest:
+        return name not in ("README.md", DIGESTS, STORED)
     path = PurePosixPath(name)
     if name in (*EDITABLE, STORED, PAGES, "interface.json"):
         return False
@@ -59,10 +61,10 @@ def unpack_record(record: Path) -> None:
         (record / STORED).unlink()
 
 
-def pack_record(record: Path) -> None:
+def pack_record(record: Path, is_newest: bool = True) -> None:
     """Move a record's stored files into its archive, which keeps those that it has."""
     unpack_record(record)
-    names = [name for name in list_files(record) if is_stored_file(name)]
+    names = [name for name in list_files(record) if is_stored_file(name, is_newest)]
     write_archive(record, names, record / STORED)
     for name in names:
         (record / name).unlink()

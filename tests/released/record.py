@@ -20,7 +20,7 @@ from typing import get_origin
 
 import byzflow
 from tests.released.archives import DIGESTS, MEANINGS, PAGES, list_digests, pack_record, write_archive
-from tests.released.releases import FOLDER, PACKED, ROOT, import_program
+from tests.released.releases import FOLDER, LATEST_RELEASE, PACKED, ROOT, import_program
 
 TEMPLATE = Path(__file__).with_name("template")
 PICKLES = "held_objects.json.gz"
@@ -77,4 +77,7 @@ def write_record(record: Path, python: str = sys.executable) -> None:
 
 if __name__ == "__main__":
     write_record(PACKED / byzflow.__version__)
-    print(f"Wrote {(PACKED / byzflow.__version__).relative_to(ROOT)}. Run `make test-released`, and commit the folder.")
+    pack_record(PACKED / LATEST_RELEASE, is_newest=False)
+    print(
+        f"Wrote {(PACKED / byzflow.__version__).relative_to(ROOT)}. Run `make test-released`, and commit the records."
+    )

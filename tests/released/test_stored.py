@@ -50,7 +50,7 @@ def test_no_file_of_a_release_has_changed(release: str) -> None:
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_all_stored_files_are_in_the_archive(release: str) -> None:
-    assert not [name for name in list_files(PACKED / release) if is_stored_file(name)]
+    assert not [name for name in list_files(PACKED / release) if is_stored_file(name, release == LATEST_RELEASE)]
 
 
 def test_a_packed_record_can_grow_and_the_tests_then_get_a_new_copy(tmp_path: Path) -> None:
