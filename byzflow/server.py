@@ -38,7 +38,8 @@ from byzflow.common.name_lists import join_names
 from byzflow.common.output_files import append_bytes, check_kind, end_last_line
 from byzflow.errors import ArgumentError, CheckpointError, RowsError, SpecError, sanitize_line
 from byzflow.operators import Operator
-from byzflow.registry.auto import SERVER_RULES, STORED_KEY, can_omit_f, choose_rule, describe_choice, replace_auto
+from byzflow.registry.auto import can_omit_f, choose_policy, describe_choice, replace_auto
+from byzflow.registry.policies import NAMED, RULE_KEY, Policy, read_policy
 from byzflow.registry.spec import format_stored_spec, parse
 from byzflow.rows import Rows
 from byzflow.verdicts.rounds import MAX_NAMES, RoundLog, convert_report
@@ -122,14 +123,19 @@ class RobustServer:
         self._sizes = None if sizes is None else dict(sizes)
         self._trusted = frozenset(_sort_senders("trusted_nodes", trusted_nodes))
         self._buffer_names = buffer_names
-        self._auto_rule, self._runner, self._tolerates_minority = self._make_runner()
+        self._policy, self._runner, self._tolerates_minority = self._make_runner()
         self._file = None if audit_file is None else _prepare_audit_file(Path(audit_file).absolute())
         self._structure = ""  # of an update, once more than f senders have agreed on it
         self._last_value: Any = None
         self._rounds = RoundLog()
         self._repeats = LogBackoff()
-        if self._auto_rule:
-            log.info("%s", describe_choice(self._describe_operator(), self._auto_rule))
+        if self._policy.rule:
+            log.info("%s", describe_choice(self._describe_operator(), self._policy))
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        if "_auto_rule" in state:  # up to version 0.9
+            self._policy = read_policy({RULE_KEY: vars(self).pop("_auto_rule")})
 
     def __repr__(self) -> str:
         return f"RobustServer({self._describe_operator()!r})"
@@ -190,7 +196,7 @@ class RobustServer:
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of all that the next round needs, as texts and tensors that `torch.save` can store."""
-        state = {"aggregator": format_stored_spec(self._runner.operator), STORED_KEY: self._auto_rule}
+        state = {"aggregator": format_stored_spec(self._runner.operator), **self._policy.make_state()}
         tree, tensors = encode_state(
             state | {"rounds": self._runner.round_index, "structure": self._structure, "memory": self._runner.state}
         )
@@ -204,22 +210,23 @@ class RobustServer:
         with as_checkpoint_error("the state for RobustServer"):
             formats.check_version("the state for RobustServer", state["format"], formats.CHECKPOINT)
             saved = decode_state(state["tree"], {name: array.cpu().clone() for name, array in state["tensors"].items()})
-            auto_rule, runner, tolerates_minority = self._make_runner(saved[STORED_KEY], saved["aggregator"])
-            is_same_auto = auto_rule and saved[STORED_KEY]
+            stored = read_policy(saved)
+            policy, runner, tolerates_minority = self._make_runner(stored, saved["aggregator"])
+            is_same_auto = policy.rule and stored.rule
             if not is_same_auto and saved["aggregator"] != format_stored_spec(runner.operator):
                 problem = f"the state belongs to {saved['aggregator']}, and this server has {runner.operator}"
                 raise CheckpointError(f"{problem}: use the same aggregator and f, or load no state")
             runner.state = dict(saved["memory"])
             runner.round_index = int(saved["rounds"])
             self._structure = str(saved["structure"])
-        is_other_rule = auto_rule != self._auto_rule
-        self._auto_rule = auto_rule
+        is_other_rule = policy.rule != self._policy.rule
+        self._policy = policy
         self._runner = runner
         self._tolerates_minority = tolerates_minority
         self._last_value = None
         self._rounds = RoundLog()
         if is_other_rule:
-            log.info("%s", describe_choice(self._describe_operator(), auto_rule))
+            log.info("%s", describe_choice(self._describe_operator(), policy))
 
     def __verdict__(self) -> Verdict | None:
         rounds = self._rounds.rounds
@@ -229,19 +236,19 @@ class RobustServer:
 
     def _describe_operator(self) -> str:
         if self._tolerates_minority:
-            return self._auto_rule or str(self._spec)
+            return self._policy.rule or str(self._spec)
         return str(self._runner.operator)
 
-    def _make_runner(self, stored_rule: str = "", stored_spec: str = "") -> tuple[str, RoundRunner, bool]:
-        """Return the rule of "auto", the runner, and whether each round chooses its f."""
+    def _make_runner(self, stored: Policy = NAMED, stored_spec: str = "") -> tuple[Policy, RoundRunner, bool]:
+        """Return the policy, the runner, and whether each round chooses its f."""
         has_validation = self._server_loss is not None
         f = self._given_f
-        auto_rule = choose_rule(self._spec, "server", stored_rule, has_validation=has_validation, has_f=f is not None)
+        policy = choose_policy(self._spec, "server", stored, has_validation=has_validation, has_f=f is not None)
         tolerates_minority = f is None and can_omit_f(self._spec, has_validation)
         if tolerates_minority:
             stored_f = parse(stored_spec).declared if stored_spec else 0  # until the next round chooses its own
             f = max(stored_f, 1)
-        operator = resolve_aggregator(replace_auto(self._spec, auto_rule, f), f)
+        operator = resolve_aggregator(replace_auto(self._spec, policy, f), f)
         if operator.needs_server_update:
             raise SpecError(f"{operator} needs an update of the server, which RobustServer lacks: use 'auto'")
         runner = RoundRunner(operator, operator.declared or self._given_f or 0)
@@ -250,7 +257,7 @@ class RobustServer:
         check_trusted(operator, self._trusted)
         if self._sizes is not None:
             check_sizes(self._sizes, operator, runner.f)
-        return auto_rule, runner, tolerates_minority
+        return policy, runner, tolerates_minority
 
     def _choose_f(self, asked: int) -> None:
         runner = self._runner
@@ -259,7 +266,7 @@ class RobustServer:
         f = count_largest_minority(asked)
         if f != runner.f or not self._rounds.rounds:
             log.info("round %d: %s", runner.round_index + 1, describe_minority(asked))
-            runner.operator = resolve_aggregator(replace_auto(self._spec, self._auto_rule, f), f)
+            runner.operator = resolve_aggregator(replace_auto(self._spec, self._policy, f), f)
             runner.f = f
 
     def _run_aggregator(
@@ -293,7 +300,7 @@ class RobustServer:
 
     def _prepare_statistics(self, sent: SentUpdates) -> RunningStatistics | None:
         """Return BatchNorm's statistics unless they stay medians, and set those that the validation loss sees."""
-        if not self._runner.f or self._auto_rule not in SERVER_RULES[0]:
+        if not self._runner.f or self._policy.statistics == "median":
             return None
         senders = list(sent.accepted)
         statistics = sent.read_statistics(self._list_sizes(senders), self._trusted, self._tolerates_minority)

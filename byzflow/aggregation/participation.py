@@ -33,7 +33,7 @@ from byzflow.engine.result import Aggregation, renumber_frozen
 from byzflow.errors import NonFiniteRows, RowsError, SpecError
 from byzflow.layout import create_on_cpu
 from byzflow.operators import Chain, Operator
-from byzflow.registry.auto import USE_AUTO, WHY_F, choose_rule, replace_auto
+from byzflow.registry.auto import USE_AUTO, WHY_F, choose_policy, replace_auto
 from byzflow.registry.spec import parse_aggregator
 from byzflow.rows import AnyRows, Rows, Shifted
 
@@ -72,7 +72,7 @@ def resolve_aggregator(
                 f"fifth, rounded up; f=0 is the plain mean. {WHY_F}"
             )
         aggregator = default if f else "mean"
-    aggregator = replace_auto(aggregator, choose_rule(aggregator, "gossip" if own else "server"), f)
+    aggregator = replace_auto(aggregator, choose_policy(aggregator, "gossip" if own else "server"), f)
     operator = _fill_f(parse_aggregator(aggregator, f, preset=preset), f)
     if f and operator.made_for is None and operator.bounds(2 * f + 1, f, None).breakdown == 0:
         raise SpecError(f"{operator} withstands no Byzantine participant, so f={f} has no effect: {USE_AUTO}")

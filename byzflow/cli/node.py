@@ -143,8 +143,8 @@ def _log_choices(run_config: Config, deployment: Deployment, id: str, log: Logge
     if choice := describe_choice(run_config):
         log.info("%s", choice)
     if deployment.run.centre in (None, id):  # a worker does not aggregate
-        if deployment.run.auto_rule:
-            log.info("%s", auto.describe_choice(deployment.operator, deployment.run.auto_rule))
+        if deployment.run.policy.rule:
+            log.info("%s", auto.describe_choice(deployment.operator, deployment.run.policy))
         elif run_config.aggregation.aggregator is None and is_default_weaker(deployment.run):
             log.warning("%s", describe_default_aggregator(deployment.operator))
 

@@ -126,8 +126,8 @@ async def _train_and_show(
     live = None if as_json or as_lines else Live(console=console, auto_refresh=False)
     async with federation:
         rounds_done = len(federation.history)
-        if federation.state.run.auto_rule:
-            click.echo(f"byzflow: {describe_choice(federation.aggregator, federation.state.run.auto_rule)}", err=True)
+        if federation.state.run.policy.rule:
+            click.echo(f"byzflow: {describe_choice(federation.aggregator, federation.state.run.policy)}", err=True)
         elif config.aggregation.aggregator is None and is_default_weaker(federation.state.run):
             click.echo(f"byzflow: WARNING: {describe_default_aggregator(federation.aggregator)}", err=True)
         if rounds_done:
@@ -221,8 +221,8 @@ def _describe_run(config: Config) -> str:
     else:
         plan = f"{schema.name} over {graph}"
     resolved = Resolved(config, graph)
-    if resolved.auto_rule and (saved := find_saved_run(config)) is not None:
-        resolved = Resolved(config, graph, stored_rule=saved.auto_rule)
+    if resolved.policy.rule and (saved := find_saved_run(config)) is not None:
+        resolved = Resolved(config, graph, stored_policy=saved.policy)
     unreliable = [f"{key} {value}" for key in SIMULATED if (value := getattr(config.federation, key))]
     parts = [
         f"{plan}: {config.nodes.count} nodes, {_describe_attackers(config, resolved.byzantine)}",

@@ -194,8 +194,8 @@ def _resolve_plan(
         _log_note(EARLIER_TRANSLATION)
         plan = earlier
     plan = plan.expand_auto(auto_rules)
-    for rule in sorted({run.auto_rule[1] for run in plan.runs if run.auto_rule is not None}):
-        _log_note(describe_choice(rule, rule))
+    for policy in dict.fromkeys(run.auto[1] for run in plan.runs if run.auto is not None):
+        _log_note(describe_choice(policy.rule, policy))
     return plan
 
 

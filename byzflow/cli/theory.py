@@ -47,11 +47,11 @@ def command(
 
     from byzflow.aggregation.theory import theory
     from byzflow.common.console import Console
-    from byzflow.registry.auto import choose_rule, replace_auto
+    from byzflow.registry.auto import choose_policy, replace_auto
     from byzflow.registry.catalogue import list_simple_aggregators
 
     aggregators = aggregators or tuple(list_simple_aggregators())
-    aggregators = tuple(replace_auto(name, choose_rule(name, "server"), f) for name in aggregators)
+    aggregators = tuple(replace_auto(name, choose_policy(name, "server"), f) for name in aggregators)
     bounds = [(theory(aggregator, n, f, d), theory(f"nnm | {aggregator}", n, f, d)) for aggregator in aggregators]
     if as_json:
         click.echo(json_text([alone.as_dict() | {"behind_nnm": mixed.as_dict()} for alone, mixed in bounds], 2))

@@ -201,7 +201,7 @@ def build_federation(config: Config, graph: str, sinks: Sequence[Sink] = ()) -> 
     run = federation.state.run
     run.lr = make_lr_schedule(config.training, section.rounds)
     run.solver = resolved.solver
-    run.auto_rule = resolved.auto_rule
+    run.policy = resolved.policy
     run.description = run_plan.learners.split.description
     return federation
 

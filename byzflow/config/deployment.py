@@ -211,7 +211,7 @@ def _make_run(resolved: Resolved, graph: Topology | Varying, rounds: Rounds) -> 
         bits=section.bits,
         lr=make_lr_schedule(resolved.config.training, section.rounds),
         solver=resolved.solver,
-        auto_rule=resolved.auto_rule,
+        policy=resolved.policy,
         set_aside=frozenset(section.exclude_nodes),
     )
     run.trusted = check_trusted_nodes(operator, section.trusted_nodes, run)

@@ -22,7 +22,8 @@ from byzflow.learning.optimizer import OptimizerStep
 from byzflow.learning.partitions import OWN
 from byzflow.operators import Operator
 from byzflow.poisoning import PoisoningAttack
-from byzflow.registry.auto import RunKind, choose_rule, replace_auto
+from byzflow.registry.auto import choose_policy, replace_auto
+from byzflow.registry.policies import NAMED, Policy, RunKind
 from byzflow.registry.spec import parse_aggregator, parse_attack
 from byzflow.topology.topology import Topology, topology
 from byzflow.topology.varying import Varying
@@ -42,8 +43,8 @@ class Resolved:
     graph: str
     description: Description | None = None
     """The description of the data on which the nodes have agreed, or which a checkpoint keeps."""
-    stored_rule: str = ""
-    """The rule that the aggregator "auto" took in the run that resumes."""
+    stored_policy: Policy = NAMED
+    """The policy that the aggregator "auto" took in the run that resumes."""
 
     @property
     def star(self) -> bool:
@@ -132,14 +133,13 @@ class Resolved:
         return "linear" if self.config.model.name == LINEAR else "server"
 
     @cached_property
-    def auto_rule(self) -> str:
-        """The rule for which the aggregator "auto" stands; "" if the file has another name."""
-        return self._choose_auto_rule(self.config.data.server_share is not None and not self._validation_conflict)
+    def policy(self) -> Policy:
+        return self._choose_policy(self.config.data.server_share is not None and not self._validation_conflict)
 
-    def _choose_auto_rule(self, has_validation: bool) -> str:
+    def _choose_policy(self, has_validation: bool) -> Policy:
         aggregator = self.config.aggregation.aggregator
         with prefix_errors("aggregation"):
-            return choose_rule(aggregator, self.kind, self.stored_rule, has_validation=has_validation)
+            return choose_policy(aggregator, self.kind, self.stored_policy, has_validation=has_validation)
 
     @property
     def _validation_conflict(self) -> str:
@@ -152,7 +152,7 @@ class Resolved:
         return ""
 
     def warn_of_unused_validation(self) -> None:
-        if self.config.data.server_share is not None and self.f and self.auto_rule != self._choose_auto_rule(True):
+        if self.config.data.server_share is not None and self.f and self.policy.rule != self._choose_policy(True).rule:
             problem = f'"auto" does not validate on data.server_share, because {self._validation_conflict}'
             getLogger("byzflow").warning("%s. So it protects less from attackers: remove one of both keys", problem)
 
@@ -169,9 +169,9 @@ class Resolved:
     @cached_property
     def spec(self) -> str | None:
         """The aggregator as the file names it, with a rule in the place of "auto"."""
-        rule, f = self.auto_rule, self.f
+        policy, f = self.policy, self.f
         with prefix_errors("aggregation"):
-            return replace_auto(self.config.aggregation.aggregator, rule, f)
+            return replace_auto(self.config.aggregation.aggregator, policy, f)
 
     @cached_property
     def aggregator(self) -> Operator:

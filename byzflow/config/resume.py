@@ -38,7 +38,7 @@ def adapt_to_checkpoint(config: Config, graph: str, description: Description | N
         return Resolved(_keep_split(config, None, description), graph, description)
     description = description or _load_stored_description(config, saved)
     config = _keep_split(config, saved, description)
-    resolved = Resolved(config, graph, description, saved.auto_rule)
+    resolved = Resolved(config, graph, description, saved.policy)
     has_new_default = not config.federation.exchange and resolved.exchange == "updates" and not resolved.needs_updates
     if has_new_default and saved.exchange == "gradients":
         section = msgspec.structs.replace(config.federation, exchange="gradients")

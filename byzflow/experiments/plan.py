@@ -30,6 +30,7 @@ from byzflow.config.foreign_formats import translate_as_before
 from byzflow.config.typed_file import get_fields, prefix_errors, read_config_file
 from byzflow.errors import SpecError, suggest_names
 from byzflow.experiments import identity
+from byzflow.registry.policies import RELEASE_KEY, RULE_KEY, Policy, read_policy
 
 T = TypeVar("T")
 ROLES = ("each", "worst", "choose", "mean")
@@ -59,8 +60,8 @@ class PlannedRun:
     config: Config
     unnamed: Config | None = None
     """The configuration before `_match_exchange` named its exchange."""
-    auto_rule: tuple[str, str] | None = None
-    """The kind of run, and the rule that `config` has in the place of the aggregator "auto"."""
+    auto: tuple[str, Policy] | None = None
+    """The kind of run, and the policy whose rule `config` has in the place of the aggregator "auto"."""
 
     @cached_property
     def ids(self) -> tuple[str, ...]:
@@ -119,7 +120,7 @@ class Plan:
     def expand_auto(self, stored_rules: Mapping[str, str]) -> Plan:
         """Return the plan with a rule in the place of each aggregator "auto": the stored one, or else the advised one.
 
-        `stored_rules` has the rules with which the sweep began, by the kind of run.
+        `stored_rules` has the rules with which the sweep began, and their releases, by the kind of run.
         """
         if not any("auto" in str(run.config.aggregation.aggregator).lower() for run in self.runs):
             return self  # without torch
@@ -193,12 +194,13 @@ def _expand_auto(run: PlannedRun, stored_rules: Mapping[str, str]) -> PlannedRun
     from byzflow.config.schemas import resolve_topology
 
     resolved = Resolved(run.config, resolve_topology(run.config))
-    if not resolved.auto_rule:
+    if not resolved.policy.rule:
         return run
-    resolved = replace(resolved, stored_rule=stored_rules.get(resolved.kind, ""))
+    stored = {RULE_KEY: stored_rules.get(resolved.kind, ""), RELEASE_KEY: stored_rules.get(f"{resolved.kind} release")}
+    resolved = replace(resolved, stored_policy=read_policy(stored))
     aggregation = msgspec.structs.replace(run.config.aggregation, aggregator=resolved.spec)
     config = msgspec.structs.replace(run.config, aggregation=aggregation)
-    return replace(run, config=config, auto_rule=(resolved.kind, resolved.auto_rule))
+    return replace(run, config=config, auto=(resolved.kind, resolved.policy))
 
 
 def read_preset(name: str) -> str:

@@ -106,9 +106,9 @@ class Store:
         for run in runs:
             key = hash_raw_config(run.config)
             cached_ids += [(key, " ".join(run.ids)), (f"{key} settings", json.dumps(run.dependent_settings))]
-            if run.auto_rule is not None:
-                kind, rule = run.auto_rule
-                cached_ids.append((AUTO_PREFIX + kind, rule))
+            if run.auto is not None:
+                kind, policy = run.auto
+                cached_ids += [(AUTO_PREFIX + kind, policy.rule), (f"{AUTO_PREFIX}{kind} release", policy.release)]
 
         def write() -> None:
             _create_tables(self._db)
@@ -154,7 +154,7 @@ class Store:
                 vars(run)["dependent_settings"] = json.loads(cached_ids[f"{key} settings"])
 
     def read_auto_rules(self) -> dict[str, str]:
-        """Return the rules that the aggregator "auto" took in this sweep, by the kind of run."""
+        """Return the rules that the aggregator "auto" took in this sweep, by the kind of run, and their releases."""
         if not self._has_table("known"):
             return {}
         lines = self._query(f"SELECT asked, ids FROM known WHERE asked LIKE '{AUTO_PREFIX}%'")

@@ -26,7 +26,7 @@ from byzflow.federation.rounds.schedule import Rounds, Run
 from byzflow.federation.runtime.checkpoint import (
     OUTDATED_MODEL,
     Checkpoint,
-    choose_run_rule,
+    choose_run_policy,
     collect_checkpoint,
     keep_earlier_checkpoint,
     restore_checkpoint,
@@ -55,6 +55,7 @@ from byzflow.federation.runtime.validation import (
 from byzflow.federation.setup import check_run, make_aggregator, make_star, select_program
 from byzflow.operators import Operator
 from byzflow.registry.auto import describe_choice, replace_auto
+from byzflow.registry.policies import Policy
 from byzflow.topology.topology import Source, Topology, topology
 from byzflow.topology.varying import Varying
 
@@ -150,7 +151,7 @@ class Federation(deprecated.Federation):
         _check_known_nodes(self._weights, nodes_by_id, "weights are set for")
         if exchange not in ("gradients", "updates", None):
             raise FederationError(f"exchange must be 'gradients' or 'updates', got {exchange!r}")
-        operator, auto_rule = _resolve_operator(aggregator, f, self.centre, checkpoint, server_loss is not None)
+        operator, policy = _resolve_operator(aggregator, f, self.centre, checkpoint, server_loss is not None)
         f = operator.declared if f is None else f
         self.exchange = _choose_exchange(exchange, self.centre, members, operator, f, checkpoint)
         if begin not in ("check", "copy", "own"):
@@ -164,7 +165,7 @@ class Federation(deprecated.Federation):
         settings = {} if self.grouping is None else {GROUPS_SETTING: self.grouping.groups}
         run = Run(lambda: network.topology, frozenset(trainers), f, self.centre, rounds, seed, bits=bits)
         run.aggregator, run.settings, run.exchange = str(operator), settings, self.exchange
-        run.auto_rule = auto_rule
+        run.policy = policy
         run.trusted = check_trusted_nodes(operator, trusted_nodes, run)
         run.server_trains = _can_server_train(operator, server, run)
         check_server(operator, server, run)
@@ -524,15 +525,15 @@ def _check_known_nodes(ids: Iterable[NodeId], known: Collection[NodeId], message
 
 def _resolve_operator(
     aggregator: str | Operator | None, f: int | None, centre: str | None, checkpoint: Checkpoint, has_validation: bool
-) -> tuple[Operator, str]:
-    """Return the aggregator, and the rule for which "auto" stands. Log a choice that the user left open."""
-    auto_rule = choose_run_rule(aggregator, "server" if centre else "gossip", checkpoint, has_validation)
-    operator = resolve_aggregator(replace_auto(aggregator, auto_rule, f), f, own=centre is None)
-    if auto_rule:
-        log.info("%s", describe_choice(operator, auto_rule))
+) -> tuple[Operator, Policy]:
+    """Return the aggregator, and its policy. Log a choice that the user left open."""
+    policy = choose_run_policy(aggregator, "server" if centre else "gossip", checkpoint, has_validation)
+    operator = resolve_aggregator(replace_auto(aggregator, policy, f), f, own=centre is None)
+    if policy.rule:
+        log.info("%s", describe_choice(operator, policy))
     elif aggregator is None and f:
         log.warning("%s", describe_default_aggregator(operator))
-    return operator, auto_rule
+    return operator, policy
 
 
 def _choose_exchange(

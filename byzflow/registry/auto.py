@@ -1,59 +1,38 @@
 """The name "auto": the advised aggregator for a kind of run. A later release may advise another one.
 
 "auto" is no operator. `expand_auto` replaces it by a rule before a spec is parsed, so logs, audits and ledgers name
-that rule. Checkpoints and sweeps store the rule, and a resumed run expands the name with the stored one.
+that rule. Checkpoints and sweeps store its policy, and a resumed run expands the name with the stored one.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from typing import Literal, TypeVar
+from typing import TypeVar
 
 from byzflow.engine.declared_state import get_declared_state
 from byzflow.errors import SpecError
 from byzflow.operators import Operator
 from byzflow.parameters import get_union_members, list_parameters
 from byzflow.registry.plugins import AUTO, GROUP, Registry, installed, normalize_name
+from byzflow.registry.policies import NAMED, POLICIES, SERVER_KINDS, Policy, RunKind, list_policies
 
 Spec = TypeVar("Spec")
-RunKind = Literal["server", "validated", "minority", "single call", "ddp", "ddp chain", "gossip", "linear"]
-VALIDATED_IN_0_7 = "validated_mean(readmission=0.5, memory=true, harm_tolerance=0.3)"
-ADVISED: dict[RunKind, str] = {
-    "server": "screened_mean(readmission=0.5, damp_drift=true)",
-    "validated": "vetted_mean(damp_drift=true, min_progress=0.5)",
-    "minority": "vetted_mean(damp_drift=true, min_progress=0.5, stretch=true)",  # validated, and without a given f
-    "single call": "clamped_mean",  # it needs neither a history nor whole arrays, so it runs on the tiles of a pool
-    "ddp": "monitored_mean",
-    "ddp chain": "arc | caf",  # other stages mix or smooth the gradients, so no rank has a history of its own
-    "gossip": "screened_gossip(damp_drift=true)",
-    "linear": "arc | bounded_mean",
-}
-"""The rule for f > 0, by the kind of run. With f = 0, it is the mean."""
+ADVISED = {kind: policy.rule for kind, policy in list_policies().items()}
 USE_AUTO = f"use {AUTO!r}"
-"""The remedy in a message about an unsuitable aggregator. It names no rule, so that only ADVISED recommends one."""
+"""The remedy in a message about an unsuitable aggregator. It names no rule, so that only a policy recommends one."""
 WHY_F = (
     'Only "auto" alone, with the server_loss of Robust or RobustServer, needs none: without validation data, the '
     "largest f would suppress honest minorities"
 )
 FALLBACKS = {
-    "vetted_mean": VALIDATED_IN_0_7,
-    "validated_mean": ADVISED["server"],
-    "screened_mean": "clamped_mean",
-    "monitored_mean": "arc | caf",
-    "screened_gossip": "clamped_gossip",
+    "vetted_mean": list_policies("0.7")["validated"],
+    "validated_mean": list_policies("0.9")["server"],
+    "screened_mean": list_policies("0.4")["server"],
+    "monitored_mean": list_policies("0.4")["ddp chain"],
+    "screened_gossip": list_policies("0.4")["gossip"],
 }
-"""The rule to use if a plugin has the name of a newer one. That plugin may have run with "auto" before."""
-SERVER_RULES = (
-    (ADVISED["server"], ADVISED["validated"], ADVISED["minority"]),
-    ("screened_mean(readmission=0.5)", "vetted_mean"),
-    ("screened_mean(readmission=0.5)", VALIDATED_IN_0_7),
-    ("screened_mean(readmission=0.5)", "validated_mean(readmission=0.5, memory=true)"),
-    ("screened_mean", "validated_mean"),
-)
-"""The rules of each release: without validation data, with them, and last without f. A resumed run may switch."""
-STORED_KEY = "auto_rule"
-"""The key of the rule in a checkpoint."""
+"""The policy to use if a plugin has the name of a newer rule. That plugin may have run with "auto" before."""
 WORD = re.compile(r"""'[^']*'|"[^"]*"|[|(),=]|[^\s|(),='"]+""")
 VETTED_WITHOUT_F = re.compile(r"vetted_mean\s*(\((\s*\w{2,}\s*=\s*[\w.]+\s*(,|(?=\))))+\))?")
 OWN_F = re.compile(r"\s*\(\s*(?:f\s*=\s*(?P<f>[0-9]{1,9})\s*)?\)")
@@ -64,34 +43,33 @@ def names_auto(spec: object, registry: Registry | None = None) -> bool:
     return isinstance(spec, str) and any(_find_auto_stages(spec, registry))
 
 
-def choose_rule(
-    spec: object, kind: RunKind, stored: str = "", *, has_validation: bool = False, has_f: bool = True
-) -> str:
-    """Return the rule of "auto" in a spec: the `stored` one of a resumed run, or the advised one; "" without "auto".
+def choose_policy(
+    spec: object, kind: RunKind, stored: Policy = NAMED, *, has_validation: bool = False, has_f: bool = True
+) -> Policy:
+    """Return the policy of "auto" in a spec: the `stored` one of a resumed run, or the newest; NAMED without "auto".
 
     A server that `has_validation` data uses them. Its rules share their state, so a resumed run may switch.
     Raises SpecError if plugins have taken the names of the advised rule and of its fallbacks.
     """
     if not names_auto(spec):
-        return ""
-    release = next((rules for rules in SERVER_RULES if stored in rules), None)
-    if stored and release is None and not (_get_name(stored) in FALLBACKS and _is_hidden(stored)):
+        return NAMED
+    is_replaced = _get_name(stored.rule) in FALLBACKS and _is_hidden(stored.rule)
+    if stored.rule and stored.kind not in SERVER_KINDS and not is_replaced:
         return stored
     if kind == "server" and has_validation and not _is_nested(str(spec)):
         is_alone = normalize_name(str(spec).strip()) == AUTO
         kind = "minority" if is_alone and not has_f else "validated"
     if kind == "ddp" and normalize_name(OWN_F.sub("", str(spec)).strip()) != AUTO:
         kind = "ddp chain"
-    rule = ADVISED[kind]
-    if release is not None:
-        rule = {"server": release[0], "validated": release[1], "minority": release[-1]}.get(kind, rule)
-    rule = stored if _is_hidden(stored) else _avoid_plugins(rule)  # a fallback cannot take over its state
-    for name in filter(_is_hidden, WORD.findall(rule)):
+    policy = stored  # a fallback cannot take over its state
+    if not is_replaced:
+        policy = _avoid_plugins(list_policies(stored.release)[kind])
+    for name in filter(_is_hidden, WORD.findall(policy.rule)):
         raise SpecError(
             f"auto uses byzflow's {name}, and package {installed().names[name].package} hides it: rename that "
             "operator, or name an aggregator"
         )
-    return rule
+    return policy
 
 
 def can_omit_f(spec: object, has_validation: bool) -> bool:
@@ -103,13 +81,14 @@ def can_omit_f(spec: object, has_validation: bool) -> bool:
         return False
     rule = normalize_name(spec.strip())
     if rule == AUTO:
-        rule = choose_rule(spec, "server", has_validation=has_validation)
+        rule = choose_policy(spec, "server", has_validation=has_validation).rule
     return VETTED_WITHOUT_F.fullmatch(rule) is not None and not _is_hidden(rule)
 
 
 def list_server_state() -> frozenset[str]:
     """Return the names in the state of the server's rules. Any aggregator may follow them in a resumed run."""
-    entries = (installed().names.get(_get_name(rule)) for rules in SERVER_RULES for rule in rules)
+    rules = (policies[kind].rule for policies in map(list_policies, POLICIES) for kind in SERVER_KINDS)
+    entries = (installed().names.get(_get_name(rule)) for rule in rules)
     return frozenset().union(*(get_declared_state(entry.operator) for entry in entries if entry is not None))
 
 
@@ -122,10 +101,10 @@ def _is_hidden(stage: str) -> bool:
     return entry is not None and entry.package != GROUP
 
 
-def _avoid_plugins(rule: str) -> str:
-    while _get_name(rule) in FALLBACKS and _is_hidden(rule):
-        rule = FALLBACKS[_get_name(rule)]
-    return rule
+def _avoid_plugins(policy: Policy) -> Policy:
+    while _get_name(policy.rule) in FALLBACKS and _is_hidden(policy.rule):
+        policy = FALLBACKS[_get_name(policy.rule)]
+    return policy
 
 
 def _is_nested(spec: str) -> bool:
@@ -157,17 +136,17 @@ def expand_auto(spec: str, rule: str, f: int | None, registry: Registry | None =
     return spec
 
 
-def replace_auto(aggregator: Spec, rule: str, f: int | None) -> Spec | str:
-    """Return the argument `aggregator` with the rule that `choose_rule` gave for it."""
-    if rule and isinstance(aggregator, str):
-        return expand_auto(aggregator, rule, f)
+def replace_auto(aggregator: Spec, policy: Policy, f: int | None) -> Spec | str:
+    """Return the argument `aggregator` with the rule of its policy."""
+    if policy.rule and isinstance(aggregator, str):
+        return expand_auto(aggregator, policy.rule, f)
     return aggregator
 
 
-def describe_choice(operator: object, rule: str, is_outdated: bool = False) -> str:
+def describe_choice(operator: object, policy: Policy, is_outdated: bool = False) -> str:
     """Return the line for the log that names the aggregator of a run with "auto"."""
-    current = [_avoid_plugins(advised) for kind, advised in ADVISED.items() if kind != "single call"]
-    if rule in current and not is_outdated:
+    current = [_avoid_plugins(newest).rule for kind, newest in list_policies().items() if kind != "single call"]
+    if policy.rule in current and not is_outdated:
         return f'the aggregator "auto" selects {operator}'
     return f'the aggregator "auto" selects {operator}, as when this run began'
 

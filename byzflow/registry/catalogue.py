@@ -6,7 +6,7 @@ from typing import Any
 
 from byzflow.operators import Attack, Operator, get_extra_names
 from byzflow.parameters import format_spec_value, list_parameters
-from byzflow.registry.auto import choose_rule, describe_auto, names_auto
+from byzflow.registry.auto import choose_policy, describe_auto, names_auto
 from byzflow.registry.plugins import AUTO, Entry, installed, normalize_name
 
 
@@ -43,7 +43,7 @@ def describe_name(name: str) -> dict[str, Any]:
     """Return the operator of a name as `describe_operator` does. "auto" has the data of its rule for a server."""
     if normalize_name(name) != AUTO or not names_auto(name):
         return describe_operator(installed().find(name))
-    rule = describe_operator(installed().find(choose_rule(AUTO, "server").rpartition("|")[2].partition("(")[0]))
+    rule = describe_operator(installed().find(choose_policy(AUTO, "server").rule.partition("(")[0]))
     parameters = [parameter for parameter in rule["parameters"] if parameter["name"] == "f"]
     text = describe_auto()
     own = {"name": AUTO, "aliases": [], "summary": extract_summary(text), "text": text, "parameters": parameters}

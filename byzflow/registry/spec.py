@@ -24,7 +24,7 @@ from byzflow.parameters import (
     list_parameters,
     load_first_defaults,
 )
-from byzflow.registry.auto import choose_rule, expand_auto, names_auto
+from byzflow.registry.auto import choose_policy, expand_auto, names_auto
 from byzflow.registry.plugins import GROUP, Registry, installed
 
 TOKEN = re.compile(r"""\s*(?:(?P<quoted>'[^']*'|"[^"]*")|(?P<mark>[|(),=])|(?P<word>[^\s|(),='"]+))""")
@@ -81,7 +81,7 @@ def parse(
         raise SpecError(f"a spec has at most {MAX_SPEC_CHARS} characters, got {len(spec)}")
     is_stored = preset == STORED  # a file has the rule itself, so its "auto" is the operator of a plugin
     if not is_stored and kind != "attack" and names_auto(spec, registry):
-        spec = expand_auto(spec, choose_rule(spec, "single call"), f, registry)
+        spec = expand_auto(spec, choose_policy(spec, "single call").rule, f, registry)
         operator = _parse_cached(spec, f, preset, registry or installed(), kind)
         return _mark_cached(spec, f, preset, registry or installed(), kind) if operator.declared else operator
     return _parse_cached(spec, f, preset, registry or installed(), kind)

@@ -7,6 +7,8 @@ from typing import Any
 
 from byzflow.common.deprecation import warn_deprecated, warn_of_attribute
 
+PICKLED_PARTS = "_round_nodes", "_round_aggregator", "_wrapped", "_trail", "_checkpoint", "_rounds", "_uses_flower_loop"
+
 
 def translate_run_config(run_config: Mapping[str, Any]) -> Mapping[str, Any]:
     if "byzantine-fraction" not in run_config:
@@ -32,9 +34,9 @@ def read_pickled_options(state: dict[str, Any]) -> dict[str, Any]:
     return options | {"audit": state.get("_audits", True), "server_update": state.get("_server_update")}
 
 
-def restore_pickled_run(strategy: Any, state: dict[str, Any]) -> None:
-    """Give a new `Robust` the memory, the audits and the files of one that version 0.1 pickled."""
-    old, trail = state["_trail"], strategy._trail
+def restore_pickled_run(run: Any, state: dict[str, Any]) -> None:
+    """Give a new run the audits and the files of a `Robust` that version 0.1 pickled."""
+    old, trail = state["_trail"], run.trail
     trail.training, trail.evaluation, trail._file = old.training, old.evaluation, old._file
     trail.reputation = old.standing if hasattr(old, "standing") else old.reputation
-    strategy.state, strategy._checkpoint = state["state"], state.get("_checkpoint")
+    run.checkpoint = state.get("_checkpoint")

@@ -36,7 +36,6 @@ from byzflow_flower.arrays.npy import BadArray
 from byzflow_flower.arrays.positions import find_positions
 from byzflow_flower.arrays.trained_arrays import select_trained_arrays
 from byzflow_flower.audit.round_audit import RoundAudit
-from byzflow_flower.robust import access
 from byzflow_flower.robust import strategy as robust
 from byzflow_flower.robust.attributes import ForwardedAttributes
 from byzflow_flower.robust.claim_guard import ClaimGuard
@@ -45,6 +44,7 @@ from byzflow_flower.robust.client_loss import ClientLoss
 from byzflow_flower.robust.metric_functions import MetricFunction, call_with_fallbacks, patch_metric_functions
 from byzflow_flower.robust.options import warn_of_hidden_names
 from byzflow_flower.robust.replies import REPORTED
+from byzflow_flower.robust.strategy import get_run
 from byzflow_flower.robust.waiting import Sampling
 from byzflow_flower.robust.wrapping import list_nested_strategies
 
@@ -112,8 +112,8 @@ class Robust(ForwardedAttributes, LegacyStrategy):
             if isinstance(cids := options.get(name), list | tuple | set | frozenset):
                 options[name] = [self._assign_node_id(str(cid)) for cid in cids]
         self.robust = robust.Robust(self._inner, aggregator, **options)
-        self._inner.guard = access.get_claim_guard(self.robust)
-        access.share_client_ids(self.robust, self.clients)
+        self._inner.guard = get_run(self.robust).wrapped.guard
+        get_run(self.robust).trail.client_ids = self.clients
         warn_of_hidden_names(strategy, RESERVED_NAMES)
         self.strategy = strategy  # from here on, its attributes can be set through this object
 
@@ -125,12 +125,13 @@ class Robust(ForwardedAttributes, LegacyStrategy):
             object.__setattr__(self, name, value)
 
     def _get_wrapped_attribute(self, name: str) -> Any:
-        return access.get_strategy_attribute(self.robust, self.strategy, name)
+        get_run(self.robust).wrapped.warn_of_outer_call(self.strategy, name)
+        return getattr(self.strategy, name)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
-        self._inner.guard = access.get_claim_guard(self.robust)  # earlier releases had none
-        access.share_client_ids(self.robust, self.clients)
+        self._inner.guard = get_run(self.robust).wrapped.guard  # earlier releases had none
+        get_run(self.robust).trail.client_ids = self.clients
 
     @property
     def audit(self) -> list[RoundAudit]:
@@ -152,12 +153,8 @@ class Robust(ForwardedAttributes, LegacyStrategy):
     ) -> list[tuple[ClientProxy, FitIns]]:
         """Return the wrapped strategy's instructions, and keep their parameters to compare replies with them."""
         sampling = Sampling(self.strategy, "fit", "clients")
-        access.wait_for_training(
-            self.robust,
-            sampling,
-            lambda: list(client_manager.all().values()),
-            None,
-            lambda client: self._assign_node_id(client.cid),
+        get_run(self.robust).make_node_check(self.robust.rule).wait_for_nodes(
+            sampling, lambda: list(client_manager.all().values()), None, lambda client: self._assign_node_id(client.cid)
         )
         sample = self.strategy.configure_fit(server_round, parameters, client_manager)
         connected = [self._assign_node_id(cid) for cid in list(client_manager.all())]  # another thread adds clients
@@ -175,7 +172,7 @@ class Robust(ForwardedAttributes, LegacyStrategy):
                 "all clients have one update, as with Flower's secure aggregation: it hides the updates that a robust "
                 "aggregator compares, so remove one of the two. In a test, give each result its own Parameters"
             )
-        access.check_replies_were_requested(self.robust, "train", "fit", results)
+        get_run(self.robust).nodes.check_replies_were_requested("train", "fit", results)
         self._inner.reported = {}
         arrays, metrics = self.robust.aggregate_train(server_round, self._build_replies(results))
         self._log_client_ids()
@@ -196,7 +193,7 @@ class Robust(ForwardedAttributes, LegacyStrategy):
         self, server_round: int, results: list[tuple[ClientProxy, EvaluateRes]], failures: Failures
     ) -> tuple[float | None, dict[str, Scalar]]:
         """Return median loss and metrics of the valid results, as the wrapped strategy reports them."""
-        access.check_replies_were_requested(self.robust, "evaluate", "evaluate", results)
+        get_run(self.robust).nodes.check_replies_were_requested("evaluate", "evaluate", results)
         self._inner.loss, self._inner.reported = None, {}
         metrics = self.robust.aggregate_evaluate(server_round, self._build_replies(results))
         return self._inner.loss, {**self._inner.reported, **_select_scalars(metrics)}

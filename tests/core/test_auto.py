@@ -14,7 +14,8 @@ from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.cli import group
 from byzflow.errors import BrokenPlugin, SpecError, UnknownOperator
 from byzflow.ledger import _format_operator
-from byzflow.registry.auto import ADVISED, names_auto
+from byzflow.registry.auto import ADVISED, choose_policy, names_auto
+from byzflow.registry.policies import POLICIES, Policy, list_policies, read_policy
 from byzflow.registry.spec import parse_stored
 from tests.core.source_code import read_sources
 from tests.packaging.temporary_plugins import (
@@ -22,6 +23,7 @@ from tests.packaging.temporary_plugins import (
     make_plugin_source,
     temp_site_packages,  # noqa: F401 (a fixture)
 )
+from tests.released.future_release import patch_auto_rule
 
 SINGLE_CALL = ADVISED["single call"]
 
@@ -69,7 +71,7 @@ def test_other_words_are_left_alone() -> None:
 def test_plain_calls_take_a_rule_without_history(monkeypatch: pytest.MonkeyPatch) -> None:
     updates = torch.randn(7, 30, generator=torch.Generator().manual_seed(0))
     for advised in (SINGLE_CALL, "median"):  # the parser's cache does not keep an earlier rule
-        monkeypatch.setitem(ADVISED, "single call", advised)
+        patch_auto_rule(monkeypatch, "single call", advised)
         assert torch.equal(byzflow.aggregate("auto", updates, f=2), byzflow.aggregate(advised, updates, f=2))
         assert byzflow.theory("auto", 7, 2) == byzflow.theory(advised, 7, 2)
         malicious = [
@@ -119,3 +121,18 @@ def test_commands_tell_of_auto() -> None:
 def test_no_error_recommends_an_aggregator_that_the_manual_calls_unsafe():
     advice = re.compile(r"\b(use|take|try|choose) ['\"]?(arc|caf|ios|bounded_mean)\b")
     assert [module for module, code in read_sources().items() if advice.search(code)] == []
+
+
+@pytest.mark.parametrize("release", POLICIES)
+def test_a_stored_policy_outlasts_a_release_with_the_same_rules(release, monkeypatch):
+    stored = list_policies(release)
+    monkeypatch.setitem(POLICIES, "9.0", {(kind,): Policy(policy.rule) for kind, policy in stored.items()})
+    for kind, policy in stored.items():
+        resumed = choose_policy("auto", kind, read_policy(policy.make_state()))
+        assert (resumed.rule, resumed.statistics, resumed.metrics) == (policy.rule, policy.statistics, policy.metrics)
+
+
+@pytest.mark.parametrize(("keys", "metrics"), [({}, "pooled"), ({"auto_pools_ranks": True}, "healthy ranks")])
+def test_ranks_without_a_stored_release_keep_their_metrics(keys, metrics, monkeypatch):
+    monkeypatch.setitem(POLICIES, "9.0", {("ddp",): Policy("monitored_mean")})
+    assert read_policy({"auto_rule": "monitored_mean", **keys}).metrics == metrics

@@ -56,17 +56,6 @@ OWN_PRIVATE_NAMES = {
     "byzflow_lightning.watch.rank_watch": {"_parameters"},  # its own, which a copy leaves out
     "byzflow_lightning.reducer.robust_reducer": {"_source", "_auto"},
     "byzflow.federation.rounds.aggregation": {"_loss_check"},  # of its own copy
-    # Of byzflow's Robust
-    "byzflow_flower.robust.access": {
-        "_get_node_options", "_make_node_check", "_round_aggregator", "_round_nodes", "_trail", "_wrapped",
-    },
-    "byzflow_flower.robust.saved_state": {
-        "_checkpoint", "_make_node_check", "_round_aggregator", "_round_nodes", "_set_rule", "_trail",
-    },
-    "byzflow_flower.robust.start": {
-        "_checkpoint", "_make_node_check", "_noise", "_round_aggregator", "_rounds", "_run",
-        "_trail", "_uses_flower_loop", "_wrapped",
-    },
     # Of byzflow's RobustReducer, and of its audit
     "byzflow_lightning.ddp.fetching": {"_rule"},
     "byzflow_lightning.ddp.strategy": {"_rule"},
@@ -83,7 +72,10 @@ OLD_PICKLE_NAMES = {
     "byzflow.learning.learner": {"_draws"},
     "byzflow.learning.model_vector": {"_places"},
     "byzflow.topology.varying": {"_drawn"},
-    "byzflow_flower.deprecated": {"_audits", "_checkpoint", "_exclude_after", "_file", "_server_update", "_trail"},
+    "byzflow_flower.deprecated": {"_audits", "_checkpoint", "_exclude_after", "_file", "_server_update", "_trail"}
+    | {"_round_aggregator", "_round_nodes", "_rounds", "_uses_flower_loop", "_wrapped"},
+    "byzflow_flower.robust.strategy": {"_wrapped"},
+    "byzflow.server": {"_auto_rule"},
     "byzflow_lightning.deprecated": {"_audits", "_record"},
 }
 

@@ -16,7 +16,7 @@ import byzflow
 from byzflow.cli import group
 from byzflow.engine import result
 from byzflow.errors import ArgumentError, CheckpointError, RowsError, SpecError
-from byzflow.registry.auto import ADVISED
+from tests.released.future_release import patch_auto_rule
 
 SITES = ("Graz", "Leeds", "Lyon", "Porto", "Riga", "Turku", "Zug")
 
@@ -113,7 +113,7 @@ def test_a_saved_state_continues_exactly_and_keeps_its_rule(monkeypatch):
     file = io.BytesIO()
     torch.save(whole.state_dict(), file)
     file.seek(0)
-    monkeypatch.setitem(ADVISED, "server", "median")
+    patch_auto_rule(monkeypatch, "server", "median")
     resumed = byzflow.RobustServer(f=2)
     resumed.load_state_dict(torch.load(file, weights_only=True))
     expected, actual = (run_rounds(server, [4], scales={"Lyon": -1})[0] for server in (whole, resumed))

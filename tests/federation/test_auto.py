@@ -19,6 +19,7 @@ from byzflow.registry.auto import ADVISED, expand_auto
 from byzflow_compat.byzpy.runners import ParameterServer, PeerToPeer
 from tests.federation.linear_learners import make_linear_learners
 from tests.federation.loopback_nodes import make_config, make_deployment, make_processes, run_processes
+from tests.released.future_release import patch_auto_rule
 
 SERVER_RULE = ADVISED["server"]
 SERVER_RULE_WITH_F = expand_auto("auto(f=1)", SERVER_RULE, None)
@@ -74,7 +75,7 @@ def test_a_resumed_federation_keeps_its_rule(
     with caplog.at_level("INFO", "byzflow"):
         make_federation(1, resume=False).train(1)
     assert f'"auto" selects {first}' in caplog.text
-    monkeypatch.setitem(ADVISED, kind, "trimmed_mean")
+    patch_auto_rule(monkeypatch, kind, "trimmed_mean")
     for rounds in (2, 3):
         resumed = make_federation(1, resume=True)
         assert (resumed.aggregator, len(resumed.train(1))) == (first, rounds)
@@ -91,7 +92,7 @@ def test_the_runners_of_byzpy_take_and_keep_their_rule(tmp_path: Path, monkeypat
 
     assert ParameterServer(make_linear_learners(5), [], "auto", f=1).federation.aggregator == SERVER_RULE_WITH_F
     make_federation(resume=False).train(1)
-    monkeypatch.setitem(ADVISED, "gossip", "median")
+    patch_auto_rule(monkeypatch, "gossip", "median")
     assert make_federation(resume=True).aggregator == "screened_gossip(f=1, damp_drift=true)"
 
 
@@ -100,7 +101,7 @@ def test_byzflow_run_resumes_with_its_rule(tmp_path: Path, monkeypatch: pytest.M
         f'{RUN_TOML}aggregation.aggregator = "auto"\nfederation.checkpoint = "run"'
     )
     assert f'"auto" selects {SERVER_RULE_WITH_F}' in invoke_cli("run", file)
-    monkeypatch.setitem(ADVISED, "server", "trimmed_mean")
+    patch_auto_rule(monkeypatch, "server", "trimmed_mean")
     for rounds in (2, 3):
         assert f"{SERVER_RULE_WITH_F}, as when" in invoke_cli(
             "run", file, "--resume", "--set", f"federation.rounds={rounds}"
@@ -115,7 +116,7 @@ def test_a_server_among_processes_resumes_with_its_rule(tmp_path: Path, monkeypa
         deployment = make_deployment(make_config(values | {"federation.rounds": rounds}))
         outcomes = asyncio.run(run_processes(make_processes(deployment).values()))
         assert (str(deployment.operator), outcomes["server"].rounds) == (SERVER_RULE_WITH_F, rounds)
-        monkeypatch.setitem(ADVISED, "server", "trimmed_mean")
+        patch_auto_rule(monkeypatch, "server", "trimmed_mean")
 
 
 def test_a_sweep_goes_on_with_its_rule(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -124,7 +125,7 @@ def test_a_sweep_goes_on_with_its_rule(tmp_path: Path, monkeypatch: pytest.Monke
     sweep = ("sweep", file, "--on", "thread:", "--jobs", "1")
     assert f'"auto" selects {SERVER_RULE}' in invoke_cli(*sweep)
     table = invoke_cli("report", file)
-    monkeypatch.setitem(ADVISED, "server", "krum")
+    patch_auto_rule(monkeypatch, "server", "krum")
     invoke_cli(*sweep, "--set", "aggregation.aggregator=trimmed_mean")  # a part without "auto" does not end the choice
     assert invoke_cli("report", file) == table
     assert "4 runs, 2 done" in invoke_cli(*sweep, "--set", "federation.seed=[0, 1]")

@@ -7,6 +7,7 @@ import byzflow
 from byzflow.federation import Checkpoint, Reports, Rounds
 from byzflow.ledger import check
 from byzflow.registry.auto import ADVISED
+from tests.released.future_release import patch_auto_rule
 
 D = 600
 PUSHER = 6
@@ -77,7 +78,7 @@ def test_a_stack_damps_as_single_nodes_do(graph, churn, monkeypatch):
 @pytest.mark.parametrize("rule", [ADVISED["gossip"], "screened_gossip"])
 def test_a_resumed_run_keeps_its_rule_and_its_drift(rule, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setitem(ADVISED, "gossip", rule)
+        patch_auto_rule(patch, "gossip", rule)
         train_noisy_nodes(count=8, checkpoint=Checkpoint(tmp_path))
     _, resumed = train_noisy_nodes(count=8, checkpoint=Checkpoint(tmp_path, resume=True))
     assert torch.equal(resumed, train_noisy_nodes(rule)[1])

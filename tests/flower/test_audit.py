@@ -102,7 +102,7 @@ def test_silence_and_errors_make_nobody_suspect() -> None:
 
 def test_an_evaluation_that_fails_everywhere_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     robust = Robust(FedAvg(), f=1)
-    robust._round_nodes.asked["evaluate"] = [1, 2, 3, 4]
+    robust._run.nodes.asked["evaluate"] = [1, 2, 3, 4]
     assert robust.aggregate_evaluate(1, []) is None
     assert re.search(r"aggregate_evaluate: all clients.*no reply", caplog.text)
 
@@ -220,7 +220,7 @@ def test_strikes_and_suspicion_survive_a_checkpoint(tmp_path: Path) -> None:
     second.load_state(tmp_path / "rule.safetensors")
     run_strategy(second, make_grid(hostile={3: make_client(reply_with_wrong_keys)}), 1)
     assert second.audit[0].excluded == (103,)
-    assert second._trail.reputation.suspicion[103] == 1
+    assert second._run.trail.reputation.suspicion[103] == 1
 
 
 @pytest.mark.parametrize(("options", "expected_text"), [({"exclude_after": 0}, ">= 1, got 0"), ({"f": 0}, "needs f")])

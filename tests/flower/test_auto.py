@@ -23,6 +23,7 @@ from tests.flower.private_strategies import (
     run_round_with_fixed_noise,
 )
 from tests.flower.unreliable_grids import train_until_interrupted
+from tests.released.future_release import patch_auto_rule
 
 SERVER_RULE = ADVISED["server"]
 SERVER_RULE_WITH_F = expand_auto("auto(f=1)", SERVER_RULE, None)
@@ -53,7 +54,7 @@ def test_a_resumed_run_keeps_its_rule(
 ) -> None:
     whole = run_strategy(Robust(FedAvg(), spec, f=1), make_grid(), rounds=5)
     train_until_interrupted(Robust(FedAvg(), spec, f=1, checkpoint=tmp_path), at=2)
-    monkeypatch.setitem(ADVISED, "server", "krum")
+    patch_auto_rule(monkeypatch, "server", "krum")
     train_until_interrupted(Robust(FedAvg(), spec, f=1, checkpoint=tmp_path), at=4)
     with caplog.at_level("INFO", "flwr"):
         resumed = run_strategy(Robust(FedAvg(), spec, f=1, checkpoint=tmp_path), make_grid(), rounds=5)
@@ -66,7 +67,7 @@ def test_a_resumed_run_keeps_its_rule(
 def test_a_saved_state_binds_only_auto(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Robust(FedAvg(), "auto", f=1).save_state(tmp_path / "auto")
     Robust(FedAvg(), "median", f=1).save_state(tmp_path / "median")
-    monkeypatch.setitem(ADVISED, "server", "krum")
+    patch_auto_rule(monkeypatch, "server", "krum")
     for spec, file, expected in [
         ("auto", "auto", "screened_mean"),
         ("auto", "median", "krum"),

@@ -51,7 +51,7 @@ def test_an_evaluation_waits_before_it_samples(node_wait_clock):
     nodes = make_variable_size_grid(lambda: 8 if node_wait_clock.now > 500 else 1)
     robust = Robust(FedAvg(fraction_train=0.0, min_available_nodes=6), f=2)
     run_strategy(robust, nodes, 1)
-    assert len(robust._round_nodes.asked["evaluate"]) == 8
+    assert len(robust._run.nodes.asked["evaluate"]) == 8
 
 
 @pytest.mark.parametrize(("return_time", "sampled", "seconds"), [(60, 7, 60), (1e9, 3, waiting.RETURN_SECONDS)])

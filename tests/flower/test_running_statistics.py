@@ -9,7 +9,6 @@ from flwr.serverapp.strategy import FedAvg
 
 from byzflow import RobustServer
 from byzflow.aggregation.running_statistics import HIGH_MOMENTUM, RunningStatistics
-from byzflow.registry.auto import ADVISED, SERVER_RULES
 from byzflow_flower import LocalGrid, Robust
 from tests.flower.federation import (
     make_client,
@@ -20,6 +19,7 @@ from tests.flower.federation import (
     to_numpy,
     to_record,
 )
+from tests.released.future_release import patch_newest_release
 
 MEAN, VARIANCE, COUNTER = "bn.running_mean", "bn.running_var", "bn.num_batches_tracked"
 START = {"w": np.zeros(50), MEAN: np.full(3, 8.0), VARIANCE: np.full(3, 64.0), COUNTER: np.array(0)}
@@ -103,7 +103,7 @@ def test_named_rules_keep_the_median(train_federation, options):
 
 def test_a_resumed_earlier_rule_keeps_the_median(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setitem(ADVISED, "server", SERVER_RULES[1][0])
+        patch_newest_release(patch, "0.8")
         model = train_with_flower(train_site, 1, f=1, checkpoint=tmp_path)
     np.testing.assert_allclose(
         train_with_flower(train_site, 2, f=1, checkpoint=tmp_path)[MEAN], train_site(model, 3)[MEAN]

@@ -9,10 +9,10 @@ import pytest
 from torch.nn.parallel import DistributedDataParallel
 
 from byzflow.errors import SpecError
-from byzflow.registry.auto import ADVISED
 from byzflow_lightning import RobustDDP, RobustReducer, VirtualWorkers
 from tests.lightning.exclusions import PLUGIN_SETUPS, SAVED_STEP, SETUPS
 from tests.lightning.small_models import fit_module, make_loader, make_module, make_network, measure_weight_gap
+from tests.released.future_release import patch_auto_rule
 
 DDP_RULE = "monitored_mean(f=1)"
 OLDER_RULE = "arc(f=1) | caf(f=1)"
@@ -39,7 +39,7 @@ def test_virtual_workers_resume_with_their_rule(
 
     uninterrupted, _ = fit_with_virtual_workers(2)
     fit_with_virtual_workers(1)[1].save_checkpoint(tmp_path / "first.ckpt")
-    monkeypatch.setitem(ADVISED, "ddp", "median")
+    patch_auto_rule(monkeypatch, "ddp", "median")
     resumed, _ = fit_with_virtual_workers(2, ckpt_path=tmp_path / "first.ckpt")
     assert measure_weight_gap(uninterrupted, resumed) == 0
     assert f'"auto" selects {DDP_RULE}, as when this run began' in caplog.text
@@ -65,7 +65,7 @@ def test_virtual_workers_exclude_an_attacker_within_twenty_steps():
 
 def test_a_reducer_takes_the_rule_of_its_state(monkeypatch: pytest.MonkeyPatch) -> None:
     state, named_state = (RobustReducer(name, f=1).state_dict() for name in ("auto", "krum"))
-    monkeypatch.setitem(ADVISED, "ddp", "median")
+    patch_auto_rule(monkeypatch, "ddp", "median")
     reducer = RobustReducer("auto", f=1)
     reducer.load_state_dict(named_state)
     assert reducer.aggregator.name == "median"
@@ -78,7 +78,7 @@ def test_a_reducer_takes_the_rule_of_its_state(monkeypatch: pytest.MonkeyPatch) 
 def test_an_attached_reducer_never_changes_the_rule_in_silence(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setitem(ADVISED, "ddp", "mean")  # one rank is too few for a rule with f
+    patch_auto_rule(monkeypatch, "ddp", "mean")  # one rank is too few for a rule with f
     state = RobustReducer("auto(f=1)").state_dict()
     reducer = RobustReducer("auto(f=1)")
     reducer.attach(DistributedDataParallel(make_network()))

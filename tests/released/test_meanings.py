@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from packaging.version import Version
 
+from byzflow.registry.policies import POLICIES, SERVER_KINDS, Policy, list_policies
 from tests.preloaded import LIGHTNING, preloaded_python
 from tests.released.archives import MEANINGS
 from tests.released.record import TEMPLATE
@@ -56,6 +57,7 @@ A new entry needs a new name, "auto", or a result that was wrong. Any other diff
 FILES = sorted(FOLDER.glob(f"*/{MEANINGS}/*.json"))
 FIGURES = {(file.parents[1].name, file.stem): json.loads(file.read_text(encoding="utf-8")) for file in FILES}
 WITH_MEANINGS = sorted({release for release, _ in FIGURES}, key=Version)
+STORED_WITH_AUTO = [f"stored_{name}" for name in ("auto", "drift", "evidence", "server", "unequal_sites", "validation")]
 RUN_PROGRAMS = """
 import importlib, json, logging, sys
 from meanings.tools import run_in_forks, run_program
@@ -118,6 +120,24 @@ def test_a_program_gives_its_figures(release: str, group: str, name: str) -> Non
     figures = import_module(f"{MEANINGS}.tools").run_program(import_module(f"{MEANINGS}.{group}"), name)
     expected = substitute_accepted_figures(FIGURES[release, group][name], release, group, name)
     assert list_differences(expected, figures, name) == []
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("meanings_package")
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("has_new_rules", [True, False])
+@pytest.mark.parametrize(("release", "group"), [key for key in FIGURES if key[1] in STORED_WITH_AUTO])
+def test_stored_runs_resume_alike_after_a_further_release(release, group, has_new_rules, monkeypatch) -> None:
+    changes = {}
+    for kind, policy in list_policies().items():
+        rule = policy.rule
+        if has_new_rules:
+            rule = "vetted_mean(min_progress=1)" if "vetted" in rule else "screened_mean(readmission=0.9)"
+            rule = rule if kind in SERVER_KINDS else "median"
+        changes[kind,] = Policy(rule, "median", "pooled")
+    monkeypatch.setitem(POLICIES, "9.0", changes)
+    for name in FIGURES[release, group]:
+        test_a_program_gives_its_figures(release, group, name)
 
 
 @pytest.mark.slow

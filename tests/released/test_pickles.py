@@ -18,7 +18,7 @@ import byzflow
 from byzflow.common.renamed import PICKLED_CLASSES
 from byzflow.errors import UnknownOperator
 from byzflow.federation import Supervision
-from byzflow_flower.robust.access import get_claim_guard
+from byzflow_flower.robust.strategy import get_run
 from tests.released.releases import FOLDER, RELEASES, import_program
 
 ACCEPTED = {
@@ -129,7 +129,7 @@ def test_pickles_open_without_a_warning_and_work_as_in_their_release(release, he
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_strategy_of_the_older_api_guards_its_metric_function(release, held_objects):
     strategy = pickle.loads(held_objects.read_objects(FOLDER / release)["strategy of the older API"][0])
-    assert strategy._inner.guard is get_claim_guard(strategy.robust)
+    assert strategy._inner.guard is get_run(strategy.robust).wrapped.guard
 
 
 @pytest.mark.parametrize("load", [lambda data: pickle.loads(data), pickle._loads])

@@ -15,7 +15,8 @@ from byzflow.config.build import build_federation
 from byzflow.config.config import parse_config
 from byzflow.errors import BrokenPlugin, SpecError
 from byzflow.graph import NodeScheduler, RobustOp, make_single_operator_graph
-from byzflow.registry.auto import choose_rule, describe_choice
+from byzflow.registry.auto import choose_policy, describe_choice
+from byzflow.registry.policies import Policy, read_policy
 from byzflow_flower import Robust
 from byzflow_lightning import RobustReducer
 from tests.flower import federation as flower
@@ -43,12 +44,12 @@ tools = import_program(TEMPLATE / MEANINGS / "tools.py")
 def test_auto_runs_beside_a_plugin_with_the_name_of_its_rule(name, kind, fallback, temp_site_packages) -> None:  # noqa: F811
     install_plugin(temp_site_packages, "acme-rules", make_plugin_source(name))
     with pytest.warns(BrokenPlugin):
-        assert choose_rule("auto", kind) == fallback
-    assert choose_rule("auto", kind, stored=fallback) == fallback
-    assert "began" not in describe_choice(fallback, fallback)
+        assert choose_policy("auto", kind).rule == fallback
+    assert choose_policy("auto", kind, read_policy({"auto_rule": fallback})).rule == fallback
+    assert "began" not in describe_choice(fallback, Policy(fallback))
     assert type(byzflow.parse(name)).__module__ == "acme_rules"
     with pytest.raises(SpecError, match="acme-rules hides it"):  # this run began before the plugin was installed
-        choose_rule("auto", kind, stored=name)
+        choose_policy("auto", kind, read_policy({"auto_rule": name}))
 
 
 def test_an_unregistered_class_keeps_a_later_name() -> None:

@@ -21,7 +21,8 @@ from byzflow.benchmark.drawn.receivers import AT_SITES, WITHOUT_F
 from byzflow.benchmark.drawn.runner import Figures
 from byzflow.benchmark.drawn.tasks import QUICK_SCENARIOS, Task
 from byzflow.benchmark.results import Results
-from byzflow.registry.auto import ADVISED, VALIDATED_IN_0_7
+from byzflow.registry.auto import ADVISED
+from byzflow.registry.policies import list_policies
 
 KNOWN_FILE = Path(__file__).with_name("known_results.jsonl")
 KNOWN_SEED = 2027
@@ -78,7 +79,7 @@ def describe_rule(rule: str, quote: str = "") -> str:
     elif spec in (ADVISED["server"], ADVISED["validated"], ADVISED["minority"], ADVISED["gossip"]):
         name = spec.partition("(")[0]
         label = f'{quote}{name}{quote} ({quote}"auto"{quote})'
-    elif spec == VALIDATED_IN_0_7:
+    elif spec == list_policies("0.7")["validated"].rule:
         label = f'{quote}validated_mean{quote} ({quote}"auto"{quote} of 0.7)'
     return label + SUFFIXES[validation]
 

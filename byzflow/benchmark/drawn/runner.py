@@ -25,7 +25,7 @@ from byzflow.benchmark.drawn.tasks import Task
 from byzflow.errors import SpecError
 from byzflow.federation.rounds.aggregation import Outcome
 from byzflow.operators import Operator, takes_bridges
-from byzflow.registry.auto import choose_rule, replace_auto
+from byzflow.registry.auto import choose_policy, replace_auto
 from byzflow.registry.spec import parse_aggregator
 from byzflow.topology.bridges import find_bridges
 from byzflow.topology.graph import Topology
@@ -61,10 +61,10 @@ class Figures(NamedTuple):
 
 def expand_rule(rule: str, task: Task, validation: bool | str = False) -> str:
     """Return a spec with the aggregator that "auto" stands for in this task."""
-    auto_rule = choose_rule(
+    policy = choose_policy(
         rule, "gossip" if task.topology else "server", has_validation=bool(validation), has_f=validation != WITHOUT_F
     )
-    return replace_auto(rule, auto_rule, task.f)
+    return replace_auto(rule, policy, task.f)
 
 
 def make_operator(rule: str | Operator, task: Task, validation: bool | str) -> Operator:

@@ -16,6 +16,7 @@ from byzflow.federation.network.quantized import quantize
 from byzflow.federation.rounds.virtual_time import Clocks
 from byzflow.learning.description.schema import Description
 from byzflow.learning.linear_solver import LinearSolver
+from byzflow.registry.policies import NAMED, Policy
 from byzflow.topology.bridges import find_bridges
 from byzflow.topology.mixing_weights import Weights, mixing
 from byzflow.topology.topology import Topology
@@ -166,8 +167,7 @@ class Run:
     """Turns the server's aggregates into steps, for the model "linear"."""
     description: Description | None = field(default=None, kw_only=True, repr=False)
     """The description of the data, in the run of a configuration."""
-    auto_rule: str = field(default="", kw_only=True, repr=False)
-    """The rule for which the aggregator's name "auto" stands. A checkpoint keeps it."""
+    policy: Policy = field(default=NAMED, kw_only=True, repr=False)
     set_aside: frozenset[NodeId] = field(default=frozenset(), kw_only=True, repr=False)
     """The workers whose vectors the server never takes. They count as missing."""
     trusted: frozenset[NodeId] = field(default=frozenset(), kw_only=True, repr=False)

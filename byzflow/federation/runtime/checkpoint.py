@@ -21,7 +21,8 @@ from byzflow.federation.runtime.saved_run import describe_checkpoint
 from byzflow.federation.runtime.stored_history import StoredHistory
 from byzflow.learning.model_file import can_create_file, check_model_path, require_safetensors
 from byzflow.operators import Operator
-from byzflow.registry.auto import STORED_KEY, RunKind, choose_rule, names_auto
+from byzflow.registry.auto import choose_policy, names_auto
+from byzflow.registry.policies import NAMED, RELEASE_KEY, Policy, RunKind
 from byzflow.registry.spec import format_stored_spec
 from byzflow.topology.topology import Topology
 
@@ -146,23 +147,23 @@ def describe_run(run: Run, operator: Operator, done: int) -> dict[str, Any]:
     """Return the settings of a run without which it would go on as another one, and its number of finished rounds."""
     aggregator = format_stored_spec(operator)
     settings = {"rounds": done, "seed": run.seed, "aggregator": aggregator, "exchange": run.exchange}
-    if run.auto_rule:
-        settings[STORED_KEY] = run.auto_rule
-    return settings
+    return settings | run.policy.make_state()
 
 
-def choose_run_rule(aggregator: object, kind: RunKind, checkpoint: Checkpoint, has_validation: bool = False) -> str:
-    """Return the rule for which "auto" stands, in a resumed run that of its checkpoint; "" for another aggregator."""
+def choose_run_policy(
+    aggregator: object, kind: RunKind, checkpoint: Checkpoint, has_validation: bool = False
+) -> Policy:
+    """Return the policy of an aggregator, in a resumed run that of its checkpoint."""
     if not names_auto(aggregator):
-        return ""
+        return NAMED
     saved = describe_checkpoint(checkpoint.file if checkpoint.resume else None)
-    return choose_rule(aggregator, kind, "" if saved is None else saved.auto_rule, has_validation=has_validation)
+    return choose_policy(aggregator, kind, NAMED if saved is None else saved.policy, has_validation=has_validation)
 
 
 def check_same_run(run: Run, operator: Operator, saved: Mapping[str, Any]) -> None:
     """Raise FederationError if the checkpoint comes from a run with another seed, aggregator or kind of exchange."""
     for key, current in describe_run(run, operator, 0).items():
-        if key != "rounds" and saved.get(key, current) != current:  # older formats do not have them all
+        if key not in ("rounds", RELEASE_KEY) and saved.get(key, current) != current:  # older formats lack some
             raise FederationError(
                 f"the checkpoint was made with {key} {saved[key]!r}, this federation has {current!r}: set {key} to "
                 f"{saved[key]!r} to go on from it"

@@ -18,7 +18,7 @@ from byzflow.graph import CallableOp, make_single_operator_graph
 from byzflow.graph.operator import call_without_blocking
 from byzflow.learning.model_vector import ModelVector
 from byzflow.operators import Attack, Operator
-from byzflow.registry.auto import choose_rule, replace_auto
+from byzflow.registry.auto import choose_policy, replace_auto
 from byzflow.registry.spec import parse_attack
 from byzflow_compat.byzpy.applications import ByzantineNodeApplication, HonestNodeApplication, NodeApplication
 from byzflow_compat.byzpy.conventions import can_call
@@ -225,7 +225,7 @@ class P2PHonestMixin(ModelOfANode):
 
     def p2p_aggregate_and_set(self, self_theta_half: Tensor, neighbor_vectors: Sequence[Tensor]) -> None:
         """Set the model to the aggregate of the own and the neighbours' vectors."""
-        aggregator = replace_auto(self.p2p_agg, choose_rule(self.p2p_agg, "gossip"), None)
+        aggregator = replace_auto(self.p2p_agg, choose_policy(self.p2p_agg, "gossip"), None)
         self.set_parameters(compose_stages(self.p2p_pre, aggregator)([self_theta_half, *neighbor_vectors]))
 
     get_param_vector = ModelOfANode.get_parameters

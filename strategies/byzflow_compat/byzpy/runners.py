@@ -22,7 +22,7 @@ from byzflow.federation.network.messages import NodeId
 from byzflow.federation.round_report import History, RoundReport
 from byzflow.federation.rounds.adversary import Adversary
 from byzflow.federation.rounds.node_context import call_node, has_method
-from byzflow.federation.runtime.checkpoint import Checkpoint, choose_run_rule
+from byzflow.federation.runtime.checkpoint import Checkpoint, choose_run_policy
 from byzflow.federation.runtime.supervision import Supervision
 from byzflow.registry.auto import describe_choice, replace_auto
 from byzflow.topology import topology as graphs
@@ -66,15 +66,15 @@ class _Runner:
         checkpoint = settings.get("checkpoint")
         if not isinstance(checkpoint, Checkpoint):
             checkpoint = Checkpoint()
-        auto_rule = choose_run_rule(aggregator, "server" if is_star else "gossip", checkpoint)
-        operator = compose_stages(pre_aggregator, replace_auto(aggregator, auto_rule, f), f)
+        policy = choose_run_policy(aggregator, "server" if is_star else "gossip", checkpoint)
+        operator = compose_stages(pre_aggregator, replace_auto(aggregator, policy, f), f)
         f = operator.declared if f is None else f
         adversary = replace(settings.pop("adversary", Adversary()), nodes=tuple(byzantine))
         settings = {"begin": begin, "adversary": adversary, **settings}
         self.federation = Federation(honest | byzantine, topology, operator, f, **settings)
-        self.federation.state.run.auto_rule = auto_rule
-        if auto_rule:
-            getLogger("byzflow").info("%s", describe_choice(operator, auto_rule))
+        self.federation.state.run.policy = policy
+        if policy.rule:
+            getLogger("byzflow").info("%s", describe_choice(operator, policy))
 
     @property
     def history(self) -> History:

@@ -12,10 +12,9 @@ from flwr.serverapp.strategy import Strategy
 
 from byzflow_flower.cli.try_loss import EvaluationLoss
 from byzflow_flower.digits.settings import VALIDATED
-from byzflow_flower.robust.access import get_server_loss
 from byzflow_flower.robust.client_loss import ClientLoss
 from byzflow_flower.robust.privacy import find_privacy_wrappers
-from byzflow_flower.robust.strategy import Robust
+from byzflow_flower.robust.strategy import Robust, get_server_loss
 
 
 class _StartSource(NamedTuple):

@@ -44,9 +44,8 @@ from byzflow_flower.grids.attacked import AttackedGrid, NobodyAttacked, check_at
 from byzflow_flower.grids.local import LocalGrid
 from byzflow_flower.mods.poisoning import BACKDOOR, POISON_REQUESTS_READ, check_app_can_poison
 from byzflow_flower.robust import privacy
-from byzflow_flower.robust.access import get_node_options, get_server_loss
 from byzflow_flower.robust.start_call import StartCall
-from byzflow_flower.robust.strategy import Robust
+from byzflow_flower.robust.strategy import Robust, get_run, get_server_loss
 from byzflow_flower.robust.wrapping import find_innermost
 
 CREATE_APP = "`byzflow new flower-app my-app` creates one"
@@ -267,7 +266,7 @@ def _run_trial(app: App, plan: Plan, attack: str, aggregator: str, scratch: str,
         note = ""
         if aggregator != PLAIN:
             loss, note = choose_loss(aggregator, get_server_loss(own), strategy, call, plan.clients, plan.f)
-            options = get_node_options(own) if isinstance(own, Robust) else {}
+            options = get_run(own).get_node_options() if isinstance(own, Robust) else {}
             rule = AUTO if aggregator == VALIDATED else aggregator
             if rule != AUTO:  # the others treat all nodes alike
                 options.pop("trusted_nodes", None)

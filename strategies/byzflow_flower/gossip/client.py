@@ -29,7 +29,8 @@ from byzflow.engine.declared_state import get_declared_state
 from byzflow.errors import NotEnoughSenders, RowsError, SpecError
 from byzflow.ledger import array_from_bytes, array_to_bytes
 from byzflow.operators import ROUND_START, takes_bridges, takes_round_start
-from byzflow.registry.auto import choose_rule, replace_auto
+from byzflow.registry.auto import choose_policy, replace_auto
+from byzflow.registry.policies import read_policy
 from byzflow.verdicts.evidence import SENTENCES, Source
 from byzflow_flower.arrays.buffers import compute_median_buffers
 from byzflow_flower.arrays.npy import BadArray
@@ -118,8 +119,8 @@ def mix(
     ...     return mix(message, f=context.run_config["f"], context=context)
     """
     stored = _load_state(context)
-    rule = choose_rule(aggregator, "gossip", _infer_auto_rule(stored))
-    operator = resolve_aggregator(replace_auto(aggregator, rule, f), f, own=True)
+    policy = choose_policy(aggregator, "gossip", read_policy(stored, is_gossip_client=True))
+    operator = resolve_aggregator(replace_auto(aggregator, policy, f), f, own=True)
     if operator.needs_server_loss:
         raise SpecError(f"{operator} needs a loss of the server, and in gossip the clients mix: use Robust")
     own = SentModel.from_record(message.content.array_records[OWN], buffer_names)
@@ -151,7 +152,7 @@ def mix(
         update, state = _aggregate_models(operator, f, own, models, missing, message, extras)
         if context is not None and declared:
             runner.store_state({name: state[name] for name in declared & state.keys()}, senders)
-            _store_state(context, runner.state)
+            _store_state(context, runner.state | policy.make_state())
             dropped += runner.list_dropped(list(peers))
     except (NotEnoughSenders, RowsError) as error:
         models, update, kept_model = [own_model], own_model.update, str(error)
@@ -208,11 +209,6 @@ def _load_state(context: Context | None) -> State:
     tree = record.pop(TREE)
     state: State = decode_state(tree, {name: array_from_bytes(data) for name, data in record.items()})
     return state
-
-
-def _infer_auto_rule(state: State) -> str:
-    """Return the rule that "auto" keeps for a state from before version 0.9, which has no drift; else ""."""
-    return "screened_gossip" if "sender_evidence" in state and "drift_origin" not in state else ""
 
 
 def _store_state(context: Context, state: State) -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
-from dataclasses import dataclass, replace
-from typing import Literal
+from dataclasses import dataclass
+from typing import Any, Literal
 
 from flwr.serverapp.strategy import FedAvg
 
@@ -20,7 +20,8 @@ from byzflow.aggregation.participation import (
     resolve_aggregator,
 )
 from byzflow.errors import SpecError, TooFewClients
-from byzflow.registry.auto import can_omit_f, choose_rule, replace_auto
+from byzflow.registry.auto import can_omit_f, choose_policy, replace_auto
+from byzflow.registry.policies import NAMED, RULE_KEY, Policy, read_policy
 from byzflow_flower.robust.privacy import NOISE_NEEDS_F, find_privacy_wrappers
 from byzflow_flower.robust.waiting import Sampling
 
@@ -55,17 +56,14 @@ class RoundSettings:
     f: int | Literal["auto"] | None = None
     fraction: float | None = None
     per_layer: bool = False
-    auto_rule: str = ""
-    """The rule for which the aggregator "auto" stands. By default, it is the advised one."""
+    policy: Policy = NAMED
     has_validation: bool = False
 
     def __post_init__(self) -> None:
         """Check all settings, so that mistakes are reported before the first round."""
         has_f = self.f is not None or self.fraction is not None
-        auto_rule = choose_rule(
-            self.aggregator, "server", self.auto_rule, has_validation=self.has_validation, has_f=has_f
-        )
-        object.__setattr__(self, "auto_rule", auto_rule)
+        policy = choose_policy(self.aggregator, "server", self.policy, has_validation=self.has_validation, has_f=has_f)
+        object.__setattr__(self, "policy", policy)
         if self.f is None and self.fraction is not None:
             object.__setattr__(self, "f", "auto")
         if self.f == "auto" and self.fraction is None:
@@ -99,12 +97,13 @@ class RoundSettings:
             return 0 if self.fraction == 0 else 1
         return 1 if self.tolerates_minority else self.f
 
-    def resume_rule(self, stored_rule: str) -> RoundSettings:
-        """Return the settings with the rule of "auto" with which a run began."""
-        return replace(self, auto_rule=stored_rule)
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        if RULE_KEY in state:  # up to version 0.9
+            vars(self)["policy"] = read_policy({RULE_KEY: vars(self).pop(RULE_KEY)})
 
     def build_operator(self, f: int | None) -> byzflow.Operator:
-        operator = resolve_aggregator(replace_auto(self.aggregator, self.auto_rule, f), f)
+        operator = resolve_aggregator(replace_auto(self.aggregator, self.policy, f), f)
         if not self.per_layer:
             return operator
         layerwise = byzflow.installed().find("layerwise").operator
@@ -200,8 +199,8 @@ class RoundSettings:
 
     def __str__(self) -> str:
         if self.tolerates_minority:
-            return f"{self.auto_rule or self.aggregator}, for any minority"
+            return f"{self.policy.rule or self.aggregator}, for any minority"
         if self.f != "auto":
             return str(self.build_operator(self.f))
-        aggregator = replace_auto(self.aggregator, self.auto_rule, self.count_malicious(1))
+        aggregator = replace_auto(self.aggregator, self.policy, self.count_malicious(1))
         return f"{aggregator or DEFAULT}, f for {self.fraction:.0%} malicious nodes"

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from flwr.serverapp.strategy import Result, Strategy
 
 from byzflow.errors import FederationError
-from byzflow_flower.robust import round_settings, saved_state
+from byzflow_flower.robust import round_settings
 from byzflow_flower.robust.checkpoint import ResumableRun
 from byzflow_flower.robust.log_filter import log_verdict_after
+from byzflow_flower.robust.run import RobustRun
 from byzflow_flower.robust.start_call import StartCall
 from byzflow_flower.robust.waiting import Sampling
 from byzflow_flower.robust.wrapping import wrap_with_outer_steps
@@ -21,59 +23,63 @@ if TYPE_CHECKING:
     from byzflow_flower.robust.strategy import Robust
 
 
-def run_rounds(robust: Robust, call: StartCall, flower_loop: Callable[..., Result]) -> Result:
+def run_rounds(robust: Robust, run: RobustRun, call: StartCall, flower_loop: Callable[..., Result]) -> Result:
     """Run a call of `start`, and log the verdict after it."""
-    validators = robust._round_aggregator.validators
+    validators = run.aggregator.validators
     if validators is not None:
         validators.read_start(call)
     rounds = call.get_argument("num_rounds")
-    robust._rounds = round_settings.DEFAULT_NUM_ROUNDS if rounds is None else max(1, rounds)
+    run.rounds = round_settings.DEFAULT_NUM_ROUNDS if rounds is None else max(1, rounds)
     grid = call.get_argument("grid")
     if rounds is not None and grid is not None:
-        robust._make_node_check().check_fixed_grid(Sampling(robust.strategy, "train", "nodes"), grid)
-    prepare_loop = partial(_prepare_flower_loop, robust, knows_rounds=rounds is not None)
-    with log_verdict_after(robust._trail), call.share_timeout():
-        if robust._checkpoint is not None:
-            result = _start_resumable(robust, robust._checkpoint, call, prepare_loop)
+        run.make_node_check(robust.rule).check_fixed_grid(Sampling(robust.strategy, "train", "nodes"), grid)
+    prepare_loop = partial(_prepare_flower_loop, run, knows_rounds=rounds is not None)
+    with log_verdict_after(run.trail), call.share_timeout():
+        if run.checkpoint is not None:
+            with closing(_open_checkpoint(robust, run, run.checkpoint)) as steps:
+                steps.prepare_call(call)
+                result = wrap_with_outer_steps(robust.strategy, steps, prepare_loop).start(*call.args, **call.kwargs)
         elif type(robust.strategy).start is Strategy.start:
             prepare_loop(call)
             result = flower_loop(*call.args, **call.kwargs)
         else:
             result = wrap_with_outer_steps(robust.strategy, robust, prepare_loop).start(*call.args, **call.kwargs)
-        if not robust._uses_flower_loop:  # it may have called no step at all
-            robust._wrapped.warn_of_own_loop()
+        if not run.uses_flower_loop:  # it may have called no step at all
+            run.wrapped.warn_of_own_loop()
         return result
 
 
-def _prepare_flower_loop(robust: Robust, call: StartCall, knows_rounds: bool) -> None:
+def _prepare_flower_loop(run: RobustRun, call: StartCall, knows_rounds: bool) -> None:
     """Change the call that reaches Flower's own loop: record the server's evaluations, and resume a run."""
-    robust._uses_flower_loop = True
+    run.uses_flower_loop = True
     if not knows_rounds:
-        robust._rounds = max(1, call.get_argument("num_rounds"))
-    validators = robust._round_aggregator.validators
+        run.rounds = max(1, call.get_argument("num_rounds"))
+    validators = run.aggregator.validators
     if validators is not None:
         validators.read_start(call)
     evaluate = call.get_argument("evaluate_fn")
     if evaluate is not None:
-        call.set_argument("evaluate_fn", robust._trail.record_results(evaluate))
-    if robust._run is not None:
-        robust._run.prepare_call(call)
+        call.set_argument("evaluate_fn", run.trail.record_results(evaluate))
+    if run.resumable is not None:
+        run.resumable.prepare_call(call)
 
 
-def _start_resumable(robust: Robust, file: Path, call: StartCall, prepare_loop: Callable[[StartCall], None]) -> Result:
-    """Run the wrapped strategy's `start` after the last round in `file`, and save each further round there."""
-    if robust._run is not None:
+def _open_checkpoint(robust: Robust, run: RobustRun, file: Path) -> ResumableRun:
+    """Return the steps that resume after the last round in `file`, and save each further round there."""
+    if run.resumable is not None:
         raise FederationError(f"{file} holds one run: make another Robust, with another folder, for the next one")
-    get_notes = partial(saved_state.make_checkpoint_notes, robust) if robust._trail.kept_folder else None
-    get_state = partial(saved_state.collect_run_state, robust)
-    set_state = partial(saved_state.restore_run_state, robust)
-    robust._run = ResumableRun(robust, file, get_state, set_state, robust._noise, get_notes)
-    robust._trail.abandoned = robust._run.abandoned
-    robust._run.warn_of_readmitted_nodes(robust._trail.set_aside)
-    if robust._trail.kept_folder:
-        robust._trail.suspect_history = robust._run.suspect_history
-    robust._run.prepare_call(call)
-    try:
-        return wrap_with_outer_steps(robust.strategy, robust._run, prepare_loop).start(*call.args, **call.kwargs)
-    finally:
-        robust._run.close()
+
+    def get_state() -> dict[str, Any]:
+        return {"nodes": run.nodes.get_state(), "memory": run.collect_state(robust)}
+
+    def set_state(state: Mapping[str, Any]) -> None:
+        run.nodes.set_state(state["nodes"])
+        run.restore_state(robust, state["memory"], file)
+
+    get_notes = partial(run.make_checkpoint_notes, robust) if run.trail.kept_folder else None
+    run.resumable = ResumableRun(robust, file, get_state, set_state, run.aggregator.noise, get_notes)
+    run.trail.abandoned = run.resumable.abandoned
+    run.resumable.warn_of_readmitted_nodes(run.trail.set_aside)
+    if run.trail.kept_folder:
+        run.trail.suspect_history = run.resumable.suspect_history
+    return run.resumable

@@ -47,13 +47,14 @@ UNKNOWN_STEP = (
 
 
 class AggregatorSettings(Protocol):
-    """The attributes of `Robust` that an aggregation reads. An app may set them between rounds."""
+    """The attributes of `Robust` that its parts use. An app may set them between rounds."""
 
     operator: byzflow.Operator
     f: int
     examples_cap: float | None
     buffers: Literal["median", "server"]
     rule: RoundSettings
+    state: Mapping[str, Any]
 
     @property
     def _buffer_rule(self) -> str: ...

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import wraps
 from logging import INFO, WARNING, getLogger
 from pathlib import Path
@@ -19,24 +20,22 @@ from byzflow.aggregation.round_runner import check_trusted
 from byzflow.aggregation.server_loss import check_server_loss
 from byzflow.common.deprecation import accept_old_arguments, warn_of_attribute
 from byzflow.errors import ArgumentError, FederationError, SpecError
-from byzflow.registry.auto import SERVER_RULES, describe_choice
+from byzflow.registry.auto import describe_choice
 from byzflow.registry.plugins import AUTO
 from byzflow.verdicts.verdict import Verdict
 from byzflow_flower import deprecated
-from byzflow_flower.arrays.buffers import CLIPPED_MEAN
 from byzflow_flower.audit.names import check_names
 from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.audit.trail import AuditTrail
 from byzflow_flower.internals import check_flower
-from byzflow_flower.robust import privacy, round_settings, saved_state
+from byzflow_flower.robust import privacy, round_settings
 from byzflow_flower.robust.attributes import ForwardedAttributes
-from byzflow_flower.robust.checkpoint import ResumableRun, prepare_checkpoint_file
+from byzflow_flower.robust.checkpoint import prepare_checkpoint_file
 from byzflow_flower.robust.claim_guard import ClaimGuard
 from byzflow_flower.robust.client_loss import ClientLoss, Validators, prepare_server_loss
 from byzflow_flower.robust.differences import ReplyReader, check_strategy_adds_replies
 from byzflow_flower.robust.inner_strategy import InnerStrategy, check_strategy
 from byzflow_flower.robust.log_filter import install_log_filters, log_verdict_at_end
-from byzflow_flower.robust.node_check import NodeCheck
 from byzflow_flower.robust.observation import read_evaluation
 from byzflow_flower.robust.options import (
     DEFAULT_BUFFERS,
@@ -55,6 +54,7 @@ from byzflow_flower.robust.options import (
 )
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.replies import ReplyValidator
+from byzflow_flower.robust.run import RobustRun, set_rule
 from byzflow_flower.robust.run_config import Scalar, read_options
 from byzflow_flower.robust.server_model import ServerModel
 from byzflow_flower.robust.sizes import NodeSizes, mention_unequal_sizes, parse_sizes
@@ -223,7 +223,9 @@ class Robust(ForwardedAttributes, Strategy):
     [array([1., 1.])]
     """
 
-    _uses_flower_loop = False
+    rule: round_settings.RoundSettings
+    operator: byzflow.Operator
+    f: int
 
     @accept_old_arguments(spec="aggregator")
     def __init__(
@@ -266,9 +268,8 @@ class Robust(ForwardedAttributes, Strategy):
             if f is None and fraction is None:
                 round_settings.check_omitted_f(aggregator, strategy, isinstance(server_loss, Validators))
         aggregator = self._choose_private_aggregator(strategy, aggregator, has_f=bool(f or fraction))
-        self._set_rule(
-            round_settings.RoundSettings(aggregator, f, fraction, per_layer, has_validation=server_loss is not None)
-        )
+        rule = round_settings.RoundSettings(aggregator, f, fraction, per_layer, has_validation=server_loss is not None)
+        set_rule(self, rule)
         conflicts = list_noise_conflicts(per_layer, examples_cap, sizes, differences, buffers)
         self._noise = self._find_server_noise(strategy, conflicts)
         check_options(self.operator, self.f, examples_cap, sizes, buffers, exclude_after, server_update)
@@ -288,55 +289,50 @@ class Robust(ForwardedAttributes, Strategy):
         self.buffers = buffers if self._noise is None else "server"
         self.buffer_names = None if buffer_names is None else parse_patterns("buffer_names", buffer_names)
         self.trained = parse_patterns("trained", trained)
-        self._round_nodes = nodes = Participants(parse_sizes(sizes, self.operator, self.f))
-        self._trail = AuditTrail(exclude_after, audit_file, tensorboard_dir)
-        self._checkpoint = None if checkpoint is None else prepare_checkpoint_file(checkpoint)
-        self._trail.set_aside = set_aside
-        if keep_checkpoints and self._checkpoint is not None:
-            self._trail.kept_folder = str(self._checkpoint.parent)
-        self._run: ResumableRun | None = None
-        self._rounds = round_settings.DEFAULT_NUM_ROUNDS
+        nodes = Participants(parse_sizes(sizes, self.operator, self.f))
+        trail = AuditTrail(exclude_after, audit_file, tensorboard_dir)
+        file = None if checkpoint is None else prepare_checkpoint_file(checkpoint)
+        trail.set_aside = set_aside
+        if keep_checkpoints and file is not None:
+            trail.kept_folder = str(file.parent)
         self._model = model = ServerModel(tied)
         guard = ClaimGuard(function_metrics, None if nodes.sizes is None else nodes.sizes.get_declared())
-        self._trail.names = nodes.names = guard.names = node_names
-        self._wrapped = InnerStrategy(strategy, model, nodes, self._noise, is_plain_mean, strategy_metrics, guard)
+        trail.names = nodes.names = guard.names = node_names
+        wrapped = InnerStrategy(strategy, model, nodes, self._noise, is_plain_mean, strategy_metrics, guard)
         self._reply_validator = ReplyValidator(model, nodes, self._noise is not None)
-        check_votes = self._wrapped.check_missing_votes
+        check_votes = wrapped.check_missing_votes
         patterns = parse_differences(differences, is_plain_mean, self._noise is not None)
         reader = ReplyReader(patterns, strategy, is_explicit_median(buffers))
-        self._round_aggregator = RoundAggregator(
-            model, nodes, self._noise, server_update, audit, check_votes, server_loss, reader
-        )
-        self._round_aggregator.trusted = trusted
-        self._wrapped.log_own_steps()
+        runner = RoundAggregator(model, nodes, self._noise, server_update, audit, check_votes, server_loss, reader)
+        runner.trusted = trusted
+        self._run = RobustRun(nodes, runner, wrapped, trail, file)
+        wrapped.log_own_steps()
         warn_of_hidden_names(strategy, RESERVED_NAMES)
         if aggregator is None and self.f:
             log(WARNING, "%s", describe_default_aggregator(self.rule))
         self.strategy = strategy  # from here on, its attributes can be set through this object
 
-    def _set_rule(self, rule: round_settings.RoundSettings) -> None:
-        """Set `rule`, and the `operator` and `f` that hold until `configure_train` chooses those of a round."""
-        self.rule = rule
-        self.operator = rule.build_operator(rule.first_f)
-        self.f: int = self.operator.declared or rule.first_f or 0
-
     def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"_run": None}  # a copy resumes from the checkpoint, as a new start does
+        return vars(self) | {"_run": replace(self._run, resumable=None)}  # a copy resumes from the checkpoint
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        if "_wrapped" not in state:  # version 0.1 had other parts
+        is_current = isinstance(state.get("_run"), RobustRun)
+        if not is_current and "_wrapped" in state:  # versions 0.2 to 0.9 had the parts as attributes
+            parts = [state.pop(name) for name in deprecated.PICKLED_PARTS if name in state]
+            self._run = RobustRun(*parts)
+        elif not is_current:  # version 0.1 had other parts
             Robust.__init__(self, state["strategy"], **deprecated.read_pickled_options(state))
-            deprecated.restore_pickled_run(self, state)
+            deprecated.restore_pickled_run(self._run, state)
         vars(self).update(state | vars(self))
-        if "evidence" in vars(self._trail):  # earlier releases kept it there
-            self._round_aggregator.evidence = vars(self._trail).pop("evidence")
+        if "evidence" in vars(self._run.trail):  # earlier releases kept it there
+            self._run.aggregator.evidence = vars(self._run.trail).pop("evidence")
         if "state" in vars(self):  # and this here
             self.state = vars(self).pop("state")
 
     def _get_wrapped_attribute(self, name: str) -> Any:
         if name in SUCCESSORS and not hasattr(self.strategy, name):
             return getattr(warn_of_attribute(self, name, SUCCESSORS[name]), SUCCESSORS[name])
-        self._wrapped.warn_of_outer_call(self.strategy, name)
+        self._run.wrapped.warn_of_outer_call(self.strategy, name)
         return getattr(self.strategy, name)
 
     def __repr__(self) -> str:
@@ -356,120 +352,113 @@ class Robust(ForwardedAttributes, Strategy):
     @property
     def state(self) -> Mapping[str, Any]:
         """The memory of a stateful aggregator."""
-        return self._round_aggregator.share_state()
+        return self._run.aggregator.share_state()
 
     @state.setter
     def state(self, state: Mapping[str, Any]) -> None:
-        if "_round_aggregator" in vars(self):  # a subclass may set it before `__init__`, which resets it
-            self._round_aggregator.state = dict(state)
+        if "_reply_validator" in vars(self):  # a subclass may set it before `__init__`, which resets it
+            self._run.aggregator.state = dict(state)
 
     @property
     def audit(self) -> list[RoundAudit]:
         """A `RoundAudit` for each round of training."""
-        return self._trail.training
+        return self._run.trail.training
 
     @property
     def evaluate_audit(self) -> list[RoundAudit]:
         """A `RoundAudit` for each round of evaluation."""
-        return self._trail.evaluation
+        return self._run.trail.evaluation
 
     @property
     def weighted_by_key(self) -> str:
         """The name of the metric with a client's number of examples."""
-        return self._wrapped.weighted_by_key
+        return self._run.wrapped.weighted_by_key
 
     @_copy_signature(Strategy.start)
     def start(self, *args: Any, **kwargs: Any) -> Result:
         call = StartCall(type(self.strategy), args, kwargs)
-        if self._round_aggregator.reader.patterns and type(self) is Robust:  # a subclass may add them itself
+        if self._run.aggregator.reader.patterns and type(self) is Robust:  # a subclass may add them itself
             check_strategy_adds_replies(self.strategy)
-        return run_rounds(self, call, super().start)
-
-    def _make_node_check(self) -> NodeCheck:
-        is_first_round = len(self.audit) == 0
-        return NodeCheck(self.rule, self._round_nodes, self._trail.set_aside, self._rounds, is_first_round)
+        return run_rounds(self, self._run, call, super().start)
 
     def __verdict__(self) -> Verdict | None:
-        return self._trail.judge_run()
-
-    def _get_node_options(self) -> dict[str, Any]:
-        return {"exclude_nodes": self._trail.set_aside, "trusted_nodes": self._round_aggregator.trusted}
+        return self._run.trail.judge_run()
 
     def summary(self) -> None:
         """Log the robust settings, then the wrapped strategy's own."""
-        validators = self._round_aggregator.validators
-        nodes = self._get_node_options() | {"validators": validators and validators.settings.nodes}
-        log_settings(self.rule, nodes, self.examples_cap, self._buffer_rule, self._round_nodes.sizes)
+        validators = self._run.aggregator.validators
+        nodes = self._run.get_node_options() | {"validators": validators and validators.settings.nodes}
+        log_settings(self.rule, nodes, self.examples_cap, self._buffer_rule, self._run.nodes.sizes)
         self.strategy.summary()
 
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
         """Return the wrapped strategy's messages, without those to excluded nodes. Replies are compared with them."""
-        if self._checkpoint is not None and self._run is None:
+        if self._run.checkpoint is not None and self._run.resumable is None:
             raise FederationError("checkpoint needs Robust as the outermost strategy: call the start of Robust itself")
         if self._noise is not None:
             self._noise.check_aggregator(self.operator)  # an app may change the clipping norm between rounds
         is_first_round = len(self.audit) == 0
-        validators = self._round_aggregator.validators
+        validators = self._run.aggregator.validators
         if is_first_round:
             refusal = privacy.NOISE_NEEDS_F if self.rule.tolerates_minority else ""
             privacy.warn_of_outer_wrapper(self.strategy, privacy.VALIDATORS_SEE_UPDATES if validators else refusal)
-        if not self._uses_flower_loop:
-            self._wrapped.warn_of_own_loop()
+        if not self._run.uses_flower_loop:
+            self._run.wrapped.warn_of_own_loop()
         if isinstance(grid, Grid):  # the older API has waited already
             sampling = Sampling(self.strategy, "train", "nodes")
-            self._make_node_check().wait_for_nodes(sampling, lambda: set(grid.get_node_ids()), grid, int)
+            self._run.make_node_check(self.rule).wait_for_nodes(sampling, lambda: set(grid.get_node_ids()), grid, int)
         if is_first_round and validators is not None:
             validators.wait_for_nodes(grid, is_resumed=server_round > 1)
         names = frozenset(arrays)  # before the strategy attaches arrays of its own
-        nodes = self._round_nodes
+        nodes = self._run.nodes
         nodes.requests = list(self.strategy.configure_train(server_round, arrays, config, grid))
-        messages = nodes.select_requests("train", nodes.requests, self._trail.unasked)
+        messages = nodes.select_requests("train", nodes.requests, self._run.trail.unasked)
         if nodes.requests:
             self._model.record_sent_model(nodes.requests, names, self.trained, self.buffer_names)
             if is_first_round:
                 check_state_shapes(self.operator, self.state, self._model.sent)
-                self._round_aggregator.reader.select_named_arrays(self._model.sent)  # it raises before any training
+                self._run.aggregator.reader.select_named_arrays(self._model.sent)  # it raises before any training
             if self._noise is not None:  # not from replies: the model would reveal which names a client has sent
                 self._model.ties.guess_from_equal_arrays(self._model.record, self._model.sent.arrays)
-            nodes.record_connected(frozenset(grid.get_node_ids()), self._trail.set_aside)
+            nodes.record_connected(frozenset(grid.get_node_ids()), self._run.trail.set_aside)
             self._choose_round_aggregator(len(nodes.requests))
             if is_first_round:
-                nodes.warn_of_absent_trusted(self._round_aggregator.trusted)
+                nodes.warn_of_absent_trusted(self._run.aggregator.trusted)
             if isinstance(nodes.sizes, NodeSizes):
                 nodes.sizes.check_nodes(nodes.connected, len(nodes.requests), self.f, is_resumed=server_round > 1)
             if validators is not None:
-                validators.begin_round(self.strategy, server_round, arrays, grid, self._trail.unasked)
+                validators.begin_round(self.strategy, server_round, arrays, grid, self._run.trail.unasked)
         return messages
 
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Aggregate the valid replies into one robust update, and let the wrapped strategy apply it."""
-        self._round_nodes.check_replies_were_requested("train", "train", replies)
-        if not self._round_nodes.requests:  # no reply counts, and a wrapper for privacy must still close its round
+        self._run.nodes.check_replies_were_requested("train", "train", replies)
+        if not self._run.nodes.requests:  # no reply counts, and a wrapper for privacy must still close its round
             return self.strategy.aggregate_train(server_round, [])
         is_first = len(self.audit) == 0
         valid, rejected = self._reply_validator.validate_training(replies, self.weighted_by_key, self.operator, self.f)
-        members = self._round_nodes.connected.difference(self._trail.set_aside) or None
-        self._trail.members = self._round_aggregator.members = members
-        result = self._round_aggregator.aggregate_replies(server_round, valid, rejected, self, is_first)
-        log_verdict_at_end(self._trail)
-        audit = self._round_nodes.complete_audit(result.audit, self._trail.set_aside)
-        self._trail.record_training(audit, self.f, self._round_nodes.asked["train"])
-        weighs_equally = self._round_nodes.sizes is None and self.examples_cap is None
+        members = self._run.nodes.connected.difference(self._run.trail.set_aside) or None
+        self._run.trail.members = self._run.aggregator.members = members
+        result = self._run.aggregator.aggregate_replies(server_round, valid, rejected, self, is_first)
+        log_verdict_at_end(self._run.trail)
+        audit = self._run.nodes.complete_audit(result.audit, self._run.trail.set_aside)
+        self._run.trail.record_training(audit, self.f, self._run.nodes.asked["train"])
+        weighs_equally = self._run.nodes.sizes is None and self.examples_cap is None
         if is_first and weighs_equally and self._noise is None:  # the noise needs equal weights
             mention_unequal_sizes([reply.examples for reply in valid], self.operator, self.f)
         has_update = False
         if result.has_changes:
             has_update = any(values.any() for values in reversed(result.update.values()))
         has_step = has_update or self._noise is not None
-        arrays, metrics = self._wrapped.finish_training(result, self, self._buffer_rule, is_first)
+        arrays, metrics = self._run.wrapped.finish_training(result, self, self._buffer_rule, is_first)
         if arrays is None or not has_step:
-            self._trail.unchanged_rounds += 1  # in a row
+            self._run.trail.unchanged_rounds += 1  # in a row
         else:
-            self._trail.unchanged_rounds = 0
+            self._run.trail.unchanged_rounds = 0
         return arrays, MetricRecord({**dict(metrics or {}), **self.audit[-1].totals()})
 
     def save_state(self, file: str | Path) -> None:
@@ -477,11 +466,11 @@ class Robust(ForwardedAttributes, Strategy):
 
         A resumed run needs only this file and the model.
         """
-        memory.save_state(file, saved_state.collect_state(self))
+        memory.save_state(file, self._run.collect_state(self))
 
     def load_state(self, file: str | Path) -> None:
         """Read a file that `save_state` wrote. Raises ByzflowError for another file, or another aggregator's."""
-        saved_state.restore_state(self, memory.load_state(file), file)
+        self._run.restore_state(self, memory.load_state(file), file)
 
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
@@ -489,29 +478,29 @@ class Robust(ForwardedAttributes, Strategy):
         """Return the wrapped strategy's messages, without those to excluded nodes."""
         if isinstance(grid, Grid):
             Sampling(self.strategy, "evaluate", "nodes").wait_for_nodes(lambda: set(grid.get_node_ids()), grid)
-        if self._round_aggregator.validators is not None:  # an app's own loop may have another one than `start`
-            self._round_aggregator.validators.config = config
+        if self._run.aggregator.validators is not None:  # an app's own loop may have another one than `start`
+            self._run.aggregator.validators.config = config
         sampled = list(self.strategy.configure_evaluate(server_round, arrays, config, grid))
-        return self._round_nodes.select_requests("evaluate", sampled, self._trail.unasked)
+        return self._run.nodes.select_requests("evaluate", sampled, self._run.trail.unasked)
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
         """Return the metrics that the wrapped strategy reports: medians, unless the app has a function for them."""
-        self._round_nodes.check_replies_were_requested("evaluate", "evaluate", replies)
-        if not self._round_nodes.asked["evaluate"]:
+        self._run.nodes.check_replies_were_requested("evaluate", "evaluate", replies)
+        if not self._run.nodes.asked["evaluate"]:
             return self.strategy.aggregate_evaluate(server_round, [])
         valid, rejected = self._reply_validator.validate_evaluation(replies, self.weighted_by_key, self.f)
-        operator = "mean of metrics" if self._wrapped.is_plain_mean else "median of metrics"
+        operator = "mean of metrics" if self._run.wrapped.is_plain_mean else "median of metrics"
         audit = RoundAudit(server_round, operator, {}, tuple(rejected), step="evaluate")
         reports = None
-        if self._round_aggregator.needs_audit:
+        if self._run.aggregator.needs_audit:
             reports = {reply.node_id: read_evaluation(reply, self.weighted_by_key) for reply in valid}
-        self._trail.record_evaluation(audit, self._round_nodes.asked["evaluate"], reports)
+        self._run.trail.record_evaluation(audit, self._run.nodes.asked["evaluate"], reports)
         metrics = None
         try:
             if valid:
-                metrics = self._wrapped.finish_evaluation(server_round, valid, self)
+                metrics = self._run.wrapped.finish_evaluation(server_round, valid, self)
         finally:
-            self._trail.finish_evaluation(metrics)
+            self._run.trail.finish_evaluation(metrics)
         return metrics
 
     def _choose_private_aggregator(self, strategy: Strategy, aggregator: Any, has_f: bool) -> Any:
@@ -522,30 +511,38 @@ class Robust(ForwardedAttributes, Strategy):
 
     @property
     def _buffer_rule(self) -> str:
-        """The option `buffers`. If it is not given, the plain mean and today's "auto" have rules of their own."""
+        """The option `buffers`. If it is not given, the plain mean and "auto" have rules of their own."""
         if is_default(self.buffers):
-            if self._wrapped.is_plain_mean:
+            if self._run.wrapped.is_plain_mean:
                 return "mean"
-            if self.f and self.rule.auto_rule in SERVER_RULES[0]:
-                return CLIPPED_MEAN
+            if self.f:
+                return self.rule.policy.statistics
         return self.buffers
 
     def _choose_round_aggregator(self, num_sampled: int) -> None:
         """Set `operator` and `f` for this round. In the first round, also raise if the clients are too few for them."""
         is_first_round = len(self.audit) == 0
         if self.rule.tolerates_minority:
-            num_sampled = self._round_nodes.count_expected(self._trail.set_aside)
-        f = self.rule.choose_f(num_sampled, self._round_nodes.num_members, self._rounds)
+            num_sampled = self._run.nodes.count_expected(self._run.trail.set_aside)
+        f = self.rule.choose_f(num_sampled, self._run.nodes.num_members, self._run.rounds)
         is_new_f = is_first_round or f != self.f
         self.operator = self.rule.build_operator(f)
         self.f = self.operator.declared or f or 0
         if is_first_round:
-            if self.rule.auto_rule:
-                log(INFO, "configure_train: %s", describe_choice(self.operator, self.rule.auto_rule))
+            if self.rule.policy.rule:
+                log(INFO, "configure_train: %s", describe_choice(self.operator, self.rule.policy))
             elif self.rule.f == "auto":
                 log(INFO, "configure_train: the aggregator is %s", self.operator)
-            node_check = self._make_node_check()
+            node_check = self._run.make_node_check(self.rule)
             node_check.check_first_sample(Sampling.of_training(self.strategy))
-            node_check.warn_if_flower_may_hang(self._wrapped.innermost, self.f)
+            node_check.warn_if_flower_may_hang(self._run.wrapped.innermost, self.f)
         if self.rule.tolerates_minority and is_new_f:
             log(INFO, "configure_train: %s", describe_minority(num_sampled))
+
+
+def get_run(strategy: Robust) -> RobustRun:
+    return strategy._run
+
+
+def get_server_loss(strategy: Strategy) -> Callable[[ArrayRecord], Any] | None:
+    return strategy._run.aggregator.server_loss if isinstance(strategy, Robust) else None

@@ -31,8 +31,8 @@ class MetricOutliers:
         self._warned_names: set[str] = set()
 
     def is_active(self) -> bool:
-        """Return False in a run that an earlier release began. FSDP loads its checkpoint after the setup."""
-        return self._rule.pools_ranks()
+        """Return whether the policy has this rule. It may change, because FSDP loads its checkpoint after the setup."""
+        return self._rule.policy.metrics == "healthy ranks"
 
     def is_rank_excluded(self) -> bool:
         """Return whether this rank's metrics must not steer the training. A test counts all samples."""

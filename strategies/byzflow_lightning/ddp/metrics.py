@@ -62,7 +62,7 @@ class LoggedMetrics:
     by more than chance.
     """
 
-    def __init__(self, trainer: Any, states: MetricStates, rule: MetricRule = None) -> None:
+    def __init__(self, trainer: Any, states: MetricStates, rule: str | None = None) -> None:
         self.trainer = trainer
         self.states = states
         self.rule = rule

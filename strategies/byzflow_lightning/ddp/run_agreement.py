@@ -13,7 +13,7 @@ import torch.distributed as dist
 from byzflow_lightning import internals
 from byzflow_lightning.ddp.metric_outliers import MetricOutliers
 from byzflow_lightning.ddp.metric_states import MetricStates
-from byzflow_lightning.ddp.metrics import LoggedMetrics, MetricRule
+from byzflow_lightning.ddp.metrics import LoggedMetrics
 from byzflow_lightning.ddp.requeue import Requeue
 from byzflow_lightning.ddp.termination import Termination
 from byzflow_lightning.reducer.agreement import Numbers, Topic, combine_robustly
@@ -28,7 +28,7 @@ class RunAgreement:
         f: int,
         group: dist.ProcessGroup,
         device: torch.device,
-        rule: MetricRule,
+        rule: str | None,
         outliers: MetricOutliers | None,
     ) -> None:
         self.trainer, self.f, self.n = trainer, f, group.size()
@@ -42,7 +42,7 @@ class RunAgreement:
         self._evaluation_error: Exception | None = None  # since the last agreement
 
     @property
-    def metric_rule(self) -> MetricRule:
+    def metric_rule(self) -> Any:
         return self._logged.rule
 
     def release(self) -> None:

@@ -230,12 +230,10 @@ class RobustRanks(Base):
 
     def _create_run_agreement(self, trainer: Any) -> RunAgreement:
         world: Any = dist.group.WORLD
-        rule = self._metric_rule
+        rule = self._metric_rule or self.reducer._rule.policy.metrics
         outliers = None
-        if rule is None and self.reducer._rule.auto is not None:
-            rule = "pooled"  # for a run that an earlier release began
-            if self.f:
-                outliers = MetricOutliers(trainer, self.f, self.reducer._rule)
+        if self._metric_rule is None and self.f:
+            outliers = MetricOutliers(trainer, self.f, self.reducer._rule)
         return RunAgreement(trainer, self.f, world, self.root_device, rule, outliers)
 
     def _release_fetching(self) -> None:

@@ -12,40 +12,48 @@ import torch.distributed as dist
 from byzflow import Operator
 from byzflow.aggregation.participation import describe_default_aggregator, resolve_aggregator
 from byzflow.errors import SpecError
-from byzflow.registry.auto import ADVISED, STORED_KEY, choose_rule, describe_choice, expand_auto
+from byzflow.registry.auto import choose_policy, describe_choice, expand_auto
+from byzflow.registry.policies import OLD_POOLING_KEY, RULE_KEY, Policy, read_policy
 
 log = getLogger("byzflow_lightning.auto")
 MONITORED = "monitored_mean"
 STORED_MODE = "auto_exchangeable"  # the key in a checkpoint; a run without it has excluded ranks
-STORED_POOLING = "auto_pools_ranks"  # likewise; a run without it has trimmed metrics, and medians as statistics
 OTHER_LOADER = "no DistributedSampler shuffles one dataset over all ranks"
 
 
 @dataclass(frozen=True)
 class AutoChoice:
-    """A spec with "auto", its f, the rule for which that name stands, and the facts that decide whether it excludes."""
+    """A spec with "auto", its f, its policy, and the facts that decide whether it excludes."""
 
     spec: str
     f: int | None
-    rule: str
+    policy: Policy
     exchangeable: bool | None = None  # the user's option
     stored_mode: bool | None = None  # whether the run of a checkpoint took its ranks to be exchangeable
     has_shared_sampler: bool | None = None  # None while no loader is known
     has_two_ranks: bool = False
-    pools_ranks: bool = False  # for metrics and running statistics; pickles up to version 0.8 lack it
 
     @classmethod
     def of(cls, aggregator: object, f: int | None, exchangeable: bool | None = None) -> Self | None:
         """Return the choice for a new run; None if the aggregator does not name "auto"."""
-        rule = choose_rule(aggregator, "ddp")
+        policy = choose_policy(aggregator, "ddp")
         if exchangeable is not None and not isinstance(exchangeable, bool):
             raise SpecError(f"exchangeable must be True, False or None, got {exchangeable!r}")
-        if exchangeable is not None and rule != MONITORED:
+        if exchangeable is not None and policy.rule != MONITORED:
             raise SpecError(f'exchangeable needs the aggregator "auto" alone, got {aggregator!r}: remove it')
-        return cls(str(aggregator), f, rule, exchangeable, pools_ranks=rule == MONITORED) if rule else None
+        return cls(str(aggregator), f, policy, exchangeable) if policy.rule else None
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Return plain values, which `torch.load` accepts with `weights_only`."""
+        return vars(self) | {"policy": self.policy.make_state()}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        fields = dict(state)
+        old_policy = {RULE_KEY: fields.pop("rule", ""), OLD_POOLING_KEY: fields.pop("pools_ranks", False)}
+        vars(self).update(fields, policy=read_policy(fields.get("policy", old_policy)))
 
     def expand(self) -> str:
-        return expand_auto(self.spec, self.rule, self.f)
+        return expand_auto(self.spec, self.policy.rule, self.f)
 
     def create_aggregator(self) -> Operator:
         aggregator = resolve_aggregator(self.expand(), self.f)
@@ -73,27 +81,24 @@ class AutoChoice:
 
     def make_state(self) -> dict[str, Any]:
         is_exchangeable, _ = self._choose_mode()
-        state: dict[str, Any] = {STORED_KEY: self.rule}
-        if not is_exchangeable and self.rule == MONITORED:
+        state = self.policy.make_state()
+        if not is_exchangeable and self.policy.rule == MONITORED:
             state[STORED_MODE] = False
-        if self.pools_ranks:
-            state[STORED_POOLING] = True
         return state
 
     def read_state(self, state: Mapping[str, Any]) -> Self:
         """Return the choice of the run that wrote a state. If that run named its aggregator, it is this choice."""
-        if STORED_KEY not in state:
+        policy = read_policy(state)
+        if not policy.rule:
             return self
-        rule = str(state[STORED_KEY])
-        if rule == ADVISED["ddp"]:  # it is this choice, or "auto" has become part of a chain, where it cannot run
-            rule = self.rule
-        if self.exchangeable is not None and rule != MONITORED:
-            raise SpecError(f'exchangeable has no effect on {rule}, which "auto" was when this run began: remove it')
-        pools_ranks = rule == MONITORED and bool(state.get(STORED_POOLING))
-        return replace(self, rule=rule, stored_mode=bool(state.get(STORED_MODE, True)), pools_ranks=pools_ranks)
+        if policy.kind == "ddp" and self.policy.kind == "ddp chain":  # the stored rule cannot run there
+            policy = self.policy
+        if self.exchangeable is not None and policy.rule != MONITORED:
+            raise SpecError(f"exchangeable has no effect on {policy.rule}, with which this run began: remove it")
+        return replace(self, policy=policy, stored_mode=bool(state.get(STORED_MODE, True)))
 
     def describe_rule(self, aggregator: Operator) -> str:
-        return describe_choice(aggregator, self.rule, is_outdated=self.rule != choose_rule(self.spec, "ddp"))
+        return describe_choice(aggregator, self.policy, self.policy.rule != choose_policy(self.spec, "ddp").rule)
 
     def describe_rule_and_mode(self, aggregator: Operator) -> str:
         line = self.describe_rule(aggregator)

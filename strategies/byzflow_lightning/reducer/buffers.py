@@ -60,7 +60,7 @@ class AutoRule(Protocol):
 
     @property
     def loaded_statistics(self) -> Histories: ...
-    def pools_ranks(self) -> bool: ...
+    def averages_statistics(self) -> bool: ...
     def is_rank_excluded(self) -> bool: ...
 
 
@@ -122,7 +122,7 @@ class BufferAgreement:
             self._mean = StatisticsMean(self.group.size(), self.f, auto.loaded_statistics)
 
     def _takes_means(self) -> bool:
-        return self._auto is not None and self._auto.pools_ranks()
+        return self._auto is not None and self._auto.averages_statistics()
 
     def copy_histories(self) -> Histories:
         return self._mean.copy_histories() if self._takes_means() else {}
@@ -171,7 +171,7 @@ class BufferAgreement:
         if self._tree.has_changed():
             self._find_owners()
         buffers = self._list_buffers()
-        if self._auto is not None and self._auto.pools_ranks() and self._auto.is_rank_excluded():
+        if self._auto is not None and self._auto.averages_statistics() and self._auto.is_rank_excluded():
             is_usable = False
         self.distances = None
         flats = []

@@ -15,6 +15,7 @@ from byzflow import Aggregation, Operator
 from byzflow.aggregation.participation import aggregate_round
 from byzflow.aggregation.sender_history import declares_history
 from byzflow.common.name_lists import join_names
+from byzflow.registry.policies import NAMED, Policy
 from byzflow.verdicts.rounds import MAX_NAMES
 from byzflow_lightning.reducer.auto_choice import AutoChoice, log_choice
 from byzflow_lightning.reducer.checks import check_aggregator, run_trial
@@ -53,7 +54,7 @@ class ReducerRule:
     def take_choice(self, choice: AutoChoice) -> None:
         """Let "auto" take another rule or mode, also after `attach`: all its rules run in the same ways."""
         assert self.auto is not None
-        has_other_rule = choice.rule != self.auto.rule
+        has_other_rule = choice.policy.rule != self.policy.rule
         aggregator = choice.create_aggregator()
         self.auto = choice
         if aggregator == self.aggregator:
@@ -86,9 +87,12 @@ class ReducerRule:
         if self._reducer.fault_log.trainer is None:  # else the mode depends on loaders that come later
             self.log_choice()
 
-    def pools_ranks(self) -> bool:
-        """Return whether metrics and running statistics come from all healthy ranks, unless an option says else."""
-        return self.auto is not None and self.auto.pools_ranks
+    @property
+    def policy(self) -> Policy:
+        return NAMED if self.auto is None else self.auto.policy
+
+    def averages_statistics(self) -> bool:
+        return self.policy.statistics == "clipped mean"
 
     def is_rank_excluded(self) -> bool:
         return self._reducer.monitor.is_rank_excluded()
@@ -129,7 +133,7 @@ class ReducerRule:
         settings = self.sync_settings = self.sync_settings or SyncSettings()
         settings.f = 0 if self.auto is not None and self.auto.has_two_ranks else self._reducer.f or 0
         settings.min_local_batch_size = choose_min_local_batch_size(self.aggregator)
-        settings.keeps_rare_samples = self.pools_ranks()
+        settings.keeps_rare_samples = self.averages_statistics()
         was_excluded = checkpoint.is_rank_excluded(dist.group.WORLD)
         settings.is_excluded = was_excluded or self._reducer.monitor.is_left_out()
         return settings

@@ -6,7 +6,6 @@ import math
 from collections.abc import Iterable, Mapping
 from contextlib import nullcontext
 from copy import deepcopy
-from dataclasses import asdict
 from functools import partial
 from logging import getLogger
 from os import PathLike
@@ -203,7 +202,7 @@ class RobustReducer(deprecated.RobustReducer):
         follows_auto = auto is not None and auto.create_aggregator() == self.aggregator
         state = plain_state.select_settings(self, LIVE_PARTS)
         state["byzflow.parts"] = {
-            "auto": None if auto is None else asdict(auto),
+            "auto": None if auto is None else auto.__getstate__(),
             "aggregator": None if follows_auto else self.aggregator,
             "exclude_ranks": self.monitor.list_excluded_ranks(),
             "replay_every": None if self._replay_log is None else self._replay_log.every,
@@ -216,10 +215,12 @@ class RobustReducer(deprecated.RobustReducer):
         return state
 
     def _unpack_parts(self, parts: dict[str, Any]) -> None:
-        auto = None if parts["auto"] is None else AutoChoice(**parts["auto"])
+        auto = None
         aggregator = parts["aggregator"]
-        if auto is not None and aggregator is None:
-            aggregator = auto.create_aggregator()
+        if parts["auto"] is not None:
+            auto = object.__new__(AutoChoice)
+            auto.__setstate__(parts["auto"])
+            aggregator = aggregator or auto.create_aggregator()
         self._rule = ReducerRule(self, aggregator, auto)
         self._rule.loaded_statistics.update(parts.get("statistics", {}))
         self.audit = plain_state.unpack_audit(parts["audit"])

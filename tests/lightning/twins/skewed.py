@@ -205,7 +205,7 @@ def measure_rare_flag_variance(reducer):
 
 def collect_batch_norm_reports():
     resumed = RobustReducer("auto", f=1)
-    resumed.load_state_dict({key: value for key, value in resumed.state_dict().items() if key != "auto_pools_ranks"})
+    resumed.load_state_dict({key: value for key, value in resumed.state_dict().items() if key != "auto_release"})
     return {
         "auto": compute_batch_norm_stats(RobustReducer("auto", f=1)),
         "excluded": compute_batch_norm_stats(RobustReducer("auto", f=1, exclude_ranks=[FAULTY_RANK])),

@@ -1,0 +1,90 @@
+"""The private parts of a `Robust`, and their stored state. As its own attributes, they would hide the strategy's."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from byzflow.aggregation import state as memory
+from byzflow.aggregation.kept_checkpoints import make_notes
+from byzflow.aggregation.round_runner import check_trusted
+from byzflow.aggregation.server_loss import check_server_loss
+from byzflow.aggregation.suspects import STATE_KEY as EVIDENCE_KEY
+from byzflow.errors import ByzflowError
+from byzflow.registry.auto import list_server_state
+from byzflow.registry.policies import RELEASE_KEY, RULE_KEY, read_policy
+from byzflow.verdicts.rounds import name_node
+from byzflow_flower.audit import reputation
+from byzflow_flower.audit.trail import AuditTrail
+from byzflow_flower.robust.checkpoint import ResumableRun
+from byzflow_flower.robust.differences import STATE_KEY as READING_KEY
+from byzflow_flower.robust.inner_strategy import InnerStrategy
+from byzflow_flower.robust.node_check import NodeCheck
+from byzflow_flower.robust.participants import Participants
+from byzflow_flower.robust.round_settings import DEFAULT_NUM_ROUNDS, RoundSettings
+from byzflow_flower.robust.step import AggregatorSettings, RoundAggregator
+
+
+def set_rule(settings: AggregatorSettings, rule: RoundSettings) -> None:
+    """Set `rule`, and the `operator` and `f` that hold until `configure_train` chooses those of a round."""
+    settings.rule = rule
+    settings.operator = rule.build_operator(rule.first_f)
+    settings.f = settings.operator.declared or rule.first_f or 0
+
+
+@dataclass
+class RobustRun:
+    """What `Robust` shares with its `start`, the older API and the commands."""
+
+    nodes: Participants
+    aggregator: RoundAggregator
+    wrapped: InnerStrategy
+    trail: AuditTrail
+    checkpoint: Path | None
+    rounds: int = DEFAULT_NUM_ROUNDS
+    uses_flower_loop: bool = False
+    resumable: ResumableRun | None = None
+
+    def make_node_check(self, rule: RoundSettings) -> NodeCheck:
+        return NodeCheck(rule, self.nodes, self.trail.set_aside, self.rounds, is_first_round=not self.trail.training)
+
+    def get_node_options(self) -> dict[str, Any]:
+        return {"exclude_nodes": self.trail.set_aside, "trusted_nodes": self.aggregator.trusted}
+
+    def make_checkpoint_notes(self, settings: AggregatorSettings) -> dict[str, Any]:
+        """Return the notes of a kept checkpoint: the suspects with their history, and the audit's file."""
+        trail = self.trail
+        names = []
+        if trail.training:
+            names = [name_node(node, trail.names.get(node)) for node in trail.training[-1].suspects or ()]
+            if trail.suspect_history is not None:
+                trail.suspect_history.max_excluded = self.make_node_check(settings.rule).count_spare_nodes()
+        return make_notes(names, trail.file, trail.suspect_history)
+
+    def collect_state(self, settings: AggregatorSettings) -> dict[str, Any]:
+        """Return the states of the aggregator and the reader, the reputations, the evidence and the policy."""
+        evidence = memory.ByNode(self.aggregator.evidence)
+        state = {**settings.state, **self.trail.reputation.as_state(), EVIDENCE_KEY: evidence}
+        return state | settings.rule.policy.make_state() | self.aggregator.reader.get_state()
+
+    def restore_state(self, settings: AggregatorSettings, saved: Mapping[str, Any], file: object) -> None:
+        """Restore the result of `collect_state`. Raises ByzflowError, which names `file`, for another aggregator's."""
+        own_keys = (*reputation.STATE_KEYS, EVIDENCE_KEY, RULE_KEY, RELEASE_KEY, READING_KEY)
+        state = {name: value for name, value in saved.items() if name not in own_keys}
+        policy = read_policy(saved)
+        if policy.rule:
+            if settings.rule.policy.rule and policy != settings.rule.policy:
+                set_rule(settings, replace(settings.rule, policy=policy))
+                check_server_loss(settings.operator, self.aggregator.server_loss)
+                check_trusted(settings.operator, self.aggregator.trusted)
+            for name in list_server_state() - settings.operator.accepts:  # any aggregator may follow "auto"
+                state.pop(name, None)
+        unknown = ", ".join(sorted(state.keys() - settings.operator.accepts))
+        if unknown:
+            raise ByzflowError(f"{file} holds {unknown}, which {settings.operator} does not remember")
+        settings.state = state
+        self.aggregator.reader.set_state(saved)
+        self.trail.reputation = reputation.Reputation.of_state(saved)
+        self.aggregator.evidence = saved.get(EVIDENCE_KEY, {})
