@@ -278,7 +278,7 @@ class RobustServer:
         senders = list(sent.accepted)
         absent = [node for node in expected if node not in sent.accepted]
         absent += [""] * (needed - len(expected))
-        statistics = self._prepare_statistics(sent)
+        statistics = self._prepare_statistics(sent, expected)
         loss = self._server_loss
         extras = runner.collect_extras(senders, None if loss is None else lambda weights: loss(sent.restore(weights)))
         sizes = self._list_sizes([*senders, *absent]) or None
@@ -289,7 +289,6 @@ class RobustServer:
         updates = self._observe(rows.take(usable), list(sent.accepted))
         runner.finish_round(result, senders, updates)
         if statistics is not None:
-            runner.warn_of_high_momentum(statistics)
             unused = {*runner.list_exclusions(senders), *sent.rejected}
             sent.set_statistics(statistics.finish_round(unused, result.value))
         if runner.f and not has_start:
@@ -298,16 +297,19 @@ class RobustServer:
             return sent.restore(result.value), {}
         return sent.restore(result.value), {senders[row]: float(result.weights[row]) for row in usable}
 
-    def _prepare_statistics(self, sent: SentUpdates) -> RunningStatistics | None:
+    def _prepare_statistics(self, sent: SentUpdates, expected: Sequence[Sender]) -> RunningStatistics | None:
         """Return BatchNorm's statistics unless they stay medians, and set those that the validation loss sees."""
         if not self._runner.f or self._policy.statistics == "median":
             return None
         senders = list(sent.accepted)
         statistics = sent.read_statistics(self._list_sizes(senders), self._trusted, self._tolerates_minority)
+        if statistics is None:
+            return None
+        statistics.total_size = sum(self._list_sizes(expected))
         loss = self._server_loss
-        if statistics is not None and loss is not None:
+        if loss is not None:
             excluded = self._runner.list_exclusions(senders)
-            statistics.validate_minority(excluded, lambda changes: loss(sent.restore_without_step(changes)))
+            statistics.validate_mean(excluded, lambda changes: loss(sent.restore_without_step(changes)))
             sent.set_statistics(statistics.average_changes(excluded))
         return statistics
 

@@ -1,8 +1,7 @@
 """What poisoned BatchNorm statistics and false example counts cost in Flower.
 
-Ten sites of unequal size fine-tune a small network on digits. It was pretrained on brighter images, so its statistics
-must adapt. The smallest sites attack. Cells are the mean test accuracy in % after a quarter of the rounds, and at the
-end.
+Seven sites of unequal size train a network with two BatchNorm layers on 14 x 14 MNIST images. The smallest sites
+attack. Cells are the mean test accuracy in % after a quarter of the rounds, and at the end.
 
     python -m benchmarks.accuracy.flower_lies
 """
@@ -23,16 +22,19 @@ from flwr.serverapp.strategy import FedAvg
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from byzflow.learning import load
+from benchmarks.accuracy.healthy_sites import load_images
 from byzflow_flower import LocalGrid, Robust
 
-SIZES = (30, 30, 30, 40, 50, 60, 60, 120, 250, 470)
+SIZES = (60, 60, 60, 90, 120, 250, 500)
+MOMENTA = (0.01, 0.1, 0.9, None)
+TEST_SAMPLES = 1000
 VALIDATION_SAMPLES = 200
 DEFENCES: dict[str, dict[str, Any] | None] = {
     "FedAvg": None,
-    "`Robust`": {},
-    '`buffers="median"`': {"buffers": "median"},
-    '`sizes="reported"`': {"sizes": "reported"},
+    "median": {"buffers": "median"},
+    "validation": {},
+    "f": {"server_loss": None, "f": 3},
+    "f, sizes": {"server_loss": None, "f": 3, "sizes": dict(enumerate(SIZES, 10))},
 }
 
 
@@ -47,17 +49,12 @@ class Attack(NamedTuple):
 
 
 STATISTICS = ("running_mean", "running_var")
-WEIGHTS = ("weight", "bias")
 ATTACKS = {
     "none": Attack(),
-    "4 add 1,000 to their statistics": Attack(4, STATISTICS, lambda change: change + 1000),
-    "4 subtract 1,000": Attack(4, STATISTICS, lambda change: change - 1000),
-    "4 subtract 1,000, and count a million batches": Attack(4, STATISTICS, lambda change: change - 1000, batches=10**6),
-    "4 reverse their statistics' change, with that count": Attack(4, STATISTICS, batches=10**6),
-    "1 reverses its update": Attack(1, WEIGHTS),
-    "1 reports a million examples": Attack(1, examples=10**6),
-    "1 does both": Attack(1, WEIGHTS, examples=10**6),
+    "3 subtract 1,000": Attack(3, STATISTICS, lambda change: change - 1000, batches=10**6),
+    "3 overshoot 100 times": Attack(3, ("running_mean",), lambda change: 100 * change, batches=10**6),
 }
+FALSE_COUNT = Attack(1, examples=10**6)
 
 
 def train_epoch(net: nn.Module, x: Tensor, y: Tensor) -> None:
@@ -68,15 +65,19 @@ def train_epoch(net: nn.Module, x: Tensor, y: Tensor) -> None:
         optimizer.step()
 
 
-def run_federation(attack: Attack, options: dict[str, Any] | None, seed: int, rounds: int) -> list[float]:
+def run_federation(
+    attack: Attack, momentum: float | None, options: dict[str, Any] | None, seed: int, rounds: int
+) -> list[float]:
     """Return the test accuracy in % before the first round, and after each."""
     random.seed(seed)
     torch.manual_seed(seed)
-    data = load("digits")
-    x, y = data.train_x, data.train_y
-    validation, *sites = torch.randperm(len(y))[: VALIDATION_SAMPLES + sum(SIZES)].split([VALIDATION_SAMPLES, *SIZES])
-    net = nn.Sequential(nn.Linear(64, 32), nn.BatchNorm1d(32), nn.ReLU(), nn.Linear(32, 10))
-    train_epoch(net, 8 * x[sites[-1]], y[sites[-1]])
+    x, y = map(torch.from_numpy, load_images("mnist"))
+    counts = [VALIDATION_SAMPLES, TEST_SAMPLES, *SIZES]
+    validation, test, *sites = torch.randperm(len(y))[: sum(counts)].split(counts)
+    net = nn.Sequential()
+    for width in x.shape[1], 32:
+        net.extend([nn.Linear(width, 32, bias=False), nn.BatchNorm1d(32, momentum=momentum), nn.ReLU()])
+    net.append(nn.Linear(32, 10))
     app = ClientApp()
     accuracies = []
 
@@ -106,10 +107,10 @@ def run_federation(attack: Attack, options: dict[str, Any] | None, seed: int, ro
         return cross_entropy(predict_scores(model, x[validation]), y[validation])
 
     def record_accuracy(number: int, model: ArrayRecord) -> None:
-        accuracies.append(100 * (predict_scores(model, data.test_x).argmax(1) == data.test_y).float().mean().item())
+        accuracies.append(100 * (predict_scores(model, x[test]).argmax(1) == y[test]).float().mean().item())
 
     plain = FedAvg(fraction_evaluate=0.0)
-    strategy = plain if options is None else Robust(plain, server_loss=compute_loss, **options)
+    strategy = plain if options is None else Robust(plain, "auto", **{"server_loss": compute_loss} | options)
     grid = LocalGrid(dict.fromkeys(range(10, 10 + len(SIZES)), app))
     strategy.start(grid, ArrayRecord(net.state_dict()), num_rounds=rounds, evaluate_fn=record_accuracy)
     return accuracies
@@ -117,18 +118,22 @@ def run_federation(attack: Attack, options: dict[str, Any] | None, seed: int, ro
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seeds", type=int, default=2)
-    parser.add_argument("--rounds", type=int, default=16)
+    parser.add_argument("--seeds", type=int, default=1)
+    parser.add_argument("--rounds", type=int, default=12)
     arguments = parser.parse_args()
     logging.disable(logging.WARNING)
-    print(f"| attack | {' | '.join(DEFENCES)} |\n|---|{'---:|' * len(DEFENCES)}")
+
+    def measure_cell(*settings: Any) -> str:
+        means = np.mean([run_federation(*settings, seed, arguments.rounds) for seed in range(arguments.seeds)], 0)
+        return f"{means[arguments.rounds // 4]:.0f} / {means[-1]:.0f}"
+
+    print(f"| attack | momentum | {' | '.join(DEFENCES)} |\n|---|---|{'---:|' * len(DEFENCES)}")
     for name, attack in ATTACKS.items():
-        cells = []
-        for options in DEFENCES.values():
-            runs = [run_federation(attack, options, seed, arguments.rounds) for seed in range(arguments.seeds)]
-            means = np.mean(runs, 0)
-            cells.append(f"{means[arguments.rounds // 4]:.0f} / {means[-1]:.1f}")
-        print(f"| {name} | {' | '.join(cells)} |", flush=True)
+        for momentum in MOMENTA:
+            cells = [measure_cell(attack, momentum, options) for options in DEFENCES.values()]
+            print(f"| {name} | {momentum} | {' | '.join(cells)} |", flush=True)
+    for name, options in ("FedAvg", None), ("validation", {}), ('sizes="reported"', {"sizes": "reported"}):
+        print(f"One site reports a million examples, {name}: {measure_cell(FALSE_COUNT, 0.1, options)}")
 
 
 if __name__ == "__main__":

@@ -22,7 +22,6 @@ from byzflow.aggregation.exclusion import (
     report_server_loss,
 )
 from byzflow.aggregation.monitor import Monitor, Observation, Standings
-from byzflow.aggregation.running_statistics import HIGH_MOMENTUM, RunningStatistics
 from byzflow.aggregation.sender_history import declares_history
 from byzflow.aggregation.server_loss import SERVER_LOSS, Loss, LossCheck
 from byzflow.aggregation.state import ByNode, State, copy_tables, state_to_extras, update_state
@@ -69,7 +68,6 @@ class RoundRunner:
     _senders: Sequence[Any] = ()  # of the last round
     _step: tuple[int, Basis] = (-1, Basis())  # the index of the last round with a result, and the facts of its step
     _logged_damped = frozenset[Any]()
-    _has_warned_of_momentum = False
 
     def __init__(self, operator: Operator, f: int = 0) -> None:
         self.operator = operator
@@ -147,11 +145,6 @@ class RoundRunner:
         frozen = {name: [senders[row] for row in rows] for name, rows in result.frozen}
         for warning in self._monitor.list_warnings(self.operator, self.f, updates, frozen):
             self._log(WARNING, warning)
-
-    def warn_of_high_momentum(self, statistics: RunningStatistics) -> None:
-        if not self._has_warned_of_momentum and statistics.has_high_momentum():
-            self._has_warned_of_momentum = True
-            self._log(WARNING, HIGH_MOMENTUM)
 
     def store_state(self, state: State, senders: Sequence[Any]) -> dict[Any, Exclusion] | None:
         """Store the aggregator's next state, log the changes, and return the exclusions among these senders."""

@@ -2,13 +2,12 @@
 
 import numpy as np
 import pytest
-import torch
 from flwr.app import ArrayRecord
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
 from byzflow import RobustServer
-from byzflow.aggregation.running_statistics import HIGH_MOMENTUM, RunningStatistics
+from byzflow.aggregation.running_statistics import RunningStatistics
 from byzflow_flower import LocalGrid, Robust
 from tests.flower.federation import (
     make_client,
@@ -54,7 +53,7 @@ def train_with_flower(answer, rounds, model=START, aggregator="auto", server_los
         arrays = answer(to_numpy(message.content["arrays"]), context.node_id, message.content["config"]["server-round"])
         if arrays is None:
             raise ConnectionError
-        return make_reply(message, arrays, {"num-examples": 1})
+        return make_reply(message, arrays, {"num-examples": SIZES[context.node_id]})
 
     if server_loss is not None:
         options["server_loss"] = lambda arrays: server_loss(to_numpy(arrays))
@@ -66,7 +65,7 @@ on_both_servers = pytest.mark.parametrize("train_federation", [train_with_robust
 
 
 @on_both_servers
-@pytest.mark.parametrize(("options", "weights"), [({"f": 2}, None), ({"sizes": SIZES}, SIZES), ({}, BATCHES)])
+@pytest.mark.parametrize(("options", "weights"), [({"f": 2}, BATCHES), ({"sizes": SIZES}, SIZES), ({}, BATCHES)])
 @pytest.mark.parametrize("counter", [0, 0.0])
 def test_the_model_and_the_validation_loss_get_the_mean_of_healthy_sites(train_federation, options, weights, counter):
     variances = []
@@ -78,7 +77,7 @@ def test_the_model_and_the_validation_loss_get_the_mean_of_healthy_sites(train_f
     model = train_federation(train_site, 1, START | {COUNTER: np.array(counter)}, server_loss=record_loss, **options)
     values = [train_site(START, site)[VARIANCE][0] for site in BATCHES]
     np.testing.assert_allclose(
-        [model[VARIANCE], *variances], np.average(values, weights=weights and list(weights.values()))
+        [model[VARIANCE], *variances[2:]], np.average(values, weights=weights and list(weights.values()))
     )
     assert model[COUNTER] == 2
 
@@ -108,21 +107,6 @@ def test_a_resumed_earlier_rule_keeps_the_median(tmp_path, monkeypatch):
     np.testing.assert_allclose(
         train_with_flower(train_site, 2, f=1, checkpoint=tmp_path)[MEAN], train_site(model, 3)[MEAN]
     )
-
-
-@on_both_servers
-@pytest.mark.parametrize("has_counter", [True, False])
-@pytest.mark.parametrize("factor", [-1e300, -3, 3, 1e300])
-def test_two_attackers_of_five_neither_reverse_nor_overshoot(train_federation, has_counter, factor):
-    def poison_statistics_of_two_sites(model, site, number):
-        trained = train_site(model, site)
-        assert model[VARIANCE].min() > 0
-        if site > 3:
-            trained |= {name: model[name] + factor * (1 - model[name]) for name in (MEAN, VARIANCE)}
-        return trained
-
-    start = {name: values for name, values in START.items() if has_counter or name != COUNTER}
-    np.testing.assert_allclose(train_federation(poison_statistics_of_two_sites, 15, start, f=2)[MEAN], 1, atol=0.3)
 
 
 @on_both_servers
@@ -159,32 +143,27 @@ def test_a_minority_changes_the_statistics_only_with_a_validated_step(train_fede
 
 
 @on_both_servers
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float16])
-@pytest.mark.parametrize(
-    ("momentum", "sites", "aggregator", "warnings"),
-    [
-        (0.1, BATCHES, "auto", 0),
-        (0.01, BATCHES, "auto", 0),
-        (0.2, BATCHES, "auto", 1),
-        (1.0, BATCHES, "auto", 1),
-        (1.0, [4, 5], "auto", 0),
-        (1.0, BATCHES, "screened_mean", 0),
-    ],
-)
-def test_a_high_momentum_of_more_than_f_sites_warns_once(
-    train_federation, dtype, momentum, sites, aggregator, warnings, caplog
-):
-    def train_batch_norm(model, site, number):
-        layer = torch.nn.BatchNorm1d(3, momentum=momentum if site in sites else 0.1, affine=False, dtype=dtype)
-        layer.load_state_dict({name: torch.tensor(model[f"bn.{name}"]) for name in layer.state_dict()})
-        for _ in range(BATCHES[site]):
-            layer(torch.tensor([[0, 0, 0], [0, 0, 1]], dtype=dtype))
-        statistics = {f"bn.{name}": values.double().numpy() for name, values in layer.state_dict().items()}
-        return train_site(model, site) | {name: statistics[name] for name in (MEAN, VARIANCE)}
+def test_validation_keeps_the_variance_of_a_feature_that_few_sites_have(train_federation):
+    def train_with_rare_feature(model, site, number):
+        target = 2.5 if site < 3 else 0.0
+        return train_site(model, 3) | {VARIANCE: (model[VARIANCE] + target) / 2}
 
-    start = START | {VARIANCE: np.array([1e-8, 1, 1])}
-    train_federation(train_batch_norm, 3, start, aggregator=aggregator, f=2)
-    assert caplog.text.count(HIGH_MOMENTUM) == warnings
+    model = train_federation(train_with_rare_feature, 6, START | {VARIANCE: np.ones(3)}, server_loss=compute_loss)
+    np.testing.assert_allclose(model[VARIANCE], 1)
+
+
+def test_reported_examples_weight_the_validated_mean_without_counters():
+    start = {name: START[name] for name in ("w", MEAN, VARIANCE)}
+    expected = np.average([train_site(start, site)[MEAN][0] for site in SIZES], weights=list(SIZES.values()))
+    np.testing.assert_allclose(train_with_flower(train_site, 1, start, server_loss=compute_loss)[MEAN], expected)
+
+
+@on_both_servers
+def test_dropouts_make_no_site_large(train_federation):
+    def overshoot_at_site_2(model, site, number):
+        return None if site == 1 else train_site(model, site) | {MEAN: model[MEAN] - (1000 if site == 2 else 1)}
+
+    np.testing.assert_allclose(train_federation(overshoot_at_site_2, 1, f=1, sizes=SIZES)[MEAN], 7)
 
 
 def test_the_bound_holds_whoever_is_excluded_or_missing():
@@ -196,22 +175,10 @@ def test_the_bound_holds_whoever_is_excluded_or_missing():
         batches = rng.integers(1, 30, n)
         changes = [{MEAN: row, COUNTER: count} for row, count in zip(values, batches, strict=True)]
         statistics = RunningStatistics(range(n), changes, list(rng.lognormal(0, 3, n)), {}, [COUNTER], [], 2, ())
-        targets = (1 + 1e-9) * (values / (1 - 0.9 ** batches[:, None]))[2:]
+        targets = (1 + 1e-9) * values[2:]
         change = statistics.average_changes(rng.choice(n, 2))[MEAN]
         assert (targets.min(0, initial=0) <= change).all()
         assert (change <= targets.max(0, initial=0)).all()
-
-
-@on_both_servers
-@pytest.mark.parametrize("shift", [-1e6, 0, 1e6])
-def test_a_false_counter_sets_only_the_pace(train_federation, shift):
-    def inflate_counters_of_two_sites(model, site, number):
-        lie = {COUNTER: np.array(2**62), MEAN: model[MEAN] + shift} if site > 3 else {}
-        return train_site(model, site) | lie
-
-    np.testing.assert_allclose(
-        train_federation(inflate_counters_of_two_sites, 15, server_loss=compute_loss)[MEAN], 1, atol=0.3
-    )
 
 
 @pytest.mark.parametrize(

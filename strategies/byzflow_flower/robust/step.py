@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from logging import DEBUG, INFO, getLogger
 from typing import Any, Literal, Protocol
 
@@ -28,7 +29,7 @@ from byzflow_flower.arrays.npy import BadArray
 from byzflow_flower.arrays.sent_model import INITIAL_MODEL_ADVICE, OTHER_MODEL, Arrays, SentModel, describe_non_finite
 from byzflow_flower.audit.names import insert_names
 from byzflow_flower.audit.round_audit import Rejection, RoundAudit
-from byzflow_flower.robust.client_loss import Validators
+from byzflow_flower.robust.client_loss import Result, Validators
 from byzflow_flower.robust.differences import ReplyReader
 from byzflow_flower.robust.observation import add_claims, observe_replies
 from byzflow_flower.robust.participants import DROPOUT_REASONS, Participants
@@ -148,7 +149,6 @@ class RoundAggregator(RoundRunner):
         audit = self._make_audit(number, rejected + faults, weights, distances=distances, votes=step.votes)
         buffers = {}
         if statistics is not None:
-            self.warn_of_high_momentum(statistics)
             unused = {*self.list_exclusions(nodes), *(fault.node_id for fault in faults)}
             buffers = add_changes(self.model.origin, statistics.finish_round(unused, update))
         if updates is None:
@@ -220,7 +220,16 @@ class RoundAggregator(RoundRunner):
             f,
             self.trusted,
             settings.rule.tolerates_minority,
+            total_size=sum(self.participants.list_declared_sizes(nodes) or ()),
+            examples=[reply.examples for reply in replies],
         )
+
+    def _validate_statistics(self, statistics: RunningStatistics, excluded: Collection[int], loss: Any) -> None:
+        extras: dict[str, Any] = {SERVER_LOSS: lambda changes: loss.with_statistics(changes)({})}
+        self._call_consistently(lambda: statistics.validate_mean(excluded, extras[SERVER_LOSS]), extras)
+
+    def _call_consistently(self, call: Callable[[], Result], extras: dict[str, Any]) -> Result:
+        return call() if self.validators is None else self.validators.repeat_until_consistent(call, extras)
 
     def _run_aggregator(
         self, replies: list[Reply], nodes: list[int], settings: AggregatorSettings
@@ -251,7 +260,7 @@ class RoundAggregator(RoundRunner):
             loss = make_update_loss(self.server_loss, self.model, replies, array_f, keeps_buffers)
             if statistics is not None:
                 excluded = self.list_exclusions(nodes)
-                statistics.validate_minority(excluded, lambda changes: loss.with_statistics(changes)({}))
+                self._validate_statistics(statistics, excluded, loss)
                 loss = loss.with_statistics(statistics.average_changes(excluded))
             extras[SERVER_LOSS] = self._loss_check.wrap_loss(loss, self.operator)
 
@@ -259,11 +268,7 @@ class RoundAggregator(RoundRunner):
             origin = self.model.origin
             return aggregate_parts(origin, replies, self.participants, self.operator, self.f, extras, self.needs_audit)
 
-        def aggregate_consistently() -> Aggregation:
-            return (
-                aggregate() if self.validators is None else self.validators.repeat_until_consistent(aggregate, extras)
-            )
-
+        aggregate_consistently = partial(self._call_consistently, aggregate, extras)
         step = aggregate_consistently()
         if step.votes and self.reader.patterns is None:  # missing clients have voted for no change
             self.check_missing_votes(replies)

@@ -129,7 +129,7 @@ class Robust(ForwardedAttributes, Strategy):
     server_loss : for "auto" or "loss_selection": a function that returns the loss of a model, an `ArrayRecord`, on
         validation data of the server. About 200 clean samples suffice; never use the test data. The model is the sent
         one plus a mean of updates, before a step such as FedAdam's. Arrays that a client does not return count as
-        unchanged. "auto" calls it at most 30 times a round, and "loss_selection" up to three times per client. It must
+        unchanged. "auto" calls it at most 32 times a round, and "loss_selection" up to three times per client. It must
         always use the same samples. The global random generators are restored after each call, but not one of your
         own. A checkpoint does not hold the function. Lower must be better: "auto" tests that on a damaged model in
         some rounds. Without data at the server, pass a `ClientLoss`.
@@ -160,12 +160,11 @@ class Robust(ForwardedAttributes, Strategy):
         for all, () for none. Your strategy receives their robust average, and adds it to its model. By default, Robust
         detects such replies in the first rounds, and warns. In SCAFFOLD, send the client's control variate minus the
         server's, not minus its own last one.
-    buffers : "median" of the replies (for integers the lower one), or "server" to keep the server's values. Unless you
-        set it, there are four exceptions. "auto" takes a clipped mean of BatchNorm's statistics, weighted by `sizes`,
+    buffers : "median" of the replies (for integers the lower one), or "server" to keep the server's values. None is
+        the median, with four exceptions. "auto" takes a clipped mean of BatchNorm's statistics, weighted by `sizes`,
         without excluded clients. The plain mean averages floating-point buffers. Server-side differential privacy
         keeps the server's. If clients are found to send model deltas, your strategy updates the buffers.
         With an explicit "median", it does so only once their variances are negative, which shows deltas of buffers.
-        Pass "median" if BatchNorm's momentum is above 0.1, since the clipped mean assumes at most that.
     buffer_names : shell patterns of floating-point arrays that are buffers; by default BatchNorm's running statistics,
         also in a model that is a list of arrays.
     function_metrics : the values for the app's metric functions. "raw": exactly as sent. "median": the medians for all
@@ -239,7 +238,7 @@ class Robust(ForwardedAttributes, Strategy):
         exclude_after: int | None = None,
         examples_cap: float | None = None,
         sizes: Mapping[int, float] | Literal["reported"] | None = None,
-        buffers: Literal["median", "server"] = DEFAULT_BUFFERS,
+        buffers: Literal["median", "server"] | None = None,
         buffer_names: Sequence[str] | None = None,
         trained: Sequence[str] = ("*",),
         tied: Mapping[str, str] | None = None,
@@ -270,6 +269,7 @@ class Robust(ForwardedAttributes, Strategy):
         aggregator = self._choose_private_aggregator(strategy, aggregator, has_f=bool(f or fraction))
         rule = round_settings.RoundSettings(aggregator, f, fraction, per_layer, has_validation=server_loss is not None)
         set_rule(self, rule)
+        buffers = DEFAULT_BUFFERS if buffers is None else buffers
         conflicts = list_noise_conflicts(per_layer, examples_cap, sizes, differences, buffers)
         self._noise = self._find_server_noise(strategy, conflicts)
         check_options(self.operator, self.f, examples_cap, sizes, buffers, exclude_after, server_update)
