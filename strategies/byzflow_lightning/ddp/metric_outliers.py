@@ -34,9 +34,13 @@ class MetricOutliers:
         """Return whether the policy has this rule. It may change, because FSDP loads its checkpoint after the setup."""
         return self._rule.policy.metrics == "healthy ranks"
 
+    @property
+    def is_fitting(self) -> bool:
+        """Whether metrics can steer a training. Otherwise all finite values count, as a long tail needs."""
+        return bool(self.trainer.state.fn == "fit")
+
     def is_rank_excluded(self) -> bool:
-        """Return whether this rank's metrics must not steer the training. A test counts all samples."""
-        return self.trainer.state.fn == "fit" and self._rule.is_rank_excluded()
+        return self.is_fitting and self._rule.is_rank_excluded()
 
     def find_outliers(
         self, name: str, values: Mapping[int, float], higher_is_better: bool | None = None
@@ -83,6 +87,15 @@ class MetricOutliers:
                 name,
                 f"leaves out {names}, whose values are not finite or far from the other ranks'. Next: check the data "
                 "and device there; if they are healthy, shuffle the dataset once, so that ranks get similar samples",
+            )
+
+    def report_kept(self, name: str, ranks: Collection[int]) -> None:
+        if ranks and self.trainer.is_global_zero and name not in self._warned_names:
+            self._warned_names.add(name)
+            log.warning(
+                "the metric %s includes %s, whose values are far from the other ranks'. Next: unless a few extreme "
+                "samples explain that, check the data and device there",
+                *(name, join_names([f"rank {rank}" for rank in sorted(ranks)], MAX_NAMES)),
             )
 
     def warn_once(self, name: str, difference: str) -> None:

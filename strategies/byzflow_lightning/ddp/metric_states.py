@@ -16,6 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from itertools import chain, compress, repeat, zip_longest
+from logging import getLogger
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -30,10 +31,13 @@ from byzflow_lightning.reducer.agreement import Agreement, Topic, mark_plausible
 from byzflow_lightning.reducer.host.copies import view_as_bytes
 from byzflow_lightning.reducer.messages import DTYPES, exchange_messages
 
+log = getLogger("byzflow_lightning")
 State = dict[str, list[Tensor]]  # of a metric on one rank; an entry that is a tensor is a list of one
 EncodedTensor = tuple[str, list[int], bytes]
 MAX_ESTIMATED_ELEMENTS = 1024  # of a result whose elements may be logged one by one
 MIN_HARM_SHARE = 0.75  # of the harm that an outlier's score would do to a mean; a rank without positives does less
+# Two devices compute the same score up to this relative error.
+SCORE_TOLERANCE = 1e-3
 
 
 class Estimate(NamedTuple):
@@ -66,16 +70,30 @@ class MetricStates:
         self.estimates: dict[Any, dict[float, Estimate]] = {}  # by the id of a metric, and by its results
         self.estimates_only = False  # whether `compute` returns this rank's estimate
         self.metrics: dict[str, Any] = {}
+        self._failed_names: set[str] = set()
         self._unsynced: list[Any] = []
         self._states: list[State | None] = []
+        self._trackers: list[Any] = []
+        self._add_metrics(module)
+
+    def _add_metrics(self, module: nn.Module, prefix: str = "") -> None:
         torchmetrics = sys.modules.get("torchmetrics")
         if torchmetrics is None:
             return
-        for name, metric in module.named_modules():
-            if isinstance(metric, torchmetrics.Metric):
+        # A wrapper never syncs by itself, although it may show the states of the metrics within it.
+        wrapper_class = getattr(sys.modules.get("torchmetrics.wrappers.abstract"), "WrapperMetric", ())
+        for name, metric in module.named_modules(prefix=prefix):
+            if isinstance(metric, torchmetrics.MetricTracker):
+                self._trackers.append(metric)
+                hooks.wrap_method(metric, "increment", partial(self._add_tracked_copy, metric, name))
+            elif isinstance(metric, torchmetrics.Metric) and not isinstance(metric, wrapper_class):
                 internals.check_torchmetrics()
                 if internals.get_reductions(metric):
                     self._replace_sync(name, metric)
+
+    def _add_tracked_copy(self, tracker: Any, name: str, increment: Callable[[], None]) -> None:
+        increment()
+        self._add_metrics(tracker[-1], f"{name}.{len(tracker) - 1}")
 
     @property
     def outliers(self) -> MetricOutliers | None:
@@ -83,6 +101,11 @@ class MetricStates:
         if self._outliers is not None and self._outliers.is_active():
             return self._outliers
         return None
+
+    @property
+    def max_implausible(self) -> int:
+        """The number of ranks whose finite values may be rejected as too large."""
+        return self.agreement.f if self.outliers is None or self.outliers.is_fitting else 0
 
     def is_rank_excluded(self) -> bool:
         return self.outliers is not None and self.outliers.is_rank_excluded()
@@ -107,7 +130,7 @@ class MetricStates:
                 hooks.set_attribute(metric, switch, False)
 
     def release(self) -> None:
-        for metric in self.metrics.values():
+        for metric in (*self.metrics.values(), *self._trackers):
             hooks.unwrap_methods(metric)
         for metric in self._unsynced:
             for switch in internals.METRIC_SYNC_SWITCHES:
@@ -149,7 +172,9 @@ class MetricStates:
         f = self.agreement.f
         has_samples = internals.count_updates(metric) > 0
         states[self.agreement.group.rank()] = local if has_samples else None  # with its autograd graph
-        usable = _select_usable_states(metric, states, f)
+        for rank in self._excluded:
+            states[rank] = None
+        usable = _select_usable_states(metric, states, f, self.max_implausible)
         pooled = list(usable.values()) or [local]
         if not f:
             return _compute_merged(metric, compute, pooled)
@@ -162,18 +187,28 @@ class MetricStates:
             else:
                 self.outliers.note_left_out(f"self.{name}", replaced)
         estimate = None
-        if has_samples:
+        is_judged = is_score and self.outliers is not None
+        if has_samples and not is_judged:
             with warnings.catch_warnings():  # such as of a class that this rank has not seen
                 warnings.simplefilter("ignore")
                 copies = len(pooled)  # as if each rank had these samples
                 if is_score and internals.list_growing_entries(metric):
                     copies = 1
                 estimate = _try_compute_merged(metric, compute, [local] * copies)
-        result = None
+        result = estimate
         if estimate is None or not self.estimates_only:
-            result = _try_compute_merged(metric, compute, pooled)
-        if result is None:  # another rank's state must not end the run
-            result = _compute_merged(metric, compute, pooled) if estimate is None else estimate
+            try:
+                result = _compute_merged(metric, compute, pooled)
+            except Exception as error:  # another rank's state must not end the run
+                if not has_samples:
+                    raise
+                if estimate is None:
+                    result = _compute_merged(metric, compute, [local])
+                if name not in self._failed_names:
+                    self._failed_names.add(name)
+                    log.warning(
+                        "the metric %s counts only this rank, because all states together raise %r", name, error
+                    )
         internals.set_cached_result(metric, result if metric.compute_with_cache else None)
         estimates = chain(_iter_loggable_numbers(estimate), repeat(math.nan))
         self.estimates[id(metric)] = {
@@ -190,15 +225,18 @@ class MetricStates:
         states: dict[int, State],
         implausible: set[int],
     ) -> list[State]:
-        """Return the states of the ranks that are neither implausible, outliers nor excluded."""
+        """Return the states of the ranks that are neither implausible nor, in a training, outliers."""
         metric = self.metrics[name]
         label = f"self.{name}"  # a logged value may have the same name
         score = partial(_compute_score, metric, compute, states)
         ranks = states.keys() - implausible
         if outliers.trainer.evaluating:
-            scores = {rank: score({rank}) for rank in ranks}
+            scores = self._agree_on_scores(sorted(ranks), score)
             scores = {rank: value for rank, value in scores.items() if not math.isnan(value)}
             gaps = outliers.find_outliers(label, scores, metric.higher_is_better)
+            if not outliers.is_fitting:
+                outliers.report_kept(label, gaps)
+                gaps = {}
             others = ranks - gaps.keys()
             for rank, gap in gaps.items():
                 if metric.higher_is_better and not outliers.was_left_out(label, rank):
@@ -207,10 +245,23 @@ class MetricStates:
                         continue
                 ranks.remove(rank)
             outliers.note_left_out(label, states.keys() - ranks)
-        included = ranks - self._excluded
-        if included != ranks and abs(score(included)) > 0:  # 0 or NaN if the excluded ranks hold all positives
-            ranks = included
         return [states[rank] for rank in sorted(ranks or states)]
+
+    def _agree_on_scores(self, ranks: list[int], score: Callable[[set[int]], float]) -> dict[int, float]:
+        """Return each rank's score. It needs f + 1 equal reports, of which one is honest; else all compute it."""
+        f = self.agreement.f
+        own_rank = self.agreement.group.rank()
+        reports = {}
+        if own_rank in ranks:
+            place = ranks.index(own_rank)
+            reports = {str(rank): score({rank}) for rank in (ranks[place:] + ranks[:place])[: f + 1]}
+        rank_reports = self.agreement.exchange(reports, Topic.SCORES)
+        scores = {}
+        for rank in ranks:
+            values = [sent[str(rank)] for sent in rank_reports if str(rank) in sent]
+            is_agreed = len(values) > f and np.allclose(values, values[0], SCORE_TOLERANCE, 0, equal_nan=True)
+            scores[rank] = values[0] if is_agreed else score({rank})
+        return scores
 
     def _exchange_states(self, name: str) -> None:
         """Set `_states` to each rank's state of a metric, with None for a rank without a valid one.
@@ -263,10 +314,11 @@ def _decode_state(message: dict[str, list[EncodedTensor]] | None, metric: Any) -
         return None
     if any(len(parts) != 1 for key, parts in message.items() if key not in internals.list_growing_entries(metric)):
         return None
-    device = "cpu" if metric.compute_on_cpu else metric.device
+    on_cpu = internals.list_growing_entries(metric) if metric.compute_on_cpu else []
     state = {}
     try:
         for key, parts in message.items():
+            device = "cpu" if key in on_cpu else metric.device
             state[key] = [_decode_tensor(*part).to(device) for part in parts]
     except (KeyError, ValueError, RuntimeError, TypeError):
         return None
@@ -278,7 +330,7 @@ def _decode_tensor(dtype: str, shape: list[int], data: bytes) -> Tensor:
     return flat.view(shape)
 
 
-def _select_usable_states(metric: Any, states: list[State | None], f: int) -> dict[int, State]:
+def _select_usable_states(metric: Any, states: list[State | None], f: int, max_large: int) -> dict[int, State]:
     """Return the states of the ranks that have one. A typical state replaces each one that is not plausible.
 
     The typical one has the median magnitude of the plausible ones. If more than max(f, 1) states are not plausible, or
@@ -292,7 +344,7 @@ def _select_usable_states(metric: Any, states: list[State | None], f: int) -> di
     for rank, state in present.items():
         has_usual_keys = tuple(state) == keys
         magnitudes[rank] = _compute_magnitude(metric, state, f) if has_usual_keys else math.nan
-    usable = list(compress(present, mark_plausible(list(magnitudes.values()), f)))
+    usable = list(compress(present, mark_plausible(list(magnitudes.values()), max_large)))
     if not usable or len(present) - len(usable) > max(f, 1):  # the model has diverged
         return present
     by_magnitude = sorted(usable, key=magnitudes.__getitem__)

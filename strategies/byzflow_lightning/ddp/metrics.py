@@ -136,7 +136,7 @@ class LoggedMetrics:
             for name in names:
                 self._tensors[name] = tensor, value
                 numbers |= {f"{kind} {name}": number for kind, number in by_kind.items()}
-        if numbers and self.states.is_rank_excluded():
+        if (numbers or not synced_only) and self.states.is_rank_excluded():
             numbers[EXCLUDED] = 1.0
         return numbers
 
@@ -254,8 +254,14 @@ class LoggedMetrics:
     ) -> float:
         """Return Lightning's reduction over the ranks that are neither excluded nor outliers."""
         reduction, _, name = key.partition(" ")
+        is_mean = reduction in ("own", "mean")
+        num_excluded = 0
+        if is_monitored or is_mean:
+            num_excluded = _count_senders(rank_numbers, EXCLUDED)
+            rank_numbers = [{} if EXCLUDED in numbers else numbers for numbers in rank_numbers]
         senders = [numbers for numbers in rank_numbers if key in numbers]
-        trimmed = combine_robustly([sent[key] for sent in senders], self.n, self.f, reduction, self._last.get(key))
+        n = max(self.n - num_excluded, 2 * self.f + 1)
+        trimmed = combine_robustly([sent[key] for sent in senders], n, self.f, reduction, self._last.get(key))
         if not math.isfinite(trimmed) or _count_senders(senders, f"score {name}") > self.f:
             return trimmed  # the model has diverged, or `compute` has chosen the ranks
         is_pooled = _count_senders(senders, f"estimate {name}") > self.f
@@ -265,21 +271,20 @@ class LoggedMetrics:
         values = {rank: numbers[own_key] for rank, numbers in enumerate(rank_numbers) if own_key in numbers}
         if is_pooled:  # a rank's own samples may not define the metric
             values = {rank: value for rank, value in values.items() if not math.isnan(value)}
-        kept = dict(compress(values.items(), mark_plausible(list(values.values()), self.f)))
-        is_mean = reduction in ("own", "mean")
+        kept = dict(compress(values.items(), mark_plausible(list(values.values()), self.states.max_implausible)))
         is_evaluation_result = self.trainer.evaluating and not on_step
         if is_monitored or (is_mean and is_evaluation_result):  # other values differ widely between healthy ranks
             far = outliers.find_outliers(name, kept)
-            if not self.trainer.sanity_checking:  # its few batches only give the metric's scale
+            if not outliers.is_fitting:
+                outliers.report_kept(name, far)
+            elif not self.trainer.sanity_checking:  # its few batches only give the metric's scale
                 kept = {rank: value for rank, value in kept.items() if rank not in far}
         if self.trainer.evaluating or all(map(math.isfinite, values.values())):  # the fault log has NaN in training
             outliers.note_left_out(name, values.keys() - kept.keys())
-        if is_monitored or is_mean:
-            kept = {rank: value for rank, value in kept.items() if EXCLUDED not in rank_numbers[rank]}
         if not kept or (is_pooled and len(kept) == len(values)):
             return trimmed
         if reduction == "sum":
-            return math.fsum(kept.values()) * (len(values) / len(kept))
+            return math.fsum(kept.values()) * ((len(values) + num_excluded) / len(kept))
         if not is_mean:
             return max(kept.values()) if reduction == "max" else min(kept.values())
         weights = [rank_numbers[rank].get(f"weight {name}", 1.0) for rank in kept]

@@ -12,7 +12,7 @@ from byzflow_lightning.ddp.reports import AuditLogger
 
 
 class SkippedOutput(dict[str, Any]):
-    """Lightning's empty output of a skipped step. Hooks that read its "loss" without a check get a zero."""
+    """Lightning's empty output of a skipped step. It is false, but each way to look up "loss" finds a zero."""
 
     loss: Any = None
 
@@ -20,6 +20,12 @@ class SkippedOutput(dict[str, Any]):
         if key != "loss":
             raise KeyError(f"this rank skipped its step, so the outputs lack {key!r}: check `if outputs` in the hook")
         return self.loss
+
+    def __contains__(self, key: object) -> bool:
+        return key == "loss" or super().__contains__(key)
+
+    def get(self, key: str, default: Any = None) -> Any:
+        return self[key] if key in self else default  # noqa: SIM401
 
 
 class ModuleHooks:

@@ -24,6 +24,7 @@ _make_trimmed_mean = cache(partial(resolve_aggregator, "trimmed_mean"))
 class Topic(IntEnum):
     """The subject of a rank's message. A lower topic is settled first, while ranks with a higher one wait."""
 
+    SCORES = -1  # the scores of single ranks, after their states
     METRIC = 0  # the state of a metric of torchmetrics, which this rank computes
     EVALUATION_STEP = 1  # values of a validation or test step; ranks may make different numbers of them
     ALL = 2  # anything at a point that every rank reaches

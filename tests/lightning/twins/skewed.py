@@ -227,6 +227,8 @@ class StepOutputRecorder(pl.Callback):
         self.steps = []
 
     def on_train_batch_end(self, trainer, module, outputs, batch, index):
+        assert "loss" in outputs
+        assert outputs.get("loss") is outputs["loss"]
         self.steps.append([len(outputs), float(outputs["loss"])])
 
 
