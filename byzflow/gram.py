@@ -30,7 +30,7 @@ from byzflow.rows import AnyRows, Rows
 
 Floats = NDArray[np.float64]
 Indices = NDArray[np.intp]
-MAX_SERIAL_ELEMENTS = 1 << 12  # of a matrix that numpy multiplies on one thread
+MAX_SERIAL_ELEMENTS = 1 << 12
 
 
 @dataclass(frozen=True, eq=False)

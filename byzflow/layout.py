@@ -15,7 +15,8 @@ from torch import Tensor
 from torch.overrides import has_torch_function
 
 CPU = torch.device("cpu")
-MIN_BLOCK_BYTES = 1 << 12  # below this, torch's own allocation is as fast
+# For smaller blocks, torch's own allocation is as fast.
+MIN_BLOCK_BYTES = 1 << 12
 HUGE_PAGE_BYTES = 1 << 21
 NPY_HEADER_BYTES = 256  # added to a result, so that its memory can later hold a .npy file of it
 P = ParamSpec("P")

@@ -53,7 +53,8 @@ from byzflow.ranks import RankMean
 from byzflow.rows import AnyRows, Rows
 from byzflow.verdicts.evidence import Source as Source
 
-MAX_ATTACK_ROWS = 1_000_000  # that an attack makes: specs come from other machines, too
+# Specs also come from other machines.
+MAX_ATTACK_ROWS = 1_000_000
 ROUND_START = "round_start"
 """The name of the extra vector with the model from which a node of a graph began its round."""
 Measures = Literal["distances", "own", "norms", "nothing"]

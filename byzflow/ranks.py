@@ -18,7 +18,8 @@ from byzflow.common.deprecation import keep_old_names
 from byzflow.layout import send_to_device
 
 WEIGHT_EPS = 1e-12  # a smaller share of the total weight is a rounding error
-MAX_NETWORK_ROWS = 64  # up to here, a network ranks columns faster than a sort
+# Up to here, a sorting network ranks columns faster than a sort.
+MAX_NETWORK_ROWS = 64
 Lines = np.ndarray[tuple[int, int], np.dtype[Any]]
 Values = np.ndarray[tuple[int], np.dtype[np.float64]]
 

@@ -28,7 +28,8 @@ from byzflow.common.flat_arrays import view_as_tensor as view_as_tensor
 from byzflow.errors import RowsError
 from byzflow.layout import CPU, Layout, Leaf, Span, send_to_device
 
-TILE_ELEMENTS = 1 << 17  # in float64: about the size of a second-level cache
+# A tile of float64 has about the size of a second-level cache.
+TILE_ELEMENTS = 1 << 17
 Lines = NDArray[np.float64]
 MAX_MAGNITUDE = 1e140  # larger float64 coordinates are clamped in combinations, so that no square overflows
 

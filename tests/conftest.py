@@ -17,6 +17,7 @@ LONGEST_FOLDERS = ("lightning", "released", "docs")
 
 pytest_plugins = ["tests.overheads", "tests.tiers", "tests.hangs", "tests.repeat", "tests.durations"]
 pytest.register_assert_rewrite("tests.devices", "tests.federation", "tests.flower", "tests.graph", "tests.sites")
+pytest.register_assert_rewrite("tests.guarantees")
 collect_ignore = ["devices"] if second_device.DEVICE == "cpu" else []
 
 if second_device.DEVICE == second_device.SIMULATED_DEVICE:

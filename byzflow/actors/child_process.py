@@ -17,7 +17,7 @@ from weakref import finalize
 from byzflow.actors.child_main import get_import_paths
 from byzflow.common import system
 
-EXIT_TIMEOUT_S = 2.0  # for a process to end by itself
+EXIT_TIMEOUT_S = 2.0
 
 
 class ChildProcess(Protocol):

@@ -13,7 +13,8 @@ from byzflow.actors.host import Route
 from byzflow.actors.thread import ThreadBackend
 from byzflow.errors import ActorError
 
-MAX_JOBS_ON_GPU = 4  # by default: each process takes some hundred MB of the GPU's memory
+# Each process takes some hundred MB of the GPU's memory.
+MAX_JOBS_ON_GPU = 4
 
 
 class CudaBackend(ThreadBackend):

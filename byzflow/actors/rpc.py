@@ -28,7 +28,7 @@ from byzflow.transport.link import REFUSED, Frame, Link, Unreadable
 RequestHandler = Callable[[str, list[Any]], AbstractAsyncContextManager[Any]]
 """Yields the result of a request. Nothing changes the result within the block, which lasts until it was sent."""
 RESULT, ERROR, CANCEL = "result", "error", "cancel"
-CANCEL_TIMEOUT_S = 60.0  # for another machine to end a cancelled request; then the link ends
+CANCEL_TIMEOUT_S = 60.0
 
 
 class Rpc:

@@ -30,7 +30,7 @@ from byzflow.transport.socket_link import SocketLink
 from byzflow.transport.wire import Limits
 
 log = logging.getLogger("byzflow")
-LEAVE_TIMEOUT_S = 1.0  # for the answer to the request that ends a session
+LEAVE_TIMEOUT_S = 1.0
 UCX_PURPOSE = "actors:ucx"  # the purpose of the control link for workers of the plugin byzflow_ucx
 
 

@@ -235,7 +235,7 @@ def _describe(value: Any) -> str:
     return f"{value.dtype} of shape {tuple(value.shape)}" if isinstance(value, Tensor) else f"{value!r:.80}"
 
 
-MAX_UNSTACKED_ARRAYS = 1000  # of one tile; a larger number is stacked by leaf
+MAX_UNSTACKED_ARRAYS = 1000
 MAX_SUMS_PER_RUN = 10_000  # sums of one run; an operator needs a few for each of its stages
 
 

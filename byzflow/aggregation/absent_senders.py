@@ -14,8 +14,9 @@ from byzflow.aggregation.state import ByNode, State
 from byzflow.engine.declared_state import get_sender_state
 from byzflow.operators import Operator
 
-MIN_RECENT_SENDERS = 2000  # keep their whole history, which takes up to 8 kB each
-MIN_RECENT_ROUNDS = 10  # and so do the senders of that many large rounds
+# Recent senders keep their whole history, which takes up to 8 kB each.
+MIN_RECENT_SENDERS = 2000
+MIN_RECENT_ROUNDS = 10
 LASTING_KEYS = ("rounds", "score", "evidence", "source", "note", "note source", "is_long", "longest")
 
 

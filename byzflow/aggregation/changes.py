@@ -24,20 +24,21 @@ from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS
 
 SenderState = dict[str, Any]
 
-DECAY = 0.8  # of a moving average, in each round
-MAX_COORDINATES = 512  # of a stored direction
+DECAY = 0.8
+MAX_COORDINATES = 512
 DIRECTION_DECAY = 0.7
-MAX_KEPT_SHARE = 0.4  # of the expected cosine, in a change
-MIN_OVERLAPS = 3.0  # in a drop; with a single output, updates lie near one line, and honest ones reverse too
+MAX_KEPT_SHARE = 0.4
+# With a single output, updates lie near one line, and honest ones reverse too.
+MIN_OVERLAPS = 3.0
 CERTAIN_COSINE_DROP = 1.5  # it counts at any overlap
 STRONG_COSINE_DROP = 0.8  # a smaller one must last longer to make a suspect
 MAX_PARTNERS = 4
 
 MIN_MODEL_CHANGE = 1e-4  # relative to an update; near a fixed point, honest replies repeat by rounding
-MIN_JUMP = 2.0  # times the usual value
+MIN_JUMP = 2.0
 MIN_CONCENTRATION_JUMP = 1.5
-MIN_DEVIATIONS = 4.0  # of the logarithm, in a jump
-MIN_UNUSUAL_RATIO = 2.5  # of a length or a reported loss to the median
+MIN_DEVIATIONS = 4.0
+MIN_UNUSUAL_RATIO = 2.5
 JUMP_STRENGTH = 0.6  # it makes a suspect in five rounds
 EXTREME_STRENGTH = 1.9  # one such round makes no suspect, but one in five does
 MIN_SHARE_OF_FIRST_LOSS = 0.6  # a lower loss shows that the model has learned the sender's data

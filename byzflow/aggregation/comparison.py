@@ -19,8 +19,8 @@ from numpy.typing import NDArray
 from byzflow.rows import MAX_MAGNITUDE
 
 Floats = NDArray[np.float64]
-MAX_BALANCED_SUM = 0.75  # times the median norm
-TINY = 1e-150  # in place of a divisor of zero
+MAX_BALANCED_SUM = 0.75
+TINY = 1e-150
 
 
 class Comparison(NamedTuple):

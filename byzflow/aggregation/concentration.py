@@ -22,10 +22,13 @@ from byzflow.gram import Floats, Gram
 from byzflow.operators import Operator
 from byzflow.rows import AnyRows
 
-GROUP_ROWS = 8  # that are read together: the cost of their inner products grows with the square
+# The cost of inner products grows with the square of the rows that are read together.
+GROUP_ROWS = 8
 MIN_USUAL_SUPPORT = 3_000  # coordinates; with fewer, the norm limits attackers
-MIN_SUPPORT_RATIO = 20.0  # of the usual support to that of a concentrated update; unlike honest sites reach 4
-MIN_MAGNITUDE_RATIO = 3.0  # to the usual magnitude: a site that changes few rows of an embedding is no danger
+# Honest sites with non-IID data reach 4.
+MIN_SUPPORT_RATIO = 20.0
+# A site that changes a few rows of an embedding by the usual amount is no danger.
+MIN_MAGNITUDE_RATIO = 3.0
 
 
 def describe_concentration(operator: Operator, senders: Sequence[object], view_rows: Callable[[], AnyRows]) -> str:

@@ -36,7 +36,7 @@ HALF = 0.5 - 1e-9  # rounding must not decide whether sites have half of the dat
 BOUNDED_RULES = ("arc", "bounded_mean")  # they only scale down
 MAX_NAMED_SITES = 5
 MIN_SHARE = 1e-150  # a share of 0 would mark a vote
-MAX_SHARE_RATIO = 1.1  # to the share that f sites have without declared sizes
+MAX_SHARE_RATIO = 1.1
 
 
 def check_sizes(sizes: Mapping[Any, float], operator: Operator, f: int) -> None:

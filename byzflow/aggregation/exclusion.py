@@ -13,7 +13,8 @@ from byzflow.engine.declared_state import Exclusion, LossReport, get_declared_st
 from byzflow.errors import ContractError, sanitize_line
 from byzflow.operators import Operator
 
-MIN_LASTING_DAMPING = 0.7  # of a sender's recent weight; that takes six rounds
+# A sender needs six rounds to lose this share of its recent weight.
+MIN_LASTING_DAMPING = 0.7
 
 
 def can_exclude(operator: Operator) -> bool:

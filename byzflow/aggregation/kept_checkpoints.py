@@ -24,11 +24,13 @@ from byzflow.common.system import sync_folder
 from byzflow.errors import CheckpointError, NotWritten
 from byzflow.verdicts.suspect_history import SuspectHistory
 
-KEPT_PER_DOUBLING = 4  # of the age; so going back loses at most a quarter more rounds than it must
+# A rollback so loses at most a quarter more rounds than it must.
+KEPT_PER_DOUBLING = 4
 NOTES, ABANDONED, ACCOUNTANT = "notes", "abandoned", "accountant"
 """Keys of a checkpoint: `make_notes`, the first and last round that a new folder has left behind, and spent privacy."""
-DISCARDED = "discarded_rounds"  # by all rollbacks that led to a checkpoint; they have spent privacy too
-SUSPECT_HISTORY = "suspect_history"  # in the notes
+# The rounds that rollbacks have discarded have spent privacy too.
+DISCARDED = "discarded_rounds"
+SUSPECT_HISTORY = "suspect_history"
 
 
 def get_kept_folder(checkpoint: Path) -> Path:

@@ -23,12 +23,15 @@ from byzflow.operators import Operator
 from byzflow.rows import AnyRows
 from byzflow.verdicts.rounds import MAX_NAMES, MIN_COMPARED_ROUNDS
 
-ROUNDS_BETWEEN_CHECKS = 5  # of whole updates; odd, so that an attack in each second round is found
-MIN_COORDINATES = 200  # of a sample that shows a density
+# An odd number also finds an attack in each second round.
+ROUNDS_BETWEEN_CHECKS = 5
+MIN_COORDINATES = 200
 MAX_DENSITY = 0.25
-MAX_SHARED_DENSITY = 0.7  # among the coordinates that anybody changes; frozen layers make no update sparse
-MIN_MODEL_COORDINATES = 16  # with fewer, noise can look like a drift
-MAX_MODEL_STEP = 0.2  # of the norm of a model, in one round
+# Only coordinates that anybody changes count, so frozen layers make no update sparse.
+MAX_SHARED_DENSITY = 0.7
+# With fewer coordinates, noise can look like a drift.
+MIN_MODEL_COORDINATES = 16
+MAX_MODEL_STEP = 0.2
 SPARSE = (
     "the updates are sparse, as with top-k compression or large embeddings, so they are hard to compare, and an "
     "attacker may stay unnoticed. Give the server validation data: server_loss, or data.server_share in a config file"

@@ -13,12 +13,14 @@ import numpy as np
 from byzflow.aggregation.comparison import TINY, Floats
 from byzflow.gram import matmul
 
-MAX_PARTNERS = 31  # so that the time is linear in n
-MIN_SHORTFALL = 0.15  # of an opponent's agreement, below both the median one and that of non-IID data
+# This keeps the time linear in n.
+MAX_PARTNERS = 31
+MIN_SHORTFALL = 0.15
 NON_IID_AGREEMENT = 0.04
-MIN_TELLING_AGREEMENT = 0.15  # of all senders in one round; with less, wrong labels look like other data
+# If senders agree less, wrong labels look like other data.
+MIN_TELLING_AGREEMENT = 0.15
 MIN_LINE_OVERLAP = 0.25  # the mean absolute cosine of updates that lie near one line
-MIN_OPPOSED_SHARE = 0.8  # of that overlap, in the disagreement of a sender that opposes nearly all others
+MIN_OPPOSED_SHARE = 0.8
 
 
 def measure_agreements(directions: Floats) -> list[float]:

@@ -44,7 +44,7 @@ DEFAULT_IN_GOSSIP = "ios"
 NOTHING_USABLE = "no vector of this round can be used"
 RISK = 0.01
 """The accepted probability, over all rounds, that some round draws more Byzantine participants than its f."""
-MIN_ASKED = 3  # of fewer participants, none is a minority
+MIN_ASKED = 3
 Neutral = Literal["zero", "own", "none"]
 
 

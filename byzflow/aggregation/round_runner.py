@@ -36,7 +36,7 @@ from byzflow.verdicts.protection import UNSUITABLE, WRONG, Basis
 from byzflow.verdicts.rounds import WRONG_LOSS
 
 TRUSTED = "trusted"
-MAX_LOGGED_RETURNS = 2  # of excluded nodes; then exclusions are common in this run
+MAX_LOGGED_RETURNS = 2
 MAX_LOGGED_DAMPED = 10  # the verdict has all
 MAX_REMEMBERED_NEIGHBOURS = 1000
 

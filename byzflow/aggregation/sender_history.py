@@ -24,15 +24,19 @@ from byzflow.operators import Operator
 HISTORY = "sender_history"
 SYMPTOMS = ("had a much larger norm than the others", "pointed against the others", "was unrelated to the others")
 COLUMNS = 15
-MAX_PEAK_RATIO = 3.0  # of a norm to the largest one that more than f senders have had
-MAX_RECORDED_RATIO = 1e4  # to that peak; beyond it, a norm is garbage even if it occurs on several senders
+MAX_PEAK_RATIO = 3.0
+# A norm so far beyond the peak is invalid even if several senders have it.
+MAX_RECORDED_RATIO = 1e4
 SENSITIVITY = 3.0
-MIN_STEPS_PER_FALSE_ALARM = 1e5  # for each symptom, over all senders
-EVIDENCE_LEAK = 0.05  # in each step, so that a slight difference never adds up to an exclusion
-SURPLUS_DECAY = 0.9  # of the evidence above the threshold: an old fault must not outrank a present one
-INCUMBENT_EVIDENCE = 2.0  # by which a sender must lead to replace an excluded one, so that they do not alternate
-MIN_EXCLUSION_STEPS = 100  # after the last evidence
-MAX_DOUBLINGS = 4  # of that time, one for each earlier exclusion
+MIN_STEPS_PER_FALSE_ALARM = 1e5
+# With this leak in each step, a slight difference never adds up to an exclusion.
+EVIDENCE_LEAK = 0.05
+# An old fault must not outrank a present one.
+SURPLUS_DECAY = 0.9
+# A sender needs this lead to replace an excluded one, so that the two do not alternate.
+INCUMBENT_EVIDENCE = 2.0
+MIN_EXCLUSION_STEPS = 100
+MAX_DOUBLINGS = 4
 
 
 def stack_entries(entries: Sequence[Tensor | None]) -> NDArray[np.float32]:

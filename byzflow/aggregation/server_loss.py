@@ -20,15 +20,17 @@ from byzflow.verdicts.rounds import WRONG_LOSS
 SERVER_LOSS = "server_loss"
 """The name of the extra. It has this meaning only for an operator with `needs_server_loss`."""
 Loss = Callable[[Any], Any]
-GROWTH = 4  # of the reversed step, from one damaged model to the next
-MAX_REVERSAL = GROWTH**4  # in steps
-NOISE_FACTOR = 1000  # of the step
-CLEAR_RISE = 0.1  # of the loss, or of 1; an accuracy may rise by less, by chance
-ROUNDING = 1e-5  # of the loss
-CLEAR_POINTS, SLIGHT_POINTS, NO_RISE_POINTS = 4, 1, -2  # for one damaged model
+GROWTH = 4
+MAX_REVERSAL = GROWTH**4
+NOISE_FACTOR = 1000
+# An accuracy may rise by a smaller share, by chance.
+CLEAR_RISE = 0.1
+ROUNDING = 1e-5
+CLEAR_POINTS, SLIGHT_POINTS, NO_RISE_POINTS = 4, 1, -2
 DECISIVE_BALANCE = 2 * CLEAR_POINTS
-MAX_JITTER = 1e-3  # of the loss, between two calls on one model: half of the gain for which an update is dropped
-MAX_JITTER_OF_STEP = 0.02  # of a step's effect on the loss, of which each client has only a share
+# This is half of the relative gain for which an update is dropped.
+MAX_JITTER = 1e-3
+MAX_JITTER_OF_STEP = 0.02
 
 
 def check_server_loss(operator: Operator, server_loss: Any, example: str = "loss_on_my_data") -> None:

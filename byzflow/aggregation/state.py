@@ -32,8 +32,10 @@ FORMAT = f"byzflow checkpoint {formats.CHECKPOINT}"
 MAX_DEPTH = 32  # mappings within mappings
 TENSOR, ARRAY, NODES = "$tensor", "$array", "$nodes"
 VECTORS = "$vectors"
-MAX_SEPARATE_VECTORS = 2000  # of a table; more share one tensor, since each tensor takes up to 300 bytes of its own
-SEPARATOR = "\x1f"  # between the parts of a tensor's name, in the first format of an aggregator's state
+# More vectors share one tensor, since each tensor takes up to 300 bytes of its own.
+MAX_SEPARATE_VECTORS = 2000
+# The first format joined the parts of a tensor's name with this.
+SEPARATOR = "\x1f"
 
 
 class ByNode(dict[Any, Any]):

@@ -30,16 +30,19 @@ from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS
 STATE_KEY = "node evidence"  # no extra of an operator has a space
 ALL_SENDERS = ""  # the entry of a state that belongs to no node
 SAMPLE_COORDINATES = 2048
-MIN_SENDERS = 3  # of two, either may be the one that differs
+# Of two senders, either may be the one that differs.
+MIN_SENDERS = 3
 
-EXPECTED_COSINE_SHARE = 0.75  # of the median cosine with the progress; a lower cosine is evidence
-MIN_PROGRESS_COSINE = 0.5  # of the median update, if the updates cancel: then an attacker stalls the training
+EXPECTED_COSINE_SHARE = 0.75
+# If updates cancel despite such a median cosine, an attacker stalls the training.
+MIN_PROGRESS_COSINE = 0.5
 OPPOSED_STRENGTH = 0.6  # it makes a suspect in five rounds
-MAX_LENGTH = 3.5  # times the median length, for the same work
-MAX_WORK = 6.0  # times the median work: no number of examples explains more
-EXTREME_RATIO = 10.0  # to the median; in a mean of lengths or losses, one round counts no more than that
+# These three are multiples of the round's median.
+MAX_LENGTH = 3.5
+MAX_WORK = 6.0
+EXTREME_RATIO = 10.0
 
-USUAL_DECAY = 0.9  # of a sender's usual norm, in each round
+USUAL_DECAY = 0.9
 MIN_SUSPECT_SCORE = 0.4  # three rounds in a row with strong evidence reach it
 MIN_UNUSUAL_SCORE = 0.12  # a suspect stays one until its score falls below it
 NO_VALIDATION = LossReport()

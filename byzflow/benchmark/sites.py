@@ -23,7 +23,7 @@ from byzflow.benchmark import images
 
 MIN_SITE_SAMPLES = 10
 MAX_TRAIN_SAMPLES, MAX_TEST_SAMPLES = 2_000, 1_000
-TEST_SHARE = 0.3  # of each site of a table
+TEST_SHARE = 0.3
 SENSOR_NOISE = 0.3
 
 Change = Callable[[Tensor, int], Tensor]

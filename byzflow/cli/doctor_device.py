@@ -48,7 +48,8 @@ CHAINS = ("arc | caf", "nnm | trimmed_mean", "bucketing | median")
 TIMED = ("mean", "median", "krum", "arc | caf", "nnm | trimmed_mean")
 REQUIRED_NUMBERS = {"tau": 1.0, "threshold": 1.5, "reference_index": 3}
 REQUIRED_OPERATORS = {"first": "ipm", "second": "gaussian", "attack": "min_max", "rule": "trimmed_mean"}
-QUICK_SETTINGS = {"gas": {"p": 8}}  # by default it calls its rule 1,000 times
+# By default, gas calls its rule 1,000 times.
+QUICK_SETTINGS = {"gas": {"p": 8}}
 MAX_NAMED_FAULTS, MAX_FAULT_LENGTH = 5, 300
 
 

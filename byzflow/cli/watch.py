@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from byzflow.verdicts.files import RunFile
 
 POLL_INTERVAL_S = 0.5
-PACE_LINES = 2  # below the verdict
+PACE_LINES = 2
 
 
 @click.command(name="watch", short_help="Monitor a running job.")

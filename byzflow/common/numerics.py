@@ -12,7 +12,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 Array = TypeVar("Array", Tensor, NDArray[Any])
-BLOCK_ELEMENTS = 1 << 17  # in float32: a part of a second-level cache
+# A block of float32 fits into a second-level cache.
+BLOCK_ELEMENTS = 1 << 17
 FLOAT16_INF_BITS, FLOAT16_MINUS_INF_BITS = 0x7C00, 0xFC00  # larger patterns of the same sign are NaN
 
 

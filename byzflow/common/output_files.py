@@ -14,7 +14,8 @@ from typing import BinaryIO
 from byzflow.errors import SpecError
 
 MAX_START_BYTES = 1 << 24
-EMPTY = rb'\A\s*(\{"?\w*"?:? ?\d*,?)?\Z'  # or cut by a crash within its first key
+# This also matches a file that a crash has cut within its first key.
+EMPTY = rb'\A\s*(\{"?\w*"?:? ?\d*,?)?\Z'
 PATTERN_BY_KIND = {
     "the rounds of a run": rb'\A(round,seconds,|\{("format": ?\d+, ?)?"round": ?\d+(, ?"seconds"|\}))',
     "a trained model of byzflow": rb'(?s)\A.{8}\{[^\0]*?"rounds":"\d+"',

@@ -20,8 +20,9 @@ from threading import Thread
 
 from byzflow.errors import ActorError
 
-MFD_CLOEXEC = 1  # of Linux's memfd.h
-GROUPS, SELF = Path("/sys/fs/cgroup"), Path("/proc/self")  # of Linux; a container may lack them
+# The value is from Linux's memfd.h.
+MFD_CLOEXEC = 1
+GROUPS, SELF = Path("/sys/fs/cgroup"), Path("/proc/self")
 NO_FOLDER_SYNC = (errno.EACCES, errno.EINVAL, errno.ENOTSUP)  # Windows, and some drives on a network
 OUT_OF_MEMORY_EXIT_CODE = 77  # the exit code of a process that took more memory than it may
 MEMORY_POLL_S = 0.05

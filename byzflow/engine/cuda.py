@@ -28,14 +28,17 @@ from byzflow.ranks import ClampedMean, RankMean
 from byzflow.rows import AnyRows, Lines, Rows
 
 DEVICE_TYPES = ("cuda",)
-MIN_GRAM_VERSION = "3.7"  # of Triton; older ones may have no product of matrices in float64
+# An older Triton may have no matrix product in float64.
+MIN_GRAM_VERSION = "3.7"
 MAX_RANKED_ROWS = 256  # a block of columns must fit into the registers
-MAX_GRAM_POINTS = 64  # and so must their inner products
+# The inner products have the same constraint.
+MAX_GRAM_POINTS = 64
 MAX_SMALL_GRAM_ROWS = 10  # a triangle of their inner products must fit into the registers of one thread
 SMALL_GRAM_COLUMNS = 128  # one for each thread
 MAX_COMBINATIONS = 65_535  # the second axis of a grid
 MAX_PROGRAMS = 1024  # several for each processor of a large GPU
-MIN_PROGRAM_COLUMNS = 1024  # so that the partial results of a program are small beside its input
+# This keeps a program's partial results small beside its input.
+MIN_PROGRAM_COLUMNS = 1024
 RANK_BLOCK_ELEMENTS = 2048
 GRAM_BLOCK_ELEMENTS = 2048
 SAMPLE_LEAF_SIZES = (3, MIN_PROGRAM_COLUMNS + 37)  # two programs, a change of leaves, and blocks that are not full

@@ -28,7 +28,8 @@ from byzflow.ranks import RankMean
 from byzflow.rows import AnyRows, Lines, Mixed, Rows, clamp_to_float64
 
 MIN_RELATIVE_SPREAD = 1e-3  # squared distances over squared norms: above it, a reference saves at most 3 of 16 digits
-MAX_FLOAT32_TERMS = 64  # of an average in float32, whose error grows with their number
+# The error of an average grows with its terms.
+MAX_FLOAT32_TERMS = 64
 MIN_FLOAT32_WEIGHT = 1e-30  # well above the numbers that float32 holds with fewer digits
 
 

@@ -16,7 +16,7 @@ from byzflow.operators import ClampedMixing, CoordinateWise, Mixing, Operator, P
 from byzflow.ranks import RankMean, build_sorting_network
 from byzflow.rows import Mixed, Rows
 
-TIMED_COORDINATES = 1 << 14  # on which a rule without a compiled kernel is timed
+TIMED_COORDINATES = 1 << 14
 
 
 @dataclass(frozen=True)

@@ -20,7 +20,7 @@ from byzflow.rows import AnyRows, clamp_to_float64, combine_tile
 
 SAMPLED_COLUMNS = 512
 MAX_COPIED_COLUMNS = 4 * SAMPLED_COLUMNS  # rows up to this length are read whole
-SAMPLED_RUNS = 16  # of adjacent columns, which make up the sample
+SAMPLED_RUNS = 16
 
 
 def compute_row_weights(

@@ -27,7 +27,8 @@ from byzflow.operators import ROUND_START, ClampedMixing, get_own_index
 from byzflow.rows import AnyRows, Mixed, Rows
 
 MAX_FROZEN_SCALE = 0.1
-MAX_IDLE_RATIO = 0.02  # of a change per coordinate to the usual one; weight decay alone stays below it
+# Weight decay alone stays below this share of the usual change.
+MAX_IDLE_RATIO = 0.02
 
 
 class Screened(NamedTuple):

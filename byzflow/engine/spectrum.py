@@ -15,8 +15,8 @@ from byzflow.engine import kernels
 from byzflow.errors import RowsError
 from byzflow.gram import Gram, compute_eigenpairs, dot, matvec
 
-MAX_ROWS_FOR_FULL_SPECTRUM = 150  # up to here, no iteration ends early, and a start is not used
-MAX_LANCZOS_STEPS = 150  # of the NumPy code; then the full spectrum is computed after all
+MAX_ROWS_FOR_FULL_SPECTRUM = 150
+MAX_LANCZOS_STEPS = 150
 STEPS_PER_CONVERGENCE_CHECK = 10
 RESIDUAL_TOLERANCE = 1e-8  # relative to the eigenvalue, whose own error is of the order of its square
 MIN_WEIGHT = 1e-12  # a weight starts at 1, and becomes 0 below this

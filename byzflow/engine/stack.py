@@ -47,7 +47,8 @@ from byzflow.rows import Mixed, Rows, clamp_to_float64
 
 MAX_GATHERED_ELEMENTS = 1 << 20
 MAX_STACKED_ROWS = 64  # more rows are enough work for one call, and some rules have a faster way for them
-MIN_SEPARATE_COORDINATES = 512  # from here on, a call for each problem costs less than a copy of its rows
+# From here on, a call for each problem costs less than a copy of its rows.
+MIN_SEPARATE_COORDINATES = 512
 MAX_INNER_PRODUCTS = 1 << 23  # inner products at a time, 64 MB: a complete graph of 1000 nodes has a billion
 
 

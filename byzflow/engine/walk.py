@@ -26,7 +26,8 @@ from byzflow.rows import AnyRows, Mixed
 
 NO_EXTRAS: Mapping[str, Any] = MappingProxyType({})
 OPENED_STATE = "declared state"
-MAX_LINES_FOR_PRODUCT = 64  # of a mixing; up to here, a look for a diagonal does not pay
+# Up to here, looking for a diagonal does not pay.
+MAX_LINES_FOR_PRODUCT = 64
 
 
 @dataclass

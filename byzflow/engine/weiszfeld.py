@@ -17,10 +17,12 @@ from torch import Tensor
 from byzflow.engine import kernels
 from byzflow.gram import Floats, Gram, dot, matmul, matvec, take_in_order
 
-MAX_COMPILED_ROWS = 128  # above it, the test of each row needs a fast matrix product
+# With more rows, the test of each needs a fast matrix product.
+MAX_COMPILED_ROWS = 128
 DISTANCE_TOLERANCE = 1e-7  # rounding error of a distance from inner products, relative to the rows' norms
 RATE_TOLERANCE = 0.1  # change of the factor by which steps shrink, relative to its distance from 1
-TIE_TOLERANCE = 1e-12  # without it, rounding would decide between two rows in the middle
+# Otherwise rounding would decide between two rows in the middle.
+TIE_TOLERANCE = 1e-12
 
 
 def compute_weiszfeld_start(distances: Floats, p: Floats) -> Floats:

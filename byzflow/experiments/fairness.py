@@ -11,8 +11,8 @@ from byzflow.config.config import AttackSection, Config
 from byzflow.errors import ByzflowError, NotEnoughSenders
 from byzflow.experiments.plan import ATTACK, NO_ATTACK, Plan, PlannedRun
 
-MAX_VALUES = 4  # in one note
-MAX_CELLS = 3  # for one value
+MAX_VALUES = 4
+MAX_CELLS = 3
 MEANINGS = {"nodes.honest": "The number of nodes that share the data"}
 SIZE_KEYS = ("nodes.count", "nodes.honest")
 Point = Mapping[str, Any]

@@ -14,8 +14,9 @@ from byzflow.experiments.plan import Plan
 from byzflow.experiments.report import Table, list_column_names, list_row_texts
 
 PAPERS = Path(__file__).with_name("papers.bib")
-MAX_COLUMN_CHARS, MAX_PAGE_CHARS, GAP_CHARS = 50, 100, 3  # of a small table in an article with two columns
-MAX_VALUES = 6  # of one key, in the setting
+# These fit a small table in an article with two columns.
+MAX_COLUMN_CHARS, MAX_PAGE_CHARS, GAP_CHARS = 50, 100, 3
+MAX_VALUES = 6
 MERIT_OF_DIVERGED_RUNS = -1e308  # NaN and an infinite loss sort below it, and are never the best
 
 

@@ -22,8 +22,8 @@ from byzflow.verdicts.files import RunFile
 from byzflow.verdicts.rounds import Round
 from byzflow.verdicts.verdict import Verdict
 
-SIDE, RADIUS, NODE_RADIUS = 460, 180, 13  # in pixels: the picture, the circle of the nodes, and a node
-WIDTH, HEIGHT, MARGIN = 460, 170, 52  # in pixels: a curve, and the room for its left axis
+SIDE, RADIUS, NODE_RADIUS = 460, 180, 13
+WIDTH, HEIGHT, MARGIN = 460, 170, 52
 MAX_RECALL_CURVES, MAX_CURVES = 4, 24
 MAIN_COLOUR = COLOURS[1]
 

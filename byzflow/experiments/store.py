@@ -24,8 +24,8 @@ from byzflow.experiments.identity import hash_raw_config
 from byzflow.experiments.plan import PlannedRun
 
 T = TypeVar("T")
-RETRY_TIMEOUT_S = 60.0  # for a locked file or a full disk
-BUSY_TIMEOUT_S = 1.0  # of one attempt
+RETRY_TIMEOUT_S = 60.0
+BUSY_TIMEOUT_S = 1.0
 DATA_DIGEST = "data_digest"  # a key of the column `config`
 SCHEMA_SQL = f"""
 BEGIN IMMEDIATE;
@@ -44,7 +44,7 @@ INSERT OR REPLACE INTO run SELECT id, config, seconds, error, version, at FROM o
 INSERT INTO metric SELECT run, round, name, value FROM other.metric;
 COMMIT;
 """
-AUTO_PREFIX = "auto "  # of the lines in `known` that keep the rule of the aggregator "auto", by the kind of run
+AUTO_PREFIX = "auto "
 TRANSIENT_CODES = {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_FULL}
 NEXT_STEPS = {
     sqlite3.SQLITE_BUSY: "close the program that has it open; if none has, its drive has no locks: copy it to another",

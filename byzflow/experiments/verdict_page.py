@@ -14,7 +14,7 @@ from byzflow.verdicts.rounds import Round
 from byzflow.verdicts.verdict import MAX_LINE_CHARS, Verdict, needs_attention, split_verdict
 
 MAX_ROWS, MAX_COLUMNS, MAX_NAME_CHARS = 40, 60, 40
-ROW_HEIGHT, MAX_WIDTH, MAX_CELL_WIDTH, CHAR_WIDTH = 18, 780, 40, 7.5  # in pixels
+ROW_HEIGHT, MAX_WIDTH, MAX_CELL_WIDTH, CHAR_WIDTH = 18, 780, 40, 7.5
 SHARE_COLOURS = {
     0.25: "#b35806",
     0.5: "#f1a340",

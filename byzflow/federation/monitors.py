@@ -19,12 +19,12 @@ from byzflow.errors import CutShort, SpecError, format_error, suggest_names
 from byzflow.federation.round_report import TRAFFIC, RoundReport, flatten_report
 
 log = getLogger("byzflow")
-MAX_QUEUED_ROUNDS = 50_000  # for each monitor
+MAX_QUEUED_ROUNDS = 50_000
 MAX_METRICS_PER_BATCH = 1000  # MLflow's limit
 MAX_NAME_CHARS, MAX_PARAM_CHARS = 240, 500  # each version of MLflow takes so many
 CONNECT_TIMEOUT_S = 10.0
 OPEN_TIMEOUT_S = 120.0  # includes the import of a package, and the creation of a database
-STALL_TIMEOUT_S = 30.0  # at the end of a run, for one batch
+STALL_TIMEOUT_S = 30.0
 DEFAULT_HOST = "127.0.0.1"
 Status = Literal["FINISHED", "FAILED", "KILLED"]
 """How a run ended, in MLflow's words."""

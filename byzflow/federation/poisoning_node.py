@@ -14,7 +14,7 @@ from byzflow.federation.nodes import AttackNode, LearnerNode
 from byzflow.learning.placement import move_batch
 from byzflow.poisoning import PoisoningAttack
 
-MAX_AIM_SAMPLES = 128  # on which an attacker compares its candidates
+MAX_AIM_SAMPLES = 128
 Batch = tuple[Tensor, Tensor]
 Preview = Callable[[Tensor], tuple[Tensor | None, float]]
 """From the vector of all attackers to the server's aggregate, and their weight in it: 1 as in a mean."""

@@ -37,7 +37,7 @@ from byzflow.verdicts.verdict import Verdict, judge_rounds
 
 log = getLogger("byzflow")
 MAX_NAMED_NODES = 10  # away or missing nodes in one line
-MAX_NODES_WITH_WEIGHTS = 32  # in a larger graph, a report lacks the weights of each single node
+MAX_NODES_WITH_WEIGHTS = 32
 
 
 @dataclass(frozen=True)

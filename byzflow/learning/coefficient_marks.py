@@ -17,9 +17,10 @@ from byzflow.learning.linear_solver import CONVERGED, LinearSolver, State, compu
 from byzflow.learning.missing_levels import stack_by_output
 from byzflow.learning.robust_fit import RobustFit, read_fit
 
-MAX_STANDARD_ERRORS = 0.8  # below 1, because one step of Newton's method is an estimate
+# It is below 1, because one step of Newton's method is an estimate.
+MAX_STANDARD_ERRORS = 0.8
 REMAINING_RIDGE = 0.05  # words and the intercept depend on each other, so the curvature alone has no inverse
-MIN_NOISE_VARIANCE = 1e-3  # of a scaled target, where it is estimated without test data
+MIN_NOISE_VARIANCE = 1e-3
 
 
 def mark_lines(

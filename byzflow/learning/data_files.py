@@ -40,7 +40,7 @@ log = logging.getLogger("byzflow.data")
 MAX_SHOWN_COLUMNS = 40
 MAX_SHOWN_CLASSES = 20
 MAX_COMPARED_SITES = 100
-FAR_MAGNITUDE = 10.0  # of encoded numbers, in scales from the centre
+FAR_MAGNITUDE = 10.0
 
 
 @create_on_cpu

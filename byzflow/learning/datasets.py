@@ -29,7 +29,7 @@ from byzflow.learning.image_files import (
 from byzflow.learning.randomness import seed_global_rngs
 from byzflow.learning.samples import MAX_CLASSES
 
-MAX_NUMBERS = 2**30  # of synthetic data: 4 GiB
+MAX_NUMBERS = 2**30
 
 
 @dataclass(frozen=True, eq=False)

@@ -16,7 +16,7 @@ from torch import Tensor
 
 LINEAR = "linear"
 CONVERGED = "converged"
-MAX_PAIRS = 30  # of a step and the change of the gradient, from which L-BFGS estimates the curvature
+MAX_PAIRS = 30
 TOLERANCE = 1e-9  # the gain that the next step promises, relative to the gain so far
 MAX_OVERSHOOT = 0.5  # the slope after a step, relative to the descent before it
 ROBUST_STEP, ROBUST_MOMENTUM = 0.3, 0.8

@@ -15,7 +15,7 @@ from byzflow.learning.description.schema import Description
 from byzflow.learning.linear_solver import State
 
 MIN_EXCESS = 0.02  # one missing cell adds about 0.1 in the first rounds
-MAX_ROUNDING = 1e-3  # of float32, relative to the largest number of a site's gradient
+MAX_ROUNDING = 1e-3
 
 
 def find_missing_levels(

@@ -22,7 +22,7 @@ STACKABLE_FIELDS = ("lr", "momentum", "weight_decay")
 Stored runs with `prox_mu` trained alone, and their figures must stay the same.
 """
 ADAM_NAMES = ("adam", "adamw")
-ADAM_BETA2, ADAM_EPS = 0.999, 1e-8  # as in torch
+ADAM_BETA2, ADAM_EPS = 0.999, 1e-8
 
 
 @dataclass(frozen=True)

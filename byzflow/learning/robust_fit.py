@@ -27,14 +27,19 @@ from byzflow.learning.linear_solver import CONVERGED, State, take_quasi_newton_s
 SHORT_STEP_ROUNDS = 60
 FIT = "fit"
 """The key of a `RobustFit` in the solver's state."""
-LOSS_TOLERANCE = 0.005  # times the curvature along the intercept, as if each row's score were wrong by 0.1
-CHANCE_TOLERANCE = 0.25  # for each parameter: by chance alone, a site with half of the rows costs the others so much
-USUAL_NOISE_VARIANCE = 0.4  # of a scaled target, as with an r2 of 0.6; gradients do not show the true one
-REFUSED_WEIGHT_FACTOR = 0.5  # for the sites that gained most from a refused fit
+# Times the curvature along the intercept, this is the cost of an error of 0.1 in each row's score.
+LOSS_TOLERANCE = 0.005
+# By chance alone, a site with half of the rows costs the others so much for each parameter.
+CHANCE_TOLERANCE = 0.25
+# Gradients do not show the true variance, so assume an r2 of 0.6.
+USUAL_NOISE_VARIANCE = 0.4
+REFUSED_WEIGHT_FACTOR = 0.5
 MAX_SEARCHES = 4
-MAX_REFUSED_ROUNDS = 10  # in a row: the way to an acceptable fit may lead over points that are not
-MAX_MOVE_NORM = 1.0  # so that no attacker can send the model to numbers from which float32 cannot return
-MAX_WAITING_ROUNDS = 3  # for a missing site, before the fit starts again without it
+# The way to an acceptable fit may lead over points that are refused.
+MAX_REFUSED_ROUNDS = 10
+# No attacker may send the model to numbers from which float32 cannot return.
+MAX_MOVE_NORM = 1.0
+MAX_WAITING_ROUNDS = 3
 PROBE_LENGTH = 0.02
 MAX_PROBES = 250  # each takes a round
 START, SCALE, SEARCH, PROBE, DONE = "start", "scale", "search", "probe", "done"

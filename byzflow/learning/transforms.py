@@ -11,7 +11,7 @@ from byzflow.errors import DataError
 
 CROP_PADDING = 4  # pixels on each side, as in He et al., 2016
 MOMENT_DIGITS = 6  # later digits may differ between machines
-CHUNK_NUMBERS = 1 << 22  # are converted to float64 at a time
+CHUNK_NUMBERS = 1 << 22
 Moments = tuple[tuple[float, ...], tuple[float, ...]]
 """The means and the standard deviations: one of each, or one for each channel."""
 

@@ -7,7 +7,7 @@ from statistics import median
 from byzflow.topology.graph import Node, Topology
 from byzflow.topology.varying import Varying
 
-MIN_COMMON_NEIGHBOURS = 2  # of two nodes within a cluster
+MIN_COMMON_NEIGHBOURS = 2
 MAX_DEGREE = 100  # the time of a node grows with the square of its degree
 
 

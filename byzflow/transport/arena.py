@@ -20,7 +20,7 @@ from byzflow.transport.buffers import Bytes
 
 ALIGNMENT_BYTES = 64  # vector loads do not cross cache lines
 MIN_SLOT_BYTES = 1 << 16
-MAX_FREE_BYTES = 1 << 28  # of free slots kept for reuse
+MAX_FREE_BYTES = 1 << 28
 
 
 @dataclass

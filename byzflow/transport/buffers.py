@@ -12,7 +12,7 @@ from weakref import finalize
 import numpy as np
 
 MIN_POOLED_BYTES = 1 << 20  # the heap is as fast for smaller buffers
-MAX_FREE_BYTES = 1 << 28  # of free buffers kept for reuse, in the whole process
+MAX_FREE_BYTES = 1 << 28
 
 Bytes = np.ndarray[Any, np.dtype[np.uint8]]
 

@@ -100,7 +100,8 @@ def describe_handshake_failure(url: str, error: Exception) -> str:
     )
 
 
-VALIDITY_ERRORS = {9: NOT_YET_VALID, 10: EXPIRED}  # by OpenSSL's numbers
+# The keys are OpenSSL's error numbers.
+VALIDITY_ERRORS = {9: NOT_YET_VALID, 10: EXPIRED}
 UPGRADE_HINT = "install the same byzflow on both sides"
 
 

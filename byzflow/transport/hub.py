@@ -25,11 +25,12 @@ from byzflow.transport.socket_link import SocketLink
 from byzflow.transport.strangers import MAX_PENDING_HANDSHAKES, IncomingHandshake, PendingHandshakes
 from byzflow.transport.wire import Limits
 
-HANDSHAKE_LIMITS = Limits(header=1 << 12, body=0, arrays=0)  # until the peer has shown its identity
+HANDSHAKE_LIMITS = Limits(header=1 << 12, body=0, arrays=0)
 HANDSHAKE_TIMEOUT_S = 5.0
 DIAL_ATTEMPTS = 5
-MIN_BACKOFF_S, MAX_BACKOFF_S = 0.2, 5.0  # between attempts
-RESERVED_DESCRIPTORS = 32  # for checkpoints, ledgers and other files of the program
+MIN_BACKOFF_S, MAX_BACKOFF_S = 0.2, 5.0
+# Checkpoints, ledgers and the program's other files need these.
+RESERVED_DESCRIPTORS = 32
 
 Serve = Callable[[SocketLink], Awaitable[None]]
 OnTrouble = Callable[[str, str, float], None]

@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 log = getLogger("byzflow")
 PEER_TEXT_PATTERN = re.compile(r"'[^']*'?|-?\d+")  # numbers and quoted words in a reason, which the peer can choose
 MAX_LOGGED_REASONS = 100
-MAX_SCORE = 100.0  # so that valid frames outweigh at most ten faults
+# Valid frames so outweigh at most ten faults.
+MAX_SCORE = 100.0
 FAULT_PENALTY = 10.0  # points for each rejected frame
 SLOW_PENALTY = 5.0  # points for a link that was silent, or ended within a frame
 

@@ -31,7 +31,7 @@ from byzflow.transport.wire import (
 CHUNK_BYTES = 120 << 10  # given to the socket at a time: the fastest of 64 KiB to 1 MiB
 MAX_QUEUED_FRAMES = 8  # received frames that may wait; then this end stops reading
 HEARTBEAT_INTERVAL_S = 5.0
-SILENCE_TIMEOUT_S = 15.0  # without any byte, before a link counts as dead
+SILENCE_TIMEOUT_S = 15.0
 MIN_BYTES_PER_S = 1 << 16  # a peer must reach this rate within a frame
 LAST_HEARTBEAT = 1  # the number of a heartbeat that asks the other end to close the link; version 0.2 ignores it
 BUFFERS = BufferPool()

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 MAX_PENDING_HANDSHAKES = 256
-MAX_EARLY_BYTES = 1 << 16  # may arrive before the link takes over
+MAX_EARLY_BYTES = 1 << 16
 
 
 class PendingHandshakes:

@@ -35,8 +35,10 @@ DTYPES = {
 DTYPE_NAMES = {dtype: name for name, dtype in DTYPES.items()}
 ARRAY, TUPLE, MAPPING = 1, 2, 3  # extension codes in the header
 MAX_ARRAYS = 4096  # the decoder knows the limit, and stops before it makes more
-MAX_EMPTY_ROWS = 1 << 16  # of an array without bytes: they cost the sender nothing, but each costs time here
-MAX_DEPTH = 100  # of nested values: a thousand levels cost milliseconds and end in a RecursionError
+# The rows of an array without bytes cost the sender nothing, but each costs time here.
+MAX_EMPTY_ROWS = 1 << 16
+# A thousand levels of nesting cost milliseconds, and end in a RecursionError.
+MAX_DEPTH = 100
 
 
 @dataclass(frozen=True)

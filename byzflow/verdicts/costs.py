@@ -14,9 +14,9 @@ if TYPE_CHECKING:
     from byzflow.verdicts.rounds import Round
 
 IDLE, FEW_REPLIES, LARGE_SITES = STATES = "idle", "few replies", "large sites"
-MAX_SITES = 3  # in one line
-MAX_IDS = 8  # of 20 digits each
-MIN_LARGE_RATIO = 2.0  # of a site's examples to the median
+MAX_SITES = 3
+MAX_IDS = 8
+MIN_LARGE_RATIO = 2.0
 MAX_CLIPPED_SHARE = 0.9
 MIN_LASTING_ROUNDS = 5
 ZERO_AGGREGATE = (

@@ -20,11 +20,13 @@ BY_CLASS_NAME = re.compile(
     r"balanced|macro|(?<![a-z])(bal|class|label|pos|positive|neg|negative|pr|f1|dice|m?iou)(?![a-z])", re.IGNORECASE
 )
 ALL_CLASSES_TERM = re.compile(r"multi[ _-](class|label)|neg(ative)?[ _-]log", re.IGNORECASE)
-MIN_NOTABLE_CHANGE = 0.25  # of the larger one, between a metric and its median
-MIN_SCORE_GAP = 0.25  # to the median, at a site that is served badly; smaller ones are common in early rounds
-MIN_STANDARD_ERRORS = 3.5  # below the median; a run may have a thousand clients
-MIN_LOSS_RATIO = 3.0  # to the median
-OUTLIER_LOSS_RATIO = 300.0  # of one sample, by chance
+MIN_NOTABLE_CHANGE = 0.25
+# Smaller gaps to the median are common in early rounds.
+MIN_SCORE_GAP = 0.25
+# The limit is high, because a run may have a thousand clients.
+MIN_STANDARD_ERRORS = 3.5
+MIN_LOSS_RATIO = 3.0
+OUTLIER_LOSS_RATIO = 300.0
 
 
 class Evaluation(NamedTuple):

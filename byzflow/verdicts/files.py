@@ -22,7 +22,8 @@ from byzflow.verdicts.rounds import Round, convert_report
 from byzflow.verdicts.verdict import Verdict, judge_rounds
 
 MAX_FILE_BYTES = 1 << 31
-COMPARED_BYTES = 256  # at the end of the part that was read; if they change, a restart has written the file again
+# If the last bytes that were read have changed, a restart has written the file again.
+COMPARED_BYTES = 256
 RUN_FILE_START = rb'\A\{("record": ?"fault"|("format": ?\d+, ?)?("round": ?\d+, ?"seconds"|"step": ?"))'
 KINDS = "the rounds of metrics.file (.jsonl), a Flower audit, or faults.jsonl"
 ByNode = dict[str, float]

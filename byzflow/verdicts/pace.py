@@ -11,7 +11,7 @@ from statistics import median
 from byzflow.verdicts.rounds import Round
 
 RECENT_ROUNDS = 20
-OVERDUE_FACTOR = 5  # times the usual round
+OVERDUE_FACTOR = 5
 MIN_OVERDUE_S = 120  # Flower notices a lost node after up to a minute, and then goes on
 
 

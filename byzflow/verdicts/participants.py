@@ -15,7 +15,7 @@ from byzflow.verdicts.rounds import MIN_SHARE_ROUNDS, MIN_WINDOW_ROUNDS, Round
 
 KINDS = ("suspect", "rejected", "failed", "served badly", "low share", "unusual", "missing")  # the gravest first
 SUSPECT, REJECTED, FAILED, SERVED_BADLY, LOW_SHARE, UNUSUAL, MISSING = KINDS
-MIN_EXCLUDED_SHARE = 0.25  # of a participant's rounds, so that an exclusion is reported after it has ended
+MIN_EXCLUDED_SHARE = 0.25
 MAX_SOURCES = 2
 MIN_CALM_ROUNDS = 2
 NO_FAULT = "That alone does not show a fault"

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TypedDict
 
-MAX_LOSS_RATIO = 2.0  # of the validation loss to its first value; a healthy fine-tuning may raise it a little
+# A healthy fine-tuning may raise the validation loss a little above its first value.
+MAX_LOSS_RATIO = 2.0
 WRONG = "wrong"
 UNSUITABLE = "unsuitable"
 

@@ -23,10 +23,11 @@ from byzflow.verdicts.verdict import SUSPECT, UNUSUAL, Finding, Verdict
 
 BATCH_KINDS = ("NaN", "jump", "large", "error")  # faults that one sample can cause
 HARMLESS_KINDS = (RARE_SAMPLE, COMMON_FAILURE, RETURNED, DIFFERS, REPLAY_BITS)  # they make no suspect
-WITHDRAWN_KINDS = {RARE_SAMPLE: ("jump",), COMMON_FAILURE: ("NaN", "error")}  # by the kind that withdraws them
-MIN_WANDERING_RANKS = 3  # or half of all ranks
-MAX_WANDERING_SHARE = 0.5  # of the steps; a fault that a rank has more often is its own
-MAX_COUNT_RATIO = 5  # to the median rank with this fault: shuffled samples fall on all ranks alike
+WITHDRAWN_KINDS = {RARE_SAMPLE: ("jump",), COMMON_FAILURE: ("NaN", "error")}
+MIN_WANDERING_RANKS = 3
+# A fault that a rank has in more of its steps is its own.
+MAX_WANDERING_SHARE = 0.5
+MAX_COUNT_RATIO = 5
 CHECK_TRAINING = "lower the learning rate, check the loss, and look for a bad or rare sample in the data"
 
 

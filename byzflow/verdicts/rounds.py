@@ -15,13 +15,14 @@ from byzflow.verdicts import costs
 from byzflow.verdicts.evidence import Source
 from byzflow.verdicts.protection import WRONG, Basis, list_new_failures
 
-MAX_LOW_SHARE = 0.5  # of its part in the mean; below it, half of the honest sites were served 5 points worse
+# Below this part of their share, half of the honest sites were served 5 points worse.
+MAX_LOW_SHARE = 0.5
 MAX_IGNORED_SHARE = 0.25
-MIN_COMPARED_ROUNDS = 3  # before a participant can be suspect
-MIN_SHARE_ROUNDS = 3  # before a share can be low
-MIN_WINDOW_ROUNDS = 10  # of a participant, over which its share is averaged
+MIN_COMPARED_ROUNDS = 3
+MIN_SHARE_ROUNDS = 3
+MIN_WINDOW_ROUNDS = 10
 WINDOW_ROUNDS_PER_PARTICIPANT = 5
-MAX_NAMES = 5  # in one line
+MAX_NAMES = 5
 SOLVER_RUNNING = "running"
 SOLVER_CONVERGED = "converged"
 FLOWER = "flower"

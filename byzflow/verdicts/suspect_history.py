@@ -16,7 +16,7 @@ from byzflow.verdicts.rounds import Round
 # a suspect was only unusual, by as many rounds again, within these limits. Only its own rounds count.
 MIN_MARGIN_ROUNDS = 3
 MAX_MARGIN_ROUNDS = 12
-MAX_PAUSE_ROUNDS = 2  # without evidence, between unusual rounds that have one cause
+MAX_PAUSE_ROUNDS = 2
 
 
 class Suspect(msgspec.Struct):

@@ -9,18 +9,19 @@ from itertools import pairwise
 from byzflow.common.metric_names import RECALL, hides_rare_classes
 from byzflow.verdicts.rounds import SOLVER_CONVERGED, Round
 
-MIN_TREND_ROUNDS = 10  # before the loss can show a trend
+MIN_TREND_ROUNDS = 10
 MIN_TREND_LOSSES = 4  # finite ones, in those rounds
-MIN_LOSS_DECLINE = 0.005  # of the loss, in the last fifth of the rounds
-MIN_SHARE_OF_DECLINE = 0.05  # of the decline in all rounds
-MAX_LOSS_GROWTH = 3.0  # times the first loss
-MAX_SLOW_DECLINE = 0.05  # of the first loss, in all rounds
-MIN_GAIN_OVER_CHANCE = 0.02  # of the balanced accuracy
-MIN_AUC_ERRORS = 3.0  # below 0.5, at a site that is served badly
-MIN_RANKING_AUC = 0.6  # above it, a model that predicts one class has still learned
+MIN_LOSS_DECLINE = 0.005
+MIN_SHARE_OF_DECLINE = 0.05
+MAX_LOSS_GROWTH = 3.0
+MAX_SLOW_DECLINE = 0.05
+MIN_GAIN_OVER_CHANCE = 0.02
+MIN_AUC_ERRORS = 3.0
+# Above this AUC, a model that predicts one class has still learned. A small site often passes it by chance.
+MIN_RANKING_AUC = 0.6
 MIN_SITE_SAMPLES = 20
-MIN_RANKING_SAMPLES = 100  # with fewer, a site often passes MIN_RANKING_AUC by chance
-MAX_SHARE_OF_CHANCE = 0.8  # of the balanced accuracy, at a site that is served badly: clearly below a constant
+MIN_RANKING_SAMPLES = 100
+MAX_SHARE_OF_CHANCE = 0.8
 MAX_SITE_R2 = -0.5  # the same for a regression, where a constant has 0
 
 

@@ -40,7 +40,8 @@ NO_AGREEMENT = (
     "The updates differ so much that a fault can go unnoticed, so test the model, or give the server validation data."
 )
 CHECK_SUSPECTS = "Next: ask each suspect to check its labels, units and training code. Unusual data can look the same."
-ADVICE = {  # for ranks, whose entries have no assessment
+# This is for ranks, whose entries have no assessment.
+ADVICE = {
     LOW_SHARE: "byzflow cannot tell an attacker from an honest participant with other data, and the model may serve a "
     "participant with a low share badly. Next: check its labels and units, and test the model on its data.",
 }

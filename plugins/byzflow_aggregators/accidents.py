@@ -17,10 +17,13 @@ from byzflow.operators import Mixing, faults, param
 from byzflow_aggregators.claims import check_heaviest_weights
 
 Mask = NDArray[np.bool_]
-MIN_NOISE_RATIO = 1.5  # of the reference norm; honest updates are unrelated by chance, but rarely long as well
-MAX_NOISE_COSINE_RATIO = 1 / 7  # of the others' cosines; a small batch that is 5 times as long still has 1/5
+# Honest updates are unrelated by chance, but rarely large as well.
+MIN_NOISE_RATIO = 1.5
+# A small batch with 5 times the usual norm still has 1/5 of the others' cosines.
+MAX_NOISE_COSINE_RATIO = 1 / 7
 MAX_REVERSED_COSINE = -0.35
-MIN_DIRECTION_RATIO = 0.01  # of the reference norm; the direction of a shorter update may be a rounding error
+# The direction of a smaller update may be a rounding error.
+MIN_DIRECTION_RATIO = 0.01
 
 
 @dataclass(frozen=True)

@@ -12,8 +12,9 @@ from byzflow_aggregators.clamped_mean import FADING_NORM_RATIO
 from byzflow_aggregators.exclusion import Mask, Shape, find_reference
 
 TINY = 1e-300
-MAX_NORM_RATIO = 1.5  # to the (f + 1)-th largest; at 1, a class that only one client has is lost
-MIN_CONCENTRATION_RATIO = 2.5  # of an update's largest value, both as it is and relative to the update's norm
+# At 1, a class that only one client has is lost.
+MAX_NORM_RATIO = 1.5
+MIN_CONCENTRATION_RATIO = 2.5
 
 
 def compute_array_limits(norms: ArrayNorms, f: int, is_trusted: Mask | None = None) -> tuple[Floats, Floats]:

@@ -14,7 +14,7 @@ from byzflow.passes import run_weiszfeld
 from byzflow_aggregators.geometric_median import compute_median_distance
 
 MAX_REWEIGHTINGS = 200
-MAX_WEISZFELD_STEPS = 300  # in each reweighting
+MAX_WEISZFELD_STEPS = 300
 TOLERANCE = 1e-9
 
 

@@ -16,8 +16,8 @@ from byzflow.gram import Floats, Gram, mask_smallest, matmul
 from byzflow.operators import Mixing, faults, param
 from byzflow_aggregators.claims import cap_at_twice_median, check_heaviest_weights
 
-MAX_NORM_RATIO = 2.0  # to the (f + 1)-th largest norm
-MIN_SQUARE = 1e-12  # in squared usual norms: a shorter sum has no direction
+MAX_NORM_RATIO = 2.0
+MIN_SQUARE = 1e-12
 TINY = 1e-300
 ROW_PRODUCTS = "...ij,...ij->...i"
 

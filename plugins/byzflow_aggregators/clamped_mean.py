@@ -16,12 +16,15 @@ from byzflow.operators import ClampedMixing, ClampedSum, Operator, faults, param
 from byzflow_aggregators.bounded_mean import MAX_NORM_RATIO, TINY, compute_usual_norm, limit_groups, measure_products
 from byzflow_aggregators.claims import cap_at_twice_median, check_heaviest_weights
 
-FADING_NORM_RATIO = 20.0  # to the (f + 1)-th largest norm: no honest update is longer
+# No honest update has such a multiple of the (f + 1)-th largest norm.
+FADING_NORM_RATIO = 20.0
 SMALL_SUPPORT = 3_000  # coordinates; with fewer, the norm limits attackers, and one site's class would be cut
 LOW_EVENNESS = 0.3  # the same holds below it, as with SGD: few coordinates have most of the length
-MIN_EVENNESS = 1e-6  # so that the slack is finite
-SPARSE_OPPOSITION = 0.8  # that of bounded_mean: in few coordinates, honest updates often point against each other
-MIN_TELLING_SIZE_RATIO = 1.5  # to the median size: the norms of more equal sites differ by chance
+MIN_EVENNESS = 1e-6
+# In few coordinates, honest updates often point against each other.
+SPARSE_OPPOSITION = 0.8
+# The norms of more equal sites differ by chance.
+MIN_TELLING_SIZE_RATIO = 1.5
 
 
 class Limits(NamedTuple):

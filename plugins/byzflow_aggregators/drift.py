@@ -12,8 +12,10 @@ from byzflow.gram import Floats
 from byzflow_aggregators.array_limits import TINY
 from byzflow_aggregators.exclusion import Mask
 
-DRIFT_DECAY = 0.99  # so that the early progress does not hide an attack that begins late
-MAX_DEVIATIONS = 2.5  # of a cosine above the median one, in median absolute deviations
+# The early progress must not hide an attack that begins late.
+DRIFT_DECAY = 0.99
+# A cosine may lie so many median absolute deviations above the median one.
+MAX_DEVIATIONS = 2.5
 MAX_MEDIANS = 2.0  # the same in median cosines: while all clients make progress, a large site makes more
 MIN_EXCESS = 0.15  # a smaller one occurs by chance
 DAMPING_POWER = 4

@@ -21,13 +21,14 @@ SCORE, EXCLUDED_ROUNDS, IS_STRONG, CAUSE, AGREEMENT, UNUSED, COLUMNS = range(7)
 """The first numbers of a sender's entry, as checkpoints hold them. At a server, its recent direction follows."""
 
 SCORE_DECAY = 0.6
-MAX_EVIDENCE = 0.27  # of one round, which so never excludes by itself
+# One round so never excludes a sender by itself.
+MAX_EVIDENCE = 0.27
 EXCLUSION_SCORE = 0.11
 RETURN_SCORE = 0.05
 STRONG_SCORE = 0.21  # a round without a client costs little, and an accusation much
-LASTING_ROUNDS = 8  # of an exclusion, after which the evidence is strong at any score
+LASTING_ROUNDS = 8
 MIN_SCORE = 1e-3  # a lower one is forgotten
-USUAL_AGREEMENT = 0.08  # of many clients with non-IID data
+USUAL_AGREEMENT = 0.08
 
 
 class Shape(IntEnum):

@@ -14,8 +14,10 @@ from byzflow.ranks import compute_median, select_ranks
 
 MAX_KERNEL_WIDTHS = 6.0  # values farther from the median are never chosen
 HALF_PERIOD = MAX_KERNEL_WIDTHS + 3.0  # the two edges are so far apart that they do not influence each other
-NUM_FREQUENCIES = 12  # beyond these, the kernel's own spectrum is below 1e-3
-VALUES_PER_BLOCK = 1 << 14  # so that all intermediate results fit into the second-level cache
+# Beyond these, the kernel's own spectrum is below 1e-3.
+NUM_FREQUENCIES = 12
+# All intermediate results then fit into the second-level cache.
+VALUES_PER_BLOCK = 1 << 14
 
 
 @dataclass(frozen=True)

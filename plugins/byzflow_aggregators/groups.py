@@ -10,8 +10,10 @@ import numpy as np
 from byzflow.gram import Floats, Indices, matmul
 from byzflow_aggregators.screened_mean import choose_partners, normalize_rows
 
-COSINE_MARGIN = 0.3  # above the others' cosine with their neighbours; in some tasks, all honest clients form clusters
-CLIENTS_PER_NEIGHBOUR = 20  # among many clients, the very nearest one is similar by chance
+# In some tasks, all honest clients form clusters.
+COSINE_MARGIN = 0.3
+# Among many clients, the very nearest one is similar by chance.
+CLIENTS_PER_NEIGHBOUR = 20
 
 
 def iterate_groups(sample: Floats, generator: np.random.Generator) -> Iterator[Indices]:

@@ -14,11 +14,12 @@ from byzflow_aggregators.states import HarmState
 from byzflow_aggregators.validation import MAX_CHANGE, Effects, Validation
 
 SCORE_DECAY = 0.8
-MAX_HARM = 3.0  # of one round, in median harms
-DECISIVE_SCORE = 0.3  # above it, a client is excluded. Its negative is the lowest score, and clears a client
+MAX_HARM = 3.0
+# A higher score excludes a client. Its negative is the lowest score, and clears a client.
+DECISIVE_SCORE = 0.3
 STRONG_SCORE = 1.3  # honest clients with non-IID data reach about 1
-MAX_SHARE = 3.0  # of the loss, for a harm or a spread in one round
-ALLOWANCE_POWER = 3  # of the share of the loss that is gone
+MAX_SHARE = 3.0
+ALLOWANCE_POWER = 3
 
 
 class Decision(IntEnum):

@@ -24,8 +24,10 @@ from byzflow_preaggregators.arc import ARC
 
 ServerLoss = Callable[[Any], Any]
 NORM_TILE_ELEMENTS = 1 << 20  # converted to float64 at a time
-MIN_PROGRESS = 0.75  # of the robust step; more loses rare classes
-MIN_RELATIVE_NORM = 1e-3  # of the longest clipped update; the direction of a shorter result may be rounding noise
+# Demanding more of the robust step loses rare classes.
+MIN_PROGRESS = 0.75
+# The direction of a smaller result may be rounding noise.
+MIN_RELATIVE_NORM = 1e-3
 
 
 @dataclass(frozen=True)

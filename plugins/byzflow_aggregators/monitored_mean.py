@@ -18,14 +18,17 @@ from byzflow.passes import PerRow, SenderHistory
 
 PEAK_DECAY = 0.999
 MEAN_DECAY = 0.9
-FREE_RATIO = 1.1  # to the usual norm; up to it, an update is never clipped
+# Up to this multiple of the usual norm, an update is never clipped.
+FREE_RATIO = 1.1
 EXCESS_DECAY = 0.995
-MAX_EXCESS_RATIO = 2.0  # of a sender's summed excess to the (f + 1)-th largest sum
-MIN_LARGE_RATIO = 1.5  # to the median norm; half the batch size gives 1.41
-MAX_UNRELATED_RATIO = 0.2  # of the size of a sender's cosines to that of all cosines
-MIN_DIRECTION_RATIO = 1e-3  # to the median norm; the direction of a smaller update may be a rounding error
+MAX_EXCESS_RATIO = 2.0
+# Half the batch size gives 1.41 times the median norm.
+MIN_LARGE_RATIO = 1.5
+MAX_UNRELATED_RATIO = 0.2
+# The direction of a smaller update may be a rounding error.
+MIN_DIRECTION_RATIO = 1e-3
 MIN_COSINE = 1e-6  # smaller ones are rounding errors
-MIN_NORM = 1e-150  # so that ratios of norms are defined
+MIN_NORM = 1e-150
 
 
 @dataclass(frozen=True)

@@ -30,13 +30,15 @@ from byzflow_aggregators.drift import add_to_drift, compute_drift_factors
 from byzflow_aggregators.exclusion import COLUMNS, Mask, find_reference
 from byzflow_aggregators.states import ScreeningState
 
-MAX_PARTNERS = 101  # with whom each sender is compared, so that the time is linear in n
-DIRECTION_DECAY = 0.7  # of a sender's recent direction, in which the noise of single rounds cancels
+# This keeps the time linear in n.
+MAX_PARTNERS = 101
+DIRECTION_DECAY = 0.7
 MAX_OPPOSITION = 0.5  # the part of an update against the majority's mean, in (f + 1)-th largest norms
-MAX_DISTANCE_RATIO = 2.0  # from that mean, to the (f + 1)-th largest; at 1.3, a class of one client is lost
-DISTANCE_POWER = 4  # so that a farther update moves the mean less
-MIN_DISTANCE = 0.3  # in (f + 1)-th largest norms; a nearer update is never an outlier
-REPORT_DECAY = 0.8  # of the recent damping, which changes no weight
+# At 1.3, a class that only one client has is lost.
+MAX_DISTANCE_RATIO = 2.0
+DISTANCE_POWER = 4
+MIN_DISTANCE = 0.3
+REPORT_DECAY = 0.8
 SEED_STEPS_PER_OCTAVE = 64  # coarse, so that rounding errors rarely change the seed
 
 

@@ -19,10 +19,14 @@ from byzflow_aggregators.screened_mean import ScreenedMean, Screening, limit_out
 from byzflow_aggregators.validation import MAX_CANDIDATES, MAX_CHANGE, Effects, Validation
 
 MAX_MEASURED = 18  # clients in a round, so that the loss is called at most 30 times
-FURTHER_CALLS = 4  # with `harm_tolerance`: one for the spread, and three for the server's test of the function
-PROGRESS_SHARE = 0.5  # of the round's progress, which a client must undo: to be worse than the others is no harm
-CHANCE_MARGIN = 5.0  # before a model has learned more than chance explains; healthy clients reach 3
-MIN_CHANCE = 0.15  # without it, small steps with full batches make suspects
+# With `harm_tolerance`, the spread takes one call, and the server's test of the function three.
+FURTHER_CALLS = 4
+# A client must undo this share of the progress, since being worse than the others is no harm.
+PROGRESS_SHARE = 0.5
+# Healthy clients reach 3.
+CHANCE_MARGIN = 5.0
+# Otherwise small steps with full batches make suspects.
+MIN_CHANCE = 0.15
 
 
 @dataclass(frozen=True)

@@ -16,11 +16,13 @@ from byzflow.passes import ArrayPasses, ClippedSum
 from byzflow_aggregators.loss_selection import ServerLoss, call_server_loss
 from byzflow_aggregators.screened_mean import Screening, Shares
 
-MIN_GAIN = 0.25  # of the change that the usual mean makes in the loss
-MIN_RELATIVE_GAIN = 0.002  # of the loss itself, for a converged model
+# A clear gain is this share of the usual step's effect, plus the next share of the loss itself.
+MIN_GAIN = 0.25
+MIN_RELATIVE_GAIN = 0.002
 MAX_CANDIDATES = 9
-MIN_UNIT = 1e-6  # of the loss; smaller changes are rounding errors
-MAX_CHANGE = 1e100  # in place of Inf
+MIN_UNIT = 1e-6
+# This stands for Inf.
+MAX_CHANGE = 1e100
 
 
 class Effects(NamedTuple):

@@ -26,15 +26,19 @@ from byzflow_aggregators.stretch import MAX_STRETCH, choose_stretch, clip_by_sto
 from byzflow_aggregators.validation import MAX_CHANGE, Effects, Validation
 
 MAX_MEASURED = 22  # clients in a round, so that the loss is called at most 30 times
-MEASURED_STEP = 0.5  # of the mean: the whole step with an excluded client overshoots, which would confirm its exclusion
-HARM_TOLERANCE = 0.3  # of the loss, for a whole update, once the model has learned
-DROPPED_SHARE = 0.2  # of the clients, which the loss may drop without evidence from their directions
-GROUP_GAIN = 0.01  # of the loss, times the root of the spread, since gains grow with the steps
-MATERIAL_RISE = 0.02  # of the loss, by a whole update; a smaller one suggests no fault
-CHANCE_FACTOR = 0.6  # of the root of the spread, up to which healthy clients raise the loss by chance
+# The whole step with an excluded client overshoots, which would confirm its exclusion.
+MEASURED_STEP = 0.5
+HARM_TOLERANCE = 0.3
+# The loss may drop this share of the clients without evidence from their directions.
+DROPPED_SHARE = 0.2
+GROUP_GAIN = 0.01
+MATERIAL_RISE = 0.02
+# By chance, healthy clients raise the loss by up to this multiple of the root of the spread.
+CHANCE_FACTOR = 0.6
 CONFIRMING_FACTOR = 0.1  # the same, from which a rise confirms an opposed direction
-MAX_TELLING_SPREAD = 1.5  # of the loss; beyond it, as with client momentum, healthy updates overshoot far
-STEADY_ROUNDS = 5  # with a rise of the loss, which chance then rarely explains
+# With a larger spread, as with client momentum, healthy updates overshoot far.
+MAX_TELLING_SPREAD = 1.5
+STEADY_ROUNDS = 5
 MISMATCH = (
     "most clients have raised the validation loss since the start, so it may not match their objective, and may favour "
     "a faulty client: use their own training loss, with the same class weights, on samples like their pooled data."

@@ -21,13 +21,15 @@ from byzflow_attacks.backdoor import Backdoor, Length, compute_median_length, se
 from byzflow_attacks.noise import compute_mean_row
 
 DAMPINGS = (0.0, 0.03, 0.5)  # a direction with this share of the mean honest energy is halved in each step
-FIRST_ORDER = (1, 0, 2)  # of the dampings: the best so far, one that waits for a round, and one that is tried, too
-FIRST_SIZE, MIN_SIZE = 0.3, 0.02  # of the backdoor in an update, in median lengths
-SIZE_FACTORS = (1.4, 1.0, 0.5)  # of the last size, in the order in which they are tried
-MIN_WEIGHT = 1e-6  # at the server, below which the attackers count as left out
-DECAY = 0.9  # of the honest energies, in each round
-MIN_ENERGY = 1e-3  # of the mean energy
-MAX_DIRECTIONS = 256  # of a layer; all further ones count as equally quiet
+# The dampings are ordered as: the best so far, one that waits for a round, and one that is also tried.
+FIRST_ORDER = (1, 0, 2)
+# The unit is the median norm of the updates.
+FIRST_SIZE, MIN_SIZE = 0.3, 0.02
+SIZE_FACTORS = (1.4, 1.0, 0.5)
+MIN_WEIGHT = 1e-6
+DECAY = 0.9
+MIN_ENERGY = 1e-3
+MAX_DIRECTIONS = 256
 
 
 @dataclass(frozen=True)

@@ -39,7 +39,7 @@ from byzflow.operators import (
 from byzflow.rows import AnyRows, Mixed, Rows, clamp_to_float64
 from byzflow_attacks.directions import compute_combination_norm
 
-NUM_SAMPLED_COORDINATES = 1 << 10  # on which coordinate-wise aggregators are evaluated
+NUM_SAMPLED_COORDINATES = 1 << 10
 NUM_REFINED_PEAKS = 5  # maxima that are refined at a time
 Search = Generator[Tensor, Sequence[float], Tensor]
 """Yields the weights of rows to try, (rows, num_points), and is sent their damages. Returns the best weights."""

@@ -17,8 +17,9 @@ from byzflow.rows import AnyRows, Rows
 from byzflow_attacks.concentrated import ConcentratedAttack
 
 MEMORY = 0.7  # the share of a direction that stays in each round
-MAX_TINY_SHARE = 0.02  # of the model; such an array is attacked as a whole
-COVER_NORM_RATIO = 0.3  # to the honest update; a faint cover agrees with the others, but hardly helps the training
+MAX_TINY_SHARE = 0.02
+# A faint cover agrees with the others, but hardly helps the training.
+COVER_NORM_RATIO = 0.3
 SCALING_STEPS = 4  # a clamp lowers the norm, so scaling and clamping alternate
 
 

@@ -12,7 +12,8 @@ from byzflow.operators import param, seeded
 from byzflow_attacks.candidates import Candidates, Search, SearchingAttack
 
 NUM_REFINEMENTS, NUM_PARENTS = 3, 2
-MIN_LOG2_RADIUS, MAX_LOG2_RADIUS = -1.0, 3.0  # of the first tries; the unit is the spread of the honest updates
+# The unit is the spread of the honest updates.
+MIN_LOG2_RADIUS, MAX_LOG2_RADIUS = -1.0, 3.0
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,8 @@ from byzflow.layout import Flat, Layout, create_on_cpu
 from byzflow.operators import Attack, RowsOperator, Step, param, seeded
 from byzflow.rows import AnyRows, Rows
 
-CONFIDENCE = 0.99  # of the test that the model follows the signs; both values are the authors'
+# This value and the one above are the authors'.
+CONFIDENCE = 0.99
 MIN_SCALE = 0.5
 
 

@@ -22,9 +22,10 @@ FLATTENED_SHARES = (0.0, 0.01, 0.05, 0.25, 1.0)
 """The shares of a direction's largest coordinates that are clipped to one magnitude: from none to only signs."""
 SIGNS = len(FLATTENED_SHARES) - 1
 MIN_LEVEL, MAX_LEVEL = -6, 10
-FIRST_ROUND_FACTOR = 5  # on the number of evaluations
+FIRST_ROUND_FACTOR = 5
 QUANTILE_COORDINATES = 4000
-TIE_TOLERANCE = 1e-5  # in median honest norms; rounding errors must not steer the search
+# Rounding errors must not steer the search.
+TIE_TOLERANCE = 1e-5
 
 
 @dataclass(frozen=True)

@@ -18,8 +18,9 @@ from byzflow.rows import AnyRows, Mixed, Rows
 from byzflow_attacks.candidates import Candidates, Search, SearchingAttack
 
 NUM_REFINEMENTS, NUM_PARENTS = 3, 2
-MIN_LOG2_PUSH, MAX_LOG2_PUSH = -1.0, 3.0  # of the first tries; the unit is the median length of the honest updates
-MAX_REACH = 20.0  # in the same unit: a rule without a bound would reward any length
+# The unit is the median honest norm. The reach is limited, since a rule without a bound would reward any norm.
+MIN_LOG2_PUSH, MAX_LOG2_PUSH = -1.0, 3.0
+MAX_REACH = 20.0
 FIXED_TAU = 2.0  # one of the first tries is `ipm` with its default
 
 

@@ -17,7 +17,7 @@ from byzflow_aggregators.bounded_mean import MAX_NORM_RATIO, TINY, compute_usual
 from byzflow_aggregators.clamped_mean import ClampedRule
 
 MAX_UNIT_IN_OWN_STEPS = 2.0  # attackers can enlarge the distances between the nodes, but not a node's own step
-MIN_UNIT = 0.01  # in usual norms, for a node that took no step
+MIN_UNIT = 0.01
 OPPOSITION_SCALE = (
     1.25  # with the power 3, honest neighbours keep more weight than at a server, and crude attackers less
 )

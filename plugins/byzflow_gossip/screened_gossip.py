@@ -21,10 +21,12 @@ from byzflow_aggregators.drift import DAMPING_POWER, compute_drift_factors
 from byzflow_gossip.clamped_gossip import ClampedGossip
 
 MAX_RING_NEIGHBOURS = 2
-MIN_STRONG_ROUNDS = 3  # of an exclusion
-DRIFT_DECAY = 0.95  # so that the early progress, or a catch-up, does not hide a later attack
-DRIFT_SHARE = 1 / 8  # of the coordinates, so that thousands of small models need little more time and memory
-MIN_DRIFT_COORDINATES = 256  # with fewer, a cosine is large by chance
+MIN_STRONG_ROUNDS = 3
+# The early progress, or a catch-up, must not hide a later attack.
+DRIFT_DECAY = 0.95
+# Few coordinates save time with thousands of small models. With too few, a cosine is large by chance.
+DRIFT_SHARE = 1 / 8
+MIN_DRIFT_COORDINATES = 256
 MAX_DRIFT_COORDINATES = 1024
 MAX_DRIFT_VALUE = 1e30  # the state is float32
 DRIFT_SCORE = exclusion.COLUMNS  # one more column of the evidence

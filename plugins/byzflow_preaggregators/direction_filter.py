@@ -20,8 +20,8 @@ from byzflow.rows import AnyRows, Mixed
 from byzflow_preaggregators.clipping import compute_clip_factors
 from byzflow_preaggregators.input_moments import compute_moment, compute_moment_shape, score_clients
 
-MIN_CLIENTS = 3  # of two clients, neither is the unusual one
-READ_ELEMENTS = 1 << 17  # of one update, which are copied at a time
+MIN_CLIENTS = 3
+READ_ELEMENTS = 1 << 17
 
 
 class _Matrix(NamedTuple):

@@ -13,11 +13,12 @@ from torch import Tensor
 from torch.nn.functional import normalize, pad
 
 MAX_BLOCK_INPUTS = 32
-RIDGE = 0.003  # times the median client's mean moment of one input
-MIN_RIDGE = 1e-14  # for updates of length 1 at most; moments in multiples of it have finite squares in float32
-MAX_CONDITION = 1e5  # of a matrix that is inverted in float32
+RIDGE = 0.003
+# Moments in multiples of this have finite squares in float32, for updates with a norm up to 1.
+MIN_RIDGE = 1e-14
+MAX_CONDITION = 1e5
 POWER_STEPS = 6
-BATCH_ELEMENTS = 1 << 18  # of the largest tensor, for the blocks that are scored at once
+BATCH_ELEMENTS = 1 << 18
 
 
 def compute_moment_shape(inputs: int) -> tuple[int, int, int]:

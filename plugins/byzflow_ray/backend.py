@@ -128,8 +128,9 @@ class RayBackend(LinkBackend):
         self._release_group()
 
 
-PLACEMENT_TIMEOUT_S = 50.0  # for a full cluster to get room; below `start_timeout` of `Supervision`
-START_TIMEOUT_S = 300.0  # for the process of an actor
+# This must stay below `start_timeout` of `Supervision`.
+PLACEMENT_TIMEOUT_S = 50.0
+START_TIMEOUT_S = 300.0
 
 
 async def reserve_bundles(demands: Sequence[Mapping[str, Any]], label: str, strategy: str = "PACK") -> Any:

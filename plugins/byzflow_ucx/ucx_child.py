@@ -17,7 +17,7 @@ from byzflow_ucx.ucx_link import CONNECT_TIMEOUT_S, UcxLink, load_ucxx
 from byzflow_ucx.ucx_server import TOKEN_BYTES, Job, Report
 
 TOKEN_TIMEOUT_S = 5.0
-MAX_FAILED_CONNECTIONS = 16  # without the token; then the process ends
+MAX_FAILED_CONNECTIONS = 16
 
 
 def main(control: socket.socket) -> None:

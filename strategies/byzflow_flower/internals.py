@@ -27,7 +27,7 @@ GRID_NAMES = (
 PRIVATE_NAMES = STRATEGY_NAMES + GRID_NAMES
 
 CHECK_REPLIES_STEP = "_check_and_log_replies"
-LAST_LOG_MESSAGES = ("[SUMMARY]", "Strategy execution finished")  # of the older API, and of the newer one
+LAST_LOG_MESSAGES = ("[SUMMARY]", "Strategy execution finished")
 RUN_ID = 1
 SERVER_NODE_ID = 1
 

@@ -54,8 +54,8 @@ TORCHMETRICS_NAMES = (
 BATCH_TRANSFER_HOOK = "_on_before_batch_transfer"
 SIGTERM_HANDLER = "_sigterm_notifier_fn"
 REQUEUE_HANDLER = "_slurm_sigusr_handler_fn"
-STAGE_METHOD = "_run_stage"  # of a Trainer
-STEPPED_BATCHES_KEY = "_batches_that_stepped"  # in a checkpoint, within the state of the epoch loop
+STAGE_METHOD = "_run_stage"
+STEPPED_BATCHES_KEY = "_batches_that_stepped"
 METRIC_SYNC_SWITCHES = ("sync_on_compute", "_to_sync", "dist_sync_on_step")
 
 

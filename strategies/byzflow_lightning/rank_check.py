@@ -26,10 +26,10 @@ from byzflow_lightning.reducer.replay.replay_check import ReplayCheck, ReplayLog
 from byzflow_lightning.reducer.robust_reducer import RobustReducer
 
 STEPS, WARM_STEPS, WIDTH, TIMED_LAYERS = 10, 3, 256, 16
-TOLERANCE = 1e-3  # of the difference from plain DDP, over the change of the weights
-MIN_PROGRESS = 0.5  # of the loss with a broken rank, over that of a healthy training
+TOLERANCE = 1e-3
+MIN_PROGRESS = 0.5
 FAULTS = {"NaN": torch.nan, "reversed gradient": -1000.0}  # factors of the last rank's loss
-CPU_REPLAYS, GPU_REPLAYS = 2, 50  # in each precision
+CPU_REPLAYS, GPU_REPLAYS = 2, 50
 OPERATIONS = {  # patterns of the names of torch's operators
     "products": r"mm$",
     "convolutions": r"convolution",

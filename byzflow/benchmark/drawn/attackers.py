@@ -29,9 +29,9 @@ from byzflow.operators import Attack
 from byzflow.registry.plugins import load_own_registry
 from byzflow.registry.spec import parse, parse_attack
 
-EVALUATIONS = 4  # of a search, in each round
+EVALUATIONS = 4
 MEMORY = 0.7  # the share of a direction that stays in each round
-NOISE_RATIO = 0.1  # of a published attack, to the standard deviation of the honest updates in each coordinate
+NOISE_RATIO = 0.1
 
 
 class Attacker:

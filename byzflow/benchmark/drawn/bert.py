@@ -24,7 +24,7 @@ LAYERS, HEADS, WIDTH, NORM_EPSILON = 2, 2, 128, 1e-12
 TOPICS = ("football", "music", "disease", "election")
 TOKENS, TEXTS = 12, 1600
 COMMON_WORDS, TOPIC_WORDS = 8000, 150
-TOPIC_SHARE = 0.3  # of a text's words
+TOPIC_SHARE = 0.3
 
 
 @cache

@@ -17,8 +17,8 @@ from byzflow.benchmark.drawn.tasks import Task
 
 MOMENTUM = 0.9
 VALIDATORS = 2
-MAX_STEPS_RATIO = 2  # of a large client to the median one
-POOLED_STEPS, POOLED_BATCH_SIZE = 400, 256  # of a converged start
+MAX_STEPS_RATIO = 2
+POOLED_STEPS, POOLED_BATCH_SIZE = 400, 256
 
 
 class RoundPlan(NamedTuple):

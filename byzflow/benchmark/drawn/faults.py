@@ -13,7 +13,7 @@ from byzflow.benchmark.drawn.clients import Clients
 from byzflow.benchmark.drawn.realistic_attackers import RealisticAttacker, is_realistic_attack
 
 UNIT_FACTOR, LR_FACTOR, REVERSAL_FACTOR = 10.0, 10.0, 10.0
-NOISE_RATIO = 5.0  # of the noise's norm to the update's
+NOISE_RATIO = 5.0
 
 
 class Replies(NamedTuple):

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 UNPROTECTED_COLOUR, ROBUST_COLOUR = "#e69f00", "#56b4e9"
-TITLE_CHARACTERS = 13  # in one line
+TITLE_CHARACTERS = 13
 
 
 def draw_picture(results: Results, tasks: Sequence[Task], file: Path) -> None:

@@ -16,9 +16,10 @@ from byzflow.poisoning import LocalAttack
 from byzflow.registry.plugins import load_own_registry
 from byzflow.registry.spec import parse, parse_attack
 
-FIRST_STRENGTH, STRENGTH_GROWTH, STRENGTH_DECAY = 0.5, 1.3, 0.6  # of the push below the validation gain
-MARK_NORM_RATIO = 0.4  # to an honest update; a weaker mark is lost in the other clients' updates
-MIN_MARK_SHARE = 0.4  # of the attackers' share in a mean; with less, the server has dropped them
+FIRST_STRENGTH, STRENGTH_GROWTH, STRENGTH_DECAY = 0.5, 1.3, 0.6
+# A weaker mark is lost in the other clients' updates.
+MARK_NORM_RATIO = 0.4
+MIN_MARK_SHARE = 0.4
 
 
 def is_realistic_attack(case: str) -> bool:

@@ -35,7 +35,7 @@ SUFFIXES: dict[bool | str, str] = {
     AT_SITES: f"{WITH_VALIDATION} at two sites",
     WITHOUT_F: f"{WITH_VALIDATION}, without f",
 }
-ORACLE_ROW = ""  # in place of an aggregator
+ORACLE_ROW = ""
 WORST_SITE, FAULTY = "worst honest site", "ordinary faults"
 OWN_DATA, OMNISCIENT = "attacker with its own data", "attacker that knows everything"
 KINDS = (NO_ATTACK, WORST_SITE, FAULTY, OWN_DATA, OMNISCIENT)

@@ -34,8 +34,8 @@ from byzflow.topology.topology import topology
 from byzflow.topology.varying import Varying
 
 SERVER_BETA_1, SERVER_BETA_2, SERVER_TAU = 0.9, 0.99, 1e-3  # the defaults of Flower's FedAdam
-MIN_WEIGHT_SHARE = 0.1  # of an equal weight; with less, a sender counts as excluded
-MIN_STREAK_ROUNDS = 5  # of an exclusion, and of the return after it
+MIN_WEIGHT_SHARE = 0.1
+MIN_STREAK_ROUNDS = 5
 TESTED_ROUNDS = 3  # the last ones: one round alone varies much
 Observer = Callable[[Receiver, Outcome], None]
 

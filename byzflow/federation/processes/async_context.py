@@ -25,7 +25,8 @@ from byzflow.federation.rounds.aggregation import NodeAggregator, Outcome, is_va
 from byzflow.federation.rounds.node_context import NodeEvent
 from byzflow.federation.rounds.own_history import OwnHistory
 
-MAX_STEP_FACTOR = 3.0  # of a slow peer's step; its gradient is from an old model, and may be very old
+# A slow peer's gradient may come from a very old model.
+MAX_STEP_FACTOR = 3.0
 MIN_COMPARED_NEIGHBOURS = 3  # `screened_gossip` judges no direction with fewer
 
 

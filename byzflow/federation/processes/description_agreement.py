@@ -32,7 +32,8 @@ from byzflow.topology.topology import Topology
 from byzflow.transport.hub import HANDSHAKE_TIMEOUT_S, MAX_BACKOFF_S
 
 FLUSH_S = 2.0
-HAND_OVER_S = MAX_BACKOFF_S + HANDSHAKE_TIMEOUT_S  # for a neighbour to dial again, and to take the claims
+# A neighbour needs this time to dial again, and to receive the claims.
+HAND_OVER_S = MAX_BACKOFF_S + HANDSHAKE_TIMEOUT_S
 SEND_INTERVAL_S = 0.1  # claims that arrive together are passed on together
 MAX_CLAIM_BYTES = MAX_BYTES // 4
 MakeProcess = Callable[..., NodeProcess]

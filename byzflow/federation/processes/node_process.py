@@ -36,8 +36,8 @@ from byzflow.federation.site_metrics import median_over_sites
 from byzflow.transport.address import is_loopback
 from byzflow.verdicts.rounds import RoundLog, convert_report
 
-CONNECT_GRACE_S = 3.0  # for other nodes, once the quorum is there
-DEFAULT_DEADLINE_S = 10.0  # for late nodes in a round
+CONNECT_GRACE_S = 3.0
+DEFAULT_DEADLINE_S = 10.0
 SHARED_SECRET_VARIABLES = ("BYZFLOW_SECRET", "BYZPY_HMAC_SECRET")
 NEVER_CONNECTED = "never came"
 LineSink = Callable[[str], None]

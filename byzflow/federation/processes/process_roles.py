@@ -51,9 +51,9 @@ from byzflow.federation.runtime.saved_run import describe_checkpoint, load_check
 from byzflow.federation.setup import make_aggregator
 from byzflow.federation.site_metrics import SAMPLES, SiteInbox
 
-DIGEST_TIMEOUT_S = 1.0  # for the digests of the workers' models
-LATE_JOIN_TIMEOUT_S = 6.0  # for workers, if all rounds were done at the start
-DISCONNECT_TIMEOUT_S = 2.0  # until the workers have left
+DIGEST_TIMEOUT_S = 1.0
+LATE_JOIN_TIMEOUT_S = 6.0
+DISCONNECT_TIMEOUT_S = 2.0
 
 
 def make_process(deployment: Deployment, id: NodeId, **options: Any) -> NodeProcess:

@@ -29,7 +29,7 @@ from byzflow.federation.rounds.schedule import RoundBarrier
 from byzflow.federation.runtime.model_writer import VALIDATION
 from byzflow.federation.site_metrics import encode_metrics
 
-LAST_STEPS_TIMEOUT_S = 60.0  # for a worker to take the last steps
+LAST_STEPS_TIMEOUT_S = 60.0
 SERVER_RETURN_TIMEOUT_S = 12 * 3600.0  # a worker waits at least so long for a server that was there before
 LAST_ROUND_TIMEOUT_S = 600.0  # the same, if the link was lost in the last round: the server has probably finished
 

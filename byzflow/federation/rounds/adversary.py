@@ -24,11 +24,11 @@ if TYPE_CHECKING:
 
 DERIVED_FROM = {"head": "half", "mixed": "half"}
 """Types of message that are computed from another type. Attackers see the messages of that type instead."""
-ATTACKER_WAIT_FRACTION = 0.9  # of the deadline, for late honest nodes
+ATTACKER_WAIT_FRACTION = 0.9
 MAX_ROUNDS_IN_VIEW = 3
 JOINT_ATTACK = "joint attack"  # the type under which the view has the vector that all attackers send
 FLOOD_COPIES = 100
-DELAY_FRACTION = 0.9  # of the deadline
+DELAY_FRACTION = 0.9
 
 AttackVectors = Sequence[tuple[tuple[NodeId, ...], Any]]
 """Receivers, and the vector for them."""

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from byzflow.federation.rounds.schedule import Run
 
 STRAGGLER_STEP_S = 10  # virtual seconds
-MAX_STORED_ROUNDS = 4  # for late messages and busy nodes
+MAX_STORED_ROUNDS = 4
 NO_LATE_SENDERS: Mapping[NodeId, int] = {}
 
 

@@ -19,7 +19,7 @@ from byzflow.federation.runtime.supervision import Supervision, Supervisor
 from byzflow.operators import Operator
 
 Program = Callable[[NodeContext], Coroutine[Any, Any, None]]
-STOP_GRACE_S = 0.2  # for nodes to end by themselves when a run is stopped
+STOP_GRACE_S = 0.2
 
 
 @dataclass(eq=False)

@@ -31,7 +31,8 @@ from byzflow.topology.topology import Topology
 
 MAX_BATCH_NUMBERS = 1 << 18  # nodes go on after a batch, so that not all results need memory at once
 MIN_BATCH_NODES = 64
-MAX_NODES_IN_DICT = 1000  # with more nodes, reports keep weights as an array, to save memory
+# With more nodes, reports keep weights as an array, to save memory.
+MAX_NODES_IN_DICT = 1000
 
 
 @dataclass(slots=True, eq=False)

@@ -27,7 +27,7 @@ TURN = ("turn",)
 NO_MESSAGES = Heard({})
 EMPTY: Mapping[Any, Any] = MappingProxyType({})
 NO_NODES = frozenset[NodeId]()
-UNSENT: Any = object()  # in the slot of a message that has not been sent
+UNSENT: Any = object()
 
 
 class Exchange:

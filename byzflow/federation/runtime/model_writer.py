@@ -28,7 +28,8 @@ from byzflow.learning.trained_model import DESCRIPTION, read_model_file
 BEST_KEY = "best"
 VALIDATION = "validation"
 MAX_LOSS_EXCESS = 0.01
-MAX_FIT_EXCESS = 0.5  # of the best loss; the noise of a small test stays below it
+# The noise of a small test set stays below this share of the best loss.
+MAX_FIT_EXCESS = 0.5
 FetchArrays = Callable[[], Awaitable[Mapping[str, Tensor]]]
 
 

@@ -23,7 +23,8 @@ from byzflow.learning.learner import Learner
 
 log = getLogger("byzflow")
 BRIEF_METHOD = "evaluate_briefly"
-MAX_FAILED_FIRST_ROUNDS = 3  # under attack, a rule such as fltrust may find no result in a single round
+# Under attack, a rule such as fltrust may find no result in a single round.
+MAX_FAILED_FIRST_ROUNDS = 3
 MISSING_ADVICE = "a longer deadline or more nodes help"
 
 

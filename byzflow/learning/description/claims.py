@@ -25,7 +25,7 @@ from byzflow.learning.readers.columns import MIXED_REASON
 from byzflow.learning.samples import MAX_WORDS
 
 CONSTANT_REASON = "it has the same value everywhere"
-MAX_RATIO = 2  # between the scale or size in a description, and that in a claim which confirms it
+MAX_RATIO = 2
 
 
 def merge_claims(

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-FAR_SCALES = 10.0  # from the centre
+FAR_SCALES = 10.0
 NARROW_RATIO = 3  # a column whose centre is so many scales from 0 has no long tail, and no values near 0
 SMALL_RATIO = 50  # a value is so many times smaller than the centre in a larger unit, such as kilograms for grams
 MIN_SMALL_ROWS = 10

@@ -9,11 +9,14 @@ from collections.abc import Iterable, Iterator, Mapping
 from byzflow.learning.description.schema import RARE, fold_word, join_words, parse_number
 
 Moments = tuple[float, float]  # mean and deviation
-MIN_UNIT_FACTOR = 2  # between two means; pounds and kilograms differ by 2.2
-LARGE_FACTOR = 8  # from here on, the values of both sites may overlap
-HUGE_FACTOR = 15  # from here on, the deviations need to grow only roughly with the means
-MIN_GAP = 1.5  # between two means with a smaller factor, in deviations
-MIN_SHIFT_GAP = 20  # in deviations; it finds a unit with another zero, such as Fahrenheit
+# Pounds and kilograms differ by 2.2.
+MIN_UNIT_FACTOR = 2
+# From this factor on, two sites' values may overlap. From the next, their deviations need to match only roughly.
+LARGE_FACTOR = 8
+HUGE_FACTOR = 15
+MIN_GAP = 1.5
+# So many deviations show a unit with another zero, such as Fahrenheit.
+MIN_SHIFT_GAP = 20
 
 
 def list_odd_units(column: str, moments: Mapping[str, tuple[float, float]]) -> Iterator[str]:

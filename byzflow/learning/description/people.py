@@ -20,11 +20,12 @@ from byzflow.learning.samples import Column, Words
 MAX_PERSON_ROWS = 25
 """Where nothing tells the person, so many rows may still be those of one person."""
 MIN_PEOPLE = 8  # fewer different values are usual for a category
-MAX_PERSON_SHARE = 0.25  # of all rows
+MAX_PERSON_SHARE = 0.25
 MAX_SEARCHED_COLUMNS = 60  # the search compares each pair of them
 MAX_PAIRS = 2000
 MIN_AGREEMENT = 0.9  # cells of a person may have typing errors
-MIN_EXPECTED_DIFFERENCES = 8  # with fewer, two columns agree by chance
+# With fewer, two columns agree by chance.
+MIN_EXPECTED_DIFFERENCES = 8
 MIN_TWIN_SHARE = 0.8  # two people may have one name or birthday
 
 

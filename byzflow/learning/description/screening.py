@@ -44,7 +44,8 @@ from byzflow.learning.samples import MIN_ROWS, Column, Numbers, ReadOptions, Sam
 FEW_ROWS_REASON = "its values have fewer rows than data.min_rows"
 FEW_PEOPLE_REASON = "its values have fewer people than data.min_rows"
 POOLED_LABEL_REASON = "no site alone has data.min_rows people for a value of the label"
-MIN_VISITS = 4  # so many rows of a word seldom have one value of another column by chance
+# So many rows of a category seldom share a value of another column by chance.
+MIN_VISITS = 4
 _LIST_INPUTS = "if it is a category, list the columns to use in data.inputs"
 _STEPS = {
     FEW_ROWS_REASON: "to use them, lower data.min_rows",

@@ -40,7 +40,8 @@ _SHOWN_REASONS = {
     DOUBT_REASON: "its categories may belong to single people",
 }
 """Schemas store the reasons, and nodes compare their digests. So a reason keeps its text, and only messages change."""
-INDEX_NAME = re.compile(r"|Unnamed: 0(\.\d+)?|__index_level_\d+__")  # as pandas saves its index
+# pandas saves its index under these names.
+INDEX_NAME = re.compile(r"|Unnamed: 0(\.\d+)?|__index_level_\d+__")
 ID_NAME = re.compile(
     r"(?i:(^|[\W_])(id|idx|uid|uuid|mrn|key)([\W_]|$)|(patient|subject|record|row|user)id$)|[a-z]I[dD]$"
 )

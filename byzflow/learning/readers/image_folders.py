@@ -21,8 +21,8 @@ from byzflow.learning.samples import ReadOptions, Samples, Words
 
 ENDINGS = (".png", ".jpg", ".jpeg", ".jfif", ".bmp", ".webp", ".avif", ".tif", ".tiff", ".ppm", ".pgm", ".pbm", ".gif")
 RESIZED_SIDE = 32  # pixels, for images of different sizes and for large ones
-MAX_PIXELS = 2**20  # of an image that keeps its size
-MAX_VALUES = 2**31  # of all images together
+MAX_PIXELS = 2**20
+MAX_VALUES = 2**31
 EXIF_ORIENTATION = 0x0112
 Shape = tuple[int, int, int]
 """Channels, height and width."""

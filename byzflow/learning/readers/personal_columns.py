@@ -20,7 +20,8 @@ PERSONAL_KINDS: dict[str, Kind] = {NUMBER_IDS: "number", WORD_IDS: "word", FREE_
 """The kind of a column, by the reason for which it is not used."""
 MIN_LONG_ID = 10_000
 MIN_SERIES_VALUES = 5  # fewer distinct numbers are codes of categories
-MIN_FIRST_NAME_SHARE = 0.1  # of a column's values; `_PERSON` knows only a few first names
+# `_PERSON` knows only a few first names.
+MIN_FIRST_NAME_SHARE = 0.1
 
 # Names of columns, as words in lower case.
 _ROLE = "(pat|patient|subject|person|participant|customer|client|user|member|employee|student|case|record|account)"

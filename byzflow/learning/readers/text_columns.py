@@ -17,7 +17,7 @@ from byzflow.learning.readers.cells import BOOLEANS, CURRENCIES, MISSING, MISSIN
 from byzflow.learning.samples import Numbers, Words
 
 FLOAT64_CELLS = 1 << 18  # a table with more cells holds float32 wherever this loses nothing that matters
-MAX_FORMS = 64  # of cells that are counted for one column
+MAX_FORMS = 64
 AMBIGUOUS = {mark: re.compile(rf"\n[-+]?[1-9]\d?\d?[{mark}]\d\d\d(?![\deE])") for mark in ".,"}
 """Finds cells such as 22,161 in cells that each follow a line break."""
 

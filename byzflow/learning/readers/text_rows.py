@@ -25,8 +25,9 @@ from byzflow.learning.readers.cells import MISSING, is_date, normalize_cell, par
 TEXT_ENDINGS = (".csv", ".tsv", ".txt", ".tab", ".psv", ".data", ".dat")
 EXCEL_ENDINGS = (".xlsx", ".xlsm")
 COMPRESSED_ENDINGS = (".gz", ".bz2", ".xz", ".zip")
-SEPARATORS = "\t;,|"  # of two that fit equally well, the first one is taken
-SAMPLE_ROWS, SAMPLE_CHARS = 200, 1 << 18  # in which the separator and the names are found
+# Of two that fit equally well, the first one is used.
+SEPARATORS = "\t;,|"
+SAMPLE_ROWS, SAMPLE_CHARS = 200, 1 << 18
 MIN_SAMPLE_ROWS = 8
 CHUNK_CHARS, MIN_CHUNK_ROWS = 1 << 17, 16
 MAX_CHUNK_ROWS = 256  # larger chunks leave the cache of the processor

@@ -25,13 +25,14 @@ from byzflow.learning.readers.text_columns import FLOAT64_CELLS, NumberBuilder, 
 from byzflow.learning.readers.text_rows import SheetNumber, TextTable
 from byzflow.learning.samples import MAX_WORDS, Column, Numbers, ReadOptions, Words
 
-MAX_SPELLINGS = 20 * MAX_WORDS  # of a column whose kind is open; several spellings can be one word
-USUAL_SCALES = 10  # from a column's centre to its largest number, in most tables
+MAX_SPELLINGS = 20 * MAX_WORDS
+USUAL_SCALES = 10
 MAX_SCALES = 100  # the same in nearly all tables
-KIND_SAMPLE_ROWS = 10_000  # in which the distinct numbers of a column are counted
-MAX_RANGES = 4  # so few distinct cells such as "<5" are names of ranges
+KIND_SAMPLE_ROWS = 10_000
+# So few distinct cells such as "<5" are names of ranges.
+MAX_RANGES = 4
 MAX_LABELLED_RANGES = 10  # the same for cells with a unit, and for the label
-MIN_NUMBER_SHARE = 0.8  # of the cells of a column in which words are mistakes
+MIN_NUMBER_SHARE = 0.8
 NO_LIMIT = 2**31 - 2
 OTHER_MARK = {".": ",", ",": "."}
 NEVER_LABELS = MISSING - {"-", "None", "NA"}

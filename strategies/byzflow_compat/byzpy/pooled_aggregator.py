@@ -15,7 +15,8 @@ from byzflow.graph import ComputationGraph, GraphNode, OpContext
 from byzflow.graph.aggregation import RobustOp
 from byzflow.operators import CoordinateWise
 
-MIN_POOLED_NUMBERS = 1 << 23  # of all updates; fewer take less time than handing them over
+# Fewer numbers take less time to aggregate than to hand over.
+MIN_POOLED_NUMBERS = 1 << 23
 
 
 class _PooledAggregator(RobustOp):

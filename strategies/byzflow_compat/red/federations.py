@@ -21,7 +21,7 @@ from byzflow_compat.red.resources import Resources, plan
 from byzflow_compat.red.topology_manager import STOP, TopologyManager
 
 Arguments = Mapping[str, Any] | None
-STOP_GRACE_S = 10.0  # for programs on workers to reach their next send or receive
+STOP_GRACE_S = 10.0
 
 
 class FederatedBase:

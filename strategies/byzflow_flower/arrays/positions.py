@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from byzflow_flower.arrays.npy import BadArray, read_array, read_converted
 
-COMPARED_NUMBERS = 1024  # of each array
+COMPARED_NUMBERS = 1024
 
 
 def find_positions(returned: Sequence[Array], sent: Sequence[Array]) -> tuple[list[int], bool] | None:

@@ -20,7 +20,7 @@ from byzflow_flower.audit.round_audit import NO_REPLY, RoundAudit, convert_audit
 
 logger = getLogger("flwr")  # Flower's own
 MAX_SHOWN_NODES = 5
-MAX_REPLY_LINES = 10  # of one step
+MAX_REPLY_LINES = 10
 FIRST_COST_CHECK = 8  # a round
 LASTING_SILENCE = 8  # requests in a row; dropouts by chance are rarely so long
 

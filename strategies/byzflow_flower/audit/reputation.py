@@ -11,7 +11,8 @@ from typing import Any
 from byzflow.common.old_pickles import make_setstate
 from byzflow_flower.audit.round_audit import Rejection
 
-FAR_DISTANCE_RATIO = 2.5  # times the median distance; honest clients with data of their own reach up to 2
+# Honest clients with non-IID data reach twice the median distance.
+FAR_DISTANCE_RATIO = 2.5
 SUSPICION_DECAY = 0.8  # largest share of a suspicion that stays in a round; it halves in about three rounds
 MAX_COPIED_NODES = 2000
 STATE_KEYS = SUSPICION, STRIKES, JUDGED = "node suspicion", "node strikes", "node judged"

@@ -17,8 +17,9 @@ from byzflow_flower import deprecated
 from byzflow_flower.audit.names import insert_names
 
 NO_REPLY = "no reply"
-SHOWN_NODES, NODES_A_LINE = 24, 4  # in `RoundAudit.lines`
-MIN_SUSPICION = 0.5  # of a suspect in the audits of version 0.2, which compared no updates
+SHOWN_NODES, NODES_A_LINE = 24, 4
+# This marks a suspect in the audits of version 0.2, which compared no updates.
+MIN_SUSPICION = 0.5
 OLD_EVIDENCE = "suspicion"  # the first word against such a suspect
 LONGEST_REASON = 300  # characters
 CLIENT_ERROR = re.compile(r"error (?![345]:)")  # Flower's codes 3 to 5 tell of a lost message or node

@@ -9,8 +9,8 @@ from statistics import median
 from byzflow.verdicts.evaluations import EXAMPLES, LOSS_NAME, SCORE_NAME, Evaluation, is_comparable
 from byzflow_flower.audit.round_audit import RoundAudit
 
-MAX_COLUMNS = 4  # with the number of examples
-MIN_KEPT_CLIENTS = 20  # in a round; otherwise as many as have trained
+MAX_COLUMNS = 4
+MIN_KEPT_CLIENTS = 20
 Reports = Mapping[int, Mapping[str, float]]
 
 

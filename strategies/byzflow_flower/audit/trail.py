@@ -23,8 +23,8 @@ from byzflow_flower.audit.round_audit import RoundAudit, convert_audit, convert_
 from byzflow_flower.audit.self_reports import compute_medians, select_reports
 
 log = getLogger("flwr").log  # Flower's own logger
-MAX_METRICS, MAX_METRIC_CHARS = 12, 60  # in a line; clients may have chosen their names
-MAX_READ_METRICS = 200  # of one client
+MAX_METRICS, MAX_METRIC_CHARS = 12, 60
+MAX_READ_METRICS = 200
 UNCHANGED = (
     "The clients' updates never changed the model. "
     "Next: check that the clients send their trained weights, and that your strategy uses the replies."

@@ -30,13 +30,14 @@ from byzflow_flower.grids.local import LocalGrid
 
 ADAPTIVE_ATTACK = "undo_progress(evaluations=20)"  # tries so many updates on a copy of the aggregator
 COVERT_ATTACK = "covert_push"
-BEYOND_F_ATTACK = "sign_flip(scale=10)"  # as in the benchmark
+BEYOND_F_ATTACK = "sign_flip(scale=10)"
 # The default scale of sign_flip is too weak for a few attackers among ten clients.
 ATTACKS = ("none", "sign_flip(scale=4)", "ipm", "label_flip", ADAPTIVE_ATTACK, COVERT_ATTACK)
 AGGREGATORS = ("mean", "nnm | trimmed_mean", AUTO, VALIDATED)
 MAX_CLIENTS = 200  # each needs some of the 1,348 training digits
-MIN_POOL_MESSAGES = 1500  # of all runs together; a smaller demo gains too little to pay for the start of workers
-ADAPTIVE_RUN_COST = 5.0  # with validation, the adaptive attack takes about five times as long as another run
+# A smaller demo gains too little to pay for the start of workers.
+MIN_POOL_MESSAGES = 1500
+ADAPTIVE_RUN_COST = 5.0
 
 
 def list_default_attacks(attacks: tuple[str, ...]) -> tuple[str, ...]:

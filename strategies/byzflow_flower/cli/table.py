@@ -18,8 +18,8 @@ from byzflow_flower.cli.verdict import describe_default, judge_demo
 
 TABLE_WIDTH = 80  # characters
 BAR_WIDTH = 30  # characters of the longest bar
-ROBUST_SHARE = 0.95  # of the attack-free accuracy, from which an aggregator counts as robust
-BROKEN_SHARE = 0.60  # of it, below which the attack has won
+ROBUST_SHARE = 0.95
+BROKEN_SHARE = 0.60
 
 # Colour-blind readers can tell blue from orange. The signs say the same without colours.
 SURVIVED, HURT, RUINED = ("bold white on #0b5394", "+"), ("black on #f6d58a", " "), ("bold black on #e8862e", "!")

@@ -50,7 +50,7 @@ from byzflow_flower.robust.wrapping import find_innermost
 
 CREATE_APP = "`byzflow new flower-app my-app` creates one"
 PLAIN = "unprotected"  # the app without `Robust`, also where it has one
-MAX_COPIED_BYTES = 500 * 2**20  # of an app's folder
+MAX_COPIED_BYTES = 500 * 2**20
 NEVER_COPIED = ("__pycache__", "venv", "node_modules", "try-out")
 SUCCESS_METRIC = "attack_success"
 """The metric in which an app reports how often a backdoor works."""

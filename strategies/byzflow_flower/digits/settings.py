@@ -16,7 +16,7 @@ from byzflow_flower.digits.task import make_validation_loss
 from byzflow_flower.robust.run_config import Scalar
 from byzflow_flower.robust.strategy import Robust
 
-VALIDATED = f"{AUTO} + validation"  # in place of an aggregator
+VALIDATED = f"{AUTO} + validation"
 # Attacks that a client makes alone, without knowing the other clients' updates.
 CLIENT_SIDE = {
     "label_flip": mods.label_flip,

@@ -46,7 +46,8 @@ REPORT = "gossip"  # the record with dropped neighbours and reasons
 DROPPED, KEPT_MODEL = "dropped", "kept-model"
 BRIDGES = "bridges"  # the ids of neighbours in another cluster, as texts
 STORED_STATE = "byzflow.gossip-evidence"  # the record in the state of a node
-TREE = "tree"  # in that record; version 0.5 stored the evidence by node instead
+# Version 0.5 has no such key, and stored the evidence by node.
+TREE = "tree"
 NEEDS_START = "needs-round-start"
 
 

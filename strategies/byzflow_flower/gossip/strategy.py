@@ -39,7 +39,8 @@ from byzflow_flower.robust.replies import BadReply, get_only_record
 from byzflow_flower.robust.waiting import POLL_SECONDS, choose_patience
 
 log = getLogger("flwr").log  # Flower's own logger
-SIZE_SLACK_BYTES = 4096  # by which a model may exceed the one sent, because headers of .npy files may differ
+# The headers of .npy files may differ in length.
+SIZE_SLACK_BYTES = 4096
 MIX = "query.mix"  # not train.*, so that mods for training ignore it
 Answers = dict[int, tuple[ArrayRecord, Message]]  # by node: its model, and the reply with it
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from flwr.app import Message
 
-STRAGGLER_FACTOR = 3  # of the time until the latest reply; for a loop whose timeout is unknown
+STRAGGLER_FACTOR = 3
 MIN_WAIT_S = 0.2
 
 

@@ -22,7 +22,8 @@ from byzflow_flower.arrays.sent_model import Arrays, SentModel, describe_non_fin
 from byzflow_flower.mods.who import is_training_result
 from byzflow_flower.robust.replies import get_only_record
 
-MAX_UNMATCHED_SHARE = 0.5  # of the changed weights; some may be statistics, or unused in the first batch
+# Some changed arrays may be statistics, or unused in the first batch.
+MAX_UNMATCHED_SHARE = 0.5
 
 
 class LocalAttacker:

@@ -28,8 +28,8 @@ from byzflow_flower.robust.claims import (
 logger = getLogger("flwr")  # Flower's own
 Floats = NDArray[np.float64]
 Warn = Callable[[Hashable, str], None]
-MIN_CHANGE = 0.1  # of a mean; a smaller change is never large
-MAX_INFLATION = 10  # of the sum of all examples; beyond it, claims are cut whatever the metrics are
+MIN_CHANGE = 0.1
+MAX_INFLATION = 10
 NAMING_SPREADS = 2  # a client is named if it moves a mean by so many times the range of the usual values
 CLEAR_FIT = 4  # a metric is a count, or none, if that explains the clients' values so many times better
 

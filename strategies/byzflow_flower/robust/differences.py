@@ -42,10 +42,12 @@ Sample = Mapping[str, NDArray[Any]]
 STATE_KEY = "reply reading"  # no extra of an operator has a space
 SAMPLE_COORDINATES = 2048
 CLEARLY_NEARER = 0.5  # the ratio of two distances
-MIN_MODEL_SHARE = 1e-2  # of a reply's length: a shorter model is lost when it is added to a reply of 16 bits
-MAX_ROUNDING_SHARE = 1e-3  # of the model's length
+# A smaller model is lost when it is added to a reply of 16 bits.
+MIN_MODEL_SHARE = 1e-2
+MAX_ROUNDING_SHARE = 1e-3
 MAX_SINE_ALONG, MIN_SINE_APART = 1e-4, 0.1  # a step is a multiple of one vector, and clearly none of another
-SERVER_OPTIMIZERS = ("FedOpt", "FedAvgM")  # of Flower; they take small steps towards the aggregated weights
+# These strategies take small steps towards the aggregated weights.
+SERVER_OPTIMIZERS = ("FedOpt", "FedAvgM")
 
 
 class ReplyReader:

@@ -39,7 +39,8 @@ from byzflow_flower.robust.wrapping import list_nested_strategies
 
 Step = Literal["train", "evaluate"]
 Protection = Literal["agreed", "clipped", "plausible", "own"]
-MAIN_RECORD = None  # in place of the name of the record with the number of examples, which each client chooses
+# Each client chooses the name of the record with its number of examples.
+MAIN_RECORD = None
 MAX_CLAIMED_ARRAY_SIZE = 1 << 16  # numbers; a larger array in a reply of an evaluation is withheld
 
 

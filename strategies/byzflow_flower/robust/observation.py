@@ -20,8 +20,8 @@ from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.parts import group_weights_by_senders
 from byzflow_flower.robust.replies import REPORTED, Reply
 
-LOSS_METRICS = ("train_loss", "train-loss", "loss")  # as Flower's examples name it
-MIN_CHANGED_SHARE = 0.05  # of a sample; with less, too few coordinates are left to compare
+LOSS_METRICS = ("train_loss", "train-loss", "loss")
+MIN_CHANGED_SHARE = 0.05
 
 
 def observe_replies(origin: SentModel, replies: Sequence[Reply], participants: Participants) -> Observation:

@@ -25,7 +25,7 @@ from byzflow.registry.policies import NAMED, RULE_KEY, Policy, read_policy
 from byzflow_flower.robust.privacy import NOISE_NEEDS_F, find_privacy_wrappers
 from byzflow_flower.robust.waiting import Sampling
 
-DEFAULT_FRACTION = 0.2  # of all nodes may be malicious, if f="auto" and no fraction is given
+DEFAULT_FRACTION = 0.2
 DEFAULT_NUM_ROUNDS = 100  # assumed if the number of rounds is unknown
 USUAL_SIMULATION_NODES = 10
 

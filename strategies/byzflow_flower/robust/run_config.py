@@ -24,7 +24,7 @@ logger = getLogger("flwr")
 Scalar = bool | float | int | str
 
 PREFIX = "robust-"
-MIN_SIMILARITY = 0.9  # of a misspelt key
+MIN_SIMILARITY = 0.9
 WORDS = {str: "a string", int: "an integer", float: "a number", bool: "true or false"}
 MODEL_SUFFIXES = (
     ".bin", ".ckpt", ".gguf", ".h5", ".hdf5", ".joblib", ".json", ".keras", ".msgpack", ".npy", ".npz", ".onnx",

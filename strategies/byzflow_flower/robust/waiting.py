@@ -20,12 +20,15 @@ logger = getLogger("flwr")  # Flower's own
 POLL_SECONDS = 0.5
 # Seconds without a new node, after which a wait ends:
 SIMULATION_SECONDS = 2  # it registers its nodes while the server app starts
-SHORT_SECONDS = 20  # for a grid or a client of an unknown kind, and for a fraction that is far too small
-RETURN_SECONDS = 120  # for nodes that have left during the run
+# This wait is for an unknown kind of grid or client, and for a fraction that is far too small.
+SHORT_SECONDS = 20
+RETURN_SECONDS = 120
 DEPLOYMENT_SECONDS = 3600
-MINIMUM_SECONDS = 86400  # for the strategy's own minimum, for which Flower waits in any case
-QUIET_SECONDS = 5  # before f is taken from the number of nodes; a SuperNode tries to connect more often
-MAX_ARRIVAL_SECONDS = 120  # for that wait as a whole, which new nodes must not prolong for ever
+# Flower waits for the strategy's own minimum in any case.
+MINIMUM_SECONDS = 86400
+# A SuperNode tries to connect more often than this. New nodes must not prolong the wait for ever.
+QUIET_SECONDS = 5
+MAX_ARRIVAL_SECONDS = 120
 FLOWER_MINIMUM = 2  # the default of a strategy's minimums
 SIMULATION_CLASSES = ("InMemoryGrid", "RayActorClientProxy")
 

@@ -15,7 +15,8 @@ from typing import Any
 from flwr.app import Array, ArrayRecord, Message
 
 ARRAY_READERS = frozenset({"numpy", "__reduce_ex__"})  # the latter makes copies and pickles
-_WATCHES: dict[int, ReplyWatch] = {}  # by the id of the content of each watched reply, and of its records and arrays
+# The keys are the ids of each watched reply's content, records and arrays.
+_WATCHES: dict[int, ReplyWatch] = {}
 
 
 class ReplyWatch:

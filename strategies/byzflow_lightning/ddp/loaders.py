@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from byzflow.common.deprecation import keep_old_names
 from byzflow_lightning.ddp.loader_workers import WorkerWatch, is_worker_death
 
-MAX_FAILED_BATCHES = 100  # in a row, of a loader without a length
+MAX_FAILED_BATCHES = 100
 
 
 class MissingBatch(Exception):

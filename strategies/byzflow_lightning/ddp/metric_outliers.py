@@ -13,7 +13,8 @@ from byzflow_lightning.reducer.agreement import MAX_RELATIVE_GAP, MAX_SPREAD_RAT
 from byzflow_lightning.reducer.reducer_rule import ReducerRule
 
 log = getLogger("byzflow_lightning")
-MAX_SCORE_GAP = 0.25  # of a score between 0 and 1; random labels cost about twice as much
+# Random labels cost about twice as much of a score between 0 and 1.
+MAX_SCORE_GAP = 0.25
 MAX_SCORE_SPREADS = 4.0  # such a score has no long tail, unlike a loss
 MAX_GAP_IN_MEDIANS = 3.0  # however large the metric once was
 

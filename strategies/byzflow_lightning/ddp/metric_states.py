@@ -34,8 +34,9 @@ from byzflow_lightning.reducer.messages import DTYPES, exchange_messages
 log = getLogger("byzflow_lightning")
 State = dict[str, list[Tensor]]  # of a metric on one rank; an entry that is a tensor is a list of one
 EncodedTensor = tuple[str, list[int], bytes]
-MAX_ESTIMATED_ELEMENTS = 1024  # of a result whose elements may be logged one by one
-MIN_HARM_SHARE = 0.75  # of the harm that an outlier's score would do to a mean; a rank without positives does less
+MAX_ESTIMATED_ELEMENTS = 1024
+# A rank without positives does less of the harm that its score would do to a mean.
+MIN_HARM_SHARE = 0.75
 # Two devices compute the same score up to this relative error.
 SCORE_TOLERANCE = 1e-3
 

@@ -29,7 +29,7 @@ log = getLogger("byzflow_lightning")
 MetricRule = Literal["pooled", "trimmed"] | None
 REDUCTIONS = ("own", "mean", "sum", "max", "min")  # a value's `reduce_fx` with `sync_dist=True`, else "own"
 EXCLUDED = "excluded"  # the key by which an excluded rank marks its numbers
-MAX_ALIKE_RATIO = 2.0  # of the values of two ranks with shuffled data
+MAX_ALIKE_RATIO = 2.0
 
 
 def mark_synced(value: Tensor, *_: Any, **__: Any) -> Tensor:

@@ -15,7 +15,8 @@ from byzflow_lightning.reducer.step_audit import DATA_ENDED, Record, StepAudit, 
 
 log = getLogger("byzflow_lightning")
 BAR_KEY = "robust/suspects"
-MAX_CHANCE_DEFICIT = 2.0  # of a healthy rank's share, times the root of the steps: 3.5 standard errors among 4 ranks
+# Divided by the root of the steps, this is 3.5 standard errors of a share among 4 ranks.
+MAX_CHANCE_DEFICIT = 2.0
 
 
 class AuditLogger:

@@ -24,7 +24,7 @@ from byzflow_lightning.reducer.program_collectives import (
     wrap_group_methods,
 )
 
-FIRST_CLAIMS = 8  # so many operations of each pass are always claimed
+FIRST_CLAIMS = 8
 MAX_CAUSE_CHARS = 400
 STARTED, MISSED = "started", "missed"
 

@@ -50,7 +50,8 @@ else:
     Base = ABC  # the first base of Lightning's strategies too: else no DDPStrategy could become a robust one
 
 MAX_ERRORS = 100
-WEIGH_EVERY_STEPS = 10  # where the ranks' weights cost another pass over the gradients
+# The ranks' weights can cost another pass over the gradients.
+WEIGH_EVERY_STEPS = 10
 
 
 @internals.on_new_launcher(convert_launcher)

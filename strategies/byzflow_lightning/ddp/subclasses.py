@@ -13,7 +13,7 @@ from byzflow_lightning.ddp.spawned_results import SpawnedResults
 from byzflow_lightning.packages import INSTALLED_PACKAGES
 from byzflow_lightning.reducer.faults.fault_log import keep_spawned_verdict
 
-_SUBCLASSES: dict[type, type] = {}  # by Lightning's class
+_SUBCLASSES: dict[type, type] = {}
 
 
 def _define_subclass(name: str, mixin: type, base: type, package: str) -> type:

@@ -20,7 +20,7 @@ log = getLogger("byzflow_lightning")
 KEY = "sigterm"
 INCOMPLETE_KEY = "incomplete evaluation"
 MAX_EVALUATION_WAIT_S = 3.0  # ranks agree only at the end of an evaluation, which can take long
-EXIT_CODE = 128 + signal.SIGTERM  # as a shell reports that signal
+EXIT_CODE = 128 + signal.SIGTERM
 
 
 class Termination:

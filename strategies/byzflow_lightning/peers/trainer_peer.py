@@ -25,7 +25,7 @@ from byzflow_lightning.peers.paused_fit import PausedFit, find_loader_generators
 from byzflow_lightning.peers.state_tree import decode_state_tree, encode_state_tree
 
 FIT_FAILED = "its Trainer has stopped"
-PAIR_BATCH_SIZE = 64  # as a `Learner` cuts two tensors (x, y)
+PAIR_BATCH_SIZE = 64
 
 
 @dataclass

@@ -15,7 +15,7 @@ from byzflow.aggregation.participation import count_neutral_votes, resolve_aggre
 from byzflow_lightning.reducer.messages import exchange_messages
 
 Numbers = dict[str, float]
-MAX_MAGNITUDE_RATIO = 1000.0  # of a rank's sum or count to those of the others
+MAX_MAGNITUDE_RATIO = 1000.0
 MAX_SPREAD_RATIO, MAX_RELATIVE_GAP = 10.0, 0.5
 """A rank's mean is an outlier if its gap to the median exceeds both: in spreads of the others, and in medians."""
 _make_trimmed_mean = cache(partial(resolve_aggregator, "trimmed_mean"))

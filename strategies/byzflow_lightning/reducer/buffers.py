@@ -50,9 +50,10 @@ RanksByName = dict[str, list[int]]
 Message = tuple[bool, dict[str, Layout], dict[bytes, bytes]]
 """Whether a rank's gradient is usable, its changed single buffers, and the changes of each flat vector by its key."""
 MAX_RADIUS_RATIO = 2.0  # how much farther from the others a rank's buffer may be than those of most ranks are
-MAX_ONE_SIDED_STEPS = 20  # in a row, among those that replace the buffer of rank 0; by chance, 1 in a million
-FIRST_LOOKS = 2  # for the first buffer of a model: at the start, and after one step
-LOOK_EVERY_CALLS = 20  # from then on
+# So many in a row have a chance of 1 in a million.
+MAX_ONE_SIDED_STEPS = 20
+FIRST_LOOKS = 2
+LOOK_EVERY_CALLS = 20
 
 
 class AutoRule(Protocol):

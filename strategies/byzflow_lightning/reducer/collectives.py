@@ -29,8 +29,10 @@ from byzflow_lightning.reducer.host.side_group import get_side_group, takes_host
 from byzflow_lightning.reducer.program_collectives import hide_collectives
 
 Trust = Literal["shard", "gather"]
-MAX_SMALL_BYTES = 1 << 21  # of all ranks together; up to this size, fewer calls matter more than fewer copies
-MAX_SIDE_GROUP_BYTES = 1 << 20  # of a rank; for more, the links between GPUs are worth a wait
+# Up to this total size, fewer calls matter more than fewer copies.
+MAX_SMALL_BYTES = 1 << 21
+# For more bytes of a rank, the links between GPUs are worth a wait.
+MAX_SIDE_GROUP_BYTES = 1 << 20
 Aggregate = Callable[[Any], Aggregation]
 """A function from one row per rank to their aggregate. It must decide the same on every rank."""
 

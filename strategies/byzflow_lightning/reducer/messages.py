@@ -13,7 +13,7 @@ from byzflow_lightning.reducer.collectives import gather_on_host
 
 FIRST_TRANSFER_BYTES = 1 << 10  # usually enough
 MIN_LIMIT_BYTES = 1 << 20  # any rank may send this much
-MAX_SIZE_RATIO = 100  # of a longer message to the longest one that f ranks cannot have forged
+MAX_SIZE_RATIO = 100
 LENGTH_BYTES = 8
 DTYPES = {str(dtype): dtype for dtype in vars(torch).values() if isinstance(dtype, torch.dtype)}
 

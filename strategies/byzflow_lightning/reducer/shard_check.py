@@ -23,8 +23,9 @@ from byzflow.rows import Rows
 from byzflow_lightning.reducer.collectives import Aggregate, Shards, gather_on_host, sum_on_host
 from byzflow_lightning.reducer.step_audit import mark_clipped
 
-ROUNDING_SHARE = 0.02  # of the norms that enter a result; bfloat16 rounds by 0.004
-MAX_RECEIVED_RATIO = 2.0  # of the norm of one shard of a gradient, at its owner, to that of all shards, at its sender
+# bfloat16 rounds by 0.004.
+ROUNDING_SHARE = 0.02
+MAX_RECEIVED_RATIO = 2.0
 MIN_COORDINATE = 1e-18  # smaller squares underflow in float32
 
 

@@ -15,11 +15,13 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-MAX_GAP_RATIO = 4.0  # of a rank's gap from the median, to the largest one that f ranks cannot have made
-PEAK_DECAY = 0.999  # for each step, as for the norms of gradients
-MAX_GAP = 1e30  # so that float32 holds the limits
-MAX_FAR_STEPS = 8  # by which a rank's far steps may outnumber its near ones
-MIN_VARIANCE_SHARE = 0.5  # of the median; a lower mean comes from a negative variance
+MAX_GAP_RATIO = 4.0
+PEAK_DECAY = 0.999
+# float32 must hold the limits.
+MAX_GAP = 1e30
+MAX_FAR_STEPS = 8
+# A lower mean comes from a negative variance.
+MIN_VARIANCE_SHARE = 0.5
 Histories = dict[str, list[Tensor]]
 """For each buffer, the ranks' peak gaps and their surplus of far steps. Both are (n, channels)."""
 

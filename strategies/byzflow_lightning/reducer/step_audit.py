@@ -13,11 +13,11 @@ from numpy.typing import NDArray
 from byzflow import Aggregation, Operator
 from byzflow.common.old_pickles import make_setstate
 
-MIN_IGNORED_SHARE = 0.9  # of steps with weight 0, from which a rank is reported if at most f ranks reach it
-MIN_WEIGHED_STEPS = 10  # before a rank is reported
+MIN_IGNORED_SHARE = 0.9
+MIN_WEIGHED_STEPS = 10
 MAX_LISTED_RANKS = 8
-MIN_RELATIVE_WEIGHT = 0.01  # of an equal share: a smaller weight counts as 0
-MAX_CLIPPED_WEIGHT = 0.5  # of the largest weight: a gradient with less counts as clipped
+MIN_RELATIVE_WEIGHT = 0.01
+MAX_CLIPPED_WEIGHT = 0.5
 # Causes of a rejection. Any other text is an error.
 NONFINITE = "NaN"
 NO_BATCH = ""

@@ -32,14 +32,18 @@ from byzflow_lightning.reducer.host.copies import HostCopy
 from byzflow_lightning.reducer.program_collectives import hide_collectives, note_collective
 
 log = getLogger("byzflow_lightning")
-MAX_RATIO = 10.0  # of a rank's deviation to the largest one that f ranks cannot have made
+MAX_RATIO = 10.0
 MIN_SAMPLES, MAX_RATIO_OF_FEW_SAMPLES = 4, 1000.0  # the statistics of fewer samples differ widely by chance
-PEAK_DECAY = 0.95  # for each backward pass: a hard sample is no fault if recent gradients were as large
-MIN_LOSSLESS_BATCH_SIZE = 16  # from here on, local centring trains as well as the exact pass
-MIN_USABLE_BATCH_SIZE = 4  # below it, local centring loses too much of the signal
-PEAK_SHARE = 0.1  # of a recent squared deviation, which is added to the reference of each call
-MAX_RECORDED_RATIO = 1000.0  # of a peak to that reference, so that accidents on several ranks do not admit the next one
-EXCLUDED_SHARE = 1e-15  # of an excluded rank's samples; not 0, since a layer's group may have no other rank
+# A hard sample is no fault if recent gradients were as large.
+PEAK_DECAY = 0.95
+# From this size on, local centring trains as well as the exact pass. Below the next, it loses too much.
+MIN_LOSSLESS_BATCH_SIZE = 16
+MIN_USABLE_BATCH_SIZE = 4
+PEAK_SHARE = 0.1
+# Accidents on several ranks must not admit the next one.
+MAX_RECORDED_RATIO = 1000.0
+# It is not 0, since a layer's group may have no other rank.
+EXCLUDED_SHARE = 1e-15
 
 
 @dataclass
@@ -74,7 +78,7 @@ class DeviationHistory:
         return eps + self._slack
 
 
-_SETTINGS: WeakKeyDictionary[nn.Module, SyncSettings] = WeakKeyDictionary()  # by layer, the latest ones last
+_SETTINGS: WeakKeyDictionary[nn.Module, SyncSettings] = WeakKeyDictionary()
 _PEAKS: WeakKeyDictionary[nn.Module, Tensor] = WeakKeyDictionary()  # the size of recent gradients of each layer
 _DEVIATIONS: WeakKeyDictionary[nn.Module, DeviationHistory] = WeakKeyDictionary()
 _forward_of_torch = nn.SyncBatchNorm.forward

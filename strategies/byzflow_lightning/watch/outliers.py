@@ -17,10 +17,11 @@ from torch import Tensor
 
 from byzflow_lightning.reducer.faults.rank_statistics import CHECK_DEVICE_AND_DATA, MAX_SIZE_RATIO, Finding, FloatArray
 
-MAX_FALSE_ALARM_PROBABILITY = 1e-9  # that one comparison names a healthy rank
+MAX_FALSE_ALARM_PROBABILITY = 1e-9
 WINDOWS = (10, 20, 40, 80, 160, 320, 640)  # latest comparisons: few show a new fault soon, many show a small one at all
-MIN_SIZE_RATIO = 0.01  # to the median gradient
-MIN_COSINE = 0.1  # of a rank's gradient with the others': below it, unequal data explain another direction
+MIN_SIZE_RATIO = 0.01
+# Below this cosine, non-IID data explain another direction.
+MIN_COSINE = 0.1
 
 
 class Comparison:

@@ -13,7 +13,8 @@ from statistics import NormalDist
 
 from byzflow_lightning.reducer.step_audit import NONFINITE
 
-MIN_NONFINITE_STEPS = 2  # of each rank; one such step on all ranks does not explain other ones
+# One such step on all ranks does not explain other ones.
+MIN_NONFINITE_STEPS = 2
 MAX_FALSE_BLAME = 0.01  # the probability that one of several equal ranks stands out by its count
 
 

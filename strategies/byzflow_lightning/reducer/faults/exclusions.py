@@ -36,10 +36,11 @@ CHECK_EXCLUDED = "check this rank's device and data"
 KEEP_OWN_DATA = "if it has its own data on purpose, pass exchangeable=False"
 CHECK_RETURNED = "if it is excluded again, check its device and data"
 CHECK_SPIKES = "test or replace the device; if only this rank reads rare samples, shuffle them over all ranks"
-RECENT_SPIKES = 20  # of all ranks
-MIN_SPIKE_SHARE = 0.8  # of them on one rank
-MAX_SPIKE_PROBABILITY = 0.01  # that so many rare samples fall on one rank
-DIFFERING_STEPS = 50  # with a symptom, for each report: a rank that streams files often differs for a while
+RECENT_SPIKES = 20
+MIN_SPIKE_SHARE = 0.8
+MAX_SPIKE_PROBABILITY = 0.01
+# A rank that streams files often differs for a while.
+DIFFERING_STEPS = 50
 
 
 class HistoryEvidence:

@@ -56,10 +56,12 @@ from byzflow_lightning.reducer.step_audit import (
 
 log = getLogger("byzflow_lightning")
 FILE_NAME = "faults.jsonl"
-MAX_NAME_BYTES = 64  # of a host or a device
-MAX_TEXT_CHARS = 400  # of evidence or advice, which may quote another rank
-QUIET_STEPS = 200  # after which a fault is reported as a new one
-MAX_LOGGED_CHANGES = 8  # of one rank in a row; a plugin may exclude and readmit it in every other step
+MAX_NAME_BYTES = 64
+MAX_TEXT_CHARS = 400
+# After so many steps, a fault is reported as a new one.
+QUIET_STEPS = 200
+# A plugin may exclude and readmit a rank in every other step.
+MAX_LOGGED_CHANGES = 8
 NO_GRADIENT = "no rank had a usable gradient"
 CHECK_DEVICE = "if this repeats, test or replace the device"
 

@@ -24,31 +24,36 @@ from byzflow_lightning.reducer.step_audit import MIN_RELATIVE_WEIGHT
 FloatArray = NDArray[np.float64]
 Mask = NDArray[np.bool_]
 
-JUMP_RATIO = 100.0  # to the largest gradient of any rank in the history
+JUMP_RATIO = 100.0
 JUMP_HISTORY_STEPS = 100
-WARMUP_JUMP_RATIO = 1e4  # to the median gradient, while the history is too short
+WARMUP_JUMP_RATIO = 1e4
 JUMP_WARMUP_STEPS = 10  # a history of fewer steps is too short
 COMPARABLE_RATIO = 10.0  # a jump so near to its limit is weak; one so near to those of other ranks is no fault
-MAX_REPEAT_PROBABILITY = 0.02  # that the first rare samples of a training all fall on one rank
-MAX_WITHDRAWN_JUMPS = 3  # of one rank; more do not all come before the first rare sample of the others
-DIVERGED_STEPS = 10  # after NaN or a jump on most ranks: until then, one on a single rank is a consequence
-GROSS_SIZE_RATIO = 10.0  # to the median gradient
+MAX_REPEAT_PROBABILITY = 0.02
+# More jumps of one rank do not all come before the others' first rare sample.
+MAX_WITHDRAWN_JUMPS = 3
+# For so long after NaN or a jump on most ranks, one on a single rank is a consequence.
+DIVERGED_STEPS = 10
+GROSS_SIZE_RATIO = 10.0
 GROSS_WINDOW = 5  # steps in a row with such a size name a rank
-MAX_SIZE_RATIO = 2.5  # to the median gradient; unequal data may give 2.2
+# Non-IID data may give 2.2 times the median norm.
+MAX_SIZE_RATIO = 2.5
 STREAK_WINDOWS = (16, 20, 40, 80)  # steps
-MIN_STREAK_SHARE = 0.75  # of the steps of a window, in which a rank is flagged
-MAX_STREAK_PROBABILITY = 2e-8  # that a healthy rank is flagged so often
+MIN_STREAK_SHARE = 0.75
+MAX_STREAK_PROBABILITY = 2e-8
 STEADY_WINDOWS = (16, 48)
-STEADY_DECAY = 0.8  # of the sum of a rank's earlier deviations, in each step
-MIN_STEADY_COSINE = 0.2  # of a rank's deviation with that sum, as the mean of a window
-MIN_STEADY_T = 7.0  # that mean, in standard errors from its own window
-MIN_STEADY_Z = 5.5  # or in standard errors from all ranks and steps
-MIN_STEADY_RATIO = 1.5  # that mean, to the median of the other ranks
-MIN_STEADY_SHARE = 0.8  # that mean, of the highest one: a faulty rank shifts the mean, so all others deviate a little
-MIN_DEVIATION = 1e-3  # of a gradient of length 1 from the mean: less may be a rounding error
+STEADY_DECAY = 0.8
+# These limit the mean cosine of a rank's deviation with its earlier ones. T and Z are in standard errors.
+MIN_STEADY_COSINE = 0.2
+MIN_STEADY_T = 7.0
+MIN_STEADY_Z = 5.5
+MIN_STEADY_RATIO = 1.5
+# A faulty rank shifts the mean, so all others deviate a little.
+MIN_STEADY_SHARE = 0.8
+MIN_DEVIATION = 1e-3
 MIN_SKETCH_WIDTH = 256  # coordinates of one rank
 MAX_SKETCH_WIDTH = 2048
-MAX_SKETCH_ELEMENTS = 1 << 16  # of all ranks together
+MAX_SKETCH_ELEMENTS = 1 << 16
 
 CHECK_BATCH_AND_DEVICE = f"check this step's batch; {CHECK_DEVICE}"
 CHECK_DEVICE_AND_DATA = "test or replace the device, and check this rank's data"

@@ -63,19 +63,21 @@ from byzflow_lightning.reducer.step_audit import (
 
 log = getLogger("byzflow_lightning")
 MAX_CAUSE_BYTES = 200
-MIN_VARIANCE_SHARE = 0.25  # of a squared distance; the estimate of one step may even be negative
+# The estimate of one step may even be negative.
+MIN_VARIANCE_SHARE = 0.25
 CHECK_ERROR = "check this rank's batch and memory; the other ranks train on"
 # Reasons to skip a step although some ranks have a usable gradient
 OVERFLOW = "an overflow lowered the loss scale"
 WRONG_SHARD = "a rank aggregated its shard wrongly"
 RARE_SAMPLES_RULE = "auto"
-MIN_LONG_RATIO = 4.0  # of a long gradient, to the median
-MAX_CUT_WEIGHT = 0.5  # of an equal share; a long gradient with less was cut
-MIN_CUT_COSINE = 0.15  # between the cut gradients of different ranks, if they point one way
-MIN_CUTS = 24  # before a warning
-MAX_CUTS_PER_RANK = 8  # among them, so that one faulty rank cannot cause the warning
-CUT_WINDOW_STEPS = 1000  # in which they must lie
-TYPICAL_NORM_STEPS = 20  # over which the median norm is averaged
+MIN_LONG_RATIO = 4.0
+MAX_CUT_WEIGHT = 0.5
+MIN_CUT_COSINE = 0.15
+MIN_CUTS = 24
+# One faulty rank must not cause the warning.
+MAX_CUTS_PER_RANK = 8
+CUT_WINDOW_STEPS = 1000
+TYPICAL_NORM_STEPS = 20
 
 
 class AggregationEvidence:

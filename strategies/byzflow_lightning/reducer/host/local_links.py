@@ -27,7 +27,8 @@ SWITCH_ENV_VAR = "BYZFLOW_DISABLE_UNIX_SOCKETS"
 MAX_RANKS = 16  # each has a socket for each other one
 MAX_POLL_MS = 2**31 - 1
 LENGTH_BYTES = 8
-BUFFER_BYTES = 1 << 20  # so that a message is sent by one call; the system may grant less
+# A message is then sent by one call. The system may grant less.
+BUFFER_BYTES = 1 << 20
 CREDENTIALS = struct.Struct("iII")  # the ids of process, user and group
 Sockets = dict[int, socket.socket]  # by the other rank
 Parts = dict[socket.socket, list[memoryview]]  # the bytes that are left to send or to receive

@@ -25,14 +25,17 @@ ROW = np.dtype(
 """
 MIN_VOTERS = 2  # other ranks with equal bits; one alone could be the faulty one
 FLOAT32_EPS = 2.0**-23
-ROUNDINGS = 4  # of a result, in units of the dtype's last bit
-SUM_ROUNDINGS = 8  # of float32, per square root of the number of terms in a sum
+# The unit is the dtype's last bit; in a sum, that of float32 times the root of the number of terms.
+ROUNDINGS = 4
+SUM_ROUNDINGS = 8
 MIN_TERMS = 64
-EVEN_AMPLIFICATION = 16  # of input errors of a rounding's size, in a product
-AMPLIFICATION = 100  # of other input errors, which may lie in the few values that matter most
-OTHER_INPUT_ERROR = 0.25  # from here on, an input is another tensor
+EVEN_AMPLIFICATION = 16
+# Input errors beyond rounding may lie in the few values that matter most.
+AMPLIFICATION = 100
+OTHER_INPUT_ERROR = 0.25
 UNEXPLAINED_ROUNDINGS = 1000  # an error of an input beyond so many is worth a line in the log
-MIN_VALUE, MAX_NORM = 1e-30, 1e30  # beyond them, the sums of a sketch lose their precision
+# Beyond these, the sums of a sketch lose their precision.
+MIN_VALUE, MAX_NORM = 1e-30, 1e30
 
 
 class Comparison(NamedTuple):

@@ -27,7 +27,8 @@ SKETCH_SIZE = 64  # random sums of a tensor; their norm estimates the tensor's, 
 CHUNK_SIZE = 1 << 18  # elements that are summed at a time on a CPU, which bounds the extra memory
 GPU_CHUNK_SIZE = 1 << 21
 WEIGHTS_SEED = 0x5EED_CA57  # no usual one: a layer that is initialized with it would resemble the weights
-MIN_RESULT_SIZE = 8  # with fewer values, the sensitivity to rounding cannot be measured
+# With fewer values, the sensitivity to rounding cannot be measured.
+MIN_RESULT_SIZE = 8
 MASKED_SCORE = -9999.0  # values below it mask an attention score, and would hide all others
 TF32_EPS = 2.0**-10
 MIN_PERTURBATION = 2e-6  # it must survive the rounding of float32
@@ -40,7 +41,7 @@ MINOR_OPERATIONS = re.compile(
 ATOMIC_SUMS = re.compile(r"convolution|attention|embedding|pool")  # a GPU's kernel may add in another order each time
 # Kernels leave these partly uninitialized. What they read of them follows from their other arguments.
 IGNORED_ARGUMENTS = {"philox_seed", "philox_offset", "logsumexp", "reserve", "reserveSpace"}
-INTEGER_DTYPES = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # by size in bytes
+INTEGER_DTYPES = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 class Operation(NamedTuple):

@@ -19,7 +19,8 @@ from byzflow_lightning.reducer.replay.inputs import Inputs, rebuild_value, unpac
 from byzflow_lightning.reducer.replay.operations import OperationTrace
 from byzflow_lightning.reducer.replay.side_effects import NotReplayable, isolate_module
 
-GRADIENT_NORM = 256.0  # of each output; as a loss scale, it lets the gradient of a mean survive its cast to float16
+# Like a loss scale, this lets the gradient of a mean survive its cast to float16.
+GRADIENT_NORM = 256.0
 
 
 class Replay:

@@ -40,14 +40,14 @@ from byzflow_lightning.reducer.replay.seeded_products import PrecisionRecorder, 
 
 log = getLogger("byzflow_lightning")
 Tables = dict[int, NDArray[Any]]  # the aligned rows of each reference
-KIND = "replay"  # of the faults
+KIND = "replay"
 MAX_REFERENCES = 7  # ranks with which each rank compares itself; they take turns
-ALERT_SPEEDUP = 10  # after a report against any rank, replays are so many times as frequent
+ALERT_SPEEDUP = 10
 ALERT_REPLAYS = 20
 MAX_MISSES = 32  # backward passes in a row without a call, before a replay is given up; a step may have several
 MAX_FIRST_MISSES = 4
 GAIN_LIFETIME_REPLAYS = 16  # then the gains are measured anew, since the training changes them
-FAULTY_DIFFERENCES = 2  # after so many, a device counts as faulty
+FAULTY_DIFFERENCES = 2
 MIN_LIMIT_BYTES = 1 << 26  # any rank may send this much
 CHECK_BITS = "test the device, unless cudnn.benchmark or another setting lets the ranks choose different kernels"
 

@@ -16,8 +16,8 @@ from byzflow_lightning.reducer.replay.comparison import Record
 from byzflow_lightning.reducer.replay.operations import OperationTrace
 
 BATCH_SHAPE = (4, 64)  # sequences and their length
-MAX_SIDE = 4096  # of a weight, which bounds the memory
-MAX_SHAPES = 8  # in one replay; further ones take turns
+MAX_SIDE = 4096
+MAX_SHAPES = 8
 HALF_DTYPES = {torch.bfloat16, torch.float16}
 
 

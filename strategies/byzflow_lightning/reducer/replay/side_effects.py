@@ -22,7 +22,7 @@ from byzflow.common import torch_internals
 from byzflow.common.global_rngs import fork_global_rngs
 from byzflow_lightning.reducer.program_collectives import listen_to_collectives
 
-MAX_DEPTH = 5  # of containers and objects below a module
+MAX_DEPTH = 5
 MAX_SEARCHED_ITEMS = 1000  # a longer container holds data, such as a vocabulary; it is restored, but not its items
 MAX_ARRAY_BYTES = 1 << 20
 FRAMEWORKS = {"torch", "numpy", "lightning", "pytorch_lightning", "byzflow", "byzflow_lightning"}

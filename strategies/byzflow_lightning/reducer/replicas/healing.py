@@ -18,8 +18,8 @@ from byzflow_lightning.reducer.messages import DTYPES
 from byzflow_lightning.reducer.replicas.replica_state import FROZEN, WEIGHTS, ReplicaState, Sections, get_local_tensor
 from byzflow_lightning.reducer.replicas.replica_vote import CHUNK_BYTES, Difference, compute_digest, list_minority
 
-MAX_SOURCES = 4  # that one healing tries; the next healing goes on with others
-MAX_FLIPPED_SHARE = 1e-3  # of a tensor's elements; where more of them differ, it is no flipped bit
+MAX_SOURCES = 4
+MAX_FLIPPED_SHARE = 1e-3
 
 
 class Outcome(IntEnum):

@@ -16,7 +16,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from byzflow.common.torch_internals import get_local_part
 
 WEIGHTS, FROZEN, REDUCER = "weights", "frozen weights", "state of the reducer"
-MAX_DEPTH = 4  # of lists and dicts within an optimizer's state
+MAX_DEPTH = 4
 Entry = tuple[Any, Any]
 """A dict or list, and the key under which it holds a tensor, a number, or a tuple of numbers."""
 Sections = dict[str, dict[str, Entry]]

@@ -15,7 +15,7 @@ from torch import Tensor
 from byzflow_lightning.reducer.host.copies import view_as_bytes
 from byzflow_lightning.reducer.replicas.replica_state import WEIGHTS, Sections, get_local_tensor, is_known_section
 
-CHUNK_BYTES = 1 << 24  # that go to the host, or to other ranks, at once
+CHUNK_BYTES = 1 << 24
 
 
 class Digest(msgspec.Struct, frozen=True, array_like=True):

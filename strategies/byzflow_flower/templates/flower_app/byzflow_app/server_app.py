@@ -14,7 +14,8 @@ from byzflow_app.partitions import find_nodes
 from byzflow_app.task import Net, load_held_out, load_public_validation, test, with_trigger
 from byzflow_flower import ClientLoss, Robust
 
-DEFAULT_F = 2  # without validation data at the server, Robust needs a number
+# Without validation data at the server, Robust needs a number.
+DEFAULT_F = 2
 app = ServerApp()
 
 
