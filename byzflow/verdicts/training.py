@@ -22,7 +22,8 @@ MIN_RANKING_AUC = 0.6
 MIN_SITE_SAMPLES = 20
 MIN_RANKING_SAMPLES = 100
 MAX_SHARE_OF_CHANCE = 0.8
-MAX_SITE_R2 = -0.5  # the same for a regression, where a constant has 0
+# A constant prediction has 0.
+MAX_SITE_R2 = -0.5
 
 
 def select_kept_rounds(rounds: Sequence[Round], kept_round: int | None) -> Sequence[Round]:

@@ -16,7 +16,8 @@ from byzflow_aggregators.exclusion import Mask
 DRIFT_DECAY = 0.99
 # A cosine may lie so many median absolute deviations above the median one.
 MAX_DEVIATIONS = 2.5
-MAX_MEDIANS = 2.0  # the same in median cosines: while all clients make progress, a large site makes more
+# While all clients make progress, a large site makes more.
+MAX_MEDIANS = 2.0
 MIN_EXCESS = 0.15  # a smaller one occurs by chance
 DAMPING_POWER = 4
 

@@ -35,7 +35,8 @@ GROUP_GAIN = 0.01
 MATERIAL_RISE = 0.02
 # By chance, healthy clients raise the loss by up to this multiple of the root of the spread.
 CHANCE_FACTOR = 0.6
-CONFIRMING_FACTOR = 0.1  # the same, from which a rise confirms an opposed direction
+# From this multiple on, a rise confirms an opposed direction.
+CONFIRMING_FACTOR = 0.1
 # With a larger spread, as with client momentum, healthy updates overshoot far.
 MAX_TELLING_SPREAD = 1.5
 STEADY_ROUNDS = 5

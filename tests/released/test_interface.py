@@ -84,6 +84,8 @@ ACCEPTED = {
     },
     "0.6.0": {"byzflow_lightning.RobustReducer is a ReducerRule*": "the base was not public"},
 }
+for _release in ("843d8bb", "7c9663f", "085cdee", *(f"0.{minor}.0" for minor in range(2, 10))):
+    ACCEPTED.setdefault(_release, {})["byzflow_flower.*Robust(buffers): its default was*"] = "None means the same"
 
 
 @pytest.fixture(scope="module")

@@ -27,11 +27,13 @@ from byzflow.learning.samples import MAX_WORDS, Column, Numbers, ReadOptions, Wo
 
 MAX_SPELLINGS = 20 * MAX_WORDS
 USUAL_SCALES = 10
-MAX_SCALES = 100  # the same in nearly all tables
+# Nearly all tables have their largest number within so many scales of the centre, and most within USUAL_SCALES.
+MAX_SCALES = 100
 KIND_SAMPLE_ROWS = 10_000
 # So few distinct cells such as "<5" are names of ranges.
 MAX_RANGES = 4
-MAX_LABELLED_RANGES = 10  # the same for cells with a unit, and for the label
+# Cells with a unit, and the label, may name more ranges.
+MAX_LABELLED_RANGES = 10
 MIN_NUMBER_SHARE = 0.8
 NO_LIMIT = 2**31 - 2
 OTHER_MARK = {".": ",", ",": "."}
