@@ -53,6 +53,19 @@ ACCEPTED: dict[tuple[str, ...], tuple[Any, str]] = {
 
 A new entry needs a new name, "auto", or a result that was wrong. Any other difference is a break, and must be fixed.
 """
+STATISTICS_AFTER_0_9 = {
+    ("flower_resumes_with_its_stretch_and_statistics", "model"): [[1.8958, 1.9265], [1.8983, 1.9444]],
+    ("own_loop_resumes_with_its_stretch_and_statistics",): [[1.9062, 1.9439], [1.9085, 1.955]],
+    ("minority_steps_within_the_stored_limits", "model"): [[1.7689, 1.8263], [1.8405, 1.8922]],
+    ("restarted_sites_count_once", "model"): [[1.8706, 1.9138], [1.8867, 1.9287]],
+    ("exclusion_retires_departed_sites", "model"): [[1.7689, 1.8263], [1.8405, 1.8922]],
+    ("first_reported_sizes_stay", "model"): [[1.8964, 1.9314], [1.8995, 1.9471]],
+}
+ACCEPTED |= {
+    ("0.9.0", "stored_unequal_sites", *place, name): (figures, "0.9's clipping assumed a momentum, and could diverge")
+    for place, statistics in STATISTICS_AFTER_0_9.items()
+    for name, figures in zip(("norm.running_mean", "norm.running_var"), statistics, strict=True)
+}
 
 FILES = sorted(FOLDER.glob(f"*/{MEANINGS}/*.json"))
 FIGURES = {(file.parents[1].name, file.stem): json.loads(file.read_text(encoding="utf-8")) for file in FILES}
