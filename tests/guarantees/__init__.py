@@ -1,0 +1,1 @@
+"""The six guarantees of docs/limits.md, on drawn setups."""

@@ -1,0 +1,22 @@
+"""A participant that the user excludes has no influence."""
+
+import numpy as np
+
+from tests.guarantees.hosts import run
+from tests.guarantees.setups import on_setups
+from tests.guarantees.sites import HONEST_SPREAD, STATISTICS, Sites
+
+
+@on_setups(2)
+def test_its_data_change_nothing(setup):
+    lies = "", "reversed", str(Sites(setup).make_rng().choice(["huge", "nan"]))
+    healthy, *faulty = run(*(Sites(setup, lie=lie, is_excluded=True) for lie in lies))
+    assert healthy.models[-1]["w"].any()
+    for trace in faulty:
+        names = [name for name in healthy.metrics if not name.startswith("test/")]
+        assert [name for name in names if trace.metrics[name] != healthy.metrics[name]] == []
+        for name in healthy.models[0]:
+            if setup.entry == "RobustDDP" and name in STATISTICS:  # it still counts in the limits on the other ranks
+                np.testing.assert_allclose(trace.stack(name), healthy.stack(name), rtol=HONEST_SPREAD)
+            else:
+                np.testing.assert_equal(trace.stack(name), healthy.stack(name))

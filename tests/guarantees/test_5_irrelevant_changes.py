@@ -1,0 +1,64 @@
+"""Irrelevant changes change no decision."""
+
+from dataclasses import replace
+
+import pytest
+
+from tests.guarantees.hosts import assert_same_models, run
+from tests.guarantees.setups import SERVERS, STARS, on_setups
+from tests.guarantees.sites import Sites
+
+
+def list_changes(setup):
+    changes = {
+        "frozen": setup.model != "frozen",
+        "order": setup.entry in SERVERS,
+        "loss scale": setup.validation != "none",
+        "resume": True,
+    }
+    return [change for change, is_possible in changes.items() if is_possible]
+
+
+@on_setups(5)
+def test_a_clear_attacker_meets_the_same_decisions(setup, subtests):
+    sites = Sites(setup, rounds=8, lie="reversed")
+    changes = list_changes(setup)
+    usual, *others = run(*(replace(sites, change=change) for change in ("", *changes)))
+    for change, trace in zip(changes, others, strict=True):
+        with subtests.test(change):
+            assert_same_models(usual, trace, setup)
+            if setup.rule == "auto" or change != "frozen":  # coordinate-wise rules report a mean over all coordinates
+                assert trace.weights == [pytest.approx(weights, abs=0.01) for weights in usual.weights]
+            if change != "resume":  # a resumed run repeats warnings, and counts its rounds anew
+                assert set(trace.warnings) == set(usual.warnings)
+
+
+@on_setups(
+    5,
+    "gossip samples frozen coordinates",
+    lambda setup: setup.entry == "gossip",
+    entry=[*STARS, "gossip"],
+    rule=["auto"],
+    f=["given"],
+    validation=["none"],
+    participation=["all"],
+    sizes=["equal"],
+    model=["plain"],
+)
+def test_a_frozen_array_hides_no_drift(setup):
+    assert_same_models(*run(*(Sites(setup, rounds=30, lie="drift", change=change) for change in ("", "frozen"))), setup)
+
+
+@on_setups(
+    5,
+    "the test of a loss also damages frozen arrays",
+    lambda setup: True,
+    validation=["server_loss", "ClientLoss"],
+    participation=["all"],
+    sizes=["equal"],
+    model=["plain", "half"],
+)
+def test_a_frozen_array_hides_no_wrong_loss(setup):
+    plain, frozen = run(*(Sites(setup, has_blind_loss=True, change=change) for change in ("", "frozen")))
+    (warning,) = [line for line in plain.warnings if "may ignore its argument" in line]
+    assert warning in frozen.warnings
