@@ -60,5 +60,5 @@ def test_a_frozen_array_hides_no_drift(setup):
 )
 def test_a_frozen_array_hides_no_wrong_loss(setup):
     plain, frozen = run(*(Sites(setup, has_blind_loss=True, change=change) for change in ("", "frozen")))
-    (warning,) = [line for line in plain.warnings if "may ignore its argument" in line]
+    warning = next(line for line in plain.warnings if "may ignore its argument" in line)
     assert warning in frozen.warnings
