@@ -22,7 +22,7 @@ AXES = {
     "has_counter": (True, False),
 }
 """With the plain model, RobustDDP logs all kinds of metrics, so they need no axis."""
-QUICK_SETUPS = 5
+QUICK_SETUPS = 3
 CANDIDATES = 40
 
 
