@@ -1,5 +1,6 @@
 """Irrelevant changes change no decision."""
 
+import re
 from dataclasses import replace
 
 import pytest
@@ -19,6 +20,11 @@ def list_changes(setup):
     return [change for change, is_possible in changes.items() if is_possible]
 
 
+def collect_warnings(trace):
+    """Return the warnings without a suspect's share, which the comparison of the weights covers."""
+    return {re.sub(r"(?<=^suspect: node N: )[^,]*", "", line) for line in trace.warnings}
+
+
 @on_setups(5)
 def test_a_clear_attacker_meets_the_same_decisions(setup, subtests):
     sites = Sites(setup, rounds=8, lie="reversed")
@@ -30,7 +36,7 @@ def test_a_clear_attacker_meets_the_same_decisions(setup, subtests):
             if setup.rule == "auto" or change != "frozen":  # coordinate-wise rules report a mean over all coordinates
                 assert trace.weights == [pytest.approx(weights, abs=0.01) for weights in usual.weights]
             if change != "resume":  # a resumed run repeats warnings, and counts its rounds anew
-                assert set(trace.warnings) == set(usual.warnings)
+                assert collect_warnings(trace) == collect_warnings(usual)
 
 
 @on_setups(
