@@ -160,6 +160,8 @@ class RobustServer:
         senders = _sort_senders("updates", updates)
         if self._tolerates_minority:
             self._choose_f(len(senders))
+        known = len(runner.effects) + sum(node not in runner.effects for node in senders)
+        runner.record_sampling(len(senders), max(known, len(self._sizes or ())))
         sent = SentUpdates({node: updates[node] for node in senders}, self._structure, runner.f, start)
         problem = ""
         try:
@@ -290,7 +292,7 @@ class RobustServer:
         runner.finish_round(result, senders, updates)
         if statistics is not None:
             unused = {*runner.list_exclusions(senders), *sent.rejected}
-            sent.set_statistics(statistics.finish_round(unused, result.value))
+            sent.set_statistics(statistics.finish_round(unused, result.value, runner.is_outvoted))
         if runner.f and not has_start:
             self._warn_of_models(updates.sample)
         if result.weights is None:
@@ -305,6 +307,7 @@ class RobustServer:
         statistics = sent.read_statistics(self._list_sizes(senders), self._trusted, self._tolerates_minority)
         if statistics is None:
             return None
+        statistics.may_be_outvoted = self._runner.may_be_outvoted
         statistics.total_size = sum(self._list_sizes(expected))
         loss = self._server_loss
         if loss is not None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from logging import INFO, WARNING, getLogger
 from typing import Any, NamedTuple
 
@@ -22,6 +22,7 @@ from byzflow.aggregation.exclusion import (
     report_server_loss,
 )
 from byzflow.aggregation.monitor import Monitor, Observation, Standings
+from byzflow.aggregation.participation import count_largest_minority
 from byzflow.aggregation.sender_history import declares_history
 from byzflow.aggregation.server_loss import SERVER_LOSS, Loss, LossCheck
 from byzflow.aggregation.state import ByNode, State, copy_tables, state_to_extras, update_state
@@ -68,6 +69,7 @@ class RoundRunner:
     _senders: Sequence[Any] = ()  # of the last round
     _step: tuple[int, Basis] = (-1, Basis())  # the index of the last round with a result, and the facts of its step
     _logged_damped = frozenset[Any]()
+    _max_faulty = 0  # of all members, if the aggregator judges this round as a sample of them
 
     def __init__(self, operator: Operator, f: int = 0) -> None:
         self.operator = operator
@@ -107,6 +109,29 @@ class RoundRunner:
         self._own_state = None
         return self.state
 
+    def record_sampling(self, asked: int, members: int) -> None:
+        """Prepare a round that asks so many of the members."""
+        is_judged = asked < members and self.operator.parts[-1]._effect_state
+        self._max_faulty = count_largest_minority(members) if is_judged else 0
+
+    @property
+    def may_be_outvoted(self) -> bool:
+        return self._max_faulty > self.f
+
+    @property
+    def is_outvoted(self) -> bool:
+        """Whether the aggregator has dropped most of the latest sample."""
+        return self.may_be_outvoted and bool(self.state.get("is_outvoted"))
+
+    @property
+    def effects(self) -> Mapping[Any, Any]:
+        """The aggregator's ranking of the senders so far."""
+        effects: Mapping[Any, Any] = self.state.get(self.operator.parts[-1]._effect_state, {})
+        return effects
+
+    def _list_absent_effects(self, senders: Collection[Any]) -> list[float]:
+        return [entry.item() for node, entry in self.effects.items() if entry is not None and node not in senders]
+
     def collect_extras(self, senders: Sequence[Any], server_loss: Loss | None = None) -> dict[str, Any]:
         """Return the state, the trust and the loss as extras of a call whose rows come from these senders."""
         extras = state_to_extras(self.operator_state, senders)
@@ -114,6 +139,9 @@ class RoundRunner:
             extras[SERVER_LOSS] = self._loss_check.wrap_loss(server_loss, self.operator)
         if self.trusted and TRUSTED in self.operator.accepts:
             extras[TRUSTED] = [node in self.trusted for node in senders]
+        if self.may_be_outvoted:
+            extras["max_faulty"] = self._max_faulty
+            extras["list_absent_effects"] = partial(self._list_absent_effects, set(senders))
         return extras
 
     def finish_round(self, result: Aggregation, senders: Sequence[Any], updates: Observation | None = None) -> None:
@@ -124,6 +152,9 @@ class RoundRunner:
             self._logged_loss_warnings |= {doubt}
             self._log(WARNING, f"round {self.round_index + 1}: {warning}")
         self._step = self.round_index, _inspect_step(result, updates)
+        if self.is_outvoted:  # compared with such a majority, the honest senders would stand out
+            self._step[1]["is_outvoted"] = True
+            updates = None
         if updates is not None:
             damped = list_damped(self.operator, self.state, senders)
             self._log_damping(damped)

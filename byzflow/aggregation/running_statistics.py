@@ -23,6 +23,8 @@ WIDE_LIMIT_FACTOR = 6.0
 MIN_LARGE_SHARE = 1 / 3
 # A variance keeps this share of an honest one, because the model divides by its root.
 MIN_VARIANCE_SHARE = 0.1
+# Healthy statistics belong to the clients' weights, so they may raise the loss of the old ones a little.
+MAX_RELATIVE_RISE = 0.25
 
 
 @dataclass
@@ -37,6 +39,7 @@ class RunningStatistics:
     tolerates_minority : whether f is the largest minority.
     total_size : the declared size of the round, with its absent senders.
     examples : the senders' self-reported numbers. Like their counters, they weight only the validated mean.
+    may_be_outvoted : whether the senders are a sample in which more than f may be faulty.
     """
 
     senders: Sequence[Any]
@@ -50,14 +53,17 @@ class RunningStatistics:
     tolerates_minority: bool = False
     total_size: float = 0.0
     examples: Sequence[float] = ()
+    may_be_outvoted: bool = False
     _validated: Changes = field(default_factory=dict, init=False)
     _has_loss: bool = field(default=False, init=False)
 
     def average_changes(self, excluded: Collection[Any]) -> Changes:
         return self._validated or self._average_arrays(excluded, self.f, is_plain=False)
 
-    def finish_round(self, excluded: Collection[Any], update: Mapping[Any, Any]) -> Changes:
+    def finish_round(self, excluded: Collection[Any], update: Mapping[Any, Any], is_outvoted: bool = False) -> Changes:
         """Return the changes that accompany this update of the weights. A minority's are refused with its step."""
+        if is_outvoted:
+            return _make_zeros(self.average_changes(excluded))
         if len(self.senders) <= self.f and not any(array.any() for array in update.values()):
             self._validated = {}
         return self.average_changes(excluded)
@@ -76,8 +82,17 @@ class RunningStatistics:
                 limit = np.abs(self.start[name]).max(initial=0)
                 lowest = (MIN_VARIANCE_SHARE - 1) * self.start[name] if name in self.variances else -limit
                 changes[name] = np.clip(change, lowest, limit)
-        if changes and measure_loss(loss, changes) < measure_loss(loss, self.average_changes(excluded)):
+        if not changes:
+            return
+        plain_loss = measure_loss(loss, changes)
+        chosen_loss = measure_loss(loss, self.average_changes(excluded))
+        if plain_loss < chosen_loss:
             self._validated = changes
+            chosen_loss = plain_loss
+        if self.may_be_outvoted:
+            old_loss = measure_loss(loss, _make_zeros(changes))
+            if math.isnan(chosen_loss) or chosen_loss > old_loss + MAX_RELATIVE_RISE * abs(old_loss):
+                self._validated = _make_zeros(changes)
 
     def _average_arrays(self, excluded: Collection[Any], f: int, is_plain: bool) -> Changes:
         names = dict.fromkeys(name for changes in self.changes for name in changes if name not in self.counters)
@@ -124,3 +139,7 @@ class RunningStatistics:
     def _count_batches(self, changes: Changes) -> float:
         counts = [changes[name].max(initial=0) for name in self.counters if name in changes]
         return float(np.ceil(max(counts, default=0)))  # a client truncates a counter that FedAvg has averaged
+
+
+def _make_zeros(changes: Changes) -> Changes:
+    return {name: np.zeros_like(change) for name, change in changes.items()}

@@ -214,6 +214,11 @@ class Operator:
         return None
 
     @property
+    def _effect_state(self) -> str:
+        """The sender state by which it ranks all clients in a sampled round. It then also has `is_outvoted`."""
+        return ""
+
+    @property
     def _allows_loss_test(self) -> bool:
         """Whether its documented number of calls of `server_loss` leaves room for a server's test of that function."""
         return False

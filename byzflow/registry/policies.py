@@ -58,6 +58,13 @@ POLICIES: dict[str, dict[tuple[RunKind, ...], Policy]] = {
         ("ddp",): Policy("monitored_mean", "clipped mean", "healthy ranks"),
         ("gossip",): Policy("screened_gossip(damp_drift=true)"),
     },
+    "0.10": {
+        ("validated",): Policy("vetted_mean(damp_drift=true, min_progress=0.5, early_allowance=0.05)", "clipped mean"),
+        ("minority",): Policy(
+            "vetted_mean(damp_drift=true, min_progress=0.5, stretch=true, early_allowance=0.05, judge_samples=true)",
+            "clipped mean",
+        ),
+    },
 }
 """The changes of each release, oldest first. Resumed runs depend on them, so a released entry never changes."""
 

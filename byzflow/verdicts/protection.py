@@ -26,6 +26,8 @@ class Basis(TypedDict, total=False):
     """If too few updates were usable: their number, and that of the missing ones that counted as no change."""
     is_zero: bool
     """Whether the aggregate was zero, although not all updates were."""
+    is_outvoted: bool
+    """Whether at least half of a sample was dropped, because it raised the validation loss."""
     lacks_agreement: bool
     """Whether a fault could hide among updates that have always differed much, without a validation loss."""
 

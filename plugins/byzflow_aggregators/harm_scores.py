@@ -51,15 +51,16 @@ class LossSizes(NamedTuple):
         progress = state.initial_validation_loss - state.latest_validation_loss
         return cls(latest, largest, progress, math.sqrt(state.recent_spread or 0))
 
-    def compute_allowance(self, n: int) -> float:
+    def compute_allowance(self, n: int, early_share: float = 0.0) -> float:
         """Return the rise of the mean's loss that each of n clients may cause, with a tolerance of 1.
 
         It begins at 0, and grows as the model learns. So fine-tuning gets hardly any: its losses look like those of a
         slow task that attackers stall, and an allowance for chance let them hold a non-IID task at its first accuracy.
+        Up to `early_share`, it grows in proportion to the progress, because a weak signal leaves most of the loss.
         """
         progress = max(self.progress, 0)
         learned = progress / (progress + self.latest)  # the share of a positive initial loss that is gone
-        return learned**ALLOWANCE_POWER * self.latest / n
+        return max(learned**ALLOWANCE_POWER, min(learned, early_share)) * self.latest / n
 
 
 def choose_measured(candidates: Indices, count: int, state: HarmState[Floats]) -> Indices:
@@ -76,9 +77,8 @@ def track_losses(validation: Validation, effects: Effects, state: HarmState[Floa
     state.latest_validation_loss = validation.loss_before
     if state.initial_validation_loss is None:
         state.initial_validation_loss = validation.loss_before
-        state.recent_spread = 0.0
     spread = min(validation.measure_spread(effects) / LossSizes.from_state(state).latest, MAX_SHARE)
-    state.recent_spread = add_to_average(state.recent_spread, spread)
+    state.recent_spread = add_to_average(state.recent_spread or 0.0, spread)
     return LossSizes.from_state(state)
 
 

@@ -37,6 +37,8 @@ class VettedState(HarmState[BySender], Protocol):
     recent_gain: BySender  # the opposite, as a share of the latest loss, and without merely slowing a bad step
     has_material_harm: BySender  # 0 or 1
     has_opposed_harm: BySender
+    own_effect: BySender  # a fading sum of the rises by its updates alone
+    is_outvoted: int | None  # in the latest round
     validated_rounds: int
     majority_rise: float  # the median client's own effect on the loss, summed over those rounds
     rising_rounds: int  # in a row

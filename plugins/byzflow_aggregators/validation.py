@@ -69,6 +69,10 @@ class Validation:
         progress = self.loss_before - loss if self.loss_before < MAX_CHANGE else 0.0
         return Effects(rows, loss, rises / step, progress / step, step)
 
+    def measure_own_effect(self, row: int) -> float:
+        """Return the rise of the loss by one update alone. On less than half of it, an enlarged one looks useful."""
+        return 2 * (self._evaluate_sum(np.eye(1, self.arrays.n, row)[0] / 2) - self.loss_before)
+
     def measure_spread(self, effects: Effects) -> float:
         """Return how much higher the loss of one client's model is than that of the mean, on average.
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
@@ -20,12 +22,14 @@ from byzflow_aggregators.exclusion import Mask, find_reference
 from byzflow_aggregators.groups import iterate_groups
 from byzflow_aggregators.harm_scores import MAX_HARM, MAX_SHARE, STRONG_SCORE, Decision, LossSizes, add_to_average
 from byzflow_aggregators.loss_selection import ServerLoss, require_server_loss
+from byzflow_aggregators.sampled_rounds import KEPT_STATE, Population, drop_most_harmful
 from byzflow_aggregators.screened_mean import ScreenedMean, Screening, Shares, damp_drivers, limit_outliers, track_drift
 from byzflow_aggregators.states import VettedState
 from byzflow_aggregators.stretch import MAX_STRETCH, choose_stretch, clip_by_stored_limits, store_limits
 from byzflow_aggregators.validation import MAX_CHANGE, Effects, Validation
 
-MAX_MEASURED = 22  # clients in a round, so that the loss is called at most 30 times
+# This limits the calls of the loss in a large round.
+MAX_MEASURED = 22
 # The whole step with an excluded client overshoots, which would confirm its exclusion.
 MEASURED_STEP = 0.5
 HARM_TOLERANCE = 0.3
@@ -65,12 +69,16 @@ class VettedMean(ScreenedMean):
        clearly lower. `reported_examples` are FedAvg's weights, and change no client's share. At most f updates are
        clipped by the limits of the last round that had more, and used if they lower the loss.
 
+    With `judge_samples=true`, a sampled round of `Robust` or `RobustServer` has one more step if the result of step 7
+    clearly raises the loss. It measures each update alone, and tries the mean without the most harmful minority of all
+    clients. These servers pass `max_faulty` and `list_absent_effects` for that.
+
     In each array, a <= f attackers contribute at most 1.5 a / (n - f) times the largest honest norm, whatever the loss
     says, and six times that with `stretch`. A backdoor does not raise the loss, and passes. Sizes and trust work as in
     screened_mean.
 
     `server_loss` is as in loss_selection. Add no constant to it, since harms are relative to its absolute value. It is
-    usually called n + 4 times, once more with `stretch`, and at most 30 times.
+    usually called n + 4 times, once more with `stretch`, and at most 30 times, or 53 with `judge_samples`.
     """
 
     name: ClassVar[str] = "vetted_mean"
@@ -88,6 +96,8 @@ class VettedMean(ScreenedMean):
     has_material_harm = sender_state()
     has_opposed_harm = sender_state()
     decision = sender_state(Decision.INCLUDED)
+    own_effect = sender_state()
+    is_outvoted = shared_state()
     recent_spread = shared_state()
     initial_validation_loss = shared_state()
     latest_validation_loss = shared_state()
@@ -104,6 +114,17 @@ class VettedMean(ScreenedMean):
         kw_only=True,
     )
     stretch: bool = param("whether to lengthen the step to FedAvg's if that lowers the loss", False, kw_only=True)
+    early_allowance: float = param(
+        "share of the initial loss up to whose fall the tolerated harm grows in proportion, which keeps healthy "
+        "clients when the signal is weak",
+        0.0,
+        ge=0,
+        le=1,
+        kw_only=True,
+    )
+    judge_samples: bool = param(
+        "whether a sampled round may drop most of its updates, if their mean raises the loss", False, kw_only=True
+    )
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
         if not self.stretch:
@@ -123,9 +144,14 @@ class VettedMean(ScreenedMean):
         trusted: Tensor | None = None,
         reported_examples: Tensor | None = None,
         neutral_votes: int = 0,
+        max_faulty: int = 0,
+        list_absent_effects: Callable[[], Sequence[float]] = tuple,
     ) -> ClippedSum:
         """Return the sum."""
         server_loss = require_server_loss(self, server_loss)
+        if max_faulty and not self.judge_samples:
+            raise ExtraError(f"{self} ignores max_faulty: remove it, or set judge_samples=true")
+        state.is_outvoted = None
         shares = self._compute_shares(arrays, sample_weights, declared_sizes, absent_size, trusted)
         is_reply = np.arange(arrays.n) < arrays.n - neutral_votes
         examples = self._choose_examples(shares, reported_examples)
@@ -138,6 +164,8 @@ class VettedMean(ScreenedMean):
             return _step_without_majority(validation, examples * is_reply, state)
         if shares.is_trusted is None and np.count_nonzero(arrays.norms.row_squares) <= self.f:
             return ClippedSum(0.0, 0.0, shares.compute_weights(np.ones(arrays.n)))  # clipping leaves nothing to judge
+        is_sample = max_faulty > self.f
+        earlier_state = deepcopy(vars(state)) if is_sample else {}
         screening = self._screen_updates(arrays, state, shares)
         validation = Validation(arrays, screening, shares, server_loss)
         judged = _list_judged(validation, state)
@@ -146,12 +174,29 @@ class VettedMean(ScreenedMean):
             return validation.make_sum(np.ones(arrays.n))
 
         has_vote = is_reply if self.stretch else np.ones(arrays.n, bool)
-        factors = self._choose_factors(validation, screening, judged, has_vote, state)
-        track_drift(screening, shares.compute_weights(factors), state)
+        max_measured = MAX_MEASURED - 1 if self.stretch else MAX_MEASURED
+        effects = validation.measure_effects(harm_scores.choose_measured(judged, max_measured, state), MEASURED_STEP)
+        expected = self._expect_progress(screening, effects.rows)
+        rises, allowance = _score_harms(validation, effects, expected, self.early_allowance, state)
+        factors = usual = self._choose_factors(validation, screening, judged, has_vote, rises, allowance, state)
+        if is_sample and rises.any():
+            population = Population(max_faulty, list_absent_effects)
+            factors = drop_most_harmful(validation, usual, effects, allowance, population, state)
+        if state.is_outvoted:
+            vars(state).update({name: value for name, value in earlier_state.items() if name not in KEPT_STATE})
+        else:
+            track_drift(screening, shares.compute_weights(factors), state)
+        if factors is not usual:
+            state.decision[factors > 0] = Decision.INCLUDED
+            return validation.make_sum(factors)
         if not self.stretch or not has_majority:
             return validation.make_sum(factors)
         store_limits(validation, self.f, state)
         return validation.make_sum(factors, choose_stretch(validation, factors, examples, state.sample_seed))
+
+    @property
+    def _effect_state(self) -> str:
+        return "own_effect" if self.judge_samples else ""
 
     @property
     def _uses_reported_examples(self) -> bool:
@@ -169,13 +214,17 @@ class VettedMean(ScreenedMean):
         return examples
 
     def _choose_factors(
-        self, validation: Validation, screening: Screening, judged: Indices, has_vote: Mask, state: VettedState[Floats]
+        self,
+        validation: Validation,
+        screening: Screening,
+        judged: Indices,
+        has_vote: Mask,
+        rises: Floats,
+        allowance: float,
+        state: VettedState[Floats],
     ) -> Floats:
         """Return the factor of each vote, and record the decisions."""
         shares = validation.shares
-        max_measured = MAX_MEASURED - 1 if self.stretch else MAX_MEASURED
-        rows = harm_scores.choose_measured(judged, max_measured, state)
-        rises, allowance = _score_harms(validation, rows, self._expect_progress(screening, rows), state)
         is_useful = None
         places = self._count_places(screening, state)
         is_harmful, is_opposed = self._exclude_clients(screening, places, state)
@@ -290,18 +339,18 @@ def _list_judged(validation: Validation, state: VettedState[Floats]) -> Indices:
 
 
 def _score_harms(
-    validation: Validation, rows: Indices, expected: Floats, state: VettedState[Floats]
+    validation: Validation, effects: Effects, expected: Floats, early_allowance: float, state: VettedState[Floats]
 ) -> tuple[Floats, float]:
-    """Measure the updates, and update the state. Return each one's rise of the loss, and the rise that is tolerated."""
+    """Add the effects to the state. Return each update's rise of the loss, and the rise that is tolerated."""
     n = validation.arrays.n
-    effects = validation.measure_effects(rows, MEASURED_STEP)
+    rows = effects.rows
     rises = np.zeros(n)
     if not effects.rises.any() or abs(validation.loss_before) >= MAX_CHANGE:  # that accuses nobody, and clears nobody
         state.harm_score = np.maximum(state.harm_score, 0)
         return rises, 0.0
     rises[rows] = effects.rises
     sizes = harm_scores.track_losses(validation, effects, state)
-    allowance = HARM_TOLERANCE * sizes.compute_allowance(n)
+    allowance = HARM_TOLERANCE * sizes.compute_allowance(n, early_allowance)
     usual_progress = min(max(effects.progress, 0), MAX_CHANGE) / (n - 1)
     own_harms = (effects.rises - usual_progress - allowance) / effects.unit
     harms = own_harms + expected * usual_progress / effects.unit

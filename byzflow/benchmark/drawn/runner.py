@@ -149,6 +149,8 @@ class Run:
             aggregator = self.aggregators[None]
             aggregator.f = count_largest_minority(len(replies.sent) + len(missing))
             aggregator.operator = self.operator.shrunk(self.operator.declared - aggregator.f)
+        if self.task.sampled:
+            self.aggregators[None].record_sampling(self.task.sampled, self.task.clients)
         inputs = self.clients, self.aggregators[None], round, model, replies.sent, missing
         step = self._aggregate(Receiver(*inputs, self.has_validation, gains=self.server_optimizer.gains), faulty)
         if step is None:

@@ -37,6 +37,11 @@ class Members:
                     break
         return sum(node in first_listed for node in absent)
 
+    def admit_nodes(self, connected: Iterable[int]) -> None:
+        """Let these nodes stay members, even if they never reply."""
+        for node in connected:
+            self._last_reply.setdefault(node, self._round)
+
     def record_replies(self, nodes: Iterable[int]) -> None:
         for node in self._first_listed.keys() & nodes:  # another one has connected since the round began
             self._last_reply[node] = self._round

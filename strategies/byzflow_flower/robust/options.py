@@ -136,7 +136,7 @@ def log_settings(
     """Log the settings in the style of Flower's summary. `nodes` has node ids by their role."""
     examples = "ignored" if examples_cap is None else f"capped at {examples_cap:g}"
     if isinstance(sizes, ReportedSizes):
-        examples = "the first of each node"
+        examples = sizes.description
     buffers = "kept as sent" if buffer_rule == "server" else f"{buffer_rule} of replies"
     logger.info("\t├──> Robust aggregation: %s", rule)
     for role, ids in nodes.items():

@@ -29,6 +29,10 @@ class Participants:
     """The steps for which the wrapped strategy was ever asked for messages."""
     retired: frozenset[int] = frozenset()
     """The nodes of `exclude_nodes` that are not connected."""
+    population = 0
+    """The number of members from which the round is sampled; 0 if it asks all connected nodes."""
+    counts_listed = False
+    """Whether a listed node is a member without a reply. A malicious fraction refers to all that have connected."""
     has_warned_of_growth = False
     names: Mapping[int, str] = {}
 
@@ -78,12 +82,19 @@ class Participants:
         self.connected = nodes
         self.retired = frozenset(excluded) - nodes
         disconnected = self.members.begin_round(nodes, excluded)
-        self.num_members = max(len(nodes) + disconnected, len(self.requests))
+        num_members = len(nodes) + disconnected
+        if self.counts_listed:
+            self.members.admit_nodes(nodes)
+            num_members = min(num_members, self.num_members)  # never more than were connected at once
+        self.num_members = max(num_members, len(nodes), len(self.requests))
+        is_sample = len(self.requests) < len(nodes)
+        self.population = self.num_members - len(nodes.intersection(excluded)) if is_sample else 0
         self.max_sampled = max(self.max_sampled, len(self.requests))
 
     def record_replies(self, step: str, rejected: Iterable[Rejection]) -> None:
         silent = {rejection.node_id for rejection in rejected if rejection.reason.startswith(DROPOUT_REASONS)}
-        self.members.record_replies(set(self.asked[step]) - silent)
+        alive = self.connected if self.counts_listed and step == "train" else set(self.asked[step])
+        self.members.record_replies(alive - silent)
 
     def count_expected(self, excluded: Collection[int]) -> int:
         """Return the number of clients that the round asks, plus the same share of the disconnected members."""

@@ -18,7 +18,7 @@ from typing import Any
 from byzflow.errors import SpecError
 from byzflow_flower.deprecated import translate_run_config
 from byzflow_flower.robust.client_loss import ClientLoss
-from byzflow_flower.robust.sizes import REPORTED_SIZES
+from byzflow_flower.robust.sizes import SIZES_BY_NAME
 
 logger = getLogger("flwr")
 Scalar = bool | float | int | str
@@ -34,14 +34,14 @@ MODEL_SUFFIXES = (
 
 def _parse_sizes(text: str) -> dict[int, float] | str:
     """Return the sizes of a text such as "4711:20000, 815:600". Raises SpecError."""
-    if text == REPORTED_SIZES:
+    if text in SIZES_BY_NAME:
         return text
     pairs = [pair.partition(":") for pair in text.split(",")]
     try:
         sizes = {int(node): float(size) for node, _, size in pairs}
     except ValueError:
         raise SpecError(
-            f'run-config: robust-sizes must be "NODE_ID:SIZE, ..." or "reported", got {text!r:.80}'
+            f'run-config: robust-sizes must be "NODE_ID:SIZE, ...", "latest" or "reported", got {text!r:.80}'
         ) from None
     if len(sizes) < len(pairs):
         raise SpecError(f"run-config: robust-sizes names a node twice, got {text!r:.80}")
@@ -123,7 +123,10 @@ OPTIONS = (
     Option("client_loss_metric", (str,), "the name of their loss"),
     Option("server_update"),
     Option(
-        "sizes", (str,), 'verified numbers of examples, as `"4711:20000, 815:600"`, or `"reported"`', parse=_parse_sizes
+        "sizes",
+        (str,),
+        'verified numbers of examples, as `"4711:20000, 815:600"`, or `"latest"` or `"reported"`',
+        parse=_parse_sizes,
     ),
     Option("examples_cap", (int, float), "weights clients by their reported sizes, up to this", has_bare_key=True),
     Option(

@@ -5,6 +5,7 @@ A client cannot choose its node id. In a deployment it belongs to the key that `
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from logging import INFO, WARNING, getLogger
@@ -20,6 +21,8 @@ from byzflow.errors import ArgumentError, FederationError, SpecError
 
 logger = getLogger("flwr")  # Flower's own
 REPORTED_SIZES = "reported"
+LATEST_SIZES = "latest"
+MAX_QUIET_RATIO = 2.0
 MAX_SHOWN_NODES = 5
 MIN_SHIFTED_WEIGHT = 0.3  # the share of the weight that equal weights move from large clients to small ones
 
@@ -39,7 +42,7 @@ def mention_unequal_sizes(examples: Sequence[float], operator: byzflow.Operator,
     logger.info(
         "aggregate_train: clients report from %g to %g examples, but all have the same weight, which can lower the "
         "accuracy. If you can verify their sizes, pass sizes={NODE_ID: SIZE, ...}, or if you trust them, "
-        'sizes="reported"',
+        'sizes="latest"',
         *(min(examples), max(examples)),
     )
 
@@ -47,12 +50,16 @@ def mention_unequal_sizes(examples: Sequence[float], operator: byzflow.Operator,
 class ReportedSizes:
     """The first number of examples that each node has reported. Raises SpecError if the aggregator cannot use sizes."""
 
+    description = "the first of each node"
+    _changed = frozenset[int]()
+
     def __init__(self, operator: byzflow.Operator, f: int) -> None:
         check_sizes({REPORTED_SIZES: 1}, operator, f)
         self._sizes: dict[int, float] = {}
         logger.warning(
-            'sizes="reported": each node is weighted by the first number of examples that it reports, so a lie buys '
-            "weight, and one liar can control the model. If a client may be malicious, declare the sizes by node id"
+            "sizes: the weights are self-reported numbers of examples (%s), so a lie buys weight, and one liar can "
+            "control the model. If a client may be malicious, declare the sizes by node id",
+            self.description,
         )
 
     def get_declared(self) -> Mapping[int, float]:
@@ -60,7 +67,14 @@ class ReportedSizes:
         return self._sizes
 
     def record_claim(self, node: int, examples: float) -> None:
-        self._sizes.setdefault(node, float(examples))
+        first = self._sizes.setdefault(node, float(examples))
+        has_changed = max(first, examples) > MAX_QUIET_RATIO * min(first, examples)
+        if has_changed and node not in self._changed and len(self._changed) < MAX_SHOWN_NODES:
+            self._changed |= {node}
+            logger.warning(
+                'node %d reports %g examples, but sizes="reported" keeps its first number, %g: pass sizes="latest"',
+                *(node, examples, first),
+            )
 
     def list_for_round(self, replied: Sequence[int], n: int) -> list[float]:
         """Return n sizes. A missing node gets the smallest, or one wrong count would slow the run after it has left."""
@@ -76,9 +90,27 @@ class ReportedSizes:
             self._sizes[int(node)] = float(size)
 
 
+class LatestSizes(ReportedSizes):
+    """The numbers of examples in each round. One wrong number gets at most half of that round's weight."""
+
+    description = "those of each round, up to the sum of the others"
+
+    def record_claim(self, node: int, examples: float) -> None:
+        self._sizes[node] = float(examples)
+
+    def list_for_round(self, replied: Sequence[int], n: int) -> list[float]:
+        sizes = super().list_for_round(replied, n)
+        others = sorted(sizes[: len(replied)])[:-1]
+        limit = sum(others) if others else math.inf
+        return [min(size, limit) for size in sizes]
+
+
+SIZES_BY_NAME = {LATEST_SIZES: LatestSizes, REPORTED_SIZES: ReportedSizes}
+
+
 def parse_sizes(sizes: Any, operator: byzflow.Operator, f: int) -> NodeSizes | ReportedSizes | None:
-    if isinstance(sizes, str) and sizes == REPORTED_SIZES:
-        return ReportedSizes(operator, f)
+    if isinstance(sizes, str) and sizes in SIZES_BY_NAME:
+        return SIZES_BY_NAME[sizes](operator, f)
     return None if sizes is None else NodeSizes(sizes, operator, f)
 
 
@@ -88,8 +120,8 @@ class NodeSizes:
     def __init__(self, sizes: Mapping[int, float], operator: byzflow.Operator, f: int) -> None:
         if not isinstance(sizes, Mapping) or not all(isinstance(node, Integral) for node in sizes):
             raise ArgumentError(
-                f'sizes must map node ids to numbers, or be "reported", got {sizes!r:.80}: `flwr supernode list` shows '
-                "the ids"
+                f'sizes must map node ids to numbers, or be "latest" or "reported", got {sizes!r:.80}: '
+                "`flwr supernode list` shows the ids"
             )
         self._sizes = {int(node): size for node, size in sizes.items()}
         check_sizes(self._key_by_name(), operator, f)

@@ -6,11 +6,13 @@ from collections.abc import Callable, Mapping
 from contextlib import closing
 from functools import partial
 from pathlib import Path
+from statistics import mode
 from typing import TYPE_CHECKING, Any
 
 from flwr.serverapp.strategy import Result, Strategy
 
 from byzflow.errors import FederationError
+from byzflow_flower.audit.round_audit import CLIENT_ERROR
 from byzflow_flower.robust import round_settings
 from byzflow_flower.robust.checkpoint import ResumableRun
 from byzflow_flower.robust.log_filter import log_verdict_after
@@ -46,7 +48,25 @@ def run_rounds(robust: Robust, run: RobustRun, call: StartCall, flower_loop: Cal
             result = wrap_with_outer_steps(robust.strategy, robust, prepare_loop).start(*call.args, **call.kwargs)
         if not run.uses_flower_loop:  # it may have called no step at all
             run.wrapped.warn_of_own_loop()
+        _raise_if_untrained(run, robust.f)
         return result
+
+
+def _raise_if_untrained(run: RobustRun, f: int) -> None:
+    """Raise FederationError if more than f clients have failed in a round, and no round has taken a step."""
+    audits = run.trail.training
+    if not audits or audits[0].server_round > 1:  # the rounds before a resume are unknown
+        return
+    if not all(audit.kept_model or audit.basis.get("is_zero") for audit in audits):
+        return
+    for audit in audits:
+        errors = [entry.reason for entry in audit.rejected if CLIENT_ERROR.match(entry.reason)]
+        if len(errors) > f:
+            restart = "train again" if run.checkpoint is None else "train again with an empty checkpoint folder"
+            raise FederationError(
+                f"no round changed the model, and {len(errors)} clients failed in round {audit.server_round}: "
+                f"{mode(errors)}. Fix those clients, and {restart}"
+            )
 
 
 def _prepare_flower_loop(run: RobustRun, call: StartCall, knows_rounds: bool) -> None:

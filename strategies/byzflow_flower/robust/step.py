@@ -124,6 +124,7 @@ class RoundAggregator(RoundRunner):
         self.operator = settings.operator
         self.f = settings.f
         self.round_index = number - 1
+        self.record_sampling(len(self.participants.asked["train"]), self.participants.population)
         nodes = [reply.node_id for reply in replies]
         if self.validators is not None:  # these have had their timeout
             self.validators.absent |= {entry.node_id: NO_REPLY for entry in rejected if entry.reason == NO_REPLY}
@@ -150,7 +151,7 @@ class RoundAggregator(RoundRunner):
         buffers = {}
         if statistics is not None:
             unused = {*self.list_exclusions(nodes), *(fault.node_id for fault in faults)}
-            buffers = add_changes(self.model.origin, statistics.finish_round(unused, update))
+            buffers = add_changes(self.model.origin, statistics.finish_round(unused, update, self.is_outvoted))
         if updates is None:
             return RoundResult(accepted, update, audit, statistics=buffers)
         audit = add_claims(replace(audit, sizes=self._find_sizes(accepted, settings.examples_cap)), accepted)
@@ -222,6 +223,7 @@ class RoundAggregator(RoundRunner):
             settings.rule.tolerates_minority,
             total_size=sum(self.participants.list_declared_sizes(nodes) or ()),
             examples=[reply.examples for reply in replies],
+            may_be_outvoted=self.may_be_outvoted,
         )
 
     def _validate_statistics(self, statistics: RunningStatistics, excluded: Collection[int], loss: Any) -> None:

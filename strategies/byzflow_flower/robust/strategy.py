@@ -94,7 +94,7 @@ class Robust(ForwardedAttributes, Strategy):
       left for the aggregator, missing clients count as zero updates. An attack within the bound can still do harm.
     * No reply ends the run. A reply is rejected for wrong keys, shapes or dtypes, unreadable bytes, NaN or Inf, or an
       invalid number of examples. The log and `audit` report its node and the reason.
-    * Self-reported numbers of examples change no update's share, except with `examples_cap` or sizes="reported".
+    * Self-reported numbers of examples change no update's share, unless `examples_cap` or `sizes` asks for that.
     * Integer arrays and buffers keep their dtype, and stay out of all distances and of the server optimizer. Constant
       arrays with Inf, such as an attention mask, stay unchanged.
     * Reported metrics are medians, unless the app has a metric function.
@@ -129,17 +129,18 @@ class Robust(ForwardedAttributes, Strategy):
     server_loss : for "auto" or "loss_selection": a function that returns the loss of a model, an `ArrayRecord`, on
         validation data of the server. About 200 clean samples suffice; never use the test data. The model is the sent
         one plus a mean of updates, before a step such as FedAdam's. Arrays that a client does not return count as
-        unchanged. "auto" calls it at most 32 times a round, and "loss_selection" up to three times per client. It must
-        always use the same samples. The global random generators are restored after each call, but not one of your
-        own. A checkpoint does not hold the function. Lower must be better: "auto" tests that on a damaged model in
-        some rounds. Without data at the server, pass a `ClientLoss`.
+        unchanged. "auto" calls it at most 32 times a round, or 55 with client sampling, and "loss_selection" up to
+        three times per client. It must always use the same samples. The global random generators are restored after
+        each call, but not one of your own. A checkpoint does not hold the function. Lower must be better: "auto" tests
+        that on a damaged model in some rounds. Without data at the server, pass a `ClientLoss`.
     server_update : for aggregators such as "fltrust", which compare the clients with the server. It is a function that
         trains the sent `ArrayRecord` on the server's data, and returns it. A client's part of the model is compared
         with the same part of the server's update.
     sizes : the verified number of examples of each node id. Updates are weighted by them. A node with a large weight
         is trusted; the log reports how much protection is left. Each node that is connected at the start needs a
-        size. A later node without one gets the smallest size. "reported" uses the first number of examples that each
-        node reports, and needs no ids. A lie then buys weight, so use it only against faults.
+        size. A later node without one gets the smallest size. "latest" uses the number of examples that each node
+        reports in the round, up to the sum of the others, and needs no ids. "reported" keeps each node's first number,
+        without a cap. With either, a lie buys weight, so use them only against faults.
     examples_cap : weight updates by the self-reported numbers of examples, each capped at this value (> 0), and further
         until f clients weigh less than half. Only for aggregators that accept `sample_weights`; "krum" does not.
     exclude_nodes : ids of nodes that get no messages. They stay connected and count as missing, and f stays the same.
@@ -200,8 +201,8 @@ class Robust(ForwardedAttributes, Strategy):
     ModelError : the wrapped strategy sends clients several models, or one without floating weights.
     FederationError : in the first round, before anything is sent: too few clients for the aggregator and f, and no
         more nodes connect. After it: all replies but f are malformed for one reason, or fail for one while none
-        succeeds, so the app is wrong. Also if `aggregate_train` or `aggregate_evaluate` gets replies without a call of
-        its `configure_*` method.
+        succeeds, so the app is wrong. At the end of `start`: the errors of more than f clients left no round with a
+        step. Also if `aggregate_train` or `aggregate_evaluate` gets replies without a call of its `configure_*` method.
     ByzflowError : the audit cannot be written where it should be.
 
     >>> import numpy as np
@@ -237,7 +238,7 @@ class Robust(ForwardedAttributes, Strategy):
         per_layer: bool = False,
         exclude_after: int | None = None,
         examples_cap: float | None = None,
-        sizes: Mapping[int, float] | Literal["reported"] | None = None,
+        sizes: Mapping[int, float] | Literal["latest", "reported"] | None = None,
         buffers: Literal["median", "server"] | None = None,
         buffer_names: Sequence[str] | None = None,
         trained: Sequence[str] = ("*",),
@@ -422,6 +423,7 @@ class Robust(ForwardedAttributes, Strategy):
                 self._run.aggregator.reader.select_named_arrays(self._model.sent)  # it raises before any training
             if self._noise is not None:  # not from replies: the model would reveal which names a client has sent
                 self._model.ties.guess_from_equal_arrays(self._model.record, self._model.sent.arrays)
+            nodes.counts_listed = self.rule.f == "auto"
             nodes.record_connected(frozenset(grid.get_node_ids()), self._run.trail.set_aside)
             self._choose_round_aggregator(len(nodes.requests))
             if is_first_round:

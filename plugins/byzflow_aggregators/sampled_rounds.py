@@ -1,0 +1,63 @@
+"""The step of `vetted_mean(judge_samples=true)` for a sample in which the faulty clients may have the majority."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from byzflow.gram import Floats
+from byzflow_aggregators.harm_scores import LossSizes
+from byzflow_aggregators.states import VettedState
+from byzflow_aggregators.validation import Effects, Validation
+
+# A step that raises the loss by a smaller share is common in healthy runs.
+MIN_RELATIVE_RISE = 0.01
+EFFECT_DECAY = 0.5
+# This keeps a stored effect finite, so that a repaired client can return.
+MAX_EFFECT = 1000.0
+KEPT_STATE = "own_effect", "is_outvoted", "sample_seed", "initial_validation_loss", "latest_validation_loss"
+"""An outvoted round changes only these. All other evidence presumes an honest majority."""
+
+
+class Population(NamedTuple):
+    """The clients from which a round is sampled: how many may be faulty, and the own effects of the absent ones."""
+
+    max_faulty: int
+    list_absent_effects: Callable[[], Sequence[float]]
+
+
+def drop_most_harmful(
+    validation: Validation,
+    usual: Floats,
+    effects: Effects,
+    allowance: float,
+    population: Population,
+    state: VettedState[Floats],
+) -> Floats:
+    """Return the usual factors, or if those raise the loss, clearly better ones without the most harmful minority."""
+    n = validation.arrays.n
+    rows = effects.rows
+    sizes = LossSizes.from_state(state)
+    rise = validation.compute_loss(usual) - validation.loss_before
+    has_risen = rise > MIN_RELATIVE_RISE * sizes.latest + allowance
+    own_effects = (n - 1) * effects.rises - effects.progress
+    if has_risen:  # attackers may dominate the mean on which those effects were measured
+        own_effects = np.array([validation.measure_own_effect(row) for row in rows])
+    own_effects = np.clip(own_effects / sizes.largest, -MAX_EFFECT, MAX_EFFECT)
+    state.own_effect[rows] = EFFECT_DECAY * state.own_effect[rows] + own_effects
+    if not has_risen:
+        return usual
+
+    all_effects = np.append(state.own_effect, population.list_absent_effects())
+    worst = np.argsort(-all_effects, kind="stable")[: population.max_faulty]
+    is_harmful = np.isin(rows, worst) & (state.own_effect[rows] > 0)
+    others = np.ones(n)
+    others[validation.untrusted] = 0  # an update that was not measured may be an attacker's too
+    others[rows] = ~is_harmful
+    if not usual[others == 0].any():
+        return usual
+    factors = validation.choose_better(usual, [others], allowance)
+    state.is_outvoted = int(factors is others and 2 * is_harmful.sum() >= len(rows))
+    return factors
