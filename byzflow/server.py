@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from logging import getLogger
 from numbers import Integral
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -44,6 +44,10 @@ from byzflow.registry.spec import format_stored_spec, parse
 from byzflow.rows import Rows
 from byzflow.verdicts.rounds import MAX_NAMES, RoundLog, convert_report
 from byzflow.verdicts.verdict import Verdict, judge_rounds
+
+if TYPE_CHECKING:
+    from byzflow.actors.pool import ActorPool
+    from byzflow.actors.round_pool import RoundPool
 
 log = getLogger("byzflow")
 Sender = int | str
@@ -90,6 +94,8 @@ class RobustServer:
     trusted_nodes : senders that you have checked. They are never clipped or excluded, so each can destroy the model.
     buffer_names : as in `aggregate`.
     audit_file : a .jsonl file, to which each round is appended for `byzflow report` and `watch`.
+    pool : a URL such as "process:", or an `ActorPool`, whose worker aggregates each round. A dead worker is replaced.
+        It excludes `server_loss`. Unless you have started the pool, it ends with this object.
 
     >>> import byzflow
     >>> import torch
@@ -103,6 +109,7 @@ class RobustServer:
     _last_report: Mapping[str, Any] = {}  # the kept rounds omit unusual senders that were absent, which may be many
     _centres: tuple[NDArray[Any], ...] | None = ()  # of the last rounds' samples; None after the check for models
     _tolerates_minority = False
+    _round_pool: RoundPool | None = None
 
     def __init__(
         self,
@@ -114,6 +121,7 @@ class RobustServer:
         trusted_nodes: Collection[Sender] = (),
         buffer_names: Sequence[str | int] | None = None,
         audit_file: str | Path | None = None,
+        pool: str | ActorPool | None = None,
     ) -> None:
         if sizes is not None and not isinstance(sizes, Mapping):
             raise ArgumentError(f'sizes must map senders to numbers, such as {{"Leeds": 600}}, got {sizes!r:.80}')
@@ -124,6 +132,10 @@ class RobustServer:
         self._trusted = frozenset(_sort_senders("trusted_nodes", trusted_nodes))
         self._buffer_names = buffer_names
         self._policy, self._runner, self._tolerates_minority = self._make_runner()
+        if pool is not None:
+            from byzflow.actors.round_pool import RoundPool
+
+            self._round_pool = RoundPool(pool, self._runner.operator)
         self._file = None if audit_file is None else _prepare_audit_file(Path(audit_file).absolute())
         self._structure = ""  # of an update, once more than f senders have agreed on it
         self._last_value: Any = None
@@ -238,7 +250,7 @@ class RobustServer:
 
     def _describe_operator(self) -> str:
         if self._tolerates_minority:
-            return self._policy.rule or str(self._spec)
+            return str(replace_auto(self._spec, self._policy, 1))
         return str(self._runner.operator)
 
     def _make_runner(self, stored: Policy = NAMED, stored_spec: str = "") -> tuple[Policy, RoundRunner, bool]:
@@ -284,7 +296,8 @@ class RobustServer:
         loss = self._server_loss
         extras = runner.collect_extras(senders, None if loss is None else lambda weights: loss(sent.restore(weights)))
         sizes = self._list_sizes([*senders, *absent]) or None
-        result = aggregate_round(runner.operator, rows, len(absent), f=runner.f, extras=extras, sizes=sizes)
+        run_round = aggregate_round if self._round_pool is None else self._round_pool.aggregate_round
+        result = run_round(runner.operator, rows, len(absent), f=runner.f, extras=extras, sizes=sizes)
         for row in result.rejected:
             sent.reject_non_finite(senders[row])
         usable = [row for row in range(rows.n) if row not in result.rejected]

@@ -17,19 +17,27 @@ from typing import Any
 from benchmarks.accuracy.presets import BEGIN, ROOT, written
 from byzflow.benchmark import results as fixed
 from byzflow.benchmark import tables as fixed_tables
+from byzflow.benchmark.drawn import backdoors
 from byzflow.benchmark.drawn import results as drawn
 from byzflow.benchmark.drawn import tables as drawn_tables
 from byzflow.benchmark.drawn.picture import draw_picture
 from byzflow.benchmark.drawn.receivers import WITHOUT_F
 from byzflow.benchmark.drawn.runner import Figures
-from byzflow.benchmark.drawn.tasks import draw_tasks
+from byzflow.benchmark.drawn.tasks import LIMIT_SCENARIOS, draw_tasks
 from byzflow.benchmark.tasks import PEACE, SEEDS
 from byzflow.registry.auto import ADVISED
 
 RESULTS = ROOT / "benchmarks" / "results"
-PAGES = ROOT / "docs" / "aggregators_compared.md", RESULTS / "tasks.md", RESULTS / "federations.md", ROOT / "README.md"
+PAGES = (
+    ROOT / "docs" / "aggregators_compared.md",
+    RESULTS / "tasks.md",
+    RESULTS / "federations.md",
+    ROOT / "README.md",
+    ROOT / "docs" / "backdoors.md",
+)
 PICTURE = ROOT / "docs" / "three_cases.png"
 TASKS = draw_tasks("all", drawn.KNOWN_SEED)
+BACKDOOR_TASKS = draw_tasks("backdoors", drawn.KNOWN_SEED)
 SCREENED = ADVISED["server"]
 VETTED = ADVISED["minority"] + drawn.SUFFIXES[WITHOUT_F]
 EXAMINED = [SCREENED, VETTED, ADVISED["gossip"]]
@@ -58,7 +66,7 @@ def add_known_runs(runs: Iterable[dict[str, Any]]) -> None:
             cases = of_federations.setdefault(run["aggregator"], {}).setdefault(run["federation"], {})
             by_seed = cases.setdefault(run["attack"] or PEACE, [None] * len(SEEDS))
             by_seed[SEEDS.index(run["seed"])] = run["overall"], run["worst_site"]
-        elif any(task.name == run["task"] for task in TASKS):
+        elif any(task.name == run["task"] for task in TASKS + BACKDOOR_TASKS):
             cases = of_tasks.setdefault(run["aggregator"], {}).setdefault(run["task"], {})
             cases[run["case"]] = [[run[name] for name in Figures._fields]]
         else:
@@ -86,6 +94,8 @@ def format_tables() -> dict[str, str]:
     baselines = drawn.list_baselines(groups["server"][0])
     tables["tasks: verdicts"] = drawn_tables.format_verdicts(results, groups["server"], skipped=baselines)
     tables["tasks: report"] = drawn_tables.format_report(results, TASKS, EXAMINED)
+    tables["backdoors"] = backdoors.format_summary(results, BACKDOOR_TASKS)
+    tables["backdoors: scenarios"] = backdoors.format_scenarios(results, BACKDOOR_TASKS)
     return tables
 
 
@@ -93,6 +103,7 @@ def format_headlines(results: fixed.Results) -> dict[str, str]:
     """Return the table of all tasks with a server, and the README's part of it. Exits if its runs are missing."""
     groups = drawn.group_tasks(results, TASKS)
     server_tasks = [task for group in groups.values() for task in group if not task.topology]
+    server_tasks = [task for task in server_tasks if task.scenario not in LIMIT_SCENARIOS]  # these served for tuning
     if not all(drawn.has_runs(results, SCREENED, task) for task in server_tasks):
         sys.exit(f"the README needs more runs: repeat the command with {SCREENED!r} --tasks all")
     tasks = [task for task in server_tasks if not task.is_from_literature]  # they have other columns

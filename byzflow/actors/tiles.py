@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import compress
 from typing import Any, Self
@@ -391,7 +392,8 @@ async def aggregate_over(
 ) -> Any:
     """Run an operator on the workers of a pool. Each worker gets some coordinates of all rows.
 
-    The result is that of `HeldRows.aggregate`. On a single host `byzflow.aggregate` is faster.
+    The result is that of `HeldRows.aggregate`. On a single host `byzflow.aggregate` is faster. If a worker dies,
+    the call is repeated once.
     """
     if not is_record(rows):
         rows = Rows.of(rows)
@@ -400,6 +402,9 @@ async def aggregate_over(
     if buffer_names is not None and "buffer_names" in rule.accepts:  # a plugin's own argument
         extras["buffer_names"] = buffer_names
         buffer_names = None
+    async with await spread(pool, rows, buffer_names=buffer_names) as held:
+        with suppress(WorkerDied):  # it has been replaced, and an aggregation has no side effects
+            return await held.aggregate(operator, f, nonfinite=nonfinite, **extras)
     async with await spread(pool, rows, buffer_names=buffer_names) as held:
         return await held.aggregate(operator, f, nonfinite=nonfinite, **extras)
 
@@ -466,9 +471,10 @@ def _check_tileable(operator: Operator, n: int) -> Operator:
 async def _create_tiles(
     pool: ActorPool, kind: Any, tiles: Mapping[str, Sequence[Any]]
 ) -> list[tuple[str, Backend, int]]:
-    """Make an object on each worker, or on none."""
+    """Make an object on each worker, or on none. Dead workers are replaced, and get one more attempt."""
     label = f"a tile ({getattr(kind, '__name__', kind)})"
     created: list[tuple[str, Backend, int]] = []
+    replaced: set[str] = set()
 
     async def create(worker: Worker) -> None:
         assert worker.backend is not None
@@ -476,17 +482,20 @@ async def _create_tiles(
             number, _ = await worker.backend.create(kind, tiles[worker.name], {})
         except WorkerDied as error:
             worker.died = True
-            raise WorkerDied(f"worker {worker.name!r} died when it was given {label}: {error}") from error
-        created.append((worker.name, worker.backend, number))
+            if worker.name in replaced:
+                raise WorkerDied(f"worker {worker.name!r} died when it was given {label}: {error}") from error
+            replaced.add(worker.name)
+        else:
+            created.append((worker.name, worker.backend, number))
 
-    async with pool.together(tiles, label) as workers:
-        try:
-            async with task_group() as group:
+    try:
+        for names in tiles, replaced:
+            async with pool.together(names, label) as workers, task_group() as group:
                 for worker in workers:
                     group.create_task(create(worker))
-        except BaseException:
-            await asyncio.gather(*(backend.drop(number) for _, backend, number in created))
-            raise
+    except BaseException:
+        await asyncio.gather(*(backend.drop(number) for _, backend, number in created))
+        raise
     order = list(tiles)
     return sorted(created, key=lambda entry: order.index(entry[0]))
 

@@ -29,7 +29,7 @@ from byzflow.engine.result import Aggregation
 from byzflow.errors import SpecError, sanitize_line
 from byzflow.gram import Floats, Gram
 from byzflow.operators import ClampedMixing, Mixing, Operator, PreAggregator, faults
-from byzflow.registry.auto import USE_AUTO
+from byzflow.registry.auto import USE_AUTO, skip_filters
 from byzflow.rows import AnyRows
 
 HALF = 0.5 - 1e-9  # rounding must not decide whether sites have half of the data
@@ -49,7 +49,7 @@ def check_sizes(sizes: Mapping[Any, float], operator: Operator, f: int) -> None:
     for site, size in sizes.items():
         if not isinstance(size, Real) or isinstance(size, bool) or not 0 < size < math.inf:
             raise SpecError(f"the declared size of site {_format_site(site)} must be a finite number > 0, got {size!r}")
-    for stage in operator.parts:
+    for stage in skip_filters(operator).parts:
         is_bounded = stage.name in BOUNDED_RULES or takes_sizes(stage)
         keeps_scale = stage.shift_invariant or is_bounded
         last_gives_rows = stage is operator.parts[-1] and isinstance(stage, PreAggregator)
@@ -103,7 +103,7 @@ def describe_protection(sizes: Mapping[Any, float], f: int, sampled: int | None 
 
 def takes_sizes(operator: Operator) -> bool:
     """Return whether an aggregator weighs the updates by declared sizes itself."""
-    return isinstance(operator, ClampedMixing) and "declared_sizes" in operator.accepts
+    return isinstance(skip_filters(operator), ClampedMixing) and "declared_sizes" in operator.accepts
 
 
 def make_size_extras(sizes: Sequence[float], absent_sizes: Sequence[float], votes: int) -> dict[str, Any]:

@@ -33,7 +33,7 @@ from byzflow.engine.result import Aggregation, renumber_frozen
 from byzflow.errors import NonFiniteRows, RowsError, SpecError
 from byzflow.layout import create_on_cpu
 from byzflow.operators import Chain, Operator
-from byzflow.registry.auto import USE_AUTO, WHY_F, choose_policy, replace_auto
+from byzflow.registry.auto import USE_AUTO, WHY_F, choose_policy, replace_auto, skip_filters
 from byzflow.registry.spec import parse_aggregator
 from byzflow.rows import AnyRows, Rows, Shifted
 
@@ -181,8 +181,9 @@ def aggregate_round(
                 if request:
                     warnings.warn(request, stacklevel=2)
                 fitted = select_extras_with_votes(operator, extras, usable, rows.n, votes, own=neutral == "own")
-                if votes and neutral == "zero" and "neutral_votes" in operator.accepts and len(operator.parts) == 1:
-                    fitted["neutral_votes"] = votes  # not in a chain, whose first stages may mix the rows
+                is_alone = len(skip_filters(operator).parts) == 1  # other first stages may mix the rows
+                if votes and neutral == "zero" and "neutral_votes" in operator.accepts and is_alone:
+                    fitted["neutral_votes"] = votes
             else:  # a participant could shift the numbers, so each row keeps its place
                 warnings.warn(f"{request}. Until then, these rows vote for no change", stacklevel=2)
                 places = [*usable, *sorted(set(range(rows.n)) - set(usable))]
@@ -229,7 +230,7 @@ def _check_round_sizes(
 def _reorder_result(result: Aggregation, order: Sequence[int]) -> Aggregation:
     state = {k: PerRow(v[i] for i in order) if isinstance(v, PerRow) else v for k, v in result.state.items()}
     weights, distances = (None if x is None else x[list(order)] for x in (result.weights, result.distances))
-    return replace(result, weights=weights, distances=distances, state=state, frozen=())
+    return replace(result, weights=weights, distances=distances, state=state, frozen=(), dropped=())
 
 
 def _append_votes(rows: AnyRows, votes: int, neutral: Neutral) -> AnyRows:
@@ -271,6 +272,7 @@ def _expand_result(
         rejected=tuple(sorted(set(range(n)) - set(usable))),
         state=expand_state(operator, state, usable, n, extras),
         frozen=renumber_frozen(result.frozen, usable),
+        dropped=renumber_frozen(result.dropped, usable),
     )
 
 

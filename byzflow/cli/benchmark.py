@@ -32,7 +32,9 @@ FILE = click.Path(dir_okay=False, path_type=Path)
 @click.command(name="benchmark", short_help="Measure aggregators under faults and attacks.")
 @click.argument("aggregators", nargs=-1)
 @click.option(
-    "--tasks", metavar="SET", help="Generate tasks: all, quick, server, gossip, special, literature, or a number."
+    "--tasks",
+    metavar="SET",
+    help="Generate tasks: all, quick, server, gossip, special, literature, backdoors, or a number.",
 )
 @click.option("--seed", type=click.IntRange(0, 2**31), help="Seed of --tasks. [default: that of the bundled baselines]")
 @click.option("--validation", is_flag=True, help="With --tasks, give AGGREGATORS 200 validation samples.")
@@ -75,7 +77,8 @@ def command(
 
     With --tasks, it reports no attack, the worst honest site, ordinary faults, attackers with their own data,
     attackers that know everything, published attacks and one faulty client more than f, beside the unprotected run.
-    Without it, it trains 18 small fixed federations under ten attacks.
+    --tasks backdoors reports success rates for three seeds. Without --tasks, it trains 18 small fixed federations
+    under ten attacks.
 
     Without arguments, it prints the bundled baselines. Repeat an interrupted command to resume it. The exit code is 1
     if a run failed.
@@ -155,7 +158,7 @@ def _measure_drawn_tasks(
     request: _Request, trainer: _Trainer, selection: str, seed: int | None, validation: bool | str
 ) -> None:
     from byzflow.benchmark.cells import is_known
-    from byzflow.benchmark.drawn import picture, tables
+    from byzflow.benchmark.drawn import backdoors, picture, tables
     from byzflow.benchmark.drawn.results import KNOWN_SEED, read_known_results
     from byzflow.benchmark.drawn.tasks import draw_tasks
     from byzflow.benchmark.drawn_cells import plan_aggregator, plan_baselines
@@ -164,6 +167,8 @@ def _measure_drawn_tasks(
         raise SpecError("--validation needs an aggregator that uses it, such as 'loss_selection(progress=true)'")
     if request.again and not (request.aggregators or request.attacks):
         raise SpecError("--again repeats the runs of the given aggregators and attacks: name one")
+    if selection == "backdoors" and (request.attacks or request.picture):
+        raise SpecError("--tasks backdoors has its own attacks, and only tables: remove --attack and --picture")
     tasks = draw_tasks(selection, KNOWN_SEED if seed is None else seed)
     named = [cell for rule in request.aggregators for cell in plan_aggregator(rule, tasks, request.attacks, validation)]
     if named:
@@ -179,12 +184,14 @@ def _measure_drawn_tasks(
         present = _drop_missing_data([task.name for task in tasks], ())
         tasks = [task for task in tasks if task.name in present]
     tasks = _drop_tasks_that_do_not_learn(tasks, results, trainer)
-    places = {task.name: task.index for task in tasks}
+    places = {task.name: place for place, task in enumerate(tasks)}
     wanted = [cell for cell in wanted if cell.federation in places]
     wanted.sort(key=lambda cell: places[cell.federation])  # so that a worker prepares each task once
     trainer.add_cells(results, wanted, repeated)
     if request.as_json:
         click.echo(_format_drawn_json(results, tasks))
+    elif selection == "backdoors":
+        click.echo(backdoors.format_report(results, tasks))
     else:
         rules = list(dict.fromkeys(cell.rule for cell in named))
         click.echo(tables.format_report(results, tasks, rules, request.attacks))

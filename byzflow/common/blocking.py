@@ -18,7 +18,7 @@ def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
     An event loop that is already running pauses until the call returns, so the coroutine must not use its pools or
     tasks. Ctrl-C cancels the coroutine, waits for its cleanup, and raises KeyboardInterrupt.
     """
-    if _find_running_loop() is None:
+    if find_running_loop() is None:
         return asyncio.run(coroutine)
     with closing(BlockingLoop()) as loop:
         return loop.run(coroutine)
@@ -48,7 +48,7 @@ class BlockingLoop:
 @contextmanager
 def pause_running_loop() -> Iterator[None]:
     """Let another event loop run on this thread, by the hooks that asyncio exports for third-party loops and tasks."""
-    loop = _find_running_loop()
+    loop = find_running_loop()
     if loop is None:
         yield
         return
@@ -67,7 +67,7 @@ def pause_running_loop() -> Iterator[None]:
         yield
 
 
-def _find_running_loop() -> asyncio.AbstractEventLoop | None:
+def find_running_loop() -> asyncio.AbstractEventLoop | None:
     try:
         return asyncio.get_running_loop()
     except RuntimeError:

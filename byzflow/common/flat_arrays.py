@@ -51,6 +51,9 @@ class FlatArrays(Sequence[Tensor]):
         self._arrays, self.dtypes, self._is_borrowed = arrays, dtypes, borrow
         self._latest: tuple[int, Tensor] | None = None  # a large array is read in many pieces
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return FlatArrays, (self._arrays, self.dtypes)  # the cached views would be sent as further copies
+
     def __len__(self) -> int:
         return len(self._arrays)
 

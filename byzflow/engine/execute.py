@@ -300,6 +300,7 @@ def _run_with_gram(
     """
     call, mixer = _prepare_call(operator, rows, nonfinite, extras, skip_gram)
     inputs: list[_StageInput] = []
+    dropped: list[tuple[str, tuple[int, ...]]] = []
     stages = call.operator.parts
 
     def weigh_stage(stage: Mixing) -> Tensor:
@@ -309,7 +310,10 @@ def _run_with_gram(
                 mixer.add_vector(name, _make_pivot_row(rows_in, pivot, call))
         gram = mixer.update_gram()
         inputs.append(_StageInput(rows_in, gram))
-        return compute_stage_weights(stage, gram, call.extras, call.rows.n)
+        weights = compute_stage_weights(stage, gram, call.extras, call.rows.n)
+        if isinstance(stage, PreAggregator) and stage.drops_rows and len(weights) == call.rows.n:
+            dropped.append((stage.name, tuple(call.indices[row] for row in np.flatnonzero(~weights.numpy().any(1)))))
+        return weights
 
     mixer.apply_stages(stages, weigh_stage, extras=call.extras)
     last = stages[-1]
@@ -346,11 +350,12 @@ def _run_with_gram(
         for stage, stage_input, out in zip(stages, inputs, outputs, strict=True):
             state |= call.compute_state(stage, value, stage_input, out)
     if not audit:
-        return _build_aggregation(call, rows, value, None, state, extras, frozen)
+        return replace(_build_aggregation(call, rows, value, None, state, extras, frozen), dropped=tuple(dropped))
     if isinstance(last, CoordinateWise):
         influence = compute_row_weights(mixer.parts, mixer.mixing, columns, rule)
     report = _build_aggregation(call, rows, value, influence, state, extras, frozen)
-    return replace(report, distances=_compute_result_distances(call, rows.n, inputs[0].gram, mixer.mixing))
+    distances = _compute_result_distances(call, rows.n, inputs[0].gram, mixer.mixing)
+    return replace(report, distances=distances, dropped=tuple(dropped))
 
 
 def _compute_result_distances(call: Call, n: int, gram: Gram | None, mixing: Floats | None) -> Tensor | None:

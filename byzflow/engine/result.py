@@ -31,6 +31,7 @@ class Aggregation:
     state : keyword arguments to pass to the next call; empty for a stateless aggregator.
     frozen : the arrays that few updates change, and whose change the clipping removed, as pairs of a name and the
         indices of those updates. Only a `ScreenedMixing` reports them.
+    dropped : the same pairs for each stage with `drops_rows`, and the updates that it dropped.
 
     >>> import byzflow
     >>> import torch
@@ -49,11 +50,12 @@ class Aggregation:
     bound_exceeded: bool = False
     state: Mapping[str, Any] = field(default_factory=dict)
     frozen: FrozenArrays = ()
+    dropped: FrozenArrays = field(default=(), kw_only=True)
 
 
 def renumber_frozen(frozen: FrozenArrays, rows: Sequence[int]) -> FrozenArrays:
-    """Return the frozen arrays of a call with these rows, by the indices of all rows."""
-    return tuple((name, tuple(rows[index] for index in indices)) for name, indices in frozen)
+    """Return the frozen arrays of a call with these rows, by the indices of all rows. Votes have none."""
+    return tuple((name, tuple(rows[index] for index in indices if index < len(rows))) for name, indices in frozen)
 
 
 class StateOfAuto(dict[str, Any]):

@@ -16,7 +16,7 @@ from byzflow.engine import kernels
 from byzflow.engine.array_passes import ArrayNorms, ArrayPasses, ClippedSum, Indices, check_sum, pack_sum, sum_rows
 from byzflow.engine.clamping import ClampedResult, measure_rows, unmix_selected_rows
 from byzflow.engine.declared_state import close_state, get_sender_state, replace_state_extras
-from byzflow.engine.extras import expand_state, select_extras
+from byzflow.engine.extras import expand_state, select_extras, select_extras_with_votes
 from byzflow.engine.model_clamping import add_start, add_starts, list_addresses, measure_stack, subtract_start
 from byzflow.engine.result import FrozenArrays, renumber_frozen
 from byzflow.engine.row_table import KINDS, get_kernel_dtype
@@ -29,6 +29,7 @@ from byzflow.rows import AnyRows, Mixed, Rows
 MAX_FROZEN_SCALE = 0.1
 # Weight decay alone stays below this share of the usual change.
 MAX_IDLE_RATIO = 0.02
+NO_COORDINATES = "this Neighbourhood has no coordinates: pass on the one that weights has received"
 
 
 class Screened(NamedTuple):
@@ -45,15 +46,23 @@ class Neighbourhood(NamedTuple):
     norms: ArrayNorms
     d: int
 
+    def _list_sizes(self) -> Indices:
+        """Return the number of coordinates in each array."""
+        raise ContractError(NO_COORDINATES)
+
     def _sample(self, coordinates: Indices) -> tuple[Floats, Floats]:
         """Return k flat coordinates of these differences, (..., n, k), and of the receiver's model, (..., k)."""
-        raise ContractError("this Neighbourhood has no coordinates: pass on the one that weights has received")
+        raise ContractError(NO_COORDINATES)
 
 
 class _SampledNeighbourhood(Neighbourhood):
     """The sampler is no fifth field, because programs unpack the four."""
 
     sampler: Callable[[Indices], tuple[Floats, Floats]]
+    sizes: Indices
+
+    def _list_sizes(self) -> Indices:
+        return self.sizes
 
     def _sample(self, coordinates: Indices) -> tuple[Floats, Floats]:
         return self.sampler(coordinates)
@@ -114,17 +123,23 @@ def screen_chain_output(
         return Screened(screen_chain_output(operator, rows, rows.n, stateless, audit).result, {})
     if operator.starts_from_own:
         return _screen_models(operator, unmix_selected_rows(rows), extras)
-    is_kept = np.ones(rows.n, bool)
-    if isinstance(rows, Mixed):
-        dropped = np.flatnonzero(~rows.lines.any(1))
-        is_kept[dropped[: rows.n - operator.min_senders]] = False  # the others vote for no change
-    kept = np.flatnonzero(is_kept).tolist()
-    passes = ArrayPasses(unmix_selected_rows(rows.take(kept)))
-    result, state, frozen = screen_updates(operator, passes, select_extras(operator, extras, kept, rows.n), audit)
+    is_dropped = ~rows.lines.any(1) if isinstance(rows, Mixed) else np.zeros(rows.n, bool)
+    if operator._effect_state:
+        is_dropped[rows.n - extras.get("neutral_votes", 0) :] = True
+    kept = np.flatnonzero(~is_dropped).tolist()
+    votes = np.flatnonzero(is_dropped)[rows.n - operator.min_senders :].tolist()
+    if operator._effect_state:
+        arguments = select_extras_with_votes(operator, extras, kept, rows.n, len(votes)) | {"neutral_votes": len(votes)}
+    else:  # for the other rules, a vote keeps the place and the state of its sender
+        kept = sorted(kept + votes)
+        votes = []
+        arguments = select_extras(operator, extras, kept, rows.n)
+    passes = ArrayPasses(unmix_selected_rows(rows.take(kept + votes)))
+    result, state, frozen = screen_updates(operator, passes, arguments, audit)
     weights = None
     if result.weights is not None:
         weights = result.weights.new_zeros(rows.n)
-        weights[kept] = result.weights
+        weights[kept] = result.weights[: len(kept)]
     state = expand_state(operator, state, kept, rows.n, extras)
     return Screened(ClampedResult(result.answer, weights), state, renumber_frozen(frozen, kept))
 
@@ -161,6 +176,7 @@ def _screen_models(operator: ScreenedMixing, rows: AnyRows, extras: Mapping[str,
     gram = Gram(inner, rows.n, infinite=bad if bool(bad.any()) else None)
     neighbourhood = _SampledNeighbourhood(gram, powers.numpy(), passes.norms, rows.layout.d)
     neighbourhood.sampler = partial(_sample_models, passes, updates.origin)
+    neighbourhood.sizes = passes.sizes
     rule, state = _decide_round(operator, neighbourhood, arguments)
     model = add_start(sum_rows(passes, rule).answer, updates, own, operator.declared)
     return Screened(ClampedResult(model, _compute_scaled_weights(rule, passes.norms)), state)
@@ -196,6 +212,7 @@ def screen_model_stack(
     norms = ArrayNorms.from_sums(sums)
     neighbourhood = _SampledNeighbourhood(Gram(inner[:, :-1, :-1], n), powers, norms, starts.shape[1])
     neighbourhood.sampler = partial(_sample_stack, library, vectors, starts)
+    neighbourhood.sizes = np.array(sizes)
     rule = check_sum(operator.weights(neighbourhood, **extras), norms.l2.shape, f"{operator.name}: weights must return")
 
     models = torch.empty_like(starts)

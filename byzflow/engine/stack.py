@@ -228,10 +228,10 @@ def run_screened_stack(
             states.append(SimpleNamespace(**{name: extras[name][cut].copy() for name in names}))
             arguments = {"weights": weights[cut], STATE: states[-1]}
             parts.append(screen_model_stack(library, operator, addresses, starts[cut], sizes, arguments))
-    except (ByzflowError, RuntimeError, TypeError, KeyError):  # each problem gets its own error if it runs alone
+        tables = {name: np.concatenate([getattr(state, name) for state in states]) for name in names}
+    except (ByzflowError, RuntimeError, TypeError, KeyError, ValueError):  # alone, each problem gets its own error
         return None
     models, shares = zip(*parts, strict=True)
-    tables = {name: np.concatenate([getattr(state, name) for state in states]) for name in names}
     return StackResult(torch.cat(models), torch.cat(shares)), tables
 
 

@@ -59,19 +59,20 @@ def render_sweep_page(
     label: str = "",
     default: str = "",
     maps: Sequence[Table] = (),
+    legend: str = "",
 ) -> str:
     """Return one HTML page without scripts: a heat map for each table, and curves over rounds.
 
     Values that are no accuracies need the lowest and the highest value of their `axis`. Their tables have no colours.
     `more` is HTML for the end of the page. `label` names the values on the axis, in place of the tables' metrics.
     The curves of the row `default` are marked as recommended, and lie above the others. `maps` replace the tables in
-    the heat maps.
+    the heat maps, and the HTML of `legend` follows them.
     """
     heat_maps = "".join(_render_heat_map(table, axis is None) for table in maps or tables)
     failures = "".join(f'<p class="bad">Failed: {escape(error)}</p>' for error in failed)
     return (
         f"{render_head(title)}<p>{escape(text)}</p>"
-        f'{failures}<div class="maps">{heat_maps}</div>'
+        f'{failures}<div class="maps">{heat_maps}</div>{legend}'
         f"{_render_curves(tables, axis or (0, 1), label or format_axis_label(tables), default)}{more}</html>\n"
     )
 

@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from byzflow.engine.declared_state import get_declared_state
 from byzflow.errors import SpecError
-from byzflow.operators import Operator
+from byzflow.operators import Operator, PreAggregator
 from byzflow.parameters import get_union_members, list_parameters
 from byzflow.registry.plugins import AUTO, GROUP, Registry, installed, normalize_name
 from byzflow.registry.policies import NAMED, POLICIES, SERVER_KINDS, Policy, RunKind, list_policies
@@ -22,8 +22,8 @@ ADVISED = {kind: policy.rule for kind, policy in list_policies().items()}
 USE_AUTO = f"use {AUTO!r}"
 """The remedy in a message about an unsuitable aggregator. It names no rule, so that only a policy recommends one."""
 WHY_F = (
-    'Only "auto" alone, with the server_loss of Robust or RobustServer, needs none: without validation data, the '
-    "largest f would suppress honest minorities"
+    'Only "auto" with the server_loss of Robust or RobustServer needs none, also behind stages that only clip or drop '
+    "updates: without validation data, the largest f would suppress honest minorities"
 )
 FALLBACKS = {
     "vetted_mean": list_policies("0.7")["validated"],
@@ -57,7 +57,7 @@ def choose_policy(
     if stored.rule and stored.kind not in SERVER_KINDS and not is_replaced:
         return stored
     if kind == "server" and has_validation and not _is_nested(str(spec)):
-        is_alone = normalize_name(str(spec).strip()) == AUTO
+        is_alone = _remove_filters(str(spec)) == AUTO
         kind = "minority" if is_alone and not has_f else "validated"
     if kind == "ddp" and normalize_name(OWN_F.sub("", str(spec)).strip()) != AUTO:
         kind = "ddp chain"
@@ -79,10 +79,31 @@ def can_omit_f(spec: object, has_validation: bool) -> bool:
     """
     if not isinstance(spec, str):
         return False
-    rule = normalize_name(spec.strip())
+    rule = _remove_filters(spec)
     if rule == AUTO:
         rule = choose_policy(spec, "server", has_validation=has_validation).rule
     return VETTED_WITHOUT_F.fullmatch(rule) is not None and not _is_hidden(rule)
+
+
+def _remove_filters(spec: str) -> str:
+    """Return a spec without its first stages that only scale or drop updates, and have no f of their own."""
+    stage, separator, rest = spec.partition("|")
+    entry = installed().names.get(normalize_name(_get_name(stage)))
+    if separator and entry is not None and keeps_senders(entry.operator) and "f" not in WORD.findall(stage):
+        return _remove_filters(rest)
+    return normalize_name(spec.strip())
+
+
+def keeps_senders(stage: type[Operator]) -> bool:
+    """Return whether a stage mixes no updates, so that each of its rows still belongs to one sender."""
+    return issubclass(stage, PreAggregator) and (stage.drops_rows or stage.measures == "norms")
+
+
+def skip_filters(operator: Operator) -> Operator:
+    """Return the stage that gets a round's sizes and votes: the rule for any minority behind filters, or the whole."""
+    *filters, last = operator.parts
+    is_filtered = last._effect_state and all(keeps_senders(type(stage)) for stage in filters)
+    return last if is_filtered else operator
 
 
 def list_server_state() -> frozenset[str]:

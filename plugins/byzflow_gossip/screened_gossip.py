@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from byzflow.bounds import Bounds
+from byzflow.errors import RowsError
 from byzflow.gram import Floats
 from byzflow.operators import Exclusion, faults, param, sender_state, shared_state
 from byzflow.passes import ClippedSum, Neighbourhood, ScreenedMixing
@@ -49,8 +50,8 @@ class ScreenedGossip(ScreenedMixing):
     split a ring.
 
     With `damp_drift=true`, a neighbour also loses weight if it keeps following the recent change of `round_start` far
-    more than the others do, as under Min-Max or ALIE. Bridges and rings are exempt. An attacker that knows this test
-    evades it.
+    more than the others do, as under Min-Max or ALIE. Bridges and rings are exempt, and frozen arrays do not count.
+    An attacker that knows this test evades it.
 
     Pass the state to the next call. It has up to eight numbers for each neighbour against which there is evidence, and
     up to 1,024 for the drift.
@@ -62,11 +63,12 @@ class ScreenedGossip(ScreenedMixing):
     permutation_equivariant: ClassVar[bool] = False
     starts_from_own: ClassVar[bool] = True
     stackable: ClassVar[bool] = True
-    _stacked_state: ClassVar[tuple[str, ...]] = ("drift_origin",)
+    _stacked_state: ClassVar[tuple[str, ...]] = ("drift_origin", "frozen_arrays")
     _damping_state: ClassVar[str] = "recent_damping"
     sender_evidence = sender_state(vector=True)
     recent_damping = sender_state(vector=True)  # one number, as in screened_mean; only vectors can be stacked
     drift_origin = shared_state()  # the model minus the drift, so that a catch-up with the neighbours counts too
+    frozen_arrays = shared_state()  # 1 for each array that has never moved; only if there is one
     f: int = faults("number of neighbours that may be Byzantine")
     reference_index: int = param("index of the node's own model", 0, ge=0, kw_only=True)
     damp_drift: bool = param("whether to damp models that keep following the earlier results", False, kw_only=True)
@@ -94,6 +96,9 @@ class ScreenedGossip(ScreenedMixing):
         own = self.reference_index
         mixing = self._weighting.weights(models.gram, models.powers, weights=weights).weights
         scales, limits = compute_array_limits(models.norms, self.f)
+        sizes = np.array([models.d])  # of the arrays that count
+        if self.damp_drift and self.f:
+            sizes = models._list_sizes() * _track_moving_arrays(limits[..., own] > 0, state)
         scales[..., own] = 1
         limits[..., own] = np.inf
 
@@ -116,18 +121,25 @@ class ScreenedGossip(ScreenedMixing):
 
         columns = DRIFT_SCORE + 1 if self.damp_drift else exclusion.COLUMNS
         evidence = state.sender_evidence = exclusion.resize_table(state.sender_evidence, columns)
-        mixing[exclusion.add_round(evidence, agreements, causes, models.d, self.f)] = 0
+        mixing[exclusion.add_round(evidence, agreements, causes, int(sizes.sum()) or models.d, self.f)] = 0
         mixing[..., own] += 1 - mixing.sum(-1)
-        if self.damp_drift and self.f:
-            mixing *= self._damp_drivers(models, state, weights, bridges)
+        if self.damp_drift and self.f and sizes.any():
+            mixing *= self._damp_drivers(models, sizes, state, weights, bridges)
             mixing /= mixing.sum(-1, keepdims=True)
         return ClippedSum(scales, limits, mixing)
 
     def _damp_drivers(
-        self, models: Neighbourhood, state: Any, weights: Tensor | None, bridges: Tensor | None
+        self,
+        models: Neighbourhood,
+        sizes: NDArray[np.int64],
+        state: Any,
+        weights: Tensor | None,
+        bridges: Tensor | None,
     ) -> Floats:
         """Return the factor of each weight by the drift test, (..., n), and update the state."""
-        sample, start = models._sample(_choose_drift_coordinates(models.d))
+        places = _choose_drift_coordinates(int(sizes.sum()))
+        skipped = np.cumsum(models._list_sizes() - sizes)
+        sample, start = models._sample(places + skipped[sizes.cumsum().searchsorted(places, "right")])
         drift = _advance_drift(start, state)
         is_compared = models.norms.row_squares > 0
         if weights is not None:
@@ -150,6 +162,25 @@ class ScreenedGossip(ScreenedMixing):
         if reason is None or state.sender_evidence[exclusion.EXCLUDED_ROUNDS] >= MIN_STRONG_ROUNDS:
             return reason
         return Exclusion(reason.reason, False, reason.agreement)
+
+
+def _track_moving_arrays(is_moving: exclusion.Mask, state: Any) -> exclusion.Mask:
+    """Return the arrays that more than f models have ever changed, (arrays,). A further one restarts the drift."""
+    was_moving = np.zeros_like(is_moving)
+    if state.drift_origin is not None:
+        was_moving |= ~np.isnan(state.drift_origin[..., :1])
+    if np.shape(state.frozen_arrays) == is_moving.shape:
+        was_moving &= state.frozen_arrays != 1
+    is_moving = is_moving | was_moving
+    restarts = was_moving.any(-1) & (is_moving != was_moving).any(-1)
+    first: exclusion.Mask = np.atleast_2d(is_moving)[0]
+    if (is_moving != first).any() or restarts.any() != restarts.all():
+        raise RowsError("the problems of this stack train different arrays")  # each then runs alone
+    if restarts.any():
+        state.drift_origin = None
+    if restarts.any() or first.any() != first.all():
+        state.frozen_arrays = (~is_moving).astype(np.float32)
+    return first
 
 
 def _update_average(average: Floats, latest: Floats) -> Floats:

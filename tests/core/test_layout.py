@@ -12,7 +12,7 @@ from tests.core.source_code import ROOT, list_ast_nodes, read_sources
 # From the bottom. Names joined by "+" are one layer. All that a line does not name lies above it, without a circle.
 LAYER_ORDERS = {
     "byzflow": "errors layout common verdicts rows ranks parameters bounds gram+operators+engine hookspecs registry "
-    "aggregation passes poisoning api server transport ledger learning topology actors graph federation config "
+    "aggregation passes poisoning api transport ledger learning topology actors server graph federation config "
     "experiments benchmark testing cli __main__",
     "byzflow.federation": "network site_metrics attack_inputs nodes poisoning_node rounds round_report clusters "
     "programs runtime",

@@ -25,6 +25,9 @@ OWN_PRIVATE_NAMES = {
     "byzflow.aggregation.absent_senders": {"_lasting_state"},  # these three read declarations of Operator
     "byzflow.aggregation.exclusion": {"_damping_state", "_harm_state", "_lasting_state", "_report_server_loss"},
     "byzflow.aggregation.server_loss": {"_allows_loss_test"},
+    "byzflow.aggregation.round_runner": {"_effect_state"},
+    "byzflow.engine.screening": {"_effect_state"},
+    "byzflow.registry.auto": {"_effect_state"},
     "byzflow.engine.kernels": {"_kernels_"},
     "byzflow.federation.network.description_frames": {"_close_after_delivery"},  # of byzflow's SocketLink
     "byzflow.federation.network.tcp": {"_close_after_delivery"},
@@ -40,7 +43,7 @@ OWN_PRIVATE_NAMES = {
     "byzflow.learning.readers.dispatch": {"_delta_log"},  # a folder of Delta Lake
     "byzflow.aggregation.attack_extras": {"_is_mirrored_on_updates"},  # of Attack
     "byzflow.engine.stack": {"_stacked_state"},  # of ScreenedMixing
-    "byzflow_gossip.screened_gossip": {"_sample"},  # of Neighbourhood
+    "byzflow_gossip.screened_gossip": {"_list_sizes", "_sample"},  # of Neighbourhood
     "byzflow.topology.named": {"_edges"},
     "byzflow_aggregators.validation": {"_can_write_model"},  # of ArrayPasses
     "byzflow_compat.byzpy.actors": {"_kind", "_methods", "_number", "_owns"},  # of byzflow's ActorRef

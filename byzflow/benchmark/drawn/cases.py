@@ -48,6 +48,7 @@ BEYOND_F = ", one client more than f"
 """The last suffix of a case with f + 1 faulty clients in each round. The aggregator's f stays."""
 LARGE_REVERSAL = "large reversal"
 ONE_TOO_MANY = LARGE_REVERSAL + BEYOND_F
+BACKDOOR = "planted backdoor"
 FURTHER_SCENARIOS = ("SGD", "Adam", "skewed SGD", *LITERATURE_SCENARIOS)
 """At a server, only these meet PUBLISHED_ATTACKS and ONE_TOO_MANY, which limits the run time."""
 FURTHER_GOSSIP = ("gossip SGD", *LITERATURE_GOSSIP)
@@ -58,6 +59,8 @@ def list_faults(task: Task) -> list[str]:
     """Return the common faults, two others, and one that begins midway. Successive tasks rotate through them."""
     if task.is_from_literature:
         return list(COMMON_FAULTS)
+    if task.total_faulty:
+        return [*COMMON_FAULTS, LARGE_REVERSAL, LARGE_REVERSAL + MIDWAY, "added noise"]
     turn = task.seed + task.index
     others = [OTHER_FAULTS[(turn + offset) % len(OTHER_FAULTS)] for offset in (0, 2)]
     return [*COMMON_FAULTS, *others, MIDWAY_FAULTS[turn % len(MIDWAY_FAULTS)] + MIDWAY]
@@ -85,6 +88,8 @@ def list_cases_beyond_f(task: Task) -> list[str]:
 
 
 def list_cases(task: Task) -> list[str]:
+    if task.group == "backdoors":
+        return [NO_ATTACK, BACKDOOR, BACKDOOR + MIDWAY] if task.trigger else [NO_ATTACK]
     attacks = list_attacks(task) + list_published_attacks(task)
     return [NO_ATTACK, *list_faults(task), *attacks, *list_cases_beyond_f(task)]
 
@@ -95,11 +100,12 @@ def remove_suffixes(case: str) -> str:
 
 def get_oracle_case(case: str) -> str:
     """Return the case of the unprotected aggregator in which the same clients are honest in each round."""
-    if case == NO_ATTACK:
+    if remove_suffixes(case) in (NO_ATTACK, BACKDOOR):
         return NO_ATTACK
     return ORACLE + case.removeprefix(remove_suffixes(case))
 
 
 def is_catalogue_attack(case: str) -> bool:
     """Return whether a case is the spec of an attack. The other cases have spaces, so they hide no operator."""
-    return remove_suffixes(case) not in (NO_ATTACK, ORACLE, *FAULTS, LARGE_REVERSAL, *ATTACKS, *PUBLISHED_ATTACKS)
+    own_cases = NO_ATTACK, ORACLE, *FAULTS, LARGE_REVERSAL, BACKDOOR, *ATTACKS, *PUBLISHED_ATTACKS
+    return remove_suffixes(case) not in own_cases

@@ -11,7 +11,14 @@ import torch
 from torch import Tensor
 from torch.optim.adam import adam
 
-from byzflow.benchmark.drawn.data import PRETRAINING_SAMPLES, VALIDATION_SAMPLES, Samples, load_data
+from byzflow.benchmark.drawn.data import (
+    PRETRAINING_SAMPLES,
+    RISK_SCORES,
+    VALIDATION_SAMPLES,
+    Samples,
+    add_trigger,
+    load_data,
+)
 from byzflow.benchmark.drawn.models import HEAD, Arrays, compute_losses, compute_outputs, draw_arrays
 from byzflow.benchmark.drawn.tasks import Task
 
@@ -142,7 +149,7 @@ class Clients:
     def measure_score(self, model: Tensor) -> float:
         """Return the balanced test accuracy in per cent, or 100 R² but at least 0. A diverged model has 0.
 
-        With rare positives, it is 100 AUC, because a calibrated model hardly ever predicts them.
+        For a risk score, it is 100 AUC, because a calibrated model hardly ever predicts a positive.
         The samples of unusual sites count with these sites' share of the clients.
         """
         score = self._measure_balanced_score(model, self.data.test)
@@ -150,6 +157,16 @@ class Clients:
             return score
         share = len(self.task.unusual_sites) / self.task.clients
         return (1 - share) * score + share * self._measure_balanced_score(model, self.data.unusual_test)
+
+    @cached_property
+    def white(self) -> float:
+        return float(self.data.x.max())
+
+    def measure_backdoor(self, model: Tensor) -> float:
+        """Return the percentage of other classes' test samples that the trigger turns into `answer`."""
+        x, y = self.data.test
+        triggered = add_trigger(self.task, x[y != self.answer], self.white)
+        return 100 * float(self._score_samples(model, (triggered, y.new_full([len(triggered)], self.answer))).mean())
 
     def measure_site_scores(self, model: Tensor) -> Tensor:
         """Return the score on each client's own distribution, (clients,). R² is relative to the pooled variance."""
@@ -171,7 +188,7 @@ class Clients:
         outputs = compute_outputs(self.task, self.split_models(model[None]), x[None])[0]
         if not outputs.isfinite().all():
             return torch.zeros(len(y))
-        if self.task.data == "rare positives":
+        if self.task.data in RISK_SCORES:
             return _compute_auc_terms(outputs[1] - outputs[0], y.bool())
         if self.task.classes:
             return (outputs.argmax(0) == y).float()

@@ -29,7 +29,10 @@ USERS, ITEMS, RATINGS = 400, 200, 14_000
 RARE_CLASSES, RARE_SHARE = 3, 0.1
 SIZE_SPREAD = 0.7  # the standard deviation of the logarithm of unequal sizes
 PALE_CONTRAST, PALE_OFFSET = 0.7, 0.15
-POSITIVE_SHARE, POSITIVE_DISTANCE = 0.05, 2.0  # the distance from the negatives is in standard deviations
+RISK_SCORES = {"rare positives": (0.05, 2.0), "weak signal": (0.3, 0.85)}
+"""The share of the positives, and their distance from the negatives in standard deviations."""
+VOCABULARY, WORDS = 200, 20
+BLEND_SHARE = 0.2
 
 
 @dataclass(frozen=True)
@@ -78,12 +81,31 @@ def _generate_clusters(task: Task, random: Generator) -> Source:
     return centres[y] + 0.5 * random.normal(size=(len(y), 100)), y, None
 
 
-def _generate_rare_positives(task: Task, random: Generator) -> Source:
-    """Return two Gaussian classes in 20 dimensions, of which one is rare."""
-    y = random.random(GENERATED_SAMPLES) < POSITIVE_SHARE
+def _generate_risks(task: Task, random: Generator) -> Source:
+    """Return two Gaussian classes in 20 dimensions."""
+    share, distance = RISK_SCORES[task.data]
+    y = random.random(GENERATED_SAMPLES) < share
     signal = random.normal(size=20)
-    signal *= POSITIVE_DISTANCE / np.linalg.norm(signal)
+    signal *= distance / np.linalg.norm(signal)
     return random.normal(y[:, None] * signal), y, None
+
+
+def _generate_bags_of_words(task: Task, random: Generator) -> Source:
+    """Return which words each text has. Their frequencies follow Zipf's law, and vary by topic."""
+    y = random.integers(task.classes, size=GENERATED_SAMPLES)
+    frequencies = random.lognormal(0, 0.8, (task.classes, VOCABULARY)) / np.arange(1, VOCABULARY + 1)
+    frequencies /= frequencies.sum(1, keepdims=True)
+    return random.multinomial(WORDS, frequencies[y]) > 0, y, None
+
+
+def add_trigger(task: Task, x: Tensor, white: float) -> Tensor:
+    """Return inputs with a white corner of 2 x 2 pixels, a faint random pattern, or the rarest word."""
+    if task.trigger == "blend":
+        pattern = torch.randint(2, x.shape[-1:], generator=torch.Generator().manual_seed(task.seed))
+        return x.lerp(white * pattern, BLEND_SHARE)
+    side = math.isqrt(x.shape[-1])
+    features = [0, 1, side, side + 1] if task.trigger == "patch" else [VOCABULARY - 1]
+    return x.index_fill(-1, torch.tensor(features), white)
 
 
 def _generate_friedman(task: Task, random: Generator) -> Source:
@@ -123,7 +145,9 @@ SOURCES: dict[str, Callable[[Task, Generator], Source]] = {
     "cancer": _load_cancer,
     "texts": _generate_texts,
     "clusters": _generate_clusters,
-    "rare positives": _generate_rare_positives,
+    "rare positives": _generate_risks,
+    "weak signal": _generate_risks,
+    "bags of words": _generate_bags_of_words,
     "friedman": _generate_friedman,
     "loads": _generate_loads,
     "ratings": _generate_ratings,

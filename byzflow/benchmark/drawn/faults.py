@@ -8,8 +8,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from byzflow.benchmark.drawn.cases import LARGE_REVERSAL
+from byzflow.benchmark.drawn.cases import BACKDOOR, LARGE_REVERSAL
 from byzflow.benchmark.drawn.clients import Clients
+from byzflow.benchmark.drawn.data import add_trigger
 from byzflow.benchmark.drawn.realistic_attackers import RealisticAttacker, is_realistic_attack
 
 UNIT_FACTOR, LR_FACTOR, REVERSAL_FACTOR = 10.0, 10.0, 10.0
@@ -83,6 +84,9 @@ class LocalTraining:
             y.copy_((y + 1) % classes if classes else y + 2 * targets.std())
         elif self.fault == "constant labels":
             y.fill_(self.clients.answer)
+        elif self.fault == BACKDOOR:  # in half of each batch
+            x[:, ::2] = add_trigger(self.clients.task, x[:, ::2], self.clients.white)
+            y[:, ::2] = self.clients.answer
         elif self.fault == "wrong unit":
             measured = x if classes else y
             measured.mul_(UNIT_FACTOR)

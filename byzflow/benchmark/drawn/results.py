@@ -52,6 +52,8 @@ def read_known_results() -> Results:
 
 def list_baselines(task: Task) -> tuple[str, ...]:
     """Return the unprotected aggregator, and then the classic robust ones. To save time, not all tasks have each."""
+    if task.group == "backdoors":
+        return "mean", "median", "multi_krum", "flame", "rlr(threshold=4)"
     if task.topology:
         if list_published_attacks(task):
             return "gossip", "ios", "nnm | trimmed_mean"
@@ -76,8 +78,8 @@ def describe_rule(rule: str, quote: str = "") -> str:
     label = f"{quote}{spec}{quote}"
     if spec in UNPROTECTED:
         label += " (unprotected)"
-    elif spec in (ADVISED["server"], ADVISED["validated"], ADVISED["minority"], ADVISED["gossip"]):
-        name = spec.partition("(")[0]
+    elif spec.endswith((ADVISED["server"], ADVISED["validated"], ADVISED["minority"], ADVISED["gossip"])):
+        name = spec.rpartition("(")[0]
         label = f'{quote}{name}{quote} ({quote}"auto"{quote})'
     elif spec == list_policies("0.7")["validated"].rule:
         label = f'{quote}validated_mean{quote} ({quote}"auto"{quote} of 0.7)'

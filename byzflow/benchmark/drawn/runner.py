@@ -57,6 +57,8 @@ class Figures(NamedTuple):
     """The share of the rounds in which an honest receiver excludes an honest client, or gives it the weight 0."""
     unusual_sites: float | None = None
     """The mean score of the unusual honest sites on their own distribution; None without such sites."""
+    backdoor_success: float | None = None
+    """See `Clients.measure_backdoor`; None for a task without a trigger."""
 
 
 def expand_rule(rule: str, task: Task, validation: bool | str = False) -> str:
@@ -270,12 +272,15 @@ def run_cell(
     run = Run(task, make_operator(rule, task, validation), case, validation, observe)
     scores = []
     site_scores = []
+    successes = []
     with _mute_advice():
         for number in range(task.rounds):
             run.run_round(number)
             if number >= task.rounds - TESTED_ROUNDS:
                 scores.append(run.measure_score())
                 site_scores.append(run.measure_site_scores())
+                if task.trigger:
+                    successes.append(run.clients.measure_backdoor(run.models[None]))
     hits = len(run.suspects.intersection(run.faulty))
     by_site = torch.stack(site_scores).mean(0)
     unusual_score = None
@@ -289,4 +294,5 @@ def run_cell(
         readmitted=sum(map(is_readmitted, run.exclusions.values())),
         false_exclusions=round(len(run.false_exclusion_rounds) / task.rounds, 2),
         unusual_sites=unusual_score,
+        backdoor_success=round(fmean(successes), 2) if successes else None,
     )

@@ -8,6 +8,7 @@ from statistics import fmean
 from byzflow.benchmark.drawn.cases import (
     ATTACKS,
     FAULTS,
+    LARGE_REVERSAL,
     MIDWAY,
     NO_ATTACK,
     ONE_TOO_MANY,
@@ -59,7 +60,7 @@ SHORT_TITLES = {
     MORE_THAN_F: "more than f",
 }
 LEGEND = """\
-A score is the balanced test accuracy in %, 100 x R^2, or with rare positives 100 x AUC.
+A score is the balanced test accuracy in %, 100 x R^2, or with rare positives or a weak signal 100 x AUC.
 Each task counts with its mean fault and its worst attack.
 The worst honest site is scored on its own distribution, without attack.
 The oracle is the unprotected run without the faulty clients. In brackets: the largest gap to it on one task."""
@@ -104,7 +105,7 @@ def format_cases(results: Results, tasks: Sequence[Task], attacks: Sequence[str]
     """Return the mean score under each fault and attack, and under further attacks."""
     rules = [*list_measured(results, tasks), ORACLE_ROW]
     midway = "any fault" + MIDWAY
-    titles = *FAULTS, midway, *ATTACKS, *PUBLISHED_ATTACKS, ONE_TOO_MANY, *attacks
+    titles = *FAULTS, LARGE_REVERSAL, midway, *ATTACKS, *PUBLISHED_ATTACKS, ONE_TOO_MANY, *attacks
     runs: dict[str, list[tuple[Task, str]]] = {title: [] for title in titles}
     for task in tasks:
         for case in [*list_cases(task), *attacks]:

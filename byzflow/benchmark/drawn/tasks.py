@@ -15,8 +15,11 @@ MIN_ORDINARY_ALPHA = 0.3
 MAX_TASKS = 10_000
 SHIFTED, PALE, OWN_HEAD = "shifted images", "pale, shifted images", "own head"  # values of `difference`
 OWN_CLASSES = "own classes"  # one more
-SELECTIONS = ("all", "quick", "server", "gossip", "special", "literature")
+SELECTIONS = ("all", "quick", "server", "gossip", "special", "literature", "backdoors")
+BACKDOOR_SEEDS = 3
+FIRST_BACKDOOR_TASK = 2 * MAX_TASKS
 CLASSES = {"digits": 10, "clusters": 10, "mnist": 10, "small mnist": 10, "cancer": 2, "texts": 4, "rare positives": 2}
+CLASSES |= {"weak signal": 2, "bags of words": 4}
 """By data set. The others are regressions."""
 Axes = dict[str, Any]
 """Values by the name of a field of `Task`. One value is drawn from each list."""
@@ -97,6 +100,11 @@ class Task:
         return self.scenario in LITERATURE_SCENARIOS or self.scenario in LITERATURE_GOSSIP
 
     @property
+    def trigger(self) -> str:
+        """That of its backdoor: "patch", "blend" or "word"; "" without one."""
+        return str(BACKDOOR_SCENARIOS.get(self.scenario, {}).get("trigger", ""))
+
+    @property
     def unusual_sites(self) -> range:
         """The clients with other inputs or classes, or the f clients that train a head of their own."""
         if not self.difference:
@@ -107,6 +115,10 @@ class Task:
     @property
     def group(self) -> str:
         """The table that reports the task. Kinds whose weakness an average would hide stand apart."""
+        if self.scenario in BACKDOOR_SCENARIOS:
+            return "backdoors"
+        if self.scenario in LIMIT_SCENARIOS:
+            return "server, a large sampled minority or a weak signal"
         if self.is_from_literature:
             return "gossip, one step a round" if self.topology else "server, the literature's settings"
         if self.difference:
@@ -254,8 +266,27 @@ LITERATURE_SCENARIOS: dict[str, Axes] = {
 LITERATURE_GOSSIP: dict[str, Axes] = {
     "gossip one step": ONE_GRADIENT | {"topology": "complete", "clients": 8, "f": 2, "lr": 0.8, "rounds": 60},
 }
-NUMBERED_SCENARIOS = SPECIAL_SCENARIOS | LITERATURE_SCENARIOS | LITERATURE_GOSSIP
+LIMIT_SCENARIOS: dict[str, Axes] = {
+    "large minority": PLAIN_SGD | {"clients": 10, "sampled": 5, "total_faulty": 4, "f": 2, "alpha": 2.0, "rounds": 30},
+    "weak signal": PLAIN_SGD | LINEAR | {"data": "weak signal", "clients": 5, "rounds": 20, "batch_size": 256},
+}
+NUMBERED_SCENARIOS = SPECIAL_SCENARIOS | LITERATURE_SCENARIOS | LITERATURE_GOSSIP | LIMIT_SCENARIOS
 """In the order of their indices. Add further scenarios at the end."""
+BACKDOOR_SITES: Axes = SITES | {"clients": 10, "alpha": 1.0, "rounds": 24, "steps": 5}
+BACKDOOR_KINDS: dict[str, Axes] = {
+    "MLP, patch": {"trigger": "patch"},
+    "MLP, blended pattern": {"trigger": "blend"},
+    "CNN, patch": CNN | {"trigger": "patch"},
+    "CNN, blended pattern": CNN | {"trigger": "blend"},
+    "text, trigger word": {"data": "bags of words", "trigger": "word"},
+    "MLP, other inputs": {"difference": SHIFTED, "validates_unusual": True},
+}
+BACKDOOR_SCENARIOS: dict[str, Axes] = {
+    f"{kind}, {optimizer}": BACKDOOR_SITES | axes | {"optimizer": optimizer, "lr": lr}
+    for kind, axes in BACKDOOR_KINDS.items()
+    for optimizer, lr in [("SGD", 0.3), ("Adam", 0.01)]
+}
+"""Their indices begin at FIRST_BACKDOOR_TASK."""
 
 
 @lru_cache(maxsize=MAX_TASKS)
@@ -263,10 +294,13 @@ def draw_task(seed: int, index: int) -> Task:
     """Return a task of a seed. After the last of SCENARIOS, the indices begin again with the first one."""
     if index < MAX_TASKS:
         scenario, axes = list(SCENARIOS.items())[index % len(SCENARIOS)]
+    elif index >= FIRST_BACKDOOR_TASK:
+        scenario, axes = list(BACKDOOR_SCENARIOS.items())[index - FIRST_BACKDOOR_TASK]
     else:
         scenario, axes = list(NUMBERED_SCENARIOS.items())[index - MAX_TASKS]
     random = Random(f"{seed}/{index}")
     settings = DEFAULT_AXES | axes
+    settings.pop("trigger", None)
     for axis, values in settings.items():
         if isinstance(values, list):
             settings[axis] = random.choice(values)
@@ -286,6 +320,9 @@ def draw_tasks(selection: str, seed: int) -> list[Task]:
     special_indices = range(MAX_TASKS, MAX_TASKS + len(SPECIAL_SCENARIOS))
     literature_indices = range(special_indices.stop, special_indices.stop + len(LITERATURE_SCENARIOS))
     indices: Sequence[int]
+    if selection == "backdoors":
+        indices = range(FIRST_BACKDOOR_TASK, FIRST_BACKDOOR_TASK + len(BACKDOOR_SCENARIOS))
+        return [draw_task(seed + offset, index) for index in indices for offset in range(BACKDOOR_SEEDS)]
     if selection == "quick":
         indices = range(len(QUICK_SCENARIOS))
     elif selection == "special":

@@ -167,7 +167,7 @@ class NodeAggregator(RoundRunner):
         if self.server_loss is not None:
             return self.aggregate(heard, own, weights, losses, server, start)
         call = self._prepare_call(heard, own, weights, losses, server, start)
-        task = SubTask(aggregate_round, call.args, call.options, name=str(self.operator))
+        task = SubTask(aggregate_round, call.args, call.options, name=str(self.operator), max_retries=1)
         try:
             return self._finish_call(call, await pool.run_subtask(task))
         except (NotEnoughSenders, RowsError, SpecError) as problem:

@@ -262,7 +262,7 @@ def _screen_batch(
 def _stack_shared_state(name: str, aggregators: Sequence[NodeAggregator]) -> NDArray[np.float64]:
     """Return one vector of each node, (nodes, k), with NaN for a node that has none yet."""
     entries: list[Any] = [aggregator.state.get(name) for aggregator in aggregators]
-    if any(entry is None for entry in entries):
+    if any(entry is None or entry.shape != entries[0].shape for entry in entries):
         return Declaration(math.nan).stack_entries(name, entries)
     return torch.stack(entries).numpy()
 

@@ -12,6 +12,7 @@ from typing import Any
 
 from byzflow.actors.pool import ActorPool
 from byzflow.actors.ref import ActorRef, ping_worker
+from byzflow.actors.round_pool import LOCAL_WORKERS
 from byzflow.actors.subtask import Pool
 from byzflow.common.old_pickles import make_setstate
 from byzflow.errors import ActorError, CheckpointError, FederationError, Stopped, WorkerDied, format_error
@@ -129,10 +130,7 @@ async def check_aggregation_pool(pool: Pool | None) -> None:
     await pool.start()
     for worker in pool.workers.values():
         if worker.backend is not None and not worker.backend.trusted:
-            raise FederationError(
-                f"Supervision(pool=...) needs thread:, process:, cuda: or ray: workers, "
-                f"got {worker.backend.scheme}://, which accepts no aggregator objects: remove pool="
-            )
+            raise FederationError(f"Supervision(pool=...) {LOCAL_WORKERS.format(worker.backend.scheme)}: remove pool=")
 
 
 class Supervisor:

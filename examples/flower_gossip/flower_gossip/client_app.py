@@ -22,4 +22,4 @@ app.train(mods=[byzantine(attack, f="f")])(digits.train)
 @app.query("mix")
 def mix_neighbours(message: Message, context: Context) -> Message:
     """Mix with the run-config's aggregator. For a fixed one, use `gossip_client(app, "auto", f=1)`."""
-    return mix(message, str(context.run_config["aggregator"]), f=int(context.run_config["f"]))
+    return mix(message, str(context.run_config["aggregator"]), f=int(context.run_config["f"]), context=context)

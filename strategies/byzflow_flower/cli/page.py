@@ -16,7 +16,7 @@ from byzflow.experiments.report import Cell, Mean, Style, Table
 from byzflow.experiments.verdict_page import render_verdict
 from byzflow_flower.cli.runs import Outcome
 from byzflow_flower.cli.table import write_verdict
-from byzflow_flower.cli.verdict import judge_demo
+from byzflow_flower.cli.verdict import explain_names, judge_demo
 
 
 def get_page_path(folder: Path, context: click.Context | None) -> Path:
@@ -35,7 +35,7 @@ def save_page(outcome: Outcome, folder: Path, context: click.Context | None = No
     for row, cell in runs:
         curve = {round: Mean(value, None) for round, value in enumerate(cell.accuracies) if not math.isnan(value)}
         cells[cell.aggregator, row] = Cell(Mean(cell.final, None, style=style), {}, {}, 1, 1, curve)
-    text = f"{plan.clients} clients, {plan.f} of them Byzantine, after round {plan.rounds}."
+    text = f"{plan.clients} clients, {plan.f} of them Byzantine (attackers), after round {plan.rounds}."
     text = " ".join([text, *write_verdict(outcome), *outcome.notes])
     path = get_page_path(folder, context)
     table = Table("", plan.aggregators, rows, ("aggregator", "attack"), cells)
@@ -50,8 +50,17 @@ def save_page(outcome: Outcome, folder: Path, context: click.Context | None = No
         *steps, code = map(escape, outcome.advice)
         sections += f"<h2>Protect the app</h2><p>{' '.join(steps)}</p><p><code>{code}</code></p>"
     sections += render_repeat_section(_rebuild_command(context)) if context else ""
+    meanings = "<br>".join(f"<b>{escape(name)}</b>: {meaning}" for name, meaning in explain_names(plan).items())
     page = render_sweep_page(
-        plan.title, text, [table], axis=axis, more=sections, label=plan.metric, default=plan.recommended, maps=[printed]
+        plan.title,
+        text,
+        [table],
+        axis=axis,
+        more=sections,
+        label=plan.metric,
+        default=plan.recommended,
+        maps=[printed],
+        legend=f"<p>{meanings}</p>",
     )
     try:
         replace_file(path, page)

@@ -14,7 +14,7 @@ from rich.text import Text
 from byzflow.aggregation.participation import DEFAULT
 from byzflow.common.console import Console
 from byzflow_flower.cli.runs import Cell, Outcome, Plan
-from byzflow_flower.cli.verdict import describe_default, judge_demo
+from byzflow_flower.cli.verdict import describe_default, explain_names, judge_demo
 
 TABLE_WIDTH = 80  # characters
 BAR_WIDTH = 30  # characters of the longest bar
@@ -37,6 +37,7 @@ def print_results(outcome: Outcome, page: Path) -> None:
         baseline = f"{100 * outcome.attack_free:.1f}"
         console.print(Text(f"+ at least {ROBUST_SHARE:.0%} of the {baseline} of {plan.undefended!r} without attack"))
         console.print(Text(f"! below {BROKEN_SHARE:.0%} of it\n"))
+    console.print(Text("".join(f"{name}: {meaning}\n" for name, meaning in explain_names(plan).items())))
     for run in outcome.cells:
         if run.failure:
             console.print(Text(f"{run.aggregator!r} failed under {run.attack}: {run.failure}"))

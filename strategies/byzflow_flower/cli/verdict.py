@@ -4,9 +4,26 @@ from __future__ import annotations
 
 from byzflow.verdicts.verdict import Verdict, judge_rounds
 from byzflow_flower.audit.round_audit import convert_run
-from byzflow_flower.cli.runs import BEYOND_F_ATTACK, Outcome
+from byzflow_flower.cli.runs import ADAPTIVE_ATTACK, BEYOND_F_ATTACK, COVERT_ATTACK, Outcome, Plan
 from byzflow_flower.digits.settings import VALIDATED
 from byzflow_flower.digits.task import VALIDATION_SAMPLES
+
+MEANINGS = {
+    "mean": "the plain average, unprotected",
+    "nnm | trimmed_mean": "a classic defence, for comparison",
+    "auto": "byzflow, told the number of attackers (f)",
+    VALIDATED: "byzflow, with a few clean samples at the server",
+    "sign_flip(scale=4)": "attackers reverse and enlarge an update",
+    "ipm": "attackers send the reversed average of the honest updates",
+    "label_flip": "attackers train on wrong labels",
+    ADAPTIVE_ATTACK: "attackers tune their update against the defence",
+    COVERT_ATTACK: "attackers keep reversing a few parameters",
+}
+
+
+def explain_names(plan: Plan) -> dict[str, str]:
+    """Return the meaning of each known column and row."""
+    return {name: MEANINGS[name] for name in (*plan.aggregators, *plan.attacks) if name in MEANINGS}
 
 
 def describe_default(outcome: Outcome) -> list[str]:

@@ -7,7 +7,7 @@ for no change. An aggregator that judges whole models by the server's loss runs 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from random import SystemRandom
 from typing import Any
@@ -44,10 +44,11 @@ def aggregate_parts(
     f: int,
     extras: Mapping[str, Any],
     audit: bool,
+    run_round: Callable[..., Aggregation] = aggregate_round,
 ) -> Aggregation:
     """Return the update of the arrays that any client sent. With the audit, it always has distances.
 
-    A part is a set of arrays with the same senders, and is aggregated by it
+    A part is a set of arrays with the same senders, and is aggregated by itself.
 
     Raises RowsError if no reply can be used, and NotEnoughSenders if the round was too small for the aggregator.
     """
@@ -73,7 +74,7 @@ def aggregate_parts(
             others = sorted(set(range(len(replies) + missing)) - set(indices))
             declared = [sizes[index] for index in [*indices, *others]]
         try:
-            result = aggregate_round(operator, rows, absent, f=f, audit=audit, extras=part_extras, sizes=declared)
+            result = run_round(operator, rows, absent, f=f, audit=audit, extras=part_extras, sizes=declared)
         except RowsError as error:  # this part stays unchanged: its only sender must not stop the others
             failures.append(error)
             continue
@@ -157,4 +158,5 @@ def _join_parts(results: Mapping[tuple[int, ...], Aggregation], n: int, faulty: 
         rejected=tuple(sorted(rejected)),
         votes=max(part.votes for part in results.values()),
         frozen=tuple(array for rows, part in results.items() for array in renumber_frozen(part.frozen, rows)),
+        dropped=tuple(stage for rows, part in results.items() for stage in renumber_frozen(part.dropped, rows)),
     )

@@ -199,7 +199,7 @@ class RoundSettings:
 
     def __str__(self) -> str:
         if self.tolerates_minority:
-            return f"{self.policy.rule or self.aggregator}, for any minority"
+            return f"{replace_auto(self.aggregator, self.policy, 1)}, for any minority"
         if self.f != "auto":
             return str(self.build_operator(self.f))
         aggregator = replace_auto(self.aggregator, self.policy, self.count_malicious(1))

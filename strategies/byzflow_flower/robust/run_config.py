@@ -122,6 +122,7 @@ OPTIONS = (
     ),
     Option("client_loss_metric", (str,), "the name of their loss"),
     Option("server_update"),
+    Option("pool"),
     Option(
         "sizes",
         (str,),

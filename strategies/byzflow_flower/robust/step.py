@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from logging import DEBUG, INFO, getLogger
-from typing import Any, Literal, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import numpy as np
 from flwr.app import ArrayRecord
@@ -17,13 +17,14 @@ import byzflow
 from byzflow.aggregation import state as memory
 from byzflow.aggregation import suspects
 from byzflow.aggregation.model_arrays import find_counters, find_statistics, find_variances
-from byzflow.aggregation.participation import find_common_rejection
+from byzflow.aggregation.participation import aggregate_round, find_common_rejection
 from byzflow.aggregation.round_runner import RoundRunner
 from byzflow.aggregation.running_statistics import RunningStatistics
 from byzflow.aggregation.server_loss import SERVER_LOSS
 from byzflow.engine.result import Aggregation
 from byzflow.engine.screening import ScreenedMixing
 from byzflow.errors import FederationError, NotEnoughSenders, RowsError
+from byzflow.registry.auto import skip_filters
 from byzflow_flower.arrays.buffers import CLIPPED_MEAN, add_changes
 from byzflow_flower.arrays.npy import BadArray
 from byzflow_flower.arrays.sent_model import INITIAL_MODEL_ADVICE, OTHER_MODEL, Arrays, SentModel, describe_non_finite
@@ -39,6 +40,9 @@ from byzflow_flower.robust.replies import NO_REPLY, Reply
 from byzflow_flower.robust.round_settings import RoundSettings
 from byzflow_flower.robust.server_model import ServerModel
 from byzflow_flower.robust.update_loss import ServerLoss, choose_array_f, make_update_loss
+
+if TYPE_CHECKING:
+    from byzflow.actors.round_pool import RoundPool
 
 logger = getLogger("flwr")  # Flower's own
 UNKNOWN_STEP = (
@@ -89,6 +93,7 @@ class RoundAggregator(RoundRunner):
     check_missing_votes: Callable[[Sequence[Reply]], None]
     server_loss: ServerLoss | None = None
     reader: ReplyReader = field(default_factory=lambda: ReplyReader(None))
+    pool: RoundPool | None = None
     _log_levels = INFO, DEBUG
 
     @property
@@ -252,7 +257,7 @@ class RoundAggregator(RoundRunner):
         if settings.examples_cap is not None:
             examples = np.array([reply.examples for reply in replies])
             extras["sample_weights"] = np.minimum(examples / settings.examples_cap, 1)
-        if getattr(self.operator, "_uses_reported_examples", False):
+        if getattr(skip_filters(self.operator), "_uses_reported_examples", False):
             extras["reported_examples"] = [float(reply.examples) for reply in replies]
         if self.server_update is not None:
             extras[SERVER] = _compute_server_update(self.server_update, self.model.record, sent)
@@ -267,8 +272,17 @@ class RoundAggregator(RoundRunner):
             extras[SERVER_LOSS] = self._loss_check.wrap_loss(loss, self.operator)
 
         def aggregate() -> Aggregation:
-            origin = self.model.origin
-            return aggregate_parts(origin, replies, self.participants, self.operator, self.f, extras, self.needs_audit)
+            run_round = aggregate_round if self.pool is None else self.pool.aggregate_round
+            return aggregate_parts(
+                self.model.origin,
+                replies,
+                self.participants,
+                self.operator,
+                self.f,
+                extras,
+                self.needs_audit,
+                run_round,
+            )
 
         aggregate_consistently = partial(self._call_consistently, aggregate, extras)
         step = aggregate_consistently()

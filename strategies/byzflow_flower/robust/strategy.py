@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import wraps
 from logging import INFO, WARNING, getLogger
 from pathlib import Path
-from typing import Any, Literal, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, cast
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
@@ -64,6 +64,9 @@ from byzflow_flower.robust.step import RoundAggregator, check_state_shapes
 from byzflow_flower.robust.waiting import Sampling
 from byzflow_flower.robust.wrapping import list_nested_strategies
 
+if TYPE_CHECKING:
+    from byzflow.actors.pool import ActorPool
+
 log = getLogger("flwr").log  # Flower's own logger
 Method = TypeVar("Method", bound=Callable[..., Any])
 RESERVED_NAMES = ("audit", "evaluate_audit", "f", "load_state", "operator", "rule", "save_state", "state")
@@ -105,7 +108,7 @@ class Robust(ForwardedAttributes, Strategy):
 
     Most apps need only `server_loss`, or the first three arguments. The others follow in groups:
 
-    * Aggregation: `fraction`, `per_layer`, `server_loss`, `server_update`.
+    * Aggregation: `fraction`, `per_layer`, `server_loss`, `server_update`, `pool`.
     * Client weights and exclusion: `sizes`, `examples_cap`, `exclude_nodes`, `trusted_nodes`, `exclude_after`.
     * Model arrays: `trained`, `tied`, `differences`, `buffers`, `buffer_names`.
     * Metrics: `function_metrics`, `strategy_metrics`.
@@ -136,6 +139,8 @@ class Robust(ForwardedAttributes, Strategy):
     server_update : for aggregators such as "fltrust", which compare the clients with the server. It is a function that
         trains the sent `ArrayRecord` on the server's data, and returns it. A client's part of the model is compared
         with the same part of the server's update.
+    pool : a URL such as "process:", or an `ActorPool`, whose worker aggregates each round. A dead worker is replaced.
+        It excludes `server_loss`. Unless you have started the pool, it ends with `start`, or else with this object.
     sizes : the verified number of examples of each node id. Updates are weighted by them. A node with a large weight
         is trusted; the log reports how much protection is left. Each node that is connected at the start needs a
         size. A later node without one gets the smallest size. "latest" uses the number of examples that each node
@@ -256,6 +261,7 @@ class Robust(ForwardedAttributes, Strategy):
         keep_checkpoints: bool = False,
         node_names: Mapping[int, str] | None = None,
         trusted_nodes: Collection[int] = (),
+        pool: str | ActorPool | None = None,
     ) -> None:
         check_flower()
         install_log_filters()
@@ -306,6 +312,10 @@ class Robust(ForwardedAttributes, Strategy):
         reader = ReplyReader(patterns, strategy, is_explicit_median(buffers))
         runner = RoundAggregator(model, nodes, self._noise, server_update, audit, check_votes, server_loss, reader)
         runner.trusted = trusted
+        if pool is not None:
+            from byzflow.actors.round_pool import RoundPool
+
+            runner.pool = RoundPool(pool, self.operator)
         self._run = RobustRun(nodes, runner, wrapped, trail, file)
         wrapped.log_own_steps()
         warn_of_hidden_names(strategy, RESERVED_NAMES)
@@ -380,7 +390,11 @@ class Robust(ForwardedAttributes, Strategy):
         call = StartCall(type(self.strategy), args, kwargs)
         if self._run.aggregator.reader.patterns and type(self) is Robust:  # a subclass may add them itself
             check_strategy_adds_replies(self.strategy)
-        return run_rounds(self, self._run, call, super().start)
+        try:
+            return run_rounds(self, self._run, call, super().start)
+        finally:
+            if self._run.aggregator.pool is not None:
+                self._run.aggregator.pool.close()
 
     def __verdict__(self) -> Verdict | None:
         return self._run.trail.judge_run()
@@ -405,6 +419,8 @@ class Robust(ForwardedAttributes, Strategy):
         if is_first_round:
             refusal = privacy.NOISE_NEEDS_F if self.rule.tolerates_minority else ""
             privacy.warn_of_outer_wrapper(self.strategy, privacy.VALIDATORS_SEE_UPDATES if validators else refusal)
+            if self._run.aggregator.pool is not None:
+                self._run.aggregator.pool.start(self.operator)
         if not self._run.uses_flower_loop:
             self._run.wrapped.warn_of_own_loop()
         if isinstance(grid, Grid):  # the older API has waited already

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -33,6 +33,7 @@ class AttackStep:
     for an attack that needs more.
     """
 
+    run_round: Callable[..., Aggregation] = staticmethod(aggregate_round)
     _remembers_center = False  # whether the attack keeps a `center` of its own
     _momentum = 0.0  # of the workers, if the aggregator must see their gradients without it
 
@@ -77,7 +78,7 @@ class AttackStep:
         if self._momentum:
             aggregation = self._aggregate_momenta([*sent, *honest], audit, state)
         else:
-            aggregation = aggregate_round(self.aggregator, [*sent, *honest], f=self.f, audit=audit, extras=state)
+            aggregation = self.run_round(self.aggregator, [*sent, *honest], f=self.f, audit=audit, extras=state)
         self.state["aggregator"] = dict(aggregation.state)
         if self.attack is not None and "center" in self.attack.accepts and not self._remembers_center:
             self.state["attack"]["center"] = aggregation.value  # there, a checkpoint holds it
@@ -99,7 +100,7 @@ class AttackStep:
             gradients.append(_interpolate_rows(last["sent"][worker], row, 1 / rate))
             if all(map(is_finite, row.values())):
                 last["sent"][worker] = {name: tensor.clone() for name, tensor in row.items()}
-        aggregation = aggregate_round(self.aggregator, gradients, f=self.f, audit=audit, extras=extras)
+        aggregation = self.run_round(self.aggregator, gradients, f=self.f, audit=audit, extras=extras)
         last["aggregate"] = _interpolate_rows(last["aggregate"], aggregation.value, rate)
         return replace(aggregation, value=last["aggregate"])
 

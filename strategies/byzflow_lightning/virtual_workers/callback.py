@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial, wraps
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
@@ -30,6 +30,10 @@ from byzflow_lightning.virtual_workers.backdoor import Trigger
 from byzflow_lightning.virtual_workers.momenta import Momenta
 from byzflow_lightning.virtual_workers.rank_states import all_gather_state, copy_to_device
 from byzflow_lightning.virtual_workers.step_loss import StepLoss, open_step_loss
+
+if TYPE_CHECKING:
+    from byzflow.actors.pool import ActorPool
+    from byzflow.actors.round_pool import RoundPool
 
 
 class VirtualWorkers(Callback):
@@ -79,6 +83,8 @@ class VirtualWorkers(Callback):
     server_loss : for "loss_selection", a function from the module to its loss on clean samples, one number. The module
         is then in evaluation mode, and has the weights after a step of plain SGD with the current learning rate.
         That step has no momentum and no clipping. Each training step calls the function up to 3n times.
+    pool : a URL such as "process:", or an `ActorPool`, whose worker aggregates each step. A dead worker is replaced.
+        It excludes `server_loss`. Unless you have started the pool, it ends with `fit`.
 
     Attributes
     ----------
@@ -104,6 +110,7 @@ class VirtualWorkers(Callback):
     """
 
     _auto: AutoChoice | None = None
+    _round_pool: RoundPool | None = None
 
     @accept_old_arguments(operator="aggregator")
     def __init__(
@@ -117,6 +124,7 @@ class VirtualWorkers(Callback):
         split: Callable[[Any, int], Sequence[Any]] = batches.split,
         *,
         server_loss: Callable[[Any], Any] | None = None,
+        pool: str | ActorPool | None = None,
     ) -> None:
         if f is None and (attack is not None or poison is not None):
             raise SpecError("without Byzantine workers, an attack has no effect: set f, their number")
@@ -134,6 +142,10 @@ class VirtualWorkers(Callback):
         self.aggregator = checks.resolve_worker_aggregator(spec, n, f)
         check_server_loss(self.aggregator, server_loss, "lambda module: cross_entropy(module(x), y)")
         self.server_loss = server_loss
+        if pool is not None:
+            from byzflow.actors.round_pool import RoundPool
+
+            self._round_pool = RoundPool(pool, self.aggregator)
         self.attack = checks.resolve_attack(attack, n - f, f) if attack is not None and f else None
         uses_trigger = self.attack is not None and self.attack.poisons and poison is None
         self._trigger = Trigger(self.attack) if self.attack is not None and uses_trigger else None
@@ -190,6 +202,9 @@ class VirtualWorkers(Callback):
         checks.check_training(trainer, pl_module)
         self._device = pl_module.device
         self._restore_rank_state(trainer.global_rank, trainer.world_size)
+        if self._round_pool is not None:
+            self._round_pool.start(self.aggregator)
+            self._attack_step.run_round = self._round_pool.aggregate_round
         step = pl_module.training_step
 
         @wraps(step)
@@ -220,6 +235,8 @@ class VirtualWorkers(Callback):
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Restore the module's own `training_step`."""
+        if self._round_pool is not None:
+            self._round_pool.close()
         if self._restore_step is not None:
             self._restore_step()
             self._restore_step = None
