@@ -229,9 +229,12 @@ def _compute_damaged_loss(loss: Loss, update: Any, damage: Callable[[Any], Any])
 
 
 def _make_noise(array: Any) -> Any:
-    """Return an array of the same kind with random signs, and a magnitude of at least 1."""
-    if 0 in array.shape:
-        return array
+    """Return an array of the same kind with random signs, and a magnitude of at least 1.
+
+    An array that no client changes stays, or a loss that reads only such arrays would pass.
+    """
+    if not array.any():
+        return deepcopy(array)
     noise = np.random.default_rng(0).standard_normal(array.shape, np.float32)
     np.copysign(max(1.0, NOISE_FACTOR * float(abs(array).max())), noise, out=noise)
     if isinstance(array, torch.Tensor):

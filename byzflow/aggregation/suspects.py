@@ -41,6 +41,8 @@ OPPOSED_STRENGTH = 0.6  # it makes a suspect in five rounds
 MAX_LENGTH = 3.5
 MAX_WORK = 6.0
 EXTREME_RATIO = 10.0
+# With a squared error, an honest site reaches this at about 100 times the median level.
+EXTREME_LOSS_RATIO = 1e4
 
 USUAL_DECAY = 0.9
 MIN_SUSPECT_SCORE = 0.4  # three rounds in a row with strong evidence reach it
@@ -94,6 +96,7 @@ class _Update:
     exclusion: Evidence | None = None
     overlap: float = 0.0
     """The sender's mean absolute cosine with others, before this round."""
+    has_extreme_loss: bool = False
     is_damped: bool = False
     is_harmless: bool = False
     """Whether it has not raised the validation loss. False without one."""
@@ -163,7 +166,8 @@ def judge_updates(
     for update in updates:
         update.has_progress = has_progress
     if median_loss := _find_median(losses):
-        for state, loss in zip(states, losses, strict=True):
+        for state, update, loss in zip(states, updates, losses, strict=True):
+            update.has_extreme_loss = loss > EXTREME_LOSS_RATIO * max(median_loss, first_loss)  # others may reach 0
             changes.track_loss(state, loss, _compare_claim(loss, median_loss), first_loss)
     best_agreement = common.get("agreement", 0.0)
     if exclusions is not None:
@@ -323,6 +327,8 @@ def _list_evidence(
 ) -> Iterator[Evidence]:
     """Yield the evidence of one round. Of two that are equally strong, the more telling one comes first."""
     length_per_work = update.length / update.work
+    if update.has_extreme_loss:
+        yield Evidence(Source.LOSS_RATIO, EXTREME_STRENGTH, size=update.loss)
     if not length_per_work:
         yield Evidence(Source.ZERO, STRONG)
     strength = min((update.min_cosine - update.cosine) * max(length_per_work, 1.0), max_direction_strength)
@@ -378,7 +384,10 @@ def _describe_unusual(state: Mapping[str, Any], update: _Update, exclusion: Evid
         return "", ""
     if state["loss"] > MIN_UNUSUAL_RATIO:
         ratio = _choose_shown_ratio(state["loss"], update.loss)
-        return Source.OTHER, f"it reports {ratio:,g} times the median loss, as with wrong labels or harder data"
+        return (
+            Source.OTHER,
+            f"it reports {ratio:,g} times the median loss, as with wrong labels, other units or harder data",
+        )
     if state["score"] > MIN_UNUSUAL_SCORE:
         source = get_source(state)
         cause = ", as with non-IID data or wrong labels" if source in (Source.PROGRESS, Source.AGREEMENT) else ""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from statistics import median, median_low
 from typing import TYPE_CHECKING
 
@@ -19,6 +19,8 @@ MAX_IDS = 8
 MIN_LARGE_RATIO = 2.0
 MAX_CLIPPED_SHARE = 0.9
 MIN_LASTING_ROUNDS = 5
+MIN_SHIFTED_WEIGHT = 0.3
+OUTVOTED = "at least half of the sampled updates raised the validation loss, and were dropped"
 ZERO_AGGREGATE = (
     "the aggregate was zero, although some updates were not. Next: check that more than f participants train, or "
     "lower f."
@@ -26,9 +28,45 @@ ZERO_AGGREGATE = (
 
 
 def describe_costs(rounds: Sequence[Round]) -> dict[str, str]:
-    """Return the text of each of STATES that holds."""
-    texts = _describe_idle_rounds(rounds), _describe_few_replies(rounds), _describe_large_sites(rounds)
-    return {state: text for state, text in zip(STATES, texts, strict=True) if text}
+    """Return the text of each of STATES that holds, and of two facts that are no warnings."""
+    texts = {IDLE: _describe_idle_rounds(rounds), FEW_REPLIES: _describe_few_replies(rounds)}
+    texts[LARGE_SITES] = _describe_large_sites(rounds)
+    if not texts[LARGE_SITES]:
+        texts["unequal sizes"] = _describe_unequal_sizes(rounds)
+    if outvoted := [round for round in rounds if round.basis.get("is_outvoted")]:
+        texts["outvoted"] = (
+            f"In {_format_span(outvoted)}, {OUTVOTED}. A faulty majority can cause that, as can skewed data."
+        )
+    return {state: text for state, text in texts.items() if text}
+
+
+def are_unequal(examples: Collection[float]) -> bool:
+    """Return whether equal weights move much of FedAvg's weight from large sites to small ones."""
+    largest = max(examples, default=0)
+    sizes = [count / largest for count in examples if count > 0]  # the sum of the claims themselves may overflow
+    total = sum(sizes)
+    return sum(max(size / total - 1 / len(sizes), 0) for size in sizes) >= MIN_SHIFTED_WEIGHT
+
+
+def _describe_unequal_sizes(rounds: Sequence[Round]) -> str:
+    last = rounds[-1]
+    is_auto = last.trusted is not None or last.validation is not None  # other aggregators may refuse sizes
+    latest = {name: count for round in rounds for name, count in round.examples.items()}
+    examples = [count for name, count in latest.items() if name not in (last.suspects or ())]
+    if not is_auto or any(round.sizes for round in rounds) or not are_unequal(examples):
+        return ""
+    return (
+        f"The sites report from {min(examples):g} to {max(examples):g} examples, but count equally, which can lower "
+        f"the accuracy. {_advise_on_sizes(last)}"
+    )
+
+
+def _advise_on_sizes(last: Round) -> str:
+    if last.is_from_flower and not last.suspects:
+        return (
+            'Next: if the reported numbers of examples are true, and no site would lie, use them with sizes="latest".'
+        )
+    return "Next: verify each site's number of examples, and declare it with sizes."
 
 
 def list_new_costs(rounds: Sequence[Round], logged: set[str]) -> list[str]:
@@ -121,10 +159,7 @@ def _describe_large_sites(rounds: Sequence[Round]) -> str:
     if not sites:
         return ""
     text = f"Large updates were clipped in most rounds, which can slow the training: {join_names(sites, MAX_SITES)}."
-    text += " Next: if such a site really has more data, declare each site's number of examples with sizes"
-    if rounds[-1].is_from_flower:
-        text += ', by node id. Or pass sizes="reported" to use the self-reported numbers; a lie then buys weight'
-    return f"{text}."
+    return f"{text} {_advise_on_sizes(rounds[-1])}"
 
 
 def find_large_sites(round: Round) -> set[str]:

@@ -22,6 +22,7 @@ class Source(StrEnum):
     COPY = auto()
     STALE = auto()
     LOSS_JUMP = auto()
+    LOSS_RATIO = auto()
     NEW_DIRECTION = auto()
     NORM_JUMP = auto()
     CONCENTRATION_JUMP = auto()
@@ -53,7 +54,7 @@ class Evidence(NamedTuple):
     strength: float
     rounds: int = 1
     size: float | None = None
-    """A share of the loss for VALIDATION, a cosine for PROGRESS, and a multiple of the median for NORM."""
+    """A share of the loss for VALIDATION, a cosine for PROGRESS, and a multiple of the median for the others."""
     reference: float = 1.0
     """The median cosine for PROGRESS, and the examples relative to the median for NORM."""
     agreement: float | None = None
@@ -73,6 +74,8 @@ class Evidence(NamedTuple):
             case Source.PROGRESS:
                 verb = "point against" if size < 0 else "barely align with"
                 return f"its updates {verb} the others' progress (cosine {size:.2f}, median {self.reference:.2f})"
+            case Source.LOSS_RATIO:
+                return f"it reports {_round_size(size)} times the median loss, so check its units and scaling"
             case Source.NORM:
                 text = f"its updates are {_round_size(size)} times the usual size"
                 if round(self.reference) > 1:

@@ -1,4 +1,4 @@
-"""One entry for each participant that stood out: what happened to its updates, why, and what that suggests."""
+"""One entry for each participant that stood out: what was seen, and what happened to its updates."""
 
 from __future__ import annotations
 
@@ -10,23 +10,15 @@ from itertools import islice
 from statistics import median
 
 from byzflow.verdicts.evaluations import is_notable
-from byzflow.verdicts.evidence import Source, read_old_source
-from byzflow.verdicts.rounds import MIN_SHARE_ROUNDS, MIN_WINDOW_ROUNDS, Round
+from byzflow.verdicts.evidence import Source
+from byzflow.verdicts.protection import has_credible_loss
+from byzflow.verdicts.rounds import MIN_SHARE_ROUNDS, Round
 
 KINDS = ("suspect", "rejected", "failed", "served badly", "low share", "unusual", "missing")  # the gravest first
 SUSPECT, REJECTED, FAILED, SERVED_BADLY, LOW_SHARE, UNUSUAL, MISSING = KINDS
 MIN_EXCLUDED_SHARE = 0.25
 MAX_SOURCES = 2
 MIN_CALM_ROUNDS = 2
-NO_FAULT = "That alone does not show a fault"
-UNCERTAIN = "That is weak evidence, which honest participants often cause too"
-TOO_EARLY = "It took part in too few rounds to tell whether that is a fault"
-ASSESSMENTS = {
-    SUSPECT: "This suggests a fault or an attack",
-    REJECTED: "This suggests a fault in its code or data",
-    FAILED: "This suggests a fault in its code or machine",
-    SERVED_BADLY: "It may be honest, with other inputs or labels",
-}
 
 
 @dataclass(frozen=True)
@@ -56,12 +48,13 @@ class Usage:
     weighed: int = 0
     """The rounds whose weights are known."""
     unused: int = 0
+    dropped: int = 0
+    """Those of the unused rounds in which a validated step was taken."""
     excluded: int = 0
     first_exclusion: int = 0
     last_exclusion: int = 0
     exclusion: str = ""
     """The last reason."""
-    exclusion_source: str = ""
     is_excluded: bool = False
     has_returned: bool = False
     is_copy: bool = False
@@ -81,19 +74,14 @@ class Usage:
     def has_recovered(self) -> bool:
         return self.calm_rounds >= MIN_CALM_ROUNDS + self.longest_pause
 
-    @property
-    def was_often_unusual(self) -> bool:
-        return self.unusual >= max(MIN_SHARE_ROUNDS, MIN_EXCLUDED_SHARE * self.rounds)
+    def is_often(self, rounds: int) -> bool:
+        return rounds >= max(MIN_SHARE_ROUNDS, MIN_EXCLUDED_SHARE * self.rounds)
 
     def add_problem(self, number: int) -> None:
         if self.last_problem:
             self.longest_pause = max(self.longest_pause, self.calm_rounds)
         self.last_problem = number
         self.calm_rounds = 0
-
-    @property
-    def was_often_excluded(self) -> bool:
-        return self.excluded >= max(MIN_SHARE_ROUNDS, MIN_EXCLUDED_SHARE * self.rounds)
 
     def describe(self, low_share: tuple[float, int] | None) -> str:
         measured = format_rounds(self.weighed) + (" with known weights" if self.weighed < self.rounds else "")
@@ -105,6 +93,11 @@ class Usage:
         if self.weighed and not parts:
             parts.append(f"used in {self.weighed:,} of {measured}")
         return ", ".join(parts)
+
+    def describe_cause(self) -> str:
+        if self.dropped > 2 * self.excluded:
+            return "the validation loss was lower without its updates"
+        return self.exclusion
 
     def describe_exclusion(self) -> str:
         if not self.excluded:
@@ -118,19 +111,13 @@ class Usage:
         return f"training loss {self.loss:.3g}, others {self.median_loss:.3g}"
 
     def assess(self, kind: str, has_protection_failed: bool) -> str:
-        """Return whether a finding of this kind suggests a fault."""
+        """Return what speaks against a present fault, or ""."""
         if kind in (SUSPECT, REJECTED, FAILED) and self.has_recovered and not has_protection_failed:
             caveat = ", but evidence can also fade: confirm the repair" if kind == SUSPECT else ""
             return f"It appears to have recovered after round {self.last_problem}{caveat}"
         if kind == SUSPECT and self.is_copy:
             return "One of them may be honest, and the others copy it or share its data"
-        if kind not in (LOW_SHARE, UNUSUAL):
-            return ASSESSMENTS.get(kind, "")
-        if has_protection_failed:
-            return "A damaged model can cause that too"
-        if self.rounds < MIN_WINDOW_ROUNDS:
-            return TOO_EARLY
-        return NO_FAULT if self.exclusion_source == Source.VALIDATION else UNCERTAIN  # a large harm makes a suspect
+        return "It may be honest, with other inputs or labels" if kind == SERVED_BADLY else ""
 
 
 def collect_usages(rounds: Sequence[Round]) -> Mapping[str, Usage]:
@@ -138,6 +125,7 @@ def collect_usages(rounds: Sequence[Round]) -> Mapping[str, Usage]:
     usages = defaultdict[str, Usage](Usage)
     for round in rounds:
         median_loss = median(round.losses.values() or [math.nan])
+        is_validated = has_credible_loss(round.basis) and not round.is_idle
         for name in (*round.rejected, *round.failed):
             usages[name].add_problem(round.number)
         for name in round.list_senders():
@@ -161,12 +149,12 @@ def collect_usages(rounds: Sequence[Round]) -> Mapping[str, Usage]:
                 usage.first_exclusion = usage.first_exclusion or round.number
                 usage.last_exclusion = round.number
                 usage.exclusion = round.exclusions[name]
-                usage.exclusion_source = round.sources.get(name) or read_old_source(usage.exclusion)
             elif usage.excluded:
                 usage.has_returned = True
             if name in round.weights and not round.solver:
                 usage.weighed += 1
                 usage.unused += round.weights[name] == 0
+                usage.dropped += is_validated and round.weights[name] == 0
     return usages
 
 

@@ -1,4 +1,4 @@
-"""The signs that the protection has failed, and the remedy."""
+"""More suspects than f, or a risen validation loss, each with its next step."""
 
 from __future__ import annotations
 
@@ -32,47 +32,39 @@ class Basis(TypedDict, total=False):
     """Whether a fault could hide among updates that have always differed much, without a validation loss."""
 
 
-def describe_excess(basis: Basis, suspects: int) -> str:
+def describe_excess(basis: Basis, suspects: int, participants: int) -> str:
     """Return that a round has more suspects than f, or ""."""
-    if suspects <= basis.get("f", suspects):
+    f = basis.get("f", suspects)
+    if suspects <= f:
         return ""
     noun = "suspect" if suspects == 1 else "suspects"
-    return f"{suspects} {noun} took part, but the aggregator tolerates only f={basis['f']}"
+    text = f"{suspects} {noun} took part, but f is {f}, so the protection may have failed."
+    if 2 * suspects >= participants:
+        step = "check the suspects, and train again without the faulty ones"
+        return f"{text} No f covers {suspects} of {participants} participants. Next: {step}."
+    setting = f"f={suspects}" if f else f"'auto' and f={suspects}"
+    if 2 * (suspects + 1) < participants:
+        setting += " or more"
+    return f"{text} Next: train again with {setting}."
 
 
-def describe_loss(basis: Basis) -> str:
-    if "loss" not in basis or "first_loss" not in basis or "doubt" in basis:
-        return ""
-    return f"the validation loss went from {basis['first_loss']:.3g} to {basis['loss']:.3g} before the latest round"
+def has_credible_loss(basis: Basis) -> bool:
+    return "loss" in basis and "first_loss" in basis and "doubt" not in basis
 
 
 def describe_loss_growth(basis: Basis) -> str:
     """Return that the validation loss is far above its first value, or ""."""
-    has_grown = basis.get("loss", 0) > MAX_LOSS_RATIO * basis.get("first_loss", 0) > 0
-    return describe_loss(basis) if has_grown else ""
-
-
-def describe_remedy(basis: Basis, suspects: int, participants: int) -> str:
-    f = basis.get("f", 0)
-    needed = max(suspects, f + 1)
-    check = "check the suspects" if suspects > f else "check the clients' learning rate and the validation data"
-    if 2 * needed >= participants:
-        limit = f"No f covers {needed} of {participants} participants."
-        return f"{limit} Next: {check}, fix or exclude the faulty participants, and train again."
-    setting = f"f={needed}" if f else f"'auto' and f={needed}"
-    if 2 * (needed + 1) < participants:
-        setting += " or more"
+    if not has_credible_loss(basis) or not basis["loss"] > MAX_LOSS_RATIO * basis["first_loss"] > 0:
+        return ""
     return (
-        f"Next: {check}, and train again with {setting}. "
-        "Robust and RobustServer tolerate any minority if you pass server_loss and omit f."
+        f"the validation loss has risen from {basis['first_loss']:.3g} to {basis['loss']:.3g}, as with a high learning "
+        "rate, overfitting or an attack. Next: test the model before you use it."
     )
 
 
 def list_new_failures(basis: Basis, suspects: int, participants: int, logged: set[str]) -> list[str]:
     """Return a warning for each sign in this round that is not in `logged`, and add it there."""
-    lines = []
-    for sign, text in ("suspects", describe_excess(basis, suspects)), ("loss", describe_loss_growth(basis)):
-        if text and sign not in logged:
-            logged.add(sign)
-            lines.append(f"the protection may have failed: {text}. {describe_remedy(basis, suspects, participants)}")
-    return lines
+    texts = {"suspects": describe_excess(basis, suspects, participants), "loss": describe_loss_growth(basis)}
+    new = {sign: text for sign, text in texts.items() if text and sign not in logged}
+    logged.update(new)
+    return list(new.values())

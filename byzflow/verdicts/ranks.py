@@ -86,17 +86,17 @@ def judge_faults(faults: Sequence[Fault], others: Verdict | None = None) -> Verd
     names = [name_rank(summary.rank, summary.host, summary.device) for summary in summaries]  # a restart may move one
     for summary, name in zip(summaries, names, strict=True):
         steps = [other.last_step for other, other_name in zip(summaries, names, strict=True) if other_name == name]
-        later = f", and last {_name_step(max(steps), others)}" if max(steps) > summary.first_step else ""
-        evidence = f"{summary.evidence}; reported {_name_step(summary.first_step, others)}{later}"
+        later = f", and last in step {max(steps)}" if max(steps) > summary.first_step else ""
+        evidence = f"{summary.evidence}; reported in step {summary.first_step}{later}"
         for ending in returns:
             if ending.rank == summary.rank and ending.last_step > summary.last_step:
-                evidence += f"; it returned {_name_step(ending.last_step, others)}"
+                evidence += f"; it returned in step {ending.last_step}"
         findings.setdefault(name, Finding(name, SUSPECT, evidence))
     for summary in differences:
         name = name_rank(summary.rank, summary.host, summary.device)
-        evidence = f"{summary.evidence}; reported {_name_step(summary.first_step, others)}"
+        evidence = f"{summary.evidence}; reported in step {summary.first_step}"
         if summary.last_step > summary.first_step:
-            evidence += f", and last {_name_step(summary.last_step, others)}"
+            evidence += f", and last in step {summary.last_step}"
         findings.setdefault(name, Finding(name, UNUSUAL, evidence))
     named = {f"rank {summary.rank}" for summary in all_summaries if summary.kind not in (REPLAY_BITS, COMMON_FAILURE)}
     further = [finding for finding in verdict.findings if finding.participant not in named]
@@ -106,7 +106,7 @@ def judge_faults(faults: Sequence[Fault], others: Verdict | None = None) -> Verd
     if common:
         training.setdefault("data", describe_common_failure(common[-1].evidence))
     elif wandering:
-        training.setdefault("data", _describe_wandering(wandering, others))
+        training.setdefault("data", _describe_wandering(wandering))
     elif rare_samples:
         first = rare_samples[0]
         training.setdefault("data", f"Rank {first.rank}: {first.evidence}. Next: {first.advice}.")
@@ -148,21 +148,12 @@ def _is_lasting(summary: FaultSummary) -> bool:
     return summary.count_at_least > max(2, MAX_WANDERING_SHARE * steps)
 
 
-def _name_step(step: int, training: Verdict | None) -> str:
-    """Return when a fault happened. The log counts steps from 0, and the verdict of a whole training from 1."""
-    if training is None:
-        return f"in step {step}"
-    if step == training.last_round > 0:
-        return f"after step {step}"
-    return f"in step {step + 1} (global_step {step})"
-
-
-def _describe_wandering(summaries: Sequence[FaultSummary], training: Verdict | None) -> str:
+def _describe_wandering(summaries: Sequence[FaultSummary]) -> str:
     first = summaries[0]
     ranks = join_names(sorted({summary.rank for summary in summaries}), MAX_NAMES)
     return (
         f"A fault moves over the ranks {ranks}, so its likely cause is a bad or rare sample. "
-        f"On rank {first.rank}, {_name_step(first.first_step, training)}: {first.evidence}. "
+        f"On rank {first.rank}, in step {first.first_step}: {first.evidence}. "
         "Next: check the samples of that batch, then the loss and the learning rate."
     )
 

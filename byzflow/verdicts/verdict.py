@@ -11,13 +11,12 @@ from byzflow.common.name_lists import join_names
 from byzflow.errors import sanitize_line
 from byzflow.verdicts import costs, protection
 from byzflow.verdicts.evaluations import collect_last_evaluations, describe_metric_gaps, describe_poor_evaluations
-from byzflow.verdicts.evidence import Source, is_credible, read_old_source
+from byzflow.verdicts.evidence import is_credible, read_old_source
 from byzflow.verdicts.participants import (
     FAILED,
     KINDS,
     MISSING,
     SERVED_BADLY,
-    TOO_EARLY,
     Entry,
     capitalize,
     collect_accusations,
@@ -30,32 +29,26 @@ from byzflow.verdicts.participants import SUSPECT as SUSPECT
 from byzflow.verdicts.participants import UNUSUAL as UNUSUAL
 from byzflow.verdicts.recovery import describe_recovery
 from byzflow.verdicts.rounds import MAX_NAMES, MIN_COMPARED_ROUNDS, Round, find_low_shares
+from byzflow.verdicts.suspect_history import SuspectHistory
 from byzflow.verdicts.training import describe_badly_served, judge_training, select_kept_rounds
 
 MAX_LINES = 10
 MAX_LINE_CHARS = 600
 UNDECIDED = (LOW_SHARE, UNUSUAL)
-CHECK_UNDECIDED = "Next: test the model, and check the labels, units and training code of those that stood out."
-NO_AGREEMENT = (
-    "The updates differ so much that a fault can go unnoticed, so test the model, or give the server validation data."
-)
-CHECK_SUSPECTS = "Next: ask each suspect to check its labels, units and training code. Unusual data can look the same."
+WEAK_EVIDENCE = "A low share or an unusual update is weak evidence, which honest participants often cause too."
+BLIND_SPOTS = "A backdoor or one mislabelled class can pass unnoticed."
+NO_AGREEMENT = "The updates differ so much that, without validation data, even a plain fault can hide."
 # This is for ranks, whose entries have no assessment.
 ADVICE = {
     LOW_SHARE: "byzflow cannot tell an attacker from an honest participant with other data, and the model may serve a "
     "participant with a low share badly. Next: check its labels and units, and test the model on its data.",
 }
 NEXT_STEPS = {
-    SERVED_BADLY: "Where the model serves a site badly, check its labels and units, and do not use it there yet.",
-    LOW_SHARE: "The model has learned little from a participant with a low share, so test it on that one's data.",
+    SUSPECT: "ask each suspect to check its labels, units and training code, since unusual data can look the same",
+    SERVED_BADLY: "check the labels and units of each site that the model serves badly, before you use it there",
+    **dict.fromkeys(UNDECIDED, "check the data of those that stood out, and test the model on them"),
 }
-EXCLUDE = "If it is faulty, exclude it with exclude_nodes."
-REMOVE = "If it is faulty, remove it from the run."
-OR_TRUST = "If it is fine, trust it with trusted_nodes; a trusted node can destroy the model."
-OR_VALIDATE = (
-    "If it is fine, add its data to the validation set (about 30 of 200 samples), or use ClientLoss in Flower. "
-    "Failing that, trust it with trusted_nodes; a trusted node can destroy the model."
-)
+MANUAL_PAGE = "Further steps are in docs/verdict.md."
 
 
 @dataclass(frozen=True)
@@ -88,6 +81,8 @@ class Verdict:
         "validation" reports a `server_loss` that was wrong, unsuitable or unavailable.
         "protection" reports more suspects than f in a round, or a validation loss above twice its first value.
         "few replies" reports rounds without a majority or with short steps, and "large sites" those that were clipped.
+        "outvoted" counts the sampled rounds in which half of the updates were dropped, and "unequal sizes" reports
+        equal weights for very unequal numbers of examples.
         "metric gaps" has the sites that are far worse in a metric that is not comparable, such as Dice.
         "clipped" counts the clipped gradients of each rank, and "replays" what `replay_every` has compared.
         "no gradient" counts the steps that a rank missed without a fault.
@@ -95,13 +90,13 @@ class Verdict:
         "recovery" has the commands that remove the suspects, and "recovered" the steps that were taken.
     rarely_compared : the number of participants that took part in too few rounds to be suspect, as with sampling.
     entries : the texts that the log and the page show, with all findings on a participant in one entry.
-    checks : what speaks for the model, or why little could be checked; or "".
+    checks : the course of the validation loss, or why little could be checked; or "".
 
     `make_verdict` returns the verdict of a run.
 
     >>> import byzflow
     >>> print(byzflow.Verdict(first_round=1, last_round=10, participants=5))
-    Verdict of rounds 1 to 10: none of 5 participants stood out. No participant appears faulty.
+    Verdict of rounds 1 to 10: none of 5 participants stood out. A backdoor or one mislabelled class can pass unnoticed.
     """
 
     first_round: int
@@ -155,13 +150,15 @@ class Verdict:
         return ("protection",) if self.unit == "step" else ("protection", *costs.STATES)
 
     def _format_opening(self) -> list[str]:
+        is_training = self.unit == "step" and self.participants is not None
+        offset = 1 if is_training else 0  # Lightning and the log count steps from 0
         if self.last_round > self.first_round:
-            start = f"Verdict of {self.unit}s {self.first_round} to {self.last_round}:"
+            start = f"Verdict of {self.unit}s {self.first_round - offset} to {self.last_round - offset}:"
         else:
-            start = f"Verdict of {self.unit} {self.last_round}:"
+            start = f"Verdict of {self.unit} {max(self.last_round - offset, 0)}:"
         if "ended early" in self.training:
             start += " the run ended early, and"
-        summary = _join(" ", self._count_findings(), self._describe_certainty(), self.checks)
+        summary = _join(" ", self._count_findings(), self.checks, *self._list_limits())
         warnings = [self.training[state] for state in self._opening_states if state in self.training]
         if warnings:
             return [f"{start} {warnings[0]}", *warnings[1:], capitalize(summary)]
@@ -183,23 +180,17 @@ class Verdict:
             return f"none of {total} stood out. A stealthy attacker can go undetected."
         return f"none of {total} stood out."
 
-    def _describe_certainty(self) -> str:
+    def _list_limits(self) -> list[str]:
+        """Return what the findings cannot show."""
         if not self.is_compared:
-            return f"{self._explain_lack_of_suspects()}, so attackers may be missed."
+            return [f"{self._explain_lack_of_suspects()}, so attackers may be missed."]
+        limits = []
         if self.rarely_compared:
-            return (
-                f"{self.rarely_compared:,} took part in fewer than {MIN_COMPARED_ROUNDS} rounds, too few to be suspect."
-            )
-        missing = {finding.participant for finding in self.findings if finding.kind == MISSING}
-        if self.unit == "step" or "diverged" in self.training or needs_attention(self, missing):
-            return ""
-        if any(entry.assessment == TOO_EARLY for entry in self.entries):
-            return "Nobody is suspect so far."
-        if any(finding.kind in UNDECIDED for finding in self.findings):
-            return "The evidence cannot tell whether that is a fault, an attack or unusual data."
-        if self.checks == NO_AGREEMENT or self.training.keys() & {"constant", "unchanged", "metric gaps", "simulated"}:
-            return ""
-        return "No participant appears faulty."
+            count = self.rarely_compared
+            limits.append(f"{count:,} took part in fewer than {MIN_COMPARED_ROUNDS} rounds, too few to be suspect.")
+        if any(entry.kind in UNDECIDED for entry in self.entries):
+            limits.append(WEAK_EVIDENCE)
+        return limits if self.unit == "step" else [*limits, BLIND_SPOTS]
 
     def _explain_lack_of_suspects(self) -> str:
         """Return why nobody can be suspect. The aggregator may still have compared updates, and excluded a sender."""
@@ -238,33 +229,10 @@ def _format_entries(entries: Sequence[Entry], max_lines: int) -> list[str]:
 
 
 def _choose_advice(findings: Sequence[Finding], last: Round) -> str:
-    """Return the next step. A suspect's low share or bad results change nothing: the defence may have caused them."""
-    suspects = {finding.participant for finding in findings if finding.kind == SUSPECT}
-    kinds = {finding.kind for finding in findings if finding.participant not in suspects}
-    advice = next((NEXT_STEPS[kind] for kind in NEXT_STEPS if kind in kinds), "")
-    if _may_exceed_f(findings, last):
-        advice = _join(" ", f"If more than f={last.basis['f']} are faulty, train again with a larger f.", advice)
-    if not suspects:
-        undecided = {finding.participant for finding in findings if finding.kind in UNDECIDED}
-        if last.examples:  # they explain a large norm
-            undecided -= costs.find_large_sites(last) & last.find_large_norms()
-        return _join(" ", CHECK_UNDECIDED, advice) if undecided else advice
-    if not last.sizes and not last.examples and suspects & last.find_large_norms():
-        advice = _join(" ", "If more data explain its large updates, declare sizes.", advice)
-    if last.trusted is None:
-        return _join(" ", CHECK_SUSPECTS, REMOVE, advice)
-    if_faulty = EXCLUDE if last.server else REMOVE
-    if_fine = OR_TRUST if last.validation is None else OR_VALIDATE
-    return _join(" ", CHECK_SUSPECTS, if_faulty, if_fine, advice)
-
-
-def _may_exceed_f(findings: Sequence[Finding], last: Round) -> bool:
-    """Return whether the undecided participants, with the suspects, are more than f, and a larger f is possible."""
-    senders = set(last.list_senders())
-    large = last.find_large_norms().intersection(last.unusual)  # a larger f would clip them more
-    doubtful = {finding.participant for finding in findings if finding.kind in (SUSPECT, *UNDECIDED)}
-    f = last.basis.get("f", 0)
-    return 0 < f < (len(senders) - 1) // 2 and last.count_present_suspects() <= f < len(doubtful & senders - large)
+    """Return the next step for the gravest finding."""
+    explained = costs.find_large_sites(last) & last.find_large_norms() if last.examples else set()
+    kinds = {item.kind for item in findings if item.kind not in UNDECIDED or item.participant not in explained}
+    return next((f"Next: {step}. {MANUAL_PAGE}" for kind, step in NEXT_STEPS.items() if kind in kinds), "")
 
 
 def needs_attention(verdict: Verdict, dropouts: Collection[str] = ()) -> bool:
@@ -317,7 +285,7 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
         training=training,
         rarely_compared=_count_rarely_compared([*earlier, *rounds], named),
         entries=tuple(entries),
-        checks=_describe_checks(findings, training, rounds[-1]),
+        checks=_describe_checks(rounds, has_suspects),
     )
 
 
@@ -343,37 +311,36 @@ def _withdraw_accusations(rounds: Sequence[Round], wrong_loss: int) -> list[Roun
 
 
 def _describe_failure(rounds: Sequence[Round]) -> str:
-    """Return the signs that the protection has failed, with the remedy; or ""."""
-    exceeded = [round for round in rounds if protection.describe_excess(round.basis, round.count_present_suspects())]
-    if not exceeded and not protection.describe_loss_growth(rounds[-1].basis):
-        return ""
-    worst = max(exceeded, key=Round.count_present_suspects, default=rounds[-1])
-    count = worst.count_present_suspects()
-    sentences = ["The protection may have failed, so do not use this model untested."]
-    if exceeded:
-        sentences.append(f"In round {worst.number}, {protection.describe_excess(worst.basis, count)}.")
-        if Source.COPY in worst.sources.values():
-            sentences.append("One of those with equal updates may be honest.")
-    if loss := protection.describe_loss(rounds[-1].basis):
-        sentences.append(f"{capitalize(loss)}.")
-    return " ".join([*sentences, protection.describe_remedy(worst.basis, count, len(worst.participants))])
+    """Return the round with the most suspects beyond f, or else a risen loss; or "".
+
+    Evidence takes some rounds, so a final suspect counts since its fault began.
+    """
+    final = SuspectHistory.from_rounds(rounds).select_current().values()
+    clean_rounds = {suspect.name: suspect.clean_round or 0 for suspect in final}
+    most = 0
+    failure = capitalize(protection.describe_loss_growth(rounds[-1].basis))
+    for round in rounds:
+        senders = set(round.list_senders())
+        faulty = {name for name in senders if clean_rounds.get(name, round.number) < round.number}
+        count = len(faulty | senders.intersection(round.suspects or ()))
+        excess = protection.describe_excess(round.basis, count, len(round.participants))
+        if excess and count > most:
+            most = count
+            failure = f"In round {round.number}, {excess}"
+    return failure
 
 
-def _describe_checks(findings: Sequence[Finding], training: Mapping[str, str], last: Round) -> str:
-    if training.keys() & {"protection", "diverged", "constant"} or last.lacks_majority:  # it has no current loss
-        return ""
-    basis = last.basis
-    has_suspects = any(finding.kind == SUSPECT for finding in findings)
-    if basis.get("lacks_agreement") and not has_suspects and last.suspects is not None:
-        return NO_AGREEMENT
-    is_doubtful = costs.FEW_REPLIES in training or _may_exceed_f(findings, last)
-    within_f = ""
-    if has_suspects and "f" in basis and not is_doubtful:
-        within_f = f"no round had more suspects than the aggregator tolerates (f={basis['f']})"
-    facts = _join(", and ", within_f, protection.describe_loss(basis))
-    if within_f and "doubt" not in basis:
-        return f"The protection appears to have held: {facts}."
-    return facts and f"{capitalize(facts)}."
+def _describe_checks(rounds: Sequence[Round], has_suspects: bool) -> str:
+    last = rounds[-1]
+    measured = [round for round in rounds if "loss" in round.basis and not (round.lacks_majority or round.problem)]
+    if measured and protection.has_credible_loss(last.basis):
+        losses = [last.basis["first_loss"], *(round.basis["loss"] for round in measured)]
+        return (
+            f"The validation loss was {losses[0]:.3g} at the start, {min(losses):.3g} at its best, and "
+            f"{losses[-1]:.3g} before round {measured[-1].number}."
+        )
+    is_quiet = last.suspects is not None and not has_suspects
+    return NO_AGREEMENT if is_quiet and last.basis.get("lacks_agreement") else ""
 
 
 def _judge_participants(
@@ -387,16 +354,18 @@ def _judge_participants(
     accusations = collect_accusations(rounds)
     unusual = dict(rounds[-1].unusual)
     for name, usage in usages.items():
-        is_unreported = usage.was_often_excluded and name not in unusual and name not in low_shares
+        is_unreported = usage.is_often(usage.excluded) and name not in unusual and name not in low_shares
         if is_unreported or (usage.is_excluded and name in unusual):
             unusual[name] = usage.exclusion
-        elif usage.was_often_unusual and name not in unusual:  # evidence fades once a damaged model has settled
+        elif usage.is_often(usage.unusual) and name not in unusual:  # evidence fades once a damaged model has settled
             unusual[name] = f"in {usage.unusual} earlier rounds, {usage.fact}"
+        elif usage.is_often(usage.dropped) and name not in low_shares:
+            unusual.setdefault(name, usage.describe_cause())
     unusual = dict(sorted(unusual.items(), key=lambda item: -usages[item[0]].unused))
     by_kind = {
         SUSPECT: {name: accusations[name] for name in spans},
         **{kind: _describe_reasons(rounds, kind) for kind in (REJECTED, FAILED, MISSING)},
-        LOW_SHARE: {name: usages[name].exclusion for name in low_shares if name not in spans},
+        LOW_SHARE: {name: usages[name].describe_cause() for name in low_shares if name not in spans},
         SERVED_BADLY: describe_badly_served(select_kept_rounds(rounds, kept_round)) | describe_poor_evaluations(rounds),
         UNUSUAL: {name: fact for name, fact in unusual.items() if name not in spans},
     }

@@ -17,12 +17,17 @@ def main(grid: Grid, context: Context) -> None:
     run = context.run_config
     model, tokenizer, start = load(str(run["model"]))
     unseen = dates(100, seed=10_000)
+    validation = dates(32, seed=20_000)
+
+    def validation_loss(arrays: ArrayRecord) -> float:
+        set_adapters(model, arrays.to_torch_state_dict())  # load_state_dict does not know these keys
+        return test(model, tokenizer, validation)["loss"]
 
     def evaluate(round: int, arrays: ArrayRecord) -> MetricRecord:
         set_adapters(model, arrays.to_torch_state_dict())
         return MetricRecord(test(model, tokenizer, unseen))
 
-    strategy = Robust(FedAvg(fraction_evaluate=0.0), "auto", f=int(run["f"]))
+    strategy = Robust(FedAvg(fraction_evaluate=0.0), server_loss=validation_loss)
     strategy.start(
         grid=grid,
         initial_arrays=ArrayRecord(start),

@@ -105,6 +105,7 @@ def summarize_run(rounds: Sequence[RoundAudit], nodes: Sequence[NodeAudit]) -> d
         "rounds": len(rounds),
         "operator": rounds[-1].operator,
         "kept_model": unchanged_rounds,
+        "outvoted": [audit.server_round for audit in rounds if audit.basis.get("is_outvoted")],
         "nodes": list(map(asdict, nodes)),
     }
 

@@ -12,28 +12,22 @@ from logging import INFO, WARNING, getLogger
 from numbers import Integral
 from typing import Any
 
-import numpy as np
-
 import byzflow
 from byzflow.aggregation.declared_sizes import check_sizes, describe_protection
 from byzflow.common.name_lists import join_names
 from byzflow.errors import ArgumentError, FederationError, SpecError
+from byzflow.verdicts.costs import are_unequal
 
 logger = getLogger("flwr")  # Flower's own
 REPORTED_SIZES = "reported"
 LATEST_SIZES = "latest"
 MAX_QUIET_RATIO = 2.0
 MAX_SHOWN_NODES = 5
-MIN_SHIFTED_WEIGHT = 0.3  # the share of the weight that equal weights move from large clients to small ones
 
 
 def mention_unequal_sizes(examples: Sequence[float], operator: byzflow.Operator, f: int) -> None:
     """Log the option `sizes` if the self-reported sizes differ much, and the aggregator can use it."""
-    if not examples:
-        return
-    shares = np.array(examples) / max(examples)  # the sum of the claims themselves may overflow
-    shifted = np.abs(shares / shares.sum() - 1 / len(shares)).sum() / 2
-    if shifted < MIN_SHIFTED_WEIGHT:
+    if not are_unequal(examples):
         return
     try:
         check_sizes(dict(enumerate(examples)), operator, f)
