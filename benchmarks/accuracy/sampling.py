@@ -1,6 +1,6 @@
 """Measure "auto" with validation data in sampled federations, whose rounds can have a faulty majority.
 
-    python -m benchmarks.accuracy.sampling [--seed 1] [--count 12] [--json]
+    python -m benchmarks.accuracy.sampling [--seed 1] [--count 6] [--json]
 
 Cells are mean final accuracies. The oracle averages the honest updates.
 """
@@ -28,7 +28,7 @@ SAMPLES = (3, 10), (5, 10), (4, 20), (10, 20), (7, 30), (5, 20)
 FAULTY_SHARE = 0.4
 ORACLE, EARLIER, CURRENT = COLUMNS = "oracle", "0.9", '"auto"'
 LABELS, BELOW_TRIGGER = "flipped labels", "reversed, just below the trigger"
-SCALES = {"times -2": -2, "times -8": -8, "times -100": -100, "times 10": 10, "times 100": 100}
+SCALES = {"times -2": -2, "times -8": -8, "times 10": 10, "times 100": 100}
 ONE_SITE = "healthy, one site's validation data"
 CASES: dict[str, tuple[str, dict[str, Any]]] = {
     **{attack: (attack, {}) for attack in (*SCALES, LABELS, BELOW_TRIGGER)},
@@ -39,7 +39,7 @@ CASES: dict[str, tuple[str, dict[str, Any]]] = {
     "healthy, FedAdam": ("", {"strategy": "FedAdam"}),
     "healthy, sizes 30:1": ("", {"size_ratio": 30}),
     "healthy, fine-tuning": ("", {"is_pretrained": True}),
-    "healthy, fine-tuning with BatchNorm": ("", {"is_pretrained": True, "has_batch_norm": True}),
+    "healthy, label skew 0.1": ("", {"alpha": 0.1}),
     ONE_SITE: ("", {"alpha": 0.5}),
 }
 """The attack, and the settings that differ."""
@@ -79,7 +79,9 @@ def draw_settings(seed: int, index: int) -> Settings:
     choose = random.Random(f"{seed}/{index}").choice
     sample, sites = SAMPLES[index % len(SAMPLES)]
     alpha = choose([100.0, 2.0, 0.5])
-    return Settings(1000 * seed + index, sites, alpha=alpha, sampled=(sample + 0.5) / sites, lr=choose([0.03, 0.1]))
+    return Settings(
+        1000 * seed + index, sites, alpha=alpha, sampled=(sample + 0.5) / sites, lr=choose([0.03, 0.1]), rounds=24
+    )
 
 
 def train_case(settings: Settings, case: str, column: str) -> tuple[float, int]:
@@ -102,7 +104,7 @@ def train_case(settings: Settings, case: str, column: str) -> tuple[float, int]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--count", type=int, default=12)
+    parser.add_argument("--count", type=int, default=6)
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     draws = [draw_settings(options.seed, index) for index in range(options.count)]

@@ -39,7 +39,12 @@ class RoundPool:
         self._loop: BlockingLoop | None = None
 
     def __getstate__(self) -> dict[str, Any]:
-        return {"_pool": self._copy_pool(), "_loop": None}
+        configs = {id(worker.config): worker.config for worker in self._pool.workers.values()}
+        return {"configs": list(configs.values()), "max_restarts": self._pool.max_restarts}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self._pool = ActorPool(**state)
+        self._loop = None
 
     def start(self, operator: Operator) -> None:
         """Start the workers, and check that they can load the aggregator."""
@@ -53,12 +58,7 @@ class RoundPool:
         if self._loop is not None:
             self._finalizer.detach()
             _shut_down(self._loop, self._pool)
-            self._pool = self._copy_pool()
-            self._loop = None
-
-    def _copy_pool(self) -> ActorPool:
-        configs = {id(worker.config): worker.config for worker in self._pool.workers.values()}
-        return ActorPool(list(configs.values()), max_restarts=self._pool.max_restarts)
+            self.__setstate__(self.__getstate__())
 
     def _run_task(self, operator: Operator, function: Any, /, *args: Any, **options: Any) -> Any:
         """Repeat a call once on the successor of a dead worker. The other workers may have died unnoticed too."""

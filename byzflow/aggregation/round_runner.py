@@ -37,6 +37,7 @@ from byzflow.verdicts.protection import UNSUITABLE, WRONG, Basis
 from byzflow.verdicts.rounds import WRONG_LOSS
 
 TRUSTED = "trusted"
+DROPPED = "{} dropped its update, which may be poisoned or come from unusual data"
 MAX_LOGGED_RETURNS = 2
 MAX_LOGGED_DAMPED = 10  # the verdict has all
 MAX_REMEMBERED_NEIGHBOURS = 1000
@@ -153,7 +154,7 @@ class RoundRunner:
             self._logged_loss_warnings |= {doubt}
             self._log(WARNING, f"round {self.round_index + 1}: {warning}")
         self._step = self.round_index, _inspect_step(result, updates)
-        self._dropped = {senders[row]: f"{stage} dropped its update" for stage, rows in result.dropped for row in rows}
+        self._dropped = {senders[row]: DROPPED.format(stage) for stage, rows in result.dropped for row in rows}
         if self.is_outvoted:  # compared with such a majority, the honest senders would stand out
             self._step[1]["is_outvoted"] = True
             updates = None

@@ -45,7 +45,7 @@ class _Recipe:
         self.mixes = isinstance(self.stages[0], Mixing)
         self.ranks = last if isinstance(last, CoordinateWise) else None
         self.makes_rows = isinstance(last, PreAggregator)
-        self.has_state = any(map(has_state, self.stages))
+        self.has_report = any(has_state(stage) or getattr(stage, "drops_rows", False) for stage in self.stages)
         self.norms_only = needs_norms_at_most(operator)
         self.flags = ctypes.c_char * n
         self.kinds = {kind: bytes([kind]) * n for kind in KINDS.values()}
@@ -103,7 +103,7 @@ def run_small_call(
         return None
     tensors, layout, kind, (addresses, n, d, dtype) = small_rows
     recipe = _recipes.get((id(operator), n)) or _prepare_recipe(operator, n)
-    if recipe is None or (recipe.has_state and audit is not None) or (extras and extras.keys() - recipe.extra_names):
+    if recipe is None or (recipe.has_report and audit is not None) or (extras and extras.keys() - recipe.extra_names):
         return None
     table, kernel_dtype = (addresses, pack("n", d), recipe.kinds[kind], n, 0, d), torch.float32 if kind else dtype
 

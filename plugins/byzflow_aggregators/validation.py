@@ -70,8 +70,10 @@ class Validation:
         return Effects(rows, loss, rises / step, progress / step, step)
 
     def measure_own_effect(self, row: int) -> float:
-        """Return the rise of the loss by one update alone. On less than half of it, an enlarged one looks useful."""
-        return 2 * (self._evaluate_sum(np.eye(1, self.arrays.n, row)[0] / 2) - self.loss_before)
+        """Return the rise of the loss by one update alone. At a smaller weight, an enlarged one looks useful."""
+        n = self.arrays.n
+        weights = self.shares.compute_weights(np.ones(n)) * np.eye(1, n, row)[0]
+        return n * (self._evaluate_sum(weights) - self.loss_before)
 
     def measure_spread(self, effects: Effects) -> float:
         """Return how much higher the loss of one client's model is than that of the mean, on average.

@@ -78,7 +78,7 @@ class VettedMean(ScreenedMean):
     screened_mean.
 
     `server_loss` is as in loss_selection. Add no constant to it, since harms are relative to its absolute value. It is
-    usually called n + 4 times, once more with `stretch`, and at most 30 times, or 53 with `judge_samples`.
+    usually called n + 4 times, once more with `stretch`, and at most 30 times, or 52 with `judge_samples`.
     """
 
     name: ClassVar[str] = "vetted_mean"

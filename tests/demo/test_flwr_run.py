@@ -90,3 +90,53 @@ def test_two_nodes_which_are_flowers_default_are_one_clear_line(
         assert run["status-details"].endswith(line)
         assert log.count(line) == 1
         assert "Traceback" not in log
+
+
+POOL_APP = """
+import os
+import signal
+from pathlib import Path
+
+from flwr.app import ArrayRecord
+from flwr.serverapp import ServerApp
+from flwr.serverapp.strategy import FedAvg
+
+import byzflow
+from byzflow_flower import Robust
+from byzflow_flower.digits.task import make_model
+
+app = ServerApp()
+FILE = Path(os.environ["FLWR_HOME"]) / "worker"
+
+
+class OwnMedian(byzflow.CoordinateWise):
+    name = "own_median"
+
+    def columns(self, x):
+        FILE.write_text(str(os.getpid()))
+        return x.median(0).values
+
+
+def kill_worker(number, arrays):
+    if number:
+        print(f"worker {FILE.read_text()} aggregated", flush=True)
+        os.kill(int(FILE.read_text()), signal.SIGKILL)
+
+
+@app.main()
+def main(grid, context):
+    strategy = Robust(FedAvg(fraction_evaluate=0.0), OwnMedian(), f=1, pool="process:")
+    strategy.start(grid, ArrayRecord(make_model(0).state_dict()), 3, evaluate_fn=kill_worker)
+"""
+
+
+@pytest.mark.weekly
+def test_an_own_aggregator_on_a_pool_survives_killed_workers(flower_environment, tmp_path):
+    folder = shutil.copytree(EXAMPLE, tmp_path / "app", ignore=shutil.ignore_patterns(".*", "__pycache__"))
+    (folder / "pool_app.py").write_text(POOL_APP)
+    project = folder / "pyproject.toml"
+    project.write_text(re.sub(r"serverapp = .*", 'serverapp = "pool_app:app"', project.read_text()))
+    nodes = "--federation-config", "num-supernodes=3 client-resources-num-cpus=1"
+    log = run_flwr("run", ".", "local", "--stream", *nodes, home=flower_environment, app=folder)
+    assert len(set(re.findall(r"worker (\d+) aggregated", log))) == 3, log
+    assert "Verdict of rounds 1 to 3" in log

@@ -1,5 +1,7 @@
 """In gossip, "auto" damps a neighbour that keeps pushing the model one way."""
 
+from copy import deepcopy
+
 import pytest
 import torch
 
@@ -101,3 +103,18 @@ def test_a_hostile_model_does_not_reach_the_drift(value):
         start = result.value
         state = result.state
     assert state["drift_origin"].abs().max() < 5
+
+
+def test_peers_that_train_different_layers_mix_alike_in_a_stack():
+    def train(lockstep):
+        torch.manual_seed(0)
+        first = torch.nn.Sequential(torch.nn.Linear(8, 30), torch.nn.ReLU(), torch.nn.Linear(30, 3))
+        nodes = []
+        for peer in range(14):
+            model = deepcopy(first)
+            model[0].requires_grad_(peer < 2)
+            nodes.append(byzflow.LearnerNode(model, (torch.randn(20, 8), torch.randint(3, (20,))), seed=peer))
+        byzflow.Federation(nodes, "k_regular:4", "auto", f=1, rounds=Rounds(lockstep=lockstep)).train(8)
+        return torch.stack([node.get_parameters() for node in nodes])
+
+    torch.testing.assert_close(train(True), train(False), atol=1e-3, rtol=0)

@@ -1,5 +1,7 @@
 """Which sites count as members when nodes leave, restart or never reply."""
 
+from contextlib import nullcontext
+
 import pytest
 from flwr.app import Error, Message
 from flwr.serverapp.strategy import FedAvg
@@ -83,8 +85,30 @@ def make_failing_grid(code, failing):
 @pytest.mark.parametrize(("code", "failing"), [(2, 4), (2, 6), (4, 7), (5, 7)])
 def test_dropouts_do_not_end_the_first_round(code, failing):
     strategy = Robust(FedAvg(), server_loss=measure_target_distance)
-    run_strategy(strategy, make_failing_grid(code, failing), 1)
-    assert len(strategy.audit[0].rejected) == failing
+    with pytest.raises(FederationError, match=r"no round .* connection lost") if code == 2 else nullcontext():
+        run_strategy(strategy, make_failing_grid(code, failing), 2)
+    assert [len(audit.rejected) for audit in strategy.audit] == [failing, failing]
+
+
+def test_errors_after_a_step_do_not_end_a_resumed_run(tmp_path):
+    for rounds, grid in (1, make_grid(7)), (3, make_failing_grid(2, 6)):
+        result = run_strategy(Robust(FedAvg(), "median", f=1, checkpoint=tmp_path), grid, rounds)
+    assert measure_target_distance(result.arrays) < 3
+
+
+@pytest.mark.parametrize(
+    "rounds",
+    [
+        [(range(15), range(15, 20)), (range(15), [])],  # they crash before their first reply
+        [(range(15), []), (range(20), []), (range(5, 20), [])],  # they leave after others have joined
+    ],
+)
+@pytest.mark.parametrize("share", [1.0, 0.7])
+def test_dropouts_lower_no_f_of_a_fraction(rounds, share, tmp_path):
+    for number, ids in enumerate(rounds, 1):
+        strategy = Robust(FedAvg(share, fraction_evaluate=0.0), "trimmed_mean", f="auto", checkpoint=tmp_path)
+        run_strategy(strategy, GridWithStaleIds(*ids), number)
+    assert strategy.f == 4
 
 
 def test_an_error_of_all_clients_ends_the_first_round():

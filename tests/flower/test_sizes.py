@@ -129,8 +129,16 @@ def test_the_first_report_is_the_declared_size_also_after_a_resume(tmp_path, cap
     declared = run_strategy(
         Robust(FedAvg(), server_loss=measure_target_distance, sizes=SIZES), make_grid_reporting_sizes(SIZES), 4
     )
+    assert caplog.text.count("keeps its first number") == 1
     assert robust.audit[-1].sizes == SIZES
     np.testing.assert_equal(to_numpy(resumed.arrays), to_numpy(declared.arrays))
+
+
+def test_the_latest_report_counts_up_to_the_sum_of_the_others():
+    robust = Robust.from_run_config(FedAvg(), {"robust-sizes": "latest"}, server_loss=measure_target_distance)
+    for claim in 1e308, 40, 5:
+        run_strategy(robust, make_grid_reporting_sizes({100: claim, 101: 20, 102: 30}), 1)
+    assert [audit.sizes[100] for audit in robust.audit] == [50, 40, 5]
 
 
 @pytest.mark.parametrize("claim", [10**12, 1e308, 5e-324])

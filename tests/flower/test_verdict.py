@@ -190,7 +190,7 @@ def test_the_sample_has_the_coordinates_of_the_updates(dtypes, start, step):
 def test_more_suspects_than_f_are_logged_at_once_and_begin_the_verdict(tmp_path, caplog):
     robust = Robust(FedAvg(), "auto", f=1, audit_file=tmp_path / "audit.jsonl")
     run_strategy(robust, make_grid(9, {0: make_client(reply_with_far_model), 1: make_client(reply_with_far_model)}), 5)
-    assert caplog.text.count("round 3: the protection may have failed") == 1
+    assert caplog.text.count("round 3: 2 suspects took part") == 1
     assert "with f=2" in byzflow.make_verdict(robust).lines()[0]
     assert byzflow.make_verdict(tmp_path / "audit.jsonl").lines() == byzflow.make_verdict(robust).lines()
 

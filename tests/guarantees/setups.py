@@ -10,6 +10,7 @@ import pytest
 FLOWER = ("Robust", "legacy.Robust")
 SERVERS = (*FLOWER, "RobustServer", "RobustServer(start)")
 STARS = (*SERVERS, "Federation")
+REPORTED = ("reported", "latest")
 MOMENTA = {f"BatchNorm({momentum})": momentum for momentum in (0.01, 0.1, 0.3, 0.9, None)}
 AXES = {
     "entry": (*STARS, "gossip", "VirtualWorkers", "RobustDDP"),
@@ -17,7 +18,7 @@ AXES = {
     "f": ("given", "omitted", "auto"),
     "validation": ("none", "server_loss", "ClientLoss"),
     "participation": ("all", "sampled", "dropouts", "late"),
-    "sizes": ("equal", "unequal", "declared", "reported"),
+    "sizes": ("equal", "unequal", "declared", *REPORTED),
     "model": ("plain", *MOMENTA, "frozen", "half"),
     "has_counter": (True, False),
 }
@@ -53,7 +54,7 @@ def is_valid(setup):
         (setup.participation == "late", setup.entry in SERVERS),
         (setup.sizes != "equal", setup.entry in STARS),
         (setup.sizes == "declared", is_auto),
-        (setup.sizes == "reported", is_auto and setup.entry in FLOWER),
+        (setup.sizes in REPORTED, is_auto and setup.entry in FLOWER),
         (setup.model in MOMENTA, setup.entry in (*SERVERS, "RobustDDP")),  # the others aggregate no statistics
         (not setup.has_counter, setup.entry in SERVERS and MOMENTA.get(setup.model) is not None),
     ]
@@ -65,7 +66,7 @@ CONDITIONS = [
     (1, "an absent large site shortens the step", lambda setup: (setup.sizes, setup.participation) == ABSENT_SIZES),
     (2, "only Flower and DDP have such an option", lambda setup: setup.entry not in (*FLOWER, "RobustDDP")),
     (2, "named rules count its metrics", lambda setup: setup.entry == "RobustDDP" and setup.rule != "auto"),
-    (3, "a lie buys weight", lambda setup: setup.sizes == "reported"),
+    (3, "a lie buys weight", lambda setup: setup.sizes in REPORTED),
 ]
 """Where a guarantee does not apply, and why. docs/limits.md states each condition."""
 
@@ -97,7 +98,7 @@ def cover_pairs(setups, seed):
     return chosen
 
 
-def on_setups(guarantee, known_fault="", fails=lambda setup: False, **axes):
+def on_setups(guarantee, **axes):
     """Parametrize a test by `setup`. `axes` restrict the values. The quick tier has the first few without ranks."""
     setups = list_valid_setups()
     for axis, values in axes.items():
@@ -109,7 +110,5 @@ def on_setups(guarantee, known_fault="", fails=lambda setup: False, **axes):
     for index, setup in enumerate(cover_pairs(setups, guarantee)):
         is_quick = index < QUICK_SETUPS and setup.entry != "RobustDDP"
         marks = [] if is_quick else [pytest.mark.slow]
-        if fails(setup):
-            marks.append(pytest.mark.xfail(reason=known_fault, raises=AssertionError, strict=True))
         cases.append(pytest.param(setup, id=str(setup), marks=marks))
     return pytest.mark.parametrize("setup", cases)

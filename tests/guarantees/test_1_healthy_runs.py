@@ -26,7 +26,7 @@ def test_identical_participants_give_the_same_model(setup):
     f=["given"],
     validation=["none"],
     participation=["all"],
-    sizes=["equal", "declared", "reported"],
+    sizes=["equal", "declared", "reported", "latest"],
 )
 def test_f_0_gives_the_same_model(setup):
     robust, plain = run_beside_baseline(Sites(setup, protection="f=0"))

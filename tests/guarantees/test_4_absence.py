@@ -2,15 +2,13 @@
 
 from tests.guarantees.bounds import assert_bounded_statistics, assert_bounded_steps
 from tests.guarantees.hosts import run
-from tests.guarantees.setups import on_setups
+from tests.guarantees.setups import REPORTED, on_setups
 from tests.guarantees.sites import Sites
 
 
-@on_setups(
-    4, 'dropouts in round 1 lower f="auto"', lambda setup: (setup.f, setup.participation) == ("auto", "dropouts")
-)
+@on_setups(4)
 def test_the_tolerance_never_falls(setup):
-    lie = "reversed" if setup.sizes == "reported" else "huge"  # with true sizes
+    lie = "reversed" if setup.sizes in REPORTED else "huge"  # with true sizes
     sites = Sites(setup, rounds=9, lie=lie, has_blackout=True)
     (trace,) = run(sites)
     assert len(trace.tolerances) == sites.rounds

@@ -41,8 +41,6 @@ def test_a_clear_attacker_meets_the_same_decisions(setup, subtests):
 
 @on_setups(
     5,
-    "gossip samples frozen coordinates",
-    lambda setup: setup.entry == "gossip",
     entry=[*STARS, "gossip"],
     rule=["auto"],
     f=["given"],
@@ -57,8 +55,6 @@ def test_a_frozen_array_hides_no_drift(setup):
 
 @on_setups(
     5,
-    "the test of a loss also damages frozen arrays",
-    lambda setup: True,
     validation=["server_loss", "ClientLoss"],
     participation=["all"],
     sizes=["equal"],

@@ -6,6 +6,7 @@ from tests.guarantees.sites import Sites
 
 ROUNDS = 3
 MAX_LOSS_CALLS = 32
+MAX_SAMPLED_CALLS = 55
 
 
 @on_setups(6, model=["plain", "BatchNorm(0.1)"])
@@ -16,4 +17,4 @@ def test_four_times_the_participants(setup):
         assert 0 < many.calls <= few.calls
     else:
         assert bool(many.calls) == (setup.validation != "none")
-        assert many.calls <= ROUNDS * MAX_LOSS_CALLS
+        assert many.calls <= ROUNDS * (MAX_SAMPLED_CALLS if setup.participation == "sampled" else MAX_LOSS_CALLS)

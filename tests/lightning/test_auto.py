@@ -140,7 +140,7 @@ def test_a_plugin_gives_its_reason_also_after_a_resume(run_on_ranks, way):
     assert "exchangeable" not in exclusion
     assert "counts again" in ending
     assert "call 3 found it large" in run["verdict"][1]
-    assert "returned in step 5 (global_step 4)" in run["resumed verdict"]
+    assert "returned in step 4" in run["resumed verdict"]
     if way != "two optimizers":  # their states are loaded in `reduce`, after the first report
         assert f"call {SAVED_STEP + 1} found it large" in run["resumed verdict"]
     assert run["resumed weights"] == run["weights"][SAVED_STEP:]

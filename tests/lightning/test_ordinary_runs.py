@@ -66,7 +66,7 @@ def test_a_healthy_training_with_torchmetrics_logs_only_its_rule_and_its_verdict
 @linux_only
 def test_the_headline_tells_that_a_lost_rank_has_ended_the_run(tmp_path):
     output = check_fault_outcome(FaultCase("ddp", "dead rank"), tmp_path, runs_baseline=False)
-    assert "Verdict of steps 1 to 4: the run ended early" in output
+    assert "Verdict of steps 0 to 3: the run ended early" in output
     assert "rank was lost" in output
     assert ", and none of" not in output
 

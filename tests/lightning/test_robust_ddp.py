@@ -41,14 +41,14 @@ def test_an_attacker_is_named_though_its_gradients_are_finite(four_rank_reports:
     assert line == "epoch 1: so far rank 3 had weight 0 in 100% of the steps"
     *_, weights, headline, finding, advice = four_rank_reports["scenarios"]["collect_logger_output"]["log"]
     assert weights.startswith("mean aggregation weights in 10 steps, lowest first: rank 3 0.000, ")
-    assert headline == "Verdict of steps 1 to 10: 1 of 4 ranks stood out."
+    assert headline == "Verdict of steps 0 to 9: 1 of 4 ranks stood out."
     assert finding == "low share: rank 3: 0% of an equal share"
     assert "cannot tell an attacker" in advice
 
 
 def test_rank_watch_warns_of_a_training_that_was_too_short(four_rank_reports: Report) -> None:
     verdict, line = four_rank_reports["scenarios"]["watch_short_training"]
-    assert verdict.startswith("Verdict of steps 1 to ")
+    assert verdict.startswith("Verdict of steps 0 to ")
     assert re.search(r"2 comparisons.*need 20.*every=1", line)
 
 
@@ -143,7 +143,7 @@ def test_audit_metrics_reach_the_logger(four_rank_reports: Report) -> None:
 def test_a_stateful_aggregator_resumes_exactly(four_rank_reports: Report) -> None:
     assert len(four_rank_reports["scenarios"]["resume_stateful_aggregators"]) == 4
     for name, report in four_rank_reports["scenarios"]["resume_stateful_aggregators"].items():
-        assert report.pop("verdict") == "Verdict of steps 6 to 10"
+        assert report.pop("verdict") == "Verdict of steps 5 to 9"
         assert report == {"exact": True, "went on": True, "identical": True, "remembers": True}, name
     assert re.match(r"SpecError.*momentum.*5 ranks.* 4", four_rank_reports["scenarios"]["resume_with_other_world_size"])
 

@@ -1,4 +1,6 @@
-"""The steps that "auto" adds to `screened_mean` and `vetted_mean`, in plain NumPy: the drift test, and the stretch."""
+"""The steps that "auto" adds to `screened_mean` and `vetted_mean`, in plain NumPy."""
+
+from copy import deepcopy
 
 import numpy as np
 from numpy.linalg import norm
@@ -33,6 +35,7 @@ class AutoReferenceWithoutValidation(DriftDampingMixin, ScreenedMeanReference):
 
 class AutoReferenceWithValidation(DriftDampingMixin, VettedMeanReference):
     min_progress = 0.5
+    early_allowance = 0.05
 
     def compute_damping(self):
         return np.where(self.recent_gain / self.n > 0.01 * self.spread**0.5, 1, self.damp_drift_drivers())
@@ -91,6 +94,54 @@ class AutoReferenceWithoutF(AutoReferenceWithValidation):
         weights *= self.loss(weights) < self.loss_before
         unclipped = (self.terms * self.raw).sum(1) / (self.raw * self.raw).sum(1)
         return RoundResult(weights @ self.terms, dict(zip(self.present, weights * unclipped, strict=True)), excluded)
+
+
+class SampledAutoReference(AutoReferenceWithoutF):
+    """Knows the senders so far, as `RobustServer` does. It is written for rounds in which all sampled clients reply."""
+
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        self.own_effects = {}
+
+    def aggregate(self, updates, loss=None):
+        self.own_effects = dict.fromkeys(updates, 0) | self.own_effects
+        self.max_faulty = (len(self.sizes or self.own_effects) - 1) // 2
+        self.is_replaced = self.is_outvoted = False
+        earlier = deepcopy((self.senders, self.drift, self.spread, self.median_rises, self.doubts_loss))
+        result = super().aggregate(updates, loss)
+        if self.is_outvoted:
+            self.senders, self.drift, self.spread, self.median_rises, self.doubts_loss = earlier
+        for sender, weight in result.weights.items():
+            if self.is_replaced and weight and self.senders[sender]:
+                self.senders[sender]["is_harmful"] = False
+        return result
+
+    def decide_exclusions(self, loss):
+        factors, is_excluded, is_strong = super().decide_exclusions(loss)
+        if self.max_faulty > self.f:
+            factors = self.judge_sample(factors)
+        return factors, is_excluded & (factors == 0), is_strong
+
+    def judge_sample(self, usual):
+        usual_loss = self.loss(self.compute_weights(usual))
+        has_risen = usual_loss > 1.01 * self.loss_before + self.allowance
+        if has_risen:
+            alone = np.diag(self.compute_weights(np.ones(self.n)))[self.measured]
+            self.effects = self.n * (np.array([self.loss(weights) for weights in alone]) - self.loss_before)
+        senders = [self.present[row] for row in self.measured]
+        for sender, effect in zip(senders, self.effects / self.largest, strict=True):
+            self.own_effects[sender] = 0.5 * self.own_effects[sender] + np.clip(effect, -1000, 1000)
+        worst = sorted(self.own_effects, key=self.own_effects.get, reverse=True)[: self.max_faulty]
+        is_kept = [sender not in worst or self.own_effects[sender] <= 0 for sender in senders]
+        others = self.is_trusted + np.bincount(self.measured, is_kept, self.n)
+        min_gain = 0.25 * abs(self.loss_before - usual_loss) + 0.002 * usual_loss + self.allowance
+        is_better = usual_loss - self.loss(self.compute_weights(others)) > min_gain
+        self.is_replaced = has_risen and usual[others == 0].any() and is_better
+        self.is_outvoted = self.is_replaced and np.mean(is_kept) <= 0.5
+        return others if self.is_replaced else usual
+
+    def stretch_weights(self, weights, factors):
+        return weights if self.is_replaced else super().stretch_weights(weights, factors)
 
 
 def clip_array(array, max_l1, max_l2, max_entry):

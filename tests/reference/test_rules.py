@@ -6,11 +6,17 @@ from importlib import import_module
 import numpy as np
 import pytest
 
+import byzflow
 from byzflow.registry.auto import ADVISED
 from byzflow_aggregators import exclusion
-from tests.reference.auto import AutoReferenceWithoutF, AutoReferenceWithoutValidation, AutoReferenceWithValidation
+from tests.reference.auto import (
+    AutoReferenceWithoutF,
+    AutoReferenceWithoutValidation,
+    AutoReferenceWithValidation,
+    SampledAutoReference,
+)
 from tests.reference.screened import ScreenedMeanReference
-from tests.reference.trainings import RampScenario, TrainingSetup, assert_rounds_match_reference
+from tests.reference.trainings import LinearFederation, RampScenario, TrainingSetup, assert_rounds_match_reference
 from tests.reference.validated import ValidatedMeanReference
 from tests.reference.vetted import VettedMeanReference
 
@@ -116,6 +122,34 @@ def assert_rule_matches_reference(rule, training):
 @pytest.mark.parametrize(("rule", "training"), CASES)
 def test_each_round_equals_the_reference(rule, training):
     assert_rule_matches_reference(rule, training)
+
+
+@pytest.mark.parametrize(
+    ("training", "sample"),
+    [
+        (TrainingSetup("sign", n=10, f=4, rounds=40), 5),
+        (TrainingSetup("scale", n=10, f=4, rounds=40, has_sizes=True), 3),
+        (TrainingSetup("scale", n=9, f=4, lr=2.0, has_trust=True), 4),
+        (TrainingSetup("scale", n=61, f=30, lr=30.0, rounds=10), 23),
+    ],
+)
+def test_each_sampled_round_equals_the_reference(training, sample):
+    federation = LinearFederation(training)
+    options = {"sizes": federation.sizes, "trusted_nodes": federation.trusted}
+    server = byzflow.RobustServer(server_loss=lambda arrays: federation.compute_loss(np.concatenate(arrays)), **options)
+    reference = SampledAutoReference((sample - 1) // 2, *options.values())
+    replaced = 0
+    for round in range(training.rounds):
+        updates = federation.collect_updates(round)
+        updates = {client: updates[client] for client in federation.random.permutation(training.n)[:sample].tolist()}
+        expected = reference.aggregate(updates, federation.compute_loss)
+        assert np.allclose(np.concatenate(server.aggregate(updates).value), expected.step, 0, 1e-8), round
+        assert server._runner.is_outvoted == reference.is_outvoted, round
+        effects = {client: float(entry or 0) for client, entry in server._runner.effects.items()}
+        assert effects == pytest.approx(reference.own_effects, abs=1e-4), round
+        replaced += reference.is_replaced
+        federation.model = federation.model + expected.step
+    assert replaced
 
 
 def test_a_direction_score_below_a_thousandth_is_forgotten():

@@ -35,6 +35,7 @@ class VettedMeanReference(ScreenedMeanReference):
     )
     memory += ("recent_gain", "slowness")
     min_progress = 0
+    early_allowance = 0
     max_measured = 22
     first_loss = None
     spread = 0.0
@@ -75,10 +76,11 @@ class VettedMeanReference(ScreenedMeanReference):
         losses = np.array([self.loss(weights) for weights in without])
         rises, progress = 2 * (half - losses), 2 * (self.loss_before - half)
 
+        self.measured, self.effects = rows, (n - 1) * rises - progress
         self.first_loss = self.first_loss or self.loss_before
         self.largest = max(self.first_loss, self.loss_before)
         learned = 1 - self.loss_before / self.largest
-        self.allowance = 0.3 * learned**3 * self.loss_before / n
+        self.allowance = 0.3 * max(learned**3, min(learned, self.early_allowance)) * self.loss_before / n
         lengths = norm(self.sample[rows], axis=1)
         excused = (1 - self.min_progress * np.minimum(lengths / lengths.mean(), 1)) * max(progress, 0) / (n - 1)
         unit = max(np.median(abs(rises)), 1e-6 * half)

@@ -1,4 +1,4 @@
-"""A verdict clears the participants only with evidence, and reports lost steps and clipped sites."""
+"""A verdict states its limits, and reports lost steps and clipped sites."""
 
 import json
 import re
@@ -9,11 +9,10 @@ import numpy as np
 import pytest
 
 import byzflow
+from byzflow.aggregation.suspects import judge_updates, list_suspects
 from byzflow.operators import Exclusion, Source, make_exclusion
 from byzflow.verdicts.rounds import Round
 from byzflow.verdicts.verdict import judge_rounds
-
-NO_FAULT_MESSAGE = "No participant appears faulty"
 
 
 def run_rounds_and_make_verdict(server, factors, rounds=12, noise=1.0):
@@ -31,19 +30,54 @@ def test_more_opponents_than_f_are_all_suspect(n, f, faulty):
 
 
 @pytest.mark.parametrize("rule", ["auto", "trimmed_mean"])
-def test_only_updates_that_agree_are_cleared(rule):
-    assert NO_FAULT_MESSAGE in str(run_rounds_and_make_verdict(byzflow.RobustServer(rule, 1), [1] * 5))
+def test_a_quiet_verdict_says_what_it_cannot_show(rule):
+    assert "backdoor" in str(run_rounds_and_make_verdict(byzflow.RobustServer(rule, 1), [1] * 5))
     verdict = run_rounds_and_make_verdict(byzflow.RobustServer(rule, 1), [1] * 5, noise=8)
-    assert NO_FAULT_MESSAGE not in str(verdict)
     assert "validation data" in verdict.checks
 
 
-def test_weak_evidence_that_has_faded_clears_nobody():
+def test_weak_evidence_that_has_faded_is_listed_with_one_caveat():
     facts = [dict.fromkeys("ab", "odd")] * 6 + [{}] * 6
     rounds = [Round(k, "abcde", suspects={}, unusual=fact, basis={"f": 1}) for k, fact in enumerate(facts, 1)]
     verdict = judge_rounds(rounds)
-    assert NO_FAULT_MESSAGE not in str(verdict)
-    assert "larger f" in verdict.advice
+    assert [entry.participant for entry in verdict.entries] == ["a", "b"]
+    assert str(verdict).count("weak evidence") == str(verdict).count("Next") == 1
+
+
+def test_a_site_that_the_loss_often_dropped_stands_out():
+    rounds = []
+    for number, loss in enumerate([2, 1, 0.5, 0.6, 0.7, 0.8, 0.8, 0.8, 0.9], 1):
+        weights = {"a": number % 3, "b": 1, "c": 1}
+        rounds.append(Round(number, "abc", weights, suspects={}, basis={"first_loss": 2, "loss": loss}))
+    verdict = judge_rounds(rounds)
+    assert "unusual: a: not used in 3 of 9 rounds" in str(verdict)
+    assert re.findall(r"\d\S* (?=at|before)", verdict.checks) == ["2 ", "0.5 ", "0.9 "]
+
+
+@pytest.mark.parametrize(("together", "is_exceeded"), [(2, False), (11, True)])
+def test_final_suspects_count_since_their_fault_began(together, is_exceeded):
+    rounds = []
+    for number in range(1, 16):
+        sample = "abc" if number == together else "ab"[number % 2] + "cd"
+        rounds.append(Round(number, sample, suspects=dict.fromkeys("ab" * (number > 12), "far"), basis={"f": 1}))
+    assert ("protection" in judge_rounds(rounds).training) == is_exceeded
+
+
+@pytest.mark.parametrize(
+    ("count", "suspects", "is_advised"), [(900, {}, True), (150, {}, False), (900, {"a": ""}, False)]
+)
+def test_reported_counts_decide_the_advice_on_sizes(count, suspects, is_advised):
+    examples = {"a": count, "b": 90, "c": 90}
+    verdict = judge_rounds([Round(3, "abc", suspects=suspects, examples=examples, server="flower", validation="")])
+    assert ('sizes="latest"' in str(verdict)) == is_advised
+
+
+@pytest.mark.parametrize(("loss", "decay", "is_suspect"), [(3e5, 1, True), (900, 1, False), (1, 0.01, False)])
+def test_only_an_extreme_loss_makes_a_suspect(loss, decay, is_suspect):
+    evidence = {}
+    for number, rows in enumerate(1 + np.random.default_rng(0).normal(size=(8, 3, 400))):
+        evidence = judge_updates(rows, "abc", evidence, losses=[loss, decay**number, decay**number])
+    assert ["units" in text for text in list_suspects(evidence).values()] == [True] * is_suspect
 
 
 @pytest.mark.parametrize(("rule", "f", "is_idle"), [("auto", 3, True), ("median", 3, True), ("auto", 2, False)])
@@ -111,7 +145,6 @@ def test_a_gap_in_a_metric_that_is_not_comparable_is_only_mentioned(metric, bad,
     verdict = judge_rounds([Round(3, "abc", suspects={}, evaluations=reports, evaluation_medians=reports["b"])])
     assert not verdict.findings
     assert re.findall(r"(\w) reports", str(verdict)) == ["a"]
-    assert NO_FAULT_MESSAGE not in str(verdict)
 
 
 def test_a_verdict_is_rebuilt_from_its_json():

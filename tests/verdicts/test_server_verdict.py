@@ -1,5 +1,6 @@
 """`RobustServer` reports a failed protection, and absent senders add no overhead."""
 
+import re
 from collections import Counter
 from dataclasses import dataclass
 from typing import ClassVar
@@ -56,7 +57,9 @@ def test_a_validation_loss_that_ends_far_higher_begins_the_verdict(losses, is_fa
     for loss in losses:
         level.append(loss)
         aggregate_random_updates(server, range(7))
-    assert ("protection" in byzflow.make_verdict(server).lines()[0]) == is_failure
+    verdict = byzflow.make_verdict(server)
+    assert ("has risen" in verdict.lines()[0]) == ("protection" in verdict.training) == is_failure
+    assert not re.search("failed|faulty|No f", str(verdict))
 
 
 def test_the_victim_of_a_copy_may_be_the_original():

@@ -226,7 +226,7 @@ def test_all_findings_on_a_participant_share_one_entry():
     assert [finding.kind for finding in verdict.findings] == ["low share", "unusual"]
     assert not needs_attention(verdict)
     for text in str(verdict), render_verdict(verdict):
-        for expected_text in "east", "not used in 20 of 20 rounds", "0.4%", "does not show a fault", "cannot tell":
+        for expected_text in "east", "not used in 20 of 20 rounds", "0.4%", "weak evidence":
             assert text.count(expected_text) == 1
 
 
