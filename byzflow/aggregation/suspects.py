@@ -167,7 +167,8 @@ def judge_updates(
         update.has_progress = has_progress
     if median_loss := _find_median(losses):
         for state, update, loss in zip(states, updates, losses, strict=True):
-            update.has_extreme_loss = loss > EXTREME_LOSS_RATIO * max(median_loss, first_loss)  # others may reach 0
+            usual_loss = max(median_loss, first_loss)  # the others may reach 0
+            update.has_extreme_loss = EXTREME_LOSS_RATIO * usual_loss < loss < math.inf
             changes.track_loss(state, loss, _compare_claim(loss, median_loss), first_loss)
     best_agreement = common.get("agreement", 0.0)
     if exclusions is not None:

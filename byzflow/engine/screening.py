@@ -123,7 +123,9 @@ def screen_chain_output(
         return Screened(screen_chain_output(operator, rows, rows.n, stateless, audit).result, {})
     if operator.starts_from_own:
         return _screen_models(operator, unmix_selected_rows(rows), extras)
-    is_dropped = ~rows.lines.any(1) if isinstance(rows, Mixed) else np.zeros(rows.n, bool)
+    is_dropped = np.zeros(rows.n, bool)
+    if isinstance(rows, Mixed):
+        is_dropped[:] = ~rows.lines.any(1)
     if operator._effect_state:
         is_dropped[rows.n - extras.get("neutral_votes", 0) :] = True
     kept = np.flatnonzero(~is_dropped).tolist()

@@ -211,8 +211,8 @@ def _warn_of_changes_since_0_1(module: nn.Module, loaders: Sequence[Any]) -> Non
     }
     if effects := [effect for effect, applies in changes.items() if applies]:
         log.warning(
-            "GossipTraining gives each peer a Trainer since byzflow 0.2, so %s: pass trainer=False for the training "
-            "of 0.1, with a new optimizer in each round and no hooks, or trainer={} to keep this",
+            "GossipTraining gives each peer a Trainer, so %s: pass trainer={} to confirm that, or trainer=False for a "
+            "new optimizer in each round and no hooks",
             ", and ".join(effects),
         )
 

@@ -154,7 +154,9 @@ def test_an_aggregation_is_repeated_after_a_death(path, tmp_path):
             if path == "federation":
                 data = torch.ones(4, 2), torch.ones(4).long()
                 nodes = [byzflow.LearnerNode(torch.nn.Linear(2, 2), data) for _ in range(3)]
-                async with byzflow.Federation(nodes, "star", rule, begin="copy", supervision=Supervision(pool=pool)) as federation:
+                async with byzflow.Federation(
+                    nodes, "star", rule, begin="copy", supervision=Supervision(pool=pool)
+                ) as federation:
                     await federation.run(1)
             else:
                 if path == "idle":

@@ -91,9 +91,7 @@ PROGRAMS = [
         ),
         ready_line="Server started",
     ),
-    ExampleProgram(
-        "ps/decentralized_demo.py", skip_reason="a prototype of ByzPy's: `ParameterServerRunner` and its transports"
-    ),
+    ExampleProgram("ps/decentralized_demo.py", skip_reason="`ParameterServerRunner` takes no `transport`"),
     ExampleProgram("p2p/thread/mnist.py"),
     ExampleProgram("p2p/process/mnist.py"),
     ExampleProgram(

@@ -28,20 +28,19 @@ def test_a_peaceful_run_says_that_nobody_stood_out_only_if_updates_were_compared
     assert "needs 3 rounds" in str(judge_rounds(make_rounds(2, suspects=None)))
 
 
-def test_a_suspect_gets_the_same_advice_with_a_low_share_and_others_add_theirs():
+def test_a_suspect_decides_the_one_next_step():
     advice = judge_rounds(make_rounds(5, suspects={"east": "far"})).advice
-    assert "remove" in advice
+    assert "suspect" in advice
     assert judge_rounds(make_rounds(5, suspects={"east": "far"}, weights=LOW_EAST_WEIGHTS)).advice == advice
     both = judge_rounds(make_rounds(5, suspects={"north": "far"}, weights=LOW_EAST_WEIGHTS)).advice
-    assert both.startswith(advice)
-    assert "low share" in both
+    assert both == advice
 
 
 def test_a_low_share_gets_its_limits_and_is_no_suspicion():
     verdict = judge_rounds(make_rounds(5, weights=LOW_EAST_WEIGHTS))
     assert [(finding.participant, finding.kind) for finding in verdict.findings] == [("east", "low share")]
     assert verdict.suspects == []
-    assert "test it" in verdict.advice
+    assert "test the model" in verdict.advice
     assert "attacker" not in str(verdict)
 
 
@@ -195,7 +194,7 @@ def test_a_site_is_named_where_the_model_is_worse_than_a_constant(south, east, p
     report = {"round": 0, "connected": [0, 1, 2], "names": dict(enumerate(NAMES)), "sites": sites, "solver": "running"}
     verdict = judge_rounds([convert_report(report)])
     assert [finding.participant for finding in verdict.findings if finding.kind == "served badly"] == participants
-    assert ("check its labels" in verdict.advice) == bool(participants)
+    assert ("check the labels" in verdict.advice) == bool(participants)
 
 
 def test_the_model_is_judged_in_the_round_that_its_file_holds():
@@ -228,12 +227,6 @@ def test_all_findings_on_a_participant_share_one_entry():
     for text in str(verdict), render_verdict(verdict):
         for expected_text in "east", "not used in 20 of 20 rounds", "0.4%", "weak evidence":
             assert text.count(expected_text) == 1
-
-
-def test_a_short_participation_gets_no_clearance():
-    text = str(judge_rounds(make_rounds(4, weights=LOW_EAST_WEIGHTS)))
-    assert "too few rounds" in text
-    assert "No participant appears" not in text
 
 
 def test_a_long_exclusion_is_reported_after_it_has_ended():

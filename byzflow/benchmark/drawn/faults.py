@@ -15,6 +15,8 @@ from byzflow.benchmark.drawn.realistic_attackers import RealisticAttacker, is_re
 
 UNIT_FACTOR, LR_FACTOR, REVERSAL_FACTOR = 10.0, 10.0, 10.0
 NOISE_RATIO = 5.0
+# With more poisoned samples, the validation loss reveals a backdoor. With fewer, it grows more slowly.
+POISON_EVERY = 4
 
 
 class Replies(NamedTuple):
@@ -84,9 +86,9 @@ class LocalTraining:
             y.copy_((y + 1) % classes if classes else y + 2 * targets.std())
         elif self.fault == "constant labels":
             y.fill_(self.clients.answer)
-        elif self.fault == BACKDOOR:  # in half of each batch
-            x[:, ::2] = add_trigger(self.clients.task, x[:, ::2], self.clients.white)
-            y[:, ::2] = self.clients.answer
+        elif self.fault == BACKDOOR:
+            x[:, ::POISON_EVERY] = add_trigger(self.clients.task, x[:, ::POISON_EVERY], self.clients.white)
+            y[:, ::POISON_EVERY] = self.clients.answer
         elif self.fault == "wrong unit":
             measured = x if classes else y
             measured.mul_(UNIT_FACTOR)
