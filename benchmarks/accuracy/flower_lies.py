@@ -132,7 +132,8 @@ def main() -> None:
         for momentum in MOMENTA:
             cells = [measure_cell(attack, momentum, options) for options in DEFENCES.values()]
             print(f"| {name} | {momentum} | {' | '.join(cells)} |", flush=True)
-    for name, options in ("FedAvg", None), ("validation", {}), ('sizes="latest"', {"sizes": "latest"}):
+    weighted = {f'sizes="{name}"': {"sizes": name} for name in ("latest", "reported")}
+    for name, options in {"FedAvg": None, "validation": {}, **weighted}.items():
         print(f"One site reports a million examples, {name}: {measure_cell(FALSE_COUNT, 0.1, options)}")
 
 

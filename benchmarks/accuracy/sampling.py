@@ -68,7 +68,7 @@ class SampledFederation(Federation):
             return trained, examples
         if self.attack in SCALES:
             return scale_update(SCALES[self.attack]), examples
-        limit = 1.01 * self.compute_validation_loss(write_model(model))  # it knows the validation data
+        limit = 1.002 * self.compute_validation_loss(write_model(model))  # it knows the validation data
         models = (scale_update(-(0.7**power)) for power in range(-4, 16))
         return next(
             (sent for sent in models if self.compute_validation_loss(write_model(sent)) < limit), model

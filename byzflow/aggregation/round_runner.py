@@ -32,12 +32,11 @@ from byzflow.engine.result import Aggregation
 from byzflow.errors import SpecError, sanitize_line
 from byzflow.operators import Operator
 from byzflow.registry.auto import list_server_state
-from byzflow.verdicts.evidence import SENTENCES, Source, is_credible
+from byzflow.verdicts.evidence import FILTERED, SENTENCES, Source, is_credible
 from byzflow.verdicts.protection import UNSUITABLE, WRONG, Basis
 from byzflow.verdicts.rounds import WRONG_LOSS
 
 TRUSTED = "trusted"
-DROPPED = "{} dropped its update, which may be poisoned or come from unusual data"
 MAX_LOGGED_RETURNS = 2
 MAX_LOGGED_DAMPED = 10  # the verdict has all
 MAX_REMEMBERED_NEIGHBOURS = 1000
@@ -154,7 +153,7 @@ class RoundRunner:
             self._logged_loss_warnings |= {doubt}
             self._log(WARNING, f"round {self.round_index + 1}: {warning}")
         self._step = self.round_index, _inspect_step(result, updates)
-        self._dropped = {senders[row]: DROPPED.format(stage) for stage, rows in result.dropped for row in rows}
+        self._dropped = {senders[row]: f"{stage} {FILTERED}" for stage, rows in result.dropped for row in rows}
         if self.is_outvoted:  # compared with such a majority, the honest senders would stand out
             self._step[1]["is_outvoted"] = True
             updates = None

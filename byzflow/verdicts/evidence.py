@@ -30,6 +30,7 @@ class Source(StrEnum):
 
 STRONG = 1.0  # three such rounds in a row make a suspect
 WEAK = 0.3  # it makes a sender unusual, but never suspect
+FILTERED = "dropped its update, which may be poisoned or come from unusual data"
 SENTENCES = {
     Source.STALE: "it repeats its previous reply, as with a stale model",
     Source.LOSS_JUMP: "its reported loss has jumped, as after a change of its labels or units",

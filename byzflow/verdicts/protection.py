@@ -40,12 +40,11 @@ def describe_excess(basis: Basis, suspects: int, participants: int) -> str:
     noun = "suspect" if suspects == 1 else "suspects"
     text = f"{suspects} {noun} took part, but f is {f}, so the protection may have failed."
     if 2 * suspects >= participants:
-        step = "check the suspects, and train again without the faulty ones"
-        return f"{text} No f covers {suspects} of {participants} participants. Next: {step}."
+        return f"{text} No f covers half of a round, so train again without those that prove faulty."
     setting = f"f={suspects}" if f else f"'auto' and f={suspects}"
     if 2 * (suspects + 1) < participants:
         setting += " or more"
-    return f"{text} Next: train again with {setting}."
+    return f"{text} If they are faulty, train again with {setting}."
 
 
 def has_credible_loss(basis: Basis) -> bool:
@@ -58,7 +57,7 @@ def describe_loss_growth(basis: Basis) -> str:
         return ""
     return (
         f"the validation loss has risen from {basis['first_loss']:.3g} to {basis['loss']:.3g}, as with a high learning "
-        "rate, overfitting or an attack. Next: test the model before you use it."
+        "rate, overfitting or an attack. Test the model before you use it."
     )
 
 

@@ -11,7 +11,7 @@ from byzflow.common.name_lists import join_names
 from byzflow.errors import sanitize_line
 from byzflow.verdicts import costs, protection
 from byzflow.verdicts.evaluations import collect_last_evaluations, describe_metric_gaps, describe_poor_evaluations
-from byzflow.verdicts.evidence import is_credible, read_old_source
+from byzflow.verdicts.evidence import FILTERED, is_credible, read_old_source
 from byzflow.verdicts.participants import (
     FAILED,
     KINDS,
@@ -45,6 +45,7 @@ ADVICE = {
 }
 NEXT_STEPS = {
     SUSPECT: "ask each suspect to check its labels, units and training code, since unusual data can look the same",
+    FILTERED: "before you remove the filter, check the dropped participants' data for a backdoor's trigger",
     SERVED_BADLY: "check the labels and units of each site that the model serves badly, before you use it there",
     **dict.fromkeys(UNDECIDED, "check the data of those that stood out, and test the model on them"),
 }
@@ -188,7 +189,7 @@ class Verdict:
         if self.rarely_compared:
             count = self.rarely_compared
             limits.append(f"{count:,} took part in fewer than {MIN_COMPARED_ROUNDS} rounds, too few to be suspect.")
-        if any(entry.kind in UNDECIDED for entry in self.entries):
+        if any(entry.kind in UNDECIDED and FILTERED not in entry.reason for entry in self.entries):
             limits.append(WEAK_EVIDENCE)
         return limits if self.unit == "step" else [*limits, BLIND_SPOTS]
 
@@ -232,6 +233,8 @@ def _choose_advice(findings: Sequence[Finding], last: Round) -> str:
     """Return the next step for the gravest finding."""
     explained = costs.find_large_sites(last) & last.find_large_norms() if last.examples else set()
     kinds = {item.kind for item in findings if item.kind not in UNDECIDED or item.participant not in explained}
+    if any(FILTERED in item.evidence for item in findings):
+        kinds.add(FILTERED)
     return next((f"Next: {step}. {MANUAL_PAGE}" for kind, step in NEXT_STEPS.items() if kind in kinds), "")
 
 

@@ -10,10 +10,8 @@ import numpy as np
 from byzflow.gram import Floats
 from byzflow_aggregators.harm_scores import LossSizes
 from byzflow_aggregators.states import VettedState
-from byzflow_aggregators.validation import Effects, Validation
+from byzflow_aggregators.validation import MIN_RELATIVE_GAIN, Effects, Validation
 
-# A step that raises the loss by a smaller share is common in healthy runs.
-MIN_RELATIVE_RISE = 0.01
 EFFECT_DECAY = 0.5
 # This keeps a stored effect finite, so that a repaired client can return.
 MAX_EFFECT = 1000.0
@@ -41,7 +39,7 @@ def drop_most_harmful(
     rows = effects.rows
     sizes = LossSizes.from_state(state)
     rise = validation.compute_loss(usual) - validation.loss_before
-    has_risen = rise > MIN_RELATIVE_RISE * sizes.latest + allowance
+    has_risen = rise > MIN_RELATIVE_GAIN * sizes.latest + allowance
     own_effects = (n - 1) * effects.rises - effects.progress
     if has_risen:  # attackers may dominate the mean on which those effects were measured
         own_effects = np.array([validation.measure_own_effect(row) for row in rows])

@@ -188,10 +188,10 @@ class VettedMean(ScreenedMean):
             track_drift(screening, shares.compute_weights(factors), state)
         if factors is not usual:
             state.decision[factors > 0] = Decision.INCLUDED
-            return validation.make_sum(factors)
         if not self.stretch or not has_majority:
             return validation.make_sum(factors)
-        store_limits(validation, self.f, state)
+        if not state.is_outvoted:
+            store_limits(validation, self.f, state)
         return validation.make_sum(factors, choose_stretch(validation, factors, examples, state.sample_seed))
 
     @property

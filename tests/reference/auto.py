@@ -124,7 +124,7 @@ class SampledAutoReference(AutoReferenceWithoutF):
 
     def judge_sample(self, usual):
         usual_loss = self.loss(self.compute_weights(usual))
-        has_risen = usual_loss > 1.01 * self.loss_before + self.allowance
+        has_risen = usual_loss > 1.002 * self.loss_before + self.allowance
         if has_risen:
             alone = np.diag(self.compute_weights(np.ones(self.n)))[self.measured]
             self.effects = self.n * (np.array([self.loss(weights) for weights in alone]) - self.loss_before)
@@ -139,9 +139,6 @@ class SampledAutoReference(AutoReferenceWithoutF):
         self.is_replaced = has_risen and usual[others == 0].any() and is_better
         self.is_outvoted = self.is_replaced and np.mean(is_kept) <= 0.5
         return others if self.is_replaced else usual
-
-    def stretch_weights(self, weights, factors):
-        return weights if self.is_replaced else super().stretch_weights(weights, factors)
 
 
 def clip_array(array, max_l1, max_l2, max_entry):

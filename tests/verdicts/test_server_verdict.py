@@ -46,7 +46,7 @@ def test_only_the_suspects_of_one_round_count_against_its_f():
     rounds = [Round(1, "abcde", suspects=suspects, basis={"f": 2}), Round(2, "acd", suspects=suspects, basis={"f": 1})]
     assert not judge_rounds(rounds).training
     text = judge_rounds([*rounds, Round(3, "abcd", suspects=suspects, basis={"f": 1})]).training["protection"]
-    assert "No f covers 2 of 4" in text
+    assert "No f covers half" in text
     assert "or more" not in text
 
 
