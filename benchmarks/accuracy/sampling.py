@@ -32,6 +32,7 @@ SCALES = {"times -2": -2, "times -8": -8, "times 10": 10, "times 100": 100}
 ONE_SITE = "healthy, one site's validation data"
 CASES: dict[str, tuple[str, dict[str, Any]]] = {
     **{attack: (attack, {}) for attack in (*SCALES, LABELS, BELOW_TRIGGER)},
+    "times -2, 72 rounds": ("times -2", {"rounds": 72}),
     "times -8, BatchNorm": ("times -8", {"has_batch_norm": True}),
     "times -8, FedAdam": ("times -8", {"strategy": "FedAdam"}),
     "healthy": ("", {}),

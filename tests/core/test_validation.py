@@ -97,10 +97,10 @@ def test_a_fault_after_convergence_is_stopped():
     assert (training.model - training.truth).square().mean() < 0.02
 
 
-def test_a_suspect_has_the_size_of_its_harm_and_validation_comes_before_trust():
+def test_a_suspect_has_the_size_of_its_harm_and_trust_is_not_the_first_step():
     verdict = QuadraticTraining(onset=0).train_rounds(4)
     assert "% on average" in verdict.findings[0].evidence
-    assert verdict.advice.index("30 of 200") < verdict.advice.index("trusted_nodes")
+    assert "trusted_nodes" not in verdict.advice
 
 
 def test_a_resume_changes_nothing():

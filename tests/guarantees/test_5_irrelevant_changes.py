@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from byzflow.verdicts.verdict import WEAK_EVIDENCE
 from tests.guarantees.hosts import assert_same_models, run
 from tests.guarantees.setups import SERVERS, STARS, on_setups
 from tests.guarantees.sites import Sites
@@ -21,8 +22,9 @@ def list_changes(setup):
 
 
 def collect_warnings(trace):
-    """Return the warnings without a suspect's share, which the comparison of the weights covers."""
-    return {re.sub(r"(?<=^suspect: node N: )[^,]*", "", line) for line in trace.warnings}
+    """Return the warnings without those parts that follow from the weights, which are compared themselves."""
+    lines = [line.replace(f" {WEAK_EVIDENCE}", "") for line in trace.warnings if not line.startswith("low share")]
+    return {re.sub(r"(?<=^suspect: node N: )[^,]*", "", line) for line in lines}
 
 
 @on_setups(5)

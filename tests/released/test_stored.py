@@ -78,7 +78,9 @@ def drop_verdict_sentences(values: Any) -> Any:
         return values
     if "findings" not in values:
         return {key: drop_verdict_sentences(value) for key, value in values.items()}
-    fields = {key: value for key, value in values.items() if key not in ("advice", "lines")}
+    fields = {key: value for key, value in values.items() if key not in ("advice", "lines", "checks")}
+    if "entries" in fields:
+        fields["entries"] = [{key: item[key] for key in item.keys() - {"assessment"}} for item in values["entries"]]
     return fields | {"findings": [{key: item[key] for key in ("participant", "kind")} for item in values["findings"]]}
 
 
