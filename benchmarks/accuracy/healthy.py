@@ -26,9 +26,9 @@ VARIANTS: dict[str, dict[str, Any]] = {
     PLAIN: {},
     "equal weights": {"aggregator": "mean"},
     "validation": {"server_loss": True},
-    "validation, latest sizes": {"server_loss": True, "sizes": "latest"},
+    "validation, reported sizes": {"server_loss": True, "sizes": "reported"},
     "f": {"aggregator": "auto", "f": True},
-    "f, latest sizes": {"aggregator": "auto", "f": True, "sizes": "latest"},
+    "f, reported sizes": {"aggregator": "auto", "f": True, "sizes": "reported"},
 }
 """The options of `Robust`. True stands for the federation's own value."""
 WORST_CASES = 3

@@ -98,7 +98,8 @@ class ScreenedGossip(ScreenedMixing):
         scales, limits = compute_array_limits(models.norms, self.f)
         sizes = np.array([models.d])  # of the arrays that count
         if self.damp_drift and self.f:
-            sizes = models._list_sizes() * _track_moving_arrays(limits[..., own] > 0, state)
+            is_trained = models.norms.peaks[..., own] > 0
+            sizes = models._list_sizes() * _track_moving_arrays(is_trained, limits[..., own] > 0, state)
         scales[..., own] = 1
         limits[..., own] = np.inf
 
@@ -164,14 +165,18 @@ class ScreenedGossip(ScreenedMixing):
         return Exclusion(reason.reason, False, reason.agreement)
 
 
-def _track_moving_arrays(is_moving: exclusion.Mask, state: Any) -> exclusion.Mask:
-    """Return the arrays that more than f models have ever changed, (arrays,). A further one restarts the drift."""
-    was_moving = np.zeros_like(is_moving)
+def _track_moving_arrays(is_trained: exclusion.Mask, is_changed: exclusion.Mask, state: Any) -> exclusion.Mask:
+    """Return the arrays that count, (arrays,). A further one restarts the drift.
+
+    These are the ones that more than f models change at first, and that the node itself trains. Later, the neighbours'
+    frozen arrays can differ by rounding.
+    """
+    was_moving = np.zeros_like(is_trained)
     if state.drift_origin is not None:
         was_moving |= ~np.isnan(state.drift_origin[..., :1])
-    if np.shape(state.frozen_arrays) == is_moving.shape:
+    if np.shape(state.frozen_arrays) == was_moving.shape:
         was_moving &= state.frozen_arrays != 1
-    is_moving = is_moving | was_moving
+    is_moving = is_trained | np.where(was_moving.any(-1, keepdims=True), was_moving, is_changed)
     restarts = was_moving.any(-1) & (is_moving != was_moving).any(-1)
     first: exclusion.Mask = np.atleast_2d(is_moving)[0]
     if (is_moving != first).any() or restarts.any() != restarts.all():

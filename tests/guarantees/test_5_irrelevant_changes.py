@@ -24,7 +24,7 @@ def list_changes(setup):
 def collect_warnings(trace):
     """Return the warnings without those parts that follow from the weights, which are compared themselves."""
     lines = [line.replace(f" {WEAK_EVIDENCE}", "") for line in trace.warnings if not line.startswith("low share")]
-    return {re.sub(r"(?<=^suspect: node N: )[^,]*", "", line) for line in lines}
+    return {re.sub(r"(?:(?:not )?used in|N% of its usual share)[^,]*, ", "", line) for line in lines}
 
 
 @on_setups(5)
