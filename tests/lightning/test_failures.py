@@ -72,8 +72,8 @@ def test_a_failure_of_all_ranks_does_not_hide_a_broken_one(failure_reports, case
 
 
 @pytest.mark.slow
-def test_the_verdict_counts_all_its_steps_from_1(failure_reports):
-    assert "steps 1 to 4:" in failure_reports["one joint step"]["text"]
+def test_the_verdict_counts_all_its_steps_as_the_log_does(failure_reports):
+    assert "steps 0 to 3:" in failure_reports["one joint step"]["text"]
     assert "in step 0" in failure_reports["one joint step"]["text"]
 
 
