@@ -131,7 +131,10 @@ class RoundRunner:
         return effects
 
     def _list_absent_effects(self, senders: Collection[Any]) -> list[float]:
-        return [entry.item() for node, entry in self.effects.items() if entry is not None and node not in senders]
+        """Return those of the current members. A removed attacker must not fill the place of another."""
+        members = self.effects if self.members is None else self.members
+        entries = (self.effects.get(node) for node in members if node not in senders)
+        return [entry.item() for entry in entries if entry is not None]
 
     def collect_extras(self, senders: Sequence[Any], server_loss: Loss | None = None) -> dict[str, Any]:
         """Return the state, the trust and the loss as extras of a call whose rows come from these senders."""

@@ -179,7 +179,8 @@ def test_bert_is_a_transformer_of_torch(scenario):
 def test_another_seed_draws_other_settings_and_covers_each_fault():
     tasks, others = draw_tasks("all", 1), draw_tasks("all", 2)
     assert sum(replace(task, seed=2) != other for task, other in zip(tasks, others, strict=True)) > 30
-    assert {case for task in tasks for case in list_faults(task)} == {*FAULTS, *(case + MIDWAY for case in FAULTS)}
+    faults = *FAULTS, "large reversal"
+    assert {case for task in tasks for case in list_faults(task)} == {*faults, *(case + MIDWAY for case in faults)}
     assert all((task.sampled or task.clients) > 2 * task.f for task in draw_tasks("1000", 3))
 
 

@@ -9,7 +9,7 @@ from flwr.serverapp.strategy import FedAvg
 from byzflow.errors import FederationError
 from byzflow_flower import LocalGrid, Robust
 from byzflow_flower.robust.participants import Participants
-from tests.flower.federation import make_client, make_grid, measure_target_distance, run_strategy
+from tests.flower.federation import make_client, make_grid, make_reply, measure_target_distance, run_strategy
 
 
 class GridWithStaleIds(LocalGrid):
@@ -114,3 +114,20 @@ def test_dropouts_lower_no_f_of_a_fraction(rounds, share, tmp_path):
 def test_an_error_of_all_clients_ends_the_first_round():
     with pytest.raises(FederationError, match="7 of 7"):
         run_strategy(Robust(FedAvg(), server_loss=measure_target_distance), make_failing_grid(2, 7), 1)
+
+
+def test_the_old_ids_of_attackers_shield_no_new_ones_in_a_sample():
+    class FirstThree(FedAvg):
+        def configure_train(self, *arguments):
+            return sorted(super().configure_train(*arguments), key=lambda message: message.metadata.dst_node_id)[:3]
+
+    strategy = Robust(FirstThree(), server_loss=measure_target_distance)
+    for attackers, scale in ((1, 2), -100), ((3, 4), -8):
+        app = make_client(
+            lambda message, arrays, metrics, scale=scale: make_reply(
+                message, {k: scale * v for k, v in arrays.items()}, metrics
+            )
+        )
+        run_strategy(strategy, LocalGrid(dict.fromkeys(attackers, app) | dict.fromkeys([5, 6, 7], make_client())), 1)
+        assert [strategy.audit[-1].weights[node] for node in attackers] == [0, 0]
+        assert strategy.audit[-1].basis["is_outvoted"]
