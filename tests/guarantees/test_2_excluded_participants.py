@@ -17,6 +17,7 @@ def test_its_data_change_nothing(setup):
         assert [name for name in names if trace.metrics[name] != healthy.metrics[name]] == []
         for name in healthy.models[0]:
             if setup.entry == "RobustDDP" and name in STATISTICS:  # it still counts in the limits on the other ranks
-                np.testing.assert_allclose(trace.stack(name), healthy.stack(name), rtol=HONEST_SPREAD)
+                steps = slice(3 if setup.participation == "dropouts" else None)  # then a second rank fails, with f=1
+                np.testing.assert_allclose(trace.stack(name)[steps], healthy.stack(name)[steps], rtol=HONEST_SPREAD)
             else:
                 np.testing.assert_equal(trace.stack(name), healthy.stack(name))
