@@ -231,14 +231,15 @@ def _compute_damaged_loss(loss: Loss, update: Any, damage: Callable[[Any], Any])
 def _make_noise(array: Any) -> Any:
     """Return an array of the same kind with random signs, and a magnitude of at least 1.
 
-    An array that no client changes stays, or a loss that reads only such arrays would pass.
+    Its zeros stay, also in a flat model, or a loss that reads only frozen arrays would pass.
     """
     if not array.any():
         return deepcopy(array)
     noise = np.random.default_rng(0).standard_normal(array.shape, np.float32)
     np.copysign(max(1.0, NOISE_FACTOR * float(abs(array).max())), noise, out=noise)
     if isinstance(array, torch.Tensor):
-        return torch.from_numpy(noise).to(array)
+        return torch.from_numpy(noise).to(array).masked_fill_(array == 0, 0)
+    np.putmask(noise, array == 0, 0)
     return noise.astype(array.dtype, copy=False)
 
 
