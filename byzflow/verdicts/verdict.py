@@ -335,7 +335,8 @@ def _describe_failure(rounds: Sequence[Round]) -> str:
 
 def _describe_checks(rounds: Sequence[Round], has_suspects: bool) -> str:
     last = rounds[-1]
-    measured = [round for round in rounds if "loss" in round.basis and not (round.lacks_majority or round.problem)]
+    complete = [round for round in rounds if not (round.lacks_majority or round.problem)]  # others repeat an old loss
+    measured = [round for round in complete if "loss" in round.basis]
     if measured and protection.has_credible_loss(last.basis):
         losses = [last.basis["first_loss"], *(round.basis["loss"] for round in measured)]
         return (
