@@ -26,9 +26,9 @@ VARIANTS: dict[str, dict[str, Any]] = {
     PLAIN: {},
     "equal weights": {"aggregator": "mean"},
     "validation": {"server_loss": True},
-    "validation, reported sizes": {"server_loss": True, "sizes": "reported"},
+    "validation, latest sizes": {"server_loss": True, "sizes": "latest"},
     "f": {"aggregator": "auto", "f": True},
-    "f, reported sizes": {"aggregator": "auto", "f": True, "sizes": "reported"},
+    "f, latest sizes": {"aggregator": "auto", "f": True, "sizes": "latest"},
 }
 """The options of `Robust`. True stands for the federation's own value."""
 WORST_CASES = 3

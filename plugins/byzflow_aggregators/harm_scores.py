@@ -20,6 +20,8 @@ DECISIVE_SCORE = 0.3
 STRONG_SCORE = 1.3  # honest clients with non-IID data reach about 1
 MAX_SHARE = 3.0
 ALLOWANCE_POWER = 3
+# The early allowance must not hide a fault that would matter in this many rounds of a slow training.
+PROGRESS_ROUNDS = 10
 
 
 class Decision(IntEnum):
@@ -51,16 +53,18 @@ class LossSizes(NamedTuple):
         progress = state.initial_validation_loss - state.latest_validation_loss
         return cls(latest, largest, progress, math.sqrt(state.recent_spread or 0))
 
-    def compute_allowance(self, n: int, early_share: float = 0.0) -> float:
+    def compute_allowance(self, n: int, early_share: float = 0.0, round_progress: float = 0.0) -> float:
         """Return the rise of the mean's loss that each of n clients may cause, with a tolerance of 1.
 
         It begins at 0, and grows as the model learns. So fine-tuning gets hardly any: its losses look like those of a
         slow task that attackers stall, and an allowance for chance let them hold a non-IID task at its first accuracy.
         Up to `early_share`, it grows in proportion to the progress, because a weak signal leaves most of the loss.
+        So does a slow training, but its rounds still make progress, which is deducted.
         """
         progress = max(self.progress, 0)
         learned = progress / (progress + self.latest)  # the share of a positive initial loss that is gone
-        return max(learned**ALLOWANCE_POWER, min(learned, early_share)) * self.latest / n
+        early = min(learned, early_share) - PROGRESS_ROUNDS * max(round_progress, 0) / self.latest
+        return max(learned**ALLOWANCE_POWER, early) * self.latest / n
 
 
 def choose_measured(candidates: Indices, count: int, state: HarmState[Floats]) -> Indices:

@@ -34,7 +34,7 @@ def drop_most_harmful(
     population: Population,
     state: VettedState[Floats],
 ) -> Floats:
-    """Return the usual factors, or if those raise the loss, clearly better ones without the most harmful minority."""
+    """Return the usual factors, or clearly better ones without the most harmful minority of the population."""
     n = validation.arrays.n
     rows = effects.rows
     sizes = LossSizes.from_state(state)
@@ -45,17 +45,19 @@ def drop_most_harmful(
         own_effects = np.array([validation.measure_own_effect(row) for row in rows])
     own_effects = np.clip(own_effects / sizes.largest, -MAX_EFFECT, MAX_EFFECT)
     state.own_effect[rows] = EFFECT_DECAY * state.own_effect[rows] + own_effects
-    if not has_risen:
-        return usual
 
     all_effects = np.append(state.own_effect, population.list_absent_effects())
     worst = np.argsort(-all_effects, kind="stable")[: population.max_faulty]
     is_harmful = np.isin(rows, worst) & (state.own_effect[rows] > 0)
+    has_harmful_majority = 2 * is_harmful.sum() >= len(rows)  # it can stall the training without a rise
+    if not has_risen and not has_harmful_majority:
+        return usual
+
     others = np.ones(n)
     others[validation.untrusted] = 0  # an update that was not measured may be an attacker's too
     others[rows] = ~is_harmful
     if not usual[others == 0].any():
         return usual
     factors = validation.choose_better(usual, [others], allowance)
-    state.is_outvoted = int(factors is others and 2 * is_harmful.sum() >= len(rows))
+    state.is_outvoted = int(factors is others and has_harmful_majority)
     return factors

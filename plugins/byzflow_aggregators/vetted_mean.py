@@ -70,8 +70,8 @@ class VettedMean(ScreenedMean):
        clipped by the limits of the last round that had more, and used if they lower the loss.
 
     With `judge_samples=true`, a sampled round of `Robust` or `RobustServer` has one more step if the result of step 7
-    clearly raises the loss. It measures each update alone, and tries the mean without the most harmful minority of all
-    clients. These servers pass `max_faulty` and `list_absent_effects` for that.
+    clearly raises the loss, or if half of its clients are among the most harmful minority of all clients. It tries the
+    mean without that minority. These servers pass `max_faulty` and `list_absent_effects` for that.
 
     In each array, a <= f attackers contribute at most 1.5 a / (n - f) times the largest honest norm, whatever the loss
     says, and six times that with `stretch`. A backdoor does not raise the loss, and passes. Sizes and trust work as in
@@ -116,14 +116,14 @@ class VettedMean(ScreenedMean):
     stretch: bool = param("whether to lengthen the step to FedAvg's if that lowers the loss", False, kw_only=True)
     early_allowance: float = param(
         "share of the initial loss up to whose fall the tolerated harm grows in proportion, which keeps healthy "
-        "clients when the signal is weak",
+        "clients once a weak signal is learned",
         0.0,
         ge=0,
         le=1,
         kw_only=True,
     )
     judge_samples: bool = param(
-        "whether a sampled round may drop most of its updates, if their mean raises the loss", False, kw_only=True
+        "whether a sampled round may drop most of its updates, if they raise the loss", False, kw_only=True
     )
 
     def bounds(self, n: int, f: int, d: int | None) -> Bounds:
@@ -350,7 +350,7 @@ def _score_harms(
         return rises, 0.0
     rises[rows] = effects.rises
     sizes = harm_scores.track_losses(validation, effects, state)
-    allowance = HARM_TOLERANCE * sizes.compute_allowance(n, early_allowance)
+    allowance = HARM_TOLERANCE * sizes.compute_allowance(n, early_allowance, effects.progress)
     usual_progress = min(max(effects.progress, 0), MAX_CHANGE) / (n - 1)
     own_harms = (effects.rises - usual_progress - allowance) / effects.unit
     harms = own_harms + expected * usual_progress / effects.unit

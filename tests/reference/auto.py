@@ -136,7 +136,8 @@ class SampledAutoReference(AutoReferenceWithoutF):
         others = self.is_trusted + np.bincount(self.measured, is_kept, self.n)
         min_gain = 0.25 * abs(self.loss_before - usual_loss) + 0.002 * usual_loss + self.allowance
         is_better = usual_loss - self.loss(self.compute_weights(others)) > min_gain
-        self.is_replaced = has_risen and usual[others == 0].any() and is_better
+        is_tried = has_risen or np.mean(is_kept) <= 0.5
+        self.is_replaced = is_tried and usual[others == 0].any() and is_better
         self.is_outvoted = self.is_replaced and np.mean(is_kept) <= 0.5
         return others if self.is_replaced else usual
 

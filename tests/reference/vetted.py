@@ -80,7 +80,8 @@ class VettedMeanReference(ScreenedMeanReference):
         self.first_loss = self.first_loss or self.loss_before
         self.largest = max(self.first_loss, self.loss_before)
         learned = 1 - self.loss_before / self.largest
-        self.allowance = 0.3 * max(learned**3, min(learned, self.early_allowance)) * self.loss_before / n
+        early = min(learned, self.early_allowance) - 10 * max(progress, 0) / self.loss_before
+        self.allowance = 0.3 * max(learned**3, early) * self.loss_before / n
         lengths = norm(self.sample[rows], axis=1)
         excused = (1 - self.min_progress * np.minimum(lengths / lengths.mean(), 1)) * max(progress, 0) / (n - 1)
         unit = max(np.median(abs(rises)), 1e-6 * half)
