@@ -321,7 +321,8 @@ class RobustServer:
         if statistics is None:
             return None
         statistics.may_be_outvoted = self._runner.may_be_outvoted
-        statistics.total_size = sum(self._list_sizes(expected))
+        members = dict.fromkeys([*expected, *(self._sizes or ())])
+        statistics.total_size = sum(self._list_sizes(list(members)))
         loss = self._server_loss
         if loss is not None:
             excluded = self._runner.list_exclusions(senders)

@@ -37,7 +37,7 @@ class RunningStatistics:
     sizes : the positive weight of each sender; empty for equal weights.
     start : the statistics that the senders received; empty if they are unknown.
     tolerates_minority : whether f is the largest minority.
-    total_size : the declared size of the round, with its absent senders.
+    total_size : the declared size of the federation. Sampling and dropouts must not make a site large.
     examples : the senders' self-reported numbers. Like their counters, they weight only the validated mean.
     may_be_outvoted : whether the senders are a sample in which more than f may be faulty.
     """

@@ -200,3 +200,24 @@ def test_the_averaged_counter_of_a_list_of_arrays_is_no_weight():
 
     start = to_numpy(ArrayRecord([np.zeros((3, 3)), *np.ones((4, 3)), np.array(7.5)]))
     assert train_with_flower(count_batches, 1, start, f=1)["5"] == 9
+
+
+def overshoot_at_site_2(model, site):
+    """Site 2 has 29% of all examples, but 70% without site 1. The honest sites reach their statistics in one round."""
+    trained = train_site(model, site)
+    return trained | {MEAN: model[MEAN] + (1 - model[MEAN]) * (100 if site == 2 else 1)}
+
+
+def test_a_sample_gives_no_site_the_limits_of_a_large_one():
+    replies = {site: overshoot_at_site_2(START, site) for site in (2, 3, 4, 5)}
+    np.testing.assert_allclose(RobustServer(f=1, sizes=SIZES).aggregate(replies, start=START).value[MEAN], 1)
+
+
+@pytest.mark.parametrize("sizes", [SIZES, "reported", "latest"])
+def test_a_dropout_gives_no_site_the_limits_of_a_large_one(sizes):
+    def lose_site_1_after_round_1(model, site, number):
+        if number == 1:
+            return train_site(model, site)
+        return None if site == 1 else overshoot_at_site_2(model, site)
+
+    np.testing.assert_allclose(train_with_flower(lose_site_1_after_round_1, 5, f=1, sizes=sizes)[MEAN], 1)

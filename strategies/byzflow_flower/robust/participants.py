@@ -143,3 +143,10 @@ class Participants:
             return self.sizes.list_for_round(replied, self.max_sampled)
         sampled = [request.metadata.dst_node_id for request in self.requests]
         return self.sizes.list_for_round(replied, sampled, self.connected | self.retired, self.max_sampled)
+
+    def compute_total_size(self, replied: Sequence[int]) -> float:
+        """Return the size of the federation, with the nodes that are absent or not sampled; 0 without sizes."""
+        declared = {} if self.sizes is None else self.sizes.get_declared()
+        others = declared.keys() - self.retired - set(replied)
+        sizes = self.list_declared_sizes(replied) or []
+        return sum(sizes[: len(replied)]) + sum(declared[node] for node in others)

@@ -226,7 +226,7 @@ class RoundAggregator(RoundRunner):
             f,
             self.trusted,
             settings.rule.tolerates_minority,
-            total_size=sum(self.participants.list_declared_sizes(nodes) or ()),
+            total_size=self.participants.compute_total_size(nodes),
             examples=[reply.examples for reply in replies],
             may_be_outvoted=self.may_be_outvoted,
         )
