@@ -69,7 +69,6 @@ class RoundRunner:
     _senders: Sequence[Any] = ()  # of the last round
     _step: tuple[int, Basis] = (-1, Basis())  # the index of the last round with a result, and the facts of its step
     _logged_damped = frozenset[Any]()
-    _dropped: Mapping[Any, str] = {}  # by a first stage, in the last round with a result
     _max_faulty = 0  # of all members, if the aggregator judges this round as a sample of them
 
     def __init__(self, operator: Operator, f: int = 0) -> None:
@@ -156,7 +155,8 @@ class RoundRunner:
             self._logged_loss_warnings |= {doubt}
             self._log(WARNING, f"round {self.round_index + 1}: {warning}")
         self._step = self.round_index, _inspect_step(result, updates)
-        self._dropped = {senders[row]: f"{stage} {FILTERED}" for stage, rows in result.dropped for row in rows}
+        if dropped := {str(senders[row]): f"{stage} {FILTERED}" for stage, rows in result.dropped for row in rows}:
+            self._step[1]["dropped"] = dropped
         if self.is_outvoted:  # compared with such a majority, the honest senders would stand out
             self._step[1]["is_outvoted"] = True
             updates = None
@@ -223,7 +223,6 @@ class RoundRunner:
         excluded, accused, unusual = map(
             self._select_judged, (standings.excluded, standings.suspects, standings.unusual)
         )
-        excluded |= self._select_judged(dict(self._dropped))
         for node in list(accused):
             if not is_credible(suspects.get_source(self.evidence[node]), bool(doubt)):
                 del accused[node]

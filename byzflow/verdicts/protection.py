@@ -21,6 +21,8 @@ class Basis(TypedDict, total=False):
     """WRONG if `server_loss` has failed its test, and UNSUITABLE if the aggregator warns of it."""
     sources: dict[str, str]
     """The `Source` of the finding on each sender of this round that is suspect or unusual."""
+    dropped: dict[str, str]
+    """The reason for each sender whose update a filter has dropped. That is no lasting exclusion."""
     updates: int
     votes: int
     """If too few updates were usable: their number, and that of the missing ones that counted as no change."""

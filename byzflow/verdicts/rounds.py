@@ -191,9 +191,9 @@ def convert_report(report: Mapping[str, Any]) -> Round:
     sites = {name: _restore_nan(metrics) for name, metrics in rename(report.get("sites", {})).items()}
     server = "" if report.get("set_aside") is None else NODE
     node_ids = {get_name(node): node for node in site_names}
-    excluded = report.get("excluded", {})
-    keys = [key for node in report.get("connected", ()) for key in (node, str(node))]  # JSON has only texts as keys
     basis = report.get("basis", {})
+    excluded = {**report.get("excluded", {}), **basis.get("dropped", {})}
+    keys = [key for node in report.get("connected", ()) for key in (node, str(node))]  # JSON has only texts as keys
     return Round(
         number=report["round"] + 1,
         participants=connected,

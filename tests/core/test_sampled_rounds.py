@@ -94,6 +94,16 @@ def test_a_weak_signal_drops_no_healthy_site(rule, drops_site):
     assert (0 in outcome.weights.values()) == drops_site
 
 
+def test_a_slow_training_gets_no_early_allowance():
+    server = byzflow.RobustServer(server_loss=lambda model: 1 - model[0])
+    steps = np.array([(gain, 1) for gain in (-0.003, 0.01, 0.011, 0.012, 0.013)])
+    model = np.zeros(2)
+    for _ in range(15):
+        outcome = server.aggregate(dict(enumerate(model + steps)), start=model)
+        model = outcome.value
+    assert list(outcome.excluded) == [0]
+
+
 @dataclass(frozen=True)
 class DropLarge(byzflow.PreAggregator):
     name: ClassVar[str] = "drop_large"
@@ -115,7 +125,7 @@ def test_auto_treats_a_dropped_update_as_missing(absent, monkeypatch):
         updates = dict(enumerate(rows)) | absent
         expected = plain.aggregate(updates | {1: None})
         np.testing.assert_allclose(filtered.aggregate(updates | {1: 6 * rows[1]}).value, expected.value)
-    assert "drop_large dropped" in filtered.aggregate(updates | {1: 6 * rows[1]}).excluded[1]
+    assert 1 not in filtered.aggregate(updates | {1: 6 * rows[1]}).excluded
 
 
 def test_the_verdict_reports_the_stage_that_dropped_a_client():

@@ -300,6 +300,8 @@ def convert_audit(audit: RoundAudit) -> Round:
     node_ids |= {node: repr(cid) for node, cid in audit.client_ids.items()}
     senders = {**audit.weights, **audit.distances}
     sources = audit.basis.get("sources", {})
+    exclusions = {str(node): audit.exclusions[node] for node in senders if node in audit.exclusions}
+    exclusions |= audit.basis.get("dropped", {})
     return Round(
         number=audit.server_round,
         participants=[get_name(node) for node in {**senders, **rejected, **absent}],
@@ -324,7 +326,7 @@ def convert_audit(audit: RoundAudit) -> Round:
         examples=rename(audit.examples),
         trusted=None if audit.trusted is None else [get_name(node) for node in audit.trusted],
         validation=audit.validation,
-        exclusions={get_name(node): audit.exclusions[node] for node in senders if node in audit.exclusions},
+        exclusions={get_name(node): exclusions[str(node)] for node in senders if str(node) in exclusions},
         basis=audit.basis,
         sources={get_name(node): sources[str(node)] for node in senders if str(node) in sources},
     )
