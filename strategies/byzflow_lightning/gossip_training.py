@@ -25,6 +25,7 @@ from byzflow.learning.randomness import seed_global_rngs
 from byzflow.learning.trainer_needs import TRAINER_FREE_MEMBERS, list_trainer_needs
 from byzflow.learning.training import is_lightning, make_optimizer
 from byzflow.operators import Operator
+from byzflow.registry.auto import names_auto
 from byzflow.topology.topology import Source
 from byzflow_lightning.flower.silent_trainers import TrainerFactory, find_lightning_package
 from byzflow_lightning.internals import check_lightning
@@ -121,7 +122,8 @@ class GossipTraining(Federation):
             raise SpecError(f"trainer needs a LightningModule, got a {type(module).__name__}: remove trainer")
         if trainer is None and _needs_trainer(module, loaders):
             options = {}
-            _warn_of_changes_since_0_1(module, loaders)
+            if not names_auto(aggregator):  # version 0.1 had no "auto"
+                _warn_of_changes_since_0_1(module, loaders)
         if options is not None:
             self._plan = FitPlan(TrainerFactory(options), steps)
             options, device = self._plan.trainers.options, torch.device(getattr(module, "device", "cpu"))

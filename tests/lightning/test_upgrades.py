@@ -194,6 +194,11 @@ def test_peers_that_0_1_trained_in_another_way_warn(module, cause, old, new, cap
     assert_one_warning_or_none(caplog, cause, "trainer=False", "trainer={}")
 
 
+def test_peers_with_auto_do_not_warn(caplog):
+    GossipTraining(SingleWeightModule(momentum=0.9), [DataLoader(torch.ones(8, 1))] * 5, "full", "auto", f=1)
+    assert_one_warning_or_none(caplog)
+
+
 def test_frozen_modes_and_samplers_with_epochs_warn(caplog):
     sampler = DistributedSampler(range(8), 2, 0)
     GossipTraining(SingleWeightModule().eval(), [DataLoader(torch.ones(8, 1), sampler=sampler)] * 2, "line", "gossip")
