@@ -11,6 +11,7 @@ import click
 
 from byzflow.cli.outputs import print_data
 from byzflow.common.json_text import json_text
+from byzflow.common.name_lists import join_versions
 from byzflow.common.output_files import check_kind, replace_file
 from byzflow.errors import ByzflowError
 
@@ -122,7 +123,7 @@ def command(
     if len(sweep.done) < len(plan.runs):
         click.echo(f"byzflow: {len(sweep.done)} of {len(plan.runs)} runs are done", err=True)
     if len(sweep.versions) > 1:
-        click.echo(f"byzflow: the runs are from byzflow {' and '.join(sorted(sweep.versions))}", err=True)
+        click.echo(f"byzflow: the runs are from byzflow {join_versions(sweep.versions)}", err=True)
 
 
 def _check_curve_options(kind: str, curves: bool, per_line: int | None) -> None:

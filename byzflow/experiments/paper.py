@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 
 from byzflow.common.metric_names import compute_sort_key
-from byzflow.common.name_lists import join_names
+from byzflow.common.name_lists import join_names, join_versions
 from byzflow.config.config import Config
 from byzflow.experiments.latex_text import escape_latex
 from byzflow.experiments.plan import Plan
@@ -39,7 +39,7 @@ def describe_setting(plan: Plan, versions: Collection[str]) -> str:
         nodes += f"; tolerated: f = {_join_values(tolerated)}"
     return (
         f"Data: {data}. Partition: {_describe_partitions(configs)}. Model: {models}. Nodes: {nodes}. "
-        f"Trained with byzflow {' and '.join(sorted(versions))}."
+        f"Trained with byzflow {join_versions(versions)}."
     )
 
 

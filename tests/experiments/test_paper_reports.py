@@ -10,6 +10,7 @@ from click.testing import CliRunner
 
 import byzflow
 from byzflow.cli import group
+from byzflow.common.name_lists import join_versions
 from byzflow.config.learners import Learners
 from byzflow.config.resolved import Resolved
 from byzflow.errors import ByzflowError
@@ -359,3 +360,7 @@ def test_an_adaptive_attack_cites_the_attack_that_it_adapts(tmp_path):
     store_constant_results(file)
     text = invoke_cli("report", file, "--format", "bib").stdout
     assert all(f"% {names}\n@" in text for names in ("opt_alie", "opt_ipm", "opt_alie, opt_ipm"))
+
+
+def test_versions_are_sorted_by_their_numbers():
+    assert join_versions({"0.10.0", "0.9.0", "0.2.0.dev0"}) == "0.2.0.dev0 and 0.9.0 and 0.10.0"
