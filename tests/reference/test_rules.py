@@ -63,7 +63,10 @@ TRAININGS_BY_RULE = {
         RampScenario(1.0, curvature=2.0, noise=0.1, faulty=9, n=24, f=11, rounds=2),
     ],
     "auto": [TrainingSetup("push", n=9, alpha=100.0, lr=0.05, has_sizes=True)],
-    "auto, validated": GROUP_TRAININGS,
+    "auto, validated": [
+        *GROUP_TRAININGS,
+        TrainingSetup("labels", n=5, f=1, lr=0.05, rounds=20, separation=0.4, seed=1),
+    ],
     "auto, without f": [
         *GROUP_TRAININGS,
         TrainingSetup(n=5, lr=0.003, max_work=18.0),
@@ -98,13 +101,15 @@ MODULES = {
 }
 COLUMN_INDICES = {"SCORE", "EXCLUDED_ROUNDS", "IS_STRONG", "CAUSE", "AGREEMENT", "UNUSED", "COLUMNS"}
 NOT_VARIED = {"TINY", "MAX_CHANGE", "MIN_SCORE", "REPORT_DECAY", *COLUMN_INDICES}  # the first two stand for 0 and Inf
-VARIED_ELSEWHERE = {("vetted", "MAX_HARM"), ("vetted", "MAX_STRETCH")}  # with the module that defines them
+# These are varied with the module that defines them, or with the rule that uses them.
+VARIED_ELSEWHERE = {("vetted", "MAX_HARM"), ("vetted", "MAX_STRETCH"), ("validated", "PROGRESS_ROUNDS")}
 
 
 def list_thresholds():
     thresholds = {
         ("screened", "SAMPLE_COORDINATES", 1024): None,
         ("screened", "MIN_TELLING_SIZE_RATIO", 1.5): None,
+        ("auto, validated", "PROGRESS_ROUNDS", 10): None,
     }
     for rule, modules in MODULES.items():
         for module in modules:

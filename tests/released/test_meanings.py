@@ -70,7 +70,9 @@ ACCEPTED |= {
 FILES = sorted(FOLDER.glob(f"*/{MEANINGS}/*.json"))
 FIGURES = {(file.parents[1].name, file.stem): json.loads(file.read_text(encoding="utf-8")) for file in FILES}
 WITH_MEANINGS = sorted({release for release, _ in FIGURES}, key=Version)
-STORED_WITH_AUTO = [f"stored_{name}" for name in ("auto", "drift", "evidence", "server", "unequal_sites", "validation")]
+STORED_WITH_AUTO = [
+    f"stored_{name}" for name in ("auto", "drift", "evidence", "samples", "server", "unequal_sites", "validation")
+]
 RUN_PROGRAMS = """
 import importlib, json, logging, sys
 from meanings.tools import run_in_forks, run_program
