@@ -221,3 +221,20 @@ def test_a_dropout_gives_no_site_the_limits_of_a_large_one(sizes):
         return None if site == 1 else overshoot_at_site_2(model, site)
 
     np.testing.assert_allclose(train_with_flower(lose_site_1_after_round_1, 5, f=1, sizes=sizes)[MEAN], 1)
+
+
+@pytest.mark.parametrize("sizes", [SIZES, "reported", "latest"])
+def test_a_site_that_never_replies_gives_no_other_the_limits_of_a_large_one(sizes):
+    def lose_site_1(model, site, number):
+        return None if site == 1 else overshoot_at_site_2(model, site)
+
+    np.testing.assert_allclose(train_with_flower(lose_site_1, 5, f=1, sizes=sizes)[MEAN], 1)
+
+
+@pytest.mark.parametrize("excluded", [(), (5,)])
+def test_a_large_site_gets_its_limits_once_all_members_have_reported(excluded):
+    sites = SIZES.keys() - excluded
+    means = [train_site(START, site)[MEAN][0] for site in sites]
+    expected = np.average(means, weights=[SIZES[site] for site in sites])
+    model = train_with_flower(train_site, 1, f=1, sizes="reported", exclude_nodes=excluded)
+    np.testing.assert_allclose(model[MEAN], expected)

@@ -37,6 +37,9 @@ class Members:
                     break
         return sum(node in first_listed for node in absent)
 
+    def get_ids(self) -> frozenset[int]:
+        return frozenset(self._first_listed)
+
     def admit_nodes(self, connected: Iterable[int]) -> None:
         """Let these nodes stay members, even if they never reply."""
         for node in connected:

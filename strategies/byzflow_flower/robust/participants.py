@@ -27,8 +27,8 @@ class Participants:
     """The nodes that were connected in the last round before a resume."""
     configured: frozenset[str] = frozenset()
     """The steps for which the wrapped strategy was ever asked for messages."""
-    retired: frozenset[int] = frozenset()
-    """The nodes of `exclude_nodes` that are not connected."""
+    excluded: frozenset[int] = frozenset()
+    """The nodes of `exclude_nodes`."""
     population = 0
     """The number of members from which the round is sampled; 0 if it asks all connected nodes."""
     counts_listed = False
@@ -50,6 +50,11 @@ class Participants:
         if "max_connected" in state:  # up to version 0.8
             self.num_members = vars(self).pop("max_connected")
             self.members = Members(self.connected or self.saved, self.num_members)
+
+    @property
+    def retired(self) -> frozenset[int]:
+        """The excluded nodes that are not connected."""
+        return self.excluded - self.connected
 
     def select_requests(self, step: str, requests: Sequence[Message], excluded: Collection[int]) -> list[Message]:
         """Return the requests to nodes that are not excluded, and record these nodes as asked.
@@ -80,7 +85,7 @@ class Participants:
         self.joined = tuple(sorted(nodes - before)) if before else ()
         self.departed = tuple(sorted(self.connected - nodes))
         self.connected = nodes
-        self.retired = frozenset(excluded) - nodes
+        self.excluded = frozenset(excluded)
         disconnected = self.members.begin_round(nodes, excluded)
         num_members = len(nodes) + disconnected
         if self.counts_listed:
@@ -145,8 +150,11 @@ class Participants:
         return self.sizes.list_for_round(replied, sampled, self.connected | self.retired, self.max_sampled)
 
     def compute_total_size(self, replied: Sequence[int]) -> float:
-        """Return the size of the federation, with the nodes that are absent or not sampled; 0 without sizes."""
+        """Return the size of the federation, with the nodes that are absent or not sampled; 0 if it is unknown."""
         declared = {} if self.sizes is None else self.sizes.get_declared()
+        unreported = self.members.get_ids().difference(declared, self.excluded)
+        if unreported and isinstance(self.sizes, ReportedSizes):
+            return 0.0
         others = declared.keys() - self.retired - set(replied)
         sizes = self.list_declared_sizes(replied) or []
         return sum(sizes[: len(replied)]) + sum(declared[node] for node in others)
