@@ -41,6 +41,20 @@ MODULES_BY_VERSION: dict[str | None, dict[str, str]] = {
         "byzflow_lightning.step_audit": "byzflow_lightning.reducer.step_audit",
         "byzflow_lightning.strategy": "byzflow_lightning.ddp.strategy",
     },
+    None: {
+        "byzflow_aggregators.array_limits": "byzflow_aggregators.auto.array_limits",
+        "byzflow_aggregators.drift": "byzflow_aggregators.auto.drift",
+        "byzflow_aggregators.exclusion": "byzflow_aggregators.auto.exclusion",
+        "byzflow_aggregators.groups": "byzflow_aggregators.auto.groups",
+        "byzflow_aggregators.harm_scores": "byzflow_aggregators.auto.harm_scores",
+        "byzflow_aggregators.monitored_mean": "byzflow_aggregators.auto.monitored_mean",
+        "byzflow_aggregators.sampled_rounds": "byzflow_aggregators.auto.sampled_rounds",
+        "byzflow_aggregators.screened_mean": "byzflow_aggregators.auto.screened_mean",
+        "byzflow_aggregators.states": "byzflow_aggregators.auto.states",
+        "byzflow_aggregators.stretch": "byzflow_aggregators.auto.stretch",
+        "byzflow_aggregators.validation": "byzflow_aggregators.auto.validation",
+        "byzflow_aggregators.vetted_mean": "byzflow_aggregators.auto.vetted_mean",
+    },
 }
 """Version since which an old path warns -> old module -> new module.
 

@@ -4,6 +4,9 @@ from byzflow.hookspecs import hookimpl
 from byzflow.operators import Operator
 from byzflow_aggregators.accidents import Accidents
 from byzflow_aggregators.aksel import Aksel
+from byzflow_aggregators.auto.monitored_mean import MonitoredMean
+from byzflow_aggregators.auto.screened_mean import ScreenedMean
+from byzflow_aggregators.auto.vetted_mean import VettedMean
 from byzflow_aggregators.auto_gm import AutoGM
 from byzflow_aggregators.bounded_mean import BoundedMean
 from byzflow_aggregators.bulyan import Bulyan
@@ -30,18 +33,15 @@ from byzflow_aggregators.meamed import MeaMed
 from byzflow_aggregators.mean import Mean
 from byzflow_aggregators.median import Median
 from byzflow_aggregators.medoid import Medoid
-from byzflow_aggregators.monitored_mean import MonitoredMean
 from byzflow_aggregators.monna import MoNNA
 from byzflow_aggregators.mva import MVA
 from byzflow_aggregators.phocas import Phocas
 from byzflow_aggregators.rlr import RLR
-from byzflow_aggregators.screened_mean import ScreenedMean
 from byzflow_aggregators.sign_guard import SignGuard
 from byzflow_aggregators.sign_majority import SignMajority
 from byzflow_aggregators.smea import SMEA
 from byzflow_aggregators.trimmed_mean import TrimmedMean
 from byzflow_aggregators.validated_mean import ValidatedMean
-from byzflow_aggregators.vetted_mean import VettedMean
 from byzflow_aggregators.winsorized_mean import WinsorizedMean
 
 

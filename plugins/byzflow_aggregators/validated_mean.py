@@ -12,11 +12,11 @@ from byzflow.errors import SpecError
 from byzflow.gram import Floats
 from byzflow.operators import Exclusion, LossReport, Source, make_exclusion, param, sender_state, shared_state
 from byzflow.passes import ArrayPasses, ClippedSum
-from byzflow_aggregators import exclusion, harm_scores
-from byzflow_aggregators.harm_scores import MAX_SHARE, STRONG_SCORE, Decision, LossSizes
+from byzflow_aggregators.auto import exclusion, harm_scores
+from byzflow_aggregators.auto.harm_scores import MAX_SHARE, STRONG_SCORE, Decision, LossSizes
+from byzflow_aggregators.auto.screened_mean import ScreenedMean, Screening, limit_outliers
+from byzflow_aggregators.auto.validation import MAX_CANDIDATES, MAX_CHANGE, Effects, Validation
 from byzflow_aggregators.loss_selection import ServerLoss, require_server_loss
-from byzflow_aggregators.screened_mean import ScreenedMean, Screening, limit_outliers
-from byzflow_aggregators.validation import MAX_CANDIDATES, MAX_CHANGE, Effects, Validation
 
 MAX_MEASURED = 18  # clients in a round, so that the loss is called at most 30 times
 # With `harm_tolerance`, the spread takes one call, and the server's test of the function three.

@@ -15,10 +15,10 @@ from byzflow.errors import RowsError
 from byzflow.gram import Floats
 from byzflow.operators import Exclusion, faults, param, sender_state, shared_state
 from byzflow.passes import ClippedSum, Neighbourhood, ScreenedMixing
-from byzflow_aggregators import exclusion
-from byzflow_aggregators.array_limits import compute_array_limits, find_abnormal_shapes, limit_ratios
+from byzflow_aggregators.auto import exclusion
+from byzflow_aggregators.auto.array_limits import compute_array_limits, find_abnormal_shapes, limit_ratios
+from byzflow_aggregators.auto.drift import DAMPING_POWER, compute_drift_factors
 from byzflow_aggregators.bounded_mean import measure_products
-from byzflow_aggregators.drift import DAMPING_POWER, compute_drift_factors
 from byzflow_gossip.clamped_gossip import ClampedGossip
 
 MAX_RING_NEIGHBOURS = 2

@@ -45,7 +45,7 @@ OWN_PRIVATE_NAMES = {
     "byzflow.engine.stack": {"_stacked_state"},  # of ScreenedMixing
     "byzflow_gossip.screened_gossip": {"_list_sizes", "_sample"},  # of Neighbourhood
     "byzflow.topology.named": {"_edges"},
-    "byzflow_aggregators.validation": {"_can_write_model"},  # of ArrayPasses
+    "byzflow_aggregators.auto.validation": {"_can_write_model"},  # of ArrayPasses
     "byzflow_compat.byzpy.actors": {"_kind", "_methods", "_number", "_owns"},  # of byzflow's ActorRef
     # Methods that users write, and the parts of the adapter's handles and federations
     "byzflow_compat.red.federations": {

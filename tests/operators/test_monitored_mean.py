@@ -10,7 +10,7 @@ import byzflow
 from byzflow.aggregation.participation import aggregate_round
 from byzflow.aggregation.sender_history import HISTORY, SenderHistory, stack_entries
 from byzflow.errors import ExtraError
-from byzflow_aggregators.monitored_mean import MonitoredMean
+from byzflow_aggregators.auto.monitored_mean import MonitoredMean
 
 
 def draw_gradients_per_step(steps, n=4, d=400):

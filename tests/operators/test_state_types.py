@@ -5,9 +5,9 @@ from typing import get_type_hints
 import pytest
 
 from byzflow.engine.declared_state import get_declared_state
-from byzflow_aggregators.screened_mean import ScreenedMean
-from byzflow_aggregators.states import BySender, ScreeningState, VettedState
-from byzflow_aggregators.vetted_mean import VettedMean
+from byzflow_aggregators.auto.screened_mean import ScreenedMean
+from byzflow_aggregators.auto.states import BySender, ScreeningState, VettedState
+from byzflow_aggregators.auto.vetted_mean import VettedMean
 
 
 @pytest.mark.parametrize(("aggregator", "state_type"), [(ScreenedMean, ScreeningState), (VettedMean, VettedState)])

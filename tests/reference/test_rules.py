@@ -8,7 +8,7 @@ import pytest
 
 import byzflow
 from byzflow.registry.auto import ADVISED
-from byzflow_aggregators import exclusion
+from byzflow_aggregators.auto import exclusion
 from tests.reference.auto import (
     AutoReferenceWithoutF,
     AutoReferenceWithoutValidation,

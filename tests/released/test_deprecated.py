@@ -234,5 +234,5 @@ def test_an_old_module_gives_all_its_names(module, name):
 @pytest.mark.filterwarnings("error")
 def test_a_path_of_the_latest_release_works_without_a_warning(monkeypatch):
     monkeypatch.delitem(MODULES_BY_VERSION["0.3.0"], "byzflow.federation.supervision")
-    monkeypatch.setitem(MODULES_BY_VERSION, None, {"byzflow.federation.supervision": Supervision.__module__})
+    monkeypatch.setitem(MODULES_BY_VERSION[None], "byzflow.federation.supervision", Supervision.__module__)
     assert import_module("byzflow.federation.supervision").Supervision is Supervision

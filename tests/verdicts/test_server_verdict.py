@@ -14,7 +14,7 @@ from byzflow.aggregation import absent_senders, state
 from byzflow.operators import LossReport, Source, make_exclusion, param
 from byzflow.verdicts.rounds import WRONG_LOSS, Round
 from byzflow.verdicts.verdict import judge_rounds
-from byzflow_aggregators.screened_mean import ScreenedMean
+from byzflow_aggregators.auto.screened_mean import ScreenedMean
 
 
 def aggregate_random_updates(server, senders, factors=None, seed=0):

@@ -15,8 +15,8 @@ from byzflow.errors import ExtraError, SpecError
 from byzflow.gram import Floats, Indices, matmul
 from byzflow.operators import Exclusion, faults, param, sender_state, shared_state
 from byzflow.passes import ArrayNorms, ArrayPasses, ClippedSum, ScreenedMixing, choose_sample
-from byzflow_aggregators import exclusion
-from byzflow_aggregators.array_limits import (
+from byzflow_aggregators.auto import exclusion
+from byzflow_aggregators.auto.array_limits import (
     MAX_NORM_RATIO,
     TINY,
     clip_sample,
@@ -25,10 +25,10 @@ from byzflow_aggregators.array_limits import (
     limit_ratios,
     list_array_keys,
 )
+from byzflow_aggregators.auto.drift import add_to_drift, compute_drift_factors
+from byzflow_aggregators.auto.exclusion import COLUMNS, Mask, find_reference
+from byzflow_aggregators.auto.states import ScreeningState
 from byzflow_aggregators.clamped_mean import FADING_NORM_RATIO, compute_absent_share, compute_shares, estimate_work
-from byzflow_aggregators.drift import add_to_drift, compute_drift_factors
-from byzflow_aggregators.exclusion import COLUMNS, Mask, find_reference
-from byzflow_aggregators.states import ScreeningState
 
 # This keeps the time linear in n.
 MAX_PARTNERS = 101

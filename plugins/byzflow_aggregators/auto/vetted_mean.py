@@ -15,18 +15,25 @@ from byzflow.errors import ExtraError
 from byzflow.gram import Floats, Indices
 from byzflow.operators import Exclusion, LossReport, Source, make_exclusion, param, sender_state, shared_state
 from byzflow.passes import ArrayPasses, ClippedSum
-from byzflow_aggregators import exclusion, harm_scores
-from byzflow_aggregators.array_limits import MAX_NORM_RATIO, TINY
+from byzflow_aggregators.auto import exclusion, harm_scores
+from byzflow_aggregators.auto.array_limits import MAX_NORM_RATIO, TINY
+from byzflow_aggregators.auto.exclusion import Mask, find_reference
+from byzflow_aggregators.auto.groups import iterate_groups
+from byzflow_aggregators.auto.harm_scores import MAX_HARM, MAX_SHARE, STRONG_SCORE, Decision, LossSizes, add_to_average
+from byzflow_aggregators.auto.sampled_rounds import KEPT_STATE, Population, drop_most_harmful
+from byzflow_aggregators.auto.screened_mean import (
+    ScreenedMean,
+    Screening,
+    Shares,
+    damp_drivers,
+    limit_outliers,
+    track_drift,
+)
+from byzflow_aggregators.auto.states import VettedState
+from byzflow_aggregators.auto.stretch import MAX_STRETCH, choose_stretch, clip_by_stored_limits, store_limits
+from byzflow_aggregators.auto.validation import MAX_CHANGE, Effects, Validation
 from byzflow_aggregators.clamped_mean import compute_shares
-from byzflow_aggregators.exclusion import Mask, find_reference
-from byzflow_aggregators.groups import iterate_groups
-from byzflow_aggregators.harm_scores import MAX_HARM, MAX_SHARE, STRONG_SCORE, Decision, LossSizes, add_to_average
 from byzflow_aggregators.loss_selection import ServerLoss, require_server_loss
-from byzflow_aggregators.sampled_rounds import KEPT_STATE, Population, drop_most_harmful
-from byzflow_aggregators.screened_mean import ScreenedMean, Screening, Shares, damp_drivers, limit_outliers, track_drift
-from byzflow_aggregators.states import VettedState
-from byzflow_aggregators.stretch import MAX_STRETCH, choose_stretch, clip_by_stored_limits, store_limits
-from byzflow_aggregators.validation import MAX_CHANGE, Effects, Validation
 
 # This limits the calls of the loss in a large round.
 MAX_MEASURED = 22

@@ -13,8 +13,8 @@ from byzflow.errors import RowsError
 from byzflow.gram import Floats, Indices
 from byzflow.layout import Flat
 from byzflow.passes import ArrayPasses, ClippedSum
+from byzflow_aggregators.auto.screened_mean import Screening, Shares
 from byzflow_aggregators.loss_selection import ServerLoss, call_server_loss
-from byzflow_aggregators.screened_mean import Screening, Shares
 
 # A clear gain is this share of the usual step's effect, plus the next share of the loss itself.
 MIN_GAIN = 0.25

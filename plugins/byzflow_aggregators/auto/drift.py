@@ -9,8 +9,8 @@ from __future__ import annotations
 import numpy as np
 
 from byzflow.gram import Floats
-from byzflow_aggregators.array_limits import TINY
-from byzflow_aggregators.exclusion import Mask
+from byzflow_aggregators.auto.array_limits import TINY
+from byzflow_aggregators.auto.exclusion import Mask
 
 # The early progress must not hide an attack that begins late.
 DRIFT_DECAY = 0.99

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from byzflow.gram import Floats, Indices
-from byzflow_aggregators.exclusion import CAUSE, Mask, Shape, find_reference
-from byzflow_aggregators.states import HarmState
-from byzflow_aggregators.validation import MAX_CHANGE, Effects, Validation
+from byzflow_aggregators.auto.exclusion import CAUSE, Mask, Shape, find_reference
+from byzflow_aggregators.auto.states import HarmState
+from byzflow_aggregators.auto.validation import MAX_CHANGE, Effects, Validation
 
 SCORE_DECAY = 0.8
 MAX_HARM = 3.0

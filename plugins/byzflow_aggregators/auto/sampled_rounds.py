@@ -8,9 +8,9 @@ from typing import NamedTuple
 import numpy as np
 
 from byzflow.gram import Floats
-from byzflow_aggregators.harm_scores import LossSizes
-from byzflow_aggregators.states import VettedState
-from byzflow_aggregators.validation import MIN_RELATIVE_GAIN, Effects, Validation
+from byzflow_aggregators.auto.harm_scores import LossSizes
+from byzflow_aggregators.auto.states import VettedState
+from byzflow_aggregators.auto.validation import MIN_RELATIVE_GAIN, Effects, Validation
 
 EFFECT_DECAY = 0.5
 # This keeps a stored effect finite, so that a repaired client can return.

@@ -8,8 +8,8 @@ import numpy as np
 
 from byzflow.gram import Floats, Indices
 from byzflow.passes import ArrayNorms, ArrayPasses
+from byzflow_aggregators.auto.exclusion import Mask, Shape, find_reference
 from byzflow_aggregators.clamped_mean import FADING_NORM_RATIO
-from byzflow_aggregators.exclusion import Mask, Shape, find_reference
 
 TINY = 1e-300
 # At 1, a class that only one client has is lost.

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from byzflow.gram import Floats, Indices, matmul
-from byzflow_aggregators.screened_mean import choose_partners, normalize_rows
+from byzflow_aggregators.auto.screened_mean import choose_partners, normalize_rows
 
 # In some tasks, all honest clients form clusters.
 COSINE_MARGIN = 0.3

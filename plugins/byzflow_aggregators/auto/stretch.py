@@ -6,11 +6,11 @@ import numpy as np
 
 from byzflow.gram import Floats
 from byzflow.passes import ArrayNorms, ArrayPasses, ClippedSum, choose_sample
-from byzflow_aggregators.array_limits import MAX_NORM_RATIO, TINY, clip_sample, list_array_keys
-from byzflow_aggregators.exclusion import find_reference
-from byzflow_aggregators.screened_mean import Shares
-from byzflow_aggregators.states import VettedState
-from byzflow_aggregators.validation import MIN_GAIN, Validation
+from byzflow_aggregators.auto.array_limits import MAX_NORM_RATIO, TINY, clip_sample, list_array_keys
+from byzflow_aggregators.auto.exclusion import find_reference
+from byzflow_aggregators.auto.screened_mean import Shares
+from byzflow_aggregators.auto.states import VettedState
+from byzflow_aggregators.auto.validation import MIN_GAIN, Validation
 
 MAX_STRETCH = 6.0  # the bound on the attackers' part grows by this factor
 
