@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -12,37 +13,28 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
 
 from byzflow.aggregation.declared_sizes import check_sizes
-from byzflow.aggregation.monitor import Observation, resemble_models
-from byzflow.aggregation.participation import (
-    MIN_ASKED,
-    LogBackoff,
-    aggregate_round,
-    count_largest_minority,
-    count_required_participants,
-    describe_minority,
-    resolve_aggregator,
-)
+from byzflow.aggregation.monitor import resemble_models
+from byzflow.aggregation.participation import MIN_ASKED, LogBackoff, describe_minority, resolve_aggregator
 from byzflow.aggregation.round_runner import RoundRunner, check_trusted, node_sort_key
-from byzflow.aggregation.running_statistics import RunningStatistics
-from byzflow.aggregation.sent_updates import SentUpdates, make_zero_update
+from byzflow.aggregation.sent_updates import SentUpdates, describe_form, make_zero_update, make_zeros_of_form
 from byzflow.aggregation.server_loss import check_server_loss
+from byzflow.aggregation.server_round import RoundResult, run_round
 from byzflow.aggregation.state import as_checkpoint_error, decode_state, encode_state
-from byzflow.aggregation.suspects import choose_coordinates
+from byzflow.aggregation.tolerance import DEFAULT_NUM_ROUNDS, Tolerance
 from byzflow.common import formats
 from byzflow.common.json_text import json_text
 from byzflow.common.name_lists import join_names
 from byzflow.common.output_files import append_bytes, check_kind, end_last_line
 from byzflow.errors import ArgumentError, CheckpointError, RowsError, SpecError, sanitize_line
 from byzflow.operators import Operator
-from byzflow.registry.auto import can_omit_f, choose_policy, describe_choice, replace_auto
-from byzflow.registry.policies import NAMED, RULE_KEY, Policy, read_policy
+from byzflow.registry.auto import describe_choice, replace_auto
+from byzflow.registry.policies import RULE_KEY, read_policy
 from byzflow.registry.spec import format_stored_spec, parse
-from byzflow.rows import Rows
 from byzflow.verdicts.rounds import MAX_NAMES, RoundLog, convert_report
+from byzflow.verdicts.tables import shorten_line
 from byzflow.verdicts.verdict import Verdict, judge_rounds
 
 if TYPE_CHECKING:
@@ -106,9 +98,10 @@ class RobustServer:
     (tensor([1., 1.]), ['Graz'])
     """
 
-    _last_report: Mapping[str, Any] = {}  # the kept rounds omit unusual senders that were absent, which may be many
+    _last_report: Mapping[str, Any] = {}
     _centres: tuple[NDArray[Any], ...] | None = ()  # of the last rounds' samples; None after the check for models
-    _tolerates_minority = False
+    _has_written_report = False
+    _form = ""  # of the last result before a resume, as JSON
     _round_pool: RoundPool | None = None
 
     def __init__(
@@ -125,13 +118,14 @@ class RobustServer:
     ) -> None:
         if sizes is not None and not isinstance(sizes, Mapping):
             raise ArgumentError(f'sizes must map senders to numbers, such as {{"Leeds": 600}}, got {sizes!r:.80}')
-        self._spec = aggregator
-        self._given_f = f
+        if isinstance(f, str):
+            resolve_aggregator(aggregator, f)  # it raises
         self._server_loss = server_loss
         self._sizes = None if sizes is None else dict(sizes)
         self._trusted = frozenset(_sort_senders("trusted_nodes", trusted_nodes))
         self._buffer_names = buffer_names
-        self._policy, self._runner, self._tolerates_minority = self._make_runner()
+        self._rule = Tolerance(aggregator, f, has_validation=server_loss is not None)
+        self._runner = self._make_runner(self._rule)
         if pool is not None:
             from byzflow.actors.round_pool import RoundPool
 
@@ -141,13 +135,17 @@ class RobustServer:
         self._last_value: Any = None
         self._rounds = RoundLog()
         self._repeats = LogBackoff()
-        if self._policy.rule:
-            log.info("%s", describe_choice(self._describe_operator(), self._policy))
+        if self._rule.policy.rule:
+            log.info("%s", describe_choice(self._describe_operator(), self._rule.policy))
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
-        if "_auto_rule" in state:  # up to version 0.9
-            self._policy = read_policy({RULE_KEY: vars(self).pop("_auto_rule")})
+        vars(self).update(state, _has_written_report=False)  # the file may have grown since
+        if "_rule" not in state:  # up to version 0.10; 0.9 stored only the rule of its policy
+            policy = state.get("_policy") or read_policy({RULE_KEY: state.get("_auto_rule", "")})
+            has_validation = self._server_loss is not None
+            self._rule = Tolerance(state["_spec"], state["_given_f"], policy=policy, has_validation=has_validation)
+            self._runner.server_loss = self._server_loss
+            self._runner.tolerates_minority = self._rule.tolerates_minority
 
     def __repr__(self) -> str:
         return f"RobustServer({self._describe_operator()!r})"
@@ -170,23 +168,18 @@ class RobustServer:
         began = time.perf_counter()
         runner = self._runner
         senders = _sort_senders("updates", updates)
-        if self._tolerates_minority:
-            self._choose_f(len(senders))
-        known = len(runner.effects) + sum(node not in runner.effects for node in senders)
-        runner.record_sampling(len(senders), max(known, len(self._sizes or ())))
-        sent = SentUpdates({node: updates[node] for node in senders}, self._structure, runner.f, start)
-        problem = ""
-        try:
-            value, weights = self._run_aggregator(sent, senders, has_start=start is not None)
-        except RowsError as error:
-            problem = sent.explain_failure(error)
-            if self._last_value is None:
-                raise RowsError(problem) from None
-            value = make_zero_update(self._last_value) if start is None else sent.restore_start()
-            weights = {}
+        self._begin_round(senders)
+        sent = self._read_updates({node: updates[node] for node in senders}, start)
+        result = run_round(runner, sent)
+        for row, fault in result.rejected.items():
+            sent.reject(sent.senders[row], fault)
+        problem = result.problem and sent.explain_failure(result.problem)
+        value = self._last_value = self._restore_value(sent, result, problem)
         self._structure = sent.structure
-        self._last_value = value
-        findings = runner.judge_nodes()
+        if runner.f and start is None and result.observation is not None:
+            self._warn_of_models(result.observation.sample)
+        weights = result.weights
+        findings = result.findings
         report = {
             "round": runner.round_index,
             "seconds": time.perf_counter() - began,
@@ -195,7 +188,7 @@ class RobustServer:
             "rejected": sent.rejected,
             "missing": [node for node in senders if updates[node] is None],
             "problem": problem,
-            "sizes": dict(zip(senders, self._list_sizes(senders), strict=False)),
+            "sizes": dict(zip(senders, sent.list_sizes(senders), strict=False)),
             "names": {
                 node: node
                 for node in [*senders, *(findings.suspects or ()), *findings.unusual]
@@ -210,7 +203,8 @@ class RobustServer:
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of all that the next round needs, as texts and tensors that `torch.save` can store."""
-        state = {"aggregator": format_stored_spec(self._runner.operator), **self._policy.make_state()}
+        state = {"aggregator": format_stored_spec(self._runner.operator), **self._rule.policy.make_state()}
+        state["form"] = self._form if self._last_value is None else json.dumps(describe_form(self._last_value))
         tree, tensors = encode_state(
             state | {"rounds": self._runner.round_index, "structure": self._structure, "memory": self._runner.state}
         )
@@ -225,110 +219,87 @@ class RobustServer:
             formats.check_version("the state for RobustServer", state["format"], formats.CHECKPOINT)
             saved = decode_state(state["tree"], {name: array.cpu().clone() for name, array in state["tensors"].items()})
             stored = read_policy(saved)
-            policy, runner, tolerates_minority = self._make_runner(stored, saved["aggregator"])
-            is_same_auto = policy.rule and stored.rule
+            rule = replace(self._rule, policy=stored)
+            runner = self._make_runner(rule, saved["aggregator"])
+            is_same_auto = rule.policy.rule and stored.rule
             if not is_same_auto and saved["aggregator"] != format_stored_spec(runner.operator):
                 problem = f"the state belongs to {saved['aggregator']}, and this server has {runner.operator}"
                 raise CheckpointError(f"{problem}: use the same aggregator and f, or load no state")
             runner.state = dict(saved["memory"])
             runner.round_index = int(saved["rounds"])
             self._structure = str(saved["structure"])
-        is_other_rule = policy.rule != self._policy.rule
-        self._policy = policy
+        is_other_rule = rule.policy.rule != self._rule.policy.rule
+        self._rule = rule
         self._runner = runner
-        self._tolerates_minority = tolerates_minority
+        self._form = str(saved.get("form", ""))  # up to version 0.10, there was none
         self._last_value = None
         self._rounds = RoundLog()
         if is_other_rule:
-            log.info("%s", describe_choice(self._describe_operator(), policy))
+            log.info("%s", describe_choice(self._describe_operator(), rule.policy))
 
     def __verdict__(self) -> Verdict | None:
-        rounds = self._rounds.rounds
-        if rounds and self._last_report:
-            rounds = [*rounds[:-1], replace(rounds[-1], unusual=convert_report(self._last_report).unusual)]
-        return judge_rounds(rounds) if rounds else None
+        return judge_rounds(self._rounds.rounds) if self._rounds.rounds else None
 
     def _describe_operator(self) -> str:
-        if self._tolerates_minority:
-            return str(replace_auto(self._spec, self._policy, 1))
+        if self._rule.tolerates_minority:
+            return str(replace_auto(self._rule.aggregator, self._rule.policy, 1))
         return str(self._runner.operator)
 
-    def _make_runner(self, stored: Policy = NAMED, stored_spec: str = "") -> tuple[Policy, RoundRunner, bool]:
-        """Return the policy, the runner, and whether each round chooses its f."""
-        has_validation = self._server_loss is not None
-        f = self._given_f
-        policy = choose_policy(self._spec, "server", stored, has_validation=has_validation, has_f=f is not None)
-        tolerates_minority = f is None and can_omit_f(self._spec, has_validation)
-        if tolerates_minority:
-            stored_f = parse(stored_spec).declared if stored_spec else 0  # until the next round chooses its own
-            f = max(stored_f, 1)
-        operator = resolve_aggregator(replace_auto(self._spec, policy, f), f)
+    def _make_runner(self, rule: Tolerance, stored_spec: str = "") -> RoundRunner:
+        f = rule.first_f
+        if rule.tolerates_minority and stored_spec:  # until the next round chooses its own
+            f = max(parse(stored_spec).declared, 1)
+        operator = rule.build_operator(f)
         if operator.needs_server_update:
             raise SpecError(f"{operator} needs an update of the server, which RobustServer lacks: use 'auto'")
-        runner = RoundRunner(operator, operator.declared or self._given_f or 0)
+        runner = RoundRunner(operator, operator.declared or f or 0)
         runner.trusted = self._trusted
+        runner.server_loss = self._server_loss
+        runner.tolerates_minority = rule.tolerates_minority
         check_server_loss(operator, self._server_loss)
         check_trusted(operator, self._trusted)
         if self._sizes is not None:
             check_sizes(self._sizes, operator, runner.f)
-        return policy, runner, tolerates_minority
+        return runner
 
-    def _choose_f(self, asked: int) -> None:
+    def _begin_round(self, senders: Sequence[Sender]) -> None:
+        """Count the members, and choose the round's f."""
         runner = self._runner
-        if asked < MIN_ASKED and not runner.round_index:
-            raise RowsError(f"a minority needs at least {MIN_ASKED} senders, got {asked}: add senders")
-        f = count_largest_minority(asked)
-        if f != runner.f or not self._rounds.rounds:
-            log.info("round %d: %s", runner.round_index + 1, describe_minority(asked))
-            runner.operator = resolve_aggregator(replace_auto(self._spec, self._policy, f), f)
-            runner.f = f
+        asked = len(senders)
+        known = len(runner.effects) + sum(node not in runner.effects for node in senders)
+        members = max(known, len(self._sizes or ()))
+        if runner.tolerates_minority:
+            if asked < MIN_ASKED and not runner.round_index:
+                raise RowsError(f"a minority needs at least {MIN_ASKED} senders, got {asked}: add senders")
+            f = self._rule.choose_f(asked, members, DEFAULT_NUM_ROUNDS) or 0
+            if f != runner.f or not self._rounds.rounds:
+                log.info("round %d: %s", runner.round_index + 1, describe_minority(asked))
+                runner.operator = self._rule.build_operator(f)
+                runner.f = f
+        runner.record_sampling(asked, members)
 
-    def _run_aggregator(
-        self, sent: SentUpdates, expected: Sequence[Sender], has_start: bool
-    ) -> tuple[Any, dict[Sender, float]]:
-        runner = self._runner
-        needed = count_required_participants(runner.operator, runner.f)
-        rows = sent.view_weights(runner.operator, needed, self._buffer_names)
-        senders = list(sent.accepted)
-        absent = [node for node in expected if node not in sent.accepted]
-        absent += [""] * (needed - len(expected))
-        statistics = self._prepare_statistics(sent, expected)
-        loss = self._server_loss
-        extras = runner.collect_extras(senders, None if loss is None else lambda weights: loss(sent.restore(weights)))
-        sizes = self._list_sizes([*senders, *absent]) or None
-        run_round = aggregate_round if self._round_pool is None else self._round_pool.aggregate_round
-        result = run_round(runner.operator, rows, len(absent), f=runner.f, extras=extras, sizes=sizes)
-        for row in result.rejected:
-            sent.reject_non_finite(senders[row])
-        usable = [row for row in range(rows.n) if row not in result.rejected]
-        updates = self._observe(rows.take(usable), list(sent.accepted))
-        runner.finish_round(result, senders, updates)
-        if statistics is not None:
-            unused = {*runner.list_exclusions(senders), *sent.rejected}
-            sent.set_statistics(statistics.finish_round(unused, result.value, runner.is_outvoted))
-        if runner.f and not has_start:
-            self._warn_of_models(updates.sample)
-        if result.weights is None:
-            return sent.restore(result.value), {}
-        return sent.restore(result.value), {senders[row]: float(result.weights[row]) for row in usable}
+    def _read_updates(self, updates: Mapping[Sender, Any], start: Any) -> SentUpdates:
+        sent = SentUpdates(updates, self._structure, self._runner, start)
+        sent.separate_buffers(self._buffer_names, bool(self._runner.f) and self._rule.policy.statistics != "median")
+        if self._sizes is not None:
+            sent.declare_sizes(self._sizes)
+        if self._round_pool is not None:
+            sent.aggregate_round = self._round_pool.aggregate_round
+        return sent
 
-    def _prepare_statistics(self, sent: SentUpdates, expected: Sequence[Sender]) -> RunningStatistics | None:
-        """Return BatchNorm's statistics unless they stay medians, and set those that the validation loss sees."""
-        if not self._runner.f or self._policy.statistics == "median":
-            return None
-        senders = list(sent.accepted)
-        statistics = sent.read_statistics(self._list_sizes(senders), self._trusted, self._tolerates_minority)
-        if statistics is None:
-            return None
-        statistics.may_be_outvoted = self._runner.may_be_outvoted
-        members = dict.fromkeys([*expected, *(self._sizes or ())])
-        statistics.total_size = sum(self._list_sizes(list(members)))
-        loss = self._server_loss
-        if loss is not None:
-            excluded = self._runner.list_exclusions(senders)
-            statistics.validate_mean(excluded, lambda changes: loss(sent.restore_without_step(changes)))
-            sent.set_statistics(statistics.average_changes(excluded))
-        return statistics
+    def _restore_value(self, sent: SentUpdates, result: RoundResult, problem: str) -> Any:
+        """Return the result in the form of one update. Raises RowsError if no round has shown that form."""
+        if result.step is not None:
+            return sent.restore(result.step.value, result.statistics)
+        if self._structure and sent.start:
+            return sent.restore_start()
+        if self._last_value is not None:
+            return make_zero_update(self._last_value)
+        if self._structure and sent.template is not None:
+            return make_zero_update(sent.template)
+        if self._form:
+            return make_zeros_of_form(*json.loads(self._form))
+        raise RowsError(problem)
 
     def _warn_of_models(self, sample: NDArray[Any]) -> None:
         if self._centres is None:
@@ -340,23 +311,11 @@ class RobustServer:
         elif len(self._rounds.rounds) >= MODEL_CHECK_ROUNDS:
             self._centres = None
 
-    def _observe(self, rows: Rows, senders: Sequence[Sender]) -> Observation:
-        chosen = choose_coordinates(rows.layout.d)
-        indices = torch.arange(chosen.start, chosen.stop, chosen.step, device="cpu")
-        sample = rows.pick(indices).cpu().double().numpy()
-        return Observation(senders, sample, lambda: rows, self._list_sizes(senders))
-
-    def _list_sizes(self, senders: Sequence[Sender]) -> list[float]:
-        if self._sizes is None:
-            return []
-        smallest = min(self._sizes.values())
-        return [float(self._sizes.get(node, smallest)) for node in senders]
-
     def _record_round(self, report: Mapping[str, Any]) -> None:
         """Log the changes of a round, and keep it for the verdict and in the file."""
+        before = self._last_report if self._has_written_report else {}
         self._last_report = report
-        unusual = {node: report["unusual"][node] for node in report["connected"] if node in report["unusual"]}
-        round = convert_report({**report, "unusual": unusual})
+        round = convert_report(report)
         rejected_before = self._rounds.rounds[-1].rejected if self._rounds.rounds else {}
         lines = [f"{name} rejected: {why}" for name, why in round.rejected.items() if name not in rejected_before]
         if round.problem and self._repeats.should_log("problem"):
@@ -370,9 +329,11 @@ class RobustServer:
             log.warning("%s", sanitize_line(line))
         if self._file is None:
             return
+        self._has_written_report = False
         try:
             with self._file.open("ab", buffering=0) as file:
-                append_bytes(file, f"{json_text({'format': formats.ROUNDS, **report})}\n".encode())
+                append_bytes(file, f"{json_text(shorten_line(before, report, report['connected']))}\n".encode())
+            self._has_written_report = True
         except OSError as error:  # a full disk must not end the training
             log.warning("the audit of round %d is not written: %s", round.number, error)
 

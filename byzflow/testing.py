@@ -32,15 +32,17 @@ from byzflow.engine.passes import compute_inner_products
 from byzflow.errors import NotEnoughSenders, RowsError
 from byzflow.gram import Gram
 from byzflow.layout import create_on_cpu
-from byzflow.operators import METHODS, Attack, Mixing, Operator, PreAggregator, get_keyword_names
+from byzflow.operators import METHODS, Attack, Chain, Mixing, Operator, PreAggregator, get_keyword_names
 from byzflow.poisoning import LocalAttack
 from byzflow.registry.plugins import installed
 from byzflow.registry.spec import parse
 from byzflow.rows import Rows
+from byzflow.server import RobustServer
 
 DTYPES = (torch.float64, torch.float32, torch.bfloat16, torch.float16)
 DIMENSION = 37
 STATE_ROUNDS = 12
+FLOAT_ARRAYS = ("weight", "bias")
 
 
 @create_on_cpu
@@ -232,6 +234,34 @@ def _check_sender_state(operator: Operator) -> None:
     assert len(exclusions) < len(rows), f"{operator}: explain_exclusion must return None for a client that counts"
 
 
+def _check_server_rounds(operator: Operator) -> None:
+    """Run rounds on state dicts, with and without enough senders. In each round, another sender is missing."""
+    if isinstance(operator.parts[-1], Attack):
+        return
+    if _returns_rows(operator):
+        operator = Chain((*operator.parts, parse("mean")))
+    if operator.starts_from_own or operator.needs_server_update or make_per_row_extras(operator, ()):
+        return  # a server cannot supply these
+    server = RobustServer(operator, server_loss=_compute_model_loss if operator.needs_server_loss else None)
+    model = {"weight": torch.zeros(4, 16), "bias": torch.zeros(4), "steps": torch.tensor(0)}
+    needed = max(operator.min_senders, 2)
+    generator = torch.Generator().manual_seed(7)
+    for missing, n in enumerate([needed + 4, needed, needed + 4]):
+        models: dict[int | str, Any] = dict.fromkeys(range(n))
+        for sender in models.keys() - {missing}:
+            changes = {name: 0.3 + torch.randn(model[name].shape, generator=generator) / 20 for name in FLOAT_ARRAYS}
+            models[sender] = model | {name: model[name] + change for name, change in changes.items()}
+        try:
+            model = server.aggregate(models, start=model).value
+        except Exception as error:
+            raise AssertionError(f"{operator} fails at a server, with {n - 1} of {n} state dicts: {error!r}") from error
+        assert all(array.isfinite().all() for array in model.values()), f"{operator} gave NaN or Inf at a server"
+
+
+def _compute_model_loss(model: dict[str, Tensor]) -> float:
+    return _compute_sample_loss({name: model[name] for name in FLOAT_ARRAYS})
+
+
 def _check_nonfinite_rows(operator: Operator) -> None:
     if _uses_only_own_rows(operator):
         return
@@ -406,6 +436,7 @@ CHECKS: tuple[Callable[[Operator], None], ...] = (
     _check_thread_safety,
     _check_state_round_trip,
     _check_stacked_weights,
+    _check_server_rounds,
 )
 
 

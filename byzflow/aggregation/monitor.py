@@ -7,13 +7,11 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, S
 from typing import Any, NamedTuple
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
-from torch import Tensor
 
 from byzflow.aggregation.concentration import describe_concentration
 from byzflow.aggregation.state import ByNode, update_table
-from byzflow.aggregation.suspects import Ratings, choose_coordinates, judge_updates
+from byzflow.aggregation.suspects import Ratings, judge_updates
 from byzflow.common.name_lists import join_names
 from byzflow.engine.array_passes import ArrayPasses
 from byzflow.engine.declared_state import Exclusion, LossReport
@@ -119,15 +117,6 @@ class Monitor:
         self._frozen_rounds.update(frozen.keys())
         due = {name: nodes for name, nodes in frozen.items() if self._frozen_rounds[name] == MIN_COMPARED_ROUNDS}
         return [*new.values(), _describe_frozen(operator, f, due)] if due else list(new.values())
-
-
-def sample_vectors(vectors: Sequence[Tensor]) -> NDArray[Any]:
-    """Return the monitor's sample of flat updates."""
-    coordinates = choose_coordinates(len(vectors[0]))
-    if vectors[0].is_cpu and vectors[0].dtype == torch.float32:  # in a third of the time
-        return np.array([vector.numpy(force=True)[coordinates] for vector in vectors])
-    sample = torch.stack([vector[coordinates] for vector in vectors])
-    return (sample.float() if sample.element_size() < 4 else sample).numpy(force=True)
 
 
 def resemble_models(sample: NDArray[Any], centres: Sequence[NDArray[Any]]) -> bool:

@@ -1,9 +1,4 @@
-"""The rounds of one receiver: a server, or a peer. Each host runs the same three steps.
-
-extras = runner.collect_extras(senders)
-result = aggregate_round(runner.operator, rows, missing, extras=extras, ...)
-runner.finish_round(result, senders, observation)
-"""
+"""What one receiver, a server or a peer, keeps between rounds: the state of its aggregator, and its monitor."""
 
 from __future__ import annotations
 
@@ -61,6 +56,10 @@ class RoundRunner:
     evidence, or a host's own.
     """
 
+    server_loss: Loss | None = None
+    """The user's function. The host's `make_loss` decides what it receives."""
+    tolerates_minority = False
+    """Whether f is the largest minority of the round."""
     _log_levels = WARNING, INFO  # of an exclusion, and of one that recurs
     _logged_loss_warnings = frozenset[str]()  # their kinds
     _always_shares_state = False
@@ -147,7 +146,7 @@ class RoundRunner:
             extras["list_absent_effects"] = partial(self._list_absent_effects, set(senders))
         return extras
 
-    def finish_round(self, result: Aggregation, senders: Sequence[Any], updates: Observation | None = None) -> None:
+    def record_step(self, result: Aggregation, senders: Sequence[Any], updates: Observation | None) -> None:
         """Store the state after a call, and show the updates to the monitor."""
         exclusions = self.store_state(result.state, senders)
         doubt, warning = self._find_loss_doubt()

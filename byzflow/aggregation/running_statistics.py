@@ -13,14 +13,17 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
+from torch import Tensor
 
 from byzflow.aggregation.server_loss import Loss, measure_loss
 from byzflow.gram import Floats
 
 Changes = dict[Any, Floats]
 WIDE_LIMIT_FACTOR = 6.0
-# Without validation data, a site with this share of the sizes can already destroy the model.
+# Without validation data, sites with this share of the sizes can already destroy the model.
 MIN_LARGE_SHARE = 1 / 3
+# A site is large above this multiple of the median size. Of nearly equal sites, f may hold a third.
+MIN_LARGE_RATIO = 2.0
 # A variance keeps this share of an honest one, because the model divides by its root.
 MIN_VARIANCE_SHARE = 0.1
 # Healthy statistics belong to the clients' weights, so they may raise the loss of the old ones a little.
@@ -37,7 +40,7 @@ class RunningStatistics:
     sizes : the positive weight of each sender; empty for equal weights.
     start : the statistics that the senders received; empty if they are unknown.
     tolerates_minority : whether f is the largest minority.
-    total_size : the declared size of the federation. Sampling and dropouts must not make a site large.
+    member_sizes : the sizes of the whole federation, if known. Sampling and dropouts must not make a site large.
     examples : the senders' self-reported numbers. Like their counters, they weight only the validated mean.
     may_be_outvoted : whether the senders are a sample in which more than f may be faulty.
     """
@@ -51,7 +54,7 @@ class RunningStatistics:
     f: int
     trusted: Collection[Any]
     tolerates_minority: bool = False
-    total_size: float = 0.0
+    member_sizes: Sequence[float] = ()
     examples: Sequence[float] = ()
     may_be_outvoted: bool = False
     _validated: Changes = field(default_factory=dict, init=False)
@@ -100,8 +103,13 @@ class RunningStatistics:
         sizes = np.array(self._choose_sizes(is_plain) or [1] * len(self.senders), float)
         shares = sizes / sizes.max() * [node not in excluded for node in self.senders]
         max_usual_size = math.inf
-        if self.total_size and self.start and not self._has_loss:
-            max_usual_size = max(MIN_LARGE_SHARE * self.total_size, float(np.median(sizes)))
+        large_shares = np.zeros(len(sizes))
+        if self.member_sizes and not self._has_loss:
+            total_size = sum(self.member_sizes)
+            is_large = (sizes > MIN_LARGE_RATIO * np.median(self.member_sizes)) & (shares > 0)
+            large_shares = is_large * sizes / total_size
+            if self.start:
+                max_usual_size = max(MIN_LARGE_SHARE * total_size, float(np.median(sizes)))
         averages = {}
         with np.errstate(over="ignore"):  # the limits remove Inf
             for name in names:
@@ -114,8 +122,10 @@ class RunningStatistics:
                 if is_plain:
                     mean = (weights @ changes).clip(*wide_limits)
                 else:
-                    is_large = sizes[rows, None] > max_usual_size
-                    clipped = np.where(is_large, changes.clip(*wide_limits), changes.clip(low, high))
+                    wide_changes = changes.clip(*wide_limits)
+                    low, high = _follow_large_sites(low, high, wide_changes, large_shares[rows])
+                    is_dominant = sizes[rows, None] > max_usual_size
+                    clipped = np.where(is_dominant, wide_changes, changes.clip(low, high))
                     mean = weights @ np.where(is_trusted[rows, None], changes, clipped)
                 averages[name] = mean.reshape(self.changes[rows[0]][name].shape)
         return averages
@@ -139,6 +149,34 @@ class RunningStatistics:
     def _count_batches(self, changes: Changes) -> float:
         counts = [changes[name].max(initial=0) for name in self.counters if name in changes]
         return float(np.ceil(max(counts, default=0)))  # a client truncates a counter that FedAvg has averaged
+
+
+def read_changes(model: Mapping[Any, Any], origin: Mapping[Any, Any], names: Sequence[Any]) -> Changes:
+    """Return these arrays of a model minus those of `origin`, in float64. A model may lack some."""
+    return {name: _to_floats(model[name]) - _to_floats(origin.get(name, 0)) for name in names if name in model}
+
+
+def _to_floats(array: Any) -> Floats:
+    if isinstance(array, Tensor):
+        array = array.cpu().double().numpy(force=True)
+    return np.asarray(array, float)
+
+
+def _follow_large_sites(low: Floats, high: Floats, changes: Floats, shares: Floats) -> tuple[Floats, Floats]:
+    """Return limits that admit each change which large sites with over a third of all sizes have reached."""
+    if shares.sum() <= MIN_LARGE_SHARE:
+        return low, high
+    low = np.minimum(low, _find_lower_third(changes, shares))
+    return low, np.maximum(high, -_find_lower_third(-changes, shares))
+
+
+def _find_lower_third(changes: Floats, shares: Floats) -> Floats:
+    """Return the value of each column at which the shares, summed from the lowest value on, exceed a third."""
+    order = changes.argsort(0)
+    places = (shares[order].cumsum(0) <= MIN_LARGE_SHARE).sum(0, keepdims=True)
+    last_place = len(shares) - 1  # the order of a sum can change its last bit
+    rows = np.take_along_axis(order, np.minimum(places, last_place), 0)
+    return np.take_along_axis(changes, rows, 0).ravel()
 
 
 def _make_zeros(changes: Changes) -> Changes:

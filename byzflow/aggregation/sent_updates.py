@@ -5,16 +5,22 @@ from __future__ import annotations
 import glob
 import json
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from byzflow.aggregation.model_arrays import find_counters, find_statistics, find_variances, is_floating
-from byzflow.aggregation.participation import NOTHING_USABLE
-from byzflow.aggregation.running_statistics import Changes, RunningStatistics
+from byzflow.aggregation.model_arrays import find_counters, is_floating
+from byzflow.aggregation.monitor import Observation
+from byzflow.aggregation.monitor_sample import sample_updates
+from byzflow.aggregation.participation import NOTHING_USABLE, aggregate_round, count_required_participants
+from byzflow.aggregation.round_runner import RoundRunner
+from byzflow.aggregation.running_statistics import Changes
+from byzflow.aggregation.server_loss import Loss
+from byzflow.aggregation.server_round import RoundUpdates
 from byzflow.aggregation.state_dicts import (
     Arrays,
     Leaf,
@@ -26,9 +32,9 @@ from byzflow.aggregation.state_dicts import (
     restore_containers,
 )
 from byzflow.common.numerics import is_finite
+from byzflow.engine.result import Aggregation
 from byzflow.errors import ArgumentError, RowsError, sanitize_line
-from byzflow.operators import Operator
-from byzflow.rows import Rows
+from byzflow.rows import Rows, Shifted, view_as_tensor
 
 SINGLE = "update"  # the name of an update that is one array
 FLOAT, INTEGER = "floating-point numbers", "integers"
@@ -36,29 +42,38 @@ FLOAT_TYPES = ("float16", "bfloat16", "float32", "float64")
 MAX_REASON_CHARS = 300
 
 
-class SentUpdates:
+class SentUpdates(RoundUpdates):
     """Sorts updates into accepted and rejected ones. None is neither.
 
     `structure` is that of the earlier rounds. Without one, the most common one counts, if more than f senders share it.
     Accepted updates get the most common dtypes and devices.
 
-    With `start`, the senders have sent models. It then gives the structure and the types, and is subtracted from them.
+    With `start`, the senders have sent models. It then gives the structure and the types. The models are not copied.
     """
 
-    def __init__(self, updates: Mapping[Any, Any], structure: str, f: int, start: Any = None) -> None:
+    template: Any = None
+    """An update, or `start`, whose form the result gets."""
+    aggregate_round: Callable[..., Aggregation] = staticmethod(aggregate_round)
+
+    def __init__(self, updates: Mapping[Any, Any], structure: str, runner: RoundRunner, start: Any = None) -> None:
+        self._runner = runner
+        self._expected = list(updates)
+        self._declared_sizes: Mapping[Any, float] = {}
         self._start: Arrays = {}
         if start is not None:
             self._start = _copy_start(start, structure)
             structure = _describe_structure(self._start)
+        self.start = self._start
+        self._origin = dict(self._start)
         self.rejected: dict[Any, str] = {}
-        self._f = f
+        self.accepted: dict[Any, Arrays] = {}
         readable = {}
         for node, update in updates.items():
             try:
                 if update is not None:
                     readable[node] = _read_update(update)
             except RowsError as error:
-                self._reject(node, str(error))
+                self.reject(node, str(error))
         for name in find_counters(self._start):  # an earlier plain mean has made them floats
             for arrays in readable.values():
                 if name in arrays and is_floating(self._start[name]):
@@ -66,103 +81,144 @@ class SentUpdates:
         structures = {node: _describe_structure(arrays) for node, arrays in readable.items()}
         if not structure and structures:
             common, count = Counter(structures.values()).most_common(1)[0]
-            structure = common if count > f else ""
+            structure = common if count > runner.f else ""
         self.structure = structure
         self.accepted = {node: arrays for node, arrays in readable.items() if structures[node] == structure}
         for node in readable if structure else ():
             if node not in self.accepted:
-                self._reject(node, _describe_difference(structures[node], structure))
+                self.reject(node, _describe_difference(structures[node], structure))
         if start is not None:
-            self._template = start
-            for node, arrays in self.accepted.items():
-                self.accepted[node] = {name: _subtract_start(arrays[name], old) for name, old in self._start.items()}
+            self.template = start
+            self._match_start(_read_update(start))
         elif self.accepted:
-            self._template = updates[self._convert_to_common_types(updates)]
+            self.template = updates[self._convert_to_common_types(updates)]
 
-    def view_weights(self, operator: Operator, needed: int, buffer_names: Sequence[str | int] | None) -> Rows:
-        """Return the accepted updates without their buffers, whose medians have `needed` votes. Raises RowsError."""
-        if not self.accepted:
-            raise RowsError(NOTHING_USABLE)
+    @property
+    def origin(self) -> Arrays:
+        return self._origin
+
+    def separate_buffers(self, buffer_names: Sequence[str | int] | None, clips_statistics: bool) -> None:
+        """Fix the senders of the round, and take the medians of their buffers."""
+        operator = self._runner.operator
         if buffer_names is None and averages_statistics(operator):
             buffer_names = ()
-        records = Records(list(self.accepted.values()), buffer_names)
-        self._names = list(next(iter(self.accepted.values())))
-        buffers = [name for name in self._names if name not in records.weight_names]
-        for node, arrays in list(self.accepted.items()):
-            if not all(is_finite(arrays[name]) for name in buffers if is_floating(arrays[name])):
-                self.reject_non_finite(node)
-        if not self.accepted or not records.weight_names:
-            raise RowsError(NOTHING_USABLE)
+        self._weight_names: list[Any] = []
         self._buffers: Arrays = {}
-        if buffers:
-            rows = [{name: arrays[name] for name in buffers} for arrays in self.accepted.values()]
-            rows += [make_zero_update(rows[0])] * (needed - len(rows))
-            median = make_buffer_median(operator, len(rows))
-            self._buffers = Records(rows, [glob.escape(str(name)) for name in buffers]).restore(
-                {}, lambda statistics: dict(median(statistics)) if statistics[0] else {}
-            )
-        return Rows.of([{name: arrays[name] for name in records.weight_names} for arrays in self.accepted.values()])
+        if self.accepted:
+            examples = [self._start] if self._start else list(self.accepted.values())
+            self._weight_names = Records(examples, buffer_names).weight_names
+            weights = set(self._weight_names)
+            self._buffers = self._compute_medians([name for name in examples[0] if name not in weights])
+        self.senders = list(self.accepted)
+        self.models = list(self.accepted.values())
+        if clips_statistics:
+            self.buffers = self._buffers.keys()
+            self.buffer_f = self._runner.f
 
-    def read_statistics(
-        self, sizes: Sequence[float], trusted: Collection[Any], tolerates_minority: bool
-    ) -> RunningStatistics | None:
-        """Return BatchNorm's statistics among the buffers of `view_weights`, or None without any."""
-        if not self._buffers:
-            return None
-        updates = list(self.accepted.values())
-        models = [self._start] if self._start else updates
-        counters = find_counters(models[0])
-        names = [name for name in find_statistics(*models) if name in self._buffers and name not in counters]
-        if not names:
-            return None
-        changes = [_read_floats(update, [*names, *self._buffers.keys() & counters]) for update in updates]
-        start = _read_floats(self._start, names)
-        variances = find_variances(self._start)
-        return RunningStatistics(
-            list(self.accepted), changes, sizes, start, counters, variances, self._f, trusted, tolerates_minority
-        )
+    def declare_sizes(self, sizes: Mapping[Any, float]) -> None:
+        """Weight the senders by these sizes. Another sender gets the smallest one."""
+        self._declared_sizes = dict.fromkeys([*self._expected, ""], min(sizes.values())) | dict(sizes)
+        self.sizes = self.list_sizes(self.senders)
+        self.member_sizes = self.list_sizes(list({*self._expected, *sizes}))
 
-    def set_statistics(self, changes: Changes) -> None:
-        for name, change in changes.items():
-            self._buffers[name] = _convert_array(np.asarray(change), self._buffers[name])
+    def list_sizes(self, senders: Sequence[Any]) -> list[float]:
+        return [float(self._declared_sizes[node]) for node in senders] if self._declared_sizes else []
 
-    def restore_without_step(self, changes: Changes) -> Any:
-        """Set the statistics, and return the result in which no weight changes."""
-        self.set_statistics(changes)
-        return self.restore(make_zero_update(next(iter(self.accepted.values()))))
+    def aggregate(self, extras: dict[str, Any]) -> Aggregation:
+        if not self.senders or not self._weight_names:
+            raise RowsError(NOTHING_USABLE)
+        runner = self._runner
+        absent = [node for node in self._expected if node not in self.accepted]
+        absent += [""] * (count_required_participants(runner.operator, runner.f) - len(self._expected))
+        sizes = self.list_sizes([*self.senders, *absent]) or None
+        return self.aggregate_round(runner.operator, self._rows, len(absent), f=runner.f, extras=extras, sizes=sizes)
 
-    def restore(self, weights: Arrays) -> Any:
+    def make_loss(self, server_loss: Loss, statistics: Changes) -> Loss:
+        return lambda weights: server_loss(self.restore(weights, statistics))
+
+    def observe(self, rows: Sequence[int]) -> Observation:
+        senders = [self.senders[row] for row in rows]
+        models = [list(self._select_weights(self.models[row]).values()) for row in rows]
+        sample, checksums = sample_updates(models, list(self._select_weights(self._origin).values()))
+        return Observation(senders, sample, lambda: self._rows.take(rows), self.list_sizes(senders), (), checksums)
+
+    def describe_fault(self, row: int) -> str:
+        return _describe_non_finite(self.models[row])
+
+    def restore(self, weights: Arrays, statistics: Changes) -> Any:
         """Return an aggregate of the weights with the buffers, in the form of one update; with `start`, the model."""
-        arrays = weights | self._buffers
+        arrays = (weights or make_zero_update(self._select_weights(self.models[0]))) | self._buffers
+        for name, change in statistics.items():
+            arrays[name] = _convert_array(np.asarray(change), self._buffers[name])
         return self._restore_form(arrays | {name: _add_start(arrays[name], old) for name, old in self._start.items()})
 
     def restore_start(self) -> Any:
         return self._restore_form(self._start)
 
     def _restore_form(self, arrays: Arrays) -> Any:
-        if isinstance(self._template, Tensor | np.ndarray):
+        if isinstance(self.template, Tensor | np.ndarray):
             return arrays[SINGLE]
-        return restore_containers(self._template, arrays)
+        return restore_containers(self.template, arrays)
 
-    def reject_non_finite(self, node: Any) -> None:
-        arrays = self.accepted.pop(node)
-        names = [name for name, array in arrays.items() if is_floating(array) and not is_finite(array)]
-        self._reject(node, f"{names[0]!r} holds NaN or Inf" if names else "its numbers are too large")
+    def reject(self, node: Any, reason: str) -> None:
+        self.accepted.pop(node, None)
+        self.rejected[node] = sanitize_line(reason or "its numbers are too large", MAX_REASON_CHARS)
 
-    def explain_failure(self, error: RowsError) -> str:
-        """Return why the round has no result. Updates with NaN or Inf are rejected first."""
-        for node, arrays in list(self.accepted.items()):
-            if not all(is_finite(array) for array in arrays.values() if is_floating(array)):
-                self.reject_non_finite(node)
+    def explain_failure(self, problem: str) -> str:
+        """Return why the round has no result. `problem` is that of the aggregator."""
         if self.accepted:
-            return str(error)
+            return problem
         if not self.structure and not self.rejected:
-            return f"no update can be used: more than f={self._f} senders must send arrays of equal names and shapes"
+            senders = f"more than f={self._runner.f} senders"
+            return f"no update can be used: {senders} must send arrays of equal names and shapes"
         reasons = [f"; from {node}: {reason}" for node, reason in self.rejected.items()]
         return sanitize_line(f"no update can be used{reasons[0] if reasons else ''}")
 
-    def _reject(self, node: Any, reason: str) -> None:
-        self.rejected[node] = sanitize_line(reason, MAX_REASON_CHARS)
+    @cached_property
+    def _rows(self) -> Rows | Shifted:
+        rows = Rows.of(list(map(self._select_weights, self.models)))
+        return Shifted(rows, self._select_weights(self._origin)) if self._origin else rows
+
+    def _select_weights(self, arrays: Mapping[Any, Leaf]) -> Arrays:
+        return {name: arrays[name] for name in self._weight_names if name in arrays}
+
+    def _match_start(self, original: Arrays) -> None:
+        """Give the accepted models the types of `start`. `original` has the arrays of which `_start` has copies."""
+        for name, start in self._start.items():
+            if not is_floating(start):
+                continue
+            is_constant = not is_finite(start)  # such as an attention mask, whose Inf must not become NaN
+            if is_constant:
+                self._origin[name] = make_zero_update(start)
+            for arrays in self.accepted.values():
+                array = _convert_array(arrays[name], start)
+                if _locate_array(array) == _locate_array(original[name]):  # `server_loss` may overwrite it
+                    array = start
+                if is_constant:
+                    is_unchanged = array == start
+                    array = _subtract_start(array, start)
+                    array[is_unchanged] = 0
+                arrays[name] = array
+
+    def _compute_medians(self, names: Sequence[Any]) -> Arrays:
+        """Return the median change of each of these buffers. Senders with NaN or Inf in one are rejected."""
+        rows = []
+        for node, arrays in list(self.accepted.items()):
+            changes = {name: arrays[name] for name in names}
+            if self._origin:
+                changes = {name: _subtract_start(array, self._origin[name]) for name, array in changes.items()}
+            if fault := _describe_non_finite(changes):
+                self.reject(node, fault)
+            else:
+                rows.append(changes)
+        if not names or not rows:
+            return {}
+        operator = self._runner.operator
+        rows += [make_zero_update(rows[0])] * (count_required_participants(operator, self._runner.f) - len(rows))
+        median = make_buffer_median(operator, len(rows))
+        records = Records(rows, [glob.escape(str(name)) for name in names])
+        medians: Arrays = records.restore({}, lambda statistics: dict(median(statistics)) if statistics[0] else {})
+        return medians
 
     def _convert_to_common_types(self, updates: Mapping[Any, Any]) -> Any:
         """Convert the accepted arrays, and return a sender whose update had the common types and order of arrays."""
@@ -186,8 +242,37 @@ def make_zero_update(update: Any) -> Any:
     return restore_containers(update, {name: make_zero_update(array) for name, array in read_arrays(0, update).items()})
 
 
-def _read_floats(arrays: Arrays, names: Sequence[Any]) -> Changes:
-    return {name: np.asarray(_convert_array(arrays[name], np.zeros(()))) for name in names if name in arrays}
+def describe_form(update: Any) -> list[Any]:
+    """Return the container and the types of an update as plain data, for `make_zeros_of_form`."""
+    kind = "list" if isinstance(update, list | tuple) else "mapping"
+    if isinstance(update, Tensor | np.ndarray):
+        kind = SINGLE
+    return [kind, [[*_describe_type(item), list(item[1].shape)] for item in _read_update(update).items()]]
+
+
+def make_zeros_of_form(kind: str, forms: Sequence[Any]) -> Any:
+    arrays: Arrays = {}
+    for name, dtype, device, shape in forms:
+        if device:
+            arrays[name] = torch.zeros(shape, dtype=getattr(torch, dtype.removeprefix("torch.")), device=device)
+        else:
+            arrays[name] = np.zeros(shape, dtype)
+    if kind == SINGLE:
+        return arrays[SINGLE]
+    return list(arrays.values()) if kind == "list" else arrays
+
+
+def _describe_non_finite(arrays: Mapping[Any, Leaf]) -> str:
+    for name, array in arrays.items():
+        if is_floating(array) and not is_finite(array):
+            return f"{name!r} holds NaN or Inf"
+    return ""
+
+
+def _locate_array(array: Leaf) -> tuple[Any, ...]:
+    if isinstance(array, Tensor):
+        return array.data_ptr(), array.stride(), array.device
+    return array.ctypes.data, array.strides
 
 
 def _copy_start(start: Any, structure: str) -> Arrays:
@@ -207,9 +292,7 @@ def _subtract_start(array: Any, start: Any) -> Leaf:
         start = start.long() if isinstance(start, Tensor) else start.astype(np.int64)
     array = _convert_array(array, start)
     with np.errstate(all="ignore"):
-        difference = array - start if isinstance(start, Tensor) else np.asarray(array - start)
-    if is_floating(start) and not is_finite(start):  # a constant such as an attention mask
-        difference[array == start] = 0
+        difference: Leaf = array - start if isinstance(start, Tensor) else np.asarray(array - start)
     return difference
 
 
@@ -259,9 +342,9 @@ def _describe_type(item: tuple[str, Leaf]) -> tuple[Any, ...]:
 
 def _convert_array(array: Leaf, model: Leaf) -> Leaf:
     if isinstance(model, Tensor):
-        tensor = array if isinstance(array, Tensor) else torch.from_numpy(array.copy())
+        tensor = array if isinstance(array, Tensor) else view_as_tensor(array)
         return tensor.detach().to(model.dtype).to(model.device)
     if isinstance(array, Tensor):
-        array = (array.cpu().double() if is_floating(array) else array).numpy(force=True)
+        array = (array.cpu().float() if array.dtype == torch.bfloat16 else array).numpy(force=True)
     with np.errstate(over="ignore"):
         return array.astype(model.dtype, copy=False)

@@ -11,9 +11,9 @@ from byzflow.errors import NewerFormat
 
 CHECKPOINT = 3
 """The format of checkpoints of federations, and of states of aggregators."""
-AUDIT = 2
+AUDIT = 3
 LEDGER = 3
-ROUNDS = 2
+ROUNDS = 3
 """Reports of rounds as JSON lines."""
 SWEEP = 2
 LIGHTNING = 2

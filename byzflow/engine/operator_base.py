@@ -219,6 +219,11 @@ class Operator:
         return ""
 
     @property
+    def _stretch_state(self) -> str:
+        """The shared state with the factor by which it has lengthened the latest result."""
+        return ""
+
+    @property
     def _allows_loss_test(self) -> bool:
         """Whether its documented number of calls of `server_loss` leaves room for a server's test of that function."""
         return False

@@ -179,4 +179,4 @@ def compute_stage_weights(stage: Mixing, gram: Gram, extras: Mapping[str, Any] =
         actual = f"{weights.dtype} of shape {tuple(weights.shape)}" if is_tensor else type(weights).__name__
         expected = f"(m, {gram.n}) weights, a line for each new row" if makes_rows else f"{gram.n} weights, one a row"
         raise ContractError(f"{stage.name}: weights(gram) must return a tensor with {expected}, got {actual}")
-    return weights
+    return weights if weights.dtype == torch.float64 else weights.double()

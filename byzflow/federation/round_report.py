@@ -33,6 +33,7 @@ from byzflow.ledger import INPUTS, Ledger
 from byzflow.operators import ROUND_START, Operator, takes_round_start
 from byzflow.verdicts.protection import Basis
 from byzflow.verdicts.rounds import convert_report
+from byzflow.verdicts.tables import WHOLE_LINE
 from byzflow.verdicts.verdict import Verdict, judge_rounds
 
 log = getLogger("byzflow")
@@ -429,7 +430,7 @@ class RoundFile:
         """
         if self._columns is None:
             more = {"settings": self._settings} if self._settings and not self._file.tell() else {}
-            line = msgspec.json.encode({"format": formats.ROUNDS, **report.as_dict(), **more}).decode()
+            line = msgspec.json.encode({"format": WHOLE_LINE, **report.as_dict(), **more}).decode()
         else:
             if self._extend:
                 columns = set(self._columns)

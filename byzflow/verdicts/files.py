@@ -18,7 +18,8 @@ from byzflow.common.fault_file import LINE_START, Fault
 from byzflow.errors import ArgumentError, SpecError
 from byzflow.verdicts.protection import Basis
 from byzflow.verdicts.ranks import convert_fault, judge_faults
-from byzflow.verdicts.rounds import Round, convert_report
+from byzflow.verdicts.rounds import Round, convert_report, share_round
+from byzflow.verdicts.tables import Record, restore_line, share_tables
 from byzflow.verdicts.verdict import Verdict, judge_rounds
 
 MAX_FILE_BYTES = 1 << 31
@@ -80,6 +81,7 @@ class RunFile:
         """The metrics of a Flower run's model, by those who measured them and by round."""
         self._offset = self._lines = self._earlier_runs = 0
         self._tail = b""
+        self._last_line: Record = {}  # of training
 
     def read_all(self) -> bool:
         """Read a file that no longer grows, and return whether a crash has cut its last line. Raises SpecError."""
@@ -139,7 +141,8 @@ class RunFile:
             self.rounds.append(convert_fault(self.faults[-1]))
         elif "step" in record:
             formats.check_version(source, version, formats.AUDIT)
-            round = _load_audit_reader()(record, *self.rounds[-1:])
+            line = self._restore_line(record) if record["step"] == "train" else record
+            round = _load_audit_reader()(line, *self.rounds[-1:])
             if round is not None and record["step"] == "train":
                 self._add_round(round)
             elif round is not None:
@@ -149,9 +152,15 @@ class RunFile:
             raise SpecError(f"{self.path} is a ledger, which byzflow ledger reads: expected {KINDS}")
         else:
             formats.check_version(source, version, formats.ROUNDS)
-            report = dict(msgspec.convert(record, _Report))
+            report = dict(msgspec.convert(self._restore_line(record), _Report))
             self._add_round(convert_report(report))
+            if self.reports:
+                report |= share_tables(self.reports[-1], report)
             self.reports[len(self.rounds) - 1 :] = [report]
+
+    def _restore_line(self, record: Record) -> Record:
+        self._last_line = restore_line(self._last_line, record)
+        return self._last_line
 
     def _add_evaluation(self, record: dict[str, Any]) -> None:
         """Keep the metrics in a line of an audit. A line of training has those of the round before."""
@@ -169,7 +178,7 @@ class RunFile:
         self._earlier_runs += bool(self.rounds) and not round.abandoned and round.number <= self.rounds[0].number
         while self.rounds and self.rounds[-1].number >= round.number:
             self.rounds.pop()
-        self.rounds.append(round)
+        self.rounds.append(share_round(self.rounds, round))
 
 
 def is_run_file(path: Path) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
 
@@ -14,6 +14,7 @@ from byzflow.errors import sanitize_line
 from byzflow.verdicts import costs
 from byzflow.verdicts.evidence import Source
 from byzflow.verdicts.protection import WRONG, Basis, list_new_failures
+from byzflow.verdicts.tables import share_tables
 
 # Below this part of their share, half of the honest sites were served 5 points worse.
 MAX_LOW_SHARE = 0.5
@@ -155,6 +156,12 @@ class Round:
             if size > 0:
                 shares[name] = weight / total * total_size / size
         return shares
+
+
+def share_round(earlier: Sequence[Round], round: Round) -> Round:
+    """Return the round that follows these, with large tables that share their memory."""
+    tables: dict[str, Any] = share_tables(vars(earlier[-1]), vars(round)) if earlier else {}
+    return replace(round, **tables) if tables else round
 
 
 def name_node(node: object, site_name: str | None = None) -> str:
@@ -301,7 +308,7 @@ class RoundLog:
         if "votes" in round.basis and shortage not in self._failures:
             self._failures.add(shortage)
             lines.append(f"{costs.describe_shortage(round)} {costs.advise_on_shortage([round])}")
-        self.rounds.append(round)
+        self.rounds.append(share_round(self.rounds, round))
         self._named.update(round.suspects or ())
         if len(self.rounds) >= self._next_check:
             self._next_check += max(MIN_WINDOW_ROUNDS, self._next_check // 2)  # so the time stays linear in the rounds

@@ -26,6 +26,7 @@ OWN_PRIVATE_NAMES = {
     "byzflow.aggregation.exclusion": {"_damping_state", "_harm_state", "_lasting_state", "_report_server_loss"},
     "byzflow.aggregation.server_loss": {"_allows_loss_test"},
     "byzflow.aggregation.round_runner": {"_effect_state"},
+    "byzflow.aggregation.server_round": {"_stretch_state"},
     "byzflow.engine.screening": {"_effect_state"},
     "byzflow.registry.auto": {"_effect_state"},
     "byzflow.engine.kernels": {"_kernels_"},

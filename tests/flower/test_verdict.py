@@ -11,6 +11,8 @@ from flwr.common import ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.serverapp.strategy import FedAvg, Strategy
 
 import byzflow
+from byzflow.aggregation.monitor_sample import sample_updates
+from byzflow.aggregation.suspects import choose_coordinates
 from byzflow_flower import Robust, legacy
 from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.audit.reputation import update_scores
@@ -177,14 +179,16 @@ def test_the_older_api_logs_its_verdict_with_flowers_summary(caplog):
 
 
 @pytest.mark.parametrize("dtypes", [("f4", "f4", "f4"), ("f2", "f2", "f2"), ("f2", "f8", ">f4")])
-@pytest.mark.parametrize(("start", "step"), [(0, 1), (2, 7), (30, 41)])
-def test_the_sample_has_the_coordinates_of_the_updates(dtypes, start, step):
-    generator, shapes = np.random.default_rng(0), {"z": (9, 5), "a": (), "m": (3, 4, 6)}
+@pytest.mark.parametrize("rows", [9, 1300, 8000])
+def test_the_sample_has_the_coordinates_of_the_updates(dtypes, rows):
+    generator, shapes = np.random.default_rng(0), {"z": (rows, 5), "a": (), "m": (3, 4, 6)}
     arrays = {name: generator.normal(size=shapes[name]).astype(d) for name, d in zip(shapes, dtypes, strict=True)}
     sent = SentModel.from_record(ArrayRecord({name: Array(values) for name, values in arrays.items()}), None)
-    replies = [{name: generator.normal(size=shape[::-1]).T for name, shape in shapes.items()} for _ in range(3)]
-    expected = sent.view_updates(replies, list(shapes)).pick(torch.arange(start, 118, step)).numpy()
-    np.testing.assert_array_equal(sent.sample_updates(replies, list(shapes), start, step), expected, strict=True)
+    replies = [{name: generator.normal(size=a.shape[::-1]).T.astype(a.dtype) for name, a in arrays.items()}] * 3
+    updates = sent.view_updates(replies, list(shapes))
+    expected = updates.pick(torch.arange(updates.layout.d)[choose_coordinates(updates.layout.d)]).numpy()
+    sample, _ = sample_updates([list(reply.values()) for reply in replies], list(sent.arrays.values()))
+    np.testing.assert_array_equal(sample, expected, strict=True)
 
 
 def test_more_suspects_than_f_are_logged_at_once_and_begin_the_verdict(tmp_path, caplog):
@@ -210,5 +214,5 @@ def test_the_scores_of_many_nodes_are_shared_and_never_changed():
     for number in range(1, 40):
         scores.append(update_scores(scores[-1], {0: number, -number: 1.0}))
     assert [(kept[0], len(kept)) for kept in scores] == [(k, 10_000 + k) for k in range(40)]
-    assert scores[-1].maps[-1] is first
-    assert len(scores[-1].maps) < 8
+    assert scores[-1]._parts[-1] is first
+    assert len(scores[-1]._parts) < 8

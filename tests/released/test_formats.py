@@ -168,7 +168,7 @@ def test_a_newer_format_is_told_in_one_line(
     write(file)
     for read in readers:
         read(file)
-    number = rb'(checkpoint |"format": ?)%d' % newest
+    number = rb'(checkpoint |"format": ?)\d'
     text, count = re.subn(number, rb"\g<1>%d" % (newest + 1), file.read_bytes())
     assert count == 1
     file.write_bytes(text)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
@@ -17,9 +17,13 @@ from torch import Tensor
 from byzflow.actors.subtask import Pool, SubTask
 from byzflow.aggregation.exclusion import can_exclude, list_damped
 from byzflow.aggregation.layers import Layers, count_coordinates, join_layers, needs_layers, split_extras, split_layers
-from byzflow.aggregation.monitor import Observation, sample_vectors
-from byzflow.aggregation.participation import NOTHING_USABLE, Neutral, aggregate_round, resolve_aggregator
+from byzflow.aggregation.monitor import Observation
+from byzflow.aggregation.monitor_sample import sample_updates
+from byzflow.aggregation.participation import Neutral, aggregate_round, resolve_aggregator
 from byzflow.aggregation.round_runner import Findings, RoundRunner
+from byzflow.aggregation.running_statistics import Changes
+from byzflow.aggregation.server_loss import Loss
+from byzflow.aggregation.server_round import RoundResult, RoundUpdates, run_round, skip_round
 from byzflow.aggregation.state import ByNode, State
 from byzflow.common.numerics import is_finite
 from byzflow.engine.declared_state import Exclusion, pack_state
@@ -97,7 +101,7 @@ class NodeAggregator(RoundRunner):
     nodes send updates or gradients, and "own" where they send models and the node's own model comes first.
 
     A vector of the wrong length, or with NaN or Inf, is rejected and counts as missing; f does not change. A vector of
-    another floating dtype, or on another device, is converted.
+    another floating dtype, or on another device, is converted. `server_loss` takes a step, (d,).
     """
 
     _is_preview = False
@@ -121,8 +125,6 @@ class NodeAggregator(RoundRunner):
         """The weight of each node, such as its number of samples, for aggregators that use it; 1 by default."""
         self.sizes: Mapping[NodeId, float] | None = None
         """The declared size of each node, see `byzflow.aggregation.declared_sizes`."""
-        self.server_loss: Callable[[Tensor], Any] | None = None
-        """The server's loss after a step (d,), for an aggregator such as `loss_selection`."""
         self.solver: LinearSolver | None = None
         """Turns each aggregate into the step of the model "linear"."""
         self.description: Description | None = None
@@ -147,11 +149,7 @@ class NodeAggregator(RoundRunner):
         The vectors need the length of `own` or `server`, else of the last result, and get its dtype and device. Without
         these, more than f nodes must agree on the length.
         """
-        call = self._prepare_call(heard, own, weights, losses, server, start, keeps_bits=own is None)
-        try:
-            return self._finish_call(call, aggregate_round(*call.args, **call.options))
-        except (NotEnoughSenders, RowsError, SpecError) as problem:
-            return self._make_failed_outcome(call, problem)
+        return self._run_call(self._prepare_call(heard, own, weights, losses, server, start, keeps_bits=own is None))
 
     async def aggregate_on_pool(
         self,
@@ -167,11 +165,13 @@ class NodeAggregator(RoundRunner):
         if self.server_loss is not None:
             return self.aggregate(heard, own, weights, losses, server, start)
         call = self._prepare_call(heard, own, weights, losses, server, start)
-        task = SubTask(aggregate_round, call.args, call.options, name=str(self.operator), max_retries=1)
+        options = call.add_extras(self.collect_extras(call.senders))
+        task = SubTask(aggregate_round, call.args, options, name=str(self.operator), max_retries=1)
         try:
-            return self._finish_call(call, await pool.run_subtask(task))
+            call.step = await pool.run_subtask(task)
         except (NotEnoughSenders, RowsError, SpecError) as problem:
-            return self._make_failed_outcome(call, problem)
+            return self._make_outcome(call, skip_round(self, call, problem))
+        return self._run_call(call)
 
     def preview(self, heard: Heard, server: Any = None) -> Outcome:
         """Return the outcome that `aggregate` would have, with weights. The memory does not change."""
@@ -261,11 +261,12 @@ class NodeAggregator(RoundRunner):
         if self.sizes is not None:
             options["sizes"] = [self.sizes[node] for node in (*rows, *absent)]
         inputs: Any = list(rows.values())
+        layers = self._choose_layers(inputs)
         if is_narrow and inputs:
             inputs = _view_as_float32(inputs)
-        elif self.needs_layers and inputs:
-            inputs, options["extras"] = self._split_into_layers(inputs, extras)
-        return _Call((self.operator, inputs, len(absent)), options, rows, rejected, heard.failed)
+        elif layers:
+            inputs = [split_layers(vector, layers) for vector in inputs]
+        return _Call(self, (self.operator, inputs, len(absent)), options, layers, rows, rejected, heard.failed)
 
     def _select_rows(
         self, heard: Heard, own: OwnRow, server: Any, keeps_bits: bool
@@ -283,7 +284,7 @@ class NodeAggregator(RoundRunner):
     def _collect_call_extras(
         self, rows: Mapping[NodeId, Tensor], own: OwnRow, weights: PerNode, losses: PerNode, server: Any, start: Any
     ) -> dict[str, Any]:
-        extras = self.collect_extras(list(rows), self.server_loss)
+        extras: dict[str, Any] = {}
         if weights is not None and "weights" in self.operator.accepts:
             shares = [weights.get(node, 0.0) for node in rows]
             extras["weights"] = torch.tensor(shares, dtype=torch.float64, device="cpu")
@@ -299,54 +300,72 @@ class NodeAggregator(RoundRunner):
             extras["sample_weights"] = [self.sample_weights.get(node, 1.0) for node in rows]
         return extras
 
-    def _split_into_layers(self, vectors: list[Tensor], extras: dict[str, Any]) -> tuple[list[Any], Mapping[str, Any]]:
-        """Return the vectors and extras by layer, or unchanged if this node's layers do not fit them."""
+    def _choose_layers(self, vectors: list[Tensor]) -> Layers | None:
+        """Return this node's layers if the aggregator needs them, and if they fit the vectors."""
+        if not self.needs_layers or not vectors:
+            return None
         if self.layers and count_coordinates(self.layers) == len(vectors[0]):
-            inputs = [split_layers(vector, self.layers) for vector in vectors]
-            return inputs, split_extras(self.operator, extras, self.layers)
+            return self.layers
         if not (self.layers and self.operator.needs_matrices):  # else the operator fails, in this round only
             check_single_layer(self.operator)
-        return vectors, extras
+        return None
 
-    def _finish_call(self, call: _Call, result: Aggregation) -> Outcome:
-        record = self._make_ledger_record(call) | {"output": result.value} if self.recorded else None
-        rejected = call.rejected | {call.senders[index]: NOT_FINITE for index in result.rejected}
-        usable = {node: vector for node, vector in call.vectors.items() if node not in rejected}
-        self.finish_round(result, call.senders, self._observe(usable))
-        shares = {} if result.weights is None else dict(zip(call.senders, result.weights.tolist(), strict=True))
-        self._last_result = value = join_layers(result.value)
+    def _run_call(self, call: _Call) -> Outcome:
+        try:
+            return self._make_outcome(call, run_round(self, call))
+        except (RowsError, SpecError) as problem:  # of an operator's settings, or of the solver
+            return self._make_outcome(call, skip_round(self, call, problem))
+
+    def _make_outcome(self, call: _Call, result: RoundResult) -> Outcome:
+        rejected = call.rejected | {call.senders[row]: NOT_FINITE for row in result.rejected}
+        more = result.findings._asdict()
+        value = None
+        name = str(self.operator)
+        shares: dict[NodeId, float] = {}
+        step = result.step
+        if step is not None:
+            name = step.operator
+            more["votes"] = step.votes
+            if self.recorded:
+                more["record"] = self._make_ledger_record(call) | {"output": step.value}
+            if step.weights is not None:
+                shares = dict.fromkeys(call.senders, 0.0) | result.weights
+            self._last_result = value = join_layers(step.value)
+            if self.solver is not None:
+                value = self._take_solver_step(self.solver, value, call.vectors, rejected)
+                if FIT in self.state[SOLVER_STATE]:  # the step no longer comes from the aggregate
+                    shares = {}
+            self.last_weights = shares
         if self.solver is not None:
-            gradients = {str(node): vector for node, vector in usable.items()}
-            before = self.state.get(SOLVER_STATE, {})
-            value, self.state[SOLVER_STATE] = take_server_step(
-                self.solver, value, gradients, before, self.f, self.round_index, self.description
-            )
-            if FIT in self.state[SOLVER_STATE]:  # the step no longer comes from the aggregate
-                shares = {}
-        self.last_weights = shares
-        return self._make_outcome(value, result.operator, call, rejected, shares, votes=result.votes, record=record)
+            more["solver"] = SOLVER_CONVERGED if has_solver_converged(self.state) else SOLVER_RUNNING
+        more["sizes"] = self.sizes or (self.sample_weights if "sample_weights" in self.operator.accepts else {})
+        more["trusted"] = self.list_trusted()
+        return Outcome(value, name, shares, rejected, call.missing, problem=result.problem, **more)
 
-    def _observe(self, updates: Mapping[NodeId, Tensor]) -> Observation | None:
+    def _take_solver_step(
+        self, solver: LinearSolver, aggregate: Tensor, vectors: Mapping[NodeId, Tensor], rejected: Collection[NodeId]
+    ) -> Any:
+        gradients = {str(node): vector for node, vector in vectors.items() if node not in rejected}
+        before = self.state.get(SOLVER_STATE, {})
+        step, self.state[SOLVER_STATE] = take_server_step(
+            solver, aggregate, gradients, before, self.f, self.round_index, self.description
+        )
+        return step
+
+    def observe_updates(self, updates: Mapping[NodeId, Tensor]) -> Observation | None:
         is_server = self.neutral == "zero" and self.solver is None  # a solver's gradients cancel each other
         if not is_server or not self.audit or self._is_preview:
             return None
         vectors = list(updates.values())
         known_sizes = self._examples or self.sizes or self.sample_weights
         sizes = [known_sizes.get(node, 1.0) for node in updates]
-        return Observation(list(updates), sample_vectors(vectors), partial(Rows.of, vectors), sizes)
+        layers = [math.prod(shape) for shape in (self.layers or {}).values()]
+        sample, _ = sample_updates([[vector] for vector in vectors], layers=layers)
+        return Observation(list(updates), sample, partial(Rows.of, vectors), sizes)
 
     def _log(self, level: int, line: str) -> None:
         if not self._is_preview:
             super()._log(level, line)
-
-    def _make_outcome(
-        self, value: Any, name: str, call: _Call, rejected: Any, weights: Mapping[NodeId, float], **more: Any
-    ) -> Outcome:
-        solver = SOLVER_CONVERGED if has_solver_converged(self.state) else SOLVER_RUNNING
-        more["solver"] = "" if self.solver is None else solver
-        more["sizes"] = self.sizes or (self.sample_weights if "sample_weights" in self.operator.accepts else {})
-        more |= self.judge_nodes([*call.senders, *call.missing])._asdict()
-        return Outcome(value, name, weights, rejected, call.missing, trusted=self.list_trusted(), **more)
 
     def _make_ledger_record(self, call: _Call) -> dict[str, Any]:
         operator, rows, missing = call.args
@@ -356,24 +375,41 @@ class NodeAggregator(RoundRunner):
         options["sizes"] = call.options.get("sizes")
         return {"operator": operator, "inputs": dict(zip(names, rows, strict=True)), "missing": missing, **options}
 
-    def _make_failed_outcome(self, call: _Call, problem: Exception) -> Outcome:
-        broken = dict.fromkeys(call.senders, NOT_FINITE) if str(problem) == NOTHING_USABLE else {}
-        return self._make_outcome(None, str(self.operator), call, call.rejected | broken, {}, problem=str(problem))
 
+@dataclass
+class _Call(RoundUpdates):
+    """The vectors of one round, as the arguments of `aggregate_round`."""
 
-@dataclass(frozen=True)
-class _Call:
-    """The call of one aggregation, and the senders of its rows."""
-
+    receiver: NodeAggregator
     args: tuple[Operator, Any, int]
     options: dict[str, Any]
+    layers: Layers | None
     vectors: dict[NodeId, Tensor]
     rejected: dict[NodeId, str]
-    missing: tuple[NodeId, ...]
+    missing: tuple[NodeId, ...] = ()
+    step: Aggregation | None = None
+    """Set if a pool has computed it."""
 
-    @property
-    def senders(self) -> list[NodeId]:
-        return list(self.vectors)
+    def __post_init__(self) -> None:
+        self.senders = list(self.vectors)
+
+    def add_extras(self, extras: Mapping[str, Any]) -> dict[str, Any]:
+        """Add the receiver's extras to those of the call, and return the options."""
+        extras = {**extras, **self.options["extras"]}
+        self.options["extras"] = split_extras(self.args[0], extras, self.layers) if self.layers else extras
+        return self.options
+
+    def aggregate(self, extras: dict[str, Any]) -> Aggregation:
+        return self.step or aggregate_round(*self.args, **self.add_extras(extras))
+
+    def make_loss(self, server_loss: Loss, statistics: Changes) -> Loss:
+        return server_loss
+
+    def observe(self, rows: Sequence[int]) -> Observation | None:
+        return self.receiver.observe_updates({self.senders[row]: self.vectors[self.senders[row]] for row in rows})
+
+    def describe_fault(self, row: int) -> str:
+        return "" if is_finite(self.vectors[self.senders[row]]) else NOT_FINITE
 
 
 def _view_as_float32(vectors: list[Tensor]) -> Rows:

@@ -36,6 +36,15 @@ def choose_stretch(validation: Validation, factors: Floats, examples: Floats, se
     return stretch if gain > validation.compute_min_gain(loss) else 1.0
 
 
+def make_stretched_sum(
+    validation: Validation, factors: Floats, stretch: float, state: VettedState[Floats]
+) -> ClippedSum:
+    """Return the sum, and record its stretch. Only a server knows the model, and so the arrays that it would harm."""
+    if stretch > 1:
+        state.latest_stretch = stretch
+    return validation.make_sum(factors, stretch)
+
+
 def store_limits(validation: Validation, f: int, state: VettedState[Floats]) -> None:
     """Remember the limits on the three norms of each array, from a round with a majority of replies."""
     arrays = validation.arrays

@@ -30,7 +30,13 @@ from byzflow_aggregators.auto.screened_mean import (
     track_drift,
 )
 from byzflow_aggregators.auto.states import VettedState
-from byzflow_aggregators.auto.stretch import MAX_STRETCH, choose_stretch, clip_by_stored_limits, store_limits
+from byzflow_aggregators.auto.stretch import (
+    MAX_STRETCH,
+    choose_stretch,
+    clip_by_stored_limits,
+    make_stretched_sum,
+    store_limits,
+)
 from byzflow_aggregators.auto.validation import MAX_CHANGE, Effects, Validation
 from byzflow_aggregators.clamped_mean import compute_shares
 from byzflow_aggregators.loss_selection import ServerLoss, require_server_loss
@@ -105,6 +111,7 @@ class VettedMean(ScreenedMean):
     decision = sender_state(Decision.INCLUDED)
     own_effect = sender_state()
     is_outvoted = shared_state()
+    latest_stretch = shared_state()
     recent_spread = shared_state()
     initial_validation_loss = shared_state()
     latest_validation_loss = shared_state()
@@ -159,6 +166,7 @@ class VettedMean(ScreenedMean):
         if max_faulty and not self.judge_samples:
             raise ExtraError(f"{self} ignores max_faulty: remove it, or set judge_samples=true")
         state.is_outvoted = None
+        state.latest_stretch = None
         shares = self._compute_shares(arrays, sample_weights, declared_sizes, absent_size, trusted)
         is_reply = np.arange(arrays.n) < arrays.n - neutral_votes
         examples = self._choose_examples(shares, reported_examples)
@@ -199,11 +207,17 @@ class VettedMean(ScreenedMean):
             return validation.make_sum(factors)
         if not state.is_outvoted:
             store_limits(validation, self.f, state)
-        return validation.make_sum(factors, choose_stretch(validation, factors, examples, state.sample_seed))
+        return make_stretched_sum(
+            validation, factors, choose_stretch(validation, factors, examples, state.sample_seed), state
+        )
 
     @property
     def _effect_state(self) -> str:
         return "own_effect" if self.judge_samples else ""
+
+    @property
+    def _stretch_state(self) -> str:
+        return "latest_stretch"
 
     @property
     def _uses_reported_examples(self) -> bool:
@@ -333,7 +347,7 @@ def _step_without_majority(validation: Validation, examples: Floats, state: Vett
     factors = np.where(state.decision == Decision.INCLUDED, 1.0, trusted)
     stretch = choose_stretch(validation, factors, examples, state.sample_seed)
     if validation.compute_loss(factors, stretch) < validation.compute_loss(trusted):
-        return validation.make_sum(factors, stretch)
+        return make_stretched_sum(validation, factors, stretch, state)
     return validation.make_sum(trusted)
 
 

@@ -9,7 +9,6 @@ clients return.
 from __future__ import annotations
 
 import re
-import zlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
@@ -150,25 +149,6 @@ class SentModel:
         )
         return Shifted(Rows(tuple(sources), sent.layout), sent)
 
-    def sample_updates(self, replies: Sequence[Arrays], names: Sequence[str], start: int, step: int) -> NDArray[Any]:
-        """Return each `step`th coordinate of `view_updates`, from a `start` below `step`, as (n, k)."""
-        return self.sample_replies(replies, names, start, step)[0]
-
-    def sample_replies(
-        self, replies: Sequence[Arrays], names: Sequence[str], start: int, step: int
-    ) -> tuple[NDArray[Any], list[int]]:
-        """Return `sample_updates`, and a checksum of each reply's values at these coordinates."""
-        parts = []
-        with np.errstate(all="ignore"):
-            for name in names:
-                sent = self.arrays[name]
-                values = [_flatten(arrays[name])[start::step] for arrays in (self.arrays, *replies)]
-                parts.append(np.array(values, sent.dtype))
-                start = (start - sent.size) % step
-            table = np.concatenate(parts, 1, dtype=np.result_type(np.float32, *{part.dtype for part in parts}))
-            updates: NDArray[Any] = table[1:] - table[0]
-        return updates, [zlib.crc32(row) for row in table[1:]]
-
     def compute_update(self, arrays: Arrays) -> dict[str, NDArray[Any]]:
         """Return the update of one reply: its weights minus those sent, in their dtype. A missing one gives zeros."""
         return {name: subtract_arrays(arrays.get(name, self.arrays[name]), self.arrays[name]) for name in self.weights}
@@ -227,8 +207,3 @@ def _count_non_finite_differences(values: NDArray[Any], reference: NDArray[Any])
     a, b = values.reshape(-1), reference.reshape(-1)
     spans = range(0, a.size, CHUNK_SIZE)
     return sum(count_non_finite(subtract_arrays(a[i : i + CHUNK_SIZE], b[i : i + CHUNK_SIZE])) for i in spans)
-
-
-def _flatten(array: NDArray[Any]) -> Any:
-    """Return the values in the order of their rows, without a copy. A view is read many times faster than `flat`."""
-    return array.reshape(-1) if array.flags.c_contiguous else array.flat

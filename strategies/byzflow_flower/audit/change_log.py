@@ -16,7 +16,7 @@ from byzflow.verdicts.recovery import describe_unmatched_exclusions
 from byzflow.verdicts.rounds import name_node
 from byzflow_flower.audit.file import split_runs
 from byzflow_flower.audit.names import insert_names
-from byzflow_flower.audit.round_audit import NO_REPLY, RoundAudit, convert_audit
+from byzflow_flower.audit.round_audit import NO_REPLY, RoundAudit, convert_audit, convert_run
 
 logger = getLogger("flwr")  # Flower's own
 MAX_SHOWN_NODES = 5
@@ -83,7 +83,7 @@ class ChangeLog:
         """Log each cost of the latest run once. They are checked at growing intervals, so the time stays linear."""
         if len(audits) < FIRST_COST_CHECK or len(audits).bit_count() > 1:
             return
-        rounds = [convert_audit(audit) for audit in split_runs(audits)[-1]]
+        rounds = convert_run(split_runs(audits)[-1])
         for line in costs.list_new_costs(rounds, self._failures):
             logger.warning("aggregate_train: round %d: %s", rounds[-1].number, line)
 
@@ -102,7 +102,7 @@ class ChangeLog:
 
 
 def _list_node_changes(before: RoundAudit, audit: RoundAudit) -> list[str]:
-    earlier = before.suspects or {}
+    earlier = dict((before.suspects or {}).items())
     suspects = audit.suspects or {}
     lines = [f"node {node} is suspect: {evidence}" for node, evidence in suspects.items() if node not in earlier]
     for node in earlier:

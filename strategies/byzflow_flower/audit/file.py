@@ -9,12 +9,14 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
 from byzflow.common import formats, text_files
 from byzflow.common.output_files import append_bytes, check_kind, end_last_line, is_complete_line
 from byzflow.errors import ByzflowError
+from byzflow.verdicts.tables import Record, SharedTable, restore_line, share_tables, shorten_line
 from byzflow_flower.audit.reputation import update_scores
 from byzflow_flower.audit.round_audit import RoundAudit
 
@@ -35,28 +37,28 @@ def prepare_audit_file(file: str | Path) -> Path:
 
 def drop_unchanged_suspicion(audit: RoundAudit) -> RoundAudit:
     """Return the audit without the suspicion of absent nodes, which an earlier line has. `read_audits` restores it."""
-    present = {*audit.weights, *audit.distances, *(rejection.node_id for rejection in audit.rejected)}
-    return replace(
-        audit, suspicion={node: audit.suspicion[node] for node in sorted(present) if node in audit.suspicion}
-    )
+    present = _list_present(audit)
+    return replace(audit, suspicion={node: audit.suspicion[node] for node in present if node in audit.suspicion})
 
 
-def _restore_suspicion(run: Sequence[RoundAudit]) -> list[RoundAudit]:
-    """Return the rounds of one run, each with the suspicion of every node so far."""
-    audits = []
-    suspicion: Mapping[int, float] = {}
-    for audit in run:
-        if audit.step == "train":
-            suspicion = update_scores(suspicion, audit.suspicion)
-            audit = replace(audit, suspicion=suspicion)
-        audits.append(audit)
-    return audits
+def share_audit(before: RoundAudit | None, audit: RoundAudit) -> RoundAudit:
+    """Return a round of training whose tables share their memory with the one before, if the run has many nodes."""
+    if before is None or not isinstance(audit.suspicion, SharedTable):
+        return audit
+    tables: dict[str, Any] = share_tables(vars(before), vars(audit))
+    return replace(audit, **tables)
 
 
-def append_audit(path: Path, audit: RoundAudit) -> None:
-    line = json.dumps({"format": formats.AUDIT, **audit.as_dict()}, allow_nan=False)
+def _list_present(audit: RoundAudit) -> list[int]:
+    return sorted({*audit.weights, *audit.distances, *(rejection.node_id for rejection in audit.rejected)})
+
+
+def append_audit(path: Path, audit: RoundAudit, before: RoundAudit | None = None) -> None:
+    """Write a round. `before` is the file's last round of training, if the line may omit what that one has."""
+    last_line = {} if before is None else drop_unchanged_suspicion(before).as_dict()
+    line = shorten_line(last_line, audit.as_dict(), list(map(str, _list_present(audit))))
     with path.open("ab", buffering=0) as file:
-        append_bytes(file, f"{line}\n".encode())
+        append_bytes(file, f"{json.dumps(line, allow_nan=False)}\n".encode())
 
 
 def read_audits(path: str | Path) -> list[RoundAudit]:
@@ -68,17 +70,32 @@ def read_audits(path: str | Path) -> list[RoundAudit]:
     if is_complete_line(last):
         lines.append(last)
     audits = []
+    before: RoundAudit | None = None
+    last_line: Record = {}
     for number, line in enumerate(lines, 1):
         if not line.strip():
             continue
         formats.check_line_version(f"{path}, line {number}", line, formats.AUDIT)
         try:
-            audits.append(RoundAudit.of_dict(json.loads(line)))
+            record = restore_line(last_line, json.loads(line))
+            audit = RoundAudit.of_dict(record)
         except (KeyError, TypeError, ValueError, AttributeError, msgspec.ValidationError, RecursionError):
             raise ByzflowError(f"{path}, line {number} is not a valid audit round, as audit_file= writes") from None
+        if audit.step == "train":
+            last_line = record
+            audit = before = _restore_suspicion(before, audit)
+        audits.append(audit)
     if not audits:
         raise ByzflowError(f"{path} holds no round of an audit")
-    return [audit for run in split_runs(audits) for audit in _restore_suspicion(run)]
+    return audits
+
+
+def _restore_suspicion(before: RoundAudit | None, audit: RoundAudit) -> RoundAudit:
+    """Return a round of training with the suspicion of every node of its run so far."""
+    earlier: Mapping[int, float] = {}
+    if before is not None and before.server_round < audit.server_round:
+        earlier = before.suspicion
+    return share_audit(before, replace(audit, suspicion=update_scores(earlier, audit.suspicion)))
 
 
 def split_runs(audits: Sequence[RoundAudit]) -> list[list[RoundAudit]]:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections import ChainMap
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median_low
 from typing import Any
 
 from byzflow.common.old_pickles import make_setstate
+from byzflow.verdicts.tables import SharedTable
 from byzflow_flower.audit.round_audit import Rejection
 
 # Honest clients with non-IID data reach twice the median distance.
@@ -98,17 +98,10 @@ class Reputation:
 
 
 def update_scores(before: Mapping[int, Any], changes: Mapping[int, Any]) -> Mapping[int, Any]:
-    """Return the scores with these changes. Each audit keeps such a mapping, so large ones share their older parts.
-
-    Each part is over twice as large as the one before it, so there are few, and a score is rarely copied.
-    """
-    parts: list[Any] = list(before.maps) if isinstance(before, ChainMap) else [before]
-    if len(parts) == 1 and len(parts[0]) <= MAX_COPIED_NODES:
-        return dict(sorted({**before, **changes}.items()))
-    newest = dict(changes)
-    while parts and len(parts[0]) <= 2 * len(newest):
-        newest = {**parts.pop(0), **newest}
-    return ChainMap(newest, *parts)
+    """Return the scores with these changes. Each audit keeps such a mapping, so large ones share their older parts."""
+    if isinstance(before, SharedTable) or len(before) > MAX_COPIED_NODES:
+        return SharedTable(before, changes)
+    return dict(sorted({**before, **changes}.items()))
 
 
 def _judge_replies(weights: Mapping[int, float], distances: Mapping[int, float]) -> dict[int, float]:

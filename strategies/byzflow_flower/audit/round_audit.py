@@ -12,7 +12,7 @@ import msgspec
 
 from byzflow.common.old_pickles import make_setstate
 from byzflow.verdicts.protection import Basis
-from byzflow.verdicts.rounds import FLOWER, Round, name_node
+from byzflow.verdicts.rounds import FLOWER, Round, name_node, share_round
 from byzflow_flower import deprecated
 from byzflow_flower.audit.names import insert_names
 
@@ -335,9 +335,11 @@ def convert_audit(audit: RoundAudit) -> Round:
 def convert_run(audits: Iterable[RoundAudit]) -> list[Round]:
     """Return the rounds of training of one run, each with the evaluation that follows it."""
     rounds = {}
+    latest: list[Round] = []
     for audit in audits:
         if audit.step == "train":
-            rounds[audit.server_round] = convert_audit(audit)
+            latest = [share_round(latest, convert_audit(audit))]
+            rounds[audit.server_round] = latest[0]
         elif audit.server_round in rounds:
             rounds[audit.server_round] = _add_evaluation(rounds[audit.server_round], audit)
     return list(rounds.values())

@@ -124,13 +124,16 @@ class AuditTrail:
         before = self.training[-1] if self.training else None
         if before is not None and audit.server_round <= before.server_round:
             self._earlier_evaluations = len(self.evaluation)
-        self.training.append(audit)
+        self.training.append(audit_file.share_audit(before, audit))
         if self.suspect_history is not None:
             self.suspect_history.add_round(convert_audit(audit))
         self._changes.log_replies(audit, asked, self.names)
         self._changes.log_training(before, audit, f, self.names)
         self._changes.log_costs(self.training)
-        self._write_outputs(audit_file.drop_unchanged_suspicion(audit) if is_file_current else audit)
+        if is_file_current:
+            self._write_outputs(audit_file.drop_unchanged_suspicion(audit), before)
+        else:
+            self._write_outputs(audit)
 
     def record_evaluation(
         self, audit: RoundAudit, asked: Collection[int] = (), reports: Mapping[int, object] | None = None
@@ -168,12 +171,12 @@ class AuditTrail:
         cids = {node: self.client_ids[node] for node in nodes if not self.client_ids.get(node, "0").isdecimal()}
         return replace(audit, names=names, client_ids=cids, time=datetime.now(UTC).isoformat(timespec="seconds"))
 
-    def _write_outputs(self, audit: RoundAudit) -> None:
+    def _write_outputs(self, audit: RoundAudit, before: RoundAudit | None = None) -> None:
         if self._file is None and self._board is None:
             return
         try:
             if self._file is not None:
-                audit_file.append_audit(self._file, audit)
+                audit_file.append_audit(self._file, audit, before)
             if audit.step == "train":
                 self._written_reputation = self.reputation
             if self._board is not None:

@@ -14,7 +14,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, RecordDict
 from flwr.serverapp import Grid
 
 from byzflow import Operator
-from byzflow.aggregation.server_loss import SERVER_LOSS
+from byzflow.aggregation.server_loss import Loss
 from byzflow.common.global_rngs import fork_global_rngs
 from byzflow.common.name_lists import join_names
 from byzflow.engine.screening import ScreenedMixing
@@ -144,17 +144,16 @@ class Validators:
             with suppress(_ValidatorsFailed):
                 self(model)
 
-    def repeat_until_consistent(self, aggregate: Callable[[], Result], extras: dict[str, Any]) -> Result:
+    def repeat_until_consistent(self, aggregate: Callable[[Loss], Result], loss: Loss) -> Result:
         """Return the result of an aggregation in which no validator has failed. Each repetition has fewer of them."""
         gone = set(self._active).difference(self._grid.get_node_ids())
         self.absent |= dict.fromkeys(gone, "it is not connected")
         while self._active:
             try:
-                return aggregate()
+                return aggregate(loss)
             except _ValidatorsFailed as error:
                 self._drop_nodes(*error.args)
-        extras[SERVER_LOSS] = lambda update: 0.0  # equal losses are no evidence
-        return aggregate()
+        return aggregate(lambda update: 0.0)  # equal losses are no evidence
 
     def __call__(self, model: ArrayRecord) -> float:
         """Return the mean loss."""

@@ -27,7 +27,7 @@ from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.privacy import ServerNoise, allow_zero_step, find_privacy_wrappers
 from byzflow_flower.robust.replies import Reply
 from byzflow_flower.robust.server_model import ServerModel
-from byzflow_flower.robust.step import AggregatorSettings, RoundResult
+from byzflow_flower.robust.step import AggregatorSettings, StepResult
 from byzflow_flower.robust.update_loss import choose_array_f
 from byzflow_flower.robust.watched_reply import copy_arrays
 
@@ -183,7 +183,7 @@ class InnerStrategy:
                 raise RowsError(f"too few replies for {self._own_train}, whose clients seem to send differences")
 
     def finish_training(
-        self, result: RoundResult, settings: AggregatorSettings, buffer_rule: str, is_first: bool
+        self, result: StepResult, settings: AggregatorSettings, buffer_rule: str, is_first: bool
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Let the strategy apply a round's update, and return the next model and the metrics.
 

@@ -8,20 +8,16 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-import numpy as np
-from numpy.typing import NDArray
-
-from byzflow.aggregation import suspects
 from byzflow.aggregation.monitor import Observation
+from byzflow.aggregation.monitor_sample import sample_updates
 from byzflow.verdicts.evaluations import EXAMPLES
-from byzflow_flower.arrays.sent_model import Arrays, SentModel
+from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.parts import group_weights_by_senders
 from byzflow_flower.robust.replies import REPORTED, Reply
 
 LOSS_METRICS = ("train_loss", "train-loss", "loss")
-MIN_CHANGED_SHARE = 0.05
 
 
 def observe_replies(origin: SentModel, replies: Sequence[Reply], participants: Participants) -> Observation:
@@ -32,38 +28,12 @@ def observe_replies(origin: SentModel, replies: Sequence[Reply], participants: P
     compared = [once[index] for index in indices]
     senders = [reply.node_id for reply in compared]
     models = [reply.arrays for reply in compared]
-    sample, checksums = _sample_changed_arrays(origin, models, parts[indices])
+    first, *trained = ([arrays[name] for name in parts[indices]] for arrays in (origin.arrays, *models))
+    sample, checksums = sample_updates(trained, first)
     sizes = participants.list_declared_sizes(senders) or [reply.examples for reply in compared]
     losses = [_read_loss(reply) for reply in compared]
     view_rows = partial(origin.view_updates, models, parts[indices])
     return Observation(senders, sample, view_rows, sizes[: len(senders)], losses, checksums)
-
-
-def _sample_changed_arrays(
-    origin: SentModel, models: Sequence[Arrays], names: list[str]
-) -> tuple[NDArray[Any], list[int]]:
-    """Return k coordinates of each update, (n, k), and the checksum of each reply there.
-
-    If nearly all sampled values are 0, the sample is taken again, from the arrays that most clients change.
-    """
-
-    def sample_arrays(names: list[str]) -> tuple[NDArray[Any], list[int]]:
-        chosen = suspects.choose_coordinates(sum(origin.arrays[name].size for name in names))
-        return origin.sample_replies(models, names, chosen.start, chosen.step)
-
-    def is_changed(name: str) -> bool:
-        sent = origin.arrays[name]
-        probe = slice(None, None, sent.size // suspects.SAMPLE_COORDINATES | 1)
-        values = sent.flat[probe]
-        num_changed = sum(bool((model[name].flat[probe] != values).any()) for model in models)
-        return 2 * num_changed > len(models)
-
-    sample, checksums = sample_arrays(names)
-    is_whole = sample.shape[1] == sum(origin.arrays[name].size for name in names)
-    if is_whole or np.count_nonzero(sample) > MIN_CHANGED_SHARE * sample.size:
-        return sample, checksums
-    changed = [name for name in names if is_changed(name)]
-    return sample_arrays(changed or names)
 
 
 def _read_loss(reply: Reply) -> float:

@@ -149,12 +149,12 @@ class Participants:
         sampled = [request.metadata.dst_node_id for request in self.requests]
         return self.sizes.list_for_round(replied, sampled, self.connected | self.retired, self.max_sampled)
 
-    def compute_total_size(self, replied: Sequence[int]) -> float:
-        """Return the size of the federation, with the nodes that are absent or not sampled; 0 if it is unknown."""
+    def list_member_sizes(self, replied: Sequence[int]) -> list[float]:
+        """Return the sizes of the federation, with the nodes that are absent or not sampled; [] if they are unknown."""
         declared = {} if self.sizes is None else self.sizes.get_declared()
         unreported = self.members.get_ids().difference(declared, self.excluded)
         if unreported and isinstance(self.sizes, ReportedSizes):
-            return 0.0
+            return []
         others = declared.keys() - self.retired - set(replied)
         sizes = self.list_declared_sizes(replied) or []
-        return sum(sizes[: len(replied)]) + sum(declared[node] for node in others)
+        return sizes[: len(replied)] + [declared[node] for node in others]

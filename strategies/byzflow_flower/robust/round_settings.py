@@ -2,31 +2,22 @@
 
 from __future__ import annotations
 
-import math
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Literal
 
 from flwr.serverapp.strategy import FedAvg
 
-import byzflow
 from byzflow.aggregation.participation import (
-    DEFAULT,
     MIN_ASKED,
-    compute_sample_f,
-    count_largest_minority,
     count_required_participants,
     find_min_sample_size,
-    resolve_aggregator,
 )
+from byzflow.aggregation.tolerance import DEFAULT_FRACTION, Tolerance
 from byzflow.errors import SpecError, TooFewClients
-from byzflow.registry.auto import can_omit_f, choose_policy, replace_auto
-from byzflow.registry.policies import NAMED, RULE_KEY, Policy, read_policy
+from byzflow.registry.auto import can_omit_f
 from byzflow_flower.robust.privacy import NOISE_NEEDS_F, find_privacy_wrappers
 from byzflow_flower.robust.waiting import Sampling
 
-DEFAULT_FRACTION = 0.2
-DEFAULT_NUM_ROUNDS = 100  # assumed if the number of rounds is unknown
 USUAL_SIMULATION_NODES = 10
 
 
@@ -44,26 +35,12 @@ def check_omitted_f(aggregator: object, strategy: object, has_validators: bool) 
 
 
 @dataclass(frozen=True)
-class RoundSettings:
-    """An aggregator and its f: a number for each round, or "auto", which follows from the fraction of malicious nodes.
-
-    With "auto", ceil(fraction x connected) nodes may be malicious. f is chosen so that, with a probability of 99 %, no
-    sample of the run holds more than f of them. `per_layer` applies the aggregator to every array of the model
-    separately. Raises SpecError for settings that are not valid, or that withstand no malicious client.
-    """
-
-    aggregator: str | byzflow.Operator | None = None
-    f: int | Literal["auto"] | None = None
-    fraction: float | None = None
-    per_layer: bool = False
-    policy: Policy = NAMED
-    has_validation: bool = False
+class RoundSettings(Tolerance):
+    """The settings of `Robust`. Raises SpecError for those that are not valid, or withstand no malicious client."""
 
     def __post_init__(self) -> None:
         """Check all settings, so that mistakes are reported before the first round."""
-        has_f = self.f is not None or self.fraction is not None
-        policy = choose_policy(self.aggregator, "server", self.policy, has_validation=self.has_validation, has_f=has_f)
-        object.__setattr__(self, "policy", policy)
+        super().__post_init__()
         if self.f is None and self.fraction is not None:
             object.__setattr__(self, "f", "auto")
         if self.f == "auto" and self.fraction is None:
@@ -84,43 +61,6 @@ class RoundSettings:
             raise SpecError(f"fraction must be a number >= 0 and < 0.5, got {self.fraction!r}")
         for f in (1, 2) if self.fraction else (0,):  # an aggregator that sets its own f fails for one of the two
             self.build_operator(f)
-
-    @property
-    def tolerates_minority(self) -> bool:
-        """Whether no f is given, and each round has the largest one for the clients that it asks."""
-        return self.f is None and can_omit_f(self.aggregator, self.has_validation)
-
-    @property
-    def first_f(self) -> int | None:
-        """The f until the first round chooses its own."""
-        if self.f == "auto":
-            return 0 if self.fraction == 0 else 1
-        return 1 if self.tolerates_minority else self.f
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
-        if RULE_KEY in state:  # up to version 0.9
-            vars(self)["policy"] = read_policy({RULE_KEY: vars(self).pop(RULE_KEY)})
-
-    def build_operator(self, f: int | None) -> byzflow.Operator:
-        operator = resolve_aggregator(replace_auto(self.aggregator, self.policy, f), f)
-        if not self.per_layer:
-            return operator
-        layerwise = byzflow.installed().find("layerwise").operator
-        return operator if isinstance(operator, layerwise) else layerwise(rule=operator)  # type: ignore[call-arg]
-
-    def count_malicious(self, connected: int) -> int:
-        """Return how many of all connected nodes may be malicious with f="auto"."""
-        assert self.fraction is not None
-        return math.ceil(self.fraction * connected - 1e-9)  # 0.1 * 30 is slightly more than 3
-
-    def choose_f(self, sampled: int, connected: int, rounds: int) -> int | None:
-        """Return the f of a round, or None if the aggregator has its own or needs none."""
-        if self.tolerates_minority:
-            return count_largest_minority(sampled)
-        if self.f != "auto":
-            return self.f
-        return compute_sample_f(connected, self.count_malicious(connected), sampled, rounds)
 
     def count_needed(self, sampled: int, connected: int, rounds: int) -> int:
         """Return the smallest round for the aggregator with the f of such a sample."""
@@ -196,11 +136,3 @@ class RoundSettings:
                 f"start {lacking} more, or exclude {lacking} fewer{self._offer_lower_f(remaining)}"
             )
             raise TooFewClients(str(operator), needed, remaining, message)
-
-    def __str__(self) -> str:
-        if self.tolerates_minority:
-            return f"{replace_auto(self.aggregator, self.policy, 1)}, for any minority"
-        if self.f != "auto":
-            return str(self.build_operator(self.f))
-        aggregator = replace_auto(self.aggregator, self.policy, self.count_malicious(1))
-        return f"{aggregator or DEFAULT}, f for {self.fraction:.0%} malicious nodes"

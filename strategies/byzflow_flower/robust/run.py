@@ -12,6 +12,7 @@ from byzflow.aggregation.kept_checkpoints import make_notes
 from byzflow.aggregation.round_runner import check_trusted
 from byzflow.aggregation.server_loss import check_server_loss
 from byzflow.aggregation.suspects import STATE_KEY as EVIDENCE_KEY
+from byzflow.aggregation.tolerance import DEFAULT_NUM_ROUNDS
 from byzflow.errors import ByzflowError
 from byzflow.registry.auto import list_server_state
 from byzflow.registry.policies import RELEASE_KEY, RULE_KEY, read_policy
@@ -23,7 +24,7 @@ from byzflow_flower.robust.differences import STATE_KEY as READING_KEY
 from byzflow_flower.robust.inner_strategy import InnerStrategy
 from byzflow_flower.robust.node_check import NodeCheck
 from byzflow_flower.robust.participants import Participants
-from byzflow_flower.robust.round_settings import DEFAULT_NUM_ROUNDS, RoundSettings
+from byzflow_flower.robust.round_settings import RoundSettings
 from byzflow_flower.robust.step import AggregatorSettings, RoundAggregator
 
 

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 from flwr.serverapp.strategy import Result, Strategy
 
+from byzflow.aggregation.tolerance import DEFAULT_NUM_ROUNDS
 from byzflow.errors import FederationError
 from byzflow_flower.audit.round_audit import CLIENT_ERROR
-from byzflow_flower.robust import round_settings
 from byzflow_flower.robust.checkpoint import ResumableRun
 from byzflow_flower.robust.log_filter import log_verdict_after
 from byzflow_flower.robust.run import RobustRun
@@ -31,7 +31,7 @@ def run_rounds(robust: Robust, run: RobustRun, call: StartCall, flower_loop: Cal
     if validators is not None:
         validators.read_start(call)
     rounds = call.get_argument("num_rounds")
-    run.rounds = round_settings.DEFAULT_NUM_ROUNDS if rounds is None else max(1, rounds)
+    run.rounds = DEFAULT_NUM_ROUNDS if rounds is None else max(1, rounds)
     grid = call.get_argument("grid")
     if rounds is not None and grid is not None:
         run.make_node_check(robust.rule).check_fixed_grid(Sampling(robust.strategy, "train", "nodes"), grid)
@@ -48,7 +48,8 @@ def run_rounds(robust: Robust, run: RobustRun, call: StartCall, flower_loop: Cal
             result = wrap_with_outer_steps(robust.strategy, robust, prepare_loop).start(*call.args, **call.kwargs)
         if not run.uses_flower_loop:  # it may have called no step at all
             run.wrapped.warn_of_own_loop()
-        _raise_if_untrained(run, robust.f)
+        if run.rounds > 1:  # an app that asks for single rounds decides itself when to give up
+            _raise_if_untrained(run, robust.f)
         return result
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from logging import DEBUG, INFO, getLogger
@@ -11,19 +11,19 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol
 import numpy as np
 from flwr.app import ArrayRecord
 from numpy.typing import NDArray
-from torch import Tensor
 
 import byzflow
 from byzflow.aggregation import state as memory
 from byzflow.aggregation import suspects
-from byzflow.aggregation.model_arrays import find_counters, find_statistics, find_variances
+from byzflow.aggregation.monitor import Observation
 from byzflow.aggregation.participation import aggregate_round, find_common_rejection
 from byzflow.aggregation.round_runner import RoundRunner
-from byzflow.aggregation.running_statistics import RunningStatistics
-from byzflow.aggregation.server_loss import SERVER_LOSS
+from byzflow.aggregation.running_statistics import Changes
+from byzflow.aggregation.server_loss import SERVER_LOSS, Loss
+from byzflow.aggregation.server_round import RoundResult, RoundUpdates, run_round
 from byzflow.engine.result import Aggregation
 from byzflow.engine.screening import ScreenedMixing
-from byzflow.errors import FederationError, NotEnoughSenders, RowsError
+from byzflow.errors import FederationError
 from byzflow.registry.auto import skip_filters
 from byzflow_flower.arrays.buffers import CLIPPED_MEAN, add_changes
 from byzflow_flower.arrays.npy import BadArray
@@ -39,7 +39,7 @@ from byzflow_flower.robust.privacy import ServerNoise
 from byzflow_flower.robust.replies import NO_REPLY, Reply
 from byzflow_flower.robust.round_settings import RoundSettings
 from byzflow_flower.robust.server_model import ServerModel
-from byzflow_flower.robust.update_loss import ServerLoss, choose_array_f, make_update_loss
+from byzflow_flower.robust.update_loss import ServerLoss, UpdateLoss, choose_array_f, choose_loss_buffers
 
 if TYPE_CHECKING:
     from byzflow.actors.round_pool import RoundPool
@@ -66,7 +66,7 @@ class AggregatorSettings(Protocol):
 
 
 @dataclass(frozen=True)
-class RoundResult:
+class StepResult:
     """The accepted replies, their robust update, and the audit."""
 
     replies: list[Reply]
@@ -121,179 +121,60 @@ class RoundAggregator(RoundRunner):
 
     def aggregate_replies(
         self, number: int, replies: list[Reply], rejected: list[Rejection], settings: AggregatorSettings, is_first: bool
-    ) -> RoundResult:
+    ) -> StepResult:
         """Return the result of round `number`. Raises FederationError if all clients fail in the first round.
 
         If no update can be computed, the result has no replies and an empty update, and keeps the aggregator's state.
         """
         self.operator = settings.operator
         self.f = settings.f
+        self.tolerates_minority = settings.rule.tolerates_minority
         self.round_index = number - 1
         self.record_sampling(len(self.participants.asked["train"]), self.participants.population)
-        nodes = [reply.node_id for reply in replies]
         if self.validators is not None:  # these have had their timeout
             self.validators.absent |= {entry.node_id: NO_REPLY for entry in rejected if entry.reason == NO_REPLY}
-        try:
-            step, statistics = self._run_aggregator(replies, nodes, settings)
-        except (NotEnoughSenders, RowsError) as error:
-            faults = self._reject_non_finite(replies)
-            if is_first:
-                self._raise_if_all_failed(len(replies) - len(faults), rejected + faults, self.f)
-            reason = str(error) if self.noise is None else ""  # a model without noise would reveal that all failed
-            return RoundResult([], {}, self._make_audit(number, rejected + faults, kept_model=reason))
-        faults = [Rejection(nodes[index], self._describe_fault(replies[index].arrays)) for index in step.rejected]
+        updates = _Replies(self, replies, settings)
+        result = run_round(self, updates)
+        rejected = rejected + [Rejection(replies[row].node_id, fault) for row, fault in result.rejected.items()]
+        accepted = [reply for row, reply in enumerate(replies) if row not in result.rejected]
         if is_first:
-            self._raise_if_all_failed(len(replies) - len(faults), rejected + faults, self.f)
-        accepted = [reply for index, reply in enumerate(replies) if index not in step.rejected]
-        updates = observe_replies(self.model.origin, accepted, self.participants) if self.needs_audit else None
-        self.finish_round(step, nodes, updates)
-        update = dict(step.value)
+            self._raise_if_all_failed(len(accepted), rejected, self.f)
+        audit = self._make_audit(number, rejected, result)
+        if result.step is None:
+            reason = result.problem if self.noise is None else ""  # a model without noise would reveal that all failed
+            return StepResult([], {}, replace(audit, kept_model=reason))
+        update = dict(result.step.value)
         if any(type(stage).remember is not byzflow.Operator.remember for stage in self.operator.parts):
             update = {name: values.copy() for name, values in update.items()}  # the state may hold these arrays
-        weights = _sum_by_node(nodes, step.weights, step.rejected)
-        distances = _sum_by_node(nodes, step.distances, step.rejected)
-        audit = self._make_audit(number, rejected + faults, weights, distances=distances, votes=step.votes)
-        buffers = {}
-        if statistics is not None:
-            unused = {*self.list_exclusions(nodes), *(fault.node_id for fault in faults)}
-            buffers = add_changes(self.model.origin, statistics.finish_round(unused, update, self.is_outvoted))
-        if updates is None:
-            return RoundResult(accepted, update, audit, statistics=buffers)
-        audit = add_claims(replace(audit, sizes=self._find_sizes(accepted, settings.examples_cap)), accepted)
-        has_changes = bool(updates.sample.any()) or any(distances.values())
-        return RoundResult(accepted, update, audit, has_changes, buffers)
+        audit = replace(audit, votes=result.step.votes)
+        buffers = add_changes(self.model.origin, result.statistics)
+        if result.observation is None:
+            return StepResult(accepted, update, audit, statistics=buffers)
+        audit = add_claims(replace(audit, sizes=updates.find_sizes(accepted)), accepted)
+        has_changes = bool(result.observation.sample.any()) or any(result.distances.values())
+        return StepResult(accepted, update, audit, has_changes, buffers)
 
-    def _make_audit(
-        self, number: int, rejected: Sequence[Rejection], weights: Mapping[int, float] | None = None, **more: Any
-    ) -> RoundAudit:
-        findings = self.judge_nodes()
-        more |= {"exclusions": findings.excluded, "suspects": findings.suspects, "unusual": findings.unusual}
-        more |= {"validation": findings.validation, "basis": findings.basis}
+    def _make_audit(self, number: int, rejected: Sequence[Rejection], result: RoundResult) -> RoundAudit:
+        findings = result.findings
+        validation = findings.validation
         if self.validators is not None:
-            more["validation"] = findings.validation or self.validators.problem
+            validation = validation or self.validators.problem
         return RoundAudit(
-            number, str(self.operator), weights or {}, tuple(rejected), trusted=self.list_trusted(), **more
+            number,
+            str(self.operator),
+            result.weights,
+            tuple(rejected),
+            distances=result.distances,
+            exclusions=findings.excluded,
+            suspects=findings.suspects,
+            unusual=findings.unusual,
+            validation=validation,
+            basis=findings.basis,
+            trusted=self.list_trusted(),
         )
 
     def _log(self, level: int, line: str) -> None:
         logger.log(level, "aggregate_train: %s", insert_names(line, self.participants.names))
-
-    def _describe_fault(self, arrays: Arrays) -> str:
-        """Return where the update of these arrays has NaN or Inf, or "" if it is finite."""
-        return self.model.origin.describe_non_finite_update(arrays)
-
-    def _reject_non_finite(self, replies: Sequence[Reply]) -> list[Rejection]:
-        rejections = []
-        for reply in replies:
-            fault = self._describe_fault(reply.arrays)
-            if fault:
-                rejections.append(Rejection(reply.node_id, fault))
-        return rejections
-
-    def _find_sizes(self, replies: Sequence[Reply], examples_cap: float | None) -> dict[int, float]:
-        """Return each node's number of examples for the audit: its capped claim, or its declared size; else {}."""
-        nodes = [reply.node_id for reply in replies]
-        if examples_cap is not None:
-            return {reply.node_id: min(reply.examples, examples_cap) for reply in replies}
-        return dict(zip(nodes, self.participants.list_declared_sizes(nodes) or (), strict=False))
-
-    def _read_statistics(
-        self, replies: Sequence[Reply], f: int, settings: AggregatorSettings
-    ) -> RunningStatistics | None:
-        """Return the replies' statistics, except those that may be either values or differences; None without any."""
-        sent = self.model.sent.arrays
-        origin = self.model.origin.arrays
-        known = set(self.model.sent.buffers) - (self.model.open_buffers - self.model.differences)
-        counters = find_counters(sent)
-        names = [name for name in find_statistics(sent) if name in known and name not in counters]
-        if not names or not replies:
-            return None
-        changes = []
-        for reply in replies:
-            returned = [name for name in (*names, *known.intersection(counters)) if name in reply.arrays]
-            changes.append({name: np.subtract(reply.arrays[name], origin[name], dtype=float) for name in returned})
-        nodes = [reply.node_id for reply in replies]
-        sizes = self._find_sizes(replies, settings.examples_cap)
-        weights = [sizes[node] for node in nodes if node in sizes]
-        start = {name: sent[name].astype(float) for name in names}
-        return RunningStatistics(
-            nodes,
-            changes,
-            weights,
-            start,
-            counters,
-            find_variances(sent),
-            f,
-            self.trusted,
-            settings.rule.tolerates_minority,
-            total_size=self.participants.compute_total_size(nodes),
-            examples=[reply.examples for reply in replies],
-            may_be_outvoted=self.may_be_outvoted,
-        )
-
-    def _validate_statistics(self, statistics: RunningStatistics, excluded: Collection[int], loss: Any) -> None:
-        extras: dict[str, Any] = {SERVER_LOSS: lambda changes: loss.with_statistics(changes)({})}
-        self._call_consistently(lambda: statistics.validate_mean(excluded, extras[SERVER_LOSS]), extras)
-
-    def _call_consistently(self, call: Callable[[], Result], extras: dict[str, Any]) -> Result:
-        return call() if self.validators is None else self.validators.repeat_until_consistent(call, extras)
-
-    def _run_aggregator(
-        self, replies: list[Reply], nodes: list[int], settings: AggregatorSettings
-    ) -> tuple[Aggregation, RunningStatistics | None]:
-        """Return the robust update of the replies, which may hold weights or differences, and their statistics.
-
-        The model and the reader keep which of both it was. Raises RowsError or NotEnoughSenders without an update.
-        """
-        sent = self.model.sent
-        extras = self.collect_extras(nodes)
-        array_f = choose_array_f(settings.operator, settings.f, len(replies))
-        reading = self.reader.read_replies(sent, replies, array_f)
-        keeps_buffers = settings.buffers == "server"
-        self.reader.mark_differences(self.model, reading, replies, self.f, keeps_buffers)
-        statistics = None
-        if settings._buffer_rule == CLIPPED_MEAN:
-            statistics = self._read_statistics(replies, array_f, settings)
-        if settings.examples_cap is not None:
-            examples = np.array([reply.examples for reply in replies])
-            extras["sample_weights"] = np.minimum(examples / settings.examples_cap, 1)
-        if getattr(skip_filters(self.operator), "_uses_reported_examples", False):
-            extras["reported_examples"] = [float(reply.examples) for reply in replies]
-        if self.server_update is not None:
-            extras[SERVER] = _compute_server_update(self.server_update, self.model.record, sent)
-        if self.server_loss is not None and replies:
-            if reading == "differences" and isinstance(settings.operator.parts[-1], ScreenedMixing):
-                raise FederationError(UNKNOWN_STEP)
-            loss = make_update_loss(self.server_loss, self.model, replies, array_f, keeps_buffers)
-            if statistics is not None:
-                excluded = self.list_exclusions(nodes)
-                self._validate_statistics(statistics, excluded, loss)
-                loss = loss.with_statistics(statistics.average_changes(excluded))
-            extras[SERVER_LOSS] = self._loss_check.wrap_loss(loss, self.operator)
-
-        def aggregate() -> Aggregation:
-            run_round = aggregate_round if self.pool is None else self.pool.aggregate_round
-            return aggregate_parts(
-                self.model.origin,
-                replies,
-                self.participants,
-                self.operator,
-                self.f,
-                extras,
-                self.needs_audit,
-                run_round,
-            )
-
-        aggregate_consistently = partial(self._call_consistently, aggregate, extras)
-        step = aggregate_consistently()
-        if step.votes and self.reader.patterns is None:  # missing clients have voted for no change
-            self.check_missing_votes(replies)
-        if reading == "doubt":
-            step, reading = self.reader.choose_safe_reading(self.model, replies, step, aggregate_consistently)
-        self.reader.record_result(sent, step.value, reading)
-        if self.noise is not None:
-            step = self.noise.divide_by_sampled(step, len(replies))
-        return step, statistics
 
     def _raise_if_all_failed(self, num_accepted: int, rejected: Sequence[Rejection], f: int) -> None:
         """Raise FederationError if all clients but f fail for one reason: the app is wrong.
@@ -317,6 +198,97 @@ class RoundAggregator(RoundRunner):
         if OTHER_MODEL.match(fault):
             fault += f". {INITIAL_MODEL_ADVICE}"
         raise FederationError(f"{num_failed} of {num_asked} clients failed alike in the first round: {fault}")
+
+
+class _Replies(RoundUpdates):
+    """The valid replies of a round. The model and the reader keep whether they hold weights or differences."""
+
+    def __init__(self, runner: RoundAggregator, replies: list[Reply], settings: AggregatorSettings) -> None:
+        self._runner = runner
+        self._replies = replies
+        self._examples_cap = settings.examples_cap
+        model = self._model = runner.model
+        self.senders = [reply.node_id for reply in replies]
+        self.models = [reply.arrays for reply in replies]
+        self.examples = [reply.examples for reply in replies]
+        self.start = model.sent.arrays
+        self.buffer_f = choose_array_f(runner.operator, runner.f, len(replies))
+        self._reading = runner.reader.read_replies(model.sent, replies, self.buffer_f)
+        keeps_buffers = settings.buffers == "server"
+        runner.reader.mark_differences(model, self._reading, replies, runner.f, keeps_buffers)
+        if settings._buffer_rule == CLIPPED_MEAN and model.sent.buffers:
+            unclear = model.open_buffers - model.differences  # these may be values or differences
+            self.buffers = set(model.sent.buffers) - unclear
+            sizes = self.find_sizes(replies)
+            self.sizes = [sizes[node] for node in self.senders if node in sizes]
+            self.member_sizes = runner.participants.list_member_sizes(self.senders)
+        if runner.server_loss is not None and replies:
+            if self._reading == "differences" and isinstance(runner.operator.parts[-1], ScreenedMixing):
+                raise FederationError(UNKNOWN_STEP)
+            self._loss_buffers = choose_loss_buffers(model, replies, self.buffer_f, keeps_buffers)
+
+    @property
+    def origin(self) -> Arrays:
+        return self._model.origin.arrays
+
+    def aggregate(self, extras: dict[str, Any]) -> Aggregation:
+        runner = self._runner
+        reader = runner.reader
+        aggregate = partial(self._aggregate_consistently, extras | self._collect_extras())
+        step = aggregate()
+        if step.votes and reader.patterns is None:  # missing clients have voted for no change
+            runner.check_missing_votes(self._replies)
+        reading = self._reading
+        if reading == "doubt":
+            step, reading = reader.choose_safe_reading(self._model, self._replies, step, aggregate)
+        reader.record_result(self._model.sent, step.value, reading)
+        return step if runner.noise is None else runner.noise.divide_by_sampled(step, len(self._replies))
+
+    def make_loss(self, server_loss: Loss, statistics: Changes) -> Loss:
+        return UpdateLoss(server_loss, self._model, {**self._loss_buffers, **add_changes(self._model.sent, statistics)})
+
+    def call_with_loss(self, call: Callable[[Loss], Result], loss: Loss) -> Result:
+        validators = self._runner.validators
+        return call(loss) if validators is None else validators.repeat_until_consistent(call, loss)
+
+    def observe(self, rows: Sequence[int]) -> Observation | None:
+        if not self._runner.needs_audit:
+            return None
+        return observe_replies(self._model.origin, [self._replies[row] for row in rows], self._runner.participants)
+
+    def describe_fault(self, row: int) -> str:
+        return self._model.origin.describe_non_finite_update(self.models[row])
+
+    def find_sizes(self, replies: Sequence[Reply]) -> dict[int, float]:
+        """Return each node's number of examples: its capped claim, or its declared size; else {}."""
+        if self._examples_cap is not None:
+            return {reply.node_id: min(reply.examples, self._examples_cap) for reply in replies}
+        nodes = [reply.node_id for reply in replies]
+        return dict(zip(nodes, self._runner.participants.list_declared_sizes(nodes) or (), strict=False))
+
+    def _collect_extras(self) -> dict[str, Any]:
+        runner = self._runner
+        extras: dict[str, Any] = {}
+        if self._examples_cap is not None:
+            extras["sample_weights"] = np.minimum(np.array(self.examples) / self._examples_cap, 1)
+        if getattr(skip_filters(runner.operator), "_uses_reported_examples", False):
+            extras["reported_examples"] = list(map(float, self.examples))
+        if runner.server_update is not None:
+            extras[SERVER] = _compute_server_update(runner.server_update, self._model.record, self._model.sent)
+        return extras
+
+    def _aggregate_consistently(self, extras: dict[str, Any]) -> Aggregation:
+        if SERVER_LOSS not in extras:
+            return self._aggregate_parts(extras)
+        return self.call_with_loss(
+            lambda loss: self._aggregate_parts(extras | {SERVER_LOSS: loss}), extras[SERVER_LOSS]
+        )
+
+    def _aggregate_parts(self, extras: dict[str, Any]) -> Aggregation:
+        runner = self._runner
+        aggregate = aggregate_round if runner.pool is None else runner.pool.aggregate_round
+        arguments = runner.participants, runner.operator, runner.f, extras, runner.needs_audit, aggregate
+        return aggregate_parts(self._model.origin, self._replies, *arguments)
 
 
 def _compute_server_update(
@@ -351,12 +323,3 @@ def check_state_shapes(operator: byzflow.Operator, state: Mapping[str, Any], sen
             if wrong:
                 problem = f"the {name} that load_state read belongs to another model (array {wrong!r} differs)"
                 raise FederationError(f"{problem}: start with the model that it was saved with, or load no state")
-
-
-def _sum_by_node(nodes: Sequence[int], values: Tensor | None, rejected: Collection[int]) -> dict[int, float]:
-    """Return the weights or distances of a step by node. A node that was asked twice gets the sum."""
-    totals: dict[int, float] = {}
-    for index, node in enumerate(nodes):
-        if values is not None and index not in rejected:
-            totals[node] = totals.get(node, 0.0) + float(values[index])
-    return totals

@@ -10,7 +10,7 @@ from flwr.app import Array, ArrayRecord
 
 from byzflow import Operator
 from byzflow.engine.array_passes import Addresses, ModelLoss
-from byzflow_flower.arrays.buffers import add_changes, compute_median_buffers
+from byzflow_flower.arrays.buffers import compute_median_buffers
 from byzflow_flower.arrays.npy import allocate_array
 from byzflow_flower.arrays.sent_model import Arrays
 from byzflow_flower.arrays.trained_arrays import add_frozen_arrays
@@ -25,30 +25,25 @@ def choose_array_f(operator: Operator, f: int, num_replies: int) -> int:
     return max(f, (num_replies - 1) // 2) if operator.needs_server_loss else f
 
 
-def make_update_loss(
-    server_loss: ServerLoss, model: ServerModel, replies: Sequence[Reply], f: int, keeps_buffers: bool
-) -> _UpdateLoss:
-    """Return a function from an update to the loss of the whole next model, with its buffers, ties and frozen arrays.
-
-    The next model is that of FedAvg: the wrapped strategy has a state, and cannot try a step.
-    """
+def choose_loss_buffers(model: ServerModel, replies: Sequence[Reply], f: int, keeps_buffers: bool) -> Arrays:
+    """Return the buffers of the candidate models, and find the model's ties."""
     sent = model.sent
     model.match_returned_arrays(replies, f)
     buffers = sent.buffer_values if keeps_buffers else compute_median_buffers(sent, replies, f)
-    buffers |= {name: sent.arrays[name] for name in model.open_buffers}  # their replies may be differences
-    return _UpdateLoss(server_loss, model, buffers)
+    return buffers | {name: sent.arrays[name] for name in model.open_buffers}  # their replies may be differences
 
 
-class _UpdateLoss(ModelLoss):
+class UpdateLoss(ModelLoss):
+    """A function from an update to the loss of the whole next model, with its buffers, ties and frozen arrays.
+
+    The next model is that of FedAvg: the wrapped strategy has a state, and cannot try a step.
+    """
+
     def __init__(self, server_loss: ServerLoss, model: ServerModel, buffers: Arrays) -> None:
         self._server_loss = server_loss
         self._model = model
         self._buffers = buffers
         self._written: dict[str, Array] = {}
-
-    def with_statistics(self, changes: Arrays) -> _UpdateLoss:
-        """Return the loss of models in which these changes replace the medians."""
-        return _UpdateLoss(self._server_loss, self._model, {**self._buffers, **add_changes(self._model.sent, changes)})
 
     def __call__(self, update: Arrays) -> Any:
         self._written.clear()

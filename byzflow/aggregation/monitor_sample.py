@@ -1,0 +1,81 @@
+"""The coordinates of a round's updates that the monitor compares."""
+
+from __future__ import annotations
+
+import math
+import zlib
+from collections.abc import Sequence
+from itertools import accumulate, pairwise
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from byzflow.aggregation.suspects import choose_coordinates
+from byzflow.layout import Span
+
+Model = Sequence[Any]
+# Above this share, enough of the sample is left. It then keeps its coordinates while a small array changes at times.
+MIN_CHANGED_SHARE = 0.5
+
+
+def sample_updates(models: Sequence[Model], origin: Model = (), layers: Sequence[int] = ()) -> tuple[Any, list[int]]:
+    """Return k coordinates of each update, (n, k). With an `origin`, also return the checksum of each model there.
+
+    An update is a model's arrays minus those of `origin`. If most of the model is frozen, the sample comes from the
+    arrays that most senders change. `layers` are the sizes of the arrays in a model that is one flat vector.
+    """
+    sizes = [math.prod(array.shape) for array in models[0]]
+    spans = [Span(index, 0, size) for index, size in enumerate(sizes)]
+    sample, checksums = _sample_spans(models, origin, spans)
+    if sample.shape[1] == sum(sizes) or np.count_nonzero(sample) > MIN_CHANGED_SHARE * sample.size:
+        return sample, checksums
+    if sum(layers) == sum(sizes):
+        spans = [Span(0, start, stop) for start, stop in pairwise(accumulate(layers, initial=0))]
+    changed = [span for span in spans if _is_changed(models, origin, span)]
+    if not 0 < _count_coordinates(changed) <= MIN_CHANGED_SHARE * sum(sizes):
+        return sample, checksums
+    return _sample_spans(models, origin, changed)
+
+
+def _is_changed(models: Sequence[Model], origin: Model, span: Span) -> bool:
+    sample, _ = _sample_spans(models, origin, [span])
+    return bool(2 * np.count_nonzero(sample.any(1)) > len(models))
+
+
+def _count_coordinates(spans: Sequence[Span]) -> int:
+    return sum(span.stop - span.start for span in spans)
+
+
+def _sample_spans(models: Sequence[Model], origin: Model, spans: Sequence[Span]) -> tuple[NDArray[Any], list[int]]:
+    rows = [origin, *models] if origin else models
+    step = choose_coordinates(_count_coordinates(spans)).step
+    offset = 0
+    parts = []
+    for index, start, stop in spans:
+        parts.append(_pick_values([row[index] for row in rows], slice(start + offset, stop, step)))
+        offset = (offset + start - stop) % step
+    values = torch.cat(parts, 1)
+    table = values.to(torch.promote_types(values.dtype, torch.float32)).numpy(force=True)
+    if not origin:
+        return table, []
+    with np.errstate(all="ignore"):
+        return table[1:] - table[0], [zlib.crc32(row) for row in table[1:]]
+
+
+def _pick_values(arrays: Sequence[Any], coordinates: slice) -> Tensor:
+    """Return some flat coordinates of each array, (n, k). NumPy takes a third of torch's time."""
+    first = arrays[0]
+    if isinstance(first, Tensor):
+        if not first.is_cpu or first.dtype == torch.bfloat16:
+            return torch.stack([array.reshape(-1)[coordinates] for array in arrays])
+        arrays = [array.numpy(force=True) for array in arrays]
+    values = [_flatten(array)[coordinates] for array in arrays]
+    return torch.from_numpy(np.array(values, arrays[0].dtype.newbyteorder("=")))
+
+
+def _flatten(array: NDArray[Any]) -> Any:
+    """Return the values in the order of their rows, without a copy. A view is read many times faster than `flat`."""
+    return array.reshape(-1) if array.flags.c_contiguous else array.flat
