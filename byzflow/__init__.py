@@ -17,6 +17,7 @@ __version__ = "0.11.0.dev0"
 if TYPE_CHECKING:
     from byzflow.aggregation.kappa_search import kappa_search as kappa_search
     from byzflow.aggregation.theory import theory as theory
+    from byzflow.aggregation.validation_loss import ValidationLoss as ValidationLoss
     from byzflow.api import aggregate as aggregate
     from byzflow.api import attack as attack
     from byzflow.engine.result import Aggregation as Aggregation
@@ -55,6 +56,7 @@ __all__, __getattr__, __dir__ = export_lazily(
         "server": "RobustServer",
         "registry.plugins": "installed",
         "aggregation.theory": "theory",
+        "aggregation.validation_loss": "ValidationLoss",
         "rows": "Streamed",
         "registry.spec": "parse",
         "aggregation.kappa_search": "kappa_search",

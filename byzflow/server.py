@@ -7,23 +7,24 @@ import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from logging import getLogger
+from logging import WARNING, getLogger
 from numbers import Integral
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
 from byzflow.aggregation.declared_sizes import check_sizes
 from byzflow.aggregation.monitor import resemble_models
-from byzflow.aggregation.participation import MIN_ASKED, LogBackoff, describe_minority, resolve_aggregator
+from byzflow.aggregation.participation import MIN_ASKED, LogBackoff, resolve_aggregator
 from byzflow.aggregation.round_runner import RoundRunner, check_trusted, node_sort_key
 from byzflow.aggregation.sent_updates import SentUpdates, describe_form, make_zero_update, make_zeros_of_form
-from byzflow.aggregation.server_loss import check_server_loss
+from byzflow.aggregation.server_loss import check_max_validated, check_server_loss
 from byzflow.aggregation.server_round import RoundResult, run_round
 from byzflow.aggregation.state import as_checkpoint_error, decode_state, encode_state
 from byzflow.aggregation.tolerance import DEFAULT_NUM_ROUNDS, Tolerance
+from byzflow.aggregation.validation_loss import ValidationLoss
 from byzflow.common import formats
 from byzflow.common.json_text import json_text
 from byzflow.common.name_lists import join_names
@@ -38,6 +39,7 @@ from byzflow.verdicts.tables import shorten_line
 from byzflow.verdicts.verdict import Verdict, judge_rounds
 
 if TYPE_CHECKING:
+    from byzflow.actors.loss_pool import LossPool
     from byzflow.actors.pool import ActorPool
     from byzflow.actors.round_pool import RoundPool
 
@@ -79,19 +81,23 @@ class RobustServer:
     Parameters
     ----------
     aggregator : "auto" (recommended), a name, a chain or an operator.
-    f : the number of malicious or faulty senders to tolerate in a round. With `server_loss`, omit it to tolerate any
-        minority of each round's senders. Then pass None for each sender that did not answer, so that it counts.
-    server_loss : a function from a possible result to the loss, on your validation data, of the model after it.
+    f : the number of malicious or faulty senders to tolerate in a round. Without it, "auto" tolerates a fifth of all
+        senders so far, and never lowers that f. With `server_loss`, it tolerates any minority of each round's senders.
+        Then pass None for each sender that did not answer, so that it counts.
+    server_loss : a `ValidationLoss`, which needs `start`. Or a function from a possible result to the loss, on your
+        validation data, of the model after it.
+    max_validated : measure only so many updates a round with `server_loss`, in turns.
     sizes : the verified number of examples of each sender. Another sender gets the smallest size.
     trusted_nodes : senders that you have checked. They are never clipped or excluded, so each can destroy the model.
     buffer_names : as in `aggregate`.
     audit_file : a .jsonl file, to which each round is appended for `byzflow report` and `watch`.
-    pool : a URL such as "process:", or an `ActorPool`, whose worker aggregates each round. A dead worker is replaced.
-        It excludes `server_loss`. Unless you have started the pool, it ends with this object.
+    pool : a URL such as "process:", or an `ActorPool`, whose workers compute the losses of `server_loss`, which then
+        needs `start`. Without a loss, one of them aggregates each round. A dead worker is replaced. Unless you have
+        started the pool, it ends with this object.
 
     >>> import byzflow
     >>> import torch
-    >>> server = byzflow.RobustServer(f=1)
+    >>> server = byzflow.RobustServer()
     >>> updates = {"Leeds": torch.ones(2), "Turku": torch.ones(2), "Lyon": torch.ones(2), "Graz": torch.ones(3)}
     >>> outcome = server.aggregate(updates)
     >>> outcome.value, list(outcome.rejected)
@@ -100,6 +106,9 @@ class RobustServer:
 
     _last_report: Mapping[str, Any] = {}
     _centres: tuple[NDArray[Any], ...] | None = ()  # of the last rounds' samples; None after the check for models
+    _max_validated: int | None = None
+    _members = frozenset[Sender]()  # all senders so far, if a fifth of them is tolerated
+    _logged_tolerance = (0, 0)  # f, and the level of its line
     _has_written_report = False
     _form = ""  # of the last result before a resume, as JSON
     _round_pool: RoundPool | None = None
@@ -109,12 +118,13 @@ class RobustServer:
         aggregator: str | Operator = "auto",
         f: int | None = None,
         *,
-        server_loss: Callable[[Any], Any] | None = None,
+        server_loss: Callable[[Any], Any] | str | None = None,
         sizes: Mapping[Sender, float] | None = None,
         trusted_nodes: Collection[Sender] = (),
         buffer_names: Sequence[str | int] | None = None,
         audit_file: str | Path | None = None,
         pool: str | ActorPool | None = None,
+        max_validated: int | None = None,
     ) -> None:
         if sizes is not None and not isinstance(sizes, Mapping):
             raise ArgumentError(f'sizes must map senders to numbers, such as {{"Leeds": 600}}, got {sizes!r:.80}')
@@ -125,11 +135,14 @@ class RobustServer:
         self._trusted = frozenset(_sort_senders("trusted_nodes", trusted_nodes))
         self._buffer_names = buffer_names
         self._rule = Tolerance(aggregator, f, has_validation=server_loss is not None)
-        self._runner = self._make_runner(self._rule)
+        self._max_validated = max_validated
+        operator = self._rule.build_operator(self._rule.first_f)
+        check_server_loss(operator, server_loss, has_pool=pool is not None)
         if pool is not None:
-            from byzflow.actors.round_pool import RoundPool
+            from byzflow.actors.loss_pool import make_pool
 
-            self._round_pool = RoundPool(pool, self._runner.operator)
+            self._round_pool = make_pool(pool, operator, server_loss)
+        self._runner = self._make_runner(self._rule)
         self._file = None if audit_file is None else _prepare_audit_file(Path(audit_file).absolute())
         self._structure = ""  # of an update, once more than f senders have agreed on it
         self._last_value: Any = None
@@ -165,6 +178,8 @@ class RobustServer:
         if not isinstance(updates, Mapping):
             expected = 'a mapping from senders to updates, such as {"Leeds": update}'
             raise ArgumentError(f"aggregate needs {expected}, got {type(updates).__name__}")
+        if start is None and self._server_loss is not None:
+            self._check_loss_of_updates()
         began = time.perf_counter()
         runner = self._runner
         senders = _sort_senders("updates", updates)
@@ -205,6 +220,8 @@ class RobustServer:
         """Return a copy of all that the next round needs, as texts and tensors that `torch.save` can store."""
         state = {"aggregator": format_stored_spec(self._runner.operator), **self._rule.policy.make_state()}
         state["form"] = self._form if self._last_value is None else json.dumps(describe_form(self._last_value))
+        if self._members:
+            state["members"] = json.dumps(sorted(self._members, key=node_sort_key))
         tree, tensors = encode_state(
             state | {"rounds": self._runner.round_index, "structure": self._structure, "memory": self._runner.state}
         )
@@ -220,7 +237,9 @@ class RobustServer:
             saved = decode_state(state["tree"], {name: array.cpu().clone() for name, array in state["tensors"].items()})
             stored = read_policy(saved)
             rule = replace(self._rule, policy=stored)
-            runner = self._make_runner(rule, saved["aggregator"])
+            members = json.loads(saved.get("members", "[]")) if rule.tolerates_fifth else []
+            has_own_f = members or rule.tolerates_minority  # an f that was given does not last
+            runner = self._make_runner(rule, saved["aggregator"] if has_own_f else "")
             is_same_auto = rule.policy.rule and stored.rule
             if not is_same_auto and saved["aggregator"] != format_stored_spec(runner.operator):
                 problem = f"the state belongs to {saved['aggregator']}, and this server has {runner.operator}"
@@ -231,6 +250,8 @@ class RobustServer:
         is_other_rule = rule.policy.rule != self._rule.policy.rule
         self._rule = rule
         self._runner = runner
+        self._members = frozenset(members)
+        self._logged_tolerance = 0, 0
         self._form = str(saved.get("form", ""))  # up to version 0.10, there was none
         self._last_value = None
         self._rounds = RoundLog()
@@ -241,13 +262,13 @@ class RobustServer:
         return judge_rounds(self._rounds.rounds) if self._rounds.rounds else None
 
     def _describe_operator(self) -> str:
-        if self._rule.tolerates_minority:
+        if self._rule.chooses_f:
             return str(replace_auto(self._rule.aggregator, self._rule.policy, 1))
         return str(self._runner.operator)
 
     def _make_runner(self, rule: Tolerance, stored_spec: str = "") -> RoundRunner:
         f = rule.first_f
-        if rule.tolerates_minority and stored_spec:  # until the next round chooses its own
+        if stored_spec:  # until the next round chooses its own
             f = max(parse(stored_spec).declared, 1)
         operator = rule.build_operator(f)
         if operator.needs_server_update:
@@ -255,28 +276,52 @@ class RobustServer:
         runner = RoundRunner(operator, operator.declared or f or 0)
         runner.trusted = self._trusted
         runner.server_loss = self._server_loss
+        if self._server_loss is not None:
+            runner.loss_pool = cast("LossPool | None", self._round_pool)
+        runner.max_validated = self._max_validated
         runner.tolerates_minority = rule.tolerates_minority
-        check_server_loss(operator, self._server_loss)
+        check_server_loss(operator, self._server_loss, has_pool=self._round_pool is not None)
+        check_max_validated(operator, self._max_validated)
         check_trusted(operator, self._trusted)
         if self._sizes is not None:
             check_sizes(self._sizes, operator, runner.f)
         return runner
 
+    def _check_loss_of_updates(self) -> None:
+        """Raise ArgumentError for a loss that cannot know the model to which an update is added."""
+        advice = "call aggregate(models, start=model), with the model that you sent"
+        if isinstance(self._server_loss, ValidationLoss):
+            raise ArgumentError(f"ValidationLoss needs whole models: {advice}")
+        if self._round_pool is not None:
+            raise ArgumentError(f"the pool's copies of server_loss do not follow your model: {advice}")
+
     def _begin_round(self, senders: Sequence[Sender]) -> None:
         """Count the members, and choose the round's f."""
         runner = self._runner
         asked = len(senders)
+        if self._rule.chooses_f and asked < MIN_ASKED and not runner.round_index:
+            raise RowsError(f"a minority needs at least {MIN_ASKED} senders, got {asked}: add senders")
+        if self._rule.tolerates_fifth and not self._members.issuperset(senders):
+            self._members = self._members.union(senders)
         known = len(runner.effects) + sum(node not in runner.effects for node in senders)
-        members = max(known, len(self._sizes or ()))
-        if runner.tolerates_minority:
-            if asked < MIN_ASKED and not runner.round_index:
-                raise RowsError(f"a minority needs at least {MIN_ASKED} senders, got {asked}: add senders")
-            f = self._rule.choose_f(asked, members, DEFAULT_NUM_ROUNDS) or 0
-            if f != runner.f or not self._rounds.rounds:
-                log.info("round %d: %s", runner.round_index + 1, describe_minority(asked))
-                runner.operator = self._rule.build_operator(f)
-                runner.f = f
+        members = max(known, len(self._members), len(self._sizes or ()))
+        if self._rule.chooses_f:
+            self._choose_f(asked, members)
         runner.record_sampling(asked, members)
+
+    def _choose_f(self, asked: int, members: int) -> None:
+        runner = self._runner
+        f = self._rule.choose_f(asked, members, DEFAULT_NUM_ROUNDS) or 0
+        if self._rule.tolerates_fifth:  # fewer senders may be dropouts that the loop has omitted
+            f = max(f, runner.f)
+        if f != runner.f:
+            runner.operator = self._rule.build_operator(f)
+            runner.f = f
+        if self._logged_tolerance != (f, WARNING):  # the members may outgrow the samples without a change of f
+            level, line = self._rule.describe_f(f, asked, members, DEFAULT_NUM_ROUNDS)
+            if (f, level) != self._logged_tolerance:
+                self._logged_tolerance = f, level
+                log.log(level, "round %d: %s", runner.round_index + 1, line)
 
     def _read_updates(self, updates: Mapping[Sender, Any], start: Any) -> SentUpdates:
         sent = SentUpdates(updates, self._structure, self._runner, start)

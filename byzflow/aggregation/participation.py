@@ -33,7 +33,7 @@ from byzflow.engine.result import Aggregation, renumber_frozen
 from byzflow.errors import NonFiniteRows, RowsError, SpecError
 from byzflow.layout import create_on_cpu
 from byzflow.operators import Chain, Operator
-from byzflow.registry.auto import USE_AUTO, WHY_F, choose_policy, replace_auto, skip_filters
+from byzflow.registry.auto import ADVISE_F, USE_AUTO, choose_policy, replace_auto, skip_filters
 from byzflow.registry.spec import parse_aggregator
 from byzflow.rows import AnyRows, Rows, Shifted
 
@@ -68,8 +68,7 @@ def resolve_aggregator(
         if f is None:
             group = "neighbours of one node" if own else "participants of one round"
             raise SpecError(
-                f"give f, or an aggregator: f is the most {group} that could be malicious or broken; if unsure, a "
-                f"fifth, rounded up; f=0 is the plain mean. {WHY_F}"
+                f"give f, or an aggregator: f is the most {group} that could be malicious or broken; {ADVISE_F}"
             )
         aggregator = default if f else "mean"
     aggregator = replace_auto(aggregator, choose_policy(aggregator, "gossip" if own else "server"), f)
@@ -114,11 +113,6 @@ def count_required_participants(operator: Operator, f: int) -> int:
 def count_largest_minority(asked: int) -> int:
     """Return the f of a round without a given one. Those who do not reply still count, since they may be honest."""
     return (max(asked, MIN_ASKED) - 1) // 2
-
-
-def describe_minority(asked: int) -> str:
-    f = count_largest_minority(asked)
-    return f"no f is given, so any minority is tolerated: up to f={f} of {asked} participants may be faulty"
 
 
 def count_neutral_votes(operator: Operator, f: int, usable: int, missing: int) -> int:
@@ -305,16 +299,21 @@ def compute_sample_f(n: int, byzantine: int, sample: int, draws: int, risk: floa
             f"byzantine={byzantine}, sample={sample}, draws={draws}, risk={risk}"
         )
 
-    def log_choose(a: int, b: int) -> float:
-        return math.lgamma(a + 1) - math.lgamma(b + 1) - math.lgamma(a - b + 1)
-
-    above = 0.0  # P[more than b malicious participants]
+    above = 0.0  # P[b or more malicious participants]
     for b in range(min(byzantine, sample), max(0, sample - (n - byzantine)), -1):
-        drawn = log_choose(byzantine, b) + log_choose(n - byzantine, sample - b) - log_choose(n, sample)
-        above += math.exp(drawn)
+        above += compute_draw_chance(n, byzantine, sample, b)
         if draws * above > risk:
             return b
     return max(0, sample - (n - byzantine))
+
+
+def compute_draw_chance(n: int, byzantine: int, sample: int, drawn: int) -> float:
+    """Return the probability that a sample of n participants holds exactly `drawn` of the malicious ones."""
+
+    def log_choose(a: int, b: int) -> float:
+        return math.lgamma(a + 1) - math.lgamma(b + 1) - math.lgamma(a - b + 1)
+
+    return math.exp(log_choose(byzantine, drawn) + log_choose(n - byzantine, sample - drawn) - log_choose(n, sample))
 
 
 def find_min_sample_size(

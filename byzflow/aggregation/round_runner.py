@@ -16,10 +16,11 @@ from byzflow.aggregation.exclusion import (
     may_change_in_absence,
     report_server_loss,
 )
+from byzflow.aggregation.loss_calls import LossWorkers
 from byzflow.aggregation.monitor import Monitor, Observation, Standings
 from byzflow.aggregation.participation import count_largest_minority
 from byzflow.aggregation.sender_history import declares_history
-from byzflow.aggregation.server_loss import SERVER_LOSS, Loss, LossCheck
+from byzflow.aggregation.server_loss import MAX_VALIDATED, SERVER_LOSS, Loss, LossCheck
 from byzflow.aggregation.state import ByNode, State, copy_tables, state_to_extras, update_state
 from byzflow.engine.declared_state import Exclusion, get_sender_state
 from byzflow.engine.extras import get_declared_extras
@@ -56,8 +57,10 @@ class RoundRunner:
     evidence, or a host's own.
     """
 
-    server_loss: Loss | None = None
-    """The user's function. The host's `make_loss` decides what it receives."""
+    server_loss: Any = None
+    """The user's function, or its name on `loss_pool`."""
+    loss_pool: LossWorkers | None = None
+    max_validated: int | None = None
     tolerates_minority = False
     """Whether f is the largest minority of the round."""
     _log_levels = WARNING, INFO  # of an exclusion, and of one that recurs
@@ -139,6 +142,8 @@ class RoundRunner:
         extras = state_to_extras(self.operator_state, senders)
         if server_loss is not None:
             extras[SERVER_LOSS] = self._loss_check.wrap_loss(server_loss, self.operator)
+        if self.max_validated is not None:
+            extras[MAX_VALIDATED] = self.max_validated
         if self.trusted and TRUSTED in self.operator.accepts:
             extras[TRUSTED] = [node in self.trusted for node in senders]
         if self.may_be_outvoted:
@@ -150,9 +155,8 @@ class RoundRunner:
         """Store the state after a call, and show the updates to the monitor."""
         exclusions = self.store_state(result.state, senders)
         doubt, warning = self._find_loss_doubt()
-        if warning and doubt not in self._logged_loss_warnings:
-            self._logged_loss_warnings |= {doubt}
-            self._log(WARNING, f"round {self.round_index + 1}: {warning}")
+        if warning:
+            self.log_once(doubt, WARNING, warning)
         self._step = self.round_index, _inspect_step(result, updates)
         if dropped := {str(senders[row]): f"{stage} {FILTERED}" for stage, rows in result.dropped for row in rows}:
             self._step[1]["dropped"] = dropped
@@ -236,12 +240,29 @@ class RoundRunner:
             return None
         return tuple(sorted(self.trusted, key=node_sort_key))
 
+    def record_loss(self, result: Any) -> None:
+        self._loss_check.record_digits(result)
+
+    def list_loss_remedies(self) -> list[str]:
+        """Return the ways in which this host's user can make validation faster."""
+        fewer_calls = ["set max_validated=4"] if MAX_VALIDATED in self.operator.accepts else []
+        return ["evaluate fewer samples", *fewer_calls, "pass a pool of GPUs or other machines"]
+
+    def log_once(self, kind: str | None, level: int, line: str) -> None:
+        """Log a line about the loss, unless one of its kind was logged before. The kind None always is."""
+        if kind not in self._logged_loss_warnings:
+            self._log(level, f"round {self.round_index + 1}: {line}")
+        if kind is not None:
+            self._logged_loss_warnings |= {kind}
+
     def _find_loss_doubt(self) -> tuple[str, str]:
         """Return why the validation loss accuses nobody, and a warning about it. Each may be ""."""
         if self._loss_check.warning.startswith(WRONG_LOSS):
             return WRONG, self._loss_check.warning
         warning = report_server_loss(self.operator, self.state).warning
-        return (UNSUITABLE, warning) if warning else ("", self._loss_check.warning)
+        if warning:
+            return UNSUITABLE, warning
+        return "", self._loss_check.warning or self._loss_check.describe_rounding()
 
     def _make_basis(self, named: Sequence[Any], doubt: str) -> Basis:
         index, step = self._step

@@ -6,6 +6,8 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from inspect import signature, unwrap
+from numbers import Integral
+from types import MappingProxyType
 from typing import Any
 
 import numpy as np
@@ -19,6 +21,8 @@ from byzflow.verdicts.rounds import WRONG_LOSS
 
 SERVER_LOSS = "server_loss"
 """The name of the extra. It has this meaning only for an operator with `needs_server_loss`."""
+MAX_VALIDATED, MAP_LOSSES = "max_validated", "map_losses"
+MIN_VALIDATED = 2  # an effect is compared with the others'
 Loss = Callable[[Any], Any]
 GROWTH = 4
 MAX_REVERSAL = GROWTH**4
@@ -31,16 +35,25 @@ DECISIVE_BALANCE = 2 * CLEAR_POINTS
 # This is half of the relative gain for which an update is dropped.
 MAX_JITTER = 1e-3
 MAX_JITTER_OF_STEP = 0.02
+HALF_PRECISION_BITS = {"bfloat16": 8, "float16": 11}
+# So many different losses must use the last two bits of such a type. Exact numbers such as 0.25 have fewer.
+MIN_ROUNDED_LOSSES = 3
 
 
-def check_server_loss(operator: Operator, server_loss: Any, example: str = "loss_on_my_data") -> None:
-    """Raise SpecError if the aggregator needs the function and lacks it, or ignores it. `example` stands for one."""
+def check_server_loss(
+    operator: Operator, server_loss: Any, example: str = "loss_on_my_data", has_pool: bool = False, rule: str = "auto"
+) -> None:
+    """Raise SpecError if the aggregator needs the function and lacks it, or ignores it.
+
+    For the messages, `example` stands for such a function, and `rule` for an aggregator that uses one at this host.
+    """
     if server_loss is None:
         if operator.needs_server_loss:
             raise SpecError(f"{operator} needs the loss of a model on the server's data: pass server_loss={example}")
     elif not operator.needs_server_loss:
-        fix = "remove server_loss, or use 'auto' with f > 0, or 'loss_selection(progress=true)'"
-        raise SpecError(f"{operator} does not use a loss of the server: {fix}")
+        raise SpecError(f"{operator} does not use a loss of the server: {_advise_on_unused_loss(operator, rule)}")
+    elif isinstance(server_loss, str) and has_pool:
+        return  # the name of a function on a remote worker
     elif not callable(server_loss):
         raise ArgumentError(f"server_loss must be a function from a model to a loss, got {type(server_loss).__name__}")
     elif _needs_two_arguments(server_loss):
@@ -48,6 +61,22 @@ def check_server_loss(operator: Operator, server_loss: Any, example: str = "loss
             f"server_loss must take one argument, the model, and yours takes {signature(server_loss)!s:.100}, like "
             "Flower's evaluate_fn: pass a function that returns the loss as one number, on other data than the test set"
         )
+
+
+def check_max_validated(operator: Operator, max_validated: Any) -> None:
+    """Raise SpecError for a number that is out of range, or that the aggregator would ignore."""
+    if max_validated is None:
+        return
+    if not isinstance(max_validated, Integral) or isinstance(max_validated, bool) or max_validated < MIN_VALIDATED:
+        raise SpecError(f"max_validated must be an integer >= {MIN_VALIDATED}, got {max_validated!r:.80}")
+    if MAX_VALIDATED not in operator.accepts:
+        raise SpecError(f"{operator} ignores max_validated: remove it, or use 'auto' with server_loss")
+
+
+def _advise_on_unused_loss(operator: Operator, rule: str) -> str:
+    if [stage.name for stage in operator.parts] == ["mean"]:
+        return f"remove server_loss, or use {rule!r} with f > 0"
+    return f"remove server_loss, or use {rule!r} for the whole model"
 
 
 def measure_loss(loss: Loss, argument: Any) -> float:
@@ -84,9 +113,29 @@ class LossCheck:
     _reversal = 1  # in steps
     _first_peak = 0.0  # of a step
     _jitter_warning = ""
+    _short_losses: Mapping[float, int] | None = MappingProxyType({})  # their bits; None after a longer one
 
     def __init__(self) -> None:
         self.warning = ""
+
+    def record_digits(self, result: Any) -> None:
+        """Note a result of the user's function, unless an earlier one had more digits than half precision."""
+        if self._short_losses is None or math.isnan(loss := _read_number(result)):
+            return
+        numerator, _ = abs(loss).as_integer_ratio()
+        bits = len(f"{numerator:b}".rstrip("0"))
+        self._short_losses = {**self._short_losses, loss: bits} if bits <= HALF_PRECISION_BITS["float16"] else None
+
+    def describe_rounding(self) -> str:
+        """Return a warning if all results so far were rounded to half precision; otherwise ""."""
+        counts = list((self._short_losses or {}).values())
+        for dtype, bits in HALF_PRECISION_BITS.items():
+            if sum(count >= bits - 1 for count in counts) >= MIN_ROUNDED_LOSSES and max(counts) <= bits:
+                return (
+                    f"server_loss has only the digits of {dtype}, which hide the effect of one client: use "
+                    "byzflow.ValidationLoss, or evaluate the model in float32."
+                )
+        return ""
 
     def wrap_loss(self, loss: Loss, operator: Operator) -> Loss:
         """Return the function for one round. If a test is due, its first call with a nonzero update includes that."""

@@ -11,11 +11,12 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
+from byzflow.aggregation.loss_calls import LossCalls
 from byzflow.aggregation.model_arrays import find_counters, find_statistics, find_variances
 from byzflow.aggregation.monitor import Observation
 from byzflow.aggregation.round_runner import Findings, RoundRunner
 from byzflow.aggregation.running_statistics import Changes, RunningStatistics, read_changes
-from byzflow.aggregation.server_loss import Loss
+from byzflow.aggregation.server_loss import MAP_LOSSES, Loss
 from byzflow.engine.result import Aggregation
 from byzflow.errors import NotEnoughSenders, RowsError
 
@@ -26,12 +27,14 @@ Result = TypeVar("Result")
 def run_round(runner: RoundRunner, updates: RoundUpdates) -> RoundResult:
     """Aggregate one round, and judge its senders. A round without a usable update changes no state."""
     senders = updates.senders
+    loss_calls = LossCalls(runner)
     try:
         statistics = _read_statistics(runner, updates)
-        loss = _prepare_loss(runner, updates, statistics)
-        step = updates.aggregate(runner.collect_extras(senders, loss))
+        extras = _collect_extras(runner, updates, statistics, loss_calls)
+        step = updates.aggregate(extras)
     except (NotEnoughSenders, RowsError) as error:
         return skip_round(runner, updates, error)
+    loss_calls.log_cost()
     _keep_arrays_nonnegative(runner, step, updates.origin)
     rejected = _describe_faults(updates, step.rejected)
     accepted = [row for row in range(len(senders)) if row not in rejected]
@@ -145,16 +148,23 @@ def _read_statistics(runner: RoundRunner, updates: RoundUpdates) -> RunningStati
     )
 
 
-def _prepare_loss(runner: RoundRunner, updates: RoundUpdates, statistics: RunningStatistics | None) -> Loss | None:
-    """Return the loss of an update. It first chooses the statistics, so that all candidate models share them."""
+def _collect_extras(
+    runner: RoundRunner, updates: RoundUpdates, statistics: RunningStatistics | None, loss_calls: LossCalls
+) -> dict[str, Any]:
+    """Return the aggregator's state and its loss. That loss first chooses the statistics of all candidate models."""
     if runner.server_loss is None or not updates.senders:
-        return None
-    make_loss = partial(updates.make_loss, runner.server_loss)
-    if statistics is None:
-        return make_loss({})
-    excluded = runner.list_exclusions(updates.senders)
-    updates.call_with_loss(partial(statistics.validate_mean, excluded), lambda changes: make_loss(changes)({}))
-    return make_loss(statistics.average_changes(excluded))
+        return runner.collect_extras(updates.senders)
+    changes: Changes = {}
+    if statistics is not None:
+        excluded = runner.list_exclusions(updates.senders)
+        validate = partial(statistics.validate_mean, excluded)
+        updates.call_with_loss(validate, lambda changes: updates.make_loss(loss_calls, changes)({}))
+        changes = statistics.average_changes(excluded)
+    extras = runner.collect_extras(updates.senders, updates.make_loss(loss_calls, changes))
+    if runner.loss_pool is not None and MAP_LOSSES in runner.operator.accepts:
+        make_model = updates.make_loss(lambda model: model, changes)
+        extras[MAP_LOSSES] = lambda calls: loss_calls.compute_losses(call(make_model) for call in calls)
+    return extras
 
 
 def _keep_arrays_nonnegative(runner: RoundRunner, step: Aggregation, origin: Arrays) -> None:

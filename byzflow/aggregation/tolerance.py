@@ -4,11 +4,20 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from logging import INFO, WARNING
 from typing import Any, Literal
 
-from byzflow.aggregation.participation import DEFAULT, compute_sample_f, count_largest_minority, resolve_aggregator
+from byzflow.aggregation.participation import (
+    DEFAULT,
+    MIN_ASKED,
+    compute_draw_chance,
+    compute_sample_f,
+    count_largest_minority,
+    find_min_sample_size,
+    resolve_aggregator,
+)
 from byzflow.operators import Operator
-from byzflow.registry.auto import can_omit_f, choose_policy, replace_auto
+from byzflow.registry.auto import can_omit_f, choose_policy, is_auto_alone, replace_auto
 from byzflow.registry.plugins import installed
 from byzflow.registry.policies import NAMED, RULE_KEY, Policy, read_policy
 
@@ -23,6 +32,9 @@ class Tolerance:
     With "auto", ceil(fraction x members) nodes may be malicious. f is chosen so that, with a probability of 99 %, no
     sample of the run holds more than f of them. `per_layer` applies the aggregator to every array of the model
     separately. `policy` is the stored one of a resumed run.
+
+    Without f, the aggregator "auto" tolerates any minority if the server has validation data, and otherwise a fifth.
+    `has_validators` stands for the data of a few clients: with the largest f, they would suppress all unlike them.
     """
 
     aggregator: str | Operator | None = None
@@ -31,9 +43,10 @@ class Tolerance:
     per_layer: bool = False
     policy: Policy = NAMED
     has_validation: bool = False
+    has_validators: bool = False
 
     def __post_init__(self) -> None:
-        has_f = self.f is not None or self.fraction is not None
+        has_f = self.f is not None or self.fraction is not None or self.has_validators
         policy = choose_policy(self.aggregator, "server", self.policy, has_validation=self.has_validation, has_f=has_f)
         object.__setattr__(self, "policy", policy)
 
@@ -43,8 +56,9 @@ class Tolerance:
             vars(self)["policy"] = read_policy({RULE_KEY: vars(self).pop(RULE_KEY)})
 
     def __str__(self) -> str:
-        if self.tolerates_minority:
-            return f"{replace_auto(self.aggregator, self.policy, 1)}, for any minority"
+        if self.chooses_f:
+            share = "any minority" if self.tolerates_minority else "a fifth of the clients"
+            return f"{replace_auto(self.aggregator, self.policy, 1)}, for {share}"
         if self.f != "auto":
             return str(self.build_operator(self.f))
         aggregator = replace_auto(self.aggregator, self.policy, self.count_malicious(1))
@@ -53,14 +67,23 @@ class Tolerance:
     @property
     def tolerates_minority(self) -> bool:
         """Whether no f is given, and each round has the largest one for the clients that it asks."""
-        return self.f is None and can_omit_f(self.aggregator, self.has_validation)
+        return self.f is None and not self.has_validators and can_omit_f(self.aggregator, self.has_validation)
+
+    @property
+    def tolerates_fifth(self) -> bool:
+        """Whether no f is given, and each round has that of a fifth of the members."""
+        return self.f is None and not self.tolerates_minority and is_auto_alone(self.aggregator)
+
+    @property
+    def chooses_f(self) -> bool:
+        return self.tolerates_minority or self.tolerates_fifth
 
     @property
     def first_f(self) -> int | None:
         """The f until the first round chooses its own."""
         if self.f == "auto":
             return 0 if self.fraction == 0 else 1
-        return 1 if self.tolerates_minority else self.f
+        return 1 if self.chooses_f else self.f
 
     def build_operator(self, f: int | None) -> Operator:
         operator = resolve_aggregator(replace_auto(self.aggregator, self.policy, f), f)
@@ -70,14 +93,41 @@ class Tolerance:
         return operator if isinstance(operator, layerwise) else layerwise(rule=operator)  # type: ignore[call-arg]
 
     def count_malicious(self, connected: int) -> int:
-        """Return how many of all connected nodes may be malicious with f="auto"."""
-        assert self.fraction is not None
-        return math.ceil(self.fraction * connected - 1e-9)  # 0.1 * 30 is slightly more than 3
+        """Return how many of all connected nodes may be malicious, with f="auto" or for a fifth."""
+        fraction = DEFAULT_FRACTION if self.fraction is None else self.fraction
+        return math.ceil(fraction * connected - 1e-9)  # 0.1 * 30 is slightly more than 3
 
     def choose_f(self, sampled: int, connected: int, rounds: int) -> int | None:
         """Return the f of a round, or None if the aggregator has its own or needs none."""
         if self.tolerates_minority:
             return count_largest_minority(sampled)
+        if self.tolerates_fifth:
+            return min(self._count_sampled_fifth(sampled, connected, rounds), count_largest_minority(sampled))
         if self.f != "auto":
             return self.f
         return compute_sample_f(connected, self.count_malicious(connected), sampled, rounds)
+
+    def describe_f(self, f: int, sampled: int, members: int, rounds: int) -> tuple[int, str]:
+        """Return the log's level and line for an f that the user has not given."""
+        count = f"up to f={f} of {sampled} participants may be faulty"
+        if self.tolerates_minority:
+            return INFO, f"no f is given, so any minority is tolerated: {count}"
+        malicious = self.count_malicious(members)
+        line = f"no f is given, so a fifth of the {members} members, rounded up, is tolerated: {count}"
+        if self._count_sampled_fifth(sampled, members, rounds) <= f or sampled < MIN_ASKED:
+            return INFO, line
+        counts = range(max(f + 1, sampled + malicious - members), min(malicious, sampled) + 1)
+        chance = sum(compute_draw_chance(members, malicious, sampled, drawn) for drawn in counts)
+        size = find_min_sample_size(self.build_operator, members, malicious, rounds, start=sampled) or members
+        remedy = f"ask at least {size} in each round"
+        if not self.has_validation:
+            remedy += ", or pass server_loss"
+        return WARNING, (
+            f"no f is given, and {count}. If {malicious} of the {members} members are, a sample has more than {f} "
+            f"with a chance of {100 * chance:.2g} %, which can ruin the model: {remedy}"
+        )
+
+    def _count_sampled_fifth(self, sampled: int, members: int, rounds: int) -> int:
+        sampled = max(sampled, MIN_ASKED)
+        members = max(members, sampled)
+        return compute_sample_f(members, self.count_malicious(members), sampled, rounds)

@@ -152,6 +152,9 @@ class Resolved:
         return ""
 
     def warn_of_unused_validation(self) -> None:
+        if self.config.data.server_share is not None and not self.star:
+            problem = "data.server_share withholds samples for a server, and gossip has none"
+            getLogger("byzflow").warning("%s: remove the key, or use the topology star", problem)
         if self.config.data.server_share is not None and self.f and self.policy.rule != self._choose_policy(True).rule:
             problem = f'"auto" does not validate on data.server_share, because {self._validation_conflict}'
             getLogger("byzflow").warning("%s. So it protects less from attackers: remove one of both keys", problem)

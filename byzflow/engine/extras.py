@@ -258,7 +258,7 @@ def convert_state_to_per_row(stage: Operator, state: Mapping[str, Any], stage_ro
     if stage_rows != n and (names := [name for name, value in result.items() if isinstance(value, PerRow)]):
         raise ExtraError(
             f"{stage.name} remembers {names[0]} of each row, and an earlier stage makes {stage_rows} of {n} rows: "
-            f"put {stage.name} first"
+            "remove that stage, or use one that keeps the senders, such as arc"
         )
     return result
 

@@ -21,10 +21,7 @@ Spec = TypeVar("Spec")
 ADVISED = {kind: policy.rule for kind, policy in list_policies().items()}
 USE_AUTO = f"use {AUTO!r}"
 """The remedy in a message about an unsuitable aggregator. It names no rule, so that only a policy recommends one."""
-WHY_F = (
-    'Only "auto" with the server_loss of Robust or RobustServer needs none, also behind stages that only clip or drop '
-    "updates: without validation data, the largest f would suppress honest minorities"
-)
+ADVISE_F = "if unsure, set f to a fifth of them, rounded up; f=0 is the plain mean"
 FALLBACKS = {
     "vetted_mean": list_policies("0.7")["validated"],
     "validated_mean": list_policies("0.9")["server"],
@@ -57,8 +54,7 @@ def choose_policy(
     if stored.rule and stored.kind not in SERVER_KINDS and not is_replaced:
         return stored
     if kind == "server" and has_validation and not _is_nested(str(spec)):
-        is_alone = _remove_filters(str(spec)) == AUTO
-        kind = "minority" if is_alone and not has_f else "validated"
+        kind = "minority" if is_auto_alone(spec) and not has_f else "validated"
     if kind == "ddp" and normalize_name(OWN_F.sub("", str(spec)).strip()) != AUTO:
         kind = "ddp chain"
     policy = stored  # a fallback cannot take over its state
@@ -83,6 +79,11 @@ def can_omit_f(spec: object, has_validation: bool) -> bool:
     if rule == AUTO:
         rule = choose_policy(spec, "server", has_validation=has_validation).rule
     return VETTED_WITHOUT_F.fullmatch(rule) is not None and not _is_hidden(rule)
+
+
+def is_auto_alone(spec: object) -> bool:
+    """Return whether a spec is "auto" without an f of its own, possibly behind filters."""
+    return names_auto(spec) and _remove_filters(str(spec)) == AUTO
 
 
 def _remove_filters(spec: str) -> str:
@@ -144,14 +145,17 @@ def expand_auto(spec: str, rule: str, f: int | None, registry: Registry | None =
         arguments = OWN_F.match(rest)
         if arguments is not None:
             rest = rest[arguments.end() :]
+        if rest.lstrip().startswith("+"):  # a column of the demo
+            raise SpecError(
+                f"{spec!r} is no aggregator: use 'auto', and give the server validation data with server_loss"
+            )
         if rest.lstrip().startswith("("):
             raise SpecError(f"auto accepts only f, as in auto(f=2), got {spec!r}: name an aggregator to set more")
         if arguments is not None and arguments["f"] is not None:
             text = _write_f(rule, int(arguments["f"]))
         elif f is None:
             raise SpecError(
-                "auto needs f, the most participants of one round that could be malicious or broken: if unsure, a "
-                f"fifth, rounded up; f=0 is the plain mean. {WHY_F}"
+                f"auto needs f here, the most participants of one round that could be malicious or broken: {ADVISE_F}"
             )
         spec = spec[: stage.start()] + text + rest
     return spec
@@ -175,8 +179,9 @@ def describe_choice(operator: object, policy: Policy, is_outdated: bool = False)
 def describe_auto() -> str:
     """Return the text of `byzflow show auto`."""
     return (
-        "The recommended aggregator for the kind of run. It needs f, and f = 0 is the mean. With the server_loss of "
-        "Robust or RobustServer, omit f to tolerate any minority.\n\n"
+        "The recommended aggregator for the kind of run. With f = 0, it is the mean. Without f, Robust and "
+        "RobustServer tolerate a fifth of the clients, or any minority if they have a server_loss function, and "
+        "RobustDDP tolerates one rank. Elsewhere, it needs f.\n\n"
         f"With a server, it is {ADVISED['server']}, or {ADVISED['validated']} with validation data, "
         f"{ADVISED['minority']} with those data and no f, and "
         f"{ADVISED['linear']} for the model linear. In Lightning, it is {ADVISED['ddp']}, or {ADVISED['ddp chain']} as "

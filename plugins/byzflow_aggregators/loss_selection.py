@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
+from operator import methodcaller
 from typing import Any, ClassVar, SupportsFloat
 
 import numpy as np
@@ -23,6 +24,10 @@ from byzflow_aggregators.caf import CAF
 from byzflow_preaggregators.arc import ARC
 
 ServerLoss = Callable[[Any], Any]
+LossCall = Callable[[ServerLoss], Any]
+"""Passes one candidate to the function that it gets, and returns the result."""
+MapLosses = Callable[[Iterable[LossCall]], list[Any]]
+"""Runs independent calls at once. A server with a pool passes it."""
 NORM_TILE_ELEMENTS = 1 << 20  # converted to float64 at a time
 # Demanding more of the robust step loses rare classes.
 MIN_PROGRESS = 0.75
@@ -71,9 +76,11 @@ class LossSelection(RowsOperator):
         "whether to enforce a minimum step, so that attackers cannot stall training; recommended", False, kw_only=True
     )
 
-    def produce(self, rows: AnyRows, *, server_loss: ServerLoss | None = None) -> list[Flat]:
+    def produce(
+        self, rows: AnyRows, *, server_loss: ServerLoss | None = None, map_losses: MapLosses | None = None
+    ) -> list[Flat]:
         """Return the mean of the selected rows, plus the part of the robust step that it lacks."""
-        return self.explained(rows, server_loss=server_loss)[0]
+        return self.explained(rows, server_loss=server_loss, map_losses=map_losses)[0]
 
     def explained(self, rows: AnyRows, **extras: Any) -> tuple[list[Flat], Tensor | None]:
         """Return also the weights. Without `progress`, those of the k selected rows are their clipping factors / k."""
@@ -82,7 +89,7 @@ class LossSelection(RowsOperator):
             _warn_of_plateaus()
         factors = _compute_clip_factors(rows, self.clip)
         step = _find_robust_step(rows, factors) if self.progress else None
-        selected = _Search(rows, factors, server_loss, step).select_rows()
+        selected = _Search(rows, factors, server_loss, step, extras.get("map_losses")).select_rows()
         weights = np.zeros(rows.n)
         weights[selected] = factors[selected] / len(selected)
         if step is not None:
@@ -137,6 +144,7 @@ class _Search:
     factors: Floats
     server_loss: ServerLoss
     step: _RobustStep | None
+    map_losses: MapLosses | None
 
     def select_rows(self) -> list[int]:
         """Return the rows of the mean with the lowest loss. Raises RowsError if no mean has a finite loss."""
@@ -144,13 +152,11 @@ class _Search:
         total = self._make_zeros()
         for row in range(n):
             self._add_row(total, row)
-        losses = {tuple(range(n)): self._compute_loss(total, n, range(n))}
+        losses = {tuple(range(n)): call_server_loss(self.server_loss, self._make_mean(total, n, range(n)))}
         for order in self._order_rows(total) if n > 2 else ():
-            prefix = self._make_zeros()
-            for count, row in enumerate(order[:-1], 1):
-                self._add_row(prefix, row)
-                if 2 * count > n and (members := tuple(sorted(order[:count]))) not in losses:
-                    losses[members] = self._compute_loss(prefix, count, members)
+            majorities = [tuple(sorted(order[:count])) for count in range(n // 2 + 1, n)]
+            new = {len(members): members for members in majorities if members not in losses}
+            losses.update(zip(new.values(), self._compute_losses(self._iterate_prefixes(order, new)), strict=True))
         best = min(losses, key=lambda members: (losses[members], -len(members)))
         if losses[best] == math.inf:
             raise RowsError("server_loss is NaN or Inf for every mean of the updates: check the function and its data")
@@ -158,14 +164,30 @@ class _Search:
 
     def _order_rows(self, total: Flat) -> list[list[int]]:
         """Return the rows by the loss without each, highest first, and by the loss of each alone, lowest first."""
-        n, without, alone = self.rows.n, [], []
-        for row in range(n):
+        losses = self._compute_losses(self._iterate_single_rows(total))
+        without = [-loss for loss in losses[1::2]]
+        return [sorted(range(self.rows.n), key=keys.__getitem__) for keys in (without, losses[::2])]
+
+    def _iterate_single_rows(self, total: Flat) -> Iterator[Any]:
+        """Yield each row, and then the mean without it."""
+        for row in range(self.rows.n):
             share = self._read_share(row)
-            alone.append(self._compute_loss(share, 1))
+            yield self._make_mean(share, 1)
             for leaf, total_leaf in zip(share, total, strict=True):
                 torch.sub(total_leaf, leaf, out=leaf)
-            without.append(-self._compute_loss(share, n - 1))
-        return [sorted(range(n), key=keys.__getitem__) for keys in (without, alone)]
+            yield self._make_mean(share, self.rows.n - 1)
+
+    def _iterate_prefixes(self, order: list[int], members: dict[int, tuple[int, ...]]) -> Iterator[Any]:
+        """Yield the mean of the first k rows, for each k in `members`."""
+        prefix = self._make_zeros()
+        for count, row in enumerate(order[:-1], 1):
+            self._add_row(prefix, row)
+            if count in members:
+                yield self._make_mean(prefix, count, members[count])
+
+    def _compute_losses(self, means: Iterable[Any]) -> list[float]:
+        calls = (methodcaller("__call__", mean) for mean in means)
+        return call_server_losses(self.server_loss, self.map_losses, calls)
 
     def _make_zeros(self) -> Flat:
         layout = self.rows.layout
@@ -180,8 +202,8 @@ class _Search:
         for total_leaf, leaf in zip(total, self._read_share(row), strict=True):
             total_leaf.add_(leaf)
 
-    def _compute_loss(self, total: Flat, count: int, members: Sequence[int] = ()) -> float:
-        """Return the loss of the mean of `count` rows, from the sum of their shares; inf if it is not finite.
+    def _make_mean(self, total: Flat, count: int, members: Sequence[int] = ()) -> Any:
+        """Return the mean of `count` rows in the form of one update, from the sum of their shares.
 
         With `members`, the mean is a possible result, and gets the part of the robust step that it lacks.
         """
@@ -192,7 +214,7 @@ class _Search:
         if members and self.step is not None and (shortfall := self.step.compute_shortfall(members)):
             for leaf, step_leaf in zip(mean, self.step.vector, strict=True):
                 leaf.add_(step_leaf, alpha=shortfall)
-        return call_server_loss(self.server_loss, layout.restore(mean))
+        return layout.restore(mean)
 
 
 def require_server_loss(operator: object, server_loss: ServerLoss | None) -> ServerLoss:
@@ -207,12 +229,18 @@ def call_server_loss(server_loss: ServerLoss, update: Any) -> float:
     """Return the loss after an update, or inf if it is not finite. The global random generators keep their state."""
     with fork_global_rngs():
         result = server_loss(update)
-    loss = _convert_loss(result)
-    return loss if math.isfinite(loss) else math.inf
+    return _convert_loss(result)
+
+
+def call_server_losses(server_loss: ServerLoss, map_losses: MapLosses | None, calls: Iterable[LossCall]) -> list[float]:
+    """Return `call_server_loss` for independent candidates."""
+    if map_losses is None:
+        return [call_server_loss(call, server_loss) for call in calls]
+    return list(map(_convert_loss, map_losses(calls)))
 
 
 def _convert_loss(result: Any) -> float:
-    """Return a result of `server_loss` as a float. Raises ExtraError unless it is one real number."""
+    """Return a result of `server_loss` as a float, or inf if it is not finite. Raises ExtraError for no number."""
     is_array = hasattr(result, "shape")  # of any framework
     number = result
     if is_array and math.prod(result.shape) == 1:
@@ -222,7 +250,7 @@ def _convert_loss(result: Any) -> float:
     if not isinstance(number, SupportsFloat) or isinstance(number, bool):
         shape = f" of shape {tuple(result.shape)}" if is_array else ""
         raise ExtraError(f"server_loss must return one number, the mean loss, got {type(result).__name__}{shape}")
-    return float(number)
+    return float(number) if math.isfinite(number) else math.inf
 
 
 def _compute_clip_factors(rows: AnyRows, clip: float) -> Floats:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -18,7 +18,7 @@ from typing import Any, TypeVar, cast
 
 import numpy as np
 from flwr import common
-from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MessageType, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Error, Message, MessageType, MetricRecord, RecordDict
 from flwr.common import EvaluateIns, EvaluateRes, FitIns, FitRes, Parameters, Scalar
 from flwr.server.client_manager import ClientManager
 from flwr.server.client_proxy import ClientProxy
@@ -29,10 +29,11 @@ from flwr.serverapp.strategy import Strategy
 
 import byzflow
 from byzflow.common.deprecation import accept_old_arguments, keep_old_names
-from byzflow.errors import ArgumentError, FederationError, ModelError
+from byzflow.errors import ArgumentError, FederationError
 from byzflow.verdicts.verdict import Verdict
 from byzflow_flower import internals
 from byzflow_flower.arrays.npy import BadArray
+from byzflow_flower.arrays.parameters import to_parameters, to_record, to_unchecked_record
 from byzflow_flower.arrays.positions import find_positions
 from byzflow_flower.arrays.trained_arrays import select_trained_arrays
 from byzflow_flower.audit.round_audit import RoundAudit
@@ -41,11 +42,12 @@ from byzflow_flower.robust.attributes import ForwardedAttributes
 from byzflow_flower.robust.claim_guard import ClaimGuard
 from byzflow_flower.robust.claims import compute_median_metrics, get_value_layout
 from byzflow_flower.robust.client_loss import ClientLoss
+from byzflow_flower.robust.first_model import choose_first_model
 from byzflow_flower.robust.metric_functions import MetricFunction, call_with_fallbacks, patch_metric_functions
 from byzflow_flower.robust.options import warn_of_hidden_names
 from byzflow_flower.robust.replies import REPORTED
 from byzflow_flower.robust.strategy import get_run
-from byzflow_flower.robust.waiting import Sampling
+from byzflow_flower.robust.waiting import Sampling, check_pool_fits
 from byzflow_flower.robust.wrapping import list_nested_strategies
 
 Failures = list[tuple[ClientProxy, Any] | BaseException]
@@ -60,7 +62,7 @@ FLOWER_SETTINGS = frozenset(name for kind in (FedAvg, FedOpt) for name in inspec
 class Robust(ForwardedAttributes, LegacyStrategy):
     """Robust wrapper for a strategy of the deprecated API `flwr.server.strategy`.
 
-        strategy = legacy.Robust(FedAdam(initial_parameters=parameters), "auto", f=2)
+        strategy = legacy.Robust(FedAvg(initial_parameters=parameters))
 
     Options, guarantees and errors are those of `byzflow_flower.Robust`, with these differences:
 
@@ -71,6 +73,8 @@ class Robust(ForwardedAttributes, LegacyStrategy):
     - A client may leave out arrays. The others are matched by order and shape. Where equal shapes allow several
       matches, name the returned ones: `trained=("0", "1", "4")`.
     - A strategy's own `aggregate_evaluate` gets clipped numbers, unless `strategy_metrics` is set.
+    - Without `initial_parameters`, a client supplies the first model. If at least three are connected by then, it is
+      one that resembles the others' models. Only `initial_parameters` stop a deliberate attacker.
     - `accept_failures=False` of the wrapped strategy has no effect: a failure ends no run.
 
     Attributes
@@ -88,6 +92,7 @@ class Robust(ForwardedAttributes, LegacyStrategy):
     """
 
     _has_warned_of_positions = False
+    _robust_class = robust.Robust
 
     @accept_old_arguments(spec="aggregator")
     def __init__(
@@ -111,7 +116,7 @@ class Robust(ForwardedAttributes, LegacyStrategy):
         for name in ("exclude_nodes", "trusted_nodes"):
             if isinstance(cids := options.get(name), list | tuple | set | frozenset):
                 options[name] = [self._assign_node_id(str(cid)) for cid in cids]
-        self.robust = robust.Robust(self._inner, aggregator, **options)
+        self.robust = self._robust_class(self._inner, aggregator, **options)
         self._inner.guard = get_run(self.robust).wrapped.guard
         get_run(self.robust).trail.client_ids = self.clients
         warn_of_hidden_names(strategy, RESERVED_NAMES)
@@ -142,7 +147,14 @@ class Robust(ForwardedAttributes, LegacyStrategy):
         return self.robust.__verdict__()
 
     def initialize_parameters(self, client_manager: ClientManager) -> Parameters | None:
-        return self.strategy.initialize_parameters(client_manager)
+        """Return the wrapped strategy's initial model, or else a typical one of the connected clients."""
+        parameters = self.strategy.initialize_parameters(client_manager)
+        is_protected = not get_run(self.robust).wrapped.is_plain_mean
+        if parameters is not None or not is_protected or not isinstance(client_manager, ClientManager):
+            return parameters
+        excluded = get_run(self.robust).trail.set_aside
+        cids = {self.clients.get(node, str(node)) for node in excluded}
+        return choose_first_model(client_manager, lambda client: client.cid in cids)
 
     def evaluate(self, server_round: int, parameters: Parameters) -> tuple[float, dict[str, Scalar]] | None:
         """Return the wrapped strategy's evaluation on the server."""
@@ -159,8 +171,11 @@ class Robust(ForwardedAttributes, LegacyStrategy):
         sample = self.strategy.configure_fit(server_round, parameters, client_manager)
         connected = [self._assign_node_id(cid) for cid in list(client_manager.all())]  # another thread adds clients
         self._inner.messages = self._build_requests(sample, MessageType.TRAIN)
-        grid: Any = _NodeListGrid(connected)
-        messages = self.robust.configure_train(server_round, _to_unchecked_record(parameters), ConfigRecord(), grid)
+        client = sample[0][0] if sample else None
+        if not self.audit:
+            check_pool_fits(get_run(self.robust).aggregator.pool, client)
+        grid: Any = _NodeListGrid(connected, getattr(getattr(client, "grid", None), "get_nodes", tuple))
+        messages = self.robust.configure_train(server_round, to_unchecked_record(parameters), ConfigRecord(), grid)
         return self._filter_instructions(messages, sample)
 
     def aggregate_fit(
@@ -176,7 +191,7 @@ class Robust(ForwardedAttributes, LegacyStrategy):
         self._inner.reported = {}
         arrays, metrics = self.robust.aggregate_train(server_round, self._build_replies(results))
         self._log_client_ids()
-        return None if arrays is None else _to_parameters(arrays), {**self._inner.reported, **_select_scalars(metrics)}
+        return None if arrays is None else to_parameters(arrays), {**self._inner.reported, **_select_scalars(metrics)}
 
     def configure_evaluate(
         self, server_round: int, parameters: Parameters, client_manager: ClientManager
@@ -217,7 +232,7 @@ class Robust(ForwardedAttributes, LegacyStrategy):
         self._inner.proxies = {self._assign_node_id(client.cid): client for client, _ in sample}
         requests = []
         for client, ins in sample:
-            content = RecordDict({"arrays": records.setdefault(id(ins.parameters), _to_record(ins.parameters))})
+            content = RecordDict({"arrays": records.setdefault(id(ins.parameters), to_record(ins.parameters))})
             requests.append(Message(content, self._assign_node_id(client.cid), kind))
         return requests
 
@@ -300,10 +315,10 @@ class _LegacyAdapter(Strategy):
         results: list[Any] = []
         for reply in replies:
             node, examples = reply.metadata.src_node_id, reply.content.metric_records["metrics"][EXAMPLES]
-            arrays = _to_parameters(reply.content.array_records["arrays"])
+            arrays = to_parameters(reply.content.array_records["arrays"])
             results.append((node, FitRes(OK, arrays, cast(int, examples), self._extract_metrics(reply))))
         parameters, self.reported = self._call_strategy("fit", server_round, results)
-        return None if parameters is None else _to_record(parameters), None
+        return None if parameters is None else to_record(parameters), None
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
         replies = list(replies)
@@ -363,34 +378,13 @@ class _LegacyAdapter(Strategy):
 
 @dataclass(frozen=True)
 class _NodeListGrid:
-    """Stand-in for a Grid, with the only method that `byzflow_flower.Robust` calls."""
+    """Stand-in for a Grid, with the only methods that `byzflow_flower.Robust` calls."""
 
     nodes: Sequence[int]
+    get_nodes: Callable[[], Iterable[Any]] = tuple
 
     def get_node_ids(self) -> Sequence[int]:
         return self.nodes
-
-
-def _to_record(parameters: Parameters) -> ArrayRecord:
-    """Return the server's own parameters as a record. Raises ModelError for tensors in another format."""
-    if not all(tensor.startswith(np.lib.format.MAGIC_PREFIX) for tensor in parameters.tensors):
-        raise ModelError(
-            "the strategy's parameters are raw bytes without dtype and shape, as those of FedAvgAndroid: legacy.Robust "
-            "needs the .npy format of ndarrays_to_parameters, at the server and at the clients, as FedAvg uses it"
-        )
-    pairs = zip(common.parameters_to_ndarrays(parameters), parameters.tensors, strict=True)
-    arrays = (Array(str(values.dtype), values.shape, parameters.tensor_type, data) for values, data in pairs)
-    return ArrayRecord({str(index): array for index, array in enumerate(arrays)})
-
-
-def _to_unchecked_record(parameters: Parameters) -> ArrayRecord:
-    """Return a client's parameters as a record. `byzflow_flower.arrays.npy` checks their bytes later."""
-    tensors = enumerate(parameters.tensors)
-    return ArrayRecord({str(index): Array("", (), parameters.tensor_type, data) for index, data in tensors})
-
-
-def _to_parameters(record: ArrayRecord) -> Parameters:
-    return Parameters([array.data for array in record.values()], "numpy.ndarray")
 
 
 def _to_content(result: FitRes | EvaluateRes) -> RecordDict:
@@ -403,7 +397,7 @@ def _to_content(result: FitRes | EvaluateRes) -> RecordDict:
     if isinstance(result, EvaluateRes):
         numbers[LOSS] = _read_loss(result)
         return RecordDict({"metrics": numbers, REPORTED: reported})
-    return RecordDict({"arrays": _to_unchecked_record(result.parameters), "metrics": numbers, REPORTED: reported})
+    return RecordDict({"arrays": to_unchecked_record(result.parameters), "metrics": numbers, REPORTED: reported})
 
 
 def _read_loss(result: EvaluateRes) -> float:

@@ -83,7 +83,9 @@ def generated_package_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> I
         del sys.modules[module]
 
 
-@pytest.mark.parametrize(("more", "learns"), [({}, True), ({"f": 0}, False)])
+@pytest.mark.parametrize(
+    ("more", "learns"), [({}, True), ({"aggregator": "median"}, True), ({"validate": False}, True), ({"f": 0}, False)]
+)
 def test_the_app_learns_under_attack_unless_its_defence_is_taken_away(
     generated_package_name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, more: dict[str, int], learns: bool
 ) -> None:
@@ -103,7 +105,7 @@ def test_the_app_learns_under_attack_unless_its_defence_is_taken_away(
 def test_the_server_reads_its_validation_data_from_outside_the_app(generated_package_name: str, tmp_path: Path) -> None:
     load_validation = import_module(f"{generated_package_name}.server_app").load_validation
     save_file({"x": torch.ones(3, 64).double(), "y": torch.tensor([7, 8, 9])}, tmp_path / "secret.safetensors")
-    ((x, y),) = load_validation(str(tmp_path / "secret.safetensors"))
+    x, y = load_validation(str(tmp_path / "secret.safetensors"))
     assert (x.dtype, y.tolist()) == (torch.float32, [7, 8, 9])
     with pytest.raises(ByzflowError, match="outside the app"):
         load_validation("secret.safetensors")

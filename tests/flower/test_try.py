@@ -50,7 +50,7 @@ def test_a_false_privacy_guarantee_is_a_warning_in_a_trial(app_folder: Path) -> 
         )
     assert result.exit_code == 0, result.output
     aggregators = {re.findall(r"hold with (\w+)", str(warning.message))[0] for warning in caught}
-    assert aggregators == {"arc", "screened_mean"}
+    assert aggregators == {"screened_mean"}
 
 
 @pytest.mark.smoke
@@ -66,9 +66,8 @@ def test_an_app_is_attacked_unprotected_and_protected(app_folder: Path, tmp_path
     assert result.exit_code == 0, result.output
     report = json.loads(result.stdout)
     accuracy = {cell["aggregator"]: cell["accuracy"] for cell in report["cells"]}
-    assert accuracy["unprotected"] < 0.3 < 0.5 < accuracy["arc | caf"]
-    assert accuracy["auto"] > 0.5
-    assert [len(cell["curve"]) for cell in report["cells"]] == [4, 4, 4, 4]
+    assert accuracy["unprotected"] < 0.3 < 0.5 < accuracy["auto"]
+    assert [len(cell["curve"]) for cell in report["cells"]] == [4, 4, 4]
     assert accuracy["auto + validation"] > 0.5
     assert "already has a Robust" in report["advice"][0]
     page = unescape(Path(report["page"]).read_text())
@@ -283,7 +282,7 @@ def test_figures_are_averages_in_all_columns(app_folder: Path) -> None:
     result = invoke_try(str(app_folder), "--json", *arguments)
     assert result.exit_code == 0, result.output
     accuracies = [cell["accuracy"] for cell in json.loads(result.stdout)["cells"]]
-    assert accuracies == [pytest.approx(13 / 36, rel=0.01)] * 4
+    assert accuracies == [pytest.approx(13 / 36, rel=0.01)] * 3
 
 
 @pytest.mark.slow
@@ -343,7 +342,7 @@ def test_settings_are_read_as_flower_reads_them(tmp_path: Path) -> None:
         (["tried-app", "--run-config", "nothing.toml"], "--run-config must be"),
         (["nowhere"], "No such file"),
         (["tried-app", "--aggregator", "krumm"], "did you mean krum"),
-        (["tried-app", "--clients", "4"], r"caf.*needs 5.*got 4.*--clients 5"),
+        (["tried-app", "--clients", "4"], r"screened_mean.*needs 5.*got 4.*--clients 5"),
         (["tried-app", "--f", "0"], "--f"),
     ],
 )
@@ -431,7 +430,7 @@ def test_the_template_takes_partitions_in_place_of_node_ids(app_folder: Path, tm
     write_app("tried-app", tmp_path / "new")
     folder = tmp_path / "new" / "tried-app"
     config = "num-server-rounds=3 validator-partitions='8, 9' trusted-partitions=7 excluded-partitions='6'"
-    plan = SimpleNamespace(seed=0, clients=10, f=2)
+    plan = SimpleNamespace(seed=0, clients=10, f=2, aggregators=("auto",))
     trial = _run_trial(load_app(folder, config), plan, "covert_push", "auto", str(tmp_path), lambda *_: None)
     last = trial.audit[-1]
     assert (last.trusted, last.set_aside, set(last.exclusions)) == ((7,), (6,), {0, 1})

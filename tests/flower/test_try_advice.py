@@ -55,14 +55,14 @@ def app_writer(tmp_path, monkeypatch):
     sys.modules.pop("advised", None)
 
 
-@pytest.mark.parametrize(
-    ("evaluate_fn", "f"),
-    [("measure_loss", 3), ("make_evaluate_fn()", 3), ("None", 2)],
-)
+@pytest.mark.parametrize(("evaluate_fn", "f"), [("measure_loss", 3), ("make_evaluate_fn()", 2), ("None", 2)])
 def test_the_last_line_protects_the_app(app_writer, evaluate_fn, f):
     code = app_writer(evaluate_fn)
-    invocation = invoke_try(*ARGUMENTS)
+    invocation = invoke_try(*ARGUMENTS, "--f", str(f))
     assert invocation.exit_code == 0, invocation.output
+    edit = invocation.stdout.partition("# from byzflow import ValidationLoss")[2]
+    assert "server_loss=ValidationLoss(" in edit
+    assert evaluate_fn not in edit
     assert ("was skipped" in invocation.stdout) == (evaluate_fn == "None")
     names = {}
     exec(code.replace("# paste", invocation.stdout.splitlines()[-1]), names)
@@ -76,12 +76,13 @@ def test_clients_validate_if_only_they_report_a_loss(app_writer):
     invocation = invoke_try("--json", "--metric", "test_loss", *ARGUMENTS)
     assert invocation.exit_code == 0, invocation.output
     report = json.loads(invocation.stdout)
-    assert [cell["aggregator"] for cell in report["cells"]] == ["unprotected", "arc | caf", "auto", VALIDATED]
+    assert [cell["aggregator"] for cell in report["cells"]] == ["unprotected", "auto", VALIDATED]
     assert "test_loss of partitions [5, 6]" in report["cells"][-1]["note"]
     assert report["cells"][-1]["accuracy"] < 1
-    assert "validator_ids" in report["advice"][0]
+    assert "validator_ids" in report["advice"][1]
     names = {}
-    exec(code.replace("# paste", f"validator_ids = [105, 106]; {report['advice'][-1]}"), names)
+    edit = [line.removeprefix("# ") for line in report["advice"][-1].splitlines()[:-1]]
+    exec(code.replace("# paste", "; ".join(["validator_ids = [105, 106]", *edit])), names)
     strategy, _ = names["main"](make_grid(7, dict.fromkeys([5, 6], names["clients"])), None)
     assert strategy.operator.needs_server_loss
 
@@ -109,3 +110,69 @@ def test_the_summary_admits_that_the_recommended_column_loses(metric, result, lo
     sentence = write_verdict(Outcome(plan, cells, 0.0))[-1]
     assert f"recommend {VALIDATED}" in sentence
     assert ("arc | caf did better" in sentence) == loses
+
+
+def test_the_column_auto_does_not_validate_beside_the_one_that_does(app_writer, tmp_path):
+    own = "from byzflow_flower import Robust; fedavg = Robust(fedavg, server_loss=measure_target_distance)"
+    (tmp_path / "advised.py").write_text(app_writer("measure_loss").replace("# paste", own))
+    cells = json.loads(invoke_try("--json", *ARGUMENTS).stdout)["cells"]
+    assert ["no validation data" in cell["note"] for cell in cells] == [False, True, False]
+    _, alone = json.loads(invoke_try("--json", "--aggregator", "auto", *ARGUMENTS).stdout)["cells"]
+    assert "the app's server_loss" in alone["note"]
+
+
+OLDER_APP = """
+import numpy as np
+from flwr.client import ClientApp, NumPyClient
+from flwr.common import ndarrays_to_parameters
+from flwr.server import ServerApp, ServerAppComponents, ServerConfig
+from flwr.server.strategy import FedAvg
+
+class Site(NumPyClient):
+    def __init__(self, seed):
+        self.target = np.random.default_rng(seed).normal(1, 0.1, 50)
+
+    def fit(self, arrays, config):
+        return [(arrays[0] + self.target) / 2], 10, dict()
+
+    def evaluate(self, arrays, config):
+        return float(np.square(arrays[0] - 1).mean()), 10, dict()
+
+def evaluate(number, arrays, config):
+    return float(np.square(arrays[0] - 1).mean()), dict()
+
+def make_server(context):
+    fedavg = FedAvg(initial_parameters=ndarrays_to_parameters([np.zeros(50)]), evaluate_fn={evaluate_fn})
+    # paste
+    return ServerAppComponents(strategy=fedavg, config=ServerConfig(num_rounds=4))
+
+clients = ClientApp(lambda context: Site(context.node_id).to_client())
+server = ServerApp(server_fn=make_server)
+"""
+
+
+@pytest.mark.parametrize("evaluate_fn", ["evaluate", "None"])
+def test_an_app_of_the_older_api_is_tried_before_and_after_the_edit(app_writer, tmp_path, evaluate_fn):
+    app_writer()
+    code = OLDER_APP.format(evaluate_fn=evaluate_fn)
+    for is_edited in False, True:
+        (tmp_path / "advised.py").write_text(code)
+        sys.modules.pop("advised", None)
+        invocation = invoke_try("--json", *ARGUMENTS)
+        assert invocation.exit_code == 0, invocation.output
+        report = json.loads(invocation.stdout)
+        plain, *robust = (cell["accuracy"] for cell in report["cells"])
+        assert len(robust) == (1 if evaluate_fn == "None" else 2)
+        assert max(robust) < 0.05 < 10 < plain
+        assert report["audit"]["weights"]["0"] == 0
+        assert ("already has a Robust" in report["advice"][0]) == is_edited
+        code = code.replace("# paste", report["advice"][-1].splitlines()[-1])
+
+
+@pytest.mark.parametrize("has_start", [False, True])
+def test_an_own_loop_is_refused_before_it_trains_but_a_warm_up_is_not(app_writer, tmp_path, has_start):
+    loop = "grid.send_and_receive([Message(RecordDict(dict(arrays=make_initial_model())), 6, 'train')])"
+    code = app_writer("measure_loss").replace("# paste", loop)
+    (tmp_path / "advised.py").write_text(code if has_start else code.rpartition("    return fedavg")[0] + "    1 / 0")
+    invocation = invoke_try("--attack", "none", "--clients", "7")
+    assert (invocation.exit_code, "RobustServer" in invocation.stderr) == ((0, False) if has_start else (2, True))

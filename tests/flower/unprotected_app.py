@@ -19,7 +19,7 @@ def app_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path
     folder = tmp_path / "tried-app"
     server = folder / "tried_app" / "server_app.py"
     text = server.read_text()
-    text = re.sub(r"(?s)Robust\(\s+FedAvg(\(.*?\)),.*?\n    \)", r"OwnLoop\1", text)
+    text = re.sub(r"(?s)Robust\.from_run_config\(\s+FedAvg(\(.*?\)),.*?\n    \)", r"OwnLoop\1", text)
     text = text.replace("from byzflow_flower import ClientLoss, Robust\n", "")
     server.write_text(text + OWN_LOOP_SOURCE)
     monkeypatch.chdir(tmp_path)

@@ -363,6 +363,9 @@ class NodeAggregator(RoundRunner):
         sample, _ = sample_updates([[vector] for vector in vectors], layers=layers)
         return Observation(list(updates), sample, partial(Rows.of, vectors), sizes)
 
+    def list_loss_remedies(self) -> list[str]:
+        return super().list_loss_remedies()[:1]  # a federation has neither of the other options
+
     def _log(self, level: int, line: str) -> None:
         if not self._is_preview:
             super()._log(level, line)

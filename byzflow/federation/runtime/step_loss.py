@@ -9,6 +9,7 @@ from typing import Any
 from torch import Tensor
 
 from byzflow.aggregation.server_loss import check_server_loss
+from byzflow.aggregation.validation_loss import ValidationLoss
 from byzflow.errors import FederationError, SpecError
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.nodes import LearnerNode
@@ -50,7 +51,14 @@ def make_step_loss(
     """Return the function for an aggregator that needs it, else None. Raises a ByzflowError for invalid settings."""
     if operator.needs_server_loss and run.centre is None:
         raise SpecError(f"{operator} needs a loss of the server, and this graph has no server: use a star")
-    check_server_loss(operator, server_loss, "lambda vector: learner.loss(x, y, at=vector)")
+    example = "lambda vector: learner.loss(x, y, at=vector)"
+    if server_loss is not None and run.centre is None:
+        raise SpecError("server_loss needs a server, and this graph has none: remove it, or use a star")
+    if isinstance(server_loss, ValidationLoss):
+        raise SpecError(
+            f"a federation's server_loss gets flat vectors, which ValidationLoss cannot load: use {example}"
+        )
+    check_server_loss(operator, server_loss, example)
     if server_loss is None:
         return None
     step_loss = StepLoss(server_loss, server, members, run.exchange == "updates")

@@ -42,7 +42,7 @@ def drop_most_harmful(
     has_risen = rise > MIN_RELATIVE_GAIN * sizes.latest + allowance
     own_effects = (n - 1) * effects.rises - effects.progress
     if has_risen:  # attackers may dominate the mean on which those effects were measured
-        own_effects = np.array([validation.measure_own_effect(row) for row in rows])
+        own_effects = validation.measure_own_effects(rows)
     own_effects = np.clip(own_effects / sizes.largest, -MAX_EFFECT, MAX_EFFECT)
     state.own_effect[rows] = EFFECT_DECAY * state.own_effect[rows] + own_effects
 

@@ -14,7 +14,7 @@ from byzflow.gram import Floats, Indices
 from byzflow.layout import Flat
 from byzflow.passes import ArrayPasses, ClippedSum
 from byzflow_aggregators.auto.screened_mean import Screening, Shares
-from byzflow_aggregators.loss_selection import ServerLoss, call_server_loss
+from byzflow_aggregators.loss_selection import LossCall, MapLosses, ServerLoss, call_server_loss, call_server_losses
 
 # A clear gain is this share of the usual step's effect, plus the next share of the loss itself.
 MIN_GAIN = 0.25
@@ -52,6 +52,7 @@ class Validation:
     server_loss: ServerLoss
     repeats_calls: bool = False
     """Whether equal means are evaluated again, for the rules whose number of calls is released."""
+    map_losses: MapLosses | None = None
 
     @cached_property
     def loss_before(self) -> float:
@@ -69,11 +70,12 @@ class Validation:
         progress = self.loss_before - loss if self.loss_before < MAX_CHANGE else 0.0
         return Effects(rows, loss, rises / step, progress / step, step)
 
-    def measure_own_effect(self, row: int) -> float:
-        """Return the rise of the loss by one update alone. At a smaller weight, an enlarged one looks useful."""
+    def measure_own_effects(self, rows: Indices) -> Floats:
+        """Return the rise of the loss by each update alone. At a smaller weight, an enlarged one looks useful."""
         n = self.arrays.n
-        weights = self.shares.compute_weights(np.ones(n)) * np.eye(1, n, row)[0]
-        return n * (self._evaluate_sum(weights) - self.loss_before)
+        weights = self.shares.compute_weights(np.ones(n))
+        losses = self._run_calls([self._prepare_call(weights * np.eye(1, n, row)[0]) for row in rows])
+        return np.array([n * (loss - self.loss_before) for loss in losses])
 
     def measure_spread(self, effects: Effects) -> float:
         """Return how much higher the loss of one client's model is than that of the mean, on average.
@@ -98,9 +100,8 @@ class Validation:
 
     def choose_better(self, usual: Floats, candidates: list[Floats], allowance: float) -> Floats:
         """Return the usual factors, or a clearly better candidate. Raises RowsError if none has a finite loss."""
-        losses = [self.compute_loss(candidate) for candidate in candidates]
+        *losses, plain_loss = self.compute_losses([*candidates, usual])
         best = int(np.argmin(losses))
-        plain_loss = self.compute_loss(usual)
         if plain_loss == losses[best] == math.inf:
             raise RowsError("server_loss is NaN or Inf for every mean of the updates: check the function and its data")
         if plain_loss == math.inf:
@@ -119,23 +120,34 @@ class Validation:
         n = self.arrays.n
         weights = self.shares.compute_weights(np.ones(n))
         total = self.shares.compute_total(np.ones(n))
-        losses = np.full(n, np.nan)
+        calls = []
         for row in rows:
             only_row = np.eye(1, n, row)[0]
             factor = step * total / self.shares.compute_total(1 - only_row)
-            losses[row] = self._evaluate_sum(weights * only_row, self._mean, factor)
+            calls.append(self._prepare_call(weights * only_row, self._mean, factor))
+        losses = np.full(n, np.nan)
+        losses[rows] = self._run_calls(calls)
         return losses
 
     def compute_loss(self, factors: Floats, stretch: float = 1.0) -> float:
         """Return the loss of the mean with these factors of the votes. Equal weights need no second call."""
-        weights = stretch * self.shares.compute_weights(factors)
-        key = weights.tobytes()
-        if self.repeats_calls or key not in self._known_losses:
-            if (factors == 1).all() and self.arrays._can_write_model(self.server_loss):
-                self._known_losses[key] = self._evaluate_sum(0 * weights, self._mean, stretch)  # reads no update
-            else:
-                self._known_losses[key] = self._evaluate_sum(weights)
-        return self._known_losses[key]
+        return self.compute_losses([factors], stretch)[0]
+
+    def compute_losses(self, candidates: list[Floats], stretch: float = 1.0) -> list[float]:
+        keys = []
+        calls = []
+        for factors in candidates:
+            weights = stretch * self.shares.compute_weights(factors)
+            key = weights.tobytes()
+            if self.repeats_calls or (key not in self._known_losses and key not in keys):
+                if (factors == 1).all() and self.arrays._can_write_model(self.server_loss):
+                    calls.append((key, self._prepare_call(0 * weights, self._mean, stretch)))  # reads no update
+                else:
+                    calls.append((key, self._prepare_call(weights)))
+            keys.append(key)
+        losses = self._run_calls([call for _, call in calls])
+        self._known_losses.update(zip([key for key, _ in calls], losses, strict=True))
+        return losses if self.repeats_calls else [self._known_losses[key] for key in keys]
 
     @cached_property
     def _known_losses(self) -> dict[bytes, float]:
@@ -149,6 +161,13 @@ class Validation:
         return self.arrays.compute_sum(self.make_sum(np.ones(self.arrays.n)))
 
     def _evaluate_sum(self, weights: Floats, minuend: Flat | None = None, factor: float = 1.0) -> float:
-        """Return the loss of the sum with these weights, or of `factor * (minuend - sum)`."""
-        evaluate = partial(self.arrays._evaluate_sum, self.server_loss, minuend=minuend, factor=factor)
-        return call_server_loss(evaluate, ClippedSum(self.clipping.scales, self.clipping.limits, weights))
+        return call_server_loss(self._prepare_call(weights, minuend, factor), self.server_loss)
+
+    def _prepare_call(self, weights: Floats, minuend: Flat | None = None, factor: float = 1.0) -> LossCall:
+        """Return the call for the sum with these weights, or for `factor * (minuend - sum)`."""
+        rule = ClippedSum(self.clipping.scales, self.clipping.limits, weights)
+        return partial(self.arrays._evaluate_sum, rule=rule, minuend=minuend, factor=factor)
+
+    def _run_calls(self, calls: list[LossCall]) -> list[float]:
+        map_losses = self.map_losses if len(calls) > 1 else None  # a first single call includes the server's test
+        return call_server_losses(self.server_loss, map_losses, calls)

@@ -39,7 +39,7 @@ from byzflow_aggregators.auto.stretch import (
 )
 from byzflow_aggregators.auto.validation import MAX_CHANGE, Effects, Validation
 from byzflow_aggregators.clamped_mean import compute_shares
-from byzflow_aggregators.loss_selection import ServerLoss, require_server_loss
+from byzflow_aggregators.loss_selection import MapLosses, ServerLoss, require_server_loss
 
 # This limits the calls of the loss in a large round.
 MAX_MEASURED = 22
@@ -91,7 +91,8 @@ class VettedMean(ScreenedMean):
     screened_mean.
 
     `server_loss` is as in loss_selection. Add no constant to it, since harms are relative to its absolute value. It is
-    usually called n + 4 times, once more with `stretch`, and at most 30 times, or 52 with `judge_samples`.
+    usually called n + 4 times; the manual's page "Method" has the limits. `max_validated` measures fewer updates in
+    step 3, in turns. A server with a pool passes `map_losses`, which runs independent calls at once.
     """
 
     name: ClassVar[str] = "vetted_mean"
@@ -160,6 +161,8 @@ class VettedMean(ScreenedMean):
         neutral_votes: int = 0,
         max_faulty: int = 0,
         list_absent_effects: Callable[[], Sequence[float]] = tuple,
+        max_validated: int = MAX_MEASURED,
+        map_losses: MapLosses | None = None,
     ) -> ClippedSum:
         """Return the sum."""
         server_loss = require_server_loss(self, server_loss)
@@ -182,14 +185,14 @@ class VettedMean(ScreenedMean):
         is_sample = max_faulty > self.f
         earlier_state = deepcopy(vars(state)) if is_sample else {}
         screening = self._screen_updates(arrays, state, shares)
-        validation = Validation(arrays, screening, shares, server_loss)
+        validation = Validation(arrays, screening, shares, server_loss, map_losses=map_losses)
         judged = _list_judged(validation, state)
         if not self.f or not len(judged):
             state.decision[:] = Decision.INCLUDED
             return validation.make_sum(np.ones(arrays.n))
 
         has_vote = is_reply if self.stretch else np.ones(arrays.n, bool)
-        max_measured = MAX_MEASURED - 1 if self.stretch else MAX_MEASURED
+        max_measured = min(max_validated, MAX_MEASURED - 1 if self.stretch else MAX_MEASURED)
         effects = validation.measure_effects(harm_scores.choose_measured(judged, max_measured, state), MEASURED_STEP)
         expected = self._expect_progress(screening, effects.rows)
         rises, allowance = _score_harms(validation, effects, expected, self.early_allowance, state)

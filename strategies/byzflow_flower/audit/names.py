@@ -27,12 +27,29 @@ def check_names(names: Any) -> dict[int, str]:
         raise ArgumentError(f'node_names must map node ids to texts, such as {{4711: "Leeds"}}, got {names!r:.80}')
     used: set[str] = set()
     for name in names.values():
-        if not name.strip() or not name.isprintable() or len(name) > MAX_NAME_CHARS:
+        if not _is_printable(name):
             raise SpecError(f"a name in node_names needs 1 to {MAX_NAME_CHARS} printable characters, got {name!r:.80}")
         if name in used or NODE_IN_TEXT.fullmatch(name):
             raise SpecError(f"the name {name!r} in node_names could mean another node: give each its own name")
         used.add(name)
     return {int(node): name for node, name in names.items()}
+
+
+def add_registered_names(names: dict[int, str], grid: Any) -> None:
+    """Add the names from `flwr supernode register --name`. A node keeps its id if its name is unusable or taken."""
+    try:
+        nodes = sorted((int(node.node_id), getattr(node, "name", "")) for node in grid.get_nodes())
+    except (AttributeError, NotImplementedError):  # an older Flower, or a grid of the user
+        return
+    used = set(names.values())
+    for node, name in nodes:
+        if node not in names and name not in used and _is_printable(name) and not NODE_IN_TEXT.fullmatch(name):
+            names[node] = name
+            used.add(name)
+
+
+def _is_printable(name: str) -> bool:
+    return bool(name.strip()) and name.isprintable() and len(name) <= MAX_NAME_CHARS
 
 
 def insert_names(text: str, names: Mapping[int, str]) -> str:

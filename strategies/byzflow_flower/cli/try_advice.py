@@ -1,4 +1,4 @@
-"""The line of code with which `byzflow try` ends, in the names of the user's app."""
+"""The edit with which `byzflow try` ends, in the names of the user's app."""
 
 from __future__ import annotations
 
@@ -6,74 +6,61 @@ import ast
 import json
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any
 
 from flwr.serverapp.strategy import Strategy
 
-from byzflow_flower.cli.try_loss import EvaluationLoss
+from byzflow_flower import legacy
 from byzflow_flower.digits.settings import VALIDATED
 from byzflow_flower.robust.client_loss import ClientLoss
 from byzflow_flower.robust.privacy import find_privacy_wrappers
 from byzflow_flower.robust.strategy import Robust, get_server_loss
 
-
-class _StartSource(NamedTuple):
-    """The place of the app's call of `start`, and the code of its strategy and of its `evaluate_fn`."""
-
-    place: str = "before strategy.start(...), with your own names"
-    strategy: str = "strategy"
-    evaluate_fn: str = "evaluate_fn"
+VALIDATION_LOSS = "ValidationLoss(model, validation_loader, criterion)"
 
 
-def write_advice(strategy: Strategy, loss: object, f: int, server_file: Path) -> tuple[str, ...]:
-    """Return the steps that protect an app as a trial with this loss did. The last is a line of code."""
+def write_advice(strategy: Any, loss: object, f: int | None, server_file: Path) -> tuple[str, ...]:
+    """Return the steps that protect an app. The last is code, whose last line works as it stands.
+
+    `loss` is that of the trial, and `f` is None if the line without arguments tolerates its attackers. The code never
+    calls the app's `evaluate_fn`, which may log its results, and has the test data.
+    """
     if find_privacy_wrappers(strategy):  # the trial's aggregator would void the guarantee
         return ()
-    source = _find_start(server_file)
-    arguments = _format_arguments(loss, f, source)
-    has_own_loss = get_server_loss(strategy) is not None
-    imports = "Robust"
+    is_older = not isinstance(strategy, Strategy)
+    name, place = _find_strategy(server_file, is_older)
+    imported, wrapper = ("legacy", "legacy.Robust") if is_older else ("Robust", "Robust")
+    arguments = name if f is None else f'{name}, "auto", f={f}'
+    needs = "about 200 clean samples that are no test data, your model, and the clients' training loss"
+    validated = [
+        f"from byzflow import ValidationLoss; from byzflow_flower import {imported}",
+        f"{name} = {wrapper}({name}, server_loss={VALIDATION_LOSS})",
+    ]
     if isinstance(loss, ClientLoss):
-        imports = "ClientLoss, Robust"
-        arguments += f", server_loss=ClientLoss(validator_ids, {json.dumps(loss.metric)})"
-    wrapped = f"{source.strategy} = Robust({source.strategy}, {arguments})"
-    if has_own_loss:
-        return "The app already validates. Keep its other arguments; the recommended form is:", wrapped
-    steps = []
-    if isinstance(loss, ClientLoss):
-        steps.append(f"The column {VALIDATED} needs validator_ids: the ids of {len(loss.nodes)} nodes that you trust.")
-    elif loss is None:
-        steps.append(
-            f"The line below gives the column auto. We recommend {VALIDATED}, which needs a loss: give Robust a "
-            "server_loss on about 200 samples, or a ClientLoss."
-        )
-    if isinstance(strategy, Robust):
-        return *steps, "The app already has a Robust. Give it these arguments, in place of aggregator and f:", wrapped
-    steps.append(
-        f"To protect the app from attackers like these {f}, install byzflow at the server, train at least "
-        f"{2 * f + 1} clients in each round, and paste this line {source.place}:"
-    )
-    return *steps, f"from byzflow_flower import {imports}; {wrapped}"
+        needs = f"validator_ids: the ids of {len(loss.nodes)} nodes that you trust"
+        validated = [
+            "from byzflow_flower import ClientLoss, Robust",
+            f"{name} = Robust({arguments}, server_loss=ClientLoss(validator_ids, {json.dumps(loss.metric)}))",
+        ]
+    robust = strategy.robust if isinstance(strategy, legacy.Robust) else strategy
+    if get_server_loss(robust) is not None:
+        return "The app already validates, so it needs no edit. The recommended form is:", "\n".join(validated)
+    step = f"To protect the app, install byzflow at the server, and paste the last line {place}."
+    if isinstance(robust, Robust):
+        step = "The app already has a Robust. Give it the arguments of the last line, in place of aggregator and f."
+    better = f"That line is the column auto. The commented lines are {VALIDATED}, which needs {needs}."
+    line = f"from byzflow_flower import {imported}; {name} = {wrapper}({arguments})"
+    return step, better, "\n".join([*(f"# {text}" for text in validated), line])
 
 
-def _format_arguments(loss: object, f: int, source: _StartSource) -> str:
-    if isinstance(loss, EvaluationLoss):
-        result = f"(0, model)[{json.dumps(loss.metric)}]"
-        if source.evaluate_fn.isidentifier():
-            return f"server_loss=lambda model: {source.evaluate_fn}{result}"
-        return f"server_loss=lambda model, evaluate={source.evaluate_fn}: evaluate{result}"  # it may load data
-    if callable(loss):
-        return "server_loss=validation_loss"
-    return f'"auto", f={f}'
-
-
-def _find_start(file: Path) -> _StartSource:
-    """Return the first call of `start` on a variable in this file, or usual names if it has none."""
+def _find_strategy(file: Path, is_older: bool) -> tuple[str, str]:
+    """Return the variable that holds the app's strategy, and the place for the edit; usual ones if none is found."""
     with suppress(OSError, SyntaxError, ValueError):
         for node in ast.walk(ast.parse(file.read_bytes())):
             match node:
-                case ast.Call(ast.Attribute(ast.Name(strategy), "start"), args, keywords) if args or keywords:
-                    codes = {keyword.arg: ast.unparse(keyword.value) for keyword in keywords}
-                    place = f"before {strategy}.start(...) in {file.name}"
-                    return _StartSource(place, strategy, codes.get("evaluate_fn", "evaluate_fn"))
-    return _StartSource()
+                case ast.Call(ast.Attribute(ast.Name(name), "start"), args, keywords) if args or keywords:
+                    if not is_older:
+                        return name, f"before {name}.start(...) in {file.name}"
+                case ast.keyword("strategy", ast.Name(name)) if is_older:
+                    return name, f"before strategy={name} is passed on in {file.name}"
+    return "strategy", "after your strategy is created, with your own name for it"

@@ -13,11 +13,10 @@ import sys
 import tempfile
 import time
 import tomllib
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import chdir, contextmanager, redirect_stdout, suppress
 from dataclasses import dataclass, replace
-from functools import cache, partial, wraps
+from functools import cache, partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -27,29 +26,24 @@ import torch
 from flwr.app import Context, Message, MetricRecord, RecordDict, UserConfigValue
 from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
-from flwr.serverapp.strategy import Result, Strategy
+from flwr.serverapp.strategy import Result
 
 from byzflow.actors.pool import ActorPoolConfig
 from byzflow.aggregation.participation import count_required_participants, resolve_aggregator
-from byzflow.errors import ByzflowError, NoPrivacy, SpecError, format_error, suggest_names
+from byzflow.errors import ByzflowError, SpecError, format_error, suggest_names
 from byzflow.registry.plugins import AUTO
 from byzflow.registry.spec import parse_attack
 from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.cli.run_graph import RoundCallback, Run, start_runs
 from byzflow_flower.cli.runs import Cell, Outcome, Plan, ProgressListener, silence_flower_log, use_one_thread
-from byzflow_flower.cli.try_advice import write_advice
-from byzflow_flower.cli.try_loss import AppLoss, NoLoss, choose_loss
+from byzflow_flower.cli.try_loss import NoLoss
+from byzflow_flower.cli.try_run import PLAIN as PLAIN
+from byzflow_flower.cli.try_run import OwnLoop, TrialRun
 from byzflow_flower.digits.settings import VALIDATED
 from byzflow_flower.grids.attacked import AttackedGrid, NobodyAttacked, check_attack_happened
-from byzflow_flower.grids.local import LocalGrid
 from byzflow_flower.mods.poisoning import BACKDOOR, POISON_REQUESTS_READ, check_app_can_poison
-from byzflow_flower.robust import privacy
-from byzflow_flower.robust.start_call import StartCall
-from byzflow_flower.robust.strategy import Robust, get_run, get_server_loss
-from byzflow_flower.robust.wrapping import find_innermost
 
 CREATE_APP = "`byzflow new flower-app my-app` creates one"
-PLAIN = "unprotected"  # the app without `Robust`, also where it has one
 MAX_COPIED_BYTES = 500 * 2**20
 NEVER_COPIED = ("__pycache__", "venv", "node_modules", "try-out")
 SUCCESS_METRIC = "attack_success"
@@ -252,118 +246,40 @@ def _run_trial(app: App, plan: Plan, attack: str, aggregator: str, scratch: str,
     np.random.seed(plan.seed)
     torch.manual_seed(plan.seed)
     client = _RecordingClientApp(app.client)
-    grid: Any = LocalGrid(dict.fromkeys(range(plan.clients), client), run_config=app.config)
-    if attack != "none":
-        grid = AttackedGrid(grid, attack, f=plan.f, against="mean")
-    finished: list[tuple[Result, _Trial]] = []
+    run = TrialRun(plan, attack, aggregator, app.server_file, on_round)
+    grid = run.make_grid(client, app.config)
     requests_before = POISON_REQUESTS_READ[BACKDOOR]
-
-    def start(own: Strategy, *args: Any, **kwargs: Any) -> Result:
-        strategy = own.strategy if isinstance(own, Robust) else own
-        _force_mean_metrics(strategy)
-        call = StartCall(type(strategy), args, kwargs)
-        loss = None
-        note = ""
-        if aggregator != PLAIN:
-            loss, note = choose_loss(aggregator, get_server_loss(own), strategy, call, plan.clients, plan.f)
-            options = get_run(own).get_node_options() if isinstance(own, Robust) else {}
-            rule = AUTO if aggregator == VALIDATED else aggregator
-            if rule != AUTO:  # the others treat all nodes alike
-                options.pop("trusted_nodes", None)
-            needs_no_f = aggregator == VALIDATED and callable(loss)
-            f = None if needs_no_f else plan.f
-            strategy = _TrialRobust(strategy, rule, f=f, function_metrics="raw", server_loss=loss, **options)
-            if isinstance(grid, AttackedGrid):
-                grid.against = strategy
-
-        def report_round(number: int) -> None:
-            if isinstance(loss, AppLoss):
-                loss.server_round = number + 1
-            on_round(number, max(number, call.get_argument("num_rounds") or 0))
-
-        _install_round_callback(strategy, report_round)
-        with call.share_timeout():
-            result = strategy.start(*args, **kwargs)
-        if isinstance(own, Robust) and isinstance(strategy, Robust):
-            own.audit[:] = strategy.audit  # the app may read it
-        audit = tuple(strategy.audit) if isinstance(strategy, Robust) else ()
-        advice = write_advice(own, loss, plan.f, app.server_file)
-        finished.append((result, _Trial({}, audit, note, advice=advice)))
-        return result
-
     context = Context(run_id=1, node_id=1, node_config={}, state=RecordDict(), run_config=dict(app.config))
     with (
         _work_in_copy(app.folder, scratch),
         silence_flower_log(),
         use_one_thread(),
         redirect_stdout(io.StringIO()),
-        _intercept_start(start),
+        run.intercept_servers(),
     ):
         try:
             app.server(grid, context)
-        except NoLoss:  # the clients need no evaluation, so its failure is no fault
+        except (NoLoss, OwnLoop):  # the clients need no evaluation, so its failure is no fault
             raise
         except Exception as error:
             client.raise_if_all_failed()  # without replies, most apps fail too
             if isinstance(error, ByzflowError):
                 raise
-            if not finished:  # what the app does after its training does not matter here
+            if run.result is None:  # what the app does after its training does not matter here
                 raise ByzflowError(
                     f"the app fails with {aggregator!r}, attack {attack!r}: {format_error(error)}"
                 ) from error
         client.raise_if_all_failed()
-    if not finished:
-        raise ByzflowError(
-            "the app starts no strategy of flwr.serverapp.strategy. Apps of Flower's older API cannot be tried"
-        )
+    if run.result is None:
+        raise OwnLoop
+    grid = run.grid
     if isinstance(grid, AttackedGrid) and grid.attack.poisons and POISON_REQUESTS_READ[BACKDOOR] == requests_before:
         raise ByzflowError(
             f"the app's clients train on their own data under {attack!r}: their train function must check "
             "wants_backdoor(message) of byzflow_flower.mods"
         )
     check_attack_happened(grid)
-    result, trial = finished[-1]
-    return replace(trial, curves=_extract_curves(result))
-
-
-def _force_mean_metrics(strategy: Any) -> None:
-    """Let the strategy average metrics with `Robust`, too, which replaces Flower's own function by medians.
-
-    Here all metrics are honest, and the results must be comparable.
-    """
-    strategy = find_innermost(strategy)
-    for name in ("train_metrics_aggr_fn", "evaluate_metrics_aggr_fn"):
-        function: Any = getattr(strategy, name, None)
-        if getattr(function, "__module__", "").startswith("flwr."):
-            setattr(strategy, name, partial(function))  # so it is not a function of Flower's module
-
-
-def _install_round_callback(strategy: Any, on_round: Callable[[int], None]) -> None:
-    """Call `on_round` with the number of finished rounds, when the next one begins."""
-    configure, counter = strategy.configure_train, itertools.count()
-
-    def configure_train(*args: Any, **kwargs: Any) -> Any:
-        if count := next(counter):
-            on_round(count)
-        return configure(*args, **kwargs)
-
-    strategy.configure_train = configure_train
-
-
-class _TrialRobust(Robust):
-    """`Robust` for a trial, which publishes no model: a false privacy guarantee is a warning and no error."""
-
-    def _choose_private_aggregator(self, strategy: Strategy, aggregator: Any, has_f: bool) -> Any:
-        return aggregator  # a trial has attackers and an f, so "auto" is the rule that withstands them
-
-    def _find_server_noise(self, strategy: Strategy, conflicts: Sequence[str]) -> privacy.ServerNoise | None:
-        noise = None
-        with suppress(SpecError):
-            noise = super()._find_server_noise(strategy, conflicts)
-        for wrapper in privacy.find_privacy_wrappers(strategy):
-            if wrapper.noise_multiplier and (noise is None or wrapper is not noise.wrapper):  # Flower's log is off
-                warnings.warn(privacy.describe_false_guarantee(wrapper, self.operator), NoPrivacy, stacklevel=1)
-        return noise
+    return _Trial(_extract_curves(run.result), run.audit, run.note, advice=run.advice)
 
 
 class _RecordingClientApp(ClientApp):
@@ -409,38 +325,6 @@ def _extract_curves(result: Result) -> dict[str, tuple[float, ...]]:
 
 def _list_scalar_metrics(records: Mapping[int, MetricRecord]) -> list[str]:
     return [name for record in records.values() for name, value in record.items() if not isinstance(value, list)]
-
-
-@contextmanager
-def _intercept_start(start: Callable[..., Result]) -> Iterator[None]:
-    """Call `start(strategy, ...)` in place of every strategy's own `start`, except for calls inside `start`."""
-    kinds = [Strategy]
-    for kind in kinds:
-        kinds += [subclass for subclass in kind.__subclasses__() if subclass not in kinds]
-    own = {kind: vars(kind)["start"] for kind in kinds if "start" in vars(kind)}
-    is_inside = False
-
-    def wrap_start(method: Callable[..., Result]) -> Callable[..., Result]:
-        @wraps(method)
-        def start_once(self: Strategy, *args: Any, **kwargs: Any) -> Result:
-            nonlocal is_inside
-            if is_inside:
-                return method(self, *args, **kwargs)
-            is_inside = True
-            try:
-                return start(self, *args, **kwargs)
-            finally:
-                is_inside = False
-
-        return start_once
-
-    for kind, method in own.items():
-        kind.start = wrap_start(method)  # type: ignore[method-assign]
-    try:
-        yield
-    finally:
-        for kind, method in own.items():
-            kind.start = method  # type: ignore[method-assign]
 
 
 @contextmanager

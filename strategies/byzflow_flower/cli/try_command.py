@@ -56,10 +56,11 @@ def command(
     jobs: int | None = None,
     on: str | None = None,
 ) -> None:
-    """Attack the Flower app in the folder APP (default: .), with and without protection, and print the line to paste.
+    """Attack the Flower app in the folder APP (default: .), with and without protection, and print the edit to make.
 
-    The columns are unprotected, arc | caf, auto, and the recommended "auto + validation". That one uses the app's
-    `server_loss`, or else the loss that its `evaluate_fn` or two of its clients report.
+    The columns are unprotected, auto, which is `Robust(strategy)`, and the recommended "auto + validation". That one
+    uses the app's `server_loss`, or else the loss that its `evaluate_fn` or two of its clients report. With more
+    attackers than a fifth, auto gets their number as f. Apps of both of Flower's APIs work, but none with its own loop.
 
     Each run starts the app's own ServerApp and ClientApp, without Flower's simulation engine, in a temporary copy of
     the folder. A folder of more than 500 MB is not copied: the app then starts in an empty one. Files with an absolute
@@ -79,7 +80,6 @@ def command(
         from byzflow.actors.child_process import preload_workers
 
         preload_workers()
-    from byzflow.aggregation.participation import DEFAULT
     from byzflow.registry.plugins import AUTO
     from byzflow_flower.cli import try_app
     from byzflow_flower.cli.report import run_and_report
@@ -91,7 +91,7 @@ def command(
         attacks=tuple(dict.fromkeys(attacks)) or list_default_attacks(ATTACKS),
         aggregators=(
             try_app.PLAIN,
-            *(dict.fromkeys(aggregators) or list_default_aggregators((DEFAULT, AUTO, VALIDATED))),
+            *(dict.fromkeys(aggregators) or list_default_aggregators((AUTO, VALIDATED))),
         ),
         f=f,
         rounds=0,  # as many as the app runs

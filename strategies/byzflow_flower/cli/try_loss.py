@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -12,9 +13,10 @@ from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.common.global_rngs import fork_global_rngs
 from byzflow.errors import SpecError
 from byzflow.registry.auto import names_auto
+from byzflow.registry.plugins import AUTO
+from byzflow_flower.cli.runs import Plan
 from byzflow_flower.digits.settings import VALIDATED
 from byzflow_flower.robust.client_loss import ClientLoss, Validators, draft_evaluation
-from byzflow_flower.robust.privacy import find_privacy_wrappers
 from byzflow_flower.robust.start_call import StartCall
 from byzflow_flower.robust.update_loss import ServerLoss
 
@@ -23,31 +25,31 @@ NUM_VALIDATORS = 2
 
 
 def choose_loss(
-    aggregator: str, own_loss: Any, strategy: Any, call: StartCall, clients: int, f: int
+    aggregator: str, own_loss: Any, evaluate_fn: Any, find_reported: Callable[[], tuple[Any, str]], plan: Plan
 ) -> tuple[Any, str]:
     """Return the `server_loss` of a column, or None, and a note on it. `own_loss` is that of the app's `Robust`."""
     is_auto = aggregator == VALIDATED or names_auto(aggregator)
+    if aggregator == AUTO and VALIDATED in plan.aggregators:  # or validation would be compared with itself
+        own_loss = None
     if isinstance(own_loss, Validators):
         if is_auto:
-            return _simulate_validators(aggregator, own_loss.settings, clients)
+            return _simulate_validators(aggregator, own_loss.settings, plan.clients)
         own_loss = None
     if aggregator == VALIDATED:
-        if find_privacy_wrappers(strategy):
-            raise SpecError("Validation would void the app's differential privacy.")
         if own_loss is not None:
             return own_loss, f"{VALIDATED} used the app's server_loss without f, so it tolerates any minority."
         with fork_global_rngs():
-            return _find_reported_loss(strategy, call, range(f, clients))
+            return find_reported()
     can_validate = is_auto and own_loss is not None
-    if can_validate or resolve_aggregator(aggregator, f).needs_server_loss:
-        loss = AppLoss(aggregator, own_loss, call.get_argument("evaluate_fn"))
+    if can_validate or resolve_aggregator(aggregator, plan.f).needs_server_loss:
+        loss = AppLoss(aggregator, own_loss, evaluate_fn)
         return loss, loss.describe_source()
     return None, WITHOUT_VALIDATION if is_auto else ""
 
 
 @dataclass(frozen=True)
 class EvaluationLoss:
-    """A metric of the app's `evaluate_fn`, called as in the line to paste."""
+    """A metric of the app's `evaluate_fn`."""
 
     evaluate_fn: Callable[[int, ArrayRecord], Any]
     metric: str
@@ -56,14 +58,19 @@ class EvaluationLoss:
         return self.evaluate_fn(0, model)[self.metric]
 
 
-def _find_reported_loss(strategy: Any, call: StartCall, honest: range) -> tuple[Any, str]:
-    """Return the loss that the server reports for the initial model, or else a client. Raises SpecError without one."""
+def find_server_loss(evaluate_fn: Any, model: ArrayRecord) -> tuple[Any, str]:
+    """Return the loss that the server reports for the initial model. Raises NoLoss without one."""
+    metric = "" if evaluate_fn is None else _find_loss_name(evaluate_fn(0, model.copy()) or {})
+    if not metric:
+        raise NoLoss("The app evaluates no loss at the server: report one from its evaluate_fn.")
+    return EvaluationLoss(evaluate_fn, metric), AppLoss(VALIDATED, None, evaluate_fn).describe_source()
+
+
+def find_reported_loss(strategy: Any, call: StartCall, honest: range) -> tuple[Any, str]:
+    """Return the loss that the server reports, or else a client. Raises NoLoss without one."""
     model = call.get_argument("initial_arrays")
-    evaluate_fn = call.get_argument("evaluate_fn")
-    if evaluate_fn is not None:
-        metric = _find_loss_name(evaluate_fn(0, model.copy()) or {})
-        if metric:
-            return EvaluationLoss(evaluate_fn, metric), AppLoss(VALIDATED, None, evaluate_fn).describe_source()
+    with suppress(NoLoss):
+        return find_server_loss(call.get_argument("evaluate_fn"), model)
     grid = call.get_argument("grid")
     drafts = draft_evaluation(strategy, 1, model, call.get_argument("evaluate_config") or ConfigRecord(), grid)
     kind, content = next(iter(drafts.values()))

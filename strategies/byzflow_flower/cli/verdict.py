@@ -18,6 +18,8 @@ MEANINGS = {
     "label_flip": "attackers train on wrong labels",
     ADAPTIVE_ATTACK: "attackers tune their update against the defence",
     COVERT_ATTACK: "attackers keep reversing a few parameters",
+    "alie(z=1.5, negative=false)": "attackers hide a bias within the spread of the honest updates",
+    "one_answer": "attackers push all predictions to one class",
 }
 
 

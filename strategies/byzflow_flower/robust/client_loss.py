@@ -26,7 +26,6 @@ from byzflow_flower.robust.options import parse_node_ids
 from byzflow_flower.robust.privacy import VALIDATORS_SEE_UPDATES, find_privacy_wrappers
 from byzflow_flower.robust.replies import describe_error
 from byzflow_flower.robust.start_call import StartCall
-from byzflow_flower.robust.update_loss import ServerLoss
 from byzflow_flower.robust.waiting import DEPLOYMENT_SECONDS, wait_for_validators
 from byzflow_flower.robust.wrapping import find_innermost, is_strategy
 
@@ -76,12 +75,14 @@ class ClientLoss:
             raise SpecError(f"ClientLoss: timeout must be a finite number of seconds > 0, got {self.timeout!r:.80}")
 
 
-def prepare_server_loss(server_loss: ServerLoss | ClientLoss | None, strategy: object) -> ServerLoss | None:
+def prepare_server_loss(server_loss: Any, strategy: object, has_pool: bool) -> Any:
     """Return the argument of `Robust` as a function. Raises SpecError if that would undo the strategy's privacy."""
     if not isinstance(server_loss, ClientLoss):
         return server_loss
     if any(wrapper.noise_multiplier for wrapper in find_privacy_wrappers(strategy)):
         raise SpecError(VALIDATORS_SEE_UPDATES)
+    if has_pool:
+        raise SpecError("the clients of a ClientLoss compute its losses, so a pool has no work: remove pool")
     return Validators(server_loss)
 
 

@@ -56,12 +56,12 @@ class NodeCheck:
         sampling.wait_for_nodes(list_nodes, grid, count_needed, connected_before, advise)
         if self.rule.f == "auto" and self.rule.fraction and sampling.fraction:
             self._guard_share_of_nodes(sampling, list_nodes, grid, self.rule.fraction)
-        if self.rule.tolerates_minority and sampling.fraction and not self.nodes.num_members:
+        if self.rule.chooses_f and sampling.fraction and not self.nodes.num_members:
             may_grow = wait_for_last_node(list_nodes, grid)
             if may_grow and sampling.minimum <= FLOWER_MINIMUM:
                 logger.warning(
-                    "%s: the run begins with %d nodes. If more will connect, attackers may be the majority of the "
-                    "first: set %s to more than twice their number",
+                    "%s: the run begins with %d nodes. If more will connect, attackers may be many of the "
+                    "first: set %s to the number of honest nodes that you expect",
                     *(sampling.step, len(list_nodes()), sampling.available_setting),
                 )
 

@@ -1,5 +1,6 @@
 """The nodes that take part in a round: connected, sampled and asked."""
 
+import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from logging import getLogger
@@ -35,6 +36,8 @@ class Participants:
     """Whether a listed node is a member without a reply. A malicious fraction refers to all that have connected."""
     has_warned_of_growth = False
     names: Mapping[int, str] = {}
+    registered_names: dict[int, str] | None = None
+    """The same object as `names`, if the user has given none."""
 
     def __init__(self, sizes: NodeSizes | ReportedSizes | None) -> None:
         self.sizes = sizes
@@ -107,6 +110,13 @@ class Participants:
         listed = max(len(self.connected), len(self.requests))
         disconnected = (self.num_members - listed) * len(self.requests) // listed
         return min(asked + disconnected, self.max_sampled)
+
+    def count_without_dropouts(self, excluded: Collection[int]) -> int:
+        """Return the most clients that the round would ask if all members were connected. Flower rounds down."""
+        listed = max(len(self.connected), len(self.requests))
+        largest = math.ceil((len(self.requests) + 1) * self.num_members / listed) - 1
+        unasked = sum(request.metadata.dst_node_id in excluded for request in self.requests)
+        return min(largest, self.max_sampled, self.num_members) - unasked
 
     def warn_of_absent_trusted(self, trusted: Collection[int]) -> None:
         if absent := [str(node) for node in trusted if node not in self.connected]:

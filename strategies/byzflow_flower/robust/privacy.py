@@ -33,8 +33,8 @@ from byzflow_flower.robust.wrapping import list_nested_strategies
 logger = getLogger("flwr")  # Flower's own
 DOES_NOT_HOLD = "Flower's privacy guarantee does not hold"
 NOISE_NEEDS_F = (
-    "with differential privacy, server_loss does not replace f, because the noise is made for a mean of all clients, "
-    "and not of about half: give f, or pass 'auto' without server_loss around a wrapper with an accountant"
+    "with differential privacy, Robust does not choose f, because the noise is made for a mean of all clients: give f, "
+    "or keep the guarantee with Robust(wrapper, 'auto') around a wrapper with an accountant, and without server_loss"
 )
 VALIDATORS_SEE_UPDATES = (
     "ClientLoss sends models without noise, from which a validator can compute other clients' updates: remove it, or "

@@ -14,23 +14,26 @@ from byzflow.aggregation.participation import (
 )
 from byzflow.aggregation.tolerance import DEFAULT_FRACTION, Tolerance
 from byzflow.errors import SpecError, TooFewClients
-from byzflow.registry.auto import can_omit_f
+from byzflow.registry.auto import can_omit_f, is_auto_alone
 from byzflow_flower.robust.privacy import NOISE_NEEDS_F, find_privacy_wrappers
 from byzflow_flower.robust.waiting import Sampling
 
 USUAL_SIMULATION_NODES = 10
 
 
-def check_omitted_f(aggregator: object, strategy: object, has_validators: bool) -> None:
-    """Raise SpecError if `server_loss` would replace f, but the largest f does harm in this run."""
-    if not can_omit_f(aggregator, has_validation=True):
-        return
-    if has_validators:
+def check_omitted_f(aggregator: object, strategy: object, has_validation: bool, has_validators: bool) -> None:
+    """Raise SpecError if `Robust` would choose f, but that does harm in this run."""
+    is_named_rule = can_omit_f(aggregator, has_validation=False)
+    if has_validators and is_named_rule:
         raise SpecError(
             "ClientLoss needs f, because a few validators lack the others' kinds of data, and the largest f would "
             "suppress those honest sites: if unsure, set f to a fifth of the clients, rounded up"
         )
-    if any(wrapper.noise_multiplier for wrapper in find_privacy_wrappers(strategy)):
+    noisy = [wrapper for wrapper in find_privacy_wrappers(strategy) if wrapper.noise_multiplier]
+    has_accountant = any(getattr(wrapper, "accountant", None) is not None for wrapper in noisy)
+    if is_auto_alone(aggregator) and has_accountant and not has_validation:
+        return  # "auto" selects the chain that keeps epsilon
+    if noisy and (aggregator is None or is_named_rule or is_auto_alone(aggregator)):
         raise SpecError(NOISE_NEEDS_F)
 
 
@@ -64,7 +67,7 @@ class RoundSettings(Tolerance):
 
     def count_needed(self, sampled: int, connected: int, rounds: int) -> int:
         """Return the smallest round for the aggregator with the f of such a sample."""
-        if self.tolerates_minority:
+        if self.chooses_f:
             return MIN_ASKED
         f = self.choose_f(max(1, sampled), max(1, connected), rounds)
         operator = self.build_operator(f)
@@ -129,7 +132,7 @@ class RoundSettings(Tolerance):
         remaining = connected - set_aside
         lacking = needed - remaining
         if lacking > 0:
-            asked = remaining if self.tolerates_minority else sampled
+            asked = remaining if self.chooses_f else sampled
             operator = self.build_operator(self.choose_f(asked, connected, rounds))
             message = (
                 f"exclude_nodes leaves {remaining} of {connected} connected nodes, {operator} needs {needed}: "

@@ -10,7 +10,7 @@ from typing import Any
 from byzflow.aggregation import state as memory
 from byzflow.aggregation.kept_checkpoints import make_notes
 from byzflow.aggregation.round_runner import check_trusted
-from byzflow.aggregation.server_loss import check_server_loss
+from byzflow.aggregation.server_loss import check_max_validated, check_server_loss
 from byzflow.aggregation.suspects import STATE_KEY as EVIDENCE_KEY
 from byzflow.aggregation.tolerance import DEFAULT_NUM_ROUNDS
 from byzflow.errors import ByzflowError
@@ -78,7 +78,10 @@ class RobustRun:
         if policy.rule:
             if settings.rule.policy.rule and policy != settings.rule.policy:
                 set_rule(settings, replace(settings.rule, policy=policy))
-                check_server_loss(settings.operator, self.aggregator.server_loss)
+                check_server_loss(
+                    settings.operator, self.aggregator.server_loss, has_pool=self.aggregator.pool is not None
+                )
+                check_max_validated(settings.operator, self.aggregator.max_validated)
                 check_trusted(settings.operator, self.aggregator.trusted)
             for name in list_server_state() - settings.operator.accepts:  # any aggregator may follow "auto"
                 state.pop(name, None)

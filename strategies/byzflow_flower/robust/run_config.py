@@ -16,8 +16,10 @@ from pathlib import Path
 from typing import Any
 
 from byzflow.errors import SpecError
+from byzflow.registry.plugins import AUTO
 from byzflow_flower.deprecated import translate_run_config
 from byzflow_flower.robust.client_loss import ClientLoss
+from byzflow_flower.robust.round_settings import RoundSettings
 from byzflow_flower.robust.sizes import SIZES_BY_NAME
 
 logger = getLogger("flwr")
@@ -25,6 +27,7 @@ Scalar = bool | float | int | str
 
 PREFIX = "robust-"
 MIN_SIMILARITY = 0.9
+RULE_ARGUMENTS = ("aggregator", "f", "fraction", "per_layer")
 WORDS = {str: "a string", int: "an integer", float: "a number", bool: "true or false"}
 MODEL_SUFFIXES = (
     ".bin", ".ckpt", ".gguf", ".h5", ".hdf5", ".joblib", ".json", ".keras", ".msgpack", ".npy", ".npz", ".onnx",
@@ -121,6 +124,7 @@ OPTIONS = (
         parse=partial(_parse_node_ids, "robust-client-loss-nodes"),
     ),
     Option("client_loss_metric", (str,), "the name of their loss"),
+    Option("max_validated", (int,), "updates that `server_loss` measures in a round, in turns"),
     Option("server_update"),
     Option("pool"),
     Option(
@@ -212,6 +216,21 @@ def read_options(run_config: Mapping[str, Scalar]) -> dict[str, Any]:
 
 
 options_in = read_options  # the released name
+
+
+def drop_unused_loss(options: Mapping[str, Any], configured: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the app's arguments with the run-config's, and without a loss that the configured aggregator ignores."""
+    merged = {**options, **configured}
+    if merged.get("server_loss") is None or configured.keys().isdisjoint(RULE_ARGUMENTS):
+        return merged
+    settings = {name: merged[name] for name in RULE_ARGUMENTS if merged.get(name) is not None}
+    rule = RoundSettings(**{"aggregator": AUTO, **settings}, has_validation=True)
+    operator = rule.build_operator(rule.first_f)
+    if operator.needs_server_loss:
+        return merged
+    dropped = [name for name in ("server_loss", "max_validated", "pool") if merged.get(name) is not None]
+    logger.info("run-config: %s uses no validation loss, so this run ignores %s", operator, " and ".join(dropped))
+    return {name: value for name, value in merged.items() if name not in dropped} | {"aggregator": rule.aggregator}
 
 
 def describe_keys() -> list[str]:

@@ -173,6 +173,10 @@ class RoundAggregator(RoundRunner):
             trusted=self.list_trusted(),
         )
 
+    def list_loss_remedies(self) -> list[str]:
+        remedies = super().list_loss_remedies()
+        return remedies if self.validators is None else remedies[:-1]  # validators need no pool
+
     def _log(self, level: int, line: str) -> None:
         logger.log(level, "aggregate_train: %s", insert_names(line, self.participants.names))
 

@@ -15,16 +15,16 @@ from flwr.serverapp.strategy import Result, Strategy
 
 import byzflow
 from byzflow.aggregation import state as memory
-from byzflow.aggregation.participation import describe_default_aggregator, describe_minority
+from byzflow.aggregation.participation import describe_default_aggregator
 from byzflow.aggregation.round_runner import check_trusted
-from byzflow.aggregation.server_loss import check_server_loss
+from byzflow.aggregation.server_loss import check_max_validated, check_server_loss
 from byzflow.common.deprecation import accept_old_arguments, warn_of_attribute
 from byzflow.errors import ArgumentError, FederationError, SpecError
 from byzflow.registry.auto import describe_choice
 from byzflow.registry.plugins import AUTO
 from byzflow.verdicts.verdict import Verdict
 from byzflow_flower import deprecated
-from byzflow_flower.audit.names import check_names
+from byzflow_flower.audit.names import add_registered_names, check_names
 from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.audit.trail import AuditTrail
 from byzflow_flower.internals import check_flower
@@ -55,13 +55,13 @@ from byzflow_flower.robust.options import (
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.replies import ReplyValidator
 from byzflow_flower.robust.run import RobustRun, set_rule
-from byzflow_flower.robust.run_config import Scalar, read_options
+from byzflow_flower.robust.run_config import Scalar, drop_unused_loss, read_options
 from byzflow_flower.robust.server_model import ServerModel
 from byzflow_flower.robust.sizes import NodeSizes, mention_unequal_sizes, parse_sizes
 from byzflow_flower.robust.start import run_rounds
 from byzflow_flower.robust.start_call import StartCall
 from byzflow_flower.robust.step import RoundAggregator, check_state_shapes
-from byzflow_flower.robust.waiting import Sampling
+from byzflow_flower.robust.waiting import Sampling, check_pool_fits
 from byzflow_flower.robust.wrapping import list_nested_strategies
 
 if TYPE_CHECKING:
@@ -83,8 +83,9 @@ def _copy_signature(method: Method) -> Callable[[Callable[..., Any]], Method]:
 class Robust(ForwardedAttributes, Strategy):
     """Adds Byzantine-robust aggregation to a Flower strategy, to limit the damage from malicious or faulty clients.
 
-        Robust(FedAvg(), server_loss=validation_loss)  # tolerates any minority
-        Robust(FedAdam(eta=0.01), "auto", f=3)  # without validation data
+        Robust(FedAvg())  # tolerates a fifth of the clients
+        Robust(FedAvg(), server_loss=ValidationLoss(net, loader, cross_entropy))  # tolerates any minority
+        Robust(FedAdam(eta=0.01), "auto", f=3)
 
     In each round, `aggregator` combines the clients' updates: their replies minus the model that was sent. The wrapped
     strategy receives that result and the median of each metric in every reply, so its server optimizer, momentum and
@@ -106,9 +107,9 @@ class Robust(ForwardedAttributes, Strategy):
     "clipping(c=clipping_norm) | mean", which "auto" then selects. Other combinations give an error or a warning. Secure
     aggregation cannot be used, because it hides the updates that must be compared.
 
-    Most apps need only `server_loss`, or the first three arguments. The others follow in groups:
+    Most apps need only the strategy, and perhaps `server_loss`. The other arguments follow in groups:
 
-    * Aggregation: `fraction`, `per_layer`, `server_loss`, `server_update`, `pool`.
+    * Aggregation: `fraction`, `per_layer`, `server_loss`, `max_validated`, `server_update`, `pool`.
     * Client weights and exclusion: `sizes`, `examples_cap`, `exclude_nodes`, `trusted_nodes`, `exclude_after`.
     * Model arrays: `trained`, `tied`, `differences`, `buffers`, `buffer_names`.
     * Metrics: `function_metrics`, `strategy_metrics`.
@@ -119,28 +120,31 @@ class Robust(ForwardedAttributes, Strategy):
     ----------
     strategy : the Flower strategy to wrap.
     aggregator : pass "auto" for the recommended one, which the log reports and a checkpoint keeps. Or a name such as
-        "krum", a chain such as "direction_filter | auto", or an operator. With `server_loss`, the default is "auto".
-        Otherwise it is "arc | caf", for backward compatibility and with a warning, or the mean for f = 0. With
-        "arc | caf" or "bounded_mean", one malicious client can control a large model trained with Adam.
-    f : the number of malicious clients to tolerate in a round. If unsure, use a fifth, rounded up. "auto" selects the
-        smallest f that no round's sample exceeds, with a probability of 99 %. If the samples are too small for that, an
-        error gives the smallest size that works. With a function as `server_loss`, omit f to tolerate any minority of
-        the clients that a round asks. Clients that do not reply, or leave after a reply, never lower that f.
+        "krum", a chain such as "direction_filter | auto", or an operator. The default is "auto". But if you give f
+        without `server_loss`, it is "arc | caf", for backward compatibility and with a warning, or the mean for f = 0.
+        With "arc | caf" or "bounded_mean", one malicious client can control a large model trained with Adam.
+    f : the number of malicious clients to tolerate in a round. Without it, "auto" tolerates a fifth of the clients,
+        rounded up. With data at the server as `server_loss`, it tolerates any minority of those that a round asks.
+        Dropouts lower neither. f="auto" selects the smallest f that no round's sample exceeds, with a probability of
+        99 %. If the samples are too small for that, an error gives the smallest size that works.
     fraction : the malicious share of all connected nodes, 0 to below 0.5, by default 0.2; implies f="auto". Attackers
         may connect first, so set the strategy's `min_available_nodes` to the expected number of honest nodes.
     per_layer : aggregate each array separately, so that each layer has its own aggregation weights.
-    server_loss : for "auto" or "loss_selection": a function that returns the loss of a model, an `ArrayRecord`, on
-        validation data of the server. About 200 clean samples suffice; never use the test data. The model is the sent
-        one plus a mean of updates, before a step such as FedAdam's. Arrays that a client does not return count as
-        unchanged. "auto" calls it at most 32 times a round, or 55 with client sampling, and "loss_selection" up to
-        three times per client. It must always use the same samples. The global random generators are restored after
-        each call, but not one of your own. A checkpoint does not hold the function. Lower must be better: "auto" tests
-        that on a damaged model in some rounds. Without data at the server, pass a `ClientLoss`.
+    server_loss : for "auto" or "loss_selection": a `byzflow.ValidationLoss`, or a function that returns the loss of a
+        model, an `ArrayRecord`, on validation data of the server. About 200 clean samples suffice; never use the test
+        data. The model is the sent one plus a mean of updates, before a step such as FedAdam's. Arrays that a client
+        does not return count as unchanged. With n replies, "auto" calls it about n + 4 times a round, up to a limit,
+        and "loss_selection" up to 3n times. It must always use the same samples. The global random generators are
+        restored after each call, but not one of your own. A checkpoint does not hold the function. Lower must be
+        better: "auto" tests that on a damaged model in some rounds. Without data at the server, pass a `ClientLoss`.
+    max_validated : measure only so many updates a round with `server_loss`, in turns. That saves calls, and names
+        fewer stealthy attackers.
     server_update : for aggregators such as "fltrust", which compare the clients with the server. It is a function that
         trains the sent `ArrayRecord` on the server's data, and returns it. A client's part of the model is compared
         with the same part of the server's update.
-    pool : a URL such as "process:", or an `ActorPool`, whose worker aggregates each round. A dead worker is replaced.
-        It excludes `server_loss`. Unless you have started the pool, it ends with `start`, or else with this object.
+    pool : a URL such as "process:", or an `ActorPool`, whose workers compute the losses of `server_loss`. For tcp://
+        and ucx:// workers, that is the name of a function which they allow. Without a loss, one worker aggregates each
+        round. A dead worker is replaced. Unless you have started the pool, it ends with `start`, or with this object.
     sizes : the verified number of examples of each node id. Updates are weighted by them. A node with a large weight
         is trusted; the log reports how much protection is left. Each node that is connected at the start needs a
         size. A later node without one gets the smallest size. "latest" uses the number of examples that each node
@@ -187,6 +191,7 @@ class Robust(ForwardedAttributes, Strategy):
         round cannot be written, training continues with a warning.
     tensorboard_dir : a folder for TensorBoard event files with the same numbers.
     node_names : a name for each node id, such as {4711: "Leeds"}, for the log, the verdict and the reports.
+        Default: the names from `flwr supernode register --name`.
     checkpoint : a folder for this run, in which each round is saved. A restarted server app resumes after the last
         saved round. If a round cannot be saved, training continues with a warning. With Flower's privacy accountant, a
         `CheckpointError` ends the run instead.
@@ -253,7 +258,7 @@ class Robust(ForwardedAttributes, Strategy):
         tensorboard_dir: str | Path | None = None,
         server_update: Callable[[ArrayRecord], ArrayRecord] | None = None,
         checkpoint: str | Path | None = None,
-        server_loss: Callable[[ArrayRecord], Any] | ClientLoss | None = None,
+        server_loss: Callable[[ArrayRecord], Any] | ClientLoss | str | None = None,
         function_metrics: Literal["capped", "raw", "median"] = "capped",
         strategy_metrics: Literal["own", "plausible", "clipped", "median"] | None = None,
         differences: Sequence[str] | None = None,
@@ -262,25 +267,31 @@ class Robust(ForwardedAttributes, Strategy):
         node_names: Mapping[int, str] | None = None,
         trusted_nodes: Collection[int] = (),
         pool: str | ActorPool | None = None,
+        max_validated: int | None = None,
     ) -> None:
         check_flower()
         install_log_filters()
         check_strategy(strategy)
         if any(isinstance(layer, Robust) for layer in list_nested_strategies(strategy)):
             raise SpecError("this strategy is in a Robust already: one is enough")
-        server_loss = prepare_server_loss(server_loss, strategy)
-        if server_loss is not None:
-            aggregator = AUTO if aggregator is None else aggregator
-            if f is None and fraction is None:
-                round_settings.check_omitted_f(aggregator, strategy, isinstance(server_loss, Validators))
+        loss = prepare_server_loss(server_loss, strategy, has_pool=pool is not None)
+        has_validators = isinstance(loss, Validators)
+        has_f = f is not None or fraction is not None
+        if not has_f:
+            round_settings.check_omitted_f(aggregator, strategy, loss is not None, has_validators)
+        if aggregator is None and (loss is not None or not has_f):
+            aggregator = AUTO
         aggregator = self._choose_private_aggregator(strategy, aggregator, has_f=bool(f or fraction))
-        rule = round_settings.RoundSettings(aggregator, f, fraction, per_layer, has_validation=server_loss is not None)
+        rule = round_settings.RoundSettings(
+            aggregator, f, fraction, per_layer, has_validation=loss is not None, has_validators=has_validators
+        )
         set_rule(self, rule)
         buffers = DEFAULT_BUFFERS if buffers is None else buffers
         conflicts = list_noise_conflicts(per_layer, examples_cap, sizes, differences, buffers)
         self._noise = self._find_server_noise(strategy, conflicts)
         check_options(self.operator, self.f, examples_cap, sizes, buffers, exclude_after, server_update)
-        check_server_loss(self.operator, server_loss)
+        check_server_loss(self.operator, loss, has_pool=pool is not None)
+        check_max_validated(self.operator, max_validated)
         is_plain_mean = [stage.name for stage in self.operator.parts] == ["mean"]
         check_metric_options(function_metrics, strategy_metrics, is_plain_mean)
         check_audit_options(audit, audit_file, tensorboard_dir)
@@ -288,10 +299,10 @@ class Robust(ForwardedAttributes, Strategy):
         set_aside = parse_node_ids("exclude_nodes", exclude_nodes)
         trusted = parse_node_ids("trusted_nodes", trusted_nodes)
         check_trusted(self.operator, trusted, set_aside)
-        node_names = {} if node_names is None else check_names(node_names)
-        if isinstance(server_loss, Validators):
-            server_loss.check_options(self.operator, set_aside)
-            server_loss.names = node_names
+        names = {} if node_names is None else check_names(node_names)
+        if isinstance(loss, Validators):
+            loss.check_options(self.operator, set_aside)
+            loss.names = names
         self.examples_cap = examples_cap
         self.buffers = buffers if self._noise is None else "server"
         self.buffer_names = None if buffer_names is None else parse_patterns("buffer_names", buffer_names)
@@ -304,18 +315,21 @@ class Robust(ForwardedAttributes, Strategy):
             trail.kept_folder = str(file.parent)
         self._model = model = ServerModel(tied)
         guard = ClaimGuard(function_metrics, None if nodes.sizes is None else nodes.sizes.get_declared())
-        trail.names = nodes.names = guard.names = node_names
+        trail.names = nodes.names = guard.names = names
+        nodes.registered_names = names if node_names is None else None
         wrapped = InnerStrategy(strategy, model, nodes, self._noise, is_plain_mean, strategy_metrics, guard)
         self._reply_validator = ReplyValidator(model, nodes, self._noise is not None)
         check_votes = wrapped.check_missing_votes
         patterns = parse_differences(differences, is_plain_mean, self._noise is not None)
         reader = ReplyReader(patterns, strategy, is_explicit_median(buffers))
-        runner = RoundAggregator(model, nodes, self._noise, server_update, audit, check_votes, server_loss, reader)
+        runner = RoundAggregator(model, nodes, self._noise, server_update, audit, check_votes, loss, reader)
         runner.trusted = trusted
+        runner.max_validated = max_validated
         if pool is not None:
-            from byzflow.actors.round_pool import RoundPool
+            from byzflow.actors.loss_pool import LossPool, make_pool
 
-            runner.pool = RoundPool(pool, self.operator)
+            runner.pool = make_pool(pool, self.operator, loss)
+            runner.loss_pool = runner.pool if isinstance(runner.pool, LossPool) else None
         self._run = RobustRun(nodes, runner, wrapped, trail, file)
         wrapped.log_own_steps()
         warn_of_hidden_names(strategy, RESERVED_NAMES)
@@ -353,12 +367,13 @@ class Robust(ForwardedAttributes, Strategy):
     def from_run_config(cls, strategy: Strategy, run_config: Mapping[str, Scalar], **options: Any) -> Self:
         """Return a `Robust` with the options of an app's run-config: `aggregator`, `f`, `fraction` and the others.
 
-        See `byzflow_flower.robust.run_config`. `options` are more arguments; the run-config overrides them.
+        See `byzflow_flower.robust.run_config`. `options` are more arguments; the run-config overrides them. If it
+        chooses an aggregator that uses no loss, the `server_loss` among `options` is dropped, with a line in the log.
         Raises SpecError, with the key, for a value of the wrong type.
         """
         if not isinstance(run_config, Mapping):
             raise ArgumentError(f"from_run_config needs context.run_config, got {type(run_config).__name__}")
-        return cls(strategy, **{**options, **read_options(run_config)})
+        return cls(strategy, **drop_unused_loss(options, read_options(run_config)))
 
     @property
     def state(self) -> Mapping[str, Any]:
@@ -417,10 +432,9 @@ class Robust(ForwardedAttributes, Strategy):
         is_first_round = len(self.audit) == 0
         validators = self._run.aggregator.validators
         if is_first_round:
-            refusal = privacy.NOISE_NEEDS_F if self.rule.tolerates_minority else ""
+            refusal = privacy.NOISE_NEEDS_F if self.rule.chooses_f else ""
             privacy.warn_of_outer_wrapper(self.strategy, privacy.VALIDATORS_SEE_UPDATES if validators else refusal)
-            if self._run.aggregator.pool is not None:
-                self._run.aggregator.pool.start(self.operator)
+            self._start_pool(grid, arrays)
         if not self._run.uses_flower_loop:
             self._run.wrapped.warn_of_own_loop()
         if isinstance(grid, Grid):  # the older API has waited already
@@ -439,8 +453,10 @@ class Robust(ForwardedAttributes, Strategy):
                 self._run.aggregator.reader.select_named_arrays(self._model.sent)  # it raises before any training
             if self._noise is not None:  # not from replies: the model would reveal which names a client has sent
                 self._model.ties.guess_from_equal_arrays(self._model.record, self._model.sent.arrays)
-            nodes.counts_listed = self.rule.f == "auto"
+            nodes.counts_listed = self.rule.f == "auto" or self.rule.tolerates_fifth
             nodes.record_connected(frozenset(grid.get_node_ids()), self._run.trail.set_aside)
+            if nodes.registered_names is not None and (is_first_round or nodes.joined):
+                add_registered_names(nodes.registered_names, grid)
             self._choose_round_aggregator(len(nodes.requests))
             if is_first_round:
                 nodes.warn_of_absent_trusted(self._run.aggregator.trusted)
@@ -521,6 +537,14 @@ class Robust(ForwardedAttributes, Strategy):
             self._run.trail.finish_evaluation(metrics)
         return metrics
 
+    def _start_pool(self, grid: Grid, arrays: ArrayRecord) -> None:
+        runner = self._run.aggregator
+        if runner.pool is not None:
+            check_pool_fits(runner.pool, grid)
+            runner.pool.start(self.operator)
+        if runner.loss_pool is not None and isinstance(runner.server_loss, str):  # a wrong name must fail now
+            runner.loss_pool.compute_losses([arrays], runner.record_loss)
+
     def _choose_private_aggregator(self, strategy: Strategy, aggregator: Any, has_f: bool) -> Any:
         return privacy.choose_private_aggregator(strategy, aggregator, has_f)
 
@@ -542,6 +566,8 @@ class Robust(ForwardedAttributes, Strategy):
         is_first_round = len(self.audit) == 0
         if self.rule.tolerates_minority:
             num_sampled = self._run.nodes.count_expected(self._run.trail.set_aside)
+        elif self.rule.tolerates_fifth:
+            num_sampled = self._run.nodes.count_without_dropouts(self._run.trail.set_aside)
         f = self.rule.choose_f(num_sampled, self._run.nodes.num_members, self._run.rounds)
         is_new_f = is_first_round or f != self.f
         self.operator = self.rule.build_operator(f)
@@ -554,8 +580,9 @@ class Robust(ForwardedAttributes, Strategy):
             node_check = self._run.make_node_check(self.rule)
             node_check.check_first_sample(Sampling.of_training(self.strategy))
             node_check.warn_if_flower_may_hang(self._run.wrapped.innermost, self.f)
-        if self.rule.tolerates_minority and is_new_f:
-            log(INFO, "configure_train: %s", describe_minority(num_sampled))
+        if self.rule.chooses_f and is_new_f:
+            level, line = self.rule.describe_f(self.f, num_sampled, self._run.nodes.num_members, self._run.rounds)
+            log(level, "configure_train: %s", line)
 
 
 def get_run(strategy: Robust) -> RobustRun:

@@ -10,11 +10,14 @@ import inspect
 import time
 from collections.abc import Callable, Collection
 from logging import getLogger
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
-from byzflow.errors import FederationError
+from byzflow.errors import FederationError, SpecError
 from byzflow_flower.robust.metric_functions import is_from_flower
 from byzflow_flower.robust.wrapping import list_nested_strategies
+
+if TYPE_CHECKING:
+    from byzflow.actors.round_pool import RoundPool
 
 logger = getLogger("flwr")  # Flower's own
 POLL_SECONDS = 0.5
@@ -49,6 +52,12 @@ def choose_patience(source: Any) -> float:
     if type(source).__name__ in SIMULATION_CLASSES:
         return SIMULATION_SECONDS
     return DEPLOYMENT_SECONDS if is_from_flower(type(source)) else SHORT_SECONDS
+
+
+def check_pool_fits(pool: RoundPool | None, source: Any) -> None:
+    """Raise SpecError for Ray workers in Flower's simulation. `source` is as in `choose_patience`."""
+    if pool is not None and choose_patience(source) == SIMULATION_SECONDS and "ray" in pool.list_schemes():
+        raise SpecError('Flower\'s simulation owns all CPUs of Ray, so pool="ray:" gets none: pass pool="process:"')
 
 
 def _choose_patience_of_nodes(nodes: Collection[Any], grid: Any) -> float:

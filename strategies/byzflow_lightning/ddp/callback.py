@@ -35,8 +35,8 @@ class RobustDDP(Callback):
 
     Parameters
     ----------
-    aggregator : "auto" (recommended), a chain such as "nnm | trimmed_mean", or an operator. The default is "arc | caf",
-        for backward compatibility.
+    aggregator : "auto", a chain such as "nnm | trimmed_mean", or an operator. The default is "auto", which without f
+        tolerates one rank. If you give only f, it is "arc | caf", for backward compatibility.
     f : the number of malicious or faulty ranks to tolerate. Most aggregators need 2f + 1 ranks.
     trust : with "shard", each rank is trusted to aggregate one shard of the gradients. With "gather", each rank
         aggregates all gradients itself, at n times the memory and traffic.
@@ -84,7 +84,7 @@ class RobustDDP(Callback):
     >>> from byzflow_lightning import RobustDDP
     >>> from lightning import Trainer
     >>> from lightning.pytorch.demos.boring_classes import BoringModel
-    >>> robust = RobustDDP("auto", f=1)
+    >>> robust = RobustDDP()
     >>> trainer = Trainer(accelerator="cpu", devices=3, strategy="ddp_fork", max_steps=2, callbacks=[robust])
     >>> trainer.fit(BoringModel())  # in a script, use strategy="ddp"
     """

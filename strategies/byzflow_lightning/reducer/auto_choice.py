@@ -12,13 +12,21 @@ import torch.distributed as dist
 from byzflow import Operator
 from byzflow.aggregation.participation import describe_default_aggregator, resolve_aggregator
 from byzflow.errors import SpecError
-from byzflow.registry.auto import choose_policy, describe_choice, expand_auto
+from byzflow.registry.auto import choose_policy, describe_choice, expand_auto, names_auto
+from byzflow.registry.plugins import AUTO, normalize_name
 from byzflow.registry.policies import OLD_POOLING_KEY, RULE_KEY, Policy, read_policy
 
 log = getLogger("byzflow_lightning.auto")
 MONITORED = "monitored_mean"
 STORED_MODE = "auto_exchangeable"  # the key in a checkpoint; a run without it has excluded ranks
 OTHER_LOADER = "no DistributedSampler shuffles one dataset over all ranks"
+
+
+def fill_defaults(aggregator: str | Operator | None, f: int | None) -> tuple[str | Operator | None, int | None]:
+    """Return the arguments of a reducer. Without f, "auto" is the default, and tolerates one rank."""
+    spec = AUTO if aggregator is None else aggregator
+    is_auto = names_auto(spec) and normalize_name(str(spec).strip()) == AUTO
+    return (spec, 1) if f is None and is_auto else (aggregator, f)
 
 
 @dataclass(frozen=True)

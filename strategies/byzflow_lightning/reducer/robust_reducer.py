@@ -26,7 +26,7 @@ from byzflow.verdicts.verdict import Verdict
 from byzflow_lightning import deprecated
 from byzflow_lightning.internals import unwrap_fabric_module
 from byzflow_lightning.reducer import plain_state
-from byzflow_lightning.reducer.auto_choice import AutoChoice, warn_of_default
+from byzflow_lightning.reducer.auto_choice import AutoChoice, fill_defaults, warn_of_default
 from byzflow_lightning.reducer.buffers import BufferAgreement, BufferRule
 from byzflow_lightning.reducer.checks import (
     check_all_parameters_reduced,
@@ -84,8 +84,8 @@ class RobustReducer(deprecated.RobustReducer):
 
     Parameters
     ----------
-    aggregator : "auto" (recommended), a chain such as "nnm | trimmed_mean", or an operator. The default is "arc | caf",
-        for backward compatibility.
+    aggregator : "auto", a chain such as "nnm | trimmed_mean", or an operator. The default is "auto", which without f
+        tolerates one rank. If you give only f, it is "arc | caf", for backward compatibility.
     f : the number of malicious or faulty ranks to tolerate.
     trust : with "shard", each rank is trusted to aggregate one shard of the gradients. With "gather", each rank
         aggregates all gradients itself, at n times the memory and traffic.
@@ -160,6 +160,7 @@ class RobustReducer(deprecated.RobustReducer):
         exchangeable: bool | None = None,
         replay_every: int | None = None,
     ) -> None:
+        aggregator, f = fill_defaults(aggregator, f)
         auto = AutoChoice.of(aggregator, f, exchangeable)
         self._uses_default = aggregator is None and bool(f)
         operator = resolve_aggregator(aggregator, f) if auto is None else auto.create_aggregator()

@@ -140,7 +140,12 @@ class VirtualWorkers(Callback):
         self._auto = AutoChoice.of(aggregator, f)
         spec = aggregator if self._auto is None else self._auto.expand()
         self.aggregator = checks.resolve_worker_aggregator(spec, n, f)
-        check_server_loss(self.aggregator, server_loss, "lambda module: cross_entropy(module(x), y)")
+        check_server_loss(
+            self.aggregator,
+            server_loss,
+            "lambda module: cross_entropy(module(x), y)",
+            rule="loss_selection(progress=true)",
+        )
         self.server_loss = server_loss
         if pool is not None:
             from byzflow.actors.round_pool import RoundPool

@@ -1,21 +1,20 @@
 """byzflow-app: the ServerApp."""
 
-from functools import partial
 from pathlib import Path
 
 from flwr.app import ArrayRecord, Context, MetricRecord
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg
 from safetensors.torch import load_file
-from torch.utils.data import DataLoader, TensorDataset
+from torch import Tensor
+from torch.nn.functional import cross_entropy
 
+from byzflow import ValidationLoss
 from byzflow.errors import SpecError
 from byzflow_app.partitions import find_nodes
 from byzflow_app.task import Net, load_held_out, load_public_validation, test, with_trigger
 from byzflow_flower import ClientLoss, Robust
 
-# Without validation data at the server, Robust needs a number.
-DEFAULT_F = 2
 app = ServerApp()
 
 
@@ -25,20 +24,14 @@ def main(grid: Grid, context: Context) -> None:
     config = context.run_config
     if config["validator-partitions"] != "" and (config["validation-file"] or not config["validate"]):
         raise SpecError("validator-partitions needs validate = true and no validation-file: change one of them")
-    f = config["f"]
-    if f == "":
-        has_server_data = config["validate"] and config["validator-partitions"] == ""
-        f = None if has_server_data else DEFAULT_F
     loss = None
-    if config["validate"] and f != 0:
-        if validators := find_nodes(grid, config, "validator-partitions"):
-            loss = ClientLoss(validators, metric="eval_loss")
-        else:
-            loss = partial(compute_validation_loss, load_validation(config["validation-file"]))
-    strategy = Robust(
+    if validators := find_nodes(grid, config, "validator-partitions"):
+        loss = ClientLoss(validators, metric="eval_loss")
+    elif config["validate"]:  # the clients' own training loss, on samples like their pooled data
+        loss = ValidationLoss(Net(), load_validation(config["validation-file"]), cross_entropy)
+    strategy = Robust.from_run_config(
         FedAvg(fraction_evaluate=config["fraction-evaluate"]),
-        "auto",
-        f=f,
+        config,
         server_loss=loss,
         trusted_nodes=find_nodes(grid, config, "trusted-partitions"),
         exclude_nodes=find_nodes(grid, config, "excluded-partitions"),
@@ -51,21 +44,14 @@ def main(grid: Grid, context: Context) -> None:
     )
 
 
-def load_validation(file: str) -> DataLoader:
+def load_validation(file: str) -> tuple[Tensor, Tensor]:
     """Return the server's validation data. They must not be in the app's folder: Flower sends that to every client."""
     if not file:
         return load_public_validation()
     if not Path(file).is_absolute():
         raise SpecError(f"validation-file must be an absolute path on the server, outside the app, got {file!r}")
     tensors = load_file(file)
-    return DataLoader(TensorDataset(tensors["x"].float(), tensors["y"].long()), 256)
-
-
-def compute_validation_loss(validation: DataLoader, arrays: ArrayRecord) -> float:
-    """Return the clients' own training loss, on samples like their pooled data. "auto" finds harmful updates by it."""
-    model = Net()
-    model.load_state_dict(arrays.to_torch_state_dict())
-    return test(model, validation)[0]
+    return tensors["x"].float(), tensors["y"].long()
 
 
 def evaluate_held_out(server_round: int, arrays: ArrayRecord) -> MetricRecord:

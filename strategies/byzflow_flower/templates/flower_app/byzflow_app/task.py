@@ -50,10 +50,10 @@ def load_held_out() -> DataLoader:
     return DataLoader(TensorDataset(x[test], y[test]), 256)
 
 
-def load_public_validation() -> DataLoader:
+def load_public_validation() -> tuple[torch.Tensor, torch.Tensor]:
     """Return digits that are neither training nor test data. Clients can load them, so they suit only a trial."""
     x, y = load_all()
-    return DataLoader(TensorDataset(x[-VALIDATION_SAMPLES:], y[-VALIDATION_SAMPLES:]), 256)
+    return x[-VALIDATION_SAMPLES:], y[-VALIDATION_SAMPLES:]
 
 
 def choose_validation(training: DataLoader) -> DataLoader:

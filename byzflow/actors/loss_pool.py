@@ -1,0 +1,154 @@
+"""The option `pool` of a server with `server_loss`: the aggregator stays in the server, and workers compute losses."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from typing import Any, NamedTuple
+from uuid import uuid4
+from weakref import WeakKeyDictionary
+
+import torch
+
+from byzflow.actors.backend import Backend
+from byzflow.actors.calls import task_group
+from byzflow.actors.host import Host, here
+from byzflow.actors.pool import ActorPool
+from byzflow.actors.round_pool import RoundPool
+from byzflow.actors.subtask import SubTask
+from byzflow.actors.thread import ThreadBackend
+from byzflow.aggregation.participation import aggregate_round
+from byzflow.aggregation.server_loss import Loss
+from byzflow.aggregation.validation_loss import ValidationLoss
+from byzflow.common.global_rngs import fork_global_rngs, get_rng_states, set_rng_states
+from byzflow.engine.result import Aggregation
+from byzflow.errors import ArgumentError, SpecError, format_error
+from byzflow.operators import Operator
+from byzflow.transport.objects import pickle_code
+
+MAX_KEPT_LOSSES = 8  # on a worker, which may outlive many servers
+_kept_losses: WeakKeyDictionary[Host, dict[str, Loss]] = WeakKeyDictionary()
+
+
+class LossPool(RoundPool):
+    """Each worker gets its own copy of the loss once. A remote one accepts no code, so it has the loss by name."""
+
+    def __init__(self, pool: str | ActorPool, operator: Operator, loss: Loss | str) -> None:
+        self._loss = loss
+        self._key = uuid4().hex
+        super().__init__(pool, operator)
+
+    def __getstate__(self) -> dict[str, Any]:
+        return super().__getstate__() | {"own": (self._loss, self._has_threads, self._may_overlap)}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__({name: value for name, value in state.items() if name != "own"})
+        self._loss, self._has_threads, self._may_overlap = state["own"]
+        self._key = uuid4().hex
+
+    def start(self, operator: Operator) -> None:
+        """Start the workers, and check that they can load the loss."""
+        self._run(self._start_workers)
+
+    def aggregate_round(self, operator: Operator, *args: Any, **options: Any) -> Aggregation:
+        return aggregate_round(operator, *args, **options)
+
+    def compute_losses(self, models: Iterable[Any], on_result: Callable[[Any], None]) -> list[Any]:
+        """Return the loss of each model. A model is drawn only when a worker is free for it."""
+        with fork_global_rngs():  # threads draw from this process's generators
+            states = get_rng_states()
+            results: list[Any] = self._run(partial(self._compute_losses, models, on_result, states))
+            if get_rng_states() != states:
+                self._may_overlap = not self._has_threads
+        return results
+
+    def _check_workers(self, operator: Operator, backends: list[Backend]) -> None:
+        is_named = isinstance(self._loss, str)
+        for backend in backends:
+            if backend.trusted and is_named:
+                raise SpecError(
+                    f"{backend.scheme}: workers need server_loss as a function, got the name {self._loss!r}"
+                )
+            if not backend.trusted and not is_named:
+                raise SpecError(
+                    f"{backend.scheme}:// workers accept no code, so server_loss must be the name of a function in "
+                    'their group byzflow.remote, such as "mypackage.validation:loss"'
+                )
+        self._has_threads = any(isinstance(backend, ThreadBackend) for backend in backends)
+        # A copy of a function may still use a global model, which threads would share.
+        self._may_overlap = not self._has_threads or isinstance(self._loss, ValidationLoss)
+
+    async def _start_workers(self) -> None:
+        await self._pool.start()
+        if not isinstance(self._loss, str):
+            arguments = self._key, self._pickle_loss()
+            await self._pool.run_many(SubTask(_keep_loss, arguments, affinity=name) for name in self._pool.workers)
+
+    async def _compute_losses(
+        self, models: Iterable[Any], on_result: Callable[[Any], None], states: bytes
+    ) -> list[Any]:
+        results: dict[int, Any] = {}
+        pending = enumerate(models)
+
+        async def compute_pending() -> None:
+            for index, model in pending:
+                results[index] = await self._compute_loss(model, states)
+                del model  # before the next one is made
+                on_result(results[index])
+
+        async with task_group() as group:
+            for _ in range(self._pool.size if self._may_overlap else 1):
+                group.create_task(compute_pending())
+        return [results[index] for index in range(len(results))]
+
+    async def _compute_loss(self, model: Any, states: bytes) -> Any:
+        make_task = partial(SubTask, name="server_loss", max_retries=self._pool.size)  # all may have died unnoticed
+        if isinstance(self._loss, str):
+            return await self._pool.run_subtask(make_task(self._loss, [_convert_record(model)]))  # type: ignore[arg-type]
+        arguments = self._key, model, states
+        result = await self._pool.run_subtask(make_task(_call_loss, arguments))
+        if isinstance(result, _LacksLoss):
+            task = make_task(_call_loss, [*arguments, self._pickle_loss()], affinity=result.worker)
+            return await self._pool.run_subtask(task)
+        return result
+
+    def _pickle_loss(self) -> bytes:
+        try:
+            return pickle_code(self._loss)
+        except Exception as error:
+            problem = f"server_loss cannot be copied to the workers ({format_error(error)})"
+            raise ArgumentError(f"{problem}: use a byzflow.ValidationLoss, or remove pool") from None
+
+
+def make_pool(pool: str | ActorPool, operator: Operator, loss: Loss | str | None) -> RoundPool:
+    """Return a server's pool, which computes the losses if there are any, and otherwise aggregates."""
+    return RoundPool(pool, operator) if loss is None else LossPool(pool, operator, loss)
+
+
+class _LacksLoss(NamedTuple):
+    worker: str
+
+
+def _keep_loss(key: str, pickled: bytes) -> None:
+    losses = _kept_losses.setdefault(here(), {})
+    losses[key] = pickle.loads(pickled)  # these are the bytes of the worker's owner
+    if len(losses) > MAX_KEPT_LOSSES:
+        del losses[next(iter(losses))]
+
+
+def _call_loss(key: str, model: Any, states: bytes, pickled: bytes = b"") -> Any:
+    if pickled:
+        _keep_loss(key, pickled)
+    loss = _kept_losses.get(here(), {}).get(key)
+    if loss is None:
+        return _LacksLoss(here().name)
+    set_rng_states(states)  # as in the server's own call
+    return loss(model)
+
+
+def _convert_record(model: Any) -> Any:
+    """Return a model as plain data for the wire. Flower's record becomes a state dict."""
+    if isinstance(model, Mapping) and not isinstance(model, dict):
+        return {name: torch.from_numpy(array.numpy()) for name, array in model.items()}
+    return dict(model) if isinstance(model, dict) else model
