@@ -14,6 +14,7 @@ from collections.abc import Iterable, Sequence
 from statistics import fmean
 from typing import Any
 
+from benchmarks.accuracy import no_arguments
 from benchmarks.accuracy.presets import BEGIN, ROOT, written
 from byzflow.benchmark import results as fixed
 from byzflow.benchmark import tables as fixed_tables
@@ -42,14 +43,20 @@ SCREENED = ADVISED["server"]
 VETTED = ADVISED["minority"] + drawn.SUFFIXES[WITHOUT_F]
 EXAMINED = [SCREENED, VETTED, ADVISED["gossip"]]
 """The aggregators whose weaknesses the page lists."""
-HEADLINE_ROWS = (  # the title, the aggregator, and whether the README has the row too
-    ("mean with equal weights (unprotected)", "mean", True),
-    ("`trimmed_mean`", "trimmed_mean", False),
-    ("`nnm | trimmed_mean` (best baseline)", "nnm | trimmed_mean", True),
-    ('`"auto"` with f', SCREENED, True),
-    ('`"auto"` with validation, without f', VETTED, True),
-    ("oracle", drawn.ORACLE_ROW, False),
-)
+HEADLINE_ROWS = {
+    "mean with equal weights (unprotected)": "mean",
+    "`trimmed_mean`": "trimmed_mean",
+    "`nnm | trimmed_mean` (best baseline)": "nnm | trimmed_mean",
+    '`"auto"` with f': SCREENED,
+    '`"auto"` with validation, without f': VETTED,
+    "oracle": drawn.ORACLE_ROW,
+}
+README_ROWS = {
+    "unprotected mean": "mean",
+    "`nnm | trimmed_mean`, the best baseline": "nnm | trimmed_mean",
+    "`Robust(strategy)`": no_arguments.ROW,
+    "`Robust(strategy, server_loss=...)`": VETTED,
+}
 README_COLUMNS = {
     "no attack": "no attack",
     drawn.FAULTY: "ordinary faults",
@@ -110,14 +117,17 @@ def format_headlines(results: fixed.Results) -> dict[str, str]:
     readme_tasks = dict.fromkeys(README_COLUMNS, tasks) | {drawn.PUBLISHED: server_tasks}
     rows = []
     readme_rows = []
-    for title, rule, is_in_readme in HEADLINE_ROWS:
+    for title, rule in HEADLINE_ROWS.items():
         rows.append([title, *(drawn_tables.format_score(results, rule, tasks, kind) for kind in drawn.KINDS)])
-        if is_in_readme:
-            gaps = [fmean(drawn.compute_gaps(results, rule, readme_tasks[kind], kind)) for kind in README_COLUMNS]
-            readme_rows.append([title, *(f"{gap:z.1f}" for gap in gaps)])
+    results = no_arguments.add_row(results, server_tasks)
+    for title, rule in README_ROWS.items():
+        gaps = [drawn.compute_gaps(results, rule, readme_tasks[kind], kind) for kind in README_COLUMNS]
+        readme_rows.append([title, *(f"{fmean(values):z.1f} ({max(values):z.0f})" for values in gaps)])
     return {
         "tasks: server": fixed_tables.format_table([f"{len(tasks)} tasks", *drawn.KINDS], rows),
-        "accuracy": fixed_tables.format_table(["points behind the oracle", *README_COLUMNS.values()], readme_rows),
+        "accuracy": fixed_tables.format_table(
+            ["points lost: mean (worst task)", *README_COLUMNS.values()], readme_rows
+        ),
     }
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import math
 import sys
 from collections.abc import Sequence
 from typing import Any
@@ -27,23 +26,21 @@ VARIANTS: dict[str, dict[str, Any]] = {
     "equal weights": {"aggregator": "mean"},
     "validation": {"server_loss": True},
     "validation, latest sizes": {"server_loss": True, "sizes": "latest"},
-    "f": {"aggregator": "auto", "f": True},
-    "f, latest sizes": {"aggregator": "auto", "f": True, "sizes": "latest"},
+    "no arguments": {},
+    "latest sizes": {"sizes": "latest"},
 }
 """The options of `Robust`. True stands for the federation's own value."""
 WORST_CASES = 3
 
 
 def train_variant(federation: Federation, variant: str) -> tuple[float, float]:
-    """Return the early and the final accuracy. A given f is a fifth of the first round's clients, rounded up."""
+    """Return the early and the final accuracy."""
     options = dict(VARIANTS[variant])
     if "server_loss" in options:
         options["server_loss"] = federation.compute_validation_loss
-    if "f" in options:
-        options["f"] = math.ceil(len(federation.get_node_ids()) * federation.settings.sampled / 5)
     with silence_flower_log():
         strategy = federation.make_strategy()
-        return federation.train_model(Robust(strategy, **options) if options else strategy)
+        return federation.train_model(strategy if variant == PLAIN else Robust(strategy, **options))
 
 
 def format_results(draws: Sequence[Settings], scores: dict[str, list[tuple[float, float]]]) -> str:
@@ -54,7 +51,7 @@ def format_results(draws: Sequence[Settings], scores: dict[str, list[tuple[float
         cells = np.mean(values, 0), gaps.mean(0), np.median(gaps, 0), gaps.max(0)
         means.append([variant, *(f"{early:.1f} / {final:.1f}" for early, final in cells)])
     worst = set()
-    for variant in scores.keys() & {"validation", "f"}:
+    for variant in scores.keys() & {"validation", "no arguments"}:
         worst.update(np.subtract(scores[variant], scores[PLAIN]).argsort(0)[:WORST_CASES].flat)
     cases = []
     for index in sorted(worst):

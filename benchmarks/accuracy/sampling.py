@@ -1,8 +1,9 @@
 """Measure "auto" with validation data in sampled federations, whose rounds can have a faulty majority.
 
-    python -m benchmarks.accuracy.sampling [--seed 1] [--count 6] [--json]
+    python -m benchmarks.accuracy.sampling [--seed 1] [--count 6] [--no-arguments] [--json]
 
-Cells are mean final accuracies. The oracle averages the honest updates.
+Cells are mean final accuracies. The oracle averages the honest updates. With --no-arguments, a fifth is faulty, and
+the server has no validation data.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import numpy as np
 
 import byzflow
 from benchmarks.accuracy.healthy_sites import CLASSES, FIRST_ID, Federation, Model, Settings, write_model
+from byzflow.aggregation.tolerance import DEFAULT_FRACTION
 from byzflow.benchmark.tables import format_table
 from byzflow.registry.policies import list_policies
 from byzflow_flower import Robust
@@ -25,6 +27,8 @@ from byzflow_flower.cli.runs import silence_flower_log
 from byzflow_flower.robust.run import set_rule
 
 SAMPLES = (3, 10), (5, 10), (4, 20), (10, 20), (7, 30), (5, 20)
+FIFTH_SAMPLES = (5, 10), (7, 10), (5, 20), (10, 20), (15, 20), (7, 30), (15, 30), (10, 40)
+LARGEST_F, NO_ARGUMENTS = "largest f", "no arguments"
 FAULTY_SHARE = 0.4
 ORACLE, EARLIER, CURRENT = COLUMNS = "oracle", "0.9", '"auto"'
 LABELS, BELOW_TRIGGER = "flipped labels", "reversed, just below the trigger"
@@ -47,11 +51,11 @@ CASES: dict[str, tuple[str, dict[str, Any]]] = {
 
 
 class SampledFederation(Federation):
-    def __init__(self, settings: Settings, attack: str, is_oracle: bool = False) -> None:
+    def __init__(self, settings: Settings, attack: str, is_oracle: bool = False, share: float = FAULTY_SHARE) -> None:
         super().__init__(settings)
         self.attack = attack
         self.is_oracle = is_oracle
-        self.attackers = round(FAULTY_SHARE * settings.sites) if attack else 0
+        self.attackers = round(share * settings.sites) if attack else 0
         if attack == LABELS:
             for _, y in self.samples[: self.attackers]:
                 y[:] = CLASSES - 1 - y
@@ -102,12 +106,44 @@ def train_case(settings: Settings, case: str, column: str) -> tuple[float, int]:
     return accuracy, len(honest.intersection(byzflow.make_verdict(strategy).suspects))
 
 
+def train_without_validation(settings: Settings, attack: str, column: str) -> float:
+    federation = SampledFederation(settings, attack, is_oracle=column == ORACLE, share=DEFAULT_FRACTION)
+    strategy = federation.make_strategy()
+    sample = int(settings.sampled * settings.sites)
+    with silence_flower_log(), np.errstate(all="ignore"):
+        if column == NO_ARGUMENTS:
+            strategy = Robust(strategy)
+        elif column == LARGEST_F:
+            strategy = Robust(strategy, "auto", f=(sample - 1) // 2)
+        return federation.train_model(strategy)[1]
+
+
+def compare_without_validation(seed: int, as_json: bool) -> str:
+    """Return the mean accuracies of the line without arguments, and its largest gap to the largest f."""
+    draws = []
+    for index, (sample, sites) in enumerate(FIFTH_SAMPLES):
+        draws.append(replace(draw_settings(seed, index), sites=sites, sampled=(sample + 0.5) / sites))
+    columns = ORACLE, LARGEST_F, NO_ARGUMENTS
+    results = {}
+    rows = []
+    for attack in "", "times -8", LABELS:
+        scores = np.array([[train_without_validation(draw, attack, column) for column in columns] for draw in draws])
+        results[attack or "healthy"] = scores.tolist()
+        cells = [*scores.mean(0), (scores[:, 1] - scores[:, 2]).max()]
+        rows.append([attack or "healthy", *(f"{cell:.1f}" for cell in cells)])
+    return json.dumps(results) if as_json else format_table(["case", *columns, "largest gap between those two"], rows)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--count", type=int, default=6)
+    parser.add_argument("--no-arguments", action="store_true")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
+    if options.no_arguments:
+        print(compare_without_validation(options.seed, options.json))
+        return
     draws = [draw_settings(options.seed, index) for index in range(options.count)]
     results = {}
     rows = []

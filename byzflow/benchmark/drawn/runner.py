@@ -263,13 +263,20 @@ def _mute_advice() -> Iterator[None]:
 
 
 def run_cell(
-    task: Task, rule: str | Operator, case: str, validation: bool | str = False, observe: Observer | None = None
+    task: Task,
+    rule: str | Operator,
+    case: str,
+    validation: bool | str = False,
+    observe: Observer | None = None,
+    max_validated: int | None = None,
 ) -> Figures:
     """Train one run. `case` is a name from `cases`, or the spec of an attack on a server.
 
     With `validation`, the server's aggregator gets a `server_loss`. `observe` sees each honest receiver's rounds.
     """
     run = Run(task, make_operator(rule, task, validation), case, validation, observe)
+    for aggregator in run.aggregators.values():
+        aggregator.max_validated = max_validated
     scores = []
     site_scores = []
     successes = []

@@ -1,0 +1,53 @@
+"""Measure `Robust(strategy)`, the line without arguments, on the tasks of the README's table.
+
+    python -m benchmarks.accuracy.no_arguments
+
+That line is "auto" for a fifth of the clients, rounded up. This trains the tasks whose own f is another one, and writes
+their runs to benchmarks/results/no_arguments.jsonl. `benchmarks.accuracy.aggregators` then writes the tables.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+
+from benchmarks.accuracy.presets import ROOT
+from byzflow.aggregation.tolerance import Tolerance
+from byzflow.benchmark import results as stored
+from byzflow.benchmark.drawn import results as drawn
+from byzflow.benchmark.drawn.runner import Figures, run_cell
+from byzflow.benchmark.drawn.tasks import LIMIT_SCENARIOS, Task, draw_tasks
+from byzflow.registry.auto import ADVISED
+
+FILE = ROOT / "benchmarks" / "results" / "no_arguments.jsonl"
+ROW = "no arguments"
+KINDS = drawn.NO_ATTACK, drawn.FAULTY, drawn.OWN_DATA, drawn.PUBLISHED
+TOLERANCE = Tolerance("auto")
+
+
+def choose_f(task: Task) -> int | None:
+    return TOLERANCE.choose_f(task.sampled or task.clients, task.clients, task.rounds)
+
+
+def add_row(results: stored.Results, tasks: Sequence[Task]) -> stored.Results:
+    """Return the known results with ROW. Where it has a task's own f, its runs are those of "auto" with that f."""
+    runs = {task.name: results[ADVISED["server"]][task.name] for task in tasks if choose_f(task) == task.f}
+    return results | {ROW: runs | stored.read_results(FILE, Figures)[ROW]}
+
+
+def main() -> None:
+    if sys.argv[1:]:
+        sys.exit(print(__doc__))
+    runs: dict[str, stored.Runs] = {}
+    for task in draw_tasks("server", drawn.KNOWN_SEED):
+        f = choose_f(task)
+        if f == task.f or task.scenario in LIMIT_SCENARIOS:
+            continue
+        print(f"{task.name}: {task.scenario}, with f={f} for {task.f} attackers", file=sys.stderr)
+        cases = [case for kind in KINDS for case in drawn.list_kind_cases(task, kind)]
+        runs[task.name] = {case: [run_cell(task, TOLERANCE.build_operator(f), case)] for case in cases}
+        stored.write_results(FILE, {ROW: runs})
+
+
+if __name__ == "__main__":
+    main()
