@@ -13,7 +13,7 @@ def assert_bounded_steps(sites, trace):
     for number, model in enumerate(trace.models[:-1], 1):
         norms.append(max(np.linalg.norm(sites.compute_changes(model, site, number)["w"]) for site in range(sites.n)))
     limits = 1.5 * np.array(norms)
-    if setup.f == "omitted":
+    if setup.tolerates_any_minority:
         limits = 9 * np.maximum.accumulate(norms)
     elif setup.entry not in STARS:
         limits = 3 * np.maximum.accumulate(norms)

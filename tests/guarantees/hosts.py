@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
-from flwr.common import FitRes, ndarrays_to_parameters, parameters_to_ndarrays
+from flwr.common import EvaluateRes, FitRes, ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.server import strategy as older
 from flwr.serverapp.strategy import FedAvg
 
@@ -126,8 +126,10 @@ class _Grid(LocalGrid):
         return Message(RecordDict({"arrays": to_record(model), "metrics": metrics}), reply_to=message)
 
     def evaluate(self, message, context):
-        self.trace.calls += 1
-        metrics = {"num-examples": 10, "eval_loss": self.sites.compute_loss(to_numpy(message.content["arrays"]))}
+        site = self.get_site(context.node_id)
+        metrics = {"num-examples": self.sites.report_size(site), "score": self.sites.report_score(site)}
+        metrics["eval_loss"] = self.sites.compute_loss(to_numpy(message.content["arrays"]))
+        self.trace.calls += site == 0 and self.sites.setup.validation == "ClientLoss"
         return Message(RecordDict({"metrics": MetricRecord(metrics)}), reply_to=message)
 
 
@@ -143,12 +145,13 @@ def _run_flower(sites, trace, folder):
         random.seed(len(trace.models))
 
     for stop in _list_stops(sites):
-        strategy = FedAvg(fraction_train=sites.fraction, fraction_evaluate=0.0)
+        strategy = FedAvg(fraction_train=sites.fraction, fraction_evaluate=sites.fraction)
         if sites.protection != "none":
             options = _make_options(sites, trace, to_numpy, lambda site: FIRST_NODE + site)
             strategy = Robust(strategy, checkpoint=folder if sites.change == "resume" else None, **options)
         random.seed(len(trace.models))
         result = strategy.start(grid, to_record(trace.models[0]), stop, evaluate_fn=record_round)
+    trace.metrics["score"] = [metrics["score"] for metrics in result.evaluate_metrics_clientapp.values() if metrics]
     trace.metrics["size"] = [
         metrics["size"] for metrics in result.train_metrics_clientapp.values() if "size" in metrics
     ]
@@ -162,7 +165,8 @@ def _run_older_flower(sites, trace, folder):
         return dict(zip(trace.models[0], arrays, strict=True))
 
     options = _make_options(sites, trace, lambda record: name_arrays(to_numpy(record).values()), str)
-    strategy = legacy.Robust(older.FedAvg(fraction_fit=sites.fraction), **options)
+    strategy = legacy.Robust(older.FedAvg(fraction_fit=sites.fraction, fraction_evaluate=sites.fraction), **options)
+    trace.metrics["score"] = []
     parameters = ndarrays_to_parameters(list(trace.models[0].values()))
     for number in range(1, sites.rounds + 1):
         random.seed(number)
@@ -175,6 +179,14 @@ def _run_older_flower(sites, trace, folder):
                 results.append((client, FitRes(OK, arrays, sites.report_size(int(client.cid)), {})))
         parameters = strategy.aggregate_fit(number, _order(sites, results), [])[0] or parameters
         trace.models.append(name_arrays(parameters_to_ndarrays(parameters)))
+        scores = []
+        for client, _ in strategy.configure_evaluate(number, parameters, clients):
+            site = int(client.cid)
+            if not sites.is_silent(site, number):
+                scores.append((client, EvaluateRes(OK, sites.report_score(site), sites.report_size(site), {})))
+        score, _ = strategy.aggregate_evaluate(number, _order(sites, scores), [])
+        if score is not None:
+            trace.metrics["score"].append(score)
         trace.tolerances.append(strategy.robust.f)
         trace.weights.append({int(strategy.clients[node]): share for node, share in strategy.audit[-1].weights.items()})
         if number in _list_stops(sites):  # this API has no checkpoints

@@ -23,7 +23,7 @@ AXES = {
     "has_counter": (True, False),
 }
 """With the plain model, RobustDDP logs all kinds of metrics, so they need no axis."""
-QUICK_SETUPS = 3
+QUICK_SETUPS = 2
 CANDIDATES = 40
 
 
@@ -37,16 +37,35 @@ class Setup(NamedTuple):
     model: str = "plain"
     has_counter: bool = True
 
+    @property
+    def tolerates_any_minority(self):
+        return (self.f, self.validation) == ("omitted", "server_loss")
+
     def __str__(self):
         changes = [f"{axis}={value}" for axis, value in self._asdict().items() if value != AXES[axis][0]]
         return ",".join(changes) or "entry=Robust"
+
+
+README_LINES = [
+    line._replace(participation=participation)
+    for line in [
+        Setup("Robust", f="omitted"),
+        Setup("Robust", f="omitted", validation="server_loss"),
+        Setup("legacy.Robust", f="omitted"),
+        Setup("RobustServer(start)", f="omitted"),
+    ]
+    for participation in AXES["participation"]
+]
+"""The quick tier always runs these."""
+README_DDP = Setup("RobustDDP", f="omitted", participation="dropouts", model="BatchNorm(0.1)")
+"""Ranks take seconds to start, so the quick tier runs this line for one guarantee."""
 
 
 def is_valid(setup):
     """Return whether byzflow offers a setup."""
     is_auto = setup.rule == "auto"
     needs = [
-        (setup.f == "omitted", setup.entry in SERVERS and setup.validation == "server_loss"),
+        (setup.f == "omitted", is_auto and setup.entry in (*SERVERS, "RobustDDP")),
         (setup.f == "auto", setup.entry in FLOWER),
         (setup.validation != "none", is_auto and setup.entry in STARS),
         (setup.validation == "ClientLoss", setup.entry == "Robust"),
@@ -98,17 +117,22 @@ def cover_pairs(setups, seed):
     return chosen
 
 
-def on_setups(guarantee, **axes):
-    """Parametrize a test by `setup`. `axes` restrict the values. The quick tier has the first few without ranks."""
+def on_setups(guarantee, *, smoke=(), **axes):
+    """Parametrize a test by `setup`. `axes` restrict the values.
+
+    The quick tier has the README's lines, the first few drawn setups without ranks, and the setups in `smoke`.
+    """
     setups = list_valid_setups()
     for axis, values in axes.items():
         setups = [setup for setup in setups if getattr(setup, axis) in values]
     for number, _, is_exempt in CONDITIONS:
         if number == guarantee:
             setups = [setup for setup in setups if not is_exempt(setup)]
-    cases = []
+    marks = {}
     for index, setup in enumerate(cover_pairs(setups, guarantee)):
         is_quick = index < QUICK_SETUPS and setup.entry != "RobustDDP"
-        marks = [] if is_quick else [pytest.mark.slow]
-        cases.append(pytest.param(setup, id=str(setup), marks=marks))
+        marks[setup] = [] if is_quick else [pytest.mark.slow]
+    marks |= {setup: [] for setup in README_LINES if setup in setups}
+    marks |= {setup: [pytest.mark.slow, pytest.mark.smoke] for setup in smoke}
+    cases = [pytest.param(setup, id=str(setup), marks=marks[setup]) for setup in marks]
     return pytest.mark.parametrize("setup", cases)

@@ -149,6 +149,10 @@ class Sites:
     def report_size(self, site):
         return 10**9 if self.is_lying(site) and self.lie not in ("reversed", "drift") else self.get_size(site)
 
+    def report_score(self, site):
+        """Return what a site claims of the global model in the federated evaluation."""
+        return -1000.0 if self.is_lying(site) else 0.5 + 0.01 * self.spread * (site % 11)
+
     def compute_loss(self, model):
         targets = {"frozen": 0.01} if self.has_blind_loss else {"frozen": 0.01, "w": TARGET, **STATISTICS}
         errors = [np.square(np.float64(model[name]) - targets[name]).mean() for name in model if name in targets]

@@ -2,11 +2,11 @@
 
 from tests.guarantees.bounds import assert_bounded_statistics, assert_bounded_steps
 from tests.guarantees.hosts import run
-from tests.guarantees.setups import on_setups
+from tests.guarantees.setups import README_DDP, on_setups
 from tests.guarantees.sites import LIES, MEAN, Sites
 
 
-@on_setups(3)
+@on_setups(3, smoke=[README_DDP])
 def test_crafted_replies_keep_the_bounds(setup):
     lies = [str(Sites(setup).make_rng().choice(LIES))]
     lies.append("overshoot" if MEAN in Sites(setup).make_model() else "huge")
@@ -15,3 +15,4 @@ def test_crafted_replies_keep_the_bounds(setup):
         assert_bounded_steps(sites, trace)
         assert_bounded_statistics(sites, trace)
         assert all(size < 61 for size in trace.metrics.get("size", ()))
+        assert all(0.49 < score < 0.61 for score in trace.metrics.get("score", ()))

@@ -7,7 +7,7 @@ import pytest
 
 from byzflow.verdicts.verdict import WEAK_EVIDENCE
 from tests.guarantees.hosts import assert_same_models, run
-from tests.guarantees.setups import SERVERS, STARS, on_setups
+from tests.guarantees.setups import SERVERS, STARS, Setup, on_setups
 from tests.guarantees.sites import Sites
 
 
@@ -39,6 +39,12 @@ def test_a_clear_attacker_meets_the_same_decisions(setup, subtests):
                 assert trace.weights == [pytest.approx(weights, abs=0.01) for weights in usual.weights]
             if change != "resume":  # a resumed run repeats warnings, and counts its rounds anew
                 assert collect_warnings(trace) == collect_warnings(usual)
+
+
+@pytest.mark.parametrize("entry", SERVERS)
+def test_the_order_of_the_replies_changes_no_bucket(entry):
+    setup = Setup(entry, rule="bucketing|median")
+    assert_same_models(*run(*(Sites(setup, lie="reversed", change=change) for change in ("", "order"))), setup)
 
 
 @on_setups(
