@@ -13,6 +13,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
 
 import method_pictures
 
@@ -54,25 +55,71 @@ def photograph_page(html: str, folder: Path, file: Path, width: int, scale: floa
     picture.quantize(method=Image.Quantize.MAXCOVERAGE, dither=Image.Dither.NONE).save(file, optimize=True)
 
 
-def record_attacked_run(folder: Path) -> str:
-    """Train the demo's Flower app, of whose ten clients two attack. Return the name of its audit file."""
+def train_under_attack(strategy: Any, rounds: int) -> list[float]:
+    """Train the demo's Flower app, of whose ten clients two attack. Return the test accuracies, in percent."""
     from flwr.app import ArrayRecord
-    from flwr.serverapp.strategy import FedAvg
 
-    from byzflow_flower import AttackedGrid, LocalGrid, Robust
+    from byzflow_flower import AttackedGrid, LocalGrid
     from byzflow_flower.cli.runs import silence_flower_log, use_one_thread
     from byzflow_flower.digits.client_app import app
     from byzflow_flower.digits.settings import Settings
-    from byzflow_flower.digits.task import make_model
+    from byzflow_flower.digits.task import evaluate, load, make_model
+
+    accuracies = []
+
+    def record_accuracy(number: int, arrays: ArrayRecord) -> None:
+        model = make_model(0)
+        model.load_state_dict(arrays.to_torch_state_dict())
+        accuracies.append(100 * evaluate(model, load(0)[1])[1])
+
+    with silence_flower_log(), use_one_thread():
+        clients = LocalGrid(dict.fromkeys(range(10), app), run_config=Settings().run_config())
+        grid = AttackedGrid(clients, "sign_flip(scale=4)", nodes=[0, 1], against=strategy)
+        strategy.start(grid, ArrayRecord(make_model(0).state_dict()), rounds, evaluate_fn=record_accuracy)
+    return accuracies
+
+
+def record_attacked_run(folder: Path) -> str:
+    """Return the name of the audit file of a protected run."""
+    from flwr.serverapp.strategy import FedAvg
+
+    from byzflow_flower import Robust
 
     audit = folder / "audit.jsonl"
     if not audit.exists():
-        with silence_flower_log(), use_one_thread():
-            strategy = Robust(FedAvg(fraction_evaluate=0.0), "auto", f=2, audit_file=audit)
-            clients = LocalGrid(dict.fromkeys(range(10), app), run_config=Settings().run_config())
-            grid = AttackedGrid(clients, "sign_flip(scale=4)", nodes=[0, 1], against=strategy)
-            strategy.start(grid=grid, initial_arrays=ArrayRecord(make_model(0).state_dict()), num_rounds=15)
+        train_under_attack(Robust(FedAvg(fraction_evaluate=0.0), "auto", f=2, audit_file=audit), 15)
     return audit.name
+
+
+def write_protection(folder: Path, file: Path) -> None:
+    """Draw the demo's app with and without `Robust`, while clients 0 and 1 reverse and enlarge their updates."""
+    from flwr.serverapp.strategy import FedAvg
+    from matplotlib.figure import Figure
+
+    import byzflow
+    from byzflow_flower import Robust
+
+    figure = Figure(figsize=(8.4, 3.1), layout="constrained")
+    curves, bars = figure.subplots(1, 2, width_ratios=(3, 2))
+    robust = Robust(FedAvg(fraction_evaluate=0.0))
+    for name, strategy, colour in (
+        ("Robust(FedAvg())", robust, ROBUST),
+        ("FedAvg()", FedAvg(fraction_evaluate=0.0), INK),
+    ):
+        accuracies = train_under_attack(strategy, 25)
+        curves.plot(accuracies, color=colour, linewidth=2.5)
+        label = f"{name}: {accuracies[-1]:.0f}%"
+        curves.text(25, max(accuracies[-5:]) + 4, label, color=colour, weight="bold", ha="right")
+    curves.set(title="Two of ten clients attack", xlabel="round", ylabel="test accuracy on digits, %", ylim=(0, 108))
+    shares = [100 * sum(audit.weights[node] for audit in robust.audit) / len(robust.audit) for node in range(10)]
+    bars.bar(range(10), shares, color=HONEST)
+    for name in byzflow.make_verdict(robust).suspects:
+        node = int(name.removeprefix("node "))
+        bars.text(node, shares[node] + 0.4, "suspect", color=ATTACKER, weight="bold", rotation=90, ha="center")
+    bars.set(title="byzflow names them", xlabel="client", ylabel="mean aggregation weight, %", xticks=range(10))
+    for axes in curves, bars:
+        axes.spines[["top", "right"]].set_visible(False)
+    figure.savefig(file, dpi=130, metadata={"Software": None})
 
 
 def write_how_it_works(folder: Path, file: Path) -> None:
@@ -139,6 +186,7 @@ def write_demo(folder: Path, file: Path) -> None:
 
 
 WRITERS: dict[str, Callable[[Path, Path], None]] = {
+    "protection": write_protection,
     "how_it_works": write_how_it_works,
     "method_steps": method_pictures.write_steps,
     "method_states": method_pictures.write_states,

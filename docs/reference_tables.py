@@ -24,7 +24,7 @@ import click
 
 from byzflow.cli import HELP_SECTIONS, Commands
 from byzflow.config.key_table import describe_keys
-from byzflow.registry.catalogue import describe_operator, extract_summary
+from byzflow.registry.catalogue import describe_operator, extract_summary, group_operators
 from byzflow.registry.plugins import load_own_registry
 
 DOCS = Path(__file__).parent
@@ -135,8 +135,10 @@ def format_summary(operator: dict[str, Any], linked: bool) -> str:
 def format_operators(kind: str, linked: bool) -> Iterator[str]:
     """Yield the paragraphs about the operators of one kind."""
     operators = list_operators(kind.strip())
-    links = [f"[`{each['name']}`](#{each['name']})" for each in operators]
-    yield "\n".join(f"- {', '.join(links[k : k + NAMES_PER_LINE])}" for k in range(0, len(links), NAMES_PER_LINE))
+    for title, members in group_operators(operators).items():
+        links = [f"[`{each['name']}`](#{each['name']})" for each in members]
+        yield f"**{title.capitalize()}**" if title else ""
+        yield "\n".join(f"- {', '.join(links[k : k + NAMES_PER_LINE])}" for k in range(0, len(links), NAMES_PER_LINE))
     for operator in operators:
         name, parameters = operator["name"], operator["parameters"]
         call = ", ".join(each["name"] + ("" if each["required"] else f"={each['default']}") for each in parameters)

@@ -25,7 +25,7 @@ if __name__ == "__main__":
     digits = load_digits()
     pictures, labels = torch.tensor(digits.data / 16, dtype=torch.float32), torch.tensor(digits.target)
     module = Digits()
-    trainer = pl.Trainer(accelerator="cpu", strategy="ddp", devices=4, max_epochs=5, callbacks=[RobustDDP("auto", f=1)])
+    trainer = pl.Trainer(accelerator="cpu", strategy="ddp", devices=4, max_epochs=5, callbacks=[RobustDDP()])
     trainer.fit(module, DataLoader(TensorDataset(pictures[:1400], labels[:1400]), batch_size=16, shuffle=True))
     if trainer.is_global_zero:
         right = module.net(pictures[1400:]).argmax(1) == labels[1400:]

@@ -31,7 +31,7 @@ def command(kind: str | None, as_json: bool) -> None:
 
     from byzflow.common.console import Console
     from byzflow.registry.auto import names_auto
-    from byzflow.registry.catalogue import describe_operator
+    from byzflow.registry.catalogue import describe_operator, group_operators
     from byzflow.registry.plugins import KINDS, installed
 
     plurals = {f"{singular}s": singular for singular in KINDS}
@@ -45,16 +45,20 @@ def command(kind: str | None, as_json: bool) -> None:
         click.echo(json.dumps(operators, indent=2))
         return
     console = Console(markup=True)
-    for section in KINDS:
-        members = [operator for operator in operators if operator["kind"] == section]
+    groups = {
+        f"{section}s: {title}" if title else f"{section}s": members
+        for section in KINDS
+        for title, members in group_operators([info for info in operators if info["kind"] == section]).items()
+    }
+    for heading, members in groups.items():
         if kind is None:
             console.print(
-                f"[bold]{section}s[/]\n[cyan]{', '.join(info['name'] for info in members)}[/]\n", highlight=False
+                f"[bold]{heading}[/]\n[cyan]{', '.join(info['name'] for info in members)}[/]\n", highlight=False
             )
-        if kind is None or not members:
             continue
         table = Table(box=None, header_style="bold", pad_edge=False, padding=(0, 2, 0, 0))
-        table.add_column(f"{section}s", style="cyan", no_wrap=True, min_width=18)
+        console.print(f"[bold]{heading}[/]", highlight=False)
+        table.add_column("name", style="cyan", no_wrap=True, min_width=18)
         table.add_column("needs", min_width=11, max_width=14)
         table.add_column("what it does")
         for info in members:

@@ -8,6 +8,16 @@ from byzflow.operators import Attack, Operator, get_extra_names
 from byzflow.parameters import format_spec_value, list_parameters
 from byzflow.registry.auto import choose_policy, describe_auto, names_auto
 from byzflow.registry.plugins import AUTO, Entry, installed, normalize_name
+from byzflow.registry.policies import POLICIES, SERVER_KINDS, Policy, RunKind, list_policies
+
+AGGREGATOR_GROUPS = (
+    'recommended, through "auto"',
+    "published baselines",
+    "gossip",
+    'earlier or special rules of "auto"',
+    "others",
+)
+MAIN_KINDS: tuple[RunKind, ...] = (*SERVER_KINDS, "ddp", "gossip")
 
 
 def describe_operator(entry: Entry) -> dict[str, Any]:
@@ -48,6 +58,31 @@ def describe_name(name: str) -> dict[str, Any]:
     text = describe_auto()
     own = {"name": AUTO, "aliases": [], "summary": extract_summary(text), "text": text, "parameters": parameters}
     return rule | own | {"paper": "", "extras": []}
+
+
+def group_operators(operators: list[dict[str, Any]]) -> dict[str, list[dict[str, Any]]]:
+    """Return the results of `describe_operator` for one kind, by their purpose. Only aggregators have several."""
+    groups: dict[str, list[dict[str, Any]]] = {title: [] for title in ("", *AGGREGATOR_GROUPS)}
+    for operator in operators:
+        groups[_choose_group(operator) if operator["kind"] == "aggregator" else ""].append(operator)
+    return {title: members for title, members in groups.items() if members}
+
+
+def _choose_group(operator: dict[str, Any]) -> str:
+    recommended, baselines, gossip, earlier, others = AGGREGATOR_GROUPS
+    name = operator["name"]
+    if any(name == _get_last_stage(list_policies()[kind]) for kind in MAIN_KINDS):
+        return recommended
+    policies = [policy for changes in POLICIES.values() for policy in changes.values()]
+    if not operator["paper"] and name in map(_get_last_stage, policies):
+        return earlier
+    if installed().find(name).operator.starts_from_own:
+        return gossip
+    return baselines if operator["paper"] else others
+
+
+def _get_last_stage(policy: Policy) -> str:
+    return policy.rule.rpartition("| ")[2].partition("(")[0]
 
 
 def list_simple_aggregators() -> list[str]:

@@ -84,8 +84,9 @@ class Deployment:
         self.call(f"ssh-keygen -q -t ecdsa -b 384 -N '' -C {name} -f {name}")
 
     def register(self, name: str) -> int:
-        """Register a SuperNode's public key, and return its node id."""
-        return int(json.loads(self.call(f"flwr supernode register {name}.pub tls --format json"))["node-id"])
+        """Register a SuperNode's public key under its name, and return its node id."""
+        command = f"flwr supernode register {name}.pub tls --name {name} --format json"
+        return int(json.loads(self.call(command))["node-id"])
 
     def supernode(self, name: str) -> None:
         """Start a SuperNode with its key. Its partition is its place in NODES."""
@@ -242,9 +243,9 @@ def check(log: Sequence[str], status: str, ids: Mapping[str, int], *, came_back:
     """Check the status and the log of the run. Raises Failed."""
     if status != "finished:completed":
         raise Failed(f"the run is {status}, not finished:completed")
-    if not any(f"node {ids['mallory']} rejected:" in line for line in log):
+    if not any("mallory rejected:" in line for line in log):
         raise Failed(f"the audit does not name the SuperNode 'mallory', node {ids['mallory']}")
-    if came_back and not any(f"node {ids['bob']} is accepted again" in line for line in log):
+    if came_back and not any("bob is accepted again" in line for line in log):
         raise Failed(f"the SuperNode 'bob', node {ids['bob']}, was killed and did not take part again")
     print(
         f"The run is {status}; the audit names the malicious client, node {ids['mallory']}; the stranger was refused."

@@ -92,6 +92,13 @@ def test_a_killed_actor_is_replaced() -> None:
 
 
 @pytest.mark.filterwarnings("ignore")
+def test_workers_compute_the_losses_of_a_server() -> None:
+    from tests.actors.validated_rounds import run_rounds, run_without_pool
+
+    assert run_rounds(pool=ActorPool([ActorPoolConfig("ray:", 2)])) == run_without_pool()
+
+
+@pytest.mark.filterwarnings("ignore")
 def test_a_broadcast_is_serialised_once() -> None:
     import ray
     import torch

@@ -4,7 +4,6 @@ import asyncio
 import gc
 import os
 import pickle
-import signal
 import threading
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,6 +19,7 @@ from byzflow.actors.tiles import aggregate_over
 from byzflow.errors import ByzflowError, SpecError
 from byzflow.federation import Supervision
 from byzflow.operators import param
+from tests.actors.validated_rounds import kill_workers
 
 URLS = ["thread:", pytest.param("process:", marks=pytest.mark.slow)]
 
@@ -29,11 +29,6 @@ def run_round(server, seed=0):
     rows[0] *= -1
     outcome = server.aggregate({site: {"weight": row, "bias": row[0]} for site, row in enumerate(rows)})
     return outcome.value["weight"].tolist(), outcome.weights, outcome.excluded
-
-
-def kill_workers(pool):
-    for worker in pool.workers.values():
-        os.kill(worker.backend.pid, signal.SIGKILL)
 
 
 def is_running(pool):
@@ -120,7 +115,6 @@ def test_a_pool_of_the_user_stays_open_and_its_loop_is_not_blocked():
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"pool": "process:", "server_loss": float}, "server_loss"),
         ({"pool": "tcp://127.0.0.1:1"}, "tcp"),
         ({"pool": "proces:"}, "process"),
         ({"pool": 2}, "URL"),

@@ -31,9 +31,10 @@ from byzflow.transport.quota import Budget
 from byzflow.transport.wire import PREFIX, Limits, encode_frame
 from byzflow_ucx.ucx import UcxBackend
 from byzflow_ucx.ucx_link import HEAD_BYTES, UcxLink, load_ucxx
+from tests.actors.validated_rounds import REMOTE_LOSS, compute_remote_loss, run_rounds, run_without_pool
 from tests.forked import list_forks
 
-ALLOWLIST = tuple(NAMED.values())
+ALLOWLIST = (*NAMED.values(), compute_remote_loss)
 needs_ucxx = pytest.mark.skipif(importlib.util.find_spec("ucxx") is None, reason="ucxx is not installed")
 
 
@@ -447,3 +448,15 @@ def test_the_server_says_that_ucx_listens_on_all_addresses(ucx: bool, caplog: py
             assert ("all addresses" in caplog.text) == ucx
 
     asyncio.run(main())
+
+
+@needs_ucxx
+@pytest.mark.slow
+def test_a_worker_computes_the_losses_of_a_server() -> None:
+    async def main() -> Any:
+        async with run_ucx_server() as server:
+            config = ActorPoolConfig(f"ucx://{server.host}:{server.port}", options={"trusted_fabric": True})
+            async with ActorPool(config) as pool:
+                return await asyncio.to_thread(run_rounds, pool=pool, server_loss=REMOTE_LOSS)
+
+    assert asyncio.run(main()) == run_without_pool()

@@ -27,6 +27,14 @@ def test_list_names_everything_installed() -> None:
         assert entry.operator.name in result.stdout
 
 
+def test_list_groups_the_aggregators() -> None:
+    groups = {part.partition("\n")[0]: part for part in invoke_cli("list").stdout.split("\n\n")}
+    expected = {"vetted_mean": "recommended", "krum": "baselines", "cs_plus": "gossip", "validated_mean": "earlier"}
+    for name, word in expected.items():
+        (heading,) = [heading for heading, part in groups.items() if name in part.replace(",", " ").split()]
+        assert word in heading
+
+
 def test_theory_is_readable_in_80_columns() -> None:
     result = CliRunner(env={"COLUMNS": "80"}).invoke(group, ["theory", "--n", "20", "--f", "4"])
     lines = result.stdout.splitlines()

@@ -11,6 +11,7 @@ from torch import nn
 
 from byzflow.federation import AttackNode, Checkpoint
 from byzflow_lightning import GossipTraining, VirtualWorkers
+from tests.actors.validated_rounds import make_loss, run_rounds, run_without_pool
 from tests.devices.cpu_comparison import GPU, LstmClassifier, assert_close, needs_simulation, refuse_float64
 from tests.flower import federation as flower
 from tests.lightning.flower_clients import (
@@ -229,3 +230,8 @@ def test_a_trainer_on_the_cpu_does_not_start_the_gpu(loss_devices, train):
     with getattr(torch, DEVICE).before_start() as gpu:
         train(module, make_trainer_options(False))
         assert not gpu.is_initialized()
+
+
+def test_a_server_on_the_cpu_validates_on_a_worker_with_a_gpu():
+    _, weights, _ = run_rounds(server_loss=make_loss(device=GPU), pool="thread:")
+    assert weights == [pytest.approx(expected, abs=1e-5) for expected in run_without_pool()[1]]

@@ -56,9 +56,11 @@ def find_code_blocks(page: str, *languages: str) -> list[FencedBlock]:
 def make_server_app_namespace() -> dict[str, Any]:
     """`grid`: seven clients, of whom 105 errs by far and 106 sends NaN. `arrays`: the model to start from.
 
-    `context` is the ServerApp's, and `validation_loss` the reader's own function.
+    `context` is the ServerApp's, and `validation_loss` the reader's own function. `net` and `validation_loader`
+    have their lowest cross-entropy where the honest clients lead.
     """
     import numpy as np
+    import torch
 
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # what Flower's own dependencies deprecate
@@ -84,8 +86,18 @@ def make_server_app_namespace() -> dict[str, Any]:
     def evaluate(message: Message, context: Context) -> Message:
         return Message(RecordDict({"metrics": MetricRecord({"num-examples": 10, "loss": 0.5})}), reply_to=message)
 
+    class Net(torch.nn.Module):
+        def __init__(self) -> None:
+            super().__init__()
+            self.weights = torch.nn.Parameter(torch.zeros(4))
+
+        def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+            return (self.weights - inputs).square().sum(2)
+
     grid = LocalGrid(dict.fromkeys(range(100, 107), app))
     return {
+        "net": Net(),
+        "validation_loader": [(torch.tensor([[[1.0] * 4, [0.0] * 4]]), torch.tensor([1]))],
         "grid": grid,
         "arrays": ArrayRecord({"weights": Array(np.zeros(4, np.float32))}),
         "context": Context(1, 1, {}, RecordDict(), {}),

@@ -19,7 +19,7 @@ from tests.flower_home import CAN_FIND_PROCESSES, find_processes_with_env, stop_
 SCRIPT = Path(deploy.__file__)
 FLOWER_VERSION = tuple(map(int, version("flwr").split(".")[:2]))
 IDS = {"mallory": 1, "ann": 2, "bob": 3}
-LOG = ["round 1: node 1 rejected: other keys", "round 1: node 3 rejected: no reply"]
+LOG = ["round 1: mallory rejected: other keys", "round 1: bob rejected: no reply"]
 # Flower notices a lost SuperNode after two of its intervals, of 30 s. The one that is killed gets the shortest allowed.
 SHORT_HEARTBEATS = """
 import os, sys
@@ -38,8 +38,8 @@ def test_the_checks_of_a_deployment_run() -> None:
     deploy.check(LOG, "finished:completed", IDS, came_back=False)
     with pytest.raises(deploy.Failed, match="the run is finished:failed"):
         deploy.check(LOG, "finished:failed", IDS, came_back=False)
-    with pytest.raises(deploy.Failed, match=r"not name.*'mallory', node 2"):
-        deploy.check(LOG, "finished:completed", IDS | {"mallory": 2}, came_back=False)
+    with pytest.raises(deploy.Failed, match=r"not name.*'mallory', node 1"):
+        deploy.check(LOG[1:], "finished:completed", IDS, came_back=False)
     with pytest.raises(deploy.Failed, match="'bob', node 3, was killed"):
         deploy.check(LOG, "finished:completed", IDS, came_back=True)
 
@@ -55,7 +55,7 @@ def test_a_deployment_needs_a_new_folder(tmp_path: Path) -> None:
 @pytest.mark.weekly
 @pytest.mark.slow
 @pytest.mark.skipif(not CAN_FIND_PROCESSES, reason="looks in /proc for what is left running")
-@pytest.mark.skipif(FLOWER_VERSION < (1, 35), reason="older releases have no --port")
+@pytest.mark.skipif(FLOWER_VERSION < (1, 41), reason="it uses the commands of flwr 1.41")
 @pytest.mark.skipif(not all(map(shutil.which, ("openssl", "ssh-keygen"))), reason="needs openssl and ssh-keygen")
 def test_a_deployment_completes_names_the_attacker_and_cleans_up(tmp_path: Path) -> None:
     """With `--kill`, which does all that the script does without."""

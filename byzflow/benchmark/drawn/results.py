@@ -53,7 +53,7 @@ def read_known_results() -> Results:
 def list_baselines(task: Task) -> tuple[str, ...]:
     """Return the unprotected aggregator, and then the classic robust ones. To save time, not all tasks have each."""
     if task.group == "backdoors":
-        return "mean", "median", "multi_krum", "flame", "rlr(threshold=4)"
+        return "mean", "median", "trimmed_mean", "multi_krum", "flame", "rlr(threshold=4)"
     if task.topology:
         if list_published_attacks(task):
             return "gossip", "ios", "nnm | trimmed_mean"

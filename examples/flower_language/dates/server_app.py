@@ -6,8 +6,9 @@ from flwr.app import ArrayRecord, Context, MetricRecord
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg
 
+from byzflow import ValidationLoss
 from byzflow_flower import Robust
-from dates.task import dates, load, set_adapters, test, written
+from dates.task import dates, encode, load, set_adapters, test, written
 
 app = ServerApp()
 
@@ -17,11 +18,7 @@ def main(grid: Grid, context: Context) -> None:
     run = context.run_config
     model, tokenizer, start = load(str(run["model"]))
     unseen = dates(100, seed=10_000)
-    validation = dates(32, seed=20_000)
-
-    def validation_loss(arrays: ArrayRecord) -> float:
-        set_adapters(model, arrays.to_torch_state_dict())  # load_state_dict does not know these keys
-        return test(model, tokenizer, validation)["loss"]
+    validation_loss = ValidationLoss(model, encode(tokenizer, dates(32, seed=20_000)))
 
     def evaluate(round: int, arrays: ArrayRecord) -> MetricRecord:
         set_adapters(model, arrays.to_torch_state_dict())

@@ -43,13 +43,19 @@ def dates(count: int, seed: int) -> list[tuple[str, str]]:
     return [(f"{day.day} {day:%B} {day.year} =", f" {day.isoformat()}.") for day in days]
 
 
-def answers(model: Any, tokenizer: Any, samples: list[tuple[str, str]]) -> tuple[Tensor, float]:
-    """Return the loss of the answers, and the share of their tokens that the model finds. Questions do not count."""
+def encode(tokenizer: Any, samples: list[tuple[str, str]]) -> dict[str, Tensor]:
+    """Return a batch for the model. Only the answers have labels."""
     text = tokenizer([question + answer for question, answer in samples], return_tensors="pt", padding=True)
-    wanted = text.input_ids.masked_fill(text.attention_mask == 0, -100)
+    labels = text.input_ids.masked_fill(text.attention_mask == 0, -100)
     for row, (question, _) in enumerate(samples):
-        wanted[row, : len(tokenizer(question).input_ids)] = -100
-    found = model(**text, labels=wanted)
+        labels[row, : len(tokenizer(question).input_ids)] = -100
+    return {**text, "labels": labels}
+
+
+def answers(model: Any, tokenizer: Any, samples: list[tuple[str, str]]) -> tuple[Tensor, float]:
+    """Return the loss of the answers, and the share of their tokens that the model finds."""
+    batch = encode(tokenizer, samples)
+    found, wanted = model(**batch), batch["labels"]
     counted = wanted[:, 1:] != -100
     return found.loss, (found.logits[:, :-1].argmax(-1) == wanted[:, 1:])[counted].float().mean().item()
 
