@@ -303,6 +303,20 @@ def count_updates(metric: Any) -> int:
     return int(metric._update_count)
 
 
+def has_samples(metric: Any) -> bool:
+    """Return whether a metric was updated. A compute group or `merge_state` fills its state without counting that."""
+    if metric._update_count:
+        return True
+    for key, default in metric._defaults.items():
+        value = getattr(metric, key)
+        if isinstance(default, Tensor) and isinstance(value, Tensor):
+            if not value.equal(default.to(value)):
+                return True
+        elif len(value):
+            return True
+    return False
+
+
 def set_cached_result(metric: Any, result: Any) -> None:
     metric._computed = result
 

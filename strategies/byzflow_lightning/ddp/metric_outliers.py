@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Collection, Mapping
 from logging import getLogger
 from typing import Any
@@ -29,7 +30,7 @@ class MetricOutliers:
         self._medians: dict[str, float] = {}  # the last one of each metric
         self._peaks: dict[str, float] = {}  # its largest absolute median
         self._left_out: dict[str, Collection[int]] = {}
-        self._warned_names: set[str] = set()
+        self._warned_subjects: set[str] = set()
 
     def is_active(self) -> bool:
         """Return whether the policy has this rule. It may change, because FSDP loads its checkpoint after the setup."""
@@ -41,7 +42,30 @@ class MetricOutliers:
         return bool(self.trainer.state.fn == "fit")
 
     def is_rank_excluded(self) -> bool:
-        return self.is_fitting and self._rule.is_rank_excluded()
+        return self._rule.is_rank_excluded()
+
+    def may_count_excluded_ranks(self) -> bool:
+        """Return False if the user has excluded a rank and monitors any metric, since that rank must not steer."""
+        return not (self._rule.list_excluded_ranks() and find_monitored_names(self.trainer))
+
+    def withhold_score(self, name: str) -> bool:
+        """Return whether an undefined score becomes NaN, and warn. A few batches often lack a class, so they keep 0."""
+        if not self.trainer.validating:
+            return False
+        self.warn_once(
+            name,
+            "is NaN, because it is undefined for the samples of the ranks outside exclude_ranks. Next: shuffle the "
+            "validation set once, so that each rank gets samples of each class",
+        )
+        return True
+
+    def report_excluded(self, name: str, ranks: Collection[int]) -> None:
+        self._warn_of_ranks(
+            name,
+            ranks,
+            "although excluded, because it is undefined for the other ranks' samples. Next: shuffle the dataset once, "
+            "so that each rank gets samples of each class",
+        )
 
     def find_outliers(
         self, name: str, values: Mapping[int, float], higher_is_better: bool | None = None
@@ -91,15 +115,33 @@ class MetricOutliers:
             )
 
     def report_kept(self, name: str, ranks: Collection[int]) -> None:
-        if ranks and self.trainer.is_global_zero and name not in self._warned_names:
-            self._warned_names.add(name)
-            log.warning(
-                "the metric %s includes %s, whose values are far from the other ranks'. Next: unless a few extreme "
-                "samples explain that, check the data and device there",
-                *(name, join_names([f"rank {rank}" for rank in sorted(ranks)], MAX_NAMES)),
-            )
+        self._warn_of_ranks(
+            name,
+            ranks,
+            "whose values are far from the other ranks'. Next: unless a few extreme samples explain that, check the "
+            "data and device there",
+        )
+
+    def _warn_of_ranks(self, name: str, ranks: Collection[int], reason: str) -> None:
+        if ranks:
+            names = join_names([f"rank {rank}" for rank in sorted(ranks)], MAX_NAMES)
+            self._log_once(f"the metric {name} includes", f"{names}, {reason}")
 
     def warn_once(self, name: str, difference: str) -> None:
-        if self.trainer.is_global_zero and name not in self._warned_names:
-            self._warned_names.add(name)
-            log.warning("unlike in plain DDP, the metric %s %s", name, difference)
+        self._log_once(f"unlike in plain DDP, the metric {name}", difference)
+
+    def _log_once(self, subject: str, rest: str) -> None:
+        if self.trainer.is_global_zero and subject not in self._warned_subjects:
+            self._warned_subjects.add(subject)
+            log.warning("%s %s", subject, rest)
+
+
+def find_monitored_names(trainer: Any) -> set[str]:
+    """Return the names that callbacks and schedulers monitor."""
+    controllers = (*trainer.callbacks, *trainer.lr_scheduler_configs)
+    monitors = (getattr(controller, "monitor", None) for controller in controllers)
+    return {strip_step_or_epoch(monitor) for monitor in monitors if isinstance(monitor, str)}
+
+
+def strip_step_or_epoch(name: str) -> str:
+    return re.sub(r"_(step|epoch)(?=$|/dataloader_idx_)", "", name)

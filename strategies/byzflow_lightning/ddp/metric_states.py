@@ -24,15 +24,18 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from byzflow.common.torch_internals import get_children
 from byzflow_lightning import internals
 from byzflow_lightning.ddp import hooks
 from byzflow_lightning.ddp.metric_outliers import MetricOutliers
-from byzflow_lightning.reducer.agreement import Agreement, Topic, mark_plausible
+from byzflow_lightning.reducer.agreement import Agreement, Topic, find_implausible_ranks, mark_plausible
 from byzflow_lightning.reducer.host.copies import view_as_bytes
 from byzflow_lightning.reducer.messages import DTYPES, exchange_messages
+from byzflow_lightning.reducer.replay.side_effects import discard_changes
 
 log = getLogger("byzflow_lightning")
 State = dict[str, list[Tensor]]  # of a metric on one rank; an entry that is a tensor is a list of one
+Trial = Callable[[list[State]], Any]  # returns the result for some states or None, and leaves no trace
 EncodedTensor = tuple[str, list[int], bytes]
 MAX_ESTIMATED_ELEMENTS = 1024
 # A rank without positives does less of the harm that its score would do to a mean.
@@ -66,6 +69,7 @@ class MetricStates:
     ) -> None:
         self._pools = pools
         self._outliers = outliers
+        self._module = module
         self._excluded: set[int] = set()  # the ranks that said so with their last states
         self.agreement = Agreement(f, group, device, self._exchange_states)
         self.estimates: dict[Any, dict[float, Estimate]] = {}  # by the id of a metric, and by its results
@@ -74,27 +78,23 @@ class MetricStates:
         self._failed_names: set[str] = set()
         self._unsynced: list[Any] = []
         self._states: list[State | None] = []
-        self._trackers: list[Any] = []
-        self._add_metrics(module)
+        self._is_in_trial = False
+        self.is_served = True  # whether a rank that fails now will still send its states
+        self._wrap_metrics()
+        self._registration = nn.modules.module.register_module_module_registration_hook(self._note_new_module)
 
-    def _add_metrics(self, module: nn.Module, prefix: str = "") -> None:
-        torchmetrics = sys.modules.get("torchmetrics")
-        if torchmetrics is None:
+    def _wrap_metrics(self) -> None:
+        for name, metric in _list_metrics(self._module):
+            self._replace_sync(name, metric)
+
+    def _note_new_module(self, parent: nn.Module, name: str, child: nn.Module | None) -> None:
+        """Protect a metric that the module gets during the run. torch calls this for any assignment of a submodule."""
+        if child is None or self._is_in_trial or not _list_metrics(child):
             return
-        # A wrapper never syncs by itself, although it may show the states of the metrics within it.
-        wrapper_class = getattr(sys.modules.get("torchmetrics.wrappers.abstract"), "WrapperMetric", ())
-        for name, metric in module.named_modules(prefix=prefix):
-            if isinstance(metric, torchmetrics.MetricTracker):
-                self._trackers.append(metric)
-                hooks.wrap_method(metric, "increment", partial(self._add_tracked_copy, metric, name))
-            elif isinstance(metric, torchmetrics.Metric) and not isinstance(metric, wrapper_class):
-                internals.check_torchmetrics()
-                if internals.get_reductions(metric):
-                    self._replace_sync(name, metric)
-
-    def _add_tracked_copy(self, tracker: Any, name: str, increment: Callable[[], None]) -> None:
-        increment()
-        self._add_metrics(tracker[-1], f"{name}.{len(tracker) - 1}")
+        if any(module is parent for module in self._module.modules()):
+            get_children(parent)[name] = child  # torch does the same, but after this hook
+            self._unwrap_metrics()
+            self._wrap_metrics()
 
     @property
     def outliers(self) -> MetricOutliers | None:
@@ -131,11 +131,17 @@ class MetricStates:
                 hooks.set_attribute(metric, switch, False)
 
     def release(self) -> None:
-        for metric in (*self.metrics.values(), *self._trackers):
+        self._registration.remove()
+        self._unwrap_metrics()
+
+    def _unwrap_metrics(self) -> None:
+        for metric in self.metrics.values():
             hooks.unwrap_methods(metric)
         for metric in self._unsynced:
             for switch in internals.METRIC_SYNC_SWITCHES:
                 hooks.restore_attribute(metric, switch)
+        self.metrics = {}
+        self._unsynced = []
 
     def clear_cached_results(self) -> None:
         """Drop cached results, as the update would have done that a failed step has missed."""
@@ -164,52 +170,50 @@ class MetricStates:
         if not internals.needs_sync(metric):
             return compute()
         was_called = internals.was_called(metric) or metric.dist_sync_on_step
-        if was_called and not self._pools:
+        if self._is_in_trial or (was_called and not self._pools):
             return internals.compute_without_sync(metric, compute, internals.count_updates(metric))
+        if not self.is_served:
+            return compute()
         self.agreement.exchange({}, Topic.METRIC, name)  # all ranks run `_exchange_states`, which fills `_states`
         states = self._states
         self._states = []
         local = _get_state(metric)
         f = self.agreement.f
-        has_samples = internals.count_updates(metric) > 0
+        has_samples = internals.has_samples(metric)
         states[self.agreement.group.rank()] = local if has_samples else None  # with its autograd graph
-        for rank in self._excluded:
-            states[rank] = None
-        usable = _select_usable_states(metric, states, f, self.max_implausible)
-        pooled = list(usable.values()) or [local]
+        trial = partial(self._run_trial, metric, compute)
+        is_score = metric.higher_is_better is not None
+        is_withheld = False
+        if self.outliers is None:
+            pooled = list(_select_usable_states(metric, states, f, f).values())
+        else:
+            is_score |= isinstance(metric, sys.modules["torchmetrics"].MeanMetric)
+            pooled, num_missing = self._select_healthy_states(self.outliers, name, trial, states, is_score)
+            if pooled and num_missing:
+                pooled, is_withheld = self._replace_missing_states(name, trial, states, pooled, num_missing)
+        pooled = pooled or [local]
         if not f:
             return _compute_merged(metric, compute, pooled)
-        is_score = metric.higher_is_better is not None
-        if self.outliers is not None and usable:
-            is_score |= isinstance(metric, sys.modules["torchmetrics"].MeanMetric)
-            replaced = {rank for rank, state in usable.items() if state is not states[rank]}
-            if is_score:
-                pooled = self._select_scored_states(self.outliers, name, compute, usable, replaced)
-            else:
-                self.outliers.note_left_out(f"self.{name}", replaced)
         estimate = None
+        own_states = [local]
         is_judged = is_score and self.outliers is not None
         if has_samples and not is_judged:
-            with warnings.catch_warnings():  # such as of a class that this rank has not seen
-                warnings.simplefilter("ignore")
-                copies = len(pooled)  # as if each rank had these samples
-                if is_score and internals.list_growing_entries(metric):
-                    copies = 1
-                estimate = _try_compute_merged(metric, compute, [local] * copies)
-        result = estimate
-        if estimate is None or not self.estimates_only:
-            try:
-                result = _compute_merged(metric, compute, pooled)
-            except Exception as error:  # another rank's state must not end the run
-                if not has_samples:
-                    raise
-                if estimate is None:
-                    result = _compute_merged(metric, compute, [local])
-                if name not in self._failed_names:
-                    self._failed_names.add(name)
-                    log.warning(
-                        "the metric %s counts only this rank, because all states together raise %r", name, error
-                    )
+            if not (is_score and internals.list_growing_entries(metric)):
+                own_states *= len(pooled)  # as if each rank had these samples
+            estimate = trial(own_states)
+        if estimate is not None and self.estimates_only:
+            pooled = own_states
+        try:
+            result = _compute_merged(metric, compute, pooled)
+        except Exception as error:  # another rank's state must not end the run
+            if not has_samples:
+                raise
+            result = _compute_merged(metric, compute, [local] if estimate is None else own_states)
+            if name not in self._failed_names:
+                self._failed_names.add(name)
+                log.warning("the metric %s counts only this rank, because all states together raise %r", name, error)
+        if is_withheld and isinstance(result, Tensor):
+            result = result * math.nan
         internals.set_cached_result(metric, result if metric.compute_with_cache else None)
         estimates = chain(_iter_loggable_numbers(estimate), repeat(math.nan))
         self.estimates[id(metric)] = {
@@ -218,18 +222,70 @@ class MetricStates:
         }
         return result
 
+    def _run_trial(self, metric: Any, compute: Callable[[], Any], states: list[State]) -> Any:
+        """Return a result that the program does not get, or None after an error. A nested metric does not sync."""
+        self._is_in_trial = True
+        try:
+            with discard_changes(metric), warnings.catch_warnings(action="ignore"):  # such as of an unseen class
+                return _compute_merged(metric, compute, states)
+        except Exception:
+            return None
+        finally:
+            self._is_in_trial = False
+
+    def _select_healthy_states(
+        self, outliers: MetricOutliers, name: str, trial: Trial, states: list[State | None], is_score: bool
+    ) -> tuple[list[State], int]:
+        """Return the states that "auto" pools, and the number of ranks that it leaves out without a replacement."""
+        metric = self.metrics[name]
+        label = f"self.{name}"  # a logged value may have the same name
+        f = self.agreement.f
+        dropped = self._excluded
+        if dropped and not outliers.is_fitting:
+            magnitudes = {rank: _compute_magnitude(metric, state, f) for rank, state in enumerate(states) if state}
+            dropped = find_implausible_ranks(magnitudes, self._excluded)
+            outliers.note_left_out(label, dropped)
+        included = [None if rank in dropped else state for rank, state in enumerate(states)]
+        usable = _select_usable_states(metric, included, f, self.max_implausible)
+        replaced = {rank for rank, state in usable.items() if state is not states[rank]}
+        if not usable:
+            return [], 0
+        if is_score:
+            pooled = self._select_scored_states(outliers, name, trial, usable, replaced)
+        else:
+            pooled = list(usable.values())
+            outliers.note_left_out(label, replaced)
+        return pooled, len(dropped) + len(usable) - len(pooled)
+
+    def _replace_missing_states(
+        self, name: str, trial: Trial, states: list[State | None], pooled: list[State], num_missing: int
+    ) -> tuple[list[State], bool]:
+        """Return the states to merge although ranks are left out, and whether the result must become NaN.
+
+        A total keeps its scale. A score that is undefined without the excluded ranks counts them, if they may steer.
+        """
+        metric = self.metrics[name]
+        outliers = self.outliers
+        assert outliers is not None
+        numbers = _flatten_result(trial(pooled))
+        if self._excluded and outliers.is_fitting and _is_undefined(metric, pooled, numbers):
+            if not outliers.may_count_excluded_ranks():
+                return pooled, outliers.withhold_score(f"self.{name}")
+            everyone = list(_select_usable_states(metric, states, self.agreement.f, self.max_implausible).values())
+            if _flatten_result(trial(everyone)).nan_to_num().any():
+                outliers.report_excluded(f"self.{name}", self._excluded)
+                return everyone, False
+        if _is_total(metric, numbers, _flatten_result(trial(2 * pooled))):
+            pooled = pooled + num_missing * [_average_states(metric, pooled)]
+        return pooled, False
+
     def _select_scored_states(
-        self,
-        outliers: MetricOutliers,
-        name: str,
-        compute: Callable[[], Any],
-        states: dict[int, State],
-        implausible: set[int],
+        self, outliers: MetricOutliers, name: str, trial: Trial, states: dict[int, State], implausible: set[int]
     ) -> list[State]:
         """Return the states of the ranks that are neither implausible nor, in a training, outliers."""
         metric = self.metrics[name]
-        label = f"self.{name}"  # a logged value may have the same name
-        score = partial(_compute_score, metric, compute, states)
+        label = f"self.{name}"
+        score = partial(_compute_score, trial, states)
         ranks = states.keys() - implausible
         if outliers.trainer.evaluating:
             scores = self._agree_on_scores(sorted(ranks), score)
@@ -271,10 +327,11 @@ class MetricStates:
         """
         metric = self.metrics.get(name)
         agreement = self.agreement
-        message = None
-        if metric is not None and internals.count_updates(metric):
-            message = self.is_rank_excluded(), _encode_state(_get_state(metric))
-        schema = tuple[bool, dict[str, list[EncodedTensor]]]
+        state = None
+        if metric is not None and internals.has_samples(metric):
+            state = _encode_state(_get_state(metric))
+        message = self.is_rank_excluded(), state
+        schema = tuple[bool, dict[str, list[EncodedTensor]] | None]
         messages = exchange_messages(message, schema, agreement.f, agreement.group, agreement.device)
         messages = [message or (False, None) for message in messages]
         self._excluded = {rank for rank, (is_excluded, _) in enumerate(messages) if is_excluded}
@@ -282,6 +339,20 @@ class MetricStates:
             self._states = [None] * len(messages)
         else:
             self._states = [_decode_state(encoded, metric) for _, encoded in messages]
+
+
+def _list_metrics(module: nn.Module) -> list[tuple[str, Any]]:
+    """Return the metrics within a module that have states to sync, with their names."""
+    metric_class = getattr(sys.modules.get("torchmetrics"), "Metric", ())
+    # A wrapper never syncs by itself, although it may show the states of the metrics within it.
+    wrapper_class = getattr(sys.modules.get("torchmetrics.wrappers.abstract"), "WrapperMetric", ())
+    metrics = []
+    for name, metric in module.named_modules():
+        if isinstance(metric, metric_class) and not isinstance(metric, wrapper_class):
+            internals.check_torchmetrics()
+            if internals.get_reductions(metric):
+                metrics.append((name, metric))
+    return metrics
 
 
 def _is_concatenated(metric: Any, key: str) -> bool:
@@ -400,19 +471,65 @@ def _compute_merged(metric: Any, compute: Callable[[], Any], states: list[State]
             setattr(metric, key, original)
 
 
-def _try_compute_merged(metric: Any, compute: Callable[[], Any], states: list[State]) -> Any:
-    try:
-        return _compute_merged(metric, compute, states)
-    except Exception:
-        return None
-
-
-def _compute_score(metric: Any, compute: Callable[[], Any], states: dict[int, State], ranks: set[int]) -> float:
+def _compute_score(trial: Trial, states: dict[int, State], ranks: set[int]) -> float:
     """Return the first number of a metric's result over some ranks, or NaN. For a vector, that is its mean."""
-    with warnings.catch_warnings():  # such as of a class that these ranks have not seen
-        warnings.simplefilter("ignore")
-        result = _try_compute_merged(metric, compute, [states[rank] for rank in sorted(ranks)])
+    result = trial([states[rank] for rank in sorted(ranks)])
     return next(_iter_loggable_numbers(result), math.nan)
+
+
+def _flatten_result(result: Any) -> Tensor:
+    """Return all real numbers of a result as one vector on the host."""
+    if isinstance(result, Mapping):
+        result = list(result.values())
+    if isinstance(result, tuple | list) and result:
+        return torch.cat([_flatten_result(part) for part in result])
+    if isinstance(result, Tensor | int | float):
+        return torch.as_tensor(result, device="cpu").detach().real.flatten().double()
+    return torch.zeros(0, dtype=torch.float64, device="cpu")
+
+
+def _is_total(metric: Any, once: Tensor, twice: Tensor) -> bool:
+    """Return whether a result grows with the samples, from its numbers for some samples and for each of them twice."""
+    if once.shape != twice.shape:  # it lists the samples
+        return False
+    is_same = twice.isclose(once, SCORE_TOLERANCE, 0, equal_nan=True)
+    if is_same.all():
+        return False
+    if internals.list_growing_entries(metric):  # repeated samples also change a ranking, but do not double its score
+        return bool((is_same | twice.isclose(2 * once, SCORE_TOLERANCE, 0)).all())
+    return True
+
+
+def _average_states(metric: Any, states: list[State]) -> State:
+    """Return the state of an average rank: the mean of each sum, and the first rank's other entries."""
+    average = dict(states[0])
+    for key, parts in states[0].items():
+        is_sum = getattr(internals.get_reductions(metric)[key], "__name__", "") == "dim_zero_sum"
+        if is_sum and key not in internals.list_growing_entries(metric):
+            mean = torch.stack([state[key][0] for state in states]).sum(0) / len(states)
+            is_count = mean.dtype != parts[0].dtype
+            average[key] = [mean.round().to(parts[0].dtype) if is_count else mean]
+    return average
+
+
+def _is_undefined(metric: Any, states: list[State], numbers: Tensor) -> bool:
+    """Return whether the result of these states is 0 / 0. For labels of one class, torchmetrics reports that as 0."""
+    if not len(numbers) or numbers.nan_to_num().any():
+        return False
+    if numbers.isnan().all():  # NaN in a state means that the model has diverged
+        return all(math.isfinite(_compute_magnitude(metric, state, 1)) for state in states)
+    if metric.higher_is_better is False:  # an error of 0
+        return False
+    entries = {key: [part for state in states for part in state[key]] for key in states[0]}
+    if "target" in entries:
+        return len({label for part in entries["target"] for label in part.unique().tolist()}) < 2
+    counts = []  # of positive labels, and of negative ones
+    if entries.keys() >= {"tp", "fn", "tn", "fp"}:
+        counts = [entries["tp"] + entries["fn"], entries["tn"] + entries["fp"]]
+    elif "confmat" in entries:
+        matrices = [torch.atleast_2d(part) for part in entries["confmat"]]
+        counts = [[part[..., 1:, :] for part in matrices], [part[..., :1, :] for part in matrices]]
+    return any(not any(map(Tensor.any, parts)) for parts in counts)
 
 
 def _iter_loggable_numbers(result: Any) -> Iterator[float]:

@@ -7,7 +7,6 @@ and would miss that collective operation. So metrics do not communicate; the ran
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import compress
@@ -20,9 +19,16 @@ import torch.distributed as dist
 from torch import Tensor
 
 from byzflow_lightning import internals
-from byzflow_lightning.ddp.metric_outliers import MetricOutliers
+from byzflow_lightning.ddp.metric_outliers import MetricOutliers, find_monitored_names, strip_step_or_epoch
 from byzflow_lightning.ddp.metric_states import Estimate, MetricStates
-from byzflow_lightning.reducer.agreement import Numbers, combine_robustly, has_outlier, mark_plausible, sum_robustly
+from byzflow_lightning.reducer.agreement import (
+    Numbers,
+    combine_robustly,
+    find_implausible_ranks,
+    has_outlier,
+    mark_plausible,
+    sum_robustly,
+)
 from byzflow_lightning.reducer.host.copies import JoinedCopy
 
 log = getLogger("byzflow_lightning")
@@ -171,13 +177,14 @@ class LoggedMetrics:
         A name that at most f ranks send is ignored, because attackers may have invented it. `has_failed` tells
         whether any step of this rank has failed so far.
         """
-        monitored = self._find_monitored_names()
+        may_steer = self.f > 0 and self.trainer.state.fn == "fit"
+        monitored = find_monitored_names(self.trainer) if may_steer else set()
         for key in sorted(set().union(*rank_numbers)):
             reduction, _, name = key.partition(" ")
             senders = [numbers for numbers in rank_numbers if key in numbers]
             if reduction not in REDUCTIONS or len(senders) <= self.f:
                 continue
-            is_monitored = _strip_step_or_epoch(name) in monitored
+            is_monitored = strip_step_or_epoch(name) in monitored
             if self.states.outliers is None:
                 value = self._combine_rank_values(reduction, name, senders, is_monitored)
             else:
@@ -256,8 +263,9 @@ class LoggedMetrics:
         reduction, _, name = key.partition(" ")
         is_mean = reduction in ("own", "mean")
         num_excluded = 0
-        if is_monitored or is_mean:
-            num_excluded = _count_senders(rank_numbers, EXCLUDED)
+        excluded = [rank for rank, numbers in enumerate(rank_numbers) if EXCLUDED in numbers]
+        if outliers.is_fitting and (is_monitored or is_mean):
+            num_excluded = len(excluded)
             rank_numbers = [{} if EXCLUDED in numbers else numbers for numbers in rank_numbers]
         senders = [numbers for numbers in rank_numbers if key in numbers]
         n = max(self.n - num_excluded, 2 * self.f + 1)
@@ -272,6 +280,9 @@ class LoggedMetrics:
         if is_pooled:  # a rank's own samples may not define the metric
             values = {rank: value for rank, value in values.items() if not math.isnan(value)}
         kept = dict(compress(values.items(), mark_plausible(list(values.values()), self.states.max_implausible)))
+        if not outliers.is_fitting:
+            implausible = find_implausible_ranks(kept, excluded)
+            kept = {rank: value for rank, value in kept.items() if rank not in implausible}
         is_evaluation_result = self.trainer.evaluating and not on_step
         if is_monitored or (is_mean and is_evaluation_result):  # other values differ widely between healthy ranks
             far = outliers.find_outliers(name, kept)
@@ -318,14 +329,6 @@ class LoggedMetrics:
     def _can_use_weights(self, weights: list[float]) -> bool:
         return all(mark_plausible(weights, self.f)) and min(weights) > 0
 
-    def _find_monitored_names(self) -> set[str]:
-        """Return the names that callbacks and schedulers monitor. With f = 0 or outside `fit`, none need protection."""
-        if not self.f or self.trainer.state.fn != "fit":
-            return set()
-        controllers = (*self.trainer.callbacks, *self.trainer.lr_scheduler_configs)
-        monitors = (getattr(controller, "monitor", None) for controller in controllers)
-        return {_strip_step_or_epoch(monitor) for monitor in monitors if isinstance(monitor, str)}
-
 
 def _get_reduction(entry: Any) -> str:
     """Return which of REDUCTIONS a logged value has."""
@@ -367,7 +370,3 @@ def _differs_by_chance(pooled: float, estimates: list[float], is_score: bool) ->
 def _list_estimates(reduction: str, name: str, senders: list[Numbers]) -> list[float]:
     """Return the number that each sender has from its own samples: its estimate, or else the value that it logged."""
     return [sent.get(f"score {name}", sent.get(f"estimate {name}", sent[f"{reduction} {name}"])) for sent in senders]
-
-
-def _strip_step_or_epoch(name: str) -> str:
-    return re.sub(r"_(step|epoch)(?=$|/dataloader_idx_)", "", name)

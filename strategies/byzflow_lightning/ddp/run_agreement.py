@@ -18,6 +18,8 @@ from byzflow_lightning.ddp.requeue import Requeue
 from byzflow_lightning.ddp.termination import Termination
 from byzflow_lightning.reducer.agreement import Numbers, Topic, combine_robustly
 
+HAS_METRICS = "torchmetrics"  # the key by which a rank says that its module has any
+
 
 class RunAgreement:
     """Replaces the communication of Lightning's metrics and of torchmetrics, until `release`."""
@@ -38,6 +40,7 @@ class RunAgreement:
         self.termination = Termination(trainer)
         self.requeue = Requeue(trainer)
         self._last_lrs: Numbers = {}
+        self._sends_states = True  # before the next backward pass; all ranks have the same value
         self._wants_to_stop = self._has_failed = False
         self._evaluation_error: Exception | None = None  # since the last agreement
 
@@ -85,9 +88,12 @@ class RunAgreement:
             self._logged.collect_new_values(on_step)
             | {key: float(group["lr"]) for key, group in groups.items()}
             | {"stop": float(trainer.should_stop or self._wants_to_stop), "failed": float(error is not None)}
+            | {HAS_METRICS: float(bool(self._states.metrics))}
             | self.termination.make_claim()
             | self.requeue.make_claim()
         )
+        # The hooks that begin an epoch may add the first metric.
+        self._sends_states = not on_step or any(numbers.get(HAS_METRICS) for numbers in rank_numbers)
         self.termination.stop_if_claimed(rank_numbers)
         self.requeue.note_claims(rank_numbers)
         stops = self._agree_on_number(rank_numbers, "stop", "max") > 0
@@ -119,8 +125,17 @@ class RunAgreement:
 
     def send_metric_states(self) -> None:
         """Send this rank's state of each metric that another rank computes. Every rank must call this."""
-        if self._states.metrics:
+        if self._sends_states:
             self._agreement.exchange({})
+
+    @contextmanager
+    def limit_metric_requests(self) -> Iterator[None]:
+        """Within a training step, leave a new metric to torchmetrics unless a failed rank would send its state."""
+        self._states.is_served = self._sends_states or not self.trainer.lightning_module.automatic_optimization
+        try:
+            yield
+        finally:
+            self._states.is_served = True
 
     def gather_counts(self, number: int) -> list[int]:
         """Return a count of each rank, 0 for a rank that sends no count. Every rank must call this."""

@@ -279,7 +279,7 @@ class RobustRanks(Base):
         def run_guarded_step(*args: Any, **kwargs: Any) -> Any:  # within DDP's forward, which prepares its backward
             return self._failures.run_training_step(step, *args, **kwargs)
 
-        with replace_method(module, "training_step", run_guarded_step):
+        with replace_method(module, "training_step", run_guarded_step), self._run.limit_metric_requests():
             output = super().training_step(*args, **kwargs)
         if not module.automatic_optimization:
             self._run.agree_on_metrics(on_step=True)

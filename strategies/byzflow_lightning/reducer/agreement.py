@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from enum import IntEnum
 from functools import cache, partial
 from itertools import compress
@@ -92,6 +92,15 @@ def mark_plausible(magnitudes: Sequence[float], f: int) -> list[bool]:
     finite = sorted(abs(magnitude) for magnitude in magnitudes if math.isfinite(magnitude))
     limit = MAX_MAGNITUDE_RATIO * max(1.0, finite[-1 - f]) if len(finite) > f else math.inf
     return [math.isfinite(magnitude) and abs(magnitude) <= limit for magnitude in magnitudes]
+
+
+def find_implausible_ranks(magnitudes: Mapping[int, float], suspects: Collection[int]) -> set[int]:
+    """Return the suspects whose sum or count is not finite, or far larger than each finite one of the other ranks."""
+    others = [abs(value) for rank, value in magnitudes.items() if rank not in suspects and math.isfinite(value)]
+    if not others:
+        return set()
+    limit = MAX_MAGNITUDE_RATIO * max(1.0, *others)
+    return {rank for rank, value in magnitudes.items() if rank in suspects and not abs(value) <= limit}
 
 
 def sum_robustly(values: Sequence[float], n: int, f: int) -> float:

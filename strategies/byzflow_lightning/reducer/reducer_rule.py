@@ -95,7 +95,13 @@ class ReducerRule:
         return self.policy.statistics == "clipped mean"
 
     def is_rank_excluded(self) -> bool:
+        if not self.is_attached():  # as in a test without a training
+            return dist.get_rank() in self.list_excluded_ranks()
         return self._reducer.monitor.is_rank_excluded()
+
+    def list_excluded_ranks(self) -> list[int]:
+        """Return the ranks that the user has excluded."""
+        return self._reducer.monitor.list_excluded_ranks()
 
     @cached_property
     def loaded_statistics(self) -> Histories:

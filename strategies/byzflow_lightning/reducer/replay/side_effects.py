@@ -63,6 +63,20 @@ def isolate_module(
         yield [tensor for tensor in stand_ins.values() if tensor.requires_grad]
 
 
+@contextmanager
+def discard_changes(module: nn.Module) -> Iterator[None]:
+    """Restore the generators and all that a module holds after the block. Meanwhile, its own tensors are copies."""
+    with ExitStack() as stack:
+        stack.enter_context(fork_global_rngs())
+        snapshot = _Snapshot(stack, seed=0)
+        with suppress(NotReplayable):  # the attributes that were found so far are still restored
+            snapshot.add_value(module, 0)
+        for part in snapshot.modules:
+            for table in (vars(part), torch_internals.get_own_buffers(part)):
+                table.update({name: value.clone() for name, value in table.items() if type(value) is Tensor})
+        yield
+
+
 def _detach_module(module: nn.Module, stand_ins: dict[int, Tensor]) -> None:
     attributes = vars(module)
     tables: list[Any] = [torch_internals.get_own_parameters(module), torch_internals.get_own_buffers(module)]
