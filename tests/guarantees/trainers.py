@@ -60,10 +60,10 @@ class SiteModule(pl.LightningModule):
 
 
 class CountedError(tm.MeanSquaredError):
-    calls = 0
+    calls = 0  # on the class, because byzflow undoes what its trial computations change in a metric
 
     def compute(self):
-        self.calls += 1
+        CountedError.calls += 1
         return self.sum_squared_error / self.total
 
 
@@ -89,6 +89,7 @@ class ScoredModule(SiteModule):
             of_classes = {"matrix": of_classes["matrix"]}
         self.of_classes = torch.nn.ModuleDict(of_classes)
         self.error = CountedError()
+        CountedError.calls = 0
         self.total = tm.SumMetric()
         self.outputs = wrappers.MultioutputWrapper(tm.MeanAbsoluteError(), 1, remove_nans=False)
         self.tasks = wrappers.MultitaskWrapper({"a": tm.MeanAbsoluteError()})
@@ -130,7 +131,7 @@ class ScoredModule(SiteModule):
         for name, value in self.trainer.callback_metrics.items():
             if not name.startswith("robust/"):
                 self.trace.metrics.setdefault(f"{self.trainer.state.fn.value}/{name}", []).append(float(value))
-        self.trace.calls = self.error.calls
+        self.trace.calls = CountedError.calls
 
     test_step = validation_step
     on_test_epoch_end = on_validation_epoch_end

@@ -42,6 +42,8 @@ MAX_ESTIMATED_ELEMENTS = 1024
 MIN_HARM_SHARE = 0.75
 # Two devices compute the same score up to this relative error.
 SCORE_TOLERANCE = 1e-3
+# Twice the samples change a total by more than this share, and a score with a bias correction by less.
+MIN_TOTAL_GROWTH = 0.05
 
 
 class Estimate(NamedTuple):
@@ -492,10 +494,12 @@ def _is_total(metric: Any, once: Tensor, twice: Tensor) -> bool:
     """Return whether a result grows with the samples, from its numbers for some samples and for each of them twice."""
     if once.shape != twice.shape:  # it lists the samples
         return False
-    is_same = twice.isclose(once, SCORE_TOLERANCE, 0, equal_nan=True)
+    if "indexes" in internals.list_growing_entries(metric):  # a retrieval metric would repeat documents within a query
+        return False
+    is_same = twice.isclose(once, MIN_TOTAL_GROWTH, 0, equal_nan=True)
     if is_same.all():
         return False
-    if internals.list_growing_entries(metric):  # repeated samples also change a ranking, but do not double its score
+    if internals.list_growing_entries(metric):  # repeated samples also change a clustering's score, but less evenly
         return bool((is_same | twice.isclose(2 * once, SCORE_TOLERANCE, 0)).all())
     return True
 
