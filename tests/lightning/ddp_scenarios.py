@@ -341,7 +341,8 @@ def compare_sockets_with_gloo() -> dict[str, Any]:
 
     has_links, expected = sum_and_train()
     elsewhere = mock.patch.object(local_links, "_get_user", side_effect=OSError) if get_rank() == 3 else nullcontext()
-    with mock.patch.object(local_links, "_LINKS", WeakKeyDictionary()), elsewhere:
+    always_ring = mock.patch.object(exchange, "MAX_GATHERED_SUM_BYTES", 0)
+    with mock.patch.object(local_links, "_LINKS", WeakKeyDictionary()), elsewhere, always_ring:
         keeps_links, actual = sum_and_train()
     return {"links": [has_links, keeps_links], "equal": all(map(torch.equal, expected, actual))}
 

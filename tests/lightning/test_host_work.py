@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import byzflow_lightning
 from byzflow_lightning import RobustReducer
-from byzflow_lightning.reducer import buffers
+from byzflow_lightning.ddp.hooks import do_nothing
 from byzflow_lightning.reducer.buffers import BufferAgreement
 
 SOURCE = str(Path(byzflow_lightning.__file__).parent)
@@ -80,8 +80,8 @@ def change_buffers(model, step):
 @pytest.mark.parametrize("rule", ["select", "median"])
 def test_flat_buffers_have_the_bits_of_single_ones(monkeypatch, rule):
     histories = []
-    for limit in (buffers.MAX_SMALL_BYTES, 0):
-        monkeypatch.setattr(buffers, "MAX_SMALL_BYTES", limit)
+    for flatten in (BufferAgreement._flatten_last_values, do_nothing):
+        monkeypatch.setattr(BufferAgreement, "_flatten_last_values", flatten)
         model = nn.Sequential(nn.BatchNorm1d(3), nn.BatchNorm1d(3), nn.BatchNorm1d(3).bfloat16())
         model.register_buffer("level", torch.zeros(()))
         agreement = BufferAgreement(model, 0, dist.group.WORLD, shared=True, rule=rule)

@@ -5,18 +5,20 @@ of the others. Then it takes that of another rank. It never mixes values, becaus
 no codebook. The exception are the running statistics of BatchNorm and its kind: with f > 0 they get their median,
 or with "auto" a bounded mean around it.
 
-All this runs on the host: on a GPU, each of its many small decisions would be a wait. Small buffers are first tried
-as flat vectors, which is enough for a healthy step. The others are agreed one by one, with the same result.
+All this runs on the host: on a GPU, each of its many small decisions would be a wait. Running statistics and small
+buffers are first tried as flat vectors, which is enough for a healthy step. The others are agreed one by one, with the
+same result.
 """
 
 from __future__ import annotations
 
 import math
+import secrets
 from collections import Counter
-from collections.abc import Collection, Container
+from collections.abc import Callable, Collection, Container
 from contextlib import suppress
 from logging import getLogger
-from typing import Any, Literal, Protocol
+from typing import Any, Literal, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -29,6 +31,7 @@ from byzflow.common.torch_internals import get_own_buffers, is_batch_or_instance
 from byzflow.errors import RowsError
 from byzflow.rows import Shifted
 from byzflow_lightning.reducer.collectives import gather_on_host
+from byzflow_lightning.reducer.flat_parts import MAX_GATHERED_BYTES, FlatPart
 from byzflow_lightning.reducer.fsdp import get_compute_device
 from byzflow_lightning.reducer.host.buffer_copies import (
     MAX_SMALL_BYTES,
@@ -39,21 +42,31 @@ from byzflow_lightning.reducer.host.buffer_copies import (
 )
 from byzflow_lightning.reducer.host.copies import view_as_bytes
 from byzflow_lightning.reducer.host.flat_buffers import FlatBuffers
-from byzflow_lightning.reducer.messages import DTYPES, exchange_messages
+from byzflow_lightning.reducer.host.side_group import compute_maximum
+from byzflow_lightning.reducer.messages import DTYPES, exchange_messages, exchange_with_rows, transpose_tables
 from byzflow_lightning.reducer.module_tree import ModuleTree
+from byzflow_lightning.reducer.replicas import rendezvous
 from byzflow_lightning.reducer.statistics_mean import Histories, StatisticsMean
 
 log = getLogger("byzflow_lightning")
 BufferRule = Literal["select", "median"] | None
 Layout = tuple[str, tuple[int, ...]]  # dtype and shape
 RanksByName = dict[str, list[int]]
-Message = tuple[bool, dict[str, Layout], dict[bytes, bytes]]
-"""Whether a rank's gradient is usable, its changed single buffers, and the changes of each flat vector by its key."""
 MAX_RADIUS_RATIO = 2.0  # how much farther from the others a rank's buffer may be than those of most ranks are
 # So many in a row have a chance of 1 in a million.
 MAX_ONE_SIDED_STEPS = 20
 FIRST_LOOKS = 2
 LOOK_EVERY_CALLS = 20
+
+
+class Message(NamedTuple):
+    """What a rank tells the others before they agree."""
+
+    is_usable: bool  # its gradient
+    changes: dict[str, Layout]  # of single buffers
+    flat_changes: dict[bytes, bytes]  # of each flat vector, by its key
+    may_own_shard: bool = False
+    is_finite: bool = True  # its changed flat vectors
 
 
 class AutoRule(Protocol):
@@ -79,6 +92,7 @@ class BufferAgreement:
     """The distance of each rank's running statistics from the last median, (n,). Only the first rank has them."""
     _auto: AutoRule | None = None
     _mean: StatisticsMean  # beside `_auto`
+    _may_own_shard: Callable[[], bool] | None = None
 
     def __init__(
         self,
@@ -113,7 +127,17 @@ class BufferAgreement:
         self._last: dict[str, Tensor] = {}
         self._unrounded: dict[str, Tensor] = {}  # the last medians, flat and in float64
         self._flats: list[FlatBuffers] = []  # the values of small buffers above are views of them
+        self._last_parts: list[FlatPart] = []  # those that the last backward pass has changed
+        self._store_key = ""
+        self._agreements = 0
+        self._history_copies = 0  # since the last agreement
         self.agree_on_values()
+
+    def allow_shards(self, may_own_shard: Callable[[], bool]) -> None:
+        """Trust each rank that offers it with a shard of large statistics. Every rank must call this."""
+        self._may_own_shard = may_own_shard
+        nonce = compute_maximum(secrets.randbits(62), self.group, self._device)  # the store may outlive the ranks
+        self._store_key = f"byzflow/statistics/{nonce}"
 
     def follow_auto(self, auto: AutoRule) -> None:
         """Take the defaults of "auto": no warning of version 0.1, and a bounded mean of running statistics."""
@@ -126,7 +150,17 @@ class BufferAgreement:
         return self._auto is not None and self._auto.averages_statistics()
 
     def copy_histories(self) -> Histories:
-        return self._mean.copy_histories() if self._takes_means() else {}
+        """Return the history of the statistics. It is complete if all ranks call this, and no rank waits for ever."""
+        if not self._takes_means():
+            return {}
+        if self._mean.is_sharded() and dist.is_initialized() and not rendezvous.is_in_signal_handler():
+            self._history_copies += 1
+            key = f"{self._store_key}/{self._agreements}/{self._history_copies}"
+            if rendezvous.wait_for_ranks(key, self.group.size()):
+                self._mean.gather_histories(self.group, self._device)
+            else:
+                log.warning("the saved history of BatchNorm's statistics is incomplete: let every rank call state_dict")
+        return self._mean.copy_histories()
 
     def _find_owners(self) -> None:
         """List the modules with buffers anew in `_tables`, and note their running statistics.
@@ -162,10 +196,11 @@ class BufferAgreement:
             flats = [flat for flat in self._flats if flat.start(buffers)]
             self._copies.start(self._filter_buffers(buffers, _collect_names(flats)))
 
-    def agree_on_values(self, is_usable: bool = True, is_step_skipped: bool = False) -> None:
+    def agree_on_values(self, is_usable: bool = True, is_step_skipped: bool = False, ends_step: bool = False) -> None:
         """Agree on each buffer that has changed on any rank. Every rank must call this.
 
         A rank whose gradient is not usable is chosen last. After a skipped step, new NaN and Inf are never accepted.
+        `ends_step` is for the call after a backward pass.
         """
         if not self._has_buffers and not self._look_for_first_buffers():
             return
@@ -175,19 +210,20 @@ class BufferAgreement:
         if self._auto is not None and self._auto.averages_statistics() and self._auto.is_rank_excluded():
             is_usable = False
         self.distances = None
+        self._agreements += 1
+        self._history_copies = 0
         flats = []
         for flat in self._flats:
             if flat.has_started(buffers) or flat.start(buffers):
                 flats.append(flat)
         local = self._copies.read(self._filter_buffers(buffers, _collect_names(flats)))
-        messages = self._exchange_changes(is_usable, local, {flat.key: flat.read_changes() for flat in flats})
-        agreed_keys = self._agree_on_flats(flats, messages)
-        if any(flat_changes.keys() - agreed_keys for _, _, flat_changes in messages):  # agree on them one by one
+        messages, agreed_keys = self._agree_on_flats(is_usable, local, flats, ends_step)
+        if any(message.flat_changes.keys() - agreed_keys for message in messages):  # agree on them one by one
             for flat in flats:
                 if flat.key not in agreed_keys:
                     local |= flat.view_local_values()
-            messages = self._exchange_changes(is_usable, local, {})
-        layouts = self._find_majority_layouts([changes for _, changes, _ in messages])
+            messages, _ = self._exchange_changes(is_usable, local, [], [])
+        layouts = self._find_majority_layouts([message.changes for message in messages])
         if not layouts:
             return
         rows, usable_ranks = self._gather_buffers(local, layouts)
@@ -199,7 +235,7 @@ class BufferAgreement:
         if self._should_warn:
             others = [name for name in rows if name not in self._statistics]
             self._warn_of_selection({name: rows[name][usable_ranks[name]] for name in others})
-        order = sorted(range(len(messages)), key=lambda rank: not messages[rank][0])  # usable gradients first
+        order = sorted(range(len(messages)), key=lambda rank: not messages[rank].is_usable)  # usable gradients first
         rows_without_median = {name: rows[name] for name in rows if name not in median_names}
         values |= self._select_rank_values(rows_without_median, usable_ranks, order)
         for name, value in values.items():
@@ -211,86 +247,138 @@ class BufferAgreement:
                 self._copies.write(name, buffers[name], local[name], value)
         self._flatten_last_values(set(values))
 
-    def _exchange_changes(self, is_usable: bool, local: Tensors, flat_changes: dict[bytes, bytes]) -> list[Message]:
-        """Tell all ranks which buffers have changed here, and return the message of each rank.
+    def _agree_on_flats(
+        self, is_usable: bool, local: Tensors, flats: list[FlatBuffers], ends_step: bool
+    ) -> tuple[list[Message], set[bytes]]:
+        """Exchange the changes. Return each rank's message, and the keys of the vectors that are agreed as a whole.
+
+        Most steps change the same buffers. So at the end of a step, the message carries those of the last step.
+        """
+        expected = self._last_parts if ends_step else []
+        messages, tables = self._exchange_changes(is_usable, local, flats, expected)
+        keys = {flat.key for flat in flats}.intersection(*(message.flat_changes for message in messages))
+        parts = self._find_changed_parts([flat for flat in flats if flat.key in keys], messages)
+        if ends_step:
+            self._last_parts = parts
+        if not parts:
+            return messages, keys
+        if parts != expected:
+            tables = transpose_tables([part.pack_rows() for part in parts], self.group, self._device)
+        return messages, self._agree_on_parts(parts, tables, messages, keys)
+
+    def _exchange_changes(
+        self, is_usable: bool, local: Tensors, flats: list[FlatBuffers], parts: list[FlatPart]
+    ) -> tuple[list[Message], list[Tensor]]:
+        """Tell all ranks which buffers have changed here. Return the message of each rank, and the bytes of each part.
 
         A malformed message counts as one of an unusable rank without changes.
         """
         changes = {name: _get_layout(t) for name, t in local.items() if not is_bitwise_equal(t, self._last.get(name))}
-        messages = exchange_messages((is_usable, changes, flat_changes), Message, self.f, self.group, self._device)
-        invalid: Message = (False, {}, {})
-        return [invalid if message is None else message for message in messages]
+        flat_changes = {flat.key: flat.read_changes() for flat in flats}
+        may_own_shard = self._may_own_shard is not None and self._may_own_shard()
+        is_finite = all(flat.is_finite() for flat in flats if any(flat_changes[flat.key]) and self._is_large(flat))
+        own = Message(is_usable, changes, flat_changes, may_own_shard, is_finite)
+        tables = [part.pack_rows() for part in parts]
+        messages, tables = exchange_with_rows(own, Message, self.f, self.group, self._device, tables)
+        return [message or Message(False, {}, {}) for message in messages], tables
 
-    def _agree_on_flats(self, flats: list[FlatBuffers], messages: list[Message]) -> set[bytes]:
-        """Agree on the flat vectors that need no decision for single buffers, and return their keys.
+    def _is_large(self, flat: FlatBuffers) -> bool:
+        """Return whether a vector is worth sharding. With f > 0, only statistics are combined by coordinate."""
+        n = self.group.size()
+        is_coordinate_wise = flat.unrounded is not None or not self.f
+        return (
+            n > 2 and is_coordinate_wise and flat.dtype.is_floating_point and n * flat.last.nbytes > MAX_GATHERED_BYTES
+        )
+
+    def _find_changed_parts(self, flats: list[FlatBuffers], messages: list[Message]) -> list[FlatPart]:
+        """Return the part of each vector that any rank has changed. With NaN or Inf, all ranks get all values."""
+        volunteers = []
+        if all(message.is_finite for message in messages):
+            volunteers = [rank for rank, message in enumerate(messages) if message.may_own_shard]
+        parts = []
+        for flat in flats:
+            coordinates = flat.select_coordinates([message.flat_changes[flat.key] for message in messages])
+            if coordinates is None:
+                continue
+            owners = volunteers if self._is_large(flat) else []
+            known = [part for part in self._last_parts if part.is_for(flat, coordinates, owners)]
+            parts += known or [FlatPart(flat, coordinates, owners, self.group)]
+        return parts
+
+    def _agree_on_parts(
+        self, parts: list[FlatPart], tables: list[Tensor], messages: list[Message], keys: set[bytes]
+    ) -> set[bytes]:
+        """Agree on the flat vectors that need no decision for single buffers, and return those of `keys`.
 
         Unchanged vectors count as agreed. The caller agrees on the buffers of all other vectors one by one. With f = 0,
         one rank must give all buffers. So if any other buffer needs a decision, no changed vector is agreed here.
         """
-        claims = [flat_changes for _, _, flat_changes in messages]
-        keys = {flat.key for flat in flats}.intersection(*claims)  # all ranks have these
-        selections = {}
-        for flat in flats:
-            if flat.key in keys:
-                selections[flat] = flat.select_coordinates([claim[flat.key] for claim in claims])
-        parts = {flat: flat.read_bytes(chosen) for flat, chosen in selections.items() if chosen is not None}
-        if not parts:
-            return keys
-        gathered = gather_on_host(torch.cat(list(parts.values())), self.group, self._device)
-        are_usable = [is_usable for is_usable, _, _ in messages]
+        are_usable = [message.is_usable for message in messages]
         values = {}
-        for flat, data in zip(parts, gathered.split_with_sizes(list(map(len, parts.values())), 1), strict=True):
-            value = self._combine_flat_rows(flat, selections[flat], data, are_usable)
+        for part, table in zip(parts, tables, strict=True):
+            value = self._combine_part(part, table, are_usable)
             if value is None:
-                keys.remove(flat.key)
+                keys = keys - {part.flat.key}
             else:
-                values[flat] = value
+                values[part] = value
         if not self.f:
-            for _, changes, flat_changes in messages:
-                if changes or flat_changes.keys() - keys:
+            for message in messages:
+                if message.changes or message.flat_changes.keys() - keys:
                     return set()  # the other buffers may rule out the first rank
-        for flat, value in values.items():
-            flat.keep_values(selections[flat], value, self.shared or flat.unrounded is not None)
+        for part, value in values.items():
+            part.flat.keep_values(part.coordinates, value, self.shared or part.flat.unrounded is not None)
         return keys
 
-    def _combine_flat_rows(
-        self, flat: FlatBuffers, coordinates: Any, data: Tensor, are_usable: list[bool]
-    ) -> Tensor | None:
-        """Return the agreed values of these coordinates, from the bytes of all ranks, (n, bytes).
+    def _combine_part(self, part: FlatPart, table: Tensor, are_usable: list[bool]) -> Tensor | None:
+        """Return the agreed values of a part, from the bytes that the ranks have sent. Every rank must call this.
 
         Running statistics are combined, and the first rank of the group sets `distances`. Other buffers get the
         values of the first usable rank. None means that the buffers must be agreed one by one. That holds for NaN or
         Inf, and with f > 0 for other buffers that differ between the ranks.
         """
-        is_aligned = data.storage_offset() % flat.dtype.itemsize == data.stride(0) % flat.dtype.itemsize == 0
-        if not is_aligned:
-            data = data.clone(memory_format=torch.contiguous_format)
-        rows = data.view(flat.dtype)
-        if flat.unrounded is None:  # these buffers get no median
-            needs_choice = self.f and (data != data[0]).any()
-            if needs_choice or not rows.isfinite().all():
-                return None
-            return rows[int(np.argmax(are_usable))]
-        last = torch.from_numpy(flat.unrounded.numpy()[coordinates])
-        rows = rows.double()
+        rows = part.unpack_rows(table)
+        value = None
+        squares = np.zeros(len(rows))
+        if part.flat.unrounded is not None:
+            value = self._combine_flat_statistics(part, rows, are_usable, squares)
+        elif rows.isfinite().all() and not (self.f and (table != table[0]).any()):
+            value = rows[int(np.argmax(are_usable))]
+        if part.owners:
+            value, squares = part.gather_shards(value, squares, self._device)
+        if value is not None and part.flat.unrounded is not None and self.group.rank() == 0:
+            self.distances = np.sqrt(squares)
+        return value
+
+    def _combine_flat_statistics(
+        self, part: FlatPart, rows: Tensor, are_usable: list[bool], squares: NDArray[np.float64]
+    ) -> Tensor | None:
+        """Return the median or mean of this rank's coordinates, and write the rows' squared distances to `squares`."""
+        flat = part.flat
+        assert flat.unrounded is not None
+        if self._takes_means():
+            columns = self._mean.find_columns(flat.names, flat.sizes.tolist())
+            self._mean.assign_owners(columns[part.coordinates], part.coordinate_owners, self.group, self._device)
+        if not rows.numel():
+            return None
+        last = torch.from_numpy(flat.unrounded.numpy()[part.own_coordinates])
+        rows = rows.to(torch.float64, memory_format=torch.contiguous_format)
         with suppress(RowsError):
             result = aggregate_round(self._median, Shifted(rows, last), audit=False)
             if not result.rejected:
                 median: Tensor = last + result.value
                 gaps = rows.sub_(median).numpy()  # in place: a new tensor of this size costs more than the median
-                if self.group.rank() == 0:
-                    self.distances = np.sqrt(np.einsum("ij,ij->i", gaps, gaps))
+                np.einsum("ij,ij->i", gaps, gaps, out=squares)
                 if self._takes_means():
-                    columns = self._mean.find_columns(flat.names, flat.sizes.tolist())[coordinates]
-                    return self._mean.average_rows(median, gaps, columns, are_usable)
+                    return self._mean.average_rows(median, gaps, columns[part.own_coordinates], are_usable)
                 return median
         return None
 
     def _flatten_last_values(self, changed_names: set[str]) -> None:
-        """Let the last values of small buffers be views of one vector for each dtype and rule."""
+        """Let the last values of statistics and small buffers be views of one vector for each dtype and rule."""
         groups: dict[tuple[str, bool], Tensors] = {}
         for name, value in sorted(self._last.items()):
-            if value.nbytes <= MAX_SMALL_BYTES:
+            changes_each_step = name in self._statistics and not self._takes_medians
+            if changes_each_step or value.nbytes <= MAX_SMALL_BYTES:
                 groups.setdefault((str(value.dtype), self._gets_median(name)), {})[name] = value
         kept = {tuple(flat.names): flat for flat in self._flats if changed_names.isdisjoint(flat.names)}
         self._flats = []
@@ -386,6 +474,8 @@ class BufferAgreement:
 
     def _combine_statistics(self, rows: Tensors, usable: RanksByName, messages: list[Message]) -> Tensors:
         """Return the medians or means of the running statistics. Those with the same usable ranks take one call."""
+        if self._takes_means() and self._mean.is_sharded() and not self._statistics.isdisjoint(rows):
+            self._mean.gather_histories(self.group, self._device)
         batches: dict[tuple[int, ...], list[str]] = {}
         for name in rows:
             last = self._last.get(name)
@@ -403,7 +493,7 @@ class BufferAgreement:
             if self._takes_means() and last.isfinite().all():
                 offsets = (joined - last).numpy()
                 offsets[list(absent)] = 0
-                counts = [is_usable and rank in ranks for rank, (is_usable, _, _) in enumerate(messages)]
+                counts = [message.is_usable and rank in ranks for rank, message in enumerate(messages)]
                 last = self._mean.average_rows(last, offsets, self._mean.find_columns(names, sizes), counts)
             for name, median in zip(names, last.split_with_sizes(sizes), strict=True):
                 self._unrounded[name] = median

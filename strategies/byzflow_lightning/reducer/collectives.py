@@ -33,6 +33,8 @@ Trust = Literal["shard", "gather"]
 MAX_SMALL_BYTES = 1 << 21
 # For more bytes of a rank, the links between GPUs are worth a wait.
 MAX_SIDE_GROUP_BYTES = 1 << 20
+# A gather crosses the network once, and a ring 2(n - 1) times. But it sends n / 2 times the bytes.
+MAX_GATHERED_SUM_BYTES = 1 << 16
 Aggregate = Callable[[Any], Aggregation]
 """A function from one row per rank to their aggregate. It must decide the same on every rank."""
 
@@ -157,7 +159,8 @@ def make_sharded_rows(rows: Sequence[Any], group: dist.ProcessGroup) -> Rows:
 
 def sum_on_host(part: Tensor, group: dist.ProcessGroup, device: torch.device) -> Tensor:
     """Return the sum of the ranks' float64 tensors of the CPU, with equal bits on each."""
-    if part.nbytes * group.size() <= MAX_SMALL_BYTES and get_local_links(group, device) is not None:
+    has_links = get_local_links(group, device) is not None
+    if part.nbytes * group.size() <= (MAX_SMALL_BYTES if has_links else MAX_GATHERED_SUM_BYTES):
         part = _sum_as_ring(gather_on_host(part.flatten(), group, device)).view(part.shape)
     elif takes_host_tensors(group, device):
         dist.all_reduce(part, group=group)
@@ -194,6 +197,24 @@ def gather_on_host(local: Tensor, group: dist.ProcessGroup, device: torch.device
         side_group.alltoall_base(view_as_bytes(rows), copies, [], [], dist.AllToAllOptions()).wait()
         return rows
     return all_gather_rows(local.view(torch.uint8).to(device, non_blocking=True), group).cpu().view(local.dtype)
+
+
+@hide_collectives
+def transpose_on_host(rows: Tensor, group: dist.ProcessGroup, device: torch.device) -> Tensor:
+    """Send row r of some bytes on the CPU, (n, k), to rank r. Return the row from each rank."""
+    if (links := get_local_links(group, device)) is not None:
+        return links.transpose(rows)
+    side_group = None
+    if not takes_host_tensors(group, device):
+        side_group = get_side_group(group, device)
+        if side_group is None:
+            rows = rows.to(device, non_blocking=True)
+    received = torch.empty_like(rows)
+    if side_group is None:
+        dist.all_to_all_single(received, rows, group=group)
+    else:
+        side_group.alltoall_base(received, rows, [], [], dist.AllToAllOptions()).wait()
+    return received.cpu()
 
 
 def gather_on_first_host(local: Tensor, group: dist.ProcessGroup, device: torch.device) -> Tensor | None:

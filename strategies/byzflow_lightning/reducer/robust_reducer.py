@@ -364,6 +364,8 @@ class RobustReducer(deprecated.RobustReducer):
     def _add_buffers(self, buffers: BufferAgreement) -> None:
         if self._rule.auto is not None and self._buffer_rule is None:
             buffers.follow_auto(self._rule)
+        if self.trust == "shard":
+            buffers.allow_shards(self.monitor.may_own_shard)
         self.buffer_agreements.append(buffers)
 
     def _add_checks(self, model: Replica | ShardReducer, module: nn.Module) -> None:
@@ -503,7 +505,7 @@ class RobustReducer(deprecated.RobustReducer):
                 self._note_pass(model.overlap, model.overlap.audit, model.group)
                 self._guard.set_blocked(model.parameters, self.audit.skipped)
             has_nan = self.is_loss_nan is not None and bool(self.is_loss_nan.read())
-            model.buffers.agree_on_values(self.has_usable_gradient and not has_nan, self.audit.skipped)
+            model.buffers.agree_on_values(self.has_usable_gradient and not has_nan, self.audit.skipped, ends_step=True)
             self.monitor.judge_statistics(model.buffers, self.audit)
             self._compare_if_due(model)
         self.has_usable_gradient = True

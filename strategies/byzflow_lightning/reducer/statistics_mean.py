@@ -12,9 +12,13 @@ from typing import Any
 
 import numpy as np
 import torch
+import torch.distributed as dist
 from numpy.typing import NDArray
 from torch import Tensor
 
+from byzflow_lightning.reducer.collectives import gather_on_host
+
+EVERY_RANK = -1  # as the owner of a channel
 MAX_GAP_RATIO = 4.0
 PEAK_DECAY = 0.999
 # float32 must hold the limits.
@@ -36,6 +40,7 @@ class StatisticsMean:
         self._peaks = np.zeros((n, 0), np.float32)
         self._far_steps = np.zeros((n, 0), np.int8)
         self._is_variance = np.zeros(0, bool)
+        self._owners = np.zeros(0, np.intp)  # the rank that has the present history of each channel
 
     def find_columns(self, names: Sequence[str], sizes: Sequence[int]) -> NDArray[np.intp]:
         """Return the places of these buffers' channels in the history."""
@@ -54,6 +59,28 @@ class StatisticsMean:
         self._peaks = np.hstack([self._peaks, history[0].cpu().float().numpy()])
         self._far_steps = np.hstack([self._far_steps, history[1].cpu().char().numpy()])
         self._is_variance = np.append(self._is_variance, np.full(size, name.endswith("running_var")))
+        self._owners = np.append(self._owners, np.full(size, EVERY_RANK))
+
+    def is_sharded(self) -> bool:
+        return bool((self._owners != EVERY_RANK).any())
+
+    def assign_owners(self, columns: Any, owners: Any, group: dist.ProcessGroup, device: torch.device) -> None:
+        """Let these ranks average these channels next. Every rank must call this."""
+        present = self._owners[columns]
+        if ((present != owners) & (present != EVERY_RANK)).any():
+            self.gather_histories(group, device)
+        self._owners[columns] = owners
+
+    def gather_histories(self, group: dist.ProcessGroup, device: torch.device) -> None:
+        """Give all ranks the history of all channels. Every rank must call this."""
+        shards = [np.flatnonzero(self._owners == rank) for rank in range(group.size())]
+        own = shards[group.rank()]
+        message = np.zeros((2, len(shards), max(map(len, shards))), np.float32)
+        message[..., : len(own)] = self._peaks[:, own], self._far_steps[:, own]
+        tables = gather_on_host(torch.from_numpy(message.ravel()), group, device).numpy()
+        for columns, table in zip(shards, tables, strict=True):
+            self._peaks[:, columns], self._far_steps[:, columns] = table.reshape(message.shape)[..., : len(columns)]
+        self._owners[:] = EVERY_RANK
 
     def copy_histories(self) -> Histories:
         return {

@@ -341,6 +341,11 @@ class ReductionMonitor:
         """Return whether the user, a replay or the aggregator has excluded this rank."""
         return dist.get_rank() in self._excluded.union(self._excluded_devices, self._exclusions.ranks)
 
+    def may_own_shard(self) -> bool:
+        """Return whether this rank is neither excluded nor known to have aggregated a shard wrongly."""
+        has_wrong_shard = any(dist.get_rank() in owners for owners in self._faulty_owners.values())
+        return not has_wrong_shard and not self.is_rank_excluded()
+
     def is_left_out(self) -> bool:
         """Return whether this rank's next gradient is not expected to count."""
         return self.is_rank_excluded() or self._rejected_steps > 1

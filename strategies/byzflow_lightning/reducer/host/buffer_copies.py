@@ -45,12 +45,11 @@ class BufferCopies:
 
     def write(self, name: str, buffer: Tensor, old: Tensor, new: Tensor) -> None:
         """Replace the value that was read, unseen by autograd, which may have saved the buffer for a backward pass."""
-        is_changed = not is_bitwise_equal(old, new)
-        if is_changed:
+        if not is_bitwise_equal(old, new):
             with torch.inference_mode(buffer.is_inference()):
                 buffer.data.copy_(new, non_blocking=True)
         if _is_large(buffer):
-            self._large[name] = buffer.detach().clone() if is_changed else self._large[name][0], new
+            self._large[name] = buffer.detach().clone(), new
 
     def _has_last_value(self, name: str, buffer: Tensor) -> bool:
         if name not in self._large:

@@ -1,4 +1,4 @@
-"""Small buffers of one dtype as one vector, so that a step makes no call for each of them."""
+"""Running statistics or small buffers of one dtype as one vector, so that a step makes no call for each of them."""
 
 from __future__ import annotations
 
@@ -84,6 +84,10 @@ class FlatBuffers:
         if is_changed.any():
             return is_changed.repeat(self.sizes)
         return None
+
+    def is_finite(self) -> bool:
+        """Return whether this rank's present values hold neither NaN nor Inf."""
+        return not self.dtype.is_floating_point or bool(self._local.sum(dtype=torch.float32).isfinite())
 
     def read_bytes(self, coordinates: Any) -> Tensor:
         """Return this rank's present values at these coordinates, as bytes."""

@@ -14,9 +14,11 @@ import sys
 import weakref
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
+from typing import Any
 
 import torch
 import torch.distributed as dist
+from numpy.typing import NDArray
 from torch import Tensor
 
 from byzflow.common.torch_internals import get_group_timeout
@@ -51,13 +53,21 @@ class LocalLinks:
 
         Raises DistNetworkError if a rank has ended, sends another number of bytes, or exceeds the group's timeout.
         """
-        own, length = view_as_bytes(local).numpy(), local.nbytes.to_bytes(LENGTH_BYTES)
-        targets = [link for rank, link in self._sockets.items() if receiver in (None, rank)]
-        unsent: Parts = {link: [memoryview(length), own.data] for link in targets}
+        return self._exchange(rows, [view_as_bytes(local).numpy()] * (len(self._sockets) + 1), receiver)
+
+    def transpose(self, rows: Tensor) -> Tensor:
+        """Send row r of these bytes to rank r, and return the row from each rank. It raises as `gather` does."""
+        return self._exchange(torch.empty_like(rows), list(rows.numpy()), None)
+
+    def _exchange(self, rows: Tensor, outgoing: list[NDArray[Any]], receiver: int | None) -> Tensor:
+        own = outgoing[self._rank]
+        length = len(own).to_bytes(LENGTH_BYTES)
+        targets = {rank: link for rank, link in self._sockets.items() if receiver in (None, rank)}
+        unsent: Parts = {link: [memoryview(length), outgoing[rank].data] for rank, link in targets.items()}
         unfilled: Parts = {}
         lengths = {rank: bytearray(length) for rank in self._sockets}
         if receiver in (None, self._rank):
-            table = view_as_bytes(rows).numpy().reshape(len(self._sockets) + 1, len(own))
+            table = view_as_bytes(rows).numpy().reshape(len(outgoing), len(own))
             table[self._rank] = own
             unfilled = {link: [memoryview(lengths[rank]), table[rank].data] for rank, link in self._sockets.items()}
         try:
