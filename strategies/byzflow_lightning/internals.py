@@ -29,6 +29,7 @@ LIGHTNING_NAMES = (  # the owners lie within `lightning.pytorch` or `pytorch_lig
     PrivateNames(".loops:_FitLoop", "_loaded_from_state_dict _resuming_from_checkpoint", since=(2, 6)),
     PrivateNames(".loops:_TrainingEpochLoop", "_batches_that_stepped _results advance done on_run_start reset run"),
     PrivateNames(".loops:_TrainingEpochLoop", "automatic_optimization on_advance_end"),
+    PrivateNames(".loops:_TrainingEpochLoop", "_broadcast_sigterm_tensor", since=(2, 6)),
     PrivateNames(".tuner.lr_finder", "_LRCallback"),
     PrivateNames(".loops:_EvaluationLoop", "_combined_loader _data_fetcher _data_source _results setup_data"),
     PrivateNames(".utilities:CombinedLoader", "_mode flattened limits"),
@@ -53,6 +54,7 @@ TORCHMETRICS_NAMES = (
 )
 BATCH_TRANSFER_HOOK = "_on_before_batch_transfer"
 SIGTERM_HANDLER = "_sigterm_notifier_fn"
+SIGTERM_BROADCAST = "_broadcast_sigterm_tensor"  # older versions have none
 REQUEUE_HANDLER = "_slurm_sigusr_handler_fn"
 STAGE_METHOD = "_run_stage"
 STEPPED_BATCHES_KEY = "_batches_that_stepped"
@@ -312,7 +314,7 @@ def has_samples(metric: Any) -> bool:
         if isinstance(default, Tensor) and isinstance(value, Tensor):
             if not value.equal(default.to(value)):
                 return True
-        elif len(value):
+        elif isinstance(value, list) and value:
             return True
     return False
 

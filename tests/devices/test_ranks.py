@@ -13,20 +13,21 @@ pytestmark = [
     pytest.mark.skipif(DEVICE != SIMULATED_DEVICE, reason="it counts waits, and breaks the device"),
 ]
 
-# More waits than without byzflow: in a step, and in one that compares the replicas
+# More waits than without byzflow: in a step, and in one that compares the replicas.
+# RobustDDP saves the two waits of Lightning's broadcast of SIGTERM.
 EXTRA_WAITS = {
-    "RobustDDP": (1, 2),
-    "accidents": (1, 2),
-    "auto": (2, 3),
-    "median": (1, 2),
-    "buffers": (2, 3),
-    "loss scale": (2, 3),
-    "buffers and loss scale": (3, 4),
-    "manual optimization": (2, 3),
-    "a rank with NaN": (2, 3),
+    "RobustDDP": (-1, 0),
+    "accidents": (-1, 0),
+    "auto": (0, 1),
+    "median": (-1, 0),
+    "buffers": (0, 1),
+    "loss scale": (0, 1),
+    "buffers and loss scale": (1, 2),
+    "manual optimization": (0, 1),
+    "a rank with NaN": (0, 1),
     "RankWatch, loss scale": (0, 0),
-    "RobustDDP and RankWatch": (1, 2),
-    "FSDP2, 2 modules": (2, 2),
+    "RobustDDP and RankWatch": (-1, 0),
+    "FSDP2, 2 modules": (0, 0),
     "FSDP2, RankWatch": (0, 0),
     "FSDP1, 2 modules": (2, 2),
 }

@@ -33,12 +33,20 @@ class Termination:
         self._is_spawned = internals.is_spawned_rank(trainer)
         if trainer.state.fn != "predict":  # there, ranks agree on nothing
             wrap_method(self._connector, internals.SIGTERM_HANDLER, self._note_signal)
+            if hasattr(trainer.fit_loop.epoch_loop, internals.SIGTERM_BROADCAST):
+                wrap_method(trainer.fit_loop.epoch_loop, internals.SIGTERM_BROADCAST, self._stop_if_agreed)
             if self._is_spawned:
                 wrap_method(trainer, internals.STAGE_METHOD, self._run_spawned_stage)
 
     def release(self) -> None:
         unwrap_method(self._connector, internals.SIGTERM_HANDLER)
+        unwrap_method(self._trainer.fit_loop.epoch_loop, internals.SIGTERM_BROADCAST)
         unwrap_method(self._trainer, internals.STAGE_METHOD)
+
+    def _stop_if_agreed(self, _broadcast: Method) -> None:
+        """Replace Lightning's broadcast before each step. The ranks' messages on metrics already carry the signal."""
+        if self._connector.received_sigterm:
+            self.raise_if_unanswered()
 
     def _run_spawned_stage(self, run_stage: Method) -> Any:
         """Let a spawned rank answer SIGTERM as other ranks do. Lightning calls no `on_exception` there."""
