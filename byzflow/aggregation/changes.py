@@ -145,7 +145,7 @@ def track_level(state: SenderState, level: Level, value: float, ratio: float) ->
 
 def track_directions(states: Sequence[SenderState], rows: Floats) -> None:
     """Compare each row with its sender's recent direction, and count the rounds since an abrupt change."""
-    units = _reduce_to_units(rows)
+    units = reduce_to_units(rows)
     cosines = []
     for state, unit in zip(states, units, strict=True):
         state.setdefault("direction", np.zeros_like(unit))
@@ -167,7 +167,7 @@ def track_directions(states: Sequence[SenderState], rows: Floats) -> None:
         state["direction"] = DIRECTION_DECAY * state["direction"] + unit
 
 
-def _reduce_to_units(rows: Floats) -> Floats:
+def reduce_to_units(rows: Floats) -> Floats:
     """Return unit vectors with MAX_COORDINATES each, also if the number of sampled coordinates changes."""
     units = np.zeros((len(rows), MAX_COORDINATES), np.float32)
     for start in range(0, rows.shape[1], MAX_COORDINATES):

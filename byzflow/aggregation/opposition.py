@@ -5,10 +5,12 @@ An aggregator compares each sender with the (f + 1)-th worst, so f + 1 faulty on
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from statistics import median
+from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from byzflow.aggregation.comparison import TINY, Floats
 from byzflow.gram import matmul
@@ -19,25 +21,53 @@ MIN_SHORTFALL = 0.15
 NON_IID_AGREEMENT = 0.04
 # If senders agree less, wrong labels look like other data.
 MIN_TELLING_AGREEMENT = 0.15
-MIN_LINE_OVERLAP = 0.25  # the mean absolute cosine of updates that lie near one line
-MIN_OPPOSED_SHARE = 0.8
+MIN_USUAL_SENDERS = 2  # one alone has no spread
+MIN_COSINE_WITH_LINE = 0.25  # with more classes, wrong labels mostly stay below it
+MIN_SHARE_ON_LINE = 0.45  # of the squared norms; with more classes, less lies on one line
+MIN_PROGRESS_COSINE = -0.3  # off the line, most sites with flipped labels or reversed updates fall below it
 
 
 def measure_agreements(directions: Floats) -> list[float]:
     """Return the mean cosine of each row with the majority that is least like it, and so without its accomplices."""
     directions = directions.astype(np.float64, copy=False)
     units = directions / np.maximum(np.linalg.norm(directions, axis=1, keepdims=True), TINY)
-    partners = units[:: len(units) // (MAX_PARTNERS + 1) + 1]
+    partners = _select_partners(units)
     agreements: list[float] = np.sort(matmul(units, partners.T))[:, : len(partners) // 2 + 1].mean(1).tolist()
     return agreements
 
 
-def find_opponents(agreements: Sequence[float], overlaps: Sequence[float]) -> set[int]:
+def find_opponents(agreements: Sequence[float]) -> set[int]:
     limit = min(median(agreements), NON_IID_AGREEMENT) - MIN_SHORTFALL
-    rows = [row for row, agreement in enumerate(agreements) if agreement < limit]
-    return {row for row in rows if not resembles_label_skew(agreements[row], overlaps[row])}
+    return {row for row, agreement in enumerate(agreements) if agreement < limit}
 
 
-def resembles_label_skew(agreement: float | None, overlap: float) -> bool:
-    """Return whether a sender's cosines are large, but of both signs, as with two classes in different shares."""
-    return agreement is not None and overlap > MIN_LINE_OVERLAP and -agreement < MIN_OPPOSED_SHARE * overlap
+def resembles_other_prevalence(directions: Floats, progress: Floats, row: int, doubted: Collection[int]) -> bool:
+    """Return whether a sender is opposed only on the line along which the others differ most from each other.
+
+    With two classes, the prevalence decides a site's place on that line. A faulty site also undoes the progress off
+    the line. `doubted` are the rows that may be faulty, with this one.
+    """
+    others = _select_partners(np.delete(np.arange(len(directions)), row))
+    usual = directions[[other for other in others if other not in doubted]]
+    if len(usual) < MIN_USUAL_SENDERS:
+        return False
+    deviations = directions[others] - directions[others].mean(0)
+    line = _normalize(np.linalg.eigh(matmul(deviations, deviations.T))[1][:, -1] @ deviations)
+    own = _normalize(directions[row])
+    if abs(own @ line) <= MIN_COSINE_WITH_LINE:
+        return False
+    places = usual @ line
+    lie_on_line = places @ places > MIN_SHARE_ON_LINE * np.square(usual).sum()
+    lie_on_both_sides = places.std() > abs(places.mean())
+    if not (lie_on_line or lie_on_both_sides):  # only the doubted senders form this line
+        return False
+    progress_off_line = _normalize(progress - (progress @ line) * line)
+    return bool(own @ progress_off_line > MIN_PROGRESS_COSINE)
+
+
+def _normalize(vector: Floats) -> Floats:
+    return vector / max(float(np.linalg.norm(vector)), TINY)
+
+
+def _select_partners(rows: NDArray[Any]) -> NDArray[Any]:
+    return rows[:: len(rows) // (MAX_PARTNERS + 1) + 1]

@@ -21,10 +21,10 @@ from numpy.typing import NDArray
 
 from byzflow.aggregation import changes, opposition
 from byzflow.aggregation.changes import EXTREME_STRENGTH, MIN_SHARE_OF_FIRST_LOSS, MIN_UNUSUAL_RATIO, add_to_mean
-from byzflow.aggregation.comparison import Comparison, compare_updates
+from byzflow.aggregation.comparison import TINY, Comparison, Floats, compare_updates
 from byzflow.engine.declared_state import Exclusion, LossReport, read_evidence
 from byzflow.rows import MAX_MAGNITUDE
-from byzflow.verdicts.evidence import STRONG, WEAK, Evidence, Source, is_credible, read_old_source
+from byzflow.verdicts.evidence import SENTENCES, STRONG, WEAK, Evidence, Source, is_credible, read_old_source
 from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS
 
 STATE_KEY = "node evidence"  # no extra of an operator has a space
@@ -94,8 +94,8 @@ class _Update:
     is_screened: bool = False
     """Whether the aggregator can exclude senders."""
     exclusion: Evidence | None = None
-    overlap: float = 0.0
-    """The sender's mean absolute cosine with others, before this round."""
+    may_differ_in_prevalence: bool = False
+    """Whether another prevalence explains the evidence from its direction."""
     has_extreme_loss: bool = False
     is_damped: bool = False
     is_harmless: bool = False
@@ -179,12 +179,12 @@ def judge_updates(
             update.is_screened = True
             update.is_harmless = validation.latest is not None and node not in ratings.harmful
             update.exclusion = read_evidence(exclusions[node]) if node in exclusions else None
-            update.overlap = state.get("overlap", 0.0)
             changes.track_level(state, changes.NORM, update.norm, update.length / max(update.size, 1 / MAX_MAGNITUDE))
             changes.track_level(state, changes.CONCENTRATION, concentration, concentration / median_concentration)
         changes.track_directions(states, comparison.scaled_rows)
-        agreements = opposition.measure_agreements(np.array([state["direction"] for state in states]))
-        _mark_opponents(updates, agreements, ratings.f)
+        directions = np.array([state["direction"] for state in states], np.float64)
+        agreements = opposition.measure_agreements(directions)
+        _mark_opponents(updates, directions, comparison.progress, agreements, ratings.f)
         best_agreement = max(best_agreement, min(agreements))
     elif best_agreement < opposition.MIN_TELLING_AGREEMENT:
         best_agreement = min(opposition.measure_agreements(comparison.scaled_rows))
@@ -261,14 +261,28 @@ def _list_updates(comparison: Comparison, sizes: Sequence[float], losses: Sequen
     return updates
 
 
-def _mark_opponents(updates: Sequence[_Update], agreements: Sequence[float], f: int) -> None:
-    """Set `opposition`. With a place left, the aggregator has decided, and validation data overrule a direction."""
-    opponents = opposition.find_opponents(agreements, [update.overlap for update in updates])
-    opponents = {row for row in opponents if not updates[row].is_harmless}
+def _mark_opponents(
+    updates: Sequence[_Update], directions: Floats, progress: Floats, agreements: Sequence[float], f: int
+) -> None:
+    """Set `opposition` and `may_differ_in_prevalence`.
+
+    With a place left, the aggregator has decided, and validation data overrule a direction.
+    """
+    opponents = {row for row in opposition.find_opponents(agreements) if not updates[row].is_harmless}
     excluded = {row for row, update in enumerate(updates) if update.exclusion is not None}
-    if 0 < f < len(opponents | excluded):
-        for row in opponents:
-            updates[row].opposition = Evidence(Source.AGREEMENT, OPPOSED_STRENGTH, agreement=agreements[row])
+    doubted = opponents | excluded
+    if not doubted:
+        return
+    progress = changes.reduce_to_units(progress[None] / max(np.abs(progress).max(), TINY))[0]  # it must fit float32
+    lacks_places = 0 < f < len(doubted)
+    for row in doubted:
+        update = updates[row]
+        is_opposed = lacks_places and row in opponents
+        is_excluded_for_direction = update.exclusion is not None and update.exclusion.agreement is not None
+        if is_opposed or is_excluded_for_direction:
+            update.may_differ_in_prevalence = opposition.resembles_other_prevalence(directions, progress, row, doubted)
+        if is_opposed and not update.may_differ_in_prevalence:
+            update.opposition = Evidence(Source.AGREEMENT, OPPOSED_STRENGTH, agreement=agreements[row])
 
 
 def judge_sender(state: changes.SenderState, update: _Update, is_trusted: bool, validation: LossReport) -> None:
@@ -277,8 +291,9 @@ def judge_sender(state: changes.SenderState, update: _Update, is_trusted: bool, 
     exclusion = update.exclusion
     if exclusion and not is_credible(exclusion.source, bool(validation.warning)):
         exclusion = None
-    if exclusion and not was_suspect and opposition.resembles_label_skew(exclusion.agreement, update.overlap):
-        exclusion = exclusion._replace(strength=WEAK)
+    is_explained = update.may_differ_in_prevalence and not was_suspect
+    if is_explained and exclusion and exclusion.agreement is not None:
+        exclusion = exclusion._replace(strength=0.0)
     charge = None if exclusion and exclusion.source in (Source.GROUP, Source.DRIFT) else exclusion
 
     is_confirmed = charge is not None and charge.strength >= STRONG
@@ -286,7 +301,7 @@ def judge_sender(state: changes.SenderState, update: _Update, is_trusted: bool, 
     if not update.has_progress:
         max_direction_strength = 0.0
     elif update.is_screened and not is_confirmed:  # a direction alone then makes no suspect, and keeps none
-        max_direction_strength = 0.0 if was_suspect else WEAK
+        max_direction_strength = 0.0 if was_suspect or is_explained else WEAK
     items = _list_evidence(state, update, charge, max_direction_strength)
     if validation.excuses_changes and not validation.warning:
         items = (_excuse_change(item, is_excluded=charge is not None) for item in items)
@@ -376,13 +391,16 @@ def _choose_shown_ratio(capped_mean: float, latest: float) -> float:
 def _describe_unusual(state: Mapping[str, Any], update: _Update, exclusion: Evidence | None) -> tuple[str, str]:
     """Return the source and the text of the most telling fact about a sender that is not suspect; or "" twice."""
     if exclusion:
-        return exclusion.source, f"it is excluded, because {exclusion.describe()}"
+        source = Source.PREVALENCE if update.may_differ_in_prevalence else exclusion.source
+        return source, f"it is excluded, because {exclusion.describe()}"
     if update.is_damped:
         return Source.DRIFT, Evidence(Source.DRIFT, WEAK).describe()
     if state["longest"] > EXTREME_RATIO:
         return Source.NORM, f"an update had {state['longest']:.3g} times the median norm, as after a bad batch"
     if state["rounds"] < MIN_COMPARED_ROUNDS:
         return "", ""
+    if update.may_differ_in_prevalence:
+        return Source.PREVALENCE, SENTENCES[Source.PREVALENCE]
     if state["loss"] > MIN_UNUSUAL_RATIO:
         ratio = _choose_shown_ratio(state["loss"], update.loss)
         return (

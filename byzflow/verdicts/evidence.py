@@ -26,6 +26,7 @@ class Source(StrEnum):
     NEW_DIRECTION = auto()
     NORM_JUMP = auto()
     CONCENTRATION_JUMP = auto()
+    PREVALENCE = auto()  # it explains an opposed direction, and never counts against a sender
 
 
 STRONG = 1.0  # three such rounds in a row make a suspect
@@ -43,6 +44,7 @@ SENTENCES = {
     Source.GROUP: "it is in a group whose similar updates do not clearly lower the validation loss",
     Source.DRIFT: "it loses weight, because it keeps pushing further along the sum of the earlier steps, as a steady "
     "attacker or a large honest site does",
+    Source.PREVALENCE: "its updates disagree with the others",
     Source.ZERO: "its updates are zero",
     Source.COPY: "its updates equal those of another participant, and either may be the original",
 }
