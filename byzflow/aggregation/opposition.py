@@ -22,8 +22,10 @@ NON_IID_AGREEMENT = 0.04
 # If senders agree less, wrong labels look like other data.
 MIN_TELLING_AGREEMENT = 0.15
 MIN_USUAL_SENDERS = 2  # one alone has no spread
-MIN_COSINE_WITH_LINE = 0.25  # with more classes, wrong labels mostly stay below it
+MIN_COSINE_WITH_LINE = 0.2  # with more classes, wrong labels mostly stay below it
+MIN_HARMFUL_COSINE_WITH_LINE = 0.5  # a rise of the validation loss needs a clearer explanation
 MIN_SHARE_ON_LINE = 0.45  # of the squared norms; with more classes, less lies on one line
+MIN_SPREAD_RATIO = 0.7  # the usual senders hardly differ on a line that only attackers form
 MIN_PROGRESS_COSINE = -0.3  # off the line, most sites with flipped labels or reversed updates fall below it
 
 
@@ -41,7 +43,9 @@ def find_opponents(agreements: Sequence[float]) -> set[int]:
     return {row for row, agreement in enumerate(agreements) if agreement < limit}
 
 
-def resembles_other_prevalence(directions: Floats, progress: Floats, row: int, doubted: Collection[int]) -> bool:
+def resembles_other_prevalence(
+    directions: Floats, progress: Floats, row: int, doubted: Collection[int], raises_loss: bool
+) -> bool:
     """Return whether a sender is opposed only on the line along which the others differ most from each other.
 
     With two classes, the prevalence decides a site's place on that line. A faulty site also undoes the progress off
@@ -54,12 +58,14 @@ def resembles_other_prevalence(directions: Floats, progress: Floats, row: int, d
     deviations = directions[others] - directions[others].mean(0)
     line = _normalize(np.linalg.eigh(matmul(deviations, deviations.T))[1][:, -1] @ deviations)
     own = _normalize(directions[row])
-    if abs(own @ line) <= MIN_COSINE_WITH_LINE:
+    min_cosine = MIN_HARMFUL_COSINE_WITH_LINE if raises_loss else MIN_COSINE_WITH_LINE
+    if abs(own @ line) <= min_cosine:
         return False
     places = usual @ line
-    lie_on_line = places @ places > MIN_SHARE_ON_LINE * np.square(usual).sum()
-    lie_on_both_sides = places.std() > abs(places.mean())
-    if not (lie_on_line or lie_on_both_sides):  # only the doubted senders form this line
+    share_of_norm = places @ places / max(np.square(usual).sum(), TINY)
+    share_of_spread = places.var() / max(usual.var(0).sum(), TINY)
+    differ_on_line = share_of_spread > MIN_SPREAD_RATIO * share_of_norm
+    if share_of_norm <= MIN_SHARE_ON_LINE and not differ_on_line:
         return False
     progress_off_line = _normalize(progress - (progress @ line) * line)
     return bool(own @ progress_off_line > MIN_PROGRESS_COSINE)

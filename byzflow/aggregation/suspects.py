@@ -278,9 +278,12 @@ def _mark_opponents(
     for row in doubted:
         update = updates[row]
         is_opposed = lacks_places and row in opponents
-        is_excluded_for_direction = update.exclusion is not None and update.exclusion.agreement is not None
-        if is_opposed or is_excluded_for_direction:
-            update.may_differ_in_prevalence = opposition.resembles_other_prevalence(directions, progress, row, doubted)
+        exclusion = update.exclusion
+        if is_opposed or (exclusion and exclusion.agreement is not None):
+            raises_loss = exclusion is not None and exclusion.source is Source.VALIDATION
+            update.may_differ_in_prevalence = opposition.resembles_other_prevalence(
+                directions, progress, row, doubted, raises_loss
+            )
         if is_opposed and not update.may_differ_in_prevalence:
             update.opposition = Evidence(Source.AGREEMENT, OPPOSED_STRENGTH, agreement=agreements[row])
 
