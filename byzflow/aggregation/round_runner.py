@@ -160,6 +160,9 @@ class RoundRunner:
         self._step = self.round_index, _inspect_step(result, updates)
         if dropped := {str(senders[row]): f"{stage} {FILTERED}" for stage, rows in result.dropped for row in rows}:
             self._step[1]["dropped"] = dropped
+        result_loss = self.state.get("result_validation_loss", math.nan)
+        if math.isfinite(result_loss):
+            self._step[1]["next_loss"] = float(result_loss)
         if self.is_outvoted:  # compared with such a majority, the honest senders would stand out
             self._step[1]["is_outvoted"] = True
             updates = None

@@ -95,7 +95,7 @@ def _render_evaluations(evaluations: Mapping[str, Mapping[int, Mapping[str, floa
                 series.setdefault((source, name), {})[number] = value
     figures = [
         f"<figure><figcaption>{escape(sanitize_line(name))}, measured by the {source}: {values[max(values)]:.4g}"
-        f"</figcaption>{draw_curve(values)}</figure>"
+        f" after round {max(values)}</figcaption>{draw_curve(values)}</figure>"
         for (source, name), values in list(series.items())[:MAX_CURVES]
     ]
     return f'<h2>Round by round</h2><div class="curves">{"".join(figures)}</div>' if figures else ""

@@ -172,6 +172,7 @@ class RunFile:
             while by_round and next(reversed(by_round)) >= number:  # a restarted run repeats them
                 by_round.popitem()
         self.evaluations["server"][number - 1] = metrics
+        self.evaluations["server"][number] = self.rounds[-1].basis.get("final_metrics", {})
 
     def _add_round(self, round: Round) -> None:
         """Add a round in place of those that a restarted run repeats."""

@@ -16,7 +16,10 @@ class Basis(TypedDict, total=False):
     f: int
     first_loss: float
     loss: float
-    """These two are validation losses."""
+    next_loss: float
+    """These three are validation losses: at the start, before this round, and after it."""
+    final_metrics: dict[str, float]
+    """In the last round of a Flower run, the server's own evaluation of the model that the run returns."""
     doubt: str
     """WRONG if `server_loss` has failed its test, and UNSUITABLE if the aggregator warns of it."""
     sources: dict[str, str]
@@ -55,10 +58,13 @@ def has_credible_loss(basis: Basis) -> bool:
 
 def describe_loss_growth(basis: Basis) -> str:
     """Return that the validation loss is far above its first value, or ""."""
-    if not has_credible_loss(basis) or not basis["loss"] > MAX_LOSS_RATIO * basis["first_loss"] > 0:
+    if not has_credible_loss(basis):
+        return ""
+    loss = basis.get("next_loss", basis["loss"])
+    if not loss > MAX_LOSS_RATIO * basis["first_loss"] > 0:
         return ""
     return (
-        f"the validation loss has risen from {basis['first_loss']:.3g} to {basis['loss']:.3g}, as with a high learning "
+        f"the validation loss has risen from {basis['first_loss']:.3g} to {loss:.3g}, as with a high learning "
         "rate, overfitting or an attack. Test the model before you use it."
     )
 

@@ -339,10 +339,12 @@ def _describe_checks(rounds: Sequence[Round], has_suspects: bool) -> str:
     measured = [round for round in complete if "loss" in round.basis]
     if measured and protection.has_credible_loss(last.basis):
         losses = [last.basis["first_loss"], *(round.basis["loss"] for round in measured)]
-        return (
-            f"The validation loss was {losses[0]:.3g} at the start, {min(losses):.3g} at its best, and "
-            f"{losses[-1]:.3g} before round {measured[-1].number}."
-        )
+        start = f"The validation loss was {losses[0]:.3g} at the start"
+        last_step = next((round for round in reversed(rounds) if not round.is_idle), last)
+        final = last_step.basis.get("next_loss")
+        if final is None:  # as in an older file, or with a server's optimizer in Flower's older API
+            return f"{start}, and {losses[-1]:.3g} before round {measured[-1].number}. Its final value is unknown."
+        return f"{start}, {min(*losses, final):.3g} at its best, and {final:.3g} at the end."
     is_quiet = last.suspects is not None and not has_suspects
     return NO_AGREEMENT if is_quiet and last.basis.get("lacks_agreement") else ""
 

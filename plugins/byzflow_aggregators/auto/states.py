@@ -39,6 +39,7 @@ class VettedState(HarmState[BySender], Protocol):
     has_opposed_harm: BySender
     own_effect: BySender  # a fading sum of the rises by its updates alone
     is_outvoted: int | None  # in the latest round
+    result_validation_loss: float | None  # None if the latest round did not measure its result
     latest_stretch: float | None  # None if the latest round had none
     validated_rounds: int
     majority_rise: float  # the median client's own effect on the loss, summed over those rounds

@@ -39,7 +39,11 @@ def choose_stretch(validation: Validation, factors: Floats, examples: Floats, se
 def make_stretched_sum(
     validation: Validation, factors: Floats, stretch: float, state: VettedState[Floats]
 ) -> ClippedSum:
-    """Return the sum, and record its stretch. Only a server knows the model, and so the arrays that it would harm."""
+    """Return the sum, and record its loss, which is known already, and its stretch.
+
+    Only a server knows the model, and so the arrays that the stretch would harm.
+    """
+    state.result_validation_loss = validation.compute_loss(factors, stretch)
     if stretch > 1:
         state.latest_stretch = stretch
     return validation.make_sum(factors, stretch)

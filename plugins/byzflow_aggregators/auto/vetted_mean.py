@@ -113,6 +113,7 @@ class VettedMean(ScreenedMean):
     own_effect = sender_state()
     is_outvoted = shared_state()
     latest_stretch = shared_state()
+    result_validation_loss = shared_state()
     recent_spread = shared_state()
     initial_validation_loss = shared_state()
     latest_validation_loss = shared_state()
@@ -170,6 +171,7 @@ class VettedMean(ScreenedMean):
             raise ExtraError(f"{self} ignores max_faulty: remove it, or set judge_samples=true")
         state.is_outvoted = None
         state.latest_stretch = None
+        state.result_validation_loss = None
         shares = self._compute_shares(arrays, sample_weights, declared_sizes, absent_size, trusted)
         is_reply = np.arange(arrays.n) < arrays.n - neutral_votes
         examples = self._choose_examples(shares, reported_examples)
@@ -207,7 +209,7 @@ class VettedMean(ScreenedMean):
         if factors is not usual:
             state.decision[factors > 0] = Decision.INCLUDED
         if not self.stretch or not has_majority:
-            return validation.make_sum(factors)
+            return make_stretched_sum(validation, factors, 1.0, state)
         if not state.is_outvoted:
             store_limits(validation, self.f, state)
         return make_stretched_sum(
@@ -351,7 +353,7 @@ def _step_without_majority(validation: Validation, examples: Floats, state: Vett
     stretch = choose_stretch(validation, factors, examples, state.sample_seed)
     if validation.compute_loss(factors, stretch) < validation.compute_loss(trusted):
         return make_stretched_sum(validation, factors, stretch, state)
-    return validation.make_sum(trusted)
+    return make_stretched_sum(validation, trusted, 1.0, state)
 
 
 def _list_judged(validation: Validation, state: VettedState[Floats]) -> Indices:

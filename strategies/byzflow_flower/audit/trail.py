@@ -51,6 +51,9 @@ class AuditTrail:
     _earlier_evaluations = 0  # of other runs
     _server_metrics: Mapping[str, float] = {}
     _written_reputation: Reputation | None = None  # whose scores the file has
+    last_round: int | None = None
+    """If it is set, the lines of that round wait for `finish_run`, since the final model is measured after them."""
+    _waiting_lines: tuple[tuple[RoundAudit, RoundAudit | None], ...] = ()
     unchanged_rounds = 0
     """The last rounds in a row with an update of zero, or in which the strategy returned no model."""
 
@@ -163,6 +166,16 @@ class AuditTrail:
 
         return evaluate_and_record
 
+    def finish_run(self) -> None:
+        """Add the server's evaluation of the final model to the last round, and write the lines that have waited."""
+        lines = self._waiting_lines
+        self._waiting_lines = ()
+        self.last_round = None
+        if lines and self._server_metrics:
+            self.training[-1].basis["final_metrics"] = dict(self._server_metrics)
+        for audit, before in lines:
+            self._write_outputs(audit, before)
+
     def _add_names_and_time(self, audit: RoundAudit) -> RoundAudit:
         nodes = [*audit.weights, *audit.distances, *(rejection.node_id for rejection in audit.rejected)]
         nodes += [*(audit.suspects or ()), *audit.unusual, *audit.excluded, *audit.set_aside, *audit.departed]
@@ -173,6 +186,9 @@ class AuditTrail:
 
     def _write_outputs(self, audit: RoundAudit, before: RoundAudit | None = None) -> None:
         if self._file is None and self._board is None:
+            return
+        if self.last_round is not None and audit.server_round >= self.last_round:
+            self._waiting_lines += ((audit, before),)
             return
         try:
             if self._file is not None:

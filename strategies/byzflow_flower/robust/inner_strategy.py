@@ -33,6 +33,7 @@ from byzflow_flower.robust.watched_reply import copy_arrays
 
 logger = getLogger("flwr")  # Flower's own
 FIXED_CLIPPING = "DifferentialPrivacyServerSideFixedClipping"
+PLAIN_CLASSES = ("FedAvg", "FaultTolerantFedAvg")  # their steps return the mean as it is
 
 
 def check_strategy(strategy: Any) -> None:
@@ -99,6 +100,11 @@ class InnerStrategy:
     @property
     def weighted_by_key(self) -> str:
         return str(getattr(self.innermost, "weighted_by_key", "num-examples"))
+
+    @property
+    def may_change_step(self) -> bool:
+        """Whether the next model may differ from the one that was validated, as with FedAdam."""
+        return bool(wrapping.find_custom_step(self._strategy, wrapping.TRAIN_STEPS, PLAIN_CLASSES))
 
     def log_own_steps(self) -> None:
         """Log each part of the strategy that may not work as it does alone.

@@ -28,12 +28,13 @@ def install_log_filters() -> None:
 
 @contextmanager
 def log_verdict_after(trail: AuditTrail) -> Iterator[None]:
-    """Log the verdict after a run, also if an error ends it."""
+    """Complete the audit and log the verdict after a run, also if an error ends it."""
     _WAITING[trail], rounds = None, len(trail.training)
     try:
         yield
     finally:
         del _WAITING[trail]
+        trail.finish_run()
         if len(trail.training) > rounds:
             trail.log_verdict()
 

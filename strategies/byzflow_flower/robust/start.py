@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from functools import partial
 from pathlib import Path
 from statistics import mode
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from flwr.serverapp.strategy import Result, Strategy
 
+from byzflow.aggregation.server_loss import Loss, measure_loss
 from byzflow.aggregation.tolerance import DEFAULT_NUM_ROUNDS
 from byzflow.errors import FederationError
 from byzflow_flower.audit.round_audit import CLIENT_ERROR
@@ -36,6 +38,7 @@ def run_rounds(robust: Robust, run: RobustRun, call: StartCall, flower_loop: Cal
     if rounds is not None and grid is not None:
         run.make_node_check(robust.rule).check_fixed_grid(Sampling(robust.strategy, "train", "nodes"), grid)
     prepare_loop = partial(_prepare_flower_loop, run, knows_rounds=rounds is not None)
+    earlier_rounds = len(run.trail.training)
     with log_verdict_after(run.trail), call.share_timeout():
         if run.checkpoint is not None:
             with closing(_open_checkpoint(robust, run, run.checkpoint)) as steps:
@@ -48,9 +51,25 @@ def run_rounds(robust: Robust, run: RobustRun, call: StartCall, flower_loop: Cal
             result = wrap_with_outer_steps(robust.strategy, robust, prepare_loop).start(*call.args, **call.kwargs)
         if not run.uses_flower_loop:  # it may have called no step at all
             run.wrapped.warn_of_own_loop()
+        if _needs_final_loss(run) and len(run.trail.training) > earlier_rounds:
+            _record_final_loss(run, result)
         if run.rounds > 1:  # an app that asks for single rounds decides itself when to give up
             _raise_if_untrained(run, robust.f)
         return result
+
+
+def _needs_final_loss(run: RobustRun) -> bool:
+    """Return whether the aggregator does not know the loss of the final model, and the server can measure it."""
+    has_own_data = run.aggregator.server_loss is not None and run.aggregator.validators is None
+    return has_own_data and run.uses_flower_loop and run.wrapped.may_change_step
+
+
+def _record_final_loss(run: RobustRun, result: Result) -> None:
+    basis = run.trail.training[-1].basis
+    if "loss" in basis and isinstance(result, Result) and result.arrays:
+        loss = measure_loss(cast(Loss, run.aggregator.server_loss), result.arrays.copy())
+        if math.isfinite(loss):
+            basis["next_loss"] = loss
 
 
 def _raise_if_untrained(run: RobustRun, f: int) -> None:
@@ -81,6 +100,8 @@ def _prepare_flower_loop(run: RobustRun, call: StartCall, knows_rounds: bool) ->
     evaluate = call.get_argument("evaluate_fn")
     if evaluate is not None:
         call.set_argument("evaluate_fn", run.trail.record_results(evaluate))
+    if evaluate is not None or _needs_final_loss(run):
+        run.trail.last_round = call.get_argument("num_rounds")
     if run.resumable is not None:
         run.resumable.prepare_call(call)
 

@@ -480,6 +480,8 @@ class Robust(ForwardedAttributes, Strategy):
         result = self._run.aggregator.aggregate_replies(server_round, valid, rejected, self, is_first)
         log_verdict_at_end(self._run.trail)
         audit = self._run.nodes.complete_audit(result.audit, self._run.trail.set_aside)
+        if "next_loss" in audit.basis and self._run.wrapped.may_change_step:
+            del audit.basis["next_loss"]
         self._run.trail.record_training(audit, self.f, self._run.nodes.asked["train"])
         weighs_equally = self._run.nodes.sizes is None and self.examples_cap is None
         if is_first and weighs_equally and self._noise is None:  # the noise needs equal weights
