@@ -9,6 +9,7 @@ from statistics import median, median_low
 from typing import TYPE_CHECKING
 
 from byzflow.common.name_lists import join_names
+from byzflow.errors import sanitize_line
 
 if TYPE_CHECKING:
     from byzflow.verdicts.rounds import Round
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
 IDLE, FEW_REPLIES, LARGE_SITES = STATES = "idle", "few replies", "large sites"
 MAX_SITES = 3
 MAX_IDS = 8
+MAX_REASONS, MAX_REASON_CHARS = 2, 120  # so that the remedies fit into a line of the verdict
 MIN_LARGE_RATIO = 2.0
 MAX_CLIPPED_SHARE = 0.9
 MIN_LASTING_ROUNDS = 5
@@ -23,7 +25,7 @@ MIN_SHIFTED_WEIGHT = 0.3
 OUTVOTED = "at least half of the sampled updates raised the validation loss, and were dropped"
 ZERO_AGGREGATE = (
     "the aggregate was zero, although some updates were not. Next: check that more than f participants train, or "
-    "lower f."
+    "set a lower f."
 )
 
 
@@ -84,23 +86,31 @@ def describe_shortage(round: Round) -> str:
     if round.lacks_majority:
         outcome = "the model does not change" if round.is_idle else "all of them may be faulty"
         return f"{text}, which is no majority for f={round.basis['f']}, so {outcome}."
-    return f"{text}, so {round.count_votes()} missing clients count as 'no change' and the step may be smaller."
+    return f"{text}, so the aggregator adds {round.count_votes()} for 'no change', and the step may be smaller."
 
 
 def advise_on_shortage(rounds: Sequence[Round], departed_ids: Sequence[str] = ()) -> str:
     """Return the remedy for these rounds with too few replies. More clients are none, since they can raise f."""
     last = rounds[-1]
-    remedies = ["bring the missing participants back"]
+    unusable = last.find_unusable_replies()
+    remedies = []
+    if unusable:
+        causes = [f"{name} ({sanitize_line(reason, MAX_REASON_CHARS)})" for name, reason in unusable.items()]
+        remedies.append(f"fix the unusable replies of {join_names(causes, MAX_REASONS)}")
+    has_absences = len(unusable) < last.count_votes() or not unusable.keys() >= last.missing.keys()
+    if has_absences:
+        remedies.append("bring the missing participants back")
     may_omit_f = last.validation is not None
-    if may_omit_f and last.is_from_flower:
-        ids = f"=[{', '.join(departed_ids)}]" if 0 < len(departed_ids) <= MAX_IDS else ""
-        remedies.append(f"if you gave no f, retire those that have left for good with exclude_nodes{ids}")
+    can_retire = has_absences and may_omit_f and last.is_from_flower
     recent = rounds[-MIN_LASTING_ROUNDS:]
     f = median_low(round.basis.get("f", 0) - math.ceil(round.count_votes() / 2) for round in recent)
+    if f > 0 and can_retire:
+        ids = f"=[{', '.join(departed_ids)}]" if 0 < len(departed_ids) <= MAX_IDS else ""
+        remedies.append(f"if you gave no f, retire those that have left for good with exclude_nodes{ids}")
     if f > 0:
         remedies.append(f"set f={f}, which tolerates fewer attackers")
     else:
-        remedies[1:] = ["add participants, since so few cannot be protected"]
+        remedies.append("add participants, since so few cannot be protected")
     return f"Next: {'; or '.join(remedies)}."
 
 
@@ -124,7 +134,7 @@ def _describe_few_replies(rounds: Sequence[Round]) -> str:
         short = [round for round in rounds if 2 * round.count_votes() >= round.count_updates() > 0]
         if len(short) < MIN_LASTING_ROUNDS:
             return ""
-        text = f"In {_format_span(short)}, a third or more of the updates were missing and counted as 'no change'."
+        text = f"In {_format_span(short)}, a third or more of the updates were missing or unusable, and counted as 'no change'."
         text += " That can slow the training."
     return f"{text} {advise_on_shortage(short, _list_departed_ids(rounds))}"
 

@@ -28,6 +28,7 @@ SOLVER_RUNNING = "running"
 SOLVER_CONVERGED = "converged"
 FLOWER = "flower"
 NODE = "node"
+SILENCES = ("no reply", "error ")  # the reasons of a missing Flower client that has not answered
 WRONG_LOSS = "server_loss does not behave like a loss"
 
 
@@ -133,6 +134,13 @@ class Round:
         """Return the participants with a valid update."""
         absent = {*self.missing, *self.failed, *self.rejected}
         return [name for name in self.participants if name not in absent]
+
+    def find_unusable_replies(self) -> dict[str, str]:
+        """Return the reason for each participant that has answered, but without a valid update."""
+        reasons = {**self.rejected, **self.failed}
+        if self.is_from_flower:  # there, a reply without examples also counts as missing
+            reasons |= {name: reason for name, reason in self.missing.items() if not reason.startswith(SILENCES)}
+        return reasons
 
     def count_present_suspects(self) -> int:
         return sum(name in (self.suspects or ()) for name in self.list_senders())

@@ -6,17 +6,17 @@ import re
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from functools import cached_property
-from logging import getLogger
+from logging import INFO, WARNING, getLogger
 
 from byzflow.aggregation.participation import LogBackoff
 from byzflow.common.name_lists import join_names
 from byzflow.verdicts import costs
 from byzflow.verdicts.protection import list_new_failures
 from byzflow.verdicts.recovery import describe_unmatched_exclusions
-from byzflow.verdicts.rounds import name_node
+from byzflow.verdicts.rounds import SILENCES, name_node
 from byzflow_flower.audit.file import split_runs
 from byzflow_flower.audit.names import insert_names
-from byzflow_flower.audit.round_audit import NO_REPLY, RoundAudit, convert_audit, convert_run
+from byzflow_flower.audit.round_audit import CLIENT_ERROR, NO_REPLY, Rejection, RoundAudit, convert_audit, convert_run
 
 logger = getLogger("flwr")  # Flower's own
 MAX_SHOWN_NODES = 5
@@ -43,6 +43,7 @@ class ChangeLog:
         Dropouts are normal. Only the first one is logged, and each that lasts.
         """
         reasons = {rejection.node_id: rejection.reason for rejection in audit.rejected}
+        malformed = {rejection.node_id for rejection in audit.rejected if rejection.malformed}
         lines = []
         for node, reason in reasons.items():
             if reason == NO_REPLY:
@@ -53,16 +54,17 @@ class ChangeLog:
             kind = re.sub(r"\d+", "#", reason)
             if self._reasons.get((audit.step, node)) != kind:
                 self._reasons[audit.step, node] = kind
-                lines.append(f"{name_node(node, names.get(node))} rejected: {reason}")
+                level = WARNING if node in malformed else INFO
+                lines.append((level, f"{name_node(node, names.get(node))} rejected: {reason}"))
         for node in asked:
             if reasons.get(node) != NO_REPLY and (audit.step, node) in self._silences:
                 self._silences[audit.step, node] = 0
             if node not in reasons and self._reasons.pop((audit.step, node), None) is not None:
-                lines.append(f"{name_node(node, names.get(node))} is accepted again")
+                lines.append((INFO, f"{name_node(node, names.get(node))} is accepted again"))
         if len(lines) > MAX_REPLY_LINES:
-            lines[MAX_REPLY_LINES:] = [f"the audit has {len(lines) - MAX_REPLY_LINES} more changes"]
-        for line in lines:
-            logger.info("aggregate_%s: round %d: %s", audit.step, audit.server_round, line)
+            lines[MAX_REPLY_LINES:] = [(INFO, f"the audit has {len(lines) - MAX_REPLY_LINES} more changes")]
+        for level, line in lines:
+            logger.log(level, "aggregate_%s: round %d: %s", audit.step, audit.server_round, line)
 
     def list_dropouts(self, rounds: int) -> list[int]:
         """Return the nodes that missed some of a run's `rounds` of training, and whose silence does not last."""
@@ -95,7 +97,7 @@ class ChangeLog:
             lines.append(f"model kept, {audit.kept_model}")
         malformed = sum(rejection.malformed for rejection in audit.rejected)
         if malformed > f and self._repeats.should_log("malformed"):
-            lines.append(f"{malformed} malformed replies, more than the declared f={f}")
+            lines.append(f"{malformed} malformed replies, more than the f={f} that are tolerated")
         if audit.votes and self._repeats.should_log(("votes", audit.basis.get("is_zero"))):
             lines.append(_describe_missing_clients(audit))
         return lines
@@ -120,17 +122,20 @@ def _list_node_changes(before: RoundAudit, audit: RoundAudit) -> list[str]:
     return lines
 
 
+def _is_silence(rejection: Rejection) -> bool:
+    return rejection.reason.startswith(SILENCES) and not CLIENT_ERROR.match(rejection.reason)
+
+
 def _describe_missing_clients(audit: RoundAudit) -> str:
     """Return a warning that names the missing clients, the effect on the step, and the remedy for their cause."""
-    missing = [rejection.node_id for rejection in audit.rejected]
+    missing = [entry.node_id for entry in audit.rejected if _is_silence(entry)]
     round = convert_audit(audit)
     text = costs.describe_shortage(round)
-    if len(missing) > audit.votes:
-        text += f" The rest of the {len(missing)} missing clients are omitted."
     if missing:
         text += f" Missing: {join_names([audit.names.get(node, node) for node in missing], MAX_SHOWN_NODES)}."
-    elif set(audit.set_aside).difference(audit.unmatched_exclusions) and not round.lacks_majority:
-        return f"{text} They are excluded, or have left: sample more clients, or lower f"
+    has_exclusions = bool(set(audit.set_aside).difference(audit.unmatched_exclusions))
+    if has_exclusions and not audit.rejected and not round.lacks_majority:
+        return f"{text} The others are excluded, or have left: sample more clients, or set a lower f"
     if any(rejection.reason == NO_REPLY for rejection in audit.rejected):
         text += " A longer timeout may help."
     return f"{text} {costs.advise_on_shortage([round])}"
