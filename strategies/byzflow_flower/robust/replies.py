@@ -17,6 +17,8 @@ from numpy.typing import NDArray
 
 import byzflow
 from byzflow.aggregation.participation import find_common_rejection
+from byzflow.common.name_lists import join_names
+from byzflow.verdicts.rounds import MAX_NAMES
 from byzflow_flower.arrays.npy import BadArray
 from byzflow_flower.arrays.sent_model import SentModel, describe_non_finite
 from byzflow_flower.audit.round_audit import NO_REPLY as NO_REPLY
@@ -139,11 +141,13 @@ def _parse_replies(
 def _select_majority_part(replies: Sequence[Reply]) -> tuple[list[Reply], list[Rejection]]:
     """Return the replies that hold the most common part of the model, and reject the others."""
     usual = Counter(tuple(reply.arrays) for reply in replies).most_common(1)[0][0] if replies else ()
-    reason = "it holds another part of the model than most replies"
-    return (
-        [reply for reply in replies if tuple(reply.arrays) == usual],
-        [Rejection(reply.node_id, reason, by_comparison=True) for reply in replies if tuple(reply.arrays) != usual],
-    )
+    rejected = []
+    for reply in replies:
+        if tuple(reply.arrays) != usual:
+            differing = join_names(sorted(reply.arrays.keys() ^ usual), MAX_NAMES)
+            reason = f"it holds another part of the model than most replies: they differ in {differing}"
+            rejected.append(Rejection(reply.node_id, reason, by_comparison=True))
+    return [reply for reply in replies if tuple(reply.arrays) == usual], rejected
 
 
 def _select_complete_replies(replies: Sequence[Reply], names: Sequence[str]) -> tuple[list[Reply], list[Rejection]]:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from logging import DEBUG, INFO, getLogger
+from itertools import chain
+from logging import DEBUG, INFO, WARNING, getLogger
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import numpy as np
@@ -21,10 +23,12 @@ from byzflow.aggregation.round_runner import RoundRunner
 from byzflow.aggregation.running_statistics import Changes
 from byzflow.aggregation.server_loss import SERVER_LOSS, Loss
 from byzflow.aggregation.server_round import RoundResult, RoundUpdates, run_round
+from byzflow.common.name_lists import join_names
 from byzflow.engine.result import Aggregation
 from byzflow.engine.screening import ScreenedMixing
-from byzflow.errors import FederationError
+from byzflow.errors import FederationError, sanitize_line
 from byzflow.registry.auto import skip_filters
+from byzflow.verdicts.rounds import MAX_NAMES
 from byzflow_flower.arrays.buffers import CLIPPED_MEAN, add_changes
 from byzflow_flower.arrays.npy import BadArray
 from byzflow_flower.arrays.sent_model import INITIAL_MODEL_ADVICE, OTHER_MODEL, Arrays, SentModel, describe_non_finite
@@ -45,6 +49,7 @@ if TYPE_CHECKING:
     from byzflow.actors.round_pool import RoundPool
 
 logger = getLogger("flwr")  # Flower's own
+MAX_LOGGED_INCOMPLETE = 10  # nodes; the verdict has all
 UNKNOWN_STEP = (
     "server_loss adds updates to the model, and the replies look like gradients or differences: for differences, pass "
     "differences='*'; for gradients, remove server_loss"
@@ -95,6 +100,8 @@ class RoundAggregator(RoundRunner):
     reader: ReplyReader = field(default_factory=lambda: ReplyReader(None))
     pool: RoundPool | None = None
     _log_levels = INFO, DEBUG
+    _usual_arrays = frozenset[str]()  # most replies of some round had them
+    _logged_incomplete = frozenset[int]()
 
     @property
     def evidence(self) -> Mapping[Any, Any]:
@@ -147,12 +154,32 @@ class RoundAggregator(RoundRunner):
         if any(type(stage).remember is not byzflow.Operator.remember for stage in self.operator.parts):
             update = {name: values.copy() for name, values in update.items()}  # the state may hold these arrays
         audit = replace(audit, votes=result.step.votes)
+        if incomplete := self._report_incomplete_replies(accepted):
+            audit = replace(audit, unusual={**audit.unusual, **incomplete})
         buffers = add_changes(self.model.origin, result.statistics)
         if result.observation is None:
             return StepResult(accepted, update, audit, statistics=buffers)
         audit = add_claims(replace(audit, sizes=updates.find_sizes(accepted)), accepted)
         has_changes = bool(result.observation.sample.any()) or any(result.distances.values())
         return StepResult(accepted, update, audit, has_changes, buffers)
+
+    def _report_incomplete_replies(self, replies: Sequence[Reply]) -> dict[int, str]:
+        """Return a fact on each node that lacks a usual array which others still send, and log it once."""
+        counts = Counter(chain.from_iterable(reply.arrays for reply in replies))
+        self._usual_arrays |= {name for name, count in counts.items() if 2 * count > len(replies)}
+        expected = self._usual_arrays.difference(self.model.ties.leaders)  # a tied array needs only one of its names
+        partly_sent = [name for name, count in counts.items() if count < len(replies) and name in expected]
+        facts = {}
+        for reply in replies:
+            lacking = [name for name in partly_sent if name not in reply.arrays]
+            if lacking:
+                facts[reply.node_id] = f"its replies lack {join_names(lacking, MAX_NAMES)}, which other clients send"
+        for node, fact in facts.items():
+            if node not in self._logged_incomplete and len(self._logged_incomplete) < MAX_LOGGED_INCOMPLETE:
+                self._logged_incomplete |= {node}
+                line = f"round {self.round_index + 1}: node {node}: {fact}. Unless that is intended, check its code"
+                self._log(WARNING, sanitize_line(line))
+        return facts
 
     def _make_audit(self, number: int, rejected: Sequence[Rejection], result: RoundResult) -> RoundAudit:
         findings = result.findings
