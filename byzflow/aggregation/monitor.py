@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -18,7 +18,7 @@ from byzflow.engine.declared_state import Exclusion, LossReport
 from byzflow.engine.screening import ScreenedMixing
 from byzflow.errors import sanitize_line
 from byzflow.operators import Operator
-from byzflow.rows import AnyRows
+from byzflow.rows import AnyRows, Rows
 from byzflow.verdicts.rounds import MAX_NAMES, MIN_COMPARED_ROUNDS
 
 # An odd number also finds an attack in each second round.
@@ -97,7 +97,12 @@ class Monitor:
         return update_table(evidence, judge_updates(updates.sample, updates.senders, evidence, *claims))
 
     def list_warnings(
-        self, operator: Operator, f: int, updates: Observation, frozen: Mapping[str, Collection[Hashable]]
+        self,
+        operator: Operator,
+        f: int,
+        updates: Observation,
+        frozen: Mapping[str, Collection[Hashable]],
+        aggregate: Any,
     ) -> list[str]:
         """Return the new warnings after a round. `frozen` has the senders that change each frozen array."""
         if not f or len(updates.senders) <= 2 * f:  # missing senders vote for no change, and lower all limits
@@ -116,7 +121,7 @@ class Monitor:
         self._has_warned.update(new)
         self._frozen_rounds.update(frozen.keys())
         due = {name: nodes for name, nodes in frozen.items() if self._frozen_rounds[name] == MIN_COMPARED_ROUNDS}
-        return [*new.values(), _describe_frozen(operator, f, due)] if due else list(new.values())
+        return [*new.values(), *_describe_frozen(operator, f, due, aggregate)] if due else list(new.values())
 
 
 def resemble_models(sample: NDArray[Any], centres: Sequence[NDArray[Any]]) -> bool:
@@ -148,12 +153,28 @@ def _is_sparse(sample: NDArray[Any]) -> bool:
     return bool(usual_count < MAX_SHARED_DENSITY * is_changed[counts <= usual_count].any(0).sum())
 
 
-def _describe_frozen(operator: Operator, f: int, frozen: Mapping[str, Collection[Hashable]]) -> str:
-    nodes = dict.fromkeys(f"node {node}" for senders in frozen.values() for node in senders)
-    remedies = "Lower f, or keep such personal layers on the clients, and do not send them"
-    if "trusted" in operator.accepts:
-        remedies += ". Or check these clients, and add them to trusted_nodes"
-    return sanitize_line(
-        f"the model does not learn {join_names(frozen, MAX_NAMES)}: at most f={f} clients change each of these arrays "
-        f"({join_names(nodes, MAX_NAMES)}), so the clipping removes that change. {remedies}"
-    )
+def _describe_frozen(
+    operator: Operator, f: int, frozen: Mapping[str, Collection[Hashable]], aggregate: Any
+) -> Iterator[str]:
+    """Yield a warning for the arrays that the other senders still change a little, and one for those that stay."""
+    passes = ArrayPasses(Rows.of([aggregate]))
+    moving = {name for name, peaks in zip(passes.names, passes.norms.peaks, strict=True) if peaks.any()}
+
+    def list_senders(names: Iterable[str]) -> str:
+        return join_names(dict.fromkeys(f"node {node}" for name in names for node in frozen[name]), MAX_NAMES)
+
+    if slow := [name for name in frozen if name in moving]:
+        yield sanitize_line(
+            f"the updates of {list_senders(slow)} change {join_names(slow, MAX_NAMES)} far more than the others do, so "
+            "the clipping removes most of that change. Compare their learning rates for these arrays. If they are "
+            "personal layers, keep them on the clients, and do not send them"
+        )
+    if unlearned := [name for name in frozen if name not in moving]:
+        remedies = "set a lower f, or keep such personal layers on the clients, and do not send them"
+        if "trusted" in operator.accepts:
+            remedies += ". Or check these clients, and add them to trusted_nodes"
+        yield sanitize_line(
+            f"the model does not learn {join_names(unlearned, MAX_NAMES)}: at most f={f} clients change each of these "
+            f"arrays ({list_senders(unlearned)}), so the clipping removes that change. If the arrays should be "
+            f"frozen, freeze them there too. Otherwise {remedies}"
+        )

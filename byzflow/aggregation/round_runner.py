@@ -185,7 +185,7 @@ class RoundRunner:
         if updates is None:
             return
         frozen = {name: [senders[row] for row in rows] for name, rows in result.frozen}
-        for warning in self._monitor.list_warnings(self.operator, self.f, updates, frozen):
+        for warning in self._monitor.list_warnings(self.operator, self.f, updates, frozen, result.value):
             self._log(WARNING, warning)
 
     def store_state(self, state: State, senders: Sequence[Any]) -> dict[Any, Exclusion] | None:
