@@ -64,6 +64,8 @@ class Usage:
     unusual: int = 0
     fact: str = ""
     """The last one that made it unusual."""
+    explained: int = 0
+    """The rounds in which another prevalence could explain its direction."""
     last_problem: int = 0
     """The last round in which it stood out, failed or was rejected."""
     calm_rounds: int = 0
@@ -84,7 +86,9 @@ class Usage:
         self.calm_rounds = 0
 
     def describe(self, low_share: tuple[float, int] | None) -> str:
-        measured = format_rounds(self.weighed) + (" with known weights" if self.weighed < self.rounds else "")
+        measured = format_rounds(self.weighed)
+        if self.weighed < self.rounds:
+            measured = f"the {measured} that recorded this (it took part in {self.rounds:,})"
         parts = []
         if self.unused:
             parts.append(f"not used in {self.unused:,} of {measured}")
@@ -117,6 +121,8 @@ class Usage:
             return f"It appears to have recovered after round {self.last_problem}{caveat}"
         if kind == SUSPECT and self.is_copy:
             return "One of them may be honest, and the others copy it or share its data"
+        if kind in (LOW_SHARE, UNUSUAL) and self.explained:
+            return "The cause may be another prevalence, or wrong labels: ask for the site's share of each class"
         return "It may be honest, with other inputs or labels" if kind == SERVED_BADLY else ""
 
 
@@ -139,6 +145,7 @@ def collect_usages(rounds: Sequence[Round]) -> Mapping[str, Usage]:
             if name in round.unusual:
                 usage.unusual += 1
                 usage.fact = round.unusual[name]
+                usage.explained += round.sources.get(name) == Source.PREVALENCE
             has_relapsed = usage.last_problem and (usage.is_excluded or name in round.unusual)
             if has_relapsed or name in (round.suspects or ()):
                 usage.add_problem(round.number)

@@ -11,7 +11,7 @@ from byzflow.common.name_lists import join_names
 from byzflow.errors import sanitize_line
 from byzflow.verdicts import costs, protection
 from byzflow.verdicts.evaluations import collect_last_evaluations, describe_metric_gaps, describe_poor_evaluations
-from byzflow.verdicts.evidence import FILTERED, is_credible, read_old_source
+from byzflow.verdicts.evidence import FILTERED, SENTENCES, Source, is_credible, read_old_source
 from byzflow.verdicts.participants import (
     FAILED,
     KINDS,
@@ -34,6 +34,7 @@ from byzflow.verdicts.training import describe_badly_served, judge_training, sel
 
 MAX_LINES = 10
 MAX_LINE_CHARS = 600
+MIN_SHARING_PARTICIPANTS = 3  # fewer are not compared
 UNDECIDED = (LOW_SHARE, UNUSUAL)
 WEAK_EVIDENCE = "A low share or an unusual update is weak evidence, which honest participants often cause too."
 BLIND_SPOTS = "A backdoor or one mislabelled class can pass unnoticed."
@@ -49,6 +50,11 @@ NEXT_STEPS = {
     SERVED_BADLY: "check the labels and units of each site that the model serves badly, before you use it there",
     **dict.fromkeys(UNDECIDED, "check the data of those that stood out, and test the model on them"),
 }
+SHARED_CAUSES = (
+    "Most participants stood out, so look first for a cause that all share: client code that does not load the "
+    "received model, a learning rate that is too high, unsuitable validation data, or strongly non-IID data."
+)
+SHARED_STEP = "rule out the shared causes, and only then check the labels and units of single participants"
 MANUAL_PAGE = "Further steps are in docs/verdict.md."
 
 
@@ -150,6 +156,14 @@ class Verdict:
         """The states that begin a verdict as warnings. Ranks skip steps routinely, as when a loss scale falls."""
         return ("protection",) if self.unit == "step" else ("protection", *costs.STATES)
 
+    @property
+    def _may_have_shared_cause(self) -> bool:
+        """Whether the updates of most participants stood out. Simulated attackers explain that themselves."""
+        if self.unit == "step" or self.participants is None or "simulated" in self.training:
+            return False
+        names = {finding.participant for finding in self.findings if finding.kind in (SUSPECT, *UNDECIDED)}
+        return 2 * len(names) > self.participants >= MIN_SHARING_PARTICIPANTS
+
     def _format_opening(self) -> list[str]:
         is_training = self.unit == "step" and self.participants is not None
         offset = 1 if is_training else 0  # Lightning and the log count steps from 0
@@ -161,6 +175,8 @@ class Verdict:
             start += " the run ended early, and"
         summary = _join(" ", self._count_findings(), self.checks, *self._list_limits())
         warnings = [self.training[state] for state in self._opening_states if state in self.training]
+        if self._may_have_shared_cause:
+            warnings.insert(0, SHARED_CAUSES)
         if warnings:
             return [f"{start} {warnings[0]}", *warnings[1:], capitalize(summary)]
         return [f"{start} {summary}"]
@@ -244,7 +260,8 @@ def needs_attention(verdict: Verdict, dropouts: Collection[str] = ()) -> bool:
         is_dropout = finding.kind == MISSING and finding.participant in dropouts
         if not is_dropout and finding.kind not in UNDECIDED:
             return True
-    return any(state in verdict.training for state in ("validation", *verdict._opening_states))
+    has_warning = any(state in verdict.training for state in ("validation", *verdict._opening_states))
+    return has_warning or verdict._may_have_shared_cause
 
 
 def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_round: int | None = None) -> Verdict:
@@ -278,7 +295,7 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
         unnamed = join_names((name for name in attackers if name not in named), MAX_NAMES)
         outcome = f"Not reported: {unnamed}." if unnamed else "All were reported."
         training["simulated"] = f"Simulated attackers: {join_names(attackers, MAX_NAMES)}. {outcome}"
-    return Verdict(
+    verdict = Verdict(
         first_round=rounds[0].number,
         last_round=rounds[-1].number,
         participants=_count_participants(rounds, named),
@@ -290,6 +307,9 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
         entries=tuple(entries),
         checks=_describe_checks(rounds, has_suspects),
     )
+    if verdict._may_have_shared_cause:
+        return replace(verdict, advice=f"Next: {SHARED_STEP}. {MANUAL_PAGE}")
+    return verdict
 
 
 def _withdraw_accusations(rounds: Sequence[Round], wrong_loss: int) -> list[Round]:
@@ -365,6 +385,8 @@ def _judge_participants(
             unusual[name] = usage.exclusion
         elif usage.is_often(usage.unusual) and name not in unusual:  # evidence fades once a damaged model has settled
             unusual[name] = f"in {usage.unusual} earlier rounds, {usage.fact}"
+        elif usage.explained >= MIN_COMPARED_ROUNDS and name not in unusual and name not in low_shares:
+            unusual[name] = f"in {usage.explained} earlier rounds, {SENTENCES[Source.PREVALENCE]}"
         elif usage.is_often(usage.dropped) and name not in low_shares:
             unusual.setdefault(name, usage.describe_cause())
     unusual = dict(sorted(unusual.items(), key=lambda item: -usages[item[0]].unused))
