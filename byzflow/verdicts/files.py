@@ -26,6 +26,7 @@ MAX_FILE_BYTES = 1 << 31
 # If the last bytes that were read have changed, a restart has written the file again.
 COMPARED_BYTES = 256
 RUN_FILE_START = rb'\A\{("record": ?"fault"|("format": ?\d+, ?)?("round": ?\d+, ?"seconds"|"step": ?"))'
+ROUNDS_FILE_START = rb'\A\{("format": ?\d+, ?)?"round": ?\d+, ?"seconds"'
 KINDS = "the rounds of metrics.file (.jsonl), a Flower audit, or faults.jsonl"
 ByNode = dict[str, float]
 
@@ -186,9 +187,18 @@ def is_run_file(path: Path) -> bool:
     """Return whether the name or the first line of a file is that of a run."""
     if path.suffix.lower() in (".jsonl", ".csv"):
         return True
+    return _starts_with(path, RUN_FILE_START)
+
+
+def is_rounds_file(path: Path) -> bool:
+    """Return whether the first line of a file is a round of a federation or of a `RobustServer`."""
+    return _starts_with(path, ROUNDS_FILE_START)
+
+
+def _starts_with(path: Path, pattern: bytes) -> bool:
     try:
         with path.open("rb") as file:
-            return bool(re.match(RUN_FILE_START, file.read(COMPARED_BYTES)))
+            return bool(re.match(pattern, file.read(COMPARED_BYTES)))
     except OSError:
         return False
 

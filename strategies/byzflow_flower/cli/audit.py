@@ -11,6 +11,7 @@ from pathlib import Path
 
 import click
 
+from byzflow.common.terminal import quote_argument
 from byzflow.errors import ByzflowError
 
 
@@ -45,11 +46,17 @@ def command(file: Path, number: int | None, plot: Path | None, as_json: bool) ->
             raise ByzflowError(f"{file} holds faults of ranks, and --run and --plot need a Flower run: remove them")
         print_faults(file, as_json)
         return
+    from byzflow.verdicts.files import is_rounds_file
     from byzflow.verdicts.verdict import judge_rounds
     from byzflow_flower.audit import file as audit_file
     from byzflow_flower.audit import table as audit_table
     from byzflow_flower.audit.round_audit import convert_run
 
+    if is_rounds_file(file):
+        command = f"byzflow report {quote_argument(str(file))}"
+        raise ByzflowError(
+            f"{file} holds the rounds of a federation or a RobustServer, not a Flower audit: use {command}"
+        )
     runs = audit_file.split_runs(audit_file.read_audits(file))
     if number is not None and not 1 <= number <= len(runs):
         raise ByzflowError(f"{file} holds {len(runs)} runs: --run must be 1 to {len(runs)}, got {number}")
