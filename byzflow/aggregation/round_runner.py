@@ -117,6 +117,10 @@ class RoundRunner:
         self._max_faulty = count_largest_minority(members) if is_judged else 0
 
     @property
+    def _is_peer(self) -> bool:
+        return self.operator.starts_from_own
+
+    @property
     def may_be_outvoted(self) -> bool:
         return self._max_faulty > self.f
 
@@ -300,7 +304,7 @@ class RoundRunner:
             if node in current and len(self._quiet_nodes) >= MAX_LOGGED_RETURNS:
                 self._quiet_nodes |= {node}
             level = self._log_levels[node in self._quiet_nodes]
-            if self.operator.starts_from_own:  # no warning, since each neighbour would repeat it
+            if self._is_peer:  # no warning, since each neighbour would repeat it
                 level = min(level, INFO)
                 line = f"at node {first}, {line}"
             self._log(level, sanitize_line(f"round {self.round_index + 1}: {line}"))

@@ -209,7 +209,8 @@ def make_verdict(run: Any) -> Verdict | None:
     Parameters
     ----------
     run : a `Robust` of either Flower API, a `RobustDDP`, its strategy, a `RobustReducer`, a `RankWatch`, a
-        `RobustServer`, the `History` of a federation, or the path of a file that `byzflow watch` reads.
+        `RobustServer`, a `GossipStrategy`, the `History` of a federation, or the path of a file that `byzflow watch`
+        reads.
 
     Returns
     -------

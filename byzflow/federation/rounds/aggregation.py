@@ -215,6 +215,10 @@ class NodeAggregator(RoundRunner):
         return findings
 
     @property
+    def _is_peer(self) -> bool:
+        return self.neutral == "own"
+
+    @property
     def _is_server_rule_at_peer(self) -> bool:
         """Such an aggregator leaves it to its host to tell a lasting exclusion from a brief one."""
         return self.neutral == "own" and not self.operator.starts_from_own

@@ -14,7 +14,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 import byzflow
-from byzflow.aggregation.exclusion import list_damped
+from byzflow.aggregation.exclusion import can_exclude, list_damped
 from byzflow.aggregation.model_arrays import BATCH_NORM
 from byzflow.aggregation.participation import (
     DEFAULT_IN_GOSSIP,
@@ -44,6 +44,7 @@ CONFIG = "config"
 NEIGHBOURS = "neighbours"  # the number of neighbours, with or without a model
 REPORT = "gossip"  # the record with dropped neighbours and reasons
 DROPPED, KEPT_MODEL = "dropped", "kept-model"
+SUSPECTS = "suspects"  # the ids of dropped neighbours with strong evidence; only if the aggregator can exclude
 BRIDGES = "bridges"  # the ids of neighbours in another cluster, as texts
 STORED_STATE = "byzflow.gossip-evidence"  # the record in the state of a node
 # Version 0.5 has no such key, and stored the evidence by node.
@@ -140,6 +141,7 @@ def mix(
     own_model = PeerModel(arrays, {name: np.zeros_like(arrays[name]) for name in own.weights})
     models = [own_model, *peers.values()]
     kept_model = ""
+    suspects = None
     senders = [OWN, *peers]
     declared = {name for stage in operator.parts for name in get_declared_state(type(stage))}
     runner = _QuietRunner(operator)
@@ -155,9 +157,15 @@ def mix(
             runner.store_state({name: state[name] for name in declared & state.keys()}, senders)
             _store_state(context, runner.state | policy.make_state())
             dropped += runner.list_dropped(list(peers))
+            if can_exclude(operator):
+                suspects = [
+                    str(node) for node, exclusion in runner.list_exclusions(peers).items() if exclusion.is_strong
+                ]
     except (NotEnoughSenders, RowsError) as error:
         models, update, kept_model = [own_model], own_model.update, str(error)
     report = ConfigRecord({DROPPED: [f"{entry.node_id} {entry.reason}" for entry in dropped], KEPT_MODEL: kept_model})
+    if suspects is not None:
+        report[SUSPECTS] = suspects
     if takes_round_start(operator):
         report[NEEDS_START] = True
     mixed = own.apply_update(update, compute_median_buffers(own, models))
@@ -255,6 +263,15 @@ def needs_round_start(reply: Message) -> bool:
     """Return whether a client asks for its model before the training, in its reply to a mix."""
     report: Any = reply.content.config_records.get(REPORT, {})
     return report.get(NEEDS_START) is True
+
+
+def parse_suspects(reply: Message, dropped: Sequence[Rejection]) -> set[int] | None:
+    """Return the dropped neighbours against which a client claims strong evidence; None if it keeps no evidence."""
+    report: Any = reply.content.config_records.get(REPORT, {})
+    ids = report.get(SUSPECTS)
+    if not isinstance(ids, list):
+        return None
+    return {entry.node_id for entry in dropped if str(entry.node_id) in ids}
 
 
 def parse_mix_report(message: Message, neighbours: Sequence[int]) -> tuple[list[Rejection], str]:

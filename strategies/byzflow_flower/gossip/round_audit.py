@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from statistics import mode
 
 import numpy as np
 from flwr.app import ArrayRecord, MetricRecord
@@ -12,9 +14,10 @@ from flwr.app import ArrayRecord, MetricRecord
 import byzflow
 from byzflow.engine.row_audit import measure_distances
 from byzflow.rows import Rows
+from byzflow.verdicts.rounds import Round, name_node
 from byzflow_flower.arrays.buffers import compute_median_buffers
 from byzflow_flower.arrays.sent_model import SentModel
-from byzflow_flower.audit.round_audit import Rejection
+from byzflow_flower.audit.round_audit import Rejection, RoundAudit, convert_audit
 from byzflow_flower.gossip.client import PeerModel
 from byzflow_flower.robust.checkpoint import Evaluate
 
@@ -44,6 +47,49 @@ class GossipRound:
         for node, dropped in self.dropped.items():
             lines += [f"node {node} dropped its neighbour {entry.node_id}: {entry.reason}" for entry in dropped]
         return lines + [f"node {node} kept its own model: {reason}" for node, reason in self.kept.items()]
+
+
+def judge_gossip_round(
+    audit: GossipRound, neighbours: Mapping[int, Sequence[int]], accused: Mapping[int, Collection[int] | None]
+) -> Round:
+    """Return the round for the verdict. `accused` has the neighbours against which each node claims strong evidence.
+
+    Any node may lie. So a suspect needs most of its neighbours, and a node that drops most of its own is ignored.
+    """
+    claims = defaultdict[int, dict[int, str]](dict)  # by the dropped node, and the one that has dropped it
+    for node, dropped in audit.dropped.items():
+        if 2 * len(dropped) <= len(neighbours[node]):
+            for entry in dropped:
+                claims[entry.node_id][node] = entry.reason
+    suspects = {}
+    unusual = {}
+    for node, reasons in claims.items():
+        fact = f"dropped by {len(reasons)} of its {len(neighbours[node])} neighbours: {mode(reasons.values())}"
+        accusers = sum(node in (accused.get(other) or ()) for other in reasons)
+        if 2 * accusers > len(neighbours[node]):
+            suspects[node] = fact
+        else:
+            unusual[node] = fact
+    has_evidence = any(nodes is not None for nodes in accused.values())
+    findings = RoundAudit(
+        audit.server_round, "", {}, audit.rejected, suspects=suspects if has_evidence else None, unusual=unusual
+    )
+    return replace(convert_audit(findings), participants=list(map(name_node, neighbours)))
+
+
+def list_states(audit: GossipRound, round: Round) -> dict[tuple[str, str], str]:
+    """Return the reason for each state that holds in a round, by the node's name and the state."""
+    states = {(name_node(entry.node_id), "rejected"): entry.reason for entry in audit.rejected}
+    states |= {(name_node(node), "keeping its own model"): reason for node, reason in audit.kept.items()}
+    states |= {(name, "unusual"): fact for name, fact in round.unusual.items()}
+    return states | {(name, "suspect"): fact for name, fact in (round.suspects or {}).items()}
+
+
+def describe_changes(before: Mapping[tuple[str, str], str], after: Mapping[tuple[str, str], str]) -> list[str]:
+    """Return a line for each new state, and for each node that no longer has any."""
+    lines = [f"{name} is {state}: {reason}" for (name, state), reason in after.items() if (name, state) not in before]
+    still_named = {name for name, _ in after}
+    return lines + [f"{name} is no longer {state}" for name, state in before if name not in still_named]
 
 
 def compute_consensus(initial: SentModel, models: Sequence[PeerModel]) -> tuple[ArrayRecord, float]:

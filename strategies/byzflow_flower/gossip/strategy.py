@@ -19,6 +19,8 @@ from byzflow.aggregation.model_arrays import BATCH_NORM
 from byzflow.errors import ByzflowError, SpecError
 from byzflow.topology.bridges import find_bridges
 from byzflow.topology.topology import Topology, topology
+from byzflow.verdicts.rounds import Round
+from byzflow.verdicts.verdict import Verdict, judge_rounds, needs_attention
 from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.audit.round_audit import Rejection
 from byzflow_flower.gossip.client import (
@@ -30,9 +32,17 @@ from byzflow_flower.gossip.client import (
     START,
     needs_round_start,
     parse_mix_report,
+    parse_suspects,
     validate_peer_models,
 )
-from byzflow_flower.gossip.round_audit import GossipRound, compute_consensus, evaluate_median_metrics
+from byzflow_flower.gossip.round_audit import (
+    GossipRound,
+    compute_consensus,
+    describe_changes,
+    evaluate_median_metrics,
+    judge_gossip_round,
+    list_states,
+)
 from byzflow_flower.robust.checkpoint import Evaluate
 from byzflow_flower.robust.log_filter import install_log_filters
 from byzflow_flower.robust.replies import BadReply, get_only_record
@@ -107,6 +117,8 @@ class GossipStrategy:
     [array([1., 1.])]
     """
 
+    _rounds: tuple[Round, ...] = ()  # of the latest start
+
     def __init__(
         self,
         graph: str | nx.Graph | Topology,
@@ -145,7 +157,7 @@ class GossipStrategy:
         """Run the rounds, as `start` of a Flower strategy does.
 
         `evaluate_fn` is called with each node's model, so n times per round, and the median of each metric is reported.
-        The result's arrays are the coordinate-wise median of all models.
+        The result's arrays are the coordinate-wise median of all models. The log ends with the verdict.
 
         Raises ByzflowError if too few nodes connect, or if no node can train or mix in the first round.
         """
@@ -153,6 +165,7 @@ class GossipStrategy:
         neighbours = self._map_neighbours(self._wait_for_nodes(grid))
         bridges = find_bridges(self.graph.renamed(list(neighbours)))
         self.models = dict.fromkeys(neighbours, initial_arrays)
+        self._rounds = ()
         result = Result(arrays=initial_arrays)
         asking: set[int] = set()  # the nodes that need their model from before the training
         known = set(grid.get_node_ids())
@@ -189,8 +202,8 @@ class GossipStrategy:
             dropped = {node: dropped for node, (dropped, _) in reports.items() if dropped}
             reasons = {node: reason for node, (_, reason) in reports.items() if reason}
             self.audit.append(GossipRound(server_round, (*rejected, *unmixed, *malformed), dropped, reasons, distance))
-            for number, line in enumerate(self.audit[-1].lines()):
-                log(INFO, "gossip: %s" if not number else "\t> %s", line)
+            accused = {node: parse_suspects(mixed[node][1], dropped.get(node, ())) for node in mixed}
+            self._record_round(judge_gossip_round(self.audit[-1], neighbours, accused))
             flags = {f"gossip-rejected/{entry.node_id}": 1 for entry in self.audit[-1].rejected}
             result.train_metrics_clientapp[server_round] = MetricRecord({"consensus-distance": distance, **flags})
             if evaluate_fn is not None and (
@@ -198,7 +211,22 @@ class GossipStrategy:
             ):
                 log(INFO, "\t└──> Median over the nodes: %s", metrics)
                 result.evaluate_metrics_serverapp[server_round] = metrics
+        if verdict := self.__verdict__():
+            level = WARNING if needs_attention(verdict) else INFO
+            for line in verdict.lines():
+                log(level, "%s", line)
         return result
+
+    def __verdict__(self) -> Verdict | None:
+        return judge_rounds(self._rounds) if self._rounds else None
+
+    def _record_round(self, round: Round) -> None:
+        """Keep the latest round for the verdict, and log its distance and its changes."""
+        before = list_states(self.audit[-2], self._rounds[-1]) if self._rounds else {}
+        self._rounds += (round,)
+        log(INFO, "gossip: %s", self.audit[-1].lines()[0])
+        for line in describe_changes(before, list_states(self.audit[-1], round)):
+            log(INFO, "\t> %s", line)
 
     def _wait_for_nodes(self, grid: Grid) -> list[int]:
         is_default = isinstance(self.patience, _DefaultPatience)
