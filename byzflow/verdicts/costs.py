@@ -86,7 +86,7 @@ def describe_shortage(round: Round) -> str:
     if round.lacks_majority:
         outcome = "the model does not change" if round.is_idle else "all of them may be faulty"
         return f"{text}, which is no majority for f={round.basis['f']}, so {outcome}."
-    return f"{text}, so the aggregator adds {round.count_votes()} for 'no change', and the step may be smaller."
+    return f"{text}, so {round.count_votes()} of the other clients count as 'no change', and the step may be smaller."
 
 
 def advise_on_shortage(rounds: Sequence[Round], departed_ids: Sequence[str] = ()) -> str:
@@ -134,8 +134,8 @@ def _describe_few_replies(rounds: Sequence[Round]) -> str:
         short = [round for round in rounds if 2 * round.count_votes() >= round.count_updates() > 0]
         if len(short) < MIN_LASTING_ROUNDS:
             return ""
-        text = f"In {_format_span(short)}, a third or more of the updates were missing or unusable, and counted as 'no change'."
-        text += " That can slow the training."
+        text = f"In {_format_span(short)}, a third or more of the updates were missing or unusable, and counted"
+        text += " as 'no change'. That can slow the training."
     return f"{text} {advise_on_shortage(short, _list_departed_ids(rounds))}"
 
 

@@ -44,7 +44,7 @@ def test_one_cell_as_json(tmp_path: Path) -> None:
 def test_one_row_as_a_table(tmp_path: Path) -> None:
     result = invoke_demo("--attack", "label-flip", "--rounds", "1", "--out", str(tmp_path))
     assert result.exit_code == 0, result.output
-    for expected_text in ("label-flip", "validation", "Client weights in round 1", str(tmp_path)):
+    for expected_text in ("label-flip", "server_loss", '"auto", f=3', "Suspects", str(tmp_path)):
         assert expected_text in result.stdout.replace("\n", "")
     assert result.stdout.endswith("byzflow try my-app\n")
 
@@ -58,13 +58,15 @@ def test_the_demo_omits_f_with_validation_but_the_app_keeps_its_own() -> None:
 
 @pytest.mark.slow
 def test_the_whole_demo_has_a_limit_and_the_verdict_of_the_validated_run(tmp_path: Path) -> None:
-    result = invoke_demo("--rounds", "1", "--clients", "7", "--f", "1", "--out", str(tmp_path))
+    result = invoke_demo("--rounds", "1", "--clients", "7", "--f", "2", "--out", str(tmp_path))
     assert result.exit_code == 0, result.output
-    for text in (" ".join(result.stdout.split()), (tmp_path / "demo.html").read_text()):
-        assert text.index("with 4 attackers among 7") < text.index("Client weights") < text.index("Verdict of round 1")
-        assert "2 attackers, 1 expected" in text
+    page = (tmp_path / "demo.html").read_text()
+    assert page.index("with 4 attackers among 7") < page.index("Client weights") < page.index("Verdict of round 1")
+    for text in (result.stdout, page):
+        assert "3 attackers, 2 expected" in text
+        assert "Robust(FedAvg())" in text
         assert "Robust(FedAvg(), server_loss=...)" in text
-    assert "Client weights in round 1: auto + validation, attack covert_push" in result.stdout
+    assert len(result.stdout.splitlines()) <= 35
 
 
 @pytest.mark.parametrize(
@@ -82,7 +84,7 @@ def test_the_program_prints_only_progress_and_leaves_flowers_log_working(tmp_pat
     code = "import atexit, flwr, byzflow.cli; atexit.register(flwr.common.log, 30, 'last'); byzflow.cli.main()"
     arguments = [preloaded_python(), "-c", code, "demo", "--attack", "ipm", "--rounds", "1"]
     result = subprocess.run(arguments, cwd=tmp_path, capture_output=True, text=True, timeout=600, check=True)
-    others = [line for line in result.stderr.splitlines() if not line.startswith(("4 runs", "ipm against"))]
+    others = [line for line in result.stderr.splitlines() if not line.startswith(("3 runs", "ipm against"))]
     assert {line.split()[-1] for line in others} == {"last"}
 
 
@@ -140,7 +142,7 @@ def test_the_demo_confirms_the_claims_of_the_readme(tmp_path: Path) -> None:
     assert result.exit_code == 0, result.output
     report = json.loads(result.stdout)
     final = {(cell["attack"], cell["aggregator"]): cell["accuracy"] for cell in report["cells"]}
-    assert len(final) == 24
+    assert len(final) == 18
     lowest = {name: min(final[attack, name] for attack, _ in final) for _, name in final}
     assert report["attack_free"] == final["none", "mean"] > 0.9
     assert lowest["mean"] < 0.2

@@ -140,7 +140,7 @@ def test_missing_clients_are_logged_at_growing_intervals(caplog) -> None:
         log_record.getMessage() for log_record in caplog.records if "count as 'no change'" in log_record.getMessage()
     ]
     assert [re.search(r"round (\d)", line)[1] for line in warnings] == ["1", "2", "4", "8"]
-    assert re.search(r"only 5 replies.* 2 missing", warnings[0])
+    assert re.search(r"only 5 replies.* 2 of the other", warnings[0])
     assert re.search(r"Missing: 101, 104\..*timeout", warnings[0])
     assert [audit.votes for audit in robust.audit] == [2] * 9
 
@@ -148,8 +148,8 @@ def test_missing_clients_are_logged_at_growing_intervals(caplog) -> None:
 def test_the_warning_counts_the_missing_clients_that_do_not_vote(caplog) -> None:
     robust = Robust(FedAvg(), "median", f=2)  # which needs five
     run_strategy(robust, GridWithLostReplies(make_grid(), lost={101, 102, 104}), 1)
-    assert "so 1 missing clients count" in caplog.text
-    assert re.search(r"3 missing.*omitted.*101, 102, 104\.", caplog.text)
+    assert "so 1 of the other clients count" in caplog.text
+    assert re.search(r"3 clients.*omitted.*101, 102, 104\.", caplog.text)
 
 
 def test_three_clients_and_one_that_breaks_go_on() -> None:

@@ -49,9 +49,11 @@ def test_a_site_that_the_loss_often_dropped_stands_out():
     for number, loss in enumerate([2, 1, 0.5, 0.6, 0.7, 0.8, 0.8, 0.8, 0.9], 1):
         weights = {"a": number % 3, "b": 1, "c": 1}
         rounds.append(Round(number, "abc", weights, suspects={}, basis={"first_loss": 2, "loss": loss}))
+    assert "best" not in judge_rounds(rounds).checks
+    rounds[-1].basis["next_loss"] = 1.1
     verdict = judge_rounds(rounds)
     assert "unusual: a: not used in 3 of 9 rounds" in str(verdict)
-    assert re.findall(r"\d\S* (?=at|before)", verdict.checks) == ["2 ", "0.5 ", "0.9 "]
+    assert re.findall(r"\d\S* (?=at)", verdict.checks) == ["2 ", "0.5 ", "1.1 "]
 
 
 @pytest.mark.parametrize(("together", "is_exceeded"), [(2, False), (11, True)])

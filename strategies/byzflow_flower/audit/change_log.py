@@ -131,6 +131,8 @@ def _describe_missing_clients(audit: RoundAudit) -> str:
     missing = [entry.node_id for entry in audit.rejected if _is_silence(entry)]
     round = convert_audit(audit)
     text = costs.describe_shortage(round)
+    if len(audit.rejected) > audit.votes:
+        text += f" The rest of these {len(audit.rejected)} clients are omitted."
     if missing:
         text += f" Missing: {join_names([audit.names.get(node, node) for node in missing], MAX_SHOWN_NODES)}."
     has_exclusions = bool(set(audit.set_aside).difference(audit.unmatched_exclusions))

@@ -51,9 +51,9 @@ def command(
 ) -> None:
     """Train a small network on handwritten digits with Flower, under several attacks and with several aggregators.
 
-    A table compares the mean, a classic aggregator, auto and "auto + validation", with and without attacks.
-    The last column is given no f, and the last row has one attacker more than --f. A run in which the attackers are no
-    minority, and a verdict, follow. --aggregator and --attack choose columns and rows, and can be repeated:
+    A table compares FedAvg with Robust, without and with validation data. The last column is given no f, and the last
+    row has one attacker more than --f. The page in --out adds the curves, a verdict, and a run in which the attackers
+    are no minority. --aggregator and --attack choose columns and rows, and can be repeated:
 
     \b
         byzflow demo --aggregator "arc | nnm | trimmed_mean" --attack "ipm(tau=3)" --f 2
@@ -67,6 +67,7 @@ def command(
     try:
         from byzflow_flower.cli import runs
         from byzflow_flower.cli.report import run_and_report
+        from byzflow_flower.cli.table import print_demo
     except ModuleNotFoundError as error:
         if error.name not in ("flwr", "sklearn"):
             raise
@@ -87,7 +88,7 @@ def command(
     if on is None and jobs is None:
         jobs = runs.count_demo_jobs(plan)
     workers = runs.choose_workers(plan, on, jobs)
-    run_and_report(plan, lambda progress: runs.run_demo(plan, progress, workers), out, as_json)
+    run_and_report(plan, lambda progress: runs.run_demo(plan, progress, workers), out, as_json, print_demo)
     if not as_json:
         _print_next_commands()
 
@@ -96,6 +97,6 @@ def _print_next_commands() -> None:
     program = "byzflow"
     if shutil.which(program) is None:  # `make demo` does not activate its environment
         program = f"{quote_argument(sys.executable)} -m byzflow"
-    click.echo("\nNext, create a Flower app, and attack it with and without protection:\n")
+    click.echo("\nNext, create a Flower app, and attack it with and without protection:")
     click.echo(f"{program} new flower-app my-app")
     click.echo(f"{program} try my-app")

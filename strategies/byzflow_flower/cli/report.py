@@ -13,7 +13,13 @@ from byzflow_flower.cli.runs import Outcome, Plan
 from byzflow_flower.cli.table import format_json, print_results
 
 
-def run_and_report(plan: Plan, run_plan: Callable[[Progress], Outcome], folder: Path, as_json: bool) -> None:
+def run_and_report(
+    plan: Plan,
+    run_plan: Callable[[Progress], Outcome],
+    folder: Path,
+    as_json: bool,
+    print_outcome: Callable[[Outcome, Path], None] = print_results,
+) -> None:
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
@@ -25,4 +31,4 @@ def run_and_report(plan: Plan, run_plan: Callable[[Progress], Outcome], folder: 
     if as_json:
         click.echo(format_json(outcome, page))
     else:
-        print_results(outcome, page)
+        print_outcome(outcome, page)

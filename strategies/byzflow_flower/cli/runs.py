@@ -33,7 +33,7 @@ COVERT_ATTACK = "covert_push"
 BEYOND_F_ATTACK = "sign_flip(scale=10)"
 # The default scale of sign_flip is too weak for a few attackers among ten clients.
 ATTACKS = ("none", "sign_flip(scale=4)", "ipm", "label_flip", ADAPTIVE_ATTACK, COVERT_ATTACK)
-AGGREGATORS = ("mean", "nnm | trimmed_mean", AUTO, VALIDATED)
+AGGREGATORS = ("mean", AUTO, VALIDATED)
 MAX_CLIENTS = 200  # each needs some of the 1,348 training digits
 # A smaller demo gains too little to pay for the start of workers.
 MIN_POOL_MESSAGES = 1500

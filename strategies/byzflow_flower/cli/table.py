@@ -14,7 +14,14 @@ from rich.text import Text
 from byzflow.aggregation.participation import DEFAULT
 from byzflow.common.console import Console
 from byzflow_flower.cli.runs import Cell, Outcome, Plan
-from byzflow_flower.cli.verdict import describe_default, explain_names, judge_demo
+from byzflow_flower.cli.verdict import (
+    describe_default,
+    describe_suspects,
+    explain_column,
+    explain_names,
+    judge_demo,
+    list_code_lines,
+)
 
 TABLE_WIDTH = 80  # characters
 BAR_WIDTH = 30  # characters of the longest bar
@@ -25,22 +32,40 @@ BROKEN_SHARE = 0.60
 SURVIVED, HURT, RUINED = ("bold white on #0b5394", "+"), ("black on #f6d58a", " "), ("bold black on #e8862e", "!")
 
 
-def print_results(outcome: Outcome, page: Path) -> None:
-    """Print the accuracies, their summary, the weights and the verdict of one run, and the path of the page."""
+def print_demo(outcome: Outcome, page: Path) -> None:
+    """Print the accuracies, the suspects of one run, and the path of the page, which has the rest."""
     console = Console(highlight=False)
-    plan, cell = outcome.plan, outcome.audited_cell
+    _print_table(console, outcome)
+    lines = [*describe_backdoors(outcome), describe_suspects(outcome)]
+    console.print(Text("\n".join(filter(None, lines))))
+    console.print(Text(f"Curves, weights and details: {page}"), soft_wrap=True)
+
+
+def _print_table(console: Console, outcome: Outcome) -> None:
+    """Print the results with their legend, and the runs that failed."""
+    plan = outcome.plan
     clients = f"{plan.clients} clients, {plan.f} of them Byzantine"
     unit = " (%)" if plan.is_accuracy else ""
     console.print(Text(f"\n{plan.title}{unit} after {plan.rounds} rounds: {clients}", style="bold"))
     console.print(build_result_table(outcome))
     if outcome.attack_free is not None:
         baseline = f"{100 * outcome.attack_free:.1f}"
-        console.print(Text(f"+ at least {ROBUST_SHARE:.0%} of the {baseline} of {plan.undefended!r} without attack"))
-        console.print(Text(f"! below {BROKEN_SHARE:.0%} of it\n"))
-    console.print(Text("".join(f"{name}: {meaning}\n" for name, meaning in explain_names(plan).items())))
+        survived = f"+ at least {ROBUST_SHARE:.0%} of the unprotected {baseline} without attack"
+        console.print(Text(f"{survived}; ! below {BROKEN_SHARE:.0%} of it"))
+    code_lines = list_code_lines(plan)
+    legend = [f"{code} {explain_column(plan, name)}\n" for name, code in code_lines.items()]
+    legend += [f"{name}: {meaning}\n" for name, meaning in explain_names(plan).items() if name not in code_lines]
+    console.print(Text("".join(legend)))
     for run in outcome.cells:
         if run.failure:
             console.print(Text(f"{run.aggregator!r} failed under {run.attack}: {run.failure}"))
+
+
+def print_results(outcome: Outcome, page: Path) -> None:
+    """Print the accuracies, their summary, the weights of one run, and the path of the page."""
+    console = Console(highlight=False)
+    cell = outcome.audited_cell
+    _print_table(console, outcome)
     for line in (*describe_backdoors(outcome), *write_verdict(outcome)):
         console.print(Text(line))
     for note in outcome.notes:
@@ -48,8 +73,6 @@ def print_results(outcome: Outcome, page: Path) -> None:
     title = f"{cell.aggregator}, attack {cell.attack}"
     console.print(Text(f"\nClient weights in round {cell.audit[-1].server_round}: {title}", style="bold"))
     console.print(_build_weight_table(outcome))
-    if verdict := judge_demo(outcome):
-        console.print(Text(f"{verdict}\n"))
     console.print(Text(f"Table and curves: {page}  {outcome.seconds:.0f} s, seed {outcome.plan.seed}."), soft_wrap=True)
     if outcome.advice:
         *steps, code = outcome.advice
@@ -141,6 +164,8 @@ def build_result_table(outcome: Outcome) -> Table:
 def _format_headers(plan: Plan) -> list[str]:
     """Return each aggregator with a line for each stage. If the table would be too wide, lines also end at "_"."""
     headers = [aggregator.replace(" | ", "\n| ").replace(" + ", "\n+ ") for aggregator in plan.aggregators]
+    for column, code in enumerate(list_code_lines(plan).values()):
+        headers[column] = code.replace(", ", ",\n", 1)
     columns = [plan.attacks, *([*header.splitlines(), " 100.0 + "] for header in headers)]
     width = sum(max(map(len, lines)) + 1 for lines in columns) + 1
     return headers if width <= TABLE_WIDTH else [header.replace("_", "_\n") for header in headers]

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import math
+
+from byzflow.common.name_lists import join_names
+from byzflow.registry.plugins import AUTO
+from byzflow.verdicts.rounds import MAX_NAMES, name_node
 from byzflow.verdicts.verdict import Verdict, judge_rounds
 from byzflow_flower.audit.round_audit import convert_run
 from byzflow_flower.cli.runs import ADAPTIVE_ATTACK, BEYOND_F_ATTACK, COVERT_ATTACK, Outcome, Plan
 from byzflow_flower.digits.settings import VALIDATED
 from byzflow_flower.digits.task import VALIDATION_SAMPLES
 
+CLIENTS_PER_DEFAULT_FAULT = 5  # without arguments, Robust tolerates a fifth of the clients
 MEANINGS = {
     "mean": "the plain average, unprotected",
     "nnm | trimmed_mean": "a classic defence, for comparison",
@@ -25,7 +31,41 @@ MEANINGS = {
 
 def explain_names(plan: Plan) -> dict[str, str]:
     """Return the meaning of each known column and row."""
-    return {name: MEANINGS[name] for name in (*plan.aggregators, *plan.attacks) if name in MEANINGS}
+    meanings = {name: MEANINGS[name] for name in (*plan.aggregators, *plan.attacks) if name in MEANINGS}
+    for name, code in list_code_lines(plan).items():
+        meanings[name] = f"{code}, which {explain_column(plan, name)}"
+    return meanings
+
+
+def list_code_lines(plan: Plan) -> dict[str, str]:
+    """Return the line of Flower code for each of the demo's own columns; {} for columns that the user has chosen."""
+    if not plan.features_default:
+        return {}
+    lines = {plan.undefended: "FedAvg()", AUTO: f'Robust(FedAvg(), "auto", f={plan.f})'}
+    if plan.f == math.ceil(plan.clients / CLIENTS_PER_DEFAULT_FAULT):
+        lines[AUTO] = "Robust(FedAvg())"
+    if plan.f:  # without attackers, that column is the plain mean too
+        lines[VALIDATED] = "Robust(FedAvg(), server_loss=...)"
+    return {name: lines[name] for name in plan.aggregators if name in lines}
+
+
+def explain_column(plan: Plan, name: str) -> str:
+    if name == VALIDATED:
+        return f"tolerates any minority, with {VALIDATION_SAMPLES} clean images"
+    return f"tolerates {plan.f} of {plan.clients} attackers" if name == AUTO else "is unprotected"
+
+
+def describe_suspects(outcome: Outcome) -> str:
+    """Return the suspects of the run whose verdict the page shows, beside its true attackers; or ""."""
+    verdict = judge_demo(outcome)
+    if verdict is None:
+        return ""
+    attack = outcome.audited_cell.attack
+    attackers = [] if attack == "none" else map(name_node, range(outcome.plan.f))
+    return (
+        f"Suspects of the last column under {attack}: {join_names(verdict.suspects, MAX_NAMES) or 'none'}.\n"
+        f"The true attackers: {join_names(attackers, MAX_NAMES) or 'none'}."
+    )
 
 
 def describe_default(outcome: Outcome) -> list[str]:
@@ -40,9 +80,6 @@ def describe_default(outcome: Outcome) -> list[str]:
     lines = [f"The lowest accuracy while up to {plan.f} of the clients attack: {', '.join(lowest)}."]
     if outcome.beyond_f:
         lines.append(f"In the last row, {plan.f + 1} clients send {BEYOND_F_ATTACK}, but f stays {plan.f}.")
-    if VALIDATED in plan.aggregators:
-        code = "Robust(FedAvg(), server_loss=...)"
-        lines.append(f"The last column needs no f: it is {code}, with a loss on {VALIDATION_SAMPLES} training images.")
     for cell in outcome.limits:
         setting = f"{cell.malicious} attackers among {plan.clients} clients"
         lines.append(f"Limit: with {setting}, {cell.aggregator} has {cell.final:.1%} under {cell.attack}.")
