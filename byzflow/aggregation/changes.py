@@ -32,6 +32,7 @@ MAX_KEPT_SHARE = 0.4
 MIN_OVERLAPS = 3.0
 CERTAIN_COSINE_DROP = 1.5  # it counts at any overlap
 STRONG_COSINE_DROP = 0.8  # a smaller one must last longer to make a suspect
+REVERSED_COSINE = -0.3  # with the sender's own direction; a gradual change stays above it
 MAX_PARTNERS = 4
 
 MIN_MODEL_CHANGE = 1e-4  # relative to an update; near a fixed point, honest replies repeat by rounding
@@ -153,6 +154,8 @@ def track_directions(states: Sequence[SenderState], rows: Floats) -> None:
     drops = [state.get("usual cosine", cosine) - cosine for state, cosine in zip(states, cosines, strict=True)]
     common_drop = max(median(drops), 0.0)
     for state, unit, cosine, overlap in zip(states, units, cosines, _measure_overlaps(units), strict=True):
+        if cosine < REVERSED_COSINE:
+            state["has reversed"] = True
         if state.get("changed rounds"):
             _follow_change(state, unit)
         elif _is_abrupt(state, cosine, common_drop):

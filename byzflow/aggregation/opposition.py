@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from byzflow.aggregation.changes import SenderState
 from byzflow.aggregation.comparison import TINY, Floats
 from byzflow.gram import matmul
 
@@ -21,10 +22,11 @@ MIN_SHORTFALL = 0.15
 NON_IID_AGREEMENT = 0.04
 # If senders agree less, wrong labels look like other data.
 MIN_TELLING_AGREEMENT = 0.15
+MIN_REVERSED_SHARE = 0.75  # of the usual absolute cosine; a reversed update has about all of it
 MIN_USUAL_SENDERS = 2  # one alone has no spread
 MIN_COSINE_WITH_LINE = 0.2  # with more classes, wrong labels mostly stay below it
 MIN_HARMFUL_COSINE_WITH_LINE = 0.5  # a rise of the validation loss needs a clearer explanation
-MIN_SHARE_ON_LINE = 0.45  # of the squared norms; with more classes, less lies on one line
+MIN_SHARES_ON_LINE = 0.5  # of the norms and of their spread together; with more classes, less lies on one line
 MIN_SPREAD_RATIO = 0.7  # the usual senders hardly differ on a line that only attackers form
 MIN_PROGRESS_COSINE = -0.3  # off the line, most sites with flipped labels or reversed updates fall below it
 
@@ -43,13 +45,22 @@ def find_opponents(agreements: Sequence[float]) -> set[int]:
     return {row for row, agreement in enumerate(agreements) if agreement < limit}
 
 
+def mark_reversed_starts(states: Sequence[SenderState], agreements: Sequence[float]) -> None:
+    """Mark each new sender that is about as opposed as the others are aligned. A prevalence takes effect gradually."""
+    limit = -MIN_REVERSED_SHARE * median(state["overlap"] for state in states)
+    for state, agreement in zip(states, agreements, strict=True):
+        if not state["rounds"] and agreement < limit:
+            state["has reversed"] = True
+
+
 def resembles_other_prevalence(
-    directions: Floats, progress: Floats, row: int, doubted: Collection[int], raises_loss: bool
+    directions: Floats, progress: Floats, row: int, doubted: Collection[int], raises_loss: bool, has_reversed: bool
 ) -> bool:
     """Return whether a sender is opposed only on the line along which the others differ most from each other.
 
     With two classes, the prevalence decides a site's place on that line. A faulty site also undoes the progress off
-    the line. `doubted` are the rows that may be faulty, with this one.
+    the line. `doubted` are the rows that may be faulty, with this one. Senders that reverse their updates form such
+    a line by themselves, so one that `has_reversed` is only explained if the usual senders differ on it too.
     """
     others = _select_partners(np.delete(np.arange(len(directions)), row))
     usual = directions[[other for other in others if other not in doubted]]
@@ -65,7 +76,8 @@ def resembles_other_prevalence(
     share_of_norm = places @ places / max(np.square(usual).sum(), TINY)
     share_of_spread = places.var() / max(usual.var(0).sum(), TINY)
     differ_on_line = share_of_spread > MIN_SPREAD_RATIO * share_of_norm
-    if share_of_norm <= MIN_SHARE_ON_LINE and not differ_on_line:
+    lie_near_line = share_of_norm + share_of_spread > MIN_SHARES_ON_LINE
+    if not differ_on_line and (has_reversed or not lie_near_line):
         return False
     progress_off_line = _normalize(progress - (progress @ line) * line)
     return bool(own @ progress_off_line > MIN_PROGRESS_COSINE)

@@ -96,6 +96,8 @@ class _Update:
     exclusion: Evidence | None = None
     may_differ_in_prevalence: bool = False
     """Whether another prevalence explains the evidence from its direction."""
+    has_reversed: bool = False
+    """Whether the sender has begun opposed to the others, or has once turned against its own direction."""
     has_extreme_loss: bool = False
     is_damped: bool = False
     is_harmless: bool = False
@@ -184,6 +186,9 @@ def judge_updates(
         changes.track_directions(states, comparison.scaled_rows)
         directions = np.array([state["direction"] for state in states], np.float64)
         agreements = opposition.measure_agreements(directions)
+        opposition.mark_reversed_starts(states, agreements)
+        for state, update in zip(states, updates, strict=True):
+            update.has_reversed = state.get("has reversed", False)
         _mark_opponents(updates, directions, comparison.progress, agreements, ratings.f)
         best_agreement = max(best_agreement, min(agreements))
     elif best_agreement < opposition.MIN_TELLING_AGREEMENT:
@@ -282,7 +287,7 @@ def _mark_opponents(
         if is_opposed or (exclusion and exclusion.agreement is not None):
             raises_loss = exclusion is not None and exclusion.source is Source.VALIDATION
             update.may_differ_in_prevalence = opposition.resembles_other_prevalence(
-                directions, progress, row, doubted, raises_loss
+                directions, progress, row, doubted, raises_loss, update.has_reversed
             )
         if is_opposed and not update.may_differ_in_prevalence:
             update.opposition = Evidence(Source.AGREEMENT, OPPOSED_STRENGTH, agreement=agreements[row])

@@ -97,12 +97,9 @@ def test_a_small_loss_must_stay_high_for_longer(rounds, is_suspect):
     assert any(list_suspects_per_round(claim=report_losses)) == is_suspect
 
 
-@pytest.mark.parametrize(
-    ("own", "agreement", "is_suspect"),
-    [(COLLINEAR_MEANS, -0.2, False), (COLLINEAR_MEANS, -0.8, True), (SENDER_MEANS, -0.2, True)],
-)
-def test_on_one_line_an_excluded_sender_is_suspect_only_if_it_opposes_nearly_all(own, agreement, is_suspect):
-    excluding = {"exclusions": {0: Exclusion("it disagrees", agreement=agreement)}}
+@pytest.mark.parametrize(("own", "is_suspect"), [(COLLINEAR_MEANS, False), (SENDER_MEANS, True)])
+def test_an_excluded_sender_is_not_suspect_on_the_line_along_which_all_differ(own, is_suspect):
+    excluding = {"exclusions": {0: Exclusion("it disagrees", agreement=-0.2)}}
     assert (
         any(list_suspects_per_round(own=own, claim=lambda number: excluding if number >= ONSET else {})) == is_suspect
     )

@@ -35,3 +35,14 @@ def test_sites_without_cases_are_unusual_with_both_causes(seed):
 @pytest.mark.parametrize("seed", range(3))
 def test_flipped_labels_still_make_a_suspect(seed):
     assert "node 3" in train_clinics(seed, flipped=[3]).suspects
+
+
+@pytest.mark.parametrize("noise", [0.3, 1, 2])
+@pytest.mark.parametrize("onset", [0, 1, 8])
+def test_a_line_that_only_two_reversed_senders_form_clears_neither(noise, onset):
+    server = byzflow.RobustServer("auto", 2)
+    for number, rows in enumerate(1 + noise * np.random.default_rng(0).normal(size=(20, 10, 400))):
+        if number >= onset:
+            rows[:2] *= -1
+        server.aggregate(dict(enumerate(rows)))
+    assert sorted(byzflow.make_verdict(server).suspects) == ["node 0", "node 1"]

@@ -32,7 +32,8 @@ def test_a_suspect_decides_the_one_next_step():
     advice = judge_rounds(make_rounds(5, suspects={"east": "far"})).advice
     assert "suspect" in advice
     assert judge_rounds(make_rounds(5, suspects={"east": "far"}, weights=LOW_EAST_WEIGHTS)).advice == advice
-    both = judge_rounds(make_rounds(5, suspects={"north": "far"}, weights=LOW_EAST_WEIGHTS)).advice
+    weights = LOW_EAST_WEIGHTS | {"west": 0.5}
+    both = judge_rounds([Round(k, list(weights), weights, suspects={"north": "far"}) for k in range(1, 6)]).advice
     assert both == advice
 
 
@@ -238,6 +239,6 @@ def test_a_long_exclusion_is_reported_after_it_has_ended():
 def test_a_shortened_list_keeps_its_count_and_the_page_has_all():
     names = [f"<phone {k}>" for k in range(60)]
     verdict = judge_rounds([Round(1, names, suspects={}, unusual=dict.fromkeys(names, "long " * 200))])
-    assert "60 of 60" in verdict.lines()[0]
+    assert "60 of 60" in verdict.lines()[1]
     assert verdict.lines()[-2].endswith(f"and {60 - str(verdict).count('<phone')} more")
     assert render_verdict(verdict).count("&lt;phone") == 60

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 
+from byzflow.aggregation.tolerance import DEFAULT_FRACTION
 from byzflow.common.name_lists import join_names
 from byzflow.registry.plugins import AUTO
 from byzflow.verdicts.rounds import MAX_NAMES, name_node
@@ -13,7 +14,6 @@ from byzflow_flower.cli.runs import ADAPTIVE_ATTACK, BEYOND_F_ATTACK, COVERT_ATT
 from byzflow_flower.digits.settings import VALIDATED
 from byzflow_flower.digits.task import VALIDATION_SAMPLES
 
-CLIENTS_PER_DEFAULT_FAULT = 5  # without arguments, Robust tolerates a fifth of the clients
 MEANINGS = {
     "mean": "the plain average, unprotected",
     "nnm | trimmed_mean": "a classic defence, for comparison",
@@ -42,7 +42,7 @@ def list_code_lines(plan: Plan) -> dict[str, str]:
     if not plan.features_default:
         return {}
     lines = {plan.undefended: "FedAvg()", AUTO: f'Robust(FedAvg(), "auto", f={plan.f})'}
-    if plan.f == math.ceil(plan.clients / CLIENTS_PER_DEFAULT_FAULT):
+    if plan.f == math.ceil(DEFAULT_FRACTION * plan.clients):
         lines[AUTO] = "Robust(FedAvg())"
     if plan.f:  # without attackers, that column is the plain mean too
         lines[VALIDATED] = "Robust(FedAvg(), server_loss=...)"
