@@ -32,6 +32,7 @@ MAX_KEPT_SHARE = 0.4
 MIN_OVERLAPS = 3.0
 CERTAIN_COSINE_DROP = 1.5  # it counts at any overlap
 STRONG_COSINE_DROP = 0.8  # a smaller one must last longer to make a suspect
+REVERSED_COSINE = -0.3  # with the sender's own direction; a gradual change stays above it
 MAX_PARTNERS = 4
 
 MIN_MODEL_CHANGE = 1e-4  # relative to an update; near a fixed point, honest replies repeat by rounding
@@ -145,7 +146,7 @@ def track_level(state: SenderState, level: Level, value: float, ratio: float) ->
 
 def track_directions(states: Sequence[SenderState], rows: Floats) -> None:
     """Compare each row with its sender's recent direction, and count the rounds since an abrupt change."""
-    units = _reduce_to_units(rows)
+    units = reduce_to_units(rows)
     cosines = []
     for state, unit in zip(states, units, strict=True):
         state.setdefault("direction", np.zeros_like(unit))
@@ -153,6 +154,8 @@ def track_directions(states: Sequence[SenderState], rows: Floats) -> None:
     drops = [state.get("usual cosine", cosine) - cosine for state, cosine in zip(states, cosines, strict=True)]
     common_drop = max(median(drops), 0.0)
     for state, unit, cosine, overlap in zip(states, units, cosines, _measure_overlaps(units), strict=True):
+        if cosine < REVERSED_COSINE:
+            state["has reversed"] = True
         if state.get("changed rounds"):
             _follow_change(state, unit)
         elif _is_abrupt(state, cosine, common_drop):
@@ -167,7 +170,7 @@ def track_directions(states: Sequence[SenderState], rows: Floats) -> None:
         state["direction"] = DIRECTION_DECAY * state["direction"] + unit
 
 
-def _reduce_to_units(rows: Floats) -> Floats:
+def reduce_to_units(rows: Floats) -> Floats:
     """Return unit vectors with MAX_COORDINATES each, also if the number of sampled coordinates changes."""
     units = np.zeros((len(rows), MAX_COORDINATES), np.float32)
     for start in range(0, rows.shape[1], MAX_COORDINATES):

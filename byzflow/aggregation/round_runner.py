@@ -117,6 +117,10 @@ class RoundRunner:
         self._max_faulty = count_largest_minority(members) if is_judged else 0
 
     @property
+    def _is_peer(self) -> bool:
+        return self.operator.starts_from_own
+
+    @property
     def may_be_outvoted(self) -> bool:
         return self._max_faulty > self.f
 
@@ -160,6 +164,9 @@ class RoundRunner:
         self._step = self.round_index, _inspect_step(result, updates)
         if dropped := {str(senders[row]): f"{stage} {FILTERED}" for stage, rows in result.dropped for row in rows}:
             self._step[1]["dropped"] = dropped
+        result_loss = self.state.get("result_validation_loss", math.nan)
+        if math.isfinite(result_loss):
+            self._step[1]["next_loss"] = float(result_loss)
         if self.is_outvoted:  # compared with such a majority, the honest senders would stand out
             self._step[1]["is_outvoted"] = True
             updates = None
@@ -182,7 +189,7 @@ class RoundRunner:
         if updates is None:
             return
         frozen = {name: [senders[row] for row in rows] for name, rows in result.frozen}
-        for warning in self._monitor.list_warnings(self.operator, self.f, updates, frozen):
+        for warning in self._monitor.list_warnings(self.operator, self.f, updates, frozen, result.value):
             self._log(WARNING, warning)
 
     def store_state(self, state: State, senders: Sequence[Any]) -> dict[Any, Exclusion] | None:
@@ -297,7 +304,7 @@ class RoundRunner:
             if node in current and len(self._quiet_nodes) >= MAX_LOGGED_RETURNS:
                 self._quiet_nodes |= {node}
             level = self._log_levels[node in self._quiet_nodes]
-            if self.operator.starts_from_own:  # no warning, since each neighbour would repeat it
+            if self._is_peer:  # no warning, since each neighbour would repeat it
                 level = min(level, INFO)
                 line = f"at node {first}, {line}"
             self._log(level, sanitize_line(f"round {self.round_index + 1}: {line}"))
