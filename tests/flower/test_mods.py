@@ -323,3 +323,23 @@ def test_attackers_log_their_node_ids(attack: str, kind: str, attackers: int, ca
     with caplog.at_level("INFO", "flwr"):
         collect_replies(byzantine(mods.chosen("attack"), f=2), kind=kind, run_config={"attack": attack})
     assert caplog.messages == [f"node {100 + k} attacks (partition-id {k})" for k in range(attackers)]
+
+
+@pytest.mark.parametrize(("mod", "expected"), [(mods.send("sign_flip(scale=4)"), -2), (mods.free_rider, 2)])
+def test_a_client_of_the_older_api_can_attack(mod, expected):
+    from flwr.client import NumPyClient
+    from flwr.common import FitIns, ndarrays_to_parameters, parameters_to_ndarrays
+    from flwr.compat.common import recorddict_compat as compat
+
+    class Client(NumPyClient):
+        def fit(self, parameters, config):
+            return [parameters[0] + 1], 10, {}
+
+    def make_client(context: Context):
+        return Client().to_client()
+
+    grid = make_grid(1, {0: ClientApp(client_fn=make_client, mods=[byzantine(mod, f=1)])})
+    content = compat.fitins_to_recorddict(FitIns(ndarrays_to_parameters([SENT["w"]]), {}), keep_input=True)
+    (reply,) = grid.send_and_receive([Message(content, 100, MessageType.TRAIN)])
+    (weights,) = parameters_to_ndarrays(compat.recorddict_to_fitres(reply.content, keep_input=True).parameters)
+    assert weights.tolist() == [expected] * 3

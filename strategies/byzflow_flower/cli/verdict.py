@@ -17,7 +17,7 @@ from byzflow_flower.digits.task import VALIDATION_SAMPLES
 MEANINGS = {
     "mean": "the plain average, unprotected",
     "nnm | trimmed_mean": "a classic defence, for comparison",
-    "auto": "byzflow, told the number of attackers (f)",
+    "auto": "byzflow's recommended aggregator",
     VALIDATED: "byzflow, with a few clean samples at the server",
     "sign_flip(scale=4)": "attackers reverse and enlarge an update",
     "ipm": "attackers send the reversed average of the honest updates",

@@ -61,7 +61,7 @@ def _make_attack_mod(attack: str) -> Mod:
         operator = parse_attack(attack)
         if isinstance(operator, LocalAttack):
             return _attack_locally(operator, message, context, call_next)
-        received = SentModel.from_record(get_only_record(message, ArrayRecord)[1])
+        received = SentModel.from_record(_read_model(message))
         reply = call_next(message, context)
         if reply.has_error():
             return reply
@@ -116,7 +116,7 @@ def _write_state(context: Context, state: dict[str, Any]) -> None:
 
 
 def _attack_locally(attack: LocalAttack, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-    received = ArrayRecord(dict(get_only_record(message, ArrayRecord)[1]))  # the app may empty its record
+    received = _read_model(message)
     attacker = LocalAttacker(attack)
     with attacker.watch_training():
         reply = call_next(message, context)
@@ -140,11 +140,11 @@ def free_rider(message: Message, context: Context, call_next: ClientAppCallable)
     """
     if not is_training(message):
         return call_next(message, context)
-    record = get_only_record(message, ArrayRecord)[1]
+    record = _read_model(message)
     received, last = SentModel.from_record(record), context.state.get(LAST_MODEL)
     before = received.read_arrays(last) if isinstance(last, ArrayRecord) else received.arrays
     change = {name: received.arrays[name] - before[name] for name in received.weights}
-    context.state[LAST_MODEL] = ArrayRecord(dict(record))
+    context.state[LAST_MODEL] = record
     reply = call_next(message, context)
     if is_training_result(reply):
         reply.content[get_only_record(reply, ArrayRecord)[0]] = received.apply_update(change, received.buffer_values)
@@ -157,6 +157,12 @@ def inflate_weight(message: Message, context: Context, call_next: ClientAppCalla
     if is_training_result(reply):
         get_only_record(reply, MetricRecord)[1]["num-examples"] = 10**12
     return reply
+
+
+def _read_model(message: Message) -> ArrayRecord:
+    """Return a copy of a request's record, which the app may empty. In the older API, its arrays lack their dtype."""
+    record = get_only_record(message, ArrayRecord)[1]
+    return ArrayRecord({name: array if array.dtype else Array(array.numpy()) for name, array in record.items()})
 
 
 def _derive_seed(message: Message, context: Context) -> int:
