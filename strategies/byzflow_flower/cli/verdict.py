@@ -42,7 +42,7 @@ def list_code_lines(plan: Plan) -> dict[str, str]:
     if not plan.features_default:
         return {}
     lines = {plan.undefended: "FedAvg()", AUTO: f'Robust(FedAvg(), "auto", f={plan.f})'}
-    if plan.f == math.ceil(DEFAULT_FRACTION * plan.clients):
+    if plan.f == math.ceil(round(DEFAULT_FRACTION * plan.clients, 6)):
         lines[AUTO] = "Robust(FedAvg())"
     if plan.f:  # without attackers, that column is the plain mean too
         lines[VALIDATED] = "Robust(FedAvg(), server_loss=...)"
