@@ -98,6 +98,7 @@ class _Update:
     """Whether another prevalence explains the evidence from its direction."""
     has_reversed: bool = False
     """Whether the sender has begun opposed to the others, or has once turned against its own direction."""
+    is_trusted: bool = False
     has_extreme_loss: bool = False
     is_damped: bool = False
     is_harmless: bool = False
@@ -179,6 +180,7 @@ def judge_updates(
         median_concentration = median(comparison.concentrations)
         for node, state, update, concentration in zip(senders, states, updates, comparison.concentrations, strict=True):
             update.is_screened = True
+            update.is_trusted = node in trusted
             update.is_harmless = validation.latest is not None and node not in ratings.harmful
             update.exclusion = read_evidence(exclusions[node]) if node in exclusions else None
             changes.track_level(state, changes.NORM, update.norm, update.length / max(update.size, 1 / MAX_MAGNITUDE))
@@ -279,6 +281,7 @@ def _mark_opponents(
     if not doubted:
         return
     progress = changes.reduce_to_units(progress[None] / max(np.abs(progress).max(), TINY))[0]  # it must fit float32
+    unusual = doubted | {row for row, update in enumerate(updates) if update.is_trusted}  # those are never excluded
     lacks_places = 0 < f < len(doubted)
     for row in doubted:
         update = updates[row]
@@ -287,7 +290,7 @@ def _mark_opponents(
         if is_opposed or (exclusion and exclusion.agreement is not None):
             raises_loss = exclusion is not None and exclusion.source is Source.VALIDATION
             update.may_differ_in_prevalence = opposition.resembles_other_prevalence(
-                directions, progress, row, doubted, raises_loss, update.has_reversed
+                directions, progress, row, unusual, raises_loss, update.has_reversed
             )
         if is_opposed and not update.may_differ_in_prevalence:
             update.opposition = Evidence(Source.AGREEMENT, OPPOSED_STRENGTH, agreement=agreements[row])

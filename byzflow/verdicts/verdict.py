@@ -48,7 +48,8 @@ NEXT_STEPS = {
     SUSPECT: "ask each suspect to check its labels, units and training code, since unusual data can look the same",
     FILTERED: "before you remove the filter, check the dropped participants' data for a backdoor's trigger",
     SERVED_BADLY: "check the labels and units of each site that the model serves badly, before you use it there",
-    **dict.fromkeys(UNDECIDED, "check the data of those that stood out, and test the model on them"),
+    REJECTED: "fix the cause that each rejection gives, since the model learns nothing from a rejected update",
+    **dict.fromkeys(UNDECIDED, "check the labels, class shares and code of those that stood out, and test the model"),
 }
 SHARED_CAUSES = (
     "Most participants stood out, so look first for a cause that all share: client code that does not load the "

@@ -100,7 +100,9 @@ def rename_arrays(node, round, sent, trained):
     [({"change": rename_arrays}, "_orig_mod"), ({"examples": lambda node: node - 1}, "no examples")],
 )
 def test_a_site_that_replies_is_not_called_missing(fault, reason, caplog):
-    Robust(FedAvg(fraction_evaluate=0.0), server_loss=compute_loss).start(make_grid(**fault), make_record(START), 1)
+    robust = Robust(FedAvg(fraction_evaluate=0.0), server_loss=compute_loss)
+    robust.start(make_grid(**fault), make_record(START), 1)
+    assert ("rejection" in byzflow.make_verdict(robust).advice) == ("change" in fault)
     (warning,) = [line for line in list_warnings(caplog) if "no change" in line]
     assert re.search(rf"node 1 \(.*{reason}", warning)
     assert not re.search("(?i)missing participants|missing:|exclude_nodes", warning)
