@@ -402,8 +402,8 @@ def _choose_shown_ratio(capped_mean: float, latest: float) -> float:
 def _describe_unusual(state: Mapping[str, Any], update: _Update, exclusion: Evidence | None) -> tuple[str, str]:
     """Return the source and the text of the most telling fact about a sender that is not suspect; or "" twice."""
     if exclusion:
-        source = Source.PREVALENCE if update.may_differ_in_prevalence else exclusion.source
-        return source, f"it is excluded, because {exclusion.describe()}"
+        text = f"it is excluded, because {exclusion.describe()}"
+        return Source.PREVALENCE if update.may_differ_in_prevalence else exclusion.source, text
     if update.is_damped:
         return Source.DRIFT, Evidence(Source.DRIFT, WEAK).describe()
     if state["longest"] > EXTREME_RATIO:
