@@ -142,7 +142,8 @@ def test_a_participant_that_was_silent_and_then_left_has_one_finding():
 
 def test_a_rejected_participant_has_no_low_share():
     verdict = judge_rounds(make_rounds(5, weights=LOW_EAST_WEIGHTS | {"east": 0.0}, rejected={"east": "NaN"}))
-    assert ([finding.kind for finding in verdict.findings], verdict.advice) == (["rejected"], "")
+    assert [finding.kind for finding in verdict.findings] == ["rejected"]
+    assert "rejection" in verdict.advice
 
 
 def test_a_simulation_tells_the_attackers_that_were_not_named():
