@@ -24,7 +24,16 @@ from byzflow.aggregation.changes import EXTREME_STRENGTH, MIN_SHARE_OF_FIRST_LOS
 from byzflow.aggregation.comparison import TINY, Comparison, Floats, compare_updates
 from byzflow.engine.declared_state import Exclusion, LossReport, read_evidence
 from byzflow.rows import MAX_MAGNITUDE
-from byzflow.verdicts.evidence import SENTENCES, STRONG, WEAK, Evidence, Source, is_credible, read_old_source
+from byzflow.verdicts.evidence import (
+    DISAGREES,
+    PREVALENCE,
+    STRONG,
+    WEAK,
+    Evidence,
+    Source,
+    is_credible,
+    read_old_source,
+)
 from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS
 
 STATE_KEY = "node evidence"  # no extra of an operator has a space
@@ -403,7 +412,7 @@ def _describe_unusual(state: Mapping[str, Any], update: _Update, exclusion: Evid
     """Return the source and the text of the most telling fact about a sender that is not suspect; or "" twice."""
     if exclusion:
         text = f"it is excluded, because {exclusion.describe()}"
-        return Source.PREVALENCE if update.may_differ_in_prevalence else exclusion.source, text
+        return PREVALENCE if update.may_differ_in_prevalence else exclusion.source, text
     if update.is_damped:
         return Source.DRIFT, Evidence(Source.DRIFT, WEAK).describe()
     if state["longest"] > EXTREME_RATIO:
@@ -411,7 +420,7 @@ def _describe_unusual(state: Mapping[str, Any], update: _Update, exclusion: Evid
     if state["rounds"] < MIN_COMPARED_ROUNDS:
         return "", ""
     if update.may_differ_in_prevalence:
-        return Source.PREVALENCE, SENTENCES[Source.PREVALENCE]
+        return PREVALENCE, DISAGREES
     if state["loss"] > MIN_UNUSUAL_RATIO:
         ratio = _choose_shown_ratio(state["loss"], update.loss)
         return (

@@ -26,12 +26,13 @@ class Source(StrEnum):
     NEW_DIRECTION = auto()
     NORM_JUMP = auto()
     CONCENTRATION_JUMP = auto()
-    PREVALENCE = auto()  # it explains an opposed direction, and never counts against a sender
 
 
 STRONG = 1.0  # three such rounds in a row make a suspect
 WEAK = 0.3  # it makes a sender unusual, but never suspect
 FILTERED = "dropped its update, which may be poisoned or come from unusual data"
+PREVALENCE = "prevalence"  # in place of a source, if it explains an opposed direction
+DISAGREES = "its updates disagree with the others"
 SENTENCES = {
     Source.STALE: "it repeats its previous reply, as with a stale model",
     Source.LOSS_JUMP: "its reported loss has jumped, as after a change of its labels or units",
@@ -44,7 +45,6 @@ SENTENCES = {
     Source.GROUP: "it is in a group whose similar updates do not clearly lower the validation loss",
     Source.DRIFT: "it loses weight, because it keeps pushing further along the sum of the earlier steps, as a steady "
     "attacker or a large honest site does",
-    Source.PREVALENCE: "its updates disagree with the others",
     Source.ZERO: "its updates are zero",
     Source.COPY: "its updates equal those of another participant, and either may be the original",
 }
@@ -69,7 +69,7 @@ class Evidence(NamedTuple):
         size = self.size or 0.0
         match self.source:
             case Source.AGREEMENT:
-                return f"its updates disagree with the others (mean cosine {self.agreement:z.2f})"
+                return f"{DISAGREES} (mean cosine {self.agreement:z.2f})"
             case Source.VALIDATION if size > 0:
                 return f"it raised the validation loss by {_round_size(100 * size)}% on average"
             case Source.VALIDATION:

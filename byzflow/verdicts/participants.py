@@ -10,7 +10,7 @@ from itertools import islice
 from statistics import median
 
 from byzflow.verdicts.evaluations import is_notable
-from byzflow.verdicts.evidence import Source
+from byzflow.verdicts.evidence import PREVALENCE, Source
 from byzflow.verdicts.protection import has_credible_loss
 from byzflow.verdicts.rounds import MIN_SHARE_ROUNDS, Round
 
@@ -145,7 +145,7 @@ def collect_usages(rounds: Sequence[Round]) -> Mapping[str, Usage]:
             if name in round.unusual:
                 usage.unusual += 1
                 usage.fact = round.unusual[name]
-                usage.explained += round.sources.get(name) == Source.PREVALENCE
+                usage.explained += round.sources.get(name) == PREVALENCE
             has_relapsed = usage.last_problem and (usage.is_excluded or name in round.unusual)
             if has_relapsed or name in (round.suspects or ()):
                 usage.add_problem(round.number)

@@ -11,7 +11,7 @@ from byzflow.common.name_lists import join_names
 from byzflow.errors import sanitize_line
 from byzflow.verdicts import costs, protection
 from byzflow.verdicts.evaluations import collect_last_evaluations, describe_metric_gaps, describe_poor_evaluations
-from byzflow.verdicts.evidence import FILTERED, SENTENCES, Source, is_credible, read_old_source
+from byzflow.verdicts.evidence import DISAGREES, FILTERED, is_credible, read_old_source
 from byzflow.verdicts.participants import (
     FAILED,
     KINDS,
@@ -387,7 +387,7 @@ def _judge_participants(
         elif usage.is_often(usage.unusual) and name not in unusual:  # evidence fades once a damaged model has settled
             unusual[name] = f"in {usage.unusual} earlier rounds, {usage.fact}"
         elif usage.explained >= MIN_COMPARED_ROUNDS and name not in unusual and name not in low_shares:
-            unusual[name] = f"in {usage.explained} earlier rounds, {SENTENCES[Source.PREVALENCE]}"
+            unusual[name] = f"in {usage.explained} earlier rounds, {DISAGREES}"
         elif usage.is_often(usage.dropped) and name not in low_shares:
             unusual.setdefault(name, usage.describe_cause())
     unusual = dict(sorted(unusual.items(), key=lambda item: -usages[item[0]].unused))

@@ -323,7 +323,7 @@ def test_the_page_shows_the_metrics_by_round_and_the_claims_of_each_site(tmp_pat
         )
     page = invoke_cli("report", audit, "--format", "html").output
     assert re.search(r"<th>Leeds</th><td>3</td><td>[0-9.]+</td><td>0.625</td><td>4,321</td>", page)
-    assert "&lt;n&gt;, measured by the server: 2.5 after" in page
+    assert "&lt;n&gt;, measured by the server: 3.5 after round 3" in page
     assert "accuracy, measured by the clients: 0.52 after" in page
 
 
