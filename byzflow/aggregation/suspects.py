@@ -24,7 +24,16 @@ from byzflow.aggregation.changes import EXTREME_STRENGTH, MIN_SHARE_OF_FIRST_LOS
 from byzflow.aggregation.comparison import TINY, Comparison, Floats, compare_updates
 from byzflow.engine.declared_state import Exclusion, LossReport, read_evidence
 from byzflow.rows import MAX_MAGNITUDE
-from byzflow.verdicts.evidence import SENTENCES, STRONG, WEAK, Evidence, Source, is_credible, read_old_source
+from byzflow.verdicts.evidence import (
+    DISAGREES,
+    PREVALENCE,
+    STRONG,
+    WEAK,
+    Evidence,
+    Source,
+    is_credible,
+    read_old_source,
+)
 from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS
 
 STATE_KEY = "node evidence"  # no extra of an operator has a space
@@ -98,6 +107,7 @@ class _Update:
     """Whether another prevalence explains the evidence from its direction."""
     has_reversed: bool = False
     """Whether the sender has begun opposed to the others, or has once turned against its own direction."""
+    is_trusted: bool = False
     has_extreme_loss: bool = False
     is_damped: bool = False
     is_harmless: bool = False
@@ -179,6 +189,7 @@ def judge_updates(
         median_concentration = median(comparison.concentrations)
         for node, state, update, concentration in zip(senders, states, updates, comparison.concentrations, strict=True):
             update.is_screened = True
+            update.is_trusted = node in trusted
             update.is_harmless = validation.latest is not None and node not in ratings.harmful
             update.exclusion = read_evidence(exclusions[node]) if node in exclusions else None
             changes.track_level(state, changes.NORM, update.norm, update.length / max(update.size, 1 / MAX_MAGNITUDE))
@@ -279,6 +290,7 @@ def _mark_opponents(
     if not doubted:
         return
     progress = changes.reduce_to_units(progress[None] / max(np.abs(progress).max(), TINY))[0]  # it must fit float32
+    unusual = doubted | {row for row, update in enumerate(updates) if update.is_trusted}  # those are never excluded
     lacks_places = 0 < f < len(doubted)
     for row in doubted:
         update = updates[row]
@@ -287,7 +299,7 @@ def _mark_opponents(
         if is_opposed or (exclusion and exclusion.agreement is not None):
             raises_loss = exclusion is not None and exclusion.source is Source.VALIDATION
             update.may_differ_in_prevalence = opposition.resembles_other_prevalence(
-                directions, progress, row, doubted, raises_loss, update.has_reversed
+                directions, progress, row, unusual, raises_loss, update.has_reversed
             )
         if is_opposed and not update.may_differ_in_prevalence:
             update.opposition = Evidence(Source.AGREEMENT, OPPOSED_STRENGTH, agreement=agreements[row])
@@ -399,8 +411,8 @@ def _choose_shown_ratio(capped_mean: float, latest: float) -> float:
 def _describe_unusual(state: Mapping[str, Any], update: _Update, exclusion: Evidence | None) -> tuple[str, str]:
     """Return the source and the text of the most telling fact about a sender that is not suspect; or "" twice."""
     if exclusion:
-        source = Source.PREVALENCE if update.may_differ_in_prevalence else exclusion.source
-        return source, f"it is excluded, because {exclusion.describe()}"
+        text = f"it is excluded, because {exclusion.describe()}"
+        return PREVALENCE if update.may_differ_in_prevalence else exclusion.source, text
     if update.is_damped:
         return Source.DRIFT, Evidence(Source.DRIFT, WEAK).describe()
     if state["longest"] > EXTREME_RATIO:
@@ -408,7 +420,7 @@ def _describe_unusual(state: Mapping[str, Any], update: _Update, exclusion: Evid
     if state["rounds"] < MIN_COMPARED_ROUNDS:
         return "", ""
     if update.may_differ_in_prevalence:
-        return Source.PREVALENCE, SENTENCES[Source.PREVALENCE]
+        return PREVALENCE, DISAGREES
     if state["loss"] > MIN_UNUSUAL_RATIO:
         ratio = _choose_shown_ratio(state["loss"], update.loss)
         return (

@@ -10,7 +10,7 @@ from itertools import islice
 from statistics import median
 
 from byzflow.verdicts.evaluations import is_notable
-from byzflow.verdicts.evidence import Source
+from byzflow.verdicts.evidence import PREVALENCE, Source
 from byzflow.verdicts.protection import has_credible_loss
 from byzflow.verdicts.rounds import MIN_SHARE_ROUNDS, Round
 
@@ -122,7 +122,7 @@ class Usage:
         if kind == SUSPECT and self.is_copy:
             return "One of them may be honest, and the others copy it or share its data"
         if kind in (LOW_SHARE, UNUSUAL) and self.explained:
-            return "The cause may be another prevalence, or wrong labels: ask for the site's share of each class"
+            return "The cause may be another prevalence, or wrong labels"
         return "It may be honest, with other inputs or labels" if kind == SERVED_BADLY else ""
 
 
@@ -145,7 +145,7 @@ def collect_usages(rounds: Sequence[Round]) -> Mapping[str, Usage]:
             if name in round.unusual:
                 usage.unusual += 1
                 usage.fact = round.unusual[name]
-                usage.explained += round.sources.get(name) == Source.PREVALENCE
+                usage.explained += round.sources.get(name) == PREVALENCE
             has_relapsed = usage.last_problem and (usage.is_excluded or name in round.unusual)
             if has_relapsed or name in (round.suspects or ()):
                 usage.add_problem(round.number)

@@ -11,7 +11,7 @@ from byzflow.common.name_lists import join_names
 from byzflow.errors import sanitize_line
 from byzflow.verdicts import costs, protection
 from byzflow.verdicts.evaluations import collect_last_evaluations, describe_metric_gaps, describe_poor_evaluations
-from byzflow.verdicts.evidence import FILTERED, SENTENCES, Source, is_credible, read_old_source
+from byzflow.verdicts.evidence import DISAGREES, FILTERED, is_credible, read_old_source
 from byzflow.verdicts.participants import (
     FAILED,
     KINDS,
@@ -48,7 +48,8 @@ NEXT_STEPS = {
     SUSPECT: "ask each suspect to check its labels, units and training code, since unusual data can look the same",
     FILTERED: "before you remove the filter, check the dropped participants' data for a backdoor's trigger",
     SERVED_BADLY: "check the labels and units of each site that the model serves badly, before you use it there",
-    **dict.fromkeys(UNDECIDED, "check the data of those that stood out, and test the model on them"),
+    REJECTED: "fix the cause that each rejection gives, since the model learns nothing from a rejected update",
+    **dict.fromkeys(UNDECIDED, "check the labels, class shares and code of those that stood out, and test the model"),
 }
 SHARED_CAUSES = (
     "Most participants stood out, so look first for a cause that all share: client code that does not load the "
@@ -386,7 +387,7 @@ def _judge_participants(
         elif usage.is_often(usage.unusual) and name not in unusual:  # evidence fades once a damaged model has settled
             unusual[name] = f"in {usage.unusual} earlier rounds, {usage.fact}"
         elif usage.explained >= MIN_COMPARED_ROUNDS and name not in unusual and name not in low_shares:
-            unusual[name] = f"in {usage.explained} earlier rounds, {SENTENCES[Source.PREVALENCE]}"
+            unusual[name] = f"in {usage.explained} earlier rounds, {DISAGREES}"
         elif usage.is_often(usage.dropped) and name not in low_shares:
             unusual.setdefault(name, usage.describe_cause())
     unusual = dict(sorted(unusual.items(), key=lambda item: -usages[item[0]].unused))
