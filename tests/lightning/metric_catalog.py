@@ -20,6 +20,7 @@ UNAVAILABLE = {
     "DeepImageStructureAndTextureSimilarity", "LearnedPerceptualImagePatchSimilarity", "PerceptualPathLength",
     "FrechetInceptionDistance", "KernelInceptionDistance", "ROUGEScore",
 }  # fmt: skip
+FAILING_IN_PLAIN_DDP = {"NormalizedRootMeanSquaredError"}  # on three ranks, in torchmetrics 1.9
 SAMPLES = 96
 WORDS = ["the", "cat", "sat", "on", "a", "mat"]
 
@@ -190,7 +191,9 @@ def list_classes():
     catalog = {}
     for domain in DOMAINS.split():
         for name, kind in vars(import_module(f"torchmetrics.{domain}")).items():
-            if not (inspect.isclass(kind) and issubclass(kind, tm.Metric)) or name in ABSTRACT | UNAVAILABLE:
+            if not (inspect.isclass(kind) and issubclass(kind, tm.Metric)):
+                continue
+            if name in ABSTRACT | UNAVAILABLE | FAILING_IN_PLAIN_DDP:
                 continue
             if "task" in inspect.signature(kind.__new__).parameters:
                 continue

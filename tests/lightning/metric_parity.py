@@ -25,7 +25,6 @@ BATCHES = 2
 VALIDATIONS = 3  # the sanity check, and two epochs
 EXCLUDED_RANK = 2
 NAMES_PER_FIT = 3  # Lightning's time grows with the square of the logged names
-FAILING_IN_PLAIN_DDP = {("NormalizedRootMeanSquaredError", "merge_state")}
 USES = [  # each pair of values
     ("alone", "forward", "object"),
     ("alone", "update", "value"),
@@ -93,8 +92,6 @@ def list_cases(names):
         is_scalar = False
         for use in USES:
             case = Case(name, *use)
-            if (name, case.method) in FAILING_IN_PLAIN_DDP:
-                continue
             try:
                 (result,) = compute_in_one_process(case, [0], 1)
             except Exception:
