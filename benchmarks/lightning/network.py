@@ -1,7 +1,7 @@
 """Measure a Trainer's step between two machines, beside plain DDP: `python -m benchmarks.lightning.network`.
 
-The machines are network namespaces with half of the ranks each. A bridge joins them directly, or `wirefilter` delays each
-packet in each direction. It also takes CPU time, and makes TCP repeat some packets, so compare with a delay of 0 too.
+The machines are network namespaces with half of the ranks each. A bridge joins them directly, or `wirefilter` delays
+the packets in each direction. It also takes CPU time, and makes TCP repeat packets, so compare with a delay of 0 too.
 This needs root on Linux, and Debian's iproute2, vde-switch and vde-wirefilter.
 """
 

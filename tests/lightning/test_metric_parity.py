@@ -42,9 +42,9 @@ def test_an_exclusion_gives_the_values_of_the_other_ranks_and_keeps_the_scale_of
         excluded = report["excluded"][case]
         expected = list(map(approximate, results))
         if name == "MinkowskiDistance":
-            expected = [approximate([1.5 ** (1 / 3) * distance]) for (distance,) in results]
+            expected = [approximate([1.5 ** (1 / 3) * number for number in numbers]) for numbers in results]
         elif name.startswith("Sum") or name.endswith(TOTALS):
-            rounding = 0.51 if name.endswith(("Matrix", "Scores")) else 0
+            rounding = 1.01 if name.endswith(("Matrix", "Scores")) else 0  # a support adds two rounded counts
             expected = [pytest.approx([1.5 * number for number in numbers], 1e-4, rounding) for numbers in results]
         assert excluded["results"] == expected, case
         assert excluded["logged"] == approximate([numbers[-1] for numbers in excluded["results"]]), case

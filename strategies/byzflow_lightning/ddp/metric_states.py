@@ -94,7 +94,8 @@ class MetricStates:
         if child is None or self._is_in_trial or not _list_metrics(child):
             return
         if any(module is parent for module in self._module.modules()):
-            get_children(parent)[name] = child  # torch does the same, but after this hook
+            children: Any = get_children(parent)
+            children[name] = child  # torch does the same, but after this hook
             self._unwrap_metrics()
             self._wrap_metrics()
 
@@ -524,14 +525,14 @@ def _is_undefined(metric: Any, states: list[State], numbers: Tensor) -> bool:
         return all(math.isfinite(_compute_magnitude(metric, state, 1)) for state in states)
     if metric.higher_is_better is False:  # an error of 0
         return False
-    entries = {key: [part for state in states for part in state[key]] for key in states[0]}
+    entries: dict[str, list[Any]] = {key: [part for state in states for part in state[key]] for key in states[0]}
     if "target" in entries:
         return len({label for part in entries["target"] for label in part.unique().tolist()}) < 2
     counts = []  # of positive labels, and of negative ones
     if entries.keys() >= {"tp", "fn", "tn", "fp"}:
         counts = [entries["tp"] + entries["fn"], entries["tn"] + entries["fp"]]
     elif "confmat" in entries:
-        matrices = [torch.atleast_2d(part) for part in entries["confmat"]]
+        matrices = [part[None, None] if part.ndim < 2 else part for part in entries["confmat"]]
         counts = [[part[..., 1:, :] for part in matrices], [part[..., :1, :] for part in matrices]]
     return any(not any(map(Tensor.any, parts)) for parts in counts)
 

@@ -72,7 +72,8 @@ def discard_changes(module: nn.Module) -> Iterator[None]:
         with suppress(NotReplayable):  # the attributes that were found so far are still restored
             snapshot.add_value(module, 0)
         for part in snapshot.modules:
-            for table in (vars(part), torch_internals.get_own_buffers(part)):
+            tables: list[Any] = [vars(part), torch_internals.get_own_buffers(part)]
+            for table in tables:
                 table.update({name: value.clone() for name, value in table.items() if type(value) is Tensor})
         yield
 
