@@ -28,9 +28,10 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_leaves
 
 from byzflow_lightning import RobustDDP, RobustReducer
+from byzflow_lightning.reducer import rendezvous
 from byzflow_lightning.reducer.faults.fault_log import FaultLog
 from byzflow_lightning.reducer.host.copies import view_as_bytes
-from byzflow_lightning.reducer.replicas import healing, rendezvous, replica_check
+from byzflow_lightning.reducer.replicas import healing, replica_check
 from tests.lightning.model import Net, TwoOptimizerNet, make_blobs
 from tests.lightning.rank_training import (
     build_seeded,

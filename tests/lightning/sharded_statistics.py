@@ -10,8 +10,7 @@ import torch
 from torch import nn
 
 from byzflow_lightning import RobustReducer
-from byzflow_lightning.reducer import buffers, flat_parts, messages
-from byzflow_lightning.reducer.replicas import rendezvous
+from byzflow_lightning.reducer import buffers, flat_parts, messages, rendezvous
 from byzflow_lightning.reducer.statistics_mean import StatisticsMean
 from tests.lightning.rank_training import disable_local_links, get_rank, get_world_size, is_equal_on_all_ranks
 from tests.lightning.ranks import silence_logs

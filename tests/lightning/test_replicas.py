@@ -8,9 +8,9 @@ import torch
 
 from byzflow.errors import SpecError
 from byzflow_lightning import RobustDDP, RobustDDPStrategy, RobustReducer
+from byzflow_lightning.reducer.rendezvous import is_in_signal_handler
 from byzflow_lightning.reducer.replicas import checksum
 from byzflow_lightning.reducer.replicas.checksum import compute_checksum
-from byzflow_lightning.reducer.replicas.rendezvous import is_in_signal_handler
 from byzflow_lightning.reducer.replicas.replica_state import WEIGHTS
 from byzflow_lightning.reducer.replicas.replica_vote import Digest, count_votes
 

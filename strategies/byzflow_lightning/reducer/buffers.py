@@ -30,6 +30,7 @@ from byzflow.aggregation.participation import aggregate_round, count_neutral_vot
 from byzflow.common.torch_internals import get_own_buffers, is_batch_or_instance_norm
 from byzflow.errors import RowsError
 from byzflow.rows import Shifted
+from byzflow_lightning.reducer import rendezvous
 from byzflow_lightning.reducer.collectives import gather_on_host
 from byzflow_lightning.reducer.flat_parts import MAX_GATHERED_BYTES, FlatPart
 from byzflow_lightning.reducer.fsdp import get_compute_device
@@ -45,7 +46,7 @@ from byzflow_lightning.reducer.host.flat_buffers import FlatBuffers
 from byzflow_lightning.reducer.host.side_group import compute_maximum
 from byzflow_lightning.reducer.messages import DTYPES, exchange_messages, exchange_with_rows, transpose_tables
 from byzflow_lightning.reducer.module_tree import ModuleTree
-from byzflow_lightning.reducer.replicas import rendezvous
+from byzflow_lightning.reducer.nonfinite_buffers import compute_distances, filter_finite_ranks
 from byzflow_lightning.reducer.statistics_mean import Histories, StatisticsMean
 
 log = getLogger("byzflow_lightning")
@@ -229,7 +230,7 @@ class BufferAgreement:
         rows, usable_ranks = self._gather_buffers(local, layouts)
         for name in rows:
             strict = is_step_skipped or name in self._statistics
-            usable_ranks[name] = _filter_finite_ranks(rows[name], usable_ranks[name], self._last.get(name), strict)
+            usable_ranks[name] = filter_finite_ranks(rows[name], usable_ranks[name], self._last.get(name), strict)
         values = self._combine_statistics(rows, usable_ranks, messages)
         median_names = set(values)
         if self._should_warn:
@@ -540,7 +541,7 @@ class BufferAgreement:
         if not points.numel():
             return ranks
         num_honest = max(1, len(points) - self.f)
-        radii = torch.stack([_compute_distances(points, point) for point in points]).kthvalue(num_honest, 1).values
+        radii = torch.stack([compute_distances(points, point) for point in points]).kthvalue(num_honest, 1).values
         limit = MAX_RADIUS_RATIO * radii.kthvalue(num_honest).values
         near = ((radii <= limit) & radii.isfinite()).tolist()
         return [rank for rank, is_near in zip(ranks, near, strict=False) if is_near]
@@ -548,34 +549,6 @@ class BufferAgreement:
 
 def _collect_names(flats: list[FlatBuffers]) -> set[str]:
     return set[str]().union(*(flat.names for flat in flats))
-
-
-def _compute_distances(points: Tensor, point: Tensor) -> Tensor:
-    """Return the Euclidean distance of each of `points` to `point`. Equal infinities, or two NaN, have no gap.
-
-    Any other gap with NaN or Inf counts as 1 plus the largest finite magnitudes of both vectors.
-    """
-    size = torch.cat([points, point[None]]).nan_to_num(0, 0, 0).abs().amax(1)
-    gaps = torch.where((points == point) | (points.isnan() & point.isnan()), 0, points - point)
-    substitute = 1 + size[:-1, None] + size[-1]
-    distances: Tensor = torch.where(points.isfinite() & point.isfinite() | (gaps == 0), gaps, substitute).norm(dim=1)
-    return distances
-
-
-def _filter_finite_ranks(rows: Tensor, ranks: list[int], last: Tensor | None, strict: bool) -> list[int]:
-    """Return those of `ranks` whose buffer has no new NaN or Inf. It is new where `last` is finite.
-
-    Inf on most ranks, or NaN on all, is taken as intended. With `strict`, that holds only without a last value.
-    """
-    nonfinite = ~rows.isfinite()
-    if not nonfinite.any():
-        return ranks
-    if last is not None and last.shape == rows.shape[1:]:
-        nonfinite &= last.isfinite()
-    if not strict or last is None:
-        usual = (2 * rows.isinf().sum(0) > len(rows)) | rows.isnan().all(0)
-        nonfinite &= ~usual
-    return [rank for rank in ranks if not nonfinite[rank].any()]
 
 
 def _get_layout(value: Tensor) -> Layout:

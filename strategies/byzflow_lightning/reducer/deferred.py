@@ -141,9 +141,7 @@ class DeferredReduction:
                 aggregated = [p for other in self.buffers if other.pending for p in other.parameters]
                 self.aggregate_new_gradients(replicas, aggregated)
             for replica in replicas:
-                replica.buffers.agree_on_values(
-                    is_usable, reducer.audit.skipped, ends_step=reducer._aggregate_in == "reduce"
-                )
+                replica.buffers.agree_on_values(is_usable, reducer.audit.skipped, ends_step=True)
         for other in self.buffers:
             other.is_unwanted = other is not buffer  # as the gradient that a generator's loss leaves in a discriminator
         reducer.audit, self._last_buffer = buffer.pending or reducer.audit, buffer

@@ -18,6 +18,7 @@ from byzflow.common.name_lists import join_names
 from byzflow.registry.policies import NAMED, Policy
 from byzflow.verdicts.rounds import MAX_NAMES
 from byzflow_lightning.reducer.auto_choice import AutoChoice, log_choice
+from byzflow_lightning.reducer.buffers import BufferAgreement, BufferRule
 from byzflow_lightning.reducer.checks import check_aggregator, run_trial
 from byzflow_lightning.reducer.faults.fault_log import identify_devices
 from byzflow_lightning.reducer.rank_history import list_undeclared_keys
@@ -90,6 +91,13 @@ class ReducerRule:
     @property
     def policy(self) -> Policy:
         return NAMED if self.auto is None else self.auto.policy
+
+    def configure_buffers(self, buffers: BufferAgreement, rule: BufferRule) -> None:
+        """Give a model's buffers the defaults of "auto", and shards if the gradients have them."""
+        if self.auto is not None and rule is None:
+            buffers.follow_auto(self)
+        if self._reducer.trust == "shard":
+            buffers.allow_shards(self._reducer.monitor.may_own_shard)
 
     def averages_statistics(self) -> bool:
         return self.policy.statistics == "clipped mean"

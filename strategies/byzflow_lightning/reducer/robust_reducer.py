@@ -362,10 +362,7 @@ class RobustReducer(deprecated.RobustReducer):
             )
 
     def _add_buffers(self, buffers: BufferAgreement) -> None:
-        if self._rule.auto is not None and self._buffer_rule is None:
-            buffers.follow_auto(self._rule)
-        if self.trust == "shard":
-            buffers.allow_shards(self.monitor.may_own_shard)
+        self._rule.configure_buffers(buffers, self._buffer_rule)
         self.buffer_agreements.append(buffers)
 
     def _add_checks(self, model: Replica | ShardReducer, module: nn.Module) -> None:
