@@ -135,7 +135,7 @@ def format_summary(operator: dict[str, Any], linked: bool) -> str:
 def format_operators(kind: str, linked: bool) -> Iterator[str]:
     """Yield the paragraphs about the operators of one kind."""
     operators = list_operators(kind.strip())
-    for title, members in group_operators(operators).items():
+    for title, members in group_operators(load_own_registry().of_kind(kind.strip())).items():
         links = [f"[`{each['name']}`](#{each['name']})" for each in members]
         yield f"**{title.capitalize()}**" if title else ""
         yield "\n".join(f"- {', '.join(links[k : k + NAMES_PER_LINE])}" for k in range(0, len(links), NAMES_PER_LINE))

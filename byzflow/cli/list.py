@@ -40,15 +40,15 @@ def command(kind: str | None, as_json: bool) -> None:
         kind = plurals.get(kind, kind)
         if kind not in KINDS:
             raise UnknownOperator(kind, (*plurals, "keys"), "kind")
-    operators = [describe_operator(entry) for entry in installed().of_kind(kind)]
+    entries = installed().of_kind(kind)
     if as_json:
-        click.echo(json.dumps(operators, indent=2))
+        click.echo(json.dumps(list(map(describe_operator, entries)), indent=2))
         return
     console = Console(markup=True)
     groups = {
         f"{section}s: {title}" if title else f"{section}s": members
         for section in KINDS
-        for title, members in group_operators([info for info in operators if info["kind"] == section]).items()
+        for title, members in group_operators(entry for entry in entries if entry.kind == section).items()
     }
     for heading, members in groups.items():
         if kind is None:

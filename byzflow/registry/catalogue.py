@@ -1,6 +1,7 @@
 """The installed operators as plain data, for `byzflow list`, `byzflow show` and the tables in the docs."""
 
 import inspect
+from collections.abc import Iterable
 from dataclasses import MISSING
 from typing import Any
 
@@ -60,25 +61,24 @@ def describe_name(name: str) -> dict[str, Any]:
     return rule | own | {"paper": "", "extras": []}
 
 
-def group_operators(operators: list[dict[str, Any]]) -> dict[str, list[dict[str, Any]]]:
-    """Return the results of `describe_operator` for one kind, by their purpose. Only aggregators have several."""
+def group_operators(entries: Iterable[Entry]) -> dict[str, list[dict[str, Any]]]:
+    """Return `describe_operator` of the entries of one kind, by their purpose. Only aggregators have several."""
     groups: dict[str, list[dict[str, Any]]] = {title: [] for title in ("", *AGGREGATOR_GROUPS)}
-    for operator in operators:
-        groups[_choose_group(operator) if operator["kind"] == "aggregator" else ""].append(operator)
+    for entry in entries:
+        groups[_choose_group(entry.operator) if entry.kind == "aggregator" else ""].append(describe_operator(entry))
     return {title: members for title, members in groups.items() if members}
 
 
-def _choose_group(operator: dict[str, Any]) -> str:
+def _choose_group(operator: type[Operator]) -> str:
     recommended, baselines, gossip, earlier, others = AGGREGATOR_GROUPS
-    name = operator["name"]
-    if any(name == _get_last_stage(list_policies()[kind]) for kind in MAIN_KINDS):
+    if any(operator.name == _get_last_stage(list_policies()[kind]) for kind in MAIN_KINDS):
         return recommended
     policies = [policy for changes in POLICIES.values() for policy in changes.values()]
-    if not operator["paper"] and name in map(_get_last_stage, policies):
+    if not operator.paper and operator.name in map(_get_last_stage, policies):
         return earlier
-    if installed().find(name).operator.starts_from_own:
+    if operator.starts_from_own:
         return gossip
-    return baselines if operator["paper"] else others
+    return baselines if operator.paper else others
 
 
 def _get_last_stage(policy: Policy) -> str:

@@ -122,7 +122,7 @@ class Usage:
         if kind == SUSPECT and self.is_copy:
             return "One of them may be honest, and the others copy it or share its data"
         if kind in (LOW_SHARE, UNUSUAL) and self.explained:
-            return "The cause may be another prevalence, or wrong labels"
+            return "The cause may be another prevalence of the classes, or wrong labels"
         return "It may be honest, with other inputs or labels" if kind == SERVED_BADLY else ""
 
 

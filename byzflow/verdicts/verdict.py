@@ -48,14 +48,16 @@ NEXT_STEPS = {
     SUSPECT: "ask each suspect to check its labels, units and training code, since unusual data can look the same",
     FILTERED: "before you remove the filter, check the dropped participants' data for a backdoor's trigger",
     SERVED_BADLY: "check the labels and units of each site that the model serves badly, before you use it there",
-    REJECTED: "fix the cause that each rejection gives, since the model learns nothing from a rejected update",
+    REJECTED: "fix the reported cause of each rejection, since the model learns nothing from a rejected update",
     **dict.fromkeys(UNDECIDED, "check the labels, class shares and code of those that stood out, and test the model"),
 }
 SHARED_CAUSES = (
     "Most participants stood out, so look first for a cause that all share: client code that does not load the "
     "received model, a learning rate that is too high, unsuitable validation data, or strongly non-IID data."
 )
-SHARED_STEP = "rule out the shared causes, and only then check the labels and units of single participants"
+SHARED_STEP = (
+    "rule out the shared causes, and only then check the labels and units of measurement at single participants"
+)
 MANUAL_PAGE = "Further steps are in docs/verdict.md."
 
 
@@ -415,11 +417,19 @@ def _judge_participants(
         for kind in compared:
             by_kind[kind][name] = _join("; ", texts[kind], use, claims)
         absences = [texts[kind] for kind in (REJECTED, FAILED, MISSING) if kind in texts]
-        reasons = [texts[kind] for kind in compared]
+        reasons = _drop_repeated_facts([texts[kind] for kind in compared])
         reasons += [usage.describe_loss(), texts[SERVED_BADLY]] if SERVED_BADLY in texts else [claims]
         assessment = usage.assess(gravest, has_protection_failed)
         entries.append(Entry(name, gravest, _join("; ", use, *absences), _join("; ", *reasons), assessment))
     return [Finding(name, kind, text) for kind in by_kind for name, text in by_kind[kind].items()], entries
+
+
+def _drop_repeated_facts(reasons: Sequence[str]) -> list[str]:
+    """Return the first of the reasons that differ only from their figures on, as those of two rounds do."""
+    by_fact: dict[str, str] = {}
+    for reason in reasons:
+        by_fact.setdefault(reason.partition(" (")[0], reason)
+    return list(by_fact.values())
 
 
 def _describe_reasons(rounds: Sequence[Round], kind: str) -> dict[str, str]:

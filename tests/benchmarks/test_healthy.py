@@ -27,7 +27,7 @@ def preserved_random_state():
         (Settings(sites=5, event="restart", event_share=0.6), "validation"),
         (Settings(sites=7, missing=0.4, strategy="FedAvgM"), "validation"),
         (Settings(sites=5, size_ratio=10, has_batch_norm=True, is_pretrained=True), "validation"),
-        (Settings(sites=5, size_ratio=30, has_batch_norm=True), "f, latest sizes"),
+        (Settings(sites=5, size_ratio=30, has_batch_norm=True), "latest sizes"),
     ],
     ids=["unequal", "most leave", "most restart", "dropouts", "fine-tuning", "latest sizes"],
 )

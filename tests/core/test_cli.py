@@ -51,7 +51,7 @@ def test_list_and_show_are_readable_in_80_columns() -> None:
     runner = CliRunner(env={"COLUMNS": "80"})
     for kind in ("aggregators", "pre-aggregators", "attacks"):
         lines = runner.invoke(group, ["list", kind]).stdout.splitlines()
-        assert "what it does" in lines[0]
+        assert "what it does" in lines[1]
         assert max(map(len, lines)) <= 80
         assert len(lines) < 5 * len(byzflow.installed().of_kind(kind.rstrip("s")))
     text = runner.invoke(group, ["show", "alie"]).stdout.splitlines()

@@ -20,6 +20,7 @@ EXEMPT_FUNCTIONS = {
     "byzflow/aggregation/state.py:read_state_file",
     "byzflow/transport/wire.py:_to_msgpack",
     "byzflow/verdicts/suspect_history.py:from_json",
+    "strategies/byzflow_flower/cli/try_legacy.py:_read_result",  # Flower counts it as a failed client
     "strategies/byzflow_flower/mods/absent.py:crash",
     "strategies/byzflow_lightning/ddp/loader_workers.py:_handle_child_exit",  # torch's own error, raised later
     "strategies/byzflow_lightning/ddp/loader_workers.py:_read",

@@ -28,6 +28,7 @@ IMAGE_READER_FILE = CORE / "learning" / "image_files.py"  # CIFAR-10's files, by
 CLIENT_POOL_FILE = (
     ROOT / "strategies" / "byzflow_flower/grids/client_pool.py"
 )  # a simulation sends them to its own workers
+LOSS_POOL_FILE = CORE / "actors" / "loss_pool.py"  # a server sends its loss to workers that accept code
 STRATEGY_STATE_FILE = (
     ROOT / "strategies" / "byzflow_flower/robust/strategy_state.py"
 )  # pickles into a hash, and loads nothing
@@ -85,12 +86,16 @@ def test_nothing_unpickles_but_the_processes_of_one_owner() -> None:
             OBJECT_TRANSPORT_FILE,
             IMAGE_READER_FILE,
             CLIENT_POOL_FILE,
+            LOSS_POOL_FILE,
             STRATEGY_STATE_FILE,
         ), file
         if f"byzflow.transport.{OBJECT_TRANSPORT_FILE.stem} import" in code:
             # between a process and its child, over a socket without a name; and on a cluster of one owner
             links = {"byzflow/transport/memory_link.py", "byzflow/transport/stream_link.py"}
-            assert file == CLIENT_POOL_FILE or str(file.relative_to(ROOT)) in {*links, "byzflow/actors/backend_api.py"}
+            assert file in (CLIENT_POOL_FILE, LOSS_POOL_FILE) or str(file.relative_to(ROOT)) in {
+                *links,
+                "byzflow/actors/backend_api.py",
+            }
         if "unpickle_frame" in code:
             users = {"objects.py", "memory_link.py", "stream_link.py", "backend_api.py"}
             assert file.name in users or file == ROOT / "plugins/byzflow_ray/backend.py"

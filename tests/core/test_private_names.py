@@ -79,7 +79,7 @@ OLD_PICKLE_NAMES = {
     "byzflow_flower.deprecated": {"_audits", "_checkpoint", "_exclude_after", "_file", "_server_update", "_trail"}
     | {"_round_aggregator", "_round_nodes", "_rounds", "_uses_flower_loop", "_wrapped"},
     "byzflow_flower.robust.strategy": {"_wrapped"},
-    "byzflow.server": {"_auto_rule"},
+    "byzflow.server": {"_given_f", "_policy", "_spec", "_auto_rule"},
     "byzflow_lightning.deprecated": {"_audits", "_record"},
 }
 

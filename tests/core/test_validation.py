@@ -88,7 +88,8 @@ def test_the_scenarios_have_the_data_that_they_name():
 def test_any_true_loss_accuses_the_attacker_alone(change, dtype, caplog):
     assert QuadraticTraining(change=change, dtype=dtype).train_rounds(40).suspects == []
     assert QuadraticTraining(change=change, dtype=dtype, onset=0).train_rounds(10).suspects == ["node 0"]
-    assert "server_loss" not in caplog.text
+    assert "server_loss" not in caplog.text.replace("server_loss has only the digits", "")
+    assert ("only the digits" in caplog.text) == (dtype != torch.float32)
 
 
 def test_a_fault_after_convergence_is_stopped():

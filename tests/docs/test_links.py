@@ -67,7 +67,8 @@ def test_a_dead_link_is_found(tmp_path: Path) -> None:
 
 def test_the_first_page_links_to_each_page_in_the_order_of_the_contents() -> None:
     contents = [name for names in read_table_of_contents().values() for name in names]
-    linked = re.findall(r"\]\((\w+)\.md\)", (ROOT / "docs" / "index.md").read_text(encoding="utf-8"))
+    _, _, lists = (ROOT / "docs" / "index.md").read_text(encoding="utf-8").partition("## Guide")
+    linked = re.findall(r"\]\((\w+)\.md\)", lists)
     assert linked == contents
     assert sorted([*contents, "index"]) == sorted(page.stem for page in (ROOT / "docs").glob("*.md"))
 

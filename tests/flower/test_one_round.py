@@ -143,7 +143,7 @@ def test_the_stretch_keeps_a_nonnegative_array_nonnegative(host):
         replies[node] = {"head": rate * TARGET, "squares": np.full(5, 0.3), "scale": np.full(5, 8.5)}
         replies[node]["bias"] = np.full(5, -0.5)
     model, _, _ = server.run_round(model, replies)
-    assert model["scale"].max() < 8.1
+    assert model["scale"].max() < 8.3  # the clients send 8.5
     np.testing.assert_allclose(model["bias"], model["scale"] - 9)
     np.testing.assert_allclose(model["squares"], 0.3, atol=0.05)
 

@@ -254,11 +254,6 @@ def test_absurd_claims_never_end_a_run_nor_own_it(claim: float) -> None:
         assert robust.audit[0].weights[103] < 0.01
 
 
-def test_neither_f_nor_an_aggregator_is_an_error_with_the_rule_of_thumb() -> None:
-    with pytest.raises(SpecError, match=r"give f.*aggregator.*most participants"):
-        Robust(FedAvg())
-
-
 @pytest.mark.parametrize("aggregator", ["mean", "monna", "cs_plus"])
 def test_an_aggregator_that_protects_nobody_is_an_error_at_once(aggregator: str) -> None:
     with pytest.raises(SpecError, match="use 'auto'"):

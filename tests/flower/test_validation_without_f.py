@@ -9,7 +9,7 @@ from flwr.serverapp.strategy import FedAvg
 import byzflow
 from byzflow.errors import SpecError, TooFewClients
 from byzflow.registry.policies import list_policies
-from byzflow_flower import ClientLoss, Robust, legacy
+from byzflow_flower import Robust, legacy
 from tests.flower.federation import make_client, make_grid, make_reply, measure_target_distance, run_strategy, to_numpy
 from tests.flower.unreliable_grids import train_until_interrupted
 from tests.released.future_release import patch_newest_release
@@ -94,10 +94,6 @@ def test_the_older_api_needs_no_f_either():
 
 
 def test_errors_say_why_f_is_needed():
-    with pytest.raises(SpecError, match="without validation data"):
-        Robust(FedAvg())
-    with pytest.raises(SpecError, match="ClientLoss needs f, because"):
-        Robust(FedAvg(), server_loss=ClientLoss([100]))
     with pytest.raises(SpecError, match="differential privacy"):
         Robust(Private(FedAvg(), 1.0, 1.0, 7), server_loss=measure_target_distance)
     with pytest.raises(SpecError, match="differential privacy"):

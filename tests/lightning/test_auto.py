@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 from torch.nn.parallel import DistributedDataParallel
 
-from byzflow.errors import SpecError
 from byzflow_lightning import RobustDDP, RobustReducer, VirtualWorkers
 from tests.lightning.exclusions import PLUGIN_SETUPS, SAVED_STEP, SETUPS
 from tests.lightning.small_models import fit_module, make_loader, make_module, make_network, measure_weight_gap
@@ -24,8 +23,7 @@ def test_the_rule_is_that_for_ranks() -> None:
     assert (
         str(RobustDDP("auto", f=0).reducer.aggregator) == str(VirtualWorkers(4, aggregator="auto").aggregator) == "mean"
     )
-    with pytest.raises(SpecError, match="auto needs f"):
-        RobustDDP("auto")
+    assert str(RobustDDP().reducer.aggregator) == str(RobustDDP("auto").reducer.aggregator) == DDP_RULE
 
 
 def test_virtual_workers_resume_with_their_rule(

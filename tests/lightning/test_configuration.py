@@ -32,7 +32,6 @@ from byzflow_lightning.reducer.checks import check_model, check_optimizers
         ("layerwise(rule=centered_clipping(tau=1))", {"trust": "gather"}, "cannot remember vectors"),
         ("mean", {"f": 1}, "mean.*f=1.*no effect"),
         ("cs_plus", {"f": 1}, "own vector"),
-        (None, {}, "give f.*aggregator"),
     ],
 )
 def test_invalid_arguments_raise_at_construction(operator: str, options: dict[str, Any], message: str) -> None:

@@ -140,10 +140,8 @@ def test_a_checkpoint_without_an_exchange_resumes_with_gradients(recorded_mean_r
 
 
 @pytest.mark.parametrize(("aggregator", "figure"), [("mean", "loss"), ("foolsgold", "loss with foolsgold")])
-def test_the_key_that_the_changelog_names_restores_the_figures(aggregator, figure, recorded_mean_results) -> None:
-    assert (
-        'federation.exchange = "gradients"' in (Path(__file__).parents[2] / "docs" / "earlier_changes.md").read_text()
-    )
+def test_the_key_that_the_manual_names_restores_the_figures(aggregator, figure, recorded_mean_results) -> None:
+    assert 'federation.exchange = "gradients"' in (Path(__file__).parents[2] / "docs" / "compatibility.md").read_text()
     words = "--set", f"aggregation.aggregator={aggregator}"
     assert train_and_read_loss(*words, "--set", "federation.exchange=gradients") == pytest.approx(
         recorded_mean_results[figure], rel=1e-3

@@ -29,7 +29,7 @@ def test_sites_without_cases_are_unusual_with_both_causes(seed):
     assert not verdict.suspects
     assert "protection" not in verdict.training
     assessments = {entry.participant: entry.assessment for entry in verdict.entries}
-    assert "prevalence, or wrong labels" in assessments["node 6"]
+    assert "prevalence of the classes, or wrong labels" in assessments["node 6"]
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -167,7 +167,7 @@ class TrialRun:
     @contextmanager
     def _intercept(self, base: type, name: str, replacement: Callable[..., Any]) -> Iterator[None]:
         """Call `replacement` in place of a method of all classes with this base, except for calls inside it."""
-        kinds = [base]
+        kinds: list[Any] = [base]
         for kind in kinds:
             kinds += [subclass for subclass in kind.__subclasses__() if subclass not in kinds]
         own = {kind: vars(kind)[name] for kind in kinds if name in vars(kind)}
@@ -212,7 +212,8 @@ class _GuardedGrid(LocalGrid):
 
 def _find_older_loss(server: Server, evaluate_fn: Any) -> tuple[Any, str]:
     """Return the loss at a server of the older API. Its strategy may hand out its initial model only once."""
-    parameters = getattr(find_innermost(server.strategy), "initial_parameters", None)
+    strategy: Any = server.strategy
+    parameters = getattr(find_innermost(strategy), "initial_parameters", None)
     if parameters is None:
         raise NoLoss("The app has no model at the server: pass initial_parameters and evaluate_fn to its strategy.")
     return find_server_loss(evaluate_fn, to_record(parameters))

@@ -51,7 +51,7 @@ def list_code_lines(plan: Plan) -> dict[str, str]:
 
 def explain_column(plan: Plan, name: str) -> str:
     if name == VALIDATED:
-        return f"tolerates any minority, with {VALIDATION_SAMPLES} clean images"
+        return f"tolerates fewer than half, with {VALIDATION_SAMPLES} images"
     return f"tolerates {plan.f} of {plan.clients} attackers" if name == AUTO else "is unprotected"
 
 
@@ -63,7 +63,7 @@ def describe_suspects(outcome: Outcome) -> str:
     attack = outcome.audited_cell.attack
     attackers = [] if attack == "none" else map(name_node, range(outcome.plan.f))
     return (
-        f"Suspects of the last column under {attack}: {join_names(verdict.suspects, MAX_NAMES) or 'none'}.\n"
+        f"Under {attack}, the last column's server suspects {join_names(verdict.suspects, MAX_NAMES) or 'none'}.\n"
         f"The true attackers: {join_names(attackers, MAX_NAMES) or 'none'}."
     )
 
