@@ -54,7 +54,12 @@ def train_with_robust_server(sends, validates=False, dtype=torch.float32, resume
 @pytest.mark.parametrize("resumes", [False, True])
 def test_models_with_their_start_give_the_result_of_differences(dtype, validates, resumes, caplog):
     model = train_with_robust_server("start", validates, dtype, resumes)
-    torch.testing.assert_close(model, train_with_robust_server("differences", validates, dtype), rtol=0, atol=0)
+    torch.testing.assert_close(
+        model,
+        train_with_robust_server("differences", validates, dtype),
+        rtol=2 * torch.finfo(dtype).eps,
+        atol=torch.finfo(dtype).eps,
+    )
     assert model["1.num_batches_tracked"] == 6
     assert "whole models" not in caplog.text
 

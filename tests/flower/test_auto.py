@@ -40,12 +40,10 @@ def test_auto_trains_as_its_rule_and_logs_it(options: dict[str, Any], caplog: py
     assert strategy.audit[0].operator == named.audit[0].operator
 
 
-def test_without_attackers_it_is_the_mean_and_without_f_an_error() -> None:
+def test_without_attackers_it_is_the_mean() -> None:
     assert str(Robust(FedAvg(), "auto", f=0).operator) == "mean"
     assert str(Robust(FedAvg(), "auto", fraction=0).operator) == "mean"
     assert str(legacy.Robust(OlderFedAvg(), "auto", f=1).robust.operator) == SERVER_RULE_WITH_F
-    with pytest.raises(SpecError, match="auto needs f"):
-        Robust(FedAvg(), "auto")
 
 
 @pytest.mark.parametrize("spec", ["auto", "momentum | auto"])

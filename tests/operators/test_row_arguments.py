@@ -133,7 +133,7 @@ def test_a_stage_that_joins_rows_hides_them_from_later_ones(operator: Mixing, ex
     chain = byzflow.parse("bucketing") >> operator
     with pytest.raises(ExtraError, match=r"9 rows.*makes 5"):
         chain(torch.ones(9, 2), **extras)
-    with pytest.raises(ExtraError, match=r"grudge.*excluded.*grudge first"):
+    with pytest.raises(ExtraError, match=r"grudge.*excluded.*remove that stage"):
         (byzflow.parse("bucketing") >> MeanWithoutLastOutlier()).explain(torch.ones(9, 2))
 
 
