@@ -151,7 +151,7 @@ class Sites:
 
     def report_score(self, site):
         """Return what a site claims of the global model in the federated evaluation."""
-        return -1000.0 if self.is_lying(site) else 0.5 + 0.01 * self.spread * (site % 11)
+        return 1000.0 if self.is_lying(site) else 0.5 + 0.01 * self.spread * (site % 11)
 
     def compute_loss(self, model):
         targets = {"frozen": 0.01} if self.has_blind_loss else {"frozen": 0.01, "w": TARGET, **STATISTICS}
