@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from uuid import uuid4
 from weakref import WeakKeyDictionary
 
+import numpy as np
 import torch
 
 from byzflow.actors.backend import Backend
@@ -25,7 +26,7 @@ from byzflow.common.global_rngs import fork_global_rngs, get_rng_states, set_rng
 from byzflow.engine.result import Aggregation
 from byzflow.errors import ArgumentError, SpecError, format_error
 from byzflow.operators import Operator
-from byzflow.transport.objects import pickle_code
+from byzflow.transport.objects import pickle_code, pickle_whole
 
 MAX_KEPT_LOSSES = 8  # on a worker, which may outlive many servers
 _kept_losses: WeakKeyDictionary[Host, dict[str, Loss]] = WeakKeyDictionary()
@@ -106,7 +107,9 @@ class LossPool(RoundPool):
         make_task = partial(SubTask, name="server_loss", max_retries=self._pool.size)  # all may have died unnoticed
         if isinstance(self._loss, str):
             return await self._pool.run_subtask(make_task(self._loss, [_convert_record(model)]))  # type: ignore[arg-type]
-        arguments = self._key, model, states
+        if not self._has_threads:  # each array of its own would cost further messages
+            model = np.frombuffer(pickle_whole(model), np.uint8)
+        arguments = self._key, model, not self._has_threads, states
         result = await self._pool.run_subtask(make_task(_call_loss, arguments))
         if isinstance(result, _LacksLoss):
             task = make_task(_call_loss, [*arguments, self._pickle_loss()], affinity=result.worker)
@@ -137,14 +140,14 @@ def _keep_loss(key: str, pickled: bytes) -> None:
         del losses[next(iter(losses))]
 
 
-def _call_loss(key: str, model: Any, states: bytes, pickled: bytes = b"") -> Any:
+def _call_loss(key: str, model: Any, is_packed: bool, states: bytes, pickled: bytes = b"") -> Any:
     if pickled:
         _keep_loss(key, pickled)
     loss = _kept_losses.get(here(), {}).get(key)
     if loss is None:
         return _LacksLoss(here().name)
     set_rng_states(states)  # as in the server's own call
-    return loss(model)
+    return loss(pickle.loads(model) if is_packed else model)
 
 
 def _convert_record(model: Any) -> Any:

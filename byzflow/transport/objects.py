@@ -75,6 +75,13 @@ def pickle_code(value: Any) -> bytes:
     return stream.getvalue()
 
 
+def pickle_whole(value: Any) -> bytes:
+    """Return a pickle that holds all arrays of an object, so that they can travel as one buffer."""
+    stream = io.BytesIO()
+    _Pickler(stream, 5).dump(value)
+    return stream.getvalue()
+
+
 def pickle_frame(frame: Frame) -> tuple[bytes, list[memoryview]]:
     """Return the pickled frame and, apart from it, its large buffers. Raises TypeError for a value such as a socket."""
     buffers: list[memoryview] = []

@@ -49,7 +49,7 @@ class Setup(NamedTuple):
 README_LINES = [
     line._replace(participation=participation)
     for line in [
-        Setup("Robust", f="omitted"),
+        Setup("Robust", f="omitted", model="BatchNorm(0.1)"),
         Setup("Robust", f="omitted", validation="server_loss"),
         Setup("legacy.Robust", f="omitted"),
         Setup("RobustServer(start)", f="omitted"),

@@ -137,8 +137,8 @@ class Robust(ForwardedAttributes, Strategy):
         and "loss_selection" up to 3n times. It must always use the same samples. The global random generators are
         restored after each call, but not one of your own. A checkpoint does not hold the function. Lower must be
         better: "auto" tests that on a damaged model in some rounds. Without data at the server, pass a `ClientLoss`.
-    max_validated : measure only so many updates a round with `server_loss`, in turns. That saves calls, and names
-        fewer stealthy attackers.
+    max_validated : measure only so many updates a round with `server_loss`, in turns. That saves calls, and may
+        detect attackers later.
     server_update : for aggregators such as "fltrust", which compare the clients with the server. It is a function that
         trains the sent `ArrayRecord` on the server's data, and returns it. A client's part of the model is compared
         with the same part of the server's update.
