@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+import random
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, NamedTuple
@@ -22,7 +23,7 @@ from byzflow.actors.thread import ThreadBackend
 from byzflow.aggregation.participation import aggregate_round
 from byzflow.aggregation.server_loss import Loss
 from byzflow.aggregation.validation_loss import ValidationLoss
-from byzflow.common.global_rngs import fork_global_rngs, get_rng_states, set_rng_states
+from byzflow.common.global_rngs import fork_global_rngs
 from byzflow.engine.result import Aggregation
 from byzflow.errors import ArgumentError, SpecError, format_error
 from byzflow.operators import Operator
@@ -58,9 +59,9 @@ class LossPool(RoundPool):
     def compute_losses(self, models: Iterable[Any], on_result: Callable[[Any], None]) -> list[Any]:
         """Return the loss of each model. A model is drawn only when a worker is free for it."""
         with fork_global_rngs():  # threads draw from this process's generators
-            states = get_rng_states()
+            states = _get_rng_states()
             results: list[Any] = self._run(partial(self._compute_losses, models, on_result, states))
-            if get_rng_states() != states:
+            if _get_rng_states() != states:
                 self._may_overlap = not self._has_threads
         return results
 
@@ -146,7 +147,7 @@ def _call_loss(key: str, model: Any, is_packed: bool, states: bytes, pickled: by
     loss = _kept_losses.get(here(), {}).get(key)
     if loss is None:
         return _LacksLoss(here().name)
-    set_rng_states(states)  # as in the server's own call
+    _set_rng_states(states)  # as in the server's own call
     return loss(pickle.loads(model) if is_packed else model)
 
 
@@ -155,3 +156,15 @@ def _convert_record(model: Any) -> Any:
     if isinstance(model, Mapping) and not isinstance(model, dict):
         return {name: torch.from_numpy(array.numpy()) for name, array in model.items()}
     return dict(model) if isinstance(model, dict) else model
+
+
+def _get_rng_states() -> bytes:
+    """Return the states of the generators on the CPU, for `_set_rng_states` in a worker of this process."""
+    return pickle.dumps((torch.get_rng_state().numpy(), np.random.get_state(), random.getstate()))
+
+
+def _set_rng_states(states: bytes) -> None:
+    torch_state, numpy_state, python_state = pickle.loads(states)
+    torch.set_rng_state(torch.from_numpy(torch_state))
+    np.random.set_state(numpy_state)
+    random.setstate(python_state)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
 import random
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -35,15 +34,3 @@ def fork_global_rngs(gpus: Sequence[torch.device] | None = None) -> Iterator[Non
         finally:
             np.random.set_state(numpy_state)
             random.setstate(python_state)
-
-
-def get_rng_states() -> bytes:
-    """Return the states of the generators on the CPU, for `set_rng_states` in a worker of this process."""
-    return pickle.dumps((torch.get_rng_state().numpy(), np.random.get_state(), random.getstate()))
-
-
-def set_rng_states(states: bytes) -> None:
-    torch_state, numpy_state, python_state = pickle.loads(states)
-    torch.set_rng_state(torch.from_numpy(torch_state))
-    np.random.set_state(numpy_state)
-    random.setstate(python_state)
