@@ -44,7 +44,7 @@ def test_one_cell_as_json(tmp_path: Path) -> None:
 def test_one_row_as_a_table(tmp_path: Path) -> None:
     result = invoke_demo("--attack", "label-flip", "--rounds", "1", "--out", str(tmp_path))
     assert result.exit_code == 0, result.output
-    for expected_text in ("label-flip", "server_loss", '"auto", f=3', "Suspects", str(tmp_path)):
+    for expected_text in ("label-flip", "server_loss", '"auto", f=3', "server suspects", str(tmp_path)):
         assert expected_text in result.stdout.replace("\n", "")
     assert result.stdout.endswith("byzflow try my-app\n")
 
