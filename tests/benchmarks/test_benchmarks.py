@@ -382,4 +382,5 @@ def test_slopes_are_exponents() -> None:
 def test_the_recommended_round_counts_the_losses_of_the_readme() -> None:
     from benchmarks.speed.recommended_round import measure_round
 
-    assert f"about {measure_round(100, 100)['loss calls']:.0f} calls" in (ROOT / "README.md").read_text()
+    further_calls = measure_round(100, 100)["loss calls"] - 10  # it has ten clients
+    assert f"about n + {further_calls:.0f} evaluations" in (ROOT / "README.md").read_text()
