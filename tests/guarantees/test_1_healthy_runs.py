@@ -17,8 +17,8 @@ def run_beside_baseline(sites):
 @on_setups(1)
 def test_identical_participants_give_the_same_model(setup):
     robust, plain = run_beside_baseline(Sites(setup, spread=0))
-    if (setup.entry, setup.participation) == ("gossip", "dropouts"):  # peers return in round 5, with older models
-        del robust.models[5:], plain.models[5:]
+    if (setup.entry, setup.participation) == ("gossip", "dropouts"):  # a peer returns in round 4, with an older model
+        del robust.models[4:], plain.models[4:]
     assert_same_models(robust, plain, setup)
 
 
