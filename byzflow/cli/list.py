@@ -45,11 +45,12 @@ def command(kind: str | None, as_json: bool) -> None:
         click.echo(json.dumps(list(map(describe_operator, entries)), indent=2))
         return
     console = Console(markup=True)
-    groups = {
-        f"{section}s: {title}" if title else f"{section}s": members
-        for section in KINDS
-        for title, members in group_operators(entry for entry in entries if entry.kind == section).items()
-    }
+    groups = {}
+    for section in KINDS:
+        own_entries = [entry for entry in entries if entry.kind == section]
+        for title, members in group_operators(own_entries).items():
+            heading = f"{section}s: {title}" if title else f"{section}s"
+            groups[heading] = members
     for heading, members in groups.items():
         if kind is None:
             console.print(

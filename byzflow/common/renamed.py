@@ -54,6 +54,7 @@ MODULES_BY_VERSION: dict[str | None, dict[str, str]] = {
         "byzflow_aggregators.stretch": "byzflow_aggregators.auto.stretch",
         "byzflow_aggregators.validation": "byzflow_aggregators.auto.validation",
         "byzflow_aggregators.vetted_mean": "byzflow_aggregators.auto.vetted_mean",
+        "byzflow_lightning.reducer.replicas.rendezvous": "byzflow_lightning.reducer.rendezvous",
     },
 }
 """Version since which an old path warns -> old module -> new module.
