@@ -7,10 +7,10 @@ import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from logging import WARNING, getLogger
+from logging import getLogger
 from numbers import Integral
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,9 +18,8 @@ from numpy.typing import NDArray
 from byzflow.aggregation.declared_sizes import check_sizes
 from byzflow.aggregation.monitor import resemble_models
 from byzflow.aggregation.participation import MIN_ASKED, LogBackoff, resolve_aggregator
-from byzflow.aggregation.round_runner import RoundRunner, check_trusted, node_sort_key
+from byzflow.aggregation.round_runner import RoundRunner, node_sort_key
 from byzflow.aggregation.sent_updates import SentUpdates, describe_form, make_zero_update, make_zeros_of_form
-from byzflow.aggregation.server_loss import check_max_validated, check_server_loss
 from byzflow.aggregation.server_round import RoundResult, run_round
 from byzflow.aggregation.state import as_checkpoint_error, decode_state, encode_state
 from byzflow.aggregation.tolerance import DEFAULT_NUM_ROUNDS, Tolerance
@@ -28,7 +27,7 @@ from byzflow.aggregation.validation_loss import ValidationLoss
 from byzflow.common import formats
 from byzflow.common.json_text import json_text
 from byzflow.common.name_lists import join_names
-from byzflow.common.output_files import append_bytes, check_kind, end_last_line
+from byzflow.common.output_files import append_bytes, prepare_audit_file
 from byzflow.errors import ArgumentError, CheckpointError, RowsError, SpecError, sanitize_line
 from byzflow.operators import Operator
 from byzflow.registry.auto import describe_choice, replace_auto
@@ -39,9 +38,7 @@ from byzflow.verdicts.tables import shorten_line
 from byzflow.verdicts.verdict import Verdict, judge_rounds
 
 if TYPE_CHECKING:
-    from byzflow.actors.loss_pool import LossPool
     from byzflow.actors.pool import ActorPool
-    from byzflow.actors.round_pool import RoundPool
 
 log = getLogger("byzflow")
 Sender = int | str
@@ -108,10 +105,8 @@ class RobustServer:
     _centres: tuple[NDArray[Any], ...] | None = ()  # of the last rounds' samples; None after the check for models
     _max_validated: int | None = None
     _members = frozenset[Sender]()  # all senders so far, if a fifth of them is tolerated
-    _logged_tolerance = (0, 0)  # f, and the level of its line
     _has_written_report = False
     _form = ""  # of the last result before a resume, as JSON
-    _round_pool: RoundPool | None = None
 
     def __init__(
         self,
@@ -131,19 +126,19 @@ class RobustServer:
         if isinstance(f, str):
             resolve_aggregator(aggregator, f)  # it raises
         self._server_loss = server_loss
+        self._max_validated = max_validated
         self._sizes = None if sizes is None else dict(sizes)
         self._trusted = frozenset(_sort_senders("trusted_nodes", trusted_nodes))
         self._buffer_names = buffer_names
         self._rule = Tolerance(aggregator, f, has_validation=server_loss is not None)
-        self._max_validated = max_validated
-        operator = self._rule.build_operator(self._rule.first_f)
-        check_server_loss(operator, server_loss, has_pool=pool is not None)
+        self._runner = self._make_runner(self._rule, self._rule.first_f, has_pool=pool is not None)
         if pool is not None:
             from byzflow.actors.loss_pool import make_pool
 
-            self._round_pool = make_pool(pool, operator, server_loss)
-        self._runner = self._make_runner(self._rule)
-        self._file = None if audit_file is None else _prepare_audit_file(Path(audit_file).absolute())
+            self._runner.pool = make_pool(pool, self._runner.operator, server_loss)
+        if audit_file is not None and Path(audit_file).suffix.lower() != ".jsonl":
+            raise SpecError(f"audit_file must end in .jsonl, got {Path(audit_file).name}")
+        self._file = None if audit_file is None else prepare_audit_file(audit_file, "the rounds of a run")
         self._structure = ""  # of an update, once more than f senders have agreed on it
         self._last_value: Any = None
         self._rounds = RoundLog()
@@ -155,9 +150,10 @@ class RobustServer:
         vars(self).update(state, _has_written_report=False)  # the file may have grown since
         if "_rule" not in state:  # up to version 0.10; 0.9 stored only the rule of its policy
             policy = state.get("_policy") or read_policy({RULE_KEY: state.get("_auto_rule", "")})
+            self._runner.server_loss = self._server_loss
+            self._runner.pool = vars(self).pop("_round_pool", None)
             has_validation = self._server_loss is not None
             self._rule = Tolerance(state["_spec"], state["_given_f"], policy=policy, has_validation=has_validation)
-            self._runner.server_loss = self._server_loss
             self._runner.tolerates_minority = self._rule.tolerates_minority
 
     def __repr__(self) -> str:
@@ -178,13 +174,14 @@ class RobustServer:
         if not isinstance(updates, Mapping):
             expected = 'a mapping from senders to updates, such as {"Leeds": update}'
             raise ArgumentError(f"aggregate needs {expected}, got {type(updates).__name__}")
-        if start is None and self._server_loss is not None:
+        runner = self._runner
+        if start is None and runner.server_loss is not None:
             self._check_loss_of_updates()
         began = time.perf_counter()
-        runner = self._runner
         senders = _sort_senders("updates", updates)
         self._begin_round(senders)
-        sent = self._read_updates({node: updates[node] for node in senders}, start)
+        sent = SentUpdates({node: updates[node] for node in senders}, self._structure, runner, start, self._sizes)
+        sent.separate_buffers(self._buffer_names, bool(runner.f) and self._rule.policy.statistics != "median")
         result = run_round(runner, sent)
         for row, fault in result.rejected.items():
             sent.reject(sent.senders[row], fault)
@@ -193,13 +190,12 @@ class RobustServer:
         self._structure = sent.structure
         if runner.f and start is None and result.observation is not None:
             self._warn_of_models(result.observation.sample)
-        weights = result.weights
         findings = result.findings
         report = {
             "round": runner.round_index,
             "seconds": time.perf_counter() - began,
             "connected": senders,
-            "weights": weights,
+            "weights": result.weights,
             "rejected": sent.rejected,
             "missing": [node for node in senders if updates[node] is None],
             "problem": problem,
@@ -214,7 +210,7 @@ class RobustServer:
         }
         self._record_round(report | findings._asdict())
         runner.round_index += 1
-        return ServerOutcome(value, weights, findings.excluded, sent.rejected, findings.suspects or {})
+        return ServerOutcome(value, result.weights, findings.excluded, sent.rejected, findings.suspects or {})
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of all that the next round needs, as texts and tensors that `torch.save` can store."""
@@ -238,8 +234,11 @@ class RobustServer:
             stored = read_policy(saved)
             rule = replace(self._rule, policy=stored)
             members = json.loads(saved.get("members", "[]")) if rule.tolerates_fifth else []
-            has_own_f = members or rule.tolerates_minority  # an f that was given does not last
-            runner = self._make_runner(rule, saved["aggregator"] if has_own_f else "")
+            f = rule.first_f
+            if members or rule.tolerates_minority:  # until the next round chooses its own
+                f = max(parse(saved["aggregator"]).declared, 1)
+            runner = self._make_runner(rule, f, has_pool=self._runner.pool is not None)
+            runner.pool = self._runner.pool
             is_same_auto = rule.policy.rule and stored.rule
             if not is_same_auto and saved["aggregator"] != format_stored_spec(runner.operator):
                 problem = f"the state belongs to {saved['aggregator']}, and this server has {runner.operator}"
@@ -251,7 +250,6 @@ class RobustServer:
         self._rule = rule
         self._runner = runner
         self._members = frozenset(members)
-        self._logged_tolerance = 0, 0
         self._form = str(saved.get("form", ""))  # up to version 0.10, there was none
         self._last_value = None
         self._rounds = RoundLog()
@@ -266,33 +264,25 @@ class RobustServer:
             return str(replace_auto(self._rule.aggregator, self._rule.policy, 1))
         return str(self._runner.operator)
 
-    def _make_runner(self, rule: Tolerance, stored_spec: str = "") -> RoundRunner:
-        f = rule.first_f
-        if stored_spec:  # until the next round chooses its own
-            f = max(parse(stored_spec).declared, 1)
-        operator = rule.build_operator(f)
-        if operator.needs_server_update:
-            raise SpecError(f"{operator} needs an update of the server, which RobustServer lacks: use 'auto'")
-        runner = RoundRunner(operator, operator.declared or f or 0)
+    def _make_runner(self, rule: Tolerance, f: int | None, has_pool: bool) -> RoundRunner:
+        runner = RoundRunner(Operator())
+        runner.set_f(rule, f)
         runner.trusted = self._trusted
         runner.server_loss = self._server_loss
-        if self._server_loss is not None:
-            runner.loss_pool = cast("LossPool | None", self._round_pool)
         runner.max_validated = self._max_validated
-        runner.tolerates_minority = rule.tolerates_minority
-        check_server_loss(operator, self._server_loss, has_pool=self._round_pool is not None)
-        check_max_validated(operator, self._max_validated)
-        check_trusted(operator, self._trusted)
+        if runner.operator.needs_server_update:
+            raise SpecError(f"{runner.operator} needs an update of the server, which RobustServer lacks: use 'auto'")
+        runner.check_options(runner.operator, has_pool)
         if self._sizes is not None:
-            check_sizes(self._sizes, operator, runner.f)
+            check_sizes(self._sizes, runner.operator, runner.f)
         return runner
 
     def _check_loss_of_updates(self) -> None:
         """Raise ArgumentError for a loss that cannot know the model to which an update is added."""
         advice = "call aggregate(models, start=model), with the model that you sent"
-        if isinstance(self._server_loss, ValidationLoss):
+        if isinstance(self._runner.server_loss, ValidationLoss):
             raise ArgumentError(f"ValidationLoss needs whole models: {advice}")
-        if self._round_pool is not None:
+        if self._runner.pool is not None:
             raise ArgumentError(f"the pool's copies of server_loss do not follow your model: {advice}")
 
     def _begin_round(self, senders: Sequence[Sender]) -> None:
@@ -305,39 +295,20 @@ class RobustServer:
             self._members = self._members.union(senders)
         known = len(runner.effects) + sum(node not in runner.effects for node in senders)
         members = max(known, len(self._members), len(self._sizes or ()))
-        if self._rule.chooses_f:
-            self._choose_f(asked, members)
-        runner.record_sampling(asked, members)
-
-    def _choose_f(self, asked: int, members: int) -> None:
-        runner = self._runner
-        f = self._rule.choose_f(asked, members, DEFAULT_NUM_ROUNDS) or 0
+        f = self._rule.choose_f(asked, members, DEFAULT_NUM_ROUNDS)
         if self._rule.tolerates_fifth:  # fewer senders may be dropouts that the loop has omitted
-            f = max(f, runner.f)
-        if f != runner.f:
-            runner.operator = self._rule.build_operator(f)
-            runner.f = f
-        if self._logged_tolerance != (f, WARNING):  # the members may outgrow the samples without a change of f
-            level, line = self._rule.describe_f(f, asked, members, DEFAULT_NUM_ROUNDS)
-            if (f, level) != self._logged_tolerance:
-                self._logged_tolerance = f, level
-                log.log(level, "round %d: %s", runner.round_index + 1, line)
-
-    def _read_updates(self, updates: Mapping[Sender, Any], start: Any) -> SentUpdates:
-        sent = SentUpdates(updates, self._structure, self._runner, start)
-        sent.separate_buffers(self._buffer_names, bool(self._runner.f) and self._rule.policy.statistics != "median")
-        if self._sizes is not None:
-            sent.declare_sizes(self._sizes)
-        if self._round_pool is not None:
-            sent.aggregate_round = self._round_pool.aggregate_round
-        return sent
+            f = max(f or 0, runner.f)
+        if self._rule.chooses_f and f != runner.f:
+            runner.set_f(self._rule, f)
+        runner.log_tolerance(self._rule, asked, members, DEFAULT_NUM_ROUNDS, f"round {runner.round_index + 1}")
+        runner.record_sampling(asked, members)
 
     def _restore_value(self, sent: SentUpdates, result: RoundResult, problem: str) -> Any:
         """Return the result in the form of one update. Raises RowsError if no round has shown that form."""
         if result.step is not None:
             return sent.restore(result.step.value, result.statistics)
         if self._structure and sent.start:
-            return sent.restore_start()
+            return sent.restore_form(sent.start)
         if self._last_value is not None:
             return make_zero_update(self._last_value)
         if self._structure and sent.template is not None:
@@ -366,7 +337,7 @@ class RobustServer:
         if round.problem and self._repeats.should_log("problem"):
             lines.append(f"the result is zero, because {round.problem}")
         if not self._rounds.rounds:
-            unknown = (self._trusted | set(self._sizes or ())).difference(report["connected"])
+            unknown = {*self._trusted, *(self._sizes or ())}.difference(report["connected"])
             if unknown:
                 names = join_names(map(repr, sorted(unknown, key=node_sort_key)), MAX_NAMES)
                 lines.append(f"trusted_nodes or sizes name {names}, which sent nothing: check the spelling")
@@ -393,15 +364,3 @@ def _sort_senders(argument: str, senders: Any) -> list[Sender]:
             raise ArgumentError(f"a sender in {argument} must be an int or a str that is not empty, got {sender!r:.80}")
         ids.append(sender if isinstance(sender, str) else int(sender))
     return sorted(ids, key=node_sort_key)
-
-
-def _prepare_audit_file(path: Path) -> Path:
-    if path.suffix.lower() != ".jsonl":
-        raise SpecError(f"audit_file must end in .jsonl, got {path.name}")
-    check_kind(path, "the rounds of a run")
-    try:
-        with path.open("ab+") as file:
-            end_last_line(file)
-    except OSError as error:
-        raise SpecError(f"cannot write the audit to {path}: {error.strerror}") from None
-    return path

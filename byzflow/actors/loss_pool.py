@@ -20,11 +20,9 @@ from byzflow.actors.pool import ActorPool
 from byzflow.actors.round_pool import RoundPool
 from byzflow.actors.subtask import SubTask
 from byzflow.actors.thread import ThreadBackend
-from byzflow.aggregation.participation import aggregate_round
 from byzflow.aggregation.server_loss import Loss
 from byzflow.aggregation.validation_loss import ValidationLoss
 from byzflow.common.global_rngs import fork_global_rngs
-from byzflow.engine.result import Aggregation
 from byzflow.errors import ArgumentError, SpecError, format_error
 from byzflow.operators import Operator
 from byzflow.transport.objects import pickle_code, pickle_whole
@@ -52,9 +50,6 @@ class LossPool(RoundPool):
     def start(self, operator: Operator) -> None:
         """Start the workers, and check that they can load the loss."""
         self._run(self._start_workers)
-
-    def aggregate_round(self, operator: Operator, *args: Any, **options: Any) -> Aggregation:
-        return aggregate_round(operator, *args, **options)
 
     def compute_losses(self, models: Iterable[Any], on_result: Callable[[Any], None]) -> list[Any]:
         """Return the loss of each model. A model is drawn only when a worker is free for it."""

@@ -1,4 +1,4 @@
-"""The monitor of a server. It judges the senders, and warns once of updates that the aggregator serves badly."""
+"""The monitor of a server: the standing of each sender, and warnings of updates that the aggregator serves badly."""
 
 from __future__ import annotations
 
@@ -10,11 +10,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from byzflow.aggregation.concentration import describe_concentration
-from byzflow.aggregation.state import ByNode, update_table
-from byzflow.aggregation.suspects import Ratings, judge_updates
 from byzflow.common.name_lists import join_names
 from byzflow.engine.array_passes import ArrayPasses
-from byzflow.engine.declared_state import Exclusion, LossReport
+from byzflow.engine.declared_state import Exclusion
 from byzflow.engine.screening import ScreenedMixing
 from byzflow.errors import sanitize_line
 from byzflow.operators import Operator
@@ -82,19 +80,6 @@ class Monitor:
         self._sparse_rounds = 0  # in a row
         self._frozen_rounds = Counter[str]()  # by array
         self._has_warned: set[str] = set()
-
-    def judge_senders(
-        self,
-        updates: Observation,
-        evidence: Mapping[Any, Any],
-        exclusions: Mapping[Any, Exclusion] | None,
-        trusted: Collection[Any],
-        validation: LossReport,
-        ratings: Ratings,
-    ) -> ByNode:
-        """Add a round to the evidence on its senders, in place, and return all evidence."""
-        claims = updates.sizes, updates.losses, exclusions, updates.checksums, trusted, validation, ratings
-        return update_table(evidence, judge_updates(updates.sample, updates.senders, evidence, *claims))
 
     def list_warnings(
         self,

@@ -16,12 +16,19 @@ from byzflow.aggregation.exclusion import (
     may_change_in_absence,
     report_server_loss,
 )
-from byzflow.aggregation.loss_calls import LossWorkers
 from byzflow.aggregation.monitor import Monitor, Observation, Standings
-from byzflow.aggregation.participation import count_largest_minority
+from byzflow.aggregation.participation import Neutral, aggregate_round, count_largest_minority
 from byzflow.aggregation.sender_history import declares_history
-from byzflow.aggregation.server_loss import MAX_VALIDATED, SERVER_LOSS, Loss, LossCheck
-from byzflow.aggregation.state import ByNode, State, copy_tables, state_to_extras, update_state
+from byzflow.aggregation.server_loss import (
+    MAX_VALIDATED,
+    SERVER_LOSS,
+    Loss,
+    LossCheck,
+    check_max_validated,
+    check_server_loss,
+)
+from byzflow.aggregation.state import ByNode, State, copy_tables, state_to_extras, update_state, update_table
+from byzflow.aggregation.tolerance import Tolerance
 from byzflow.engine.declared_state import Exclusion, get_sender_state
 from byzflow.engine.extras import get_declared_extras
 from byzflow.engine.result import Aggregation
@@ -34,7 +41,7 @@ from byzflow.verdicts.rounds import WRONG_LOSS
 
 TRUSTED = "trusted"
 MAX_LOGGED_RETURNS = 2
-MAX_LOGGED_DAMPED = 10  # the verdict has all
+MAX_LOGGED_SUBJECTS = 10  # the verdict has all
 MAX_REMEMBERED_NEIGHBOURS = 1000
 
 
@@ -58,19 +65,25 @@ class RoundRunner:
     """
 
     server_loss: Any = None
-    """The user's function, or its name on `loss_pool`."""
-    loss_pool: LossWorkers | None = None
+    """The user's function, or its name on the pool."""
+    pool: Any = None
+    """With a loss, a `LossPool` computes it. Without one, a `RoundPool` aggregates."""
     max_validated: int | None = None
+    loss_options: tuple[str, ...] = (MAX_VALIDATED, "pool")
+    """The options with which this host's user can make validation faster."""
+    needs_audit = True
     tolerates_minority = False
     """Whether f is the largest minority of the round."""
+    _logger_name = "byzflow"
     _log_levels = WARNING, INFO  # of an exclusion, and of one that recurs
-    _logged_loss_warnings = frozenset[str]()  # their kinds
+    _logged_subjects: Mapping[str, tuple[Any, ...]] = {}  # by kind of line
+    _logged_tolerance = (-1, INFO)  # f, and the level of its line
     _always_shares_state = False
+    neutral: Neutral = "zero"
     _own_state: State | None = None
     _standings: Standings | None = None  # of `_own_state`
     _senders: Sequence[Any] = ()  # of the last round
     _step: tuple[int, Basis] = (-1, Basis())  # the index of the last round with a result, and the facts of its step
-    _logged_damped = frozenset[Any]()
     _max_faulty = 0  # of all members, if the aggregator judges this round as a sample of them
 
     def __init__(self, operator: Operator, f: int = 0) -> None:
@@ -111,14 +124,35 @@ class RoundRunner:
         self._own_state = None
         return self.state
 
+    def set_f(self, rule: Tolerance, f: int | None) -> None:
+        self.operator = rule.build_operator(f)
+        self.f = self.operator.declared or f or 0
+        self.tolerates_minority = rule.tolerates_minority
+
+    def check_options(self, operator: Operator, has_pool: bool, excluded: Collection[Any] = ()) -> None:
+        """Raise SpecError if the aggregator needs an option that is missing, or would ignore one."""
+        check_server_loss(operator, self.server_loss, has_pool=has_pool)
+        check_max_validated(operator, self.max_validated)
+        check_trusted(operator, self.trusted, excluded)
+
+    def log_tolerance(self, rule: Tolerance, asked: int, members: int, rounds: int, prefix: str) -> None:
+        """Log an f that the user has not given, when it changes or when the members outgrow the samples."""
+        if rule.chooses_f and self._logged_tolerance != (self.f, WARNING):
+            level, line = rule.describe_f(self.f, asked, members, rounds)
+            if (self.f, level) != self._logged_tolerance:
+                self._logged_tolerance = self.f, level
+                getLogger(self._logger_name).log(level, "%s: %s", prefix, line)
+
+    def aggregate_rows(self, rows: Any, missing: int, **options: Any) -> Aggregation:
+        """Call `aggregate_round`, on the pool if that has no losses to compute."""
+        is_local = self.pool is None or self.server_loss is not None
+        aggregate = aggregate_round if is_local else self.pool.aggregate_round
+        return aggregate(self.operator, rows, missing, f=self.f, audit=self.needs_audit, **options)
+
     def record_sampling(self, asked: int, members: int) -> None:
         """Prepare a round that asks so many of the members."""
         is_judged = asked < members and self.operator.parts[-1]._effect_state
         self._max_faulty = count_largest_minority(members) if is_judged else 0
-
-    @property
-    def _is_peer(self) -> bool:
-        return self.operator.starts_from_own
 
     @property
     def may_be_outvoted(self) -> bool:
@@ -172,12 +206,15 @@ class RoundRunner:
             updates = None
         if updates is not None:
             damped = list_damped(self.operator, self.state, senders)
-            self._log_damping(damped)
+            for node in damped:
+                self.log_once("damped", self._log_levels[0], f"node {node} is unusual: {SENTENCES[Source.DRIFT]}", node)
             # An aggregator with a history of ranks may exclude nobody, so the monitor judges the directions itself.
             screened = None if declares_history(self.operator) else exclusions
             validation = report_server_loss(self.operator, self.state)._replace(warning=doubt)
             ratings = suspects.Ratings(self.f, damped, list_harmful(self.operator, self.state, senders))
-            evidence = self._monitor.judge_senders(updates, self.evidence, screened, self.trusted, validation, ratings)
+            claims = updates.sizes, updates.losses, screened, updates.checksums, self.trusted, validation, ratings
+            judged = suspects.judge_updates(updates.sample, updates.senders, self.evidence, *claims)
+            evidence = update_table(self.evidence, judged)
             absent_senders.shorten_evidence(evidence, len(senders))
             if evidence:
                 self.evidence = evidence
@@ -216,15 +253,7 @@ class RoundRunner:
         return list_exclusions(self.operator, self.state, nodes) or {}
 
     def judge_nodes(self, neighbours: Iterable[Any] = ()) -> Findings:
-        """Return the findings on a server's members, or on these neighbours of a peer, which has no monitor."""
-        exclusions = list_exclusions(self.operator, self.state, neighbours) if self.operator.starts_from_own else None
-        if exclusions is not None:
-            excluded = {node: exclusion.reason for node, exclusion in exclusions.items()}
-            strong = {node: excluded[node] for node, exclusion in exclusions.items() if exclusion.is_strong}
-            weak = {
-                node: f"a neighbour excludes it, because {excluded[node]}" for node in excluded if node not in strong
-            }
-            return Findings(excluded, strong, weak, None, {})
+        """Return the findings on a server's members. A peer judges these neighbours instead."""
         standings = self._standings
         if standings is None or self.state is not self._own_state or may_change_in_absence(self.operator):
             standings = self._standings = Standings()
@@ -247,20 +276,15 @@ class RoundRunner:
             return None
         return tuple(sorted(self.trusted, key=node_sort_key))
 
-    def record_loss(self, result: Any) -> None:
-        self._loss_check.record_digits(result)
+    def log_once(self, kind: str, level: int, line: str, subject: Any = None) -> None:
+        """Log a line, unless one of its kind was logged for this subject, or for many others."""
+        subjects = self._logged_subjects.get(kind, ())
+        if subject not in subjects and len(subjects) < MAX_LOGGED_SUBJECTS:
+            self._logged_subjects = {**self._logged_subjects, kind: (*subjects, subject)}
+            self.log_round(level, line)
 
-    def list_loss_remedies(self) -> list[str]:
-        """Return the ways in which this host's user can make validation faster."""
-        fewer_calls = ["set max_validated=4"] if MAX_VALIDATED in self.operator.accepts else []
-        return ["evaluate fewer samples", *fewer_calls, "pass a pool of GPUs or other machines"]
-
-    def log_once(self, kind: str | None, level: int, line: str) -> None:
-        """Log a line about the loss, unless one of its kind was logged before. The kind None always is."""
-        if kind not in self._logged_loss_warnings:
-            self._log(level, f"round {self.round_index + 1}: {line}")
-        if kind is not None:
-            self._logged_loss_warnings |= {kind}
+    def log_round(self, level: int, line: str) -> None:
+        self._log(level, sanitize_line(f"round {self.round_index + 1}: {line}"))
 
     def _find_loss_doubt(self) -> tuple[str, str]:
         """Return why the validation loss accuses nobody, and a warning about it. Each may be ""."""
@@ -304,22 +328,15 @@ class RoundRunner:
             if node in current and len(self._quiet_nodes) >= MAX_LOGGED_RETURNS:
                 self._quiet_nodes |= {node}
             level = self._log_levels[node in self._quiet_nodes]
-            if self._is_peer:  # no warning, since each neighbour would repeat it
+            if self.neutral == "own":  # no warning, since each neighbour would repeat it
                 level = min(level, INFO)
                 line = f"at node {first}, {line}"
-            self._log(level, sanitize_line(f"round {self.round_index + 1}: {line}"))
+            self.log_round(level, line)
         if returned := earlier.keys() - current.keys():
             self._quiet_nodes |= returned
 
-    def _log_damping(self, damped: Sequence[Any]) -> None:
-        for node in damped:
-            if node not in self._logged_damped and len(self._logged_damped) < MAX_LOGGED_DAMPED:
-                self._logged_damped |= {node}
-                line = f"round {self.round_index + 1}: node {node} is unusual: {SENTENCES[Source.DRIFT]}"
-                self._log(self._log_levels[0], sanitize_line(line))
-
     def _log(self, level: int, line: str) -> None:
-        getLogger("byzflow").log(level, "%s", line)
+        getLogger(self._logger_name).log(level, "%s", line)
 
 
 def node_sort_key(node: Any) -> tuple[bool, Any]:

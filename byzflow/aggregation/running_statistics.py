@@ -9,16 +9,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
 from torch import Tensor
 
+from byzflow.aggregation.model_arrays import find_counters, find_statistics, find_variances
+from byzflow.aggregation.round_runner import RoundRunner
+from byzflow.aggregation.round_updates import Changes, RoundUpdates
 from byzflow.aggregation.server_loss import Loss, measure_loss
+from byzflow.engine.result import Aggregation
 from byzflow.gram import Floats
 
-Changes = dict[Any, Floats]
 WIDE_LIMIT_FACTOR = 6.0
 # Without validation data, sites with this share of the sizes can already destroy the model.
 MIN_LARGE_SHARE = 1 / 3
@@ -30,91 +32,88 @@ MIN_VARIANCE_SHARE = 0.1
 MAX_RELATIVE_RISE = 0.25
 
 
-@dataclass
 class RunningStatistics:
-    """The statistics of one round.
+    """The statistics of one round. If the model has none, or they stay medians, all results are empty."""
 
-    Attributes
-    ----------
-    changes : for each of `senders`, the finite changes of the statistics and counters that it has sent.
-    sizes : the positive weight of each sender; empty for equal weights.
-    start : the statistics that the senders received; empty if they are unknown.
-    tolerates_minority : whether f is the largest minority.
-    member_sizes : the sizes of the whole federation, if known. Sampling and dropouts must not make a site large.
-    examples : the senders' self-reported numbers. Like their counters, they weight only the validated mean.
-    may_be_outvoted : whether the senders are a sample in which more than f may be faulty.
-    """
+    def __init__(self, runner: RoundRunner, updates: RoundUpdates) -> None:
+        self._runner = runner
+        self._updates = updates
+        self._validated: Changes = {}
+        self._has_loss = False
+        self._counters: list[Any] = []
+        self._names: list[Any] = []
+        if updates.buffers and updates.senders:
+            models = [updates.start] if updates.start else updates.models
+            self._counters = [name for name in find_counters(models[0]) if name in updates.buffers]
+            names = find_statistics(*models)
+            self._names = [name for name in names if name in updates.buffers and name not in self._counters]
+        self._changes = [_read_changes(model, updates.origin, self._names + self._counters) for model in updates.models]
+        self._start = _read_changes(updates.start, {}, self._names)
+        self._variances = find_variances(updates.start) if self._names else []
 
-    senders: Sequence[Any]
-    changes: Sequence[Changes]
-    sizes: Sequence[float]
-    start: Changes
-    counters: Collection[Any]
-    variances: Collection[Any]
-    f: int
-    trusted: Collection[Any]
-    tolerates_minority: bool = False
-    member_sizes: Sequence[float] = ()
-    examples: Sequence[float] = ()
-    may_be_outvoted: bool = False
-    _validated: Changes = field(default_factory=dict, init=False)
-    _has_loss: bool = field(default=False, init=False)
+    def average_changes(self, rejected: Collection[int] = ()) -> Changes:
+        """Return the changes without the excluded senders, and without these rows."""
+        return self._validated or self._average_arrays(self._updates.buffer_f, is_plain=False, rejected=rejected)
 
-    def average_changes(self, excluded: Collection[Any]) -> Changes:
-        return self._validated or self._average_arrays(excluded, self.f, is_plain=False)
-
-    def finish_round(self, excluded: Collection[Any], update: Mapping[Any, Any], is_outvoted: bool = False) -> Changes:
+    def finish_round(self, step: Aggregation) -> Changes:
         """Return the changes that accompany this update of the weights. A minority's are refused with its step."""
-        if is_outvoted:
-            return _make_zeros(self.average_changes(excluded))
-        if len(self.senders) <= self.f and not any(array.any() for array in update.values()):
+        if self._runner.is_outvoted:
+            return _make_zeros(self.average_changes(step.rejected))
+        is_minority = len(self._updates.senders) <= self._updates.buffer_f
+        if self._validated and is_minority and not any(array.any() for array in step.value.values()):
             self._validated = {}
-        return self.average_changes(excluded)
+        return self.average_changes(step.rejected)
 
-    def validate_mean(self, excluded: Collection[Any], loss: Loss) -> None:
+    def validate_mean(self, loss: Loss) -> None:
         """Use the plain mean if its loss is lower. At most f senders move an array by at most its largest value."""
         self._has_loss = True
         self._validated = {}
-        is_minority = len(self.senders) <= self.f
-        if not self.start or (is_minority and not self.tolerates_minority):
+        num_senders = len(self._updates.senders)
+        is_minority = num_senders <= self._updates.buffer_f
+        if not self._start or (is_minority and not self._runner.tolerates_minority):
             return
-        f = (len(self.senders) - 1) // 2 if is_minority else self.f
-        changes = self._average_arrays(excluded, f, is_plain=True)
+        f = (num_senders - 1) // 2 if is_minority else self._updates.buffer_f
+        changes = self._average_arrays(f, is_plain=True)
         if is_minority:
             for name, change in changes.items():
-                limit = np.abs(self.start[name]).max(initial=0)
-                lowest = (MIN_VARIANCE_SHARE - 1) * self.start[name] if name in self.variances else -limit
+                limit = np.abs(self._start[name]).max(initial=0)
+                lowest = (MIN_VARIANCE_SHARE - 1) * self._start[name] if name in self._variances else -limit
                 changes[name] = np.clip(change, lowest, limit)
         if not changes:
             return
         plain_loss = measure_loss(loss, changes)
-        chosen_loss = measure_loss(loss, self.average_changes(excluded))
+        chosen_loss = measure_loss(loss, self.average_changes())
         if plain_loss < chosen_loss:
             self._validated = changes
             chosen_loss = plain_loss
-        if self.may_be_outvoted:
+        if self._runner.may_be_outvoted:
             old_loss = measure_loss(loss, _make_zeros(changes))
             if math.isnan(chosen_loss) or chosen_loss > old_loss + MAX_RELATIVE_RISE * abs(old_loss):
                 self._validated = _make_zeros(changes)
 
-    def _average_arrays(self, excluded: Collection[Any], f: int, is_plain: bool) -> Changes:
-        names = dict.fromkeys(name for changes in self.changes for name in changes if name not in self.counters)
-        is_trusted = np.array([node in self.trusted for node in self.senders])
-        sizes = np.array(self._choose_sizes(is_plain) or [1] * len(self.senders), float)
-        shares = sizes / sizes.max() * [node not in excluded for node in self.senders]
+    def _average_arrays(self, f: int, is_plain: bool, rejected: Collection[int] = ()) -> Changes:
+        names = [name for name in self._names if any(name in changes for changes in self._changes)]
+        if not names:
+            return {}
+        senders = self._updates.senders
+        member_sizes = self._updates.member_sizes
+        unused = {*self._runner.list_exclusions(senders), *(senders[row] for row in rejected)}
+        is_trusted = np.array([node in self._runner.trusted for node in senders])
+        sizes = np.array(self._choose_sizes(is_plain) or [1] * len(senders), float)
+        shares = sizes / sizes.max() * [node not in unused for node in senders]
         max_usual_size = math.inf
         large_shares = np.zeros(len(sizes))
-        if self.member_sizes and not self._has_loss:
-            total_size = sum(self.member_sizes)
-            is_large = (sizes > MIN_LARGE_RATIO * np.median(self.member_sizes)) & (shares > 0)
+        if member_sizes and not self._has_loss:
+            total_size = sum(member_sizes)
+            is_large = (sizes > MIN_LARGE_RATIO * np.median(member_sizes)) & (shares > 0)
             large_shares = is_large * sizes / total_size
-            if self.start:
+            if self._start:
                 max_usual_size = max(MIN_LARGE_SHARE * total_size, float(np.median(sizes)))
         averages = {}
         with np.errstate(over="ignore"):  # the limits remove Inf
             for name in names:
-                rows = [row for row, changes in enumerate(self.changes) if name in changes]
-                changes = np.stack([self.changes[row][name].ravel() for row in rows])
+                rows = [row for row, changes in enumerate(self._changes) if name in changes]
+                changes = np.stack([self._changes[row][name].ravel() for row in rows])
                 missing = max(0, 2 * f + 1 - len(rows))  # these vote for no change
                 low, high = np.sort(np.pad(changes, ((0, missing), (0, 0))), 0)[[f, -1 - f]]
                 wide_limits = self._widen_limits(name, low, high, is_plain)
@@ -127,31 +126,31 @@ class RunningStatistics:
                     is_dominant = sizes[rows, None] > max_usual_size
                     clipped = np.where(is_dominant, wide_changes, changes.clip(low, high))
                     mean = weights @ np.where(is_trusted[rows, None], changes, clipped)
-                averages[name] = mean.reshape(self.changes[rows[0]][name].shape)
+                averages[name] = mean.reshape(self._changes[rows[0]][name].shape)
         return averages
 
     def _widen_limits(self, name: Any, low: Floats, high: Floats, is_plain: bool) -> tuple[Floats, Floats]:
         lowest = np.minimum(WIDE_LIMIT_FACTOR * low, 0)
         highest = np.maximum(WIDE_LIMIT_FACTOR * high, 0)
-        if name in self.variances:
+        if name in self._variances:
             if is_plain:  # the few sites with a rare feature raise its variance, while the others lower it
                 highest = np.maximum(highest, -lowest)
-            variance = self.start[name].ravel()
+            variance = self._start[name].ravel()
             lowest = np.maximum(lowest, MIN_VARIANCE_SHARE * (variance + low) - variance)
         return lowest, highest
 
     def _choose_sizes(self, is_plain: bool) -> Sequence[float]:
-        if self.sizes or not is_plain:
-            return self.sizes
-        batches = list(map(self._count_batches, self.changes))
-        return batches if np.count_nonzero(batches) > len(batches) / 2 else self.examples
+        if self._updates.sizes or not is_plain:
+            return self._updates.sizes
+        batches = list(map(self._count_batches, self._changes))
+        return batches if np.count_nonzero(batches) > len(batches) / 2 else self._updates.examples
 
     def _count_batches(self, changes: Changes) -> float:
-        counts = [changes[name].max(initial=0) for name in self.counters if name in changes]
+        counts = [changes[name].max(initial=0) for name in self._counters if name in changes]
         return float(np.ceil(max(counts, default=0)))  # a client truncates a counter that FedAvg has averaged
 
 
-def read_changes(model: Mapping[Any, Any], origin: Mapping[Any, Any], names: Sequence[Any]) -> Changes:
+def _read_changes(model: Mapping[Any, Any], origin: Mapping[Any, Any], names: Sequence[Any]) -> Changes:
     """Return these arrays of a model minus those of `origin`, in float64. A model may lack some."""
     return {name: _to_floats(model[name]) - _to_floats(origin.get(name, 0)) for name in names if name in model}
 

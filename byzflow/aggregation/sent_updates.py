@@ -5,7 +5,7 @@ from __future__ import annotations
 import glob
 import json
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
@@ -16,11 +16,10 @@ from torch import Tensor
 from byzflow.aggregation.model_arrays import find_counters, is_floating
 from byzflow.aggregation.monitor import Observation
 from byzflow.aggregation.monitor_sample import sample_updates
-from byzflow.aggregation.participation import NOTHING_USABLE, aggregate_round, count_required_participants
+from byzflow.aggregation.participation import NOTHING_USABLE, count_required_participants
 from byzflow.aggregation.round_runner import RoundRunner
-from byzflow.aggregation.running_statistics import Changes
+from byzflow.aggregation.round_updates import Changes, RoundUpdates
 from byzflow.aggregation.server_loss import Loss
-from byzflow.aggregation.server_round import RoundUpdates
 from byzflow.aggregation.state_dicts import (
     Arrays,
     Leaf,
@@ -53,18 +52,23 @@ class SentUpdates(RoundUpdates):
 
     template: Any = None
     """An update, or `start`, whose form the result gets."""
-    aggregate_round: Callable[..., Aggregation] = staticmethod(aggregate_round)
 
-    def __init__(self, updates: Mapping[Any, Any], structure: str, runner: RoundRunner, start: Any = None) -> None:
+    def __init__(
+        self,
+        updates: Mapping[Any, Any],
+        structure: str,
+        runner: RoundRunner,
+        start: Any,
+        sizes: Mapping[Any, float] | None,
+    ) -> None:
         self._runner = runner
         self._expected = list(updates)
-        self._declared_sizes: Mapping[Any, float] = {}
-        self._start: Arrays = {}
+        self._declared_sizes = sizes or {}
+        self.start: Arrays = {}
         if start is not None:
-            self._start = _copy_start(start, structure)
-            structure = _describe_structure(self._start)
-        self.start = self._start
-        self._origin = dict(self._start)
+            self.start = _copy_start(start, structure)
+            structure = _describe_structure(self.start)
+        self.origin: Arrays = dict(self.start)
         self.rejected: dict[Any, str] = {}
         self.accepted: dict[Any, Arrays] = {}
         readable = {}
@@ -74,10 +78,10 @@ class SentUpdates(RoundUpdates):
                     readable[node] = _read_update(update)
             except RowsError as error:
                 self.reject(node, str(error))
-        for name in find_counters(self._start):  # an earlier plain mean has made them floats
+        for name in find_counters(self.start):  # an earlier plain mean has made them floats
             for arrays in readable.values():
-                if name in arrays and is_floating(self._start[name]):
-                    arrays[name] = _convert_array(arrays[name], self._start[name])
+                if name in arrays and is_floating(self.start[name]):
+                    arrays[name] = _convert_array(arrays[name], self.start[name])
         structures = {node: _describe_structure(arrays) for node, arrays in readable.items()}
         if not structure and structures:
             common, count = Counter(structures.values()).most_common(1)[0]
@@ -93,10 +97,6 @@ class SentUpdates(RoundUpdates):
         elif self.accepted:
             self.template = updates[self._convert_to_common_types(updates)]
 
-    @property
-    def origin(self) -> Arrays:
-        return self._origin
-
     def separate_buffers(self, buffer_names: Sequence[str | int] | None, clips_statistics: bool) -> None:
         """Fix the senders of the round, and take the medians of their buffers."""
         operator = self._runner.operator
@@ -105,7 +105,7 @@ class SentUpdates(RoundUpdates):
         self._weight_names: list[Any] = []
         self._buffers: Arrays = {}
         if self.accepted:
-            examples = [self._start] if self._start else list(self.accepted.values())
+            examples = [self.start] if self.start else list(self.accepted.values())
             self._weight_names = Records(examples, buffer_names).weight_names
             weights = set(self._weight_names)
             self._buffers = self._compute_medians([name for name in examples[0] if name not in weights])
@@ -114,15 +114,13 @@ class SentUpdates(RoundUpdates):
         if clips_statistics:
             self.buffers = self._buffers.keys()
             self.buffer_f = self._runner.f
-
-    def declare_sizes(self, sizes: Mapping[Any, float]) -> None:
-        """Weight the senders by these sizes. Another sender gets the smallest one."""
-        self._declared_sizes = dict.fromkeys([*self._expected, ""], min(sizes.values())) | dict(sizes)
         self.sizes = self.list_sizes(self.senders)
-        self.member_sizes = self.list_sizes(list({*self._expected, *sizes}))
+        self.member_sizes = self.list_sizes({*self._expected, *self._declared_sizes})
 
-    def list_sizes(self, senders: Sequence[Any]) -> list[float]:
-        return [float(self._declared_sizes[node]) for node in senders] if self._declared_sizes else []
+    def list_sizes(self, senders: Iterable[Any]) -> list[float]:
+        """Return the declared size of each sender, or else the smallest one; [] if none is declared."""
+        smallest = min(self._declared_sizes.values(), default=None)
+        return [] if smallest is None else [float(self._declared_sizes.get(node, smallest)) for node in senders]
 
     def aggregate(self, extras: dict[str, Any]) -> Aggregation:
         if not self.senders or not self._weight_names:
@@ -131,7 +129,7 @@ class SentUpdates(RoundUpdates):
         absent = [node for node in self._expected if node not in self.accepted]
         absent += [""] * (count_required_participants(runner.operator, runner.f) - len(self._expected))
         sizes = self.list_sizes([*self.senders, *absent]) or None
-        return self.aggregate_round(runner.operator, self._rows, len(absent), f=runner.f, extras=extras, sizes=sizes)
+        return runner.aggregate_rows(self._rows, len(absent), extras=extras, sizes=sizes)
 
     def make_loss(self, server_loss: Loss, statistics: Changes) -> Loss:
         return lambda weights: server_loss(self.restore(weights, statistics))
@@ -139,7 +137,7 @@ class SentUpdates(RoundUpdates):
     def observe(self, rows: Sequence[int]) -> Observation:
         senders = [self.senders[row] for row in rows]
         models = [list(self._select_weights(self.models[row]).values()) for row in rows]
-        sample, checksums = sample_updates(models, list(self._select_weights(self._origin).values()))
+        sample, checksums = sample_updates(models, list(self._select_weights(self.origin).values()))
         return Observation(senders, sample, lambda: self._rows.take(rows), self.list_sizes(senders), (), checksums)
 
     def describe_fault(self, row: int) -> str:
@@ -150,12 +148,9 @@ class SentUpdates(RoundUpdates):
         arrays = (weights or make_zero_update(self._select_weights(self.models[0]))) | self._buffers
         for name, change in statistics.items():
             arrays[name] = _convert_array(np.asarray(change), self._buffers[name])
-        return self._restore_form(arrays | {name: _add_start(arrays[name], old) for name, old in self._start.items()})
+        return self.restore_form(arrays | {name: _add_start(arrays[name], old) for name, old in self.start.items()})
 
-    def restore_start(self) -> Any:
-        return self._restore_form(self._start)
-
-    def _restore_form(self, arrays: Arrays) -> Any:
+    def restore_form(self, arrays: Arrays) -> Any:
         if isinstance(self.template, Tensor | np.ndarray):
             return arrays[SINGLE]
         return restore_containers(self.template, arrays)
@@ -177,19 +172,19 @@ class SentUpdates(RoundUpdates):
     @cached_property
     def _rows(self) -> Rows | Shifted:
         rows = Rows.of(list(map(self._select_weights, self.models)))
-        return Shifted(rows, self._select_weights(self._origin)) if self._origin else rows
+        return Shifted(rows, self._select_weights(self.origin)) if self.origin else rows
 
     def _select_weights(self, arrays: Mapping[Any, Leaf]) -> Arrays:
         return {name: arrays[name] for name in self._weight_names if name in arrays}
 
     def _match_start(self, original: Arrays) -> None:
-        """Give the accepted models the types of `start`. `original` has the arrays of which `_start` has copies."""
-        for name, start in self._start.items():
+        """Give the accepted models the types of `start`. `original` has the arrays of which `start` has copies."""
+        for name, start in self.start.items():
             if not is_floating(start):
                 continue
             is_constant = not is_finite(start)  # such as an attention mask, whose Inf must not become NaN
             if is_constant:
-                self._origin[name] = make_zero_update(start)
+                self.origin[name] = make_zero_update(start)
             for arrays in self.accepted.values():
                 array = _convert_array(arrays[name], start)
                 if _locate_array(array) == _locate_array(original[name]):  # `server_loss` may overwrite it
@@ -205,8 +200,8 @@ class SentUpdates(RoundUpdates):
         rows = []
         for node, arrays in list(self.accepted.items()):
             changes = {name: arrays[name] for name in names}
-            if self._origin:
-                changes = {name: _subtract_start(array, self._origin[name]) for name, array in changes.items()}
+            if self.origin:
+                changes = {name: _subtract_start(array, self.origin[name]) for name, array in changes.items()}
             if fault := _describe_non_finite(changes):
                 self.reject(node, fault)
             else:

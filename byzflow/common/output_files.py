@@ -80,6 +80,18 @@ def append_bytes(file: FileIO, data: bytes) -> None:
             raise
 
 
+def prepare_audit_file(file: str | Path, kind: str = "an audit") -> Path:
+    """Return the absolute path of a file to which a run can append its rounds. Raises SpecError otherwise."""
+    path = Path(file).absolute()
+    check_kind(path, kind)
+    try:
+        with path.open("ab+") as stream:
+            end_last_line(stream)
+    except OSError as error:
+        raise SpecError(f"cannot write the audit to {path}: {error.strerror}") from None
+    return path
+
+
 def end_last_line(file: BinaryIO) -> None:
     """Let the next line begin on its own: a file may end without a line end, or with half a line after a crash."""
     size = file.seek(0, os.SEEK_END)

@@ -27,6 +27,7 @@ OWN_PRIVATE_NAMES = {
     "byzflow.aggregation.server_loss": {"_allows_loss_test"},
     "byzflow.aggregation.round_runner": {"_effect_state"},
     "byzflow.aggregation.server_round": {"_stretch_state"},
+    "byzflow.aggregation.loss_calls": {"_loss_check"},  # of RoundRunner
     "byzflow.engine.screening": {"_effect_state"},
     "byzflow.registry.auto": {"_effect_state"},
     "byzflow.engine.kernels": {"_kernels_"},
@@ -35,7 +36,7 @@ OWN_PRIVATE_NAMES = {
     "byzflow.common.blocking": {"_enter_task", "_leave_task", "_set_running_loop"},  # in asyncio's `__all__`
     "byzflow.graph.scheduler": {"_get_pool_advice", "_may_use_pool"},  # of byzflow's steps
     "byzflow_flower.grids.attacked": {"_client_pool"},  # of byzflow's LocalGrid
-    "byzflow_flower.robust.step": {"_uses_reported_examples"},  # of VettedMean
+    "byzflow_flower.robust.step": {"_buffer_rule", "_uses_reported_examples"},  # of Robust and VettedMean
     "byzflow.learning.image_files": {"_reconstruct"},  # stands in CIFAR-10's files
     "byzflow.benchmark.drawn.receivers": {"_examples"},
     "byzflow.config.build": {"_examples"},
@@ -79,7 +80,7 @@ OLD_PICKLE_NAMES = {
     "byzflow_flower.deprecated": {"_audits", "_checkpoint", "_exclude_after", "_file", "_server_update", "_trail"}
     | {"_round_aggregator", "_round_nodes", "_rounds", "_uses_flower_loop", "_wrapped"},
     "byzflow_flower.robust.strategy": {"_wrapped"},
-    "byzflow.server": {"_given_f", "_policy", "_spec", "_auto_rule"},
+    "byzflow.server": {"_given_f", "_policy", "_spec", "_auto_rule", "_round_pool"},
     "byzflow_lightning.deprecated": {"_audits", "_record"},
 }
 

@@ -20,12 +20,12 @@ from safetensors.torch import save_file
 
 from byzflow.cli import group
 from byzflow.common.fault_file import Fault, append_fault
-from byzflow.common.output_files import check_kind, replace_file
+from byzflow.common.output_files import check_kind, prepare_audit_file, replace_file
 from byzflow.common.terminal import CleanStream
 from byzflow.errors import ByzflowError, SpecError
 from byzflow.federation.round_report import RoundFile
 from byzflow.ledger import Ledger, check
-from byzflow_flower.audit.file import append_audit, prepare_audit_file, read_audits
+from byzflow_flower.audit.file import append_audit, read_audits
 from tests.released.releases import FOLDER as RELEASED
 
 CONTROL_TEXT = "\x1b]0;title\x07\x9b2J\u202e[/odd]"

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from byzflow.common.output_files import prepare_audit_file
 from byzflow.config import config, schemas
 from byzflow.config.build import make_plan
 from byzflow.config.config import Config
@@ -113,7 +114,7 @@ def test_an_audit_has_all_its_rounds(name: str, tmp_path: Path) -> None:
     shutil.copyfile(INPUTS / "audits" / name, tmp_path / name)
     audits = audit_file.read_audits(tmp_path / name)
     assert [audit.server_round for audit in audits] == [1, 2, 3]
-    audit_file.append_audit(audit_file.prepare_audit_file(tmp_path / name), audits[-1])
+    audit_file.append_audit(prepare_audit_file(tmp_path / name), audits[-1])
     assert len(audit_file.read_audits(tmp_path / name)) == 4
 
 

@@ -1,12 +1,15 @@
 """BatchNorm's statistics under "auto", in `Robust` and in `RobustServer`."""
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 from flwr.app import ArrayRecord
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
-from byzflow import RobustServer
+from byzflow import RobustServer, parse
+from byzflow.aggregation.round_runner import RoundRunner
 from byzflow.aggregation.running_statistics import RunningStatistics
 from byzflow_flower import LocalGrid, Robust
 from tests.flower.federation import (
@@ -174,9 +177,12 @@ def test_the_bound_holds_whoever_is_excluded_or_missing():
         values[:2] *= 1e9
         batches = rng.integers(1, 30, n)
         changes = [{MEAN: row, COUNTER: count} for row, count in zip(values, batches, strict=True)]
-        statistics = RunningStatistics(range(n), changes, list(rng.lognormal(0, 3, n)), {}, [COUNTER], [], 2, ())
+        runner = RoundRunner(parse("median"))
+        sizes = list(rng.lognormal(0, 3, n))
+        fields = {"senders": range(n), "models": changes, "buffers": [MEAN, COUNTER], "buffer_f": 2, "sizes": sizes}
+        statistics = RunningStatistics(runner, SimpleNamespace(start={}, origin={}, member_sizes=(), **fields))
         targets = (1 + 1e-9) * values[2:]
-        change = statistics.average_changes(rng.choice(n, 2))[MEAN]
+        change = statistics.average_changes(rng.choice(n, 2).tolist())[MEAN]
         assert (targets.min(0, initial=0) <= change).all()
         assert (change <= targets.max(0, initial=0)).all()
 

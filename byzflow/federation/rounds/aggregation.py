@@ -15,15 +15,14 @@ import torch
 from torch import Tensor
 
 from byzflow.actors.subtask import Pool, SubTask
-from byzflow.aggregation.exclusion import can_exclude, list_damped
+from byzflow.aggregation.exclusion import can_exclude, list_damped, list_exclusions
 from byzflow.aggregation.layers import Layers, count_coordinates, join_layers, needs_layers, split_extras, split_layers
 from byzflow.aggregation.monitor import Observation
 from byzflow.aggregation.monitor_sample import sample_updates
 from byzflow.aggregation.participation import Neutral, aggregate_round, resolve_aggregator
 from byzflow.aggregation.round_runner import Findings, RoundRunner
-from byzflow.aggregation.running_statistics import Changes
-from byzflow.aggregation.server_loss import Loss
-from byzflow.aggregation.server_round import RoundResult, RoundUpdates, run_round, skip_round
+from byzflow.aggregation.round_updates import RoundUpdates
+from byzflow.aggregation.server_round import RoundResult, run_round, skip_round
 from byzflow.aggregation.state import ByNode, State
 from byzflow.common.numerics import is_finite
 from byzflow.engine.declared_state import Exclusion, pack_state
@@ -104,6 +103,7 @@ class NodeAggregator(RoundRunner):
     another floating dtype, or on another device, is converted. `server_loss` takes a step, (d,).
     """
 
+    loss_options = ()
     _is_preview = False
     _always_shares_state = True  # with previews and checkpoints
     last_weights: Mapping[NodeId, float] = {}
@@ -149,22 +149,13 @@ class NodeAggregator(RoundRunner):
         The vectors need the length of `own` or `server`, else of the last result, and get its dtype and device. Without
         these, more than f nodes must agree on the length.
         """
-        return self._run_call(self._prepare_call(heard, own, weights, losses, server, start, keeps_bits=own is None))
+        return self._run_call(_Call(self, heard, own, weights, losses, server, start, keeps_bits=own is None))
 
-    async def aggregate_on_pool(
-        self,
-        pool: Pool,
-        heard: Heard,
-        own: OwnRow,
-        weights: PerNode,
-        losses: PerNode,
-        server: Any = None,
-        start: Any = None,
-    ) -> Outcome:
-        """Return the outcome of `aggregate`, computed by a worker of the pool. `server_loss` can only run here."""
+    async def aggregate_on_pool(self, pool: Pool, *inputs: Any) -> Outcome:
+        """Return the outcome of `aggregate(*inputs)`, computed by a worker. `server_loss` can only run here."""
         if self.server_loss is not None:
-            return self.aggregate(heard, own, weights, losses, server, start)
-        call = self._prepare_call(heard, own, weights, losses, server, start)
+            return self.aggregate(*inputs)
+        call = _Call(self, *inputs)
         options = call.add_extras(self.collect_extras(call.senders))
         task = SubTask(aggregate_round, call.args, options, name=str(self.operator), max_retries=1)
         try:
@@ -194,7 +185,7 @@ class NodeAggregator(RoundRunner):
 
     def store_state(self, state: State, senders: Sequence[Any]) -> dict[Any, Exclusion] | None:
         exclusions = super().store_state(state, senders)
-        if exclusions is not None and self._is_server_rule_at_peer:
+        if exclusions is not None and self.neutral == "own" and not self.operator.starts_from_own:
             before = self.state.get(EXCLUDED_ROUNDS, {})
             absent = {node: before[node] for node in before.keys() - set(senders)}
             self.state[EXCLUDED_ROUNDS] = ByNode(absent | {node: before.get(node, 0) + 1 for node in exclusions})
@@ -202,36 +193,23 @@ class NodeAggregator(RoundRunner):
 
     def judge_nodes(self, neighbours: Iterable[Any] = ()) -> Findings:
         """Return the findings. A peer has no monitor, so it reports lasting exclusions and dampings itself."""
-        if self.neutral != "own" or not can_exclude(self.operator):
-            return super().judge_nodes(neighbours)
         neighbours = list(neighbours)
-        if self._is_server_rule_at_peer:
-            findings = self._judge_by_duration(neighbours)
-        else:
-            findings = super().judge_nodes(neighbours)
-        for node in list_damped(self.operator, self.state, neighbours):
-            if node not in findings.excluded:
-                findings.unusual[node] = SENTENCES[Source.DRIFT]
-        return findings
-
-    @property
-    def _is_peer(self) -> bool:
-        return self.neutral == "own"
-
-    @property
-    def _is_server_rule_at_peer(self) -> bool:
-        """Such an aggregator leaves it to its host to tell a lasting exclusion from a brief one."""
-        return self.neutral == "own" and not self.operator.starts_from_own
-
-    def _judge_by_duration(self, neighbours: Sequence[NodeId]) -> Findings:
+        is_gossip_rule = self.operator.starts_from_own  # the others leave it to their host to ignore brief exclusions
+        exclusions = list_exclusions(self.operator, self.state, neighbours) if self.neutral == "own" else None
+        if self.neutral != "own" or not can_exclude(self.operator) or (is_gossip_rule and exclusions is None):
+            return super().judge_nodes()
         rounds = self.state.get(EXCLUDED_ROUNDS, {})
         excluded, suspects, unusual = {}, {}, {}
-        for node, exclusion in self.list_exclusions(neighbours).items():
+        for node, exclusion in (exclusions or {}).items():
             excluded[node] = exclusion.reason
-            if exclusion.is_strong and rounds.get(node, 0) >= MIN_COMPARED_ROUNDS:
+            is_lasting = is_gossip_rule or rounds.get(node, 0) >= MIN_COMPARED_ROUNDS
+            if exclusion.is_strong and is_lasting:
                 suspects[node] = exclusion.reason
             else:
                 unusual[node] = f"a neighbour excludes it, because {exclusion.reason}"
+        for node in list_damped(self.operator, self.state, neighbours):
+            if node not in excluded:
+                unusual[node] = SENTENCES[Source.DRIFT]
         return Findings(excluded, suspects, unusual, None, {})
 
     def _get_bfloat16_vectors(self, heard: Heard, reference: Any) -> dict[NodeId, Tensor] | None:
@@ -244,65 +222,6 @@ class NodeAggregator(RoundRunner):
             return None
         is_float32 = reference is None or (reference.dtype == torch.float32 and reference.is_cpu)
         return heard.values.get_bfloat16_vectors() if is_float32 else None
-
-    def _prepare_call(
-        self,
-        heard: Heard,
-        own: OwnRow,
-        weights: PerNode,
-        losses: PerNode,
-        server: Any,
-        start: Any,
-        keeps_bits: bool = False,
-    ) -> _Call:
-        rows, rejected, is_narrow = self._select_rows(heard, own, server, keeps_bits)
-        if own is not None and own[0] not in rows:
-            own = None
-        neutral: Neutral = self.neutral if own is not None or self.neutral != "own" else "none"
-        extras = self._collect_call_extras(rows, own, weights, losses, server, start)
-        options: dict[str, Any] = {"f": self.f, "neutral": neutral, "audit": self.audit, "extras": extras}
-        absent = [*heard.missing, *(node for node in rejected if node in heard.values)]
-        if self.sizes is not None:
-            options["sizes"] = [self.sizes[node] for node in (*rows, *absent)]
-        inputs: Any = list(rows.values())
-        layers = self._choose_layers(inputs)
-        if is_narrow and inputs:
-            inputs = _view_as_float32(inputs)
-        elif layers:
-            inputs = [split_layers(vector, layers) for vector in inputs]
-        return _Call(self, (self.operator, inputs, len(absent)), options, layers, rows, rejected, heard.failed)
-
-    def _select_rows(
-        self, heard: Heard, own: OwnRow, server: Any, keeps_bits: bool
-    ) -> tuple[dict[NodeId, Tensor], dict[NodeId, str], bool]:
-        """Return the usable vectors, the reasons to reject the others, and whether the vectors keep their 16 bits."""
-        reference = own[1] if own is not None else self._last_result if server is None else server
-        narrow = self._get_bfloat16_vectors(heard, reference) if keeps_bits else None
-        vectors = narrow or ({own[0]: own[1]} if own is not None else {}) | dict(heard.values)
-        rows, rejected = _select_matching_vectors(vectors, reference, self.f, converts=not narrow)
-        if own is not None and own[0] in rows and not is_finite(rows[own[0]]):
-            del rows[own[0]]
-            rejected[own[0]] = NOT_FINITE
-        return rows, rejected, bool(narrow)
-
-    def _collect_call_extras(
-        self, rows: Mapping[NodeId, Tensor], own: OwnRow, weights: PerNode, losses: PerNode, server: Any, start: Any
-    ) -> dict[str, Any]:
-        extras: dict[str, Any] = {}
-        if weights is not None and "weights" in self.operator.accepts:
-            shares = [weights.get(node, 0.0) for node in rows]
-            extras["weights"] = torch.tensor(shares, dtype=torch.float64, device="cpu")
-        if self.bridges:
-            extras["bridges"] = [node in self.bridges for node in rows]
-        if losses is not None:
-            extras["losses"] = [losses.get(node, math.inf) for node in rows]
-        if server is not None:
-            extras[SERVER] = server
-        if own is not None and is_valid_vector(start, own[1]):
-            extras[ROUND_START] = start.to(own[1])
-        if self.sample_weights and "sample_weights" in self.operator.accepts:
-            extras["sample_weights"] = [self.sample_weights.get(node, 1.0) for node in rows]
-        return extras
 
     def _choose_layers(self, vectors: list[Tensor]) -> Layers | None:
         """Return this node's layers if the aggregator needs them, and if they fit the vectors."""
@@ -331,7 +250,7 @@ class NodeAggregator(RoundRunner):
             name = step.operator
             more["votes"] = step.votes
             if self.recorded:
-                more["record"] = self._make_ledger_record(call) | {"output": step.value}
+                more["record"] = call.make_ledger_record() | {"output": step.value}
             if step.weights is not None:
                 shares = dict.fromkeys(call.senders, 0.0) | result.weights
             self._last_result = value = join_layers(step.value)
@@ -344,7 +263,7 @@ class NodeAggregator(RoundRunner):
             more["solver"] = SOLVER_CONVERGED if has_solver_converged(self.state) else SOLVER_RUNNING
         more["sizes"] = self.sizes or (self.sample_weights if "sample_weights" in self.operator.accepts else {})
         more["trusted"] = self.list_trusted()
-        return Outcome(value, name, shares, rejected, call.missing, problem=result.problem, **more)
+        return Outcome(value, name, shares, rejected, tuple(call.missing), problem=result.problem, **more)
 
     def _take_solver_step(
         self, solver: LinearSolver, aggregate: Tensor, vectors: Mapping[NodeId, Tensor], rejected: Collection[NodeId]
@@ -356,49 +275,69 @@ class NodeAggregator(RoundRunner):
         )
         return step
 
-    def observe_updates(self, updates: Mapping[NodeId, Tensor]) -> Observation | None:
-        is_server = self.neutral == "zero" and self.solver is None  # a solver's gradients cancel each other
-        if not is_server or not self.audit or self._is_preview:
-            return None
-        vectors = list(updates.values())
-        known_sizes = self._examples or self.sizes or self.sample_weights
-        sizes = [known_sizes.get(node, 1.0) for node in updates]
-        layers = [math.prod(shape) for shape in (self.layers or {}).values()]
-        sample, _ = sample_updates([[vector] for vector in vectors], layers=layers)
-        return Observation(list(updates), sample, partial(Rows.of, vectors), sizes)
-
-    def list_loss_remedies(self) -> list[str]:
-        return super().list_loss_remedies()[:1]  # a federation has neither of the other options
-
     def _log(self, level: int, line: str) -> None:
         if not self._is_preview:
             super()._log(level, line)
 
-    def _make_ledger_record(self, call: _Call) -> dict[str, Any]:
-        operator, rows, missing = call.args
-        names = [f"{index:05d} {sender}" for index, sender in enumerate(call.senders)]  # sorted, in the order of rows
-        extras = select_extras_with_votes(operator, call.options["extras"], range(len(rows)), len(rows))  # as arrays
-        options = {"neutral": call.options["neutral"], "f": call.options["f"], "extras": pack_state(operator, extras)}
-        options["sizes"] = call.options.get("sizes")
-        return {"operator": operator, "inputs": dict(zip(names, rows, strict=True)), "missing": missing, **options}
 
-
-@dataclass
 class _Call(RoundUpdates):
-    """The vectors of one round, as the arguments of `aggregate_round`."""
+    """The usable vectors of one round, as the arguments of `aggregate_round`, and the reasons to reject the others."""
 
-    receiver: NodeAggregator
-    args: tuple[Operator, Any, int]
-    options: dict[str, Any]
-    layers: Layers | None
-    vectors: dict[NodeId, Tensor]
-    rejected: dict[NodeId, str]
-    missing: tuple[NodeId, ...] = ()
     step: Aggregation | None = None
     """Set if a pool has computed it."""
 
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        receiver: NodeAggregator,
+        heard: Heard,
+        own: OwnRow,
+        weights: PerNode,
+        losses: PerNode,
+        server: Any,
+        start: Any,
+        keeps_bits: bool = False,
+    ) -> None:
+        self.receiver = receiver
+        self.missing = heard.failed
+        reference = own[1] if own is not None else receiver._last_result if server is None else server
+        narrow = receiver._get_bfloat16_vectors(heard, reference) if keeps_bits else None
+        vectors = narrow or ({own[0]: own[1]} if own is not None else {}) | dict(heard.values)
+        self.vectors, self.rejected = _select_matching_vectors(vectors, reference, receiver.f, converts=not narrow)
+        if own is not None and own[0] in self.vectors and not is_finite(self.vectors[own[0]]):
+            del self.vectors[own[0]]
+            self.rejected[own[0]] = NOT_FINITE
         self.senders = list(self.vectors)
+        self._own = own[1] if own is not None and own[0] in self.vectors else None
+        neutral = "none" if receiver.neutral == "own" and self._own is None else receiver.neutral
+        self.options: dict[str, Any] = {"f": receiver.f, "neutral": neutral, "audit": receiver.audit, "extras": {}}
+        absent = [*heard.missing, *(node for node in self.rejected if node in heard.values)]
+        if receiver.sizes is not None:
+            self.options["sizes"] = [receiver.sizes[node] for node in (*self.senders, *absent)]
+        rows: Any = list(self.vectors.values())
+        self.layers = receiver._choose_layers(rows)
+        if narrow and rows:
+            rows = _view_as_float32(rows)
+        elif self.layers:
+            rows = [split_layers(vector, self.layers) for vector in rows]
+        self.args = receiver.operator, rows, len(absent)
+        self._add_inputs(weights, losses, server, start)
+
+    def _add_inputs(self, weights: PerNode, losses: PerNode, server: Any, start: Any) -> None:
+        receiver = self.receiver
+        extras = self.options["extras"]
+        if weights is not None and "weights" in receiver.operator.accepts:
+            shares = [weights.get(node, 0.0) for node in self.senders]
+            extras["weights"] = torch.tensor(shares, dtype=torch.float64, device="cpu")
+        if receiver.bridges:
+            extras["bridges"] = [node in receiver.bridges for node in self.senders]
+        if losses is not None:
+            extras["losses"] = [losses.get(node, math.inf) for node in self.senders]
+        if server is not None:
+            extras[SERVER] = server
+        if self._own is not None and is_valid_vector(start, self._own):
+            extras[ROUND_START] = start.to(self._own)
+        if receiver.sample_weights and "sample_weights" in receiver.operator.accepts:
+            extras["sample_weights"] = [receiver.sample_weights.get(node, 1.0) for node in self.senders]
 
     def add_extras(self, extras: Mapping[str, Any]) -> dict[str, Any]:
         """Add the receiver's extras to those of the call, and return the options."""
@@ -409,14 +348,28 @@ class _Call(RoundUpdates):
     def aggregate(self, extras: dict[str, Any]) -> Aggregation:
         return self.step or aggregate_round(*self.args, **self.add_extras(extras))
 
-    def make_loss(self, server_loss: Loss, statistics: Changes) -> Loss:
-        return server_loss
-
     def observe(self, rows: Sequence[int]) -> Observation | None:
-        return self.receiver.observe_updates({self.senders[row]: self.vectors[self.senders[row]] for row in rows})
+        receiver = self.receiver
+        is_server = receiver.neutral == "zero" and receiver.solver is None  # a solver's gradients cancel each other
+        if not is_server or not receiver.audit or receiver._is_preview:
+            return None
+        senders = [self.senders[row] for row in rows]
+        vectors = [self.vectors[node] for node in senders]
+        sizes = receiver._examples or receiver.sizes or receiver.sample_weights
+        layers = [math.prod(shape) for shape in (receiver.layers or {}).values()]
+        sample, _ = sample_updates([[vector] for vector in vectors], layers=layers)
+        return Observation(senders, sample, partial(Rows.of, vectors), [sizes.get(node, 1.0) for node in senders])
 
     def describe_fault(self, row: int) -> str:
         return "" if is_finite(self.vectors[self.senders[row]]) else NOT_FINITE
+
+    def make_ledger_record(self) -> dict[str, Any]:
+        operator, rows, missing = self.args
+        names = [f"{index:05d} {sender}" for index, sender in enumerate(self.senders)]  # sorted, in the order of rows
+        extras = select_extras_with_votes(operator, self.options["extras"], range(len(rows)), len(rows))  # as arrays
+        options = {"neutral": self.options["neutral"], "f": self.options["f"], "extras": pack_state(operator, extras)}
+        options["sizes"] = self.options.get("sizes")
+        return {"operator": operator, "inputs": dict(zip(names, rows, strict=True)), "missing": missing, **options}
 
 
 def _view_as_float32(vectors: list[Tensor]) -> Rows:

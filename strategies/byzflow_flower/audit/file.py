@@ -14,25 +14,13 @@ from typing import Any
 import msgspec
 
 from byzflow.common import formats, text_files
-from byzflow.common.output_files import append_bytes, check_kind, end_last_line, is_complete_line
+from byzflow.common.output_files import append_bytes, is_complete_line
 from byzflow.errors import ByzflowError
 from byzflow.verdicts.tables import Record, SharedTable, restore_line, share_tables, shorten_line
 from byzflow_flower.audit.reputation import update_scores
 from byzflow_flower.audit.round_audit import RoundAudit
 
 MAX_FILE_BYTES = 2**31
-
-
-def prepare_audit_file(file: str | Path) -> Path:
-    """Return the absolute path of a writable audit. Raises ByzflowError otherwise, before the run starts."""
-    path = Path(file).absolute()
-    check_kind(path, "an audit")
-    try:
-        with path.open("ab+") as stream:
-            end_last_line(stream)
-    except OSError as error:
-        raise ByzflowError(f"cannot write the audit to {path}: {error.strerror}") from None
-    return path
 
 
 def drop_unchanged_suspicion(audit: RoundAudit) -> RoundAudit:

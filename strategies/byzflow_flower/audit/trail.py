@@ -11,6 +11,7 @@ from logging import INFO, WARNING, getLogger
 from pathlib import Path
 from typing import Any
 
+from byzflow.common.output_files import prepare_audit_file
 from byzflow.errors import ByzflowError
 from byzflow.verdicts.evaluations import Evaluation
 from byzflow.verdicts.rounds import name_node
@@ -64,7 +65,7 @@ class AuditTrail:
         self._changes = ChangeLog()
         self._kept_reports: dict[int, Evaluation] = {}
         self._exclude_after = exclude_after
-        self._file = None if file is None else audit_file.prepare_audit_file(file)
+        self._file = None if file is None else prepare_audit_file(file)
         if self._file is not None:  # with a local SuperLink, relative paths begin where it was first started
             log(INFO, "The audit of each round goes to %s", self._file)
         self._board = None if tensorboard is None else _open_tensorboard(tensorboard)

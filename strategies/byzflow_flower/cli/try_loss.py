@@ -10,6 +10,7 @@ from typing import Any
 from flwr.app import ArrayRecord, ConfigRecord, Message
 
 from byzflow.aggregation.participation import resolve_aggregator
+from byzflow.aggregation.server_loss import Loss
 from byzflow.common.global_rngs import fork_global_rngs
 from byzflow.errors import SpecError
 from byzflow.registry.auto import names_auto
@@ -18,7 +19,6 @@ from byzflow_flower.cli.runs import Plan
 from byzflow_flower.digits.settings import VALIDATED
 from byzflow_flower.robust.client_loss import ClientLoss, Validators, draft_evaluation
 from byzflow_flower.robust.start_call import StartCall
-from byzflow_flower.robust.update_loss import ServerLoss
 
 WITHOUT_VALIDATION = "auto had no validation data, so a careful attacker can do more harm than its column shows."
 NUM_VALIDATORS = 2
@@ -103,7 +103,7 @@ class AppLoss:
     """The app's own `server_loss`, or else the loss that its `evaluate_fn` reports. Raises SpecError without both."""
 
     aggregator: str
-    server_loss: ServerLoss | None
+    server_loss: Loss | None
     evaluate_fn: Callable[[int, ArrayRecord], Any] | None
     server_round: int = 1
     """The round that is running, which `evaluate_fn` gets."""

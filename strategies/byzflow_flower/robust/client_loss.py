@@ -8,12 +8,13 @@ from contextlib import suppress
 from copy import copy, deepcopy
 from dataclasses import KW_ONLY, dataclass
 from logging import getLogger
-from typing import Any, TypeVar
+from typing import Any
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, RecordDict
 from flwr.serverapp import Grid
 
 from byzflow import Operator
+from byzflow.aggregation.round_updates import Result
 from byzflow.aggregation.server_loss import Loss
 from byzflow.common.global_rngs import fork_global_rngs
 from byzflow.common.name_lists import join_names
@@ -30,7 +31,6 @@ from byzflow_flower.robust.waiting import DEPLOYMENT_SECONDS, wait_for_validator
 from byzflow_flower.robust.wrapping import find_innermost, is_strategy
 
 logger = getLogger("flwr")  # Flower's own
-Result = TypeVar("Result")
 CONFIG_KEY = "robust-validation"
 SAMPLE_ALL = {"fraction_evaluate": 1.0, "min_evaluate_nodes": 0, "min_available_nodes": 0}
 

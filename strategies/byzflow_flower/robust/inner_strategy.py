@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import nullcontext
 from logging import INFO, WARNING, getLogger
 from statistics import median_low
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 from flwr.app import ArrayRecord, MetricRecord
@@ -27,9 +27,12 @@ from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.privacy import ServerNoise, allow_zero_step, find_privacy_wrappers
 from byzflow_flower.robust.replies import Reply
 from byzflow_flower.robust.server_model import ServerModel
-from byzflow_flower.robust.step import AggregatorSettings, StepResult
+from byzflow_flower.robust.step import StepResult
 from byzflow_flower.robust.update_loss import choose_array_f
 from byzflow_flower.robust.watched_reply import copy_arrays
+
+if TYPE_CHECKING:
+    from byzflow_flower.robust.strategy import Robust
 
 logger = getLogger("flwr")  # Flower's own
 FIXED_CLIPPING = "DifferentialPrivacyServerSideFixedClipping"
@@ -189,7 +192,7 @@ class InnerStrategy:
                 raise RowsError(f"too few replies for {self._own_train}, whose clients seem to send differences")
 
     def finish_training(
-        self, result: StepResult, settings: AggregatorSettings, buffer_rule: str, is_first: bool
+        self, result: StepResult, settings: Robust, buffer_rule: str, is_first: bool
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Let the strategy apply a round's update, and return the next model and the metrics.
 
@@ -249,9 +252,7 @@ class InnerStrategy:
             return None, metrics
         return self._model.finalize_model(arrays), metrics
 
-    def finish_evaluation(
-        self, server_round: int, replies: Sequence[Reply], settings: AggregatorSettings
-    ) -> MetricRecord | None:
+    def finish_evaluation(self, server_round: int, replies: Sequence[Reply], settings: Robust) -> MetricRecord | None:
         """Return the result of the strategy's `aggregate_evaluate` for protected replies; None after StepFailed.
 
         If the step raises another error with "plausible" values, it is called once more, with stricter protection.

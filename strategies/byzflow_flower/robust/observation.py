@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -12,7 +11,6 @@ from byzflow.aggregation.monitor import Observation
 from byzflow.aggregation.monitor_sample import sample_updates
 from byzflow.verdicts.evaluations import EXAMPLES
 from byzflow_flower.arrays.sent_model import SentModel
-from byzflow_flower.audit.round_audit import RoundAudit
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.parts import group_weights_by_senders
 from byzflow_flower.robust.replies import REPORTED, Reply
@@ -31,12 +29,12 @@ def observe_replies(origin: SentModel, replies: Sequence[Reply], participants: P
     first, *trained = ([arrays[name] for name in parts[indices]] for arrays in (origin.arrays, *models))
     sample, checksums = sample_updates(trained, first)
     sizes = participants.list_declared_sizes(senders) or [reply.examples for reply in compared]
-    losses = [_read_loss(reply) for reply in compared]
+    losses = [read_loss(reply) for reply in compared]
     view_rows = partial(origin.view_updates, models, parts[indices])
     return Observation(senders, sample, view_rows, sizes[: len(senders)], losses, checksums)
 
 
-def _read_loss(reply: Reply) -> float:
+def read_loss(reply: Reply) -> float:
     """Return the loss that a client reports with its update, or NaN."""
     older_metrics: Mapping[str, Any] = reply.message.content.get(REPORTED, {})
     for name in LOSS_METRICS:
@@ -44,16 +42,6 @@ def _read_loss(reply: Reply) -> float:
         if isinstance(loss, float):
             return loss
     return math.nan
-
-
-def add_claims(audit: RoundAudit, replies: Sequence[Reply]) -> RoundAudit:
-    """Return the audit with the number of examples and the finite loss that each client reports."""
-    losses = {}
-    for reply in replies:
-        loss = _read_loss(reply)
-        if math.isfinite(loss):
-            losses[reply.node_id] = loss
-    return replace(audit, losses=losses, examples={reply.node_id: reply.examples for reply in replies})
 
 
 def read_evaluation(reply: Reply, weighted_by: str) -> dict[str, Any]:

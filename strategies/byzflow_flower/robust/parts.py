@@ -7,7 +7,7 @@ for no change. An aggregator that judges whole models by the server's loss runs 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from random import SystemRandom
 from typing import Any
@@ -17,8 +17,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-import byzflow
-from byzflow.aggregation.participation import aggregate_round
+from byzflow.aggregation.round_runner import RoundRunner
+from byzflow.aggregation.state import State
 from byzflow.engine.declared_state import get_sender_state
 from byzflow.engine.extras import expand_state, select_extras_with_votes
 from byzflow.engine.result import Aggregation, renumber_frozen
@@ -37,14 +37,7 @@ SPAN_WIDTH = 1 << 11  # coordinates
 
 
 def aggregate_parts(
-    origin: SentModel,
-    replies: Sequence[Reply],
-    participants: Participants,
-    operator: byzflow.Operator,
-    f: int,
-    extras: Mapping[str, Any],
-    audit: bool,
-    run_round: Callable[..., Aggregation] = aggregate_round,
+    runner: RoundRunner, participants: Participants, origin: SentModel, replies: Sequence[Reply], extras: State
 ) -> Aggregation:
     """Return the update of the arrays that any client sent. With the audit, it always has distances.
 
@@ -54,6 +47,7 @@ def aggregate_parts(
     """
     if not replies:
         raise RowsError("no reply can be used")
+    operator = runner.operator
     missing = participants.max_sampled - len(replies)
     sizes = participants.list_declared_sizes([reply.node_id for reply in replies])
     parts = group_weights_by_senders(origin, replies)
@@ -74,11 +68,11 @@ def aggregate_parts(
             others = sorted(set(range(len(replies) + missing)) - set(indices))
             declared = [sizes[index] for index in [*indices, *others]]
         try:
-            result = run_round(operator, rows, absent, f=f, audit=audit, extras=part_extras, sizes=declared)
+            result = runner.aggregate_rows(rows, absent, extras=part_extras, sizes=declared)
         except RowsError as error:  # this part stays unchanged: its only sender must not stop the others
             failures.append(error)
             continue
-        if audit and result.distances is None:
+        if runner.needs_audit and result.distances is None:
             result = replace(result, distances=_estimate_distances(rows, result.value))
         results[indices] = result
     if not results:

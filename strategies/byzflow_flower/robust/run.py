@@ -5,12 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from byzflow.aggregation import state as memory
 from byzflow.aggregation.kept_checkpoints import make_notes
-from byzflow.aggregation.round_runner import check_trusted
-from byzflow.aggregation.server_loss import check_max_validated, check_server_loss
 from byzflow.aggregation.suspects import STATE_KEY as EVIDENCE_KEY
 from byzflow.aggregation.tolerance import DEFAULT_NUM_ROUNDS
 from byzflow.errors import ByzflowError
@@ -25,10 +23,13 @@ from byzflow_flower.robust.inner_strategy import InnerStrategy
 from byzflow_flower.robust.node_check import NodeCheck
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.round_settings import RoundSettings
-from byzflow_flower.robust.step import AggregatorSettings, RoundAggregator
+from byzflow_flower.robust.step import RoundAggregator
+
+if TYPE_CHECKING:
+    from byzflow_flower.robust.strategy import Robust
 
 
-def set_rule(settings: AggregatorSettings, rule: RoundSettings) -> None:
+def set_rule(settings: Robust, rule: RoundSettings) -> None:
     """Set `rule`, and the `operator` and `f` that hold until `configure_train` chooses those of a round."""
     settings.rule = rule
     settings.operator = rule.build_operator(rule.first_f)
@@ -54,7 +55,7 @@ class RobustRun:
     def get_node_options(self) -> dict[str, Any]:
         return {"exclude_nodes": self.trail.set_aside, "trusted_nodes": self.aggregator.trusted}
 
-    def make_checkpoint_notes(self, settings: AggregatorSettings) -> dict[str, Any]:
+    def make_checkpoint_notes(self, settings: Robust) -> dict[str, Any]:
         """Return the notes of a kept checkpoint: the suspects with their history, and the audit's file."""
         trail = self.trail
         names = []
@@ -64,13 +65,13 @@ class RobustRun:
                 trail.suspect_history.max_excluded = self.make_node_check(settings.rule).count_spare_nodes()
         return make_notes(names, trail.file, trail.suspect_history)
 
-    def collect_state(self, settings: AggregatorSettings) -> dict[str, Any]:
+    def collect_state(self, settings: Robust) -> dict[str, Any]:
         """Return the states of the aggregator and the reader, the reputations, the evidence and the policy."""
         evidence = memory.ByNode(self.aggregator.evidence)
         state = {**settings.state, **self.trail.reputation.as_state(), EVIDENCE_KEY: evidence}
         return state | settings.rule.policy.make_state() | self.aggregator.reader.get_state()
 
-    def restore_state(self, settings: AggregatorSettings, saved: Mapping[str, Any], file: object) -> None:
+    def restore_state(self, settings: Robust, saved: Mapping[str, Any], file: object) -> None:
         """Restore the result of `collect_state`. Raises ByzflowError, which names `file`, for another aggregator's."""
         own_keys = (*reputation.STATE_KEYS, EVIDENCE_KEY, RULE_KEY, RELEASE_KEY, READING_KEY)
         state = {name: value for name, value in saved.items() if name not in own_keys}
@@ -78,11 +79,7 @@ class RobustRun:
         if policy.rule:
             if settings.rule.policy.rule and policy != settings.rule.policy:
                 set_rule(settings, replace(settings.rule, policy=policy))
-                check_server_loss(
-                    settings.operator, self.aggregator.server_loss, has_pool=self.aggregator.pool is not None
-                )
-                check_max_validated(settings.operator, self.aggregator.max_validated)
-                check_trusted(settings.operator, self.aggregator.trusted)
+                self.aggregator.check_options(settings.operator, has_pool=self.aggregator.pool is not None)
             for name in list_server_state() - settings.operator.accepts:  # any aggregator may follow "auto"
                 state.pop(name, None)
         unknown = ", ".join(sorted(state.keys() - settings.operator.accepts))

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
-from logging import DEBUG, INFO, WARNING, getLogger
-from typing import TYPE_CHECKING, Any, Literal, Protocol
+from logging import DEBUG, INFO, WARNING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from flwr.app import ArrayRecord
@@ -18,56 +19,39 @@ import byzflow
 from byzflow.aggregation import state as memory
 from byzflow.aggregation import suspects
 from byzflow.aggregation.monitor import Observation
-from byzflow.aggregation.participation import aggregate_round, find_common_rejection
+from byzflow.aggregation.participation import find_common_rejection
 from byzflow.aggregation.round_runner import RoundRunner
-from byzflow.aggregation.running_statistics import Changes
-from byzflow.aggregation.server_loss import SERVER_LOSS, Loss
-from byzflow.aggregation.server_round import RoundResult, RoundUpdates, run_round
+from byzflow.aggregation.round_updates import Changes, Result, RoundUpdates
+from byzflow.aggregation.server_loss import MAX_VALIDATED, SERVER_LOSS, Loss
+from byzflow.aggregation.server_round import run_round
 from byzflow.common.name_lists import join_names
 from byzflow.engine.result import Aggregation
 from byzflow.engine.screening import ScreenedMixing
-from byzflow.errors import FederationError, sanitize_line
+from byzflow.errors import FederationError
 from byzflow.registry.auto import skip_filters
 from byzflow.verdicts.rounds import MAX_NAMES
-from byzflow_flower.arrays.buffers import CLIPPED_MEAN, add_changes
+from byzflow_flower.arrays.buffers import CLIPPED_MEAN, add_changes, compute_median_buffers
 from byzflow_flower.arrays.npy import BadArray
 from byzflow_flower.arrays.sent_model import INITIAL_MODEL_ADVICE, OTHER_MODEL, Arrays, SentModel, describe_non_finite
 from byzflow_flower.audit.names import insert_names
 from byzflow_flower.audit.round_audit import Rejection, RoundAudit
-from byzflow_flower.robust.client_loss import Result, Validators
+from byzflow_flower.robust.client_loss import Validators
 from byzflow_flower.robust.differences import ReplyReader
-from byzflow_flower.robust.observation import add_claims, observe_replies
+from byzflow_flower.robust.observation import observe_replies, read_loss
 from byzflow_flower.robust.participants import DROPOUT_REASONS, Participants
 from byzflow_flower.robust.parts import SERVER, aggregate_parts
 from byzflow_flower.robust.privacy import ServerNoise
 from byzflow_flower.robust.replies import NO_REPLY, Reply
-from byzflow_flower.robust.round_settings import RoundSettings
 from byzflow_flower.robust.server_model import ServerModel
-from byzflow_flower.robust.update_loss import ServerLoss, UpdateLoss, choose_array_f, choose_loss_buffers
+from byzflow_flower.robust.update_loss import UpdateLoss, choose_array_f
 
 if TYPE_CHECKING:
-    from byzflow.actors.round_pool import RoundPool
+    from byzflow_flower.robust.strategy import Robust
 
-logger = getLogger("flwr")  # Flower's own
-MAX_LOGGED_INCOMPLETE = 10  # nodes; the verdict has all
 UNKNOWN_STEP = (
     "server_loss adds updates to the model, and the replies look like gradients or differences: for differences, pass "
     "differences='*'; for gradients, remove server_loss"
 )
-
-
-class AggregatorSettings(Protocol):
-    """The attributes of `Robust` that its parts use. An app may set them between rounds."""
-
-    operator: byzflow.Operator
-    f: int
-    examples_cap: float | None
-    buffers: Literal["median", "server"]
-    rule: RoundSettings
-    state: Mapping[str, Any]
-
-    @property
-    def _buffer_rule(self) -> str: ...
 
 
 @dataclass(frozen=True)
@@ -94,14 +78,13 @@ class RoundAggregator(RoundRunner):
     participants: Participants
     noise: ServerNoise | None
     server_update: Callable[[ArrayRecord], ArrayRecord] | None
-    needs_audit: bool
     check_missing_votes: Callable[[Sequence[Reply]], None]
-    server_loss: ServerLoss | None = None
+    needs_audit: bool = True
+    server_loss: Loss | None = None
     reader: ReplyReader = field(default_factory=lambda: ReplyReader(None))
-    pool: RoundPool | None = None
+    _logger_name = "flwr"  # Flower's own
     _log_levels = INFO, DEBUG
     _usual_arrays = frozenset[str]()  # most replies of some round had them
-    _logged_incomplete = frozenset[int]()
 
     @property
     def evidence(self) -> Mapping[Any, Any]:
@@ -119,6 +102,8 @@ class RoundAggregator(RoundRunner):
     def __post_init__(self) -> None:
         super().__init__(byzflow.Operator())  # each round brings its own aggregator
         self.evidence = {}
+        if self.validators is not None:  # they need no pool
+            self.loss_options = (MAX_VALIDATED,)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.reader = ReplyReader(None)  # earlier releases had no reader, and no state here
@@ -127,7 +112,7 @@ class RoundAggregator(RoundRunner):
         self.evidence = self.state.get(suspects.STATE_KEY, self.evidence)  # as version 0.6 kept it
 
     def aggregate_replies(
-        self, number: int, replies: list[Reply], rejected: list[Rejection], settings: AggregatorSettings, is_first: bool
+        self, number: int, replies: list[Reply], rejected: list[Rejection], settings: Robust, is_first: bool
     ) -> StepResult:
         """Return the result of round `number`. Raises FederationError if all clients fail in the first round.
 
@@ -135,7 +120,6 @@ class RoundAggregator(RoundRunner):
         """
         self.operator = settings.operator
         self.f = settings.f
-        self.tolerates_minority = settings.rule.tolerates_minority
         self.round_index = number - 1
         self.record_sampling(len(self.participants.asked["train"]), self.participants.population)
         if self.validators is not None:  # these have had their timeout
@@ -146,22 +130,38 @@ class RoundAggregator(RoundRunner):
         accepted = [reply for row, reply in enumerate(replies) if row not in result.rejected]
         if is_first:
             self._raise_if_all_failed(len(accepted), rejected, self.f)
-        audit = self._make_audit(number, rejected, result)
+        findings = result.findings
+        validation = findings.validation
+        if self.validators is not None:
+            validation = validation or self.validators.problem
+        audit = RoundAudit(
+            number,
+            str(self.operator),
+            result.weights,
+            tuple(rejected),
+            kept_model=result.problem if self.noise is None else "",  # a model without noise would reveal the failure
+            distances=result.distances,
+            exclusions=findings.excluded,
+            suspects=findings.suspects,
+            unusual=findings.unusual,
+            validation=validation,
+            basis=findings.basis,
+            trusted=self.list_trusted(),
+        )
         if result.step is None:
-            reason = result.problem if self.noise is None else ""  # a model without noise would reveal that all failed
-            return StepResult([], {}, replace(audit, kept_model=reason))
+            return StepResult([], {}, audit)
         update = dict(result.step.value)
         if any(type(stage).remember is not byzflow.Operator.remember for stage in self.operator.parts):
             update = {name: values.copy() for name, values in update.items()}  # the state may hold these arrays
-        audit = replace(audit, votes=result.step.votes)
-        if incomplete := self._report_incomplete_replies(accepted):
-            audit = replace(audit, unusual={**audit.unusual, **incomplete})
-        buffers = add_changes(self.model.origin, result.statistics)
-        if result.observation is None:
-            return StepResult(accepted, update, audit, statistics=buffers)
-        audit = add_claims(replace(audit, sizes=updates.find_sizes(accepted)), accepted)
-        has_changes = bool(result.observation.sample.any()) or any(result.distances.values())
-        return StepResult(accepted, update, audit, has_changes, buffers)
+        unusual = findings.unusual | self._report_incomplete_replies(accepted)
+        audit = replace(audit, votes=result.step.votes, unusual=unusual)
+        has_changes = True
+        if result.observation is not None:
+            losses = {reply.node_id: loss for reply in accepted if math.isfinite(loss := read_loss(reply))}
+            examples = {reply.node_id: reply.examples for reply in accepted}
+            audit = replace(audit, sizes=updates.find_sizes(accepted), losses=losses, examples=examples)
+            has_changes = bool(result.observation.sample.any()) or any(result.distances.values())
+        return StepResult(accepted, update, audit, has_changes, add_changes(self.model.origin, result.statistics))
 
     def _report_incomplete_replies(self, replies: Sequence[Reply]) -> dict[int, str]:
         """Return a fact on each node that lacks a usual array which others still send, and log it once."""
@@ -175,37 +175,11 @@ class RoundAggregator(RoundRunner):
             if lacking:
                 facts[reply.node_id] = f"its replies lack {join_names(lacking, MAX_NAMES)}, which other clients send"
         for node, fact in facts.items():
-            if node not in self._logged_incomplete and len(self._logged_incomplete) < MAX_LOGGED_INCOMPLETE:
-                self._logged_incomplete |= {node}
-                line = f"round {self.round_index + 1}: node {node}: {fact}. Unless that is intended, check its code"
-                self._log(WARNING, sanitize_line(line))
+            self.log_once("incomplete", WARNING, f"node {node}: {fact}. Unless that is intended, check its code", node)
         return facts
 
-    def _make_audit(self, number: int, rejected: Sequence[Rejection], result: RoundResult) -> RoundAudit:
-        findings = result.findings
-        validation = findings.validation
-        if self.validators is not None:
-            validation = validation or self.validators.problem
-        return RoundAudit(
-            number,
-            str(self.operator),
-            result.weights,
-            tuple(rejected),
-            distances=result.distances,
-            exclusions=findings.excluded,
-            suspects=findings.suspects,
-            unusual=findings.unusual,
-            validation=validation,
-            basis=findings.basis,
-            trusted=self.list_trusted(),
-        )
-
-    def list_loss_remedies(self) -> list[str]:
-        remedies = super().list_loss_remedies()
-        return remedies if self.validators is None else remedies[:-1]  # validators need no pool
-
     def _log(self, level: int, line: str) -> None:
-        logger.log(level, "aggregate_train: %s", insert_names(line, self.participants.names))
+        super()._log(level, f"aggregate_train: {insert_names(line, self.participants.names)}")
 
     def _raise_if_all_failed(self, num_accepted: int, rejected: Sequence[Rejection], f: int) -> None:
         """Raise FederationError if all clients but f fail for one reason: the app is wrong.
@@ -234,7 +208,7 @@ class RoundAggregator(RoundRunner):
 class _Replies(RoundUpdates):
     """The valid replies of a round. The model and the reader keep whether they hold weights or differences."""
 
-    def __init__(self, runner: RoundAggregator, replies: list[Reply], settings: AggregatorSettings) -> None:
+    def __init__(self, runner: RoundAggregator, replies: list[Reply], settings: Robust) -> None:
         self._runner = runner
         self._replies = replies
         self._examples_cap = settings.examples_cap
@@ -247,6 +221,7 @@ class _Replies(RoundUpdates):
         self._reading = runner.reader.read_replies(model.sent, replies, self.buffer_f)
         keeps_buffers = settings.buffers == "server"
         runner.reader.mark_differences(model, self._reading, replies, runner.f, keeps_buffers)
+        self.origin = model.origin.arrays
         if settings._buffer_rule == CLIPPED_MEAN and model.sent.buffers:
             unclear = model.open_buffers - model.differences  # these may be values or differences
             self.buffers = set(model.sent.buffers) - unclear
@@ -256,11 +231,9 @@ class _Replies(RoundUpdates):
         if runner.server_loss is not None and replies:
             if self._reading == "differences" and isinstance(runner.operator.parts[-1], ScreenedMixing):
                 raise FederationError(UNKNOWN_STEP)
-            self._loss_buffers = choose_loss_buffers(model, replies, self.buffer_f, keeps_buffers)
-
-    @property
-    def origin(self) -> Arrays:
-        return self._model.origin.arrays
+            model.match_returned_arrays(replies, self.buffer_f)
+            self._loss_buffers = compute_median_buffers(model.sent, [] if keeps_buffers else replies, self.buffer_f)
+            self._loss_buffers |= {name: self.start[name] for name in model.open_buffers}  # replies may be differences
 
     def aggregate(self, extras: dict[str, Any]) -> Aggregation:
         runner = self._runner
@@ -272,6 +245,7 @@ class _Replies(RoundUpdates):
         reading = self._reading
         if reading == "doubt":
             step, reading = reader.choose_safe_reading(self._model, self._replies, step, aggregate)
+            self.origin = self._model.origin.arrays
         reader.record_result(self._model.sent, step.value, reading)
         return step if runner.noise is None else runner.noise.divide_by_sampled(step, len(self._replies))
 
@@ -282,9 +256,7 @@ class _Replies(RoundUpdates):
         validators = self._runner.validators
         return call(loss) if validators is None else validators.repeat_until_consistent(call, loss)
 
-    def observe(self, rows: Sequence[int]) -> Observation | None:
-        if not self._runner.needs_audit:
-            return None
+    def observe(self, rows: Sequence[int]) -> Observation:
         return observe_replies(self._model.origin, [self._replies[row] for row in rows], self._runner.participants)
 
     def describe_fault(self, row: int) -> str:
@@ -309,17 +281,10 @@ class _Replies(RoundUpdates):
         return extras
 
     def _aggregate_consistently(self, extras: dict[str, Any]) -> Aggregation:
+        aggregate = partial(aggregate_parts, self._runner, self._runner.participants, self._model.origin, self._replies)
         if SERVER_LOSS not in extras:
-            return self._aggregate_parts(extras)
-        return self.call_with_loss(
-            lambda loss: self._aggregate_parts(extras | {SERVER_LOSS: loss}), extras[SERVER_LOSS]
-        )
-
-    def _aggregate_parts(self, extras: dict[str, Any]) -> Aggregation:
-        runner = self._runner
-        aggregate = aggregate_round if runner.pool is None else runner.pool.aggregate_round
-        arguments = runner.participants, runner.operator, runner.f, extras, runner.needs_audit, aggregate
-        return aggregate_parts(self._model.origin, self._replies, *arguments)
+            return aggregate(extras)
+        return self.call_with_loss(lambda loss: aggregate(extras | {SERVER_LOSS: loss}), extras[SERVER_LOSS])
 
 
 def _compute_server_update(

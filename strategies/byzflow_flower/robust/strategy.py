@@ -15,9 +15,8 @@ from flwr.serverapp.strategy import Result, Strategy
 
 import byzflow
 from byzflow.aggregation import state as memory
+from byzflow.aggregation.loss_calls import LossCalls
 from byzflow.aggregation.participation import describe_default_aggregator
-from byzflow.aggregation.round_runner import check_trusted
-from byzflow.aggregation.server_loss import check_max_validated, check_server_loss
 from byzflow.common.deprecation import accept_old_arguments, warn_of_attribute
 from byzflow.errors import ArgumentError, FederationError, SpecError
 from byzflow.registry.auto import describe_choice
@@ -290,46 +289,43 @@ class Robust(ForwardedAttributes, Strategy):
         conflicts = list_noise_conflicts(per_layer, examples_cap, sizes, differences, buffers)
         self._noise = self._find_server_noise(strategy, conflicts)
         check_options(self.operator, self.f, examples_cap, sizes, buffers, exclude_after, server_update)
-        check_server_loss(self.operator, loss, has_pool=pool is not None)
-        check_max_validated(self.operator, max_validated)
         is_plain_mean = [stage.name for stage in self.operator.parts] == ["mean"]
         check_metric_options(function_metrics, strategy_metrics, is_plain_mean)
         check_audit_options(audit, audit_file, tensorboard_dir)
         check_kept_checkpoints(keep_checkpoints, checkpoint)
         set_aside = parse_node_ids("exclude_nodes", exclude_nodes)
-        trusted = parse_node_ids("trusted_nodes", trusted_nodes)
-        check_trusted(self.operator, trusted, set_aside)
         names = {} if node_names is None else check_names(node_names)
-        if isinstance(loss, Validators):
-            loss.check_options(self.operator, set_aside)
-            loss.names = names
         self.examples_cap = examples_cap
         self.buffers = buffers if self._noise is None else "server"
         self.buffer_names = None if buffer_names is None else parse_patterns("buffer_names", buffer_names)
         self.trained = parse_patterns("trained", trained)
         nodes = Participants(parse_sizes(sizes, self.operator, self.f))
-        trail = AuditTrail(exclude_after, audit_file, tensorboard_dir)
-        file = None if checkpoint is None else prepare_checkpoint_file(checkpoint)
-        trail.set_aside = set_aside
-        if keep_checkpoints and file is not None:
-            trail.kept_folder = str(file.parent)
         self._model = model = ServerModel(tied)
         guard = ClaimGuard(function_metrics, None if nodes.sizes is None else nodes.sizes.get_declared())
-        trail.names = nodes.names = guard.names = names
+        nodes.names = guard.names = names
         nodes.registered_names = names if node_names is None else None
         wrapped = InnerStrategy(strategy, model, nodes, self._noise, is_plain_mean, strategy_metrics, guard)
         self._reply_validator = ReplyValidator(model, nodes, self._noise is not None)
         check_votes = wrapped.check_missing_votes
         patterns = parse_differences(differences, is_plain_mean, self._noise is not None)
         reader = ReplyReader(patterns, strategy, is_explicit_median(buffers))
-        runner = RoundAggregator(model, nodes, self._noise, server_update, audit, check_votes, loss, reader)
-        runner.trusted = trusted
+        runner = RoundAggregator(model, nodes, self._noise, server_update, check_votes, audit, loss, reader)
+        runner.trusted = parse_node_ids("trusted_nodes", trusted_nodes)
         runner.max_validated = max_validated
+        runner.check_options(self.operator, pool is not None, set_aside)
+        if isinstance(loss, Validators):
+            loss.check_options(self.operator, set_aside)
+            loss.names = names
         if pool is not None:
-            from byzflow.actors.loss_pool import LossPool, make_pool
+            from byzflow.actors.loss_pool import make_pool
 
             runner.pool = make_pool(pool, self.operator, loss)
-            runner.loss_pool = runner.pool if isinstance(runner.pool, LossPool) else None
+        trail = AuditTrail(exclude_after, audit_file, tensorboard_dir)
+        file = None if checkpoint is None else prepare_checkpoint_file(checkpoint)
+        trail.set_aside = set_aside
+        trail.names = names
+        if keep_checkpoints and file is not None:
+            trail.kept_folder = str(file.parent)
         self._run = RobustRun(nodes, runner, wrapped, trail, file)
         wrapped.log_own_steps()
         warn_of_hidden_names(strategy, RESERVED_NAMES)
@@ -544,8 +540,8 @@ class Robust(ForwardedAttributes, Strategy):
         if runner.pool is not None:
             check_pool_fits(runner.pool, grid)
             runner.pool.start(self.operator)
-        if runner.loss_pool is not None and isinstance(runner.server_loss, str):  # a wrong name must fail now
-            runner.loss_pool.compute_losses([arrays], runner.record_loss)
+        if isinstance(runner.server_loss, str):  # a wrong name must fail now
+            LossCalls(runner)(arrays)
 
     def _choose_private_aggregator(self, strategy: Strategy, aggregator: Any, has_f: bool) -> Any:
         return privacy.choose_private_aggregator(strategy, aggregator, has_f)
@@ -565,16 +561,16 @@ class Robust(ForwardedAttributes, Strategy):
 
     def _choose_round_aggregator(self, num_sampled: int) -> None:
         """Set `operator` and `f` for this round. In the first round, also raise if the clients are too few for them."""
-        is_first_round = len(self.audit) == 0
+        nodes = self._run.nodes
+        runner = self._run.aggregator
         if self.rule.tolerates_minority:
-            num_sampled = self._run.nodes.count_expected(self._run.trail.set_aside)
+            num_sampled = nodes.count_expected(self._run.trail.set_aside)
         elif self.rule.tolerates_fifth:
-            num_sampled = self._run.nodes.count_without_dropouts(self._run.trail.set_aside)
-        f = self.rule.choose_f(num_sampled, self._run.nodes.num_members, self._run.rounds)
-        is_new_f = is_first_round or f != self.f
-        self.operator = self.rule.build_operator(f)
-        self.f = self.operator.declared or f or 0
-        if is_first_round:
+            num_sampled = nodes.count_without_dropouts(self._run.trail.set_aside)
+        runner.set_f(self.rule, self.rule.choose_f(num_sampled, nodes.num_members, self._run.rounds))
+        self.operator = runner.operator
+        self.f = runner.f
+        if len(self.audit) == 0:
             if self.rule.policy.rule:
                 log(INFO, "configure_train: %s", describe_choice(self.operator, self.rule.policy))
             elif self.rule.f == "auto":
@@ -582,9 +578,7 @@ class Robust(ForwardedAttributes, Strategy):
             node_check = self._run.make_node_check(self.rule)
             node_check.check_first_sample(Sampling.of_training(self.strategy))
             node_check.warn_if_flower_may_hang(self._run.wrapped.innermost, self.f)
-        if self.rule.chooses_f and is_new_f:
-            level, line = self.rule.describe_f(self.f, num_sampled, self._run.nodes.num_members, self._run.rounds)
-            log(level, "configure_train: %s", line)
+        runner.log_tolerance(self.rule, num_sampled, nodes.num_members, self._run.rounds, "configure_train")
 
 
 def get_run(strategy: Robust) -> RobustRun:

@@ -9,28 +9,17 @@ import numpy as np
 from flwr.app import Array, ArrayRecord
 
 from byzflow import Operator
+from byzflow.aggregation.server_loss import Loss
 from byzflow.engine.array_passes import Addresses, ModelLoss
-from byzflow_flower.arrays.buffers import compute_median_buffers
 from byzflow_flower.arrays.npy import allocate_array
 from byzflow_flower.arrays.sent_model import Arrays
 from byzflow_flower.arrays.trained_arrays import add_frozen_arrays
-from byzflow_flower.robust.replies import Reply
 from byzflow_flower.robust.server_model import ServerModel
-
-ServerLoss = Callable[[ArrayRecord], Any]
 
 
 def choose_array_f(operator: Operator, f: int, num_replies: int) -> int:
     """Return how many clients must not decide a buffer or a tie: f, and any minority for a rule that needs no f."""
     return max(f, (num_replies - 1) // 2) if operator.needs_server_loss else f
-
-
-def choose_loss_buffers(model: ServerModel, replies: Sequence[Reply], f: int, keeps_buffers: bool) -> Arrays:
-    """Return the buffers of the candidate models, and find the model's ties."""
-    sent = model.sent
-    model.match_returned_arrays(replies, f)
-    buffers = sent.buffer_values if keeps_buffers else compute_median_buffers(sent, replies, f)
-    return buffers | {name: sent.arrays[name] for name in model.open_buffers}  # their replies may be differences
 
 
 class UpdateLoss(ModelLoss):
@@ -39,7 +28,7 @@ class UpdateLoss(ModelLoss):
     The next model is that of FedAvg: the wrapped strategy has a state, and cannot try a step.
     """
 
-    def __init__(self, server_loss: ServerLoss, model: ServerModel, buffers: Arrays) -> None:
+    def __init__(self, server_loss: Loss, model: ServerModel, buffers: Arrays) -> None:
         self._server_loss = server_loss
         self._model = model
         self._buffers = buffers

@@ -1,0 +1,65 @@
+"""The updates of one round, as a host hands them to `run_round`."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Mapping, Sequence
+from types import MappingProxyType
+from typing import Any, TypeVar
+
+from byzflow.aggregation.monitor import Observation
+from byzflow.aggregation.server_loss import Loss
+from byzflow.engine.result import Aggregation
+from byzflow.gram import Floats
+
+Arrays = Mapping[Any, Any]
+Changes = dict[Any, Floats]
+Result = TypeVar("Result")
+
+
+class RoundUpdates(ABC):
+    """The well-formed updates of one round, one a row. The methods are the hooks in which the hosts differ.
+
+    Attributes
+    ----------
+    senders, missing : the sender of each row, and a peer's neighbours that have sent nothing.
+    models : the arrays that each sender has sent.
+    start : the model that the senders received; empty if it is unknown.
+    origin : the arrays of a sender that changes nothing; empty if those are zero.
+    buffers : the arrays among which BatchNorm's statistics get a clipped mean; empty if they stay medians.
+    buffer_f : the number of senders that must not decide a buffer.
+    sizes : the positive weight of each sender; empty for equal weights.
+    member_sizes : the sizes of the whole federation, if known. Sampling and dropouts must not make a site large.
+    examples : the senders' self-reported numbers. Like their counters, they weight only validated statistics.
+    """
+
+    senders: Sequence[Any]
+    missing: Sequence[Any] = ()
+    models: Sequence[Arrays] = ()
+    start: Arrays = MappingProxyType({})
+    origin: Arrays = start
+    buffers: Collection[Any] = ()
+    buffer_f = 0
+    sizes: Sequence[float] = ()
+    member_sizes: Sequence[float] = ()
+    examples: Sequence[float] = ()
+
+    @abstractmethod
+    def aggregate(self, extras: dict[str, Any]) -> Aggregation:
+        """Call the aggregator, for the whole model or for each of its parts."""
+
+    @abstractmethod
+    def observe(self, rows: Sequence[int]) -> Observation | None:
+        """Return these rows for the monitor, with the result of `sample_updates`; None if it cannot compare them."""
+
+    @abstractmethod
+    def describe_fault(self, row: int) -> str:
+        """Return where an update has NaN or Inf, or "" if it is finite."""
+
+    def make_loss(self, server_loss: Loss, statistics: Changes) -> Loss:
+        """Return the function from an update to the loss of the next model, whose statistics change like this."""
+        return server_loss
+
+    def call_with_loss(self, call: Callable[[Loss], Result], loss: Loss) -> Result:
+        """Return `call(loss)`. A host whose loss can fail midway repeats the call."""
+        return call(loss)
