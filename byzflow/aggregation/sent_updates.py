@@ -30,7 +30,9 @@ from byzflow.aggregation.state_dicts import (
     read_arrays,
     restore_containers,
 )
+from byzflow.aggregation.validation_loss import ValidationLoss
 from byzflow.common.numerics import is_finite
+from byzflow.common.torch_internals import shares_memory
 from byzflow.engine.result import Aggregation
 from byzflow.errors import ArgumentError, RowsError, sanitize_line
 from byzflow.rows import Rows, Shifted, view_as_tensor
@@ -47,7 +49,8 @@ class SentUpdates(RoundUpdates):
     `structure` is that of the earlier rounds. Without one, the most common one counts, if more than f senders share it.
     Accepted updates get the most common dtypes and devices.
 
-    With `start`, the senders have sent models. It then gives the structure and the types. The models are not copied.
+    With `start`, the senders have sent models. It then gives the structure and the types. A model is copied only
+    if `server_loss` could overwrite it.
     """
 
     template: Any = None
@@ -179,7 +182,14 @@ class SentUpdates(RoundUpdates):
 
     def _match_start(self, original: Arrays) -> None:
         """Give the accepted models the types of `start`. `original` has the arrays of which `start` has copies."""
+        loss = self._runner.server_loss
+        may_be_overwritten = loss is not None and self._runner.pool is None and not isinstance(loss, ValidationLoss)
         for name, start in self.start.items():
+            for arrays in self.accepted.values():
+                if _locate_array(arrays[name]) == _locate_array(original[name]):
+                    arrays[name] = start
+                elif may_be_overwritten and _belongs_to_module(arrays[name]):  # the loss may load models into it
+                    arrays[name] = copy_array(arrays[name])
             if not is_floating(start):
                 continue
             is_constant = not is_finite(start)  # such as an attention mask, whose Inf must not become NaN
@@ -187,8 +197,6 @@ class SentUpdates(RoundUpdates):
                 self.origin[name] = make_zero_update(start)
             for arrays in self.accepted.values():
                 array = _convert_array(arrays[name], start)
-                if _locate_array(array) == _locate_array(original[name]):  # `server_loss` may overwrite it
-                    array = start
                 if is_constant:
                     is_unchanged = array == start
                     array = _subtract_start(array, start)
@@ -262,6 +270,11 @@ def _describe_non_finite(arrays: Mapping[Any, Leaf]) -> str:
         if is_floating(array) and not is_finite(array):
             return f"{name!r} holds NaN or Inf"
     return ""
+
+
+def _belongs_to_module(array: Leaf) -> bool:
+    tensor = array if isinstance(array, Tensor) else array.base
+    return isinstance(tensor, Tensor) and shares_memory(tensor)
 
 
 def _locate_array(array: Leaf) -> tuple[Any, ...]:

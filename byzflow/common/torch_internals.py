@@ -22,6 +22,8 @@ from byzflow.common.private_names import PrivateNames, check_private_names
 
 MODEL_NAMES = (
     PrivateNames("torch", "_C _foreach_copy_ _log_softmax_backward_data"),
+    PrivateNames("torch:_C", "_storage_Use_Count"),
+    PrivateNames("torch:UntypedStorage", "_cdata"),
     PrivateNames("torch.nn:Module", "_buffers _forward_hooks _forward_pre_hooks _metadata _modules _parameters"),
     PrivateNames("torch.nn.modules.dropout", "_DropoutNd"),
     PrivateNames("torch.amp:GradScaler", "_growth_tracker _scale _step_supports_amp_scaling"),
@@ -85,6 +87,12 @@ def check_torch(*, distributed: bool = False) -> None:
 
 
 # Modules
+
+
+def shares_memory(tensor: Tensor) -> bool:
+    """Return whether another tensor uses the same storage, as a live module's parameter does with its state dict."""
+    storage = tensor.untyped_storage()
+    return bool(torch._C._storage_Use_Count(storage._cdata) > 2)  # one is the tensor, and one `storage`
 
 
 def get_own_parameters(module: nn.Module) -> Mapping[str, Tensor | None]:

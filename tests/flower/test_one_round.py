@@ -222,6 +222,25 @@ def test_a_loss_may_load_candidates_into_the_model_that_a_sender_returns_unchang
     assert torch.equal(train(True)["weight"], train(False)["weight"])
 
 
+@pytest.mark.parametrize("convert", [lambda tensor: tensor, lambda tensor: tensor.numpy()], ids=["torch", "numpy"])
+def test_a_loss_may_load_candidates_into_the_trained_module_of_a_sender(convert):
+    def train(evaluator_site):
+        nets = [torch.nn.Linear(1000, 300, bias=False) for _ in range(6)]  # small models are copied anyway
+        for site, net in enumerate(nets):
+            torch.nn.init.constant_(net.weight, 0.1 * (site + 1))
+        evaluator = nets[evaluator_site]
+
+        def load_and_measure(model):
+            evaluator.load_state_dict({"weight": torch.as_tensor(model["weight"])})
+            return (evaluator.weight - 1).square().mean().item()
+
+        models = {site: {"weight": convert(nets[site].state_dict()["weight"])} for site in range(5)}
+        start = {"weight": convert(torch.zeros(300, 1000))}
+        return byzflow.RobustServer(server_loss=load_and_measure).aggregate(models, start=start).value["weight"]
+
+    assert (train(evaluator_site=0) == train(evaluator_site=5)).all()
+
+
 def test_a_loop_over_single_rounds_survives_an_outage():
     app = ClientApp()
 
