@@ -75,13 +75,14 @@ def test_each_worker_has_one_candidate_at_a_time():
     pool = LossPool(make_pool("thread:"), byzflow.parse("mean"), make_loss())
     pool.start(byzflow.parse("mean"))
     results = []
+    model = make_net().state_dict()  # threads set the global generator, from which a new net would draw
 
     def draw_models():
         for count in range(9):
             assert count - len(results) < 2
-            yield make_net().state_dict()
+            yield model
 
-    assert pool.compute_losses(draw_models(), results.append) == [make_loss()(make_net().state_dict())] * 9
+    assert pool.compute_losses(draw_models(), results.append) == [make_loss()(model)] * 9
 
 
 def test_a_pickled_server_keeps_its_loss_on_a_pool():
