@@ -6,12 +6,13 @@ import math
 import os
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
 
 import byzflow
-from byzflow.engine import cuda, kernels
+from byzflow.engine import cuda, kernels, plan
 from byzflow.engine.passes import compute_gram_diagonal, compute_inner_products, materialize_rows, reduce_columns
 from byzflow.errors import ByzflowError, NonFiniteRows
 from byzflow.gram import Gram
@@ -196,12 +197,17 @@ def test_the_plan_lists_passes_and_bytes() -> None:
     assert "mix into 10 and rank" in str(chain)
     assert [data_pass.what for data_pass in byzflow.parse("median").plan(10, 1000).passes] == ["rank"]
     assert len(byzflow.parse("aksel", f=2).plan(10, 1000).passes) == 3
-    slow, fast = (byzflow.parse(name, f=2).plan(10, 10**6) for name in ("fed_rdf", "trimmed_mean"))
-    assert sum(data_pass.milliseconds for data_pass in slow.passes) > 5 * sum(
-        data_pass.milliseconds for data_pass in fast.passes
-    )
     with pytest.raises(ByzflowError, match="needs at least 7 senders"):
         byzflow.parse("krum", f=2).plan(6, 1000)
+
+
+def test_the_plan_times_only_an_operator_without_a_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
+    byzflow.parse("median").plan(10, 1000)  # the machine's speeds are measured once, with the real clock
+    hours = iter(range(0, 36_000, 3600))
+    monkeypatch.setattr(plan, "time", SimpleNamespace(perf_counter=lambda: next(hours)))
+    slow, fast = (byzflow.parse(name, f=2).plan(10, 2 * plan.TIMED_COORDINATES) for name in ("fed_rdf", "trimmed_mean"))
+    assert slow.milliseconds == pytest.approx(2 * 3_600_000, rel=0.01)
+    assert fast.milliseconds < 3_600_000
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
