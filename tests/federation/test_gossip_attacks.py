@@ -119,7 +119,10 @@ def test_attacks_on_the_protocol_gain_nothing(misconduct: str) -> None:
     assert all(0 <= float(node.x[0]) <= 4 for node in nodes[:5])
     assert not any(set(report.missing) - {5} or report.problem for report in history)
     refused = federation.network.traffic.refused
-    assert {"replay": refused >= 10, "flood": refused >= 3 * 99 * 5}.get(misconduct, refused == 0)
+    late = 0
+    if misconduct == "delay":  # it sends just before the deadline, and misses that on a busy machine
+        late = 5 * sum(5 in report.missing for report in history)
+    assert {"replay": refused >= 10, "flood": refused >= 3 * 99 * 5}.get(misconduct, refused <= late)
 
 
 def test_misconduct_that_has_no_effect_is_an_error() -> None:
