@@ -16,13 +16,14 @@ import torch
 from byzflow.actors.backend import Backend
 from byzflow.actors.calls import task_group
 from byzflow.actors.host import Host, here
+from byzflow.actors.offers import EXCLUSIVE
 from byzflow.actors.pool import ActorPool
 from byzflow.actors.round_pool import RoundPool
 from byzflow.actors.subtask import SubTask
 from byzflow.actors.thread import ThreadBackend
 from byzflow.aggregation.server_loss import Loss
 from byzflow.aggregation.validation_loss import ValidationLoss
-from byzflow.common.global_rngs import fork_global_rngs
+from byzflow.common.global_rngs import borrow_global_rngs, fork_global_rngs
 from byzflow.errors import ArgumentError, SpecError, format_error
 from byzflow.operators import Operator
 from byzflow.transport.objects import pickle_code, pickle_whole
@@ -102,7 +103,8 @@ class LossPool(RoundPool):
     async def _compute_loss(self, model: Any, states: bytes) -> Any:
         make_task = partial(SubTask, name="server_loss", max_retries=self._pool.size)  # all may have died unnoticed
         if isinstance(self._loss, str):
-            return await self._pool.run_subtask(make_task(self._loss, [_convert_record(model)]))  # type: ignore[arg-type]
+            name = EXCLUSIVE + self._loss  # the workers of an actor server are threads, which share its model
+            return await self._pool.run_subtask(make_task(name, [_convert_record(model)]))  # type: ignore[arg-type]
         if not self._has_threads:  # each array of its own would cost further messages
             model = np.frombuffer(pickle_whole(model), np.uint8)
         arguments = self._key, model, not self._has_threads, states
@@ -143,7 +145,8 @@ def _call_loss(key: str, model: Any, is_packed: bool, states: bytes, pickled: by
     if loss is None:
         return _LacksLoss(here().name)
     _set_rng_states(states)  # as in the server's own call
-    return loss(pickle.loads(model) if is_packed else model)
+    with borrow_global_rngs():
+        return loss(pickle.loads(model) if is_packed else model)
 
 
 def _convert_record(model: Any) -> Any:

@@ -11,6 +11,7 @@ could use the methods of a returned array, some of which write files.
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 from collections.abc import Callable, Iterable
 from functools import partial, reduce
@@ -22,6 +23,8 @@ from typing import Any
 from byzflow.errors import ActorError
 
 ENTRY_POINT_GROUP = "byzflow.remote"
+EXCLUSIVE = "exclusive "
+"""The prefix of a function's name with which a call waits for all other such calls in the process."""
 Methods = dict[str, Callable[..., Any]]
 
 
@@ -53,6 +56,7 @@ class Allowlist:
             point.value.replace(" ", ""): point.load for point in entry_points(group=ENTRY_POINT_GROUP)
         }
         self._loaders |= {name: partial(import_by_name, name) for name in extra_names}
+        self.exclusive_lock = asyncio.Lock()
 
     def load_function(self, name: Any) -> Callable[..., Any]:
         """Return the function of this name. Raises ActorError if peers may not call it."""

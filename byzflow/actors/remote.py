@@ -11,7 +11,7 @@ from typing import Any
 from byzflow.actors.backend import Backend
 from byzflow.actors.host import Host, Route
 from byzflow.actors.mailbox import Message
-from byzflow.actors.offers import Allowlist
+from byzflow.actors.offers import EXCLUSIVE, Allowlist
 from byzflow.actors.rpc import CANCEL_TIMEOUT_S, Rpc
 from byzflow.errors import ActorError, WorkerDied, WorkerGone
 from byzflow.transport.link import Link
@@ -115,6 +115,10 @@ class LinkWorker:
     async def handle_request(self, kind: str, arguments: list[Any]) -> AsyncIterator[Any]:
         """Yield the result of one request, which no later call changes within the block. Raises its errors."""
         match kind, arguments:
+            case "call", [str(name), args, kwargs] if self._allowlist is not None and name.startswith(EXCLUSIVE):
+                fn = self._allowlist.load_function(name.removeprefix(EXCLUSIVE))
+                async with self._allowlist.exclusive_lock, self.host.calling(fn, args, kwargs) as result:
+                    yield result
             case "call", [fn, args, kwargs]:
                 fn = fn if self._allowlist is None else self._allowlist.load_function(fn)
                 async with self.host.calling(fn, args, kwargs) as result:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
 from threading import RLock
 
 import numpy as np
@@ -14,6 +15,7 @@ from byzflow.common.devices import is_started, list_gpu_kinds, list_started_gpus
 from byzflow.common.torch_internals import keep_queued_seeds
 
 _GLOBAL_RNG_LOCK = RLock()  # other threads would draw from the same generators
+_BORROWED_LOCK: ContextVar[RLock] = ContextVar("byzflow_rng_lock")
 
 
 @contextmanager
@@ -22,7 +24,7 @@ def fork_global_rngs(gpus: Sequence[torch.device] | None = None) -> Iterator[Non
 
     `gpus` are all GPUs or none. By default their generators are restored too, and no GPU is started for that.
     """
-    with _GLOBAL_RNG_LOCK, ExitStack() as stack:
+    with _BORROWED_LOCK.get(_GLOBAL_RNG_LOCK), ExitStack() as stack:
         idle_kinds = [kind for kind in list_gpu_kinds() if not is_started(kind)] if gpus is None else []
         gpus = list_started_gpus() if gpus is None else gpus
         stack.enter_context(torch.random.fork_rng(range(len(gpus)), device_type=gpus[0].type if gpus else "cuda"))
@@ -34,3 +36,13 @@ def fork_global_rngs(gpus: Sequence[torch.device] | None = None) -> Iterator[Non
         finally:
             np.random.set_state(numpy_state)
             random.setstate(python_state)
+
+
+@contextmanager
+def borrow_global_rngs() -> Iterator[None]:
+    """Let this thread enter `fork_global_rngs`, although another thread waits for it within that block."""
+    token = _BORROWED_LOCK.set(RLock())
+    try:
+        yield
+    finally:
+        _BORROWED_LOCK.reset(token)

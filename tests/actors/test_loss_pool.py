@@ -3,6 +3,7 @@
 import asyncio
 import pickle
 import threading
+import time
 
 import pytest
 import torch
@@ -62,6 +63,7 @@ GLOBAL_LOCK = threading.Lock()
 def call_global_loss(model):
     assert GLOBAL_LOCK.acquire(blocking=False)
     try:
+        time.sleep(0.005)  # lets another thread run
         return GLOBAL_LOSS(model)
     finally:
         GLOBAL_LOCK.release()
@@ -69,6 +71,20 @@ def call_global_loss(model):
 
 def test_threads_never_overlap_in_a_function_with_a_global_model():
     assert run_rounds(pool=make_pool("thread:"), server_loss=call_global_loss) == run_without_pool()
+
+
+def test_a_function_may_build_its_loss_on_a_thread():
+    assert run_rounds(pool=make_pool("thread:"), server_loss=compute_remote_loss) == run_without_pool()
+
+
+@pytest.mark.slow
+def test_the_workers_of_one_actor_server_never_overlap():
+    async def main():
+        async with ActorServer("tcp://127.0.0.1:0", allow=[call_global_loss]) as server:
+            pool = ActorPool(ActorPoolConfig(f"tcp://127.0.0.1:{server.port}", count=4))
+            return await asyncio.to_thread(run_rounds, pool=pool, server_loss=f"{__name__}:call_global_loss")
+
+    assert asyncio.run(main()) == run_without_pool()
 
 
 def test_each_worker_has_one_candidate_at_a_time():
