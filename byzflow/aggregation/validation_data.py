@@ -1,162 +1,352 @@
-"""The samples of a `ValidationLoss`: read once from any kind of data, as batches of tensors."""
+"""The samples of a `ValidationLoss`: read once from any kind of data, with each class at its share."""
 
 from __future__ import annotations
 
 import heapq
+import math
 import random
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import count
-from numbers import Number
-from typing import Any
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from itertools import chain, groupby, islice
+from logging import getLogger
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader, Dataset, IterableDataset, default_collate
+from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset, default_collate
 
-from byzflow.common.global_rngs import fork_global_rngs
-from byzflow.errors import ArgumentError, DataError, format_error
+from byzflow.aggregation.validation_batches import (
+    BATCH_SIZE,
+    KINDS,
+    count_samples,
+    find_targets,
+    has_rows,
+    join_rows,
+    list_classes,
+    list_tensors,
+    make_chunks,
+    map_tensors,
+    shuffle_rows,
+    split_rows,
+    take_rows,
+)
+from byzflow.aggregation.validation_trial import TRIAL_ROWS, Rows, Trial
+from byzflow.errors import ArgumentError, DataError, ModelError, format_error
 
-BATCH_SIZE = 64
 MAX_READ_SAMPLES = 200_000  # a stream may never end
-KINDS = "a pair of tensors (inputs, targets), a Dataset, or an iterable of batches such as a DataLoader"
+FEW_SAMPLES = 5  # of a class
+SPARE_FACTOR = 3  # a stream's class shares are known only at its end, so it keeps more rows until then
+MAX_ADDED_SHARE = 0.25  # of the samples, for classes whose share is below one sample. More would balance the classes.
+EMPTY = "ValidationLoss needs at least one sample, and data is empty: pass about 200 clean ones"
+ReadRows = Callable[[list[int]], Any]
 
 
-def read_batches(data: Any, max_samples: int) -> list[Any]:
-    """Return copies of the batches, or of a seeded random sample of `max_samples`. Raises DataError without any."""
-    with fork_global_rngs():  # a resumed run must get the same samples, also from a loader that shuffles
-        torch.default_generator.manual_seed(0)
-        np.random.seed(0)
-        random.seed(0)
-        batches = _sample_batches(_iterate_batches(data, max_samples), max_samples)
-    if not batches:
-        raise DataError("ValidationLoss needs at least one sample, and data is empty: pass about 200 clean ones")
-    return batches
+@dataclass
+class Samples:
+    batches: list[Any]
+    rows: Rows
+    joins_outputs: bool = False
 
 
-def map_tensors(function: Callable[..., Any], *batches: Any) -> Any:
-    """Return a batch in which `function` has replaced each tensor. It gets the tensors at that place of all batches."""
-    first = batches[0]
-    if isinstance(first, Tensor | np.ndarray):
-        return function(*batches)
-    if isinstance(first, Mapping):
-        return {key: map_tensors(function, *(batch[key] for batch in batches)) for key in first}
-    if isinstance(first, list | tuple):
-        parts = [map_tensors(function, *items) for items in zip(*batches, strict=True)]
-        return type(first)(*parts) if hasattr(first, "_fields") else type(first)(parts)
-    return first
+class SampleReader:
+    def __init__(self, trial: Trial, max_samples: int, max_checked: int | None) -> None:
+        self._trial = trial
+        self._max_samples = max_samples
+        self._max_checked = max_checked  # batches
+        self._counts: Counter[int] = Counter()  # of the classes in all data
+        self._has_own_batches = True
 
+    def read_samples(self, data: Any) -> Samples:
+        """Return copies of all samples, or of a seeded choice. Raises an error of byzflow if they give no loss."""
+        samples = self._read_data(data)
+        if samples.rows == Rows.ORDERED and self._has_own_batches:
+            problem = "the outputs of ValidationLoss's model depend on the order of the rows, as if time came first"
+            raise DataError(f"{problem}: pass the clients' DataLoader, or a list of batches such as [(x, y)]")
+        batches = samples.batches
+        classes = _join_classes(batches)
+        self._warn_of_few(Counter(classes))
+        may_regroup = samples.rows == Rows.INDEPENDENT and (self._has_own_batches or bool(classes))
+        if may_regroup and len(batches) > 1 and self._trial.is_mean(batches[0]):
+            samples.joins_outputs = _have_equal_targets(batches) and self._trial.can_join_outputs(batches)
+            is_sorted = 1 < len(list(groupby(classes))) == len(set(classes)) < len(classes)
+            if is_sorted:  # a step that weights the classes by itself needs them together
+                with suppress(ModelError, DataError):
+                    samples.batches = self._check_batches(shuffle_rows(batches))
+        return samples
 
-def count_samples(batch: Any) -> int:
-    """Return the length of a batch's first tensor. Raises ArgumentError without one."""
-    first = next((leaf for leaf in _list_leaves(batch) if isinstance(leaf, Tensor) and leaf.ndim), None)
-    if first is None:
-        raise ArgumentError(f"ValidationLoss needs batches of tensors, got {batch!r:.60}: pass {KINDS}")
-    return len(first)
+    def _read_data(self, data: Any) -> Samples:
+        if type(data) is TensorDataset:
+            data = list(data.tensors)
+        arrays = list(data.values()) if isinstance(data, Mapping) else data
+        is_table = isinstance(arrays, tuple | list) and all(isinstance(part, Tensor | np.ndarray) for part in arrays)
+        if is_table and arrays:
+            return self._read_table(data, [tuple(part.shape) for part in arrays])
+        is_dataset = isinstance(data, Dataset) or hasattr(data, "column_names")  # of Hugging Face
+        if is_dataset and not isinstance(data, IterableDataset):
+            return self._read_dataset(data)
+        if not isinstance(data, Iterable) or isinstance(data, str | Tensor | np.ndarray | Mapping):
+            raise ArgumentError(f"the data of ValidationLoss must be {KINDS}, got {type(data).__name__}")
+        items = (map_tensors(_copy_tensor, item) for item in data)
+        head = list(islice(items, TRIAL_ROWS))
+        if not head:
+            raise DataError(EMPTY)
+        stream: Iterator[Any] = chain(head, items)
+        is_batched = isinstance(data, DataLoader) and data.batch_sampler is not None
+        self._has_own_batches = is_dataset or (not is_batched and self._are_samples(head))
+        if self._has_own_batches:
+            single = stream
+            stream = map(_collate_samples, iter(lambda: list(islice(single, BATCH_SIZE)), []))
+        samples = self._read_stream(stream)
+        if isinstance(data, Sized) and next(stream, None) is not None:
+            getLogger("byzflow").warning(
+                "ValidationLoss read only the start of its data: shuffle them, or pass a Dataset"
+            )
+        return samples
 
+    def _are_samples(self, items: list[Any]) -> bool:
+        """Return whether the items are single samples. Many layers also accept one as if it were a batch."""
+        rows = self._trial.classify_rows(items[0])
+        if rows == Rows.INDEPENDENT:
+            return False
+        with suppress(DataError):
+            if self._trial.classify_rows(_collate_samples(items[:4])) > max(rows, Rows.ORDERED):
+                return True
+        targets = find_targets(items[0])
+        return targets is not None and not getattr(targets, "ndim", 0) and len(items[0]) == 2
 
-def _iterate_batches(data: Any, max_samples: int) -> Iterable[Any]:
-    arrays = list(data.values()) if isinstance(data, Mapping) else data
-    is_table = isinstance(arrays, tuple | list) and all(isinstance(part, Tensor | np.ndarray) for part in arrays)
-    if is_table and arrays:
-        lengths = {part.shape[:1] for part in arrays}
-        if len(lengths) > 1 or () in lengths:
-            shapes = [tuple(part.shape) for part in arrays]
+    def _read_table(self, table: Any, shapes: list[tuple[int, ...]]) -> Samples:
+        if len({shape[:1] for shape in shapes}) > 1 or () in shapes:
             raise DataError(f"ValidationLoss needs tensors with one row for each sample, got the shapes {shapes}")
-        return (
-            map_tensors(lambda part, rows=rows: part[rows], data) for rows in _draw_rows(len(arrays[0]), max_samples)
-        )
-    if isinstance(data, IterableDataset):
-        return DataLoader(data, BATCH_SIZE, collate_fn=_collate_samples)
-    if isinstance(data, Dataset) or hasattr(data, "column_names"):  # of Hugging Face
-        return (_collate_samples([data[row] for row in rows]) for rows in _draw_rows(len(data), max_samples))
-    if not isinstance(data, Iterable) or isinstance(data, str | Tensor | np.ndarray | Mapping):
-        raise ArgumentError(f"the data of ValidationLoss must be {KINDS}, got {type(data).__name__}")
-    return data
+        size = shapes[0][0]
+        self._has_own_batches = size > min(BATCH_SIZE, self._max_samples)
+        classes = self._read_classes(size, partial(take_rows, find_targets(table)), size)
+        return self._draw_samples(size, classes, lambda rows: map_tensors(_copy_tensor, take_rows(table, rows)))
+
+    def _read_dataset(self, dataset: Any) -> Samples:
+        size = len(dataset)
+        stored: Any = getattr(dataset, "targets", None)  # as in torchvision, which saves decoding each image
+        has_stored = isinstance(stored, list | Tensor | np.ndarray) and len(stored) == size > self._max_samples
+        if has_stored:  # a transform may change them
+            compared = range(0, size, 1 + size // BATCH_SIZE)
+            pairs = (map_tensors(_copy_tensor, (stored[row], find_targets(dataset[row]))) for row in compared)
+            has_stored = all(np.array_equal(*pair) for pair in pairs)
+
+        def read_targets(rows: list[int]) -> Any:
+            with suppress(DataError):
+                return _collate_samples([stored[row] if has_stored else find_targets(dataset[row]) for row in rows])
+            return None
+
+        classes = self._read_classes(size, read_targets, max(MAX_READ_SAMPLES, self._max_samples))
+        return self._draw_samples(size, classes, lambda rows: _collate_samples([dataset[row] for row in rows]))
+
+    def _read_classes(self, size: int, read_targets: ReadRows, max_read: int) -> dict[int, int]:
+        """Return the class of each row, in a random order. Return nothing for other targets, or if all rows stay."""
+        classes: dict[int, int] = {}
+        if size > self._max_samples:
+            order = np.random.default_rng(0).choice(size, min(size, max_read), replace=False).tolist()
+            for rows in make_chunks(order, BATCH_SIZE):
+                labels = list_classes(map_tensors(_copy_tensor, read_targets(rows)))
+                if not labels:
+                    self._counts.clear()
+                    return {}
+                self._counts.update(labels)
+                if len(self._counts) > self._max_samples:
+                    return {}
+                classes.update(zip(rows, labels, strict=True))
+        return classes
+
+    def _draw_samples(self, size: int, classes: dict[int, int], read_batch: ReadRows) -> Samples:
+        if not size:
+            raise DataError(EMPTY)
+        if self._counts:
+            self._clear_counts_of_regression(read_batch([0]))
+        if self._can_stratify():
+            rows = self._stratify(list(classes), list(classes.values()))
+        else:
+            rows = random.Random(0).sample(range(size), min(size, self._max_samples))
+        batches = self._check_batches(list(map(read_batch, make_chunks(sorted(rows), BATCH_SIZE))))
+        return Samples(batches, self._trial.classify_rows(batches[0]))
+
+    def _clear_counts_of_regression(self, batch: Any) -> None:
+        """Its targets may be integers too, and a sample of each value would favour the outliers."""
+        if len(self._counts) > 2 and self._trial.has_one_output(batch):
+            self._counts.clear()
+
+    def _can_stratify(self) -> bool:
+        rate = self._max_samples / max(self._counts.total(), 1)
+        added = sum(max(0, 1 - rate * count) for count in self._counts.values())
+        return 0 < len(self._counts) <= self._max_samples and added <= max(1, MAX_ADDED_SHARE * self._max_samples)
+
+    def _stratify(self, items: list[Any], classes: list[int]) -> list[Any]:
+        """Return the first items of each class: one, and further ones by its share (Sainte-Laguë's method)."""
+        seen: Counter[int] = Counter()
+        priorities = []
+        for label in classes:
+            priorities.append((seen[label] + 0.5) / self._counts[label] if seen[label] else 0)
+            seen[label] += 1
+        chosen = heapq.nsmallest(self._max_samples, range(len(items)), key=priorities.__getitem__)
+        return [items[index] for index in sorted(chosen)]
+
+    def _read_stream(self, stream: Iterator[Any]) -> Samples:
+        limit = max(MAX_READ_SAMPLES, self._max_samples)
+        stream = filter(count_samples, islice(stream, limit))
+        head = list(islice(stream, TRIAL_ROWS))
+        if not head:
+            raise DataError(EMPTY)
+        rows = self._classify_head(head)
+        may_split = rows == Rows.INDEPENDENT or self._has_own_batches
+        if rows == Rows.RANDOM and _join_classes(head):  # its outputs show nothing, but a row with a class is a sample
+            may_split = True
+        whole, single = _Reservoir(self._max_samples, 1), _Reservoir(SPARE_FACTOR * self._max_samples, FEW_SAMPLES)
+        num_read = 0
+        for batch in chain(head, stream):
+            size = count_samples(batch, rows == Rows.ORDERED)
+            classes = list_classes(find_targets(batch))
+            self._counts.update(classes)
+            if len(classes) != size or len(self._counts) > self._max_samples:
+                classes = []
+            whole.add_item(batch, None, size, set(classes))
+            if rows == Rows.INDEPENDENT and not has_rows(batch):
+                rows = Rows.FIXED
+            # Rows with unequal targets would end up alone, and a masked text may then have no loss.
+            may_split = may_split and has_rows(batch) and _have_equal_targets([head[0], batch])
+            if may_split:
+                for row in range(count_samples(batch)):
+                    single.add_item(batch, row, 1, classes[row : row + 1])
+            num_read += size
+            if num_read >= limit:
+                break
+        if self._counts.total() != num_read:
+            self._counts.clear()
+        self._clear_counts_of_regression(head[0])
+        if may_split and num_read > self._max_samples:
+            items = single.list_items()
+            items = self._stratify(items, _join_classes(items)) if self._can_stratify() else items[: self._max_samples]
+            with suppress(ModelError, DataError):  # the trial's few rows may have had equal lengths
+                return Samples(self._check_batches(join_rows(items, max(map(count_samples, head)))), rows)
+            rows = Rows.FIXED
+        batches = self._check_batches(whole.list_batches(covers_classes=self._can_stratify()))
+        self._check_shares(Counter(_join_classes(batches)))
+        return Samples(batches, rows)
+
+    def _classify_head(self, head: list[Any]) -> Rows:
+        batch = max(head, key=count_samples)
+        if not all(map(has_rows, head)):
+            shape = list_tensors(batch)[0].shape
+            has_flat_targets = getattr(find_targets(batch), "shape", None) == (math.prod(shape[:2]),)
+            # Either axis may be time. Counting the shorter one keeps enough samples.
+            return Rows.ORDERED if has_flat_targets and len(shape) > 1 and shape[0] > shape[1] > 1 else Rows.FIXED
+        if count_samples(batch) == 1 and self._trial.describe_broadcast(batch):
+            return Rows.FIXED  # such a loss is right only for single samples
+        if count_samples(batch) < 4:  # too few for two halves
+            with suppress(RuntimeError):  # a sparse tensor has no rows to take
+                batch = max(join_rows(split_rows(head), TRIAL_ROWS), key=count_samples)
+        return self._trial.classify_rows(batch)
+
+    def _check_batches(self, batches: list[Any]) -> list[Any]:
+        self._trial.check_batches(batches[: self._max_checked])
+        return batches
+
+    def _check_shares(self, kept: Counter[int]) -> None:
+        """Raise DataError if whole batches miss a class's share by far more than a random sample would."""
+        total, size = self._counts.total(), kept.total()
+        for label, count in self._counts.items():
+            expected = size * count / total
+            if abs(kept[label] - expected) > 4 * math.sqrt(expected) + FEW_SAMPLES:
+                raise DataError(
+                    f"ValidationLoss cannot split these batches, and whole ones give class {label} a share of "
+                    f"{kept[label] / size:.1%} for {count / total:.1%}: shuffle the data, or pass max_samples={total}"
+                )
+
+    def _warn_of_few(self, kept: Counter[int]) -> None:
+        few = [label for label, count in self._counts.items() if kept[label] < min(count, FEW_SAMPLES)]
+        if few:
+            label = min(few, key=self._counts.__getitem__)
+            needed = math.ceil(self._counts.total() * min(1, FEW_SAMPLES / self._counts[label]))
+            problem = f"ValidationLoss keeps {kept[label]} of the samples of class {label}, so it may miss harm to it"
+            getLogger("byzflow").warning(
+                "%s: raise max_samples from %d to %d or more", problem, self._max_samples, needed
+            )
 
 
-def _draw_rows(size: int, max_samples: int) -> list[list[int]]:
-    rows = sorted(random.Random(0).sample(range(size), min(size, max_samples)))
-    return [rows[start : start + BATCH_SIZE] for start in range(0, len(rows), BATCH_SIZE)]
+class _Reservoir:
+    """Each batch or row of a stream draws a number. The highest numbers stay, overall and within each class."""
+
+    def __init__(self, max_samples: int, max_of_class: int) -> None:
+        self._room = max_samples
+        self._max_of_class = max_of_class
+        self._generator = random.Random(0)
+        self._position = 0
+        self._heap: list[Any] = []
+        self._class_heaps: dict[int, list[Any]] = {}
+
+    def add_item(self, batch: Any, row: int | None, size: int, classes: Iterable[int]) -> None:
+        number = self._generator.random()
+        self._position += 1
+        heaps = [self._class_heaps.setdefault(label, []) for label in classes]
+        heaps = [heap for heap in heaps if len(heap) < self._max_of_class or number > heap[0].number]
+        if not heaps and self._room <= 0 and number < self._heap[0].number:
+            return
+        entry = _Entry(number, self._position, size, batch if row is None else take_rows(batch, [row]))
+        for heap in heaps:
+            heapq.heappush(heap, entry)
+            if len(heap) > self._max_of_class:
+                heapq.heappop(heap)
+        heapq.heappush(self._heap, entry)
+        self._room -= size
+        while self._room + self._heap[0].size <= 0:
+            self._room += heapq.heappop(self._heap).size
+
+    def list_items(self) -> list[Any]:
+        """Return all that stayed, the highest number first."""
+        entries = {entry.position: entry for entry in chain(self._heap, *self._class_heaps.values())}
+        return [entry.item for entry in sorted(entries.values(), reverse=True)]
+
+    def list_batches(self, covers_classes: bool) -> list[Any]:
+        """Return the batches in their order, with a further one for each class that they lack."""
+        entries = chain(self._heap, *self._class_heaps.values()) if covers_classes else self._heap
+        batches = {entry.position: entry.item for entry in entries}
+        return [batches[position] for position in sorted(batches)]
+
+
+class _Entry(NamedTuple):
+    number: float
+    position: int
+    size: int
+    item: Any
+
+
+def _join_classes(batches: list[Any]) -> list[int]:
+    classes = [list_classes(find_targets(batch)) for batch in batches]
+    return list(chain(*classes)) if all(classes) else []
+
+
+def _have_equal_targets(batches: list[Any]) -> bool:
+    return len({getattr(find_targets(batch), "shape", ())[1:] for batch in batches}) == 1
 
 
 def _collate_samples(samples: list[Any]) -> Any:
     if isinstance(samples[0], Mapping):  # torch would transpose a list of token ids
         samples = [{key: _convert_numbers(value) for key, value in sample.items()} for sample in samples]
     try:
-        return default_collate(samples)
-    except (RuntimeError, TypeError) as error:
+        return map_tensors(_copy_tensor, default_collate(samples))
+    except (RuntimeError, TypeError, KeyError) as error:
         problem = f"ValidationLoss cannot join the Dataset's samples ({format_error(error):.100})"
         raise DataError(f"{problem}: pass a DataLoader with your collate_fn") from None
 
 
 def _convert_numbers(value: Any) -> Any:
-    is_numeric = isinstance(value, list) and all(isinstance(leaf, Number) for leaf in _list_leaves(value))
-    return torch.tensor(value) if is_numeric else value
+    with suppress(TypeError, ValueError, RuntimeError):  # texts stay
+        if isinstance(value, list) and not list_tensors(value):
+            return torch.tensor(value)
+    return value
 
 
-def _copy_tensor(array: Any) -> Tensor:
-    return array.detach().to("cpu", copy=True) if isinstance(array, Tensor) else torch.from_numpy(array.copy())
-
-
-def _sample_batches(batches: Iterable[Any], max_samples: int) -> list[Any]:
-    """Return all batches if they are few. Otherwise each sample draws a number, and the highest numbers stay."""
-    generator = random.Random(0)
-    whole: list[Any] = []
-    kept: list[tuple[float, int, Any]] = []  # a heap
-    positions = count()
-    num_read = num_kept = 0
-    for batch in batches:
-        batch = map_tensors(_copy_tensor, batch)
-        size = count_samples(batch)
-        num_read += max(size, 1)
-        if size and num_read <= max_samples:
-            whole.append(batch)
-        for part in _split_batch(batch, size):
-            number = generator.random()
-            if num_kept < max_samples or number > kept[0][0]:
-                heapq.heappush(kept, (number, next(positions), map_tensors(_copy_tensor, part)))
-                num_kept += count_samples(part)
-            while num_kept - count_samples(kept[0][2]) >= max_samples:
-                num_kept -= count_samples(heapq.heappop(kept)[2])
-        if num_read >= max(MAX_READ_SAMPLES, max_samples):
-            break
-    if num_read <= max_samples:
-        return whole
-    return _join_samples([part for _, _, part in kept], count_samples(whole[0]) if whole else BATCH_SIZE)
-
-
-def _split_batch(batch: Any, size: int) -> Iterator[Any]:
-    """Yield each sample as a batch. A batch stays whole unless all its parts are tensors with a row for each sample."""
-    if _has_rows(batch, size):
-        for row in range(size):
-            yield map_tensors(lambda tensor, row=row: tensor[row : row + 1], batch)
-    elif size:
-        yield batch
-
-
-def _has_rows(batch: Any, size: int) -> bool:
-    return all(isinstance(leaf, Tensor) and leaf.shape[:1] == (size,) for leaf in _list_leaves(batch))
-
-
-def _join_samples(parts: list[Any], batch_size: int) -> list[Any]:
-    """Return batches of samples with equal shapes. Those of texts differ by their padding."""
-    batches = []
-    groups: dict[str, list[Any]] = {}
-    for part in parts:
-        if _has_rows(part, 1):
-            groups.setdefault(repr(map_tensors(lambda tensor: (tensor.shape, tensor.dtype), part)), []).append(part)
-        else:
-            batches.append(part)
-    for group in groups.values():
-        for start in range(0, len(group), batch_size):
-            batches.append(map_tensors(lambda *rows: torch.cat(rows), *group[start : start + batch_size]))
-    return batches
-
-
-def _list_leaves(batch: Any) -> list[Any]:
-    if isinstance(batch, Mapping):
-        batch = list(batch.values())
-    if isinstance(batch, list | tuple):
-        return [leaf for part in batch for leaf in _list_leaves(part)]
-    return [batch]
+def _copy_tensor(array: Any) -> Any:
+    if isinstance(array, Tensor):
+        return array.detach().to("cpu", copy=True)
+    return array.tolist() if array.dtype.kind in "OSU" else torch.from_numpy(array.copy())

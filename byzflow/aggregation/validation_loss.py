@@ -2,23 +2,36 @@
 
 from __future__ import annotations
 
+import random
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from copy import deepcopy
-from inspect import signature
+from inspect import isfunction, ismethod, unwrap
+from logging import getLogger
 from numbers import Integral
+from threading import RLock
 from typing import Any
+from weakref import WeakKeyDictionary
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
 from byzflow.aggregation.state_dicts import read_arrays
-from byzflow.aggregation.validation_data import count_samples, map_tensors, read_batches
-from byzflow.errors import ArgumentError, DataError, ModelError, SpecError, suggest_names
+from byzflow.aggregation.validation_batches import count_samples, map_tensors, shuffle_rows
+from byzflow.aggregation.validation_data import SampleReader
+from byzflow.aggregation.validation_step import ValidationStep
+from byzflow.aggregation.validation_trial import Rows, Trial
+from byzflow.common.devices import CPU, choose_device
+from byzflow.common.global_rngs import fork_global_rngs
+from byzflow.common.torch_internals import is_batch_or_instance_norm, unwrap_compiled_module
+from byzflow.errors import ArgumentError, ModelError, SpecError, format_error, suggest_names
 from byzflow.rows import view_as_tensor
 
-TARGET_KEYS = ("labels", "label", "targets", "target", "y")
+WRAPPER_NAMES = re.compile(r"(?<![^.])(module|_module|_orig_mod)\.")  # of DataParallel, Opacus and torch.compile
 HALF_DTYPES = (torch.bfloat16, torch.float16)
+_model_locks: WeakKeyDictionary[nn.Module, RLock] = WeakKeyDictionary()  # an attribute could not be pickled
 
 
 class ValidationLoss:
@@ -28,17 +41,20 @@ class ValidationLoss:
     precision is copied as float32, because rounding would hide the effect of one client.
 
     Call it with an `ArrayRecord`, a state dict, or a list of arrays. A part of the model, such as a PEFT adapter,
-    replaces only that part. An unknown name raises ModelError.
+    replaces only that part. An unknown name raises ModelError. The constructor evaluates the samples once, and raises
+    ModelError or DataError if they give no usable loss.
 
     Parameters
     ----------
     model : a network like the clients' own. It is never changed.
-    data : a pair of tensors, a Dataset, or an iterable of batches. It is read once, so shuffling and augmentation add
-        no noise. A batch is `(*inputs, targets)`, or a mapping whose targets have the key "labels" or "label".
+    data : a pair of tensors, a Dataset, or an iterable of samples or batches. It is read once, so shuffling and
+        augmentation add no noise. A batch is `(*inputs, targets)`, or a mapping whose targets have the key "labels" or
+        "label".
     criterion : the clients' training loss, as the mean over a batch: `criterion(outputs, targets)`. It gets float32
         outputs, or a float64 model's own. Omit it to use the loss of a Hugging Face model, or the `training_step` of a
         LightningModule.
-    max_samples : of more samples, it keeps a seeded random choice of so many. It reads at most 200,000 of a stream.
+    max_samples : of more samples, it keeps a seeded random choice of so many, with each class at its share. It reads
+        at most 200,000 of a stream or Dataset.
     device : where the copy runs, by default where the model is. It moves there at its first call, so a server without
         a GPU can name one of its `pool`.
 
@@ -50,6 +66,13 @@ class ValidationLoss:
     0.693
     """
 
+    _is_time_first = False
+    _may_shuffle = False
+    _joins_outputs = False
+    _has_warned = False
+    _training_norms: frozenset[str] = frozenset()
+    _shuffled_batches: list[Any] | None = None
+
     def __init__(
         self,
         model: nn.Module,
@@ -60,77 +83,95 @@ class ValidationLoss:
         device: str | torch.device | None = None,
     ) -> None:
         _check_arguments(model, criterion, max_samples)
-        self._model = deepcopy(model).eval()
-        self._model.zero_grad()
-        parameters = [parameter for parameter in self._model.parameters() if parameter.is_floating_point()]
-        trained = [parameter for parameter in parameters if parameter.requires_grad] or parameters
-        if any(parameter.dtype in HALF_DTYPES for parameter in trained):
-            self._model.float()
-        self._dtype = parameters[0].dtype
-        self._device = _parse_device(parameters[0].device if device is None else device)
-        self._criterion = deepcopy(criterion) if isinstance(criterion, nn.Module) else criterion
-        self._batches = read_batches(data, int(max_samples))
+        own_device = next(part.device for part in model.parameters() if part.is_floating_point())
+        self._device = _parse_device(own_device if device is None else device)
+        try:
+            trial_device, max_checked = choose_device(self._device), None
+        except SpecError:  # only the workers have it, and the model may be slow here
+            trial_device, max_checked = CPU, 1
+        with fork_global_rngs(), torch.no_grad():  # a resumed run must get the same samples, also if a loader shuffles
+            torch.default_generator.manual_seed(0)
+            np.random.seed(0)
+            random.seed(0)
+            with fork_global_rngs():
+                trial = Trial(_copy_step(model, criterion, trial_device), model)
+            samples = SampleReader(trial, int(max_samples), max_checked).read_samples(data)
+            del trial  # frees its copy before the next one
+            step = _copy_step(model, criterion, own_device)
+            if any(map(nn.parameter.is_lazy, [*model.parameters(), *model.buffers()])):
+                step.compute_mean(samples.batches[:1])
+        self._model: nn.Module = step.model
+        self._criterion = step.criterion
+        self._dtype = step.dtype
+        self._batches = samples.batches
+        self._is_time_first = samples.rows == Rows.ORDERED
+        self._may_shuffle = samples.rows == Rows.INDEPENDENT
+        self._joins_outputs = samples.joins_outputs
+        self._training_norms = frozenset(
+            _strip_wrappers(name) for name, part in model.named_modules() if _is_training_norm(part)
+        )
         self._is_on_device = False
         self._originals: dict[str, Tensor] = {}  # of each array that a call has replaced
-        self._check_batch(self._batches[0])
-        if hasattr(model, "training_step"):  # it has no Trainer to log to
-            vars(self._model).update(log=_ignore_arguments, log_dict=_ignore_arguments)
 
     def __repr__(self) -> str:
-        return f"ValidationLoss({type(self._model).__name__}, {sum(map(count_samples, self._batches))} samples)"
+        size = sum(count_samples(batch, self._is_time_first) for batch in self._batches)
+        return f"ValidationLoss({type(self._model).__name__}, {size} samples)"
 
     def __call__(self, weights: Any) -> float:
         """Return the mean loss of the samples with these weights."""
-        if not self._is_on_device:
-            self._move_to_device()
-        sizes = list(map(count_samples, self._batches))
-        with torch.no_grad():
-            self._load_weights(weights.state_dict() if isinstance(weights, nn.Module) else weights)
-            losses = [self._compute_loss(batch, index) for index, batch in enumerate(self._batches)]
-        for module in self._model.modules():
-            if hasattr(module, "compute") and hasattr(module, "reset"):  # a metric of training_step would grow
-                module.reset()  # type: ignore[operator]
-        return sum(size * loss.mean().item() for size, loss in zip(sizes, losses, strict=True)) / sum(sizes)
+        step = ValidationStep(self._model, self._criterion, self._dtype, self._device)
+        with _model_locks.setdefault(self._model, RLock()), torch.no_grad(), ExitStack() as stack:
+            if not self._is_on_device:
+                step.move_to_device()
+                self._batches = map_tensors(lambda tensor: tensor.to(self._device), self._batches)
+                self._is_on_device = True
+            loaded = self._load_weights(weights.state_dict() if isinstance(weights, nn.Module) else weights)
+            self._warn_of_missing(loaded)
+            batches = self._batches
+            for norm in self._find_local_norms(loaded):
+                stack.enter_context(_use_batch_statistics(norm))
+                batches = self._shuffle_batches()
+            for module in self._model.modules():
+                if hasattr(module, "compute") and hasattr(module, "reset"):  # a metric of training_step would grow
+                    stack.callback(module.reset)  # type: ignore[arg-type]
+            if self._joins_outputs:
+                return step.compute_joint_loss(batches)
+            return step.compute_mean(batches, self._is_time_first)
 
-    def _check_batch(self, batch: Any) -> None:
-        if self._criterion is not None:
-            _split_targets(batch)
-        elif not hasattr(self._model, "training_step") and not isinstance(batch, Mapping):
-            raise ArgumentError(
-                f"ValidationLoss needs a criterion for {type(self._model).__name__}: pass the clients' training loss, "
-                "such as torch.nn.functional.cross_entropy. A Hugging Face model needs none if its batches are mappings"
-            )
+    def _shuffle_batches(self) -> list[Any]:
+        """Return the batches for batch statistics, which would remove the signal from sorted samples."""
+        if self._shuffled_batches is None:
+            may_shuffle = self._may_shuffle and len(self._batches) > 1
+            self._shuffled_batches = shuffle_rows(self._batches) if may_shuffle else self._batches
+        return self._shuffled_batches
 
-    def _move_to_device(self) -> None:
-        self._model.to(self._device)
-        if isinstance(self._criterion, nn.Module):
-            self._criterion.to(self._device)
-        self._batches = map_tensors(lambda tensor: tensor.to(self._device), self._batches)
-        self._is_on_device = True
+    def _find_local_norms(self, loaded: set[int]) -> Iterator[nn.Module]:
+        """Yield the normalization layers whose statistics the clients train, but keep."""
+        follows_loaded = follows_missing = False
+        module: Any
+        for name, module in self._model.named_modules():
+            parameters = list(module.parameters(recurse=False))
+            follows_loaded |= any(id(part) in loaded for part in parameters)
+            if not is_batch_or_instance_norm(module):
+                follows_missing |= any(part.requires_grad for part in parameters)
+            elif module.running_mean is not None and id(module.running_mean) not in loaded:
+                is_in_unsent_backbone = follows_missing and not follows_loaded
+                is_pretrained = module.running_mean.any() and _strip_wrappers(name) not in self._training_norms
+                if not is_in_unsent_backbone and not is_pretrained:
+                    yield module
 
-    def _compute_loss(self, batch: Any, index: int) -> Tensor:
-        model: Any = self._model
-        wide_dtype = torch.promote_types(self._dtype, torch.float32)
-        batch = _copy_as(wide_dtype, batch)  # a step may change its batch in place
-        if self._criterion is not None:
-            inputs, targets = _split_targets(batch)
-            inputs = inputs if wide_dtype == self._dtype else _copy_as(self._dtype, inputs)
-            outputs = model(**inputs) if isinstance(inputs, Mapping) else model(*inputs)
-            result = self._criterion(_copy_as(wide_dtype, getattr(outputs, "logits", outputs)), targets)
-        elif hasattr(model, "training_step"):
-            takes_index = len(signature(model.training_step).parameters) > 1
-            result = model.training_step(batch, index) if takes_index else model.training_step(batch)
-        else:
-            tensors = {key: value for key, value in batch.items() if isinstance(value, Tensor)}
-            result = model(**{"labels" if key == "label" else key: value for key, value in tensors.items()})
-            result = result if isinstance(result, Mapping) else None
-        loss = result.get("loss") if isinstance(result, Mapping) else result
-        if not isinstance(loss, Tensor | float):
-            advice = "pass a criterion that returns a tensor, or give a Hugging Face model's batches the key 'labels'"
-            raise ModelError(f"ValidationLoss got {type(loss).__name__} as the loss of a batch: {advice}")
-        return torch.as_tensor(loss)
+    def _warn_of_missing(self, loaded: set[int]) -> None:
+        for name, parameter in self._model.named_parameters():
+            if parameter.requires_grad and id(parameter) not in loaded and not self._has_warned:
+                self._has_warned = True
+                getLogger("byzflow").warning(
+                    "the clients do not send the trainable %r, so ValidationLoss uses its own, and may favour a faulty "
+                    "client: send it, or remove server_loss. If it is frozen, call requires_grad_(False) on it",
+                    name,
+                )
 
-    def _load_weights(self, weights: Any) -> None:
+    def _load_weights(self, weights: Any) -> set[int]:
+        """Return the ids of the model's arrays that the weights have replaced."""
         if not isinstance(weights, Mapping | list | tuple) or not len(weights):
             raise ArgumentError(f"ValidationLoss needs a state dict or a list of arrays, got {weights!r:.60}")
         own = _list_arrays(self._model)
@@ -149,6 +190,73 @@ class ValidationLoss:
             self._originals[name] = own[name].to("cpu", copy=True)
         for name, value in values.items():
             own[name].copy_(value)
+        return {id(own[name]) for name in values}
+
+
+def _copy_step(model: nn.Module, criterion: Any, device: torch.device) -> ValidationStep:
+    try:
+        copy = _copy_uncompiled(unwrap_compiled_module(model))
+    except Exception as error:
+        raise ModelError(
+            f"ValidationLoss cannot copy the model ({format_error(error):.150}): pass a new one"
+        ) from error
+    copy.eval()
+    copy.zero_grad()
+    parameters = [parameter for parameter in copy.parameters() if parameter.is_floating_point()]
+    trained = [parameter for parameter in parameters if parameter.requires_grad] or parameters
+    if any(parameter.dtype in HALF_DTYPES for parameter in trained):
+        copy.float()
+    if hasattr(copy, "training_step"):  # it has no Trainer to log to
+        vars(copy).update(log=_ignore_arguments, log_dict=_ignore_arguments)
+    criterion = deepcopy(criterion) if isinstance(criterion, nn.Module) else criterion
+    return ValidationStep(copy, criterion, parameters[0].dtype, device)
+
+
+def _copy_uncompiled(model: nn.Module) -> nn.Module:
+    """A compiled method would stay bound to the user's model, and each new batch size would compile again."""
+    copies: dict[int, Any] = {}
+    for module in model.modules():
+        for value in *vars(module).values(), *module.buffers(recurse=False):
+            if isinstance(value, nn.UninitializedBuffer):
+                copies[id(value)] = nn.UninitializedBuffer(device=value.device, dtype=value.dtype)  # type: ignore[call-arg]
+            elif isinstance(value, Tensor) and not value.is_leaf:  # as weight_norm and pruning leave it
+                copies[id(value)] = value.detach().clone()
+    copy = deepcopy(model, copies)
+    for module in list(copy.modules()):
+        for name, child in list(module.named_children()):
+            if unwrap_compiled_module(child) is not child:
+                setattr(module, name, unwrap_compiled_module(child))
+        for name, value in list(vars(module).items()):
+            if isfunction(value) and hasattr(value, "get_compiler_config"):
+                vars(module)[name] = deepcopy(unwrap(value, stop=ismethod), copies)
+    return copy
+
+
+def _is_training_norm(module: nn.Module) -> bool:
+    return (
+        is_batch_or_instance_norm(module)
+        and module.training
+        and any(part.requires_grad for part in module.parameters())
+    )
+
+
+@contextmanager
+def _use_batch_statistics(norm: Any) -> Iterator[None]:
+    stored = norm.running_mean, norm.running_var, norm.track_running_stats
+
+    def choose_statistics(_: Any, inputs: tuple[Tensor, ...]) -> None:
+        has_variance = inputs[0].numel() > norm.num_features
+        norm.running_mean, norm.running_var, norm.track_running_stats = (None, None, False) if has_variance else stored
+
+    try:
+        with norm.register_forward_pre_hook(choose_statistics):
+            yield
+    finally:
+        norm.running_mean, norm.running_var, norm.track_running_stats = stored
+
+
+def _strip_wrappers(name: Any) -> str:
+    return WRAPPER_NAMES.sub("", str(name))
 
 
 def _check_arguments(model: Any, criterion: Any, max_samples: Any) -> None:
@@ -175,23 +283,6 @@ def _ignore_arguments(*args: Any, **kwargs: Any) -> None:
     pass
 
 
-def _copy_as(dtype: torch.dtype, batch: Any) -> Any:
-    return map_tensors(lambda tensor: tensor.to(dtype if tensor.is_floating_point() else None, copy=True), batch)
-
-
-def _split_targets(batch: Any) -> tuple[Any, Any]:
-    """Return the model's arguments, as a sequence or by keyword, and the targets. Raises DataError without any."""
-    if isinstance(batch, list | tuple) and len(batch) > 1:
-        *inputs, targets = batch
-        return inputs[0] if isinstance(inputs[0], Mapping) else inputs, targets
-    for key in TARGET_KEYS:
-        if isinstance(batch, Mapping) and key in batch:
-            tensors = {name: value for name, value in batch.items() if name != key and isinstance(value, Tensor)}
-            return tensors if len(tensors) > 1 else list(tensors.values()), batch[key]
-    actual = f"the keys {list(batch)}" if isinstance(batch, Mapping) else "no targets"
-    raise DataError(f"ValidationLoss needs batches (inputs, targets), or with the key 'label', got {actual}")
-
-
 def _list_arrays(model: nn.Module) -> dict[str, Tensor]:
     """Return the parameters and buffers of a state dict, in its order. A copy in that dict could not be loaded."""
     arrays = dict([*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False)])
@@ -199,14 +290,20 @@ def _list_arrays(model: nn.Module) -> dict[str, Tensor]:
 
 
 def _name_arrays(model: nn.Module, own: Mapping[str, Tensor], arrays: Mapping[Any, Any]) -> dict[str, Any]:
-    """Return the arrays by the model's names. They may have positions, or the names of a saved PEFT adapter."""
+    """Return the arrays by the model's names. They may have positions, a wrapper's prefix, or PEFT's names."""
     if arrays.keys() <= own.keys():
         return dict(arrays)
     if all(str(key).isdecimal() for key in arrays):
         return dict(zip(_find_order(model, own, list(arrays.values())), arrays.values(), strict=True))
     names = _list_adapter_names(model, own) | {name: name for name in own}
+    stripped: dict[str, set[str]] = {}
+    for alias, name in names.items():
+        stripped.setdefault(_strip_wrappers(alias), set()).add(name)
     for key in arrays.keys() - names.keys():
-        raise ModelError(f"the model of ValidationLoss has no array {key!r:.100}; {suggest_names(str(key), own)}")
+        matches = stripped.get(_strip_wrappers(key), set())
+        if len(matches) != 1:
+            raise ModelError(f"the model of ValidationLoss has no array {key!r:.100}; {suggest_names(str(key), own)}")
+        (names[key],) = matches
     return {names[key]: array for key, array in arrays.items()}
 
 

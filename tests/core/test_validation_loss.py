@@ -2,8 +2,11 @@
 
 import os
 import pickle
+import re
 import subprocess
 import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
 from copy import deepcopy
 from itertools import repeat
 from pathlib import Path
@@ -74,7 +77,9 @@ def test_a_large_set_gives_the_same_random_samples_in_each_run(wrap):
     net = make_net()
     for seed in 1, 2:
         state = torch.manual_seed(seed).get_state()
-        ValidationLoss(net, wrap(TensorDataset(X, torch.arange(100))), criterion, max_samples=30)(net.state_dict())
+        loss = ValidationLoss(net, wrap(TensorDataset(X, torch.arange(100))), criterion, max_samples=30)
+        del seen[30 * (seed - 1) :]  # the constructor's own calls
+        loss(net.state_dict())
         assert torch.equal(torch.get_rng_state(), state)
     assert seen[:30] == seen[30:]
     assert len(set(seen)) == 30
@@ -93,8 +98,75 @@ def test_each_form_of_the_weights_loads():
     loss = ValidationLoss(make_net(), (X, Y), cross_entropy)
     arrays = [array.numpy() for array in other.state_dict().values()]
     parameters = [array.detach().numpy() for array in other.parameters()]
-    for weights in ArrayRecord(other.state_dict()), arrays, ArrayRecord(arrays), parameters:
+    for weights in ArrayRecord(other.state_dict()), arrays, ArrayRecord(arrays):
         assert loss(weights) == compute_loss(other)
+    assert loss(parameters) == loss(dict(other.named_parameters()))
+    for prefix in "module.", "_module.", "_orig_mod.module.":
+        assert loss({prefix + name: array for name, array in other.state_dict().items()}) == compute_loss(other)
+    assert ValidationLoss(nn.DataParallel(make_net()), (X, Y), cross_entropy)(other) == compute_loss(other)
+
+
+@pytest.mark.parametrize("batch_size", [1, 50])
+def test_statistics_that_stay_at_the_clients_are_those_of_mixed_batches(batch_size):
+    net = nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 2))
+    net[1].weight.data = torch.tensor([[-2.0, 0, 0, 0], [2, 0, 0, 0]])
+    x, y = 100 + X[Y.argsort()], Y.sort().values
+    loss = ValidationLoss(net, DataLoader(TensorDataset(x, y), batch_size), cross_entropy)
+    expected = cross_entropy(deepcopy(net)(x), y).item()
+    assert loss(dict(net.named_parameters())) == pytest.approx(expected, abs=0.03)
+    assert loss(net.state_dict()) == compute_loss(net, x, y)
+
+
+def test_a_frozen_backbone_keeps_its_statistics_and_only_a_trainable_one_warns(caplog):
+    net = make_net()
+    net(X + 1)
+    for is_trainable in False, True:
+        net[:3].requires_grad_(is_trainable)
+        loss = ValidationLoss(net, (X, Y), cross_entropy)
+        for _ in range(2):
+            assert loss(net[3].state_dict(prefix="3.")) == compute_loss(net)
+        assert caplog.text.count("'0.weight'") == is_trainable
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_a_compiled_model_uses_the_loaded_weights():
+    net, other = make_net(), make_net(1)
+    net.forward = torch.compile(net.forward, backend="eager")
+    for model in net, torch.compile(make_net(), backend="eager"):
+        assert ValidationLoss(model, (X, Y), cross_entropy)(other) == compute_loss(other)
+
+
+def test_a_forward_that_stays_bound_to_the_users_model_is_refused():
+    net = make_net().eval()
+    net.forward = lambda inputs, forward=net.forward: forward(inputs)
+    with pytest.raises(ModelError, match=r"your own '0\.weight'"):
+        ValidationLoss(net, (X, Y), cross_entropy)
+
+
+def test_lazy_layers_load():
+    lazy = nn.Sequential(nn.LazyLinear(8), nn.LazyBatchNorm1d(), nn.Dropout(), nn.LazyLinear(2))
+    assert ValidationLoss(lazy, (X, Y), cross_entropy)(make_net()) == compute_loss(make_net())
+    assert lazy[0].has_uninitialized_params()
+
+
+def test_threads_that_share_a_loss_get_their_own_values():
+    def criterion(outputs, targets):
+        time.sleep(0.001)  # lets another thread run
+        return cross_entropy(outputs, targets, reduction="sum")
+
+    loss = ValidationLoss(make_net(), (X, Y), criterion)
+    nets = [make_net(seed) for seed in range(8)]
+    with ThreadPoolExecutor(4) as threads:
+        assert list(threads.map(loss, nets)) == list(map(loss, nets))
+
+
+def test_the_error_for_another_target_key_has_a_line_that_works():
+    data = [{"rating": Y, "input": X}]
+    with pytest.raises(ByzflowError, match="rating") as caught:
+        ValidationLoss(make_net(), data, cross_entropy)
+    batches = eval(re.search(r"pass (.* in data\])", str(caught.value))[1], {"data": data})
+    assert ValidationLoss(make_net(), batches, cross_entropy)(make_net()) == compute_loss(make_net())
 
 
 def test_a_part_replaces_only_that_part_and_only_for_its_call():
@@ -136,6 +208,21 @@ def test_a_lightning_module_needs_no_criterion():
     other = Classifier(1)
     assert ValidationLoss(Classifier(0), (X, Y))(other.state_dict()) == compute_loss(other.net)
 
+    class Scaled(Classifier):
+        def on_before_batch_transfer(self, batch, dataloader_idx):
+            return batch[0] + 1, batch[1]
+
+        def on_after_batch_transfer(self, batch, dataloader_idx):
+            return batch[0] / 9, 1 - batch[1] if self.trainer.training else batch[1]
+
+    class Scheduled(Classifier):
+        def training_step(self, batch, batch_idx):
+            return super().training_step(batch, batch_idx) / self.trainer.max_epochs
+
+    assert ValidationLoss(Scaled(0), (X, Y))(other) == compute_loss(other.net, (X + 1) / 9)
+    with pytest.raises(ModelError, match="Trainer"):
+        ValidationLoss(Scheduled(0), (X, Y))
+
 
 @pytest.mark.parametrize(
     ("options", "message"),
@@ -148,6 +235,11 @@ def test_a_lightning_module_needs_no_criterion():
         ({"data": (X[:0], Y[:0])}, "at least one sample"),
         ({"data": "data.csv"}, "must be a pair"),
         ({"data": DataLoader(X, 10)}, "no targets"),
+        ({"data": (X.log(), Y)}, "finite loss"),
+        ({"data": (X, Y, Y)}, "cannot evaluate"),
+        ({"model": nn.GRU(4, 2)}, r"outputs\[0\]"),
+        ({"model": nn.Linear(4, 1)}, "binary"),
+        ({"model": nn.Linear(4, 1), "criterion": lambda out, y: cross_entropy(out, y[:, None].float())}, "binary"),
         ({"max_samples": 0}, "integer >= 1"),
         ({"device": "gpu"}, "such as"),
     ],

@@ -1,0 +1,172 @@
+"""The loss of a model on batches, as the user's own code computes it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from inspect import signature
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.overrides import TorchFunctionMode
+
+from byzflow.aggregation.validation_batches import TARGET_KEYS, count_samples, find_targets, list_tensors, map_tensors
+from byzflow.common.torch_internals import TRAINER_ATTRIBUTE
+from byzflow.errors import ArgumentError, DataError, ModelError
+
+CLASS_LOSSES = (functional.cross_entropy, functional.nll_loss)
+ONE_OUTPUT = (
+    "a cross-entropy needs at least 2 outputs for each sample, got the shape {}: give ValidationLoss the clients' own "
+    "loss, such as binary_cross_entropy_with_logits or mse_loss"
+)
+# Batch hooks ask their Trainer for the stage, to augment only in training.
+STAGES = {"training": False, "validating": True, "testing": False, "predicting": False, "sanity_checking": False}
+
+
+@dataclass
+class ValidationStep:
+    model: Any
+    criterion: Any
+    dtype: torch.dtype
+    device: torch.device
+
+    def move_to_device(self) -> None:
+        self.model.to(self.device)
+        if isinstance(self.criterion, nn.Module):
+            self.criterion.to(self.device)
+
+    def compute_mean(self, batches: list[Any], is_time_first: bool = False) -> float:
+        """Return the mean of the batches' losses, each weighted by the number that it was divided by."""
+        modes = [_Divisors() for _ in batches]
+        losses = [self._compute_loss(batch, index, modes[index]) for index, batch in enumerate(batches)]
+        weights: list[float] = list(map(_count_targets if is_time_first else count_samples, batches))
+        has_one_divisor = all(len(set(mode.divisors)) == 1 for mode in modes)
+        if has_one_divisor and any(mode.is_weighted for mode in modes):
+            weights = [sum(mode.divisors) for mode in modes]
+        terms = [weight * loss.item() for weight, loss in zip(weights, losses, strict=True) if weight]
+        return sum(terms) / sum(weights) if terms else torch.nan
+
+    def compute_joint_loss(self, batches: list[Any]) -> float:
+        """Call the criterion once on all outputs, so that it may weight the samples in any way."""
+        outputs, targets = zip(*self.predict(batches), strict=True)
+        return _read_loss(self.criterion(torch.cat(outputs), torch.cat(targets))).item()
+
+    def predict(self, batches: list[Any]) -> Iterator[tuple[Any, Any]]:
+        """Yield the criterion's arguments for each batch."""
+        wide_dtype = torch.promote_types(self.dtype, torch.float32)
+        for batch in batches:
+            inputs, targets = self._split_targets(self._transfer_batch(batch))
+            inputs = inputs if wide_dtype == self.dtype else _copy_as(self.dtype, inputs)
+            outputs = self.model(**inputs) if isinstance(inputs, Mapping) else self.model(*inputs)
+            outputs = _copy_as(wide_dtype, getattr(outputs, "logits", outputs))
+            yield outputs, _match_targets(self.criterion, outputs, targets)
+
+    def _compute_loss(self, batch: Any, index: int, divisors: _Divisors) -> Tensor:
+        model = self.model
+        if self.criterion is not None:
+            (arguments,) = self.predict([batch])
+            with divisors:
+                return _read_loss(self.criterion(*arguments))
+        batch = self._transfer_batch(batch)
+        if hasattr(model, "training_step"):
+            takes_index = len(signature(model.training_step).parameters) > 1
+            with divisors:
+                return _read_loss(model.training_step(batch, index) if takes_index else model.training_step(batch))
+        if not isinstance(batch, Mapping):
+            raise ArgumentError(
+                f"ValidationLoss needs a criterion for {type(model).__name__}: pass the clients' training loss, "
+                "such as torch.nn.functional.cross_entropy. A Hugging Face model needs none if its batches are mappings"
+            )
+        tensors = {key: value for key, value in batch.items() if isinstance(value, Tensor)}
+        with divisors:
+            result = model(**{"labels" if key == "label" else key: value for key, value in tensors.items()})
+        return _read_loss(result if isinstance(result, Mapping) else None)
+
+    def _transfer_batch(self, batch: Any) -> Any:
+        model = self.model
+        batch = _copy_as(torch.promote_types(self.dtype, torch.float32), batch)  # a step may change it in place
+        if not hasattr(model, "transfer_batch_to_device"):
+            return map_tensors(lambda tensor: tensor.to(self.device), batch)
+        vars(model)[TRAINER_ATTRIBUTE] = SimpleNamespace(**STAGES, evaluating=True, current_epoch=0, global_step=0)
+        try:
+            batch = model.on_before_batch_transfer(map_tensors(Tensor.cpu, batch), 0)
+            return model.on_after_batch_transfer(model.transfer_batch_to_device(batch, self.device, 0), 0)
+        finally:
+            vars(model)[TRAINER_ATTRIBUTE] = None
+
+    def _split_targets(self, batch: Any) -> tuple[Any, Any]:
+        """Return the model's arguments, as a sequence or by keyword, and the targets. Raises DataError without any."""
+        if isinstance(batch, list | tuple) and len(batch) > 1:
+            *inputs, targets = batch
+            return inputs[0] if isinstance(inputs[0], Mapping) else inputs, targets
+        need = "ValidationLoss needs batches (inputs, targets), or with the key 'label'"
+        if not isinstance(batch, Mapping):
+            raise DataError(f"{need}, got no targets")
+        tensors = {name: value for name, value in batch.items() if isinstance(value, Tensor)}
+        for key in TARGET_KEYS:
+            if key in batch:
+                tensors.pop(key, None)
+                return tensors if len(tensors) > 1 else list(tensors.values()), batch[key]
+        arguments = [name for name in signature(self.model.forward).parameters if name in tensors]
+        columns = ", ".join(f"b[{name!r}]" for name in dict.fromkeys([*arguments, *tensors]))
+        line = f"[({columns}) for b in data]"
+        hint = ", where data is a loader, a Dataset or a list of dicts"
+        raise DataError(f"{need}, got the keys {list(batch)}: with the targets last, pass {line}{hint}")
+
+
+class _Divisors(TorchFunctionMode):
+    """Records what each mean cross-entropy divides by: the class weights of the targets that it does not ignore."""
+
+    def __init__(self) -> None:
+        self.divisors: list[float] = []
+        self.is_weighted = False
+
+    def __torch_function__(self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **(kwargs or {}))
+        if func in CLASS_LOSSES and kwargs["reduction"] == "mean" and not args[1].is_floating_point():
+            targets = args[1].long()
+            counted = targets[targets != kwargs["ignore_index"]]
+            divisor = len(counted) if kwargs["weight"] is None else kwargs["weight"][counted].sum().item()
+            self.divisors.append(divisor)
+            self.is_weighted |= divisor != max(targets.numel(), 1)
+        return result
+
+
+def _match_targets(criterion: Any, outputs: Any, targets: Any) -> Any:
+    """Return the targets in the shape and type that a criterion of torch needs. Another one may reshape by itself."""
+    criterion = getattr(criterion, "func", criterion)  # of a partial
+    if not str(getattr(criterion, "__module__", "")).startswith("torch.nn") or not isinstance(targets, Tensor):
+        return targets
+    if not isinstance(outputs, Tensor):
+        key = next(iter(outputs)) if isinstance(outputs, Mapping) else 0
+        raise ModelError(
+            f"the criterion of ValidationLoss needs one tensor, and the model returns a {type(outputs).__name__}: "
+            f"select it, as in lambda outputs, targets: criterion(outputs[{key!r}], targets)"
+        )
+    name = getattr(criterion, "__name__", type(criterion).__name__).lower().replace("_", "")
+    if name.startswith(("crossentropy", "nll")):
+        if outputs.shape[1:2] == (1,) or outputs.ndim == targets.ndim == 1:
+            raise ModelError(ONE_OUTPUT.format(tuple(outputs.shape)))
+        return targets.squeeze(1) if targets.ndim == outputs.ndim else targets
+    if name.startswith(("bce", "binary")):
+        targets = targets.to(outputs.dtype)
+    return targets.reshape(outputs.shape) if targets.squeeze().shape == outputs.squeeze().shape else targets
+
+
+def _read_loss(result: Any) -> Tensor:
+    loss = result.get("loss") if isinstance(result, Mapping) else result
+    if not isinstance(loss, Tensor | float):
+        advice = "pass a criterion that returns a tensor, or give a Hugging Face model's batches the key 'labels'"
+        raise ModelError(f"ValidationLoss got {type(loss).__name__} as the loss of a batch: {advice}")
+    return torch.as_tensor(loss).mean()
+
+
+def _count_targets(batch: Any) -> int:
+    return list_tensors([find_targets(batch), batch])[0].numel()
+
+
+def _copy_as(dtype: torch.dtype, batch: Any) -> Any:
+    return map_tensors(lambda tensor: tensor.to(dtype if tensor.is_floating_point() else None, copy=True), batch)
