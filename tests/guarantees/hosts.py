@@ -21,9 +21,9 @@ from byzflow.federation import Checkpoint, HonestNode, Rounds
 from byzflow_flower import ClientLoss, LocalGrid, Robust, legacy
 from byzflow_flower.arrays.npy import encode_array, read_numeric
 from tests.flower.older_api import OK, make_client_manager
-from tests.guarantees.sites import Trace
-from tests.guarantees.trainers import run_trainer
-from tests.lightning.conftest import run_ranks
+from tests.guarantees.sites import TARGET, Trace
+from tests.guarantees.trainers import run_as_rank, run_trainer
+from tests.lightning.shared_ranks import call_on_ranks
 
 FIRST_NODE = 100
 
@@ -37,14 +37,11 @@ def to_record(model):
 
 
 def run(*all_sites):
-    """Return a `Trace` for each. Equal numbers of ranks start once."""
+    """Return a `Trace` for each."""
+    if all_sites[0].setup.entry == "RobustDDP":
+        return [call_on_ranks(sites.n, run_as_rank, sites) for sites in all_sites]
     with tempfile.TemporaryDirectory() as name:
-        if all_sites[0].setup.entry != "RobustDDP":
-            return [_run_here(sites, Path(tempfile.mkdtemp(dir=name))) for sites in all_sites]
-        file = Path(name, "job.pickle")
-        file.write_bytes(pickle.dumps(all_sites))
-        run_ranks(file.parent, all_sites[0].n, "tests.guarantees.trainers", str(file))
-        return pickle.loads(file.read_bytes())
+        return [_run_here(sites, Path(tempfile.mkdtemp(dir=name))) for sites in all_sites]
 
 
 def assert_same_models(first, second, setup):
@@ -76,13 +73,36 @@ def _order(sites, replies):
     return list(replies)[:: -1 if sites.change == "order" else 1]
 
 
+class _LinearModel(torch.nn.Module):
+    def __init__(self, model):
+        super().__init__()
+        for name, array in model.items():
+            self.register_parameter(name, torch.nn.Parameter(torch.tensor(array)))
+
+    def forward(self, inputs):
+        return inputs @ self.w
+
+
+def _make_validation_loss(sites, trace):
+    """Return the loss of `Sites.compute_loss`, from a model and its data."""
+
+    def compute_error(outputs, targets):
+        trace.calls += 1
+        return sites.scale_error(torch.nn.functional.mse_loss(outputs, targets))
+
+    data = torch.eye(len(TARGET)), torch.tensor(TARGET).float()
+    return byzflow.ValidationLoss(_LinearModel(trace.models[0]), data, compute_error)
+
+
 def _make_options(sites, trace, read_model, get_id):
     def compute_loss(model):
         trace.calls += 1
         return sites.compute_loss(read_model(model))
 
     options = {"aggregator": sites.setup.rule, "f": sites.f}
-    if sites.setup.validation != "none":
+    if sites.setup.validation == "ValidationLoss":
+        options["server_loss"] = _make_validation_loss(sites, trace)
+    elif sites.setup.validation != "none":
         options["server_loss"] = compute_loss if sites.setup.validation == "server_loss" else ClientLoss([FIRST_NODE])
     if sites.setup.sizes == "declared":
         options["sizes"] = {get_id(site): sites.get_size(site) for site in range(sites.n)}

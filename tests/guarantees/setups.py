@@ -23,7 +23,6 @@ AXES = {
     "has_counter": (True, False),
 }
 """With the plain model, RobustDDP logs all kinds of metrics, so they need no axis."""
-QUICK_SETUPS = 2
 CANDIDATES = 40
 
 
@@ -39,26 +38,27 @@ class Setup(NamedTuple):
 
     @property
     def tolerates_any_minority(self):
-        return (self.f, self.validation) == ("omitted", "server_loss")
+        return self.f == "omitted" and self.validation in ("server_loss", "ValidationLoss")
 
     def __str__(self):
         changes = [f"{axis}={value}" for axis, value in self._asdict().items() if value != AXES[axis][0]]
         return ",".join(changes) or "entry=Robust"
 
 
-README_LINES = [
-    line._replace(participation=participation)
-    for line in [
-        Setup("Robust", f="omitted", model="BatchNorm(0.1)"),
-        Setup("Robust", f="omitted", validation="server_loss"),
-        Setup("legacy.Robust", f="omitted"),
-        Setup("RobustServer(start)", f="omitted"),
-    ]
-    for participation in AXES["participation"]
+def vary_participation(*lines):
+    return [line._replace(participation=participation) for line in lines for participation in AXES["participation"]]
+
+
+README_FLOWER = Setup("Robust", f="omitted", model="BatchNorm(0.1)")
+README_VALIDATED = Setup("Robust", f="omitted", validation="ValidationLoss")  # a kind of server_loss, so never drawn
+README_DDP = Setup("RobustDDP", f="omitted")
+QUICK_LINES = [README_FLOWER._replace(participation="dropouts"), README_VALIDATED._replace(participation="sampled")]
+SLOW_LINES = [
+    *vary_participation(README_FLOWER, README_VALIDATED),
+    README_DDP,
+    README_DDP._replace(participation="dropouts", model="BatchNorm(0.1)"),
 ]
-"""The quick tier always runs these."""
-README_DDP = Setup("RobustDDP", f="omitted", participation="dropouts", model="BatchNorm(0.1)")
-"""Ranks take seconds to start, so the quick tier runs this line for one guarantee."""
+WEEKLY_LINES = vary_participation(Setup("legacy.Robust", f="omitted"), Setup("RobustServer(start)", f="omitted"))
 
 
 def is_valid(setup):
@@ -117,22 +117,30 @@ def cover_pairs(setups, seed):
     return chosen
 
 
-def on_setups(guarantee, *, smoke=(), **axes):
-    """Parametrize a test by `setup`. `axes` restrict the values.
-
-    The quick tier has the README's lines, the first few drawn setups without ranks, and the setups in `smoke`.
-    """
-    setups = list_valid_setups()
+def select_setups(setups, guarantee, axes):
+    """Return the setups to which a guarantee applies, and whose values `axes` allow."""
     for axis, values in axes.items():
         setups = [setup for setup in setups if getattr(setup, axis) in values]
     for number, _, is_exempt in CONDITIONS:
         if number == guarantee:
             setups = [setup for setup in setups if not is_exempt(setup)]
-    marks = {}
-    for index, setup in enumerate(cover_pairs(setups, guarantee)):
-        is_quick = index < QUICK_SETUPS and setup.entry != "RobustDDP"
-        marks[setup] = [] if is_quick else [pytest.mark.slow]
-    marks |= {setup: [] for setup in README_LINES if setup in setups}
-    marks |= {setup: [pytest.mark.slow, pytest.mark.smoke] for setup in smoke}
+    return setups
+
+
+def on_setups(guarantee, **axes):
+    """Parametrize a test by `setup`. `axes` restrict the values.
+
+    The slow tier also has one setup for each entry point, rule and kind of validation that the README's lines lack.
+    The other drawn setups are weekly.
+    """
+    marks = {setup: [pytest.mark.slow] for setup in select_setups(SLOW_LINES, guarantee, axes)}
+    marks |= {setup: [] for setup in select_setups(QUICK_LINES, guarantee, axes)}
+    covered = {value for setup in marks for value in (setup.entry, setup.rule, setup.validation)}
+    drawn = cover_pairs(select_setups(list_valid_setups(), guarantee, axes), guarantee)
+    drawn.sort(key=lambda setup: (setup.entry == "RobustDDP", setup.rule != "auto"))  # ranks cost most
+    for setup in select_setups(WEEKLY_LINES, guarantee, axes) + drawn:
+        values = {setup.entry, setup.rule, setup.validation}
+        marks.setdefault(setup, [pytest.mark.slow, pytest.mark.weekly] if values <= covered else [pytest.mark.slow])
+        covered |= values
     cases = [pytest.param(setup, id=str(setup), marks=marks[setup]) for setup in marks]
     return pytest.mark.parametrize("setup", cases)

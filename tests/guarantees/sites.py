@@ -156,4 +156,7 @@ class Sites:
     def compute_loss(self, model):
         targets = {"frozen": 0.01} if self.has_blind_loss else {"frozen": 0.01, "w": TARGET, **STATISTICS}
         errors = [np.square(np.float64(model[name]) - targets[name]).mean() for name in model if name in targets]
-        return (4 if self.change == "loss scale" else 1) * (0.5 + float(sum(errors)))
+        return self.scale_error(float(sum(errors)))
+
+    def scale_error(self, error):
+        return (4 if self.change == "loss scale" else 1) * (0.5 + error)

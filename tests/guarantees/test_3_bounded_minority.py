@@ -2,11 +2,11 @@
 
 from tests.guarantees.bounds import assert_bounded_statistics, assert_bounded_steps
 from tests.guarantees.hosts import run
-from tests.guarantees.setups import README_DDP, on_setups
+from tests.guarantees.setups import on_setups
 from tests.guarantees.sites import LIES, MEAN, Sites
 
 
-@on_setups(3, smoke=[README_DDP])
+@on_setups(3)
 def test_crafted_replies_keep_the_bounds(setup):
     lies = [str(Sites(setup).make_rng().choice(LIES))]
     lies.append("overshoot" if MEAN in Sites(setup).make_model() else "huge")

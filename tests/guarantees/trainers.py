@@ -1,12 +1,10 @@
 """Runs `Sites` as the ranks or virtual workers of a Trainer. An epoch is one round."""
 
-import pickle
 import warnings
 from pathlib import Path
 
 import lightning.pytorch as pl
 import torch
-import torch.distributed as dist
 import torchmetrics as tm
 from torchmetrics import classification, wrappers
 
@@ -14,7 +12,6 @@ from byzflow_lightning import RobustDDP, VirtualWorkers
 from tests.guarantees.setups import MOMENTA
 from tests.guarantees.sites import MEAN, Trace
 from tests.lightning.rank_training import QUIET_OPTIONS, make_shared_folder
-from tests.lightning.ranks import silence_logs
 
 VALIDATIONS = 3
 SAMPLES = 60
@@ -168,12 +165,7 @@ def run_trainer(sites, trace, folder):
         trainer.test(ScoredModule(sites, trace), loader, verbose=False)
 
 
-def main(arguments):
-    silence_logs()
-    file = Path(arguments[0])
-    traces = []
-    for sites in pickle.loads(file.read_bytes()):
-        traces.append(Trace([sites.make_model()]))
-        run_trainer(sites, traces[-1], Path(make_shared_folder()))
-    if dist.get_rank() == 0:
-        file.write_bytes(pickle.dumps(traces))
+def run_as_rank(sites):
+    trace = Trace([sites.make_model()])
+    run_trainer(sites, trace, Path(make_shared_folder()))
+    return trace

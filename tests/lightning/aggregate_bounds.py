@@ -15,8 +15,13 @@ from byzflow_lightning import RobustReducer
 from tests.lightning.rank_training import get_rank, get_world_size, is_equal_on_all_ranks
 
 CHAINS = ("arc | caf", "nnm | trimmed_mean", "arc | nnm | median", "momentum | median")
+TYPICAL_RULES = ("arc | caf", "nnm | trimmed_mean", "median", "geometric_median", "monitored_mean")
 ATTACKS = {"far": 1e6, "farther": -1e30, "near": 0.7}  # the attacker's gradient in each coordinate
 HONEST_FAILURES = (("", 0), ("nan", 1), ("absent", 2), ("inf", 3), ("nan loss", 3))  # and of how many ranks
+
+
+def measure_typical_aggregators() -> dict[str, Any]:
+    return {name: measure_worst_deviation(name) for name in TYPICAL_RULES}
 
 
 def measure_all_aggregators() -> dict[str, Any]:

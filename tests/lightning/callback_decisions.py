@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -95,20 +94,3 @@ def collect_callback_decisions(fault: str, faulty_rank: int, sync: bool, strateg
         "identical": is_equal_on_all_ranks(flatten_parameters(module), torch.tensor(rate)),
         "accuracy": module.accuracy(),
     }
-
-
-def collect_decisions_by_fault() -> dict[str, Any]:
-    """The run without a bad rank, and with one: the first rank, which writes the checkpoints, and the last."""
-    reports = {"nobody": collect_callback_decisions("", 0, False, True)}
-    for k, (fault, faulty_rank) in enumerate(product(FAULTS, (0, get_world_size() - 1))):
-        reports[f"{fault}, rank {faulty_rank}"] = collect_callback_decisions(
-            fault, faulty_rank, sync=k % 4 in (1, 2), strategy=k % 2 == 0
-        )
-    return reports
-
-
-def main(arguments: list[str]) -> None:
-    """Print the reports, for debugging."""
-    reports = collect_decisions_by_fault()
-    if get_rank() == 0:
-        print(*(f"{name}: {report}" for name, report in reports.items()), sep="\n")

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
@@ -14,26 +13,19 @@ from typing import Any
 import pytest
 import torch.distributed as dist
 
-from tests.ports import LOOPBACK, choose_lightning_port
+from tests.lightning.ranks import make_environment
+from tests.lightning.shared_ranks import stop_ranks
+from tests.ports import LOOPBACK
 from tests.preloaded import LIGHTNING, preloaded_python
-from tests.tiers import weekly_case
 
 ROOT = Path(__file__).parents[2]
-Report = dict[str, Any]
 collect_ignore_glob = [] if find_spec("lightning") else ["test_*.py"]
 
 
 def run_python(folder: Path, *arguments: str, python: str | None = None) -> str:
     """Run a Python that has imported Lightning already, or another one; its output."""
-    paths = [str(ROOT), str(ROOT / "plugins"), str(ROOT / "strategies"), os.environ.get("PYTHONPATH", "")]
-    variables = {
-        "OMP_NUM_THREADS": "1",
-        "GLOO_SOCKET_IFNAME": LOOPBACK,
-        "PYTHONPATH": os.pathsep.join(filter(None, paths)),
-    }
-    variables |= choose_lightning_port()
     process = subprocess.run(
-        [python or preloaded_python(LIGHTNING), *arguments], cwd=folder, env=os.environ | variables,
+        [python or preloaded_python(LIGHTNING), *arguments], cwd=folder, env=make_environment(),
         stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=900,
     )  # fmt: skip
     assert process.returncode == 0, process.stdout[-6000:]
@@ -69,16 +61,10 @@ def run_on_ranks(tmp_path_factory: pytest.TempPathFactory) -> Callable[..., Any]
     return read_report
 
 
-@pytest.fixture(scope="session", params=[2, weekly_case(4)], ids=["2 ranks", "4 ranks"])
-def feature_reports(request: pytest.FixtureRequest, run_on_ranks: Callable[..., Report]) -> Report:
-    """The comparison with plain DDP, by "feature / mechanism"."""
-    return run_on_ranks(request.param, "feature_matrix", "matrix")["matrix"]
-
-
-@pytest.fixture(scope="session")
-def four_rank_reports(run_on_ranks: Callable[..., Report]) -> Report:
-    """The reports of the scenarios with a faulty rank. With two ranks, the healthy one would have no majority."""
-    return run_on_ranks(4, "feature_matrix", "protection", "decisions", "bounds", "scenarios", "modules", "example")
+@pytest.fixture(scope="module", autouse=True)
+def _stop_shared_ranks() -> Iterator[None]:
+    yield
+    stop_ranks()
 
 
 @pytest.fixture

@@ -50,39 +50,6 @@ from tests.lightning.rank_training import (
 CHAIN = "nnm | trimmed_mean"
 
 
-def run_all_scenarios() -> dict[str, Any]:
-    """Return the report of each scenario, under the name of its function."""
-    scenarios = (
-        compare_overlap_modes,
-        exchange_large_gradients,
-        train_with_nan_on_all_ranks,
-        train_on_bad_batches,
-        train_with_falsified_shard,
-        collect_logger_output,
-        resume_stateful_aggregators,
-        resume_with_other_aggregator,
-        resume_with_other_world_size,
-        unfreeze_during_training,
-        compare_layerwise_rules,
-        watch_short_training,
-        compare_fabric_with_trainer,
-        fit_with_pytorch_lightning,
-        collect_refusals,
-        train_on_uneven_data,
-        raise_on_all_ranks,
-        train_without_usable_gradients,
-        skip_first_steps,
-        train_with_weight_averaging,
-        validate_with_wrong_labels,
-        run_out_of_memory_on_one_rank,
-        send_sigterm_to_one_rank,
-        send_sigterm_after_last_step,
-        train_on_misscaled_inputs,
-        compare_sockets_with_gloo,
-    )
-    return {scenario.__name__: scenario() for scenario in scenarios}
-
-
 def disable_overlap() -> Any:
     """Aggregate after the backward pass, so that what happens to gradients there counts."""
     return mock.patch.object(checks, "can_overlap", return_value=False)

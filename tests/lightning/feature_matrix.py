@@ -1,14 +1,8 @@
-"""Run by every rank: trains each feature with plain DDP and each mechanism, writes what came out.
-
-`python -m tests.lightning.ranks 4 tests.lightning.feature_matrix FILE [PART ...]`
-"""
+"""Run by every rank: trains each feature with plain DDP and each mechanism, and under attack."""
 
 from __future__ import annotations
 
-import json
-import time
 from collections.abc import Callable, Iterable
-from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -17,19 +11,15 @@ import torch
 
 from byzflow_lightning import RobustDDP
 from byzflow_lightning.ddp import checks
-from tests.lightning import aggregate_bounds, callback_decisions, ddp_scenarios, example_modules
 from tests.lightning.model import Net, NetWithAttacker, TwoOptimizerNet
 from tests.lightning.rank_training import (
     build_seeded,
     disable_local_links,
     fit_on_ranks,
     flatten_parameters,
-    get_rank,
-    get_world_size,
     is_equal_on_all_ranks,
     make_float16_options,
 )
-from tests.lightning.ranks import silence_logs
 
 # "after": the exchange begins after the backward pass, as it does for several optimizers or with a loss scale
 MECHANISMS: dict[str, dict[str, Any]] = {"within": {}, "after": {}, "gather": {"trust": "gather"}}
@@ -133,29 +123,6 @@ def train_under_attacks() -> dict[str, Any]:
     return reports
 
 
-def main(arguments: list[str]) -> None:
-    silence_logs()
-    parts: dict[str, Callable[[], Any]] = {
-        "matrix": lambda: compare_features_with_ddp(FEATURES if get_world_size() == 4 else TWO_RANK_FEATURES)
-    }
-    if get_world_size() == 4:
-        parts |= {
-            "protection": train_under_attacks,
-            "decisions": callback_decisions.collect_decisions_by_fault,
-            "bounds": aggregate_bounds.measure_all_aggregators,
-        }
-        parts |= {
-            "scenarios": ddp_scenarios.run_all_scenarios,
-            "modules": example_modules.train_all_modules,
-            "example": example_modules.run_ddp_example,
-        }
-    else:
-        disable_local_links().start()
-    reports = {}
-    for name, part in parts.items():
-        start_time = time.perf_counter()
-        reports[name] = part() if name in arguments[1:] or not arguments[1:] else {}
-        if get_rank() == 0:
-            print(f"{name}: {time.perf_counter() - start_time:.0f} s", flush=True)
-    if get_rank() == 0:
-        Path(arguments[0]).write_text(json.dumps(reports, indent=1))
+def compare_features_between_machines() -> dict[str, Any]:
+    with disable_local_links():
+        return compare_features_with_ddp(TWO_RANK_FEATURES)

@@ -22,8 +22,22 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
+from tests.ports import LOOPBACK, choose_lightning_port
+
 IMPORTED_LATE = ("torch._dynamo", "torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook")
 """Modules that each rank would import by itself, in its first training."""
+
+
+def make_environment() -> dict[str, str]:
+    """Return the variables of a process that starts ranks."""
+    root = Path(__file__).parents[2]
+    paths = [str(root), str(root / "plugins"), str(root / "strategies"), os.environ.get("PYTHONPATH", "")]
+    variables = {
+        "OMP_NUM_THREADS": "1",
+        "GLOO_SOCKET_IFNAME": LOOPBACK,
+        "PYTHONPATH": os.pathsep.join(filter(None, paths)),
+    }
+    return os.environ | variables | choose_lightning_port()
 
 
 def fork_ranks(count: int, name: str, arguments: list[str]) -> int:

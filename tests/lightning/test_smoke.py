@@ -1,41 +1,39 @@
-"""The shortest training with RobustDDP on real ranks."""
+"""The README's line, `RobustDDP()`, on real ranks that start once."""
 
-import json
-from pathlib import Path
-
+import numpy as np
 import pytest
 
-from byzflow_lightning import RobustDDP
-from tests.lightning.model import Net
-from tests.lightning.rank_training import (
-    build_seeded,
-    fit_on_ranks,
-    flatten_parameters,
-    get_rank,
-    is_equal_on_all_ranks,
-)
-from tests.lightning.ranks import silence_logs
+from tests.lightning import readme_line
+from tests.lightning.readme_line import FAULTY_RANK, NAN_STEP, RANKS, NetWithSignFlippingRank, train
+from tests.lightning.shared_ranks import call_on_ranks
+
+pytestmark = pytest.mark.smoke
+EPOCHS = 5
 
 
-class NetWithSignFlippingRank(Net):
-    def training_step(self, batch, index):
-        return super().training_step(batch, index) * (-10 if get_rank() == 2 else 1)
+@pytest.fixture(scope="module")
+def attacked_run():
+    return call_on_ranks(RANKS, train, NetWithSignFlippingRank, EPOCHS)
 
 
-def main(arguments):
-    silence_logs()
-    module = build_seeded(lambda: NetWithSignFlippingRank(norm=True))
-    fit_on_ranks(module, {}, {"max_epochs": 2}, RobustDDP(f=1))
-    outcome = {
-        "identical": is_equal_on_all_ranks(flatten_parameters(module), *module.buffers()),
-        "accuracy": module.accuracy(),
-    }
-    if get_rank() == 0:
-        Path(arguments[0]).write_text(json.dumps(outcome))
+def test_the_ranks_learn_and_exclude_a_malicious_one(attacked_run):
+    assert attacked_run["identical"]
+    assert attacked_run["accuracy"] > 0.8
+    assert attacked_run["weights"][-1][FAULTY_RANK] == 0
+    (suspect,) = attacked_run["suspects"]
+    assert suspect.startswith(f"rank {FAULTY_RANK} ")
 
 
-@pytest.mark.smoke
-def test_three_ranks_learn_beside_a_malicious_one(run_on_ranks):
-    outcome = run_on_ranks(3, "test_smoke")
-    assert outcome["identical"]
-    assert outcome["accuracy"] > 0.8
+def test_a_resumed_run_keeps_the_malicious_rank_excluded(attacked_run):
+    run = call_on_ranks(RANKS, train, NetWithSignFlippingRank, EPOCHS + 1, attacked_run["checkpoint"])
+    assert [weights[FAULTY_RANK] for weights in run["weights"]] == [0] * 5
+    assert run["identical"]
+
+
+def test_a_step_without_a_usable_gradient_is_skipped():
+    run = call_on_ranks(RANKS, train, readme_line.NetWithNanStep)
+    before, skipped, after = run["models"][NAN_STEP - 1 : NAN_STEP + 2]
+    assert run["skipped"] == [NAN_STEP]
+    assert before == skipped != after
+    assert np.isfinite(run["models"]).all()
+    assert run["suspects"] == []
