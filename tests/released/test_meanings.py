@@ -17,7 +17,7 @@ from byzflow.registry.policies import POLICIES, SERVER_KINDS, Policy, list_polic
 from tests.preloaded import LIGHTNING, preloaded_python
 from tests.released.archives import MEANINGS
 from tests.released.record import TEMPLATE
-from tests.released.releases import FOLDER, import_program
+from tests.released.releases import FOLDER, LATEST_RELEASE, import_program
 from tests.tiers import weekly_case
 
 ACCEPTED: dict[tuple[str, ...], tuple[Any, str]] = {
@@ -78,22 +78,28 @@ import importlib, json, logging, sys
 from meanings.tools import run_in_forks, run_program
 
 logging.disable(logging.WARNING)
-found = {}
-for group, names in json.loads(sys.argv[1]).items():
-    module = importlib.import_module(f"meanings.{group}")
-    (found[group],) = run_in_forks(lambda _: {name: run_program(module, name) for name in names}, 1)
-print(json.dumps(found))
+module = importlib.import_module(f"meanings.{sys.argv[1]}")
+(figures,) = run_in_forks(lambda _: {name: run_program(module, name) for name in sys.argv[2:]}, 1)
+print(json.dumps(figures))
 """
 list_differences = import_program(TEMPLATE / MEANINGS / "tools.py").list_differences
 
 
-def is_repeated_later(release: str, group: str, name: str) -> bool:
-    """Return whether a later record has this program with the same figures. Stored files are never the same."""
-    if (FOLDER / release / MEANINGS / group).is_dir():
-        return False
-    later_releases = WITH_MEANINGS[WITH_MEANINGS.index(release) + 1 :]
-    later_figures = [FIGURES.get((later, group), {}).get(name) for later in later_releases]
-    return FIGURES[release, group][name] in later_figures
+def has_stored_files(release: str, group: str) -> bool:
+    return (FOLDER / release / MEANINGS / group).is_dir()
+
+
+def is_repetition(release: str, group: str, name: str) -> bool:
+    """Return whether `.ci/run` leaves a record's program to the weekly tier, as it runs that of another record.
+
+    Of the records with equal figures, it runs the latest. If the program opens stored files, it runs the oldest
+    instead, and also the last record that has the program.
+    """
+    releases = [other for other in WITH_MEANINGS if name in FIGURES.get((other, group), ())]
+    alike = [other for other in releases if FIGURES[other, group][name] == FIGURES[release, group][name]]
+    if has_stored_files(release, group):
+        return release not in (alike[0], releases[-1])
+    return release != alike[-1]
 
 
 def list_cases_without_processes() -> Iterator[Any]:
@@ -102,7 +108,28 @@ def list_cases_without_processes() -> Iterator[Any]:
             continue
         for name in figures:
             case = (release, group, name)
-            yield weekly_case(*case) if is_repeated_later(*case) else case
+            yield weekly_case(*case) if is_repetition(*case) else case
+
+
+def list_cases_with_processes() -> Iterator[Any]:
+    """Yield the programs of each group that share a process: those of `.ci/run`, and the weekly ones."""
+    for (release, group), figures in FIGURES.items():
+        if not group.startswith("slow_"):
+            continue
+        repeated = [name for name in figures if is_repetition(release, group, name)]
+        distinct = [name for name in figures if name not in repeated]
+        if distinct:
+            yield pytest.param(release, group, distinct, id=f"{release}-{group}")
+        if repeated and has_stored_files(release, group):
+            yield pytest.param(release, group, repeated, id=f"{release}-{group}-repeated", marks=pytest.mark.weekly)
+
+
+def list_stored_runs() -> Iterator[Any]:
+    """Yield the groups that resume "auto". `.ci/run` has one from before checkpoints named their policy."""
+    typical = [("0.4.0", "stored_auto"), (LATEST_RELEASE, "stored_auto"), (LATEST_RELEASE, "stored_validation")]
+    for case in FIGURES:
+        if case[1] in STORED_WITH_AUTO:
+            yield case if case in typical else weekly_case(*case)
 
 
 def substitute_accepted_figures(figures: Any, *place: str) -> Any:
@@ -141,7 +168,7 @@ def test_a_program_gives_its_figures(release: str, group: str, name: str) -> Non
 @pytest.mark.usefixtures("meanings_package")
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("has_new_rules", [True, False])
-@pytest.mark.parametrize(("release", "group"), [key for key in FIGURES if key[1] in STORED_WITH_AUTO])
+@pytest.mark.parametrize(("release", "group"), [*list_stored_runs()])
 def test_stored_runs_resume_alike_after_a_further_release(release, group, has_new_rules, monkeypatch) -> None:
     changes = {}
     for kind, policy in list_policies().items():
@@ -156,19 +183,14 @@ def test_stored_runs_resume_alike_after_a_further_release(release, group, has_ne
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", WITH_MEANINGS)
-def test_programs_with_processes_give_their_figures(release: str) -> None:
-    """A program that several records share runs once, from the latest."""
-    groups = {}
-    for (group_release, group), figures in FIGURES.items():
-        if group_release == release and group.startswith("slow_"):
-            groups[group] = {name: figures[name] for name in figures if not is_repeated_later(release, group, name)}
-    names = {group: list(figures) for group, figures in groups.items()}
-    command = [preloaded_python(LIGHTNING), "-B", "-W", "ignore", "-c", RUN_PROGRAMS, json.dumps(names)]
+@pytest.mark.parametrize(("release", "group", "names"), [*list_cases_with_processes()])
+def test_programs_with_processes_give_their_figures(release: str, group: str, names: list[str]) -> None:
+    command = [preloaded_python(LIGHTNING), "-B", "-W", "ignore", "-c", RUN_PROGRAMS, group, *names]
     result = subprocess.run(command, cwd=FOLDER / release, capture_output=True, text=True, timeout=900)
     assert result.returncode == 0, result.stdout + result.stderr
     actual = json.loads(result.stdout.splitlines()[-1])
-    assert list_differences(substitute_accepted_figures(groups, release), actual, release) == []
+    recorded = {name: FIGURES[release, group][name] for name in names}
+    assert list_differences(substitute_accepted_figures(recorded, release, group), actual, group) == []
 
 
 def test_each_accepted_figure_differs_from_a_recorded_one() -> None:
