@@ -12,6 +12,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -24,6 +25,7 @@ from byzflow.actors.process import ProcessBackend
 from byzflow.actors.thread import ThreadBackend
 from byzflow.errors import ActorError, RemoteError
 from tests.tiers import weekly_case
+from tests.transport.hub_links import wait_until
 
 WORKER_KINDS = ["thread:", "process:"]
 needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="/proc and memory file descriptors are Linux's")
@@ -110,20 +112,28 @@ def test_unpicklable_errors_keep_their_message() -> None:
     run_with_timeout(300, main)
 
 
-def raise_after_delay() -> None:
-    time.sleep(1.0)
+def raise_when_released(file: Path) -> None:
+    file.touch()
+    while file.exists():
+        time.sleep(0.01)
     raise ValueError("late")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", WORKER_KINDS)
-def test_an_error_after_a_call_was_cancelled_is_not_logged(kind: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_error_after_a_call_was_cancelled_is_not_logged(
+    kind: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    running = tmp_path / "running"
+
     async def main() -> None:
         async with ActorPool(ActorPoolConfig(kind)) as pool:
             await pool.run_subtask(SubTask(echo, (1,)))
-            call = asyncio.create_task(pool.run_subtask(SubTask(raise_after_delay)))
-            await asyncio.sleep(0.03)
+            call = asyncio.create_task(pool.run_subtask(SubTask(raise_when_released, (running,))))
+            await wait_until(running.exists)
             call.cancel()
+            await asyncio.sleep(0)
+            running.unlink()
             await asyncio.wait([call])
             assert call.cancelled()
 

@@ -27,6 +27,7 @@ from byzflow.transport.keys import Keys
 from byzflow.transport.link import Frame
 from byzflow.transport.socket_link import SocketLink
 from byzflow.transport.wire import Limits
+from tests.transport.hub_links import wait_until
 
 LOOPBACK_URL = "tcp://127.0.0.1:0"
 MB = 1 << 20
@@ -258,14 +259,16 @@ def test_an_endless_call_ends_with_its_process_and_others_go_on(endless: Any, tm
 
 
 @pytest.mark.slow
-def test_a_peer_cannot_delay_the_shutdown_of_the_server() -> None:
+def test_a_peer_cannot_delay_the_shutdown_of_the_server(tmp_path: Path) -> None:
+    started = tmp_path / "started"
+
     async def main() -> None:
-        async with ActorServer(LOOPBACK_URL, allow=[hold_gil_forever, echo]) as server:
+        async with ActorServer(LOOPBACK_URL, allow=[touch_file_and_hold_gil, echo]) as server:
             worker: Any = resolve(server.url)
             await worker.start("w")
             assert await worker.call(echo, (1,)) == 1
-            call = asyncio.create_task(worker.call(hold_gil_forever))
-            await asyncio.sleep(0.1)
+            call = asyncio.create_task(worker.call(touch_file_and_hold_gil, (str(started),)))
+            await wait_until(started.exists)
         with pytest.raises(WorkerDied):
             await call
         await worker.close()

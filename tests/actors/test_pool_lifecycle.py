@@ -15,6 +15,7 @@ from byzflow.actors.conformance import doze, echo
 from byzflow.actors.host import Route
 from byzflow.actors.thread import ThreadBackend
 from byzflow.errors import ActorError, WorkerDied
+from tests.transport.hub_links import wait_until
 
 
 class SlowStartBackend(ThreadBackend):
@@ -46,7 +47,7 @@ def test_shutting_down_while_the_pool_starts_leaves_no_worker() -> None:
     async def main() -> None:
         pool = ActorPool(ActorPoolConfig(SlowStartBackend, 2))
         calls = [asyncio.create_task(pool.run_subtask(SubTask(echo, (k,)))) for k in range(3)]
-        await asyncio.sleep(0.05)
+        await wait_until(lambda: SlowStartBackend.live_count == 1)
         await pool.shutdown()
         assert SlowStartBackend.live_count == 0
         outcomes = await asyncio.gather(*calls, return_exceptions=True)
@@ -61,7 +62,7 @@ def test_a_start_that_is_cancelled_leaves_no_worker_and_may_be_made_again() -> N
     async def main() -> None:
         pool = ActorPool(ActorPoolConfig(SlowStartBackend, 2))
         first = asyncio.create_task(pool.run_subtask(SubTask(echo, (1,))))
-        await asyncio.sleep(0.05)
+        await wait_until(lambda: SlowStartBackend.live_count == 1)
         second = asyncio.create_task(pool.run_subtask(SubTask(echo, (2,))))
         await asyncio.sleep(0)
         first.cancel()
@@ -84,14 +85,15 @@ def test_a_call_that_gets_its_worker_during_shutdown_raises() -> None:
     async def main() -> None:
         pool = ActorPool(ActorPoolConfig("thread:"))
         await pool.start()
+        begun = threading.Event()
         end = threading.Event()
 
         async def call_then_shut_down() -> None:
-            await pool.run_subtask(SubTask(end.wait))
+            await pool.run_subtask(SubTask(lambda: begun.set() or end.wait()))
             await pool.shutdown()
 
         first = asyncio.create_task(call_then_shut_down())
-        await asyncio.sleep(0.02)
+        await wait_until(begun.is_set)
         asyncio.get_running_loop().call_soon(end.set)  # once the next call waits
         with pytest.raises(WorkerDied, match=r"no worker.*echo.*shut down"):
             await pool.run_subtask(SubTask(echo, (1,)))
@@ -101,9 +103,13 @@ def test_a_call_that_gets_its_worker_during_shutdown_raises() -> None:
 
 
 def test_a_shutdown_that_is_cancelled_still_ends_the_workers() -> None:
+    is_closing = asyncio.Event()
+    may_close = asyncio.Event()
+
     class SlowCloseBackend(SlowStartBackend):
         async def close(self) -> None:
-            await asyncio.sleep(0.1)
+            is_closing.set()
+            await may_close.wait()
             await super().close()
 
     async def main() -> None:
@@ -111,8 +117,9 @@ def test_a_shutdown_that_is_cancelled_still_ends_the_workers() -> None:
         pool = ActorPool(ActorPoolConfig(SlowCloseBackend, 2))
         await pool.start()
         ending = asyncio.create_task(pool.shutdown())
-        await asyncio.sleep(0.01)
+        await is_closing.wait()
         ending.cancel()
+        asyncio.get_running_loop().call_soon(may_close.set)
         await asyncio.wait([ending])
         await pool.shutdown()  # waits for the same end
         assert SlowStartBackend.live_count == 0

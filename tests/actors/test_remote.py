@@ -28,6 +28,7 @@ from byzflow.errors import (
     error_to_wire,
 )
 from byzflow.transport.link import Frame, Link, MemoryLink
+from tests.virtual_time import run_in_virtual_time
 
 
 class MemoryLinkBackend(LinkBackend):
@@ -240,7 +241,7 @@ def test_an_unanswered_cancellation_times_out(monkeypatch: pytest.MonkeyPatch) -
             await asyncio.wait_for(running, 300)
             await worker_link.close()
 
-    asyncio.run(main())
+    run_in_virtual_time(main())
 
 
 def test_an_unanswered_drop_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -262,7 +263,7 @@ def test_an_unanswered_drop_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
             await worker.drop(1)  # nor once it has lost its link by that
         await worker.close()
 
-    asyncio.run(main())
+    run_in_virtual_time(main())
 
 
 def test_an_error_of_another_machine_names_it() -> None:

@@ -22,6 +22,7 @@ from byzflow_compat.byzpy.actors import ByzantineNodeActor, HonestNodeActor
 from byzflow_compat.byzpy.custom import Aggregator, PreAggregator
 from byzflow_compat.byzpy.runners import ParameterServer, train_with_progress
 from tests.federation.stub_nodes import FixedGradientNode, ReversedMeanAttacker
+from tests.virtual_time import run_in_virtual_time
 
 RULES = [
     "median",
@@ -105,7 +106,7 @@ def test_rows_are_ordered_by_node_whoever_is_first(order: list[int]) -> None:
         async with ParameterServer(nodes, (), FirstRowAggregator()) as server:
             assert (await server.round()).item() == 0.0
 
-    asyncio.run(main())
+    run_in_virtual_time(main())
 
 
 class FailingNode(FixedGradientNode):
@@ -165,7 +166,7 @@ def test_a_straggler_does_not_make_the_round_long_and_catches_up() -> None:
         assert straggler.asked == 2  # and was not asked for gradients that would come too late
         await server.shutdown()
 
-    asyncio.run(main())
+    run_in_virtual_time(main())
 
 
 class HangingNode(FixedGradientNode):

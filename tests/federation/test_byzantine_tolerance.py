@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Sequence
 from typing import Any
@@ -18,6 +17,7 @@ from byzflow.federation.round_report import Reports
 from byzflow.federation.rounds.schedule import Rounds
 from tests.federation.stub_nodes import FixedGradientNode, FixedModelNode
 from tests.tiers import weekly_except
+from tests.virtual_time import run_in_virtual_time
 
 N, F = 10, 2
 AGGREGATORS = (None, "auto", "trimmed_mean", "median", "krum", "geometric_median", "nnm | trimmed_mean")
@@ -119,7 +119,7 @@ def test_a_late_honest_node_makes_no_room_for_a_malicious_one(caplog: pytest.Log
         assert 0 <= -float(nodes[0].x) <= 1
 
     with caplog.at_level(logging.WARNING, "byzflow"):
-        asyncio.run(main())
+        run_in_virtual_time(main())
     assert "for no change: 1" in caplog.text
     assert "missing or rejected: 1" in caplog.text
 

@@ -22,6 +22,7 @@ from byzflow.learning.models import make_model
 from byzflow.topology.topology import topology
 from tests.federation.stub_nodes import ConstantGradientNode, WrongLengthNode
 from tests.tiers import weekly_except
+from tests.virtual_time import run_in_virtual_time
 
 
 class DelayedNode(ConstantGradientNode):
@@ -175,7 +176,7 @@ def test_a_straggler_does_not_hold_up_the_round_and_is_not_counted_late() -> Non
                 await asyncio.sleep(0.01)
         assert [float(node.x[0]) for node in nodes.values()] == [-2.0, -2.0, -2.0]
 
-    asyncio.run(main())
+    run_in_virtual_time(main())
 
 
 def test_rows_are_ordered_by_node_whatever_comes_first() -> None:
@@ -273,7 +274,7 @@ def test_without_a_quorum_the_run_ends_with_a_reason() -> None:
             with pytest.raises(FederationError, match="was stopped"):
                 await federation.round()
 
-    asyncio.run(main())
+    run_in_virtual_time(main())
 
 
 def test_two_federations_run_side_by_side() -> None:

@@ -16,6 +16,7 @@ from byzflow.config import config, schemas
 from byzflow.errors import FederationError, SpecError
 from byzflow.federation import Adversary, Reports, Rounds
 from tests.federation.stub_nodes import FixedModelNode
+from tests.virtual_time import run_in_virtual_time
 
 GOSSIP_OPTIONS: Any = {"begin": "own", "rounds": Rounds(patience=20.0), "reports": Reports(evaluate_every=0)}
 
@@ -115,14 +116,16 @@ def test_attacks_on_the_protocol_gain_nothing(misconduct: str) -> None:
         adversary=Adversary(misconduct=misconduct),
         reports=Reports(evaluate_every=0),
     )
-    history = federation.train(3)
+
+    async def train() -> list[Any]:
+        async with federation:
+            return [await federation.round() for _ in range(3)]
+
+    history = run_in_virtual_time(train())
     assert all(0 <= float(node.x[0]) <= 4 for node in nodes[:5])
     assert not any(set(report.missing) - {5} or report.problem for report in history)
     refused = federation.network.traffic.refused
-    late = 0
-    if misconduct == "delay":  # it sends just before the deadline, and misses that on a busy machine
-        late = 5 * sum(5 in report.missing for report in history)
-    assert {"replay": refused >= 10, "flood": refused >= 3 * 99 * 5}.get(misconduct, refused <= late)
+    assert {"replay": refused >= 10, "flood": refused >= 3 * 99 * 5}.get(misconduct, refused == 0)
 
 
 def test_misconduct_that_has_no_effect_is_an_error() -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import math
 import re
-import selectors
 from collections import Counter
 from collections.abc import Callable
 from typing import Any
@@ -17,6 +16,7 @@ from byzflow.actors.mailbox import Message
 from byzflow.errors import MailboxFull, MessageTimeout, QuorumLost, Stopped
 from byzflow.federation.network.local import MAX_QUEUED_PER_SENDER, NodeMailbox, compute_wait_end
 from tests.tiers import weekly_case
+from tests.virtual_time import run_in_virtual_time
 
 
 def make_message(sender: Any, value: Any = 1, round: int | None = 0, type: str = "half") -> Message:
@@ -37,7 +37,7 @@ def test_collect_waits_for_live_senders_and_keeps_their_order() -> None:
         assert list(heard.values.items()) == [("a", 1), ("c", 3)]
         assert heard.missing == ("b",)
 
-    asyncio.run(main())
+    run_in_virtual_time(main())
 
 
 def test_other_types_and_rounds_stay_in_their_place() -> None:
@@ -50,7 +50,7 @@ def test_other_types_and_rounds_stay_in_their_place() -> None:
         mailbox.begin_round(1)
         assert (await mailbox.collect("half", 1, ["a"], 1)).values == {"a": "later"}
 
-    asyncio.run(main())
+    run_in_virtual_time(main())
 
 
 def test_the_deadline_ends_the_wait_only_with_the_quorum() -> None:
@@ -63,7 +63,7 @@ def test_the_deadline_ends_the_wait_only_with_the_quorum() -> None:
         with pytest.raises(QuorumLost, match=r"1 of 2 .*'half'.*round 0 .* 2 .*missing: b"):
             await mailbox.collect("half", 0, ["a", "b"], quorum=2, deadline=0.01, patience=0.05)
 
-    asyncio.run(main())
+    run_in_virtual_time(main())
 
 
 def test_waiting_for_a_new_worker_costs_no_patience() -> None:
@@ -79,7 +79,7 @@ def test_waiting_for_a_new_worker_costs_no_patience() -> None:
         with pytest.raises(QuorumLost, match="missing: a, b"):
             await waiting
 
-    asyncio.run(main())
+    run_in_virtual_time(main())
 
 
 def test_a_silent_sender_ends_no_run_that_has_its_quorum() -> None:
@@ -89,7 +89,7 @@ def test_a_silent_sender_ends_no_run_that_has_its_quorum() -> None:
         heard = await mailbox.collect("half", 0, ["a", "b"], quorum=1, deadline=None, patience=0.01)
         assert (heard.missing, heard.silent) == (("b",), ("b",))
 
-    asyncio.run(main())
+    run_in_virtual_time(main())
 
 
 @pytest.mark.parametrize(
@@ -125,7 +125,7 @@ def test_a_stuck_mailbox_says_for_whom_it_waits(
         await waiting
         assert repr(mailbox) == "<mailbox of node a: waits for nobody>"
 
-    asyncio.run(main())
+    run_in_virtual_time(main())
     assert re.search(r"waits.*'half'.*round 3 .*b, c", caplog.text)
 
 
@@ -138,7 +138,7 @@ def test_a_sender_of_none_is_not_waited_for() -> None:
         assert heard.values == {"b": 1}
         assert heard.missing == ("a",)
 
-    asyncio.run(main())
+    run_in_virtual_time(main())
 
 
 @pytest.mark.parametrize(
@@ -158,7 +158,7 @@ def test_refusals_are_counted_against_their_sender(message: Message, reason: str
         assert not mailbox.deliver(message)
         assert mailbox.refused == {message.sender: {reason: 1}}
 
-    asyncio.run(main())
+    run_in_virtual_time(main())
 
 
 def test_a_flood_costs_its_author_alone_and_bounded_memory() -> None:
@@ -175,7 +175,7 @@ def test_a_flood_costs_its_author_alone_and_bounded_memory() -> None:
         assert (await mailbox.take("news")).value == "loose"
         assert (await mailbox.collect("half", 0, ["honest"], 1)).values == {"honest": 1}
 
-    asyncio.run(main())
+    run_in_virtual_time(main())
 
 
 def test_large_messages_of_one_sender_are_bounded_by_their_bytes() -> None:
@@ -192,7 +192,7 @@ def test_large_messages_of_one_sender_are_bounded_by_their_bytes() -> None:
         await waiting
         assert mailbox.deliver(make_message("a", large, None))
 
-    asyncio.run(main())
+    run_in_virtual_time(main())
 
 
 def test_loose_messages_come_in_order_and_by_type_and_time_out() -> None:
@@ -206,7 +206,7 @@ def test_loose_messages_come_in_order_and_by_type_and_time_out() -> None:
         with pytest.raises(MessageTimeout, match=r"'news' came within 0\.01 s"):
             await mailbox.take("news", timeout=0.01)
 
-    asyncio.run(main())
+    run_in_virtual_time(main())
 
 
 def test_a_stop_ends_every_wait() -> None:
@@ -219,28 +219,7 @@ def test_a_stop_ends_every_wait() -> None:
             with pytest.raises(Stopped):
                 await wait
 
-    asyncio.run(main())
-
-
-class _VirtualTimeSelector(selectors.DefaultSelector):
-    """Lets the time pass at once instead of waiting for it."""
-
-    now = 0.0
-
-    def select(self, timeout: float | None = None) -> list[Any]:
-        self.now += (timeout or 0.0) + 1e-9
-        return super().select(0)
-
-
-class VirtualTimeLoop(asyncio.SelectorEventLoop):
-    """An event loop whose clock jumps to the next event."""
-
-    def __init__(self) -> None:
-        self._selected = _VirtualTimeSelector()
-        super().__init__(self._selected)
-
-    def time(self) -> float:
-        return self._selected.now
+    run_in_virtual_time(main())
 
 
 def simulate_round_waits(rounds: int, f: int, times: Callable[[int], dict[str, float]]) -> tuple[float, Counter[str]]:
@@ -261,8 +240,7 @@ def simulate_round_waits(rounds: int, f: int, times: Callable[[int], dict[str, f
             missing.update(map(str, heard.missing))
         return loop.time(), missing
 
-    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
-        return runner.run(main())
+    return run_in_virtual_time(main())
 
 
 HONEST_SEND_TIMES_S = {"a": 0.9, "b": 0.95, "c": 1.0, "d": 1.0}
@@ -301,5 +279,4 @@ def test_without_a_deadline_all_active_senders_are_waited_for() -> None:
             heard += len((await mailbox.collect("half", round, ["a", "b"], 1, None, 60.0)).values)
         return heard
 
-    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
-        assert runner.run(main()) == 100
+    assert run_in_virtual_time(main()) == 100

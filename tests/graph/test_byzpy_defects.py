@@ -29,6 +29,7 @@ from byzflow.registry.plugins import installed
 from byzflow_compat.byzpy.steps import MessageAwareNodeScheduler, MessageTriggerOp
 from tests.graph.aggregator_arguments import REQUIRED_ARGUMENTS
 from tests.graph.sample_steps import add
+from tests.virtual_time import run_in_virtual_time
 
 PACKAGE = Path(byzflow.__file__).parent
 TIMEOUT_S = 300  # seconds after which something that must happen has not
@@ -82,7 +83,7 @@ def test_a_message_is_delivered_exactly_once() -> None:
         with pytest.raises(MessageTimeout):
             await scheduler.run()
 
-    asyncio.run(main())
+    run_in_virtual_time(main())
 
 
 def test_fifty_runs_at_once_do_not_mix() -> None:

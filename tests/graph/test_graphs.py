@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections.abc import Mapping
 from typing import Any
 
@@ -300,12 +299,15 @@ def test_a_session_runs_in_and_out_of_a_loop_and_keeps_results_by_content() -> N
 
 
 def test_closing_a_session_ends_what_runs() -> None:
+    begun = threading.Event()
+
     async def sleep_forever() -> None:
+        begun.set()
         await asyncio.sleep(3600)
 
     earlier, session = set(threading.enumerate()), ExecutionSession()  # other tests may have left sessions open
     future = session.submit(ComputationGraph([GraphNode("a", sleep_forever)]))
-    time.sleep(0.05)
+    begun.wait()
     session.close()
     assert future.done()
     assert not any(thread.name == "byzflow-session" for thread in set(threading.enumerate()) - earlier)
