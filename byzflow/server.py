@@ -186,7 +186,8 @@ class RobustServer:
         for row, fault in result.rejected.items():
             sent.reject(sent.senders[row], fault)
         problem = result.problem and sent.explain_failure(result.problem)
-        value = self._last_value = self._restore_value(sent, result, problem)
+        value = self._restore_value(sent, result, problem)
+        self._last_value = value.copy() if isinstance(value, dict | list) else value  # the app may change its entries
         self._structure = sent.structure
         if runner.f and start is None and result.observation is not None:
             self._warn_of_models(result.observation.sample)
@@ -320,7 +321,9 @@ class RobustServer:
     def _warn_of_models(self, sample: NDArray[Any]) -> None:
         if self._centres is None:
             return
-        self._centres = (*self._centres[-2:], np.median(sample, 0))
+        # The sample has another length once other layers are trained.
+        comparable = [centre for centre in self._centres[-2:] if len(centre) == sample.shape[1]]
+        self._centres = (*comparable, np.median(sample, 0))
         if resemble_models(sample, self._centres):
             log.warning("round %d: %s", self._runner.round_index + 1, WHOLE_MODELS)
             self._centres = None

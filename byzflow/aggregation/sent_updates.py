@@ -184,12 +184,12 @@ class SentUpdates(RoundUpdates):
         """Give the accepted models the types of `start`. `original` has the arrays of which `start` has copies."""
         loss = self._runner.server_loss
         may_be_overwritten = loss is not None and self._runner.pool is None and not isinstance(loss, ValidationLoss)
+        for arrays in self.accepted.values():
+            own = {name: x for name, x in arrays.items() if _locate_array(x) != _locate_array(original[name])}
+            if may_be_overwritten and any(map(_belongs_to_module, own.values())):  # the loss may load models into it
+                own = {name: copy_array(array) for name, array in own.items()}
+            arrays.update(self.start | own)
         for name, start in self.start.items():
-            for arrays in self.accepted.values():
-                if _locate_array(arrays[name]) == _locate_array(original[name]):
-                    arrays[name] = start
-                elif may_be_overwritten and _belongs_to_module(arrays[name]):  # the loss may load models into it
-                    arrays[name] = copy_array(arrays[name])
             if not is_floating(start):
                 continue
             is_constant = not is_finite(start)  # such as an attention mask, whose Inf must not become NaN
@@ -272,9 +272,12 @@ def _describe_non_finite(arrays: Mapping[Any, Leaf]) -> str:
     return ""
 
 
-def _belongs_to_module(array: Leaf) -> bool:
-    tensor = array if isinstance(array, Tensor) else array.base
-    return isinstance(tensor, Tensor) and shares_memory(tensor)
+def _belongs_to_module(array: Any) -> bool:
+    while isinstance(array, np.ndarray):
+        array = array.base
+    if not isinstance(array, Tensor):
+        return False
+    return isinstance(array, torch.nn.Parameter) or array.requires_grad or shares_memory(array)
 
 
 def _locate_array(array: Leaf) -> tuple[Any, ...]:
