@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import zlib
 from collections.abc import Sequence
-from itertools import accumulate, pairwise
+from itertools import accumulate, compress, pairwise
 from typing import Any
 
 import numpy as np
@@ -19,13 +19,15 @@ from byzflow.layout import Span
 Model = Sequence[Any]
 # Above this share, enough of the sample is left. It then keeps its coordinates while a small array changes at times.
 MIN_CHANGED_SHARE = 0.5
+MAX_ROUNDING = 2**-8  # of bfloat16, in which a healthy sender may hold its frozen arrays
 
 
 def sample_updates(models: Sequence[Model], origin: Model = (), layers: Sequence[int] = ()) -> tuple[Any, list[int]]:
     """Return k coordinates of each update, (n, k). With an `origin`, also return the checksum of each model there.
 
     An update is a model's arrays minus those of `origin`. If most of the model is frozen, the sample comes from the
-    arrays that most senders change. `layers` are the sizes of the arrays in a model that is one flat vector.
+    arrays that most senders change. A sender's change of the other arrays then lengthens its row.
+    `layers` are the sizes of the arrays in a model that is one flat vector.
     """
     sizes = [math.prod(array.shape) for array in models[0]]
     spans = [Span(index, 0, size) for index, size in enumerate(sizes)]
@@ -34,15 +36,26 @@ def sample_updates(models: Sequence[Model], origin: Model = (), layers: Sequence
         return sample, checksums
     if sum(layers) == sum(sizes):
         spans = [Span(0, start, stop) for start, stop in pairwise(accumulate(layers, initial=0))]
-    changed = [span for span in spans if _is_changed(models, origin, span)]
+    energies = np.array([_estimate_energies(models, origin, span) for span in spans])
+    is_changed = 2 * np.count_nonzero(energies, axis=1) > len(models)
+    changed = list(compress(spans, is_changed))
     if not 0 < _count_coordinates(changed) <= MIN_CHANGED_SHARE * sum(sizes):
         return sample, checksums
-    return _sample_spans(models, origin, changed)
+    sample, checksums = _sample_spans(models, origin, changed)
+    if origin:
+        for index in np.flatnonzero(energies.any(1) & ~is_changed):
+            is_rounding = energies[index] <= MAX_ROUNDING**2 * _estimate_energies([origin], (), spans[index])
+            energies[index, is_rounding] = 0
+    with np.errstate(all="ignore"):
+        factors = np.sqrt(1 + energies[~is_changed].sum(0) / energies[is_changed].sum(0))
+        return sample * np.nan_to_num(factors.astype(sample.dtype), nan=1)[:, None], checksums
 
 
-def _is_changed(models: Sequence[Model], origin: Model, span: Span) -> bool:
+def _estimate_energies(models: Sequence[Model], origin: Model, span: Span) -> NDArray[np.float64]:
+    """Return the squared norm of each update in one span."""
     sample, _ = _sample_spans(models, origin, [span])
-    return bool(2 * np.count_nonzero(sample.any(1)) > len(models))
+    with np.errstate(over="ignore"):
+        return np.square(sample, dtype=np.float64).sum(1) * (span.stop - span.start) / max(sample.shape[1], 1)
 
 
 def _count_coordinates(spans: Sequence[Span]) -> int:
