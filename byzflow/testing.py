@@ -242,6 +242,8 @@ def _check_server_rounds(operator: Operator) -> None:
         operator = Chain((*operator.parts, parse("mean")))
     if operator.starts_from_own or operator.needs_server_update or make_per_row_extras(operator, ()):
         return  # a server cannot supply these
+    if _needs_callers_vector(operator):
+        return
     server = RobustServer(operator, server_loss=_compute_model_loss if operator.needs_server_loss else None)
     model = {"weight": torch.zeros(4, 16), "bias": torch.zeros(4), "steps": torch.tensor(0)}
     needed = max(operator.min_senders, 2)
@@ -256,6 +258,16 @@ def _check_server_rounds(operator: Operator) -> None:
         except Exception as error:
             raise AssertionError(f"{operator} fails at a server, with {n - 1} of {n} state dicts: {error!r}") from error
         assert all(array.isfinite().all() for array in model.values()), f"{operator} gave NaN or Inf at a server"
+
+
+def _needs_callers_vector(operator: Operator) -> bool:
+    rows = make_sample_rows(operator)
+    extras = {name: value for name, value in make_sample_extras(operator, rows).items() if name not in operator.vectors}
+    try:
+        operator(rows, **extras)
+    except Exception:  # a plugin chooses its own error
+        return bool(operator.vectors)
+    return False
 
 
 def _compute_model_loss(model: dict[str, Tensor]) -> float:
