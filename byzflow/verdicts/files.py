@@ -18,7 +18,7 @@ from byzflow.common.fault_file import LINE_START, Fault
 from byzflow.errors import ArgumentError, SpecError
 from byzflow.verdicts.protection import Basis
 from byzflow.verdicts.ranks import convert_fault, judge_faults
-from byzflow.verdicts.rounds import Round, convert_report, share_round
+from byzflow.verdicts.rounds import Round, apply_latest_names, convert_report, share_round
 from byzflow.verdicts.tables import Record, restore_line, share_tables
 from byzflow.verdicts.verdict import Verdict, judge_rounds
 
@@ -94,6 +94,7 @@ class RunFile:
             self._add_line(last)
         if not self.rounds:
             raise SpecError(f"{self.path} is empty: no round has ended")
+        self.rounds = apply_latest_names(self.rounds)
         return is_cut
 
     def read_new(self) -> bool:
@@ -112,6 +113,8 @@ class RunFile:
             return False
         except OSError as error:
             raise SpecError(f"{self.path} cannot be read: {error.strerror}") from None
+        if self._offset != offset:
+            self.rounds = apply_latest_names(self.rounds)
         return is_replaced or self._offset != offset
 
     def judge(self) -> Verdict | None:

@@ -30,6 +30,11 @@ FLOWER = "flower"
 NODE = "node"
 SILENCES = ("no reply", "error ")  # the reasons of a missing Flower client that has not answered
 WRONG_LOSS = "server_loss does not behave like a loss"
+FIELDS_WITH_NAMES = (
+    *("participants", "weights", "sizes", "suspects", "rejected", "missing", "failed", "attackers", "sites"),
+    *("departed", "unusual", "set_aside", "losses", "examples", "unmatched_exclusions", "joined", "trusted"),
+    *("evaluations", "exclusions", "sources"),
+)
 
 
 @dataclass(frozen=True)
@@ -177,6 +182,27 @@ def name_node(node: object, site_name: str | None = None) -> str:
     if site_name and site_name != f"node-{node}":
         return site_name
     return f"node {node}"
+
+
+def apply_latest_names(rounds: Sequence[Round]) -> list[Round]:
+    """Return the rounds with one name for each id. A resumed run may add, change, drop or reassign names."""
+    names = {node: name for round in rounds for name, node in round.node_ids.items()}
+    owners = {name: node for round in rounds for name, node in round.node_ids.items()}
+    ids = {name: node for node, name in names.items() if owners[name] == node}
+    latest = {node: name for name, node in ids.items()}
+    changes = {name_node(node): name for node, name in latest.items()}
+    renamed = []
+    for round in rounds:
+        changes |= {name: latest.get(node, name_node(node)) for name, node in round.node_ids.items()}
+        fields: dict[str, Any] = {}
+        for key in FIELDS_WITH_NAMES:
+            table = getattr(round, key) or ()
+            if changes and any(changes.get(name, name) != name for name in table):
+                fields[key] = [changes.get(name, name) for name in table]
+                if isinstance(table, Mapping):
+                    fields[key] = dict(zip(fields[key], table.values(), strict=True))
+        renamed.append(replace(round, **fields, node_ids=ids) if fields else round)
+    return renamed
 
 
 def convert_report(report: Mapping[str, Any]) -> Round:

@@ -28,7 +28,7 @@ from byzflow.verdicts.participants import REJECTED as REJECTED
 from byzflow.verdicts.participants import SUSPECT as SUSPECT
 from byzflow.verdicts.participants import UNUSUAL as UNUSUAL
 from byzflow.verdicts.recovery import describe_recovery
-from byzflow.verdicts.rounds import MAX_NAMES, MIN_COMPARED_ROUNDS, Round, find_low_shares
+from byzflow.verdicts.rounds import MAX_NAMES, MIN_COMPARED_ROUNDS, Round, apply_latest_names, find_low_shares
 from byzflow.verdicts.suspect_history import SuspectHistory
 from byzflow.verdicts.training import describe_badly_served, judge_training, select_kept_rounds
 
@@ -277,7 +277,9 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
     """
     loss_problems = {round.number: round.validation for round in rounds if round.validation}
     wrong_loss = max((round.number for round in rounds if round.loss_doubt == protection.WRONG), default=0)
-    rounds = _withdraw_accusations(rounds, wrong_loss)
+    whole_run = apply_latest_names([*earlier, *rounds])
+    rounds = _withdraw_accusations(whole_run[len(earlier) :], wrong_loss)
+    earlier = whole_run[: len(earlier)]
     failure = _describe_failure(rounds)
     findings, entries = _judge_participants(rounds, kept_round, bool(failure))
     has_suspects = any(finding.kind == SUSPECT for finding in findings)
