@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+import warnings
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Self
@@ -13,6 +14,7 @@ import msgspec
 from byzflow.common.old_pickles import make_setstate
 from byzflow.verdicts.protection import Basis
 from byzflow.verdicts.rounds import FLOWER, Round, name_node, share_round
+from byzflow.verdicts.tables import REMOVED
 from byzflow_flower import deprecated
 from byzflow_flower.audit.names import insert_names
 
@@ -22,6 +24,10 @@ SHOWN_NODES, NODES_A_LINE = 24, 4
 MIN_SUSPICION = 0.5
 OLD_EVIDENCE = "suspicion"  # the first word against such a suspect
 LONGEST_REASON = 300  # characters
+SHORTENED = (
+    "this line of the audit is shortened, so it lacks the suspects, exclusions and names of absent nodes: read the "
+    "whole file with byzflow.make_verdict(path), or `byzflow audit --json`"
+)
 CLIENT_ERROR = re.compile(r"error (?![345]:)")  # Flower's codes 3 to 5 tell of a lost message or node
 
 
@@ -224,6 +230,8 @@ class RoundAudit(deprecated.RoundAudit):
         def read_report(values: list[Any]) -> dict[str, float]:
             return {name: float(value) for name, value in zip(medians, values, strict=True) if value is not None}
 
+        if REMOVED in data:
+            warnings.warn(SHORTENED, stacklevel=2)
         medians = {str(name): float(value) for name, value in data.get("self_reported_medians", ())}
         rejected = tuple(
             Rejection(int(r["node"]), str(r["reason"]), bool(r["malformed"]), bool(r["by_comparison"]))

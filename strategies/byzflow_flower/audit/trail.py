@@ -52,9 +52,7 @@ class AuditTrail:
     _earlier_evaluations = 0  # of other runs
     _server_metrics: Mapping[str, float] = {}
     _written_reputation: Reputation | None = None  # whose scores the file has
-    last_round: int | None = None
-    """If it is set, the lines of that round wait for `finish_run`, since the final model is measured after them."""
-    _waiting_lines: tuple[tuple[RoundAudit, RoundAudit | None], ...] = ()
+    _last_line = b""  # in the file, of the latest round of training
     unchanged_rounds = 0
     """The last rounds in a row with an update of zero, or in which the strategy returned no model."""
 
@@ -124,6 +122,7 @@ class AuditTrail:
         audit = replace(audit, set_aside=self.set_aside, abandoned=self.abandoned, kept_folder=self.kept_folder)
         audit = self._add_names_and_time(replace(audit, model_metrics=self._server_metrics))
         self.abandoned = ()
+        self._last_line = b""
         self._server_metrics = {}
         before = self.training[-1] if self.training else None
         if before is not None and audit.server_round <= before.server_round:
@@ -168,14 +167,15 @@ class AuditTrail:
         return evaluate_and_record
 
     def finish_run(self) -> None:
-        """Add the server's evaluation of the final model to the last round, and write the lines that have waited."""
-        lines = self._waiting_lines
-        self._waiting_lines = ()
-        self.last_round = None
-        if lines and self._server_metrics:
-            self.training[-1].basis["final_metrics"] = dict(self._server_metrics)
-        for audit, before in lines:
-            self._write_outputs(audit, before)
+        """Add what was measured on the final model to the last round, whose line is in the file already."""
+        basis = self.training[-1].basis
+        if self._server_metrics:
+            basis["final_metrics"] = dict(self._server_metrics)
+        try:
+            if self._file is not None and self._last_line:
+                audit_file.replace_basis(self._file, self._last_line, basis)
+        except OSError as error:
+            log(WARNING, "the audit lacks the evaluation of the final model: %s", error)
 
     def _add_names_and_time(self, audit: RoundAudit) -> RoundAudit:
         nodes = [*audit.weights, *audit.distances, *(rejection.node_id for rejection in audit.rejected)]
@@ -188,14 +188,11 @@ class AuditTrail:
     def _write_outputs(self, audit: RoundAudit, before: RoundAudit | None = None) -> None:
         if self._file is None and self._board is None:
             return
-        if self.last_round is not None and audit.server_round >= self.last_round:
-            self._waiting_lines += ((audit, before),)
-            return
         try:
-            if self._file is not None:
-                audit_file.append_audit(self._file, audit, before)
+            line = b"" if self._file is None else audit_file.append_audit(self._file, audit, before)
             if audit.step == "train":
                 self._written_reputation = self.reputation
+                self._last_line = line
             if self._board is not None:
                 for name, value in audit.by_node().items():
                     self._board.add_scalar(f"{audit.step}/{name}", value, audit.server_round)

@@ -34,8 +34,8 @@ def log_verdict_after(trail: AuditTrail) -> Iterator[None]:
         yield
     finally:
         del _WAITING[trail]
-        trail.finish_run()
         if len(trail.training) > rounds:
+            trail.finish_run()
             trail.log_verdict()
 
 

@@ -6,13 +6,16 @@ import math
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from functools import partial
+from logging import getLogger
 from pathlib import Path
 from statistics import mode
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
+from flwr.app import ArrayRecord
 from flwr.serverapp.strategy import Result, Strategy
 
-from byzflow.aggregation.server_loss import Loss, measure_loss
+from byzflow.aggregation.loss_calls import LossCalls
+from byzflow.aggregation.server_loss import measure_loss
 from byzflow.aggregation.tolerance import DEFAULT_NUM_ROUNDS
 from byzflow.errors import FederationError
 from byzflow_flower.audit.round_audit import CLIENT_ERROR
@@ -66,10 +69,16 @@ def _needs_final_loss(run: RobustRun) -> bool:
 
 def _record_final_loss(run: RobustRun, result: Result) -> None:
     basis = run.trail.training[-1].basis
-    if "loss" in basis and isinstance(result, Result) and result.arrays:
-        loss = measure_loss(cast(Loss, run.aggregator.server_loss), result.arrays.copy())
-        if math.isfinite(loss):
-            basis["next_loss"] = loss
+    if "loss" not in basis or not isinstance(result, Result) or not result.arrays:
+        return
+    try:
+        sent_part = ArrayRecord({name: result.arrays[name] for name in run.aggregator.model.record})
+        loss = measure_loss(LossCalls(run.aggregator), sent_part)
+    except Exception as error:  # the training is done, and only the verdict needs this number
+        getLogger("flwr").warning("the validation loss of the final model is unknown: %.200r", error)
+        return
+    if math.isfinite(loss):
+        basis["next_loss"] = loss
 
 
 def _raise_if_untrained(run: RobustRun, f: int) -> None:
@@ -100,8 +109,6 @@ def _prepare_flower_loop(run: RobustRun, call: StartCall, knows_rounds: bool) ->
     evaluate = call.get_argument("evaluate_fn")
     if evaluate is not None:
         call.set_argument("evaluate_fn", run.trail.record_results(evaluate))
-    if evaluate is not None or _needs_final_loss(run):
-        run.trail.last_round = call.get_argument("num_rounds")
     if run.resumable is not None:
         run.resumable.prepare_call(call)
 
