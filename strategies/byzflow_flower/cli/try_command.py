@@ -60,7 +60,8 @@ def command(
 
     The columns are unprotected, auto, which is `Robust(strategy)`, and the recommended "auto + validation". That one
     uses the app's `server_loss`, or else the loss that its `evaluate_fn` or two of its clients report. With more
-    attackers than a fifth, auto gets their number as f. Apps of both of Flower's APIs work, but none with its own loop.
+    attackers than a fifth, or with --aggregator, auto gets their number as f. Apps of both of Flower's APIs work, but
+    none with its own loop.
 
     Each run starts the app's own ServerApp and ClientApp, without Flower's simulation engine, in a temporary copy of
     the folder. A folder of more than 500 MB is not copied: the app then starts in an empty one. Files with an absolute

@@ -65,8 +65,9 @@ class TrialRun:
         self._on_round = on_round
         self._loss: Any = None
         self._is_inside = False
-        self._f = plan.f if plan.f > Tolerance().count_malicious(plan.clients) else None
-        """None if the line without arguments tolerates the attackers."""
+        omits_f = VALIDATED in plan.aggregators and plan.f <= Tolerance().count_malicious(plan.clients)
+        self._f = None if omits_f else plan.f
+        """None if the default columns run, and the line without arguments tolerates the attackers."""
 
     def make_grid(self, client: ClientApp, config: Mapping[str, Any]) -> Any:
         self._clients = _GuardedGrid(dict.fromkeys(range(self._plan.clients), client), run_config=config)
