@@ -5,6 +5,7 @@ A run that Flower itself starts needs only those of `STRATEGY_NAMES`.
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterable
 from importlib import import_module
 from typing import Any
@@ -66,6 +67,15 @@ def set_server_identity() -> None:
             getattr(TaskIdentity, name)
         except RuntimeError:
             setattr(TaskIdentity, name, value)
+
+
+def find_older_server_call() -> dict[str, Any]:
+    """Return the variables of the older API's `Server` that calls this, or {}. It tells no strategy its `timeout`."""
+    frame = inspect.currentframe()
+    while frame := frame and frame.f_back:
+        if frame.f_globals.get("__name__") == "flwr.server.server":
+            return dict(frame.f_locals)
+    return {}
 
 
 def stamp_message(message: Message, message_id: str) -> None:

@@ -47,7 +47,7 @@ from byzflow_flower.robust.metric_functions import MetricFunction, call_with_fal
 from byzflow_flower.robust.options import warn_of_hidden_names
 from byzflow_flower.robust.replies import REPORTED
 from byzflow_flower.robust.strategy import get_run
-from byzflow_flower.robust.waiting import Sampling, check_pool_fits
+from byzflow_flower.robust.waiting import Sampling, check_pool_fits, wait_for_last_node
 from byzflow_flower.robust.wrapping import list_nested_strategies
 
 Failures = list[tuple[ClientProxy, Any] | BaseException]
@@ -73,7 +73,7 @@ class Robust(ForwardedAttributes, LegacyStrategy):
     - A client may leave out arrays. The others are matched by order and shape. Where equal shapes allow several
       matches, name the returned ones: `trained=("0", "1", "4")`.
     - A strategy's own `aggregate_evaluate` gets clipped numbers, unless `strategy_metrics` is set.
-    - Without `initial_parameters`, a client supplies the first model. If at least three are connected by then, it is
+    - Without `initial_parameters`, a client supplies the first model. Unless your own client manager chooses, it is
       one that resembles the others' models. Only `initial_parameters` stop a deliberate attacker.
     - `accept_failures=False` of the wrapped strategy has no effect: a failure ends no run.
 
@@ -154,7 +154,18 @@ class Robust(ForwardedAttributes, LegacyStrategy):
             return parameters
         excluded = get_run(self.robust).trail.set_aside
         cids = {self.clients.get(node, str(node)) for node in excluded}
-        return choose_first_model(client_manager, lambda client: client.cid in cids)
+
+        def list_clients() -> list[ClientProxy]:
+            return list(client_manager.all().values())
+
+        def wait_for_clients() -> None:
+            check = get_run(self.robust).make_node_check(self.robust.rule)
+            sampling = Sampling(self.strategy, "fit", "clients")
+            check.wait_for_minimum(sampling, list_clients, None, lambda client: self._assign_node_id(client.cid))
+            if check.rule.chooses_f or check.rule.fraction:
+                wait_for_last_node(list_clients)
+
+        return choose_first_model(client_manager, lambda client: client.cid in cids, wait_for_clients)
 
     def evaluate(self, server_round: int, parameters: Parameters) -> tuple[float, dict[str, Scalar]] | None:
         """Return the wrapped strategy's evaluation on the server."""

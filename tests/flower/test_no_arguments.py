@@ -103,9 +103,9 @@ def test_registered_names_are_used_if_they_are_plain_and_unique():
 
 
 @pytest.mark.parametrize("factor", [0, 50, np.nan])
-def test_one_faulty_client_does_not_supply_the_first_model(factor, caplog):
+def test_one_faulty_client_does_not_supply_the_first_model(factor, caplog, monkeypatch):
     manager = make_client_manager(list("abc"))
-    manager.sample = lambda count: [manager.all()["a"]]
+    monkeypatch.setattr("random.sample", lambda cids, count: ["a"])
     for seed, client in enumerate(manager.all().values()):
         weights = np.random.default_rng(seed).normal(size=(10, 10)) * (1 if seed else factor)
         result = GetParametersRes(OK, ndarrays_to_parameters([weights]))

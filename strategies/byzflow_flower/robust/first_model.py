@@ -18,10 +18,12 @@ from byzflow.aggregation.participation import MIN_ASKED
 from byzflow.common.global_rngs import fork_global_rngs
 from byzflow_flower.arrays.npy import BadArray, read_numeric
 from byzflow_flower.arrays.parameters import to_unchecked_record
+from byzflow_flower.internals import find_older_server_call
+from byzflow_flower.robust.metric_functions import is_from_flower
 
 logger = getLogger("flwr")  # Flower's own
 MAX_ASKED = 11  # with a fifth faulty, they are the majority of so many in one run of a hundred
-TIMEOUT_S = 600
+TIMEOUT_S = 600  # if the app has no round_timeout
 # Random initializations of arrays of at least this size differ by far less than this ratio.
 MIN_COMPARED_SIZE = 30
 MAX_SCALE_RATIO = 3.0
@@ -29,16 +31,23 @@ ADVICE = "pass initial_parameters to your strategy"
 Scales = dict[tuple[Any, ...], NDArray[Any]]
 
 
-def choose_first_model(manager: ClientManager, is_excluded: Callable[[ClientProxy], bool]) -> Parameters | None:
-    """Return a client's model that resembles most others, or None if too few are connected. Both get a warning."""
+def choose_first_model(
+    manager: ClientManager, is_excluded: Callable[[ClientProxy], bool], wait_for_clients: Callable[[], None]
+) -> Parameters | None:
+    """Return a client's model that resembles most others, or None to leave the choice to Flower. Both get a warning."""
+    is_random = is_from_flower(manager.sample)  # an app's own manager may choose a client on purpose
+    call = find_older_server_call()
+    if is_random and call:  # without a server, as in a test, nobody would connect
+        wait_for_clients()
+    timeout = call.get("timeout") or TIMEOUT_S
     clients = [client for client in list(manager.all().values()) if not is_excluded(client)]
     models = []
-    if len(clients) >= MIN_ASKED:
+    if is_random and len(clients) >= MIN_ASKED:
         (drawn,) = manager.sample(1)  # as Flower does, so that a seeded run keeps its model
         first, *others = sorted(clients, key=lambda client: client is not drawn)[:MAX_ASKED]
-        models = _request_model(first)
+        models = _request_model(first, timeout)
         with fork_global_rngs():
-            models += [model for client in others for model in _request_model(client)]
+            models += [model for client in others for model in _request_model(client, timeout)]
     if not models:
         logger.warning("one client will supply the initial model, so a faulty one can prevent all learning: %s", ADVICE)
         return None
@@ -47,9 +56,9 @@ def choose_first_model(manager: ClientManager, is_excluded: Callable[[ClientProx
     return models[_find_typical(list(map(_measure_scales, models)))]
 
 
-def _request_model(client: ClientProxy) -> list[Parameters]:
+def _request_model(client: ClientProxy, timeout: float) -> list[Parameters]:
     with suppress(Exception):  # any client may fail
-        result = client.get_parameters(ins=GetParametersIns(config={}), timeout=TIMEOUT_S, group_id=0)
+        result = client.get_parameters(ins=GetParametersIns(config={}), timeout=timeout, group_id=0)
         if result.status.code == Code.OK and result.parameters.tensors:
             return [result.parameters]
     return []

@@ -32,10 +32,10 @@ class NodeCheck:
     rounds: int
     is_first_round: bool
 
-    def wait_for_nodes(
+    def wait_for_minimum(
         self, sampling: Sampling, list_nodes: ListNodes, grid: Grid | None, get_node_id: Callable[[Any], int]
     ) -> None:
-        """Wait for the nodes of a round of training. Excluded ones do not help the aggregator."""
+        """Wait until the sample is large enough. Excluded nodes do not help the aggregator."""
 
         def count_needed(sampled: int, connected: int) -> int:
             """Return the smallest valid sample. If the exclusions leave too few nodes, add their number."""
@@ -54,6 +54,12 @@ class NodeCheck:
 
         connected_before = 0 if self.is_first_round else len(self.nodes.connected)
         sampling.wait_for_nodes(list_nodes, grid, count_needed, connected_before, advise)
+
+    def wait_for_nodes(
+        self, sampling: Sampling, list_nodes: ListNodes, grid: Grid | None, get_node_id: Callable[[Any], int]
+    ) -> None:
+        """Wait for the nodes of a round of training, and warn if f follows from only some of them."""
+        self.wait_for_minimum(sampling, list_nodes, grid, get_node_id)
         if self.rule.f == "auto" and self.rule.fraction and sampling.fraction:
             self._guard_share_of_nodes(sampling, list_nodes, grid, self.rule.fraction)
         if self.rule.chooses_f and sampling.fraction and not self.nodes.num_members:
