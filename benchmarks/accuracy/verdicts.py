@@ -3,7 +3,8 @@
 python -m benchmarks.accuracy.verdicts SEED [SEED ...]
 
 Each seed gives 34 healthy runs. The tasks of the first one also meet ordinary faults. Each seed also gives 40 tasks
-with two classes and very unequal prevalence. Then honest forecasters report their losses, whose levels differ widely.
+with two classes and very unequal prevalence, and 36 with several large sites. Then honest forecasters report their
+losses, whose levels differ widely.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import numpy as np
 from scipy.special import expit
 
 import byzflow
+from benchmarks.accuracy.large_sites import print_large_sites
 from byzflow.aggregation.suspects import judge_updates, list_suspects
 from byzflow.benchmark.drawn.cases import BEYOND_F, NO_ATTACK, list_faults
 from byzflow.benchmark.drawn.receivers import WITHOUT_F
@@ -177,4 +179,5 @@ if __name__ == "__main__":
     logging.disable(logging.WARNING)
     print_clinics(list(map(int, sys.argv[1:])), False)
     print_clinics([int(sys.argv[1])], True)
+    print_large_sites(list(map(int, sys.argv[1:])))
     print_forecasters(int(sys.argv[1]))

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from byzflow.aggregation.changes import SenderState
 from byzflow.aggregation.comparison import TINY, Floats
 from byzflow.gram import matmul
+from byzflow.rows import MAX_MAGNITUDE
 
 # This keeps the time linear in n.
 MAX_PARTNERS = 31
@@ -38,6 +39,14 @@ def measure_agreements(directions: Floats) -> list[float]:
     partners = _select_partners(units)
     agreements: list[float] = np.sort(matmul(units, partners.T))[:, : len(partners) // 2 + 1].mean(1).tolist()
     return agreements
+
+
+def measure_supports(sample: NDArray[Any], lengths: Sequence[float]) -> list[float]:
+    """Return the cosine of each row with the sum of the others, in which the rows have these lengths."""
+    rows = sample.astype(np.float64).clip(-MAX_MAGNITUDE, MAX_MAGNITUDE)
+    units = [_normalize(row) for row in rows]
+    total = np.asarray(lengths) @ np.array(units)
+    return [float(unit @ _normalize(total - length * unit)) for unit, length in zip(units, lengths, strict=True)]
 
 
 def find_opponents(agreements: Sequence[float]) -> set[int]:

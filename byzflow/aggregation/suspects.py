@@ -46,12 +46,16 @@ EXPECTED_COSINE_SHARE = 0.75
 # If updates cancel despite such a median cosine, an attacker stalls the training.
 MIN_PROGRESS_COSINE = 0.5
 OPPOSED_STRENGTH = 0.6  # it makes a suspect in five rounds
-# These three are multiples of the round's median.
+# These four are multiples of the round's median.
 MAX_LENGTH = 3.5
-MAX_WORK = 6.0
+MAX_CREDIBLE_SIZE = 1000.0
+DOUBTED_WORK = 6.0  # what a larger claim explains
 EXTREME_RATIO = 10.0
 # With a squared error, an honest site reaches this at about 100 times the median level.
 EXTREME_LOSS_RATIO = 1e4
+# Above these cosines with the others' sum, its size explains why a sender differs from the typical one.
+MIN_LARGE_SUPPORT = -0.1
+MIN_SMALL_SUPPORT = 0.5
 
 USUAL_DECAY = 0.9
 MIN_SUSPECT_SCORE = 0.4  # three rounds in a row with strong evidence reach it
@@ -105,6 +109,8 @@ class _Update:
     exclusion: Evidence | None = None
     may_differ_in_prevalence: bool = False
     """Whether another prevalence explains the evidence from its direction."""
+    may_differ_in_size: bool = False
+    """Whether it has far more or fewer examples than others, and does not pull against their sum."""
     has_reversed: bool = False
     """Whether the sender has begun opposed to the others, or has once turned against its own direction."""
     is_trusted: bool = False
@@ -119,9 +125,20 @@ class _Update:
     def work(self) -> float:
         """The length that the sender's examples explain.
 
-        It is from 1 to MAX_WORK: few examples need not give a short update, because the steps may be fixed.
+        It is at least 1: few examples need not give a short update, because the steps may be fixed.
         """
-        return min(max(1.0, self.size), MAX_WORK)
+        return max(1.0, self.size) if self.size <= MAX_CREDIBLE_SIZE else DOUBTED_WORK
+
+    @property
+    def is_large(self) -> bool:
+        return self.size > MAX_LENGTH
+
+    def is_explained_by_size(self, source: Source) -> bool:
+        if source is Source.EXTREME_NORM:
+            return self.is_large and self.length / self.work <= MAX_LENGTH
+        if source in (Source.CONCENTRATION, Source.PROGRESS):
+            return self.is_large and self.may_differ_in_size
+        return source is Source.AGREEMENT and self.may_differ_in_size
 
 
 def count_rounds(state: Mapping[Any, Any]) -> int:
@@ -182,6 +199,7 @@ def judge_updates(
             usual_loss = max(median_loss, first_loss)  # the others may reach 0
             update.has_extreme_loss = EXTREME_LOSS_RATIO * usual_loss < loss < math.inf
             changes.track_loss(state, loss, _compare_claim(loss, median_loss), first_loss)
+    _mark_size_effects(states, updates, sample)
     best_agreement = common.get("agreement", 0.0)
     if exclusions is not None:
         if checksums:
@@ -277,6 +295,20 @@ def _list_updates(comparison: Comparison, sizes: Sequence[float], losses: Sequen
     return updates
 
 
+def _mark_size_effects(states: Sequence[changes.SenderState], updates: Sequence[_Update], sample: NDArray[Any]) -> None:
+    """Set `may_differ_in_size`. Many local steps lead elsewhere than few, and few examples give a noisy direction."""
+    largest = max(update.size for update in updates)
+    if largest <= MAX_LENGTH * min(update.size for update in updates):
+        return
+    supports = opposition.measure_supports(sample, [min(update.length, update.work) for update in updates])
+    for state, update, support in zip(states, updates, supports, strict=True):
+        state["support"] = add_to_mean(state.get("support", support), support)
+        if update.is_large:
+            update.may_differ_in_size = state["support"] > MIN_LARGE_SUPPORT
+        elif largest > MAX_LENGTH * update.size:
+            update.may_differ_in_size = state["support"] > MIN_SMALL_SUPPORT
+
+
 def _mark_opponents(
     updates: Sequence[_Update], directions: Floats, progress: Floats, agreements: Sequence[float], f: int
 ) -> None:
@@ -301,7 +333,8 @@ def _mark_opponents(
             update.may_differ_in_prevalence = opposition.resembles_other_prevalence(
                 directions, progress, row, unusual, raises_loss, update.has_reversed
             )
-        if is_opposed and not update.may_differ_in_prevalence:
+        is_explained = update.may_differ_in_prevalence or update.may_differ_in_size
+        if is_opposed and not is_explained and not update.is_large:  # small sites are no majority of the data
             update.opposition = Evidence(Source.AGREEMENT, OPPOSED_STRENGTH, agreement=agreements[row])
 
 
@@ -317,8 +350,11 @@ def judge_sender(state: changes.SenderState, update: _Update, is_trusted: bool, 
     charge = None if exclusion and exclusion.source in (Source.GROUP, Source.DRIFT) else exclusion
 
     is_confirmed = charge is not None and charge.strength >= STRONG
+    if charge and update.is_explained_by_size(charge.source):
+        charge = None
+        is_confirmed &= not update.may_differ_in_size
     max_direction_strength = STRONG
-    if not update.has_progress:
+    if not update.has_progress or update.is_explained_by_size(Source.PROGRESS):
         max_direction_strength = 0.0
     elif update.is_screened and not is_confirmed:  # a direction alone then makes no suspect, and keeps none
         max_direction_strength = 0.0 if was_suspect or is_explained else WEAK

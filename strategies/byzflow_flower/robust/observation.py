@@ -14,6 +14,7 @@ from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.parts import group_weights_by_senders
 from byzflow_flower.robust.replies import REPORTED, Reply
+from byzflow_flower.robust.sizes import NodeSizes
 
 LOSS_METRICS = ("train_loss", "train-loss", "loss")
 
@@ -28,7 +29,9 @@ def observe_replies(origin: SentModel, replies: Sequence[Reply], participants: P
     models = [reply.arrays for reply in compared]
     first, *trained = ([arrays[name] for name in parts[indices]] for arrays in (origin.arrays, *models))
     sample, checksums = sample_updates(trained, first)
-    sizes = participants.list_declared_sizes(senders) or [reply.examples for reply in compared]
+    sizes = [reply.examples for reply in compared]  # as weights, reported ones may be capped or outdated
+    if isinstance(participants.sizes, NodeSizes):
+        sizes = participants.list_declared_sizes(senders) or sizes
     losses = [read_loss(reply) for reply in compared]
     view_rows = partial(origin.view_updates, models, parts[indices])
     return Observation(senders, sample, view_rows, sizes[: len(senders)], losses, checksums)
