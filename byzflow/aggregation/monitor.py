@@ -125,6 +125,15 @@ def resemble_models(sample: NDArray[Any], centres: Sequence[NDArray[Any]]) -> bo
         return bool(is_near and not is_shrinking and (step * (second - first)).sum() > 0)
 
 
+def count_identical(sample: NDArray[Any]) -> int:
+    """Return how many updates are equal, if at least half are; else 0. Signs and constants can be equal by chance."""
+    ((data, count),) = Counter(row.tobytes() for row in sample).most_common(1)
+    if count < max(2, len(sample) / 2):
+        return 0
+    magnitudes = np.unique(np.abs(np.frombuffer(data, sample.dtype)))
+    return count if np.count_nonzero(magnitudes) > 1 else 0
+
+
 def _are_zero(updates: Observation) -> bool:
     return not updates.sample.any() and not ArrayPasses(updates.view_rows()).norms.peaks.any()
 
@@ -155,7 +164,7 @@ def _describe_frozen(
             "personal layers, keep them on the clients, and do not send them"
         )
     if unlearned := [name for name in frozen if name not in moving]:
-        remedies = "set a lower f, or keep such personal layers on the clients, and do not send them"
+        remedies = 'use "auto" with a lower f, or keep such personal layers on the clients, and do not send them'
         if "trusted" in operator.accepts:
             remedies += ". Or check these clients, and add them to trusted_nodes"
         yield sanitize_line(

@@ -68,7 +68,8 @@ def resolve_aggregator(
         if f is None:
             group = "neighbours of one node" if own else "participants of one round"
             raise SpecError(
-                f"give f, or an aggregator: f is the most {group} that could be malicious or broken; {ADVISE_F}"
+                f"give f, or an aggregator: f is the most {group} that could be malicious or broken. "
+                f'Pass "auto" with it; {ADVISE_F}'
             )
         aggregator = default if f else "mean"
     aggregator = replace_auto(aggregator, choose_policy(aggregator, "gossip" if own else "server"), f)

@@ -16,7 +16,7 @@ from byzflow.aggregation.exclusion import (
     may_change_in_absence,
     report_server_loss,
 )
-from byzflow.aggregation.monitor import Monitor, Observation, Standings
+from byzflow.aggregation.monitor import Monitor, Observation, Standings, count_identical
 from byzflow.aggregation.participation import Neutral, aggregate_round, count_largest_minority
 from byzflow.aggregation.sender_history import declares_history
 from byzflow.aggregation.server_loss import (
@@ -362,6 +362,8 @@ def _inspect_step(result: Aggregation, updates: Observation | None) -> Basis:
     if result.votes:
         basis["updates"] = int(result.n)
         basis["votes"] = int(result.votes)
+    if updates is not None and (identical := count_identical(updates.sample)):
+        basis["identical"] = identical
     has_zero_updates = updates is not None and updates.sample.any() and not updates.sample.any(1).all()
     if result.votes or has_zero_updates:  # only then is the aggregate worth reading
         arrays = result.value.values() if isinstance(result.value, Mapping) else [result.value]

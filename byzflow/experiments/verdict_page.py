@@ -48,7 +48,7 @@ def _render_entries(entries: Sequence[Entry]) -> str:
     rows = ""
     for entry in entries:
         cells = "".join(f"<td>{_escape_line(getattr(entry, name))}</td>" for name in fields)
-        rows += f"<tr><th>{_escape_line(entry.participant)}</th>{cells}</tr>"
+        rows += f"<tr><th>{_escape_line(entry.format_participant())}</th>{cells}</tr>"
     return f"<table><thead><tr><th>participant</th>{heads}</tr></thead><tbody>{rows}</tbody></table>"
 
 

@@ -25,7 +25,7 @@ MIN_SHIFTED_WEIGHT = 0.3
 OUTVOTED = "at least half of the sampled updates raised the validation loss, and were dropped"
 ZERO_AGGREGATE = (
     "the aggregate was zero, although some updates were not. Next: check that more than f participants train, or "
-    "set a lower f."
+    'use "auto" with a lower f.'
 )
 
 
@@ -108,7 +108,7 @@ def advise_on_shortage(rounds: Sequence[Round], departed_ids: Sequence[str] = ()
         ids = f"=[{', '.join(departed_ids)}]" if 0 < len(departed_ids) <= MAX_IDS else ""
         remedies.append(f"if you gave no f, retire those that have left for good with exclude_nodes{ids}")
     if f > 0:
-        remedies.append(f"set f={f}, which tolerates fewer attackers")
+        remedies.append(f'use "auto" and set f={f}, which tolerates fewer attackers')
     else:
         remedies.append("add participants, since so few cannot be protected")
     return f"Next: {'; or '.join(remedies)}."
@@ -174,10 +174,11 @@ def _describe_large_sites(rounds: Sequence[Round]) -> str:
 
 def find_large_sites(round: Round) -> set[str]:
     """Return the sites with many examples or, if nobody reports any, with large norms."""
-    if not round.examples:
+    sizes = round.examples or round.sizes
+    if not sizes:
         return round.find_large_norms()
-    limit = MIN_LARGE_RATIO * median_low(round.examples.values())
-    return {name for name, examples in round.examples.items() if examples >= limit > 0}
+    limit = MIN_LARGE_RATIO * median_low(sizes.values())
+    return {name for name, examples in sizes.items() if examples >= limit > 0}
 
 
 def _format_span(rounds: Sequence[Round]) -> str:

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import islice
 from statistics import median
 
 from byzflow.verdicts.evaluations import is_notable
@@ -30,14 +29,25 @@ class Entry:
     updates: str
     reason: str = ""
     assessment: str = ""
+    claim: str = ""
+    """What a client without a name reports of itself."""
+    summary: str = ""
+    """The rounds without its update, and the strongest evidence."""
+
+    def format_participant(self) -> str:
+        return f"{self.participant} (self-reported: {self.claim})" if self.claim else self.participant
 
     def format_line(self) -> str:
-        reason = self.reason
-        if self.updates and reason:  # it may be a plugin's text, which keeps its case
-            reason = f"Evidence: {reason}"
-        first, *others = [text for text in (self.updates, reason, self.assessment) if text] or [""]
-        sentences = ". ".join([first, *map(capitalize, others)])
-        return f"{self.kind}: {self.participant}: {sentences}{'.' if others else ''}"
+        summary = self.summary or join_sentences(self.updates, self.reason, self.assessment)
+        return f"{self.kind}: {self.format_participant()}: {summary}"
+
+
+def join_sentences(updates: str, reason: str, assessment: str) -> str:
+    if updates and reason:  # it may be a plugin's text, which keeps its case
+        reason = f"Evidence: {reason}"
+    first, *others = [text for text in (updates, reason, assessment) if text] or [""]
+    sentences = ". ".join([first, *map(capitalize, others)])
+    return f"{sentences}." if others else sentences
 
 
 @dataclass(slots=True)
@@ -45,6 +55,8 @@ class Usage:
     """What happened to the valid updates of a participant."""
 
     rounds: int = 0
+    lost: int = 0
+    """The further rounds in which it was rejected, failed or was missing."""
     weighed: int = 0
     """The rounds whose weights are known."""
     unused: int = 0
@@ -98,6 +110,19 @@ class Usage:
             parts.append(f"used in {self.weighed:,} of {measured}")
         return ", ".join(parts)
 
+    def summarize(self, total: int, low_share: tuple[float, int] | None) -> str:
+        """Return in how many of all rounds its update was kept out, or else how much it was used."""
+        kept_out = self.unused + self.lost
+        if low_share and 2 * self.unused < self.weighed:
+            return f"{low_share[0]:.0%} of its usual share in {low_share[1]:,} of {format_rounds(total)}"
+        if not kept_out and not self.weighed:
+            return ""
+        verb = "not used" if kept_out else "used"
+        bound = "at least " if self.weighed < self.rounds else ""
+        text = f"{verb} in {bound}{kept_out or self.weighed:,} of {format_rounds(total)}"
+        asked = self.rounds + self.lost
+        return f"{text} (asked in {asked:,})" if asked < total else text
+
     def describe_cause(self) -> str:
         if self.dropped > 2 * self.excluded:
             return "the validation loss was lower without its updates"
@@ -134,6 +159,8 @@ def collect_usages(rounds: Sequence[Round]) -> Mapping[str, Usage]:
         is_validated = has_credible_loss(round.basis) and not round.is_idle
         for name in (*round.rejected, *round.failed):
             usages[name].add_problem(round.number)
+        for name in {*round.rejected, *round.failed, *round.missing}:
+            usages[name].lost += 1
         for name in round.list_senders():
             usage = usages[name]
             usage.rounds += 1
@@ -165,17 +192,35 @@ def collect_usages(rounds: Sequence[Round]) -> Mapping[str, Usage]:
     return usages
 
 
-def collect_accusations(rounds: Sequence[Round]) -> dict[str, str]:
-    """Return the latest evidence against each suspect, from up to two sources."""
-    by_source = defaultdict[str, dict[str, str]](dict)
+def collect_accusations(rounds: Sequence[Round]) -> dict[str, list[str]]:
+    """Return the latest evidence against each suspect, from the two sources that accused it in most rounds."""
+    counts = defaultdict[str, Counter[str]](Counter)
+    texts = {}
     sources: dict[str, str] = {}
     for round in rounds:
         sources |= round.sources
         for name, text in (round.suspects or {}).items():
-            by_source[name].pop("", None)  # the source is unknown until it has sent an update in this run
-            by_source[name].pop(sources.get(name, ""), None)
-            by_source[name][sources.get(name, "")] = text
-    return {name: "; ".join(islice(reversed(texts.values()), MAX_SOURCES)) for name, texts in by_source.items()}
+            counts[name].pop("", None)  # the source is unknown until it has sent an update in this run
+            counts[name][sources.get(name, "")] += 1
+            texts[name, sources.get(name, "")] = text
+    return {name: [texts[name, source] for source, _ in counts[name].most_common(MAX_SOURCES)] for name in counts}
+
+
+def collect_claims(rounds: Sequence[Round]) -> dict[str, str]:
+    """Return what tells each Flower client without a name from the others, by its own latest report."""
+    claims: dict[str, str] = {}
+    for round in rounds:
+        claims |= {name: format_examples(count) for name, count in round.examples.items()}
+        claims |= round.claims
+    counts = Counter(claims.values())
+    for name, claim in claims.items():
+        if counts[claim] > 1:
+            claims[name] = f"{claim}, like {counts[claim] - 1:,} more"
+    return {name: claim for name, claim in claims.items() if name.removeprefix("node ").isdecimal()}
+
+
+def format_examples(count: float) -> str:
+    return f"{count:.12g} examples"
 
 
 def capitalize(text: str) -> str:

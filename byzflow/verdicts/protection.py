@@ -26,6 +26,10 @@ class Basis(TypedDict, total=False):
     """The `Source` of the finding on each sender of this round that is suspect or unusual."""
     dropped: dict[str, str]
     """The reason for each sender whose update a filter has dropped. That is no lasting exclusion."""
+    claims: dict[str, str]
+    """The name or partition that each Flower client of this round reports, or the examples of a rejected one."""
+    identical: int
+    """The number of equal updates, if they are at least half of the round."""
     updates: int
     votes: int
     """If too few updates were usable: their number, and that of the missing ones that counted as no change."""
@@ -46,10 +50,19 @@ def describe_excess(basis: Basis, suspects: int, participants: int) -> str:
     text = f"{suspects} {noun} took part, but f is {f}, so the protection may have failed."
     if 2 * suspects >= participants:
         return f"{text} No f covers half of a round, so train again without those that prove faulty."
-    setting = f"f={suspects}" if f else f"'auto' and f={suspects}"
+    setting = f'"auto" and f={suspects}'
     if 2 * (suspects + 1) < participants:
         setting += " or more"
     return f"{text} If they are faulty, train again with {setting}."
+
+
+def describe_identical(basis: Basis) -> str:
+    if "identical" not in basis:
+        return ""
+    return (
+        f"{basis['identical']} updates are identical, so the model may learn from only one participant. Check that "
+        "each has its own data, and that a loop stores deepcopy(model.state_dict())."
+    )
 
 
 def has_credible_loss(basis: Basis) -> bool:
@@ -72,6 +85,7 @@ def describe_loss_growth(basis: Basis) -> str:
 def list_new_failures(basis: Basis, suspects: int, participants: int, logged: set[str]) -> list[str]:
     """Return a warning for each sign in this round that is not in `logged`, and add it there."""
     texts = {"suspects": describe_excess(basis, suspects, participants), "loss": describe_loss_growth(basis)}
+    texts["identical"] = describe_identical(basis)
     new = {sign: text for sign, text in texts.items() if text and sign not in logged}
     logged.update(new)
     return list(new.values())

@@ -33,7 +33,7 @@ WRONG_LOSS = "server_loss does not behave like a loss"
 FIELDS_WITH_NAMES = (
     *("participants", "weights", "sizes", "suspects", "rejected", "missing", "failed", "attackers", "sites"),
     *("departed", "unusual", "set_aside", "losses", "examples", "unmatched_exclusions", "joined", "trusted"),
-    *("evaluations", "exclusions", "sources"),
+    *("evaluations", "exclusions", "sources", "claims"),
 )
 
 
@@ -95,7 +95,8 @@ class Round:
     """The reason for each participant of this round that the aggregator excludes."""
     basis: Basis = field(default_factory=Basis)
     sources: Mapping[str, str] = field(default_factory=dict)
-    """Those of `basis`, by name."""
+    claims: Mapping[str, str] = field(default_factory=dict)
+    """These two are those of `basis`, by name."""
 
     __setstate__ = make_setstate()
 

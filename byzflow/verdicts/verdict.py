@@ -20,8 +20,10 @@ from byzflow.verdicts.participants import (
     Entry,
     capitalize,
     collect_accusations,
+    collect_claims,
     collect_usages,
     format_rounds,
+    join_sentences,
 )
 from byzflow.verdicts.participants import LOW_SHARE as LOW_SHARE
 from byzflow.verdicts.participants import REJECTED as REJECTED
@@ -37,6 +39,7 @@ MAX_LINE_CHARS = 600
 MIN_SHARING_PARTICIPANTS = 3  # fewer are not compared
 UNDECIDED = (LOW_SHARE, UNUSUAL)
 WEAK_EVIDENCE = "A low share or an unusual update is weak evidence, which honest participants often cause too."
+LARGE_SITE = "Its size may explain that"
 BLIND_SPOTS = "A backdoor or one mislabelled class can pass unnoticed."
 NO_AGREEMENT = "The updates differ so much that, without validation data, even a plain fault can hide."
 # This is for ranks, whose entries have no assessment.
@@ -58,7 +61,7 @@ SHARED_CAUSES = (
 SHARED_STEP = (
     "rule out the shared causes, and only then check the labels and units of measurement at single participants"
 )
-MANUAL_PAGE = "Further steps are in docs/verdict.md."
+NAMING_STEP = 'Node numbers are the server\'s. To see your own, let each client report a metric "client-id".'
 
 
 @dataclass(frozen=True)
@@ -99,7 +102,7 @@ class Verdict:
         "ended early" has the error or the signal that ended a training of ranks.
         "recovery" has the commands that remove the suspects, and "recovered" the steps that were taken.
     rarely_compared : the number of participants that took part in too few rounds to be suspect, as with sampling.
-    entries : the texts that the log and the page show, with all findings on a participant in one entry.
+    entries : all findings on a participant in one entry, as the page shows them. The log has only its `summary`.
     checks : the course of the validation loss, or why little could be checked; or "".
 
     `make_verdict` returns the verdict of a run.
@@ -165,6 +168,7 @@ class Verdict:
         if self.unit == "step" or self.participants is None or "simulated" in self.training:
             return False
         names = {finding.participant for finding in self.findings if finding.kind in (SUSPECT, *UNDECIDED)}
+        names -= {entry.participant for entry in self.entries if LARGE_SITE in entry.assessment}
         return 2 * len(names) > self.participants >= MIN_SHARING_PARTICIPANTS
 
     def _format_opening(self) -> list[str]:
@@ -240,7 +244,7 @@ def _group_by_kind(entries: Sequence[Entry]) -> list[list[Entry]]:
 def _format_entries(entries: Sequence[Entry], max_lines: int) -> list[str]:
     """Return lines for entries of one kind. The last line also names those without a line."""
     lines = [entry.format_line() for entry in entries[:max_lines]]
-    others = [entry.participant for entry in entries[max_lines:]]
+    others = [entry.format_participant() for entry in entries[max_lines:]]
     if others:
         rest = f". Also {entries[0].kind}: {join_names(others, MAX_NAMES)}"
         room = max(MAX_LINE_CHARS - len(rest), MAX_LINE_CHARS // 4)
@@ -254,7 +258,7 @@ def _choose_advice(findings: Sequence[Finding], last: Round) -> str:
     kinds = {item.kind for item in findings if item.kind not in UNDECIDED or item.participant not in explained}
     if any(FILTERED in item.evidence for item in findings):
         kinds.add(FILTERED)
-    return next((f"Next: {step}. {MANUAL_PAGE}" for kind, step in NEXT_STEPS.items() if kind in kinds), "")
+    return next((f"Next: {step}." for kind, step in NEXT_STEPS.items() if kind in kinds), "")
 
 
 def needs_attention(verdict: Verdict, dropouts: Collection[str] = ()) -> bool:
@@ -310,10 +314,12 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
         training=training,
         rarely_compared=_count_rarely_compared([*earlier, *rounds], named),
         entries=tuple(entries),
-        checks=_describe_checks(rounds, has_suspects),
+        checks=_join(" ", protection.describe_identical(rounds[-1].basis), _describe_checks(rounds, has_suspects)),
     )
     if verdict._may_have_shared_cause:
-        return replace(verdict, advice=f"Next: {SHARED_STEP}. {MANUAL_PAGE}")
+        return replace(verdict, advice=f"Next: {SHARED_STEP}.")
+    if verdict.advice and " examples" in entries[0].claim:
+        return replace(verdict, advice=f"{verdict.advice} {NAMING_STEP}")
     return verdict
 
 
@@ -394,9 +400,11 @@ def _judge_participants(
             unusual[name] = f"in {usage.explained} earlier rounds, {DISAGREES}"
         elif usage.is_often(usage.dropped) and name not in low_shares:
             unusual.setdefault(name, usage.describe_cause())
-    unusual = dict(sorted(unusual.items(), key=lambda item: -usages[item[0]].unused))
+    sized_rounds = [round for round in rounds if round.examples or round.sizes]
+    large = set[str]().union(*map(costs.find_large_sites, sized_rounds))
+    unusual = dict(sorted(unusual.items(), key=lambda item: (item[0] in large, -usages[item[0]].unused)))
     by_kind = {
-        SUSPECT: {name: accusations[name] for name in spans},
+        SUSPECT: {name: "; ".join(accusations[name]) for name in spans},
         **{kind: _describe_reasons(rounds, kind) for kind in (REJECTED, FAILED, MISSING)},
         LOW_SHARE: {name: usages[name].describe_cause() for name in low_shares if name not in spans},
         SERVED_BADLY: describe_badly_served(select_kept_rounds(rounds, kept_round)) | describe_poor_evaluations(rounds),
@@ -406,6 +414,7 @@ def _judge_participants(
         by_kind[MISSING][name] = _join("; ", by_kind[MISSING].get(name), departure)
 
     entries = []
+    identities = collect_claims(rounds)
     for name in dict.fromkeys(name for kind in KINDS for name in by_kind[kind]):
         usage = usages[name]
         texts = {kind: by_kind[kind][name] for kind in KINDS if name in by_kind[kind]}
@@ -422,7 +431,16 @@ def _judge_participants(
         reasons = _drop_repeated_facts([texts[kind] for kind in compared])
         reasons += [usage.describe_loss(), texts[SERVED_BADLY]] if SERVED_BADLY in texts else [claims]
         assessment = usage.assess(gravest, has_protection_failed)
-        entries.append(Entry(name, gravest, _join("; ", use, *absences), _join("; ", *reasons), assessment))
+        strongest = accusations[name][0] if gravest == SUSPECT else next(filter(None, texts.values()), "")
+        caveat = assessment if gravest in (SUSPECT, REJECTED, FAILED) else ""
+        if name in large and gravest in UNDECIDED:
+            caveat = LARGE_SITE
+            assessment = _join(". ", caveat, assessment)
+        summary = ""
+        if compared:
+            summary = join_sentences(usage.summarize(len(rounds), low_shares.get(name)), strongest, caveat)
+        details = _join("; ", use, *absences), _join("; ", *reasons), assessment
+        entries.append(Entry(name, gravest, *details, identities.get(name, ""), summary))
     return [Finding(name, kind, text) for kind in by_kind for name, text in by_kind[kind].items()], entries
 
 

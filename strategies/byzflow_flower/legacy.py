@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import inspect
 import math
+import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -296,6 +297,8 @@ class _LegacyAdapter(Strategy):
     """Adapter from a strategy of the older API to the Message API, as far as `byzflow_flower.Robust` needs it."""
 
     guard: ClaimGuard
+    was_read = False
+    """Whether the app's own code has read a result in the latest round of training."""
 
     def __init__(self, strategy: LegacyStrategy) -> None:
         self.strategy = strategy
@@ -327,8 +330,9 @@ class _LegacyAdapter(Strategy):
         for reply in replies:
             node, examples = reply.metadata.src_node_id, reply.content.metric_records["metrics"][EXAMPLES]
             arrays = to_parameters(reply.content.array_records["arrays"])
-            results.append((node, FitRes(OK, arrays, cast(int, examples), self._extract_metrics(reply))))
+            results.append((node, _UnreadFitRes(OK, arrays, cast(int, examples), self._extract_metrics(reply))))
         parameters, self.reported = self._call_strategy("fit", server_round, results)
+        self.was_read = any(type(result) is FitRes for _, result in results)
         return None if parameters is None else to_record(parameters), None
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
@@ -385,6 +389,16 @@ class _LegacyAdapter(Strategy):
                 return aggregate(server_round, [(self.proxies[node], result) for node, result in results], [])
         finally:
             self.results = {}
+
+
+class _UnreadFitRes(FitRes):
+    """A result that turns into a plain `FitRes` when other code than Flower's average reads it."""
+
+    def __getattribute__(self, name: str) -> Any:
+        reader = str(sys._getframe(1).f_globals.get("__name__"))
+        if not reader.startswith(("flwr.", __name__)):
+            object.__setattr__(self, "__class__", FitRes)
+        return object.__getattribute__(self, name)
 
 
 @dataclass(frozen=True)

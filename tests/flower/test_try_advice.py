@@ -7,6 +7,7 @@ from math import nan
 import pytest
 
 from byzflow_flower import AttackedGrid
+from byzflow_flower.audit.trail import AuditTrail
 from byzflow_flower.cli.runs import Cell, Outcome, Plan
 from byzflow_flower.cli.table import write_verdict
 from byzflow_flower.digits.settings import VALIDATED
@@ -69,6 +70,14 @@ def test_the_last_line_protects_the_app(app_writer, evaluate_fn, f):
     strategy, result = names["main"](AttackedGrid(make_grid(), "sign_flip(scale=8)", f=f), None)
     assert strategy.f == f
     assert measure_target_distance(result.arrays) < 1
+
+
+def test_a_named_auto_gets_the_given_f(app_writer, monkeypatch):
+    app_writer("measure_loss")
+    tolerated = set()
+    monkeypatch.setattr(AuditTrail, "log_verdict", lambda trail: tolerated.add(trail.training[-1].basis["f"]))
+    assert invoke_try(*ARGUMENTS, "--aggregator", "auto", "--f", "1").exit_code == 0
+    assert tolerated == {1}
 
 
 def test_clients_validate_if_only_they_report_a_loss(app_writer):

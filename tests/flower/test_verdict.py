@@ -134,7 +134,7 @@ def test_a_high_reported_loss_is_unusual_and_no_warning(tmp_path, caplog):
     assert [(finding.participant, finding.kind) for finding in verdict.findings] == [("node 103", "unusual")]
     assert verdict == byzflow.make_verdict(tmp_path / "audit.jsonl")
     assert {record.levelname for record in caplog.records if "unusual" in record.getMessage()} == {"INFO"}
-    assert "training loss 9, others 1" in caplog.text
+    assert "training loss 9, others 1" in verdict.entries[0].reason
 
 
 def test_a_frozen_array_hides_no_attacker():
@@ -195,7 +195,7 @@ def test_more_suspects_than_f_are_logged_at_once_and_begin_the_verdict(tmp_path,
     robust = Robust(FedAvg(), "auto", f=1, audit_file=tmp_path / "audit.jsonl")
     run_strategy(robust, make_grid(9, {0: make_client(reply_with_far_model), 1: make_client(reply_with_far_model)}), 5)
     assert caplog.text.count("round 3: 2 suspects took part") == 1
-    assert "with f=2" in byzflow.make_verdict(robust).lines()[0]
+    assert '"auto" and f=2' in byzflow.make_verdict(robust).lines()[0]
     assert byzflow.make_verdict(tmp_path / "audit.jsonl").lines() == byzflow.make_verdict(robust).lines()
 
 

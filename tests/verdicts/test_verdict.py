@@ -67,7 +67,9 @@ def test_the_log_has_one_line_for_each_change():
         "round 5: north is no longer suspect",
         "round 10: the model hardly learns from east: its weight is near 0",
     ]
-    assert "suspect from round 3 to 4. Evidence: very far" in str(judge_rounds(log.rounds))
+    entry = judge_rounds(log.rounds).entries[0]
+    assert entry.updates.endswith("suspect from round 3 to 4")
+    assert "Evidence: very far" in entry.format_line()
 
 
 def test_a_node_of_a_graph_is_judged_by_its_neighbours_in_the_rounds_that_it_sent():
@@ -132,7 +134,7 @@ def test_sampled_participants_with_too_few_rounds_get_no_clearance():
 
 def test_a_suspicion_with_a_pause_tells_its_number_of_rounds():
     rounds = [Round(k, NAMES, suspects={"east": "far"} if k in (3, 4, 9) else {}) for k in range(1, 10)]
-    assert "east: suspect in 3 rounds from round 3" in str(judge_rounds(rounds))
+    assert "suspect in 3 rounds from round 3" in judge_rounds(rounds).entries[0].updates
 
 
 def test_a_participant_that_was_silent_and_then_left_has_one_finding():

@@ -11,6 +11,7 @@ from logging import INFO, WARNING, getLogger
 from byzflow.aggregation.participation import LogBackoff
 from byzflow.common.name_lists import join_names
 from byzflow.verdicts import costs
+from byzflow.verdicts.participants import collect_claims
 from byzflow.verdicts.protection import list_new_failures
 from byzflow.verdicts.recovery import describe_unmatched_exclusions
 from byzflow.verdicts.rounds import SILENCES, name_node
@@ -106,7 +107,12 @@ class ChangeLog:
 def _list_node_changes(before: RoundAudit, audit: RoundAudit) -> list[str]:
     earlier = dict((before.suspects or {}).items())
     suspects = audit.suspects or {}
-    lines = [f"node {node} is suspect: {evidence}" for node, evidence in suspects.items() if node not in earlier]
+    new = {node: evidence for node, evidence in suspects.items() if node not in earlier}
+    claims = collect_claims([convert_audit(audit)]) if new else {}
+    lines = []
+    for node, evidence in new.items():
+        claim = claims.get(name_node(node))
+        lines.append(f"node {node} is suspect: {evidence}" + (f". Self-reported: {claim}" if claim else ""))
     for node in earlier:
         if node in audit.departed:
             lines.append(f"the suspect node {node} has disconnected")
@@ -137,7 +143,7 @@ def _describe_missing_clients(audit: RoundAudit) -> str:
         text += f" Missing: {join_names([audit.names.get(node, node) for node in missing], MAX_SHOWN_NODES)}."
     has_exclusions = bool(set(audit.set_aside).difference(audit.unmatched_exclusions))
     if has_exclusions and not audit.rejected and not round.lacks_majority:
-        return f"{text} The others are excluded, or have left: sample more clients, or set a lower f"
+        return f'{text} The others are excluded, or have left: sample more clients, or use "auto" with a lower f'
     if any(rejection.reason == NO_REPLY for rejection in audit.rejected):
         text += " A longer timeout may help."
     return f"{text} {costs.advise_on_shortage([round])}"

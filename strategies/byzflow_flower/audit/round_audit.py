@@ -308,6 +308,7 @@ def convert_audit(audit: RoundAudit) -> Round:
     node_ids |= {node: repr(cid) for node, cid in audit.client_ids.items()}
     senders = {**audit.weights, **audit.distances}
     sources = audit.basis.get("sources", {})
+    claims = {int(node): text for node, text in audit.basis.get("claims", {}).items() if node.isdecimal()}
     exclusions = {str(node): audit.exclusions[node] for node in senders if node in audit.exclusions}
     exclusions |= audit.basis.get("dropped", {})
     return Round(
@@ -336,6 +337,7 @@ def convert_audit(audit: RoundAudit) -> Round:
         validation=audit.validation,
         exclusions={get_name(node): exclusions[str(node)] for node in senders if str(node) in exclusions},
         basis=audit.basis,
+        claims=rename(claims),
         sources={get_name(node): sources[str(node)] for node in senders if str(node) in sources},
     )
 

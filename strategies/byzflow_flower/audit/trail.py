@@ -6,6 +6,7 @@ import sys
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import cached_property
 from itertools import islice
 from logging import INFO, WARNING, getLogger
 from pathlib import Path
@@ -52,6 +53,7 @@ class AuditTrail:
     _earlier_evaluations = 0  # of other runs
     _server_metrics: Mapping[str, float] = {}
     _written_reputation: Reputation | None = None  # whose scores the file has
+    _median_note: str | None = ""  # None once it is logged
     _last_line = b""  # in the file, of the latest round of training
     unchanged_rounds = 0
     """The last rounds in a row with an update of zero, or in which the strategy returned no model."""
@@ -76,6 +78,10 @@ class AuditTrail:
         vars(self).update({"_changes": ChangeLog(), "_kept_reports": {}} | state)  # earlier releases had none
         if (folder := vars(self).pop("board folder", None)) is not None:
             self._board = _open_tensorboard(folder)
+
+    @cached_property
+    def claimed_names(self) -> dict[int, str]:
+        return {}
 
     @property
     def excluded(self) -> tuple[int, ...]:
@@ -107,11 +113,32 @@ class AuditTrail:
         verdict = self.judge_run()
         if verdict is None:
             return
+        if self._median_note:
+            log(INFO, "%s", self._median_note)
+            self._median_note = None
         dropouts = set(self._changes.list_dropouts(len(self.training))).intersection(self.members or ())
         names = {name_node(node, self.names.get(node)) for node in dropouts}
         level = WARNING if needs_attention(verdict, names) or self.training[-1].unmatched_exclusions else INFO
         for line in verdict.lines():
             log(level, "%s", line)
+
+    def note_medians(self, text: str, differs: bool) -> None:
+        """Log once that metrics are medians: as soon as one `differs` from Flower's mean, or else with the verdict."""
+        if text and self._median_note is not None:
+            self._median_note = None if differs else text
+            if differs:
+                log(INFO, "%s", text)
+
+    def add_claims(self, audit: RoundAudit, names: Mapping[int, str], examples: Mapping[int, str]) -> None:
+        """Give a round of training what its nodes report of themselves. It has the examples of accepted ones."""
+        self.claimed_names.update(names)
+        rejected = [rejection.node_id for rejection in audit.rejected]
+        claims = {str(node): examples[node] for node in rejected if node in examples}
+        for node in (*audit.examples, *rejected):
+            if node in self.claimed_names:
+                claims[str(node)] = self.claimed_names[node]
+        if claims:
+            audit.basis["claims"] = claims
 
     def record_training(self, audit: RoundAudit, f: int, asked: Collection[int] = ()) -> None:
         """Record a round of training with at most f malicious nodes, add suspicions and exclusions, and log it."""

@@ -54,7 +54,7 @@ class ClaimGuard:
         """Return the values for a metric function. Those of a client that did not change are the same object."""
         if self.mode == "median":
             return [{examples_key: 1} | values for values in protect_claims(claims, self.f).values]
-        if self.mode == "raw":
+        if self.mode in ("raw", "mean"):
             return list(claims)
         return self.cap_claims(nodes, claims, examples_key)
 

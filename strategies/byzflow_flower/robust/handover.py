@@ -85,6 +85,8 @@ class Handover:
         self._warnings: dict[Hashable, str] = {}  # of changed values; they matter only to a step that reads them
         self._examples_key = (MAIN_RECORD, MetricRecord, weighted_by)
         self._weights: dict[int, float] = {}  # by the id of a reply; empty for medians
+        if guard.mode == "mean":
+            weights = [reply.examples for reply in replies]
         if weights:
             self._weights = {id(reply): weight for reply, weight in zip(replies, weights, strict=True)}
         self._arrays_name, self._metrics_name = _find_usual_record_names(replies)

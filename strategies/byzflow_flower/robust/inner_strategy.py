@@ -22,6 +22,7 @@ from byzflow_flower.robust import wrapping
 from byzflow_flower.robust.claim_guard import ClaimGuard
 from byzflow_flower.robust.claims import MAX_OWN_FACTOR, compute_mean_metrics, compute_median_metrics, omit_metric
 from byzflow_flower.robust.handover import Handover, Protection, Step, StepFailed
+from byzflow_flower.robust.identities import IDENTITY_KEY
 from byzflow_flower.robust.metric_functions import is_from_flower
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.privacy import ServerNoise, allow_zero_step, find_privacy_wrappers
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
 
 logger = getLogger("flwr")  # Flower's own
 FIXED_CLIPPING = "DifferentialPrivacyServerSideFixedClipping"
+MIN_METRIC_GAP = 0.05  # relative; a smaller one hardly changes how a score reads
 PLAIN_CLASSES = ("FedAvg", "FaultTolerantFedAvg")  # their steps return the mean as it is
 
 
@@ -140,8 +142,8 @@ class InnerStrategy:
         if not self._own_train or self._gets_own_replies or self._metrics is not None:
             return ""
         text = (
-            f"{self._own_train} gets the same robust model and the median of each metric in all replies, so what it "
-            "does for single clients, such as weighing or choosing them, has no effect."
+            f"{self._own_train} gets the same robust model and the median of each metric in all replies. That matters "
+            "only if it treats clients differently, as by weighing or choosing them."
         )
         if self.is_plain_mean:
             return f'{text} Pass strategy_metrics="own" to accept that'
@@ -152,7 +154,7 @@ class InnerStrategy:
             "protection"
         )
 
-    def _describe_own_evaluate(self) -> str:
+    def _describe_own_evaluate(self, has_one_value: bool = False) -> str:
         """Return the notice that a custom step of evaluation gets protected metrics, or "" if none is due."""
         if not self._own_evaluate or self.is_plain_mean or self._metrics is not None:
             return ""
@@ -161,10 +163,37 @@ class InnerStrategy:
                 f"{self._own_evaluate} gets each client's own numbers, up to {MAX_OWN_FACTOR} times the usual ones. "
                 'strategy_metrics="clipped" protects it better, "plausible" accepts that, and "own" changes no value'
             )
+        effect = "metrics that are clipped to the range of honest ones"
+        if has_one_value:
+            effect = "the same value of each metric for all clients, their median"
         return (
-            f"{self._own_evaluate} gets metrics that are clipped to the range of honest ones. "
-            'strategy_metrics="clipped" accepts that, "median" gives it medians, and "own" changes no value'
+            f'{self._own_evaluate} gets {effect}. Pass strategy_metrics="plausible" for the numbers of each client, '
+            'or "clipped" to accept that. "own" changes no value'
         )
+
+    def describe_medians(self, step: Step, replies: Sequence[Reply]) -> tuple[str, bool]:
+        """Return the notice that a step reports medians, or "", and whether a score is far from Flower's mean."""
+        function = getattr(self.innermost, f"{step}_metrics_aggr_fn", None)
+        is_median = is_from_flower(function)
+        if step == "evaluate" and self._own_evaluate:
+            is_median &= wrapping.extends_fedavg_evaluation(self._strategy)
+        elif step == "evaluate" and function is None:  # the loss of the older API
+            is_median = self._metrics != "own"
+        is_chosen = self.guard.mode in ("mean", "median") or self._metrics == "median"
+        if self.is_plain_mean or is_chosen or not is_median:
+            return "", False
+        claims = [omit_metric(reply.metrics, self.weighted_by_key) for reply in replies]
+        text = "the reported metrics are the clients' medians, and not Flower's weighted means"
+        if function is None:
+            text = "the reported loss is the clients' median of that metric, and not Flower's weighted mean"
+        remedy = 'Pass function_metrics="mean" for the mean, which one faulty client can falsify'
+        if step == "evaluate":
+            means = compute_mean_metrics(claims, [reply.examples for reply in replies])
+            for name, median in compute_median_metrics(claims, 0).items():
+                is_score = isinstance(median, float) and not IDENTITY_KEY.fullmatch(name)
+                if is_score and abs(median - means[name]) > MIN_METRIC_GAP * abs(means[name]):
+                    return f"{text}: {name!r:.40} is now {median:.3g}, its mean {means[name]:.3g}. {remedy}", True
+        return f"{text}. {remedy}" if any(claims) else "", False
 
     def _describe_own_loop(self) -> str:
         """Return the notice that a custom `start` is only partly protected, or "" if none is due."""
@@ -241,10 +270,11 @@ class InnerStrategy:
                 logger.warning("aggregate_train: round %d changes nothing: %s", result.audit.server_round, error)
             return self._get_unchanged_model(), None
         can_pass_on = bool(self._own_train) and wrapping.can_pass_on(self._strategy)
-        is_affected = handover.was_read or not can_pass_on  # whether the step may depend on single replies
+        watcher: Any = self._strategy if wrapping.is_older_api(self._strategy) else handover
+        is_affected = watcher.was_read or not can_pass_on  # whether the step may depend on single replies
         if self._gets_own_replies and is_affected:
             self._warn_of_means("train", replies, examples, differs=True)
-        if can_pass_on and handover.was_read:
+        if can_pass_on and watcher.was_read:
             text = self._describe_own_train()
             if text:
                 self.guard.warn_once("own train", text)
@@ -265,12 +295,12 @@ class InnerStrategy:
         def call_strategy(protection: Protection) -> MetricRecord | None:
             weights = examples if self.is_plain_mean else None
             handover = Handover(replies, self.weighted_by_key, f, protection, weights, self.guard)
-            if self.is_plain_mean and not self._own_evaluate:
+            if self.is_plain_mean and protection != "own":
                 handover.set_num_examples(examples)
             metrics = handover.call_strategy(self._make_view(), "evaluate", server_round, bool(self._own_evaluate))
             is_affected = handover.was_read or not wrapping.can_pass_on(self._strategy)
             if is_affected:
-                text = self._describe_own_evaluate()
+                text = self._describe_own_evaluate(has_one_value=not f or len(replies) <= 2 * f + 1)
                 if text:
                     self.guard.warn_once("own evaluate", text)
             return cast(MetricRecord | None, metrics)
@@ -306,6 +336,8 @@ class InnerStrategy:
 
     def _choose_evaluation_protection(self, f: int) -> Protection:
         """Return the `protection` of the `Handover` for an evaluation. An "own" result means no protection at all."""
+        if self.guard.mode == "mean" and not self._own_evaluate and wrapping.is_older_api(self._strategy):
+            return "own"  # there, the step itself averages the losses
         if self.is_plain_mean:
             return "own" if self._own_evaluate else "clipped"
         if self._metrics == "own":

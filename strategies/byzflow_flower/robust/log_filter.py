@@ -39,6 +39,20 @@ def log_verdict_after(trail: AuditTrail) -> Iterator[None]:
             trail.log_verdict()
 
 
+@contextmanager
+def hide_weighting() -> Iterator[None]:
+    """Drop the line "Weighted by" from Flower's summary. That of `Robust` says how the examples count."""
+
+    def is_kept(record: LogRecord) -> bool:
+        return "── Weighted by:" not in str(record.msg)
+
+    getLogger("flwr").addFilter(is_kept)
+    try:
+        yield
+    finally:
+        getLogger("flwr").removeFilter(is_kept)
+
+
 def log_verdict_at_end(trail: AuditTrail) -> None:
     """Log the verdict when Flower logs the end of the run. The older API and outer wrappers tell no strategy of it."""
     _WAITING.setdefault(trail, get_ident())

@@ -33,8 +33,9 @@ from byzflow_flower.robust.wrapping import list_nested_strategies
 logger = getLogger("flwr")  # Flower's own
 DOES_NOT_HOLD = "Flower's privacy guarantee does not hold"
 NOISE_NEEDS_F = (
-    "with differential privacy, Robust does not choose f, because the noise is made for a mean of all clients: give f, "
-    "or keep the guarantee with Robust(wrapper, 'auto') around a wrapper with an accountant, and without server_loss"
+    "with differential privacy, Robust does not choose f, because the noise is made for a mean of all clients: give f "
+    "with 'auto', or keep the guarantee with Robust(wrapper, 'auto') around a wrapper with an accountant, and without "
+    "server_loss"
 )
 VALIDATORS_SEE_UPDATES = (
     "ClientLoss sends models without noise, from which a validator can compute other clients' updates: remove it, or "

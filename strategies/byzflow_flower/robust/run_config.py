@@ -158,7 +158,11 @@ OPTIONS = (
         empty_is_unset=False,
     ),
     Option("buffer_names"),
-    Option("function_metrics", (str,), 'client metrics for your metric functions: `"capped"`, `"raw"` or `"median"`'),
+    Option(
+        "function_metrics",
+        (str,),
+        'client metrics for your metric functions: `"capped"`, `"raw"`, `"median"` or `"mean"`',
+    ),
     Option(
         "strategy_metrics",
         (str,),

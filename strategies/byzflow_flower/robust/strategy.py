@@ -33,8 +33,9 @@ from byzflow_flower.robust.checkpoint import prepare_checkpoint_file
 from byzflow_flower.robust.claim_guard import ClaimGuard
 from byzflow_flower.robust.client_loss import ClientLoss, Validators, prepare_server_loss
 from byzflow_flower.robust.differences import ReplyReader, check_strategy_adds_replies
+from byzflow_flower.robust.identities import read_identities
 from byzflow_flower.robust.inner_strategy import InnerStrategy, check_strategy
-from byzflow_flower.robust.log_filter import install_log_filters, log_verdict_at_end
+from byzflow_flower.robust.log_filter import hide_weighting, install_log_filters, log_verdict_at_end
 from byzflow_flower.robust.observation import read_evaluation
 from byzflow_flower.robust.options import (
     DEFAULT_BUFFERS,
@@ -179,7 +180,7 @@ class Robust(ForwardedAttributes, Strategy):
     function_metrics : the values for the app's metric functions. "raw": exactly as sent. "median": the medians for all
         clients, which makes a maximum or a sum wrong. "capped": each client's own, but example counts that distort a
         mean are capped, with a warning, until any f clients hold less than half. Metrics that count samples are scaled
-        in proportion.
+        in proportion. "mean": as "raw", and without such a function, Flower's weighted means replace the medians.
     strategy_metrics : the metrics that the strategy's `aggregate_*` methods see. "own": exactly as sent, without
         protection. "median": the medians. "clipped": the medians in training, and numbers within the range of honest
         ones in an evaluation. "plausible": the same, but numbers from 0 to 10 times that range stay, and numbers of
@@ -258,7 +259,7 @@ class Robust(ForwardedAttributes, Strategy):
         server_update: Callable[[ArrayRecord], ArrayRecord] | None = None,
         checkpoint: str | Path | None = None,
         server_loss: Callable[[ArrayRecord], Any] | ClientLoss | str | None = None,
-        function_metrics: Literal["capped", "raw", "median"] = "capped",
+        function_metrics: Literal["capped", "raw", "median", "mean"] = "capped",
         strategy_metrics: Literal["own", "plausible", "clipped", "median"] | None = None,
         differences: Sequence[str] | None = None,
         exclude_nodes: Collection[int] = (),
@@ -415,7 +416,8 @@ class Robust(ForwardedAttributes, Strategy):
         validators = self._run.aggregator.validators
         nodes = self._run.get_node_options() | {"validators": validators and validators.settings.nodes}
         log_settings(self.rule, nodes, self.examples_cap, self._buffer_rule, self._run.nodes.sizes)
-        self.strategy.summary()
+        with hide_weighting():
+            self.strategy.summary()
 
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
@@ -470,6 +472,7 @@ class Robust(ForwardedAttributes, Strategy):
         if not self._run.nodes.requests:  # no reply counts, and a wrapper for privacy must still close its round
             return self.strategy.aggregate_train(server_round, [])
         is_first = len(self.audit) == 0
+        replies = list(replies)
         valid, rejected = self._reply_validator.validate_training(replies, self.weighted_by_key, self.operator, self.f)
         members = self._run.nodes.connected.difference(self._run.trail.set_aside) or None
         self._run.trail.members = self._run.aggregator.members = members
@@ -478,6 +481,8 @@ class Robust(ForwardedAttributes, Strategy):
         audit = self._run.nodes.complete_audit(result.audit, self._run.trail.set_aside)
         if "next_loss" in audit.basis and self._run.wrapped.may_change_step:
             del audit.basis["next_loss"]
+        self._run.trail.add_claims(audit, *read_identities(replies, self.weighted_by_key))
+        self._run.trail.note_medians(*self._run.wrapped.describe_medians("train", result.replies))
         self._run.trail.record_training(audit, self.f, self._run.nodes.asked["train"])
         weighs_equally = self._run.nodes.sizes is None and self.examples_cap is None
         if is_first and weighs_equally and self._noise is None:  # the noise needs equal weights
@@ -527,6 +532,9 @@ class Robust(ForwardedAttributes, Strategy):
         if self._run.aggregator.needs_audit:
             reports = {reply.node_id: read_evaluation(reply, self.weighted_by_key) for reply in valid}
         self._run.trail.record_evaluation(audit, self._run.nodes.asked["evaluate"], reports)
+        names, _ = read_identities([reply.message for reply in valid], self.weighted_by_key)
+        self._run.trail.claimed_names.update(names)
+        self._run.trail.note_medians(*self._run.wrapped.describe_medians("evaluate", valid))
         metrics = None
         try:
             if valid:

@@ -69,9 +69,18 @@ def find_custom_step(strategy: Any, steps: Iterable[str], averages: Collection[s
     return ""
 
 
+def is_older_api(strategy: Any) -> bool:
+    """Return whether this is the adapter around a strategy of Flower's older API."""
+    return type(strategy).__module__ == "byzflow_flower.legacy"
+
+
 def can_pass_on(strategy: Any) -> bool:
     """Return whether a strategy's own steps can hand their replies to a step of Flower that only averages them."""
-    if not isinstance(strategy, FedAvg) or len(list_nested_strategies(strategy)) > 1:
+    if is_older_api(strategy):
+        strategy = strategy.strategy
+    elif not isinstance(strategy, FedAvg):
+        return False
+    if len(list_nested_strategies(strategy)) > 1:
         return False
     if "aggregate_train" in vars(strategy) or find_custom_step(strategy, [CHECK_REPLIES_STEP]):
         return False

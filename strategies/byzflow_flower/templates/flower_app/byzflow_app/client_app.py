@@ -1,6 +1,6 @@
 """byzflow-app: the ClientApp."""
 
-from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 
 from byzflow_app.task import Net, choose_validation, load_data, with_trigger
@@ -25,7 +25,8 @@ def train(msg: Message, context: Context) -> Message:
         loader = with_trigger(loader, share=0.5)
     loss = train_fn(model, loader, context.run_config["local-epochs"], context.run_config["learning-rate"])
     metrics = MetricRecord({"train_loss": loss, "num-examples": len(loader.dataset)})
-    content = RecordDict({"arrays": ArrayRecord(model.state_dict()), "metrics": metrics})
+    site = ConfigRecord({"partition-id": context.node_config["partition-id"]})  # the verdict shows it
+    content = RecordDict({"arrays": ArrayRecord(model.state_dict()), "metrics": metrics, "site": site})
     return Message(content=content, reply_to=msg)
 
 

@@ -1,0 +1,160 @@
+"""An app's author can find a client and read a score, and the reports cost a run nothing."""
+
+import json
+import logging
+
+import numpy as np
+import pytest
+from flwr.app import ArrayRecord, ConfigRecord, MetricRecord
+from flwr.common import EvaluateRes, GetParametersRes, ndarrays_to_parameters
+from flwr.server import Server
+from flwr.server import strategy as older
+from flwr.serverapp.strategy import FedAvg
+
+import byzflow
+from byzflow.experiments.run_page import render_run_page
+from byzflow_flower import LocalGrid, Robust, RoundAudit, legacy
+from tests.flower.federation import (
+    make_client,
+    make_client_with_metrics,
+    make_grid,
+    make_initial_model,
+    make_reply,
+    run_strategy,
+)
+from tests.flower.logs import list_warnings
+from tests.flower.older_api import OK, START, StubClientProxy, make_client_manager, run_fit_rounds
+
+
+@pytest.mark.parametrize("factor", [-9, np.nan])
+@pytest.mark.parametrize(
+    ("report", "claim"),
+    [
+        (lambda node: {"partition-id": node - 1, "device": "cpu"}, "partition-id=1"),
+        (lambda node: {"site": f"<i>\x1b\n{node}"}, r"site='<i>\x1b\n2'"),
+        (lambda node: {"name": "resnet", "id": 10**400 + node}, "12 examples"),
+        (lambda node: {"cid": max(node, 2)}, "cid=2, like 1 more"),
+    ],
+)
+def test_an_entry_has_what_its_client_reports(report, claim, factor, tmp_path):
+    def answer(message, arrays, _):
+        node = message.metadata.dst_node_id
+        arrays = {name: values * (factor if node == 2 else 1) for name, values in arrays.items()}
+        reply = make_reply(message, arrays, {"num-examples": 10 + node})
+        reply.content["about"] = ConfigRecord(report(node))
+        return reply
+
+    file = tmp_path / "audit.jsonl"
+    strategy = Robust(FedAvg(fraction_evaluate=0.0), audit_file=file)
+    run_strategy(strategy, LocalGrid(dict.fromkeys(range(1, 5), make_client(answer))))
+    assert f"node 2 (self-reported: {claim}): " in str(byzflow.make_verdict(file))
+    assert "<i>" not in render_run_page(file)
+
+
+def make_scoring_grid(errors):
+    pairs = enumerate(zip([80, 10, 10], errors, strict=True))
+    return LocalGrid({node: make_client_with_metrics({"num-examples": n, "mae": mae}) for node, (n, mae) in pairs})
+
+
+@pytest.mark.parametrize(
+    ("first", "mode", "score", "lines"),
+    [(1.0, "capped", 2, 1), (2.0, "capped", 2, 1), (1.0, "mean", 1.2, 0)],
+)
+def test_the_log_says_once_that_a_score_is_a_median(first, mode, score, lines, caplog):
+    caplog.set_level(logging.INFO, "flwr")
+    result = run_strategy(Robust(FedAvg(), function_metrics=mode), make_scoring_grid([first, 2.0, 2.0]), 2)
+    for metrics in result.train_metrics_clientapp, result.evaluate_metrics_clientapp:
+        assert metrics[2]["mae"] == pytest.approx(score)
+    assert caplog.text.count('function_metrics="mean"') == lines
+    assert ("mean 1.2" in caplog.text) == ((first, mode) == (1, "capped"))
+    assert "Weighted by" not in caplog.text
+
+
+@pytest.mark.parametrize(("mode", "loss"), [("capped", 2), ("mean", 1.2)])
+def test_the_same_option_restores_the_loss_of_the_older_api(mode, loss, caplog):
+    caplog.set_level(logging.INFO, "flwr")
+    strategy = legacy.Robust(older.FedAvg(), function_metrics=mode)
+    sample = strategy.configure_evaluate(1, ndarrays_to_parameters(START), make_client_manager(list("abc")))
+    reports = zip(sample, [(1.0, 80), (2.0, 10), (2.0, 10)], strict=True)
+    results = [(client, EvaluateRes(OK, *report, {})) for (client, _), report in reports]
+    assert strategy.aggregate_evaluate(1, results, [])[0] == pytest.approx(loss)
+    assert ("mean 1.2" in caplog.text) == (mode == "capped")
+
+
+@pytest.mark.parametrize(("option", "expected"), [(None, [2, 2, 2]), ("plausible", [1, 2, 3])])
+def test_three_clients_get_one_value_and_the_warning_names_the_remedy(option, expected, caplog):
+    class Listing(FedAvg):
+        def aggregate_evaluate(self, server_round, replies):
+            return MetricRecord({"all": sorted(reply.content["metrics"]["mae"] for reply in replies)})
+
+    result = run_strategy(Robust(Listing(), strategy_metrics=option), make_scoring_grid([1.0, 2.0, 3.0]), 1)
+    assert result.evaluate_metrics_clientapp[1]["all"] == expected
+    assert any("same value" in line and "plausible" in line for line in list_warnings(caplog)) == (option is None)
+
+
+@pytest.mark.parametrize("reads", [False, True])
+def test_an_older_subclass_is_warned_only_if_it_reads_a_result(reads, caplog):
+    class Saving(older.FedAvg):
+        def aggregate_fit(self, server_round, results, failures):
+            self.count = results[0][1].num_examples if reads else len(results)
+            self.latest = super().aggregate_fit(server_round, results, failures)
+            return self.latest
+
+    run_fit_rounds(legacy.Robust(Saving(fit_metrics_aggregation_fn=lambda _: {})), 2)
+    assert sum("Saving.aggregate_fit" in line for line in list_warnings(caplog)) == reads
+
+
+@pytest.mark.parametrize("has_own_sample", [False, True])
+def test_the_first_model_respects_the_apps_manager_timeout_and_minimum(has_own_sample, node_wait_clock):
+    timeouts = []
+    manager = make_client_manager(["0"])
+
+    def get_parameters(ins, timeout, group_id):
+        timeouts.append(timeout)
+        return GetParametersRes(OK, ndarrays_to_parameters(START))
+
+    def connect_client(seconds):
+        node_wait_clock.now += seconds
+        manager.register(StubClientProxy(str(len(manager) % 5)))
+        for client in manager.all().values():
+            client.get_parameters = get_parameters
+
+    node_wait_clock.sleep = connect_client
+    connect_client(0)
+    if has_own_sample:
+        manager.sample = lambda count: list(manager.all().values())
+    Server(client_manager=manager, strategy=legacy.Robust(older.FedAvg(min_available_clients=5))).fit(0, timeout=7)
+    assert timeouts == [7] * (1 if has_own_sample else 5)
+
+
+def test_the_last_round_is_in_the_file_before_the_final_evaluation(tmp_path):
+    file = tmp_path / "audit.jsonl"
+
+    def count_lines(round, model):
+        return MetricRecord({"lines": file.read_text().count("\n")})
+
+    Robust(FedAvg(), audit_file=file).start(make_grid(3), make_initial_model(), 2, evaluate_fn=count_lines)
+    _, _, training, evaluation = map(json.loads, file.read_text().splitlines())
+    assert (training["basis"]["final_metrics"], evaluation["step"]) == ({"lines": 4}, "evaluate")
+
+
+@pytest.mark.parametrize("prefix", ["", "renamed."])
+def test_the_final_loss_gets_the_sent_arrays_and_ends_no_run(prefix):
+    class Extending(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            arrays, metrics = super().aggregate_train(server_round, replies)
+            own = {prefix + name: array for name, array in arrays.items()}
+            return ArrayRecord(own | {"body": arrays["layer.bias"]}), metrics
+
+    def compute_loss(model):
+        _, bias = model.to_numpy_ndarrays()
+        return np.square(bias + 1).mean()
+
+    strategy = Robust(Extending(fraction_evaluate=0.0), server_loss=compute_loss)
+    assert "body" in run_strategy(strategy, make_grid(3), 1).arrays
+    assert ("next_loss" in strategy.audit[-1].basis) == (not prefix)
+
+
+def test_a_shortened_line_is_not_read_alone_in_silence():
+    with pytest.warns(UserWarning, match="shortened"):
+        RoundAudit.of_dict(RoundAudit(1, "mean", {}).as_dict() | {"removed": {}})
