@@ -263,40 +263,46 @@ class LoggedMetrics:
         reduction, _, name = key.partition(" ")
         is_mean = reduction in ("own", "mean")
         num_excluded = 0
-        excluded = [rank for rank, numbers in enumerate(rank_numbers) if EXCLUDED in numbers]
+        excluded = list(_collect_values(rank_numbers, EXCLUDED))
         if outliers.is_fitting and (is_monitored or is_mean):
             num_excluded = len(excluded)
             rank_numbers = [{} if EXCLUDED in numbers else numbers for numbers in rank_numbers]
-        senders = [numbers for numbers in rank_numbers if key in numbers]
+        logged = _collect_values(rank_numbers, key)
+        senders = [rank_numbers[rank] for rank in logged]
         n = max(self.n - num_excluded, 2 * self.f + 1)
-        trimmed = combine_robustly([sent[key] for sent in senders], n, self.f, reduction, self._last.get(key))
+        trimmed = combine_robustly(list(logged.values()), n, self.f, reduction, self._last.get(key))
         if not math.isfinite(trimmed) or _count_senders(senders, f"score {name}") > self.f:
             return trimmed  # the model has diverged, or `compute` has chosen the ranks
         is_pooled = _count_senders(senders, f"estimate {name}") > self.f
         if is_pooled and not is_monitored:
             return trimmed
-        own_key = f"estimate {name}" if is_pooled else key
-        values = {rank: numbers[own_key] for rank, numbers in enumerate(rank_numbers) if own_key in numbers}
-        if is_pooled:  # a rank's own samples may not define the metric
-            values = {rank: value for rank, value in values.items() if not math.isnan(value)}
+        values = _collect_estimates(rank_numbers, name) if is_pooled else logged
         kept = dict(compress(values.items(), mark_plausible(list(values.values()), self.states.max_implausible)))
         if not outliers.is_fitting:
             implausible = find_implausible_ranks(kept, excluded)
             kept = {rank: value for rank, value in kept.items() if rank not in implausible}
         is_evaluation_result = self.trainer.evaluating and not on_step
         if is_monitored or (is_mean and is_evaluation_result):  # other values differ widely between healthy ranks
-            far = outliers.find_outliers(name, kept)
-            if not outliers.is_fitting:
-                outliers.report_kept(name, far)
-            elif not self.trainer.sanity_checking:  # its few batches only give the metric's scale
-                kept = {rank: value for rank, value in kept.items() if rank not in far}
+            kept = self._drop_outliers(outliers, name, kept)
         if self.trainer.evaluating or all(map(math.isfinite, values.values())):  # the fault log has NaN in training
             outliers.note_left_out(name, values.keys() - kept.keys())
         if not kept or (is_pooled and len(kept) == len(values)):
             return trimmed
+        return self._reduce_values(key, kept, rank_numbers, len(values) + num_excluded)
+
+    def _drop_outliers(self, outliers: MetricOutliers, name: str, values: dict[int, float]) -> dict[int, float]:
+        far = outliers.find_outliers(name, values)
+        if not outliers.is_fitting:
+            outliers.report_kept(name, far)
+        elif not self.trainer.sanity_checking:  # its few batches only give the metric's scale
+            return {rank: value for rank, value in values.items() if rank not in far}
+        return values
+
+    def _reduce_values(self, key: str, kept: dict[int, float], rank_numbers: list[Numbers], num_ranks: int) -> float:
+        reduction, _, name = key.partition(" ")
         if reduction == "sum":
-            return math.fsum(kept.values()) * ((len(values) + num_excluded) / len(kept))
-        if not is_mean:
+            return math.fsum(kept.values()) * (num_ranks / len(kept))
+        if reduction not in ("own", "mean"):
             return max(kept.values()) if reduction == "max" else min(kept.values())
         weights = [rank_numbers[rank].get(f"weight {name}", 1.0) for rank in kept]
         return fmean(kept.values(), weights if self._can_use_weights(weights) else None)
@@ -350,6 +356,16 @@ def _fill_tensor(tensor: Tensor, value: float) -> None:
         value = round(value)
     with torch.inference_mode(tensor.is_inference()):
         tensor.data.fill_(value)
+
+
+def _collect_values(rank_numbers: list[Numbers], key: str) -> dict[int, float]:
+    return {rank: numbers[key] for rank, numbers in enumerate(rank_numbers) if key in numbers}
+
+
+def _collect_estimates(rank_numbers: list[Numbers], name: str) -> dict[int, float]:
+    """Return the estimate of each rank whose own samples define the metric."""
+    estimates = _collect_values(rank_numbers, f"estimate {name}")
+    return {rank: value for rank, value in estimates.items() if not math.isnan(value)}
 
 
 def _count_senders(senders: list[Numbers], *keys: str) -> int:
