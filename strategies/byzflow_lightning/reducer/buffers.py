@@ -225,11 +225,16 @@ class BufferAgreement:
                     local |= flat.view_local_values()
             messages, _ = self._exchange_changes(is_usable, local, [], [])
         layouts = self._find_majority_layouts([message.changes for message in messages])
-        if not layouts:
-            return
+        if layouts:
+            self._agree_one_by_one(buffers, local, layouts, messages, is_step_skipped)
+
+    def _agree_one_by_one(
+        self, buffers: Tensors, local: Tensors, layouts: dict[str, Layout], messages: list[Message], is_skipped: bool
+    ) -> None:
+        """Gather the buffers in `layouts`, combine or select their values, and write them to the model."""
         rows, usable_ranks = self._gather_buffers(local, layouts)
         for name in rows:
-            strict = is_step_skipped or name in self._statistics
+            strict = is_skipped or name in self._statistics
             usable_ranks[name] = filter_finite_ranks(rows[name], usable_ranks[name], self._last.get(name), strict)
         values = self._combine_statistics(rows, usable_ranks, messages)
         median_names = set(values)
