@@ -288,6 +288,27 @@ class VirtualWorkers(Callback):
             self._attack_step.state = {}  # its vectors do not fit the new parameters
         if self._trigger is not None:
             self._trigger.begin_step(self._attack_step.state.get("attack", {}).get("round", 0))
+        losses, output, used, descents = self._compute_gradients(module, step, parts, rest, parameters, scaler)
+        if not losses:
+            return _make_empty_step_output(trainer, parameters)
+        if scaler is not None and any(self.computing[index] in self.honest for index in self._momenta.rejected):
+            value = {name: torch.full_like(p, torch.nan) for name, p in parameters.items()}
+        else:
+            try:
+                self.aggregation = self._aggregate_momenta(trainer, module, dict(parameters), descents)
+            except RowsError:  # no worker has a usable gradient
+                return _make_empty_step_output(trainer, parameters)
+            value = self.aggregation.value
+            self._log_aggregation(module, self.aggregation, _should_log_step(trainer))
+        names = [name for name in parameters if name in used]
+        aggregate, inputs = [value[name] for name in names], [parameters[name] for name in names]
+        combined = worker_step.make_loss_with_gradients(torch.stack(losses).mean(), aggregate, inputs)
+        return {**output, "loss": combined} if isinstance(output, Mapping) else combined
+
+    def _compute_gradients(
+        self, module: Any, step: Callable[..., Any], parts: list[Any], rest: Sequence[Any], parameters: Any, scaler: Any
+    ) -> tuple[list[Tensor], Any, set[str], list[dict[str, Tensor]]]:
+        """Update the momenta. Return the honest losses and last output, the used parameters, and probed descents."""
         losses: list[Tensor] = []
         output: Any = None
         used: set[str] = set()
@@ -314,29 +335,18 @@ class VirtualWorkers(Callback):
                 output = worker_output
             del worker_output, loss, grads
         logs.log_combined_values()
-        if not losses:
-            return _make_empty_step_output(trainer, parameters)
-        if scaler is not None and any(self.computing[index] in self.honest for index in self._momenta.rejected):
-            value = {name: torch.full_like(p, torch.nan) for name, p in parameters.items()}
-        else:
-            rows = {worker: self._momenta.get_vector(index) for index, worker in enumerate(self.computing)}
-            byzantine = [row for worker, row in rows.items() if worker not in self.honest]
-            with torch.no_grad(), torch.autocast(self._device.type, enabled=False):
-                honest = [rows[worker] for worker in self.honest]
-                try:
-                    with self._open_step_loss(trainer, module) as step_loss:
-                        audit = _should_log_step(trainer)
-                        self.aggregation = self._attack_step.aggregate(
-                            byzantine, honest, audit, step_loss, dict(parameters), descents
-                        )
-                except RowsError:  # no worker has a usable gradient
-                    return _make_empty_step_output(trainer, parameters)
-            value = self.aggregation.value
-            self._log_aggregation(module, self.aggregation, _should_log_step(trainer))
-        names = [name for name in parameters if name in used]
-        aggregate, inputs = [value[name] for name in names], [parameters[name] for name in names]
-        combined = worker_step.make_loss_with_gradients(torch.stack(losses).mean(), aggregate, inputs)
-        return {**output, "loss": combined} if isinstance(output, Mapping) else combined
+        return losses, output, used, descents
+
+    def _aggregate_momenta(
+        self, trainer: Any, module: Any, parameters: dict[str, Tensor], descents: list[dict[str, Tensor]]
+    ) -> Aggregation:
+        rows = {worker: self._momenta.get_vector(index) for index, worker in enumerate(self.computing)}
+        byzantine = [row for worker, row in rows.items() if worker not in self.honest]
+        honest = [rows[worker] for worker in self.honest]
+        full_precision = torch.autocast(self._device.type, enabled=False)
+        with torch.no_grad(), full_precision, self._open_step_loss(trainer, module) as step_loss:
+            audit = _should_log_step(trainer)
+            return self._attack_step.aggregate(byzantine, honest, audit, step_loss, parameters, descents)
 
     def _make_probe(self) -> DescentProbe | None:
         if not isinstance(self.attack, LocalAttack) or self.attack.wanted_class is None:
