@@ -176,8 +176,7 @@ def aggregate_round(
                 if request:
                     warnings.warn(request, stacklevel=2)
                 fitted = select_extras_with_votes(operator, extras, usable, rows.n, votes, own=neutral == "own")
-                is_alone = len(skip_filters(operator).parts) == 1  # other first stages may mix the rows
-                if votes and neutral == "zero" and "neutral_votes" in operator.accepts and is_alone:
+                if votes and _takes_vote_count(operator, neutral):
                     fitted["neutral_votes"] = votes
             else:  # a participant could shift the numbers, so each row keeps its place
                 warnings.warn(f"{request}. Until then, these rows vote for no change", stacklevel=2)
@@ -191,10 +190,7 @@ def aggregate_round(
                 fitted |= make_size_extras(*_split_sizes(sizes, usable), votes)
             result = operator.run(inputs, nonfinite="raise", audit=audit, **fitted)
         except NonFiniteRows as error:
-            bad = {row for i, row in enumerate(usable) if (i if places is None else row) in error.rows}
-            if not bad or (neutral == "own" and 0 in error.rows):  # without a bad row, a vote for no change is bad
-                raise
-            usable = [row for row in usable if row not in bad]
+            usable = _drop_nonfinite_rows(usable, error, neutral, keeps_places=places is not None)
             continue
         if places is not None:
             result = _reorder_result(result, places)
@@ -202,6 +198,20 @@ def aggregate_round(
             result = weigh_by_size(result, rows.take(usable), *_split_sizes(sizes, usable), f, audit)
         return _expand_result(operator, result, usable, rows.n, neutral, extras)
     raise RowsError(NOTHING_USABLE)
+
+
+def _takes_vote_count(operator: Operator, neutral: Neutral) -> bool:
+    is_alone = len(skip_filters(operator).parts) == 1  # other first stages may mix the rows
+    return neutral == "zero" and "neutral_votes" in operator.accepts and is_alone
+
+
+def _drop_nonfinite_rows(usable: list[int], error: NonFiniteRows, neutral: Neutral, keeps_places: bool) -> list[int]:
+    """Return the rows that are still usable. Raise the error if it is about the node's own row, or only about votes."""
+    places = usable if keeps_places else range(len(usable))
+    finite = [row for row, place in zip(usable, places, strict=True) if place not in error.rows]
+    if finite == usable or (neutral == "own" and 0 in error.rows):
+        raise error
+    return finite
 
 
 def _split_sizes(sizes: Sequence[float], usable: Sequence[int]) -> tuple[list[float], list[float]]:
