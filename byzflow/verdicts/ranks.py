@@ -73,15 +73,37 @@ def judge_faults(faults: Sequence[Fault], others: Verdict | None = None) -> Verd
         verdict = Verdict(min(fault_steps), max(fault_steps), None, unit="step")
     all_summaries = summarize_faults(faults)
     wandering = select_wandering_faults(all_summaries, verdict.participants)
-    rare_samples = [summary for summary in all_summaries if summary.kind == RARE_SAMPLE]
-    returns = [summary for summary in all_summaries if summary.kind == RETURNED]
-    differences = [summary for summary in all_summaries if summary.kind == DIFFERS]
-    differences.sort(key=lambda summary: -summary.count_at_least)
-    differences += [summary for summary in all_summaries if summary.kind == REPLAY_BITS]
-    common = [summary for summary in all_summaries if summary.kind == COMMON_FAILURE]
+    differences = sorted(_select_kind(all_summaries, DIFFERS), key=lambda summary: -summary.count_at_least)
+    differences += _select_kind(all_summaries, REPLAY_BITS)
     excused = [*wandering, *_select_withdrawn_faults(all_summaries)]
     summaries = [summary for summary in all_summaries if summary.kind not in HARMLESS_KINDS and summary not in excused]
     summaries.sort(key=lambda summary: summary.kind != EXCLUDED)  # an exclusion has changed the training
+    findings = _list_findings(summaries, differences, _select_kind(all_summaries, RETURNED))
+    named = {f"rank {summary.rank}" for summary in all_summaries if summary.kind not in (REPLAY_BITS, COMMON_FAILURE)}
+    further = [finding for finding in verdict.findings if finding.participant not in named]
+    advised = [*summaries, *differences]
+    advice = f"Next, for rank {advised[0].rank}: {advised[0].advice}." if advised else verdict.advice
+    training = dict(verdict.training)
+    common = _select_kind(all_summaries, COMMON_FAILURE)
+    rare_samples = _select_kind(all_summaries, RARE_SAMPLE)
+    if common:
+        training.setdefault("data", describe_common_failure(common[-1].evidence))
+    elif wandering:
+        training.setdefault("data", _describe_wandering(wandering))
+    elif rare_samples:
+        first = rare_samples[0]
+        training.setdefault("data", f"Rank {first.rank}: {first.evidence}. Next: {first.advice}.")
+    return replace(verdict, findings=(*findings, *further), advice=advice, training=training)
+
+
+def _select_kind(summaries: Sequence[FaultSummary], kind: str) -> list[FaultSummary]:
+    return [summary for summary in summaries if summary.kind == kind]
+
+
+def _list_findings(
+    summaries: Sequence[FaultSummary], differences: Sequence[FaultSummary], returns: Sequence[FaultSummary]
+) -> list[Finding]:
+    """Return one finding for each rank and device, from its first summary."""
     findings: dict[str, Finding] = {}
     names = [name_rank(summary.rank, summary.host, summary.device) for summary in summaries]  # a restart may move one
     for summary, name in zip(summaries, names, strict=True):
@@ -98,19 +120,7 @@ def judge_faults(faults: Sequence[Fault], others: Verdict | None = None) -> Verd
         if summary.last_step > summary.first_step:
             evidence += f", and last in step {summary.last_step}"
         findings.setdefault(name, Finding(name, UNUSUAL, evidence))
-    named = {f"rank {summary.rank}" for summary in all_summaries if summary.kind not in (REPLAY_BITS, COMMON_FAILURE)}
-    further = [finding for finding in verdict.findings if finding.participant not in named]
-    advised = [*summaries, *differences]
-    advice = f"Next, for rank {advised[0].rank}: {advised[0].advice}." if advised else verdict.advice
-    training = dict(verdict.training)
-    if common:
-        training.setdefault("data", describe_common_failure(common[-1].evidence))
-    elif wandering:
-        training.setdefault("data", _describe_wandering(wandering))
-    elif rare_samples:
-        first = rare_samples[0]
-        training.setdefault("data", f"Rank {first.rank}: {first.evidence}. Next: {first.advice}.")
-    return replace(verdict, findings=(*findings.values(), *further), advice=advice, training=training)
+    return list(findings.values())
 
 
 def select_wandering_faults(summaries: Sequence[FaultSummary], n: int | None) -> list[FaultSummary]:
