@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median_low
 
@@ -65,8 +65,13 @@ def convert_fault(fault: Fault) -> Round:
     return Round(fault.step, [name], suspects=suspects)
 
 
-def judge_faults(faults: Sequence[Fault], others: Verdict | None = None) -> Verdict:
-    """Return the verdict of these faults, before the findings of `others`. Without `others`, there must be a fault."""
+def judge_faults(
+    faults: Sequence[Fault], others: Verdict | None = None, last_steps: Mapping[tuple[int, str], int] | None = None
+) -> Verdict:
+    """Return the verdict of these faults, before the findings of `others`. Without `others`, there must be a fault.
+
+    Reports thin out while a fault lasts. Only the training knows its `last_steps`, by rank and kind.
+    """
     verdict = others
     if verdict is None:
         fault_steps = [fault.step for fault in faults]
@@ -78,7 +83,7 @@ def judge_faults(faults: Sequence[Fault], others: Verdict | None = None) -> Verd
     excused = [*wandering, *_select_withdrawn_faults(all_summaries)]
     summaries = [summary for summary in all_summaries if summary.kind not in HARMLESS_KINDS and summary not in excused]
     summaries.sort(key=lambda summary: summary.kind != EXCLUDED)  # an exclusion has changed the training
-    findings = _list_findings(summaries, differences, _select_kind(all_summaries, RETURNED))
+    findings = _list_findings(summaries, differences, _select_kind(all_summaries, RETURNED), last_steps or {})
     named = {f"rank {summary.rank}" for summary in all_summaries if summary.kind not in (REPLAY_BITS, COMMON_FAILURE)}
     further = [finding for finding in verdict.findings if finding.participant not in named]
     advised = [*summaries, *differences]
@@ -101,25 +106,34 @@ def _select_kind(summaries: Sequence[FaultSummary], kind: str) -> list[FaultSumm
 
 
 def _list_findings(
-    summaries: Sequence[FaultSummary], differences: Sequence[FaultSummary], returns: Sequence[FaultSummary]
+    summaries: Sequence[FaultSummary],
+    differences: Sequence[FaultSummary],
+    returns: Sequence[FaultSummary],
+    last_steps: Mapping[tuple[int, str], int],
 ) -> list[Finding]:
     """Return one finding for each rank and device, from its first summary."""
+
+    def get_last_step(summary: FaultSummary) -> int:
+        return last_steps.get((summary.rank, summary.kind), summary.last_step)
+
+    def describe_fault(summary: FaultSummary, last_step: int) -> str:
+        evidence = f"{summary.evidence}; reported in step {summary.first_step}"
+        if last_step <= summary.first_step:
+            return evidence
+        return f"{evidence}, and last in step {last_step}{'' if last_steps else ' or later'}"
+
     findings: dict[str, Finding] = {}
     names = [name_rank(summary.rank, summary.host, summary.device) for summary in summaries]  # a restart may move one
     for summary, name in zip(summaries, names, strict=True):
-        steps = [other.last_step for other, other_name in zip(summaries, names, strict=True) if other_name == name]
-        later = f", and last in step {max(steps)}" if max(steps) > summary.first_step else ""
-        evidence = f"{summary.evidence}; reported in step {summary.first_step}{later}"
+        steps = [get_last_step(other) for other, other_name in zip(summaries, names, strict=True) if other_name == name]
+        evidence = describe_fault(summary, max(steps))
         for ending in returns:
-            if ending.rank == summary.rank and ending.last_step > summary.last_step:
-                evidence += f"; it returned in step {ending.last_step}"
+            if ending.rank == summary.rank and get_last_step(ending) > get_last_step(summary):
+                evidence += f"; it returned in step {get_last_step(ending)}"
         findings.setdefault(name, Finding(name, SUSPECT, evidence))
     for summary in differences:
         name = name_rank(summary.rank, summary.host, summary.device)
-        evidence = f"{summary.evidence}; reported in step {summary.first_step}"
-        if summary.last_step > summary.first_step:
-            evidence += f", and last in step {summary.last_step}"
-        findings.setdefault(name, Finding(name, UNUSUAL, evidence))
+        findings.setdefault(name, Finding(name, UNUSUAL, describe_fault(summary, get_last_step(summary))))
     return list(findings.values())
 
 

@@ -64,6 +64,7 @@ QUIET_STEPS = 200
 MAX_LOGGED_CHANGES = 8
 NO_GRADIENT = "no rank had a usable gradient"
 CHECK_DEVICE = "if this repeats, test or replace the device"
+TWO_RANKS = "Two ranks have no majority, so wrong labels or wrongly scaled inputs can go unnoticed: use three or more."
 
 
 class FaultLog:
@@ -400,7 +401,13 @@ def judge_ranks(
     start, n = fault_log._resumed_step or 0, len(fault_log._places.keys() - excluded)
     verdict = Verdict(start + 1, start + record.steps, n, tuple(findings), is_compared, unit="step")
     verdict = replace(verdict, advice=advice, training=training)
-    return judge_faults(fault_log._faults, verdict)
+    if is_compared and len(fault_log._places) == 2:
+        verdict = replace(verdict, checks=TWO_RANKS)
+    last_steps = {key: step for key, (step, _) in fault_log._episodes.items()}
+    for rank, step in fault_log._suspects.items():  # an exclusion is reported once, and lasts until the rank returns
+        if last_steps.get((rank, EXCLUDED), -1) > last_steps.get((rank, RETURNED), -1):
+            last_steps[rank, EXCLUDED] = step
+    return judge_faults(fault_log._faults, verdict, last_steps)
 
 
 def _find_rejected_ranks(
