@@ -127,7 +127,7 @@ class VirtualWorkers(Callback):
         pool: str | ActorPool | None = None,
     ) -> None:
         if f is None and (attack is not None or poison is not None):
-            raise SpecError("without Byzantine workers, an attack has no effect: set f, their number")
+            raise SpecError('without Byzantine workers, an attack has no effect: set f, and an aggregator like "auto"')
         f = f or 0
         for name, value in (("n", n), ("f", f)):
             if not isinstance(value, int) or isinstance(value, bool):
