@@ -33,6 +33,7 @@ class FailureHandler:
         self._strategy = strategy
         self._module = strategy.lightning_module
         self._tracker = tracker
+        self.own = strategy.reducer._rank_status
         self.run = run
         self.is_sharded = is_sharded
         self._last_batches: dict[Any, Any] = {}  # by whether they are for training
@@ -71,7 +72,7 @@ class FailureHandler:
         A micro-batch that returns None only adds that zero, if another one of the accumulation has a loss.
         An error ends the run with FSDP or manual optimization, or if other ranks wait for this one within the step.
         """
-        self._strategy.reducer.monitor.has_data_ended = self.missing_batch is not None and self.missing_batch.is_end
+        self.own.has_data_ended = self.missing_batch is not None and self.missing_batch.is_end
         self.has_stand_in_loss = False
         self.collectives.begin_phase(is_training=True)
         self.collectives.begin_pass()
@@ -81,10 +82,9 @@ class FailureHandler:
             except Exception as error:
                 self._strategy.reducer.fault_log.report_fatal_error(error)
                 raise
-        reducer = self._strategy.reducer
         if self._awaits_loss:
             self._awaits_loss = False
-            reducer.has_usable_gradient = True
+            self.own.is_usable = True
         try:
             output = self._run_skippable_step(step, *args, **kwargs)
         except StopIteration:
@@ -95,7 +95,7 @@ class FailureHandler:
             if not may_skip:
                 self._leave_other_ranks(error)
             self._count_training_error(error)
-            reducer.has_usable_gradient = False
+            self.own.discard_gradient()
         else:
             self._returned_none = output is None
             if output is not None:
@@ -104,8 +104,8 @@ class FailureHandler:
             if not self.collectives.claim_missing_loss("the loss None"):
                 self._leave_other_ranks(ByzflowError("training_step communicates, and returned None: return a loss"))
             if not self._has_loss:
-                self._awaits_loss = reducer.has_usable_gradient
-                reducer.has_usable_gradient = False
+                self._awaits_loss = self.own.is_usable
+                self.own.discard_gradient()
         self.has_stand_in_loss = True
         return torch.stack([p.sum() for p in self._module.parameters() if p.requires_grad]).sum() * 0.0
 
@@ -162,9 +162,8 @@ class FailureHandler:
         If it fails and can be skipped, this rank's gradient is marked as unusable, and the missing gradients are filled
         in. A step without any failure resets the count of errors in a row.
         """
-        reducer = self._strategy.reducer
         earlier_failures = self._failed_steps
-        was_usable = reducer.has_usable_gradient and self.missing_batch is None
+        was_usable = self.own.is_usable and self.missing_batch is None
         if self._tracker is not None:
             self._tracker.begin_backward()
         self.collectives.begin_pass()
@@ -173,13 +172,13 @@ class FailureHandler:
                 loss = backward(loss, *args, **kwargs)
         except Exception as error:
             if self._tracker is None or isinstance(error, ByzflowError):
-                reducer.fault_log.report_fatal_error(error)
+                self._strategy.reducer.fault_log.report_fatal_error(error)
                 raise
             self._raise_unless_skippable(error)
             if not self.collectives.claim_rest_of_pass(format_error(error)):
                 self._leave_other_ranks(error)
             self._count_training_error(error)
-            reducer.has_usable_gradient = False
+            self.own.discard_gradient()
             self._tracker.fill_missing_gradients(loss)
         if was_usable and earlier_failures == self._failed_steps:
             self._failed_steps = 0
@@ -200,7 +199,7 @@ class FailureHandler:
             log.error("rank %d ends the run after %d errors in a row", self._strategy.global_rank, self._failed_steps)
             self.collectives.has_left_others = True
             raise error
-        self._strategy.reducer.monitor.cause = format_error(error)
+        self.own.cause = format_error(error)
         self._print_error(error)
 
     def _print_error(self, error: Exception) -> None:
@@ -234,7 +233,7 @@ class FailureHandler:
         skip_reason = self._strategy.reducer.monitor.last_skip_reason
         if is_step_skipped and error is not None and not skip_reason:
             raise error  # no rank has a gradient, so the error is in the program
-        if is_step_skipped and not self._strategy.reducer.monitor.may_overflow:  # else a lower scale may help
+        if is_step_skipped and not self._strategy.reducer.monitor.may_have_overflowed:  # else a lower scale may help
             self._skipped_steps += 1
             self._had_usable_rank |= skip_reason == TOO_FEW
         else:
@@ -244,9 +243,8 @@ class FailureHandler:
         is_due = count > 0 and count % self._strategy.max_errors == 0
         if not is_due:
             return
-        reducer = self._strategy.reducer
-        is_idle = self.run.gather_counts(self._returned_none or reducer.monitor.has_data_ended)
-        rejected = reducer.audit.rejected
+        is_idle = self.run.gather_counts(self._returned_none or self.own.has_data_ended)
+        rejected = self._strategy.reducer.audit.rejected
         failed = [rank for rank in rejected if not is_idle[rank]]
         if len(failed) <= self.run.f:  # f ranks cannot end the run
             return

@@ -46,7 +46,7 @@ class MetricOutliers:
 
     def may_count_excluded_ranks(self) -> bool:
         """Return False if the user has excluded a rank and monitors any metric, since that rank must not steer."""
-        return not (self._rule.list_excluded_ranks() and find_monitored_names(self.trainer))
+        return not (self._rule.monitor.list_excluded_ranks() and find_monitored_names(self.trainer))
 
     def withhold_score(self, name: str) -> bool:
         """Return whether an undefined score becomes NaN, and warn. A few batches often lack a class, so they keep 0."""

@@ -42,7 +42,7 @@ from byzflow_lightning.reducer.faults.lasting_error import is_group_error, is_la
 from byzflow_lightning.reducer.fsdp import is_sharded
 from byzflow_lightning.reducer.loss_scale import copy_scale, note_scaler
 from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY
-from byzflow_lightning.reducer.robust_reducer import RobustReducer, end_late_backward
+from byzflow_lightning.reducer.robust_reducer import RobustReducer
 
 if TYPE_CHECKING:
     from lightning.pytorch.strategies import DDPStrategy as Base
@@ -293,7 +293,7 @@ class RobustRanks(Base):
         The loss is not judged: that of a fully masked batch is NaN, but its gradient is zero, and counts as in DDP.
         """
         if self._run is not None and self._failures.missing_batch is not None:
-            self.reducer.has_usable_gradient = False
+            self._failures.own.discard_gradient()
         if self._run is not None and not closure_loss.is_cpu:
             self._run.start_copy_of_metrics()
         note_scaler(getattr(self.precision_plugin, "scaler", None))
@@ -306,7 +306,7 @@ class RobustRanks(Base):
         if is_automatic := self._run.trainer.lightning_module.automatic_optimization:
             self._run.send_metric_states()
         closure_loss = self._failures.run_backward(super().backward, closure_loss, *args, **kwargs)
-        end_late_backward(self.reducer)  # with a static graph and manual optimization, the first one is late
+        self.reducer._step_ending.end_backward()  # with a static graph and manual optimization, the first one is late
         if is_automatic and internals.is_accumulating(self._run.trainer):
             self._run.agree_on_metrics(on_step=True)  # callbacks read the metrics, though no optimizer steps
         return closure_loss

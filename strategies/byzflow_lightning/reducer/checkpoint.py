@@ -75,7 +75,11 @@ class CheckpointStates:
         self.by_optimizer = list(map(dict, state["memories"]))
         self.by_model = list(map(dict, state.get("model_memories", ())))
         self._devices = state.get("devices", ())
-        self.unpack_states(aggregator)
+        self._aggregator = aggregator
+        for saved in (*self.by_optimizer, *self.by_model):
+            table = saved.pop(STORED_HISTORY, None)
+            if table is not None and declares_history(aggregator):
+                saved[HISTORY] = list(table.cpu())
 
     def get_loaded_state(self) -> dict[str, Any]:
         """Return the loaded states that no training has taken yet, for `load_state_dict`. This does not communicate."""
@@ -85,13 +89,6 @@ class CheckpointStates:
             "model_memories": self.by_model,
             "devices": list(self._devices),
         }
-
-    def unpack_states(self, aggregator: Operator) -> None:
-        self._aggregator = aggregator
-        for saved in (*self.by_optimizer, *self.by_model):
-            table = saved.pop(STORED_HISTORY, None)
-            if table is not None and declares_history(aggregator):
-                saved[HISTORY] = list(table.cpu())
 
     def assign_devices(self, devices: Sequence[str]) -> list[int]:
         """Start the ranks afresh whose loaded state belongs to another device, and return their rows."""

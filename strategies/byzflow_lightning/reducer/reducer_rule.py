@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
-from functools import cached_property
 from logging import getLogger
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-import torch
 import torch.distributed as dist
 
 from byzflow import Aggregation, Operator
@@ -18,16 +16,13 @@ from byzflow.common.name_lists import join_names
 from byzflow.registry.policies import NAMED, Policy
 from byzflow.verdicts.rounds import MAX_NAMES
 from byzflow_lightning.reducer.auto_choice import AutoChoice, log_choice
-from byzflow_lightning.reducer.buffers import BufferAgreement, BufferRule
-from byzflow_lightning.reducer.checks import check_aggregator, run_trial
+from byzflow_lightning.reducer.buffers import BufferAgreement
+from byzflow_lightning.reducer.checkpoint import CheckpointStates
+from byzflow_lightning.reducer.checks import check_aggregator
 from byzflow_lightning.reducer.faults.fault_log import identify_devices
-from byzflow_lightning.reducer.rank_history import list_undeclared_keys
+from byzflow_lightning.reducer.faults.reduction_monitor import ReductionMonitor
 from byzflow_lightning.reducer.statistics_mean import Histories
-from byzflow_lightning.reducer.step_audit import StepAudit, create_record
 from byzflow_lightning.reducer.sync_batch_norm import SyncSettings, choose_min_local_batch_size
-
-if TYPE_CHECKING:
-    from byzflow_lightning.reducer.robust_reducer import RobustReducer
 
 log = getLogger("byzflow_lightning")
 STORED_STATISTICS = "auto_statistics"
@@ -36,10 +31,16 @@ STORED_STATISTICS = "auto_statistics"
 class ReducerRule:
     """The aggregator of a reducer, and the choice behind it if the user named "auto"."""
 
-    def __init__(self, reducer: RobustReducer, aggregator: Operator, auto: AutoChoice | None) -> None:
-        self._reducer = reducer
+    def __init__(
+        self, aggregator: Operator, auto: AutoChoice | None, monitor: ReductionMonitor, withstands: Callable[[int], int]
+    ) -> None:
+        self.monitor = monitor
+        self.withstands = withstands  # a hook for subclasses
+        self.checkpoint = CheckpointStates()
+        self.loaded_statistics: Histories = {}  # from a checkpoint, until a model takes them
         self.auto = auto
         self.logged_choice = ""
+        self.state_keys: frozenset[str] = frozenset()  # the undeclared ones, after the trial
         self.sync_settings: SyncSettings | None = None
         self.set_aggregator(aggregator)
 
@@ -61,12 +62,9 @@ class ReducerRule:
         if aggregator == self.aggregator:
             return
         if has_other_rule:
-            self._reducer._deferred.clear_buffers()
             self.set_aggregator(aggregator)
-            self._reducer.audit = StepAudit(str(aggregator))
-            self._reducer.record = create_record(aggregator)
-            self._reducer.monitor.set_aggregator(aggregator)
-        self.aggregator = self._reducer.monitor.aggregator = aggregator  # both modes share their state
+            self.monitor.set_aggregator(aggregator)
+        self.aggregator = self.monitor.aggregator = aggregator  # both modes share their state
         if self.logged_choice and self.is_attached():
             self.log_choice()
 
@@ -77,52 +75,25 @@ class ReducerRule:
             log_choice(line)
         self.logged_choice = line
 
-    def run_trial(self, group: dist.ProcessGroup, device: torch.device) -> None:
-        """Fit the aggregator to a group and try it, so that an unfit one raises now. Note the keys of its state."""
-        if self.auto is not None:
-            sizes = [group.size(), *(replica.group.size() for replica in self._reducer._replicas)]
-            self.take_choice(replace(self.auto, has_two_ranks=2 in sizes))
-        self._reducer.f = self._reducer.withstands(group.size())
-        result = run_trial(self.aggregator, self.aggregate_rows, self._reducer.trust, self.by_layer, group, device)
-        self.state_keys = list_undeclared_keys(self.aggregator, result.state)
-        if self._reducer.fault_log.trainer is None:  # else the mode depends on loaders that come later
-            self.log_choice()
-
     @property
     def policy(self) -> Policy:
         return NAMED if self.auto is None else self.auto.policy
-
-    def configure_buffers(self, buffers: BufferAgreement, rule: BufferRule) -> None:
-        """Give a model's buffers the defaults of "auto", and shards if the gradients have them."""
-        if self.auto is not None and rule is None:
-            buffers.follow_auto(self)
-        if self._reducer.trust == "shard":
-            buffers.allow_shards(self._reducer.monitor.may_own_shard)
 
     def averages_statistics(self) -> bool:
         return self.policy.statistics == "clipped mean"
 
     def is_rank_excluded(self) -> bool:
         if not self.is_attached():  # as in a test without a training
-            return dist.get_rank() in self.list_excluded_ranks()
-        return self._reducer.monitor.is_rank_excluded()
+            return dist.get_rank() in self.monitor.list_excluded_ranks()
+        return self.monitor.is_rank_excluded()
 
-    def list_excluded_ranks(self) -> list[int]:
-        """Return the ranks that the user has excluded."""
-        return self._reducer.monitor.list_excluded_ranks()
-
-    @cached_property
-    def loaded_statistics(self) -> Histories:
-        """The histories of running statistics from a checkpoint, until a model takes them."""
-        return {}
-
-    def make_auto_state(self) -> dict[str, Any]:
+    def make_auto_state(self, agreements: Iterable[BufferAgreement]) -> dict[str, Any]:
         """Return what "auto" adds to a checkpoint."""
         if self.auto is None:
             return {}
         state = self.auto.make_state()
         histories = dict(self.loaded_statistics)
-        for buffers in self._reducer.buffer_agreements:
+        for buffers in agreements:
             histories |= buffers.copy_histories()
         if histories:
             state[STORED_STATISTICS] = histories
@@ -138,28 +109,25 @@ class ReducerRule:
 
     def prepare_ranks(self) -> SyncSettings:
         """Fit a loaded state to the attached ranks' devices, and return the settings of SyncBatchNorm that follow."""
-        checkpoint = self._reducer._deferred.checkpoint
-        ranks = self._reducer.monitor.ranks
-        moved = checkpoint.assign_devices(identify_devices(self._reducer.fault_log, ranks))
+        ranks = self.monitor.ranks
+        moved = self.checkpoint.assign_devices(identify_devices(self.monitor.fault_log, ranks))
         if moved and dist.get_rank() == 0:
             names = join_names([f"rank {ranks[row]}" for row in moved], MAX_NAMES)
             log.warning("the checkpoint has another host or device for %s: the evidence there starts afresh", names)
         settings = self.sync_settings = self.sync_settings or SyncSettings()
-        settings.f = 0 if self.auto is not None and self.auto.has_two_ranks else self._reducer.f or 0
+        settings.f = 0 if self.auto is not None and self.auto.has_two_ranks else self.withstands(len(ranks))
         settings.min_local_batch_size = choose_min_local_batch_size(self.aggregator)
         settings.keeps_rare_samples = self.averages_statistics()
-        was_excluded = checkpoint.is_rank_excluded(dist.group.WORLD)
-        settings.is_excluded = was_excluded or self._reducer.monitor.is_left_out()
+        was_excluded = self.checkpoint.is_rank_excluded(dist.group.WORLD)
+        settings.is_excluded = was_excluded or self.monitor.is_left_out()
         return settings
 
-    def aggregate_rows(self, rows: Any, extras: Any = None, absent: Collection[int] = ()) -> Aggregation:
-        """Aggregate one row per rank; with the audit where it is requested or costs nothing."""
-        reducer = self._reducer
-        wants_weights = reducer.weigh or self.aggregator.kind == "span"
-        audit = reducer._should_audit and wants_weights
-        absent = reducer.monitor.excluded_rows.union(absent)
-        sample = reducer.monitor.start_sample(rows)  # it reaches the host while the aggregation waits for the device
-        result = aggregate_round(self.aggregator, rows, absent=absent, f=reducer.f, audit=audit, extras=extras)
+    def aggregate_rows(
+        self, rows: Any, extras: Any, absent: Collection[int], f: int | None, audit: bool
+    ) -> Aggregation:
+        absent = self.monitor.excluded_rows.union(absent)
+        sample = self.monitor.start_sample(rows)  # it reaches the host while the aggregation waits for the device
+        result = aggregate_round(self.aggregator, rows, absent=absent, f=f, audit=audit, extras=extras)
         is_last_of_two = result.n == 1 and len(result.rejected) == 1
         if is_last_of_two and self.protects_two_ranks:
             # One of two ranks has had its accident. A vote of zero would clip the other one to nothing.
@@ -167,9 +135,9 @@ class ReducerRule:
                 self.aggregator.shrunk(1), rows, absent=result.rejected, audit=audit, extras=extras
             )
             result = replace(result, operator=str(self.aggregator))
-        reducer.monitor.note_aggregation(self.aggregator, sample, result)
+        self.monitor.note_aggregation(self.aggregator, sample, result)
         return result
 
     def count_outvoted_ranks(self, n: int) -> int:
         """Return the f for buffers, metrics and other values that need a majority. Two ranks have none."""
-        return 0 if n == 2 and self.protects_two_ranks else self._reducer.withstands(n)
+        return 0 if n == 2 and self.protects_two_ranks else self.withstands(n)

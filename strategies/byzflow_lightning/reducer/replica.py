@@ -17,6 +17,7 @@ from byzflow_lightning.internals import unwrap_fabric_module
 from byzflow_lightning.reducer.buffers import BufferAgreement, BufferRule
 from byzflow_lightning.reducer.overlap import Overlap, make_future
 from byzflow_lightning.reducer.program_collectives import hide_collectives
+from byzflow_lightning.reducer.reduction import RankStatus, Reduction
 
 BUFFER_SWITCHES = ("forward_sync_buffers", "broadcast_buffers")
 """DDP's attribute for the broadcast of rank 0's buffers before a forward pass: its present name, and the former one."""
@@ -65,7 +66,7 @@ class Replica:
         module: nn.Module,
         f: int,
         overlap: Overlap | None,
-        mark_unusable: Callable[[Tensor], None],
+        own: RankStatus,
         on_backward: Callable[[Replica, bool], None],
         buffer_rule: BufferRule = None,
     ) -> None:
@@ -82,7 +83,7 @@ class Replica:
         self.replay: Any = None  # a `ReplayCheck`, likewise
         self.ids = set(map(id, self.parameters))
         self.frozen = [p for p in self.parameters if not p.requires_grad]  # DDP reduces all others
-        self._mark_unusable, self._on_backward = mark_unusable, on_backward
+        self._mark_unusable, self._on_backward = own.mark_unusable, on_backward
         broadcasts = stop_buffer_broadcast(ddp) and ddp.module is module
         shared = broadcasts or (ddp.module is not module and f > 0)
         self.buffers = BufferAgreement(module, f, self.group, shared, ddp.parameters_to_ignore, buffer_rule)
@@ -96,6 +97,11 @@ class Replica:
         self.frozen = [p for p in self.frozen if not p.requires_grad]
         frozen = set(map(id, self.frozen))
         return [p for p in self.parameters if id(p) not in frozen]
+
+    def list_reductions(self, aggregator: object) -> list[Reduction]:
+        if self.overlap is None:
+            return []
+        return [Reduction(self.overlap.audit, self.group, self.overlap, self.parameters, self.overlap.audit.skipped)]
 
     def _sync_buffers_before_forward(self, ddp: DistributedDataParallel) -> None:
         """Agree on the buffers when DDP would broadcast them. Not so in evaluation, where ranks may differ."""

@@ -24,6 +24,7 @@ from byzflow_lightning.reducer.checks import check_all_parameters_reduced
 from byzflow_lightning.reducer.collectives import Shards, all_gather_rows, gather_on_host, round_up_to_multiple
 from byzflow_lightning.reducer.fsdp import find_fsdp_modules, get_compute_device, get_device_mesh
 from byzflow_lightning.reducer.rank_history import BackwardAggregation
+from byzflow_lightning.reducer.reduction import RankStatus, Reduction
 from byzflow_lightning.reducer.step_audit import StepAudit, is_mostly_padding
 
 
@@ -66,14 +67,14 @@ class ShardReducer:
         aggregate: BackwardAggregation,
         create_shards: Callable[[dist.ProcessGroup], Shards],
         f: int,
-        mark_unusable: Callable[[Tensor], None],
+        own: RankStatus,
         on_backward: Callable[[ShardReducer, bool], None],
         buffer_rule: BufferRule = None,
     ) -> None:
         """Replace FSDP's reduction. `on_backward` runs before each module is reduced. Every rank must call this."""
         self.aggregate = aggregate
         self._create_shards = create_shards
-        self._mark_unusable, self._on_backward = mark_unusable, on_backward
+        self._mark_unusable, self._on_backward = own.mark_unusable, on_backward
         is_shared = f > 0  # FSDP leaves each rank its own buffers
         self.buffers = BufferAgreement(self.model, f, self.group, is_shared, rule=buffer_rule)
         for module in self._fsdp2_modules:
@@ -124,7 +125,13 @@ class ShardReducer:
         self._results.append(result)
         self._seconds += time.perf_counter() - start
 
-    def collect_audit(self, aggregator: str) -> StepAudit:
+    def list_reductions(self, aggregator: object) -> list[Reduction]:
+        audit = self._collect_audit(str(aggregator))
+        group = self.group if self.hybrid_mesh is None else self.hybrid_mesh
+        # A later pass unblocks nothing, because it adds to an incomplete gradient.
+        return [Reduction(audit, group, self, list(self.model.parameters()) if audit.skipped else (), audit.skipped)]
+
+    def _collect_audit(self, aggregator: str) -> StepAudit:
         """Return the audit of all modules since the last call. Every rank must call this."""
         results, self._results = self._results, []
         seconds, self._seconds = self._seconds, 0.0

@@ -49,6 +49,7 @@ from byzflow_lightning.reducer.faults.rank_statistics import (
 from byzflow_lightning.reducer.fsdp import get_compute_device
 from byzflow_lightning.reducer.host.copies import HostCopy
 from byzflow_lightning.reducer.rank_history import list_excluded_rows
+from byzflow_lightning.reducer.reduction import Reduction
 from byzflow_lightning.reducer.shard_check import CheckedShards
 from byzflow_lightning.reducer.step_audit import (
     DATA_ENDED,
@@ -220,23 +221,13 @@ class ReductionMonitor:
 
     The first rank judges. In each step the ranks exchange one small message, and one more to explain a rejection.
     A `SenderHistory` needs no such message: its evidence replaces the tests for lasting faults.
-
-    Attributes
-    ----------
-    excluded_rows : the places of `exclude_ranks` among the gradients that this rank aggregates.
-    cause : why this rank's next gradient is not usable, if the caller knows it: NONFINITE, or an error's text.
-    skip_reason : why this reduction is skipped although some gradients are usable, or "".
-    may_overflow : whether a GradScaler's scale can explain NaN or Inf in this reduction.
-    has_data_ended : whether this rank has no batch left.
     """
 
-    may_overflow = False
-    has_data_ended = False
+    last_skip_reason = ""  # of the last reduction
+    may_have_overflowed = False  # likewise
+    _has_wrong_shard = False  # in this reduction
     _histories: HistoryEvidence | None = None
     _row_exclusions: tuple[tuple[int, Exclusion], ...] = ()  # of this reduction
-    source: object = None  # the model or buffer whose gradient was reduced, until `end_reduction`
-    skip_reason = ""
-    last_skip_reason = ""  # that of the last reduction that has ended
     _excluded_devices: frozenset[int] = frozenset()  # global ranks
     _faulty_owners: Mapping[tuple[int, ...], frozenset[int]] = {}  # global ranks, by the ranks of a group
 
@@ -244,11 +235,10 @@ class ReductionMonitor:
         ranks = list(exclude_ranks) if isinstance(exclude_ranks, Iterable) else [None]
         if not all(map(_is_rank, ranks)):
             raise SpecError(f"exclude_ranks must be a list of ints >= 0, such as [3], got {exclude_ranks!r}")
-        self._fault_log = fault_log
+        self.fault_log = fault_log
         self._should_audit = audit
         self._excluded = {int(rank) for rank in ranks if rank is not None}
-        self.excluded_rows: frozenset[int] = frozenset()
-        self.cause: str | None = None
+        self.excluded_rows: frozenset[int] = frozenset()  # their places among the gradients that this rank aggregates
         self._evidence: dict[int, AggregationEvidence] = {}  # by the size of a group
         self._statistics: dict[tuple[int, ...], RankStatistics] = {}  # by the ranks of a group
         self._log_backoff = LogBackoff()
@@ -269,9 +259,8 @@ class ReductionMonitor:
                 limit = f"fewer than half of the {len(replica)} ranks that aggregate together"
                 raise SpecError(f"exclude_ranks must name {limit}, got {sorted(self._excluded)}")
         self.ranks = ranks
-        self.may_overflow = False
         self.excluded_rows = _find_rows(ranks, self._excluded | self._excluded_devices)
-        self._fault_log.attach(model, group if hybrid_mesh is None else hybrid_mesh)
+        self.fault_log.attach(model, group if hybrid_mesh is None else hybrid_mesh)
         self._device = get_compute_device(model)
         self.set_aggregator(aggregator)
         self._rejected_steps = 0  # of this rank, in a row
@@ -279,7 +268,7 @@ class ReductionMonitor:
         width = choose_sketch_width(len(ranks) if hybrid_mesh is None else hybrid_mesh.size())
         if self._should_audit:
             self._evidence[len(ranks)] = AggregationEvidence(len(ranks), width, group.rank())
-        if self._excluded and self._fault_log.is_writer:
+        if self._excluded and self.fault_log.is_writer:
             log.warning("exclude_ranks: the gradients of ranks %s do not count", sorted(self._excluded))
 
     def set_aggregator(self, aggregator: Operator) -> None:
@@ -289,7 +278,7 @@ class ReductionMonitor:
         self._memory_steps = count_memory_steps(aggregator)
         self._cuts = dict[tuple[int, ...], CutHistory]()  # by the ranks of a group, until its warning
         self._histories = HistoryEvidence(aggregator.declared) if declares_history(aggregator) else None
-        self._exclusions = ExclusionLog(self._fault_log, aggregator)
+        self._exclusions = ExclusionLog(self.fault_log, aggregator)
         self._row_exclusions = ()
 
     def exclude_device(self, rank: int) -> bool:
@@ -328,14 +317,14 @@ class ReductionMonitor:
 
     def _report_owner(self, ranks: tuple[int, ...], may_move_shard: bool, row: int, evidence: str) -> None:
         """Report a rank that has aggregated its shard wrongly. Up to f such ranks lose their shards."""
-        self.skip_reason = WRONG_SHARD
+        self._has_wrong_shard = True
         faulty = self._faulty_owners.get(ranks, frozenset()) | {ranks[row]}
         has_other_owner = bool(set(ranks) - faulty - self._excluded - self._excluded_devices)
         outcome = "The step was skipped"
         if may_move_shard and has_other_owner and len(faulty) <= self.aggregator.declared:
             self._faulty_owners = {**self._faulty_owners, ranks: faulty}
             outcome += ", and the other ranks now aggregate its shard"
-        self._fault_log.report(ranks[row], "shard", f"{evidence}. {outcome}", "test or replace the device")
+        self.fault_log.report(ranks[row], "shard", f"{evidence}. {outcome}", "test or replace the device")
 
     def is_rank_excluded(self) -> bool:
         """Return whether the user, a replay or the aggregator has excluded this rank."""
@@ -365,33 +354,29 @@ class ReductionMonitor:
         elif sample is not None:
             self._evidence[len(sample.source)].add_aggregation(sample, result)
 
-    def end_reduction(self, audit: StepAudit, group: Any, is_usable: bool, loss_scale: float = 1.0) -> None:
+    def end_reduction(self, reduction: Reduction, own_cause: str) -> None:
         """Report the faults of a reduction over a group or a mesh. Every rank must call this."""
-        source, self.source = self.source, None
+        audit = reduction.audit
+        group = reduction.group
         ranks = tuple(list_global_ranks(group))
         if ranks not in self._statistics:
             self._statistics[ranks] = RankStatistics(len(ranks), self._memory_steps)
             if self._memory_steps == 1:  # with momentum, a cut gradient still counts in later steps
                 self._cuts[ranks] = CutHistory()
-        self._fault_log.note_backward()
-        cause = self.cause
-        self.cause = None
-        if not cause:  # it matters only if this rank is rejected: a gradient offered as usable then had NaN or Inf
-            cause = NONFINITE if is_usable else NO_BATCH
-            if self.has_data_ended:
-                cause = DATA_ENDED
+        self.fault_log.note_backward()
         causes = {}
-        is_scaled = self.may_overflow or loss_scale > 1
-        self.last_skip_reason = self.skip_reason
-        self.skip_reason = ""
+        is_scaled = reduction.may_overflow or reduction.loss_scale > 1
+        self.may_have_overflowed = reduction.may_overflow
+        self.last_skip_reason = WRONG_SHARD if self._has_wrong_shard else reduction.skip_reason
+        self._has_wrong_shard = False
         if audit.skipped and not rejects_all_ranks(audit):
             self.last_skip_reason = TOO_FEW
         if audit.skipped:
-            note_skipped_step(self._fault_log, self.last_skip_reason)
+            note_skipped_step(self.fault_log, self.last_skip_reason)
         for rank in self._excluded_devices:
-            keep_suspect(self._fault_log, rank)
+            keep_suspect(self.fault_log, rank)
         if audit.rejected and self.last_skip_reason in ("", TOO_FEW):
-            causes = self._gather_causes(ranks, audit, group, cause, is_scaled)
+            causes = self._gather_causes(ranks, audit, group, own_cause, is_scaled)
         if rejects_all_ranks(audit):
             causes = {}
             if not is_scaled and not self.last_skip_reason:
@@ -401,13 +386,13 @@ class ReductionMonitor:
         self._rejected_steps = self._rejected_steps + 1 if is_rejected else 0
         exclusions = self._pop_exclusions(ranks, group)
         if not audit.skipped:
-            self._exclusions.report_changes(source or self, exclusions)
+            self._exclusions.report_changes(reduction.source or self, exclusions)
         if self._histories is not None:
-            findings += self._judge_histories(ranks, audit, group, source)
+            findings += self._judge_histories(ranks, audit, group, reduction.source)
         elif self._should_audit:
             findings += self._judge_sketches(ranks, audit, group)
         for finding in findings:
-            self._fault_log.report(ranks[finding.rank], *finding[1:])
+            self.fault_log.report(ranks[finding.rank], *finding[1:])
 
     def _gather_causes(
         self, ranks: tuple[int, ...], audit: StepAudit, group: Any, own_cause: str, is_scaled: bool
@@ -421,7 +406,7 @@ class ReductionMonitor:
         causes = {row: claims[row][0] for row in rejected}
         harmless = EXCUSES.keys() if is_scaled else (NO_BATCH, DATA_ENDED)
         failures = {ranks[row]: cause for row, cause in causes.items() if cause not in harmless}
-        count_failures(self._fault_log, failures, included)
+        count_failures(self.fault_log, failures, included)
         return causes
 
     def _pop_exclusions(self, ranks: tuple[int, ...], group: Any) -> list[tuple[int, Exclusion]]:
@@ -437,7 +422,7 @@ class ReductionMonitor:
 
     def _judge_sketches(self, ranks: tuple[int, ...], audit: StepAudit, group: Any) -> list[Finding]:
         table = self._gather_table(group)
-        if table is None or audit.skipped or not self._fault_log.is_writer:
+        if table is None or audit.skipped or not self.fault_log.is_writer:
             return []
         # The aggregator's reason stands for an excluded rank. Evidence from that time would outlast its return.
         audit = replace(audit, rejected=(*audit.rejected, *_find_rows(ranks, self._exclusions.ranks)))
@@ -451,13 +436,13 @@ class ReductionMonitor:
             table = self._join_replicas(self._histories.pop_table(group.size(1)), group)
         else:
             table = self._histories.pop_table(len(ranks))
-        if audit.skipped or not self._fault_log.is_writer:
+        if audit.skipped or not self.fault_log.is_writer:
             return []
         key = ranks, id(source)
         if key not in self._clippings:
             self._clippings[key] = ClippingLog(len(ranks), max(1, self.aggregator.declared))
         clipped_rows, findings = self._clippings[key].add_step(table)
-        count_clipped(self._fault_log, [ranks[row] for row in clipped_rows])
+        count_clipped(self.fault_log, [ranks[row] for row in clipped_rows])
         if not getattr(self.aggregator, "exchangeable", True):
             findings += self._clippings[key].find_differing_ranks(ranks, table)
         ignored = self._excluded.union(self._excluded_devices, self._exclusions.ranks)
@@ -470,7 +455,7 @@ class ReductionMonitor:
         warning = self._cuts[ranks].add_step(table.numpy()[:, 1:], audit)
         if warning:
             del self._cuts[ranks]
-            log.warning("step %d: %s", self._fault_log.step, warning)
+            log.warning("step %d: %s", self.fault_log.step, warning)
 
     def judge_statistics(self, buffers: BufferAgreement, audit: StepAudit) -> None:
         """Report the ranks whose running statistics stay far from those of the others. This does not communicate."""
@@ -479,7 +464,7 @@ class ReductionMonitor:
             streaks = self._far_statistics[id(buffers)]
             is_usable = np.array([row not in audit.rejected for row in range(len(ranks))])
             for finding in find_far_statistics(streaks, buffers.distances, is_usable):
-                self._fault_log.report(ranks[finding.rank], *finding[1:])
+                self.fault_log.report(ranks[finding.rank], *finding[1:])
 
     def _gather_table(self, group: Any) -> Tensor | None:
         """Return the table of `join_evidence` for all ranks of the group. Every rank must call this.
@@ -527,8 +512,8 @@ class ReductionMonitor:
 
     def _log_without_fault(self, line: str) -> None:
         """Log an event that blames no single rank, such as the end of its data, or NaN on most ranks."""
-        if self._fault_log.is_writer and self._log_backoff.should_log(line):
-            log.warning("step %d: %s", self._fault_log.step, line)
+        if self.fault_log.is_writer and self._log_backoff.should_log(line):
+            log.warning("step %d: %s", self.fault_log.step, line)
 
 
 def _find_rows(ranks: Iterable[int], selected: Container[int]) -> frozenset[int]:

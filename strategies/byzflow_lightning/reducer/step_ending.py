@@ -1,0 +1,130 @@
+"""The end of a step of DDP or FSDP, which is the same for each exchange of gradients."""
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import torch.distributed as dist
+from torch.optim import Optimizer
+
+from byzflow.common import torch_internals
+from byzflow.errors import SpecError
+from byzflow_lightning.reducer.deferred import DeferredReduction, is_deferred
+from byzflow_lightning.reducer.program_collectives import hide_collectives
+from byzflow_lightning.reducer.reducer_rule import ReducerRule
+from byzflow_lightning.reducer.reduction import Reduction
+from byzflow_lightning.reducer.replica import Replica
+from byzflow_lightning.reducer.replicas.replica_check import ReplicaCheck
+from byzflow_lightning.reducer.shard_reducer import ShardReducer
+from byzflow_lightning.reducer.step_audit import StepAudit, create_record, rejects_all_ranks
+from byzflow_lightning.reducer.step_guard import StepGuard
+
+NO_SCALE_WITH_FSDP = "with FSDP, robust reduction supports no loss scale: train in bfloat16"
+Model = Replica | ShardReducer
+
+
+class StepEnding:
+    """Ends steps on all ranks together. `note_audit` is the hook for subclasses, and calls `report_faults`."""
+
+    def __init__(self, rule: ReducerRule, deferred: DeferredReduction, note_audit: Callable[..., None]) -> None:
+        self._rule = rule
+        self._deferred = deferred
+        self._own = deferred.own
+        self._note_audit = note_audit
+        self._guard = StepGuard()
+        self._reduction: Reduction | None = None  # during `note_audit`, whose released signature has no room for it
+        self.audit = StepAudit(str(rule.aggregator))
+        self.record = create_record(rule.aggregator)  # without pending aggregates
+        self.active_models: list[Model] = []  # that communicate in this backward pass
+        # Of the models that were attached last, or have trained since. Others may be gone on some ranks only.
+        self.checks: list[ReplicaCheck] = []
+
+    def _finish_step(self, reductions: Iterable[Reduction], models: Sequence[Model], compares: bool = True) -> None:
+        """Report each reduction and guard its optimizer. Then agree on the models' buffers, and compare replicas."""
+        for reduction in reductions:
+            self._reduction = reduction
+            self._note_audit(reduction.audit, reduction.group, reduction.loss_scale)
+            self._guard.set_blocked(reduction.parameters, reduction.blocks_optimizer)
+        self._reduction = None
+        for model in models:
+            has_nan = self._own.is_loss_nan is not None and bool(self._own.is_loss_nan.read())
+            model.buffers.agree_on_values(self._own.is_usable and not has_nan, self.audit.skipped, ends_step=True)
+            self._rule.monitor.judge_statistics(model.buffers, self.audit)
+        if compares:
+            for model in models:
+                self._compare_if_due(model)
+
+    def report_faults(self, audit: StepAudit, group: Any, loss_scale: float) -> None:
+        self.audit = audit
+        reduction = replace(self._reduction or Reduction(audit, group), audit=audit, group=group, loss_scale=loss_scale)
+        self._rule.monitor.end_reduction(reduction, self._own.pop_cause())
+        if self._rule.sync_settings is not None:
+            self._rule.sync_settings.is_excluded = self._rule.monitor.is_left_out()
+
+    def _compare_if_due(self, model: Model) -> None:
+        """Count this reduction and its rejections in the model's checks, which compare every `compare_every` steps."""
+        audits = [self.audit]
+        if is_deferred(model):  # the last audit may be of another group of ranks
+            buffers = [buffer for buffer in self._deferred.buffers if buffer.group is model.group]
+            audits = [buffer.pending for buffer in buffers if buffer.pending]
+        rejected = {rank for audit in audits if not rejects_all_ranks(audit) for rank in audit.rejected}
+        for check in model.checks:
+            if check not in self.checks:
+                self.checks.append(check)
+            check.end_backward(rejected, self._deferred.list_replicated_states)
+
+    def note_backward(self, model: Model, is_last: bool) -> None:
+        """Note that a model sends gradients in this backward pass. After its last ones, queue `end_backward`."""
+        if self._deferred.scalers.scaler is not None:
+            if isinstance(model, ShardReducer):
+                raise SpecError(NO_SCALE_WITH_FSDP)
+            model.overlap = None  # for good
+        if not is_last:
+            return
+        if model not in self.active_models:
+            self.active_models.append(model)
+        if torch_internals.is_in_backward():  # else the strategy calls `end_backward`
+            # Queued from a callback, it runs after those by which DDP and FSDP write the gradients.
+            torch_internals.call_after_backward(partial(torch_internals.call_after_backward, self.end_backward))
+
+    @hide_collectives
+    def end_backward(self) -> None:
+        """End the step of the models that have sent gradients, unless aggregate_in="reduce" leaves that to `reduce`."""
+        models, self.active_models = self.active_models, []
+        if not models:  # each model queues this call, and the first call has served them all
+            return
+        for model in models:
+            if model.replay is not None:
+                model.replay.end_backward(self._rule.monitor.fault_log.step)
+        self._deferred.read_scaler()
+        if self._deferred.aggregate_in == "reduce":
+            return
+        # One optimizer may span several deferred models, so all of them are aggregated first.
+        self._finish_step(self._deferred.end_backward(list(filter(is_deferred, models))), [])
+        for model in models:
+            reductions = model.list_reductions(self._rule.aggregator)
+            self._finish_step(reductions, [model])
+            if reductions:  # a deferred one counts later, because another backward pass may replace it
+                self.record.add(self.audit)
+        self._own.accept_next_gradient()
+
+    def end_deferred_step(self, optimizer: Optimizer, replicas: list[Replica], scale: float) -> None:
+        """Make sure that an optimizer's gradients are an aggregate, and count it."""
+        deferred = self._deferred
+        buffer = deferred.by_optimizer[optimizer]
+        scale = deferred.resolve_scale(scale)
+        with deferred.watch_changes(optimizer):
+            if deferred.needs_aggregation(optimizer, scale):
+                compares = deferred.aggregate_in == "reduce"  # else `end_backward` has counted this step
+                self._finish_step(deferred.aggregate_again(buffer, replicas, scale), replicas, compares)
+            self.audit = buffer.pending or self.audit
+            deferred.end_step(buffer)
+
+    def prepare_optimizer(self, optimizer: Optimizer, scale: float) -> None:
+        """Set the gradients of a skipped step to None, unless a GradScaler must look at them."""
+        self._own.accept_next_gradient()
+        if scale == 1.0 and self._deferred.loss_scale is None:
+            was_blocked = self._guard.clear_gradients(optimizer)
+            if was_blocked and not self.audit.skipped:  # an earlier backward pass of this step was skipped
+                self.audit = StepAudit.of_none(dist.get_world_size())
