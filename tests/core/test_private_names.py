@@ -59,13 +59,12 @@ OWN_PRIVATE_NAMES = {
     "byzflow_compat.red.remote_handle": {"_setup_train", "_train", "_continue_without", "_is_closed", "_record_death"},
     "byzflow_lightning.ddp.metrics": {"_epoch_end"},  # the end of the names of hooks
     "byzflow_lightning.watch.rank_watch": {"_parameters"},  # its own, which a copy leaves out
-    "byzflow_lightning.reducer.robust_reducer": {"_source", "_auto"},
+    "byzflow_lightning.reducer.robust_reducer": {"_aggregate_in"},  # a key of its pickles
     "byzflow.federation.rounds.aggregation": {"_loss_check"},  # of its own copy
     # Of byzflow's RobustReducer, and of its audit
     "byzflow_lightning.ddp.fetching": {"_rule"},
-    "byzflow_lightning.ddp.strategy": {"_rule"},
-    "byzflow_lightning.reducer.deferred": {"_rule"},
-    "byzflow_lightning.reducer.reducer_rule": {"_deferred", "_replicas", "_should_audit"},
+    "byzflow_lightning.ddp.strategy": {"_rule", "_step_ending"},
+    "byzflow_lightning.ddp.failed_steps": {"_rank_status"},
     "byzflow_lightning.reducer.faults.fault_log": {"_excuses", "_padded_rejections", "_padded_steps"},
     "byzflow_lightning.reducer.faults.reduction_monitor": {"_excuses"},
 }  # fmt: skip
@@ -81,7 +80,8 @@ OLD_PICKLE_NAMES = {
     | {"_round_aggregator", "_round_nodes", "_rounds", "_uses_flower_loop", "_wrapped"},
     "byzflow_flower.robust.strategy": {"_wrapped"},
     "byzflow.server": {"_given_f", "_policy", "_spec", "_auto_rule", "_round_pool"},
-    "byzflow_lightning.deprecated": {"_audits", "_record"},
+    "byzflow_lightning.deprecated": {"_audits", "_record", "_auto", "_deferred", "_guard", "_replay_log", "_rule"}
+    | {"_should_audit"},
 }
 
 
