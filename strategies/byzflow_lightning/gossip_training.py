@@ -70,7 +70,7 @@ class GossipTraining(Federation):
     >>> from byzflow_lightning import GossipTraining
     >>> from lightning.pytorch.demos.boring_classes import BoringModel
     >>> loaders = [torch.utils.data.DataLoader(torch.randn(8, 32), batch_size=4) for _ in range(4)]
-    >>> training = GossipTraining(BoringModel(), loaders, "complete", f=1, trainer={})
+    >>> training = GossipTraining(BoringModel(), loaders, "complete", "auto", f=1, trainer={})
     >>> len(training.train(rounds=2))
     2
 

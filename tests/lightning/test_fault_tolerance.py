@@ -6,6 +6,7 @@ from unittest import mock
 
 import lightning.pytorch as pl
 import pytest
+import torch
 from torch.utils.data import DataLoader
 
 from byzflow.errors import NotEnoughSenders, SpecError
@@ -99,3 +100,23 @@ def test_one_device_tests_and_fits_only_with_the_option(caplog, single_rank_grou
     trainer.fit(NetWithTestStep())
     assert trainer.global_step == 2
     assert "protects nothing" in caplog.text
+
+
+@pytest.mark.filterwarnings("ignore")
+@mock.patch.dict(os.environ, {"MASTER_PORT": "0"})
+@pytest.mark.parametrize(
+    ("strategy", "error", "remedy"), [("auto", SpecError, "devices="), ("ddp", NotEnoughSenders, "at least 2 proc")]
+)
+def test_without_f_one_device_trains_as_usual_and_warns_once(caplog, single_rank_group, strategy, error, remedy):
+    def fit(*callbacks):
+        torch.manual_seed(0)
+        module = NetWithTestStep()
+        options = QUIET_OPTIONS | {"accelerator": "cpu", "devices": 1, "strategy": strategy, "max_steps": 2}
+        pl.Trainer(callbacks=list(callbacks), **options).fit(module)
+        return module.state_dict()
+
+    torch.testing.assert_close(fit(RobustDDP()), fit(), rtol=0, atol=0)
+    assert caplog.text.count("protects nothing") == 1
+    for strict in (RobustDDP("auto", f=1), RobustDDP("auto(f=1)"), RobustDDP(allow_single_device=False)):
+        with pytest.raises(error, match=remedy):
+            fit(strict)

@@ -17,6 +17,7 @@ from byzflow_lightning.ddp.spawned_results import register_callback
 from byzflow_lightning.ddp.strategy import MAX_ERRORS, RobustRanks
 from byzflow_lightning.ddp.subclasses import convert_launcher, convert_strategy
 from byzflow_lightning.packages import Callback
+from byzflow_lightning.reducer.auto_choice import fill_defaults
 from byzflow_lightning.reducer.buffers import BufferRule
 from byzflow_lightning.reducer.checks import check_choice, check_positive_int
 from byzflow_lightning.reducer.collectives import Trust
@@ -68,8 +69,8 @@ class RobustDDP(Callback):
     exchangeable : for "auto": whether all ranks read the same shuffled data. Only then does it exclude ranks; otherwise
         it clips and reports. None asks the loaders: True if a DistributedSampler shuffles one dataset over three ranks
         or more.
-    allow_single_device : whether `fit` may run on one device, with a warning that nothing is protected. `validate`,
-        `test` and `predict` always may.
+    allow_single_device : whether `fit` may run on one device, with a warning that nothing is protected. None allows
+        it unless you give f. `validate`, `test` and `predict` always may.
 
     Attributes
     ----------
@@ -106,7 +107,7 @@ class RobustDDP(Callback):
         compare_every: int | None = COMPARE_EVERY,
         buffers: BufferRule = None,
         metrics: MetricRule = None,
-        allow_single_device: bool = False,
+        allow_single_device: bool | None = None,
         exchangeable: bool | None = None,
         replay_every: int | None = None,
     ) -> None:
@@ -127,6 +128,9 @@ class RobustDDP(Callback):
             exchangeable=exchangeable,
         )
         self.max_errors, self._metric_rule = max_errors, metrics
+        if allow_single_device is None:  # an f may also be part of the aggregator
+            _, default_f = fill_defaults(aggregator, None)
+            allow_single_device = f is None and self.reducer.f == default_f
         self._allows_single_device = allow_single_device
         self._key = register_callback(self)
 

@@ -121,7 +121,7 @@ def run_trial(
         reason = f"{error.why}: each rank is one; start at least {error.needed} processes"
         if n == 1:
             reason += "; RobustDDP(allow_single_device=True) trains without protection"
-        if n == 2:
+        if n <= 2 < error.needed:
             reason += '; on two ranks, "auto" with f=1 and without exchangeable=True protects from accidents'
         raise NotEnoughSenders(error.operator, error.needed, error.given, reason) from None
     row = torch.linspace(1, 2, 8 * n, device=device) * (group.rank() + 1)

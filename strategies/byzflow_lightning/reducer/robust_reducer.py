@@ -347,7 +347,8 @@ class RobustReducer(deprecated.RobustReducer):
         """Fit the aggregator to a group and try it, so that an unfit one raises now. Note the keys of its state."""
         if self._rule.auto is not None:
             sizes = [group.size(), *(replica.group.size() for replica in self._replicas)]
-            self._rule.take_choice(replace(self._rule.auto, has_two_ranks=2 in sizes))
+            # The error for a single rank must ask for two, which are enough in this mode.
+            self._rule.take_choice(replace(self._rule.auto, has_two_ranks=min(sizes) <= 2))
         self.f = self.withstands(group.size())
         result = checks.run_trial(self.aggregator, self._aggregate_rows, self.trust, self._rule.by_layer, group, device)
         self._rule.state_keys = list_undeclared_keys(self.aggregator, result.state)
