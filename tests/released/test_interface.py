@@ -86,6 +86,10 @@ ACCEPTED = {
 }
 for _release in ("843d8bb", "7c9663f", "085cdee", *(f"0.{minor}.0" for minor in range(2, 10))):
     ACCEPTED.setdefault(_release, {})["byzflow_flower.*Robust(buffers): its default was*"] = "None means the same"
+for _minor in range(4, 12):
+    ACCEPTED.setdefault(f"0.{_minor}.0", {})["byzflow_lightning.RobustDDP(allow_single_device): its default was*"] = (
+        "None also allows a fit without f, which raised an error"
+    )
 
 
 @pytest.fixture(scope="module")
