@@ -472,7 +472,7 @@ def collect_refusals() -> dict[str, str]:
             RobustDDP("median"), strategy=RobustDDPStrategy("median", process_group_backend="gloo")
         ),
         "own hook": catch_fit_error(RobustDDP("median"), ddp_comm_hook=lambda state, bucket: None),
-        "one device": catch_fit_error(RobustDDP("median"), strategy="auto", devices=1),
+        "one device": catch_fit_error(RobustDDP("median", f=1), strategy="auto", devices=1),
     }
 
 
