@@ -18,6 +18,7 @@ from byzflow.verdicts.participants import (
     MISSING,
     SERVED_BADLY,
     Entry,
+    Usage,
     capitalize,
     collect_accusations,
     collect_claims,
@@ -389,29 +390,10 @@ def _judge_participants(
     evaluations = collect_last_evaluations(rounds)
     spans = _describe_suspicions(rounds)
     accusations = collect_accusations(rounds)
-    unusual = dict(rounds[-1].unusual)
-    for name, usage in usages.items():
-        is_unreported = usage.is_often(usage.excluded) and name not in unusual and name not in low_shares
-        if is_unreported or (usage.is_excluded and name in unusual):
-            unusual[name] = usage.exclusion
-        elif usage.is_often(usage.unusual) and name not in unusual:  # evidence fades once a damaged model has settled
-            unusual[name] = f"in {usage.unusual} earlier rounds, {usage.fact}"
-        elif usage.explained >= MIN_COMPARED_ROUNDS and name not in unusual and name not in low_shares:
-            unusual[name] = f"in {usage.explained} earlier rounds, {DISAGREES}"
-        elif usage.is_often(usage.dropped) and name not in low_shares:
-            unusual.setdefault(name, usage.describe_cause())
     sized_rounds = [round for round in rounds if round.examples or round.sizes]
     large = set[str]().union(*map(costs.find_large_sites, sized_rounds))
-    unusual = dict(sorted(unusual.items(), key=lambda item: (item[0] in large, -usages[item[0]].unused)))
-    by_kind = {
-        SUSPECT: {name: "; ".join(accusations[name]) for name in spans},
-        **{kind: _describe_reasons(rounds, kind) for kind in (REJECTED, FAILED, MISSING)},
-        LOW_SHARE: {name: usages[name].describe_cause() for name in low_shares if name not in spans},
-        SERVED_BADLY: describe_badly_served(select_kept_rounds(rounds, kept_round)) | describe_poor_evaluations(rounds),
-        UNUSUAL: {name: fact for name, fact in unusual.items() if name not in spans},
-    }
-    for name, departure in _describe_departures(rounds).items():
-        by_kind[MISSING][name] = _join("; ", by_kind[MISSING].get(name), departure)
+    suspects = {name: "; ".join(accusations[name]) for name in spans}
+    by_kind = _collect_evidence(rounds, kept_round, usages, suspects, low_shares, large)
 
     entries = []
     identities = collect_claims(rounds)
@@ -442,6 +424,39 @@ def _judge_participants(
         details = _join("; ", use, *absences), _join("; ", *reasons), assessment
         entries.append(Entry(name, gravest, *details, identities.get(name, ""), summary))
     return [Finding(name, kind, text) for kind in by_kind for name, text in by_kind[kind].items()], entries
+
+
+def _collect_evidence(
+    rounds: Sequence[Round],
+    kept_round: int | None,
+    usages: Mapping[str, Usage],
+    suspects: dict[str, str],
+    low_shares: Collection[str],
+    large: Collection[str],
+) -> dict[str, dict[str, str]]:
+    """Return the evidence by kind and participant."""
+    unusual = dict(rounds[-1].unusual)
+    for name, usage in usages.items():
+        is_unreported = usage.is_often(usage.excluded) and name not in unusual and name not in low_shares
+        if is_unreported or (usage.is_excluded and name in unusual):
+            unusual[name] = usage.exclusion
+        elif usage.is_often(usage.unusual) and name not in unusual:  # evidence fades once a damaged model has settled
+            unusual[name] = f"in {usage.unusual} earlier rounds, {usage.fact}"
+        elif usage.explained >= MIN_COMPARED_ROUNDS and name not in unusual and name not in low_shares:
+            unusual[name] = f"in {usage.explained} earlier rounds, {DISAGREES}"
+        elif usage.is_often(usage.dropped) and name not in low_shares:
+            unusual.setdefault(name, usage.describe_cause())
+    unusual = dict(sorted(unusual.items(), key=lambda item: (item[0] in large, -usages[item[0]].unused)))
+    by_kind = {
+        SUSPECT: suspects,
+        **{kind: _describe_reasons(rounds, kind) for kind in (REJECTED, FAILED, MISSING)},
+        LOW_SHARE: {name: usages[name].describe_cause() for name in low_shares if name not in suspects},
+        SERVED_BADLY: describe_badly_served(select_kept_rounds(rounds, kept_round)) | describe_poor_evaluations(rounds),
+        UNUSUAL: {name: fact for name, fact in unusual.items() if name not in suspects},
+    }
+    for name, departure in _describe_departures(rounds).items():
+        by_kind[MISSING][name] = _join("; ", by_kind[MISSING].get(name), departure)
+    return by_kind
 
 
 def _drop_repeated_facts(reasons: Sequence[str]) -> list[str]:
