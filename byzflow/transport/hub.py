@@ -21,7 +21,7 @@ from byzflow.transport.address import parse_address, resolve_keys
 from byzflow.transport.keys import Keys
 from byzflow.transport.link import REFUSED, Frame
 from byzflow.transport.quota import Accounts, Budget
-from byzflow.transport.socket_link import SocketLink
+from byzflow.transport.socket_link import SocketLink, shut_down_socket
 from byzflow.transport.strangers import MAX_PENDING_HANDSHAKES, IncomingHandshake, PendingHandshakes
 from byzflow.transport.wire import Limits
 
@@ -134,6 +134,8 @@ class Hub(Accounts):
             await self._stop_accepting()
         finally:
             if self._server is not None and self._pending is not None:
+                for listener in self._server.sockets:
+                    shut_down_socket(listener)
                 self._server.close()
                 self._pending.abort_all()
             for links in self.links.values():

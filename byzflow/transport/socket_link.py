@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
 from collections import deque
 from collections.abc import Callable
@@ -35,6 +36,13 @@ SILENCE_TIMEOUT_S = 15.0
 MIN_BYTES_PER_S = 1 << 16  # a peer must reach this rate within a frame
 LAST_HEARTBEAT = 1  # the number of a heartbeat that asks the other end to close the link; version 0.2 ignores it
 BUFFERS = BufferPool()
+
+
+def shut_down_socket(endpoint: Any) -> None:
+    """End a socket also in forked processes, such as a DataLoader's workers, which would keep it open."""
+    if endpoint is not None:
+        with suppress(OSError):
+            endpoint.shutdown(socket.SHUT_RDWR)
 
 
 class SocketLink(Link, asyncio.BufferedProtocol):
@@ -239,6 +247,8 @@ class SocketLink(Link, asyncio.BufferedProtocol):
             else:
                 self._release_budget(body.nbytes)
                 if header.number == LAST_HEARTBEAT:
+                    assert self._transport is not None
+                    shut_down_socket(self._transport.get_extra_info("socket"))
                     self.eof_received()
 
     def _begin_body(self) -> None:
