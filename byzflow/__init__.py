@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from byzflow.engine.screening import ScreenedMixing as ScreenedMixing
     from byzflow.errors import ByzflowError as ByzflowError
     from byzflow.federation.federation import Federation as Federation
+    from byzflow.federation.gossip_peer import GossipPeer as GossipPeer
     from byzflow.federation.nodes import AttackNode as AttackNode
     from byzflow.federation.nodes import LearnerNode as LearnerNode
     from byzflow.hookspecs import hookimpl as hookimpl
@@ -50,6 +51,7 @@ __all__, __getattr__, __dir__ = export_lazily(
         "engine.result": "Aggregation",
         "errors": "ByzflowError",
         "federation": "AttackNode Federation LearnerNode",
+        "federation.gossip_peer": "GossipPeer",
         "hookspecs": "hookimpl",
         "operators": "Attack Chain CoordinateWise Mixing Operator PreAggregator RowsOperator sender_state shared_state",
         "engine.screening": "ScreenedMixing",

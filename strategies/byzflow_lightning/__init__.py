@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from byzflow_lightning.flower.client import client_app as client_app
     from byzflow_lightning.gossip_training import GossipTraining as GossipTraining
     from byzflow_lightning.reducer.robust_reducer import RobustReducer as RobustReducer
+    from byzflow_lightning.robust_gossip import RobustGossip as RobustGossip
     from byzflow_lightning.virtual_workers.callback import VirtualWorkers as VirtualWorkers
     from byzflow_lightning.watch.rank_watch import RankWatch as RankWatch
 
@@ -21,6 +22,7 @@ __all__, _exported, __dir__ = export_lazily(
     {
         "flower.client": "client_app",
         "gossip_training": "GossipTraining",
+        "robust_gossip": "RobustGossip",
         "watch.rank_watch": "RankWatch",
         "ddp.callback": "RobustDDP",
         "reducer.robust_reducer": "RobustReducer",

@@ -59,6 +59,7 @@ class Contract:
     dims: int = 1
     bits: int | None = None
     velocity_numbers: int | None = field(default=None, repr=False)
+    _remedy = "all nodes need the same file and data"
 
     @property
     def limits(self) -> Limits:
@@ -87,7 +88,7 @@ class Contract:
             if name == SPLIT_TERM and None in (ours, theirs):
                 continue
             if ours != theirs:
-                fix = "all nodes need the same file and data"
+                fix = self._remedy
                 if name in INFERRED_TERMS:
                     fix = "set it in the file of all nodes"
                 if name == "data.description":

@@ -167,6 +167,8 @@ class TcpNetwork:
         """The description of the data, for the nodes that wait for it."""
         self.on_description: Callable[[NodeId, bytes], None] | None = None
         """Where this node waits for the description: called with that of each node that has one."""
+        self.on_mismatch: Callable[[NodeId, str], None] = lambda node, reason: None
+        """Called with each node that has dialled this one with another contract, and the difference."""
         self.lines: dict[NodeId, _Connection] = {}
         self._open_connections: list[_Connection] = []
         self._closed_bytes = (0, 0)  # by connections that have ended
@@ -200,6 +202,10 @@ class TcpNetwork:
     @property
     def refused(self) -> dict[str, dict[str, int]]:
         return self.hub.refused
+
+    @property
+    def is_closing(self) -> bool:
+        return self._leaving
 
     @property
     def linked(self) -> tuple[NodeId, ...]:
@@ -305,7 +311,7 @@ class TcpNetwork:
         async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
             registration = await link.recv()
         other_stage = find_other_stage(self.contract, registration)
-        node = self.contract.check_registration(registration) if other_stage is None else other_stage
+        node = self._check_registration(link, registration) if other_stage is None else other_stage
         if self.hub.keys is not None and self._names.get(link.peer) != node:
             name = next((key_name for key_name, id in self._names.items() if id == node), "")
             raise ActorError(f"the key of {link.peer} is not that of node {node!r:.40}, which is trusted as {name!r}")
@@ -324,6 +330,15 @@ class TcpNetwork:
                 return
             del self.lines[node]
         await self._receive_until_closed(node, link, Frame(REGISTERED, 1, self.me))
+
+    def _check_registration(self, link: SocketLink, registration: Frame) -> Any:
+        try:
+            return self.contract.check_registration(registration)
+        except ActorError as error:
+            node = self._names.get(f"node-{link.said}" if self.hub.keys is None else link.peer)
+            if node is not None:
+                self.on_mismatch(node, sanitize_text(str(error), 500))
+            raise
 
     async def _exchange_description(self, node: NodeId, link: SocketLink) -> None:
         """Give the description to a node that has dialled this one, or get it from there."""

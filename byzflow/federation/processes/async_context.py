@@ -127,7 +127,7 @@ class AsyncContext(CatchUpContext):
         self._model_round = progress
         models = self.inbox.peek("half", ahead).values
         if models and is_valid_vector(own, None):
-            self._caught_up_model = _compute_median(models.values(), own, f)
+            self._caught_up_model = compute_median_model(models.values(), own, f)
             await self.adopt(self._caught_up_model, self.round)
         return skipped_rounds
 
@@ -251,7 +251,7 @@ def _forget_state(aggregator: NodeAggregator) -> NodeAggregator:
     return fresh
 
 
-def _compute_median(models: Iterable[Any], own: Tensor, f: int) -> Tensor:
+def compute_median_model(models: Iterable[Any], own: Tensor, f: int) -> Tensor:
     """Return the median of the finite models. Copies of `own` fill them up to 2f + 1, so that honest ones bound it."""
     rows = [model.to(own) for model in models if is_valid_vector(model, own)]
     rows += [own] * (2 * f + 1 - len(rows))

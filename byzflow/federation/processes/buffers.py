@@ -80,10 +80,10 @@ class SharedBuffers:
         """Return the median of each buffer over valid messages. The module does not change."""
         claims = [self._unpack(value) for value in values]
         arrays = self._get_arrays().items()
-        return {name: _compute_median(last.cpu(), [claim[name] for claim in claims], f) for name, last in arrays}
+        return {name: compute_median_buffer(last.cpu(), [claim[name] for claim in claims], f) for name, last in arrays}
 
 
-def _compute_median(last: Tensor, claims: Sequence[Tensor], f: int) -> Tensor:
+def compute_median_buffer(last: Tensor, claims: Sequence[Tensor], f: int) -> Tensor:
     """Return the median, element by element; the lower one for integers. A claim with new NaN or Inf does not count.
 
     The last value fills the places up to 2f + 1, so f workers cannot choose the result, however many others are late.

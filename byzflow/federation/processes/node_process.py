@@ -71,6 +71,7 @@ class NodeProcess:
     """The number of rounds that were finished before this process began."""
     leaving = False
     """Whether the process shall end soon, see `leave`."""
+    _resends = True
 
     def __init__(
         self,
@@ -117,7 +118,7 @@ class NodeProcess:
             on_end=self._on_disconnect,
             on_trouble=self._on_dial_error,
             give_up=self.common.centre is not None,
-            resend=gossips,
+            resend=gossips and self._resends,
             linger=(self.common.rounds.deadline or DEFAULT_DEADLINE_S) if gossips else LINGER_S,
             asynchronous=bool(deployment.staleness),
         )
@@ -202,10 +203,22 @@ class NodeProcess:
 
     def _on_disconnect(self, node: NodeId, reason: str) -> None:
         self._since[node] = (reason, time.monotonic())
-        self.warn(f"{node} is gone: {reason}")
+        if not self._has_finished(node):
+            self.warn(f"{node} is gone: {reason}")
         self.changed.set()
 
+    def _has_finished(self, node: NodeId) -> bool:
+        """Return whether the work with a node is over, so that the end of its connection is no news."""
+        return self.network.is_closing
+
+    def _find_node(self, url: str) -> NodeId:
+        """Return the node that this one dials at host:port."""
+        addresses = self.deployment.addresses.items()
+        return next((node for node, own in addresses if f"{own.host}:{own.port}".lower() == url.lower()), url)
+
     def _on_dial_error(self, url: str, reason: str, pause: float) -> None:
+        if self._has_finished(self._find_node(url)):
+            return
         if not self._dial_errors.should_log((url, reason)):
             return  # a worker may wait for hours
         answered = self._has_hinted or "refused:" in reason  # then the other side is there
@@ -230,7 +243,8 @@ class NodeProcess:
         needed, patience = self.common.compute_quorum(others), self.common.rounds.patience
         secured = "TLS" if self.network.hub.keys else "not encrypted"
         names = ", ".join(map(str, others))
-        self.say(f"listening at {self.network.hub.url}, {secured}; waiting for {needed} of {names}")
+        role = f"listening at {self.network.hub.url}" if self.network.hub.port else "connecting to its neighbours"
+        self.say(f"{role}, {secured}; waiting for {needed} of {names}")
 
         def count_connected() -> int:
             return len({*others} & self.network.lines.keys())

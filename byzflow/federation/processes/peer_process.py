@@ -196,6 +196,9 @@ class Peer(Follower):
             self._early.setdefault(message.sender, deque(maxlen=MAX_RESENT_MESSAGES)).append(message)
         mailbox.deliver(message)
 
+    def _has_finished(self, node: NodeId) -> bool:
+        return node in self._done or super()._has_finished(node)
+
     def _handle_done(self, message: Message) -> None:
         self._done.add(message.sender)
         self.changed.set()

@@ -1,0 +1,284 @@
+"""The rounds of a `GossipPeer`. Its user begins each one, so their number is unknown, and nothing here trains.
+
+Each peer sends one state a round to all others: FIRST in round 0, then TRAINED, and DONE once its loop has ended.
+The first round with more than f DONE is the last. All peers take the median of that round, and so end with one model.
+A peer that connects later gets MIXED, the result of the sender's last round.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Collection, Mapping
+from logging import getLogger
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from byzflow.actors.mailbox import Message
+from byzflow.common.numerics import is_finite
+from byzflow.errors import FederationError, QuorumLost
+from byzflow.federation.network.local import FIRST_WAIT_WARNING_S
+from byzflow.federation.network.messages import Heard, NodeId
+from byzflow.federation.network.protocol import Check, Contract, check_no_value
+from byzflow.federation.network.tcp import Handler
+from byzflow.federation.processes.async_context import compute_median_model
+from byzflow.federation.processes.buffers import compute_median_buffer
+from byzflow.federation.processes.deployment import Deployment, format_url
+from byzflow.federation.processes.module_state import State
+from byzflow.federation.processes.node_process import CONNECT_GRACE_S, NodeProcess
+from byzflow.federation.rounds.node_context import NodeEvent
+from byzflow.federation.setup import make_aggregator
+from byzflow.transport.hub import MAX_BACKOFF_S
+
+log = getLogger("byzflow")
+FIRST, TRAINED, DONE, MIXED = STATE_TYPES = ("first", "trained", "done", "mixed")
+LEAVING = "leaving"
+
+
+class LoopContract(Contract):
+    _remedy = "it must be the same at all peers"
+
+
+class _Offer(NamedTuple):
+    type: str
+    state: State | None
+    """None from a peer that is too late for the round."""
+
+
+class LoopPeer(NodeProcess):
+    """Await `join`, `mix` and `finish` one at a time, while the network is open. Each leaves its result in `state`."""
+
+    _resends = False  # that would keep three models
+
+    def __init__(
+        self, deployment: Deployment, id: int, state: State, layers: Mapping[str, torch.Size], keys: str | Path | None
+    ) -> None:
+        super().__init__(deployment, id, keys=keys, say=log.info, warn=log.warning)
+        self.state = state
+        self.is_over = False
+        self._round = 0  # the next one to finish
+        self._own_offer: _Offer | None = _Offer(FIRST, state)
+        self._offers: dict[NodeId, dict[int, _Offer]] = {node: {} for node in self._since}
+        self._stalled: set[NodeId] = set()
+        self._leavers: set[NodeId] = set()
+        self._mismatches: dict[NodeId, str] = {}
+        self._dial_reasons: dict[NodeId, str] = {}
+        self._f = self.common.f
+        self._quorum = max(1, min(2 * self._f, len(self._offers) - self._f))
+        self._timeout = self.common.rounds.patience or 0.0
+        self._sizes = [shape.numel() for shape in layers.values()]
+        self._aggregator = make_aggregator(deployment.operator, self.common)
+        self._aggregator.layers = dict(layers)
+        self.network.on_mismatch = self._on_mismatch
+
+    async def join(self) -> None:
+        """Agree on a first model, or catch up with a run that has begun."""
+        await self._wait_for_peers()
+        oldest = [min(offers.items()) for offers in self._offers.values() if offers]
+        rounds = sorted((round for round, offer in oldest if offer.type != FIRST), reverse=True)
+        if len(rounds) > self._f:
+            self._round = rounds[self._f]
+            self.say(f"the run has begun: continuing after round {self._round}")
+            state = await asyncio.to_thread(self._compute_median, [offer for _, offer in oldest if offer.type != FIRST])
+        else:
+            state = await asyncio.to_thread(self._choose_first, [offer for _, offer in oldest])
+        self._end_round(state)
+
+    async def mix(self, state: State, type: str = TRAINED) -> None:
+        """Run one round with this state of the user's model."""
+        began = time.perf_counter()
+        offers = await self._exchange(_Offer(type, state))
+        done = self._leavers | {node for node, offer in offers.items() if offer.type == DONE}
+        self.is_over = len(done) > self._f or done >= offers.keys()
+        is_behind = offers[self.id].state is None or sum(offer.type == MIXED for offer in offers.values()) > self._f
+        if self.is_over or is_behind or type == DONE:
+            self._end_round(await asyncio.to_thread(self._compute_median, offers.values()))
+        else:
+            mixed = await asyncio.to_thread(self._aggregate, state, offers)
+            await self._publish_report(self._round - 1, time.perf_counter() - began)
+            self._end_round(mixed)
+        if self.is_over:
+            self.network.post(tuple(self._offers), LEAVING, None, self._round)
+
+    async def finish(self, state: State) -> None:
+        """Follow the peers that still train, until the run is over."""
+        while not self.is_over:
+            await self.mix(state, DONE)
+            state = self.state
+
+    async def _wait_for_peers(self) -> None:
+        def have_all_answered() -> bool:
+            return self._mismatches.keys() >= self._list_absent()
+
+        def is_decided() -> bool:
+            training = sum(any(offer.type != FIRST for offer in offers.values()) for offers in self._offers.values())
+            can_catch_up = training > self._f and self._has_quorum()
+            return have_all_answered() or can_catch_up or len(self._mismatches) > self._f
+
+        remaining = self._timeout - FIRST_WAIT_WARNING_S
+        if not await self._wait_until(is_decided, min(self._timeout, FIRST_WAIT_WARNING_S)) and remaining > 0:
+            self.warn(f"waiting up to {remaining:g} s more for {self._describe_absent()}")
+            await self._wait_until(is_decided, remaining)
+        if is_decided():  # the others may be in the pause between two dials
+            await self._wait_until(have_all_answered, min(self._timeout / 2, MAX_BACKOFF_S + CONNECT_GRACE_S))
+        if len(self._mismatches) > self._f:
+            node, reason = next(iter(self._mismatches.items()))
+            raise FederationError(f"node {self.id} differs from {len(self._mismatches)} peers. Node {node}: {reason}")
+        self._check_quorum()
+        if self._list_absent():
+            self.warn(f"starting without {self._describe_absent()}")
+
+    async def _exchange(self, own: _Offer) -> dict[NodeId, _Offer]:
+        """Send an offer, and return those of its round. A peer that is behind f + 1 others skips to their round."""
+        progress = sorted(max(offers, default=0) for offers in self._offers.values())[-1 - self._f]
+        if progress > self._round or len(self._leavers) > self._f:
+            self.warn("this peer missed a round, and takes the model of the others: if it is slow, raise their timeout")
+            self._round = max(progress, self._round)
+            own = _Offer(own.type, None)
+        self._own_offer = own
+        self._send_offer(self._offers.keys() - self._leavers, own, self._round)
+
+        def list_awaited() -> set[NodeId]:
+            return self._list_absent().intersection(self.network.lines) - self._stalled - self._leavers
+
+        await self._wait_until(lambda: self._has_quorum() and not list_awaited(), self._timeout)
+        self._check_quorum()
+        for node in list_awaited():
+            self.warn(f"node {node} sent no model within timeout={self._timeout:g} s: going on without it")
+            self._stalled.add(node)
+        received = {node: offers[self._round] for node, offers in self._offers.items() if self._round in offers}
+        return {self.id: own, **received}
+
+    def _end_round(self, state: State) -> None:
+        self.state = state
+        self._own_offer = None
+        self._round += 1
+        for node, offers in self._offers.items():
+            self._offers[node] = {round: offer for round, offer in offers.items() if round >= self._round}
+
+    def _aggregate(self, own: State, offers: Mapping[NodeId, _Offer]) -> State:
+        trained = {node: offer.state for node, offer in offers.items() if offer.state and offer.type == TRAINED}
+        models = {node: state.parameters for node, state in trained.items() if node != self.id}
+        missing = tuple(node for node in self._offers if node not in models)
+        heard = Heard(models, missing, lost=frozenset(offers.keys() - trained.keys()))
+        error = ""
+        if not is_finite(own.parameters):
+            error = "its own model holds NaN or Inf"
+            self.warn(f"round {self._round}: this peer's model holds NaN or Inf, so its last training is discarded")
+            own = self.state
+        # If each peer took the weight of the absent ones itself, the models would drift apart.
+        weights = dict.fromkeys(trained, 1 / max(len(trained), 2 * self._f + 1))
+        self._aggregator.round_index = self._round - 1
+        outcome = self._aggregator.aggregate(heard, (self.id, own.parameters), weights, start=self.state.parameters)
+        self._record_event(NodeEvent(self.id, self._round - 1, outcome, error))
+        buffers = compute_median_buffer(self.state.buffers, [state.buffers for state in trained.values()], self._f)
+        return State(own.parameters if outcome.value is None else outcome.value, buffers)
+
+    def _compute_median(self, offers: Collection[_Offer]) -> State:
+        states = [offer.state for offer in offers if offer.state]
+        parameters = compute_median_model([state.parameters for state in states], self.state.parameters, self._f)
+        buffers = compute_median_buffer(self.state.buffers, [state.buffers for state in states], self._f)
+        return State(parameters, buffers)
+
+    def _choose_first(self, others: Collection[_Offer]) -> State:
+        """Return the median, with the median norm in each array, because a median of random arrays is too small."""
+        offers = [_Offer(FIRST, self.state), *others]
+        median = self._compute_median(offers)
+        models = [offer.state.parameters for offer in offers if offer.state and is_finite(offer.state.parameters)]
+        models += [self.state.parameters] * (2 * self._f + 1 - len(models))
+        layers = [model.split_with_sizes(self._sizes) for model in (median.parameters, *models)]
+        for part, *arrays in zip(*layers, strict=True):
+            factor = torch.stack([array.norm() for array in arrays]).median() / part.norm()
+            if factor.isfinite():
+                part *= factor
+        return median
+
+    def _list_absent(self) -> set[NodeId]:
+        return {node for node, offers in self._offers.items() if max(offers, default=-1) < self._round}
+
+    def _has_quorum(self) -> bool:
+        return len(self._offers) - len(self._list_absent() - self._leavers) >= self._quorum
+
+    def _check_quorum(self) -> None:
+        if not self._has_quorum():
+            raise QuorumLost(
+                f"node {self.id} needs {self._quorum} other peers within timeout={self._timeout:g} s, and lacks "
+                f"{self._describe_absent()}: start them, or raise timeout"
+            )
+
+    def _describe_absent(self) -> str:
+        reasons = self._explain_missing(self._list_absent())
+        causes = self._dial_reasons | self._mismatches
+        return ", ".join(f"node {node} ({causes.get(node, reason)})" for node, reason in reasons.items())
+
+    def _send_offer(self, receivers: Collection[NodeId], offer: _Offer, round: int) -> None:
+        self.network.post(tuple(receivers), offer.type, offer.state and list(offer.state), round)
+
+    def _list_message_checks(self, check_vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
+        checks: dict[str, Any] = dict.fromkeys(STATE_TYPES, (self._check_state, self._keep_offer))
+        return checks | {LEAVING: (check_no_value, self._note_leaver)}
+
+    def _check_state(self, contract: Contract, value: Any) -> str | None:
+        match value:
+            case None:
+                return None
+            case [Tensor(), Tensor()]:
+                if [(part.shape, part.dtype) for part in value] == [(part.shape, part.dtype) for part in self.state]:
+                    return None
+        return "not the arrays of this model"
+
+    def _keep_offer(self, message: Message) -> None:
+        """Keep a sender's last two rounds: it can be one ahead of a peer that it waits for."""
+        node = message.sender
+        latest = message.round or 0
+        if node in self._leavers:  # it has begun another run
+            return
+        offers = {round: offer for round, offer in self._offers[node].items() if latest - 1 <= round <= latest}
+        if latest >= self._round:
+            offers[latest] = _Offer(message.type, message.value and State(*message.value))
+        self._offers[node] = offers
+        self._stalled.discard(node)
+        self.changed.set()
+
+    def _note_leaver(self, message: Message) -> None:
+        if self._round or self._offers[message.sender]:  # else it ends an earlier run at the same addresses
+            self._leavers.add(message.sender)
+            self.changed.set()
+
+    def _has_finished(self, node: NodeId) -> bool:
+        is_new = not self._round and not self._offers[node]
+        return is_new or self.is_over or node in self._leavers or super()._has_finished(node)
+
+    def _on_connect(self, node: NodeId) -> None:
+        super()._on_connect(node)
+        self._mismatches.pop(node, None)
+        self._dial_reasons.pop(node, None)
+        if self.is_over or node in self._leavers:
+            return
+        if self._round:
+            self._send_offer([node], _Offer(MIXED, self.state), self._round - 1)
+        if self._own_offer is not None:
+            self._send_offer([node], self._own_offer, self._round)
+
+    def _on_mismatch(self, node: NodeId, reason: str) -> None:
+        self._mismatches[node] = reason
+        self.changed.set()
+
+    def _on_dial_error(self, url: str, reason: str, pause: float) -> None:
+        """Peers start in any order, so only a refusal or a problem with keys is worth a warning."""
+        node = self._find_node(url)
+        self._dial_reasons[node] = reason
+        if LoopContract._remedy in reason:
+            self._on_mismatch(node, reason)
+        is_unanswered = "cannot be reached" in reason or reason == self._since[node][0]
+        if is_unanswered or self.is_over or node in self._leavers:
+            return
+        if self._dial_errors.should_log((url, reason)):
+            self.warn(f"node {node}: {reason}")
+
+    def _choose_listen_url(self, keys: Path | None, plain: bool) -> str:
+        own = self.deployment.addresses[self.id]
+        return format_url(own.bind_host, own.port or 0)
