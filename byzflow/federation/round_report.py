@@ -134,6 +134,9 @@ class RoundReport:
             more |= {"trusted": outcomes[0].trusted, "validation": outcomes[0].validation, "basis": outcomes[0].basis}
         else:
             more |= _merge_findings(outcomes)
+        if opposed := _count_lag_votes(outcomes):
+            more["suspects"] = {**opposed, **more["suspects"]}
+            more["unusual"] = {node: note for node, note in more["unusual"].items() if node not in opposed}
         return cls(
             number,
             seconds,
@@ -215,6 +218,17 @@ def _merge_findings(outcomes: Sequence[Outcome]) -> dict[str, Any]:
         suspects.update(outcome.suspects or {})
         unusual.update(outcome.unusual)
     return {"suspects": suspects, "unusual": {node: note for node, note in unusual.items() if node not in suspects}}
+
+
+def _count_lag_votes(outcomes: Sequence[Outcome]) -> dict[NodeId, str]:
+    """Return the nodes that most of their neighbours oppose. One that only lags is behind few of them."""
+    shares: dict[NodeId, float] = defaultdict(float)
+    opposed = {}
+    for node, share, evidence in chain.from_iterable(outcome.lag_votes for outcome in outcomes):
+        shares[node] += share
+        if shares[node] > 1 / 2:
+            opposed[node] = evidence
+    return opposed
 
 
 def _average_weights(outcomes: Iterable[Outcome]) -> dict[NodeId, float]:

@@ -169,7 +169,8 @@ class AsyncContext(CatchUpContext):
         ages = dict(heard.ages)
         suspects = _list_suspects(aggregator, heard.values)
         for node, model in heard.values.items():
-            if node not in ages and (delay := self._own_history.measure_delay(model)):
+            claimed_delay = self.round - self.inbox.claimed_rounds.get(node, 0)
+            if node not in ages and (delay := self._own_history.measure_delay(model, claimed_delay)):
                 ages[node] = delay
                 if node not in suspects:
                     for name in get_sender_state(aggregator.operator):

@@ -48,6 +48,10 @@ PerNode = Mapping[NodeId, float] | None
 NOT_FINITE, NO_VECTOR = "NaN or Inf", "no vector of floating numbers"
 SOLVER_STATE = "solver state"  # no extra of an operator has a space
 EXCLUDED_ROUNDS = "excluded rounds"
+# With sizes of up to 10 to 1 and four neighbours, healthy models lagged by up to 2.4 of the receiver's steps.
+MAX_LAG_STEPS = 3.0
+LAGS = "a neighbour excludes it, but its model may only lag behind, as with fewer local steps"
+LagVote = tuple[NodeId, float, str]
 DESCRIBE_LAYERS = "give the nodes a method describe_layers() that returns the shapes in their vectors by name"
 
 
@@ -78,6 +82,7 @@ class Outcome:
     validation: str | None = None
     basis: Basis = field(default_factory=Basis, compare=False)
     """These eight are as in `RoundReport`."""
+    lag_votes: Sequence[LagVote] = field(default=(), repr=False, compare=False)
 
 
 def check_single_layer(operator: Operator) -> None:
@@ -110,6 +115,9 @@ class NodeAggregator(RoundRunner):
     bridges: Collection[NodeId] = ()
     """The neighbours that link this peer to another cluster, for `screened_gossip`."""
     _examples: Mapping[NodeId, float] | None = None  # as in `Rounds`
+    _distant: frozenset[NodeId] | None = None  # excluded neighbours that no lag explains; None if none can lag
+    lag_votes: Sequence[LagVote] = ()
+    """Each neighbour that only a possible lag keeps from being suspect, with this peer's vote and the evidence."""
 
     def __init__(self, operator: Operator, f: int = 0, neutral: Neutral = "zero", audit: bool = True) -> None:
         super().__init__(operator, f)
@@ -191,6 +199,19 @@ class NodeAggregator(RoundRunner):
             self.state[EXCLUDED_ROUNDS] = ByNode(absent | {node: before.get(node, 0) + 1 for node in exclusions})
         return exclusions
 
+    def measure_lag(self, models: Mapping[NodeId, Any], own: Tensor, start: Tensor) -> None:
+        """Note the excluded neighbours that are too far away for a lag. Call it before a round on a sparse graph.
+
+        There, peers start a round from different models. One that is behind points backwards, as an attack does.
+        """
+        distant = set(self.list_exclusions(self._distant or ()))
+        for node in self.list_exclusions(models).keys() - distant:
+            if is_valid_vector(models[node], own) and is_valid_vector(start, own):
+                origin = start.to(own)
+                if models[node].to(own).dist(origin) > MAX_LAG_STEPS * own.dist(origin):
+                    distant.add(node)
+        self._distant = frozenset(distant)
+
     def judge_nodes(self, neighbours: Iterable[Any] = ()) -> Findings:
         """Return the findings. A peer has no monitor, so it reports lasting exclusions and dampings itself."""
         neighbours = list(neighbours)
@@ -200,13 +221,18 @@ class NodeAggregator(RoundRunner):
             return super().judge_nodes()
         rounds = self.state.get(EXCLUDED_ROUNDS, {})
         excluded, suspects, unusual = {}, {}, {}
+        self.lag_votes = votes = []
         for node, exclusion in (exclusions or {}).items():
             excluded[node] = exclusion.reason
             is_lasting = is_gossip_rule or rounds.get(node, 0) >= MIN_COMPARED_ROUNDS
-            if exclusion.is_strong and is_lasting:
-                suspects[node] = exclusion.reason
-            else:
+            may_lag = self._distant is not None and node not in self._distant and exclusion.agreement is not None
+            if not (exclusion.is_strong and is_lasting):
                 unusual[node] = f"a neighbour excludes it, because {exclusion.reason}"
+            elif may_lag:
+                unusual[node] = LAGS
+                votes.append((node, 1 / len(neighbours), exclusion.reason))
+            else:
+                suspects[node] = exclusion.reason
         for node in list_damped(self.operator, self.state, neighbours):
             if node not in excluded:
                 unusual[node] = SENTENCES[Source.DRIFT]
@@ -262,6 +288,7 @@ class NodeAggregator(RoundRunner):
         if self.solver is not None:
             more["solver"] = SOLVER_CONVERGED if has_solver_converged(self.state) else SOLVER_RUNNING
         more["sizes"] = self.sizes or (self.sample_weights if "sample_weights" in self.operator.accepts else {})
+        more["lag_votes"] = self.lag_votes
         more["trusted"] = self.list_trusted()
         return Outcome(value, name, shares, rejected, tuple(call.missing), problem=result.problem, **more)
 

@@ -294,6 +294,8 @@ class NodeContext:
         start = None
         if takes_round_start(aggregator.operator) and own is not None:
             start = self._round_start[1] if self._round_start[0] == t else await self._read_model()
+            if self.run.is_sparse(t):
+                aggregator.measure_lag(heard.values, own, start)
         if needs_server and server is None:
             problem = "the server made no update of its own"
             outcome = Outcome(None, str(aggregator.operator), missing=heard.missing, problem=problem)

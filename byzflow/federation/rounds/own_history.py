@@ -22,11 +22,12 @@ class OwnHistory:
     def add_model(self, model: Tensor) -> None:
         self._samples.appendleft(_sample(model))
 
-    def measure_delay(self, model: Tensor) -> int:
+    def measure_delay(self, model: Tensor, claimed_delay: int = 0) -> int:
         """Return the age of the own model that this one resembles most; 0 if that is a recent one, or none.
 
         To resemble an old model, it must be nearer to it than the current model is. So an attacker that passes for
-        delayed can do little more than send an old model.
+        delayed can do little more than send an old model. One that claims to be older than all samples need not be
+        near any, as after a long pause.
         """
         if len(self._samples) <= MIN_DELAY_ROUNDS:
             return 0
@@ -34,7 +35,8 @@ class OwnHistory:
         distances = (samples - _sample(model)).norm(dim=1)
         age = int(distances.argmin())
         is_near = bool(distances[age] < (samples[age] - samples[0]).norm())
-        return age if is_near and age >= MIN_DELAY_ROUNDS else 0
+        is_older = claimed_delay >= len(samples)
+        return age if (is_near or is_older) and age >= MIN_DELAY_ROUNDS else 0
 
 
 def _sample(model: Tensor) -> Tensor:

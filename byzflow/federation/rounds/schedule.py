@@ -183,6 +183,11 @@ class Run:
         graph = self.graph()
         return graph.at(round) if isinstance(graph, Varying) else graph
 
+    def is_sparse(self, round: int) -> bool:
+        """Return whether some node does not hear all others."""
+        graph = self.at(round)
+        return any(len(graph.in_neighbours(node)) < len(graph) - 1 for node in graph.nodes)
+
     def sampled(self, round: int) -> frozenset[NodeId]:
         """Return the contributors whose vectors count in this round. The result is the same at every node."""
         return _sample_nodes(self.contributors, self.rounds.fraction, f"{self.seed}/sampled/{round}")

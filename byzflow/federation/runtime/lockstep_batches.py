@@ -22,7 +22,7 @@ from byzflow.engine.stack import StackResult, Vectors, is_screened_stackable, ru
 from byzflow.federation.network.messages import NodeId
 from byzflow.federation.nodes import AttackNode
 from byzflow.federation.rounds.adversary import AttackVectors, Audience, Audiences
-from byzflow.federation.rounds.aggregation import NodeAggregator, Outcome, is_vector
+from byzflow.federation.rounds.aggregation import LagVote, NodeAggregator, Outcome, is_vector
 from byzflow.federation.rounds.node_context import NodeEvent, is_training_attacker
 from byzflow.federation.runtime.lockstep_context import Exchange, SteppedContext
 from byzflow.operators import ROUND_START, Operator, takes_bridges, takes_round_start
@@ -47,6 +47,7 @@ class WeightTotals:
     votes: int = 0
     suspects: dict[NodeId, str] | None = None
     unusual: dict[NodeId, str] = field(default_factory=dict)
+    lag_votes: list[LagVote] = field(default_factory=list)
 
     def add_absences(self, contexts: Sequence[SteppedContext], missing: int, votes: int) -> None:
         self.votes = max(self.votes, votes)
@@ -68,7 +69,7 @@ class WeightTotals:
             means, receivers = dict(means), dict(receivers)
         outcome = Outcome(None, self.operator, means, missing=missing, votes=self.votes, receivers=receivers)
         unusual = {node: note for node, note in self.unusual.items() if node not in (self.suspects or ())}
-        return replace(outcome, suspects=self.suspects, unusual=unusual)
+        return replace(outcome, suspects=self.suspects, unusual=unusual, lag_votes=self.lag_votes)
 
 
 @dataclass(frozen=True, eq=False)
@@ -239,6 +240,7 @@ def _screen_batch(
     batch, after = result
     if totals.suspects is None and can_exclude(operator):
         totals.suspects = {}
+    is_sparse = contexts[0].run.is_sparse(contexts[0].round)
     has_state = np.zeros(len(contexts), bool)  # most nodes have none
     for name, part in declared.items():
         has_state |= (before[name] != part.default).any((1, 2)) | (after[name] != part.default).any((1, 2))
@@ -248,11 +250,14 @@ def _screen_batch(
         senders = [context.id, *context.heard.values]
         aggregator.round_index = context.round
         state = {name: part.split_table(after[name][k, : len(senders)]) for name, part in declared.items()}
+        if is_sparse and ROUND_START in extras:
+            aggregator.measure_lag(context.heard.values, context.arguments[1], extras[ROUND_START][k])
         aggregator.store_state(state, senders)
         findings = aggregator.judge_nodes([*senders, *context.heard.failed])
         if totals.suspects is not None:
             totals.suspects |= findings.suspects or {}
         totals.unusual |= findings.unusual
+        totals.lag_votes += aggregator.lag_votes
     for name in shared:
         for k in np.flatnonzero(~np.isnan(after[name][:, 0])).tolist():
             aggregators[k].state = {**aggregators[k].state, name: torch.from_numpy(after[name][k].copy())}
