@@ -84,6 +84,7 @@ def run_node(
     from byzflow.federation import monitors
     from byzflow.federation.network.protocol import OtherReading
     from byzflow.federation.processes.description_agreement import Agreement
+    from byzflow.federation.processes.node_process import Follower
     from byzflow.federation.processes.process_roles import make_process
     from byzflow.federation.round_report import RoundFile, has_failed_with_all_vectors
 
@@ -127,8 +128,12 @@ def run_node(
             has_checkpoint = process.writes_metrics and deployment.checkpoint.folder is not None
             log.error("%s; start this node again%s to go on", error, " with --resume" if has_checkpoint else "")
             sys.exit(EXIT_RETRY)
+    if isinstance(process, Follower):
+        process.check_training()
     _report_outcome(process, outcome, run_config, as_json, log)
-    if len(process.history) and all(map(has_failed_with_all_vectors, process.history)):
+    is_server = node == deployment.run.centre
+    is_untrained = is_server and sum(bool(report.problem) for report in process.history) == deployment.total
+    if len(process.history) and (is_untrained or all(map(has_failed_with_all_vectors, process.history))):
         log.error("no round since this node started gave a result: %s", process.history[-1].problem)
         sys.exit(1)
 

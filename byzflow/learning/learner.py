@@ -21,7 +21,7 @@ from byzflow.learning.optimizer import OptimizerStep, count_velocity_numbers
 from byzflow.learning.placement import move_batch, move_module
 from byzflow.learning.randomness import derive_seed, seed_global_rngs
 from byzflow.learning.task import CLASSIFICATION, Task
-from byzflow.learning.trainer_needs import check_trains_without_trainer
+from byzflow.learning.trainer_needs import check_trains_without_trainer, warn_of_unused_optimizer
 from byzflow.learning.training import Loss, can_draw_random_numbers, compute_batch_loss, is_lightning, make_optimizer
 from byzflow.learning.transforms import Augmentation
 from byzflow.operators import seeded
@@ -232,6 +232,7 @@ class Learner:
             return x.clone()
         mean, velocity = self.mean, self.velocity
         if self.optimizer_step.optimizer is None:
+            warn_of_unused_optimizer(self.module, self.make_optimizer is not None)
             y, mean = self.optimizer_step.take_half_step(x, gradient, mean, self._frozen)
         else:
             y, velocity = self.optimizer_step(x, gradient, velocity, frozen=self._frozen)

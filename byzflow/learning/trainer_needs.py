@@ -87,6 +87,18 @@ def check_trains_without_trainer(module: nn.Module) -> None:
         _warn_once(f"keeps {' and '.join(counters)} of {name} at 0; if the loss depends on that, use GossipTraining")
 
 
+def warn_of_unused_optimizer(module: nn.Module, has_factory: bool) -> None:
+    """Log a warning if the user has an optimizer, which a single local step does not call."""
+    base = _find_lightning_base(module)
+    if has_factory:
+        source = "the argument optimizer"
+    elif base is not None and _is_user_member(type(module), base, "configure_optimizers"):
+        source = f"configure_optimizers of {type(module).__name__}"
+    else:
+        return
+    _warn_once(f"with one local step it uses SGD, not {source}: set local_steps to 2 or more, or use GossipPeer")
+
+
 @lru_cache(maxsize=64)  # once, not for each node
 def _warn_once(effect: str) -> None:
     log.warning("this node has no Trainer, and %s", effect)

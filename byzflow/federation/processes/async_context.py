@@ -161,6 +161,16 @@ class AsyncContext(CatchUpContext):
         self.tell(NodeEvent(self.id, t, replace(outcome, missing=heard.failed), heard=heard, stage=stage))
         return outcome.value
 
+    async def mix_final_models(self, t: int, own: Tensor) -> None:
+        """Mix with the neighbours that have finished too. Without a step, that gives no evidence."""
+        assert self.aggregator is not None
+        senders = self.senders(t)
+        finished = [node for node in senders if self.inbox.claimed_rounds.get(node, 0) >= self.round]
+        models = self.inbox.peek("half", finished).values
+        heard = self._drop_excluded(Heard(models, tuple(node for node in senders if node not in models)))
+        outcome = await self._mix(_forget_state(self.aggregator), t, heard, own)
+        await self.adopt(outcome.value, t)
+
     def _mark_delayed(self, aggregator: NodeAggregator, heard: Heard) -> Heard:
         """Return the models with an age also for those that were stale when they arrived.
 

@@ -172,7 +172,8 @@ class LoopPeer(NodeProcess):
         # If each peer took the weight of the absent ones itself, the models would drift apart.
         weights = dict.fromkeys(trained, 1 / max(len(trained), 2 * self._f + 1))
         self._aggregator.round_index = self._round - 1
-        outcome = self._aggregator.aggregate(heard, (self.id, own.parameters), weights, start=self.state.parameters)
+        start = self.state.parameters if self._f else None  # with f=0, "auto" is the mean
+        outcome = self._aggregator.aggregate(heard, (self.id, own.parameters), weights, start=start)
         self._record_event(NodeEvent(self.id, self._round - 1, outcome, error))
         buffers = compute_median_buffer(self.state.buffers, [state.buffers for state in trained.values()], self._f)
         return State(own.parameters if outcome.value is None else outcome.value, buffers)

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from byzflow.actors.ref import ActorRef
 from byzflow.aggregation.participation import LogBackoff
-from byzflow.errors import FederationError, QuorumLost, Stopped
+from byzflow.errors import FederationError, InvalidRun, QuorumLost, Stopped
 from byzflow.federation.network import protocol
 from byzflow.federation.network.messages import Heard, NodeId
 from byzflow.federation.network.protocol import Check
@@ -324,6 +324,7 @@ class CatchUpContext(NodeContext):
     """Awaited after each round, with the round's number and its duration in seconds."""
     before_send: Callable[[int], None] | None = None
     """Called with the round's number before each message."""
+    on_trained: Callable[[], None] | None = None
     _began: float | None = None
 
     async def turn(self) -> int | None:
@@ -340,7 +341,12 @@ class CatchUpContext(NodeContext):
         return self.run.centre is not None and self.network.mailbox(self.id).has_message("step", t)
 
     async def train(self, t: int) -> Any:
-        return None if t == self.jumped or self._is_late(t) else await super().train(t)
+        if t == self.jumped or self._is_late(t):
+            return None
+        vector = await super().train(t)
+        if vector is not None and self.on_trained is not None:
+            self.on_trained()
+        return vector
 
     async def send(self, to: Sequence[NodeId], type: str, value: Any, t: int) -> None:
         if self._is_late(t):
@@ -386,6 +392,22 @@ class Follower(NodeProcess):
     _session: asyncio.Task[None] | None = None
     _over: asyncio.Future[None]
     _context_class = CatchUpContext
+    _has_trained = False
+    _training_error = ""  # the last one, until a step succeeds
+
+    def check_training(self) -> None:
+        """Raise InvalidRun if every local step of this process has failed."""
+        if self._training_error:
+            raise InvalidRun(f"every training step of node {self.id} failed: {self._training_error}")
+
+    def _note_trained(self) -> None:
+        self._has_trained = True
+        self._training_error = ""
+
+    def _record_event(self, event: NodeEvent) -> None:
+        super()._record_event(event)
+        if event.error and not self._has_trained and self.id not in self.deployment.byzantine:
+            self._training_error = event.error
 
     async def _evaluate(self) -> dict[str, float]:
         metrics: dict[str, float] = await self.node.evaluate()
@@ -429,10 +451,13 @@ class Follower(NodeProcess):
             audits=lambda _: self.deployment.audit,
         )
         context.finished = self._on_round_end
+        context.on_trained = self._note_trained
         return context
 
     async def _on_round_end(self, number: int, seconds: float) -> None:
         await self._publish_report(number, seconds)
+        if self._training_error:
+            return
         if self._writer is not None and has_method(self.node, "trained"):  # a malicious node has no model to keep
             await self._writer.add_round(self.history[-1])
 

@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections import deque
 from dataclasses import replace
+from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -33,6 +34,8 @@ from byzflow.federation.rounds.schedule import RoundBarrier
 from byzflow.federation.runtime.checkpoint import keep_earlier_checkpoint
 from byzflow.federation.setup import make_aggregator
 from byzflow.transport.hub import HANDSHAKE_TIMEOUT_S, MAX_BACKOFF_S
+
+CLOSING_MIXES = 2
 
 
 class Peer(Follower):
@@ -81,7 +84,9 @@ class Peer(Follower):
                         if self._session is None:  # it has not jumped yet
                             self._run_program_from(self.done)
                         await self._over
+                        await self._run_closing_mixes()
                     await self._wait_for_neighbours_to_finish(total)
+                    self.check_training()
                     if has_method(self.node, "trained"):
                         await self._save_final_model()
                 finally:
@@ -97,6 +102,28 @@ class Peer(Follower):
         # If all peers were stopped, some have saved one round less, and would wait for ever for this one's vector.
         model = await self.node.get_parameters() if has_method(self.node, "get_parameters") else None
         self.network.post(self.common.receivers(self.id, self.done - 1), "half", model, self.done - 1)
+
+    async def _run_closing_mixes(self) -> None:
+        """Mix without training, since each asynchronous peer's last model leans to the data that it heard last."""
+        context = self._context
+        if not isinstance(context, AsyncContext) or context.participant.byzantine:
+            return
+        if self.deployment.program is not None or self._training_error:
+            return
+        total = self.deployment.total
+        end = time.monotonic() + (self.common.rounds.patience or DEFAULT_DEADLINE_S)
+        for t in range(total, total + CLOSING_MIXES):
+            if (own := await context.model()) is None:
+                return
+            if context.contributes:
+                self.network.post(context.receivers(t), "half", own, t)
+            await self._wait_until(partial(self._have_all_reached, t), end - time.monotonic())
+            await context.mix_final_models(t, own)
+        await self._checkpoint.save_if_due(self.node, total)
+
+    def _have_all_reached(self, round: int) -> bool:
+        present = self.network.lines.keys() & set(self.common.senders(self.id, round))
+        return all(self._inbox.claimed_rounds.get(node, 0) >= round for node in present - self._done)
 
     async def _wait_for_neighbours_to_finish(self, total: int) -> None:
         """Stay for at most a deadline. A neighbour that was cut off lately may return for the last vectors."""
@@ -129,7 +156,8 @@ class Peer(Follower):
 
     async def _on_round_end(self, number: int, seconds: float) -> None:
         await super()._on_round_end(number, seconds)
-        await self._checkpoint.save_if_due(self.node, number + 1)
+        if not self._training_error:
+            await self._checkpoint.save_if_due(self.node, number + 1)
 
     def _complete_report(self, report: RoundReport) -> RoundReport:
         """Add the evidence, which a round with a stand-in for the aggregator lacks, and the weights by age."""
