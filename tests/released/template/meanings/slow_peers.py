@@ -1,0 +1,29 @@
+"""`GossipPeer` in five loops with different first models, of which one reverses its updates."""
+
+import socket
+from contextlib import ExitStack
+
+import torch
+
+import byzflow
+
+from .tools import program, run_in_forks
+
+
+@program
+def own_loops_end_with_one_model():
+    with ExitStack() as stack:
+        probes = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(5)]
+        peers = [f"127.0.0.1:{probe.getsockname()[1]}" for probe in probes]
+
+    def run_site(index):
+        model = torch.nn.BatchNorm1d(4)
+        model.bias.data += index
+        with byzflow.GossipPeer(model, peers, index) as peer:
+            for _ in range(6):
+                model.weight.data += -4 if index == 4 else 1
+                model.running_mean += index
+                peer.mix()
+        return {**model.state_dict(), "suspects": byzflow.make_verdict(peer).suspects}
+
+    return run_in_forks(run_site, 5)[0]
