@@ -74,7 +74,7 @@ def test_validation_and_checkpoints_see_the_mixed_model(limits, every_n_steps, r
 
 def test_an_exception_closes_the_peer():
     module = Climber()
-    module.on_train_epoch_end = lambda: 1 / 0
+    module.training_step = lambda batch, batch_idx: 1 / 0
     with start_partners(2) as (peers, _):
         gossip = RobustGossip(peers, 2, timeout=WAIT_S)
         with pytest.raises(ZeroDivisionError):
