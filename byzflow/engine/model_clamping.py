@@ -57,6 +57,7 @@ def add_start(step: Flat, updates: Shifted, own: int, f: int) -> Flat:
     squares = _measure_squares(Rows((*updates.rows.sources, model), updates.layout))
     factor = _compute_norm_factors(squares[-1], squares[:-1], own, f)
     if factor < 1:
+        del model  # one copy less at the peak
         (model,) = materialize_rows(Mixed(parts, np.full((1, 2), factor)))
     return model
 
