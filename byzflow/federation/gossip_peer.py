@@ -9,7 +9,7 @@ from collections.abc import Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from logging import INFO, WARNING, getLogger
-from numbers import Integral, Real
+from numbers import Integral
 from pathlib import Path
 from typing import Any, Self
 
@@ -85,14 +85,14 @@ class GossipPeer:
             raise ArgumentError(f"model must be a torch.nn.Module, got {type(model).__name__}")
         self._addresses = _parse_peers(peers, bind_host)
         count = len(self._addresses)
-        if not isinstance(index, Integral) or not 0 <= index < count:
+        if not isinstance(index, int | Integral) or not 0 <= index < count:
             raise SpecError(f"index must be this peer's position in peers, an int from 0 to {count - 1}, got {index!r}")
         if f is None:
             f = math.ceil(round(DEFAULT_FRACTION * count, 9))
         self._operator = resolve_aggregator("auto", f, own=True)
         if count <= 2 * f:
             raise SpecError(f"f={f} needs {2 * f + 1} peers, got {count}: add peers, or pass f={(count - 1) // 2}")
-        if not isinstance(timeout, Real) or not 0 < timeout < math.inf:
+        if not isinstance(timeout, int | float) or not 0 < timeout < math.inf:
             raise SpecError(f"timeout must be a finite number of seconds > 0, got {timeout!r}")
         _check_keys(keys, self._addresses, index)
         self._model = model
