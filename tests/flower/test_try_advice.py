@@ -5,11 +5,13 @@ import sys
 from math import nan
 
 import pytest
+from flwr.serverapp.strategy import FedAvg
 
 from byzflow_flower import AttackedGrid
 from byzflow_flower.audit.trail import AuditTrail
 from byzflow_flower.cli.runs import Cell, Outcome, Plan
 from byzflow_flower.cli.table import write_verdict
+from byzflow_flower.cli.try_advice import write_advice
 from byzflow_flower.digits.settings import VALIDATED
 from tests.flower.commands import invoke_try
 from tests.flower.federation import make_grid, measure_target_distance
@@ -54,6 +56,12 @@ def app_writer(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "path", [*sys.path])
     yield write_app_files
     sys.modules.pop("advised", None)
+
+
+@pytest.mark.parametrize(("imports", "loss"), [("", "compute_loss)"), ("import torch", "ValidationLoss(")])
+def test_only_an_app_with_torch_is_advised_to_use_validation_loss(tmp_path, imports, loss):
+    (tmp_path / "task.py").write_text(f"from sklearn.metrics import log_loss\n{imports}")
+    assert f"server_loss={loss}" in write_advice(FedAvg(), None, None, tmp_path / "server_app.py")[-1]
 
 
 @pytest.mark.parametrize(("evaluate_fn", "f"), [("measure_loss", 3), ("make_evaluate_fn()", 2), ("None", 2)])

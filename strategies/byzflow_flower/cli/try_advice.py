@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import json
+import re
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,9 @@ from byzflow_flower.robust.privacy import find_privacy_wrappers
 from byzflow_flower.robust.strategy import Robust, get_server_loss
 
 VALIDATION_LOSS = "ValidationLoss(model, validation_loader, criterion)"
+IMPORT = re.compile(rb"^[ \t]*(?:from|import) +(\w+)", re.MULTILINE)
+TORCH_PACKAGES = {b"torch", b"lightning", b"pytorch_lightning", b"transformers", b"fastai"}
+OTHER_PACKAGES = {b"sklearn", b"tensorflow", b"keras", b"jax", b"mlx", b"numpy"}
 
 
 def write_advice(strategy: Any, loss: object, f: int | None, server_file: Path) -> tuple[str, ...]:
@@ -36,6 +40,9 @@ def write_advice(strategy: Any, loss: object, f: int | None, server_file: Path) 
         f"from byzflow import ValidationLoss; from byzflow_flower import {imported}",
         f"{name} = {wrapper}({name}, server_loss={VALIDATION_LOSS})",
     ]
+    if _uses_other_framework(server_file.parent):
+        needs = "compute_loss: a function from an ArrayRecord to its loss on about 200 clean samples, not the test data"
+        validated = [f"from byzflow_flower import {imported}", f"{name} = {wrapper}({name}, server_loss=compute_loss)"]
     if isinstance(loss, ClientLoss):
         needs = f"validator_ids: the ids of {len(loss.nodes)} nodes that you trust"
         validated = [
@@ -51,6 +58,12 @@ def write_advice(strategy: Any, loss: object, f: int | None, server_file: Path) 
     better = f"That line is the column auto. The commented lines are {VALIDATED}, which needs {needs}."
     line = f"from byzflow_flower import {imported}; {name} = {wrapper}({arguments})"
     return step, better, "\n".join([*(f"# {text}" for text in validated), line])
+
+
+def _uses_other_framework(folder: Path) -> bool:
+    """Return whether the app's imports show that it has no model of torch, which `ValidationLoss` needs."""
+    packages = {package for file in folder.glob("*.py") for package in IMPORT.findall(file.read_bytes())}
+    return packages.isdisjoint(TORCH_PACKAGES) and not packages.isdisjoint(OTHER_PACKAGES)
 
 
 def _find_strategy(file: Path, is_older: bool) -> tuple[str, str]:
