@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset, default_collate
+from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset, TensorDataset, default_collate
 
 from byzflow.aggregation.validation_batches import (
     BATCH_SIZE,
@@ -128,8 +128,8 @@ class SampleReader:
 
     def _read_dataset(self, dataset: Any) -> Samples:
         size = len(dataset)
-        stored: Any = getattr(dataset, "targets", None)  # as in torchvision, which saves decoding each image
-        has_stored = isinstance(stored, list | Tensor | np.ndarray) and len(stored) == size > self._max_samples
+        stored = _get_stored_targets(dataset)
+        has_stored = stored is not None and size > self._max_samples
         if has_stored:  # a transform may change them
             compared = range(0, size, 1 + size // BATCH_SIZE)
             pairs = (map_tensors(_copy_tensor, (stored[row], find_targets(dataset[row]))) for row in compared)
@@ -318,6 +318,16 @@ class _Entry(NamedTuple):
     position: int
     size: int
     item: Any
+
+
+def _get_stored_targets(dataset: Any) -> Any:
+    """Return the attribute `targets`, as in torchvision, or None. It saves decoding each image."""
+    if type(dataset) is Subset:
+        whole = _get_stored_targets(dataset.dataset)
+        return None if whole is None else [whole[row] for row in dataset.indices]
+    stored = getattr(dataset, "targets", None)
+    is_column = isinstance(stored, list | Tensor | np.ndarray) and len(stored) == len(dataset)
+    return stored if is_column else None
 
 
 def _join_classes(batches: list[Any]) -> list[int]:

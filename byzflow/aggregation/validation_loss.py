@@ -70,6 +70,7 @@ class ValidationLoss:
     _may_shuffle = False
     _joins_outputs = False
     _has_warned = False
+    _has_warned_of_statistics = False
     _training_norms: frozenset[str] = frozenset()
     _shuffled_batches: list[Any] | None = None
 
@@ -129,6 +130,7 @@ class ValidationLoss:
             self._warn_of_missing(loaded)
             batches = self._batches
             for norm in self._find_local_norms(loaded):
+                self._warn_of_unused_statistics(norm)
                 stack.enter_context(_use_batch_statistics(norm))
                 batches = self._shuffle_batches()
             for module in self._model.modules():
@@ -159,6 +161,14 @@ class ValidationLoss:
                 is_pretrained = module.running_mean.any() and _strip_wrappers(name) not in self._training_norms
                 if not is_in_unsent_backbone and not is_pretrained:
                     yield module
+
+    def _warn_of_unused_statistics(self, norm: Any) -> None:
+        if not self._has_warned_of_statistics and norm.running_mean.any():
+            self._has_warned_of_statistics = True
+            getLogger("byzflow").warning(
+                "the clients do not send BatchNorm's statistics, so ValidationLoss uses those of each batch. If the "
+                "clients keep the pretrained ones frozen, pass model.eval() to ValidationLoss"
+            )
 
     def _warn_of_missing(self, loaded: set[int]) -> None:
         for name, parameter in self._model.named_parameters():

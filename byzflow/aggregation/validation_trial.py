@@ -94,12 +94,26 @@ class Trial:
             if id(original) in inspection.parameters and id(copy) not in inspection.parameters:
                 problem = f"the copy of the model in ValidationLoss still uses your own {name!r}"
                 raise ModelError(f"{problem}: pass a model whose methods have not been replaced")
-        if not math.isfinite(loss):
+        if not math.isfinite(loss) and not self._is_finite_with_zero_weights(batches):
             advice = "remove the samples with missing values, and the batches without a target"
             raise DataError(f"ValidationLoss needs a finite loss, got {loss} with the given model: {advice}")
         largest = max(batches, key=count_samples)
         if count_samples(largest) > 1 and (problem := self.describe_broadcast(largest)):
             raise ModelError(problem)
+
+    def _is_finite_with_zero_weights(self, batches: list[Any]) -> bool:
+        """Return whether the data are sound. Random weights may overflow on unscaled inputs."""
+        parameters = [part for part in self._step.model.parameters() if part.requires_grad]
+        values = [part.clone() for part in parameters]
+        for part in parameters:
+            part.zero_()
+        try:
+            return math.isfinite(self._step.compute_mean(batches))
+        except Exception:  # the user's code may reject such outputs in any way
+            return False
+        finally:
+            for part, value in zip(parameters, values, strict=True):
+                part.copy_(value)
 
     def describe_broadcast(self, batch: Any) -> str:
         """Return the problem if the loss broadcasts at two batch sizes. One size may equal a layer's by chance."""
