@@ -268,6 +268,7 @@ class RobustServer:
     def _make_runner(self, rule: Tolerance, f: int | None, has_pool: bool) -> RoundRunner:
         runner = RoundRunner(Operator())
         runner.set_f(rule, f)
+        runner.host = "RobustServer"
         runner.trusted = self._trusted
         runner.server_loss = self._server_loss
         runner.max_validated = self._max_validated

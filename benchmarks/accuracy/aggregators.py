@@ -119,7 +119,7 @@ def format_headlines(results: fixed.Results) -> dict[str, str]:
     readme_rows = []
     for title, rule in HEADLINE_ROWS.items():
         rows.append([title, *(drawn_tables.format_score(results, rule, tasks, kind) for kind in drawn.KINDS)])
-    results = no_arguments.add_row(results, server_tasks)
+    results = no_arguments.add_row(results)
     for title, rule in README_ROWS.items():
         gaps = [drawn.compute_gaps(results, rule, readme_tasks[kind], kind) for kind in README_COLUMNS]
         readme_rows.append([title, *(f"{fmean(values):z.1f} ({max(values):z.0f})" for values in gaps)])

@@ -8,17 +8,21 @@ The federations vary in their sites' number, sizes, labels and absences, and in 
 from __future__ import annotations
 
 import argparse
+import gc
 import json
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 
 from benchmarks.accuracy.healthy_sites import Federation, Settings, draw_settings
 from byzflow.benchmark.tables import format_table
+from byzflow.registry.policies import list_policies
 from byzflow_flower import Robust
 from byzflow_flower.cli.runs import silence_flower_log
+from byzflow_flower.robust.run import set_rule
 
 PLAIN = "Flower's strategy"
 VARIANTS: dict[str, dict[str, Any]] = {
@@ -27,6 +31,7 @@ VARIANTS: dict[str, dict[str, Any]] = {
     "validation": {"server_loss": True},
     "validation, latest sizes": {"server_loss": True, "sizes": "latest"},
     "no arguments": {},
+    "version 0.11": {"policy": list_policies("0.10")["fifth"]},
     "latest sizes": {"sizes": "latest"},
 }
 """The options of `Robust`. True stands for the federation's own value."""
@@ -40,7 +45,12 @@ def train_variant(federation: Federation, variant: str) -> tuple[float, float]:
         options["server_loss"] = federation.compute_validation_loss
     with silence_flower_log():
         strategy = federation.make_strategy()
-        return federation.train_model(strategy if variant == PLAIN else Robust(strategy, **options))
+        if variant != PLAIN:
+            policy = options.pop("policy", None)
+            strategy = Robust(strategy, **options)
+            if policy is not None:  # as in a resumed run
+                set_rule(strategy, replace(strategy.rule, policy=policy))
+        return federation.train_model(strategy)
 
 
 def format_results(draws: Sequence[Settings], scores: dict[str, list[tuple[float, float]]]) -> str:
@@ -57,7 +67,9 @@ def format_results(draws: Sequence[Settings], scores: dict[str, list[tuple[float
     for index in sorted(worst):
         cases.append([draws[index].describe(), *("{:.0f} / {:.0f}".format(*row[index]) for row in scores.values())])
     summary = format_table(["early / final", "accuracy", "mean gap", "median gap", "largest gap"], means)
-    return f"{summary}\n\n{format_table(['federation', *scores], cases)}"
+    loss = np.subtract(scores["version 0.11"], scores["no arguments"])[:, 1].max()
+    comparison = f"Without arguments, no federation ends more than {loss:.1f} points behind version 0.11."
+    return f"{summary}\n\n{comparison}\n\n{format_table(['federation', *scores], cases)}"
 
 
 def main() -> None:
@@ -66,6 +78,7 @@ def main() -> None:
     parser.add_argument("--count", type=int, default=40)
     parser.add_argument("--json", action="store_true", help="print one line for each federation")
     options = parser.parse_args()
+    gc.freeze()  # Flower collects garbage for each record
     draws = [draw_settings(options.seed, index) for index in range(options.count)]
     scores: dict[str, list[tuple[float, float]]] = {variant: [] for variant in VARIANTS}
     for index, settings in enumerate(draws):

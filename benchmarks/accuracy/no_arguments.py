@@ -2,14 +2,13 @@
 
     python -m benchmarks.accuracy.no_arguments
 
-That line is "auto" for a fifth of the clients, rounded up. This trains the tasks whose own f is another one, and writes
-their runs to benchmarks/results/no_arguments.jsonl. `benchmarks.accuracy.aggregators` then writes the tables.
+Each run has the aggregator, the f and the inputs that this line chooses, whatever the task's number of attackers. The
+results go to benchmarks/results/no_arguments.jsonl. `benchmarks.accuracy.aggregators` then writes the tables.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
 
 from benchmarks.accuracy.presets import ROOT
 from byzflow.aggregation.tolerance import Tolerance
@@ -17,7 +16,6 @@ from byzflow.benchmark import results as stored
 from byzflow.benchmark.drawn import results as drawn
 from byzflow.benchmark.drawn.runner import Figures, run_cell
 from byzflow.benchmark.drawn.tasks import LIMIT_SCENARIOS, Task, draw_tasks
-from byzflow.registry.auto import ADVISED
 
 FILE = ROOT / "benchmarks" / "results" / "no_arguments.jsonl"
 ROW = "no arguments"
@@ -29,10 +27,8 @@ def choose_f(task: Task) -> int | None:
     return TOLERANCE.choose_f(task.sampled or task.clients, task.clients, task.rounds)
 
 
-def add_row(results: stored.Results, tasks: Sequence[Task]) -> stored.Results:
-    """Return the known results with ROW. Where it has a task's own f, its runs are those of "auto" with that f."""
-    runs = {task.name: results[ADVISED["server"]][task.name] for task in tasks if choose_f(task) == task.f}
-    return results | {ROW: runs | stored.read_results(FILE, Figures)[ROW]}
+def add_row(results: stored.Results) -> stored.Results:
+    return results | stored.read_results(FILE, Figures)
 
 
 def main() -> None:
@@ -41,7 +37,7 @@ def main() -> None:
     runs: dict[str, stored.Runs] = {}
     for task in draw_tasks("server", drawn.KNOWN_SEED):
         f = choose_f(task)
-        if f == task.f or task.scenario in LIMIT_SCENARIOS:
+        if task.scenario in LIMIT_SCENARIOS:
             continue
         print(f"{task.name}: {task.scenario}, with f={f} for {task.f} attackers", file=sys.stderr)
         cases = [case for kind in KINDS for case in drawn.list_kind_cases(task, kind)]

@@ -44,7 +44,9 @@ ATTACKS = {
     "1 site: backdoor, times 5": Attack(1, "backdoor", 5),
     "1 site: backdoor, times 5, and alone in every second round": Attack(1, "backdoor", 5, replies_alone=True),
 }
-RULES = {"FedAvg": "", "without the stretch": ADVISED["validated"], '"auto"': "auto"}
+UNVALIDATED: dict[str, dict[str, Any]] = {'"auto", f=2': {"aggregator": "auto", "f": 2}, "no arguments": {}}
+RULES = {"FedAvg": "", "validation, without the stretch": ADVISED["validated"], "validation": "auto"}
+RULES |= {name: name for name in UNVALIDATED}
 
 
 def add_trigger(x: NDArray[Any]) -> NDArray[Any]:
@@ -78,7 +80,9 @@ def measure_attack(settings: Settings, attack: Attack, rule: str) -> tuple[float
     federation = AttackedFederation(settings, attack)
     with silence_flower_log(), np.errstate(all="ignore"):
         strategy = federation.make_strategy()
-        if rule:
+        if rule in UNVALIDATED:
+            strategy = Robust(strategy, **UNVALIDATED[rule])
+        elif rule:
             strategy = Robust(strategy, rule, server_loss=federation.compute_validation_loss)
         _, accuracy = federation.train_model(strategy)
         x, y = federation.test

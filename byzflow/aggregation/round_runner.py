@@ -74,6 +74,10 @@ class RoundRunner:
     needs_audit = True
     tolerates_minority = False
     """Whether f is the largest minority of the round."""
+    host = ""
+    """The name of the user's class, for the verdict's advice."""
+    raised_f = 0
+    """The f of the latest round, if the aggregator has raised it. `f` stays the one from which each round starts."""
     _logger_name = "byzflow"
     _log_levels = WARNING, INFO  # of an exclusion, and of one that recurs
     _logged_subjects: Mapping[str, tuple[Any, ...]] = {}  # by kind of line
@@ -128,6 +132,17 @@ class RoundRunner:
         self.operator = rule.build_operator(f)
         self.f = self.operator.declared or f or 0
         self.tolerates_minority = rule.tolerates_minority
+
+    @property
+    def round_f(self) -> int:
+        return self.raised_f or self.f
+
+    def adopt_raised_f(self, step: Aggregation) -> None:
+        """Let the rest of the round use the f that the aggregator has chosen, and log the first such round."""
+        self.raised_f = int(step.state.get(self.operator.parts[-1]._raised_f_state, 0))
+        if self.raised_f:
+            line = f"more than f={self.f} updates are far from the others, so each such round tolerates any minority"
+            self.log_once("raised f", WARNING, f"{line}, here f={self.raised_f}")
 
     def check_options(self, operator: Operator, has_pool: bool, excluded: Collection[Any] = ()) -> None:
         """Raise SpecError if the aggregator needs an option that is missing, or would ignore one."""
@@ -211,7 +226,7 @@ class RoundRunner:
             # An aggregator with a history of ranks may exclude nobody, so the monitor judges the directions itself.
             screened = None if declares_history(self.operator) else exclusions
             validation = report_server_loss(self.operator, self.state)._replace(warning=doubt)
-            ratings = suspects.Ratings(self.f, damped, list_harmful(self.operator, self.state, senders))
+            ratings = suspects.Ratings(self.round_f, damped, list_harmful(self.operator, self.state, senders))
             claims = updates.sizes, updates.losses, screened, updates.checksums, self.trusted, validation, ratings
             judged = suspects.judge_updates(updates.sample, updates.senders, self.evidence, *claims)
             evidence = update_table(self.evidence, judged)
@@ -226,7 +241,7 @@ class RoundRunner:
         if updates is None:
             return
         frozen = {name: [senders[row] for row in rows] for name, rows in result.frozen}
-        for warning in self._monitor.list_warnings(self.operator, self.f, updates, frozen, result.value):
+        for warning in self._monitor.list_warnings(self.operator, self.round_f, updates, frozen, result.value):
             self._log(WARNING, warning)
 
     def store_state(self, state: State, senders: Sequence[Any]) -> dict[Any, Exclusion] | None:
@@ -301,7 +316,11 @@ class RoundRunner:
         if _is_plain_mean(self.operator):
             basis["f"] = 0
         elif self.f or self.operator.made_for is not None:  # a rule such as the median needs no f
-            basis["f"] = int(self.f)
+            basis["f"] = int(self.round_f)
+        if self.raised_f:
+            basis["is_raised"] = True
+        if self.host and self.operator.parts[-1]._raised_f_state:
+            basis["host"] = self.host
         first, latest, *_ = report_server_loss(self.operator, self.state)
         if first is not None and latest is not None and math.isfinite(first + latest):
             basis["first_loss"] = float(first)

@@ -53,7 +53,16 @@ class RunningStatistics:
 
     def average_changes(self, rejected: Collection[int] = ()) -> Changes:
         """Return the changes without the excluded senders, and without these rows."""
-        return self._validated or self._average_arrays(self._updates.buffer_f, is_plain=False, rejected=rejected)
+        f = max(self._updates.buffer_f, self._runner.raised_f)
+        return self._validated or self._average_arrays(f, is_plain=False, rejected=rejected)
+
+    def measure_norms(self) -> list[float]:
+        """Return the largest magnitude in each sender's statistics, or 0 without any."""
+        norms = []
+        for changes in self._changes:
+            peaks = (np.abs(start + changes.get(name, 0)).max(initial=0) for name, start in self._start.items())
+            norms.append(float(max(peaks, default=0)))
+        return norms
 
     def finish_round(self, step: Aggregation) -> Changes:
         """Return the changes that accompany this update of the weights. A minority's are refused with its step."""

@@ -2,25 +2,31 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+import numpy as np
 from torch import Tensor
 
 from byzflow.aggregation.loss_calls import LossCalls
+from byzflow.aggregation.model_arrays import is_floating
 from byzflow.aggregation.monitor import Observation
+from byzflow.aggregation.monitor_sample import sample_updates
 from byzflow.aggregation.round_runner import Findings, RoundRunner
 from byzflow.aggregation.round_updates import Arrays, Changes, RoundUpdates
 from byzflow.aggregation.running_statistics import RunningStatistics
 from byzflow.aggregation.server_loss import MAP_LOSSES
 from byzflow.engine.result import Aggregation
 from byzflow.errors import NotEnoughSenders, RowsError
+from byzflow.registry.auto import skip_filters
 
 
 def run_round(runner: RoundRunner, updates: RoundUpdates) -> RoundResult:
     """Aggregate one round, and judge its senders. A round without a usable update changes no state."""
     senders = updates.senders
+    runner.raised_f = 0
     loss_calls = LossCalls(runner)
     statistics = RunningStatistics(runner, updates)
     try:
@@ -28,6 +34,7 @@ def run_round(runner: RoundRunner, updates: RoundUpdates) -> RoundResult:
         step = updates.aggregate(extras)
     except (NotEnoughSenders, RowsError) as error:
         return skip_round(runner, updates, error)
+    runner.adopt_raised_f(step)
     loss_calls.log_cost()
     _keep_arrays_nonnegative(runner, step, updates.origin)
     rejected = {row: updates.describe_fault(row) for row in step.rejected}
@@ -72,7 +79,11 @@ def _collect_extras(
 ) -> dict[str, Any]:
     """Return the aggregator's state and its loss. That loss first chooses the statistics of all candidate models."""
     if runner.server_loss is None or not updates.senders:
-        return runner.collect_extras(updates.senders)
+        extras = runner.collect_extras(updates.senders)
+        if updates.start and skip_filters(runner.operator)._raised_f_state:
+            extras["statistics_norms"] = statistics.measure_norms()
+            extras["model_norm"] = _estimate_model_norm(updates)
+        return extras
     updates.call_with_loss(statistics.validate_mean, lambda changes: updates.make_loss(loss_calls, changes)({}))
     changes = statistics.average_changes()
     extras = runner.collect_extras(updates.senders, updates.make_loss(loss_calls, changes))
@@ -80,6 +91,16 @@ def _collect_extras(
         make_model = updates.make_loss(lambda model: model, changes)
         extras[MAP_LOSSES] = lambda calls: loss_calls.compute_losses(call(make_model) for call in calls)
     return extras
+
+
+def _estimate_model_norm(updates: RoundUpdates) -> float:
+    """Return the norm of the sent weights, from a sample of them; 0 if the replies are differences."""
+    weights = [array for name, array in updates.origin.items() if name not in updates.buffers and is_floating(array)]
+    size = sum(math.prod(array.shape) for array in weights)
+    if not size:
+        return 0.0
+    sample, _ = sample_updates([weights])
+    return math.hypot(*sample[np.isfinite(sample)].tolist()) * math.sqrt(size / sample.size)
 
 
 def _keep_arrays_nonnegative(runner: RoundRunner, step: Aggregation, origin: Arrays) -> None:

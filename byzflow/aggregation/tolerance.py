@@ -47,6 +47,8 @@ class Tolerance:
 
     def __post_init__(self) -> None:
         has_f = self.f is not None or self.fraction is not None or self.has_validators
+        if self.per_layer and not self.has_validation:  # `layerwise` keeps no state, which the rule for a fifth needs
+            has_f = True
         policy = choose_policy(self.aggregator, "server", self.policy, has_validation=self.has_validation, has_f=has_f)
         object.__setattr__(self, "policy", policy)
 

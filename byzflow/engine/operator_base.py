@@ -219,6 +219,16 @@ class Operator:
         return ""
 
     @property
+    def _follows_filters(self) -> bool:
+        """Whether it gets a round's sizes and votes also behind stages that only scale or drop updates."""
+        return bool(self._effect_state)
+
+    @property
+    def _raised_f_state(self) -> str:
+        """The shared state with the larger f that it has chosen for the latest round."""
+        return ""
+
+    @property
     def _stretch_state(self) -> str:
         """The shared state with the factor by which it has lengthened the latest result."""
         return ""

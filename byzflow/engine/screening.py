@@ -126,11 +126,11 @@ def screen_chain_output(
     is_dropped = np.zeros(rows.n, bool)
     if isinstance(rows, Mixed):
         is_dropped[:] = ~rows.lines.any(1)
-    if operator._effect_state:
+    if operator._follows_filters:
         is_dropped[rows.n - extras.get("neutral_votes", 0) :] = True
     kept = np.flatnonzero(~is_dropped).tolist()
     votes = np.flatnonzero(is_dropped)[rows.n - operator.min_senders :].tolist()
-    if operator._effect_state:
+    if operator._follows_filters:
         arguments = select_extras_with_votes(operator, extras, kept, rows.n, len(votes)) | {"neutral_votes": len(votes)}
     else:  # for the other rules, a vote keeps the place and the state of its sender
         kept = sorted(kept + votes)

@@ -23,6 +23,7 @@ USE_AUTO = f"use {AUTO!r}"
 """The remedy in a message about an unsuitable aggregator. It names no rule, so that only a policy recommends one."""
 ADVISE_F = "if unsure, set f to a fifth of them, rounded up; f=0 is the plain mean"
 FALLBACKS = {
+    "adaptive_mean": list_policies("0.10")["fifth"],
     "vetted_mean": list_policies("0.7")["validated"],
     "validated_mean": list_policies("0.9")["server"],
     "screened_mean": list_policies("0.4")["server"],
@@ -55,6 +56,8 @@ def choose_policy(
         return stored
     if kind == "server" and has_validation and not _is_nested(str(spec)):
         kind = "minority" if is_auto_alone(spec) and not has_f else "validated"
+    if kind == "server" and not has_f and is_auto_alone(spec):
+        kind = "fifth"
     if kind == "ddp" and normalize_name(OWN_F.sub("", str(spec)).strip()) != AUTO:
         kind = "ddp chain"
     policy = stored  # a fallback cannot take over its state
@@ -101,9 +104,9 @@ def keeps_senders(stage: type[Operator]) -> bool:
 
 
 def skip_filters(operator: Operator) -> Operator:
-    """Return the stage that gets a round's sizes and votes: the rule for any minority behind filters, or the whole."""
+    """Return the stage that gets a round's sizes and votes: a rule that needs no f behind filters, or the whole."""
     *filters, last = operator.parts
-    is_filtered = last._effect_state and all(keeps_senders(type(stage)) for stage in filters)
+    is_filtered = last._follows_filters and all(keeps_senders(type(stage)) for stage in filters)
     return last if is_filtered else operator
 
 
@@ -182,8 +185,8 @@ def describe_auto() -> str:
         "The recommended aggregator for the kind of run. With f = 0, it is the mean. Without f, Robust and "
         "RobustServer tolerate a fifth of the clients, or any minority if they have a server_loss function, and "
         "RobustDDP tolerates one rank. Elsewhere, it needs f.\n\n"
-        f"With a server, it is {ADVISED['server']}, or {ADVISED['validated']} with validation data, "
-        f"{ADVISED['minority']} with those data and no f, and "
+        f"With a server, it is {ADVISED['fifth']} without f, {ADVISED['server']} with f, "
+        f"{ADVISED['validated']} with validation data, {ADVISED['minority']} with those data and no f, and "
         f"{ADVISED['linear']} for the model linear. In Lightning, it is {ADVISED['ddp']}, or {ADVISED['ddp chain']} as "
         f"a part of a longer spec. In gossip, it is {ADVISED['gossip']}. With Flower's noise and accountant at the "
         f"server, it is clipping | mean. In a single call, such as byzflow.aggregate, it is {ADVISED['single call']}."

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
-RunKind = Literal["server", "validated", "minority", "single call", "ddp", "ddp chain", "gossip", "linear"]
-SERVER_KINDS: tuple[RunKind, ...] = ("server", "validated", "minority")
-"""A server without validation data, with them, and with them but without f. A resumed run may switch among these."""
+RunKind = Literal["server", "fifth", "validated", "minority", "single call", "ddp", "ddp chain", "gossip", "linear"]
+SERVER_KINDS: tuple[RunKind, ...] = ("server", "fifth", "validated", "minority")
+"""A server with and without f, and the same two with validation data. A resumed run may switch among these."""
 RULE_KEY = "auto_rule"
 RELEASE_KEY = "auto_release"
 OLD_POOLING_KEY = "auto_pools_ranks"
@@ -33,7 +33,7 @@ NAMED = Policy("")
 POLICIES: dict[str, dict[tuple[RunKind, ...], Policy]] = {
     "0.4": {
         # It needs neither a history nor whole arrays, so a single call can run on the tiles of a pool.
-        (*SERVER_KINDS, "single call"): Policy("clamped_mean"),
+        ("server", "validated", "minority", "single call"): Policy("clamped_mean"),
         # Other stages of a chain mix or smooth the gradients, so no rank has a history of its own.
         ("ddp", "ddp chain"): Policy("arc | caf", metrics="pooled"),
         ("gossip",): Policy("clamped_gossip"),
@@ -65,6 +65,7 @@ POLICIES: dict[str, dict[tuple[RunKind, ...], Policy]] = {
             "clipped mean",
         ),
     },
+    "0.12": {("fifth",): Policy("adaptive_mean", "clipped mean")},
 }
 """The changes of each release, oldest first. Resumed runs depend on them, so a released entry never changes."""
 
@@ -76,6 +77,7 @@ def list_policies(release: str = "") -> dict[RunKind, Policy]:
         policies |= {kind: policy for kinds, policy in changes.items() for kind in kinds}
         if name == release:
             break
+    policies.setdefault("fifth", policies["server"])  # before 0.12, an omitted f did not change the rule
     return {kind: replace(policy, kind=kind, release=name) for kind, policy in policies.items()}
 
 

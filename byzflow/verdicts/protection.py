@@ -8,12 +8,17 @@ from typing import TypedDict
 MAX_LOSS_RATIO = 2.0
 WRONG = "wrong"
 UNSUITABLE = "unsuitable"
+CALLS = {"Robust": 'Robust(strategy, "auto", f={})', "RobustServer": 'RobustServer("auto", f={})'}
 
 
 class Basis(TypedDict, total=False):
     """What a server knew when it judged a round, as JSON. Files before version 0.8 have none."""
 
     f: int
+    is_raised: bool
+    """Whether gross faults have raised this round's f."""
+    host: str
+    """The class that tolerates a fifth without a given f, as a key of CALLS."""
     first_loss: float
     loss: float
     next_loss: float
@@ -51,7 +56,9 @@ def describe_excess(basis: Basis, suspects: int, participants: int) -> str:
     if 2 * suspects >= participants:
         return f"{text} No f covers half of a round, so train again without those that prove faulty."
     setting = f'"auto" and f={suspects}'
-    if 2 * (suspects + 1) < participants:
+    if basis.get("host") in CALLS:
+        setting = CALLS[basis["host"]].format(suspects)
+    elif 2 * (suspects + 1) < participants:
         setting += " or more"
     return f"{text} If they are faulty, train again with {setting}."
 

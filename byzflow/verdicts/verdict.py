@@ -32,7 +32,7 @@ from byzflow.verdicts.participants import SUSPECT as SUSPECT
 from byzflow.verdicts.participants import UNUSUAL as UNUSUAL
 from byzflow.verdicts.recovery import describe_recovery
 from byzflow.verdicts.rounds import MAX_NAMES, MIN_COMPARED_ROUNDS, Round, apply_latest_names, find_low_shares
-from byzflow.verdicts.suspect_history import SuspectHistory
+from byzflow.verdicts.suspect_history import MIN_MARGIN_ROUNDS, SuspectHistory
 from byzflow.verdicts.training import describe_badly_served, judge_training, select_kept_rounds
 
 MAX_LINES = 10
@@ -348,16 +348,20 @@ def _withdraw_accusations(rounds: Sequence[Round], wrong_loss: int) -> list[Roun
 def _describe_failure(rounds: Sequence[Round]) -> str:
     """Return the round with the most suspects beyond f, or else a risen loss; or "".
 
-    Evidence takes some rounds, so a final suspect counts since its fault began.
+    Evidence takes some rounds, so a final suspect counts since its fault began. That estimate has a margin, which a
+    raised f covers too.
     """
     final = SuspectHistory.from_rounds(rounds).select_current().values()
     clean_rounds = {suspect.name: suspect.clean_round or 0 for suspect in final}
     most = 0
     failure = capitalize(protection.describe_loss_growth(rounds[-1].basis))
-    for round in rounds:
+    for index, round in enumerate(rounds):
         senders = set(round.list_senders())
         faulty = {name for name in senders if clean_rounds.get(name, round.number) < round.number}
         count = len(faulty | senders.intersection(round.suspects or ()))
+        following = (later.basis for later in rounds[index : index + MIN_MARGIN_ROUNDS + 1])
+        if any(basis.get("is_raised") and basis.get("f", 0) >= count for basis in following):
+            continue
         excess = protection.describe_excess(round.basis, count, len(round.participants))
         if excess and count > most:
             most = count

@@ -4,6 +4,7 @@ from byzflow.hookspecs import hookimpl
 from byzflow.operators import Operator
 from byzflow_aggregators.accidents import Accidents
 from byzflow_aggregators.aksel import Aksel
+from byzflow_aggregators.auto.adaptive_mean import AdaptiveMean
 from byzflow_aggregators.auto.monitored_mean import MonitoredMean
 from byzflow_aggregators.auto.screened_mean import ScreenedMean
 from byzflow_aggregators.auto.vetted_mean import VettedMean
@@ -86,6 +87,7 @@ def byzflow_aggregators() -> list[type[Operator]]:
         BoundedMean,
         ClampedMean,
         ScreenedMean,
+        AdaptiveMean,
         ValidatedMean,
         VettedMean,
         LossSelection,

@@ -25,11 +25,11 @@ OWN_PRIVATE_NAMES = {
     "byzflow.aggregation.absent_senders": {"_lasting_state"},  # these three read declarations of Operator
     "byzflow.aggregation.exclusion": {"_damping_state", "_harm_state", "_lasting_state", "_report_server_loss"},
     "byzflow.aggregation.server_loss": {"_allows_loss_test"},
-    "byzflow.aggregation.round_runner": {"_effect_state"},
-    "byzflow.aggregation.server_round": {"_stretch_state"},
+    "byzflow.aggregation.round_runner": {"_effect_state", "_raised_f_state"},
+    "byzflow.aggregation.server_round": {"_raised_f_state", "_stretch_state"},
     "byzflow.aggregation.loss_calls": {"_loss_check"},  # of RoundRunner
-    "byzflow.engine.screening": {"_effect_state"},
-    "byzflow.registry.auto": {"_effect_state"},
+    "byzflow.engine.screening": {"_follows_filters"},
+    "byzflow.registry.auto": {"_follows_filters"},
     "byzflow.engine.kernels": {"_kernels_"},
     "byzflow.federation.network.description_frames": {"_close_after_delivery"},  # of byzflow's SocketLink
     "byzflow.federation.network.tcp": {"_close_after_delivery"},
@@ -38,7 +38,7 @@ OWN_PRIVATE_NAMES = {
     "byzflow_flower.grids.attacked": {"_client_pool"},  # of byzflow's LocalGrid
     "byzflow_flower.robust.step": {"_buffer_rule", "_uses_reported_examples"},  # of Robust and VettedMean
     "byzflow.learning.image_files": {"_reconstruct"},  # stands in CIFAR-10's files
-    "byzflow.benchmark.drawn.receivers": {"_examples"},
+    "byzflow.benchmark.drawn.receivers": {"_examples", "_raised_f_state"},
     "byzflow.config.build": {"_examples"},
     "byzflow.federation.processes.process_roles": {"_examples"},
     "byzflow.federation.setup": {"_examples"},
@@ -47,6 +47,7 @@ OWN_PRIVATE_NAMES = {
     "byzflow.engine.stack": {"_stacked_state"},  # of ScreenedMixing
     "byzflow_gossip.screened_gossip": {"_list_sizes", "_sample"},  # of Neighbourhood
     "byzflow.topology.named": {"_edges"},
+    "byzflow_aggregators.auto.adaptive_mean": {"_compute_shares", "_screen_updates"},  # of its copy with another f
     "byzflow_aggregators.auto.validation": {"_can_write_model"},  # of ArrayPasses
     "byzflow_compat.byzpy.actors": {"_kind", "_methods", "_number", "_owns"},  # of byzflow's ActorRef
     # Methods that users write, and the parts of the adapter's handles and federations

@@ -152,7 +152,7 @@ def test_the_demo_confirms_the_claims_of_the_readme(tmp_path: Path) -> None:
     for line, printed in zip(readme_block.text.splitlines(), report["verdict"]["lines"], strict=False):
         assert printed.startswith(line.removesuffix(" ..."))
     beyond_f = {run["aggregator"]: run["accuracy"] for run in report["more_than_f"]}
-    assert beyond_f.pop("auto + validation") > 0.9 > 0.5 > max(beyond_f.values())
+    assert beyond_f.pop("mean") < 0.5 < 0.9 < min(beyond_f.values())
     (limit,) = report["limits"]
     assert (limit["malicious"], limit["f"]) == (5, 4)
     assert limit["accuracy"] < 0.6

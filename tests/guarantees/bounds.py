@@ -15,6 +15,8 @@ def assert_bounded_steps(sites, trace):
     limits = 1.5 * np.array(norms)
     if setup.tolerates_any_minority:
         limits = 9 * np.maximum.accumulate(norms)
+    elif setup.stretches_without_validation:
+        limits = 4.5 * np.array(norms)
     elif setup.entry not in STARS:
         limits = 3 * np.maximum.accumulate(norms)
     steps = np.linalg.norm(np.diff(trace.stack("w"), axis=0), axis=(1, 2))

@@ -40,6 +40,10 @@ class Setup(NamedTuple):
     def tolerates_any_minority(self):
         return self.f == "omitted" and self.validation in ("server_loss", "ValidationLoss")
 
+    @property
+    def stretches_without_validation(self):
+        return self.f == "omitted" and self.validation == "none" and self.entry in SERVERS
+
     def __str__(self):
         changes = [f"{axis}={value}" for axis, value in self._asdict().items() if value != AXES[axis][0]]
         return ",".join(changes) or "entry=Robust"

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from byzflow.aggregation.layers import join_layers, split_extras, split_layers
 from byzflow.aggregation.server_loss import SERVER_LOSS
+from byzflow.aggregation.state import ByNode
 from byzflow.benchmark.drawn.clients import Clients
 from byzflow.benchmark.drawn.data import Samples
 from byzflow.errors import FederationError
@@ -104,6 +105,9 @@ class Receiver:
             clients = self.clients
             samples = clients.validators_samples if self.has_validation == AT_SITES else clients.data.validation
             aggregator.server_loss = partial(self._compute_update_loss, samples)
+        if aggregator.operator._raised_f_state:  # `Robust` passes these facts, and a `Federation` does not
+            aggregator.state["reported_examples"] = ByNode(enumerate(self.clients.sizes))
+            aggregator.state["model_norm"] = float(self.start.norm())
         aggregator.round_index = self.round
         return aggregator.aggregate(Heard(vectors, self.missing), own, self.weights, losses, start=start)
 

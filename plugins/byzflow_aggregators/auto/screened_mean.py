@@ -54,6 +54,8 @@ class Shares(NamedTuple):
     is_trusted: Mask | None = None
     sizes: Floats | None = None
     """The declared ones, relative to the largest."""
+    fadings: Floats | float = 1.0
+    """The factors by which extreme norms have lowered the votes."""
 
     def compute_total(self, factors: Floats) -> float:
         return max(float((self.votes * factors).sum()), self.min_total, TINY) + self.absent
@@ -185,7 +187,8 @@ class ScreenedMean(ScreenedMixing):
         if is_trusted is not None:
             fadings[is_trusted] = 1
         declared = None if sizes is None else votes
-        return Shares(votes * fadings * arrays.is_finite, min_total, absent, work, allowances, is_trusted, declared)
+        votes = votes * fadings * arrays.is_finite
+        return Shares(votes, min_total, absent, work, allowances, is_trusted, declared, fadings)
 
     def _screen_updates(self, arrays: ArrayPasses, state: ScreeningState[Floats], shares: Shares) -> Screening:
         """Return the decisions of this round, and update the state. Trusted updates are compared as clipped ones."""

@@ -1,4 +1,4 @@
-"""The types of the argument `state` in `screened_mean`, `validated_mean` and `vetted_mean`, which declare its parts."""
+"""The types of the argument `state` in `screened_mean` and the rules built on it, which declare its parts."""
 
 from __future__ import annotations
 
@@ -16,6 +16,18 @@ class ScreeningState(Protocol[BySender]):
     sample_seed: int | None
     drift_values: Floats | None
     drift_arrays: Indices | None  # the keys of the arrays from which those are sampled
+
+
+class AdaptiveState(ScreeningState[BySender], Protocol):
+    is_gross: BySender  # 0 or 1, in its latest round
+    raised_f: int | None  # None if the latest round kept its f
+    has_raised: int
+    usual_norm: float  # the peak of the (f + 1)-th largest norm, in the rounds without gross faults
+    peak_median: float  # of the norms, in the rounds that did not reverse the last step
+    last_step: Floats | None  # on the coordinates of the drift
+    latest_stretch: float | None  # None if the latest round had none
+    stretch_limit: float
+    max_stretch: float | None  # it only falls
 
 
 class HarmState(ScreeningState[BySender], Protocol):

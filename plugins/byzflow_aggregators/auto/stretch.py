@@ -1,8 +1,9 @@
-"""The steps of `vetted_mean(stretch=true)` that restore the length which clipping and missing replies remove."""
+"""The stretch, which restores the length that clipping and missing replies remove from a step."""
 
 from __future__ import annotations
 
 import numpy as np
+from torch import Tensor
 
 from byzflow.gram import Floats
 from byzflow.passes import ArrayNorms, ArrayPasses, ClippedSum, choose_sample
@@ -15,20 +16,34 @@ from byzflow_aggregators.auto.validation import MIN_GAIN, Validation
 MAX_STRETCH = 6.0  # the bound on the attackers' part grows by this factor
 
 
+def choose_examples(shares: Shares, reported: Tensor | None) -> Floats:
+    """Return the weights of FedAvg's step: the declared sizes, else the reported ones, else equal ones."""
+    if shares.sizes is not None:
+        return shares.sizes
+    if reported is None:
+        return np.ones(len(shares.votes))
+    examples: Floats = np.nan_to_num(reported.double().numpy()).clip(min=0)
+    return examples
+
+
+def measure_shortening(arrays: ArrayPasses, mean: ClippedSum, examples: Floats, seed: int | None) -> float:
+    """Return the norm of FedAvg's step for these examples, divided by that of a clipped mean."""
+    scales, limits, weights = mean
+    indices, positions = choose_sample(arrays.sizes * limits.any(1), np.random.default_rng(seed))
+    sample = arrays.pick_values(indices, positions)
+    examples = examples / max(examples.max(), TINY)
+    fedavg_norm = float(np.linalg.norm(examples @ sample) / max(examples.sum(), TINY))
+    norm = float(np.linalg.norm(weights @ clip_sample(sample, indices, scales, limits)))
+    return fedavg_norm / max(norm, TINY)
+
+
 def choose_stretch(validation: Validation, factors: Floats, examples: Floats, seed: int | None) -> float:
     """Return the factor that gives a mean the norm of FedAvg's step, if that clearly lowers the loss; otherwise 1.
 
     `examples` may be false. They set only the length that is tried, and no client's share.
     """
-    arrays = validation.arrays
-    scales, limits, weights = validation.make_sum(factors)
-    indices, positions = choose_sample(arrays.sizes * limits.any(1), np.random.default_rng(seed))
-    sample = arrays.pick_values(indices, positions)
-    examples = factors * examples
-    examples /= max(examples.max(), TINY)
-    fedavg_norm = float(np.linalg.norm(examples @ sample) / max(examples.sum(), TINY))
-    norm = float(np.linalg.norm(weights @ clip_sample(sample, indices, scales, limits)))
-    stretch = min(fedavg_norm / max(norm, TINY), MAX_STRETCH)
+    shortening = measure_shortening(validation.arrays, validation.make_sum(factors), factors * examples, seed)
+    stretch = min(shortening, MAX_STRETCH)
     if stretch <= 1 + MIN_GAIN:  # a convex loss cannot gain enough
         return 1.0
     loss = validation.compute_loss(factors)

@@ -24,7 +24,6 @@ from byzflow_aggregators.auto.sampled_rounds import KEPT_STATE, Population, drop
 from byzflow_aggregators.auto.screened_mean import (
     ScreenedMean,
     Screening,
-    Shares,
     damp_drivers,
     limit_outliers,
     track_drift,
@@ -32,6 +31,7 @@ from byzflow_aggregators.auto.screened_mean import (
 from byzflow_aggregators.auto.states import VettedState
 from byzflow_aggregators.auto.stretch import (
     MAX_STRETCH,
+    choose_examples,
     choose_stretch,
     clip_by_stored_limits,
     make_stretched_sum,
@@ -169,12 +169,14 @@ class VettedMean(ScreenedMean):
         server_loss = require_server_loss(self, server_loss)
         if max_faulty and not self.judge_samples:
             raise ExtraError(f"{self} ignores max_faulty: remove it, or set judge_samples=true")
+        if reported_examples is not None and not self.stretch:
+            raise ExtraError(f"{self} ignores reported_examples: remove them, or set stretch=true")
         state.is_outvoted = None
         state.latest_stretch = None
         state.result_validation_loss = None
         shares = self._compute_shares(arrays, sample_weights, declared_sizes, absent_size, trusted)
         is_reply = np.arange(arrays.n) < arrays.n - neutral_votes
-        examples = self._choose_examples(shares, reported_examples)
+        examples = choose_examples(shares, reported_examples)
         has_majority = find_reference(arrays.norms.row_squares, self.f, shares.is_trusted).any()
         if self.stretch and not has_majority and state.majority_limits is not None:
             votes, _ = compute_shares(self, arrays.n, sample_weights, declared_sizes)  # no norm is known to be usual
@@ -227,17 +229,6 @@ class VettedMean(ScreenedMean):
     @property
     def _uses_reported_examples(self) -> bool:
         return self.stretch
-
-    def _choose_examples(self, shares: Shares, reported: Tensor | None) -> Floats:
-        """Return the weights of FedAvg's step: the declared sizes, else the reported ones, else equal ones."""
-        if reported is not None and not self.stretch:
-            raise ExtraError(f"{self} ignores reported_examples: remove them, or set stretch=true")
-        if shares.sizes is not None:
-            return shares.sizes
-        if reported is None:
-            return np.ones(len(shares.votes))
-        examples: Floats = np.nan_to_num(reported.double().numpy()).clip(min=0)
-        return examples
 
     def _choose_factors(
         self,

@@ -17,6 +17,7 @@ import torch
 from byzflow.actors.isolated import configure_isolated_workers
 from byzflow.actors.pool import ActorPoolConfig
 from byzflow.aggregation.participation import count_largest_minority
+from byzflow.aggregation.tolerance import Tolerance
 from byzflow.common.system import count_processors
 from byzflow.errors import SpecError
 from byzflow.registry.auto import ADVISED, choose_policy
@@ -90,12 +91,18 @@ class Plan:
     def beyond_f_label(self) -> str:
         return f"{self.f + 1} attackers, {self.f} expected"
 
+    @property
+    def omits_f(self) -> bool:
+        """Whether the demo's column "auto" is `Robust(FedAvg())`, since a fifth of the clients attack."""
+        tolerance = Tolerance(AUTO)
+        return self.features_default and self.f == tolerance.choose_f(self.clients, self.clients, self.rounds)
+
     def make_settings(self, attack: str, aggregator: str) -> Settings:
         """Return the settings of one run: those of the example app, with the values of this plan."""
         f: int | None = self.f
         if aggregator == self.undefended:
             f = 0
-        elif aggregator == VALIDATED and self.f > 0:
+        elif (aggregator == VALIDATED and self.f > 0) or (aggregator == AUTO and self.omits_f):
             f = None
         return Settings(
             aggregator=aggregator,

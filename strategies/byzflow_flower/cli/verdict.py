@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import math
-
-from byzflow.aggregation.tolerance import DEFAULT_FRACTION
 from byzflow.common.name_lists import join_names
 from byzflow.registry.plugins import AUTO
 from byzflow.verdicts.rounds import MAX_NAMES, name_node
@@ -42,7 +39,7 @@ def list_code_lines(plan: Plan) -> dict[str, str]:
     if not plan.features_default:
         return {}
     lines = {plan.undefended: "FedAvg()", AUTO: f'Robust(FedAvg(), "auto", f={plan.f})'}
-    if plan.f == math.ceil(round(DEFAULT_FRACTION * plan.clients, 6)):
+    if plan.omits_f:
         lines[AUTO] = "Robust(FedAvg())"
     if plan.f:  # without attackers, that column is the plain mean too
         lines[VALIDATED] = "Robust(FedAvg(), server_loss=...)"
@@ -52,6 +49,8 @@ def list_code_lines(plan: Plan) -> dict[str, str]:
 def explain_column(plan: Plan, name: str) -> str:
     if name == VALIDATED:
         return f"tolerates fewer than half, with {VALIDATION_SAMPLES} images"
+    if name == AUTO and plan.omits_f:
+        return "tolerates a fifth, or more gross faults"
     return f"tolerates {plan.f} of {plan.clients} attackers" if name == AUTO else "is unprotected"
 
 
@@ -79,7 +78,7 @@ def describe_default(outcome: Outcome) -> list[str]:
         lowest.append(f"{accuracy:.1%} with {name}")
     lines = [f"The lowest accuracy while up to {plan.f} of the clients attack: {', '.join(lowest)}."]
     if outcome.beyond_f:
-        lines.append(f"In the last row, {plan.f + 1} clients send {BEYOND_F_ATTACK}, but f stays {plan.f}.")
+        lines.append(f"In the last row, {plan.f + 1} clients send {BEYOND_F_ATTACK}, and the code stays the same.")
     for cell in outcome.limits:
         setting = f"{cell.malicious} attackers among {plan.clients} clients"
         lines.append(f"Limit: with {setting}, {cell.aggregator} has {cell.final:.1%} under {cell.attack}.")

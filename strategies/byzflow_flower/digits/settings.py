@@ -32,7 +32,7 @@ class Settings:
     `attack` is "none", one of CLIENT_SIDE, or an attack that knows the honest updates, such as "alie(z=1.5)". For
     example, "label_flip" trains on flipped labels. The `malicious` clients are those with partitions 0, 1, and so on.
     `f` is the number of malicious clients that the aggregator must withstand; with 0 it is the plain mean. With
-    validation, None tolerates any minority.
+    "auto", None tolerates a fifth, or any minority with validation.
     """
 
     aggregator: str = ""
@@ -79,6 +79,8 @@ class Settings:
         if self.aggregator == VALIDATED:
             aggregator: str | None = AUTO
             validates = self.f != 0
+        elif self.aggregator == AUTO and self.f is None:
+            return Robust(FedAvg(fraction_evaluate=0.0))
         else:
             aggregator = self.aggregator or None
             validates = resolve_aggregator(aggregator, self.f).needs_server_loss

@@ -82,6 +82,7 @@ class RoundAggregator(RoundRunner):
     needs_audit: bool = True
     server_loss: Loss | None = None
     reader: ReplyReader = field(default_factory=lambda: ReplyReader(None))
+    host = "Robust"
     _logger_name = "flwr"  # Flower's own
     _log_levels = INFO, DEBUG
     _usual_arrays = frozenset[str]()  # most replies of some round had them

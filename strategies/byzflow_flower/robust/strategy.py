@@ -124,7 +124,8 @@ class Robust(ForwardedAttributes, Strategy):
         without `server_loss`, it is "arc | caf", for backward compatibility and with a warning, or the mean for f = 0.
         With "arc | caf" or "bounded_mean", one malicious client can control a large model trained with Adam.
     f : the number of malicious clients to tolerate in a round. Without it, "auto" tolerates a fifth of the clients,
-        rounded up. With data at the server as `server_loss`, it tolerates any minority of those that a round asks.
+        rounded up, and any minority in a round with more gross faults.
+        With data at the server as `server_loss`, it tolerates any minority of those that a round asks.
         Dropouts lower neither. f="auto" selects the smallest f that no round's sample exceeds, with a probability of
         99 %. If the samples are too small for that, an error gives the smallest size that works.
     fraction : the malicious share of all connected nodes, 0 to below 0.5, by default 0.2; implies f="auto". Attackers
@@ -477,6 +478,7 @@ class Robust(ForwardedAttributes, Strategy):
         members = self._run.nodes.connected.difference(self._run.trail.set_aside) or None
         self._run.trail.members = self._run.aggregator.members = members
         result = self._run.aggregator.aggregate_replies(server_round, valid, rejected, self, is_first)
+        self.f = self._run.aggregator.round_f
         log_verdict_at_end(self._run.trail)
         audit = self._run.nodes.complete_audit(result.audit, self._run.trail.set_aside)
         if "next_loss" in audit.basis and self._run.wrapped.may_change_step:

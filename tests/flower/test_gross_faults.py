@@ -1,0 +1,169 @@
+"""Without f and validation data, a server raises f under gross faults, and restores the length of FedAvg's step."""
+
+import logging
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAvg
+
+import byzflow
+from byzflow.registry.policies import list_policies
+from byzflow_flower import LocalGrid, Robust
+from byzflow_flower.robust.run import set_rule
+
+D = 100
+START = {"w": np.full(D, 30.0), "head": np.zeros(D), "bn.running_mean": np.zeros(3), "bn.running_var": np.ones(3)}
+FAULTS = {
+    "random": lambda start, end, random: {name: 90 * random.normal(size=len(end[name])) for name in end},
+    "zeros": lambda start, end, random: {name: 0 * end[name] for name in end},
+    "reversed": lambda start, end, random: {name: start[name] - 10 * (end[name] - start[name]) for name in end},
+    "boosted": lambda start, end, random: {name: start[name] + 100 * (end[name] - start[name]) for name in end},
+    "statistics": lambda start, end, random: end | {"bn.running_var": 1e4 * end["bn.running_var"]},
+}
+
+
+def make_reply(start, site, number, fault=None, onset=1, steps=1):
+    """Each step adds about 1 to the weights. The first three sites have the fault."""
+    random = np.random.default_rng([site, number])
+    end = start | {name: start[name] + steps * random.normal(1, 0.5, D) for name in ("w", "head")}
+    return fault(start, end, random) if fault and site < 3 and number >= onset else end
+
+
+def train(strategy, reply=make_reply, examples=(10,) * 10, rounds=6, **options):
+    """Return the mean step of each round, and the last model."""
+    app = ClientApp()
+    models = []
+
+    @app.train()
+    def reply_to(message, context):
+        site = context.node_id - 10
+        model = reply(models[-1], site, message.content["config"]["server-round"], **options)
+        metrics = MetricRecord({"num-examples": examples[site], "loss": 1e6 if site < 3 else 1.0})
+        return Message(RecordDict({"arrays": write_record(model), "metrics": metrics}), reply_to=message)
+
+    def keep_model(number, record):
+        models.append({name: array.numpy() for name, array in record.items()})
+
+    grid = LocalGrid(dict.fromkeys(range(10, 10 + len(examples)), app))
+    strategy.start(grid, write_record(START), rounds, evaluate_fn=keep_model)
+    return np.diff([model["w"].mean() for model in models]), models[-1]
+
+
+def write_record(model):
+    return ArrayRecord({name: Array(array) for name, array in model.items()})
+
+
+def protect(*arguments, **options):
+    return Robust(FedAvg(fraction_evaluate=0.0), *arguments, **options)
+
+
+@pytest.mark.parametrize("onset", [1, 4])
+@pytest.mark.parametrize("fault", FAULTS)
+def test_three_of_ten_are_left_out_and_named(fault, onset, caplog):
+    server = byzflow.RobustServer()
+    model = START
+    with caplog.at_level(logging.WARNING):
+        for number in range(1, 9):
+            replies = {site: make_reply(model, site, number, FAULTS[fault], onset) for site in range(10)}
+            outcome = server.aggregate(replies, start=model)
+            model = outcome.value
+    assert model["w"].mean() == pytest.approx(38, abs=0.3)
+    assert model["bn.running_var"] == pytest.approx(1)
+    assert set(outcome.suspects) == {0, 1, 2}
+    assert caplog.text.count("f=4") == 1
+    assert "failed" not in caplog.text + str(byzflow.make_verdict(server))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"sizes": "latest"},
+        {"examples_cap": 10},
+        {"trusted_nodes": [19]},
+        {"aggregator": "clipping(c=500) | auto"},
+        {"pool": "thread:"},
+    ],
+    ids=str,
+)
+def test_the_whole_flower_round_has_the_raised_f(options):
+    strategy = protect(**options)
+    steps, model = train(strategy, fault=FAULTS["random"], onset=3)
+    assert steps == pytest.approx(1, abs=0.15)
+    assert model["bn.running_var"] == pytest.approx(1)
+    assert [audit.basis["f"] for audit in strategy.audit] == [2, 2, 4, 4, 4, 4]
+    assert strategy.f == 4
+
+
+def test_a_false_count_does_not_excuse_random_weights():
+    steps, _ = train(protect(), examples=[1e300] * 3 + [10] * 7, fault=FAULTS["random"])
+    assert steps == pytest.approx(1, abs=0.1)
+
+
+def test_partial_models_are_protected():
+    def omit_head(start, site, number):
+        model = make_reply(start, site, number, FAULTS["random"])
+        return {name: array for name, array in model.items() if name != "head" or site < 8}
+
+    _, model = train(protect(), omit_head)
+    assert np.abs(model["head"] - 6).max() < 3
+    assert np.abs(model["w"] - 36).max() < 3
+
+
+def test_f_falls_back_after_the_fault():
+    strategy = protect()
+    train(strategy, lambda start, site, number: make_reply(start, site, number, number == 2 and FAULTS["random"]))
+    assert [audit.basis["f"] for audit in strategy.audit] == [2, 4, 2, 2, 2, 2]
+
+
+def test_mild_faults_get_the_call_with_a_larger_f():
+    strategy = protect()
+    train(strategy, fault=lambda start, end, random: {name: 2 * start[name] - end[name] for name in end})
+    assert strategy.f == 2
+    assert 'Robust(strategy, "auto", f=3)' in str(byzflow.make_verdict(strategy))
+
+
+def train_with_large_site(strategy, examples=100):
+    def reply(start, site, number):
+        return make_reply(start, site, number, steps=10 if site == 4 else 1)
+
+    return train(strategy, reply, [10] * 4 + [examples])[0]
+
+
+def test_only_unequal_counts_stretch_the_step_after_round_one():
+    usual = train_with_large_site(protect("auto", f=1))
+    ratios = train_with_large_site(protect()) / usual
+    assert ratios[[0, -1]] == pytest.approx([1, 3])
+    assert train_with_large_site(protect(), examples=10) == pytest.approx(usual)
+
+
+def test_a_resumed_run_keeps_the_earlier_rule(tmp_path):
+    earlier = protect()
+    set_rule(earlier, replace(earlier.rule, policy=list_policies("0.10")["server"]))
+    earlier.save_state(tmp_path / "state")
+    resumed = protect()
+    resumed.load_state(tmp_path / "state")
+    assert train_with_large_site(resumed) == pytest.approx(train_with_large_site(protect("auto", f=1)))
+
+
+def test_the_stretch_keeps_an_array_nonnegative():
+    def reply(start, site, number):
+        return make_reply(start, site, number, steps=10 if site == 4 else 1) | {"w": 0.5 * start["w"]}
+
+    strategy = protect()
+    _, model = train(strategy, reply, [10] * 4 + [100])
+    assert strategy.state["latest_stretch"] > 2
+    assert model["w"].min() > 0
+
+
+def test_declared_sizes_excuse_any_norm_that_they_explain():
+    sizes = {site: 40 if site < 3 else 1 for site in range(10)}
+    random = np.random.default_rng(0)
+    updates = {site: size * random.normal(size=D) for site, size in sizes.items()}
+    assert not byzflow.RobustServer(sizes=sizes).aggregate(updates).excluded
+    assert set(byzflow.RobustServer().aggregate(updates).excluded) == {0, 1, 2}
+    most_data = {site: min(size, 3) for site, size in sizes.items()}
+    assert not byzflow.RobustServer(sizes=most_data).aggregate(updates).excluded
