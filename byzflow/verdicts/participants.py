@@ -11,7 +11,7 @@ from statistics import median
 from byzflow.verdicts.evaluations import is_notable
 from byzflow.verdicts.evidence import PREVALENCE, Source
 from byzflow.verdicts.protection import has_credible_loss
-from byzflow.verdicts.rounds import MIN_SHARE_ROUNDS, Round
+from byzflow.verdicts.rounds import MAX_IGNORED_SHARE, MIN_SHARE_ROUNDS, Round
 
 KINDS = ("suspect", "rejected", "failed", "served badly", "low share", "unusual", "missing")  # the gravest first
 SUSPECT, REJECTED, FAILED, SERVED_BADLY, LOW_SHARE, UNUSUAL, MISSING = KINDS
@@ -154,7 +154,10 @@ class Usage:
 def collect_usages(rounds: Sequence[Round]) -> Mapping[str, Usage]:
     """Return the usage of each participant. An unknown one has an empty usage."""
     usages = defaultdict[str, Usage](Usage)
+    accused: set[str] = set()
     for round in rounds:
+        accused.update(round.suspects or ())
+        shares = round.compute_shares() if accused else {}
         median_loss = median(round.losses.values() or [math.nan])
         is_validated = has_credible_loss(round.basis) and not round.is_idle
         for name in (*round.rejected, *round.failed):
@@ -174,7 +177,8 @@ def collect_usages(rounds: Sequence[Round]) -> Mapping[str, Usage]:
                 usage.fact = round.unusual[name]
                 usage.explained += round.sources.get(name) == PREVALENCE
             has_relapsed = usage.last_problem and (usage.is_excluded or name in round.unusual)
-            if has_relapsed or name in (round.suspects or ()):
+            is_still_ignored = name in accused and shares.get(name, 1.0) < MAX_IGNORED_SHARE
+            if has_relapsed or is_still_ignored or name in (round.suspects or ()):
                 usage.add_problem(round.number)
             else:
                 usage.calm_rounds += 1

@@ -12,6 +12,8 @@ from byzflow.errors import InvalidRun
 from byzflow.federation.rounds.own_history import OwnHistory
 from byzflow.federation.rounds.schedule import Rounds
 from byzflow.learning.trainer_needs import _warn_once
+from byzflow.verdicts.rounds import Round
+from byzflow.verdicts.verdict import judge_rounds
 from tests.federation.loopback_nodes import make_config, make_deployment, make_processes, run_processes
 from tests.federation.paced_peers import make_async_settings, start_paced_peers
 
@@ -65,6 +67,13 @@ def test_closing_mixes_bring_a_slow_peer_and_the_others_together():
             assert after.std(0).norm() < 0.2 * before.std(0).norm()
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("weight", [0.001, 0.3])
+def test_a_suspect_has_not_recovered_while_it_gets_no_weight(weight):
+    weights = {"a": 0.3, "b": 0.3, "c": weight}
+    rounds = [Round(t, list(weights), weights, suspects={"c": "it opposes"} if t < 5 else {}) for t in range(1, 12)]
+    assert ("recovered" in judge_rounds(rounds).entries[0].assessment) == (weight == 0.3)
 
 
 def test_healthy_peers_end_without_a_warning():
