@@ -41,11 +41,11 @@ help:  ## show this list
 demo: $(VENV)/ready  ## train on real digits while clients lie; print and draw what survives (DEMO="--f 3 ...")
 	$(BIN)/byzflow demo --f 2 $(DEMO)
 
-# A file's tests stay together, in their order. Three files run at a time where tests wait for processes and clocks.
+# A file's tests stay together, in their order. Two files run at a time, so that two cores are not overloaded.
 # One thread for each process: threads of torch that wait for each other on few cores made small models 20 times slower.
 # A process that dies ends the run with the name of its test: after a new start, pytest-xdist waits for ever.
 PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest --max-worker-restart 0 --dist loadfile --no-loadscope-reorder --durations 12
-QUICK := -m "(smoke or not slow) and not weekly"
+QUICK := -m "(smoke or not (medium or slow)) and not weekly"
 
 test: $(VENV)/ready-dev  ## run the quick tests (TEST="tests/core -x" runs some)
 	$(PYTEST) -n 2 $(QUICK) $(TEST)
@@ -57,43 +57,41 @@ REPEAT := $(PYTEST) -q --dist load --repeat-listed=$(CONCURRENT) --repeats $(REP
 # These folders test the code that runs concurrently. A path in TEST replaces them.
 REPEATED := $(if $(filter tests%,$(TEST)),,tests/actors tests/transport tests/graph tests/federation) $(TEST)
 
-test-repeat: $(VENV)/ready-dev  ## repeat the quick tests with sockets, threads, processes or clocks, idle and busy (REPEATS=4)
+test-repeat: $(VENV)/ready-dev  ## repeat the quick and medium tests with sockets, threads, processes or clocks, idle and busy (REPEATS=4)
 	$(PYTEST) -q -n 2 -m "smoke or not slow" --list-concurrent=$(CONCURRENT) $(REPEATED)
 	$(REPEAT) -n 3 $(REPEATED)
 	$(REPEAT) -n 4 --busy 2 $(REPEATED)
 
 test-slow: $(VENV)/ready-dev  ## run the tests that start processes or take long, but not the weekly ones
-	$(PYTEST) -n 3 -m "slow and not smoke and not weekly" $(TEST)
+	$(PYTEST) -n 2 -m "(medium or slow) and not smoke and not weekly" $(TEST)
 
 test-weekly: $(VENV)/ready-dev  ## run the broad sweeps and long runs that .ci/run leaves to a weekly job
-	$(PYTEST) -n 3 -m weekly $(TEST)
+	$(PYTEST) -n 2 -m weekly $(TEST)
 	$(if $(TEST),,$(MAKE) test-paths test-device MARKS=weekly)
 
 test-all: $(VENV)/ready-dev  ## run the quick, slow and weekly tests
-	$(PYTEST) -n 3 $(TEST)
+	$(PYTEST) -n 2 $(TEST)
 
 # What every path must agree on: the definitions, their properties, and the passes themselves.
 CORE := $(patsubst %,tests/core/test_%.py,numerics kernel_backends row_tables rows shards shifted streamed)
 NUMBERS := $(patsubst %,tests/operators/test_%.py,golden golden_search properties spectrum) $(CORE)
 MARKS := not weekly
-# With MARKS=weekly, all tests run on all other families of kernels. Otherwise, the quick ones run on the next family.
+# With MARKS=weekly, all tests run on all other families of kernels. Otherwise, the quick and medium ones run on the next family.
 IS_WEEKLY := $(filter weekly,$(firstword $(MARKS)))
 PATH_MARKS := $(if $(IS_WEEKLY),,$(MARKS) and not slow)
 FAMILIES := $(if $(IS_WEEKLY),1:,1:2)
-# .ci/run starts these tests beside many ranks, where a quick test needs the timeout of a slow one.
-LONG_TIMEOUT := --timeout 1200
 
 test-paths: export OMP_NUM_THREADS := 1
 test-paths: $(VENV)/ready-dev  ## run the numbers' tests on other kernels than `make test`, and on torch
 	set -e; paths=$$($(BIN)/python -c 'from byzflow.engine import kernels; print(*kernels.list_kernel_families()[$(FAMILIES)])'); \
 	for path in $$paths torch; do \
-		BYZFLOW_KERNELS=$$path $(BIN)/python -m pytest -q -n 2 $(LONG_TIMEOUT) -m "$(PATH_MARKS)" $(NUMBERS); done
+		BYZFLOW_KERNELS=$$path $(BIN)/python -m pytest -q -n 2 -m "$(PATH_MARKS)" $(NUMBERS); done
 
 DEVICE := second
 DEVICE_TESTS := tests/devices tests/operators/test_golden.py tests/operators/test_golden_search.py
 
 test-device: $(VENV)/ready-dev  ## run the tests for GPUs on a simulated one (DEVICE=cuda takes a real one)
-	BYZFLOW_TEST_DEVICE=$(DEVICE) $(PYTEST) -q -n 2 $(LONG_TIMEOUT) -m "$(MARKS)" $(DEVICE_TESTS)
+	BYZFLOW_TEST_DEVICE=$(DEVICE) $(PYTEST) -q -n 2 -m "$(MARKS)" $(DEVICE_TESTS)
 
 test-released: export OMP_NUM_THREADS := 1
 test-released: $(VENV)/ready-dev  ## run the programs that earlier releases showed their users, and open their files

@@ -1,12 +1,15 @@
-"""A pytest plugin that keeps the quick tier quick: a test fails if it starts a process without a mark."""
+"""A pytest plugin that keeps the quick tier quick: it thins out sweeps, and fails unmarked tests that start a process."""
 
 from __future__ import annotations
 
 import os
+import re
 import sys
+from collections import defaultdict
 from collections.abc import Callable, Generator, Iterable
 from functools import wraps
 from multiprocessing.process import BaseProcess
+from random import Random
 from typing import Any
 
 import pytest
@@ -15,6 +18,7 @@ from byzflow.actors.template import Forked
 
 ALLOWED_PROGRAMS = {"fc-list", "file", "git", "ldconfig", "lscpu", "sysctl", "uname"}
 """Programs by which libraries ask about the machine, once and in milliseconds."""
+RECOMMENDED_RULES = re.compile(r"\b(auto\b|screened|vetted|monitored)")
 _started_processes: list[str] = []
 
 
@@ -29,6 +33,34 @@ def weekly_except(values: Iterable[Any], kept: Iterable[Any]) -> list[Any]:
     assert kept
     assert all(value in values for value in kept), kept
     return [value if value in kept else weekly_case(value) for value in values]
+
+
+def _assign_tiers(cases: list[pytest.Item], quick: int, ci: int | None = None) -> None:
+    """Leave `quick` cases of a test in `make test`, and `ci` of them, by default all, in `.ci/run`.
+
+    Cases that name a rule of "auto" go first, then the first case, then the others in a seeded order. Equal steps
+    through a product of parameters could meet only one value of some.
+    """
+    first, *others = cases
+    Random(0).shuffle(others)
+    ordered = sorted([first, *others], key=lambda case: not RECOMMENDED_RULES.search(case.callspec.id))
+    for case in ordered[quick:]:
+        case.add_marker(pytest.mark.medium)
+    if ci is not None:
+        for case in ordered[ci:]:
+            case.add_marker(pytest.mark.weekly)
+
+
+@pytest.hookimpl(tryfirst=True)  # before -m and -k select
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Apply the mark `sweep` to those cases of its test that have no tier of their own."""
+    sweeps = defaultdict(list)
+    for item in items:
+        marks = {mark.name for mark in item.iter_markers()}
+        if "sweep" in marks and not marks & {"slow", "weekly"}:
+            sweeps[item.function].append(item)
+    for cases in sweeps.values():
+        _assign_tiers(cases, **cases[0].get_closest_marker("sweep").kwargs)
 
 
 def _record_process_start(event: str, arguments: tuple[Any, ...]) -> None:

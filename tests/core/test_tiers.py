@@ -6,9 +6,11 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from tests import tiers
 from tests.preloaded import preloaded_python
 
 INNER_TESTS = """
@@ -34,6 +36,21 @@ def test_interrupt():
     with pytest.raises(KeyboardInterrupt):
         signal.raise_signal(signal.SIGINT)
 """
+
+
+def test_a_sweep_prefers_auto_and_its_first_case(request: pytest.FixtureRequest) -> None:
+    @pytest.mark.sweep(quick=2, ci=3)
+    @pytest.mark.parametrize("rule", ["mean", "auto_gm", tiers.weekly_case("vetted_mean"), "krum", "auto"])
+    def test_rules(rule: str) -> None: ...
+
+    module = pytest.Module.from_parent(request.session, path=request.path)
+    module.obj = SimpleNamespace(test_rules=test_rules)
+    cases = module.ihook.pytest_pycollect_makeitem(collector=module, name="test_rules", obj=test_rules)
+    tiers.pytest_collection_modifyitems(cases)
+    marks = {case.callspec.id: {mark.name for mark in case.iter_markers()} - {"sweep", "parametrize"} for case in cases}
+    assert marks.pop("auto") == marks.pop("mean") == set()
+    assert marks.pop("vetted_mean") == {"weekly"}
+    assert sorted(marks.values(), key=len) == [{"medium"}, {"medium", "weekly"}]
 
 
 @pytest.mark.slow
