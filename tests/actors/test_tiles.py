@@ -38,7 +38,7 @@ from byzflow.graph import RobustOp, run_operator
 from byzflow.operators import CoordinateWise
 from byzflow.rows import Rows
 from tests.actors.seeded_tiles import SeededTile, draw_gaussian_rows
-from tests.tiers import weekly_except
+from tests.tiers import weekly_case, weekly_except
 
 COORDINATE_WISE_SPECS = ["mean", "median", "trimmed_mean(f=2)", "meamed(f=2)", "phocas(f=2)"]
 SPAN_SPECS = [
@@ -156,7 +156,7 @@ def test_tiles_give_the_local_result_on_every_pool(check: Any, kind: str) -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["thread", "tcp"])
+@pytest.mark.parametrize("kind", [weekly_case("thread"), "tcp"])
 @pytest.mark.parametrize(
     "check",
     [check_input_shapes_on_pool, check_returned_state, check_attacks_with_own_rows],

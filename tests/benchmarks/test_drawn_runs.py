@@ -31,7 +31,7 @@ from byzflow.benchmark.drawn.runner import Run, is_readmitted, make_operator, ru
 from byzflow.benchmark.drawn.tasks import ONE_CLASS, Task, draw_task, draw_tasks
 from byzflow_flower import AttackedGrid, LocalGrid, Robust
 from tests.benchmarks.stateful_aggregator import FirstRoundNormFilter
-from tests.tiers import weekly_case
+from tests.tiers import weekly_case, weekly_except
 
 pytestmark = pytest.mark.slow
 
@@ -89,11 +89,15 @@ def make_client(clients, client, fault):
     ("rule", "case", "changes"),
     [
         ("auto", "flipped sign", {"alpha": 1000.0, "batch_size": 128}),
-        ("auto", "flipped labels", {"optimizer": "Adam", "lr": 0.002, "head_factor": 10, "is_unequal": True}),
-        ("momentum | trimmed_mean", NO_ATTACK, {"optimizer": "momentum", "lr": 0.05, "server_lr": 0.02}),
+        weekly_case(
+            "auto", "flipped labels", {"optimizer": "Adam", "lr": 0.002, "head_factor": 10, "is_unequal": True}
+        ),
+        weekly_case("momentum | trimmed_mean", NO_ATTACK, {"optimizer": "momentum", "lr": 0.05, "server_lr": 0.02}),
         ("loss_selection(progress=true)", "flipped labels", {}),
-        ("auto", "flipped labels", {"optimizer": "Adam", "lr": 0.002, "server_lr": 0.7, "server_momentum": 0.9}),
-        ("auto", "reversed small arrays", {}),
+        weekly_case(
+            "auto", "flipped labels", {"optimizer": "Adam", "lr": 0.002, "server_lr": 0.7, "server_momentum": 0.9}
+        ),
+        weekly_case("auto", "reversed small arrays", {}),
     ],
 )
 def test_a_run_ends_with_the_model_and_the_suspects_of_robust(rule, case, changes):
@@ -122,7 +126,7 @@ def test_a_run_ends_with_the_model_and_the_suspects_of_robust(rule, case, change
         assert run.suspects == set(clients.faulty)
 
 
-@pytest.mark.parametrize("rule", ["auto", "ios"])
+@pytest.mark.parametrize("rule", ["auto", weekly_case("ios")])
 def test_gossip_ends_with_the_models_of_a_federation(rule):
     task = replace(TASK, topology="k_regular:4", clients=6, has_full_batches=True, batch_size=64)
     clients = prepare_clients(task)
@@ -202,7 +206,9 @@ def test_each_round_has_f_faulty_clients_and_an_honest_majority():
     assert min(len(plan.senders) for plan in clients.plans) == 5
 
 
-@pytest.mark.parametrize("case", [ORACLE, *FAULTS, *ATTACKS])
+@pytest.mark.parametrize(
+    "case", weekly_except([ORACLE, *FAULTS, *ATTACKS], [ORACLE, next(iter(FAULTS)), next(iter(ATTACKS))])
+)
 def test_a_midway_case_changes_only_the_second_half(case):
     def list_steps(name):
         steps = []
@@ -219,7 +225,7 @@ def test_a_search_sees_the_state_of_the_aggregator():
     assert run_cell(TASK, FirstRoundNormFilter(f=1), NO_ATTACK).score > 30
 
 
-@pytest.mark.parametrize("case", ["reversed tenth", OUTSIDE_SAMPLE])
+@pytest.mark.parametrize("case", ["reversed tenth", weekly_case(OUTSIDE_SAMPLE)])
 def test_a_covert_attack_does_harm_without_being_reported(case):
     task = draw_task_for_scenario("fast head")
     figures = run_cell(task, "screened_mean", case)
@@ -246,7 +252,7 @@ def test_a_site_is_scored_on_its_own_classes():
     assert clients.measure_score(model) == pytest.approx(10)
 
 
-@pytest.mark.parametrize("scenario", ["other inputs", weekly_case("new site"), "own head"])
+@pytest.mark.parametrize("scenario", ["other inputs", weekly_case("new site"), weekly_case("own head")])
 def test_the_worst_site_shows_a_loss_that_the_pooled_score_hides(scenario):
     task = draw_task_for_scenario(scenario)
     plain, screened = (run_cell(task, rule, NO_ATTACK) for rule in ("mean", "screened_mean"))
@@ -267,6 +273,7 @@ def test_a_readmission_needs_a_lasting_exclusion_and_return(rounds, expected):
     assert is_readmitted([mark == "x" for mark in rounds]) == expected
 
 
+@pytest.mark.weekly
 def test_server_momentum_shows_a_readmission():
     assert run_cell(draw_task_for_scenario("server momentum"), "screened_mean", "flipped labels").readmitted
 

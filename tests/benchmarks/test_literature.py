@@ -121,11 +121,14 @@ def test_without_f_the_asked_clients_set_it_and_dropouts_do_not():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("task", [SCANNER_TASK, draw_task(2027, 0)])  # in the second, the validation loss overflows
+@pytest.mark.parametrize(
+    "task", [weekly_case(SCANNER_TASK), draw_task(2027, 0)]
+)  # in the second, the validation loss overflows
 def test_one_client_too_many_destroys_the_model(task):
     assert run_cell(task, RELEASED_RULE, ONE_TOO_MANY, True).score < 30
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_poisoned_fl_destroys_the_mean_of_a_long_run():
     assert (
@@ -136,10 +139,9 @@ def test_poisoned_fl_destroys_the_mean_of_a_long_run():
     )
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("task", "case"), [(MOMENTUM_TASK, "noisy min_max"), weekly_case(SAMPLING_TASK, "noisy poisoned_fl")]
-)
+@pytest.mark.parametrize(("task", "case"), [(MOMENTUM_TASK, "noisy min_max"), (SAMPLING_TASK, "noisy poisoned_fl")])
 def test_a_published_attack_shows_the_gap_to_dnc(task, case):
     assert run_cell(task, RELEASED_RULE, case, True).score < run_cell(task, "dnc", case).score - 3
 

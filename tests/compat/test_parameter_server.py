@@ -22,6 +22,7 @@ from byzflow_compat.byzpy.actors import ByzantineNodeActor, HonestNodeActor
 from byzflow_compat.byzpy.custom import Aggregator, PreAggregator
 from byzflow_compat.byzpy.runners import ParameterServer, train_with_progress
 from tests.federation.stub_nodes import FixedGradientNode, ReversedMeanAttacker
+from tests.tiers import weekly_case
 from tests.virtual_time import run_in_virtual_time
 
 RULES = [
@@ -50,7 +51,7 @@ async def run_one_round(rule: str, pool: ActorPool | None, dtype: torch.dtype) -
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("workers", [0, 1, 2])
+@pytest.mark.parametrize("workers", [weekly_case(0), weekly_case(1), 2])
 @pytest.mark.parametrize("kind", ["thread:", "process:"])
 def test_every_rule_gives_a_tensor_on_every_pool(kind: str, workers: int) -> None:
 

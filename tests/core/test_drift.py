@@ -8,6 +8,7 @@ from byzflow.benchmark.drawn.cases import ORACLE
 from byzflow.benchmark.drawn.runner import run_cell
 from byzflow.benchmark.drawn.tasks import draw_task
 from byzflow.registry.auto import ADVISED
+from tests.tiers import weekly_case
 
 ARRAY_NAMES = "first", "second"
 CLIENTS = 7
@@ -73,7 +74,7 @@ def test_the_drift_keeps_its_coordinates_if_the_arrays_change(change):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("index", "case"), [(10007, "noisy min_max"), (10008, "noisy poisoned_fl")])
+@pytest.mark.parametrize(("index", "case"), [(10007, "noisy min_max"), weekly_case(10008, "noisy poisoned_fl")])
 def test_published_attacks_do_little_harm_without_validation(index, case):
     task = draw_task(110001, index)
     assert run_cell(task, "auto", case).score > run_cell(task, "mean", ORACLE).score - 5

@@ -12,6 +12,7 @@ from byzflow.benchmark.drawn.tasks import draw_task
 from byzflow.errors import RowsError, SpecError
 from tests.reference.trainings import LinearFederation, TrainingSetup
 from tests.released.releases import FOLDER
+from tests.tiers import weekly_case
 
 STATE_OF_0_7 = FOLDER / "0.7.0/meanings/stored_server/server.pt"
 
@@ -168,7 +169,9 @@ def test_healthy_clients_with_momentum_are_not_accused():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("index", "case"), [(10007, "noisy min_max"), (10007, NO_ATTACK), (10011, NO_ATTACK)])
+@pytest.mark.parametrize(
+    ("index", "case"), [(10007, "noisy min_max"), weekly_case(10007, NO_ATTACK), (10011, NO_ATTACK)]
+)
 def test_the_literatures_settings_stay_near_the_oracle(index, case):
     task = draw_task(52654, index)  # its steps overshoot, which a group can slow
     assert run_cell(task, "auto", case, WITHOUT_F).score > run_cell(task, "mean", get_oracle_case(case)).score - 6

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests import hangs
+from tests.tiers import weekly_case
 
 ROOT = Path(__file__).parents[2]
 HANGING_TESTS = """
@@ -68,7 +69,7 @@ def test_a_quick_test_ends_before_the_timeout_of_a_slow_one(request):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["test_waits", "test_swallows_the_error", "test_never_ends"])
+@pytest.mark.parametrize("name", ["test_waits", weekly_case("test_swallows_the_error"), weekly_case("test_never_ends")])
 def test_a_test_that_hangs_fails_and_shows_its_tasks(tmp_path, name):
     result = run_pytest(tmp_path, HANGING_TESTS, "--timeout", "2", "-k", name)
     assert result.returncode == 1
@@ -76,6 +77,7 @@ def test_a_test_that_hangs_fails_and_shows_its_tasks(tmp_path, name):
     assert "Timeout" in result.stdout + result.stderr
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_only_the_concurrent_tests_are_repeated(tmp_path):
     assert run_pytest(tmp_path, CONCURRENT_TESTS, "--list-concurrent=list").returncode == 0

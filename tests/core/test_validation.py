@@ -17,6 +17,7 @@ from byzflow.benchmark.drawn.tasks import draw_task
 from byzflow.errors import ArgumentError, SpecError
 from byzflow.registry.auto import choose_policy
 from byzflow.registry.policies import read_policy
+from tests.tiers import weekly_case
 
 RELEASED_RULE = "validated_mean(readmission=0.5, memory=true)"
 OTHER_INPUTS, PAST_CONVERGENCE, FINE_TUNING, SKEWED = 10000, 10004, 10005, 10006
@@ -50,7 +51,7 @@ class QuadraticTraining:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("seed", "index"), [(2, PAST_CONVERGENCE), (6, FINE_TUNING)])
+@pytest.mark.parametrize(("seed", "index"), [weekly_case(2, PAST_CONVERGENCE), (6, FINE_TUNING)])
 def test_a_slow_training_has_no_suspect_where_the_released_rule_has_one(seed, index):
     released, auto = (run_cell(draw_task(seed, index), rule, NO_ATTACK, True) for rule in (RELEASED_RULE, "auto"))
     assert released.false_alarms > auto.false_alarms == 0

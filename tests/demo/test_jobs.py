@@ -20,6 +20,7 @@ from byzflow_flower.cli.run_graph import Run, start_runs
 from tests.flower.polling import wait_until
 from tests.flower.unprotected_app import app_folder as app_folder
 from tests.flower_home import CAN_FIND_PROCESSES, find_processes_with_env
+from tests.tiers import weekly_case
 
 PLAN = runs.Plan(runs.ATTACKS, runs.AGGREGATORS, f=3, rounds=25, clients=10, seed=0)
 
@@ -27,7 +28,7 @@ PLAN = runs.Plan(runs.ATTACKS, runs.AGGREGATORS, f=3, rounds=25, clients=10, see
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
-    [["demo", "--rounds", "1"], ["try", "tried-app", "--run-config", "num-server-rounds=1"]],
+    [weekly_case(["demo", "--rounds", "1"]), ["try", "tried-app", "--run-config", "num-server-rounds=1"]],
     ids=["demo", "try"],
 )
 def test_workers_give_the_same_results(command, app_folder):

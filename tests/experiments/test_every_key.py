@@ -15,6 +15,7 @@ from byzflow.errors import SpecError
 from byzflow.experiments import fleet
 from byzflow.experiments.identity import extract_settings
 from byzflow.experiments.trainer import _train_alone
+from tests.tiers import weekly_case
 
 BASE_CONFIG = {
     "federation.rounds": 2, "nodes.count": 6, "nodes.byzantine": 1, "model.name": "softmax", "data.name": "synthetic",
@@ -72,7 +73,7 @@ def train_and_collect_metrics(config: Config) -> dict[Any, Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("exchanged", [{}, GRADIENTS], ids=["updates", "gradients"])
+@pytest.mark.parametrize("exchanged", [{}, weekly_case(GRADIENTS)], ids=["updates", "gradients"])
 def test_every_way_to_train_knows_every_key(exchanged: Mapping[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
     checked_keys, fleet_keys = set(), set()
     for key, *_ in key_table.describe_keys():

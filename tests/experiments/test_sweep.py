@@ -541,6 +541,7 @@ SHORT_PRESETS = {
 """Presets with a published result, and the settings that show it in seconds: first without the remedy, then with it."""
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SHORT_PRESETS)
 def test_a_published_result_shows_in_its_short_form(name: str) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.preloaded import preloaded_python
+from tests.tiers import weekly_case
 
 ROOT = Path(__file__).parents[2]
 
@@ -18,7 +19,7 @@ ROOT = Path(__file__).parents[2]
     ("example", "options"),
     [
         ("parameter_server.py", ["--rounds", "30", "--honest", "6"]),
-        ("peer_to_peer.py", ["--rounds", "20", "--honest", "6", "--topology", "full"]),
+        weekly_case("peer_to_peer.py", ["--rounds", "20", "--honest", "6", "--topology", "full"]),
     ],
 )
 def test_the_defence_learns_where_the_mean_does_not(example: str, options: list[str]) -> None:

@@ -16,6 +16,7 @@ from byzflow.config import config, schemas
 from byzflow.errors import FederationError, SpecError
 from byzflow.federation import Adversary, Reports, Rounds
 from tests.federation.stub_nodes import FixedModelNode
+from tests.tiers import weekly_case
 from tests.virtual_time import run_in_virtual_time
 
 GOSSIP_OPTIONS: Any = {"begin": "own", "rounds": Rounds(patience=20.0), "reports": Reports(evaluate_every=0)}
@@ -55,7 +56,7 @@ def test_other_attacks_are_made_once_for_all_who_hear_the_same() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("aggregator", ["cs_plus", "ios"])
+@pytest.mark.parametrize("aggregator", ["cs_plus", weekly_case("ios")])
 @pytest.mark.parametrize("attack", ["dissensus", "isolation", "spectral", "sparse_alie", "sparse_ipm", "opt_alie"])
 def test_each_attack_takes_place_and_moves_nobody_out_of_bounds(attack: str, aggregator: str) -> None:
     nodes = [*map(FixedModelNode, range(7)), AttackNode(attack)]

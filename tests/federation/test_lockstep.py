@@ -25,10 +25,17 @@ from byzflow.federation.runtime.lifecycle import Program
 from byzflow.operators import Operator
 from tests.federation.lockstep_runs import TargetSeekingNode, assert_lockstep_changes_nothing, train_gossip
 from tests.operators.example_plugins import MeanWithoutLastOutlier, TrustWeightedMean
+from tests.tiers import weekly_case, weekly_except
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rule", ["cs_plus", "ios", "monna", "arc | caf", "trimmed_mean", "bridge", "balance", "dnc"])
+@pytest.mark.parametrize(
+    "rule",
+    weekly_except(
+        ["cs_plus", "ios", "monna", "arc | caf", "trimmed_mean", "bridge", "balance", "dnc"],
+        ["cs_plus", "arc | caf", "trimmed_mean"],
+    ),
+)
 def test_the_models_are_those_of_nodes_that_run_alone(rule: str) -> None:
     assert_lockstep_changes_nothing("full", rule, ("sign_flip(scale=10)",), f=None if rule == "balance" else 1)
 
@@ -298,7 +305,7 @@ ASYNC_ROUNDS = {"staleness": 2, "latency": 0.7, "stragglers": 0.05, "loss": 0.1}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rule", ["ios", "cs_plus", "trimmed_mean"])
+@pytest.mark.parametrize("rule", ["ios", weekly_case("cs_plus"), weekly_case("trimmed_mean")])
 @pytest.mark.parametrize("graph", ["random_regular:6", "random_senders:8"])
 def test_old_models_are_the_same_for_nodes_that_run_alone(graph: str, rule: str) -> None:
     assert_lockstep_changes_nothing(

@@ -24,6 +24,7 @@ from byzflow.cli.run_view import draw_sparkline, render_live_view
 from byzflow.config import config, schemas
 from byzflow.federation.nodes import AttackNode
 from byzflow.verdicts.rounds import convert_report
+from tests.tiers import weekly_case
 
 DIGESTS_OPTION = "--set=metrics.digests=true"
 EXAMPLE = Path(__file__).parents[2] / "examples" / "federation.toml"
@@ -270,7 +271,7 @@ run.command(sys.argv[1:])
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("graph", ["star", "ring"])
+@pytest.mark.parametrize("graph", [weekly_case("star"), "ring"])
 def test_a_killed_run_goes_on_and_ends_as_one_without_a_break(tmp_path: Path, graph: str) -> None:
     def write_config(name: str) -> str:
         (tmp_path / name).mkdir()

@@ -20,6 +20,7 @@ from byzflow.topology.repair import add_node, remove_node
 from byzflow.topology.topology import Topology, topology
 from tests.federation.crashable_node import CrashableNode, count_open_files
 from tests.forked import list_forks
+from tests.tiers import weekly_case
 
 NO_HEARTBEATS = Supervision(period=0)
 
@@ -60,7 +61,7 @@ def are_states_equal(actual: list[dict[str, Any]], expected: list[dict[str, Any]
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "moment",
-    ["honest_gradient:2", "apply_server_gradient:2", "evaluate:2", "digest:2", "state:3"],
+    ["honest_gradient:2", "apply_server_gradient:2", weekly_case("evaluate:2"), weekly_case("digest:2"), "state:3"],
 )
 def test_a_killed_worker_of_a_star_leaves_no_trace_in_the_models(tmp_path: Any, moment: str) -> None:
     async def main() -> None:

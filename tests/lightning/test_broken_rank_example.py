@@ -7,6 +7,7 @@ import pytest
 from tests.lightning.conftest import ROOT, run_python
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_the_example_names_its_broken_rank_and_learns(tmp_path: Path) -> None:
     output = run_python(tmp_path, str(ROOT / "examples" / "lightning_broken_rank.py"))

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.preloaded import LIGHTNING, preloaded_python
+from tests.tiers import weekly_case
 
 TRAINING_SCRIPT = """
 from {package} import LightningModule
@@ -57,7 +58,7 @@ trainer:
                 "median(f=1)",
             ],
         ),
-        (
+        weekly_case(
             "pytorch_lightning",
             "robust_ddp",
             "nnm | trimmed_mean",

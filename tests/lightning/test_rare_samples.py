@@ -60,7 +60,7 @@ def make_periodic_spike_fault(ratio, period):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rule", [DEFAULT, "accidents", WITH_MOMENTUM], ids=str)
+@pytest.mark.parametrize("rule", [DEFAULT, weekly_case("accidents"), weekly_case(WITH_MOMENTUM)], ids=str)
 @pytest.mark.parametrize("task", weekly_except(TASKS, TASKS[:1]), ids=str)
 def test_no_healthy_rank_is_named(task, rule):
     observer = train_and_collect_suspects(task, rule, 22, 200)
@@ -74,7 +74,7 @@ def test_a_rank_without_rare_samples_has_no_steady_difference():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", [DEFAULT, weekly_case(WITH_MOMENTUM)])
-@pytest.mark.parametrize("fault", ["scaled", "noise", "NaN", "now and then"])
+@pytest.mark.parametrize("fault", ["scaled", weekly_case("noise"), weekly_case("NaN"), "now and then"])
 def test_a_faulty_rank_is_named_among_rare_samples(rule, fault):
     observer = train_and_collect_suspects(
         TASKS[0], rule, 0, 60, rare_signals.FAULTS.get(fault) or make_periodic_spike_fault(1e5, 25)

@@ -19,13 +19,17 @@ from byzflow.rows import AnyRows
 from byzflow.testing import check_operator, make_sample_extras
 from tests.core.kernel_settings import use_torch_threads
 from tests.operators.installed_operators import (
+    TYPICAL_ENTRIES,
     make_operator,
     parametrize_operators_by_tier,
 )
+from tests.tiers import weekly_except
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("entry", byzflow.installed().of_kind(), ids=lambda e: e.operator.name)
+@pytest.mark.parametrize(
+    "entry", weekly_except(byzflow.installed().of_kind(), TYPICAL_ENTRIES), ids=lambda e: e.operator.name
+)
 def test_installed(entry: Entry) -> None:
     check_operator(make_operator(entry, 2))
 

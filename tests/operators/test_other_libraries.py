@@ -362,6 +362,7 @@ def caf_iteration_limit(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return count
 
 
+@pytest.mark.weekly
 @pytest.mark.parametrize(("n", "f"), [(7, 1), (11, 2)])
 @pytest.mark.parametrize(("library", "outlier"), [("byzpy", 1e3), ("byzpy", 1e6), ("byzfl", 1e6)])
 def test_caf_of_both_does_not_end(library: str, outlier: float, n: int, f: int, caf_iteration_limit: list[int]) -> None:

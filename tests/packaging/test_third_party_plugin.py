@@ -52,6 +52,7 @@ def test_it_runs_by_name_in_a_spec(site_packages_with_plugin: Path) -> None:
     assert (process.returncode, process.stdout) == (0, "[1.0, 1.0, 1.0, 1.0]\n"), process.stderr
 
 
+@pytest.mark.weekly
 @pytest.mark.slow
 def test_its_own_tests_pass(site_packages_with_plugin: Path) -> None:
     tests = site_packages_with_plugin / "tests"
