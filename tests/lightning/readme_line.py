@@ -44,6 +44,18 @@ class NetWithNanStep(RecordingNet):
         return super().training_step(batch, index) * (torch.nan if self.global_step == NAN_STEP else 1)
 
 
+class NetWithStoppingRank(RecordingNet):
+    def on_train_batch_start(self, *_):
+        if get_rank() == FAULTY_RANK:
+            self.trainer.should_stop = True
+
+
+class NetWithCorruptReplica(RecordingNet):
+    def on_train_batch_start(self, *_):
+        if get_rank() == FAULTY_RANK and self.global_step == NAN_STEP:
+            self.last.weight.data[0, 0] = torch.nan
+
+
 def train(make_module, epochs=1, resume_from=None):
     module = build_seeded(make_module)
     robust = RobustDDP()

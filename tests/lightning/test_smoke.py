@@ -37,3 +37,15 @@ def test_a_step_without_a_usable_gradient_is_skipped():
     assert before == skipped != after
     assert np.isfinite(run["models"]).all()
     assert run["suspects"] == []
+
+
+def test_one_rank_cannot_stop_the_run():
+    run = call_on_ranks(RANKS, train, readme_line.NetWithStoppingRank)
+    assert len(run["models"]) == 5
+
+
+def test_a_corrupt_replica_is_repaired_and_counts_again():
+    run = call_on_ranks(RANKS, train, readme_line.NetWithCorruptReplica)
+    assert run["weights"][NAN_STEP][FAULTY_RANK] == 0
+    assert run["weights"][-1][FAULTY_RANK] > 0
+    assert run["identical"]
