@@ -1,4 +1,4 @@
-"""A pytest plugin that keeps the quick tier quick: it thins out sweeps, and fails unmarked tests that start a process."""
+"""A pytest plugin that keeps the quick tier quick: it shortens sweeps, and fails unmarked tests with processes."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def _assign_tiers(cases: list[pytest.Item], quick: int, ci: int | None = None) -
     """
     first, *others = cases
     Random(0).shuffle(others)
-    ordered = sorted([first, *others], key=lambda case: not RECOMMENDED_RULES.search(case.callspec.id))
+    ordered = sorted([first, *others], key=lambda case: not RECOMMENDED_RULES.search(case.name.partition("[")[2]))
     for case in ordered[quick:]:
         case.add_marker(pytest.mark.medium)
     if ci is not None:

@@ -48,6 +48,7 @@ UPDATES = {
 }
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("kind", UPDATES)
 @pytest.mark.parametrize("spec", ["multi_krum(f=1)", "mean", "nnm(f=2)", "auto"])
 def test_all_ways_give_one_result(kind, spec):
@@ -63,6 +64,7 @@ def test_all_ways_give_one_result(kind, spec):
     run_on_pool(compare_with_local_result)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("buffer_names", [None, (), ["*.bias"]])
 def test_buffer_names_and_a_centre(buffer_names):
     states = make_batchnorm_state_dicts()

@@ -142,6 +142,7 @@ def test_nobody_reads_anothers_mailbox_or_sends_in_anothers_name() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.medium
 def test_modules_that_read_peer_bytes_reach_no_unpickler() -> None:
     reached: set[str] = set()
     api = ast.parse((ROOT / "byzflow/actors/backend_api.py").read_text())
@@ -533,6 +534,7 @@ def test_calls_on_one_object_of_a_gpu_worker_are_serial() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.sweep(quick=12)
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU here")
 @pytest.mark.parametrize("name", [entry.operator.name for entry in installed().of_kind("aggregator")])
 def test_rows_on_a_device_give_a_result_there(name: str) -> None:

@@ -98,6 +98,7 @@ def test_client_and_server_authenticate_by_keys(tmp_path: Path) -> None:
         assert process.wait(300) == 0
 
 
+@pytest.mark.sweep(quick=9)
 @pytest.mark.parametrize(
     ("arguments", "pattern"),
     [

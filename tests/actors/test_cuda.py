@@ -19,6 +19,7 @@ from byzflow.errors import ActorError
 HAS_GPU = torch.cuda.is_available()
 
 
+@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
 def test_contract(check: Any) -> None:
     with warnings.catch_warnings():

@@ -47,6 +47,7 @@ def train_and_get_error(settings):
     return error
 
 
+@pytest.mark.sweep(quick=6)
 @pytest.mark.parametrize("key", ["data.name", "data.description", "federation.topology"])
 @pytest.mark.parametrize(
     "path",
@@ -77,6 +78,7 @@ def test_a_folder_outside_or_with_a_link_that_leads_out_is_refused(server_folder
         train_and_get_error({"data.name": name})
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(
     "settings",
     [

@@ -89,6 +89,7 @@ def test_a_thousand_idle_connections_cost_little(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.medium
 def test_half_a_handshake_is_closed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(hub, "HANDSHAKE_TIMEOUT_S", 0.5)
     keys = Keys.new("server", tmp_path)

@@ -28,6 +28,7 @@ def make_pool(url):
     return ActorPool(ActorPoolConfig(url, count=2))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "options", [{}, {"max_validated": 2}, {"f": 1}, {"aggregator": "loss_selection(progress=true)"}], ids=str
 )
@@ -69,10 +70,12 @@ def call_global_loss(model):
         GLOBAL_LOCK.release()
 
 
+@pytest.mark.medium
 def test_threads_never_overlap_in_a_function_with_a_global_model():
     assert run_rounds(pool=make_pool("thread:"), server_loss=call_global_loss) == run_without_pool()
 
 
+@pytest.mark.medium
 def test_a_function_may_build_its_loss_on_a_thread():
     assert run_rounds(pool=make_pool("thread:"), server_loss=compute_remote_loss) == run_without_pool()
 
@@ -101,6 +104,7 @@ def test_each_worker_has_one_candidate_at_a_time():
     assert pool.compute_losses(draw_models(), results.append) == [make_loss()(model)] * 9
 
 
+@pytest.mark.medium
 def test_a_pickled_server_keeps_its_loss_on_a_pool():
     start = make_net().state_dict()
     models = {site: {name: array + site for name, array in start.items()} for site in range(3)}

@@ -126,6 +126,7 @@ def test_a_class_must_declare_remote_methods() -> None:
         )
 
 
+@pytest.mark.medium
 def test_the_budget_of_a_call_is_released_when_it_ends() -> None:
     """Running calls count too, so a peer cannot hold more than its budget."""
 

@@ -127,6 +127,7 @@ def test_a_shutdown_that_is_cancelled_still_ends_the_workers() -> None:
     asyncio.run(asyncio.wait_for(main(), 300))
 
 
+@pytest.mark.sweep(quick=5)
 @pytest.mark.parametrize("moment", range(12))
 def test_calls_that_are_cancelled_at_any_moment_leave_their_worker_to_others(moment: int) -> None:
     async def main() -> None:

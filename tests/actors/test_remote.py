@@ -44,6 +44,7 @@ class MemoryLinkBackend(LinkBackend):
         return self.owner_link
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
 def test_contract(check: Any) -> None:
     asyncio.run(_run_check(check, MemoryLinkBackend, {}))

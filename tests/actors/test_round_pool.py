@@ -35,6 +35,7 @@ def is_running(pool):
     return any(worker.backend is not None for worker in pool.workers.values())
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("url", URLS)
 @pytest.mark.parametrize("rule", ["auto", "direction_filter | centered_clipping(tau=9)"])
 def test_a_server_has_the_same_results_and_state(rule, url):

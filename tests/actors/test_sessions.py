@@ -193,6 +193,7 @@ def test_waiting_workers_of_one_peer_are_limited() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.medium
 def test_a_link_that_rejoins_many_workers_or_its_own_keeps_none_for_ever() -> None:
     """A link that rejoins its own worker stays open, and the worker ends once."""
 

@@ -294,6 +294,7 @@ def test_a_worker_that_asks_for_more_than_to_send_is_refused() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.medium
 def test_fuzzed_frames_are_read_or_refused() -> None:
     outcome = fuzz.fuzz_parser(20_000, random.Random(0))
     assert not outcome.faults

@@ -203,6 +203,7 @@ def test_rows_of_every_kind(spec: str) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.medium
 def test_the_result_does_not_depend_on_the_order_of_workers() -> None:
     async def main() -> None:
         x = draw_gaussian_rows(9, 3001) * torch.logspace(-6, 6, 3001)

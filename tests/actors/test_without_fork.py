@@ -100,6 +100,7 @@ class StreamLinkBackend(LinkBackend):
         return await StreamLink.from_socket(owner_socket, "the worker")
 
 
+@pytest.mark.medium
 def test_the_contract_holds_over_a_link_without_shared_memory() -> None:
     check_backend(StreamLinkBackend)
 

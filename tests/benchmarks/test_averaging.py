@@ -21,6 +21,7 @@ REFERENCE_ERRORS = {
 """Errors after 60 rounds with three Byzantine neighbours, by another program, in the order of `ATTACKS`."""
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("aggregator", weekly_except(REFERENCE_ERRORS, list(REFERENCE_ERRORS)[:1]))
 def test_robust_aggregators_end_where_another_program_measured(aggregator: str) -> None:
     for attack, error in zip(ATTACKS, REFERENCE_ERRORS[aggregator], strict=True):
@@ -40,6 +41,7 @@ def test_it_measures_the_aggregators_themselves() -> None:
         torch.testing.assert_close(mixed(rule, problems), torch.stack([rule(rows) for rows in problems]))
 
 
+@pytest.mark.medium
 def test_it_prints_a_table(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr(averaging, "AGGREGATORS", ("gts",))
     monkeypatch.setattr(averaging, "ATTACKS", ("dissensus",))

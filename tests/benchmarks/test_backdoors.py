@@ -11,6 +11,7 @@ from byzflow.cli import group
 TASKS = {task.scenario: task for task in draw_tasks("backdoors", 1) if task.seed == 1}
 
 
+@pytest.mark.sweep(quick=0, ci=1)
 @pytest.mark.parametrize("scenario", ["MLP, patch, SGD", "MLP, blended pattern, Adam", "text, trigger word, SGD"])
 def test_a_trigger_works_only_with_attackers_and_costs_little_accuracy(scenario):
     healthy, attacked = (run_cell(TASKS[scenario], "mean", case) for case in (NO_ATTACK, BACKDOOR))

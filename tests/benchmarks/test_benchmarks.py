@@ -269,6 +269,7 @@ def test_results_that_differ_have_one_line_for_each_cause() -> None:
     assert table.lines[1][0] == "ByzPy: not known"
 
 
+@pytest.mark.medium
 def test_slow_contestants_run_in_fewer_rounds() -> None:
     now = [0.0]
     seconds = {"fast": 0.01, "slow": 5.0, "peer": 1.0, "close peer": 1.2, "peer behind": 2.0}
@@ -308,6 +309,7 @@ def test_records_of_different_kernels_are_not_compared(
     assert f"different kernels: {benchmark_record['machine']['kernels']}; C, neon" in capsys.readouterr().err
 
 
+@pytest.mark.medium
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of Flower's dependencies, when they are imported
 def test_every_workload_can_be_built_and_runs() -> None:
     """On few coordinates, with every library that is installed; what is not valid for n says so."""

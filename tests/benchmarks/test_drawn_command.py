@@ -13,6 +13,8 @@ from byzflow.cli.benchmark import command
 from byzflow.errors import ByzflowError
 from byzflow.registry.auto import ADVISED
 
+pytestmark = pytest.mark.medium
+
 
 @pytest.fixture
 def stubbed_training_calls(monkeypatch, tmp_path):
@@ -117,6 +119,7 @@ def test_two_sites_validate_in_a_row_of_their_own(stubbed_training_calls):
     assert "--validation" in str(benchmark_drawn_tasks("auto", "--client-loss").exception)
 
 
+@pytest.mark.sweep(quick=0, ci=1)
 @pytest.mark.parametrize("attack", ["ipm", "covert_push(strength=3)"])
 def test_only_the_named_aggregator_gets_validation_data_and_all_meet_a_further_attack(stubbed_training_calls, attack):
     result = benchmark_drawn_tasks("loss_selection(progress=true)", "--validation", "--attack", attack, tasks="1")

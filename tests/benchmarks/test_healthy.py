@@ -19,6 +19,7 @@ def preserved_random_state():
     random.setstate(state)
 
 
+@pytest.mark.sweep(quick=0, ci=3)
 @pytest.mark.parametrize(
     ("settings", "variant"),
     [

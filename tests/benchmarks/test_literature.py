@@ -86,6 +86,7 @@ def test_only_the_group_has_its_classes():
     assert prepare_clients(replace(OWN_CLASSES_TASK, validates_unusual=False)).data.validation[1].min() == 3
 
 
+@pytest.mark.medium
 def test_a_group_without_weight_counts_as_excluded_and_has_its_own_score():
     plain, filtered = (run_cell(replace(OWN_CLASSES_TASK, rounds=20), rule, NO_ATTACK) for rule in ("mean", "dnc(f=3)"))
     assert (plain.false_exclusions, filtered.false_exclusions) == (0, 1)
@@ -93,6 +94,7 @@ def test_a_group_without_weight_counts_as_excluded_and_has_its_own_score():
     assert plain.unusual_sites > 20
 
 
+@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize("case", PUBLISHED_ATTACKS)
 def test_no_two_clients_send_the_same_update(case):
     receiver, _ = run_and_collect_observations(MOMENTUM_TASK, "mean", NO_ATTACK)[-1]
@@ -146,6 +148,7 @@ def test_a_published_attack_shows_the_gap_to_dnc(task, case):
     assert run_cell(task, RELEASED_RULE, case, True).score < run_cell(task, "dnc", case).score - 3
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("task", [MOMENTUM_TASK, draw_tasks("gossip", 3)[-1]], ids=["server", "gossip"])
 @pytest.mark.parametrize(("case", "z"), [("noisy alie", 1.5), ("noisy mirrored alie", -1.5)])
 def test_published_attacks_have_both_signs(task, case, z):

@@ -12,6 +12,7 @@ from byzflow.benchmark.drawn.tasks import draw_tasks
 from byzflow.cli.benchmark import command
 
 
+@pytest.mark.medium
 def test_the_pages_have_the_known_results():
     pages, tables = [page.read_text(encoding="utf-8") for page in PAGES], aggregators.format_tables()
     assert [aggregators.format_page(page, tables) for page in pages] == pages
@@ -28,6 +29,7 @@ def test_the_known_results_are_those_of_the_code():
             assert score == pytest.approx(drawn.get_figures(results, rule, task, case).score, abs=1), (rule, case)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("module", "arguments"), [(fixed, []), (drawn, ["--tasks", "quick"])])
 def test_known_results_need_no_training_and_survive_publishing(module, arguments, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)

@@ -55,6 +55,7 @@ def write_byzfl_config(folder: Path, **changes: Any) -> str:
     return str(path)
 
 
+@pytest.mark.medium
 def test_the_default_file_has_the_runs_of_the_preset(tmp_path: Path) -> None:
     ours, theirs = read_plan("byzfl-2025"), read_plan(write_byzfl_config(tmp_path))
     assert len(theirs.runs) == 288
@@ -184,6 +185,7 @@ def test_the_optimiser_the_inputs_and_the_parameters_of_operators_are_translated
     assert run.attack.name == "opt_alie(evaluations=7)"
 
 
+@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize("name", byzfl.OPERATORS)
 def test_each_operator_trains_without_an_attack(tmp_path: Path, name: str) -> None:
     is_last = name not in ("Clipping", "NNM", "ARC", "Bucketing")

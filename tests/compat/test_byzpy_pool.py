@@ -40,6 +40,7 @@ class SubtaskCountingPool(byzpy.ActorPool):
         return await super().run_subtask(subtask)
 
 
+@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize("in_session", [False, True])
 @pytest.mark.parametrize(
     ("aggregator", "length", "has_nan", "is_pooled"),

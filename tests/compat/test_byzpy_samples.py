@@ -117,6 +117,7 @@ def test_getting_started_extending() -> None:
     asyncio.run(run_sample())
 
 
+@pytest.mark.medium
 def test_docstring_of_the_parameter_server() -> None:
     """byzpy.engine.parameter_server.ps.ParameterServer, "Examples"."""
     from byzflow_compat.byzpy import ByzantineNodeActor, HonestNodeActor, MultiKrum, ParameterServer, set_actor
@@ -302,6 +303,7 @@ def make_byzantine_node_class() -> type[Any]:
     return DistributedP2PByzNode
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("style", ["ps", "p2p"])
 def test_examples_with_distributed_nodes(style: str) -> None:
     """examples/ps/thread/mnist.py and examples/p2p/thread/mnist.py, on a small problem."""
@@ -350,6 +352,7 @@ def test_examples_with_distributed_nodes(style: str) -> None:
 ROWS = [torch.randn(20, generator=torch.Generator().manual_seed(k)) for k in range(10)]
 
 
+@pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize(
     ("make_operator", "spec"),
     [

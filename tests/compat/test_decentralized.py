@@ -462,6 +462,7 @@ def test_tcp_payloads_are_copied_when_sent() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.medium
 def test_queued_messages_are_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Few large messages weigh as much as many small ones; a sender waits, and then hears of it."""
     monkeypatch.setattr(contexts, "SEND_TIMEOUT_S", 0.3)

@@ -98,6 +98,7 @@ class FirstRowAggregator(Aggregator):
         return rows[0]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("order", [[0, 1, 2, 3], [3, 1, 0, 2], [2, 3, 1, 0]])
 def test_rows_are_ordered_by_node_whoever_is_first(order: list[int]) -> None:
     """Else a rule that trusts the first row trusts the fastest node."""
@@ -149,6 +150,7 @@ class StragglerNode(FixedGradientNode):
         return self.gradient
 
 
+@pytest.mark.medium
 def test_a_straggler_does_not_make_the_round_long_and_catches_up() -> None:
     async def main() -> None:
         straggler = StragglerNode([9.0])
@@ -180,6 +182,7 @@ class HangingNode(FixedGradientNode):
         return self.gradient
 
 
+@pytest.mark.medium
 def test_a_silent_worker_is_left_out_round_after_round() -> None:
     """No round skips its step because of it."""
     HangingNode.end.clear()
@@ -197,6 +200,7 @@ def test_a_silent_worker_is_left_out_round_after_round() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.medium
 def test_models_are_equal_after_each_round_and_at_the_start() -> None:
     def make_learner_node(seed: int, k: int) -> LearnerNode:
         torch.manual_seed(seed)

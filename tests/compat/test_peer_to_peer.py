@@ -20,6 +20,8 @@ from byzflow_compat.byzpy.runners import PeerToPeer
 from tests.federation.stub_nodes import FixedModelNode
 from tests.tiers import weekly_except
 
+pytestmark = pytest.mark.medium
+
 INITIAL_VALUES = [0.0, 10.0, 20.0, 30.0]
 
 

@@ -102,6 +102,7 @@ class BuildRecordingNode(FederatedNode):
         pass
 
 
+@pytest.mark.medium
 def test_virtual_nodes_cost_little_until_they_are_used() -> None:
     """2. Of 10 000 VirtualNodes none is built until its first use; build is called exactly once."""
     BuildRecordingNode.built_ids = []
@@ -183,6 +184,7 @@ def test_a_multicast_is_prepared_once() -> None:
         assert (stats["serialised"], stats["delivered"]) == (1, 5)
 
 
+@pytest.mark.medium
 def test_receive_takes_what_was_asked_for_and_nothing_else() -> None:
     """5. receive(type=, round=, timeout=) never consumes other types; STOP pre-empts; a bounded queue pushes back; no
     busy loop."""
@@ -279,6 +281,7 @@ def test_versions_are_read_as_often_as_one_likes() -> None:
         assert federation["a"].handle.version == 10
 
 
+@pytest.mark.medium
 def test_roles_are_honoured(digits: Split) -> None:
     """10. Role combinations are honoured, incl. eval-only nodes that receive and never contribute."""
     for topology in ("star", "mesh", "cluster:2"):
@@ -359,6 +362,7 @@ def test_schemas_of_user_code_are_registered() -> None:
         schema.find("StarFederatedLearnin")
 
 
+@pytest.mark.medium
 def test_the_topology_changes_in_the_middle_of_a_run() -> None:
     """13. Topology changed mid-run: neighbour caches invalidated, no message lost or misrouted."""
     changed, waiting = threading.Event(), threading.Barrier(5)
@@ -517,6 +521,7 @@ def test_models_circulate_in_a_ring_of_threads() -> None:
         schema.stop()
 
 
+@pytest.mark.medium
 def test_clusters_withstand_attackers(digits: Split) -> None:
     honest = make_learner_nodes(digits, 14)
     nodes = [AttackNode("sign_flip(scale=5)") if k in (0, 7) else node for k, node in enumerate(honest)]
@@ -527,6 +532,7 @@ def test_clusters_withstand_attackers(digits: Split) -> None:
     assert not {0, 7} & set(groups.heads)
 
 
+@pytest.mark.medium
 def test_clusters_form_by_what_their_nodes_send() -> None:
     """Two kinds of data, dealt out in turns: they end up apart, attackers or not."""
     target = {0: torch.tensor([4.0, 0.0, 0.0]), 1: torch.tensor([0.0, 4.0, 0.0])}

@@ -14,6 +14,7 @@ def to_fraction(value):
     return Fraction(str(value))
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("cpus", [0.5, 1, 2, 4, 8, 128])
 @pytest.mark.parametrize("split", ["uniform", "random"])
 def test_cpus_are_never_overcommitted(cpus, split):
@@ -35,6 +36,7 @@ def test_random_shares_differ_and_depend_on_the_seed_alone():
     assert len({bundle.cpus for bundle in first.bundles}) == 8
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("gpus", [1, 2, 3, 8])
 def test_gpus_are_never_overcommitted_card_by_card(gpus):
     for n in range(1, 65):

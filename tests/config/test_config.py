@@ -93,6 +93,7 @@ def test_a_wrong_key_or_value_is_one_line_with_its_path(tmp_path: Path, text: st
     assert "\n" not in str(caught.value)
 
 
+@pytest.mark.sweep(quick=8)
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
@@ -286,6 +287,7 @@ def test_attack_knowledge_follows_the_file(tmp_path: Path, knowledge: str) -> No
     assert row_counts == ([3, 3] if knowledge == "omniscient" else [1, 1])
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(
     ("lines", "keys"),
     [
@@ -333,6 +335,7 @@ YAML_ALIAS_BOMB = "a: &a [1, 2, 3, 4, 5, 6, 7, 8, 9]\n" + "".join(
 )
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("text", "words"),
     [

@@ -128,6 +128,7 @@ def test_a_crop_fills_with_black_also_in_standardised_images() -> None:
     assert x.min() == 2
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("source", ["mnist", "images.npz"])
 def test_a_resumed_model_standardises_raw_images_as_its_training_did(source: str, tmp_path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
@@ -149,6 +150,7 @@ def test_a_resumed_model_standardises_raw_images_as_its_training_did(source: str
     assert json.loads(uninterrupted)["metrics"] == resumed["metrics"]
 
 
+@pytest.mark.medium
 def test_a_resumed_server_sends_the_state_of_adam_to_its_workers(tmp_path: Path) -> None:
     def train_and_get_digest(rounds: int, **more: Any) -> str:
         keys = {"training.optimizer": "adam", "federation.rounds": rounds, "nodes.count": 2, "model.name": "mlp"}
@@ -161,6 +163,7 @@ def test_a_resumed_server_sends_the_state_of_adam_to_its_workers(tmp_path: Path)
     assert train_and_get_digest(3, **checkpoint_keys) == train_and_get_digest(3)
 
 
+@pytest.mark.medium
 def test_run_and_sweep_give_the_mean_of_the_last_evaluations(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     text = SMALL_CONFIG + "federation.rounds = 7\nmetrics.every = 2\nmetrics.mean_of_last = 3\n"

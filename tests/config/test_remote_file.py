@@ -80,6 +80,7 @@ def test_a_file_of_byzpy_s_peers_is_a_mesh(tmp_path: Path) -> None:
     assert settings.nodes.addresses[2].port == 9003
 
 
+@pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
@@ -146,6 +147,7 @@ def test_mistakes_on_the_command_line_are_one_line_and_exit_code_2(arguments: li
     assert "Traceback" not in result.stderr
 
 
+@pytest.mark.sweep(quick=5)
 @pytest.mark.parametrize(
     ("changes", "id", "reason"),
     [

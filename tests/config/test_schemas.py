@@ -21,6 +21,7 @@ from byzflow.registry.plugins import load_registry
 from tests.config.schema_configs import make_schema_config
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("name", "degrees"),
     [

@@ -27,6 +27,7 @@ def run_negation_pipeline():
     return application.run_pipeline_sync("negate", {"x": 1})
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("call", [train_gossip_federation, run_negation_pipeline], ids=["train", "run_pipeline"])
 def test_a_call_has_the_same_result_inside_a_loop(call):
     async def run_as_notebook_cell():

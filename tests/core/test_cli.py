@@ -47,6 +47,7 @@ def test_theory_is_readable_in_80_columns() -> None:
     assert "withstands half" in invoke_cli("theory", "--n", "8", "--f", "4", "median").stdout
 
 
+@pytest.mark.medium
 def test_list_and_show_are_readable_in_80_columns() -> None:
     runner = CliRunner(env={"COLUMNS": "80"})
     for kind in ("aggregators", "pre-aggregators", "attacks"):
@@ -92,6 +93,7 @@ def test_each_key_has_a_sentence_that_ends_with_its_default() -> None:
     assert [defaults[key] for key in keys] == ["50.", "false.", '"iid".', "none.", "all but f."]
 
 
+@pytest.mark.medium
 def test_the_table_of_keys_shows_each_default_once() -> None:
     text = CliRunner(env={"COLUMNS": "250"}).invoke(group, ["list", "keys"]).stdout
     assert text.count("Default: ") == len(json.loads(invoke_cli("list", "keys", "--json").stdout))
@@ -108,6 +110,7 @@ def test_show_as_text_and_json() -> None:
     assert [p["name"] for p in entry["parameters"]] == ["f", "neighbors", "power", "strict", "m"]
 
 
+@pytest.mark.sweep(quick=8)
 @pytest.mark.parametrize(
     ("args", "pattern"),
     [

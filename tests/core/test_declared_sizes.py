@@ -67,6 +67,7 @@ def test_named_arrays_and_shifted_models_give_the_same():
     np.testing.assert_allclose([*value["a"], *value["b"]], aggregate_round(DEFAULT_AGGREGATOR, rows, sizes=SIZES).value)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_malicious_sites_move_the_result_by_their_share_whoever_is_missing(dtype):
     random = np.random.default_rng(0)

@@ -33,6 +33,7 @@ def test_a_steady_push_is_damped_and_not_accused():
     assert not outcome.suspects
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(
     ("options", "ratio"),
     [

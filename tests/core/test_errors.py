@@ -44,6 +44,7 @@ def find_uncaught_builtin_errors(node, function="", caught=frozenset()):
         )
 
 
+@pytest.mark.medium
 def test_the_source_raises_no_plain_error():
     places = {}
     for folder in ("byzflow", "plugins", "strategies"):

@@ -32,6 +32,7 @@ def test_a_sum_that_overflows_in_float16_costs_no_memory() -> None:
     assert measure_largest_allocation(lambda: is_finite(values)) < 1000
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 @pytest.mark.parametrize("is_contiguous", [True, False])
 def test_sums_and_norms_have_the_precision_of_float32_without_its_copy(dtype: torch.dtype, is_contiguous: bool) -> None:

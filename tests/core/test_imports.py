@@ -13,6 +13,8 @@ from byzflow.errors import DataError
 from byzflow.learning.image_files import _read_pickle
 from tests.core.source_code import CORE, OBJECT_TRANSPORT_FILE, ROOT, iter_imported_names, list_ast_nodes
 
+pytestmark = pytest.mark.medium  # they parse the whole source
+
 PLUGINS = sorted(path.parent for path in ROOT.glob("plugins/*/__init__.py"))
 STRATEGIES = sorted(path.parent for path in ROOT.glob("strategies/*/__init__.py"))
 EXTENSION_PACKAGES = {path.name for path in (*PLUGINS, *STRATEGIES)}

@@ -31,6 +31,7 @@ def draw_rows(n: int, d: int, dtype: torch.dtype = torch.float32, seed: int = 0)
     return list(torch.randn(n, d, generator=torch.Generator().manual_seed(seed)).to(dtype))
 
 
+@pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize("n", [1, 2, 3, 5, 8, 13, 32, 100])
 def test_a_pruned_network_sorts_the_ranks_that_are_needed(n: int) -> None:
     x = torch.randn(n, 50, generator=torch.Generator().manual_seed(n))
@@ -43,6 +44,7 @@ def test_a_pruned_network_sorts_the_ranks_that_are_needed(n: int) -> None:
         assert torch.equal(y[low:high], x.sort(0).values[low:high])
 
 
+@pytest.mark.medium
 @needs_kernels
 def test_runs_that_are_merged_at_once_rank_any_number_of_rows() -> None:
     assert 4 in build_sorting_network(100, 49, 51, run_length=kernels.SORTED_RUN_ROWS)[:, 2]
@@ -61,6 +63,7 @@ def test_rows_whose_sum_overflows_are_finite() -> None:
     assert torch.equal(result.value, x[0])
 
 
+@pytest.mark.sweep(quick=6)
 @needs_kernels
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.float16, torch.bfloat16])
 @pytest.mark.parametrize(("n", "d"), [(1, 1), (2, 63), (7, 64), (10, 1000), (33, 129), (64, 300), (130, 70)])
@@ -108,6 +111,7 @@ def test_kernels_find_rows_that_are_not_finite(monkeypatch: pytest.MonkeyPatch) 
                 assert torch.isfinite(inner).all()
 
 
+@pytest.mark.medium
 @needs_kernels
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_threads_and_where_they_cut_do_not_matter(dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -170,6 +174,7 @@ def test_the_environment_selects_the_kernels(monkeypatch: pytest.MonkeyPatch) ->
         kernels.load_library.cache_clear()
 
 
+@pytest.mark.sweep(quick=21)
 @needs_gpu
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16, torch.float16])
 @pytest.mark.parametrize("spec", SPECS)
@@ -254,6 +259,7 @@ def test_more_rows_than_kernels_take_go_by_torch(spec: str) -> None:
     torch.testing.assert_close(value, x.median(0).values if spec == "median" else x.mean(0), atol=0.05, rtol=0)
 
 
+@pytest.mark.medium
 @needs_kernels
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("n", weekly_except([*range(1, 35), 48, 64, 65, 97], [1, 2, 3, 4, 7, 10, 16, 17, 32, 33, 65]))
@@ -274,6 +280,7 @@ def test_each_length_of_a_run_ranks_as_torch_does(n: int, dtype: torch.dtype) ->
             assert not bad.any()
 
 
+@pytest.mark.sweep(quick=12)
 @needs_kernels
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("n", [*range(1, 35), 65])
@@ -297,6 +304,7 @@ def test_a_column_ranks_alike_at_any_position(n: int) -> None:
             assert torch.equal(actual[0], whole[0][a:b])
 
 
+@pytest.mark.sweep(quick=2)
 @needs_kernels
 @pytest.mark.parametrize("n", [1, 6, 17, 31, 40])
 def test_mixed_rows_are_ranked_as_their_values_are(n: int) -> None:
@@ -313,6 +321,7 @@ def combine_rows(x: torch.Tensor, mixing: torch.Tensor) -> torch.Tensor:
     return torch.stack([answer[0] for answer in materialize_rows(Mixed([Rows.of(list(x))], mixing))])
 
 
+@pytest.mark.sweep(quick=6)
 @needs_kernels
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
 @pytest.mark.parametrize("d", [1, 7, 33, 200, 5000])
@@ -353,6 +362,7 @@ def test_a_picked_row_is_that_row_bit_by_bit(d: int) -> None:
     assert torch.equal(picked.view(torch.int32), x[2].view(torch.int32))
 
 
+@pytest.mark.sweep(quick=3)
 @needs_kernels
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("n", [3, 10, 33, 70])
@@ -394,6 +404,7 @@ def test_the_mean_finds_rows_that_are_not_finite(extreme: float, dtype: torch.dt
         byzflow.parse("mean")(x, nonfinite="raise")
 
 
+@pytest.mark.sweep(quick=12)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("before", ["", "nnm |", "arc |", "arc | nnm |"])
 @pytest.mark.parametrize("last", ["krum", "multi_krum", "geometric_median", "caf", "median", "phocas", "mean", "cge"])
@@ -407,6 +418,7 @@ def test_few_coordinates_give_the_same_as_many(before, last, dtype, monkeypatch:
         assert torch.equal(actual, expected) if isinstance(expected, torch.Tensor) else actual == expected, name
 
 
+@pytest.mark.sweep(quick=7)
 @needs_kernels
 @pytest.mark.parametrize("extreme", [0.0, 1e30, math.inf, math.nan])
 @pytest.mark.parametrize("first", ["nnm(f=2)", "arc(f=2)", "clipping(c=5)", "bucketing(s=2)"])
@@ -423,6 +435,7 @@ def test_mixing_by_differences_gives_the_result_of_all_products(
     assert quick.rejected == plain.rejected
 
 
+@pytest.mark.sweep(quick=6)
 @needs_kernels
 @pytest.mark.skipif(kernels._find_mkl_thread_setter() is None, reason="this torch has no MKL")
 @pytest.mark.parametrize("n", [33, 100, 230])

@@ -9,6 +9,8 @@ import pytest
 
 from tests.core.source_code import ROOT, list_ast_nodes, read_sources
 
+pytestmark = pytest.mark.medium  # they parse the whole source
+
 # From the bottom. Names joined by "+" are one layer. All that a line does not name lies above it, without a circle.
 LAYER_ORDERS = {
     "byzflow": "errors layout common verdicts rows ranks parameters bounds gram+operators+engine hookspecs registry "

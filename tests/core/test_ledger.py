@@ -52,6 +52,7 @@ def test_an_unchanged_ledger_has_no_faults(tmp_path: Path) -> None:
         assert hashlib.sha256(input_file.read_bytes()).hexdigest() == input_file.name
 
 
+@pytest.mark.sweep(quick=13)
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.float16, torch.bfloat16, torch.int8, torch.bool])
 @pytest.mark.parametrize("shape", [(), (1,), (3, 5), (0, 2)])
 def test_arrays_come_back_bit_by_bit(dtype: torch.dtype, shape: tuple[int, ...]) -> None:
@@ -107,6 +108,7 @@ def test_a_lost_input_a_changed_bit_and_a_doubled_round_are_found(tmp_path: Path
     assert {fault.node for fault in faults} == {"a"}
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(
     ("edit", "words"),
     [
@@ -146,6 +148,7 @@ def test_removed_rounds_are_reported(tmp_path: Path) -> None:
     assert check(file, tmp_path / "inputs") == [Fault("a", 2, words)]
 
 
+@pytest.mark.medium
 @pytest.mark.skipif(kernels.load_library() is None, reason="torch adds numbers in one order")
 def test_entries_of_earlier_kernels_hold_with_the_last_bit(tmp_path: Path) -> None:
     """These are float64 rows, which show each bit."""

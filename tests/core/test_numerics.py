@@ -20,6 +20,7 @@ def draw_rows(n: int = 10, d: int = 50, seed: int = 0) -> torch.Tensor:
     return torch.randn(n, d, generator=torch.Generator().manual_seed(seed))
 
 
+@pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize("offset", [100.0, 1000.0])
 @pytest.mark.parametrize("spec", ["krum", "multi_krum", "nnm | krum"])
 def test_a_common_offset_does_not_hide_the_attackers(spec: str, offset: float) -> None:

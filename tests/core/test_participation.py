@@ -43,6 +43,7 @@ def draw_honest_vectors(n: int) -> Tensor:
     return 1 + torch.randn(n, D, generator=torch.Generator().manual_seed(n), dtype=torch.float64) / 50
 
 
+@pytest.mark.sweep(quick=1, ci=16)
 @pytest.mark.parametrize("accident", ["silent", "NaN", weekly_case("one Inf")])
 @pytest.mark.parametrize("aggregator", ROBUST_SPECS)
 def test_the_result_stays_between_the_honest_vectors_and_no_change(aggregator: str, accident: str) -> None:

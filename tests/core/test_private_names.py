@@ -15,6 +15,8 @@ from byzflow.common.private_names import PrivateNames, check_private_names, list
 from byzflow.errors import ByzflowError
 from tests.core.source_code import list_ast_nodes, read_sources
 
+pytestmark = pytest.mark.medium  # they parse the whole source
+
 INTERNALS_MODULES = (
     "byzflow.common.torch_internals",
     *(f"byzflow_{name}.internals" for name in ("lightning", "flower", "ray")),

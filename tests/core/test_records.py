@@ -89,6 +89,7 @@ def add_keras_names(clients):
     return [dict(zip(names, client, strict=True)) for client in clients]
 
 
+@pytest.mark.sweep(quick=7)
 @pytest.mark.parametrize("aggregator", ["arc | caf", "krum", "geometric_median"])
 @pytest.mark.parametrize("kind", ["keras", "tensors", "torch", "record", "decimal keys"])
 def test_statistics_in_a_list_are_found_as_those_with_names(aggregator, kind):

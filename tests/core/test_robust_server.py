@@ -219,6 +219,7 @@ def test_an_array_that_only_f_senders_train_is_named_once_unless_they_are_truste
 # Readmission and validation data
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("aggregator", "is_excluded"), [("auto", True), ("screened_mean", False)])
 def test_a_sender_that_turns_from_opposed_to_unrelated_stays_excluded(aggregator, is_excluded):
     server = byzflow.RobustServer(aggregator, f=1)
@@ -240,6 +241,7 @@ def reverse_bias(updates, sender):
     return updates | {sender: updates[sender] | {"bias": -updates[sender]["bias"]}}
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("aggregator", "excluded"), [("auto", ["Lyon"]), ("validated_mean", [])])
 def test_validation_remembers_steady_small_harm(aggregator, excluded):
     server = byzflow.RobustServer(aggregator, f=2, server_loss=compute_loss)
@@ -251,6 +253,7 @@ def test_validation_remembers_steady_small_harm(aggregator, excluded):
     assert not run_rounds(server, range(10, 25))[-1].excluded
 
 
+@pytest.mark.medium
 def test_the_senders_of_a_large_round_take_turns():
     calls = []
     server = byzflow.RobustServer(f=20, server_loss=lambda step: calls.append(1) or compute_loss(step))
@@ -261,6 +264,7 @@ def test_the_senders_of_a_large_round_take_turns():
     assert list(outcome.excluded) == [97]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("loss", [0.0, 1.0, -1e300, 1e-300])
 def test_a_constant_loss_excludes_nobody(loss):
     outcome = run_rounds(byzflow.RobustServer(f=2, server_loss=lambda step: loss), range(6))[-1]

@@ -55,6 +55,7 @@ def test_results_are_rounded_as_torch_rounds(dtype, forbidden_tile_copies) -> No
     torch.testing.assert_close(narrow, numbers.to(dtype), rtol=0, atol=0, equal_nan=True)
 
 
+@pytest.mark.sweep(quick=3)
 @parametrize_half_dtypes
 @pytest.mark.parametrize("n", [1, 2, 11, 16, 17, 33, 70])
 def test_16_bits_rank_as_their_float32_copy(n, dtype, forbidden_tile_copies) -> None:
@@ -70,6 +71,7 @@ def test_16_bits_rank_as_their_float32_copy(n, dtype, forbidden_tile_copies) -> 
             assert not bad.any()
 
 
+@pytest.mark.sweep(quick=11)
 @parametrize_half_dtypes
 @pytest.mark.parametrize("nonfinite", [torch.nan, -torch.nan, torch.inf, -torch.inf])
 @pytest.mark.parametrize("n", [1, 5, 16, 19])
@@ -82,6 +84,7 @@ def test_each_pass_finds_16_bits_that_are_not_finite(n, nonfinite, dtype) -> Non
         assert [bad.nonzero().flatten().tolist() for _, bad in results] == 3 * [[k]]
 
 
+@pytest.mark.sweep(quick=8)
 @parametrize_half_dtypes
 @pytest.mark.parametrize("spec", SPECS)
 @pytest.mark.parametrize(("n", "d"), [(7, 1), (7, 333), (14, 40_001)])
@@ -100,6 +103,7 @@ def test_a_centre_keeps_its_precision_beside_rows_of_16_bits(dtype, forbidden_ti
     assert torch.equal(operator(x, center=center), operator(x.float(), center=center).to(dtype))
 
 
+@pytest.mark.sweep(quick=11)
 @parametrize_half_dtypes
 @pytest.mark.parametrize("spec", ["arc | caf", "median", "nnm | trimmed_mean", "cge"])
 @pytest.mark.parametrize("d", [70, 900])
@@ -122,6 +126,7 @@ def test_a_model_of_several_dtypes_is_aggregated_as_one_vector(spec, forbidden_t
         torch.testing.assert_close(part, expected[name].to(part.dtype))
 
 
+@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("spec", ["arc | caf", "median", "nnm | trimmed_mean", "cge"])
 def test_many_arrays_have_the_same_bits_on_any_number_of_threads(spec, dtype, monkeypatch) -> None:

@@ -15,6 +15,7 @@ from byzflow.rows import Rows
 X = torch.arange(12.0).view(4, 3)
 
 
+@pytest.mark.sweep(quick=10)
 @pytest.mark.parametrize(
     ("rows", "words"),
     [

@@ -64,6 +64,7 @@ def project_folder(tmp_path, monkeypatch):
     Path("run.toml").write_text(RUN_CONFIG)
 
 
+@pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
@@ -92,6 +93,7 @@ def test_a_run_refuses_a_file_that_is_not_its_own(command, settings, message):
     assert read_all_files() == before
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("kind", "patterns"),
     [
@@ -130,6 +132,7 @@ def test_files_of_the_releases_are_of_their_kind_alone(kind, patterns):
             check_kind(other, kind)
 
 
+@pytest.mark.medium
 def test_a_failed_command_keeps_the_old_file():
     commands = [
         ("run", "run.toml", "--set", "metrics.file=rounds.csv"),
@@ -207,6 +210,7 @@ def test_an_audit_is_readable_after_a_full_disk():
     assert len(read_audits(path)) == 1
 
 
+@pytest.mark.medium
 def test_commands_print_no_control_character_and_data_keep_their_meaning():
     commands = {
         "run": ("run", "run.toml"),
@@ -236,6 +240,7 @@ def test_an_audit_has_its_own_colours_and_no_others():
     assert not CONTROL_PATTERN.search(re.sub("\x1b\\[(0|1|3|3[0-7])m", "", result.stdout))
 
 
+@pytest.mark.medium
 def test_sweeps_and_reports_print_no_control_character():
     Path("table.csv").rename(name := "t\x9b\u202e.csv")
     sweep = f'[sweep.each]\n"data.name" = ["{name}"]\n"aggregation.aggregator" = ["mean"]\n'

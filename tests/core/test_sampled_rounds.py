@@ -38,6 +38,7 @@ def train(server, factor=1.0, shift=0.0, rounds=range(30), model=None, sample=5,
     return models
 
 
+@pytest.mark.sweep(quick=0, ci=3)
 @pytest.mark.parametrize("rule", ["auto", "direction_filter | auto"])
 @pytest.mark.parametrize(("factor", "sample"), [(-8, 3), (-8, 5), (-1e12, 4), (500, 5)])
 def test_a_faulty_majority_of_a_sample_is_dropped_and_frames_nobody(rule, factor, sample, tmp_path):
@@ -50,11 +51,13 @@ def test_a_faulty_majority_of_a_sample_is_dropped_and_frames_nobody(rule, factor
     assert set(verdict.suspects) <= {f"node {client}" for client in range(4)}
 
 
+@pytest.mark.medium
 def test_the_rule_of_version_0_9_keeps_its_result():
     server = byzflow.RobustServer(list_policies("0.9")["minority"].rule, server_loss=compute_loss, sizes=SIZES)
     assert np.diff([compute_loss(model) for model in train(server, -8)]).max() > 0.1
 
 
+@pytest.mark.medium
 def test_a_majority_of_a_sample_cannot_ruin_the_statistics():
     server = byzflow.RobustServer(server_loss=compute_loss, sizes=SIZES)
     assert not train(server, shift=1e6)[-1]["norm.running_mean"].any()
@@ -66,6 +69,7 @@ def test_a_round_that_asks_everybody_is_never_outvoted():
     assert "outvoted" not in byzflow.make_verdict(server).training
 
 
+@pytest.mark.medium
 def test_a_resumed_server_knows_its_senders():
     whole, first, second = (byzflow.RobustServer(server_loss=compute_loss) for _ in range(3))
     model = train(first, -8, rounds=range(10))[-1]
@@ -82,6 +86,7 @@ def test_a_large_sample_of_10000_members_keeps_the_limit_on_calls():
     assert 32 < len(calls) <= 55
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("rule", "drops_site"), [("auto", False), (list_policies("0.9")["minority"].rule, True)])
 def test_a_weak_signal_drops_no_healthy_site(rule, drops_site):
     random = np.random.default_rng(0)
@@ -94,6 +99,7 @@ def test_a_weak_signal_drops_no_healthy_site(rule, drops_site):
     assert (0 in outcome.weights.values()) == drops_site
 
 
+@pytest.mark.medium
 def test_a_slow_training_gets_no_early_allowance():
     server = byzflow.RobustServer(server_loss=lambda model: 1 - model[0])
     steps = np.array([(gain, 1) for gain in (-0.003, 0.01, 0.011, 0.012, 0.013)])
@@ -113,6 +119,7 @@ class DropLarge(byzflow.PreAggregator):
         return torch.diag((gram.squared_norms < 1000).double())
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("absent", [{}, {5: None}, {5: None, 6: None}])
 def test_auto_treats_a_dropped_update_as_missing(absent, monkeypatch):
     names = plugins.installed().names
@@ -135,6 +142,7 @@ def test_the_verdict_reports_the_stage_that_dropped_a_client():
     assert "node 1: not used in 6 of 6 rounds. Evidence: drop_large dropped" in str(byzflow.make_verdict(server))
 
 
+@pytest.mark.sweep(quick=0, ci=1)
 @pytest.mark.parametrize("stages", ["arc", "clipping(c=5)", "arc | direction_filter"])
 def test_stages_that_clip_need_no_f(stages):
     server = byzflow.RobustServer(f"{stages} | auto", server_loss=compute_loss)

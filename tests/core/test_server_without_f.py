@@ -40,6 +40,7 @@ class ValidatedTraining:
         return outcome
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16])
 def test_four_broken_clients_of_ten_are_named_and_cost_little(dtype):
     healthy, broken = ValidatedTraining(dtype=dtype), ValidatedTraining("sign", 4, dtype)
@@ -49,6 +50,7 @@ def test_four_broken_clients_of_ten_are_named_and_cost_little(dtype):
     assert broken.clients.compute_loss(0) < 1.1 * healthy.clients.compute_loss(0)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("attackers", [2, 4])
 def test_a_group_loses_its_weight_and_is_not_accused(attackers):
     training = ValidatedTraining(lr=0.05)
@@ -84,6 +86,7 @@ def test_a_loss_with_other_class_shares_is_reported(caplog):
     assert caplog.text.count("objective") == 1
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("absent", [0, 3])
 @pytest.mark.parametrize("attackers", [1, 2, 4])
 def test_the_bound_with_f_follows_the_actual_attackers_even_if_the_loss_favours_them(attackers, absent):
@@ -119,6 +122,7 @@ def test_f_follows_the_asked_senders_and_the_log_says_so(caplog):
     assert [line.partition("up to ")[2][:9] for line in lines] == ["f=4 of 10", "f=2 of 5 "]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("spec", ["auto", "vetted_mean", "vetted_mean(stretch=true)"])
 def test_a_resume_changes_nothing(spec):
     whole, resumed = ValidatedTraining("push", 4, spec=spec), ValidatedTraining("push", 4, spec=spec)

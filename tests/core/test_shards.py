@@ -64,6 +64,7 @@ def unwrap_results(results: list[Aggregation | Exception]) -> list[Aggregation]:
     return [result for result in results if isinstance(result, Aggregation)]
 
 
+@pytest.mark.sweep(quick=6)
 @pytest.mark.parametrize("has_nan", [False, True], ids=["finite", "one NaN"])
 @pytest.mark.parametrize("d", [1, 2, 1000])
 @pytest.mark.parametrize("spec", RULES)
@@ -85,6 +86,7 @@ def test_shards_give_the_parts_of_the_whole(spec: str, d: int, has_nan: bool) ->
                 torch.testing.assert_close(result.weights, whole.weights, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("spec", ["momentum | median", "centered_clipping(tau=2.0)", "foolsgold", "clipped_clustering"])
 def test_state_stays_on_its_shard(spec: str) -> None:
     whole: Any = {}
@@ -97,6 +99,7 @@ def test_state_stays_on_its_shard(spec: str) -> None:
         whole, states = expected.state, [result.state for result in parts]
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("spec", ["layerwise(rule=arc | caf)", "arc | layerwise(rule=caf)", "layerwise(rule=median)"])
 def test_layers_may_be_on_any_shards(spec: str) -> None:
     x, all_reduce = torch.randn(7, 30, generator=torch.Generator().manual_seed(0)), ThreadAllReduce()

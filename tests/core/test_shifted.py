@@ -74,6 +74,7 @@ def flatten_model(value: dict[str, Any]) -> torch.Tensor:
     return torch.cat([torch.as_tensor(leaf).flatten().double() for leaf in value.values()])
 
 
+@pytest.mark.sweep(quick=6)
 @pytest.mark.usefixtures("kernel_backend")
 @pytest.mark.parametrize("spec", SPECS)
 @pytest.mark.parametrize("step", [0.01, 1e-5])
@@ -93,6 +94,7 @@ def test_every_rule_gives_what_it_gives_for_the_differences(spec: str, step: flo
         torch.testing.assert_close(actual.weights, expected.weights, rtol=1e-6, atol=1e-7)
 
 
+@pytest.mark.sweep(quick=6)
 @pytest.mark.usefixtures("kernel_backend")
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float64])
 @pytest.mark.parametrize("spec", ["median", "krum", "cge", "nnm | trimmed_mean"])

@@ -57,6 +57,7 @@ def assert_short_call_matches_general_path(call, monkeypatch):
         assert short == to_comparable(call())
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
 def test_each_form_of_rows_gives_the_usual_result(form, dtype, monkeypatch):
@@ -84,6 +85,7 @@ def test_extras_give_the_usual_result(spec, extras, monkeypatch):
     assert_short_call_matches_general_path(lambda: byzflow.parse(spec)(make_rows(), **extras), monkeypatch)
 
 
+@pytest.mark.sweep(quick=14)
 @pytest.mark.parametrize("spec", ["mean", "median", "krum", "nnm"])
 @pytest.mark.parametrize(
     "change",
@@ -110,6 +112,7 @@ def test_a_row_with_strides_is_read_by_them():
     assert torch.equal(byzflow.aggregate("mean", strided), byzflow.aggregate("mean", rows))
 
 
+@pytest.mark.sweep(quick=12)
 @pytest.mark.parametrize("spec", SPECS)
 @pytest.mark.parametrize("nonfinite", [math.nan, math.inf])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
@@ -160,6 +163,7 @@ def test_operators_that_are_used_once_do_not_pile_up():
     assert len(short_call._recipes) <= short_call.MAX_RECIPES
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("spec", ["geometric_median", "gm(steps=2)", "gm(tol=0.01)", "gm(nu=0.5)", "nnm | gm"])
 @pytest.mark.parametrize("d", [1, 3])
 def test_the_compiled_weiszfeld_iteration_takes_the_steps_of_numpy(spec, d, monkeypatch):

@@ -33,6 +33,7 @@ def test_specs_parse_and_format(spec: str, canonical: str) -> None:
     assert byzflow.parse(str(operator)) == operator
 
 
+@pytest.mark.sweep(quick=11)
 @pytest.mark.parametrize(
     ("spec", "words"),
     [
@@ -126,6 +127,7 @@ def test_any_text_parses_or_raises_a_byzflow_error(text: str) -> None:
     assert byzflow.parse(str(operator)) == operator
 
 
+@pytest.mark.medium
 @given(st.integers(0, 9), st.floats(1e-3, 1e6), st.booleans(), st.sampled_from(["n-f-1", "n-f-2"]))
 def test_round_trip(f: int, c: float, strict: bool, neighbors: str) -> None:
     text = f"clipping(c={c!r}) | krum(f={f}, neighbors={neighbors}, strict={str(strict).lower()})"

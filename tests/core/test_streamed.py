@@ -27,6 +27,7 @@ def test_tiles_read_on_demand(spec: str) -> None:
     torch.testing.assert_close(actual.weights, expected.weights)
 
 
+@pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize("spec", SPECS)
 def test_memory_mapped_arrays(spec: str, tmp_path: Path) -> None:
     rows = []
@@ -47,6 +48,7 @@ def test_a_streamed_row_that_is_not_finite_is_left_out() -> None:
     torch.testing.assert_close(result.value, byzflow.aggregate("nnm | median", finite_rows, f=2))
 
 
+@pytest.mark.medium
 def test_only_tiles_are_held() -> None:
     widths = []
 
@@ -79,6 +81,7 @@ def test_sampled_coordinates_are_read_a_tile_at_a_time() -> None:
     assert calls == sorted(calls)
 
 
+@pytest.mark.medium
 def test_a_streamed_median_is_a_point_of_the_gram_without_being_kept() -> None:
     widths = []
 

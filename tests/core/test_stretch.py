@@ -36,6 +36,7 @@ def test_a_longer_step_with_a_worse_loss_is_not_taken(long_loss):
     assert 1 < server.aggregate(make_updates([10, 10, 1, 1, 1])).value.mean() < 1.5
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("honest_replies", [0, 3, 6])
 @pytest.mark.parametrize("attackers", [1, 4])
 def test_the_bound_holds_even_if_the_loss_favours_the_attackers(attackers, honest_replies):
@@ -90,6 +91,7 @@ def test_reported_counts_without_the_stretch_are_refused():
         )
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("clients", "first_round", "max_calls"), [(10, 4, 15), (40, 0, 30)])
 def test_the_calls_of_the_loss_are_limited(clients, first_round, max_calls):
     calls = []

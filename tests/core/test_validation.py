@@ -69,6 +69,7 @@ def test_an_attacker_cannot_use_the_allowance_to_stall_a_non_iid_task():
     assert run_cell(draw_task(4, 9), "auto", "outside the sample", True).score > 40
 
 
+@pytest.mark.medium
 def test_the_scenarios_have_the_data_that_they_name():
     tuned = prepare_clients(draw_task(1, FINE_TUNING))
     assert tuned.measure_score(tuned.first_model) > 85
@@ -80,6 +81,7 @@ def test_the_scenarios_have_the_data_that_they_name():
     assert counts.max() - counts.min() <= 1
 
 
+@pytest.mark.sweep(quick=0, ci=4)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
 @pytest.mark.parametrize(
     "change",
@@ -93,6 +95,7 @@ def test_any_true_loss_accuses_the_attacker_alone(change, dtype, caplog):
     assert ("only the digits" in caplog.text) == (dtype != torch.float32)
 
 
+@pytest.mark.medium
 def test_a_fault_after_convergence_is_stopped():
     training = QuadraticTraining(onset=30)
     assert training.train_rounds(50).suspects == ["node 0"]
@@ -105,6 +108,7 @@ def test_a_suspect_has_the_size_of_its_harm_and_trust_is_not_the_first_step():
     assert "trusted_nodes" not in verdict.advice
 
 
+@pytest.mark.medium
 def test_a_resume_changes_nothing():
     whole, resumed = QuadraticTraining(onset=8), QuadraticTraining(onset=8)
     for _ in range(20):
@@ -127,6 +131,7 @@ def test_a_released_rule_keeps_its_calls_and_passes_no_damaged_model(rule, max_c
     assert torch.stack(training.calls[0]).abs().max() < 1
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("rule", ["auto", "validated_mean(memory=true, harm_tolerance=0.1)"])
 @pytest.mark.parametrize(("change", "cause"), [(lambda loss: (-loss).exp(), "accuracy"), (lambda _: 0.7, "load the")])
 def test_a_wrong_function_is_reported_once_and_accuses_nobody(rule, change, cause, caplog, tmp_path):
@@ -199,6 +204,7 @@ class ScalarWithoutItemMethod:
         return np.array([self.value])
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("kind", [ScalarWithoutItemMethod, Decimal, np.longdouble])
 def test_any_scalar_is_a_loss(kind):
     plain, other = QuadraticTraining(onset=0), QuadraticTraining(onset=0, change=lambda loss: kind(loss.item()))

@@ -108,6 +108,7 @@ def draw_setups():
                 yield setup
 
 
+@pytest.mark.sweep(quick=11)
 @pytest.mark.filterwarnings("ignore:Using a target size")
 @pytest.mark.parametrize(("kind", "layout", "name", "size"), list(draw_setups()))
 def test_the_value_is_that_of_a_plain_loop(kind, layout, name, size):

@@ -10,6 +10,8 @@ from torch import nn
 import byzflow
 from byzflow.errors import ArgumentError
 
+pytestmark = pytest.mark.medium
+
 
 def train_with_robust_server(sends, validates=False, dtype=torch.float32, resumes=False):
     """Return the last model. The loss overwrites the network, whose own tensors are passed as `start`."""
@@ -49,6 +51,7 @@ def train_with_robust_server(sends, validates=False, dtype=torch.float32, resume
     return net.state_dict()
 
 
+@pytest.mark.sweep(quick=0, ci=3)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("validates", [False, True])
 @pytest.mark.parametrize("resumes", [False, True])

@@ -18,6 +18,8 @@ from byzflow_flower.digits.settings import VALIDATED, Settings
 from tests.docs.pages import ROOT, find_code_blocks
 from tests.preloaded import preloaded_python
 
+pytestmark = pytest.mark.medium
+
 
 def invoke_demo(*arguments: str) -> Result:
     return CliRunner().invoke(command, arguments)

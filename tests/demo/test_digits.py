@@ -22,6 +22,7 @@ def load_training_labels(seed: int = 0) -> np.ndarray:
     return y.numpy()
 
 
+@pytest.mark.sweep(quick=8)
 @pytest.mark.parametrize("alpha", [0.05, 1.0, 100.0])
 @pytest.mark.parametrize("clients", [1, 2, 10, 200])
 def test_split_gives_each_sample_to_one_client(alpha: float, clients: int) -> None:

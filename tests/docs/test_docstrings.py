@@ -54,6 +54,7 @@ def list_undocumented_parts(definition: Any) -> list[str]:
     return gaps
 
 
+@pytest.mark.sweep(quick=12)
 @pytest.mark.parametrize("name", DEFINITIONS)
 def test_the_help_is_complete(name: str) -> None:
     assert list_undocumented_parts(DEFINITIONS[name]) == []
@@ -78,6 +79,7 @@ def test_the_callback_and_the_strategy_describe_their_common_arguments_alike() -
     assert callback == strategy
 
 
+@pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize("name", IN_PROCESS)
 def test_the_example_runs(name: str) -> None:
     example = doctest.DocTestParser().get_doctest(inspect.getdoc(IN_PROCESS[name]), {}, name, None, 0)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from difflib import SequenceMatcher
 from itertools import combinations
 
+import pytest
+
 from tests.docs.pages import PAGES, ROOT, find_code_blocks
 
 PAGE_TEXTS = {page.stem: page.read_text() for page in (*PAGES, ROOT / "SECURITY.md")}
@@ -20,6 +22,7 @@ def count_shared_lines(first_text: str, second_text: str) -> int:
     return sum(match.size for match in SequenceMatcher(None, first, second).get_matching_blocks())
 
 
+@pytest.mark.medium
 def test_no_long_block_stands_in_two_pages() -> None:
     languages = ("python", "pycon", "sh", "toml", "text")
     page_blocks = [(name, block) for name, text in PAGE_TEXTS.items() for block in find_code_blocks(text, *languages)]

@@ -43,6 +43,7 @@ def find_dead_links(page: Path, committed: Collection[Path]) -> list[str]:
     return dead
 
 
+@pytest.mark.medium
 @pytest.mark.skipif(not (ROOT / ".git").exists(), reason="only git knows the committed files")
 def test_no_link_is_dead() -> None:
     listing = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, encoding="utf-8", check=True)

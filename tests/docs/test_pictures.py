@@ -29,6 +29,7 @@ def test_a_page_shows_each_picture_with_a_text() -> None:
     assert not FILES - {(page.parent / link).resolve() for page, link in links}
 
 
+@pytest.mark.medium
 def test_without_a_browser_the_other_pictures_are_written(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(pictures, "DOCS", tmp_path)

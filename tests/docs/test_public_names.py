@@ -5,6 +5,8 @@ from functools import cache
 from importlib import import_module
 from types import ModuleType
 
+import pytest
+
 from tests.docs.pages import ROOT
 from tests.released.releases import FOLDER, import_program
 
@@ -43,14 +45,17 @@ def list_imports_of_plugins():
         )
 
 
+@pytest.mark.medium
 def test_the_reference_lists_all_that_packages_export():
     assert find_undocumented_names(list_exports()) == []
 
 
+@pytest.mark.medium
 def test_the_reference_lists_all_that_pages_examples_and_templates_import():
     assert find_undocumented_names(INTERFACE.public(ROOT)) == []
 
 
+@pytest.mark.medium
 def test_our_plugins_import_only_public_names():
     assert find_undocumented_names(list_imports_of_plugins()) == []
 

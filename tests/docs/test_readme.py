@@ -26,6 +26,7 @@ def test_the_trainer_has_the_callback_and_enough_ranks(readme_namespace) -> None
     assert trainer.num_devices >= 3
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("index", [0, 2])
 def test_three_lines_of_code_withstand_two_malicious_clients(readme_namespace, index) -> None:
     exec(find_code_blocks(README, "python")[index].text, readme_namespace)

@@ -40,6 +40,7 @@ def test_the_committed_page_is_current(name: str) -> None:
     assert is_current, f"docs/{name}.md is stale: run `make reference`"
 
 
+@pytest.mark.medium
 def test_other_packages_change_no_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pages = [read_page("operators"), read_page("cli")]
     before = list(map(reference_tables.fill_parts, pages))
@@ -150,6 +151,7 @@ def find_import_path(code: str, name: str) -> str:
     return re.search(rf"from ([\w.]+) import .*\b{name}\b", code)[1] + f".{name}"
 
 
+@pytest.mark.medium
 def test_the_table_of_environment_variables_has_those_that_the_source_reads() -> None:
     section = read_page("install").partition("## Set environment variables")[2].partition("\n## ")[0]
     cells = re.findall(r"^\| (`.*?) \|", section, re.MULTILINE)
@@ -163,6 +165,7 @@ def test_all_keys_of_the_run_config_are_listed() -> None:
     assert set(re.findall(r"[\w-]+", " ".join(re.findall(r"^\* (`.*?`): ", section, re.MULTILINE)))) == set(KEYS)
 
 
+@pytest.mark.sweep(quick=6)
 @pytest.mark.parametrize("operator", OPERATORS, ids=lambda operator: operator["name"])
 def test_the_example_of_an_operator_runs(operator: dict[str, Any]) -> None:
     names: dict[str, Any] = {}

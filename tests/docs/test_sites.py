@@ -76,6 +76,7 @@ def assert_printed(expected_lines: list[str], output: str) -> None:
         assert pytest.approx([*map(float, NUMBER.findall(line))], rel=0.02, abs=0.02) in numbers, line
 
 
+@pytest.mark.medium
 def test_four_csv_files_give_a_prediction(tutorial_folder: Path, caplog: pytest.LogCaptureFixture) -> None:
     (train, *summary), (predict, *predictions) = find_text_block("$ byzflow run"), find_text_block("$ byzflow predict")
     caplog.set_level("INFO", "byzflow.data")
@@ -107,6 +108,7 @@ def test_a_site_sees_its_claim(tutorial_folder: Path) -> None:
     assert invoke_documented_command(command).splitlines() == claim
 
 
+@pytest.mark.medium
 def test_the_description_of_the_example_marks_a_missing_age(tutorial_folder: Path) -> None:
     shutil.copy(EXAMPLE / "data.toml", tutorial_folder)
     invoke_documented_command("byzflow run clinics.toml --set data.description=data.toml --set federation.rounds=1")
@@ -162,6 +164,7 @@ def write_site_npz(count: int, mixture: tuple[float, ...], seed: int) -> None:
     np.savez("data.npz", train_x=x[:count], train_y=y[:count], test_x=x[count:], test_y=y[count:])
 
 
+@pytest.mark.medium
 def test_sites_with_their_own_code_train_a_model_that_plain_pytorch_loads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -187,6 +190,7 @@ def test_sites_with_their_own_code_train_a_model_that_plain_pytorch_loads(
     assert (net(torch.tensor(x)).argmax(1) == torch.tensor(y)).float().mean() > 0.9
 
 
+@pytest.mark.medium
 def test_nodes_made_in_python_report_their_sites() -> None:
     x = torch.randn(2, 500, 4, generator=torch.Generator().manual_seed(0))
     task, nodes = Task(class_names=("healthy", "ill"), class_weights=(1, 14)), []

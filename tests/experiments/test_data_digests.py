@@ -12,6 +12,8 @@ from click.testing import CliRunner
 from byzflow.cli import group
 from byzflow.config import data
 
+pytestmark = pytest.mark.medium
+
 SWEEP = """
 federation.rounds = 2
 nodes.count = 4

@@ -49,6 +49,7 @@ def test_the_exchange_does_not_depend_on_the_aggregator(sweep_file: Path) -> Non
     assert list_exchange_modes(momentum) == ["gradients"] * 6
 
 
+@pytest.mark.medium
 def test_a_sweep_that_an_earlier_release_began_goes_on_as_it_was(sweep_file: Path) -> None:
     plan = read_plan(str(sweep_file))
     mean = plan.runs[1]

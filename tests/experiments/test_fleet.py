@@ -14,6 +14,8 @@ from byzflow.experiments import fleet
 from byzflow.experiments.trainer import _train_alone
 from byzflow.registry.plugins import installed
 
+pytestmark = pytest.mark.medium
+
 BASE_CONFIG = {
     "federation": {"rounds": 4},
     "nodes": {"honest": 9, "byzantine": 2},

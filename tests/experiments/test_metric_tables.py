@@ -19,6 +19,8 @@ from byzflow.experiments.plan import read_plan
 from byzflow.experiments.store import Result, Store
 from byzflow.experiments.trainer import _train_alone
 
+pytestmark = pytest.mark.medium
+
 X = np.random.default_rng(0).normal(size=(900, 3)).astype(np.float32)
 Y = (X[:, 0] + np.random.default_rng(1).normal(size=900) > 2.2).astype(int)
 SWEEP = f"""

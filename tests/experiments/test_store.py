@@ -114,6 +114,7 @@ def test_finished_runs_wait_beside_a_file_that_cannot_be_written(tmp_path: Path,
     assert Store(path).read_results() == {"a": TWO_ROUNDS, "b": ONE_ROUND, "c": ONE_ROUND}
 
 
+@pytest.mark.medium
 def test_a_sweep_whose_file_is_locked_trains_on_and_loses_nothing(
     sweep_file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -93,6 +93,7 @@ def invoke_sweep(*arguments: object) -> Any:
     return invoke_cli("sweep", *arguments, "--on", "thread:", "--jobs", 1)
 
 
+@pytest.mark.medium
 def test_runs_are_kept_and_only_new_ones_are_trained(sweep_file: Path) -> None:
     first = invoke_sweep(sweep_file, "--json")
     assert first.exit_code == 0, first.output
@@ -126,6 +127,7 @@ CORRECTED_RUNS = {  # by their ids in version 0.1
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("old_id", CORRECTED_RUNS, ids=["layerwise", "milestones of the server"])
 def test_old_figures_of_a_corrected_result_are_kept_but_not_used(sweep_file: Path, old_id: str) -> None:
     overrides = [*CORRECTED_RUNS[old_id], "federation.seed=[0]", "training.lr=[0.1]"]
@@ -140,6 +142,7 @@ def test_old_figures_of_a_corrected_result_are_kept_but_not_used(sweep_file: Pat
         assert set(store.ids()) == {old_id, run.id}
 
 
+@pytest.mark.medium
 def test_two_spellings_of_a_run_are_trained_once_and_both_are_in_the_report(sweep_file: Path) -> None:
     spelled = ("--set", 'aggregation.aggregator=["median", "median()"]')
     assert len(invoke_sweep(sweep_file, "--json", *spelled).stdout.splitlines()) == 6
@@ -158,6 +161,7 @@ def test_a_report_starts_without_torch(sweep_file: Path) -> None:
     subprocess.run([sys.executable, "-c", code, str(sweep_file)], stdout=subprocess.DEVNULL, check=True, timeout=200)
 
 
+@pytest.mark.medium
 def test_parts_are_disjoint_and_make_one_report(sweep_file: Path) -> None:
     for part in ("0/2", "1/2"):
         assert invoke_sweep(sweep_file, "--part", part).exit_code == 0
@@ -180,6 +184,7 @@ def test_a_report_of_half_a_sweep_has_no_empty_table(sweep_file: Path) -> None:
     assert output.stderr == "byzflow: 24 of 48 runs are done\n"
 
 
+@pytest.mark.medium
 def test_a_run_that_fails_has_no_figure_and_is_tried_again(sweep_file: Path) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(sweep_file.parent)
@@ -408,6 +413,7 @@ def test_an_interval_needs_three_seeds() -> None:
     assert report.Mean.from_values([0.0, 1.0] * 6).margin == pytest.approx(0.332, abs=0.001)
 
 
+@pytest.mark.medium
 def test_every_format_has_every_cell(sweep_file: Path) -> None:
     invoke_sweep(sweep_file)
     records = json.loads(invoke_cli("report", sweep_file, "--format", "json").stdout)
@@ -441,6 +447,7 @@ def test_a_report_without_runs_names_the_command_that_makes_them(sweep_file: Pat
         assert "no table [sweep]" in invoke_cli(command, sweep_file).stderr
 
 
+@pytest.mark.medium
 def test_the_figure_of_a_paper_embeds_its_fonts_as_truetype(sweep_file: Path) -> None:
     Store(sweep_file.with_suffix(".db")).add([(read_plan(str(sweep_file)).runs[0].id, {}, Result([], 1.0))])
     pdf = invoke_cli("report", sweep_file, "--format", "pdf").stdout_bytes
@@ -573,6 +580,7 @@ def test_attacks_that_no_star_knows_by_a_spec_can_be_swept(attack: str, topology
     )
 
 
+@pytest.mark.medium
 def test_figures_name_their_numbers_and_show_curves(sweep_file: Path) -> None:
     invoke_sweep(sweep_file)
     assert ">test accuracy<" in invoke_cli("report", sweep_file, "--format", "svg").stdout
@@ -583,6 +591,7 @@ def test_figures_name_their_numbers_and_show_curves(sweep_file: Path) -> None:
     assert "two measured rounds" in invoke_cli("report", sweep_file, *once, "--format", "svg", "--curves").stderr
 
 
+@pytest.mark.medium
 def test_a_log_shows_progress_before_any_run_ends(sweep_file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "12 of 12 runs ended" in invoke_sweep(sweep_file).stderr
     monkeypatch.setattr("byzflow.cli.sweep.FIRST_PAUSE_S", 0.01)
@@ -591,6 +600,7 @@ def test_a_log_shows_progress_before_any_run_ends(sweep_file: Path, monkeypatch:
         assert lines.get(timeout=60).startswith("0 of 3 runs ended after")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("topology", "exchange"), [("star", "gradients"), ("star", "updates"), ("complete", "")])
 def test_the_attack_none_trains_as_honest_nodes_do(sweep_file: Path, topology: str, exchange: str) -> None:
     sweep_file.write_text(SMALL_SWEEP.replace("honest = 4", "count = 5"))

@@ -75,6 +75,7 @@ def test_a_server_aggregates_16_bits_without_a_float32_copy_of_any_vector() -> N
     assert measure_largest_allocation(lambda: aggregator.aggregate(receive_in_16_bits(vectors))) < vectors[0].nbytes
 
 
+@pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize("d", [50, 30_000])
 @pytest.mark.parametrize(
     "spec", ["arc | caf", "median", "nnm | trimmed_mean", "centered_clipping(tau=9)", "krum", "layerwise(rule=median)"]

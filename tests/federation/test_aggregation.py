@@ -166,6 +166,7 @@ def test_a_vector_with_another_layout_rejects_only_its_sender(odd: torch.Tensor)
         assert set(outcome.rejected) == {3}
 
 
+@pytest.mark.medium
 def test_a_memory_forgets_nodes_that_left_long_ago() -> None:
     """Its size stays bounded when each round has new nodes."""
     aggregator = make_node_aggregator("momentum | mean")

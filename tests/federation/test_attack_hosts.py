@@ -171,6 +171,7 @@ def test_each_attack_sends_the_vectors_of_an_own_loop(host):
         assert_host_matches_reference(host, spec, None, (ROUNDS,))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("host", HOSTS)
 @pytest.mark.parametrize("spec", STATEFUL_ATTACKS)
 def test_an_attack_keeps_its_state_over_a_resume(host, spec, tmp_path):
@@ -292,6 +293,7 @@ class ListMemoryAttack(byzflow.Attack, byzflow.Mixing):
         return {"counts": [*step.extras.get("counts", ()), step.rows.n]}
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("run", [sum_federation_aggregates, sum_flower_aggregates])
 def test_a_memory_that_cannot_be_saved_does_not_cost_the_checkpoint(run, tmp_path):
     torch.testing.assert_close(

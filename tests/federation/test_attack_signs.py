@@ -16,6 +16,7 @@ def test_the_other_sign_on_updates_is_the_attack_on_gradients(name):
     assert (published < gradients.mean(0)).all()
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("attack", "options", "count"),
     [

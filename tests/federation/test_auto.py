@@ -21,6 +21,8 @@ from tests.federation.linear_learners import make_linear_learners
 from tests.federation.loopback_nodes import make_config, make_deployment, make_processes, run_processes
 from tests.released.future_release import patch_auto_rule
 
+pytestmark = pytest.mark.medium
+
 SERVER_RULE = ADVISED["server"]
 SERVER_RULE_WITH_F = expand_auto("auto(f=1)", SERVER_RULE, None)
 AUTO = {"aggregation.aggregator": "auto", "aggregation.f": 1}

@@ -52,6 +52,7 @@ def make_faulty_node_class(kind: type[FixedGradientNode], accident: str) -> type
     )
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("accident", ["crash", "NaN", "longer", "float64", "no vector"])
 @pytest.mark.parametrize("aggregator", weekly_except(AGGREGATORS, AGGREGATORS[:3]))
 def test_a_star_moves_between_the_honest_steps_and_none(aggregator: str | None, accident: str) -> None:
@@ -85,6 +86,7 @@ def test_a_fault_that_all_honest_nodes_share_ends_the_first_round() -> None:
         Federation(nodes, "star", f=F).train(3)
 
 
+@pytest.mark.sweep(quick=0, ci=5)
 @pytest.mark.parametrize("accident", ["crash", "NaN", "longer"])
 @pytest.mark.parametrize(
     "aggregator", weekly_except([*AGGREGATORS, "cs_plus", "monna", "clipped_gossip"], [*AGGREGATORS[:3], "cs_plus"])
@@ -145,6 +147,7 @@ def test_settings_that_protect_nobody_are_errors() -> None:
             make_federation(*arguments)
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("attack", ["opt_alie", "opt_ipm", "dyn_opt", "hidden_vulnerability", "fang_krum"])
 def test_attacks_that_are_fitted_to_the_aggregator_take_place(attack: str) -> None:
     nodes: list[Any] = [FixedGradientNode([1.0 + k / 9, 1.0, k % 3]) for k in range(7)] + [

@@ -77,6 +77,7 @@ def test_saving_a_recursive_mapping_raises(tmp_path):
         save_state(tmp_path / "state", state)
 
 
+@pytest.mark.medium
 def test_every_torn_file_falls_back_to_the_one_before(tmp_path):
     file = tmp_path / "state"
     save_state(file, {"round": 1, "x": torch.zeros(8)})
@@ -169,6 +170,7 @@ def make_nodes_with_attackers() -> list:
     return [*honest[:5], AttackNode("gaussian"), PoisonedNode(honest[5])]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("graph", ["star", "ring", "random_matchings"])
 @pytest.mark.parametrize("defence", ["momentum | centered_clipping(tau=1)", weekly_case("median")])
 def test_a_resumed_run_equals_an_uninterrupted_one(tmp_path, graph, defence):

@@ -12,6 +12,8 @@ from byzflow.passes import PerRow
 from byzflow.topology.bridges import find_bridges
 from byzflow.topology.topology import topology
 
+pytestmark = pytest.mark.medium
+
 
 def make_nodes_with_label_flipper(count=6, faulty=5):
     nodes = []
@@ -41,6 +43,7 @@ def test_the_node_is_excluded_and_reported_and_the_ledger_repeats_that(graph, tm
     assert not any(faults)
 
 
+@pytest.mark.sweep(quick=0, ci=1)
 @pytest.mark.parametrize("graph", ["k_regular:4", "random_regular_each:4"])
 def test_lockstep_has_the_same_exclusions(graph):
     history, model = train_with_auto(graph)

@@ -21,6 +21,7 @@ def make_resuming_federation(folder, topology="star", **settings):
     return Federation(nodes, topology, "momentum | median", f=1, checkpoint=Checkpoint(folder, resume=True))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("topology", ["star", "full"])
 def test_an_aggregator_that_fails_in_each_round(tmp_path, topology):
     make_resuming_federation(tmp_path, topology).train(1)

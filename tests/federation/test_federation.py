@@ -58,6 +58,7 @@ def test_a_star_takes_the_rules_step_on_every_node() -> None:
     assert (unaudited_history[0].weights, unaudited_history[0].metrics["x"]) == ({}, -1.5)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "graph", weekly_except(["ring", "full", "line", "k_regular:2", "star_of_peers"], ["star_of_peers"])
 )
@@ -69,6 +70,7 @@ def test_gossip_without_gradients_agrees_on_the_mean(graph: str) -> None:
     assert values == pytest.approx([15.0] * 4, abs=1e-3)
 
 
+@pytest.mark.medium
 def test_a_graph_may_change_with_the_round_and_between_rounds() -> None:
     nodes = [ConstantGradientNode(0.0, float(start)) for start in range(6)]
     Federation(nodes, lambda t: "ring" if t % 2 else "line", "gossip", begin="own").train(60)
@@ -250,6 +252,7 @@ def test_evaluators_receive_and_never_contribute() -> None:
     assert set(history[0].weights) == {"a", "b"}
 
 
+@pytest.mark.medium
 def test_a_share_of_the_nodes_is_sampled_for_each_round() -> None:
     nodes = [ConstantGradientNode(float(i)) for i in range(10)]
     history = Federation(nodes, aggregator="mean", rounds=Rounds(fraction=0.3), seed=1).train(5)
@@ -392,6 +395,7 @@ def make_learners(n: int, **settings: Any) -> list[LearnerNode]:
     return nodes
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("graph", "exchange", "defence", "f"),
     [
@@ -414,6 +418,7 @@ def test_learners_learn_among_byzantine_nodes(graph: str, exchange: Any, defence
         assert liars < 0.12  # of 2/9, were they believed
 
 
+@pytest.mark.medium
 def test_the_same_seed_gives_the_same_models_bit_by_bit() -> None:
     digests = []
     for _ in range(2):

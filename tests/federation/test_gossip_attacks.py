@@ -104,6 +104,7 @@ def test_clipped_gossip_joins_two_groups_that_attackers_tear_apart() -> None:
     assert clipped > 0.6
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("misconduct", ["equivocate", "selective_silence", "replay", "flood", "delay"])
 def test_attacks_on_the_protocol_gain_nothing(misconduct: str) -> None:
     nodes: list[Any] = [*map(FixedModelNode, range(5)), AttackNode("sign_flip(scale=100)")]

@@ -11,6 +11,8 @@ from byzflow.ledger import check
 from byzflow.registry.auto import ADVISED
 from tests.released.future_release import patch_auto_rule
 
+pytestmark = pytest.mark.medium
+
 D = 600
 PUSHER = 6
 

@@ -41,6 +41,7 @@ def train_with_gaussian_attacker(aggregator, graph="complete", count=3, **option
     return byzflow.Federation(nodes, graph, aggregator, begin="copy", **options).train(count)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("lockstep", [False, True])
 def test_only_a_lasting_exclusion_makes_a_suspect_also_across_a_resume(lockstep, tmp_path):
     options = {"rounds": Rounds(lockstep=lockstep), "checkpoint": Checkpoint(tmp_path, resume=True)}
@@ -55,6 +56,7 @@ def test_a_weak_exclusion_is_only_unusual():
     assert (list(report.suspects), list(report.unusual)) == ([], [3])
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("aggregator", "graph", "count"),
     [

@@ -36,6 +36,7 @@ def make_learners(split: datasets.Split, n: int) -> list[Any]:
     ]
 
 
+@pytest.mark.sweep(quick=0, ci=2)
 @pytest.mark.parametrize(
     "aggregator",
     weekly_except(
@@ -63,6 +64,7 @@ def test_nodes_learn_beside_a_malicious_one(digits_split: datasets.Split, aggreg
     assert history[-1].metrics["accuracy"] > 0.7, history[-1]
 
 
+@pytest.mark.medium
 def test_nodes_learn_from_random_others_in_each_round(digits_split: datasets.Split) -> None:
     """RPEL: each node hears others that nobody chooses, for an f that no sample exceeds."""
     graph = topology("random_senders:8", 12)

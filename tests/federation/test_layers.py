@@ -19,6 +19,8 @@ from byzflow.federation import AttackNode, Checkpoint, Clusters, Federation, Lea
 from tests.federation import remote_runs
 from tests.ports import free_port
 
+pytestmark = pytest.mark.medium
+
 LAYERWISE = "layerwise(rule=krum)"
 FILTER = "arc | direction_filter | caf"
 N = 7

@@ -24,6 +24,7 @@ def invoke_ledger_check(folder: Path) -> dict[str, Any]:
     return {"exit": result.exit_code, **json.loads(result.output)}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("graph", "rule", "ledgers"), [("star", "nnm | trimmed_mean", 1), ("full", "cs_plus", 6), ("full", "median", 6)]
 )

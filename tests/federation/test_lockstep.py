@@ -40,12 +40,14 @@ def test_the_models_are_those_of_nodes_that_run_alone(rule: str) -> None:
     assert_lockstep_changes_nothing("full", rule, ("sign_flip(scale=10)",), f=None if rule == "balance" else 1)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("rule", ["ios", "cs_plus", "arc | caf", "geometric_median", "median", "auto"])
 def test_one_operation_serves_all_nodes(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(NodeContext, "aggregate")
     assert train_gossip(True, "full", rule, ("ipm",))[0].x.any()
 
 
+@pytest.mark.medium
 def test_nodes_that_aggregate_one_after_the_other_hear_the_same_vectors(monkeypatch: pytest.MonkeyPatch) -> None:
     """Thousands of nodes do, a few at a time, so that not all results need memory at once."""
     monkeypatch.setattr("byzflow.federation.runtime.lockstep_batches.MAX_BATCH_NUMBERS", 1)
@@ -53,16 +55,19 @@ def test_nodes_that_aggregate_one_after_the_other_hear_the_same_vectors(monkeypa
     assert_lockstep_changes_nothing("random_regular:6", "ios", ("ipm", "sign_flip"))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("attack", ["alie(z=1.5)", "nan", "ipm", "dissensus"])
 def test_attack_vectors_equal_those_without_lockstep(attack: str) -> None:
     assert_lockstep_changes_nothing("random_regular:6", "clipped_gossip", (attack, "gaussian"))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("graph", ["random_regular_each:6", "small_world(k=6, beta=0.3)", "exponential"])
 def test_lockstep_runs_on_graphs_of_all_kinds(graph: str) -> None:
     assert_lockstep_changes_nothing(graph, "cs_plus", rounds={"fraction": 0.9})
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("rule", [MeanWithoutLastOutlier(), TrustWeightedMean()], ids=str)
 def test_an_aggregator_with_arguments_of_single_rows(rule: Operator) -> None:
     assert_lockstep_changes_nothing("random_regular:6", rule, ("nan",), rounds={"fraction": 0.9})
@@ -97,6 +102,7 @@ async def exchange_in_two_phases(node: NodeContext) -> None:
         await node.adopt(await node.aggregate(t, heard, own), t)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("program", [clip_on_odd_nodes, exchange_in_two_phases], ids=["clipping", "twice"])
 def test_programs_may_branch(program: Program) -> None:
     assert_lockstep_changes_nothing("full", "cs_plus", program=program)
@@ -136,6 +142,7 @@ def test_settings_that_do_not_fit_are_refused(tmp_path: Any) -> None:
         train_gossip(True, "full", "median", supervision=Supervision(pool=object()))  # type: ignore[arg-type]
 
 
+@pytest.mark.medium
 def test_nodes_join_and_leave_and_the_run_resumes(tmp_path: Any) -> None:
     async def train_with_leave_and_join(lockstep: bool) -> Tensor:
         nodes, rounds = {k: TargetSeekingNode(k) for k in range(8)}, Rounds(lockstep=lockstep)
@@ -255,6 +262,7 @@ def measure_virtual_seconds(seed: int = 0, **rounds: Any) -> list[float]:
     return [report.virtual_seconds or 0.0 for report in federation.history]
 
 
+@pytest.mark.medium
 def test_late_messages_are_the_same_for_nodes_that_run_alone() -> None:
     rounds = {"latency": 0.5, "stragglers": 0.2, "deadline": 1.0, "churn": 0.1, "loss": 0.1}
     assert_lockstep_changes_nothing(
@@ -262,6 +270,7 @@ def test_late_messages_are_the_same_for_nodes_that_run_alone() -> None:
     )
 
 
+@pytest.mark.medium
 def test_a_deadline_saves_the_virtual_time_of_waiting_for_stragglers() -> None:
     without_deadline, with_deadline = (
         measure_virtual_seconds(stragglers=0.1, latency=0.1),
@@ -271,11 +280,13 @@ def test_a_deadline_saves_the_virtual_time_of_waiting_for_stragglers() -> None:
     assert with_deadline == sorted(with_deadline)
 
 
+@pytest.mark.medium
 def test_the_seed_decides_who_is_late() -> None:
     same, again, other = (measure_virtual_seconds(latency=0.5, deadline=0.5, seed=seed) for seed in (1, 1, 2))
     assert same == again != other
 
 
+@pytest.mark.medium
 def test_a_step_takes_a_virtual_second_and_the_slowest_message_ends_the_round() -> None:
     assert measure_virtual_seconds(latency=1e-9) == pytest.approx(range(1, 31))
     assert 30 * 2.5 < measure_virtual_seconds(latency=1.0)[-1] < 30 * 7, (
@@ -283,6 +294,7 @@ def test_a_step_takes_a_virtual_second_and_the_slowest_message_ends_the_round() 
     )
 
 
+@pytest.mark.medium
 def test_a_node_sends_its_models_one_after_the_other() -> None:
     """Half of 12 honest nodes have a vector from all after 6.5 of 24 parts of a second, and the last one after 11."""
     assert measure_virtual_seconds(bandwidth=24.0) == pytest.approx(
@@ -313,6 +325,7 @@ def test_old_models_are_the_same_for_nodes_that_run_alone(graph: str, rule: str)
     )
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("lockstep", [False, True])
 def test_nodes_that_wait_for_nobody_hear_the_newest_models_and_weigh_them_by_age(lockstep: bool) -> None:
     age_counts: dict[int, int] = {}

@@ -161,6 +161,7 @@ def test_refusals_are_counted_against_their_sender(message: Message, reason: str
     run_in_virtual_time(main())
 
 
+@pytest.mark.medium
 def test_a_flood_costs_its_author_alone_and_bounded_memory() -> None:
     async def main() -> None:
         mailbox = NodeMailbox()
@@ -246,6 +247,7 @@ def simulate_round_waits(rounds: int, f: int, times: Callable[[int], dict[str, f
 HONEST_SEND_TIMES_S = {"a": 0.9, "b": 0.95, "c": 1.0, "d": 1.0}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("f", [weekly_case(1), 2])
 @pytest.mark.parametrize("late", [1.5, 9.0, math.inf])
 def test_late_senders_make_rounds_ten_percent_longer_at_most(f: int, late: float) -> None:

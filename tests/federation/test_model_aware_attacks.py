@@ -68,6 +68,7 @@ def test_covert_push_covers_with_the_global_step_also_after_a_resume(step):
     assert sent[:15].isclose(cover, atol=1e-6).sum() == 14
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("aggregator", ["bounded_mean(f=1)", "layerwise(rule=bounded_mean(f=1))"])
 def test_a_node_keeps_the_course_also_in_its_state(aggregator):
     def make_node():
@@ -86,6 +87,7 @@ def test_a_node_keeps_the_course_also_in_its_state(aggregator):
     assert not torch.allclose(sent, make_node().lie(list(second), 0, 1))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("attack", ["one_answer(length=3)", "small_arrays(length=9)", "undo_progress", "undo_site"])
 def test_a_configuration_needs_only_the_name(attack):
     unattacked, attacked = (train_under_attack(name, rounds=4)[-1] for name in ("none", attack))

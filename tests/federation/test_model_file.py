@@ -24,6 +24,8 @@ from tests.federation.remote_runs import (
     run_star,
 )
 
+pytestmark = pytest.mark.medium
+
 DATA = load("synthetic", train=120, test=30, features=8, classes=8)
 
 

@@ -35,6 +35,8 @@ from tests.federation.remote_runs import (
     write_settings,
 )
 
+pytestmark = pytest.mark.medium
+
 
 def fetch_metrics_page(port: int) -> str:
     """Return the page for Prometheus; an empty one if nobody listens."""

@@ -46,6 +46,7 @@ class NodeWithoutModel(FailingStepNode):
         raise RuntimeError("no model")
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("rule", RULES)
 @pytest.mark.parametrize(("last", "roles"), [(FailingStepNode(3), {}), (FixedModelNode(3), {4: "eval"})])
 def test_a_node_without_a_half_step_goes_on_from_its_model_not_from_its_first_neighbour(
@@ -77,6 +78,7 @@ class NonVectorNode(FixedModelNode):
         return self.step_result
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("rule", ["cs_plus", "trimmed_mean"])
 @pytest.mark.parametrize(
     "made", [[3.0, 3.0], np.ones(2), torch.ones(1, 2), torch.ones(2).long(), torch.ones(2).to_sparse()]

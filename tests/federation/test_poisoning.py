@@ -29,6 +29,7 @@ def server_inputs(monkeypatch):
     return rounds
 
 
+@pytest.mark.medium
 def test_neurotoxin_masks_each_step_and_has_the_median_length(server_inputs):
     train_under_attack("neurotoxin(length=median, masked=0.2)", rounds=1)
     honest, sent = torch.stack([server_inputs[0][node] for node in range(4)]), server_inputs[0][4]
@@ -39,6 +40,7 @@ def test_neurotoxin_masks_each_step_and_has_the_median_length(server_inputs):
     assert 0.5 < torch.cosine_similarity(sent, masked_once, dim=0) < 0.9999
 
 
+@pytest.mark.medium
 def test_a_backdoor_fades_after_its_attackers_have_left():
     staying, leaving = (
         [
@@ -52,6 +54,7 @@ def test_a_backdoor_fades_after_its_attackers_have_left():
     assert staying[-1] > leaving[-1] + 0.3
 
 
+@pytest.mark.medium
 def test_adaptive_attackers_send_one_update_that_the_filter_keeps(server_inputs):
     reports = train_under_attack("adaptive_backdoor", FILTER_AGGREGATOR, rounds=3)
     assert all(torch.equal(vectors[4], vectors[5]) for vectors in server_inputs.values())
@@ -66,6 +69,7 @@ def test_a_preview_leaves_the_memory_of_the_server_as_it_is():
     assert torch.equal(preview.value, server.aggregate(heard).value)
 
 
+@pytest.mark.medium
 def test_an_adaptive_attacker_resumes_bit_by_bit(server_inputs, tmp_path):
     train_under_attack("adaptive_backdoor", FILTER_AGGREGATOR, rounds=3)
     train_under_attack("adaptive_backdoor", FILTER_AGGREGATOR, rounds=2, federation={"checkpoint": str(tmp_path)})
@@ -76,6 +80,7 @@ def test_an_adaptive_attacker_resumes_bit_by_bit(server_inputs, tmp_path):
     assert torch.equal(server_inputs[5][4], server_inputs[2][4])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("name", "aggregator", "settings"),
     [

@@ -30,6 +30,8 @@ from tests.federation.remote_runs import (
     write_settings,
 )
 
+pytestmark = pytest.mark.medium
+
 
 def test_workers_wait_for_a_server_that_was_stopped_and_it_loses_no_round(tmp_path: Path) -> None:
     """Ctrl-C cancels the server. It saves a round for which no checkpoint was due."""

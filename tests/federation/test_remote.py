@@ -38,6 +38,7 @@ from tests.federation.remote_runs import (
 # ---------------------------------------------------------------------- a run in which all goes well
 
 
+@pytest.mark.medium
 def test_server_and_workers_end_each_round_with_the_same_model_and_it_learns() -> None:
     """The configured lr and momentum count at the server, too."""
     settings = make_star_settings(free_port(), honest=3, byzantine=1, federation={"rounds": 10, "quorum": 4})
@@ -70,6 +71,7 @@ async def aggregate_twice_per_round(node: NodeContext) -> None:
             await node.apply(heard.values[node.centre], t)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("exchange", ["gradients", "updates"])
 @pytest.mark.parametrize("program", [None, pytest.param("aggregate_twice_per_round", id="clipped_twice")])
 def test_processes_make_the_same_model_bit_by_bit_as_one_process(exchange: str, program: str | None) -> None:
@@ -81,6 +83,7 @@ def test_processes_make_the_same_model_bit_by_bit_as_one_process(exchange: str, 
     assert server.model.digest() == compute_simulated_digest(settings)
 
 
+@pytest.mark.medium
 def test_the_server_tells_how_often_a_backdoor_works() -> None:
     sections = {"training": {"lr": 0.3, "local_steps": 5}, "federation": {"exchange": "updates"}}
     settings = make_star_settings(
@@ -116,6 +119,7 @@ def test_workers_may_come_before_their_server_and_one_may_come_late() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.medium
 def test_a_worker_that_is_too_slow_costs_its_own_vectors_alone() -> None:
     async def main() -> None:
         settings = make_star_settings(free_port(), honest=3, federation={"rounds": 8, "quorum": 2, "deadline": 0.05})
@@ -241,6 +245,7 @@ def run_star_with_client(client_script: Any, **federation: Any) -> Server:
     return asyncio.run(main())
 
 
+@pytest.mark.medium
 def test_a_silent_worker_costs_one_deadline_a_round_and_is_named() -> None:
 
     async def register_and_stay_silent(server: Server) -> None:
@@ -253,6 +258,7 @@ def test_a_silent_worker_costs_one_deadline_a_round_and_is_named() -> None:
     assert max(report.seconds for report in server.history) < server.common.rounds.patience
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("said", "reason"),
     [
@@ -291,6 +297,7 @@ def test_invalid_messages_are_refused_and_attributed(said: dict[str, Any], reaso
     assert not server.network.mailbox("server").refused.keys() & {0, 1, 2}
 
 
+@pytest.mark.medium
 def test_a_late_vector_does_not_count_in_the_next_round() -> None:
 
     async def send_late_updates(server: Server) -> None:
@@ -307,6 +314,7 @@ def test_a_late_vector_does_not_count_in_the_next_round() -> None:
     assert all(3 in report.missing and 3 not in report.weights for report in server.history)
 
 
+@pytest.mark.medium
 def test_a_vector_of_nan_is_rejected_and_one_sent_twice_counts_once() -> None:
     async def send_nan_twice(server: Server) -> None:
         client = await ScriptedClient.register(server, 3)
@@ -319,6 +327,7 @@ def test_a_vector_of_nan_is_rejected_and_one_sent_twice_counts_once() -> None:
     assert server.network.mailbox("server").refused[3]["sent twice"] == 1
 
 
+@pytest.mark.medium
 def test_a_second_registration_is_refused_and_blocks_nobody_and_a_dead_one_is_replaced() -> None:
     """A node cannot register the id of another, from another connection."""
 
@@ -386,6 +395,7 @@ def test_a_worker_with_another_file_ends_with_the_reason() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.medium
 def test_a_frame_longer_than_the_model_is_refused_before_it_is_read() -> None:
     async def send_oversized_update(server: Server) -> None:
         client = await ScriptedClient.register(server, 3)
@@ -415,6 +425,7 @@ def test_a_worker_that_asks_again_and_again_is_sent_the_model_once_a_round() -> 
     assert len(inits) <= 1 + 4
 
 
+@pytest.mark.medium
 def test_a_worker_whose_model_differs_is_reported_and_sent_the_right_one() -> None:
     async def main() -> None:
         deployment = make_deployment_from_settings(make_star_settings(free_port(), honest=3, federation={"rounds": 60}))
@@ -507,6 +518,7 @@ def test_a_hundred_thousand_messages_are_encoded_and_decoded_and_none_is_refused
             assert decode_frame(header, np.empty(0, np.uint8)).body == value
 
 
+@pytest.mark.medium
 def test_no_message_on_an_authenticated_link_is_refused_and_a_replayed_one_ends_it(tmp_path: Path) -> None:
     """The link has TLS, with a key for each side."""
     folders, count = create_trusted_keys(tmp_path, "server", "worker-0"), 5_000

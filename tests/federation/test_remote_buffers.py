@@ -46,6 +46,7 @@ def pack_filled_buffers(**values: float) -> Any:
     return SharedBuffers(net, CONTRACT).pack()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("more", [{}, {"federation__bits": 16, "model__keep": "best", "federation__rounds": 1}])
 def test_the_server_tests_and_saves_the_median(tmp_path: Path, more: Any) -> None:
     warnings: list[str] = []
@@ -63,6 +64,7 @@ def test_the_server_tests_and_saves_the_median(tmp_path: Path, more: Any) -> Non
     assert not warnings
 
 
+@pytest.mark.medium
 def test_a_resumed_run_and_its_new_workers_go_on_from_the_saved_buffers(tmp_path: Path) -> None:
     more = {"federation__checkpoint": str(tmp_path / "saved"), "federation__resume": True}
     asyncio.run(run_processes(make_processes(make_batchnorm_deployment(tmp_path, **more)).values()))
@@ -117,6 +119,7 @@ async def wait_for_two_workers(server: Server) -> None:
     await server._wait_until(lambda: len(server.network.lines) == 2, None)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("old", "count"), [(1, 10), (3, 0)])
 def test_workers_without_buffers_take_part(tmp_path: Path, old: int, count: int) -> None:
     deployment, warnings = make_batchnorm_deployment(tmp_path), []
@@ -128,6 +131,7 @@ def test_workers_without_buffers_take_part(tmp_path: Path, old: int, count: int)
     assert ["2 workers, and 1 sent" in line for line in warnings] == ([] if count else [True])
 
 
+@pytest.mark.medium
 def test_workers_send_no_buffers_to_a_server_that_does_not_ask(tmp_path: Path) -> None:
     deployment = make_batchnorm_deployment(tmp_path)
     server = ServerWithoutBuffers(deployment)

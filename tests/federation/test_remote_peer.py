@@ -69,6 +69,7 @@ async def gossip_with_delaying_peer(node: NodeContext) -> None:
         await node.adopt(await node.aggregate(t, await node.recv("half", t, node.senders(t)), own), t)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("topology", "aggregator", "program"),
     [
@@ -135,6 +136,7 @@ def test_a_node_that_jumps_has_the_vectors_that_came_before_it_knew_the_round() 
     assert [*asyncio.run(main()).values] == [0, 2, 4]
 
 
+@pytest.mark.medium
 def test_peers_learn_beside_an_attacker() -> None:
     outcomes = asyncio.run(
         run_peers(make_peers(make_gossip_settings(honest=4, byzantine=1, federation={"rounds": 15})))
@@ -142,6 +144,7 @@ def test_peers_learn_beside_an_attacker() -> None:
     assert min(outcome.metrics["accuracy"] for outcome in outcomes[:4]) > 0.8
 
 
+@pytest.mark.medium
 def test_a_killed_peer_stops_nobody_and_catches_up_after_a_restart() -> None:
     deployment = make_deployment_from_settings(
         make_gossip_settings(honest=4, federation={"rounds": 120}, metrics={"every": 200})
@@ -171,6 +174,7 @@ def test_a_killed_peer_stops_nobody_and_catches_up_after_a_restart() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.medium
 def test_a_silent_neighbour_is_waited_for_until_the_deadline_alone() -> None:
     """The aggregation waits for its quorum, not for one neighbour."""
     deployment = make_deployment_from_settings(
@@ -198,6 +202,7 @@ def test_a_silent_neighbour_is_waited_for_until_the_deadline_alone() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.medium
 def test_messages_of_a_non_neighbour_are_refused() -> None:
     deployment = make_deployment_from_settings(
         make_gossip_settings(honest=4, federation={"topology": "ring", "quorum": 2, "rounds": 3})

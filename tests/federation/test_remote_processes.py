@@ -42,7 +42,6 @@ from tests.namespaces import find_skip_reason, start_hosts
 from tests.preloaded import preloaded_python
 
 
-@pytest.mark.smoke
 @pytest.mark.slow
 def test_the_local_script_runs_over_tls_and_exits_with_0() -> None:
     result = subprocess.run(
@@ -108,6 +107,7 @@ def test_a_killed_worker_a_silent_one_and_a_killed_server_do_not_end_the_run(tmp
     assert all(len(report["digests"]) == 1 for report in all_rounds)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("aggregator", ["median", "centered_clipping(tau=0.1)"])
 def test_a_restarted_server_ends_with_the_model_of_a_run_without_a_crash(tmp_path: Path, aggregator: str) -> None:
     """No round is applied twice or lost, though the checkpoint is three rounds old: bit by bit."""
@@ -146,6 +146,7 @@ def test_a_restarted_server_ends_with_the_model_of_a_run_without_a_crash(tmp_pat
     assert digest == compute_simulated_digest(settings)
 
 
+@pytest.mark.medium
 def test_an_unwritable_checkpoint_is_reported_and_the_run_goes_on(tmp_path: Path) -> None:
     disk = tmp_path / "disk"
 
@@ -162,6 +163,7 @@ def test_an_unwritable_checkpoint_is_reported_and_the_run_goes_on(tmp_path: Path
     assert {outcome.digest for outcome in outcomes} == {server.model.digest()}
 
 
+@pytest.mark.medium
 def test_a_slow_disk_stalls_no_link_and_the_file_is_the_round_s_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -218,6 +220,7 @@ def test_a_slow_disk_stalls_no_link_and_the_file_is_the_round_s_state(
     assert torch.equal(state["velocity"], server.model.velocity)
 
 
+@pytest.mark.medium
 def test_a_server_that_finds_all_rounds_done_tells_its_workers(tmp_path: Path) -> None:
     """The server is killed after its last step, before it says stop."""
     settings = make_star_settings(free_port(), federation={"rounds": 2, "checkpoint": str(tmp_path), "resume": True})
@@ -228,6 +231,7 @@ def test_a_server_that_finds_all_rounds_done_tells_its_workers(tmp_path: Path) -
     assert {outcome.rounds for outcome in outcomes} == {2}
 
 
+@pytest.mark.medium
 def test_a_checkpoint_of_another_run_is_refused(tmp_path: Path) -> None:
     federation_keys = {"rounds": 2, "checkpoint": str(tmp_path), "resume": True}
     asyncio.run(run_star(make_star_settings(free_port(), federation=federation_keys)))

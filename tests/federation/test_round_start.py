@@ -44,6 +44,7 @@ def test_the_rule_gets_the_model_from_before_the_step(kind, lockstep):
     torch.testing.assert_close(federation[0].x, expected)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("rounds", [{}, {"churn": 0.4, "loss": 0.3}, {"loss": 0.4, "staleness": 2}])
 def test_lockstep_has_the_same_models_with_unequal_missing_and_stale_neighbours(rounds):
     assert_lockstep_changes_nothing("small_world(k=6, beta=0.3)", "auto", ("ipm",), rounds=rounds, count=3)
@@ -75,6 +76,7 @@ def test_a_ledger_can_be_checked(tmp_path):
     assert check(tmp_path / "0.jsonl", tmp_path / "inputs") == []
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("lockstep", [False, True])
 @pytest.mark.parametrize("rule", ["auto", "ios", "bridge"])
 def test_an_attacker_that_trains_follows_the_honest_models(rule, lockstep):

@@ -187,6 +187,7 @@ def test_each_key_is_compared_or_has_a_reason() -> None:
     assert compared | REFUSED.keys() | NOT_COMPARED.keys() == {key for key, *_ in key_table.describe_keys()}
 
 
+@pytest.mark.sweep(quick=11)
 @pytest.mark.parametrize("key", REFUSED)
 def test_node_refuses_a_listed_key(key: str) -> None:
     with pytest.raises(SpecError, match=f"{key}: `byzflow node`"):
@@ -221,6 +222,7 @@ def find_smallest_valid_settings(graph: Keys, aggregator: str) -> Keys | None:
     return None
 
 
+@pytest.mark.medium
 def test_a_resumed_server_and_new_workers_take_the_rate_of_their_round(tmp_path: Path) -> None:
     def train_to_digest(rounds: int, **more: Any) -> str:
         config = make_config(GRADIENTS | SCHEDULE | {"federation.rounds": rounds, "nodes.count": 2} | more)
@@ -278,6 +280,7 @@ def test_a_peer_that_jumps_does_not_use_its_old_model() -> None:
     assert 3 not in peers[3].history[0].weights
 
 
+@pytest.mark.medium
 def test_sites_with_their_own_data_report_their_validation(tmp_path: Path) -> None:
     file = tmp_path / "table.csv"
     file.write_text("a,y\n" + "".join(f"{k % 7},{k % 2}\n" for k in range(60)))

@@ -62,12 +62,14 @@ def config_file(tmp_path: Path) -> str:
     return str(path)
 
 
+@pytest.mark.medium
 def test_the_example_learns_with_three_of_ten_malicious() -> None:
     result = invoke_run(str(EXAMPLE), "--json")
     assert result.exit_code == 0, result.output
     assert json.loads(result.stdout)["metrics"]["accuracy"] >= 0.88  # the plain mean has 0.09
 
 
+@pytest.mark.medium
 def test_the_default_aggregator_gives_the_attackers_of_the_example_little_weight() -> None:
     result = invoke_run(str(EXAMPLE), "--json", DIGESTS_OPTION, "--set=aggregation.aggregator=arc | caf")
     assert result.exit_code == 0, result.output
@@ -124,6 +126,7 @@ def test_rounds_go_to_a_file_and_the_last_is_evaluated(config_file: str, tmp_pat
     assert [bool(row[6]) for row in rows[1:]] == [False, True, True]
 
 
+@pytest.mark.medium
 def test_the_rounds_of_a_gossip_run_make_a_picture(config_file: str, tmp_path: Path) -> None:
     rounds = tmp_path / "rounds.jsonl"
 

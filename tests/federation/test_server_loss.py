@@ -38,6 +38,7 @@ def make_loss_selection_federation(members=None, **options):
     return Federation(members, "star", "loss_selection", **options)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("exchange", ["gradients", "updates"])
 def test_two_attackers_of_five_get_no_weight_without_f(exchange):
     history = make_loss_selection_federation(exchange=exchange).train(8)
@@ -45,6 +46,7 @@ def test_two_attackers_of_five_get_no_weight_without_f(exchange):
     assert history[-1].metrics["accuracy"] > 0.8
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("exchange", ["gradients", "updates"])
 def test_the_function_sees_the_next_model_and_changes_nothing(exchange):
     def make_members():
@@ -66,6 +68,7 @@ def test_the_function_sees_the_next_model_and_changes_nothing(exchange):
     assert any(torch.allclose(model, members[0].get_parameters(), atol=1e-6) for model in models[-9:])
 
 
+@pytest.mark.medium
 def test_a_resumed_run_equals_a_whole_one(tmp_path):
     whole = make_loss_selection_federation()
     whole.train(4)
@@ -114,6 +117,7 @@ def make_loss_selection_settings(**sections):
     )
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("exchange", ["gradients", "updates"])
 def test_a_file_gives_the_same_model_in_one_process_and_in_many(exchange):
     settings = make_loss_selection_settings(data={"server_share": 0.1}, federation={"quorum": 4, "exchange": exchange})
@@ -123,6 +127,7 @@ def test_a_file_gives_the_same_model_in_one_process_and_in_many(exchange):
     assert server.model.digest() == compute_simulated_digest(settings)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("aggregator", ["loss_selection", "fltrust"])
 def test_the_server_follows_a_schedule_of_step_sizes(aggregator):
     settings = {"federation": {"rounds": 3}, "nodes": {"count": 3}, "training": {"milestones": [1]}}

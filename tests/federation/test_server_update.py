@@ -23,6 +23,8 @@ from tests.federation.remote_runs import (
 )
 from tests.federation.stub_nodes import FixedGradientNode
 
+pytestmark = pytest.mark.medium
+
 MALICIOUS_IDS = [0, 1, 2]  # malicious nodes of five
 
 

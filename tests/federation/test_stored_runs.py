@@ -49,6 +49,7 @@ def test_the_bytes_of_all_checkpoints_grow_with_the_rounds(tmp_path):
     assert count_written_bytes(90) < 3.3 * count_written_bytes(30)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("damage", ["none", "newest checkpoint", "history", "no history"])
 def test_a_resumed_run_has_its_reports_or_says_that_it_lacks_them(tmp_path, caplog, recwarn, damage):
     whole = train_with_checkpoint(13, None).metric("loss")
@@ -64,6 +65,7 @@ def test_a_resumed_run_has_its_reports_or_says_that_it_lacks_them(tmp_path, capl
     assert len(re.findall(r"no metrics.*first 6 rounds", caplog.text)) == ("history" in damage)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("lost_bytes", "lost_rounds"), [(1, []), (10, [5])])
 def test_a_history_that_is_cut_short_gives_its_whole_reports_and_is_kept(tmp_path, caplog, lost_bytes, lost_rounds):
     whole = train_with_checkpoint(10, None).metric("loss")
@@ -78,6 +80,7 @@ def test_a_history_that_is_cut_short_gives_its_whole_reports_and_is_kept(tmp_pat
     assert caplog.text.count("rounds 6 to 6") == len(lost_rounds)
 
 
+@pytest.mark.medium
 def test_a_run_that_starts_anew_keeps_the_earlier_checkpoint(tmp_path, caplog):
     whole = train_with_checkpoint(9, None).metric("loss")
     train_with_checkpoint(7, tmp_path)

@@ -48,6 +48,7 @@ def read_second_column(name, separator):
     return [line.split(separator)[1] for line in Path(name).read_text().splitlines()[1:]]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "arguments", [("footer.csv",), ("right.xlsx",), ("no_names.csv", "data.label=3"), ("plus_and_minus.csv",)], ids=str
 )
@@ -105,6 +106,7 @@ def test_a_rare_class_is_counted_and_has_its_recall():
     assert metrics["balanced_accuracy"] == pytest.approx((metrics["recall/ill"] + metrics["recall/well"]) / 2)
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
@@ -120,6 +122,7 @@ def test_all_rows_are_read(arguments, text):
     assert text in split.told
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("name", "sizes"), [("train_and_test", (50, 30)), ("training_and_testing", (4, 4))])
 def test_a_folder_keeps_its_test_set(name, sizes):
     split, _ = train_on_file(name)

@@ -57,6 +57,7 @@ def test_a_merged_cell_counts_in_each_of_its_rows(tmp_path: Path) -> None:
     assert list_cells(samples.labels) == ["no", "no", "yes", "no"]
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(("rate", "decimal", "pay"), [("0,16", "", 58160), (0.16, ",", 58160), (0.16, "", 58.16)])
 def test_text_in_a_workbook_follows_the_decimal_mark(tmp_path: Path, rate: Any, decimal: str, pay: float) -> None:
     rows = [["pay", "rate", "label"], ["58.160", rate, "no"], [2.125, 0.5, "yes"]]

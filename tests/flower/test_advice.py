@@ -98,6 +98,7 @@ def copied_run_folder(attacked_run_folder, tmp_path):
     return shutil.copytree(attacked_run_folder, tmp_path / "other name")
 
 
+@pytest.mark.medium
 def test_the_checkpoint_alone_gives_the_round_and_the_exclusions(copied_run_folder, caplog):
     output = invoke_cli(
         *shlex.split(re.search("`byzflow (.*)`", invoke_cli("rewind", copied_run_folder).output)[1])
@@ -117,6 +118,7 @@ def test_the_checkpoint_alone_gives_the_round_and_the_exclusions(copied_run_fold
         assert parse_restart_options(invoke_cli("rewind", folder, "--round", 0).output)["exclude_nodes"] == [100, 102]
 
 
+@pytest.mark.medium
 def test_a_poisoned_round_gets_a_warning_with_a_clean_one(copied_run_folder):
     output = invoke_cli("rewind", copied_run_folder, "--round", 15).output
     clean = re.search(r"already contains suspect updates of node 102\. .* --round (\d+)", output)[1]
@@ -140,6 +142,7 @@ def test_a_resume_that_drops_an_exclusion_is_told_the_whole_list(copied_run_fold
     assert (list(strategy.audit[0].weights), list_warnings(caplog)) == ([101, 103, 104], [])
 
 
+@pytest.mark.medium
 def test_a_rollback_that_leaves_too_few_nodes_says_how_many_to_add(tmp_path):
     attacker = make_client(
         lambda message, arrays, metrics: make_reply(message, {k: v + 100 for k, v in arrays.items()}, metrics)
@@ -170,6 +173,7 @@ def test_an_excluded_site_with_a_new_id_is_not_reported_as_excluded(copied_run_f
     assert verdict == byzflow.make_verdict(tmp_path / "audit.jsonl")
 
 
+@pytest.mark.medium
 @needs_accountant
 @pytest.mark.parametrize("has_count", [True, False])
 def test_file_times_do_not_decide_which_folder_has_spent_more_privacy(has_count, tmp_path):
@@ -196,6 +200,7 @@ def test_file_times_do_not_decide_which_folder_has_spent_more_privacy(has_count,
     assert invoke_cli("rewind", later, "--round", 0).exit_code == 0
 
 
+@pytest.mark.medium
 def test_the_older_api_is_told_client_ids_to_exclude(tmp_path):
     def shift_first_array(result):
         first, *others = parameters_to_ndarrays(result.parameters)
@@ -279,6 +284,7 @@ def test_accepting_the_notice_on_a_step_of_training_does_not_change_the_evaluati
     assert (after.losses, after.accuracies, list_warnings(caplog)) == (before.losses, before.accuracies, [])
 
 
+@pytest.mark.medium
 def test_an_explicit_median_of_buffers_wins_over_the_guess_and_survives_its_advice(caplog):
     change = differences.make_client_step(differences.INITIAL_WEIGHTS, factor=1)
     model = {"a.weight": differences.INITIAL_WEIGHTS, "norm.running_var": np.ones(3, np.float32)}
@@ -301,6 +307,7 @@ def test_an_explicit_median_of_buffers_wins_over_the_guess_and_survives_its_advi
     assert list_warnings(caplog) == []
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("names", [("norm.running_mean", "norm.running_var", "norm.num_batches_tracked"), "123"])
 def test_a_negative_variance_shows_differences_of_buffers_also_after_a_resume(names, tmp_path, caplog):
     change = differences.make_client_step(differences.INITIAL_WEIGHTS, factor=1)
@@ -337,6 +344,7 @@ def test_f_clients_with_negative_variances_do_not_end_the_median_of_buffers():
     assert result["norm.running_var"].tolist() == [1, 1, 1]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("nodes", "fraction", "f", "settings"),
     [
@@ -409,6 +417,7 @@ def test_the_minimum_for_a_fraction_draws_no_warning_of_its_own(caplog):
     assert list_warnings(caplog) == []
 
 
+@pytest.mark.medium
 def test_an_excluded_client_is_not_to_be_fixed_and_a_larger_sample_helps(caplog):
     run_strategy(Robust(FedAvg(fraction_train=0.75), RULE, f=1, exclude_nodes=[100]), make_grid(4), 4)
     assert "sample more clients" in pop_logged_advice(caplog, "smaller. (.*)")
@@ -416,6 +425,7 @@ def test_an_excluded_client_is_not_to_be_fixed_and_a_larger_sample_helps(caplog)
     assert list_warnings(caplog) == []
 
 
+@pytest.mark.medium
 def test_unequal_sizes_are_mentioned_once_and_declaring_them_comes_nearer_to_fedavg(caplog):
     sizes = dict(enumerate([1000, 1000, 1000, 10, 10, 10, 10], 100))
     nodes = make_grid(
@@ -430,6 +440,7 @@ def test_unequal_sizes_are_mentioned_once_and_declaring_them_comes_nearer_to_fed
     assert np.linalg.norm(sized - plain) < np.linalg.norm(equal - plain) / 2
 
 
+@pytest.mark.medium
 @needs_accountant
 @pytest.mark.parametrize("is_outside", [True, False])
 def test_the_advice_on_a_privacy_wrapper_leads_to_a_reported_epsilon(is_outside, caplog):
@@ -492,6 +503,7 @@ def test_a_longer_timeout_restores_the_whole_step(caplog):
 # The log
 
 
+@pytest.mark.medium
 def test_a_healthy_run_logs_its_settings_and_its_verdict_and_nothing_between(tmp_path, caplog):
     run_strategy(
         Robust(FedAvg(), "auto", f=1, checkpoint=tmp_path, audit_file=tmp_path / "audit.jsonl"), make_grid(5), 12
@@ -500,6 +512,7 @@ def test_a_healthy_run_logs_its_settings_and_its_verdict_and_nothing_between(tmp
     assert not [line for line in list_byzflow_log_lines(caplog) if line.startswith("aggregate_")]
 
 
+@pytest.mark.medium
 def test_a_lasting_fault_is_logged_when_it_begins_and_when_it_ends(caplog):
     def send_bad_count_in_rounds_2_to_4(message, arrays, metrics):
         is_broken = 2 <= message.content["config"]["server-round"] <= 4
@@ -511,6 +524,7 @@ def test_a_lasting_fault_is_logged_when_it_begins_and_when_it_ends(caplog):
     assert "round 5: node 100 is accepted again" in second
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("silent", [set(), {106}])
 def test_dropouts_are_quiet_unless_they_last(silent, caplog):
     class GridWithDropouts(LocalGrid):
@@ -538,6 +552,7 @@ def test_names_give_no_markup_in_markdown(tmp_path):
 # Errors, and the older API
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("first", [{}, {"other": np.zeros(2)}, {"w": np.zeros(80)}])
 def test_a_placeholder_as_initial_model_gets_the_remedy(first):
     nodes = differences.make_grid_from_fit(lambda node, sent: {"w": np.ones(3)})

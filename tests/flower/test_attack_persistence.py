@@ -24,6 +24,7 @@ def reply_with_integer_counters(message, arrays, metrics):
     return make_reply(message, arrays | counters, metrics)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("attack", "is_mod"),
     [("sign_flip", False), ("rop(z=1)", False), ("covert_push", False), ("sign_flip", True), ("poisoned_fl", True)],

@@ -43,6 +43,7 @@ def read_arrays(reply: Message) -> dict[str, np.ndarray]:
     return to_numpy(reply.content["arrays"])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("attack", ["sign_flip(scale=8)", "ipm(tau=8)"])
 def test_an_attack_takes_over_fedavg_but_not_robust(attack: str) -> None:
     attack_free = measure_target_distance(run_strategy(FedAvg(), make_grid(), ROUNDS).arrays)
@@ -57,6 +58,7 @@ def test_an_attack_takes_over_fedavg_but_not_robust(attack: str) -> None:
     assert not any(audit.rejected for audit in robust.audit)  # well-formed lies: the rule, not the reader, bears them
 
 
+@pytest.mark.medium
 def test_flowers_own_strategies_can_be_attacked() -> None:
     attacked = run_strategy(FedMedian(), AttackedGrid(make_grid(), "sign_flip(scale=8)", f=3), ROUNDS)
     assert measure_target_distance(attacked.arrays) > 1.5 * measure_target_distance(
@@ -150,6 +152,7 @@ def train_single_client():
     return run_strategy(strategy, make_grid(1), 1).arrays
 
 
+@pytest.mark.medium
 def test_noise_differs_between_rounds_and_repeats_between_runs() -> None:
     def collect_attack_noise() -> list[np.ndarray]:
         strategy, attacked = ReplyRecordingFedAvg(), AttackedGrid(make_grid(), "gaussian", f=1)
@@ -165,6 +168,7 @@ def test_noise_differs_between_rounds_and_repeats_between_runs() -> None:
 # -- attacks that know the defence, and those that use what their own clients computed
 
 
+@pytest.mark.medium
 def test_an_adaptive_attack_is_fitted_to_the_strategy_that_is_attacked() -> None:
     attacker_weights = []
     for against in ("mean", None):  # None: the strategy itself
@@ -176,6 +180,7 @@ def test_an_adaptive_attack_is_fitted_to_the_strategy_that_is_attacked() -> None
     assert attacker_weights[1] >= 3  # as far as krum picks it
 
 
+@pytest.mark.medium
 def test_an_adaptive_attack_knows_what_the_strategy_remembers() -> None:
     robust = Robust(FedAvg(), "momentum | trimmed_mean", f=2)
     states = []
@@ -190,6 +195,7 @@ def test_an_adaptive_attack_knows_what_the_strategy_remembers() -> None:
     assert not any(audit.kept_model for audit in robust.audit)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("broken", [1, 3])
 def test_an_adaptive_attack_follows_the_defence_when_honest_replies_are_malformed(broken: int) -> None:
     nan = make_client(
@@ -261,6 +267,7 @@ def test_the_honest_rows_are_in_the_order_of_the_nodes() -> None:
         )
 
 
+@pytest.mark.medium
 def test_zero_attackers_change_no_reply() -> None:
     result, attack_free = (
         run_strategy(FedAvg(), AttackedGrid(make_grid(), "nan", f=0), 2),

@@ -75,6 +75,7 @@ def test_distances_are_those_of_the_updates_to_the_one_result(spec: str) -> None
         assert audit.distances[node] == pytest.approx(expected, abs=1e-5)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     "spec",
     weekly_except(["krum", "median", "nnm | trimmed_mean", "geometric_median", "sign_majority"], ["krum", "median"]),

@@ -18,6 +18,8 @@ from tests.flower.faulty_clients import reply_with_far_model, reply_with_wrong_k
 from tests.flower.federation import make_client, make_grid, run_strategy
 from tests.flower.unreliable_grids import GridWithLostReplies
 
+pytestmark = pytest.mark.medium
+
 
 @pytest.fixture(scope="module")
 def audit_path(tmp_path_factory: pytest.TempPathFactory) -> Path:

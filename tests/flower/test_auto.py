@@ -29,6 +29,7 @@ SERVER_RULE = ADVISED["server"]
 SERVER_RULE_WITH_F = expand_auto("auto(f=1)", SERVER_RULE, None)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("options", [{"f": 2}, {"fraction": 0.2}, {"f": 1, "per_layer": True}])
 def test_auto_trains_as_its_rule_and_logs_it(options: dict[str, Any], caplog: pytest.LogCaptureFixture) -> None:
     named = Robust(FedAvg(), SERVER_RULE, **options)
@@ -46,6 +47,7 @@ def test_without_attackers_it_is_the_mean() -> None:
     assert str(legacy.Robust(OlderFedAvg(), "auto", f=1).robust.operator) == SERVER_RULE_WITH_F
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("spec", ["auto", "momentum | auto"])
 def test_a_resumed_run_keeps_its_rule(
     spec: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

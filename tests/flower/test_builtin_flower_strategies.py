@@ -42,6 +42,7 @@ def raise_out_of_memory(message, arrays, metrics):
     raise RuntimeError("out of memory")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("flower_strategy", EQUIVALENT_SPECS)
 def test_one_malformed_reply_ends_every_strategy_of_flowers(flower_strategy) -> None:
     hostile = {
@@ -76,6 +77,7 @@ def test_one_claim_owns_the_loss_that_every_strategy_of_flowers_reports(flower_s
     assert robust_loss > 0
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "change",
     [
@@ -94,6 +96,7 @@ def test_krum_of_flowers_drops_an_honest_client_for_what_is_no_update(change) ->
     assert select_with_byzflow_krum(hostile, make_initial_model(**COUNTER)) == best
 
 
+@pytest.mark.medium
 def test_one_crash_stops_differential_privacy_in_flower() -> None:
     def make_private_fedavg():
         return DifferentialPrivacyServerSideFixedClipping(FedAvg(), 0.0, 100.0, CLIENTS)

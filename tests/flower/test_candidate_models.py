@@ -38,6 +38,7 @@ def collect_candidate_models(dtypes, **options):
     return copies
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("dtypes", [["f4"], ["f2"], ["f8"], [">f4"], ["f4", "f2"], ["f4", "f8"]], ids=str)
 def test_flower_gets_the_same_models_and_may_keep_them(dtypes, monkeypatch):
     kernel_results = collect_candidate_models(dtypes, differences=())

@@ -42,6 +42,7 @@ from tests.flower.unreliable_grids import train_until_interrupted
 MOMENTUM = "momentum | trimmed_mean"
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     "make_strategy",
     [
@@ -120,6 +121,7 @@ class CostTracker:
         self.cost = 0.0
 
 
+@pytest.mark.medium
 def test_a_start_with_a_short_first_phase_resumes(tmp_path: Path) -> None:
     class WarmUpFedAvg(FedAvg):
         def start(self, grid: Any, initial_arrays: ArrayRecord, num_rounds: int = 3, **more: Any) -> Result:

@@ -59,6 +59,7 @@ def list_logged_nodes(caplog):
     return [message.split()[1] for message in caplog.messages if message.startswith("node ")]
 
 
+@pytest.mark.sweep(quick=2)
 @on_both_apis
 @pytest.mark.parametrize(("examples", "f"), [(10**9, 1), (2000, 1), (10**9, 2), (1e308, 2)])
 def test_liars_weigh_as_honest_clients_and_are_named_once(api, examples, f, caplog):
@@ -68,6 +69,7 @@ def test_liars_weigh_as_honest_clients_and_are_named_once(api, examples, f, capl
     assert 'function_metrics="raw"' in caplog.text
 
 
+@pytest.mark.sweep(quick=3)
 @on_both_apis
 @pytest.mark.parametrize(("examples", "correct"), [(2000, 90), (10**9, 90), (10**9, 9 * 10**8)])
 def test_a_count_in_the_metrics_stays_in_proportion_to_the_examples(api, examples, correct):
@@ -75,6 +77,7 @@ def test_a_count_in_the_metrics_stays_in_proportion_to_the_examples(api, example
     assert result == pytest.approx({"total": 700, "mean": 0.9, "ratio": 0.9})
 
 
+@pytest.mark.sweep(quick=3)
 @on_both_apis
 @pytest.mark.parametrize("value", [1e9, -1e308, math.nan, math.inf])
 def test_a_false_value_is_named_and_medians_withstand_it(api, value, caplog):
@@ -255,6 +258,7 @@ def test_the_loss_of_the_older_api_stays_in_the_honest_range():
         assert run_app(app, 1, f=1)[0]["evaluate"][0] == pytest.approx(0.3)
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(("choice", "warnings"), [(None, 1), ("own", 0), ("median", 0)])
 @pytest.mark.parametrize("strategy", [FedAvg, older.FedAvg])
 def test_the_plain_mean_tells_once_that_it_reports_means(strategy, choice, warnings, caplog):

@@ -37,6 +37,7 @@ from tests.flower.unreliable_grids import GridWithLostReplies
 PROGRAMS = Path(__file__).parents[1] / "data" / "inputs" / "programs"
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     "name", ["strategy_that_reads_local_steps", "older_api_metric_function", "frozen_copy_of_a_layer"]
 )
@@ -68,6 +69,7 @@ def wrap_with_irregular_metrics(client_fn):
     )
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     "kind", ["FedAvg", "FedMedian", "in a wrapper", "older FedAvg", "older FedMedian", "older, in a wrapper"]
 )
@@ -142,6 +144,7 @@ def test_a_mistake_in_a_metric_function_still_ends_the_run():
         )
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("clip", [False, True])
 def test_no_protected_number_leaves_the_range_of_honest_ones(clip):
     rng = random.Random(0)

@@ -19,6 +19,8 @@ from byzflow_flower import ClientLoss, LocalGrid, Robust, legacy, mods
 from byzflow_flower.robust import waiting
 from tests.flower.federation import make_client, make_initial_model, measure_target_distance, run_strategy, to_numpy
 
+pytestmark = pytest.mark.medium
+
 VALIDATORS = (5, 6)
 
 
@@ -101,6 +103,7 @@ def test_messages_have_the_config_of_the_strategy_which_notices_nothing():
     assert "robust-validation" not in config
 
 
+@pytest.mark.sweep(quick=0, ci=3)
 @pytest.mark.parametrize("failure", ["error", "nan", "late"])
 @pytest.mark.parametrize("first_call", [1, 5])
 def test_a_validator_that_fails_is_left_out_of_the_whole_round(failure, first_call, caplog):
@@ -118,6 +121,7 @@ def test_a_validator_that_fails_is_left_out_of_the_whole_round(failure, first_ca
     assert caplog.text.count("ClientLoss failed") == 1
 
 
+@pytest.mark.sweep(quick=0, ci=1)
 @pytest.mark.parametrize("failure", ["error", "nan", "late"])
 def test_without_any_validator_the_run_is_that_without_validation(failure, caplog):
     strategy, plain = make_robust_with_client_loss(), Robust(FedAvg(), "auto", f=1)

@@ -37,6 +37,7 @@ def get_concentration_warning(updates: Tensor, aggregator: str = "bounded_mean")
     return describe_concentration(operator, range(len(updates)), lambda: Rows.of(updates))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("aggregator", "options", "count"),
     [
@@ -106,6 +107,7 @@ def make_embedding() -> nn.Module:
     return nn.Sequential(nn.EmbeddingBag(2000, 32), nn.Linear(32, 6))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("optimizer", "lr"), [(torch.optim.SGD, 0.1), (torch.optim.Adam, 1e-3)])
 @pytest.mark.parametrize(
     ("make_model", "draw"),

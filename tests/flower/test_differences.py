@@ -33,6 +33,8 @@ from tests.flower.older_api import StubClientProxy
 from tests.flower.private_strategies import make_dp_strategy_with_accountant, needs_accountant
 from tests.tiers import weekly_case
 
+pytestmark = pytest.mark.medium
+
 
 class FedAvgSubclass(FedAvg):
     def aggregate_train(self, server_round: int, replies: Any) -> Any:

@@ -10,6 +10,8 @@ from byzflow.errors import SpecError
 from byzflow_flower import LocalGrid, Robust
 from tests.flower.federation import make_client, make_reply, run_strategy, to_numpy
 
+pytestmark = pytest.mark.medium
+
 FILTER = "arc | direction_filter | caf"
 
 

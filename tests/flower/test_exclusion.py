@@ -46,6 +46,7 @@ def negate_node_2_through_round_6(node, number, name, update):
     return -update if node == 2 and number <= 6 else update
 
 
+@pytest.mark.medium
 def test_the_log_has_one_line_for_the_exclusion_and_one_for_the_return(caplog):
     caplog.set_level(logging.INFO, "flwr")
     strategy, _ = train_five_clients(make_app_changing_updates(negate_node_2_through_round_6), 16)
@@ -55,6 +56,7 @@ def test_the_log_has_one_line_for_the_exclusion_and_one_for_the_return(caplog):
     assert byzflow.make_verdict(strategy).suspects == ["node 2"]
 
 
+@pytest.mark.medium
 def test_repeated_exclusions_of_a_node_are_logged_only_on_request(caplog):
     caplog.set_level(logging.DEBUG, "flwr")
     train_five_clients(
@@ -82,12 +84,14 @@ def test_a_client_that_repeats_its_reply_is_suspect_also_after_a_resume(tmp_path
     assert "repeats its previous reply" in strategy.audit[1].suspects[101]
 
 
+@pytest.mark.medium
 def test_a_resumed_run_keeps_the_exclusion(tmp_path):
     app = make_app_changing_updates(negate_node_2_through_round_6)
     train_five_clients(app, 3, checkpoint=tmp_path)
     np.testing.assert_allclose(train_five_clients(app, 6, checkpoint=tmp_path)[1], train_five_clients(app, 6)[1])
 
 
+@pytest.mark.medium
 def test_clients_that_send_different_arrays_are_still_judged():
     def omit_own_array(node, number, name, update):
         return None if name == str(node) else negate_node_2_through_round_6(node, number, name, update)
@@ -106,6 +110,7 @@ def test_validation_data_find_a_harm_that_the_directions_hide():
     assert strategy.audit[0].weights[2] == 0
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("change_update", "options", "sparse", "personal"),
     [
@@ -122,6 +127,7 @@ def test_each_warning_about_the_clipping_is_given_once(caplog, change_update, op
     assert caplog.text.count("personal layers") == personal
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("onset", "suspects"), [(0, []), (4, ["node 3"])])
 def test_a_loss_that_jumps_makes_a_suspect_and_one_that_was_always_high_does_not(onset, suspects):
     app = make_app_changing_updates(
@@ -139,6 +145,7 @@ def test_nobody_is_accused_if_the_updates_cancel_from_the_start():
     assert byzflow.make_verdict(strategy).suspects == []
 
 
+@pytest.mark.medium
 def test_gossip_clients_keep_their_evidence_in_their_context():
     app = make_app_changing_updates(negate_node_2_through_round_6)
     gossip_client(app, "auto", f=1)

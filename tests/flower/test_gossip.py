@@ -92,6 +92,7 @@ def test_graphs_that_are_refused() -> None:
         GossipStrategy("ring")
 
 
+@pytest.mark.medium
 def test_with_mean_on_the_complete_graph_every_node_has_fedavgs_model() -> None:
     local_grid = make_gossip_grid("mean", None)
     strategy = GossipStrategy("complete", NODES)
@@ -170,6 +171,7 @@ MALFORMED = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", MALFORMED)
 @pytest.mark.parametrize("graph", ["ring", "k_regular:4"])
 def test_a_malformed_neighbour_is_dropped_and_named_by_its_neighbours(name: str, graph: str) -> None:
@@ -187,6 +189,7 @@ def test_a_malformed_neighbour_is_dropped_and_named_by_its_neighbours(name: str,
     assert strategy.audit[-1].consensus_distance < 0.5
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(
     ("answer", "reason"),
     [
@@ -250,6 +253,7 @@ def test_an_error_of_the_superlink_is_attributed_to_the_lost_node() -> None:
         ]
 
 
+@pytest.mark.medium
 def test_finite_but_huge_numbers_move_nobody_under_the_rule_and_everybody_under_the_mean() -> None:
     attacker = make_answer_replacing_arrays(layer__weight=np.full((3, 4), 1e30, np.float32))
     for spec, f, survives in (("trimmed_mean", 1, True), ("nnm | trimmed_mean", 1, True), ("mean", None, False)):
@@ -279,6 +283,7 @@ def test_a_false_accusation_is_a_claim_of_one_node_and_bounded() -> None:
     assert all(len(line) < 1200 and "\n" not in line for line in audit.lines())
 
 
+@pytest.mark.medium
 def test_a_node_whose_model_became_infinite_is_named_and_goes_on_from_its_last_good_one() -> None:
     def send_inf_in_round_2(message: Message, model: dict[str, np.ndarray], metrics: dict[str, Any]) -> Message:
         if message.content["config"]["server-round"] == 2:
@@ -384,6 +389,7 @@ def test_digits_are_learned_by_robust_mixing_and_lost_by_the_mean(graph: str) ->
         logging.getLogger("flwr").setLevel(logging.INFO)
 
 
+@pytest.mark.medium
 def test_the_advised_rule_gets_the_model_from_before_the_training_and_other_rules_do_not() -> None:
     def record_sent_and_start_models(spec: str) -> tuple[list[Any], list[Any]]:
         sent: list[Any] = []
@@ -411,6 +417,7 @@ def test_the_advised_rule_gets_the_model_from_before_the_training_and_other_rule
     assert record_sent_and_start_models("ios")[1] == []
 
 
+@pytest.mark.medium
 def test_the_advised_rule_withstands_a_far_model() -> None:
     strategy = GossipStrategy("k_regular:4", NODES)
     run_gossip(
@@ -469,6 +476,7 @@ def test_a_node_that_returns_under_a_new_id_is_named_once(caplog: pytest.LogCapt
     assert caplog.text.count("node 3 is away, and the new node 77 has no place in the graph") == 1
 
 
+@pytest.mark.medium
 def test_a_client_keeps_its_drift_unless_its_run_began_without_one() -> None:
     nodes = make_gossip_grid("auto")
     _store_state(nodes.contexts[100], {"sender_evidence": ByNode()})

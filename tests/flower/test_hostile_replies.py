@@ -44,6 +44,7 @@ def classify_fedavg_outcome(case: HostileCase) -> str:
         return "ends"
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("name", CASES)
 @pytest.mark.filterwarnings("ignore::RuntimeWarning", "ignore:Casting complex")
 def test_plain_flower_and_robust_side_by_side(name: str, caplog: pytest.LogCaptureFixture) -> None:
@@ -143,6 +144,7 @@ EVALUATION_CASES = {
 }
 
 
+@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize("name", EVALUATION_CASES)
 def test_malicious_evaluation_replies_do_not_move_the_metrics(name: str) -> None:
     changes, reason = EVALUATION_CASES[name]

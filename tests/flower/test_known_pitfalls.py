@@ -54,6 +54,7 @@ def test_label_flipping_attacks_under_plain_fedavg() -> None:
     assert measure_distance_with_attackers(0, 1) > 1
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("spec", ["clipping(c=2) | mean", "clipping(c=2) | median", "arc(f=1) | mean", "cge(f=1)"])
 def test_rules_of_norms_act_on_updates_and_not_on_the_model(spec: str) -> None:
     """ByzFL and FLPoison clip whole models: a bound of 2 shrinks one of norm 160 to nearly nothing."""

@@ -34,6 +34,7 @@ class CustomSamplingFedAvg(FedAvg):
         return [Message(RecordDict({"arrays": arrays, "config": config}), node, "train") for node in nodes]
 
 
+@pytest.mark.sweep(quick=1, ci=6)
 @pytest.mark.parametrize("kind", [FedAvg, FedAvgSubclass, CustomSamplingFedAvg])
 @pytest.mark.parametrize(
     ("settings", "f", "sampled"),

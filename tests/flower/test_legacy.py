@@ -42,6 +42,7 @@ STRATEGIES: dict[str, Callable[[], Strategy]] = {
 }
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_with_mean_and_no_attack_it_equals_the_wrapped_strategy(name: str) -> None:
     plain, _ = run_fit_rounds(STRATEGIES[name]())
@@ -117,6 +118,7 @@ HOSTILE_RESULTS: dict[str, tuple[ResultChange, str]] = {
 }
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("name", HOSTILE_RESULTS)
 def test_a_hostile_result_is_rejected_and_named(name: str) -> None:
     lie, reason = HOSTILE_RESULTS[name]
@@ -235,6 +237,7 @@ def measure_changes_with_partial_replies(shapes, places, rounds=1, of_first=None
     ]
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("places", [(0, 1), (0, 3), (1, 2), (2, 3), (0, 1, 3)])
 def test_clients_may_leave_out_arrays_anywhere(places) -> None:
     assert measure_changes_with_partial_replies([(2, 3), 3, (3, 4), 4], places, rounds=2) == [

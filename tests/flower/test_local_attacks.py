@@ -76,6 +76,7 @@ LOSSES = {
 }
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("host", [run_attack_via_grid, run_attack_via_reply_filter, run_attack_via_mod])
 @pytest.mark.parametrize("loss", LOSSES)
 def test_one_answer_is_the_gradient_at_the_received_model(host, loss):
@@ -96,6 +97,7 @@ def test_small_arrays_pushes_against_the_received_model(host):
     torch.testing.assert_close(attacker[20:], -model[20:] * honest.norm() / model[20:].norm())
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("host", ["grid", "resumed grid", "mod"])
 def test_covert_push_remembers_the_earlier_rounds_of_its_client(host):
     names = [name for name, _ in make_network().named_parameters()]

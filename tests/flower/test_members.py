@@ -42,6 +42,7 @@ HISTORIES = {  # the live and the stale ids of each round, exclude_nodes in the 
 }
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("history", HISTORIES)
 def test_f_follows_the_members_across_resumes(history, tmp_path):
     rounds, retired, f = HISTORIES[history]
@@ -96,6 +97,7 @@ def test_errors_after_a_step_do_not_end_a_resumed_run(tmp_path):
     assert measure_target_distance(result.arrays) < 3
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     "rounds",
     [

@@ -263,6 +263,7 @@ def test_a_free_rider_sends_the_last_change_of_the_model_again() -> None:
     np.testing.assert_array_equal(request_update(4), [-1, -1, -1])
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("kind", [kind for kind in mods.MALFORMED if kind != "extra_metric"])
 def test_every_malformed_reply_is_rejected_and_counts(kind: str) -> None:
     local = make_grid(5, hostile=dict.fromkeys(range(5), make_app_with_mods(byzantine(mods.malformed(kind), f=2))))

@@ -52,6 +52,7 @@ def test_it_writes_flowers_layout_under_the_name_given(working_folder: Path) -> 
     }
 
 
+@pytest.mark.sweep(quick=7)
 @pytest.mark.parametrize(
     "name", ["../up", "a/b", "", "1st", "a--b", "-a", "a b", "ä", "a.b", "a" * 61, "torch", "Json", "class"]
 )
@@ -83,6 +84,7 @@ def generated_package_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> I
         del sys.modules[module]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("more", "learns"), [({}, True), ({"aggregator": "median"}, True), ({"validate": False}, True), ({"f": 0}, False)]
 )

@@ -24,6 +24,7 @@ def scale_arrays(arrays, factor):
     return {name: factor * array for name, array in arrays.items()}
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("clients", "f", "rule"), [(3, 1, None), (5, 1, "auto"), (6, 2, "direction_filter | auto"), (15, 3, None)]
 )
@@ -89,6 +90,7 @@ def test_the_run_config_drops_a_loss_that_its_aggregator_does_not_use(config, us
     assert ("ignores server_loss and max_validated" in caplog.text) != uses_loss
 
 
+@pytest.mark.medium
 def test_registered_names_are_used_if_they_are_plain_and_unique():
     grid = make_grid(5, {1: ATTACKER})
     names = {100: "Oslo", 101: "Bern", 102: "Bern", 103: "a\x1b[2J", 104: "Riga"}

@@ -56,6 +56,7 @@ def test_reads_what_flower_makes() -> None:
     assert not result.flags.writeable  # the peer's own bytes, not a copy
 
 
+@pytest.mark.sweep(quick=12)
 @pytest.mark.parametrize("length", range(len(to_npy_bytes(VALUES))))
 def test_refuses_every_truncation(length: int) -> None:
     with pytest.raises(BadArray):

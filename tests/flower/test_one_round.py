@@ -116,6 +116,7 @@ def train_heads(model, number):
     return replies | {NODES[-1]: None} if number == 3 else replies
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("frozen_size", [1, 3_000, pytest.param(300_000, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("options", [{}, {"loss": compute_loss}, {"aggregator": "nnm | trimmed_mean"}])
 def test_three_servers_give_the_same_weights_and_findings(options, frozen_size):
@@ -190,6 +191,7 @@ def test_a_resumed_server_survives_a_round_without_updates(form, has_start, fail
     assert repr(resumed.aggregate(failed, **options).value) == repr(server.aggregate(failed, **options).value)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("loss", [None, lambda model: float(np.square(model["w"][0] - 1).mean())])
 def test_whole_models_are_not_copied(loss):
     rng = np.random.default_rng(0)
@@ -314,6 +316,7 @@ def run_sampled_rounds(host, members):
     return history
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("host", [FlowerHost, PythonHost])
 def test_an_audit_omits_absent_suspects_and_its_readers_restore_them(host, tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(tables, "MAX_REPEATED_NODES", 5)
@@ -341,6 +344,7 @@ def test_an_audit_omits_absent_suspects_and_its_readers_restore_them(host, tmp_p
 TABLES = st.dictionaries(st.integers(0, 120).map(str), st.sampled_from(["far", "reversed"]), max_size=100)
 
 
+@pytest.mark.medium
 @settings(derandomize=True, max_examples=25, deadline=None)
 @given(st.lists(st.tuples(TABLES, TABLES), max_size=6))
 def test_any_tables_survive_shortening_and_sharing(rounds):

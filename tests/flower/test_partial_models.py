@@ -32,6 +32,7 @@ def reply_with_adapters_only(message, arrays, metrics):
 ADAPTER_CLIENTS = dict.fromkeys(range(CLIENTS), make_client(reply_with_adapters_only))
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("strategy", [FedAvg, lambda: FedAdam(eta=0.1)], ids=["fedavg", "fedadam"])
 def test_a_part_is_sent_back_and_the_rest_of_the_model_stays(strategy) -> None:
     robust = Robust(strategy(), "nnm | trimmed_mean", f=2, trained=("layer.*",))
@@ -57,6 +58,7 @@ def test_a_client_that_sends_back_the_frozen_part_too_is_rejected() -> None:
     np.testing.assert_array_equal(to_numpy(result.arrays)["base.weight"], BASE["base.weight"])
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("aggregator", ["median", "arc | caf", "momentum | trimmed_mean"])
 def test_without_the_option_it_is_the_same_and_the_option_is_named(aggregator: str, caplog) -> None:
     named = run_strategy(
@@ -80,6 +82,7 @@ def make_client_sending_layers(*names: str):
     )
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("aggregator", ["arc | caf", "trimmed_mean", "nnm | median"])
 def test_each_array_is_aggregated_over_those_that_sent_it(aggregator: str) -> None:
     """Five clients send one layer, five the other, and two malicious ones send whatever they like."""

@@ -51,6 +51,7 @@ def test_all_names_of_a_tied_array_get_its_new_values(trained: Any) -> None:
     assert model["frozen"].tolist() == [0, 0]  # equal to the new bias, but zeros prove nothing
 
 
+@pytest.mark.medium
 def test_a_guessed_tie_is_warned_of_and_an_argument_decides(caplog: pytest.LogCaptureFixture) -> None:
     train_model(make_robust_fedavg("median"), increment_embedding_and_bias)
     assert caplog.text.count("pass tied={'head': 'embedding', 'twin': 'embedding'}") == 1
@@ -66,6 +67,7 @@ def test_a_guessed_tie_is_warned_of_and_an_argument_decides(caplog: pytest.LogCa
         train_model(make_robust_fedavg("median", tied={"bias": "embedding"}), increment_embedding_and_bias)
 
 
+@pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize(
     ("frozen", "trained", "is_tie"),
     [
@@ -88,6 +90,7 @@ def test_the_guess_knows_the_names_of_copies(frozen: str, trained: str, is_tie: 
     assert caplog.text.count(f"pass tied={ {frozen: trained} }") == 1
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("server_names", [tuple(START), ("embedding", "bias")])
 @pytest.mark.parametrize("parts", ["same", "different"])
 def test_fltrust_with_clients_that_return_a_part(parts: str, server_names: tuple[str, ...]) -> None:

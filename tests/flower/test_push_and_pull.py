@@ -16,6 +16,8 @@ from byzflow_flower.digits.settings import Settings
 from byzflow_flower.grids import local, pushed_round
 from tests.flower.federation import make_client, make_grid, make_initial_model, make_reply, run_strategy, to_numpy
 
+pytestmark = pytest.mark.medium
+
 
 @pytest.fixture
 def clock(monkeypatch):
@@ -71,6 +73,7 @@ def assert_models_close(result, expected):
         np.testing.assert_allclose(to_numpy(result.arrays)[name], values, atol=1e-4)
 
 
+@pytest.mark.sweep(quick=0, ci=2)
 @pytest.mark.parametrize("attack", ["alie(z=1.5)", "gaussian", "rop", "covert_push", "model_replacement"])
 def test_an_attack_is_the_same(attack, clock):
     expected = run_strategy(FedAvg(), AttackedGrid(make_grid(), attack, f=2))

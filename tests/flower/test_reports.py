@@ -117,6 +117,7 @@ def test_an_own_loop_advises_by_the_cause_of_each_absence(rejected, caplog):
     assert ("back" in warning) == (not rejected)
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("options", [{"server_loss": compute_loss}, {"aggregator": "auto", "f": 1}])
 @pytest.mark.parametrize("sites", [[], [2], [2, 3, 4]])
 def test_a_site_that_stops_sending_an_array_is_named_once(options, sites, caplog):
@@ -161,6 +162,7 @@ def test_audit_points_to_report_for_the_file_of_another_server(tmp_path):
     assert "byzflow report" in result.stderr
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("factor", [1, -6])
 def test_flowers_gossip_logs_each_change_once_and_ends_with_a_verdict(factor, caplog):
     def scale_step(node, round, sent, trained):

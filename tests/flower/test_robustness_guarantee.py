@@ -180,6 +180,7 @@ def test_the_mean_is_taken_over(attack: str) -> None:
     assert measure_distance_outside_range(update, list(updates.values())) > 100
 
 
+@pytest.mark.sweep(quick=5)
 @pytest.mark.parametrize("aggregator", AGGREGATORS)
 def test_excluded_nodes_vote_for_no_change_too(aggregator: str) -> None:
     robust = Robust(FedAvg(fraction_evaluate=0.0), aggregator, f=F, exclude_after=1)
@@ -214,6 +215,7 @@ def test_three_clients_of_which_one_never_answers_still_train() -> None:
 # -- numbers of another width
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("sent", [np.float32, np.float64])
 @pytest.mark.parametrize("returned", [np.float16, np.float32, np.float64])
 def test_replies_of_another_float_width_train_as_plain_fedavg(sent: type, returned: type) -> None:
@@ -240,6 +242,7 @@ def test_when_all_replies_are_rejected_alike_the_run_is_no_success() -> None:
 # -- claims and settings
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("claim", [10**9, 10**300, 1e308])
 def test_absurd_claims_never_end_a_run_nor_own_it(claim: float) -> None:
     attacker = make_client(

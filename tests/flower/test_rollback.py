@@ -119,6 +119,7 @@ def test_a_node_is_taken_back_by_resuming_without_the_option(tmp_path):
     assert list(list_kept_rounds(tmp_path / "flower.safetensors")) == [0, 1, 2]
 
 
+@pytest.mark.medium
 def test_a_further_suspect_joins_the_nodes_that_are_aside():
     strategy, _ = train_with_fedadam(make_grid_attacked_from_round_10(), 13, exclude_nodes=[100])
     assert byzflow.make_verdict(strategy).training["recovery"].endswith("again with exclude_nodes=[100, 102]")
@@ -184,6 +185,7 @@ def test_a_wrong_key_is_named(key):
         Robust.from_run_config(FedAvg(), {"f": 1, key: "Leeds"})
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("every", [1, 3, 10])
 def test_kept_rounds_grow_with_the_logarithm_and_lose_little(every):
     kept = []
@@ -203,6 +205,7 @@ def checkpoint_folder(tmp_path):
     return tmp_path / "run"
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
@@ -243,6 +246,7 @@ def test_a_damaged_round_is_listed_and_refused(checkpoint_folder):
     assert invoke_cli("rewind", checkpoint_folder, "--round", 1).exit_code == 2
 
 
+@pytest.mark.medium
 def test_a_new_run_in_the_folder_does_not_mix_with_kept_rounds(checkpoint_folder):
     for file in checkpoint_folder.glob("flower.safetensors*"):
         if file.is_file():
@@ -252,6 +256,7 @@ def test_a_new_run_in_the_folder_does_not_mix_with_kept_rounds(checkpoint_folder
     assert len([*(checkpoint_folder / "flower.safetensors.after-3-rounds.kept").iterdir()]) == 4
 
 
+@pytest.mark.medium
 @needs_accountant
 def test_spent_privacy_never_goes_back(tmp_path):
     def train_and_count_releases(name, rounds, **options):
@@ -310,6 +315,7 @@ def test_names_stay_text_in_the_log_the_table_and_the_page(tmp_path, caplog):
     assert ("&lt;b&gt;[red]" in page, name in page) == (True, False)
 
 
+@pytest.mark.medium
 def test_the_page_shows_the_metrics_by_round_and_the_claims_of_each_site(tmp_path):
     audit = tmp_path / "audit.jsonl"
     large = make_client(lambda message, arrays, _: make_reply(message, arrays, {"num-examples": 4321, "loss": 0.625}))

@@ -52,6 +52,7 @@ def test_a_fraction_means_auto_unless_f_is_a_number() -> None:
     assert Robust(FedAvg(), f="auto").rule.fraction == 0.2
 
 
+@pytest.mark.sweep(quick=13)
 @pytest.mark.parametrize(
     ("config", "expected_text"),
     [
@@ -148,6 +149,7 @@ def test_errors_are_of_one_line() -> None:
     assert "\n" not in str(error.value)
 
 
+@pytest.mark.medium
 def test_an_attack_on_a_run_with_auto() -> None:
     robust = Robust(FedAvg(), "nnm | trimmed_mean", f="auto", fraction=0.25)
     run_strategy(robust, AttackedGrid(make_grid(8), "sign_flip(scale=8)", f=2), 3)

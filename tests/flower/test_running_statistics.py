@@ -67,6 +67,7 @@ def train_with_flower(answer, rounds, model=START, aggregator="auto", server_los
 on_both_servers = pytest.mark.parametrize("train_federation", [train_with_robust_server, train_with_flower])
 
 
+@pytest.mark.sweep(quick=8)
 @on_both_servers
 @pytest.mark.parametrize(("options", "weights"), [({"f": 2}, BATCHES), ({"sizes": SIZES}, SIZES), ({}, BATCHES)])
 @pytest.mark.parametrize("counter", [0, 0.0])
@@ -123,6 +124,7 @@ def test_an_excluded_site_is_left_out(train_federation):
     np.testing.assert_allclose(train_federation(poison_weights_of_site_5, 8, f=1)[MEAN], 8 + np.mean([2, 2, 3, 4]))
 
 
+@pytest.mark.sweep(quick=3)
 @on_both_servers
 @pytest.mark.parametrize("poisoned", ["", "w", MEAN])
 @pytest.mark.parametrize("f", [None, 2])
@@ -145,6 +147,7 @@ def test_a_minority_changes_the_statistics_only_with_a_validated_step(train_fede
         assert after < 2 < before
 
 
+@pytest.mark.sweep(quick=1)
 @on_both_servers
 def test_validation_keeps_the_variance_of_a_feature_that_few_sites_have(train_federation):
     def train_with_rare_feature(model, site, number):
@@ -219,6 +222,7 @@ def test_a_sample_gives_no_site_the_limits_of_a_large_one():
     np.testing.assert_allclose(RobustServer(f=1, sizes=SIZES).aggregate(replies, start=START).value[MEAN], 1)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("sizes", [SIZES, "reported", "latest"])
 def test_a_dropout_gives_no_site_the_limits_of_a_large_one(sizes):
     def lose_site_1_after_round_1(model, site, number):
@@ -229,6 +233,7 @@ def test_a_dropout_gives_no_site_the_limits_of_a_large_one(sizes):
     np.testing.assert_allclose(train_with_flower(lose_site_1_after_round_1, 5, f=1, sizes=sizes)[MEAN], 1)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("sizes", [SIZES, "reported", "latest"])
 def test_a_site_that_never_replies_gives_no_other_the_limits_of_a_large_one(sizes):
     def lose_site_1(model, site, number):

@@ -49,6 +49,7 @@ def measure_l2_distance(first, second):
     return float(np.sqrt(sum(np.square(first[name].astype(float) - second[name]).sum() for name in first)))
 
 
+@pytest.mark.medium
 @needs_accountant
 @pytest.mark.parametrize("side", FIXED_CLIPPING_SIDES)
 def test_on_the_hard_input_one_client_moves_the_model_by_its_share(side, caplog):
@@ -72,6 +73,7 @@ def test_on_the_hard_input_one_client_moves_the_model_by_its_share(side, caplog)
     assert NO_GUARANTEE_WARNING not in caplog.text
 
 
+@pytest.mark.medium
 @needs_accountant
 @pytest.mark.parametrize("side", FIXED_CLIPPING_SIDES)
 def test_the_noise_has_the_counted_size_and_no_seed_repeats_it(side):
@@ -96,6 +98,7 @@ def test_the_noise_has_the_counted_size_and_no_seed_repeats_it(side):
     assert np.mean(abs(noises[0]) > 1.96) == pytest.approx(0.05, abs=0.008)
 
 
+@pytest.mark.medium
 def test_the_hard_input_breaks_the_guarantee_with_the_default_aggregator():
     def run_round_with_default_aggregator(answers):
         return run_round_with_fixed_noise(
@@ -154,6 +157,7 @@ def test_a_clipping_norm_that_changes_later_is_refused():
         run_round_with_fixed_noise(robust, WORST_CASE_REPLIES, ZERO_MODEL)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("options", [{"f": 2}, {"f": 0}, {"aggregator": PRIVATE_AGGREGATOR}], ids=str)
 @pytest.mark.parametrize("side", CLIPPING_SIDES)
 @pytest.mark.parametrize("api", [newer, older], ids=["newer", "older"])
@@ -248,6 +252,7 @@ def test_no_array_depends_on_clients_without_noise():
     assert (second["w"] != 1).all()
 
 
+@pytest.mark.medium
 @needs_accountant
 @pytest.mark.parametrize("broken", [1, CLIENTS])
 def test_clients_that_send_nan_stop_no_round_and_skip_no_noise(broken):
@@ -267,6 +272,7 @@ def test_clients_that_send_nan_stop_no_round_and_skip_no_noise(broken):
     assert counts == ([CLIENTS - 1] * 3 if broken == 1 else [CLIENTS])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("side", CLIPPING_SIDES)
 @pytest.mark.parametrize("api", [newer, older], ids=["newer", "older"])
 def test_a_step_of_zero_stops_no_wrapper(api, side):
@@ -279,6 +285,7 @@ def test_a_step_of_zero_stops_no_wrapper(api, side):
     )
 
 
+@pytest.mark.medium
 @needs_accountant
 def test_a_resumed_run_has_the_epsilon_of_one_that_never_stopped(tmp_path, caplog):
     whole = Robust(make_dp_strategy_with_accountant(n=CLIENTS), PRIVATE_AGGREGATOR)
@@ -295,6 +302,7 @@ def test_a_resumed_run_has_the_epsilon_of_one_that_never_stopped(tmp_path, caplo
     assert "no checkpoint holds" not in caplog.text
 
 
+@pytest.mark.medium
 @needs_accountant
 def test_a_resumed_run_ends_at_max_epsilon(tmp_path):
     def make_strategy_with_budget(**options):
@@ -330,6 +338,7 @@ def test_a_round_that_cannot_be_saved_is_not_sent(tmp_path, monkeypatch):
     assert (evaluated_rounds, robust.evaluate_audit) == ([0], [])
 
 
+@pytest.mark.medium
 @needs_accountant
 def test_a_checkpoint_that_would_count_too_little_is_refused(tmp_path):
     def resume_private_run(folder, **options):

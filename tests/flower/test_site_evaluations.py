@@ -29,6 +29,7 @@ def list_badly_served_sites(run):
     return [finding.participant for finding in byzflow.make_verdict(run).findings if finding.kind == "served badly"]
 
 
+@pytest.mark.medium
 def test_the_harmed_site_and_the_faulty_one_read_differently(tmp_path):
     file = tmp_path / "audit.jsonl"
     sites = dict.fromkeys(range(7), make_site_reporting_evaluation({"<b>acc": 0.9}))
@@ -47,6 +48,7 @@ def test_the_harmed_site_and_the_faulty_one_read_differently(tmp_path):
     assert "<b>acc" not in page
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("usual", "own", "is_reported"),
     [

@@ -18,6 +18,7 @@ from tests.flower.unreliable_grids import GridWithLostReplies
 SIZES = {100: 20_000, 101: 600, 102: 100, 103: 40}
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("strategy", [FedAvg, StepNormalizedFedAvg, older.FedAvg])
 def test_with_the_mean_declared_sizes_weigh_as_true_claims_do(strategy):
     def fit_with_false_count(arrays, config, client):
@@ -116,6 +117,7 @@ def test_the_mean_with_reported_sizes_is_fedavg(strategy):
     assert comparison.list_differences(alone[-1]["model"], reported[-1]["model"]) == []
 
 
+@pytest.mark.medium
 def test_the_first_report_is_the_declared_size_also_after_a_resume(tmp_path, caplog):
     config = {"robust-sizes": "reported", "robust-checkpoint": str(tmp_path)}
     run_strategy(
@@ -141,6 +143,7 @@ def test_the_latest_report_counts_up_to_the_sum_of_the_others():
     assert [audit.sizes[100] for audit in robust.audit] == [50, 40, 5]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("claim", [10**12, 1e308, 5e-324])
 def test_an_absurd_report_has_no_effect_once_its_node_has_left(claim):
     robust = Robust(FedAvg(), server_loss=measure_target_distance, sizes="reported")

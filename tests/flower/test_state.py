@@ -24,6 +24,7 @@ STATEFUL_SPECS = [
 ]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("spec", STATEFUL_SPECS)
 def test_a_resumed_run_goes_on_as_if_it_had_not_stopped(spec: str, tmp_path: Path) -> None:
     whole = Robust(FedAvg(), spec, f=1)
@@ -40,6 +41,7 @@ def test_a_resumed_run_goes_on_as_if_it_had_not_stopped(spec: str, tmp_path: Pat
     assert [path.name for path in tmp_path.iterdir()] == ["rule.safetensors"]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("spec", STATEFUL_SPECS[:4])
 def test_a_run_resumed_without_its_state_differs(spec: str) -> None:
     whole = to_numpy(

@@ -34,6 +34,7 @@ CONFIG = "num-server-rounds=3 learning-rate=0.2"
 ONLY_DEFAULT = ("--aggregator", "arc | caf")
 
 
+@pytest.mark.medium
 @needs_accountant
 def test_a_false_privacy_guarantee_is_a_warning_in_a_trial(app_folder: Path) -> None:
     server = app_folder / "tried_app" / "server_app.py"
@@ -108,6 +109,7 @@ def test_without_evaluation_the_loss_of_training_is_shown(app_folder: Path) -> N
     assert len(read_curve_points(Path(report["page"]))) == 4
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("reported", "ending"), [("", "with fraction_evaluate above 0"), ('"f1": loss, ', "set --metric; it has: f1")]
 )
@@ -185,6 +187,7 @@ def read_curve_points(page: Path) -> list[list[tuple[float, ...]]]:
     return [[tuple(map(float, point.split(","))) for point in curve.split()] for curve in curves]
 
 
+@pytest.mark.medium
 def test_an_app_whose_clients_all_fail_tells_why(app_folder: Path) -> None:
     client = app_folder / "tried_app" / "client_app.py"
     client.write_text(client.read_text().replace("loss = train_fn(", "loss = missing("))
@@ -231,6 +234,7 @@ def test_an_aggregator_that_is_taken_over_is_named() -> None:
     assert write_verdict(outcome)[2:] == ["median does not protect this training from alie."]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("has_gradient", [True, False])
 def test_one_answer_runs_or_is_left_out_with_the_reason(
     app_folder: Path, has_gradient: bool, monkeypatch: pytest.MonkeyPatch
@@ -250,6 +254,7 @@ def test_one_answer_runs_or_is_left_out_with_the_reason(
         assert "no cross-entropy" in result.stderr
 
 
+@pytest.mark.medium
 def test_a_plugin_with_the_name_of_a_default_attack_is_not_run(app_folder, temp_site_packages, monkeypatch) -> None:  # noqa: F811
     monkeypatch.setattr("byzflow_flower.cli.try_command.ATTACKS", ("none", "covert_push"))
     install_plugin(temp_site_packages, "acme-rules", make_plugin_source("covert_push"))
@@ -330,6 +335,7 @@ def test_settings_are_read_as_flower_reads_them(tmp_path: Path) -> None:
     assert _parse_run_config(str(tmp_path / "more.toml")) == {"model.name": "cnn"}
 
 
+@pytest.mark.sweep(quick=5)
 @pytest.mark.parametrize(
     ("arguments", "expected_text"),
     [
@@ -415,6 +421,7 @@ def test_loss_selection_prefers_the_apps_own_function(app_folder: Path) -> None:
     assert result.stdout.count(" 0.2000 ") == 3  # equal losses keep all clients, and the two attackers are clipped
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("evaluate", "message"), [("None", "pass evaluate_fn"), ("lambda *_: None", "in round 1")])
 def test_loss_selection_is_refused_for_an_app_without_a_loss(app_folder: Path, evaluate: str, message: str) -> None:
     server = app_folder / "tried_app" / "server_app.py"

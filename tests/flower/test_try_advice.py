@@ -16,6 +16,8 @@ from byzflow_flower.digits.settings import VALIDATED
 from tests.flower.commands import invoke_try
 from tests.flower.federation import make_grid, measure_target_distance
 
+pytestmark = pytest.mark.medium
+
 APP = """
 from flwr.app import Message, MetricRecord, RecordDict
 from flwr.serverapp import ServerApp

@@ -54,6 +54,7 @@ def aggregate_one_round(
     return arrays, metrics
 
 
+@pytest.mark.sweep(quick=11)
 @pytest.mark.parametrize("dtype", [np.float16, np.float32, np.float64])
 @pytest.mark.parametrize("spec", SPECS)
 def test_the_model_moves_by_the_aggregate_of_the_updates(spec: str, dtype: type) -> None:

@@ -29,6 +29,7 @@ def count_calls(clients=10, **options):
     return calls[1:-1]
 
 
+@pytest.mark.medium
 def test_max_validated_saves_calls():
     assert count_calls(max_validated=4)[-1] <= 9 < 14 <= count_calls()[-1]
 
@@ -47,6 +48,7 @@ def test_an_option_without_effect_is_refused(options, message):
         Robust(FedAvg(), **options)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seconds", [0.1, 2.0])
 def test_the_log_gives_the_cost_once_and_remedies_if_it_is_high(seconds, monkeypatch, caplog):
     ticks = count()
@@ -60,6 +62,7 @@ def test_the_log_gives_the_cost_once_and_remedies_if_it_is_high(seconds, monkeyp
     assert len(remedies) == ("still validating" in caplog.text) == (seconds > 1)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16", "float32"])
 def test_a_loss_in_half_precision_gets_a_warning(dtype, caplog):
     def compute_loss(arrays):

@@ -19,6 +19,7 @@ SIGN_FLIPPING_CLIENT = make_client(
 )
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("config", [{}, {"f": "", "aggregator": "auto"}, {"aggregator": "vetted_mean"}])
 def test_four_broken_clients_of_ten_are_tolerated(config, caplog):
     caplog.set_level("INFO", "flwr")
@@ -59,6 +60,7 @@ def test_only_the_server_can_lower_f():
         assert strategy.f == f
 
 
+@pytest.mark.medium
 def test_a_resume_keeps_the_result_and_f(tmp_path):
     def make_validated_strategy(**options):
         return Robust(FedAvg(), server_loss=measure_target_distance, **options)
@@ -73,6 +75,7 @@ def test_a_resume_keeps_the_result_and_f(tmp_path):
     assert (strategy.f, strategy.audit[-1].votes) == (3, 2)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("declared_f", "f"), [(None, 3), (1, 1)])
 @pytest.mark.parametrize("release", ["0.7", "0.8"])
 def test_an_earlier_rule_resumes_with_the_f_of_the_new_call(release, declared_f, f, tmp_path, monkeypatch):

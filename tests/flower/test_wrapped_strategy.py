@@ -76,6 +76,7 @@ def test_start_shows_its_parameters() -> None:
     assert inspect.signature(Robust.start) == inspect.signature(Strategy.start)
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("kind", [FedAvg, FedAvgM, FedAdam, FedYogi])
 def test_a_checkpoint_written_inside_the_strategy_is_the_model_that_is_sent_next(kind: Any) -> None:
     """As Flower's how-to teaches: a subclass that saves what its parent's `aggregate_train` returns."""

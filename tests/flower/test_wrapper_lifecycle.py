@@ -51,6 +51,7 @@ class FedAvgWithRenamedArguments(FedAvg):
         return super().start(nodes, model, rounds, evaluate_fn=evaluate_distance)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("kind", "start"),
     [
@@ -99,6 +100,7 @@ def test_a_loop_that_does_not_tell_its_rounds_resumes_after_any_round(tmp_path):
     assert [audit.server_round for audit in resumed.audit] == [151]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("duplicate", [copy.deepcopy, lambda strategy: pickle.loads(pickle.dumps(strategy))])
 @pytest.mark.parametrize("rounds_before", [weekly_case(0), 2])
 @pytest.mark.parametrize(
@@ -219,6 +221,7 @@ def collect_metrics_of_checkpointed_run(folder, rounds):
     return result.train_metrics_clientapp, result.evaluate_metrics_clientapp, result.evaluate_metrics_serverapp
 
 
+@pytest.mark.medium
 @pytest.mark.usefixtures("short_history")
 def test_a_checkpoint_does_not_grow_and_resumes_with_all_metrics(tmp_path):
     sizes = []
@@ -229,6 +232,7 @@ def test_a_checkpoint_does_not_grow_and_resumes_with_all_metrics(tmp_path):
     assert max(sizes) - min(sizes) < 700  # the metrics of one round take 300 bytes
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.usefixtures("short_history")
 @pytest.mark.parametrize(("share", "first_round"), [(0, 10), (0.9, 1)])
 def test_a_run_without_its_whole_history_goes_on_and_says_so(share, first_round, tmp_path, caplog):

@@ -39,6 +39,7 @@ def run_graph(graph: ComputationGraph, inputs: dict[str, Any] | None = None) -> 
     return asyncio.run(asyncio.wait_for(NodeScheduler(graph).run(inputs), TIMEOUT_S))
 
 
+@pytest.mark.medium
 def test_two_consumers_of_one_queue_lose_no_message() -> None:
 
     async def main() -> None:
@@ -205,6 +206,7 @@ def test_a_step_that_raises_stop_iteration_fails() -> None:
         run_graph(ComputationGraph([GraphNode("a", raise_stop_iteration)]))
 
 
+@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize("name", [entry.operator.name for entry in installed().of_kind("aggregator")])
 def test_numpy_rows_are_taken_by_the_one_implementation(name: str) -> None:
     rows = torch.randn(12, 30, generator=torch.Generator().manual_seed(0))
@@ -247,6 +249,7 @@ ALLOWED_SLEEPS = {
 }  # fmt: skip
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("folder", ["graph", "actors", "transport"])
 def test_nothing_waits_by_sleeping(folder: str) -> None:
     """Code waits for events. Only the functions listed above may sleep."""

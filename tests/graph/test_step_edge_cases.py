@@ -178,6 +178,7 @@ def test_create_subtasks_may_be_a_coroutine_and_does_not_block_the_loop() -> Non
     asyncio.run(main())
 
 
+@pytest.mark.medium
 def test_a_thousand_nodes_in_a_row_and_side_by_side() -> None:
     def add_one(x: int) -> int:
         return x + 1

@@ -41,6 +41,7 @@ def test_a_clear_attacker_meets_the_same_decisions(setup, subtests):
                 assert collect_warnings(trace) == collect_warnings(usual)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("entry", SERVERS)
 def test_the_order_of_the_replies_changes_no_bucket(entry):
     setup = Setup(entry, rule="bucketing|median")

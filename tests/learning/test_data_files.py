@@ -48,6 +48,7 @@ def write_file(folder: Path, text: str | bytes, name: str = "pets.csv") -> str:
 DECIMAL_COMMA_ROWS = [[cell.replace(".", ",") for cell in row] for row in ROWS]
 
 
+@pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize(
     "text",
     [

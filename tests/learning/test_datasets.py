@@ -37,6 +37,7 @@ def test_synthetic_takes_any_size_and_can_be_learned() -> None:
     assert tiny.train_x.shape == (1, 1)
 
 
+@pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize("subfolder", ["MNIST/raw", "mnist", "MNIST", "."])
 @pytest.mark.parametrize(("packed", "end"), [(False, "-idx"), (True, "-idx"), (False, ".idx")])
 def test_mnist_in_every_layout(tmp_path: Path, subfolder: str, packed: bool, end: str) -> None:
@@ -71,6 +72,7 @@ def test_missing_mnist_names_files_and_folder(tmp_path: Path) -> None:
         load("mnist", tmp_path)
 
 
+@pytest.mark.sweep(quick=5)
 @pytest.mark.parametrize(
     ("content", "message"),
     [

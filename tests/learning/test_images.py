@@ -19,6 +19,7 @@ def save_images(root, *names, pixels=GREY, **options):
     return [root / name for name in names]
 
 
+@pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize(
     ("name", "dtype"),
     [
@@ -74,6 +75,7 @@ def test_photos_of_a_phone_become_small(tmp_path):
     )
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(
     ("train", "test"),
     [

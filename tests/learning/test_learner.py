@@ -88,6 +88,7 @@ def test_half_steps_are_those_of_the_definition() -> None:
         learner.apply(y)
 
 
+@pytest.mark.medium
 def test_every_kind_of_step_learns_the_data() -> None:
     gossip, star, local = make_mlp_learner(lr=0.3), make_mlp_learner(lr=0.3, momentum=0.5), make_mlp_learner(lr=0.3)
     for _ in range(100):
@@ -130,6 +131,7 @@ def test_fedprox_holds_the_model_back() -> None:
     assert proximal.train(30).update.norm() < 0.8 * plain.train(30).update.norm()
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     "make",
     [
@@ -150,6 +152,7 @@ def test_equal_seeds_give_equal_bits_and_leave_global_random_numbers_alone(make:
     assert not have_equal_state(first, other)
 
 
+@pytest.mark.medium
 def test_threads_do_not_disturb_each_other() -> None:
     alone = Learner(DropoutNet(), DATA, batch_size=16)
     alone.train(20)
@@ -175,6 +178,7 @@ def make_data_source(kind: str) -> Any:
             return [(DATA[0][i : i + 16], DATA[1][i : i + 16]) for i in range(0, 190, 16)]
 
 
+@pytest.mark.sweep(quick=0, ci=4)
 @pytest.mark.parametrize("kind", ["tensors", "loader", "own generator", "list"])
 @pytest.mark.parametrize("steps", weekly_except([0, 1, 5, 12, 13, 29], [0, 13]))
 def test_a_restarted_node_goes_on_bit_by_bit(kind: str, steps: int) -> None:
@@ -316,6 +320,7 @@ def test_buffers_and_frozen_parameters_have_no_gradient() -> None:
     assert with_torch.train(3).update[with_torch.model.trainable].any()
 
 
+@pytest.mark.medium
 def test_a_lightning_module_brings_its_own_loss_optimiser_and_numbers() -> None:
     learner = Learner(LightningStyleNet(), DataLoader(TensorDataset(*DATA), 16, shuffle=True))
     first = learner.train(1)
@@ -381,6 +386,7 @@ def test_evaluation_without_labels_or_samples() -> None:
     )
 
 
+@pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize(
     ("change", "message"),
     [

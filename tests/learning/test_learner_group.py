@@ -13,6 +13,8 @@ from byzflow.learning.learner import Learner
 from byzflow.learning.models import make_model
 from byzflow.learning.together import LearnerGroup
 
+pytestmark = pytest.mark.medium
+
 
 def make_learners(count: int = 4, model: str = "mlp", **settings: Any) -> list[Learner]:
     generator = torch.Generator().manual_seed(0)

@@ -28,6 +28,7 @@ def draw_scores_and_labels(classes, present, ties, n=1500):
     return (scores[torch.randint(7, (n,), generator=generator)] if ties else scores), y
 
 
+@pytest.mark.sweep(quick=3)
 @pytest.mark.filterwarnings("ignore:y_pred contains classes not in y_true")
 @pytest.mark.parametrize("ties", [False, True])
 @pytest.mark.parametrize(("classes", "present"), [(2, [0, 1]), (3, [0, 1, 2]), (5, [3, 0, 1]), (4, [1, 3])])
@@ -124,6 +125,7 @@ def train_linear_learner(task, x, y, outputs):
     return learner
 
 
+@pytest.mark.medium
 def test_regression_equals_scikit_learn():
     generator = torch.Generator().manual_seed(0)
     x = torch.randn(200, 3, generator=generator)
@@ -141,6 +143,7 @@ def test_regression_equals_scikit_learn():
     )
 
 
+@pytest.mark.medium
 def test_balanced_weights_equal_scikit_learn():
     generator = torch.Generator().manual_seed(0)
     x = torch.randn(300, 3, generator=generator)

@@ -181,6 +181,7 @@ def test_schemas_are_of_names_shapes_and_dtypes() -> None:
     assert ModelVector(changed).schema_hash() == hashes[0]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", MODELS)
 def test_models_by_name_depend_on_the_seed_alone(name: str) -> None:
     state = torch.get_rng_state()

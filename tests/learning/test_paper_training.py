@@ -31,6 +31,7 @@ def draw_normal(*shape: int, seed: int = 0) -> torch.Tensor:
     return torch.randn(*shape, generator=torch.Generator().manual_seed(seed))
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("name", "shape", "parameters"),
     [
@@ -52,6 +53,7 @@ def test_a_network_has_its_published_size_and_loads_without_code(name: str, shap
     assert torch.equal(loaded(x), module(x))
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(("name", "side"), [("cnn_mnist", 16), ("cnn_cifar", 8), ("cnn_dropout", 6), ("resnet20", 5)])
 def test_a_network_trains_on_its_smallest_images(name: str, side: int) -> None:
     shape = (2, side, side + 3)

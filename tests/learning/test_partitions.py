@@ -31,6 +31,7 @@ def count_labels_by_node(parts: list[Any]) -> Any:
     return np.array([np.bincount(LABELS[part], minlength=10) for part in parts])
 
 
+@pytest.mark.sweep(quick=10)
 @pytest.mark.parametrize(("name", "options"), PARTITIONS)
 @pytest.mark.parametrize("nodes", [1, 3, 10, 64])
 def test_every_partition(name: str, options: dict[str, float], nodes: int) -> None:
@@ -50,6 +51,7 @@ def test_every_partition(name: str, options: dict[str, float], nodes: int) -> No
         assert not all(np.array_equal(a, b) for a, b in zip(parts, other, strict=True))
 
 
+@pytest.mark.sweep(quick=8)
 @pytest.mark.parametrize("nodes", [3, 10, 25])
 @pytest.mark.parametrize("share", [0.1, 0.5, 0.9, 1.0])
 def test_a_share_of_each_node_has_one_label(share: float, nodes: int) -> None:

@@ -51,6 +51,7 @@ def format_table_with_column(values, separator="\t", name="x"):
     return "\n".join([separator.join([name, "label", "other"]), *rows])
 
 
+@pytest.mark.sweep(quick=11)
 @pytest.mark.parametrize(
     "content",
     [
@@ -89,6 +90,7 @@ def test_compressed_files_have_their_usual_endings(table_reader, tmp_path):
     assert list_cells_by_column(table_reader((tmp_path / "t.zip").read_bytes(), "t.zip")) == CELLS
 
 
+@pytest.mark.sweep(quick=7)
 @pytest.mark.parametrize(
     ("separator", "texts", "numbers"),
     [
@@ -167,6 +169,7 @@ def test_the_result_does_not_depend_on_where_a_chunk_ends(table_reader, monkeypa
     assert (whole["word"], whole["thousands"][0], whole["empty"][-1]) == (late["word"], 1000, "u")
 
 
+@pytest.mark.sweep(quick=9)
 @pytest.mark.parametrize(
     ("labels", "kept"),
     [
@@ -194,6 +197,7 @@ def test_labels_that_look_like_missing_values_or_numbers(table_reader, labels, k
     assert len(table_reader(text, labelled=False)) == len(labels)
 
 
+@pytest.mark.sweep(quick=6)
 @pytest.mark.parametrize(
     ("name", "values", "reason"),
     [
@@ -220,6 +224,7 @@ def test_ids_dates_and_texts_are_left_out_with_the_reason(table_reader, name, va
     assert len(samples.columns) == 2 - bool(reason)
 
 
+@pytest.mark.sweep(quick=6)
 @pytest.mark.parametrize(
     ("text", "options", "names", "rows"),
     [
@@ -240,6 +245,7 @@ def test_names_of_columns(table_reader, text, options, names, rows):
     assert (list(samples.columns), len(samples)) == (names, rows)
 
 
+@pytest.mark.sweep(quick=6)
 @pytest.mark.parametrize(
     ("content", "name", "message"),
     [

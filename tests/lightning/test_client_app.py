@@ -39,6 +39,7 @@ def working_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("package", "trainer"),
     [*((package, {"max_epochs": 2}) for package in PACKAGES), (PACKAGES[0], lambda context: {"max_epochs": 2})],
@@ -88,6 +89,7 @@ def test_it_evaluates_without_training(working_folder: Path) -> None:
     assert not reply.content.array_records
 
 
+@pytest.mark.medium
 def test_keep_optimizer_carries_state_between_rounds() -> None:
     start = make_validating_module().state_dict()
     final_weights = {}
@@ -111,6 +113,7 @@ def test_keep_optimizer_carries_state_between_rounds() -> None:
     assert any(not torch.equal(value, expected[name]) for name, value in final_weights[False].items())
 
 
+@pytest.mark.medium
 def test_keep_optimizer_rejects_lists_in_the_state() -> None:
     module = make_module(optimizer=torch.optim.LBFGS)
     app = client_app(module=lambda context: module, datamodule=lambda context: make_datamodule(), keep_optimizer=True)
@@ -118,6 +121,7 @@ def test_keep_optimizer_rejects_lists_in_the_state() -> None:
     assert re.search(r"keep_optimizer.*tensors and numbers", reply.error.reason)
 
 
+@pytest.mark.medium
 def test_deltas_are_what_training_changed() -> None:
     start = make_validating_module(net=nn.Sequential(nn.BatchNorm1d(6), make_network())).state_dict()
 
@@ -142,6 +146,7 @@ def test_deltas_are_what_training_changed() -> None:
     torch.testing.assert_close(malicious["net.1.0.weight"], -deltas["net.1.0.weight"])
 
 
+@pytest.mark.medium
 def test_buffers_go_by_policy() -> None:
     def make_batch_norm_module(context: Context) -> Any:
         return make_validating_module(net=nn.Sequential(nn.BatchNorm1d(6), make_network()))
@@ -165,6 +170,7 @@ def test_buffers_go_by_policy() -> None:
     assert not replies["received"][1].array_records
 
 
+@pytest.mark.medium
 def test_random_numbers_depend_on_seed_round_and_partition_alone() -> None:
     def train_with_seed(seed: int | None, server_round: int = 1) -> Tensor:
         app = client_app(
@@ -240,6 +246,7 @@ def test_a_plain_torch_module_is_rejected() -> None:
     assert "LightningModule, got Sequential" in send_arrays(app, make_network().state_dict()).error.reason
 
 
+@pytest.mark.medium
 def test_virtual_workers_inside_a_client() -> None:
     """A client may itself be a simulation; its Trainer's callbacks are copies, so rounds do not meet."""
     from byzflow_lightning import VirtualWorkers

@@ -81,6 +81,7 @@ def find_suspects_from_spikes(n, f, spikes):
     return suspects
 
 
+@pytest.mark.medium
 def test_spikes_make_a_suspect_only_if_chance_does_not_explain_them():
     assert find_suspects_from_spikes(4, 1, [[2], []] * 4) == set()
     assert find_suspects_from_spikes(4, 1, [[2], []] * 5) == {2}

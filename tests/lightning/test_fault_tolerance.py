@@ -87,6 +87,7 @@ class NetWithTestStep(Net):
         self.log("loss", self.training_step(batch, index))
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.filterwarnings("ignore")  # Lightning's advice on workers
 @mock.patch.dict(os.environ, {"MASTER_PORT": "0"})  # "ddp" sets more variables
 @pytest.mark.parametrize(("strategy", "error"), [("auto", SpecError), ("ddp", NotEnoughSenders)])

@@ -235,6 +235,7 @@ def test_equal_gradients_name_no_rank(value):
         assert not statistics.add_sketches(np.full((4, 8), value), ALL_RANKS_MASK)
 
 
+@pytest.mark.medium
 def test_the_benchmark_names_garbage_and_no_healthy_rank():
     steps = list(islice(benchmark.train(4, True, 0, 300), benchmark.FIRST_FAULTY_STEP + 5))
     for make_observer in benchmark.TOOLS.values():

@@ -46,6 +46,7 @@ def test_peers_learn_beside_an_attacker(package: str) -> None:
     assert min(measure_peer_accuracies(training)) > 0.8
 
 
+@pytest.mark.medium
 def test_a_peer_trains_as_its_optimizer_does() -> None:
     with silence_lightning():
         module = make_module(optimizer=lambda parameters: torch.optim.Adam(parameters, lr=0.01))
@@ -57,6 +58,7 @@ def test_a_peer_trains_as_its_optimizer_does() -> None:
     assert torch.equal(before, torch.cat([p.detach().flatten() for p in module.parameters()])), "peers have copies"
 
 
+@pytest.mark.medium
 def test_the_index_of_a_batch_may_have_any_name_and_a_fault_of_all_peers_ends_the_run() -> None:
     with silence_lightning():
         module = make_module()
@@ -104,6 +106,7 @@ def test_invalid_settings_raise_at_construction() -> None:
         GossipTraining(make_module(), make_peer_loaders(3), f=1, attackers=["dissensus"])  # type: ignore[list-item]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("loss", [lambda output: None, lambda output: output * torch.nan], ids=["none", "nan"])
 def test_peers_that_learn_nothing_end_the_run(loss: Any) -> None:
     class ModuleWithUnusableLoss(LightningModule):

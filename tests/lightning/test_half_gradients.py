@@ -26,6 +26,7 @@ class DotProductModule(nn.Module):
         return (self.weight * x).sum()
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.usefixtures("single_rank_group")
 @pytest.mark.parametrize("overlap", [True, False])
 def test_a_step_of_ddp_widens_no_gradient(dtype: torch.dtype, overlap: bool) -> None:

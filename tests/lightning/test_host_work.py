@@ -55,6 +55,7 @@ def count_calls_of_step(layers, overlap, rule):
     return calls
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("overlap", "rule"), [(True, "select"), (False, "select"), (True, "median")])
 def test_a_step_makes_as_many_calls_for_any_number_of_layers(overlap, rule):
     few, many = (count_calls_of_step(layers, overlap, rule) for layers in (2, 12))
@@ -77,6 +78,7 @@ def change_buffers(model, step):
         model.level[0] = torch.inf
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("rule", ["select", "median"])
 def test_flat_buffers_have_the_bits_of_single_ones(monkeypatch, rule):
     histories = []

@@ -35,6 +35,7 @@ def rank_sockets(address_prefix):
         yield connect_ranks(stack, 3 * [address_prefix])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("receiver", [None, 1])
 @pytest.mark.parametrize("size", [0, 1, 1_000_001])
 def test_ranks_get_the_rows_of_all_in_each_exchange(rank_sockets, size, receiver):

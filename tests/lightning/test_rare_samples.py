@@ -120,10 +120,12 @@ def test_a_rank_that_misses_moderately_rare_samples_has_no_steady_difference():
         assert statistics.add_sketches(gradients, np.ones(4, dtype=bool)) == []
 
 
+@pytest.mark.medium
 def test_the_default_warns_of_rare_samples():
     assert '"auto"' in train_and_collect_suspects(TASKS[0], DEFAULT, 0, 110).warning
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("ranks", "period", "weight", "warns"),
     [([0, 1, 2], 1, 0.0, True), ([0, 1, 2], 1, 0.2, False), ([0, 1, 2], 50, 0.0, False), ([0, 1], 1, 0.0, False)],
@@ -152,6 +154,7 @@ def list_spike_findings(n, spikes):
     return [(step, finding.rank) for step, row in enumerate(sizes) for finding in statistics.add_sizes(row)]
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(
     ("n", "spikes", "reports"),
     [
@@ -180,6 +183,7 @@ def test_with_momentum_a_rank_must_be_ignored_for_longer():
     assert steps == [300]
 
 
+@pytest.mark.medium
 def test_the_command_takes_any_rule(tmp_path, monkeypatch, capsys):
     options = ["--seeds", "2", "--steps", "2", "--faults", "NaN", "--json", str(tmp_path / "a.json")]
     monkeypatch.setattr(sys, "argv", ["rare_signals", "momentum | median", *options])

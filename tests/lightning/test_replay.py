@@ -344,6 +344,7 @@ def test_a_call_with_gradients_is_preferred():
     assert [operation.is_backward for operation in record.operations] == [False, True]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("head", [lambda x: x, lambda x: x.float().square().mean(), lambda x: x / 10_000])
 def test_the_backward_pass_does_not_underflow_in_float16(head):
     class Network(nn.Sequential):

@@ -128,6 +128,7 @@ def test_healthy_ranks_are_not_named() -> None:
             assert comparison.add_samples(gradients, [10, 30]) == []
 
 
+@pytest.mark.medium
 def test_equal_gradients_and_diverged_trainings_name_no_rank() -> None:
     comparison = Comparison(3)
     for value in (0.0, 1.0, torch.nan):

@@ -92,6 +92,7 @@ def train_client(module, config=None, rounds=1, **options):
     return float(reply.content["arrays"]["w"].numpy()[0])
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("mu", "options", "w", "names"),
     [
@@ -110,6 +111,7 @@ def make_early_stopping_options(monitor, **options):
     return {"callbacks": [pl.callbacks.EarlyStopping(monitor, min_delta=9, patience=1, **options)]}
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("trainer", "w", "warns"),
     [
@@ -128,6 +130,7 @@ def test_a_round_that_outlasts_one_epoch_unasked_warns(trainer, w, warns, caplog
     assert_one_warning_or_none(caplog, *["'max_epochs': 1", "'max_epochs': None"] * warns)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("module", "trainer", "w", "warns"),
     [
@@ -178,6 +181,7 @@ def train_peers(module, sampler=None, **options):
     return training[0].learner.module.w.item()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("module", "cause", "old", "new"),
     [
@@ -219,6 +223,7 @@ def test_peers_that_train_as_in_0_1_or_were_refused_there_do_not_warn(module, ca
     assert_one_warning_or_none(caplog)
 
 
+@pytest.mark.medium
 def test_peers_without_a_trainer_resume_only_their_own_checkpoints(tmp_path):
     plain, other = (Checkpoint(tmp_path / name, every=1, resume=True) for name in ("plain", "other"))
     train_peers(SingleWeightModule(momentum=0.9), trainer=False, checkpoint=plain)
@@ -256,6 +261,7 @@ class SelfPicklingModule(SingleWeightModule):
         return super().training_step(batch, index)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "train",
     [

@@ -32,6 +32,7 @@ def compute_clean_loss(module: Any) -> Tensor:
     return functional.cross_entropy(module.net(X), Y)
 
 
+@pytest.mark.medium
 def test_loss_selection_takes_the_step_of_a_plain_call() -> None:
     net, module = make_network(), make_module()
     start = {name: parameter.detach() for name, parameter in net.named_parameters()}
@@ -52,6 +53,7 @@ def test_loss_selection_takes_the_step_of_a_plain_call() -> None:
     assert trainer.callback_metrics["byzantine_weight"] == 0
 
 
+@pytest.mark.medium
 def test_server_loss_leaves_no_trace_in_the_module() -> None:
     def compute_loss(module: Any) -> float:
         assert not module.net[2].training
@@ -69,6 +71,7 @@ def test_server_loss_leaves_no_trace_in_the_module() -> None:
     assert "from_server" not in trainer.callback_metrics
 
 
+@pytest.mark.medium
 def test_direction_filter_drops_the_worker_with_a_trigger() -> None:
     def add_trigger(batch: Any) -> Any:
         return batch[0].index_fill(1, torch.tensor([6]), 3.0), torch.zeros_like(batch[1])
@@ -106,6 +109,7 @@ def test_a_resumed_run_is_the_same_although_a_worker_is_rejected(aggregator: str
     torch.testing.assert_close(resumed_workers.aggregation.state, workers.aggregation.state, rtol=0, atol=0)
 
 
+@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize(
     ("options", "message"),
     [
@@ -132,6 +136,7 @@ def test_ranks_and_peers_refuse_both_rules(aggregator: str, message: str) -> Non
         GossipTraining(make_module(), 4 * [make_loader()], "full", aggregator, f=1)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("trainer", [None, {}])
 def test_peers_give_their_layers_to_layerwise(trainer: Any) -> None:
     loaders, models = [[pair] for pair in zip(X.chunk(5), Y.chunk(5), strict=True)], []

@@ -76,6 +76,7 @@ def compute_loss_dict(module: Any, batch: Any, batch_idx: int) -> dict[str, Any]
 # With no attack, no momentum and the mean
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("package", weekly_except(PACKAGES, PACKAGES[:1]))
 @pytest.mark.parametrize(
     "case",
@@ -110,6 +111,7 @@ def test_the_mean_of_workers_is_ordinary_training(package: str, case: dict[str, 
         assert modules[0].net.frozen.weight.grad is None
 
 
+@pytest.mark.medium
 def test_bf16_mixed_rounds_as_ordinary_training_does() -> None:
     modules = []
     for callbacks in ([make_honest_workers(1)], [make_honest_workers(4)], []):
@@ -128,6 +130,7 @@ def make_float16_options(package: str, init_scale: float = 2.0**16) -> dict[str,
     return {"plugins": [plugins.MixedPrecision("16-mixed", "cpu", scaler=scaler)]}
 
 
+@pytest.mark.medium
 def test_16_mixed_scales_and_skips_as_ordinary_training_does() -> None:
     """From a loss scale that is too large: the first steps are skipped, the scale shrinks, then it trains."""
     modules, scales = [], []
@@ -140,6 +143,7 @@ def test_16_mixed_scales_and_skips_as_ordinary_training_does() -> None:
     assert scales[0] == scales[1] < 2.0**22
 
 
+@pytest.mark.medium
 def test_a_nan_from_an_attacker_does_not_stop_training_in_16_mixed() -> None:
     workers = VirtualWorkers(6, 2, "nan", "trimmed_mean")
     module = make_module()
@@ -150,6 +154,7 @@ def test_a_nan_from_an_attacker_does_not_stop_training_in_16_mixed() -> None:
     assert workers.aggregation.rejected == (0, 1)
 
 
+@pytest.mark.medium
 def test_a_model_in_bf16_keeps_momenta_in_float32() -> None:
     workers = VirtualWorkers(4)
     module = make_module()
@@ -178,6 +183,7 @@ def test_momentum_is_each_workers_own() -> None:
     torch.testing.assert_close(workers._momenta.rows["net.weight"][:, 0], torch.stack(second))
 
 
+@pytest.mark.medium
 def test_one_graph_is_alive_at_a_time() -> None:
     live_counts: list[int] = []
     activation_refs: list[weakref.ref[Tensor]] = []
@@ -195,6 +201,7 @@ def test_one_graph_is_alive_at_a_time() -> None:
     assert set(live_counts) == {0}
 
 
+@pytest.mark.medium
 def test_the_module_gets_its_training_step_back() -> None:
     module = make_module()
     fit_module(module, make_loader(), make_honest_workers())
@@ -214,6 +221,7 @@ def test_the_module_gets_its_training_step_back() -> None:
 # Attackers
 
 
+@pytest.mark.medium
 def test_rejected_workers_are_named_and_logged() -> None:
     workers = VirtualWorkers(7, 2, "nan", "trimmed_mean")
     module = make_module()
@@ -256,6 +264,7 @@ def test_a_step_that_every_worker_skips_is_skipped() -> None:
     assert torch.equal(module.net[0].weight, before)
 
 
+@pytest.mark.medium
 def test_poisoned_forwards_leave_nothing_behind_but_their_gradient() -> None:
     """BatchNorm's statistics, and the logged loss, are those of the honest workers."""
     modules, trainers = [], []
@@ -268,6 +277,7 @@ def test_poisoned_forwards_leave_nothing_behind_but_their_gradient() -> None:
     assert torch.equal(trainers[0].callback_metrics["loss"], trainers[1].callback_metrics["loss"])
 
 
+@pytest.mark.medium
 def test_poison_without_an_attack_moves_the_mean_and_not_the_median() -> None:
     def scale_inputs(batch: Any) -> Any:
         return batch[0] * 1e3, batch[1]
@@ -280,6 +290,7 @@ def test_poison_without_an_attack_moves_the_mean_and_not_the_median() -> None:
     assert size["mean"] > 10 * size["median"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("attack", ["sign_flip(knowledge=own)", "model_replacement", "sampled(attack=ipm)"])
 def test_attacks_that_start_from_the_attackers_own_rows(attack: str) -> None:
     workers = VirtualWorkers(6, 2, attack, "nnm | median")
@@ -289,6 +300,7 @@ def test_attacks_that_start_from_the_attackers_own_rows(attack: str) -> None:
     assert workers.aggregation.rejected == ()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("f", [0, 2])
 def test_no_attack_or_nobody_to_attack(f: int) -> None:
     modules = [make_module(), make_module()]
@@ -297,6 +309,7 @@ def test_no_attack_or_nobody_to_attack(f: int) -> None:
     assert measure_weight_gap(*modules) == 0
 
 
+@pytest.mark.medium
 def test_unfrozen_layers_begin_with_no_momentum() -> None:
     class UnfreezingCallback(type(make_honest_workers()).__mro__[1]):  # type: ignore[misc]
         def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
@@ -436,6 +449,7 @@ def test_a_batch_that_cannot_be_split_raises(batch: Any, message: str) -> None:
         batches.split(batch, 4)
 
 
+@pytest.mark.medium
 def test_a_last_batch_that_is_too_small_is_skipped_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     modules = [make_module(), make_module()]
     fit_module(modules[0], make_loader(batch_size=29), VirtualWorkers(4))
@@ -446,6 +460,7 @@ def test_a_last_batch_that_is_too_small_is_skipped_with_a_warning(caplog: pytest
         fit_module(make_module(step=lambda *_: pytest.fail("it trained")), make_loader(batch_size=3), VirtualWorkers(4))
 
 
+@pytest.mark.medium
 def test_a_loader_for_each_worker() -> None:
     """The same as cutting the batches that the loaders' samples make up."""
     modules = [make_module(), make_module()]
@@ -560,6 +575,7 @@ def test_a_resumed_run_is_the_same_bit_by_bit(package: str, rule: str, attack: s
     assert measure_weight_gap(uninterrupted, fresh) > 0
 
 
+@pytest.mark.medium
 def test_a_checkpoint_of_another_set_up_is_refused(tmp_path: Path) -> None:
     trainer = fit_module(make_module(), make_loader(), VirtualWorkers(4, 1, "gaussian", "median"), max_epochs=1)
     with silence_lightning():
@@ -574,6 +590,7 @@ def test_a_checkpoint_of_another_set_up_is_refused(tmp_path: Path) -> None:
             fit_module(make_module(), make_loader(), workers, ckpt_path=tmp_path / "a.ckpt")
 
 
+@pytest.mark.medium
 def test_a_second_fit_begins_anew() -> None:
     workers, modules = VirtualWorkers(6, 1, "gaussian", "median"), [make_module(), make_module()]
     for module in modules:

@@ -51,6 +51,7 @@ def test_accuracy_table_of_attacks_and_aggregators(digits_example: ModuleType) -
         assert measure_accuracy(digits_example, "arc | caf", attack, 0.9) > 0.85, attack
 
 
+@pytest.mark.medium
 def test_the_example_prints_its_table(
     digits_example: ModuleType, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

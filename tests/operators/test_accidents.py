@@ -55,6 +55,7 @@ def test_small_batches_are_kept(samples):
     assert_result_is_mean_of(rows, range(len(samples)), f=1)
 
 
+@pytest.mark.sweep(quick=7)
 @pytest.mark.parametrize("n", [3, 4, 8])
 @pytest.mark.parametrize("fault", FAULTS)
 def test_one_faulty_row_is_dropped(fault, n):

@@ -13,6 +13,7 @@ from byzflow.testing import check_operator
 from byzflow_attacks import adaptive_backdoor
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "spec", ["backdoor(length=median, pieces=2, until=3)", "neurotoxin(masked=0.5, length=median)"]
 )

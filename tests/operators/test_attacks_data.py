@@ -62,6 +62,7 @@ def test_a_gradient_on_flipped_labels_leaves_the_model_alone() -> None:
             assert torch.allclose(row[name], p.grad)  # type: ignore[arg-type]
 
 
+@pytest.mark.medium
 def test_flipped_labels_still_attack_an_average() -> None:
     torch.manual_seed(0)
     model = nn.Linear(6, 2)

@@ -52,6 +52,7 @@ def test_spectral_drives_the_two_worlds_apart() -> None:
         byzflow.attack("spectral", X, f=1)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "aggregator", weekly_except(["cs_plus", "gts", "clipped_gossip", "ios", "bridge"], ["cs_plus"])
 )

@@ -48,11 +48,13 @@ def run_attack(spec: str, x: Any, f: int, **extras: Any) -> Any:
     return operator(x, **extras)
 
 
+@pytest.mark.sweep(quick=12)
 @pytest.mark.parametrize("spec", ATTACK_NAMES)
 def test_f_0_sends_nothing(spec: str) -> None:
     assert run_attack(spec, draw_honest_rows(), 0).shape == (0, 23)
 
 
+@pytest.mark.sweep(quick=2, ci=12)
 @pytest.mark.parametrize("spec", ATTACK_NAMES)
 def test_fewest_rows_and_one_coordinate(spec: str) -> None:
     h = byzflow.parse(spec + INNER_ATTACKS.get(spec, ""), f=1).min_senders
@@ -61,6 +63,7 @@ def test_fewest_rows_and_one_coordinate(spec: str) -> None:
             assert run_attack(spec, draw_honest_rows(h, d, seed), 1).shape == (1, d)
 
 
+@pytest.mark.sweep(quick=6)
 @pytest.mark.parametrize("spec", ATTACK_NAMES)
 def test_attack_vectors_do_not_share_memory_with_the_input(spec: str) -> None:
     rows = list(draw_honest_rows())
@@ -128,6 +131,7 @@ def test_reverse_and_zero_sum() -> None:
         assert torch.allclose(torch.cat([x, malicious]).mean(0), torch.zeros(23, dtype=torch.float64), atol=1e-12)
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("offset", [0.5, 1e4])
 @pytest.mark.parametrize("direction", ["std", "unit", "sign"])
 def test_min_max_holds_with_equality(direction: str, offset: float) -> None:
@@ -140,6 +144,7 @@ def test_min_max_holds_with_equality(direction: str, offset: float) -> None:
         assert_deviates_along(direction, malicious[0], x)
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("bound", ["min", "max"])
 @pytest.mark.parametrize("direction", ["std", "unit", "sign"])
 def test_min_sum_holds_with_equality(direction: str, bound: str) -> None:

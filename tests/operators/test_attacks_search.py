@@ -71,6 +71,7 @@ def test_as_strong_as_a_dense_grid_of_both_signs(spec: str, attack: str) -> None
         assert measure_damage(defence, x, malicious[0], f) >= 0.95 * max(grid)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("sign", [-1, 1])
 def test_takes_the_better_sign(sign: int) -> None:
     x = draw_honest_rows(9, 5)
@@ -83,6 +84,7 @@ def test_takes_the_better_sign(sign: int) -> None:
     assert measure_damage(defence, x, malicious[0], 2) > worse * 1.001
 
 
+@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize("spec", DEFENCES)
 def test_gram_evaluation_is_the_direct_one(spec: str) -> None:
     x, f = draw_honest_rows(offset=2.0), 2
@@ -96,6 +98,7 @@ def test_gram_evaluation_is_the_direct_one(spec: str) -> None:
         )
 
 
+@pytest.mark.medium
 def test_the_search_uses_the_aggregators_state_without_changing_it() -> None:
     x, f = draw_honest_rows(), 2
     defence = byzflow.parse("momentum(beta=0.5) | centered_clipping(tau=1.0)", f=f)
@@ -126,6 +129,7 @@ def test_the_state_reaches_a_permutation() -> None:
     assert candidates.measure_damage(-2 * candidates.mean) == pytest.approx(direct, rel=1e-9)
 
 
+@pytest.mark.medium
 def test_sampled_coordinates_suffice_for_coordinate_wise_aggregators() -> None:
     x, f = draw_honest_rows(9, 3 * NUM_SAMPLED_COORDINATES, offset=0.2), 2
     defence = byzflow.parse("nnm | trimmed_mean", f=f)
@@ -146,6 +150,7 @@ def test_batched_searches_equal_single_searches(spec: str) -> None:
         assert all(torch.equal(a, b) for a, b in zip(alone, together, strict=True))
 
 
+@pytest.mark.medium
 def test_honest_rows_are_untouched() -> None:
     x = draw_honest_rows().float()
     before = x.clone()
@@ -168,6 +173,7 @@ def test_errors_name_what_is_missing() -> None:
         byzflow.attack("opt_alie", x, f=2, against="median", against_state={"center": x[0]})
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("limit", [0.3, 1.0, 5.0])
 @pytest.mark.parametrize("attack", ["opt_alie", "opt_ipm"])
 def test_limit_is_kept(attack: str, limit: float) -> None:
@@ -207,6 +213,7 @@ def test_bisection_finds_the_boundary_or_returns_zero() -> None:
     assert bisect_largest_true(lambda u: False, 10.0) == 0.0
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("direction", ["std", "unit", "sign"])
 @pytest.mark.parametrize("spec", ["krum", "multi_krum", "bulyan", "nnm | krum"])
 def test_dyn_opt_goes_to_the_edge_of_what_is_selected(spec: str, direction: str) -> None:

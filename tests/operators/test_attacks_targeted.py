@@ -87,6 +87,7 @@ def test_a_wrapper_refuses_what_it_cannot_pass_on(spec):
         byzflow.parse(spec, f=2)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("against", RULES)
 @pytest.mark.parametrize("attack", ["opt_ipm(target=1000, evaluations=40)", "undo_progress(evaluations=20)"])
 def test_a_search_for_harm_leaves_no_more_progress_than_ipm(attack, against):
@@ -103,6 +104,7 @@ def test_opt_ipm_seeks_distance_by_default_and_can_lengthen_the_step():
     assert harmful < 1 < released
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("against", [*RULES, "flame"])
 @pytest.mark.parametrize(("sizes", "site"), [(None, 5), ([1, 9, 1, 1, 1, 1, 1, 1], 1)])
 def test_undo_site_undoes_more_than_the_reversed_update_of_the_largest_site(against, sizes, site):

@@ -132,6 +132,7 @@ def test_switching_keeps_what_the_idle_attack_learns() -> None:
     assert torch.equal(state["direction"], alone["direction"])
 
 
+@pytest.mark.medium
 def test_sampled_attackers_are_drawn_by_seed_and_round() -> None:
     x = draw_honest_rows()
     operator = byzflow.parse("sampled(attack=zero, low=1, high=3)", f=4)

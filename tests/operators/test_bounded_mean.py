@@ -46,6 +46,7 @@ def test_unlike_honest_updates_give_the_plain_mean(n, f):
     torch.testing.assert_close(compute_weights(rows, f), torch.full((n,), 1 / n, dtype=torch.float64))
 
 
+@pytest.mark.sweep(quick=7)
 @pytest.mark.parametrize(("n", "f"), [(3, 1), (5, 1), (7, 3), (10, 2), (30, 6)])
 @pytest.mark.parametrize("seed", range(4))
 def test_it_follows_its_definition(n, f, seed):
@@ -71,6 +72,7 @@ def test_a_far_too_long_update_is_removed():
     )
 
 
+@pytest.mark.medium
 @settings(max_examples=150, deadline=None, derandomize=True)
 @given(st.data(), st.integers(1, 4), st.integers(1, 30), st.integers(1, 3))
 def test_the_bound_holds(data, f, spare, d):

@@ -47,11 +47,13 @@ def test_every_operator_is_listed_once() -> None:
     assert len(names_and_aliases) == len(set(names_and_aliases)), "a name means one operator"
 
 
+@pytest.mark.sweep(quick=17)
 @pytest.mark.parametrize("alias", ALIASES)
 def test_aliases_of_other_libraries_find_it(alias: str) -> None:
     assert byzflow.installed().find(alias).operator.name == ALIASES[alias]
 
 
+@pytest.mark.sweep(quick=12)
 @parametrize_catalogue
 def test_no_catalogue_field_is_empty(listing: dict[str, Any]) -> None:
     assert set(listing) >= {
@@ -75,6 +77,7 @@ def test_no_catalogue_field_is_empty(listing: dict[str, Any]) -> None:
     assert listing["package"] == "byzflow"
 
 
+@pytest.mark.sweep(quick=12)
 @parametrize_catalogue
 def test_the_summary_is_one_sentence_or_two_for_a_reader(listing: dict[str, Any]) -> None:
     summary = listing["summary"]
@@ -84,6 +87,7 @@ def test_the_summary_is_one_sentence_or_two_for_a_reader(listing: dict[str, Any]
     assert listing["text"].replace("\n", " ").startswith(summary)
 
 
+@pytest.mark.sweep(quick=12)
 @parametrize_catalogue
 def test_a_published_source_has_a_link(listing: dict[str, Any]) -> None:
     """What names a year in its text was published; the link is the paper's own or its archive's."""
@@ -98,6 +102,7 @@ def test_a_published_source_has_a_link(listing: dict[str, Any]) -> None:
         )
 
 
+@pytest.mark.sweep(quick=12)
 @parametrize_catalogue
 def test_every_parameter_is_explained(listing: dict[str, Any]) -> None:
     for parameter in listing["parameters"]:
@@ -120,6 +125,7 @@ def parse_min_senders(text: str, operator: Operator, f: int) -> int:
     return max(inner.min_senders for inner in vars(operator).values() if isinstance(inner, Operator))
 
 
+@pytest.mark.sweep(quick=12)
 @parametrize_catalogue
 def test_the_validity_is_the_bound_that_is_checked(listing: dict[str, Any]) -> None:
     entry = byzflow.installed().find(listing["name"])
@@ -134,6 +140,7 @@ def test_the_validity_is_the_bound_that_is_checked(listing: dict[str, Any]) -> N
     assert bounds[-1] == needed[-1] or "or more" in listing["needs"]
 
 
+@pytest.mark.sweep(quick=12)
 @parametrize_catalogue
 def test_the_class_is_the_kind_of_operator(listing: dict[str, Any]) -> None:
     cls = byzflow.installed().find(listing["name"]).operator
@@ -143,6 +150,7 @@ def test_the_class_is_the_kind_of_operator(listing: dict[str, Any]) -> None:
     assert hasattr(cls, "columns") == ("coordinate" in listing["class"])
 
 
+@pytest.mark.sweep(quick=7)
 @parametrize_catalogue
 def test_show_prints_the_catalogue_entry(listing: dict[str, Any]) -> None:
     for name in (listing["name"], *listing["aliases"], listing["name"].upper().replace("_", "-")):

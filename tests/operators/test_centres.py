@@ -40,6 +40,7 @@ def test_huber_is_a_minimum() -> None:
             )
 
 
+@pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize("scale", [1e3, 1e30, 1e100])
 @pytest.mark.parametrize("spec", ["geometric_median", "huber(threshold=2)", "auto_gm(lam=100)"])
 def test_a_bare_majority_brings_the_centre_back_from_any_distance(spec: str, scale: float) -> None:

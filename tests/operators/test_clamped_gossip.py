@@ -60,6 +60,7 @@ def test_the_own_model_keeps_its_weight_if_its_step_is_the_longest():
     assert RULE.explain(models, round_start=start).weights[0] >= 0.2 - 1e-9
 
 
+@pytest.mark.medium
 @settings(max_examples=60, deadline=None, derandomize=True)
 @given(st.integers(0, 1000), st.integers(1, 2), st.integers(0, 3), st.floats(0.5, 3), st.sampled_from([1, 3, 40]))
 def test_the_result_is_no_longer_than_the_longest_honest_model(seed, f, more, length, d):
@@ -71,6 +72,7 @@ def test_the_result_is_no_longer_than_the_longest_honest_model(seed, f, more, le
         assert result.norm() <= honest.norm(dim=1).max() * (1 + 1e-12)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("d", "ranks_values"), [(40, False), (20_011, True)])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_a_stack_gives_the_results_of_single_calls_on_both_paths(d, ranks_values, dtype, monkeypatch):

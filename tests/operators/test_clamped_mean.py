@@ -38,6 +38,7 @@ def kernel_backend(request, monkeypatch):
         monkeypatch.setattr(kernels, "load_library", lambda: None)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("n", "f"), [(3, 1), (5, 1), (10, 2), weekly_case(19, 6), weekly_case(35, 7)])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_it_follows_its_definition(n, f, dtype, kernel_backend):
@@ -47,6 +48,7 @@ def test_it_follows_its_definition(n, f, dtype, kernel_backend):
     torch.testing.assert_close(result.double(), compute_reference_clamped_mean(rows, f), rtol=0, atol=1e-8)
 
 
+@pytest.mark.sweep(quick=5)
 @pytest.mark.parametrize("scale", [1e-25, 1e-8, 1e15, 1e35])
 def test_the_result_scales_with_the_updates(scale, kernel_backend):
     rows = concentrate_first_update(draw_adam_updates(5, dtype=torch.float32))
@@ -60,6 +62,7 @@ def test_a_small_model_gets_the_plain_mean(n, f):
     torch.testing.assert_close(byzflow.aggregate("clamped_mean", rows, f=f), rows.mean(0))
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("n", "f"), [(5, 1), (10, 2), (40, 8)])
 def test_honest_updates_of_a_large_model_stay_near_their_mean(n, f):
     rows = draw_adam_updates(n)
@@ -139,6 +142,7 @@ def test_missing_clients_make_no_attacker_stronger():
     assert result.value.abs().max() < 2 * rows[1].abs().max()
 
 
+@pytest.mark.medium
 @settings(max_examples=40, deadline=None, derandomize=True)
 @given(st.integers(1, 3), st.integers(0, 4), st.sampled_from([4, 8000]), st.integers(0, 999), st.floats(-30, 30))
 def test_it_keeps_its_proven_bounds(f, spare, d, seed, factor):
@@ -165,6 +169,7 @@ def train_three_sites(rule, rounds):
     return ((x[2] @ model).argmax(1) == y[2]).float().mean()
 
 
+@pytest.mark.medium
 def test_a_long_run_keeps_the_one_site_with_hard_cases():
     clamped, bounded = (train_three_sites(byzflow.parse(rule, f=1), 300) for rule in ("clamped_mean", "bounded_mean"))
     assert clamped > 0.8

@@ -28,6 +28,7 @@ def compute_distances(x: Tensor) -> Tensor:
     return (x[:, None] - x[None, :]).norm(dim=2)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("n", [2, 3, 9, 40])
 def test_average_linkage_is_scipys(n: int) -> None:
     from scipy.cluster import hierarchy
@@ -48,6 +49,7 @@ def test_average_linkage_merges_the_first_of_equal_pairs() -> None:
     assert cluster_by_average_linkage(torch.zeros(1, 1, dtype=torch.float64), 2) == [[0]]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("n", [5, 10, 41])
 def test_smallest_component_is_hdbscans_single_majority_cluster(n: int) -> None:
     from sklearn import cluster
@@ -73,6 +75,7 @@ def test_smallest_component_takes_all_that_are_equally_near() -> None:
     assert find_tightest_cluster(far, 2).all()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("n", [4, 12, weekly_case(50)])
 def test_mean_shift_is_sklearns(n: int) -> None:
     from sklearn import cluster
@@ -119,6 +122,7 @@ def test_samples_are_different_coordinates_from_everywhere(d: int, count: int) -
     assert d - -(-d // count) <= int(coordinates[-1]) < d
 
 
+@pytest.mark.medium
 def test_samples_take_every_coordinate_equally_often() -> None:
     g = torch.Generator().manual_seed(0)
     counts = torch.stack([sample_coordinates(12, 3, g) for _ in range(4000)]).flatten().bincount(minlength=12)

@@ -34,11 +34,13 @@ def test_installed(entry: Entry) -> None:
     check_operator(make_operator(entry, 2))
 
 
+@pytest.mark.medium
 @parametrize_operators_by_tier(byzflow.installed().of_kind())
 def test_installed_with_f_0(entry: Entry) -> None:
     check_operator(make_operator(entry, 0))
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.skipif(kernels.load_library() is None, reason="no compiled kernels here")
 @parametrize_operators_by_tier(byzflow.installed().of_kind("aggregator"))
 def test_two_runs_and_any_number_of_threads_give_the_same_bits(entry: Entry, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -54,6 +56,7 @@ def test_two_runs_and_any_number_of_threads_give_the_same_bits(entry: Entry, mon
         assert other.weights is None or torch.equal(other.weights, results[0].weights)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("spec", ["nnm | trimmed_mean", "arc | nnm | geometric_median", "bucketing | median"])
 def test_chains(spec: str) -> None:
     check_operator(spec, f=2)
@@ -179,6 +182,7 @@ class MeanWithInvalidState(Mixing):
         return {"last": self.stored_value or step}
 
 
+@pytest.mark.medium
 def test_an_operator_must_be_able_to_take_what_it_remembers(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(TypeError, match=r"invalid_state: remember\(step\) must return .*step.value; got last=Step"):
         MeanWithInvalidState().explain(torch.ones(4, 3))

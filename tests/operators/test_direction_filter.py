@@ -37,6 +37,7 @@ def map_arrays(updates, function):
     return [{name: function(value) for name, value in update.items()} for update in updates]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("spec", ["arc | direction_filter | caf", "direction_filter | median"])
 def test_chains_pass_the_contract(spec):
     check_operator(spec, f=2)
@@ -53,6 +54,7 @@ def test_attackers_get_no_weight_and_the_others_are_aggregated_with_the_same_f(a
     torch.testing.assert_close(result.value, byzflow.aggregate("caf", honest, f=2))
 
 
+@pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize(
     ("rest", "f", "extras", "votes"),
     [
@@ -113,6 +115,7 @@ def test_the_unit_of_the_updates_does_not_matter(scale):
     assert list_dropped_rows(map_arrays(make_updates(), lambda value: scale * value), CHAIN) == [8, 9]
 
 
+@pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize("operator", [FILTER, CHAIN], ids=str)
 @pytest.mark.parametrize("value", [torch.nan, torch.inf, 1e30, 1e-30, 0.0])
 def test_a_broken_row_neither_hides_an_attacker_nor_spoils_the_state(operator, value):

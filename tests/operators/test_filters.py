@@ -57,6 +57,7 @@ def test_dnc_keeps_what_survives_every_iteration() -> None:
     assert counts[2] < counts[1] < 9
 
 
+@pytest.mark.medium
 def test_dnc_raises_if_it_drops_all_updates() -> None:
     with pytest.raises(RowsError, match="dropped every row"):
         byzflow.aggregate("dnc(r=5, iters=1000)", draw_rows(7, 3000), f=3)
@@ -278,6 +279,7 @@ def run_rounds_with_sybils(operator: Operator, rounds: int, sybils: int = 3) -> 
     return row_weights, state
 
 
+@pytest.mark.medium
 def test_foolsgold_finds_sybils_over_the_rounds() -> None:
     first, _ = run_rounds_with_sybils(byzflow.parse("foolsgold"), 1)
     last, state = run_rounds_with_sybils(byzflow.parse("foolsgold"), 30)
@@ -353,6 +355,7 @@ def test_foolsgold_after_pre_aggregators() -> None:
 # all of them
 
 
+@pytest.mark.sweep(quick=7)
 @pytest.mark.parametrize(
     "spec",
     ["dnc(r=7)", "gas(rule=median)", "aksel", "foundation_fl", "huber(threshold=1)", "auto_gm", "fed_rdf",

@@ -11,6 +11,7 @@ import byzflow
 from tests import golden
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "case", [c for c in golden.load_cases() if c["kind"] == "attack-search"], ids=lambda c: c["id"]
 )

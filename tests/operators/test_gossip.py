@@ -79,6 +79,7 @@ def format_spec(name: str, b: float) -> str:
     return name if name == "gossip" else f"{name}(b={b!r})"
 
 
+@pytest.mark.medium
 @parametrize_all_rules
 def test_gossip_aggregators_match_their_loop_definitions(name: str) -> None:
     rng = np.random.default_rng(5)
@@ -145,6 +146,7 @@ def test_adaptive_clipping_handles_several_byzantine_neighbours() -> None:
     assert float(byzflow.parse("clipped_gossip(f=2)")(rows)) == pytest.approx((6 + 2 * math.sqrt(3)) / 9)
 
 
+@pytest.mark.sweep(quick=10)
 @parametrize_all_rules
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
 @pytest.mark.parametrize("policy", ["reject", "keep"])
@@ -164,6 +166,7 @@ def test_a_row_that_is_not_finite_counts_as_the_own_one(name: str, value: float,
         assert result.rejected == (2, 5)
 
 
+@pytest.mark.sweep(quick=12)
 @parametrize_robust_rules
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("huge", [1e18, 1e30, -1e30, 3e38])
@@ -177,6 +180,7 @@ def test_a_huge_row_moves_the_result_no_further_than_others(name: str, dtype: to
         assert float((value - rows[0]).norm()) < 8
 
 
+@pytest.mark.sweep(quick=10)
 @parametrize_robust_rules
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("huge", [1e8, 1e12, 1e30])
@@ -233,6 +237,7 @@ def test_an_own_row_elsewhere_and_neighbours_without_one() -> None:
     np.testing.assert_allclose(with_absent, with_copies, rtol=1e-12)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     "name", ["clipped_gossip(f=2, reference_index=3)", "nnm(f=1) | cs_plus(f=1, reference_index=3)"]
 )
@@ -300,6 +305,7 @@ def test_a_count_sketch_adds_each_coordinate_to_one_group_with_a_random_sign() -
     assert np.abs(signs).sum(0).min() > 5
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("size", [1, 4, 30])
 def test_sketchguard_takes_neighbours_that_are_near_in_the_sketch_and_in_full(size: int) -> None:
     signs, rng, refused = build_count_sketch_matrix(12, size), np.random.default_rng(size), 0

@@ -28,6 +28,7 @@ def stack_layer(x: list[Row], name: str) -> Tensor:
 SPECS = ["krum", "geometric_median", "median", "nnm | trimmed_mean", "bulyan(f=1)", "aksel", "multi_krum"]
 
 
+@pytest.mark.sweep(quick=5)
 @pytest.mark.parametrize("spec", SPECS)
 def test_each_layer_is_aggregated_separately(spec: str) -> None:
     x = draw_layered_rows()

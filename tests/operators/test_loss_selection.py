@@ -52,6 +52,7 @@ def compute_reference_weights(updates, loss, correct=lambda mean, clipped: mean)
     return factors * torch.tensor([row in best for row in range(n)]) / len(best)
 
 
+@pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize("n", [1, 2, 3, 4, 7, 10, 21])
 def test_it_follows_the_definition(n):
     for seed in range(4):
@@ -62,6 +63,7 @@ def test_it_follows_the_definition(n):
         assert 2 * int((result.weights > 0).sum()) > n
 
 
+@pytest.mark.sweep(quick=2, ci=4)
 @pytest.mark.parametrize(
     "loss", [pytest.param(compute_distance_to_ones, id="distance_to_ones"), torch.linalg.vector_norm]
 )

@@ -33,11 +33,13 @@ def compute_exclusion_masks(results):
     return np.array([read_history(result).excluded_steps > 0 for result in results])
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("n", "f"), [(3, 1), (4, 1), (16, 3), (1, 0)])
 def test_healthy_senders_get_the_exact_mean(n, f):
     assert all(result.weights.tolist() == [1 / n] * n for result in aggregate_steps(draw_gradients_per_step(100, n), f))
 
 
+@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize("n", [2, 4])
 @pytest.mark.parametrize("factor", [-1, -4, 1e30])
 def test_senders_that_are_not_exchangeable_are_only_clipped(n, factor):
@@ -56,6 +58,7 @@ def test_an_exclusion_ends_when_the_senders_are_no_longer_exchangeable():
     assert aggregate_round(MonitoredMean(f=1, exchangeable=False), steps[0], extras=last.state).weights[0] > 0
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("usual", [1.0, 0.0])
 def test_a_rare_sample_counts_fully_once_more_than_f_senders_had_one(usual):
     steps = usual * draw_gradients_per_step(200)
@@ -66,6 +69,7 @@ def test_a_rare_sample_counts_fully_once_more_than_f_senders_had_one(usual):
     assert weights[1:] == [0.25] * 9
 
 
+@pytest.mark.medium
 def test_heavy_tails_exclude_nobody():
     scales = (3 * torch.randn(500, 4, 1, generator=torch.Generator().manual_seed(1))).exp()
     assert not compute_exclusion_masks(aggregate_steps(draw_gradients_per_step(500, d=3) * scales)).any()
@@ -78,6 +82,7 @@ def test_garbage_that_moves_over_the_senders_never_becomes_usual():
     assert max(result.value.norm() for result in aggregate_steps(steps)) < 30
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("n", "f"), [(3, 1), (7, 2)])
 @pytest.mark.parametrize(("factor", "symptom"), [(10.0, "larger norm"), (-1.0, "against"), (0.0, "unrelated")])
 def test_faulty_senders_are_excluded_and_return(n, f, factor, symptom):
@@ -144,6 +149,7 @@ def test_a_scale_that_changes_on_all_senders_changes_no_weight():
     assert [result.weights.tolist() for result in plain] == [result.weights.tolist() for result in scaled]
 
 
+@pytest.mark.medium
 @settings(max_examples=20, derandomize=True, deadline=None)
 @given(f=st.integers(1, 3), spare=st.integers(0, 2), factors=st.lists(st.floats(width=32), min_size=1, max_size=4))
 def test_the_bound_holds_while_honest_senders_are_excluded(f, spare, factors):

@@ -17,6 +17,7 @@ def measure_harm(attack, honest, f, against, target):
     return float((result - target * honest.mean(0)).norm())
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("h", "f"), [(3, 1), (8, 2)])
 def test_it_harms_the_default_more_than_opt_ipm(h, f):
     problems = [draw_updates(h, seed) for seed in range(3)]
@@ -27,6 +28,7 @@ def test_it_harms_the_default_more_than_opt_ipm(h, f):
     assert harms["opt_mixture(target=1)"] > harms["opt_ipm"]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("against", ["bounded_mean", "nnm | trimmed_mean", "geometric_median", "flame"])
 def test_a_far_target_turns_the_result_against_the_mean(against):
     honest = draw_updates(5, 0)

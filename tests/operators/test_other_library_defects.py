@@ -64,6 +64,7 @@ def find_bulyan_selection(spec: str, rows: Tensor) -> set[int]:
     return set(operator.weights(make_gram(rows)).argmax(1).tolist())
 
 
+@pytest.mark.sweep(quick=7)
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32])
 @pytest.mark.parametrize("outlier", [30, 100, 300, 1e3, 1e6, 1e10, 1e18])
 @pytest.mark.parametrize(("n", "f", "d"), [(7, 1, 50), (11, 2, 50)])
@@ -106,6 +107,7 @@ def test_nan_rows_leave_it_finite_and_equal_input_gives_equal_output(spec: str) 
     assert torch.equal(byzflow.aggregate(spec, rows.clone(), f=2), first)
 
 
+@pytest.mark.sweep(quick=2)
 @parametrize_first_and_last_row
 @pytest.mark.parametrize("value", [torch.nan, torch.inf, -torch.inf])
 @pytest.mark.parametrize("spec", ["krum", "multi_krum", "krum(neighbors=n-f-1)", "bulyan"])
@@ -146,6 +148,7 @@ def corrupt_row(rows: Tensor, where: int, value: float, everywhere: bool = True)
     return bad
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("spec", [*AGGREGATORS, "nnm | median", "arc | nnm | krum", "bucketing | geometric_median"],
                          ids=lambda s: s if isinstance(s, str) else s.operator.name)  # fmt: skip
 def test_every_rule_survives_one_hostile_row(spec: str | Entry) -> None:
@@ -221,6 +224,7 @@ def test_the_geometric_median_scales_with_its_rows(scale: float) -> None:
     torch.testing.assert_close(byzflow.aggregate("geometric_median", scale * rows), scale * unscaled, rtol=1e-6, atol=0)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("k", "cost", "stalled"), [(4, 38.5, 40), (50, 496, 500)])
 def test_the_geometric_median_leaves_a_row_that_it_starts_on(k: int, cost: float, stalled: float) -> None:
     rows = torch.cat([torch.zeros(1, k), 10 * torch.eye(k)]).double()
@@ -236,6 +240,7 @@ def test_the_geometric_median_leaves_a_row_that_it_starts_on(k: int, cost: float
     assert sum_distances(byzflow.aggregate("geometric_median", rows)) == pytest.approx(best, rel=1e-5)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("c", [100.0, 1000.0])
 def test_a_common_offset_does_not_make_bad_rows_win(c: float) -> None:
     for seed in range(60):
@@ -247,6 +252,7 @@ def test_a_common_offset_does_not_make_bad_rows_win(c: float) -> None:
         assert compute_weights("nnm", rows, f=3)[3:, :3].sum() == 0, "honest rows mix with honest rows only"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("n", "lower"), [(2, -0.57), (4, -0.30), (6, -0.20), (10, -0.12)])
 def test_the_median_of_an_even_number_is_the_midpoint_on_every_path(
     n: int, lower: float, monkeypatch: pytest.MonkeyPatch
@@ -275,6 +281,7 @@ def test_rules_that_stand_on_a_median_take_the_midpoint_too() -> None:
     assert byzflow.aggregate("meamed", column, f=1).item() == pytest.approx(17 / 3)
 
 
+@pytest.mark.medium
 def test_beta_of_k_over_n_trims_exactly_k_per_side() -> None:
     pairs = [(n, k) for n in range(1, 101) for k in range((n + 1) // 2)]
     short = [(n, k) for n, k in pairs if int(k / n * n) < k]
@@ -309,6 +316,7 @@ def compute_reference_bulyan_selection(rows: Tensor, f: int) -> set[int]:
     return chosen
 
 
+@pytest.mark.medium
 def test_bulyan_scores_again_after_each_pick() -> None:
     others = 0
     for seed in range(12):
@@ -354,6 +362,7 @@ WEIGHTED_AGGREGATORS = [e for e in AGGREGATORS if "sample_weights" in get_extra_
 parametrize_weighted_aggregators = pytest.mark.parametrize("entry", WEIGHTED_AGGREGATORS, ids=lambda e: e.operator.name)
 
 
+@pytest.mark.sweep(quick=12)
 @parametrize_weighted_aggregators
 @pytest.mark.parametrize("claim", [-1.0, -1e9, float("nan"), float("inf")])
 def test_impossible_claims_are_refused(entry: Entry, claim: float) -> None:
@@ -361,6 +370,7 @@ def test_impossible_claims_are_refused(entry: Entry, claim: float) -> None:
         make_operator(entry, 1)(draw_normal(7, 3), sample_weights=[claim, *[1.0] * 6])
 
 
+@pytest.mark.sweep(quick=12)
 @parametrize_operators(
     entry for entry in WEIGHTED_AGGREGATORS if make_operator(entry, 1).declared
 )  # the mean is no defence
@@ -380,6 +390,7 @@ def test_no_claim_takes_over(entry: Entry, claim: float) -> None:
     assert "sample_weights" in refusal
 
 
+@pytest.mark.sweep(quick=5)
 @parametrize_weighted_aggregators
 def test_a_row_that_claims_nothing_weighs_nothing(entry: Entry) -> None:
     operator = make_operator(entry, 1)
@@ -435,6 +446,7 @@ def test_mimic_returns_copies() -> None:
     assert torch.equal(malicious[1], honest[0])
 
 
+@pytest.mark.sweep(quick=6)
 @parametrize_operators_by_tier(ENTRIES)
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_dtype_and_device_of_the_result_are_those_of_the_rows(entry: Entry, dtype: torch.dtype) -> None:
@@ -458,6 +470,7 @@ def test_on_a_gpu_it_is_as_on_the_cpu(dtype: torch.dtype) -> None:
         torch.testing.assert_close(value.cpu(), operator(rows, **extras), equal_nan=True, msg=str(operator))
 
 
+@pytest.mark.sweep(quick=12)
 @parametrize_all_operators
 def test_rows_of_integers_or_of_several_dtypes_or_devices_are_refused(entry: Entry) -> None:
     operator = make_operator(entry, 1)
@@ -473,6 +486,7 @@ def test_rows_of_integers_or_of_several_dtypes_or_devices_are_refused(entry: Ent
             operator([rows[0], wrong, *rows[2:]], **extras)
 
 
+@pytest.mark.sweep(quick=12)
 @parametrize_operators(
     entry for entry in ENTRIES if any(parameter.name == "f" for parameter in list_parameters(entry.operator))
 )
@@ -503,6 +517,7 @@ def test_a_threshold_that_is_not_finite_is_refused_at_once(spec: str, value: str
         byzflow.parse(spec.format(value))
 
 
+@pytest.mark.sweep(quick=12)
 @parametrize_operators(
     entry
     for entry in ENTRIES
@@ -540,6 +555,7 @@ def test_one_object_twice_in_one_chain() -> None:
     torch.testing.assert_close(twice(rows), byzflow.aggregate("median", mix(mix(rows))))
 
 
+@pytest.mark.sweep(quick=7, ci=20)
 @parametrize_all_operators
 def test_nothing_stays_behind_after_an_exception(entry: Entry) -> None:
     operator = make_operator(entry, 1)
@@ -555,6 +571,7 @@ def test_nothing_stays_behind_after_an_exception(entry: Entry) -> None:
     torch.testing.assert_close(operator(rows, **extras), expected, rtol=0, atol=0, equal_nan=True)
 
 
+@pytest.mark.medium
 def test_mda_does_not_list_subsets() -> None:
     for n, f in ((30, 10), (40, 15)):
         for seed in range(3):
@@ -600,6 +617,7 @@ def test_centered_clipping_takes_the_callers_state_and_keeps_none() -> None:
     assert torch.equal(center, torch.full((5,), 3.0, dtype=torch.float64))
 
 
+@pytest.mark.sweep(quick=0, ci=1)
 @pytest.mark.parametrize("name", ["opt_ipm", "opt_alie"])
 def test_an_optimised_attack_leaves_the_state_of_the_defence_alone(name: str) -> None:
     honest = draw_normal(9, 20)
@@ -623,6 +641,7 @@ def measure_damage(defence: str, honest: Tensor, row: Tensor, f: int) -> float:
     return float((byzflow.aggregate(defence, rows, f=f) - honest.mean(0)).norm())
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", ["opt_ipm", "opt_alie"])
 @pytest.mark.parametrize("defence", [weekly_case("nnm | geometric_median"), "trimmed_mean", weekly_case("krum")])
 def test_the_search_finds_nearly_the_best_factor(name: str, defence: str) -> None:
@@ -768,6 +787,7 @@ def test_a_row_is_no_neighbour_of_its_own() -> None:
     assert (compute_weights("nnm(f=4)", crowd).diagonal() > 0).all()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("spec", ["median", "meamed"])
 def test_more_elements_than_a_quantile_takes(spec: str) -> None:
     d = 2**24 // 3 + 5
@@ -805,6 +825,7 @@ def test_a_missing_server_gradient_raises(entry: Entry) -> None:
         operator(rows)
 
 
+@pytest.mark.medium
 def test_attacks_send_as_many_rows_as_are_asked_for() -> None:
     for entry in byzflow.installed().of_kind("attack"):
         for f in (0, 1, 3):

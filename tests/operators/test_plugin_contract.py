@@ -98,6 +98,7 @@ parametrize_stateful_plugins = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.medium
 @parametrize_stateful_plugins
 def test_it_passes_the_contract(operator):
     check_operator(operator)
@@ -115,6 +116,7 @@ def test_its_state_follows_a_sender_through_rejections_and_absences(operator):
     assert outcome.value.tolist() == [1, 1]
 
 
+@pytest.mark.medium
 @parametrize_stateful_plugins
 def test_flower_logs_audits_and_resumes_its_exclusions(operator, tmp_path, caplog):
     def reply_with_large_update(message, arrays, metrics):
@@ -132,6 +134,7 @@ def test_flower_logs_audits_and_resumes_its_exclusions(operator, tmp_path, caplo
     assert byzflow.make_verdict(strategy).suspects == ["node 101"]
 
 
+@pytest.mark.medium
 @parametrize_stateful_plugins
 def test_a_federation_reports_and_resumes_its_exclusions(operator, tmp_path):
     for resume, rounds in ((False, 2), (True, 6)):

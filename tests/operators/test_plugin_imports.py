@@ -9,6 +9,7 @@ ROOT = Path(__file__).parents[2]
 FOLDERS = {folder.parent.name for folder in ROOT.glob("byzflow/*/__init__.py")}
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("package", ["aggregators", "preaggregators", "attacks", "gossip"])
 def test_a_plugin_imports_only_public_modules(package: str) -> None:
     names = []

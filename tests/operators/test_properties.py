@@ -126,6 +126,7 @@ def assert_close_at_scale(actual: Tensor, expected: Tensor, scale: float, tolera
     torch.testing.assert_close(actual / scale, expected / scale, rtol=1e-9, atol=tolerance, equal_nan=True)
 
 
+@pytest.mark.sweep(quick=1)
 @parametrize_operators_by_tier(e for e in ENTRIES if make_operator(e, 1).permutation_equivariant)
 @limit_examples(6)
 @given(f=fault_counts, spare=st.integers(0, 4), d=sizes, seed=seeds)
@@ -154,6 +155,7 @@ def measure_selection_diameter(operator: Operator, rows: Tensor) -> float:
     return float(torch.pdist(rows[weights > 0]).max()) if int((weights > 0).sum()) > 1 else 0.0
 
 
+@pytest.mark.sweep(quick=2)
 @parametrize_operators_by_tier(e for e in ENTRIES if make_operator(e, 1).shift_invariant)
 @limit_examples(6)
 @given(f=fault_counts, spare=st.integers(0, 4), d=sizes, seed=seeds, size=st.floats(-3, 5))
@@ -172,6 +174,7 @@ def test_a_shift_of_the_rows_shifts_the_result(
     )
 
 
+@pytest.mark.sweep(quick=1)
 @parametrize_operators_by_tier(ENTRIES)
 @limit_examples(6)
 @given(f=fault_counts, spare=st.integers(0, 4), d=sizes, seed=seeds, size=st.floats(-6, 4))
@@ -200,6 +203,7 @@ def test_the_table_of_length_parameters_is_needed() -> None:
             assert not torch.allclose(value, apply_without_mutation(operator, rows), equal_nan=False), name
 
 
+@pytest.mark.sweep(quick=3)
 @parametrize_operators(e for e in AGGREGATORS if make_operator(e, 1).shift_invariant)  # others may clip them
 @limit_examples(7)
 @given(
@@ -215,6 +219,7 @@ def test_equal_rows_give_that_row(entry: Entry, f: int, d: int, seed: int, size:
     )
 
 
+@pytest.mark.sweep(quick=1)
 @parametrize_operators_by_tier(AGGREGATORS)
 @limit_examples(8)
 @given(f=fault_counts, d=st.integers(1, 20), seed=seeds, kinds=st.integers(1, 3))
@@ -240,6 +245,7 @@ def draw_rows_and_attacker_indices(n: int, f: int, d: int, seed: int) -> tuple[T
     return draw_rows(n, d, seed), others[torch.randperm(len(others), generator=generator)[:f]]
 
 
+@pytest.mark.sweep(quick=1)
 @parametrize_operators(
     e for e in AGGREGATORS if tolerates_declared_faults(make_operator(e, 1), 40)
 )  # the others say that they may
@@ -259,6 +265,7 @@ def test_colluders_who_send_one_row_move_the_result_only_so_far(
     assert float((apply_without_mutation(operator, rows, extras) - honest.mean(0)).norm()) < 8 * radius
 
 
+@pytest.mark.sweep(quick=1)
 @parametrize_operators_by_tier(AGGREGATORS)
 @limit_examples(6)
 @given(
@@ -285,6 +292,7 @@ def test_one_huge_row(
         assert float((value - honest.mean(0)).norm()) < 8 * float(honest.norm(dim=1).max())
 
 
+@pytest.mark.sweep(quick=1)
 @parametrize_operators_by_tier(e for e in ENTRIES if reads_honest_rows(make_operator(e, 1)))
 @limit_examples(6)
 @given(
@@ -318,6 +326,7 @@ def test_rows_that_are_not_finite_are_as_if_they_had_not_been_sent(
     torch.testing.assert_close(result.value, expected, rtol=1e-6, atol=1e-6, equal_nan=True)
 
 
+@pytest.mark.sweep(quick=1)
 @parametrize_operators_by_tier(ENTRIES)
 @limit_examples(8)
 @given(f=st.integers(0, 6), d=st.integers(1, 5), seed=seeds)
@@ -330,6 +339,7 @@ def test_an_operator_accepts_min_senders_and_rejects_one_less(entry: Entry, f: i
             apply_without_mutation(operator, draw_rows(n - 1, d, seed))
 
 
+@pytest.mark.sweep(quick=12)
 @parametrize_aggregators
 def test_min_senders_grows_with_f(entry: Entry) -> None:
     bounds = [make_cached_operator(entry, f).min_senders for f in range(20)]
@@ -338,6 +348,7 @@ def test_min_senders_grows_with_f(entry: Entry) -> None:
         assert all(n > 2 * f for f, n in enumerate(bounds)), "half of the rows may be Byzantine"
 
 
+@pytest.mark.sweep(quick=1)
 @parametrize_operators_by_tier(ENTRIES)
 @limit_examples(7)
 @given(f=fault_counts, spare=st.integers(0, 4), seed=seeds)
@@ -355,6 +366,7 @@ def test_one_coordinate(entry: Entry, f: int, spare: int, seed: int) -> None:
     )
 
 
+@pytest.mark.medium
 @parametrize_operators_by_tier(ENTRIES)
 @limit_examples(6)
 @given(
@@ -384,6 +396,7 @@ def test_a_narrow_dtype_costs_only_the_rounding_of_the_result(
     assert error.numel() == 0 or float(error.max()) <= float(allowed)
 
 
+@pytest.mark.sweep(quick=3)
 @parametrize_operators_by_tier(ENTRIES)
 @limit_examples(10)
 @given(data=st.data(), f=fault_counts)
@@ -440,6 +453,7 @@ def make_strategy_for_type(value_type: Any, parameter: Parameter) -> st.SearchSt
     return st.sampled_from([byzflow.parse(spec) for spec in specs])
 
 
+@pytest.mark.sweep(quick=1, ci=8)
 @parametrize_operators_by_tier(ENTRIES)
 @limit_examples(2)
 @given(f=fault_counts, seed=seeds)
@@ -463,6 +477,7 @@ def test_two_threads_share_one_object(entry: Entry, f: int, seed: int) -> None:
 CHAINS = ["nnm | median", "arc | nnm | mva", "bucketing | geometric_median", "clipping(c=1) | nnm | trimmed_mean"]
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("spec", CHAINS)
 @limit_examples(8)
 @given(f=fault_counts, spare=st.integers(0, 4), d=sizes, seed=seeds)
@@ -475,6 +490,7 @@ def test_a_chain_is_its_stages_one_after_the_other(spec: str, f: int, spare: int
     assert_close_at_scale(apply_without_mutation(chain, rows), one_by_one, 1.0)
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("spec", ["median", "trimmed_mean", "meamed", "phocas", "winsorized_mean"])
 @limit_examples(8)
 @given(f=fault_counts, spare=st.integers(0, 4), seed=seeds, cuts=st.lists(st.integers(0, 60), max_size=4))

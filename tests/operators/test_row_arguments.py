@@ -137,6 +137,7 @@ def test_a_stage_that_joins_rows_hides_them_from_later_ones(operator: Mixing, ex
         (byzflow.parse("bucketing") >> MeanWithoutLastOutlier()).explain(torch.ones(9, 2))
 
 
+@pytest.mark.medium
 def test_the_contract_finds_a_missing_or_wrong_declaration() -> None:
     for operator in (MeanWithoutExcluded(), TrustWeightedMean(), MeanWithoutLastOutlier()):
         check_operator(operator)

@@ -116,6 +116,7 @@ def test_a_concentrated_update_is_excluded():
     assert "concentrated" in server.excluded[2]
 
 
+@pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize("spec", ["screened_mean", "validated_mean"])
 @pytest.mark.parametrize("size", [1.0, 30.0, 1e30, 1e300])
 @pytest.mark.parametrize("width", [1, 2900])

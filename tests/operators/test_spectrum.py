@@ -43,6 +43,7 @@ def assert_is_principal_component(
     np.testing.assert_allclose(projections * np.sign(projections @ expected), expected, rtol=0, atol=tolerance)
 
 
+@pytest.mark.sweep(quick=9)
 @pytest.mark.parametrize("order", SUM_ORDERS)
 @pytest.mark.parametrize("d", [1, 4, 300])
 @pytest.mark.parametrize("n", SIZES)
@@ -145,6 +146,7 @@ def test_a_huge_row_is_scaled_to_a_tiny_one() -> None:
     )
 
 
+@pytest.mark.sweep(quick=5)
 @pytest.mark.parametrize("spec", ["caf", "arc | caf"])
 @pytest.mark.parametrize("weighted", [False, True])
 @pytest.mark.parametrize(("n", "f"), [(3, 1), (10, 0), (10, 2), (11, 5), (40, 8), (203, 40)])

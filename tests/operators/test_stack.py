@@ -54,6 +54,7 @@ def assert_stack_matches_single_calls(operator: Operator, x: Tensor) -> None:
         assert is_close or not torch.isfinite(expected).all(), f"{operator}: problem {k}"
 
 
+@pytest.mark.sweep(quick=1)
 @parametrize_operators_by_tier(RULES)
 @pytest.mark.filterwarnings("ignore::byzflow.errors.WeakAttack")
 @pytest.mark.filterwarnings("ignore::byzflow.errors.LoweredF")

@@ -13,6 +13,8 @@ from byzflow.cli import group
 from byzflow.errors import SpecError
 from tests.tiers import weekly_case
 
+pytestmark = pytest.mark.medium
+
 SPECS_WITH_BOUNDS = [
     "trimmed_mean",
     "median",
@@ -29,6 +31,7 @@ SPECS_WITH_BOUNDS = [
 ]
 
 
+@pytest.mark.sweep(quick=0, ci=4)
 @pytest.mark.parametrize(("n", "f"), [(7, 2), weekly_case(9, 1)])
 @pytest.mark.parametrize("spec", SPECS_WITH_BOUNDS)
 def test_no_quoted_bound_is_violated(spec: str, n: int, f: int) -> None:

@@ -16,6 +16,7 @@ def draw_rows(n: int = 9, d: int = 40, seed: int = 0) -> Tensor:
     return torch.randn(n, d, generator=torch.Generator().manual_seed(seed), dtype=torch.float64)
 
 
+@pytest.mark.sweep(quick=9)
 @pytest.mark.parametrize("weight", [1.0, 0.1, 1 / 3, 1e9, 1e-9])
 @pytest.mark.parametrize("n", [5, 6, 9, 10, 30, 49])
 @pytest.mark.parametrize("spec", SPECS)
@@ -55,6 +56,7 @@ def test_weighted_trimmed_mean_by_hand() -> None:
     assert actual == pytest.approx((1 * 2 + 3 * 4) / 4)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("spec", ["median", "trimmed_mean"])
 def test_no_f_rows_get_out_of_the_honest_range(spec: str) -> None:
     g = torch.Generator().manual_seed(1)

@@ -43,6 +43,7 @@ def test_a_valid_test_plugin_is_listed(temp_site_packages: Path) -> None:
     assert "acme" in result.stdout
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("source", "words"),
     [
@@ -93,6 +94,7 @@ def test_two_packages_with_one_entry_point_name(temp_site_packages: Path) -> Non
     assert_list_command_warns("acme-rules", "bolt-rules", "both claim", "'rules'")
 
 
+@pytest.mark.medium
 def test_two_plugins_with_one_operator_name(temp_site_packages: Path) -> None:
     install_plugin(temp_site_packages, "acme-rules", make_plugin_source("half"))
     install_plugin(temp_site_packages, "bolt-rules", make_plugin_source("Half"))

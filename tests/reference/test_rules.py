@@ -124,11 +124,13 @@ def assert_rule_matches_reference(rule, training):
     assert_rounds_match_reference(spec, reference, training, validates)
 
 
+@pytest.mark.sweep(quick=10, ci=40)
 @pytest.mark.parametrize(("rule", "training"), CASES)
 def test_each_round_equals_the_reference(rule, training):
     assert_rule_matches_reference(rule, training)
 
 
+@pytest.mark.sweep(quick=1, ci=2)
 @pytest.mark.parametrize(
     ("training", "sample"),
     [

@@ -51,6 +51,7 @@ def invoke_cli(*arguments: object) -> Any:
     return CliRunner().invoke(group, list(map(str, arguments)), catch_exceptions=False)
 
 
+@pytest.mark.medium
 def test_a_run_goes_on_from_its_checkpoint_ledger_and_rounds(first_release_folder: Path) -> None:
     result = invoke_cli("run", "star.toml", "--resume", "--json")
     assert result.exit_code == 0, result.output

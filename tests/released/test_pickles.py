@@ -68,6 +68,7 @@ def describe_unpickling_problem(name, attributes):
     return f"needs a class default or `make_setstate` for {', '.join(added)}" if added else ""
 
 
+@pytest.mark.medium
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_each_released_class_is_found_and_gets_its_new_attributes():
     faults = {}
@@ -107,6 +108,7 @@ class ObjectCollectingPickler(pickle.Pickler):
             self.parts.append(part)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("release", RELEASES)
 def test_pickles_open_without_a_warning_and_work_as_in_their_release(release, held_objects, subtests):
     for name, (data, expected) in held_objects.read_objects(FOLDER / release).items():
@@ -139,6 +141,7 @@ def test_a_deprecated_path_warns_in_a_program_and_not_in_a_pickle(load):
         exec("import pickle; pickle.loads(b'N.'); from byzflow.federation.supervision import Supervision", {})
 
 
+@pytest.mark.medium
 def test_the_error_of_an_unknown_operator_is_pickled():
     with pytest.raises(UnknownOperator) as raised:
         byzflow.parse("mediam")

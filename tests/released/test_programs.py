@@ -10,6 +10,7 @@ from tests.released.programs import ACCEPTED, extract_manual, run_page
 from tests.released.releases import RELEASES
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::byzflow.errors.LoweredF")
 def test_pages_run(release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -32,6 +32,7 @@ from tests.released.releases import FOLDER, import_program
 tools = import_program(TEMPLATE / MEANINGS / "tools.py")
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("name", "kind", "fallback"),
     [
@@ -65,6 +66,7 @@ def test_an_unregistered_class_keeps_a_later_name() -> None:
     )
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("aggregator", "attack", "backend", "validates"),
     [
@@ -88,6 +90,7 @@ def test_auto_uses_the_share_of_the_server_only_where_it_can(aggregator, attack,
     assert ("vetted_mean" in federation.aggregator) == validates
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("aggregator", ["auto", "nnm | auto"])
 def test_an_attack_searches_against_auto_in_gossip(aggregator) -> None:
     samples = torch.ones(8, 2), torch.zeros(8, dtype=torch.long)
@@ -138,6 +141,7 @@ def test_a_reducer_may_override_note_audit(overlap) -> None:
     assert audits
 
 
+@pytest.mark.medium
 def test_an_early_round_of_the_plain_linear_fit_keeps_its_marks(tmp_path) -> None:
     file = FOLDER / "0.4.0" / MEANINGS / "stored_fits" / "run.toml"
     settings = "model.name=linear", "model.keep=best", f"model.file={tmp_path / 'model.safetensors'}"
@@ -145,6 +149,7 @@ def test_an_early_round_of_the_plain_linear_fit_keeps_its_marks(tmp_path) -> Non
     assert result["coefficients"]["yes"]["marks"] == {"(intercept)": "early", "dose": "early"}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("aggregator", "f"), [("median", 1), ("auto", 0)])
 def test_a_flower_run_with_auto_resumes_with_another_aggregator(aggregator, f, tmp_path) -> None:
     flower.run_strategy(Robust(FedAvg(), "auto", f=1, checkpoint=tmp_path), flower.make_grid(), rounds=1)

@@ -102,6 +102,7 @@ def isolated_imports(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     logging.getLogger("flwr").setLevel(level)
 
 
+@pytest.mark.medium
 @pytest.mark.usefixtures("isolated_imports")
 @pytest.mark.parametrize("part", IN_ONE_PROCESS)
 @pytest.mark.parametrize("release", WITH_OPENER)

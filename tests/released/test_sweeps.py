@@ -54,6 +54,7 @@ def release_patch() -> Iterator[pytest.MonkeyPatch]:
         yield patch
 
 
+@pytest.mark.medium
 def test_new_settings_train_nothing_again(sweep_folder: Path, release_patch: pytest.MonkeyPatch) -> None:
     before = read_small_sweep_report()
     patch_operator_defaults(release_patch, "median", ties="lower")
@@ -70,6 +71,7 @@ def test_new_settings_train_nothing_again(sweep_folder: Path, release_patch: pyt
     )
 
 
+@pytest.mark.sweep(quick=1)
 def test_a_changed_default_is_another_run_and_the_old_value_finds_the_old_one(
     sweep_folder: Path, release_patch: pytest.MonkeyPatch
 ) -> None:
@@ -81,6 +83,7 @@ def test_a_changed_default_is_another_run_and_the_old_value_finds_the_old_one(
     assert read_small_sweep_report(*old) == before
 
 
+@pytest.mark.sweep(quick=2)
 def test_the_same_holds_for_a_parameter_of_an_operator(sweep_folder: Path, release_patch: pytest.MonkeyPatch) -> None:
     """The runs are of `nnm | trimmed_mean` under the default attack."""
     patch_operator_defaults(release_patch, "sign_flip", scale=2.0)
@@ -88,6 +91,7 @@ def test_the_same_holds_for_a_parameter_of_an_operator(sweep_folder: Path, relea
     assert "1 run, 1 done" in invoke_cli("sweep", "own.toml", "--check", "--set", "attack.name=sign_flip(scale=1)")
 
 
+@pytest.mark.sweep(quick=1)
 def test_a_stored_sweep_is_read_without_writing(sweep_folder: Path) -> None:
     before = {file: file.read_bytes() for file in sweep_folder.glob("*.db")}
     read_small_sweep_report()
@@ -96,6 +100,7 @@ def test_a_stored_sweep_is_read_without_writing(sweep_folder: Path) -> None:
     assert {file: file.read_bytes() for file in sweep_folder.glob("*.db")} == before
 
 
+@pytest.mark.medium
 def test_parts_of_several_releases_join(sweep_folder: Path) -> None:
     """Releases divide the runs differently. The second part must train the runs that the stored first one lacks."""
     with closing(sqlite3.connect("small.0-of-2.db")) as first_part:
@@ -107,6 +112,7 @@ def test_parts_of_several_releases_join(sweep_folder: Path) -> None:
     assert [(cell["row"], cell["done"]) for cell in joined] == [(cell["row"], cell["done"]) for cell in expected]
 
 
+@pytest.mark.sweep(quick=1)
 def test_stored_runs_have_the_same_figures_when_they_are_trained_again(sweep_folder: Path) -> None:
     """If not, the value of an unset key has changed, or what byzflow does with it: such runs need other ids."""
     with closing(sqlite3.connect("small.db")) as database:
@@ -170,6 +176,7 @@ def misread_sweep_scores(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> lis
     return [row["accuracy"] for row in json.loads(Path("ids_report.json").read_text())]
 
 
+@pytest.mark.medium
 def test_runs_on_a_misread_table_keep_their_figures_and_each_command_tells_it(
     misread_sweep_scores: list[float],
 ) -> None:
@@ -197,6 +204,7 @@ def test_runs_that_ended_with_nan_are_told() -> None:
     assert read_cli_stderr("report", "nan.toml") == ""
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("sweep_folder", ["085cdee", "0.2.0"], indirect=True)
 def test_runs_on_a_table_that_both_readers_read_alike_need_no_word(sweep_folder: Path) -> None:
     assert read_cli_stderr("report", "table.toml") == read_cli_stderr("sweep", "table.toml", "--check") == ""

@@ -84,6 +84,7 @@ def test_the_bare_key_still_names_the_folder_and_warns(working_folder, caplog) -
     assert count_trained_rounds({"checkpoint": "distilbert-base-uncased"}) == 0
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("own", ["", "run"])
 def test_the_bare_key_belongs_to_the_app_beside_the_new_one(own, working_folder, caplog) -> None:
     assert count_trained_rounds({"checkpoint": "distilbert-base-uncased", "robust-checkpoint": own}) == 2
@@ -91,6 +92,7 @@ def test_the_bare_key_belongs_to_the_app_beside_the_new_one(own, working_folder,
     assert not caplog.text
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("value", [True, False, 5, 0.5, "weights", "weights/last", "out/model.pt", "s3://bucket/run"])
 def test_the_bare_key_belongs_to_the_app_if_it_can_be_no_folder(value, working_folder, caplog) -> None:
     (working_folder / "weights").touch()
@@ -99,11 +101,13 @@ def test_the_bare_key_belongs_to_the_app_if_it_can_be_no_folder(value, working_f
     assert "leaves it to your app" in caplog.text
 
 
+@pytest.mark.medium
 def test_keys_near_the_bare_key_belong_to_the_app(working_folder, caplog) -> None:
     assert count_trained_rounds({"checkpoints": 5, "checkpoint-dir": "out"}) == 2
     assert not caplog.text
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("key", "meant"),
     [
@@ -139,6 +143,7 @@ def test_a_checkpoint_without_an_exchange_resumes_with_gradients(recorded_mean_r
     assert model == pytest.approx(recorded_mean_results["model"], abs=1e-5)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("aggregator", "figure"), [("mean", "loss"), ("foolsgold", "loss with foolsgold")])
 def test_the_key_that_the_manual_names_restores_the_figures(aggregator, figure, recorded_mean_results) -> None:
     assert 'federation.exchange = "gradients"' in (Path(__file__).parents[2] / "docs" / "compatibility.md").read_text()
@@ -160,6 +165,7 @@ def test_the_refusal_of_an_old_worker_names_the_key_that_admits_it(recorded_mean
 # Tables that version 0.1 misread
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", ["below_the_limit.csv", "ids_with_gaps.csv", "thousands.tsv"])
 def test_a_checkpoint_resumes_with_the_reading_of_its_release(name, tmp_path, monkeypatch) -> None:
     shutil.copytree(FOLDER / "085cdee" / "misread", tmp_path, dirs_exist_ok=True)
@@ -181,6 +187,7 @@ def test_a_checkpoint_resumes_with_the_reading_of_its_release(name, tmp_path, mo
     assert train_on_table_and_read_loss() != expected
 
 
+@pytest.mark.medium
 def test_predict_advises_a_step_that_gives_a_description(tmp_path, monkeypatch) -> None:
     shutil.copytree(FOLDER / "085cdee" / "misread", tmp_path, dirs_exist_ok=True, copy_function=shutil.copyfile)
     monkeypatch.chdir(tmp_path)
@@ -261,6 +268,7 @@ class MeanWithLaterMemberNames(Mixing):
         return f"row {index} is far"
 
 
+@pytest.mark.medium
 def test_a_plugin_keeps_the_members_that_operators_got_later() -> None:
     assert MeanWithLaterMemberNames(0.5).scale == 0.5
     check_operator(MeanWithLaterMemberNames())
@@ -328,6 +336,7 @@ class MeanWithLastResult(Mixing):
         return {"server": step.value}
 
 
+@pytest.mark.medium
 def test_a_vector_called_server_needs_no_update_of_the_server(temp_site_packages) -> None:  # noqa: F811
     assert len(run_strategy(Robust(FedAvg(), MeanWithLastResult()), make_grid(), rounds=2).train_metrics_clientapp) == 2
     for graph in ("star", "full"):
@@ -392,6 +401,7 @@ def test_a_backend_may_use_the_name_tasks(backend) -> None:
     assert make_task_pool(backend(), 2) is None
 
 
+@pytest.mark.medium
 def test_a_sweep_trains_on_a_backend_with_the_attribute_tasks(temp_site_packages) -> None:  # noqa: F811
     source = f"import byzflow, {__name__} as test\n"
     source += "class Own(test.BackendWithTasksAttribute):\n    scheme = 'acme'\n"

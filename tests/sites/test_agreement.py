@@ -21,6 +21,8 @@ from byzflow.learning.description.schema import Description
 from tests.federation.remote_runs import create_trusted_keys, wait_until
 from tests.sites.site_runs import SITES_FOLDER, SiteRun, run_processes_to_end
 
+pytestmark = pytest.mark.medium
+
 CLEAN_CSV = "right.csv"
 TWO_ROUNDS = "federation.rounds=2"
 

@@ -90,6 +90,7 @@ def test_no_marker_enters_a_description(
     assert get_categories(agreed) == get_categories(simulated) == {header[5]: ("clerk", "cook")}
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(
     ("people", "visits", "columns"),
     [
@@ -109,6 +110,7 @@ def test_no_marker_enters_the_claim_of_an_unusual_site(
     assert find_private_markers(make_site_claim(file).to_json()) == []
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("language", "columns"), [("English", slice(6)), ("Russian", slice(1, 6))], ids=str)
 def test_no_marker_leaves_by_node_or_run(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, language: str, columns: slice
@@ -130,6 +132,7 @@ def test_no_marker_leaves_by_node_or_run(
     assert any(HEADERS[language][1] in message for message in caplog.messages if "withheld" in message)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("ending", ["csv", "parquet"])
 @pytest.mark.parametrize(
     ("id_name", "setting"),
@@ -164,6 +167,7 @@ def test_classes_and_means_need_people_too(tmp_path: Path) -> None:
         assert {column.name for column in description.columns if column.centre} == {"age", "height"}
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(
     "words",
     [
@@ -212,6 +216,7 @@ def test_a_site_withholds_what_it_cannot_tell_and_a_key_keeps_it(
     assert not caplog.text
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("name", "cell"),
     [
@@ -242,6 +247,7 @@ def test_a_site_of_few_clients_still_describes_their_visits(tmp_path: Path, peop
     assert [column.name for column in description.columns if column.centre or column.words] == ["age", "ward"]
 
 
+@pytest.mark.medium
 def test_run_takes_the_words_and_the_reference_of_the_nodes(tmp_path: Path) -> None:
     def write_trial_site(site: str, start: int) -> Path:
         arms = ["zqzq"] * 3 + ["placebo", "drug"] * 600
@@ -272,6 +278,7 @@ def test_a_wrong_column_is_an_error(tmp_path: Path, settings: list[str], message
         make_site_claim(write_site_csv(tmp_path / "a.csv", 40), *settings)
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(
     ("column", "cells", "is_renamed"),
     [
@@ -290,6 +297,7 @@ def test_sites_keep_their_names_or_a_warning_says_why(
     assert ("part-0" in caplog.text) is is_renamed
 
 
+@pytest.mark.medium
 def test_a_resumed_table_of_metrics_gets_columns_for_renamed_sites(tmp_path: Path) -> None:
     file, metrics = write_site_csv(tmp_path / "a.csv", 200, client_id=lambda row: 1 + row // 100), tmp_path / "m.csv"
     settings = [f"data.name={file}", "data.partition=column:client_id", "nodes.count=2", "model.name=softmax"]
@@ -305,6 +313,7 @@ def test_a_resumed_table_of_metrics_gets_columns_for_renamed_sites(tmp_path: Pat
     assert all([first["site/part-1/accuracy"], second["site/1/accuracy"], second["site/2/accuracy"]])
 
 
+@pytest.mark.medium
 def test_a_tiny_site_always_has_rows_to_train_on(tmp_path: Path) -> None:
     for site, rows in (("a", 40), ("b", 40), ("c", 1)):
         write_site_csv(tmp_path / f"{site}.csv", rows)
@@ -427,6 +436,7 @@ def test_a_long_list_of_names_is_dropped_and_not_cut(tmp_path: Path, caplog: pyt
     )
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("name", "spelling", "is_used"),
     [

@@ -54,6 +54,7 @@ def test_the_remaining_protection_is_reported(caplog: pytest.LogCaptureFixture) 
     assert re.search(r"site 0 .*96 %.*trust", caplog.text)
 
 
+@pytest.mark.medium
 def test_a_server_process_uses_declared_sizes() -> None:
     settings = make_star_settings(
         free_port(), honest=4, nodes={"sizes": SIZES}, aggregation={"aggregator": "arc | caf"}

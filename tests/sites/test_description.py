@@ -32,6 +32,7 @@ def encode_rows(description: Description, rows: list[Row], names: Any = COLUMNS)
     return [(*x, y) for x, y in zip(inputs.tolist(), labels.tolist(), strict=True)]
 
 
+@pytest.mark.medium
 @settings(max_examples=40, deadline=None, derandomize=True)
 @given(
     seed=st.integers(0, 1000),

@@ -81,6 +81,7 @@ def list_used_columns(process: Any) -> list[str]:
     return [column.name for column in process.deployment.description.columns if column.width]
 
 
+@pytest.mark.sweep(quick=5)
 @pytest.mark.parametrize("lie", HONEST_AND_FALSE_CLAIMS)
 def test_a_lie_decides_nothing_while_an_honest_claim_is_missing(tmp_path: Path, lie: str) -> None:
     honest, wrong = HONEST_AND_FALSE_CLAIMS[lie]
@@ -120,6 +121,7 @@ def test_data_without_a_second_class_are_an_error_only_if_no_site_is_missing(tmp
         merge_claims_at_timeout(tmp_path, 4, claims)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("peers", [0, 3], ids=["star", "peers"])
 @pytest.mark.parametrize("fault", ["dead", "slow"])
 def test_of_three_sites_the_wrong_one_removes_no_column(tmp_path: Path, peers: int, fault: str) -> None:
@@ -149,6 +151,7 @@ def test_of_three_sites_the_wrong_one_removes_no_column(tmp_path: Path, peers: i
             asyncio.run(agree_on_description())
 
 
+@pytest.mark.medium
 def test_of_four_sites_the_late_one_joins_and_the_wrong_one_removes_no_column(tmp_path: Path) -> None:
     sites = make_site_run(tmp_path, 4)
     processes = {node: sites.process(node, CLEAN_CSV) for node in ("server", 0, 1, 2)}
@@ -171,6 +174,7 @@ def write_table_with_text_pulse(folder: Path) -> Path:
     return path
 
 
+@pytest.mark.medium
 def test_one_vote_on_a_tied_column_ends_neither_a_site_nor_the_server(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -27,6 +27,8 @@ from tests.federation.loopback_nodes import make_config, make_deployment, make_p
 from tests.sites.linear_runs import LABEL_GENERATORS, draw_rows_per_site, invoke_run, write_table_and_config
 from tests.tiers import weekly_case
 
+pytestmark = pytest.mark.medium
+
 
 @pytest.mark.parametrize("kind", LABEL_GENERATORS)
 def test_it_is_the_pooled_fit_and_its_coefficients_give_its_predictions(tmp_path, kind):

@@ -31,6 +31,7 @@ def collect_distinct_ages(x):
     return set(x[:, 0].tolist())
 
 
+@pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize("partition", ["iid", "column:file"])
 @pytest.mark.parametrize("seed", range(3))
 def test_each_person_is_in_one_set(tmp_path, caplog, partition, seed):
@@ -90,6 +91,7 @@ def test_a_split_of_rows_warns_of_people_in_both_sets(tmp_path, caplog, settings
     assert any(OVERLAP_WARNING in line and step in line for line in caplog.messages)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("split", "other"), [("person", "rows"), ("rows", "person")])
 def test_a_run_keeps_its_split_over_two_restarts(tmp_path, split, other):
     write_patient_tables(tmp_path / "data", [range(20), range(20, 40)])

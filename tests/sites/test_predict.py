@@ -28,6 +28,8 @@ from byzflow.learning.own_layers import ChannelsLast, PaddedShortcut, Residual
 from byzflow.learning.trained_model import read_model_file
 from tests.sites.site_runs import SITES_FOLDER, SiteRun
 
+pytestmark = pytest.mark.medium
+
 RUN_TOML = "[federation]\nrounds = 20\n[nodes]\ncount = 2\n[data]\nname = 'right.csv'\nlabel = 'outcome'\n"
 RUN_TOML += "[model]\nfile = 'model.safetensors'\n"
 ROW = {"age": 70, "pulse": 80, "smoker": "no"}

@@ -46,6 +46,7 @@ def write_csv(text: str) -> str:
     return "new.csv"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("form", [None, COMMA, POINT])
 @pytest.mark.parametrize("separator", [";", weekly_case(","), "Python"])
 def test_a_row_alone_has_the_inputs_that_it_has_among_others(
@@ -106,6 +107,7 @@ def test_a_cell_with_two_meanings_asks_for_the_option(form: str | None, rows: st
     assert model.encode(model.read("new.csv", decimal="."))[-1, 0] == 72.5
 
 
+@pytest.mark.sweep(quick=5)
 @pytest.mark.parametrize("separator", ["\t", ";"])
 @pytest.mark.parametrize(
     ("cells", "values"),
@@ -215,6 +217,7 @@ def test_a_fraction_is_no_guess_if_other_numbers_prove_the_mark(caplog: pytest.L
     assert "'9.423' is read as 9.423" in caplog.text
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("name", ["radius mean", "Radius_Mean", "mean radus", "weight"])
 def test_a_missing_column_suggests_an_unused_one_that_is_close(name: str, caplog: pytest.LogCaptureFixture) -> None:
     columns = tuple(Input(name=name, kind="number", centre=0, scale=1) for name in ("mean radius", "mean radius 2"))

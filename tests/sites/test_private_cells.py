@@ -57,6 +57,7 @@ def write_sites_with_private_cells(folder: Path) -> list[Path]:
     ]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("peers", "f"), [(0, 0), (0, 1), (3, 0)])
 def test_no_marker_leaves_a_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, peers: int, f: int
@@ -84,6 +85,7 @@ def test_no_marker_leaves_a_node(
     assert find_private_markers(bytes(sent), caplog.text, *log_lines, *read_files(out)) == []
 
 
+@pytest.mark.medium
 def test_no_marker_enters_the_output_of_run_or_describe(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "byzflow")
     files, out = write_sites_with_private_cells(tmp_path / "data"), tmp_path / "out"
@@ -165,6 +167,7 @@ def make_repeated_column(cells: Sequence[Any], times: int = 20) -> Words | Numbe
     return Words(np.repeat([words.index(cell) if cell else -1 for cell in cells], times), words)
 
 
+@pytest.mark.sweep(quick=11)
 @pytest.mark.parametrize(
     ("name", "cells"),
     [
@@ -191,6 +194,7 @@ def test_ids_names_and_text_are_found(name: str, cells: list[Any]) -> None:
     assert explain_if_personal(name, make_repeated_column(cells))
 
 
+@pytest.mark.sweep(quick=11)
 @pytest.mark.parametrize(
     ("name", "cells"),
     [
@@ -244,6 +248,7 @@ def test_describe_says_that_a_file_has_no_rows() -> None:
     assert "names_alone.csv has no rows" in invoke_with_site_config("describe", SITES_FOLDER / "names_alone.csv").output
 
 
+@pytest.mark.medium
 def test_run_and_node_name_the_site_with_another_unit_or_other_classes(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -19,6 +19,7 @@ def format_site_losses(result):
     return [f"{site['loss']:.4g}" for site in result["sites"].values() if "loss" in site]
 
 
+@pytest.mark.medium
 def test_a_run_prints_the_results_of_the_kept_round_or_names_the_other_round(tmp_path):
     model = {"name": "softmax", "file": str(tmp_path / "model.safetensors"), "keep": "best"}
     write_table_and_config(tmp_path, "two classes", model=model, federation={"rounds": 3}, metrics={"score": "auc"})

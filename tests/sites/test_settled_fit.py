@@ -125,6 +125,7 @@ ATTACKS = {
 }
 
 
+@pytest.mark.sweep(quick=6)
 @pytest.mark.parametrize("rounds", [61, 63, 66, 75, 160])
 @pytest.mark.parametrize("attack", ATTACKS)
 def test_whenever_the_run_ends_an_attacker_has_cost_the_honest_sites_little(attack, rounds):

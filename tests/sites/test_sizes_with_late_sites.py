@@ -56,6 +56,7 @@ def run_and_list_missed_rounds(server: Server, fault: str) -> list[Any]:
     return missed
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("fault", ["dead", "late", "slow"])
 def test_the_declared_size_of_a_missing_site_goes_to_no_other(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The wrong site has 46 % of all data, and 88 % of those that arrive."""
@@ -64,6 +65,7 @@ def test_the_declared_size_of_a_missing_site_goes_to_no_other(fault: str, monkey
         assert sum(report.weights.values()) == pytest.approx(1 - (SIZES[LARGE_SITE] - min(SIZES)) / sum(SIZES))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("fault", ["dead", "late", "slow"])
 def test_a_claimed_size_is_cut_among_the_sites_that_arrive(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     server = make_five_site_server(fault, monkeypatch, aggregation={"sample_weights": True})

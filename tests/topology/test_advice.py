@@ -21,6 +21,7 @@ from byzflow.topology.topology import Topology, topology
 from tests.federation.stub_nodes import FixedModelNode
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("aggregator", ["cs_plus", "gts"])
 def test_attackers_move_a_node_no_further_than_rho_says(aggregator: str) -> None:
     generator = torch.Generator().manual_seed(0)
@@ -41,6 +42,7 @@ def test_attackers_move_a_node_no_further_than_rho_says(aggregator: str) -> None
         assert float(moved.norm()) <= math.sqrt(rho * f / n * float((x[1:] - x[0]).square().sum()) / n) * (1 + 1e-9)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("graph", "n", "aggregator", "byzantine", "verdict"),
     [
@@ -72,6 +74,7 @@ def test_nodes_agree_on_a_graph_that_is_certified(attack: str) -> None:
     assert max(values) - min(values) < 0.01
 
 
+@pytest.mark.medium
 def test_the_edges_to_add_are_enough() -> None:
     graph = topology("two_worlds(h=8)", 26)
     assert isinstance(graph, Topology)
@@ -95,6 +98,7 @@ def test_advise_rejects_unsupported_input() -> None:
         advise(topology("exponential", 12))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("graph", "n", "byzantine", "reason"),
     [

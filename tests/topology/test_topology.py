@@ -15,6 +15,7 @@ from byzflow.topology.topology import Topology, topology
 from tests.topology.graphs import make_static_graph, make_varying_graph
 
 
+@pytest.mark.sweep(quick=12)
 @pytest.mark.parametrize(
     ("spec", "n", "degrees", "edges"),
     [
@@ -48,6 +49,7 @@ def test_named_graphs(spec: str, n: int, degrees: set[int], edges: int) -> None:
     assert graph.connected
 
 
+@pytest.mark.sweep(quick=0, ci=1)
 @pytest.mark.parametrize("spec", ["ring", "k_regular:4", "star", "random_regular:4"])
 def test_ten_thousand_nodes(spec: str) -> None:
     graph = make_static_graph(spec, 10_000)
@@ -103,6 +105,7 @@ INVALID_GRAPHS: list[tuple[Any, Any, str]] = [
 ]
 
 
+@pytest.mark.sweep(quick=12)
 @pytest.mark.parametrize(("spec", "nodes", "message"), INVALID_GRAPHS, ids=[message for *_, message in INVALID_GRAPHS])
 def test_invalid_graphs_raise_one_line_errors(spec: Any, nodes: Any, message: str) -> None:
     with pytest.raises(SpecError, match=message) as refused:
@@ -189,6 +192,7 @@ def test_a_function_of_the_round() -> None:
         make_varying_graph(lambda t: nx.path_graph(4), ["a", "b", "c"]).at(0)
 
 
+@pytest.mark.sweep(quick=6)
 @pytest.mark.parametrize("spec", ["random_regular_each:4", "random_matchings", "one_peer_exponential", "exponential"])
 @pytest.mark.parametrize("n", [8, 9, 64])
 def test_graphs_of_each_round_come_from_the_seed_alone(spec: str, n: int) -> None:

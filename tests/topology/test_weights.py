@@ -22,6 +22,7 @@ from tests.topology.graphs import make_static_graph
 GRAPHS = ["ring", "line", "star", "full", "k_regular:4", "small_world:4,0.2", "torus", "erdos_renyi:0.4"]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("n", [8, weekly_case(64)])
 @pytest.mark.parametrize("spec", GRAPHS)
 def test_mixing_contracts_at_lambda2(spec: str, n: int) -> None:
@@ -45,6 +46,7 @@ def test_mixing_contracts_at_lambda2(spec: str, n: int) -> None:
         assert (distances[5] / distances[0]) ** (1 / 5) == pytest.approx(rate, rel=0.01)
 
 
+@pytest.mark.sweep(quick=12)
 @pytest.mark.parametrize("spec", GRAPHS)
 @pytest.mark.parametrize("make", [uniform, metropolis_hastings, lambda g: metropolis_hastings(g, 2)])
 def test_rows_sum_to_one(spec: str, make: Any) -> None:
@@ -83,6 +85,7 @@ def test_invalid_mixing_weights_raise() -> None:
         _ = metropolis_hastings(make_static_graph("ring", 5001)).matrix
 
 
+@pytest.mark.medium
 def test_a_ring_of_ten_thousand_has_weights() -> None:
     assert metropolis_hastings(make_static_graph("ring", 10_000)).row(9_999).tolist() == pytest.approx([1 / 3] * 3)
 
@@ -106,6 +109,7 @@ def test_known_values(n: int) -> None:
     assert star.mu2 == pytest.approx(0)  # without its centre nothing holds it together
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("f", [1, 3])
 def test_two_worlds_of_the_averaging_test(f: int) -> None:
     graph = make_static_graph("two_worlds(m=13, h=8)", 26)

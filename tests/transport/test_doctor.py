@@ -124,6 +124,7 @@ def test_clocks_differ(seconds: float, words: str, monkeypatch: pytest.MonkeyPat
     assert ("NTP" in check.detail) == bool(words)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("owner", "days", "pattern"),
     [

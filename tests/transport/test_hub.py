@@ -126,6 +126,7 @@ def test_a_recorded_connection_is_not_served_again() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.medium
 def test_a_peer_has_one_budget_for_all_its_links_and_others_their_own(key_folders: dict[str, Path]) -> None:
     """Two links of one peer send what only one may have here; the second is read on once the first is taken."""
 
@@ -201,6 +202,7 @@ def test_budget_serves_in_order_and_drops_cancelled_requests() -> None:
         budget.acquire(11, callbacks[3])
 
 
+@pytest.mark.medium
 def test_a_full_hub_ends_the_worst_peer_for_a_better_one(key_folders: dict[str, Path]) -> None:
     async def main() -> None:
         recorder = LinkRecorder()

@@ -39,6 +39,7 @@ def invoke_keys_trust(*arguments: str | Path) -> Result:
     return CliRunner().invoke(group, ["keys", "trust", *map(str, arguments)])
 
 
+@pytest.mark.medium
 def test_machines_whose_keys_have_the_same_name_know_each_other(
     certificate_factory: CertificateFactory, tmp_path: Path
 ) -> None:

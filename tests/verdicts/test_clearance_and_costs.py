@@ -22,6 +22,7 @@ def run_rounds_and_make_verdict(server, factors, rounds=12, noise=1.0):
     return byzflow.make_verdict(server)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("n", "f", "faulty"), [(5, 1, 2), (9, 1, 4), (40, 3, 12)])
 def test_more_opponents_than_f_are_all_suspect(n, f, faulty):
     verdict = run_rounds_and_make_verdict(byzflow.RobustServer(f=f), [-1] * faulty + [1] * (n - faulty))
@@ -82,6 +83,7 @@ def test_only_an_extreme_loss_makes_a_suspect(loss, decay, is_suspect):
     assert ["units" in text for text in list_suspects(evidence).values()] == [True] * is_suspect
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("rule", "f", "is_idle"), [("auto", 3, True), ("median", 3, True), ("auto", 2, False)])
 def test_lost_steps_are_reported_with_an_f_that_helps(rule, f, is_idle, caplog, tmp_path):
     server = byzflow.RobustServer(rule, f, audit_file=tmp_path / "audit.jsonl")
@@ -102,6 +104,7 @@ def test_a_majority_that_stops_training_freezes_the_model():
     assert "idle" in run_rounds_and_make_verdict(server, [1, 1, 0, 0, 0]).training
 
 
+@pytest.mark.medium
 def test_a_clipped_large_site_is_reported_until_sizes_are_declared(caplog):
     factors = [3.3, 1, 1, 1, 1]
     assert "node 0" in run_rounds_and_make_verdict(byzflow.RobustServer(f=1), factors, 30).training["large sites"]
@@ -121,6 +124,7 @@ def test_a_lasting_damping_is_unusual_and_makes_no_suspect(caplog):
     assert caplog.text.count("node 0 is unusual") == 1
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("fault", [-1, np.nan])
 def test_a_repaired_site_has_recovered_until_it_fails_again(fault):
     server = byzflow.RobustServer(f=1)
@@ -128,6 +132,7 @@ def test_a_repaired_site_has_recovered_until_it_fails_again(fault):
     assert ["recovered" in str(verdict) for verdict in verdicts] == [False, True, False, False]
 
 
+@pytest.mark.medium
 def test_a_rise_of_the_loss_is_relative_to_its_own_round():
     error = np.ones(50)
     sizes = []

@@ -124,6 +124,7 @@ def test_a_small_terminal_shows_the_whole_verdict(tmp_path, capsys, height):
     assert view.split()[-len(str(file.judge()).split()) :] == str(file.judge()).split()
 
 
+@pytest.mark.sweep(quick=12)
 @pytest.mark.parametrize("path", sorted(RELEASED.glob("*/*/*.jsonl")), ids=lambda p: "/".join(p.parts[-3:]))
 def test_each_file_of_a_release_has_a_page(path):
     result = invoke_cli("report", path)

@@ -49,6 +49,7 @@ def add_step_to_weights(net, step):
     return {name: value + step[name] for name, value in net.state_dict().items()}
 
 
+@pytest.mark.medium
 def test_sites_that_keep_their_momentum_are_not_suspect():
     net, sites, validation = make_net_and_datasets(9)
     server = byzflow.RobustServer(
@@ -61,6 +62,7 @@ def test_sites_that_keep_their_momentum_are_not_suspect():
     assert not byzflow.make_verdict(server).suspects
 
 
+@pytest.mark.sweep(quick=0, ci=1)
 @pytest.mark.parametrize("task", ["11/8", "2027/21"])
 def test_a_small_rise_does_not_confirm_an_opposed_direction(task):
     assert not run_cell(find_task(task), "vetted_mean", NO_ATTACK, WITHOUT_F).false_alarms

@@ -43,6 +43,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("change", "evidence"), FAULTS.values(), ids=FAULTS)
 def test_a_sender_is_suspect_while_its_fault_lasts(change, evidence):
     suspects = list_suspects_per_round(change)
@@ -67,6 +68,7 @@ HEALTHY = {
 }
 
 
+@pytest.mark.sweep(quick=5)
 @pytest.mark.parametrize("options", HEALTHY.values(), ids=HEALTHY)
 def test_a_change_with_an_innocent_cause_makes_no_suspect(options):
     assert not any(list_suspects_per_round(**options))
@@ -105,6 +107,7 @@ def test_an_excluded_sender_is_not_suspect_on_the_line_along_which_all_differ(ow
     )
 
 
+@pytest.mark.medium
 @settings(max_examples=25, derandomize=True, deadline=None)
 @given(arrays(np.float64, (7, 5, 4), elements=st.floats(allow_nan=False)), arrays(np.float64, (7, 5)))
 def test_any_rounds_leave_a_finite_state_and_the_earlier_one_unchanged(rounds, claims):

@@ -23,6 +23,7 @@ def train_clinics(seed, flipped=()):
     return byzflow.make_verdict(server)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(3))
 def test_sites_without_cases_are_unusual_with_both_causes(seed):
     verdict = train_clinics(seed)
@@ -32,11 +33,13 @@ def test_sites_without_cases_are_unusual_with_both_causes(seed):
     assert "prevalence of the classes, or wrong labels" in assessments["node 6"]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(3))
 def test_flipped_labels_still_make_a_suspect(seed):
     assert "node 3" in train_clinics(seed, flipped=[3]).suspects
 
 
+@pytest.mark.sweep(quick=1, ci=3)
 @pytest.mark.parametrize("noise", [0.3, 1, 2])
 @pytest.mark.parametrize("onset", [0, 1, 8])
 def test_a_line_that_only_two_reversed_senders_form_clears_neither(noise, onset):

@@ -128,6 +128,7 @@ def test_an_absent_sender_keeps_its_name():
     assert [entry.participant for entry in byzflow.make_verdict(server).entries] == ["a"]
 
 
+@pytest.mark.medium
 def test_new_ids_displace_no_evidence_and_absent_senders_are_not_explained(monkeypatch):
     monkeypatch.setattr(absent_senders, "MIN_RECENT_SENDERS", 0)  # so ten rounds are kept
     monkeypatch.setattr(state, "MAX_SEPARATE_VECTORS", 10)

@@ -156,6 +156,7 @@ def test_a_simulation_tells_the_attackers_that_were_not_named():
 TEXTS = st.dictionaries(st.text(max_size=4), st.text(max_size=8), max_size=12)
 
 
+@pytest.mark.medium
 @settings(max_examples=30, derandomize=True, deadline=None)
 @given(TEXTS, TEXTS, TEXTS, TEXTS)
 def test_any_run_has_ten_printable_lines_at_most_with_each_kind(suspects, rejected, failed, missing):
