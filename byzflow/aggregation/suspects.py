@@ -111,6 +111,8 @@ class _Update:
     """Whether another prevalence explains the evidence from its direction."""
     may_differ_in_size: bool = False
     """Whether it has far more or fewer examples than others, and does not pull against their sum."""
+    is_noise: bool = False
+    """Whether it is the short update of a tiny site, as near the optimum of the large ones."""
     has_reversed: bool = False
     """Whether the sender has begun opposed to the others, or has once turned against its own direction."""
     is_trusted: bool = False
@@ -138,6 +140,8 @@ class _Update:
             return self.is_large and self.length / self.work <= MAX_LENGTH
         if source in (Source.CONCENTRATION, Source.PROGRESS):
             return self.is_large and self.may_differ_in_size
+        if source is Source.NEW_DIRECTION:
+            return self.is_noise and self.may_differ_in_size
         return source is Source.AGREEMENT and self.may_differ_in_size
 
 
@@ -199,7 +203,7 @@ def judge_updates(
             usual_loss = max(median_loss, first_loss)  # the others may reach 0
             update.has_extreme_loss = EXTREME_LOSS_RATIO * usual_loss < loss < math.inf
             changes.track_loss(state, loss, _compare_claim(loss, median_loss), first_loss)
-    _mark_size_effects(states, updates, sample)
+    _mark_size_effects(states, updates, sample, peak_norm)
     best_agreement = common.get("agreement", 0.0)
     if exclusions is not None:
         if checksums:
@@ -295,14 +299,20 @@ def _list_updates(comparison: Comparison, sizes: Sequence[float], losses: Sequen
     return updates
 
 
-def _mark_size_effects(states: Sequence[changes.SenderState], updates: Sequence[_Update], sample: NDArray[Any]) -> None:
+def _mark_size_effects(
+    states: Sequence[changes.SenderState], updates: Sequence[_Update], sample: NDArray[Any], peak_norm: float
+) -> None:
     """Set `may_differ_in_size`. Many local steps lead elsewhere than few, and few examples give a noisy direction."""
     largest = max(update.size for update in updates)
     if largest <= MAX_LENGTH * min(update.size for update in updates):
         return
     supports = opposition.measure_supports(sample, [min(update.length, update.work) for update in updates])
     for state, update, support in zip(states, updates, supports, strict=True):
-        state["support"] = add_to_mean(state.get("support", support), support)
+        has_shrunk = changes.MIN_JUMP * update.norm < peak_norm
+        update.is_noise = has_shrunk and largest > EXTREME_RATIO * max(update.size, 1.0)
+        state.setdefault("support", support)
+        if not update.is_noise:
+            state["support"] = add_to_mean(state["support"], support)
         if update.is_large:
             update.may_differ_in_size = state["support"] > MIN_LARGE_SUPPORT
         elif largest > MAX_LENGTH * update.size:
@@ -418,7 +428,7 @@ def _list_evidence(
         yield exclusion
     if update.opposition:
         yield update.opposition
-    yield from changes.list_changes(state)
+    yield from (change for change in changes.list_changes(state) if not update.is_explained_by_size(change.source))
 
 
 def _track_sizes(state: changes.SenderState, update: _Update, peak_norm: float) -> None:

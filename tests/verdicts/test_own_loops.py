@@ -136,3 +136,16 @@ def test_an_entry_counts_all_rounds_and_gives_one_piece_of_evidence():
     verdict = judge_rounds(rounds)
     assert verdict.lines()[1] == "suspect: a: not used in 6 of 7 rounds (asked in 6). Evidence: far."
     assert verdict.entries[0].reason == "far; long"
+
+
+@pytest.mark.parametrize(("largest", "is_suspect"), [(30, False), (4, True)])
+def test_a_tiny_site_may_disagree_once_its_updates_have_shrunk(largest, is_suspect):
+    state = {}
+    for number, rows in enumerate(np.random.default_rng(0).normal(1, 0.3, (12, 7, 300))):
+        exclusions = {}
+        if number > 3:
+            rows *= 0.1
+            rows[0] *= -1
+            exclusions[0] = make_exclusion(Source.AGREEMENT, True, agreement=-0.3)
+        state |= judge_updates(rows, range(7), state, [1] * 6 + [largest], exclusions=exclusions)
+    assert (0 in list_suspects(state)) == is_suspect
