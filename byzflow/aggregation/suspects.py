@@ -140,6 +140,8 @@ class _Update:
             return self.is_large and self.length / self.work <= MAX_LENGTH
         if source in (Source.CONCENTRATION, Source.PROGRESS):
             return self.is_large and self.may_differ_in_size
+        if source is Source.NEW_DIRECTION and self.is_large:  # it turns when it reaches its optimum, before the others
+            return changes.MIN_JUMP * self.length < self.work
         if source is Source.NEW_DIRECTION:
             return self.is_noise and self.may_differ_in_size
         return source is Source.AGREEMENT and self.may_differ_in_size
