@@ -33,7 +33,6 @@ PAGES = (
     ROOT / "docs" / "aggregators_compared.md",
     RESULTS / "tasks.md",
     RESULTS / "federations.md",
-    ROOT / "README.md",
     ROOT / "docs" / "backdoors.md",
 )
 PICTURE = ROOT / "docs" / "three_cases.png"
@@ -51,13 +50,13 @@ HEADLINE_ROWS = {
     '`"auto"` with validation, without f': VETTED,
     "oracle": drawn.ORACLE_ROW,
 }
-README_ROWS = {
+GAP_ROWS = {
     "unprotected mean": "mean",
     "`nnm | trimmed_mean`, the best baseline": "nnm | trimmed_mean",
     "`Robust(strategy)`": no_arguments.ROW,
     "`Robust(strategy, server_loss=...)`": VETTED,
 }
-README_COLUMNS = {
+GAP_COLUMNS = {
     "no attack": "no attack",
     drawn.FAULTY: "ordinary faults",
     drawn.OWN_DATA: "stealthy attacks",
@@ -107,26 +106,26 @@ def format_tables() -> dict[str, str]:
 
 
 def format_headlines(results: fixed.Results) -> dict[str, str]:
-    """Return the table of all tasks with a server, and the README's part of it. Exits if its runs are missing."""
+    """Return the table of all tasks with a server, and that of the lines without f. Exits if its runs are missing."""
     groups = drawn.group_tasks(results, TASKS)
     server_tasks = [task for group in groups.values() for task in group if not task.topology]
     server_tasks = [task for task in server_tasks if task.scenario not in LIMIT_SCENARIOS]  # these served for tuning
     if not all(drawn.has_runs(results, SCREENED, task) for task in server_tasks):
-        sys.exit(f"the README needs more runs: repeat the command with {SCREENED!r} --tasks all")
+        sys.exit(f"the manual needs more runs: repeat the command with {SCREENED!r} --tasks all")
     tasks = [task for task in server_tasks if not task.is_from_literature]  # they have other columns
-    readme_tasks = dict.fromkeys(README_COLUMNS, tasks) | {drawn.PUBLISHED: server_tasks}
+    gap_tasks = dict.fromkeys(GAP_COLUMNS, tasks) | {drawn.PUBLISHED: server_tasks}
     rows = []
-    readme_rows = []
+    gap_rows = []
     for title, rule in HEADLINE_ROWS.items():
         rows.append([title, *(drawn_tables.format_score(results, rule, tasks, kind) for kind in drawn.KINDS)])
     results = no_arguments.add_row(results)
-    for title, rule in README_ROWS.items():
-        gaps = [drawn.compute_gaps(results, rule, readme_tasks[kind], kind) for kind in README_COLUMNS]
-        readme_rows.append([title, *(f"{fmean(values):z.1f} ({max(values):z.0f})" for values in gaps)])
+    for title, rule in GAP_ROWS.items():
+        gaps = [drawn.compute_gaps(results, rule, gap_tasks[kind], kind) for kind in GAP_COLUMNS]
+        gap_rows.append([title, *(f"{fmean(values):z.1f} ({max(values):z.0f})" for values in gaps)])
     return {
         "tasks: server": fixed_tables.format_table([f"{len(tasks)} tasks", *drawn.KINDS], rows),
         "accuracy": fixed_tables.format_table(
-            ["points lost: mean (worst task)", *README_COLUMNS.values()], readme_rows
+            ["points lost: mean (worst task)", *GAP_COLUMNS.values()], gap_rows
         ),
     }
 

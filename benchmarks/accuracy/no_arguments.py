@@ -1,4 +1,4 @@
-"""Measure `Robust(strategy)`, the line without arguments, on the tasks of the README's table.
+"""Measure `Robust(strategy)`, the line without arguments, on the benchmark's tasks with a server.
 
     python -m benchmarks.accuracy.no_arguments
 

@@ -212,8 +212,8 @@ def make_verdict(run: Any) -> Verdict | None:
     Parameters
     ----------
     run : a `Robust` of either Flower API, a `RobustDDP`, its strategy, a `RobustReducer`, a `RankWatch`, a
-        `RobustServer`, a `GossipStrategy`, the `History` of a federation, or the path of a file that `byzflow watch`
-        reads.
+        `RobustServer`, a `GossipPeer`, a `RobustGossip`, a `GossipStrategy`, the `History` of a federation, or the path
+        of a file that `byzflow watch` reads.
 
     Returns
     -------
@@ -238,7 +238,7 @@ def make_verdict(run: Any) -> Verdict | None:
         file.read_all()
         return file.judge()
     if not hasattr(type(run), "__verdict__"):
-        kinds = "a Robust, a RobustServer, a RobustDDP, a RobustReducer, a RankWatch, a History or a path"
+        kinds = "a Robust, a RobustServer, a RobustDDP, a RobustReducer, a RankWatch, a GossipPeer, a History or a path"
         raise ArgumentError(f"make_verdict needs {kinds}, got {type(run).__name__}")
     verdict: Verdict | None = run.__verdict__()
     return verdict

@@ -27,10 +27,10 @@ def test_the_trainer_has_the_callback_and_enough_ranks(readme_namespace) -> None
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("index", [0, 2])
+@pytest.mark.parametrize("index", [0, 3])
 def test_three_lines_of_code_withstand_two_malicious_clients(readme_namespace, index) -> None:
     exec(find_code_blocks(README, "python")[index].text, readme_namespace)
-    assert [sum(map(bool, block.text.splitlines())) for block in find_code_blocks(README, "python")] == [3, 3, 3]
+    assert [sum(map(bool, block.text.splitlines())) for block in find_code_blocks(README, "python")] == [3, 3, 6, 3]
     result = readme_namespace["strategy"].start(
         grid=readme_namespace["grid"], initial_arrays=readme_namespace["arrays"], num_rounds=3
     )
