@@ -55,7 +55,8 @@ def _estimate_energies(models: Sequence[Model], origin: Model, span: Span) -> ND
     """Return the squared norm of each update in one span."""
     sample, _ = _sample_spans(models, origin, [span])
     with np.errstate(over="ignore"):
-        return np.square(sample, dtype=np.float64).sum(1) * (span.stop - span.start) / max(sample.shape[1], 1)
+        squares: NDArray[np.float64] = np.square(sample, dtype=np.float64).sum(1)
+        return squares * (span.stop - span.start) / max(sample.shape[1], 1)
 
 
 def _count_coordinates(spans: Sequence[Span]) -> int:

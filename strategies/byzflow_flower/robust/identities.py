@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from flwr.app import Message
 
@@ -22,7 +22,9 @@ def read_identities(replies: Iterable[Message], weighted_by: str) -> tuple[dict[
     examples = {}
     for reply in filter(Message.has_content, replies):
         node = reply.metadata.src_node_id
-        for record in (*reply.content.metric_records.values(), *reply.content.config_records.values()):
+        content = reply.content
+        records: list[Mapping[str, object]] = [*content.metric_records.values(), *content.config_records.values()]
+        for record in records:
             for key, value in record.items():
                 if key == weighted_by and isinstance(value, int | float):
                     examples[node] = format_examples(as_float(value))
