@@ -18,7 +18,7 @@ from byzflow.actors.template import Forked
 
 ALLOWED_PROGRAMS = {"fc-list", "file", "git", "ldconfig", "lscpu", "sysctl", "uname"}
 """Programs by which libraries ask about the machine, once and in milliseconds."""
-RECOMMENDED_RULES = re.compile(r"\b(auto\b|screened|vetted|monitored)")
+RECOMMENDED_RULES = re.compile(r"\b(auto\b|adaptive_mean|screened|vetted|monitored)")
 _started_processes: list[str] = []
 
 

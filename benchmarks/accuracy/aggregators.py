@@ -124,9 +124,7 @@ def format_headlines(results: fixed.Results) -> dict[str, str]:
         gap_rows.append([title, *(f"{fmean(values):z.1f} ({max(values):z.0f})" for values in gaps)])
     return {
         "tasks: server": fixed_tables.format_table([f"{len(tasks)} tasks", *drawn.KINDS], rows),
-        "accuracy": fixed_tables.format_table(
-            ["points lost: mean (worst task)", *GAP_COLUMNS.values()], gap_rows
-        ),
+        "accuracy": fixed_tables.format_table(["points lost: mean (worst task)", *GAP_COLUMNS.values()], gap_rows),
     }
 
 
