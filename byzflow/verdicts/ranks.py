@@ -120,7 +120,8 @@ def _list_findings(
         evidence = f"{summary.evidence}; reported in step {summary.first_step}"
         if last_step <= summary.first_step:
             return evidence
-        return f"{evidence}, and last in step {last_step}{'' if last_steps else ' or later'}"
+        has_gaps = not last_steps and last_step > summary.first_step + 1  # a file omits more and more steps
+        return f"{evidence}, and last in step {last_step}{' or later' if has_gaps else ''}"
 
     findings: dict[str, Finding] = {}
     names = [name_rank(summary.rank, summary.host, summary.device) for summary in summaries]  # a restart may move one
