@@ -56,7 +56,9 @@ def _estimate_energies(models: Sequence[Model], origin: Model, span: Span) -> ND
     sample, _ = _sample_spans(models, origin, [span])
     with np.errstate(over="ignore"):
         squares: NDArray[np.float64] = np.square(sample, dtype=np.float64).sum(1)
-        return squares * (span.stop - span.start) / max(sample.shape[1], 1)
+        squares *= span.stop - span.start
+        squares /= max(sample.shape[1], 1)
+    return squares
 
 
 def _count_coordinates(spans: Sequence[Span]) -> int:
