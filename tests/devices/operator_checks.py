@@ -54,5 +54,7 @@ def assert_matches_cpu(actual, expected, device=DEVICE):
     elif isinstance(expected, torch.Tensor):
         assert actual.device.type == torch.device(device).type
         torch.testing.assert_close(actual.cpu(), expected, rtol=2e-5, atol=2e-5, equal_nan=True)
+    elif isinstance(expected, float):  # a norm in a state, whose last bit depends on the order of its sum
+        torch.testing.assert_close(actual, expected, rtol=1e-12, atol=0)
     else:
         assert actual == expected
