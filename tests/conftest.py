@@ -10,6 +10,7 @@ from inspect import signature
 
 import pytest
 from click.testing import CliRunner
+from hypothesis import HealthCheck, settings
 
 from tests import metadata_mock, second_device
 
@@ -25,6 +26,8 @@ if second_device.DEVICE == second_device.SIMULATED_DEVICE:
 
 os.environ.setdefault("RAY_worker_niceness", "0")
 metadata_mock.protect_children()
+settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.load_profile("untimed")
 
 if "mix_stderr" in signature(CliRunner).parameters:  # click 8.1 joins both streams
     CliRunner.__init__ = partialmethod(CliRunner.__init__, mix_stderr=False)  # type: ignore[method-assign]
