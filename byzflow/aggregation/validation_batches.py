@@ -61,11 +61,18 @@ def count_samples(batch: Any, is_time_first: bool = False) -> int:
         raise ArgumentError(f"ValidationLoss needs batches of tensors, got {batch!r:.60}: pass {KINDS}")
     if is_time_first:
         return math.prod(first.shape[1:2])
+    if has_one_target(batch):
+        return 1
     targets = find_targets(batch)
     may_be_sequences = first.ndim <= 3 and getattr(targets, "ndim", 0) > 0
     if may_be_sequences and (0 < len(targets) < len(first) or targets.shape[:1] == first.shape[1:2]):
         return len(targets)  # the inputs are packed, or time comes first
     return len(first)
+
+
+def has_one_target(item: Any) -> bool:
+    targets = find_targets(item)
+    return targets is not None and not getattr(targets, "ndim", 0) and len(item) == 2
 
 
 def has_rows(batch: Any) -> bool:

@@ -24,6 +24,7 @@ from byzflow.aggregation.validation_batches import (
     KINDS,
     count_samples,
     find_targets,
+    has_one_target,
     has_rows,
     join_rows,
     list_classes,
@@ -64,8 +65,8 @@ class SampleReader:
         """Return copies of all samples, or of a seeded choice. Raises an error of byzflow if they give no loss."""
         samples = self._read_data(data)
         if samples.rows == Rows.ORDERED and self._has_own_batches:
-            problem = "the outputs of ValidationLoss's model depend on the order of the rows, as if time came first"
-            raise DataError(f"{problem}: pass the clients' DataLoader, or a list of batches such as [(x, y)]")
+            _report_ordered_rows(samples.batches[0])
+            samples.rows = Rows.FIXED
         batches = samples.batches
         classes = _join_classes(batches)
         self._warn_of_few(Counter(classes))
@@ -115,8 +116,7 @@ class SampleReader:
         with suppress(DataError):
             if self._trial.classify_rows(_collate_samples(items[:4])) > max(rows, Rows.ORDERED):
                 return True
-        targets = find_targets(items[0])
-        return targets is not None and not getattr(targets, "ndim", 0) and len(items[0]) == 2
+        return has_one_target(items[0]) and not self._trial.can_evaluate(items[0])
 
     def _read_table(self, table: Any, shapes: list[tuple[int, ...]]) -> Samples:
         if len({shape[:1] for shape in shapes}) > 1 or () in shapes:
@@ -318,6 +318,16 @@ class _Entry(NamedTuple):
     position: int
     size: int
     item: Any
+
+
+def _report_ordered_rows(batch: Any) -> None:
+    """Raise DataError, or warn if each row has one target: many apps run an LSTM over the samples of a batch."""
+    problem = "the outputs of ValidationLoss's model depend on the order of the rows, as if time came first"
+    message = f"{problem}: pass the clients' DataLoader, or a list of batches such as [(x, y)]"
+    targets = find_targets(batch)
+    if not isinstance(targets, Tensor) or targets.numel() != count_samples(batch):
+        raise DataError(message)
+    getLogger("byzflow").warning(message)
 
 
 def _get_stored_targets(dataset: Any) -> Any:

@@ -71,7 +71,6 @@ class ValidationLoss:
     _joins_outputs = False
     _has_warned = False
     _has_warned_of_statistics = False
-    _training_norms: frozenset[str] = frozenset()
     _shuffled_batches: list[Any] | None = None
 
     def __init__(
@@ -108,9 +107,6 @@ class ValidationLoss:
         self._is_time_first = samples.rows == Rows.ORDERED
         self._may_shuffle = samples.rows == Rows.INDEPENDENT
         self._joins_outputs = samples.joins_outputs
-        self._training_norms = frozenset(
-            _strip_wrappers(name) for name, part in model.named_modules() if _is_training_norm(part)
-        )
         self._is_on_device = False
         self._originals: dict[str, Tensor] = {}  # of each array that a call has replaced
 
@@ -130,9 +126,11 @@ class ValidationLoss:
             self._warn_of_missing(loaded)
             batches = self._batches
             for norm in self._find_local_norms(loaded):
-                self._warn_of_unused_statistics(norm)
-                stack.enter_context(_use_batch_statistics(norm))
-                batches = self._shuffle_batches()
+                if norm.running_mean.any():
+                    self._warn_of_pretrained_statistics(norm)
+                else:
+                    stack.enter_context(_use_batch_statistics(norm))
+                    batches = self._shuffle_batches()
             for module in self._model.modules():
                 if hasattr(module, "compute") and hasattr(module, "reset"):  # a metric of training_step would grow
                     stack.callback(module.reset)  # type: ignore[arg-type]
@@ -147,27 +145,27 @@ class ValidationLoss:
             self._shuffled_batches = shuffle_rows(self._batches) if may_shuffle else self._batches
         return self._shuffled_batches
 
-    def _find_local_norms(self, loaded: set[int]) -> Iterator[nn.Module]:
-        """Yield the normalization layers whose statistics the clients train, but keep."""
+    def _find_local_norms(self, loaded: set[int]) -> Iterator[Any]:
+        """Yield the normalization layers whose statistics the clients may train, but keep."""
         follows_loaded = follows_missing = False
         module: Any
-        for name, module in self._model.named_modules():
+        for module in self._model.modules():
             parameters = list(module.parameters(recurse=False))
             follows_loaded |= any(id(part) in loaded for part in parameters)
             if not is_batch_or_instance_norm(module):
                 follows_missing |= any(part.requires_grad for part in parameters)
             elif module.running_mean is not None and id(module.running_mean) not in loaded:
                 is_in_unsent_backbone = follows_missing and not follows_loaded
-                is_pretrained = module.running_mean.any() and _strip_wrappers(name) not in self._training_norms
-                if not is_in_unsent_backbone and not is_pretrained:
+                if not is_in_unsent_backbone:
                     yield module
 
-    def _warn_of_unused_statistics(self, norm: Any) -> None:
-        if not self._has_warned_of_statistics and norm.running_mean.any():
+    def _warn_of_pretrained_statistics(self, norm: nn.Module) -> None:
+        is_trainable = any(part.requires_grad for part in norm.parameters())
+        if is_trainable and not self._has_warned_of_statistics:
             self._has_warned_of_statistics = True
             getLogger("byzflow").warning(
-                "the clients do not send BatchNorm's statistics, so ValidationLoss uses those of each batch. If the "
-                "clients keep the pretrained ones frozen, pass model.eval() to ValidationLoss"
+                "the clients do not send BatchNorm's statistics, so ValidationLoss uses the pretrained ones. If the "
+                "clients update theirs, call reset_running_stats() on these layers of the model that you pass to it"
             )
 
     def _warn_of_missing(self, loaded: set[int]) -> None:
@@ -240,14 +238,6 @@ def _copy_uncompiled(model: nn.Module) -> nn.Module:
             if isfunction(value) and hasattr(value, "get_compiler_config"):
                 vars(module)[name] = deepcopy(unwrap(value, stop=ismethod), copies)
     return copy
-
-
-def _is_training_norm(module: nn.Module) -> bool:
-    return (
-        is_batch_or_instance_norm(module)
-        and module.training
-        and any(part.requires_grad for part in module.parameters())
-    )
 
 
 @contextmanager

@@ -24,6 +24,7 @@ ONE_OUTPUT = (
 )
 # Batch hooks ask their Trainer for the stage, to augment only in training.
 STAGES = {"training": False, "validating": True, "testing": False, "predicting": False, "sanity_checking": False}
+COUNTERS = {"current_epoch": 0, "global_step": 0, "global_rank": 0, "local_rank": 0, "world_size": 1}
 
 
 @dataclass
@@ -90,10 +91,16 @@ class ValidationStep:
         batch = _copy_as(torch.promote_types(self.dtype, torch.float32), batch)  # a step may change it in place
         if not hasattr(model, "transfer_batch_to_device"):
             return map_tensors(lambda tensor: tensor.to(self.device), batch)
-        vars(model)[TRAINER_ATTRIBUTE] = SimpleNamespace(**STAGES, evaluating=True, current_epoch=0, global_step=0)
+        state = SimpleNamespace(fn="validate", stage="validate")
+        trainer = vars(model)[TRAINER_ATTRIBUTE] = SimpleNamespace(**STAGES, **COUNTERS, evaluating=True, state=state)
         try:
             batch = model.on_before_batch_transfer(map_tensors(Tensor.cpu, batch), 0)
             return model.on_after_batch_transfer(model.transfer_batch_to_device(batch, self.device, 0), 0)
+        except AttributeError as error:
+            if error.obj is not trainer:
+                raise
+            problem = f"a batch hook of {type(model).__name__} needs trainer.{error.name}, which ValidationLoss lacks"
+            raise ModelError(f"{problem}: pass a module without that hook, and prepared batches") from error
         finally:
             vars(model)[TRAINER_ATTRIBUTE] = None
 

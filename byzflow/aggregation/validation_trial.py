@@ -51,6 +51,12 @@ class Trial:
                 return self._compare_outputs(batch)
         return Rows.FIXED
 
+    def can_evaluate(self, batch: Any) -> bool:
+        with suppress(Exception):
+            self._step.compute_mean([batch])
+            return True
+        return False
+
     def is_mean(self, batch: Any) -> bool:
         """Return whether the loss stays if each sample comes twice. A sum or a contrastive loss does not."""
         rows = _spread_rows(batch)[::2]
@@ -71,7 +77,7 @@ class Trial:
         with suppress(Exception):
             by_shape = {repr(map_tensors(lambda tensor: tensor.shape, batch)): batch for batch in batches}
             samples = [take_rows(batch, _spread_rows(batch)[:2]) for batch in by_shape.values()]
-            outputs = torch.cat([outputs for outputs, _ in self._step.predict(samples)])
+            outputs, _ = map(torch.cat, zip(*self._step.predict(samples), strict=True))  # nested targets raise
             has_vectors = outputs.ndim <= 2 and len(outputs) == sum(map(count_samples, samples))
             is_small = outputs[0].numel() * sum(map(count_samples, batches)) <= MAX_JOINT_OUTPUTS
             return has_vectors and is_small
