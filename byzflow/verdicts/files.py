@@ -108,7 +108,9 @@ class RunFile:
                     file.seek(0)
                 while (line := file.readline(MAX_FILE_BYTES - self._offset)).endswith(b"\n"):
                     self._add_line(line.decode("utf-8-sig", "replace"))
-                    self._offset, self._tail = self._offset + len(line), (self._tail + line)[-COMPARED_BYTES:]
+                    self._offset += len(line)
+                    last_start = self._tail.rfind(b"\n", 0, -1) + 1
+                    self._tail = self._tail[last_start:] + line  # an audit completes one of its last two lines
         except FileNotFoundError:
             return False
         except OSError as error:

@@ -13,6 +13,7 @@ from flwr.serverapp.strategy import FedAvg
 
 import byzflow
 from byzflow.experiments.run_page import render_run_page
+from byzflow.verdicts.files import RunFile
 from byzflow_flower import LocalGrid, Robust, RoundAudit, legacy
 from tests.flower.federation import (
     make_client,
@@ -136,6 +137,33 @@ def test_the_last_round_is_in_the_file_before_the_final_evaluation(tmp_path):
     Robust(FedAvg(), audit_file=file).start(make_grid(3), make_initial_model(), 2, evaluate_fn=count_lines)
     _, _, training, evaluation = map(json.loads, file.read_text().splitlines())
     assert (training["basis"]["final_metrics"], evaluation["step"]) == ({"lines": 4}, "evaluate")
+
+
+def test_readers_can_follow_the_open_audit_through_two_runs(tmp_path):
+    file = tmp_path / "audit.jsonl"
+    file.touch()
+    watched = RunFile(file)
+    lines = []
+
+    def read_new_lines(round, model):
+        lines.extend(map(json.loads, reader))
+        watched.read_new()
+        return MetricRecord({f"class {label}": round / 3 for label in range(12)})
+
+    with file.open() as reader:
+        for _ in range(2):
+            Robust(FedAvg(), audit_file=file).start(make_grid(3), make_initial_model(), 1, evaluate_fn=read_new_lines)
+    assert [line["step"] for line in lines] == ["train", "evaluate"] * 2
+    assert watched.read_new()
+    assert watched.evaluations["server"][1]["class 11"] == 1 / 3
+
+
+def test_final_metrics_may_exceed_the_spare_bytes(tmp_path):
+    file = tmp_path / "audit.jsonl"
+    metrics = [None, MetricRecord({"é" * length: 1 / 3 for length in range(40, 50)})]
+    Robust(FedAvg(), audit_file=file).start(make_grid(3), make_initial_model(), 1, evaluate_fn=lambda t, _: metrics[t])
+    training, _ = map(json.loads, file.read_text().splitlines())
+    assert training["basis"]["final_metrics"] == dict(metrics[1])
 
 
 @pytest.mark.parametrize("prefix", ["", "renamed."])

@@ -14,12 +14,13 @@ from typing import Any
 import msgspec
 
 from byzflow.common import formats, text_files
-from byzflow.common.output_files import append_bytes, is_complete_line, replace_file
+from byzflow.common.output_files import append_bytes, is_complete_line
 from byzflow.errors import ByzflowError
 from byzflow.verdicts.tables import Record, SharedTable, restore_line, share_tables, shorten_line
 from byzflow_flower.audit.reputation import update_scores
 from byzflow_flower.audit.round_audit import RoundAudit
 
+SPARE_BYTES = 2048  # for the final model's loss and its dozen metrics
 MAX_FILE_BYTES = 2**31
 
 
@@ -41,27 +42,34 @@ def _list_present(audit: RoundAudit) -> list[int]:
     return sorted({*audit.weights, *audit.distances, *(rejection.node_id for rejection in audit.rejected)})
 
 
-def append_audit(path: Path, audit: RoundAudit, before: RoundAudit | None = None) -> bytes:
-    """Write and return a line. `before` is the file's last round of training, if the line may omit what that has."""
+def append_audit(path: Path, audit: RoundAudit, before: RoundAudit | None = None, is_final: bool = False) -> bytes:
+    """Write and return a line. `before` is the file's last round of training, if the line may omit what that has.
+
+    A final line ends in spaces, so that `replace_basis` moves no byte that a reader of the open file has passed.
+    """
     last_line = {} if before is None else drop_unchanged_suspicion(before).as_dict()
     line = shorten_line(last_line, audit.as_dict(), list(map(str, _list_present(audit))))
     data = _encode_line(line)
+    if is_final:
+        data = _encode_line(line, len(data) + SPARE_BYTES)
     with path.open("ab", buffering=0) as file:
         append_bytes(file, data)
     return data
 
 
 def replace_basis(path: Path, line: bytes, basis: Mapping[str, Any]) -> None:
-    """Give a line that `append_audit` has returned another basis. A crash leaves the old file or the new one."""
+    """Give a line that `append_audit` has returned another basis, in place: the app may hold the file open."""
     record = json.loads(line)
     if record.get("basis", {}) != basis and path.is_file():
         earlier, old_line, later = path.read_bytes().rpartition(line)
         if old_line:
-            replace_file(path, b"".join([earlier, _encode_line(record | {"basis": basis}), later]))
+            with path.open("r+b", buffering=0) as file:
+                file.seek(len(earlier))
+                append_bytes(file, _encode_line(record | {"basis": basis}, len(line)) + later)
 
 
-def _encode_line(record: Record) -> bytes:
-    return f"{json.dumps(record, allow_nan=False)}\n".encode()
+def _encode_line(record: Record, min_bytes: int = 0) -> bytes:
+    return json.dumps(record, allow_nan=False).encode().ljust(min_bytes - 1) + b"\n"
 
 
 def read_audits(path: str | Path) -> list[RoundAudit]:

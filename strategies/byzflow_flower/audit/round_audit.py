@@ -70,8 +70,9 @@ class RoundAudit(deprecated.RoundAudit):
     ----------
     server_round, step : the round, and "train" or "evaluate".
     operator : the aggregator.
-    weights : the share in the result of each node whose reply counted. They sum to 1 for aggregators that average. It
-        is empty for an evaluation, for the few aggregators without shares, and under `audit=False`.
+    weights : the share in the result of each node whose reply counted. They sum to 1 for an average, to less after
+        clipping, and to more in a lengthened step. It is empty for an evaluation, for the few aggregators without
+        shares, and under `audit=False`.
     distances : how far each update is from the result. It is empty under `audit=False`.
     rejected : a `Rejection` for each node whose reply did not count.
     votes : how many missing clients voted for no change, as too few replies were left for the aggregator.

@@ -54,7 +54,9 @@ class AuditTrail:
     _server_metrics: Mapping[str, float] = {}
     _written_reputation: Reputation | None = None  # whose scores the file has
     _median_note: str | None = ""  # None once it is logged
-    _last_line = b""  # in the file, of the latest round of training
+    last_round: int | None = None
+    """The round after which the final model is measured, if it is."""
+    _last_line = b""  # of that round's training, in the file
     unchanged_rounds = 0
     """The last rounds in a row with an update of zero, or in which the strategy returned no model."""
 
@@ -195,6 +197,7 @@ class AuditTrail:
 
     def finish_run(self) -> None:
         """Add what was measured on the final model to the last round, whose line is in the file already."""
+        self.last_round = None
         basis = self.training[-1].basis
         if self._server_metrics:
             basis["final_metrics"] = dict(self._server_metrics)
@@ -215,10 +218,12 @@ class AuditTrail:
     def _write_outputs(self, audit: RoundAudit, before: RoundAudit | None = None) -> None:
         if self._file is None and self._board is None:
             return
+        is_final = audit.step == "train" and audit.server_round == self.last_round
         try:
-            line = b"" if self._file is None else audit_file.append_audit(self._file, audit, before)
+            line = b"" if self._file is None else audit_file.append_audit(self._file, audit, before, is_final)
             if audit.step == "train":
                 self._written_reputation = self.reputation
+            if is_final:
                 self._last_line = line
             if self._board is not None:
                 for name, value in audit.by_node().items():

@@ -109,6 +109,8 @@ def _prepare_flower_loop(run: RobustRun, call: StartCall, knows_rounds: bool) ->
     evaluate = call.get_argument("evaluate_fn")
     if evaluate is not None:
         call.set_argument("evaluate_fn", run.trail.record_results(evaluate))
+    if evaluate is not None or _needs_final_loss(run):
+        run.trail.last_round = call.get_argument("num_rounds")
     if run.resumable is not None:
         run.resumable.prepare_call(call)
 
