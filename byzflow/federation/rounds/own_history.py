@@ -34,9 +34,11 @@ class OwnHistory:
         samples = torch.stack(list(self._samples))
         distances = (samples - _sample(model)).norm(dim=1)
         age = int(distances.argmin())
+        if age < MIN_DELAY_ROUNDS:
+            return 0
         is_near = bool(distances[age] < (samples[age] - samples[0]).norm())
         is_older = claimed_delay >= len(samples)
-        return age if (is_near or is_older) and age >= MIN_DELAY_ROUNDS else 0
+        return age if is_near or is_older else 0
 
 
 def _sample(model: Tensor) -> Tensor:

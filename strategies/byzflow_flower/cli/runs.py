@@ -100,9 +100,11 @@ class Plan:
     def make_settings(self, attack: str, aggregator: str) -> Settings:
         """Return the settings of one run: those of the example app, with the values of this plan."""
         f: int | None = self.f
+        is_validated = aggregator == VALIDATED and self.f > 0
+        is_default = aggregator == AUTO and self.omits_f
         if aggregator == self.undefended:
             f = 0
-        elif (aggregator == VALIDATED and self.f > 0) or (aggregator == AUTO and self.omits_f):
+        elif is_validated or is_default:
             f = None
         return Settings(
             aggregator=aggregator,
