@@ -14,7 +14,6 @@ import sys
 import tempfile
 import warnings
 from collections.abc import Iterator
-from functools import cache
 from pathlib import Path
 
 from byzflow.errors import format_error
@@ -90,23 +89,17 @@ def run_example(command: str, file: Path) -> str:
     return lines[-1] if lines else "no message"
 
 
-@cache
-def run_script(name: str, source: bytes) -> str:
-    """Run an example that needs no other file. It runs once for all releases that have the same source."""
-    with tempfile.TemporaryDirectory() as scratch:
-        file = Path(scratch, name)
-        file.write_bytes(source)
-        return run_example(SCRIPT_COMMAND, file)
-
-
-def run_examples(folder: Path) -> Iterator[tuple[str, str]]:
-    """Run the examples of a release. Yield each with its error, or with "" if it runs."""
+def run_examples(folder: Path, errors: dict[tuple[str, str], str]) -> Iterator[tuple[str, str]]:
+    """Yield each example of a release with its error, or with "". `errors` has those of the sources that have run."""
     for pattern, command in EXAMPLES.items():
         for file in sorted((folder / "examples").glob(pattern)):
-            error = (
-                run_script(file.name, file.read_bytes()) if command == SCRIPT_COMMAND else run_example(command, file)
-            )
-            yield str(file.relative_to(folder)), error
+            sources = sorted(file.parent.rglob("*")) if "/" in pattern else [file]
+            code = [source.read_bytes() for source in sources if source.is_file() and source.suffix != ".md"]
+            name = str(file.relative_to(folder))
+            key = name, repr(code)
+            if key not in errors:
+                errors[key] = run_example(command, file)
+            yield name, errors[key]
 
 
 def main() -> None:
@@ -114,6 +107,7 @@ def main() -> None:
     warnings.simplefilter("ignore")
     os.environ["PYTHONWARNINGS"] = "ignore"
     failed = 0
+    example_errors: dict[tuple[str, str], str] = {}
     for release in sys.argv[1:] or RELEASES:
         with tempfile.TemporaryDirectory() as scratch:
             folder = Path(scratch)
@@ -122,7 +116,7 @@ def main() -> None:
             pages = [("README.md", folder / "README.md"), *((f"docs/{p.name}", p) for p in folder.glob("docs/*.md"))]
             results = [result for name, file in sorted(pages) for result in run_page(file, name)]
             blocks = len(results)
-            results += run_examples(folder)
+            results += run_examples(folder, example_errors)
             accepted = ACCEPTED.get(release, {})
             for name, error in results:
                 if error:
