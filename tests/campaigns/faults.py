@@ -112,19 +112,15 @@ async def prepare_server_kill() -> AsyncIterator[FaultTrial]:
     """kill -9 of a server's process in the middle of a hundred calls; another comes up at its address."""
     port = free_port()
     server = await _start_server_process(port)
-    await _open_port(server)
     pool = ActorPool([ActorPoolConfig(f"tcp://127.0.0.1:{port}", 2)], max_restarts=MAX_RESTARTS)
     await pool.start()
 
     async def inject_fault_and_check(random: Random) -> None:
-        successor = await _start_server_process(port)  # its imports may outlast the pool's attempts to connect
-
         async def kill_and_restart_server() -> None:
             nonlocal server
-            killed, server = server, successor
-            killed.kill()
-            await killed.wait()
-            await _open_port(server)
+            server.kill()
+            await server.wait()
+            server = await _start_server_process(port)
 
         await check_calls_during_fault(pool, random, kill_and_restart_server)
 
@@ -140,22 +136,15 @@ async def _start_server_process(port: int) -> asyncio.subprocess.Process:
     code = f"import asyncio; from tests.campaigns.faults import run_actor_server; asyncio.run(run_actor_server({port}))"
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(path or os.getcwd() for path in sys.path)}
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", code, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, env=environment
+        sys.executable, "-c", code, stdout=asyncio.subprocess.PIPE, env=environment
     )
     assert process.stdout is not None
-    assert await process.stdout.readline() == b"imported\n"
+    assert await process.stdout.readline() == b"ready\n"
     return process
 
 
-async def _open_port(server: asyncio.subprocess.Process) -> None:
-    server.stdin.close()
-    assert await server.stdout.readline() == b"ready\n"
-
-
 async def run_actor_server(port: int) -> None:
-    """Be the server that is killed. It listens once its input has ended."""
-    print("imported", flush=True)
-    sys.stdin.read()
+    """Be the server that is killed."""
     async with ActorServer(f"tcp://127.0.0.1:{port}", allow=ALLOWLIST):
         print("ready", flush=True)
         await asyncio.sleep(3600)
