@@ -8,13 +8,16 @@ from functools import partialmethod
 from importlib import import_module
 from inspect import signature
 
+import numpy as np
 import pytest
+import torch
 from click.testing import CliRunner
 from hypothesis import HealthCheck, settings
 
 from tests import metadata_mock, second_device
 
 LONGEST_FOLDERS = ("lightning", "released", "docs")
+SEED = 5471  # not 0, which would hide that byzflow forgot to set its own default seed
 
 pytest_plugins = ["tests.overheads", "tests.tiers", "tests.hangs", "tests.repeat", "tests.durations"]
 pytest.register_assert_rewrite("tests.devices", "tests.federation", "tests.flower", "tests.graph", "tests.sites")
@@ -38,6 +41,12 @@ def pytest_configure() -> None:
     for number, handler in ((signal.SIGINT, signal.default_int_handler), (signal.SIGTERM, signal.SIG_DFL)):
         if signal.getsignal(number) is signal.SIG_IGN:
             signal.signal(number, handler)
+
+
+def pytest_runtest_logstart() -> None:
+    """Give a test and its fixtures the same random data in each run. Ray draws ports from `random`, so that stays."""
+    torch.default_generator.manual_seed(SEED)
+    np.random.seed(SEED)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

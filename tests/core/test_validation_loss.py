@@ -284,6 +284,7 @@ def make_bert():
     model = transformers.BertForSequenceClassification(config)
     return peft.get_peft_model(model, peft.LoraConfig(task_type="SEQ_CLS", target_modules=["value"]))
 
+torch.manual_seed(1)
 labels = torch.arange(8) % 2
 images, text = {"pixel_values": torch.randn(8, 3, 32, 32)}, {"input_ids": torch.randint(100, (8, 5))}
 tuned = make_bert()
