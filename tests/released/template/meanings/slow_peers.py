@@ -1,20 +1,15 @@
 """`GossipPeer` in five loops with different first models, of which one reverses its updates."""
 
-import socket
-from contextlib import ExitStack
-
 import torch
 
 import byzflow
 
-from .tools import program, run_in_forks
+from .tools import program, reserve_port, run_in_forks
 
 
 @program
 def own_loops_end_with_one_model():
-    with ExitStack() as stack:
-        probes = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(5)]
-        peers = [f"127.0.0.1:{probe.getsockname()[1]}" for probe in probes]
+    peers = [f"127.0.0.1:{reserve_port()}" for _ in range(5)]
 
     def run_site(index):
         model = torch.nn.BatchNorm1d(4)
