@@ -99,6 +99,7 @@ def test_workers_compute_the_losses_of_a_server() -> None:
 
 
 @pytest.mark.filterwarnings("ignore")
+@pytest.mark.weekly
 def test_a_broadcast_is_serialised_once() -> None:
     import ray
     import torch
@@ -138,6 +139,7 @@ def get_assigned_resources() -> dict[str, float]:
 
 
 @pytest.mark.filterwarnings("ignore")
+@pytest.mark.weekly
 def test_a_task_reserves_its_resources() -> None:
     async def main() -> None:
         tasks = resolve("ray:", num_cpus=1.5, memory=1e6).tasks(None)
@@ -150,6 +152,7 @@ def test_a_task_reserves_its_resources() -> None:
 
 
 @pytest.mark.filterwarnings("ignore")
+@pytest.mark.weekly
 def test_a_process_ends_after_a_task_with_an_accelerator() -> None:
     async def list_task_pids(count: int, **options: object) -> list[int]:
         tasks = resolve("ray:", **options).tasks(1)
@@ -256,6 +259,7 @@ def test_no_call_overtakes_a_broadcast() -> None:
 
 
 @pytest.mark.filterwarnings("ignore")
+@pytest.mark.weekly
 def test_flower_clients_keep_their_state_when_an_actor_dies() -> None:
     from tests.flower.call_counting_grid import make_call_counting_grid, request_call_counts
 

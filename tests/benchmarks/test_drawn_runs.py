@@ -233,6 +233,7 @@ def test_a_covert_attack_does_harm_without_being_reported(case):
     assert figures.score < run_cell(task, "mean", ORACLE).score - 5
 
 
+@pytest.mark.weekly
 def test_an_attack_below_the_gain_is_dropped_less_often_than_its_full_push():
     def count_drops(case):
         weights = []

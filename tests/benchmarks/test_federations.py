@@ -70,6 +70,7 @@ def test_the_stored_results_are_complete():
         assert all(runs.keys() >= {*stored_results.list_cases(rule)} for runs in by_name.values())
 
 
+@pytest.mark.weekly
 def test_the_stored_results_are_those_of_the_code():
     runs = train_runs(TASKS["digits-10"], "bounded_mean", "", SEEDS[:2])
     assert np.array(runs) == pytest.approx(np.array(STORED_RESULTS["bounded_mean"]["digits-10"][""][:2]), abs=1)
@@ -132,6 +133,7 @@ def test_the_command_shows_a_new_rule_beside_the_known_ones_and_keeps_its_runs(s
     assert sum(run["aggregator"] == "meamed" for run in runs) == len(stubbed_training_calls) * len(SEEDS) > 0
 
 
+@pytest.mark.weekly
 def test_the_command_measures_a_further_attack_on_the_compared_rules(stubbed_training_calls):
     result = run_benchmark("--attack", "rop")
     assert stubbed_training_calls == [(rule, "rop") for rule in COMPARED]

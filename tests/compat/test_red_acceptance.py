@@ -76,7 +76,7 @@ TOPOLOGIES: dict[str, Any] = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("n", weekly_except(NODE_COUNTS, [2, 10]))
+@pytest.mark.parametrize("n", weekly_except(NODE_COUNTS, [3]))
 @pytest.mark.parametrize("name", TOPOLOGIES)
 def test_every_topology_trains_at_every_size(name: str, n: int, digits: Split) -> None:
     """1. Federation(topology=...) trains to a stated accuracy, 0.8 in the median, at n in {2, 3, 10, 100}."""

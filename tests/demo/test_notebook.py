@@ -118,6 +118,7 @@ def test_an_interrupt_stops_the_training_and_not_the_kernel(kernel, last_line):
     kernel.run_cell("assert not federation.running; await asyncio.sleep(0.01)")
 
 
+@pytest.mark.weekly
 def test_a_grid_with_workers_continues_in_the_cell_after_an_interrupt(kernel):
     kernel.run_cell("from tests.flower.call_counting_grid import request_call_counts, make_call_counting_grid")
     kernel.run_cell("grid = make_call_counting_grid(jobs=1)")

@@ -41,6 +41,7 @@ def test_the_example_of_own_operators(capsys):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly
 def test_the_diloco_example(capsys):
     runpy.run_path(str(EXAMPLES / "diloco.py"), run_name="__main__")
     output = capsys.readouterr().out

@@ -58,11 +58,15 @@ README_VALIDATED = Setup("Robust", f="omitted", validation="ValidationLoss")  # 
 README_DDP = Setup("RobustDDP", f="omitted")
 QUICK_LINES = [README_FLOWER._replace(participation="dropouts"), README_VALIDATED._replace(participation="sampled")]
 SLOW_LINES = [
-    *vary_participation(README_FLOWER, README_VALIDATED),
+    README_FLOWER,
+    README_FLOWER._replace(participation="late"),
+    README_VALIDATED,
     README_DDP,
     README_DDP._replace(participation="dropouts", model="BatchNorm(0.1)"),
 ]
-WEEKLY_LINES = vary_participation(Setup("legacy.Robust", f="omitted"), Setup("RobustServer(start)", f="omitted"))
+WEEKLY_LINES = vary_participation(
+    README_FLOWER, README_VALIDATED, Setup("legacy.Robust", f="omitted"), Setup("RobustServer(start)", f="omitted")
+)
 
 
 def is_valid(setup):

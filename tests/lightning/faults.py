@@ -1,7 +1,7 @@
 """Run by every rank: trains a small GPT while the last rank is faulty, and writes the log and the file of faults.
 
-`python -m tests.lightning.ranks 4 tests.lightning.faults FILE`. With a further argument, an error ends the run,
-except for "late hook".
+`python -m tests.lightning.ranks 4 tests.lightning.faults FILE CASE` runs a case that needs its own ranks.
+An error ends the run, except for "late hook".
 """
 
 from __future__ import annotations
@@ -153,24 +153,28 @@ def train_faulty_gpt_in_loop(name, fault, make_tool, host="DDP", passes=1):
     return {"log": lines, "faults": list_faults(path), "file": path.exists(), "suspects": suspects}
 
 
-def collect_fault_reports():
-    accidents, default = partial(RobustReducer, "accidents", 1), partial(RobustReducer, f=1)
-    runs = {}
-    for fault in ("none", "NaN", "flipped bits", "garbage", "corrupt shard"):
-        runs[f"RobustDDP/{fault}"] = fit_faulty_gpt(f"robust {fault}", fault, RobustDDP("accidents", f=1))[0]
-        runs[f"RankWatch/{fault}"] = train_faulty_gpt_in_loop(f"watch {fault}", fault, RankWatch)
-    for fault in ("error", "error in backward"):
-        callbacks = RobustDDP(f=1), RankWatch(every=1)
-        runs[f"both/{fault}"] = fit_faulty_gpt(fault, fault, *callbacks, max_steps=FIRST_FAULTY_STEP + 3)[0]
-    runs["both/NaN"] = fit_faulty_gpt("both", "NaN", RankWatch(), RobustDDP(f=1), accumulate_grad_batches=2)[0]
-    runs["RankWatch/flipped weight"] = train_faulty_gpt_in_loop("weight", "flipped weight", RankWatch)
-    runs["Fabric/garbage"] = train_faulty_gpt_in_loop("fabric", "garbage", default, "Fabric")
-    runs["accumulation/NaN"] = train_faulty_gpt_in_loop("accumulation", "NaN", default, passes=2)
-    for fault in ("NaN", "garbage", "corrupt shard"):
-        runs[f"FSDP/{fault}"] = train_faulty_gpt_in_loop(f"fsdp {fault}", fault, accidents, "FSDP")
-    fit_faulty_gpt("first", "none", max_steps=FIRST_FAULTY_STEP - 2)[1].save_checkpoint("first.ckpt")
-    runs["resumed/NaN"] = fit_faulty_gpt("resumed", "NaN", RankWatch(), ckpt_path="first.ckpt", max_epochs=2)[0]
-    return runs
+def train_with_fault(run):
+    """Return the report of a run such as "FSDP/NaN", whose name is also its folder."""
+    tool, fault = run.split("/")
+    match tool, fault:
+        case "RobustDDP", _:
+            return fit_faulty_gpt(run, fault, RobustDDP("accidents", f=1))[0]
+        case "RankWatch", _:
+            return train_faulty_gpt_in_loop(run, fault, RankWatch)
+        case "both", "NaN":
+            return fit_faulty_gpt(run, fault, RankWatch(), RobustDDP(f=1), accumulate_grad_batches=2)[0]
+        case "both", _:
+            return fit_faulty_gpt(run, fault, RobustDDP(f=1), RankWatch(every=1), max_steps=FIRST_FAULTY_STEP + 3)[0]
+        case "Fabric", _:
+            return train_faulty_gpt_in_loop(run, fault, partial(RobustReducer, f=1), "Fabric")
+        case "accumulation", _:
+            return train_faulty_gpt_in_loop(run, fault, partial(RobustReducer, f=1), passes=2)
+        case "FSDP", _:
+            return train_faulty_gpt_in_loop(run, fault, partial(RobustReducer, "accidents", 1), "FSDP")
+        case "resumed", _:
+            fit_faulty_gpt("first", "none", max_steps=FIRST_FAULTY_STEP - 2)[1].save_checkpoint("first.ckpt")
+            return fit_faulty_gpt(run, fault, RankWatch(), ckpt_path="first.ckpt", max_epochs=2)[0]
+    raise KeyError(run)
 
 
 class RareClassModule(pl.LightningModule):
@@ -299,19 +303,5 @@ def main(arguments):
         results = fit_with_late_nan_hook()
         if get_rank() == 0:
             Path(arguments[0]).write_text(json.dumps(results))
-    elif arguments[1:]:
-        fit_faulty_gpt("ended", "error", RankWatch())
     else:
-        owners = ("none", "wrong step", "wrong parameters", "wrong aggregation")
-        results = {
-            "runs": collect_fault_reports(),
-            "exclusion": measure_excluded_rank_gaps(),
-            "refusals": collect_refusals(),
-        }
-        results |= {
-            "hybrid": list_hybrid_sharding_faults(),
-            "owners": {fault: train_with_faulty_shard_owner(fault) for fault in owners},
-        }
-        results["rare samples"] = collect_rare_sample_logs()
-        if get_rank() == 0:
-            Path(arguments[0]).write_text(json.dumps(results, indent=1))
+        fit_faulty_gpt("ended", "error", RankWatch())

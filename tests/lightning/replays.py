@@ -477,9 +477,10 @@ DEVICE_VARIANTS = {  # the device of rank 1, and the place of its report
 }
 
 
-def train_with_device_variants():
+def train_with_device_variants(names=DEVICE_VARIANTS):
     results = {}
-    for name, (make_device, _) in DEVICE_VARIANTS.items():
+    for name in names:
+        make_device, _ = DEVICE_VARIANTS[name]
         reducer = RobustReducer("auto", 1, replay_every=1)
         uuid = mock.patch.object(fault_logs, "read_device_uuid", return_value=f"abc-{get_rank()}")
         with uuid, Device(0), make_device() if get_rank() == 1 else nullcontext():

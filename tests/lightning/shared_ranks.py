@@ -5,12 +5,14 @@ A test therefore runs only its own scenario. After a failure, the next call gets
 
 from __future__ import annotations
 
+import json
 import os
 import pickle
 import subprocess
 import sys
 import tempfile
 from collections.abc import Callable
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -67,6 +69,12 @@ def call_on_ranks(count: int, function: Callable[..., Any], *arguments: Any) -> 
     except BaseException:
         _ranks_by_count.pop(count).stop()
         raise
+
+
+@cache
+def run_scenario_once(count: int, scenario: Callable[..., Any], *arguments: Any) -> Any:
+    """Return the result of `call_on_ranks` in the types of JSON. Tests with the same scenario share one call."""
+    return json.loads(json.dumps(call_on_ranks(count, scenario, *arguments)))
 
 
 def stop_ranks() -> None:

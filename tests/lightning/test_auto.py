@@ -12,6 +12,7 @@ from byzflow_lightning import RobustDDP, RobustReducer, VirtualWorkers
 from tests.lightning.exclusions import PLUGIN_SETUPS, SAVED_STEP, SETUPS
 from tests.lightning.small_models import fit_module, make_loader, make_module, make_network, measure_weight_gap
 from tests.released.future_release import patch_auto_rule
+from tests.tiers import weekly_case
 
 DDP_RULE = "monitored_mean(f=1)"
 OLDER_RULE = "arc(f=1) | caf(f=1)"
@@ -92,7 +93,7 @@ def test_within_a_longer_spec_it_judges_each_step_alone(spec):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", [*SETUPS, "hybrid"])
+@pytest.mark.parametrize("way", [*SETUPS, weekly_case("hybrid")])
 def test_a_faulty_rank_is_excluded_and_reported_and_returns(run_on_ranks, way):
     n = 6 if way == "hybrid" else 4
     run = run_on_ranks(n, "exclusions")[way]
@@ -128,7 +129,7 @@ def test_a_run_resumes_with_other_ranks_or_another_rule(run_on_ranks):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", [*PLUGIN_SETUPS, "hybrid"])
+@pytest.mark.parametrize("way", [*PLUGIN_SETUPS, weekly_case("hybrid")])
 def test_a_plugin_gives_its_reason_also_after_a_resume(run_on_ranks, way):
     n = 6 if way == "hybrid" else 4
     run = run_on_ranks(n, "exclusions")[f"plugin, {way}"]

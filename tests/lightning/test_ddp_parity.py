@@ -5,21 +5,23 @@ import re
 import pytest
 
 from tests.lightning.conftest import ROOT, run_python
+from tests.lightning.shared_ranks import run_scenario_once
 from tests.lightning.twins.evaluation import METRIC_SOURCES
 from tests.lightning.twins.harness import list_differences, list_programs
-from tests.lightning.twins.loops import LOOPS
+from tests.lightning.twins.loops import LOOPS, compare_loop
 from tests.lightning.twins.programs import TYPICAL_PROGRAMS
 from tests.lightning.twins.upgrades import NO_CHANGES
 from tests.tiers import weekly_case, weekly_except
 
 pytestmark = pytest.mark.slow
 
-TYPICAL = {"ddp": TYPICAL_PROGRAMS, "fsdp": ("accumulation", "clip norm", "manual", "logged torchmetrics")}
+TYPICAL = {"ddp": TYPICAL_PROGRAMS, "fsdp": ("accumulation", "clip norm")}
 PARITY_CASES = weekly_except(
     [(kind, name) for kind in TYPICAL for name in list_programs(kind)],
     [(kind, name) for kind in TYPICAL for name in TYPICAL[kind]],
 )
-PARITY_CASES += [("loop", name) for name in LOOPS]
+TYPICAL_LOOPS = ("attach alone", "overlap", "buffers", "fully_shard", "accumulation", "GradScaler", "Fabric")
+PARITY_CASES += weekly_except([("loop", name) for name in LOOPS], [("loop", name) for name in TYPICAL_LOOPS])
 
 # With f > 0, these parts of an outcome may differ from plain DDP's, which takes them from rank 0.
 AGREED_METRICS = {"metrics", "logged"}
@@ -47,7 +49,7 @@ def get_program_report(run_on_ranks, kind, name):
 @pytest.fixture(params=PARITY_CASES, ids=": ".join)
 def parity_report(request, run_on_ranks):
     kind, name = request.param
-    return run_on_ranks(3, "twins.loops")[name] if kind == "loop" else get_program_report(run_on_ranks, kind, name)
+    return run_scenario_once(3, compare_loop, name) if kind == "loop" else get_program_report(run_on_ranks, kind, name)
 
 
 def test_with_the_mean_all_is_as_without_byzflow(parity_report):
@@ -63,9 +65,9 @@ def test_with_auto_healthy_ranks_train_as_without_byzflow(run_on_ranks, name):
     assert parts <= DIFFERENT_WITH_AUTO.get(name, set()), lines
 
 
-@pytest.mark.parametrize("name", LOOPS)
-def test_with_auto_a_loop_differs_only_in_buffers(loop_reports, name):
-    lines = loop_reports[name]["differences with auto"]
+@pytest.mark.parametrize("name", weekly_except(LOOPS, TYPICAL_LOOPS))
+def test_with_auto_a_loop_differs_only_in_buffers(name):
+    lines = run_scenario_once(3, compare_loop, name)["differences with auto"]
     assert [line for line in lines if "running_" not in line and "/positive" not in line] == []
 
 
@@ -222,7 +224,7 @@ def test_hooks_get_real_batches_where_a_rank_has_run_out_of_data(evaluation_repo
         "attention_mask_and_batch_norm",
         weekly_case("codebook_in_a_buffer"),
         weekly_case("counts_of_torchmetrics"),
-        "own_loop_with_grad_scaler",
+        weekly_case("own_loop_with_grad_scaler"),
         weekly_case("predict_every_sample"),
         weekly_case("two_pass_optimizer"),
     ],

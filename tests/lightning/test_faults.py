@@ -22,39 +22,40 @@ from byzflow_lightning.reducer.faults.rank_statistics import RankStatistics
 from byzflow_lightning.reducer.faults.reduction_monitor import RARE_SAMPLES_RULE
 from byzflow_lightning.reducer.faults.step_counter import StepCounter
 from byzflow_lightning.reducer.replicas import replica_check
+from tests.lightning import faults as scenarios
 from tests.lightning.conftest import run_ranks
+from tests.lightning.shared_ranks import run_scenario_once
 from tests.ports import LOOPBACK
+from tests.tiers import weekly_case
 
 FIRST_FAULTY_STEP = 12
+GARBAGE_KINDS = {"jump", "large", "ignored"}
 ALL_RANKS_MASK = np.ones(4, dtype=bool)
 
 
-@pytest.fixture(scope="module")
-def fault_reports(run_on_ranks):
-    return run_on_ranks(4, "faults")
+def run_training(run):
+    return run_scenario_once(4, scenarios.train_with_fault, run)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("run", "kinds", "max_delay"),
     [
-        *(
-            (f"{tool}/NaN", {"NaN"}, 0)
-            for tool in ("RobustDDP", "RankWatch", "FSDP", "both", "accumulation", "resumed")
-        ),
-        *((f"{tool}/flipped bits", {"NaN", "jump"}, 0) for tool in ("RobustDDP", "RankWatch")),
-        *(
-            (f"{tool}/garbage", {"jump", "large", "ignored"}, 19)
-            for tool in ("RobustDDP", "RankWatch", "FSDP", "Fabric")
-        ),
-        *((f"{tool}/corrupt shard", {"steady difference"}, 19) for tool in ("RobustDDP", "RankWatch", "FSDP")),
+        ("RobustDDP/NaN", {"NaN"}, 0),
+        *(weekly_case(f"{tool}/NaN", {"NaN"}, 0) for tool in ("RankWatch", "FSDP", "both", "accumulation", "resumed")),
+        ("RankWatch/flipped bits", {"NaN", "jump"}, 0),
+        weekly_case("RobustDDP/flipped bits", {"NaN", "jump"}, 0),
+        ("FSDP/garbage", GARBAGE_KINDS, 19),
+        *(weekly_case(f"{tool}/garbage", GARBAGE_KINDS, 19) for tool in ("RobustDDP", "RankWatch", "Fabric")),
+        ("RobustDDP/corrupt shard", {"steady difference"}, 19),
+        *(weekly_case(f"{tool}/corrupt shard", {"steady difference"}, 19) for tool in ("RankWatch", "FSDP")),
         ("both/error", {"error"}, 0),
         ("both/error in backward", {"error"}, 0),
         ("RankWatch/flipped weight", {"replica"}, 19),
     ],
 )
-def test_a_fault_is_in_the_log_and_in_the_file_within_20_steps(fault_reports, run, kinds, max_delay):
-    faults, lines = fault_reports["runs"][run]["faults"], fault_reports["runs"][run]["log"]
+def test_a_fault_is_in_the_log_and_in_the_file_within_20_steps(run, kinds, max_delay):
+    faults, lines = run_training(run)["faults"], run_training(run)["log"]
     assert {fault["rank"] for fault in faults} == {3}
     assert len({(fault["kind"], fault["step"]) for fault in faults}) == len(faults)
     first = faults[0]
@@ -63,34 +64,34 @@ def test_a_fault_is_in_the_log_and_in_the_file_within_20_steps(fault_reports, ru
     place = f"step {first['step']}: rank 3 ({socket.gethostname()[:64]} cpu): {first['evidence']}"
     assert f"{place}. Next: {first['advice']}" in lines
     if run.startswith("RankWatch"):
-        assert list(fault_reports["runs"][run]["suspects"]) == ["3"]
+        assert list(run_training(run)["suspects"]) == ["3"]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("run", ["RobustDDP/none", "RankWatch/none"])
-def test_a_healthy_training_leaves_no_file(fault_reports, run):
-    assert not fault_reports["runs"][run]["file"]
-    assert not [line for line in fault_reports["runs"][run]["log"] if line.startswith("step")]
+def test_a_healthy_training_leaves_no_file(run):
+    assert not run_training(run)["file"]
+    assert not [line for line in run_training(run)["log"] if line.startswith("step")]
 
 
 @pytest.mark.slow
-def test_each_reduction_that_cuts_rare_samples_warns_once(fault_reports):
-    logs = dict(fault_reports["rare samples"])
+def test_each_reduction_that_cuts_rare_samples_warns_once():
+    logs = dict(run_scenario_once(4, scenarios.collect_rare_sample_logs))
     assert logs.pop("mean") == logs.pop(RARE_SAMPLES_RULE) == []
     assert {name: len(lines) for name, lines in logs.items()} == dict.fromkeys(logs, 1)
     assert all("rare samples" in line and RARE_SAMPLES_RULE in line for (line,) in logs.values())
 
 
 @pytest.mark.slow
-def test_the_first_rank_quotes_the_error_of_another_and_the_training_continues(fault_reports):
+def test_the_first_rank_quotes_the_error_of_another_and_the_training_continues():
     for fault, text in (("error", "ValueError: bad batch"), ("error in backward", "OutOfMemoryError: no memory?[2J")):
-        run = fault_reports["runs"][f"both/{fault}"]
+        run = run_training(f"both/{fault}")
         assert [report["evidence"] for report in run["faults"]] == [f"its step raised {text}"]
         assert run["steps"] == FIRST_FAULTY_STEP + 3
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("host", ["FSDP", "RankWatch"])
+@pytest.mark.parametrize("host", [weekly_case("FSDP"), "RankWatch"])
 def test_an_error_that_ends_the_run_stays_in_the_file(tmp_path, host):
     with pytest.raises(AssertionError, match="bad batch"):
         run_ranks(tmp_path, 4, "tests.lightning.faults", "unused", host)
@@ -110,29 +111,34 @@ def test_the_refusal_of_two_ranks_recommends_auto(run_on_ranks):
 
 
 @pytest.mark.slow
-def test_hybrid_sharding_names_a_rank_of_another_replica(fault_reports):
-    assert [(fault["rank"], fault["kind"]) for fault in fault_reports["hybrid"]] == [(3, "NaN")]
+def test_hybrid_sharding_names_a_rank_of_another_replica():
+    faults = run_scenario_once(4, scenarios.list_hybrid_sharding_faults)
+    assert [(fault["rank"], fault["kind"]) for fault in faults] == [(3, "NaN")]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["wrong step", "wrong parameters", "wrong aggregation"])
-def test_fsdp_believes_the_owner_of_a_shard(fault_reports, fault):
-    assert fault_reports["owners"]["none"] < 1.39  # guessing
-    assert not fault_reports["owners"][fault] < 1.1 * fault_reports["owners"]["none"]
+@pytest.mark.weekly
+def test_fsdp_believes_the_owner_of_a_shard(fault):
+    healthy_loss = run_scenario_once(4, scenarios.train_with_faulty_shard_owner, "none")
+    assert healthy_loss < 1.39  # guessing
+    assert not run_scenario_once(4, scenarios.train_with_faulty_shard_owner, fault) < 1.1 * healthy_loss
 
 
 @pytest.mark.slow
-def test_an_excluded_rank_does_not_count_and_is_not_reported(fault_reports):
-    assert max(fault_reports["exclusion"]["gaps"].values()) < 1e-6
-    assert not fault_reports["exclusion"]["file"]
-    assert "none of 3 ranks stood out" in fault_reports["exclusion"]["verdict"]
+def test_an_excluded_rank_does_not_count_and_is_not_reported():
+    report = run_scenario_once(4, scenarios.measure_excluded_rank_gaps)
+    assert max(report["gaps"].values()) < 1e-6
+    assert not report["file"]
+    assert "none of 3 ranks stood out" in report["verdict"]
 
 
 @pytest.mark.slow
-def test_wrong_settings_end_the_run_before_it_trains(fault_reports):
-    assert re.search(r"exclude_ranks.*below the 4", fault_reports["refusals"]["range"])
-    assert "got [0, 1]" in fault_reports["refusals"]["half"]
-    assert "is a folder" in fault_reports["refusals"]["folder"]
+def test_wrong_settings_end_the_run_before_it_trains():
+    refusals = run_scenario_once(4, scenarios.collect_refusals)
+    assert re.search(r"exclude_ranks.*below the 4", refusals["range"])
+    assert "got [0, 1]" in refusals["half"]
+    assert "is a folder" in refusals["folder"]
 
 
 @pytest.mark.parametrize("tool", [RobustDDP, RobustReducer])

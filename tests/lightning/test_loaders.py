@@ -10,7 +10,8 @@ from torch._utils import ExceptionWrapper
 
 from byzflow.errors import format_error
 from tests.lightning.launcher_faults import ERROR_TEXT
-from tests.lightning.shutdowns import CASES, EVENT_STEP, RANKS, assert_all_ranks_failed, run_shutdown_cases
+from tests.lightning.shutdowns import EVENT_STEP, RANKS, assert_all_ranks_failed, run_shutdown_cases
+from tests.tiers import weekly_case
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="it forks, and sends signals")
 # A CombinedLoader's wrapper of [1, 2], as version 0.4 pickled it
@@ -29,9 +30,9 @@ def loader_reports(run_on_ranks, monkeypatch):
     return run_on_ranks(RANKS, "loaders")
 
 
-@pytest.fixture(scope="module")
-def shutdown_reports(tmp_path_factory):
-    return run_shutdown_cases(tmp_path_factory.mktemp("shutdowns"), CASES)
+@pytest.fixture
+def run_shutdown(tmp_path):
+    return lambda case: run_shutdown_cases(tmp_path, [case])[case]
 
 
 @pytest.mark.slow
@@ -69,19 +70,21 @@ def test_the_user_keeps_the_loader(loader_reports):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", ["error in the exchange", "functional collective", "compiled collective"])
-def test_an_error_for_which_others_wait_ends_all_ranks(shutdown_reports, case):
-    assert_all_ranks_failed(shutdown_reports[case], f"ValueError: {ERROR_TEXT}")
+@pytest.mark.parametrize(
+    "case", ["error in the exchange", weekly_case("functional collective"), weekly_case("compiled collective")]
+)
+def test_an_error_for_which_others_wait_ends_all_ranks(run_shutdown, case):
+    assert_all_ranks_failed(run_shutdown(case), f"ValueError: {ERROR_TEXT}")
 
 
 @pytest.mark.slow
-def test_a_killed_worker_ends_all_ranks(shutdown_reports):
-    assert_all_ranks_failed(shutdown_reports["killed worker"], "RuntimeError: DataLoader worker")
+def test_a_killed_worker_ends_all_ranks(run_shutdown):
+    assert_all_ranks_failed(run_shutdown("killed worker"), "RuntimeError: DataLoader worker")
 
 
 @pytest.mark.slow
-def test_a_stuck_worker_ends_with_its_rank(shutdown_reports):
-    report = shutdown_reports["stuck worker"]
+def test_a_stuck_worker_ends_with_its_rank(run_shutdown):
+    report = run_shutdown("stuck worker")
     assert (report["all processes ended"], report["codes"]) == (True, [0] * RANKS), report["log"]
     assert "timed out" in report["log"]
 
@@ -90,15 +93,15 @@ def test_a_stuck_worker_ends_with_its_rank(shutdown_reports):
 @pytest.mark.parametrize(
     ("case", "step", "is_resumable"),
     [
-        ("with a subclass", EVENT_STEP + 1, True),
-        ("with earlier workers", EVENT_STEP + 1, False),
-        ("while all fetch", EVENT_STEP, True),
+        weekly_case("with a subclass", EVENT_STEP + 1, True),
+        weekly_case("with earlier workers", EVENT_STEP + 1, False),
+        weekly_case("while all fetch", EVENT_STEP, True),
         ("while one fetches", EVENT_STEP + 1, True),
-        ("in validation", 2, False),
+        weekly_case("in validation", 2, False),
     ],
 )
-def test_ranks_save_a_checkpoint_after_sigterm_has_killed_their_workers(shutdown_reports, case, step, is_resumable):
-    report = shutdown_reports[f"SIGTERM {case}"]
+def test_ranks_save_a_checkpoint_after_sigterm_has_killed_their_workers(run_shutdown, case, step, is_resumable):
+    report = run_shutdown(f"SIGTERM {case}")
     assert report["all processes ended"], report["log"]
     assert set(report["codes"]) <= {0, 143}, report["log"]
     assert (report["step"], report["has state"], report["validated"]) == (step, True, False)

@@ -32,10 +32,17 @@ from tests.lightning.replays import DEVICE_VARIANTS, LASTING_FAULTS, LOOPS, NOTI
 from tests.tiers import weekly_except
 
 CPU = torch.device("cpu")
-USUAL_LOOPS = ["side effects", "nested inputs", "collective", "one rank's program differs"]
+USUAL_LOOPS = ["side effects", "collective"]
 USUAL_FAULTS = ["normalizations, backward: 32 zeros"]
-USUAL = {"loops": USUAL_LOOPS, "trainers": ["failed steps"], "faults": USUAL_FAULTS, "rounding": ["routing"]}
-WHOLE_SCENARIOS = ("exclusion", "votes", "coverage", "stopping", "sharded")  # all their cases are usual
+USUAL = {
+    "loops": USUAL_LOOPS,
+    "trainers": ["failed steps"],
+    "faults": USUAL_FAULTS,
+    "rounding": ["routing"],
+    "votes": ["healthy", "one last bit"],
+    "sharded": ["Trainer"],
+}
+WHOLE_SCENARIOS = ("exclusion", "coverage", "stopping")  # all their cases are usual
 
 
 @pytest.fixture
@@ -132,7 +139,7 @@ def test_a_second_replay_every_is_refused(get_scenario_report):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", DEVICE_VARIANTS)
+@pytest.mark.parametrize("name", weekly_except(DEVICE_VARIANTS, USUAL["votes"]))
 def test_other_bits_make_a_rank_unusual_and_never_suspect(get_scenario_report, name):
     report, place = get_scenario_report("votes", name), DEVICE_VARIANTS[name][1]
     assert (report["suspects"], report["rejected"]) == (0, [])
@@ -157,7 +164,7 @@ def test_early_stopping_ends_the_epoch_of_the_first_suspect(get_scenario_report)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", SHARDED_SETUPS)
+@pytest.mark.parametrize("name", weekly_except(SHARDED_SETUPS, USUAL["sharded"]))
 def test_fsdp_multiplies_seeded_matrices_in_the_precision_of_the_training(get_scenario_report, name):
     report = get_scenario_report("sharded", name)
     assert (report["is_equal"], report["healthy"]["findings"]) == (True, [])

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import json
 import re
 import sys
 from collections.abc import Callable
-from functools import cache
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -19,7 +17,7 @@ from tests.lightning.aggregate_bounds import measure_all_aggregators, measure_ty
 from tests.lightning.callback_decisions import FAULTS, collect_callback_decisions
 from tests.lightning.example_modules import run_ddp_example, train_all_modules
 from tests.lightning.feature_matrix import train_under_attacks
-from tests.lightning.shared_ranks import call_on_ranks
+from tests.lightning.shared_ranks import call_on_ranks, run_scenario_once
 from tests.tiers import weekly_case, weekly_except
 
 ROOT = Path(__file__).parents[2]
@@ -28,10 +26,9 @@ FAULTS_OF_RANKS = list(product(FAULTS, (0, 3)))  # the first rank writes the che
 pytestmark = pytest.mark.slow
 
 
-@cache
 def run_scenario(scenario: Callable[..., Any], *arguments: Any) -> Any:
     """Return a scenario's report in the types of JSON. Of four ranks, the healthy ones have a majority."""
-    return json.loads(json.dumps(call_on_ranks(4, scenario, *arguments)))
+    return run_scenario_once(4, scenario, *arguments)
 
 
 @pytest.mark.parametrize("ranks", [2, weekly_case(4)])
@@ -48,7 +45,7 @@ def test_the_mean_is_plain_ddp_for_every_feature_and_mechanism(ranks: int) -> No
         assert report["identical"], name
 
 
-@pytest.mark.parametrize("attack", ["foe(tau=10)", "alie(z=40)", "flipped loss"])
+@pytest.mark.parametrize("attack", [weekly_case("foe(tau=10)"), "alie(z=40)", "flipped loss"])
 def test_one_attacker_of_four_ruins_the_mean_and_nothing_else(attack: str) -> None:
     report = {name: run for name, run in run_scenario(train_under_attacks).items() if name.startswith(attack)}
     assert len(report) >= 2

@@ -44,6 +44,7 @@ def test_a_broken_rank_costs_less_than_two_percent_and_is_named(run_on_ranks, wa
 
 
 @pytest.mark.slow
+@pytest.mark.weekly
 def test_tensor_parallelism_is_refused_wherever_it_is_in_a_block(run_on_ranks) -> None:
     errors = run_on_ranks(6, "sharded")["tensor parallel"]
     assert len(errors) == 2
@@ -51,6 +52,7 @@ def test_tensor_parallelism_is_refused_wherever_it_is_in_a_block(run_on_ranks) -
 
 
 @pytest.mark.slow
+@pytest.mark.weekly
 def test_replicas_of_three_ranks_each_bear_a_broken_rank(run_on_ranks) -> None:
     report = run_on_ranks(6, "sharded")
     assert report["difference"] == 0.0

@@ -5,12 +5,13 @@ import pytest
 import torch
 
 from byzflow_lightning.reducer.statistics_mean import MAX_GAP_RATIO, StatisticsMean
-from tests.lightning.twins.skewed import EPOCHS, FAULTS, INPUT_FAULTS, make_skewed_features
+from tests.lightning.shared_ranks import run_scenario_once
+from tests.lightning.twins.skewed import EPOCHS, FAULTS, INPUT_FAULTS, collect_metric_report, make_skewed_features
+from tests.tiers import weekly_case, weekly_except
 
 
-@pytest.fixture
-def metric_reports(run_on_ranks):
-    return run_on_ranks(3, "twins.skewed", "metrics")
+def run_training(setting="auto", fault=None):
+    return run_scenario_once(3, collect_metric_report, setting, fault)
 
 
 @pytest.fixture
@@ -35,39 +36,39 @@ def average_variances(ranks):
 
 
 @pytest.mark.slow
-def test_healthy_ranks_get_the_metrics_and_the_checkpoint_of_plain_ddp(metric_reports):
-    plain = metric_reports["plain"]
+def test_healthy_ranks_get_the_metrics_and_the_checkpoint_of_plain_ddp():
+    plain = run_training("plain")
     assert min(plain["metrics"][name] for name in ("auroc", "mrr")) > 0.9
-    assert metric_reports["auto"] == plain | {"metrics": pytest.approx(plain["metrics"], rel=1e-5)}
+    assert run_training("auto") == plain | {"metrics": pytest.approx(plain["metrics"], rel=1e-5)}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["pooled", "named"])
-def test_an_option_or_a_named_aggregator_trims_monitored_scores(metric_reports, name):
-    assert (metric_reports[name]["metrics"]["auroc"], metric_reports[name]["best"]) == (0, "epoch=0.ckpt")
+@pytest.mark.parametrize("name", ["pooled", weekly_case("named")])
+def test_an_option_or_a_named_aggregator_trims_monitored_scores(name):
+    assert (run_training(name)["metrics"]["auroc"], run_training(name)["best"]) == (0, "epoch=0.ckpt")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fault", FAULTS)
-def test_corrupt_validation_data_are_left_out_with_a_warning(metric_reports, fault):
-    run = metric_reports[fault]
+@pytest.mark.parametrize("fault", weekly_except(FAULTS, ["NaN", "shifted labels"]))
+def test_corrupt_validation_data_are_left_out_with_a_warning(fault):
+    run = run_training(fault=fault)
     assert (run["epochs"], run["ranks agree"]) == (EPOCHS, True)
     for name in ("loss", "mean_loss", "accuracy", "macro", "derived"):
-        assert run["metrics"][name] == pytest.approx(metric_reports["absent"]["metrics"][name]), name
+        assert run["metrics"][name] == pytest.approx(run_training(fault="absent")["metrics"][name]), name
     assert any("accuracy" in line and "rank 2" in line for line in run["warnings"])
 
 
 @pytest.mark.slow
-def test_a_rank_that_claims_perfect_predictions_moves_the_accuracy_by_its_share(metric_reports):
-    honest = metric_reports["absent"]["metrics"]["accuracy"]
-    assert metric_reports["perfect"]["metrics"]["accuracy"] == pytest.approx(honest + (1 - honest) / 3)
+def test_a_rank_that_claims_perfect_predictions_moves_the_accuracy_by_its_share():
+    honest = run_training(fault="absent")["metrics"]["accuracy"]
+    assert run_training(fault="perfect")["metrics"]["accuracy"] == pytest.approx(honest + (1 - honest) / 3)
 
 
 @pytest.mark.slow
-def test_an_excluded_rank_does_not_enter_the_metrics(metric_reports):
+def test_an_excluded_rank_does_not_enter_the_metrics():
     for name in ("loss", "accuracy", "auroc"):
-        assert metric_reports["excluded"]["metrics"][name] == pytest.approx(
-            metric_reports["excluded, absent"]["metrics"][name]
+        assert run_training("excluded")["metrics"][name] == pytest.approx(
+            run_training("excluded", "absent")["metrics"][name]
         )
 
 

@@ -389,14 +389,15 @@ def collect_refusals():
     }
 
 
+def compare_loop(name):
+    index = list(LOOPS).index(name)
+    bad_rank = 1 if "GradScaler" in name else index // 2 % get_world_size()  # which overflows there anyway
+    return compare_with_baseline(LOOPS[name], FAULTS[index % 2], bad_rank)
+
+
 def main(arguments):
     silence_logs()
-    reports = {}
-    for k, (name, loop) in enumerate(LOOPS.items()):
-        print(name, flush=True)
-        bad_rank = 1 if "GradScaler" in name else k // 2 % get_world_size()  # which overflows there anyway
-        reports[name] = compare_with_baseline(loop, FAULTS[k % 2], bad_rank)
-    reports |= {
+    reports = {
         "skipped_steps": train_through_nan_step(),
         "reduced_steps": measure_reduce_gaps(),
         "alternating_steps": count_alternating_steps(),

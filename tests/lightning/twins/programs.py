@@ -96,9 +96,8 @@ ACCUMULATION = {"accumulate_grad_batches": 3, "max_epochs": 4}
 
 # Some programs of each group below. The others run once a week.
 TYPICAL_PROGRAMS = (
-    "plateau scheduler", "accumulation", "16-mixed overflows", "hook changes gradients", "unused layer", "batch norm",
-    "codebook", "manual closure", "two optimizers", "combined loaders", "logged sums and extremes",
-    "logged torchmetrics", "predict", "best checkpoints", "resume", "masked samples, accumulated",
+    "plateau scheduler", "accumulation", "16-mixed overflows", "unused layer", "batch norm", "two optimizers",
+    "logged torchmetrics", "predict", "best checkpoints", "resume",
 )  # fmt: skip
 PROGRAMS = {
     # Optimizers and schedulers

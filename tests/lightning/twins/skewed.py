@@ -253,21 +253,16 @@ def run_lr_finder_with_skipped_step():
     }
 
 
-def collect_metric_reports():
-    return {
-        "plain": fit_and_collect_metrics(),
-        "auto": fit_and_collect_metrics(RobustDDP("auto", f=1)),
-        "pooled": fit_and_collect_metrics(RobustDDP("auto", f=1, metrics="pooled")),
-        "named": fit_and_collect_metrics(RobustDDP("monitored_mean", f=1)),
-        "excluded": fit_and_collect_metrics(RobustDDP("auto", f=1, exclude_ranks=[FAULTY_RANK])),
-        "excluded, absent": fit_and_collect_metrics(
-            RobustDDP("auto", f=1, exclude_ranks=[FAULTY_RANK]), fault="absent"
-        ),
-        **{
-            fault: fit_and_collect_metrics(RobustDDP("auto", f=1), fault=fault)
-            for fault in ("absent", "perfect", *FAULTS)
-        },
+def collect_metric_report(setting, fault):
+    logging.getLogger("byzflow_lightning").setLevel(logging.WARNING)
+    callbacks = {
+        "plain": [],
+        "auto": [RobustDDP("auto", f=1)],
+        "pooled": [RobustDDP("auto", f=1, metrics="pooled")],
+        "named": [RobustDDP("monitored_mean", f=1)],
+        "excluded": [RobustDDP("auto", f=1, exclude_ranks=[FAULTY_RANK])],
     }
+    return fit_and_collect_metrics(*callbacks[setting], fault=fault)
 
 
 def main(arguments):
@@ -275,7 +270,6 @@ def main(arguments):
     logging.getLogger("byzflow_lightning").setLevel(logging.WARNING)
     file, part = arguments
     report = {
-        "metrics": collect_metric_reports,
         "statistics": collect_batch_norm_reports,
         "hooks": run_lr_finder_with_skipped_step,
     }[part]()
