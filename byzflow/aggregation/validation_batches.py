@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import chain
+from itertools import chain, groupby
 from typing import Any
 
 import numpy as np
@@ -52,6 +52,16 @@ def list_classes(targets: Any) -> list[int]:
         return columns.byte().argmax(1).tolist() if is_one_hot else []
     is_integer = not (columns.is_floating_point() or columns.is_complex())
     return columns[:, 0].long().tolist() if is_binary or is_integer else []
+
+
+def join_classes(batches: list[Any]) -> list[int]:
+    classes = [list_classes(find_targets(batch)) for batch in batches]
+    return list(chain(*classes)) if all(classes) else []
+
+
+def is_sorted_by_class(batches: list[Any]) -> bool:
+    classes = join_classes(batches)
+    return 1 < len(list(groupby(classes))) == len(set(classes)) < len(classes)
 
 
 def count_samples(batch: Any, is_time_first: bool = False) -> int:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import chain, groupby, islice
+from itertools import chain, islice
 from logging import getLogger
 from typing import Any, NamedTuple
 
@@ -26,6 +26,8 @@ from byzflow.aggregation.validation_batches import (
     find_targets,
     has_one_target,
     has_rows,
+    is_sorted_by_class,
+    join_classes,
     join_rows,
     list_classes,
     list_tensors,
@@ -51,6 +53,7 @@ class Samples:
     batches: list[Any]
     rows: Rows
     joins_outputs: bool = False
+    may_shuffle: bool = False
 
 
 class SampleReader:
@@ -64,17 +67,15 @@ class SampleReader:
     def read_samples(self, data: Any) -> Samples:
         """Return copies of all samples, or of a seeded choice. Raises an error of byzflow if they give no loss."""
         samples = self._read_data(data)
-        if samples.rows == Rows.ORDERED and self._has_own_batches:
-            _report_ordered_rows(samples.batches[0])
-            samples.rows = Rows.FIXED
         batches = samples.batches
-        classes = _join_classes(batches)
+        classes = join_classes(batches)
         self._warn_of_few(Counter(classes))
-        may_regroup = samples.rows == Rows.INDEPENDENT and (self._has_own_batches or bool(classes))
+        are_rows_samples = (self._has_own_batches or bool(classes)) and all(map(has_rows, batches))
+        samples.may_shuffle = samples.rows == Rows.INDEPENDENT or (samples.rows == Rows.RANDOM and are_rows_samples)
+        may_regroup = samples.rows == Rows.INDEPENDENT and are_rows_samples
         if may_regroup and len(batches) > 1 and self._trial.is_mean(batches[0]):
             samples.joins_outputs = _have_equal_targets(batches) and self._trial.can_join_outputs(batches)
-            is_sorted = 1 < len(list(groupby(classes))) == len(set(classes)) < len(classes)
-            if is_sorted:  # a step that weights the classes by itself needs them together
+            if is_sorted_by_class(batches):  # a step that weights the classes by itself needs them together
                 with suppress(ModelError, DataError):
                     samples.batches = self._check_batches(shuffle_rows(batches))
         return samples
@@ -169,7 +170,7 @@ class SampleReader:
         else:
             rows = random.Random(0).sample(range(size), min(size, self._max_samples))
         batches = self._check_batches(list(map(read_batch, make_chunks(sorted(rows), BATCH_SIZE))))
-        return Samples(batches, self._trial.classify_rows(batches[0]))
+        return Samples(batches, self._classify_rows(batches[0]))
 
     def _clear_counts_of_regression(self, batch: Any) -> None:
         """Its targets may be integers too, and a sample of each value would favour the outliers."""
@@ -199,7 +200,7 @@ class SampleReader:
             raise DataError(EMPTY)
         rows = self._classify_head(head)
         may_split = rows == Rows.INDEPENDENT or self._has_own_batches
-        if rows == Rows.RANDOM and _join_classes(head):  # its outputs show nothing, but a row with a class is a sample
+        if rows == Rows.RANDOM and join_classes(head):  # its outputs show nothing, but a row with a class is a sample
             may_split = True
         whole, single = _Reservoir(self._max_samples, 1), _Reservoir(SPARE_FACTOR * self._max_samples, FEW_SAMPLES)
         num_read = 0
@@ -225,12 +226,12 @@ class SampleReader:
         self._clear_counts_of_regression(head[0])
         if may_split and num_read > self._max_samples:
             items = single.list_items()
-            items = self._stratify(items, _join_classes(items)) if self._can_stratify() else items[: self._max_samples]
+            items = self._stratify(items, join_classes(items)) if self._can_stratify() else items[: self._max_samples]
             with suppress(ModelError, DataError):  # the trial's few rows may have had equal lengths
                 return Samples(self._check_batches(join_rows(items, max(map(count_samples, head)))), rows)
             rows = Rows.FIXED
         batches = self._check_batches(whole.list_batches(covers_classes=self._can_stratify()))
-        self._check_shares(Counter(_join_classes(batches)))
+        self._check_shares(Counter(join_classes(batches)))
         return Samples(batches, rows)
 
     def _classify_head(self, head: list[Any]) -> Rows:
@@ -245,7 +246,17 @@ class SampleReader:
         if count_samples(batch) < 4:  # too few for two halves
             with suppress(RuntimeError):  # a sparse tensor has no rows to take
                 batch = max(join_rows(split_rows(head), TRIAL_ROWS), key=count_samples)
-        return self._trial.classify_rows(batch)
+        return self._classify_rows(batch)
+
+    def _classify_rows(self, batch: Any) -> Rows:
+        """Return ORDERED only for time steps. Many apps run an LSTM over the samples of a batch."""
+        rows = self._trial.classify_rows(batch)
+        if rows != Rows.ORDERED:
+            return rows
+        if self._has_own_batches:
+            _report_ordered_rows(batch)
+            return Rows.FIXED
+        return Rows.ORDERED if _may_be_time_first(batch) else Rows.FIXED
 
     def _check_batches(self, batches: list[Any]) -> list[Any]:
         self._trial.check_batches(batches[: self._max_checked])
@@ -320,12 +331,20 @@ class _Entry(NamedTuple):
     item: Any
 
 
+def _may_be_time_first(batch: Any) -> bool:
+    """Return whether the second axis may hold the samples: it is no axis of features, and the targets have it too."""
+    inputs, targets = list_tensors(batch)[0], find_targets(batch)
+    min_axes = 3 if inputs.is_floating_point() else 2
+    if inputs.ndim < min_axes:
+        return False
+    return not isinstance(targets, Tensor) or targets.shape[:2] == inputs.shape[:2]
+
+
 def _report_ordered_rows(batch: Any) -> None:
-    """Raise DataError, or warn if each row has one target: many apps run an LSTM over the samples of a batch."""
+    """Raise DataError if the rows may be the time steps of several sequences, and otherwise warn."""
     problem = "the outputs of ValidationLoss's model depend on the order of the rows, as if time came first"
     message = f"{problem}: pass the clients' DataLoader, or a list of batches such as [(x, y)]"
-    targets = find_targets(batch)
-    if not isinstance(targets, Tensor) or targets.numel() != count_samples(batch):
+    if _may_be_time_first(batch) and count_samples(batch, is_time_first=True) > 1:
         raise DataError(message)
     getLogger("byzflow").warning(message)
 
@@ -338,11 +357,6 @@ def _get_stored_targets(dataset: Any) -> Any:
     stored = getattr(dataset, "targets", None)
     is_column = isinstance(stored, list | Tensor | np.ndarray) and len(stored) == len(dataset)
     return stored if is_column else None
-
-
-def _join_classes(batches: list[Any]) -> list[int]:
-    classes = [list_classes(find_targets(batch)) for batch in batches]
-    return list(chain(*classes)) if all(classes) else []
 
 
 def _have_equal_targets(batches: list[Any]) -> bool:

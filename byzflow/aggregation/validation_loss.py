@@ -19,7 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from byzflow.aggregation.state_dicts import read_arrays
-from byzflow.aggregation.validation_batches import count_samples, map_tensors, shuffle_rows
+from byzflow.aggregation.validation_batches import count_samples, is_sorted_by_class, map_tensors, shuffle_rows
 from byzflow.aggregation.validation_data import SampleReader
 from byzflow.aggregation.validation_step import ValidationStep
 from byzflow.aggregation.validation_trial import Rows, Trial
@@ -105,7 +105,7 @@ class ValidationLoss:
         self._dtype = step.dtype
         self._batches = samples.batches
         self._is_time_first = samples.rows == Rows.ORDERED
-        self._may_shuffle = samples.rows == Rows.INDEPENDENT
+        self._may_shuffle = samples.may_shuffle
         self._joins_outputs = samples.joins_outputs
         self._is_on_device = False
         self._originals: dict[str, Tensor] = {}  # of each array that a call has replaced
@@ -143,6 +143,11 @@ class ValidationLoss:
         if self._shuffled_batches is None:
             may_shuffle = self._may_shuffle and len(self._batches) > 1
             self._shuffled_batches = shuffle_rows(self._batches) if may_shuffle else self._batches
+            if len(self._batches) > 1 and is_sorted_by_class(self._shuffled_batches):
+                getLogger("byzflow").warning(
+                    "ValidationLoss takes BatchNorm's statistics from batches that are sorted by class, so it may "
+                    "favour a faulty client: shuffle its data"
+                )
         return self._shuffled_batches
 
     def _find_local_norms(self, loaded: set[int]) -> Iterator[Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from inspect import signature
@@ -15,7 +16,7 @@ from torch.overrides import TorchFunctionMode
 
 from byzflow.aggregation.validation_batches import TARGET_KEYS, count_samples, find_targets, list_tensors, map_tensors
 from byzflow.common.torch_internals import TRAINER_ATTRIBUTE
-from byzflow.errors import ArgumentError, DataError, ModelError
+from byzflow.errors import ArgumentError, DataError, ModelError, format_error
 
 CLASS_LOSSES = (functional.cross_entropy, functional.nll_loss)
 ONE_OUTPUT = (
@@ -25,6 +26,7 @@ ONE_OUTPUT = (
 # Batch hooks ask their Trainer for the stage, to augment only in training.
 STAGES = {"training": False, "validating": True, "testing": False, "predicting": False, "sanity_checking": False}
 COUNTERS = {"current_epoch": 0, "global_step": 0, "global_rank": 0, "local_rank": 0, "world_size": 1}
+LOGGING = {"is_global_zero": True, "logger": None, "loggers": (), "progress_bar_callback": None}
 
 
 @dataclass
@@ -92,14 +94,19 @@ class ValidationStep:
         if not hasattr(model, "transfer_batch_to_device"):
             return map_tensors(lambda tensor: tensor.to(self.device), batch)
         state = SimpleNamespace(fn="validate", stage="validate")
-        trainer = vars(model)[TRAINER_ATTRIBUTE] = SimpleNamespace(**STAGES, **COUNTERS, evaluating=True, state=state)
+        trainer = SimpleNamespace(**STAGES, **COUNTERS, **LOGGING, evaluating=True, state=state)
+        vars(model)[TRAINER_ATTRIBUTE] = trainer
+        if type(batch) is tuple and _overrides_hooks(model):
+            batch = list(batch)  # as from a DataLoader, so a hook may assign to it
         try:
             batch = model.on_before_batch_transfer(map_tensors(Tensor.cpu, batch), 0)
             return model.on_after_batch_transfer(model.transfer_batch_to_device(batch, self.device, 0), 0)
-        except AttributeError as error:
-            if error.obj is not trainer:
-                raise
-            problem = f"a batch hook of {type(model).__name__} needs trainer.{error.name}, which ValidationLoss lacks"
+        except (AttributeError, LookupError, TypeError) as error:
+            problem = f"a batch hook of {type(model).__name__} fails in ValidationLoss ({format_error(error):.200})"
+            if isinstance(error, AttributeError) and error.obj is trainer:
+                problem = (
+                    f"a batch hook of {type(model).__name__} needs trainer.{error.name}, which ValidationLoss lacks"
+                )
             raise ModelError(f"{problem}: pass a module without that hook, and prepared batches") from error
         finally:
             vars(model)[TRAINER_ATTRIBUTE] = None
@@ -142,6 +149,11 @@ class _Divisors(TorchFunctionMode):
         return result
 
 
+def _overrides_hooks(model: Any) -> bool:
+    hooks = model.on_before_batch_transfer, model.transfer_batch_to_device, model.on_after_batch_transfer
+    return not all(getattr(hook, "__qualname__", "").startswith("DataHooks.") for hook in hooks)
+
+
 def _match_targets(criterion: Any, outputs: Any, targets: Any) -> Any:
     """Return the targets in the shape and type that a criterion of torch needs. Another one may reshape by itself."""
     criterion = getattr(criterion, "func", criterion)  # of a partial
@@ -155,12 +167,19 @@ def _match_targets(criterion: Any, outputs: Any, targets: Any) -> Any:
         )
     name = getattr(criterion, "__name__", type(criterion).__name__).lower().replace("_", "")
     if name.startswith(("crossentropy", "nll")):
+        if _is_distribution(targets) and outputs.ndim == 1:  # the soft label of one sample
+            return targets
         if outputs.shape[1:2] == (1,) or outputs.ndim == targets.ndim == 1:
             raise ModelError(ONE_OUTPUT.format(tuple(outputs.shape)))
         return targets.squeeze(1) if targets.ndim == outputs.ndim else targets
     if name.startswith(("bce", "binary")):
         targets = targets.to(outputs.dtype)
     return targets.reshape(outputs.shape) if targets.squeeze().shape == outputs.squeeze().shape else targets
+
+
+def _is_distribution(targets: Tensor) -> bool:
+    is_vector = targets.is_floating_point() and targets.ndim == 1 < len(targets)
+    return is_vector and math.isclose(targets.sum().item(), 1, rel_tol=1e-4)
 
 
 def _read_loss(result: Any) -> Tensor:

@@ -181,6 +181,47 @@ def test_the_sorted_batches_of_a_random_classifier_are_split():
     assert "50 samples" in repr(ValidationLoss(net, batches, cross_entropy, max_samples=50))
 
 
+class RecurrenceOverSamples(nn.Module):
+    def __init__(self, features):
+        super().__init__()
+        self.rnn = nn.RNN(features, 3)
+
+    def forward(self, inputs):
+        return self.rnn(inputs)[0].reshape(len(inputs), -1, 3).mean(1)
+
+
+@pytest.mark.parametrize("shape", [(300,), (300, 2)], ids=["features", "windows"])
+@pytest.mark.parametrize("is_one_hot", [False, True])
+@pytest.mark.parametrize("kind", ["tensors", "loader"])
+def test_a_recurrence_over_the_samples_keeps_them_all(kind, is_one_hot, shape):
+    x, y = torch.randn(128, *shape), torch.arange(128) // 43
+    y = torch.eye(3)[y] if is_one_hot else y
+    net = RecurrenceOverSamples(shape[-1])
+    batches = list(zip(x.split(64), y.split(64), strict=True))
+    expected = sum(cross_entropy(net(inputs), targets).item() for inputs, targets in batches) / 2
+    data = (x, y) if kind == "tensors" else DataLoader(list(zip(x, y, strict=True)), 64)
+    assert ValidationLoss(net, data, cross_entropy)(net) == pytest.approx(expected)
+
+
+@pytest.mark.parametrize("rows", ["random", "ordered"])
+def test_sorted_classes_are_shuffled_for_batch_statistics_or_get_a_warning(rows, caplog):
+    y = torch.arange(128) // 64
+    x = torch.eye(2)[y] + 0.1 * torch.randn(128, 2)
+    net = nn.BatchNorm1d(2)
+    disturb = torch.randn_like if rows == "random" else partial(torch.cumsum, dim=0)
+    net.register_forward_hook(lambda module, inputs, outputs: outputs + 0.01 * disturb(outputs))
+    value = ValidationLoss(net, make_data("loader", "vectors", x, y), cross_entropy)(dict(net.named_parameters()))
+    assert (value < 0.3) == (rows == "random")
+    assert ("sorted by class" in caplog.text) == (rows == "ordered")
+
+
+def test_a_list_of_scores_may_have_a_distribution_as_its_target():
+    net = nn.Sequential(nn.Linear(4, 1), nn.Flatten(0))
+    lists = [(torch.randn(10, 4), torch.randn(10).softmax(0)) for _ in range(3)]
+    expected = sum(cross_entropy(net(x), y).item() for x, y in lists) / 3
+    assert ValidationLoss(net, lists, cross_entropy)(net) == pytest.approx(expected)
+
+
 def test_a_loss_that_compares_the_samples_of_a_batch_keeps_its_batches():
     def contrast(outputs, targets):
         return cross_entropy(outputs @ outputs.T, torch.arange(len(outputs)))

@@ -90,3 +90,22 @@ def test_a_batch_hook_may_read_the_stage_but_no_data_module():
     model.stage = RunningStage.VALIDATING
     with pytest.raises(ModelError, match=r"trainer\.datamodule"):
         ValidationLoss(model, (X, Y), cross_entropy)
+
+
+def test_a_batch_hook_may_assign_to_its_batch_and_is_named_if_it_fails():
+    class Module(LightningModule):
+        def on_after_batch_transfer(self, batch, index):
+            self.print(self.logger)
+            batch[0] = self.scale * batch[0]
+            return batch
+
+        def forward(self, x):
+            return self.layer(x)
+
+    model = Module()
+    model.layer = nn.Linear(4, 2)
+    with pytest.raises(ModelError, match=r"batch hook .*'scale'"):
+        ValidationLoss(model, (X, Y), cross_entropy)
+    model.scale = 2
+    expected = cross_entropy(model(2 * X), Y).item()
+    assert ValidationLoss(model, (X, Y), cross_entropy)(model) == pytest.approx(expected)
