@@ -20,6 +20,7 @@ def test_the_pages_have_the_known_results():
 
 
 @pytest.mark.slow
+@pytest.mark.weekly
 def test_the_known_results_are_those_of_the_code():
     results, task = drawn.read_known_results(), TASKS[12]  # a linear model, which rounding hardly changes
     for rule in drawn.list_measured(results, [task]):

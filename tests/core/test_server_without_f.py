@@ -174,7 +174,7 @@ def test_healthy_clients_with_momentum_are_not_accused():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("index", "case"), [(10007, "noisy min_max"), weekly_case(10007, NO_ATTACK), (10011, NO_ATTACK)]
+    ("index", "case"), [(10007, "noisy min_max"), weekly_case(10007, NO_ATTACK), weekly_case(10011, NO_ATTACK)]
 )
 def test_the_literatures_settings_stay_near_the_oracle(index, case):
     task = draw_task(52654, index)  # its steps overshoot, which a group can slow

@@ -64,7 +64,7 @@ def unwrap_results(results: list[Aggregation | Exception]) -> list[Aggregation]:
     return [result for result in results if isinstance(result, Aggregation)]
 
 
-@pytest.mark.sweep(quick=6)
+@pytest.mark.sweep(quick=6, ci=40)
 @pytest.mark.parametrize("has_nan", [False, True], ids=["finite", "one NaN"])
 @pytest.mark.parametrize("d", [1, 2, 1000])
 @pytest.mark.parametrize("spec", RULES)

@@ -39,6 +39,7 @@ def select_metrics(metrics: Sequence[Any], names: Sequence[str] = ("accuracy", "
 
 
 @pytest.mark.slow
+@pytest.mark.weekly
 def test_every_aggregator_has_the_accuracies_of_a_federation() -> None:
     configs = []
     for entry in installed().of_kind("aggregator"):

@@ -249,6 +249,7 @@ def test_a_peer_needs_an_address() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.weekly
 def test_eight_processes_of_which_two_are_killed_and_one_comes_learn_on(tmp_path: Path) -> None:
     """The loss falls from the deaths to the newcomer, and from then on."""
     settings = make_gossip_settings(honest=9, federation={"rounds": 1_000_000, "patience": 300.0, "deadline": 1.0})

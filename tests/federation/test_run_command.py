@@ -81,6 +81,7 @@ def test_the_default_aggregator_gives_the_attackers_of_the_example_little_weight
 
 
 @pytest.mark.slow
+@pytest.mark.weekly
 def test_the_gossip_example_learns_only_with_protection() -> None:
     file = str(EXAMPLE.with_name("gossip.toml"))
     robust_accuracy, plain_accuracy = (

@@ -68,6 +68,7 @@ def test_no_healthy_rank_is_named(task, rule):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly
 def test_a_rank_without_rare_samples_has_no_steady_difference():
     assert not train_and_collect_suspects(TASKS[3], "momentum | nnm | caf", 9, 300).named_by_reducer
 

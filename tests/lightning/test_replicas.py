@@ -290,6 +290,7 @@ def test_checkpoints_on_errors_and_signals_wait_for_no_comparison(replica_report
 
 
 @pytest.mark.slow
+@pytest.mark.weekly
 def test_hybrid_sharding_heals_a_shard_from_the_other_replicas(hybrid_reports):
     assert hybrid_reports["sound"]["lines"] == []
     assert_replica_repaired(hybrid_reports["weight"], 0, "first.weight", replicas=2)
@@ -303,6 +304,7 @@ def test_hybrid_sharding_heals_a_shard_from_the_other_replicas(hybrid_reports):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly
 def test_fsdp_says_once_where_it_has_too_few_copies(hybrid_reports):
     (two_copies_line,), (one_copy_line,) = hybrid_reports["two replicas"]["lines"], hybrid_reports["no copies"]["lines"]
     assert "ranks 1, 4 differ" in two_copies_line
@@ -310,6 +312,7 @@ def test_fsdp_says_once_where_it_has_too_few_copies(hybrid_reports):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly
 def test_the_older_fsdp_is_healed_or_only_watched(hybrid_reports):
     for case in ("FSDP1", "FSDP1 with original parameters"):
         assert_replica_repaired(hybrid_reports[case], 3, "weights", replicas=2)

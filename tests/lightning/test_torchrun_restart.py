@@ -15,6 +15,7 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.slow
+@pytest.mark.weekly
 def test_the_documented_restart_recipe_works(tmp_path: Path) -> None:
     command = [preloaded_python(LIGHTNING), "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
     command += ["--max-restarts=3"]

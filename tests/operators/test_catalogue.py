@@ -150,7 +150,7 @@ def test_the_class_is_the_kind_of_operator(listing: dict[str, Any]) -> None:
     assert hasattr(cls, "columns") == ("coordinate" in listing["class"])
 
 
-@pytest.mark.sweep(quick=7)
+@pytest.mark.sweep(quick=7, ci=20)
 @parametrize_catalogue
 def test_show_prints_the_catalogue_entry(listing: dict[str, Any]) -> None:
     for name in (listing["name"], *listing["aliases"], listing["name"].upper().replace("_", "-")):
