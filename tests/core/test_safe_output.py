@@ -107,6 +107,7 @@ def test_a_run_refuses_a_file_that_is_not_its_own(command, settings, message):
                 "*/meanings/*/run.jsonl",
                 "*/meanings/*/server.jsonl",
                 "*/meanings/*/exceeded.jsonl",
+                "*/meanings/stored_fifth/sampled.jsonl",
             ],
         ),
         ("a trained model of byzflow", ["*/**/*model*.safetensors"]),
