@@ -1,12 +1,13 @@
 """The checkpoint of a server, whose model has the statistics of BatchNorm."""
 
+import socket
 import subprocess
 import sys
 from pathlib import Path
 
 from safetensors.torch import load_file
 
-from .tools import TIMEOUT, program, read_output, reserve_port
+from .tools import TIMEOUT, program, read_output
 
 MODEL = '''"""A model with buffers."""
 
@@ -27,7 +28,9 @@ server = {host = "127.0.0.1", bind_host = "127.0.0.1"}
 
 
 def make_arguments():
-    port = reserve_port()
+    with socket.socket() as free:
+        free.bind(("127.0.0.1", 0))
+        port = free.getsockname()[1]
     return ["node", "star.toml", "--set", f"server.port={port}"]
 
 
