@@ -75,6 +75,7 @@ def test_a_healthy_training_leaves_no_file(run):
 
 
 @pytest.mark.slow
+@pytest.mark.weekly
 def test_each_reduction_that_cuts_rare_samples_warns_once():
     logs = dict(run_scenario_once(4, scenarios.collect_rare_sample_logs))
     assert logs.pop("mean") == logs.pop(RARE_SAMPLES_RULE) == []

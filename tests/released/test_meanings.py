@@ -97,6 +97,8 @@ def is_repetition(release: str, group: str, name: str) -> bool:
     """
     releases = [other for other in WITH_MEANINGS if name in FIGURES.get((other, group), ())]
     alike = [other for other in releases if FIGURES[other, group][name] == FIGURES[release, group][name]]
+    if name == "benchmark_keeps_its_runs":  # its figures differ only in the number of stored runs
+        alike = releases
     if has_stored_files(release, group):
         return release not in (alike[0], releases[-1])
     return release != alike[-1]
