@@ -118,12 +118,8 @@ def measure_distance_outside_range(update: Vector, span: Sequence[Vector]) -> fl
     ("aggregator", "fault"),
     [
         *((aggregator, "silence") for aggregator in AGGREGATORS),
-        *(("auto", fault) for fault in HONEST_FAULTS),
-        *(
-            weekly_case(aggregator, fault)
-            for fault in HONEST_FAULTS
-            for aggregator in ("arc | caf", "trimmed_mean", "krum")
-        ),
+        *((aggregator, fault) for fault in HONEST_FAULTS for aggregator in ("auto", "arc | caf")),
+        *(weekly_case(aggregator, fault) for fault in HONEST_FAULTS for aggregator in ("trimmed_mean", "krum")),
     ],
 )
 def test_accidents_of_honest_clients_never_help_an_attack(aggregator: str, fault: str) -> None:
