@@ -1,13 +1,12 @@
 """The checkpoint of a server, whose model has the statistics of BatchNorm."""
 
-import socket
 import subprocess
 import sys
 from pathlib import Path
 
 from safetensors.torch import load_file
 
-from .tools import TIMEOUT, program, read_output
+from .tools import TIMEOUT, program, read_output, reserve_port
 
 MODEL = '''"""A model with buffers."""
 
@@ -28,9 +27,7 @@ server = {host = "127.0.0.1", bind_host = "127.0.0.1"}
 
 
 def make_arguments():
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+    port = reserve_port()
     return ["node", "star.toml", "--set", f"server.port={port}"]
 
 

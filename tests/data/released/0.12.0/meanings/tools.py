@@ -7,6 +7,7 @@ import logging
 import math
 import multiprocessing
 import shutil
+import socket
 import sys
 import tempfile
 import warnings
@@ -97,6 +98,14 @@ def read_output(*words):
 
 def read_json(*words):
     return json.loads(read_output(*words, "--json"))
+
+
+def reserve_port():
+    """Return a port for a server. It stays in TIME_WAIT, so the system gives it to no other socket meanwhile."""
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()):
+        connection, _ = server.accept()
+        connection.close()
+        return server.getsockname()[1]
 
 
 def run_in_forks(function, count):

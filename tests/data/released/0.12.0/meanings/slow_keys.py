@@ -1,13 +1,12 @@
 """Folders of keys. They were made for this test alone, and protect nothing."""
 
 import json
-import socket
 import subprocess
 import sys
 from pathlib import Path
 from unittest import mock
 
-from .tools import TIMEOUT, program, read_json, read_output
+from .tools import TIMEOUT, program, read_json, read_output, reserve_port
 
 NAMES = {"server": "server", "0": "node-0", "1": "node-1"}
 FILE = """
@@ -36,9 +35,7 @@ def folders_keep_their_trust():
 
 @program
 def nodes_train_with_stored_keys():
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+    port = reserve_port()
     Path("star.toml").write_text(FILE)
     command = [sys.executable, "-B", "-m", "byzflow", "node", "star.toml", "--json", "--set", f"server.port={port}"]
     nodes = [

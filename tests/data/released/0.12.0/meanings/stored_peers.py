@@ -1,13 +1,11 @@
 """The checkpoint of a gossip peer that excludes a neighbour."""
 
 import shutil
-import socket
-from contextlib import ExitStack
 from pathlib import Path
 
 from safetensors.torch import load_file
 
-from .tools import program, read_output, run_in_forks
+from .tools import program, read_output, reserve_port, run_in_forks
 
 PEERS = 4
 FILE = """
@@ -22,10 +20,9 @@ aggregation = {aggregator = "auto", f = 1}
 
 def make_arguments():
     words = ["node", "peers.toml"]
-    with ExitStack() as stack:
-        for peer in range(PEERS):
-            port = stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
-            words.append(f'--set=nodes.addresses.{peer}={{host="127.0.0.1", bind_host="127.0.0.1", port={port}}}')
+    for peer in range(PEERS):
+        port = reserve_port()
+        words.append(f'--set=nodes.addresses.{peer}={{host="127.0.0.1", bind_host="127.0.0.1", port={port}}}')
     return words
 
 
