@@ -6,6 +6,7 @@ So where a function reads a name with a default, only this object lacks it, and 
 from __future__ import annotations
 
 import sys
+import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
@@ -45,6 +46,7 @@ DISTRIBUTED_NAMES = (
     PrivateNames("torch.distributed.distributed_c10d:ProcessGroup", "_get_backend", is_optional=True),
     PrivateNames("torch.multiprocessing", "_prctl_pr_set_pdeathsig"),
     PrivateNames("torch.utils.data._utils.signal_handling", "_error_if_any_worker_fails _set_SIGCHLD_handler"),
+    PrivateNames("torch.utils.data.dataloader:_MultiProcessingDataLoaderIter", "_workers_done_event"),
     PrivateNames("torch:_C", "_current_graph_task_id _dispatch_get_all_op_names _dispatch_keyset_full_after"),
     PrivateNames("torch.distributed._functional_collectives", "_c10d_functional", is_optional=True, in_functions=True),
     PrivateNames("torch._dynamo:OptimizedModule", "_orig_mod", is_optional=True),
@@ -341,6 +343,27 @@ def raise_if_worker_died() -> None:
     """Raise RuntimeError for the first DataLoader with a dead worker that torch has not reported yet."""
     signal_handling: Any = torch.utils.data._utils.signal_handling
     signal_handling._error_if_any_worker_fails()
+
+
+class _WorkersDoneEvent(threading.Event):
+    """The main process's side of a multiprocessing Event that only it sets, and for which nobody waits."""
+
+    def __init__(self, shared_event: Any) -> None:
+        super().__init__()
+        self._shared_event = shared_event
+
+    def set(self) -> None:
+        self._shared_event._flag.release()
+        super().set()
+
+
+def avoid_worker_lock(iterator: Any) -> None:
+    """Let a DataLoader's iterator close without the lock that workers take for each batch: a killed one keeps it."""
+    if type(iterator).__module__.partition(".")[0] not in ("torch", "torchdata"):
+        return  # another class might pass the event to new workers
+    event = getattr(iterator, "_workers_done_event", None)
+    if event is not None and not isinstance(event, _WorkersDoneEvent):
+        iterator._workers_done_event = _WorkersDoneEvent(event)
 
 
 def call_before_functional_collectives(prefixes: tuple[str, ...], callback: Callable[[], None]) -> Any:

@@ -21,7 +21,7 @@ INTERNALS_MODULES = (
     "byzflow.common.torch_internals",
     *(f"byzflow_{name}.internals" for name in ("lightning", "flower", "ray")),
 )
-STDLIB_PRIVATE_NAMES = {"_asdict", "_base_executable", "_codecs", "_exit", "_fields", "_getframe", "_replace"}
+STDLIB_PRIVATE_NAMES = {"_asdict", "_base_executable", "_codecs", "_exit", "_fields", "_flag", "_getframe", "_replace"}
 OWN_PRIVATE_NAMES = {
     "byzflow.actors.conformance": {"_inside"},  # a method of its own test object
     "byzflow.aggregation.absent_senders": {"_lasting_state"},  # these three read declarations of Operator
@@ -202,7 +202,8 @@ def test_no_subclass_overrides_a_private_name_of_its_base():
 def test_the_table_has_each_name_of_its_file_and_the_library_has_them(internals_module):
     entries = list_private_name_entries(internals_module)
     listed = {name for entry in entries for name in re.split("[ .:]", f"{entry.owner} {entry.names}")}
-    assert parse_private_names(read_sources()[internals_module])[2] - listed <= {torch_internals.TRAINER_ATTRIBUTE}
+    used = parse_private_names(read_sources()[internals_module])[2] - STDLIB_PRIVATE_NAMES
+    assert used - listed <= {torch_internals.TRAINER_ATTRIBUTE}
     check_private_names(entries, imports_optional=True)
 
 

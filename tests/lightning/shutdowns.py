@@ -4,6 +4,7 @@ No launcher ends the ranks, so each must end by itself. A case is a name of CASE
 """
 
 import ctypes
+import itertools
 import json
 import multiprocessing
 import os
@@ -15,6 +16,7 @@ import threading
 import time
 from contextlib import suppress
 from functools import partial
+from multiprocessing.synchronize import Event
 from pathlib import Path
 from unittest import mock
 
@@ -168,6 +170,29 @@ def send_sigterm_in_fetch(ranks, validates=False):
         fit_with_injected_fault(loader)
 
 
+def send_sigterm_under_worker_lock():
+    """A worker takes the lock of an event before each batch, and torch takes that lock to close the loader."""
+    is_locked = multiprocessing.Semaphore(0)
+    batch_indices = itertools.count()
+
+    def hold_lock_after_event_step(event):
+        if next(batch_indices) > EVENT_STEP:
+            with event._cond:
+                is_locked.release()
+                signal.pause()
+        return False
+
+    def patch_worker(_):
+        Event.is_set = hold_lock_after_event_step
+
+    def send_sigterm():
+        is_locked.acquire()
+        signal_all_processes(signal.SIGTERM)
+
+    options = WORKER_OPTIONS | {"num_workers": 1, "worker_init_fn": patch_worker}
+    fit_with_injected_fault(DataLoader(LargeSampleDataset(), **options), send_sigterm)
+
+
 CASES = {
     "killed worker": kill_worker_at_random_moment,
     "stuck worker": fit_with_stuck_worker,
@@ -176,6 +201,7 @@ CASES = {
     "compiled collective": partial(miss_functional_collective, is_compiled=True),
     "SIGTERM with a subclass": partial(send_sigterm_in_step, starts_early=False),
     "SIGTERM with earlier workers": partial(send_sigterm_in_step, starts_early=True),
+    "SIGTERM while a worker has a lock": send_sigterm_under_worker_lock,
     "SIGTERM while all fetch": partial(send_sigterm_in_fetch, range(RANKS)),
     "SIGTERM while one fetches": partial(send_sigterm_in_fetch, [1]),
     "SIGTERM in validation": partial(send_sigterm_in_fetch, [0, 1], validates=True),

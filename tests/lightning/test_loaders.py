@@ -95,6 +95,7 @@ def test_a_stuck_worker_ends_with_its_rank(run_shutdown):
     [
         weekly_case("with a subclass", EVENT_STEP + 1, True),
         weekly_case("with earlier workers", EVENT_STEP + 1, False),
+        ("while a worker has a lock", EVENT_STEP + 1, False),
         weekly_case("while all fetch", EVENT_STEP, True),
         ("while one fetches", EVENT_STEP + 1, True),
         weekly_case("in validation", 2, False),

@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from byzflow.common.torch_internals import install_worker_check, raise_if_worker_died
+from byzflow.common.torch_internals import avoid_worker_lock, install_worker_check, raise_if_worker_died
 
 MAX_DEAD_LOADERS = 1000  # torch reports one loader in each call
 SIGNAL_WAIT_S = 1.0  # a scheduler may signal the workers before their rank
@@ -78,7 +78,9 @@ class WorkerWatch:
     def start_loader(self, loader: Any) -> Any:
         """Return `iter(loader)`. An error raised amid a fork would be lost, and leave Python's locks held."""
         with self.watch_new_workers():
-            return self._read(iter, loader, waits_for_workers=bool(getattr(loader, "persistent_workers", False)))
+            iterator = self._read(iter, loader, waits_for_workers=bool(getattr(loader, "persistent_workers", False)))
+        avoid_worker_lock(iterator)
+        return iterator
 
     def fetch_batch(self, iterator: Iterator[Any]) -> Any:
         """Return the next batch, or raise torch's error if a worker has died before or meanwhile."""
