@@ -80,7 +80,8 @@ class RobustServer:
     aggregator : "auto" (recommended), a name, a chain or an operator.
     f : the number of malicious or faulty senders to tolerate in a round. Without it, "auto" tolerates a fifth of all
         senders so far, and never lowers that f. With `server_loss`, it tolerates any minority of each round's senders.
-        Then pass None for each sender that did not answer, so that it counts.
+        Then pass None for each sender that did not answer, so that it counts. Another aggregator that needs f, such as
+        "krum", tolerates a fifth.
     server_loss : a `ValidationLoss`, which needs `start`. Or a function from a possible result to the loss, on your
         validation data, of the model after it.
     max_validated : measure only so many updates a round with `server_loss`, in turns.

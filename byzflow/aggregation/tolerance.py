@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
 from dataclasses import dataclass
 from logging import INFO, WARNING
 from typing import Any, Literal
@@ -13,16 +14,31 @@ from byzflow.aggregation.participation import (
     compute_draw_chance,
     compute_sample_f,
     count_largest_minority,
+    count_required_participants,
     find_min_sample_size,
     resolve_aggregator,
 )
+from byzflow.errors import SpecError
 from byzflow.operators import Operator
-from byzflow.registry.auto import can_omit_f, choose_policy, is_auto_alone, replace_auto
+from byzflow.registry.auto import USE_AUTO, can_omit_f, choose_policy, is_auto_alone, replace_auto
 from byzflow.registry.plugins import installed
 from byzflow.registry.policies import NAMED, RULE_KEY, Policy, read_policy
+from byzflow.registry.spec import parse
 
 DEFAULT_FRACTION = 0.2
 DEFAULT_NUM_ROUNDS = 100  # assumed if the number of rounds is unknown
+
+
+def lacks_f(spec: object) -> bool:
+    """Return whether a spec is complete only with an f from outside, as "krum" and "nnm | auto" are."""
+    return isinstance(spec, str) and _parse_f(spec, None) is None and _parse_f(spec, 1) == 1
+
+
+def _parse_f(spec: str, f: int | None) -> int | None:
+    try:
+        return parse(spec, f).declared
+    except SpecError:
+        return None
 
 
 @dataclass(frozen=True)
@@ -34,6 +50,7 @@ class Tolerance:
     separately. `policy` is the stored one of a resumed run.
 
     Without f, the aggregator "auto" tolerates any minority if the server has validation data, and otherwise a fifth.
+    Any other aggregator that needs f tolerates a fifth, or as many as it can with the clients of a round.
     `has_validators` stands for the data of a few clients: with the largest f, they would suppress all unlike them.
     """
 
@@ -74,7 +91,9 @@ class Tolerance:
     @property
     def tolerates_fifth(self) -> bool:
         """Whether no f is given, and each round has that of a fifth of the members."""
-        return self.f is None and not self.tolerates_minority and is_auto_alone(self.aggregator)
+        if self.f is not None or self.tolerates_minority:
+            return False
+        return is_auto_alone(self.aggregator) or lacks_f(self.aggregator)
 
     @property
     def chooses_f(self) -> bool:
@@ -94,6 +113,10 @@ class Tolerance:
         layerwise = installed().find("layerwise").operator
         return operator if isinstance(operator, layerwise) else layerwise(rule=operator)  # type: ignore[call-arg]
 
+    def count_required(self, f: int) -> int:
+        """Return the smallest round in which the aggregator tolerates f."""
+        return count_required_participants(self.build_operator(f), f)
+
     def count_malicious(self, connected: int) -> int:
         """Return how many of all connected nodes may be malicious, with f="auto" or for a fifth."""
         fraction = DEFAULT_FRACTION if self.fraction is None else self.fraction
@@ -104,7 +127,10 @@ class Tolerance:
         if self.tolerates_minority:
             return count_largest_minority(sampled)
         if self.tolerates_fifth:
-            return min(self._count_sampled_fifth(sampled, connected, rounds), count_largest_minority(sampled))
+            f = min(self._count_sampled_fifth(sampled, connected, rounds), count_largest_minority(sampled))
+            if self.count_required(f) > sampled:  # as for Krum, which needs 2f + 3
+                return max(1, bisect_right(range(1, f), sampled, key=self.count_required))
+            return f
         if self.f != "auto":
             return self.f
         return compute_sample_f(connected, self.count_malicious(connected), sampled, rounds)
@@ -120,9 +146,11 @@ class Tolerance:
             return INFO, line
         counts = range(max(f + 1, sampled + malicious - members), min(malicious, sampled) + 1)
         chance = sum(compute_draw_chance(members, malicious, sampled, drawn) for drawn in counts)
-        size = find_min_sample_size(self.build_operator, members, malicious, rounds, start=sampled) or members
-        remedy = f"ask at least {size} in each round"
-        if not self.has_validation:
+        size = find_min_sample_size(self.build_operator, members, malicious, rounds, start=sampled)
+        remedy = f"ask at least {size or members} in each round"
+        if self.count_required(malicious) > max(members, MIN_ASKED) and not size:
+            remedy = f"{self.build_operator(malicious)} needs {self.count_required(malicious)} members, so {USE_AUTO}"
+        elif not self.has_validation and is_auto_alone(self.aggregator):
             remedy += ", or pass server_loss"
         return WARNING, (
             f"no f is given, and {count}. If {malicious} of the {members} members are, a sample has more than {f} "

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 import byzflow
-from byzflow.errors import SpecError
+from byzflow.aggregation.tolerance import Tolerance
 from byzflow.registry import plugins
 from byzflow.registry.policies import list_policies
 
@@ -149,7 +149,7 @@ def test_stages_that_clip_need_no_f(stages):
     assert compute_loss(train(server, -8, sample=10, rounds=range(10))[-1]) < 0.6
 
 
-@pytest.mark.parametrize("stages", ["nnm", "bucketing", "arc(f=2)", "direction_filter | nnm"])
-def test_other_stages_need_f(stages):
-    with pytest.raises(SpecError, match="needs f"):
-        byzflow.RobustServer(f"{stages} | auto", server_loss=compute_loss)
+@pytest.mark.parametrize("stages", ["nnm", "bucketing", "direction_filter | nnm"])
+def test_other_stages_tolerate_a_fifth_and_not_any_minority(stages):
+    rule = Tolerance(f"{stages} | auto", has_validation=True)
+    assert rule.choose_f(20, 20, 100) == 4

@@ -145,7 +145,7 @@ def test_a_run_of_0_7_keeps_its_rule_and_tolerates_any_minority(caplog):
 
 def test_mistakes_are_refused():
     with pytest.raises(SpecError, match="needs f"):
-        byzflow.RobustServer("nnm | auto", server_loss=torch.sum)
+        byzflow.RobustServer("nnm(f=2) | auto", server_loss=torch.sum)
     with pytest.raises(RowsError, match=r"least 3.*got 2"):
         byzflow.RobustServer(server_loss=torch.sum).aggregate(dict.fromkeys("ab", torch.ones(2)))
 

@@ -57,7 +57,7 @@ def test_too_few_clients_for_the_rule_are_an_error_at_the_start() -> None:
     ("spec", "options", "error", "expected_text"),
     [
         ("krumm", {"f": 1}, SpecError, "did you mean"),
-        ("krum", {}, SpecError, "needs f"),
+        ("nnm(f=2) | krum", {}, SpecError, "needs f"),
         ("nnm", {"f": 1}, SpecError, "is (an attack|not an aggregator)"),
         ("alie", {"f": 1}, SpecError, "is (an attack|not an aggregator)"),
         ("krum(f=1)", {"examples_cap": 5}, SpecError, "remove examples_cap"),

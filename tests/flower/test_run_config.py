@@ -57,7 +57,7 @@ def test_a_fraction_means_auto_unless_f_is_a_number() -> None:
     ("config", "expected_text"),
     [
         ({"agregator": "krum"}, r"'agregator'.*mean 'aggregator'"),
-        ({"aggregator": "krum"}, "krum needs f"),
+        ({"aggregator": "nnm(f=2) | krum"}, "krum needs f"),
         ({"aggregator": "mean", "f": 3}, r"mean withstands no.*f=3"),
         ({"aggregator": "mean", "f": "auto"}, "withstands no Byzantine participant"),
         ({"aggregator": "monna", "f": 1}, r"own vector.*server"),

@@ -12,7 +12,7 @@ from byzflow.aggregation.participation import (
     count_required_participants,
     find_min_sample_size,
 )
-from byzflow.aggregation.tolerance import DEFAULT_FRACTION, Tolerance
+from byzflow.aggregation.tolerance import DEFAULT_FRACTION, Tolerance, lacks_f
 from byzflow.errors import SpecError, TooFewClients
 from byzflow.registry.auto import can_omit_f, is_auto_alone
 from byzflow_flower.robust.privacy import NOISE_NEEDS_F, find_privacy_wrappers
@@ -33,7 +33,7 @@ def check_omitted_f(aggregator: object, strategy: object, has_validation: bool, 
     has_accountant = any(getattr(wrapper, "accountant", None) is not None for wrapper in noisy)
     if is_auto_alone(aggregator) and has_accountant and not has_validation:
         return  # "auto" selects the chain that keeps epsilon
-    if noisy and (aggregator is None or is_named_rule or is_auto_alone(aggregator)):
+    if noisy and (aggregator is None or is_named_rule or is_auto_alone(aggregator) or lacks_f(aggregator)):
         raise SpecError(NOISE_NEEDS_F)
 
 
@@ -68,7 +68,7 @@ class RoundSettings(Tolerance):
     def count_needed(self, sampled: int, connected: int, rounds: int) -> int:
         """Return the smallest round for the aggregator with the f of such a sample."""
         if self.chooses_f:
-            return MIN_ASKED
+            return max(MIN_ASKED, self.count_required(1))
         f = self.choose_f(max(1, sampled), max(1, connected), rounds)
         operator = self.build_operator(f)
         return count_required_participants(operator, operator.declared or f or 0)

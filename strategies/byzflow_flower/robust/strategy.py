@@ -126,6 +126,7 @@ class Robust(ForwardedAttributes, Strategy):
     f : the number of malicious clients to tolerate in a round. Without it, "auto" tolerates a fifth of the clients,
         rounded up, and any minority in a round with more gross faults.
         With data at the server as `server_loss`, it tolerates any minority of those that a round asks.
+        Another aggregator that needs f, such as "krum", tolerates a fifth.
         Dropouts lower neither. f="auto" selects the smallest f that no round's sample exceeds, with a probability of
         99 %. If the samples are too small for that, an error gives the smallest size that works.
     fraction : the malicious share of all connected nodes, 0 to below 0.5, by default 0.2; implies f="auto". Attackers

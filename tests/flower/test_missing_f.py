@@ -1,0 +1,53 @@
+"""A server whose aggregator needs f, and gets none, tolerates a fifth."""
+
+import pytest
+import torch
+from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAvg
+
+import byzflow
+from byzflow.errors import SpecError, TooFewClients
+from byzflow_flower import Robust
+from tests.flower.federation import make_grid, run_strategy
+
+
+def make_updates(n):
+    return dict(enumerate(torch.randn(n, 6, generator=torch.Generator().manual_seed(n))))
+
+
+@pytest.mark.parametrize("spec", ["krum", "nnm | trimmed_mean", "layerwise(rule=krum)", "nnm | auto"])
+def test_the_result_is_that_with_the_f_of_a_fifth(spec):
+    updates = make_updates(11)
+    expected = byzflow.RobustServer(spec, f=3).aggregate(updates).value
+    assert torch.equal(byzflow.RobustServer(spec).aggregate(updates).value, expected)
+
+
+def test_a_run_config_with_an_empty_f_drops_the_apps_loss_and_trains():
+    robust = Robust.from_run_config(FedAvg(), {"aggregator": "krum", "f": ""}, server_loss=lambda arrays: 0.0)
+    run_strategy(robust, make_grid(10), 1)
+    assert str(robust.operator) == "krum(f=2)"
+
+
+def test_dropouts_and_a_resume_do_not_lower_it():
+    server = byzflow.RobustServer("trimmed_mean")
+    server.aggregate(make_updates(15))
+    resumed = byzflow.RobustServer("trimmed_mean")
+    resumed.load_state_dict(server.state_dict())
+    updates = make_updates(7)
+    assert torch.equal(resumed.aggregate(updates).value, byzflow.aggregate("trimmed_mean", [*updates.values()], f=3))
+
+
+def test_an_aggregator_that_cannot_tolerate_a_fifth_takes_the_largest_f_and_warns(caplog):
+    updates = make_updates(6)
+    value = byzflow.RobustServer("krum").aggregate(updates).value
+    assert torch.equal(value, byzflow.aggregate("krum", [*updates.values()], f=1))
+    assert "krum(f=2) needs 7 members" in caplog.text
+
+
+def test_too_few_clients_for_any_f_end_the_run_before_training():
+    with pytest.raises(TooFewClients, match=r"krum\(f=1\) needs 5"):
+        run_strategy(Robust(FedAvg(), "krum"), make_grid(4), 1)
+
+
+def test_noise_at_the_server_still_needs_f():
+    with pytest.raises(SpecError, match="give f"):
+        Robust(DifferentialPrivacyServerSideFixedClipping(FedAvg(), 1.0, 1.0, 10), "krum")
