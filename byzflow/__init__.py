@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from byzflow.engine.screening import ScreenedMixing as ScreenedMixing
     from byzflow.errors import ByzflowError as ByzflowError
     from byzflow.federation.federation import Federation as Federation
-    from byzflow.federation.gossip_peer import GossipPeer as GossipPeer
     from byzflow.federation.nodes import AttackNode as AttackNode
     from byzflow.federation.nodes import LearnerNode as LearnerNode
     from byzflow.hookspecs import hookimpl as hookimpl
@@ -37,6 +36,7 @@ if TYPE_CHECKING:
     from byzflow.operators import RowsOperator as RowsOperator
     from byzflow.operators import sender_state as sender_state
     from byzflow.operators import shared_state as shared_state
+    from byzflow.peers.gossip_peer import GossipPeer as GossipPeer
     from byzflow.registry.plugins import installed as installed
     from byzflow.registry.spec import parse as parse
     from byzflow.rows import Streamed as Streamed
@@ -51,7 +51,7 @@ __all__, __getattr__, __dir__ = export_lazily(
         "engine.result": "Aggregation",
         "errors": "ByzflowError",
         "federation": "AttackNode Federation LearnerNode",
-        "federation.gossip_peer": "GossipPeer",
+        "peers.gossip_peer": "GossipPeer",
         "hookspecs": "hookimpl",
         "operators": "Attack Chain CoordinateWise Mixing Operator PreAggregator RowsOperator sender_state shared_state",
         "engine.screening": "ScreenedMixing",

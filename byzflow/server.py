@@ -27,7 +27,7 @@ from byzflow.aggregation.validation_loss import ValidationLoss
 from byzflow.common import formats
 from byzflow.common.json_text import json_text
 from byzflow.common.name_lists import join_names
-from byzflow.common.output_files import append_bytes, prepare_audit_file
+from byzflow.common.output_files import append_bytes, prepare_rounds_file
 from byzflow.errors import ArgumentError, CheckpointError, RowsError, SpecError, sanitize_line
 from byzflow.operators import Operator
 from byzflow.registry.auto import describe_choice, replace_auto
@@ -102,6 +102,8 @@ class RobustServer:
     (tensor([1., 1.]), ['Graz'])
     """
 
+    _runner_class = RoundRunner
+    _host = "RobustServer"
     _last_report: Mapping[str, Any] = {}
     _centres: tuple[NDArray[Any], ...] | None = ()  # of the last rounds' samples; None after the check for models
     _max_validated: int | None = None
@@ -137,9 +139,7 @@ class RobustServer:
             from byzflow.actors.loss_pool import make_pool
 
             self._runner.pool = make_pool(pool, self._runner.operator, server_loss)
-        if audit_file is not None and Path(audit_file).suffix.lower() != ".jsonl":
-            raise SpecError(f"audit_file must end in .jsonl, got {Path(audit_file).name}")
-        self._file = None if audit_file is None else prepare_audit_file(audit_file, "the rounds of a run")
+        self._file = None if audit_file is None else prepare_rounds_file(audit_file)
         self._structure = ""  # of an update, once more than f senders have agreed on it
         self._last_value: Any = None
         self._rounds = RoundLog()
@@ -267,14 +267,14 @@ class RobustServer:
         return str(self._runner.operator)
 
     def _make_runner(self, rule: Tolerance, f: int | None, has_pool: bool) -> RoundRunner:
-        runner = RoundRunner(Operator())
+        runner = self._runner_class(Operator())
         runner.set_f(rule, f)
-        runner.host = "RobustServer"
+        runner.host = self._host
         runner.trusted = self._trusted
         runner.server_loss = self._server_loss
         runner.max_validated = self._max_validated
         if runner.operator.needs_server_update:
-            raise SpecError(f"{runner.operator} needs an update of the server, which RobustServer lacks: use 'auto'")
+            raise SpecError(f"{runner.operator} needs an update of the server, which {self._host} lacks: use 'auto'")
         runner.check_options(runner.operator, has_pool)
         if self._sizes is not None:
             check_sizes(self._sizes, runner.operator, runner.f)

@@ -7,6 +7,7 @@ Each peer is a process with one thread, on loopback and without TLS. Both calls 
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import socket
@@ -42,8 +43,8 @@ def measure_call(call: Callable[[], object]) -> tuple[float, float]:
     return time.perf_counter() - wall, time.process_time() - cpu
 
 
-def run_peer(index: int, peers: list[str], store: str) -> None:
-    dist.init_process_group("gloo", init_method=store, rank=index, world_size=PEERS)
+def run_peer(index: int, peers: list[str], folder: Path) -> None:
+    dist.init_process_group("gloo", init_method=(folder / "store").as_uri(), rank=index, world_size=PEERS)
     model = make_model("resnet18", (3, 32, 32), 10, seed=index)
     vector = torch.nn.utils.parameters_to_vector(model.parameters()).detach()
     gathered = [vector.clone() for _ in peers]
@@ -51,7 +52,8 @@ def run_peer(index: int, peers: list[str], store: str) -> None:
     baseline = read_memory("VmRSS")
     times = []
     peak = 0
-    with GossipPeer(model, peers, index) as peer:
+    audit = folder / f"{index}.jsonl"
+    with GossipPeer(model, peers, index, audit_file=audit) as peer:
         for _ in range(REPEATS):
             for parameter, step in zip(model.parameters(), steps, strict=True):
                 parameter.data += step
@@ -59,7 +61,7 @@ def run_peer(index: int, peers: list[str], store: str) -> None:
             mixing = measure_call(peer.mix)
             peak = max(peak, read_memory("VmHWM") - baseline)
             times.append([*mixing, *measure_call(lambda: dist.all_gather(gathered, vector))])
-    sent = sum(report.sent_bytes or 0 for report in peer._history[1:]) / (REPEATS - 1)
+    sent = json.loads(audit.read_text().splitlines()[-1])["sent_bytes"]
     figures = torch.cat([torch.tensor(times).median(0).values, torch.tensor([sent / 1e6, peak / vector.nbytes])])
     dist.all_reduce(figures)
     if index == 0:
@@ -77,7 +79,7 @@ def main() -> None:
         probes = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(PEERS)]
         peers = [f"127.0.0.1:{probe.getsockname()[1]}" for probe in probes]
     with tempfile.TemporaryDirectory() as folder:
-        arguments = peers, Path(folder, "store").as_uri()
+        arguments = peers, Path(folder)
         torch.multiprocessing.start_processes(run_peer, arguments, PEERS, start_method="fork")
 
 

@@ -29,12 +29,12 @@ from torch import Tensor
 from byzflow.actors.mailbox import Message
 from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.federation.federation import Federation
-from byzflow.federation.network.local import LocalNetwork, NodeMailbox
-from byzflow.federation.network.protocol import Contract
 from byzflow.federation.nodes import HonestNode
 from byzflow.federation.round_report import Reports
 from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.federation.runtime.members import VirtualNode
+from byzflow.peers.network.local import LocalNetwork, NodeMailbox
+from byzflow.peers.network.protocol import Contract
 from byzflow.topology.topology import Topology, topology
 
 N, VIRTUAL = 100, 10_000

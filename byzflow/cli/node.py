@@ -82,11 +82,11 @@ def run_node(
     from byzflow.config.deployment import deploy, list_earlier_reading, select_own_checkpoint
     from byzflow.config.typed_file import prefix_errors
     from byzflow.federation import monitors
-    from byzflow.federation.network.protocol import OtherReading
     from byzflow.federation.processes.description_agreement import Agreement
     from byzflow.federation.processes.node_process import Follower
     from byzflow.federation.processes.process_roles import make_process
     from byzflow.federation.round_report import RoundFile, has_failed_with_all_vectors
+    from byzflow.peers.network.protocol import OtherReading
 
     node = int(id) if id.isdecimal() else id
     run_config = config.load(file, overrides, note=log.warning)

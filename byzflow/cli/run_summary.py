@@ -11,7 +11,6 @@ from typing import Any
 
 from byzflow.common.last_evaluations import format_last_evaluations
 from byzflow.common.metric_names import compute_sort_key, drop_recalls, format_recalls
-from byzflow.federation.network.messages import NodeId
 from byzflow.federation.result_text import (
     compute_mean_weights,
     format_kept_round,
@@ -20,6 +19,7 @@ from byzflow.federation.result_text import (
 )
 from byzflow.federation.round_report import History, RoundReport
 from byzflow.learning.coefficients import Coefficients, format_coefficients
+from byzflow.peers.network.messages import NodeId
 from byzflow.verdicts.files import make_verdict
 from byzflow.verdicts.rounds import convert_report, find_ignored, name_node
 from byzflow.verdicts.verdict import Verdict

@@ -19,6 +19,7 @@ from byzflow.errors import ArgumentError
 Function = TypeVar("Function", bound=Callable[..., Any])
 FIRST_VERSION = "0.1.0"
 _OLD_MODULES = {*MODULES, *(path.rpartition(".")[0] for path in PICKLED_CLASSES)}
+_OLD_PACKAGES = ("byzflow.gossip", "byzflow.federation.network")
 
 
 def warn_deprecated(old: str, new: str, since: str = FIRST_VERSION) -> None:
@@ -75,7 +76,7 @@ class _OldModuleFinder(Loader):
     """Imports modules by their old paths, after all other finders have failed."""
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
-        return ModuleSpec(name, self, is_package=name == "byzflow.gossip") if name in _OLD_MODULES else None
+        return ModuleSpec(name, self, is_package=name in _OLD_PACKAGES) if name in _OLD_MODULES else None
 
     def create_module(self, spec: ModuleSpec) -> ModuleType | None:
         return None

@@ -92,6 +92,13 @@ def prepare_audit_file(file: str | Path, kind: str = "an audit") -> Path:
     return path
 
 
+def prepare_rounds_file(file: str | Path) -> Path:
+    """Do the same for the argument `audit_file` of a server or a peer."""
+    if Path(file).suffix.lower() != ".jsonl":
+        raise SpecError(f"audit_file must end in .jsonl, got {Path(file).name}")
+    return prepare_audit_file(file, "the rounds of a run")
+
+
 def end_last_line(file: BinaryIO) -> None:
     """Let the next line begin on its own: a file may end without a line end, or with half a line after a crash."""
     size = file.seek(0, os.SEEK_END)

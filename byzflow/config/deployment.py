@@ -21,9 +21,6 @@ from byzflow.config.resolved import Resolved, make_lr_schedule
 from byzflow.config.resume import agrees_on_description, make_description_recovery
 from byzflow.errors import FederationError, SpecError
 from byzflow.federation.federation import build_graph
-from byzflow.federation.network.description_frames import TERM, make_pending_contract
-from byzflow.federation.network.messages import SERVER, NodeId
-from byzflow.federation.network.protocol import ORDER_TERM, SPLIT_TERM, Contract, Term
 from byzflow.federation.processes.deployment import Address, Deployment, Pending
 from byzflow.federation.processes.node_process import DEFAULT_DEADLINE_S
 from byzflow.federation.processes.peer_checkpoint import resolve_peer_folder
@@ -42,6 +39,9 @@ from byzflow.learning.optimizer import count_velocity_numbers
 from byzflow.learning.partitions import COLUMN, OWN
 from byzflow.learning.placement import move_module
 from byzflow.learning.sample_loss import SampleLoss
+from byzflow.peers.network.description_frames import TERM, make_pending_contract
+from byzflow.peers.network.messages import SERVER, NodeId
+from byzflow.peers.network.protocol import ORDER_TERM, SPLIT_TERM, Contract, Term
 from byzflow.topology.topology import Topology, fingerprint_graph_spec
 from byzflow.topology.varying import Varying
 

@@ -24,7 +24,6 @@ from byzflow.config.tasks import has_site_metrics, make_site_names, make_task, s
 from byzflow.config.typed_file import prefix_errors
 from byzflow.errors import DataError, SpecError, format_error
 from byzflow.federation.linear_node import LinearNode
-from byzflow.federation.network.messages import NodeId
 from byzflow.federation.nodes import AttackNode, LearnerNode, PoisonedNode
 from byzflow.federation.poisoning_node import PoisoningNode
 from byzflow.federation.runtime.members import INLINE
@@ -40,6 +39,7 @@ from byzflow.learning.samples import MIN_ROWS
 from byzflow.learning.task import CLASSIFICATION, Task
 from byzflow.learning.transforms import Moments
 from byzflow.operators import Attack
+from byzflow.peers.network.messages import NodeId
 from byzflow.poisoning import LocalAttack, PoisoningAttack
 from byzflow.registry.auto import USE_AUTO
 from byzflow.registry.spec import parse_attack

@@ -13,7 +13,6 @@ from byzflow.config.config import ClustersSection, Config, TrainingSection
 from byzflow.config.typed_file import prefix_errors
 from byzflow.errors import SpecError
 from byzflow.federation.clusters import Clusters
-from byzflow.federation.network.messages import SERVER, NodeId
 from byzflow.federation.runtime.members import INLINE
 from byzflow.federation.runtime.validation import check_names, check_on_graph
 from byzflow.learning.description.schema import Description
@@ -21,6 +20,7 @@ from byzflow.learning.linear_solver import LINEAR, LinearSolver
 from byzflow.learning.optimizer import OptimizerStep
 from byzflow.learning.partitions import OWN
 from byzflow.operators import Operator
+from byzflow.peers.network.messages import SERVER, NodeId
 from byzflow.poisoning import PoisoningAttack
 from byzflow.registry.auto import choose_policy, replace_auto
 from byzflow.registry.policies import NAMED, Policy, RunKind

@@ -12,12 +12,12 @@ from byzflow.config.config import Config
 from byzflow.config.data import Pair
 from byzflow.config.typed_file import prefix_errors
 from byzflow.errors import SpecError, sanitize_line
-from byzflow.federation.network.messages import NodeId
 from byzflow.federation.site_metrics import MAX_SITES
 from byzflow.learning.datasets import Split
 from byzflow.learning.metrics import MAX_DETAILED_CLASSES
 from byzflow.learning.partitions import OWN
 from byzflow.learning.task import MAX_NAME_LENGTH, Task, compute_balanced_weights, resolve_class_weights
+from byzflow.peers.network.messages import NodeId
 
 
 def make_task(config: Config, split: Split) -> Task:

@@ -25,7 +25,6 @@ from byzflow.engine.walk import has_state
 from byzflow.errors import ByzflowError
 from byzflow.experiments.identity import extract_settings
 from byzflow.experiments.store import MetricValue
-from byzflow.federation.network.messages import Heard, NodeId
 from byzflow.federation.nodes import UPDATE_STEPS, AttackNode, LearnerNode
 from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.federation.rounds.node_context import STEPS
@@ -36,6 +35,7 @@ from byzflow.learning.placement import move_batch
 from byzflow.learning.task import Task
 from byzflow.learning.together import STACKABLE_MODELS, LinearLayers
 from byzflow.operators import Attack, Operator
+from byzflow.peers.network.messages import Heard, NodeId
 from byzflow.registry.spec import parse_attack
 
 MAX_FLEET_RUNS = 24  # runs of a fleet: more save little time, and a break loses them all

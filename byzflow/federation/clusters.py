@@ -20,9 +20,10 @@ from torch import Tensor
 from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.common.numerics import is_finite
 from byzflow.errors import SpecError
-from byzflow.federation.network.messages import Heard, NodeId
-from byzflow.federation.rounds.aggregation import NodeAggregator, is_valid_vector
+from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.federation.rounds.node_context import NodeContext
+from byzflow.peers.network.messages import Heard, NodeId
+from byzflow.peers.vector_aggregator import is_valid_vector
 from byzflow.ranks import compute_median
 from byzflow.registry.auto import names_auto
 from byzflow.topology.topology import Topology

@@ -16,8 +16,6 @@ from byzflow.common.blocking import run_blocking
 from byzflow.errors import FederationError, NotWritten, Stopped, format_error
 from byzflow.federation import deprecated
 from byzflow.federation.clusters import GROUPS_SETTING, HEAD_STAGE, Clusters, Grouping
-from byzflow.federation.network.local import MAX_ROUNDS_AHEAD, LocalNetwork
-from byzflow.federation.network.messages import SERVER, NodeId
 from byzflow.federation.round_report import History, Ledgers, Reports, RoundReport, check_recordable
 from byzflow.federation.rounds.adversary import Adversary, check_misconduct
 from byzflow.federation.rounds.aggregation import SOLVER_STATE, has_solver_converged
@@ -54,6 +52,8 @@ from byzflow.federation.runtime.validation import (
 )
 from byzflow.federation.setup import check_run, make_aggregator, make_star, select_program
 from byzflow.operators import Operator
+from byzflow.peers.network.local import MAX_ROUNDS_AHEAD, LocalNetwork
+from byzflow.peers.network.messages import SERVER, NodeId
 from byzflow.registry.auto import describe_choice, replace_auto
 from byzflow.registry.policies import Policy
 from byzflow.topology.topology import Source, Topology, topology

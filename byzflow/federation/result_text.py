@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from byzflow.common.metric_names import RECALL, drop_recalls, select_lowest_recalls
-from byzflow.federation.network.messages import NodeId
 from byzflow.federation.round_report import RoundReport
 from byzflow.federation.site_metrics import SAMPLES
+from byzflow.peers.network.messages import NodeId
 
 
 def compute_mean_weights(history: Sequence[RoundReport]) -> dict[NodeId, float]:

@@ -26,11 +26,12 @@ from byzflow.common.name_lists import join_names
 from byzflow.common.old_pickles import make_setstate
 from byzflow.common.output_files import check_kind, copy_mode
 from byzflow.errors import FederationError, SpecError
-from byzflow.federation.network.messages import NodeId
-from byzflow.federation.rounds.aggregation import NOT_FINITE, Outcome, is_valid_vector
 from byzflow.federation.rounds.node_context import NodeEvent
 from byzflow.ledger import INPUTS, Ledger
 from byzflow.operators import ROUND_START, Operator, takes_round_start
+from byzflow.peers.links import TRAFFIC as TRAFFIC
+from byzflow.peers.network.messages import NodeId
+from byzflow.peers.vector_aggregator import NOT_FINITE, Outcome, is_valid_vector
 from byzflow.verdicts.protection import Basis
 from byzflow.verdicts.rounds import convert_report
 from byzflow.verdicts.tables import WHOLE_LINE
@@ -373,7 +374,6 @@ def check_recordable(operator: Operator) -> None:
 
 MAX_COLUMNS = 2000
 COUNTS = ("connected", "rejected", "missing", "errors")
-TRAFFIC = ("received_bytes", "sent_bytes")
 
 
 def flatten_report(report: RoundReport) -> dict[str, float]:

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from byzflow.aggregation.attack_extras import list_inner_operators
 from byzflow.errors import ByzflowError
 from byzflow.federation import programs
 from byzflow.federation.clusters import GROUPS_SETTING, cluster
-from byzflow.federation.network.messages import SERVER, NodeId
 from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.federation.rounds.schedule import Run
 from byzflow.federation.runtime.lifecycle import Program
 from byzflow.federation.runtime.validation import check_declared_sizes, check_enough_senders, check_ranges
 from byzflow.operators import Operator
+from byzflow.peers.network.messages import SERVER, NodeId
+from byzflow.peers.vector_aggregator import list_model_warnings
 from byzflow.topology.topology import Topology
-
-OWN_PACKAGES = ("byzflow", "byzflow_aggregators", "byzflow_preaggregators", "byzflow_gossip", "byzflow_compat")
 
 
 def make_star(ids: Sequence[NodeId]) -> Topology:
@@ -60,7 +58,7 @@ def check_run(
     protection = check_declared_sizes(operator, run, names)
     warnings = [protection] if protection else []
     if run.centre is None:
-        warnings += _list_model_warnings(operator)
+        warnings += list_model_warnings(operator)
     try:
         check_ranges(run)
         if GROUPS_SETTING not in run.settings:
@@ -69,21 +67,4 @@ def check_run(
         if strict:
             raise
         warnings.append(str(error))
-    return warnings
-
-
-def _list_model_warnings(operator: Operator) -> list[str]:
-    """Return a warning for each plugin in a peer's aggregator that does not declare that it can mix models."""
-    warnings = []
-    for stage in operator.parts:
-        if stage.shift_invariant or stage.starts_from_own:
-            continue
-        if type(stage).__module__.partition(".")[0] in OWN_PACKAGES:
-            for inner in list_inner_operators(stage):
-                warnings += _list_model_warnings(inner)
-        else:
-            warnings.append(
-                f"in gossip, {stage.name} gets whole models, not updates, and their norms and angles hardly differ: "
-                "compare distances between them, and declare shift_invariant = True"
-            )
     return warnings

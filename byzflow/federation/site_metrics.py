@@ -12,7 +12,7 @@ from statistics import fmean, median
 from typing import Any
 
 from byzflow.common.metric_names import compute_sort_key, is_unit_interval_metric
-from byzflow.federation.network.messages import NodeId
+from byzflow.peers.network.messages import NodeId
 
 SAMPLES = "samples"
 """Among the metrics of a site, the number of its test samples."""

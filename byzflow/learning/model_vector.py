@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from byzflow.aggregation.state import hash_tensors
 from byzflow.common.deprecation import keep_old_names
+from byzflow.common.module_arrays import check_arrays
 from byzflow.common.numerics import is_finite
 from byzflow.common.old_pickles import make_setstate
 from byzflow.common.torch_internals import check_torch, get_own_buffers, get_own_parameters
@@ -38,18 +39,14 @@ def describe_arrays(module: nn.Module) -> tuple[Array, ...]:
     A shared array appears once, under its first name. Raises ModelError for complex numbers, sparse arrays, integer
     parameters, and lazy parameters without a shape.
     """
+    check_arrays(module)
     arrays = [_describe_array(name, tensor, "parameter") for name, tensor in module.named_parameters()]
     arrays += [_describe_array(name, tensor, "buffer") for name, tensor in module.named_buffers()]
     return tuple(sorted(arrays, key=lambda array: KIND_ORDER.index(array.kind)))
 
 
 def _describe_array(name: str, tensor: torch.Tensor, kind: Kind) -> Array:
-    if nn.parameter.is_lazy(tensor):
-        raise ModelError(f"{kind} {name} is lazy and has no shape yet: run the model on one batch first")
-    floating = tensor.is_floating_point()
-    if tensor.is_complex() or tensor.layout != torch.strided or (kind == "parameter" and not floating):
-        raise ModelError(f"{kind} {name} is {tensor.dtype} in {tensor.layout}: only dense real arrays are handled")
-    return Array(name, kind if floating else "integer", tuple(tensor.shape), tensor.dtype)
+    return Array(name, kind if tensor.is_floating_point() else "integer", tuple(tensor.shape), tensor.dtype)
 
 
 Buffers = Literal["local", "mix"]

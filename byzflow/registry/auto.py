@@ -58,7 +58,7 @@ def choose_policy(
         kind = "minority" if is_auto_alone(spec) and not has_f else "validated"
     if kind == "server" and not has_f and is_auto_alone(spec):
         kind = "fifth"
-    if kind == "ddp" and normalize_name(OWN_F.sub("", str(spec)).strip()) != AUTO:
+    if kind == "ddp" and not is_bare_auto(spec):
         kind = "ddp chain"
     policy = stored  # a fallback cannot take over its state
     if not is_replaced:
@@ -87,6 +87,11 @@ def can_omit_f(spec: object, has_validation: bool) -> bool:
 def is_auto_alone(spec: object) -> bool:
     """Return whether a spec is "auto" without an f of its own, possibly behind filters."""
     return names_auto(spec) and _remove_filters(str(spec)) == AUTO
+
+
+def is_bare_auto(spec: object) -> bool:
+    """Return whether a spec is "auto", possibly with an f of its own, and has no other stage."""
+    return names_auto(spec) and normalize_name(OWN_F.sub("", str(spec)).strip()) == AUTO
 
 
 def _remove_filters(spec: str) -> str:

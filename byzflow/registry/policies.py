@@ -6,7 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
-RunKind = Literal["server", "fifth", "validated", "minority", "single call", "ddp", "ddp chain", "gossip", "linear"]
+RunKind = Literal[
+    "server", "fifth", "validated", "minority", "single call", "ddp", "ddp chain", "gossip", "peer", "linear"
+]
 SERVER_KINDS: tuple[RunKind, ...] = ("server", "fifth", "validated", "minority")
 """A server with and without f, and the same two with validation data. A resumed run may switch among these."""
 RULE_KEY = "auto_rule"
@@ -78,6 +80,7 @@ def list_policies(release: str = "") -> dict[RunKind, Policy]:
         if name == release:
             break
     policies.setdefault("fifth", policies["server"])  # before 0.12, an omitted f did not change the rule
+    policies.setdefault("peer", policies["gossip"])
     return {kind: replace(policy, kind=kind, release=name) for kind, policy in policies.items()}
 
 

@@ -8,7 +8,11 @@ from typing import TypedDict
 MAX_LOSS_RATIO = 2.0
 WRONG = "wrong"
 UNSUITABLE = "unsuitable"
-CALLS = {"Robust": 'Robust(strategy, "auto", f={})', "RobustServer": 'RobustServer("auto", f={})'}
+CALLS = {
+    "Robust": 'Robust(strategy, "auto", f={})',
+    "RobustServer": 'RobustServer("auto", f={})',
+    "GossipPeer": "f={} at all peers",
+}
 
 
 class Basis(TypedDict, total=False):

@@ -7,11 +7,11 @@ from typing import Any
 
 from torch import Tensor
 
-from byzflow.federation.network.local import LocalNetwork
-from byzflow.federation.network.messages import NodeId
-from byzflow.federation.network.tcp import TcpNetwork
 from byzflow.federation.rounds.node_context import NodeContext, Participant
 from byzflow.federation.rounds.schedule import RoundBarrier, Run
+from byzflow.peers.network.local import LocalNetwork
+from byzflow.peers.network.messages import NodeId
+from byzflow.peers.network.tcp import TcpNetwork
 
 SEND_TIMEOUT_S = 60.0  # seconds that a sender waits for room in a mailbox
 

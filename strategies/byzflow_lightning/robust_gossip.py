@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -10,7 +10,8 @@ from typing import Any
 from torch import nn
 
 from byzflow.errors import SpecError
-from byzflow.federation.gossip_peer import DEFAULT_TIMEOUT_S, GossipPeer
+from byzflow.operators import Operator
+from byzflow.peers.gossip_peer import DEFAULT_TIMEOUT_S, GossipPeer
 from byzflow.verdicts.verdict import Verdict
 from byzflow_lightning.packages import Callback
 from byzflow_lightning.reducer.checks import check_positive_int
@@ -24,7 +25,8 @@ class RobustGossip(Callback):
 
     Parameters
     ----------
-    peers, index, f, keys, timeout, bind_host : as in `byzflow.GossipPeer`.
+    peers, index, f, keys, timeout, bind_host, aggregator, sizes, validation_loss, audit_file : as in
+        `byzflow.GossipPeer`.
     every_n_steps : mix after this many optimizer steps instead. Give all peers the same `max_steps` then.
 
     >>> from byzflow_lightning import RobustGossip
@@ -41,12 +43,26 @@ class RobustGossip(Callback):
         timeout: float = DEFAULT_TIMEOUT_S,
         bind_host: str | None = None,
         every_n_steps: int | None = None,
+        aggregator: str | Operator = "auto",
+        sizes: Sequence[float] | None = None,
+        validation_loss: Callable[[Any], Any] | None = None,
+        audit_file: str | Path | None = None,
     ) -> None:
         if every_n_steps is not None:
             check_positive_int("every_n_steps", every_n_steps)
         self._every_n_steps = every_n_steps
         self._make_peer = partial(
-            GossipPeer, peers=peers, index=index, f=f, keys=keys, timeout=timeout, bind_host=bind_host
+            GossipPeer,
+            peers=peers,
+            index=index,
+            f=f,
+            keys=keys,
+            timeout=timeout,
+            bind_host=bind_host,
+            aggregator=aggregator,
+            sizes=sizes,
+            validation_loss=validation_loss,
+            audit_file=audit_file,
         )
         self._peer = self._make_peer(nn.Module())  # checks the arguments
         self._mixed_step = 0

@@ -27,12 +27,12 @@ import torch
 
 from byzflow.aggregation import state as memory
 from byzflow.errors import CheckpointError
-from byzflow.federation.network.messages import SERVER, NodeId
 from byzflow.federation.processes.node_process import NodeProcess
 from byzflow.federation.processes.process_roles import DIGEST_TIMEOUT_S, Peer, Server, Worker
 from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.federation.rounds.node_context import NodeEvent
 from byzflow.ledger import hash_array
+from byzflow.peers.network.messages import SERVER, NodeId
 from tests.campaigns.fuzz import measure_resident_mb
 from tests.campaigns.proxy import FaultInjectingProxy
 from tests.federation.remote_runs import (

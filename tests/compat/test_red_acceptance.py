@@ -18,7 +18,6 @@ from torch import nn
 from byzflow.errors import ByzflowError, FederationError, MailboxFull, NotANeighbour, SpecError, Stopped
 from byzflow.federation.clusters import Clusters
 from byzflow.federation.federation import Federation
-from byzflow.federation.network.local import MAX_QUEUED_PER_SENDER
 from byzflow.federation.nodes import AttackNode, LearnerNode
 from byzflow.federation.round_report import Reports
 from byzflow.federation.rounds.schedule import Rounds
@@ -26,6 +25,7 @@ from byzflow.learning import datasets
 from byzflow.learning.datasets import Split
 from byzflow.learning.models import make_model
 from byzflow.learning.partitions import partition
+from byzflow.peers.network.local import MAX_QUEUED_PER_SENDER
 from byzflow_compat.red import (
     FederatedBase,
     FederatedNode,

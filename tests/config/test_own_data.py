@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from byzflow.errors import ActorError, ByzflowError
-from byzflow.federation.network.messages import SERVER
+from byzflow.peers.network.messages import SERVER
 from tests.federation.remote_runs import compute_simulated_digest, make_deployment_from_settings, make_star_settings
 
 X, Y = np.random.default_rng(0).normal(size=(60, 4)).astype(np.float32), np.arange(60) % 3

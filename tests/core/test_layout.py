@@ -14,9 +14,9 @@ pytestmark = pytest.mark.medium  # they parse the whole source
 # From the bottom. Names joined by "+" are one layer. All that a line does not name lies above it, without a circle.
 LAYER_ORDERS = {
     "byzflow": "errors layout common verdicts rows ranks parameters bounds gram+operators+engine hookspecs registry "
-    "aggregation passes poisoning api transport ledger learning topology actors server graph federation config "
-    "experiments benchmark testing cli __main__",
-    "byzflow.federation": "network site_metrics attack_inputs nodes poisoning_node rounds round_report clusters "
+    "aggregation passes poisoning api transport ledger learning topology actors server peers graph federation "
+    "config experiments benchmark testing cli __main__",
+    "byzflow.federation": "site_metrics attack_inputs nodes poisoning_node rounds round_report clusters "
     "programs runtime",
     "byzflow_flower": "deprecated internals arrays audit robust mods grids digits",
     "byzflow_lightning": "deprecated internals reducer packages batches",
@@ -99,7 +99,7 @@ def test_imports_run_downwards():
         ("byzflow.common.system", "import_module('byzflow.config.config')"),
         ("byzflow.cli.run", "import_module(f'byzflow_compat.{name}')"),
         ("byzflow.cli.run", "import flwr"),
-        ("byzflow.federation.network.local", "from byzflow.federation.runtime.members import VirtualNode"),
+        ("byzflow.peers.network.local", "from byzflow.federation.runtime.members import VirtualNode"),
         ("byzflow.topology.graph", "from byzflow.topology import varying"),
         ("byzflow_flower.arrays.npy", "from byzflow_flower import Robust"),
         ("byzflow_lightning.reducer.fsdp", "from byzflow_lightning.ddp import strategy"),

@@ -33,8 +33,8 @@ OWN_PRIVATE_NAMES = {
     "byzflow.engine.screening": {"_follows_filters"},
     "byzflow.registry.auto": {"_follows_filters"},
     "byzflow.engine.kernels": {"_kernels_"},
-    "byzflow.federation.network.description_frames": {"_close_after_delivery"},  # of byzflow's SocketLink
-    "byzflow.federation.network.tcp": {"_close_after_delivery"},
+    "byzflow.peers.network.description_frames": {"_close_after_delivery"},  # of byzflow's SocketLink
+    "byzflow.peers.network.tcp": {"_close_after_delivery"},
     "byzflow.common.blocking": {"_enter_task", "_leave_task", "_set_running_loop"},  # in asyncio's `__all__`
     "byzflow.graph.scheduler": {"_get_pool_advice", "_may_use_pool"},  # of byzflow's steps
     "byzflow_flower.grids.attacked": {"_client_pool"},  # of byzflow's LocalGrid
@@ -63,6 +63,8 @@ OWN_PRIVATE_NAMES = {
     "byzflow_lightning.ddp.metrics": {"_epoch_end"},  # the end of the names of hooks
     "byzflow_lightning.watch.rank_watch": {"_parameters"},  # its own, which a copy leaves out
     "byzflow_lightning.reducer.robust_reducer": {"_aggregate_in"},  # a key of its pickles
+    "byzflow.peers.gossip_peer": {"_history"},  # a key of its pickles
+    "byzflow.peers.mixer": {"_describe_operator", "_runner", "_buffer_names"},  # of its base class
     "byzflow.federation.rounds.aggregation": {"_loss_check"},  # of its own copy
     # Of byzflow's RobustReducer, and of its audit
     "byzflow_lightning.ddp.fetching": {"_rule"},

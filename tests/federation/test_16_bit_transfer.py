@@ -13,10 +13,10 @@ from byzflow.actors.mailbox import Message
 from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.errors import ByzflowError, FederationError
 from byzflow.federation import Federation
-from byzflow.federation.network.local import NodeMailbox
-from byzflow.federation.network.messages import Heard
-from byzflow.federation.network.protocol import Contract, check_vector
 from byzflow.federation.rounds.aggregation import NodeAggregator
+from byzflow.peers.network.local import NodeMailbox
+from byzflow.peers.network.messages import Heard
+from byzflow.peers.network.protocol import Contract, check_vector
 from tests.allocations import measure_largest_allocation
 from tests.federation.remote_runs import (
     compute_simulated_digest,

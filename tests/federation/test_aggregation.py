@@ -8,8 +8,8 @@ import torch
 from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.aggregation.state import ByNode
 from byzflow.aggregation.suspects import ALL_SENDERS
-from byzflow.federation.network.messages import Heard
 from byzflow.federation.rounds.aggregation import NodeAggregator
+from byzflow.peers.network.messages import Heard
 
 
 def make_node_aggregator(aggregator: str, f: int | None = None, own: bool = False) -> NodeAggregator:

@@ -16,9 +16,9 @@ import torch
 
 from byzflow.actors.mailbox import Message
 from byzflow.errors import ActorError
-from byzflow.federation.network.latest import LatestInbox
-from byzflow.federation.network.tcp import _Connection
 from byzflow.federation.processes.peer_process import Peer
+from byzflow.peers.network.latest import LatestInbox
+from byzflow.peers.network.tcp import _Connection
 from byzflow.transport.link import Frame
 from byzflow.verdicts.files import make_verdict
 from tests.federation.paced_peers import PacedPeers, make_async_settings, start_paced_peers

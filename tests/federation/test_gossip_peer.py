@@ -16,8 +16,8 @@ from torch.utils.data import DataLoader
 
 from byzflow import GossipPeer, make_verdict
 from byzflow.errors import FederationError, ModelError, QuorumLost, SpecError
-from byzflow.federation.processes.loop_peer import LoopPeer
-from byzflow.federation.processes.module_state import ModuleState
+from byzflow.peers.loop_peer import LoopPeer
+from byzflow.peers.module_state import ModuleState
 from byzflow.transport.keys import Keys
 from tests import namespaces
 from tests.docs.pages import ROOT, find_code_blocks

@@ -14,11 +14,11 @@ import pytest
 import torch
 
 from byzflow.actors.mailbox import Message
-from byzflow.federation.network.description_frames import check_bytes, make_pending_contract
-from byzflow.federation.network.protocol import Contract
-from byzflow.federation.network.tcp import TcpNetwork
 from byzflow.federation.processes import process_roles, worker_process
 from byzflow.federation.processes.process_roles import Peer, Server, Worker
+from byzflow.peers.network.description_frames import check_bytes, make_pending_contract
+from byzflow.peers.network.protocol import Contract
+from byzflow.peers.network.tcp import TcpNetwork
 from byzflow.topology.topology import Topology
 from byzflow.transport.hub import Hub
 from byzflow.transport.socket_link import SocketLink

@@ -14,7 +14,7 @@ import torch
 
 from byzflow.actors.mailbox import Message
 from byzflow.errors import MailboxFull, MessageTimeout, QuorumLost, Stopped
-from byzflow.federation.network.local import MAX_QUEUED_PER_SENDER, NodeMailbox, compute_wait_end
+from byzflow.peers.network.local import MAX_QUEUED_PER_SENDER, NodeMailbox, compute_wait_end
 from tests.tiers import weekly_case
 from tests.virtual_time import run_in_virtual_time
 
@@ -110,7 +110,7 @@ def test_compute_wait_end(case: str, enough: bool, costs: list[float], complete:
 def test_a_stuck_mailbox_says_for_whom_it_waits(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("byzflow.federation.network.local.FIRST_WAIT_WARNING_S", 0.0)
+    monkeypatch.setattr("byzflow.peers.network.local.FIRST_WAIT_WARNING_S", 0.0)
 
     async def main() -> None:
         mailbox = NodeMailbox(owner="a")

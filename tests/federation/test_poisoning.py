@@ -8,8 +8,8 @@ import torch
 import byzflow
 from byzflow.errors import SpecError
 from byzflow.federation import AttackNode
-from byzflow.federation.network.messages import Heard
 from byzflow.federation.rounds.aggregation import NodeAggregator
+from byzflow.peers.network.messages import Heard
 from tests.federation.attacked_runs import train_under_attack
 
 FILTER_AGGREGATOR = "arc | direction_filter | caf"

@@ -10,12 +10,12 @@ import pytest
 
 from byzflow.errors import FederationError, NotANeighbour
 from byzflow.federation.federation import Federation
-from byzflow.federation.network.local import LocalNetwork
-from byzflow.federation.network.messages import SUPERVISOR, Heard
 from byzflow.federation.nodes import AttackNode
 from byzflow.federation.programs import peer, server, worker
 from byzflow.federation.rounds.node_context import NodeContext, Participant
 from byzflow.federation.rounds.schedule import RoundBarrier, Rounds, Run
+from byzflow.peers.network.local import LocalNetwork
+from byzflow.peers.network.messages import SUPERVISOR, Heard
 from byzflow.topology.topology import Topology, topology
 from tests.federation.stub_nodes import FixedGradientNode, FixedModelNode
 

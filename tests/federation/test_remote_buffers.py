@@ -13,9 +13,9 @@ from safetensors.torch import load_file
 from torch import nn
 
 import byzflow
-from byzflow.federation.network.protocol import Contract
 from byzflow.federation.processes.buffers import BUFFERS, SharedBuffers
 from byzflow.federation.processes.process_roles import Server, Worker
+from byzflow.peers.network.protocol import Contract
 from tests.federation.loopback_nodes import make_config, make_deployment, make_processes, run_processes
 
 MEAN_KEY, COUNT_KEY = "0.running_mean", "0.num_batches_tracked"

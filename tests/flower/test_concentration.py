@@ -16,7 +16,8 @@ from torch import Tensor, nn
 import byzflow
 from byzflow.aggregation.concentration import describe_concentration
 from byzflow.aggregation.monitor import ROUNDS_BETWEEN_CHECKS
-from byzflow.federation.rounds.aggregation import Heard, NodeAggregator
+from byzflow.federation.rounds.aggregation import NodeAggregator
+from byzflow.peers.network.messages import Heard
 from byzflow.rows import Rows
 from byzflow_flower import LocalGrid, Robust
 from tests.flower.federation import make_reply, to_numpy, to_record

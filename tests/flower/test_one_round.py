@@ -19,9 +19,9 @@ from hypothesis import strategies as st
 import byzflow
 from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.errors import RowsError
-from byzflow.federation.network.messages import Heard
 from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.parameters import faults
+from byzflow.peers.network.messages import Heard
 from byzflow.testing import check_operator
 from byzflow.verdicts import tables
 from byzflow.verdicts.files import RunFile

@@ -13,8 +13,8 @@ import torch
 from byzflow import ByzflowError, Federation
 from byzflow.config import schemas
 from byzflow.config.config import parse_config
-from byzflow.federation.network.messages import Heard
 from byzflow.federation.rounds.aggregation import NodeAggregator
+from byzflow.peers.network.messages import Heard
 from byzflow.registry.spec import parse_aggregator
 from tests.federation.remote_runs import make_star_settings, run_star
 from tests.ports import free_port

@@ -16,9 +16,10 @@ from byzflow.aggregation.state import ByNode
 from byzflow.benchmark.drawn.clients import Clients
 from byzflow.benchmark.drawn.data import Samples
 from byzflow.errors import FederationError
-from byzflow.federation.network.messages import Heard
-from byzflow.federation.rounds.aggregation import NodeAggregator, Outcome
+from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.operators import ROUND_START, Operator, takes_round_start
+from byzflow.peers.network.messages import Heard
+from byzflow.peers.vector_aggregator import Outcome
 
 AT_SITES = "sites"
 WITHOUT_F = "without f"

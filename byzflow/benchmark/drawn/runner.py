@@ -23,8 +23,8 @@ from byzflow.benchmark.drawn.faults import LocalTraining, Replies
 from byzflow.benchmark.drawn.receivers import WITHOUT_F, Receiver, make_aggregator
 from byzflow.benchmark.drawn.tasks import Task
 from byzflow.errors import SpecError
-from byzflow.federation.rounds.aggregation import Outcome
 from byzflow.operators import Operator, takes_bridges
+from byzflow.peers.vector_aggregator import Outcome
 from byzflow.registry.auto import choose_policy, replace_auto
 from byzflow.registry.spec import parse_aggregator
 from byzflow.topology.bridges import find_bridges

@@ -15,15 +15,16 @@ from typing import Any
 from torch import Tensor
 
 from byzflow.aggregation.exclusion import can_exclude
-from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.engine.declared_state import Exclusion, get_sender_state
-from byzflow.federation.network.latest import LatestInbox
-from byzflow.federation.network.local import MAX_ROUNDS_AHEAD
-from byzflow.federation.network.messages import Heard, NodeId
 from byzflow.federation.processes.node_process import CatchUpContext
-from byzflow.federation.rounds.aggregation import NodeAggregator, Outcome, is_valid_vector
+from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.federation.rounds.node_context import NodeEvent
 from byzflow.federation.rounds.own_history import OwnHistory
+from byzflow.peers.catch_up import compute_median_model, find_run_progress
+from byzflow.peers.network.latest import LatestInbox
+from byzflow.peers.network.local import MAX_ROUNDS_AHEAD
+from byzflow.peers.network.messages import Heard, NodeId
+from byzflow.peers.vector_aggregator import Outcome, is_valid_vector
 
 # A slow peer's gradient may come from a very old model.
 MAX_STEP_FACTOR = 3.0
@@ -122,7 +123,7 @@ class AsyncContext(CatchUpContext):
         ahead = [node for node, round in claims.items() if round >= self._model_round + MAX_ROUNDS_AHEAD]
         if len(ahead) <= f:
             return 0
-        progress = sorted(claims.values(), reverse=True)[f]
+        progress = find_run_progress(claims.values(), f)
         skipped_rounds = progress - self._model_round
         self._model_round = progress
         models = self.inbox.peek("half", ahead).values
@@ -260,11 +261,3 @@ def _forget_state(aggregator: NodeAggregator) -> NodeAggregator:
     fresh = copy(aggregator)
     fresh.state = {}
     return fresh
-
-
-def compute_median_model(models: Iterable[Any], own: Tensor, f: int) -> Tensor:
-    """Return the median of the finite models. Copies of `own` fill them up to 2f + 1, so that honest ones bound it."""
-    rows = [model.to(own) for model in models if is_valid_vector(model, own)]
-    rows += [own] * (2 * f + 1 - len(rows))
-    median: Tensor = resolve_aggregator("median", f)(rows)
-    return median

@@ -12,9 +12,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from byzflow.federation.network.description_frames import check_bytes
-from byzflow.federation.network.messages import NodeId
-from byzflow.federation.network.protocol import Contract
+from byzflow.common.module_arrays import get_saved_buffers
+from byzflow.peers.catch_up import compute_median_buffer
+from byzflow.peers.network.description_frames import check_bytes
+from byzflow.peers.network.messages import NodeId
+from byzflow.peers.network.protocol import Contract
 
 BUFFERS = "buffers"
 """The type of the messages. Their value is a list with one array of bytes, which `bits` does not round."""
@@ -22,12 +24,6 @@ PREFIX = "buffer/"
 """Before the name of a buffer in a state."""
 FRAME_RESERVE_BYTES = 512
 Arrays = Mapping[str, Tensor]
-
-
-def get_saved_buffers(module: nn.Module) -> dict[str, Tensor]:
-    """Return the buffers that a model's file holds, by their names in a state. They are no copies."""
-    saved = module.state_dict().keys()
-    return {PREFIX + name: buffer.data for name, buffer in module.named_buffers() if name in saved and buffer.numel()}
 
 
 class SharedBuffers:
@@ -38,7 +34,7 @@ class SharedBuffers:
         self._sizes: dict[str, int] = {}
         self.too_large: list[str] = []
         room = contract.limits.body - FRAME_RESERVE_BYTES
-        for name, buffer in sorted(get_saved_buffers(module).items(), key=lambda item: item[1].nbytes):
+        for name, buffer in sorted(get_saved_buffers(module, PREFIX).items(), key=lambda item: item[1].nbytes):
             room -= buffer.nbytes
             if room >= 0:
                 self._sizes[name] = buffer.nbytes
@@ -46,7 +42,7 @@ class SharedBuffers:
                 self.too_large.append(name.removeprefix(PREFIX))
 
     def _get_arrays(self) -> dict[str, Tensor]:
-        buffers = get_saved_buffers(self._module) if self._sizes else {}
+        buffers = get_saved_buffers(self._module, PREFIX) if self._sizes else {}
         return {name: buffers[name] for name in self._sizes if name in buffers}
 
     def pack(self) -> list[Tensor] | None:
@@ -81,18 +77,6 @@ class SharedBuffers:
         claims = [self._unpack(value) for value in values]
         arrays = self._get_arrays().items()
         return {name: compute_median_buffer(last.cpu(), [claim[name] for claim in claims], f) for name, last in arrays}
-
-
-def compute_median_buffer(last: Tensor, claims: Sequence[Tensor], f: int) -> Tensor:
-    """Return the median, element by element; the lower one for integers. A claim with new NaN or Inf does not count.
-
-    The last value fills the places up to 2f + 1, so f workers cannot choose the result, however many others are late.
-    """
-    rows = [claim for claim in claims if (claim.isfinite() | (claim == last)).all()]
-    rows += [last] * (2 * f + 1 - len(rows))
-    ordered = torch.stack(rows).sort(0).values
-    low, high = ordered[(len(rows) - 1) // 2], ordered[len(rows) // 2]
-    return torch.where(low == high, low, low / 2 + high / 2) if last.is_floating_point() else low.clone()
 
 
 Claims = dict[tuple[int, NodeId], Sequence[Tensor]]

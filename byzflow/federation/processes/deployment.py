@@ -7,28 +7,15 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from byzflow.errors import FederationError
-from byzflow.federation.network.messages import SERVER, NodeId
-from byzflow.federation.network.protocol import Contract
 from byzflow.federation.rounds.schedule import Run
 from byzflow.federation.runtime.checkpoint import Checkpoint
 from byzflow.federation.runtime.lifecycle import Program
 from byzflow.learning.description.schema import Description
 from byzflow.operators import Operator
-
-
-@dataclass(frozen=True)
-class Address:
-    """The address of a node, and its name and folder of keys.
-
-    The server of a star and all peers need `host` and `port`. Other nodes have the node's key under `name` in their
-    `trusted` folder; if empty, it is a name such as "node-3". `keys` is the folder of the node's own keys.
-    """
-
-    host: str | None = None
-    port: int | None = None
-    bind_host: str = "0.0.0.0"
-    name: str = ""
-    keys: str | None = None
+from byzflow.peers.links import Address as Address
+from byzflow.peers.links import format_url
+from byzflow.peers.network.messages import SERVER, NodeId
+from byzflow.peers.network.protocol import Contract
 
 
 @dataclass(frozen=True, eq=False)
@@ -104,7 +91,3 @@ class Deployment:
     def map_key_names_to_ids(self) -> dict[str, NodeId]:
         ids = self.run.at(0).nodes
         return {self.addresses.get(id, Address()).name or (SERVER if id == SERVER else f"node-{id}"): id for id in ids}
-
-
-def format_url(host: str, port: int) -> str:
-    return f"tcp://{f'[{host}]' if ':' in host else host}:{port}"

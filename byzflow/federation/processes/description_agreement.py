@@ -18,16 +18,16 @@ import msgspec
 
 from byzflow.actors.mailbox import Message
 from byzflow.errors import CutShort, DataError, FederationError, QuorumLost, sanitize_line
-from byzflow.federation.network.description_frames import MAX_BYTES, check_bytes, pack_bytes, unpack_bytes
-from byzflow.federation.network.messages import SERVER, NodeId
-from byzflow.federation.network.protocol import Check
-from byzflow.federation.network.tcp import Handler
 from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.processes.node_process import NodeProcess, Outcome, format_dial_hints
 from byzflow.learning.description.claims import format_claim, list_disputes, merge_claims
 from byzflow.learning.description.odd_sites import list_odd_classes, list_odd_units
 from byzflow.learning.description.schema import RARE, Description, Input, Label, fold_name, fold_word, join_words
 from byzflow.learning.description.screening import DOUBT_REASON, FEW_PEOPLE_REASON
+from byzflow.peers.network.description_frames import MAX_BYTES, check_bytes, pack_bytes, unpack_bytes
+from byzflow.peers.network.messages import SERVER, NodeId
+from byzflow.peers.network.protocol import Check
+from byzflow.peers.network.tcp import Handler
 from byzflow.topology.topology import Topology
 from byzflow.transport.hub import HANDSHAKE_TIMEOUT_S, MAX_BACKOFF_S
 

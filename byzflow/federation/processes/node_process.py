@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-import os
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -18,29 +17,26 @@ from typing import Any
 from torch import Tensor
 
 from byzflow.actors.ref import ActorRef
-from byzflow.aggregation.participation import LogBackoff
-from byzflow.errors import FederationError, InvalidRun, QuorumLost, Stopped
-from byzflow.federation.network import protocol
-from byzflow.federation.network.messages import Heard, NodeId
-from byzflow.federation.network.protocol import Check
-from byzflow.federation.network.tcp import LINGER_S, Handler, TcpNetwork
-from byzflow.federation.processes.deployment import Address, Deployment, format_url
-from byzflow.federation.round_report import TRAFFIC, History, RoundReport, Sink
-from byzflow.federation.rounds.aggregation import NodeAggregator, adapt_to_no_own_row
+from byzflow.errors import InvalidRun, QuorumLost, Stopped
+from byzflow.federation.processes.deployment import Deployment
+from byzflow.federation.round_report import History, RoundReport, Sink
+from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.federation.rounds.node_context import STEPS, NodeContext, NodeEvent, Participant, call_node, has_method
 from byzflow.federation.rounds.schedule import RoundBarrier
 from byzflow.federation.runtime.lifecycle import Program
 from byzflow.federation.runtime.model_writer import ModelWriter
 from byzflow.federation.setup import check_run, select_program
 from byzflow.federation.site_metrics import median_over_sites
+from byzflow.peers.links import CONNECT_GRACE_S, Address, LineSink, LinkedNode, format_url, resolve_key_folder
+from byzflow.peers.network import protocol
+from byzflow.peers.network.messages import Heard, NodeId
+from byzflow.peers.network.protocol import Check
+from byzflow.peers.network.tcp import LINGER_S, Handler, TcpNetwork
+from byzflow.peers.vector_aggregator import adapt_to_no_own_row
 from byzflow.transport.address import is_loopback
 from byzflow.verdicts.rounds import RoundLog, convert_report
 
-CONNECT_GRACE_S = 3.0
 DEFAULT_DEADLINE_S = 10.0
-SHARED_SECRET_VARIABLES = ("BYZFLOW_SECRET", "BYZPY_HMAC_SECRET")
-NEVER_CONNECTED = "never came"
-LineSink = Callable[[str], None]
 
 
 @dataclass(frozen=True)
@@ -52,7 +48,7 @@ class Outcome:
     metrics: dict[str, float]
 
 
-class NodeProcess:
+class NodeProcess(LinkedNode):
     """The common part of server, worker and peer: connections, the wait for other nodes, and reports.
 
     Of two neighbours, the later one in the order of the nodes connects to the other.
@@ -71,7 +67,6 @@ class NodeProcess:
     """The number of rounds that were finished before this process began."""
     leaving = False
     """Whether the process shall end soon, see `leave`."""
-    _resends = True
 
     def __init__(
         self,
@@ -85,24 +80,22 @@ class NodeProcess:
         sinks: Sequence[Sink] = (),
         on_open: Callable[[], None] = lambda: None,
     ) -> None:
-        self.deployment, self.id, self.say, self.sinks = deployment, id, say, tuple(sinks)
-        self.on_open, self.warn = on_open, warn or (lambda line: self.say(line))
-        self.common, self.history = deployment.run, History()
-        self.changed = asyncio.Event()
-        """Set whenever another node connects, leaves or sends something."""
+        self.deployment = deployment
+        self.sinks = tuple(sinks)
+        self.on_open = on_open
+        self.common = deployment.run
+        self.history = History()
         graph = self.common.graph()
         order = [*graph.nodes]
+        super().__init__(id, order, deployment.addresses, say, warn)
         first = self.common.at(0)
         neighbours = {*first.neighbours(id), *first.in_neighbours(id)} if first is graph else {*order} - {id}
         before, after = order[: order.index(id)], order[order.index(id) + 1 :]
         own = deployment.addresses.get(id, Address())
-        folder = _resolve_key_folder(keys or own.keys)
-        self._since = {node: (NEVER_CONNECTED, time.monotonic()) for node in order if node != id}
-        self._reported_refusals: dict[NodeId, dict[str, int]] = {}
+        folder = resolve_key_folder(keys or own.keys)
         self._events: list[NodeEvent] = []
-        self._reported_bytes = (0, 0)
         self._round_log = RoundLog()
-        self._has_hinted, self._dial_errors = False, LogBackoff()
+        self._has_hinted = False
         gossips = self.common.centre is None and deployment.pending is None
         self.network = TcpNetwork(
             id,
@@ -118,7 +111,7 @@ class NodeProcess:
             on_end=self._on_disconnect,
             on_trouble=self._on_dial_error,
             give_up=self.common.centre is not None,
-            resend=gossips and self._resends,
+            resend=gossips,
             linger=(self.common.rounds.deadline or DEFAULT_DEADLINE_S) if gossips else LINGER_S,
             asynchronous=bool(deployment.staleness),
         )
@@ -195,27 +188,6 @@ class NodeProcess:
             )
         return format_url(host, own.port)
 
-    def _on_connect(self, node: NodeId) -> None:
-        self._since[node] = ("", time.monotonic())
-        self._dial_errors = LogBackoff()
-        self.say(f"{node} is connected")
-        self.changed.set()
-
-    def _on_disconnect(self, node: NodeId, reason: str) -> None:
-        self._since[node] = (reason, time.monotonic())
-        if not self._has_finished(node):
-            self.warn(f"{node} is gone: {reason}")
-        self.changed.set()
-
-    def _has_finished(self, node: NodeId) -> bool:
-        """Return whether the work with a node is over, so that the end of its connection is no news."""
-        return self.network.is_closing
-
-    def _find_node(self, url: str) -> NodeId:
-        """Return the node that this one dials at host:port."""
-        addresses = self.deployment.addresses.items()
-        return next((node for node, own in addresses if f"{own.host}:{own.port}".lower() == url.lower()), url)
-
     def _on_dial_error(self, url: str, reason: str, pause: float) -> None:
         if self._has_finished(self._find_node(url)):
             return
@@ -224,17 +196,6 @@ class NodeProcess:
         answered = self._has_hinted or "refused:" in reason  # then the other side is there
         self.warn(f"{reason}; again in {pause:.1f} s" + ("" if answered else f" ({format_dial_hints(url)})"))
         self._has_hinted = self._has_hinted or not answered
-
-    async def _wait_until(self, condition: Callable[[], Any], seconds: float | None) -> bool:
-        """Wait until `condition()` holds, which other nodes change; return False if it does not within `seconds`."""
-        try:
-            async with asyncio.timeout(seconds):
-                while not condition():
-                    self.changed.clear()
-                    await self.changed.wait()
-        except TimeoutError:
-            return False
-        return True
 
     async def _wait_for_quorum(self) -> None:
         """Wait for the quorum, and a moment longer for the other nodes. They may also connect later."""
@@ -260,27 +221,6 @@ class NodeProcess:
         """Return whether the run has begun, and this node needs no quorum to take part."""
         return False
 
-    def _count_new_refusals(self) -> dict[NodeId, dict[str, int]]:
-        new = {}
-        for node, reasons in self.network.mailbox(self.id).refused.items():
-            before = self._reported_refusals.get(node, {})
-            if counts := {key: n - before.get(key, 0) for key, n in reasons.items() if n > before.get(key, 0)}:
-                new[node] = counts
-        return new
-
-    def _explain_missing(self, missing: Iterable[NodeId]) -> dict[NodeId, str]:
-        reasons, refused = {}, self._count_new_refusals()
-        for node in missing:
-            reason, since = self._since[node]
-            age = f"{time.monotonic() - since:.0f} s"
-            if node in self.network.lines and node in refused:
-                reasons[node] = f"refused: {', '.join(refused[node])}"
-            elif node in self.network.lines:
-                reasons[node] = "connected, but silent or late"
-            else:
-                reasons[node] = f"{reason}, {age}" if reason == NEVER_CONNECTED else f"{reason or 'gone'}, {age} ago"
-        return reasons
-
     def _record_event(self, event: NodeEvent) -> None:
         self._events.append(event)
 
@@ -291,10 +231,8 @@ class NodeProcess:
         events, self._events = self._events, []
         more |= self._measure_traffic()
         report = RoundReport.of(number, seconds, self.network.linked, events, metrics=metrics, **more)
-        report = replace(report, absent=self._explain_missing(report.missing), refused=self._count_new_refusals())
+        report = replace(report, absent=self._explain_missing(report.missing), refused=self._pop_new_refusals())
         report = self._complete_report(report)
-        refused = self.network.mailbox(self.id).refused
-        self._reported_refusals = {node: dict(reasons) for node, reasons in refused.items()}
         self.history.append(report)
         for sink in self.sinks:
             sink(report)
@@ -303,10 +241,6 @@ class NodeProcess:
 
     def _complete_report(self, report: RoundReport) -> RoundReport:
         return report
-
-    def _measure_traffic(self) -> dict[str, int]:
-        before, self._reported_bytes = self._reported_bytes, self.network.total_bytes
-        return {name: now - then for name, now, then in zip(TRAFFIC, self._reported_bytes, before, strict=True)}
 
     async def _evaluate(self) -> dict[str, float]:
         raise NotImplementedError
@@ -473,16 +407,6 @@ class Follower(NodeProcess):
 
 def format_dial_hints(url: str) -> str:
     return f"is the other side started? does a firewall close the port? is {url} the right address in the file?"
-
-
-def _resolve_key_folder(folder: str | Path | None) -> Path | None:
-    """Return the folder of keys. Raises FederationError if there is no folder, but a secret that all nodes share."""
-    if folder is None and (names := [name for name in SHARED_SECRET_VARIABLES if os.environ.get(name)]):
-        raise FederationError(
-            f"{names[0]} is set, but one secret for all lets each worker pose as any other: "
-            "make a key for each node (byzflow keys new), pass --keys DIR, and unset it"
-        )
-    return None if folder is None else Path(folder)
 
 
 def select_finite_metrics(metrics: Mapping[str, Any]) -> dict[str, float]:

@@ -11,13 +11,13 @@ from typing import Any
 
 from byzflow.aggregation.state import as_checkpoint_error, save_state
 from byzflow.errors import CheckpointError, FederationError
-from byzflow.federation.network.messages import NodeId
 from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.federation.rounds.node_context import call_node, has_method
 from byzflow.federation.runtime import checkpoint
 from byzflow.federation.runtime.model_writer import ModelWriter
 from byzflow.federation.runtime.saved_run import load_checkpoint
+from byzflow.peers.network.messages import NodeId
 
 
 def resolve_peer_folder(folder: str | Path, id: NodeId) -> Path:

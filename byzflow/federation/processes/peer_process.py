@@ -12,17 +12,10 @@ from typing import Any
 
 from byzflow.actors.mailbox import Message
 from byzflow.actors.ref import spawn
-from byzflow.federation.network import protocol
-from byzflow.federation.network.latest import LatestInbox
-from byzflow.federation.network.local import MAX_ROUNDS_AHEAD
-from byzflow.federation.network.messages import NodeId
-from byzflow.federation.network.protocol import Check
-from byzflow.federation.network.tcp import MAX_RESENT_MESSAGES, Handler
 from byzflow.federation.processes.async_context import AsyncContext
 from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.processes.node_process import (
     DEFAULT_DEADLINE_S,
-    NEVER_CONNECTED,
     CatchUpContext,
     Follower,
     Outcome,
@@ -33,6 +26,14 @@ from byzflow.federation.rounds.node_context import has_method
 from byzflow.federation.rounds.schedule import RoundBarrier
 from byzflow.federation.runtime.checkpoint import keep_earlier_checkpoint
 from byzflow.federation.setup import make_aggregator
+from byzflow.peers.catch_up import find_run_progress
+from byzflow.peers.links import NEVER_CONNECTED
+from byzflow.peers.network import protocol
+from byzflow.peers.network.latest import LatestInbox
+from byzflow.peers.network.local import MAX_ROUNDS_AHEAD
+from byzflow.peers.network.messages import NodeId
+from byzflow.peers.network.protocol import Check
+from byzflow.peers.network.tcp import MAX_RESENT_MESSAGES, Handler
 from byzflow.transport.hub import HANDSHAKE_TIMEOUT_S, MAX_BACKOFF_S
 
 CLOSING_MIXES = 2
@@ -210,8 +211,8 @@ class Peer(Follower):
 
     def _handle_vector(self, message: Message) -> None:
         mailbox, f = self.network.mailbox(self.id), self.common.f
-        ahead = sorted(self.network.rounds.values(), reverse=True)
-        target = min(ahead[f], self.deployment.total - 1) if len(ahead) > f else 0  # "done" comes with round = total
+        progress = find_run_progress(self.network.rounds.values(), f)
+        target = min(progress, self.deployment.total - 1)  # "done" comes with round = total
         if target >= mailbox.round + MAX_ROUNDS_AHEAD and not self._over.done():
             self.warn(f"{target - mailbox.round} rounds behind {f + 1} neighbours: on with round {target + 1}")
             mailbox.begin_round(target)

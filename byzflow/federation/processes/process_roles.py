@@ -21,11 +21,6 @@ from byzflow.aggregation import state as memory
 from byzflow.aggregation.server_loss import check_server_loss
 from byzflow.common.metric_names import format_recalls
 from byzflow.errors import CheckpointError, CutShort, FederationError
-from byzflow.federation.network import protocol
-from byzflow.federation.network.local import MAX_ROUNDS_AHEAD
-from byzflow.federation.network.messages import SERVER, NodeId
-from byzflow.federation.network.protocol import Check
-from byzflow.federation.network.tcp import Handler
 from byzflow.federation.processes.buffers import BUFFERS, Claims, SharedBuffers, warn_of_untrained_buffers
 from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.processes.description_agreement import PeerAgreement, ServerAgreement, WorkerAgreement
@@ -50,6 +45,11 @@ from byzflow.federation.runtime.probe_rounds import ProbeRounds
 from byzflow.federation.runtime.saved_run import describe_checkpoint, load_checkpoint
 from byzflow.federation.setup import make_aggregator
 from byzflow.federation.site_metrics import SAMPLES, SiteInbox
+from byzflow.peers.network import protocol
+from byzflow.peers.network.local import MAX_ROUNDS_AHEAD
+from byzflow.peers.network.messages import SERVER, NodeId
+from byzflow.peers.network.protocol import Check
+from byzflow.peers.network.tcp import Handler
 
 DIGEST_TIMEOUT_S = 1.0
 LATE_JOIN_TIMEOUT_S = 6.0

@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Size, Tensor, nn
 
+from byzflow.common.module_arrays import get_saved_buffers
 from byzflow.errors import FederationError, ModelError, NonFiniteRows
-from byzflow.federation.processes.buffers import PREFIX, get_saved_buffers
+from byzflow.federation.processes.buffers import PREFIX
 from byzflow.learning.datasets import Split
 from byzflow.learning.metrics import evaluate
 from byzflow.learning.model_file import copy_state_dict
@@ -120,7 +121,7 @@ class ServerModel:
 
     def state(self) -> dict[str, Tensor]:
         """Return a copy of the model, "vector", of each "buffer/NAME", and of the momentum, "velocity", if any."""
-        arrays = {"vector": self.model.get(), **get_saved_buffers(self.model.module)}
+        arrays = {"vector": self.model.get(), **get_saved_buffers(self.model.module, PREFIX)}
         state = {name: array.clone() for name, array in arrays.items()}
         return state if self.velocity is None else state | {"velocity": self.velocity.clone()}
 
@@ -129,7 +130,7 @@ class ServerModel:
 
         Raises ModelError if it is of another model.
         """
-        buffers = get_saved_buffers(self.model.module) if any(name.startswith(PREFIX) for name in state) else {}
+        buffers = get_saved_buffers(self.model.module, PREFIX) if any(name.startswith(PREFIX) for name in state) else {}
         for name, array in state.items():
             expected = buffers.get(name, self.model.get()).shape
             if name == "velocity":

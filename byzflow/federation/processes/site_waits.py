@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Collection
 
-from byzflow.federation.network.local import DELAY_MEMORY_DEADLINES
-from byzflow.federation.network.messages import NodeId
+from byzflow.peers.network.local import DELAY_MEMORY_DEADLINES
+from byzflow.peers.network.messages import NodeId
 
 
 class WaitBudget:

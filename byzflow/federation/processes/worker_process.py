@@ -9,16 +9,10 @@ from typing import Any
 from byzflow.actors.mailbox import Message
 from byzflow.actors.ref import spawn
 from byzflow.errors import CutShort
-from byzflow.federation.network import protocol
-from byzflow.federation.network.local import MAX_ROUNDS_AHEAD
-from byzflow.federation.network.messages import SERVER, NodeId
-from byzflow.federation.network.protocol import Check
-from byzflow.federation.network.tcp import Handler
 from byzflow.federation.nodes import LearnerNode
 from byzflow.federation.processes.buffers import BUFFERS, SharedBuffers
 from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.processes.node_process import (
-    NEVER_CONNECTED,
     Follower,
     Outcome,
     format_dial_hints,
@@ -28,6 +22,12 @@ from byzflow.federation.rounds.node_context import NodeEvent
 from byzflow.federation.rounds.schedule import RoundBarrier
 from byzflow.federation.runtime.model_writer import VALIDATION
 from byzflow.federation.site_metrics import encode_metrics
+from byzflow.peers.links import NEVER_CONNECTED
+from byzflow.peers.network import protocol
+from byzflow.peers.network.local import MAX_ROUNDS_AHEAD
+from byzflow.peers.network.messages import SERVER, NodeId
+from byzflow.peers.network.protocol import Check
+from byzflow.peers.network.tcp import Handler
 
 LAST_STEPS_TIMEOUT_S = 60.0
 SERVER_RETURN_TIMEOUT_S = 12 * 3600.0  # a worker waits at least so long for a server that was there before

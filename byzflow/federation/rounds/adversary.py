@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 
 from byzflow.errors import ExtraError, FederationError, SpecError, Stopped, WorkerDied, suggest_names
 from byzflow.federation.attack_inputs import Target
-from byzflow.federation.network.messages import Heard, NodeId
 from byzflow.federation.nodes import AttackNode
 from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.federation.rounds.schedule import Run
 from byzflow.operators import ROUND_START, takes_round_start
+from byzflow.peers.network.messages import Heard, NodeId
 from byzflow.topology.analysis import fiedler
 
 if TYPE_CHECKING:

@@ -14,17 +14,18 @@ from byzflow.actors.mailbox import Message
 from byzflow.actors.subtask import Pool
 from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.errors import FederationError, Stopped, WorkerDied, format_error
-from byzflow.federation.network.local import LocalNetwork
-from byzflow.federation.network.messages import Heard, NodeId
-from byzflow.federation.network.quantized import widen
 from byzflow.federation.rounds.adversary import DERIVED_FROM, AdversaryView, Attacker, Audience, Audiences, Observation
-from byzflow.federation.rounds.aggregation import NO_VECTOR, NodeAggregator, Outcome, is_valid_vector, is_vector
+from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.federation.rounds.schedule import RoundBarrier, Run
 from byzflow.ledger import Ledger
 from byzflow.operators import takes_bridges, takes_round_start
+from byzflow.peers.network.local import LocalNetwork
+from byzflow.peers.network.messages import Heard, NodeId
+from byzflow.peers.network.quantized import widen
+from byzflow.peers.vector_aggregator import NO_VECTOR, Outcome, is_valid_vector, is_vector
 
 if TYPE_CHECKING:
-    from byzflow.federation.network.tcp import TcpNetwork
+    from byzflow.peers.network.tcp import TcpNetwork
 
 STEPS = {
     "gradients": ("honest_gradient_for_next_batch", "apply_server_gradient"),

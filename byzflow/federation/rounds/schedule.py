@@ -11,11 +11,11 @@ from random import Random
 from typing import Any
 
 from byzflow.errors import FederationError
-from byzflow.federation.network.messages import NodeId
-from byzflow.federation.network.quantized import quantize
 from byzflow.federation.rounds.virtual_time import Clocks
 from byzflow.learning.description.schema import Description
 from byzflow.learning.linear_solver import LinearSolver
+from byzflow.peers.network.messages import NodeId
+from byzflow.peers.network.quantized import quantize
 from byzflow.registry.policies import NAMED, Policy
 from byzflow.topology.bridges import find_bridges
 from byzflow.topology.mixing_weights import Weights, mixing

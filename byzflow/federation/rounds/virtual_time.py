@@ -8,7 +8,7 @@ from random import Random
 from statistics import median
 from typing import TYPE_CHECKING
 
-from byzflow.federation.network.messages import NodeId
+from byzflow.peers.network.messages import NodeId
 
 if TYPE_CHECKING:
     from byzflow.federation.rounds.schedule import Run

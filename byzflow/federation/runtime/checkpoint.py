@@ -13,7 +13,6 @@ from byzflow.aggregation.history_file import get_history_path
 from byzflow.aggregation.state import ByNode, get_previous_path, has_checkpoint, link_or_copy
 from byzflow.common.old_pickles import make_setstate
 from byzflow.errors import CheckpointError, FederationError, NewerFormat
-from byzflow.federation.network.messages import NodeId
 from byzflow.federation.round_report import restore_history
 from byzflow.federation.rounds.schedule import Run
 from byzflow.federation.runtime.lifecycle import RunState
@@ -21,6 +20,7 @@ from byzflow.federation.runtime.saved_run import describe_checkpoint
 from byzflow.federation.runtime.stored_history import StoredHistory
 from byzflow.learning.model_file import can_create_file, check_model_path, require_safetensors
 from byzflow.operators import Operator
+from byzflow.peers.network.messages import NodeId
 from byzflow.registry.auto import choose_policy, names_auto
 from byzflow.registry.policies import NAMED, RELEASE_KEY, Policy, RunKind
 from byzflow.registry.spec import format_stored_spec

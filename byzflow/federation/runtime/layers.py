@@ -6,9 +6,9 @@ from collections import Counter
 
 from byzflow.aggregation.layers import Layers, needs_layers
 from byzflow.federation.clusters import Grouping
-from byzflow.federation.rounds.aggregation import check_single_layer
 from byzflow.federation.rounds.node_context import call_node, has_method
 from byzflow.federation.runtime.lifecycle import RunState
+from byzflow.peers.vector_aggregator import check_single_layer
 
 
 async def find_layers(state: RunState, grouping: Grouping | None) -> Layers | None:

@@ -8,8 +8,6 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from byzflow.errors import FederationError, QuorumLost, Stopped, WorkerDied, format_error
-from byzflow.federation.network.local import LocalNetwork
-from byzflow.federation.network.messages import NodeId
 from byzflow.federation.round_report import History
 from byzflow.federation.rounds.adversary import AdversaryView
 from byzflow.federation.rounds.node_context import NodeContext
@@ -17,6 +15,8 @@ from byzflow.federation.rounds.schedule import RoundBarrier, Run
 from byzflow.federation.runtime.members import Member
 from byzflow.federation.runtime.supervision import Supervision, Supervisor
 from byzflow.operators import Operator
+from byzflow.peers.network.local import LocalNetwork
+from byzflow.peers.network.messages import NodeId
 
 Program = Callable[[NodeContext], Coroutine[Any, Any, None]]
 STOP_GRACE_S = 0.2

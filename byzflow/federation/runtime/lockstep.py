@@ -16,7 +16,6 @@ from byzflow.aggregation.layers import needs_layers
 from byzflow.engine.stack import is_screened_stackable
 from byzflow.engine.walk import has_state
 from byzflow.errors import FederationError, QuorumLost, format_error
-from byzflow.federation.network.messages import Heard, NodeId
 from byzflow.federation.round_report import Ledgers
 from byzflow.federation.rounds.node_context import NodeContext, NodeEvent, set_scheduled_lr
 from byzflow.federation.runtime.lifecycle import Lifecycle
@@ -24,6 +23,7 @@ from byzflow.federation.runtime.lockstep_batches import aggregate_in_batches, ch
 from byzflow.federation.runtime.lockstep_context import TURN, Exchange, SteppedContext
 from byzflow.federation.runtime.members import Member
 from byzflow.federation.runtime.supervision import Supervision
+from byzflow.peers.network.messages import Heard, NodeId
 from byzflow.topology.topology import Topology
 
 STEP_ORDER = ("begin", "turn", "aggregate", "attack", "recv")  # attacks wait for all that honest nodes send

@@ -19,13 +19,14 @@ from byzflow.aggregation.exclusion import can_exclude
 from byzflow.aggregation.participation import count_neutral_votes
 from byzflow.engine.declared_state import Declaration, get_declared_state, get_sender_state
 from byzflow.engine.stack import StackResult, Vectors, is_screened_stackable, run_screened_stack, run_stack
-from byzflow.federation.network.messages import NodeId
 from byzflow.federation.nodes import AttackNode
 from byzflow.federation.rounds.adversary import AttackVectors, Audience, Audiences
-from byzflow.federation.rounds.aggregation import LagVote, NodeAggregator, Outcome, is_vector
+from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.federation.rounds.node_context import NodeEvent, is_training_attacker
 from byzflow.federation.runtime.lockstep_context import Exchange, SteppedContext
 from byzflow.operators import ROUND_START, Operator, takes_bridges, takes_round_start
+from byzflow.peers.network.messages import NodeId
+from byzflow.peers.vector_aggregator import LagVote, Outcome, is_vector
 from byzflow.registry.spec import parse_attack
 from byzflow.topology.topology import Topology
 

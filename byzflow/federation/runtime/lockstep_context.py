@@ -14,9 +14,9 @@ from numpy.typing import NDArray
 
 from byzflow.engine.stack import Vectors
 from byzflow.errors import QuorumLost
-from byzflow.federation.network.messages import Heard, NodeId
 from byzflow.federation.rounds.adversary import DERIVED_FROM, Attacker
 from byzflow.federation.rounds.node_context import NodeContext
+from byzflow.peers.network.messages import Heard, NodeId
 from byzflow.topology.topology import Topology
 
 if TYPE_CHECKING:

@@ -15,9 +15,9 @@ from byzflow.actors.ref import ActorRef, spawn
 from byzflow.actors.schemes import resolve
 from byzflow.common.old_pickles import make_setstate
 from byzflow.errors import ActorError, FederationError, WorkerDied, format_error
-from byzflow.federation.network.messages import NodeId
 from byzflow.federation.nodes import ByzantineNode
 from byzflow.federation.rounds.node_context import NodeContext, call_node
+from byzflow.peers.network.messages import NodeId
 
 log = logging.getLogger("byzflow")
 

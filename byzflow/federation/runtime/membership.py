@@ -8,12 +8,13 @@ from dataclasses import replace
 from typing import Any, Literal
 
 from byzflow.errors import FederationError
-from byzflow.federation.network.messages import Heard, NodeId
-from byzflow.federation.rounds.aggregation import NodeAggregator, adapt_to_no_own_row
+from byzflow.federation.rounds.aggregation import NodeAggregator
 from byzflow.federation.rounds.node_context import call_node, has_method
 from byzflow.federation.runtime.lifecycle import Lifecycle, RunState
 from byzflow.federation.runtime.members import Member
 from byzflow.federation.runtime.observer import Observer
+from byzflow.peers.network.messages import Heard, NodeId
+from byzflow.peers.vector_aggregator import adapt_to_no_own_row
 from byzflow.topology.repair import add_node, remove_node
 from byzflow.topology.topology import Topology
 from byzflow.topology.varying import Varying

@@ -15,7 +15,6 @@ from byzflow.aggregation.state import link_or_copy
 from byzflow.common.metric_names import compute_sort_key
 from byzflow.common.output_files import check_kind
 from byzflow.errors import ModelError, NotWritten, SpecError
-from byzflow.federation.network.messages import NodeId
 from byzflow.federation.round_report import RoundReport
 from byzflow.federation.rounds.schedule import Run
 from byzflow.federation.runtime.checkpoint import Checkpoint
@@ -24,6 +23,7 @@ from byzflow.learning.linear_solver import State
 from byzflow.learning.model_file import format_load_hint, save_model
 from byzflow.learning.robust_fit import RobustFit, read_fit
 from byzflow.learning.trained_model import DESCRIPTION, read_model_file
+from byzflow.peers.network.messages import NodeId
 
 BEST_KEY = "best"
 VALIDATION = "validation"

@@ -13,13 +13,13 @@ from byzflow.common.metric_names import compute_metric_median
 from byzflow.common.name_lists import join_names
 from byzflow.errors import FederationError, InvalidRun
 from byzflow.federation.clusters import Grouping
-from byzflow.federation.network.messages import NodeId
 from byzflow.federation.round_report import RoundReport, has_failed_with_all_vectors
-from byzflow.federation.rounds.aggregation import NOT_FINITE
 from byzflow.federation.rounds.node_context import NodeEvent, has_method
 from byzflow.federation.runtime.lifecycle import RunState
 from byzflow.federation.runtime.members import Member
 from byzflow.learning.learner import Learner
+from byzflow.peers.network.messages import NodeId
+from byzflow.peers.vector_aggregator import NOT_FINITE
 
 log = getLogger("byzflow")
 BRIEF_METHOD = "evaluate_briefly"

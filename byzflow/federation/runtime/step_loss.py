@@ -11,11 +11,11 @@ from torch import Tensor
 from byzflow.aggregation.server_loss import check_server_loss
 from byzflow.aggregation.validation_loss import ValidationLoss
 from byzflow.errors import FederationError, SpecError
-from byzflow.federation.network.messages import NodeId
 from byzflow.federation.nodes import LearnerNode
 from byzflow.federation.rounds.schedule import Run
 from byzflow.federation.runtime.members import Member
 from byzflow.operators import Operator
+from byzflow.peers.network.messages import NodeId
 
 
 @dataclass(frozen=True)

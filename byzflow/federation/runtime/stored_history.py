@@ -18,8 +18,8 @@ import msgspec
 
 from byzflow.aggregation.history_file import EARLIER, HistoryFile
 from byzflow.errors import CheckpointError
-from byzflow.federation.network.messages import NodeId
 from byzflow.federation.round_report import RoundReport
+from byzflow.peers.network.messages import NodeId
 
 log = getLogger("byzflow")
 MAX_HELD_REPORTS = 50

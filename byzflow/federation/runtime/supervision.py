@@ -16,10 +16,10 @@ from byzflow.actors.round_pool import LOCAL_WORKERS
 from byzflow.actors.subtask import Pool
 from byzflow.common.old_pickles import make_setstate
 from byzflow.errors import ActorError, CheckpointError, FederationError, Stopped, WorkerDied, format_error
-from byzflow.federation.network.messages import NodeId
 from byzflow.federation.rounds.node_context import call_node, has_method
 from byzflow.federation.rounds.schedule import RoundBarrier
 from byzflow.federation.runtime.members import Member, VirtualNode
+from byzflow.peers.network.messages import NodeId
 
 
 class Timeout:

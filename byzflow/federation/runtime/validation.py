@@ -9,12 +9,12 @@ from byzflow.aggregation.declared_sizes import check_sizes, describe_protection
 from byzflow.aggregation.participation import count_required_participants
 from byzflow.aggregation.round_runner import check_trusted
 from byzflow.errors import FederationError, NotEnoughSenders, SpecError, suggest_names
-from byzflow.federation.network.messages import SUPERVISOR, NodeId
 from byzflow.federation.nodes import AttackNode, HonestNode, LearnerNode
 from byzflow.federation.rounds.node_context import STEPS, has_method
 from byzflow.federation.rounds.schedule import Run
 from byzflow.federation.runtime.members import Member
 from byzflow.operators import Operator, takes_round_start
+from byzflow.peers.network.messages import SUPERVISOR, NodeId
 from byzflow.poisoning import CourseAttack
 from byzflow.registry.spec import parse_attack
 from byzflow.topology.mixing_weights import compute_max_byzantine_weight, mixing

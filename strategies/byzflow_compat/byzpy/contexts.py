@@ -14,11 +14,11 @@ from byzflow.actors import ActorRef, here, resolve, spawn
 from byzflow.actors.backend import Backend
 from byzflow.actors.mailbox import Mailbox, Message
 from byzflow.errors import FederationError, Stopped
-from byzflow.federation.network.local import LocalNetwork
-from byzflow.federation.network.messages import NodeId
-from byzflow.federation.network.protocol import Check, Contract
-from byzflow.federation.network.tcp import TcpNetwork
 from byzflow.federation.rounds import node_context
+from byzflow.peers.network.local import LocalNetwork
+from byzflow.peers.network.messages import NodeId
+from byzflow.peers.network.protocol import Check, Contract
+from byzflow.peers.network.tcp import TcpNetwork
 from byzflow.transport.keys import Keys
 from byzflow.transport.wire import Limits, encode_frame
 from byzflow_compat.messages import SEND_TIMEOUT_S, copy_detached, make_node_context

@@ -12,9 +12,9 @@ from typing import Any, Self
 
 from byzflow.actors.mailbox import Mailbox, Message, MessageFilter
 from byzflow.errors import FederationError, NotANeighbour, format_error
-from byzflow.federation.network.local import LocalNetwork
-from byzflow.federation.network.messages import NodeId
 from byzflow.graph import make_single_operator_graph
+from byzflow.peers.network.local import LocalNetwork
+from byzflow.peers.network.messages import NodeId
 from byzflow.topology.repair import remove_node
 from byzflow.topology.topology import Source, Topology, topology
 from byzflow_compat.byzpy.applications import NodeApplication

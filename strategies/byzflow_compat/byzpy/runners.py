@@ -18,12 +18,12 @@ from byzflow.actors import ActorRef
 from byzflow.actors.subtask import Pool
 from byzflow.errors import ArgumentError, FederationError
 from byzflow.federation.federation import Federation
-from byzflow.federation.network.messages import NodeId
 from byzflow.federation.round_report import History, RoundReport
 from byzflow.federation.rounds.adversary import Adversary
 from byzflow.federation.rounds.node_context import call_node, has_method
 from byzflow.federation.runtime.checkpoint import Checkpoint, choose_run_policy
 from byzflow.federation.runtime.supervision import Supervision
+from byzflow.peers.network.messages import NodeId
 from byzflow.registry.auto import describe_choice, replace_auto
 from byzflow.topology import topology as graphs
 from byzflow.topology.topology import Source

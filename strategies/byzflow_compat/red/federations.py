@@ -11,8 +11,8 @@ from typing import Any, ClassVar, Self
 
 from byzflow.errors import FederationError
 from byzflow.federation.clusters import Clusters, Groups
-from byzflow.federation.network.messages import NodeId
 from byzflow.federation.runtime.members import INLINE
+from byzflow.peers.network.messages import NodeId
 from byzflow_compat.red.nodes import VirtualNode
 from byzflow_compat.red.placement import Placement
 from byzflow_compat.red.ray import run_in_thread

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 
 from byzflow.actors import Backend, resolve
 from byzflow.errors import FederationError, Stopped
-from byzflow.federation.network.messages import NodeId
 from byzflow.federation.runtime import members
+from byzflow.peers.network.messages import NodeId
 from byzflow_compat.messages import SEND_TIMEOUT_S, copy_detached
 from byzflow_compat.red.ray import get_remote_options, run_in_thread
 from byzflow_compat.red.remote_handle import RemoteHandle

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from byzflow.actors.schemes import resolve
-from byzflow.federation.network.messages import NodeId
+from byzflow.peers.network.messages import NodeId
 from byzflow_compat.red.resources import UNITS, Resources
 
 

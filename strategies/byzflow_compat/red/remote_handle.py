@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 from byzflow import actors
 from byzflow.actors import mailbox
 from byzflow.errors import ActorError, FederationError, WorkerDied, WorkerGone
-from byzflow.federation.network.messages import NodeId
 from byzflow.graph.session import ExecutionSession
+from byzflow.peers.network.messages import NodeId
 from byzflow_compat.red.ray import run_in_thread
 from byzflow_compat.red.replay import Replay
 from byzflow_compat.red.worker_side import NodeHost

@@ -23,9 +23,9 @@ from byzflow.errors import (
     Stopped,
     WorkerDied,
 )
-from byzflow.federation.network.local import LocalNetwork
-from byzflow.federation.network.messages import SUPERVISOR, NodeId
 from byzflow.graph.session import ExecutionSession
+from byzflow.peers.network.local import LocalNetwork
+from byzflow.peers.network.messages import SUPERVISOR, NodeId
 from byzflow.topology.repair import remove_node
 from byzflow.topology.topology import Source, Topology, topology
 from byzflow_compat.messages import SEND_TIMEOUT_S, make_node_context

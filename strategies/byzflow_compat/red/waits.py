@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from byzflow.actors.mailbox import Message, MessageFilter
-from byzflow.federation.network.messages import NodeId
+from byzflow.peers.network.messages import NodeId
 
 
 @dataclass(eq=False)

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from byzflow.errors import ActorError, FederationError, WireError
-from byzflow.federation.network.quantized import QuantizedVector, get_stored, quantize
+from byzflow.peers.network.quantized import QuantizedVector, get_stored, quantize
 from byzflow.transport.link import Frame
 from byzflow.transport.wire import Limits
 

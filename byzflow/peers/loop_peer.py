@@ -8,29 +8,26 @@ A peer that connects later gets MIXED, the result of the sender's last round.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Collection, Mapping
+from itertools import combinations
 from logging import getLogger
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import torch
 from torch import Tensor
 
 from byzflow.actors.mailbox import Message
-from byzflow.common.numerics import is_finite
 from byzflow.errors import FederationError, QuorumLost
-from byzflow.federation.network.local import FIRST_WAIT_WARNING_S
-from byzflow.federation.network.messages import Heard, NodeId
-from byzflow.federation.network.protocol import Check, Contract, check_no_value
-from byzflow.federation.network.tcp import Handler
-from byzflow.federation.processes.async_context import compute_median_model
-from byzflow.federation.processes.buffers import compute_median_buffer
-from byzflow.federation.processes.deployment import Deployment, format_url
-from byzflow.federation.processes.module_state import State
-from byzflow.federation.processes.node_process import CONNECT_GRACE_S, NodeProcess
-from byzflow.federation.rounds.node_context import NodeEvent
-from byzflow.federation.setup import make_aggregator
+from byzflow.peers.catch_up import compute_median_state, find_run_progress
+from byzflow.peers.first_model import choose_first_state
+from byzflow.peers.links import CONNECT_GRACE_S, Address, LinkedNode, format_url, resolve_key_folder
+from byzflow.peers.mixer import Received, Report
+from byzflow.peers.module_state import ModuleState, State
+from byzflow.peers.network.local import FIRST_WAIT_WARNING_S
+from byzflow.peers.network.messages import NodeId
+from byzflow.peers.network.protocol import Contract, check_no_value
+from byzflow.peers.network.tcp import TcpNetwork
+from byzflow.topology.graph import Topology
 from byzflow.transport.hub import MAX_BACKOFF_S
 
 log = getLogger("byzflow")
@@ -48,15 +45,24 @@ class _Offer(NamedTuple):
     """None from a peer that is too late for the round."""
 
 
-class LoopPeer(NodeProcess):
-    """Await `join`, `mix` and `finish` one at a time, while the network is open. Each leaves its result in `state`."""
+class LoopPeer(LinkedNode):
+    """The stages of a peer. Await them one at a time, while the network is open. Each result is in `state`.
 
-    _resends = False  # that would keep three models
+    `join` comes first, and `finish` last. A round begins with `exchange`. If that returns models, `end_mix` follows.
+    """
 
     def __init__(
-        self, deployment: Deployment, id: int, state: State, layers: Mapping[str, torch.Size], keys: str | Path | None
+        self,
+        id: int,
+        addresses: Mapping[NodeId, Address],
+        contract: Contract,
+        state: State,
+        *,
+        f: int,
+        timeout: float,
+        keys: str | Path | None,
     ) -> None:
-        super().__init__(deployment, id, keys=keys, say=log.info, warn=log.warning)
+        super().__init__(id, addresses, addresses, log.info, log.warning)
         self.state = state
         self.is_over = False
         self._round = 0  # the next one to finish
@@ -66,48 +72,84 @@ class LoopPeer(NodeProcess):
         self._leavers: set[NodeId] = set()
         self._mismatches: dict[NodeId, str] = {}
         self._dial_reasons: dict[NodeId, str] = {}
-        self._f = self.common.f
-        self._quorum = max(1, min(2 * self._f, len(self._offers) - self._f))
-        self._timeout = self.common.rounds.patience or 0.0
-        self._sizes = [shape.numel() for shape in layers.values()]
-        self._aggregator = make_aggregator(deployment.operator, self.common)
-        self._aggregator.layers = dict(layers)
-        self.network.on_mismatch = self._on_mismatch
+        self._f = f
+        self._quorum = max(1, min(2 * f, len(self._offers) - f))
+        self._timeout = timeout
+        self.network = self._make_network(id, contract, keys)
 
-    async def join(self) -> None:
+    @property
+    def finished_mixes(self) -> int:
+        """Those of the run, which this peer may have joined late."""
+        return max(self._round - 1, 0)
+
+    async def join(self, module: ModuleState) -> None:
         """Agree on a first model, or catch up with a run that has begun."""
         await self._wait_for_peers()
         oldest = [min(offers.items()) for offers in self._offers.values() if offers]
-        rounds = sorted((round for round, offer in oldest if offer.type != FIRST), reverse=True)
-        if len(rounds) > self._f:
-            self._round = rounds[self._f]
+        started = [(round, offer) for round, offer in oldest if offer.type != FIRST]
+        if len(started) > self._f:
+            self._round = find_run_progress((round for round, _ in started), self._f)
             self.say(f"the run has begun: continuing after round {self._round}")
-            state = await asyncio.to_thread(self._compute_median, [offer for _, offer in oldest if offer.type != FIRST])
+            state = await self._compute_median([offer for _, offer in started])
         else:
-            state = await asyncio.to_thread(self._choose_first, [offer for _, offer in oldest])
+            others = [offer.state for _, offer in oldest if offer.state]
+            state = await asyncio.to_thread(choose_first_state, module, self.state, others, self._f)
         self._end_round(state)
 
-    async def mix(self, state: State, type: str = TRAINED) -> None:
-        """Run one round with this state of the user's model."""
-        began = time.perf_counter()
-        offers = await self._exchange(_Offer(type, state))
+    async def exchange(self, state: State, type: str = TRAINED) -> Received | None:
+        """Return the models to mix with this one. If the peer follows the others instead, the round ends with None."""
+        offers = await self._exchange_offers(_Offer(type, state))
         done = self._leavers | {node for node, offer in offers.items() if offer.type == DONE}
         self.is_over = len(done) > self._f or done >= offers.keys()
         is_behind = offers[self.id].state is None or sum(offer.type == MIXED for offer in offers.values()) > self._f
         if self.is_over or is_behind or type == DONE:
-            self._end_round(await asyncio.to_thread(self._compute_median, offers.values()))
-        else:
-            mixed = await asyncio.to_thread(self._aggregate, state, offers)
-            await self._publish_report(self._round - 1, time.perf_counter() - began)
-            self._end_round(mixed)
-        if self.is_over:
-            self.network.post(tuple(self._offers), LEAVING, None, self._round)
+            self._end_round(await self._compute_median(offers.values()))
+            if self.is_over:
+                self.network.post(tuple(self._offers), LEAVING, None, self._round)
+            return None
+        trained = {node: offer.state for node, offer in offers.items() if offer.state and offer.type == TRAINED}
+        missing = tuple(node for node in self._offers if node not in offers)
+        following = tuple(node for node in offers if node not in trained)
+        return Received(self.finished_mixes, self.state, trained, missing, following)
+
+    async def end_mix(self, received: Received, state: State, report: Report) -> Report:
+        """End the round with the mixed state. Return the mixer's report, with what the connections have shown."""
+        self._end_round(state)
+        facts = {"connected": self.network.linked, **self._measure_traffic(), **report}
+        facts["missing"] = received.missing
+        facts["absent"] = self._explain_missing(received.missing)
+        facts["refused"] = self._pop_new_refusals()
+        return facts
 
     async def finish(self, state: State) -> None:
         """Follow the peers that still train, until the run is over."""
         while not self.is_over:
-            await self.mix(state, DONE)
+            await self.exchange(state, DONE)
             state = self.state
+
+    def _make_network(self, id: int, contract: Contract, keys: str | Path | None) -> TcpNetwork:
+        """Of two peers, the later one in the list dials the other."""
+        nodes = tuple(self._addresses)
+        urls = {node: format_url(str(at.host), at.port or 0) for node, at in self._addresses.items()}
+        own = self._addresses[id]
+        accepts: dict[str, Any] = dict.fromkeys(STATE_TYPES, (self._check_state, self._keep_offer))
+        accepts[LEAVING] = check_no_value, self._note_leaver
+        network = TcpNetwork(
+            id,
+            Topology(nodes, tuple(combinations(nodes, 2))),
+            contract,
+            accepts,
+            listen=None if id == nodes[-1] else format_url(own.bind_host, own.port or 0),
+            dial={node: urls[node] for node in nodes[:id]},
+            names={f"node-{node}": node for node in nodes},
+            keys=resolve_key_folder(keys),
+            on_link=self._on_connect,
+            on_end=self._on_disconnect,
+            on_trouble=self._on_dial_error,
+            linger=self._timeout,
+        )
+        network.on_mismatch = self._on_mismatch
+        return network
 
     async def _wait_for_peers(self) -> None:
         def have_all_answered() -> bool:
@@ -131,9 +173,9 @@ class LoopPeer(NodeProcess):
         if self._list_absent():
             self.warn(f"starting without {self._describe_absent()}")
 
-    async def _exchange(self, own: _Offer) -> dict[NodeId, _Offer]:
+    async def _exchange_offers(self, own: _Offer) -> dict[NodeId, _Offer]:
         """Send an offer, and return those of its round. A peer that is behind f + 1 others skips to their round."""
-        progress = sorted(max(offers, default=0) for offers in self._offers.values())[-1 - self._f]
+        progress = find_run_progress((max(offers, default=0) for offers in self._offers.values()), self._f)
         if progress > self._round or len(self._leavers) > self._f:
             self.warn("this peer missed a round, and takes the model of the others: if it is slow, raise their timeout")
             self._round = max(progress, self._round)
@@ -159,43 +201,9 @@ class LoopPeer(NodeProcess):
         for node, offers in self._offers.items():
             self._offers[node] = {round: offer for round, offer in offers.items() if round >= self._round}
 
-    def _aggregate(self, own: State, offers: Mapping[NodeId, _Offer]) -> State:
-        trained = {node: offer.state for node, offer in offers.items() if offer.state and offer.type == TRAINED}
-        models = {node: state.parameters for node, state in trained.items() if node != self.id}
-        missing = tuple(node for node in self._offers if node not in models)
-        heard = Heard(models, missing, lost=frozenset(offers.keys() - trained.keys()))
-        error = ""
-        if not is_finite(own.parameters):
-            error = "its own model holds NaN or Inf"
-            self.warn(f"round {self._round}: this peer's model holds NaN or Inf, so its last training is discarded")
-            own = self.state
-        # If each peer took the weight of the absent ones itself, the models would drift apart.
-        weights = dict.fromkeys(trained, 1 / max(len(trained), 2 * self._f + 1))
-        self._aggregator.round_index = self._round - 1
-        start = self.state.parameters if self._f else None  # with f=0, "auto" is the mean
-        outcome = self._aggregator.aggregate(heard, (self.id, own.parameters), weights, start=start)
-        self._record_event(NodeEvent(self.id, self._round - 1, outcome, error))
-        buffers = compute_median_buffer(self.state.buffers, [state.buffers for state in trained.values()], self._f)
-        return State(own.parameters if outcome.value is None else outcome.value, buffers)
-
-    def _compute_median(self, offers: Collection[_Offer]) -> State:
+    async def _compute_median(self, offers: Collection[_Offer]) -> State:
         states = [offer.state for offer in offers if offer.state]
-        parameters = compute_median_model([state.parameters for state in states], self.state.parameters, self._f)
-        buffers = compute_median_buffer(self.state.buffers, [state.buffers for state in states], self._f)
-        return State(parameters, buffers)
-
-    def _choose_first(self, others: Collection[_Offer]) -> State:
-        """Return the median, with the median norm in each array, because a median of random arrays is too small."""
-        offers = [_Offer(FIRST, self.state), *others]
-        median = self._compute_median(offers)
-        models = [offer.state.parameters for offer in offers if offer.state and is_finite(offer.state.parameters)]
-        models += [self.state.parameters] * (2 * self._f + 1 - len(models))
-        layers = [model.split_with_sizes(self._sizes) for model in (median.parameters, *models)]
-        for part, *arrays in zip(*layers, strict=True):
-            factor = torch.stack([array.norm() for array in arrays]).median() / part.norm()
-            if factor.isfinite():
-                part *= factor
-        return median
+        return await asyncio.to_thread(compute_median_state, states, self.state, self._f)
 
     def _list_absent(self) -> set[NodeId]:
         return {node for node, offers in self._offers.items() if max(offers, default=-1) < self._round}
@@ -217,10 +225,6 @@ class LoopPeer(NodeProcess):
 
     def _send_offer(self, receivers: Collection[NodeId], offer: _Offer, round: int) -> None:
         self.network.post(tuple(receivers), offer.type, offer.state and list(offer.state), round)
-
-    def _list_message_checks(self, check_vector: Check) -> dict[str, Check | tuple[Check, Handler]]:
-        checks: dict[str, Any] = dict.fromkeys(STATE_TYPES, (self._check_state, self._keep_offer))
-        return checks | {LEAVING: (check_no_value, self._note_leaver)}
 
     def _check_state(self, contract: Contract, value: Any) -> str | None:
         match value:
@@ -279,7 +283,3 @@ class LoopPeer(NodeProcess):
             return
         if self._dial_errors.should_log((url, reason)):
             self.warn(f"node {node}: {reason}")
-
-    def _choose_listen_url(self, keys: Path | None, plain: bool) -> str:
-        own = self.deployment.addresses[self.id]
-        return format_url(own.bind_host, own.port or 0)

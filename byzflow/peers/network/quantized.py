@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from byzflow.federation.network.messages import NodeId
+from byzflow.peers.network.messages import NodeId
 
 
 @dataclass(slots=True, eq=False)

@@ -16,11 +16,11 @@ from torch import Tensor
 from byzflow.actors.mailbox import Message, estimate_nbytes
 from byzflow.common.old_pickles import make_setstate
 from byzflow.errors import ActorError, FederationError, LinkClosed, MailboxFull, Stopped, WireError, sanitize_text
-from byzflow.federation.network.description_frames import DESCRIBE, find_other_stage, read_description, send_description
-from byzflow.federation.network.local import LocalNetwork, NodeMailbox, Traffic
-from byzflow.federation.network.messages import NodeId
-from byzflow.federation.network.protocol import BUSY, READING_TERMS, REGISTERED, Check, Contract, OtherReading
-from byzflow.federation.network.quantized import get_stored, widen
+from byzflow.peers.network.description_frames import DESCRIBE, find_other_stage, read_description, send_description
+from byzflow.peers.network.local import LocalNetwork, NodeMailbox, Traffic
+from byzflow.peers.network.messages import NodeId
+from byzflow.peers.network.protocol import BUSY, READING_TERMS, REGISTERED, Check, Contract, OtherReading
+from byzflow.peers.network.quantized import get_stored, widen
 from byzflow.topology.topology import Topology
 from byzflow.topology.varying import Varying
 from byzflow.transport.hub import HANDSHAKE_TIMEOUT_S, Hub, OnTrouble

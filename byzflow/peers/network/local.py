@@ -13,8 +13,8 @@ from typing import Any
 from byzflow.actors.mailbox import Mailbox, Message
 from byzflow.common.name_lists import join_names
 from byzflow.errors import FederationError, MailboxFull, NotANeighbour, QuorumLost
-from byzflow.federation.network.messages import SUPERVISOR, Heard, NodeId
-from byzflow.federation.network.quantized import wrap_values
+from byzflow.peers.network.messages import SUPERVISOR, Heard, NodeId
+from byzflow.peers.network.quantized import wrap_values
 from byzflow.topology.topology import Topology
 from byzflow.topology.varying import Varying
 

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from byzflow.actors.mailbox import Message
-from byzflow.federation.network.local import MAX_TYPES_PER_SENDER
-from byzflow.federation.network.messages import Heard, NodeId
+from byzflow.peers.network.local import MAX_TYPES_PER_SENDER
+from byzflow.peers.network.messages import Heard, NodeId
 
 
 class _Entry(NamedTuple):

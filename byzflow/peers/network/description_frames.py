@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from byzflow.errors import LinkClosed
-from byzflow.federation.network.protocol import Contract, Term
+from byzflow.peers.network.protocol import Contract, Term
 from byzflow.transport.link import Frame
 from byzflow.transport.socket_link import SocketLink
 

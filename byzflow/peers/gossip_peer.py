@@ -5,33 +5,36 @@ from __future__ import annotations
 import asyncio
 import math
 import threading
-from collections.abc import Coroutine, Sequence
+import time
+from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from logging import INFO, WARNING, getLogger
 from numbers import Integral
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
+import torch
 from torch import nn
 
-from byzflow.aggregation.participation import resolve_aggregator
-from byzflow.aggregation.tolerance import DEFAULT_FRACTION
 from byzflow.common.numerics import is_finite
+from byzflow.common.output_files import prepare_rounds_file
 from byzflow.errors import ActorError, ArgumentError, FederationError, ModelError, SpecError
-from byzflow.federation.federation import build_graph
-from byzflow.federation.network.messages import NodeId
-from byzflow.federation.processes.deployment import Address, Deployment
-from byzflow.federation.processes.loop_peer import LoopContract, LoopPeer
-from byzflow.federation.processes.module_state import ModuleState, compute_hash
-from byzflow.federation.round_report import History
-from byzflow.federation.rounds.schedule import Rounds, Run
+from byzflow.operators import Operator
+from byzflow.peers.links import Address
+from byzflow.peers.loop_peer import LoopContract, LoopPeer
+from byzflow.peers.mixer import MixOptions, make_mixer
+from byzflow.peers.module_state import ModuleState, compute_hash
+from byzflow.peers.network.messages import NodeId
+from byzflow.peers.peer_log import PeerLog
+from byzflow.registry.auto import is_auto_alone
 from byzflow.transport.address import is_loopback, parse_address
 from byzflow.transport.keys import Keys
 from byzflow.verdicts.verdict import Verdict, needs_attention
 
 log = getLogger("byzflow")
 DEFAULT_TIMEOUT_S = 600.0
+Result = TypeVar("Result")
 
 
 class GossipPeer:
@@ -43,32 +46,42 @@ class GossipPeer:
 
     Parameters
     ----------
-    model : the module. Its trainable parameters are mixed with "auto", and the buffers of its state dict become
-        medians. Frozen parameters are not sent, and must be equal at all peers.
+    model : the module. Its trainable parameters and the buffers of its state dict are mixed. Frozen parameters are not
+        sent, and must be equal at all peers.
     peers : the "host:port" of each peer, including this one. All peers need the same list.
     index : the position of this peer in `peers`.
     f : the number of faulty peers to tolerate. It needs 2f + 1 peers. Default: a fifth of them, rounded up.
     keys : this peer's folder from `byzflow keys`, which trusts peer k as "node-k". Required beyond loopback.
     timeout : the seconds to wait for the other peers, at the start and in each round.
     bind_host : the local address at which to listen, as behind NAT. Default: this peer's host in `peers`.
+    aggregator : "auto" (recommended), a name, a chain or an operator. A gossip rule gets the models. Any other gets
+        their changes since this peer's last mix, as in a `RobustServer`.
+    sizes : the verified number of examples of each peer, in the order of `peers`. "auto" is then the server's rule.
+    validation_loss : a `ValidationLoss`, or a function from a state dict to its loss, as a server's `server_loss`.
+        Its samples must cover the data of all sites. Pass it at all peers.
+    audit_file : a .jsonl file of this peer, to which each round is appended for `byzflow report` and `watch`.
 
     Attributes
     ----------
+    round : the number of mixes that the run has finished. After a restart, continue your loop from it.
     finished : whether the run is over. Further training in the block is discarded.
 
     Raises
     ------
-    FederationError : more than f peers have another architecture, peer list or f.
+    FederationError : more than f peers have another architecture, peer list, f, aggregator or sizes.
     QuorumLost : too few peers have answered within `timeout`.
 
     >>> import byzflow
     >>> def train(model, train_one_epoch, index):  # in three processes
     ...     with byzflow.GossipPeer(model, ["127.0.0.1:9000", "127.0.0.1:9001", "127.0.0.1:9002"], index) as peer:
-    ...         for epoch in range(20):
+    ...         for epoch in range(peer.round, 20):
     ...             train_one_epoch(model)
     ...             peer.mix()
     ...     return byzflow.make_verdict(peer)
     """
+
+    _file: Path | None = None
+    round = 0
 
     def __init__(
         self,
@@ -80,6 +93,10 @@ class GossipPeer:
         keys: str | Path | None = None,
         timeout: float = DEFAULT_TIMEOUT_S,
         bind_host: str | None = None,
+        aggregator: str | Operator = "auto",
+        sizes: Sequence[float] | None = None,
+        validation_loss: Callable[[Any], Any] | None = None,
+        audit_file: str | Path | None = None,
     ) -> None:
         if not isinstance(model, nn.Module):
             raise ArgumentError(f"model must be a torch.nn.Module, got {type(model).__name__}")
@@ -87,35 +104,41 @@ class GossipPeer:
         count = len(self._addresses)
         if not isinstance(index, int | Integral) or not 0 <= index < count:
             raise SpecError(f"index must be this peer's position in peers, an int from 0 to {count - 1}, got {index!r}")
-        if f is None:
-            f = math.ceil(round(DEFAULT_FRACTION * count, 9))
-        self._operator = resolve_aggregator("auto", f, own=True)
-        if count <= 2 * f:
-            raise SpecError(f"f={f} needs {2 * f + 1} peers, got {count}: add peers, or pass f={(count - 1) // 2}")
+        self._options = MixOptions(aggregator, f, _list_sizes(sizes), validation_loss)
+        self._f = int(make_mixer(self._options, index, count).f)
         if not isinstance(timeout, int | float) or not 0 < timeout < math.inf:
             raise SpecError(f"timeout must be a finite number of seconds > 0, got {timeout!r}")
         _check_keys(keys, self._addresses, index)
         self._model = model
         self._index = int(index)
-        self._f = int(f)
         self._keys = keys
         self._timeout = float(timeout)
-        self._history = History()
+        if audit_file is not None:
+            self._file = prepare_rounds_file(audit_file)
+        self._log = PeerLog()
         self._thread: _NetworkThread | None = None
         self.finished = False
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        if "_history" in state:  # of version 0.12
+            self._options = MixOptions(f=self._f)
+            self._log = PeerLog(reports=[vars(report) for report in state["_history"]])
 
     def __enter__(self) -> Self:
         if self._thread is not None:
             raise FederationError("this GossipPeer has joined already: use one `with` block at a time")
         self._module = ModuleState(self._model)
+        self._mixer = make_mixer(self._options, self._index, len(self._addresses))
         peer = self._make_peer()
-        self._history = peer.history
+        self._log = PeerLog(self._file, self._options.sizes is None and is_auto_alone(self._options.aggregator))
         self.finished = False
         self._thread = _NetworkThread(peer)
         try:
             self._thread.open()
-            self._thread.call(peer.join())
+            self._thread.call(peer.join(self._module))
             self._module.load(peer.state)
+            self.round = peer.finished_mixes
         except BaseException:
             self._close()
             raise
@@ -127,7 +150,8 @@ class GossipPeer:
             raise FederationError("mix() needs connected peers: call it inside `with GossipPeer(...) as peer:`")
         peer = self._thread.peer
         if not self.finished:
-            self._thread.call(peer.mix(self._module.read()))
+            self._run_round(self._thread)
+            self.round = peer.finished_mixes
             self.finished = peer.is_over
             if self.finished:
                 log.warning("more than f=%d peers have finished, so further training here is discarded", self._f)
@@ -146,7 +170,23 @@ class GossipPeer:
             self._close()
 
     def __verdict__(self) -> Verdict | None:
-        return self._history.__verdict__()
+        return self._log.judge()
+
+    def _run_round(self, thread: _NetworkThread) -> None:
+        """The mixer runs on the user's thread, because a validation loss uses the module and its device."""
+        began = time.perf_counter()
+        own = self._module.read()
+        received = thread.call(thread.peer.exchange(own))
+        if received is None:
+            return
+        with torch.autocast("cpu", enabled=False):
+            mixed, report = self._mixer.mix(self._module, received)
+        if not is_finite(own.parameters):
+            report["errors"] = {self._index: "its own model holds NaN or Inf"}
+            problem = "this peer's model holds NaN or Inf, so its last training is discarded"
+            log.warning("round %d: %s", received.round + 1, problem)
+        report = thread.call(thread.peer.end_mix(received, mixed, report))
+        self._log.add_round(received, report | {"seconds": time.perf_counter() - began})
 
     def _close(self) -> None:
         assert self._thread is not None
@@ -160,16 +200,14 @@ class GossipPeer:
         state = self._module.read()
         if not is_finite(state.parameters):
             raise ModelError("the model's parameters hold NaN or Inf: initialize them before the peer joins")
-        ids = tuple(self._addresses)
-        graph = build_graph("complete", ids, 0)
-        rounds = Rounds(deadline=self._timeout, patience=self._timeout)
-        run = Run(lambda: graph, frozenset(ids), self._f, rounds=rounds)
         listed = [(address.host, address.port) for address in self._addresses.values()]
-        terms: dict[str, Any] = {"the peer list": f"{len(ids)} addresses, hash {compute_hash(listed)}", "f": self._f}
+        peer_list = f"{len(listed)} addresses, hash {compute_hash(listed)}"
+        terms: dict[str, Any] = {"the peer list": peer_list, "f": self._f} | self._mixer.terms | self._module.describe()
         numbers = len(state.parameters) + len(state.buffers)
-        contract = LoopContract("GossipPeer", "", numbers, state.parameters.dtype, terms | self._module.describe())
-        plan = Deployment(run, self._operator, contract, lambda _: None, addresses=self._addresses, evaluate_every=0)
-        return LoopPeer(plan, self._index, state, self._module.layers, self._keys)
+        contract = LoopContract("GossipPeer", "", numbers, state.parameters.dtype, terms)
+        return LoopPeer(
+            self._index, self._addresses, contract, state, f=self._f, timeout=self._timeout, keys=self._keys
+        )
 
 
 class _NetworkThread:
@@ -188,10 +226,10 @@ class _NetworkThread:
         self._thread.start()
         self._opened.result()
 
-    def call(self, work: Coroutine[Any, Any, None]) -> None:
+    def call(self, work: Coroutine[Any, Any, Result]) -> Result:
         result = asyncio.run_coroutine_threadsafe(work, self._loop)
         try:
-            result.result()
+            return result.result()
         finally:
             result.cancel()  # after Ctrl-C
 
@@ -236,6 +274,15 @@ def _parse_peers(peers: Sequence[str], bind_host: str | None) -> dict[NodeId, Ad
             raise SpecError(f"peers lists {text} twice: give each peer its own host or port")
         addresses[index] = address
     return addresses
+
+
+def _list_sizes(sizes: Any) -> tuple[float, ...] | None:
+    if sizes is None:
+        return None
+    numbers = sizes.tolist() if hasattr(sizes, "tolist") else sizes
+    if isinstance(numbers, str) or not isinstance(numbers, Sequence):
+        raise ArgumentError(f"sizes must be a list with the number of examples of each peer, got {sizes!r:.80}")
+    return tuple(numbers)
 
 
 def _check_keys(keys: str | Path | None, addresses: dict[NodeId, Address], index: int) -> None:

@@ -9,9 +9,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from byzflow.common.module_arrays import check_arrays, get_saved_buffers
 from byzflow.errors import ModelError
-from byzflow.federation.processes.buffers import get_saved_buffers
-from byzflow.learning.model_vector import describe_arrays
 
 HASH_DIGITS = 8  # a hash only has to reveal a mistake
 
@@ -27,13 +26,15 @@ class ModuleState:
     """Copies a module's state out and in. Its tensors keep their storage, device and dtype."""
 
     def __init__(self, module: nn.Module) -> None:
-        describe_arrays(module)  # refuses lazy, sparse and complex arrays
+        check_arrays(module)
         self._module = module
         trained = {name: array for name, array in module.named_parameters() if array.requires_grad}
         if not trained:
             raise ModelError(f"{type(module).__name__} has no trainable parameters: unfreeze those that peers mix")
         self.layers = _list_shapes(trained)
         self._buffer_shapes = _list_shapes(get_saved_buffers(module))
+        self._buffer_dtypes = [_widen_dtype(array.dtype) for array in get_saved_buffers(module).values()]
+        self.buffer_names = list(self._buffer_shapes)
         has_doubles = any(array.dtype is torch.float64 for array in trained.values())
         self._dtype = torch.float64 if has_doubles else torch.float32
 
@@ -62,6 +63,18 @@ class ModuleState:
             for array, part in _pair_parts(arrays, vector):
                 array.copy_(part.to(array.dtype))
 
+    def name_arrays(self, state: State) -> dict[str, Tensor]:
+        """Return a state as the part of a state dict that it holds. The parameters are views."""
+        arrays = _split_vector(state.parameters, self.layers)
+        buffers = _split_vector(state.buffers, self._buffer_shapes)
+        for (name, buffer), dtype in zip(buffers.items(), self._buffer_dtypes, strict=True):
+            arrays[name] = buffer.to(dtype)
+        return arrays
+
+    def join_arrays(self, arrays: Mapping[str, Tensor]) -> State:
+        parameters = _flatten([arrays[name] for name in self.layers], self._dtype)
+        return State(parameters, _flatten([arrays[name] for name in self._buffer_shapes], torch.float64))
+
     def _list_arrays(self) -> tuple[list[Tensor], list[Tensor]]:
         named = self._module.named_parameters()
         parameters: dict[str, Tensor] = {
@@ -82,6 +95,15 @@ def compute_hash(value: Any) -> str:
 
 def _list_shapes(arrays: Mapping[str, Tensor]) -> dict[str, torch.Size]:
     return {name: array.shape for name, array in arrays.items()}
+
+
+def _widen_dtype(dtype: torch.dtype) -> torch.dtype:
+    return torch.promote_types(dtype, torch.float32) if dtype.is_floating_point else dtype
+
+
+def _split_vector(vector: Tensor, shapes: Mapping[str, torch.Size]) -> dict[str, Tensor]:
+    parts = vector.split_with_sizes([shape.numel() for shape in shapes.values()])
+    return {name: part.view(shape) for (name, shape), part in zip(shapes.items(), parts, strict=True)}
 
 
 def _pair_parts(arrays: list[Tensor], vector: Tensor) -> Iterable[tuple[Tensor, Tensor]]:

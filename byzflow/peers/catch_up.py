@@ -1,0 +1,44 @@
+"""How a peer follows others of which f may lie: the round that the run has reached, and its model."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from byzflow.aggregation.participation import resolve_aggregator
+from byzflow.peers.module_state import State
+from byzflow.peers.vector_aggregator import is_valid_vector
+
+
+def find_run_progress(claimed_rounds: Iterable[int], f: int) -> int:
+    """Return the latest round that f + 1 peers have reached, so at least one honest peer; 0 if there is none."""
+    latest_first = sorted(claimed_rounds, reverse=True)
+    return latest_first[f] if len(latest_first) > f else 0
+
+
+def compute_median_state(states: Sequence[State], own: State, f: int) -> State:
+    parameters = compute_median_model([state.parameters for state in states], own.parameters, f)
+    return State(parameters, compute_median_buffer(own.buffers, [state.buffers for state in states], f))
+
+
+def compute_median_model(models: Iterable[Any], own: Tensor, f: int) -> Tensor:
+    """Return the median of the finite models. Copies of `own` fill them up to 2f + 1, so that honest ones bound it."""
+    rows = [model.to(own) for model in models if is_valid_vector(model, own)]
+    rows += [own] * (2 * f + 1 - len(rows))
+    median: Tensor = resolve_aggregator("median", f)(rows)
+    return median
+
+
+def compute_median_buffer(last: Tensor, claims: Sequence[Tensor], f: int) -> Tensor:
+    """Return the median, element by element; the lower one for integers. A claim with new NaN or Inf does not count.
+
+    The last value fills the places up to 2f + 1, so f workers cannot choose the result, however many others are late.
+    """
+    rows = [claim for claim in claims if (claim.isfinite() | (claim == last)).all()]
+    rows += [last] * (2 * f + 1 - len(rows))
+    ordered = torch.stack(rows).sort(0).values
+    low, high = ordered[(len(rows) - 1) // 2], ordered[len(rows) // 2]
+    return torch.where(low == high, low, low / 2 + high / 2) if last.is_floating_point() else low.clone()

@@ -1,0 +1,197 @@
+"""One mix of a peer: from the models of a round to the next model, and to the findings on their senders."""
+
+from __future__ import annotations
+
+import glob
+import math
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from byzflow.aggregation.participation import count_required_participants, resolve_aggregator
+from byzflow.aggregation.round_runner import RoundRunner
+from byzflow.aggregation.tolerance import DEFAULT_FRACTION
+from byzflow.common.numerics import is_finite
+from byzflow.errors import ArgumentError, RowsError, SpecError
+from byzflow.operators import Operator, takes_round_start
+from byzflow.peers.catch_up import compute_median_buffer
+from byzflow.peers.module_state import ModuleState, State, compute_hash
+from byzflow.peers.network.messages import Heard, NodeId
+from byzflow.peers.vector_aggregator import VectorAggregator
+from byzflow.registry.auto import USE_AUTO, choose_policy, is_auto_alone, is_bare_auto, replace_auto
+from byzflow.registry.spec import parse_aggregator
+from byzflow.server import RobustServer
+
+HOST = "GossipPeer"
+PEER_ADVICE = {
+    r", or data\.server_share in a config file|\. Or check these clients, and add them to trusted_nodes": "",
+    "Give the server": "Give each peer",
+    "server_loss": "validation_loss",
+}
+"""A server's options in its messages, and those that a peer has in their place."""
+Report = dict[str, Any]
+"""Fields of a `RoundReport`."""
+
+
+@dataclass(frozen=True)
+class Received:
+    """The input of a mix. `start` is the result of this peer's last one."""
+
+    round: int
+    start: State
+    trained: Mapping[NodeId, State]
+    """They include this peer's own."""
+    missing: tuple[NodeId, ...]
+    following: tuple[NodeId, ...]
+    """The peers that have answered without a trained model, because they have finished or catch up."""
+
+
+@dataclass(frozen=True)
+class MixOptions:
+    """The arguments of `GossipPeer` that choose its rule. `f` is the given one."""
+
+    aggregator: str | Operator = "auto"
+    f: int | None = None
+    sizes: Sequence[float] | None = None
+    validation_loss: Callable[[Any], Any] | None = None
+
+    @property
+    def has_server_options(self) -> bool:
+        return self.sizes is not None or self.validation_loss is not None
+
+    @property
+    def is_default(self) -> bool:
+        """Whether "auto" stands for its gossip rule."""
+        return is_bare_auto(self.aggregator) and not self.has_server_options
+
+
+def make_mixer(options: MixOptions, index: int, count: int) -> GossipMixer | ServerMixer:
+    """Return the mixer of one of `count` peers. Raises a ByzflowError for options that cannot work."""
+    _check_options(options, count)
+    f = options.f
+    if f is None:
+        f = math.ceil(round(DEFAULT_FRACTION * count, 9))
+    resolve_aggregator("auto", f, own=True)  # checks f
+    policy = choose_policy(options.aggregator, "peer" if options.is_default else "server")
+    aggregator = replace_auto(options.aggregator, policy, f)
+    operator = parse_aggregator(aggregator, f)
+    rule_f: int | None = f
+    if options.f is None and operator.made_for is not None:
+        rule_f = f = operator.made_for
+    elif options.f is None and operator.bounds(2 * f + 1, f, None).breakdown == 0:
+        rule_f = None  # as for the mean
+    if count <= 2 * f:
+        raise SpecError(f"f={f} needs {2 * f + 1} peers, got {count}: add peers, or pass f={(count - 1) // 2}")
+    mixer: GossipMixer | ServerMixer
+    if options.is_default or operator.starts_from_own:
+        mixer = GossipMixer(options, resolve_aggregator(aggregator, rule_f, own=True), f, index)
+    else:
+        is_adaptive = options.f is None and is_auto_alone(options.aggregator)
+        mixer = ServerMixer(options, None if is_adaptive else rule_f, f)
+    required = count_required_participants(mixer.operator, f)
+    if count < required:
+        raise SpecError(f"{mixer.operator} needs {required} peers, got {count}: add peers, lower f, or {USE_AUTO}")
+    return mixer
+
+
+def _check_options(options: MixOptions, count: int) -> None:
+    if not isinstance(options.aggregator, str | Operator):
+        raise ArgumentError(f'aggregator must be a name such as "auto", or an operator, got {options.aggregator!r:.80}')
+    if options.sizes is not None and len(options.sizes) != count:
+        raise SpecError(f"sizes needs one number for each of the {count} peers, got {len(options.sizes)}")
+    if options.validation_loss is not None and not callable(options.validation_loss):
+        kind = type(options.validation_loss).__name__
+        raise ArgumentError(f"validation_loss must be a ValidationLoss, or a function of a state dict, got {kind}")
+
+
+class GossipMixer:
+    """Mixes whole models with a rule that starts from the peer's own. The buffers become medians."""
+
+    def __init__(self, options: MixOptions, operator: Operator, f: int, index: int) -> None:
+        if options.has_server_options:
+            option = "validation_loss" if options.sizes is None else "sizes"
+            raise SpecError(f"{operator} is a gossip rule, and would ignore {option}: remove that, or {USE_AUTO}")
+        if "losses" in operator.accepts:
+            remedy = f"{USE_AUTO} with validation_loss"
+            raise SpecError(f"{operator} needs each model's loss on a training batch, which a peer lacks: {remedy}")
+        if operator.mixes_first:
+            raise SpecError(f"{operator} mixes before the local step, and a peer mixes after it: {USE_AUTO}")
+        self.operator = operator
+        self.f = f
+        self.terms = {} if options.is_default else {"the aggregator": str(operator)}
+        self._index = index
+        self._aggregator = VectorAggregator(operator, f, "own")
+
+    def mix(self, module: ModuleState, received: Received) -> tuple[State, Report]:
+        start = received.start
+        own = received.trained[self._index]
+        if not is_finite(own.parameters):
+            own = start
+        models = {node: state.parameters for node, state in received.trained.items() if node != self._index}
+        absent = tuple(sorted((*received.missing, *received.following)))
+        heard = Heard(models, absent, lost=frozenset(received.following))
+        # If each peer took the weight of the absent ones itself, the models would drift apart.
+        weights = dict.fromkeys(received.trained, 1 / max(len(received.trained), 2 * self.f + 1))
+        aggregator = self._aggregator
+        aggregator.layers = module.layers
+        aggregator.round_index = received.round
+        origin = start.parameters if takes_round_start(self.operator) else None
+        outcome = aggregator.aggregate(heard, (self._index, own.parameters), weights, start=origin)
+        buffers = compute_median_buffer(start.buffers, [state.buffers for state in received.trained.values()], self.f)
+        fields = "weights", "rejected", "problem", "votes", "suspects", "unusual", "excluded"
+        report = {name: getattr(outcome, name) for name in fields}
+        return State(own.parameters if outcome.value is None else outcome.value, buffers), report
+
+
+class _PeerRunner(RoundRunner):
+    loss_options = ()
+
+    def _log(self, level: int, line: str) -> None:
+        super()._log(level, _adapt_advice(line))
+
+
+class ServerMixer(RobustServer):
+    """Aggregates the changes since the peer's last mix."""
+
+    _runner_class = _PeerRunner
+    _host = HOST
+
+    def __init__(self, options: MixOptions, rule_f: int | None, f: int) -> None:
+        sizes: dict[Any, float] | None = None if options.sizes is None else dict(enumerate(options.sizes))
+        try:
+            super().__init__(options.aggregator, rule_f, sizes=sizes, server_loss=options.validation_loss)
+        except (SpecError, ArgumentError) as error:
+            error.args = (_adapt_advice(str(error)),)
+            raise
+        self.operator = self._runner.operator
+        self.f = f
+        self.terms = {"the aggregator": self._describe_operator()}
+        if sizes is not None:
+            self.terms["the sizes' hash"] = compute_hash([float(size) for size in sizes.values()])
+
+    def mix(self, module: ModuleState, received: Received) -> tuple[State, Report]:
+        self._runner.round_index = received.round
+        self._buffer_names = [glob.escape(name) for name in module.buffer_names]
+        models: dict[Any, Any] = dict.fromkeys((*received.missing, *received.following))  # so that f stays
+        models |= {node: module.name_arrays(state) for node, state in received.trained.items()}
+        try:
+            outcome = self.aggregate(models, start=module.name_arrays(received.start))
+        except RowsError as error:  # no model of the first round can be used
+            return received.start, {"problem": _adapt_advice(str(error))}
+        report = dict(self._last_report, trusted=None)
+        report["problem"] = _adapt_advice(report["problem"])
+        if report["validation"]:
+            report["validation"] = _adapt_advice(report["validation"])
+        if not received.missing and not outcome.rejected:  # nobody needs to be brought back
+            report["basis"] = {name: value for name, value in report["basis"].items() if name != "votes"}
+        return module.join_arrays(outcome.value), report
+
+    def _record_round(self, report: Mapping[str, Any]) -> None:
+        self._last_report = report  # the peer completes and logs it
+
+
+def _adapt_advice(text: str) -> str:
+    for pattern, replacement in PEER_ADVICE.items():
+        text = re.sub(pattern, replacement, text)
+    return text

@@ -1,0 +1,80 @@
+"""The rounds of a peer, for its log, its audit file and its verdict."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
+from logging import getLogger
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+import numpy as np
+
+from byzflow.aggregation.monitor_sample import sample_updates
+from byzflow.common.json_text import json_text
+from byzflow.common.output_files import append_bytes
+from byzflow.peers.mixer import Received, Report
+from byzflow.peers.network.messages import NodeId
+from byzflow.verdicts.costs import MIN_LARGE_RATIO
+from byzflow.verdicts.evidence import Source
+from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS, RoundLog, convert_report
+from byzflow.verdicts.tables import WHOLE_LINE
+from byzflow.verdicts.verdict import Verdict, judge_rounds
+
+log = getLogger("byzflow")
+
+
+class PeerLog:
+    """Logs the changes of each round, and keeps it. With `advises_sizes`, it looks for peers with much more data."""
+
+    def __init__(self, file: Path | None = None, advises_sizes: bool = False, reports: Sequence[Report] = ()) -> None:
+        self._file = file
+        self._advises_sizes = advises_sizes
+        self._rounds = RoundLog([convert_report(report) for report in reports])
+        self._norm_ratios: dict[NodeId, list[float]] = {}
+        self._large_peers: list[NodeId] = []
+
+    def add_round(self, received: Received, report: Report) -> None:
+        report = {"round": received.round, "seconds": 0.0, **report}  # a reader knows the file by its first keys
+        report["time"] = datetime.now(UTC).isoformat(timespec="seconds")
+        if self._advises_sizes and len(self._rounds.rounds) < MIN_COMPARED_ROUNDS:
+            self._find_large_peers(received)
+        if self._large_peers:
+            basis = report.get("basis", {})
+            sources = dict.fromkeys(map(str, self._large_peers), Source.NORM) | basis.get("sources", {})
+            report["basis"] = basis | {"sources": sources}
+        for line in self._rounds.add_round(convert_report(report)):
+            log.warning("%s", line)
+        if self._file is not None:
+            _append_report(self._file, report)
+
+    def judge(self) -> Verdict | None:
+        return judge_rounds(self._rounds.rounds) if self._rounds.rounds else None
+
+    def _find_large_peers(self, received: Received) -> None:
+        """Compare the norms of the first updates, which follow the number of steps. Later ones also follow the loss."""
+        models = [[state.parameters] for state in received.trained.values()]
+        sample, _ = sample_updates(models, [received.start.parameters])
+        with np.errstate(all="ignore"):
+            norms = dict(zip(received.trained, np.linalg.norm(sample, axis=1).tolist(), strict=True))
+        norms = {node: norm for node, norm in norms.items() if 0 < norm < np.inf}
+        for node, norm in norms.items():
+            others = [other_norm for other, other_norm in norms.items() if other != node]
+            ratios = self._norm_ratios.setdefault(node, [])
+            ratios.append(norm / median(others or [norm]))
+            if len(ratios) == MIN_COMPARED_ROUNDS and min(ratios) > MIN_LARGE_RATIO:
+                self._large_peers.append(node)
+                log.warning(
+                    f"round {received.round + 1}: the updates of node {node} are {median(ratios):.2g} times the usual "
+                    "size, and count less for that. If it is healthy and has more data, pass sizes=[...] with the "
+                    "examples of each peer, or mix after an equal number of steps at all peers"
+                )
+
+
+def _append_report(path: Path, report: Mapping[str, Any]) -> None:
+    try:
+        with path.open("ab", buffering=0) as file:
+            append_bytes(file, f"{json_text({'format': WHOLE_LINE, **report})}\n".encode())
+    except OSError as error:  # a full disk must not end the training
+        log.warning("the audit of round %d is not written: %s", report["round"] + 1, error)
