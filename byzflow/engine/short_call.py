@@ -310,7 +310,7 @@ def _compute_mixing(operator: Operator, gram: Gram, extras: Mapping[str, Any]) -
     if extras:
         given = {name: value for name, value in extras.items() if value is not None}
         extras = select_extras(operator, given, range(n), n)
-    if len(stages) == 1 or not (isinstance(stages[1], Mixing) or stages[0].drops_rows):
+    if len(stages) == 1 or not (isinstance(stages[1], Mixing) or stages[0].drops_rows or stages[1].starts_from_own):
         mixing = compute_stage_weights(stages[0], gram, extras, n).numpy().reshape(-1, n)
     else:
         mixer = RowsChainMixer(gram, None, [gram.rows])

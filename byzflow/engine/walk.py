@@ -9,18 +9,21 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import lru_cache
+from logging import getLogger
 from types import MappingProxyType
 from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
-from byzflow.engine.declared_state import get_declared_state, open_state
-from byzflow.engine.extras import check_stage_extras, get_per_row_extras
+from byzflow.engine.declared_state import get_declared_state, get_sender_state, open_state
+from byzflow.engine.extras import COMMON_EXTRAS, check_stage_extras, get_declared_extras, get_per_row_extras
 from byzflow.engine.passes import compute_inner_products
 from byzflow.errors import ContractError, NotEnoughSenders, SpecError
-from byzflow.gram import Floats, Gram, is_diagonal, matmul
+from byzflow.gram import Floats, Gram, Indices, is_diagonal, matmul
 from byzflow.operators import Chain, Mixing, Operator, PreAggregator, get_keyword_names
 from byzflow.rows import AnyRows, Mixed
 
@@ -38,6 +41,7 @@ class ChainMixer:
     """The Gram of the input of the next stage."""
     mixing: Floats | None = None
     """The weights that make this input of the first rows and extra vectors, (..., m, p - 1); None at the start."""
+    _senders: Indices | None = field(default=None, init=False)  # of each row, (..., n), while the rows are reordered
 
     def apply_stages(
         self,
@@ -53,9 +57,33 @@ class ChainMixer:
         mixings = [stage for stage in stages if isinstance(stage, Mixing)]
         for k, stage in enumerate(mixings, 1):
             weights = weigh_stage(stage)
+            if isinstance(stage, PreAggregator):
+                weights = self._follow_senders(stage, weights, stages[k:], extras or NO_EXTRAS)
             if extras is not None and isinstance(stage, PreAggregator) and stage.drops_rows:
                 weights = remove_dropped_rows(weights, stages[k:], Chain(tuple(stages)).made_for, extras)
             self.apply_weights(weights, k < len(mixings))
+
+    def _follow_senders(
+        self, stage: Operator, weights: Tensor, rest: Sequence[Operator], extras: Mapping[str, Any]
+    ) -> Tensor:
+        """Return a stage's weights. If the next stage knows a sender by its row, the rows return to their places."""
+        lines, n = weights.numpy(), self.gram.n
+        if lines.shape[-2] != n:
+            self._senders = None
+            return weights
+        keeps_places = lines.diagonal(0, -2, -1).all()
+        if (keeps_places and self._senders is None) or not any(knows_senders(later, extras) for later in rest):
+            return weights
+        sources = _find_source_rows(lines[..., :n] != 0)
+        if sources is not None:
+            self._senders = sources if self._senders is None else np.take_along_axis(self._senders, sources, -1)
+        elif not keeps_places and not stage.permutation_equivariant:
+            _warn_of_lost_senders(stage.name, rest[-1].name)
+        if self._senders is None or not knows_senders(rest[0], extras):
+            return weights
+        places = self._senders.argsort()
+        self._senders = None
+        return torch.from_numpy(np.take_along_axis(lines, places[..., None], -2))
 
     def apply_weights(self, weights: Tensor, has_next_stage: bool) -> None:
         """Apply weights (..., n) or (..., m, n), or p - 1 with the extra vectors. Mix the Gram for a next stage."""
@@ -144,6 +172,36 @@ def _refers_to_rows(stage: Operator, extras: Mapping[str, Any]) -> bool:
     if names & (stage.memories | get_per_row_extras(stage).keys()):
         return True
     return any(isinstance(extras[name], Sequence | Tensor | np.ndarray) for name in names - stage.vector_names)
+
+
+def knows_senders(stage: Operator, extras: Mapping[str, Any]) -> bool:
+    """Return whether a stage takes row k for that of sender k, in its state, its arguments or its report."""
+    if get_sender_state(stage) or get_declared_extras(stage) or stage.memories or stage.starts_from_own:
+        return True
+    if type(stage).without is not Operator.without or getattr(stage, "drops_rows", False):
+        return True
+    if (stage.accepts & extras.keys() & COMMON_EXTRAS.keys()) - {"permutation"}:
+        return True
+    undeclared = stage.accepts - {"round", *stage.vectors, *COMMON_EXTRAS, *get_declared_state(type(stage))}
+    return bool(undeclared) and type(stage).remember is not Operator.remember
+
+
+def _find_source_rows(is_used: NDArray[np.bool_]) -> Indices | None:
+    """Return the one row from which each new row is made, (..., n); None for a stage that mixes or repeats rows."""
+    if is_used.sum(-1).max() > 1 or is_used.sum(-2).max() > 1:
+        return None
+    sources: Indices = is_used.argmax(-1)
+    sources[~is_used.any(-1)] = np.nonzero(~is_used.any(-2))[-1]  # the rows that became zero
+    return sources
+
+
+@lru_cache(maxsize=256)  # once, and not in each round
+def _warn_of_lost_senders(stage: str, last: str) -> None:
+    getLogger("byzflow").warning(
+        "%s mixes and reorders the updates, so the state and the exclusions of the chain with %s refer to the wrong "
+        "clients: remove that stage, or let its row k hold update k",
+        *(stage, last),
+    )
 
 
 def has_state(stage: Operator) -> bool:

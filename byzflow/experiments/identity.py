@@ -11,12 +11,12 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from importlib.metadata import entry_points
 from importlib.util import find_spec
-from itertools import chain, combinations
+from itertools import chain, combinations, dropwhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -46,6 +46,7 @@ CORRECTIONS = {
     "settled fit": "the model linear did not settle with f > 0",
     "attack inputs": "the attack was too weak without its memory, the aggregator's state or the last aggregate",
     "attackers follow": "attackers that train were too weak in gossip, because they never left the first model",
+    "senders follow": "behind bucketing(s=1), the state of each client went to another one",
 }
 """Entries that give a run with a corrected result another id, each with the fault of earlier releases."""
 
@@ -178,10 +179,19 @@ def _resolve_settings(config: Config, graph: str, topology_id: str) -> dict[str,
         settings["attack inputs"] = True
     if graph != "star" and resolved.aggregator.starts_from_own and _has_training_attackers(config):
         settings["attackers follow"] = True
+    if _shuffled_senders(resolved.aggregator.parts):
+        settings["senders follow"] = True
     others = {type(operator).__module__ for operator in operators if installed().find(operator.name).package != GROUP}
     if others:
         settings["plugins"] = sorted(map(hash_module_source, others))
     return settings
+
+
+def _shuffled_senders(stages: Sequence[Operator]) -> bool:
+    from byzflow.engine.walk import knows_senders
+
+    behind = dropwhile(lambda stage: stage.name != "bucketing" or getattr(stage, "s", None) != 1, stages)
+    return any(knows_senders(stage, {}) for stage in behind)
 
 
 def _list_attack_names(config: Config) -> set[str]:
