@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import signal
+import threading
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -113,3 +115,20 @@ def test_settings_that_cannot_work_are_refused(tmp_path: Path) -> None:
         make_ring_federation(tmp_path / "b", [], min_nodes=2)
     with pytest.raises(FederationError, match=r"min_nodes.*1 to 4"):
         make_ring_federation(tmp_path / "c", [], backend="process:", min_nodes=5)
+
+
+class ReturningNode(FederatedNode):
+    def train(self, make_result, metrics):
+        self.log_metrics(metrics)
+        return make_result()
+
+
+@pytest.mark.parametrize("backend", [None, pytest.param("process:", marks=pytest.mark.slow)])
+def test_any_result_of_train_arrives(backend: str | None) -> None:
+    with FederatedBase([VirtualNode(ReturningNode, id) for id in range(2)], "full", backend=backend) as federation:
+        train = partial(federation.train, blocking=True)
+        for result, expected in (0.0, 0.0), ([1, "a"], [1, "a"]), (None, {}):
+            assert train(make_result=lambda result=result: result, metrics={}) == [expected] * 2
+        assert train(make_result=float, metrics={"loss": 2}) == [{"result": 0.0, "loss": 2}] * 2
+        if backend is not None:
+            assert train(make_result=threading.Lock, metrics={}) == [{"loss": 2}] * 2

@@ -108,8 +108,8 @@ class FederatedNode:
     def build(self, **kwargs: Any) -> None:
         """Create models and data."""
 
-    def train(self, **kwargs: Any) -> Mapping[str, Any] | None:
-        """Run the node's program, and return metrics."""
+    def train(self, **kwargs: Any) -> Any:
+        """Run the node's program, and return metrics or any other result."""
         raise FederationError(f"{type(self).__name__} needs a method train(**args)")
 
     def test(self, phase: str, **kwargs: Any) -> Any:
@@ -192,7 +192,7 @@ class FederatedNode:
         self.versions.ended = False
         return True
 
-    def _train(self, **kwargs: Any) -> dict[str, Any]:
+    def _train(self, **kwargs: Any) -> Any:
         """Run `train` to its end, or until the run is stopped."""
         result = None
         try:
@@ -203,7 +203,9 @@ class FederatedNode:
             self.versions.end()
             if end_program := getattr(self._manager, "_end_program", None):  # a manager may be of any class
                 end_program(self.id)
-        return {**self.metrics, **(result if isinstance(result, Mapping) else {})}
+        if result is None or isinstance(result, Mapping):
+            return {**self.metrics, **(result or {})}
+        return {"result": result, **self.metrics} if self.metrics else result
 
     def _get_manager(self) -> TopologyManager:
         if self._manager is None:

@@ -134,12 +134,11 @@ class RemoteHandle:
         self.versions.ended = False
         return True
 
-    def _run_program(self, **kwargs: Any) -> dict[str, Any] | None:
+    def _run_program(self, **kwargs: Any) -> Any:
         """Run `train`, again after each restart. Return None for a lost node without which the others go on."""
         manager = self._requests.get_manager()
         try:
-            metrics: dict[str, Any] = self._call_worker(math.inf, "call", "_train", (), kwargs)
-            return metrics
+            return self._call_worker(math.inf, "train", kwargs)
         except WorkerDied as death:
             self.versions.end()
             if not manager._is_closed:

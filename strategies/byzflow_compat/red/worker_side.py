@@ -7,9 +7,11 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from inspect import getattr_static, isroutine
 from itertools import count
+from logging import getLogger
 from typing import Any
 
 from byzflow.actors import here
+from byzflow.transport.objects import pickle_whole
 from byzflow_compat.red.ray import run_in_thread
 
 
@@ -69,6 +71,16 @@ class NodeHost:
     async def call(self, method: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         bound = partial(getattr(self._node, method), *args, **kwargs)
         return await asyncio.wrap_future(run_in_thread(bound))
+
+    async def train(self, kwargs: Mapping[str, Any]) -> Any:
+        """Return the result of the node's program, or only its metrics if that cannot leave the worker."""
+        result = await self.call("_train", (), kwargs)
+        try:
+            pickle_whole(result)
+        except Exception as error:
+            getLogger("byzflow").warning("node %s: the result of train cannot be sent: %s", self._node.id, error)
+            return dict(self._node.metrics)
+        return result
 
     async def read(self, attribute: str) -> Any:
         return await asyncio.wrap_future(run_in_thread(getattr, self._node, attribute))
