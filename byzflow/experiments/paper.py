@@ -104,14 +104,27 @@ def format_references(plan: Plan) -> str:
     operators = {entries[word].operator for word in words if word in entries}
     uncited = {operator.name for operator in operators}
     parts = []
-    for url, entry in read_references().items():
+    references = read_references()
+    for url, entry in references.items():
         names = sorted(operator.name for operator in operators if url in f"{operator.paper} {operator.__doc__}")
         if names:
             parts.append(f"% {', '.join(names)}\n{entry}")
             uncited.difference_update(names)
+    for operator in sorted(operators, key=lambda operator: operator.name):
+        paper = operator.paper
+        if paper and isinstance(paper, str) and not any(url in paper for url in references):
+            parts.append(f"% {operator.name}\n{_format_plugin_reference(operator.name, paper)}")
+            uncited.discard(operator.name)
     if uncited:
         parts.append(f"% No entry: {', '.join(sorted(uncited))}")
     return "\n\n".join(parts)
+
+
+def _format_plugin_reference(name: str, paper: str) -> str:
+    """Return an entry for a paper of which only an address or a citation is known."""
+    is_address = re.fullmatch(r"https?://[^\s{}\\]+", paper) is not None
+    source = f"url = {{{paper}}}" if is_address else f"note = {{{escape_latex(paper)}}}"
+    return f"@misc{{{name},\n  title = {{{{{escape_latex(name)}}}}},\n  {source}\n}}"
 
 
 def format_booktabs(plan: Plan, tables: Sequence[Table], caption: str) -> str:

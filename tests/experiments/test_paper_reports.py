@@ -16,10 +16,11 @@ from byzflow.config.resolved import Resolved
 from byzflow.errors import ByzflowError
 from byzflow.experiments.fairness import describe_differences
 from byzflow.experiments.latex_text import escape_latex
-from byzflow.experiments.paper import describe_setting
+from byzflow.experiments.paper import describe_setting, format_references
 from byzflow.experiments.plan import DEPENDENT_KEYS, PRESETS, read_plan
 from byzflow.experiments.report import Mean, Style, build_tables, format_caption, get_database_path
 from byzflow.experiments.store import Result, Store
+from tests.packaging.temporary_plugins import install_plugin, make_plugin_source, temp_site_packages  # noqa: F401
 
 pytestmark = pytest.mark.slow
 
@@ -364,3 +365,17 @@ def test_an_adaptive_attack_cites_the_attack_that_it_adapts(tmp_path):
 
 def test_versions_are_sorted_by_their_numbers():
     assert join_versions({"0.10.0", "0.9.0", "0.2.0.dev0"}) == "0.2.0.dev0 and 0.9.0 and 0.10.0"
+
+
+@pytest.mark.parametrize(
+    ("paper", "field"),
+    [("https://example.org/a_b", "url = {https://example.org/a_b}"), ("Li & Wu}", r"note = {Li \& Wu\}}")],
+)
+def test_a_plugin_is_cited_by_its_paper(paper, field, temp_site_packages):  # noqa: F811
+    source = make_plugin_source("acme_rule") + f"\nbyzflow_aggregators()[0].paper = {paper!r}\n"
+    install_plugin(temp_site_packages, "acme-rules", source)
+    file = temp_site_packages / "s.toml"
+    file.write_text('[sweep.each]\n"aggregation.aggregator" = ["acme_rule", "mean"]')
+    text = format_references(read_plan(str(file)))
+    assert f"@misc{{acme_rule,\n  title = {{{{acme\\_rule}}}},\n  {field}\n}}" in text
+    assert text.endswith("% No entry: mean")
