@@ -64,6 +64,10 @@ class NonFiniteRows(RowsError):
         self.rows = rows
 
 
+class NeedsWholeRows(RowsError):
+    """Raised for an operator that needs whole updates or their coordinates, where each worker or rank has a shard."""
+
+
 class NotEnoughSenders(ByzflowError, ValueError):
     """Raised if the operator receives too few updates for its f."""
 

@@ -25,7 +25,7 @@ from torch import Tensor
 from byzflow.common.deprecation import keep_old_names
 from byzflow.engine.kernels import call_on_one_thread, get_sum_order
 from byzflow.engine.passes import compute_inner_products
-from byzflow.errors import ContractError, ExtraError, NonFiniteRows, RowsError
+from byzflow.errors import ContractError, ExtraError, NeedsWholeRows, NonFiniteRows, RowsError
 from byzflow.rows import AnyRows, Rows
 
 Floats = NDArray[np.float64]
@@ -210,7 +210,7 @@ class Gram:
     def rows(self) -> AnyRows:
         """The rows themselves. Raises RowsError if only their inner products are known."""
         if self.source is None:
-            raise RowsError("the rule looks at coordinates of the rows, and only their inner products are known here")
+            raise NeedsWholeRows("the rule reads coordinates of the rows, and only their inner products are known here")
         return self.source
 
     @cached_property

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import inspect
 import math
+import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -24,6 +25,7 @@ from torch import Tensor
 from byzflow.actors.conformance import check_backend as check_backend
 from byzflow.aggregation.exclusion import list_exclusions
 from byzflow.aggregation.layers import needs_layers
+from byzflow.aggregation.operator_trial import compute_sample_loss
 from byzflow.aggregation.round_runner import RoundRunner
 from byzflow.aggregation.state import index_state_by_node, state_to_extras
 from byzflow.engine.declared_state import get_declared_state, get_sender_state
@@ -33,6 +35,7 @@ from byzflow.errors import NotEnoughSenders, RowsError
 from byzflow.gram import Gram
 from byzflow.layout import create_on_cpu
 from byzflow.operators import METHODS, Attack, Chain, Mixing, Operator, PreAggregator, get_keyword_names
+from byzflow.places import find_places
 from byzflow.poisoning import LocalAttack
 from byzflow.registry.plugins import installed
 from byzflow.registry.spec import parse
@@ -47,10 +50,15 @@ FLOAT_ARRAYS = ("weight", "bias")
 
 @create_on_cpu
 def check_operator(operator: Operator | str, f: int | None = None) -> None:
-    """Test an operator against the plugin contract; raise AssertionError on failure. `f` is as in `byzflow.parse`."""
+    """Test an operator against the plugin contract; raise AssertionError on failure. `f` is as in `byzflow.parse`.
+
+    It then writes to stderr where the operator runs, as `byzflow show` reports it.
+    """
     operator = parse(operator, f=f)
     for check in CHECKS:
         check(operator)
+    for place, support in find_places(operator).items():
+        sys.stderr.write(f"{operator} in {place}: {support}\n")
 
 
 def make_sample_rows(
@@ -75,7 +83,7 @@ def make_sample_extras(operator: Operator, rows: Tensor) -> dict[str, Any]:
     for k, name in enumerate(operator.vectors, start=1):
         extras[name] = rows.double().mean(0) * (1 + k / 8)
     if operator.needs_server_loss:
-        extras["server_loss"] = _compute_sample_loss
+        extras["server_loss"] = compute_sample_loss
     if "against" in operator.accepts:
         extras["against"] = "mean"
     if _uses_only_own_rows(operator):
@@ -83,11 +91,6 @@ def make_sample_extras(operator: Operator, rows: Tensor) -> dict[str, Any]:
         if isinstance(operator, LocalAttack) and operator.wanted_class is not None:
             extras["descent"] = extras["own"].cos()
     return extras | make_per_row_extras(operator, rows)
-
-
-def _compute_sample_loss(candidate: Any) -> float:
-    """Return the squared distance of a result, in any form of a row, to the point that has 1 in each coordinate."""
-    return sum(float((leaf.cpu().double() - 1).square().sum()) for leaf in Rows.of([candidate]).sources[0])
 
 
 def make_per_row_extras(operator: Operator, rows: Any) -> dict[str, Any]:
@@ -271,7 +274,7 @@ def _needs_callers_vector(operator: Operator) -> bool:
 
 
 def _compute_model_loss(model: dict[str, Tensor]) -> float:
-    return _compute_sample_loss({name: model[name] for name in FLOAT_ARRAYS})
+    return compute_sample_loss({name: model[name] for name in FLOAT_ARRAYS})
 
 
 def _check_nonfinite_rows(operator: Operator) -> None:

@@ -5,14 +5,15 @@
 
         def mean(self): ...
 
-A peer names them as "module:name". The rights always come from the named class, never from an object. Otherwise a peer
-could use the methods of a returned array, some of which write files.
+A peer names them as "module:name", or by their entry point. The rights always come from the named class, never from an
+object. Otherwise a peer could use the methods of a returned array, some of which write files.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
+from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial, reduce
 from importlib import import_module
@@ -52,9 +53,10 @@ class Allowlist:
     """The names that peers may use: the entry points of the group `byzflow.remote`, and `extra_names`."""
 
     def __init__(self, extra_names: Iterable[str] = ()) -> None:
-        self._loaders: dict[str, Callable[[], Any]] = {
-            point.value.replace(" ", ""): point.load for point in entry_points(group=ENTRY_POINT_GROUP)
-        }
+        points = entry_points(group=ENTRY_POINT_GROUP)
+        self._loaders: dict[str, Callable[[], Any]] = {point.value.replace(" ", ""): point.load for point in points}
+        counts = Counter(point.name for point in points)  # if two packages use a name, neither gets it
+        self._loaders |= {point.name: point.load for point in points if counts[point.name] == 1}
         self._loaders |= {name: partial(import_by_name, name) for name in extra_names}
         self.exclusive_lock = asyncio.Lock()
 

@@ -28,7 +28,7 @@ from byzflow.common.numerics import is_finite
 from byzflow.engine.execute import check_shardable
 from byzflow.engine.extras import PerRow, get_declared_extras
 from byzflow.engine.result import Aggregation
-from byzflow.errors import ActorError, ExtraError, RowsError, SpecError, WorkerDied
+from byzflow.errors import ActorError, ExtraError, NeedsWholeRows, RowsError, SpecError, WorkerDied
 from byzflow.layout import Layout, Leaf, Span
 from byzflow.operators import Attack, Nonfinite, Operator
 from byzflow.registry.spec import parse
@@ -38,6 +38,10 @@ DTYPES = {str(dtype).removeprefix("torch."): dtype for dtype in FLOAT_DTYPES}
 _FlaggedRows = tuple[list[int], Rows]
 REPLICATED_FIELDS = ("many", "operator", "n", "weights", "distances", "rejected", "bound_exceeded", "state")
 """The parts of a result that must be equal on all tiles."""
+WHOLE_ROWS = (
+    "{} needs whole rows, and each worker has only some coordinates: remove spread=True, or use byzflow.aggregate. "
+    "RobustServer(pool=...) runs it on one worker"
+)
 
 
 @dataclass(frozen=True)
@@ -310,6 +314,8 @@ class HeldRows:
         except WorkerDied as error:
             worker.died = True
             raise WorkerDied(f"{rule} ended, because worker {place.worker!r} died with its tile: {error}") from error
+        except NeedsWholeRows:
+            raise NeedsWholeRows(WHOLE_ROWS.format(rule)) from None
 
     async def _exchange_sums(self, runs: Sequence[asyncio.Task[dict[str, Any]]]) -> None:
         """Add up sums until the runs end. A run that fails cancels this."""
@@ -462,7 +468,10 @@ async def hold(pool: ActorPool, tiles: Mapping[str, Sequence[Any]], kind: Any = 
 
 def _check_tileable(operator: Operator, n: int) -> Operator:
     """Return the operator if it can run on tiles of n rows. Raises RowsError and NotEnoughSenders."""
-    check_shardable(operator)
+    try:
+        check_shardable(operator)
+    except NeedsWholeRows:
+        raise NeedsWholeRows(WHOLE_ROWS.format(operator)) from None
     if not isinstance(operator, Attack):
         operator.check(n)
     return operator

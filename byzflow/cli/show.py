@@ -19,16 +19,30 @@ KINDS = {
 @click.argument("name")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def command(name: str, as_json: bool) -> None:
-    """Describe operator NAME, its parameters and its package."""
+    """Describe operator NAME, its parameters, its package, and where it runs.
+
+    NAME may also be a chain, or set parameters, as in "centered_clipping(tau=1)". The default f is 1.
+    """
     from rich.markup import escape
     from rich.table import Table
 
     from byzflow.common.console import Console
+    from byzflow.places import find_places
+    from byzflow.registry.auto import names_auto
     from byzflow.registry.catalogue import describe_name
+    from byzflow.registry.spec import parse
 
-    info = describe_name(name)
+    is_spec = ("(" in name or "|" in name) and not names_auto(name)
+    info = describe_name(parse(name, f=1).parts[-1].name if is_spec else name)
+    places = {}
+    problem = ""
+    try:
+        if info["kind"] != "attack" and not names_auto(name):  # "auto" selects a rule that suits each place
+            places = find_places(parse(name, f=1))
+    except Exception as error:  # a parameter is missing, or a plugin refuses this f
+        problem = f"unknown, because {error}"
     if as_json:
-        click.echo(json.dumps(info, indent=2))
+        click.echo(json.dumps(info | {"places": {k: v._asdict() for k, v in places.items()}}, indent=2))
         return
     console = Console(markup=True)
     aliases = f"  (also {', '.join(info['aliases'])})" if info["aliases"] else ""
@@ -48,4 +62,8 @@ def command(name: str, as_json: bool) -> None:
         console.print(table)
     if info["extras"]:
         console.print(f"\nextras of a call: {', '.join(info['extras'])}")
+    if places or problem:
+        console.print(f"\n[bold]where it runs:[/] {escape(problem)}".rstrip(), highlight=False)
+    for place, support in places.items():
+        console.print(f"{place}: {escape(str(support))}", highlight=False)
     console.print(f"\nfrom plugin {info['plugin']} of package {info['package']}", highlight=False)

@@ -39,7 +39,7 @@ from byzflow.engine.rows_stage import run_rows_operator
 from byzflow.engine.screening import ScreenedMixing, screen_updates
 from byzflow.engine.short_call import run_small_call
 from byzflow.engine.walk import OPENED_STATE, RowsChainMixer, compute_stage_weights, has_state, needs_norms_at_most
-from byzflow.errors import ByzflowError, ContractError, ExtraError, LoweredF, NonFiniteRows, RowsError, warn_caller
+from byzflow.errors import ByzflowError, ContractError, ExtraError, LoweredF, NeedsWholeRows, NonFiniteRows, warn_caller
 from byzflow.gram import Floats, Gram
 from byzflow.layout import CPU, Flat, call_on_rows, create_on_cpu
 from byzflow.operators import (
@@ -196,7 +196,7 @@ def check_shardable(operator: Operator, has_named_leaves: bool = False) -> None:
         needs_whole_rows = isinstance(stage, RowsOperator) and not runs_by_leaf
         has_finish = isinstance(stage, Mixing) and type(stage).finish is not Mixing.finish
         if needs_whole_rows or has_finish or stage.needs_matrices:
-            raise RowsError(f"{stage} needs whole rows, and here each place has some of their coordinates")
+            raise NeedsWholeRows(f"{stage} needs whole rows, and here each place has some of their coordinates")
 
 
 def _run_coordinate_wise(

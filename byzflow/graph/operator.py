@@ -98,6 +98,8 @@ class CallableOp(Operator):
     about a pool that no step uses, unless you pass `on_pool=False`.
 
     `max_retries`, `timeout`, `affinity` and `require` are those of `SubTask`, and need `on_pool=True`.
+
+    For tcp:// and ucx:// workers, `fn` may be the name of a function that they allow. That implies `on_pool=True`.
     """
 
     _runs_on_pool: bool | None = None
@@ -105,7 +107,7 @@ class CallableOp(Operator):
 
     def __init__(
         self,
-        fn: Callable[..., Any],
+        fn: Callable[..., Any] | str,
         *,
         input_mapping: Mapping[str, str] | None = None,
         on_pool: bool | None = None,
@@ -114,6 +116,8 @@ class CallableOp(Operator):
         affinity: str | None = None,
         require: bool | None = None,
     ) -> None:
+        if on_pool is None and isinstance(fn, str):
+            on_pool = True
         if on_pool is not None:  # a subclass may have another default
             self._runs_on_pool = on_pool
         options = {"max_retries": max_retries, "timeout": timeout, "affinity": affinity, "require": require}
@@ -124,7 +128,7 @@ class CallableOp(Operator):
             raise GraphError(f"max_retries must be an int >= 0, got {max_retries!r}")
         if timeout is not None and not (isinstance(timeout, int | float) and timeout > 0):
             raise GraphError(f"timeout must be a number of seconds > 0, got {timeout!r}")
-        self.fn = fn
+        self.fn: Any = fn
         self.name = getattr(fn, "__name__", "callable")
         self.input_mapping = None if input_mapping is None else dict(input_mapping)
 
@@ -143,6 +147,8 @@ class CallableOp(Operator):
         if self._runs_on_pool and pool is not None:
             subtask = SubTask(self.fn, kwargs=self.arguments(inputs), name=self.name, **self._subtask_options)
             return await pool.run_subtask(subtask)
+        if isinstance(self.fn, str):
+            raise GraphError(f"the name {self.fn!r} needs a pool of tcp:// or ucx:// workers: pass one, or a function")
         return await call_without_blocking(self.fn, **self.arguments(inputs))
 
     def _may_use_pool(self) -> bool:

@@ -224,7 +224,7 @@ def test_operators_that_need_whole_rows_are_refused() -> None:
             for spec in ("layerwise(rule=median)", "nnm(f=1) | layerwise(rule=median)", "flame(f=1)"):
                 with pytest.raises(RowsError, match="needs whole rows"):
                     await aggregate_over(pool, spec, x)
-            with pytest.raises(RowsError, match=r"only.*inner products"):
+            with pytest.raises(RowsError, match=r"dnc.*remove spread=True"):
                 await aggregate_over(pool, "dnc(f=1)", x)
             with pytest.raises(NotEnoughSenders, match=r"krum.*9 senders, got 7"):
                 await aggregate_over(pool, "krum", x, f=3)

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.medium  # they parse the whole source
 LAYER_ORDERS = {
     "byzflow": "errors layout common verdicts rows ranks parameters bounds gram+operators+engine hookspecs registry "
     "aggregation passes poisoning api transport ledger learning topology actors server peers graph federation "
-    "config experiments benchmark testing cli __main__",
+    "config experiments benchmark places testing cli __main__",
     "byzflow.federation": "site_metrics attack_inputs nodes poisoning_node rounds round_report clusters "
     "programs runtime",
     "byzflow_flower": "deprecated internals arrays audit robust mods grids digits",

@@ -154,4 +154,6 @@ def test_the_class_is_the_kind_of_operator(listing: dict[str, Any]) -> None:
 @parametrize_catalogue
 def test_show_prints_the_catalogue_entry(listing: dict[str, Any]) -> None:
     for name in (listing["name"], *listing["aliases"], listing["name"].upper().replace("_", "-")):
-        assert json.loads(CliRunner().invoke(group, ["show", name, "--json"]).stdout) == listing
+        shown = json.loads(CliRunner().invoke(group, ["show", name, "--json"]).stdout)
+        del shown["places"]
+        assert shown == listing

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 
 from byzflow import Aggregation, Operator
+from byzflow.aggregation.rank_checks import list_undeclared_keys
 from byzflow.aggregation.sender_history import HISTORY, declares_history, stack_entries
 from byzflow.common import formats
 from byzflow.engine.declared_state import get_sender_state
@@ -20,7 +21,6 @@ from byzflow_lightning.reducer.rank_history import (
     create_fresh_entry,
     fit_state,
     list_excluded_rows,
-    list_undeclared_keys,
 )
 
 STORED_HISTORY = "byzflow.history"  # no extra of a plugin can have this name

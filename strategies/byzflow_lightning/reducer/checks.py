@@ -11,8 +11,9 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from byzflow import Aggregation, Operator
+from byzflow.aggregation.rank_checks import WHOLE_GRADIENTS, check_fsdp_aggregator
 from byzflow.common import torch_internals
-from byzflow.errors import ByzflowError, NotEnoughSenders, RowsError, SpecError
+from byzflow.errors import ByzflowError, NeedsWholeRows, NotEnoughSenders, SpecError
 from byzflow_lightning.reducer.collectives import Aggregate, Trust, aggregate_gathered, aggregate_sharded
 
 
@@ -36,24 +37,12 @@ def check_reducer_options(aggregate_in: Any, buffers: Any, trust: Any, compare_e
         raise SpecError(f"compare_every must be an int >= 1 or None, got {compare_every!r}")
 
 
-def check_fsdp_options(aggregator: Operator, aggregate_in: str | None, trust: Trust, by_layer: bool) -> None:
+def check_fsdp_options(aggregator: Operator, aggregate_in: str | None, trust: Trust) -> None:
     if aggregate_in == "reduce":
         raise SpecError("FSDP aggregates in the backward pass: remove aggregate_in='reduce'")
     if trust == "gather":
         raise SpecError("trust='gather' needs whole gradients on each rank, and FSDP keeps shards: remove trust")
-    if by_layer:
-        raise SpecError(f'{aggregator} needs single parameters, and FSDP reduces modules: use "auto"')
-
-
-def check_aggregator(aggregator: Operator) -> None:
-    """Raise SpecError for an aggregator that cannot work on flat parts of the ranks' gradients."""
-    advice = "use another aggregator, or VirtualWorkers on one device"
-    if aggregator.needs_matrices:
-        raise SpecError(f"{aggregator} needs whole weight matrices, and ranks exchange flat parts: {advice}")
-    if aggregator.needs_server_loss:
-        raise SpecError(f"{aggregator} needs a loss of the server, and ranks have no server: {advice}")
-    if aggregator.vector_names and aggregator.kind == "rows":
-        raise SpecError(f"{aggregator} looks at parameters one by one, and so cannot remember vectors here")
+    check_fsdp_aggregator(aggregator)
 
 
 def check_model(model: DistributedDataParallel) -> None:
@@ -129,7 +118,7 @@ def run_trial(
     sizes = [len(row)] if by_layer else len(row)
     try:
         return reduce_rows(aggregate, row, row.clone(), sizes, group)
-    except RowsError as error:
-        raise SpecError(f"{error}; trust='gather' has whole gradients on every rank") from None
+    except NeedsWholeRows:
+        raise SpecError(WHOLE_GRADIENTS.format(aggregator)) from None
     except ByzflowError as error:
         raise SpecError(f"{aggregator} cannot reduce gradients: {error}") from None

@@ -15,12 +15,8 @@ import torch.distributed as dist
 from byzflow import Aggregation, Operator
 from byzflow.aggregation.exclusion import list_exclusions
 from byzflow.aggregation.sender_history import HISTORY, declares_history, stack_entries
-from byzflow.engine.declared_state import Exclusion, get_declared_state, get_sender_state
+from byzflow.engine.declared_state import Exclusion, get_sender_state
 from byzflow.engine.extras import PerRow
-
-
-def list_undeclared_keys(aggregator: Operator, state: Mapping[str, Any]) -> frozenset[str]:
-    return frozenset(state).difference(*(get_declared_state(type(stage)) for stage in aggregator.parts))
 
 
 def list_excluded_rows(aggregator: Operator, state: Mapping[str, Any]) -> dict[int, Exclusion]:

@@ -11,14 +11,15 @@ import torch.distributed as dist
 
 from byzflow import Aggregation, Operator
 from byzflow.aggregation.participation import aggregate_round
+from byzflow.aggregation.rank_checks import WHOLE_GRADIENTS, check_aggregator, reads_layers
 from byzflow.aggregation.sender_history import declares_history
 from byzflow.common.name_lists import join_names
+from byzflow.errors import NeedsWholeRows
 from byzflow.registry.policies import NAMED, Policy
 from byzflow.verdicts.rounds import MAX_NAMES
 from byzflow_lightning.reducer.auto_choice import AutoChoice, log_choice
 from byzflow_lightning.reducer.buffers import BufferAgreement
 from byzflow_lightning.reducer.checkpoint import CheckpointStates
-from byzflow_lightning.reducer.checks import check_aggregator
 from byzflow_lightning.reducer.faults.fault_log import identify_devices
 from byzflow_lightning.reducer.faults.reduction_monitor import ReductionMonitor
 from byzflow_lightning.reducer.statistics_mean import Histories
@@ -30,6 +31,8 @@ STORED_STATISTICS = "auto_statistics"
 
 class ReducerRule:
     """The aggregator of a reducer, and the choice behind it if the user named "auto"."""
+
+    _has_refused_shards = False
 
     def __init__(
         self, aggregator: Operator, auto: AutoChoice | None, monitor: ReductionMonitor, withstands: Callable[[int], int]
@@ -47,7 +50,7 @@ class ReducerRule:
     def set_aggregator(self, aggregator: Operator) -> None:
         check_aggregator(aggregator)
         self.aggregator = aggregator
-        self.by_layer = aggregator.kind == "rows" or getattr(aggregator.parts[-1], "by_leaf", False)
+        self.by_layer = reads_layers(aggregator)
         if self.by_layer and aggregator.vector_names:
             log.warning("%s remembers flat vectors, so it treats the whole gradient as one layer", aggregator)
             self.by_layer = False
@@ -127,7 +130,13 @@ class ReducerRule:
     ) -> Aggregation:
         absent = self.monitor.excluded_rows.union(absent)
         sample = self.monitor.start_sample(rows)  # it reaches the host while the aggregation waits for the device
-        result = aggregate_round(self.aggregator, rows, absent=absent, f=f, audit=audit, extras=extras)
+        try:
+            result = aggregate_round(self.aggregator, rows, absent=absent, f=f, audit=audit, extras=extras)
+        except NeedsWholeRows:
+            if self.is_attached() and not self._has_refused_shards:  # it read no coordinates in the trial
+                log.warning("each such step is skipped: %s", WHOLE_GRADIENTS.format(self.aggregator))
+                self._has_refused_shards = True
+            raise
         is_last_of_two = result.n == 1 and len(result.rejected) == 1
         if is_last_of_two and self.protects_two_ranks:
             # One of two ranks has had its accident. A vote of zero would clip the other one to nothing.

@@ -20,6 +20,7 @@ from torch.optim import Optimizer
 
 from byzflow import Aggregation, Operator
 from byzflow.aggregation.participation import resolve_aggregator
+from byzflow.aggregation.rank_checks import check_fsdp_aggregator, list_undeclared_keys
 from byzflow.common import torch_internals
 from byzflow.common.deprecation import accept_old_arguments
 from byzflow.errors import ByzflowError, SpecError
@@ -37,7 +38,6 @@ from byzflow_lightning.reducer.fsdp import is_sharded
 from byzflow_lightning.reducer.gradient_buffer import GradientBuffer, list_trainable_parameters
 from byzflow_lightning.reducer.host.copies import HostCopy
 from byzflow_lightning.reducer.overlap import Overlap
-from byzflow_lightning.reducer.rank_history import list_undeclared_keys
 from byzflow_lightning.reducer.reducer_rule import ReducerRule
 from byzflow_lightning.reducer.reduction import RankStatus
 from byzflow_lightning.reducer.replay.replay_check import ReplayCheck, ReplayLog, check_replayable
@@ -321,11 +321,9 @@ class RobustReducer(deprecated.RobustReducer):
 
     def _attach_fsdp(self, model: nn.Module) -> None:
         shards = ShardReducer(model)
-        checks.check_fsdp_options(self.aggregator, self._deferred.aggregate_in, self.trust, self._rule.by_layer)
+        checks.check_fsdp_options(self.aggregator, self._deferred.aggregate_in, self.trust)
         self._run_trial(shards.group, shards.device)
-        if self._rule.state_keys:
-            state = f"{self.aggregator} remembers earlier steps in {', '.join(sorted(self._rule.state_keys))}"
-            raise SpecError(f"{state}, and FSDP supports only sender_state and shared_state: use another aggregator")
+        check_fsdp_aggregator(self.aggregator, self._rule.state_keys)
         self.monitor.attach(model, shards.group, self.aggregator, shards.hybrid_mesh)
         protect_sync_batch_norm(model, self._rule.prepare_ranks())
         aggregate = self._rule.checkpoint.create_aggregation(self._aggregate_rows, shards.group)

@@ -1,0 +1,94 @@
+"""Where an operator runs. Each answer comes from the checks of that place, and from a trial on made-up updates."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+from typing import NamedTuple
+
+from byzflow.aggregation.operator_trial import try_operator
+from byzflow.aggregation.participation import resolve_aggregator
+from byzflow.aggregation.rank_checks import check_aggregator, check_fsdp_aggregator, list_undeclared_keys, reads_layers
+from byzflow.engine.walk import has_state
+from byzflow.errors import NeedsWholeRows, sanitize_line
+from byzflow.operators import Attack, Chain, Operator, PreAggregator
+from byzflow.registry.spec import parse
+
+
+class Support(NamedTuple):
+    """Whether an operator runs in a place. `note` is the option that it needs there, or the reason why it does not."""
+
+    runs: bool
+    note: str
+
+    def __str__(self) -> str:
+        if not self.runs:
+            return f"no: {self.note}"
+        return f"yes, with {self.note}" if self.note else "yes"
+
+
+def find_places(operator: Operator) -> dict[str, Support]:
+    """Return where an aggregator runs, by the name of each place. A pre-aggregator is tried in front of the mean."""
+    if isinstance(operator, Attack):
+        return {}
+    if isinstance(operator.parts[-1], PreAggregator):
+        operator = Chain((*operator.parts, parse("mean")))
+    places = {}
+    for place, check in CHECKS.items():
+        try:
+            with warnings.catch_warnings(action="ignore"):
+                places[place] = Support(True, check(operator))
+        except NeedsWholeRows:
+            places[place] = Support(False, f"{operator} needs whole updates, and here they are sharded")
+        except Exception as error:  # a plugin chooses its own error
+            places[place] = Support(False, sanitize_line(str(error) or repr(error)))
+    return places
+
+
+def _check_flower(operator: Operator) -> str:
+    try_operator(resolve_aggregator(operator), has_layers=True, is_sharded=False)
+    options = {"server_loss=": operator.needs_server_loss, "server_update=": operator.needs_server_update}
+    return " and ".join(option for option, is_needed in options.items() if is_needed)
+
+
+def _check_ranks(operator: Operator, is_sharded: bool) -> frozenset[str]:
+    """Return the names in the undeclared state."""
+    check_aggregator(resolve_aggregator(operator))
+    has_layers = reads_layers(operator) and not operator.vector_names
+    state = try_operator(operator, has_layers=has_layers, is_sharded=is_sharded, has_server=False)
+    return list_undeclared_keys(operator, state)
+
+
+def _check_ddp(operator: Operator) -> str:
+    try:
+        _check_ranks(operator, is_sharded=True)
+    except NeedsWholeRows:
+        _check_ranks(operator, is_sharded=False)
+        return 'trust="gather"'
+    return ""
+
+
+def _check_fsdp(operator: Operator) -> str:
+    check_fsdp_aggregator(operator, _check_ranks(operator, is_sharded=True))
+    return ""
+
+
+def _check_pool(operator: Operator) -> str:
+    return " and ".join(filter(None, ["pool=", _check_flower(operator)]))
+
+
+def _check_pool_shards(operator: Operator) -> str:
+    try_operator(operator, has_layers=False, is_sharded=True)
+    if any(map(has_state, operator.parts)):
+        return "spread(pool, updates), whose explain takes the state of the last round"
+    return "spread=True"
+
+
+CHECKS: dict[str, Callable[[Operator], str]] = {
+    "Flower": _check_flower,
+    "Lightning, DDP": _check_ddp,
+    "Lightning, FSDP": _check_fsdp,
+    "pool, one worker": _check_pool,
+    "pool, sharded": _check_pool_shards,
+}
+"""Each returns the option that the operator needs, and raises if there is none."""
