@@ -6,12 +6,13 @@ import warnings
 from collections.abc import Callable
 from typing import NamedTuple
 
-from byzflow.aggregation.operator_trial import try_operator
-from byzflow.aggregation.participation import resolve_aggregator
+from byzflow.aggregation.operator_trial import compute_sample_loss, try_operator
+from byzflow.aggregation.participation import MIN_ASKED, resolve_aggregator
 from byzflow.aggregation.rank_checks import check_aggregator, check_fsdp_aggregator, list_undeclared_keys, reads_layers
 from byzflow.engine.walk import has_state
 from byzflow.errors import NeedsWholeRows, sanitize_line
 from byzflow.operators import Attack, Chain, Operator, PreAggregator
+from byzflow.peers.mixer import MixOptions, make_mixer
 from byzflow.registry.spec import parse
 
 
@@ -73,6 +74,14 @@ def _check_fsdp(operator: Operator) -> str:
     return ""
 
 
+def _check_peer(operator: Operator) -> str:
+    loss = compute_sample_loss if operator.needs_server_loss else None
+    count = max(operator.min_senders, 2 * operator.declared + 1, MIN_ASKED)
+    mixer = make_mixer(MixOptions(operator, validation_loss=loss), 0, count)
+    try_operator(mixer.operator, has_layers=True, is_sharded=False, has_server=False)
+    return "" if loss is None else "validation_loss="
+
+
 def _check_pool(operator: Operator) -> str:
     return " and ".join(filter(None, ["pool=", _check_flower(operator)]))
 
@@ -88,6 +97,7 @@ CHECKS: dict[str, Callable[[Operator], str]] = {
     "Flower": _check_flower,
     "Lightning, DDP": _check_ddp,
     "Lightning, FSDP": _check_fsdp,
+    "GossipPeer": _check_peer,
     "pool, one worker": _check_pool,
     "pool, sharded": _check_pool_shards,
 }

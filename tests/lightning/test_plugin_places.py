@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import numpy as np
@@ -24,6 +25,7 @@ from tests.lightning import plugin_ranks
 from tests.lightning.shared_ranks import call_on_ranks
 from tests.operators.third_party import KINDS, ROUNDS, SENDERS, SIZE, make_updates, run_server
 from tests.packaging.temporary_plugins import install_plugin, temp_site_packages  # noqa: F401
+from tests.ports import free_port
 
 PLUGIN = """
 import byzflow
@@ -60,6 +62,26 @@ def run_ranks(scenario, operator, note):
     return result
 
 
+def run_peers(operator, note):
+    peers = [f"127.0.0.1:{free_port()}" for _ in range(SENDERS)]
+
+    def train(index):
+        model = torch.nn.ParameterList([torch.zeros(SIZE)]).requires_grad_()
+        weights = model[0].detach()
+        models = [weights.clone()]
+        with byzflow.GossipPeer(model, peers, index, aggregator=operator, timeout=120) as peer:
+            for update in make_updates()[:, index]:
+                weights += update
+                peer.mix()
+                models.append(weights.clone())
+        return torch.stack(models).diff(dim=0)
+
+    with ThreadPoolExecutor(SENDERS) as threads:
+        first, *others = threads.map(train, range(SENDERS))
+    assert all(torch.equal(first, other) for other in others)
+    return first
+
+
 def run_pool(operator, note):
     assert note == "pool="
     return run_server(operator, pool="process:" if operator == KINDS["vector state"] else "thread:")
@@ -83,6 +105,7 @@ RUNS = {
     "Flower": run_flower,
     "Lightning, DDP": partial(run_ranks, plugin_ranks.run_ddp),
     "Lightning, FSDP": partial(run_ranks, plugin_ranks.run_fsdp),
+    "GossipPeer": run_peers,
     "pool, one worker": run_pool,
     "pool, sharded": lambda operator, note: asyncio.run(run_shards(operator, note)),
 }
