@@ -71,7 +71,8 @@ class ChainMixer:
         if lines.shape[-2] != n:
             self._senders = None
             return weights
-        keeps_places = lines.diagonal(0, -2, -1).all()
+        diagonal = lines.diagonal(0, -2, -1)
+        keeps_places = np.count_nonzero(diagonal) == diagonal.size  # sooner than `all`
         if (keeps_places and self._senders is None) or not any(knows_senders(later, extras) for later in rest):
             return weights
         sources = _find_source_rows(lines[..., :n] != 0)
