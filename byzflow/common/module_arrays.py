@@ -2,21 +2,31 @@
 
 from __future__ import annotations
 
+import re
+from typing import TypeGuard
+
 import torch
 from torch import Tensor, nn
 
 from byzflow.errors import ModelError
 
+WRAPPER_NAMES = re.compile(r"(?<![^.])(_?module|_orig_mod|_checkpoint_wrapped_module|_forward_module)\.")
+"""The prefixes of DataParallel, Opacus, torch.compile, `checkpoint_wrapper` and Fabric."""
+
+
+def strip_wrappers(name: object) -> str:
+    return WRAPPER_NAMES.sub("", str(name))
+
 
 def check_arrays(module: nn.Module) -> None:
     """Raise ModelError for complex numbers, sparse arrays, integer parameters, and lazy arrays without a shape."""
     for name, parameter in module.named_parameters():
-        _check_array("parameter", name, parameter)
+        check_array("parameter", name, parameter)
     for name, buffer in module.named_buffers():
-        _check_array("buffer", name, buffer)
+        check_array("buffer", name, buffer)
 
 
-def _check_array(kind: str, name: str, array: Tensor) -> None:
+def check_array(kind: str, name: str, array: Tensor) -> None:
     if nn.parameter.is_lazy(array):
         raise ModelError(f"{kind} {name} is lazy and has no shape yet: run the model on one batch first")
     is_integer_parameter = kind == "parameter" and not array.is_floating_point()
@@ -24,7 +34,13 @@ def _check_array(kind: str, name: str, array: Tensor) -> None:
         raise ModelError(f"{kind} {name} is {array.dtype} in {array.layout}: only dense real arrays are handled")
 
 
+def is_plain_tensor(array: object) -> TypeGuard[Tensor]:
+    """Return whether an array is dense, and is not of a subclass with few operations, such as a quantizer's."""
+    return isinstance(array, Tensor) and type(array.data) is Tensor and array.layout == torch.strided
+
+
 def get_saved_buffers(module: nn.Module, prefix: str = "") -> dict[str, Tensor]:
     """Return the buffers that a model's file holds. They are no copies."""
-    saved = module.state_dict().keys()
-    return {prefix + name: buffer.data for name, buffer in module.named_buffers() if name in saved and buffer.numel()}
+    saved = set(map(strip_wrappers, module.state_dict()))  # some wrappers hide their prefix there
+    buffers = [(name, buffer) for name, buffer in module.named_buffers() if not nn.parameter.is_lazy(buffer)]
+    return {prefix + name: buffer.data for name, buffer in buffers if strip_wrappers(name) in saved and buffer.numel()}

@@ -5,10 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import torch
+from torch import Tensor
 
+from byzflow.aggregation.model_arrays import is_statistic
 from byzflow.common.numerics import is_finite
 from byzflow.peers.catch_up import compute_median_state
-from byzflow.peers.module_state import ModuleState, State
+from byzflow.peers.module_state import ModuleState, State, split_vector
+
+NON_FINITE_STAND_IN = 1e30  # masks and observers hold Inf, which must be comparable
 
 
 def choose_first_state(module: ModuleState, own: State, others: Sequence[State], f: int) -> State:
@@ -23,4 +27,34 @@ def choose_first_state(module: ModuleState, own: State, others: Sequence[State],
         factor = torch.stack([array.norm() for array in arrays]).median() / part.norm()
         if factor.isfinite():
             part *= factor
+    claims = [state.buffers for state in states] + [own.buffers] * (2 * f + 1 - len(states))
+    _copy_whole_buffers(module, claims, median.buffers)
     return median
+
+
+def _copy_whole_buffers(module: ModuleState, claims: list[Tensor], median: Tensor) -> None:
+    """Replace each median but those of statistics, since that of permutations, masks or orthogonal matrices is none.
+
+    A buffer on which most peers agree wins. All others come from one peer, because they may belong together. It is the
+    one whose sorted values are nearest to the median ones, so a faulty peer can choose only among usual values.
+    """
+    peers = [split_vector(claim, module.buffer_shapes) for claim in claims]
+    distances = torch.zeros(len(peers), dtype=median.dtype, device=median.device)
+    contested = {}
+    for name, result in split_vector(median, module.buffer_shapes).items():
+        if is_statistic(name) or name.endswith("num_batches_tracked"):
+            continue
+        rows = torch.stack([peer[name].flatten() for peer in peers])
+        rows.nan_to_num_(NON_FINITE_STAND_IN, NON_FINITE_STAND_IN, -NON_FINITE_STAND_IN)
+        agreeing = (rows == rows.median(0).values).all(1).nonzero()
+        if 2 * len(agreeing) > len(peers):
+            result.copy_(peers[int(agreeing[0])][name])
+            continue
+        contested[name] = result
+        rows = rows.sort(1).values
+        usual = rows.median(0).values
+        distances += (rows - usual).abs().sum(1) / usual.abs().sum().clamp(min=1 / NON_FINITE_STAND_IN)
+    if contested:  # each peer lists the claims in another order, so their bytes break a tie
+        source = min(range(len(peers)), key=lambda peer: (float(distances[peer]), claims[peer].numpy().tobytes()))
+        for name, result in contested.items():
+            result.copy_(peers[source][name])

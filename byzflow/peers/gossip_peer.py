@@ -22,9 +22,11 @@ from byzflow.common.output_files import prepare_rounds_file
 from byzflow.errors import ActorError, ArgumentError, FederationError, ModelError, SpecError
 from byzflow.operators import Operator
 from byzflow.peers.links import Address
-from byzflow.peers.loop_peer import LoopContract, LoopPeer
+from byzflow.peers.loop_peer import LoopPeer
 from byzflow.peers.mixer import MixOptions, make_mixer
-from byzflow.peers.module_state import ModuleState, compute_hash
+from byzflow.peers.module_contract import ModuleContract
+from byzflow.peers.module_state import ModuleState, check_patterns, compute_hash, list_patterns
+from byzflow.peers.module_warnings import ModuleWarnings
 from byzflow.peers.network.messages import NodeId
 from byzflow.peers.peer_log import PeerLog
 from byzflow.registry.auto import is_auto_alone
@@ -60,6 +62,8 @@ class GossipPeer:
     validation_loss : a `ValidationLoss`, or a function from a state dict to its loss, as a server's `server_loss`.
         Its samples must cover the data of all sites. Pass it at all peers.
     audit_file : a .jsonl file of this peer, to which each round is appended for `byzflow report` and `watch`.
+    local : shell patterns of the parameters and buffers that stay at this peer, such as `["heads.*"]`. They are not
+        sent, compared or mixed, so their shapes may differ.
 
     Attributes
     ----------
@@ -81,6 +85,7 @@ class GossipPeer:
     """
 
     _file: Path | None = None
+    _local: tuple[str, ...] = ()
     round = 0
 
     def __init__(
@@ -97,6 +102,7 @@ class GossipPeer:
         sizes: Sequence[float] | None = None,
         validation_loss: Callable[[Any], Any] | None = None,
         audit_file: str | Path | None = None,
+        local: Sequence[str] = (),
     ) -> None:
         if not isinstance(model, nn.Module):
             raise ArgumentError(f"model must be a torch.nn.Module, got {type(model).__name__}")
@@ -109,6 +115,8 @@ class GossipPeer:
         if not isinstance(timeout, int | float) or not 0 < timeout < math.inf:
             raise SpecError(f"timeout must be a finite number of seconds > 0, got {timeout!r}")
         _check_keys(keys, self._addresses, index)
+        self._local = list_patterns(local)
+        check_patterns(model, self._local)
         self._model = model
         self._index = int(index)
         self._keys = keys
@@ -128,7 +136,9 @@ class GossipPeer:
     def __enter__(self) -> Self:
         if self._thread is not None:
             raise FederationError("this GossipPeer has joined already: use one `with` block at a time")
-        self._module = ModuleState(self._model)
+        self._module = ModuleState(self._model, self._local, names_local=self._options.validation_loss is not None)
+        self._warnings = ModuleWarnings(self._model, self._module)
+        self._warnings.check_unshared()
         self._mixer = make_mixer(self._options, self._index, len(self._addresses))
         peer = self._make_peer()
         self._log = PeerLog(self._file, self._options.sizes is None and is_auto_alone(self._options.aggregator))
@@ -163,6 +173,7 @@ class GossipPeer:
         try:
             if kind is None:
                 peer = self._thread.peer
+                self._warnings.check_unshared()
                 self._thread.call(peer.finish(self._module.read()))
                 self._module.load(peer.state)
                 self._thread.deliver_messages()
@@ -176,6 +187,7 @@ class GossipPeer:
         """The mixer runs on the user's thread, because a validation loss uses the module and its device."""
         began = time.perf_counter()
         own = self._module.read()
+        self._warnings.check_unshared()
         received = thread.call(thread.peer.exchange(own))
         if received is None:
             return
@@ -184,7 +196,10 @@ class GossipPeer:
         if not is_finite(own.parameters):
             report["errors"] = {self._index: "its own model holds NaN or Inf"}
             problem = "this peer's model holds NaN or Inf, so its last training is discarded"
-            log.warning("round %d: %s", received.round + 1, problem)
+            remedy = "reset the optimizer's state too, as with optimizer.state.clear(). RobustGossip does that itself"
+            log.warning("round %d: %s: %s", received.round + 1, problem, remedy)
+        else:
+            self._warnings.check_round(received, self._index, self._f)
         report = thread.call(thread.peer.end_mix(received, mixed, report))
         self._log.add_round(received, report | {"seconds": time.perf_counter() - began})
 
@@ -204,7 +219,9 @@ class GossipPeer:
         peer_list = f"{len(listed)} addresses, hash {compute_hash(listed)}"
         terms: dict[str, Any] = {"the peer list": peer_list, "f": self._f} | self._mixer.terms | self._module.describe()
         numbers = len(state.parameters) + len(state.buffers)
-        contract = LoopContract("GossipPeer", "", numbers, state.parameters.dtype, terms)
+        contract = ModuleContract(
+            "GossipPeer", "", numbers, state.parameters.dtype, terms, name_hashes=self._module.hash_names()
+        )
         return LoopPeer(
             self._index, self._addresses, contract, state, f=self._f, timeout=self._timeout, keys=self._keys
         )

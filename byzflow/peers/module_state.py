@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from difflib import get_close_matches
+from fnmatch import fnmatchcase
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
-from byzflow.common.module_arrays import check_arrays, get_saved_buffers
-from byzflow.errors import ModelError
+from byzflow.common.module_arrays import check_array, get_saved_buffers, is_plain_tensor, strip_wrappers
+from byzflow.common.numerics import is_finite
+from byzflow.errors import ArgumentError, ModelError, SpecError
 
 HASH_DIGITS = 8  # a hash only has to reveal a mistake
 
@@ -23,34 +26,81 @@ class State(NamedTuple):
 
 
 class ModuleState:
-    """Copies a module's state out and in. Its tensors keep their storage, device and dtype."""
+    """Copies a module's shared arrays out and in. Its tensors keep their storage, device and dtype.
 
-    def __init__(self, module: nn.Module) -> None:
-        check_arrays(module)
+    Arrays that match a pattern of `local` are not shared. With `names_local`, `name_arrays` adds this peer's own.
+    """
+
+    def __init__(self, module: nn.Module, local: Sequence[str] = (), *, names_local: bool = False) -> None:
         self._module = module
-        trained = {name: array for name, array in module.named_parameters() if array.requires_grad}
+        self._local = local
+        self._names_local = names_local
+        self._local_copies: dict[str, Tensor] = {}
+        check_patterns(module, local)
+        parameters, buffers = self.find_arrays()
+        local_names = self._find_local().keys()
+        for name, array in _iterate_arrays(module):
+            if name not in local_names and (name in buffers or array.requires_grad or nn.parameter.is_lazy(array)):
+                check_array("parameter" if isinstance(array, nn.Parameter) else "buffer", name, array)
+        trained = {name: array for name, array in parameters.items() if array.requires_grad}
         if not trained:
-            raise ModelError(f"{type(module).__name__} has no trainable parameters: unfreeze those that peers mix")
+            remedy = "unfreeze those that peers mix, and keep them out of local"
+            raise ModelError(f"{type(module).__name__} has no trainable parameters: {remedy}")
         self.layers = _list_shapes(trained)
-        self._buffer_shapes = _list_shapes(get_saved_buffers(module))
-        self._buffer_dtypes = [_widen_dtype(array.dtype) for array in get_saved_buffers(module).values()]
-        self.buffer_names = list(self._buffer_shapes)
-        has_doubles = any(array.dtype is torch.float64 for array in trained.values())
-        self._dtype = torch.float64 if has_doubles else torch.float32
+        self.dtypes = {name: array.dtype for name, array in trained.items()}
+        self.buffer_shapes = _list_shapes(buffers)
+        self._buffer_dtypes = [_widen_dtype(array.dtype) for array in buffers.values()]
+        self._dtype = torch.float64 if torch.float64 in self.dtypes.values() else torch.float32
+
+    @property
+    def buffer_names(self) -> list[str]:
+        """Those of `name_arrays` that are no weights."""
+        return [*self.buffer_shapes, *self._get_named_local()]
 
     def describe(self) -> dict[str, str]:
         """Return the facts in which all peers must agree."""
         frozen = hashlib.sha256()
-        for name, array in self._module.named_parameters():
-            if name not in self.layers:  # rounded, because a peer may hold them in bfloat16
-                frozen.update(array.detach().cpu().bfloat16().contiguous().view(torch.int16).numpy().tobytes())
+        for array in self.find_frozen().values():
+            frozen.update(_convert_to_bytes(array))
         count = sum(shape.numel() for shape in self.layers.values())
-        shapes = [tuple(shape) for shape in (*self.layers.values(), *self._buffer_shapes.values())]
+        shapes = [tuple(shape) for shape in (*self.layers.values(), *self.buffer_shapes.values())]
         return {
             "the model's architecture": f"{count} trainable, hash {compute_hash(shapes)}",
             "the precision": str(self._dtype),
             "the frozen parameters' hash": frozen.hexdigest()[:HASH_DIGITS],
         }
+
+    def hash_names(self) -> tuple[str, str]:
+        """Return the hashes of the set of all names, which `local` leaves open, and of the shared ones in order."""
+        shared = [strip_wrappers(name) for name in (*self.layers, *self.buffer_shapes)]
+        names = sorted([*shared, *map(strip_wrappers, self.find_frozen())])
+        return "" if self._local else compute_hash(names), compute_hash(shared)
+
+    def find_arrays(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
+        """Return the module's parameters and saved buffers that are not local."""
+        local = self._find_local()
+        parameters: dict[str, Tensor] = {
+            name: array for name, array in self._module.named_parameters() if name not in local
+        }
+        return parameters, {name: array for name, array in get_saved_buffers(self._module).items() if name not in local}
+
+    def find_frozen(self) -> dict[str, Tensor]:
+        return {name: array for name, array in self.find_arrays()[0].items() if name not in self.layers}
+
+    @torch.inference_mode()
+    def repair_local(self) -> list[str]:
+        """Give each local array with NaN its last finite values, since no mix replaces it. Return their names."""
+        repaired = []
+        for name, array in self._find_local().items():
+            if nn.parameter.is_lazy(array) or not is_plain_tensor(array) or array.is_complex():
+                continue
+            last = self._local_copies.get(name)
+            if is_finite(array):
+                self._local_copies[name] = array.to("cpu", _widen_dtype(array.dtype), copy=True)
+            elif last is not None and last.shape == array.shape and array.isnan().any():
+                array.copy_(last)
+                repaired.append(name)
+        return repaired
 
     @torch.no_grad()
     def read(self) -> State:
@@ -65,28 +115,72 @@ class ModuleState:
 
     def name_arrays(self, state: State) -> dict[str, Tensor]:
         """Return a state as the part of a state dict that it holds. The parameters are views."""
-        arrays = _split_vector(state.parameters, self.layers)
-        buffers = _split_vector(state.buffers, self._buffer_shapes)
+        arrays = split_vector(state.parameters, self.layers)
+        buffers = split_vector(state.buffers, self.buffer_shapes)
         for (name, buffer), dtype in zip(buffers.items(), self._buffer_dtypes, strict=True):
             arrays[name] = buffer.to(dtype)
-        return arrays
+        return arrays | self._get_named_local()
 
     def join_arrays(self, arrays: Mapping[str, Tensor]) -> State:
         parameters = _flatten([arrays[name] for name in self.layers], self._dtype)
-        return State(parameters, _flatten([arrays[name] for name in self._buffer_shapes], torch.float64))
+        return State(parameters, _flatten([arrays[name] for name in self.buffer_shapes], torch.float64))
+
+    def _get_named_local(self) -> dict[str, Tensor]:
+        if not self._names_local or not self._local_copies:
+            return {}
+        saved = {*dict(self._module.named_parameters()), *get_saved_buffers(self._module)}
+        return {name: array for name, array in self._local_copies.items() if name in saved}
+
+    def _find_local(self) -> dict[str, Tensor]:
+        """A tied array is local if one of its names matches."""
+        if not self._local:
+            return {}
+        aliases = _iterate_arrays(self._module, remove_duplicate=False)
+        local = {id(array) for name, array in aliases if any(_is_match(name, pattern) for pattern in self._local)}
+        return {name: array for name, array in _iterate_arrays(self._module) if id(array) in local}
 
     def _list_arrays(self) -> tuple[list[Tensor], list[Tensor]]:
-        named = self._module.named_parameters()
-        parameters: dict[str, Tensor] = {
-            name: array for name, array in named if array.requires_grad or name in self.layers
-        }
-        buffers = get_saved_buffers(self._module)
-        changed = _list_shapes(parameters | buffers).items() ^ (self.layers | self._buffer_shapes).items()
+        parameters, buffers = self.find_arrays()
+        parameters = {name: array for name, array in parameters.items() if array.requires_grad or name in self.layers}
+        changed = _list_shapes(parameters | buffers).items() ^ (self.layers | self.buffer_shapes).items()
         if changed:
             raise ModelError(
                 f"{min(changed)[0]} was unfrozen, added, removed or resized during gossip: change it before peers join"
             )
-        return [parameters[name] for name in self.layers], [buffers[name] for name in self._buffer_shapes]
+        return [parameters[name] for name in self.layers], [buffers[name] for name in self.buffer_shapes]
+
+
+def list_patterns(local: Any) -> tuple[str, ...]:
+    if isinstance(local, str) or not isinstance(local, Sequence) or not all(isinstance(part, str) for part in local):
+        raise ArgumentError(f'local must be a list of shell patterns, such as ["heads.*"], got {local!r:.80}')
+    return tuple(local)
+
+
+def check_patterns(module: nn.Module, local: Sequence[str]) -> None:
+    for pattern in local:
+        names = [name for name, _ in _iterate_arrays(module, remove_duplicate=False)]
+        if not any(_is_match(name, pattern) for name in names):
+            examples = ", ".join(get_close_matches(pattern, names, cutoff=0))
+            raise SpecError(f"local: {pattern!r} matches no parameter or buffer; the nearest names are {examples}")
+
+
+def _is_match(name: str, pattern: str) -> bool:
+    return fnmatchcase(name, pattern) or fnmatchcase(strip_wrappers(name), pattern)
+
+
+def _iterate_arrays(module: nn.Module, remove_duplicate: bool = True) -> Iterable[tuple[str, Tensor]]:
+    yield from module.named_parameters(remove_duplicate=remove_duplicate)
+    yield from module.named_buffers(remove_duplicate=remove_duplicate)
+
+
+def _convert_to_bytes(array: Tensor) -> bytes:
+    array = array.detach().cpu()
+    if array.layout != torch.strided:
+        array = array.to_sparse().coalesce()
+        return _convert_to_bytes(array.indices()) + _convert_to_bytes(array.values())
+    if array.is_floating_point():  # rounded, because a peer may hold it in bfloat16
+        array = array.bfloat16().contiguous().view(torch.int16)
+    return array.numpy().tobytes()
 
 
 def compute_hash(value: Any) -> str:
@@ -101,7 +195,7 @@ def _widen_dtype(dtype: torch.dtype) -> torch.dtype:
     return torch.promote_types(dtype, torch.float32) if dtype.is_floating_point else dtype
 
 
-def _split_vector(vector: Tensor, shapes: Mapping[str, torch.Size]) -> dict[str, Tensor]:
+def split_vector(vector: Tensor, shapes: Mapping[str, torch.Size]) -> dict[str, Tensor]:
     parts = vector.split_with_sizes([shape.numel() for shape in shapes.values()])
     return {name: part.view(shape) for (name, shape), part in zip(shapes.items(), parts, strict=True)}
 

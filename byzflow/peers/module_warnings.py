@@ -1,0 +1,117 @@
+"""Warnings of arrays that gossip does not make common, or whose training it discards."""
+
+from __future__ import annotations
+
+import glob
+import json
+from collections.abc import Collection, Mapping
+from itertools import accumulate
+from logging import getLogger
+
+import torch
+from torch import Tensor, nn
+
+from byzflow.common.module_arrays import is_plain_tensor, strip_wrappers
+from byzflow.peers.mixer import Received
+from byzflow.peers.module_state import ModuleState, split_vector
+
+log = getLogger("byzflow")
+SAMPLED_NUMBERS = 4096  # of each array, so that a large frozen model costs little
+ROUNDING_ERROR = 1e-6  # relative to an array's largest value; merging and unmerging an adapter leaves less
+MAX_DECAY_RATIO = 0.01  # of the largest change of an array; weight decay alone changes it less
+NAMED_ARRAYS = 3
+
+
+class ModuleWarnings:
+    """Warns once of each array."""
+
+    def __init__(self, model: nn.Module, module: ModuleState) -> None:
+        self._module = module
+        self._frozen = sample_arrays(module.find_frozen())
+        self._named: set[str] = set()
+        wrappers = [part for part in model.modules() if isinstance(part, nn.parallel.DistributedDataParallel)]
+        if any(wrapper.process_group.size() > 1 for wrapper in wrappers):
+            log.warning(
+                "a mix changes only this rank of DistributedDataParallel. After entering the block, each mix() and "
+                "leaving it, all ranks must run `for array in model.state_dict().values(): "
+                "torch.distributed.broadcast(array, src=0)`, with this rank as src. RobustGossip does that itself"
+            )
+
+    def check_unshared(self) -> None:
+        if repaired := self._module.repair_local():
+            log.warning("the local arrays %s held NaN, and got their last finite values", format_names(repaired))
+        changed = list_changed(self._frozen, self._module.find_frozen())
+        problem = "are frozen but have changed. They are not sent, so they may differ between peers and block a restart"
+        self._warn(changed, problem, self._module.find_arrays()[0])
+
+    def check_round(self, received: Received, index: int, f: int) -> None:
+        module = self._module
+        start = split_vector(received.start.buffers, module.buffer_shapes)
+        own = split_vector(received.trained[index].buffers, module.buffer_shapes)
+        tables = [name for name, array in own.items() if array.squeeze().ndim > 1 and _has_changed(array, start[name])]
+        problem = "are buffers that training changes. They become medians, which ruins a queue or a memory bank"
+        self._warn(tables, problem, [*module.layers, *own])
+        problem = f"are trained by at most f={f} peers, so a robust mix discards that training"
+        self._warn(self._list_rarely_trained(received, index, f), problem, module.layers)
+
+    def _list_rarely_trained(self, received: Received, index: int, f: int) -> list[str]:
+        """Return the parameters that at most f peers have trained, if this peer has trained one of them."""
+        layers = self._module.layers
+        models = {node: split_vector(state.parameters, layers) for node, state in received.trained.items()}
+        trainers = {}
+        for name, start in split_vector(received.start.parameters, layers).items():
+            loaded = start.to(self._module.dtypes[name]).to(start.dtype)
+            changes = {node: 1.0 for node, model in models.items() if not torch.equal(model[name], loaded)}
+            if received.round == 0:  # later, the peers start from slightly different models
+                changes = {node: float(models[node][name].dist(loaded).nan_to_num(0, 0)) for node in changes}
+            limit = MAX_DECAY_RATIO * max(changes.values(), default=0)
+            trainers[name] = {node for node, change in changes.items() if change > limit}
+        others_train = len(set().union(*trainers.values())) > f
+        rare = [name for name, nodes in trainers.items() if 0 < len(nodes) <= f]
+        return rare if others_train and any(index in trainers[name] for name in rare) else []
+
+    def _warn(self, names: Collection[str], problem: str, all_names: Collection[str]) -> None:
+        if self._named.issuperset(names):
+            return
+        self._named.update(names)
+        patterns = json.dumps(_make_patterns(names, all_names))
+        log.warning(
+            "%s %s. If each peer has its own, pass local=%s at all peers", format_names(names), problem, patterns
+        )
+
+
+def sample_arrays(arrays: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return copies of evenly spaced numbers. An odd step visits all columns of the usual widths."""
+    dense = {name: array.detach().flatten() for name, array in arrays.items() if is_plain_tensor(array)}
+    return {name: array[:: len(array) // SAMPLED_NUMBERS | 1].clone() for name, array in dense.items() if len(array)}
+
+
+def list_changed(samples: Mapping[str, Tensor], arrays: Mapping[str, Tensor]) -> list[str]:
+    """Return the names of the arrays that have changed since `sample_arrays`."""
+    current = sample_arrays(arrays)
+    return [name for name in samples if name in current and _has_changed(current[name], samples[name])]
+
+
+def format_names(names: Collection[str]) -> str:
+    text = ", ".join(list(names)[:NAMED_ARRAYS])
+    return f"{text} and {len(names) - NAMED_ARRAYS} more" if len(names) > NAMED_ARRAYS else text
+
+
+def _has_changed(array: Tensor, before: Tensor) -> bool:
+    before = before.to(array)
+    if array.shape != before.shape or not array.is_floating_point():
+        return not torch.equal(array, before)
+    array, before = array.float(), before.float()
+    tolerance = ROUNDING_ERROR * float(before.nan_to_num(0, 0, 0).abs().max())
+    return not torch.allclose(array, before, rtol=0, atol=tolerance, equal_nan=True)
+
+
+def _make_patterns(names: Collection[str], all_names: Collection[str]) -> list[str]:
+    """Return a pattern for each largest submodule that has only such arrays."""
+
+    def list_patterns(name: str) -> list[str]:
+        *parents, _ = parts = glob.escape(strip_wrappers(name)).split(".")
+        return [f"{path}*" for path in accumulate(f"{parent}." for parent in parents)] + [".".join(parts)]
+
+    too_wide = {pattern for name in set(all_names).difference(names) for pattern in list_patterns(name)[:-1]}
+    return list(dict.fromkeys(next(part for part in list_patterns(name) if part not in too_wide) for name in names))

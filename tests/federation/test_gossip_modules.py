@@ -1,0 +1,223 @@
+"""After gossip, each array of a module is common to all peers, is declared local, or a warning has named it."""
+
+import copy
+import logging
+import math
+from dataclasses import replace
+
+import pytest
+import torch
+from torch import nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
+from torch.nn.functional import mse_loss
+
+from byzflow import GossipPeer, ValidationLoss
+from byzflow.errors import ActorError, ArgumentError, FederationError, ModelError, SpecError
+from byzflow.peers.first_model import choose_first_state
+from byzflow.peers.loop_peer import LoopContract
+from byzflow.peers.module_contract import ModuleContract
+from byzflow.peers.module_state import ModuleState
+from tests.federation.loop_peers import WAIT_S, are_equal, make_addresses, run_sites, shift_model
+
+pytestmark = pytest.mark.medium
+
+
+def list_warnings(caplog):
+    return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+def train_peers(models, train, **options):
+    def run_site(peers, index):
+        with GossipPeer(models[index], peers, index, timeout=WAIT_S, **options) as peer:
+            for _ in range(3):
+                train(models[index], index)
+                peer.mix()
+
+    run_sites(run_site, len(models))
+
+
+def make_network(**layers):
+    return nn.ModuleDict({"body": nn.Linear(4, 4), **layers})
+
+
+@pytest.mark.parametrize("options", [{}, {"sizes": [1, 2, 3]}, {"aggregator": "median"}])
+def test_local_arrays_keep_their_values_and_shapes(options, caplog):
+    models = [make_network(head=nn.Sequential(nn.Linear(4, size), nn.BatchNorm1d(size))) for size in (1, 2, 3)]
+    heads = [copy.deepcopy(model.head) for model in models]
+    train_peers(models, lambda model, index: shift_model(model.body, 1 + index / 9), local=["head.*"], **options)
+    assert are_equal([model.body for model in models])
+    assert all(are_equal([model.head, head]) for model, head in zip(models, heads, strict=True))
+    assert list_warnings(caplog) == []
+
+
+def test_a_validation_loss_gets_the_local_arrays_of_its_peer(caplog):
+    models = [nn.Sequential(nn.Linear(4, 4), nn.Linear(4, size)) for size in (1, 2, 3)]
+
+    def run_site(peers, index):
+        model = models[index]
+        loss = ValidationLoss(model, [(torch.eye(4), torch.zeros(4, index + 1))], mse_loss)
+        biases = set()
+
+        def compute_loss(weights):
+            biases.add(weights["1.bias"][0].item())
+            return loss(weights)
+
+        with GossipPeer(model, peers, index, timeout=WAIT_S, validation_loss=compute_loss, local=["1.*"]) as peer:
+            shift_model(model, (1 + index) / 100)
+            peer.mix()
+        assert biases == {model[1].bias[0].item()}
+
+    run_sites(run_site, 3)
+    assert are_equal([model[0] for model in models])
+    assert "do not send" not in caplog.text
+
+
+def test_a_pattern_matches_tied_and_wrapped_arrays():
+    model = make_network(first=nn.Linear(4, 4), second=nn.Linear(4, 4), third=checkpoint_wrapper(nn.Linear(4, 4)))
+    model.second.weight = model.first.weight
+    module = ModuleState(nn.DataParallel(model), ["second.*", "third.weight", "*.bias"])
+    assert list(module.layers) == ["module.body.weight"]
+
+
+@pytest.mark.parametrize(
+    ("local", "error", "message"),
+    [(["bias", "wieght"], SpecError, "'wieght'.*weight"), ("bias", ArgumentError, "list"), ([1], ArgumentError, "1")],
+)
+def test_wrong_patterns_are_refused(local, error, message):
+    with pytest.raises(error, match=message):
+        GossipPeer(nn.Linear(2, 2), make_addresses(3), 0, local=local)
+
+
+@pytest.mark.parametrize(("dtype", "options"), [(torch.float32, {}), (torch.bfloat16, {}), (None, {"sizes": [1] * 3})])
+@pytest.mark.parametrize("decay", [0, 1e-4])
+def test_one_warning_names_the_heads_that_single_peers_train(decay, dtype, options, caplog):
+    models = [make_network(heads=nn.ModuleList(nn.Linear(4, 2) for _ in range(3))).to(dtype) for _ in range(3)]
+
+    def train(model, index):
+        shift_model(model.body)
+        shift_model(model.heads, -decay)
+        shift_model(model.heads[index])
+
+    train_peers(models, train, **options)
+    assert ["heads.0.weight" in line for line in list_warnings(caplog) if 'local=["heads.*"]' in line] == [True] * 3
+
+
+def test_unused_layers_and_idle_peers_are_no_reason_for_local(caplog):
+    models = [make_network(unused=nn.Linear(4, 4)) for _ in range(3)]
+    train_peers(models, lambda model, index: shift_model(model.body, float(index == 0)))
+    assert "local=" not in caplog.text
+
+
+@pytest.mark.parametrize("local", [[], ["teacher.*", "queue"]])
+def test_a_moving_teacher_and_a_queue_are_named_unless_they_are_local(local, caplog):
+    model = make_network(teacher=nn.Linear(4, 4).requires_grad_(False), fixed=nn.Linear(4, 4).requires_grad_(False))
+    model.register_buffer("queue", torch.zeros(4, 4))
+
+    def train(model, index):
+        shift_model(model)
+        model.queue += index + 1
+        for array in model.teacher.parameters():
+            array.data = array.data + (index + 1) / 1000
+
+    train_peers([copy.deepcopy(model) for _ in range(3)], train, local=local)
+    assert caplog.text.count('local=["teacher.*"]') == caplog.text.count('local=["queue"]') == (0 if local else 3)
+    assert "fixed" not in caplog.text
+
+
+def test_after_nan_local_arrays_recover_and_the_user_must_reset_the_optimizer(caplog):
+    models = [make_network(head=nn.Linear(4, 2)) for _ in range(3)]
+    head = copy.deepcopy(models[2].head)
+    train_peers(models, lambda model, index: shift_model(model, math.nan if index == 2 else 1), local=["head.*"])
+    assert are_equal([models[2].head, head])
+    assert "optimizer.state.clear()" in caplog.text
+    assert "head.weight, head.bias held NaN" in caplog.text
+
+
+def make_random_buffers():
+    model = nn.Linear(2, 2)
+    order = torch.randperm(64)
+    model.register_buffer("order", order)
+    model.register_buffer("inverse", order.argsort())
+    model.register_buffer("features", torch.randn(8, 64))
+    model.register_buffer("mask", torch.where(torch.rand(64) < 0.5, -math.inf, 0))
+    model.register_buffer("constant", torch.arange(4.0))
+    return model
+
+
+@pytest.mark.parametrize(("count", "f"), [(2, 0), (4, 1), (5, 2)])
+def test_the_first_buffers_are_those_of_one_peer(count, f):
+    models = [make_random_buffers() for _ in range(count)]
+    drawn = [torch.cat([array.flatten() for array in model.buffers()]) for model in models]
+    train_peers(models, lambda model, index: shift_model(model), f=f)
+    assert are_equal(models)
+    assert any(torch.equal(torch.cat([array.flatten() for array in models[0].buffers()]), own) for own in drawn)
+
+
+@pytest.mark.parametrize("value", [0, 1e20, math.nan, math.inf])
+def test_a_faulty_peer_does_not_choose_the_first_buffers(value):
+    models = [make_random_buffers() for _ in range(3)]
+    models[0].features.fill_(value)
+    models[1].constant += 1
+    for model, mean in zip(models, ([1.0, 9.0], [2.0, 1.0], [3.0, 2.0]), strict=True):
+        del model.mask
+        model.register_buffer("running_mean", torch.tensor(mean))
+    own, *others = [ModuleState(model).read() for model in models]
+    module = ModuleState(models[0])
+    arrays = module.name_arrays(choose_first_state(module, own, others, 1))
+    assert any(torch.equal(arrays["features"], model.features) for model in models[1:])
+    assert arrays["constant"].tolist() == [0, 1, 2, 3]
+    assert arrays["running_mean"].tolist() == [2, 2]
+
+
+def test_layers_in_another_order_are_refused():
+    models = [nn.ModuleDict([(name, nn.Linear(4, 4)) for name in order]) for order in ("ab", "ab", "ba")]
+
+    def run_site(peers, index):
+        try:
+            with GossipPeer(models[index], peers, index, timeout=WAIT_S):
+                return ""
+        except FederationError as error:
+            return str(error)
+
+    assert ["order" in error for error in run_sites(run_site, 3)] == [False, False, True]
+
+
+def test_which_names_connect():
+    def make_contract(names, local=()):
+        module = ModuleState(nn.ModuleDict([(name, nn.Linear(4, 4)) for name in names]), local)
+        return ModuleContract("GossipPeer", "", 40, name_hashes=module.hash_names())
+
+    usual = make_contract("ab")
+    released = LoopContract("GossipPeer", "", 40)  # that of version 0.12
+    for other in released, replace(usual), make_contract("xy"), make_contract("acb", ["c.*"]):
+        assert usual.check_registration(other.make_registration(1)) == 1
+        assert other.check_registration(usual.make_registration(1)) == 1
+    with pytest.raises(ActorError, match="local"):
+        usual.check_registration(make_contract("abc", ["b.*"]).make_registration(1))
+
+
+def test_wrappers_change_nothing():
+    norms = [nn.BatchNorm1d(4) for _ in range(3)]
+    models = [
+        nn.Sequential(norms[0]),
+        nn.Sequential(checkpoint_wrapper(norms[1])),
+        nn.DataParallel(nn.Sequential(checkpoint_wrapper(norms[2]))),
+    ]
+    train_peers(models, lambda model, index: norms[index].running_mean.add_(index))
+    assert [norm.running_mean[0].item() for norm in norms] == [3] * 3
+
+
+def test_arrays_that_are_never_sent_are_not_refused():
+    models = [make_network(lazy=nn.LazyBatchNorm1d()) for _ in range(3)]
+    for model in models:
+        model.codes = nn.Parameter(torch.tensor([1000, 2000]), requires_grad=False)
+        model.graph = nn.Parameter(torch.eye(3).to_sparse(), requires_grad=False)
+        model.register_buffer("phases", torch.ones(2, dtype=torch.complex64), persistent=False)
+        model.register_buffer("adjacency", torch.eye(3).to_sparse())
+    local = ["lazy.*", "adjacency"]
+    train_peers(models, lambda model, index: shift_model(model.body), local=local)
+    assert are_equal([model.body for model in models])
+    models[0].codes.data[0] += 1
+    assert ModuleState(models[0], local).describe() != ModuleState(models[1], local).describe()
+    with pytest.raises(ModelError, match="adjacency"):
+        ModuleState(models[0], local[:1])
