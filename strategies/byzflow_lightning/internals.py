@@ -30,6 +30,7 @@ LIGHTNING_NAMES = (  # the owners lie within `lightning.pytorch` or `pytorch_lig
     PrivateNames(".loops:_TrainingEpochLoop", "_batches_that_stepped _results advance done on_run_start reset run"),
     PrivateNames(".loops:_TrainingEpochLoop", "automatic_optimization on_advance_end"),
     PrivateNames(".loops:_TrainingEpochLoop", "_broadcast_sigterm_tensor", since=(2, 6)),
+    PrivateNames(".callbacks:WeightAveraging", "_average_model", since=(2, 6)),
     PrivateNames(".tuner.lr_finder", "_LRCallback"),
     PrivateNames(".loops:_EvaluationLoop", "_combined_loader _data_fetcher _data_source _results setup_data"),
     PrivateNames(".utilities:CombinedLoader", "_mode flattened limits"),
@@ -168,6 +169,10 @@ def call_before_optimizer_step(precision_plugin: Any, callback: Callable[[Any], 
 
 def dump_checkpoint(trainer: Any) -> Any:
     return trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
+
+
+def get_averaged_model(weight_averaging: Any) -> Any:
+    return weight_averaging._average_model
 
 
 def get_signal_connector(trainer: Any) -> Any:

@@ -9,29 +9,38 @@ from typing import Any
 
 from torch import nn
 
-from byzflow.errors import SpecError
 from byzflow.operators import Operator
 from byzflow.peers.gossip_peer import DEFAULT_TIMEOUT_S, GossipPeer
+from byzflow.peers.module_state import list_patterns
 from byzflow.verdicts.verdict import Verdict
+from byzflow_lightning.gossip_site.other_callbacks import find_callbacks
+from byzflow_lightning.gossip_site.ranks import check_strategy
+from byzflow_lightning.gossip_site.run import GossipRun
 from byzflow_lightning.packages import Callback
 from byzflow_lightning.reducer.checks import check_positive_int
+
+AVERAGING_CALLBACKS = "WeightAveraging", "StochasticWeightAveraging"
 
 
 class RobustGossip(Callback):
     """Callback that mixes the module with those of Trainers on other machines, without a server.
 
-    It mixes after each epoch, before validation and checkpoints. Each peer trains on one device. The run ends for all
-    once more than f peers have finished, and `fit` returns with their common model. `make_verdict` accepts it.
+    It mixes after each epoch. Validation and checkpoints get the last mixed model. Under DDP, rank 0 is the peer. The
+    run ends for all once more than f peers have finished, and `fit` returns with their common model. `make_verdict`
+    accepts it.
 
     Parameters
     ----------
-    peers, index, f, keys, timeout, bind_host, aggregator, sizes, validation_loss, audit_file : as in
+    peers, index, f, keys, timeout, bind_host, aggregator, sizes, validation_loss, audit_file, local : as in
         `byzflow.GossipPeer`.
     every_n_steps : mix after this many optimizer steps instead. Give all peers the same `max_steps` then.
 
     >>> from byzflow_lightning import RobustGossip
     >>> callbacks = [RobustGossip(["127.0.0.1:9000", "127.0.0.1:9001", "127.0.0.1:9002"], index=2)]
     """
+
+    _local: tuple[str, ...] = ()
+    _run: GossipRun | None = None
 
     def __init__(
         self,
@@ -47,6 +56,7 @@ class RobustGossip(Callback):
         sizes: Sequence[float] | None = None,
         validation_loss: Callable[[Any], Any] | None = None,
         audit_file: str | Path | None = None,
+        local: Sequence[str] = (),
     ) -> None:
         if every_n_steps is not None:
             check_positive_int("every_n_steps", every_n_steps)
@@ -65,50 +75,83 @@ class RobustGossip(Callback):
             audit_file=audit_file,
         )
         self._peer = self._make_peer(nn.Module())  # checks the arguments
-        self._mixed_step = 0
+        self._local = list_patterns(local)
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
-        if stage == "fit" and trainer.world_size > 1:
-            raise SpecError(f"RobustGossip needs one device for each peer, got {trainer.world_size}: set devices=1")
+        if stage == "fit":
+            check_strategy(trainer)
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
-        self._mixed_step = trainer.global_step  # a checkpoint is restored by now
-        self._peer = self._make_peer(pl_module)
-        self._peer.__enter__()
+        # An average must replace the model before the peers agree on the final one.
+        if averaging := find_callbacks(trainer, *AVERAGING_CALLBACKS):
+            others = [callback for callback in trainer.callbacks if callback not in averaging]
+            position = others.index(self)
+            trainer.callbacks = [*others[:position], *averaging, *others[position:]]
+        self._peer = self._make_peer(pl_module, local=self._local)
+        self._run = GossipRun(trainer, self._peer, self._local)
+        self._run.join()
+        # No hook sees a checkpoint that holds only weights.
+        trainer.strategy.lightning_module_state_dict = partial(self._make_state_dict, trainer.strategy)
+
+    def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
+        self._get_run().begin_batch(counts_steps=self._every_n_steps is not None)
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
+        run = self._get_run()
+        run.end_batch()
         # Lightning validates before on_train_epoch_end.
         ends_epoch = trainer.is_last_batch or batch_idx + 1 == trainer.num_training_batches
         ends_last_epoch = ends_epoch and trainer.current_epoch + 1 == trainer.max_epochs
-        if ends_last_epoch or 0 <= trainer.max_steps <= trainer.global_step:
-            self._mix(trainer)
-            self._peer.__exit__(None)  # so that the last checkpoint holds the common model
-        elif self._every_n_steps is None:
-            if ends_epoch:
-                self._mix(trainer)
-        elif trainer.global_step - self._mixed_step >= self._every_n_steps:
-            self._mix(trainer)
+        ends_run = ends_last_epoch or 0 <= trainer.max_steps <= trainer.global_step
+        is_due = ends_epoch if self._every_n_steps is None else run.steps >= self._every_n_steps
+        if is_due or ends_run:
+            run.mix()
+        run.update_averages()
+        if ends_run and not find_callbacks(trainer, *AVERAGING_CALLBACKS):
+            run.finish()  # so that the last checkpoint holds the final model
+
+    def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
+        if self._run is not None:
+            self._run.begin_validation()
 
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
+        run = self._get_run()
+        run.restore_model()
         if self._every_n_steps is None:  # a hook or the loader may have ended the epoch early
-            self._mix(trainer)
+            run.mix()
+        run.update_averages()
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
-        self._peer.__exit__(None)
+        self._get_run().resume_training()
+        self._get_run().finish()
+
+    def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
+        if self._run is not None:
+            self._run.warn_of_replaced_model()
+        self._close(trainer)
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         self._peer.__exit__(type(exception))
+        if self._run is not None:
+            self._run.restore_model()
+        self._close(trainer)
 
     def __verdict__(self) -> Verdict | None:
         return self._peer.__verdict__()
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave the connections out, since a loader's workers may get a copy of the Trainer."""
-        return vars(self) | {"_peer": self._make_peer(nn.Module())}
+        return vars(self) | {"_peer": self._make_peer(nn.Module()), "_run": None}
 
-    def _mix(self, trainer: Any) -> None:
-        if trainer.global_step != self._mixed_step:
-            self._mixed_step = trainer.global_step
-            self._peer.mix()
-            if self._peer.finished:
-                trainer.should_stop = True
+    def _get_run(self) -> GossipRun:
+        assert self._run is not None
+        return self._run
+
+    def _make_state_dict(self, strategy: Any) -> dict[str, Any]:
+        return self._get_run().replace_unmixed(type(strategy).lightning_module_state_dict(strategy))
+
+    def _close(self, trainer: Any) -> None:
+        run, self._run = self._run, None
+        if run is not None:
+            vars(trainer.strategy).pop("lightning_module_state_dict", None)
+            run.close()

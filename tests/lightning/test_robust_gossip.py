@@ -68,7 +68,7 @@ def test_validation_and_checkpoints_see_the_mixed_model(limits, every_n_steps, r
         trainer.fit(module, BATCHES, BATCHES[:1])
     saved = torch.load(checkpoint.best_model_path, weights_only=True)["state_dict"]["height"].item()
     assert {*heights, saved, module.validated[-1]} == {module.height.item()}
-    assert module.validated[0] > 4.5
+    assert 4 < module.validated[0] < 5  # between its own height at the first mix, and the partners'
     assert make_verdict(gossip).last_round == rounds
 
 

@@ -1,0 +1,60 @@
+"""Lightning's own callbacks that change the weights, or that keep other ones."""
+
+from __future__ import annotations
+
+from logging import getLogger
+from typing import Any
+
+from torch import nn
+
+from byzflow.peers.module_state import ModuleState
+from byzflow.peers.module_warnings import format_names
+
+log = getLogger("byzflow")
+
+
+def find_callbacks(trainer: Any, *classes: str) -> list[Any]:
+    """Return the callbacks of these classes, from either package and any version of Lightning."""
+    return [
+        callback
+        for callback in trainer.callbacks
+        if any(kind.__name__ in classes and "lightning" in kind.__module__ for kind in type(callback).__mro__)
+    ]
+
+
+def warn_of_changing_arrays(trainer: Any, module: ModuleState) -> None:
+    """Peers agree on their arrays when they join. It is no error, because training may stop before the change."""
+    frozen = module.find_frozen()
+    for callback in find_callbacks(trainer, "BaseFinetuning"):
+        epoch = getattr(callback, "unfreeze_backbone_at_epoch", None)
+        is_too_late = epoch is not None and 0 <= trainer.max_epochs <= epoch
+        if frozen and not is_too_late:
+            log.warning(
+                f"{type(callback).__name__} ends the gossip with an error once it unfreezes {format_names(frozen)}: "
+                "remove it, and call fit twice, with a new Trainer after unfreezing"
+            )
+    if find_callbacks(trainer, "ModelPruning"):
+        log.warning("ModelPruning ends the gossip with an error once it adds masks: prune before or after fit instead")
+
+
+class DeferredAverage:
+    """Takes the place of `update_parameters` in an AveragedModel, so that the average follows the mixed models."""
+
+    def __init__(self, average: Any, module: nn.Module) -> None:
+        self.average = average
+        self._module = module
+        self._updates = 0
+        if average.n_averaged == 0:  # it is a copy from before the first common model
+            average.module.load_state_dict(module.state_dict())
+        average.update_parameters = self._count_update
+
+    def apply_updates(self) -> None:
+        for _ in range(self._updates):
+            type(self.average).update_parameters(self.average, self._module)
+        self._updates = 0
+
+    def close(self) -> None:
+        del self.average.update_parameters
+
+    def _count_update(self, module: nn.Module) -> None:
+        self._updates += 1

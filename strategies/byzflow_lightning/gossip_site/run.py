@@ -1,0 +1,161 @@
+"""One `fit` under `RobustGossip`: its steps, and the model that validation and checkpoints get."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from logging import getLogger
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from byzflow.common.module_arrays import is_plain_tensor
+from byzflow.common.numerics import is_finite
+from byzflow.errors import ModelError
+from byzflow.peers.gossip_peer import GossipPeer
+from byzflow.peers.module_state import State
+from byzflow.peers.module_warnings import format_names, list_changed, sample_arrays
+from byzflow_lightning.gossip_site.other_callbacks import DeferredAverage, find_callbacks, warn_of_changing_arrays
+from byzflow_lightning.gossip_site.ranks import Site
+from byzflow_lightning.internals import get_averaged_model
+
+log = getLogger("byzflow")
+
+
+class GossipRun:
+    """`steps` counts the optimizer steps since the last mix."""
+
+    def __init__(self, trainer: Any, peer: GossipPeer, local: Sequence[str]) -> None:
+        self._trainer = trainer
+        self._site = Site(trainer, peer, local)
+        self._module = self._site.module
+        self._global_step = trainer.global_step  # a checkpoint is restored by now
+        self._samples: dict[str, Tensor] = {}
+        self._unmixed: State | None = None
+        self._wait_counts: list[tuple[Any, int]] = []
+        self._is_validated = False
+        self._has_left = False
+        self._averages: list[DeferredAverage] = []
+        self.steps = 0
+
+    def join(self) -> None:
+        trainer = self._trainer
+        if trainer.is_global_zero:
+            warn_of_changing_arrays(trainer, self._module)
+        self._site.call_peer(GossipPeer.__enter__)
+        for callback in find_callbacks(trainer, "WeightAveraging"):
+            self._averages.append(DeferredAverage(get_averaged_model(callback), trainer.lightning_module))
+
+    def begin_batch(self, counts_steps: bool) -> None:
+        self.resume_training()
+        if counts_steps and not self._trainer.lightning_module.automatic_optimization:
+            self._samples = sample_arrays(self._find_trained())
+
+    def end_batch(self) -> None:
+        """Lightning does not count the steps of a plain optimizer under manual optimization."""
+        steps = self._trainer.global_step - self._global_step
+        self._global_step += steps
+        if not steps and not self._trainer.lightning_module.automatic_optimization:
+            steps = int(not self._samples or bool(list_changed(self._samples, self._find_trained())))
+        self.steps += steps
+
+    def mix(self) -> None:
+        if self.steps:
+            self.steps = 0
+            self._is_validated = False
+            self._site.call_peer(GossipPeer.mix)
+            _reset_broken_states(self._trainer.optimizers)
+            if self._site.finished:
+                self._trainer.should_stop = True
+
+    def update_averages(self) -> None:
+        """Only a run that stops between two mixes averages unmixed models. It ends with their median."""
+        for average in self._averages:
+            if not self.steps or (self._trainer.should_stop and average.average.n_averaged == 0):
+                average.apply_updates()
+
+    def begin_validation(self) -> None:
+        """Load the last common model. Another validation of that model does not use up the patience."""
+        if self.steps and self._unmixed is None:
+            self._unmixed = self._module.read()
+            self._module.load(self._site.common)
+            if self._is_validated:
+                for callback in find_callbacks(self._trainer, "EarlyStopping"):
+                    self._wait_counts.append((callback, callback.wait_count))
+                    callback.wait_count -= 1
+        self._is_validated = True
+
+    def restore_model(self) -> None:
+        unmixed, self._unmixed = self._unmixed, None
+        if unmixed is not None:
+            self._load_if_unchanged(unmixed)
+
+    def resume_training(self) -> None:
+        self.restore_model()
+        while self._wait_counts:
+            callback, callback.wait_count = self._wait_counts.pop()
+
+    def replace_unmixed(self, state_dict: dict[str, Any]) -> dict[str, Any]:
+        """Return a state dict with the last common model. The addresses of arrays also reveal tied and renamed ones."""
+        if not self.steps:
+            return state_dict
+        arrays = self._find_arrays()
+        common = self._module.name_arrays(self._site.common)
+        names = {(arrays[name].data_ptr(), common[name].shape): name for name in common.keys() & arrays.keys()}
+        for key, array in state_dict.items():
+            if is_plain_tensor(array) and (name := names.get((array.data_ptr(), array.shape))):
+                state_dict[key] = common[name].to("cpu", array.dtype, copy=True)
+        return state_dict
+
+    def finish(self) -> None:
+        if self._has_left:  # a forward pass in a hook of the last epoch may have changed the statistics since
+            self._load_if_unchanged(self._site.common)
+            return
+        self._has_left = True
+        self.steps = 0
+        self._site.call_peer(lambda peer: peer.__exit__(None))
+        for average in self._averages:  # later validations and checkpoints use it
+            average.average.module.load_state_dict(self._trainer.lightning_module.state_dict())
+
+    def warn_of_replaced_model(self) -> None:
+        common = sample_arrays(self._module.name_arrays(self._site.common))
+        if self._trainer.is_global_zero and (names := list_changed(common, self._find_arrays())):
+            log.warning(
+                f"a hook has changed {format_names(names)} after the last mix, so they may differ between peers: "
+                "average weights with Lightning's WeightAveraging, or declare them with local="
+            )
+
+    def close(self) -> None:
+        self._site.close()
+        for average in self._averages:
+            average.close()
+
+    def _load_if_unchanged(self, state: State) -> None:
+        """Replace the common model, unless a hook has loaded other weights since."""
+        with suppress(ModelError):  # a hook has added or removed arrays
+            if torch.equal(self._module.read().parameters, self._site.common.parameters):
+                self._module.load(state)
+
+    def _find_arrays(self) -> dict[str, Tensor]:
+        parameters, buffers = self._module.find_arrays()
+        return parameters | buffers
+
+    def _find_trained(self) -> dict[str, Tensor]:
+        parameters = self._trainer.lightning_module.named_parameters()
+        return {name: array for name, array in parameters if array.requires_grad}
+
+
+def _reset_broken_states(optimizers: Sequence[Any]) -> None:
+    """A mix replaces parameters with NaN, but their moments would bring it back with the next step."""
+    for optimizer in optimizers:
+        for parameter, state in list(optimizer.state.items()):
+            values = state.values() if isinstance(state, dict) else ()
+            arrays = [value for value in values if is_plain_tensor(value) and value.is_floating_point()]
+            if all(map(is_finite, arrays)):
+                continue
+            if isinstance(optimizer, torch.optim.Adagrad):  # only its constructor creates a state
+                for array in arrays:
+                    array.zero_()
+            else:
+                del optimizer.state[parameter]

@@ -1,0 +1,207 @@
+"""Three Trainers with `RobustGossip`, with ordinary modules, settings and callbacks."""
+
+import logging
+import math
+import pickle
+from itertools import product
+
+import pytest
+import torch
+from lightning.pytorch import callbacks
+
+from byzflow import make_verdict
+from byzflow.errors import ModelError
+from tests.federation.loop_peers import are_equal, flatten_model
+from tests.lightning import gossip_sites as sites
+from tests.lightning.gossip_sites import fit_sites, make_batches, make_modules
+from tests.tiers import weekly_case
+
+pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.medium]  # Lightning's advice and deprecations
+needs_averaging = pytest.mark.skipif(not hasattr(callbacks, "EMAWeightAveraging"), reason="needs Lightning 2.6")
+
+
+def list_warnings(caplog):
+    records = [record for record in caplog.records if record.name == "byzflow"]
+    return [record.getMessage() for record in records if record.levelno >= logging.WARNING]
+
+
+def count_rounds(results):
+    return [make_verdict(gossip).last_round for _, gossip in results]
+
+
+MODULES = "Plain", "Normalized", "Permuted", "Tied", "Adapted", "Manual", "Taught", "Personal"
+SETTINGS = {
+    "epochs": {},
+    "every_3_steps": {"gossip": {"every_n_steps": 3}},
+    "max_steps": {"gossip": {"every_n_steps": 5}, "max_steps": 14},
+    "half_epochs": {"val_check_interval": 0.5, "num_sanity_val_steps": 1},
+    "accumulation": {"accumulate_grad_batches": 2, "gradient_clip_val": 2.0, "max_epochs": 8},
+    "bfloat16": {"precision": "bf16-mixed"},
+    "limits": {"limit_train_batches": 3, "check_val_every_n_epoch": 2},
+    "sizes": {"gossip": {"sizes": [1, 1, 1]}},
+}
+CALLBACKS = {
+    "best": lambda folder: callbacks.ModelCheckpoint(folder, monitor="loss"),
+    "step_checkpoints": lambda folder: callbacks.ModelCheckpoint(folder, every_n_train_steps=3, save_last=True),
+    "early_stopping": lambda folder: callbacks.EarlyStopping("loss", stopping_threshold=0.1),
+    "ema": lambda folder: callbacks.EMAWeightAveraging(decay=0.5),
+    "averaging": lambda folder: callbacks.WeightAveraging(),
+    "swa": lambda folder: callbacks.StochasticWeightAveraging(0.05, swa_epoch_start=3),
+    "timer": lambda folder: callbacks.Timer("00:01:00:00"),
+    "on_exception": lambda folder: callbacks.OnExceptionCheckpoint(folder),
+}
+EXPECTED_WARNINGS = {"Taught": 'local=["teacher.*"]', "Personal": 'local=["offsets.*"]'}
+
+
+def draw_pairs():
+    """Return a Latin square, which has each pair of values once. Eight cases with all values are not weekly."""
+    cases = []
+    for (row, module), (column, setting) in product(enumerate(MODULES), enumerate(SETTINGS)):
+        callback = list(CALLBACKS)[(row + column) % len(CALLBACKS)]
+        is_unsupported = module == "Manual" and (setting == "accumulation" or callback in ("ema", "averaging", "swa"))
+        if not is_unsupported:  # Lightning itself counts no step of a plain optimizer
+            case = module, setting, callback
+            cases.append(case if column == (2 * row + row // 4) % len(SETTINGS) else weekly_case(*case))
+    return cases
+
+
+@needs_averaging
+@pytest.mark.parametrize(("kind", "setting", "callback"), draw_pairs())
+def test_healthy_peers_end_with_one_model_near_the_plain_mean(kind, setting, callback, tmp_path, caplog):
+    def fit(name, **options):
+        modules = make_modules(getattr(sites, kind))
+        settings = SETTINGS[setting] | {"gossip": SETTINGS[setting].get("gossip", {}) | options}
+        fit_sites(modules, lambda index: [CALLBACKS[callback](tmp_path / f"{name}{index}")], **settings)
+        return modules
+
+    modules = fit("robust")
+    warnings = list_warnings(caplog)
+    if kind in EXPECTED_WARNINGS:
+        assert sum(EXPECTED_WARNINGS[kind] in line for line in warnings) == 3
+        return
+    assert warnings == []
+    assert are_equal(modules)
+    batch = torch.cat(make_batches(10))
+    untrained, robust, plain = (
+        module.float().eval().compute_loss(batch).item()
+        for module in (make_modules(getattr(sites, kind))[0], modules[0], fit("mean", aggregator="mean")[0])
+    )
+    assert robust < untrained / 3
+    assert abs(robust - plain) < untrained / 30
+
+
+@pytest.mark.parametrize(("every_n_steps", "rounds"), [(None, 4), (3, 6)])
+def test_a_plain_optimizer_mixes_like_a_counted_one(every_n_steps, rounds):
+    manual, automatic = make_modules(sites.Manual), make_modules(sites.Plain)
+    for modules in manual, automatic:
+        assert count_rounds(fit_sites(modules, gossip={"every_n_steps": every_n_steps})) == [rounds] * 3
+    assert are_equal([manual[0], automatic[0]])
+
+
+def test_batches_that_accumulate_by_hand_are_no_steps():
+    class Accumulating(sites.Manual):
+        def training_step(self, batch, batch_idx):
+            if batch_idx % 2:
+                super().training_step(batch, batch_idx)
+
+    assert count_rounds(fit_sites(make_modules(Accumulating), gossip={"every_n_steps": 4})) == [2] * 3
+
+
+@pytest.mark.parametrize("has_average", [False, pytest.param(True, marks=needs_averaging)])
+def test_validation_and_checkpoints_between_mixes_get_a_common_model(has_average, tmp_path):
+    def make_callbacks(index):
+        options = {"every_n_train_steps": 3, "save_top_k": -1, "save_weights_only": not has_average}
+        checkpoint = callbacks.ModelCheckpoint(tmp_path / str(index), "{step}", **options)
+        return [checkpoint, callbacks.EMAWeightAveraging(decay=0.5)] if has_average else [checkpoint]
+
+    modules = make_modules(sites.Tied)
+    fit_sites(modules, make_callbacks, {"aggregator": "mean"}, val_check_interval=2)
+    torch.testing.assert_close(modules[0].validated, modules[1].validated)
+    for step in 3, 6, 9:
+        first, second = (torch.load(tmp_path / site / f"step={step}.ckpt")["state_dict"] for site in "01")
+        torch.testing.assert_close(first, second)
+
+
+def make_stopper(min_delta):
+    return callbacks.EarlyStopping("loss", min_delta, patience=2, check_on_train_epoch_end=False)
+
+
+def test_validation_between_mixes_changes_neither_the_training_nor_its_length():
+    often, usual = make_modules(sites.Normalized), make_modules(sites.Normalized)
+    results = fit_sites(often, lambda index: [make_stopper(0)], val_check_interval=1)
+    fit_sites(usual)
+    assert count_rounds(results) == [4] * 3
+    assert are_equal([often[0], usual[0]])
+
+
+def test_early_stopping_still_ends_a_run_that_does_not_improve():
+    modules = make_modules(sites.Plain)
+    results = fit_sites(modules, lambda index: [make_stopper(9)], val_check_interval=1)
+    assert count_rounds(results) == [2] * 3
+    assert are_equal(modules)
+
+
+@pytest.mark.parametrize("local", [[], ["head.*"]])
+@pytest.mark.parametrize("optimizer", [torch.optim.Adam, torch.optim.Adagrad])
+def test_one_nan_batch_costs_one_round(optimizer, local, caplog):
+    class Unlucky(sites.Plain):
+        def training_step(self, batch, batch_idx):
+            return self.compute_loss(batch * math.nan if (self.index, self.global_step) == (2, 1) else batch)
+
+        def configure_optimizers(self):
+            return optimizer(self.parameters(), 0.05)
+
+    modules = make_modules(Unlucky)
+    fit_sites(modules, gossip={"local": local})
+    assert caplog.text.count("last training is discarded") == 1
+    assert flatten_model(modules[2]).isfinite().all()
+
+
+def test_a_hook_that_replaces_the_final_model_is_reported(caplog):
+    def replace_bias(trainer, module):
+        module.head.bias.data += module.index + 1
+
+    fit_sites(make_modules(sites.Plain), lambda index: [callbacks.LambdaCallback(on_train_end=replace_bias)])
+    assert ["changed head.bias after" in line for line in list_warnings(caplog)] == [True] * 3
+
+
+def make_pretrained():
+    modules = make_modules(sites.Plain)
+    for module in modules:
+        module.backbone.load_state_dict(modules[0].backbone.state_dict())
+    return modules
+
+
+@pytest.mark.parametrize(
+    "make_callback",
+    [lambda: callbacks.BackboneFinetuning(2), lambda: callbacks.ModelPruning("l1_unstructured", amount=0.2)],
+)
+def test_a_callback_that_will_end_the_run_is_named_before_training(make_callback, caplog):
+    before_training = []
+    note = callbacks.LambdaCallback(on_train_epoch_start=lambda *_: before_training.append(caplog.text))
+    with pytest.raises(ModelError, match="unfrozen, added"):
+        fit_sites(make_pretrained(), lambda index: [make_callback(), note])
+    assert f"{type(make_callback()).__name__} ends the gossip" in before_training[0]
+
+
+def test_two_fits_unfreeze_a_backbone(caplog):
+    modules = make_pretrained()
+    pretrained = flatten_model(modules[0].backbone)
+    for is_trained in False, True:
+        for module in modules:
+            module.backbone.requires_grad_(is_trained)
+        fit_sites(modules)
+        assert torch.equal(flatten_model(modules[0].backbone), pretrained) != is_trained
+    assert are_equal(modules)
+    assert list_warnings(caplog) == []
+
+
+class Pickling(callbacks.Callback):
+    def on_validation_end(self, trainer, module):
+        pickle.dumps(trainer)
+
+
+@needs_averaging
+def test_a_running_trainer_can_be_pickled_and_a_finished_one_is_as_before():
+    results = fit_sites(make_modules(sites.Plain), lambda index: [callbacks.WeightAveraging(), Pickling()])
+    assert "lightning_module_state_dict" not in vars(results[0][0].strategy)
