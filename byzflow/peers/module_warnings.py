@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from byzflow.common.module_arrays import is_plain_tensor, strip_wrappers
 from byzflow.peers.mixer import Received
 from byzflow.peers.module_state import ModuleState, split_vector
+from byzflow.peers.network.messages import NodeId
 
 log = getLogger("byzflow")
 SAMPLED_NUMBERS = 4096  # of each array, so that a large frozen model costs little
@@ -58,17 +59,22 @@ class ModuleWarnings:
         """Return the parameters that at most f peers have trained, if this peer has trained one of them."""
         layers = self._module.layers
         models = {node: split_vector(state.parameters, layers) for node, state in received.trained.items()}
-        trainers = {}
+        active: set[NodeId] = set()
+        rare = {}
         for name, start in split_vector(received.start.parameters, layers).items():
-            loaded = start.to(self._module.dtypes[name]).to(start.dtype)
+            dtype = self._module.dtypes[name]
+            loaded = start.to(dtype).to(start.dtype)
             changes = {node: 1.0 for node, model in models.items() if not torch.equal(model[name], loaded)}
             if received.round == 0:  # later, the peers start from slightly different models
                 changes = {node: float(models[node][name].dist(loaded).nan_to_num(0, 0)) for node in changes}
             limit = MAX_DECAY_RATIO * max(changes.values(), default=0)
-            trainers[name] = {node for node, change in changes.items() if change > limit}
-        others_train = len(set().union(*trainers.values())) > f
-        rare = [name for name, nodes in trainers.items() if 0 < len(nodes) <= f]
-        return rare if others_train and any(index in trainers[name] for name in rare) else []
+            trainers = [node for node, change in changes.items() if change > limit]
+            active.update(trainers)
+            if 0 < len(trainers) <= f:  # rounding errors alone move a bias before BatchNorm
+                tolerances = 8 * torch.finfo(dtype).eps, ROUNDING_ERROR
+                if not all(models[node][name].allclose(loaded, *tolerances) for node in trainers):
+                    rare[name] = index in trainers
+        return list(rare) if len(active) > f and any(rare.values()) else []
 
     def _warn(self, names: Collection[str], problem: str, all_names: Collection[str]) -> None:
         if self._named.issuperset(names):

@@ -6,6 +6,7 @@ from unittest import mock
 
 import torch
 from lightning.pytorch import LightningModule, Trainer
+from lightning.pytorch.callbacks import Checkpoint
 from lightning.pytorch.trainer.connectors import data_connector
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
@@ -134,14 +135,14 @@ def fit_sites(modules, make_callbacks=lambda index: [], gossip=None, **settings)
         callback = RobustGossip(peers, index, timeout=WAIT_S, **gossip or {})
         others = make_callbacks(index)
         callbacks = [*others, callback] if index == 1 else [callback, *others]
-        has_checkpoints = any(hasattr(other, "best_model_path") for other in others)
+        has_checkpoints = any(isinstance(other, Checkpoint) for other in others)
         options = {"max_epochs": 4, "num_sanity_val_steps": 0, "enable_checkpointing": has_checkpoints} | settings
         trainer = Trainer(callbacks=callbacks, **options, **QUIET)
         trainer.fit(module, Batches(index), Batches(9, 1))
         return trainer, callback
 
     # Lightning patches the class DataLoader while it asks for a loader, which several threads must not do.
-    with mock.patch.object(data_connector, "_replace_dunder_methods", lambda *_: nullcontext()):
+    with mock.patch.object(data_connector, "_replace_dunder_methods", return_value=nullcontext()):
         return run_sites(run_site, 3)
 
 
