@@ -77,7 +77,7 @@ def _check_fsdp(operator: Operator) -> str:
 def _check_peer(operator: Operator) -> str:
     loss = compute_sample_loss if operator.needs_server_loss else None
     count = max(operator.min_senders, 2 * operator.declared + 1, MIN_ASKED)
-    mixer = make_mixer(MixOptions(operator, validation_loss=loss), 0, count)
+    mixer = make_mixer(MixOptions(operator, validation_loss=loss), count)
     try_operator(mixer.operator, has_layers=True, is_sharded=False, has_server=False)
     return "" if loss is None else "validation_loss="
 

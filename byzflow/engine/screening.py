@@ -54,12 +54,20 @@ class Neighbourhood(NamedTuple):
         """Return k flat coordinates of these differences, (..., n, k), and of the receiver's model, (..., k)."""
         raise ContractError(NO_COORDINATES)
 
+    def _get_passes(self) -> ArrayPasses:
+        """Return the differences of a single problem."""
+        raise ContractError(NO_COORDINATES)
+
 
 class _SampledNeighbourhood(Neighbourhood):
     """The sampler is no fifth field, because programs unpack the four."""
 
     sampler: Callable[[Indices], tuple[Floats, Floats]]
     sizes: Indices
+    passes: ArrayPasses
+
+    def _get_passes(self) -> ArrayPasses:
+        return self.passes
 
     def _list_sizes(self) -> Indices:
         return self.sizes
@@ -179,6 +187,7 @@ def _screen_models(operator: ScreenedMixing, rows: AnyRows, extras: Mapping[str,
     neighbourhood = _SampledNeighbourhood(gram, powers.numpy(), passes.norms, rows.layout.d)
     neighbourhood.sampler = partial(_sample_models, passes, updates.origin)
     neighbourhood.sizes = passes.sizes
+    neighbourhood.passes = passes
     rule, state = _decide_round(operator, neighbourhood, arguments)
     model = add_start(sum_rows(passes, rule).answer, updates, own, operator.declared)
     return Screened(ClampedResult(model, _compute_scaled_weights(rule, passes.norms)), state)

@@ -111,7 +111,7 @@ class GossipPeer:
         if not isinstance(index, int | Integral) or not 0 <= index < count:
             raise SpecError(f"index must be this peer's position in peers, an int from 0 to {count - 1}, got {index!r}")
         self._options = MixOptions(aggregator, f, _list_sizes(sizes), validation_loss)
-        self._f = int(make_mixer(self._options, index, count).f)
+        self._f = int(make_mixer(self._options, count).f)
         if not isinstance(timeout, int | float) or not 0 < timeout < math.inf:
             raise SpecError(f"timeout must be a finite number of seconds > 0, got {timeout!r}")
         _check_keys(keys, self._addresses, index)
@@ -139,7 +139,7 @@ class GossipPeer:
         self._module = ModuleState(self._model, self._local, names_local=self._options.validation_loss is not None)
         self._warnings = ModuleWarnings(self._model, self._module)
         self._warnings.check_unshared()
-        self._mixer = make_mixer(self._options, self._index, len(self._addresses))
+        self._mixer = make_mixer(self._options, len(self._addresses))
         peer = self._make_peer()
         self._log = PeerLog(self._file, self._options.sizes is None and is_auto_alone(self._options.aggregator))
         self.finished = False

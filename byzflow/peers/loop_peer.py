@@ -8,7 +8,10 @@ A peer that connects later gets MIXED, the result of the sender's last round.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping
+import math
+import time
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
 from itertools import combinations
 from logging import getLogger
 from pathlib import Path
@@ -20,19 +23,22 @@ from byzflow.actors.mailbox import Message
 from byzflow.errors import FederationError, QuorumLost
 from byzflow.peers.catch_up import compute_median_state, find_run_progress
 from byzflow.peers.first_model import choose_first_state
-from byzflow.peers.links import CONNECT_GRACE_S, Address, LinkedNode, format_url, resolve_key_folder
+from byzflow.peers.links import CONNECT_GRACE_S, NEVER_CONNECTED, Address, LinkedNode, format_url, resolve_key_folder
 from byzflow.peers.mixer import Received, Report
 from byzflow.peers.module_state import ModuleState, State
 from byzflow.peers.network.local import FIRST_WAIT_WARNING_S
 from byzflow.peers.network.messages import NodeId
 from byzflow.peers.network.protocol import Contract, check_no_value
 from byzflow.peers.network.tcp import TcpNetwork
+from byzflow.peers.notices import NOTICE, Notice, Notices, check_notice, is_unchanged
 from byzflow.topology.graph import Topology
 from byzflow.transport.hub import MAX_BACKOFF_S
+from byzflow.transport.quota import UNTRUSTED
 
 log = getLogger("byzflow")
 FIRST, TRAINED, DONE, MIXED = STATE_TYPES = ("first", "trained", "done", "mixed")
 LEAVING = "leaving"
+MAX_TIMEOUTS = 2  # in a row; then a late peer must first show that it is fast enough
 
 
 class LoopContract(Contract):
@@ -43,6 +49,7 @@ class _Offer(NamedTuple):
     type: str
     state: State | None
     """None from a peer that is too late for the round."""
+    time: float = 0.0
 
 
 class LoopPeer(LinkedNode):
@@ -69,6 +76,11 @@ class LoopPeer(LinkedNode):
         self._own_offer: _Offer | None = _Offer(FIRST, state)
         self._offers: dict[NodeId, dict[int, _Offer]] = {node: {} for node in self._since}
         self._stalled: set[NodeId] = set()
+        self._timeouts = Counter[NodeId]()
+        self._offer_times: dict[NodeId, float] = {}
+        self._round_end = time.monotonic()
+        self._training_s = 0.0
+        self._notices = Notices(id, f)
         self._leavers: set[NodeId] = set()
         self._mismatches: dict[NodeId, str] = {}
         self._dial_reasons: dict[NodeId, str] = {}
@@ -98,6 +110,7 @@ class LoopPeer(LinkedNode):
 
     async def exchange(self, state: State, type: str = TRAINED) -> Received | None:
         """Return the models to mix with this one. If the peer follows the others instead, the round ends with None."""
+        self._training_s = time.monotonic() - self._round_end
         offers = await self._exchange_offers(_Offer(type, state))
         done = self._leavers | {node for node, offer in offers.items() if offer.type == DONE}
         self.is_over = len(done) > self._f or done >= offers.keys()
@@ -108,13 +121,20 @@ class LoopPeer(LinkedNode):
                 self.network.post(tuple(self._offers), LEAVING, None, self._round)
             return None
         trained = {node: offer.state for node, offer in offers.items() if offer.state and offer.type == TRAINED}
+        for node in trained:
+            del self._timeouts[node]
         missing = tuple(node for node in self._offers if node not in offers)
         following = tuple(node for node in offers if node not in trained)
-        return Received(self.finished_mixes, self.state, trained, missing, following)
+        return Received(self.id, self.finished_mixes, self.state, trained, missing, following)
 
     async def end_mix(self, received: Received, state: State, report: Report) -> Report:
         """End the round with the mixed state. Return the mixer's report, with what the connections have shown."""
         self._end_round(state)
+        has_trained = not is_unchanged(received.trained[self.id].parameters, received.start.parameters)
+        receivers = self.network.lines.keys() - self._leavers
+        for node, notice in self._notices.update(report, receivers, has_trained).items():
+            self.network.post([node], NOTICE, list(notice), received.round)
+        report = self._notices.add_findings(report)
         facts = {"connected": self.network.linked, **self._measure_traffic(), **report}
         facts["missing"] = received.missing
         facts["absent"] = self._explain_missing(received.missing)
@@ -134,6 +154,7 @@ class LoopPeer(LinkedNode):
         own = self._addresses[id]
         accepts: dict[str, Any] = dict.fromkeys(STATE_TYPES, (self._check_state, self._keep_offer))
         accepts[LEAVING] = check_no_value, self._note_leaver
+        accepts[NOTICE] = check_notice, self._keep_notice
         network = TcpNetwork(
             id,
             Topology(nodes, tuple(combinations(nodes, 2))),
@@ -191,6 +212,7 @@ class LoopPeer(LinkedNode):
         for node in list_awaited():
             self.warn(f"node {node} sent no model within timeout={self._timeout:g} s: going on without it")
             self._stalled.add(node)
+            self._timeouts[node] += 1
         received = {node: offers[self._round] for node, offers in self._offers.items() if self._round in offers}
         return {self.id: own, **received}
 
@@ -198,6 +220,7 @@ class LoopPeer(LinkedNode):
         self.state = state
         self._own_offer = None
         self._round += 1
+        self._round_end = time.monotonic()
         for node, offers in self._offers.items():
             self._offers[node] = {round: offer for round, offer in offers.items() if round >= self._round}
 
@@ -219,9 +242,19 @@ class LoopPeer(LinkedNode):
             )
 
     def _describe_absent(self) -> str:
-        reasons = self._explain_missing(self._list_absent())
-        causes = self._dial_reasons | self._mismatches
-        return ", ".join(f"node {node} ({causes.get(node, reason)})" for node, reason in reasons.items())
+        return ", ".join(f"node {node} ({cause})" for node, cause in self._explain_missing(self._list_absent()).items())
+
+    def _explain_missing(self, missing: Iterable[NodeId]) -> dict[NodeId, str]:
+        """A refusal explains more than the time of absence. A refused certificate does not tell its sender."""
+        reasons = super()._explain_missing(missing)
+        refusals = self._dial_reasons | self._mismatches
+        has_untrusted = any(UNTRUSTED in kinds for kinds in self.network.refused.values())
+        for node in reasons:
+            if node in refusals:
+                reasons[node] = refusals[node]
+            elif has_untrusted and self._since[node][0] == NEVER_CONNECTED:
+                reasons[node] += "; it may be the peer whose certificate is not trusted here (byzflow keys trust)"
+        return reasons
 
     def _send_offer(self, receivers: Collection[NodeId], offer: _Offer, round: int) -> None:
         self.network.post(tuple(receivers), offer.type, offer.state and list(offer.state), round)
@@ -239,14 +272,21 @@ class LoopPeer(LinkedNode):
         """Keep a sender's last two rounds: it can be one ahead of a peer that it waits for."""
         node = message.sender
         latest = message.round or 0
+        now = time.monotonic()
         if node in self._leavers:  # it has begun another run
             return
         offers = {round: offer for round, offer in self._offers[node].items() if latest - 1 <= round <= latest}
         if latest >= self._round:
-            offers[latest] = _Offer(message.type, message.value and State(*message.value))
+            offers[latest] = _Offer(message.type, message.value and State(*message.value), now)
         self._offers[node] = offers
-        self._stalled.discard(node)
+        epoch_s = now - self._offer_times.get(node, -math.inf)
+        self._offer_times[node] = now
+        if self._timeouts[node] < MAX_TIMEOUTS or epoch_s < self._training_s + self._timeout:
+            self._stalled.discard(node)
         self.changed.set()
+
+    def _keep_notice(self, message: Message) -> None:
+        self._notices.received[message.sender] = Notice(*message.value)
 
     def _note_leaver(self, message: Message) -> None:
         if self._round or self._offers[message.sender]:  # else it ends an earlier run at the same addresses
@@ -261,6 +301,7 @@ class LoopPeer(LinkedNode):
         super()._on_connect(node)
         self._mismatches.pop(node, None)
         self._dial_reasons.pop(node, None)
+        self._notices.forget_peer(node)
         if self.is_over or node in self._leavers:
             return
         if self._round:
@@ -275,11 +316,13 @@ class LoopPeer(LinkedNode):
     def _on_dial_error(self, url: str, reason: str, pause: float) -> None:
         """Peers start in any order, so only a refusal or a problem with keys is worth a warning."""
         node = self._find_node(url)
-        self._dial_reasons[node] = reason
         if LoopContract._remedy in reason:
             self._on_mismatch(node, reason)
         is_unanswered = "cannot be reached" in reason or reason == self._since[node][0]
+        if is_unanswered and self._since[node][0] == NEVER_CONNECTED:
+            self._dial_reasons.setdefault(node, reason)  # an earlier refusal explains more
         if is_unanswered or self.is_over or node in self._leavers:
             return
+        self._dial_reasons[node] = reason
         if self._dial_errors.should_log((url, reason)):
             self.warn(f"node {node}: {reason}")

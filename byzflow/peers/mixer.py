@@ -5,12 +5,14 @@ from __future__ import annotations
 import glob
 import math
 import re
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from byzflow.aggregation.participation import count_required_participants, resolve_aggregator
 from byzflow.aggregation.round_runner import RoundRunner
+from byzflow.aggregation.state_dicts import averages_statistics
 from byzflow.aggregation.tolerance import DEFAULT_FRACTION
 from byzflow.common.numerics import is_finite
 from byzflow.errors import ArgumentError, RowsError, SpecError
@@ -18,11 +20,14 @@ from byzflow.operators import Operator, takes_round_start
 from byzflow.peers.catch_up import compute_median_buffer
 from byzflow.peers.module_state import ModuleState, State, compute_hash
 from byzflow.peers.network.messages import Heard, NodeId
-from byzflow.peers.vector_aggregator import VectorAggregator
+from byzflow.peers.vector_aggregator import NORM_ALLOWANCES, VectorAggregator
 from byzflow.registry.auto import USE_AUTO, choose_policy, is_auto_alone, is_bare_auto, replace_auto
 from byzflow.registry.spec import parse_aggregator
 from byzflow.server import RobustServer
 
+MAX_ALLOWANCE = 3
+MAX_MISSED_ROUNDS = 20
+SHORTAGE_FACTS = ("updates", "votes")
 HOST = "GossipPeer"
 PEER_ADVICE = {
     r", or data\.server_share in a config file|\. Or check these clients, and add them to trusted_nodes": "",
@@ -38,6 +43,7 @@ Report = dict[str, Any]
 class Received:
     """The input of a mix. `start` is the result of this peer's last one."""
 
+    receiver: NodeId
     round: int
     start: State
     trained: Mapping[NodeId, State]
@@ -66,7 +72,7 @@ class MixOptions:
         return is_bare_auto(self.aggregator) and not self.has_server_options
 
 
-def make_mixer(options: MixOptions, index: int, count: int) -> GossipMixer | ServerMixer:
+def make_mixer(options: MixOptions, count: int) -> GossipMixer | ServerMixer:
     """Return the mixer of one of `count` peers. Raises a ByzflowError for options that cannot work."""
     _check_options(options, count)
     f = options.f
@@ -85,7 +91,7 @@ def make_mixer(options: MixOptions, index: int, count: int) -> GossipMixer | Ser
         raise SpecError(f"f={f} needs {2 * f + 1} peers, got {count}: add peers, or pass f={(count - 1) // 2}")
     mixer: GossipMixer | ServerMixer
     if options.is_default or operator.starts_from_own:
-        mixer = GossipMixer(options, resolve_aggregator(aggregator, rule_f, own=True), f, index)
+        mixer = GossipMixer(options, resolve_aggregator(aggregator, rule_f, own=True), f)
     else:
         is_adaptive = options.f is None and is_auto_alone(options.aggregator)
         mixer = ServerMixer(options, None if is_adaptive else rule_f, f)
@@ -108,7 +114,7 @@ def _check_options(options: MixOptions, count: int) -> None:
 class GossipMixer:
     """Mixes whole models with a rule that starts from the peer's own. The buffers become medians."""
 
-    def __init__(self, options: MixOptions, operator: Operator, f: int, index: int) -> None:
+    def __init__(self, options: MixOptions, operator: Operator, f: int) -> None:
         if options.has_server_options:
             option = "validation_loss" if options.sizes is None else "sizes"
             raise SpecError(f"{operator} is a gossip rule, and would ignore {option}: remove that, or {USE_AUTO}")
@@ -120,28 +126,48 @@ class GossipMixer:
         self.operator = operator
         self.f = f
         self.terms = {} if options.is_default else {"the aggregator": str(operator)}
-        self._index = index
         self._aggregator = VectorAggregator(operator, f, "own")
+        self._missed_rounds = Counter[NodeId]()
 
     def mix(self, module: ModuleState, received: Received) -> tuple[State, Report]:
         start = received.start
-        own = received.trained[self._index]
+        own = received.trained[received.receiver]
         if not is_finite(own.parameters):
             own = start
-        models = {node: state.parameters for node, state in received.trained.items() if node != self._index}
+        models = {node: state.parameters for node, state in received.trained.items() if node != received.receiver}
         absent = tuple(sorted((*received.missing, *received.following)))
         heard = Heard(models, absent, lost=frozenset(received.following))
-        # If each peer took the weight of the absent ones itself, the models would drift apart.
-        weights = dict.fromkeys(received.trained, 1 / max(len(received.trained), 2 * self.f + 1))
         aggregator = self._aggregator
+        min_shares = 2 * self.f + 1  # the peer takes the weight of those that are missing from so many
+        if NORM_ALLOWANCES in self.operator.accepts:
+            min_shares -= 1  # two remaining peers stay together only if they weigh each other equally
+            aggregator.norm_allowances = self._grant_allowances(received)
+        weights = dict.fromkeys(received.trained, 1 / max(len(received.trained), min_shares))
         aggregator.layers = module.layers
         aggregator.round_index = received.round
         origin = start.parameters if takes_round_start(self.operator) else None
-        outcome = aggregator.aggregate(heard, (self._index, own.parameters), weights, start=origin)
+        outcome = aggregator.aggregate(heard, (received.receiver, own.parameters), weights, start=origin)
         buffers = compute_median_buffer(start.buffers, [state.buffers for state in received.trained.values()], self.f)
         fields = "weights", "rejected", "problem", "votes", "suspects", "unusual", "excluded"
         report = {name: getattr(outcome, name) for name in fields}
         return State(own.parameters if outcome.value is None else outcome.value, buffers), report
+
+    def _grant_allowances(self, received: Received) -> dict[NodeId, float]:
+        """Return the factor by which each returning peer may exceed the norm limit.
+
+        The others have shared its weight, and fitted the model to their data, so its steps are longer than theirs.
+        Each missed round allows one more step, so an attacker gains nothing from staying away.
+        """
+        missed = self._missed_rounds
+        allowances = {}
+        for node in missed.keys() & received.trained.keys():
+            extra_steps = min(missed[node], MAX_ALLOWANCE - 1)
+            missed[node] -= extra_steps
+            allowances[node] = 1.0 + extra_steps
+        if len(received.trained) <= 2 * self.f:
+            for node in received.missing:
+                missed[node] = min(missed[node] + 1, MAX_MISSED_ROUNDS)
+        return allowances
 
 
 class _PeerRunner(RoundRunner):
@@ -172,7 +198,8 @@ class ServerMixer(RobustServer):
 
     def mix(self, module: ModuleState, received: Received) -> tuple[State, Report]:
         self._runner.round_index = received.round
-        self._buffer_names = [glob.escape(name) for name in module.buffer_names]
+        if not averages_statistics(self.operator):
+            self._buffer_names = [glob.escape(name) for name in module.buffer_names]
         models: dict[Any, Any] = dict.fromkeys((*received.missing, *received.following))  # so that f stays
         models |= {node: module.name_arrays(state) for node, state in received.trained.items()}
         try:
@@ -184,7 +211,7 @@ class ServerMixer(RobustServer):
         if report["validation"]:
             report["validation"] = _adapt_advice(report["validation"])
         if not received.missing and not outcome.rejected:  # nobody needs to be brought back
-            report["basis"] = {name: value for name, value in report["basis"].items() if name != "votes"}
+            report["basis"] = {name: fact for name, fact in report["basis"].items() if name not in SHORTAGE_FACTS}
         return module.join_arrays(outcome.value), report
 
     def _record_round(self, report: Mapping[str, Any]) -> None:

@@ -17,12 +17,12 @@ from byzflow.common.output_files import append_bytes
 from byzflow.peers.mixer import Received, Report
 from byzflow.peers.network.messages import NodeId
 from byzflow.verdicts.costs import MIN_LARGE_RATIO
-from byzflow.verdicts.evidence import Source
 from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS, RoundLog, convert_report
 from byzflow.verdicts.tables import WHOLE_LINE
 from byzflow.verdicts.verdict import Verdict, judge_rounds
 
 log = getLogger("byzflow")
+MAX_UNMIXED_WEIGHT = 0.1
 
 
 class PeerLog:
@@ -33,17 +33,14 @@ class PeerLog:
         self._advises_sizes = advises_sizes
         self._rounds = RoundLog([convert_report(report) for report in reports])
         self._norm_ratios: dict[NodeId, list[float]] = {}
-        self._large_peers: list[NodeId] = []
+        self._unmixed_rounds = 0
 
     def add_round(self, received: Received, report: Report) -> None:
         report = {"round": received.round, "seconds": 0.0, **report}  # a reader knows the file by its first keys
         report["time"] = datetime.now(UTC).isoformat(timespec="seconds")
         if self._advises_sizes and len(self._rounds.rounds) < MIN_COMPARED_ROUNDS:
-            self._find_large_peers(received)
-        if self._large_peers:
-            basis = report.get("basis", {})
-            sources = dict.fromkeys(map(str, self._large_peers), Source.NORM) | basis.get("sources", {})
-            report["basis"] = basis | {"sources": sources}
+            self._warn_of_large_peers(received)
+        self._check_mixing(received, report)
         for line in self._rounds.add_round(convert_report(report)):
             log.warning("%s", line)
         if self._file is not None:
@@ -52,7 +49,21 @@ class PeerLog:
     def judge(self) -> Verdict | None:
         return judge_rounds(self._rounds.rounds) if self._rounds.rounds else None
 
-    def _find_large_peers(self, received: Received) -> None:
+    def _check_mixing(self, received: Received, report: Report) -> None:
+        """Warn once in a series of rounds in which the models of the others hardly count."""
+        weights = report.get("weights", {})
+        others = [weights[node] for node in received.trained if node in weights and node != received.receiver]
+        if not others or report.get("sizes") or sum(others) > MAX_UNMIXED_WEIGHT * sum(weights.values()):
+            self._unmixed_rounds = 0
+            return
+        self._unmixed_rounds += 1
+        if self._unmixed_rounds == MIN_COMPARED_ROUNDS:
+            log.warning(
+                f"round {received.round + 1}: mixing fails, because the other models are far from this one, and get "
+                "almost no weight. Restart any missing peer. If the peers differ in their amount of data, pass sizes="
+            )
+
+    def _warn_of_large_peers(self, received: Received) -> None:
         """Compare the norms of the first updates, which follow the number of steps. Later ones also follow the loss."""
         models = [[state.parameters] for state in received.trained.values()]
         sample, _ = sample_updates(models, [received.start.parameters])
@@ -64,7 +75,6 @@ class PeerLog:
             ratios = self._norm_ratios.setdefault(node, [])
             ratios.append(norm / median(others or [norm]))
             if len(ratios) == MIN_COMPARED_ROUNDS and min(ratios) > MIN_LARGE_RATIO:
-                self._large_peers.append(node)
                 log.warning(
                     f"round {received.round + 1}: the updates of node {node} are {median(ratios):.2g} times the usual "
                     "size, and count less for that. If it is healthy and has more data, pass sizes=[...] with the "

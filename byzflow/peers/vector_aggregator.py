@@ -40,6 +40,7 @@ log = getLogger("byzflow")
 OwnRow = tuple[NodeId, Any] | None
 PerNode = Mapping[NodeId, float] | None
 NOT_FINITE, NO_VECTOR = "NaN or Inf", "no vector of floating numbers"
+NORM_ALLOWANCES = "norm_allowances"
 EXCLUDED_ROUNDS = "excluded rounds"
 # With sizes of up to 10 to 1 and four neighbours, healthy models lagged by up to 2.4 of the receiver's steps.
 MAX_LAG_STEPS = 3.0
@@ -124,6 +125,8 @@ class VectorAggregator(RoundRunner):
     last_weights: Mapping[NodeId, float] = {}
     bridges: Collection[NodeId] = ()
     """The neighbours that link this peer to another cluster, for `screened_gossip`."""
+    norm_allowances: Mapping[NodeId, float] = {}
+    """Those above 1, for `adaptive_gossip`."""
     _examples: Mapping[NodeId, float] | None = None  # as in `Rounds`
     _distant: frozenset[NodeId] | None = None  # excluded neighbours that no lag explains; None if none can lag
     lag_votes: Sequence[LagVote] = ()
@@ -315,6 +318,8 @@ class VectorCall(RoundUpdates):
             extras["weights"] = torch.tensor(shares, dtype=torch.float64, device="cpu")
         if receiver.bridges:
             extras["bridges"] = [node in receiver.bridges for node in self.senders]
+        if receiver.norm_allowances:
+            extras[NORM_ALLOWANCES] = [receiver.norm_allowances.get(node, 1.0) for node in self.senders]
         if losses is not None:
             extras["losses"] = [losses.get(node, math.inf) for node in self.senders]
         if server is not None:

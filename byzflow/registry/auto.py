@@ -23,6 +23,7 @@ USE_AUTO = f"use {AUTO!r}"
 """The remedy in a message about an unsuitable aggregator. It names no rule, so that only a policy recommends one."""
 ADVISE_F = "if unsure, set f to a fifth of them, rounded up; f=0 is the plain mean"
 FALLBACKS = {
+    "adaptive_gossip": list_policies("0.12")["peer"],
     "adaptive_mean": list_policies("0.10")["fifth"],
     "vetted_mean": list_policies("0.7")["validated"],
     "validated_mean": list_policies("0.9")["server"],
@@ -187,13 +188,14 @@ def describe_choice(operator: object, policy: Policy, is_outdated: bool = False)
 def describe_auto() -> str:
     """Return the text of `byzflow show auto`."""
     return (
-        "The recommended aggregator for the kind of run. With f = 0, it is the mean. Without f, Robust and "
-        "RobustServer tolerate a fifth of the clients, or any minority if they have a server_loss function, and "
+        "The recommended aggregator for the kind of run. With f = 0, it is the mean. Without f, Robust, "
+        "RobustServer and GossipPeer tolerate a fifth of the participants, or any minority with validation data, and "
         "RobustDDP tolerates one rank. Elsewhere, it needs f.\n\n"
         f"With a server, it is {ADVISED['fifth']} without f, {ADVISED['server']} with f, "
         f"{ADVISED['validated']} with validation data, {ADVISED['minority']} with those data and no f, and "
         f"{ADVISED['linear']} for the model linear. In Lightning, it is {ADVISED['ddp']}, or {ADVISED['ddp chain']} as "
-        f"a part of a longer spec. In gossip, it is {ADVISED['gossip']}. With Flower's noise and accountant at the "
+        f"a part of a longer spec. In a GossipPeer, it is {ADVISED['peer']}, or the server's rule with sizes or "
+        f"validation data. In other gossip, it is {ADVISED['gossip']}. With Flower's noise and accountant at the "
         f"server, it is clipping | mean. In a single call, such as byzflow.aggregate, it is {ADVISED['single call']}."
         "\n\nA later release may recommend another rule. The log reports the rule, and a resumed run or sweep keeps it."
     )

@@ -38,7 +38,7 @@ LATER_NAMES = frozenset({
     "loss_selection", "monitored_mean", "mozi", "neurotoxin", "one_answer", "opt_mixture", "remove_then_clip", "rtc",
     "sign_flipping", "sketchguard", "small_arrays", "sparse_alie", "sparse_ipm", "spectral", "tr_mean", "ubar",
     "screened_gossip", "screened_mean", "shape_search", "undo_progress", "undo_site", "validated_mean",
-    "covert_push", "poisoned_fl", "vetted_mean", "adaptive_mean",
+    "covert_push", "poisoned_fl", "vetted_mean", "adaptive_mean", "adaptive_gossip",
 })  # fmt: skip
 """The names and aliases that byzflow's own operators got after its first release."""
 

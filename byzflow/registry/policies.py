@@ -68,6 +68,7 @@ POLICIES: dict[str, dict[tuple[RunKind, ...], Policy]] = {
         ),
     },
     "0.12": {("fifth",): Policy("adaptive_mean", "clipped mean")},
+    "0.13": {("peer",): Policy("adaptive_gossip")},
 }
 """The changes of each release, oldest first. Resumed runs depend on them, so a released entry never changes."""
 

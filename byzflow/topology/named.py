@@ -21,7 +21,7 @@ from byzflow.topology.graph import MAX_EDGES, Node, Topology
 
 V = TypeVar("V")  # a graph that changes with the round
 MAX_DRAWS = 100
-SPEC_HINT = "write ring, star, complete, k_regular:4 or another name of docs/gossip.md, or a file of edges"
+SPEC_HINT = "write ring, star, complete, k_regular:4 or another name of docs/gossip_reference.md, or a file of edges"
 
 
 def ring_edges(n: int) -> Iterable[tuple[int, int]]:

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 log = getLogger("byzflow")
 PEER_TEXT_PATTERN = re.compile(r"'[^']*'?|-?\d+")  # numbers and quoted words in a reason, which the peer can choose
+UNTRUSTED = "certificate not trusted"
 MAX_LOGGED_REASONS = 100
 # Valid frames so outweigh at most ten faults.
 MAX_SCORE = 100.0
@@ -115,7 +116,7 @@ class Accounts:
 
     def _unregister_link(self, link: SocketLink) -> None:
         if not link.peer:
-            self.count("unknown", "certificate not trusted")
+            self.count("unknown", UNTRUSTED)
         elif (quota := self._quotas.get(link.peer)) is not None:
             quota.remove_link(link)
             if self._forget and not quota.links:

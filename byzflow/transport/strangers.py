@@ -7,6 +7,8 @@ import ssl
 from collections.abc import Callable
 from typing import Any
 
+from byzflow.transport.quota import UNTRUSTED
+
 MAX_PENDING_HANDSHAKES = 256
 MAX_EARLY_BYTES = 1 << 16
 
@@ -94,7 +96,7 @@ class IncomingHandshake(asyncio.Protocol):
             if in_time:
                 reason = f"no handshake: {getattr(failure, 'reason', None) or type(failure).__name__}"
                 is_untrusted = isinstance(failure, ssl.SSLCertVerificationError)
-                self._count_refusal(str(address), "certificate not trusted" if is_untrusted else reason)
+                self._count_refusal(str(address), UNTRUSTED if is_untrusted else reason)
             tcp_transport.abort()
             return
         link = self._make_link()

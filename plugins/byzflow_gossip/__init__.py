@@ -3,6 +3,7 @@ MoNNA is in byzflow_aggregators, because it needs no mixing weights."""
 
 from byzflow.hookspecs import hookimpl
 from byzflow.operators import Operator
+from byzflow_gossip.adaptive_gossip import AdaptiveGossip
 from byzflow_gossip.balance import Balance
 from byzflow_gossip.bridge import Bridge
 from byzflow_gossip.clamped_gossip import ClampedGossip
@@ -32,4 +33,5 @@ def byzflow_aggregators() -> list[type[Operator]]:
         Bridge,
         ClampedGossip,
         ScreenedGossip,
+        AdaptiveGossip,
     ]

@@ -72,6 +72,10 @@ class ClampedGossip(ClampedRule):
 
     def weights(self, gram: Gram, powers: Floats, *, weights: Tensor | None = None) -> ClampedSum:
         """Return the sum of the models minus `round_start`. Its weights sum to 1."""
+        return self._weigh_models(gram, powers, weights, 1.0)
+
+    def _weigh_models(self, gram: Gram, powers: Floats, weights: Tensor | None, work: Floats | float) -> ClampedSum:
+        """Each difference is compared with the others after a division by its `work`."""
         own = self.reference_index
         products, squares = measure_products(gram)
         is_finite = np.isfinite(squares)
@@ -86,7 +90,7 @@ class ClampedGossip(ClampedRule):
 
         own_steps = np.sqrt(squares[..., own, None]) / compute_usual_norm(squares, self.find_edge(squares))
         unit = np.clip(MAX_UNIT_IN_OWN_STEPS * own_steps, MIN_UNIT, 1)
-        limits = self.limit_updates(products, squares, powers, opposition_scale=OPPOSITION_SCALE * unit)
+        limits = self.limit_updates(products, squares, powers, work, opposition_scale=OPPOSITION_SCALE * unit)
         limits.scales[..., own] = 1
         factors = limits.fadings * limits.group_factors
         factors[..., own] = 1

@@ -14,7 +14,7 @@ from byzflow.bounds import Bounds
 from byzflow.errors import RowsError
 from byzflow.gram import Floats
 from byzflow.operators import Exclusion, faults, param, sender_state, shared_state
-from byzflow.passes import ClippedSum, Neighbourhood, ScreenedMixing
+from byzflow.passes import ArrayNorms, ClippedSum, Neighbourhood, ScreenedMixing
 from byzflow_aggregators.auto import exclusion
 from byzflow_aggregators.auto.array_limits import compute_array_limits, find_abnormal_shapes, limit_ratios
 from byzflow_aggregators.auto.drift import DAMPING_POWER, compute_drift_factors
@@ -93,9 +93,21 @@ class ScreenedGossip(ScreenedMixing):
         self, models: Neighbourhood, state: Any, *, weights: Tensor | None = None, bridges: Tensor | None = None
     ) -> ClippedSum:
         """Return the sum of the models minus `round_start`. The weights sum to 1."""
+        return self._screen_models(models, state, weights, bridges)
+
+    def _screen_models(
+        self,
+        models: Neighbourhood,
+        state: Any,
+        weights: Tensor | None,
+        bridges: Tensor | None,
+        work: Floats | float = 1.0,
+    ) -> ClippedSum:
+        """Each difference may be `work` times as long as the limits of the others."""
         own = self.reference_index
-        mixing = self._weighting.weights(models.gram, models.powers, weights=weights).weights
-        scales, limits = compute_array_limits(models.norms, self.f)
+        mixing = self._weighting._weigh_models(models.gram, models.powers, weights, work).weights
+        scales, limits = compute_array_limits(ArrayNorms(*(values / work for values in models.norms)), self.f)
+        limits *= work
         sizes = np.array([models.d])  # of the arrays that count
         if self.damp_drift and self.f:
             is_trained = models.norms.peaks[..., own] > 0
@@ -138,7 +150,7 @@ class ScreenedGossip(ScreenedMixing):
         bridges: Tensor | None,
     ) -> Floats:
         """Return the factor of each weight by the drift test, (..., n), and update the state."""
-        places = _choose_drift_coordinates(int(sizes.sum()))
+        places = choose_drift_coordinates(int(sizes.sum()))
         skipped = np.cumsum(models._list_sizes() - sizes)
         sample, start = models._sample(places + skipped[sizes.cumsum().searchsorted(places, "right")])
         drift = _advance_drift(start, state)
@@ -205,7 +217,7 @@ def _advance_drift(start: Floats, state: Any) -> Floats:
 
 
 @lru_cache(maxsize=64)
-def _choose_drift_coordinates(d: int) -> NDArray[np.int64]:
+def choose_drift_coordinates(d: int) -> NDArray[np.int64]:
     """Return one coordinate from each of equal stretches. They are no secret, since the test can be evaded anyway."""
     count = min(d, MAX_DRIFT_COORDINATES, max(int(DRIFT_SHARE * d), MIN_DRIFT_COORDINATES))
     places = np.arange(count) + np.random.default_rng(0).random(count)

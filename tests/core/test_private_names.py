@@ -47,7 +47,8 @@ OWN_PRIVATE_NAMES = {
     "byzflow.learning.readers.dispatch": {"_delta_log"},  # a folder of Delta Lake
     "byzflow.aggregation.attack_extras": {"_is_mirrored_on_updates"},  # of Attack
     "byzflow.engine.stack": {"_stacked_state"},  # of ScreenedMixing
-    "byzflow_gossip.screened_gossip": {"_list_sizes", "_sample"},  # of Neighbourhood
+    "byzflow_gossip.screened_gossip": {"_list_sizes", "_sample", "_weigh_models"},  # of Neighbourhood, ClampedGossip
+    "byzflow_gossip.adaptive_gossip": {"_get_passes", "_sample", "_screen_models"},  # and of its base class
     "byzflow.topology.named": {"_edges"},
     "byzflow_aggregators.auto.adaptive_mean": {"_compute_shares", "_screen_updates"},  # of its copy with another f
     "byzflow_aggregators.auto.validation": {"_can_write_model"},  # of ArrayPasses

@@ -15,7 +15,7 @@ EXAMPLES = ROOT / "examples"
 
 
 def test_the_file_of_the_gossip_guide_is_the_example():
-    (block,) = find_code_blocks((ROOT / "docs" / "gossip.md").read_text(), "toml")
+    (block,) = find_code_blocks((ROOT / "docs" / "gossip_reference.md").read_text(), "toml")
     assert tomllib.loads(block.text) == tomllib.loads((EXAMPLES / "gossip.toml").read_text())
 
 

@@ -9,9 +9,11 @@ from itertools import permutations
 from pathlib import Path
 
 import torch
+from torch.utils.data import DataLoader, Subset
 
 from byzflow import GossipPeer, make_verdict
 from byzflow.transport.keys import Keys
+from tests.federation.loop_peers import flatten_model
 from tests.namespaces import start_hosts
 
 Site = runpy.run_path(str(Path(__file__).parents[2] / "examples" / "gossip_peers.py"))["Site"]
@@ -19,8 +21,8 @@ FORK = multiprocessing.get_context("fork")
 WAIT_S = 300
 
 
-def train_sites(hosts, keys, killed=None):
-    """Return the accuracy and the suspects of the four honest sites."""
+def train_sites(hosts, keys, killed=None, sizes=None):
+    """Return the accuracy, the suspects and the sum of the model of the four honest sites."""
     peers = [f"{host.address}:9000" for host in hosts]
     results = FORK.Queue()
     is_missed = FORK.Event()
@@ -29,10 +31,12 @@ def train_sites(hosts, keys, killed=None):
     def run_site(index, is_restart):
         hosts[index].enter_network()
         site = Site(index)
-        with GossipPeer(site.model, peers, index, keys=keys[index].folder, timeout=WAIT_S) as peer:
+        if sizes:
+            site.loader = DataLoader(Subset(site.loader.dataset, range(sizes[index])), 32, shuffle=True)
+        with GossipPeer(site.model, peers, index, keys=keys[index].folder, timeout=WAIT_S, sizes=sizes) as peer:
             if is_restart or killed is None:
                 is_back.set()
-            for epoch in range(20):
+            for epoch in range(peer.round, 20):
                 site.train_one_epoch()
                 if epoch == 5 and index == killed and not is_restart:
                     os.kill(os.getpid(), signal.SIGKILL)
@@ -41,7 +45,7 @@ def train_sites(hosts, keys, killed=None):
                     assert is_back.wait(WAIT_S)
                 peer.mix()
         if not site.reverses:
-            results.put((site.measure_accuracy(), make_verdict(peer).suspects))
+            results.put((site.measure_accuracy(), make_verdict(peer).suspects, float(flatten_model(site.model).sum())))
 
     def start_site(index, is_restart=False):
         process = FORK.Process(target=run_site, args=(index, is_restart), daemon=True)
@@ -66,7 +70,9 @@ if __name__ == "__main__":
     with start_hosts(5) as machines:
         healthy = train_sites(machines[:4], folders)
         print(f"four healthy peers: {healthy}", flush=True)
-        faulty = train_sites(machines, folders, killed=1)
-        print(f"with faults: {faulty}")
-    assert faulty == [(faulty[0][0], ["node 4"])] * 4
-    assert faulty[0][0] > healthy[0][0] - 0.03 > 0.9
+        for sizes in None, [270, 200, 100, 100, 150]:
+            faulty = train_sites(machines, folders, killed=1, sizes=sizes)
+            print(f"with faults and sizes={sizes}: {faulty}", flush=True)
+            accuracy, _, model_sum = faulty[0]
+            assert faulty == [(accuracy, ["node 4"], model_sum)] * 4
+            assert accuracy > healthy[0][0] - 0.03 > 0.9

@@ -115,6 +115,7 @@ def test_a_peer_leaves_nothing_after_an_exception_and_catches_up_after_its_resta
                     peer.mix()
                 meeting.wait()
             meeting.wait()
+            assert peer.round == 3
             assert models[index][1].bias.tolist() == pytest.approx([3] * 20)
             shift_model(models[index])
             peer.mix()

@@ -82,7 +82,10 @@ class AdaptiveMean(ScreenedMean):
         examples = choose_examples(shares, reported_examples)
         is_trusted = np.zeros(arrays.n, bool) if shares.is_trusted is None else shares.is_trusted
         statistics = np.zeros(arrays.n) if statistics_norms is None else statistics_norms.double().numpy()
-        facts = RoundFacts(examples, shares.sizes is not None, is_trusted, statistics, model_norm)
+        are_declared = shares.sizes is not None
+        facts = RoundFacts(
+            examples, are_declared, is_trusted, statistics, model_norm, state.sample_seed, state.last_step
+        )
         is_gross = find_gross_faults(arrays, self.f, facts, state)
         rule = self
         state.raised_f = None

@@ -1,4 +1,4 @@
-"""The test by which `adaptive_mean` raises the f of a round: more than f updates are grossly off.
+"""The test by which the adaptive rules raise the f of a round: more than f updates are grossly off.
 
 An honest group with its own classes opposes the others too, so a direction alone never raises f.
 """
@@ -16,7 +16,7 @@ from byzflow.gram import Floats
 from byzflow.passes import ArrayNorms, ArrayPasses, choose_sample
 from byzflow_aggregators.auto.array_limits import MAX_NORM_RATIO, TINY, clip_sample, compute_array_limits
 from byzflow_aggregators.auto.exclusion import Mask, find_reference
-from byzflow_aggregators.auto.states import AdaptiveState
+from byzflow_aggregators.auto.states import GrossState
 
 MAX_MEAN_DISTANCE = 1.2  # from most updates, in their own norms
 # A count is a claim, so it must not excuse any norm.
@@ -34,13 +34,16 @@ MAX_MODEL_SHARE = 0.5
 
 
 class RoundFacts(NamedTuple):
-    """What a server knows beside the updates. The arrays are (n,), and an unknown norm is 0."""
+    """What a receiver knows beside the updates. The arrays are (n,), and an unknown norm is 0."""
 
     examples: Floats
     are_examples_declared: bool
     is_trusted: Mask
     statistics: Floats
     model_norm: float
+    sample_seed: int | None = None
+    last_step: Floats | None = None
+    """The last result, on the coordinates of that seed."""
 
 
 def count_minority(arrays: ArrayPasses) -> int:
@@ -48,7 +51,7 @@ def count_minority(arrays: ArrayPasses) -> int:
     return max(int(np.count_nonzero(arrays.norms.row_squares)) - 1, 0) // 2
 
 
-def find_gross_faults(arrays: ArrayPasses, f: int, facts: RoundFacts, state: AdaptiveState[Floats]) -> Mask | None:
+def find_gross_faults(arrays: ArrayPasses, f: int, facts: RoundFacts, state: GrossState) -> Mask | None:
     """Return the updates that are grossly off, if they are more than f; otherwise None."""
     lengths = np.sqrt(arrays.norms.row_squares)
     is_present = lengths > 0
@@ -62,7 +65,7 @@ def find_gross_faults(arrays: ArrayPasses, f: int, facts: RoundFacts, state: Ada
     allowances[facts.is_trusted] = np.inf
     work = (lengths / median).clip(1, allowances)
     scales, limits = compute_array_limits(ArrayNorms(*(values / work for values in arrays.norms)), f)
-    indices, positions = choose_sample(arrays.sizes * limits.any(1), np.random.default_rng(state.sample_seed or 0))
+    indices, positions = choose_sample(arrays.sizes * limits.any(1), np.random.default_rng(facts.sample_seed or 0))
     values = arrays.pick_values(indices, positions)
 
     is_copy = _find_copies(values, (lengths > MAX_NORM_RATIO * median) & ~facts.is_trusted)
@@ -78,20 +81,20 @@ def find_gross_faults(arrays: ArrayPasses, f: int, facts: RoundFacts, state: Ada
     if holds_most_data and MAX_NORM_RATIO < gap <= MAX_NORM_GAP:
         return None
     sample = clip_sample(values, indices, scales / work, limits)[is_present]
-    if _accept_long_updates(sample, is_long[is_present], median, gap, facts.model_norm, state):
+    if _accept_long_updates(sample, is_long[is_present], median, gap, facts, state):
         return None
     state.has_raised = 1
     return is_long
 
 
 def _accept_long_updates(
-    sample: Floats, is_long: Mask, median: float, gap: float, model_norm: float, state: AdaptiveState[Floats]
+    sample: Floats, is_long: Mask, median: float, gap: float, facts: RoundFacts, state: GrossState
 ) -> bool:
     """Return whether they are harmless or excused. The (f + 1)-th largest norm is `gap` times the median one."""
     long_norm = gap * median
     long_sum = sample[is_long].sum(0)
     short_sum = sample[~is_long].sum(0)
-    if state.last_step is None or not _are_aligned(-short_sum, state.last_step):
+    if facts.last_step is None or not _are_aligned(-short_sum, facts.last_step):
         state.peak_median = max(state.peak_median, median)
     is_harmed = median > MAX_MEDIAN_GROWTH * state.peak_median  # most clients are undoing the last steps
     accepts_excuses = not (state.has_raised or is_harmed)
@@ -108,7 +111,7 @@ def _accept_long_updates(
         return True
 
     # A run that began with a trained model has no early norms. Sites with new data agree only among themselves.
-    if long_norm > MAX_MODEL_SHARE * model_norm or _are_aligned(-long_sum, short_sum):
+    if long_norm > MAX_MODEL_SHARE * facts.model_norm or _are_aligned(-long_sum, short_sum):
         return False
     if not is_group:
         return False

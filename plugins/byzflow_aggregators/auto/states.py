@@ -18,12 +18,15 @@ class ScreeningState(Protocol[BySender]):
     drift_arrays: Indices | None  # the keys of the arrays from which those are sampled
 
 
-class AdaptiveState(ScreeningState[BySender], Protocol):
-    is_gross: BySender  # 0 or 1, in its latest round
-    raised_f: int | None  # None if the latest round kept its f
+class GrossState(Protocol):
     has_raised: int
     usual_norm: float  # the peak of the (f + 1)-th largest norm, in the rounds without gross faults
     peak_median: float  # of the norms, in the rounds that did not reverse the last step
+
+
+class AdaptiveState(ScreeningState[BySender], GrossState, Protocol):
+    is_gross: BySender  # 0 or 1, in its latest round
+    raised_f: int | None  # None if the latest round kept its f
     last_step: Floats | None  # on the coordinates of the drift
     latest_stretch: float | None  # None if the latest round had none
     stretch_limit: float

@@ -1,0 +1,88 @@
+"""What a peer cannot measure itself: that another one does not train, and how the others judge its own models.
+
+A notice is a claim, so it never changes a mix. It only reaches the log and the verdict.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from byzflow.peers.mixer import Report
+from byzflow.peers.network.messages import NodeId
+from byzflow.peers.network.protocol import Contract
+from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS
+
+NOTICE = "notice"
+IDLE = "its updates are zero, as with an empty loader or the optimizer of another model"
+CHUNK_NUMBERS = 1 << 16  # the comparison usually ends with the first chunk
+
+
+class Notice(NamedTuple):
+    """The sender's own state, and its judgement of the receiver."""
+
+    is_idle: bool = False
+    excludes: bool = False
+    suspects: bool = False
+
+
+def check_notice(contract: Contract, value: Any) -> str | None:
+    match value:
+        case [bool(), bool(), bool()]:
+            return None
+    return "no notice"
+
+
+class Notices:
+    """The latest notices from and to each peer. Only changes travel, so a healthy run sends none."""
+
+    def __init__(self, id: NodeId, f: int) -> None:
+        self.received: dict[NodeId, Notice] = {}
+        self._sent: dict[NodeId, Notice] = {}
+        self._id = id
+        self._f = f
+        self._idle_rounds = 0
+
+    def forget_peer(self, node: NodeId) -> None:
+        self.received.pop(node, None)
+        self._sent.pop(node, None)
+
+    def update(self, report: Report, receivers: Iterable[NodeId], has_trained: bool) -> dict[NodeId, Notice]:
+        """Return the notices that this round has changed."""
+        self._idle_rounds = 0 if has_trained else self._idle_rounds + 1
+        is_idle = self._idle_rounds >= MIN_COMPARED_ROUNDS
+        suspects = report.get("suspects") or {}
+        changes = {}
+        for node in receivers:
+            notice = Notice(is_idle, node in report.get("excluded", ()), node in suspects)
+            if notice != self._sent.get(node, Notice()):
+                changes[node] = self._sent[node] = notice
+        return changes
+
+    def add_findings(self, report: Report) -> Report:
+        """Return the report with the idle peers, and with this one if more than f others judge it alike."""
+        unusual = {node: IDLE for node, notice in self.received.items() if notice.is_idle}
+        if self._idle_rounds >= MIN_COMPARED_ROUNDS:
+            unusual[self._id] = IDLE
+        accusers = sum(notice.suspects for notice in self.received.values())
+        excluders = sum(notice.excludes for notice in self.received.values())
+        if accusers > self._f:
+            evidence = f"{accusers} other peers suspect this peer, and their verdicts say why"
+            report = report | {"suspects": {self._id: evidence} | dict(report.get("suspects") or {})}
+        elif excluders > self._f:
+            unusual[self._id] = f"{excluders} other peers exclude this peer, and their verdicts say why"
+        return report | {"unusual": unusual | dict(report.get("unusual", {}))}
+
+
+def is_unchanged(parameters: Tensor, loaded: Tensor) -> bool:
+    """Return whether a module still has the loaded parameters, which it may hold in half precision."""
+    for new, old in zip(parameters.split(CHUNK_NUMBERS), loaded.split(CHUNK_NUMBERS), strict=True):
+        is_equal = new == old
+        for dtype in (torch.bfloat16, torch.float16):
+            is_equal |= new == old.to(dtype)
+        if not is_equal.all():
+            return False
+    return True

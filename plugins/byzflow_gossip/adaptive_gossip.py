@@ -1,0 +1,84 @@
+"""The rule of "auto" in a `GossipPeer` without sizes and without validation data."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+from typing import Any, ClassVar
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from byzflow.gram import Floats
+from byzflow.operators import Exclusion, sender_state, shared_state
+from byzflow.passes import ClippedSum, Neighbourhood
+from byzflow_aggregators.auto.array_limits import TINY
+from byzflow_aggregators.auto.exclusion import find_reference
+from byzflow_aggregators.auto.gross_faults import RoundFacts, count_minority, find_gross_faults
+from byzflow_gossip.screened_gossip import MIN_STRONG_ROUNDS, ScreenedGossip, choose_drift_coordinates
+
+
+@dataclass(frozen=True)
+class AdaptiveGossip(ScreenedGossip):
+    """Mix as screened_gossip does, with a larger f under gross faults. Needs n >= 2f + 1.
+
+    The method is original to byzflow. It adds the first step of adaptive_mean to `screened_gossip(damp_drift=true)`:
+    if more than f models are grossly off, the round leaves them out, and takes the largest minority as its f. The
+    others share their weight. A careful attacker avoids this test.
+
+    `norm_allowances` multiply each model's limits. A `GossipPeer` grants up to 3 to a neighbour that returns after
+    rounds with fewer than 2f + 1 peers. The proven bound on the result's norm stays.
+    """
+
+    name: ClassVar[str] = "adaptive_gossip"
+    damp_drift: ClassVar[bool] = True  # type: ignore[misc]
+    stackable: ClassVar[bool] = False
+    per_row: ClassVar[tuple[str, ...]] = (*ScreenedGossip.per_row, "norm_allowances")
+    gross_rounds = sender_state()  # in a row
+    has_raised = shared_state(0)
+    usual_norm = shared_state(0.0)
+    peak_median = shared_state(0.0)
+
+    def weights(  # type: ignore[override]
+        self,
+        models: Neighbourhood,
+        state: Any,
+        *,
+        weights: Tensor | None = None,
+        bridges: Tensor | None = None,
+        norm_allowances: Tensor | None = None,
+    ) -> ClippedSum:
+        """Return the sum of the models minus `round_start`. The weights sum to 1."""
+        n = models.gram.n
+        arrays = models._get_passes()
+        facts = RoundFacts(np.ones(n), False, np.zeros(n, bool), np.zeros(n), _estimate_model_norm(models))
+        is_gross = find_gross_faults(arrays, self.f, facts, state)
+        if is_gross is None:
+            state.gross_rounds[:] = 0
+            return self._screen_models(models, state, weights, bridges, self._measure_work(models, norm_allowances))
+        is_gross[self.reference_index] = False
+        state.gross_rounds = np.where(is_gross, state.gross_rounds + 1, 0)
+        shares = np.full(n, 1 / n) if weights is None else weights.numpy().copy()
+        shares[is_gross] = 0
+        shares /= max(shares.sum(), 1 - is_gross.mean())
+        rule = replace(self, f=count_minority(arrays))
+        return rule._screen_models(models, state, torch.from_numpy(shares), bridges)
+
+    def _measure_work(self, models: Neighbourhood, allowances: Tensor | None) -> Floats | float:
+        """Return the part of its allowance that each model needs to reach the usual norm."""
+        if allowances is None:
+            return 1.0
+        lengths = np.sqrt(models.norms.row_squares)
+        usual_length = np.maximum(find_reference(lengths, self.f), TINY)
+        return np.minimum(lengths / usual_length, allowances.numpy()).clip(1)
+
+    def explain_exclusion(self, state: Any) -> Exclusion | None:
+        if state.gross_rounds:
+            return Exclusion("its model is far from those of most peers", state.gross_rounds >= MIN_STRONG_ROUNDS)
+        return super().explain_exclusion(state)
+
+
+def _estimate_model_norm(models: Neighbourhood) -> float:
+    _, start = models._sample(choose_drift_coordinates(models.d))
+    return math.hypot(*start.tolist()) * math.sqrt(models.d / len(start))
