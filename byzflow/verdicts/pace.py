@@ -1,18 +1,112 @@
-"""The time since a run's last round, compared with its earlier rounds."""
+"""The pace of a run: the clients that hold it up, and the time since its last round."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections import Counter, defaultdict
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from itertools import pairwise
 from statistics import median
 
-from byzflow.verdicts.rounds import Round
+from byzflow.common.name_lists import join_names
+from byzflow.verdicts.protection import Basis
+from byzflow.verdicts.rounds import MAX_NAMES, Round, name_node
 
 RECENT_ROUNDS = 20
 OVERDUE_FACTOR = 5
 MIN_OVERDUE_S = 120  # Flower notices a lost node after up to a minute, and then goes on
+MIN_DELAY_S = 60  # a shorter loss is not worth a line
+MIN_DELAY_SHARE = 0.1  # of the run's time, for one client
+MIN_MISSED_ROUNDS = 4
+MIN_MISSED_SHARE = 0.8  # a slow site still counts now and then, if a round lacks other replies
+GRACE_MARGIN = 1.05
+
+
+class StepTimes:
+    """The time that each client has cost a run, and the clients that `grace` keeps leaving behind."""
+
+    def __init__(self) -> None:
+        self._started = math.inf
+        self._seconds = 0.0
+        self._delays: dict[int, float] = {}
+        self._asked = Counter[int]()
+        self._missed = Counter[int]()
+        self._reported: set[int] = set()
+        self._late_seconds: dict[int, dict[str, list[float]]] = defaultdict(dict)  # by node and step
+        self._quorum_seconds: dict[str, list[float]] = defaultdict(list)
+
+    def add_step(self, started: float, seconds: float, arrivals: Mapping[int, float], missing: Collection[int]) -> None:
+        """Share the time after the median reply among the later ones, and that after the last among the missing."""
+        self._started = min(self._started, started)
+        self._seconds = started + seconds - self._started
+        usual = median(arrivals.values() or [0.0])
+        last = max(arrivals.values(), default=0.0)
+        lags = {node: max(0.0, arrival - usual) for node, arrival in arrivals.items()}
+        total = sum(lags.values()) or 1.0
+        delays = {node: (last - usual) * lag / total for node, lag in lags.items()}
+        delays |= {node: (seconds - last) / len(missing) for node in missing}
+        for node, delay in delays.items():
+            self._delays[node] = self._delays.get(node, 0.0) + delay
+
+    def add_late_reply(self, node: int, step: str, seconds: float) -> None:
+        self._late_seconds[node].setdefault(step, []).append(seconds)
+
+    def add_quorum(self, step: str, seconds: float, senders: Collection[int], missing: Collection[int]) -> list[int]:
+        """Record a step that had enough replies after `seconds`. Return each slow client once in a run."""
+        self._quorum_seconds[step].append(seconds)
+        if step != "train":
+            return []
+        self._asked.update([*senders, *missing])
+        self._missed.update(missing)
+        slow = [node for node in missing if self._is_slow(node) and node not in self._reported]
+        self._reported.update(slow)
+        return slow
+
+    def summarize(self) -> Basis:
+        """Return the findings so far, for a round's audit. A run without stragglers has none."""
+        basis = Basis()
+        delays = {str(node): round(s, 1) for node, s in self._delays.items() if s > MIN_DELAY_SHARE * self._seconds}
+        is_minority = 2 * len(delays) < len(self._delays)
+        if is_minority and sum(delays.values()) > max(self._seconds / 2, MIN_DELAY_S):
+            basis["delays"] = delays
+            basis["seconds"] = round(self._seconds, 1)
+        for node in filter(self._is_slow, sorted(self._reported)):
+            needs = [self._estimate_grace(step, seconds) for step, seconds in self._late_seconds[node].items()]
+            basis.setdefault("slow", {})[str(node)] = max(needs, default=[])
+        return basis
+
+    def _estimate_grace(self, step: str, late_seconds: Sequence[float]) -> list[float]:
+        usual = median(late_seconds[-RECENT_ROUNDS:])
+        quorum = median(self._quorum_seconds[step][-RECENT_ROUNDS:] or [0.0])
+        return [max(1, math.ceil(GRACE_MARGIN * usual - quorum)), round(usual, 1)]
+
+    def _is_slow(self, node: int) -> bool:
+        return self._missed[node] >= max(MIN_MISSED_ROUNDS, MIN_MISSED_SHARE * self._asked[node])
+
+
+def describe_stragglers(rounds: Sequence[Round]) -> dict[str, str]:
+    """Return the states "delays" and "slow sites" of a verdict, where they hold."""
+    basis = rounds[-1].basis
+    names = {node: name for round in rounds for name, node in round.node_ids.items()}
+    texts = {}
+    if delays := basis.get("delays"):
+        nodes = join_names((name_node(node, names.get(node)) for node in delays), MAX_NAMES)
+        texts["delays"] = (
+            f"Waiting for {nodes} took {_format_duration(sum(delays.values()))} of the run's "
+            f"{_format_duration(basis.get('seconds', 0))}. In the Message API, Robust(..., grace=SECONDS) ends a step "
+            "without the slowest fifth of the clients."
+        )
+    sites = []
+    for node, times in basis.get("slow", {}).items():
+        detail = "it has not answered"
+        if len(times) == 2:
+            detail = f"usually {_format_duration(times[1])}; grace={times[0]:.0f} includes it if the timeout allows"
+        sites.append(f"{name_node(node, names.get(node))} ({detail})")
+    if sites:
+        texts["slow sites"] = f"grace kept leaving out {join_names(sites, MAX_NAMES)}. The model lacks those data."
+    return texts
 
 
 def describe_pace(rounds: Sequence[Round], now: float) -> tuple[str, bool]:

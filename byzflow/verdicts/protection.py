@@ -48,6 +48,11 @@ class Basis(TypedDict, total=False):
     """Whether at least half of a sample was dropped, because it raised the validation loss."""
     lacks_agreement: bool
     """Whether a fault could hide among updates that have always differed much, without a validation loss."""
+    delays: dict[str, float]
+    seconds: float
+    """If a few Flower clients have cost most of the run's time so far: the seconds of each, and those of the run."""
+    slow: dict[str, list[float]]
+    """For each client that `grace` keeps leaving behind: the `grace` that it needs and its usual seconds, or []."""
 
 
 def describe_excess(basis: Basis, suspects: int, participants: int) -> str:

@@ -12,6 +12,7 @@ from byzflow.errors import sanitize_line
 from byzflow.verdicts import costs, protection
 from byzflow.verdicts.evaluations import collect_last_evaluations, describe_metric_gaps, describe_poor_evaluations
 from byzflow.verdicts.evidence import DISAGREES, FILTERED, is_credible, read_old_source
+from byzflow.verdicts.pace import describe_stragglers
 from byzflow.verdicts.participants import (
     FAILED,
     KINDS,
@@ -97,6 +98,7 @@ class Verdict:
         "few replies" reports rounds without a majority or with short steps, and "large sites" those that were clipped.
         "outvoted" counts the sampled rounds in which half of the updates were dropped, and "unequal sizes" reports
         equal weights for very unequal numbers of examples.
+        "delays" has the few clients that cost most of the time, and "slow sites" those that `grace` leaves out.
         "metric gaps" has the sites that are far worse in a metric that is not comparable, such as Dice.
         "clipped" counts the clipped gradients of each rank, and "replays" what `replay_every` has compared.
         "no gradient" counts the steps that a rank missed without a fault.
@@ -300,6 +302,7 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
         counts = Counter(reversed(loss_problems.values()))
         texts = [loss_problems[wrong_loss]] if wrong_loss in loss_problems else counts
         training["validation"] = " ".join(f"In {counts[text]:,} of {len(rounds):,} rounds, {text}" for text in texts)
+    training |= describe_stragglers(rounds)
     training |= describe_recovery(rounds)
     if attackers:
         unnamed = join_names((name for name in attackers if name not in named), MAX_NAMES)

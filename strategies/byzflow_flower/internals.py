@@ -11,7 +11,7 @@ from importlib import import_module
 from typing import Any
 
 from flwr.app import Message
-from flwr.serverapp.strategy import FedAvg
+from flwr.serverapp.strategy import FedAvg, Strategy
 
 from byzflow.common.private_names import PrivateNames, check_private_names
 
@@ -76,6 +76,15 @@ def find_older_server_call() -> dict[str, Any]:
         if frame.f_globals.get("__name__") == "flwr.server.server":
             return dict(frame.f_locals)
     return {}
+
+
+def find_loop_timeout(default: float | None) -> Any:
+    """Return the timeout of Flower's loop that calls this, in either API. The loop passes it to no step."""
+    frame = inspect.currentframe()
+    while frame := frame and frame.f_back:
+        if frame.f_code is inspect.unwrap(Strategy.start).__code__:
+            return frame.f_locals.get("timeout")
+    return find_older_server_call().get("timeout", default)
 
 
 def stamp_message(message: Message, message_id: str) -> None:

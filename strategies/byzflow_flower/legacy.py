@@ -10,7 +10,7 @@ from __future__ import annotations
 import inspect
 import math
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -76,6 +76,7 @@ class Robust(ForwardedAttributes, LegacyStrategy):
     - A strategy's own `aggregate_evaluate` gets clipped numbers, unless `strategy_metrics` is set.
     - Without `initial_parameters`, a client supplies the first model. Unless your own client manager chooses, it is
       one that resembles the others' models. Only `initial_parameters` stop a deliberate attacker.
+    - Each round waits for a hung client until the server's `round_timeout`, and `grace` is refused.
     - `accept_failures=False` of the wrapped strategy has no effect: a failure ends no run.
 
     Attributes
@@ -186,7 +187,7 @@ class Robust(ForwardedAttributes, LegacyStrategy):
         client = sample[0][0] if sample else None
         if not self.audit:
             check_pool_fits(get_run(self.robust).aggregator.pool, client)
-        grid: Any = _NodeListGrid(connected, getattr(getattr(client, "grid", None), "get_nodes", tuple))
+        grid: Any = _NodeListGrid(connected, getattr(client, "grid", None))
         messages = self.robust.configure_train(server_round, to_unchecked_record(parameters), ConfigRecord(), grid)
         return self._filter_instructions(messages, sample)
 
@@ -212,7 +213,7 @@ class Robust(ForwardedAttributes, LegacyStrategy):
         Sampling(self.strategy, "evaluate", "clients").wait_for_nodes(lambda: list(client_manager.all().values()))
         sample = self.strategy.configure_evaluate(server_round, parameters, client_manager)
         self._inner.messages = self._build_requests(sample, MessageType.EVALUATE)
-        grid: Any = _NodeListGrid(())
+        grid: Any = _NodeListGrid((), getattr(sample[0][0], "grid", None) if sample else None)
         messages = self.robust.configure_evaluate(server_round, ArrayRecord(), ConfigRecord(), grid)
         return self._filter_instructions(messages, sample)
 
@@ -406,7 +407,11 @@ class _NodeListGrid:
     """Stand-in for a Grid, with the only methods that `byzflow_flower.Robust` calls."""
 
     nodes: Sequence[int]
-    get_nodes: Callable[[], Iterable[Any]] = tuple
+    watched: Any
+    """The grid of the clients' proxies, if they have one."""
+
+    def get_nodes(self) -> Any:
+        return self.watched.get_nodes()
 
     def get_node_ids(self) -> Sequence[int]:
         return self.nodes

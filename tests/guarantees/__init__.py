@@ -1,1 +1,1 @@
-"""The six guarantees of docs/limits.md, on drawn setups."""
+"""The guarantees of docs/limits.md, mostly on drawn setups."""

@@ -96,6 +96,17 @@ class ReplyValidator:
             return majority, rejected + others
         return replies, rejected
 
+    def is_usable(self, weighted_by: str, step: str, message: Message) -> bool:
+        """Return whether a reply passes the checks that need no other reply."""
+        if message.has_error():
+            return False
+        sent = self.model.sent if step == "train" else None
+        try:
+            reply = _parse_reply(message, weighted_by, sent)
+        except (BadReply, BadArray):
+            return False
+        return sent is None or not sent.describe_non_finite_update(reply.arrays)
+
     def validate_evaluation(
         self, messages: Iterable[Message], weighted_by: str, f: int
     ) -> tuple[list[Reply], list[Rejection]]:

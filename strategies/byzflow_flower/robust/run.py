@@ -2,28 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+from flwr.app import Message
 
 from byzflow.aggregation import state as memory
 from byzflow.aggregation.kept_checkpoints import make_notes
 from byzflow.aggregation.suspects import STATE_KEY as EVIDENCE_KEY
 from byzflow.aggregation.tolerance import DEFAULT_NUM_ROUNDS
-from byzflow.errors import ByzflowError
+from byzflow.errors import ByzflowError, SpecError
 from byzflow.registry.auto import list_server_state
 from byzflow.registry.policies import RELEASE_KEY, RULE_KEY, read_policy
 from byzflow.verdicts.rounds import name_node
 from byzflow_flower.audit import reputation
+from byzflow_flower.audit.round_audit import NO_REPLY
 from byzflow_flower.audit.trail import AuditTrail
 from byzflow_flower.robust.checkpoint import ResumableRun
 from byzflow_flower.robust.differences import STATE_KEY as READING_KEY
+from byzflow_flower.robust.grace import NEEDS_LOOP, Grace
 from byzflow_flower.robust.inner_strategy import InnerStrategy
 from byzflow_flower.robust.node_check import NodeCheck
 from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.round_settings import RoundSettings
 from byzflow_flower.robust.step import RoundAggregator
+from byzflow_flower.robust.stragglers import Stragglers, unwrap_grid
+from byzflow_flower.robust.wrapping import is_older_api
 
 if TYPE_CHECKING:
     from byzflow_flower.robust.strategy import Robust
@@ -48,6 +54,47 @@ class RobustRun:
     rounds: int = DEFAULT_NUM_ROUNDS
     uses_flower_loop: bool = False
     resumable: ResumableRun | None = None
+    grace: Grace | None = None
+    stragglers: Stragglers = field(default_factory=Stragglers)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update({"stragglers": Stragglers()} | state)  # earlier releases had none
+
+    def begin_step(self, settings: Robust, step: str, messages: list[Message], grid: Any) -> list[Message]:
+        """Return the messages for which a step waits. Hung nodes get theirs from here, and count as missing."""
+        members = self.nodes.connected.union(self.nodes.asked[step]) - self.trail.unasked
+        if is_older_api(settings.strategy):  # its messages expire at the timeout, so a late client would look hung
+            members = frozenset()
+            grid = getattr(grid, "watched", None)
+        if self.grace is not None:
+            asked = len(set(self.nodes.asked[step]))
+            f = self.aggregator.f
+            if asked and not self.trail.training and step == "evaluate":  # a resumed run begins with it
+                f = settings.rule.choose_f(asked, max(asked, self.nodes.num_members), self.rounds) or settings.f
+            self.grace.begin_step(step, asked, settings.operator, f)
+            grid = self.grace.grid
+        self.stragglers.names = self.trail.names
+        return self.stragglers.begin_step(step, messages, unwrap_grid(grid), members)
+
+    def finish_step(self, name: str, replies: Iterable[Message]) -> list[Message]:
+        """Return the replies, and record the stragglers. Raises SpecError if the loop has bypassed `grace`."""
+        replies = list(replies)
+        step = self.stragglers.step
+        if step is None or step.name != name:  # an app's loop may configure both steps at once
+            return replies
+        if self.grace is not None and step.messages and not step.has_grace:
+            raise SpecError(NEEDS_LOOP)
+        self.stragglers.finish_step(step, replies)
+        if self.aggregator.validators is not None:  # also if the round has not sampled them
+            busy = self.stragglers.find_busy_nodes() if step.has_grace else set()
+            self.aggregator.validators.absent |= dict.fromkeys(self.stragglers.hung | busy, NO_REPLY)
+        return replies
+
+    def close(self) -> None:
+        """Leave the grid as the app has passed it, also after an error."""
+        self.stragglers.close()
+        if self.grace is not None:
+            self.grace.close()
 
     def make_node_check(self, rule: RoundSettings) -> NodeCheck:
         return NodeCheck(rule, self.nodes, self.trail.set_aside, self.rounds, is_first_round=not self.trail.training)

@@ -147,6 +147,7 @@ OPTIONS = (
         parse=partial(_parse_node_ids, "robust-trusted-nodes"),
     ),
     Option("exclude_after", (int,), "malformed replies after which a client is excluded", has_bare_key=True),
+    Option("grace", (int, float), "seconds that a step waits for its slowest clients"),
     Option("trained"),
     Option("tied"),
     Option("differences"),

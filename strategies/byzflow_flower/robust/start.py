@@ -12,6 +12,7 @@ from statistics import mode
 from typing import TYPE_CHECKING, Any
 
 from flwr.app import ArrayRecord
+from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
 from byzflow.aggregation.loss_calls import LossCalls
@@ -40,9 +41,12 @@ def run_rounds(robust: Robust, run: RobustRun, call: StartCall, flower_loop: Cal
     grid = call.get_argument("grid")
     if rounds is not None and grid is not None:
         run.make_node_check(robust.rule).check_fixed_grid(Sampling(robust.strategy, "train", "nodes"), grid)
-    prepare_loop = partial(_prepare_flower_loop, run, knows_rounds=rounds is not None)
+    prepare_loop = partial(_prepare_flower_loop, robust, run, knows_rounds=rounds is not None)
     earlier_rounds = len(run.trail.training)
-    with log_verdict_after(run.trail), call.share_timeout():
+    with log_verdict_after(run.trail), call.share_timeout(), closing(run):
+        for argument in (*call.args, *call.kwargs.values()):  # a strategy's own loop may have another name for it
+            if argument is grid or isinstance(argument, Grid):
+                _attach_grace(robust, run, argument)
         if run.checkpoint is not None:
             with closing(_open_checkpoint(robust, run, run.checkpoint)) as steps:
                 steps.prepare_call(call)
@@ -98,9 +102,15 @@ def _raise_if_untrained(run: RobustRun, f: int) -> None:
             )
 
 
-def _prepare_flower_loop(run: RobustRun, call: StartCall, knows_rounds: bool) -> None:
+def _attach_grace(robust: Robust, run: RobustRun, grid: Any) -> None:
+    if run.grace is not None and grid is not None:
+        run.grace.attach(grid, run.stragglers, partial(robust._reply_validator.is_usable, robust.weighted_by_key))
+
+
+def _prepare_flower_loop(robust: Robust, run: RobustRun, call: StartCall, knows_rounds: bool) -> None:
     """Change the call that reaches Flower's own loop: record the server's evaluations, and resume a run."""
     run.uses_flower_loop = True
+    _attach_grace(robust, run, call.get_argument("grid"))
     if not knows_rounds:
         run.rounds = max(1, call.get_argument("num_rounds"))
     validators = run.aggregator.validators

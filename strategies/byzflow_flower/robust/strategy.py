@@ -33,6 +33,7 @@ from byzflow_flower.robust.checkpoint import prepare_checkpoint_file
 from byzflow_flower.robust.claim_guard import ClaimGuard
 from byzflow_flower.robust.client_loss import ClientLoss, Validators, prepare_server_loss
 from byzflow_flower.robust.differences import ReplyReader, check_strategy_adds_replies
+from byzflow_flower.robust.grace import prepare_grace
 from byzflow_flower.robust.identities import read_identities
 from byzflow_flower.robust.inner_strategy import InnerStrategy, check_strategy
 from byzflow_flower.robust.log_filter import hide_weighting, install_log_filters, log_verdict_at_end
@@ -111,6 +112,7 @@ class Robust(ForwardedAttributes, Strategy):
 
     * Aggregation: `fraction`, `per_layer`, `server_loss`, `max_validated`, `server_update`, `pool`.
     * Client weights and exclusion: `sizes`, `examples_cap`, `exclude_nodes`, `trusted_nodes`, `exclude_after`.
+    * Stragglers: `grace`.
     * Model arrays: `trained`, `tied`, `differences`, `buffers`, `buffer_names`.
     * Metrics: `function_metrics`, `strategy_metrics`.
     * Monitoring: `audit`, `audit_file`, `tensorboard_dir`, `node_names`.
@@ -164,6 +166,10 @@ class Robust(ForwardedAttributes, Strategy):
         without the others, so that no client can get another excluded. Errors, silence, a weight of 0, and rounds
         with more than f malformed replies do not count. A client with a new node id starts again at zero: authenticate
         the SuperNodes to prevent that.
+    grace : end a step so many seconds (> 0) after all but a fifth of the asked clients have sent a usable reply. It
+        leaves at most f behind, and needs 2f + 1 replies. Late replies are dropped, so a site that is always slow never
+        counts. It needs `start`, and is refused with differential privacy, the older API and a `LocalGrid`. By default,
+        a step waits until the timeout, except for a node that has sent nothing during two timeouts in a row.
     trained : shell patterns of the arrays that clients return, such as ("*lora_*",); the others stay unchanged.
     tied : maps the name of a tied array to the name under which clients return it; {} for none. By default, an array
         that no client returns is tied to an equal one, with a warning. Usual names of frozen copies are exempt, such as
@@ -270,6 +276,7 @@ class Robust(ForwardedAttributes, Strategy):
         trusted_nodes: Collection[int] = (),
         pool: str | ActorPool | None = None,
         max_validated: int | None = None,
+        grace: float | None = None,
     ) -> None:
         check_flower()
         install_log_filters()
@@ -296,6 +303,7 @@ class Robust(ForwardedAttributes, Strategy):
         check_metric_options(function_metrics, strategy_metrics, is_plain_mean)
         check_audit_options(audit, audit_file, tensorboard_dir)
         check_kept_checkpoints(keep_checkpoints, checkpoint)
+        graceful = prepare_grace(grace, strategy, self.f)
         set_aside = parse_node_ids("exclude_nodes", exclude_nodes)
         names = {} if node_names is None else check_names(node_names)
         self.examples_cap = examples_cap
@@ -329,7 +337,7 @@ class Robust(ForwardedAttributes, Strategy):
         trail.names = names
         if keep_checkpoints and file is not None:
             trail.kept_folder = str(file.parent)
-        self._run = RobustRun(nodes, runner, wrapped, trail, file)
+        self._run = RobustRun(nodes, runner, wrapped, trail, file, grace=graceful)
         wrapped.log_own_steps()
         warn_of_hidden_names(strategy, RESERVED_NAMES)
         if aggregator is None and self.f:
@@ -464,7 +472,7 @@ class Robust(ForwardedAttributes, Strategy):
                 nodes.sizes.check_nodes(nodes.connected, len(nodes.requests), self.f, is_resumed=server_round > 1)
             if validators is not None:
                 validators.begin_round(self.strategy, server_round, arrays, grid, self._run.trail.unasked)
-        return messages
+        return self._run.begin_step(self, "train", messages, grid)
 
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
@@ -474,7 +482,7 @@ class Robust(ForwardedAttributes, Strategy):
         if not self._run.nodes.requests:  # no reply counts, and a wrapper for privacy must still close its round
             return self.strategy.aggregate_train(server_round, [])
         is_first = len(self.audit) == 0
-        replies = list(replies)
+        replies = self._run.finish_step("train", replies)
         valid, rejected = self._reply_validator.validate_training(replies, self.weighted_by_key, self.operator, self.f)
         members = self._run.nodes.connected.difference(self._run.trail.set_aside) or None
         self._run.trail.members = self._run.aggregator.members = members
@@ -484,6 +492,7 @@ class Robust(ForwardedAttributes, Strategy):
         audit = self._run.nodes.complete_audit(result.audit, self._run.trail.set_aside)
         if "next_loss" in audit.basis and self._run.wrapped.may_change_step:
             del audit.basis["next_loss"]
+        audit.basis.update(self._run.stragglers.times.summarize())
         self._run.trail.add_claims(audit, *read_identities(replies, self.weighted_by_key))
         self._run.trail.note_medians(*self._run.wrapped.describe_medians("train", result.replies))
         self._run.trail.record_training(audit, self.f, self._run.nodes.asked["train"])
@@ -521,13 +530,15 @@ class Robust(ForwardedAttributes, Strategy):
         if self._run.aggregator.validators is not None:  # an app's own loop may have another one than `start`
             self._run.aggregator.validators.config = config
         sampled = list(self.strategy.configure_evaluate(server_round, arrays, config, grid))
-        return self._run.nodes.select_requests("evaluate", sampled, self._run.trail.unasked)
+        messages = self._run.nodes.select_requests("evaluate", sampled, self._run.trail.unasked)
+        return self._run.begin_step(self, "evaluate", messages, grid)
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
         """Return the metrics that the wrapped strategy reports: medians, unless the app has a function for them."""
         self._run.nodes.check_replies_were_requested("evaluate", "evaluate", replies)
         if not self._run.nodes.asked["evaluate"]:
             return self.strategy.aggregate_evaluate(server_round, [])
+        replies = self._run.finish_step("evaluate", replies)
         valid, rejected = self._reply_validator.validate_evaluation(replies, self.weighted_by_key, self.f)
         operator = "mean of metrics" if self._run.wrapped.is_plain_mean else "median of metrics"
         audit = RoundAudit(server_round, operator, {}, tuple(rejected), step="evaluate")
