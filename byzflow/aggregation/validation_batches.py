@@ -119,6 +119,16 @@ def join_rows(rows: Iterable[Any], batch_size: int) -> list[Any]:
     return [_map_columns(join, *chunk) for group in groups.values() for chunk in make_chunks(group, batch_size)]
 
 
+def pool_rows(batches: list[Any]) -> Any:
+    """Return a batch of a few rows: two neighbours, and those with the lowest, middle and highest targets."""
+    rows = split_rows(batches)
+    pool = max(join_rows(rows, len(rows)), key=count_samples)
+    targets = list_tensors([find_targets(pool), pool])[0]
+    keys = list_classes(targets) or targets.reshape(len(targets), -1).sum(1).tolist()
+    order = sorted(range(len(keys)), key=keys.__getitem__)
+    return take_rows(pool, sorted({0, 1, order[0], order[len(order) // 2], *order[-2:]}))
+
+
 def shuffle_rows(batches: list[Any]) -> list[Any]:
     """Return the samples in random batches of about equal size, as a client would train on them."""
     rows = split_rows(batches)

@@ -8,7 +8,6 @@ import random
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from itertools import chain, islice
 from logging import getLogger
@@ -33,6 +32,7 @@ from byzflow.aggregation.validation_batches import (
     list_tensors,
     make_chunks,
     map_tensors,
+    pool_rows,
     shuffle_rows,
     split_rows,
     take_rows,
@@ -48,39 +48,36 @@ EMPTY = "ValidationLoss needs at least one sample, and data is empty: pass about
 ReadRows = Callable[[list[int]], Any]
 
 
-@dataclass
-class Samples:
-    batches: list[Any]
-    rows: Rows
-    joins_outputs: bool = False
-    may_shuffle: bool = False
-
-
 class SampleReader:
-    def __init__(self, trial: Trial, max_samples: int, max_checked: int | None) -> None:
+    def __init__(self, trial: Trial, max_samples: int) -> None:
         self._trial = trial
         self._max_samples = max_samples
-        self._max_checked = max_checked  # batches
         self._counts: Counter[int] = Counter()  # of the classes in all data
         self._has_own_batches = True
+        self._may_mix = True  # the rows of different batches
+        self._doubts: list[str] = []
+        self.rows = Rows.FIXED
+        self.joins_outputs = self.may_shuffle = False
 
-    def read_samples(self, data: Any) -> Samples:
-        """Return copies of all samples, or of a seeded choice. Raises an error of byzflow if they give no loss."""
-        samples = self._read_data(data)
-        batches = samples.batches
+    def read_batches(self, data: Any) -> list[Any]:
+        """Return copies of all samples, or of a seeded choice. Raises an error of byzflow for a certain mistake."""
+        batches = self._read_data(data)
         classes = join_classes(batches)
-        self._warn_of_few(Counter(classes))
+        self._note_rare_classes(Counter(classes))
+        if self._doubts:
+            advice = "To decide everything yourself, pass a plain function as server_loss"
+            getLogger("byzflow").warning("%s. %s", "; ".join(self._doubts), advice)
         are_rows_samples = (self._has_own_batches or bool(classes)) and all(map(has_rows, batches))
-        samples.may_shuffle = samples.rows == Rows.INDEPENDENT or (samples.rows == Rows.RANDOM and are_rows_samples)
-        may_regroup = samples.rows == Rows.INDEPENDENT and are_rows_samples
+        if self.rows == Rows.INDEPENDENT or (self.rows == Rows.RANDOM and are_rows_samples):
+            self.may_shuffle = self._may_mix or is_sorted_by_class(batches)
+        may_regroup = self.rows == Rows.INDEPENDENT and are_rows_samples and self._may_mix
         if may_regroup and len(batches) > 1 and self._trial.is_mean(batches[0]):
-            samples.joins_outputs = _have_equal_targets(batches) and self._trial.can_join_outputs(batches)
-            if is_sorted_by_class(batches):  # a step that weights the classes by itself needs them together
-                with suppress(ModelError, DataError):
-                    samples.batches = self._check_batches(shuffle_rows(batches))
-        return samples
+            self.joins_outputs = _have_equal_targets(batches) and self._trial.can_join_outputs(batches)
+            if is_sorted_by_class(batches) and self._is_sound(shuffled := shuffle_rows(batches)):
+                return shuffled  # a step that weights the classes by itself needs them together
+        return batches
 
-    def _read_data(self, data: Any) -> Samples:
+    def _read_data(self, data: Any) -> list[Any]:
         if type(data) is TensorDataset:
             data = list(data.tensors)
         arrays = list(data.values()) if isinstance(data, Mapping) else data
@@ -102,24 +99,26 @@ class SampleReader:
         if self._has_own_batches:
             single = stream
             stream = map(_collate_samples, iter(lambda: list(islice(single, BATCH_SIZE)), []))
-        samples = self._read_stream(stream)
+        batches = self._read_stream(stream)
         if isinstance(data, Sized) and next(stream, None) is not None:
-            getLogger("byzflow").warning(
-                "ValidationLoss read only the start of its data: shuffle them, or pass a Dataset"
-            )
-        return samples
+            self._doubts.append("ValidationLoss read only the start of its data: shuffle them, or pass a Dataset")
+        return batches
 
     def _are_samples(self, items: list[Any]) -> bool:
         """Return whether the items are single samples. Many layers also accept one as if it were a batch."""
-        rows = self._trial.classify_rows(items[0])
-        if rows == Rows.INDEPENDENT:
+        trial, first = self._trial, items[0]
+        rows = trial.classify_rows(first)
+        if rows == Rows.INDEPENDENT or (len(items) == 1 and trial.can_evaluate(first)):
             return False
         with suppress(DataError):
-            if self._trial.classify_rows(_collate_samples(items[:4])) > max(rows, Rows.ORDERED):
-                return True
-        return has_one_target(items[0]) and not self._trial.can_evaluate(items[0])
+            stacked = _collate_samples(items[:4])
+            if trial.classify_rows(stacked) > max(rows, Rows.ORDERED):
+                # A batch can lose a row, unlike features or channels. If both readings agree, an item counts as one.
+                is_batch = rows > Rows.FIXED and trial.can_evaluate(take_rows(first, range(1, count_samples(first))))
+                return not is_batch or trial.have_equal_loss(items[:4], [stacked])
+        return has_one_target(first) and not trial.can_evaluate(first)
 
-    def _read_table(self, table: Any, shapes: list[tuple[int, ...]]) -> Samples:
+    def _read_table(self, table: Any, shapes: list[tuple[int, ...]]) -> list[Any]:
         if len({shape[:1] for shape in shapes}) > 1 or () in shapes:
             raise DataError(f"ValidationLoss needs tensors with one row for each sample, got the shapes {shapes}")
         size = shapes[0][0]
@@ -127,7 +126,7 @@ class SampleReader:
         classes = self._read_classes(size, partial(take_rows, find_targets(table)), size)
         return self._draw_samples(size, classes, lambda rows: map_tensors(_copy_tensor, take_rows(table, rows)))
 
-    def _read_dataset(self, dataset: Any) -> Samples:
+    def _read_dataset(self, dataset: Any) -> list[Any]:
         size = len(dataset)
         stored = _get_stored_targets(dataset)
         has_stored = stored is not None and size > self._max_samples
@@ -160,7 +159,7 @@ class SampleReader:
                 classes.update(zip(rows, labels, strict=True))
         return classes
 
-    def _draw_samples(self, size: int, classes: dict[int, int], read_batch: ReadRows) -> Samples:
+    def _draw_samples(self, size: int, classes: dict[int, int], read_batch: ReadRows) -> list[Any]:
         if not size:
             raise DataError(EMPTY)
         if self._counts:
@@ -169,8 +168,10 @@ class SampleReader:
             rows = self._stratify(list(classes), list(classes.values()))
         else:
             rows = random.Random(0).sample(range(size), min(size, self._max_samples))
-        batches = self._check_batches(list(map(read_batch, make_chunks(sorted(rows), BATCH_SIZE))))
-        return Samples(batches, self._classify_rows(batches[0]))
+        batches = list(map(read_batch, make_chunks(sorted(rows), BATCH_SIZE)))
+        self._doubts += self._trial.list_doubts(batches)
+        self.rows = self._classify_rows(batches[0])
+        return batches
 
     def _clear_counts_of_regression(self, batch: Any) -> None:
         """Its targets may be integers too, and a sample of each value would favour the outliers."""
@@ -192,27 +193,25 @@ class SampleReader:
         chosen = heapq.nsmallest(self._max_samples, range(len(items)), key=priorities.__getitem__)
         return [items[index] for index in sorted(chosen)]
 
-    def _read_stream(self, stream: Iterator[Any]) -> Samples:
+    def _read_stream(self, stream: Iterator[Any]) -> list[Any]:
         limit = max(MAX_READ_SAMPLES, self._max_samples)
         stream = filter(count_samples, islice(stream, limit))
         head = list(islice(stream, TRIAL_ROWS))
         if not head:
             raise DataError(EMPTY)
-        rows = self._classify_head(head)
-        may_split = rows == Rows.INDEPENDENT or self._has_own_batches
-        if rows == Rows.RANDOM and join_classes(head):  # its outputs show nothing, but a row with a class is a sample
-            may_split = True
+        self.rows = self._classify_head(head)
+        may_split = self.rows >= Rows.COUPLED or self._has_own_batches
         whole, single = _Reservoir(self._max_samples, 1), _Reservoir(SPARE_FACTOR * self._max_samples, FEW_SAMPLES)
         num_read = 0
         for batch in chain(head, stream):
-            size = count_samples(batch, rows == Rows.ORDERED)
+            size = count_samples(batch, self.rows == Rows.ORDERED)
             classes = list_classes(find_targets(batch))
             self._counts.update(classes)
             if len(classes) != size or len(self._counts) > self._max_samples:
                 classes = []
             whole.add_item(batch, None, size, set(classes))
-            if rows == Rows.INDEPENDENT and not has_rows(batch):
-                rows = Rows.FIXED
+            if self.rows == Rows.INDEPENDENT and not has_rows(batch):
+                self.rows = Rows.FIXED
             # Rows with unequal targets would end up alone, and a masked text may then have no loss.
             may_split = may_split and has_rows(batch) and _have_equal_targets([head[0], batch])
             if may_split:
@@ -224,15 +223,25 @@ class SampleReader:
         if self._counts.total() != num_read:
             self._counts.clear()
         self._clear_counts_of_regression(head[0])
-        if may_split and num_read > self._max_samples:
+        batches = whole.list_batches(covers_classes=self._can_stratify())
+        self._may_mix = self._has_own_batches
+        if self.rows == Rows.INDEPENDENT and not self._may_mix:
+            with suppress(Exception):  # the user's code may reject a changed batch in any way
+                pool = pool_rows(batches)
+                self._may_mix = self._trial.adds_rows(pool, join_classes([pool]))
+        skew = self._describe_skew(Counter(join_classes(batches)))
+        is_sorted = bool(skew) and len(batches) > 1 and is_sorted_by_class(batches)  # unlike the clients' batches
+        if may_split and num_read > self._max_samples and (self._may_mix or is_sorted):
             items = single.list_items()
             items = self._stratify(items, join_classes(items)) if self._can_stratify() else items[: self._max_samples]
-            with suppress(ModelError, DataError):  # the trial's few rows may have had equal lengths
-                return Samples(self._check_batches(join_rows(items, max(map(count_samples, head)))), rows)
-            rows = Rows.FIXED
-        batches = self._check_batches(whole.list_batches(covers_classes=self._can_stratify()))
-        self._check_shares(Counter(join_classes(batches)))
-        return Samples(batches, rows)
+            mixed = join_rows(items, max(map(count_samples, head)))
+            if self._is_sound(mixed):  # the trial's few rows may have had equal lengths
+                if not self._may_mix:
+                    self._doubts += skew
+                return mixed
+            self.rows = Rows.FIXED
+        self._doubts += self._trial.list_doubts(batches) + skew
+        return batches
 
     def _classify_head(self, head: list[Any]) -> Rows:
         batch = max(head, key=count_samples)
@@ -241,8 +250,6 @@ class SampleReader:
             has_flat_targets = getattr(find_targets(batch), "shape", None) == (math.prod(shape[:2]),)
             # Either axis may be time. Counting the shorter one keeps enough samples.
             return Rows.ORDERED if has_flat_targets and len(shape) > 1 and shape[0] > shape[1] > 1 else Rows.FIXED
-        if count_samples(batch) == 1 and self._trial.describe_broadcast(batch):
-            return Rows.FIXED  # such a loss is right only for single samples
         if count_samples(batch) < 4:  # too few for two halves
             with suppress(RuntimeError):  # a sparse tensor has no rows to take
                 batch = max(join_rows(split_rows(head), TRIAL_ROWS), key=count_samples)
@@ -254,34 +261,37 @@ class SampleReader:
         if rows != Rows.ORDERED:
             return rows
         if self._has_own_batches:
-            _report_ordered_rows(batch)
+            problem = "the outputs of ValidationLoss's model depend on the order of the rows"
+            self._doubts.append(f"{problem}: if time comes first, pass the clients' DataLoader, or [(x, y)]")
             return Rows.FIXED
-        return Rows.ORDERED if _may_be_time_first(batch) else Rows.FIXED
+        inputs, targets = list_tensors(batch)[0], find_targets(batch)
+        has_two_axes = inputs.ndim >= (3 if inputs.is_floating_point() else 2)  # besides the features
+        fits_targets = not isinstance(targets, Tensor) or targets.shape[:2] == inputs.shape[:2]
+        return Rows.ORDERED if has_two_axes and fits_targets else Rows.FIXED
 
-    def _check_batches(self, batches: list[Any]) -> list[Any]:
-        self._trial.check_batches(batches[: self._max_checked])
-        return batches
+    def _is_sound(self, batches: list[Any]) -> bool:
+        with suppress(ModelError, DataError):
+            return not self._trial.list_doubts(batches)
+        return False
 
-    def _check_shares(self, kept: Counter[int]) -> None:
-        """Raise DataError if whole batches miss a class's share by far more than a random sample would."""
+    def _describe_skew(self, kept: Counter[int]) -> list[str]:
+        """Return a doubt if whole batches miss a class's share by far more than a random sample would."""
         total, size = self._counts.total(), kept.total()
         for label, count in self._counts.items():
             expected = size * count / total
             if abs(kept[label] - expected) > 4 * math.sqrt(expected) + FEW_SAMPLES:
-                raise DataError(
-                    f"ValidationLoss cannot split these batches, and whole ones give class {label} a share of "
-                    f"{kept[label] / size:.1%} for {count / total:.1%}: shuffle the data, or pass max_samples={total}"
-                )
+                problem = f"ValidationLoss should keep these batches whole, but class {label} then has a share of"
+                shares = f"{kept[label] / size:.1%} for {count / total:.1%}"
+                return [f"{problem} {shares}: shuffle the data, or pass max_samples={total}"]
+        return []
 
-    def _warn_of_few(self, kept: Counter[int]) -> None:
+    def _note_rare_classes(self, kept: Counter[int]) -> None:
         few = [label for label, count in self._counts.items() if kept[label] < min(count, FEW_SAMPLES)]
         if few:
             label = min(few, key=self._counts.__getitem__)
             needed = math.ceil(self._counts.total() * min(1, FEW_SAMPLES / self._counts[label]))
             problem = f"ValidationLoss keeps {kept[label]} of the samples of class {label}, so it may miss harm to it"
-            getLogger("byzflow").warning(
-                "%s: raise max_samples from %d to %d or more", problem, self._max_samples, needed
-            )
+            self._doubts.append(f"{problem}: raise max_samples from {self._max_samples} to {needed} or more")
 
 
 class _Reservoir:
@@ -329,24 +339,6 @@ class _Entry(NamedTuple):
     position: int
     size: int
     item: Any
-
-
-def _may_be_time_first(batch: Any) -> bool:
-    """Return whether the second axis may hold the samples: it is no axis of features, and the targets have it too."""
-    inputs, targets = list_tensors(batch)[0], find_targets(batch)
-    min_axes = 3 if inputs.is_floating_point() else 2
-    if inputs.ndim < min_axes:
-        return False
-    return not isinstance(targets, Tensor) or targets.shape[:2] == inputs.shape[:2]
-
-
-def _report_ordered_rows(batch: Any) -> None:
-    """Raise DataError if the rows may be the time steps of several sequences, and otherwise warn."""
-    problem = "the outputs of ValidationLoss's model depend on the order of the rows, as if time came first"
-    message = f"{problem}: pass the clients' DataLoader, or a list of batches such as [(x, y)]"
-    if _may_be_time_first(batch) and count_samples(batch, is_time_first=True) > 1:
-        raise DataError(message)
-    getLogger("byzflow").warning(message)
 
 
 def _get_stored_targets(dataset: Any) -> Any:

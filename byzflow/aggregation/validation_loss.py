@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import random
 import re
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Mapping, Set
+from contextlib import ExitStack, contextmanager, suppress
 from copy import deepcopy
 from inspect import isfunction, ismethod, unwrap
 from logging import getLogger
@@ -22,7 +22,7 @@ from byzflow.aggregation.state_dicts import read_arrays
 from byzflow.aggregation.validation_batches import count_samples, is_sorted_by_class, map_tensors, shuffle_rows
 from byzflow.aggregation.validation_data import SampleReader
 from byzflow.aggregation.validation_step import ValidationStep
-from byzflow.aggregation.validation_trial import Rows, Trial
+from byzflow.aggregation.validation_trial import Rows, Trial, list_norms
 from byzflow.common.devices import CPU, choose_device
 from byzflow.common.global_rngs import fork_global_rngs
 from byzflow.common.torch_internals import is_batch_or_instance_norm, unwrap_compiled_module
@@ -31,6 +31,15 @@ from byzflow.rows import view_as_tensor
 
 WRAPPER_NAMES = re.compile(r"(?<![^.])(module|_module|_orig_mod)\.")  # of DataParallel, Opacus and torch.compile
 HALF_DTYPES = (torch.bfloat16, torch.float16)
+UNSENT_PARAMETER = (
+    "the clients do not send the trainable %r, so ValidationLoss uses its own, and may favour a faulty client: send "
+    "it, or remove server_loss. If it is frozen, call requires_grad_(False) on it"
+)
+PRETRAINED_STATISTICS = (
+    "the clients do not send BatchNorm's statistics, so ValidationLoss uses the pretrained ones. If the clients "
+    "update theirs, call reset_running_stats() on these layers of the model that you pass to it"
+)
+SORTED_STATISTICS = "ValidationLoss takes BatchNorm's statistics from batches that are sorted by class: shuffle them"
 _model_locks: WeakKeyDictionary[nn.Module, RLock] = WeakKeyDictionary()  # an attribute could not be pickled
 
 
@@ -41,8 +50,8 @@ class ValidationLoss:
     precision is copied as float32, because rounding would hide the effect of one client.
 
     Call it with an `ArrayRecord`, a state dict, or a list of arrays. A part of the model, such as a PEFT adapter,
-    replaces only that part. An unknown name raises ModelError. The constructor evaluates the samples once, and raises
-    ModelError or DataError if they give no usable loss.
+    replaces only that part. An unknown name raises ModelError. The constructor evaluates the samples once. It raises
+    ModelError or DataError for a certain mistake, and logs a warning for a likely one.
 
     Parameters
     ----------
@@ -69,9 +78,10 @@ class ValidationLoss:
     _is_time_first = False
     _may_shuffle = False
     _joins_outputs = False
-    _has_warned = False
-    _has_warned_of_statistics = False
+    _logged_warnings: Set[str] = frozenset()
     _shuffled_batches: list[Any] | None = None
+    _merged_names: Set[str] = frozenset()  # of the arrays that `eval()` changes
+    _frozen_norms: Set[nn.Module] = frozenset()
 
     def __init__(
         self,
@@ -86,27 +96,29 @@ class ValidationLoss:
         own_device = next(part.device for part in model.parameters() if part.is_floating_point())
         self._device = _parse_device(own_device if device is None else device)
         try:
-            trial_device, max_checked = choose_device(self._device), None
-        except SpecError:  # only the workers have it, and the model may be slow here
-            trial_device, max_checked = CPU, 1
+            trial_device = choose_device(self._device)
+        except SpecError:  # only the workers have it
+            trial_device = None
         with fork_global_rngs(), torch.no_grad():  # a resumed run must get the same samples, also if a loader shuffles
             torch.default_generator.manual_seed(0)
             np.random.seed(0)
             random.seed(0)
             with fork_global_rngs():
-                trial = Trial(_copy_step(model, criterion, trial_device), model)
-            samples = SampleReader(trial, int(max_samples), max_checked).read_samples(data)
-            del trial  # frees its copy before the next one
+                step = _copy_step(model, criterion, trial_device or CPU)
+                reader = SampleReader(Trial(step, model, has_device=trial_device is not None), int(max_samples))
+                self._merged_names = _find_merged_arrays(step.model)
+            self._batches = reader.read_batches(data)
+            self._is_time_first = reader.rows == Rows.ORDERED
+            self._may_shuffle = reader.may_shuffle
+            self._joins_outputs = reader.joins_outputs
+            del reader, step  # frees their copy before the next one
             step = _copy_step(model, criterion, own_device)
             if any(map(nn.parameter.is_lazy, [*model.parameters(), *model.buffers()])):
-                step.compute_mean(samples.batches[:1])
+                step.compute_mean(self._batches[:1])
+            self._frozen_norms = set(_find_frozen_norms(step.model, model))
         self._model: nn.Module = step.model
         self._criterion = step.criterion
         self._dtype = step.dtype
-        self._batches = samples.batches
-        self._is_time_first = samples.rows == Rows.ORDERED
-        self._may_shuffle = samples.may_shuffle
-        self._joins_outputs = samples.joins_outputs
         self._is_on_device = False
         self._originals: dict[str, Tensor] = {}  # of each array that a call has replaced
 
@@ -123,14 +135,16 @@ class ValidationLoss:
                 self._batches = map_tensors(lambda tensor: tensor.to(self._device), self._batches)
                 self._is_on_device = True
             loaded = self._load_weights(weights.state_dict() if isinstance(weights, nn.Module) else weights)
-            self._warn_of_missing(loaded)
+            for name, parameter in self._model.named_parameters():
+                if parameter.requires_grad and id(parameter) not in loaded:
+                    self._warn_once(UNSENT_PARAMETER, name)
             batches = self._batches
             for norm in self._find_local_norms(loaded):
-                if norm.running_mean.any():
-                    self._warn_of_pretrained_statistics(norm)
-                else:
+                if not norm.running_mean.any():
                     stack.enter_context(_use_batch_statistics(norm))
                     batches = self._shuffle_batches()
+                elif any(part.requires_grad for part in norm.parameters()):
+                    self._warn_once(PRETRAINED_STATISTICS)
             for module in self._model.modules():
                 if hasattr(module, "compute") and hasattr(module, "reset"):  # a metric of training_step would grow
                     stack.callback(module.reset)  # type: ignore[arg-type]
@@ -144,10 +158,7 @@ class ValidationLoss:
             may_shuffle = self._may_shuffle and len(self._batches) > 1
             self._shuffled_batches = shuffle_rows(self._batches) if may_shuffle else self._batches
             if len(self._batches) > 1 and is_sorted_by_class(self._shuffled_batches):
-                getLogger("byzflow").warning(
-                    "ValidationLoss takes BatchNorm's statistics from batches that are sorted by class, so it may "
-                    "favour a faulty client: shuffle its data"
-                )
+                self._warn_once(SORTED_STATISTICS)
         return self._shuffled_batches
 
     def _find_local_norms(self, loaded: set[int]) -> Iterator[Any]:
@@ -161,32 +172,19 @@ class ValidationLoss:
                 follows_missing |= any(part.requires_grad for part in parameters)
             elif module.running_mean is not None and id(module.running_mean) not in loaded:
                 is_in_unsent_backbone = follows_missing and not follows_loaded
-                if not is_in_unsent_backbone:
+                if not is_in_unsent_backbone and module not in self._frozen_norms:
                     yield module
 
-    def _warn_of_pretrained_statistics(self, norm: nn.Module) -> None:
-        is_trainable = any(part.requires_grad for part in norm.parameters())
-        if is_trainable and not self._has_warned_of_statistics:
-            self._has_warned_of_statistics = True
-            getLogger("byzflow").warning(
-                "the clients do not send BatchNorm's statistics, so ValidationLoss uses the pretrained ones. If the "
-                "clients update theirs, call reset_running_stats() on these layers of the model that you pass to it"
-            )
-
-    def _warn_of_missing(self, loaded: set[int]) -> None:
-        for name, parameter in self._model.named_parameters():
-            if parameter.requires_grad and id(parameter) not in loaded and not self._has_warned:
-                self._has_warned = True
-                getLogger("byzflow").warning(
-                    "the clients do not send the trainable %r, so ValidationLoss uses its own, and may favour a faulty "
-                    "client: send it, or remove server_loss. If it is frozen, call requires_grad_(False) on it",
-                    name,
-                )
+    def _warn_once(self, text: str, *arguments: Any) -> None:
+        if text not in self._logged_warnings:
+            self._logged_warnings = {*self._logged_warnings, text}
+            getLogger("byzflow").warning(text, *arguments)
 
     def _load_weights(self, weights: Any) -> set[int]:
         """Return the ids of the model's arrays that the weights have replaced."""
         if not isinstance(weights, Mapping | list | tuple) or not len(weights):
             raise ArgumentError(f"ValidationLoss needs a state dict or a list of arrays, got {weights!r:.60}")
+        _enter_training_mode(self._model)
         own = _list_arrays(self._model)
         values = {}
         for name, array in _name_arrays(self._model, own, read_arrays(0, weights)).items():
@@ -197,12 +195,19 @@ class ValidationLoss:
             values[name] = value.reshape(own[name].shape)
         first_names = {id(array): name for name, array in reversed(own.items())}  # a tied array has several
         replaced = {first_names[id(own[name])] for name in values}
+        merged = own.keys() & self._merged_names  # to unmerge them would round, or keep a NaN
         for name in self._originals.keys() - replaced:
             own[name].copy_(self._originals.pop(name))
-        for name in replaced - self._originals.keys():
+        for name in (replaced | merged) - self._originals.keys():
             self._originals[name] = own[name].to("cpu", copy=True)
         for name, value in values.items():
             own[name].copy_(value)
+        self._model.eval()
+        for name in merged & values.keys():
+            sent = values[name].cpu().float()
+            sent_change, own_change = sent - self._originals[name], own[name].cpu() - sent
+            if 2 * torch.dist(own_change, sent_change) < sent_change.norm():  # its sender has merged it already
+                own[name].copy_(values[name])
         return {id(own[name]) for name in values}
 
 
@@ -210,15 +215,14 @@ def _copy_step(model: nn.Module, criterion: Any, device: torch.device) -> Valida
     try:
         copy = _copy_uncompiled(unwrap_compiled_module(model))
     except Exception as error:
-        raise ModelError(
-            f"ValidationLoss cannot copy the model ({format_error(error):.150}): pass a new one"
-        ) from error
-    copy.eval()
+        problem = f"ValidationLoss cannot copy the model ({format_error(error):.150})"
+        raise ModelError(f"{problem}: pass a new one") from error
     copy.zero_grad()
     parameters = [parameter for parameter in copy.parameters() if parameter.is_floating_point()]
     trained = [parameter for parameter in parameters if parameter.requires_grad] or parameters
     if any(parameter.dtype in HALF_DTYPES for parameter in trained):
         copy.float()
+    copy.eval()
     if hasattr(copy, "training_step"):  # it has no Trainer to log to
         vars(copy).update(log=_ignore_arguments, log_dict=_ignore_arguments)
     criterion = deepcopy(criterion) if isinstance(criterion, nn.Module) else criterion
@@ -245,6 +249,31 @@ def _copy_uncompiled(model: nn.Module) -> nn.Module:
     return copy
 
 
+def _enter_training_mode(model: nn.Module) -> None:
+    """A layer may prepare its weights in `eval()`, as loralib's do, so they must be loaded before that."""
+    with suppress(Exception):  # a model for inference may refuse it
+        model.train()
+
+
+def _find_merged_arrays(model: nn.Module) -> set[str]:
+    arrays = [item for item in _list_arrays(model).items() if not nn.parameter.is_lazy(item[1])]
+    sums = {name: array.float().sum() for name, array in arrays if array.is_floating_point()}
+    _enter_training_mode(model)
+    merged = {name for name, array in arrays if name in sums and array.float().sum() != sums[name]}
+    model.eval()
+    return merged
+
+
+def _find_frozen_norms(copy: nn.Module, model: nn.Module) -> Iterator[nn.Module]:
+    """Yield the copy's norms that the clients keep in evaluation mode."""
+    _enter_training_mode(copy)
+    has_training_parent = {child for parent in model.modules() if parent.training for child in parent.children()}
+    for copied, norm in zip(list_norms(copy), list_norms(model), strict=False):
+        is_set_apart = norm in has_training_parent or (norm.affine and not norm.weight.requires_grad)
+        if (is_set_apart and not norm.training) or (copy.training and not copied.training):
+            yield copied
+
+
 @contextmanager
 def _use_batch_statistics(norm: Any) -> Iterator[None]:
     stored = norm.running_mean, norm.running_var, norm.track_running_stats
@@ -258,10 +287,6 @@ def _use_batch_statistics(norm: Any) -> Iterator[None]:
             yield
     finally:
         norm.running_mean, norm.running_var, norm.track_running_stats = stored
-
-
-def _strip_wrappers(name: Any) -> str:
-    return WRAPPER_NAMES.sub("", str(name))
 
 
 def _check_arguments(model: Any, criterion: Any, max_samples: Any) -> None:
@@ -303,9 +328,9 @@ def _name_arrays(model: nn.Module, own: Mapping[str, Tensor], arrays: Mapping[An
     names = _list_adapter_names(model, own) | {name: name for name in own}
     stripped: dict[str, set[str]] = {}
     for alias, name in names.items():
-        stripped.setdefault(_strip_wrappers(alias), set()).add(name)
+        stripped.setdefault(WRAPPER_NAMES.sub("", alias), set()).add(name)
     for key in arrays.keys() - names.keys():
-        matches = stripped.get(_strip_wrappers(key), set())
+        matches = stripped.get(WRAPPER_NAMES.sub("", str(key)), set())
         if len(matches) != 1:
             raise ModelError(f"the model of ValidationLoss has no array {key!r:.100}; {suggest_names(str(key), own)}")
         (names[key],) = matches

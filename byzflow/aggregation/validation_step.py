@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from inspect import signature
@@ -19,10 +18,7 @@ from byzflow.common.torch_internals import TRAINER_ATTRIBUTE
 from byzflow.errors import ArgumentError, DataError, ModelError, format_error
 
 CLASS_LOSSES = (functional.cross_entropy, functional.nll_loss)
-ONE_OUTPUT = (
-    "a cross-entropy needs at least 2 outputs for each sample, got the shape {}: give ValidationLoss the clients' own "
-    "loss, such as binary_cross_entropy_with_logits or mse_loss"
-)
+TORCH_LOSS_MODULES = (functional.__name__, nn.MSELoss.__module__)
 # Batch hooks ask their Trainer for the stage, to augment only in training.
 STAGES = {"training": False, "validating": True, "testing": False, "predicting": False, "sanity_checking": False}
 COUNTERS = {"current_epoch": 0, "global_step": 0, "global_rank": 0, "local_rank": 0, "world_size": 1}
@@ -102,11 +98,10 @@ class ValidationStep:
             batch = model.on_before_batch_transfer(map_tensors(Tensor.cpu, batch), 0)
             return model.on_after_batch_transfer(model.transfer_batch_to_device(batch, self.device, 0), 0)
         except (AttributeError, LookupError, TypeError) as error:
-            problem = f"a batch hook of {type(model).__name__} fails in ValidationLoss ({format_error(error):.200})"
+            reason = format_error(error)
             if isinstance(error, AttributeError) and error.obj is trainer:
-                problem = (
-                    f"a batch hook of {type(model).__name__} needs trainer.{error.name}, which ValidationLoss lacks"
-                )
+                reason = f"there is no trainer.{error.name}"
+            problem = f"a batch hook of {type(model).__name__} fails in ValidationLoss ({reason:.200})"
             raise ModelError(f"{problem}: pass a module without that hook, and prepared batches") from error
         finally:
             vars(model)[TRAINER_ATTRIBUTE] = None
@@ -156,8 +151,9 @@ def _overrides_hooks(model: Any) -> bool:
 
 def _match_targets(criterion: Any, outputs: Any, targets: Any) -> Any:
     """Return the targets in the shape and type that a criterion of torch needs. Another one may reshape by itself."""
+    criterion = criterion.module if isinstance(criterion, nn.DataParallel) else criterion
     criterion = getattr(criterion, "func", criterion)  # of a partial
-    if not str(getattr(criterion, "__module__", "")).startswith("torch.nn") or not isinstance(targets, Tensor):
+    if getattr(criterion, "__module__", "") not in TORCH_LOSS_MODULES or not isinstance(targets, Tensor):
         return targets
     if not isinstance(outputs, Tensor):
         key = next(iter(outputs)) if isinstance(outputs, Mapping) else 0
@@ -167,19 +163,10 @@ def _match_targets(criterion: Any, outputs: Any, targets: Any) -> Any:
         )
     name = getattr(criterion, "__name__", type(criterion).__name__).lower().replace("_", "")
     if name.startswith(("crossentropy", "nll")):
-        if _is_distribution(targets) and outputs.ndim == 1:  # the soft label of one sample
-            return targets
-        if outputs.shape[1:2] == (1,) or outputs.ndim == targets.ndim == 1:
-            raise ModelError(ONE_OUTPUT.format(tuple(outputs.shape)))
-        return targets.squeeze(1) if targets.ndim == outputs.ndim else targets
+        return targets.squeeze(1) if targets.ndim == outputs.ndim > 1 else targets
     if name.startswith(("bce", "binary")):
         targets = targets.to(outputs.dtype)
     return targets.reshape(outputs.shape) if targets.squeeze().shape == outputs.squeeze().shape else targets
-
-
-def _is_distribution(targets: Tensor) -> bool:
-    is_vector = targets.is_floating_point() and targets.ndim == 1 < len(targets)
-    return is_vector and math.isclose(targets.sum().item(), 1, rel_tol=1e-4)
 
 
 def _read_loss(result: Any) -> Tensor:

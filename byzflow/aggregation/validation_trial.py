@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from enum import IntEnum
+from statistics import fmean
 from typing import Any
 
 import torch
@@ -13,13 +14,23 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from byzflow.aggregation.validation_batches import count_samples, has_rows, list_tensors, map_tensors, take_rows
-from byzflow.aggregation.validation_step import CLASS_LOSSES, ONE_OUTPUT, ValidationStep
+from byzflow.aggregation.validation_step import CLASS_LOSSES, ValidationStep
 from byzflow.common.torch_internals import is_batch_or_instance_norm
 from byzflow.errors import ByzflowError, DataError, ModelError, format_error
 
 TRIAL_ROWS = 6
 MAX_JOINT_OUTPUTS = 1 << 20  # numbers, so that a vocabulary's logits stay in their batches
 ARITHMETIC = ("sub", "rsub", "mul", "div")
+ONE_OUTPUT = (
+    "a cross-entropy needs at least 2 outputs for each sample, got the shape {}: give ValidationLoss the clients' own "
+    "loss, such as binary_cross_entropy_with_logits or mse_loss"
+)
+BROADCAST = (
+    "the loss in ValidationLoss broadcasts the shapes {} and {}, so it compares each output with each target: unless "
+    "you mean that, use outputs.reshape(targets.shape) in it"
+)
+SHARED = "the copy of the model in ValidationLoss still uses your own {!r}: pass a model without replaced methods"
+NOT_FINITE = "ValidationLoss needs a finite loss, got {}: remove missing values, and the batches without a target"
 
 
 class Rows(IntEnum):
@@ -33,9 +44,10 @@ class Rows(IntEnum):
 
 
 class Trial:
-    def __init__(self, step: ValidationStep, original: nn.Module) -> None:
+    def __init__(self, step: ValidationStep, original: nn.Module, has_device: bool) -> None:
         self._step = step
         self._original = original
+        self._has_device = has_device  # else only the workers have it, and the model may be slow or fail here
         step.move_to_device()
         rounding = 1e-4 if step.device.type == "cpu" else 4e-3  # a GPU may convolve in TF32
         self._tolerance = max(rounding, 4 * torch.finfo(step.dtype).eps)
@@ -44,6 +56,8 @@ class Trial:
                 if not parameter.any() or parameter.isnan().any():  # such a layer would hide what it gets
                     parameter.uniform_(0, 0.1)
                 parameter.requires_grad_()  # tells outputs from targets
+        # These couple the rows, but any random batch suits them.
+        self._batch_norms = [norm for norm in list_norms(step.model) if norm.running_mean is None]
 
     def classify_rows(self, batch: Any) -> Rows:
         with suppress(Exception):  # the user's code may reject a changed batch in any way
@@ -51,19 +65,47 @@ class Trial:
                 return self._compare_outputs(batch)
         return Rows.FIXED
 
+    def compute_loss(self, batches: list[Any]) -> float:
+        with suppress(Exception):
+            return self._step.compute_mean(batches)
+        return math.nan
+
     def can_evaluate(self, batch: Any) -> bool:
         with suppress(Exception):
             self._step.compute_mean([batch])
             return True
         return False
 
+    def have_equal_loss(self, first: list[Any], second: list[Any]) -> bool:
+        return math.isclose(self.compute_loss(first), self.compute_loss(second), rel_tol=self._tolerance)
+
     def is_mean(self, batch: Any) -> bool:
         """Return whether the loss stays if each sample comes twice. A sum or a contrastive loss does not."""
         rows = _spread_rows(batch)[::2]
-        with suppress(Exception):
-            once, twice = (self._step.compute_mean([take_rows(batch, rows * times)]) for times in (1, 2))
-            return math.isclose(once, twice, rel_tol=self._tolerance)
-        return False
+        return self.have_equal_loss([take_rows(batch, rows)], [take_rows(batch, rows * 2)])
+
+    def adds_rows(self, batch: Any, classes: list[int]) -> bool:
+        """Return whether the loss of a few rows is seen to be the sum, or a weighted mean, of their single losses."""
+        with ExitStack() as stack:
+            for norm in self._batch_norms:
+                stack.enter_context(norm.register_forward_hook(lambda _, inputs, __: inputs[0]))
+            rows = range(count_samples(batch))
+            singles = [self._measure(batch, row, row) for row in rows]  # `squeeze()` fails on one row
+            counted = sorted((row for row in rows if math.isfinite(singles[row])), key=singles.__getitem__)
+            low, top = counted[0], counted[-1]
+            classes = classes or list(rows)  # a weight that varies within a class depends on the outputs
+            weights = {classes[top]: 1.0}
+            for row in counted:
+                if classes[row] not in weights:
+                    pair = self._measure(batch, row, top)
+                    is_tie = pair == singles[row]
+                    weights[classes[row]] = 1 if is_tie else (singles[top] - pair) / (pair - singles[row])
+            for group in [*counted, top], [low, low, top]:  # a repeated row gives a metric loss a positive pair
+                loss, losses = self._measure(batch, *group), [singles[row] for row in group]
+                results = fmean(losses), sum(losses) / 2, fmean(losses, [weights[classes[row]] for row in group])
+                if not any(math.isclose(loss, result, rel_tol=self._tolerance) for result in results):
+                    return False
+            return singles[low] < singles[top]  # a loss of pairs is the same for each single row
 
     def has_one_output(self, batch: Any) -> bool:
         with suppress(Exception):
@@ -83,8 +125,9 @@ class Trial:
             return has_vectors and is_small
         return False
 
-    def check_batches(self, batches: list[Any]) -> None:
-        """Raise an error of byzflow unless the batches have a finite loss that depends on the copy's weights."""
+    def list_doubts(self, batches: list[Any]) -> list[str]:
+        """Return what may be wrong with the loss of these batches. Raise an error of byzflow for a certain mistake."""
+        batches = batches if self._has_device else batches[:1]
         try:
             with _Inspection() as inspection:
                 loss = self._step.compute_mean(batches)
@@ -94,42 +137,45 @@ class Trial:
             shapes = map_tensors(lambda tensor: tuple(tensor.shape), batches[0])
             advice = "pass batches (*inputs, targets), and a criterion for criterion(model(*inputs), targets)"
             problem = f"ValidationLoss cannot evaluate batches like {shapes!s:.150} ({format_error(error):.200})"
-            raise ModelError(f"{problem}: {advice}") from error
-        pairs = zip(self._original.named_parameters(), self._step.model.parameters(), strict=False)
-        for (name, original), copy in pairs:
-            if id(original) in inspection.parameters and id(copy) not in inspection.parameters:
-                problem = f"the copy of the model in ValidationLoss still uses your own {name!r}"
-                raise ModelError(f"{problem}: pass a model whose methods have not been replaced")
-        if not math.isfinite(loss) and not self._is_finite_with_zero_weights(batches):
-            advice = "remove the samples with missing values, and the batches without a target"
-            raise DataError(f"ValidationLoss needs a finite loss, got {loss} with the given model: {advice}")
-        largest = max(batches, key=count_samples)
-        if count_samples(largest) > 1 and (problem := self.describe_broadcast(largest)):
-            raise ModelError(problem)
+            if self._has_device and not self._has_unset_buffers():
+                raise ModelError(inspection.one_output or f"{problem}: {advice}") from error
+            return [problem]
+        if inspection.one_output and loss == 0:
+            raise ModelError(inspection.one_output)
+        doubts = [inspection.one_output, self._describe_broadcast(max(batches, key=count_samples))]
+        used, copies = inspection.parameters, list(self._step.model.parameters())
+        pairs = zip(self._original.named_parameters(), copies, strict=False)
+        if shared := [name for (name, own), copy in pairs if id(own) in used and id(copy) not in used]:
+            doubts.append(SHARED.format(shared[0]))
+            if used.isdisjoint(map(id, copies)):
+                raise ModelError(doubts[-1])
+        if not math.isfinite(loss):
+            for parameter in copies:  # random weights may overflow on unscaled inputs
+                parameter.zero_()
+            if not math.isfinite(self.compute_loss(batches)):
+                doubts.append(NOT_FINITE.format(loss))
+                if not self._has_unset_buffers() and not all(part.sum().isfinite() for part in list_tensors(batches)):
+                    raise DataError(doubts[-1])
+        return list(filter(None, doubts))
 
-    def _is_finite_with_zero_weights(self, batches: list[Any]) -> bool:
-        """Return whether the data are sound. Random weights may overflow on unscaled inputs."""
-        parameters = [part for part in self._step.model.parameters() if part.requires_grad]
-        values = [part.clone() for part in parameters]
-        for part in parameters:
-            part.zero_()
-        try:
-            return math.isfinite(self._step.compute_mean(batches))
-        except Exception:  # the user's code may reject such outputs in any way
-            return False
-        finally:
-            for part, value in zip(parameters, values, strict=True):
-                part.copy_(value)
+    def _has_unset_buffers(self) -> bool:
+        """Return whether the first weights may yet fill a buffer, such as the scale of the inputs."""
+        modules = [module for module in self._step.model.modules() if not is_batch_or_instance_norm(module)]
+        buffers = [part for module in modules for part in module.buffers(False) if not nn.parameter.is_lazy(part)]
+        return not all(0 < part.float().abs().sum() < math.inf for part in buffers)
 
-    def describe_broadcast(self, batch: Any) -> str:
+    def _describe_broadcast(self, batch: Any) -> str:
         """Return the problem if the loss broadcasts at two batch sizes. One size may equal a layer's by chance."""
         for size in 2, 3:
             inspection = _Inspection()
             with suppress(Exception), torch.enable_grad(), inspection:
-                self._step.compute_mean([take_rows(batch, [0] * size)])
-            if size not in inspection.broadcasts:
+                self._measure(batch, *[0] * size)
+            if size not in inspection.broadcasts or count_samples(batch) == 1:
                 return ""
         return inspection.broadcasts[size]
+
+    def _measure(self, batch: Any, *rows: int) -> float:
+        return self._step.compute_mean([take_rows(batch, rows)])
 
     def _compare_outputs(self, batch: Any) -> Rows:
         rows = _spread_rows(batch)
@@ -143,8 +189,7 @@ class Trial:
             return Rows.COUPLED if is_loop else Rows.ORDERED
         if abs(loss - reordered_loss) > self._tolerance * abs(loss):
             return Rows.COUPLED
-        norms = filter(is_batch_or_instance_norm, self._step.model.modules())
-        if len(rows) == 1 or any(norm.running_mean is None for norm in norms):  # any random batch suits such a norm
+        if len(rows) == 1 or self._batch_norms:
             return Rows.INDEPENDENT
         _, halves = self._trace_rows(batch, rows[::2], rows[1::2])
         return Rows.INDEPENDENT if self._are_close(outputs, halves) else Rows.COUPLED
@@ -173,38 +218,36 @@ class Trial:
 
 
 class _Inspection(TorchFunctionMode):
-    """Refuses meaningless arguments of torch's losses. Records the used parameters, and arithmetic that broadcasts."""
+    """Records the used parameters, doubtful arguments of a cross-entropy, and arithmetic that broadcasts."""
 
     def __init__(self) -> None:
         self.parameters: set[int] = set()
         self.broadcasts: dict[int, str] = {}
+        self.one_output = ""
 
     def __torch_function__(self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name = getattr(func, "__name__", "").strip("_")
         if name != "get":  # of an attribute, such as the device
             self.parameters.update(id(part) for part in args if isinstance(part, nn.Parameter))
         if func in CLASS_LOSSES:
-            if args[0].shape[1:2] == (1,) and len(args[0]) > 1:
-                raise ModelError(ONE_OUTPUT.format(tuple(args[0].shape)))
-        elif name.endswith("loss") and (problem := _describe_shapes(*args[:2])):
-            self.broadcasts[len(args[0])] = problem
-            raise ModelError(problem)
-        elif name in ARITHMETIC and (problem := _describe_shapes(*args[:2])):
-            joins_outputs_and_targets = args[0].requires_grad != args[1].requires_grad
-            if joins_outputs_and_targets:
-                self.broadcasts[len(args[0])] = problem
+            is_list = args[0].ndim == args[1].ndim == 1  # the scores of a listwise loss, or of two classes
+            is_binary = is_list and not math.isclose(args[1].sum().item(), 1, rel_tol=1e-4)
+            if is_binary or (args[0].shape[1:2] == (1,) and len(args[0]) > 1):
+                self.one_output = ONE_OUTPUT.format(tuple(args[0].shape))
+        elif (name.endswith("loss") or name in ARITHMETIC) and _is_broadcast(*args[:2]):
+            self.broadcasts[len(args[0])] = BROADCAST.format(tuple(args[0].shape), tuple(args[1].shape))
         return func(*args, **(kwargs or {}))
 
 
-def _describe_shapes(first: Any = None, second: Any = None) -> str:
+def list_norms(model: nn.Module) -> list[Any]:
+    return list(filter(is_batch_or_instance_norm, model.modules()))
+
+
+def _is_broadcast(first: Any = None, second: Any = None) -> bool:
     if not isinstance(first, Tensor) or not isinstance(second, Tensor) or first.ndim == second.ndim:
-        return ""
-    if first.shape[:1] != second.shape[:1] or first.numel() != second.numel() or len(first) == 1:
-        return ""
-    return (
-        f"the loss in ValidationLoss broadcasts the shapes {tuple(first.shape)} and {tuple(second.shape)}, so it "
-        "compares each output with each target: use outputs.reshape(targets.shape) in it"
-    )
+        return False
+    joins_outputs_and_targets = first.requires_grad != second.requires_grad
+    return joins_outputs_and_targets and first.shape[:1] == second.shape[:1] and first.numel() == second.numel()
 
 
 def _spread_rows(batch: Any) -> list[int]:

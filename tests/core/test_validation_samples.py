@@ -1,7 +1,8 @@
-"""`ValidationLoss` equals a plain loop over representative samples, or its constructor refuses the setup."""
+"""`ValidationLoss` equals a plain loop over representative samples, or its constructor refuses or doubts the setup."""
 
 import random
 import weakref
+from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import combinations, product
 
@@ -13,7 +14,7 @@ from torch.nn.utils.rnn import pack_padded_sequence
 from torch.utils.data import DataLoader, Subset, default_collate
 
 from byzflow import ValidationLoss
-from byzflow.errors import ByzflowError, DataError
+from byzflow.errors import ByzflowError
 
 MAX_SAMPLES = 80
 STEPS = 5
@@ -30,7 +31,7 @@ def weight_by_hand(outputs, targets):
     return (cross_entropy(outputs, targets, reduction="none") * WEIGHTS[targets]).sum() / WEIGHTS[targets].sum()
 
 
-# Each has the number of outputs, the user's criterion, and the right one. Without that, it must be refused.
+# Each has the number of outputs, the user's criterion, and the right one. Without that, it is refused or doubted.
 CRITERIA = {
     "weighted": (3, nn.CrossEntropyLoss(WEIGHTS), weighted_entropy),
     "step": (3, None, weighted_entropy),
@@ -111,7 +112,7 @@ def draw_setups():
 @pytest.mark.sweep(quick=11)
 @pytest.mark.filterwarnings("ignore:Using a target size")
 @pytest.mark.parametrize(("kind", "layout", "name", "size"), list(draw_setups()))
-def test_the_value_is_that_of_a_plain_loop(kind, layout, name, size):
+def test_the_value_is_that_of_a_plain_loop(kind, layout, name, size, caplog):
     torch.manual_seed(0)
     width, criterion, reference = CRITERIA[name]
     x = torch.randn(size, 4) if layout == "vectors" else torch.randn(size, STEPS, 4)
@@ -127,9 +128,14 @@ def test_the_value_is_that_of_a_plain_loop(kind, layout, name, size):
     if kind == "single" and "broadcast" in name and layout != "time first":  # harmless with one sample
         reference = compute_squared_error
     lacks_collate = layout in ("time first", "sorted lengths") and kind not in BATCHED
-    if reference is None or lacks_collate:
+    if name == "one output" or (lacks_collate and layout == "sorted lengths"):
         with pytest.raises(ByzflowError):
             build()
+        return
+    if reference is None or lacks_collate:
+        with suppress(ByzflowError) if lacks_collate else nullcontext():  # the wrong axis may also fail
+            build()
+            assert caplog.text.count("plain function") == 1
         return
     loss, other = build(), Net(layout, width)
     SEEN.clear()
@@ -166,12 +172,12 @@ def test_outliers_and_a_long_tail_are_not_balanced(width, criterion, num_rare):
     assert y[SEEN].count_nonzero() < 5
 
 
-def test_whole_batches_of_sorted_classes_are_refused():
+def test_whole_batches_of_sorted_classes_get_a_warning(caplog):
     x = torch.arange(1000.0)[:, None, None].repeat(1, STEPS, 4)
     samples = list(zip(x, (torch.arange(1000) >= 900).long(), strict=True))
     loader = DataLoader(samples, 100, collate_fn=partial(collate, "sorted lengths"))
-    with pytest.raises(DataError, match="max_samples=1000"):
-        ValidationLoss(Net("sorted lengths", 3), loader, max_samples=100)
+    ValidationLoss(Net("sorted lengths", 3), loader, max_samples=100)
+    assert "max_samples=1000" in caplog.text
 
 
 def test_the_sorted_batches_of_a_random_classifier_are_split():
