@@ -121,6 +121,15 @@ def accumulate_with_missing_losses():
     }
 
 
+def fit_static_graph_with_accumulation(*callbacks):
+    """Return how the run ends. Its first backward pass fails on all ranks, unless torch has learned to do that."""
+    try:
+        fit_on_ranks(NetWithFailingRanks([""] * 4), {"static_graph": True}, {"accumulate_grad_batches": 2}, *callbacks)
+    except RuntimeError as error:
+        return str(error)[:40]
+    return "trained"
+
+
 class CallbackCopyingNet(NetWithFailingRanks):
     """Copies its callbacks in each step, as a checkpoint does if they are among the hyperparameters."""
 
@@ -166,6 +175,7 @@ def main(arguments):
     reports = {way: train_with_one_usable_gradient(way) for way in SETUPS}
     reports |= {
         "None": accumulate_with_missing_losses(),
+        "static graph": [fit_static_graph_with_accumulation(), fit_static_graph_with_accumulation(RobustDDP())],
         "copies": fit_with_copied_callbacks(),
     } | fit_with_each_failure_pattern()
     if get_rank() == 0:

@@ -83,6 +83,12 @@ def test_a_micro_batch_without_a_loss_leaves_the_others_their_gradient(failure_r
 
 
 @pytest.mark.slow
+def test_an_error_in_the_backward_pass_of_all_ranks_is_that_of_plain_ddp(failure_reports):
+    plain, robust = failure_reports["static graph"]
+    assert robust == plain
+
+
+@pytest.mark.slow
 def test_copies_of_trained_callbacks_keep_their_results_and_train_again(failure_reports):
     assert all(failure_reports["copies"].values()), failure_reports["copies"]
 

@@ -39,7 +39,8 @@ class FailureHandler:
         self._last_batches: dict[Any, Any] = {}  # by whether they are for training
         self.missing_batch: MissingBatch | None = None  # why the batch of this step is not a new one
         self.has_stand_in_loss = False  # whether the last training step was skipped on this rank
-        self._error: Exception | None = None  # since the last step of an optimizer
+        self._error: Exception | None = None  # the first since the last step of an optimizer
+        self._backward_error: Exception | None = None  # until the next step begins
         self._failed_steps = 0  # in a row, with an error on this rank
         self._skipped_steps = 0  # in a row
         self._had_usable_rank = False  # in any of them
@@ -74,6 +75,7 @@ class FailureHandler:
         """
         self.own.has_data_ended = self.missing_batch is not None and self.missing_batch.is_end
         self.has_stand_in_loss = False
+        self._backward_error = None
         self.collectives.begin_phase(is_training=True)
         self.collectives.begin_pass()
         if self.is_sharded or not self._module.automatic_optimization:
@@ -180,9 +182,19 @@ class FailureHandler:
             self._count_training_error(error)
             self.own.discard_gradient()
             self._tracker.fill_missing_gradients(loss)
+            self._backward_error = error
         if was_usable and earlier_failures == self._failed_steps:
             self._failed_steps = 0
         return loss
+
+    def run_forward(self, forward: Method, *args: Any, **kwargs: Any) -> Any:
+        """Run DDP's forward pass. If a skipped backward pass has left DDP unable to begin, raise that pass's error."""
+        try:
+            return forward(*args, **kwargs)
+        except RuntimeError as error:
+            if self._backward_error is None or is_group_error(error):
+                raise
+        raise self._backward_error
 
     def _count_training_error(self, error: Exception) -> None:
         """Keep the error for the report of this step, and end the run after too many in a row."""
@@ -193,12 +205,12 @@ class FailureHandler:
         if isinstance(error, MissingBatch):  # the data have ended, and nothing has failed
             return
         self._raise_if_error_lasts(error)
-        self._error = error
+        self._error = self._error or error  # a later one may only follow from it
         self._failed_steps += 1
         if self._failed_steps > self._strategy.max_errors:
             log.error("rank %d ends the run after %d errors in a row", self._strategy.global_rank, self._failed_steps)
             self.collectives.has_left_others = True
-            raise error
+            raise self._error
         self.own.cause = format_error(error)
         self._print_error(error)
 

@@ -280,7 +280,7 @@ class RobustRanks(Base):
             return self._failures.run_training_step(step, *args, **kwargs)
 
         with replace_method(module, "training_step", run_guarded_step), self._run.limit_metric_requests():
-            output = super().training_step(*args, **kwargs)
+            output = self._failures.run_forward(super().training_step, *args, **kwargs)
         if not module.automatic_optimization:
             self._run.agree_on_metrics(on_step=True)
             if not self._has_stepped and self.reducer.record.steps:  # it bypasses Lightning's wrapper of optimizers
