@@ -113,6 +113,13 @@ def end_last_line(file: BinaryIO) -> None:
         file.truncate(start)
 
 
+def is_torn_line(line: str, previous: str) -> bool:
+    """Return whether an audit's final round, which is padded, or the evaluation behind it was rewritten in part."""
+    is_evaluation = '"step": "train"' not in line
+    is_final = line.rstrip("\r\n").endswith("  ") or '"final_metrics"' in (previous if is_evaluation else line)
+    return is_final and not is_complete_line(line)
+
+
 def is_complete_line(line: str | bytes) -> bool:
     try:
         return isinstance(json.loads(line), dict)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import warnings
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cache
@@ -15,6 +16,7 @@ import msgspec
 
 from byzflow.common import formats, text_files
 from byzflow.common.fault_file import LINE_START, Fault
+from byzflow.common.output_files import is_torn_line
 from byzflow.errors import ArgumentError, SpecError
 from byzflow.verdicts.protection import Basis
 from byzflow.verdicts.ranks import convert_fault, judge_faults
@@ -82,14 +84,15 @@ class RunFile:
         """The metrics of a Flower run's model, by those who measured them and by round."""
         self._offset = self._lines = self._earlier_runs = 0
         self._tail = b""
+        self._last_text = ""
         self._last_line: Record = {}  # of training
 
     def read_all(self) -> bool:
         """Read a file that no longer grows, and return whether a crash has cut its last line. Raises SpecError."""
-        *lines, last = text_files.read_file_text(self.path, MAX_FILE_BYTES).rstrip().split("\n")
+        *lines, last = text_files.read_file_text(self.path, MAX_FILE_BYTES).rstrip("\r\n").split("\n")
         for line in lines:
             self._add_line(line)
-        is_cut = last.startswith("{") and not _is_json(last)
+        is_cut = last.startswith("{") and not _is_json(last) and not is_torn_line(last, self._last_text)
         if not is_cut:
             self._add_line(last)
         if not self.rounds:
@@ -131,6 +134,10 @@ class RunFile:
         self._lines += 1
         source, start = f"{self.path}, line {self._lines}", line.strip()[: len(LINE_START)]
         if not start or (LINE_START.startswith(start) and not _is_json(line)):  # faults go on behind a cut line
+            return
+        previous, self._last_text = self._last_text, line
+        if is_torn_line(line, previous):
+            warnings.warn(f"{source} is skipped, because its rewrite stopped midway", stacklevel=4)
             return
         try:
             self._add_record(msgspec.json.decode(line, type=dict[str, Any]), source)

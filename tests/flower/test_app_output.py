@@ -15,6 +15,7 @@ import byzflow
 from byzflow.experiments.run_page import render_run_page
 from byzflow.verdicts.files import RunFile
 from byzflow_flower import LocalGrid, Robust, RoundAudit, legacy
+from byzflow_flower.audit.file import read_audits
 from tests.flower.federation import (
     make_client,
     make_client_with_metrics,
@@ -164,6 +165,26 @@ def test_final_metrics_may_exceed_the_spare_bytes(tmp_path):
     Robust(FedAvg(), audit_file=file).start(make_grid(3), make_initial_model(), 1, evaluate_fn=lambda t, _: metrics[t])
     training, _ = map(json.loads, file.read_text().splitlines())
     assert training["basis"]["final_metrics"] == dict(metrics[1])
+
+
+@pytest.mark.parametrize("letter", ["e", "é"], ids=["in place", "beyond the spare bytes"])
+def test_a_rewrite_that_stops_midway_costs_at_most_its_round(tmp_path, letter):
+    file = tmp_path / "audit.jsonl"
+    versions = []
+
+    def evaluate(round, model):
+        versions.append(file.read_bytes())
+        return MetricRecord({letter * length: 1 / 3 for length in range(40, 50)} if round == 2 else {})
+
+    Robust(FedAvg(), audit_file=file).start(make_grid(3), make_initial_model(), 2, evaluate_fn=evaluate)
+    old, new = versions[-1], file.read_bytes()
+    start = new.index(b"final_metrics")
+    for end in (start, start + 20) if letter == "e" else (start, len(old) - 400, len(old) - 100, len(old) - 5):
+        file.write_bytes(new[:end] + old[end:])
+        with pytest.warns(UserWarning, match="is skipped"):
+            assert byzflow.make_verdict(file).last_round >= 1
+        with pytest.warns(UserWarning, match="is skipped"):
+            assert [audit.step for audit in read_audits(file)[:2]] == ["train", "evaluate"]
 
 
 @pytest.mark.parametrize("prefix", ["", "renamed."])

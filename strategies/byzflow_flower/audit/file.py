@@ -6,15 +6,17 @@ Importing this file imports neither flwr nor torch.
 from __future__ import annotations
 
 import json
+import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from byzflow.common import formats, text_files
-from byzflow.common.output_files import append_bytes, is_complete_line
+from byzflow.common.output_files import append_bytes, is_complete_line, is_torn_line
 from byzflow.errors import ByzflowError
 from byzflow.verdicts.tables import Record, SharedTable, restore_line, share_tables, shorten_line
 from byzflow_flower.audit.reputation import update_scores
@@ -83,8 +85,11 @@ def read_audits(path: str | Path) -> list[RoundAudit]:
     audits = []
     before: RoundAudit | None = None
     last_line: Record = {}
-    for number, line in enumerate(lines, 1):
+    for number, (previous, line) in enumerate(pairwise(["", *lines]), 1):
         if not line.strip():
+            continue
+        if is_torn_line(line, previous):
+            warnings.warn(f"{path}, line {number} is skipped, because its rewrite stopped midway", stacklevel=2)
             continue
         formats.check_line_version(f"{path}, line {number}", line, formats.AUDIT)
         try:
