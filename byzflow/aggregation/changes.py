@@ -36,6 +36,8 @@ REVERSED_COSINE = -0.3  # with the sender's own direction; a gradual change stay
 MAX_PARTNERS = 4
 
 MIN_MODEL_CHANGE = 1e-4  # relative to an update; near a fixed point, honest replies repeat by rounding
+MAX_REPEAT_CHANGE = 0.1  # relative to an update; an iterative solver ends only near its last result
+MODEL_COORDINATES = 32
 MIN_JUMP = 2.0
 MIN_CONCENTRATION_JUMP = 1.5
 MIN_DEVIATIONS = 4.0
@@ -119,6 +121,19 @@ def track_checksums(states: Sequence[SenderState], checksums: Sequence[int], nor
         elif not math.isclose(norm, Track.load(state, NORM).last, rel_tol=MIN_MODEL_CHANGE):
             state["is stale"] = True
         state["checksum"] = checksum
+
+
+def find_repeats(states: Sequence[SenderState], models: Sequence[Floats], rows: Floats) -> list[bool]:
+    """Return whether each sender has returned about the same model as before, if most have, as after a full refit."""
+    stride = (rows.shape[1] // MODEL_COORDINATES) | 1
+    repeats = []
+    for state, model, row in zip(states, models, rows, strict=True):
+        part = model[::stride].tolist()
+        is_known = len(state.get("model", ())) == len(part)
+        repeats.append(is_known and math.dist(state["model"], part) < MAX_REPEAT_CHANGE * math.hypot(*row[::stride]))
+        if not repeats[-1]:  # so small changes add up
+            state["model"] = np.array(part)
+    return repeats if 2 * sum(repeats) > len(repeats) else [False] * len(repeats)
 
 
 def track_loss(state: SenderState, loss: float, ratio: float, first_loss: float) -> None:

@@ -41,7 +41,7 @@ UNCHANGED = (
 class Observation(NamedTuple):
     """The finite updates of a round. `sample` has some of their coordinates, (n, k), and `view_rows` returns all.
 
-    `sizes`, `losses` and `checksums` are as in `judge_updates`.
+    `sizes`, `losses` and `models` are as in `judge_updates`.
     """
 
     senders: Sequence[Hashable]
@@ -49,7 +49,7 @@ class Observation(NamedTuple):
     view_rows: Callable[[], AnyRows]
     sizes: Sequence[float] = ()
     losses: Sequence[float] = ()
-    checksums: Sequence[int] = ()
+    models: Sequence[NDArray[Any]] = ()
 
 
 class Standings:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import zlib
 from collections.abc import Sequence
 from itertools import accumulate, compress, pairwise
 from typing import Any
@@ -22,8 +21,8 @@ MIN_CHANGED_SHARE = 0.5
 MAX_ROUNDING = 2**-8  # of bfloat16, in which a healthy sender may hold its frozen arrays
 
 
-def sample_updates(models: Sequence[Model], origin: Model = (), layers: Sequence[int] = ()) -> tuple[Any, list[int]]:
-    """Return k coordinates of each update, (n, k). With an `origin`, also return the checksum of each model there.
+def sample_updates(models: Sequence[Model], origin: Model = (), layers: Sequence[int] = ()) -> tuple[Any, list[Any]]:
+    """Return k coordinates of each update, (n, k). With an `origin`, also return each model there.
 
     An update is a model's arrays minus those of `origin`. If most of the model is frozen, the sample comes from the
     arrays that most senders change. A sender's change of the other arrays then lengthens its row.
@@ -31,24 +30,24 @@ def sample_updates(models: Sequence[Model], origin: Model = (), layers: Sequence
     """
     sizes = [math.prod(array.shape) for array in models[0]]
     spans = [Span(index, 0, size) for index, size in enumerate(sizes)]
-    sample, checksums = _sample_spans(models, origin, spans)
+    sample, sent = _sample_spans(models, origin, spans)
     if sample.shape[1] == sum(sizes) or np.count_nonzero(sample) > MIN_CHANGED_SHARE * sample.size:
-        return sample, checksums
+        return sample, sent
     if sum(layers) == sum(sizes):
         spans = [Span(0, start, stop) for start, stop in pairwise(accumulate(layers, initial=0))]
     energies = np.array([_estimate_energies(models, origin, span) for span in spans])
     is_changed = 2 * np.count_nonzero(energies, axis=1) > len(models)
     changed = list(compress(spans, is_changed))
     if not 0 < _count_coordinates(changed) <= MIN_CHANGED_SHARE * sum(sizes):
-        return sample, checksums
-    sample, checksums = _sample_spans(models, origin, changed)
+        return sample, sent
+    sample, sent = _sample_spans(models, origin, changed)
     if origin:
         for index in np.flatnonzero(energies.any(1) & ~is_changed):
             is_rounding = energies[index] <= MAX_ROUNDING**2 * _estimate_energies([origin], (), spans[index])
             energies[index, is_rounding] = 0
     with np.errstate(all="ignore"):
         factors = np.sqrt(1 + energies[~is_changed].sum(0) / energies[is_changed].sum(0))
-        return sample * np.nan_to_num(factors.astype(sample.dtype), nan=1)[:, None], checksums
+        return sample * np.nan_to_num(factors.astype(sample.dtype), nan=1)[:, None], sent
 
 
 def _estimate_energies(models: Sequence[Model], origin: Model, span: Span) -> NDArray[np.float64]:
@@ -65,7 +64,7 @@ def _count_coordinates(spans: Sequence[Span]) -> int:
     return sum(span.stop - span.start for span in spans)
 
 
-def _sample_spans(models: Sequence[Model], origin: Model, spans: Sequence[Span]) -> tuple[NDArray[Any], list[int]]:
+def _sample_spans(models: Sequence[Model], origin: Model, spans: Sequence[Span]) -> tuple[NDArray[Any], list[Any]]:
     rows = [origin, *models] if origin else models
     step = choose_coordinates(_count_coordinates(spans)).step
     offset = 0
@@ -78,7 +77,7 @@ def _sample_spans(models: Sequence[Model], origin: Model, spans: Sequence[Span])
     if not origin:
         return table, []
     with np.errstate(all="ignore"):
-        return table[1:] - table[0], [zlib.crc32(row) for row in table[1:]]
+        return table[1:] - table[0], list(table[1:])
 
 
 def _pick_values(arrays: Sequence[Any], coordinates: slice) -> Tensor:

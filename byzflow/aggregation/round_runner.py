@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import zlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from logging import INFO, WARNING, getLogger
@@ -227,8 +228,9 @@ class RoundRunner:
             screened = None if declares_history(self.operator) else exclusions
             validation = report_server_loss(self.operator, self.state)._replace(warning=doubt)
             ratings = suspects.Ratings(self.round_f, damped, list_harmful(self.operator, self.state, senders))
-            claims = updates.sizes, updates.losses, screened, updates.checksums, self.trusted, validation, ratings
-            judged = suspects.judge_updates(updates.sample, updates.senders, self.evidence, *claims)
+            checksums = [zlib.crc32(model.data) for model in updates.models]
+            claims = updates.sizes, updates.losses, screened, checksums, self.trusted, validation, ratings
+            judged = suspects.judge_updates(updates.sample, updates.senders, self.evidence, *claims, updates.models)
             evidence = update_table(self.evidence, judged)
             absent_senders.shorten_evidence(evidence, len(senders))
             if evidence:

@@ -140,8 +140,8 @@ class SentUpdates(RoundUpdates):
     def observe(self, rows: Sequence[int]) -> Observation:
         senders = [self.senders[row] for row in rows]
         models = [list(self._select_weights(self.models[row]).values()) for row in rows]
-        sample, checksums = sample_updates(models, list(self._select_weights(self.origin).values()))
-        return Observation(senders, sample, lambda: self._rows.take(rows), self.list_sizes(senders), (), checksums)
+        sample, sampled_models = sample_updates(models, list(self._select_weights(self.origin).values()))
+        return Observation(senders, sample, lambda: self._rows.take(rows), self.list_sizes(senders), (), sampled_models)
 
     def describe_fault(self, row: int) -> str:
         return _describe_non_finite(self.models[row])

@@ -118,6 +118,7 @@ class _Update:
     is_trusted: bool = False
     has_extreme_loss: bool = False
     is_damped: bool = False
+    is_repeat: bool = False
     is_harmless: bool = False
     """Whether it has not raised the validation loss. False without one."""
     opposition: Evidence | None = None
@@ -173,6 +174,7 @@ def judge_updates(
     trusted: Collection[Hashable] = (),
     validation: LossReport = NO_VALIDATION,
     ratings: Ratings = NO_RATINGS,
+    models: Sequence[NDArray[Any]] = (),
 ) -> dict[Any, Any]:
     """Return the states of these senders, and of ALL_SENDERS, after one more round.
 
@@ -182,7 +184,7 @@ def judge_updates(
 
     Pass `exclusions` if the aggregator can exclude senders. A direction then makes a sender suspect only by that
     evidence, by an abrupt change, or if more than f senders oppose the majority. `checksums` are those of the
-    replies, and show a stale one. A `trusted` sender is compared, but keeps no evidence.
+    replies, and show a stale one. `models` are their values. A `trusted` sender is compared, but keeps no evidence.
 
     `before` is not changed. The result is empty for fewer than three senders, or if most updates are zero.
     """
@@ -196,10 +198,12 @@ def judge_updates(
     peak_norm = max(common.get("peak norm", 0.0), comparison.median_norm)
     first_loss = common.get("first loss") or _find_median(losses)
     updates = _list_updates(comparison, sizes, _compare_losses(losses, first_loss))
-    is_moving = not comparison.is_balanced or median(comparison.cosines) > MIN_PROGRESS_COSINE
-    has_progress = is_moving or common.get("has progress", bool(common))
-    for update in updates:
+    do_most_agree = median(comparison.cosines) > MIN_PROGRESS_COSINE
+    has_progress = do_most_agree or not comparison.is_balanced or common.get("has progress", bool(common))
+    repeats = changes.find_repeats(states, models, sample) if models else [False] * len(states)
+    for update, is_repeat in zip(updates, repeats, strict=True):
         update.has_progress = has_progress
+        update.is_repeat = is_repeat and not do_most_agree and update.length / update.work <= MAX_LENGTH
     if median_loss := _find_median(losses):
         for state, update, loss in zip(states, updates, losses, strict=True):
             usual_loss = max(median_loss, first_loss)  # the others may reach 0
@@ -373,6 +377,8 @@ def judge_sender(state: changes.SenderState, update: _Update, is_trusted: bool, 
     items = _list_evidence(state, update, charge, max_direction_strength)
     if validation.excuses_changes and not validation.warning:
         items = (_excuse_change(item, is_excluded=charge is not None) for item in items)
+    if update.is_repeat:
+        items = (_discount_repeat(item, state["score"]) for item in items)
     evidence = max(items, key=lambda item: item.strength)
 
     strength = evidence.strength
@@ -404,6 +410,12 @@ def _excuse_change(evidence: Evidence, is_excluded: bool) -> Evidence:
     if is_harmless_direction or evidence.source is Source.NORM_JUMP:
         return evidence._replace(strength=min(evidence.strength, WEAK))
     return evidence
+
+
+def _discount_repeat(evidence: Evidence, score: float) -> Evidence:
+    """A repeated direction is no new evidence, so it can only keep the score."""
+    is_direction = evidence.source in (Source.PROGRESS, Source.AGREEMENT)
+    return evidence._replace(strength=min(evidence.strength, score)) if is_direction else evidence
 
 
 def _list_evidence(

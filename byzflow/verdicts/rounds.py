@@ -35,6 +35,7 @@ FIELDS_WITH_NAMES = (
     *("departed", "unusual", "set_aside", "losses", "examples", "unmatched_exclusions", "joined", "trusted"),
     *("evaluations", "exclusions", "sources", "claims"),
 )
+FIELDS_OF_IDS = ("set_aside", "unmatched_exclusions", "trusted")  # these options do not pass to a site's new id
 
 
 @dataclass(frozen=True)
@@ -186,11 +187,13 @@ def name_node(node: object, site_name: str | None = None) -> str:
 
 
 def apply_latest_names(rounds: Sequence[Round]) -> list[Round]:
-    """Return the rounds with one name for each id. A resumed run may add, change, drop or reassign names."""
+    """Return the rounds with one name for each site. A resumed run may add, change, drop or reassign names."""
     names = {node: name for round in rounds for name, node in round.node_ids.items()}
     owners = {name: node for round in rounds for name, node in round.node_ids.items()}
     ids = {name: node for node, name in names.items() if owners[name] == node}
     latest = {node: name for name, node in ids.items()}
+    earlier = _find_earlier_ids(rounds, {node: ids[name] for node, name in names.items() if name in ids})
+    latest |= {node: names[node] for node in earlier}
     changes = {name_node(node): name for node, name in latest.items()}
     renamed = []
     for round in rounds:
@@ -199,11 +202,23 @@ def apply_latest_names(rounds: Sequence[Round]) -> list[Round]:
         for key in FIELDS_WITH_NAMES:
             table = getattr(round, key) or ()
             if changes and any(changes.get(name, name) != name for name in table):
-                fields[key] = [changes.get(name, name) for name in table]
+                kept = [name for name in table if key in FIELDS_OF_IDS and round.get_node_id(name) in earlier]
+                fields[key] = [name if name in kept else changes.get(name, name) for name in table]
                 if isinstance(table, Mapping):
                     fields[key] = dict(zip(fields[key], table.values(), strict=True))
-        renamed.append(replace(round, **fields, node_ids=ids) if fields else round)
+        has_earlier_id = not earlier.isdisjoint(round.node_ids.values())
+        renamed.append(replace(round, **fields, node_ids=ids) if fields or has_earlier_id else round)
     return renamed
+
+
+def _find_earlier_ids(rounds: Sequence[Round], successors: Mapping[str, str]) -> set[str]:
+    """Return the ids whose rounds ended before those of the id that has their name now."""
+    replaced = {node for node, successor in successors.items() if node != successor}
+    if not replaced:
+        return replaced
+    last = {round.get_node_id(name): round.number for round in rounds for name in round.participants}
+    first = {round.get_node_id(name): round.number for round in reversed(rounds) for name in round.participants}
+    return {node for node in replaced if last.get(node, 0) < first.get(successors[node], math.inf)}
 
 
 def convert_report(report: Mapping[str, Any]) -> Round:

@@ -104,6 +104,16 @@ def test_registered_names_are_used_if_they_are_plain_and_unique():
     assert "suspect: Lyon" in str(byzflow.make_verdict(strategy))
 
 
+def test_a_registered_name_passes_to_the_new_id_of_its_site():
+    grid = make_grid(5)
+    grid.get_node_ids = lambda: [100, 101, 102, 103 if len(strategy.audit) < 2 else 104]
+    grid.get_nodes = lambda: [SimpleNamespace(node_id=grid.get_node_ids()[-1], name="Leeds")]
+    strategy = Robust(FedAvg(fraction_evaluate=0.0))
+    run_strategy(strategy, grid, 4)
+    assert strategy.audit[-1].names == {104: "Leeds"}
+    assert byzflow.make_verdict(strategy).participants == 4
+
+
 @pytest.mark.parametrize("factor", [0, 50, np.nan])
 def test_one_faulty_client_does_not_supply_the_first_model(factor, caplog, monkeypatch):
     manager = make_client_manager(list("abc"))

@@ -10,7 +10,7 @@ import byzflow
 from byzflow.aggregation.suspects import judge_updates, list_suspects
 from byzflow.operators import Source, make_exclusion
 from byzflow.testing import check_operator
-from byzflow.verdicts.rounds import Round
+from byzflow.verdicts.rounds import Round, apply_latest_names
 from byzflow.verdicts.verdict import judge_rounds
 
 
@@ -126,6 +126,43 @@ def test_a_name_only_labels_an_id(before, after, suspect):
 
     verdict = judge_rounds([make_round(1, before), make_round(2, after)])
     assert (verdict.suspects, verdict.participants) == ([suspect], 3)
+
+
+@pytest.mark.parametrize(("last_ids", "participants"), [("423", 3), ("4231", 4)], ids=["replaced", "overlapping"])
+def test_a_site_with_a_new_id_counts_once_unless_its_ids_overlap(last_ids, participants):
+    def make_round(number, ids, **options):
+        labels = ["Leeds", *(f"node {node}" for node in ids[1:])]
+        return Round(number, labels, suspects={"Leeds": "far"}, node_ids={"Leeds": ids[0]}, **options)
+
+    rounds = [make_round(1, "123"), make_round(2, "523"), make_round(3, last_ids, set_aside=["node 5"])]
+    assert judge_rounds(rounds).participants == participants
+    *_, last = apply_latest_names(rounds)
+    assert (last.get_node_id("Leeds"), last.set_aside) == ("4", ["node 5"])
+
+
+def list_suspects_of_refits(change=lambda fits, model: fits, noise=0.0):
+    """Five senders return their own fits in each round, whatever model they get."""
+    random = np.random.default_rng(32)  # one fit opposes the others by chance
+    fits = 10 * random.normal(size=4) + random.normal(size=(5, 4)) / 4
+    server, model = byzflow.RobustServer(), {"w": np.ones(4)}
+    for _ in range(10):
+        replies = change(fits + noise * random.normal(size=(5, 4)), model["w"])
+        model = server.aggregate({site: {"w": fit} for site, fit in enumerate(replies)}, start=model).value
+    return byzflow.make_verdict(server).suspects
+
+
+@pytest.mark.parametrize("noise", [0, 1e-3])
+def test_a_repeated_direction_is_no_new_evidence(noise):
+    assert not list_suspects_of_refits(noise=noise)
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [lambda fits, model: fits[1], lambda fits, model: model, lambda *_: np.ones(4)],
+    ids=["copy", "echo", "old"],
+)
+def test_copies_and_frozen_senders_are_suspect_among_refits(fault):
+    assert "node 0" in list_suspects_of_refits(lambda fits, model: [fault(fits, model), *fits[1:]])
 
 
 def test_an_entry_counts_all_rounds_and_gives_one_piece_of_evidence():

@@ -41,11 +41,14 @@ def add_registered_names(names: dict[int, str], grid: Any) -> None:
         nodes = sorted((int(node.node_id), getattr(node, "name", "")) for node in grid.get_nodes())
     except (AttributeError, NotImplementedError):  # an older Flower, or a grid of the user
         return
-    used = set(names.values())
+    listed = dict(nodes)
+    owners = {name: node for node, name in names.items()}
     for node, name in nodes:
-        if node not in names and name not in used and _is_printable(name) and not NODE_IN_TEXT.fullmatch(name):
+        is_free = owners.get(name) not in listed  # a site may return with a new id
+        if node not in names and is_free and _is_printable(name) and not NODE_IN_TEXT.fullmatch(name):
+            names.pop(owners.get(name, node), None)
             names[node] = name
-            used.add(name)
+            owners[name] = node
 
 
 def _is_printable(name: str) -> bool:

@@ -28,13 +28,13 @@ def observe_replies(origin: SentModel, replies: Sequence[Reply], participants: P
     senders = [reply.node_id for reply in compared]
     models = [reply.arrays for reply in compared]
     first, *trained = ([arrays[name] for name in parts[indices]] for arrays in (origin.arrays, *models))
-    sample, checksums = sample_updates(trained, first)
+    sample, sampled_models = sample_updates(trained, first)
     sizes = [reply.examples for reply in compared]  # as weights, reported ones may be capped or outdated
     if isinstance(participants.sizes, NodeSizes):
         sizes = participants.list_declared_sizes(senders) or sizes
     losses = [read_loss(reply) for reply in compared]
     view_rows = partial(origin.view_updates, models, parts[indices])
-    return Observation(senders, sample, view_rows, sizes[: len(senders)], losses, checksums)
+    return Observation(senders, sample, view_rows, sizes[: len(senders)], losses, sampled_models)
 
 
 def read_loss(reply: Reply) -> float:
