@@ -155,7 +155,7 @@ def format_results(runs: Sequence[dict[str, Any]]) -> str:
     return "\n\n".join(
         [
             format_table(["accuracy in %: mean (worst)", *METHODS], rows),
-            f"The peer is {gap:.1f} points behind the server. It suspects {named} of {faulty} faulty sites, and "
+            f"The server's lead is {gap:+.1f} points. The peer suspects {named} of {faulty} faulty sites, and "
             f"{accused} healthy ones.",
             format_table(["federation", "faulty sites", SERVER, PEER], details),
         ]

@@ -34,6 +34,8 @@ from byzflow.peers.notices import NOTICE, Notice, Notices, check_notice, is_unch
 from byzflow.topology.graph import Topology
 from byzflow.transport.hub import MAX_BACKOFF_S
 from byzflow.transport.quota import UNTRUSTED
+from byzflow.verdicts.pace import MIN_DELAY_S, StepTimes
+from byzflow.verdicts.protection import PEER
 
 log = getLogger("byzflow")
 FIRST, TRAINED, DONE, MIXED = STATE_TYPES = ("first", "trained", "done", "mixed")
@@ -80,6 +82,7 @@ class LoopPeer(LinkedNode):
         self._offer_times: dict[NodeId, float] = {}
         self._round_end = time.monotonic()
         self._training_s = 0.0
+        self._times = StepTimes()
         self._notices = Notices(id, f)
         self._leavers: set[NodeId] = set()
         self._mismatches: dict[NodeId, str] = {}
@@ -139,6 +142,8 @@ class LoopPeer(LinkedNode):
         facts["missing"] = received.missing
         facts["absent"] = self._explain_missing(received.missing)
         facts["refused"] = self._pop_new_refusals()
+        if delays := self._times.summarize(min(MIN_DELAY_S, self._timeout)):
+            facts["basis"] = {**facts.get("basis", {}), **delays, "host": PEER}
         return facts
 
     async def finish(self, state: State) -> None:
@@ -207,14 +212,19 @@ class LoopPeer(LinkedNode):
         def list_awaited() -> set[NodeId]:
             return self._list_absent().intersection(self.network.lines) - self._stalled - self._leavers
 
+        began = time.monotonic()
         await self._wait_until(lambda: self._has_quorum() and not list_awaited(), self._timeout)
         self._check_quorum()
-        for node in list_awaited():
+        late: set[Any] = list_awaited()
+        for node in late:
             self.warn(f"node {node} sent no model within timeout={self._timeout:g} s: going on without it")
             self._stalled.add(node)
             self._timeouts[node] += 1
         received = {node: offers[self._round] for node, offers in self._offers.items() if self._round in offers}
-        return {self.id: own, **received}
+        offers = {self.id: own, **received}
+        waits: dict[Any, float] = {node: max(offer.time - began, 0.0) for node, offer in offers.items()}
+        self._times.add_step(began, time.monotonic() - began, waits, late)
+        return offers
 
     def _end_round(self, state: State) -> None:
         self.state = state

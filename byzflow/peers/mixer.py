@@ -24,11 +24,11 @@ from byzflow.peers.vector_aggregator import NORM_ALLOWANCES, VectorAggregator
 from byzflow.registry.auto import USE_AUTO, choose_policy, is_auto_alone, is_bare_auto, replace_auto
 from byzflow.registry.spec import parse_aggregator
 from byzflow.server import RobustServer
+from byzflow.verdicts.protection import PEER
 
 MAX_ALLOWANCE = 3
 MAX_MISSED_ROUNDS = 20
 SHORTAGE_FACTS = ("updates", "votes")
-HOST = "GossipPeer"
 PEER_ADVICE = {
     r", or data\.server_share in a config file|\. Or check these clients, and add them to trusted_nodes": "",
     "Give the server": "Give each peer",
@@ -181,7 +181,7 @@ class ServerMixer(RobustServer):
     """Aggregates the changes since the peer's last mix."""
 
     _runner_class = _PeerRunner
-    _host = HOST
+    _host = PEER
 
     def __init__(self, options: MixOptions, rule_f: int | None, f: int) -> None:
         sizes: dict[Any, float] | None = None if options.sizes is None else dict(enumerate(options.sizes))

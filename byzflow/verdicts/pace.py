@@ -11,7 +11,7 @@ from itertools import pairwise
 from statistics import median
 
 from byzflow.common.name_lists import join_names
-from byzflow.verdicts.protection import Basis
+from byzflow.verdicts.protection import PEER, Basis
 from byzflow.verdicts.rounds import MAX_NAMES, Round, name_node
 
 RECENT_ROUNDS = 20
@@ -22,6 +22,8 @@ MIN_DELAY_SHARE = 0.1  # of the run's time, for one client
 MIN_MISSED_ROUNDS = 4
 MIN_MISSED_SHARE = 0.8  # a slow site still counts now and then, if a round lacks other replies
 GRACE_MARGIN = 1.05
+GRACE_REMEDY = "In the Message API, Robust(..., grace=SECONDS) ends a step without the slowest fifth of the clients."
+PEER_REMEDY = "Take fewer steps between two mixes there. A lower timeout goes on without it, and loses its data."
 
 
 class StepTimes:
@@ -64,12 +66,12 @@ class StepTimes:
         self._reported.update(slow)
         return slow
 
-    def summarize(self) -> Basis:
+    def summarize(self, min_delay_s: float = MIN_DELAY_S) -> Basis:
         """Return the findings so far, for a round's audit. A run without stragglers has none."""
         basis = Basis()
         delays = {str(node): round(s, 1) for node, s in self._delays.items() if s > MIN_DELAY_SHARE * self._seconds}
         is_minority = 2 * len(delays) < len(self._delays)
-        if is_minority and sum(delays.values()) > max(self._seconds / 2, MIN_DELAY_S):
+        if is_minority and sum(delays.values()) > max(self._seconds / 2, min_delay_s):
             basis["delays"] = delays
             basis["seconds"] = round(self._seconds, 1)
         for node in filter(self._is_slow, sorted(self._reported)):
@@ -93,11 +95,9 @@ def describe_stragglers(rounds: Sequence[Round]) -> dict[str, str]:
     texts = {}
     if delays := basis.get("delays"):
         nodes = join_names((name_node(node, names.get(node)) for node in delays), MAX_NAMES)
-        texts["delays"] = (
-            f"Waiting for {nodes} took {_format_duration(sum(delays.values()))} of the run's "
-            f"{_format_duration(basis.get('seconds', 0))}. In the Message API, Robust(..., grace=SECONDS) ends a step "
-            "without the slowest fifth of the clients."
-        )
+        lost = f"{_format_duration(sum(delays.values()))} of the run's {_format_duration(basis.get('seconds', 0))}"
+        remedy = PEER_REMEDY if basis.get("host") == PEER else GRACE_REMEDY
+        texts["delays"] = f"Waiting for {nodes} took {lost}. {remedy}"
     sites = []
     for node, times in basis.get("slow", {}).items():
         detail = "it has not answered"

@@ -8,10 +8,11 @@ from typing import TypedDict
 MAX_LOSS_RATIO = 2.0
 WRONG = "wrong"
 UNSUITABLE = "unsuitable"
+PEER = "GossipPeer"
 CALLS = {
     "Robust": 'Robust(strategy, "auto", f={})',
     "RobustServer": 'RobustServer("auto", f={})',
-    "GossipPeer": "f={} at all peers",
+    PEER: "f={} at all peers",
 }
 
 
@@ -50,7 +51,7 @@ class Basis(TypedDict, total=False):
     """Whether a fault could hide among updates that have always differed much, without a validation loss."""
     delays: dict[str, float]
     seconds: float
-    """If a few Flower clients have cost most of the run's time so far: the seconds of each, and those of the run."""
+    """If a few clients or peers have cost most of the run's time so far: the seconds of each, and those of the run."""
     slow: dict[str, list[float]]
     """For each client that `grace` keeps leaving behind: the `grace` that it needs and its usual seconds, or []."""
 

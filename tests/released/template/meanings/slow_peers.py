@@ -22,3 +22,22 @@ def own_loops_end_with_one_model():
         return {**model.state_dict(), "suspects": byzflow.make_verdict(peer).suspects}
 
     return run_in_forks(run_site, 5)[0]
+
+
+@program
+def peers_weigh_sizes_and_leave_out_gross_faults():
+    def run_sites(faulty, **options):
+        peers = [f"127.0.0.1:{reserve_port()}" for _ in range(5)]
+
+        def run_site(index):
+            torch.manual_seed(index)
+            model = torch.nn.BatchNorm1d(40)
+            with byzflow.GossipPeer(model, peers, index, **options) as peer:
+                for _ in range(peer.round, 5):
+                    model.bias.data += 100 * torch.randn(40) if index in faulty else 0.01 * (2 + torch.rand(40))
+                    peer.mix()
+            return {"bias": model.bias.data[:4], "round": peer.round, "suspects": byzflow.make_verdict(peer).suspects}
+
+        return run_in_forks(run_site, 5)[0]
+
+    return [run_sites((3, 4)), run_sites((), sizes=[9, 1, 1, 1, 1]), run_sites((4,), aggregator="median")]
