@@ -25,11 +25,11 @@ from byzflow.aggregation.validation_step import ValidationStep
 from byzflow.aggregation.validation_trial import Rows, Trial, list_norms
 from byzflow.common.devices import CPU, choose_device
 from byzflow.common.global_rngs import fork_global_rngs
+from byzflow.common.module_arrays import strip_wrappers
 from byzflow.common.torch_internals import is_batch_or_instance_norm, unwrap_compiled_module
 from byzflow.errors import ArgumentError, ModelError, SpecError, format_error, suggest_names
 from byzflow.rows import view_as_tensor
 
-WRAPPER_NAMES = re.compile(r"(?<![^.])(module|_module|_orig_mod)\.")  # of DataParallel, Opacus and torch.compile
 HALF_DTYPES = (torch.bfloat16, torch.float16)
 UNSENT_PARAMETER = (
     "the clients do not send the trainable %r, so ValidationLoss uses its own, and may favour a faulty client: send "
@@ -316,6 +316,7 @@ def _ignore_arguments(*args: Any, **kwargs: Any) -> None:
 def _list_arrays(model: nn.Module) -> dict[str, Tensor]:
     """Return the parameters and buffers of a state dict, in its order. A copy in that dict could not be loaded."""
     arrays = dict([*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False)])
+    arrays = {name.replace("_checkpoint_wrapped_module.", ""): array for name, array in arrays.items()}
     return {name: arrays[name] for name in model.state_dict() if name in arrays}
 
 
@@ -328,9 +329,9 @@ def _name_arrays(model: nn.Module, own: Mapping[str, Tensor], arrays: Mapping[An
     names = _list_adapter_names(model, own) | {name: name for name in own}
     stripped: dict[str, set[str]] = {}
     for alias, name in names.items():
-        stripped.setdefault(WRAPPER_NAMES.sub("", alias), set()).add(name)
+        stripped.setdefault(strip_wrappers(alias), set()).add(name)
     for key in arrays.keys() - names.keys():
-        matches = stripped.get(WRAPPER_NAMES.sub("", str(key)), set())
+        matches = stripped.get(strip_wrappers(key), set())
         if len(matches) != 1:
             raise ModelError(f"the model of ValidationLoss has no array {key!r:.100}; {suggest_names(str(key), own)}")
         (names[key],) = matches

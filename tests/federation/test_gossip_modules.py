@@ -40,7 +40,7 @@ def make_network(**layers):
     return nn.ModuleDict({"body": nn.Linear(4, 4), **layers})
 
 
-@pytest.mark.parametrize("options", [{}, {"sizes": [1, 2, 3]}, {"aggregator": "median"}])
+@pytest.mark.parametrize("options", [{}, {"sizes": [1, 2, 3]}, {"aggregator": "mean"}])
 def test_local_arrays_keep_their_values_and_shapes(options, caplog):
     models = [make_network(head=nn.Sequential(nn.Linear(4, size), nn.BatchNorm1d(size))) for size in (1, 2, 3)]
     heads = [copy.deepcopy(model.head) for model in models]
@@ -51,7 +51,7 @@ def test_local_arrays_keep_their_values_and_shapes(options, caplog):
 
 
 def test_a_validation_loss_gets_the_local_arrays_of_its_peer(caplog):
-    models = [nn.Sequential(nn.Linear(4, 4), nn.Linear(4, size)) for size in (1, 2, 3)]
+    models = [nn.Sequential(checkpoint_wrapper(nn.Linear(4, 4)), nn.Linear(4, size)) for size in (1, 2, 3)]
 
     def run_site(peers, index):
         model = models[index]
