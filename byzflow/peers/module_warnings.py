@@ -42,7 +42,12 @@ class ModuleWarnings:
         if repaired := self._module.repair_local():
             log.warning("the local arrays %s held NaN, and got their last finite values", format_names(repaired))
         changed = list_changed(self._frozen, self._module.find_frozen())
-        problem = "are frozen but have changed. They are not sent, so they may differ between peers and block a restart"
+        layers = {name.rpartition(".")[0] for name in changed} - {""}  # a bias may follow its weight much later
+        changed = [name for name in self._frozen if name in changed or name.rpartition(".")[0] in layers]
+        problem = (
+            "frozen parameters have changed ({}). They are not sent, so they may differ between peers and block a "
+            "restart. If eval() merges adapters into them, mix in training mode"
+        )
         self._warn(changed, problem, self._module.find_arrays()[0])
 
     def check_round(self, received: Received, index: int, f: int) -> None:
@@ -50,9 +55,9 @@ class ModuleWarnings:
         start = split_vector(received.start.buffers, module.buffer_shapes)
         own = split_vector(received.trained[index].buffers, module.buffer_shapes)
         tables = [name for name, array in own.items() if array.squeeze().ndim > 1 and _has_changed(array, start[name])]
-        problem = "are buffers that training changes. They become medians, which ruins a queue or a memory bank"
+        problem = "training changes buffers that become medians ({}), which ruins a queue or a memory bank"
         self._warn(tables, problem, [*module.layers, *own])
-        problem = f"are trained by at most f={f} peers, so a robust mix discards that training"
+        problem = f"at most f={f} peers train some parameters ({{}}), so a robust mix discards that training"
         self._warn(self._list_rarely_trained(received, index, f), problem, module.layers)
 
     def _list_rarely_trained(self, received: Received, index: int, f: int) -> list[str]:
@@ -81,9 +86,8 @@ class ModuleWarnings:
             return
         self._named.update(names)
         patterns = json.dumps(_make_patterns(names, all_names))
-        log.warning(
-            "%s %s. If each peer has its own, pass local=%s at all peers", format_names(names), problem, patterns
-        )
+        problem = problem.format(format_names(names))
+        log.warning("%s. If each peer has its own, pass local=%s at all peers", problem, patterns)
 
 
 def sample_arrays(arrays: Mapping[str, Tensor]) -> dict[str, Tensor]:
