@@ -134,6 +134,15 @@ def test_validation_between_mixes_changes_neither_the_training_nor_its_length():
     assert are_equal([often[0], usual[0]])
 
 
+def test_a_hook_that_undoes_its_change_after_validation_loses_no_training():
+    scale = callbacks.LambdaCallback(on_validation_start=lambda trainer, module: module.head.weight.data.mul_(0.3))
+    scale.on_validation_end = lambda trainer, module: module.head.weight.data.div_(0.3)
+    often, usual = make_modules(sites.Plain), make_modules(sites.Plain)
+    fit_sites(often, lambda index: [scale] if index != 1 else [], val_check_interval=2)
+    fit_sites(usual)
+    torch.testing.assert_close(flatten_model(often[0]).float(), flatten_model(usual[0]).float())
+
+
 def test_early_stopping_still_ends_a_run_that_does_not_improve():
     modules = make_modules(sites.Plain)
     results = fit_sites(modules, lambda index: [make_stopper(9)], val_check_interval=1)

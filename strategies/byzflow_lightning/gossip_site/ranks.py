@@ -11,6 +11,7 @@ import torch.distributed as dist
 from byzflow.errors import ByzflowError, FederationError, SpecError
 from byzflow.peers.gossip_peer import GossipPeer
 from byzflow.peers.module_state import ModuleState
+from byzflow_lightning.gossip_site.other_callbacks import find_callbacks
 
 WAIT_LIMIT = timedelta(days=365)  # rank 0 has its own timeout, but may follow the other peers for many rounds
 
@@ -19,9 +20,13 @@ def check_strategy(trainer: Any) -> None:
     """Rank 0 must hold the whole model, and the other ranks must trust it."""
     classes = {kind.__name__ for kind in type(trainer.strategy).__mro__}
     is_plain_ddp = "DDPStrategy" in classes and not classes & {"DeepSpeedStrategy", "XLAStrategy", "RobustRanks"}
-    if trainer.world_size > 1 and not is_plain_ddp:
+    if trainer.world_size == 1:
+        return
+    if not is_plain_ddp:
         found = f"{type(trainer.strategy).__name__} on {trainer.world_size}"
         raise SpecError(f'RobustGossip needs one device or plain DDP, got {found}: set strategy="ddp", or devices=1')
+    if find_callbacks(trainer, "RobustDDP"):
+        raise SpecError("RobustGossip gives all ranks the model of rank 0, which RobustDDP distrusts: remove RobustDDP")
 
 
 class Site:

@@ -21,6 +21,7 @@ from byzflow_lightning.gossip_site.ranks import Site
 from byzflow_lightning.internals import get_averaged_model
 
 log = getLogger("byzflow")
+MAX_ROUNDING_RATIO = 0.01  # of a round's update; hooks that undo their own change leave less
 
 
 class GossipRun:
@@ -94,7 +95,8 @@ class GossipRun:
     def resume_training(self) -> None:
         self.restore_model()
         while self._wait_counts:
-            callback, callback.wait_count = self._wait_counts.pop()
+            callback, count = self._wait_counts.pop()
+            callback.wait_count = count
 
     def replace_unmixed(self, state_dict: dict[str, Any]) -> dict[str, Any]:
         """Return a state dict with the last common model. The addresses of arrays also reveal tied and renamed ones."""
@@ -133,8 +135,9 @@ class GossipRun:
 
     def _load_if_unchanged(self, state: State) -> None:
         """Replace the common model, unless a hook has loaded other weights since."""
+        common = self._site.common.parameters
         with suppress(ModelError):  # a hook has added or removed arrays
-            if torch.equal(self._module.read().parameters, self._site.common.parameters):
+            if self._module.read().parameters.dist(common) <= MAX_ROUNDING_RATIO * state.parameters.dist(common):
                 self._module.load(state)
 
     def _find_arrays(self) -> dict[str, Tensor]:
