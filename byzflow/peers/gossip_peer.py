@@ -141,7 +141,8 @@ class GossipPeer:
         self._warnings.check_unshared()
         self._mixer = make_mixer(self._options, len(self._addresses))
         peer = self._make_peer()
-        self._log = PeerLog(self._file, self._options.sizes is None and is_auto_alone(self._options.aggregator))
+        clips_large_peers = self._f > 0 and self._options.sizes is None and is_auto_alone(self._options.aggregator)
+        self._log = PeerLog(self._file, advises_sizes=clips_large_peers)
         self.finished = False
         self._thread = _NetworkThread(peer)
         try:

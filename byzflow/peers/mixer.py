@@ -5,7 +5,6 @@ from __future__ import annotations
 import glob
 import math
 import re
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -15,8 +14,9 @@ from byzflow.aggregation.round_runner import RoundRunner
 from byzflow.aggregation.state_dicts import averages_statistics
 from byzflow.aggregation.tolerance import DEFAULT_FRACTION
 from byzflow.common.numerics import is_finite
-from byzflow.errors import ArgumentError, RowsError, SpecError
+from byzflow.errors import ArgumentError, ByzflowError, RowsError, SpecError
 from byzflow.operators import Operator, takes_round_start
+from byzflow.peers.absences import Absences
 from byzflow.peers.catch_up import compute_median_buffer
 from byzflow.peers.module_state import ModuleState, State, compute_hash
 from byzflow.peers.network.messages import Heard, NodeId
@@ -26,8 +26,6 @@ from byzflow.registry.spec import parse_aggregator
 from byzflow.server import RobustServer
 from byzflow.verdicts.protection import PEER
 
-MAX_ALLOWANCE = 3
-MAX_MISSED_ROUNDS = 20
 SHORTAGE_FACTS = ("updates", "votes")
 PEER_ADVICE = {
     r", or data\.server_share in a config file|\. Or check these clients, and add them to trusted_nodes": "",
@@ -127,7 +125,7 @@ class GossipMixer:
         self.f = f
         self.terms = {} if options.is_default else {"the aggregator": str(operator)}
         self._aggregator = VectorAggregator(operator, f, "own")
-        self._missed_rounds = Counter[NodeId]()
+        self._absences = Absences(f)
 
     def mix(self, module: ModuleState, received: Received) -> tuple[State, Report]:
         start = received.start
@@ -140,8 +138,10 @@ class GossipMixer:
         aggregator = self._aggregator
         min_shares = 2 * self.f + 1  # the peer takes the weight of those that are missing from so many
         if NORM_ALLOWANCES in self.operator.accepts:
-            min_shares -= 1  # two remaining peers stay together only if they weigh each other equally
-            aggregator.norm_allowances = self._grant_allowances(received)
+            self._absences.compare_updates(own.parameters, models, start.parameters)
+            aggregator.norm_allowances = self._absences.grant_allowances(received.trained, received.missing)
+            if self._absences.shares_weight(models):
+                min_shares = 2 * self.f  # so f others never have more than half
         weights = dict.fromkeys(received.trained, 1 / max(len(received.trained), min_shares))
         aggregator.layers = module.layers
         aggregator.round_index = received.round
@@ -151,23 +151,6 @@ class GossipMixer:
         fields = "weights", "rejected", "problem", "votes", "suspects", "unusual", "excluded"
         report = {name: getattr(outcome, name) for name in fields}
         return State(own.parameters if outcome.value is None else outcome.value, buffers), report
-
-    def _grant_allowances(self, received: Received) -> dict[NodeId, float]:
-        """Return the factor by which each returning peer may exceed the norm limit.
-
-        The others have shared its weight, and fitted the model to their data, so its steps are longer than theirs.
-        Each missed round allows one more step, so an attacker gains nothing from staying away.
-        """
-        missed = self._missed_rounds
-        allowances = {}
-        for node in missed.keys() & received.trained.keys():
-            extra_steps = min(missed[node], MAX_ALLOWANCE - 1)
-            missed[node] -= extra_steps
-            allowances[node] = 1.0 + extra_steps
-        if len(received.trained) <= 2 * self.f:
-            for node in received.missing:
-                missed[node] = min(missed[node] + 1, MAX_MISSED_ROUNDS)
-        return allowances
 
 
 class _PeerRunner(RoundRunner):
@@ -206,6 +189,9 @@ class ServerMixer(RobustServer):
             outcome = self.aggregate(models, start=module.name_arrays(received.start))
         except RowsError as error:  # no model of the first round can be used
             return received.start, {"problem": _adapt_advice(str(error))}
+        except ByzflowError as error:
+            error.args = (_adapt_advice(str(error)),)
+            raise
         report = dict(self._last_report, trusted=None)
         report["problem"] = _adapt_advice(report["problem"])
         if report["validation"]:

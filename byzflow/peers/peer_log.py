@@ -52,7 +52,8 @@ class PeerLog:
     def _check_mixing(self, received: Received, report: Report) -> None:
         """Warn once in a series of rounds in which the models of the others hardly count."""
         weights = report.get("weights", {})
-        others = [weights[node] for node in received.trained if node in weights and node != received.receiver]
+        ignored = {received.receiver, *report.get("excluded", ())}
+        others = [weights[node] for node in received.trained if node in weights and node not in ignored]
         if not others or report.get("sizes") or sum(others) > MAX_UNMIXED_WEIGHT * sum(weights.values()):
             self._unmixed_rounds = 0
             return

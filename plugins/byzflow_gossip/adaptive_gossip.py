@@ -8,15 +8,26 @@ from typing import Any, ClassVar
 
 import numpy as np
 import torch
+from numpy.linalg import norm
 from torch import Tensor
 
 from byzflow.gram import Floats
 from byzflow.operators import Exclusion, sender_state, shared_state
 from byzflow.passes import ClippedSum, Neighbourhood
-from byzflow_aggregators.auto.array_limits import TINY
-from byzflow_aggregators.auto.exclusion import find_reference
-from byzflow_aggregators.auto.gross_faults import RoundFacts, count_minority, find_gross_faults
+from byzflow_aggregators.auto.array_limits import MAX_NORM_RATIO, TINY
+from byzflow_aggregators.auto.exclusion import Mask, find_reference
+from byzflow_aggregators.auto.gross_faults import (
+    MAX_NORM_GAP,
+    MIN_ALIGNMENT,
+    RoundFacts,
+    count_minority,
+    find_gross_faults,
+)
+from byzflow_aggregators.bounded_mean import measure_products
 from byzflow_gossip.screened_gossip import MIN_STRONG_ROUNDS, ScreenedGossip, choose_drift_coordinates
+
+UNKNOWN, USUAL, LARGE = range(3)
+MIN_START_COSINE = 0.3  # a step of three times the model's norm still reaches it
 
 
 @dataclass(frozen=True)
@@ -25,7 +36,8 @@ class AdaptiveGossip(ScreenedGossip):
 
     The method is original to byzflow. It adds the first step of adaptive_mean to `screened_gossip(damp_drift=true)`:
     if more than f models are grossly off, the round leaves them out, and takes the largest minority as its f. The
-    others share their weight. A careful attacker avoids this test.
+    others share their weight. A neighbour whose first update was long, but neither opposed nor a replaced model, may
+    have more data, so its norm is excused. A careful attacker avoids this test.
 
     `norm_allowances` multiply each model's limits. A `GossipPeer` grants up to 3 to a neighbour that returns after
     rounds with fewer than 2f + 1 peers. The proven bound on the result's norm stays.
@@ -35,6 +47,7 @@ class AdaptiveGossip(ScreenedGossip):
     damp_drift: ClassVar[bool] = True  # type: ignore[misc]
     stackable: ClassVar[bool] = False
     per_row: ClassVar[tuple[str, ...]] = (*ScreenedGossip.per_row, "norm_allowances")
+    first_size = sender_state()
     gross_rounds = sender_state()  # in a row
     has_raised = shared_state(0)
     usual_norm = shared_state(0.0)
@@ -52,11 +65,15 @@ class AdaptiveGossip(ScreenedGossip):
         """Return the sum of the models minus `round_start`. The weights sum to 1."""
         n = models.gram.n
         arrays = models._get_passes()
-        facts = RoundFacts(np.ones(n), False, np.zeros(n, bool), np.zeros(n), _estimate_model_norm(models))
+        updates, start = models._sample(choose_drift_coordinates(models.d))
+        model_norm = math.hypot(*start.tolist()) * math.sqrt(models.d / len(start))
+        facts = RoundFacts(np.ones(n), False, np.zeros(n, bool), np.zeros(n), model_norm)
+        is_excused = _track_large_sites(models, _find_replaced_models(updates, start), state)
         is_gross = find_gross_faults(arrays, self.f, facts, state)
-        if is_gross is None:
+        if is_gross is None or (is_gross & ~is_excused).sum() <= self.f:
             state.gross_rounds[:] = 0
             return self._screen_models(models, state, weights, bridges, self._measure_work(models, norm_allowances))
+        is_gross &= ~is_excused
         is_gross[self.reference_index] = False
         state.gross_rounds = np.where(is_gross, state.gross_rounds + 1, 0)
         shares = np.full(n, 1 / n) if weights is None else weights.numpy().copy()
@@ -79,6 +96,25 @@ class AdaptiveGossip(ScreenedGossip):
         return super().explain_exclusion(state)
 
 
-def _estimate_model_norm(models: Neighbourhood) -> float:
-    _, start = models._sample(choose_drift_coordinates(models.d))
-    return math.hypot(*start.tolist()) * math.sqrt(models.d / len(start))
+def _find_replaced_models(updates: Floats, start: Floats) -> Mask:
+    """Return the models that hardly resemble the one with which the round began."""
+    ends = start + updates
+    with np.errstate(all="ignore"):
+        resembles = ends @ start > MIN_START_COSINE * norm(ends, axis=1) * norm(start)
+    is_replaced: Mask = ~resembles & start.any()
+    return is_replaced
+
+
+def _track_large_sites(models: Neighbourhood, is_replaced: Mask, state: Any) -> Mask:
+    """Return the models whose distance more data may explain. Peers report no sizes, but those show from the start."""
+    lengths = np.sqrt(models.norms.row_squares)
+    median = find_reference(lengths, count_minority(models._get_passes()))
+    is_long = lengths > MAX_NORM_RATIO * median
+    products, _ = measure_products(models.gram)
+    along_others = products[:, ~is_long].sum(1)
+    is_opposed = along_others < -MIN_ALIGNMENT * lengths * math.sqrt(abs(along_others[~is_long].sum()))
+    is_plausible: Mask = ~is_replaced & (lengths <= MAX_NORM_GAP * median)
+    first_sizes = np.where(is_long & is_plausible & ~is_opposed, LARGE, USUAL)
+    state.first_size = np.where(state.first_size == UNKNOWN, first_sizes, state.first_size)
+    is_plausible &= state.first_size == LARGE
+    return is_plausible

@@ -17,6 +17,7 @@ import byzflow
 from byzflow import GossipPeer, RobustServer, ValidationLoss, make_verdict
 from byzflow.errors import ArgumentError, FederationError, SpecError
 from byzflow.parameters import faults
+from byzflow.peers.absences import Absences
 from byzflow.peers.mixer import MixOptions, Received, make_mixer
 from byzflow.peers.module_state import ModuleState, State
 from byzflow.peers.peer_log import PeerLog
@@ -318,14 +319,45 @@ def test_an_absence_never_lets_an_attacker_reverse_the_step(factor):
     assert peers.states[0].parameters @ step >= -1e-3
 
 
+@pytest.mark.medium
+@pytest.mark.parametrize("onset", [0, 4])
+def test_an_absence_lets_no_reversing_peer_halt_the_training(onset):
+    peers = Peers()
+    target = torch.randn(200)
+
+    def train(node, start):
+        step = 0.1 * (target - start) + 0.02 * torch.randn(200)
+        return start - step if node == 1 and peers.round >= onset else start + step
+
+    peers.mix([0, 1, 2], 2, train)
+    peers.mix([0, 1], 25, train)
+    assert peers.measure_distance(0, target) < 0.3
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("second", ["large", "random"])
+def test_a_large_healthy_peer_is_no_gross_fault(second):
+    """Its update is long, and unrelated to the others. One more long update makes more than f of them."""
+
+    def train(model, index, round):
+        generator = torch.Generator().manual_seed(index)
+        is_large = index == 0 or (index == 1 and second == "large")
+        model[0].weight.data += (0.02 if is_large else 0.002) * torch.randn(12, 12, generator=generator)
+        if index == 1 and second == "random":
+            nn.init.normal_(model[0].weight, generator=generator)
+
+    _, verdicts = train_peers(5, 4, train)
+    assert verdicts[2].suspects == (["node 1"] if second == "random" else [])
+
+
 def test_an_attacker_gains_no_steps_by_staying_away():
-    mixer = make_mixer(MixOptions(), 3)
+    absences = Absences(f=1)
     generator = torch.Generator().manual_seed(0)
     steps = Counter()
     for round in range(200):
         missing = () if torch.rand((), generator=generator) < 0.5 else (2,)
         trained = dict.fromkeys({0, 1, 2} - set(missing))
-        allowances = mixer._grant_allowances(Received(0, round, None, trained, missing, ()))
+        allowances = absences.grant_allowances(trained, missing)
         steps.update({node: allowances.get(node, 1) for node in trained})
         assert max(allowances.values(), default=1) <= 3
         assert steps[2] <= steps[1] == round + 1
