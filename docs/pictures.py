@@ -111,12 +111,13 @@ def write_protection(folder: Path, file: Path) -> None:
         label = f"{name}: {accuracies[-1]:.0f}%"
         curves.text(25, max(accuracies[-5:]) + 4, label, color=colour, weight="bold", ha="right")
     curves.set(title="Two of ten clients attack", xlabel="round", ylabel="test accuracy on digits, %", ylim=(0, 108))
-    shares = [100 * sum(audit.weights[node] for audit in robust.audit) / len(robust.audit) for node in range(10)]
+    weights = [sum(audit.weights[node] for audit in robust.audit) for node in range(10)]
+    shares = [100 * weight / sum(weights) for weight in weights]  # the weights of a lengthened step exceed 1
     bars.bar(range(10), shares, color=HONEST)
     for name in byzflow.make_verdict(robust).suspects:
         node = int(name.removeprefix("node "))
         bars.text(node, shares[node] + 0.4, "suspect", color=ATTACKER, weight="bold", rotation=90, ha="center")
-    bars.set(title="byzflow names them", xlabel="client", ylabel="mean aggregation weight, %", xticks=range(10))
+    bars.set(title="byzflow names them", xlabel="client", ylabel="share of the total weight, %", xticks=range(10))
     for axes in curves, bars:
         axes.spines[["top", "right"]].set_visible(False)
     figure.savefig(file, dpi=130, metadata={"Software": None})

@@ -79,7 +79,7 @@ class Notices:
 
 def is_unchanged(parameters: Tensor, loaded: Tensor) -> bool:
     """Return whether a module still has the loaded parameters, which it may hold in half precision."""
-    for new, old in zip(parameters.split(CHUNK_NUMBERS), loaded.split(CHUNK_NUMBERS), strict=True):
+    for new, old in zip(torch.split(parameters, CHUNK_NUMBERS), torch.split(loaded, CHUNK_NUMBERS), strict=True):
         is_equal = new == old
         for dtype in (torch.bfloat16, torch.float16):
             is_equal |= new == old.to(dtype)

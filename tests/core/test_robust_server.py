@@ -144,7 +144,7 @@ def test_declared_sizes_weigh_the_senders():
 @pytest.mark.parametrize(
     ("call", "error", "words"),
     [
-        (lambda: byzflow.RobustServer("krum"), SpecError, "f"),
+        (lambda: byzflow.RobustServer("huber"), SpecError, "threshold"),
         (lambda: byzflow.RobustServer("fltrust"), SpecError, "update of the server"),
         (lambda: byzflow.RobustServer("median", f=1, trusted_nodes=["Graz"]), SpecError, "remove trusted_nodes"),
         (lambda: byzflow.RobustServer("median", f=1, server_loss=len), SpecError, "server_loss"),

@@ -2,6 +2,7 @@
 
 import logging
 import math
+import pickle
 import signal
 import subprocess
 import sys
@@ -196,6 +197,25 @@ def test_another_setup_is_refused_with_its_cause(odd, cause, caplog):
 def test_wrong_arguments_are_refused_before_any_connection(options, message):
     with pytest.raises(SpecError, match=message):
         GossipPeer(nn.Linear(2, 2), **{"peers": make_addresses(3), "index": 0} | options)
+
+
+def test_a_pickled_peer_of_0_12_keeps_its_verdict_and_joins_again():
+    """Version 0.12.0 wrote it after three rounds, in which peer 2 sent NaN."""
+    peer = pickle.loads((ROOT / "tests" / "data" / "inputs" / "gossip_peer_0.12.pickle").read_bytes())
+    verdict = make_verdict(peer)
+    assert verdict.last_round == 3
+    assert [(finding.participant, finding.kind) for finding in verdict.findings] == [("node 2", "rejected")]
+
+    def run_site(peers, index):
+        site = GossipPeer(nn.Linear(2, 1), peers, index)
+        if index == 0:  # its ports may be in use by now
+            peer._addresses = site._addresses
+            site = peer
+        with site:
+            site.mix()
+        return make_verdict(site).last_round
+
+    assert run_sites(run_site, 3) == [1, 1, 1]
 
 
 def test_keys_must_trust_each_peer(tmp_path):
