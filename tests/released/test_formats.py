@@ -231,7 +231,7 @@ def test_newer_models_and_their_descriptions_are_refused(tmp_path: Path, monkeyp
 
 def test_the_documentation_has_every_format() -> None:
     """The last line of each kind has the number that byzflow writes."""
-    page = (ROOT / "docs" / "formats.md").read_text(encoding="utf-8")
+    page = (ROOT / "byzflow" / "common" / "README.md").read_text(encoding="utf-8")
     table = {name: int(number) for name, number in re.findall(r"^\| `([A-Z]+)` +\| (\d+) +\|", page, re.MULTILINE)}
     assert table == {name: number for name, number in vars(formats).items() if name.isupper()}
 
@@ -248,7 +248,7 @@ def test_the_manual_has_the_formats_of_this_version() -> None:
         "models": "MODEL",
         "data schemas": "DESCRIPTION",
     }
-    page = (ROOT / "docs" / "compatibility.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "formats.md").read_text(encoding="utf-8")
     rows = re.findall(r"^\| ([\w ,]+) \| (\d+) \|", page, re.MULTILINE)
     table = {constants[kind]: int(number) for kinds, number in rows for kind in kinds.split(", ")}
     assert table == {name: number for name, number in vars(formats).items() if name.isupper()}
