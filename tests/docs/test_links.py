@@ -19,6 +19,8 @@ from tests.docs.pages import ROOT
 
 FENCED = re.compile(r"^ *```.*?^ *```$", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r'\]\(([^)\s]+)[^)]*\)|\b(?:src|href)="([^"]+)"|^\[[^\]^]+\]: +(\S+)', re.MULTILINE)
+MOVED_PAGE = "---\norphan: true\n"
+"""The start of a released page that only links to the new place of its text."""
 
 
 @cache
@@ -71,7 +73,9 @@ def test_the_first_page_links_to_each_page_in_the_order_of_the_contents() -> Non
     _, _, lists = (ROOT / "docs" / "index.md").read_text(encoding="utf-8").partition("## Guide")
     linked = re.findall(r"\]\((\w+)\.md\)", lists)
     assert linked == contents
-    assert sorted([*contents, "index"]) == sorted(page.stem for page in (ROOT / "docs").glob("*.md"))
+    pages = (ROOT / "docs").glob("*.md")
+    listed = [page.stem for page in pages if not page.read_text(encoding="utf-8").startswith(MOVED_PAGE)]
+    assert sorted([*contents, "index"]) == sorted(listed)
 
 
 def test_each_page_of_the_guide_ends_with_a_link_to_the_next() -> None:
