@@ -16,6 +16,7 @@ import pytest
 
 from tests.docs.manual import read_table_of_contents
 from tests.docs.pages import ROOT
+from tests.released.archives import PAGES, extract_archive
 
 FENCED = re.compile(r"^ *```.*?^ *```$", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r'\]\(([^)\s]+)[^)]*\)|\b(?:src|href)="([^"]+)"|^\[[^\]^]+\]: +(\S+)', re.MULTILINE)
@@ -82,3 +83,18 @@ def test_each_page_of_the_guide_ends_with_a_link_to_the_next() -> None:
     for name, following in pairwise(read_table_of_contents()["Guide"]):
         text = (ROOT / "docs" / f"{name}.md").read_text(encoding="utf-8")
         assert f"]({following}.md)" in text.rstrip().rpartition("\n\n")[2], name
+
+
+@pytest.mark.medium
+def test_the_pages_and_anchors_of_a_release_still_exist(tmp_path: Path) -> None:
+    """Bookmarks and other sites link to them. A moved section leaves its anchor beside a link to its new place."""
+    archives = list((ROOT / "tests" / "data" / "released").glob(f"*/{PAGES}"))
+    assert archives
+    for archive in archives:
+        extract_archive(archive, tmp_path / archive.parent.name)
+    lost = []
+    for released in tmp_path.glob("*/docs/*.md"):
+        page = ROOT / "docs" / released.name
+        anchors = list_anchors(page) | set(re.findall(r'<a id="([^"]+)">', page.read_text(encoding="utf-8")))
+        lost += [f"{page.name}#{anchor}" for anchor in list_anchors(released) - anchors]
+    assert not lost
