@@ -145,7 +145,7 @@ def test_a_checkpoint_without_an_exchange_resumes_with_gradients(recorded_mean_r
 
 @pytest.mark.medium
 @pytest.mark.parametrize(("aggregator", "figure"), [("mean", "loss"), ("foolsgold", "loss with foolsgold")])
-def test_the_key_that_the_manual_names_restores_the_figures(aggregator, figure, recorded_mean_results) -> None:
+def test_the_key_that_the_upgrade_notes_name_restores_the_figures(aggregator, figure, recorded_mean_results) -> None:
     assert 'federation.exchange = "gradients"' in (Path(__file__).parents[2] / "UPGRADING.md").read_text()
     words = "--set", f"aggregation.aggregator={aggregator}"
     assert train_and_read_loss(*words, "--set", "federation.exchange=gradients") == pytest.approx(
