@@ -142,7 +142,8 @@ class GossipPeer:
         self._mixer = make_mixer(self._options, len(self._addresses))
         peer = self._make_peer()
         clips_large_peers = self._f > 0 and self._options.sizes is None and is_auto_alone(self._options.aggregator)
-        self._log = PeerLog(self._file, advises_sizes=clips_large_peers)
+        is_gossip_rule = self._mixer.operator.starts_from_own
+        self._log = PeerLog(self._file, advises_sizes=clips_large_peers, checks_mixing=is_gossip_rule)
         self.finished = False
         self._thread = _NetworkThread(peer)
         try:

@@ -29,6 +29,7 @@ from byzflow.verdicts.protection import PEER
 SHORTAGE_FACTS = ("updates", "votes")
 PEER_ADVICE = {
     r", or data\.server_share in a config file|\. Or check these clients, and add them to trusted_nodes": "",
+    "on the clients, and do not send them": "at the peers, with local=",
     "Give the server": "Give each peer",
     "server_loss": "validation_loss",
 }

@@ -26,11 +26,23 @@ MAX_UNMIXED_WEIGHT = 0.1
 
 
 class PeerLog:
-    """Logs the changes of each round, and keeps it. With `advises_sizes`, it looks for peers with much more data."""
+    """Logs the changes of each round, and keeps it.
 
-    def __init__(self, file: Path | None = None, advises_sizes: bool = False, reports: Sequence[Report] = ()) -> None:
+    With `advises_sizes`, it looks for peers with much more data. With `checks_mixing`, it follows the weights of a
+    gossip rule.
+    """
+
+    def __init__(
+        self,
+        file: Path | None = None,
+        *,
+        advises_sizes: bool = False,
+        checks_mixing: bool = False,
+        reports: Sequence[Report] = (),
+    ) -> None:
         self._file = file
         self._advises_sizes = advises_sizes
+        self._checks_mixing = checks_mixing
         self._rounds = RoundLog([convert_report(report) for report in reports])
         self._norm_ratios: dict[NodeId, list[float]] = {}
         self._unmixed_rounds = 0
@@ -40,7 +52,8 @@ class PeerLog:
         report["time"] = datetime.now(UTC).isoformat(timespec="seconds")
         if self._advises_sizes and len(self._rounds.rounds) < MIN_COMPARED_ROUNDS:
             self._warn_of_large_peers(received)
-        self._check_mixing(received, report)
+        if self._checks_mixing:
+            self._check_mixing(received, report)
         for line in self._rounds.add_round(convert_report(report)):
             log.warning("%s", line)
         if self._file is not None:
@@ -54,7 +67,7 @@ class PeerLog:
         weights = report.get("weights", {})
         ignored = {received.receiver, *report.get("excluded", ())}
         others = [weights[node] for node in received.trained if node in weights and node not in ignored]
-        if not others or report.get("sizes") or sum(others) > MAX_UNMIXED_WEIGHT * sum(weights.values()):
+        if not others or sum(others) > MAX_UNMIXED_WEIGHT * sum(weights.values()):
             self._unmixed_rounds = 0
             return
         self._unmixed_rounds += 1

@@ -267,7 +267,7 @@ class Peers:
         self.mixers = [make_mixer(MixOptions(**options), 3) for _ in range(3)]
         self.states = [State(torch.zeros(200), torch.zeros(0, dtype=torch.float64))] * 3
         self.optima = torch.randn(3, 200)
-        self.log = PeerLog()
+        self.log = PeerLog(checks_mixing=True)
         self.round = 0
 
     def step_towards_optimum(self, node, start):
