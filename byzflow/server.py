@@ -30,7 +30,7 @@ from byzflow.common.name_lists import join_names
 from byzflow.common.output_files import append_bytes, prepare_rounds_file
 from byzflow.errors import ArgumentError, CheckpointError, RowsError, SpecError, sanitize_line
 from byzflow.operators import Operator
-from byzflow.registry.auto import describe_choice, replace_auto
+from byzflow.registry.auto import USE_AUTO, describe_choice, replace_auto
 from byzflow.registry.policies import RULE_KEY, read_policy
 from byzflow.registry.spec import format_stored_spec, parse
 from byzflow.verdicts.rounds import MAX_NAMES, RoundLog, convert_report
@@ -294,6 +294,8 @@ class RobustServer:
         asked = len(senders)
         if self._rule.chooses_f and asked < MIN_ASKED and not runner.round_index:
             raise RowsError(f"a minority needs at least {MIN_ASKED} senders, got {asked}: add senders")
+        if self._rule.tolerates_fifth and not runner.round_index and asked < (required := self._rule.count_required(1)):
+            raise RowsError(f"{runner.operator} needs {required} senders, got {asked}: add senders, or {USE_AUTO}")
         if self._rule.tolerates_fifth and not self._members.issuperset(senders):
             self._members = self._members.union(senders)
         known = len(runner.effects) + sum(node not in runner.effects for node in senders)

@@ -154,7 +154,7 @@ class Tolerance:
             remedy += ", or pass server_loss"
         return WARNING, (
             f"no f is given, and {count}. If {malicious} of the {members} members are, a sample has more than {f} "
-            f"with a chance of {100 * chance:.2g} %, which can ruin the model: {remedy}"
+            f"with a chance of {float(f'{100 * chance:.2g}'):g} %, which can ruin the model: {remedy}"
         )
 
     def _count_sampled_fifth(self, sampled: int, members: int, rounds: int) -> int:

@@ -32,7 +32,9 @@ def command(name: str, as_json: bool) -> None:
     from byzflow.registry.catalogue import describe_name
     from byzflow.registry.spec import parse
 
-    is_spec = ("(" in name or "|" in name) and not names_auto(name)
+    if names_auto(name):
+        name = "auto"
+    is_spec = "(" in name or "|" in name
     info = describe_name(parse(name, f=1).parts[-1].name if is_spec else name)
     places = {}
     problem = ""

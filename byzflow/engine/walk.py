@@ -73,6 +73,8 @@ class ChainMixer:
             return weights
         diagonal = lines.diagonal(0, -2, -1)
         keeps_places = np.count_nonzero(diagonal) == diagonal.size  # sooner than `all`
+        if keeps_places and not stage.permutation_equivariant:
+            keeps_places = bool((abs(diagonal) >= abs(lines[..., :n]).max(-1)).all())
         if (keeps_places and self._senders is None) or not any(knows_senders(later, extras) for later in rest):
             return weights
         sources = _find_source_rows(lines[..., :n] != 0)

@@ -179,7 +179,7 @@ def _resolve_settings(config: Config, graph: str, topology_id: str) -> dict[str,
         settings["attack inputs"] = True
     if graph != "star" and resolved.aggregator.starts_from_own and _has_training_attackers(config):
         settings["attackers follow"] = True
-    if _shuffled_senders(resolved.aggregator.parts):
+    if _shuffled_senders(resolved.aggregator.parts, config.aggregation.sample_weights):
         settings["senders follow"] = True
     others = {type(operator).__module__ for operator in operators if installed().find(operator.name).package != GROUP}
     if others:
@@ -187,11 +187,12 @@ def _resolve_settings(config: Config, graph: str, topology_id: str) -> dict[str,
     return settings
 
 
-def _shuffled_senders(stages: Sequence[Operator]) -> bool:
+def _shuffled_senders(stages: Sequence[Operator], has_sample_weights: bool) -> bool:
     from byzflow.engine.walk import knows_senders
 
     behind = dropwhile(lambda stage: stage.name != "bucketing" or getattr(stage, "s", None) != 1, stages)
-    return any(knows_senders(stage, {}) for stage in behind)
+    extras = {"sample_weights": ()} if has_sample_weights else {}
+    return any(knows_senders(stage, extras) for stage in behind)
 
 
 def _list_attack_names(config: Config) -> set[str]:

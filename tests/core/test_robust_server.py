@@ -145,6 +145,7 @@ def test_declared_sizes_weigh_the_senders():
     ("call", "error", "words"),
     [
         (lambda: byzflow.RobustServer("huber"), SpecError, "threshold"),
+        (lambda: byzflow.RobustServer("krum").aggregate(dict.fromkeys("abc", torch.ones(1))), RowsError, "5 senders"),
         (lambda: byzflow.RobustServer("fltrust"), SpecError, "update of the server"),
         (lambda: byzflow.RobustServer("median", f=1, trusted_nodes=["Graz"]), SpecError, "remove trusted_nodes"),
         (lambda: byzflow.RobustServer("median", f=1, server_loss=len), SpecError, "server_loss"),

@@ -77,7 +77,24 @@ def test_a_stage_that_loses_the_senders_warns_once(caplog):
     assert caplog.text.count("resample mixes and reorders") == 1
 
 
+def test_a_stage_that_reorders_and_mixes_in_a_little_of_all_warns(caplog):
+    class SmoothByNorm(ByNorm):
+        name = "smooth_by_norm"
+        permutation_equivariant = False
+
+        def weights(self, gram):
+            return 0.99 * super().weights(gram) + 0.01 / gram.n
+
+    run_server(SmoothByNorm() >> Strikes(f=1))
+    assert "smooth_by_norm mixes and reorders" in caplog.text
+
+
 @pytest.mark.parametrize(("rest", "was_wrong"), [("momentum | median", True), ("centered_clipping(tau=1)", False)])
 def test_a_sweep_repeats_the_runs_with_the_wrong_state(rest, was_wrong):
     config = parse_config({"aggregation": {"aggregator": f"bucketing(s=1) | {rest}"}}, "file")
     assert bool(compute_outdated_ids(config)) == was_wrong
+
+
+def test_sweeps_repeat_the_runs_whose_sample_weights_were_shuffled():
+    stages = byzflow.parse("bucketing(s=1) | mean").parts
+    assert [_shuffled_senders(stages, has_weights) for has_weights in (False, True)] == [False, True]

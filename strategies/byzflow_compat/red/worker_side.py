@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import pickle
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from inspect import getattr_static, isroutine
@@ -76,7 +77,7 @@ class NodeHost:
         """Return the result of the node's program, or only its metrics if that cannot leave the worker."""
         result = await self.call("_train", (), kwargs)
         try:
-            pickle_whole(result)
+            pickle.loads(pickle_whole(result))  # these are this worker's own bytes
         except Exception as error:
             getLogger("byzflow").warning("node %s: the result of train cannot be sent: %s", self._node.id, error)
             return dict(self._node.metrics)
