@@ -1,6 +1,6 @@
 """The number of each format in which byzflow stores something, and the check of the numbers in files.
 
-docs/formats.md has the history of each format, and the rule for the next number.
+README.md in this folder describes each format, and CONTRIBUTING.md has the rule for the next number.
 """
 
 from contextlib import suppress
