@@ -96,5 +96,6 @@ def test_a_sweep_repeats_the_runs_with_the_wrong_state(rest, was_wrong):
 
 
 def test_sweeps_repeat_the_runs_whose_sample_weights_were_shuffled():
-    stages = byzflow.parse("bucketing(s=1) | mean").parts
-    assert [_shuffled_senders(stages, has_weights) for has_weights in (False, True)] == [False, True]
+    for has_weights in False, True:
+        aggregation = {"aggregator": "bucketing(s=1) | mean", "sample_weights": has_weights}
+        assert bool(compute_outdated_ids(parse_config({"aggregation": aggregation}, "file"))) == has_weights
