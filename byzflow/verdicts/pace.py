@@ -23,6 +23,7 @@ MIN_MISSED_ROUNDS = 4
 MIN_MISSED_SHARE = 0.8  # a slow site still counts now and then, if a round lacks other replies
 GRACE_MARGIN = 1.05
 GRACE_REMEDY = "In the Message API, Robust(..., grace=SECONDS) ends a step without the slowest fifth of the clients."
+GRACE_LIMIT = "Despite grace, a step needs its validators, 2f + 1 usable replies, and all but a fifth or f."
 PEER_REMEDY = "Take fewer steps between two mixes there. A lower timeout goes on without it, and loses its data."
 
 
@@ -30,6 +31,7 @@ class StepTimes:
     """The time that each client has cost a run, and the clients that `grace` keeps leaving behind."""
 
     def __init__(self) -> None:
+        self.has_grace = False
         self._started = math.inf
         self._seconds = 0.0
         self._delays: dict[int, float] = {}
@@ -74,6 +76,8 @@ class StepTimes:
         if is_minority and sum(delays.values()) > max(self._seconds / 2, min_delay_s):
             basis["delays"] = delays
             basis["seconds"] = round(self._seconds, 1)
+            if self.has_grace:
+                basis["has_grace"] = True
         for node in filter(self._is_slow, sorted(self._reported)):
             needs = [self._estimate_grace(step, seconds) for step, seconds in self._late_seconds[node].items()]
             basis.setdefault("slow", {})[str(node)] = max(needs, default=[])
@@ -96,7 +100,8 @@ def describe_stragglers(rounds: Sequence[Round]) -> dict[str, str]:
     if delays := basis.get("delays"):
         nodes = join_names((name_node(node, names.get(node)) for node in delays), MAX_NAMES)
         lost = f"{_format_duration(sum(delays.values()))} of the run's {_format_duration(basis.get('seconds', 0))}"
-        remedy = PEER_REMEDY if basis.get("host") == PEER else GRACE_REMEDY
+        flower_remedy = GRACE_LIMIT if basis.get("has_grace") else GRACE_REMEDY
+        remedy = PEER_REMEDY if basis.get("host") == PEER else flower_remedy
         texts["delays"] = f"Waiting for {nodes} took {lost}. {remedy}"
     sites = []
     for node, times in basis.get("slow", {}).items():

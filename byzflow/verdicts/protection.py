@@ -52,6 +52,8 @@ class Basis(TypedDict, total=False):
     delays: dict[str, float]
     seconds: float
     """If a few clients or peers have cost most of the run's time so far: the seconds of each, and those of the run."""
+    has_grace: bool
+    """Whether these delays arose despite `grace`."""
     slow: dict[str, list[float]]
     """For each client that `grace` keeps leaving behind: the `grace` that it needs and its usual seconds, or []."""
 

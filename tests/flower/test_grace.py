@@ -11,6 +11,7 @@ from flwr.app import Error, Message
 from flwr.server.strategy import FedAvg as OlderFedAvg
 from flwr.serverapp.strategy import DifferentialPrivacyClientSideFixedClipping, FedAdam, FedAvg
 
+from benchmarks.accuracy.clock_grid import ClockGrid
 from byzflow import make_verdict
 from byzflow.errors import ArgumentError, SpecError
 from byzflow_flower import AttackedGrid, ClientLoss, Robust, legacy
@@ -20,6 +21,7 @@ from tests.flower.timed_runs import (
     ROUND_S,
     TIMEOUT_S,
     USUAL_S,
+    DecodingGrid,
     OuterWrapper,
     OwnLoop,
     answer_honestly,
@@ -136,13 +138,51 @@ def test_it_works_with_an_own_loop_and_with_simulated_attackers():
 
 
 @pytest.mark.medium
-def test_no_validation_waits_for_a_busy_validator():
+def test_no_validation_waits_for_a_hung_validator():
     grid = make_clock_grid({10: lambda step, now: math.inf if now > 5 else 3}, 10)
     strategy = Robust(FedAvg(fraction_train=0.5), "auto", f=1, server_loss=ClientLoss([10, 11], timeout=9), grace=1)
-    run_on_clock(strategy, grid, timeout=3600)
-    assert grid.now < 3600
-    assert sum(node == 10 for _, node, _ in grid.sent) <= 4
+    run_on_clock(strategy, grid, timeout=600)
+    assert 2 * 600 < grid.now < 3 * 600
     assert all("loss" in audit.basis for audit in strategy.audit)
+
+
+@pytest.mark.medium
+def test_fast_clients_cannot_push_a_validator_out(caplog):
+    strategy = Robust(FedAvg(), "auto", f=2, server_loss=ClientLoss([10]), grace=GRACE_S)
+    run_on_clock(strategy, make_clock_grid({10: 40, 11: math.inf, 18: 1, 19: 1}, 10), 2)
+    assert count_updates(strategy) == [9, 9]
+    assert not any("ClientLoss" in line for line in list_warnings(caplog))
+
+
+@pytest.mark.medium
+def test_each_batch_of_an_own_loop_has_the_whole_timeout(caplog):
+    class BatchLoop(OwnLoop):
+        def exchange(self, grid, messages, timeout):
+            return [reply for message in messages for reply in grid.send_and_receive([message], timeout=timeout)]
+
+    strategy = Robust(BatchLoop(), grace=GRACE_S)
+    run_on_clock(strategy, make_clock_grid(), 2, timeout=30)
+    assert count_updates(strategy) == [5, 5]
+    assert sum("in one call" in line for line in list_warnings(caplog)) == 1
+
+
+@pytest.mark.medium
+def test_the_verdict_does_not_advise_a_grace_that_is_set(tmp_path):
+    strategy = Robust(FedAvg(), grace=GRACE_S, audit_file=tmp_path / "audit.jsonl")
+    run_on_clock(strategy, make_clock_grid({10: 90, 11: 90}), 2)
+    for source in strategy, tmp_path / "audit.jsonl":
+        assert "Despite grace" in make_verdict(source).training["delays"]
+        assert "grace=SECONDS" not in str(make_verdict(source))
+
+
+def test_a_grid_with_its_own_sending_is_refused():
+    class PullingGrid(ClockGrid):
+        def pull_messages(self, message_ids):
+            return super().pull_messages(message_ids)
+
+    with pytest.raises(SpecError, match=r"grace.*send_and_receive of DecodingGrid"):
+        run_on_clock(Robust(FedAvg(), grace=1), make_clock_grid(kind=DecodingGrid))
+    run_on_clock(Robust(FedAvg(), grace=1), make_clock_grid(kind=PullingGrid), 1)
 
 
 @pytest.mark.medium

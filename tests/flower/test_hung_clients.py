@@ -2,6 +2,7 @@
 
 import math
 import pickle
+import random
 
 import numpy as np
 import pytest
@@ -20,6 +21,7 @@ from tests.flower.timed_runs import (
     ROUND_S,
     TIMEOUT_S,
     USUAL_S,
+    DecodingGrid,
     OuterWrapper,
     OwnLoop,
     answer_honestly,
@@ -89,6 +91,43 @@ def test_rounds_wait_while_half_of_the_nodes_are_silent():
 
 
 @pytest.mark.medium
+@pytest.mark.parametrize("timeouts", [2, 3, 4])
+def test_no_node_is_hung_after_an_outage_of_a_sampled_run(timeouts):
+    random.seed(1)
+    strategy = Robust(FedAvg(fraction_train=0.3, fraction_evaluate=0.0))
+    grid = make_clock_grid(dict.fromkeys(range(10, 30), lose_until(timeouts * TIMEOUT_S)), 20)
+    run_on_clock(strategy, grid, timeouts + 4)
+    assert count_updates(strategy) == [0] * timeouts + [6] * 4
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("hung", [[10], [10, 11]])
+def test_a_hung_minority_that_is_half_of_a_sample_costs_two_timeouts(hung):
+    class FixedSample(FedAvg):
+        def configure_train(self, *args):
+            messages = super().configure_train(*args)
+            return [message for message in messages if message.metadata.dst_node_id > 11]
+
+        def configure_evaluate(self, *args):
+            messages = super().configure_evaluate(*args)
+            return [message for message in messages if message.metadata.dst_node_id < 10 + 2 * len(hung)]
+
+    grid = make_clock_grid(dict.fromkeys(hung, lose_until(math.inf)), 10)
+    run_on_clock(Robust(FixedSample()), grid, 4)
+    assert 2 * TIMEOUT_S < grid.now < 3 * TIMEOUT_S
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("owner", ["class", "instance"])
+def test_no_probe_bypasses_the_sending_of_an_app(owner):
+    grid = make_clock_grid({10: math.inf}, kind=DecodingGrid if owner == "class" else ClockGrid)
+    if owner == "instance":
+        grid.send_and_receive = grid.send_and_receive
+    run_on_clock(Robust(FedAvg()), grid, 2)
+    assert grid.now == 4 * TIMEOUT_S
+
+
+@pytest.mark.medium
 @pytest.mark.parametrize("case", ["own timeout", "own loop", "outer wrapper", "single rounds", "sampled", "validator"])
 def test_other_apps_lose_two_timeouts_too(case):
     grid = make_clock_grid({10: lambda step, now: math.inf if now > 5 else 3}, count=10)
@@ -113,6 +152,9 @@ def test_other_apps_lose_two_timeouts_too(case):
 @pytest.mark.parametrize("push", [None, lambda messages: []])
 def test_a_grid_that_cannot_push_waits_as_before(push):
     class SendingGrid(ClockGrid):
+        push_messages = ClockGrid.push_messages
+        pull_messages = ClockGrid.pull_messages
+
         def send_and_receive(self, messages, *, timeout):
             self.push_messages = super().push_messages
             replies = super().send_and_receive(messages, timeout=timeout)

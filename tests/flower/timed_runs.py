@@ -30,6 +30,13 @@ class OuterWrapper(FedAvg):
             setattr(self, name, getattr(strategy, name))
 
 
+class DecodingGrid(ClockGrid):
+    """Stands for a grid that works on messages in `send_and_receive` alone."""
+
+    def send_and_receive(self, messages, *, timeout=None):
+        return super().send_and_receive(messages, timeout=timeout)
+
+
 def answer_honestly(message):
     (weights,) = message.content["arrays"].to_numpy_ndarrays()
     content = RecordDict(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import ExitStack
 from logging import getLogger
 from numbers import Real
@@ -17,7 +17,14 @@ from byzflow import Operator
 from byzflow.aggregation.participation import count_required_participants
 from byzflow.errors import ArgumentError, SpecError
 from byzflow_flower.robust.privacy import find_privacy_wrappers
-from byzflow_flower.robust.stragglers import Step, Stragglers, intercept_method, is_local_grid, unwrap_grid
+from byzflow_flower.robust.stragglers import (
+    Step,
+    Stragglers,
+    intercept_method,
+    is_local_grid,
+    overrides_sending,
+    unwrap_grid,
+)
 from byzflow_flower.robust.waiting import POLL_SECONDS
 from byzflow_flower.robust.wrapping import is_older_api
 
@@ -49,6 +56,7 @@ class Grace:
         self.seconds = seconds
         self.grid: Any = None
         self._needed = 0
+        self._validators: set[int] = set()
         self._warned: set[str] = set()
         self._pauses: dict[str, tuple[float, float]] = {}  # by step: when a node that gets free would be late again
         self._attachments = ExitStack()
@@ -57,17 +65,26 @@ class Grace:
         return Grace, (self.seconds,)  # a grid cannot be copied
 
     def attach(self, grid: Any, stragglers: Stragglers, is_usable: Callable[[str, Message], bool]) -> None:
-        """End the steps on this grid early, until `close`. Raises SpecError for a `LocalGrid`."""
+        """End the steps on this grid early, until `close`. Raises SpecError for a grid that cannot."""
         grid = unwrap_grid(grid)
         if is_local_grid(grid):
             raise SpecError("grace cannot end a step of a LocalGrid, which waits for each client: remove grace there")
+        if overrides_sending(grid):
+            raise SpecError(
+                f"grace would bypass the send_and_receive of {type(grid).__name__}: "
+                "override push_messages and pull_messages instead, or remove grace"
+            )
 
         def exchange(send: Callable[..., Any], messages: Iterable[Message], *, timeout: float | None = None) -> Any:
             messages = list(messages)
             step = stragglers.step
             if step is None or not _list_types(messages) <= _list_types(step.messages):
                 return send(messages, timeout=timeout)
-            step.has_grace = True
+            if len(messages) < min(self._needed, len(step.messages)) and "batches" not in self._warned:
+                self._warned.add("batches")
+                text = "%s: despite grace, a batch of %d messages waits for all: send the step's %d in one call"
+                logger.warning(text, step.name, len(messages), len(step.messages))
+            step.has_grace = stragglers.times.has_grace = True
             stragglers.timeout = math.inf if timeout is None else timeout
             try:
                 return self._collect_replies(stragglers, step, messages, is_usable)
@@ -82,10 +99,11 @@ class Grace:
         self._attachments.close()
         self.grid = None
 
-    def begin_step(self, name: str, asked: int, operator: Operator, f: int) -> None:
-        """Set the number of usable replies that a step needs. Raises SpecError outside `start`."""
+    def begin_step(self, name: str, asked: int, operator: Operator, f: int, validators: Collection[int]) -> None:
+        """Set the replies that a step needs. Raises SpecError outside `start`."""
         if self.grid is None:
             raise SpecError(NEEDS_LOOP)
+        self._validators = set(validators)  # one that is left behind would be too busy to validate
         minimum = 2 * f + 1
         if name == "train":
             minimum = max(minimum, count_required_participants(operator, f))
@@ -101,6 +119,7 @@ class Grace:
         """Send each message once its node is free, and return the replies that are in time."""
         replies: list[Message] = []
         usable: set[int] = set()
+        started = time.monotonic()
         seconds = 0.0
         end = stragglers.timeout
         pause_start, pause_end = self._pauses.get(step.name, (0.0, 0.0))
@@ -110,8 +129,12 @@ class Grace:
             stragglers.record_replies(step, arrived)
             replies += arrived
             usable |= {reply.metadata.src_node_id for reply in arrived if is_usable(step.name, reply)}
-            if quorum_s is None and len(usable) >= self._needed:
-                quorum_s = time.monotonic() - step.started
+            if (
+                quorum_s is None
+                and len(usable) >= self._needed
+                and not self._awaits_validator(stragglers, step, unsent)
+            ):
+                quorum_s = time.monotonic() - started
                 end = min(end, quorum_s + self.seconds)
                 unsent = []
             if seconds < end and not pause_start < seconds <= pause_end:
@@ -123,13 +146,18 @@ class Grace:
             if seconds >= end or not (unsent or is_waiting):
                 break
             time.sleep(POLL_SECONDS)
-            seconds = time.monotonic() - step.started
+            seconds = time.monotonic() - started
         if quorum_s is not None:
-            self._pauses[step.name] = max(0.0, end - median(step.arrivals.values())), end
+            usual_s = median(step.arrivals.values()) - (started - step.started)
+            self._pauses[step.name] = max(0.0, end - usual_s), end
             for node in stragglers.times.add_quorum(step.name, quorum_s, step.arrivals, step.list_missing()):
                 text = "train: grace=%g keeps leaving %s behind, so the model lacks its data and its own classes"
                 logger.warning(text, self.seconds, stragglers.format_nodes([node]))
         return replies
+
+    def _awaits_validator(self, stragglers: Stragglers, step: Step, unsent: list[Message]) -> bool:
+        owing = {request.node for key, request in stragglers.requests.items() if key in step.pushed_ids}
+        return not self._validators.isdisjoint(owing.union(message.metadata.dst_node_id for message in unsent))
 
 
 def _list_types(messages: Iterable[Message]) -> set[str]:

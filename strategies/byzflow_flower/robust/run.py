@@ -71,7 +71,8 @@ class RobustRun:
             f = self.aggregator.f
             if asked and not self.trail.training and step == "evaluate":  # a resumed run begins with it
                 f = settings.rule.choose_f(asked, max(asked, self.nodes.num_members), self.rounds) or settings.f
-            self.grace.begin_step(step, asked, settings.operator, f)
+            validators = self.aggregator.validators
+            self.grace.begin_step(step, asked, settings.operator, f, validators.settings.nodes if validators else ())
             grid = self.grace.grid
         self.stragglers.names = self.trail.names
         return self.stragglers.begin_step(step, messages, unwrap_grid(grid), members)

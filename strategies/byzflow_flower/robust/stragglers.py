@@ -65,6 +65,21 @@ def is_local_grid(grid: Any) -> bool:
     return hasattr(grid, "_deliver_to_workers") or choose_patience(grid) == 0
 
 
+class _Interception(partial[Any]):
+    """A method that `intercept_method` has replaced, and not the app."""
+
+
+def overrides_sending(grid: Any) -> bool:
+    """Return whether the app has its own `send_and_receive`, which `push_messages` and `pull_messages` would bypass."""
+    own = [name for name, value in getattr(grid, "__dict__", {}).items() if not isinstance(value, _Interception)]
+    unseen = {"push_messages", "pull_messages"}
+    for names in own, *map(vars, type(grid).__mro__):
+        unseen.difference_update(names)
+        if "send_and_receive" in names:
+            return bool(unseen)
+    return False
+
+
 def intercept_method(grid: Any, name: str, function: Callable[..., Any], until: ExitStack) -> bool:
     """Let calls of a grid's method go to `function(method, ...)`. The grid keeps its identity and its class.
 
@@ -72,7 +87,7 @@ def intercept_method(grid: Any, name: str, function: Callable[..., Any], until: 
     """
     if not hasattr(grid, name) or name in getattr(grid, "__dict__", [name]):
         return False
-    vars(grid)[name] = partial(function, getattr(grid, name))
+    vars(grid)[name] = _Interception(function, getattr(grid, name))
     until.callback(vars(grid).pop, name, None)
     return True
 
@@ -89,6 +104,8 @@ class Stragglers:
         self.requests: dict[str, Request] = {}  # by message id
         self._grid: Any = None
         self._timeouts = Counter[int]()
+        self._outage_timeouts = Counter[int]()  # of steps that half missed: void once one of these nodes answers
+        self._is_outage = False
         self._last_heard: dict[int, float] = {}
         self._watch = ExitStack()
 
@@ -104,6 +121,7 @@ class Stragglers:
             self._grid = grid
             self.requests.clear()
             self._timeouts.clear()
+            self._outage_timeouts.clear()
         hung = self._probe_hung_nodes(name, messages, members)
         if hung - self.hung:
             text = "configure_%s: no step waits for %s until it answers: it has sent nothing during %d timeouts of %g s"
@@ -127,6 +145,7 @@ class Stragglers:
         seconds = time.monotonic() - step.started
         arrivals = {node: arrival for node, arrival in step.arrivals.items() if arrival < limit}
         self.times.add_step(step.started, seconds, arrivals, missing)
+        self._is_outage = False
         if seconds < limit:  # a reply that was lost at once has cost nothing
             return
         for message in step.messages:
@@ -134,8 +153,11 @@ class Stragglers:
             if node in missing and message.metadata.message_id:
                 self.requests.setdefault(message.metadata.message_id, Request(node, step.name, step.started))
         owing = {request.node for request in self.requests.values()}  # a late reply of others would go unnoticed
-        silent = [node for node in missing if self._last_heard.get(node, -math.inf) <= step.started]
-        self._timeouts.update(owing.intersection(silent))
+        silent = owing & {node for node in missing if self._last_heard.get(node, -math.inf) <= step.started}
+        self._timeouts.update(silent)
+        if len(silent) > 1 and 2 * len(silent) >= len(step.messages):
+            self._outage_timeouts.update(silent)
+            self._is_outage = any(self._timeouts[node] < HUNG_TIMEOUTS for node in silent)  # it reaches further nodes
 
     def close(self) -> None:
         """Stop watching the grid."""
@@ -179,11 +201,12 @@ class Stragglers:
 
     def _probe_hung_nodes(self, step: str, messages: Sequence[Message], members: Collection[int]) -> set[int]:
         """Return the hung nodes, and send each its message once per timeout. In an outage, none counts as hung."""
-        if not any(self._timeouts[node] >= HUNG_TIMEOUTS for node in members):
+        if not any(self._timeouts[node] >= HUNG_TIMEOUTS for node in members) or overrides_sending(self._grid):
             return set()
         try:
             self.pull_replies()
-            hung = {node for node in members if self._timeouts[node] >= HUNG_TIMEOUTS}
+            timeouts = self._timeouts - self._outage_timeouts if self._is_outage else self._timeouts
+            hung = {node for node in members if timeouts[node] >= HUNG_TIMEOUTS}
             if 2 * len(hung) >= len(members):
                 return set()
             idle = hung - self.find_busy_nodes()
@@ -217,6 +240,9 @@ class Stragglers:
 
     def _record_answers(self, nodes: set[int], sent: float) -> None:
         """Record that nodes have answered messages of the time `sent`. Their earlier ones are lost, or done."""
+        if not nodes.isdisjoint(self._outage_timeouts):
+            self._timeouts -= self._outage_timeouts
+            self._outage_timeouts.clear()
         for node in nodes:
             self._timeouts.pop(node, None)
             self._last_heard[node] = time.monotonic()
