@@ -57,7 +57,6 @@ class AsyncContext(CatchUpContext):
 
     def start_at(self, round: int) -> None:
         self.usual_weights = {}
-        self._weightless: list[NodeId] = []
         self._model_round = round  # the progress of the run that this node's model reflects
         self._caught_up_model: Tensor | None = None  # in this round
         self._lent_model: Any = None  # which the program has read in this round
@@ -203,19 +202,17 @@ class AsyncContext(CatchUpContext):
         """Update the evidence as seen from before the catch-up. From their own median, honest models point apart."""
         if self._step is None or not self._step.skipped_rounds:
             return
-        round_start = self._round_start
-        self._round_start = t, self._step.start
-        await self._mix(aggregator, t, self._select_comparable(aggregator, heard, keeps_suspects=True), self._step.end)
-        self._round_start = round_start
+        comparable = self._select_comparable(aggregator, heard, keeps_suspects=True)
+        await self._mix(aggregator, t, comparable, self._step.end, start=self._step.start)
 
     async def _mix_stale_models(self, aggregator: NodeAggregator, t: int, heard: Heard, first: Outcome) -> Outcome:
         """Return the outcome of the new models, mixed with the stale ones. The new ones only set the clipping here."""
         stale = [node for node in heard.values if node in heard.ages]
         if not stale or first.value is None:
             return first
-        self._weightless = [node for node in heard.values if node not in stale]
-        second = await self._mix(_forget_state(aggregator), t, heard, first.value)
-        self._weightless = []
+        new = [node for node in heard.values if node not in stale]
+        mixing_weights = {**self._compute_mixing_weights(t, heard), **dict.fromkeys(new, 0.0)}
+        second = await self._mix(_forget_state(aggregator), t, heard, first.value, weights=mixing_weights)
         if second.value is None:
             return first
         weights = {node: weight * second.weights.get(self.id, 1.0) for node, weight in first.weights.items()}
@@ -223,18 +220,6 @@ class AsyncContext(CatchUpContext):
         self.usual_weights |= stale_weights  # being clipped is usual for them
         rejected = {**first.rejected, **second.rejected}
         return replace(second, weights=weights | stale_weights, rejected=rejected, votes=0)
-
-    async def _mix(self, aggregator: NodeAggregator, t: int, heard: Heard, own: Any) -> Outcome:
-        """Return the outcome of an aggregation, without reporting it."""
-        events: list[NodeEvent] = []
-        tell = self.tell
-        self.tell = events.append
-        try:
-            await self._aggregate_with(aggregator, t, heard, own, stage="")
-        finally:
-            self.tell = tell
-        assert events[-1].outcome is not None
-        return events[-1].outcome
 
     def _compute_mixing_weights(self, t: int, heard: Heard) -> Mapping[NodeId, float]:
         """Divide each weight by 1 + age, but by the number of stale models at most.
@@ -245,7 +230,7 @@ class AsyncContext(CatchUpContext):
         stale = [node for node in heard.ages if node in heard.values and node in weights]
         for node in stale:
             weights[node] /= min(1 + heard.ages[node], len(stale))
-        return weights | dict.fromkeys(self._weightless, 0.0)
+        return weights
 
     def _list_bridges(self, heard: Heard) -> Collection[NodeId]:
         """Treat stale models as bridges, which are clipped, but lose no weight for their distance."""

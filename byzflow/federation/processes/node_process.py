@@ -300,14 +300,6 @@ class CatchUpContext(NodeContext):
         aggregator = NodeAggregator(adapt_to_no_own_row(usual.operator, usual.f), usual.f, "none")
         return await self._aggregate_with(aggregator, t, heard, None, stage)
 
-    async def _aggregate_with(self, aggregator: NodeAggregator, t: int, heard: Heard, own: Any, stage: str) -> Any:
-        usual = self.aggregator
-        self.aggregator = aggregator
-        try:
-            return await super().aggregate(t, heard, own, stage)
-        finally:
-            self.aggregator = usual
-
     def _list_excluded(self, nodes: Collection[NodeId]) -> Collection[NodeId]:
         return () if self.aggregator is None else self.aggregator.list_exclusions(nodes)
 

@@ -273,43 +273,54 @@ class NodeContext:
         aggregator = self.stages.get(stage, self.aggregator)
         if aggregator is None:
             raise FederationError(f"node {self.id} has no aggregator")
+        return await self._aggregate_with(aggregator, t, heard, own, stage)
+
+    async def _aggregate_with(self, aggregator: NodeAggregator, t: int, heard: Heard, own: Any, stage: str) -> Any:
         if own is None and aggregator.operator.starts_from_own and is_training_attacker(self.participant):
             aggregator = NodeAggregator(resolve_aggregator("median", 0), neutral="none")  # so that its model follows
-        aggregator.audit = self.audits(t)
-        aggregator.round_index = t
         key = (f"aggregated {stage}", t)
         if key in self._results:  # the aggregator's memory contains this round already
             return self._extract_aggregate(self._results[key])
-        if aggregator.neutral == "own" and not self.participant.byzantine and not is_valid_vector(own, None):
-            own = await self.model()
-        if aggregator.needs_layers and aggregator.layers is None:
-            has_layers = has_method(self.participant.node, "describe_layers")
-            aggregator.layers = (await self._call_node("describe_layers") if has_layers else None) or self.run.layers
-        own_row = None if own is None else (self.id, own)
-        weights = self._compute_mixing_weights(t, heard) if self.run.centre is None else None
-        if weights is not None and takes_bridges(aggregator.operator):
-            aggregator.bridges = self._list_bridges(heard)
-        losses = await self._compute_losses(heard, own) if "losses" in aggregator.operator.accepts else None
-        needs_server = self.run.server_trains or aggregator.operator.needs_server_update
-        server = await self.train(t) if needs_server else None
-        start = None
-        if takes_round_start(aggregator.operator) and own is not None:
-            start = self._round_start[1] if self._round_start[0] == t else await self._read_model()
-            if self.run.is_sparse(t):
-                aggregator.measure_lag(heard.values, own, start)
-        if needs_server and server is None:
-            problem = "the server made no update of its own"
-            outcome = Outcome(None, str(aggregator.operator), missing=heard.missing, problem=problem)
-        elif self.pool is None:
-            outcome = aggregator.aggregate(heard, own_row, weights, losses, server, start)
-        else:
-            outcome = await aggregator.aggregate_on_pool(self.pool, heard, own_row, weights, losses, server, start)
+        outcome = await self._mix(aggregator, t, heard, own)
         if self.again:
             self._results[key] = outcome
         if self.ledger is not None and outcome.record is not None:
             self.ledger.record(t, **outcome.record)
         self.tell(NodeEvent(self.id, t, outcome, heard=heard, stage=stage))
         return self._extract_aggregate(outcome)
+
+    async def _mix(
+        self, aggregator: NodeAggregator, t: int, heard: Heard, own: Any, start: Any = None, weights: Any = None
+    ) -> Outcome:
+        """Return an outcome without reporting it. `start` and `weights` replace the round's first model and weights."""
+        aggregator.audit = self.audits(t)
+        aggregator.round_index = t
+        if aggregator.neutral == "own" and not self.participant.byzantine and not is_valid_vector(own, None):
+            own = await self.model()
+        if aggregator.needs_layers and aggregator.layers is None:
+            has_layers = has_method(self.participant.node, "describe_layers")
+            aggregator.layers = (await self._call_node("describe_layers") if has_layers else None) or self.run.layers
+        own_row = None if own is None else (self.id, own)
+        if weights is None and self.run.centre is None:
+            weights = self._compute_mixing_weights(t, heard)
+        if weights is not None and takes_bridges(aggregator.operator):
+            aggregator.bridges = self._list_bridges(heard)
+        losses = await self._compute_losses(heard, own) if "losses" in aggregator.operator.accepts else None
+        needs_server = self.run.server_trains or aggregator.operator.needs_server_update
+        server = await self.train(t) if needs_server else None
+        if takes_round_start(aggregator.operator) and own is not None:
+            if start is None:
+                start = self._round_start[1] if self._round_start[0] == t else await self._read_model()
+            if self.run.is_sparse(t):
+                aggregator.measure_lag(heard.values, own, start)
+        else:
+            start = None
+        if needs_server and server is None:
+            problem = "the server made no update of its own"
+            return Outcome(None, str(aggregator.operator), missing=heard.missing, problem=problem)
+        if self.pool is None:
+            return aggregator.aggregate(heard, own_row, weights, losses, server, start)
+        return await aggregator.aggregate_on_pool(self.pool, heard, own_row, weights, losses, server, start)
 
     async def apply(self, step: Any, t: int) -> None:
         """Take the round's step, a flat vector (d,) that all nodes get; None changes nothing.
