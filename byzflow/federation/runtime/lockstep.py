@@ -20,14 +20,14 @@ from byzflow.federation.round_report import Ledgers
 from byzflow.federation.rounds.node_context import NodeContext, NodeEvent, set_scheduled_lr
 from byzflow.federation.runtime.lifecycle import Lifecycle
 from byzflow.federation.runtime.lockstep_batches import aggregate_in_batches, choose_batch_size, compute_attacks
-from byzflow.federation.runtime.lockstep_context import TURN, Exchange, SteppedContext
+from byzflow.federation.runtime.lockstep_context import TURN, Exchange, Step, SteppedContext
 from byzflow.federation.runtime.members import Member
 from byzflow.federation.runtime.supervision import Supervision
 from byzflow.peers.network.messages import Heard, NodeId
 from byzflow.topology.topology import Topology
 
 STEP_ORDER = ("begin", "turn", "aggregate", "attack", "recv")  # attacks wait for all that honest nodes send
-Waiting = dict[tuple[Any, ...], list[SteppedContext]]
+Waiting = dict[Step, list[SteppedContext]]
 
 
 class Lockstep(Lifecycle):
@@ -110,25 +110,25 @@ class Lockstep(Lifecycle):
                 context.program.close()
         self._idle = []
         while waiting and self.fault is None and not self.ended:
-            step = min(waiting, key=lambda step: STEP_ORDER.index(step[0]))
-            if step[0] == "recv":
+            step = min(waiting, key=lambda step: STEP_ORDER.index(step.name))
+            if step.name == "recv":
                 contexts, outcomes = await self._deliver_messages(waiting)
             else:
                 contexts = waiting.pop(step)
-                if step[0] == "aggregate" and len(contexts) > (size := choose_batch_size(contexts)):
+                if step.name == "aggregate" and len(contexts) > (size := choose_batch_size(contexts)):
                     waiting[step] = later = contexts
                     contexts = later[:size]
                     del later[:size]
                 outcomes = [None] * len(contexts)
-            if step[0] == "turn":
+            if step.name == "turn":
                 contexts, outcomes = self._begin_round(contexts, number)
                 if self._state.run.lr is not None:
                     for context in contexts:
                         await set_scheduled_lr(context)
-            elif step[0] == "aggregate":
-                outcomes = await self._aggregate_all(contexts, *step[1:])
-            elif step[0] == "attack":
-                outcomes = await compute_attacks(contexts, *step[1:])
+            elif step.name == "aggregate":
+                outcomes = await self._aggregate_all(contexts, step.round, step.stage)
+            elif step.name == "attack":
+                outcomes = await compute_attacks(contexts, step.type, step.round)
             await self._resume_programs(contexts, outcomes, waiting)
             await asyncio.sleep(0)  # lets another task stop the run
         self._idle += [context for contexts in waiting.values() for context in contexts]
@@ -168,7 +168,7 @@ class Lockstep(Lifecycle):
         """Return the nodes whose messages are complete, and these messages. All nodes wait for messages here."""
         for is_last_chance in (False, True):
             for step, contexts in waiting.items():
-                exchange = self.get_exchange(*step[1:])
+                exchange = self.get_exchange(step.type, step.round)
                 ready, heard, pending = list[SteppedContext](), list[Heard](), list[SteppedContext]()
                 for context in contexts:
                     try:
@@ -203,8 +203,7 @@ class Lockstep(Lifecycle):
             results = aggregate_in_batches(operator, exchange, contexts, t)
         for k, context in enumerate(contexts):
             if k not in results:
-                heard, own = context.arguments
-                results[k] = await NodeContext.aggregate(context, t, heard, own, stage)
+                results[k] = await NodeContext.aggregate(context, t, context.to_aggregate, context.own_vector, stage)
         return [results[k] for k in range(len(contexts))]
 
 

@@ -106,7 +106,7 @@ async def compute_attacks(contexts: Sequence[SteppedContext], type: str, t: int)
         node = context.participant.node
         audiences: Audiences = ()
         if node.__class__ is AttackNode and node.learner is None and context.participant.knowledge == "omniscient":
-            audiences = await context.attacker.group_receivers(context.arguments[0], t)
+            audiences = await context.attacker.group_receivers(context.partners, t)
         for _, audience in audiences:
             if (node.attack, audience) not in computed:
                 computed[node.attack, audience] = None
@@ -187,13 +187,14 @@ def _group_batchable_nodes(
     for k, context in enumerate(contexts):
         if context.id in bridges:
             continue
-        (heard, own), slots, byzantine = context.arguments, context.slots, context.participant.byzantine
-        is_unchanged = heard is context.heard and context.exchange is exchange
-        is_batchable = is_unchanged and (byzantine or own is exchange.vectors[slots[0]])
+        slots = context.slots
+        byzantine = context.participant.byzantine
+        is_unchanged = context.to_aggregate is context.heard and context.exchange is exchange
+        is_batchable = is_unchanged and (byzantine or context.own_vector is exchange.vectors[slots[0]])
         if starts and starts[k] is None and not byzantine:
             continue
         if is_batchable and not (invalid and invalid & set(slots[byzantine:])):
-            groups[len(slots), len(heard.missing), byzantine].append(k)
+            groups[len(slots), len(context.heard.missing), byzantine].append(k)
     return groups
 
 
@@ -252,7 +253,7 @@ def _screen_batch(
         aggregator.round_index = context.round
         state = {name: part.split_table(after[name][k, : len(senders)]) for name, part in declared.items()}
         if is_sparse and ROUND_START in extras:
-            aggregator.measure_lag(context.heard.values, context.arguments[1], extras[ROUND_START][k])
+            aggregator.measure_lag(context.heard.values, context.own_vector, extras[ROUND_START][k])
         aggregator.store_state(state, senders)
         findings = aggregator.judge_nodes([*senders, *context.heard.failed])
         if totals.suspects is not None:
@@ -293,7 +294,7 @@ def _stack_rows(rows: Sequence[Sequence[float]], dtype: type[np.number[Any]]) ->
 
 
 def choose_batch_size(contexts: Sequence[SteppedContext]) -> int:
-    own_vectors = (context.arguments[1] for context in contexts)
+    own_vectors = (context.own_vector for context in contexts)
     own = next((vector for vector in own_vectors if isinstance(vector, Tensor)), torch.zeros(1))
     return max(MIN_BATCH_NODES, MAX_BATCH_NUMBERS // max(1, own.numel()))
 

@@ -23,7 +23,18 @@ if TYPE_CHECKING:
     from byzflow.federation.runtime.lockstep import Lockstep
     from byzflow.federation.runtime.lockstep_batches import WeightTotals
 
-TURN = ("turn",)
+
+class Step(NamedTuple):
+    """What a program waits for. Equal steps of several nodes run together."""
+
+    name: str
+    round: int = 0
+    type: str = ""  # of the messages, for "attack" and "recv"
+    stage: str = ""  # for "aggregate"
+
+
+BEGIN = Step("begin")
+TURN = Step("turn")
 NO_MESSAGES = Heard({})
 EMPTY: Mapping[Any, Any] = MappingProxyType({})
 NO_NODES = frozenset[NodeId]()
@@ -90,9 +101,11 @@ class SteppedContext(NodeContext):
     id: NodeId = field(default="", init=False)
     host: Lockstep = field(init=False)
     program: Coroutine[Any, Any, None] = field(init=False)
-    step: tuple[Any, ...] = field(default=("begin",), init=False)
-    """The name of the step, and the arguments that it shares with the equal steps of other nodes."""
-    arguments: tuple[Any, ...] = field(default=(), init=False)
+    step: Step = field(default=BEGIN, init=False)
+    partners: Sequence[NodeId] = field(default=(), init=False)  # the receivers of "attack", or the senders of "recv"
+    quorum: int | None = field(default=None, init=False)  # of "recv"
+    to_aggregate: Heard = field(default=NO_MESSAGES, init=False)  # `heard`, unless the program has changed that
+    own_vector: Any = field(default=None, init=False)  # of "aggregate"
     _results: Any = field(default_factory=lambda: EMPTY, init=False)  # no node here dies and repeats a round
     _received: Any = field(default_factory=lambda: EMPTY, init=False)
     exchange: Exchange | None = field(default=None, init=False)
@@ -136,7 +149,9 @@ class SteppedContext(NodeContext):
 
     def turn(self) -> Any:
         """Return the number of the next round, or None after the last round."""
-        self.step, self.arguments, self.exchange, self.heard = TURN, (), None, NO_MESSAGES
+        self.step = TURN
+        self.exchange = self.own_vector = None  # frees the round's vectors
+        self.heard = self.to_aggregate = NO_MESSAGES
         self._neighbourhood_round = -1
         return self
 
@@ -144,7 +159,8 @@ class SteppedContext(NodeContext):
         """Send a message to neighbours; a Byzantine node sends its attack instead, once all honest ones have sent."""
         exchange = self.host.get_exchange(type, t)
         if self.participant.byzantine:
-            self.step, self.arguments = ("attack", type, t), (to,)
+            self.step = Step("attack", t, type)
+            self.partners = to
             attacks = await self
             for receivers, vector in await self._attacker.compute_vectors(to, type, t) if attacks is None else attacks:
                 self._store_message(exchange, receivers, vector, t)
@@ -174,20 +190,24 @@ class SteppedContext(NodeContext):
 
     def recv(self, type: str, t: int, senders: Sequence[NodeId], quorum: int | None = None) -> Any:
         """Return one message of this type and round from each of these nodes that sends one."""
-        self.step, self.arguments = ("recv", type, t), (senders, quorum)
+        self.step = Step("recv", t, type)
+        self.partners = senders
+        self.quorum = quorum
         return self
 
     def collect_messages(self, exchange: Exchange, is_last_chance: bool) -> Heard | None:
         """Return the messages that the node waits for; None if more may come, unless this is the last chance."""
-        (senders, quorum), neighbourhood = self.arguments, self.get_neighbourhood(self.step[2])
+        senders = self.partners
+        neighbourhood = self.get_neighbourhood(self.step.round)
         slots = neighbourhood.slots
-        lost = self.run.find_lost_senders(self.id, self.step[2]) if self.host.is_lossy else NO_NODES
+        lost = self.run.find_lost_senders(self.id, self.step.round) if self.host.is_lossy else NO_NODES
         if senders is not neighbourhood.senders:
             slots = [slots[0], *map(neighbourhood.graph.place, senders)]
         if (direct := exchange.direct.get(self.id)) is not None:
             slots = [slots[0], *(direct.get(sender, slot) for sender, slot in zip(senders, slots[1:], strict=True))]
-        vectors, weights, present, missing = exchange.vectors, neighbourhood.weights, senders, ()
-        ages = self.run.find_stale_ages(self.id, self.step[2]) if lost else EMPTY
+        vectors, weights, present = exchange.vectors, neighbourhood.weights, senders
+        missing: tuple[NodeId, ...] = ()
+        ages = self.run.find_stale_ages(self.id, self.step.round) if lost else EMPTY
         if ages:
             n, slot_ages = len(neighbourhood.graph), [0, *(ages.get(sender, 0) for sender in senders)]
             slots = [slot + n * age for slot, age in zip(slots, slot_ages, strict=True)]
@@ -197,10 +217,10 @@ class SteppedContext(NodeContext):
             silent = sum(value is UNSENT for value in awaited)
             if silent and not is_last_chance:
                 return None
-            needed = self.run.compute_quorum(awaited) if quorum is None else quorum
+            needed = self.run.compute_quorum(awaited) if self.quorum is None else self.quorum
             if silent and len(awaited) - silent < needed:
                 count = f"{len(awaited) - silent} of {len(awaited)}"
-                raise QuorumLost(f"{count} sent {self.step[1]!r}; {needed} are needed, and no other node will send")
+                raise QuorumLost(f"{count} sent {self.step.type!r}; {needed} are needed, and no other node will send")
             pairs = zip(senders, slots[1:], strict=True)
             arrived = [(sender in ages or sender not in lost) and _has_value(vectors[slot]) for sender, slot in pairs]
             missing = tuple(compress(senders, map(not_, arrived)))
@@ -214,5 +234,7 @@ class SteppedContext(NodeContext):
 
     def aggregate(self, t: int, heard: Heard, own: Any = None, stage: str = "") -> Any:
         """Return the aggregate of the received vectors and the node's own one; None if that fails."""
-        self.step, self.arguments = ("aggregate", t, stage), (heard, own)
+        self.step = Step("aggregate", t, stage=stage)
+        self.to_aggregate = heard
+        self.own_vector = own
         return self
