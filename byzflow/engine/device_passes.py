@@ -42,8 +42,11 @@ def compute_inner_products(rows: AnyRows, vectors: Sequence[AnyRows]) -> tuple[T
         if reference is not None:
             inner, bad = _measure_from(reference, rows, vectors)
         return torch.from_numpy(inner), torch.from_numpy(bad)
-    sums = (_sum_from_references(rows, vectors) if sums is None else sums).cpu()
-    return (sums[:-1] + sums[:-1].T) / 2, sums[-1, : rows.n] > 0
+    if sums is None:
+        sums = _sum_from_references(rows, vectors)
+    sums = sums.cpu()
+    products = sums[:-1]  # the last line marks the rows with NaN or Inf
+    return (products + products.T) / 2, sums[-1, : rows.n] > 0
 
 
 def _iter_tile_spans(rows: AnyRows, vector_count: int = 0) -> Iterator[list[Span]]:
@@ -61,15 +64,19 @@ def _measure_from(reference: int | None, rows: AnyRows, vectors: Sequence[AnyRow
     for spans in _iter_tile_spans(rows, count - rows.n):
         points = read_float64([rows, *vectors], spans)
         if reference is not None:
-            origin = -points[reference]
-            points.add_(origin)[reference] = origin  # the reference itself is 0, so the origin takes its place
+            origin = -points[reference]  # as seen from the reference
+            points.add_(origin)
+            points[reference] = origin  # the reference itself is 0 now, so its line is free
         sums.addmm_(points, points.T)
-    inner, order = np.pad(sums.cpu().numpy(), (0, 1)), np.arange(count + 1)
+    # The result lists the rows, the vectors, and then the origin. `lines` has the line of `inner` for each of them.
+    inner = np.pad(sums.cpu().numpy(), (0, 1))  # adds a line of zeros, for the point that all are measured from
+    lines = np.arange(count + 1)
     if reference is not None:
-        order[[reference, count]] = count, reference
-    bad = ~np.isfinite(inner.diagonal()[order[: rows.n]])
-    order[bad.nonzero()] = order[count]  # such a row is at the origin
-    inner = inner[np.ix_(order, order)]
+        lines[reference] = count  # the zeros
+        lines[-1] = reference  # where the loop has put the origin
+    bad = ~np.isfinite(inner.diagonal()[lines[: rows.n]])
+    lines[bad.nonzero()] = lines[-1]  # a row with NaN or Inf counts as the origin
+    inner = inner[np.ix_(lines, lines)]
     with np.errstate(invalid="ignore"):  # the caller refuses a vector with Inf
         return (inner + inner.T) / 2, bad
 
