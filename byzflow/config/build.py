@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 
 from byzflow.common.deprecation import keep_old_names
-from byzflow.config.config import Config, NodesSection
+from byzflow.config.config import Config
 from byzflow.config.data import describe_split
 from byzflow.config.device import place_on_backend
 from byzflow.config.learners import Learners, build_model
@@ -24,6 +24,7 @@ from byzflow.config.resume import (
     check_checkpoint_without_description,
     make_split_metadata,
 )
+from byzflow.config.sections import NodesSection
 from byzflow.config.typed_file import prefix_errors
 from byzflow.errors import InvalidRun, SpecError
 from byzflow.federation.federation import Federation

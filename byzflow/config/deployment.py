@@ -13,12 +13,13 @@ import msgspec
 
 from byzflow.aggregation.participation import count_required_participants
 from byzflow.config.build import Plan, make_checkpoint, make_plan, resolve_config
-from byzflow.config.config import AddressSection, Config, is_data_path
+from byzflow.config.config import Config, is_data_path
 from byzflow.config.data import has_data_files, load_configured_description, make_claim
 from byzflow.config.device import choose_configured_device
 from byzflow.config.learners import build_model
 from byzflow.config.resolved import Resolved, make_lr_schedule
 from byzflow.config.resume import agrees_on_description, make_description_recovery
+from byzflow.config.sections import AddressSection
 from byzflow.errors import FederationError, SpecError
 from byzflow.federation.federation import build_graph
 from byzflow.federation.processes.deployment import Address, Deployment, Pending

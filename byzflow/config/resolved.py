@@ -9,7 +9,8 @@ from functools import cached_property, partial
 from logging import getLogger
 
 from byzflow.aggregation.participation import resolve_aggregator
-from byzflow.config.config import ClustersSection, Config, TrainingSection
+from byzflow.config.config import Config
+from byzflow.config.sections import ClustersSection, TrainingSection
 from byzflow.config.typed_file import prefix_errors
 from byzflow.errors import SpecError
 from byzflow.federation.clusters import Clusters

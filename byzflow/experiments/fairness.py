@@ -7,7 +7,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from byzflow.common.name_lists import join_names
-from byzflow.config.config import AttackSection, Config
+from byzflow.config.config import Config
+from byzflow.config.sections import AttackSection
 from byzflow.errors import ByzflowError, NotEnoughSenders
 from byzflow.experiments.plan import ATTACK, NO_ATTACK, Plan, PlannedRun
 

@@ -22,7 +22,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from byzflow.config.config import MAX_LINEAR_ROUNDS, ROBUST_LINEAR_ROUNDS, Config, is_data_path
+from byzflow.config.config import ROBUST_LINEAR_ROUNDS, Config, is_data_path
+from byzflow.config.sections import MAX_LINEAR_ROUNDS
 from byzflow.errors import SpecError
 from byzflow.parameters import load_first_defaults
 from byzflow.topology.topology import fingerprint_graph_spec as graph_content

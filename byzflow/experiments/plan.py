@@ -15,7 +15,6 @@ from typing import Any, TypeVar
 import msgspec
 
 from byzflow.config.config import (
-    DEFAULT_LR,
     Config,
     Note,
     choose_default_lr,
@@ -27,6 +26,7 @@ from byzflow.config.config import (
     set_key,
 )
 from byzflow.config.foreign_formats import translate_as_before
+from byzflow.config.sections import DEFAULT_LR
 from byzflow.config.typed_file import get_fields, prefix_errors, read_config_file
 from byzflow.errors import SpecError, suggest_names
 from byzflow.experiments import identity

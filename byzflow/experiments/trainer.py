@@ -28,8 +28,9 @@ from byzflow.common.blocking import run_blocking
 from byzflow.common.devices import AUTO, CPU
 from byzflow.common.system import count_processors
 from byzflow.config import schemas
-from byzflow.config.config import DATA_SETS, NEWER_DATA_SETS, Config, Note, is_data_path
+from byzflow.config.config import NEWER_DATA_SETS, Config, Note, is_data_path
 from byzflow.config.device import KEY, choose_configured_device, describe_choice, get_device_kind, use_reserved_gpu
+from byzflow.config.sections import DATA_SETS
 from byzflow.config.typed_file import convert_to_struct
 from byzflow.errors import ActorError, SpecError, WorkerDied, format_error
 from byzflow.experiments import fleet
