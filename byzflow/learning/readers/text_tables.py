@@ -102,12 +102,7 @@ class _TextReader:
             thousands = numbers[name].thousands if name in numbers else ""
             for mark in self.numbers[name].ambiguous:
                 decimals.add(OTHER_MARK[mark] if mark in thousands else mark)
-        words = {}  # the columns that are read again as words
-        for name in layout.used:
-            if name not in numeric and name not in self.words:
-                words[name] = self._make_word_builder()
-        if layout.label in self.words and layout.label not in numeric and self.words[layout.label].has_overflowed:
-            words[layout.label] = WordBuilder(NO_LIMIT)
+        words = self._make_missing_word_builders(numeric)
         if numbers or words:
             self._feed_builders(numbers, words, is_first=False)
             self.numbers |= numbers
@@ -120,6 +115,15 @@ class _TextReader:
         table.hidden = self.hidden
         decimal = decimals.pop() if len(decimals) == 1 else ""
         return table, decimal
+
+    def _make_missing_word_builders(self, numeric: set[str]) -> dict[str, WordBuilder]:
+        """Return a builder for each column whose words the first scan did not keep."""
+        names = [name for name in self.layout.used if name not in numeric and name not in self.words]
+        words = {name: self._make_word_builder() for name in names}
+        label = self.layout.label
+        if label in self.words and label not in numeric and self.words[label].has_overflowed:
+            words[label] = WordBuilder(NO_LIMIT)
+        return words
 
     def _create_builders(self, rows: int, narrow: bool) -> None:
         """Give each used column a builder of numbers, of words, or both if it is the label or the group."""
