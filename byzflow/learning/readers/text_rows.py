@@ -335,16 +335,22 @@ def _is_remark(row: Sequence[str]) -> bool:
     return not _is_number_or_date(row[0]) and (len(row) == 1 or not any(map(_is_number_or_date, row[2:])))
 
 
-def _find_header(
-    rows: Sequence[list[str]], header: bool | None, known_names: Collection[str]
-) -> tuple[int, list[str], bool]:
-    """Return the index of the table's first row, its cells unless they are data, and whether they are names."""
-    width, _ = _find_usual_width(rows)
+def _find_first_row(rows: Sequence[list[str]], width: int) -> int:
+    """Return the index of the first row that fills most of the used columns, behind titles and comments."""
     used = sum(any(row[index] for row in rows if len(row) == width) for index in range(width))
     full = (index for index, row in enumerate(rows) if len(row) == width and used < 2 * sum(map(bool, row)))
     first = next(full, 0)
     if first + 1 < len(rows) and rows[first][0].startswith("#") and rows[first + 1][0].startswith("#"):
         first = next((index for index in range(first, len(rows)) if not rows[index][0].startswith("#")), first)
+    return first
+
+
+def _find_header(
+    rows: Sequence[list[str]], header: bool | None, known_names: Collection[str]
+) -> tuple[int, list[str], bool]:
+    """Return the index of the table's first row, its cells unless they are data, and whether they are names."""
+    width, _ = _find_usual_width(rows)
+    first = _find_first_row(rows, width)
     cells, body = rows[first], [row for row in rows[first + 1 :] if len(row) == len(rows[first])]
     if header is False:
         return first, [], False
