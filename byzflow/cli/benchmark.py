@@ -154,6 +154,15 @@ def _measure_federations(request: _Request, trainer: _Trainer, selections: Seque
         tables.draw_picture(drop_incomplete_federations(results), names, picture)
 
 
+def _check_task_options(request: _Request, selection: str, validation: bool | str) -> None:
+    if validation and not request.aggregators:
+        raise SpecError("--validation needs an aggregator that uses it, such as 'loss_selection(progress=true)'")
+    if request.again and not (request.aggregators or request.attacks):
+        raise SpecError("--again repeats the runs of the given aggregators and attacks: name one")
+    if selection == "backdoors" and (request.attacks or request.picture):
+        raise SpecError("--tasks backdoors has its own attacks, and only tables: remove --attack and --picture")
+
+
 def _measure_drawn_tasks(
     request: _Request, trainer: _Trainer, selection: str, seed: int | None, validation: bool | str
 ) -> None:
@@ -163,12 +172,7 @@ def _measure_drawn_tasks(
     from byzflow.benchmark.drawn.tasks import draw_tasks
     from byzflow.benchmark.drawn_cells import plan_aggregator, plan_baselines
 
-    if validation and not request.aggregators:
-        raise SpecError("--validation needs an aggregator that uses it, such as 'loss_selection(progress=true)'")
-    if request.again and not (request.aggregators or request.attacks):
-        raise SpecError("--again repeats the runs of the given aggregators and attacks: name one")
-    if selection == "backdoors" and (request.attacks or request.picture):
-        raise SpecError("--tasks backdoors has its own attacks, and only tables: remove --attack and --picture")
+    _check_task_options(request, selection, validation)
     tasks = draw_tasks(selection, KNOWN_SEED if seed is None else seed)
     named = [cell for rule in request.aggregators for cell in plan_aggregator(rule, tasks, request.attacks, validation)]
     if named:
