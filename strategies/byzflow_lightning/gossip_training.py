@@ -100,19 +100,7 @@ class GossipTraining(Federation):
         attackers: Sequence[ByzantineNode] = (),
         **settings: Any,
     ) -> None:
-        if isinstance(module, type):
-            raise SpecError(f"module must be a LightningModule, got its class: write {module.__name__}()")
-        if not is_lightning(module):
-            raise SpecError(f"{type(module).__name__} has no training_step and configure_optimizers: see LearnerNode")
-        if not isinstance(loaders, Sequence):
-            raise SpecError(f"loaders must be a list with a DataLoader for each peer, got one {type(loaders).__name__}")
-        if not isinstance(attackers, Sequence) or not all(isinstance(node, ByzantineNode) for node in attackers):
-            raise SpecError(f'attackers must be a list such as [AttackNode("dissensus")], got {attackers!r}')
-        if steps < 1:
-            raise SpecError(f"steps must be an int >= 1, got {steps!r}")
-        forward_class = next(base for base in type(module).__mro__ if "forward" in vars(base))
-        if test is not None and forward_class.__name__ in ("Module", "LightningModule"):
-            raise SpecError(f"{type(module).__name__} has no forward(x), with which test data are evaluated: define it")
+        _check_arguments(module, loaders, attackers, steps, test)
         if topology == "star":
             raise SpecError("a star has a server, and gossip has none: use another topology, or a Federation")
         check_lightning(module)
@@ -180,6 +168,22 @@ class GossipTraining(Federation):
                 await self.save_model()  # the last hooks may have changed it, as weight averaging does
         finally:
             await super().stop()
+
+
+def _check_arguments(module: nn.Module, loaders: object, attackers: object, steps: int, test: object) -> None:
+    if isinstance(module, type):
+        raise SpecError(f"module must be a LightningModule, got its class: write {module.__name__}()")
+    if not is_lightning(module):
+        raise SpecError(f"{type(module).__name__} has no training_step and configure_optimizers: see LearnerNode")
+    if not isinstance(loaders, Sequence):
+        raise SpecError(f"loaders must be a list with a DataLoader for each peer, got one {type(loaders).__name__}")
+    if not isinstance(attackers, Sequence) or not all(isinstance(node, ByzantineNode) for node in attackers):
+        raise SpecError(f'attackers must be a list such as [AttackNode("dissensus")], got {attackers!r}')
+    if steps < 1:
+        raise SpecError(f"steps must be an int >= 1, got {steps!r}")
+    forward_class = next(base for base in type(module).__mro__ if "forward" in vars(base))
+    if test is not None and forward_class.__name__ in ("Module", "LightningModule"):
+        raise SpecError(f"{type(module).__name__} has no forward(x), with which test data are evaluated: define it")
 
 
 def _needs_trainer(module: nn.Module, loaders: Sequence[Any]) -> bool:
