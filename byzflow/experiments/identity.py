@@ -133,6 +133,17 @@ def find_legacy_exchange(config: Config) -> str:
     return "gradients" if resolved.exchange == "updates" and not resolved.needs_updates else ""
 
 
+def _drop_defaults(settings: dict[str, Any], defaults: Config) -> dict[str, Any]:
+    """Return the settings without the keys that have their first default, and without empty tables."""
+    first_defaults = load_first_defaults()["keys"]
+    current_defaults = defaults.as_dict()
+    changed = {}
+    for section, table in settings.items():
+        usual = current_defaults[section] | first_defaults.get(section, {})
+        changed[section] = {key: value for key, value in table.items() if _as_json(value) != _as_json(usual[key])}
+    return {section: table for section, table in changed.items() if table}
+
+
 def _resolve_settings(config: Config, graph: str, topology_id: str) -> dict[str, Any]:
     """Return the settings that count for a run over this graph. The result has `topology_id` as its topology."""
     from byzflow.aggregation.layers import needs_layers
@@ -158,11 +169,7 @@ def _resolve_settings(config: Config, graph: str, topology_id: str) -> dict[str,
         settings["attack"]["name"] = format_stored_spec(operators[-1])
     if graph == "cluster":
         settings["clusters"]["between"] = _format_stable_spec(between, parse_aggregator(between))
-    first, now = load_first_defaults()["keys"], type(config)().as_dict()
-    for section, table in settings.items():
-        usual = now[section] | first.get(section, {})
-        settings[section] = {key: value for key, value in table.items() if _as_json(value) != _as_json(usual[key])}
-    settings = {section: table for section, table in settings.items() if table}
+    settings = _drop_defaults(settings, type(config)())
     if is_data_path(config.data.name):
         settings["data"]["name"] = hash_data(config.data.name)
     if config.data.description is not None:
