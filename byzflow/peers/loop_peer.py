@@ -169,11 +169,11 @@ class LoopPeer(LinkedNode):
             dial={node: urls[node] for node in nodes[:id]},
             names={f"node-{node}": node for node in nodes},
             keys=resolve_key_folder(keys),
-            on_link=self._on_connect,
-            on_end=self._on_disconnect,
-            on_trouble=self._on_dial_error,
             linger=self._timeout,
         )
+        network.on_link = self._on_connect
+        network.on_end = self._on_disconnect
+        network.on_trouble = self._on_dial_error
         network.on_mismatch = self._on_mismatch
         return network
 

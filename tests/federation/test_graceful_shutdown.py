@@ -18,7 +18,7 @@ from byzflow.federation.processes import process_roles, worker_process
 from byzflow.federation.processes.process_roles import Peer, Server, Worker
 from byzflow.peers.network.description_frames import check_bytes, make_pending_contract
 from byzflow.peers.network.protocol import Contract
-from byzflow.peers.network.tcp import TcpNetwork
+from byzflow.peers.network.tcp import NetworkMode, TcpNetwork
 from byzflow.topology.topology import Topology
 from byzflow.transport.hub import Hub
 from byzflow.transport.socket_link import SocketLink
@@ -51,7 +51,7 @@ def make_tcp_network_pair(
     url, graph = f"tcp://127.0.0.1:{free_port()}", Topology((0, 1), ((0, 1),))
     keys = {} if folder is None else create_trusted_keys(folder, "0", "1")
     accepts = {"bytes": (check_bytes, received.append)}
-    options |= {"loose": True, "names": {"0": 0, "1": 1}}
+    options |= {"mode": NetworkMode(has_rounds=False), "names": {"0": 0, "1": 1}}
     return [
         TcpNetwork(0, graph, contracts[0], accepts, listen=url, keys=keys.get("0"), **options),
         TcpNetwork(1, graph, contracts[1], accepts, dial={0: url}, keys=keys.get("1"), **options),

@@ -31,7 +31,7 @@ from byzflow.peers.links import CONNECT_GRACE_S, Address, LineSink, LinkedNode, 
 from byzflow.peers.network import protocol
 from byzflow.peers.network.messages import Heard, NodeId
 from byzflow.peers.network.protocol import Check
-from byzflow.peers.network.tcp import LINGER_S, Handler, TcpNetwork
+from byzflow.peers.network.tcp import LINGER_S, Handler, NetworkMode, TcpNetwork
 from byzflow.peers.vector_aggregator import adapt_to_no_own_row
 from byzflow.transport.address import is_loopback
 from byzflow.verdicts.rounds import RoundLog, convert_report
@@ -96,7 +96,8 @@ class NodeProcess(LinkedNode):
         self._events: list[NodeEvent] = []
         self._round_log = RoundLog()
         self._has_hinted = False
-        gossips = self.common.centre is None and deployment.pending is None
+        has_server = self.common.centre is not None
+        gossips = not has_server and deployment.pending is None
         self.network = TcpNetwork(
             id,
             graph,
@@ -107,14 +108,12 @@ class NodeProcess(LinkedNode):
             names=deployment.map_key_names_to_ids(),
             keys=folder,
             plain=plain,
-            on_link=self._on_connect,
-            on_end=self._on_disconnect,
-            on_trouble=self._on_dial_error,
-            give_up=self.common.centre is not None,
-            resend=gossips,
+            mode=NetworkMode(gives_up=has_server, resends=gossips, is_asynchronous=bool(deployment.staleness)),
             linger=(self.common.rounds.deadline or DEFAULT_DEADLINE_S) if gossips else LINGER_S,
-            asynchronous=bool(deployment.staleness),
         )
+        self.network.on_link = self._on_connect
+        self.network.on_end = self._on_disconnect
+        self.network.on_trouble = self._on_dial_error
         self.network.description = None if deployment.description is None else deployment.description.to_json()
         self._writer = None
         if (file := self.resolve_own_path(deployment.checkpoint.model)) is not None:

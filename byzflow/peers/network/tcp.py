@@ -35,6 +35,24 @@ LINGER_S = 1.0
 Handler = Callable[[Message], None]
 
 
+@dataclass(frozen=True, kw_only=True)
+class NetworkMode:
+    """The ways in which a network differs from one with synchronous rounds, which dials for ever."""
+
+    gives_up: bool = False
+    """Whether `run` raises FederationError when another node refuses this one."""
+    resends: bool = False
+    """Whether a node that connects gets the last messages of rounds again. Without a server, it cannot ask for them."""
+    has_rounds: bool = True
+    """If not, up to 64 messages of each sender wait until they are taken."""
+    is_asynchronous: bool = False
+    """Whether each node is in a round of its own. A message then replaces an unsent one of its type. If the graph
+    varies, any node may send, and the receiver chooses those that count."""
+
+
+DEFAULT_MODE = NetworkMode()
+
+
 @dataclass
 class _Queued:
     frame: Frame
@@ -122,18 +140,9 @@ class TcpNetwork:
         mailbox. The type "*" stands for all types that are not named.
     listen, dial : the URL at which this node listens, and the URLs of the nodes to which it connects, by id;
         tcp://host:port.
-    on_link, on_end : called with each node that connects, and with each node that disconnects and the reason.
-    on_trouble : called after each failed attempt to connect, see `Hub.keep`.
-    give_up : whether `run` raises FederationError when another node refuses this one.
-    resend : whether a node that connects (again) gets the last messages of rounds once more. Use it in graphs without a
-        server, where the node cannot ask for them.
-    loose : whether all messages are outside of rounds, instead of all in rounds. Up to 64 messages of each sender wait
-        until they are taken, with at most `most` bytes besides one message. The same number of bytes may wait to be
-        sent.
+    mode : see `NetworkMode`.
     linger : seconds for which the end of `async with` waits until the other nodes have received all messages. After
         an error it does not wait.
-    asynchronous : whether each node is in a round of its own. A message then replaces an unsent one of its type. If the
-        graph varies, any node may send, and the receiver chooses those that count.
     """
 
     def __init__(
@@ -148,14 +157,8 @@ class TcpNetwork:
         names: Mapping[str, NodeId] | None = None,
         keys: str | Path | Keys | None = None,
         plain: bool = False,
-        on_link: Callable[[NodeId], None] = lambda node: None,
-        on_end: Callable[[NodeId, str], None] = lambda node, reason: None,
-        on_trouble: OnTrouble | None = None,
-        give_up: bool = False,
-        resend: bool = False,
-        loose: bool = False,
+        mode: NetworkMode = DEFAULT_MODE,
         linger: float = LINGER_S,
-        asynchronous: bool = False,
     ) -> None:
         self.me, self.topology, self.contract = me, graph, contract
         self.accepts = {type: rule[0] if isinstance(rule, tuple) else rule for type, rule in accepts.items()}
@@ -169,17 +172,21 @@ class TcpNetwork:
         """Where this node waits for the description: called with that of each node that has one."""
         self.on_mismatch: Callable[[NodeId, str], None] = lambda node, reason: None
         """Called with each node that has dialled this one with another contract, and the difference."""
+        self.on_link: Callable[[NodeId], None] = lambda node: None
+        """Called with each node that connects."""
+        self.on_end: Callable[[NodeId, str], None] = lambda node, reason: None
+        """Called with each node that disconnects, and the reason."""
+        self.on_trouble: OnTrouble | None = None
         self.lines: dict[NodeId, _Connection] = {}
         self._open_connections: list[_Connection] = []
         self._closed_bytes = (0, 0)  # by connections that have ended
         self._dial, self._names = dict(dial or {}), dict(names or {})
-        self._on_link, self._on_end, self._on_trouble = on_link, on_end, on_trouble
-        self._give_up, self._resend, self._loose = give_up, resend, loose
-        self._linger, self._leaving = linger, False
-        self._asynchronous = asynchronous
+        self._mode = mode
+        self._linger = linger
+        self._leaving = False
         self._recent_frames: deque[tuple[frozenset[NodeId], Frame, str | None]] = deque(maxlen=MAX_RESENT_MESSAGES)
         self._dialling: list[asyncio.Task[None]] = []
-        self.most = 2 * contract.limits.body
+        self.most = 2 * contract.limits.body  # bytes that may wait besides one message, by node and direction
         self._mailbox = NodeMailbox(
             lambda message: message.sender in self.graph(message.round).in_neighbours(me), room=self.most, owner=me
         )
@@ -247,7 +254,7 @@ class TcpNetwork:
             await asyncio.gather(*self._dialling, return_exceptions=True)
 
     async def run(self) -> None:
-        """Wait for ever. Raises FederationError if this node is refused and `give_up` is set.
+        """Wait for ever. Raises FederationError if this node is refused and its mode gives up.
 
         A cancellation leaves the connections open.
         """
@@ -276,8 +283,8 @@ class TcpNetwork:
             value = value.detach().cpu().contiguous()
         frame = self.contract.message(type, value, round, graph.version)
         self.traffic.serialised += 1
-        slot = type if self._asynchronous else None
-        if self._resend and round is not None:
+        slot = type if self._mode.is_asynchronous else None
+        if self._mode.resends and round is not None:
             self._recent_frames.append((frozenset(to), frame, slot))
         for receiver in to:
             self.traffic.sent += 1
@@ -368,7 +375,7 @@ class TcpNetwork:
                     async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
                         await send_description(link, self.description)
                     raise LinkClosed(f"refused: {node} still waits for the description of the data")
-                case Frame(kind="refused", body=str(reason)) if self._give_up:
+                case Frame(kind="refused", body=str(reason)) if self._mode.gives_up:
                     error = OtherReading if reason.startswith(READING_TERMS) else FederationError
                     raise error(f"{node} refuses node {self.me}: {sanitize_text(reason, 500)}")
                 case Frame(kind="refused" | "busy", body=str(reason)):
@@ -386,7 +393,7 @@ class TcpNetwork:
                 raise LinkClosed(f"{node} does not answer") from None
             return self._leaving
 
-        await self.hub.keep(url, register_in_time, str(self.me), on_trouble=self._on_trouble)
+        await self.hub.keep(url, register_in_time, str(self.me), on_trouble=self.on_trouble)
 
     async def _receive_until_closed(self, node: NodeId, link: SocketLink, first: Frame | None = None) -> None:
         connection = self.lines[node] = _Connection(link)
@@ -397,7 +404,7 @@ class TcpNetwork:
         writing = asyncio.create_task(connection.send_queued())
         try:
             self._mailbox.mark_up(node)
-            self._on_link(node)
+            self.on_link(node)
             for receivers, frame, slot in self._recent_frames:
                 if node in receivers:
                     connection.enqueue(frame, slot)
@@ -417,7 +424,7 @@ class TcpNetwork:
             if self.lines.get(node) is connection:
                 del self.lines[node]
                 self._mailbox.mark_down(node)
-                self._on_end(node, reason)
+                self.on_end(node, reason)
             await asyncio.gather(writing, return_exceptions=True)
 
     def _handle_frame(self, node: NodeId, connection: _Connection, frame: Frame) -> None:
@@ -427,11 +434,11 @@ class TcpNetwork:
             kind = type if type in self.accepts else "*"
             if kind not in self.accepts:
                 raise WireError("of a type that is not accepted here")
-            if (round is None) != self._loose:
+            if (round is not None) != self._mode.has_rounds:
                 raise WireError("of no round" if round is None else "of a round, and there are none here")
             is_near = round is None or self._mailbox.accepts_round(round)
             graph = self.graph(round if is_near else self._mailbox.round)  # a peer must not choose which are made
-            is_open_to_all = self._asynchronous and isinstance(self.topology, Varying)
+            is_open_to_all = self._mode.is_asynchronous and isinstance(self.topology, Varying)
             if node not in graph.in_neighbours(self.me) and not is_open_to_all:
                 raise WireError("not a neighbour")
             if is_near and version != graph.version:

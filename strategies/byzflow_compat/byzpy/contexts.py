@@ -18,7 +18,7 @@ from byzflow.federation.rounds import node_context
 from byzflow.peers.network.local import LocalNetwork
 from byzflow.peers.network.messages import NodeId
 from byzflow.peers.network.protocol import Check, Contract
-from byzflow.peers.network.tcp import TcpNetwork
+from byzflow.peers.network.tcp import NetworkMode, TcpNetwork
 from byzflow.transport.keys import Keys
 from byzflow.transport.wire import Limits, encode_frame
 from byzflow_compat.messages import SEND_TIMEOUT_S, copy_detached, make_node_context
@@ -250,9 +250,10 @@ class MeshRemoteContext(InProcessContext):
             peer: "tcp://{}:{}".format(*self.peers[peer]) for peer in neighbours if graph.place(peer) < graph.place(me)
         }
         self._tcp = self.network = TcpNetwork(
-            me, graph, self._contract, {}, listen=self.listen, dial=dial, loose=True,
-            on_link=lambda other: linked.set() if neighbours <= {*self._tcp.lines} else None, **self._security,
+            me, graph, self._contract, {}, listen=self.listen, dial=dial, mode=NetworkMode(has_rounds=False),
+            **self._security,
         )  # fmt: skip
+        self._tcp.on_link = lambda other: linked.set() if neighbours <= {*self._tcp.lines} else None
         self._tcp.accepts = _AcceptAll()
         await self._tcp.__aenter__()
         await super().start(node)
