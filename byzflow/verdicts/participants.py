@@ -18,6 +18,7 @@ SUSPECT, REJECTED, FAILED, SERVED_BADLY, LOW_SHARE, UNUSUAL, MISSING = KINDS
 MIN_EXCLUDED_SHARE = 0.25
 MAX_SOURCES = 2
 MIN_CALM_ROUNDS = 2
+EXAMPLES_UNIT = " examples"  # marks a claim that is only a size; audits store claims as text
 
 
 @dataclass(frozen=True)
@@ -224,7 +225,7 @@ def collect_claims(rounds: Sequence[Round]) -> dict[str, str]:
 
 
 def format_examples(count: float) -> str:
-    return f"{count:.12g} examples"
+    return f"{count:.12g}{EXAMPLES_UNIT}"
 
 
 def capitalize(text: str) -> str:

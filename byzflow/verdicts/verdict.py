@@ -10,38 +10,24 @@ from typing import Any
 from byzflow.common.name_lists import join_names
 from byzflow.errors import sanitize_line
 from byzflow.verdicts import costs, protection
-from byzflow.verdicts.evaluations import collect_last_evaluations, describe_metric_gaps, describe_poor_evaluations
-from byzflow.verdicts.evidence import DISAGREES, FILTERED, is_credible, read_old_source
+from byzflow.verdicts.evaluations import describe_metric_gaps
+from byzflow.verdicts.evidence import FILTERED, is_credible, read_old_source
+from byzflow.verdicts.findings import LARGE_SITE, UNDECIDED, join_texts, judge_participants
 from byzflow.verdicts.pace import describe_stragglers
-from byzflow.verdicts.participants import (
-    FAILED,
-    KINDS,
-    MISSING,
-    SERVED_BADLY,
-    Entry,
-    Usage,
-    capitalize,
-    collect_accusations,
-    collect_claims,
-    collect_usages,
-    format_rounds,
-    join_sentences,
-)
+from byzflow.verdicts.participants import EXAMPLES_UNIT, KINDS, MISSING, SERVED_BADLY, Entry, capitalize
 from byzflow.verdicts.participants import LOW_SHARE as LOW_SHARE
 from byzflow.verdicts.participants import REJECTED as REJECTED
 from byzflow.verdicts.participants import SUSPECT as SUSPECT
 from byzflow.verdicts.participants import UNUSUAL as UNUSUAL
 from byzflow.verdicts.recovery import describe_recovery
-from byzflow.verdicts.rounds import MAX_NAMES, MIN_COMPARED_ROUNDS, Round, apply_latest_names, find_low_shares
+from byzflow.verdicts.rounds import MAX_NAMES, MIN_COMPARED_ROUNDS, Round, apply_latest_names
 from byzflow.verdicts.suspect_history import MIN_MARGIN_ROUNDS, SuspectHistory
-from byzflow.verdicts.training import describe_badly_served, judge_training, select_kept_rounds
+from byzflow.verdicts.training import judge_training
 
 MAX_LINES = 10
 MAX_LINE_CHARS = 600
 MIN_SHARING_PARTICIPANTS = 3  # fewer are not compared
-UNDECIDED = (LOW_SHARE, UNUSUAL)
 WEAK_EVIDENCE = "A low share or an unusual update is weak evidence, which honest participants often cause too."
-LARGE_SITE = "Its size may explain that"
 BLIND_SPOTS = "A backdoor or one mislabelled class can pass unnoticed."
 NO_AGREEMENT = "The updates differ so much that, without validation data, even a plain fault can hide."
 # This is for ranks, whose entries have no assessment.
@@ -183,7 +169,7 @@ class Verdict:
             start = f"Verdict of {self.unit} {max(self.last_round - offset, 0)}:"
         if "ended early" in self.training:
             start += " the run ended early, and"
-        summary = _join(" ", self._count_findings(), self.checks, *self._list_limits())
+        summary = join_texts(" ", self._count_findings(), self.checks, *self._list_limits())
         warnings = [self.training[state] for state in self._opening_states if state in self.training]
         if self._may_have_shared_cause:
             warnings.insert(0, SHARED_CAUSES)
@@ -288,7 +274,8 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
     rounds = _withdraw_accusations(whole_run[len(earlier) :], wrong_loss)
     earlier = whole_run[: len(earlier)]
     failure = _describe_failure(rounds)
-    findings, entries = _judge_participants(rounds, kept_round, bool(failure))
+    evidence, entries = judge_participants(rounds, kept_round, bool(failure))
+    findings = [Finding(name, kind, text) for kind in evidence for name, text in evidence[kind].items()]
     has_suspects = any(finding.kind == SUSPECT for finding in findings)
     attackers = list(dict.fromkeys(name for round in rounds for name in round.attackers))
     named = {finding.participant for finding in findings}
@@ -299,15 +286,12 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
     if gaps := describe_metric_gaps(rounds):
         training["metric gaps"] = gaps
     if loss_problems:
-        counts = Counter(reversed(loss_problems.values()))
-        texts = [loss_problems[wrong_loss]] if wrong_loss in loss_problems else counts
-        training["validation"] = " ".join(f"In {counts[text]:,} of {len(rounds):,} rounds, {text}" for text in texts)
+        training["validation"] = _describe_loss_problems(loss_problems, wrong_loss, len(rounds))
     training |= describe_stragglers(rounds)
     training |= describe_recovery(rounds)
     if attackers:
-        unnamed = join_names((name for name in attackers if name not in named), MAX_NAMES)
-        outcome = f"Not reported: {unnamed}." if unnamed else "All were reported."
-        training["simulated"] = f"Simulated attackers: {join_names(attackers, MAX_NAMES)}. {outcome}"
+        training["simulated"] = _describe_attackers(attackers, named)
+    identical = protection.describe_identical(rounds[-1].basis)
     verdict = Verdict(
         first_round=rounds[0].number,
         last_round=rounds[-1].number,
@@ -318,11 +302,11 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
         training=training,
         rarely_compared=_count_rarely_compared([*earlier, *rounds], named),
         entries=tuple(entries),
-        checks=_join(" ", protection.describe_identical(rounds[-1].basis), _describe_checks(rounds, has_suspects)),
+        checks=join_texts(" ", identical, _describe_checks(rounds, has_suspects)),
     )
     if verdict._may_have_shared_cause:
         return replace(verdict, advice=f"Next: {SHARED_STEP}.")
-    if verdict.advice and " examples" in entries[0].claim:
+    if verdict.advice and EXAMPLES_UNIT in entries[0].claim:
         return replace(verdict, advice=f"{verdict.advice} {NAMING_STEP}")
     return verdict
 
@@ -346,6 +330,25 @@ def _withdraw_accusations(rounds: Sequence[Round], wrong_loss: int) -> list[Roun
             round = replace(round, weights={}, exclusions={})
         revised.append(round)
     return revised
+
+
+def _count_rarely_compared(rounds: Sequence[Round], named: set[str]) -> int:
+    """Return how many participants without a finding took part in too few rounds to be suspect.
+
+    `named` are those with a finding. In a run that is itself too short, only those count that missed a round.
+    """
+    counts = Counter(name for round in rounds for name in round.participants if name not in named)
+    return sum(count < min(MIN_COMPARED_ROUNDS, len(rounds)) for count in counts.values())
+
+
+def _count_participants(rounds: Sequence[Round], named: set[str]) -> int | None:
+    """Return the number of distinct participants in all rounds, with those in `named`; None if it is not known.
+
+    It is not known if the rounds list only rejected, missing and failed ones, as Flower's do with `audit=False`.
+    """
+    if all(set(round.participants) <= {*round.rejected, *round.missing, *round.failed} for round in rounds):
+        return None
+    return len(named.union(*(round.participants for round in rounds)))
 
 
 def _describe_failure(rounds: Sequence[Round]) -> str:
@@ -372,6 +375,19 @@ def _describe_failure(rounds: Sequence[Round]) -> str:
     return failure
 
 
+def _describe_loss_problems(problems: dict[int, str], wrong_loss: int, num_rounds: int) -> str:
+    """Return the problems of the validation loss, the latest first; only that of round `wrong_loss` if it has one."""
+    counts = Counter(reversed(problems.values()))
+    texts = [problems[wrong_loss]] if wrong_loss in problems else counts
+    return " ".join(f"In {counts[text]:,} of {num_rounds:,} rounds, {text}" for text in texts)
+
+
+def _describe_attackers(attackers: Sequence[str], named: set[str]) -> str:
+    unnamed = join_names((name for name in attackers if name not in named), MAX_NAMES)
+    outcome = f"Not reported: {unnamed}." if unnamed else "All were reported."
+    return f"Simulated attackers: {join_names(attackers, MAX_NAMES)}. {outcome}"
+
+
 def _describe_checks(rounds: Sequence[Round], has_suspects: bool) -> str:
     last = rounds[-1]
     complete = [round for round in rounds if not (round.lacks_majority or round.problem)]  # others repeat an old loss
@@ -386,152 +402,3 @@ def _describe_checks(rounds: Sequence[Round], has_suspects: bool) -> str:
         return f"{start}, {min(*losses, final):.3g} at its best, and {final:.3g} at the end."
     is_quiet = last.suspects is not None and not has_suspects
     return NO_AGREEMENT if is_quiet and last.basis.get("lacks_agreement") else ""
-
-
-def _judge_participants(
-    rounds: Sequence[Round], kept_round: int | None, has_protection_failed: bool
-) -> tuple[list[Finding], list[Entry]]:
-    """Return a finding for each participant and kind, and an entry for each participant."""
-    usages = collect_usages(rounds)
-    low_shares = find_low_shares(rounds)
-    evaluations = collect_last_evaluations(rounds)
-    spans = _describe_suspicions(rounds)
-    accusations = collect_accusations(rounds)
-    sized_rounds = [round for round in rounds if round.examples or round.sizes]
-    large = set[str]().union(*map(costs.find_large_sites, sized_rounds))
-    suspects = {name: "; ".join(accusations[name]) for name in spans}
-    by_kind = _collect_evidence(rounds, kept_round, usages, suspects, low_shares, large)
-
-    entries = []
-    identities = collect_claims(rounds)
-    for name in dict.fromkeys(name for kind in KINDS for name in by_kind[kind]):
-        usage = usages[name]
-        texts = {kind: by_kind[kind][name] for kind in KINDS if name in by_kind[kind]}
-        gravest = next(iter(texts))
-        compared = [kind for kind in (SUSPECT, LOW_SHARE, UNUSUAL) if kind in texts]
-        use = claims = ""
-        if compared:
-            start = usage.describe_exclusion() if name in spans else ""
-            use = _join(", ", usage.describe(low_shares.get(name)), start, spans.get(name))
-            claims = _join("; ", usage.describe_loss(), evaluations[name].describe() if name in evaluations else "")
-        for kind in compared:
-            by_kind[kind][name] = _join("; ", texts[kind], use, claims)
-        absences = [texts[kind] for kind in (REJECTED, FAILED, MISSING) if kind in texts]
-        reasons = _drop_repeated_facts([texts[kind] for kind in compared])
-        reasons += [usage.describe_loss(), texts[SERVED_BADLY]] if SERVED_BADLY in texts else [claims]
-        assessment = usage.assess(gravest, has_protection_failed)
-        strongest = accusations[name][0] if gravest == SUSPECT else next(filter(None, texts.values()), "")
-        caveat = assessment if gravest in (SUSPECT, REJECTED, FAILED) else ""
-        if name in large and gravest in UNDECIDED:
-            caveat = LARGE_SITE
-            assessment = _join(". ", caveat, assessment)
-        summary = ""
-        if compared:
-            summary = join_sentences(usage.summarize(len(rounds), low_shares.get(name)), strongest, caveat)
-        details = _join("; ", use, *absences), _join("; ", *reasons), assessment
-        entries.append(Entry(name, gravest, *details, identities.get(name, ""), summary))
-    return [Finding(name, kind, text) for kind in by_kind for name, text in by_kind[kind].items()], entries
-
-
-def _collect_evidence(
-    rounds: Sequence[Round],
-    kept_round: int | None,
-    usages: Mapping[str, Usage],
-    suspects: dict[str, str],
-    low_shares: Collection[str],
-    large: Collection[str],
-) -> dict[str, dict[str, str]]:
-    """Return the evidence by kind and participant."""
-    unusual = dict(rounds[-1].unusual)
-    for name, usage in usages.items():
-        is_unreported = usage.is_often(usage.excluded) and name not in unusual and name not in low_shares
-        if is_unreported or (usage.is_excluded and name in unusual):
-            unusual[name] = usage.exclusion
-        elif usage.is_often(usage.unusual) and name not in unusual:  # evidence fades once a damaged model has settled
-            unusual[name] = f"in {usage.unusual} earlier rounds, {usage.fact}"
-        elif usage.explained >= MIN_COMPARED_ROUNDS and name not in unusual and name not in low_shares:
-            unusual[name] = f"in {usage.explained} earlier rounds, {DISAGREES}"
-        elif usage.is_often(usage.dropped) and name not in low_shares:
-            unusual.setdefault(name, usage.describe_cause())
-    unusual = dict(sorted(unusual.items(), key=lambda item: (item[0] in large, -usages[item[0]].unused)))
-    by_kind = {
-        SUSPECT: suspects,
-        **{kind: _describe_reasons(rounds, kind) for kind in (REJECTED, FAILED, MISSING)},
-        LOW_SHARE: {name: usages[name].describe_cause() for name in low_shares if name not in suspects},
-        SERVED_BADLY: describe_badly_served(select_kept_rounds(rounds, kept_round)) | describe_poor_evaluations(rounds),
-        UNUSUAL: {name: fact for name, fact in unusual.items() if name not in suspects},
-    }
-    for name, departure in _describe_departures(rounds).items():
-        by_kind[MISSING][name] = _join("; ", by_kind[MISSING].get(name), departure)
-    return by_kind
-
-
-def _drop_repeated_facts(reasons: Sequence[str]) -> list[str]:
-    """Return the first of the reasons that differ only from their figures on, as those of two rounds do."""
-    by_fact: dict[str, str] = {}
-    for reason in reasons:
-        by_fact.setdefault(reason.partition(" (")[0], reason)
-    return list(by_fact.values())
-
-
-def _describe_reasons(rounds: Sequence[Round], kind: str) -> dict[str, str]:
-    """Return the last reason and the number of rounds of each participant of this kind, the most frequent first."""
-    reasons = {name: reason for round in rounds for name, reason in getattr(round, kind).items()}
-    counts = Counter(name for round in rounds for name in getattr(round, kind))
-    return {name: f"{reasons[name]} ({format_rounds(count)})" for name, count in counts.most_common()}
-
-
-def _describe_departures(rounds: Sequence[Round]) -> dict[str, str]:
-    """Return for each participant that left a text on its last departure, and on its return if it came back."""
-    texts: dict[str, str] = {}
-    away: set[str] = set()
-    for round in rounds:
-        texts |= dict.fromkeys(round.departed, f"it left before round {round.number}")
-        away.update(round.departed)
-        for name in away.intersection(round.participants):
-            texts[name] += f", and took part again in round {round.number}"
-            away.remove(name)
-    return texts
-
-
-def _count_rarely_compared(rounds: Sequence[Round], named: set[str]) -> int:
-    """Return how many participants without a finding took part in too few rounds to be suspect.
-
-    `named` are those with a finding. In a run that is itself too short, only those count that missed a round.
-    """
-    counts = Counter(name for round in rounds for name in round.participants if name not in named)
-    return sum(count < min(MIN_COMPARED_ROUNDS, len(rounds)) for count in counts.values())
-
-
-def _count_participants(rounds: Sequence[Round], named: set[str]) -> int | None:
-    """Return the number of distinct participants in all rounds, with those in `named`; None if it is not known.
-
-    It is not known if the rounds list only rejected, missing and failed ones, as Flower's do with `audit=False`.
-    """
-    if all(set(round.participants) <= {*round.rejected, *round.missing, *round.failed} for round in rounds):
-        return None
-    return len(named.union(*(round.participants for round in rounds)))
-
-
-def _describe_suspicions(rounds: Sequence[Round]) -> dict[str, str]:
-    """Return the rounds of each suspect. Those that were suspect longest come first."""
-    numbers: dict[str, list[int]] = {}
-    for round in rounds:
-        for name in round.suspects or ():
-            numbers.setdefault(name, []).append(round.number)
-    texts = {}
-    places = {round.number: place for place, round in enumerate(rounds)}
-    for name, suspect_rounds in sorted(numbers.items(), key=lambda item: -len(item[1])):
-        first = suspect_rounds[0]
-        last = suspect_rounds[-1]
-        span = f"from round {first}" if last == rounds[-1].number else f"from round {first} to {last}"
-        has_gaps = len(suspect_rounds) < places[last] - places[first] + 1
-        if has_gaps:
-            span = f"in {len(suspect_rounds)} rounds {span}"
-        texts[name] = f"suspect {span}"
-    return texts
-
-
-def _join(separator: str, *texts: str | None) -> str:
-    """Join the texts that are not empty, each once."""
-    return separator.join(dict.fromkeys(filter(None, texts)))
