@@ -67,8 +67,13 @@ def describe_protection(sizes: Mapping[Any, float], f: int, sampled: int | None 
     >>> describe_protection({"A": 20000, "B": 600, "C": 100, "D": 40}, f=1)
     'site A has 96 % of the weight: you trust it; any f=1 of the others have at most 2.9 %'
     """
+    return assess_protection(sizes, f, sampled)[0]
+
+
+def assess_protection(sizes: Mapping[Any, float], f: int, sampled: int | None) -> tuple[str, bool]:
+    """Return the line of `describe_protection`, and whether some sites must be trusted in spite of f > 0."""
     if not f:
-        return "sites count by their declared sizes, and f=0: you trust all of them"
+        return "sites count by their declared sizes, and f=0: you trust all of them", False
     sites = sorted(sizes, key=sizes.__getitem__, reverse=True)
     shares = _normalize_sizes([sizes[site] for site in sites])
     n = len(sites)
@@ -87,7 +92,8 @@ def describe_protection(sizes: Mapping[Any, float], f: int, sampled: int | None 
         also = f", and also {_format_sites(sites[1:trusted])}" if trusted > 1 else ""
         percent = _format_percent(compute_share(0, 1))
         parts.append(f"site {_format_site(sites[0])} has {percent} of the weight: you trust it{also}")
-    if trusted < n and (share := compute_share(trusted, f)) >= HALF:
+    share = compute_share(trusted, f) if trusted < n else 0.0  # of the f largest sites that are not trusted
+    if share >= HALF:
         group = sites[trusted : trusted + next(k for k in range(1, f + 1) if compute_share(trusted, k) >= HALF)]
         percent = _format_percent(compute_share(trusted, len(group)))
         trust = "you trust that the malicious sites have less than half"
@@ -98,7 +104,7 @@ def describe_protection(sizes: Mapping[Any, float], f: int, sampled: int | None 
         parts.append(f"any f={f} of the sites have at most {_format_percent(share)} of the weight")
     if trusted < n and MAX_SHARE_RATIO * f / sample < share < HALF:
         parts.append("that can ruin the model: if you distrust large sites, declare no size above the median")
-    return when + "; ".join(parts)
+    return when + "; ".join(parts), trusted > 0 or share >= HALF
 
 
 def takes_sizes(operator: Operator) -> bool:

@@ -13,7 +13,7 @@ from numbers import Integral
 from typing import Any
 
 import byzflow
-from byzflow.aggregation.declared_sizes import check_sizes, describe_protection
+from byzflow.aggregation.declared_sizes import assess_protection, check_sizes
 from byzflow.common.name_lists import join_names
 from byzflow.errors import ArgumentError, FederationError, SpecError
 from byzflow.verdicts.costs import are_unequal
@@ -138,8 +138,7 @@ class NodeSizes:
             if unknown and (not is_resumed or 2 * len(unknown) > len(connected)):
                 raise FederationError(f"sizes lacks the connected nodes {node_ids}: declare a size for each node id")
             sample = sampled if sampled < len(self._sizes) else None  # declared nodes may connect later
-            protection = describe_protection(self._key_by_name(), f, sample)
-            needs_trust = f > 0 and "you trust" in protection
+            protection, needs_trust = assess_protection(self._key_by_name(), f, sample)
             logger.log(WARNING if needs_trust else INFO, "%s", protection)
         if unknown:
             logger.warning("sizes lacks the new nodes %s, so each gets the smallest size, %g", node_ids, self._smallest)
