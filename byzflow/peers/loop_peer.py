@@ -32,7 +32,7 @@ from byzflow.peers.network.protocol import Contract, check_no_value
 from byzflow.peers.network.tcp import TcpNetwork
 from byzflow.peers.notices import NOTICE, Notice, Notices, check_notice, is_unchanged
 from byzflow.topology.graph import Topology
-from byzflow.transport.hub import MAX_BACKOFF_S
+from byzflow.transport.hub import MAX_BACKOFF_S, UNREACHABLE
 from byzflow.transport.quota import UNTRUSTED
 from byzflow.verdicts.pace import MIN_DELAY_S, StepTimes
 from byzflow.verdicts.protection import PEER
@@ -328,7 +328,7 @@ class LoopPeer(LinkedNode):
         node = self._find_node(url)
         if LoopContract._remedy in reason:
             self._on_mismatch(node, reason)
-        is_unanswered = "cannot be reached" in reason or reason == self._since[node][0]
+        is_unanswered = UNREACHABLE in reason or reason == self._since[node][0]
         if is_unanswered and self._since[node][0] == NEVER_CONNECTED:
             self._dial_reasons.setdefault(node, reason)  # an earlier refusal explains more
         if is_unanswered or self.is_over or node in self._leavers:

@@ -27,6 +27,7 @@ WIRE_VERSION = 1  # version of the messages on a link
 PROTOCOL = "0.1.0"
 """The first version of byzflow that understands today's peers. Both sides send it, so they can upgrade one by one."""
 OPENING, READY = "handshake", "ready"
+REFUSAL = "refused:"  # marks the reason of a failed attempt that the other side has answered
 NONCE_BYTES = 16
 MAX_CLOCK_SKEW_S = 60.0  # two clocks may differ so much without a warning
 
@@ -42,9 +43,9 @@ async def send_handshake(link: SocketLink, claimed_name: str, purpose: str) -> N
             link.skew = _compute_clock_skew(clock, (sent_at + time.time()) / 2)
             await link.send(Frame(READY, WIRE_VERSION, peer_nonce))
         case Frame(kind="refused", body=str(reason)):
-            raise ActorError(f"refused: {sanitize_text(reason, 500)}")
+            raise ActorError(f"{REFUSAL} {sanitize_text(reason, 500)}")
         case _:
-            raise ActorError(f"refused: it uses another wire format; {UPGRADE_HINT}")
+            raise ActorError(f"{REFUSAL} it uses another wire format; {UPGRADE_HINT}")
 
 
 async def accept_handshake(link: SocketLink, purposes: Sequence[str], limits: Limits) -> None:

@@ -28,6 +28,7 @@ from byzflow.transport.wire import Limits
 HANDSHAKE_LIMITS = Limits(header=1 << 12, body=0, arrays=0)
 HANDSHAKE_TIMEOUT_S = 5.0
 DIAL_ATTEMPTS = 5
+UNREACHABLE = "cannot be reached"  # marks the reason of a failed attempt that opened no connection
 MIN_BACKOFF_S, MAX_BACKOFF_S = 0.2, 5.0
 # Checkpoints, ledgers and the program's other files need these.
 RESERVED_DESCRIPTORS = 32
@@ -198,7 +199,7 @@ class Hub(Accounts):
             return link
         program = "`byzflow actor-server`" if self.purpose.startswith("actors") else "the other side"
         raise ActorError(
-            f"{url} cannot be reached: {last_error or 'no answer'}; is {program} running there, and the port open?"
+            f"{url} {UNREACHABLE}: {last_error or 'no answer'}; is {program} running there, and the port open?"
         )
 
     async def keep(

@@ -34,6 +34,7 @@ from byzflow.peers.network.protocol import Check
 from byzflow.peers.network.tcp import LINGER_S, Handler, NetworkMode, TcpNetwork
 from byzflow.peers.vector_aggregator import adapt_to_no_own_row
 from byzflow.transport.address import is_loopback
+from byzflow.transport.handshake import REFUSAL
 from byzflow.verdicts.rounds import RoundLog, convert_report
 
 DEFAULT_DEADLINE_S = 10.0
@@ -192,7 +193,7 @@ class NodeProcess(LinkedNode):
             return
         if not self._dial_errors.should_log((url, reason)):
             return  # a worker may wait for hours
-        answered = self._has_hinted or "refused:" in reason  # then the other side is there
+        answered = self._has_hinted or REFUSAL in reason  # then the other side is there
         self.warn(f"{reason}; again in {pause:.1f} s" + ("" if answered else f" ({format_dial_hints(url)})"))
         self._has_hinted = self._has_hinted or not answered
 
