@@ -18,7 +18,14 @@ from pathlib import Path
 from typing import Any
 
 from byzflow.aggregation.history_file import EARLIER, get_history_path
-from byzflow.aggregation.state import as_checkpoint_error, link_or_copy, load_state, read_state_file, save_state
+from byzflow.aggregation.state import (
+    PREVIOUS_STILL_COUNTS,
+    as_checkpoint_error,
+    link_or_copy,
+    load_state,
+    read_state_file,
+    save_state,
+)
 from byzflow.common.output_files import replace_file
 from byzflow.common.system import sync_folder
 from byzflow.errors import CheckpointError, NotWritten
@@ -153,7 +160,7 @@ def rewind_run(checkpoint: Path, rounds: int, folder: Path, suspects: SuspectHis
             folder.rmdir()
         unfinished.rename(folder)
     except (OSError, NotWritten) as error:
-        reason = str(error).removesuffix("; the one before it still counts")
+        reason = str(error).removesuffix(PREVIOUS_STILL_COUNTS)
         raise NotWritten(f"{folder} was not made, and {checkpoint.parent} is unchanged: {reason}") from None
     finally:
         shutil.rmtree(unfinished, ignore_errors=True)
