@@ -28,7 +28,8 @@ SOLVER_RUNNING = "running"
 SOLVER_CONVERGED = "converged"
 FLOWER = "flower"
 NODE = "node"
-SILENCES = ("no reply", "error ")  # the reasons of a missing Flower client that has not answered
+# The reasons of a missing Flower client that has not answered begin so. Audits store them, so they must not change.
+NO_REPLY, ERROR_PREFIX = SILENCES = ("no reply", "error ")
 WRONG_LOSS = "server_loss does not behave like a loss"
 FIELDS_WITH_NAMES = (
     *("participants", "weights", "sizes", "suspects", "rejected", "missing", "failed", "attackers", "sites"),

@@ -13,12 +13,12 @@ import msgspec
 
 from byzflow.common.old_pickles import make_setstate
 from byzflow.verdicts.protection import Basis
-from byzflow.verdicts.rounds import FLOWER, Round, name_node, share_round
+from byzflow.verdicts.rounds import ERROR_PREFIX, FLOWER, Round, name_node, share_round
+from byzflow.verdicts.rounds import NO_REPLY as NO_REPLY
 from byzflow.verdicts.tables import REMOVED
 from byzflow_flower import deprecated
 from byzflow_flower.audit.names import insert_names
 
-NO_REPLY = "no reply"
 SHOWN_NODES, NODES_A_LINE = 24, 4
 # This marks a suspect in the audits of version 0.2, which compared no updates.
 MIN_SUSPICION = 0.5
@@ -28,7 +28,8 @@ SHORTENED = (
     "this line of the audit is shortened, so it lacks the suspects, exclusions and names of absent nodes: read the "
     "whole file with byzflow.make_verdict(path), or `byzflow audit --json`"
 )
-CLIENT_ERROR = re.compile(r"error (?![345]:)")  # Flower's codes 3 to 5 tell of a lost message or node
+CLIENT_ERROR = re.compile(rf"{ERROR_PREFIX}(?![345]:)")  # Flower's codes 3 to 5 tell of a lost message or node
+DROPOUT_REASONS = (NO_REPLY, *(f"{ERROR_PREFIX}{code}:" for code in (3, 4, 5)))
 
 
 @dataclass(frozen=True)

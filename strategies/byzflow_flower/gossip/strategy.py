@@ -19,7 +19,7 @@ from byzflow.aggregation.model_arrays import BATCH_NORM
 from byzflow.errors import ByzflowError, SpecError
 from byzflow.topology.bridges import find_bridges
 from byzflow.topology.topology import Topology, topology
-from byzflow.verdicts.rounds import Round
+from byzflow.verdicts.rounds import ERROR_PREFIX, NO_REPLY, Round
 from byzflow.verdicts.verdict import Verdict, judge_rounds, needs_attention
 from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.audit.round_audit import Rejection
@@ -285,7 +285,8 @@ class GossipStrategy:
                 continue
             unanswered.remove(node)
             if reply.has_error():
-                rejected.append(Rejection(node, f"error {reply.error.code}: {reply.error.reason}", malformed=False))
+                reason = f"{ERROR_PREFIX}{reply.error.code}: {reply.error.reason}"
+                rejected.append(Rejection(node, reason, malformed=False))
                 continue
             try:
                 record = get_only_record(reply, ArrayRecord)[1]
@@ -296,7 +297,7 @@ class GossipStrategy:
                 rejected.append(Rejection(node, f"its model has {size} bytes, {bound} were sent"))
                 continue
             answers[node] = record, reply
-        return answers, rejected + [Rejection(node, "no reply", malformed=False) for node in sorted(unanswered)]
+        return answers, rejected + [Rejection(node, NO_REPLY, malformed=False) for node in sorted(unanswered)]
 
     def _raise_if_all_failed(self, answers: Mapping[int, object], rejected: Sequence[Rejection], problem: str) -> None:
         """Raise ByzflowError if no node answers in the first round, since the app is at fault. Later, log a warning."""

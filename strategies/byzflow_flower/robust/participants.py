@@ -9,12 +9,11 @@ from typing import Any
 from flwr.app import Message
 
 from byzflow.errors import FederationError
-from byzflow_flower.audit.round_audit import NO_REPLY, Rejection, RoundAudit
+from byzflow_flower.audit.round_audit import DROPOUT_REASONS, Rejection, RoundAudit
 from byzflow_flower.robust.members import Members
 from byzflow_flower.robust.sizes import NodeSizes, ReportedSizes
 
 logger = getLogger("flwr")  # Flower's own
-DROPOUT_REASONS = (NO_REPLY, "error 3:", "error 4:", "error 5:")  # Flower's codes for a lost message, reply or node
 
 
 class Participants:

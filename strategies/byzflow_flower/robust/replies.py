@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 import byzflow
 from byzflow.aggregation.participation import find_common_rejection
 from byzflow.common.name_lists import join_names
-from byzflow.verdicts.rounds import MAX_NAMES
+from byzflow.verdicts.rounds import ERROR_PREFIX, MAX_NAMES
 from byzflow_flower.arrays.npy import BadArray
 from byzflow_flower.arrays.sent_model import SentModel, describe_non_finite
 from byzflow_flower.audit.round_audit import NO_REPLY as NO_REPLY
@@ -179,7 +179,7 @@ def describe_error(reply: Message) -> str:
     end = reason[-MAX_TRACEBACK_CHARS:].strip().removesuffix("'>").strip()  # Flower puts the error into <'...'>
     if "\n" in end:
         reason = end.splitlines()[-1].removeprefix(RAY_ERROR_PREFIX)
-    return f"error {reply.error.code}: {reason}"
+    return f"{ERROR_PREFIX}{reply.error.code}: {reason}"
 
 
 def _parse_reply(message: Message, weighted_by: str, sent: SentModel | None) -> Reply:

@@ -34,11 +34,11 @@ from byzflow_flower.arrays.buffers import CLIPPED_MEAN, add_changes, compute_med
 from byzflow_flower.arrays.npy import BadArray
 from byzflow_flower.arrays.sent_model import INITIAL_MODEL_ADVICE, OTHER_MODEL, Arrays, SentModel, describe_non_finite
 from byzflow_flower.audit.names import insert_names
-from byzflow_flower.audit.round_audit import Rejection, RoundAudit
+from byzflow_flower.audit.round_audit import DROPOUT_REASONS, Rejection, RoundAudit
 from byzflow_flower.robust.client_loss import Validators
 from byzflow_flower.robust.differences import ReplyReader
 from byzflow_flower.robust.observation import observe_replies, read_loss
-from byzflow_flower.robust.participants import DROPOUT_REASONS, Participants
+from byzflow_flower.robust.participants import Participants
 from byzflow_flower.robust.parts import SERVER, aggregate_parts
 from byzflow_flower.robust.privacy import ServerNoise
 from byzflow_flower.robust.replies import NO_REPLY, Reply
