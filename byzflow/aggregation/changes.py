@@ -124,7 +124,10 @@ def track_checksums(states: Sequence[SenderState], checksums: Sequence[int], nor
 
 
 def find_repeats(states: Sequence[SenderState], models: Sequence[Floats], rows: Floats) -> list[bool]:
-    """Return whether each sender has returned about the same model as before, if most have, as after a full refit."""
+    """Return whether each sender has returned about the same model as before, if most have, as after a full refit.
+
+    A model that opposes the median model does not count: chance turns an update, but not a whole fit.
+    """
     stride = (rows.shape[1] // MODEL_COORDINATES) | 1
     repeats = []
     for state, model, row in zip(states, models, rows, strict=True):
@@ -133,7 +136,11 @@ def find_repeats(states: Sequence[SenderState], models: Sequence[Floats], rows: 
         repeats.append(is_known and math.dist(state["model"], part) < MAX_REPEAT_CHANGE * math.hypot(*row[::stride]))
         if not repeats[-1]:  # so small changes add up
             state["model"] = np.array(part)
-    return repeats if 2 * sum(repeats) > len(repeats) else [False] * len(repeats)
+    if 2 * sum(repeats) <= len(repeats):
+        return [False] * len(repeats)
+    table = np.array(models, np.float64)
+    with np.errstate(all="ignore"):
+        return list((table @ np.median(table, axis=0) >= 0) & repeats)
 
 
 def track_loss(state: SenderState, loss: float, ratio: float, first_loss: float) -> None:

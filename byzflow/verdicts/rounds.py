@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from itertools import combinations
 from typing import Any
 
 from byzflow.common.old_pickles import make_setstate
@@ -213,13 +214,19 @@ def apply_latest_names(rounds: Sequence[Round]) -> list[Round]:
 
 
 def _find_earlier_ids(rounds: Sequence[Round], successors: Mapping[str, str]) -> set[str]:
-    """Return the ids whose rounds ended before those of the id that has their name now."""
+    """Return the ids that ended before the id that has their name now began, and overlap no other such id."""
     replaced = {node for node, successor in successors.items() if node != successor}
     if not replaced:
         return replaced
     last = {round.get_node_id(name): round.number for round in rounds for name in round.participants}
     first = {round.get_node_id(name): round.number for round in reversed(rounds) for name in round.participants}
-    return {node for node in replaced if last.get(node, 0) < first.get(successors[node], math.inf)}
+
+    def precedes(node: str, other: str) -> bool:
+        return last.get(node, 0) < first.get(other, math.inf)
+
+    earlier = {node for node in replaced if precedes(node, successors[node])}
+    namesakes = (pair for pair in combinations(earlier, 2) if successors[pair[0]] == successors[pair[1]])
+    return earlier.difference(*(pair for pair in namesakes if not precedes(*pair) and not precedes(*pair[::-1])))
 
 
 def convert_report(report: Mapping[str, Any]) -> Round:

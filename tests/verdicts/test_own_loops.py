@@ -140,6 +140,14 @@ def test_a_site_with_a_new_id_counts_once_unless_its_ids_overlap(last_ids, parti
     assert (last.get_node_id("Leeds"), last.set_aside) == ("4", ["node 5"])
 
 
+def test_earlier_ids_that_overlap_each_other_are_not_merged():
+    rounds = [
+        Round(number, ["Leeds", *(f"node {node}" for node in ids[1:])], suspects={}, node_ids={"Leeds": ids[0]})
+        for number, ids in enumerate(["123", "5123", "423"], 1)
+    ]
+    assert judge_rounds(rounds).participants == 5
+
+
 def list_suspects_of_refits(change=lambda fits, model: fits, noise=0.0):
     """Five senders return their own fits in each round, whatever model they get."""
     random = np.random.default_rng(32)  # one fit opposes the others by chance
@@ -163,6 +171,16 @@ def test_a_repeated_direction_is_no_new_evidence(noise):
 )
 def test_copies_and_frozen_senders_are_suspect_among_refits(fault):
     assert "node 0" in list_suspects_of_refits(lambda fits, model: [fault(fits, model), *fits[1:]])
+
+
+def test_a_repeated_fit_that_opposes_the_median_model_is_suspect():
+    random = np.random.default_rng(0)
+    fits = random.normal(size=20) + random.normal(size=(7, 20))
+    fits[0] *= -1  # as with flipped labels
+    server, model = byzflow.RobustServer("mean"), {"w": np.zeros(20)}
+    for _ in range(10):
+        model = server.aggregate({site: {"w": fit} for site, fit in enumerate(fits)}, start=model).value
+    assert byzflow.make_verdict(server).suspects == ["node 0"]
 
 
 def test_an_entry_counts_all_rounds_and_gives_one_piece_of_evidence():
