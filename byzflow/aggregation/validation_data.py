@@ -69,7 +69,7 @@ class SampleReader:
             getLogger("byzflow").warning("%s. %s", "; ".join(self._doubts), advice)
         are_rows_samples = (self._has_own_batches or bool(classes)) and all(map(has_rows, batches))
         if self.rows == Rows.INDEPENDENT or (self.rows == Rows.RANDOM and are_rows_samples):
-            self.may_shuffle = self._may_mix or is_sorted_by_class(batches)
+            self.may_shuffle = self._may_mix or is_sorted_by_class(batches) or max(map(count_samples, batches)) == 1
         may_regroup = self.rows == Rows.INDEPENDENT and are_rows_samples and self._may_mix
         if may_regroup and len(batches) > 1 and self._trial.is_mean(batches[0]):
             self.joins_outputs = _have_equal_targets(batches) and self._trial.can_join_outputs(batches)
@@ -225,7 +225,7 @@ class SampleReader:
         self._clear_counts_of_regression(head[0])
         batches = whole.list_batches(covers_classes=self._can_stratify())
         self._may_mix = self._has_own_batches
-        if self.rows == Rows.INDEPENDENT and not self._may_mix:
+        if self.rows >= Rows.RANDOM and not self._may_mix:
             with suppress(Exception):  # the user's code may reject a changed batch in any way
                 pool = pool_rows(batches)
                 self._may_mix = self._trial.adds_rows(pool, join_classes([pool]))

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Set
 from contextlib import ExitStack, contextmanager, suppress
 from copy import deepcopy
 from inspect import isfunction, ismethod, unwrap
+from itertools import pairwise
 from logging import getLogger
 from numbers import Integral
 from threading import RLock
@@ -268,8 +269,12 @@ def _find_frozen_norms(copy: nn.Module, model: nn.Module) -> Iterator[nn.Module]
     """Yield the copy's norms that the clients keep in evaluation mode."""
     _enter_training_mode(copy)
     has_training_parent = {child for parent in model.modules() if parent.training for child in parent.children()}
+    layers = [module for module in model.modules() if list(module.parameters(recurse=False))]
+    in_backbone = {layer for before, layer in pairwise(layers) if not next(before.parameters()).requires_grad}
     for copied, norm in zip(list_norms(copy), list_norms(model), strict=False):
-        is_set_apart = norm in has_training_parent or (norm.affine and not norm.weight.requires_grad)
+        # A backbone or a trained layer may have had `reset_running_stats()`, so frozen weights show no mode there.
+        is_new = norm.affine and norm not in in_backbone and (copied.bias is None or not copied.bias.any())
+        is_set_apart = norm in has_training_parent or (is_new and not norm.weight.requires_grad)
         if (is_set_apart and not norm.training) or (copy.training and not copied.training):
             yield copied
 

@@ -21,6 +21,7 @@ from byzflow.errors import ByzflowError, DataError, ModelError, format_error
 TRIAL_ROWS = 6
 MAX_JOINT_OUTPUTS = 1 << 20  # numbers, so that a vocabulary's logits stay in their batches
 ARITHMETIC = ("sub", "rsub", "mul", "div")
+NOISE = ("rand", "rand_like", "randn", "randn_like", "normal_")
 ONE_OUTPUT = (
     "a cross-entropy needs at least 2 outputs for each sample, got the shape {}: give ValidationLoss the clients' own "
     "loss, such as binary_cross_entropy_with_logits or mse_loss"
@@ -86,7 +87,7 @@ class Trial:
 
     def adds_rows(self, batch: Any, classes: list[int]) -> bool:
         """Return whether the loss of a few rows is seen to be the sum, or a weighted mean, of their single losses."""
-        with ExitStack() as stack:
+        with ExitStack() as stack, _WithoutNoise():
             for norm in self._batch_norms:
                 stack.enter_context(norm.register_forward_hook(lambda _, inputs, __: inputs[0]))
             rows = range(count_samples(batch))
@@ -237,6 +238,15 @@ class _Inspection(TorchFunctionMode):
         elif (name.endswith("loss") or name in ARITHMETIC) and _is_broadcast(*args[:2]):
             self.broadcasts[len(args[0])] = BROADCAST.format(tuple(args[0].shape), tuple(args[1].shape))
         return func(*args, **(kwargs or {}))
+
+
+class _WithoutNoise(TorchFunctionMode):
+    """Skips dropout and makes noise constant, so that a row has the same outputs in each call."""
+
+    def __torch_function__(self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        name = getattr(func, "__name__", "")
+        result = args[0] if "dropout" in name else func(*args, **(kwargs or {}))
+        return result.fill_(0.5) if name in NOISE else result
 
 
 def list_norms(model: nn.Module) -> list[Any]:

@@ -161,6 +161,33 @@ def test_a_frozen_norm_keeps_its_statistics(way):
     assert value == run_loop(model.train(way == "not frozen"), [data], cross_entropy)
 
 
+@pytest.mark.parametrize("frozen", ["backbone", "trained norm"])
+def test_reset_statistics_count_for_frozen_layers_in_evaluation_mode(frozen):
+    model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 2)).eval()
+    (model[:2] if frozen == "backbone" else model[1]).requires_grad_(False)
+    model[1].bias.fill_(frozen == "trained norm")
+    model[1].reset_running_stats()
+    data = 3 + 3 * X[:60], LABELS[:60]
+    value = ValidationLoss(model, data, cross_entropy)(dict(model.named_parameters()))
+    assert value == run_loop(model.train(), [data], cross_entropy)
+
+
+def test_single_rows_are_joined_for_batch_statistics():
+    model = nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 1))
+    x, y = 3 + 3 * X[:30], X[:30, 0]
+    loss = ValidationLoss(model, list(zip(x.split(1), y.split(1), strict=True)), compute_rmse)
+    assert loss(dict(model.named_parameters())) == run_loop(model, [(x, y)], compute_rmse)
+
+
+@pytest.mark.parametrize("add_noise", [functional.dropout, lambda x: x + torch.randn_like(x)], ids=["dropout", "noise"])
+@pytest.mark.parametrize(("outputs", "criterion", "kept"), [(4, cross_entropy, 50), (1, compare_pairs, 120)])
+def test_the_batch_of_a_random_model_is_split_if_its_loss_adds_rows(add_noise, outputs, criterion, kept, caplog):
+    model = nn.Linear(4, outputs)
+    model.register_forward_pre_hook(lambda module, inputs: add_noise(inputs[0]))
+    assert f"{kept} samples" in repr(ValidationLoss(model, [(X, GRADES)], criterion, max_samples=50))
+    assert not caplog.messages
+
+
 class MergingLinear(nn.Linear):
     def __init__(self):
         super().__init__(4, 2)
