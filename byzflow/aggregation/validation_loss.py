@@ -27,7 +27,7 @@ from byzflow.aggregation.validation_trial import Rows, Trial, list_norms
 from byzflow.common.devices import CPU, choose_device
 from byzflow.common.global_rngs import fork_global_rngs
 from byzflow.common.module_arrays import strip_wrappers
-from byzflow.common.torch_internals import is_batch_or_instance_norm, unwrap_compiled_module
+from byzflow.common.torch_internals import CHECKPOINT_PREFIX, is_batch_or_instance_norm, unwrap_compiled_module
 from byzflow.errors import ArgumentError, ModelError, SpecError, format_error, suggest_names
 from byzflow.rows import view_as_tensor
 
@@ -321,7 +321,7 @@ def _ignore_arguments(*args: Any, **kwargs: Any) -> None:
 def _list_arrays(model: nn.Module) -> dict[str, Tensor]:
     """Return the parameters and buffers of a state dict, in its order. A copy in that dict could not be loaded."""
     arrays = dict([*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False)])
-    arrays = {name.replace("_checkpoint_wrapped_module.", ""): array for name, array in arrays.items()}
+    arrays = {name.replace(CHECKPOINT_PREFIX, ""): array for name, array in arrays.items()}
     return {name: arrays[name] for name in model.state_dict() if name in arrays}
 
 

@@ -50,6 +50,11 @@ DISTRIBUTED_NAMES = (
     PrivateNames("torch:_C", "_current_graph_task_id _dispatch_get_all_op_names _dispatch_keyset_full_after"),
     PrivateNames("torch.distributed._functional_collectives", "_c10d_functional", is_optional=True, in_functions=True),
     PrivateNames("torch._dynamo:OptimizedModule", "_orig_mod", is_optional=True),
+    PrivateNames(
+        "torch.distributed.algorithms._checkpoint.checkpoint_wrapper:ActivationWrapper",
+        "_checkpoint_wrapped_module",
+        is_optional=True,
+    ),
     PrivateNames("torch.distributed._composable.replicate:_ReplicateState", "_ddp lazy_init", is_optional=True),
     PrivateNames("torch.distributed._composable.fsdp", "FSDPModule", is_optional=True),
     PrivateNames("torch.distributed.fsdp:FullyShardedDataParallel", "_handle flat_param", is_optional=True),
@@ -76,6 +81,8 @@ PRIVATE_NAMES = MODEL_NAMES + DISTRIBUTED_NAMES + REPLAY_NAMES
 
 FSDP_MODULES = ("torch.distributed.fsdp", "torch.distributed._composable.fsdp")
 """Modules of torch with the classes of FSDP. Below torch 2.6, the second one has FSDPModule."""
+CHECKPOINT_PREFIX = "_checkpoint_wrapped_module."
+"""It is in the names of the arrays inside `checkpoint_wrapper`, but not in the keys of their state dict."""
 TRAINER_ATTRIBUTE = "_trainer"
 """The attribute in which a LightningModule holds its Trainer.
 

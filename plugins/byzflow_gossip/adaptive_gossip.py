@@ -88,7 +88,8 @@ class AdaptiveGossip(ScreenedGossip):
             return 1.0
         lengths = np.sqrt(models.norms.row_squares)
         usual_length = np.maximum(find_reference(lengths, self.f), TINY)
-        return np.minimum(lengths / usual_length, allowances.numpy()).clip(1)
+        work: Floats = np.minimum(lengths / usual_length, allowances.numpy()).clip(1)
+        return work
 
     def explain_exclusion(self, state: Any) -> Exclusion | None:
         if state.gross_rounds:

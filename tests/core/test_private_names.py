@@ -39,6 +39,8 @@ OWN_PRIVATE_NAMES = {
     "byzflow.graph.scheduler": {"_get_pool_advice", "_may_use_pool"},  # of byzflow's steps
     "byzflow_flower.grids.attacked": {"_client_pool"},  # of byzflow's LocalGrid
     "byzflow_flower.robust.step": {"_buffer_rule", "_uses_reported_examples"},  # of Robust and VettedMean
+    "byzflow_flower.robust.start": {"_reply_validator"},  # of Robust
+    "byzflow_flower.robust.stragglers": {"_deliver_to_workers", "_get_attack_state"},  # of LocalGrid and AttackedGrid
     "byzflow.learning.image_files": {"_reconstruct"},  # stands in CIFAR-10's files
     "byzflow.benchmark.drawn.receivers": {"_examples", "_raised_f_state"},
     "byzflow.config.build": {"_examples"},
@@ -59,6 +61,7 @@ OWN_PRIVATE_NAMES = {
         "_scheme",
     },
     "byzflow_compat.red.placement": {"_count_cluster_cpus", "_release_group", "_reserve_group"},  # of RayBackend
+    "byzflow_compat.red.worker_side": {"_train"},
     "byzflow_compat.red.nodes": {"_end_program"},
     "byzflow_compat.red.remote_handle": {"_setup_train", "_train", "_continue_without", "_is_closed", "_record_death"},
     "byzflow_lightning.ddp.metrics": {"_epoch_end"},  # the end of the names of hooks
