@@ -117,6 +117,13 @@ def test_settings_that_cannot_work_are_refused(tmp_path: Path) -> None:
         make_ring_federation(tmp_path / "c", [], backend="process:", min_nodes=5)
 
 
+class TwoArgumentError(Exception):
+    """It can be pickled, but not unpickled."""
+
+    def __init__(self, first, second):
+        super().__init__(first + second)
+
+
 class ReturningNode(FederatedNode):
     def train(self, make_result, metrics):
         self.log_metrics(metrics)
@@ -132,3 +139,6 @@ def test_any_result_of_train_arrives(backend: str | None) -> None:
         assert train(make_result=float, metrics={"loss": 2}) == [{"result": 0.0, "loss": 2}] * 2
         if backend is not None:
             assert train(make_result=threading.Lock, metrics={}) == [{"loss": 2}] * 2
+            assert train(make_result=partial(TwoArgumentError, 1, 2), metrics={}) == [{"loss": 2}] * 2
+            with pytest.raises(Exception, match="takes exactly one argument"):
+                train(make_result=len, metrics={})

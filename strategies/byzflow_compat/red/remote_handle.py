@@ -144,6 +144,12 @@ class RemoteHandle:
             if not manager._is_closed:
                 manager._continue_without(self.versions.node, death)
             return None
+        except TypeError as error:
+            metrics = self._call_worker(0, "get_final_metrics")
+            if metrics is None:
+                raise
+            log.warning("node %s: the result of train cannot be sent: %s", self.versions.node, error)
+            return metrics
 
     def _call_method(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
         return self._call_worker(self._max_retries, "call", name, args, kwargs)

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import pickle
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from inspect import getattr_static, isroutine
 from itertools import count
-from logging import getLogger
 from typing import Any
 
 from byzflow.actors import here
-from byzflow.transport.objects import pickle_whole
 from byzflow_compat.red.ray import run_in_thread
 
 
@@ -54,6 +51,8 @@ class _OwnerVersions:
 class NodeHost:
     """The actor around a node. Each call has its own thread, so the node answers while it trains."""
 
+    _has_trained = False
+
     async def build(self, template: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
         """Create the node, and return the names of its methods."""
         owner = _Owner()
@@ -74,14 +73,14 @@ class NodeHost:
         return await asyncio.wrap_future(run_in_thread(bound))
 
     async def train(self, kwargs: Mapping[str, Any]) -> Any:
-        """Return the result of the node's program, or only its metrics if that cannot leave the worker."""
+        self._has_trained = False
         result = await self.call("_train", (), kwargs)
-        try:
-            pickle.loads(pickle_whole(result))  # these are this worker's own bytes
-        except Exception as error:
-            getLogger("byzflow").warning("node %s: the result of train cannot be sent: %s", self._node.id, error)
-            return dict(self._node.metrics)
+        self._has_trained = True
         return result
+
+    async def get_final_metrics(self) -> dict[str, Any] | None:
+        """Return the logged metrics if the last `train` has returned, and None if it has raised."""
+        return dict(self._node.metrics) if self._has_trained else None
 
     async def read(self, attribute: str) -> Any:
         return await asyncio.wrap_future(run_in_thread(getattr, self._node, attribute))
