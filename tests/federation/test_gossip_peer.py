@@ -246,7 +246,14 @@ def test_frozen_parameters_stay_out_of_the_state(dtype):
 def test_a_second_run_can_follow_while_a_loader_keeps_its_workers(caplog):
     loader = DataLoader(range(2), num_workers=1, persistent_workers=True, multiprocessing_context="fork")
     models = [nn.Linear(2, 2) for _ in range(3)]
-    meeting = threading.Barrier(3, lambda: list(loader), WAIT_S)
+
+    def read_loader():
+        """A process that was forked from a pool's thread tries to join that thread at its exit, and fails."""
+        reader = threading.Thread(target=list, args=(loader,))
+        reader.start()
+        reader.join()
+
+    meeting = threading.Barrier(3, read_loader, WAIT_S)
 
     def run_site(peers, index):
         for _ in range(2):
