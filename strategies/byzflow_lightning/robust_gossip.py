@@ -114,6 +114,10 @@ class RobustGossip(Callback):
         if self._run is not None:
             self._run.begin_validation()
 
+    def on_validation_epoch_end(self, trainer: Any, pl_module: Any) -> None:
+        if self._run is not None:
+            self._run.end_validation()
+
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
         run = self._get_run()
         run.restore_model()

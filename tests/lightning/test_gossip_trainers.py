@@ -11,6 +11,7 @@ from lightning.pytorch import callbacks
 
 from byzflow import make_verdict
 from byzflow.errors import ModelError
+from byzflow_lightning import RobustGossip
 from tests.federation.loop_peers import are_equal, flatten_model
 from tests.lightning import gossip_sites as sites
 from tests.lightning.gossip_sites import fit_sites, make_batches, make_modules
@@ -141,6 +142,47 @@ def test_a_hook_that_undoes_its_change_after_validation_loses_no_training():
     fit_sites(often, lambda index: [scale] if index != 1 else [], val_check_interval=2)
     fit_sites(usual)
     torch.testing.assert_close(flatten_model(often[0]).float(), flatten_model(usual[0]).float())
+
+
+def test_a_forward_pass_that_changes_the_weights_loses_no_training():
+    clip = callbacks.LambdaCallback(on_validation_batch_end=lambda _, module, *rest: module.head.weight.data.mul_(0.9))
+    often, usual = make_modules(sites.Plain), make_modules(sites.Plain)
+    fit_sites(often, lambda index: [clip], val_check_interval=3)
+    fit_sites(usual, limit_val_batches=0)
+    assert are_equal([often[0], usual[0]])
+
+
+def test_a_buffer_that_validation_sets_is_kept(caplog):
+    class Calibrated(sites.Plain):
+        def on_validation_epoch_end(self):
+            self.threshold.fill_(self.global_step)
+
+    modules = make_modules(Calibrated)
+    for module in modules:
+        module.register_buffer("threshold", torch.tensor(0.0))
+    ((trainer, _), *_) = fit_sites(modules, val_check_interval=2)
+    assert modules[0].threshold == trainer.global_step
+    assert "changed threshold" in caplog.text
+
+
+def test_a_subclass_with_its_own_batch_hook_loses_no_training(monkeypatch):
+    often, usual = make_modules(sites.Plain), make_modules(sites.Plain)
+    fit_sites(usual)
+    monkeypatch.setattr(RobustGossip, "on_train_batch_start", lambda *arguments: None)
+    fit_sites(often, val_check_interval=2)
+    assert are_equal([often[0], usual[0]])
+
+
+def test_validation_that_sees_no_new_model_gets_a_warning(caplog):
+    class Scheduled(sites.Plain):
+        def configure_optimizers(self):
+            optimizer = torch.optim.SGD(self.parameters(), 0.05)
+            scheduler = {"scheduler": torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer), "monitor": "loss"}
+            return {"optimizer": optimizer, "lr_scheduler": scheduler}
+
+    fit_sites(make_modules(Scheduled), gossip={"every_n_steps": 99})
+    assert caplog.text.count("ReduceLROnPlateau may") == 3
+    assert caplog.text.count("from before the training") == 3
 
 
 def test_early_stopping_still_ends_a_run_that_does_not_improve():

@@ -10,11 +10,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from byzflow.aggregation.model_arrays import is_statistic
 from byzflow.common.module_arrays import is_plain_tensor
 from byzflow.common.numerics import is_finite
 from byzflow.errors import ModelError
 from byzflow.peers.gossip_peer import GossipPeer
-from byzflow.peers.module_state import State
+from byzflow.peers.module_state import State, split_vector
 from byzflow.peers.module_warnings import format_names, list_changed, sample_arrays
 from byzflow_lightning.gossip_site.other_callbacks import DeferredAverage, find_callbacks, warn_of_changing_arrays
 from byzflow_lightning.gossip_site.ranks import Site
@@ -34,9 +35,14 @@ class GossipRun:
         self._global_step = trainer.global_step  # a checkpoint is restored by now
         self._samples: dict[str, Tensor] = {}
         self._unmixed: State | None = None
+        self._validated: Tensor | None = None  # the parameters after the forward passes of a validation
         self._wait_counts: list[tuple[Any, int]] = []
         self._is_validated = False
         self._has_left = False
+        self._can_resume = False  # a subclass of the callback may replace the hook that does it
+        self._mixes = 0
+        self._has_shown_first_model = False
+        self._has_warned_of_plateau = False
         self._averages: list[DeferredAverage] = []
         self.steps = 0
 
@@ -49,6 +55,7 @@ class GossipRun:
             self._averages.append(DeferredAverage(get_averaged_model(callback), trainer.lightning_module))
 
     def begin_batch(self, counts_steps: bool) -> None:
+        self._can_resume = True
         self.resume_training()
         if counts_steps and not self._trainer.lightning_module.automatic_optimization:
             self._samples = sample_arrays(self._find_trained())
@@ -64,6 +71,7 @@ class GossipRun:
     def mix(self) -> None:
         if self.steps:
             self.steps = 0
+            self._mixes += 1
             self._is_validated = False
             self._site.call_peer(GossipPeer.mix)
             _reset_broken_states(self._trainer.optimizers)
@@ -78,19 +86,28 @@ class GossipRun:
 
     def begin_validation(self) -> None:
         """Load the last common model. Another validation of that model does not use up the patience."""
-        if self.steps and self._unmixed is None:
+        if self.steps and self._unmixed is None and self._can_resume:
+            self._has_shown_first_model |= not self._mixes
             self._unmixed = self._module.read()
             self._module.load(self._site.common)
             if self._is_validated:
+                self._warn_of_plateau()
                 for callback in find_callbacks(self._trainer, "EarlyStopping"):
                     self._wait_counts.append((callback, callback.wait_count))
                     callback.wait_count -= 1
         self._is_validated = True
 
+    def end_validation(self) -> None:
+        """A forward pass may constrain the weights, as with `max_norm`. Only a later change is deliberate."""
+        if self._unmixed is not None:
+            with suppress(ModelError):
+                self._validated = self._module.read().parameters
+
     def restore_model(self) -> None:
         unmixed, self._unmixed = self._unmixed, None
         if unmixed is not None:
-            self._load_if_unchanged(unmixed)
+            self._load_if_unchanged(unmixed, self._site.common)
+        self._validated = None
 
     def resume_training(self) -> None:
         self.restore_model()
@@ -102,6 +119,7 @@ class GossipRun:
         """Return a state dict with the last common model. The addresses of arrays also reveal tied and renamed ones."""
         if not self.steps:
             return state_dict
+        self._has_shown_first_model |= not self._mixes
         arrays = self._find_arrays()
         common = self._module.name_arrays(self._site.common)
         names = {(arrays[name].data_ptr(), common[name].shape): name for name in common.keys() & arrays.keys()}
@@ -112,8 +130,14 @@ class GossipRun:
 
     def finish(self) -> None:
         if self._has_left:  # a forward pass in a hook of the last epoch may have changed the statistics since
-            self._load_if_unchanged(self._site.common)
+            common = self._site.common
+            self._load_if_unchanged(common._replace(buffers=common.buffers.clone()))
             return
+        if self._has_shown_first_model and self._mixes <= 1 and self._trainer.is_global_zero:
+            log.warning(
+                "the peers mixed only at the end, so earlier validations and checkpoints got the model from before "
+                "the training: set every_n_steps to their interval"
+            )
         self._has_left = True
         self.steps = 0
         self._site.call_peer(lambda peer: peer.__exit__(None))
@@ -124,7 +148,7 @@ class GossipRun:
         common = sample_arrays(self._module.name_arrays(self._site.common))
         if self._trainer.is_global_zero and (names := list_changed(common, self._find_arrays())):
             log.warning(
-                f"a hook has changed {format_names(names)} after the last mix, so they may differ between peers: "
+                f"a hook or forward has changed {format_names(names)} after the last mix, so peers may differ in them: "
                 "average weights with Lightning's WeightAveraging, or declare them with local="
             )
 
@@ -133,12 +157,38 @@ class GossipRun:
         for average in self._averages:
             average.close()
 
-    def _load_if_unchanged(self, state: State) -> None:
-        """Replace the common model, unless a hook has loaded other weights since."""
-        common = self._site.common.parameters
+    def _load_if_unchanged(self, *states: State) -> None:
+        """Replace the common model by the first state, unless a hook has loaded other weights since.
+
+        All states first get the buffers that a hook has set, such as a calibrated threshold.
+        """
+        common = self._site.common
+        tolerance = MAX_ROUNDING_RATIO * states[0].parameters.dist(common.parameters)
+        expected = [common.parameters] if self._validated is None else [common.parameters, self._validated]
         with suppress(ModelError):  # a hook has added or removed arrays
-            if self._module.read().parameters.dist(common) <= MAX_ROUNDING_RATIO * state.parameters.dist(common):
-                self._module.load(state)
+            current = self._module.read()
+            if any(current.parameters.dist(parameters) <= tolerance for parameters in expected):
+                self._copy_changed_buffers(current, states)
+                self._module.load(states[0])
+
+    def _copy_changed_buffers(self, current: State, targets: Sequence[State]) -> None:
+        shapes = self._module.buffer_shapes
+        common = split_vector(self._site.common.buffers, shapes)
+        for name, array in split_vector(current.buffers, shapes).items():
+            is_running = is_statistic(name) or name.endswith("num_batches_tracked")
+            if not is_running and not torch.equal(array, common[name]):
+                for target in targets:
+                    split_vector(target.buffers, shapes)[name].copy_(array)
+
+    def _warn_of_plateau(self) -> None:
+        has_plateau = any(config.reduce_on_plateau for config in self._trainer.lr_scheduler_configs)
+        spans_epochs = self.steps > self._trainer.num_training_batches
+        if has_plateau and spans_epochs and self._trainer.is_global_zero and not self._has_warned_of_plateau:
+            self._has_warned_of_plateau = True
+            log.warning(
+                "validation gets the same mixed model in several epochs, so ReduceLROnPlateau may lower the learning "
+                "rate too early: lower every_n_steps, or raise its patience"
+            )
 
     def _find_arrays(self) -> dict[str, Tensor]:
         parameters, buffers = self._module.find_arrays()
