@@ -19,7 +19,6 @@ from typing import Any
 
 from byzflow.aggregation.history_file import EARLIER, get_history_path
 from byzflow.aggregation.state import (
-    PREVIOUS_STILL_COUNTS,
     as_checkpoint_error,
     link_or_copy,
     load_state,
@@ -160,8 +159,7 @@ def rewind_run(checkpoint: Path, rounds: int, folder: Path, suspects: SuspectHis
             folder.rmdir()
         unfinished.rename(folder)
     except (OSError, NotWritten) as error:
-        reason = str(error).removesuffix(PREVIOUS_STILL_COUNTS)
-        raise NotWritten(f"{folder} was not made, and {checkpoint.parent} is unchanged: {reason}") from None
+        raise NotWritten(f"{folder} was not made, and {checkpoint.parent} is unchanged: {error}") from None
     finally:
         shutil.rmtree(unfinished, ignore_errors=True)
     sync_folder(folder.parent)

@@ -37,8 +37,7 @@ from byzflow.errors import SpecError, sanitize_line
 from byzflow.operators import Operator
 from byzflow.registry.auto import list_server_state
 from byzflow.verdicts.evidence import FILTERED, SENTENCES, Source, is_credible
-from byzflow.verdicts.protection import UNSUITABLE, WRONG, Basis
-from byzflow.verdicts.rounds import WRONG_LOSS
+from byzflow.verdicts.protection import PEER, UNSUITABLE, WRONG, Basis
 
 TRUSTED = "trusted"
 MAX_LOGGED_RETURNS = 2
@@ -243,7 +242,8 @@ class RoundRunner:
         if updates is None:
             return
         frozen = {name: [senders[row] for row in rows] for name, rows in result.frozen}
-        for warning in self._monitor.list_warnings(self.operator, self.round_f, updates, frozen, result.value):
+        is_peer = self.host == PEER
+        for warning in self._monitor.list_warnings(self.operator, self.round_f, updates, frozen, result.value, is_peer):
             self._log(WARNING, warning)
 
     def store_state(self, state: State, senders: Sequence[Any]) -> dict[Any, Exclusion] | None:
@@ -305,7 +305,7 @@ class RoundRunner:
 
     def _find_loss_doubt(self) -> tuple[str, str]:
         """Return why the validation loss accuses nobody, and a warning about it. Each may be ""."""
-        if self._loss_check.warning.startswith(WRONG_LOSS):
+        if self._loss_check.is_wrong:
             return WRONG, self._loss_check.warning
         warning = report_server_loss(self.operator, self.state).warning
         if warning:

@@ -17,7 +17,6 @@ from byzflow.common.global_rngs import fork_global_rngs
 from byzflow.engine.array_passes import Addresses, ModelLoss
 from byzflow.errors import ArgumentError, SpecError
 from byzflow.operators import Operator
-from byzflow.verdicts.rounds import WRONG_LOSS
 
 SERVER_LOSS = "server_loss"
 """The name of the extra. It has this meaning only for an operator with `needs_server_loss`."""
@@ -109,6 +108,8 @@ class LossCheck:
     function may have been corrected.
     """
 
+    is_wrong = False
+    """Whether the loss has failed the test. `warning` then says how."""
     _balance = 0
     _reversal = 1  # in steps
     _first_peak = 0.0  # of a step
@@ -168,8 +169,10 @@ class LossCheck:
         result = loss(update)
         self._compare_repeated(usual, _read_number(result), reversed_loss)
         if self._balance > 0:
+            self.is_wrong = False
             self.warning = self._jitter_warning
-        elif is_last_resort and self._balance == -DECISIVE_BALANCE and not self.warning.startswith(WRONG_LOSS):
+        elif is_last_resort and self._balance == -DECISIVE_BALANCE and not self.is_wrong:
+            self.is_wrong = True
             self.warning = _describe_wrong_loss(usual, damaged)
         return result
 
@@ -261,7 +264,10 @@ def _describe_wrong_loss(usual: float, damaged: float) -> str:
     if damaged < usual - ROUNDING * abs(usual):
         cause = "It may be a score such as accuracy, which reverses the defence: use a value where lower is better"
     values = f"it is {usual:.4g} after the round's step, and {damaged:.4g} for a damaged model"
-    return f"{WRONG_LOSS}: {values}. {cause}, and train again. Its exclusions are no evidence of a fault."
+    return (
+        f"server_loss does not behave like a loss: {values}. {cause}, and train again. "
+        "Its exclusions are no evidence of a fault."
+    )
 
 
 def _measure_peak(update: Any) -> float:

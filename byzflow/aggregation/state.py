@@ -29,7 +29,6 @@ from byzflow.layout import create_on_cpu
 
 State = Mapping[str, Any]
 FORMAT = f"byzflow checkpoint {formats.CHECKPOINT}"
-PREVIOUS_STILL_COUNTS = "; the one before it still counts"
 MAX_DEPTH = 32  # mappings within mappings
 TENSOR, ARRAY, NODES = "$tensor", "$array", "$nodes"
 VECTORS = "$vectors"
@@ -93,7 +92,8 @@ def save_state(path: str | Path, state: State) -> None:
     try:
         write_tensors(path, tensors, {"format": FORMAT, "tree": tree, "sha256": hash_tensors(tensors, tree)}, keep=True)
     except Exception as error:
-        raise NotWritten(f"no checkpoint was written to {path}: {error}{PREVIOUS_STILL_COUNTS}") from None
+        fallback = "; the one before it still counts" if os.path.isfile(path) else ""
+        raise NotWritten(f"no checkpoint was written to {path}: {error}{fallback}") from None
 
 
 def encode_state(state: State) -> tuple[str, dict[str, Tensor]]:

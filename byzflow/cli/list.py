@@ -63,7 +63,8 @@ def command(kind: str | None, as_json: bool) -> None:
         table.add_column("needs", min_width=11, max_width=14)
         table.add_column("what it does")
         for info in members:
-            table.add_row(info["name"], re.split("[;,]", info["needs"])[0], info["summary"].partition(" Needs n")[0])
+            needs = re.split("[;,]", info["needs"])[0]
+            table.add_row(info["name"], needs, info["summary"].removesuffix(f" Needs {needs}."))
         console.print(table)
         console.print()
     if kind in (None, "aggregator") and names_auto("auto"):

@@ -164,7 +164,7 @@ def _make_round_logger(deployment: Deployment, as_json: bool, log: Logger) -> Ca
         if not round_filter.should_log(report):
             return
         names = ", ".join(map(str, report.connected))
-        line = report.line().replace(" connected", f" connected: {names}", 1)
+        line = report._format_line(f"{len(report.connected)} connected: {names}")
         if len(report.digests) == 1:
             line += f" | all models equal: {next(iter(report.digests))[:12]}"
         log.log(WARNING if report.problem or report.rejected or report.errors else INFO, "%s", line)

@@ -25,13 +25,13 @@ from byzflow.common.metric_names import add_site_prefix, drop_recalls
 from byzflow.common.name_lists import join_names
 from byzflow.common.old_pickles import make_setstate
 from byzflow.common.output_files import check_kind, copy_mode
-from byzflow.errors import FederationError, SpecError
+from byzflow.errors import FederationError, NonFiniteRows, RemoteError, SpecError
 from byzflow.federation.rounds.node_context import NodeEvent
 from byzflow.ledger import INPUTS, Ledger
 from byzflow.operators import ROUND_START, Operator, takes_round_start
 from byzflow.peers.links import TRAFFIC as TRAFFIC
 from byzflow.peers.network.messages import NodeId
-from byzflow.peers.vector_aggregator import NOT_FINITE, Outcome, is_valid_vector
+from byzflow.peers.vector_aggregator import NOT_FINITE, OWN_NOT_FINITE, Outcome, is_valid_vector
 from byzflow.verdicts.protection import Basis
 from byzflow.verdicts.rounds import convert_report
 from byzflow.verdicts.tables import WHOLE_LINE
@@ -179,18 +179,21 @@ class RoundReport:
         numbers does not: that is a result.
         """
         reasons = {**self.rejected, **self.errors}
-        if any(NOT_FINITE in why for node, why in reasons.items() if node not in byzantine):
+        if any(is_divergence(why) for node, why in reasons.items() if node not in byzantine):
             return ""
         fault = next((f"node {node} failed: {why}" for node, why in self.errors.items()), self.problem)
         return fault and f"round {self.round + 1}: {fault}"
 
     def line(self) -> str:
         """Return the round as one line of text."""
+        return self._format_line(f"{len(self.connected)} connected")
+
+    def _format_line(self, connected: str) -> str:
         parts = [f"round {self.round + 1}"]
         parts += [f"{name} {value:.4g}" for name, value in drop_recalls(self.metrics).items()]
         parts += [f"medians of {len(self.sites)} sites"] if self.from_sites and self.metrics else []
         parts += [] if self.virtual_seconds is None else [f"{self.virtual_seconds:.4g} virtual s"]
-        parts.append(f"{len(self.connected)} connected")
+        parts.append(connected)
         parts += [f"{len(self.suspects)} suspect"] if self.suspects else []
         parts += [f"{node} rejected: {reason}" for node, reason in self.rejected.items()]
         parts += [f"{node} failed: {error}" for node, error in self.errors.items()]
@@ -207,6 +210,16 @@ class RoundReport:
         return " | ".join(parts)
 
     __setstate__ = make_setstate()
+
+
+def has_error_type(error: str, error_type: type[Exception]) -> bool:
+    """Return whether an error of a report has this type. Its text begins with that, after a worker's RemoteError."""
+    return error.removeprefix(f"{RemoteError.__name__}: ").startswith(f"{error_type.__name__}: ")
+
+
+def is_divergence(reason: str) -> bool:
+    """Return whether a rejection or an error of a report is due to NaN or Inf."""
+    return reason in (NOT_FINITE, OWN_NOT_FINITE) or has_error_type(reason, NonFiniteRows)
 
 
 def _merge_findings(outcomes: Sequence[Outcome]) -> dict[str, Any]:

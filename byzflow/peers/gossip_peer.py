@@ -29,6 +29,7 @@ from byzflow.peers.module_state import ModuleState, check_patterns, compute_hash
 from byzflow.peers.module_warnings import ModuleWarnings
 from byzflow.peers.network.messages import NodeId
 from byzflow.peers.peer_log import PeerLog
+from byzflow.peers.vector_aggregator import OWN_NOT_FINITE
 from byzflow.registry.auto import is_auto_alone
 from byzflow.transport.address import is_loopback, parse_address
 from byzflow.transport.keys import Keys
@@ -196,7 +197,7 @@ class GossipPeer:
         with torch.autocast("cpu", enabled=False):
             mixed, report = self._mixer.mix(self._module, received)
         if not is_finite(own.parameters):
-            report["errors"] = {self._index: "its own model holds NaN or Inf"}
+            report["errors"] = {self._index: OWN_NOT_FINITE}
             problem = "this peer's model holds NaN or Inf, so its last training is discarded"
             remedy = "reset the optimizer's state too, as with optimizer.state.clear(). RobustGossip does that itself"
             log.warning("round %d: %s: %s", received.round + 1, problem, remedy)

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from byzflow.actors.mailbox import Message
-from byzflow.errors import FederationError, QuorumLost
+from byzflow.errors import ActorError, FederationError, QuorumLost
 from byzflow.peers.catch_up import compute_median_state, find_run_progress
 from byzflow.peers.first_model import choose_first_state
 from byzflow.peers.links import CONNECT_GRACE_S, NEVER_CONNECTED, Address, LinkedNode, format_url, resolve_key_folder
@@ -32,7 +32,8 @@ from byzflow.peers.network.protocol import Contract, check_no_value
 from byzflow.peers.network.tcp import TcpNetwork
 from byzflow.peers.notices import NOTICE, Notice, Notices, check_notice, is_unchanged
 from byzflow.topology.graph import Topology
-from byzflow.transport.hub import MAX_BACKOFF_S, UNREACHABLE
+from byzflow.transport.handshake import OtherTerms
+from byzflow.transport.hub import MAX_BACKOFF_S, Unreachable
 from byzflow.transport.quota import UNTRUSTED
 from byzflow.verdicts.pace import MIN_DELAY_S, StepTimes
 from byzflow.verdicts.protection import PEER
@@ -323,12 +324,13 @@ class LoopPeer(LinkedNode):
         self._mismatches[node] = reason
         self.changed.set()
 
-    def _on_dial_error(self, url: str, reason: str, pause: float) -> None:
+    def _on_dial_error(self, url: str, error: ActorError, pause: float) -> None:
         """Peers start in any order, so only a refusal or a problem with keys is worth a warning."""
         node = self._find_node(url)
-        if LoopContract._remedy in reason:
+        reason = str(error)
+        if isinstance(error, OtherTerms):
             self._on_mismatch(node, reason)
-        is_unanswered = UNREACHABLE in reason or reason == self._since[node][0]
+        is_unanswered = isinstance(error, Unreachable) or reason == self._since[node][0]
         if is_unanswered and self._since[node][0] == NEVER_CONNECTED:
             self._dial_reasons.setdefault(node, reason)  # an earlier refusal explains more
         if is_unanswered or self.is_over or node in self._leavers:

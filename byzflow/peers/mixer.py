@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import glob
 import math
-import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from byzflow.aggregation.participation import count_required_participants, resolve_aggregator
 from byzflow.aggregation.round_runner import RoundRunner
+from byzflow.aggregation.server_loss import SERVER_LOSS
 from byzflow.aggregation.state_dicts import averages_statistics
 from byzflow.aggregation.tolerance import DEFAULT_FRACTION
 from byzflow.common.numerics import is_finite
@@ -27,13 +27,6 @@ from byzflow.server import RobustServer
 from byzflow.verdicts.protection import PEER
 
 SHORTAGE_FACTS = ("updates", "votes")
-PEER_ADVICE = {
-    r", or data\.server_share in a config file|\. Or check these clients, and add them to trusted_nodes": "",
-    "on the clients, and do not send them": "at the peers, with local=",
-    "Give the server": "Give each peer",
-    "server_loss": "validation_loss",
-}
-"""A server's options in its messages, and those that a peer has in their place."""
 Report = dict[str, Any]
 """Fields of a `RoundReport`."""
 
@@ -158,7 +151,7 @@ class _PeerRunner(RoundRunner):
     loss_options = ()
 
     def _log(self, level: int, line: str) -> None:
-        super()._log(level, _adapt_advice(line))
+        super()._log(level, _rename_loss(line))
 
 
 class ServerMixer(RobustServer):
@@ -172,7 +165,7 @@ class ServerMixer(RobustServer):
         try:
             super().__init__(options.aggregator, rule_f, sizes=sizes, server_loss=options.validation_loss)
         except (SpecError, ArgumentError) as error:
-            error.args = (_adapt_advice(str(error)),)
+            error.args = (_rename_loss(str(error)),)
             raise
         self.operator = self._runner.operator
         self.f = f
@@ -189,14 +182,14 @@ class ServerMixer(RobustServer):
         try:
             outcome = self.aggregate(models, start=module.name_arrays(received.start))
         except RowsError as error:  # no model of the first round can be used
-            return received.start, {"problem": _adapt_advice(str(error))}
+            return received.start, {"problem": _rename_loss(str(error))}
         except ByzflowError as error:
-            error.args = (_adapt_advice(str(error)),)
+            error.args = (_rename_loss(str(error)),)
             raise
         report = dict(self._last_report, trusted=None)
-        report["problem"] = _adapt_advice(report["problem"])
+        report["problem"] = _rename_loss(report["problem"])
         if report["validation"]:
-            report["validation"] = _adapt_advice(report["validation"])
+            report["validation"] = _rename_loss(report["validation"])
         if not received.missing and not outcome.rejected:  # nobody needs to be brought back
             report["basis"] = {name: fact for name, fact in report["basis"].items() if name not in SHORTAGE_FACTS}
         return module.join_arrays(outcome.value), report
@@ -205,7 +198,6 @@ class ServerMixer(RobustServer):
         self._last_report = report  # the peer completes and logs it
 
 
-def _adapt_advice(text: str) -> str:
-    for pattern, replacement in PEER_ADVICE.items():
-        text = re.sub(pattern, replacement, text)
-    return text
+def _rename_loss(text: str) -> str:
+    """Return a server's message with the name that the option `server_loss` has at a peer."""
+    return text.replace(SERVER_LOSS, "validation_loss")

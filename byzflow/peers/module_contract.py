@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Any
 
-from byzflow.errors import ActorError
 from byzflow.peers.loop_peer import LoopContract
 from byzflow.peers.network.protocol import SPLIT_TERM, Contract
+from byzflow.transport.handshake import OtherTerms
 
 NAMES_TERM = SPLIT_TERM  # the only term that a peer of version 0.12 accepts without having it
 
@@ -28,7 +28,7 @@ class ModuleContract(LoopContract):
         their_names, _, their_order = str(frame.body[3].get(NAMES_TERM, "")).partition(" ")
         is_comparable = names == their_names or "" in (names, their_names)
         if is_comparable and their_order and their_order != order:
-            raise ActorError(
+            raise OtherTerms(
                 f"the order of the shared layers' names is {their_order!r:.40} there, {order!r} here: {self._remedy}. "
                 "Create the layers in sorted order, and freeze or keep local the same ones"
             )

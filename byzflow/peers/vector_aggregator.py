@@ -40,6 +40,7 @@ log = getLogger("byzflow")
 OwnRow = tuple[NodeId, Any] | None
 PerNode = Mapping[NodeId, float] | None
 NOT_FINITE, NO_VECTOR = "NaN or Inf", "no vector of floating numbers"
+OWN_NOT_FINITE = "its own model holds NaN or Inf"
 NORM_ALLOWANCES = "norm_allowances"
 EXCLUDED_ROUNDS = "excluded rounds"
 # With sizes of up to 10 to 1 and four neighbours, healthy models lagged by up to 2.4 of the receiver's steps.

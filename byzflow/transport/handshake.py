@@ -27,9 +27,17 @@ WIRE_VERSION = 1  # version of the messages on a link
 PROTOCOL = "0.1.0"
 """The first version of byzflow that understands today's peers. Both sides send it, so they can upgrade one by one."""
 OPENING, READY = "handshake", "ready"
-REFUSAL = "refused:"  # marks the reason of a failed attempt that the other side has answered
+OTHER_TERMS = 2  # the number of a refusal's frame, if the two sides' settings differ
 NONCE_BYTES = 16
 MAX_CLOCK_SKEW_S = 60.0  # two clocks may differ so much without a warning
+
+
+class Refused(ActorError):
+    """Raised if the other side has answered an attempt to connect, but does not accept it."""
+
+
+class OtherTerms(Refused):
+    """Raised on both sides if their settings differ."""
 
 
 async def send_handshake(link: SocketLink, claimed_name: str, purpose: str) -> None:
@@ -43,9 +51,9 @@ async def send_handshake(link: SocketLink, claimed_name: str, purpose: str) -> N
             link.skew = _compute_clock_skew(clock, (sent_at + time.time()) / 2)
             await link.send(Frame(READY, WIRE_VERSION, peer_nonce))
         case Frame(kind="refused", body=str(reason)):
-            raise ActorError(f"{REFUSAL} {sanitize_text(reason, 500)}")
+            raise Refused(f"refused: {sanitize_text(reason, 500)}")
         case _:
-            raise ActorError(f"{REFUSAL} it uses another wire format; {UPGRADE_HINT}")
+            raise Refused(f"refused: it uses another wire format; {UPGRADE_HINT}")
 
 
 async def accept_handshake(link: SocketLink, purposes: Sequence[str], limits: Limits) -> None:

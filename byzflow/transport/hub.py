@@ -28,14 +28,17 @@ from byzflow.transport.wire import Limits
 HANDSHAKE_LIMITS = Limits(header=1 << 12, body=0, arrays=0)
 HANDSHAKE_TIMEOUT_S = 5.0
 DIAL_ATTEMPTS = 5
-UNREACHABLE = "cannot be reached"  # marks the reason of a failed attempt that opened no connection
 MIN_BACKOFF_S, MAX_BACKOFF_S = 0.2, 5.0
 # Checkpoints, ledgers and the program's other files need these.
 RESERVED_DESCRIPTORS = 32
 
 Serve = Callable[[SocketLink], Awaitable[None]]
-OnTrouble = Callable[[str, str, float], None]
-"""Called after each failed attempt with host:port, the reason, and the seconds until the next attempt."""
+OnTrouble = Callable[[str, ActorError, float], None]
+"""Called after each failed attempt with host:port, the error, and the seconds until the next attempt."""
+
+
+class Unreachable(ActorError):
+    """Raised if no connection to an address could be opened."""
 
 
 def iter_backoff_delays(random: Random, longest: float = MAX_BACKOFF_S) -> Iterator[float]:
@@ -194,12 +197,12 @@ class Hub(Accounts):
                     case LinkClosed() | TimeoutError():
                         raise ActorError(handshake.describe_handshake_failure(url, error)) from None
                     case ActorError():
-                        raise ActorError(f"{url} {error}") from None
+                        error.args = (f"{url} {error}",)
                 raise
             return link
         program = "`byzflow actor-server`" if self.purpose.startswith("actors") else "the other side"
-        raise ActorError(
-            f"{url} {UNREACHABLE}: {last_error or 'no answer'}; is {program} running there, and the port open?"
+        raise Unreachable(
+            f"{url} cannot be reached: {last_error or 'no answer'}; is {program} running there, and the port open?"
         )
 
     async def keep(
@@ -214,8 +217,8 @@ class Hub(Accounts):
     ) -> None:
         """Dial until the other side answers, serve the link, and dial again when it ends, until `serve` returns True.
 
-        LinkClosed in `serve` also leads to a new attempt. Other errors of `serve` are raised. The pause grows up to
-        `longest` seconds. It starts again from the shortest after a link that lasted longer than that.
+        LinkClosed and Refused in `serve` also lead to a new attempt. Other errors of `serve` are raised. The pause
+        grows up to `longest` seconds. It starts again from the shortest after a link that lasted longer than that.
         """
         host, port, _ = self.resolve_url(url)  # raises mistakes in the settings, which no further attempt can correct
         delays = iter_backoff_delays(self._random, longest)
@@ -224,21 +227,21 @@ class Hub(Accounts):
             try:
                 link = await self.dial(url, said, timeout=timeout, attempts=1)
             except ActorError as error:
-                reason = str(error)
+                failure = error
             else:
-                reason = "the link ended"
+                failure = LinkClosed("the link ended")
                 try:
                     if await serve(link):
                         return
-                except LinkClosed as error:
-                    reason = str(error)
+                except (LinkClosed, handshake.Refused) as error:
+                    failure = error
                 finally:
                     await link.close()
             if asyncio.get_running_loop().time() - started_at > longest:
                 delays = iter_backoff_delays(self._random, longest)
             pause = next(delays)
             if on_trouble is not None:
-                on_trouble(f"{host}:{port}", reason, pause)
+                on_trouble(f"{host}:{port}", failure, pause)
             await asyncio.sleep(pause)
 
     async def _open_connection(self, host: str, port: int, keys: Keys | None, timeout: float) -> SocketLink:
@@ -293,9 +296,8 @@ class Hub(Accounts):
         except ActorError as error:
             if link.open:
                 self.count(link.peer, str(error))
-                await asyncio.gather(
-                    link.send(Frame(REFUSED, handshake.WIRE_VERSION, str(error))), return_exceptions=True
-                )
+                number = handshake.OTHER_TERMS if isinstance(error, handshake.OtherTerms) else handshake.WIRE_VERSION
+                await asyncio.gather(link.send(Frame(REFUSED, number, str(error))), return_exceptions=True)
                 await asyncio.sleep(0.05)  # gives the peer time to read the reason
         finally:
             if self._pending is not None:

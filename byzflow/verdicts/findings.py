@@ -10,11 +10,14 @@ from byzflow.verdicts.evaluations import collect_last_evaluations, describe_poor
 from byzflow.verdicts.evidence import DISAGREES
 from byzflow.verdicts.participants import (
     FAILED,
+    FILTER,
     KINDS,
+    LARGE_SITE,
     LOW_SHARE,
     MISSING,
     REJECTED,
     SERVED_BADLY,
+    SIZE,
     SUSPECT,
     UNUSUAL,
     Entry,
@@ -29,7 +32,6 @@ from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS, Round, find_low_shares
 from byzflow.verdicts.training import describe_badly_served, select_kept_rounds
 
 UNDECIDED = (LOW_SHARE, UNUSUAL)
-LARGE_SITE = "Its size may explain that"
 
 
 def judge_participants(
@@ -57,7 +59,11 @@ def judge_participants(
 
         assessment = usage.assess(gravest, has_protection_failed)
         caveat = assessment if gravest in (SUSPECT, REJECTED, FAILED) else ""
+        causes = []
+        if usage.is_filtered and usage.exclusion in texts.values():
+            causes.append(FILTER)
         if may_be_large_site:
+            causes.append(SIZE)
             caveat = LARGE_SITE
             assessment = join_texts(". ", caveat, assessment)
         use = claims = summary = ""
@@ -74,7 +80,7 @@ def judge_participants(
         reasons = _drop_repeated_facts([texts[kind] for kind in compared])
         reasons += [usage.describe_loss(), texts[SERVED_BADLY]] if SERVED_BADLY in texts else [claims]
         details = join_texts("; ", use, *absences), join_texts("; ", *reasons), assessment
-        entries.append(Entry(name, gravest, *details, identities.get(name, ""), summary))
+        entries.append(Entry(name, gravest, *details, identities.get(name, ""), summary, tuple(causes)))
     return by_kind, entries
 
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from statistics import median
 
 from byzflow.verdicts.evaluations import is_notable
-from byzflow.verdicts.evidence import PREVALENCE, Source
+from byzflow.verdicts.evidence import FILTERED, PREVALENCE, Source
 from byzflow.verdicts.protection import has_credible_loss
 from byzflow.verdicts.rounds import MAX_IGNORED_SHARE, MIN_SHARE_ROUNDS, Round
 
@@ -18,7 +18,8 @@ SUSPECT, REJECTED, FAILED, SERVED_BADLY, LOW_SHARE, UNUSUAL, MISSING = KINDS
 MIN_EXCLUDED_SHARE = 0.25
 MAX_SOURCES = 2
 MIN_CALM_ROUNDS = 2
-EXAMPLES_UNIT = " examples"  # marks a claim that is only a size; audits store claims as text
+FILTER, SIZE = "filter", "size"
+LARGE_SITE = "Its size may explain that"
 
 
 @dataclass(frozen=True)
@@ -34,6 +35,13 @@ class Entry:
     """What a client without a name reports of itself."""
     summary: str = ""
     """The rounds without its update, and the strongest evidence."""
+    causes: Sequence[str] | None = None
+    """FILTER if a filter's decision is evidence, and SIZE if its size may explain that. None before version 0.13."""
+
+    def has_cause(self, cause: str) -> bool:
+        if self.causes is None:
+            return FILTERED in self.reason if cause == FILTER else LARGE_SITE in self.assessment
+        return cause in self.causes
 
     def format_participant(self) -> str:
         return f"{self.participant} (self-reported: {self.claim})" if self.claim else self.participant
@@ -68,6 +76,8 @@ class Usage:
     last_exclusion: int = 0
     exclusion: str = ""
     """The last reason."""
+    is_filtered: bool = False
+    """Whether a filter gave that reason."""
     is_excluded: bool = False
     has_returned: bool = False
     is_copy: bool = False
@@ -188,6 +198,7 @@ def collect_usages(rounds: Sequence[Round]) -> Mapping[str, Usage]:
                 usage.first_exclusion = usage.first_exclusion or round.number
                 usage.last_exclusion = round.number
                 usage.exclusion = round.exclusions[name]
+                usage.is_filtered = name in round.filtered
             elif usage.excluded:
                 usage.has_returned = True
             if name in round.weights and not round.solver:
@@ -225,7 +236,12 @@ def collect_claims(rounds: Sequence[Round]) -> dict[str, str]:
 
 
 def format_examples(count: float) -> str:
-    return f"{count:.12g}{EXAMPLES_UNIT}"
+    return f"{count:.12g} examples"
+
+
+def is_size_claim(claim: str) -> bool:
+    """Return whether a claim is only a number of examples. Audits store any other as KEY=VALUE."""
+    return bool(claim) and "=" not in claim
 
 
 def capitalize(text: str) -> str:

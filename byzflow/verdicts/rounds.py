@@ -31,11 +31,11 @@ FLOWER = "flower"
 NODE = "node"
 # The reasons of a missing Flower client that has not answered begin so. Audits store them, so they must not change.
 NO_REPLY, ERROR_PREFIX = SILENCES = ("no reply", "error ")
-WRONG_LOSS = "server_loss does not behave like a loss"
+OLD_WRONG_LOSS = "server_loss does not behave like a loss"  # files of version 0.7 have only this warning
 FIELDS_WITH_NAMES = (
     *("participants", "weights", "sizes", "suspects", "rejected", "missing", "failed", "attackers", "sites"),
     *("departed", "unusual", "set_aside", "losses", "examples", "unmatched_exclusions", "joined", "trusted"),
-    *("evaluations", "exclusions", "sources", "claims"),
+    *("evaluations", "exclusions", "sources", "claims", "filtered"),
 )
 FIELDS_OF_IDS = ("set_aside", "unmatched_exclusions", "trusted")  # these options do not pass to a site's new id
 
@@ -100,12 +100,14 @@ class Round:
     sources: Mapping[str, str] = field(default_factory=dict)
     claims: Mapping[str, str] = field(default_factory=dict)
     """These two are those of `basis`, by name."""
+    filtered: Sequence[str] = ()
+    """Those of `exclusions` that a stage before the aggregator has dropped."""
 
     __setstate__ = make_setstate()
 
     @property
     def loss_doubt(self) -> str:
-        if not self.basis and (self.validation or "").startswith(WRONG_LOSS):  # in a file of version 0.7
+        if not self.basis and (self.validation or "").startswith(OLD_WRONG_LOSS):
             return WRONG
         return self.basis.get("doubt", "")
 
@@ -286,6 +288,7 @@ def convert_report(report: Mapping[str, Any]) -> Round:
         exclusions={get_name(node): excluded[node] for node in keys if node in excluded},
         basis=basis,
         sources=rename(basis.get("sources", {})),
+        filtered=[get_name(node) for node in basis.get("dropped", ())],
     )
 
 

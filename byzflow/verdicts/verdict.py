@@ -11,10 +11,10 @@ from byzflow.common.name_lists import join_names
 from byzflow.errors import sanitize_line
 from byzflow.verdicts import costs, protection
 from byzflow.verdicts.evaluations import describe_metric_gaps
-from byzflow.verdicts.evidence import FILTERED, is_credible, read_old_source
-from byzflow.verdicts.findings import LARGE_SITE, UNDECIDED, join_texts, judge_participants
+from byzflow.verdicts.evidence import is_credible, read_old_source
+from byzflow.verdicts.findings import UNDECIDED, join_texts, judge_participants
 from byzflow.verdicts.pace import describe_stragglers
-from byzflow.verdicts.participants import EXAMPLES_UNIT, KINDS, MISSING, SERVED_BADLY, Entry, capitalize
+from byzflow.verdicts.participants import FILTER, KINDS, MISSING, SERVED_BADLY, SIZE, Entry, capitalize, is_size_claim
 from byzflow.verdicts.participants import LOW_SHARE as LOW_SHARE
 from byzflow.verdicts.participants import REJECTED as REJECTED
 from byzflow.verdicts.participants import SUSPECT as SUSPECT
@@ -37,7 +37,7 @@ ADVICE = {
 }
 NEXT_STEPS = {
     SUSPECT: "ask each suspect to check its labels, units and training code, since unusual data can look the same",
-    FILTERED: "before you remove the filter, check the dropped participants' data for a backdoor's trigger",
+    FILTER: "before you remove the filter, check the dropped participants' data for a backdoor's trigger",
     SERVED_BADLY: "check the labels and units of each site that the model serves badly, before you use it there",
     REJECTED: "fix the reported cause of each rejection, since the model learns nothing from a rejected update",
     **dict.fromkeys(UNDECIDED, "check the labels, class shares and code of those that stood out, and test the model"),
@@ -157,7 +157,7 @@ class Verdict:
         if self.unit == "step" or self.participants is None or "simulated" in self.training:
             return False
         names = {finding.participant for finding in self.findings if finding.kind in (SUSPECT, *UNDECIDED)}
-        names -= {entry.participant for entry in self.entries if LARGE_SITE in entry.assessment}
+        names -= {entry.participant for entry in self.entries if entry.has_cause(SIZE)}
         return 2 * len(names) > self.participants >= MIN_SHARING_PARTICIPANTS
 
     def _format_opening(self) -> list[str]:
@@ -201,7 +201,7 @@ class Verdict:
         if self.rarely_compared:
             count = self.rarely_compared
             limits.append(f"{count:,} took part in fewer than {MIN_COMPARED_ROUNDS} rounds, too few to be suspect.")
-        if any(entry.kind in UNDECIDED and FILTERED not in entry.reason for entry in self.entries):
+        if any(entry.kind in UNDECIDED and not entry.has_cause(FILTER) for entry in self.entries):
             limits.append(WEAK_EVIDENCE)
         return limits if self.unit == "step" else [*limits, BLIND_SPOTS]
 
@@ -241,12 +241,12 @@ def _format_entries(entries: Sequence[Entry], max_lines: int) -> list[str]:
     return lines
 
 
-def _choose_advice(findings: Sequence[Finding], last: Round) -> str:
+def _choose_advice(findings: Sequence[Finding], entries: Sequence[Entry], last: Round) -> str:
     """Return the next step for the gravest finding."""
     explained = costs.find_large_sites(last) & last.find_large_norms() if last.examples else set()
     kinds = {item.kind for item in findings if item.kind not in UNDECIDED or item.participant not in explained}
-    if any(FILTERED in item.evidence for item in findings):
-        kinds.add(FILTERED)
+    if any(entry.has_cause(FILTER) for entry in entries):
+        kinds.add(FILTER)
     return next((f"Next: {step}." for kind, step in NEXT_STEPS.items() if kind in kinds), "")
 
 
@@ -298,7 +298,7 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
         participants=_count_participants(rounds, named),
         findings=tuple(findings),
         is_compared=any(round.suspects is not None for round in rounds),
-        advice=_choose_advice(findings, rounds[-1]),
+        advice=_choose_advice(findings, entries, rounds[-1]),
         training=training,
         rarely_compared=_count_rarely_compared([*earlier, *rounds], named),
         entries=tuple(entries),
@@ -306,7 +306,7 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
     )
     if verdict._may_have_shared_cause:
         return replace(verdict, advice=f"Next: {SHARED_STEP}.")
-    if verdict.advice and EXAMPLES_UNIT in entries[0].claim:
+    if verdict.advice and is_size_claim(entries[0].claim):
         return replace(verdict, advice=f"{verdict.advice} {NAMING_STEP}")
     return verdict
 

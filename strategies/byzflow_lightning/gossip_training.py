@@ -18,7 +18,7 @@ from byzflow.errors import CheckpointError, FederationError, ModelError, SpecErr
 from byzflow.federation.clusters import Clusters
 from byzflow.federation.federation import Federation
 from byzflow.federation.nodes import ByzantineNode, LearnerNode
-from byzflow.federation.round_report import History, RoundReport
+from byzflow.federation.round_report import History, RoundReport, has_error_type
 from byzflow.federation.rounds.node_context import call_node
 from byzflow.federation.runtime.members import VirtualNode
 from byzflow.learning.randomness import seed_global_rngs
@@ -30,7 +30,7 @@ from byzflow.topology.topology import Source
 from byzflow_lightning.flower.silent_trainers import TrainerFactory, find_lightning_package
 from byzflow_lightning.internals import check_lightning
 from byzflow_lightning.peers.paused_fit import is_datamodule
-from byzflow_lightning.peers.trainer_peer import FIT_FAILED, FitPlan, TrainerPeer, has_several_loaders
+from byzflow_lightning.peers.trainer_peer import FitFailed, FitPlan, TrainerPeer, has_several_loaders
 
 log = getLogger("byzflow")
 
@@ -145,7 +145,7 @@ class GossipTraining(Federation):
     async def round(self) -> RoundReport:
         """Run one round, and return its report. Raises FederationError once the Trainers of all peers have failed."""
         report = await super().round()
-        errors = {peer: error for peer, error in report.errors.items() if FIT_FAILED in error}
+        errors = {peer: error for peer, error in report.errors.items() if has_error_type(error, FitFailed)}
         if errors and errors.keys() >= {member.id for member in self.state.list_trainers() if not member.byzantine}:
             raise FederationError(f"no peer can train in round {report.round + 1}: {next(iter(errors.values()))}")
         for peer in errors.keys() - self._stopped_peers:

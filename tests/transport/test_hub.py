@@ -17,7 +17,7 @@ import pytest
 
 from byzflow.errors import ActorError, LinkClosed, WireError
 from byzflow.transport import socket_link
-from byzflow.transport.hub import Hub, iter_backoff_delays
+from byzflow.transport.hub import Hub, Unreachable, iter_backoff_delays
 from byzflow.transport.link import Frame
 from byzflow.transport.quota import Accounts, Budget
 from byzflow.transport.socket_link import SocketLink
@@ -333,8 +333,8 @@ def test_any_start_order_and_a_restart(key_folders: dict[str, Path]) -> None:
                     await keeping
             assert messages[-1] == "enough"
             assert all(address == f"127.0.0.1:{port}" and 0 < pause <= 0.03 for address, _, pause in troubles)
-            assert "cannot be reached" in troubles[0][1]
-            assert "is the other side" not in troubles[0][1]  # of a pool, so the server's program is named
+            assert isinstance(troubles[0][1], Unreachable)
+            assert "is the other side" not in str(troubles[0][1])  # of a pool, so the server's program is named
             assert not hub.links
 
     asyncio.run(main())

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from byzflow.actors.mailbox import Message
-from byzflow.errors import CutShort, DataError, FederationError, QuorumLost, sanitize_line
+from byzflow.errors import ActorError, CutShort, DataError, FederationError, QuorumLost, sanitize_line
 from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.processes.node_process import NodeProcess, Outcome, format_dial_hints
 from byzflow.learning.description.claims import format_claim, list_disputes, merge_claims
@@ -93,9 +93,9 @@ class Agreement(NodeProcess):
     def _on_disconnect(self, node: NodeId, reason: str) -> None:
         self.changed.set()  # no warning: a node also leaves when it has the description
 
-    def _on_dial_error(self, where: str, reason: str, pause: float) -> None:
+    def _on_dial_error(self, where: str, error: ActorError, pause: float) -> None:
         if self._find_running_description() is None:
-            super()._on_dial_error(where, reason, pause)
+            super()._on_dial_error(where, error, pause)
 
     def _handle_description(self, node: NodeId, data: bytes) -> None:
         with suppress(DataError):

@@ -17,7 +17,7 @@ from typing import Any
 from torch import Tensor
 
 from byzflow.actors.ref import ActorRef
-from byzflow.errors import InvalidRun, QuorumLost, Stopped
+from byzflow.errors import ActorError, InvalidRun, QuorumLost, Stopped
 from byzflow.federation.processes.deployment import Deployment
 from byzflow.federation.round_report import History, RoundReport, Sink
 from byzflow.federation.rounds.aggregation import NodeAggregator
@@ -34,7 +34,7 @@ from byzflow.peers.network.protocol import Check
 from byzflow.peers.network.tcp import LINGER_S, Handler, NetworkMode, TcpNetwork
 from byzflow.peers.vector_aggregator import adapt_to_no_own_row
 from byzflow.transport.address import is_loopback
-from byzflow.transport.handshake import REFUSAL
+from byzflow.transport.handshake import Refused
 from byzflow.verdicts.rounds import RoundLog, convert_report
 
 DEFAULT_DEADLINE_S = 10.0
@@ -188,13 +188,13 @@ class NodeProcess(LinkedNode):
             )
         return format_url(host, own.port)
 
-    def _on_dial_error(self, url: str, reason: str, pause: float) -> None:
+    def _on_dial_error(self, url: str, error: ActorError, pause: float) -> None:
         if self._has_finished(self._find_node(url)):
             return
-        if not self._dial_errors.should_log((url, reason)):
+        if not self._dial_errors.should_log((url, str(error))):
             return  # a worker may wait for hours
-        answered = self._has_hinted or REFUSAL in reason  # then the other side is there
-        self.warn(f"{reason}; again in {pause:.1f} s" + ("" if answered else f" ({format_dial_hints(url)})"))
+        answered = self._has_hinted or isinstance(error, Refused)  # then the other side is there
+        self.warn(f"{error}; again in {pause:.1f} s" + ("" if answered else f" ({format_dial_hints(url)})"))
         self._has_hinted = self._has_hinted or not answered
 
     async def _wait_for_quorum(self) -> None:

@@ -13,13 +13,12 @@ from byzflow.common.metric_names import compute_metric_median
 from byzflow.common.name_lists import join_names
 from byzflow.errors import FederationError, InvalidRun
 from byzflow.federation.clusters import Grouping
-from byzflow.federation.round_report import RoundReport, has_failed_with_all_vectors
+from byzflow.federation.round_report import RoundReport, has_failed_with_all_vectors, is_divergence
 from byzflow.federation.rounds.node_context import NodeEvent, has_method
 from byzflow.federation.runtime.lifecycle import RunState
 from byzflow.federation.runtime.members import Member
 from byzflow.learning.learner import Learner
 from byzflow.peers.network.messages import NodeId
-from byzflow.peers.vector_aggregator import NOT_FINITE
 
 log = getLogger("byzflow")
 BRIEF_METHOD = "evaluate_briefly"
@@ -139,8 +138,8 @@ class Observer:
                 f"none of the {len(honest)} honest nodes learned anything in the first round: {reason}"
             )
         fault = find_common_rejection(report.errors.get(id, "") for id in honest) if is_first else ""
-        if fault and not (report.round and NOT_FINITE in fault):  # a run may resume with a model that has diverged
-            source = f", which {self._state.operator} returned" if NOT_FINITE in fault else ""
+        if fault and not (report.round and is_divergence(fault)):  # a run may resume with a model that has diverged
+            source = f", which {self._state.operator} returned" if is_divergence(fault) else ""
             raise FederationError(f"all {len(honest)} honest nodes failed alike in the first round: {fault}{source}")
 
     async def group_by_digest(

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from byzflow.errors import ActorError, FederationError, WireError
 from byzflow.peers.network.quantized import QuantizedVector, get_stored, quantize
+from byzflow.transport.handshake import OtherTerms
 from byzflow.transport.link import Frame
 from byzflow.transport.wire import Limits
 
@@ -24,6 +25,7 @@ ORDER_TERM = "aggregation.order"
 SPLIT_TERM = "data.split"
 """The term of nodes that have `data.person`, and leave the split to the run. Only two such nodes compare it."""
 READING_TERMS = (SPLIT_TERM, "data.description", "data.samples")
+"""A server of version 0.4 reads data differently. Its refusal has no kind, and begins with one of these terms."""
 HEX_DIGITS = frozenset("0123456789abcdef")
 Term = str | int | float | None
 Check = Callable[["Contract", Any], str | None]
@@ -97,7 +99,7 @@ class Contract:
                     fix = "if one node uses bridge, all need it, and byzflow 0.3 or later"
                 if name == "federation.exchange" and "gradients" in (ours, theirs):  # its default has changed
                     fix = 'set federation.exchange = "gradients" in the file of all nodes, or "updates"'
-                raise ActorError(f"{name!s:.60} is {theirs!r:.40} there, {ours!r:.40} here: {fix}")
+                raise OtherTerms(f"{name!s:.60} is {theirs!r:.40} there, {ours!r:.40} here: {fix}")
         if schema != self.schema:
             raise ActorError("the models differ in their arrays: all nodes need the same model and data set")
         return node

@@ -23,7 +23,7 @@ from byzflow.peers.network.protocol import BUSY, READING_TERMS, REGISTERED, Chec
 from byzflow.peers.network.quantized import get_stored, widen
 from byzflow.topology.topology import Topology
 from byzflow.topology.varying import Varying
-from byzflow.transport.handshake import REFUSAL
+from byzflow.transport.handshake import OTHER_TERMS, OtherTerms, Refused
 from byzflow.transport.hub import HANDSHAKE_TIMEOUT_S, Hub, OnTrouble
 from byzflow.transport.keys import Keys
 from byzflow.transport.link import Frame
@@ -371,23 +371,24 @@ class TcpNetwork:
                     await self._receive_until_closed(node, link)
                 case Frame(kind="description") if self.on_description is not None:
                     self.on_description(node, read_description(answer))
-                    raise LinkClosed(f"{REFUSAL} {node} has begun to train, and sent its description of the data")
+                    raise Refused(f"refused: {node} has begun to train, and sent its description of the data")
                 case Frame(kind="describe") if self.description is not None:
                     async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
                         await send_description(link, self.description)
-                    raise LinkClosed(f"{REFUSAL} {node} still waits for the description of the data")
+                    raise Refused(f"refused: {node} still waits for the description of the data")
                 case Frame(kind="refused", body=str(reason)) if self._mode.gives_up:
                     error = OtherReading if reason.startswith(READING_TERMS) else FederationError
                     raise error(f"{node} refuses node {self.me}: {sanitize_text(reason, 500)}")
                 case Frame(kind="refused" | "busy", body=str(reason)):
-                    raise LinkClosed(f"{REFUSAL} {sanitize_text(reason, 500)}")
+                    refusal = OtherTerms if answer.number == OTHER_TERMS else Refused
+                    raise refusal(f"refused: {sanitize_text(reason, 500)}")
                 case _:
                     raise LinkClosed(f"{node} sent an invalid answer to the registration")
 
         async def register_in_time(link: SocketLink) -> bool:
             try:
                 await register(link)
-            except LinkClosed:
+            except (LinkClosed, Refused):
                 if not self._leaving:
                     raise
             except TimeoutError:

@@ -340,6 +340,7 @@ def convert_audit(audit: RoundAudit) -> Round:
         exclusions={get_name(node): exclusions[str(node)] for node in senders if str(node) in exclusions},
         basis=audit.basis,
         claims=rename(claims),
+        filtered=[get_name(node) for node in senders if str(node) in audit.basis.get("dropped", ())],
         sources={get_name(node): sources[str(node)] for node in senders if str(node) in sources},
     )
 

@@ -24,8 +24,11 @@ from byzflow_lightning.flower.silent_trainers import TrainerFactory, discard_out
 from byzflow_lightning.peers.paused_fit import PausedFit, find_loader_generators, is_datamodule
 from byzflow_lightning.peers.state_tree import decode_state_tree, encode_state_tree
 
-FIT_FAILED = "its Trainer has stopped"
 PAIR_BATCH_SIZE = 64
+
+
+class FitFailed(ModelError):
+    """Raised in each round of a peer whose Trainer has ended with an error."""
 
 
 @dataclass
@@ -91,7 +94,7 @@ class TrainerPeer(LearnerNode):
         except Exception as error:
             if self._fit.failure is None:
                 raise
-            raise ModelError(f"{FIT_FAILED}: {format_error(error)}") from error
+            raise FitFailed(f"its Trainer has stopped: {format_error(error)}") from error
         finally:
             self._write_parameters(start)
         if self.learner.skipped > skipped or not is_finite(model):
