@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
 from byzflow.operators import Operator
 from byzflow.peers.gossip_peer import DEFAULT_TIMEOUT_S, GossipPeer
@@ -20,6 +20,7 @@ from byzflow_lightning.packages import Callback
 from byzflow_lightning.reducer.checks import check_positive_int
 
 AVERAGING_CALLBACKS = "WeightAveraging", "StochasticWeightAveraging"
+UNMIXED_KEY = "byzflow_unmixed_model"
 
 
 class RobustGossip(Callback):
@@ -41,6 +42,7 @@ class RobustGossip(Callback):
 
     _local: tuple[str, ...] = ()
     _run: GossipRun | None = None
+    _unmixed: dict[str, Tensor] | None = None
 
     def __init__(
         self,
@@ -89,12 +91,14 @@ class RobustGossip(Callback):
             trainer.callbacks = [*others[:position], *averaging, *others[position:]]
         self._peer = self._make_peer(pl_module, local=self._local)
         self._run = GossipRun(trainer, self._peer, self._local)
-        self._run.join()
+        unmixed, self._unmixed = self._unmixed, None
+        self._run.join(unmixed or {})
         # No hook sees a checkpoint that holds only weights.
         trainer.strategy.lightning_module_state_dict = partial(self._make_state_dict, trainer.strategy)
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
-        self._get_run().begin_batch(counts_steps=self._every_n_steps is not None)
+        if self._run is not None:  # a subclass may join later
+            self._run.begin_batch(counts_steps=self._every_n_steps is not None)
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
         run = self._get_run()
@@ -126,8 +130,16 @@ class RobustGossip(Callback):
         run.update_averages()
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
-        self._get_run().resume_training()
-        self._get_run().finish()
+        if self._run is not None:
+            self._run.resume_training()
+            self._run.finish()
+
+    def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
+        if self._run is not None and (unmixed := self._run.read_unmixed()):
+            checkpoint[UNMIXED_KEY] = unmixed
+
+    def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
+        self._unmixed = checkpoint.get(UNMIXED_KEY) if trainer.state.fn == "fit" else None
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
         if self._run is not None:

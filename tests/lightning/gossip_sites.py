@@ -127,7 +127,7 @@ def make_modules(kind):
     return [kind(index) for index in range(3)]
 
 
-def fit_sites(modules, make_callbacks=lambda index: [], gossip=None, **settings):
+def fit_sites(modules, make_callbacks=lambda index: [], gossip=None, checkpoints=(None,) * 3, **settings):
     """Return the Trainer and the `RobustGossip` of each site. The order of the callbacks varies."""
 
     def run_site(peers, index):
@@ -138,7 +138,7 @@ def fit_sites(modules, make_callbacks=lambda index: [], gossip=None, **settings)
         has_checkpoints = any(isinstance(other, Checkpoint) for other in others)
         options = {"max_epochs": 4, "num_sanity_val_steps": 0, "enable_checkpointing": has_checkpoints} | settings
         trainer = Trainer(callbacks=callbacks, **options, **QUIET)
-        trainer.fit(module, Batches(index), Batches(9, 1))
+        trainer.fit(module, Batches(index), Batches(9, 1), ckpt_path=checkpoints[index])
         return trainer, callback
 
     # Lightning patches the class DataLoader while it asks for a loader, which several threads must not do.

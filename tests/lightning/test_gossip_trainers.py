@@ -256,3 +256,72 @@ class Pickling(callbacks.Callback):
 def test_a_running_trainer_can_be_pickled_and_a_finished_one_is_as_before():
     results = fit_sites(make_modules(sites.Plain), lambda index: [callbacks.WeightAveraging(), Pickling()])
     assert "lightning_module_state_dict" not in vars(results[0][0].strategy)
+
+
+@pytest.mark.parametrize("val_check_interval", [2, 4])
+def test_a_run_that_resumes_between_mixes_keeps_its_steps(val_check_interval, tmp_path, caplog):
+    def make_callbacks(index):
+        options = {"every_n_train_steps": 2} if val_check_interval == 4 else {}
+        return [callbacks.ModelCheckpoint(tmp_path / str(index), "{step}", save_top_k=-1, **options)]
+
+    def fit(**settings):
+        modules = make_modules(sites.Plain)
+        fit_sites(modules, **settings)
+        return modules[0]
+
+    fit(make_callbacks=make_callbacks, max_epochs=1, val_check_interval=val_check_interval)
+    assert caplog.text.count("from before the training") == 3
+    files = [tmp_path / str(index) / "step=2.ckpt" for index in range(3)]
+    first_losses = []
+    batch = torch.cat(make_batches(10))
+    note = callbacks.LambdaCallback(
+        on_train_batch_start=lambda _, module, *rest: first_losses.append(module.compute_loss(batch).item())
+    )
+    fit(make_callbacks=lambda index: [note] if index == 0 else [], checkpoints=files, max_epochs=2)
+    assert first_losses[0] < 0.8 * sites.Plain.load_from_checkpoint(files[0]).compute_loss(batch).item()
+
+
+def test_a_subclass_without_the_hook_after_each_batch_mixes_after_each_epoch(monkeypatch):
+    monkeypatch.setattr(RobustGossip, "on_train_batch_end", lambda *arguments: None)
+    assert count_rounds(fit_sites(make_modules(sites.Plain))) == [4] * 3
+
+
+def test_a_subclass_may_join_after_an_epoch(monkeypatch):
+    join = RobustGossip.on_train_start
+
+    def skip_first_epoch(hook):
+        return lambda self, trainer, *rest: hook(self, trainer, *rest) if trainer.current_epoch else None
+
+    def join_late(self, trainer, module):
+        if trainer.current_epoch == 1:
+            join(self, trainer, module)
+
+    for name in "on_train_start", "on_train_batch_end", "on_train_epoch_end":
+        monkeypatch.setattr(RobustGossip, name, skip_first_epoch(getattr(RobustGossip, name)))
+    monkeypatch.setattr(RobustGossip, "on_train_epoch_start", join_late)
+    assert count_rounds(fit_sites(make_modules(sites.Plain))) == [3] * 3
+
+
+def test_statistics_that_a_hook_sets_after_the_last_mix_stay(caplog):
+    class Recalibrated(sites.Plain):
+        def on_train_epoch_end(self):
+            self.running_mean.fill_(self.global_step)
+
+    modules = make_modules(Recalibrated)
+    for module in modules:
+        module.register_buffer("running_mean", torch.zeros(1))
+    ((trainer, _), *_) = fit_sites(modules)
+    assert modules[0].running_mean == trainer.global_step
+    assert "changed running_mean" in caplog.text
+
+
+def test_an_optimizer_keeps_an_infinite_state_while_the_model_is_finite():
+    class Capped(sites.Plain):
+        def configure_optimizers(self):
+            optimizer = torch.optim.SGD(self.parameters(), 0.05)
+            optimizer.state[self.head.bias]["cap"] = torch.tensor(math.inf)
+            return optimizer
+
+    modules = make_modules(Capped)
+    ((trainer, _), *_) = fit_sites(modules)
+    assert "cap" in trainer.optimizers[0].state[modules[0].head.bias]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from logging import getLogger
 from typing import Any
@@ -42,12 +42,17 @@ class GossipRun:
         self._can_resume = False  # a subclass of the callback may replace the hook that does it
         self._mixes = 0
         self._has_shown_first_model = False
+        self._has_warned_of_first_model = False
         self._has_warned_of_plateau = False
         self._averages: list[DeferredAverage] = []
         self.steps = 0
 
-    def join(self) -> None:
+    def join(self, unmixed: Mapping[str, Tensor]) -> None:
+        """`unmixed` has the arrays from `read_unmixed` that a resumed checkpoint holds."""
         trainer = self._trainer
+        if unmixed:
+            arrays = self._module.name_arrays(self._module.read())
+            self._module.load(self._module.join_arrays(arrays | dict(unmixed)))
         if trainer.is_global_zero:
             warn_of_changing_arrays(trainer, self._module)
         self._site.call_peer(GossipPeer.__enter__)
@@ -62,19 +67,19 @@ class GossipRun:
 
     def end_batch(self) -> None:
         """Lightning does not count the steps of a plain optimizer under manual optimization."""
-        steps = self._trainer.global_step - self._global_step
-        self._global_step += steps
-        if not steps and not self._trainer.lightning_module.automatic_optimization:
-            steps = int(not self._samples or bool(list_changed(self._samples, self._find_trained())))
-        self.steps += steps
+        if not self._count_steps() and not self._trainer.lightning_module.automatic_optimization:
+            self.steps += not self._samples or bool(list_changed(self._samples, self._find_trained()))
 
     def mix(self) -> None:
+        self._count_steps()  # a subclass of the callback may replace the hook after each batch
         if self.steps:
             self.steps = 0
             self._mixes += 1
             self._is_validated = False
+            is_broken = not all(is_finite(array) for array in self._find_trained().values() if is_plain_tensor(array))
             self._site.call_peer(GossipPeer.mix)
-            _reset_broken_states(self._trainer.optimizers)
+            if is_broken:
+                _reset_broken_states(self._trainer.optimizers)
             if self._site.finished:
                 self._trainer.should_stop = True
 
@@ -87,7 +92,7 @@ class GossipRun:
     def begin_validation(self) -> None:
         """Load the last common model. Another validation of that model does not use up the patience."""
         if self.steps and self._unmixed is None and self._can_resume:
-            self._has_shown_first_model |= not self._mixes
+            self._note_first_model()
             self._unmixed = self._module.read()
             self._module.load(self._site.common)
             if self._is_validated:
@@ -106,7 +111,7 @@ class GossipRun:
     def restore_model(self) -> None:
         unmixed, self._unmixed = self._unmixed, None
         if unmixed is not None:
-            self._load_if_unchanged(unmixed, self._site.common)
+            self._load_if_unchanged(unmixed)
         self._validated = None
 
     def resume_training(self) -> None:
@@ -119,7 +124,7 @@ class GossipRun:
         """Return a state dict with the last common model. The addresses of arrays also reveal tied and renamed ones."""
         if not self.steps:
             return state_dict
-        self._has_shown_first_model |= not self._mixes
+        self._note_first_model()
         arrays = self._find_arrays()
         common = self._module.name_arrays(self._site.common)
         names = {(arrays[name].data_ptr(), common[name].shape): name for name in common.keys() & arrays.keys()}
@@ -128,16 +133,19 @@ class GossipRun:
                 state_dict[key] = common[name].to("cpu", array.dtype, copy=True)
         return state_dict
 
+    def read_unmixed(self) -> dict[str, Tensor]:
+        """Return this peer's own model, with which a resumed run continues; nothing right after a mix."""
+        if not self.steps:
+            return {}
+        with suppress(ModelError):  # a hook has added or removed arrays
+            return self._module.name_arrays(self._unmixed or self._module.read())
+        return {}
+
     def finish(self) -> None:
-        if self._has_left:  # a forward pass in a hook of the last epoch may have changed the statistics since
-            common = self._site.common
-            self._load_if_unchanged(common._replace(buffers=common.buffers.clone()))
+        if self._has_left:
             return
-        if self._has_shown_first_model and self._mixes <= 1 and self._trainer.is_global_zero:
-            log.warning(
-                "the peers mixed only at the end, so earlier validations and checkpoints got the model from before "
-                "the training: set every_n_steps to their interval"
-            )
+        if self._has_shown_first_model and self._mixes <= 1:
+            self._warn_of_first_model()
         self._has_left = True
         self.steps = 0
         self._site.call_peer(lambda peer: peer.__exit__(None))
@@ -157,19 +165,40 @@ class GossipRun:
         for average in self._averages:
             average.close()
 
-    def _load_if_unchanged(self, *states: State) -> None:
-        """Replace the common model by the first state, unless a hook has loaded other weights since.
+    def _count_steps(self) -> int:
+        steps = self._trainer.global_step - self._global_step
+        self._global_step += steps
+        self.steps += steps
+        return steps
 
-        All states first get the buffers that a hook has set, such as a calibrated threshold.
+    def _note_first_model(self) -> None:
+        """Warn at once if no further epoch follows, since such a run may be long."""
+        if not self._mixes:
+            self._has_shown_first_model = True
+            if self._trainer.current_epoch + 1 == self._trainer.max_epochs:
+                self._warn_of_first_model()
+
+    def _warn_of_first_model(self) -> None:
+        if self._trainer.is_global_zero and not self._has_warned_of_first_model:
+            self._has_warned_of_first_model = True
+            log.warning(
+                "until the peers first mix, validations and checkpoints get the model from before the training: set "
+                "every_n_steps to their interval"
+            )
+
+    def _load_if_unchanged(self, unmixed: State) -> None:
+        """Replace the common model by this peer's own, unless a hook has loaded other weights since.
+
+        Both first get the buffers that a hook has set, such as a calibrated threshold.
         """
         common = self._site.common
-        tolerance = MAX_ROUNDING_RATIO * states[0].parameters.dist(common.parameters)
+        tolerance = MAX_ROUNDING_RATIO * unmixed.parameters.dist(common.parameters)
         expected = [common.parameters] if self._validated is None else [common.parameters, self._validated]
         with suppress(ModelError):  # a hook has added or removed arrays
             current = self._module.read()
             if any(current.parameters.dist(parameters) <= tolerance for parameters in expected):
-                self._copy_changed_buffers(current, states)
-                self._module.load(states[0])
+                self._copy_changed_buffers(current, (unmixed, common))
+                self._module.load(unmixed)
 
     def _copy_changed_buffers(self, current: State, targets: Sequence[State]) -> None:
         shapes = self._module.buffer_shapes
