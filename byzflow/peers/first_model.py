@@ -13,6 +13,7 @@ from byzflow.peers.catch_up import compute_median_state
 from byzflow.peers.module_state import ModuleState, State, split_vector
 
 NON_FINITE_STAND_IN = 1e30  # masks and observers hold Inf, which must be comparable
+MAX_RELATIVE_DISTANCE = 0.25  # from the median. Independent draws lie at least half their own spread from it
 
 
 def choose_first_state(module: ModuleState, own: State, others: Sequence[State], f: int) -> State:
@@ -35,8 +36,9 @@ def choose_first_state(module: ModuleState, own: State, others: Sequence[State],
 def _copy_whole_buffers(module: ModuleState, claims: list[Tensor], median: Tensor) -> None:
     """Replace each median but those of statistics, since that of permutations, masks or orthogonal matrices is none.
 
-    A buffer on which most peers agree wins. All others come from one peer, because they may belong together. It is the
-    one whose sorted values are nearest to the median ones, so a faulty peer can choose only among usual values.
+    A buffer on which most peers agree wins, and similar ones keep their median. All others come from one peer, because
+    they may belong together. It is the one whose sorted values are nearest to the median ones, so a faulty peer can
+    choose only among usual values.
     """
     peers = [split_vector(claim, module.buffer_shapes) for claim in claims]
     distances = torch.zeros(len(peers), dtype=median.dtype, device=median.device)
@@ -50,11 +52,21 @@ def _copy_whole_buffers(module: ModuleState, claims: list[Tensor], median: Tenso
         if 2 * len(agreeing) > len(peers):
             result.copy_(peers[int(agreeing[0])][name])
             continue
+        ordered = rows.sort(1).values
+        usual = ordered.median(0).values
+        if _are_similar(rows, usual):
+            continue
         contested[name] = result
-        rows = rows.sort(1).values
-        usual = rows.median(0).values
-        distances += (rows - usual).abs().sum(1) / usual.abs().sum().clamp(min=1 / NON_FINITE_STAND_IN)
+        distances += (ordered - usual).abs().sum(1) / usual.abs().sum().clamp(min=1 / NON_FINITE_STAND_IN)
     if contested:  # each peer lists the claims in another order, so their bytes break a tie
         source = min(range(len(peers)), key=lambda peer: (float(distances[peer]), claims[peer].numpy().tobytes()))
         for name, result in contested.items():
             result.copy_(peers[source][name])
+
+
+def _are_similar(rows: Tensor, usual: Tensor) -> bool:
+    """Return whether most rows lie near their median, as statistics of the data do. `usual` are typical values."""
+    distances = (rows - rows.median(0).values).abs().sum(1).sort().values
+    distance = distances[len(rows) // 2]  # the upper median, which more than half do not exceed
+    spread = (usual - usual.mean()).abs().sum()
+    return len(usual) == 1 or bool(distance < MAX_RELATIVE_DISTANCE * spread)

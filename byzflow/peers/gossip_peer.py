@@ -40,6 +40,13 @@ DEFAULT_TIMEOUT_S = 600.0
 Result = TypeVar("Result")
 
 
+class _Round:
+    """Unlike a property, it lets a subclass set its own attribute of the same name."""
+
+    def __get__(self, peer: GossipPeer | None, owner: type) -> int:
+        return 0 if peer is None else peer._finished_mixes
+
+
 class GossipPeer:
     """Mixes the model of your own training loop with those of other machines, without a server.
 
@@ -87,7 +94,8 @@ class GossipPeer:
 
     _file: Path | None = None
     _local: tuple[str, ...] = ()
-    round = 0
+    _finished_mixes = 0
+    round = _Round()
 
     def __init__(
         self,
@@ -151,7 +159,7 @@ class GossipPeer:
             self._thread.open()
             self._thread.call(peer.join(self._module))
             self._module.load(peer.state)
-            self.round = peer.finished_mixes
+            self._finished_mixes = peer.finished_mixes
         except BaseException:
             self._close()
             raise
@@ -164,7 +172,7 @@ class GossipPeer:
         peer = self._thread.peer
         if not self.finished:
             self._run_round(self._thread)
-            self.round = peer.finished_mixes
+            self._finished_mixes = peer.finished_mixes
             self.finished = peer.is_over
             if self.finished:
                 log.warning("more than f=%d peers have finished, so further training here is discarded", self._f)

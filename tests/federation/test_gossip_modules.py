@@ -221,3 +221,27 @@ def test_arrays_that_are_never_sent_are_not_refused():
     assert ModuleState(models[0], local).describe() != ModuleState(models[1], local).describe()
     with pytest.raises(ModelError, match="adjacency"):
         ModuleState(models[0], local[:1])
+
+
+@pytest.mark.parametrize(("third", "median"), [([2.0, 99.0], [2, 100]), ([101.0, 2.0], [3, 100])])
+def test_similar_first_buffers_become_medians_also_if_one_peer_swaps_them(third, median):
+    models = [nn.Linear(2, 2) for _ in range(3)]
+    for model, mean in zip(models, ([1.0, 100.0], [3.0, 102.0], third), strict=True):
+        model.register_buffer("mean", torch.tensor(mean))
+    own, *others = [ModuleState(model).read() for model in models]
+    assert choose_first_state(ModuleState(models[0]), own, others, 1).buffers.tolist() == median
+
+
+def test_a_subclass_keeps_its_own_attribute_round():
+    class Counting(GossipPeer):
+        def mix(self):
+            super().mix()
+            self.round += 10
+
+    def run_site(peers, index):
+        with Counting(nn.Linear(2, 2), peers, index, timeout=WAIT_S) as peer:
+            peer.round = 0
+            peer.mix()
+        return peer.round
+
+    assert run_sites(run_site, 3) == [10] * 3

@@ -41,3 +41,20 @@ def peers_weigh_sizes_and_leave_out_gross_faults():
         return run_in_forks(run_site, 5)[0]
 
     return [run_sites((3, 4)), run_sites((), sizes=[9, 1, 1, 1, 1]), run_sites((4,), aggregator="median")]
+
+
+@program
+def peers_keep_local_arrays_and_agree_on_first_buffers():
+    peers = [f"127.0.0.1:{reserve_port()}" for _ in range(3)]
+
+    def run_site(index):
+        model = torch.nn.BatchNorm1d(4, track_running_stats=False)
+        model.register_buffer("order", torch.arange(4).roll(index))
+        model.register_buffer("mean", torch.tensor([index, 100.0 + (index + 1) % 3]))
+        with byzflow.GossipPeer(model, peers, index, local=["bias"]) as peer:
+            model.weight.data += 1
+            model.bias.data += 1 + index
+            peer.mix()
+        return model.state_dict()
+
+    return run_in_forks(run_site, 3)[0]
