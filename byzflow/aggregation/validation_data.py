@@ -69,13 +69,20 @@ class SampleReader:
             getLogger("byzflow").warning("%s. %s", "; ".join(self._doubts), advice)
         are_rows_samples = (self._has_own_batches or bool(classes)) and all(map(has_rows, batches))
         if self.rows == Rows.INDEPENDENT or (self.rows == Rows.RANDOM and are_rows_samples):
-            self.may_shuffle = self._may_mix or is_sorted_by_class(batches) or max(map(count_samples, batches)) == 1
+            self.may_shuffle = self._may_mix or self._may_shuffle_anyway(batches)
         may_regroup = self.rows == Rows.INDEPENDENT and are_rows_samples and self._may_mix
         if may_regroup and len(batches) > 1 and self._trial.is_mean(batches[0]):
             self.joins_outputs = _have_equal_targets(batches) and self._trial.can_join_outputs(batches)
             if is_sorted_by_class(batches) and self._is_sound(shuffled := shuffle_rows(batches)):
                 return shuffled  # a step that weights the classes by itself needs them together
         return batches
+
+    def _may_shuffle_anyway(self, batches: list[Any]) -> bool:
+        """Sorted or single rows give no batch statistics. A loss that broadcasts is right only for single ones."""
+        lacks_statistics = is_sorted_by_class(batches) or max(map(count_samples, batches)) == 1
+        with suppress(RuntimeError):  # a sparse tensor has no rows to take
+            return lacks_statistics and self._is_sound(shuffle_rows(batches))
+        return False
 
     def _read_data(self, data: Any) -> list[Any]:
         if type(data) is TensorDataset:
@@ -240,6 +247,9 @@ class SampleReader:
                     self._doubts += skew
                 return mixed
             self.rows = Rows.FIXED
+        elif may_split and (largest := max(map(count_samples, batches))) > self._max_samples:
+            problem = f"ValidationLoss keeps a batch of {largest} samples whole, since its rows interact"
+            self._doubts.append(f"{problem}: pass smaller batches, or max_samples={largest}")
         self._doubts += self._trial.list_doubts(batches) + skew
         return batches
 

@@ -19,6 +19,7 @@ from byzflow.common.torch_internals import is_batch_or_instance_norm
 from byzflow.errors import ByzflowError, DataError, ModelError, format_error
 
 TRIAL_ROWS = 6
+SMALL_WEIGHT_FACTOR = 1e-3
 MAX_JOINT_OUTPUTS = 1 << 20  # numbers, so that a vocabulary's logits stay in their batches
 ARITHMETIC = ("sub", "rsub", "mul", "div")
 NOISE = ("rand", "rand_like", "randn", "randn_like", "normal_")
@@ -90,6 +91,9 @@ class Trial:
         with ExitStack() as stack, _WithoutNoise():
             for norm in self._batch_norms:
                 stack.enter_context(norm.register_forward_hook(lambda _, inputs, __: inputs[0]))
+            if not math.isfinite(self.compute_loss([batch])):  # random weights may overflow on unscaled inputs
+                for parameter in self._step.model.parameters():
+                    parameter.mul_(SMALL_WEIGHT_FACTOR)
             rows = range(count_samples(batch))
             singles = [self._measure(batch, row, row) for row in rows]  # `squeeze()` fails on one row
             counted = sorted((row for row in rows if math.isfinite(singles[row])), key=singles.__getitem__)

@@ -185,7 +185,7 @@ def test_the_batch_of_a_random_model_is_split_if_its_loss_adds_rows(add_noise, o
     model = nn.Linear(4, outputs)
     model.register_forward_pre_hook(lambda module, inputs: add_noise(inputs[0]))
     assert f"{kept} samples" in repr(ValidationLoss(model, [(X, GRADES)], criterion, max_samples=50))
-    assert not caplog.messages
+    assert ["max_samples=120" in message for message in caplog.messages] == ([True] if kept == 120 else [])
 
 
 class MergingLinear(nn.Linear):
@@ -213,3 +213,24 @@ def test_an_adapter_that_merges_in_eval_gets_its_own_loss(is_training):
         assert loss({"adapter": client.adapter}) == value
         assert loss(client.state_dict()) == value == measure(client.eval())
         assert loss(client.state_dict()) == measure(client)  # now merged
+
+
+def test_single_samples_stay_apart_if_their_loss_would_broadcast():
+    model = nn.Sequential(nn.BatchNorm1d(1))
+    samples = list(zip(X[:, :1].split(1), X[:, 0].split(1), strict=True))
+    loss = ValidationLoss(model, samples, lambda outputs, targets: (outputs - targets).square().mean())
+    assert loss(dict(model.named_parameters())) < 1e-6
+
+
+def test_a_whole_batch_above_max_samples_gets_a_warning(caplog):
+    model = nn.Linear(4, 1)
+    loss = ValidationLoss(model, [(X, GRADES)], compute_rmse, max_samples=50)
+    assert loss(model) == run_loop(model, [(X, GRADES)], compute_rmse)
+    check_warning(caplog, "max_samples=120")
+
+
+def test_first_weights_that_overflow_are_no_sign_of_interacting_rows():
+    model = nn.Linear(4, 1)
+    nn.init.ones_(model.weight)
+    batches = list(zip((1000 * X.abs()).split(20), X[:, :1].abs().split(20), strict=True))
+    assert "50 samples" in repr(ValidationLoss(model, batches, nn.PoissonNLLLoss(), max_samples=50))
