@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import io
 import warnings
 from collections.abc import Callable
+from contextlib import redirect_stdout
 from typing import NamedTuple
 
 from byzflow.aggregation.operator_trial import compute_sample_loss, try_operator
@@ -37,7 +39,7 @@ def find_places(operator: Operator) -> dict[str, Support]:
     places = {}
     for place, check in CHECKS.items():
         try:
-            with warnings.catch_warnings(action="ignore"):
+            with warnings.catch_warnings(action="ignore"), redirect_stdout(io.StringIO()):  # a plugin may print
                 places[place] = Support(True, check(operator))
         except NeedsWholeRows:
             places[place] = Support(False, f"{operator} needs whole updates, and here they are sharded")

@@ -181,7 +181,8 @@ def knows_senders(stage: Operator, extras: Mapping[str, Any]) -> bool:
     """Return whether a stage takes row k for that of sender k, in its state, its arguments or its report."""
     if get_sender_state(stage) or get_declared_extras(stage) or stage.memories or stage.starts_from_own:
         return True
-    if type(stage).without is not Operator.without or getattr(stage, "drops_rows", False):
+    reports_rows = type(stage).without is not Operator.without or getattr(stage, "drops_rows", False)
+    if reports_rows and stage.permutation_equivariant:  # otherwise, the order may be its input
         return True
     if (stage.accepts & extras.keys() & COMMON_EXTRAS.keys()) - {"permutation"}:
         return True

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from functools import lru_cache
 from itertools import count
 from logging import getLogger
@@ -83,8 +84,9 @@ class RobustOp(Operator):
     def _get_pool_advice(self) -> str:
         if hasattr(self.operator, "apply"):  # an attack may need the model, which is in this process
             return ""
-        if isinstance(self.operator, Hashable) and _needs_whole_rows(self.operator):
-            return f"{self.name} needs whole updates, so it cannot be spread: remove the pool"
+        with suppress(TypeError):  # an operator with a list has no hash
+            if _needs_whole_rows(self.operator):
+                return f"{self.name} needs whole updates, so it cannot be spread: remove the pool"
         return f"pass spread=True to the RobustOp of {self.name}, which is no faster on one machine"
 
     def _warn_of_lost_state(self, inputs: Mapping[str, Any], node_name: str) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import json
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
 from functools import partial
 
 import numpy as np
@@ -16,7 +17,7 @@ import byzflow
 from byzflow.actors import ActorPool, ActorPoolConfig, spread
 from byzflow.cli import group
 from byzflow.errors import RowsError, SpecError
-from byzflow.graph import RobustOp, run_operator
+from byzflow.graph import NodeScheduler, RobustOp, make_single_operator_graph, run_operator
 from byzflow.places import CHECKS, find_places
 from byzflow.testing import check_operator
 from byzflow_flower import Robust
@@ -168,3 +169,27 @@ def test_show_asks_for_a_missing_parameter():
     assert "centered_clipping(tau=...)" in CliRunner().invoke(group, ["show", "centered_clipping"]).stdout
     assert show_places("centered_clipping(tau=1)")["Flower"] == {"runs": True, "note": ""}
     assert show_places("fltrust")["Flower"] == {"runs": True, "note": "server_update="}
+
+
+@dataclass(frozen=True)
+class Listed(byzflow.Mixing):
+    name = "listed"
+    shares: list = field(default_factory=lambda: [1.0])
+
+    def weights(self, gram):
+        print("a plugin's own output")
+        return torch.full((gram.n,), self.shares[0] / gram.n)
+
+
+def test_a_trial_prints_nothing_of_the_plugin(capsys):
+    assert find_places(Listed())["Flower"].runs
+    assert capsys.readouterr().out == ""
+
+
+def test_an_operator_without_a_hash_runs_beside_an_unused_pool():
+    async def run():
+        graph = make_single_operator_graph(node_name="mean", operator=RobustOp(Listed()), input_keys=("rows",))
+        async with ActorPool(ActorPoolConfig("thread:", count=1)) as pool:
+            return await NodeScheduler(graph, pool=pool).run({"rows": torch.ones(4, 2)})
+
+    assert asyncio.run(run())["mean"].tolist() == [1, 1]

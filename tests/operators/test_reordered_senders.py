@@ -99,3 +99,20 @@ def test_sweeps_repeat_the_runs_whose_sample_weights_were_shuffled():
     for has_weights in False, True:
         aggregation = {"aggregator": "bucketing(s=1) | mean", "sample_weights": has_weights}
         assert bool(compute_outdated_ids(parse_config({"aggregation": aggregation}, "file"))) == has_weights
+
+
+@dataclass(frozen=True)
+class KeepFirst(byzflow.PreAggregator):
+    name = "keep_first"
+    drops_rows = True
+    permutation_equivariant = False
+
+    def weights(self, gram):
+        return torch.diag((torch.arange(gram.n) < 3).double())
+
+
+def test_a_stateless_stage_that_reads_the_order_gets_the_new_one():
+    rows = make_updates()[0]
+    rest = KeepFirst() >> byzflow.parse("mean")
+    rows[0] *= 1000
+    torch.testing.assert_close((ByNorm() >> rest)(rows), rest(rows[rows.norm(dim=1).argsort()]))
