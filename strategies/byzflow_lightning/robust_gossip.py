@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from torch import Tensor, nn
+from torch import nn
 
 from byzflow.operators import Operator
 from byzflow.peers.gossip_peer import DEFAULT_TIMEOUT_S, GossipPeer
@@ -42,7 +42,7 @@ class RobustGossip(Callback):
 
     _local: tuple[str, ...] = ()
     _run: GossipRun | None = None
-    _unmixed: dict[str, Tensor] | None = None
+    _unmixed: dict[str, Any] | None = None
 
     def __init__(
         self,
@@ -91,8 +91,10 @@ class RobustGossip(Callback):
             trainer.callbacks = [*others[:position], *averaging, *others[position:]]
         self._peer = self._make_peer(pl_module, local=self._local)
         self._run = GossipRun(trainer, self._peer, self._local)
-        unmixed, self._unmixed = self._unmixed, None
-        self._run.join(unmixed or {})
+        if self._unmixed is not None:
+            self._run.load_unmixed(self._unmixed)
+            self._unmixed = None
+        self._run.join()
         # No hook sees a checkpoint that holds only weights.
         trainer.strategy.lightning_module_state_dict = partial(self._make_state_dict, trainer.strategy)
 

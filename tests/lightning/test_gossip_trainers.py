@@ -316,12 +316,40 @@ def test_statistics_that_a_hook_sets_after_the_last_mix_stay(caplog):
 
 
 def test_an_optimizer_keeps_an_infinite_state_while_the_model_is_finite():
+    class OwnOptimizer(torch.optim.SGD):
+        pass
+
     class Capped(sites.Plain):
         def configure_optimizers(self):
-            optimizer = torch.optim.SGD(self.parameters(), 0.05)
+            optimizer = OwnOptimizer(self.parameters(), 0.05)
             optimizer.state[self.head.bias]["cap"] = torch.tensor(math.inf)
             return optimizer
 
     modules = make_modules(Capped)
     ((trainer, _), *_) = fit_sites(modules)
     assert "cap" in trainer.optimizers[0].state[modules[0].head.bias]
+
+
+def test_a_resumed_run_keeps_edits_of_its_checkpoint_and_no_nan(tmp_path):
+    class Diverging(sites.Plain):
+        def training_step(self, batch, batch_idx):
+            return self.compute_loss(batch * math.nan if self.index == 2 else batch)
+
+    class Edited(sites.Plain):
+        def make_backbone(self):
+            return torch.nn.Sequential(torch.nn.Linear(4, 4))
+
+        def on_load_checkpoint(self, checkpoint):
+            checkpoint["state_dict"] = self.state_dict() | {"head.bias": torch.tensor([7.0])}
+
+    def make_callbacks(index):
+        return [callbacks.ModelCheckpoint(tmp_path / str(index), "{step}", save_top_k=-1, every_n_train_steps=2)]
+
+    fit_sites(make_modules(Diverging), make_callbacks, max_epochs=1)
+    files = [tmp_path / str(index) / "step=2.ckpt" for index in range(3)]
+    for kind in sites.Plain, Edited:
+        biases = []
+        note = callbacks.LambdaCallback(on_train_batch_start=lambda _, m, *rest, b=biases: b.append(m.head.bias.item()))
+        fit_sites(make_modules(kind), lambda index, note=note: [note], checkpoints=files, max_epochs=2)
+        assert all(map(math.isfinite, biases))
+        assert (biases[0] == pytest.approx(7)) == (kind is Edited)

@@ -47,12 +47,8 @@ class GossipRun:
         self._averages: list[DeferredAverage] = []
         self.steps = 0
 
-    def join(self, unmixed: Mapping[str, Tensor]) -> None:
-        """`unmixed` has the arrays from `read_unmixed` that a resumed checkpoint holds."""
+    def join(self) -> None:
         trainer = self._trainer
-        if unmixed:
-            arrays = self._module.name_arrays(self._module.read())
-            self._module.load(self._module.join_arrays(arrays | dict(unmixed)))
         if trainer.is_global_zero:
             warn_of_changing_arrays(trainer, self._module)
         self._site.call_peer(GossipPeer.__enter__)
@@ -78,8 +74,10 @@ class GossipRun:
             self._is_validated = False
             is_broken = not all(is_finite(array) for array in self._find_trained().values() if is_plain_tensor(array))
             self._site.call_peer(GossipPeer.mix)
-            if is_broken:
-                _reset_broken_states(self._trainer.optimizers)
+            for optimizer in self._trainer.optimizers:
+                is_built_in = type(optimizer).__module__.startswith("torch.optim.")  # others may store Inf on purpose
+                if is_broken or is_built_in:
+                    _reset_broken_states(optimizer)
             if self._site.finished:
                 self._trainer.should_stop = True
 
@@ -133,13 +131,22 @@ class GossipRun:
                 state_dict[key] = common[name].to("cpu", array.dtype, copy=True)
         return state_dict
 
-    def read_unmixed(self) -> dict[str, Tensor]:
-        """Return this peer's own model, with which a resumed run continues; nothing right after a mix."""
-        if not self.steps:
-            return {}
+    def read_unmixed(self) -> dict[str, Any]:
+        """Return this peer's own model for a resumed run, and samples of the common one; nothing right after a mix."""
         with suppress(ModelError):  # a hook has added or removed arrays
-            return self._module.name_arrays(self._unmixed or self._module.read())
+            if self.steps and is_finite((own := self._unmixed or self._module.read()).parameters):
+                samples = sample_arrays(self._module.name_arrays(self._site.common))
+                return {"arrays": self._module.name_arrays(own), "samples": samples}
         return {}
+
+    def load_unmixed(self, saved: Mapping[str, Any]) -> None:
+        """Load the result of `read_unmixed`, but keep the arrays that the user has changed since."""
+        arrays = self._module.name_arrays(self._module.read())
+        own = saved["arrays"]
+        kept = {name: array for name, array in arrays.items() if name in own and own[name].shape == array.shape}
+        changed = list_changed(saved["samples"], kept)
+        arrays |= {name: own[name] for name in kept if name not in changed}
+        self._module.load(self._module.join_arrays(arrays))
 
     def finish(self) -> None:
         if self._has_left:
@@ -166,7 +173,7 @@ class GossipRun:
             average.close()
 
     def _count_steps(self) -> int:
-        steps = self._trainer.global_step - self._global_step
+        steps: int = self._trainer.global_step - self._global_step
         self._global_step += steps
         self.steps += steps
         return steps
@@ -228,16 +235,15 @@ class GossipRun:
         return {name: array for name, array in parameters if array.requires_grad}
 
 
-def _reset_broken_states(optimizers: Sequence[Any]) -> None:
+def _reset_broken_states(optimizer: Any) -> None:
     """A mix replaces parameters with NaN, but their moments would bring it back with the next step."""
-    for optimizer in optimizers:
-        for parameter, state in list(optimizer.state.items()):
-            values = state.values() if isinstance(state, dict) else ()
-            arrays = [value for value in values if is_plain_tensor(value) and value.is_floating_point()]
-            if all(map(is_finite, arrays)):
-                continue
-            if isinstance(optimizer, torch.optim.Adagrad):  # only its constructor creates a state
-                for array in arrays:
-                    array.zero_()
-            else:
-                del optimizer.state[parameter]
+    for parameter, state in list(optimizer.state.items()):
+        values = state.values() if isinstance(state, dict) else ()
+        arrays = [value for value in values if is_plain_tensor(value) and value.is_floating_point()]
+        if all(map(is_finite, arrays)):
+            continue
+        if isinstance(optimizer, torch.optim.Adagrad):  # only its constructor creates a state
+            for array in arrays:
+                array.zero_()
+        else:
+            del optimizer.state[parameter]
