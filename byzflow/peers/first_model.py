@@ -54,7 +54,9 @@ def _copy_whole_buffers(module: ModuleState, claims: list[Tensor], median: Tenso
             continue
         ordered = rows.sort(1).values
         usual = ordered.median(0).values
-        if _are_similar(rows, usual):
+        is_mask = len(usual) > 2 and bool(torch.isin(usual, usual[[0, -1]]).all())
+        is_measured = name in module.float_buffers and not is_mask  # a median of masks or indices is none
+        if len(usual) == 1 or (is_measured and _are_similar(rows, usual)):
             continue
         contested[name] = result
         distances += (ordered - usual).abs().sum(1) / usual.abs().sum().clamp(min=1 / NON_FINITE_STAND_IN)
@@ -69,4 +71,4 @@ def _are_similar(rows: Tensor, usual: Tensor) -> bool:
     distances = (rows - rows.median(0).values).abs().sum(1).sort().values
     distance = distances[len(rows) // 2]  # the upper median, which more than half do not exceed
     spread = (usual - usual.mean()).abs().sum()
-    return len(usual) == 1 or bool(distance < MAX_RELATIVE_DISTANCE * spread)
+    return bool(distance < MAX_RELATIVE_DISTANCE * spread)

@@ -49,6 +49,7 @@ class ModuleState:
         self.layers = _list_shapes(trained)
         self.dtypes = {name: array.dtype for name, array in trained.items()}
         self.buffer_shapes = _list_shapes(buffers)
+        self.float_buffers = {name for name, array in buffers.items() if array.is_floating_point()}
         self._buffer_dtypes = [_widen_dtype(array.dtype) for array in buffers.values()]
         self._dtype = torch.float64 if torch.float64 in self.dtypes.values() else torch.float32
 

@@ -245,3 +245,14 @@ def test_a_subclass_keeps_its_own_attribute_round():
         return peer.round
 
     assert run_sites(run_site, 3) == [10] * 3
+
+
+@pytest.mark.parametrize("count", [2, 3])
+def test_masks_and_indices_that_differ_little_come_from_one_peer(count):
+    models = [nn.Linear(2, 2) for _ in range(count)]
+    for model in models:
+        model.register_buffer("mask", torch.ones(64, 64).tril().maximum(torch.rand(64, 64) < 0.03))
+        model.register_buffer("indices", torch.randperm(1000)[:200].sort().values)
+    own, *others = states = [ModuleState(model).read() for model in models]
+    first = choose_first_state(ModuleState(models[0]), own, others, 0)
+    assert any(torch.equal(first.buffers, state.buffers) for state in states)
