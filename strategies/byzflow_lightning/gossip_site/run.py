@@ -133,8 +133,11 @@ class GossipRun:
 
     def read_unmixed(self) -> dict[str, Any]:
         """Return this peer's own model for a resumed run, and samples of the common one; nothing right after a mix."""
+        if not self.steps:
+            return {}
         with suppress(ModelError):  # a hook has added or removed arrays
-            if self.steps and is_finite((own := self._unmixed or self._module.read()).parameters):
+            own = self._unmixed or self._module.read()
+            if is_finite(own.parameters):  # a run could not start from NaN
                 samples = sample_arrays(self._module.name_arrays(self._site.common))
                 return {"arrays": self._module.name_arrays(own), "samples": samples}
         return {}
