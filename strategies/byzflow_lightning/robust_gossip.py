@@ -9,6 +9,7 @@ from typing import Any
 
 from torch import nn
 
+from byzflow.errors import SpecError
 from byzflow.operators import Operator
 from byzflow.peers.gossip_peer import DEFAULT_TIMEOUT_S, GossipPeer
 from byzflow.peers.module_state import list_patterns
@@ -35,12 +36,15 @@ class RobustGossip(Callback):
     peers, index, f, keys, timeout, bind_host, aggregator, sizes, validation_loss, audit_file, local : as in
         `byzflow.GossipPeer`.
     every_n_steps : mix after this many optimizer steps instead. Give all peers the same `max_steps` then.
+    between_mixes : the model that validation and checkpoints get between two mixes: the last "mixed" one, or this
+        peer's "own". On non-IID data, a best checkpoint of its own model may fit only this site.
 
     >>> from byzflow_lightning import RobustGossip
     >>> callbacks = [RobustGossip(["127.0.0.1:9000", "127.0.0.1:9001", "127.0.0.1:9002"], index=2)]
     """
 
     _local: tuple[str, ...] = ()
+    _between_mixes = "mixed"
     _run: GossipRun | None = None
     _unmixed: dict[str, Any] | None = None
 
@@ -54,6 +58,7 @@ class RobustGossip(Callback):
         timeout: float = DEFAULT_TIMEOUT_S,
         bind_host: str | None = None,
         every_n_steps: int | None = None,
+        between_mixes: str = "mixed",
         aggregator: str | Operator = "auto",
         sizes: Sequence[float] | None = None,
         validation_loss: Callable[[Any], Any] | None = None,
@@ -62,7 +67,10 @@ class RobustGossip(Callback):
     ) -> None:
         if every_n_steps is not None:
             check_positive_int("every_n_steps", every_n_steps)
+        if between_mixes not in ("mixed", "own"):
+            raise SpecError(f'between_mixes must be "mixed" or "own", got {between_mixes!r:.80}')
         self._every_n_steps = every_n_steps
+        self._between_mixes = between_mixes
         self._make_peer = partial(
             GossipPeer,
             peers=peers,
@@ -95,8 +103,8 @@ class RobustGossip(Callback):
             self._run.load_unmixed(self._unmixed)
             self._unmixed = None
         self._run.join()
-        # No hook sees a checkpoint that holds only weights.
-        trainer.strategy.lightning_module_state_dict = partial(self._make_state_dict, trainer.strategy)
+        if self._between_mixes == "mixed":  # no hook sees a checkpoint that holds only weights
+            trainer.strategy.lightning_module_state_dict = partial(self._make_state_dict, trainer.strategy)
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
         if self._run is not None:  # a subclass may join later
@@ -117,7 +125,7 @@ class RobustGossip(Callback):
             run.finish()  # so that the last checkpoint holds the final model
 
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
-        if self._run is not None:
+        if self._run is not None and self._between_mixes == "mixed":
             self._run.begin_validation()
 
     def on_validation_epoch_end(self, trainer: Any, pl_module: Any) -> None:
@@ -137,7 +145,9 @@ class RobustGossip(Callback):
             self._run.finish()
 
     def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
-        if self._run is not None and (unmixed := self._run.read_unmixed()):
+        if self._run is None or self._between_mixes == "own":
+            return
+        if unmixed := self._run.read_unmixed():
             checkpoint[UNMIXED_KEY] = unmixed
 
     def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:

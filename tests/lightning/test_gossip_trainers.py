@@ -123,6 +123,21 @@ def test_validation_and_checkpoints_between_mixes_get_a_common_model(has_average
         torch.testing.assert_close(first, second)
 
 
+def test_validation_and_checkpoints_between_mixes_get_the_own_model_on_request(tmp_path, caplog):
+    trained, validated = [], []
+    note = callbacks.LambdaCallback(
+        on_train_batch_end=lambda _, module, *rest: trained.append(flatten_model(module)),
+        on_validation_batch_end=lambda _, module, *rest: validated.append(flatten_model(module)),
+    )
+    first_site = [note, callbacks.ModelCheckpoint(tmp_path, "{step}", save_top_k=-1, every_n_train_steps=2)]
+    settings = {"gossip": {"between_mixes": "own"}, "val_check_interval": 1, "max_epochs": 1}
+    fit_sites(make_modules(sites.Plain), lambda index: [] if index else first_site, **settings)
+    torch.testing.assert_close(validated, trained)
+    assert torch.equal(flatten_model(sites.Plain.load_from_checkpoint(tmp_path / "step=2.ckpt")), trained[1])
+    assert "byzflow_unmixed_model" not in torch.load(tmp_path / "step=2.ckpt")
+    assert list_warnings(caplog) == []
+
+
 def make_stopper(min_delta):
     return callbacks.EarlyStopping("loss", min_delta, patience=2, check_on_train_epoch_end=False)
 

@@ -193,7 +193,7 @@ class GossipRun:
             self._has_warned_of_first_model = True
             log.warning(
                 "until the peers first mix, validations and checkpoints get the model from before the training: set "
-                "every_n_steps to their interval"
+                'every_n_steps to their interval, or between_mixes="own"'
             )
 
     def _load_if_unchanged(self, unmixed: State) -> None:
