@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from logging import getLogger
 
 import torch
 from torch import Tensor
@@ -11,12 +12,16 @@ from byzflow.aggregation.model_arrays import is_statistic
 from byzflow.common.numerics import is_finite
 from byzflow.peers.catch_up import compute_median_state
 from byzflow.peers.module_state import ModuleState, State, split_vector
+from byzflow.peers.module_warnings import format_names
 
+log = getLogger("byzflow")
 NON_FINITE_STAND_IN = 1e30  # masks and observers hold Inf, which must be comparable
 MAX_RELATIVE_DISTANCE = 0.25  # from the median. Independent draws lie at least half their own spread from it
 
 
-def choose_first_state(module: ModuleState, own: State, others: Sequence[State], f: int) -> State:
+def choose_first_state(
+    module: ModuleState, own: State, others: Sequence[State], f: int, first_buffers: str = "whole"
+) -> State:
     """Return the median, with the median norm in each array, because a median of random arrays is too small."""
     states = [own, *others]
     median = compute_median_state(states, own, f)
@@ -28,8 +33,9 @@ def choose_first_state(module: ModuleState, own: State, others: Sequence[State],
         factor = torch.stack([array.norm() for array in arrays]).median() / part.norm()
         if factor.isfinite():
             part *= factor
-    claims = [state.buffers for state in states] + [own.buffers] * (2 * f + 1 - len(states))
-    _copy_whole_buffers(module, claims, median.buffers)
+    if first_buffers == "whole":
+        claims = [state.buffers for state in states] + [own.buffers] * (2 * f + 1 - len(states))
+        _copy_whole_buffers(module, claims, median.buffers)
     return median
 
 
@@ -43,6 +49,7 @@ def _copy_whole_buffers(module: ModuleState, claims: list[Tensor], median: Tenso
     peers = [split_vector(claim, module.buffer_shapes) for claim in claims]
     distances = torch.zeros(len(peers), dtype=median.dtype, device=median.device)
     contested = {}
+    measured = []
     for name, result in split_vector(median, module.buffer_shapes).items():
         if is_statistic(name) or name.endswith("num_batches_tracked"):
             continue
@@ -59,11 +66,19 @@ def _copy_whole_buffers(module: ModuleState, claims: list[Tensor], median: Tenso
         if len(usual) == 1 or (is_measured and _are_similar(rows, usual)):
             continue
         contested[name] = result
+        if is_measured:
+            measured.append(name)
         distances += (ordered - usual).abs().sum(1) / usual.abs().sum().clamp(min=1 / NON_FINITE_STAND_IN)
     if contested:  # each peer lists the claims in another order, so their bytes break a tie
         source = min(range(len(peers)), key=lambda peer: (float(distances[peer]), claims[peer].numpy().tobytes()))
         for name, result in contested.items():
             result.copy_(peers[source][name])
+    if measured:
+        log.warning(
+            f"the peers' first buffers differ widely ({format_names(measured)}), so all get those of one peer, which "
+            "may be faulty. If they are random, seed them equally. If they come from each site's data, pass "
+            'first_buffers="median" at all peers, or keep them with local='
+        )
 
 
 def _are_similar(rows: Tensor, usual: Tensor) -> bool:

@@ -72,6 +72,8 @@ class GossipPeer:
     audit_file : a .jsonl file of this peer, to which each round is appended for `byzflow report` and `watch`.
     local : shell patterns of the parameters and buffers that stay at this peer, such as `["heads.*"]`. They are not
         sent, compared or mixed, so their shapes may differ.
+    first_buffers : what happens to buffers that differ widely at the start. They come "whole" from one peer, as random
+        masks must, or become the "median", which suits values from each site's data, such as class weights.
 
     Attributes
     ----------
@@ -94,6 +96,7 @@ class GossipPeer:
 
     _file: Path | None = None
     _local: tuple[str, ...] = ()
+    _first_buffers = "whole"
     _finished_mixes = 0
     round = _Round()
 
@@ -112,6 +115,7 @@ class GossipPeer:
         validation_loss: Callable[[Any], Any] | None = None,
         audit_file: str | Path | None = None,
         local: Sequence[str] = (),
+        first_buffers: str = "whole",
     ) -> None:
         if not isinstance(model, nn.Module):
             raise ArgumentError(f"model must be a torch.nn.Module, got {type(model).__name__}")
@@ -126,6 +130,9 @@ class GossipPeer:
         _check_keys(keys, self._addresses, index)
         self._local = list_patterns(local)
         check_patterns(model, self._local)
+        if first_buffers not in ("whole", "median"):
+            raise SpecError(f'first_buffers must be "whole" or "median", got {first_buffers!r:.80}')
+        self._first_buffers = first_buffers
         self._model = model
         self._index = int(index)
         self._keys = keys
@@ -157,7 +164,7 @@ class GossipPeer:
         self._thread = _NetworkThread(peer)
         try:
             self._thread.open()
-            self._thread.call(peer.join(self._module))
+            self._thread.call(peer.join(self._module, self._first_buffers))
             self._module.load(peer.state)
             self._finished_mixes = peer.finished_mixes
         except BaseException:
@@ -229,6 +236,8 @@ class GossipPeer:
         listed = [(address.host, address.port) for address in self._addresses.values()]
         peer_list = f"{len(listed)} addresses, hash {compute_hash(listed)}"
         terms: dict[str, Any] = {"the peer list": peer_list, "f": self._f} | self._mixer.terms | self._module.describe()
+        if self._first_buffers != "whole":
+            terms["first_buffers"] = self._first_buffers
         numbers = len(state.parameters) + len(state.buffers)
         contract = ModuleContract(
             "GossipPeer", "", numbers, state.parameters.dtype, terms, name_hashes=self._module.hash_names()

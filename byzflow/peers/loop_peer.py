@@ -98,7 +98,7 @@ class LoopPeer(LinkedNode):
         """Those of the run, which this peer may have joined late."""
         return max(self._round - 1, 0)
 
-    async def join(self, module: ModuleState) -> None:
+    async def join(self, module: ModuleState, first_buffers: str) -> None:
         """Agree on a first model, or catch up with a run that has begun."""
         await self._wait_for_peers()
         oldest = [min(offers.items()) for offers in self._offers.values() if offers]
@@ -109,7 +109,7 @@ class LoopPeer(LinkedNode):
             state = await self._compute_median([offer for _, offer in started])
         else:
             others = [offer.state for _, offer in oldest if offer.state]
-            state = await asyncio.to_thread(choose_first_state, module, self.state, others, self._f)
+            state = await asyncio.to_thread(choose_first_state, module, self.state, others, self._f, first_buffers)
         self._end_round(state)
 
     async def exchange(self, state: State, type: str = TRAINED) -> Received | None:

@@ -169,6 +169,32 @@ def test_a_faulty_peer_does_not_choose_the_first_buffers(value):
     assert arrays["running_mean"].tolist() == [2, 2]
 
 
+@pytest.mark.parametrize("options", [{}, {"first_buffers": "median"}, {"local": ["criterion.weight"]}])
+def test_class_weights_that_differ_widely_get_a_warning_whose_advice_works(options, caplog):
+    weights = [[1.0, 9.0, 2.0], [8.0, 1.0, 3.0], [2.0, 4.0, 7.0]]
+    models = [make_network(criterion=nn.CrossEntropyLoss(torch.tensor(own))) for own in weights]
+    train_peers(models, lambda model, index: shift_model(model), **options)
+    results = [model.criterion.weight.tolist() for model in models]
+    if options:
+        assert results == (weights if "local" in options else [[2, 4, 3]] * 3)
+        assert list_warnings(caplog) == []
+    else:
+        assert results[0] in weights
+        assert ["criterion.weight" in line and "first_buffers=" in line for line in list_warnings(caplog)] == [True] * 3
+
+
+def test_a_peer_with_another_rule_for_first_buffers_is_refused():
+    def run_site(peers, index):
+        try:
+            with GossipPeer(nn.Linear(2, 2), peers, index, timeout=WAIT_S, first_buffers=rules[index]):
+                return ""
+        except FederationError as error:
+            return str(error)
+
+    rules = "whole", "whole", "median"
+    assert ["first_buffers" in error for error in run_sites(run_site, 3)] == [False, False, True]
+
+
 def test_layers_in_another_order_are_refused():
     models = [nn.ModuleDict([(name, nn.Linear(4, 4)) for name in order]) for order in ("ab", "ab", "ba")]
 

@@ -82,7 +82,7 @@ def test_an_exception_closes_the_peer():
         assert gossip._peer.finished
 
 
-@pytest.mark.parametrize("name", ["index", "every_n_steps", "between_mixes"])
+@pytest.mark.parametrize("name", ["index", "every_n_steps", "between_mixes", "first_buffers"])
 def test_wrong_arguments_are_refused_at_once(name):
     with pytest.raises(SpecError, match=f"{name}.*got -1"):
         RobustGossip(make_addresses(3), **{"index": 0, name: -1})
