@@ -2,21 +2,29 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from logging import getLogger
 from typing import Any
 
 from byzflow.peers.loop_peer import LoopContract
+from byzflow.peers.module_state import NameHashes
 from byzflow.peers.network.protocol import SPLIT_TERM, Contract
 from byzflow.transport.handshake import OtherTerms
 
+log = getLogger("byzflow")
 NAMES_TERM = SPLIT_TERM  # the only term that a peer of version 0.12 accepts without having it
+SWAPPED_BUFFERS = (
+    "another peer has equal buffers in another order, and they are mixed by position: if training changes them, "
+    "register them in sorted order"
+)
 
 
 @dataclass(frozen=True)
 class ModuleContract(LoopContract):
     """Modules whose arrays have other names are matched by position, unless one has local arrays."""
 
-    name_hashes: tuple[str, str] = ("", "")
+    name_hashes: NameHashes = field(default_factory=NameHashes)
+    _logged_warnings: set[str] = field(default_factory=set, compare=False)
 
     def make_registration(self, node: Any) -> Any:
         terms = {**self.terms, NAMES_TERM: " ".join(self.name_hashes)}
@@ -24,12 +32,17 @@ class ModuleContract(LoopContract):
 
     def check_registration(self, frame: Any) -> Any:
         node = super().check_registration(frame)
-        names, order = self.name_hashes
-        their_names, _, their_order = str(frame.body[3].get(NAMES_TERM, "")).partition(" ")
-        is_comparable = names == their_names or "" in (names, their_names)
-        if is_comparable and their_order and their_order != order:
+        ours = self.name_hashes
+        theirs = NameHashes(*str(frame.body[3].get(NAMES_TERM, "")).split(" ", 2))
+        is_comparable = ours.names == theirs.names or "" in (ours.names, theirs.names)
+        if not is_comparable or theirs.order in ("", ours.order):
+            return node
+        if theirs.loose_order != ours.loose_order:
             raise OtherTerms(
-                f"the order of the shared layers' names is {their_order!r:.40} there, {order!r} here: {self._remedy}. "
-                "Create the layers in sorted order, and freeze or keep local the same ones"
+                f"the order of the shared layers' names is {theirs.order!r:.40} there, {ours.order!r} here: "
+                f"{self._remedy}. Create the layers in sorted order, and freeze or keep local the same ones"
             )
+        if SWAPPED_BUFFERS not in self._logged_warnings:
+            self._logged_warnings.add(SWAPPED_BUFFERS)
+            log.warning(SWAPPED_BUFFERS)
         return node

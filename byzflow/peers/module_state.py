@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from byzflow.aggregation.model_arrays import is_statistic
 from byzflow.common.module_arrays import check_array, get_saved_buffers, is_plain_tensor, strip_wrappers
 from byzflow.common.numerics import is_finite
 from byzflow.errors import ArgumentError, ModelError, SpecError
@@ -23,6 +24,15 @@ class State(NamedTuple):
 
     parameters: Tensor
     buffers: Tensor
+
+
+class NameHashes(NamedTuple):
+    names: str = ""
+    """Of the set of all names, which `local` leaves open."""
+    order: str = ""
+    """Of the shared names in their order."""
+    loose_order: str = ""
+    """The same, but buffers with equal values may swap their places."""
 
 
 class ModuleState:
@@ -71,11 +81,12 @@ class ModuleState:
             "the frozen parameters' hash": frozen.hexdigest()[:HASH_DIGITS],
         }
 
-    def hash_names(self) -> tuple[str, str]:
-        """Return the hashes of the set of all names, which `local` leaves open, and of the shared ones in order."""
+    def hash_names(self) -> NameHashes:
         shared = [strip_wrappers(name) for name in (*self.layers, *self.buffer_shapes)]
         names = sorted([*shared, *map(strip_wrappers, self.find_frozen())])
-        return "" if self._local else compute_hash(names), compute_hash(shared)
+        aliases = self._find_equal_buffers()
+        loose_order = [aliases.get(name, name) for name in shared]
+        return NameHashes("" if self._local else compute_hash(names), compute_hash(shared), compute_hash(loose_order))
 
     def find_arrays(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         """Return the module's parameters and saved buffers that are not local."""
@@ -125,6 +136,15 @@ class ModuleState:
     def join_arrays(self, arrays: Mapping[str, Tensor]) -> State:
         parameters = _flatten([arrays[name] for name in self.layers], self._dtype)
         return State(parameters, _flatten([arrays[name] for name in self.buffer_shapes], torch.float64))
+
+    def _find_equal_buffers(self) -> dict[str, str]:
+        """Map each buffer to the first name, by the alphabet, with its values. Statistics are equal only at first."""
+        groups: dict[bytes, list[str]] = {}
+        for name, array in self.find_arrays()[1].items():
+            if not is_statistic(name):
+                digest = hashlib.sha256(_flatten([array], torch.float64).numpy().data).digest()
+                groups.setdefault(digest, []).append(strip_wrappers(name))
+        return {name: group[0] for group in map(sorted, groups.values()) for name in group}
 
     def _get_named_local(self) -> dict[str, Tensor]:
         if not self._names_local or not self._local_copies:

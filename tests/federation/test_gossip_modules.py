@@ -208,6 +208,30 @@ def test_layers_in_another_order_are_refused():
     assert ["order" in error for error in run_sites(run_site, 3)] == [False, False, True]
 
 
+def test_equal_buffers_in_another_order_connect_with_one_warning(caplog):
+    models = [nn.Linear(2, 2) for _ in range(3)]
+    for model, order in zip(models, ("ab", "ab", "ba"), strict=True):
+        for name in order:
+            model.register_buffer(name, torch.ones(3, 3).tril())
+    train_peers(models, lambda model, index: shift_model(model))
+    assert are_equal(models)
+    assert ["sorted order" in line for line in list_warnings(caplog)] == [True] * 2  # the peers that listen
+
+
+@pytest.mark.parametrize(
+    "layers",
+    [
+        [nn.CrossEntropyLoss(torch.tensor([1.0, weight])) for weight in (1.0, 1.0001)],
+        [nn.BatchNorm1d(2, affine=False) for _ in range(2)],
+    ],
+)
+def test_unequal_buffers_and_statistics_in_another_order_are_refused(layers):
+    models = make_network(a=layers[0], b=layers[1]), make_network(b=layers[1], a=layers[0])
+    ours, theirs = (ModuleContract("", "", 40, name_hashes=ModuleState(model).hash_names()) for model in models)
+    with pytest.raises(ActorError, match="order"):
+        ours.check_registration(theirs.make_registration(1))
+
+
 def test_which_names_connect():
     def make_contract(names, local=()):
         module = ModuleState(nn.ModuleDict([(name, nn.Linear(4, 4)) for name in names]), local)
