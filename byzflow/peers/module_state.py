@@ -139,11 +139,10 @@ class ModuleState:
 
     def _find_equal_buffers(self) -> dict[str, str]:
         """Map each buffer to the first name, by the alphabet, with its values. Statistics are equal only at first."""
-        groups: dict[bytes, list[str]] = {}
+        groups: dict[str, list[str]] = {}
         for name, array in self.find_arrays()[1].items():
             if not is_statistic(name):
-                digest = hashlib.sha256(_flatten([array], torch.float64).numpy().data).digest()
-                groups.setdefault(digest, []).append(strip_wrappers(name))
+                groups.setdefault(hash_values(array), []).append(strip_wrappers(name))
         return {name: group[0] for group in map(sorted, groups.values()) for name in group}
 
     def _get_named_local(self) -> dict[str, Tensor]:
@@ -206,6 +205,11 @@ def _convert_to_bytes(array: Tensor) -> bytes:
 
 def compute_hash(value: Any) -> str:
     return hashlib.sha256(repr(value).encode()).hexdigest()[:HASH_DIGITS]
+
+
+def hash_values(array: Tensor) -> str:
+    """Return a hash of all numbers, which does not depend on their dtype or device."""
+    return hashlib.sha256(_flatten([array], torch.float64).numpy().data).hexdigest()
 
 
 def _list_shapes(arrays: Mapping[str, Tensor]) -> dict[str, torch.Size]:

@@ -100,13 +100,11 @@ class RobustGossip(Callback):
             position = others.index(self)
             trainer.callbacks = [*others[:position], *averaging, *others[position:]]
         self._peer = self._make_peer(pl_module, local=self._local)
-        self._run = GossipRun(trainer, self._peer, self._local)
-        if self._unmixed is not None:
-            self._run.load_unmixed(self._unmixed)
-            self._unmixed = None
-        self._run.join()
-        if self._between_mixes == "mixed":  # no hook sees a checkpoint that holds only weights
-            trainer.strategy.lightning_module_state_dict = partial(self._make_state_dict, trainer.strategy)
+        self._run = GossipRun(trainer, self._peer, self._local, shows_own=self._between_mixes == "own")
+        saved, self._unmixed = self._unmixed, None
+        self._run.join(saved or {})
+        # No hook sees a checkpoint that holds only weights.
+        trainer.strategy.lightning_module_state_dict = partial(self._make_state_dict, trainer.strategy)
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
         if self._run is not None:  # a subclass may join later
@@ -127,7 +125,7 @@ class RobustGossip(Callback):
             run.finish()  # so that the last checkpoint holds the final model
 
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
-        if self._run is not None and self._between_mixes == "mixed":
+        if self._run is not None:
             self._run.begin_validation()
 
     def on_validation_epoch_end(self, trainer: Any, pl_module: Any) -> None:
@@ -139,7 +137,7 @@ class RobustGossip(Callback):
         run.restore_model()
         if self._every_n_steps is None:  # a hook or the loader may have ended the epoch early
             run.mix()
-        run.update_averages()
+        run.end_epoch()
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         if self._run is not None:
@@ -147,9 +145,7 @@ class RobustGossip(Callback):
             self._run.finish()
 
     def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
-        if self._run is None or self._between_mixes == "own":
-            return
-        if unmixed := self._run.read_unmixed():
+        if self._run is not None and (unmixed := self._run.read_unmixed()):
             checkpoint[UNMIXED_KEY] = unmixed
 
     def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:

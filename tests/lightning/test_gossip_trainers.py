@@ -368,3 +368,49 @@ def test_a_resumed_run_keeps_edits_of_its_checkpoint_and_no_nan(tmp_path):
         fit_sites(make_modules(kind), lambda index, note=note: [note], checkpoints=files, max_epochs=2)
         assert all(map(math.isfinite, biases))
         assert (biases[0] == pytest.approx(7)) == (kind is Edited)
+
+
+def test_a_resumed_run_keeps_the_edit_of_one_number_in_a_large_array(tmp_path):
+    class Large(sites.Plain):
+        def setup(self, stage):
+            self.table = torch.nn.Parameter(torch.ones(100_000))
+
+        def on_load_checkpoint(self, checkpoint):
+            checkpoint["state_dict"]["table"][1] = 0
+
+    def make_callbacks(index):
+        return [callbacks.ModelCheckpoint(tmp_path / str(index), "{step}", save_top_k=-1, every_n_train_steps=2)]
+
+    fit_sites(make_modules(Large), make_callbacks, max_epochs=1)
+    modules = make_modules(Large)
+    fit_sites(modules, checkpoints=[tmp_path / site / "step=2.ckpt" for site in "012"], max_epochs=2)
+    assert modules[0].table[:3].tolist() == pytest.approx([1, 0, 1])
+
+
+@needs_averaging
+def test_an_average_of_the_own_model_follows_each_step():
+    gossip = {"between_mixes": "own", "every_n_steps": 99}
+    results = fit_sites(
+        make_modules(sites.Plain), lambda index: [callbacks.EMAWeightAveraging(decay=0.5), make_stopper(0)], gossip
+    )
+    assert [trainer.global_step for trainer, _ in results] == [4 * sites.BATCHES] * 3
+
+
+@needs_averaging
+def test_a_run_that_stops_before_its_first_average_keeps_its_training():
+    stop = callbacks.LambdaCallback(on_train_epoch_end=lambda trainer, _: setattr(trainer, "should_stop", True))
+    averaged, plain = make_modules(sites.Plain), make_modules(sites.Plain)
+    fit_sites(averaged, lambda index: [callbacks.WeightAveraging(), stop], {"every_n_steps": 99})
+    fit_sites(plain, lambda index: [stop], {"every_n_steps": 99})
+    assert are_equal([*averaged, plain[0]])
+
+
+@needs_averaging
+def test_an_average_that_resumes_between_mixes_counts_all_steps(tmp_path):
+    def make_callbacks(index):
+        return [callbacks.WeightAveraging(), callbacks.ModelCheckpoint(tmp_path / str(index), "{step}", save_top_k=-1)]
+
+    fit_sites(make_modules(sites.Plain), make_callbacks, {"every_n_steps": 6}, max_epochs=3)
+    files = [tmp_path / site / "step=8.ckpt" for site in "012"]
+    fit_sites(make_modules(sites.Plain), make_callbacks, {"every_n_steps": 6}, files)
+    assert torch.load(tmp_path / "0" / "step=16.ckpt")["averaging_state"]["n_averaged"] == 16

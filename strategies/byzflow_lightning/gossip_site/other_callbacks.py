@@ -43,18 +43,22 @@ class DeferredAverage:
     def __init__(self, average: Any, module: nn.Module) -> None:
         self.average = average
         self._module = module
-        self._updates = 0
+        self.pending_updates = 0
         if average.n_averaged == 0:  # it is a copy from before the first common model
             average.module.load_state_dict(module.state_dict())
         average.update_parameters = self._count_update
 
+    @property
+    def awaits_first_update(self) -> bool:
+        return self.pending_updates > 0 and bool(self.average.n_averaged == 0)
+
     def apply_updates(self) -> None:
-        for _ in range(self._updates):
+        for _ in range(self.pending_updates):
             type(self.average).update_parameters(self.average, self._module)
-        self._updates = 0
+        self.pending_updates = 0
 
     def close(self) -> None:
         del self.average.update_parameters
 
     def _count_update(self, module: nn.Module) -> None:
-        self._updates += 1
+        self.pending_updates += 1

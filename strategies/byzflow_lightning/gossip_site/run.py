@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from copy import deepcopy
 from logging import getLogger
 from typing import Any
 
@@ -15,7 +16,7 @@ from byzflow.common.module_arrays import is_plain_tensor
 from byzflow.common.numerics import is_finite
 from byzflow.errors import ModelError
 from byzflow.peers.gossip_peer import GossipPeer
-from byzflow.peers.module_state import State, split_vector
+from byzflow.peers.module_state import State, hash_values, split_vector
 from byzflow.peers.module_warnings import format_names, list_changed, sample_arrays
 from byzflow_lightning.gossip_site.other_callbacks import DeferredAverage, find_callbacks, warn_of_changing_arrays
 from byzflow_lightning.gossip_site.ranks import Site
@@ -26,9 +27,10 @@ MAX_ROUNDING_RATIO = 0.01  # of a round's update; hooks that undo their own chan
 
 
 class GossipRun:
-    """`steps` counts the optimizer steps since the last mix."""
+    """`steps` counts the optimizer steps since the last mix. With `shows_own`, validation gets unmixed models."""
 
-    def __init__(self, trainer: Any, peer: GossipPeer, local: Sequence[str]) -> None:
+    def __init__(self, trainer: Any, peer: GossipPeer, local: Sequence[str], shows_own: bool) -> None:
+        self._shows_own = shows_own
         self._trainer = trainer
         self._site = Site(trainer, peer, local)
         self._module = self._site.module
@@ -45,18 +47,25 @@ class GossipRun:
         self._has_warned_of_first_model = False
         self._has_warned_of_plateau = False
         self._averages: list[DeferredAverage] = []
+        self._unaveraged: dict[str, Any] | None = None
         self.steps = 0
 
-    def join(self) -> None:
+    def join(self, saved: Mapping[str, Any]) -> None:
+        """`saved` is the result of `read_unmixed` in a resumed run, or empty."""
+        if saved:
+            self._load_unmixed(saved)
         trainer = self._trainer
         if trainer.is_global_zero:
             warn_of_changing_arrays(trainer, self._module)
         self._site.call_peer(GossipPeer.__enter__)
         for callback in find_callbacks(trainer, "WeightAveraging"):
             self._averages.append(DeferredAverage(get_averaged_model(callback), trainer.lightning_module))
+        for average, updates in zip(self._averages, saved.get("average_updates", ()), strict=False):
+            average.pending_updates = updates
 
     def begin_batch(self, counts_steps: bool) -> None:
         self._can_resume = True
+        self._unaveraged = None
         self.resume_training()
         if counts_steps and not self._trainer.lightning_module.automatic_optimization:
             self._samples = sample_arrays(self._find_trained())
@@ -82,14 +91,22 @@ class GossipRun:
                 self._trainer.should_stop = True
 
     def update_averages(self) -> None:
-        """Only a run that stops between two mixes averages unmixed models. It ends with their median."""
+        """An average waits for the next mix, unless the run stops before its first one."""
         for average in self._averages:
-            if not self.steps or (self._trainer.should_stop and average.average.n_averaged == 0):
+            would_stay_empty = self._trainer.should_stop and average.awaits_first_update
+            if self._shows_own or not self.steps or would_stay_empty:
                 average.apply_updates()
+
+    def end_epoch(self) -> None:
+        """A later callback may still stop the run, and Lightning then replaces the model by its empty average."""
+        self.update_averages()
+        self._unaveraged = None
+        if any(average.awaits_first_update for average in self._averages):
+            self._unaveraged = deepcopy(self._trainer.lightning_module.state_dict())
 
     def begin_validation(self) -> None:
         """Load the last common model. Another validation of that model does not use up the patience."""
-        if self.steps and self._unmixed is None and self._can_resume:
+        if self.steps and self._unmixed is None and self._can_resume and not self._shows_own:
             self._note_first_model()
             self._unmixed = self._module.read()
             self._module.load(self._site.common)
@@ -120,7 +137,7 @@ class GossipRun:
 
     def replace_unmixed(self, state_dict: dict[str, Any]) -> dict[str, Any]:
         """Return a state dict with the last common model. The addresses of arrays also reveal tied and renamed ones."""
-        if not self.steps:
+        if not self.steps or self._shows_own:
             return state_dict
         self._note_first_model()
         arrays = self._find_arrays()
@@ -132,30 +149,25 @@ class GossipRun:
         return state_dict
 
     def read_unmixed(self) -> dict[str, Any]:
-        """Return this peer's own model for a resumed run, and samples of the common one; nothing right after a mix."""
-        if not self.steps:
+        """Return this peer's own model for a resumed run, and hashes of the common one; nothing right after a mix."""
+        if not self.steps or self._shows_own:
             return {}
         with suppress(ModelError):  # a hook has added or removed arrays
             own = self._unmixed or self._module.read()
             if is_finite(own.parameters):  # a run could not start from NaN
-                samples = sample_arrays(self._module.name_arrays(self._site.common))
-                return {"arrays": self._module.name_arrays(own), "samples": samples}
+                common = self._module.name_arrays(self._site.common)
+                hashes = {name: hash_values(array) for name, array in common.items()}
+                updates = [average.pending_updates for average in self._averages]
+                return {"arrays": self._module.name_arrays(own), "hashes": hashes, "average_updates": updates}
         return {}
-
-    def load_unmixed(self, saved: Mapping[str, Any]) -> None:
-        """Load the result of `read_unmixed`, but keep the arrays that the user has changed since."""
-        arrays = self._module.name_arrays(self._module.read())
-        own = saved["arrays"]
-        kept = {name: array for name, array in arrays.items() if name in own and own[name].shape == array.shape}
-        changed = list_changed(saved["samples"], kept)
-        arrays |= {name: own[name] for name in kept if name not in changed}
-        self._module.load(self._module.join_arrays(arrays))
 
     def finish(self) -> None:
         if self._has_left:
             return
         if self._has_shown_first_model and self._mixes <= 1:
             self._warn_of_first_model()
+        if self._unaveraged is not None:
+            self._trainer.lightning_module.load_state_dict(self._unaveraged)
         self._has_left = True
         self.steps = 0
         self._site.call_peer(lambda peer: peer.__exit__(None))
@@ -174,6 +186,14 @@ class GossipRun:
         self._site.close()
         for average in self._averages:
             average.close()
+
+    def _load_unmixed(self, saved: Mapping[str, Any]) -> None:
+        """Load the result of `read_unmixed`, but keep the arrays that the user has changed since."""
+        arrays = self._module.name_arrays(self._module.read())
+        for name, array in arrays.items():
+            if saved["hashes"].get(name) == hash_values(array):
+                arrays[name] = saved["arrays"][name]
+        self._module.load(self._module.join_arrays(arrays))
 
     def _count_steps(self) -> int:
         steps: int = self._trainer.global_step - self._global_step
