@@ -35,27 +35,29 @@ def choose_first_state(
             part *= factor
     if first_buffers == "whole":
         claims = [state.buffers for state in states] + [own.buffers] * (2 * f + 1 - len(states))
-        _copy_whole_buffers(module, claims, median.buffers)
+        _copy_whole_buffers(module, claims, median.buffers, f)
     return median
 
 
-def _copy_whole_buffers(module: ModuleState, claims: list[Tensor], median: Tensor) -> None:
+def _copy_whole_buffers(module: ModuleState, claims: list[Tensor], median: Tensor, f: int) -> None:
     """Replace each median but those of statistics, since that of permutations, masks or orthogonal matrices is none.
 
     A buffer on which most peers agree wins, and similar ones keep their median. All others come from one peer, because
     they may belong together. It is the one whose sorted values are nearest to the median ones, so a faulty peer can
-    choose only among usual values.
+    choose only among usual values. The f peers that are farthest from the median itself cannot be chosen.
     """
     peers = [split_vector(claim, module.buffer_shapes) for claim in claims]
     distances = torch.zeros(len(peers), dtype=median.dtype, device=median.device)
+    offsets = torch.zeros_like(distances)
     contested = {}
-    measured = []
+    are_all_random = True
     for name, result in split_vector(median, module.buffer_shapes).items():
         if is_statistic(name) or name.endswith("num_batches_tracked"):
             continue
         rows = torch.stack([peer[name].flatten() for peer in peers])
         rows.nan_to_num_(NON_FINITE_STAND_IN, NON_FINITE_STAND_IN, -NON_FINITE_STAND_IN)
-        agreeing = (rows == rows.median(0).values).all(1).nonzero()
+        centre = rows.median(0).values
+        agreeing = (rows == centre).all(1).nonzero()
         if 2 * len(agreeing) > len(peers):
             result.copy_(peers[int(agreeing[0])][name])
             continue
@@ -66,18 +68,23 @@ def _copy_whole_buffers(module: ModuleState, claims: list[Tensor], median: Tenso
         if len(usual) == 1 or (is_measured and _are_similar(rows, usual)):
             continue
         contested[name] = result
-        if is_measured:
-            measured.append(name)
-        distances += (ordered - usual).abs().sum(1) / usual.abs().sum().clamp(min=1 / NON_FINITE_STAND_IN)
-    if contested:  # each peer lists the claims in another order, so their bytes break a tie
-        source = min(range(len(peers)), key=lambda peer: (float(distances[peer]), claims[peer].numpy().tobytes()))
-        for name, result in contested.items():
-            result.copy_(peers[source][name])
-    if measured:
+        is_permutation = torch.equal(usual, torch.arange(len(usual)).to(usual))
+        are_all_random &= is_permutation or "parametrizations" in name.split(".")  # as of torch's `orthogonal`
+        scale = usual.abs().sum().clamp(min=1 / NON_FINITE_STAND_IN)
+        distances += (ordered - usual).abs().sum(1) / scale
+        offsets += (rows - centre).abs().sum(1) / scale
+    if not contested:
+        return
+    distances[offsets > offsets.sort().values[-1 - f]] = torch.inf
+    # Each peer lists the claims in another order, so their bytes break a tie.
+    source = min(range(len(peers)), key=lambda peer: (float(distances[peer]), claims[peer].numpy().tobytes()))
+    for name, result in contested.items():
+        result.copy_(peers[source][name])
+    if not are_all_random:
         log.warning(
-            f"the peers' first buffers differ widely ({format_names(measured)}), so all get those of one peer, which "
-            "may be faulty. If they are random, seed them equally. If they come from each site's data, pass "
-            'first_buffers="median" at all peers, or keep them with local='
+            f"the peers' first buffers differ ({format_names(contested)}), so all get those of one peer, which may be "
+            "faulty. First seed the random ones equally. If others come from each site's data, list them in local=, "
+            'or pass first_buffers="median" at all peers'
         )
 
 

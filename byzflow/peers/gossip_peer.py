@@ -82,7 +82,7 @@ class GossipPeer:
 
     Raises
     ------
-    FederationError : more than f peers have another architecture, peer list, f, aggregator or sizes.
+    FederationError : more than f peers have another architecture, peer list, f, aggregator, sizes or first_buffers.
     QuorumLost : too few peers have answered within `timeout`.
 
     >>> import byzflow
@@ -159,6 +159,8 @@ class GossipPeer:
         peer = self._make_peer()
         clips_large_peers = self._f > 0 and self._options.sizes is None and is_auto_alone(self._options.aggregator)
         is_gossip_rule = self._mixer.operator.starts_from_own
+        if not is_gossip_rule:
+            self._warnings.check_nan_buffers()
         self._log = PeerLog(self._file, advises_sizes=clips_large_peers, checks_mixing=is_gossip_rule)
         self.finished = False
         self._thread = _NetworkThread(peer)

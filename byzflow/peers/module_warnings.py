@@ -50,6 +50,12 @@ class ModuleWarnings:
         )
         self._warn(changed, problem, self._module.find_arrays()[0])
 
+    def check_nan_buffers(self) -> None:
+        parameters, buffers = self._module.find_arrays()
+        names = [name for name, array in buffers.items() if array.isnan().any()]
+        problem = "buffers hold NaN ({}), and this aggregator rejects each model that still does after its training"
+        self._warn(names, problem, parameters | buffers)
+
     def check_round(self, received: Received, index: int, f: int) -> None:
         module = self._module
         start = split_vector(received.start.buffers, module.buffer_shapes)

@@ -183,6 +183,28 @@ def test_class_weights_that_differ_widely_get_a_warning_whose_advice_works(optio
         assert ["criterion.weight" in line and "first_buffers=" in line for line in list_warnings(caplog)] == [True] * 3
 
 
+def test_class_counts_come_with_a_warning_and_not_from_the_peer_that_reverses_them(caplog):
+    counts = [[10, 100, 1000], [990, 95, 9], [1010, 105, 11]]
+    models = [nn.Linear(2, 2) for _ in counts]
+    for model, own in zip(models, counts, strict=True):
+        model.register_buffer("counts", torch.tensor(own))
+    own, *others = [ModuleState(model).read() for model in models]
+    assert choose_first_state(ModuleState(models[0]), own, others, 1).buffers.tolist() in counts[1:]
+    assert "(counts)" in caplog.text
+
+
+def test_a_buffer_with_nan_is_named_before_a_servers_rule_rejects_it(caplog):
+    models = [nn.LayerNorm(2) for _ in range(3)]
+    for model in models:
+        model.register_buffer("threshold", torch.tensor(math.nan))
+    train_peers(models, lambda model, index: shift_model(model), aggregator="mean")
+    assert 'local=["threshold"]' in list_warnings(caplog)[0]
+    caplog.clear()
+    train_peers(models, lambda model, index: shift_model(model), aggregator="mean", local=["threshold"])
+    assert models[0].bias.tolist() == pytest.approx([3, 3])
+    assert list_warnings(caplog) == []
+
+
 def test_a_peer_with_another_rule_for_first_buffers_is_refused():
     def run_site(peers, index):
         try:

@@ -366,7 +366,7 @@ def test_a_second_registration_is_refused_and_blocks_nobody_and_a_dead_one_is_re
         ({"node": [1]}, "must be a registration"),
         ({"run": "other"}, "run 'byzflow', not 'other'"),
         ({"schema": "0" * 64}, "the models differ"),
-        ({"terms": {"training.momentum": 0.5}}, r"training.lr .*None there, 0.05"),
+        ({"terms": {"training.momentum": 0.5}}, r"training.lr .*not set there, 0.05"),
         ({"terms": {"x": torch.zeros(2)}}, "malformed registration"),
     ],
 )

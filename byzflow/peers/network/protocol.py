@@ -99,7 +99,7 @@ class Contract:
                     fix = "if one node uses bridge, all need it, and byzflow 0.3 or later"
                 if name == "federation.exchange" and "gradients" in (ours, theirs):  # its default has changed
                     fix = 'set federation.exchange = "gradients" in the file of all nodes, or "updates"'
-                raise OtherTerms(f"{name!s:.60} is {theirs!r:.40} there, {ours!r:.40} here: {fix}")
+                raise OtherTerms(f"{name!s:.60} is {_format_term(theirs)} there, {_format_term(ours)} here: {fix}")
         if schema != self.schema:
             raise ActorError("the models differ in their arrays: all nodes need the same model and data set")
         return node
@@ -124,6 +124,10 @@ class Contract:
             is_quantized = self.bits is not None and round is not None and value.dtype is torch.bfloat16
             value = quantize(value.detach(), self.dtype) if is_quantized else value.detach()
         return type[:40], value, round, version
+
+
+def _format_term(value: Any) -> str:
+    return "not set" if value is None else f"{value!r:.40}"
 
 
 def check_vector(contract: Contract, value: Any) -> str | None:
