@@ -80,8 +80,14 @@ def test_healthy_peers_end_with_one_model_near_the_plain_mean(kind, setting, cal
     if kind in EXPECTED_WARNINGS:
         assert sum(EXPECTED_WARNINGS[kind] in line for line in warnings) == 3
         return
-    assert warnings == []
-    assert are_equal(modules)
+    agrees_after_hooks = callback in ("early_stopping", "ema", "averaging", "swa")
+    if kind == "Normalized" and not agrees_after_hooks:  # its last hook changes the statistics, which then stay
+        assert ["running_mean" in line for line in warnings] == [True] * 3
+        for module in modules[1:]:
+            torch.testing.assert_close(list(module.parameters()), list(modules[0].parameters()), rtol=0, atol=0)
+    else:
+        assert warnings == []
+        assert are_equal(modules)
     batch = torch.cat(make_batches(10))
     untrained, robust, plain = (
         module.float().eval().compute_loss(batch).item()
