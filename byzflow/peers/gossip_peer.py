@@ -72,7 +72,7 @@ class GossipPeer:
     audit_file : a .jsonl file of this peer, to which each round is appended for `byzflow report` and `watch`.
     local : shell patterns of the parameters and buffers that stay at this peer, such as `["heads.*"]`. They are not
         sent, compared or mixed, so their shapes may differ.
-    first_buffers : what happens to buffers that differ widely at the start. They come "whole" from one peer, as random
+    first_buffers : what happens to buffers that differ at the start. They come "whole" from one peer, as random
         masks must, or become the "median", which suits values from each site's data, such as class weights.
 
     Attributes

@@ -142,7 +142,7 @@ class ModuleState:
         groups: dict[str, list[str]] = {}
         for name, array in self.find_arrays()[1].items():
             if not is_statistic(name):
-                groups.setdefault(hash_values(array), []).append(strip_wrappers(name))
+                groups.setdefault(_hash_values(array), []).append(strip_wrappers(name))
         return {name: group[0] for group in map(sorted, groups.values()) for name in group}
 
     def _get_named_local(self) -> dict[str, Tensor]:
@@ -207,7 +207,12 @@ def compute_hash(value: Any) -> str:
     return hashlib.sha256(repr(value).encode()).hexdigest()[:HASH_DIGITS]
 
 
-def hash_values(array: Tensor) -> str:
+def hash_rounded(array: Tensor) -> str:
+    """Return a hash that stays if the array is cast to bfloat16 or float32."""
+    return hashlib.sha256(_convert_to_bytes(array)).hexdigest()
+
+
+def _hash_values(array: Tensor) -> str:
     """Return a hash of all numbers, which does not depend on their dtype or device."""
     return hashlib.sha256(_flatten([array], torch.float64).numpy().data).hexdigest()
 

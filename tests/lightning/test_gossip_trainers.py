@@ -376,7 +376,7 @@ def test_a_resumed_run_keeps_edits_of_its_checkpoint_and_no_nan(tmp_path):
         assert (biases[0] == pytest.approx(7)) == (kind is Edited)
 
 
-def test_a_resumed_run_keeps_the_edit_of_one_number_in_a_large_array(tmp_path):
+def test_a_resumed_run_keeps_the_edit_of_one_number_in_a_large_array(tmp_path, caplog):
     class Large(sites.Plain):
         def setup(self, stage):
             self.table = torch.nn.Parameter(torch.ones(100_000))
@@ -391,6 +391,7 @@ def test_a_resumed_run_keeps_the_edit_of_one_number_in_a_large_array(tmp_path):
     modules = make_modules(Large)
     fit_sites(modules, checkpoints=[tmp_path / site / "step=2.ckpt" for site in "012"], max_epochs=2)
     assert modules[0].table[:3].tolist() == pytest.approx([1, 0, 1])
+    assert caplog.text.count("(table)") == 3
 
 
 @needs_averaging
@@ -420,3 +421,38 @@ def test_an_average_that_resumes_between_mixes_counts_all_steps(tmp_path):
     files = [tmp_path / site / "step=8.ckpt" for site in "012"]
     fit_sites(make_modules(sites.Plain), make_callbacks, {"every_n_steps": 6}, files)
     assert torch.load(tmp_path / "0" / "step=16.ckpt")["averaging_state"]["n_averaged"] == 16
+
+
+@needs_averaging
+def test_an_average_of_adapters_keeps_the_steps_between_its_last_mix_and_a_stop():
+    class Filtered(sites.Plain):
+        def setup(self, stage):
+            self.head.bias.requires_grad_(False).zero_()
+
+        def state_dict(self, *args, **kwargs):
+            return {name: array for name, array in super().state_dict(*args, **kwargs).items() if name != "head.bias"}
+
+        def on_train_epoch_end(self):
+            self.trainer.should_stop = self.current_epoch == 1
+
+    averaged, plain = make_modules(Filtered), make_modules(Filtered)
+    fit_sites(averaged, lambda index: [callbacks.EMAWeightAveraging(decay=0.0)], {"every_n_steps": 5})
+    fit_sites(plain, gossip={"every_n_steps": 5})
+    assert are_equal([*averaged, plain[0]])
+
+
+def test_a_resume_in_bfloat16_is_no_edit_of_the_checkpoint(tmp_path, caplog):
+    class Cast(sites.Plain):
+        def on_fit_start(self):
+            self.bfloat16().float()
+
+    def make_callbacks(index):
+        return [callbacks.ModelCheckpoint(tmp_path / str(index), "{step}", save_top_k=-1)]
+
+    fit_sites(make_modules(sites.Plain), make_callbacks, {"every_n_steps": 3})
+    files = [tmp_path / site / "step=4.ckpt" for site in "012"]
+    cast, plain = make_modules(Cast), make_modules(sites.Plain)
+    for modules in cast, plain:
+        fit_sites(modules, checkpoints=files)
+    assert are_equal([cast[0], plain[0]])
+    assert list_warnings(caplog) == []

@@ -45,17 +45,24 @@ class DeferredAverage:
         self._module = module
         self.pending_updates = 0
         if average.n_averaged == 0:  # it is a copy from before the first common model
-            average.module.load_state_dict(module.state_dict())
+            self.copy_module()
         average.update_parameters = self._count_update
 
-    @property
-    def awaits_first_update(self) -> bool:
-        return self.pending_updates > 0 and bool(self.average.n_averaged == 0)
+    def copy_module(self) -> None:
+        self.average.module.load_state_dict(self._module.state_dict(), strict=False)  # it may omit frozen arrays
 
     def apply_updates(self) -> None:
         for _ in range(self.pending_updates):
             type(self.average).update_parameters(self.average, self._module)
         self.pending_updates = 0
+
+    def complete_result(self, trained: dict[str, Any]) -> None:
+        """If the module has become the average, add the pending updates to it, with the last trained state."""
+        pairs = zip(self._module.parameters(), self.average.module.parameters(), strict=False)
+        if all(own.equal(averaged.to(own)) for own, averaged in pairs):
+            self._module.load_state_dict(trained, strict=False)
+            self.apply_updates()
+            self._module.load_state_dict(self.average.module.state_dict(), strict=False)
 
     def close(self) -> None:
         del self.average.update_parameters

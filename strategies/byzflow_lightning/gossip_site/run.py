@@ -16,7 +16,7 @@ from byzflow.common.module_arrays import is_plain_tensor
 from byzflow.common.numerics import is_finite
 from byzflow.errors import ModelError
 from byzflow.peers.gossip_peer import GossipPeer
-from byzflow.peers.module_state import State, hash_values, split_vector
+from byzflow.peers.module_state import State, hash_rounded, split_vector
 from byzflow.peers.module_warnings import format_names, list_changed, sample_arrays
 from byzflow_lightning.gossip_site.other_callbacks import DeferredAverage, find_callbacks, warn_of_changing_arrays
 from byzflow_lightning.gossip_site.ranks import Site
@@ -93,15 +93,15 @@ class GossipRun:
     def update_averages(self) -> None:
         """An average waits for the next mix, unless the run stops before its first one."""
         for average in self._averages:
-            would_stay_empty = self._trainer.should_stop and average.awaits_first_update
+            would_stay_empty = self._trainer.should_stop and average.average.n_averaged == 0
             if self._shows_own or not self.steps or would_stay_empty:
                 average.apply_updates()
 
     def end_epoch(self) -> None:
-        """A later callback may still stop the run, and Lightning then replaces the model by its empty average."""
+        """Keep the model for pending updates: if the run stops here, Lightning replaces it by the average."""
         self.update_averages()
         self._unaveraged = None
-        if any(average.awaits_first_update for average in self._averages):
+        if any(average.pending_updates for average in self._averages):
             self._unaveraged = deepcopy(self._trainer.lightning_module.state_dict())
 
     def begin_validation(self) -> None:
@@ -156,7 +156,7 @@ class GossipRun:
             own = self._unmixed or self._module.read()
             if is_finite(own.parameters):  # a run could not start from NaN
                 common = self._module.name_arrays(self._site.common)
-                hashes = {name: hash_values(array) for name, array in common.items()}
+                hashes = {name: hash_rounded(array) for name, array in common.items()}
                 updates = [average.pending_updates for average in self._averages]
                 return {"arrays": self._module.name_arrays(own), "hashes": hashes, "average_updates": updates}
         return {}
@@ -167,12 +167,13 @@ class GossipRun:
         if self._has_shown_first_model and self._mixes <= 1:
             self._warn_of_first_model()
         if self._unaveraged is not None:
-            self._trainer.lightning_module.load_state_dict(self._unaveraged)
+            for average in self._averages:
+                average.complete_result(self._unaveraged)
         self._has_left = True
         self.steps = 0
         self._site.call_peer(lambda peer: peer.__exit__(None))
         for average in self._averages:  # later validations and checkpoints use it
-            average.average.module.load_state_dict(self._trainer.lightning_module.state_dict())
+            average.copy_module()
 
     def warn_of_replaced_model(self) -> None:
         common = sample_arrays(self._module.name_arrays(self._site.common))
@@ -190,9 +191,17 @@ class GossipRun:
     def _load_unmixed(self, saved: Mapping[str, Any]) -> None:
         """Load the result of `read_unmixed`, but keep the arrays that the user has changed since."""
         arrays = self._module.name_arrays(self._module.read())
+        changed = []
         for name, array in arrays.items():
-            if saved["hashes"].get(name) == hash_values(array):
+            if saved["hashes"].get(name) == hash_rounded(array):
                 arrays[name] = saved["arrays"][name]
+            else:
+                changed.append(name)
+        if changed and self._trainer.is_global_zero:
+            log.warning(
+                f"arrays have changed since the checkpoint was saved ({format_names(changed)}), so they resume without "
+                "the steps since its last mix: to lose none, use a checkpoint from right after a mix"
+            )
         self._module.load(self._module.join_arrays(arrays))
 
     def _count_steps(self) -> int:
