@@ -33,8 +33,8 @@ class RobustGossip(Callback):
 
     Parameters
     ----------
-    peers, index, f, keys, timeout, bind_host, aggregator, sizes, validation_loss, audit_file, local, first_buffers :
-        as in `byzflow.GossipPeer`.
+    peers, index, f, keys, timeout, bind_host, aggregator, sizes, validation_loss, audit_file, local, first_buffers : as
+        in `byzflow.GossipPeer`.
     every_n_steps : mix after this many optimizer steps instead. Give all peers the same `max_steps` then.
     between_mixes : the model that validation and checkpoints get between two mixes: the last "mixed" one, or this
         peer's "own". On non-IID data, a best checkpoint of its own model may fit only this site.
