@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from byzflow.operators import RowsOperator as RowsOperator
     from byzflow.operators import sender_state as sender_state
     from byzflow.operators import shared_state as shared_state
+    from byzflow.peers.attacked_peer import AttackedPeer as AttackedPeer
     from byzflow.peers.gossip_peer import GossipPeer as GossipPeer
     from byzflow.registry.plugins import installed as installed
     from byzflow.registry.spec import parse as parse
@@ -51,6 +52,7 @@ __all__, __getattr__, __dir__ = export_lazily(
         "engine.result": "Aggregation",
         "errors": "ByzflowError",
         "federation": "AttackNode Federation LearnerNode",
+        "peers.attacked_peer": "AttackedPeer",
         "peers.gossip_peer": "GossipPeer",
         "hookspecs": "hookimpl",
         "operators": "Attack Chain CoordinateWise Mixing Operator PreAggregator RowsOperator sender_state shared_state",

@@ -23,9 +23,9 @@ from byzflow.errors import ActorError, ArgumentError, FederationError, ModelErro
 from byzflow.operators import Operator
 from byzflow.peers.links import Address
 from byzflow.peers.loop_peer import LoopPeer
-from byzflow.peers.mixer import MixOptions, make_mixer
+from byzflow.peers.mixer import MixOptions, Received, Report, make_mixer
 from byzflow.peers.module_contract import ModuleContract
-from byzflow.peers.module_state import ModuleState, check_patterns, compute_hash, list_patterns
+from byzflow.peers.module_state import ModuleState, State, check_patterns, compute_hash, list_patterns
 from byzflow.peers.module_warnings import ModuleWarnings
 from byzflow.peers.network.messages import NodeId
 from byzflow.peers.peer_log import PeerLog
@@ -208,11 +208,11 @@ class GossipPeer:
         began = time.perf_counter()
         own = self._module.read()
         self._warnings.check_unshared()
-        received = thread.call(thread.peer.exchange(own))
+        received = thread.call(thread.peer.exchange(self._make_offer(own)))
         if received is None:
             return
         with torch.autocast("cpu", enabled=False):
-            mixed, report = self._mixer.mix(self._module, received)
+            mixed, report = self._mix_models(received)
         if not is_finite(own.parameters):
             report["errors"] = {self._index: OWN_NOT_FINITE}
             problem = "this peer's model holds NaN or Inf, so its last training is discarded"
@@ -222,6 +222,12 @@ class GossipPeer:
             self._warnings.check_round(received, self._index, self._f)
         report = thread.call(thread.peer.end_mix(received, mixed, report))
         self._log.add_round(received, report | {"seconds": time.perf_counter() - began})
+
+    def _make_offer(self, own: State) -> State:
+        return own
+
+    def _mix_models(self, received: Received) -> tuple[State, Report]:
+        return self._mixer.mix(self._module, received)
 
     def _close(self) -> None:
         assert self._thread is not None

@@ -131,6 +131,19 @@ class LoopPeer(LinkedNode):
         following = tuple(node for node in offers if node not in trained)
         return Received(self.id, self.finished_mixes, self.state, trained, missing, following)
 
+    async def wait_for_models(self, nodes: Collection[NodeId]) -> dict[NodeId, State]:
+        """Return the trained models of these peers, before `exchange`. They wait for this one from their own on."""
+
+        def list_awaited() -> set[NodeId]:
+            return self._list_absent().intersection(nodes, self.network.lines) - self._stalled - self._leavers
+
+        await self._wait_until(lambda: not list_awaited() or not self._list_absent() >= set(nodes), self._timeout)
+        if not await self._wait_until(lambda: not list_awaited(), self._timeout / 2):
+            late = ", ".join(f"node {node}" for node in list_awaited())
+            self.warn(f"attacking without the model of {late}: if that is an attacker too, list it in attackers")
+        offers = {node: self._offers[node].get(self._round) for node in nodes}
+        return {node: offer.state for node, offer in offers.items() if offer and offer.state and offer.type == TRAINED}
+
     async def end_mix(self, received: Received, state: State, report: Report) -> Report:
         """End the round with the mixed state. Return the mixer's report, with what the connections have shown."""
         self._end_round(state)

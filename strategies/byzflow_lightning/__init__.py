@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any
 from byzflow.common.lazy import export_lazily
 
 if TYPE_CHECKING:
+    from byzflow_lightning.attacks.ddp import AttackedDDP as AttackedDDP
+    from byzflow_lightning.attacks.gossip import AttackedGossip as AttackedGossip
     from byzflow_lightning.ddp.callback import RobustDDP as RobustDDP
     from byzflow_lightning.ddp.strategy import RobustDDPStrategy as RobustDDPStrategy
     from byzflow_lightning.flower.client import client_app as client_app
@@ -20,6 +22,8 @@ if TYPE_CHECKING:
 __all__, _exported, __dir__ = export_lazily(
     __name__,
     {
+        "attacks.ddp": "AttackedDDP",
+        "attacks.gossip": "AttackedGossip",
         "flower.client": "client_app",
         "gossip_training": "GossipTraining",
         "robust_gossip": "RobustGossip",

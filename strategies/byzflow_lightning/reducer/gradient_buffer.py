@@ -20,6 +20,7 @@ from torch.optim import Optimizer
 from byzflow import Aggregation, Operator
 from byzflow.common.numerics import BLOCK_ELEMENTS, compute_sum
 from byzflow.common.torch_internals import copy_tensors, flatten_tensors
+from byzflow.engine.extras import PerRow
 from byzflow.errors import RowsError, SpecError
 from byzflow.layout import supports_float64
 from byzflow_lightning.reducer import collectives
@@ -294,6 +295,25 @@ class GradientBuffer:
             if name in self.vector_names:
                 state[name] = self._gather_state_entry(value)
         return state
+
+    def gather_named_state(self, parameters: Mapping[str, Tensor]) -> dict[str, Any] | None:
+        """Return `state_dict` with vectors as arrays by name, on rank 0; None unless these are the parameters."""
+        if set(map(id, parameters.values())) != set(map(id, self.parameters)):
+            return None
+        state = self.state_dict()
+        if self.group.rank():
+            return {}
+
+        def name_arrays(vector: Any) -> Any:
+            if isinstance(vector, list):
+                return PerRow(map(name_arrays, vector))
+            if vector is None:
+                return None
+            views = self._view_as_parameters(vector.to(self.send_buffer.device))
+            by_id = dict(zip(map(id, self.parameters), views, strict=True))
+            return {name: by_id[id(parameter)] for name, parameter in parameters.items()}
+
+        return state | {name: name_arrays(state[name]) for name in self.vector_names & state.keys()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Load the `state_dict` of rank 0. Raises SpecError for another gradient or number of ranks."""

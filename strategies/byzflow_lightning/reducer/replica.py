@@ -19,6 +19,7 @@ from byzflow_lightning.reducer.overlap import Overlap, make_future
 from byzflow_lightning.reducer.program_collectives import hide_collectives
 from byzflow_lightning.reducer.reduction import RankStatus, Reduction
 
+ReduceBucket = Callable[[Any], torch.futures.Future[Tensor]]
 BUFFER_SWITCHES = ("forward_sync_buffers", "broadcast_buffers")
 """DDP's attribute for the broadcast of rank 0's buffers before a forward pass: its present name, and the former one."""
 
@@ -71,8 +72,9 @@ class Replica:
         buffer_rule: BufferRule = None,
     ) -> None:
         """Replace DDP's reduction of gradients and its broadcast of buffers. Every rank must call this."""
+        self.hook: ReduceBucket = self._reduce_bucket  # `AttackedDDP` wraps it
         try:  # without annotations: torch reads them, and not as strings
-            ddp.register_comm_hook(None, lambda _, bucket: self._reduce_bucket(bucket))
+            ddp.register_comm_hook(None, lambda _, bucket: self.hook(bucket))
         except RuntimeError:
             hint = "attach one reducer once, and register no other hook"
             raise SpecError(f"the model has a communication hook already: {hint}") from None

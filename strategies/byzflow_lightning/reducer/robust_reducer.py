@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial
@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 from byzflow import Aggregation, Operator
 from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.aggregation.rank_checks import check_fsdp_aggregator, list_undeclared_keys
+from byzflow.aggregation.state import index_state_by_node
 from byzflow.common import torch_internals
 from byzflow.common.deprecation import accept_old_arguments
 from byzflow.errors import ByzflowError, SpecError
@@ -41,7 +42,7 @@ from byzflow_lightning.reducer.overlap import Overlap
 from byzflow_lightning.reducer.reducer_rule import ReducerRule
 from byzflow_lightning.reducer.reduction import RankStatus
 from byzflow_lightning.reducer.replay.replay_check import ReplayCheck, ReplayLog, check_replayable
-from byzflow_lightning.reducer.replica import Replica, find_ddp_modules
+from byzflow_lightning.reducer.replica import ReduceBucket, Replica, find_ddp_modules
 from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY, create_replica_checks
 from byzflow_lightning.reducer.shard_reducer import ShardReducer
 from byzflow_lightning.reducer.step_audit import NONFINITE, Record, StepAudit, create_record
@@ -462,6 +463,30 @@ class RobustReducer(deprecated.RobustReducer):
             self._step_ending.end_deferred_step(optimizer, replicas, scale)
         self._step_ending.prepare_optimizer(optimizer, scale)
         return self.audit
+
+    # Attacks
+
+    def _wrap_reduction(self, wrap: Callable[[ReduceBucket], ReduceBucket]) -> None:
+        """Put a communication hook in front of that of the last model."""
+        replica = self._replicas[-1]
+        replica.hook = wrap(replica.hook)
+
+    def _collect_defence(
+        self, optimizer: Optimizer | None, parameters: Mapping[str, Tensor]
+    ) -> tuple[Operator, Mapping[str, Any] | None]:
+        """Return the aggregator, and its state by rank for the next gradient of these parameters.
+
+        The state is complete on rank 0, and None if the gradient is aggregated in parts. Every rank must call this.
+        """
+        replica = self._replicas[-1]
+        state: Mapping[str, Any] | None = None
+        if replica.overlap is not None:
+            state = replica.overlap.aggregate.load_state()
+        elif optimizer is not None:
+            state = self.get_gradient_buffer(optimizer).gather_named_state(parameters)
+        if state is None:
+            return self.aggregator, None
+        return self.aggregator, index_state_by_node(state, range(replica.group.size()), {})
 
     # Checkpoints
 

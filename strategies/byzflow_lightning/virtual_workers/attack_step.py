@@ -10,18 +10,17 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from byzflow.aggregation.attack_extras import AttackInputs, advance_attack_state, build_attack_extras
+from byzflow.aggregation.attack_extras import AttackInputs
 from byzflow.aggregation.participation import aggregate_round
 from byzflow.aggregation.sender_history import HISTORY, declares_history
 from byzflow.common.numerics import is_finite
 from byzflow.engine.extras import PerRow
 from byzflow.engine.result import Aggregation
 from byzflow.errors import ByzflowError, NonFiniteRows, NotEnoughSenders, SpecError
+from byzflow.learning.job_attack import Row, add_local_inputs, run_attack
 from byzflow.operators import Attack, Operator
-from byzflow.poisoning import LocalAttack
 from byzflow_lightning.virtual_workers.step_loss import StepLoss
 
-Row = dict[str, Tensor]
 LAST_MOMENTA = "last momenta"  # a part of the state
 
 
@@ -71,9 +70,7 @@ class AttackStep:
         if step_loss is not None:
             state = {**(state or {}), "server_loss": step_loss}
         inputs = AttackInputs(self.aggregator, _move_attackers_last(state or {}, self.f), own=list(byzantine) or None)
-        if isinstance(self.attack, LocalAttack):
-            descents = None if self.attack.wanted_class is None else descents
-            inputs = replace(inputs, received=model, more={"descent": descents, "gradients": True})
+        inputs = add_local_inputs(self.attack, inputs, model, descents, gradients=True)
         sent = list(byzantine) if self.attack is None else self._run_attack(self.attack, honest, inputs)
         if self._momentum:
             aggregation = self._aggregate_momenta([*sent, *honest], audit, state)
@@ -107,14 +104,13 @@ class AttackStep:
     def _run_attack(self, attack: Attack, honest: Sequence[Row], inputs: AttackInputs) -> list[Row]:
         """Return the attackers' vectors: NaN, which is rejected, if too few honest vectors are usable."""
         state = self.state.setdefault("attack", {})
-        extras = build_attack_extras(attack, inputs, state)
         try:
-            result = attack.explain(honest, **extras)
+            rows, next_state = run_attack(attack, honest, inputs, state)
         except (NonFiniteRows, NotEnoughSenders):
             return self.f * [{name: torch.full_like(tensor, torch.nan) for name, tensor in honest[0].items()}]
-        state.update(advance_attack_state(extras, result))
-        self._remembers_center = "center" in result.state
-        return list(result.value)
+        state.update(next_state)
+        self._remembers_center = "center" in next_state
+        return rows
 
     def state_dict(self, zero: Row) -> dict[str, Any]:
         """Return the state as tensors, lists and numbers, with `zero` in place of vectors that do not exist yet."""

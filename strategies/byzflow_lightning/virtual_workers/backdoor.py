@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -17,12 +18,22 @@ class Trigger:
     """The trigger of an attack, in batches (x, y). Its value is the largest of the attackers' data so far."""
 
     def __init__(self, attack: Attack) -> None:
-        self._attack, self._max_value = attack, -math.inf
+        self._attack = attack
+        self._max_value = -math.inf
         self._step = self._turn = 0
 
-    def begin_step(self, step: int) -> None:
-        """Set the number of the step, from 0. `poison` is then called for each attacker, in their order."""
-        self._step = self._turn = step
+    @property
+    def max_value(self) -> float:
+        return self._max_value
+
+    @max_value.setter
+    def max_value(self, value: float) -> None:
+        self._max_value = value
+
+    def begin_step(self, step: int, place: int = 0) -> None:
+        """Set the number of the step, from 0. `poison` is then called for each attacker from `place` on."""
+        self._step = step
+        self._turn = step + place
 
     def poison(self, batch: Any) -> tuple[Tensor, Tensor]:
         """Return an attacker's batch. Raises SpecError for a batch that is not a pair of tensors."""
@@ -34,14 +45,25 @@ class Trigger:
         return self._attack.poison_batch(x, y, self._max_value, turn) if self._attack.is_active(self._step) else (x, y)
 
     @torch.no_grad()
-    def log_attack_success(self, module: Any, batch: Any) -> None:
+    def log_attack_success(self, module: Any, batch: Any, sync_dist: bool = False) -> None:
         """Log the share of samples with the trigger that get the attacker's label, as `attack_success`."""
         if self._max_value == -math.inf:
             return  # Lightning's check before the training
         x, targets = self._attack.aim(*_unpack_pair(batch), self._max_value)
         if len(x):
             success = (module(x).argmax(1) == targets).float().mean()
-            module.log("attack_success", success, on_step=False, on_epoch=True, batch_size=len(x))
+        elif sync_dist:  # the other ranks wait for this one's value
+            success = torch.zeros((), device=x.device)
+        else:
+            return
+        module.log("attack_success", success, on_step=False, on_epoch=True, batch_size=len(x), sync_dist=sync_dist)
+
+
+def make_trigger(attack: Attack | None, poison: Callable[[Any], Any] | None) -> Trigger | None:
+    """Return the trigger of an attack that poisons batches, unless the user's `poison` replaces it."""
+    if attack is None or not attack.poisons or poison is not None:
+        return None
+    return Trigger(attack)
 
 
 def _unpack_pair(batch: Any) -> tuple[Tensor, Tensor]:

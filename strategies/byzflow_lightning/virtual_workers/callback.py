@@ -15,10 +15,9 @@ from byzflow.common import formats
 from byzflow.common.deprecation import accept_old_arguments
 from byzflow.engine.result import Aggregation
 from byzflow.errors import RowsError, SpecError
-from byzflow.learning.descent import DescentProbe
+from byzflow.learning.job_attack import make_probe, resolve_attack
 from byzflow.learning.training import extract_loss
 from byzflow.operators import Attack, Operator
-from byzflow.poisoning import LocalAttack
 from byzflow_lightning import batches
 from byzflow_lightning.ddp.hooks import restore_attribute, set_attribute
 from byzflow_lightning.packages import Callback
@@ -26,7 +25,7 @@ from byzflow_lightning.reducer.auto_choice import AutoChoice, log_choice
 from byzflow_lightning.reducer.plain_state import select_settings
 from byzflow_lightning.virtual_workers import checks, worker_step
 from byzflow_lightning.virtual_workers.attack_step import AttackStep
-from byzflow_lightning.virtual_workers.backdoor import Trigger
+from byzflow_lightning.virtual_workers.backdoor import make_trigger
 from byzflow_lightning.virtual_workers.momenta import Momenta
 from byzflow_lightning.virtual_workers.rank_states import all_gather_state, copy_to_device
 from byzflow_lightning.virtual_workers.step_loss import StepLoss, open_step_loss
@@ -151,9 +150,10 @@ class VirtualWorkers(Callback):
             from byzflow.actors.round_pool import RoundPool
 
             self._round_pool = RoundPool(pool, self.aggregator)
-        self.attack = checks.resolve_attack(attack, n - f, f) if attack is not None and f else None
-        uses_trigger = self.attack is not None and self.attack.poisons and poison is None
-        self._trigger = Trigger(self.attack) if self.attack is not None and uses_trigger else None
+        self.attack = resolve_attack(attack, f) if attack is not None and f else None
+        if self.attack is not None:
+            self.attack.check(n - f)
+        self._trigger = make_trigger(self.attack, poison)
         if self._trigger is not None:
             poison = self.poison = self._trigger.poison
         byzantine = f if self.attack is not None or poison is not None else 0
@@ -318,7 +318,7 @@ class VirtualWorkers(Callback):
             is_byzantine = worker not in self.honest
             part = self.poison(parts[worker]) if is_byzantine and self.poison is not None else parts[worker]
             buffers = worker_step.preserve_buffers(module) if is_byzantine else nullcontext()
-            probe = self._make_probe() if is_byzantine else None
+            probe = make_probe(self.attack) if is_byzantine else None
             with logs.capture_logs(should_record=not is_byzantine), buffers:
                 torch.clear_autocast_cache()  # it belongs to the graph of the worker before
                 with probe or nullcontext():
@@ -347,11 +347,6 @@ class VirtualWorkers(Callback):
         with torch.no_grad(), full_precision, self._open_step_loss(trainer, module) as step_loss:
             audit = _should_log_step(trainer)
             return self._attack_step.aggregate(byzantine, honest, audit, step_loss, parameters, descents)
-
-    def _make_probe(self) -> DescentProbe | None:
-        if not isinstance(self.attack, LocalAttack) or self.attack.wanted_class is None:
-            return None
-        return DescentProbe(self.attack.name, self.attack.wanted_class)
 
     def _open_step_loss(self, trainer: Any, module: Any) -> AbstractContextManager[StepLoss | None]:
         if self.server_loss is None:

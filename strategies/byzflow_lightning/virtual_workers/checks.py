@@ -11,9 +11,8 @@ from torch import Tensor
 
 from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.errors import RowsError, SpecError
-from byzflow.operators import Attack, Operator
-from byzflow.poisoning import PoisoningAttack
-from byzflow.registry.spec import parse_aggregator, parse_attack
+from byzflow.operators import Operator
+from byzflow.registry.spec import parse_aggregator
 from byzflow_lightning.virtual_workers.step_loss import StepLoss
 
 log = getLogger("byzflow_lightning")
@@ -58,14 +57,3 @@ def resolve_worker_aggregator(aggregator: str | Operator | None, n: int, f: int)
     operator = resolve_aggregator(f=f) if aggregator is None else resolve_aggregator(parse_aggregator(aggregator, f))
     operator.check(n)
     return operator
-
-
-def resolve_attack(spec: str | Operator, num_honest: int, f: int) -> Attack:
-    """Return the attack. Raises SpecError or NotEnoughSenders if it is invalid for these numbers of workers."""
-    attack = parse_attack(spec, f)
-    if attack.f != f:
-        raise SpecError(f"{attack} is made for f={attack.f} attackers: VirtualWorkers has f={f}")
-    if isinstance(attack, PoisoningAttack) and attack.needs_server:
-        raise SpecError(f"{attack.name} trains several times a step: use byzflow run, or use backdoor(length=median)")
-    attack.check(num_honest)
-    return attack

@@ -1,0 +1,77 @@
+"""Access to a rank's whole gradient after the backward pass has computed it, and before DDP reduces it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.nn.parallel import DistributedDataParallel
+
+from byzflow.errors import SpecError
+from byzflow_lightning.reducer.overlap import make_future
+from byzflow_lightning.reducer.program_collectives import hide_collectives
+from byzflow_lightning.reducer.replica import ReduceBucket
+from byzflow_lightning.reducer.robust_reducer import RobustReducer
+
+ChangeGradient = Callable[[dict[Tensor, Tensor]], None]
+"""Gets the accumulated gradient of each parameter, with its loss scale, and may change it in place."""
+
+
+class HeldBuckets:
+    """Communication hook for DDP that holds all buckets back until the last one is full, and then reduces them."""
+
+    def __init__(self, change_gradient: ChangeGradient, reduce_bucket: ReduceBucket) -> None:
+        self._change_gradient = change_gradient
+        self._reduce_bucket = reduce_bucket
+        self._held: list[tuple[Any, torch.futures.Future[Tensor]]] = []
+
+    @hide_collectives
+    def __call__(self, bucket: Any) -> torch.futures.Future[Tensor]:
+        result = make_future(bucket.buffer().device)
+        self._held.append((bucket, result))
+        if bucket.is_last():
+            held, self._held = self._held, []
+            self._reduce_held(held)
+        return result
+
+    def _reduce_held(self, held: list[tuple[Any, torch.futures.Future[Tensor]]]) -> None:
+        gradients = {}
+        for bucket, _ in held:
+            gradients |= _view_gradients(bucket)
+        self._change_gradient(gradients)
+        reductions = [self._reduce_bucket(bucket) for bucket, _ in held]  # a robust one ends with the last bucket
+        for (_, result), reduction in zip(held, reductions, strict=True):
+            result.set_result(reduction.wait())
+
+
+def intercept_gradients(ddp: DistributedDataParallel, reducer: RobustReducer | None, change: ChangeGradient) -> None:
+    """Call `change` before each reduction, by the reducer or else by the mean. Every rank must call this."""
+    if reducer is not None:
+        reducer._wrap_reduction(partial(HeldBuckets, change))
+        return
+    hook = HeldBuckets(change, partial(_average_bucket, ddp.process_group))
+    try:  # without annotations: torch reads them, and not as strings
+        ddp.register_comm_hook(None, lambda _, bucket: hook(bucket))
+    except RuntimeError:
+        raise SpecError("AttackedDDP needs DDP's communication hook, and the model has one: remove that") from None
+
+
+def _average_bucket(group: dist.ProcessGroup, bucket: Any) -> torch.futures.Future[Tensor]:
+    buffer = bucket.buffer()
+    dist.all_reduce(buffer.div_(group.size()), group=group)
+    result = make_future(buffer.device)
+    result.set_result(buffer)
+    return result
+
+
+def _view_gradients(bucket: Any) -> dict[Tensor, Tensor]:
+    """DDP stores each gradient with its parameter's strides, such as channels last, which `gradients` ignores."""
+    views = {}
+    for parameter, gradient in zip(bucket.parameters(), bucket.gradients(), strict=True):
+        strides = torch.empty_like(parameter, device="meta").stride()
+        views[parameter] = gradient.as_strided(parameter.shape, strides)
+    return views

@@ -1,0 +1,40 @@
+"""`AttackedPeer` as a callback."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+from torch import nn
+
+from byzflow.operators import Operator
+from byzflow.peers.attacked_peer import AttackedPeer
+from byzflow_lightning.robust_gossip import RobustGossip
+
+
+class AttackedGossip(RobustGossip):
+    """A `RobustGossip` of a run in which some peers attack. Use it in place of that callback, at all peers.
+
+    Parameters
+    ----------
+    peers, index, attack, attackers : as in `byzflow.AttackedPeer`.
+    options : the other arguments of `RobustGossip`.
+
+    >>> from byzflow_lightning import AttackedGossip
+    >>> peers = ["127.0.0.1:9000", "127.0.0.1:9001", "127.0.0.1:9002"]
+    >>> callbacks = [AttackedGossip(peers, 0, "ipm(tau=3)", attackers=[2])]
+    """
+
+    def __init__(
+        self,
+        peers: Sequence[str],
+        index: int,
+        attack: str | Operator,
+        *,
+        attackers: Sequence[int] | None = None,
+        **options: Any,
+    ) -> None:
+        super().__init__(peers, index, **options)
+        self._make_peer = partial(AttackedPeer, **self._make_peer.keywords, attack=attack, attackers=attackers)
+        self._peer = self._make_peer(nn.Module())  # checks the arguments
