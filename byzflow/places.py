@@ -8,14 +8,18 @@ from collections.abc import Callable
 from contextlib import redirect_stdout
 from typing import NamedTuple
 
+import torch
+
 from byzflow.aggregation.operator_trial import compute_sample_loss, try_operator
 from byzflow.aggregation.participation import MIN_ASKED, resolve_aggregator
 from byzflow.aggregation.rank_checks import check_aggregator, check_fsdp_aggregator, list_undeclared_keys, reads_layers
 from byzflow.engine.walk import has_state
-from byzflow.errors import NeedsWholeRows, sanitize_line
+from byzflow.errors import NeedsWholeRows, SpecError, sanitize_line
+from byzflow.learning.job_attack import check_app_can_poison, resolve_attack, try_attack
 from byzflow.operators import Attack, Chain, Operator, PreAggregator
+from byzflow.peers.attacked_peer import resolve_peer_attack
 from byzflow.peers.mixer import MixOptions, make_mixer
-from byzflow.registry.spec import parse
+from byzflow.registry.spec import parse, parse_attack
 
 
 class Support(NamedTuple):
@@ -31,13 +35,12 @@ class Support(NamedTuple):
 
 
 def find_places(operator: Operator) -> dict[str, Support]:
-    """Return where an aggregator runs, by the name of each place. A pre-aggregator is tried in front of the mean."""
-    if isinstance(operator, Attack):
-        return {}
-    if isinstance(operator.parts[-1], PreAggregator):
+    """Return where an operator runs, by the name of each place. A pre-aggregator is tried in front of the mean."""
+    checks = ATTACK_CHECKS if isinstance(operator, Attack) else CHECKS
+    if checks is CHECKS and isinstance(operator.parts[-1], PreAggregator):
         operator = Chain((*operator.parts, parse("mean")))
     places = {}
-    for place, check in CHECKS.items():
+    for place, check in checks.items():
         try:
             with warnings.catch_warnings(action="ignore"), redirect_stdout(io.StringIO()):  # a plugin may print
                 places[place] = Support(True, check(operator))
@@ -95,6 +98,48 @@ def _check_pool_shards(operator: Operator) -> str:
     return "spread=True"
 
 
+def _try_attack(attack: Attack, gradients: bool) -> None:
+    model = {"weight": torch.ones(4, 16, device="cpu"), "bias": torch.ones(16, device="cpu")}
+    try_attack(attack, model, attack.min_senders + 4, "mean", gradients)
+
+
+def _check_flower_attack(operator: Operator) -> str:
+    attack = parse_attack(operator)
+    check_app_can_poison(attack)
+    _try_attack(attack, gradients=False)
+    return "an app that checks wants_backdoor" if attack.poisons else ""
+
+
+def _check_lightning_attack(operator: Operator) -> str:
+    attack = resolve_attack(operator, parse_attack(operator).f)
+    _try_attack(attack, gradients=True)
+    return "batches (x, y), or poison=" if attack.poisons else ""
+
+
+def _check_peer_attack(operator: Operator) -> str:
+    f = parse_attack(operator).f
+    _try_attack(resolve_peer_attack(operator, f, parse("mean")), gradients=False)
+    try:
+        resolve_peer_attack(operator, f, make_mixer(MixOptions(), MIN_ASKED).operator)
+    except SpecError:
+        return "sizes=, or an aggregator that is no gossip rule"
+    return ""
+
+
+def _check_simulated_attack(operator: Operator) -> str:
+    attack = parse_attack(operator, own=True)
+    if attack.starts_from_own:
+        return "a gossip topology"
+    _try_attack(attack, gradients=False)
+    return ""
+
+
+ATTACK_CHECKS: dict[str, Callable[[Operator], str]] = {
+    "Flower, byzflow try": _check_flower_attack,
+    "Lightning, AttackedDDP and VirtualWorkers": _check_lightning_attack,
+    "AttackedPeer and AttackedGossip": _check_peer_attack,
+    "byzflow run and sweep": _check_simulated_attack,
+}
 CHECKS: dict[str, Callable[[Operator], str]] = {
     "Flower": _check_flower,
     "Lightning, DDP": _check_ddp,

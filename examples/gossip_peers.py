@@ -30,17 +30,12 @@ class Site:
         self.loader = DataLoader(TensorDataset(*data[train[index::5]]), 32, shuffle=True)
         self.model = nn.Sequential(nn.Linear(64, 32), nn.BatchNorm1d(32), nn.ReLU(), nn.Linear(32, 10))
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.2)
-        self.reverses = index == ATTACKER
 
     def train_one_epoch(self) -> None:
-        before = [parameter.detach().clone() for parameter in self.model.parameters()]
         for x, y in self.loader:
             self.optimizer.zero_grad()
             nn.functional.cross_entropy(self.model(x), y).backward()
             self.optimizer.step()
-        if self.reverses:
-            for parameter, old in zip(self.model.parameters(), before, strict=True):
-                parameter.data.copy_(old - 4 * (parameter.data - old))
 
     def measure_accuracy(self) -> float:
         x, y = self.test
@@ -51,7 +46,8 @@ def run_peer(index: int, peers: list[str]) -> None:
     logging.basicConfig(level=logging.WARNING if index == 0 else logging.ERROR, format="log of peer 0: %(message)s")
     torch.set_num_threads(1)
     site = Site(index)
-    with byzflow.GossipPeer(site.model, peers, index) as peer:
+    # Without an attack, this is byzflow.GossipPeer(site.model, peers, index).
+    with byzflow.AttackedPeer(site.model, peers, index, "sign_flip(scale=4)", attackers=[ATTACKER]) as peer:
         for _ in range(20):
             site.train_one_epoch()
             peer.mix()

@@ -145,6 +145,11 @@ def warn_of_mirrored_sign(attack: Operator) -> None:
         warn_of_mirrored_sign(inner)
 
 
+def describe_dropped_nan(rows: str, unprotected: str) -> str:
+    """Return the warning for an aggregator "mean" that has got NaN."""
+    return f'"mean" drops {rows} with NaN or Inf, so this run does not show their effect: they destroy {unprotected}'
+
+
 @cache
 def _warn_once(text: str) -> None:
     log.warning("%s", text)

@@ -39,7 +39,7 @@ def command(name: str, as_json: bool) -> None:
     places = {}
     problem = ""
     try:
-        if info["kind"] != "attack" and not names_auto(name):  # "auto" selects a rule that suits each place
+        if not names_auto(name):  # "auto" selects a rule that suits each place
             places = find_places(parse(name, f=1))
     except Exception as error:  # a parameter is missing, or a plugin refuses this f
         problem = f"unknown, because {error}"

@@ -60,6 +60,13 @@ def resolve_attack(spec: str | Operator, f: int, flip_advice: str = FLIP_LABELS)
     return attack
 
 
+def check_app_can_poison(attack: Attack) -> None:
+    """Raise SpecError for an attack that needs more of an app than one training with the app's own trigger."""
+    if isinstance(attack, PoisoningAttack) and (attack.needs_server or attack.splits_trigger):
+        need = "steer the clients' training" if attack.needs_server else "split the app's trigger"
+        raise SpecError(f"{attack} cannot {need} in Flower: use byzflow run, or backdoor(length=median)")
+
+
 def get_wanted_class(attack: Attack | None) -> int | None:
     """Return the class towards which the attack needs a gradient; None if it needs none."""
     return attack.wanted_class if isinstance(attack, LocalAttack) else None
@@ -130,8 +137,3 @@ def try_attack(attack: Attack, model: Row, num_honest: int, against: str | Opera
                 inputs = replace(inputs, center=honest[0])
     except Exception as error:  # a plugin chooses its own error
         raise SpecError(f"{attack.name} does not run against {against}: {format_error(error)}") from error
-
-
-def describe_dropped_nan(rows: str, unprotected: str) -> str:
-    """Return the warning for an aggregator "mean" that has got NaN."""
-    return f'"mean" drops {rows} with NaN or Inf, so this run does not show their effect: they destroy {unprotected}'

@@ -10,14 +10,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from byzflow.aggregation.attack_extras import AttackInputs, warn_of_mirrored_sign
+from byzflow.aggregation.attack_extras import AttackInputs, describe_dropped_nan, warn_of_mirrored_sign
 from byzflow.aggregation.layers import join_layers
 from byzflow.common.numerics import is_finite
 from byzflow.errors import NonFiniteRows, NotEnoughSenders, SpecError
 from byzflow.learning.job_attack import (
     Row,
     add_local_inputs,
-    describe_dropped_nan,
     get_wanted_class,
     list_attackers,
     resolve_attack,

@@ -220,9 +220,9 @@ def make_verdict(run: Any) -> Verdict | None:
 
     Parameters
     ----------
-    run : a `Robust` of either Flower API, a `RobustDDP`, its strategy, a `RobustReducer`, a `RankWatch`, a
-        `RobustServer`, a `GossipPeer`, a `RobustGossip`, a `GossipStrategy`, the `History` of a federation, or the path
-        of a file that `byzflow watch` reads.
+    run : a `Robust` of either Flower API, a `RobustDDP`, its strategy, a `RobustReducer`, a `RankWatch`,
+        `VirtualWorkers`, a `RobustServer`, a `GossipPeer`, a `RobustGossip`, a `GossipStrategy`, the `History` of a
+        federation, or the path of a file that `byzflow watch` reads.
 
     Returns
     -------

@@ -5,13 +5,14 @@ import os
 import runpy
 import signal
 import sys
+from functools import partial
 from itertools import permutations
 from pathlib import Path
 
 import torch
 from torch.utils.data import DataLoader, Subset
 
-from byzflow import GossipPeer, make_verdict
+from byzflow import AttackedPeer, GossipPeer, make_verdict
 from byzflow.transport.keys import Keys
 from tests.federation.loop_peers import flatten_model
 from tests.namespaces import start_hosts
@@ -19,6 +20,7 @@ from tests.namespaces import start_hosts
 Site = runpy.run_path(str(Path(__file__).parents[2] / "examples" / "gossip_peers.py"))["Site"]
 FORK = multiprocessing.get_context("fork")
 WAIT_S = 300
+ATTACKER = 4
 
 
 def train_sites(hosts, keys, killed=None, sizes=None):
@@ -33,7 +35,8 @@ def train_sites(hosts, keys, killed=None, sizes=None):
         site = Site(index)
         if sizes:
             site.loader = DataLoader(Subset(site.loader.dataset, range(sizes[index])), 32, shuffle=True)
-        with GossipPeer(site.model, peers, index, keys=keys[index].folder, timeout=WAIT_S, sizes=sizes) as peer:
+        make_peer = partial(AttackedPeer, attack="sign_flip(scale=4)") if index == ATTACKER else GossipPeer
+        with make_peer(site.model, peers, index, keys=keys[index].folder, timeout=WAIT_S, sizes=sizes) as peer:
             if is_restart or killed is None:
                 is_back.set()
             for epoch in range(peer.round, 20):
@@ -44,7 +47,7 @@ def train_sites(hosts, keys, killed=None, sizes=None):
                     is_missed.set()
                     assert is_back.wait(WAIT_S)
                 peer.mix()
-        if not site.reverses:
+        if index != ATTACKER:
             results.put((site.measure_accuracy(), make_verdict(peer).suspects, float(flatten_model(site.model).sum())))
 
     def start_site(index, is_restart=False):

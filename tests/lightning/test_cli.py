@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.lightning.conftest import run_python
 from tests.preloaded import LIGHTNING, preloaded_python
 from tests.tiers import weekly_case
 
@@ -41,6 +42,39 @@ trainer:
         attack: {attack}
         split: byzflow_lightning.virtual_workers.split_loaders
 """
+
+
+ATTACKED_SCRIPT = """
+from lightning.pytorch.cli import LightningCLI
+from lightning.pytorch.demos.boring_classes import BoringModel
+
+def zero_batch(batch):
+    return 0 * batch
+
+LightningCLI(BoringModel, save_config_callback=None)
+"""
+ATTACKED_CONFIG = """
+trainer:
+  accelerator: cpu
+  strategy: ddp_fork
+  devices: 3
+  max_steps: 14
+  logger: false
+  enable_checkpointing: false
+  callbacks:
+    - class_path: byzflow_lightning.AttackedDDP
+      init_args: {attack: ipm(tau=10), ranks: [2], poison: __main__.zero_batch}
+    - class_path: byzflow_lightning.RobustDDP
+"""
+
+
+@pytest.mark.slow
+def test_an_attack_runs_from_yaml(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(ATTACKED_SCRIPT)
+    (tmp_path / "config.yaml").write_text(ATTACKED_CONFIG)
+    output = run_python(tmp_path, "train.py", "fit", "--config", "config.yaml")
+    assert "ranks [2] train on poisoned batches and send ipm(f=1, tau=10.0)" in output
+    assert "suspect: rank 2" in output
 
 
 @pytest.mark.slow

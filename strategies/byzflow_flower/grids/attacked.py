@@ -26,13 +26,14 @@ from byzflow.aggregation.attack_extras import (
 from byzflow.aggregation.participation import count_required_participants
 from byzflow.aggregation.state import index_state_by_node, state_to_extras
 from byzflow.errors import FederationError, SpecError
+from byzflow.learning.job_attack import check_app_can_poison
 from byzflow.poisoning import LocalAttack, PoisoningAttack
 from byzflow.registry.spec import parse_aggregator, parse_attack
 from byzflow_flower.arrays.sent_model import Arrays, SentModel, describe_non_finite
 from byzflow_flower.grids.local import LocalGrid, list_pulled_ids
 from byzflow_flower.grids.pushed_round import PushedRound
 from byzflow_flower.mods.local_attack import LocalAttacker, exempt_integer_arrays
-from byzflow_flower.mods.poisoning import ask_for_backdoor, check_app_can_poison
+from byzflow_flower.mods.poisoning import ask_for_backdoor
 from byzflow_flower.mods.who import PARTITION_RECORD, is_training
 from byzflow_flower.robust.replies import get_only_record
 from byzflow_flower.robust.start_call import START_TIMEOUT

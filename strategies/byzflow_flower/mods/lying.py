@@ -17,11 +17,11 @@ from byzflow.aggregation.attack_extras import (
 )
 from byzflow.aggregation.state import decode_state, encode_state, index_state_by_node, state_to_extras
 from byzflow.errors import NotEnoughSenders, SpecError
+from byzflow.learning.job_attack import check_app_can_poison
 from byzflow.poisoning import LocalAttack, PoisoningAttack
 from byzflow.registry.spec import parse_attack
 from byzflow_flower.arrays.sent_model import SentModel
 from byzflow_flower.mods.local_attack import LocalAttacker, exempt_integer_arrays
-from byzflow_flower.mods.poisoning import check_app_can_poison
 from byzflow_flower.mods.who import ClientAppCallable, Mod, is_training, is_training_result, partition
 from byzflow_flower.robust.replies import get_only_record
 

@@ -12,9 +12,6 @@ from collections import Counter
 
 from flwr.app import ConfigRecord, Context, Message, RecordDict
 
-from byzflow.errors import SpecError
-from byzflow.operators import Attack
-from byzflow.poisoning import PoisoningAttack
 from byzflow_flower.mods.who import ClientAppCallable, is_training
 
 LABEL_FLIP, BACKDOOR = "label-flip", "backdoor"  # keys in the config record that ask for poisoned data
@@ -96,13 +93,6 @@ def ask_for_backdoor(message: Message) -> None:
         for name, record in message.content.items()
     })  # fmt: skip
     _request_poisoning(message, BACKDOOR)
-
-
-def check_app_can_poison(attack: Attack) -> None:
-    """Raise SpecError for an attack that needs more of an app than one training with the app's own trigger."""
-    if isinstance(attack, PoisoningAttack) and (attack.needs_server or attack.splits_trigger):
-        need = "steer the clients' training" if attack.needs_server else "split the app's trigger"
-        raise SpecError(f"{attack} cannot {need} in Flower: use byzflow run, or backdoor(length=median)")
 
 
 def _request_poisoning(message: Message, key: str) -> Message:

@@ -39,6 +39,7 @@ from byzflow_lightning.reducer.checks import check_choice, check_optimizers, che
 from byzflow_lightning.reducer.collectives import Trust
 from byzflow_lightning.reducer.faults.fault_log import begin_training, record_ending
 from byzflow_lightning.reducer.faults.lasting_error import is_group_error, is_lasting_error
+from byzflow_lightning.reducer.faults.reduction_monitor import WEIGH_EVERY_STEPS
 from byzflow_lightning.reducer.fsdp import is_sharded
 from byzflow_lightning.reducer.loss_scale import copy_scale, note_scaler
 from byzflow_lightning.reducer.replicas.replica_check import COMPARE_EVERY
@@ -50,8 +51,6 @@ else:
     Base = ABC  # the first base of Lightning's strategies too: else no DDPStrategy could become a robust one
 
 MAX_ERRORS = 100
-# The ranks' weights can cost another pass over the gradients.
-WEIGH_EVERY_STEPS = 10
 
 
 @internals.on_new_launcher(convert_launcher)

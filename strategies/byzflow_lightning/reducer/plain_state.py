@@ -29,18 +29,26 @@ def pack_fault_log(fault_log: FaultLog, verdict: Verdict | None) -> dict[str, An
     return {
         "file": None if fault_log.file is None else str(fault_log.file),
         "step": fault_log.step,
-        "verdict": None if verdict is None else asdict(verdict),
+        "verdict": pack_verdict(verdict),
     }
+
+
+def pack_verdict(verdict: Verdict | None) -> dict[str, Any] | None:
+    return None if verdict is None else asdict(verdict)
+
+
+def unpack_verdict(fields: dict[str, Any] | None) -> Verdict | None:
+    if fields is None:
+        return None
+    findings = tuple(Finding(**finding) for finding in fields["findings"])
+    return Verdict(**fields | {"findings": findings})
 
 
 def unpack_fault_log(packed: dict[str, Any]) -> FaultLog:
     """Return a log that knows no ranks. It has the packed verdict until it is attached."""
     fault_log = FaultLog(packed["file"])
     fault_log.step = packed["step"]
-    fields = packed["verdict"]
-    if fields is not None:
-        findings = tuple(Finding(**finding) for finding in fields["findings"])
-        keep_spawned_verdict(fault_log, Verdict(**fields | {"findings": findings}))
+    keep_spawned_verdict(fault_log, unpack_verdict(packed["verdict"]))
     return fault_log
 
 

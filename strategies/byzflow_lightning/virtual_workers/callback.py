@@ -15,20 +15,23 @@ from byzflow.common import formats
 from byzflow.common.deprecation import accept_old_arguments
 from byzflow.engine.result import Aggregation
 from byzflow.errors import RowsError, SpecError
-from byzflow.learning.job_attack import make_probe, resolve_attack
+from byzflow.learning.job_attack import Row, make_probe, resolve_attack
 from byzflow.learning.training import extract_loss
 from byzflow.operators import Attack, Operator
+from byzflow.verdicts.verdict import Verdict
 from byzflow_lightning import batches
 from byzflow_lightning.ddp.hooks import restore_attribute, set_attribute
 from byzflow_lightning.packages import Callback
 from byzflow_lightning.reducer.auto_choice import AutoChoice, log_choice
-from byzflow_lightning.reducer.plain_state import select_settings
+from byzflow_lightning.reducer.faults.fault_log import log_verdict
+from byzflow_lightning.reducer.plain_state import pack_verdict, select_settings, unpack_verdict
 from byzflow_lightning.virtual_workers import checks, worker_step
 from byzflow_lightning.virtual_workers.attack_step import AttackStep
 from byzflow_lightning.virtual_workers.backdoor import make_trigger
 from byzflow_lightning.virtual_workers.momenta import Momenta
 from byzflow_lightning.virtual_workers.rank_states import all_gather_state, copy_to_device
 from byzflow_lightning.virtual_workers.step_loss import StepLoss, open_step_loss
+from byzflow_lightning.virtual_workers.worker_monitor import WorkerMonitor
 
 if TYPE_CHECKING:
     from byzflow.actors.pool import ActorPool
@@ -57,6 +60,9 @@ class VirtualWorkers(Callback):
     Under DDP each rank has n workers of its own. The rank contributes their aggregate to DDP's mean, or to `RobustDDP`
     if that is used too. The checkpoint holds the state of every rank.
 
+    The log and `make_verdict` report worker k as real ranks report rank k; a step there is one batch. With
+    `aggregator="auto", f=1, momentum=0`, it aggregates as `RobustDDP()` does.
+
     With the mean, no attack and no momentum, training equals ordinary training. This needs an n that divides the batch,
     a loss that is a mean over samples, and no layer that mixes samples, as BatchNorm does. A resumed run is equal bit
     by bit. Activation checkpointing needs `use_reentrant=False`.
@@ -72,7 +78,7 @@ class VirtualWorkers(Callback):
         (x, y), and the module returns scores. "one_answer" needs a `training_step` that computes a cross-entropy.
     aggregator : "auto" (recommended), a chain such as "nnm | trimmed_mean", or an operator. Default:
         "arc | caf", or the mean for f = 0.
-        "mean" shows the effect of the attack on ordinary training.
+        "mean" shows the effect of an attack on ordinary training, except that it drops NaN and Inf, unlike DDP.
     momentum : momentum of each worker, in [0, 1): m = momentum m + (1 - momentum) gradient, from m = 0. 0 means none.
         "auto" recovers the gradients from the sent momenta, and applies the momentum to their aggregate.
     poison : function from a batch to a poisoned batch, for Byzantine workers. Without an attack, they send the gradient
@@ -110,6 +116,8 @@ class VirtualWorkers(Callback):
 
     _auto: AutoChoice | None = None
     _round_pool: RoundPool | None = None
+    _monitor: WorkerMonitor | None = None  # on the first rank
+    _packed_verdict: dict[str, Any] | None = None  # in a copy
 
     @accept_old_arguments(operator="aggregator")
     def __init__(
@@ -168,7 +176,8 @@ class VirtualWorkers(Callback):
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the settings, a loaded state and the last aggregation. Each `fit` begins without the other parts."""
-        state = select_settings(self, ("_momenta", "_attack_step"))
+        state = select_settings(self, ("_momenta", "_attack_step", "_monitor"))
+        state["_packed_verdict"] = pack_verdict(self.__verdict__())
         return state | {"_restore_step": None, "_device": torch.device("cpu")}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -185,6 +194,9 @@ class VirtualWorkers(Callback):
     def __repr__(self) -> str:
         attack = "" if self.attack is None else f", attack={str(self.attack)!r}"
         return f"VirtualWorkers(n={self.n}, f={self.f}{attack}, aggregator={str(self.aggregator)!r})"
+
+    def __verdict__(self) -> Verdict | None:
+        return unpack_verdict(self._packed_verdict) if self._monitor is None else self._monitor.judge()
 
     def _reset_state(self) -> None:
         self.aggregation: Aggregation | None = None
@@ -210,6 +222,9 @@ class VirtualWorkers(Callback):
         if self._round_pool is not None:
             self._round_pool.start(self.aggregator)
             self._attack_step.run_round = self._round_pool.aggregate_round
+        if trainer.is_global_zero:
+            self._monitor = WorkerMonitor(self.aggregator, self.n, self.beta, self._device)
+            self._attack_step.run_round = partial(self._monitor.run_round, self._attack_step.run_round)
         step = pl_module.training_step
 
         @wraps(step)
@@ -237,6 +252,10 @@ class VirtualWorkers(Callback):
         """Measure how often the trigger of a backdoor works."""
         if self._trigger is not None:
             self._trigger.log_attack_success(pl_module, batch)
+
+    def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
+        if trainer.is_global_zero:
+            log_verdict(self.__verdict__())
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Restore the module's own `training_step`."""
@@ -291,19 +310,30 @@ class VirtualWorkers(Callback):
         losses, output, used, descents = self._compute_gradients(module, step, parts, rest, parameters, scaler)
         if not losses:
             return _make_empty_step_output(trainer, parameters)
-        if scaler is not None and any(self.computing[index] in self.honest for index in self._momenta.rejected):
-            value = {name: torch.full_like(p, torch.nan) for name, p in parameters.items()}
-        else:
-            try:
-                self.aggregation = self._aggregate_momenta(trainer, module, dict(parameters), descents)
-            except RowsError:  # no worker has a usable gradient
-                return _make_empty_step_output(trainer, parameters)
-            value = self.aggregation.value
-            self._log_aggregation(module, self.aggregation, _should_log_step(trainer))
+        value = self._combine_workers(trainer, module, dict(parameters), descents, scaler is not None)
+        if self._monitor is not None:
+            idle = [self.computing[index] for index in self._momenta.idle]
+            self._monitor.end_step(trainer.fit_loop.total_batch_idx, idle, scaler is not None)
+        if value is None:
+            return _make_empty_step_output(trainer, parameters)
         names = [name for name in parameters if name in used]
         aggregate, inputs = [value[name] for name in names], [parameters[name] for name in names]
         combined = worker_step.make_loss_with_gradients(torch.stack(losses).mean(), aggregate, inputs)
         return {**output, "loss": combined} if isinstance(output, Mapping) else combined
+
+    def _combine_workers(
+        self, trainer: Any, module: Any, parameters: Row, descents: list[Row], has_loss_scale: bool
+    ) -> Row | None:
+        """Return the gradient of the step: NaN after an overflow, and None if no worker has a usable one."""
+        if has_loss_scale and any(self.computing[index] in self.honest for index in self._momenta.rejected):
+            return {name: torch.full_like(p, torch.nan) for name, p in parameters.items()}
+        try:
+            self.aggregation = self._aggregate_momenta(trainer, module, parameters, descents)
+        except RowsError:
+            return None
+        self._log_aggregation(module, self.aggregation, _should_log_step(trainer))
+        value: Row = self.aggregation.value
+        return value
 
     def _compute_gradients(
         self, module: Any, step: Callable[..., Any], parts: list[Any], rest: Sequence[Any], parameters: Any, scaler: Any

@@ -22,10 +22,12 @@ class Momenta:
         self.count, self.beta = count, beta
         self.rows: dict[str, Tensor] = {}
         self.rejected: set[int] = set()
+        self.idle: set[int] = set()  # the rejected workers that had no gradient at all
 
     def begin_step(self, parameters: Mapping[str, nn.Parameter]) -> bool:
         """Begin a step, and return whether the parameters have changed since the last one. New ones have momentum 0."""
         self.rejected.clear()
+        self.idle = set()
         if self.rows.keys() == parameters.keys():
             return False
         old = self.rows
@@ -38,6 +40,8 @@ class Momenta:
 
     def add_gradient(self, worker: int, grads: Gradients | None) -> None:
         """Update a worker's momentum. With None, NaN or Inf it does not change, and the worker is rejected."""
+        if grads is None:
+            self.idle.add(worker)
         if grads is None or not all(grad is None or is_finite(grad) for grad in grads.values()):
             self.rejected.add(worker)
             return

@@ -226,6 +226,11 @@ class FaultLog:
             log.warning("%s", notice)
 
 
+def simulate_ranks(fault_log: FaultLog, n: int, device: torch.device) -> None:
+    """Let a log report on n workers in this process, in place of `attach`."""
+    fault_log._places = dict.fromkeys(range(n), ("simulated", str(device)))
+
+
 def count_suspects(fault_log: FaultLog) -> int:
     """Return the number of ranks with a recent fault. Only the rank that writes knows them."""
     return len(fault_log._suspects)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial
 from logging import getLogger
@@ -16,6 +16,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from byzflow import Aggregation, Operator
+from byzflow.aggregation.attack_extras import describe_dropped_nan
 from byzflow.aggregation.exclusion import can_exclude
 from byzflow.aggregation.participation import LogBackoff
 from byzflow.aggregation.sender_history import declares_history
@@ -64,6 +65,8 @@ from byzflow_lightning.reducer.step_audit import (
 
 log = getLogger("byzflow_lightning")
 MAX_CAUSE_BYTES = 200
+# The ranks' weights can cost another pass over the gradients.
+WEIGH_EVERY_STEPS = 10
 # The estimate of one step may even be negative.
 MIN_VARIANCE_SHARE = 0.25
 CHECK_ERROR = "check this rank's batch and memory; the other ranks train on"
@@ -226,6 +229,7 @@ class ReductionMonitor:
     last_skip_reason = ""  # of the last reduction
     may_have_overflowed = False  # likewise
     _has_wrong_shard = False  # in this reduction
+    _has_warned_of_nan = False
     _histories: HistoryEvidence | None = None
     _row_exclusions: tuple[tuple[int, Exclusion], ...] = ()  # of this reduction
     _excluded_devices: frozenset[int] = frozenset()  # global ranks
@@ -356,9 +360,11 @@ class ReductionMonitor:
 
     def end_reduction(self, reduction: Reduction, own_cause: str) -> None:
         """Report the faults of a reduction over a group or a mesh. Every rank must call this."""
+        self._judge_reduction(tuple(list_global_ranks(reduction.group)), reduction, own_cause)
+
+    def _judge_reduction(self, ranks: tuple[int, ...], reduction: Reduction, own_cause: str) -> None:
         audit = reduction.audit
         group = reduction.group
-        ranks = tuple(list_global_ranks(group))
         if ranks not in self._statistics:
             self._statistics[ranks] = RankStatistics(len(ranks), self._memory_steps)
             if self._memory_steps == 1:  # with momentum, a cut gradient still counts in later steps
@@ -382,7 +388,9 @@ class ReductionMonitor:
             if not is_scaled and not self.last_skip_reason:
                 self._log_without_fault(audit.line())
         findings = self._explain_rejections(ranks, causes, is_scaled, audit)
-        is_rejected = ranks.index(dist.get_rank()) in causes
+        if NONFINITE in causes.values() and not is_scaled:
+            self._warn_of_dropped_nan()
+        is_rejected = ranks.index(self.fault_log._rank) in causes
         self._rejected_steps = self._rejected_steps + 1 if is_rejected else 0
         exclusions = self._pop_exclusions(ranks, group)
         if not audit.skipped:
@@ -402,12 +410,21 @@ class ReductionMonitor:
         rejected = [row for row in audit.rejected if ranks[row] in included]
         if not rejected:
             return {}
-        claims = gather_texts([own_cause], MAX_CAUSE_BYTES, group, self._device)
-        causes = {row: claims[row][0] for row in rejected}
+        claims = self._gather_claims(own_cause, group)
+        causes = {row: claims[row] for row in rejected}
         harmless = EXCUSES.keys() if is_scaled else (NO_BATCH, DATA_ENDED)
         failures = {ranks[row]: cause for row, cause in causes.items() if cause not in harmless}
         count_failures(self.fault_log, failures, included)
         return causes
+
+    def _gather_claims(self, own_cause: str, group: Any) -> Sequence[str]:
+        return [cause for (cause,) in gather_texts([own_cause], MAX_CAUSE_BYTES, group, self._device)]
+
+    def _warn_of_dropped_nan(self) -> None:
+        """Users take "mean" for the unprotected job."""
+        if self.aggregator.name == "mean" and self.fault_log.is_writer and not self._has_warned_of_nan:
+            self._has_warned_of_nan = True
+            log.warning("%s", describe_dropped_nan("gradients", "a model in plain DDP"))
 
     def _pop_exclusions(self, ranks: tuple[int, ...], group: Any) -> list[tuple[int, Exclusion]]:
         """Return the exclusions of this reduction, with their global ranks. Every rank must call this."""
