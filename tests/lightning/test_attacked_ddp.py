@@ -66,7 +66,7 @@ def test_an_adaptive_attack_gets_the_aggregators_state_with_the_attacker_last(se
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("attack", "is_robust"),
-    [("gaussian", False), ("rop", True), ("mimic_adaptive", False), ("backdoor(pieces=3, until=6)", False)],
+    [("gaussian", False), ("rop", True), ("undo_progress", False), ("backdoor(pieces=3, until=6)", False)],
 )
 def test_a_resumed_attack_continues_with_its_state(attack, is_robust):
     resumed, forgetful = call_on_ranks(RANKS, attacked_ranks.resume, attack, is_robust)
