@@ -31,6 +31,7 @@ from byzflow.peers.module_state import State, split_vector
 from byzflow.peers.network.messages import NodeId
 
 log = getLogger("byzflow")
+ONLY_ATTACKER = ". This peer waits for all others: if they run the same program, pass attackers=[...] at all of them"
 
 
 class AttackedPeer(GossipPeer):
@@ -69,6 +70,7 @@ class AttackedPeer(GossipPeer):
     ) -> None:
         super().__init__(model, peers, index, **options)
         self._attackers = list_attackers("attackers", [index] if attackers is None else attackers, len(peers))
+        self._note = ONLY_ATTACKER if attackers is None else ""
         self._attack = resolve_peer_attack(attack, len(self._attackers), make_mixer(self._options, len(peers)).operator)
         self._honest: list[NodeId] = [node for node in range(len(peers)) if node not in self._attackers]
         self._attack.check(len(self._honest))
@@ -76,12 +78,12 @@ class AttackedPeer(GossipPeer):
     def _make_peer(self) -> LoopPeer:
         """Each peer tries the attack, so that none waits for an attacker that has refused it."""
         peer = super()._make_peer()
+        log.warning("this run is under attack: peers %s send %s%s", self._attackers, self._attack, self._note)
         model = self._split_parameters(peer.state.parameters)
         try_attack(self._attack, model, len(self._honest), self._mixer.operator, gradients=False)
         self._memory: dict[str, Any] = {}
         self._last_start: Tensor | None = None
         self._has_warned_of_nan = False
-        log.warning("this run is under attack: peers %s send %s", self._attackers, self._attack)
         warn_of_mirrored_sign(self._attack)
         return peer
 

@@ -53,6 +53,8 @@ class Classifier(pl.LightningModule):
         if self.variant == "reentrant":
             return checkpoint(self.head, features, use_reentrant=True)
         scores = self.head(features)
+        if self.variant == "dict" and not self.training:
+            return {"scores": scores}
         if self.variant == "unused" and self.global_rank == 1:
             return self.spare(scores)
         return scores
@@ -68,7 +70,14 @@ class Classifier(pl.LightningModule):
         return loss
 
     def validation_step(self, batch, index):
-        self.log("accuracy", (self(batch[0]).argmax(1) == batch[1]).float().mean(), sync_dist=True)
+        scores = self.head(self.features(batch[0]))
+        self.log("accuracy", (scores.argmax(1) == batch[1]).float().mean(), sync_dist=True)
+
+    def setup(self, stage):
+        self.head.requires_grad_(self.variant != "unfrozen")
+
+    def on_fit_start(self):
+        self.head.requires_grad_()
 
     def configure_optimizers(self):
         return torch.optim.SGD(reversed(list(self.parameters())), 0.1)
@@ -218,6 +227,13 @@ def poison_batches(attack, variant, is_robust):
     assert "training_step" not in vars(trainer.strategy) | vars(trainer.model)
     lines = [call.args[0] % call.args[1:] for call in warning.call_args_list]
     return {name: float(value) for name, value in trainer.callback_metrics.items()}, lines
+
+
+def run_unusual_job(attack, variant):
+    """Return the steps and the metrics of a protected job whose rank 1 attacks, and its log."""
+    with mock.patch.object(logging.getLogger("byzflow_lightning"), "warning") as warning:
+        trainer = fit([AttackedDDP(attack, ranks=[1]), RobustDDP()], variant, steps=4, validates=True)
+    return trainer.global_step, list(trainer.callback_metrics), [str(call.args) for call in warning.call_args_list]
 
 
 def compare_with_simulation():

@@ -70,7 +70,7 @@ def test_an_adaptive_attack_gets_the_aggregators_state_with_the_attacker_last(se
 )
 def test_a_resumed_attack_continues_with_its_state(attack, is_robust):
     resumed, forgetful = call_on_ranks(RANKS, attacked_ranks.resume, attack, is_robust)
-    assert resumed < 1e-5 < forgetful
+    assert 100 * resumed < forgetful  # DDP sums in another order after a resume
 
 
 @pytest.mark.slow
@@ -86,6 +86,22 @@ def test_the_attackers_train_on_poisoned_batches(variant, is_robust):
 def test_a_backdoor_is_planted_and_measured(is_robust):
     metrics, _ = call_on_ranks(RANKS, attacked_ranks.poison_batches, "backdoor", "plain", is_robust)
     assert min(metrics["accuracy"], metrics["attack_success"]) > 0.9
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("attack", "variant", "warning"),
+    [
+        ("one_answer", "failing", "a bad batch"),
+        ("backdoor", "dict", "attack_success is not logged"),
+        ("ipm", "unfrozen", "frozen at the start"),
+    ],
+)
+def test_an_unusual_job_goes_on_with_a_warning(attack, variant, warning):
+    steps, metrics, lines = call_on_ranks(RANKS, attacked_ranks.run_unusual_job, attack, variant)
+    assert steps == 4
+    assert "attack_success" not in metrics
+    assert any(warning in line for line in lines)
 
 
 @pytest.mark.slow

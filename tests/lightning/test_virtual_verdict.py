@@ -35,6 +35,24 @@ def test_the_verdict_names_the_attacker_and_no_healthy_worker(aggregator, attack
     assert byzflow.make_verdict(pickle.loads(pickle.dumps(workers))) == verdict
 
 
+def test_a_rare_sample_that_stays_in_a_momentum_makes_no_suspect():
+    class Saturated(pl.LightningModule):
+        """Only rare samples have a gradient beyond the rounding of a momentum."""
+
+        def __init__(self):
+            super().__init__()
+            self.weight = torch.nn.Parameter(torch.zeros(50))
+
+        def training_step(self, batch, index):
+            return self.weight @ torch.randn(50) * (1.0 if torch.rand(()) < 0.03 else 1e-12)
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.1)
+
+    verdict = fit(VirtualWorkers(4), 100, Saturated())
+    assert not any("one direction" in line or "was large" in line for line in verdict.lines())
+
+
 def test_the_mean_warns_once_that_it_drops_nan(caplog):
     module = Classifier()
     verdict = fit(VirtualWorkers(4, 1, "nan", "mean", momentum=0), 5, module)

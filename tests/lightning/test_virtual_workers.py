@@ -489,7 +489,7 @@ def test_a_loader_for_each_worker() -> None:
         ({"n": 4, "f": 1, "aggregator": "nnm"}, "not an aggregator"),
         ({"n": 4, "aggregator": "ipm"}, "needs f|an attack"),
         ({"n": 4, "f": 1, "attack": "median"}, r"median is not an attack"),
-        ({"n": 4, "f": 1, "attack": "ipm(f=2)"}, "f=2 attackers: VirtualWorkers has f=1"),
+        ({"n": 4, "f": 1, "attack": "ipm(f=2)"}, "f=2 attackers.* f=1"),
     ],
 )
 def test_arguments_out_of_range(arguments: dict[str, Any], message: str) -> None:

@@ -39,7 +39,7 @@ class HeldBuckets:
         return result
 
     def _reduce_held(self, held: list[tuple[Any, torch.futures.Future[Tensor]]]) -> None:
-        gradients = {}
+        gradients: dict[Tensor, Tensor] = {}
         for bucket, _ in held:
             gradients |= _view_gradients(bucket)
         self._change_gradient(gradients)

@@ -100,6 +100,8 @@ class AttackedDDP(Callback):
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Reject unsupported settings, and forget the last run. A checkpoint is loaded after this."""
+        if stage == "fit" or self._trigger is None:
+            self._trigger = make_trigger(self._attack, self._poison)
         if stage != "fit":
             return
         _check_trainer(trainer)
@@ -109,7 +111,7 @@ class AttackedDDP(Callback):
         if self._attack is not None:
             self._attack.check(trainer.world_size - len(self._ranks))
             _check_gradient_attack(trainer, pl_module)
-        self._run = self._trigger = self._checkpoint = None
+        self._run = self._checkpoint = None
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Begin the attack. `RobustDDP` has chosen its aggregator by now, whichever callback comes first."""
@@ -121,7 +123,6 @@ class AttackedDDP(Callback):
                 raise SpecError(f"{problem}: use small_arrays")
             self._run = RankAttack(trainer, self._attack, self._ranks)
             self._run.run_trial()
-            self._trigger = make_trigger(self._attack, self._poison)
             self._restore_state(pl_module.device)
             intercept_gradients(trainer.strategy.model, self._run.reducer, self._run.replace_gradient)
         if trainer.global_rank in self._ranks:
@@ -200,7 +201,8 @@ class AttackedDDP(Callback):
         probe = make_probe(self._attack)
         with probe or nullcontext():
             output = step(batch, *rest)
-        if probe is not None:
+        is_skipped = self._run.reducer is not None and self._run.strategy._failures.has_stand_in_loss
+        if probe is not None and output is not None and not is_skipped:
             self._run.add_descent(probe)
         return output
 

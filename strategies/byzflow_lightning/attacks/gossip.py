@@ -10,6 +10,7 @@ from torch import nn
 
 from byzflow.operators import Operator
 from byzflow.peers.attacked_peer import AttackedPeer
+from byzflow.peers.gossip_peer import GossipPeer
 from byzflow_lightning.robust_gossip import RobustGossip
 
 
@@ -36,5 +37,7 @@ class AttackedGossip(RobustGossip):
         **options: Any,
     ) -> None:
         super().__init__(peers, index, **options)
-        self._make_peer = partial(AttackedPeer, **self._make_peer.keywords, attack=attack, attackers=attackers)
+        keywords = self._make_peer.keywords | {"attack": attack, "attackers": attackers}
+        peer_class: type[GossipPeer] = AttackedPeer
+        self._make_peer = partial(peer_class, **keywords)
         self._peer = self._make_peer(nn.Module())  # checks the arguments

@@ -47,13 +47,13 @@ class RankAttack:
         self._scaler = getattr(trainer.precision_plugin, "scaler", None)
         self._optimizer = trainer.optimizers[0] if trainer.optimizers else None
         self._module = trainer.lightning_module
-        self._parameters: Row = dict(get_trainable_parameters(self._module))
-        self._shapes = {name: parameter.shape for name, parameter in self._parameters.items()}
+        self._parameters: Row = dict(get_trainable_parameters(self._module))  # then those that DDP reduces
         self._dtype = reduce(torch.promote_types, (p.dtype for p in self._parameters.values()), torch.float32)
         self._descents: list[Row] = []  # of this step's batches
         self._has_new_aggregate = False
         self._has_warned_of_unfrozen = False
         self.reducer: RobustReducer | None = getattr(trainer.strategy, "reducer", None)
+        self.strategy = trainer.strategy
         self.steps = 0
         self.memory: dict[str, Any] = {}
         self.center: Row | None = None
@@ -67,11 +67,12 @@ class RankAttack:
 
     def add_descent(self, probe: DescentProbe) -> None:
         """Keep the descent direction of a batch. Only attackers call this."""
-        self._descents.append(probe.get_directions(self._parameters))
+        self._descents.append(probe.get_directions(dict(self._module.named_parameters())))
 
     @torch.no_grad()
     def replace_gradient(self, by_parameter: dict[Tensor, Tensor]) -> None:
         """Write the attack into an attacker's gradient. That of an honest rank keeps its bits."""
+        self._parameters = {name: p for name, p in self._module.named_parameters() if p in by_parameter}
         self._warn_of_unfrozen()
         gradients = {name: by_parameter[parameter] for name, parameter in self._parameters.items()}
         scale = self._read_scale()
@@ -166,8 +167,8 @@ class RankAttack:
         return 1.0 if self._scaler is None else float(self._scaler.get_scale())
 
     def _flatten(self, row: Row) -> Tensor:
-        return torch.cat([row[name].to(self._device, self._dtype).reshape(-1) for name in self._shapes])
+        return torch.cat([row[name].to(self._device, self._dtype).reshape(-1) for name in self._parameters])
 
     def _split(self, vector: Tensor) -> Row:
-        row: Row = split_layers(vector, self._shapes)
+        row: Row = split_layers(vector, {name: p.shape for name, p in self._parameters.items()})
         return row

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from contextlib import suppress
+from logging import getLogger
 from typing import Any
 
 import torch
@@ -13,9 +15,13 @@ from byzflow.errors import SpecError
 from byzflow.operators import Attack
 from byzflow.poisoning import PoisoningAttack
 
+log = getLogger("byzflow_lightning")
+
 
 class Trigger:
     """The trigger of an attack, in batches (x, y). Its value is the largest of the attackers' data so far."""
+
+    _has_warned = False
 
     def __init__(self, attack: Attack) -> None:
         self._attack = attack
@@ -46,17 +52,33 @@ class Trigger:
 
     @torch.no_grad()
     def log_attack_success(self, module: Any, batch: Any, sync_dist: bool = False) -> None:
-        """Log the share of samples with the trigger that get the attacker's label, as `attack_success`."""
-        if self._max_value == -math.inf:
-            return  # Lightning's check before the training
-        x, targets = self._attack.aim(*_unpack_pair(batch), self._max_value)
+        """Log the share of samples with the trigger that get the attacker's label, as `attack_success`.
+
+        Before any training, the trigger's value is the largest of this batch.
+        """
+        if not _is_pair(batch):
+            self._warn_of_no_measure(module)
+            return
+        value = float(batch[0].max()) if self._max_value == -math.inf else self._max_value
+        x, targets = self._attack.aim(*batch, value)
+        scores = None
+        with suppress(NotImplementedError, TypeError):  # the module has no `forward`, or one with other arguments
+            scores = module(x if len(x) else batch[0])
+        if not isinstance(scores, Tensor) or scores.ndim < 2 or scores.shape[1] < 2:
+            self._warn_of_no_measure(module)
+            return
         if len(x):
-            success = (module(x).argmax(1) == targets).float().mean()
+            success = (scores.argmax(1) == targets).float().mean()
         elif sync_dist:  # the other ranks wait for this one's value
             success = torch.zeros((), device=x.device)
         else:
             return
         module.log("attack_success", success, on_step=False, on_epoch=True, batch_size=len(x), sync_dist=sync_dist)
+
+    def _warn_of_no_measure(self, module: Any) -> None:
+        if not self._has_warned and module.global_rank == 0:
+            log.warning("attack_success is not logged: it needs batches (x, y), and forward(x) to score each class")
+        self._has_warned = True
 
 
 def make_trigger(attack: Attack | None, poison: Callable[[Any], Any] | None) -> Trigger | None:
@@ -66,7 +88,11 @@ def make_trigger(attack: Attack | None, poison: Callable[[Any], Any] | None) -> 
     return Trigger(attack)
 
 
+def _is_pair(batch: Any) -> bool:
+    return isinstance(batch, list | tuple) and len(batch) == 2 and all(isinstance(part, Tensor) for part in batch)
+
+
 def _unpack_pair(batch: Any) -> tuple[Tensor, Tensor]:
-    if isinstance(batch, list | tuple) and len(batch) == 2 and all(isinstance(part, Tensor) for part in batch):
+    if _is_pair(batch):
         return batch[0], batch[1]
     raise SpecError("backdoor needs batches (x, y) of two tensors: for others, pass poison=, a function of the batch")

@@ -116,7 +116,7 @@ class VirtualWorkers(Callback):
 
     _auto: AutoChoice | None = None
     _round_pool: RoundPool | None = None
-    _monitor: WorkerMonitor | None = None  # on the first rank
+    _worker_monitor: WorkerMonitor | None = None  # on the first rank
     _packed_verdict: dict[str, Any] | None = None  # in a copy
 
     @accept_old_arguments(operator="aggregator")
@@ -176,7 +176,7 @@ class VirtualWorkers(Callback):
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the settings, a loaded state and the last aggregation. Each `fit` begins without the other parts."""
-        state = select_settings(self, ("_momenta", "_attack_step", "_monitor"))
+        state = select_settings(self, ("_momenta", "_attack_step", "_worker_monitor"))
         state["_packed_verdict"] = pack_verdict(self.__verdict__())
         return state | {"_restore_step": None, "_device": torch.device("cpu")}
 
@@ -196,7 +196,7 @@ class VirtualWorkers(Callback):
         return f"VirtualWorkers(n={self.n}, f={self.f}{attack}, aggregator={str(self.aggregator)!r})"
 
     def __verdict__(self) -> Verdict | None:
-        return unpack_verdict(self._packed_verdict) if self._monitor is None else self._monitor.judge()
+        return unpack_verdict(self._packed_verdict) if self._worker_monitor is None else self._worker_monitor.judge()
 
     def _reset_state(self) -> None:
         self.aggregation: Aggregation | None = None
@@ -223,8 +223,8 @@ class VirtualWorkers(Callback):
             self._round_pool.start(self.aggregator)
             self._attack_step.run_round = self._round_pool.aggregate_round
         if trainer.is_global_zero:
-            self._monitor = WorkerMonitor(self.aggregator, self.n, self.beta, self._device)
-            self._attack_step.run_round = partial(self._monitor.run_round, self._attack_step.run_round)
+            self._worker_monitor = WorkerMonitor(self.aggregator, self.n, self.beta, self._device)
+            self._attack_step.run_round = partial(self._worker_monitor.run_round, self._attack_step.run_round)
         step = pl_module.training_step
 
         @wraps(step)
@@ -311,9 +311,9 @@ class VirtualWorkers(Callback):
         if not losses:
             return _make_empty_step_output(trainer, parameters)
         value = self._combine_workers(trainer, module, dict(parameters), descents, scaler is not None)
-        if self._monitor is not None:
+        if self._worker_monitor is not None:
             idle = [self.computing[index] for index in self._momenta.idle]
-            self._monitor.end_step(trainer.fit_loop.total_batch_idx, idle, scaler is not None)
+            self._worker_monitor.end_step(trainer.fit_loop.total_batch_idx, idle, scaler is not None)
         if value is None:
             return _make_empty_step_output(trainer, parameters)
         names = [name for name in parameters if name in used]

@@ -22,6 +22,9 @@ from byzflow_lightning.reducer.faults.reduction_monitor import (
 from byzflow_lightning.reducer.reduction import Reduction
 from byzflow_lightning.reducer.step_audit import NO_BATCH, NONFINITE, StepAudit, create_record
 
+# Of a momentum in float32. A smaller gradient cannot be recovered from it.
+MAX_ROUNDING_RATIO = 1e-5
+
 
 class WorkerMonitor(ReductionMonitor):
     """Reports worker k as rank k. Call `run_round` for each aggregation, and `end_step` after each batch."""
@@ -70,11 +73,14 @@ class WorkerMonitor(ReductionMonitor):
         return [NO_BATCH if worker in self._idle else NONFINITE for worker in self.ranks]
 
     def _gather_table(self, group: Any) -> Tensor:
-        """The sketches are those of the gradients: in a momentum, chance would look like a steady difference."""
+        """Return the sketches of the gradients. In a momentum, one rare sample would look like a lasting fault."""
         n = len(self.ranks)
         distances, part = self._evidence[n].pop_step()
         sketches = part.view(n, -1).double()
         gradients = sketches - self._momentum * self._last_sketches
         if not distances.isnan().all() or sketches.any():  # else the step was skipped
             self._last_sketches = sketches.where(sketches.isfinite(), self._last_sketches)
+        if self._momentum:  # the norms of the sketches replace them
+            distances = torch.full_like(distances, torch.nan)
+            gradients[gradients.norm(dim=1) < MAX_ROUNDING_RATIO * sketches.norm(dim=1)] = torch.nan
         return torch.cat([distances.double()[:, None], gradients], 1)
