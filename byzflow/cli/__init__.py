@@ -18,6 +18,7 @@ import click
 
 from byzflow import __version__
 from byzflow.cli.deprecated import refuse_removed_command
+from byzflow.cli.stdout import divert_exit_output
 from byzflow.common.terminal import CleanStream
 from byzflow.errors import BrokenPlugin, ByzflowError, format_error, sanitize_line, suggest_names
 
@@ -198,4 +199,5 @@ def main() -> None:
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # otherwise Python tries again at its end
         sys.exit(1)
     finally:
+        divert_exit_output()
         sys.stderr = _clean_stream(sys.stderr)  # for a traceback

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from byzflow.cli.stdout import json_option, print_result
 from byzflow.common.json_text import json_text
 from byzflow.errors import SpecError
 
@@ -17,7 +18,7 @@ from byzflow.errors import SpecError
 @click.option("--byzantine", type=click.IntRange(1), default=1, show_default=True, help="Total Byzantine nodes.")
 @click.option("--rounds", type=click.IntRange(1), default=100, show_default=True, help="Rounds, for resampled graphs.")
 @click.option("--seed", type=int, default=0, show_default=True, help="Seed of a random graph.")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@json_option()
 def command(
     graph: str, n: int | None, aggregator: str | None, byzantine: int, rounds: int, seed: int, as_json: bool
 ) -> None:
@@ -32,4 +33,4 @@ def command(
     if n is None and source is graph:
         raise SpecError(f"there is no file {graph!r}; for the name of a graph, add --nodes N")
     advice = advise(topology(source, n, seed), aggregator, byzantine, rounds)
-    click.echo(json_text(advice.as_dict(), 2) if as_json else "\n".join(advice.lines()))
+    print_result(json_text(advice.as_dict(), 2) if as_json else "\n".join(advice.lines()))

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from contextlib import redirect_stdout
 from dataclasses import asdict, dataclass, field
 from importlib.util import find_spec
 from pathlib import Path
@@ -15,6 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 from byzflow.cli import EXIT_INTERRUPTED
+from byzflow.cli.stdout import json_option, print_result, reserve_stdout
 from byzflow.cli.sweep import add_worker_options, parse_worker_options, show_progress
 from byzflow.common.json_text import json_text
 from byzflow.common.terminal import quote_argument
@@ -53,7 +52,7 @@ FILE = click.Path(dir_okay=False, path_type=Path)
 @add_worker_options
 @click.option("--again", is_flag=True, help="Repeat finished runs too.")
 @click.option("--picture", type=FILE, help="Plot the results into this file.")
-@click.option("--json", "as_json", is_flag=True, help="Print the accuracy of each run, in place of tables.")
+@json_option("Print the accuracy of each run, in place of tables.")
 def command(
     aggregators: tuple[str, ...],
     attacks: tuple[str, ...],
@@ -147,7 +146,7 @@ def _measure_federations(request: _Request, trainer: _Trainer, selections: Seque
         wanted = [cell for cell in wanted if cell.federation in names]
     trainer.add_cells(results, wanted, repeated=set(wanted) if again else set())
     if as_json:
-        click.echo(_format_json(results, names))
+        print_result(_format_json(results, names))
     else:
         click.echo(tables.format_report(drop_incomplete_federations(results), names, aggregators, attacks))
     if picture is not None:
@@ -193,7 +192,7 @@ def _measure_drawn_tasks(
     wanted.sort(key=lambda cell: places[cell.federation])  # so that a worker prepares each task once
     trainer.add_cells(results, wanted, repeated)
     if request.as_json:
-        click.echo(_format_drawn_json(results, tasks))
+        print_result(_format_drawn_json(results, tasks))
     elif selection == "backdoors":
         click.echo(backdoors.format_report(results, tasks))
     else:
@@ -299,7 +298,7 @@ class _Trainer:
         for cell in cells:  # if it fails, no known figure may stand for it
             results.get(cell.rule, {}).get(cell.federation, {}).pop(cell.case, None)
         # Ray and a plugin may print; standard output is for results alone.
-        with Store(self.database, _note) as store, redirect_stdout(sys.stderr):
+        with Store(self.database, _note) as store, reserve_stdout():
             finished = read_finished_cells(store, [cell for cell in cells if cell not in repeated])
             pending = [cell for cell in cells if cell not in finished]
             _note(f"{count_runs(cells)} runs, {count_runs(finished)} done in {self.database}")

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from byzflow.cli.stdout import print_result, reserve_stdout
 from byzflow.common.output_files import replace_file
 
 
@@ -17,6 +18,7 @@ from byzflow.common.output_files import replace_file
 @click.option("--update", is_flag=True, help="Refresh the output, keeping column types and missing-value markers.")
 @click.option("--claim", is_flag=True, help="Preview the column summary that this site would send.")
 @click.option("--json", "as_json", is_flag=True, help="Print a JSON object.")
+@reserve_stdout()
 def command(
     file: str,
     data: tuple[str, ...],
@@ -50,12 +52,12 @@ def command(
 
     settings = config.load(file, overrides, note=lambda text: click.echo(f"byzflow: {text}", err=True))
     if claim and settings.data.description is not None:
-        click.echo("null" if as_json else "with data.description, a site sends no claim")
+        print_result("null" if as_json else "with data.description, a site sends no claim")
         return
     if claim:
         with prefix_errors(file):
             own = make_claim(settings, data[0] if data else settings.data.name)
-        click.echo(own.to_json().decode() if as_json else "\n".join(format_claim(own)))
+        print_result(own.to_json().decode() if as_json else "\n".join(format_claim(own)))
         return
     edited = load_description(output, complete=False) if update and output is not None else None
     with prefix_errors(file):
@@ -67,6 +69,6 @@ def command(
             raise click.UsageError(f"{output} cannot be written: {error.strerror}") from None
         click.echo(f'byzflow: wrote {output}; to use it, set description = "{output.name}" in [data]', err=True)
     if as_json:
-        click.echo(description.to_json().decode())
+        print_result(description.to_json().decode())
     elif output is None:
-        click.echo(format_description(description), nl=False)
+        print_result(format_description(description), nl=False)

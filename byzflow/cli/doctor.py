@@ -17,6 +17,7 @@ import click
 
 from byzflow import __version__
 from byzflow.cli.doctor_check import Absent, Check, run_check
+from byzflow.cli.stdout import json_option, print_result
 from byzflow.errors import ActorError, BrokenPlugin, SpecError
 
 REQUIRED = ("torch", "numpy", "pluggy", "networkx", "click", "rich", "msgspec", "cloudpickle")
@@ -34,7 +35,7 @@ PIP_NAMES = {"ucxx": "ucxx-cu13"}  # packages whose name differs from that of th
 
 
 @click.command(name="doctor", short_help="Check this installation, a GPU, or a connection.")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@json_option()
 @click.option("--connect", metavar="URL", help="Check the connection to an actor server, such as tcp://host:7000.")
 @click.option("--keys", type=click.Path(), help="TLS key folder for --connect.")
 @click.option(
@@ -85,7 +86,7 @@ def command(as_json: bool, connect: str | None, keys: str | None, device: str | 
         console.print(line, highlight=False, emoji=False, soft_wrap=device is not None)
     broken = any(result.state == "broken" for result in results)
     if as_json:
-        click.echo(json.dumps({"healthy": not broken, "checks": [asdict(result) for result in results]}, indent=2))
+        print_result(json.dumps({"healthy": not broken, "checks": [asdict(result) for result in results]}, indent=2))
     if broken:
         raise SystemExit(1)
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from byzflow.cli.stdout import json_option, print_result
 from byzflow.common.json_text import json_text
 from byzflow.errors import ByzflowError, sanitize_line
 
@@ -18,7 +19,7 @@ def command() -> None:
 @command.command("check", short_help="Recompute and verify recorded aggregations.")
 @click.argument("folder", metavar="DIR", type=click.Path(path_type=Path))
 @click.option("--inputs", type=click.Path(path_type=Path), help="Folder of the stored arrays. [default: DIR/inputs]")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@json_option()
 def check_ledgers(folder: Path, inputs: Path | None, as_json: bool) -> None:
     """Recompute every aggregation in DIR/*.jsonl and compare it bit for bit. The exit code is 1 on a mismatch."""
     from byzflow import ledger
@@ -34,7 +35,7 @@ def check_ledgers(folder: Path, inputs: Path | None, as_json: bool) -> None:
             click.echo(f"{file.name}: the last line is incomplete: the file was cut, or its writer killed", err=True)
     if as_json:
         rows = [{"node": fault.node, "round": fault.round, "what": fault.what} for fault in faults]
-        click.echo(json_text({"ledgers": len(files), "faults": rows}, 2))
+        print_result(json_text({"ledgers": len(files), "faults": rows}, 2))
     else:
         for fault in faults:
             location = f"node {fault.node}, round {'?' if fault.round is None else fault.round}"

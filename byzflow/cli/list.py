@@ -7,6 +7,7 @@ import re
 
 import click
 
+from byzflow.cli.stdout import json_option, print_result
 from byzflow.errors import UnknownOperator
 
 AUTO_NOTE = "The name auto selects the recommended aggregator: see `byzflow show auto`."
@@ -18,7 +19,7 @@ OTHER_ATTACKS = """In a file, attack.name can also be:
 
 @click.command(name="list", short_help="List aggregators, attacks or config keys.")
 @click.argument("kind", required=False)
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@json_option()
 def command(kind: str | None, as_json: bool) -> None:
     """List the names of the installed operators, or describe those of one KIND.
 
@@ -42,7 +43,7 @@ def command(kind: str | None, as_json: bool) -> None:
             raise UnknownOperator(kind, (*plurals, "keys"), "kind")
     entries = installed().of_kind(kind)
     if as_json:
-        click.echo(json.dumps(list(map(describe_operator, entries)), indent=2))
+        print_result(json.dumps(list(map(describe_operator, entries)), indent=2))
         return
     console = Console(markup=True)
     groups = {}
@@ -84,7 +85,7 @@ def _print_keys(as_json: bool) -> None:
 
     columns = ("key", "type and range", "default", "meaning")
     if as_json:
-        click.echo(json.dumps([dict(zip(columns, row, strict=True)) for row in describe_keys()], indent=2))
+        print_result(json.dumps([dict(zip(columns, row, strict=True)) for row in describe_keys()], indent=2))
         return
     keys = Table(box=None, header_style="bold", pad_edge=False, padding=(0, 2, 0, 0))
     keys.add_column("key", style="cyan", no_wrap=True)

@@ -17,6 +17,7 @@ from byzflow.cli import EXIT_INTERRUPTED, EXIT_RETRY
 from byzflow.cli.deprecated import find_old_node_command
 from byzflow.cli.node_log import RoundLogFilter, open_node_log
 from byzflow.cli.outputs import check_outputs
+from byzflow.cli.stdout import json_option, print_result
 from byzflow.common.json_text import json_text
 from byzflow.common.metric_names import drop_recalls
 from byzflow.errors import CheckpointError, CutShort
@@ -53,7 +54,7 @@ class NodeCommand(click.Command):
 @click.option("--resume", is_flag=True, help="Resume from the checkpoint, if one exists.")
 @click.option("--keys", type=click.Path(path_type=Path), help="TLS key folder; required for remote connections.")
 @click.option("--plain", is_flag=True, help="Disable encryption and authentication, with a warning.")
-@click.option("--json", "as_json", is_flag=True, help="Print a line of JSON for each round, and one at the end.")
+@json_option("Print a line of JSON for each round, and one at the end.")
 def command(
     file: str, id: str, overrides: tuple[str, ...], resume: bool, keys: Path | None, plain: bool, as_json: bool
 ) -> None:
@@ -159,7 +160,7 @@ def _make_round_logger(deployment: Deployment, as_json: bool, log: Logger) -> Ca
 
     def log_round(report: Any) -> None:
         if as_json:
-            click.echo(json_text(report.as_dict()))
+            print_result(json_text(report.as_dict()))
             return
         if not round_filter.should_log(report):
             return
@@ -216,7 +217,7 @@ def _report_outcome(process: NodeProcess, outcome: Outcome, run_config: Config, 
         if mean is not None:
             result["mean_of_last"] = mean
         result["verdict"] = verdict.as_dict() if (verdict := _judge_run(process)) else None
-        click.echo(json_text(result | ({"coefficients": coefficients} if coefficients else {})))
+        print_result(json_text(result | ({"coefficients": coefficients} if coefficients else {})))
     else:
         for line in format_coefficients(coefficients, isinstance(process, Server) and process.model.task.regression):
             log.info("%s", line, extra={"is_table": True})

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import stat
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from byzflow.cli.stdout import get_stdout
 from byzflow.common.output_files import check_kind
 from byzflow.common.terminal import CleanStream, escape_controls
 from byzflow.errors import SpecError
@@ -47,6 +47,6 @@ def print_data(text: str) -> None:
     """Print CSV or JSON. A file gets each cell as it is; a pipe may end in a terminal, so it gets controls escaped."""
     is_file = False
     with suppress(OSError):  # a stream without a descriptor
-        is_file = stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode)
-    stream = CleanStream(sys.stdout).unfiltered
+        is_file = stat.S_ISREG(os.fstat(get_stdout().fileno()).st_mode)
+    stream = CleanStream(get_stdout()).unfiltered
     click.echo(text if is_file else escape_controls(text), stream, nl=False, color=True)  # else click drops colours

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from byzflow.cli.outputs import print_data
+from byzflow.cli.stdout import reserve_stdout
 from byzflow.common.json_text import json_text
 from byzflow.common.output_files import check_kind, replace_file
 from byzflow.errors import ModelError, format_error, sanitize_line
@@ -56,6 +57,8 @@ def command(
         raise click.UsageError(f"--output would overwrite {output}: use another name")
     if output is not None:
         check_kind(output, "predictions")
+    else:
+        click.get_current_context().with_resource(reserve_stdout())
 
     from byzflow.common.metric_names import format_recalls
     from byzflow.federation.result_text import format_metrics

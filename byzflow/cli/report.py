@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from byzflow.cli.outputs import print_data
+from byzflow.cli.stdout import print_result, reserve_stdout
 from byzflow.common.json_text import json_text
 from byzflow.common.name_lists import join_versions
 from byzflow.common.output_files import check_kind, replace_file
@@ -95,6 +96,7 @@ def command(
         _report_run(Path(file), None if is_default else kind)
         return
     _check_format(file, kind, seeds, percent, has_table_options)
+    click.get_current_context().with_resource(reserve_stdout())
     if kind == "bib":
         _print_references(file, overrides)
         return
@@ -117,7 +119,7 @@ def command(
         return
     if kind in ("pdf", "svg"):
         figure = render_figure(tables, kind, curves=curves, note=" ".join(notes), per_line=per_line)
-        click.echo(figure if kind == "pdf" else figure.decode(), nl=False)
+        print_result(figure if kind == "pdf" else figure.decode(), nl=False)
     else:
         _print_tables(plan, tables, kind, caption, notes, best, seeds)
     if len(sweep.done) < len(plan.runs):
@@ -240,7 +242,7 @@ def _print_sweep_page(
     words = ["byzflow", "sweep", Path(file).name, *(word for override in overrides for word in ("--set", override))]
     appendix = maps + page.render_repeat_section(words)
     value_range = report.compute_value_range(tables)
-    click.echo(page.render_sweep_page(sweep.plan.name, text, tables, failed, value_range, appendix), nl=False)
+    print_result(page.render_sweep_page(sweep.plan.name, text, tables, failed, value_range, appendix), nl=False)
 
 
 def _print_tables(

@@ -13,6 +13,7 @@ import click
 
 from byzflow.cli import EXIT_INTERRUPTED, EXIT_RETRY
 from byzflow.cli.outputs import check_outputs
+from byzflow.cli.stdout import json_option, print_result
 from byzflow.common.json_text import json_text
 from byzflow.errors import CutShort, InvalidRun, NotWritten, sanitize_line
 
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 @click.command(name="run")
 @click.argument("file", type=click.Path())
 @click.option("--set", "overrides", multiple=True, metavar="KEY=VALUE", help="Override a config key.")
-@click.option("--json", "as_json", is_flag=True, help="Print a JSON object.")
+@json_option("Print a JSON object.")
 @click.option("--rounds", "each_round", is_flag=True, help="Print every round instead of the live view.")
 @click.option("--resume", is_flag=True, help="Resume from the checkpoint, if one exists.")
 @click.option("--check", is_flag=True, help="Validate the config without training.")
@@ -54,7 +55,7 @@ def command(file: str, overrides: tuple[str, ...], as_json: bool, each_round: bo
         with prefix_errors("metrics.monitors"):
             monitors.check_monitors(settings.metrics.monitors)
     if check:
-        click.echo(json_text(settings.as_dict()) if as_json else _describe_run(settings))
+        print_result(json_text(settings.as_dict()) if as_json else _describe_run(settings))
         return
     try:
         result = _run_federation(built, settings, as_json, each_round) if isinstance(built, Federation) else built
@@ -158,7 +159,7 @@ async def _train_and_show(
                     )
                     live.update(view, refresh=True)
                 elif as_json and each_round:
-                    click.echo(json_text(report.as_dict()))
+                    print_result(json_text(report.as_dict()))
                 elif not as_json:
                     click.echo("\n".join([report.line(), *map(sanitize_line, changes)]))
                 if report.metrics and has_converged(federation):
@@ -183,7 +184,7 @@ def _print_result(result: Any, as_json: bool) -> None:
     if isinstance(result, History):
         result = summarize_run(result)
     if as_json:
-        click.echo(json_text(result.as_dict() if isinstance(result, Summary) else {"result": _make_jsonable(result)}))
+        print_result(json_text(result.as_dict() if isinstance(result, Summary) else {"result": _make_jsonable(result)}))
     elif isinstance(result, Summary):
         for line in result.lines():
             click.echo(line)

@@ -6,6 +6,8 @@ import json
 
 import click
 
+from byzflow.cli.stdout import json_option, print_result
+
 KINDS = {
     "span": "weighs whole updates",
     "coordinate": "works on each coordinate",
@@ -17,7 +19,7 @@ KINDS = {
 
 @click.command(name="show", short_help="Describe an operator and its parameters.")
 @click.argument("name")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@json_option()
 def command(name: str, as_json: bool) -> None:
     """Describe operator NAME, its parameters, its package, and where it runs.
 
@@ -44,7 +46,7 @@ def command(name: str, as_json: bool) -> None:
     except Exception as error:  # a parameter is missing, or a plugin refuses this f
         problem = f"unknown, because {error}"
     if as_json:
-        click.echo(json.dumps(info | {"places": {k: v._asdict() for k, v in places.items()}}, indent=2))
+        print_result(json.dumps(info | {"places": {k: v._asdict() for k, v in places.items()}}, indent=2))
         return
     console = Console(markup=True)
     aliases = f"  (also {', '.join(info['aliases'])})" if info["aliases"] else ""

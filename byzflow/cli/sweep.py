@@ -6,7 +6,7 @@ import asyncio
 import shlex
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, redirect_stdout
+from contextlib import contextmanager
 from math import inf, nan
 from pathlib import Path
 from string import ascii_letters
@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from byzflow.cli import EXIT_INTERRUPTED
+from byzflow.cli.stdout import get_stdout, json_option, print_result, reserve_stdout
 from byzflow.common.json_text import json_text
 from byzflow.common.last_evaluations import average_last_evaluations
 from byzflow.errors import SpecError
@@ -88,7 +89,7 @@ def parse_worker_options(on: str, needs: Sequence[str], keys: Path | None, plain
 @click.option("--part", metavar="K/N", help="Run shard K of N (zero-based), with its own database.")
 @click.option("--check", is_flag=True, help="Validate the file and count its runs.")
 @click.option("--again", is_flag=True, help="Repeat finished runs too.")
-@click.option("--json", "as_json", is_flag=True, help="Print a JSON object for each run as it ends.")
+@json_option("Print a JSON object for each run as it ends.")
 def command(
     file: str,
     overrides: tuple[str, ...],
@@ -130,7 +131,7 @@ def command(
     plan = written_plan.match_stored_runs(stored_ids)
     runs = plan.select_part(part_index, parts, trained)
     pending, status = _find_pending_runs(runs, results, path, again)
-    click.echo(status, err=not check)
+    click.echo(status, get_stdout() if check else sys.stderr)
     if outdated := plan.describe_outdated_runs(results):
         _log_note(outdated)
     if not again:
@@ -227,7 +228,6 @@ def _train_pending_runs(
     from byzflow.experiments.trainer import run_sweep
 
     failed: dict[str, int] = {}
-    output = sys.stdout
 
     def record_result(run: PlannedRun, result: Result) -> None:
         count_run()
@@ -235,14 +235,14 @@ def _train_pending_runs(
         if result.error:
             failed[result.error] = failed.get(result.error, 0) + 1
         if as_json:
-            click.echo(_format_result_json(run, result), file=output)
+            print_result(_format_result_json(run, result))
 
     if pending or find_overflow_files(path):
         # Ray and the user's code may print; standard output is for results alone.
         with (
             Store(path, _log_note) as store,
             show_progress(len(pending), _log_note) as count_run,
-            redirect_stdout(sys.stderr),
+            reserve_stdout(),
         ):
             store.begin(plan.runs)
             try:

@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from byzflow.cli.stdout import json_option, print_result
 from byzflow.common.json_text import json_text
 
 LEGEND = """breakdown: the share of Byzantine updates up to which the result is bounded
@@ -21,7 +22,7 @@ with nnm: kappa behind nnm; lambda: the distance, in honest diameters"""
 @click.option("--sample", type=click.IntRange(1), help="Participants sampled per round.")
 @click.option("--rounds", type=click.IntRange(1), default=100, show_default=True, help="Rounds, with --sample.")
 @click.option("--d", type=click.IntRange(1), help="Number of coordinates. [default: bounds for any number]")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@json_option()
 def command(
     aggregators: tuple[str, ...],
     n: int,
@@ -54,7 +55,7 @@ def command(
     aggregators = tuple(replace_auto(name, choose_policy(name, "server"), f) for name in aggregators)
     bounds = [(theory(aggregator, n, f, d), theory(f"nnm | {aggregator}", n, f, d)) for aggregator in aggregators]
     if as_json:
-        click.echo(json_text([alone.as_dict() | {"behind_nnm": mixed.as_dict()} for alone, mixed in bounds], 2))
+        print_result(json_text([alone.as_dict() | {"behind_nnm": mixed.as_dict()} for alone, mixed in bounds], 2))
         return
     limit = (
         f"no aggregator has kappa below {f / (n - 2 * f):.3g}"
@@ -102,7 +103,7 @@ def _print_sampled_f(
         valid = 2 * f < sample and parse_aggregator(aggregator, f).min_senders <= sample
         verdicts.append({"aggregator": aggregator, "valid": valid, "smallest_sample": needed})
     if as_json:
-        click.echo(json_text({"f": f, "risk": RISK, "aggregators": verdicts}, 2))
+        print_result(json_text({"f": f, "risk": RISK, "aggregators": verdicts}, 2))
         return
     click.echo(f"{byzantine} of {n} are Byzantine and each of {rounds} rounds draws {sample}: a round needs f = {f}")
     click.echo(f"(the chance that any round draws more is {RISK:.0%} at most)")

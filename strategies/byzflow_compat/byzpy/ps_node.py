@@ -8,6 +8,7 @@ import click
 
 from byzflow.cli.node import run_node
 from byzflow.cli.node_log import open_node_log
+from byzflow.cli.stdout import json_option
 from byzflow.config.typed_file import read_config_file
 from byzflow.errors import SpecError
 from byzflow_compat.byzpy.nodes_file import choose_default_data
@@ -28,7 +29,7 @@ DATA_KEYS = (("data", "name"), ("training", "dataset"))
 )
 @click.option("--keys", type=click.Path(path_type=Path), help="This node's folder of keys; needed beyond this machine.")
 @click.option("--plain", is_flag=True, help="Disable encryption and authentication, with a warning.")
-@click.option("--json", "as_json", is_flag=True, help="Print a line of JSON for each round, and one at the end.")
+@json_option("Print a line of JSON for each round, and one at the end.")
 def command(
     config: Path,
     role: str,

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import click
 
+from byzflow.cli.stdout import json_option
 from byzflow.common.terminal import quote_argument
 from byzflow.errors import ByzflowError
 
@@ -36,7 +37,7 @@ from byzflow.errors import ByzflowError
 )
 @click.option("--jobs", metavar="N", type=click.IntRange(1), help="Parallel runs. [default: one per available core]")
 @click.option("--on", metavar="URL", help="Workers: process:, cuda:N or ray:. [default: process:]")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON instead of the table.")
+@json_option("Print JSON instead of the table.")
 def command(
     aggregators: tuple[str, ...],
     attacks: tuple[str, ...],

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import click
 
+from byzflow.cli.stdout import print_result
 from byzflow.common.output_files import check_kind
 from byzflow.errors import ByzflowError
 from byzflow_flower.cli.page import get_page_path, save_page
@@ -29,6 +30,6 @@ def run_and_report(
         outcome = run_plan(progress)
     page = save_page(outcome, folder, click.get_current_context())
     if as_json:
-        click.echo(format_json(outcome, page))
+        print_result(format_json(outcome, page))
     else:
         print_outcome(outcome, page)

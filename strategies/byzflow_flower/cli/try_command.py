@@ -10,6 +10,8 @@ from pathlib import Path
 
 import click
 
+from byzflow.cli.stdout import json_option
+
 GRADIENT_ATTACK = "one_answer"  # needs clients that train a classifier with torch
 ATTACKS = ("none", "sign_flip(scale=4)", "alie(z=1.5, negative=false)", GRADIENT_ATTACK, "covert_push")
 
@@ -41,7 +43,7 @@ ATTACKS = ("none", "sign_flip(scale=4)", "alie(z=1.5, negative=false)", GRADIENT
     "--jobs", metavar="N", type=click.IntRange(1), help="Parallel runs. [default: 1; with --on, one per core]"
 )
 @click.option("--on", metavar="URL", help="Workers: process:, cuda:N or ray:. [default: process:]")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON instead of the table.")
+@json_option("Print JSON instead of the table.")
 def command(
     app: Path,
     attacks: tuple[str, ...],

@@ -1,0 +1,87 @@
+"""The standard output of a command that prints data. Plugins and users' code print to standard error meanwhile."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, redirect_stdout, suppress
+from functools import wraps
+from typing import Any
+
+import click
+
+from byzflow.common.terminal import CleanStream
+
+Command = Callable[..., Any]
+STDOUT_FD, STDERR_FD = 1, 2
+_reserved_streams: list[Any] = []
+_has_diverted = False
+
+
+def json_option(help: str = "Print JSON.") -> Callable[[Command], Command]:
+    """Add `--json` to a command. With it, only `print_result` reaches standard output."""
+
+    def add_option(command: Command) -> Command:
+        @wraps(command)
+        def run_command(*args: Any, **options: Any) -> Any:
+            if not options.get("as_json"):
+                return command(*args, **options)
+            with reserve_stdout():
+                return command(*args, **options)
+
+        return click.option("--json", "as_json", is_flag=True, help=help)(run_command)
+
+    return add_option
+
+
+@contextmanager
+def reserve_stdout() -> Iterator[None]:
+    """Send all output but that of `print_result` to standard error."""
+    with ExitStack() as stack:
+        stream = get_stdout()
+        if not _reserved_streams and _has_descriptors():
+            stream = stack.enter_context(_move_descriptor())
+        _reserved_streams.append(stream)
+        stack.callback(_reserved_streams.pop)
+        stack.enter_context(redirect_stdout(sys.stderr))
+        yield
+
+
+def get_stdout() -> Any:
+    """Return the stream for a command's result."""
+    return _reserved_streams[-1] if _reserved_streams else sys.stdout
+
+
+def print_result(result: str | bytes, nl: bool = True) -> None:
+    click.echo(result, _reserved_streams[-1] if _reserved_streams else None, nl=nl)
+
+
+def divert_exit_output() -> None:
+    """Keep exit handlers, and the buffers of C libraries, from appending to the data that this process has printed."""
+    if _has_diverted:
+        atexit.register(os.dup2, STDERR_FD, STDOUT_FD)  # the last handler runs first
+
+
+def _has_descriptors() -> bool:
+    with suppress(AttributeError, OSError, ValueError):  # a stream may be closed or replaced
+        return sys.stdout.fileno() == STDOUT_FD and sys.stderr.fileno() == STDERR_FD
+    return False
+
+
+@contextmanager
+def _move_descriptor() -> Iterator[CleanStream]:
+    """Yield a new stream to standard output. Log handlers, C libraries and child processes ignore `sys.stdout`."""
+    global _has_diverted
+    _has_diverted = True
+    old = sys.stdout
+    old.flush()
+    with open(os.dup(STDOUT_FD), "w", encoding=old.encoding, errors=old.errors) as new:
+        os.dup2(STDERR_FD, STDOUT_FD)
+        try:
+            yield CleanStream(new)
+        finally:
+            with suppress(OSError):
+                old.flush()
+            os.dup2(new.fileno(), STDOUT_FD)
