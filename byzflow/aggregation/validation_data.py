@@ -70,7 +70,8 @@ class SampleReader:
         are_rows_samples = (self._has_own_batches or bool(classes)) and all(map(has_rows, batches))
         if self.rows == Rows.INDEPENDENT or (self.rows == Rows.RANDOM and are_rows_samples):
             self.may_shuffle = self._may_mix or self._may_shuffle_anyway(batches)
-        may_regroup = self.rows == Rows.INDEPENDENT and are_rows_samples and self._may_mix
+        may_mix = self._may_mix or is_sorted_by_class(batches)  # unlike the clients' batches
+        may_regroup = self.rows == Rows.INDEPENDENT and are_rows_samples and may_mix
         if may_regroup and len(batches) > 1 and self._trial.is_mean(batches[0]):
             self.joins_outputs = _have_equal_targets(batches) and self._trial.can_join_outputs(batches)
             if is_sorted_by_class(batches) and self._is_sound(shuffled := shuffle_rows(batches)):
