@@ -13,7 +13,7 @@ from typing import Any
 from byzflow.common.old_pickles import make_setstate
 from byzflow.errors import sanitize_line
 from byzflow.verdicts import costs
-from byzflow.verdicts.evidence import Source
+from byzflow.verdicts.evidence import FILTERED, Source
 from byzflow.verdicts.protection import WRONG, Basis, list_new_failures
 from byzflow.verdicts.tables import share_tables
 
@@ -103,7 +103,11 @@ class Round:
     filtered: Sequence[str] = ()
     """Those of `exclusions` that a stage before the aggregator has dropped."""
 
-    __setstate__ = make_setstate()
+    _set_fields = make_setstate()
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        filtered = [name for name, reason in state.get("exclusions", {}).items() if FILTERED in reason]
+        self._set_fields({"filtered": filtered} | state)  # up to version 0.12, only the reason showed a filter
 
     @property
     def loss_doubt(self) -> str:
