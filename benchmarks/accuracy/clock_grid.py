@@ -54,6 +54,7 @@ class ClockGrid(Grid):
             for module in "grace", "stragglers":
                 stack.enter_context(mock.patch(f"byzflow_flower.robust.{module}.time", self))
             stack.enter_context(mock.patch("byzflow_flower.robust.waiting.QUIET_SECONDS", 0))  # no node comes later
+            stack.enter_context(mock.patch("byzflow_flower.robust.downloads.PATIENCE_S", None))  # a pull takes no time
             yield
 
     def get_node_ids(self) -> list[int]:

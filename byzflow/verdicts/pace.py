@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import math
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from itertools import pairwise
-from statistics import median
+from statistics import median, median_low
 
 from byzflow.common.name_lists import join_names
+from byzflow.verdicts.participants import format_rounds
 from byzflow.verdicts.protection import PEER, Basis
 from byzflow.verdicts.rounds import MAX_NAMES, Round, name_node
 
@@ -21,10 +22,50 @@ MIN_DELAY_S = 60  # a shorter loss is not worth a line
 MIN_DELAY_SHARE = 0.1  # of the run's time, for one client
 MIN_MISSED_ROUNDS = 4
 MIN_MISSED_SHARE = 0.8  # a slow site still counts now and then, if a round lacks other replies
-GRACE_MARGIN = 1.05
+TIME_MARGIN = 1.05
 GRACE_REMEDY = "In the Message API, Robust(..., grace=SECONDS) ends a step without the slowest fifth of the clients."
 GRACE_LIMIT = "Despite grace, a step needs its validators, 2f + 1 usable replies, and all but a fifth or f."
+LOSSY_GRACE = "Only if the model can do without those data, Robust(..., grace=SECONDS) waits less."
+HUNG_REMEDY = (
+    "Such a site may still have been working. Next: if it is only slow, raise timeout or hung_timeouts; "
+    "hung_timeouts=None always waits."
+)
+MAX_SILENCE_FACTOR = 2  # a site that is silent for longer than so many of its late replies is no longer just late
 PEER_REMEDY = "Take fewer steps between two mixes there. A lower timeout goes on without it, and loses its data."
+
+
+class LateReplies:
+    """The recent replies of each client since its first late one."""
+
+    def __init__(self) -> None:
+        self._seconds: dict[tuple[int, str], deque[float]] = {}  # by node and step; 0 for a reply in time
+        self._last_late: dict[int, float] = {}
+
+    def add_late_reply(self, node: int, step: str, seconds: float, now: float) -> None:
+        self._seconds.setdefault((node, step), deque(maxlen=RECENT_ROUNDS)).append(seconds)
+        self._last_late[node] = now
+
+    def add_timely_replies(self, step: str, nodes: Collection[int]) -> None:
+        """Forget each client that now answers in time more often than not."""
+        for node in nodes:
+            if recent := self._seconds.get((node, step)):
+                recent.append(0.0)
+                if 2 * recent.count(0.0) > len(recent):
+                    del self._seconds[node, step]
+
+    def list_nodes(self) -> set[int]:
+        return {node for node, _ in self._seconds}
+
+    def summarize(self, timeout: float, now: float) -> dict[str, list[float]]:
+        """Return the `late` of a basis."""
+        late: dict[str, list[float]] = {}
+        for (node, _), recent in sorted(self._seconds.items()):
+            times = [seconds for seconds in recent if seconds >= timeout]  # other replies only waited in its queue
+            if times and now - self._last_late[node] <= MAX_SILENCE_FACTOR * (max(times) + timeout):
+                longest = max(times[1:] or times)  # the first may have lain unnoticed
+                need = [math.ceil(TIME_MARGIN * longest), round(min(median_low(times), longest), 1)]
+                late[str(node)] = max(need, late.get(str(node), []))
+        return late
 
 
 class StepTimes:
@@ -32,6 +73,7 @@ class StepTimes:
 
     def __init__(self) -> None:
         self.has_grace = False
+        self.late = LateReplies()
         self._started = math.inf
         self._seconds = 0.0
         self._delays: dict[int, float] = {}
@@ -86,21 +128,41 @@ class StepTimes:
     def _estimate_grace(self, step: str, late_seconds: Sequence[float]) -> list[float]:
         usual = median(late_seconds[-RECENT_ROUNDS:])
         quorum = median(self._quorum_seconds[step][-RECENT_ROUNDS:] or [0.0])
-        return [max(1, math.ceil(GRACE_MARGIN * usual - quorum)), round(usual, 1)]
+        return [max(1, math.ceil(TIME_MARGIN * usual - quorum)), round(usual, 1)]
 
     def _is_slow(self, node: int) -> bool:
         return self._missed[node] >= max(MIN_MISSED_ROUNDS, MIN_MISSED_SHARE * self._asked[node])
 
 
 def describe_stragglers(rounds: Sequence[Round]) -> dict[str, str]:
-    """Return the states "delays" and "slow sites" of a verdict, where they hold."""
+    """Return the states "late sites", "hung sites", "delays" and "slow sites" of a verdict, where they hold."""
     basis = rounds[-1].basis
     names = {node: name for round in rounds for name, node in round.node_ids.items()}
+    late = {node: times for node, times in basis.get("late", {}).items() if len(times) == 2}
+    hung = [node for node in _list_hung_nodes(rounds) if node not in late]
+    absences = Counter(name for round in rounds for name in round.missing)
+
+    def describe_absence(node: str, detail: str = "") -> str:
+        name = name_node(node, names.get(node))
+        facts = [f"missing in {absences[name]:,} of {format_rounds(len(rounds))}"] if absences[name] else []
+        return f"{name} ({'; '.join(filter(None, [*facts, detail]))})"
+
     texts = {}
+    if late:
+        sites = [describe_absence(node, f"usually {_format_duration(times[-1])}") for node, times in late.items()]
+        need = max(times[0] for times in late.values())
+        texts["late sites"] = (
+            f"Replies came too late from {join_names(sites, MAX_NAMES)}. Next: timeout={need:.0f} includes them."
+        )
+    if hung:
+        sites = [describe_absence(node) for node in hung]
+        texts["hung sites"] = f"Rounds stopped waiting for {join_names(sites, MAX_NAMES)}. {HUNG_REMEDY}"
     if delays := basis.get("delays"):
         nodes = join_names((name_node(node, names.get(node)) for node in delays), MAX_NAMES)
         lost = f"{_format_duration(sum(delays.values()))} of the run's {_format_duration(basis.get('seconds', 0))}"
-        flower_remedy = GRACE_LIMIT if basis.get("has_grace") else GRACE_REMEDY
+        flower_remedy = GRACE_REMEDY if delays.keys().isdisjoint([*late, *hung]) else LOSSY_GRACE
+        if basis.get("has_grace"):
+            flower_remedy = GRACE_LIMIT
         remedy = PEER_REMEDY if basis.get("host") == PEER else flower_remedy
         texts["delays"] = f"Waiting for {nodes} took {lost}. {remedy}"
     sites = []
@@ -112,6 +174,23 @@ def describe_stragglers(rounds: Sequence[Round]) -> dict[str, str]:
     if sites:
         texts["slow sites"] = f"grace kept leaving out {join_names(sites, MAX_NAMES)}. The model lacks those data."
     return texts
+
+
+def _list_hung_nodes(rounds: Sequence[Round]) -> list[str]:
+    """Return the nodes for which a round has asked, but not waited."""
+    nodes = []
+    for round in rounds:
+        if hung := round.basis.get("hung"):
+            missing = set(map(round.get_node_id, round.missing))
+            nodes += [node for node in hung if node in missing]
+    return list(dict.fromkeys(nodes))
+
+
+def find_late_sites(rounds: Sequence[Round]) -> set[str]:
+    """Return the sites that keep answering after their step has ended."""
+    basis = rounds[-1].basis
+    nodes = {*basis.get("late", ()), *(node for node, times in basis.get("slow", {}).items() if times)}
+    return {name for round in rounds for name in round.missing if round.get_node_id(name) in nodes}
 
 
 def describe_pace(rounds: Sequence[Round], now: float) -> tuple[str, bool]:

@@ -56,6 +56,10 @@ class Basis(TypedDict, total=False):
     """Whether these delays arose despite `grace`."""
     slow: dict[str, list[float]]
     """For each client that `grace` keeps leaving behind: the `grace` that it needs and its usual seconds, or []."""
+    late: dict[str, list[float]]
+    """For each client that keeps answering after the timeout: the `timeout` that it needs, and its usual seconds."""
+    hung: list[str]
+    """The clients for which this round's training did not wait, because of `hung_timeouts`."""
 
 
 def describe_excess(basis: Basis, suspects: int, participants: int) -> str:

@@ -6,7 +6,9 @@ A run that Flower itself starts needs only those of `STRATEGY_NAMES`.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterable
+import sys
+from collections.abc import Callable, Iterable
+from functools import partial
 from importlib import import_module
 from typing import Any
 
@@ -22,9 +24,11 @@ STRATEGY_NAMES = (
 )
 GRID_NAMES = (
     PrivateNames("flwr.app:Metadata", "_message_id _run_id _src_node_id"),
+    PrivateNames("flwr.superlink.grid.http_grid", "pull_objects", since=(1, 41), is_optional=True),
     PrivateNames("flwr.supercore.run:Run", "create_empty", since=(1, 41)),
     PrivateNames("flwr.supercore.task_identity:TaskIdentity.__class__", "node_id run_id task_id", since=(1, 41)),
 )
+DEPLOYMENT_GRIDS = ("flwr.superlink.grid.http_grid", "flwr.superlink.grid.grpc_grid", "flwr.server.grid.grpc_grid")
 PRIVATE_NAMES = STRATEGY_NAMES + GRID_NAMES
 
 CHECK_REPLIES_STEP = "_check_and_log_replies"
@@ -85,6 +89,14 @@ def find_loop_timeout(default: float | None) -> Any:
         if frame.f_code is inspect.unwrap(Strategy.start).__code__:
             return frame.f_locals.get("timeout")
     return find_older_server_call().get("timeout", default)
+
+
+def wrap_object_pulls(wrapper: Callable[..., Any]) -> None:
+    """Let a deployment's grid call `wrapper(pull_objects, ...)` in place of its wait for the arrays of a reply."""
+    for name in DEPLOYMENT_GRIDS:  # its place depends on the version
+        names = getattr(sys.modules.get(name), "__dict__", {})
+        if "pull_objects" in names and not isinstance(names["pull_objects"], partial):
+            names["pull_objects"] = partial(wrapper, names["pull_objects"])
 
 
 def stamp_message(message: Message, message_id: str) -> None:

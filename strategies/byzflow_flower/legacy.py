@@ -30,7 +30,7 @@ from flwr.serverapp.strategy import Strategy
 
 import byzflow
 from byzflow.common.deprecation import accept_old_arguments, keep_old_names
-from byzflow.errors import ArgumentError, FederationError
+from byzflow.errors import ArgumentError, FederationError, SpecError
 from byzflow.verdicts.verdict import Verdict
 from byzflow_flower import internals
 from byzflow_flower.arrays.npy import BadArray
@@ -76,7 +76,8 @@ class Robust(ForwardedAttributes, LegacyStrategy):
     - A strategy's own `aggregate_evaluate` gets clipped numbers, unless `strategy_metrics` is set.
     - Without `initial_parameters`, a client supplies the first model. Unless your own client manager chooses, it is
       one that resembles the others' models. Only `initial_parameters` stop a deliberate attacker.
-    - Each round waits for a hung client until the server's `round_timeout`, and `grace` is refused.
+    - Each round waits for a hung client until the server's `round_timeout`, so `grace` and a number as
+      `hung_timeouts` are refused.
     - `accept_failures=False` of the wrapped strategy has no effect: a failure ends no run.
 
     Attributes
@@ -110,6 +111,11 @@ class Robust(ForwardedAttributes, LegacyStrategy):
             raise ArgumentError(f"{type(strategy).__name__} sends trees, not vectors: it cannot be made robust")
         if isinstance(options.get("server_loss"), ClientLoss):
             raise ArgumentError("ClientLoss needs the Message API: use byzflow_flower.Robust, or data at the server")
+        if (count := options.get("hung_timeouts")) is not None:
+            raise SpecError(
+                f"hung_timeouts={count!r:.80} needs the Message API, because the older server always waits: "
+                "remove it, and set the server's round_timeout"
+            )
         self.clients: dict[int, str] = {}
         self._inner = _LegacyAdapter(strategy)
         for name in ("sizes", "node_names"):

@@ -125,7 +125,7 @@ class Grace:
         pause_start, pause_end = self._pauses.get(step.name, (0.0, 0.0))
         quorum_s = None
         while True:
-            arrived = stragglers.pull_replies(step.pushed_ids)
+            arrived = stragglers.pull_replies(awaited_ids=step.pushed_ids)
             stragglers.record_replies(step, arrived)
             replies += arrived
             usable |= {reply.metadata.src_node_id for reply in arrived if is_usable(step.name, reply)}
@@ -138,7 +138,7 @@ class Grace:
                 end = min(end, quorum_s + self.seconds)
                 unsent = []
             if seconds < end and not pause_start < seconds <= pause_end:
-                busy = stragglers.find_busy_nodes()
+                busy = stragglers.find_busy_nodes(step.name)
                 ready = [message for message in unsent if message.metadata.dst_node_id not in busy]
                 unsent = [message for message in unsent if message.metadata.dst_node_id in busy]
                 step.pushed_ids.update(stragglers.push_requests(step.name, ready))

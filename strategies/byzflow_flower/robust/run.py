@@ -87,8 +87,8 @@ class RobustRun:
             raise SpecError(NEEDS_LOOP)
         self.stragglers.finish_step(step, replies)
         if self.aggregator.validators is not None:  # also if the round has not sampled them
-            busy = self.stragglers.find_busy_nodes() if step.has_grace else set()
-            self.aggregator.validators.absent |= dict.fromkeys(self.stragglers.hung | busy, NO_REPLY)
+            busy = self.stragglers.find_busy_nodes("evaluate") if step.has_grace else set()
+            self.aggregator.validators.absent |= dict.fromkeys(self.stragglers.find_hung_nodes() | busy, NO_REPLY)
         return replies
 
     def close(self) -> None:

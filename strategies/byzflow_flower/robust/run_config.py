@@ -71,6 +71,17 @@ def _parse_names(text: str) -> dict[int, str]:
     return names
 
 
+def _parse_hung_timeouts(text: str) -> int | None:
+    """Return the number in a text, or None for "none". Raises SpecError."""
+    if text.lower() == "none":
+        return None
+    if not text.isdecimal() or int(text) < 1:
+        raise SpecError(
+            f'run-config: robust-hung-timeouts must be at least 1, or "none" to always wait, got {text:.80}'
+        )
+    return int(text)
+
+
 @dataclass(frozen=True)
 class Option:
     """An argument of `Robust` in a run-config. Without `kinds`, the types of its value, only Python can pass it.
@@ -147,6 +158,13 @@ OPTIONS = (
         parse=partial(_parse_node_ids, "robust-trusted-nodes"),
     ),
     Option("exclude_after", (int,), "malformed replies after which a client is excluded", has_bare_key=True),
+    Option(
+        "hung_timeouts",
+        (int, str),
+        'timeouts in a row after which steps stop waiting for a node, or `"none"` to always wait; `""` leaves it unset',
+        empty_is_unset=False,
+        parse=_parse_hung_timeouts,
+    ),
     Option("grace", (int, float), "seconds that a step waits for its slowest clients"),
     Option("trained"),
     Option("tied"),
@@ -205,6 +223,8 @@ def read_options(run_config: Mapping[str, Scalar]) -> dict[str, Any]:
             continue
         if option.empty_is_unset and not value:
             continue
+        if value == "" and int in option.kinds:  # 0 is a value of such an option
+            continue
         options[option.argument] = value if option.parse is None else option.parse(str(value))
     metric = options.pop("client_loss_metric", "")
     if "client_loss_nodes" in options:
@@ -213,8 +233,6 @@ def read_options(run_config: Mapping[str, Scalar]) -> dict[str, Any]:
         raise SpecError(f"run-config: robust-client-loss-metric = {metric!r} needs robust-client-loss-nodes: set it")
     if folder := _read_bare_checkpoint(run_config):
         options["checkpoint"] = folder
-    if options.get("f") == "":
-        del options["f"]
     if options.get("f", "auto") != "auto":
         options.pop("fraction", None)  # an app has a default fraction, and a run may override it by f
     return options

@@ -7,34 +7,46 @@ from __future__ import annotations
 
 import math
 import time
-from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from logging import getLogger
 from numbers import Real
-from typing import Any, NamedTuple
+from typing import Any
 
 from flwr.app import Message
 
 from byzflow.common.name_lists import join_names
 from byzflow.verdicts.pace import StepTimes
+from byzflow.verdicts.protection import Basis
 from byzflow.verdicts.rounds import MAX_NAMES, name_node
 from byzflow_flower.internals import find_loop_timeout
+from byzflow_flower.robust.downloads import Downloads
 from byzflow_flower.robust.start_call import START_TIMEOUT
+from byzflow_flower.robust.timeouts import HUNG_TIMEOUTS, TimeoutCounts
 from byzflow_flower.robust.waiting import choose_patience
 
 logger = getLogger("flwr")  # Flower's own
-HUNG_TIMEOUTS = 2
+STEPS = "train", "evaluate"
+ANY_STEP = "any"
+HUNG_WARNING = (
+    "configure_%s: no %sstep waits for %s until it answers: it has missed hung_timeouts=%d timeouts of %g s in a row. "
+    "If it is only slow, raise the timeout, or set hung_timeouts=None to always wait"
+)
 FIRST_NOTICE_S = 180
 TIMEOUT_SHARE = 0.99  # Flower measures its timeout on another clock
 
 
-class Request(NamedTuple):
+@dataclass
+class Request:
+    """An unanswered message. Its node `began` it at that time or later, and it was still `pending` at the other."""
+
     node: int
     step: str
     sent: float
+    began: float
+    pending: float
 
 
 @dataclass
@@ -93,40 +105,42 @@ def intercept_method(grid: Any, name: str, function: Callable[..., Any], until: 
 
 
 class Stragglers:
-    """The unanswered messages of a run. A node is hung once it has sent nothing during two timeouts in a row."""
+    """The unanswered messages of a run.
 
-    def __init__(self) -> None:
+    A node is hung once it has missed `hung_timeouts` in a row: of all steps, or of one kind while it answers the other.
+    """
+
+    def __init__(self, hung_timeouts: int | None = HUNG_TIMEOUTS) -> None:
+        self.hung_timeouts = hung_timeouts
         self.names: Mapping[int, str] = {}
         self.times = StepTimes()
         self.timeout: Any = math.inf
         self.step: Step | None = None
-        self.hung: set[int] = set()
         self.requests: dict[str, Request] = {}  # by message id
         self._grid: Any = None
-        self._timeouts = Counter[int]()
-        self._outage_timeouts = Counter[int]()  # of steps that half missed: void once one of these nodes answers
-        self._is_outage = False
-        self._last_heard: dict[int, float] = {}
+        self._downloads = Downloads()
+        self._hung: dict[str, set[int]] = {step: set() for step in STEPS}  # when the last such step began
+        self._timeouts = self._make_counts()
+        self._last_heard: dict[tuple[int, str], float] = {}  # by node and step
         self._watch = ExitStack()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Stragglers, ()  # a grid cannot be copied
+        return Stragglers, (self.hung_timeouts,)  # a grid cannot be copied
 
     def begin_step(self, name: str, messages: list[Message], grid: Any, members: Collection[int]) -> list[Message]:
         """Return the messages for which a step waits. Only `members` can be hung."""
-        self.close()
+        self._stop_watching()
         if not messages or is_local_grid(grid):
             return messages
         if grid is not self._grid:
+            self.close()
             self._grid = grid
+            self._downloads = Downloads()
             self.requests.clear()
-            self._timeouts.clear()
-            self._outage_timeouts.clear()
+            self._timeouts = self._make_counts()
         hung = self._probe_hung_nodes(name, messages, members)
-        if hung - self.hung:
-            text = "configure_%s: no step waits for %s until it answers: it has sent nothing during %d timeouts of %g s"
-            logger.warning(text, name, self.format_nodes(hung - self.hung), HUNG_TIMEOUTS, self.timeout)
-        self.hung = hung
+        self._warn_of_hung_nodes(name, hung.difference(*self._hung.values()))
+        self._hung[name] = hung
         awaited = [message for message in messages if message.metadata.dst_node_id not in hung]
         self.step = Step(name, awaited, time.monotonic())
         intercept_method(grid, "pull_messages", partial(self._watch_pull, self.step), self._watch)
@@ -134,40 +148,58 @@ class Stragglers:
 
     def finish_step(self, step: Step, replies: Sequence[Message]) -> None:
         """Record who has held the step up, and who was silent until its timeout."""
-        self.close()
+        self._stop_watching()
         self.record_replies(step, replies)
-        self._record_answers({reply.metadata.src_node_id for reply in replies}, -math.inf)  # a loop may pass late ones
+        for reply in replies:  # a loop may pass late ones
+            request = self.requests.pop(reply.metadata.reply_to_message_id, None)
+            self._record_answer(reply.metadata.src_node_id, request.step if request else step.name, -math.inf)
         missing = step.list_missing()
         if missing and not step.has_grace:
             timeout = find_loop_timeout(START_TIMEOUT.get())
             self.timeout = timeout if isinstance(timeout, Real) and timeout else math.inf
         limit = TIMEOUT_SHARE * self.timeout
-        seconds = time.monotonic() - step.started
+        now = time.monotonic()
+        seconds = now - step.started
         arrivals = {node: arrival for node, arrival in step.arrivals.items() if arrival < limit}
         self.times.add_step(step.started, seconds, arrivals, missing)
-        self._is_outage = False
+        self.times.late.add_timely_replies(step.name, step.arrivals)
         if seconds < limit:  # a reply that was lost at once has cost nothing
-            return
+            missing = []
         for message in step.messages:
             node = message.metadata.dst_node_id
             if node in missing and message.metadata.message_id:
-                self.requests.setdefault(message.metadata.message_id, Request(node, step.name, step.started))
-        owing = {request.node for request in self.requests.values()}  # a late reply of others would go unnoticed
-        silent = owing & {node for node in missing if self._last_heard.get(node, -math.inf) <= step.started}
-        self._timeouts.update(silent)
-        if len(silent) > 1 and 2 * len(silent) >= len(step.messages):
-            self._outage_timeouts.update(silent)
-            self._is_outage = any(self._timeouts[node] < HUNG_TIMEOUTS for node in silent)  # it reaches further nodes
+                request = Request(node, step.name, step.started, began=step.started, pending=now)
+                self.requests.setdefault(message.metadata.message_id, request)
+        self._count_timeouts(step, missing)
 
     def close(self) -> None:
-        """Stop watching the grid."""
-        self._watch.close()
-        self.step = None
+        """Stop watching the grid, and give up the replies that are still arriving."""
+        self._stop_watching()
+        for message_id in self._downloads.close():
+            self.requests.pop(message_id, None)
 
-    def find_busy_nodes(self) -> set[int]:
+    def summarize(self) -> Basis:
+        """Return the findings for the audit of a round of training."""
+        basis = self.times.summarize()
+        if late := self.times.late.summarize(self.timeout, time.monotonic()):
+            basis["late"] = late
+        if self._hung["train"]:
+            basis["hung"] = [str(node) for node in sorted(self._hung["train"])]
+        return basis
+
+    def find_hung_nodes(self) -> set[int]:
+        """Return the nodes for which a kind of step no longer waits."""
+        return {node for step, nodes in self._hung.items() for node in nodes if self._is_hung(node, step)}
+
+    def find_busy_nodes(self, step: str) -> set[int]:
         """Return the nodes that owe a reply. After a timeout they are asked again, as a restart loses messages."""
         earliest = time.monotonic() - self.timeout
-        return {request.node for request in self.requests.values() if request.sent > earliest}
+        busy = set()
+        for request in self.requests.values():
+            hangs_only_elsewhere = self._is_hung(request.node, request.step) and not self._is_hung(request.node, step)
+            if request.sent > earliest and not hangs_only_elsewhere:
+                busy.add(request.node)
+        return busy
 
     def push_requests(self, step: str, messages: Sequence[Message]) -> list[str]:
         sent = time.monotonic()
@@ -176,76 +208,130 @@ class Stragglers:
             ids = [message.metadata.message_id for message in messages]
         for message_id, message in zip(ids, messages, strict=True):
             if message_id:
-                self.requests[message_id] = Request(message.metadata.dst_node_id, step, sent)
+                self.requests[message_id] = Request(message.metadata.dst_node_id, step, sent, began=sent, pending=sent)
         return ids
 
-    def pull_replies(self, awaited_ids: Collection[str] = ()) -> list[Message]:
-        """Return the new replies to these messages. Others are late, and only show that their nodes are alive."""
-        replies: list[Message] = []
-        if not self.requests:
-            return replies
-        for reply in self._grid.pull_messages(list(self.requests)):
-            message_id = reply.metadata.reply_to_message_id
-            request = self.requests.pop(message_id, None)
-            if message_id in awaited_ids:
-                replies.append(reply)
-            elif request and reply.metadata.src_node_id == request.node:  # not the SuperLink, with its own error
-                if not reply.has_error():
-                    began = max(request.sent, self._last_heard.get(request.node, -math.inf))
-                    self.times.add_late_reply(request.node, request.step, time.monotonic() - began)
-                self._record_answers({request.node}, request.sent)
-        return replies
-
-    def format_nodes(self, nodes: Iterable[int]) -> str:
-        return join_names((name_node(node, self.names.get(node)) for node in sorted(nodes)), MAX_NAMES)
-
-    def _probe_hung_nodes(self, step: str, messages: Sequence[Message], members: Collection[int]) -> set[int]:
-        """Return the hung nodes, and send each its message once per timeout. In an outage, none counts as hung."""
-        if not any(self._timeouts[node] >= HUNG_TIMEOUTS for node in members) or overrides_sending(self._grid):
-            return set()
-        try:
-            self.pull_replies()
-            timeouts = self._timeouts - self._outage_timeouts if self._is_outage else self._timeouts
-            hung = {node for node in members if timeouts[node] >= HUNG_TIMEOUTS}
-            if 2 * len(hung) >= len(members):
-                return set()
-            idle = hung - self.find_busy_nodes()
-            self.push_requests(step, [message for message in messages if message.metadata.dst_node_id in idle])
-        except Exception as error:  # an app's grid may have only `send_and_receive`
-            logger.info("configure_%s: the grid cannot ask silent nodes, so the step waits: %.200r", step, error)
-            return set()
-        unreached = {message.metadata.dst_node_id for message in messages} - self.find_busy_nodes()
-        return hung - unreached
-
-    def _watch_pull(self, step: Step, pull: Callable[..., Iterable[Message]], *args: Any, **kwargs: Any) -> Any:
-        """Return what the grid pulls. In the older API, each client's thread calls this."""
-        replies = list(pull(*args, **kwargs))
-        self.record_replies(step, replies)
-        seconds = time.monotonic() - step.started
-        if seconds >= step.next_notice_s and (missing := step.list_missing()):
-            step.next_notice_s = 2 * seconds
-            logger.info("%s: after %d min, still waiting for %s", step.name, seconds // 60, self.format_nodes(missing))
-        return replies
+    def pull_replies(self, nodes: Collection[int] | None = None, awaited_ids: Collection[str] = ()) -> list[Message]:
+        """Return the new replies to `awaited_ids`. Others are late, and only show that their nodes are alive."""
+        ids_by_node: dict[int, list[str]] = {}
+        for message_id, request in self.requests.items():
+            if nodes is None or request.node in nodes:
+                ids_by_node.setdefault(request.node, []).append(message_id)
+        polled = time.monotonic()
+        self._downloads.cancel_others(self.requests)
+        pulled = self._downloads.pull_replies(_get_own_pull(self._grid), ids_by_node.values())
+        by_id = {reply.metadata.reply_to_message_id: reply for reply in pulled}
+        for message_id, request in list(self.requests.items()):  # in the order of sending
+            if message_id in by_id:
+                self.requests.pop(message_id, None)
+                if message_id not in awaited_ids:
+                    self._record_late_reply(request, by_id[message_id])
+            elif request.node in ids_by_node:
+                request.pending = polled
+        return [reply for message_id, reply in by_id.items() if message_id in awaited_ids]
 
     def record_replies(self, step: Step, replies: Iterable[Message]) -> None:
+        """Record the replies that a step has pulled, and log from time to time for whom it still waits."""
         senders = set()
         for reply in replies:
             message_id = reply.metadata.reply_to_message_id
             if message_id in step.pushed_ids or message_id not in self.requests:
                 senders.add(reply.metadata.src_node_id)
+        seconds = time.monotonic() - step.started
         if senders:
-            senders.intersection_update(step.list_missing())
-            step.arrivals.update(dict.fromkeys(senders, time.monotonic() - step.started))
-            self._record_answers(senders, step.started)
+            for node in senders.intersection(step.list_missing()):
+                step.arrivals[node] = seconds
+                self._record_answer(node, step.name, step.started)
+        if step is self.step and seconds >= step.next_notice_s and (missing := step.list_missing()):
+            step.next_notice_s = 2 * seconds
+            logger.info("%s: after %d min, still waiting for %s", step.name, seconds // 60, self.format_nodes(missing))
 
-    def _record_answers(self, nodes: set[int], sent: float) -> None:
-        """Record that nodes have answered messages of the time `sent`. Their earlier ones are lost, or done."""
-        if not nodes.isdisjoint(self._outage_timeouts):
-            self._timeouts -= self._outage_timeouts
-            self._outage_timeouts.clear()
-        for node in nodes:
-            self._timeouts.pop(node, None)
-            self._last_heard[node] = time.monotonic()
+    def format_nodes(self, nodes: Iterable[int]) -> str:
+        return join_names((name_node(node, self.names.get(node)) for node in sorted(nodes)), MAX_NAMES)
+
+    def _make_counts(self) -> dict[str, TimeoutCounts]:
+        return {step: TimeoutCounts(self.hung_timeouts or math.inf) for step in (ANY_STEP, *STEPS)}
+
+    def _stop_watching(self) -> None:
+        self._watch.close()
+        self.step = None
+
+    def _is_hung(self, node: int, step: str) -> bool:
+        return self._timeouts[ANY_STEP].is_hung(node) or self._timeouts[step].is_hung(node)
+
+    def _count_timeouts(self, step: Step, missing: Collection[int]) -> None:
+        owing = {request.node for request in self.requests.values()}  # a late reply of others would go unnoticed
+        owing.intersection_update(missing)
+        overall = self._timeouts[ANY_STEP]
+        undecided = {node for node in owing if overall.counts[node] < overall.limit}  # any answer brings others back
+        for kind, nodes in (step.name, undecided), (ANY_STEP, owing):
+            silent = [node for node in nodes if self._last_heard.get((node, kind), -math.inf) <= step.started]
+            self._timeouts[kind].add_step(silent, len(step.messages))
+
+    def _warn_of_hung_nodes(self, step: str, nodes: set[int]) -> None:
+        silent = set(filter(self._timeouts[ANY_STEP].is_hung, nodes))
+        for kind, hung in ("", silent), (f"{step} ", nodes - silent):
+            if hung:
+                logger.warning(HUNG_WARNING, step, kind, self.format_nodes(hung), self.hung_timeouts, self.timeout)
+
+    def _pull_late_replies(self) -> None:
+        """Look for the replies of nodes that keep missing steps. An app may collect the other late replies itself."""
+        minimum = min(HUNG_TIMEOUTS, self.hung_timeouts or math.inf)
+        nodes = self.times.late.list_nodes()
+        for timeouts in self._timeouts.values():
+            nodes.update(node for node, count in timeouts.counts.items() if count >= minimum)
+        if nodes:
+            self.pull_replies(nodes)
+
+    def _probe_hung_nodes(self, step: str, messages: Sequence[Message], members: Collection[int]) -> set[int]:
+        """Return the hung nodes, and send each its message once per timeout. In an outage, none counts as hung."""
+        if overrides_sending(self._grid):
+            return set()
+        try:
+            self._pull_late_replies()
+            hung = {node for node in members if self._is_hung(node, step)}
+            if 2 * len(hung) >= len(members):
+                return set()
+            idle = hung - self.find_busy_nodes(step)
+            self.push_requests(step, [message for message in messages if message.metadata.dst_node_id in idle])
+        except Exception as error:  # an app's grid may have only `send_and_receive`
+            logger.info("configure_%s: the grid cannot ask silent nodes, so the step waits: %.200r", step, error)
+            return set()
+        unreached = {message.metadata.dst_node_id for message in messages} - self.find_busy_nodes(step)
+        return hung - unreached
+
+    def _watch_pull(self, step: Step, pull: Callable[..., Iterable[Message]], *args: Any, **kwargs: Any) -> Any:
+        """Return what the grid pulls. In the older API, each client's thread calls this."""
+        replies = list(pull(*args, **kwargs))
+        if self.requests and not overrides_sending(self._grid):
+            with suppress(Exception):  # the next step logs it
+                self._pull_late_replies()
+        self.record_replies(step, replies)
+        return replies
+
+    def _record_late_reply(self, request: Request, reply: Message) -> None:
+        if reply.metadata.src_node_id != request.node:  # the SuperLink has sent its own error
+            return
+        for later in self.requests.values():  # a SuperNode works on one message at a time
+            if later.node == request.node and later.sent > request.sent:
+                later.began = max(later.began, request.pending)
+        if not reply.has_error():
+            now = time.monotonic()
+            self.times.add_late_reply(request.node, request.step, now - request.began)
+            self.times.late.add_late_reply(request.node, request.step, now - request.began, now)
+        self._record_answer(request.node, request.step, request.sent)
+
+    def _record_answer(self, node: int, step: str, sent: float) -> None:
+        """Record that a node has answered a message of the time `sent`. Its earlier ones of that kind are lost."""
+        for kind in ANY_STEP, step:
+            self._timeouts[kind].record_answer(node)
+            self._last_heard[node, kind] = time.monotonic()
         for message_id, request in list(self.requests.items()):
-            if request.node in nodes and request.sent < sent:
+            if (request.node, request.step) == (node, step) and request.sent < sent:
                 self.requests.pop(message_id, None)
+
+
+def _get_own_pull(grid: Any) -> Any:
+    """Return the grid's `pull_messages` without the watch of a step."""
+    pull = grid.pull_messages
+    return pull.args[-1] if isinstance(pull, _Interception) else pull

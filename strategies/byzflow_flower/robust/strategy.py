@@ -62,6 +62,8 @@ from byzflow_flower.robust.sizes import NodeSizes, mention_unequal_sizes, parse_
 from byzflow_flower.robust.start import run_rounds
 from byzflow_flower.robust.start_call import StartCall
 from byzflow_flower.robust.step import RoundAggregator, check_state_shapes
+from byzflow_flower.robust.stragglers import Stragglers
+from byzflow_flower.robust.timeouts import HUNG_TIMEOUTS, parse_hung_timeouts
 from byzflow_flower.robust.waiting import Sampling, check_pool_fits
 from byzflow_flower.robust.wrapping import list_nested_strategies
 
@@ -112,7 +114,7 @@ class Robust(ForwardedAttributes, Strategy):
 
     * Aggregation: `fraction`, `per_layer`, `server_loss`, `max_validated`, `server_update`, `pool`.
     * Client weights and exclusion: `sizes`, `examples_cap`, `exclude_nodes`, `trusted_nodes`, `exclude_after`.
-    * Stragglers: `grace`.
+    * Stragglers: `hung_timeouts`, `grace`.
     * Model arrays: `trained`, `tied`, `differences`, `buffers`, `buffer_names`.
     * Metrics: `function_metrics`, `strategy_metrics`.
     * Monitoring: `audit`, `audit_file`, `tensorboard_dir`, `node_names`.
@@ -168,8 +170,9 @@ class Robust(ForwardedAttributes, Strategy):
         the SuperNodes to prevent that.
     grace : end a step so many seconds (> 0) after all but a fifth of the asked clients have sent a usable reply. It
         leaves at most f behind, and needs 2f + 1 replies. Late replies are dropped, so a site that is always slow never
-        counts. It needs `start`, and is refused with differential privacy, the older API and a `LocalGrid`. By default,
-        a step waits until the timeout, except for a node that has sent nothing during two timeouts in a row.
+        counts. It needs `start`, and is refused with differential privacy, the older API and a `LocalGrid`.
+    hung_timeouts : stop waiting for a node that has missed this many (>= 1) timeouts in a row, until it answers again.
+        Raise it if a healthy node may need longer, as for its first message. None always waits.
     trained : shell patterns of the arrays that clients return, such as ("*lora_*",); the others stay unchanged.
     tied : maps the name of a tied array to the name under which clients return it; {} for none. By default, an array
         that no client returns is tied to an equal one, with a warning. Usual names of frozen copies are exempt, such as
@@ -277,6 +280,7 @@ class Robust(ForwardedAttributes, Strategy):
         pool: str | ActorPool | None = None,
         max_validated: int | None = None,
         grace: float | None = None,
+        hung_timeouts: int | None = HUNG_TIMEOUTS,
     ) -> None:
         check_flower()
         install_log_filters()
@@ -304,6 +308,7 @@ class Robust(ForwardedAttributes, Strategy):
         check_audit_options(audit, audit_file, tensorboard_dir)
         check_kept_checkpoints(keep_checkpoints, checkpoint)
         graceful = prepare_grace(grace, strategy, self.f)
+        stragglers = Stragglers(parse_hung_timeouts(hung_timeouts))
         set_aside = parse_node_ids("exclude_nodes", exclude_nodes)
         names = {} if node_names is None else check_names(node_names)
         self.examples_cap = examples_cap
@@ -337,7 +342,7 @@ class Robust(ForwardedAttributes, Strategy):
         trail.names = names
         if keep_checkpoints and file is not None:
             trail.kept_folder = str(file.parent)
-        self._run = RobustRun(nodes, runner, wrapped, trail, file, grace=graceful)
+        self._run = RobustRun(nodes, runner, wrapped, trail, file, grace=graceful, stragglers=stragglers)
         wrapped.log_own_steps()
         warn_of_hidden_names(strategy, RESERVED_NAMES)
         if aggregator is None and self.f:
@@ -492,7 +497,7 @@ class Robust(ForwardedAttributes, Strategy):
         audit = self._run.nodes.complete_audit(result.audit, self._run.trail.set_aside)
         if "next_loss" in audit.basis and self._run.wrapped.may_change_step:
             del audit.basis["next_loss"]
-        audit.basis.update(self._run.stragglers.times.summarize())
+        audit.basis.update(self._run.stragglers.summarize())
         self._run.trail.add_claims(audit, *read_identities(replies, self.weighted_by_key))
         self._run.trail.note_medians(*self._run.wrapped.describe_medians("train", result.replies))
         self._run.trail.record_training(audit, self.f, self._run.nodes.asked["train"])

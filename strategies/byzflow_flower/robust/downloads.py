@@ -1,0 +1,133 @@
+"""Pull replies on other threads, because a grid's `pull_messages` blocks while a reply's arrays are still arriving."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Collection, Iterable
+from contextvars import copy_context
+from dataclasses import dataclass, field
+from typing import Any
+
+from flwr.app import Message
+
+from byzflow_flower.internals import wrap_object_pulls
+from byzflow_flower.robust.waiting import POLL_SECONDS
+
+Pull = Callable[[list[str]], Iterable[Message]]
+PATIENCE_S: float | None = 0.25  # after it, pulls go on in the background
+CANCEL_TIMEOUT_S = 2.0
+MAX_OBJECT_REQUESTS = 4  # at once, since they share their connections with the heartbeat of the server app
+_object_requests = threading.BoundedSemaphore(MAX_OBJECT_REQUESTS)
+_this_thread = threading.local()
+
+
+class _Cancelled(Exception):
+    """Ends Flower's wait for the arrays of a reply."""
+
+
+@dataclass(eq=False)
+class _Download:
+    """One call of `pull_messages`."""
+
+    ids: list[str]
+    replies: list[Message] = field(default_factory=list)
+    error: BaseException | None = None
+    is_done: bool = False
+    is_cancelled: bool = False
+
+
+class Downloads:
+    """The pulls of one grid. A grid hands out each reply once, so no id is in two of them."""
+
+    def __init__(self) -> None:
+        self._downloads: list[_Download] = []
+        self._threads: list[threading.Thread] = []
+        self._changed = threading.Condition()
+        wrap_object_pulls(_pull_objects)
+
+    def pull_replies(self, pull: Pull, groups: Collection[list[str]]) -> list[Message]:
+        """Return the replies that have fully arrived. Each group of ids has its own call, and blocks no other group."""
+        pulled = {message_id for download in self._downloads for message_id in download.ids}
+        new_groups = ([message_id for message_id in group if message_id not in pulled] for group in groups)
+        queue = deque(_Download(ids) for ids in new_groups if ids)
+        self._downloads += queue
+        self._run_queue(pull, queue)
+        done = {download for download in self._downloads if download.is_done}
+        for download in self._downloads:
+            if download in done and download.error is not None and not download.is_cancelled:
+                self._downloads.remove(download)
+                raise download.error
+        replies = [reply for download in self._downloads if download in done for reply in download.replies]
+        self._downloads = [download for download in self._downloads if download not in done]
+        return replies
+
+    def cancel_others(self, ids: Collection[str]) -> None:
+        for download in self._downloads:
+            download.is_cancelled |= not any(message_id in ids for message_id in download.ids)
+
+    def close(self) -> list[str]:
+        """End all pulls, and return their ids. A grid other than Flower's may keep its thread, which is a daemon."""
+        self.cancel_others(())
+        deadline = time.perf_counter() + CANCEL_TIMEOUT_S
+        for thread in self._threads:
+            thread.join(max(0.0, deadline - time.perf_counter()))
+        ids = [message_id for download in self._downloads for message_id in download.ids]
+        self._downloads = []
+        self._threads = []
+        return ids
+
+    def _run_queue(self, pull: Pull, queue: deque[_Download]) -> None:
+        """Begin all pulls. The threads double while they are blocked, so that many slow uploads cost few waits."""
+        self._threads = [thread for thread in self._threads if thread.is_alive()]
+        count = 1
+        with self._changed:
+            while True:
+                for _ in range(min(count, len(queue))):
+                    arguments = self._work, pull, queue
+                    thread = threading.Thread(None, copy_context().run, "byzflow pull", arguments, daemon=True)
+                    thread.start()
+                    self._threads.append(thread)
+                self._changed.wait_for(lambda: all(download.is_done for download in self._downloads), PATIENCE_S)
+                if not queue:
+                    return
+                count *= 2
+
+    def _work(self, pull: Pull, queue: deque[_Download]) -> None:
+        while True:
+            with self._changed:
+                if not queue:
+                    self._changed.notify()
+                    return
+                download = _this_thread.download = queue.popleft()
+            try:
+                download.replies = [] if download.is_cancelled else list(pull(download.ids))
+            except BaseException as error:  # the caller's thread raises it
+                download.error = error
+            with self._changed:
+                download.is_done = True
+
+
+def _pull_objects(pull_objects: Callable[..., Any], *args: Any, **options: Any) -> Any:
+    """Let `Downloads` end the wait of Flower's own grid, whose threads would keep the process alive."""
+    download = getattr(_this_thread, "download", None)
+    if download is None or "pull_object_fn" not in options:
+        return pull_objects(*args, **options)
+    pull_object = options["pull_object_fn"]
+    workers = set()
+
+    def pull_unless_cancelled(object_id: str) -> Any:
+        workers.add(threading.current_thread())
+        with _object_requests:
+            if download.is_cancelled:
+                raise _Cancelled
+            return pull_object(object_id)
+
+    retries = dict.fromkeys(["max_time", "max_tries_per_object"])  # at these limits, older versions raise an error
+    retries |= dict.fromkeys(["initial_backoff", "backoff_cap"], POLL_SECONDS)
+    try:
+        return pull_objects(*args, **options | retries | {"pull_object_fn": pull_unless_cancelled})
+    finally:
+        for worker in workers - {threading.current_thread()}:
+            worker.join(CANCEL_TIMEOUT_S)
