@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import compress
 from statistics import median, median_low
 from typing import Any, NamedTuple
 
@@ -26,7 +27,9 @@ from byzflow.engine.declared_state import Exclusion, LossReport, read_evidence
 from byzflow.rows import MAX_MAGNITUDE
 from byzflow.verdicts.evidence import (
     DISAGREES,
+    PAUSED,
     PREVALENCE,
+    SENTENCES,
     STRONG,
     WEAK,
     Evidence,
@@ -186,10 +189,20 @@ def judge_updates(
     evidence, by an abrupt change, or if more than f senders oppose the majority. `checksums` are those of the
     replies, and show a stale one. `models` are their values. A `trusted` sender is compared, but keeps no evidence.
 
+    A sender that has trained before may pause: its zero update is noted, and compared with nothing.
+
     `before` is not changed. The result is empty for fewer than three senders, or if most updates are zero.
     """
-    if len(senders) < MIN_SENDERS:
+    is_zero = ~sample.any(axis=1)
+    if len(senders) < MIN_SENDERS or 2 * is_zero.sum() > len(senders):
         return {}
+    if paused := [node for node in compress(senders, is_zero) if _has_trained(before.get(node, {}))]:
+        is_active = [node not in paused for node in senders]
+        columns = senders, sizes, losses, checksums, models
+        senders, sizes, losses, checksums, models = (list(compress(column, is_active)) for column in columns)
+        claims = sizes, losses, exclusions, checksums, trusted, validation, ratings, models
+        active = judge_updates(sample[is_active], senders, before, *claims)
+        return {node: _note_pause(before[node], node in trusted) for node in paused} | active
     common = before.get(ALL_SENDERS, {})
     states = [NEW_SENDER | before.get(node, {}) for node in senders]  # version 0.3 stored fewer keys
     comparison = compare_updates(sample, common.get("progress"), [not state["is_suspect"] for state in states])
@@ -234,6 +247,7 @@ def judge_updates(
         best_agreement = min(opposition.measure_agreements(comparison.scaled_rows))
     for node, state, update in zip(senders, states, updates, strict=True):
         update.is_damped = node in ratings.damped
+        state["has trained"] = update.norm > 0
         _track_sizes(state, update, peak_norm)
         judge_sender(state, update, node in trusted, validation)
     after = dict(zip(senders, states, strict=True))
@@ -241,6 +255,22 @@ def judge_updates(
     after[ALL_SENDERS]["has progress"] = has_progress
     after[ALL_SENDERS]["agreement"] = best_agreement
     return after
+
+
+def _has_trained(state: Mapping[str, Any]) -> bool:
+    has_other_evidence = state.get("evidence") != SENTENCES[Source.ZERO]  # version 0.13 stored no more than that
+    return bool(state.get("has trained", state.get("rounds") and has_other_evidence))
+
+
+def _note_pause(before: Mapping[str, Any], is_trusted: bool) -> changes.SenderState:
+    """Return a sender's state after a zero update, which neither adds to its score nor lowers it."""
+    state = {**NEW_SENDER, **before, "note": "", "note source": Source.ZERO.value}
+    state["rounds"] += 1
+    if is_trusted:
+        state |= {"score": 0.0, "is_suspect": False}
+    elif not state["is_suspect"]:
+        state["note"] = PAUSED
+    return state
 
 
 def lacks_agreement(state: Mapping[Any, Any]) -> bool:

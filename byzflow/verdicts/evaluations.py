@@ -27,6 +27,8 @@ MIN_SCORE_GAP = 0.25
 MIN_STANDARD_ERRORS = 3.5
 MIN_LOSS_RATIO = 3.0
 OUTLIER_LOSS_RATIO = 300.0
+# Of the run's rounds. With sampling, few clients have evaluated the very last model.
+MAX_AGE_SHARE = 0.25
 
 
 class Evaluation(NamedTuple):
@@ -102,9 +104,17 @@ def collect_last_evaluations(rounds: Sequence[Round]) -> dict[str, Evaluation]:
     return last
 
 
+def _collect_recent_evaluations(rounds: Sequence[Round]) -> dict[str, Evaluation]:
+    """Return the last evaluations without those of an early model, as from a site that has left or has a new id."""
+    evaluations = collect_last_evaluations(rounds)
+    latest = max((last.round for last in evaluations.values()), default=0)
+    max_age = max(1, MAX_AGE_SHARE * latest)
+    return {name: last for name, last in evaluations.items() if latest - last.round <= max_age}
+
+
 def describe_metric_gaps(rounds: Sequence[Round]) -> str:
     """Return the clients whose last evaluation has a gap that may be a fault or harmless; or ""."""
-    gaps = {name: last.describe_gap() for name, last in collect_last_evaluations(rounds).items()}
+    gaps = {name: last.describe_gap() for name, last in _collect_recent_evaluations(rounds).items()}
     sites = [f"{name} reports {gap}" for name, gap in gaps.items() if gap]
     if not sites:
         return ""
@@ -115,5 +125,5 @@ def describe_metric_gaps(rounds: Sequence[Round]) -> str:
 def describe_poor_evaluations(rounds: Sequence[Round]) -> dict[str, str]:
     """Return the evidence for each client whose last evaluation is far worse than the median."""
     first_medians = next((round.evaluation_medians for round in rounds if round.evaluations), {})
-    evaluations = collect_last_evaluations(rounds).items()
+    evaluations = _collect_recent_evaluations(rounds).items()
     return {name: last.describe() for name, last in evaluations if last.is_far_worse(first_medians)}

@@ -7,7 +7,8 @@ from collections.abc import Collection, Mapping, Sequence
 
 from byzflow.verdicts import costs
 from byzflow.verdicts.evaluations import collect_last_evaluations, describe_poor_evaluations
-from byzflow.verdicts.evidence import DISAGREES
+from byzflow.verdicts.evidence import DISAGREES, PAUSED
+from byzflow.verdicts.pace import find_late_sites
 from byzflow.verdicts.participants import (
     FAILED,
     FILTER,
@@ -15,6 +16,7 @@ from byzflow.verdicts.participants import (
     LARGE_SITE,
     LOW_SHARE,
     MISSING,
+    PAUSE,
     REJECTED,
     SERVED_BADLY,
     SIZE,
@@ -28,10 +30,11 @@ from byzflow.verdicts.participants import (
     format_rounds,
     join_sentences,
 )
-from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS, Round, find_low_shares
+from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS, NO_REPLY, Round, find_low_shares
 from byzflow.verdicts.training import describe_badly_served, select_kept_rounds
 
 UNDECIDED = (LOW_SHARE, UNUSUAL)
+LATE_REPLY = "late reply"
 
 
 def judge_participants(
@@ -62,7 +65,9 @@ def judge_participants(
         causes = []
         if usage.is_filtered and usage.exclusion in texts.values():
             causes.append(FILTER)
-        if may_be_large_site:
+        if gravest in UNDECIDED and PAUSED in texts.get(UNUSUAL, ""):
+            causes.append(PAUSE)
+        elif may_be_large_site:
             causes.append(SIZE)
             caveat = LARGE_SITE
             assessment = join_texts(". ", caveat, assessment)
@@ -128,6 +133,8 @@ def _drop_repeated_facts(reasons: Sequence[str]) -> list[str]:
 def _describe_reasons(rounds: Sequence[Round], kind: str) -> dict[str, str]:
     """Return the last reason and the number of rounds of each participant of this kind, the most frequent first."""
     reasons = {name: reason for round in rounds for name, reason in getattr(round, kind).items()}
+    if kind == MISSING:
+        reasons |= {name: LATE_REPLY for name in find_late_sites(rounds) if reasons[name] == NO_REPLY}
     counts = Counter(name for round in rounds for name in getattr(round, kind))
     return {name: f"{reasons[name]} ({format_rounds(count)})" for name, count in counts.most_common()}
 

@@ -18,7 +18,7 @@ SUSPECT, REJECTED, FAILED, SERVED_BADLY, LOW_SHARE, UNUSUAL, MISSING = KINDS
 MIN_EXCLUDED_SHARE = 0.25
 MAX_SOURCES = 2
 MIN_CALM_ROUNDS = 2
-FILTER, SIZE = "filter", "size"
+FILTER, SIZE, PAUSE = "filter", "size", "pause"
 LARGE_SITE = "Its size may explain that"
 
 
@@ -36,11 +36,14 @@ class Entry:
     summary: str = ""
     """The rounds without its update, and the strongest evidence."""
     causes: Sequence[str] | None = None
-    """FILTER if a filter's decision is evidence, and SIZE if its size may explain that. None before version 0.13."""
+    """FILTER if a filter's decision is evidence, and SIZE or PAUSE if its size or its zero updates may explain that.
+
+    None before version 0.13.
+    """
 
     def has_cause(self, cause: str) -> bool:
         if self.causes is None:
-            return FILTERED in self.reason if cause == FILTER else LARGE_SITE in self.assessment
+            return {FILTER: FILTERED in self.reason, SIZE: LARGE_SITE in self.assessment}.get(cause, False)
         return cause in self.causes
 
     def format_participant(self) -> str:

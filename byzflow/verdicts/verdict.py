@@ -14,13 +14,23 @@ from byzflow.verdicts.evaluations import describe_metric_gaps
 from byzflow.verdicts.evidence import is_credible, read_old_source
 from byzflow.verdicts.findings import UNDECIDED, join_texts, judge_participants
 from byzflow.verdicts.pace import describe_stragglers
-from byzflow.verdicts.participants import FILTER, KINDS, MISSING, SERVED_BADLY, SIZE, Entry, capitalize, is_size_claim
+from byzflow.verdicts.participants import (
+    FILTER,
+    KINDS,
+    MISSING,
+    PAUSE,
+    SERVED_BADLY,
+    SIZE,
+    Entry,
+    capitalize,
+    is_size_claim,
+)
 from byzflow.verdicts.participants import LOW_SHARE as LOW_SHARE
 from byzflow.verdicts.participants import REJECTED as REJECTED
 from byzflow.verdicts.participants import SUSPECT as SUSPECT
 from byzflow.verdicts.participants import UNUSUAL as UNUSUAL
 from byzflow.verdicts.recovery import describe_recovery
-from byzflow.verdicts.rounds import MAX_NAMES, MIN_COMPARED_ROUNDS, Round, apply_latest_names
+from byzflow.verdicts.rounds import MAX_NAMES, MIN_COMPARED_ROUNDS, NODE, Round, apply_latest_names
 from byzflow.verdicts.suspect_history import MIN_MARGIN_ROUNDS, SuspectHistory
 from byzflow.verdicts.training import judge_training
 
@@ -41,6 +51,7 @@ NEXT_STEPS = {
     SERVED_BADLY: "check the labels and units of each site that the model serves badly, before you use it there",
     REJECTED: "fix the reported cause of each rejection, since the model learns nothing from a rejected update",
     **dict.fromkeys(UNDECIDED, "check the labels, class shares and code of those that stood out, and test the model"),
+    PAUSE: "unless the sites with zero updates stop their training early, ask them why it has stopped",
 }
 SHARED_CAUSES = (
     "Most participants stood out, so look first for a cause that all share: client code that does not load the "
@@ -49,6 +60,7 @@ SHARED_CAUSES = (
 SHARED_STEP = (
     "rule out the shared causes, and only then check the labels and units of measurement at single participants"
 )
+OWN_MODEL_STEP = "As several stood out, also check that the client code loads the received model before it trains."
 NAMING_STEP = 'Node numbers are the server\'s. To see your own, let each client report a metric "client-id".'
 
 
@@ -84,6 +96,7 @@ class Verdict:
         "few replies" reports rounds without a majority or with short steps, and "large sites" those that were clipped.
         "outvoted" counts the sampled rounds in which half of the updates were dropped, and "unequal sizes" reports
         equal weights for very unequal numbers of examples.
+        "hung sites" has the clients for which rounds stopped waiting, and "late sites" those that miss the timeout.
         "delays" has the few clients that cost most of the time, and "slow sites" those that `grace` leaves out.
         "metric gaps" has the sites that are far worse in a metric that is not comparable, such as Dice.
         "clipped" counts the clipped gradients of each rank, and "replays" what `replay_every` has compared.
@@ -157,7 +170,7 @@ class Verdict:
         if self.unit == "step" or self.participants is None or "simulated" in self.training:
             return False
         names = {finding.participant for finding in self.findings if finding.kind in (SUSPECT, *UNDECIDED)}
-        names -= {entry.participant for entry in self.entries if entry.has_cause(SIZE)}
+        names -= {entry.participant for entry in self.entries if entry.has_cause(SIZE) or entry.has_cause(PAUSE)}
         return 2 * len(names) > self.participants >= MIN_SHARING_PARTICIPANTS
 
     def _format_opening(self) -> list[str]:
@@ -244,9 +257,9 @@ def _format_entries(entries: Sequence[Entry], max_lines: int) -> list[str]:
 def _choose_advice(findings: Sequence[Finding], entries: Sequence[Entry], last: Round) -> str:
     """Return the next step for the gravest finding."""
     explained = costs.find_large_sites(last) & last.find_large_norms() if last.examples else set()
+    explained |= {entry.participant for entry in entries if entry.has_cause(PAUSE)}
     kinds = {item.kind for item in findings if item.kind not in UNDECIDED or item.participant not in explained}
-    if any(entry.has_cause(FILTER) for entry in entries):
-        kinds.add(FILTER)
+    kinds |= {cause for cause in (FILTER, PAUSE) if any(entry.has_cause(cause) for entry in entries)}
     return next((f"Next: {step}." for kind, step in NEXT_STEPS.items() if kind in kinds), "")
 
 
@@ -306,9 +319,21 @@ def judge_rounds(rounds: Sequence[Round], earlier: Sequence[Round] = (), kept_ro
     )
     if verdict._may_have_shared_cause:
         return replace(verdict, advice=f"Next: {SHARED_STEP}.")
+    if _may_train_own_models(verdict, rounds[-1]):
+        verdict = replace(verdict, advice=join_texts(" ", verdict.advice, OWN_MODEL_STEP))
     if verdict.advice and is_size_claim(entries[0].claim):
         return replace(verdict, advice=f"{verdict.advice} {NAMING_STEP}")
     return verdict
+
+
+def _may_train_own_models(verdict: Verdict, last: Round) -> bool:
+    """Return whether several sites stood out weakly, as they do if each keeps training its own model."""
+    is_loaded_by_byzflow = last.basis.get("host") == protection.PEER or last.server == NODE
+    if verdict.suspects or "simulated" in verdict.training or is_loaded_by_byzflow:
+        return False
+    names = {finding.participant for finding in verdict.findings if finding.kind in UNDECIDED}
+    names -= {entry.participant for entry in verdict.entries if entry.has_cause(PAUSE)}
+    return len(names) > 1
 
 
 def _withdraw_accusations(rounds: Sequence[Round], wrong_loss: int) -> list[Round]:

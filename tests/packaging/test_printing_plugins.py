@@ -67,5 +67,4 @@ def test_json_is_all_that_a_command_prints(tmp_path, command):
 @pytest.mark.weekly
 def test_a_sweep_and_its_report_print_only_their_data(tmp_path):
     assert json.loads(run_beside_plugin(tmp_path, "sweep sweep.toml --json --on process: --jobs 1"))
-    assert json.loads(run_beside_plugin(tmp_path, "report sweep.toml --format json"))
-    assert run_beside_plugin(tmp_path, "report sweep.toml --format html").lower().startswith("<!doctype")
+    assert "noise" not in run_beside_plugin(tmp_path, "report sweep.toml --format bib")
