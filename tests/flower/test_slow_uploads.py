@@ -1,0 +1,151 @@
+"""A reply whose arrays are still arriving holds up neither a step with `grace`, nor the end of the run."""
+
+import json
+import socket
+import socketserver
+import threading
+from contextlib import ExitStack, closing, suppress
+from importlib.metadata import version
+
+import pytest
+
+from examples.flower_deployment import deploy
+from tests.flower_home import CAN_FIND_PROCESSES, stop_processes_with_env
+
+FLOWER_VERSION = tuple(map(int, version("flwr").split(".")[:2]))
+GRACE_S = 10
+MODEL_BYTES = 4_000_000
+UPLOAD_BYTES_PER_S = 8_000
+PYPROJECT = """
+[project]
+name = "uploads"
+version = "1.0.0"
+[tool.flwr.app]
+publisher = "byzflow"
+[tool.flwr.app.components]
+serverapp = "server:app"
+clientapp = "client:app"
+[tool.flwr.app.config]
+folder = ""
+"""
+CLIENT = """
+import numpy as np
+from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+
+app = ClientApp()
+
+@app.train()
+def train(message, context):
+    (weights,) = message.content["arrays"].to_numpy_ndarrays()
+    arrays = ArrayRecord([weights + np.random.default_rng(context.node_id).normal(1, 0.1, weights.shape)])
+    return Message(RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 10})}), reply_to=message)
+
+@app.evaluate()
+def evaluate(message, context):
+    return Message(RecordDict({"metrics": MetricRecord({"num-examples": 10})}), reply_to=message)
+"""
+SERVER = f"""
+import json, pathlib, threading, time
+import numpy as np
+from flwr.app import ArrayRecord
+from flwr.serverapp import ServerApp
+from flwr.serverapp.strategy import FedAvg
+from byzflow_flower import Robust
+
+app = ServerApp()
+waits = []
+
+def record_wait(replies):
+    waits.append([len(replies), time.time() - max(reply.metadata.created_at for reply in replies)])
+
+class Timed(Robust):
+    def aggregate_train(self, number, replies):
+        record_wait(replies)
+        return super().aggregate_train(number, replies)
+
+    def aggregate_evaluate(self, number, replies):
+        record_wait(replies)
+        return super().aggregate_evaluate(number, replies)
+
+@app.main()
+def main(grid, context):
+    before = set(threading.enumerate())
+    strategy = Timed(FedAvg(min_available_nodes=7), grace={GRACE_S})
+    seen = []
+    strategy.start(
+        grid, ArrayRecord([np.zeros({MODEL_BYTES} // 8)]), 2,
+        evaluate_fn=lambda *_: seen.append([time.time(), len(set(threading.enumerate()) - before)]),
+    )
+    left = [thread.name for thread in set(threading.enumerate()) - before]
+    result = dict(waits=waits, left=left, threads=seen[-1][1], ending=time.time() - seen[-1][0])
+    pathlib.Path(context.run_config["folder"], "result.json").write_text(json.dumps(result))
+"""
+
+
+class ThrottlingProxy(socketserver.ThreadingTCPServer):
+    """Forwards connections to a port of this machine. What a connection sends beyond its first bytes goes slowly."""
+
+    def __init__(self, port):
+        super().__init__(("127.0.0.1", 0), None)
+        self.port = port
+        self.is_uploading = threading.Event()
+        self.is_closed = threading.Event()
+        threading.Thread(target=self.serve_forever).start()
+
+    def finish_request(self, client, address):
+        with suppress(OSError), socket.create_connection(("127.0.0.1", self.port)) as server:
+            download = threading.Thread(target=self.forward, args=(server, client, False))
+            download.start()
+            self.forward(client, server, True)
+            download.join()
+
+    def forward(self, source, target, is_slow):
+        with suppress(OSError):
+            while not self.is_closed.is_set() and (data := source.recv(UPLOAD_BYTES_PER_S if is_slow else 1 << 20)):
+                target.sendall(data)
+                if is_slow and len(data) == UPLOAD_BYTES_PER_S:  # other requests are shorter
+                    self.is_uploading.set()
+                    self.is_closed.wait(1)
+        with suppress(OSError):
+            target.shutdown(socket.SHUT_RDWR)
+
+    def close(self):
+        self.is_closed.set()
+        self.shutdown()
+        self.server_close()
+
+
+@pytest.mark.weekly
+@pytest.mark.slow
+@pytest.mark.skipif(not CAN_FIND_PROCESSES, reason="looks in /proc for what is left running")
+@pytest.mark.skipif(FLOWER_VERSION < (1, 41), reason="it uses the commands of flwr 1.41")
+def test_a_superlink_with_a_throttled_and_a_killed_node(tmp_path):
+    app = tmp_path / "source"
+    app.mkdir()
+    for name, text in {"pyproject.toml": PYPROJECT, "client.py": CLIENT, "server.py": SERVER}.items():
+        (app / name).write_text(text)
+    run = deploy.Deployment(tmp_path)
+    (tmp_path / "flwr").mkdir()
+    (tmp_path / "flwr/config.toml").write_text(f'[superlink.tls]\naddress = "127.0.0.1:{run.port}"\ninsecure = true\n')
+    with ExitStack() as stack:
+        proxies = {name: stack.enter_context(closing(ThrottlingProxy(run.port))) for name in ("slow", "killed")}
+        stack.callback(stop_processes_with_env, f"FLWR_HOME={tmp_path / 'flwr'}")
+        stack.callback(run.end)
+        run.start("superlink", f"flower-superlink --insecure --host 127.0.0.1 --port {run.port}")
+        run.wait(lambda: deploy.answers(run.port), "the SuperLink listens", "superlink", 600)
+        for name, own_port in zip([*proxies, *"abcde"], deploy.free_ports(7), strict=True):
+            port = proxies[name].server_address[1] if name in proxies else run.port
+            run.start(name, f"flower-supernode --insecure --superlink 127.0.0.1:{port} --port {own_port}")
+        run.wait(lambda: run.online() == 7, "all SuperNodes are online", "superlink", 600)
+        stream = run.start("run", f"flwr run source tls --stream --run-config \"folder='{tmp_path}'\"")
+        run.wait(proxies["killed"].is_uploading.is_set, "a node uploads", "run", 600)
+        run.kill("killed")
+        stream.wait(900)
+        assert run.status() == "finished:completed", (tmp_path / "run.log").read_text()
+        assert proxies["slow"].is_uploading.is_set()
+    result = json.loads((tmp_path / "result.json").read_text())
+    assert [count for count, _ in result["waits"]] == [5] * 4
+    assert max(seconds for _, seconds in result["waits"]) < 2 * GRACE_S
+    assert result["threads"] > 0  # an upload was still arriving in the last round
+    assert result["left"] == []
