@@ -191,18 +191,20 @@ def judge_updates(
 
     A sender that has trained before may pause: its zero update is noted, and compared with nothing.
 
-    `before` is not changed. The result is empty for fewer than three senders, or if most updates are zero.
+    `before` is not changed. Nothing is compared for fewer than three senders, or if most updates are zero.
     """
     is_zero = ~sample.any(axis=1)
-    if len(senders) < MIN_SENDERS or 2 * is_zero.sum() > len(senders):
+    if len(senders) < MIN_SENDERS or is_zero.all():
         return {}
     if paused := [node for node in compress(senders, is_zero) if _has_trained(before.get(node, {}))]:
-        is_active = [node not in paused for node in senders]
+        notes = {node: _note_pause(before[node], node in trusted) for node in paused}
+        if 2 * is_zero.sum() > len(senders):  # the few others may all be faulty
+            return notes
+        is_active = [node not in notes for node in senders]
         columns = senders, sizes, losses, checksums, models
         senders, sizes, losses, checksums, models = (list(compress(column, is_active)) for column in columns)
         claims = sizes, losses, exclusions, checksums, trusted, validation, ratings, models
-        active = judge_updates(sample[is_active], senders, before, *claims)
-        return {node: _note_pause(before[node], node in trusted) for node in paused} | active
+        return notes | judge_updates(sample[is_active], senders, before, *claims)
     common = before.get(ALL_SENDERS, {})
     states = [NEW_SENDER | before.get(node, {}) for node in senders]  # version 0.3 stored fewer keys
     comparison = compare_updates(sample, common.get("progress"), [not state["is_suspect"] for state in states])
