@@ -41,9 +41,16 @@ class LateReplies:
         self._seconds: dict[tuple[int, str], deque[float]] = {}  # by node and step; 0 for a reply in time
         self._last_late: dict[int, float] = {}
 
-    def add_late_reply(self, node: int, step: str, seconds: float, now: float) -> None:
-        self._seconds.setdefault((node, step), deque(maxlen=RECENT_ROUNDS)).append(seconds)
+    def add_late_reply(self, node: int, step: str, sent: float, free: float, now: float) -> float:
+        """Return the seconds of the client's work. It was `free` once it had answered its earlier messages.
+
+        A SuperNode begins a message then, but a simulated node begins at once. The last reply's time tells which holds.
+        """
+        recent = self._seconds.setdefault((node, step), deque(maxlen=RECENT_ROUNDS))
+        last = recent[-1] if recent else 0.0
+        recent.append(min(now - free, now - sent, key=lambda seconds: abs(seconds - last)))
         self._last_late[node] = now
+        return recent[-1]
 
     def add_timely_replies(self, step: str, nodes: Collection[int]) -> None:
         """Forget each client that now answers in time more often than not."""

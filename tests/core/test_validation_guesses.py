@@ -234,3 +234,19 @@ def test_first_weights_that_overflow_are_no_sign_of_interacting_rows():
     nn.init.ones_(model.weight)
     batches = list(zip((1000 * X.abs()).split(20), X[:, :1].abs().split(20), strict=True))
     assert "50 samples" in repr(ValidationLoss(model, batches, nn.PoissonNLLLoss(), max_samples=50))
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("max_samples", [120, 240, 1000])
+def test_a_loss_that_balances_each_batch_gets_mixed_batches_from_a_sorted_loader(max_samples):
+    def balance_classes(outputs, labels):
+        losses = cross_entropy(outputs, labels, reduction="none")
+        return torch.stack([losses[labels == label].mean() for label in labels.unique()]).mean()
+
+    labels = (torch.arange(240) >= 208).long()
+    batches = list(zip((torch.randn(240, 1) + labels[:, None]).split(32), labels.split(32), strict=True))
+    best = {"weight": torch.tensor([[0.0], [1.0]]), "bias": torch.tensor([0.0, -0.5])}
+    blind = {"weight": torch.zeros(2, 1), "bias": torch.tensor([0.0, -2.0])}
+    for _ in range(5):
+        loss = ValidationLoss(nn.Linear(1, 2), batches, balance_classes, max_samples=max_samples)
+        assert loss(best) < loss(blind)

@@ -6,10 +6,16 @@ import socketserver
 import threading
 from contextlib import ExitStack, closing, suppress
 from importlib.metadata import version
+from unittest import mock
 
 import pytest
+from flwr.serverapp.strategy import FedAvg
 
+from benchmarks.accuracy.clock_grid import ClockGrid
+from byzflow_flower import Robust
+from byzflow_flower.robust import downloads
 from examples.flower_deployment import deploy
+from tests.flower.timed_runs import TIMEOUT_S, count_updates, make_clock_grid, run_on_clock
 from tests.flower_home import CAN_FIND_PROCESSES, stop_processes_with_env
 
 FLOWER_VERSION = tuple(map(int, version("flwr").split(".")[:2]))
@@ -81,6 +87,101 @@ def main(grid, context):
     result = dict(waits=waits, left=left, threads=seen[-1][1], ending=time.time() - seen[-1][0])
     pathlib.Path(context.run_config["folder"], "result.json").write_text(json.dumps(result))
 """
+
+
+class UploadingGrid(ClockGrid):
+    """As with a SuperLink, a pull that lists a reply of nodes 10 or 11 blocks until the upload has ended."""
+
+    def __init__(self, *args):
+        super().__init__(*args)
+        self.is_uploaded = threading.Event()
+        self.uploads = []
+
+    def share_clock(self):
+        stack = ExitStack()
+        stack.enter_context(super().share_clock())
+        stack.enter_context(mock.patch.multiple(downloads, PATIENCE_S=0.005, CANCEL_TIMEOUT_S=0))
+        return stack
+
+    def sleep(self, seconds):
+        """Only an upload lets the clock run on, however slow this machine is."""
+        while self.uploads.count(True) < sum(thread.name == "byzflow pull" for thread in threading.enumerate()):
+            self.is_uploaded.wait(0.001)
+        super().sleep(4 * seconds)
+
+    def pull_messages(self, message_ids):
+        replies = super().pull_messages(message_ids)
+        if any(reply.metadata.src_node_id < 12 for reply in replies):
+            self.uploads.append(True)
+            self.is_uploaded.wait()
+            self.uploads.pop()
+        return replies
+
+
+@pytest.fixture
+def join_pulls():
+    yield
+    for thread in threading.enumerate():
+        if thread.name == "byzflow pull":
+            thread.join()
+
+
+@pytest.mark.medium
+@pytest.mark.usefixtures("join_pulls")
+def test_steps_and_the_run_end_during_an_upload():
+    strategy = Robust(FedAvg(), grace=4)
+    grid = make_clock_grid(count=10, kind=UploadingGrid)
+    try:
+        run_on_clock(strategy, grid, 2)
+        assert len(grid.uploads) == 2
+    finally:
+        grid.is_uploaded.set()
+    assert grid.now < TIMEOUT_S
+    assert count_updates(strategy) == [8, 8]
+
+
+@pytest.mark.medium
+@pytest.mark.usefixtures("join_pulls")
+def test_a_late_upload_of_a_hung_node_blocks_no_later_step():
+    strategy = Robust(FedAvg())
+    grid = make_clock_grid({10: 2.2 * TIMEOUT_S}, kind=UploadingGrid)
+    grid._free_at = dict.fromkeys([10, 12, 13, 14, 15], 0.0)
+    try:
+        run_on_clock(strategy, grid, 5)
+        assert len(grid.uploads) == 1
+    finally:
+        grid.is_uploaded.set()
+    assert count_updates(strategy) == [4] * 5
+
+
+@pytest.mark.medium
+def test_an_error_of_a_pull_reaches_the_app():
+    grid = make_clock_grid(answer=lambda message: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        run_on_clock(Robust(FedAvg(), grace=4), grid)
+
+
+@pytest.mark.medium
+@pytest.mark.skipif(FLOWER_VERSION < (1, 41), reason="it uses the modules of flwr 1.41")
+def test_closing_ends_the_threads_in_which_flower_waits_for_arrays():
+    from flwr.supercore.inflatable.inflatable_utils import ObjectUnavailableError
+    from flwr.superlink.grid import http_grid
+
+    def pull_object(object_id):
+        is_waiting.set()
+        raise ObjectUnavailableError(object_id)
+
+    def pull_messages(ids):
+        return http_grid.pull_objects(object_ids=["a", "b", "c"], pull_object_fn=pull_object)
+
+    is_waiting = threading.Event()
+    before = set(threading.enumerate())
+    pulls = downloads.Downloads()
+    with mock.patch.object(downloads, "CANCEL_TIMEOUT_S", 600):
+        assert pulls.pull_replies(pull_messages, [["1"], ["2"]]) == []
+        is_waiting.wait()
+        assert pulls.close() == ["1", "2"]
+    assert set(threading.enumerate()) <= before
 
 
 class ThrottlingProxy(socketserver.ThreadingTCPServer):

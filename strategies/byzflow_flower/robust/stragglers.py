@@ -40,13 +40,13 @@ TIMEOUT_SHARE = 0.99  # Flower measures its timeout on another clock
 
 @dataclass
 class Request:
-    """An unanswered message. Its node `began` it at that time or later, and it was still `pending` at the other."""
+    """An unanswered message."""
 
     node: int
     step: str
     sent: float
-    began: float
-    pending: float
+    free: float  # until then, its node worked on earlier messages
+    pending: float  # when it was last known to have no reply
 
 
 @dataclass
@@ -168,7 +168,7 @@ class Stragglers:
         for message in step.messages:
             node = message.metadata.dst_node_id
             if node in missing and message.metadata.message_id:
-                request = Request(node, step.name, step.started, began=step.started, pending=now)
+                request = Request(node, step.name, step.started, free=step.started, pending=now)
                 self.requests.setdefault(message.metadata.message_id, request)
         self._count_timeouts(step, missing)
 
@@ -208,7 +208,7 @@ class Stragglers:
             ids = [message.metadata.message_id for message in messages]
         for message_id, message in zip(ids, messages, strict=True):
             if message_id:
-                self.requests[message_id] = Request(message.metadata.dst_node_id, step, sent, began=sent, pending=sent)
+                self.requests[message_id] = Request(message.metadata.dst_node_id, step, sent, free=sent, pending=sent)
         return ids
 
     def pull_replies(self, nodes: Collection[int] | None = None, awaited_ids: Collection[str] = ()) -> list[Message]:
@@ -312,13 +312,13 @@ class Stragglers:
     def _record_late_reply(self, request: Request, reply: Message) -> None:
         if reply.metadata.src_node_id != request.node:  # the SuperLink has sent its own error
             return
-        for later in self.requests.values():  # a SuperNode works on one message at a time
+        for later in self.requests.values():
             if later.node == request.node and later.sent > request.sent:
-                later.began = max(later.began, request.pending)
+                later.free = max(later.free, request.pending)
         if not reply.has_error():
-            now = time.monotonic()
-            self.times.add_late_reply(request.node, request.step, now - request.began)
-            self.times.late.add_late_reply(request.node, request.step, now - request.began, now)
+            node, step = request.node, request.step
+            seconds = self.times.late.add_late_reply(node, step, request.sent, request.free, time.monotonic())
+            self.times.add_late_reply(node, step, seconds)
         self._record_answer(request.node, request.step, request.sent)
 
     def _record_answer(self, node: int, step: str, sent: float) -> None:
