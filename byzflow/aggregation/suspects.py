@@ -193,15 +193,15 @@ def judge_updates(
 
     `before` is not changed. Nothing is compared for fewer than three senders, or if most updates are zero.
     """
-    is_zero = ~sample.any(axis=1)
-    if len(senders) < MIN_SENDERS or is_zero.all():
+    is_zero: list[bool] = np.logical_not(sample.any(axis=1)).tolist()
+    if len(senders) < MIN_SENDERS or all(is_zero):
         return {}
     if paused := [node for node in compress(senders, is_zero) if _has_trained(before.get(node, {}))]:
         notes = {node: _note_pause(before[node], node in trusted) for node in paused}
-        if 2 * is_zero.sum() > len(senders):  # the few others may all be faulty
+        if 2 * sum(is_zero) > len(senders):  # the few others may all be faulty
             return notes
         is_active = [node not in notes for node in senders]
-        columns = senders, sizes, losses, checksums, models
+        columns: tuple[Sequence[Any], ...] = senders, sizes, losses, checksums, models
         senders, sizes, losses, checksums, models = (list(compress(column, is_active)) for column in columns)
         claims = sizes, losses, exclusions, checksums, trusted, validation, ratings, models
         return notes | judge_updates(sample[is_active], senders, before, *claims)
