@@ -64,6 +64,12 @@ def is_sorted_by_class(batches: list[Any]) -> bool:
     return 1 < len(list(groupby(classes))) == len(set(classes)) < len(classes)
 
 
+def splits_classes(batches: list[Any]) -> bool:
+    """Return whether a class is in several batches. A sampler of metric learning keeps each within one."""
+    counts = [len(set(join_classes([batch]))) for batch in batches]
+    return sum(counts) > len(set(join_classes(batches)))
+
+
 def count_samples(batch: Any, is_time_first: bool = False) -> int:
     """Return the number of samples in a batch. Raises ArgumentError if it has no tensor."""
     first = next((tensor for tensor in list_tensors(batch) if tensor.ndim), None)

@@ -35,6 +35,7 @@ from byzflow.aggregation.validation_batches import (
     pool_rows,
     shuffle_rows,
     split_rows,
+    splits_classes,
     take_rows,
 )
 from byzflow.aggregation.validation_trial import TRIAL_ROWS, Rows, Trial
@@ -70,7 +71,7 @@ class SampleReader:
         are_rows_samples = (self._has_own_batches or bool(classes)) and all(map(has_rows, batches))
         if self.rows == Rows.INDEPENDENT or (self.rows == Rows.RANDOM and are_rows_samples):
             self.may_shuffle = self._may_mix or self._may_shuffle_anyway(batches)
-        may_mix = self._may_mix or is_sorted_by_class(batches)  # unlike the clients' batches
+        may_mix = self._may_mix or (is_sorted_by_class(batches) and splits_classes(batches))
         may_regroup = self.rows == Rows.INDEPENDENT and are_rows_samples and may_mix
         if may_regroup and len(batches) > 1 and self._trial.is_mean(batches[0]):
             self.joins_outputs = _have_equal_targets(batches) and self._trial.can_join_outputs(batches)

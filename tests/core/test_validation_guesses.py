@@ -250,3 +250,15 @@ def test_a_loss_that_balances_each_batch_gets_mixed_batches_from_a_sorted_loader
     for _ in range(5):
         loss = ValidationLoss(nn.Linear(1, 2), batches, balance_classes, max_samples=max_samples)
         assert loss(best) < loss(blind)
+
+
+def test_the_batches_of_metric_learning_keep_their_positive_pairs():
+    def compute_hardest_triplets(outputs, labels):
+        distances = torch.cdist(outputs, outputs)
+        is_same = labels[:, None] == labels
+        return ((distances * is_same).amax(1) - (distances + 1e6 * is_same).amin(1) + 1).relu().mean()
+
+    batches = list(zip(X.split(20), (torch.arange(120) // 2).split(20), strict=True))
+    model = nn.Linear(4, 3)
+    loss = ValidationLoss(model, batches, compute_hardest_triplets)
+    assert loss(model.state_dict()) == run_loop(model, batches, compute_hardest_triplets)
