@@ -146,7 +146,7 @@ def describe_stragglers(rounds: Sequence[Round]) -> dict[str, str]:
     basis = rounds[-1].basis
     names = {node: name for round in rounds for name, node in round.node_ids.items()}
     late = {node: times for node, times in basis.get("late", {}).items() if len(times) == 2}
-    hung = [node for node in _list_hung_nodes(rounds) if node not in late]
+    hung = {node: detail for node, detail in _find_hung_nodes(rounds).items() if node not in late}
     absences = Counter(name for round in rounds for name in round.missing)
 
     def describe_absence(node: str, detail: str = "") -> str:
@@ -162,7 +162,7 @@ def describe_stragglers(rounds: Sequence[Round]) -> dict[str, str]:
             f"Replies came too late from {join_names(sites, MAX_NAMES)}. Next: timeout={need:.0f} includes them."
         )
     if hung:
-        sites = [describe_absence(node) for node in hung]
+        sites = [describe_absence(node, detail) for node, detail in hung.items()]
         texts["hung sites"] = f"Rounds stopped waiting for {join_names(sites, MAX_NAMES)}. {HUNG_REMEDY}"
     if delays := basis.get("delays"):
         nodes = join_names((name_node(node, names.get(node)) for node in delays), MAX_NAMES)
@@ -183,14 +183,15 @@ def describe_stragglers(rounds: Sequence[Round]) -> dict[str, str]:
     return texts
 
 
-def _list_hung_nodes(rounds: Sequence[Round]) -> list[str]:
-    """Return the nodes for which a round has asked, but not waited."""
-    nodes = []
+def _find_hung_nodes(rounds: Sequence[Round]) -> dict[str, str]:
+    """Return the nodes for which a step did not wait, each with a note if they hung in evaluation."""
+    nodes: dict[str, str] = {}
     for round in rounds:
+        nodes |= dict.fromkeys(round.basis.get("hung_in_evaluation", ()), "the evaluations lack it")
         if hung := round.basis.get("hung"):
             missing = set(map(round.get_node_id, round.missing))
-            nodes += [node for node in hung if node in missing]
-    return list(dict.fromkeys(nodes))
+            nodes |= {node: "" for node in hung if node in missing and node not in nodes}
+    return nodes
 
 
 def find_late_sites(rounds: Sequence[Round]) -> set[str]:

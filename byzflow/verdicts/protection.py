@@ -59,7 +59,8 @@ class Basis(TypedDict, total=False):
     late: dict[str, list[float]]
     """For each client that keeps answering after the timeout: the `timeout` that it needs, and its usual seconds."""
     hung: list[str]
-    """The clients for which this round's training did not wait, because of `hung_timeouts`."""
+    hung_in_evaluation: list[str]
+    """The clients for which this round's training, or the last evaluation, did not wait because of `hung_timeouts`."""
 
 
 def describe_excess(basis: Basis, suspects: int, participants: int) -> str:

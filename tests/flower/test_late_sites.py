@@ -4,6 +4,8 @@ import copy
 import math
 import pickle
 import re
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -15,7 +17,15 @@ from byzflow import make_verdict
 from byzflow.errors import ArgumentError, SpecError
 from byzflow_flower import Robust, legacy
 from tests.flower.logs import list_warnings
-from tests.flower.timed_runs import ROUND_S, TIMEOUT_S, USUAL_S, OwnLoop, count_updates, make_clock_grid, run_on_clock
+from tests.flower.timed_runs import (
+    ROUND_S,
+    TIMEOUT_S,
+    USUAL_S,
+    OuterWrapper,
+    count_updates,
+    make_clock_grid,
+    run_on_clock,
+)
 
 pytestmark = pytest.mark.medium
 
@@ -84,6 +94,7 @@ def test_a_node_that_hangs_in_one_kind_of_step_costs_two_timeouts(hung_step, gra
     grid = make_clock_grid(dict.fromkeys([10, 11, 12], choose_seconds), 10, kind=ParallelGrid)
     run_on_clock(strategy, grid, 8)
     assert 2 * TIMEOUT_S < grid.now <= 2 * TIMEOUT_S + 8 * ROUND_S
+    assert "node 10" in make_verdict(strategy).training["hung sites"]
     assert count_updates(strategy) == [7 if hung_step == "train" else 10] * 8
     assert len(strategy.evaluate_audit[-1].rejected) == (3 if hung_step == "evaluate" else 0)
     assert sum((node, step) == (10, hung_step) for _, node, step in grid.sent) <= 2 + grid.now / TIMEOUT_S - 1
@@ -124,17 +135,38 @@ def test_a_late_site_that_falls_silent_is_hung():
     assert "node 10" in verdict.training["hung sites"]
 
 
-def test_an_app_keeps_the_late_replies_that_it_collects_itself():
-    class CollectingLoop(OwnLoop):
-        def exchange(self, grid, messages, timeout):
-            replies = grid.send_and_receive(messages, timeout=timeout)
-            collected.extend(grid.pull_messages(owed))
-            owed.extend(message.metadata.message_id for message in messages)
-            return replies
+@pytest.mark.parametrize("wrap", [lambda strategy: strategy, OuterWrapper])
+def test_an_app_keeps_the_late_replies_that_it_collects_itself(wrap):
+    class Collecting(FedAvg):
+        def configure_train(self, number, arrays, config, grid):
+            collected.extend(grid.pull_messages([message.metadata.message_id for message in sent]))
+            messages = super().configure_train(number, arrays, config, grid)
+            sent.extend(messages)
+            return messages
 
-    owed, collected = [], []
-    run_on_clock(Robust(CollectingLoop()), make_clock_grid({10: lambda step, now: 20 if now else 130}), 3)
-    assert len(collected) == 1
+    sent, collected = [], []
+    strategy = Robust(Collecting(), hung_timeouts=2 if wrap is not OuterWrapper else None)
+    grid = make_clock_grid({10: 110})
+    run_on_clock(wrap(strategy), grid)
+    assert len(collected) == 5
+    assert "pull_messages" not in vars(grid)
+    assert ("late sites" in make_verdict(strategy).training) == (wrap is not OuterWrapper)
+
+
+@pytest.mark.parametrize("grace", [None, 4])
+def test_a_grid_that_is_bound_to_its_thread_still_works(grace, caplog):
+    class LoggingGrid(ClockGrid):
+        def pull_messages(self, message_ids):
+            database.execute("select 1")
+            return super().pull_messages(message_ids)
+
+    strategy = Robust(FedAvg(), grace=grace)
+    grid = make_clock_grid({10: math.inf}, kind=LoggingGrid)
+    with closing(sqlite3.connect(":memory:")) as database:
+        run_on_clock(strategy, grid, 4)
+    assert grid.now < 3 * TIMEOUT_S
+    assert count_updates(strategy) == [4] * 4
+    assert sum("another thread" in line for line in list_warnings(caplog)) == 1
 
 
 @pytest.mark.parametrize("version", ["0.12.0", "0.13.0"])

@@ -8,13 +8,16 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from contextvars import copy_context
 from dataclasses import dataclass, field
+from logging import getLogger
 from typing import Any
 
 from flwr.app import Message
 
 from byzflow_flower.internals import wrap_object_pulls
-from byzflow_flower.robust.waiting import POLL_SECONDS
+from byzflow_flower.robust.metric_functions import is_from_flower
+from byzflow_flower.robust.waiting import POLL_SECONDS, SIMULATION_SECONDS, choose_patience
 
+logger = getLogger("flwr")  # Flower's own
 Pull = Callable[[list[str]], Iterable[Message]]
 PATIENCE_S: float | None = 0.25  # after it, pulls go on in the background
 CANCEL_TIMEOUT_S = 2.0
@@ -41,7 +44,9 @@ class _Download:
 class Downloads:
     """The pulls of one grid. A grid hands out each reply once, so no id is in two of them."""
 
-    def __init__(self) -> None:
+    def __init__(self, grid: Any = None) -> None:
+        self._uses_threads = choose_patience(grid) != SIMULATION_SECONDS  # it has no uploads
+        self._may_need_own_thread = grid is not None and not is_from_flower(type(grid))
         self._downloads: list[_Download] = []
         self._threads: list[threading.Thread] = []
         self._changed = threading.Condition()
@@ -52,16 +57,19 @@ class Downloads:
         pulled = {message_id for download in self._downloads for message_id in download.ids}
         new_groups = ([message_id for message_id in group if message_id not in pulled] for group in groups)
         queue = deque(_Download(ids) for ids in new_groups if ids)
-        self._downloads += queue
-        self._run_queue(pull, queue)
-        done = {download for download in self._downloads if download.is_done}
-        for download in self._downloads:
-            if download in done and download.error is not None and not download.is_cancelled:
-                self._downloads.remove(download)
-                raise download.error
-        replies = [reply for download in self._downloads if download in done for reply in download.replies]
-        self._downloads = [download for download in self._downloads if download not in done]
-        return replies
+        replies: list[Message] = []
+        if self._uses_threads:
+            self._downloads += queue
+            self._run_queue(pull, queue)
+        elif queue:
+            replies += pull([message_id for download in queue for message_id in download.ids])
+        done = [download for download in self._downloads if download.is_done]
+        for download in done:
+            if download.error is not None and not download.is_cancelled:
+                self._handle_error(pull, download, download.error)
+        finished = set(done)
+        self._downloads = [download for download in self._downloads if download not in finished]
+        return replies + [reply for download in done for reply in download.replies]
 
     def cancel_others(self, ids: Collection[str]) -> None:
         for download in self._downloads:
@@ -77,6 +85,17 @@ class Downloads:
         self._downloads = []
         self._threads = []
         return ids
+
+    def _handle_error(self, pull: Pull, download: _Download, error: BaseException) -> None:
+        """Repeat the pull on this thread, to which an app's grid may be bound, as by a database connection."""
+        download.error = None
+        if not self._may_need_own_thread:
+            raise error
+        download.replies = list(pull(download.ids))
+        if self._uses_threads:
+            self._uses_threads = False
+            text = "the grid's pull_messages failed on another thread (%.200r), so a slow upload can hold up a step"
+            logger.warning(text, error)
 
     def _run_queue(self, pull: Pull, queue: deque[_Download]) -> None:
         """Begin all pulls. The threads double while they are blocked, so that many slow uploads cost few waits."""
@@ -107,6 +126,8 @@ class Downloads:
                 download.error = error
             with self._changed:
                 download.is_done = True
+                while download.error is not None and queue:  # further calls might lose their replies too
+                    queue.pop().is_done = True
 
 
 def _pull_objects(pull_objects: Callable[..., Any], *args: Any, **options: Any) -> Any:

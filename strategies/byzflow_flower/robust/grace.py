@@ -29,6 +29,8 @@ from byzflow_flower.robust.waiting import POLL_SECONDS
 from byzflow_flower.robust.wrapping import is_older_api
 
 logger = getLogger("flwr")  # Flower's own
+MAX_PULLS_PER_S = 20
+MAX_POLL_S = 3  # as in Flower's own loop
 NEEDS_LOOP = "grace needs Robust's own start, and a loop that passes each step to grid.send_and_receive: remove grace"
 
 
@@ -125,7 +127,7 @@ class Grace:
         pause_start, pause_end = self._pauses.get(step.name, (0.0, 0.0))
         quorum_s = None
         while True:
-            arrived = stragglers.pull_replies(awaited_ids=step.pushed_ids)
+            arrived = stragglers.pull_replies(set(stragglers.requests), step.pushed_ids)
             stragglers.record_replies(step, arrived)
             replies += arrived
             usable |= {reply.metadata.src_node_id for reply in arrived if is_usable(step.name, reply)}
@@ -145,7 +147,8 @@ class Grace:
             is_waiting = not step.pushed_ids.isdisjoint(stragglers.requests)
             if seconds >= end or not (unsent or is_waiting):
                 break
-            time.sleep(POLL_SECONDS)
+            pause = len(stragglers.requests) / MAX_PULLS_PER_S  # each node has its own call
+            time.sleep(min(max(pause, POLL_SECONDS), MAX_POLL_S))
             seconds = time.monotonic() - started
         if quorum_s is not None:
             usual_s = median(step.arrivals.values()) - (started - step.started)

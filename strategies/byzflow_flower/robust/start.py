@@ -44,6 +44,7 @@ def run_rounds(robust: Robust, run: RobustRun, call: StartCall, flower_loop: Cal
     prepare_loop = partial(_prepare_flower_loop, robust, run, knows_rounds=rounds is not None)
     earlier_rounds = len(run.trail.training)
     with log_verdict_after(run.trail), call.share_timeout(), closing(run):
+        run.stragglers.watches_run = True
         for argument in (*call.args, *call.kwargs.values()):  # a strategy's own loop may have another name for it
             if argument is grid or isinstance(argument, Grid):
                 _attach_grace(robust, run, argument)

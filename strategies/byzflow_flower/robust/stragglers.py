@@ -47,6 +47,7 @@ class Request:
     sent: float
     free: float  # until then, its node worked on earlier messages
     pending: float  # when it was last known to have no reply
+    is_own: bool = True  # False if the app has sent it, and may still pull its reply
 
 
 @dataclass
@@ -123,19 +124,24 @@ class Stragglers:
         self._timeouts = self._make_counts()
         self._last_heard: dict[tuple[int, str], float] = {}  # by node and step
         self._watch = ExitStack()
+        self.watches_run = False  # also between its steps, until `close`
+        self._is_app_collecting = False  # late replies
+        self._collected_ids: set[str] = set()
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Stragglers, (self.hung_timeouts,)  # a grid cannot be copied
 
     def begin_step(self, name: str, messages: list[Message], grid: Any, members: Collection[int]) -> list[Message]:
         """Return the messages for which a step waits. Only `members` can be hung."""
-        self._stop_watching()
+        self._end_step()
         if not messages or is_local_grid(grid):
             return messages
+        self._watch.close()
         if grid is not self._grid:
-            self.close()
+            self._downloads.close()
             self._grid = grid
-            self._downloads = Downloads()
+            self._downloads = Downloads(grid)
+            self._is_app_collecting = False
             self.requests.clear()
             self._timeouts = self._make_counts()
         hung = self._probe_hung_nodes(name, messages, members)
@@ -143,14 +149,16 @@ class Stragglers:
         self._hung[name] = hung
         awaited = [message for message in messages if message.metadata.dst_node_id not in hung]
         self.step = Step(name, awaited, time.monotonic())
-        intercept_method(grid, "pull_messages", partial(self._watch_pull, self.step), self._watch)
+        intercept_method(grid, "pull_messages", self._watch_pull, self._watch)
         return list(awaited)
 
     def finish_step(self, step: Step, replies: Sequence[Message]) -> None:
         """Record who has held the step up, and who was silent until its timeout."""
-        self._stop_watching()
+        self._end_step()
         self.record_replies(step, replies)
         for reply in replies:  # a loop may pass late ones
+            if reply.metadata.reply_to_message_id in self._collected_ids:
+                continue
             request = self.requests.pop(reply.metadata.reply_to_message_id, None)
             self._record_answer(reply.metadata.src_node_id, request.step if request else step.name, -math.inf)
         missing = step.list_missing()
@@ -168,13 +176,14 @@ class Stragglers:
         for message in step.messages:
             node = message.metadata.dst_node_id
             if node in missing and message.metadata.message_id:
-                request = Request(node, step.name, step.started, free=step.started, pending=now)
+                request = Request(node, step.name, step.started, free=step.started, pending=now, is_own=False)
                 self.requests.setdefault(message.metadata.message_id, request)
         self._count_timeouts(step, missing)
 
     def close(self) -> None:
         """Stop watching the grid, and give up the replies that are still arriving."""
-        self._stop_watching()
+        self.watches_run = False
+        self._end_step()
         for message_id in self._downloads.close():
             self.requests.pop(message_id, None)
 
@@ -185,6 +194,8 @@ class Stragglers:
             basis["late"] = late
         if self._hung["train"]:
             basis["hung"] = [str(node) for node in sorted(self._hung["train"])]
+        if nodes := sorted(filter(self._timeouts["evaluate"].is_hung, self._hung["evaluate"])):
+            basis["hung_in_evaluation"] = list(map(str, nodes))
         return basis
 
     def find_hung_nodes(self) -> set[int]:
@@ -211,11 +222,11 @@ class Stragglers:
                 self.requests[message_id] = Request(message.metadata.dst_node_id, step, sent, free=sent, pending=sent)
         return ids
 
-    def pull_replies(self, nodes: Collection[int] | None = None, awaited_ids: Collection[str] = ()) -> list[Message]:
-        """Return the new replies to `awaited_ids`. Others are late, and only show that their nodes are alive."""
+    def pull_replies(self, ids: Collection[str], awaited_ids: Collection[str] = ()) -> list[Message]:
+        """Pull `ids`, and return the replies to `awaited_ids`. Others are late, and show that their nodes are alive."""
         ids_by_node: dict[int, list[str]] = {}
         for message_id, request in self.requests.items():
-            if nodes is None or request.node in nodes:
+            if message_id in ids:
                 ids_by_node.setdefault(request.node, []).append(message_id)
         polled = time.monotonic()
         self._downloads.cancel_others(self.requests)
@@ -226,7 +237,7 @@ class Stragglers:
                 self.requests.pop(message_id, None)
                 if message_id not in awaited_ids:
                     self._record_late_reply(request, by_id[message_id])
-            elif request.node in ids_by_node:
+            elif message_id in ids:
                 request.pending = polled
         return [reply for message_id, reply in by_id.items() if message_id in awaited_ids]
 
@@ -235,7 +246,8 @@ class Stragglers:
         senders = set()
         for reply in replies:
             message_id = reply.metadata.reply_to_message_id
-            if message_id in step.pushed_ids or message_id not in self.requests:
+            is_late = message_id in self.requests or message_id in self._collected_ids
+            if message_id in step.pushed_ids or not is_late:
                 senders.add(reply.metadata.src_node_id)
         seconds = time.monotonic() - step.started
         if senders:
@@ -252,9 +264,10 @@ class Stragglers:
     def _make_counts(self) -> dict[str, TimeoutCounts]:
         return {step: TimeoutCounts(self.hung_timeouts or math.inf) for step in (ANY_STEP, *STEPS)}
 
-    def _stop_watching(self) -> None:
-        self._watch.close()
+    def _end_step(self) -> None:
         self.step = None
+        if not self.watches_run:
+            self._watch.close()
 
     def _is_hung(self, node: int, step: str) -> bool:
         return self._timeouts[ANY_STEP].is_hung(node) or self._timeouts[step].is_hung(node)
@@ -275,13 +288,26 @@ class Stragglers:
                 logger.warning(HUNG_WARNING, step, kind, self.format_nodes(hung), self.hung_timeouts, self.timeout)
 
     def _pull_late_replies(self) -> None:
-        """Look for the replies of nodes that keep missing steps. An app may collect the other late replies itself."""
-        minimum = min(HUNG_TIMEOUTS, self.hung_timeouts or math.inf)
-        nodes = self.times.late.list_nodes()
-        for timeouts in self._timeouts.values():
-            nodes.update(node for node, count in timeouts.counts.items() if count >= minimum)
-        if nodes:
-            self.pull_replies(nodes)
+        """Pull the replies of nodes that keep missing steps. A grid hands out each once, so the app has precedence."""
+        overall = self._timeouts[ANY_STEP]
+        nodes = {node for node, count in overall.counts.items() if count >= overall.limit}
+        if self.watches_run and not self._is_app_collecting:
+            nodes |= self.times.late.list_nodes()
+            for timeouts in self._timeouts.values():
+                nodes.update(node for node, count in timeouts.counts.items() if count >= HUNG_TIMEOUTS)
+        if ids := {key for key, request in self.requests.items() if request.is_own or request.node in nodes}:
+            self.pull_replies(ids)
+
+    def _record_collected_replies(self, arguments: Iterable[Any], replies: Iterable[Message]) -> None:
+        """Record the late replies that the app has pulled, and that it asks for them."""
+        for ids in arguments:
+            if isinstance(ids, Collection) and not self.requests.keys().isdisjoint(ids):
+                self._is_app_collecting = True
+        for reply in replies:
+            if request := self.requests.pop(reply.metadata.reply_to_message_id, None):
+                self._is_app_collecting = True
+                self._collected_ids.add(reply.metadata.reply_to_message_id)
+                self._record_late_reply(request, reply)
 
     def _probe_hung_nodes(self, step: str, messages: Sequence[Message], members: Collection[int]) -> set[int]:
         """Return the hung nodes, and send each its message once per timeout. In an outage, none counts as hung."""
@@ -300,9 +326,13 @@ class Stragglers:
         unreached = {message.metadata.dst_node_id for message in messages} - self.find_busy_nodes(step)
         return hung - unreached
 
-    def _watch_pull(self, step: Step, pull: Callable[..., Iterable[Message]], *args: Any, **kwargs: Any) -> Any:
+    def _watch_pull(self, pull: Callable[..., Iterable[Message]], *args: Any, **kwargs: Any) -> Any:
         """Return what the grid pulls. In the older API, each client's thread calls this."""
+        step = self.step
         replies = list(pull(*args, **kwargs))
+        self._record_collected_replies([*args, *kwargs.values()], replies)
+        if step is None or step.has_grace:  # `grace` pulls all its replies itself
+            return replies
         if self.requests and not overrides_sending(self._grid):
             with suppress(Exception):  # the next step logs it
                 self._pull_late_replies()
