@@ -196,10 +196,12 @@ def judge_updates(
     is_zero: list[bool] = np.logical_not(sample.any(axis=1)).tolist()
     if len(senders) < MIN_SENDERS or all(is_zero):
         return {}
-    if paused := [node for node in compress(senders, is_zero) if _has_trained(before.get(node, {}))]:
-        notes = {node: _note_pause(before[node], node in trusted) for node in paused}
-        if 2 * sum(is_zero) > len(senders):  # the few others may all be faulty
-            return notes
+    paused = [node for node in compress(senders, is_zero) if _has_trained(before.get(node, {}))]
+    notes = {node: _note_pause(before[node], node in trusted) for node in paused}
+    if 2 * sum(is_zero) > len(senders):  # the few others may all be faulty
+        trained = compress(senders, np.logical_not(is_zero))
+        return notes | {node: NEW_SENDER | before.get(node, {}) | {"has trained": True} for node in trained}
+    if notes:
         is_active = [node not in notes for node in senders]
         columns: tuple[Sequence[Any], ...] = senders, sizes, losses, checksums, models
         senders, sizes, losses, checksums, models = (list(compress(column, is_active)) for column in columns)
@@ -268,10 +270,16 @@ def _note_pause(before: Mapping[str, Any], is_trusted: bool) -> changes.SenderSt
     """Return a sender's state after a zero update, which neither adds to its score nor lowers it."""
     state = {**NEW_SENDER, **before, "note": "", "note source": Source.ZERO.value}
     state["rounds"] += 1
+    state["zero rounds"] = state.get("zero rounds", 0) + 1
+    zeros = f"it sent a zero update in {state['zero rounds']} of its {state['rounds']} rounds"
     if is_trusted:
-        state |= {"score": 0.0, "is_suspect": False}
-    elif not state["is_suspect"]:
-        state["note"] = PAUSED
+        return state | {"score": 0.0, "is_suspect": False}
+    if state["is_suspect"]:
+        return state
+    if state["longest"] > EXTREME_RATIO:
+        state["note"] = f"{zeros}, and one with {state['longest']:.3g} times the median norm"
+    else:
+        state["note"] = f"{zeros}, {PAUSED}"
     return state
 
 

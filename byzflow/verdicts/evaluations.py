@@ -29,6 +29,7 @@ MIN_LOSS_RATIO = 3.0
 OUTLIER_LOSS_RATIO = 300.0
 # Of the run's rounds. With sampling, few clients have evaluated the very last model.
 MAX_AGE_SHARE = 0.25
+MIN_SCORE_GAIN = 0.02
 
 
 class Evaluation(NamedTuple):
@@ -58,6 +59,21 @@ class Evaluation(NamedTuple):
             if _is_low_score(*scores, examples):
                 return f"{name} {value:.3g} (median {median:.3g})"
         return ""
+
+    def is_outdated(self, final: Evaluation) -> bool:
+        """Return whether it is from the start of the run, or else old and of a model with clearly worse medians."""
+        if final.round - self.round <= max(1, MAX_AGE_SHARE * final.round):
+            return False
+        if self.round <= MAX_AGE_SHARE * final.round:  # a model may learn rare classes long after the median's
+            return True
+        for name in self.medians.keys() & final.medians.keys():
+            old, new = self.medians[name], final.medians[name]
+            if LOSS_NAME.search(name):
+                if new < old and is_notable(new, old):
+                    return True
+            elif SCORE_NAME.search(name) and new - old > MIN_SCORE_GAIN * (100 if new > 1 else 1):
+                return True
+        return False
 
     def is_far_worse(self, first_medians: Mapping[str, float]) -> bool:
         """Judge by the accuracy, or else by AUC and loss. A loss must also exceed that of the first evaluation."""
@@ -107,9 +123,10 @@ def collect_last_evaluations(rounds: Sequence[Round]) -> dict[str, Evaluation]:
 def _collect_recent_evaluations(rounds: Sequence[Round]) -> dict[str, Evaluation]:
     """Return the last evaluations without those of an early model, as from a site that has left or has a new id."""
     evaluations = collect_last_evaluations(rounds)
-    latest = max((last.round for last in evaluations.values()), default=0)
-    max_age = max(1, MAX_AGE_SHARE * latest)
-    return {name: last for name, last in evaluations.items() if latest - last.round <= max_age}
+    if not evaluations:
+        return {}
+    final = max(evaluations.values(), key=lambda last: last.round)
+    return {name: last for name, last in evaluations.items() if not last.is_outdated(final)}
 
 
 def describe_metric_gaps(rounds: Sequence[Round]) -> str:

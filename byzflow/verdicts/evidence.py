@@ -33,7 +33,7 @@ WEAK = 0.3  # it makes a sender unusual, but never suspect
 FILTERED = "dropped its update, which may be poisoned or come from unusual data"
 PREVALENCE = "prevalence"  # in place of a source, if it explains an opposed direction
 DISAGREES = "its updates disagree with the others"
-PAUSED = "it returns the weights that it got, as with local early stopping, or if its training has stopped"
+PAUSED = "as with local early stopping, or if its training has stopped"
 SENTENCES = {
     Source.STALE: "it repeats its previous reply, as with a stale model",
     Source.LOSS_JUMP: "its reported loss has jumped, as after a change of its labels or units",

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 from byzflow.verdicts import costs
 from byzflow.verdicts.evaluations import collect_last_evaluations, describe_poor_evaluations
-from byzflow.verdicts.evidence import DISAGREES, PAUSED
+from byzflow.verdicts.evidence import DISAGREES, PAUSED, Source
 from byzflow.verdicts.pace import find_late_sites
 from byzflow.verdicts.participants import (
     FAILED,
@@ -74,6 +74,8 @@ def judge_participants(
         use = claims = summary = ""
         if compared:
             strongest = accusations[name][0] if gravest == SUSPECT else next(filter(None, texts.values()), "")
+            if gravest == LOW_SHARE and rounds[-1].sources.get(name) == Source.ZERO:
+                strongest = texts.get(UNUSUAL, strongest)
             summary = join_sentences(usage.summarize(len(rounds), low_shares.get(name)), strongest, caveat)
             start = usage.describe_exclusion() if name in spans else ""
             use = join_texts(", ", usage.describe(low_shares.get(name)), start, spans.get(name))
@@ -101,10 +103,12 @@ def _collect_evidence(
     unusual = dict(rounds[-1].unusual)
     for name, usage in usages.items():
         is_unreported = usage.is_often(usage.excluded) and name not in unusual and name not in low_shares
-        if is_unreported or (usage.is_excluded and name in unusual):
+        if name in unusual and rounds[-1].sources.get(name) == Source.ZERO:
+            unusual[name] = join_texts("; ", usage.exclusion if usage.is_excluded else "", unusual[name])
+        elif is_unreported or (usage.is_excluded and name in unusual):
             unusual[name] = usage.exclusion
         elif usage.is_often(usage.unusual) and name not in unusual:  # evidence fades once a damaged model has settled
-            unusual[name] = f"in {usage.unusual} earlier rounds, {usage.fact}"
+            unusual[name] = usage.fact if PAUSED in usage.fact else f"in {usage.unusual} earlier rounds, {usage.fact}"
         elif usage.explained >= MIN_COMPARED_ROUNDS and name not in unusual and name not in low_shares:
             unusual[name] = f"in {usage.explained} earlier rounds, {DISAGREES}"
         elif usage.is_often(usage.dropped) and name not in low_shares:

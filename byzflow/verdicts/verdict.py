@@ -257,7 +257,9 @@ def _format_entries(entries: Sequence[Entry], max_lines: int) -> list[str]:
 def _choose_advice(findings: Sequence[Finding], entries: Sequence[Entry], last: Round) -> str:
     """Return the next step for the gravest finding."""
     explained = costs.find_large_sites(last) & last.find_large_norms() if last.examples else set()
-    explained |= {entry.participant for entry in entries if entry.has_cause(PAUSE)}
+    if paused := {entry.participant for entry in entries if entry.has_cause(PAUSE)}:
+        explained |= paused  # their zeros also move the aggregator's weights
+        explained |= {entry.participant for entry in entries if entry.kind == LOW_SHARE and not entry.reason}
     kinds = {item.kind for item in findings if item.kind not in UNDECIDED or item.participant not in explained}
     kinds |= {cause for cause in (FILTER, PAUSE) if any(entry.has_cause(cause) for entry in entries)}
     return next((f"Next: {step}." for kind, step in NEXT_STEPS.items() if kind in kinds), "")

@@ -1,6 +1,7 @@
 """The verdict on healthy sites that pause, have left, or share a mistake, also from the files of earlier releases."""
 
 import pickle
+import re
 from pathlib import Path
 
 import numpy as np
@@ -38,7 +39,7 @@ def test_zero_updates_after_training_are_only_unusual(aggregator, is_training):
     assert explained == {f"node {site}" for site in range(8) if not all(is_training(site, k) for k in range(20))}
     assert "protection" not in verdict.training
     assert "received model" not in str(verdict)
-    assert ("labels" in verdict.advice) == (len(verdict.entries) > len(explained))
+    assert "labels" not in verdict.advice
 
 
 @pytest.mark.medium
@@ -56,11 +57,28 @@ def test_a_pause_hides_neither_a_site_that_never_trains_nor_an_attacker():
     assert "from round 3 to" not in findings["node 2"].evidence
 
 
-@pytest.mark.parametrize(("last_round", "is_named"), [(1, False), (14, False), (15, True), (20, True)])
-def test_only_a_recent_score_shows_that_a_site_is_served_badly(last_round, is_named):
-    medians = {"examples": 200, "accuracy": 0.9, "dice": 0.9}
+@pytest.mark.medium
+def test_the_entry_counts_the_zeros_and_keeps_an_extreme_update():
+    def scale(site, number):
+        return {0: -100 * (number == 0), 1: number < 19}.get(site, 1)
+
+    lines = {entry.participant: entry.format_line() for entry in train(byzflow.RobustServer(f=2), scale).entries}
+    assert re.search("19 of its 20 .*times the median norm", lines["node 0"])
+    assert re.search("1 of its 20 .*early stopping", lines["node 1"])
+
+
+@pytest.mark.medium
+def test_training_counts_also_in_a_round_in_which_most_sites_pause():
+    assert not train(byzflow.RobustServer(f=1), lambda site, number: (site == 0) == (number == 0)).suspects
+
+
+@pytest.mark.parametrize(
+    ("last_round", "gain", "is_named"), [(1, 0, False), (14, 0.01, False), (15, 0.01, True), (8, 0, True)]
+)
+def test_a_score_of_an_early_and_worse_model_shows_no_site_served_badly(last_round, gain, is_named):
     rounds = []
     for number in range(1, 21):
+        medians = {"examples": 200, "accuracy": 0.7 + gain * number, "dice": 0.9}
         scores = dict.fromkeys("bcd", medians)
         if number <= last_round:
             scores["a"] = {"examples": 200, "accuracy": 0.2, "dice": 0.2}
