@@ -37,6 +37,7 @@ from byzflow.verdicts.evidence import (
     is_credible,
     read_old_source,
 )
+from byzflow.verdicts.participants import format_rounds
 from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS
 
 STATE_KEY = "node evidence"  # no extra of an operator has a space
@@ -271,7 +272,7 @@ def _note_pause(before: Mapping[str, Any], is_trusted: bool) -> changes.SenderSt
     state = {**NEW_SENDER, **before, "note": "", "note source": Source.ZERO.value}
     state["rounds"] += 1
     state["zero rounds"] = state.get("zero rounds", 0) + 1
-    zeros = f"it sent a zero update in {state['zero rounds']} of its {state['rounds']} rounds"
+    zeros = f"it sent a zero update in {format_rounds(state['zero rounds'])}"
     if is_trusted:
         return state | {"score": 0.0, "is_suspect": False}
     if state["is_suspect"]:

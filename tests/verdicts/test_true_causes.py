@@ -63,8 +63,8 @@ def test_the_entry_counts_the_zeros_and_keeps_an_extreme_update():
         return {0: -100 * (number == 0), 1: number < 19}.get(site, 1)
 
     lines = {entry.participant: entry.format_line() for entry in train(byzflow.RobustServer(f=2), scale).entries}
-    assert re.search("19 of its 20 .*times the median norm", lines["node 0"])
-    assert re.search("1 of its 20 .*early stopping", lines["node 1"])
+    assert re.search("in 19 rounds.*times the median norm", lines["node 0"])
+    assert re.search("in 1 round,.*early stopping", lines["node 1"])
 
 
 @pytest.mark.medium
