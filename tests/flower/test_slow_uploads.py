@@ -77,7 +77,7 @@ class Timed(Robust):
 @app.main()
 def main(grid, context):
     before = set(threading.enumerate())
-    strategy = Timed(FedAvg(min_available_nodes=7), grace={GRACE_S})
+    strategy = Timed(FedAvg(), grace={GRACE_S})
     seen = []
     strategy.start(
         grid, ArrayRecord([np.zeros({MODEL_BYTES} // 8)]), 2,
