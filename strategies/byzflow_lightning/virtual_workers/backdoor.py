@@ -60,7 +60,7 @@ class Trigger:
             self._warn_of_no_measure(module)
             return
         value = float(batch[0].max()) if self._max_value == -math.inf else self._max_value
-        x, targets = self._attack.aim(*batch, value)
+        x, targets = self._attack.aim(batch[0], batch[1], value)
         scores = None
         with suppress(NotImplementedError, TypeError):  # the module has no `forward`, or one with other arguments
             scores = module(x if len(x) else batch[0])
