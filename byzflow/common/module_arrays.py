@@ -40,7 +40,20 @@ def is_plain_tensor(array: object) -> TypeGuard[Tensor]:
 
 
 def get_saved_buffers(module: nn.Module, prefix: str = "") -> dict[str, Tensor]:
-    """Return the buffers that a model's file holds. They are no copies."""
-    saved = set(map(strip_wrappers, module.state_dict()))  # some wrappers hide their prefix there
-    buffers = [(name, buffer) for name, buffer in module.named_buffers() if not nn.parameter.is_lazy(buffer)]
-    return {prefix + name: buffer.data for name, buffer in buffers if strip_wrappers(name) in saved and buffer.numel()}
+    """Return the buffers that a model's file holds, under their names or others. They are no copies."""
+    state_dict = module.state_dict()
+    names = set(map(strip_wrappers, state_dict))  # some wrappers hide their prefix there
+    places = set(map(locate_array, state_dict.values())) - {None}
+    saved = {}
+    for name, buffer in module.named_buffers():
+        is_saved = strip_wrappers(name) in names or locate_array(buffer) in places
+        if is_saved and not nn.parameter.is_lazy(buffer) and buffer.numel():
+            saved[prefix + name] = buffer.data
+    return saved
+
+
+def locate_array(array: object) -> tuple[int, torch.Size] | None:
+    """Return the address and shape, by which an array is known under any name; None if it has no memory."""
+    if nn.parameter.is_lazy(array) or not is_plain_tensor(array) or not array.data_ptr():
+        return None
+    return array.data_ptr(), array.shape

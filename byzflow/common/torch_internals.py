@@ -26,6 +26,7 @@ MODEL_NAMES = (
     PrivateNames("torch:_C", "_storage_Use_Count"),
     PrivateNames("torch:UntypedStorage", "_cdata"),
     PrivateNames("torch.nn:Module", "_buffers _forward_hooks _forward_pre_hooks _metadata _modules _parameters"),
+    PrivateNames("torch.nn:Module", "_non_persistent_buffers_set"),
     PrivateNames("torch.nn.modules.dropout", "_DropoutNd"),
     PrivateNames("torch.amp:GradScaler", "_growth_tracker _scale _step_supports_amp_scaling"),
     PrivateNames("torch.cuda", "_lazy_seed_tracker", is_optional=True),
@@ -117,6 +118,11 @@ def get_own_buffers(module: nn.Module) -> Mapping[str, Tensor | None]:
 def get_children(module: nn.Module) -> Mapping[str, nn.Module | None]:
     """Return the children by name. `named_children` would skip one that stands twice."""
     return module._modules
+
+
+def list_unpersistent_buffers(module: nn.Module) -> list[Tensor | None]:
+    """Return the buffers of all submodules that were registered with `persistent=False`."""
+    return [part._buffers.get(name) for part in module.modules() for name in part._non_persistent_buffers_set]
 
 
 def iter_buffer_tables(modules: list[nn.Module]) -> Iterator[Any]:

@@ -9,6 +9,8 @@ import torch
 from torch import Tensor
 
 from byzflow.aggregation.participation import resolve_aggregator
+from byzflow.common.numerics import is_finite
+from byzflow.peers.common_numbers import compute_median_numbers, find_majority
 from byzflow.peers.module_state import State
 from byzflow.peers.vector_aggregator import is_valid_vector
 
@@ -20,8 +22,21 @@ def find_run_progress(claimed_rounds: Iterable[int], f: int) -> int:
 
 
 def compute_median_state(states: Sequence[State], own: State, f: int) -> State:
-    parameters = compute_median_model([state.parameters for state in states], own.parameters, f)
-    return State(parameters, compute_median_buffer(own.buffers, [state.buffers for state in states], f))
+    models = [state.parameters for state in states if is_finite(state.parameters)]
+    models += [own.parameters] * (2 * f + 1 - len(models))
+    common, has_majority = find_majority(models)
+    parameters = common.where(has_majority, compute_median_model(models, own.parameters, f))
+    return State(parameters, *compute_median_buffers(states, own, f))
+
+
+def compute_median_buffers(states: Sequence[State], last: State, f: int) -> tuple[Tensor, Tensor]:
+    """Return the two vectors of buffers. The NaN and Inf of a failed training never count, even if most peers fail."""
+    claims = []
+    for state in states:
+        has_failed = not is_finite(state.buffers) and not is_finite(state.parameters)
+        claims.append(state.buffers.where(state.buffers.isfinite(), last.buffers) if has_failed else state.buffers)
+    integers = compute_median_numbers(last.integers, [state.integers for state in states], f)
+    return compute_median_numbers(last.buffers, claims, f), integers
 
 
 def compute_median_model(models: Iterable[Any], own: Tensor, f: int) -> Tensor:

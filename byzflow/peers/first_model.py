@@ -11,7 +11,8 @@ from torch import Tensor
 from byzflow.aggregation.model_arrays import is_statistic
 from byzflow.common.numerics import is_finite
 from byzflow.peers.catch_up import compute_median_state
-from byzflow.peers.module_state import ModuleState, State, split_vector
+from byzflow.peers.common_numbers import find_majority
+from byzflow.peers.module_state import ModuleState, State, view_bits
 from byzflow.peers.module_warnings import format_names
 
 log = getLogger("byzflow")
@@ -31,36 +32,39 @@ def choose_first_state(
     layers = [model.split_with_sizes(sizes) for model in (median.parameters, *models)]
     for part, *arrays in zip(*layers, strict=True):
         factor = torch.stack([array.norm() for array in arrays]).median() / part.norm()
+        # Signs may differ between peers, and must stay signs, as in the diagonal of torch's `orthogonal`.
+        magnitudes, is_common = find_majority([array.abs() for array in arrays])
+        signed = magnitudes.copysign(part)
         if factor.isfinite():
             part *= factor
+        part.copy_(signed.where(is_common, part))
     if first_buffers == "whole":
-        claims = [state.buffers for state in states] + [own.buffers] * (2 * f + 1 - len(states))
-        _copy_whole_buffers(module, claims, median.buffers, f)
+        _copy_whole_buffers(module, states + [own] * (2 * f + 1 - len(states)), median, f)
     return median
 
 
-def _copy_whole_buffers(module: ModuleState, claims: list[Tensor], median: Tensor, f: int) -> None:
-    """Replace each median but those of statistics, since that of permutations, masks or orthogonal matrices is none.
+def _copy_whole_buffers(module: ModuleState, claims: list[State], median: State, f: int) -> None:
+    """Replace the medians of permutations, masks and random matrices, which are none of these.
 
     A buffer on which most peers agree wins, and similar ones keep their median. All others come from one peer, because
     they may belong together. It is the one whose sorted values are nearest to the median ones, so a faulty peer can
     choose only among usual values. The f peers that are farthest from the median itself cannot be chosen.
     """
-    peers = [split_vector(claim, module.buffer_shapes) for claim in claims]
-    distances = torch.zeros(len(peers), dtype=median.dtype, device=median.device)
+    peers = [module.split_buffers(claim) for claim in claims]
+    class_weights = module.find_class_weights()
+    distances = median.buffers.new_zeros(len(peers))
     offsets = torch.zeros_like(distances)
     contested = {}
     are_all_random = True
-    for name, result in split_vector(median, module.buffer_shapes).items():
-        if is_statistic(name) or name.endswith("num_batches_tracked"):
+    for name, result in module.split_buffers(median).items():
+        if is_statistic(name) or name.endswith("num_batches_tracked") or name in class_weights:
             continue
-        rows = torch.stack([peer[name].flatten() for peer in peers])
+        agreeing = sum(torch.equal(view_bits(peer[name]), view_bits(result)) for peer in peers)
+        if 2 * agreeing > len(peers):
+            continue
+        rows = torch.stack([peer[name].flatten() for peer in peers]).double()
         rows.nan_to_num_(NON_FINITE_STAND_IN, NON_FINITE_STAND_IN, -NON_FINITE_STAND_IN)
         centre = rows.median(0).values
-        agreeing = (rows == centre).all(1).nonzero()
-        if 2 * len(agreeing) > len(peers):
-            result.copy_(peers[int(agreeing[0])][name])
-            continue
         ordered = rows.sort(1).values
         usual = ordered.median(0).values
         is_mask = len(usual) > 2 and bool(torch.isin(usual, usual[[0, -1]]).all())
@@ -77,7 +81,7 @@ def _copy_whole_buffers(module: ModuleState, claims: list[Tensor], median: Tenso
         return
     distances[offsets > offsets.sort().values[-1 - f]] = torch.inf
     # Each peer lists the claims in another order, so their bytes break a tie.
-    source = min(range(len(peers)), key=lambda peer: (float(distances[peer]), claims[peer].numpy().tobytes()))
+    source = min(range(len(peers)), key=lambda peer: (float(distances[peer]), _list_bytes(claims[peer])))
     for name, result in contested.items():
         result.copy_(peers[source][name])
     if not are_all_random:
@@ -86,6 +90,10 @@ def _copy_whole_buffers(module: ModuleState, claims: list[Tensor], median: Tenso
             "faulty. First seed the random ones equally. If others come from each site's data, list them in local=, "
             'or pass first_buffers="median" at all peers'
         )
+
+
+def _list_bytes(state: State) -> list[bytes]:
+    return [vector.numpy().tobytes() for vector in (state.buffers, state.integers)]
 
 
 def _are_similar(rows: Tensor, usual: Tensor) -> bool:

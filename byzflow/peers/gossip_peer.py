@@ -159,8 +159,6 @@ class GossipPeer:
         peer = self._make_peer()
         clips_large_peers = self._f > 0 and self._options.sizes is None and is_auto_alone(self._options.aggregator)
         is_gossip_rule = self._mixer.operator.starts_from_own
-        if not is_gossip_rule:
-            self._warnings.check_nan_buffers()
         self._log = PeerLog(self._file, advises_sizes=clips_large_peers, checks_mixing=is_gossip_rule)
         self.finished = False
         self._thread = _NetworkThread(peer)
@@ -220,6 +218,7 @@ class GossipPeer:
             log.warning("round %d: %s: %s", received.round + 1, problem, remedy)
         else:
             self._warnings.check_round(received, self._index, self._f)
+            self._warnings.check_discarded(self._mixer.discarded_shares)
         report = thread.call(thread.peer.end_mix(received, mixed, report))
         self._log.add_round(received, report | {"seconds": time.perf_counter() - began})
 
@@ -246,9 +245,9 @@ class GossipPeer:
         terms: dict[str, Any] = {"the peer list": peer_list, "f": self._f} | self._mixer.terms | self._module.describe()
         if self._first_buffers != "whole":
             terms["first_buffers"] = self._first_buffers
-        numbers = len(state.parameters) + len(state.buffers)
+        numbers = sum(map(len, state))
         contract = ModuleContract(
-            "GossipPeer", "", numbers, state.parameters.dtype, terms, name_hashes=self._module.hash_names()
+            "GossipPeer", "", numbers, state.parameters.dtype, terms, len(state), name_hashes=self._module.hash_names()
         )
         return LoopPeer(
             self._index, self._addresses, contract, state, f=self._f, timeout=self._timeout, keys=self._keys

@@ -281,14 +281,15 @@ class LoopPeer(LinkedNode):
         return reasons
 
     def _send_offer(self, receivers: Collection[NodeId], offer: _Offer, round: int) -> None:
-        self.network.post(tuple(receivers), offer.type, offer.state and list(offer.state), round)
+        self.network.post(tuple(receivers), offer.type, offer.state and offer.state.list_vectors(), round)
 
     def _check_state(self, contract: Contract, value: Any) -> str | None:
         match value:
             case None:
                 return None
-            case [Tensor(), Tensor()]:
-                if [(part.shape, part.dtype) for part in value] == [(part.shape, part.dtype) for part in self.state]:
+            case [Tensor(), Tensor()] | [Tensor(), Tensor(), Tensor()]:
+                own = self.state.list_vectors()
+                if [(part.shape, part.dtype) for part in value] == [(part.shape, part.dtype) for part in own]:
                     return None
         return "not the arrays of this model"
 

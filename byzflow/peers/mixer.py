@@ -8,6 +8,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from torch import Tensor
+
+from byzflow.aggregation.model_arrays import is_statistic
 from byzflow.aggregation.participation import count_required_participants, resolve_aggregator
 from byzflow.aggregation.round_runner import RoundRunner
 from byzflow.aggregation.server_loss import SERVER_LOSS
@@ -17,7 +20,8 @@ from byzflow.common.numerics import is_finite
 from byzflow.errors import ArgumentError, ByzflowError, RowsError, SpecError
 from byzflow.operators import Operator, takes_round_start
 from byzflow.peers.absences import Absences
-from byzflow.peers.catch_up import compute_median_buffer
+from byzflow.peers.catch_up import compute_median_buffers
+from byzflow.peers.common_numbers import restore_equal, restore_unchanged
 from byzflow.peers.module_state import ModuleState, State, compute_hash
 from byzflow.peers.network.messages import Heard, NodeId
 from byzflow.peers.vector_aggregator import NORM_ALLOWANCES, VectorAggregator
@@ -103,7 +107,65 @@ def _check_options(options: MixOptions, count: int) -> None:
         raise ArgumentError(f"validation_loss must be a ValidationLoss, or a function of a state dict, got {kind}")
 
 
-class GossipMixer:
+class _Mixer:
+    """Completes the result of a rule with the numbers on which the peers agree."""
+
+    operator: Operator
+    f: int
+    discarded_shares: Mapping[str, float] = {}
+    """For each matrix that the peers train, the part of this peer's last update that too few others have shared."""
+    _options: MixOptions
+
+    def mix(self, module: ModuleState, received: Received) -> tuple[State, Report]:
+        medians = _compute_buffers(module, received, self.f)
+        mixed, report = self._apply_rule(module, received, medians)
+        if mixed is not received.start:
+            self._restore_common(module, received, mixed, {*report.get("excluded", ()), *report.get("rejected", ())})
+        return mixed, report
+
+    def _apply_rule(self, module: ModuleState, received: Received, medians: State) -> tuple[State, Report]:
+        """Return `received.start`, or a state that may be changed. `medians` has the median of each buffer."""
+        raise NotImplementedError
+
+    def _restore_common(self, module: ModuleState, received: Received, mixed: State, ignored: set[NodeId]) -> None:
+        """Only a number that none of them has trained is kept against f peers.
+
+        Otherwise f attackers could copy the models of honest peers, and so outvote the training of other ones.
+        """
+        counted = {node: state for node, state in received.trained.items() if node not in ignored}
+        models = {node: module.split_state(state) for node, state in counted.items() if is_finite(state.parameters)}
+        self.discarded_shares = shares = {}
+        if not models:
+            return
+        f = 0 if averages_statistics(self.operator) else self.f
+        may_step = self._options.validation_loss is None and len(models) > f  # a loss may refuse a step of all peers
+        results = module.split_state(mixed)
+        for name, loaded in module.round_state(received.start):
+            if name not in module.layers and isinstance(self, GossipMixer):
+                continue  # a median has kept them
+            arrays = {node: model[name] for node, model in models.items()}
+            if may_step:
+                restore_equal(results[name], list(arrays.values()))
+            is_fragile = "parametrizations" in name.split(".") and name.endswith(".original")  # as of `orthogonal`
+            discarded = restore_unchanged(results[name], loaded, arrays, f, is_fragile=is_fragile)
+            is_matrix = name in module.layers and loaded.ndim > 1
+            if received.receiver in discarded and is_matrix and not results[name].equal(loaded):
+                update = arrays[received.receiver] - loaded
+                shares[name] = float(update[discarded[received.receiver]].norm() / update.norm())
+
+
+def _compute_buffers(module: ModuleState, received: Received, f: int) -> State:
+    """Statistics stay finite, or one bad batch at a healthy peer would let f attackers spoil them for good."""
+    start = received.start
+    medians = State(start.parameters, *compute_median_buffers(list(received.trained.values()), start, f))
+    before = module.split_buffers(start)
+    for name, array in module.split_buffers(medians).items():
+        if is_statistic(name) and not is_finite(array):
+            array.copy_(array.where(array.isfinite(), before[name]))
+    return medians
+
+
+class GossipMixer(_Mixer):
     """Mixes whole models with a rule that starts from the peer's own. The buffers become medians."""
 
     def __init__(self, options: MixOptions, operator: Operator, f: int) -> None:
@@ -118,10 +180,11 @@ class GossipMixer:
         self.operator = operator
         self.f = f
         self.terms = {} if options.is_default else {"the aggregator": str(operator)}
+        self._options = options
         self._aggregator = VectorAggregator(operator, f, "own")
         self._absences = Absences(f)
 
-    def mix(self, module: ModuleState, received: Received) -> tuple[State, Report]:
+    def _apply_rule(self, module: ModuleState, received: Received, medians: State) -> tuple[State, Report]:
         start = received.start
         own = received.trained[received.receiver]
         if not is_finite(own.parameters):
@@ -141,10 +204,10 @@ class GossipMixer:
         aggregator.round_index = received.round
         origin = start.parameters if takes_round_start(self.operator) else None
         outcome = aggregator.aggregate(heard, (received.receiver, own.parameters), weights, start=origin)
-        buffers = compute_median_buffer(start.buffers, [state.buffers for state in received.trained.values()], self.f)
         fields = "weights", "rejected", "problem", "votes", "suspects", "unusual", "excluded"
         report = {name: getattr(outcome, name) for name in fields}
-        return State(own.parameters if outcome.value is None else outcome.value, buffers), report
+        parameters = own.parameters.clone() if outcome.value is None else outcome.value
+        return medians._replace(parameters=parameters), report
 
 
 class _PeerRunner(RoundRunner):
@@ -154,7 +217,7 @@ class _PeerRunner(RoundRunner):
         super()._log(level, _rename_loss(line))
 
 
-class ServerMixer(RobustServer):
+class ServerMixer(_Mixer, RobustServer):
     """Aggregates the changes since the peer's last mix."""
 
     _runner_class = _PeerRunner
@@ -169,18 +232,26 @@ class ServerMixer(RobustServer):
             raise
         self.operator = self._runner.operator
         self.f = f
+        self._options = options
         self.terms = {"the aggregator": self._describe_operator()}
         if sizes is not None:
             self.terms["the sizes' hash"] = compute_hash([float(size) for size in sizes.values()])
 
-    def mix(self, module: ModuleState, received: Received) -> tuple[State, Report]:
+    def _apply_rule(self, module: ModuleState, received: Received, medians: State) -> tuple[State, Report]:
+        """The server subtracts the start, so it must not see a change from or to NaN or Inf. These become medians."""
+        is_finite_number = received.start.buffers.isfinite() & medians.buffers.isfinite()
+        constants = medians.buffers.nan_to_num(0, math.inf, -math.inf)
+
+        def name_arrays(state: State) -> dict[str, Tensor]:
+            return module.name_arrays(state._replace(buffers=state.buffers.where(is_finite_number, constants)))
+
         self._runner.round_index = received.round
         if not averages_statistics(self.operator):
             self._buffer_names = [glob.escape(name) for name in module.buffer_names]
         models: dict[Any, Any] = dict.fromkeys((*received.missing, *received.following))  # so that f stays
-        models |= {node: module.name_arrays(state) for node, state in received.trained.items()}
+        models |= {node: name_arrays(state) for node, state in received.trained.items()}
         try:
-            outcome = self.aggregate(models, start=module.name_arrays(received.start))
+            outcome = self.aggregate(models, start=name_arrays(received.start))
         except RowsError as error:  # no model of the first round can be used
             return received.start, {"problem": _rename_loss(str(error))}
         except ByzflowError as error:
@@ -192,7 +263,8 @@ class ServerMixer(RobustServer):
             report["validation"] = _rename_loss(report["validation"])
         if not received.missing and not outcome.rejected:  # nobody needs to be brought back
             report["basis"] = {name: fact for name, fact in report["basis"].items() if name not in SHORTAGE_FACTS}
-        return module.join_arrays(outcome.value), report
+        mixed = module.join_arrays(outcome.value)
+        return mixed._replace(buffers=mixed.buffers.where(is_finite_number, medians.buffers)), report
 
     def _record_round(self, report: Mapping[str, Any]) -> None:
         self._last_report = report  # the peer completes and logs it

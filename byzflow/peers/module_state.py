@@ -14,16 +14,26 @@ from torch import Tensor, nn
 from byzflow.aggregation.model_arrays import is_statistic
 from byzflow.common.module_arrays import check_array, get_saved_buffers, is_plain_tensor, strip_wrappers
 from byzflow.common.numerics import is_finite
+from byzflow.common.torch_internals import list_unpersistent_buffers
 from byzflow.errors import ArgumentError, ModelError, SpecError
 
 HASH_DIGITS = 8  # a hash only has to reveal a mistake
+BITS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+LOSS_MODULE = nn.CrossEntropyLoss.__module__
 
 
 class State(NamedTuple):
-    """The trainable parameters, and the buffers of the state dict. The buffers are float64, which holds counters."""
+    """The trainable parameters, and the buffers of the state dict."""
 
     parameters: Tensor
     buffers: Tensor
+    """In float64, which also holds masks and BatchNorm's counters."""
+    integers: Tensor = torch.zeros(0, dtype=torch.int64, device="cpu")
+    """The other buffers of integers, in int64."""
+
+    def list_vectors(self) -> list[Tensor]:
+        """Return what travels. Without integers, that is the message of version 0.13."""
+        return list(self) if len(self.integers) else [self.parameters, self.buffers]
 
 
 class NameHashes(NamedTuple):
@@ -50,8 +60,8 @@ class ModuleState:
         parameters, buffers = self.find_arrays()
         local_names = self._find_local().keys()
         for name, array in _iterate_arrays(module):
-            if name not in local_names and (name in buffers or array.requires_grad or nn.parameter.is_lazy(array)):
-                check_array("parameter" if isinstance(array, nn.Parameter) else "buffer", name, array)
+            if name not in local_names and (name in parameters or name in buffers or nn.parameter.is_lazy(array)):
+                _check_shared(name, array)
         trained = {name: array for name, array in parameters.items() if array.requires_grad}
         if not trained:
             remedy = "unfreeze those that peers mix, and keep them out of local"
@@ -60,7 +70,9 @@ class ModuleState:
         self.dtypes = {name: array.dtype for name, array in trained.items()}
         self.buffer_shapes = _list_shapes(buffers)
         self.float_buffers = {name for name, array in buffers.items() if array.is_floating_point()}
-        self._buffer_dtypes = [_widen_dtype(array.dtype) for array in buffers.values()]
+        self._buffer_dtypes = {name: array.dtype for name, array in buffers.items()}
+        self._integer_shapes = {name: array.shape for name, array in buffers.items() if _needs_int64(name, array)}
+        self._float_shapes = {name: array.shape for name, array in buffers.items() if name not in self._integer_shapes}
         self._dtype = torch.float64 if torch.float64 in self.dtypes.values() else torch.float32
 
     @property
@@ -75,8 +87,13 @@ class ModuleState:
             frozen.update(_convert_to_bytes(array))
         count = sum(shape.numel() for shape in self.layers.values())
         shapes = [tuple(shape) for shape in (*self.layers.values(), *self.buffer_shapes.values())]
+        architecture = f"{count} trainable, hash {compute_hash(shapes)}"
+        saved_names = set(map(strip_wrappers, self._module.state_dict()))
+        if self._integer_shapes or not saved_names.issuperset(map(strip_wrappers, self.buffer_shapes)):
+            # Earlier versions send such buffers otherwise, and show 40 characters of this value when they refuse it.
+            architecture = f"byzflow 0.14+, {count}, hash {compute_hash([shapes, self._list_integer_places()])}"
         return {
-            "the model's architecture": f"{count} trainable, hash {compute_hash(shapes)}",
+            "the model's architecture": architecture,
             "the precision": str(self._dtype),
             "the frozen parameters' hash": frozen.hexdigest()[:HASH_DIGITS],
         }
@@ -99,12 +116,27 @@ class ModuleState:
     def find_frozen(self) -> dict[str, Tensor]:
         return {name: array for name, array in self.find_arrays()[0].items() if name not in self.layers}
 
+    def find_unsaved(self) -> dict[str, Tensor]:
+        """Return the persistent buffers that the module's own `state_dict` hides."""
+        known = {*self.buffer_shapes, *self._find_local()}
+        unpersistent = set(map(id, list_unpersistent_buffers(self._module)))
+        buffers = self._module.named_buffers()
+        return {name: array for name, array in buffers if name not in known and id(array) not in unpersistent}
+
+    def find_class_weights(self) -> set[str]:
+        """Return the buffers of torch's losses, whose median is a valid value."""
+        names = set()
+        for path, part in self._module.named_modules():
+            if any(kind.__module__ == LOSS_MODULE for kind in type(part).__mro__):
+                names |= {f"{path}.weight", f"{path}.pos_weight"}
+        return names
+
     @torch.inference_mode()
     def repair_local(self) -> list[str]:
         """Give each local array with NaN its last finite values, since no mix replaces it. Return their names."""
         repaired = []
         for name, array in self._find_local().items():
-            if nn.parameter.is_lazy(array) or not is_plain_tensor(array) or array.is_complex():
+            if nn.parameter.is_lazy(array) or not is_plain_tensor(array) or array.is_complex() or _is_opaque(array):
                 continue
             last = self._local_copies.get(name)
             if is_finite(array):
@@ -116,26 +148,49 @@ class ModuleState:
 
     @torch.no_grad()
     def read(self) -> State:
-        parameters, buffers = self._list_arrays()
-        return State(_flatten(parameters, self._dtype), _flatten(buffers, torch.float64))
+        return self.join_arrays(self._find_shared())
 
     @torch.inference_mode()  # also writes to a buffer that validation has created
     def load(self, state: State) -> None:
-        for arrays, vector in zip(self._list_arrays(), state, strict=True):
-            for array, part in _pair_parts(arrays, vector):
-                array.copy_(part.to(array.dtype))
+        arrays = self._find_shared()
+        for name, part in split_vector(state.parameters, self.layers).items():
+            arrays[name].copy_(part.to(arrays[name].dtype))
+        for name, part in self.split_buffers(state).items():
+            # A constant may be expanded, which forbids writing, or hold a NaN whose bits a conversion changes.
+            if not torch.equal(view_bits(arrays[name].cpu().to(part.dtype)), view_bits(part)):
+                arrays[name].copy_(part.to(arrays[name].dtype))
+
+    def split_buffers(self, state: State) -> dict[str, Tensor]:
+        """Return views of a state's buffers."""
+        views = split_vector(state.buffers, self._float_shapes) | split_vector(state.integers, self._integer_shapes)
+        return {name: views[name] for name in self.buffer_shapes}
+
+    def split_state(self, state: State) -> dict[str, Tensor]:
+        """Return views of a state's parameters and buffers."""
+        return split_vector(state.parameters, self.layers) | self.split_buffers(state)
+
+    def round_state(self, state: State) -> Iterable[tuple[str, Tensor]]:
+        """Yield the arrays that `read` would return after loading this state."""
+        dtypes = self.dtypes | self._buffer_dtypes
+        for name, array in self.split_state(state).items():
+            yield name, array.to(dtypes[name]).to(array.dtype)
 
     def name_arrays(self, state: State) -> dict[str, Tensor]:
         """Return a state as the part of a state dict that it holds. The parameters are views."""
         arrays = split_vector(state.parameters, self.layers)
-        buffers = split_vector(state.buffers, self.buffer_shapes)
-        for (name, buffer), dtype in zip(buffers.items(), self._buffer_dtypes, strict=True):
-            arrays[name] = buffer.to(dtype)
+        for name, buffer in self.split_buffers(state).items():
+            arrays[name] = buffer.to(_widen_dtype(self._buffer_dtypes[name]))
         return arrays | self._get_named_local()
 
     def join_arrays(self, arrays: Mapping[str, Tensor]) -> State:
-        parameters = _flatten([arrays[name] for name in self.layers], self._dtype)
-        return State(parameters, _flatten([arrays[name] for name in self.buffer_shapes], torch.float64))
+        return State(
+            _flatten([arrays[name] for name in self.layers], self._dtype),
+            _flatten([arrays[name] for name in self._float_shapes], torch.float64),
+            _flatten([arrays[name] for name in self._integer_shapes], torch.int64),
+        )
+
+    def _list_integer_places(self) -> list[bool]:
+        return [name in self._integer_shapes for name in self.buffer_shapes]
 
     def _find_equal_buffers(self) -> dict[str, str]:
         """Map each buffer to the first name, by the alphabet, with its values. Statistics are equal only at first."""
@@ -159,7 +214,7 @@ class ModuleState:
         local = {id(array) for name, array in aliases if any(_is_match(name, pattern) for pattern in self._local)}
         return {name: array for name, array in _iterate_arrays(self._module) if id(array) in local}
 
-    def _list_arrays(self) -> tuple[list[Tensor], list[Tensor]]:
+    def _find_shared(self) -> dict[str, Tensor]:
         parameters, buffers = self.find_arrays()
         parameters = {name: array for name, array in parameters.items() if array.requires_grad or name in self.layers}
         changed = _list_shapes(parameters | buffers).items() ^ (self.layers | self.buffer_shapes).items()
@@ -167,7 +222,7 @@ class ModuleState:
             raise ModelError(
                 f"{min(changed)[0]} was unfrozen, added, removed or resized during gossip: change it before peers join"
             )
-        return [parameters[name] for name in self.layers], [buffers[name] for name in self.buffer_shapes]
+        return parameters | buffers
 
 
 def list_patterns(local: Any) -> tuple[str, ...]:
@@ -182,6 +237,28 @@ def check_patterns(module: nn.Module, local: Sequence[str]) -> None:
         if not any(_is_match(name, pattern) for name in names):
             examples = ", ".join(get_close_matches(pattern, names, cutoff=0))
             raise SpecError(f"local: {pattern!r} matches no parameter or buffer; the nearest names are {examples}")
+
+
+def _check_shared(name: str, array: Tensor) -> None:
+    """A frozen parameter is only hashed, so it may have any dtype that converts."""
+    kind = "parameter" if isinstance(array, nn.Parameter) else "buffer"
+    is_sent = kind == "buffer" or array.requires_grad
+    if is_sent or nn.parameter.is_lazy(array):
+        check_array(kind, name, array)
+    if array.is_meta:
+        raise ModelError(f"{kind} {name} is on the meta device, and has no values: load them before the peer joins")
+    if array.is_quantized or (is_sent and _is_opaque(array)):
+        raise ModelError(f"{kind} {name} is {array.dtype}, which peers cannot mix: convert it, or list it in local=")
+
+
+def _is_opaque(array: Tensor) -> bool:
+    """Return whether torch can hardly compute with an array."""
+    is_float8 = array.is_floating_point() and array.itemsize == 1
+    return array.is_meta or array.is_quantized or is_float8
+
+
+def _needs_int64(name: str, array: Tensor) -> bool:
+    return not (array.is_floating_point() or array.dtype == torch.bool or name.endswith("num_batches_tracked"))
 
 
 def _is_match(name: str, pattern: str) -> bool:
@@ -217,11 +294,18 @@ def _hash_values(array: Tensor) -> str:
     return hashlib.sha256(_flatten([array], torch.float64).numpy().data).hexdigest()
 
 
+def view_bits(array: Tensor) -> Tensor:
+    """Return integers that are equal only for the same bits, so also for NaN, but not for 0.0 and -0.0."""
+    return array.view(BITS[array.itemsize])
+
+
 def _list_shapes(arrays: Mapping[str, Tensor]) -> dict[str, torch.Size]:
     return {name: array.shape for name, array in arrays.items()}
 
 
 def _widen_dtype(dtype: torch.dtype) -> torch.dtype:
+    if dtype in (torch.uint16, torch.uint32, torch.uint64):  # torch cannot add them
+        return torch.int64
     return torch.promote_types(dtype, torch.float32) if dtype.is_floating_point else dtype
 
 

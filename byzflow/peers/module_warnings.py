@@ -11,15 +11,17 @@ from logging import getLogger
 import torch
 from torch import Tensor, nn
 
-from byzflow.common.module_arrays import is_plain_tensor, strip_wrappers
+from byzflow.common.module_arrays import locate_array, strip_wrappers
 from byzflow.peers.mixer import Received
 from byzflow.peers.module_state import ModuleState, split_vector
 from byzflow.peers.network.messages import NodeId
+from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS
 
 log = getLogger("byzflow")
 SAMPLED_NUMBERS = 4096  # of each array, so that a large frozen model costs little
 ROUNDING_ERROR = 1e-6  # relative to an array's largest value; merging and unmerging an adapter leaves less
 MAX_DECAY_RATIO = 0.01  # of the largest change of an array; weight decay alone changes it less
+MAX_DISCARDED_SHARE = 0.05
 NAMED_ARRAYS = 3
 
 
@@ -29,7 +31,9 @@ class ModuleWarnings:
     def __init__(self, model: nn.Module, module: ModuleState) -> None:
         self._module = module
         self._frozen = sample_arrays(module.find_frozen())
+        self._unsaved = sample_arrays(module.find_unsaved())
         self._named: set[str] = set()
+        self._discarded_rounds: dict[str, int] = {}
         wrappers = [part for part in model.modules() if isinstance(part, nn.parallel.DistributedDataParallel)]
         if any(wrapper.process_group.size() > 1 for wrapper in wrappers):
             log.warning(
@@ -49,17 +53,26 @@ class ModuleWarnings:
             "restart. If eval() merges adapters into them, mix in training mode"
         )
         self._warn(changed, problem, self._module.find_arrays()[0])
+        if self._unsaved:
+            problem = "training changes buffers that state_dict omits, or copies to other names ({}), so none is mixed"
+            changed = list_changed(self._unsaved, self._module.find_unsaved())
+            self._warn(changed, problem, [*self._module.layers, *self._module.buffer_shapes, *self._unsaved])
 
-    def check_nan_buffers(self) -> None:
-        parameters, buffers = self._module.find_arrays()
-        names = [name for name, array in buffers.items() if array.isnan().any()]
-        problem = "buffers hold NaN ({}), and this aggregator rejects each model that still does after its training"
-        self._warn(names, problem, parameters | buffers)
+    def check_discarded(self, shares: Mapping[str, float]) -> None:
+        """`shares` has the part of each array's update, by its norm, that the last mix has discarded."""
+        large = [name for name, share in shares.items() if share > MAX_DISCARDED_SHARE]
+        self._discarded_rounds = {name: self._discarded_rounds.get(name, 0) + 1 for name in large}
+        names = [name for name, rounds in self._discarded_rounds.items() if rounds >= MIN_COMPARED_ROUNDS]
+        problem = (
+            "too few other peers train some numbers of {}, as with a category or feature of one site, so a robust mix "
+            "discards that training"
+        )
+        self._warn(names, problem, [*self._module.layers, *self._module.buffer_shapes])
 
     def check_round(self, received: Received, index: int, f: int) -> None:
         module = self._module
-        start = split_vector(received.start.buffers, module.buffer_shapes)
-        own = split_vector(received.trained[index].buffers, module.buffer_shapes)
+        start = module.split_buffers(received.start)
+        own = module.split_buffers(received.trained[index])
         tables = [name for name, array in own.items() if array.squeeze().ndim > 1 and _has_changed(array, start[name])]
         problem = "training changes buffers that become medians ({}), which ruins a queue or a memory bank"
         self._warn(tables, problem, [*module.layers, *own])
@@ -98,7 +111,7 @@ class ModuleWarnings:
 
 def sample_arrays(arrays: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return copies of evenly spaced numbers. An odd step visits all columns of the usual widths."""
-    dense = {name: array.detach().flatten() for name, array in arrays.items() if is_plain_tensor(array)}
+    dense = {name: array.detach().flatten() for name, array in arrays.items() if locate_array(array)}
     return {name: array[:: len(array) // SAMPLED_NUMBERS | 1].clone() for name, array in dense.items() if len(array)}
 
 

@@ -170,17 +170,29 @@ def test_a_faulty_peer_does_not_choose_the_first_buffers(value):
 
 
 @pytest.mark.parametrize("options", [{}, {"first_buffers": "median"}, {"local": ["criterion.weight"]}])
-def test_class_weights_that_differ_widely_get_a_warning_whose_advice_works(options, caplog):
+def test_class_weights_of_a_loss_become_medians(options, caplog):
     weights = [[1.0, 9.0, 2.0], [8.0, 1.0, 3.0], [2.0, 4.0, 7.0]]
     models = [make_network(criterion=nn.CrossEntropyLoss(torch.tensor(own))) for own in weights]
     train_peers(models, lambda model, index: shift_model(model), **options)
     results = [model.criterion.weight.tolist() for model in models]
+    assert results == (weights if "local" in options else [[2, 4, 3]] * 3)
+    assert list_warnings(caplog) == []
+
+
+@pytest.mark.parametrize("options", [{}, {"first_buffers": "median"}, {"local": ["costs"]}])
+def test_other_buffers_that_differ_widely_get_a_warning_whose_advice_works(options, caplog):
+    weights = [[1.0, 9.0, 2.0], [8.0, 1.0, 3.0], [2.0, 4.0, 7.0]]
+    models = [make_network() for _ in weights]
+    for model, own in zip(models, weights, strict=True):
+        model.register_buffer("costs", torch.tensor(own))
+    train_peers(models, lambda model, index: shift_model(model), **options)
+    results = [model.costs.tolist() for model in models]
     if options:
         assert results == (weights if "local" in options else [[2, 4, 3]] * 3)
         assert list_warnings(caplog) == []
     else:
         assert results[0] in weights
-        assert ["criterion.weight" in line and "first_buffers=" in line for line in list_warnings(caplog)] == [True] * 3
+        assert ["(costs)" in line and "first_buffers=" in line for line in list_warnings(caplog)] == [True] * 3
 
 
 def test_class_counts_come_with_a_warning_and_not_from_the_peer_that_reverses_them(caplog):
@@ -189,18 +201,16 @@ def test_class_counts_come_with_a_warning_and_not_from_the_peer_that_reverses_th
     for model, own in zip(models, counts, strict=True):
         model.register_buffer("counts", torch.tensor(own))
     own, *others = [ModuleState(model).read() for model in models]
-    assert choose_first_state(ModuleState(models[0]), own, others, 1).buffers.tolist() in counts[1:]
+    assert choose_first_state(ModuleState(models[0]), own, others, 1).integers.tolist() in counts[1:]
     assert "(counts)" in caplog.text
 
 
-def test_a_buffer_with_nan_is_named_before_a_servers_rule_rejects_it(caplog):
+def test_a_servers_rule_accepts_a_buffer_with_nan(caplog):
     models = [nn.LayerNorm(2) for _ in range(3)]
     for model in models:
         model.register_buffer("threshold", torch.tensor(math.nan))
     train_peers(models, lambda model, index: shift_model(model), aggregator="mean")
-    assert 'local=["threshold"]' in list_warnings(caplog)[0]
-    caplog.clear()
-    train_peers(models, lambda model, index: shift_model(model), aggregator="mean", local=["threshold"])
+    assert models[0].threshold.isnan()
     assert models[0].bias.tolist() == pytest.approx([3, 3])
     assert list_warnings(caplog) == []
 
@@ -327,4 +337,4 @@ def test_masks_and_indices_that_differ_little_come_from_one_peer(count):
         model.register_buffer("indices", torch.randperm(1000)[:200].sort().values)
     own, *others = states = [ModuleState(model).read() for model in models]
     first = choose_first_state(ModuleState(models[0]), own, others, 0)
-    assert any(torch.equal(first.buffers, state.buffers) for state in states)
+    assert any(first.buffers.equal(state.buffers) and first.integers.equal(state.integers) for state in states)

@@ -78,5 +78,5 @@ class Site:
 
     def _broadcast_model(self) -> None:
         if self._group is not None:
-            for vector in self.common:
+            for vector in self.common.list_vectors():
                 dist.broadcast(vector, 0, self._group)

@@ -16,7 +16,7 @@ from byzflow.common.module_arrays import is_plain_tensor
 from byzflow.common.numerics import is_finite
 from byzflow.errors import ModelError
 from byzflow.peers.gossip_peer import GossipPeer
-from byzflow.peers.module_state import State, hash_rounded, split_vector
+from byzflow.peers.module_state import State, hash_rounded
 from byzflow.peers.module_warnings import format_names, list_changed, sample_arrays
 from byzflow_lightning.gossip_site.other_callbacks import DeferredAverage, find_callbacks, warn_of_changing_arrays
 from byzflow_lightning.gossip_site.ranks import Site
@@ -240,13 +240,12 @@ class GossipRun:
                 self._module.load(unmixed)
 
     def _copy_changed_buffers(self, current: State, targets: Sequence[State]) -> None:
-        shapes = self._module.buffer_shapes
-        common = split_vector(self._site.common.buffers, shapes)
-        for name, array in split_vector(current.buffers, shapes).items():
+        common = self._module.split_buffers(self._site.common)
+        for name, array in self._module.split_buffers(current).items():
             is_running = is_statistic(name) or name.endswith("num_batches_tracked")
             if not is_running and not torch.equal(array, common[name]):
                 for target in targets:
-                    split_vector(target.buffers, shapes)[name].copy_(array)
+                    self._module.split_buffers(target)[name].copy_(array)
 
     def _warn_of_plateau(self) -> None:
         has_plateau = any(config.reduce_on_plateau for config in self._trainer.lr_scheduler_configs)
