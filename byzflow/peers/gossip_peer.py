@@ -12,7 +12,7 @@ from contextlib import suppress
 from logging import INFO, WARNING, getLogger
 from numbers import Integral
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, NamedTuple, Self, TypeVar
 
 import torch
 from torch import nn
@@ -37,7 +37,20 @@ from byzflow.verdicts.verdict import Verdict, needs_attention
 
 log = getLogger("byzflow")
 DEFAULT_TIMEOUT_S = 600.0
+SIGNAL_CHECK_S = 1.0
 Result = TypeVar("Result")
+
+
+class Host(NamedTuple):
+    """What a framework that runs the training loop tells its peer."""
+
+    planned_mixes: int | None = None
+    check_signal: Callable[[], None] | None = None
+    """It may raise to end a wait for other peers."""
+
+
+def set_host(peer: GossipPeer, host: Host) -> None:
+    peer._host = host
 
 
 class _Round:
@@ -98,6 +111,7 @@ class GossipPeer:
     _local: tuple[str, ...] = ()
     _first_buffers = "whole"
     _finished_mixes = 0
+    _host = Host()
     round = _Round()
 
     def __init__(
@@ -161,12 +175,15 @@ class GossipPeer:
         is_gossip_rule = self._mixer.operator.starts_from_own
         self._log = PeerLog(self._file, advises_sizes=clips_large_peers, checks_mixing=is_gossip_rule)
         self.finished = False
-        self._thread = _NetworkThread(peer)
+        peer.notices.planned_mixes = self._host.planned_mixes
+        self._thread = _NetworkThread(peer, self._host.check_signal)
         try:
             self._thread.open()
             self._thread.call(peer.join(self._module, self._first_buffers))
             self._module.load(peer.state)
             self._finished_mixes = peer.finished_mixes
+            if not peer.finished_mixes:
+                peer.notices.warn_of_other_plans()
         except BaseException:
             self._close()
             raise
@@ -220,6 +237,7 @@ class GossipPeer:
             self._warnings.check_round(received, self._index, self._f)
             self._warnings.check_discarded(self._mixer.discarded_shares)
         report = thread.call(thread.peer.end_mix(received, mixed, report))
+        self._log.check_partition(received, thread.peer.quorum)
         self._log.add_round(received, report | {"seconds": time.perf_counter() - began})
 
     def _make_offer(self, own: State) -> State:
@@ -231,10 +249,11 @@ class GossipPeer:
     def _close(self) -> None:
         assert self._thread is not None
         self._thread.stop()
+        self._log.add_ending(self._index, self._thread.peer.unfinished, self._f)
         self._thread = None
         self.finished = True
         if verdict := self.__verdict__():
-            log.log(WARNING if needs_attention(verdict) else INFO, "%s", verdict)
+            log.log(WARNING if needs_attention(verdict) or self._log.needs_attention else INFO, "%s", verdict)
 
     def _make_peer(self) -> LoopPeer:
         state = self._module.read()
@@ -257,8 +276,9 @@ class GossipPeer:
 class _NetworkThread:
     """Keeps a peer's connections alive while its user trains."""
 
-    def __init__(self, peer: LoopPeer) -> None:
+    def __init__(self, peer: LoopPeer, check_signal: Callable[[], None] | None = None) -> None:
         self.peer = peer
+        self._check_signal = check_signal
         self._opened: Future[None] = Future()
         self._closing = asyncio.Event()
         self._ended = threading.Event()  # an interrupted Thread.join cannot be repeated before Python 3.13
@@ -272,7 +292,10 @@ class _NetworkThread:
 
     def call(self, work: Coroutine[Any, Any, Result]) -> Result:
         result = asyncio.run_coroutine_threadsafe(work, self._loop)
+        is_done = threading.Event()
+        result.add_done_callback(lambda _: is_done.set())
         try:
+            self._wait(is_done)
             return result.result()
         finally:
             result.cancel()  # after Ctrl-C
@@ -280,12 +303,17 @@ class _NetworkThread:
     def deliver_messages(self) -> None:
         """Close each connection once the other peer has received everything."""
         self._loop.call_soon_threadsafe(self._closing.set)
-        self._ended.wait()
+        self._wait(self._ended)
 
     def stop(self) -> None:
         with suppress(RuntimeError):  # the loop has ended
             self._loop.call_soon_threadsafe(self._serving.cancel)
         self._thread.join()
+
+    def _wait(self, event: threading.Event) -> None:
+        while not event.wait(SIGNAL_CHECK_S):
+            if self._check_signal is not None:
+                self._check_signal()
 
     def _run_loop(self) -> None:
         with asyncio.Runner(loop_factory=lambda: self._loop) as runner:

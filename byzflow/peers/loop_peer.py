@@ -29,8 +29,8 @@ from byzflow.peers.module_state import ModuleState, State
 from byzflow.peers.network.local import FIRST_WAIT_WARNING_S
 from byzflow.peers.network.messages import NodeId
 from byzflow.peers.network.protocol import Contract, check_no_value
-from byzflow.peers.network.tcp import TcpNetwork
-from byzflow.peers.notices import NOTICE, Notice, Notices, check_notice, is_unchanged
+from byzflow.peers.network.tcp import EARLIER_RUN, TcpNetwork
+from byzflow.peers.notices import NOTICE, PLAN, Notice, Notices, check_notice, check_plan, is_unchanged
 from byzflow.topology.graph import Topology
 from byzflow.transport.handshake import OtherTerms
 from byzflow.transport.hub import MAX_BACKOFF_S, Unreachable
@@ -75,6 +75,8 @@ class LoopPeer(LinkedNode):
         super().__init__(id, addresses, addresses, log.info, log.warning)
         self.state = state
         self.is_over = False
+        self.unfinished: list[NodeId] = []
+        """The peers that still trained when the run ended."""
         self._round = 0  # the next one to finish
         self._own_offer: _Offer | None = _Offer(FIRST, state)
         self._offers: dict[NodeId, dict[int, _Offer]] = {node: {} for node in self._since}
@@ -84,12 +86,12 @@ class LoopPeer(LinkedNode):
         self._round_end = time.monotonic()
         self._training_s = 0.0
         self._times = StepTimes()
-        self._notices = Notices(id, f)
+        self.notices = Notices(id, f)
         self._leavers: set[NodeId] = set()
         self._mismatches: dict[NodeId, str] = {}
         self._dial_reasons: dict[NodeId, str] = {}
         self._f = f
-        self._quorum = max(1, min(2 * f, len(self._offers) - f))
+        self.quorum = max(1, min(2 * f, len(self._offers) - f))
         self._timeout = timeout
         self.network = self._make_network(id, contract, keys)
 
@@ -122,6 +124,7 @@ class LoopPeer(LinkedNode):
         if self.is_over or is_behind or type == DONE:
             self._end_round(await self._compute_median(offers.values()))
             if self.is_over:
+                self.unfinished = sorted(node for node, offer in offers.items() if offer.type == TRAINED)
                 self.network.post(tuple(self._offers), LEAVING, None, self._round)
             return None
         trained = {node: offer.state for node, offer in offers.items() if offer.state and offer.type == TRAINED}
@@ -149,9 +152,9 @@ class LoopPeer(LinkedNode):
         self._end_round(state)
         has_trained = not is_unchanged(received.trained[self.id].parameters, received.start.parameters)
         receivers = self.network.lines.keys() - self._leavers
-        for node, notice in self._notices.update(report, receivers, has_trained).items():
+        for node, notice in self.notices.update(report, receivers, has_trained).items():
             self.network.post([node], NOTICE, list(notice), received.round)
-        report = self._notices.add_findings(report)
+        report = self.notices.add_findings(report)
         facts = {"connected": self.network.linked, **self._measure_traffic(), **report}
         facts["missing"] = received.missing
         facts["absent"] = self._explain_missing(received.missing)
@@ -174,6 +177,7 @@ class LoopPeer(LinkedNode):
         accepts: dict[str, Any] = dict.fromkeys(STATE_TYPES, (self._check_state, self._keep_offer))
         accepts[LEAVING] = check_no_value, self._note_leaver
         accepts[NOTICE] = check_notice, self._keep_notice
+        accepts[PLAN] = check_plan, self._keep_plan
         network = TcpNetwork(
             id,
             Topology(nodes, tuple(combinations(nodes, 2))),
@@ -189,6 +193,7 @@ class LoopPeer(LinkedNode):
         network.on_end = self._on_disconnect
         network.on_trouble = self._on_dial_error
         network.on_mismatch = self._on_mismatch
+        network.is_done_with = lambda node: self.is_over or node in self._leavers
         return network
 
     async def _wait_for_peers(self) -> None:
@@ -256,12 +261,12 @@ class LoopPeer(LinkedNode):
         return {node for node, offers in self._offers.items() if max(offers, default=-1) < self._round}
 
     def _has_quorum(self) -> bool:
-        return len(self._offers) - len(self._list_absent() - self._leavers) >= self._quorum
+        return len(self._offers) - len(self._list_absent() - self._leavers) >= self.quorum
 
     def _check_quorum(self) -> None:
         if not self._has_quorum():
             raise QuorumLost(
-                f"node {self.id} needs {self._quorum} other peers within timeout={self._timeout:g} s, and lacks "
+                f"node {self.id} needs {self.quorum} other peers within timeout={self._timeout:g} s, and lacks "
                 f"{self._describe_absent()}: start them, or raise timeout"
             )
 
@@ -311,7 +316,10 @@ class LoopPeer(LinkedNode):
         self.changed.set()
 
     def _keep_notice(self, message: Message) -> None:
-        self._notices.received[message.sender] = Notice(*message.value)
+        self.notices.received[message.sender] = Notice(*message.value)
+
+    def _keep_plan(self, message: Message) -> None:
+        self.notices.plans[message.sender] = message.value
 
     def _note_leaver(self, message: Message) -> None:
         if self._round or self._offers[message.sender]:  # else it ends an earlier run at the same addresses
@@ -326,11 +334,13 @@ class LoopPeer(LinkedNode):
         super()._on_connect(node)
         self._mismatches.pop(node, None)
         self._dial_reasons.pop(node, None)
-        self._notices.forget_peer(node)
+        self.notices.forget_peer(node)
         if self.is_over or node in self._leavers:
             return
         if self._round:
             self._send_offer([node], _Offer(MIXED, self.state), self._round - 1)
+        elif self.notices.planned_mixes is not None:
+            self.network.post([node], PLAN, self.notices.planned_mixes, 0)
         if self._own_offer is not None:
             self._send_offer([node], self._own_offer, self._round)
 
@@ -350,5 +360,5 @@ class LoopPeer(LinkedNode):
         if is_unanswered or self.is_over or node in self._leavers:
             return
         self._dial_reasons[node] = reason
-        if self._dial_errors.should_log((url, reason)):
+        if not reason.endswith(EARLIER_RUN) and self._dial_errors.should_log((url, reason)):
             self.warn(f"node {node}: {reason}")

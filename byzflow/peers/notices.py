@@ -1,4 +1,4 @@
-"""What a peer cannot measure itself: that another one does not train, and how the others judge its own models.
+"""What a peer cannot measure itself: how long the others plan to train, whether they do, and how they judge it.
 
 A notice is a claim, so it never changes a mix. It only reaches the log and the verdict.
 """
@@ -6,17 +6,21 @@ A notice is a claim, so it never changes a mix. It only reaches the log and the 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from logging import getLogger
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from byzflow.common.name_lists import join_names
 from byzflow.peers.mixer import Report
 from byzflow.peers.network.messages import NodeId
-from byzflow.peers.network.protocol import Contract
-from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS
+from byzflow.peers.network.protocol import MAX_ROUND, Contract
+from byzflow.verdicts.rounds import MAX_NAMES, MIN_COMPARED_ROUNDS
 
+log = getLogger("byzflow")
 NOTICE = "notice"
+PLAN = "plan"
 IDLE = "its updates are zero, as with an empty loader or the optimizer of another model"
 CHUNK_NUMBERS = 1 << 16  # the comparison usually ends with the first chunk
 
@@ -36,15 +40,32 @@ def check_notice(contract: Contract, value: Any) -> str | None:
     return "no notice"
 
 
+def check_plan(contract: Contract, value: Any) -> str | None:
+    return None if type(value) is int and 0 < value < MAX_ROUND else "no number of mixes"
+
+
 class Notices:
     """The latest notices from and to each peer. Only changes travel, so a healthy run sends none."""
 
     def __init__(self, id: NodeId, f: int) -> None:
         self.received: dict[NodeId, Notice] = {}
+        self.planned_mixes: int | None = None
+        self.plans: dict[NodeId, int] = {}
+        """The mixes that other peers plan, if they know them."""
         self._sent: dict[NodeId, Notice] = {}
         self._id = id
         self._f = f
         self._idle_rounds = 0
+
+    def warn_of_other_plans(self) -> None:
+        plans = self.plans.copy()  # the network's thread may add one
+        others = [f"{mixes} at node {node}" for node, mixes in sorted(plans.items()) if mixes != self.planned_mixes]
+        if others and self.planned_mixes is not None:
+            log.warning(
+                f"the peers plan different numbers of mixes ({self.planned_mixes} here, "
+                f"{join_names(others, MAX_NAMES)}), and the run ends once more than f={self._f} have finished: give "
+                "all the same every_n_steps and max_steps, or the same max_epochs without every_n_steps"
+            )
 
     def forget_peer(self, node: NodeId) -> None:
         self.received.pop(node, None)

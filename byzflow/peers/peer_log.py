@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
 from logging import getLogger
 from pathlib import Path
@@ -13,16 +14,19 @@ import numpy as np
 
 from byzflow.aggregation.monitor_sample import sample_updates
 from byzflow.common.json_text import json_text
+from byzflow.common.name_lists import join_names
 from byzflow.common.output_files import append_bytes
 from byzflow.peers.mixer import Received, Report
 from byzflow.peers.network.messages import NodeId
 from byzflow.verdicts.costs import MIN_LARGE_RATIO
-from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS, RoundLog, convert_report
+from byzflow.verdicts.rounds import MAX_NAMES, MIN_COMPARED_ROUNDS, RoundLog, convert_report, name_node
 from byzflow.verdicts.tables import WHOLE_LINE
 from byzflow.verdicts.verdict import Verdict, judge_rounds
 
 log = getLogger("byzflow")
 MAX_UNMIXED_WEIGHT = 0.1
+CUT_SHORT = "cut short"
+PARTITION = "partition"
 
 
 class PeerLog:
@@ -31,6 +35,10 @@ class PeerLog:
     With `advises_sizes`, it looks for peers with much more data. With `checks_mixing`, it follows the weights of a
     gossip rule.
     """
+
+    needs_attention = False
+    """Whether the run was cut short for this peer, or may have split."""
+    _states: Mapping[str, str] = {}  # of `Verdict.training`
 
     def __init__(
         self,
@@ -59,8 +67,34 @@ class PeerLog:
         if self._file is not None:
             _append_report(self._file, report)
 
+    def check_partition(self, received: Received, quorum: int) -> None:
+        """A peer goes on with `quorum` others, so more missing ones than that can do the same."""
+        if len(received.missing) <= quorum or PARTITION in self._states:
+            return
+        text = (
+            f"In round {received.round + 1}, {len(received.missing)} peers were missing, which are enough to go on by "
+            "themselves. If the network was split, they may have another model. Next: compare the final models."
+        )
+        log.warning("%s", text)
+        self._states = {**self._states, PARTITION: text}
+        self.needs_attention = True
+
+    def add_ending(self, index: NodeId, unfinished: Sequence[NodeId], f: int) -> None:
+        if not unfinished:
+            return
+        text = (
+            f"The run was cut short for {join_names(map(name_node, unfinished), MAX_NAMES)}, because more than f={f} "
+            "peers had finished. Next: unless those stopped early on purpose, let all peers mix equally often, in "
+            "Lightning with the same every_n_steps and max_steps."
+        )
+        self._states = {**self._states, CUT_SHORT: text}
+        self.needs_attention |= index in unfinished
+
     def judge(self) -> Verdict | None:
-        return judge_rounds(self._rounds.rounds) if self._rounds.rounds else None
+        if not self._rounds.rounds:
+            return None
+        verdict = judge_rounds(self._rounds.rounds)
+        return replace(verdict, training={**self._states, **verdict.training})
 
     def _check_mixing(self, received: Received, report: Report) -> None:
         """Warn once in a series of rounds in which the models of the others hardly count."""
@@ -92,7 +126,8 @@ class PeerLog:
                 log.warning(
                     f"round {received.round + 1}: the updates of node {node} are {median(ratios):.2g} times the usual "
                     "size, and count less for that. If it is healthy and has more data, pass sizes=[...] with the "
-                    "examples of each peer, or mix after an equal number of steps at all peers"
+                    "examples of each peer, or mix equally often, after an equal number of steps at all peers: in "
+                    "Lightning, with the same every_n_steps and max_steps, and no max_epochs"
                 )
 
 

@@ -31,8 +31,10 @@ LIGHTNING_NAMES = (  # the owners lie within `lightning.pytorch` or `pytorch_lig
     PrivateNames(".loops:_TrainingEpochLoop", "automatic_optimization on_advance_end"),
     PrivateNames(".loops:_TrainingEpochLoop", "_broadcast_sigterm_tensor", since=(2, 6)),
     PrivateNames(".callbacks:WeightAveraging", "_average_model", since=(2, 6)),
+    PrivateNames(".callbacks:EarlyStopping", "_run_early_stopping_check"),
     PrivateNames(".tuner.lr_finder", "_LRCallback"),
     PrivateNames(".loops:_EvaluationLoop", "_combined_loader _data_fetcher _data_source _results setup_data"),
+    PrivateNames(".loops:_EvaluationLoop", "on_run_end on_run_start run"),
     PrivateNames(".utilities:CombinedLoader", "_mode flattened limits"),
     PrivateNames(".trainer.connectors.data_connector:_DataLoaderSource", "dataloader"),
     PrivateNames(".plugins:Precision", "_after_closure"),
@@ -54,6 +56,7 @@ TORCHMETRICS_NAMES = (
     ),
 )
 BATCH_TRANSFER_HOOK = "_on_before_batch_transfer"
+EARLY_STOPPING_CHECK = "_run_early_stopping_check"
 SIGTERM_HANDLER = "_sigterm_notifier_fn"
 SIGTERM_BROADCAST = "_broadcast_sigterm_tensor"  # older versions have none
 REQUEUE_HANDLER = "_slurm_sigusr_handler_fn"
@@ -177,6 +180,12 @@ def get_averaged_model(weight_averaging: Any) -> Any:
 
 def get_signal_connector(trainer: Any) -> Any:
     return trainer._signal_connector
+
+
+def raise_after_sigterm(trainer: Any) -> None:
+    """End the run as Lightning does after a batch. Its handler only sets a flag."""
+    if trainer.received_sigterm:
+        raise import_module(f"{find_package(trainer)}.utilities.exceptions").SIGTERMException
 
 
 def keep_signal_handler(trainer: Any, number: int) -> None:

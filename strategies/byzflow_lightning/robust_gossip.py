@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import partial, wraps
+from logging import getLogger
 from pathlib import Path
 from typing import Any
 
@@ -16,12 +17,13 @@ from byzflow.peers.module_state import list_patterns
 from byzflow.verdicts.verdict import Verdict
 from byzflow_lightning.gossip_site.other_callbacks import find_callbacks
 from byzflow_lightning.gossip_site.ranks import check_strategy
-from byzflow_lightning.gossip_site.run import GossipRun
+from byzflow_lightning.gossip_site.run import PROGRESS_KEY, UNMIXED_KEY, GossipRun
 from byzflow_lightning.packages import Callback
 from byzflow_lightning.reducer.checks import check_positive_int
 
+log = getLogger("byzflow")
 AVERAGING_CALLBACKS = "WeightAveraging", "StochasticWeightAveraging"
-UNMIXED_KEY = "byzflow_unmixed_model"
+COMPLETED_HOOKS = "on_save_checkpoint", "on_load_checkpoint", "on_fit_end"
 
 
 class RobustGossip(Callback):
@@ -46,7 +48,16 @@ class RobustGossip(Callback):
     _local: tuple[str, ...] = ()
     _between_mixes = "mixed"
     _run: GossipRun | None = None
-    _unmixed: dict[str, Any] | None = None
+    _saved: dict[str, Any] | None = None
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        """Let these hooks run although a subclass replaces them, as one for version 0.12 does. They may run twice."""
+        super().__init_subclass__(**kwargs)
+        for name in COMPLETED_HOOKS:
+            base_hook = getattr(RobustGossip, name)
+            hook = getattr(cls, name)
+            if hook is not base_hook and callable(hook):
+                setattr(cls, name, _prepend_hook(base_hook, hook))
 
     def __init__(
         self,
@@ -100,67 +111,58 @@ class RobustGossip(Callback):
             position = others.index(self)
             trainer.callbacks = [*others[:position], *averaging, *others[position:]]
         self._peer = self._make_peer(pl_module, local=self._local)
-        self._run = GossipRun(trainer, self._peer, self._local, shows_own=self._between_mixes == "own")
-        saved, self._unmixed = self._unmixed, None
+        self._run = GossipRun(trainer, self._peer, self._local, self._every_n_steps, self._between_mixes == "own")
+        saved, self._saved = self._saved, None
         self._run.join(saved or {})
-        # No hook sees a checkpoint that holds only weights.
-        trainer.strategy.lightning_module_state_dict = partial(self._make_state_dict, trainer.strategy)
-
-    def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
-        if self._run is not None:  # a subclass may join later
-            self._run.begin_batch(counts_steps=self._every_n_steps is not None)
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
-        run = self._get_run()
+        run = self._run
+        if run is None:  # a subclass may join later
+            return
         run.end_batch()
         # Lightning validates before on_train_epoch_end.
         ends_epoch = trainer.is_last_batch or batch_idx + 1 == trainer.num_training_batches
         ends_last_epoch = ends_epoch and trainer.current_epoch + 1 == trainer.max_epochs
         ends_run = ends_last_epoch or 0 <= trainer.max_steps <= trainer.global_step
-        is_due = ends_epoch if self._every_n_steps is None else run.steps >= self._every_n_steps
+        is_due = ends_epoch if self._every_n_steps is None else run.is_due
         if is_due or ends_run:
             run.mix()
         run.update_averages()
         if ends_run and not find_callbacks(trainer, *AVERAGING_CALLBACKS):
             run.finish()  # so that the last checkpoint holds the final model
 
-    def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
-        if self._run is not None:
-            self._run.begin_validation()
-
-    def on_validation_epoch_end(self, trainer: Any, pl_module: Any) -> None:
-        if self._run is not None:
-            self._run.end_validation()
-
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
-        run = self._get_run()
-        run.restore_model()
+        if self._run is None:
+            return
         if self._every_n_steps is None:  # a hook or the loader may have ended the epoch early
-            run.mix()
-        run.end_epoch()
+            self._run.mix()
+        self._run.end_epoch()
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         if self._run is not None:
-            self._run.resume_training()
             self._run.finish()
+        elif trainer.is_global_zero:
+            name = type(self).__name__
+            log.warning(f"{name} never joined its peers, so this site has trained alone: call super().on_train_start")
 
     def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
-        if self._run is not None and (unmixed := self._run.read_unmixed()):
-            checkpoint[UNMIXED_KEY] = unmixed
+        if self._run is not None:
+            self._run.add_to_checkpoint(checkpoint)
 
     def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
-        self._unmixed = checkpoint.get(UNMIXED_KEY) if trainer.state.fn == "fit" else None
+        keys = checkpoint.keys() & {UNMIXED_KEY, PROGRESS_KEY}
+        self._saved = {key: checkpoint[key] for key in keys} if trainer.state.fn == "fit" else None
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
         if self._run is not None:
             self._run.warn_of_replaced_model()
-        self._close(trainer)
+        self._close()
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         self._peer.__exit__(type(exception))
         if self._run is not None:
             self._run.restore_model()
-        self._close(trainer)
+        self._close()
 
     def __verdict__(self) -> Verdict | None:
         return self._peer.__verdict__()
@@ -169,15 +171,16 @@ class RobustGossip(Callback):
         """Leave the connections out, since a loader's workers may get a copy of the Trainer."""
         return vars(self) | {"_peer": self._make_peer(nn.Module()), "_run": None}
 
-    def _get_run(self) -> GossipRun:
-        assert self._run is not None
-        return self._run
-
-    def _make_state_dict(self, strategy: Any) -> dict[str, Any]:
-        return self._get_run().replace_unmixed(type(strategy).lightning_module_state_dict(strategy))
-
-    def _close(self, trainer: Any) -> None:
+    def _close(self) -> None:
         run, self._run = self._run, None
         if run is not None:
-            vars(trainer.strategy).pop("lightning_module_state_dict", None)
             run.close()
+
+
+def _prepend_hook(base_hook: Callable[..., None], hook: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(hook)
+    def run_both(*args: Any, **kwargs: Any) -> Any:
+        base_hook(*args, **kwargs)
+        return hook(*args, **kwargs)
+
+    return run_both

@@ -141,9 +141,13 @@ def fit_sites(modules, make_callbacks=lambda index: [], gossip=None, checkpoints
         trainer.fit(module, Batches(index), Batches(9, 1), ckpt_path=checkpoints[index])
         return trainer, callback
 
-    # Lightning patches the class DataLoader while it asks for a loader, which several threads must not do.
+    return run_trainers(run_site)
+
+
+def run_trainers(run_site, count=3):
+    """Lightning patches the class DataLoader while it asks for a loader, which several threads must not do."""
     with mock.patch.object(data_connector, "_replace_dunder_methods", return_value=nullcontext()):
-        return run_sites(run_site, 3)
+        return run_sites(run_site, count)
 
 
 class Batches:

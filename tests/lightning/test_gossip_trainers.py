@@ -195,14 +195,7 @@ def test_a_subclass_with_its_own_batch_hook_loses_no_training(monkeypatch):
 
 
 def test_validation_that_sees_no_new_model_gets_a_warning(caplog):
-    class Scheduled(sites.Plain):
-        def configure_optimizers(self):
-            optimizer = torch.optim.SGD(self.parameters(), 0.05)
-            scheduler = {"scheduler": torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer), "monitor": "loss"}
-            return {"optimizer": optimizer, "lr_scheduler": scheduler}
-
-    fit_sites(make_modules(Scheduled), gossip={"every_n_steps": 99})
-    assert caplog.text.count("ReduceLROnPlateau may") == 3
+    fit_sites(make_modules(sites.Plain), gossip={"every_n_steps": 99})
     assert caplog.text.count("from before the training") == 3
 
 
@@ -285,21 +278,19 @@ def test_a_run_that_resumes_between_mixes_keeps_its_steps(val_check_interval, tm
         options = {"every_n_train_steps": 2} if val_check_interval == 4 else {}
         return [callbacks.ModelCheckpoint(tmp_path / str(index), "{step}", save_top_k=-1, **options)]
 
-    def fit(**settings):
-        modules = make_modules(sites.Plain)
-        fit_sites(modules, **settings)
-        return modules[0]
+    def fit(make_others=lambda index: [], **settings):
+        models = {}
+        note = callbacks.LambdaCallback(
+            on_train_batch_start=lambda _, module, *rest: models.update({module.global_step: flatten_model(module)})
+        )
+        others = [[note], [], []]
+        fit_sites(make_modules(sites.Plain), lambda index: others[index] + make_others(index), **settings)
+        return models
 
-    fit(make_callbacks=make_callbacks, max_epochs=1, val_check_interval=val_check_interval)
+    unbroken = fit(make_callbacks, max_epochs=1, val_check_interval=val_check_interval)
     assert caplog.text.count("from before the training") == 3
-    files = [tmp_path / str(index) / "step=2.ckpt" for index in range(3)]
-    first_losses = []
-    batch = torch.cat(make_batches(10))
-    note = callbacks.LambdaCallback(
-        on_train_batch_start=lambda _, module, *rest: first_losses.append(module.compute_loss(batch).item())
-    )
-    fit(make_callbacks=lambda index: [note] if index == 0 else [], checkpoints=files, max_epochs=2)
-    assert first_losses[0] < 0.8 * sites.Plain.load_from_checkpoint(files[0]).compute_loss(batch).item()
+    resumed = fit(checkpoints=[tmp_path / site / "step=2.ckpt" for site in "012"], max_epochs=2)
+    assert torch.equal(resumed[2], unbroken[2])
 
 
 def test_a_subclass_without_the_hook_after_each_batch_mixes_after_each_epoch(monkeypatch):
@@ -454,5 +445,6 @@ def test_a_resume_in_bfloat16_is_no_edit_of_the_checkpoint(tmp_path, caplog):
     cast, plain = make_modules(Cast), make_modules(sites.Plain)
     for modules in cast, plain:
         fit_sites(modules, checkpoints=files)
-    assert are_equal([cast[0], plain[0]])
+    # The last mixed model is rounded, and a resumed run clips its first updates relative to it.
+    torch.testing.assert_close(flatten_model(cast[0]), flatten_model(plain[0]), rtol=0, atol=2**-9)
     assert list_warnings(caplog) == []

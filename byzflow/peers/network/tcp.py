@@ -33,6 +33,7 @@ MAX_OUTBOX_MESSAGES = 8  # a node for which more are waiting does not read them
 MAX_RESENT_MESSAGES = 3  # sent again to a node that connects
 MAX_REFUSALS_PER_CONNECTION = 100
 LINGER_S = 1.0
+EARLIER_RUN = "it is still ending an earlier run"
 Handler = Callable[[Message], None]
 
 
@@ -177,6 +178,8 @@ class TcpNetwork:
         """Called with each node that connects."""
         self.on_end: Callable[[NodeId, str], None] = lambda node, reason: None
         """Called with each node that disconnects, and the reason."""
+        self.is_done_with: Callable[[NodeId], bool] = lambda node: False
+        """Whether the run with a node is over. It may have begun another, whose terms are not compared with these."""
         self.on_trouble: OnTrouble | None = None
         self.lines: dict[NodeId, _Connection] = {}
         self._open_connections: list[_Connection] = []
@@ -318,6 +321,11 @@ class TcpNetwork:
         """Register the node of an incoming connection, and receive its messages. The hub counts errors."""
         async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
             registration = await link.recv()
+        sender = self._identify_sender(link)
+        if sender is not None and self.is_done_with(sender):
+            await link.send(Frame(BUSY, 1, EARLIER_RUN))
+            await asyncio.sleep(0.05)  # time to read the answer before the connection ends
+            return
         other_stage = find_other_stage(self.contract, registration)
         node = self._check_registration(link, registration) if other_stage is None else other_stage
         if self.hub.keys is not None and self._names.get(link.peer) != node:
@@ -339,11 +347,14 @@ class TcpNetwork:
             del self.lines[node]
         await self._receive_until_closed(node, link, Frame(REGISTERED, 1, self.me))
 
+    def _identify_sender(self, link: SocketLink) -> NodeId | None:
+        return self._names.get(f"node-{link.said}" if self.hub.keys is None else link.peer)
+
     def _check_registration(self, link: SocketLink, registration: Frame) -> Any:
         try:
             return self.contract.check_registration(registration)
         except ActorError as error:
-            node = self._names.get(f"node-{link.said}" if self.hub.keys is None else link.peer)
+            node = self._identify_sender(link)
             if node is not None:
                 self.on_mismatch(node, sanitize_text(str(error), 500))
             raise
@@ -386,6 +397,8 @@ class TcpNetwork:
                     raise LinkClosed(f"{node} sent an invalid answer to the registration")
 
         async def register_in_time(link: SocketLink) -> bool:
+            if self.is_done_with(node):
+                return True
             try:
                 await register(link)
             except (LinkClosed, Refused):

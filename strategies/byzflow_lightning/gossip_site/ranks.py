@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Sequence
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
 from byzflow.errors import ByzflowError, FederationError, SpecError
-from byzflow.peers.gossip_peer import GossipPeer
+from byzflow.peers.gossip_peer import SIGNAL_CHECK_S, GossipPeer, Host, set_host
 from byzflow.peers.module_state import ModuleState
 from byzflow_lightning.gossip_site.other_callbacks import find_callbacks
+from byzflow_lightning.internals import raise_after_sigterm
 
 WAIT_LIMIT = timedelta(days=365)  # rank 0 has its own timeout, but may follow the other peers for many rounds
 
@@ -35,8 +39,15 @@ class Site:
     def __init__(self, trainer: Any, peer: GossipPeer, local: Sequence[str]) -> None:
         self.module = ModuleState(trainer.lightning_module, local)
         self.finished = False
+        self.round = 0
+        self._trainer = trainer
         self._peer = peer if trainer.is_global_zero else None
         self._group = dist.new_group(backend="gloo", timeout=WAIT_LIMIT) if trainer.world_size > 1 else None
+
+    def join(self, planned_mixes: int | None) -> None:
+        if self._peer is not None:
+            set_host(self._peer, Host(planned_mixes, partial(raise_after_sigterm, self._trainer)))
+        self.call_peer(GossipPeer.__enter__)
 
     def call_peer(self, method: Callable[[GossipPeer], object]) -> None:
         if self._peer is None:
@@ -45,12 +56,14 @@ class Site:
         try:
             method(self._peer)
             self.common = self.module.read()
-        except Exception as error:
-            kind = type(error) if isinstance(error, ByzflowError) else FederationError
-            self._broadcast_status((kind, f"at rank 0, which is the peer: {error}"))
+        except (Exception, SystemExit) as error:
+            kind = type(error) if isinstance(error, ByzflowError | SystemExit) else FederationError
+            arguments = error.args if isinstance(error, SystemExit) else (f"at rank 0, which is the peer: {error}",)
+            self._broadcast_status(kind(*arguments))
             raise
         self.finished = self._peer.finished
-        self._broadcast_status(self.finished)
+        self.round = self._peer.round
+        self._broadcast_status((self.finished, self.round))
         self._broadcast_model()
 
     def close(self) -> None:
@@ -61,10 +74,9 @@ class Site:
 
     def _receive_result(self) -> None:
         status = self._broadcast_status(None)
-        if isinstance(status, tuple):
-            kind, message = status
-            raise kind(message)
-        self.finished = status
+        if isinstance(status, BaseException):
+            raise status
+        self.finished, self.round = status
         self.common = self.module.read()
         self._broadcast_model()
         self.module.load(self.common)
@@ -73,6 +85,13 @@ class Site:
     def _broadcast_status(self, status: Any) -> Any:
         values = [status]
         if self._group is not None:
+            # Lightning's handler of SIGTERM needs all ranks, and Python runs none while a rank waits inside gloo.
+            has_arrived = threading.Event()
+            arrival = dist.broadcast(torch.zeros(1, device="cpu"), 0, self._group, async_op=True)
+            arrival.get_future().add_done_callback(lambda _: has_arrived.set())
+            while not has_arrived.wait(SIGNAL_CHECK_S):
+                pass
+            arrival.wait()
             dist.broadcast_object_list(values, 0, self._group)
         return values[0]
 

@@ -1,74 +1,88 @@
-"""One `fit` under `RobustGossip`: its steps, and the model that validation and checkpoints get."""
+"""One `fit` under `RobustGossip`: its steps and mixes, and the places at which it enters Lightning's loops."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from copy import deepcopy
 from logging import getLogger
 from typing import Any
 
-import torch
 from torch import Tensor
 
-from byzflow.aggregation.model_arrays import is_statistic
 from byzflow.common.module_arrays import is_plain_tensor
 from byzflow.common.numerics import is_finite
-from byzflow.errors import ModelError
 from byzflow.peers.gossip_peer import GossipPeer
-from byzflow.peers.module_state import State, hash_rounded
 from byzflow.peers.module_warnings import format_names, list_changed, sample_arrays
+from byzflow_lightning.ddp.hooks import Method, unwrap_method, wrap_method
+from byzflow_lightning.gossip_site.mixed_model import MixedModel
+from byzflow_lightning.gossip_site.optimizers import is_built_in, reset_broken_states, warn_of_copied_weights
 from byzflow_lightning.gossip_site.other_callbacks import DeferredAverage, find_callbacks, warn_of_changing_arrays
+from byzflow_lightning.gossip_site.patience import Patience
 from byzflow_lightning.gossip_site.ranks import Site
 from byzflow_lightning.internals import get_averaged_model
 
 log = getLogger("byzflow")
-MAX_ROUNDING_RATIO = 0.01  # of a round's update; hooks that undo their own change leave less
+UNMIXED_KEY = "byzflow_unmixed_model"
+PROGRESS_KEY = "byzflow_gossip_progress"
+OPTIMIZER_CHECK_MIXES = 1, 4, 16  # an optimizer may copy the weights late
 
 
 class GossipRun:
-    """`steps` counts the optimizer steps since the last mix. With `shows_own`, validation gets unmixed models."""
+    """`steps` counts the optimizer steps since the last mix. With `shows_own`, validation gets unmixed models.
 
-    def __init__(self, trainer: Any, peer: GossipPeer, local: Sequence[str], shows_own: bool) -> None:
+    It wraps methods of the Trainer, since a hook would depend on the order of the callbacks, and on subclasses.
+    """
+
+    def __init__(
+        self, trainer: Any, peer: GossipPeer, local: Sequence[str], every_n_steps: int | None, shows_own: bool
+    ) -> None:
+        self._every_n_steps = every_n_steps
         self._shows_own = shows_own
         self._trainer = trainer
         self._site = Site(trainer, peer, local)
         self._module = self._site.module
+        self._mixed_model = MixedModel(self._site)
+        self._patience: Patience | None = None
         self._global_step = trainer.global_step  # a checkpoint is restored by now
         self._samples: dict[str, Tensor] = {}
-        self._unmixed: State | None = None
-        self._validated: Tensor | None = None  # the parameters after the forward passes of a validation
-        self._wait_counts: list[tuple[Any, int]] = []
-        self._is_validated = False
         self._has_left = False
-        self._can_resume = False  # a subclass of the callback may replace the hook that does it
         self._mixes = 0
         self._has_shown_first_model = False
         self._has_warned_of_first_model = False
-        self._has_warned_of_plateau = False
+        self._has_warned_of_optimizer = False
         self._averages: list[DeferredAverage] = []
         self._unaveraged: dict[str, Any] | None = None
         self.steps = 0
 
+    @property
+    def is_due(self) -> bool:
+        return self._every_n_steps is not None and self.steps >= self._every_n_steps
+
     def join(self, saved: Mapping[str, Any]) -> None:
-        """`saved` is the result of `read_unmixed` in a resumed run, or empty."""
-        if saved:
-            self._load_unmixed(saved)
+        """`saved` has the entries of `add_to_checkpoint` in a resumed run."""
         trainer = self._trainer
+        unmixed = saved.get(UNMIXED_KEY, {})
+        progress = saved.get(PROGRESS_KEY) or self._infer_progress(bool(unmixed))
+        self.steps = progress["steps"]
+        self._mixes = progress["mixes"]
         if trainer.is_global_zero:
             warn_of_changing_arrays(trainer, self._module)
-        self._site.call_peer(GossipPeer.__enter__)
+        before = self._module.read() if unmixed else None
+        self._site.join(self._count_planned_mixes())
+        if self._site.round:
+            self._warn_if_behind(progress["round"])
+        elif before is not None:
+            self._mixed_model.resume_own(unmixed, before, trainer.is_global_zero)
         for callback in find_callbacks(trainer, "WeightAveraging"):
             self._averages.append(DeferredAverage(get_averaged_model(callback), trainer.lightning_module))
-        for average, updates in zip(self._averages, saved.get("average_updates", ()), strict=False):
+        for average, updates in zip(self._averages, unmixed.get("average_updates", ()), strict=False):
             average.pending_updates = updates
-
-    def begin_batch(self, counts_steps: bool) -> None:
-        self._can_resume = True
-        self._unaveraged = None
-        self.resume_training()
-        if counts_steps and not self._trainer.lightning_module.automatic_optimization:
-            self._samples = sample_arrays(self._find_trained())
+        self._patience = Patience(trainer, progress)
+        for owner, name, wrapper in self._list_wrappers():
+            wrap_method(owner, name, wrapper)
+        if self.is_due and not self._site.round:  # the checkpoint was saved just before a mix
+            self.mix()
 
     def end_batch(self) -> None:
         """Lightning does not count the steps of a plain optimizer under manual optimization."""
@@ -77,18 +91,21 @@ class GossipRun:
 
     def mix(self) -> None:
         self._count_steps()  # a subclass of the callback may replace the hook after each batch
-        if self.steps:
-            self.steps = 0
-            self._mixes += 1
-            self._is_validated = False
-            is_broken = not all(is_finite(array) for array in self._find_trained().values() if is_plain_tensor(array))
-            self._site.call_peer(GossipPeer.mix)
-            for optimizer in self._trainer.optimizers:
-                is_built_in = type(optimizer).__module__.startswith("torch.optim.")  # others may store Inf on purpose
-                if is_broken or is_built_in:
-                    _reset_broken_states(optimizer)
-            if self._site.finished:
-                self._trainer.should_stop = True
+        if not self.steps or self._patience is None:
+            return
+        self._mixed_model.restore()
+        self._mixes += 1
+        if self._mixes in OPTIMIZER_CHECK_MIXES and self._trainer.is_global_zero:
+            self._check_optimizers()
+        is_broken = not all(is_finite(array) for array in self._find_trained().values() if is_plain_tensor(array))
+        self._site.call_peer(GossipPeer.mix)
+        self.steps = 0
+        self._patience.note_mix()
+        for optimizer in self._trainer.optimizers:
+            if is_broken or is_built_in(optimizer):  # others may store Inf on purpose
+                reset_broken_states(optimizer)
+        if self._site.finished:
+            self._trainer.should_stop = True
 
     def update_averages(self) -> None:
         """An average waits for the next mix, unless the run stops before its first one."""
@@ -104,74 +121,34 @@ class GossipRun:
         if any(average.pending_updates for average in self._averages):
             self._unaveraged = deepcopy(self._trainer.lightning_module.state_dict())
 
-    def begin_validation(self) -> None:
-        """Load the last common model. Another validation of that model does not use up the patience."""
-        if self.steps and self._unmixed is None and self._can_resume and not self._shows_own:
-            self._note_first_model()
-            self._unmixed = self._module.read()
-            self._module.load(self._site.common)
-            if self._is_validated:
-                self._warn_of_plateau()
-                for callback in find_callbacks(self._trainer, "EarlyStopping"):
-                    self._wait_counts.append((callback, callback.wait_count))
-                    callback.wait_count -= 1
-        self._is_validated = True
-
-    def end_validation(self) -> None:
-        """A forward pass may constrain the weights, as with `max_norm`. Only a later change is deliberate."""
-        if self._unmixed is not None:
-            with suppress(ModelError):
-                self._validated = self._module.read().parameters
-
     def restore_model(self) -> None:
-        unmixed, self._unmixed = self._unmixed, None
-        if unmixed is not None:
-            self._load_if_unchanged(unmixed)
-        self._validated = None
+        self._mixed_model.restore()
 
-    def resume_training(self) -> None:
-        self.restore_model()
-        while self._wait_counts:
-            callback, count = self._wait_counts.pop()
-            callback.wait_count = count
-
-    def replace_unmixed(self, state_dict: dict[str, Any]) -> dict[str, Any]:
-        """Return a state dict with the last common model. The addresses of arrays also reveal tied and renamed ones."""
-        if not self.steps or self._shows_own:
-            return state_dict
-        self._note_first_model()
-        arrays = self._find_arrays()
-        common = self._module.name_arrays(self._site.common)
-        names = {(arrays[name].data_ptr(), common[name].shape): name for name in common.keys() & arrays.keys()}
-        for key, array in state_dict.items():
-            if is_plain_tensor(array) and (name := names.get((array.data_ptr(), array.shape))):
-                state_dict[key] = common[name].to("cpu", array.dtype, copy=True)
-        return state_dict
-
-    def read_unmixed(self) -> dict[str, Any]:
-        """Return this peer's own model for a resumed run, and hashes of the common one; nothing right after a mix."""
-        if not self.steps or self._shows_own:
-            return {}
-        with suppress(ModelError):  # a hook has added or removed arrays
-            own = self._unmixed or self._module.read()
-            if is_finite(own.parameters):  # a run could not start from NaN
-                common = self._module.name_arrays(self._site.common)
-                hashes = {name: hash_rounded(array) for name, array in common.items()}
-                updates = [average.pending_updates for average in self._averages]
-                return {"arrays": self._module.name_arrays(own), "hashes": hashes, "average_updates": updates}
-        return {}
+    def add_to_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        """Add what a resumed run needs: the place between two mixes, and the peer's own model."""
+        if self._patience is None or PROGRESS_KEY in checkpoint:
+            return
+        if self._hides_own() and (unmixed := self._mixed_model.read_own()):
+            updates = [average.pending_updates for average in self._averages]
+            checkpoint[UNMIXED_KEY] = unmixed | {"average_updates": updates}
+        progress = {"steps": self._sum_steps(), "mixes": self._mixes, "round": self._site.round}
+        checkpoint[PROGRESS_KEY] = progress | self._patience.state_dict()
 
     def finish(self) -> None:
         if self._has_left:
             return
+        self._mixed_model.restore()
         if self._has_shown_first_model and self._mixes <= 1:
             self._warn_of_first_model()
         if self._unaveraged is not None:
             for average in self._averages:
                 average.complete_result(self._unaveraged)
         self._has_left = True
-        self.steps = 0
         self._site.call_peer(lambda peer: peer.__exit__(None))
+        self._count_steps()
+        self.steps = 0
+        if self._patience is not None:
+            self._patience.note_mix()
         for average in self._averages:  # later validations and checkpoints use it
             average.copy_module()
 
@@ -187,22 +164,107 @@ class GossipRun:
         self._site.close()
         for average in self._averages:
             average.close()
+        if self._patience is not None:
+            self._patience.close()
+            for owner, name, _ in self._list_wrappers():
+                unwrap_method(owner, name)
 
-    def _load_unmixed(self, saved: Mapping[str, Any]) -> None:
-        """Load the result of `read_unmixed`, but keep the arrays that the user has changed since."""
-        arrays = self._module.name_arrays(self._module.read())
-        changed = []
-        for name, array in arrays.items():
-            if saved["hashes"].get(name) == hash_rounded(array):
-                arrays[name] = saved["arrays"][name]
-            else:
-                changed.append(name)
-        if changed and self._trainer.is_global_zero:
+    def _list_wrappers(self) -> list[tuple[Any, str, Method]]:
+        validation = self._trainer.fit_loop.epoch_loop.val_loop
+        strategy = self._trainer.strategy
+        return [
+            (validation, "run", self._validate),
+            (validation, "on_run_start", self._start_validation),
+            (validation, "on_run_end", self._end_validation),
+            (strategy, "on_train_batch_start", self._begin_batch),  # it follows all other such hooks
+            (strategy, "lightning_module_state_dict", self._make_state_dict),  # no hook sees a checkpoint of weights
+        ]
+
+    def _validate(self, run_loop: Method, *args: Any, **kwargs: Any) -> Any:
+        assert self._patience is not None
+        is_old = self._hides_own()
+        self._patience.note_validation(is_old)
+        if is_old:
+            self._note_first_model()
+            self._mixed_model.load()
+        outputs = run_loop(*args, **kwargs)
+        self._mixed_model.restore(may_wait=True)
+        return outputs
+
+    def _start_validation(self, run_hooks: Method) -> None:
+        run_hooks()
+        self._mixed_model.begin_forward_passes()
+
+    def _end_validation(self, run_hooks: Method) -> Any:
+        self._mixed_model.end_forward_passes()
+        return run_hooks()
+
+    def _begin_batch(self, run_hook: Method, *args: Any, **kwargs: Any) -> Any:
+        self._unaveraged = None
+        self._mixed_model.restore()
+        if self._every_n_steps is not None and not self._trainer.lightning_module.automatic_optimization:
+            self._samples = sample_arrays(self._find_trained())
+        return run_hook(*args, **kwargs)
+
+    def _make_state_dict(self, make_state_dict: Method) -> dict[str, Any]:
+        state_dict: dict[str, Any] = make_state_dict()
+        if not self._hides_own():
+            return state_dict
+        self._note_first_model()
+        return self._mixed_model.replace_arrays(state_dict)
+
+    def _hides_own(self) -> bool:
+        """Return whether validations and checkpoints get an earlier model than the one that trains."""
+        return self._sum_steps() > 0 and not self._shows_own and not self._has_left
+
+    def _sum_steps(self) -> int:
+        """Return `steps`, with those of a batch whose end this callback has not yet seen."""
+        uncounted: int = self._trainer.global_step - self._global_step
+        return self.steps + uncounted
+
+    def _infer_progress(self, is_between_mixes: bool) -> dict[str, Any]:
+        """Return the progress of a new Trainer, or of a checkpoint from before version 0.14."""
+        mixes, steps = self._trainer.current_epoch, 0
+        if self._every_n_steps is not None:
+            mixes, steps = divmod(self._global_step, self._every_n_steps)
+        if not (is_between_mixes or self._shows_own):
+            steps = 0
+        return {"steps": max(steps, int(is_between_mixes)), "mixes": mixes, "round": mixes}
+
+    def _count_planned_mixes(self) -> int | None:
+        """Return the mixes that the Trainer's limits leave; None if it has none, or its loader no length."""
+        trainer = self._trainer
+        total_steps = trainer.estimated_stepping_batches
+        if self._every_n_steps is None and trainer.max_steps < 0:
+            mixes = trainer.max_epochs - trainer.current_epoch
+        elif not 0 <= total_steps < math.inf:
+            return None
+        elif self._every_n_steps is None:
+            epoch_steps = trainer.num_training_batches / trainer.accumulate_grad_batches
+            if not 0 < epoch_steps < math.inf:
+                return None
+            mixes = math.ceil(total_steps / math.ceil(epoch_steps)) - trainer.current_epoch
+        else:
+            mixes = math.ceil((total_steps - self._global_step + self.steps) / self._every_n_steps)
+        return mixes if mixes > 0 else None
+
+    def _warn_if_behind(self, own_round: int) -> None:
+        """A restart from the latest checkpoint misses about one mix."""
+        is_behind = not self._global_step or self._site.round > own_round + 1
+        if is_behind and self._trainer.is_global_zero:
             log.warning(
-                f"arrays have changed since the checkpoint was saved ({format_names(changed)}), so they resume without "
-                "the steps since its last mix: to lose none, use a checkpoint from right after a mix"
+                f"this Trainer is behind the run, which has finished {self._site.round} mixes, and not {own_round}. It "
+                "gets the run's model, but an earlier learning rate and optimizer state, so it may become suspect: "
+                "restart it from its latest checkpoint, with fit(..., ckpt_path=...)"
             )
-        self._module.load(self._module.join_arrays(arrays))
+
+    def _check_optimizers(self) -> None:
+        parameters = self._module.find_arrays()[0]
+        shared = {name: parameters[name] for name in self._module.layers if name in parameters}
+        for optimizer in self._trainer.optimizers:
+            if not self._has_warned_of_optimizer:
+                module = self._trainer.lightning_module
+                self._has_warned_of_optimizer = warn_of_copied_weights(optimizer, module, shared)
 
     def _count_steps(self) -> int:
         steps: int = self._trainer.global_step - self._global_step
@@ -225,38 +287,6 @@ class GossipRun:
                 'every_n_steps to their interval, or between_mixes="own"'
             )
 
-    def _load_if_unchanged(self, unmixed: State) -> None:
-        """Replace the common model by this peer's own, unless a hook has loaded other weights since.
-
-        Both first get the buffers that a hook has set, such as a calibrated threshold.
-        """
-        common = self._site.common
-        tolerance = MAX_ROUNDING_RATIO * unmixed.parameters.dist(common.parameters)
-        expected = [common.parameters] if self._validated is None else [common.parameters, self._validated]
-        with suppress(ModelError):  # a hook has added or removed arrays
-            current = self._module.read()
-            if any(current.parameters.dist(parameters) <= tolerance for parameters in expected):
-                self._copy_changed_buffers(current, (unmixed, common))
-                self._module.load(unmixed)
-
-    def _copy_changed_buffers(self, current: State, targets: Sequence[State]) -> None:
-        common = self._module.split_buffers(self._site.common)
-        for name, array in self._module.split_buffers(current).items():
-            is_running = is_statistic(name) or name.endswith("num_batches_tracked")
-            if not is_running and not torch.equal(array, common[name]):
-                for target in targets:
-                    self._module.split_buffers(target)[name].copy_(array)
-
-    def _warn_of_plateau(self) -> None:
-        has_plateau = any(config.reduce_on_plateau for config in self._trainer.lr_scheduler_configs)
-        spans_epochs = self.steps > self._trainer.num_training_batches
-        if has_plateau and spans_epochs and self._trainer.is_global_zero and not self._has_warned_of_plateau:
-            self._has_warned_of_plateau = True
-            log.warning(
-                "validation gets the same mixed model in several epochs, so ReduceLROnPlateau may lower the learning "
-                "rate too early: lower every_n_steps, or raise its patience"
-            )
-
     def _find_arrays(self) -> dict[str, Tensor]:
         parameters, buffers = self._module.find_arrays()
         return parameters | buffers
@@ -264,17 +294,3 @@ class GossipRun:
     def _find_trained(self) -> dict[str, Tensor]:
         parameters = self._trainer.lightning_module.named_parameters()
         return {name: array for name, array in parameters if array.requires_grad}
-
-
-def _reset_broken_states(optimizer: Any) -> None:
-    """A mix replaces parameters with NaN, but their moments would bring it back with the next step."""
-    for parameter, state in list(optimizer.state.items()):
-        values = state.values() if isinstance(state, dict) else ()
-        arrays = [value for value in values if is_plain_tensor(value) and value.is_floating_point()]
-        if all(map(is_finite, arrays)):
-            continue
-        if isinstance(optimizer, torch.optim.Adagrad):  # only its constructor creates a state
-            for array in arrays:
-                array.zero_()
-        else:
-            del optimizer.state[parameter]

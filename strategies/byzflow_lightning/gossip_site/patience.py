@@ -1,0 +1,75 @@
+"""EarlyStopping and ReduceLROnPlateau count each mixed model once, however often it is validated."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+from torch.optim.lr_scheduler import ReduceLROnPlateau
+
+from byzflow_lightning import internals
+from byzflow_lightning.ddp.hooks import Method, unwrap_method, wrap_method
+from byzflow_lightning.gossip_site.other_callbacks import find_callbacks
+
+WRAPPER_ATTRIBUTES = "step", "state_dict", "__getstate__"
+
+
+class Patience:
+    """Skips their check of a validation that got an old model which they have counted. `saved` is a `state_dict`."""
+
+    def __init__(self, trainer: Any, saved: Mapping[str, Any]) -> None:
+        self._trainer = trainer
+        self._counted = set(saved.get("counted", ()))
+        self._is_validated = saved.get("is_validated", False)
+        self._is_old = saved.get("is_old", False)
+        self._wrapped: list[tuple[Any, str]] = []
+        for callback in find_callbacks(trainer, "EarlyStopping"):
+            check = partial(self._check_once, callback.state_key, callback.monitor)
+            self._wrap(callback, internals.EARLY_STOPPING_CHECK, check)
+        for index, config in enumerate(trainer.lr_scheduler_configs):
+            if config.reduce_on_plateau or isinstance(config.scheduler, ReduceLROnPlateau):
+                self._wrap(config.scheduler, "step", partial(self._check_once, f"scheduler {index}", config.monitor))
+                self._wrap(config.scheduler, "state_dict", _remove_wrappers)
+
+    def note_mix(self) -> None:
+        self._is_validated = False
+
+    def note_validation(self, is_old: bool) -> None:
+        """`is_old` says that training has gone on since the validated model was mixed."""
+        if not self._is_validated:
+            self._counted.clear()
+        self._is_validated = True
+        self._is_old = is_old
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"counted": sorted(self._counted), "is_validated": self._is_validated, "is_old": self._is_old}
+
+    def close(self) -> None:
+        while self._wrapped:
+            unwrap_method(*self._wrapped.pop())
+
+    def _wrap(self, owner: Any, name: str, wrapper: Method) -> None:
+        wrap_method(owner, name, wrapper)
+        self._wrapped.append((owner, name))
+
+    def _check_once(self, key: str, monitor: str | None, check: Method, *args: Any, **kwargs: Any) -> Any:
+        if self._is_old and key in self._counted and monitor not in self._list_training_metrics():
+            return None
+        self._counted.add(key)
+        return check(*args, **kwargs)
+
+    def _list_training_metrics(self) -> set[str]:
+        """They come from the peer's own model. At the end of an epoch, a module may also log those of validation."""
+        results = internals.list_result_collections(self._trainer)[0]
+        names: set[str] = set()
+        for entry in results.values():
+            if entry.meta.fx != "on_train_epoch_end":
+                for on_step in False, True:
+                    names.update(internals.list_logged_names(results, entry, on_step))
+        return names
+
+
+def _remove_wrappers(state_dict: Method) -> dict[str, Any]:
+    """The state of a scheduler holds all its attributes."""
+    return {name: value for name, value in state_dict().items() if name not in WRAPPER_ATTRIBUTES}
