@@ -86,10 +86,14 @@ def make_plateau(optimizer, **options):
     return {"scheduler": scheduler, "monitor": "loss", "interval": "step", "frequency": 2, "strict": False}
 
 
+def make_cycle(optimizer):
+    return {"scheduler": lr_scheduler.OneCycleLR(optimizer, 0.01, STEPS, cycle_momentum=False), "interval": "step"}
+
+
 SCHEDULERS = {
     "plateau": make_plateau,
     "strict_plateau": lambda optimizer: make_plateau(optimizer, threshold=0.3),
-    "cycle": lambda optimizer: {"scheduler": lr_scheduler.OneCycleLR(optimizer, 0.02, STEPS), "interval": "step"},
+    "cycle": make_cycle,
     "exponential": lambda optimizer: lr_scheduler.ExponentialLR(optimizer, 0.8),
 }
 CALLBACKS = {

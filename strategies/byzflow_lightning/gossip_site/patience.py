@@ -20,17 +20,19 @@ class Patience:
 
     def __init__(self, trainer: Any, saved: Mapping[str, Any]) -> None:
         self._trainer = trainer
-        self._counted = set(saved.get("counted", ()))
-        self._is_validated = saved.get("is_validated", False)
+        self._is_validated = saved.get("is_validated", trainer.global_step > 0)
         self._is_old = saved.get("is_old", False)
         self._wrapped: list[tuple[Any, str]] = []
+        keys = []
         for callback in find_callbacks(trainer, "EarlyStopping"):
-            check = partial(self._check_once, callback.state_key, callback.monitor)
-            self._wrap(callback, internals.EARLY_STOPPING_CHECK, check)
+            keys.append(callback.state_key)
+            self._wrap(callback, internals.EARLY_STOPPING_CHECK, partial(self._check_once, keys[-1], callback.monitor))
         for index, config in enumerate(trainer.lr_scheduler_configs):
             if config.reduce_on_plateau or isinstance(config.scheduler, ReduceLROnPlateau):
-                self._wrap(config.scheduler, "step", partial(self._check_once, f"scheduler {index}", config.monitor))
+                keys.append(f"scheduler {index}")
+                self._wrap(config.scheduler, "step", partial(self._check_once, keys[-1], config.monitor))
                 self._wrap(config.scheduler, "state_dict", _remove_wrappers)
+        self._counted = set(saved.get("counted", keys))  # a Trainer that joins late has validated its model before
 
     def note_mix(self) -> None:
         self._is_validated = False
