@@ -10,7 +10,7 @@ from torch import Tensor
 
 from byzflow.aggregation.participation import resolve_aggregator
 from byzflow.common.numerics import is_finite
-from byzflow.peers.common_numbers import compute_median_numbers, find_majority
+from byzflow.peers.common_numbers import compute_median_numbers, find_majority, restore_numbers
 from byzflow.peers.module_state import State
 from byzflow.peers.vector_aggregator import is_valid_vector
 
@@ -24,8 +24,9 @@ def find_run_progress(claimed_rounds: Iterable[int], f: int) -> int:
 def compute_median_state(states: Sequence[State], own: State, f: int) -> State:
     models = [state.parameters for state in states if is_finite(state.parameters)]
     models += [own.parameters] * (2 * f + 1 - len(models))
+    parameters = compute_median_model(models, own.parameters, f)
     common, has_majority = find_majority(models)
-    parameters = common.where(has_majority, compute_median_model(models, own.parameters, f))
+    restore_numbers(parameters, common, has_majority.numpy())
     return State(parameters, *compute_median_buffers(states, own, f))
 
 

@@ -3,25 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from typing import Any
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
+from byzflow.common.numerics import BLOCK_ELEMENTS
 from byzflow.peers.module_state import view_bits
 from byzflow.peers.network.messages import NodeId
 
+Mask = NDArray[np.bool_]
+
 
 def find_majority(rows: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
-    """Return each number whose bits more than half of the rows share, and where there is one (Boyer and Moore)."""
-    candidate = view_bits(rows[0])
-    lead = torch.zeros_like(candidate, dtype=torch.int16)
-    for bits in map(view_bits, rows):
-        candidate = bits.where(lead == 0, candidate)
-        lead += 2 * (bits == candidate).short() - 1
-    count = torch.zeros_like(lead)
-    for bits in map(view_bits, rows):
-        count += bits == candidate
-    return candidate.view(rows[0].dtype), count > len(rows) // 2
+    """Return each number whose bits more than half of the vectors share, and where there is one (Boyer and Moore)."""
+    common = rows[0].clone()
+    has_majority = np.empty(len(common), bool)
+    for start in range(0, len(common), BLOCK_ELEMENTS):
+        block = slice(start, start + BLOCK_ELEMENTS)
+        parts = [_read_bits(row[block]) for row in rows]
+        candidate = _read_bits(common[block])
+        lead = np.zeros(len(candidate), np.int16)
+        for part in parts:
+            candidate ^= (candidate ^ part) * (lead == 0)  # a selection by a mask takes ten times as long
+            lead += (part == candidate) * np.int16(2) - 1
+        has_majority[block] = sum((part == candidate for part in parts), np.int16(0)) > len(rows) // 2
+    return common, torch.from_numpy(has_majority)
 
 
 def compute_median_numbers(last: Tensor, claims: Sequence[Tensor], f: int) -> Tensor:
@@ -50,40 +59,35 @@ def compute_median_numbers(last: Tensor, claims: Sequence[Tensor], f: int) -> Te
 
 def restore_equal(result: Tensor, arrays: Sequence[Tensor]) -> None:
     """Give `result` the numbers that are equal in all arrays."""
-    first = view_bits(arrays[0])
-    is_equal = torch.ones_like(first, dtype=torch.bool)
+    first = _read_bits(arrays[0])
+    is_equal = np.ones(first.shape, bool)
     for array in arrays[1:]:
-        is_equal &= view_bits(array) == first
-        if not _has_any(is_equal):
+        is_equal &= _read_bits(array) == first
+        if not is_equal.any():
             return
-    result.copy_(arrays[0].where(is_equal, result))
+    restore_numbers(result, arrays[0], is_equal)
 
 
-def restore_unchanged(
-    result: Tensor, loaded: Tensor, arrays: Mapping[NodeId, Tensor], f: int, *, is_fragile: bool = False
-) -> dict[NodeId, Tensor]:
-    """Give `result` the numbers of `loaded` that at most f peers have changed. Return where each of these has.
-
-    If more than f peers have such numbers, a healthy one has, as with the rare words of an embedding. Their training
-    then stays in the result, unless the array `is_fragile`.
-    """
+def find_unchanged(loaded: Tensor, arrays: Mapping[NodeId, Tensor], f: int) -> tuple[Mask, dict[NodeId, Mask]]:
+    """Return where at most f arrays differ from `loaded`, and those of these places at which each one does."""
     tolerated = min(f, len(arrays) - 1)
     changes = {}
-    counts = torch.zeros_like(loaded, dtype=torch.int16)
+    counts = np.zeros(loaded.numel(), np.int16)
     for node, array in arrays.items():
-        changes[node] = view_bits(array) != view_bits(loaded)
+        changes[node] = _read_bits(array) != _read_bits(loaded)
         counts += changes[node]
-        if len(changes) == tolerated + 1 and not _has_any(counts <= tolerated):  # the usual case
-            return {}
-    is_kept = counts <= tolerated
-    discarded = {node: is_changed & is_kept for node, is_changed in changes.items()}
-    discarded = {node: places for node, places in discarded.items() if _has_any(places)}
-    if len(discarded) > tolerated and not is_fragile:
-        is_kept = counts == 0
-        discarded = {}
-    result.copy_(loaded.where(is_kept, result))
-    return discarded
+        if len(changes) > tolerated and counts.min(initial=len(arrays)) > tolerated:  # the usual case
+            return counts <= tolerated, {}
+    is_unchanged = counts <= tolerated
+    exceptions = {node: is_changed & is_unchanged for node, is_changed in changes.items()}
+    return is_unchanged, {node: places for node, places in exceptions.items() if places.any()}
 
 
-def _has_any(mask: Tensor) -> bool:
-    return bool(mask.numpy().any())  # many times as fast as in torch
+def restore_numbers(result: Tensor, source: Tensor, places: Mask) -> None:
+    """`result` must be contiguous."""
+    np.copyto(_read_bits(result), _read_bits(source), where=places)
+
+
+def _read_bits(array: Tensor) -> NDArray[Any]:
+    """Return a flat view for NumPy, which compares and counts several times as fast as torch."""
+    return view_bits(array).numpy().reshape(-1)

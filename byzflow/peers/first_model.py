@@ -11,7 +11,7 @@ from torch import Tensor
 from byzflow.aggregation.model_arrays import is_statistic
 from byzflow.common.numerics import is_finite
 from byzflow.peers.catch_up import compute_median_state
-from byzflow.peers.common_numbers import find_majority
+from byzflow.peers.common_numbers import find_majority, restore_numbers
 from byzflow.peers.module_state import ModuleState, State, view_bits
 from byzflow.peers.module_warnings import format_names
 
@@ -37,7 +37,7 @@ def choose_first_state(
         signed = magnitudes.copysign(part)
         if factor.isfinite():
             part *= factor
-        part.copy_(signed.where(is_common, part))
+        restore_numbers(part, signed, is_common.numpy())
     if first_buffers == "whole":
         _copy_whole_buffers(module, states + [own] * (2 * f + 1 - len(states)), median, f)
     return median

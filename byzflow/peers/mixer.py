@@ -21,7 +21,7 @@ from byzflow.errors import ArgumentError, ByzflowError, RowsError, SpecError
 from byzflow.operators import Operator, takes_round_start
 from byzflow.peers.absences import Absences
 from byzflow.peers.catch_up import compute_median_buffers
-from byzflow.peers.common_numbers import restore_equal, restore_unchanged
+from byzflow.peers.common_numbers import find_unchanged, restore_equal, restore_numbers
 from byzflow.peers.module_state import ModuleState, State, compute_hash
 from byzflow.peers.network.messages import Heard, NodeId
 from byzflow.peers.vector_aggregator import NORM_ALLOWANCES, VectorAggregator
@@ -115,6 +115,8 @@ class _Mixer:
     discarded_shares: Mapping[str, float] = {}
     """For each matrix that the peers train, the part of this peer's last update that too few others have shared."""
     _options: MixOptions
+    _sparse_arrays = frozenset[str]()
+    """More than f peers, so also a healthy one, have trained numbers of their own in these, as in an embedding."""
 
     def mix(self, module: ModuleState, received: Received) -> tuple[State, Report]:
         medians = _compute_buffers(module, received, self.f)
@@ -146,11 +148,15 @@ class _Mixer:
             arrays = {node: model[name] for node, model in models.items()}
             if may_step:
                 restore_equal(results[name], list(arrays.values()))
-            is_fragile = "parametrizations" in name.split(".") and name.endswith(".original")  # as of `orthogonal`
-            discarded = restore_unchanged(results[name], loaded, arrays, f, is_fragile=is_fragile)
+            is_unchanged, discarded = find_unchanged(loaded, arrays, 0 if name in self._sparse_arrays else f)
+            has_signs = "parametrizations" in name.split(".") and name.endswith(".original")  # as for `orthogonal`
+            if len(discarded) > f and not has_signs:
+                self._sparse_arrays |= {name}
+                is_unchanged, discarded = find_unchanged(loaded, arrays, 0)
+            restore_numbers(results[name], loaded, is_unchanged)
             is_matrix = name in module.layers and loaded.ndim > 1
             if received.receiver in discarded and is_matrix and not results[name].equal(loaded):
-                update = arrays[received.receiver] - loaded
+                update = (arrays[received.receiver] - loaded).flatten()
                 shares[name] = float(update[discarded[received.receiver]].norm() / update.norm())
 
 

@@ -6,12 +6,17 @@ Each rank stores its model or its error.
 import logging
 import multiprocessing
 import os
+import signal
 import sys
+import threading
+import time
 from pathlib import Path
+from traceback import walk_stack
 
 import torch
 import torch.distributed as dist
 from lightning.pytorch import Trainer
+from lightning.pytorch.callbacks import LambdaCallback
 
 from byzflow import GossipPeer
 from byzflow_lightning import RobustDDP, RobustGossip
@@ -29,6 +34,16 @@ class Failing(Plain):
         return super().training_step(batch, batch_idx)
 
 
+def signal_when_waiting():
+    def send_signal():
+        main = threading.main_thread().ident
+        while "call_peer" not in [frame.f_code.co_name for frame, _ in walk_stack(sys._current_frames()[main])]:
+            time.sleep(0.01)
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    threading.Thread(target=send_signal, daemon=True).start()
+
+
 def fit(scenario, peers, site, rank):
     torch.manual_seed(site)
     module = Failing(site)
@@ -38,6 +53,8 @@ def fit(scenario, peers, site, rank):
         with GossipPeer(torch.nn.parallel.DistributedDataParallel(module), peers, rank, timeout=0.01):
             return None
     callbacks = [RobustGossip(peers, site, timeout=0.01 if scenario == "alone" else WAIT_S)]
+    if scenario == "sigterm":  # a scheduler signals all ranks, here while they wait for the other sites
+        callbacks.insert(0, LambdaCallback(on_train_start=lambda *_: signal_when_waiting()))
     if scenario == "robust_ddp":
         callbacks.append(RobustDDP())
     epochs = -1 if scenario == "healthy" and site == 2 else 4
@@ -56,7 +73,7 @@ def run_rank(folder, scenario, peers, site, rank, ended):
     logging.getLogger("byzflow").addHandler(logging.FileHandler(folder / f"{site}{rank}.log"))
     try:
         result = fit(scenario, peers, site, rank)
-    except Exception as error:
+    except (Exception, SystemExit) as error:
         result = f"{type(error).__name__}: {error}"
     (folder / f"{site}{rank}.txt").write_text(str(result))
     if not scenario.startswith("rank"):  # as in plain DDP, a rank's exit is what ends a gradient's reduction

@@ -161,3 +161,19 @@ class Batches:
 
     def __len__(self):
         return len(self._batches)
+
+
+class Stored(Plain):
+    """The module of `robust_gossip_0.13.ckpt`. Version 0.13 did not find the buffer that its state dict renames."""
+
+    def make_backbone(self):
+        self.register_buffer("order", torch.tensor([2, 0, 3, 1]))
+        self.register_buffer("scale", torch.ones(4))
+        return nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
+
+    def state_dict(self, *args, **kwargs):
+        arrays = super().state_dict(*args, **kwargs)
+        return {"saved_scale" if name == "scale" else name: array for name, array in arrays.items()}
+
+    def on_load_checkpoint(self, checkpoint):
+        checkpoint["state_dict"]["scale"] = checkpoint["state_dict"].pop("saved_scale")

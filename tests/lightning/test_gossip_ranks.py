@@ -38,7 +38,10 @@ def test_the_other_sites_finish_if_a_rank_raises(rank, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("scenario", "error"), [("alone", "QuorumLost"), weekly_case("robust_ddp", "SpecError")])
+@pytest.mark.parametrize(
+    ("scenario", "error"),
+    [("alone", "QuorumLost"), ("sigterm", "SIGTERMException"), weekly_case("robust_ddp", "SpecError")],
+)
 def test_an_error_of_the_peer_reaches_all_ranks(scenario, error, tmp_path):
     assert [result.partition(":")[0] for result in run_ranks(tmp_path, scenario)] == [error] * 2
 
