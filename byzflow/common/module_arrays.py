@@ -8,6 +8,7 @@ from typing import TypeGuard
 import torch
 from torch import Tensor, nn
 
+from byzflow.common.torch_internals import list_unpersistent_buffers
 from byzflow.errors import ModelError
 
 WRAPPER_NAMES = re.compile(r"(?<![^.])(_?module|_orig_mod|_checkpoint_wrapped_module|_forward_module)\.")
@@ -44,9 +45,10 @@ def get_saved_buffers(module: nn.Module, prefix: str = "") -> dict[str, Tensor]:
     state_dict = module.state_dict()
     names = set(map(strip_wrappers, state_dict))  # some wrappers hide their prefix there
     places = set(map(locate_array, state_dict.values())) - {None}
+    unpersistent = set(map(id, list_unpersistent_buffers(module)))  # one may be a view of a parameter
     saved = {}
     for name, buffer in module.named_buffers():
-        is_saved = strip_wrappers(name) in names or locate_array(buffer) in places
+        is_saved = strip_wrappers(name) in names or (id(buffer) not in unpersistent and locate_array(buffer) in places)
         if is_saved and not nn.parameter.is_lazy(buffer) and buffer.numel():
             saved[prefix + name] = buffer.data
     return saved

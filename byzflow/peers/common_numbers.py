@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -10,11 +10,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from byzflow.common.numerics import BLOCK_ELEMENTS
+from byzflow.common.numerics import BLOCK_ELEMENTS, is_finite
 from byzflow.peers.module_state import view_bits
-from byzflow.peers.network.messages import NodeId
-
-Mask = NDArray[np.bool_]
 
 
 def find_majority(rows: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
@@ -34,16 +31,23 @@ def find_majority(rows: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
 
 
 def compute_median_numbers(last: Tensor, claims: Sequence[Tensor], f: int) -> Tensor:
-    """Return the median of each number of a vector. A new NaN or Inf counts only if most claims have it.
+    """Return the median of each number of a vector.
 
     The last value fills the places up to 2f + 1, so f peers cannot choose the result, however many others are late.
+    A new NaN or Inf needs a majority and 2f + 1 claims, or one bad batch would let f attackers spoil a number for good.
     """
     required = 2 * f + 1
-    rows = torch.stack([*claims, *[last] * (required - len(claims))])
-    common, has_majority = find_majority(rows.unbind())
-    is_void = ~(rows.isfinite() | (rows == last) | (rows.isnan() & last.isnan()))
-    counts = len(rows) - is_void.sum(0, keepdim=True)
-    if is_void.any():
+    claims = [*claims, *[last] * (required - len(claims))]
+    if all(view_bits(claim).equal(view_bits(claims[0])) for claim in claims[1:]):
+        return claims[0].clone()
+    rows = torch.stack(claims)
+    common, has_majority = find_majority(claims)
+    counts = last.new_full((1, len(last)), len(rows), dtype=torch.int64)
+    if not is_finite(rows):
+        is_void = ~(rows.isfinite() | (rows == last) | (rows.isnan() & last.isnan()))
+        is_common = view_bits(rows) == view_bits(common)
+        has_majority &= (is_common.sum(0) >= required) | ~(is_void & is_common).any(0)
+        counts -= is_void.sum(0)
         is_filled = is_void & (counts + is_void.cumsum(0) <= required)
         rows = last.where(is_filled, rows.masked_fill(is_void, torch.nan))  # NaN is sorted last
         counts = counts.clamp(min=required)
@@ -68,22 +72,15 @@ def restore_equal(result: Tensor, arrays: Sequence[Tensor]) -> None:
     restore_numbers(result, arrays[0], is_equal)
 
 
-def find_unchanged(loaded: Tensor, arrays: Mapping[NodeId, Tensor], f: int) -> tuple[Mask, dict[NodeId, Mask]]:
-    """Return where at most f arrays differ from `loaded`, and those of these places at which each one does."""
-    tolerated = min(f, len(arrays) - 1)
-    changes = {}
+def restore_unchanged(result: Tensor, loaded: Tensor, arrays: Sequence[Tensor], f: int) -> None:
+    """Give `result` the numbers of `loaded` that at most f of the arrays have changed."""
     counts = np.zeros(loaded.numel(), np.int16)
-    for node, array in arrays.items():
-        changes[node] = _read_bits(array) != _read_bits(loaded)
-        counts += changes[node]
-        if len(changes) > tolerated and counts.min(initial=len(arrays)) > tolerated:  # the usual case
-            return counts <= tolerated, {}
-    is_unchanged = counts <= tolerated
-    exceptions = {node: is_changed & is_unchanged for node, is_changed in changes.items()}
-    return is_unchanged, {node: places for node, places in exceptions.items() if places.any()}
+    for array in arrays:
+        counts += _read_bits(array) != _read_bits(loaded)
+    restore_numbers(result, loaded, counts <= f)
 
 
-def restore_numbers(result: Tensor, source: Tensor, places: Mask) -> None:
+def restore_numbers(result: Tensor, source: Tensor, places: NDArray[np.bool_]) -> None:
     """`result` must be contiguous."""
     np.copyto(_read_bits(result), _read_bits(source), where=places)
 

@@ -235,7 +235,6 @@ class GossipPeer:
             log.warning("round %d: %s: %s", received.round + 1, problem, remedy)
         else:
             self._warnings.check_round(received, self._index, self._f)
-            self._warnings.check_discarded(self._mixer.discarded_shares)
         report = thread.call(thread.peer.end_mix(received, mixed, report))
         self._log.check_partition(received, thread.peer.quorum)
         self._log.add_round(received, report | {"seconds": time.perf_counter() - began})

@@ -21,7 +21,7 @@ from byzflow.errors import ArgumentError, ByzflowError, RowsError, SpecError
 from byzflow.operators import Operator, takes_round_start
 from byzflow.peers.absences import Absences
 from byzflow.peers.catch_up import compute_median_buffers
-from byzflow.peers.common_numbers import find_unchanged, restore_equal, restore_numbers
+from byzflow.peers.common_numbers import restore_equal, restore_unchanged
 from byzflow.peers.module_state import ModuleState, State, compute_hash
 from byzflow.peers.network.messages import Heard, NodeId
 from byzflow.peers.vector_aggregator import NORM_ALLOWANCES, VectorAggregator
@@ -112,11 +112,7 @@ class _Mixer:
 
     operator: Operator
     f: int
-    discarded_shares: Mapping[str, float] = {}
-    """For each matrix that the peers train, the part of this peer's last update that too few others have shared."""
     _options: MixOptions
-    _sparse_arrays = frozenset[str]()
-    """More than f peers, so also a healthy one, have trained numbers of their own in these, as in an embedding."""
 
     def mix(self, module: ModuleState, received: Received) -> tuple[State, Report]:
         medians = _compute_buffers(module, received, self.f)
@@ -130,38 +126,29 @@ class _Mixer:
         raise NotImplementedError
 
     def _restore_common(self, module: ModuleState, received: Received, mixed: State, ignored: set[NodeId]) -> None:
-        """Only a number that none of them has trained is kept against f peers.
-
-        Otherwise f attackers could copy the models of honest peers, and so outvote the training of other ones.
-        """
-        counted = {node: state for node, state in received.trained.items() if node not in ignored}
-        models = {node: module.split_state(state) for node, state in counted.items() if is_finite(state.parameters)}
-        self.discarded_shares = shares = {}
-        if not models:
+        """A number that at most f peers change may be a rare word's embedding, so in most arrays the rule decides."""
+        counted = [state for node, state in received.trained.items() if node not in ignored]
+        counted = [state for state in counted if is_finite(state.parameters)]
+        if not counted:
             return
         f = 0 if averages_statistics(self.operator) else self.f
-        may_step = self._options.validation_loss is None and len(models) > f  # a loss may refuse a step of all peers
+        may_step = self._options.validation_loss is None and len(counted) > f  # a loss may refuse a step of all peers
+        if may_step:
+            restore_equal(mixed.parameters, [state.parameters for state in counted])
+        f = min(f, len(counted) - 1)
+        models = list(map(module.split_state, counted))
         results = module.split_state(mixed)
         for name, loaded in module.round_state(received.start):
-            if name not in module.layers and isinstance(self, GossipMixer):
-                continue  # a median has kept them
-            arrays = {node: model[name] for node, model in models.items()}
-            if may_step:
-                restore_equal(results[name], list(arrays.values()))
-            is_unchanged, discarded = find_unchanged(loaded, arrays, 0 if name in self._sparse_arrays else f)
-            has_signs = "parametrizations" in name.split(".") and name.endswith(".original")  # as for `orthogonal`
-            if len(discarded) > f and not has_signs:
-                self._sparse_arrays |= {name}
-                is_unchanged, discarded = find_unchanged(loaded, arrays, 0)
-            restore_numbers(results[name], loaded, is_unchanged)
-            is_matrix = name in module.layers and loaded.ndim > 1
-            if received.receiver in discarded and is_matrix and not results[name].equal(loaded):
-                update = (arrays[received.receiver] - loaded).flatten()
-                shares[name] = float(update[discarded[received.receiver]].norm() / update.norm())
+            arrays = [model[name] for model in models]
+            is_never_rare = name in module.buffer_shapes or name in module.orthogonal_arrays
+            if is_never_rare or sum(not array.equal(loaded) for array in arrays) <= f:
+                restore_unchanged(results[name], loaded, arrays, f)
+            elif not may_step:
+                restore_unchanged(results[name], loaded, arrays, 0)
 
 
 def _compute_buffers(module: ModuleState, received: Received, f: int) -> State:
-    """Statistics stay finite, or one bad batch at a healthy peer would let f attackers spoil them for good."""
+    """Return the start with the median of each buffer. Statistics stay finite, since they could never recover."""
     start = received.start
     medians = State(start.parameters, *compute_median_buffers(list(received.trained.values()), start, f))
     before = module.split_buffers(start)
@@ -270,7 +257,10 @@ class ServerMixer(_Mixer, RobustServer):
         if not received.missing and not outcome.rejected:  # nobody needs to be brought back
             report["basis"] = {name: fact for name, fact in report["basis"].items() if name not in SHORTAGE_FACTS}
         mixed = module.join_arrays(outcome.value)
-        return mixed._replace(buffers=mixed.buffers.where(is_finite_number, medians.buffers)), report
+        mixed = mixed._replace(buffers=mixed.buffers.where(is_finite_number, medians.buffers))
+        for result, median, *claims in list(zip(mixed, medians, *received.trained.values(), strict=True))[1:]:
+            restore_equal(result, [median, *claims])
+        return mixed, report
 
     def _record_round(self, report: Mapping[str, Any]) -> None:
         self._last_report = report  # the peer completes and logs it

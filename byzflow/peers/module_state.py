@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.nn.utils.parametrize import ParametrizationList
 
 from byzflow.aggregation.model_arrays import is_statistic
 from byzflow.common.module_arrays import check_array, get_saved_buffers, is_plain_tensor, strip_wrappers
@@ -70,6 +71,8 @@ class ModuleState:
         self.dtypes = {name: array.dtype for name, array in trained.items()}
         self.buffer_shapes = _list_shapes(buffers)
         self.float_buffers = {name for name, array in buffers.items() if array.is_floating_point()}
+        self.orthogonal_arrays = _find_orthogonal_arrays(module)
+        """The parameters of torch's `orthogonal`. It keeps signs in them, and reads any shorter number as zero."""
         self._buffer_dtypes = {name: array.dtype for name, array in buffers.items()}
         self._integer_shapes = {name: array.shape for name, array in buffers.items() if _needs_int64(name, array)}
         self._float_shapes = {name: array.shape for name, array in buffers.items() if name not in self._integer_shapes}
@@ -249,6 +252,14 @@ def _check_shared(name: str, array: Tensor) -> None:
         raise ModelError(f"{kind} {name} is on the meta device, and has no values: load them before the peer joins")
     if array.is_quantized or (is_sent and _is_opaque(array)):
         raise ModelError(f"{kind} {name} is {array.dtype}, which peers cannot mix: convert it, or list it in local=")
+
+
+def _find_orthogonal_arrays(module: nn.Module) -> set[str]:
+    names = set()
+    for path, part in module.named_modules():
+        if isinstance(part, ParametrizationList) and any("Orthogonal" in type(step).__name__ for step in part):
+            names.add(f"{path}.original")
+    return names
 
 
 def _is_opaque(array: Tensor) -> bool:

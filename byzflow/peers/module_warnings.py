@@ -15,13 +15,11 @@ from byzflow.common.module_arrays import locate_array, strip_wrappers
 from byzflow.peers.mixer import Received
 from byzflow.peers.module_state import ModuleState, split_vector
 from byzflow.peers.network.messages import NodeId
-from byzflow.verdicts.rounds import MIN_COMPARED_ROUNDS
 
 log = getLogger("byzflow")
 SAMPLED_NUMBERS = 4096  # of each array, so that a large frozen model costs little
 ROUNDING_ERROR = 1e-6  # relative to an array's largest value; merging and unmerging an adapter leaves less
 MAX_DECAY_RATIO = 0.01  # of the largest change of an array; weight decay alone changes it less
-MAX_DISCARDED_SHARE = 0.05
 NAMED_ARRAYS = 3
 
 
@@ -33,7 +31,6 @@ class ModuleWarnings:
         self._frozen = sample_arrays(module.find_frozen())
         self._unsaved = sample_arrays(module.find_unsaved())
         self._named: set[str] = set()
-        self._discarded_rounds: dict[str, int] = {}
         wrappers = [part for part in model.modules() if isinstance(part, nn.parallel.DistributedDataParallel)]
         if any(wrapper.process_group.size() > 1 for wrapper in wrappers):
             log.warning(
@@ -57,17 +54,6 @@ class ModuleWarnings:
             problem = "training changes buffers that state_dict omits, or copies to other names ({}), so none is mixed"
             changed = list_changed(self._unsaved, self._module.find_unsaved())
             self._warn(changed, problem, [*self._module.layers, *self._module.buffer_shapes, *self._unsaved])
-
-    def check_discarded(self, shares: Mapping[str, float]) -> None:
-        """`shares` has the part of each array's update, by its norm, that the last mix has discarded."""
-        large = [name for name, share in shares.items() if share > MAX_DISCARDED_SHARE]
-        self._discarded_rounds = {name: self._discarded_rounds.get(name, 0) + 1 for name in large}
-        names = [name for name, rounds in self._discarded_rounds.items() if rounds >= MIN_COMPARED_ROUNDS]
-        problem = (
-            "too few other peers train some numbers of {}, as with a category or feature of one site, so a robust mix "
-            "discards that training"
-        )
-        self._warn(names, problem, [*self._module.layers, *self._module.buffer_shapes])
 
     def check_round(self, received: Received, index: int, f: int) -> None:
         module = self._module

@@ -16,7 +16,7 @@ from byzflow.errors import ActorError, ModelError
 from byzflow.peers.common_numbers import compute_median_numbers
 from byzflow.peers.loop_peer import LoopContract, LoopPeer
 from byzflow.peers.module_state import ModuleState, compute_hash
-from tests.federation.loop_peers import WAIT_S, are_equal, run_sites, shift_model
+from tests.federation.loop_peers import WAIT_S, are_equal, flatten_model, run_sites, shift_model
 
 pytestmark = pytest.mark.medium
 
@@ -40,7 +40,7 @@ def test_each_number_gets_the_median_of_its_usable_claims(count, f):
     claims = values[torch.randint(len(values), (count, 300))]
     results = compute_median_numbers(torch.ones(300, dtype=torch.float64), list(claims), f)
     for column, result in zip(claims.T.tolist(), results.tolist(), strict=True):
-        majority = [value for value in column if 2 * [*map(str, column)].count(str(value)) > max(count, 2 * f + 1)]
+        majority = [value for value in column if [*map(str, column)].count(str(value)) > max(count / 2, 2 * f)]
         finite = [value for value in column if math.isfinite(value)]
         assert str(result) == str(majority[0] if majority else median(finite + [1.0] * (2 * f + 1 - len(finite))))
 
@@ -54,25 +54,32 @@ def test_large_integers_that_differ_stay_exact():
 
 
 @pytest.mark.parametrize("options", [{}, {"sizes": [1] * 3}])
-def test_a_bad_batch_and_a_faulty_peer_leave_the_statistics_finite(options):
+def test_a_bad_batch_and_a_faulty_peer_leave_the_buffers_finite(options):
     def train(model, index):
         shift_model(model)
-        model.running_var.fill_(math.inf if index else 2)
+        model.centre.fill_(math.nan if index else 2)
+        model.running_var.fill_(math.inf)
 
-    assert train_copies(nn.BatchNorm1d(2), train, **options)[0].running_var.isfinite().all()
+    first = nn.BatchNorm1d(2)
+    first.register_buffer("centre", torch.zeros(2))
+    assert flatten_model(train_copies(first, train, **options)[0]).isfinite().all()
 
 
-@pytest.mark.parametrize("owners", [(0, 1, 2), (0,)])
-def test_rows_of_single_peers_are_trained_if_more_than_f_have_some_and_else_named(owners, caplog):
+@pytest.mark.parametrize("options", [{}, {"sizes": [1] * 3}])
+def test_a_row_that_one_peer_trains_is_learned(options):
     def train(model, index):
-        model.weight.data[3:] += 0.1
-        if index in owners:
-            model.weight.data[index] += 0.1
+        model.weight.data[1:] += 0.1
+        if index == 0:
+            model.weight.data[0] += 0.1
 
     first = nn.Embedding(6, 4)
-    changes = (train_copies(first, train)[0].weight - first.weight).mean(1)
-    assert (changes[:3] > 0.05).tolist() == [len(owners) > 1] * 3
-    assert caplog.text.count("too few other peers train some numbers of weight") == (len(owners) == 1)
+    assert (train_copies(first, train, **options)[1].weight[0] - first.weight[0]).min() > 0.01
+
+
+def test_an_unsaved_view_of_a_parameter_is_no_saved_buffer():
+    model = nn.Linear(2, 2)
+    model.register_buffer("view", model.weight.data, persistent=False)
+    assert ModuleState(model).buffer_shapes == {}
 
 
 def test_a_changing_buffer_that_the_state_dict_hides_is_named(caplog):

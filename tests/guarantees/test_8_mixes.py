@@ -36,6 +36,7 @@ class Odd(nn.Module):
         super().__init__()
         self.table = nn.Parameter(torch.tensor([[1.0] * 4, [0.1, -0.0, 1e-40, -3.0]]).to(dtype))
         self.tied = self.table
+        self.unused = nn.Parameter(self.table.detach().clone())
         self.empty = nn.Parameter(torch.zeros(0, 3, dtype=dtype))
         self.layers = nn.Sequential(nn.Linear(6, 6), nn.BatchNorm1d(6), orthogonal(nn.Linear(6, 3)))
         for kind in (*FLOATS, *INTEGERS):
@@ -61,10 +62,12 @@ class Odd(nn.Module):
             if name.startswith("mixed"):
                 array[-1] = index
 
-    def read_common_bits(self):
+    def read_common_bits(self, with_table):
         arrays = {name: array for name, array in self.named_buffers() if name.startswith(("constant", "mask", "exp"))}
         arrays |= {name: array[:-1] for name, array in self.named_buffers() if name.startswith("mixed")}
-        arrays |= {"table": self.table[1], "signs": self.layers[2].parametrizations.weight.original.diagonal()}
+        if with_table:
+            arrays["table"] = self.table[1]
+        arrays |= {"unused": self.unused, "signs": self.layers[2].parametrizations.weight.original.diagonal()}
         return {name: array.detach().clone().contiguous().view(torch.uint8).tolist() for name, array in arrays.items()}
 
 
@@ -108,6 +111,7 @@ def test_numbers_on_which_healthy_peers_agree_keep_their_bits(rule, fault, form)
     kind, dtype = FORMS[form]
     first = kind(dtype)
     models = [copy.deepcopy(first) for _ in range(4)]
+    with_table = "noise" not in fault  # a site's own words look the same, so only a rejected peer cannot change it
 
     def run_site(peers, index):
         model = models[index]
@@ -120,15 +124,35 @@ def test_numbers_on_which_healthy_peers_agree_keep_their_bits(rule, fault, form)
                 if is_faulty:
                     add_noise(model, generator, NOISE[fault])
                 peer.mix()
-                bits.append(model.read_common_bits())
-        return [*bits, model.read_common_bits()]
+                bits.append(model.read_common_bits(with_table))
+        return [*bits, model.read_common_bits(with_table)]
 
-    assert run_sites(run_site, 4)[:3] == [[first.read_common_bits()] * (MIXES + 1)] * 3
+    assert run_sites(run_site, 4)[:3] == [[first.read_common_bits(with_table)] * (MIXES + 1)] * 3
     for model in models[:3]:  # the odd arrays have harmed no other
         assert model.record == math.inf
         assert model.table[0].max() < 0.8
         assert model.layers[1].num_batches_tracked == MIXES
         assert model.layers[1].running_mean.equal(models[0].layers[1].running_mean)
+
+
+@pytest.mark.parametrize("rule", ["auto", "sizes"])
+def test_an_excluded_peer_changes_no_common_number(rule):
+    def run_site(peers, index):
+        model = nn.Linear(200, 2, bias=False)
+        nn.init.constant_(model.weight, 0.1)
+        generator = torch.Generator().manual_seed(index)
+        with GossipPeer(model, peers, index, timeout=WAIT_S, **RULES[rule]) as peer:
+            for round in range(8):
+                step = 0.01 * (1 + 0.1 * torch.rand(200, generator=generator))
+                model.weight.data[0] += -3 * step if index == 3 else step
+                if index == 3 and round >= 6:
+                    model.weight.data[1] += 1e-3
+                if round == 7:
+                    model.weight.data[1, 0] = 0.0007
+                peer.mix()
+            return model.weight[1].tolist()
+
+    assert run_sites(run_site, 4)[:3] == [torch.tensor([0.0007] + [0.1] * 199).tolist()] * 3
 
 
 @pytest.mark.parametrize("count", [3, 4])

@@ -8,6 +8,7 @@ from itertools import product
 import pytest
 import torch
 from lightning.pytorch import callbacks
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from byzflow import make_verdict
 from byzflow.errors import ModelError
@@ -171,6 +172,33 @@ def test_a_forward_pass_that_changes_the_weights_loses_no_training():
     fit_sites(often, lambda index: [clip], val_check_interval=3)
     fit_sites(usual, limit_val_batches=0)
     assert are_equal([often[0], usual[0]])
+
+
+@pytest.mark.parametrize("hook", ["on_validation_start", "on_validation_epoch_start", "on_validation_end"])
+def test_a_hook_that_changes_the_validated_weights_loses_no_training_in_silence(hook, caplog):
+    shrink = callbacks.LambdaCallback(**{hook: lambda _, module: module.head.weight.data.mul_(0.9)})
+    often, usual = make_modules(sites.Plain), make_modules(sites.Plain)
+    fit_sites(often, lambda index: [shrink], val_check_interval=3)
+    fit_sites(usual, limit_val_batches=0)
+    assert are_equal([often[0], usual[0]]) == hook.endswith("start")
+    assert caplog.text.count("without the steps since the last mix") == (0 if hook.endswith("start") else 3)
+
+
+@pytest.mark.parametrize(("is_repeat", "bad_epochs"), [(True, 0), (False, 11)])
+def test_a_plateau_scheduler_that_is_stepped_by_hand_counts_only_new_values(is_repeat, bad_epochs):
+    class Scheduled(sites.Manual):
+        def configure_optimizers(self):
+            optimizer = super().configure_optimizers()
+            return {"optimizer": optimizer, "lr_scheduler": ReduceLROnPlateau(optimizer, patience=99)}
+
+        def on_validation_epoch_end(self):
+            if self.current_epoch < 3:
+                self.lr_schedulers().step(self.trainer.callback_metrics["loss"] if is_repeat else len(self.validated))
+
+    modules = make_modules(Scheduled)
+    fit_sites(modules, gossip={"every_n_steps": 99}, val_check_interval=1)
+    scheduler = modules[0].lr_schedulers()
+    assert (scheduler.num_bad_epochs, scheduler.last_epoch) == (bad_epochs, 12)
 
 
 def test_a_buffer_that_validation_sets_is_kept(caplog):

@@ -29,6 +29,7 @@ class MixedModel:
         self._module = site.module
         self._own: State | None = None  # while the module holds another model
         self._is_replaced = False
+        self._has_warned = False
         self._validated: Tensor | None = None
 
     def load(self) -> None:
@@ -44,8 +45,8 @@ class MixedModel:
             self._is_replaced = bool(list_changed(samples, self._module.find_arrays()[0]))
 
     def end_forward_passes(self) -> None:
-        """A forward pass may constrain the weights, as with `max_norm`. Only the change of a hook is deliberate."""
-        if self._own is not None and not self._is_replaced:
+        """Validation may constrain the weights, as with `max_norm`. Only a later change is deliberate."""
+        if self._own is not None:
             with suppress(ModelError):
                 self._validated = self._module.read().parameters
 
@@ -55,7 +56,9 @@ class MixedModel:
             return
         common = self._site.common.parameters
         tolerance = 0 if may_wait else MAX_ROUNDING_RATIO * self._own.parameters.dist(common).nan_to_num(0, 0)
-        expected = [common] if self._validated is None else [common, self._validated]
+        expected = [common]
+        if self._validated is not None and not (may_wait and self._is_replaced):
+            expected.append(self._validated)
         with suppress(ModelError):  # a hook has added or removed arrays
             current = self._module.read()
             if any(current.parameters.dist(parameters) <= tolerance for parameters in expected):
@@ -63,6 +66,12 @@ class MixedModel:
                 self._module.load(self._own)
             elif may_wait:
                 return
+            elif not self._has_warned:
+                self._has_warned = True
+                log.warning(
+                    "a hook has changed the weights after a validation between two mixes, so training continues from "
+                    'them, without the steps since the last mix: mix before each validation, or set between_mixes="own"'
+                )
         self._own = None
         self._validated = None
 
