@@ -56,6 +56,8 @@ def get_saved_buffers(module: nn.Module, prefix: str = "") -> dict[str, Tensor]:
 
 def locate_array(array: object) -> tuple[int, torch.Size] | None:
     """Return the address and shape, by which an array is known under any name; None if it has no memory."""
-    if nn.parameter.is_lazy(array) or not is_plain_tensor(array) or not array.data_ptr():
+    if not isinstance(array, Tensor) or nn.parameter.is_lazy(array):
+        return None
+    if not is_plain_tensor(array) or not array.data_ptr():
         return None
     return array.data_ptr(), array.shape
