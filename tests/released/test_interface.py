@@ -32,6 +32,10 @@ NEWER_KEYS = {
     "byzflow.config.config.Config(metrics): its default was MetricsSection(*": "shows mean_of_last too",
 }
 ACCEPTED = {
+    "0.13.0": {
+        "byzflow_lightning.RobustGossip.on_train_batch_start(): is gone": "inherited from Callback, so super() works",
+        "byzflow_lightning.RobustGossip.on_validation_*(): is gone": "the same",
+    },
     "843d8bb": {
         "byzflow node*": "its options are taken by another command, see test_deprecated.py",
         "byzflow study*": "ends with a line that names `byzflow sweep study`",
